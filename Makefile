@@ -1,11 +1,12 @@
 # What `make test-all` needs besides Go: Debian package names; commands and files to look for.
-PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 openpace iproute2 iptables procps util-linux softhsm2 libnss3-tools age systemd systemd-container swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin libengine-pkcs11-openssl python3-hvac lintian chromium apache2-bin
+PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl jq gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 openpace iproute2 iptables procps util-linux softhsm2 libnss3-tools age systemd systemd-container swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin easy-rsa libengine-pkcs11-openssl python3-hvac lintian skopeo chromium apache2-bin ldnsutils libluajit-5.1-2 libsodium23 libsqlite3-0
 # Of these only the programs are taken: to install them would start servers.
 PROMETHEUS := prometheus usr/bin/prometheus usr/bin/promtool
 SSHD       := openssh-server usr/sbin/sshd
 NGINX      := nginx usr/sbin/nginx
-COMMANDS := openssl groff mmdebstrap ssh ssh-add ssh-keygen sshd git python3 curl gcc pkg-config opensc-tool pkcs11-tool sc-hsm-tool cvc-create ip iptables pgrep unshare nsenter softhsm2-util certutil age systemd-creds systemd-analyze systemd-nspawn swtpm tpm2_pcrextend promtool prometheus nginx apache2 p11tool lintian chromium
-FILES    := /usr/sbin/pcscd /usr/include/PCSC/winscard.h /usr/lib/pcsc/drivers/serial/libifdvpcd.so /usr/lib/softhsm/libsofthsm2.so /usr/lib/*/pkcs11/p11-kit-client.so /usr/lib/*/engines-3/pkcs11.so /usr/include/p11-kit-1/p11-kit/pkcs11.h /usr/lib/python3/dist-packages/hvac/__init__.py
+POWERDNS   := pdns-server usr/sbin/pdns_server usr/bin/pdnsutil
+COMMANDS := openssl groff mmdebstrap ssh ssh-add ssh-keygen sshd git python3 curl jq gcc pkg-config opensc-tool pkcs11-tool sc-hsm-tool cvc-create ip iptables pgrep unshare nsenter softhsm2-util certutil age systemd-creds systemd-analyze systemd-nspawn swtpm tpm2_pcrextend promtool prometheus nginx apache2 p11tool certtool lintian skopeo chromium pdns_server pdnsutil drill ldns-verify-zone
+FILES    := /usr/sbin/pcscd /usr/include/PCSC/winscard.h /usr/lib/pcsc/drivers/serial/libifdvpcd.so /usr/lib/softhsm/libsofthsm2.so /usr/lib/*/pkcs11/p11-kit-client.so /usr/lib/*/engines-3/pkcs11.so /usr/include/p11-kit-1/p11-kit/pkcs11.h /usr/lib/python3/dist-packages/hvac/__init__.py /usr/lib/*/pdns/libbindbackend.so /usr/share/easy-rsa/easyrsa
 
 # Each fuzz target runs this long in `make fuzz`, or so often: 1000x.
 FUZZTIME ?= 5s
@@ -25,8 +26,8 @@ ALL     := KEYCUSTODIAN_TESTS=all
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
 .PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
-.PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire bench bench-size bench-peer released
-.PHONY: rig rig-up rig-down rig-test rig-soak rig-speed
+.PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire performance bench released
+.PHONY: bench-peer bench-size rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { \
@@ -43,7 +44,7 @@ build: ## bin/nodectl and bin/age-plugin-keycustodian, with secrets erased from 
 build-hardware: ## the same with the drivers of hardware; needs gcc, pkg-config and libpcsclite-dev
 	GOEXPERIMENT=runtimesecret go build $(NEWEST) -trimpath -tags pkcs11 -o bin/nodectl ./cmd/nodectl
 
-packages: ## bin/packages: deb, rpm and tar.gz of this commit, also for macOS, with licences, checksums and lists of their modules; needs what build-hardware needs
+packages: ## bin/packages: deb, rpm, container images and tar.gz (also for macOS) of this commit, with licences, checksums and lists of their modules; needs what build-hardware needs
 	cd packaging && go run . -out $(CURDIR)/bin/packages
 
 packages-check: deps packages ## the same, and lintian on the debs, where `make test-all` gives it only stand-ins for the programs
@@ -125,16 +126,16 @@ deps: ## installs what `make test-all` needs (root on Debian), or names what is 
 	if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
 		apt-get -o DPkg::Lock::Timeout=300 update -qq && \
 		apt-get -o DPkg::Lock::Timeout=300 install -y -qq $(PACKAGES) && \
-		take() { package=$$1; shift; command -v $$(basename $$1) >/dev/null || ( \
-			there=$$(mktemp -d) && trap 'rm -rf "$$there"' EXIT && cd "$$there" && \
-			apt-get -o APT::Sandbox::User=root download -qq $$package && dpkg-deb -x $${package}_*.deb . && \
-			install "$$@" /usr/local/bin/ ); } && \
-		take $(PROMETHEUS) && take $(SSHD) && take $(NGINX); \
-	else echo "the tests need:$$missing (Debian packages: $(PACKAGES), and the programs of $(firstword $(PROMETHEUS)), $(firstword $(SSHD)) and $(firstword $(NGINX)))" >&2; exit 1; fi
+		unpack() { there=$$(mktemp -d) && trap 'rm -rf "$$there"' EXIT && cd "$$there" && \
+			apt-get -o APT::Sandbox::User=root download -qq $$1 && dpkg-deb -x $${1}_*.deb .; } && \
+		take() { command -v $$(basename $$2) >/dev/null || ( unpack $$1 && shift && install "$$@" /usr/local/bin/ ); } && \
+		{ [ -e /usr/lib/*/pdns/libbindbackend.so ] || ( unpack pdns-backend-bind && cp --parents usr/lib/*/pdns/*.so / ); } && \
+		take $(PROMETHEUS) && take $(SSHD) && take $(NGINX) && take $(POWERDNS); \
+	else echo "the tests need:$$missing (Debian packages: $(PACKAGES), and the programs of $(firstword $(PROMETHEUS)), $(firstword $(SSHD)), $(firstword $(NGINX)), $(firstword $(POWERDNS)) and pdns-backend-bind)" >&2; exit 1; fi
 
 # The packages that are also checked in a build that erases secrets from the heap. The others would
 # compile every node for that, or know no secret.
-ERASING := ./internal/secret ./internal/callerkey ./internal/passwordparts ./internal/auditsink
+ERASING := ./internal/secret ./internal/callerkey ./internal/privatekey ./internal/passwordparts ./internal/auditsink
 
 # With all tags at once, every file is seen in one of two builds. The second has only the packages with such files.
 TAGS   := faults,rig,pkcs11
@@ -172,21 +173,23 @@ fuzz: ## every fuzz target for FUZZTIME; one program for each package, which go 
 			[ $$failed = 0 ] || exit 255; \
 		done' sh
 
-BENCH := go test -vet=off -run '^$$' -timeout 60m
-bench: deps ## the figures of docs/performance.md, on a machine that does nothing else: ten minutes
-	$(BENCH) -benchtime 1x -bench '^Benchmark(SignP256|CreateP256|Restore)$$' ./node
-	$(BENCH) -benchtime 1x -bench '^Benchmark(APISign|Agent)$$' -tags pkcs11 ./cmd/nodectl/e2e
-	$(BENCH) -benchtime 1s -bench '^Benchmark(Value|DataKey)$$' ./node/envelope
-	$(BENCH) -benchtime 15x -bench '^BenchmarkSealed$$' ./cmd/sealedkv
-	$(BENCH) -benchtime 1x -bench '^BenchmarkFailover$$/idle' -tags pkcs11 ./cmd/nodectl/e2e
+# With ROWS, SCALE or AGAINST the run is a trial, which writes below bin/.performance. See CONTRIBUTING.md.
+BENCH := go test -vet=off -run '^$$' -timeout 0
+performance: deps build ## measures, and writes docs/design/performance.md and the figures that other pages repeat: 15 minutes on an idle machine; needs KEYCUSTODIAN_OPENBAO; KEYS=1000000 is the second run
+	@[ -n "$(KEYS)$(ROWS)" ] || [ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
+	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Compare|Size)))' ./cmd/nodectl/e2e \
+		$(if $(KEYS),$(if $(ROWS),,-skip Size/repair) -keys $(KEYS)) \
+		-program $(CURDIR)/bin/nodectl -against '$(abspath $(AGAINST))' -scale $(or $(SCALE),1); \
+	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkSignP256$$/=1$$' ./node; \
+	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkValue$$' ./node/envelope; \
+	  echo "openbao: $$OPENBAO_VERSION"; echo "note: $$NOTE"; \
+	} | go run ./internal/dev/performance -record $(if $(KEYS),large,main) $(if $(ROWS)$(SCALE)$(AGAINST),-out bin/.performance)
 
-bench-size: KEYS ?= 100000
-bench-size: deps ## a cluster with KEYS (100000) keys against one with 1,000: 15 minutes; with 1000000 more than an hour and 18 GiB
-	KEYCUSTODIAN_KEYS=$(KEYS) $(BENCH) -timeout 4h -benchtime 1x -bench '^Benchmark(Size|ApprovedUses)$$' -v ./cmd/nodectl/e2e
-
-bench-peer: ## this build against the OpenBao whose program KEYCUSTODIAN_OPENBAO names: five minutes
-	@[ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
-	$(BENCH) -benchtime 1x -bench '^BenchmarkPeer$$' -v ./cmd/nodectl/e2e
+bench: performance
+bench-peer:
+	@$(MAKE) --no-print-directory performance ROWS=Compare
+bench-size:
+	@$(MAKE) --no-print-directory performance ROWS=Size
 
 chaos: deps ## five nodes under load, with every known fault: minutes; as root, for disks of its own
 	$(ALL) KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults

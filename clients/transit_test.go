@@ -3,8 +3,6 @@ package clients
 import (
 	"encoding/json"
 	"fmt"
-	"net"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,101 +12,68 @@ import (
 	vaultapi "github.com/hashicorp/vault/api"
 	wrapping "github.com/openbao/go-kms-wrapping/v2"
 	"github.com/openbao/go-kms-wrapping/wrappers/transit/v2"
-
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
-	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// transitAgent serves a cluster's keys through Transit's API: on a unix socket without a token,
-// and on loopback with one.
-type transitAgent struct{ socket, address, token string }
+func TestVaultAPI(t *testing.T) { atEachServer(t, testVaultAPI) }
 
-func serveTransit(t *testing.T) transitAgent {
-	custodian := agent.FromClient(nodetest.Start(t, 1).Client())
-	a := transitAgent{socket: filepath.Join(t.TempDir(), "vault"), token: "a token"}
-	local, err := net.Listen("unix", a.socket)
+func testVaultAPI(t *testing.T, s transitServer) {
+	name, c := s.kind, s.client(t)
+	logical := c.Logical()
+	if _, err := logical.Write("db/keys/"+name, map[string]any{"type": "aes256-gcm96"}); err != nil {
+		t.Fatal(err)
+	}
+	made, err := logical.Write("db/encrypt/"+name, map[string]any{"plaintext": "c2VjcmV0"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	loopback, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
+	back, err := logical.Write("db/decrypt/"+name, map[string]any{"ciphertext": made.Data["ciphertext"]})
+	if err != nil || back.Data["plaintext"] != "c2VjcmV0" {
+		t.Errorf("%s: %v, %v", name, back, err)
 	}
-	a.address = "http://" + loopback.Addr().String()
-	for listener, token := range map[net.Listener]string{local: "", loopback: a.token} {
-		server := &http.Server{Handler: vault.New(vault.Config{Custodian: custodian, Token: token})}
-		go server.Serve(listener)
-		t.Cleanup(func() { server.Close() })
+	if listed, err := logical.List("db/keys"); err != nil || !strings.Contains(fmt.Sprint(listed.Data["keys"]), name) {
+		t.Errorf("%s: %v, %v", name, listed, err)
 	}
-	return a
-}
-
-// client returns Vault's own client.
-func (a transitAgent) client(t *testing.T, address, token string) *vaultapi.Client {
-	config := vaultapi.DefaultConfig()
-	config.Address = address
-	c, err := vaultapi.NewClient(config)
-	if err != nil {
-		t.Fatal(err)
+	if none, err := logical.Read("db/keys/none"); none != nil || err != nil {
+		t.Errorf("%s: a key that is not there: %v, %v", name, none, err)
 	}
-	c.SetToken(token)
-	return c
-}
-
-func TestVaultAPI(t *testing.T) {
-	a := serveTransit(t)
-	for name, c := range map[string]*vaultapi.Client{"socket": a.client(t, "unix://"+a.socket, ""), "loopback": a.client(t, a.address, a.token)} {
-		logical := c.Logical()
-		if _, err := logical.Write("db/keys/"+name, map[string]any{"type": "aes256-gcm96"}); err != nil {
-			t.Fatal(err)
-		}
-		made, err := logical.Write("db/encrypt/"+name, map[string]any{"plaintext": "c2VjcmV0"})
-		if err != nil {
-			t.Fatal(err)
-		}
-		back, err := logical.Write("db/decrypt/"+name, map[string]any{"ciphertext": made.Data["ciphertext"]})
-		if err != nil || back.Data["plaintext"] != "c2VjcmV0" {
-			t.Errorf("%s: %v, %v", name, back, err)
-		}
-		if listed, err := logical.List("db/keys"); err != nil || !strings.Contains(fmt.Sprint(listed.Data["keys"]), name) {
-			t.Errorf("%s: %v, %v", name, listed, err)
-		}
-		if none, err := logical.Read("db/keys/none"); none != nil || err != nil {
-			t.Errorf("%s: a key that is not there: %v, %v", name, none, err)
-		}
-		if _, err := logical.Write("db/keys/"+name+"/config", map[string]any{"deletion_allowed": true}); err != nil {
-			t.Error(err)
-		}
-		if deleted, err := logical.Delete("db/keys/" + name); err != nil || len(deleted.Warnings) != 1 {
-			t.Errorf("%s: %v, %v", name, deleted, err)
-		}
-		if health, err := c.Sys().Health(); err != nil || health.Sealed {
-			t.Errorf("%s: %v, %v", name, health, err)
-		}
-		if own, err := c.Auth().Token().LookupSelf(); err != nil || own.Data["id"] == "" {
-			t.Errorf("%s: %v, %v", name, own, err)
-		}
+	if _, err := logical.Write("db/keys/"+name+"/config", map[string]any{"deletion_allowed": true}); err != nil {
+		t.Error(err)
 	}
-	if _, err := a.client(t, a.address, "another").Logical().Read("db/keys/none"); err == nil || !strings.Contains(err.Error(), "permission denied") {
+	if deleted, err := logical.Delete("db/keys/" + name); err != nil || len(deleted.Warnings) != 1 {
+		t.Errorf("%s: %v, %v", name, deleted, err)
+	}
+	if health, err := c.Sys().Health(); err != nil || health.Sealed {
+		t.Errorf("%s: %v, %v", name, health, err)
+	}
+	if own, err := c.Auth().Token().LookupSelf(); err != nil || own.Data["id"] == "" {
+		t.Errorf("%s: %v, %v", name, own, err)
+	}
+	if s.kind == agentSocket { // it needs no token
+		return
+	}
+	c.SetToken("another")
+	if _, err := c.Logical().Read("db/keys/none"); err == nil || !strings.Contains(err.Error(), "permission denied") {
 		t.Errorf("with another token: %v", err)
 	}
 }
 
 // The calls of version 5 of Terraform's provider for a vault_transit_secret_backend_key, in
 // their order. The provider itself is not available as a module.
-func TestTerraformCalls(t *testing.T) {
-	a := serveTransit(t)
-	c := a.client(t, a.address, a.token)
+func TestTerraformCalls(t *testing.T) { atEachServer(t, testTerraformCalls) }
+
+func testTerraformCalls(t *testing.T, s transitServer) {
+	c := s.client(t)
 	logical := c.Logical()
 	if own, err := c.Auth().Token().LookupSelf(); err != nil || own == nil {
 		t.Fatal(own, err)
 	}
 	child, err := c.Auth().Token().Create(&vaultapi.TokenCreateRequest{DisplayName: "terraform", TTL: "20m", ExplicitMaxTTL: "20m"})
-	if err != nil {
-		t.Fatal(err)
+	if s.kind != nodePort {
+		check(t, err)
+		c.SetToken(child.Auth.ClientToken)
+	} else if err == nil || !strings.Contains(err.Error(), "skip_child_token") {
+		t.Errorf("a child token at a node: %v", err)
 	}
-	c.SetToken(child.Auth.ClientToken)
 	if status, err := c.Sys().SealStatus(); err != nil || !strings.HasPrefix(status.Version, "1.") {
 		t.Errorf("seal status: %v, %v", status, err)
 	}
@@ -149,15 +114,18 @@ func TestTerraformCalls(t *testing.T) {
 }
 
 // The code with which OpenBao opens its seal at the start.
-func TestTransitSeal(t *testing.T) {
+func TestTransitSeal(t *testing.T) { atEachServer(t, testTransitSeal) }
+
+func testTransitSeal(t *testing.T, s transitServer) {
 	ctx := t.Context()
-	a := serveTransit(t)
-	if _, err := a.client(t, "unix://"+a.socket, "").Logical().Write("seals/keys/bao", nil); err != nil {
+	if _, err := s.client(t).Logical().Write("seals/keys/bao", nil); err != nil {
 		t.Fatal(err)
 	}
 	var sealed *wrapping.BlobInfo
-	for _, config := range []map[string]string{{"address": "unix://" + a.socket}, {"address": a.address, "token": a.token}} {
-		config["mount_path"], config["key_name"] = "seals/", "bao"
+	config := map[string]string{
+		"address": s.address, "token": s.token, "tls_ca_cert": s.caFile, "mount_path": "seals/", "key_name": "bao",
+	}
+	for range 2 { // starts of the server
 		w := transit.NewWrapper()
 		if _, err := w.SetConfig(ctx, wrapping.WithConfigMap(config)); err != nil {
 			t.Fatal(err)
@@ -195,15 +163,19 @@ func write(t *testing.T, dir, name, content string) {
 	}
 }
 
-func TestSOPS(t *testing.T) {
-	a := serveTransit(t)
-	if _, err := a.client(t, "unix://"+a.socket, "").Logical().Write("db/keys/sops", nil); err != nil {
+func TestSOPS(t *testing.T) { atEachServer(t, testSOPS) }
+
+func testSOPS(t *testing.T, s transitServer) {
+	if _, err := s.client(t).Logical().Write("db/keys/sops", nil); err != nil {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
 	write(t, dir, "secrets.yaml", "password: hunter2\n")
-	environment := []string{"VAULT_AGENT_ADDR=unix://" + a.socket}
-	run(t, dir, environment, "sops", "encrypt", "--in-place", "--hc-vault-transit", "https://keys.example/v1/db/keys/sops", "secrets.yaml")
+	environment, address := s.environment(), s.address
+	if s.kind == agentSocket {
+		environment, address = []string{"VAULT_AGENT_ADDR=" + s.address}, "https://keys.example"
+	}
+	run(t, dir, environment, "sops", "encrypt", "--in-place", "--hc-vault-transit", address+"/v1/db/keys/sops", "secrets.yaml")
 	if content, _ := os.ReadFile(filepath.Join(dir, "secrets.yaml")); strings.Contains(string(content), "hunter2") ||
 		!strings.Contains(string(content), "vault:v1:") {
 		t.Errorf("encrypted: %s", content)
@@ -213,11 +185,12 @@ func TestSOPS(t *testing.T) {
 	}
 }
 
-func TestCosign(t *testing.T) {
-	a := serveTransit(t)
+func TestCosign(t *testing.T) { atEachServer(t, testCosign) }
+
+func testCosign(t *testing.T, s transitServer) {
 	dir := t.TempDir()
 	write(t, dir, "release.tar", "content")
-	environment := []string{"VAULT_ADDR=unix://" + a.socket, "VAULT_TOKEN=none", "TRANSIT_SECRET_ENGINE_PATH=db"}
+	environment := append(s.environment(), "TRANSIT_SECRET_ENGINE_PATH=db")
 	run(t, dir, environment, "cosign", "generate-key-pair", "--kms", "hashivault://release")
 	if public, err := os.ReadFile(filepath.Join(dir, "cosign.pub")); err != nil || !strings.Contains(string(public), "BEGIN PUBLIC KEY") {
 		t.Errorf("cosign.pub: %q, %v", public, err)

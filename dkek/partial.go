@@ -119,7 +119,7 @@ func KCVOf(s *Secret) KCV {
 // ProofQuorums returns the n-t+1 quorums that prove a sharing: the first t-1 holders, with each of
 // the others in turn. So every holder is in one of them. If all of them give the same check value,
 // every possible quorum does: t-1 points and the value at 0 fix the polynomial that the other
-// points lie on.
+// points lie on. This holds against one dishonest dealer, but not against several that collude: see DESIGN.md.
 func ProofQuorums(plan *Plan) [][]NodeID {
 	var quorums [][]NodeID
 	for last := plan.Threshold - 1; last < len(plan.Holders); last++ {

@@ -9,7 +9,8 @@ import (
 
 // May tells whether a caller may do something with keys of this name. If the key
 // exists, its own policy must allow it too. Members (for the programs that embed
-// them) and operators may do everything that the key's policy allows.
+// them) and operators may do everything that the key's policy allows. A client's end counts
+// by the log's time: see [View.Now].
 func (v *View) May(who dkek.Fingerprint, verb Verbs, name string) error {
 	if err := v.may(who, verb, name); err != nil {
 		return err
@@ -46,6 +47,9 @@ func (v *View) mayWith(who dkek.Fingerprint, verb Verbs, key *Key) *Error {
 		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, use)
 	}
 	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, who) {
+		if v.AuthOf(who) == AuthLogin {
+			return refuse(NotAllowed, "key %s names its clients, so no login can use it", key.Name)
+		}
 		return refuse(NotAllowed, "key %s"+notNamed, key.Name)
 	}
 	return nil
@@ -76,6 +80,9 @@ func (v *View) mayByTable(who dkek.Fingerprint, verb Verbs, name string) *Error 
 	client, known := v.Client(who)
 	var err *Error
 	if known {
+		if err := client.checkEnd(v.Time()); err != nil {
+			return err
+		}
 		if client.Role == RoleApprover && verb == List && v.Rule(name).Names(who) {
 			return nil
 		}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -31,20 +32,25 @@ func listed(list []Operator, f dkek.Fingerprint) bool {
 }
 
 // Approvers returns the approvers of a rule who can still approve: operators of a set, and clients
-// that have not been removed. A client that has become an operator goes on counting.
+// that have not ended or been removed. A client that has become an operator goes on counting.
 func (v *View) Approvers(rule KeyRule, set OperatorSet) []Operator {
+	return v.ApproversAt(rule, set, v.Time())
+}
+
+// ApproversAt is [View.Approvers] at another time than the log's.
+func (v *View) ApproversAt(rule KeyRule, set OperatorSet, now int64) []Operator {
 	present := rule.Among(set)
 	for _, approver := range rule.Clients {
-		if v.isApprover(approver.Fingerprint()) || approver.in(set.Operators) {
+		if v.isApprover(approver.Fingerprint(), now) || approver.in(set.Operators) {
 			present = append(present, approver)
 		}
 	}
 	return present
 }
 
-func (v *View) isApprover(f dkek.Fingerprint) bool {
+func (v *View) isApprover(f dkek.Fingerprint, now int64) bool {
 	c, ok := v.Client(f)
-	return ok && c.Role == RoleApprover
+	return ok && c.Role == RoleApprover && !c.Ended(now)
 }
 
 // Spare returns how many of its present approvers a rule can lose so that some operator can still get
@@ -72,7 +78,11 @@ func (r KeyRule) validateClients(set OperatorSet) *Error {
 
 // since returns the first command version that allows the fields which are set.
 func (b *ClientAdd) since() uint64 {
-	if len(b.Public) > 0 {
+	if b.Auth != AuthKey || b.Login != nil || b.Ends != 0 || b.ValidFor != 0 {
+		return ClientAuthSince
+	} else if len(b.Limits) > 0 {
+		return RightsWithLimitsSince
+	} else if len(b.Public) > 0 {
 		return ApproversSince
 	}
 	return 1
@@ -123,10 +133,10 @@ func (t *txn) signer(c *Ceremony, f dkek.Fingerprint) (Operator, *Error) {
 	if operator, ok := set.Find(f); ok {
 		return operator, nil
 	}
-	if o, err := parseOpen(c.Open); err == nil && t.isApprover(f) {
+	if o, err := parseOpen(c.Open); err == nil && t.isApprover(f, t.now) {
 		if approver, ok := t.Signer(o, set, f); ok {
 			return approver, nil
 		}
 	}
-	return Operator{}, refuse(NotAllowed, "%v is no operator", f)
+	return Operator{}, cmp.Or(t.notEnded(f), refuse(NotAllowed, "%v is no operator", f))
 }

@@ -53,7 +53,7 @@ const factsSince = 8
 //	t.audit("client add", name, text, client.facts(), fact("reason", reason).and("made_by", t.person(who)))
 //
 // Give users' text as it is. Facts for which the record has no room follow in further records. For a
-// record about a ceremony, call auditCeremony. A new action needs a row in docs/audit-records.md.
+// record about a ceremony, call auditCeremony. A new action needs a row in docs/reference/audit-records.md.
 func (t *txn) audit(action, target, detail string, about ...facts) {
 	detail = cleanText(detail)
 	if t.version() < factsSince {
@@ -112,9 +112,7 @@ func (t *txn) putAudit(action, target, detail string) {
 	r.Hash = r.Digest()
 	t.state.AuditSeq, t.state.AuditHead = r.Seq, r.Hash
 	t.put(r)
-	if t.count(TableAudit) > MaxAudit {
-		t.trim(TableAudit, byKey, MaxAudit, nil)
-	}
+	t.trim(TableAudit, byKey, MaxAudit, nil)
 }
 
 // VerifyAudit checks a run of consecutive records. previous is the hash of the record

@@ -82,7 +82,8 @@ func (t *txn) governOf(o *Open) *GovernRecord {
 }
 
 func (u *KeyUse) facts() facts {
-	f := fact("use", string(u.Action)).and("version", when(u.N != 0, decimal(u.N))).and("versions", when(u.N == 0, "1-"+decimal(u.Newest))).
+	f := fact("use", string(u.Action)).and("version", when(u.N != 0, decimal(u.N))).
+		and("versions", when(u.N == 0 && u.Ranges == "", "1-"+decimal(u.Newest))+string(u.Ranges)).
 		and("count", when(u.Count != 0, decimal(u.Count))).and("wait_ms", when(u.After != 0, decimal(u.After)))
 	if u.Action.Verb() != Manage {
 		f = f.and("key_fingerprint", u.Material.String())
@@ -117,7 +118,7 @@ func (r *ClientRights) facts() facts {
 	if r == nil {
 		return nil
 	}
-	return (&Client{Fingerprint: r.Fingerprint, Role: r.Role, Prefixes: r.Prefixes, Verbs: r.Verbs, Limits: r.Limits}).facts()
+	return append(fact("valid_for_ms", when(r.ValidFor != 0, decimal(r.ValidFor))), r.client().facts()...)
 }
 
 // proposalFacts compares a proposal with what was in force. A setting that changes is there twice: with its

@@ -3,6 +3,7 @@ package fsm
 import (
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -10,7 +11,7 @@ import (
 )
 
 // facts are the subject of an audit record. They are hashed into the state: once their command version is
-// released, their names, order and spelling never change. docs/audit-records.md lists them.
+// released, their names, order and spelling never change. docs/reference/audit-records.md lists them.
 type facts []subject.Fact
 
 // fact returns a fact for each value that is not empty. A value must not be longer than MaxReason, so a list
@@ -135,7 +136,7 @@ func (x *Token) facts() facts {
 }
 
 func (c *Client) rights() facts {
-	f := fact("verbs", c.Verbs.String())
+	f := fact("verbs", c.Verbs.String()).and("ends", when(c.Ends != 0, instant(c.Ends)))
 	for _, prefix := range c.Prefixes {
 		f = f.and("prefix", prefix+"*") // the empty prefix, which allows all keys, must be seen too
 	}
@@ -143,7 +144,8 @@ func (c *Client) rights() facts {
 }
 
 func (c *Client) facts() facts {
-	f := append(fact("fingerprint", c.Fingerprint.String()).and("role", string(c.Role)), c.rights()...)
+	f := fact("fingerprint", c.Fingerprint.String()).and("role", string(c.Role)).and("auth", string(c.Auth))
+	f = append(append(f, c.rights()...), c.Login.facts()...)
 	for _, limit := range c.Limits {
 		f = f.and("limit", limit.summary())
 	}
@@ -170,19 +172,14 @@ func (t *txn) keyFacts(key *Key) facts {
 
 // changedVersions lists the versions of a key whose state the command has changed, as runs such as 1-3.
 func (t *txn) changedVersions(key *Key) (f facts) {
-	var runs [][2]uint64
+	var changed []uint64
 	for v := range t.Versions(key.ID) {
-		if old, ok := t.before.Version(key.ID, v.N); !ok || old.State == v.State {
-			continue
-		}
-		if n := len(runs); n > 0 && runs[n-1][1] == v.N-1 {
-			runs[n-1][1] = v.N
-		} else {
-			runs = append(runs, [2]uint64{v.N, v.N})
+		if old, ok := t.before.Version(key.ID, v.N); ok && old.State != v.State {
+			changed = append(changed, v.N)
 		}
 	}
-	for _, run := range runs {
-		f = f.and("versions", decimal(run[0])+when(run[1] != run[0], "-"+decimal(run[1])))
+	for run := range strings.SplitSeq(string(RangesOf(changed)), ",") {
+		f = f.and("versions", run)
 	}
 	return f
 }

@@ -38,7 +38,7 @@ func valuesOf(records []*fsm.AuditRecord, action, name string) (values []string)
 
 // Each record of the story, which uses every kind of command, has the facts that the manual's table has in bold.
 func TestEveryRecordHasItsSubject(t *testing.T) {
-	page, err := os.ReadFile("../docs/audit-records.md")
+	page, err := os.ReadFile("../docs/reference/audit-records.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -63,7 +63,7 @@ func TestEveryRecordHasItsSubject(t *testing.T) {
 			continue
 		}
 		if required[r.Action] == nil {
-			t.Errorf("docs/audit-records.md names no subject of %s", r.Action)
+			t.Errorf("docs/reference/audit-records.md names no subject of %s", r.Action)
 		}
 		for _, name := range append([]string{subject.ActorName, subject.NodeName}, required[r.Action]...) {
 			if subject.Value(r.Detail, name) == "" {

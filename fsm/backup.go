@@ -114,9 +114,9 @@ func ScanBackup(r io.Reader, key func(*Key), version func(*Version)) (*BackupSum
 		case *Version:
 			versions[r.State]++
 			classes[ownClassOf(r)]++
-			version(r)
+			version(r.unshared())
 		case *Key:
-			key(r)
+			key(new(*r)) // r is overwritten by the next row
 		case *Coverage, *Tombstone, *Certificate, *Issuers, *Schedule, *Attestation, *request, *AuditRecord:
 		default:
 			return false

@@ -1,21 +1,18 @@
 package fsm
 
 import (
-	"bufio"
-	"bytes"
-	"crypto/sha256"
 	"fmt"
 	"io"
+	"iter"
 	"math"
-
-	"github.com/keycustodian/keycustodian/dkek"
+	"slices"
+	"strings"
 )
 
 // OpenBackup is [ReadBackup] for a restore that has no memory for all keys. Its state has the keys and versions that
 // a restore changes or names: those that are deleted or marked. Its counts, digest and snapshots are those of the whole
 // state. A snapshot reads the other rows from the file, and fails if that has changed.
 func OpenBackup(file io.ReaderAt) (*Backup, error) {
-	open := func() io.Reader { return io.NewSectionReader(file, 0, math.MaxInt64) }
 	named := map[KeyID]bool{}
 	skips := func(r row) bool {
 		switch r := r.(type) {
@@ -30,67 +27,69 @@ func OpenBackup(file io.ReaderAt) (*Backup, error) {
 		}
 		return r.table() == TableCoverage
 	}
-	b, err := readBackup(open(), skips)
-	if err == nil && len(named) > 0 { // keys come before their versions
-		b, err = readBackup(open(), skips)
-	}
+	b, err := readBackup(fromStart(file), skips)
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
-	b.Machine.State().rest = &backupFile{open, b.Hash}
+	f := b.fileAt(file, skips)
+	if len(named) > 0 { // keys come before their versions
+		v, err := f.read(skips)
+		if err != nil {
+			return nil, fmt.Errorf("fsm: read backup: %w", err)
+		}
+		b.Machine.view.Store(v.fromBackup())
+	}
+	b.Machine.State().rest = f
 	return b, nil
 }
 
-// backupFile has the rows of keys, versions and coverage that a view lacks.
-type backupFile struct {
-	open func() io.Reader
-	hash dkek.Hash // of its snapshot
+func fromStart(file io.ReaderAt) io.Reader { return io.NewSectionReader(file, 0, math.MaxInt64) }
+
+// fileAt returns the snapshot of a backup that was verified.
+func (s BackupStatement) fileAt(file io.ReaderAt, lacks func(row) bool) *backupFile {
+	return &backupFile{hash: s.Hash, lacks: lacks, damaged: ErrBackup, source: func(read func(io.Reader) error) error {
+		r := fromStart(file)
+		if _, err := readBackupHead(r); err != nil {
+			return err
+		}
+		return read(r)
+	}}
 }
 
-// writeRows writes the rows of a view that has only some of them. No row of those tables was added or removed.
-func (f *backupFile) writeRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) error {
-	file, hash := f.open(), sha256.New()
-	if _, err := readBackupHead(file); err != nil {
-		return err
-	}
-	s := &snapshotReader{r: bufio.NewReaderSize(io.TeeReader(file, hash), 64<<10), hash: sha256.New()}
-	h, err := s.header()
-	if err != nil {
-		return err
-	}
-	for table := Table(1); table <= lastTable; table++ {
-		for i := uint64(0); int(table) <= len(h.Counts) && i < h.Counts[table-1]; i++ {
-			encoded, err := s.chunk(MaxSnapshot)
-			if err == nil && isPacked(table) {
-				err = writeNewer(w, buffer, v, table, encoded)
-			}
-			if err != nil {
-				return err
-			}
-		}
-		if !isPacked(table) {
-			if err := writeTable(w, buffer, v, table); err != nil {
-				return err
-			}
-		}
-	}
-	if _, err := io.Copy(io.Discard, s.r); err != nil {
-		return err
-	}
-	if dkek.Hash(hash.Sum(nil)) != f.hash {
-		return fmt.Errorf("%w: it has changed since it was verified", ErrBackup)
-	}
-	return nil
-}
+// maxParts keeps the time for all parts linear in the size of the file. Each part takes a pass, because versions are
+// not stored in the order of their keys' names.
+const maxParts = 16
 
-// writeNewer writes an encoded row, or the view's row with the same key.
-func writeNewer(w *bufio.Writer, buffer *bytes.Buffer, v *View, table Table, encoded []byte) error {
-	x, _, err := decodeRow(table, encoded)
-	if err != nil {
-		return fmt.Errorf("%w: it has changed since it was verified: %v", ErrBackup, err)
+// Parts yields the keys of the verified backup in the order of their names, in views of about this many versions.
+// Such a view has only the rows about its keys. The whole file is read and compared with the signed hash before each
+// view, so views are larger if there would be more than 16. With names, there is one view, of those keys.
+func (s *BackupSummary) Parts(file io.ReaderAt, versions int, names ...string) iter.Seq2[*View, error] {
+	perKey := max(1, s.State.Count(TableVersions)/max(1, s.State.Count(TableKeys)))
+	size := max(1, len(names), versions/perKey, (s.State.Count(TableKeys)+maxParts-1)/maxParts)
+	names = slices.Sorted(slices.Values(names))
+	return func(yield func(*View, error) bool) {
+		for last, more := "", true; more; {
+			held := map[KeyID]bool{}
+			more = false
+			v, err := s.fileAt(file, nil).read(func(r row) bool {
+				switch r := r.(type) {
+				case *Key:
+					if _, named := slices.BinarySearch(names, r.Name); r.Name > last && (named || len(names) == 0) {
+						if more = len(held) == size; !more {
+							held[r.ID], last = true, strings.Clone(r.Name)
+						}
+					}
+				case *Schedule:
+					return !held[r.Key]
+				case *Issuers:
+					return false
+				}
+				id, owned := ownerOf(r)
+				return !owned || !held[id]
+			})
+			if !yield(v, err) || err != nil {
+				return
+			}
+		}
 	}
-	if newer := v.tables.find(table, byKey, x.key); newer != nil {
-		x = newer
-	}
-	return writeRecord(w, buffer, x)
 }

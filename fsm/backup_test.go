@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"maps"
+	"reflect"
 	"slices"
 	"testing"
 	"testing/iotest"
@@ -132,5 +133,24 @@ func TestAForgedBackupIsRefused(t *testing.T) {
 	at := bytes.Index(late, []byte("KCSTATE\n"))
 	if _, err := fsm.ReadBackup(bytes.NewReader(append(slices.Clone(early[:at]), late[at:]...))); !errors.Is(err, fsm.ErrBackup) {
 		t.Errorf("another state behind the head: %v", err)
+	}
+}
+
+func TestTheCallerOfScanBackupMayKeepRows(t *testing.T) {
+	l := ready(t, 1)
+	l.createKey("a")
+	l.createKey("b")
+	var keys []*fsm.Key
+	var versions []*fsm.Version
+	_, err := fsm.ScanBackup(bytes.NewReader(l.backedUp(l.nodes[0])),
+		func(k *fsm.Key) { keys = append(keys, k) }, func(v *fsm.Version) { versions = append(versions, v) })
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !reflect.DeepEqual(keys, slices.Collect(l.machine.State().Keys("", ""))) {
+		t.Error("the keys were overwritten")
+	}
+	if !reflect.DeepEqual(versions, slices.Collect(l.machine.State().AllVersions(fsm.VersionRef{}))) {
+		t.Error("the versions were overwritten")
 	}
 }

@@ -69,29 +69,6 @@ type census struct {
 	many    map[KeyID]int
 }
 
-// censusOf goes through all versions.
-func censusOf(v *View) census {
-	c, since := census{classes: map[VersionClass]int{}}, v.holdingsSince()
-	var key *Key
-	live := 0
-	for version := range v.AllVersions(VersionRef{}) {
-		if key == nil || key.ID != version.Key {
-			if key != nil {
-				c.recount(key.ID, 0, live)
-			}
-			key, live = v.keyOf(version), 0
-		}
-		if version.State.Live() {
-			live++
-		}
-		c.classes[v.classOf(key, version, since)]++
-	}
-	if key != nil {
-		c.recount(key.ID, 0, live)
-	}
-	return c
-}
-
 // after returns the census of the state that these changes have made. c is that of the state before.
 func (c census) after(changes []Change, before, after *View) census {
 	refs, members := map[VersionRef]bool{}, false
@@ -113,15 +90,27 @@ func (c census) after(changes []Change, before, after *View) census {
 	maps.Copy(classes, c.classes)
 	c.classes = classes
 	sinceBefore, sinceAfter := before.holdingsSince(), after.holdingsSince()
-	gained := map[KeyID]int{} // live versions
-	for ref := range refs {
-		gained[ref.Key] += c.add(before, ref, sinceBefore, -1)
+	gained, spare := map[KeyID]int{}, new(Version) // live versions
+	if !maps.Equal(sinceBefore, sinceAfter) {      // the holdings of a member whose device was emptied no longer count
+		maps.DeleteFunc(sinceBefore, func(id dkek.NodeID, was uint64) bool {
+			is, ok := sinceAfter[id]
+			return !ok || is != was
+		})
+		c.keepHolders(func(id dkek.NodeID) bool { _, ok := sinceBefore[id]; return ok })
 	}
-	if !maps.Equal(sinceBefore, sinceAfter) {
-		c.keepHolders(func(id dkek.NodeID) bool { since, ok := sinceAfter[id]; return ok && since == sinceBefore[id] })
-	}
+	onlyHolders := before.tables[TableKeys] == after.tables[TableKeys] &&
+		before.tables[TableVersions] == after.tables[TableVersions]
 	for ref := range refs {
-		gained[ref.Key] += c.add(after, ref, sinceAfter, 1)
+		class, ok := before.classAt(ref, spare)
+		if ok {
+			gained[ref.Key] += c.add(class.heldBy(before.holdings(ref), sinceBefore), -1)
+		}
+		if !onlyHolders {
+			class, ok = after.classAt(ref, spare)
+		}
+		if ok {
+			gained[ref.Key] += c.add(class.heldBy(after.holdings(ref), sinceAfter), 1)
+		}
 	}
 	for id, more := range gained {
 		if more != 0 {
@@ -145,17 +134,12 @@ func copiesChanged(change Change, before, after *View) (KeyID, bool) {
 	return former.ID, exists && key.Policy.Copies != former.Policy.Copies
 }
 
-// add adds n to the class that a version has in a state, if it is there. It returns n if the version is live, else 0.
-func (c *census) add(v *View, ref VersionRef, since map[dkek.NodeID]uint64, n int) int {
-	version, ok := v.Version(ref.Key, ref.N)
-	if !ok {
-		return 0
-	}
-	class := v.classOf(v.keyOf(version), version, since)
+// add adds n to a class. It returns n if its versions are live, else 0.
+func (c *census) add(class VersionClass, n int) int {
 	if c.classes[class] += n; c.classes[class] == 0 {
 		delete(c.classes, class)
 	}
-	if !version.State.Live() {
+	if !class.State.Live() {
 		return 0
 	}
 	return n
@@ -191,14 +175,6 @@ func (c *census) recount(id KeyID, before, after int) {
 	c.many = many
 }
 
-// keyOf returns the key of a version. Only in a forged snapshot is there none: it then has only an ID.
-func (v *View) keyOf(version *Version) *Key {
-	if key, ok := v.KeyByID(version.Key); ok {
-		return key
-	}
-	return &Key{ID: version.Key}
-}
-
 // holdingsSince returns [Member.holdsSince] of each member.
 func (v *View) holdingsSince() map[dkek.NodeID]uint64 {
 	since := make(map[dkek.NodeID]uint64)
@@ -217,23 +193,44 @@ func ownClassOf(v *Version) VersionClass {
 	return class
 }
 
-func (v *View) classOf(key *Key, version *Version, since map[dkek.NodeID]uint64) VersionClass {
+// classAt returns the class of a version without its holders, if the version exists.
+func (v *View) classAt(ref VersionRef, spare *Version) (VersionClass, bool) {
+	version := v.peekVersion(ref, spare)
+	if version == nil {
+		return VersionClass{}, false
+	}
+	if key, ok := v.KeyByID(ref.Key); ok {
+		return classOf(version, keyClass{key.Type, key.Policy.Copies}), true
+	}
+	return classOf(version, keyClass{}), true // only a forged snapshot has a version without a key
+}
+
+// keyClass is the part of a class that follows from the key's row.
+type keyClass struct {
+	keyType hsm.KeyType
+	copies  int
+}
+
+func classOf(version *Version, key keyClass) VersionClass {
 	class := ownClassOf(version)
-	class.Type, class.Copies = key.Type, key.Policy.Copies
+	class.Type, class.Copies = key.keyType, key.copies
 	class.DeletedByClient = version.State == Pending && version.Deleted.ByClient()
 	if deleter, ok := version.Deleted.Operator(); ok && version.State == Pending {
 		class.Deleter = deleter.Fingerprint
 	}
-	if c, ok := get[*Coverage](v, TableCoverage, version.key()); ok {
-		holders := make([]byte, 0, 3*len(dkek.NodeID{}))
-		for _, h := range c.Holds {
-			if from, ok := since[h.Node]; ok && h.Index > from {
-				holders = append(holders, h.Node[:]...)
-			}
-		}
-		class.holders = string(holders)
-	}
 	return class
+}
+
+// heldBy returns the class with the nodes of those holdings that count.
+func (c VersionClass) heldBy(holds []Holding, since map[dkek.NodeID]uint64) VersionClass {
+	holders := make([]byte, 0, 5*len(dkek.NodeID{}))
+	for _, h := range holds {
+		if from, ok := since[h.Node]; ok && h.Index > from {
+			holders = append(holders, h.Node[:]...)
+		}
+	}
+	c.holders = string(holders)
+	return c
 }
 
 // Version returns the version whose own row, or whose coverage, has changed. It returns false for other tables.

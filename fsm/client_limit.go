@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -18,6 +19,9 @@ const (
 	minutesPerDay = 24 * 60
 	everyDay      = 1<<7 - 1
 )
+
+// RightsWithLimitsSince is the first command version in which [ClientAdd] and [ClientSet] have limits.
+const RightsWithLimitsSince = 11
 
 // UseLimit restricts how often and when a client uses some keys. The state only stores it: the nodes
 // count the uses, and know the time zones.
@@ -109,33 +113,48 @@ func (b *ClientLimit) apply(t *txn) (Value, *Error) {
 	if !ok {
 		return Value{}, refuse(NotFound, "no such client")
 	}
-	if err := b.Limit.validate(); err != nil {
+	next, action := *client, "client limit"
+	if err := next.setLimits(b.Limit); err != nil {
 		return Value{}, err
 	}
-	next, action := *client, "client limit"
-	next.Limits = slices.Clone(client.Limits)
-	at, exists := slices.BinarySearchFunc(next.Limits, b.Limit.Keys, func(l UseLimit, keys string) int { return strings.Compare(l.Keys, keys) })
-	removes := b.Limit.Count == 0 && b.Limit.Hours == nil
-	switch {
-	case removes && !exists:
-		return Value{}, refuse(NotFound, "client %s has no limit on %s", client.Name, b.Limit.Keys)
-	case removes:
+	if len(next.Limits) < len(client.Limits) {
 		action = "client unlimit"
-		if next.Limits = slices.Delete(next.Limits, at, at+1); len(next.Limits) == 0 {
-			next.Limits = nil
-		}
-	case exists:
-		next.Limits[at] = b.Limit
-	case !client.reaches(&b.Limit):
-		return Value{}, refuse(BadRequest, "client %s may use no key %s, so the limit would restrict nothing", client.Name, b.Limit.Keys)
-	case len(next.Limits) >= MaxUseLimits:
-		return Value{}, refuse(TooMany, "%d limits of one client at most", MaxUseLimits)
-	default:
-		next.Limits = slices.Insert(next.Limits, at, b.Limit)
 	}
 	t.put(&next)
 	t.audit(action, client.Name, b.Limit.summary(), next.facts())
 	return Value{}, nil
+}
+
+// setLimits sets or removes each limit in turn, as [ClientLimit] describes. c must not be a row of the state yet.
+func (c *Client) setLimits(changes ...UseLimit) *Error {
+	limits := slices.Clone(c.Limits)
+	if len(changes) > 2*MaxUseLimits { // enough to replace all
+		return refuse(TooMany, "%d changes of limits at most", 2*MaxUseLimits)
+	}
+	for _, l := range changes {
+		if err := l.validate(); err != nil {
+			return err
+		}
+		at, exists := slices.BinarySearchFunc(limits, l, func(a, b UseLimit) int { return cmp.Compare(a.Keys, b.Keys) })
+		switch removes := l.Count == 0 && l.Hours == nil; {
+		case removes && !exists:
+			return refuse(NotFound, "client %s has no limit on %s", c.Name, l.Keys)
+		case removes:
+			limits = slices.Delete(limits, at, at+1)
+		case exists:
+			limits[at] = l
+		case !c.reaches(&l):
+			return refuse(BadRequest, "client %s may use no key %s, so the limit would restrict nothing",
+				c.Name, l.Keys)
+		default:
+			limits = slices.Insert(limits, at, l)
+		}
+	}
+	if len(limits) > MaxUseLimits {
+		return refuse(TooMany, "%d limits of one client at most", MaxUseLimits)
+	}
+	c.Limits = append([]UseLimit(nil), limits...) // nil if there are none
+	return nil
 }
 
 // reaches tells whether the client may use a key that the limit covers, now or when it is made.

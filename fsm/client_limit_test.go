@@ -77,3 +77,41 @@ func TestClientLimitsNeedTheirVersion(t *testing.T) {
 	}
 	l.must(l.alice, a, limit)
 }
+
+func TestRightsAndLimitsChangeTogether(t *testing.T) {
+	l := newLab(t)
+	a, id := l.initFirst(fsm.Policy{}), newPerson("app").fingerprint()
+	l.report(a, "device")
+	onA, onB := fsm.UseLimit{Keys: "a*", Count: 1, Seconds: 1}, fsm.UseLimit{Keys: "b", Count: 2, Seconds: 1}
+	add := &fsm.ClientAdd{Name: "app", Fingerprint: id, Role: fsm.RoleUser, Prefixes: []string{"a"}, Verbs: fsm.Sign}
+	add.Limits = []fsm.UseLimit{onA, onB}
+	set := func(prefix string, limits ...fsm.UseLimit) *fsm.ClientSet {
+		return &fsm.ClientSet{Fingerprint: id, Prefixes: []string{prefix}, Limits: limits}
+	}
+	for version := uint64(2); version <= 11; version++ {
+		for _, body := range []fsm.Body{add, set("b", onB)} {
+			if r := l.apply(l.as(l.alice, a, body)); r.Err == nil || r.Err.Code != fsm.UnknownKind {
+				t.Errorf("%T at version %d: %+v", body, version-1, r)
+			}
+		}
+		l.self(a, &fsm.VersionRaise{Version: version})
+	}
+	has := func(prefix string, limit fsm.UseLimit) {
+		t.Helper()
+		if c, _ := l.machine.State().Client(id); c.Prefixes[0] != prefix || len(c.Limits) != 1 || c.Limits[0] != limit {
+			t.Errorf("%+v", c)
+		}
+	}
+	l.refused(fsm.BadRequest, l.alice, a, add)
+	add.Limits = add.Limits[:1]
+	l.must(l.alice, a, add)
+	lift := fsm.UseLimit{Keys: "a*"}
+	l.refused(fsm.BadRequest, l.alice, a, set("c", lift, onB))
+	l.refused(fsm.TooMany, l.alice, a, set("c", make([]fsm.UseLimit, 2*fsm.MaxUseLimits+1)...))
+	has("a", onA)
+	if v := l.machine.State(); !set("a/", lift).Gives(v) || set("a/", onA).Gives(v) {
+		t.Error("a narrower prefix gives something if a limit is removed with it, and only then")
+	}
+	l.must(l.alice, a, set("b", lift, onB))
+	has("b", onB)
+}

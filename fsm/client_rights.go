@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -14,6 +15,23 @@ type ClientRights struct {
 	Prefixes    []string         `cbor:"4,keyasint,omitempty"`
 	Verbs       Verbs            `cbor:"5,keyasint,omitempty"`
 	Limits      []UseLimit       `cbor:"6,keyasint,omitempty"`
+	Auth        ClientAuth       `cbor:"7,keyasint,omitempty"` // since version 11, as are the following
+	Login       *LoginBinding    `cbor:"8,keyasint,omitempty"`
+	Ends        int64            `cbor:"9,keyasint,omitempty"`
+	// ValidFor is set in place of Ends if the client ends so many milliseconds after the permitted change.
+	ValidFor int64 `cbor:"10,keyasint,omitempty"`
+}
+
+// hasAuthOrEnd reports whether the rights need [ClientAuthSince]. r may be nil.
+func (r *ClientRights) hasAuthOrEnd() bool {
+	return r != nil && (r.Auth != AuthKey || r.Login != nil || r.Ends != 0 || r.ValidFor != 0)
+}
+
+func (r *ClientRights) client() *Client {
+	return &Client{
+		Fingerprint: r.Fingerprint, Name: r.Name, Role: r.Role, Prefixes: r.Prefixes, Verbs: r.Verbs, Limits: r.Limits,
+		Auth: r.Auth, Login: r.Login, Ends: r.Ends,
+	}
 }
 
 // rightsOf returns nil if there is no such client.
@@ -22,7 +40,10 @@ func (v *View) rightsOf(f dkek.Fingerprint) *ClientRights {
 	if !ok {
 		return nil
 	}
-	return &ClientRights{Fingerprint: f, Name: c.Name, Role: c.Role, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: c.Limits}
+	return &ClientRights{
+		Fingerprint: f, Name: c.Name, Role: c.Role, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: c.Limits,
+		Auth: c.Auth, Login: c.Login, Ends: c.Ends,
+	}
 }
 
 func (r *ClientRights) checkForm() *Error {
@@ -42,19 +63,25 @@ func (r *ClientRights) checkForm() *Error {
 			return err
 		}
 	}
-	return CheckName(r.Name)
+	return cmp.Or(CheckName(r.Name), checkAuth(r.Auth, r.Role, r.Fingerprint, r.Login),
+		checkEndForm(r.Ends, r.ValidFor))
 }
 
 // within tells whether a client may do nothing that it could not do before. before is nil for a new one.
 func (r *ClientRights) within(before *ClientRights) bool {
-	if before == nil || r.Name != before.Name || r.Role != before.Role {
+	if before == nil || r.Name != before.Name || r.Role != before.Role || r.Auth != before.Auth {
 		return false
 	}
-	if (&Client{Prefixes: r.Prefixes, Verbs: r.Verbs}).exceeds(&Client{Prefixes: before.Prefixes, Verbs: before.Verbs}) {
+	if r.client().exceeds(before.client()) {
 		return false
 	}
-	for _, had := range before.Limits {
-		if !slices.ContainsFunc(r.Limits, func(l UseLimit) bool { return l.within(had) }) {
+	return limitsWithin(r.Limits, before.Limits)
+}
+
+// limitsWithin reports whether each former limit is kept or made stricter.
+func limitsWithin(limits, former []UseLimit) bool {
+	for _, had := range former {
+		if !slices.ContainsFunc(limits, func(l UseLimit) bool { return l.within(had) }) {
 			return false
 		}
 	}

@@ -1,13 +1,14 @@
 package fsm
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ClientSet changes the rights of a user, at an operator's request, and keeps its limits. It first
+// ClientSet changes the rights of a user, at an operator's request, and keeps its other limits. It first
 // replaces, then removes, then adds. So it does not undo another change that came in between, unless it
 // replaces. Since version 8.
 type ClientSet struct {
@@ -19,22 +20,47 @@ type ClientSet struct {
 	AddVerbs       Verbs    `cbor:"5,keyasint,omitempty"`
 	RemovePrefixes []string `cbor:"6,keyasint,omitempty"`
 	RemoveVerbs    Verbs    `cbor:"7,keyasint,omitempty"`
+	// Limits are then set or removed, each as by [ClientLimit]. Since version 11.
+	Limits []UseLimit `cbor:"8,keyasint,omitempty"`
+	// At most one of these moves the end of a client of any role: to a log time, to so many milliseconds from now, or
+	// to never. Since version 11.
+	Ends     int64 `cbor:"9,keyasint,omitempty"`
+	ValidFor int64 `cbor:"10,keyasint,omitempty"`
+	Forever  bool  `cbor:"11,keyasint,omitempty"`
+}
+
+// MovesEnd reports whether the command sets or removes the client's end.
+func (b *ClientSet) MovesEnd() bool { return b.Ends != 0 || b.ValidFor != 0 || b.Forever }
+
+func (b *ClientSet) onlyMovesEnd() bool {
+	return b.MovesEnd() && b.Verbs|b.AddVerbs|b.RemoveVerbs == 0 &&
+		len(b.Prefixes)+len(b.AddPrefixes)+len(b.RemovePrefixes)+len(b.Limits) == 0
+}
+
+func (b *ClientSet) since() uint64 {
+	if b.MovesEnd() {
+		return ClientAuthSince
+	} else if len(b.Limits) > 0 {
+		return RightsWithLimitsSince
+	}
+	return 1
 }
 
 func (*ClientSet) Kind() Kind { return KindClientSet }
 
 // Gives tells whether the client could do anything after the command that it cannot do in this state.
-// A command that would be refused gives nothing.
+// A command that would be refused gives nothing. ValidFor counts as later than any end, since the command
+// has no time yet.
 func (b *ClientSet) Gives(v *View) bool {
-	client, next, err := b.change(v)
-	return err == nil && next.exceeds(client)
+	client, next, err := b.change(v, lastEnd)
+	return err == nil && (next.exceeds(client) || !limitsWithin(next.Limits, client.Limits))
 }
 
 func (b *ClientSet) apply(t *txn) (Value, *Error) {
 	if err := t.byOperator(); err != nil {
 		return Value{}, err
 	}
-	client, next, err := b.change(&t.View)
+	client, next, err := b.change(&t.View, t.now)
 	if err != nil {
 		return Value{}, err
 	}
@@ -47,19 +73,24 @@ func (b *ClientSet) apply(t *txn) (Value, *Error) {
 }
 
 // change returns the client as it is, and as the command leaves it.
-func (b *ClientSet) change(v *View) (client, next *Client, err *Error) {
+func (b *ClientSet) change(v *View, now int64) (client, next *Client, err *Error) {
 	client, ok := v.Client(b.Fingerprint)
 	switch {
 	case !ok:
 		return nil, nil, refuse(NotFound, "no such client")
-	case client.Role != RoleUser:
+	case client.Role != RoleUser && !b.onlyMovesEnd():
 		return nil, nil, refuse(BadRequest, "client %s is an %s: only a user has prefixes and verbs", client.Name, client.Role)
 	case max(len(b.Prefixes), len(b.AddPrefixes), len(b.RemovePrefixes)) > MaxPrefixes:
 		return nil, nil, refuse(TooMany, "%d prefixes at most", MaxPrefixes)
 	case !b.RemoveVerbs.valid(AllVerbs):
 		return nil, nil, refuse(BadRequest, "unknown verb")
+	case b.Forever && (b.Ends != 0 || b.ValidFor != 0):
+		return nil, nil, refuse(BadRequest, "want either an end or none")
 	}
 	changed := *client
+	if b.MovesEnd() {
+		changed.setEnd(now, b.Ends, b.ValidFor)
+	}
 	if len(b.Prefixes) > 0 {
 		changed.Prefixes = b.Prefixes
 	}
@@ -75,11 +106,15 @@ func (b *ClientSet) change(v *View) (client, next *Client, err *Error) {
 	changed.Prefixes = slices.Compact(slices.Sorted(slices.Values(append(kept, b.AddPrefixes...))))
 	changed.Verbs = changed.Verbs&^b.RemoveVerbs | b.AddVerbs
 	as := ClientAdd{Name: client.Name, Fingerprint: client.Fingerprint, Role: client.Role, Prefixes: changed.Prefixes, Verbs: changed.Verbs}
-	return client, &changed, as.validate()
+	as.Public, as.Ends, as.ValidFor = client.Public, b.Ends, b.ValidFor
+	return client, &changed, cmp.Or(as.validate(), changed.setLimits(b.Limits...))
 }
 
-// exceeds tells whether c has a verb or a key that former lacks.
+// exceeds tells whether c has a verb or a key that former lacks, or ends later.
 func (c *Client) exceeds(former *Client) bool {
+	if former.Ends != 0 && (c.Ends == 0 || c.Ends > former.Ends) {
+		return true
+	}
 	return c.Verbs&^former.Verbs != 0 || slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
 		return !slices.ContainsFunc(former.Prefixes, func(had string) bool { return strings.HasPrefix(prefix, had) })
 	})

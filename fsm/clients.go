@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -33,6 +34,13 @@ type Client struct {
 	Acts ClientActs `cbor:"8,keyasint,omitzero"`
 	// Public is the key of an approver, DER SubjectPublicKeyInfo. Since command version 8.
 	Public []byte `cbor:"9,keyasint,omitempty"`
+	// Auth says what Fingerprint is the hash of: a key, a token, or Login. Since command version 11.
+	Auth  ClientAuth    `cbor:"10,keyasint,omitempty"`
+	Login *LoginBinding `cbor:"11,keyasint,omitempty"`
+	// Ends is the log time from which it has no rights; 0: never. EndSet is when it got that end. Since command
+	// version 11.
+	Ends   int64 `cbor:"12,keyasint,omitempty"`
+	EndSet int64 `cbor:"13,keyasint,omitempty"`
 }
 
 func (*Client) table() Table  { return TableClients }
@@ -47,6 +55,11 @@ type ClientAdd struct {
 	Prefixes    []string         `cbor:"4,keyasint,omitempty"` // ascending
 	Verbs       Verbs            `cbor:"5,keyasint,omitempty"`
 	Public      []byte           `cbor:"6,keyasint,omitempty"` // of an approver; since version 8
+	Limits      []UseLimit       `cbor:"7,keyasint,omitempty"` // since version 11, as are the following
+	Auth        ClientAuth       `cbor:"8,keyasint,omitempty"`
+	Login       *LoginBinding    `cbor:"9,keyasint,omitempty"`
+	Ends        int64            `cbor:"10,keyasint,omitempty"` // log time
+	ValidFor    int64            `cbor:"11,keyasint,omitempty"` // in place of Ends: milliseconds from now
 }
 
 func (*ClientAdd) Kind() Kind { return KindClientAdd }
@@ -57,6 +70,9 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	}
 	if err := b.validate(); err != nil {
 		return Value{}, err
+	}
+	if c, ok := t.Client(b.Fingerprint); ok && c.Auth != AuthKey {
+		return Value{}, refuse(Exists, "client %s has the same %s", c.Name, c.Auth)
 	}
 	if err := t.identityFree(b.Fingerprint); err != nil {
 		return Value{}, err
@@ -71,7 +87,14 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	}
 	acts := ClientActs{Added: t.act(), Granted: t.act()}
 	client := &Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs, Index: t.index, Acts: acts}
-	client.Public = b.Public
+	client.Public, client.Auth, client.Login = b.Public, b.Auth, b.Login
+	client.setEnd(t.now, b.Ends, b.ValidFor)
+	if client.Ended(t.now) {
+		return Value{}, refuse(BadRequest, "the client's end, %s, has passed", instant(client.Ends))
+	}
+	if err := client.setLimits(b.Limits...); err != nil {
+		return Value{}, err
+	}
 	t.put(client)
 	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.facts())
 	return Value{}, nil
@@ -83,6 +106,9 @@ func (b *ClientAdd) validate() *Error {
 	}
 	if b.Fingerprint == (dkek.Fingerprint{}) {
 		return refuse(BadRequest, "client without a fingerprint")
+	}
+	if err := cmp.Or(checkAuth(b.Auth, b.Role, b.Fingerprint, b.Login), checkEndForm(b.Ends, b.ValidFor)); err != nil {
+		return err
 	}
 	switch {
 	case len(b.Public) > 0:

@@ -31,14 +31,19 @@ func compareNodes(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) }
 // holdsSince is the place in the log after which a member's holdings count.
 func (m *Member) holdsSince() uint64 { return max(m.Added, m.Emptied) }
 
+// holdings returns all holdings in a version's row.
+func (v *View) holdings(ref VersionRef) []Holding {
+	if c, ok := get[*Coverage](v, TableCoverage, versionKey(ref.Key, ref.N)); ok {
+		return c.Holds
+	}
+	return nil
+}
+
 // counting returns the holdings of a version that count.
 func (v *View) counting(id KeyID, n uint64) []Holding {
-	c, ok := get[*Coverage](v, TableCoverage, versionKey(id, n))
-	if !ok {
-		return nil
-	}
-	holds := make([]Holding, 0, len(c.Holds)+1) // room for the one that cover adds
-	for _, h := range c.Holds {
+	all := v.holdings(VersionRef{Key: id, N: n})
+	holds := make([]Holding, 0, len(all)+1) // room for the one that cover adds
+	for _, h := range all {
 		if m, ok := v.Member(h.Node); ok && h.Index > m.holdsSince() {
 			holds = append(holds, h)
 		}
@@ -105,21 +110,28 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 	if err := t.bySelf(b.Node); err != nil {
 		return Value{}, err
 	}
-	if err := checkItems(slices.Concat(b.Add, b.Drop)); err != nil {
+	refs := slices.Concat(b.Add, b.Drop)
+	if err := checkItems(refs); err != nil {
 		return Value{}, err
 	}
 	if err := t.checkDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
-	for _, ref := range slices.Concat(b.Add, b.Drop) {
-		if _, ok := t.Version(ref.Key, ref.N); !ok {
+	live, spare := make([]VersionRef, 0, len(b.Add)), new(Version)
+	for i, ref := range refs {
+		version := t.peekVersion(ref, spare)
+		if version == nil {
 			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
-	}
-	for _, ref := range b.Add {
-		if v, ok := t.Version(ref.Key, ref.N); ok && v.State.Live() {
-			t.cover(ref, b.Node)
+		if i < len(b.Add) && version.State.Live() {
+			live = append(live, ref)
 		}
+	}
+	if t.trial {
+		return Value{}, nil
+	}
+	for _, ref := range live {
+		t.cover(ref, b.Node)
 	}
 	for _, ref := range b.Drop {
 		t.uncover(ref, b.Node)

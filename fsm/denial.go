@@ -100,7 +100,7 @@ func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
 	rule := t.RuleOf(o)
 	signers := set.Operators
 	if rule.Demands() {
-		signers = slices.Concat(signers, t.Approvers(rule.Rule, set))
+		signers = slices.Concat(signers, t.ApproversAt(rule.Rule, set, t.now))
 	}
 	if barsVeto := o.Kind.row().barsVeto; barsVeto == nil || !barsVeto(t, o, by) {
 		return false

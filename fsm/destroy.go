@@ -63,6 +63,20 @@ type KeyDelete struct {
 	Version uint64 `cbor:"2,keyasint,omitempty"`
 	// After is the wait in milliseconds, 1 or more; 0 means the policy's.
 	After int64 `cbor:"3,keyasint,omitempty"`
+	// Ranges, instead of Version, are versions that exist and are not the newest. Those that are deleted
+	// already stay as they are. Since version 11.
+	Ranges VersionRanges `cbor:"4,keyasint,omitempty"`
+}
+
+func (b *KeyDelete) since() uint64 { return b.Ranges.since() }
+
+// Use returns what a caller must be permitted for this deletion.
+func (b *KeyDelete) Use(key *Key, by dkek.Fingerprint) *KeyUse {
+	u := key.Change(ActionDelete, b.Version, b.After, by)
+	if b.Ranges != "" {
+		u.Ranges, u.Newest = b.Ranges, 0
+	}
+	return u
 }
 
 func (*KeyDelete) Kind() Kind { return KindKeyDelete }
@@ -79,8 +93,11 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	if wait == 0 {
 		wait = t.cluster().Policy.DeleteTime().Milliseconds()
 	}
+	if err := t.checkDeletable(key, b.Ranges); err != nil {
+		return Value{}, err
+	}
 	act := t.act()
-	_, err = t.changeVersions(key, b.Version, func(v *Version) bool {
+	err = t.changeRanges(key, b.Version, b.Ranges, "left to delete", func(v *Version) bool {
 		if v.State != Enabled && v.State != Disabled {
 			return false
 		}
@@ -91,19 +108,22 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.takeApproval(key, ActionDelete, b.Version, b.After); err != nil {
+	if err := t.takeApproval(b.Use(key, t.who())); err != nil {
 		return Value{}, err
 	}
-	t.audit("key delete", versionName(b.Name, b.Version), fmt.Sprintf("after %d ms", wait),
+	t.audit("key delete", b.Ranges.of(b.Name, b.Version), fmt.Sprintf("after %d ms", wait),
 		t.changedVersions(key).and("wait_ms", decimal(wait)).and("due", instant(t.now+wait)).and("reason", t.reason))
 	return Value{}, nil
 }
 
 // KeyUndelete takes a deletion back.
 type KeyUndelete struct {
-	Name    string `cbor:"1,keyasint"`
-	Version uint64 `cbor:"2,keyasint,omitempty"`
+	Name    string        `cbor:"1,keyasint"`
+	Version uint64        `cbor:"2,keyasint,omitempty"`
+	Ranges  VersionRanges `cbor:"3,keyasint,omitempty"` // instead of Version; since version 11
 }
+
+func (b *KeyUndelete) since() uint64 { return b.Ranges.since() }
 
 func (*KeyUndelete) Kind() Kind { return KindKeyUndelete }
 
@@ -112,7 +132,7 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	_, err = t.changeVersions(key, b.Version, func(v *Version) bool {
+	err = t.changeRanges(key, b.Version, b.Ranges, "pending deletion", func(v *Version) bool {
 		if v.State != Pending {
 			return false
 		}
@@ -122,7 +142,7 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	t.audit("key undelete", versionName(b.Name, b.Version), "", t.changedVersions(key))
+	t.audit("key undelete", b.Ranges.of(b.Name, b.Version), "", t.changedVersions(key))
 	return Value{}, nil
 }
 

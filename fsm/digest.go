@@ -47,20 +47,13 @@ func hashRow(r row, scratch *bytes.Buffer) dkek.Hash {
 	return sha256.Sum256(scratch.Bytes())
 }
 
-// hashEncoded is hashRow for a row that is already encoded, and is not a request.
-func hashEncoded(table Table, encoded []byte, scratch *bytes.Buffer) dkek.Hash {
-	beginRow(table, scratch)
-	scratch.Write(encoded)
-	return sha256.Sum256(scratch.Bytes())
-}
-
 // hash is hashRow for a record.
-func (x *record) hash(table Table, scratch *bytes.Buffer) dkek.Hash {
+func (x record) hash(table Table, scratch *bytes.Buffer) dkek.Hash {
 	if x.row != nil {
 		return hashRow(x.row, scratch)
 	}
 	beginRow(table, scratch)
-	scratch.WriteString(x.packed)
+	scratch.Write(x.packed)
 	return sha256.Sum256(scratch.Bytes())
 }
 

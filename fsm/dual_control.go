@@ -45,7 +45,7 @@ func (t *txn) permitsNeeded() (needed []*Permit) {
 		case change.Table == TableClients:
 			f := dkek.Fingerprint(change.Key)
 			if had, has := t.before.rightsOf(f), t.rightsOf(f); has != nil && !has.within(had) {
-				needed = append(needed, &Permit{By: by, Client: has, Before: had})
+				needed = append(needed, &Permit{By: by, Client: has.askedAs(t.command.Body), Before: had})
 			}
 		case change.Table == TableTokens:
 			if token, ok := t.Token(dkek.Fingerprint(change.Key)); ok {
@@ -63,7 +63,7 @@ func (t *txn) permitsNeeded() (needed []*Permit) {
 	}
 	if b, ok := body.(*KeyDelete); ok && b.After != 0 && b.After < t.cluster().Policy.DeleteTime().Milliseconds() {
 		key, _ := t.Key(b.Name)
-		needed = append(needed, &Permit{By: by, Delete: key.Change(ActionDelete, b.Version, b.After, by)})
+		needed = append(needed, &Permit{By: by, Delete: b.Use(key, by)})
 	}
 	if b, ok := body.(*MemberRemove); ok && b.AcceptLoss {
 		m, _ := t.before.Member(b.Node)

@@ -54,6 +54,7 @@ func TestDualControlGuardsWhatGivesOrDestroys(t *testing.T) {
 		"auditor":         {&fsm.ClientAdd{Name: "new", Fingerprint: newPerson("new").fingerprint(), Role: fsm.RoleAuditor}, true},
 		"another verb":    {&fsm.ClientSet{Fingerprint: app, AddVerbs: fsm.Decrypt}, true},
 		"wider prefix":    {&fsm.ClientSet{Fingerprint: app, Prefixes: []string{""}}, true},
+		"set, no limit":   {&fsm.ClientSet{Fingerprint: app, Limits: []fsm.UseLimit{{Keys: "*"}}}, true},
 		"no limit":        {appLimit(0, 0, nil), true},
 		"more uses":       {appLimit(6, 60, nights(3, 22, 6, "UTC")), true},
 		"another period":  {appLimit(5, 61, nights(3, 22, 6, "UTC")), true},

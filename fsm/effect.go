@@ -31,7 +31,7 @@ var (
 		name: "approved change", actions: []string{"operator add", "operator remove", "policy change", "key rule", "key set"},
 		advice: "ask those who approved it, and change it back",
 	}
-	removedMember = &effect{name: "removed member", actions: []string{"member remove"}, advice: "add a node, see docs/add-node.md"}
+	removedMember = &effect{name: "removed member", actions: []string{"member remove"}, advice: "add a node, see docs/tasks/members.md#add-a-node"}
 	retiredDevice = &effect{name: "retired device", actions: []string{"device erased", "device lost"}, advice: "check yourself what became of it"}
 
 	removedClient = &effect{name: "removed client", actions: []string{"client remove"}, advice: "nodectl client add", lasts: lacksClient, replaced: true}
@@ -58,7 +58,7 @@ var (
 		name: "labels", actions: []string{"key labels"}, advice: "check them with nodectl key show", lasts: hasVersion(Enabled, Disabled),
 	}
 	keyCertificate = &effect{
-		name: "certificate", actions: []string{"key certificate", "key certificate remove"}, advice: "store the right one, see docs/certificates.md",
+		name: "certificate", actions: []string{"key certificate", "key certificate remove"}, advice: "store the right one, see docs/tasks/keys.md#certificates",
 		lasts: hasVersion(Enabled, Disabled), replaced: true,
 	}
 	keyAttestation = &effect{
@@ -110,7 +110,7 @@ func isPendingForClient(v *View, r *AuditRecord) bool {
 	})
 }
 
-// anyVersion reports whether the version NAME@N passes a test, or any version of the key NAME.
+// anyVersion reports whether the version NAME@N passes a test, or any version of NAME or NAME@RANGES.
 func (v *View) anyVersion(target string, test func(*Version) bool) bool {
 	name, number, _ := strings.Cut(target, "@")
 	key, ok := v.Key(name)
@@ -122,7 +122,7 @@ func (v *View) anyVersion(target string, test func(*Version) bool) bool {
 		return ok && test(version)
 	}
 	for version := range v.Versions(key.ID) {
-		if test(version) {
+		if (number == "" || VersionRanges(number).Has(version.N)) && test(version) {
 			return true
 		}
 	}

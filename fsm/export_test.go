@@ -40,24 +40,25 @@ func PolicyFacts() int { return len(Policy{}.facts()) }
 
 // CheckDerived compares the lists and the census of a state with those that its rows give when they are read anew.
 func CheckDerived(v *View) error {
-	t := newTxn(emptyView(), 0, Command{})
+	listed, counter := map[string]string{}, newCensusBuilder()
 	for table := Table(1); table <= lastTable; table++ {
 		if table != TableRequests && table != TableAudit {
-			for x := range v.tables.from(table, byKey, "") {
-				t.insert(x, x.of(table), dkek.Hash{})
+			for r := range each[row](v, table, byKey, "") {
+				counter.read(r)
+				for _, entry := range entriesOf(r) {
+					listed[entry] = r.key()
+				}
 			}
 		}
 	}
-	entries := func(v *View) (all []record) {
-		for x := range v.tables.from(tableLists, byKey, "") {
-			all = append(all, *x)
-		}
-		return all
+	got := map[string]string{}
+	for entry, x := range v.tables.from(tableLists, byKey, "") {
+		got[string(entry)] = string(x.packed)
 	}
-	if got, want := entries(v), entries(&t.View); !slices.Equal(got, want) {
-		return fmt.Errorf("the lists have %q, want %q", got, want)
+	if !maps.Equal(got, listed) {
+		return fmt.Errorf("the lists have %q, want %q", got, listed)
 	}
-	if got, want := v.census, censusOf(v); got.keys != want.keys || !maps.Equal(got.classes, want.classes) || !maps.Equal(got.many, want.many) {
+	if got, want := v.census, counter.finish(); got.keys != want.keys || !maps.Equal(got.classes, want.classes) || !maps.Equal(got.many, want.many) {
 		return fmt.Errorf("the census is %+v, want %+v", got, want)
 	}
 	return nil

@@ -40,6 +40,18 @@ func TestFormatIsWrittenDown(t *testing.T) {
 	}
 }
 
+func TestTheManualListsEveryCeremonyKind(t *testing.T) {
+	text, err := os.ReadFile("../docs/design/design.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, kind := range fsm.CeremonyKinds() {
+		if !strings.Contains(string(text), "\n| "+kind.String()+" | ") {
+			t.Errorf("docs/design/design.md has no row for the ceremony %s", kind)
+		}
+	}
+}
+
 func appendTypes(order []reflect.Type, typ reflect.Type, seen map[reflect.Type]bool) []reflect.Type {
 	switch typ.Kind() {
 	case reflect.Pointer, reflect.Slice:
@@ -90,6 +102,8 @@ func wireType(typ reflect.Type) string {
 		return "text"
 	case reflect.Array:
 		return fmt.Sprintf("bytes(%d)", typ.Len())
+	case reflect.Map:
+		return "{" + wireType(typ.Key()) + ": " + wireType(typ.Elem()) + "}"
 	case reflect.Pointer:
 		return wireType(typ.Elem())
 	case reflect.Slice:

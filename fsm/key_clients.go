@@ -17,15 +17,17 @@ func IsNotNamed(err *Error) bool {
 }
 
 // Admits reports whether a key's policy lets a caller use the key. The caller also needs the right to do so.
+// A key that names its clients admits no login, even a named one: any member can make a session for it.
 func (v *View) Admits(p KeyPolicy, who dkek.Fingerprint) bool {
-	return len(p.Clients) == 0 || v.named(p.Clients, who)
+	return len(p.Clients) == 0 || v.named(p.Clients, who) && v.AuthOf(who) != AuthLogin
 }
 
 // AbsentClients returns those of these fingerprints that belong to no user, operator or member.
+// A login counts as absent.
 func (v *View) AbsentClients(named []dkek.Fingerprint) []dkek.Fingerprint {
 	return slices.DeleteFunc(slices.Clone(named), func(f dkek.Fingerprint) bool {
 		if client, ok := v.Client(f); ok && client.Role == RoleUser {
-			return true
+			return client.Auth != AuthLogin
 		}
 		for m := range v.Members() {
 			if v.named([]dkek.Fingerprint{f}, m.Fingerprint) {
@@ -42,7 +44,7 @@ func (v *View) NamedClients() (named []dkek.Fingerprint) {
 	for from, more := listNamed, true; more; {
 		more = false
 		for entry := range v.tables.from(tableLists, byKey, from) {
-			if rest, ok := strings.CutPrefix(entry.key, listNamed); ok {
+			if rest, ok := strings.CutPrefix(string(entry), listNamed); ok {
 				client := dkek.Fingerprint([]byte(rest))
 				named = append(named, client)
 				from, more = namedList(client)+"\xff", true // after every name

@@ -49,6 +49,9 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	if err := t.notAborted(); err != nil {
 		return Value{}, err
 	}
+	if t.trial && t.command.Body == b && b.RotateEvery == 0 { // an import or a schedule goes on with these rows
+		return Value{Number: 1}, nil
+	}
 	key := &Key{
 		ID: KeyID(t.command.Request), Name: b.Name, Type: b.Type, Usage: b.Usage, Labels: b.Labels,
 		Policy: b.Policy, Legacy: b.Legacy, Created: t.now, Newest: 1,
@@ -192,7 +195,7 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !b.Disable {
-		if err := t.takeApproval(key, ActionEnable, b.Version, 0); err != nil {
+		if err := t.takeApproval(key.Change(ActionEnable, b.Version, 0, t.who())); err != nil {
 			return Value{}, err
 		}
 	}

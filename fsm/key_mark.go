@@ -59,7 +59,7 @@ func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
 	if err != nil {
 		return err
 	}
-	if err := t.takeApproval(key, ActionEnable, b.Change.Version, 0); err != nil {
+	if err := t.takeApproval(key.Change(ActionEnable, b.Change.Version, 0, t.who())); err != nil {
 		return err
 	}
 	t.audit("key enable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark, t.changedVersions(key).and("mark", b.Mark))

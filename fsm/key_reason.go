@@ -9,6 +9,13 @@ type KeyReasoned struct {
 
 func (*KeyReasoned) Kind() Kind { return KindKeyReasoned }
 
+func (b *KeyReasoned) since() uint64 {
+	if b.Delete != nil {
+		return b.Delete.since()
+	}
+	return 1
+}
+
 // Change returns the command that has the reason. It is nil unless there is exactly one.
 func (b *KeyReasoned) Change() Body {
 	switch {

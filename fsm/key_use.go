@@ -58,6 +58,8 @@ type KeyUse struct {
 	After int64 `cbor:"9,keyasint,omitempty"`
 	// Newest, if N is 0, is the key's newest version. After a rotation the approval permits nothing.
 	Newest uint64 `cbor:"10,keyasint,omitempty"`
+	// Ranges, to delete, are those of [KeyDelete]. N and Newest are 0 then. Since version 11.
+	Ranges VersionRanges `cbor:"11,keyasint,omitempty"`
 }
 
 // UseInput identifies the input of one use of a key.
@@ -86,7 +88,7 @@ func (m *Material) Fingerprint() dkek.Fingerprint {
 // Covers reports whether an approval of u permits what is asked for.
 func (u *KeyUse) Covers(asked *KeyUse) bool {
 	same := u.Key == asked.Key && u.Name == asked.Name && u.N == asked.N && u.Newest == asked.Newest && u.Material == asked.Material &&
-		u.Action == asked.Action && u.By == asked.By && u.After == asked.After
+		u.Action == asked.Action && u.By == asked.By && u.After == asked.After && u.Ranges == asked.Ranges
 	if u.Input == nil || asked.Input == nil {
 		return same && u.Input == nil
 	}
@@ -98,6 +100,9 @@ func (u *KeyUse) Equal(other *KeyUse) bool {
 	return u.Covers(other) && other.Covers(u) && u.Count == other.Count
 }
 
+// Ref returns NAME, NAME@VERSION or NAME@RANGES.
+func (u *KeyUse) Ref() string { return u.Ranges.of(u.Name, u.N) }
+
 // Uses is how many different inputs an approval permits.
 func (u *KeyUse) Uses() int { return max(u.Count, 1) }
 
@@ -105,6 +110,11 @@ func (u *KeyUse) Uses() int { return max(u.Count, 1) }
 const maxDigest = 64
 
 func (u *KeyUse) checkForm() *Error {
+	if u.Ranges != "" {
+		if _, err := u.Ranges.parse(); err != nil || u.Action != ActionDelete || u.N != 0 || u.Newest != 0 {
+			return refuse(BadRequest, "ranges belong to a deletion, instead of a version")
+		}
+	}
 	switch verb := u.Action.Verb(); {
 	case verb == 0:
 		return refuse(BadRequest, "unknown action %.40q", u.Action)
@@ -219,17 +229,16 @@ func (k *Key) Change(action KeyAction, n uint64, after int64, by dkek.Fingerprin
 
 // takeApproval refuses to enable or delete a key whose rule demands approvals, unless a ceremony
 // permits the caller just that. It ends that ceremony.
-func (t *txn) takeApproval(key *Key, action KeyAction, n uint64, after int64) *Error {
-	rule := t.Rule(key.Name)
+func (t *txn) takeApproval(asked *KeyUse) *Error {
+	rule := t.Rule(asked.Name)
 	if !rule.Demands() {
 		return nil
 	}
-	asked := key.Change(action, n, after, t.who())
 	for _, c := range t.openCeremonies() {
 		if o, err := parseOpen(c.Open); err == nil && o.Use != nil && c.Live(t.now) && o.Use.Covers(asked) {
 			t.closeCeremony(c, OutcomeSuccess, "")
 			return nil
 		}
 	}
-	return refuse(Unapproved, "to %s key %s needs the approval of %s", action, key.Name, rule.Rule)
+	return refuse(Unapproved, "to %s key %s needs the approval of %s", asked.Action, asked.Name, rule.Rule)
 }

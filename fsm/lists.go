@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"iter"
 	"slices"
@@ -12,7 +13,7 @@ import (
 // A list has those rows of a table that meet a condition, so that nobody goes through the whole table
 // for them. Lists follow from the rows, and are in no snapshot or digest.
 //
-// All lists are one tree. An entry's key begins with the name of its list, and its second key is the key of the row.
+// All lists are one tree. An entry's key begins with the name of its list, and its value is the key of the row.
 const tableLists Table = 0
 
 // The names of the lists, or their first byte.
@@ -84,23 +85,22 @@ func (t *txn) relist(key string, former, next row) {
 	if slices.Equal(before, after) {
 		return
 	}
-	lists := t.writable(tableLists)
 	for _, entry := range before {
-		lists.remove(tableLists, &record{key: entry})
+		t.tables.remove(tableLists, byKey, entry)
 	}
 	for _, entry := range after {
-		lists.put(tableLists, &record{key: entry, second: within(entry, key)})
+		t.tables.put(tableLists, byKey, entry, record{packed: []byte(key)})
 	}
 }
 
 // inList yields the rows of a list, from a place in it on.
 func inList[T row](v *View, table Table, list, from string) iter.Seq[T] {
 	return func(yield func(T) bool) {
-		for entry := range v.tables.from(tableLists, byKey, list+from) {
-			if !strings.HasPrefix(entry.key, list) {
+		for entry, x := range v.tables.from(tableLists, byKey, list+from) {
+			if !bytes.HasPrefix(entry, []byte(list)) {
 				return
 			}
-			if r, ok := get[T](v, table, entry.second); ok && !yield(r) {
+			if r, ok := get[T](v, table, string(x.packed)); ok && !yield(r) {
 				return
 			}
 		}

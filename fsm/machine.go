@@ -164,6 +164,7 @@ func Validate(v *View, c Command) error {
 		return refuse(BadRequest, "command without a body")
 	}
 	t := newTxn(v, v.Index()+1, c)
+	t.trial = !v.DualControl() // which checks what a command has written
 	if _, repeated := t.repeated(); repeated {
 		return nil // the log will answer it again
 	}

@@ -95,7 +95,10 @@ func (o *Open) since() uint64 {
 	need(ApproversSince, o.Change != nil && o.Change.Rule.since() == ApproversSince)
 	need(RekeySince, o.Plan != nil && o.Plan.Former != nil || o.Escrow != nil && o.Escrow.Plan.Former != nil)
 	need(RekeySince, o.Retire != dkek.KCV{})
+	need(RangesSince, o.Use != nil && o.Use.Ranges != "")
+	need(RangesSince, o.Permit != nil && o.Permit.Delete != nil && o.Permit.Delete.Ranges != "")
 	need(AcceptLossSince, o.Permit != nil && o.Permit.Remove != nil)
+	need(ClientAuthSince, o.Permit != nil && (o.Permit.Client.hasAuthOrEnd() || o.Permit.Before.hasAuthOrEnd()))
 	return version
 }
 

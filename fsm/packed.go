@@ -1,50 +1,59 @@
 package fsm
 
 import (
+	"bytes"
 	"math"
+	"slices"
 	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// unpack decodes a row of the tables that have a row for each key, ten times as fast as unmarshal. The
-// state keeps the rows that it accepts as their encoding: see DESIGN.md.
+// unpack decodes a row of the large tables, ten times as fast as unmarshal. The state keeps the rows that it
+// accepts as their encoding: see DESIGN.md.
 //
-// It accepts only what unmarshal accepts, and gives the same row. It returns nil for everything else,
+// It accepts only what unmarshal accepts, and gives the same row. It returns false for everything else,
 // also for fields that few rows have. So a new field needs no change here.
-func unpack(table Table, encoded string) (r row) {
-	u := unpacker{rest: encoded}
-	switch table {
-	case TableKeys:
-		r = u.key()
-	case TableVersions:
-		r = u.version()
-	case TableCoverage:
-		r = u.coverage()
+//
+// It overwrites into, and reuses its memory where it can. Strings never share memory with encoded.
+func unpack(encoded []byte, into row, mode bytesMode) bool {
+	u := unpacker{data: encoded, mode: mode}
+	switch r := into.(type) {
+	case *Key:
+		u.key(r)
+	case *Version:
+		u.version(r)
+	case *Coverage:
+		u.coverage(r)
+	case *request:
+		u.request(r)
+	default:
+		return false
 	}
-	if u.failed || u.rest != "" {
-		return nil
-	}
-	return r
+	return !u.failed && u.at == len(encoded)
 }
 
-// isPacked reports whether unpack reads rows of a table.
-func isPacked(table Table) bool {
-	return table == TableKeys || table == TableVersions || table == TableCoverage
-}
+// bytesMode says whether the byte slices of a row are copies, or parts of its encoding.
+type bytesMode bool
 
-func (u *unpacker) key() *Key {
-	k, f := new(Key), u.fields()
+const (
+	copyBytes  bytesMode = false
+	shareBytes bytesMode = true
+)
+
+func (u *unpacker) key(k *Key) {
+	*k = Key{Type: k.Type}
+	f := u.fields()
 	u.need(&f, 1).array(k.ID[:])
-	k.Name = u.need(&f, 2).text()
-	k.Type = hsm.KeyType(u.need(&f, 3).text())
+	u.need(&f, 2).text(&k.Name)
+	u.need(&f, 3).text((*string)(&k.Type))
 	k.Usage = Verbs(u.need(&f, 4).number(0, math.MaxUint32))
 	if u.has(&f, 5) {
 		k.Labels = make([]Label, u.length(1))
 		for i := range k.Labels {
 			label := u.fields()
-			k.Labels[i] = Label{u.need(&label, 1).text(), u.need(&label, 2).text()}
+			u.need(&label, 1).text(&k.Labels[i].Key)
+			u.need(&label, 2).text(&k.Labels[i].Value)
 			u.end(label)
 		}
 	}
@@ -65,11 +74,11 @@ func (u *unpacker) key() *Key {
 		k.Reserved = u.number(1, math.MaxUint64)
 	}
 	u.end(f)
-	return k
 }
 
-func (u *unpacker) version() *Version {
-	v, f := new(Version), u.fields()
+func (u *unpacker) version(v *Version) {
+	*v = Version{Material: Material{BlobKind: v.Material.BlobKind, Serial: v.Material.Serial}}
+	f := u.fields()
 	u.need(&f, 1).array(v.Key[:])
 	v.N = u.need(&f, 2).number(0, math.MaxUint64)
 	v.State = VersionState(u.need(&f, 3).number(0, math.MaxUint8))
@@ -96,26 +105,42 @@ func (u *unpacker) version() *Version {
 		u.want(v.Born != dkek.KCV{})
 	}
 	u.end(f)
-	return v
+}
+
+// unshared returns a copy of a version that was unpacked with shareBytes, for a caller that may keep it.
+func (v *Version) unshared() *Version {
+	own := *v
+	m := &own.Material
+	m.Public, m.Blob, m.Check = bytes.Clone(m.Public), bytes.Clone(m.Blob), bytes.Clone(m.Check)
+	if v.Imported != nil {
+		own.Imported = new(*v.Imported)
+		own.Imported.Mark, own.Imported.Wrapped = bytes.Clone(v.Imported.Mark), bytes.Clone(v.Imported.Wrapped)
+	}
+	if v.Former != nil {
+		own.Former = new(*v.Former)
+		own.Former.Blob = bytes.Clone(v.Former.Blob)
+	}
+	return &own
 }
 
 func (u *unpacker) material(m *Material) {
 	f := u.fields()
 	m.Public, m.Blob = u.optionalBytes(&f, 1), u.optionalBytes(&f, 2)
-	m.BlobKind = u.need(&f, 3).text()
+	u.need(&f, 3).text(&m.BlobKind)
 	m.Check = u.optionalBytes(&f, 4)
 	u.need(&f, 5).array(m.KCV[:])
 	u.need(&f, 6).array(m.Maker[:])
-	m.Serial = u.need(&f, 7).text()
+	u.need(&f, 7).text(&m.Serial)
 	m.Incarnation = u.need(&f, 8).number(0, math.MaxUint64)
 	u.end(f)
 }
 
-func (u *unpacker) coverage() *Coverage {
-	c, f := new(Coverage), u.fields()
+func (u *unpacker) coverage(c *Coverage) {
+	f := u.fields()
 	u.need(&f, 1).array(c.Key[:])
 	c.N = u.need(&f, 2).number(0, math.MaxUint64)
-	c.Holds = make([]Holding, u.need(&f, 3).length(0))
+	n := int(u.need(&f, 3).length(1))
+	c.Holds = slices.Grow(c.Holds[:0], n)[:n]
 	for i := range c.Holds {
 		holding := u.fields()
 		u.need(&holding, 1).array(c.Holds[i].Node[:])
@@ -123,12 +148,28 @@ func (u *unpacker) coverage() *Coverage {
 		u.end(holding)
 	}
 	u.end(f)
-	return c
+}
+
+// request reads no refusal, since the hash of one is not that of its encoding.
+func (u *unpacker) request(r *request) {
+	*r = request{}
+	f := u.fields()
+	u.need(&f, 1).array(r.ID[:])
+	r.Index = u.need(&f, 2).number(0, math.MaxUint64)
+	u.need(&f, 3).array(r.Content[:])
+	value := u.need(&f, 6).fields()
+	if u.has(&value, 1) {
+		r.Value.Number = u.number(1, math.MaxUint64)
+	}
+	u.end(value)
+	u.end(f)
 }
 
 // unpacker reads CBOR in core deterministic form (RFC 8949, 4.2.1). After a failure its results mean nothing.
 type unpacker struct {
-	rest   string
+	data   []byte
+	at     int
+	mode   bytesMode
 	failed bool
 }
 
@@ -143,28 +184,30 @@ const (
 
 func (u *unpacker) want(ok bool) {
 	if !ok {
-		u.rest, u.failed = "", true
+		u.at, u.failed = len(u.data), true
 	}
 }
 
-func (u *unpacker) take(n uint64) (s string) {
-	if u.want(n <= uint64(len(u.rest))); !u.failed {
-		s, u.rest = u.rest[:n], u.rest[n:]
+func (u *unpacker) take(n uint64) []byte {
+	if n > uint64(len(u.data)-u.at) {
+		u.want(false)
+		return nil
 	}
-	return s
+	u.at += int(n)
+	return u.data[u.at-int(n) : u.at]
 }
 
 // head reads the number with which an item begins. It must have its shortest form.
 func (u *unpacker) head(major byte) (n uint64) {
 	first := u.take(1)
-	if u.want(first != "" && first[0]>>5 == major && first[0]&31 <= 27); u.failed {
+	if u.want(first != nil && first[0]>>5 == major && first[0]&31 <= 27); u.failed {
 		return 0
 	}
 	if first[0]&31 < 24 {
 		return uint64(first[0] & 31)
 	}
 	size := uint64(1) << (first[0]&31 - 24)
-	for _, b := range []byte(u.take(size)) {
+	for _, b := range u.take(size) {
 		n = n<<8 | uint64(b)
 	}
 	u.want(n >= 24 && n>>(size/2*8) != 0)
@@ -186,10 +229,11 @@ func (u *unpacker) length(least uint64) uint64 {
 	return n
 }
 
-func (u *unpacker) text() string {
+func (u *unpacker) text(to *string) {
 	s := u.take(u.head(cborText))
-	u.want(utf8.ValidString(s))
-	return s
+	if u.want(utf8.Valid(s)); *to != string(s) {
+		*to = string(s)
+	}
 }
 
 func (u *unpacker) array(to []byte) {
@@ -203,8 +247,10 @@ func (u *unpacker) optionalBytes(f *fieldsLeft, field byte) []byte {
 		return nil
 	}
 	s := u.take(u.head(cborBytes))
-	u.want(s != "")
-	return []byte(s)
+	if u.want(len(s) > 0); u.mode == shareBytes {
+		return s
+	}
+	return bytes.Clone(s)
 }
 
 // fieldsLeft is how many fields of a map are not read yet.
@@ -214,10 +260,10 @@ func (u *unpacker) fields() fieldsLeft { return fieldsLeft(u.head(cborMap)) }
 
 // has reads the number of a field, which is below 24, if that field comes next.
 func (u *unpacker) has(f *fieldsLeft, field byte) bool {
-	if *f == 0 || u.rest == "" || u.rest[0] != field {
+	if *f == 0 || u.at == len(u.data) || u.data[u.at] != field {
 		return false
 	}
-	*f, u.rest = *f-1, u.rest[1:]
+	*f, u.at = *f-1, u.at+1
 	return true
 }
 

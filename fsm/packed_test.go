@@ -19,6 +19,10 @@ func usualRows() []row {
 		&Version{Key: KeyID{1}, N: 1, State: Enabled, Request: RequestID{4}, Created: 1 << 32, Material: material},
 		&Version{N: 255, State: Disabled, Material: Material{Check: []byte{5}}, Imported: &Imported{dkek.Hash{6}, []byte{7}, []byte{8}}},
 		&Coverage{Key: KeyID{1}, N: 23, Holds: []Holding{{dkek.NodeID{1}, 1<<32 - 1}, {dkek.NodeID{2}, 1<<64 - 1}}},
+		&Coverage{Holds: []Holding{{}}},
+		&Version{Former: &FormerBlob{KCV: dkek.KCV{1}, Blob: []byte{2}}, Born: dkek.KCV{3}},
+		&request{ID: RequestID{1}, Index: 300, Content: [8]byte{2}, Value: Value{Number: 1}},
+		&request{},
 	}
 }
 
@@ -33,8 +37,8 @@ func encodedRow(t testing.TB, r row) []byte {
 // agree checks that unpack reads only what unmarshal reads, and as the same row.
 func agree(t *testing.T, table Table, encoded []byte) (read bool) {
 	t.Helper()
-	got := unpack(table, string(encoded))
-	if got == nil {
+	got := newRow(table)
+	if !unpack(encoded, got, copyBytes) {
 		return false
 	}
 	if want := newRow(table); unmarshal(encoded, want) != nil || !reflect.DeepEqual(got, want) {
@@ -64,6 +68,30 @@ func TestUnpackAgreesWithUnmarshal(t *testing.T) {
 			}
 		}
 		agree(t, r.table(), append(encoded, 0))
+	}
+}
+
+func TestUnpackLeavesNothingOfTheRowBefore(t *testing.T) {
+	for _, want := range usualRows() {
+		for _, spare := range usualRows() {
+			if spare.table() != want.table() {
+				continue
+			}
+			if !unpack(encodedRow(t, want), spare, shareBytes) || !reflect.DeepEqual(spare, want) {
+				t.Errorf("got %+v, want %+v", spare, want)
+			}
+		}
+	}
+}
+
+// A row that a caller keeps would otherwise keep a page in memory, with the blobs of other keys.
+func TestARowSharesNoMemoryWithItsPage(t *testing.T) {
+	for _, want := range usualRows() {
+		x := record{packed: encodedRow(t, want)}
+		got := x.of(want.table())
+		if clear(x.packed); !reflect.DeepEqual(got, want) {
+			t.Errorf("got %+v, want %+v", got, want)
+		}
 	}
 }
 

@@ -84,7 +84,7 @@ func (p *Permit) String() string {
 	case p.Token != nil:
 		return "make a join token"
 	case p.Delete != nil:
-		return "delete key " + versionName(p.Delete.Name, p.Delete.N) + " sooner than the policy's wait"
+		return "delete key " + p.Delete.Ref() + " sooner than the policy's wait"
 	case p.Remove != nil:
 		return "remove member " + p.Remove.Name + " even if too few good shares remain"
 	case p.Device == nil:

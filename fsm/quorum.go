@@ -108,5 +108,6 @@ func (v *View) Awaits(c *Ceremony, f dkek.Fingerprint) bool {
 		return false
 	}
 	operators, approvers := o.quorums(cluster.Operators, v.RuleOf(o), c.Approvals)
-	return operators.awaits(f) || approvers.awaits(f) && (v.isApprover(f) || listed(cluster.Operators.Operators, f))
+	present := v.isApprover(f, v.Time()) || listed(cluster.Operators.Operators, f)
+	return operators.awaits(f) || approvers.awaits(f) && present
 }

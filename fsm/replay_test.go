@@ -20,9 +20,10 @@ func TestReplayLawHoldsForAnyCommands(t *testing.T) {
 		length := rapid.IntRange(1, 40).Draw(r, "length")
 		cut := rapid.IntRange(0, length-1).Draw(r, "cut")
 		var other *fsm.Machine
+		var atCut *fsm.View
 		for i := range length {
 			if i == cut {
-				other = fsm.New()
+				other, atCut = fsm.New(), l.machine.State()
 				if err := other.Restore(bytes.NewReader(written(t, l.machine))); err != nil {
 					r.Fatal(err)
 				}
@@ -40,7 +41,7 @@ func TestReplayLawHoldsForAnyCommands(t *testing.T) {
 					r.Fatal(err)
 				}
 			}
-			l.index++
+			l.index += 2
 			l.log = append(l.log, command)
 			result := l.machine.Apply(l.index, command)
 			if result.Fatal != nil {
@@ -55,6 +56,11 @@ func TestReplayLawHoldsForAnyCommands(t *testing.T) {
 			if other.Digest() != l.machine.Digest() {
 				r.Fatalf("states differ after %x", command)
 			}
+		}
+		var merged bytes.Buffer
+		part := replayPartly(t, atCut, l.machine.State(), l.log[len(l.log)-length+cut:]...)
+		if _, err := part.Snapshot().WriteTo(&merged); err != nil || !bytes.Equal(merged.Bytes(), written(t, other)) {
+			r.Fatalf("the snapshot of a recovery differs: %v", err)
 		}
 		if restored := written(t, other); !bytes.Equal(restored, written(t, l.machine)) {
 			r.Fatal("snapshots differ")

@@ -56,9 +56,7 @@ func (t *txn) remember(content [8]byte, value Value, refusal *Error) {
 		r.Code, r.Message = refusal.Code, refusal.Message
 	}
 	t.put(r)
-	if t.count(TableRequests) > MaxRequests {
-		t.trim(TableRequests, bySecond, MaxRequests, nil)
-	}
+	t.trim(TableRequests, bySecond, MaxRequests, nil)
 }
 
 // content is the start of SHA-256(kind, who asked, CBOR of the body).

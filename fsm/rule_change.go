@@ -21,7 +21,9 @@ func (t *txn) underItsRule(o *Open) *Error {
 		return nil
 	}
 	set, r := t.cluster().Operators, rule.Rule
-	switch present := t.Approvers(r, set); {
+	switch present := t.ApproversAt(r, set, t.now); {
+	case len(present) < r.Approvals && len(t.ApproversAt(r, set, 0)) >= r.Approvals:
+		return refuse(WrongState, "approvers of the key have ended (nodectl client set --valid-for): it needs %s", r)
 	case len(present) < r.Approvals && len(r.Clients) > 0:
 		return refuse(WrongState, "too few approvers of the key are left (nodectl client add or operator add takes them back): it needs %s", r)
 	case len(present) < r.Approvals:
@@ -42,6 +44,9 @@ func (t *txn) openKeyRule(o *Open, _ *Ceremony) *Error {
 	for _, approver := range o.Change.Rule.Clients {
 		if c, ok := t.Client(approver.Fingerprint()); !ok || c.Role != RoleApprover || c.Name != approver.Name {
 			return refuse(NotAllowed, "%s is no client with the role %s", approver.Name, RoleApprover)
+		}
+		if err := t.notEnded(approver.Fingerprint()); err != nil {
+			return err
 		}
 	}
 	if o.Change.Rule.Approvals == 0 && !t.Rule(o.Change.Name).Demands() {

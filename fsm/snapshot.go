@@ -109,7 +109,7 @@ func (s *Snapshot) write(w *bufio.Writer) error {
 }
 
 func writeTable(w *bufio.Writer, buffer *bytes.Buffer, v *View, table Table) error {
-	for x := range v.tables.from(table, byKey, "") {
+	for _, x := range v.tables.from(table, byKey, "") {
 		if err := writeRecord(w, buffer, x); err != nil {
 			return err
 		}
@@ -117,14 +117,14 @@ func writeTable(w *bufio.Writer, buffer *bytes.Buffer, v *View, table Table) err
 	return nil
 }
 
-func writeRecord(w *bufio.Writer, buffer *bytes.Buffer, x *record) error {
+func writeRecord(w *bufio.Writer, buffer *bytes.Buffer, x record) error {
 	if x.row != nil {
 		return writeChunk(w, buffer, x.row)
 	}
 	if _, err := w.Write(binary.BigEndian.AppendUint32(w.AvailableBuffer(), uint32(len(x.packed)))); err != nil {
 		return err
 	}
-	_, err := w.WriteString(x.packed)
+	_, err := w.Write(x.packed)
 	return err
 }
 
@@ -165,9 +165,10 @@ func (m *Machine) Restore(r io.Reader) error {
 
 // snapshotReader reads chunks and hashes what it reads.
 type snapshotReader struct {
-	r    *bufio.Reader
-	hash hash.Hash
-	buf  []byte
+	r      *bufio.Reader
+	hash   hash.Hash
+	buf    []byte
+	length [4]byte
 }
 
 func (s *snapshotReader) read(p []byte) error {
@@ -180,11 +181,10 @@ func (s *snapshotReader) read(p []byte) error {
 
 // chunk reads one length and its bytes. They are valid until the next call.
 func (s *snapshotReader) chunk(most int) ([]byte, error) {
-	var length [4]byte
-	if err := s.read(length[:]); err != nil {
+	if err := s.read(s.length[:]); err != nil {
 		return nil, err
 	}
-	n := int(binary.BigEndian.Uint32(length[:]))
+	n := int(binary.BigEndian.Uint32(s.length[:]))
 	if n > most {
 		return nil, fmt.Errorf("%w: %d bytes, at most %d are allowed", ErrSnapshot, n, most)
 	}
@@ -231,16 +231,16 @@ func (s *snapshotReader) header() (SnapshotHeader, error) {
 }
 
 // readSnapshot reads and verifies a snapshot. If skips is not nil, it is called with each row, and those
-// for which it returns true are only counted.
+// for which it returns true are only counted. It must not keep the row.
 func readSnapshot(r io.Reader, skips func(row) bool) (*View, error) {
 	s := &snapshotReader{r: bufio.NewReaderSize(r, 64<<10), hash: sha256.New()}
 	h, err := s.header()
 	if err != nil {
 		return nil, err
 	}
-	t := newTxn(emptyView(), h.Index, Command{})
+	t := &loader{tables: newTables(), census: newCensusBuilder(), skips: skips}
 	for i, count := range h.Counts {
-		if err := s.rows(t, Table(i+1), count, skips); err != nil {
+		if err := s.rows(t, Table(i+1), count); err != nil {
 			return nil, err
 		}
 	}
@@ -259,56 +259,85 @@ func readSnapshot(r io.Reader, skips func(row) bool) (*View, error) {
 	if t.state.digest() != h.Digest {
 		return nil, fmt.Errorf("%w: the state's digest differs", ErrSnapshot)
 	}
-	if cluster, ok := t.Cluster(); ok && (cluster.ID != h.Cluster || cluster.Incarnation != h.Incarnation || cluster.Version != h.Version) {
+	v := t.finish()
+	if cluster, ok := v.Cluster(); ok && (cluster.ID != h.Cluster || cluster.Incarnation != h.Incarnation || cluster.Version != h.Version) {
 		return nil, fmt.Errorf("%w: header and state differ", ErrSnapshot)
 	}
-	v := t.commit()
-	v.census = censusOf(v)
 	return v, nil
 }
 
+// loader is a state whose snapshot is being read.
+type loader struct {
+	tables tables
+	state  root
+	lists  treeSorter
+	census *censusBuilder
+	skips  func(row) bool
+}
+
+func (t *loader) finish() *View {
+	v := &View{tables: t.tables, head: new(t.state), census: t.census.finish()}
+	v.tables[tableLists][byKey], _ = t.lists.finish() // a row can have the same entry twice
+	v.cluster, _ = get[*Cluster](v, TableCluster, clusterKey)
+	return v
+}
+
 // rows reads one table, whose rows must be in strict order of their keys.
-func (s *snapshotReader) rows(t *txn, table Table, count uint64, skips func(row) bool) error {
-	var last string
+func (s *snapshotReader) rows(t *loader, table Table, count uint64) error {
+	var (
+		last    string
+		first   treeBuilder
+		second  treeSorter
+		scratch bytes.Buffer
+	)
+	spare := newRow(table)
 	for i := range count {
 		encoded, err := s.chunk(MaxSnapshot)
 		if err != nil {
 			return err
 		}
-		x, r, err := decodeRow(table, encoded)
+		x, r, err := decodeRow(encoded, spare)
 		if err != nil {
 			return fmt.Errorf("%w: table %s row %d: %v", ErrSnapshot, table, i, err)
 		}
-		if i > 0 && last >= x.key {
+		key := r.key()
+		if i > 0 && last >= key {
 			return fmt.Errorf("%w: table %s row %d is out of order", ErrSnapshot, table, i)
 		}
-		last = x.key
+		last = key
 		// Both decoders have shown that these are the bytes that the row encodes to.
-		sum := hashEncoded(table, encoded, &t.scratch)
+		hashed := record{packed: encoded}
 		if table == TableRequests { // the hash leaves the refusal's text out
-			sum = hashRow(r, &t.scratch)
+			hashed = x
 		}
-		if skips != nil && skips(r) {
-			t.state.Counts[table]++
-			t.state.Sums[table].add(sum)
+		t.state.Counts[table]++
+		t.state.Sums[table].add(hashed.hash(table, &scratch))
+		if t.skips != nil && t.skips(r) {
 			continue
 		}
-		t.insert(x, r, sum)
-		if second := t.tables[table][bySecond]; second != nil && second.Len() != t.tables[table][byKey].Len() {
-			return fmt.Errorf("%w: table %s row %d: second key is there twice", ErrSnapshot, table, i)
+		first.add(key, x)
+		if r, ok := r.(indexed); ok {
+			second.add(r.second(), x.reference(key))
 		}
+		for _, entry := range entriesOf(r) {
+			t.lists.add(entry, record{packed: []byte(key)})
+		}
+		t.census.read(r)
 	}
+	sorted, distinct := second.finish()
+	if !distinct {
+		return fmt.Errorf("%w: table %s: second key is there twice", ErrSnapshot, table)
+	}
+	t.tables[table] = [orders]*tree{first.finish(), sorted}
 	return nil
 }
 
-// decodeRow returns a row of a snapshot, and its record.
-func decodeRow(table Table, encoded []byte) (*record, row, error) {
-	if x, r := pack(table, encoded); x != nil {
-		return x, r, nil
+// decodeRow returns a row of a snapshot, and its record. If the row can be packed, it is read into spare, and both
+// results share memory with encoded.
+func decodeRow(encoded []byte, spare row) (record, row, error) {
+	if unpack(encoded, spare, shareBytes) {
+		return record{packed: encoded}, spare, nil
 	}
-	r := newRow(table)
-	if err := unmarshal(encoded, r); err != nil {
-		return nil, nil, err
-	}
-	return newRecord(r, ""), r, nil
+	r := newRow(spare.table())
+	return record{row: r}, r, unmarshal(encoded, r)
 }

@@ -33,6 +33,7 @@ const (
 	DomainBackup    Domain = "backup"    // a [BackupStatement], by the node that made the file; never in the log
 	DomainRelease   Domain = "release"   // a released ciphertext, by the holder; never in the log
 	DomainAddress   Domain = "address"   // a member's address, by that member; never in the log
+	DomainSession   Domain = "session"   // a session from a login, by the node that checked it; never in the log
 )
 
 func signed(domain Domain, message []byte) []byte {

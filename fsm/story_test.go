@@ -62,6 +62,8 @@ func story(t testing.TB) *lab {
 	l.provisionAndReshare()
 	l.exportAll()
 	l.must(l.alice, a, &fsm.ClientRemove{Fingerprint: user.fingerprint()})
+	l.must(l.alice, a, addLogin("login"))
+	l.must(l.alice, a, &fsm.ClientSet{Fingerprint: addLogin("login").Fingerprint, ValidFor: 1000})
 	l.acceptWhatCarolLeft()
 	l.govern(2, l.alice, l.bob)
 	l.permitWipe()

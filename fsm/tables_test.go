@@ -1,62 +1,110 @@
 package fsm
 
 import (
+	"bytes"
+	"errors"
+	"fmt"
 	"maps"
 	"math/rand/v2"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
 )
 
-// Tables contain what was put and not removed, in both orders. A copy keeps showing
+func restored(v *View) (*View, error) {
+	var snapshot bytes.Buffer
+	if _, err := v.Snapshot().WriteTo(&snapshot); err != nil {
+		return nil, err
+	}
+	return readSnapshot(&snapshot, nil)
+}
+
+// Tables contain what was put and not removed, in both orders and also after a restore. A view keeps showing
 // the same rows, whether the writes after it were kept or dropped.
 func TestTablesKeepWhatACopyShows(t *testing.T) {
 	type kept struct {
-		shown tables
+		shown *View
 		want  map[RequestID]*request
 	}
 	random := rand.New(rand.NewPCG(1, 2))
-	now := kept{newTables(), map[RequestID]*request{}}
+	now := kept{emptyView(), map[RequestID]*request{}}
 	var all []kept
 	for step := range 2000 {
-		next := kept{now.shown, maps.Clone(now.want)}
-		next.shown.clone(TableRequests)
+		writes, want := newTxn(now.shown, 0, Command{}), maps.Clone(now.want)
 		for range 1 + random.IntN(9) {
-			// There are few IDs, so that rows are replaced by rows with another
-			// second key. Steps that mostly put alternate with steps that mostly
-			// remove, so that nodes split and merge.
-			r := &request{ID: RequestID{byte(random.IntN(4)), byte(random.IntN(256))}, Index: random.Uint64()}
-			old, there := next.want[r.ID]
+			// There are few IDs, so that rows are replaced by rows with another second key.
+			r := &request{ID: RequestID{byte(random.IntN(4)), byte(random.IntN(256))}, Index: random.Uint64N(50)}
+			if random.IntN(5) == 0 {
+				r.Code, r.Message = Conflict, "this row is not packed"
+			}
 			if random.IntN(10) < 3+4*(step/400%2) {
-				if there {
-					next.shown.remove(TableRequests, next.shown.find(TableRequests, bySecond, old.second()))
-					delete(next.want, r.ID)
-				}
-				continue
+				writes.remove(r)
+				delete(want, r.ID)
+			} else {
+				writes.put(r)
+				want[r.ID] = r
 			}
-			replaced := next.shown.put(TableRequests, newRecord(r, ""))
-			if (replaced != nil) != there || there && replaced.row != row(old) {
-				t.Fatalf("step %d: put in place of another row than the one with its key", step)
-			}
-			next.want[r.ID] = r
 		}
 		if random.IntN(4) > 0 {
-			now = next
+			now = kept{writes.commit(), want}
 		}
 		if step%20 == 0 {
 			all = append(all, now)
+		}
+		if step%200 == 0 {
+			var err error
+			if now.shown, err = restored(now.shown); err != nil { // it compares counts and sums
+				t.Fatalf("step %d: %v", step, err)
+			}
 		}
 	}
 	for i, k := range all {
 		for by, key := range []func(r *request) string{byKey: (*request).key, bySecond: (*request).second} {
 			want := slices.SortedFunc(maps.Values(k.want), func(a, b *request) int { return strings.Compare(key(a), key(b)) })
-			var got []*request
-			for r := range k.shown.from(TableRequests, order(by), "") {
-				got = append(got, r.row.(*request))
-			}
-			if !slices.Equal(got, want) {
-				t.Fatalf("copy %d of %d, order %d: it shows %d rows that are not the %d that it had", i, len(all), by, len(got), len(want))
+			got := slices.Collect(each[*request](k.shown, TableRequests, order(by), ""))
+			if !reflect.DeepEqual(got, want) {
+				t.Fatalf("view %d, order %d: its %d rows are not the %d that it had", i, by, len(got), len(want))
 			}
 		}
+	}
+}
+
+// These snapshots have the right checksum and digest.
+func TestRestoreChecksBothOrders(t *testing.T) {
+	twice, swapped := newTxn(emptyView(), 0, Command{}), newTxn(emptyView(), 0, Command{})
+	for i := range 100 {
+		twice.put(&Key{ID: KeyID{byte(i % 99)}, Name: fmt.Sprint(i)})
+		swapped.put(&Key{ID: KeyID{byte(i)}, Name: fmt.Sprint(i)})
+	}
+	swapped.tables.put(TableKeys, byKey, "last", swapped.tables.remove(TableKeys, byKey, "0"))
+	for want, state := range map[string]*txn{"second key is there twice": twice, "out of order": swapped} {
+		if _, err := restored(state.commit()); !errors.Is(err, ErrSnapshot) || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+}
+
+func TestRestoreBuildsListsAndCensus(t *testing.T) {
+	writes := newTxn(emptyView(), 0, Command{})
+	member := &Member{Added: 100}
+	writes.put(member)
+	for i := range 250 {
+		id, labels := KeyID{byte(i)}, []Label{{"a", "b=c"}, {"a=b", "c"}, {"n", fmt.Sprint(i % 3)}} // two share a list
+		if i%11 > 0 {
+			writes.put(&Key{ID: id, Name: fmt.Sprint(i), Labels: labels[i%4:], Policy: KeyPolicy{Copies: i % 3}})
+		}
+		for n := range uint64(i % 4) {
+			writes.put(&Version{Key: id, N: n, Request: RequestID{byte(n), byte(i)}, State: VersionState(1 + i%5)})
+		}
+		writes.put(&Coverage{Key: id, N: uint64(i % 3), Holds: []Holding{{member.ID, uint64(i)}}})
+	}
+	before := writes.commit()
+	after, err := restored(before)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(CheckDerived(before), CheckDerived(after)); err != nil {
+		t.Error(err)
 	}
 }

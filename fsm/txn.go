@@ -9,9 +9,8 @@ import (
 // txn is one command being applied: a view that can be written. To abandon it, the
 // caller drops it.
 type txn struct {
-	View                        // its head is still the one before the command
-	own     [lastTable + 1]bool // the tables that were written, and so have trees of their own
-	before  *View               // the state before the command
+	View          // its head is still the one before the command
+	before  *View // the state before the command
 	state   root
 	index   uint64
 	now     int64 // the log's time, Unix milliseconds
@@ -25,6 +24,8 @@ type txn struct {
 	// keepsNoAnswer says that the command's refusal is not remembered, so that its request ID can be used with another
 	// body. This body would be refused at any later time too.
 	keepsNoAnswer bool
+	// trial says that only a refusal matters, so a body may return after its last check, without writing.
+	trial bool
 }
 
 func newTxn(v *View, index uint64, c Command) *txn {
@@ -58,6 +59,9 @@ func (t *txn) run() (Value, *Error) {
 	if needs := sinceOf(t.command.Body); needs > t.version() {
 		return Value{}, refuse(WrongState, "command kind %d needs command version %d, the cluster is at %d", t.command.Body.Kind(), needs, t.version())
 	}
+	if err := t.notEnded(t.command.Actor.Who); err != nil {
+		return Value{}, err
+	}
 	if t.DualControl() {
 		return t.applyUnderDualControl()
 	}
@@ -74,53 +78,47 @@ func (v *View) version() uint64 {
 
 // put writes a row. It replaces the row with the same key.
 func (t *txn) put(r row) {
-	table, sum := r.table(), hashRow(r, &t.scratch)
-	next, _ := pack(table, t.scratch.Bytes()[len(rowDomain)+1:])
-	if next == nil {
-		next = newRecord(r, "")
+	table, key := r.table(), r.key()
+	t.state.Sums[table].add(hashRow(r, &t.scratch))
+	t.state.Counts[table]++
+	next, spare := record{packed: t.scratch.Bytes()[len(rowDomain)+1:]}, newRow(table)
+	if !unpack(next.packed, spare, shareBytes) {
+		next = record{row: r}
 	}
-	t.insert(next, r, sum)
-	t.note(table, next.key, false)
-}
-
-// insert writes the record of a row that has this hash.
-func (t *txn) insert(next *record, r row, sum dkek.Hash) {
-	table := r.table()
 	var former row
-	if old := t.writable(table).put(table, next); old != nil {
-		t.state.Sums[table].sub(old.hash(table, &t.scratch))
-		former = old.of(table)
-	} else {
-		t.state.Counts[table]++
+	if old := t.tables.put(table, byKey, key, next); old.exists() {
+		former = old.peek(spare)
+		t.subtract(old, former)
 	}
-	t.state.Sums[table].add(sum)
-	t.relist(next.key, former, r)
+	if r, ok := r.(indexed); ok {
+		t.tables.put(table, bySecond, r.second(), next.reference(key))
+	}
+	t.relist(key, former, r)
 	if cluster, ok := r.(*Cluster); ok {
 		t.View.cluster = cluster
 	}
+	t.note(table, key, false)
 }
 
 // remove removes a row. It is no error if the row does not exist.
 func (t *txn) remove(r row) {
-	table := r.table()
-	old := t.tables.find(table, byKey, r.key())
-	if old == nil {
-		return
+	table, key := r.table(), r.key()
+	if old := t.tables.remove(table, byKey, key); old.exists() {
+		former := old.peek(newRow(table))
+		t.subtract(old, former)
+		t.relist(key, former, nil)
+		t.note(table, key, true)
 	}
-	t.state.Sums[table].sub(old.hash(table, &t.scratch))
-	t.state.Counts[table]--
-	t.writable(table).remove(table, old)
-	t.relist(old.key, old.of(table), nil)
-	t.note(table, old.key, true)
 }
 
-// writable returns the tables, after cloning this one if the command has not written to it yet.
-func (t *txn) writable(table Table) *tables {
-	if !t.own[table] {
-		t.own[table] = true
-		t.tables.clone(table)
+// subtract takes a row that was replaced or removed out of its table's sum, count and second order.
+func (t *txn) subtract(old record, former row) {
+	table := former.table()
+	t.state.Sums[table].sub(old.hash(table, &t.scratch))
+	t.state.Counts[table]--
+	if former, ok := former.(indexed); ok {
+		t.tables.remove(table, bySecond, former.second())
 	}
-	return &t.tables
 }
 
 func (t *txn) note(table Table, key string, removed bool) {
@@ -137,12 +135,15 @@ func (t *txn) count(table Table) int { return int(t.state.Counts[table]) }
 func (t *txn) trim(table Table, by order, keep int, may func(row) bool) {
 	var drop []row
 	excess := t.count(table) - keep
+	if excess <= 0 {
+		return
+	}
 	for r := range each[row](&t.View, table, by, "") {
-		if len(drop) >= excess {
-			break
-		}
 		if may == nil || may(r) {
 			drop = append(drop, r)
+		}
+		if len(drop) == excess {
+			break
 		}
 	}
 	for _, r := range drop {

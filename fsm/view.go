@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"iter"
 	"slices"
 	"strings"
@@ -24,7 +25,7 @@ func emptyView() *View { return &View{tables: newTables(), head: new(root)} }
 func get[T row](v *View, table Table, key string) (T, bool) { return getBy[T](v, table, byKey, key) }
 
 func getBy[T row](v *View, table Table, by order, key string) (T, bool) {
-	if found := v.tables.find(table, by, key); found != nil {
+	if found, ok := v.tables.find(table, by, key); ok {
 		r, ok := found.of(table).(T)
 		return r, ok
 	}
@@ -35,7 +36,7 @@ func getBy[T row](v *View, table Table, by order, key string) (T, bool) {
 // each yields rows as tables.from does.
 func each[T row](v *View, table Table, by order, from string) iter.Seq[T] {
 	return func(yield func(T) bool) {
-		for r := range v.tables.from(table, by, from) {
+		for _, r := range v.tables.from(table, by, from) {
 			if !yield(r.of(table).(T)) {
 				return
 			}
@@ -199,11 +200,19 @@ func (v *View) Version(id KeyID, n uint64) (*Version, bool) {
 	return get[*Version](v, TableVersions, versionKey(id, n))
 }
 
+// peekVersion returns a version as [record.peek] does, or nil.
+func (v *View) peekVersion(ref VersionRef, spare *Version) *Version {
+	if x, ok := v.tables.find(TableVersions, byKey, versionKey(ref.Key, ref.N)); ok {
+		return x.peek(spare).(*Version)
+	}
+	return nil
+}
+
 // Versions yields a key's versions, the oldest first.
 func (v *View) Versions(id KeyID) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
-		for r := range each[*Version](v, TableVersions, byKey, string(id[:])) {
-			if r.Key != id || !yield(r) {
+		for key, x := range v.tables.from(TableVersions, byKey, string(id[:])) {
+			if KeyID(key) != id || !yield(x.of(TableVersions).(*Version)) {
 				return
 			}
 		}
@@ -226,15 +235,11 @@ func (v *View) AllVersions(after VersionRef) iter.Seq[*Version] {
 // VersionsWith yields the versions in which one of these values may be a field: all in which one is, and
 // some others. That is far quicker than [View.AllVersions], but still goes through all versions.
 func (v *View) VersionsWith(values ...[]byte) iter.Seq[*Version] {
-	var wanted []string
-	for _, value := range values {
-		if len(value) > 0 {
-			wanted = append(wanted, string(value))
-		}
-	}
+	wanted := slices.DeleteFunc(slices.Clone(values), func(value []byte) bool { return len(value) == 0 })
 	return func(yield func(*Version) bool) {
-		for x := range v.tables.from(TableVersions, byKey, "") {
-			may := x.row != nil || slices.ContainsFunc(wanted, func(value string) bool { return strings.Contains(x.packed, value) })
+		for _, x := range v.tables.from(TableVersions, byKey, "") {
+			has := func(value []byte) bool { return bytes.Contains(x.packed, value) }
+			may := x.row != nil || slices.ContainsFunc(wanted, has)
 			if may && !yield(x.of(TableVersions).(*Version)) {
 				return
 			}

@@ -14,17 +14,17 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-var update = flag.Bool("update", false, "write the table in docs/devices.md again")
+var update = flag.Bool("update", false, "write the table in docs/reference/devices.md again")
 
 const updateCommand = "KEYCUSTODIAN_TESTS=all go test -tags pkcs11 ./hsm -run TestDevicesTable -update"
 
 const (
-	devicesFile = "../docs/devices.md"
+	devicesFile = "../docs/reference/devices.md"
 	tableBegin  = "<!-- measured: begin -->\n"
 	tableEnd    = "<!-- measured: end -->\n"
 )
 
-// checkDevicesTable checks that the table in docs/devices.md shows what the devices do: every
+// checkDevicesTable checks that the table in docs/reference/devices.md shows what the devices do: every
 // operation with every type and size of key. It does not cover physical cards. Without tokenKinds,
 // the last column is not checked.
 func checkDevicesTable(t *testing.T, tokenKinds ...kind) {

@@ -13,7 +13,7 @@ import (
 var ErrAuditSink = local.ErrAuditSink
 
 // AuditSink is a place to which a node sends the record of each change in the cluster, and of each use
-// of a key at this node. docs/audit.md has the options and the exact guarantee, docs/audit-records.md the records.
+// of a key at this node. docs/tasks/audit.md has the options and the exact guarantee, docs/reference/audit-records.md the records.
 type AuditSink struct {
 	// URL is file:/PATH, syslog: or syslog:/SOCKET, syslog+tls://HOST, syslog+tcp://HOST,
 	// syslog+udp://HOST or https://HOST/PATH. Options follow a #, as in

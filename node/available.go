@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Available returns an error if a node could not listen at Listen, APIListen or Socket.
+// Available returns an error if a node could not listen at Listen, APIListen, TransitListen or Socket.
 // It needs no other field and creates nothing. [Open] would find this out only after it
 // made a data folder and a device, which a failed first start should not leave behind.
 func (c Config) Available() error {
@@ -26,7 +26,9 @@ func (c Config) Available() error {
 			l.Close()
 		}
 	}()
-	for _, a := range []struct{ what, address string }{{"listen", c.Listen}, {"listen for the API", c.APIListen}} {
+	for _, a := range []struct{ what, address string }{
+		{"listen", c.Listen}, {"listen for the API", c.APIListen}, {"listen for Transit", c.TransitListen},
+	} {
 		if a.address == "" {
 			continue
 		}

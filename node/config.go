@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/internal/login"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -42,8 +43,8 @@ type Config struct {
 	Peers []string
 	// APIListen is a separate address for the API, which Listen then does not serve.
 	APIListen string
-	// APICertificate is an ordinary server certificate for browsers and proxies. Only the
-	// API uses it. If it is nil, the API uses the node's self-signed certificate. The
+	// APICertificate is an ordinary server certificate for browsers and proxies. Only the API and
+	// the Transit port use it. If it is nil, the API uses the node's self-signed certificate. The
 	// clients of this project do not need it: they always check the node's own key.
 	APICertificate *tls.Certificate
 	// APICertificateFile and APICertificateKeyFile are used instead of APICertificate.
@@ -51,6 +52,11 @@ type Config struct {
 	// certificate within seconds. A certificate that cannot be used or expires soon does
 	// not stop the node: status has a warning.
 	APICertificateFile, APICertificateKeyFile string
+	// TransitListen is an address at which the node serves Vault's Transit API to clients with a token, also while
+	// it is sealed. It needs one of the certificates above. If it is empty, there is no such port.
+	TransitListen string
+	// JWKS allows logins at that port whose issuer's keys are not pinned.
+	JWKS JWKS
 	// Socket is the path of the unix socket for local administration. Its folder is Dir, or
 	// one that exists. If it is empty, there is none.
 	Socket string
@@ -190,6 +196,9 @@ func (c *Config) validate() error {
 	if (c.APICertificateFile == "") != (c.APICertificateKeyFile == "") || c.APICertificateFile != "" && c.APICertificate != nil {
 		return errors.New("node: config: set APICertificate, or both APICertificateFile and APICertificateKeyFile")
 	}
+	if c.TransitListen != "" && c.APICertificateFile == "" && c.APICertificate == nil {
+		return errors.New("node: config: TransitListen needs APICertificate or APICertificateFile")
+	}
 	if c.Advertise == "" {
 		c.Advertise = c.Listen
 	}
@@ -204,6 +213,9 @@ func (c *Config) validate() error {
 		if err := fsm.CheckAddress(addr); err != nil {
 			return fmt.Errorf("node: config: Peers: %w", err)
 		}
+	}
+	if err := login.JWKS(c.JWKS).CheckHosts(); err != nil {
+		return fmt.Errorf("node: config: %w", err)
 	}
 	if err := c.Backups.validate(); err != nil {
 		return err

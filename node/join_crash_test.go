@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -61,5 +63,24 @@ func TestCrashInJoin(t *testing.T) {
 			row, ok := m.View().Member(m.ID())
 			return ok && row.Voter
 		})
+	})
+}
+
+// A node whose join was interrupted can be in the cluster file, and yet in no cluster.
+func TestAClientPassesOverANodeInNoCluster(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
+		member, outside := c.Leader(), c.NewMember()
+		outside.Start()
+		remote := clustertest.Dial(c, c.Operators[0], outside, member)
+		remote.Prefer(outside.Addr())
+		if _, err := remote.ClusterStatus(t.Context()); err != nil {
+			t.Error(err)
+		}
+		member.Close()
+		if _, err := remote.ClusterStatus(t.Context()); !errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
+			t.Errorf("without the member: %v", err)
+		}
 	})
 }

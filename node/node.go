@@ -29,6 +29,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
@@ -49,10 +50,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/login"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/internal/share"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
+	"github.com/keycustodian/keycustodian/node/internal/transit"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -81,7 +84,8 @@ type Node struct {
 	escrows *escrows.Escrows
 	survey  *survey.Survey
 	backups *backup.Backups
-	sinks   *audit.Sinks // nil: none
+	sinks   *audit.Sinks  // nil: none
+	logins  *login.Logins // nil without a Transit port
 	kept    keptState
 
 	device     *device.Device
@@ -93,6 +97,7 @@ type Node struct {
 	audit      *audit.Files
 	scratch    *ceremony.Scratch
 	api        *httpapi.Server
+	transit    *transit.Port // nil: none
 }
 
 // Open starts a node. A node that was in a cluster continues as its member. A node starts
@@ -114,8 +119,14 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	}
 	n.openCertificate()
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket},
-		httpapi.Parts{Members: n.members, Drills: n.drills, Escrows: n.escrows, Backups: n.backups, Survey: n.survey, Sinks: n.sinks})
+		httpapi.Parts{Members: n.members, Drills: n.drills, Escrows: n.escrows, Backups: n.backups, Survey: n.survey, Sinks: n.sinks,
+			Logins: n.logins})
 	if err := n.api.StartSocket(); err != nil {
+		n.Close(ctx)
+		return nil, err
+	}
+	n.renewCertificate()
+	if err := n.listenForTransit(); err != nil {
 		n.Close(ctx)
 		return nil, err
 	}
@@ -165,6 +176,9 @@ func newNode(config Config, files datadir.Files) *Node {
 	}
 	n.backups = backup.New(n.local, backup.Schedule(config.Backups))
 	n.makeSinks()
+	if config.TransitListen != "" {
+		n.logins = login.New(n.local, login.JWKS(config.JWKS))
+	}
 	n.drills = drill.New(n.local, config.DrillEvery)
 	n.escrows = escrows.New(n.local)
 	n.survey = &survey.Survey{Node: n.local, Escrows: n.escrows, Backups: n.backups}
@@ -215,7 +229,20 @@ func (n *Node) listen() error {
 		return err
 	}
 	n.api.Serve(n.local.Server().API())
-	n.renewCertificate()
+	return nil
+}
+
+func (n *Node) listenForTransit() error {
+	if n.config.TransitListen == "" {
+		return nil
+	}
+	listener, err := n.config.Network.Listen(n.config.TransitListen)
+	if err != nil {
+		return fmt.Errorf("node: listen for Transit on %s: %w", n.config.TransitListen, err)
+	}
+	n.transit = transit.Serve(listener, transit.Config{
+		Node: n.local, API: n.api, Logins: n.logins, Certificate: n.apiCertificate,
+	})
 	return nil
 }
 
@@ -282,6 +309,9 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.audit.Start()
 	n.backups.Start(m)
 	n.forgetFormerBlobs(m)
+	if n.logins != nil {
+		n.logins.Start()
+	}
 
 	// 7. Gossip is last, because members take it as the sign that this node answers.
 	return n.local.StartGossip(m)
@@ -300,6 +330,9 @@ func (n *Node) Close(ctx context.Context) error {
 		return nil
 	}
 	var errs []error
+	if n.transit != nil {
+		n.transit.Close()
+	}
 	n.api.Close()
 	n.local.BeginClose()
 	if m, err := n.local.Membership(); err == nil {

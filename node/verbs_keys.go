@@ -133,7 +133,7 @@ func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
 // DeleteKey destroys a version, or with NAME all versions, after a waiting time; 0 is
 // that of the policy, by default 7 days. Until then the key cannot be used, and
 // UndeleteKey cancels the deletion. A destroyed key comes back only if the cluster is
-// restored from an older backup.
+// restored from an older backup. Both also take NAME@1-40: see Ranges in [fsm.KeyDelete].
 func (n *Node) DeleteKey(ctx context.Context, ref string, after time.Duration) error {
 	return n.keys.Remove(ctx, n.local.Self(), fsm.RequestID{}, ref, after)
 }

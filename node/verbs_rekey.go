@@ -14,12 +14,14 @@ type RekeyCheck struct {
 	Writer, Checker dkek.NodeID
 	// Outages are those of the obstacles that a reason which begins with api.OutageAccepted overcomes.
 	Outages []string
+	// MissingShares are those of the obstacles that name a holder without a readable share.
+	MissingShares []string
 	// Warnings say what does not block the next step, but will stop a later one or is unwise.
 	Warnings []string
 }
 
 // CheckRekey says what would block the replacement of the DKEK, or its next step if it has begun. It changes nothing
-// but scratch devices. writer and checker are those of [Node.OpenRewrap]. docs/rekey.md describes all steps.
+// but scratch devices. writer and checker are those of [Node.OpenRewrap]. docs/tasks/rekey.md describes all steps.
 func (n *Node) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (RekeyCheck, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return RekeyCheck{}, err

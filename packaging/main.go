@@ -1,5 +1,5 @@
-// Command packaging builds the packages of a commit: deb, rpm and tar.gz, with their checksums, and the
-// list and the licences of the modules in them. It is a module of its own, so that programs that use
+// Command packaging builds the packages of a commit: deb, rpm, tar.gz and container images, with their checksums,
+// and the list and the licences of the modules in them. It is a module of its own, so that programs that use
 // keycustodian as a library do not depend on what it needs.
 package main
 
@@ -20,10 +20,11 @@ func main() {
 	out := flag.String("out", "../bin/packages", "`FOLDER` for the packages")
 	program := flag.String("program", "", "for tests: make only the debs and the archive for this machine, with this `FILE` as nodectl")
 	version := flag.String("version", "", "`VERSION` of those packages")
+	image := flag.Bool("image", false, "make only the container image of that program, which must be linked statically")
 	flag.Parse()
 	var err error
 	if *program != "" {
-		err = packGiven(*out, *program, *version)
+		err = packGiven(*out, *program, *version, *image)
 	} else {
 		err = packAll(*out)
 	}
@@ -83,7 +84,7 @@ func packAll(out string) error {
 }
 
 // packGiven makes packages for tests of installations. They have no licences of others: the program may be of any commit.
-func packGiven(out, program, version string) error {
+func packGiven(out, program, version string, image bool) error {
 	work, err := os.MkdirTemp("", "packaging")
 	if err != nil {
 		return err
@@ -99,6 +100,9 @@ func packGiven(out, program, version string) error {
 	}
 	if err != nil {
 		return err
+	}
+	if image {
+		return b.writeImage(out)
 	}
 	hardware := b // only by its name and its relations
 	hardware.name, hardware.hardware = "keycustodian-hardware", true

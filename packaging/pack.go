@@ -27,6 +27,9 @@ func (b *build) pack(out, generated string) error {
 	if !b.hardware {
 		err = errors.Join(err, b.writeArchive(out, generated))
 	}
+	if b.system == "linux" && !b.hardware {
+		err = errors.Join(err, b.writeImage(out))
+	}
 	return err
 }
 
@@ -125,26 +128,42 @@ func (b *build) writeArchive(out, generated string) error {
 	}
 	name := b.fileName()
 	return create(filepath.Join(out, name+".tar.gz"), func(w io.Writer) error {
-		level := gzip.DefaultCompression
-		if b.uncompressed {
-			level = gzip.NoCompression
-		}
-		packed, _ := gzip.NewWriterLevel(w, level) // it refuses only unknown levels
-		archive := tar.NewWriter(packed)
-		for _, f := range all {
-			header := &tar.Header{
-				Typeflag: tar.TypeReg, Name: name + "/" + f.path, Size: int64(len(f.content)),
-				Mode: int64(f.mode), ModTime: b.time, Uname: "root", Gname: "root",
-			}
-			if err := archive.WriteHeader(header); err != nil {
-				return err
-			}
-			if _, err := archive.Write(f.content); err != nil {
-				return err
-			}
-		}
-		return errors.Join(archive.Close(), packed.Close())
+		packed := b.compressor(w)
+		return errors.Join(b.writeTar(packed, name+"/", all), packed.Close())
 	})
+}
+
+func (b *build) compressor(w io.Writer) io.WriteCloser {
+	level := gzip.DefaultCompression
+	if b.uncompressed {
+		level = gzip.NoCompression
+	}
+	packed, _ := gzip.NewWriterLevel(w, level) // it refuses only unknown levels
+	return packed
+}
+
+// writeTar writes files and folders, with a prefix before each path.
+func (b *build) writeTar(w io.Writer, prefix string, all []file) error {
+	archive := tar.NewWriter(w)
+	for _, f := range all {
+		header := &tar.Header{
+			Typeflag: tar.TypeReg, Name: prefix + f.path, Size: int64(len(f.content)),
+			Mode: int64(f.mode.Perm()), ModTime: b.time, Uname: "root", Gname: "root",
+		}
+		if f.mode.IsDir() {
+			header.Typeflag, header.Name = tar.TypeDir, header.Name+"/"
+		}
+		if f.mode == nodeFolder {
+			header.Uid, header.Gid, header.Uname, header.Gname = imageUser, imageUser, "", ""
+		}
+		if err := archive.WriteHeader(header); err != nil {
+			return err
+		}
+		if _, err := archive.Write(f.content); err != nil {
+			return err
+		}
+	}
+	return archive.Close()
 }
 
 func create(path string, write func(io.Writer) error) error {

@@ -32,7 +32,7 @@ func TestPackagesAreReproducible(t *testing.T) {
 			t.Fatal(err)
 		}
 		files, err := filepath.Glob(filepath.Join(out, "*"))
-		if err != nil || len(files) != 5 { // deb, rpm, tar.gz, modules, sums
+		if err != nil || len(files) != 6 { // deb, rpm, tar.gz, image, modules, sums
 			t.Fatalf("%q, %v", files, err)
 		}
 		made := map[string][]byte{}
@@ -100,17 +100,18 @@ func TestManualIsComplete(t *testing.T) {
 	has := func(name string) bool {
 		return slices.ContainsFunc(all, func(f file) bool { return f.path == name || strings.HasPrefix(f.path, name+"/") })
 	}
-	for _, name := range []string{"README.md", "docs/install.md", "docs/console.png", "examples/config.yaml"} {
+	for _, name := range []string{"README.md", "docs/getting-started/install.md", "docs/tasks/console.png", "examples/config.yaml"} {
 		if !has(doc + name) {
 			t.Errorf("it lacks %s", name)
 		}
 	}
 	link := regexp.MustCompile(`\]\(([^):#]+)[)#]`)
+	code := regexp.MustCompile("(?ms)^```go\n.*?^```$") // a generic function looks like a link
 	for _, f := range all {
 		if path.Ext(f.path) != ".md" {
 			continue
 		}
-		for _, match := range link.FindAllSubmatch(f.content, -1) {
+		for _, match := range link.FindAllSubmatch(code.ReplaceAll(f.content, nil), -1) {
 			target := path.Join(path.Dir(f.path), string(match[1]))
 			if strings.HasPrefix(target, doc+"docs/") && !has(target) {
 				t.Errorf("%s links to %s, which it lacks", f.path, match[1])

@@ -102,6 +102,25 @@ var (
 	boundsClients = bounds{limit: affordable(2048), perSource: affordable(512), waiting: affordable(1024), waitingPerSource: affordable(512), grace: honestTime}
 )
 
+// The connections of a TokenListener. One source address, or one client, may have half of them.
+const (
+	maxWithoutToken = 1024 // as many may wait for a place
+	maxWithToken    = 4096
+)
+
+var (
+	boundsWithoutToken = tokenBounds(maxWithoutToken, maxWithoutToken)
+	boundsWithToken    = tokenBounds(maxWithToken, 0) // a newcomer waits in its place in the other pool
+)
+
+// tokenBounds allows half as many descriptors as affordable, so that a third of all still stays free.
+func tokenBounds(limit, waiting int) bounds {
+	limit, waiting = affordable(2*limit)/2, affordable(2*waiting)/2
+	return bounds{
+		limit: limit, perSource: limit / 2, waiting: waiting, waitingPerSource: waiting / 2, grace: honestTime,
+	}
+}
+
 // affordable returns this number of connections, or fewer if the process may open few
 // descriptors. All pools together leave a third of them to files and to the members' connections.
 func affordable(connections int) int { return min(connections, descriptors()/16) }

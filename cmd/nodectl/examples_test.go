@@ -18,9 +18,13 @@ import (
 
 // All examples in the help and in the code blocks of the manual are valid command lines.
 func TestExamplesAreUnderstood(t *testing.T) {
-	pages, err := filepath.Glob("../../docs/*.md")
-	if err != nil {
-		t.Fatal(err)
+	var pages []string
+	for _, pattern := range []string{"docs/*.md", "docs/*/*.md", "README.md", "docker/README.md"} {
+		matches, err := filepath.Glob("../../" + pattern)
+		if err != nil || len(matches) == 0 {
+			t.Fatalf("no page matches %s: %v", pattern, err)
+		}
+		pages = append(pages, matches...)
 	}
 	found := 0
 	check := func(place, text string) {
@@ -31,7 +35,7 @@ func TestExamplesAreUnderstood(t *testing.T) {
 			}
 		}
 	}
-	for _, page := range append(pages, "../../README.md", "../../docker/README.md") {
+	for _, page := range pages {
 		content, err := os.ReadFile(page)
 		if err != nil {
 			t.Fatal(err)

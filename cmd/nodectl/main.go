@@ -51,19 +51,24 @@ func main() {
 	if os.Getenv("GOGC") == "" {
 		go collector.Tune()
 	}
-	code := run(ctx, os.Args[1:], cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, os.Getenv, daemon.Start)
+	p := program{start: daemon.Start}
+	if os.Getenv("GOMAXPROCS") == "" {
+		p.tuneAgent = collector.LimitThreads
+	}
+	code := p.run(ctx, os.Args[1:], cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, os.Getenv)
 	stop()
 	os.Exit(code)
 }
 
 // run runs one command line and returns the exit code.
-func run(ctx context.Context, args []string, s cli.Streams, getenv func(string) string, start daemon.Opener) int {
-	return (&cli.App{Streams: s, Getenv: getenv, Commands: program{start: start}.commands}).Run(ctx, args)
+func (p program) run(ctx context.Context, args []string, s cli.Streams, getenv func(string) string) int {
+	return (&cli.App{Streams: s, Getenv: getenv, Commands: p.commands}).Run(ctx, args)
 }
 
-// program is nodectl, with the part that tests replace.
+// program is nodectl, with the parts that tests replace.
 type program struct {
-	start daemon.Opener // of nodectl run
+	start     daemon.Opener // of nodectl run
+	tuneAgent func()        // changes the whole process; may be nil
 }
 
 func (p program) commands(a *cli.App, root *cobra.Command) {
@@ -83,7 +88,7 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 		applyfile.ExportCommand(a),
 		applyfile.ApplyCommand(a),
 		auditcmd.Command(a),
-		agentcmd.AgentCommand(a),
+		agentcmd.AgentCommand(a, p.tuneAgent),
 		console.Command(a),
 		daemon.RunCommand(a, p.start),
 		demo.DevCommand(a),

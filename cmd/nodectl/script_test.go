@@ -127,6 +127,7 @@ type idle struct{ done chan struct{} }
 func (i *idle) Done() <-chan struct{}       { return i.done }
 func (i *idle) Err() error                  { return nil }
 func (i *idle) Sealed() error               { return nil }
+func (i *idle) Ready() error                { return nil }
 func (i *idle) Close(context.Context) error { return nil }
 
 func openIdle(_ context.Context, cfg *settings.Config, _ *slog.Logger) (daemon.Daemon, error) {
@@ -155,4 +156,9 @@ func oldCard(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Check(err)
 	_, err = device.Generate(ctx, 3, hsm.ECDSAP256, hsm.Attributes{Label: "precious", Tag: []byte{0xAB}})
 	ts.Check(err)
+}
+
+// run runs one command line in the process of the tests.
+func run(ctx context.Context, args []string, s cli.Streams, getenv func(string) string, start daemon.Opener) int {
+	return program{start: start}.run(ctx, args, s, getenv)
 }

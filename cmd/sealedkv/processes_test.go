@@ -246,7 +246,7 @@ func (c *cluster) begin() *process {
 }
 
 // startSealed starts a database, and makes its custodians a cluster with a key, as described by
-// -h and in docs/embedding-database.md.
+// -h and in docs/integration/embedding.md.
 func startSealed(t testing.TB, names ...string) *cluster {
 	t.Helper()
 	c := startCluster(t, "sealed", names...)

@@ -40,17 +40,17 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: keycustodian, instance: b}
-            exp_annotations: {summary: "b does not answer: it is down, or waits for its seal secret (nodectl device enter seal): see there systemctl status keycustodian", manual: docs/repair.md}
+            exp_annotations: {summary: "b does not answer: it is down, or waits for its seal secret (nodectl device enter seal): see there systemctl status keycustodian", manual: docs/repair/repair.md}
       - alertname: CustodiansWithoutQuorum
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: a}
-            exp_annotations: {summary: "a hears from no majority: changes are refused there, and uses once its state is too old", manual: docs/repair.md}
+            exp_annotations: {summary: "a hears from no majority: changes are refused there, and uses once its state is too old", manual: docs/repair/repair.md}
       - alertname: CustodianPINTriesLow
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: a}
-            exp_annotations: {summary: "the device of a takes 2 more wrong PINs: find the right one before it is sent again, nodectl device info", manual: docs/pins.md}
+            exp_annotations: {summary: "the device of a takes 2 more wrong PINs: find the right one before it is sent again, nodectl device info", manual: docs/tasks/pins.md}
       - {alertname: CustodianCutOff, eval_time: 20m, exp_alerts: []} # b is down, and that is said
   - name: a node is cut off, one is sealed, and one has lost its share and its room
     interval: 1m
@@ -71,27 +71,27 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: a}
-            exp_annotations: {summary: "a does not reach 1 members, and Prometheus reaches all: nodectl cluster diagnose says which way is cut", manual: docs/repair.md}
+            exp_annotations: {summary: "a does not reach 1 members, and Prometheus reaches all: nodectl cluster diagnose says which way is cut", manual: docs/repair/repair.md}
       - alertname: CustodianSealed
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: b}
-            exp_annotations: {summary: "b lacks its device's PIN: nodectl device enter pin, on that node", manual: docs/pins.md}
+            exp_annotations: {summary: "b lacks its device's PIN: nodectl device enter pin, on that node", manual: docs/tasks/pins.md}
       - alertname: CustodianNotReady # and not for b: one alarm for one thing
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "c uses no keys: nodectl cluster status says why", manual: docs/repair.md}
+            exp_annotations: {summary: "c uses no keys: nodectl cluster status says why", manual: docs/repair/repair.md}
       - alertname: CustodianShareLost
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "c has no good share of the DKEK: nodectl dkek status", manual: docs/repair-shares.md}
+            exp_annotations: {summary: "c has no good share of the DKEK: nodectl dkek status", manual: docs/repair/repair-shares.md}
       - alertname: CustodianDiskFull
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "the disk of c has 1MiB left: without room for its log it takes part in no change", manual: docs/repair-start.md}
+            exp_annotations: {summary: "the disk of c has 1MiB left: without room for its log it takes part in no change", manual: docs/repair/repair-start.md}
   - name: what no other alarm has, each thing once
     interval: 1m
     input_series:
@@ -107,16 +107,16 @@ tests:
         eval_time: 45m
         exp_alerts:
           - exp_labels: {topic: lost}
-            exp_annotations: {summary: "the custodians warn of \"lost\": nodectl cluster diagnose says what it is and what mends it", manual: docs/repair.md}
+            exp_annotations: {summary: "the custodians warn of \"lost\": nodectl cluster diagnose says what it is and what mends it", manual: docs/repair/repair.md}
       - alertname: CustodianRecordDamaged
         eval_time: 45m
         exp_alerts:
           - exp_labels: {instance: b, topic: record}
-            exp_annotations: {summary: "b has 2 records of its own that it cannot trust: nodectl cluster diagnose", manual: docs/repair.md}
+            exp_annotations: {summary: "b has 2 records of its own that it cannot trust: nodectl cluster diagnose", manual: docs/repair/repair.md}
       - alertname: CustodiansLogTimeAhead
         eval_time: 45m
         exp_alerts:
-          - exp_annotations: {summary: "the log's time is 2h 0m 0s ahead, and what is opened lasts that much longer", manual: docs/repair-start.md}
+          - exp_annotations: {summary: "the log's time is 2h 0m 0s ahead, and what is opened lasts that much longer", manual: docs/repair/repair-start.md}
   - name: an audit sink fails, and later loses records
     interval: 1m
     input_series:
@@ -127,14 +127,14 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: {instance: a, sink: "syslog:/dev/log", mode: best-effort}
-            exp_annotations: {summary: "the best-effort audit sink syslog:/dev/log of a fails: nodectl cluster diagnose", manual: docs/audit.md}
+            exp_annotations: {summary: "the best-effort audit sink syslog:/dev/log of a fails: nodectl cluster diagnose", manual: docs/tasks/audit.md}
       - alertname: CustodianAuditRecordsLost
         eval_time: 15m
       - alertname: CustodianAuditRecordsLost
         eval_time: 35m
         exp_alerts:
           - exp_labels: {instance: a, sink: "syslog:/dev/log", mode: best-effort}
-            exp_annotations: {summary: "records of a will never reach the audit sink syslog:/dev/log: nodectl audit verify names them", manual: docs/audit.md}
+            exp_annotations: {summary: "records of a will never reach the audit sink syslog:/dev/log: nodectl audit verify names them", manual: docs/tasks/audit.md}
   - name: a scheduled drill is not approved
     interval: 1m
     input_series:
@@ -149,13 +149,13 @@ tests:
       - alertname: CustodiansDrillWaits
         eval_time: 20m
         exp_alerts:
-          - exp_annotations: {summary: "a scheduled drill waits for the operators: nodectl cluster status names it, nodectl ceremony approve lets it run", manual: docs/backups.md}
+          - exp_annotations: {summary: "a scheduled drill waits for the operators: nodectl cluster status names it, nodectl ceremony approve lets it run", manual: docs/tasks/backups.md}
       - alertname: CustodiansDrillOld
         eval_time: 70m
       - alertname: CustodiansDrillOld
         eval_time: 150m
         exp_alerts:
-          - exp_annotations: {summary: "no drill has proven lately that a restore would work: nodectl cluster status says why, nodectl dkek drill runs one", manual: docs/backups.md}
+          - exp_annotations: {summary: "no drill has proven lately that a restore would work: nodectl cluster status says why, nodectl dkek drill runs one", manual: docs/tasks/backups.md}
   - name: drills by hand
     interval: 1m
     input_series:
@@ -177,7 +177,18 @@ tests:
       - alertname: CustodiansBackupOld
         eval_time: 150m
         exp_alerts:
-          - exp_annotations: {summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir", manual: docs/backups.md}
+          - exp_annotations: {summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir", manual: docs/tasks/backups.md}
+  - name: a client ends soon
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_clients_ending{instance="a"}', values: '0x40 1x60'}
+    alert_rule_test:
+      - alertname: CustodiansClientEnds
+        eval_time: 60m
+      - alertname: CustodiansClientEnds
+        eval_time: 80m
+        exp_alerts:
+          - exp_annotations: {summary: "a client ends soon: nodectl cluster status names it, nodectl client set --valid-for moves its end", manual: docs/tasks/clients.md}
   - name: Prometheus watches no custodian
     interval: 1m
     input_series:
@@ -187,4 +198,4 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: keycustodian}
-            exp_annotations: {summary: "Prometheus has no job keycustodian, so that no other alarm can go off", manual: docs/monitoring.md}
+            exp_annotations: {summary: "Prometheus has no job keycustodian, so that no other alarm can go off", manual: docs/tasks/monitoring.md}

@@ -1,28 +1,36 @@
 # /etc/keycustodian/config.yaml: one node. Every field is also a flag of
-# `nodectl run` and an environment variable (listen is KEYCUSTODIAN_LISTEN). All settings: docs/settings.md.
+# `nodectl run` and an environment variable (listen is KEYCUSTODIAN_LISTEN). All settings: docs/reference/settings.md.
 name: a
 dir: /var/lib/keycustodian
 listen: 10.0.0.1:7400
-# Where other members may be now, for machines whose addresses change while they are off: docs/members.md.
+# Where other members may be now, for machines whose addresses change while they are off: docs/tasks/members.md.
 # peers: 10.0.0.2:7400, 10.0.0.3:7400
 socket: /run/keycustodian/socket
 seal-source: credential:seal
-# A software device without a seal-source is sealed by the node's own secret. Other devices: docs/devices.md.
+# A software device without a seal-source is sealed by the node's own secret. Other devices: docs/reference/devices.md.
 device: soft:/var/lib/keycustodian/device
 # device: pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=credential:pin
 # A second token in which shares are proven, where device is a card or a token. It is erased each time.
 # scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:pin&so-pin-source=credential:so-pin
-# A drill when the last successful one is 30 days old. Operators approve each: docs/backups.md.
+# A drill when the last successful one is 30 days old. Operators approve each: docs/tasks/backups.md.
 # drill-every: 30d
-# Scheduled backups: docs/backups.md. The unit needs ReadWritePaths= for the folder.
+# Scheduled backups: docs/tasks/backups.md. The unit needs ReadWritePaths= for the folder.
 # backup-dir: /var/backups/keycustodian
 # backup-every: 1d
 # backup-keep: 30
-# A record of each change and each use of a key: docs/audit.md. Nothing succeeds without its record in a required sink.
+# A record of each change and each use of a key: docs/tasks/audit.md. Nothing succeeds without its record in a required sink.
 # audit-required: file:/var/log/keycustodian/audit.jsonl
 # audit-best-effort: syslog+tls://logs.example
 # How long old records of changes stay in the data folder; else for ever.
 # audit-keep: 400d
-# An ordinary certificate for browsers and monitoring; it may be renewed in place: docs/api-certificate.md.
+# An ordinary certificate for browsers and monitoring; it may be renewed in place: docs/integration/transit.md.
 # api-cert: /etc/keycustodian/fullchain.pem
 # api-cert-key: /etc/keycustodian/privkey.pem
+# Hosts from which the keys of JWT issuers may be fetched, and their private CA: docs/integration/transit.md.
+# jwks-hosts: issuer.example
+# jwks-ca: /etc/keycustodian/issuers.pem
+# Vault's Transit API for clients with a token, under that certificate.
+# transit-listen: :8200
+
+# Liveness and readiness probes in plain HTTP, also while the node is sealed.
+# health-listen: 127.0.0.1:7402

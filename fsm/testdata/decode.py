@@ -50,10 +50,11 @@ def cbor(r):
     if major == 5:
         out, last = {}, None
         for _ in range(n):
-            key = cbor(r)
-            if last is not None and key <= last:
+            start, key = r.at, cbor(r)
+            encoded = r.data[start:r.at]
+            if last is not None and encoded <= last:
                 sys.exit("map keys are not ascending")
-            last, out[key] = key, cbor(r)
+            last, out[key] = encoded, cbor(r)
         return out
     if major == 7 and info in (20, 21):
         return info == 21
@@ -116,6 +117,15 @@ def wordless(raw, row):
     return bytes([before[0] - 1]) + before[1:] + after
 
 
+def field(raw, number):
+    """The bytes of one field of a row that has fewer than 24."""
+    r = Reader(raw[1:])
+    while cbor(r) != number:
+        cbor(r)
+    start, _ = r.at, cbor(r)
+    return r.data[start:r.at]
+
+
 def snapshot(data):
     if sha256(data[:-32]) != data[-32:]:
         sys.exit("trailer differs")
@@ -153,6 +163,9 @@ def snapshot(data):
     for raw, row in tables[9]:
         if sha256(b"keycustodian v1 open\0", row[3]) != row[4]:
             sys.exit("an Open has another hash")
+    for raw, row in tables[6]:
+        if row.get(10) == "login" and sha256(b"keycustodian v1 client login\0", field(raw, 11)) != row[1]:
+            sys.exit("a login has another fingerprint")
     cluster = tables[1][0][1]
     return {
         "digest": header[10].hex(), "index": header[5], "counts": header[9], "cluster": cluster[2],

@@ -23,7 +23,7 @@ var (
 	knownFormats = []string{hsm.BlobSmartCardHSM, hsm.BlobPKCS11} // a host cannot read the blobs of a YubiHSM
 )
 
-// questions is also the list in docs/device-report.md. The tests of one key run in this order.
+// questions is also the list in docs/tasks/device-report.md. The tests of one key run in this order.
 var questions = []question{
 	{text: "Does a key of each type work after it was wrapped, deleted and unwrapped?", ofRun: (*Report).restores},
 	{devices: cards, text: "Does a new key's attestation arrive whole, and verify under the card's certificate?",

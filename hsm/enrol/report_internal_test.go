@@ -21,7 +21,7 @@ func TestManualListsTheQuestions(t *testing.T) {
 		}
 		table += fmt.Sprintf("| %s | %s | %s |\n", q.text, names[fmt.Sprint(q.devices)], tried)
 	}
-	page, err := os.ReadFile("../../docs/device-report.md")
+	page, err := os.ReadFile("../../docs/tasks/device-report.md")
 	if err != nil || !strings.Contains(string(page), table+"\n") {
 		t.Errorf("the manual lacks this table (%v):\n%s", err, table)
 	}

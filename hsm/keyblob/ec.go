@@ -7,6 +7,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"math/big"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -48,19 +49,27 @@ func (k EC) encode(w *writer) error {
 	if k.Key == nil || k.Key.Curve == nil {
 		return fmt.Errorf("%w: no key", ErrMalformed)
 	}
-	d, err := k.check()
-	if err != nil {
-		return err
+	i := slices.IndexFunc(domains, func(d domain) bool { return d.curve == k.Key.Curve })
+	if i < 0 {
+		return unsupportedCurve("curve " + k.Key.Curve.Params().Name)
 	}
+	d := domains[i]
 	public, err := k.Key.PublicKey.Bytes()
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrMalformed, err)
 	}
-	scalar, err := scalarOf(k.Key)
+	scalar, err := Scalar(k.Key)
 	if err != nil {
 		return err
 	}
 	defer secret.Wipe(scalar)
+	if !k.Computed {
+		made, err := d.pair(scalar, public)
+		if err != nil {
+			return err
+		}
+		EC{Key: made}.Wipe()
+	}
 	bits := d.curve.Params().BitSize
 	if k.WholeBytes {
 		bits = 8 * d.size
@@ -72,39 +81,28 @@ func (k EC) encode(w *writer) error {
 	return nil
 }
 
-// scalarOf returns a copy of the private scalar, as long as the order. The caller wipes
-// it. key.Bytes returns the memory that crypto/ecdsa signs with, which must not be wiped.
-func scalarOf(key *ecdsa.PrivateKey) ([]byte, error) {
-	scalar, err := key.Bytes()
+// Scalar returns a copy of the private scalar, as long as the order. The caller wipes it.
+func Scalar(key *ecdsa.PrivateKey) ([]byte, error) {
+	//lint:ignore SA1019 key.Bytes is slow, and leaves copies on the heap that cannot be wiped
+	scalar, bits := key.D, key.Params().N.BitLen()
+	if scalar.Sign() <= 0 || scalar.BitLen() > bits {
+		return nil, fmt.Errorf("%w: private key out of range", ErrMalformed)
+	}
+	return scalar.FillBytes(make([]byte, (bits+7)/8)), nil
+}
+
+// pair returns the key of a scalar, if this public key belongs to it.
+func (d domain) pair(scalar, public []byte) (*ecdsa.PrivateKey, error) {
+	key, err := ecdsa.ParseRawPrivateKey(d.curve, scalar)
 	if err != nil {
 		return nil, fmt.Errorf("%w: private key out of range", ErrMalformed)
 	}
-	return bytes.Clone(scalar), nil
-}
-
-// check finds the key's curve, and checks that the public key belongs to the private key.
-func (k EC) check() (domain, error) {
-	for _, d := range domains {
-		if k.Key.Curve != d.curve {
-			continue
-		}
-		scalar, err := scalarOf(k.Key)
-		if err != nil {
-			return domain{}, err
-		}
-		defer secret.Wipe(scalar)
-		made, err := ecdsa.ParseRawPrivateKey(d.curve, scalar)
-		if err != nil {
-			return domain{}, fmt.Errorf("%w: private key out of range", ErrMalformed)
-		}
-		//lint:ignore SA1019 the big.Int must be wiped
-		defer wipeInts(made.D)
-		if !made.PublicKey.Equal(&k.Key.PublicKey) {
-			return domain{}, fmt.Errorf("%w: public key does not belong to the private key", ErrMalformed)
-		}
-		return d, nil
+	made, err := key.PublicKey.Bytes()
+	if err != nil || !equal(made, public) {
+		EC{Key: key}.Wipe()
+		return nil, fmt.Errorf("%w: public key does not belong to the private key", ErrMalformed)
 	}
-	return domain{}, unsupportedCurve("curve " + k.Key.Curve.Params().Name)
+	return key, nil
 }
 
 func decodeEC(r *reader, size int, algorithms []byte) (PrivateKey, error) {
@@ -127,15 +125,9 @@ func decodeEC(r *reader, size int, algorithms []byte) (PrivateKey, error) {
 	if err := r.end(); err != nil {
 		return nil, err
 	}
-	key, err := ecdsa.ParseRawPrivateKey(d.curve, scalar)
+	key, err := d.pair(scalar, public)
 	if err != nil {
-		return nil, fmt.Errorf("%w: private key out of range", ErrMalformed)
-	}
-	made, err := key.PublicKey.Bytes()
-	if err != nil || !equal(made, public) {
-		//lint:ignore SA1019 the big.Int must be wiped
-		wipeInts(key.D)
-		return nil, fmt.Errorf("%w: public key does not belong to the private key", ErrMalformed)
+		return nil, err
 	}
 	return EC{Key: key, Algorithms: algorithms}, nil
 }
@@ -160,14 +152,9 @@ func findDomain(bits int, a, b, p, order, basePoint []byte) (domain, error) {
 	return domain{}, unsupportedCurve(fmt.Sprintf("an unknown curve of %d bits", bits))
 }
 
-// sameNumber compares without regard to leading zeros.
+// sameNumber compares public numbers without regard to leading zeros.
 func sameNumber(b, full []byte) bool {
-	if len(b) > len(full) {
-		return false
-	}
-	padded := make([]byte, len(full))
-	copy(padded[len(full)-len(b):], b)
-	return equal(padded, full)
+	return len(b) <= len(full) && bytes.Equal(bytes.TrimLeft(b, "\x00"), bytes.TrimLeft(full, "\x00"))
 }
 
 // refusedCurve returns the name of a curve that devices have and this package does not,

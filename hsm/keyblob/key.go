@@ -50,6 +50,9 @@ type EC struct {
 	// WholeBytes makes Wrap name the size of the field in whole bytes: 528 bits for P-521, as some
 	// tools and cards do. Unwrap reads both sizes, and leaves it false.
 	WholeBytes bool
+	// Computed says that crypto/ecdsa has computed the public key from the private key, in GenerateKey or
+	// ParseRawPrivateKey. Wrap then does not compute it again. Unwrap leaves it false.
+	Computed bool
 }
 
 // Ed25519 is an Ed25519 key. Its blob is an extension of this project: no SmartCard-HSM reads it.

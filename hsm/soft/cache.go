@@ -11,27 +11,32 @@ import (
 // key to drop when it is full. Go's parsed keys cannot be wiped while another call may
 // hold them: a dropped key is left to the garbage collector.
 type cache struct {
+	keys sync.Map // the ID of an entry to its *key
 	mu   sync.Mutex
-	ring [cachedKeys]*entry
+	ring [cachedKeys]uint64 // IDs
 	hand int
 }
 
-func (c *cache) add(e *entry, k *key) {
-	if !e.key.CompareAndSwap(nil, k) {
+func (c *cache) get(id uint64) *key {
+	value, _ := c.keys.Load(id)
+	k, _ := value.(*key)
+	return k
+}
+
+func (c *cache) add(id uint64, k *key) {
+	if _, loaded := c.keys.LoadOrStore(id, k); loaded {
 		return // another call was faster
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for range len(c.ring) {
-		if victim := c.ring[c.hand]; victim == nil || !victim.seen.Swap(false) {
+		if victim := c.get(c.ring[c.hand]); victim == nil || !victim.seen.Swap(false) {
 			break
 		}
 		c.hand = (c.hand + 1) % len(c.ring)
 	}
-	if victim := c.ring[c.hand]; victim != nil && victim != e {
-		victim.key.Store(nil)
-	}
-	c.ring[c.hand] = e
+	c.keys.Delete(c.ring[c.hand])
+	c.ring[c.hand] = id
 	c.hand = (c.hand + 1) % len(c.ring)
 }
 
@@ -42,38 +47,42 @@ func (d *Device) key(op string, slot hsm.Slot) (*key, error) {
 		d.mu.RUnlock()
 		return nil, err
 	}
-	e := d.entries[slot]
+	e := d.entries.Get(slot)
 	if e == nil {
 		d.mu.RUnlock()
 		return nil, d.fail(op, hsm.ErrNoKey, "")
 	}
-	if k := e.key.Load(); k != nil {
+	if k := d.cache.get(e.id); k != nil {
 		d.mu.RUnlock()
-		if !e.seen.Load() { // storing each time would make the cores compete for the cache line
-			e.seen.Store(true)
+		if !k.seen.Load() { // storing each time would make the cores compete for the cache line
+			k.seen.Store(true)
 		}
 		return k, nil
 	}
 	record, err := d.log.read(e.at)
-	cache := d.cache
+	id := e.id
 	d.mu.RUnlock()
 	if err != nil {
 		return nil, d.fail(op, hsm.ErrStorage, "the key's record does not read: "+err.Error())
 	}
-	k, err := parse(e.keyType, record)
+	k, err := parse(record)
 	if err != nil {
 		return nil, d.fail(op, hsm.ErrStorage, "the key's record does not parse")
 	}
-	cache.add(e, k)
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	if e := d.entries.Get(slot); e != nil && e.id == id { // otherwise it was deleted meanwhile
+		d.cache.add(id, k)
+	}
 	return k, nil
 }
 
 // parse reads the private key out of a record and wipes the record.
-func parse(keyType hsm.KeyType, record []byte) (*key, error) {
+func parse(record []byte) (*key, error) {
 	defer secret.Wipe(record)
 	r, err := decodeKey(record[1:])
 	if err != nil {
 		return nil, err
 	}
-	return decodePrivate(keyType, r.private)
+	return decodePrivate(r.keyType, r.private)
 }

@@ -74,7 +74,9 @@ type Device struct {
 	loggedIn bool
 	closed   bool
 	life     uint64 // counts initialisations
-	entries  map[hsm.Slot]*entry
+	entries  entries
+	lastID   uint64 // of an entry
+	texts    texts
 	tags     tagIndex
 	reserved map[hsm.Slot]struct{} // slots of keys being made
 	used     int64                 // bytes of sealed keys
@@ -153,7 +155,7 @@ func open(options Options, box *secret.Box, media media, exists bool) (*Device, 
 		serial = newSerial()
 	}
 	d.state, d.serial = newState(serial), serial
-	if err := d.rewrite(d.state, nil); err != nil {
+	if err := d.rewrite(d.state, entries{}); err != nil {
 		return nil, err
 	}
 	return d, d.log.sync(context.Background())
@@ -194,20 +196,12 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 // Capabilities returns what every software device can do.
 func (d *Device) Capabilities() hsm.Capabilities {
 	return hsm.Capabilities{
-		Types: supported(), BlobKinds: []string{hsm.BlobSmartCardHSM, hsm.BlobPKCS11}, Combines: true,
+		Types: slices.Clone(supported), BlobKinds: []string{hsm.BlobSmartCardHSM, hsm.BlobPKCS11}, Combines: true,
 		MaxSeal: maxSymmetric, MaxCMAC: maxSymmetric,
 	}
 }
 
-func supported() []hsm.KeyType {
-	var types []hsm.KeyType
-	for _, t := range hsm.KeyTypes() {
-		if typeNumbers[t] != 0 {
-			types = append(types, t)
-		}
-	}
-	return types
-}
+var supported = slices.DeleteFunc(hsm.KeyTypes(), func(t hsm.KeyType) bool { return typeNumbers[t] == 0 })
 
 // fail returns the error of an operation that changed nothing.
 func (d *Device) fail(op string, cause error, detail string) error {

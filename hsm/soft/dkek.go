@@ -47,7 +47,7 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 // begin wipes the device and starts it again from this state.
 func (d *Device) begin(op string, fresh state) error {
 	d.mu.Lock()
-	err := d.rewrite(fresh, nil)
+	err := d.rewrite(fresh, entries{})
 	if err == nil {
 		err = d.takeState(fresh)
 	}

@@ -56,14 +56,14 @@ func (d *Device) sync(ctx context.Context, op string) error {
 
 // rewrite replaces the file by one that holds only this state and these keys. The new
 // file is durable after the next sync. Callers hold mu.
-func (d *Device) rewrite(s state, entries map[hsm.Slot]*entry) error {
+func (d *Device) rewrite(s state, entries entries) error {
 	return d.rewriteIn(d.log.box, s, entries)
 }
 
 // rewriteIn is rewrite with another box, which seals the log from then on.
-func (d *Device) rewriteIn(box *secret.Box, s state, entries map[hsm.Slot]*entry) error {
-	live := make([]*entry, 0, len(entries))
-	for _, e := range entries {
+func (d *Device) rewriteIn(box *secret.Box, s state, entries entries) error {
+	live := make([]*entry, 0, entries.Len())
+	for _, e := range entries.All {
 		live = append(live, e)
 	}
 	places, err := d.log.rewrite(box, 1+len(live), func(i int) ([]byte, error) {
@@ -92,5 +92,9 @@ func (d *Device) compact() {
 		d.retry = size + compactFrom
 		return
 	}
-	d.retry = 0
+	var kept texts
+	for _, e := range d.entries.All {
+		e.text = kept.add(d.texts.at(e.text))
+	}
+	d.texts, d.retry = kept, 0
 }

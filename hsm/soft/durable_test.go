@@ -312,7 +312,7 @@ func TestCacheIsOnlyACache(t *testing.T) {
 	}
 	cached := 0
 	for slot := hsm.Slot(1); slot <= keys; slot++ {
-		if d.entries[slot].key.Load() != nil {
+		if d.cache.get(d.entries.Get(slot).id) != nil {
 			cached++
 		}
 		mac, err := d.CMAC(ctx, slot, nil)

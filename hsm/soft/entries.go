@@ -1,48 +1,62 @@
 package soft
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"hash/maphash"
-	"maps"
 	"slices"
-	"strings"
-	"sync/atomic"
 
 	"github.com/google/btree"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/paged"
 )
 
-// entry is a key in a slot: what List shows, and where its record lies. Both halves of the key are
-// parsed only when they are needed. Only at and the atomic fields ever change.
+// entry is a key in a slot. It has no pointer, so the garbage collector does not read it. Both halves of the key
+// are parsed only when they are needed.
 type entry struct {
-	keyType hsm.KeyType
-	text    string // tag, label and public key, as in the record
-	at      place  // guarded by Device.mu
-
-	key  atomic.Pointer[key] // in the cache, or nil
-	seen atomic.Bool         // used since the cache's hand last passed
-
-	tagEnd, labelEnd uint16 // in text
+	id   uint64 // in the cache; no two entries of a Device ever have the same
+	at   place
+	text span
 }
 
-func newEntry(r keyRecord) *entry {
-	return &entry{
-		keyType: r.keyType, text: string(r.tag) + string(r.label) + string(r.public),
-		tagEnd: uint16(len(r.tag)), labelEnd: uint16(len(r.tag) + len(r.label)),
+type entries = paged.Table[hsm.Slot, entry]
+
+// texts has what List shows: the records of the keys without their private parts, many in a chunk. Its bytes never
+// change, so a clone of the slice can be read without a lock. Compaction drops the texts of deleted keys.
+type texts [][]byte
+
+// span is where a text lies.
+type span struct {
+	chunk      uint32
+	start, end uint16
+}
+
+func (t *texts) add(text []byte) span {
+	last := len(*t) - 1
+	if last < 0 || len((*t)[last])+len(text) > chunkSize {
+		*t, last = append(*t, make([]byte, 0, chunkSize)), last+1
 	}
+	start := len((*t)[last])
+	(*t)[last] = append((*t)[last], text...)
+	return span{uint32(last), uint16(start), uint16(start + len(text))}
 }
 
-func (e *entry) tag() string    { return e.text[:e.tagEnd] }
-func (e *entry) public() string { return e.text[e.labelEnd:] }
+func (t texts) at(s span) []byte { return t[s.chunk][s.start:s.end] }
 
-func (e *entry) object(slot hsm.Slot) (hsm.Object, error) {
-	public, err := decodePublic(e.keyType, []byte(e.public()))
+func (t texts) record(s span) keyRecord {
+	r, _ := splitKey(t.at(s)) // it was checked before it was added
+	return r
+}
+
+func (k keyRecord) object() (hsm.Object, error) {
+	public, err := decodePublic(k.keyType, bytes.Clone(k.public))
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	attributes := hsm.Attributes{Label: e.text[e.tagEnd:e.labelEnd], Tag: append([]byte(nil), e.tag()...)}
-	return hsm.Object{Slot: slot, Type: e.keyType, Public: public, Attributes: attributes}, nil
+	attributes := hsm.Attributes{Label: string(k.label), Tag: append([]byte(nil), k.tag...)}
+	return hsm.Object{Slot: k.slot, Type: k.keyType, Public: public, Attributes: attributes}, nil
 }
 
 // tagIndex finds slots by the beginnings of their tags. An item has 32 bits of their hash, and then the slot.
@@ -53,29 +67,32 @@ type tagIndex struct {
 
 func newTagIndex() tagIndex { return tagIndex{maphash.MakeSeed(), btree.NewOrderedG[uint64](32)} }
 
-func (x tagIndex) item(tag string, slot hsm.Slot) uint64 {
-	return maphash.String(x.seed, tag[:min(len(tag), hsm.TagKeySize)])<<32 | uint64(slot)
+func (x tagIndex) item(tag []byte, slot hsm.Slot) uint64 {
+	return maphash.Bytes(x.seed, tag[:min(len(tag), hsm.TagKeySize)])<<32 | uint64(slot)
 }
 
-// keep puts a key's entry into a slot that is empty. Callers hold mu.
-func (d *Device) keep(slot hsm.Slot, e *entry) {
-	d.entries[slot] = e
-	d.tags.items.ReplaceOrInsert(d.tags.item(e.tag(), slot))
-	d.used += int64(e.at.length)
+// keep puts a key into its slot, which is empty, and returns its ID. encoded is its record without the kind.
+// Callers hold mu.
+func (d *Device) keep(r keyRecord, encoded []byte, at place) uint64 {
+	d.lastID++
+	*d.entries.Put(r.slot) = entry{d.lastID, at, d.texts.add(encoded[:len(encoded)-len(r.private)])}
+	d.tags.items.ReplaceOrInsert(d.tags.item(r.tag, r.slot))
+	d.used += int64(at.length)
+	return d.lastID
 }
 
 // forget removes a slot's key from memory. Callers hold mu.
 func (d *Device) forget(slot hsm.Slot) {
-	e := d.entries[slot]
+	e := d.entries.Get(slot)
 	d.used -= int64(e.at.length)
-	e.key.Store(nil)
-	d.tags.items.Delete(d.tags.item(e.tag(), slot))
-	delete(d.entries, slot)
+	d.cache.keys.Delete(e.id)
+	d.tags.items.Delete(d.tags.item(d.texts.record(e.text).tag, slot))
+	d.entries.Delete(slot)
 }
 
 // forgetAll removes all keys from memory. Callers hold mu.
 func (d *Device) forgetAll() {
-	d.entries, d.tags, d.cache, d.used = map[hsm.Slot]*entry{}, newTagIndex(), &cache{}, 0
+	d.entries, d.texts, d.tags, d.cache, d.used = entries{}, nil, newTagIndex(), &cache{}, 0
 }
 
 var _ hsm.Searcher = (*Device)(nil)
@@ -87,64 +104,71 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 
 // Select implements [hsm.Searcher]. Other calls do not wait for wants.
 func (d *Device) Select(ctx context.Context, wants func(hsm.Summary) bool) ([]hsm.Object, error) {
-	entries, err := d.listed(ctx, func() map[hsm.Slot]*entry { return maps.Clone(d.entries) })
-	if err != nil {
+	var spans []span
+	var texts texts
+	if err := d.listing(ctx, func() { spans, texts = d.spans(), slices.Clone(d.texts) }); err != nil {
 		return nil, err
 	}
-	var text []byte
-	for slot, e := range entries {
-		text = append(text[:0], e.text...)
-		summary := hsm.Summary{Slot: slot, Type: e.keyType, Tag: text[:e.tagEnd]}
-		if e.keyType.Family() != hsm.FamilyRSA {
-			summary.Public = text[e.labelEnd:]
+	var text []byte // a copy, which wants may change
+	return d.objects(texts, slices.DeleteFunc(spans, func(s span) bool {
+		text = append(text[:0], texts.at(s)...)
+		r, _ := splitKey(text)
+		summary := hsm.Summary{Slot: r.slot, Type: r.keyType, Tag: r.tag}
+		if r.keyType.Family() != hsm.FamilyRSA {
+			summary.Public = r.public
 		}
-		if !wants(summary) {
-			delete(entries, slot)
-		}
+		return !wants(summary)
+	}))
+}
+
+// spans returns the texts of all keys. Callers hold mu.
+func (d *Device) spans() []span {
+	spans := make([]span, 0, d.entries.Len())
+	for _, e := range d.entries.All {
+		spans = append(spans, e.text)
 	}
-	return d.objects(entries)
+	return spans
 }
 
 // Find implements [hsm.Searcher].
-func (d *Device) Find(ctx context.Context, tag [hsm.TagKeySize]byte) ([]hsm.Object, error) {
-	entries, err := d.listed(ctx, func() map[hsm.Slot]*entry {
-		found, wanted := map[hsm.Slot]*entry{}, string(tag[:])
-		d.tags.items.AscendRange(d.tags.item(wanted, 0), d.tags.item(wanted, MaxSlots+1), func(item uint64) bool {
-			if slot := hsm.Slot(uint32(item)); strings.HasPrefix(d.entries[slot].tag(), wanted) {
-				found[slot] = d.entries[slot]
+func (d *Device) Find(ctx context.Context, tag [hsm.TagKeySize]byte) (objects []hsm.Object, err error) {
+	refusal := d.listing(ctx, func() {
+		var found []span
+		d.tags.items.AscendRange(d.tags.item(tag[:], 0), d.tags.item(tag[:], MaxSlots+1), func(item uint64) bool {
+			if s := d.entries.Get(hsm.Slot(uint32(item))).text; bytes.HasPrefix(d.texts.record(s).tag, tag[:]) {
+				found = append(found, s)
 			}
 			return true
 		})
-		return found
+		objects, err = d.objects(d.texts, found)
 	})
-	if err != nil {
-		return nil, err
-	}
-	return d.objects(entries)
+	return objects, cmp.Or(refusal, err)
 }
 
-// listed calls choose with mu held, if the device may be listed.
-func (d *Device) listed(ctx context.Context, choose func() map[hsm.Slot]*entry) (map[hsm.Slot]*entry, error) {
+// listing calls list with mu held, if the device may be listed.
+func (d *Device) listing(ctx context.Context, list func()) error {
 	if err := ctx.Err(); err != nil {
-		return nil, err
+		return err
 	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if err := d.ready("list"); err != nil {
-		return nil, err
+		return err
 	}
-	return choose(), nil
+	list()
+	return nil
 }
 
-// objects returns the keys of these entries in slot order.
-func (d *Device) objects(entries map[hsm.Slot]*entry) ([]hsm.Object, error) {
-	objects := make([]hsm.Object, 0, len(entries))
-	for _, slot := range slices.Sorted(maps.Keys(entries)) {
-		object, err := entries[slot].object(slot)
+// objects returns the keys with these texts in slot order.
+func (d *Device) objects(texts texts, spans []span) ([]hsm.Object, error) {
+	objects := make([]hsm.Object, 0, len(spans))
+	for _, s := range spans {
+		object, err := texts.record(s).object()
 		if err != nil {
 			return nil, d.fail("list", hsm.ErrStorage, "a key's record does not parse")
 		}
 		objects = append(objects, object)
 	}
+	slices.SortFunc(objects, func(a, b hsm.Object) int { return cmp.Compare(a.Slot, b.Slot) })
 	return objects, nil
 }

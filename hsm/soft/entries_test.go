@@ -3,6 +3,7 @@ package soft
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"reflect"
 	"slices"
 	"testing"
@@ -10,6 +11,25 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/keytype"
 )
+
+func TestCompactionDropsTheTextsOfDeletedKeys(t *testing.T) {
+	d := NewMemory(Options{})
+	prepare(t, d)
+	var want []hsm.Object
+	for slot, file := hsm.Slot(1), d.log.file; d.log.file == file; slot++ {
+		attributes := hsm.Attributes{Label: fmt.Sprintf("%*d", hsm.MaxLabel, slot)}
+		object, err := d.Generate(t.Context(), slot, hsm.AES128, attributes)
+		ok(t, err)
+		if slot%100 == 0 {
+			want = append(want, object)
+		} else {
+			ok(t, d.Delete(t.Context(), slot))
+		}
+	}
+	if got, err := d.List(t.Context()); err != nil || !reflect.DeepEqual(got, want) || len(d.texts) != 1 {
+		t.Errorf("%v in %d chunks, want %v: %v", got, len(d.texts), want, err)
+	}
+}
 
 func TestFindAndSelectAgreeWithList(t *testing.T) {
 	d := NewMemory(Options{})

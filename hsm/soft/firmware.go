@@ -30,11 +30,11 @@ func (f Firmware) Logout() { f.d.setLoggedIn(false) }
 func (f Firmware) Object(slot hsm.Slot) (hsm.Object, bool) {
 	f.d.mu.RLock()
 	defer f.d.mu.RUnlock()
-	e := f.d.entries[slot]
+	e := f.d.entries.Get(slot)
 	if e == nil {
 		return hsm.Object{}, false
 	}
-	object, err := e.object(slot)
+	object, err := f.d.texts.record(e.text).object()
 	return object, err == nil
 }
 
@@ -42,7 +42,7 @@ func (f Firmware) Object(slot hsm.Slot) (hsm.Object, bool) {
 func (f Firmware) Objects() []hsm.Object {
 	f.d.mu.RLock()
 	defer f.d.mu.RUnlock()
-	objects, _ := f.d.objects(f.d.entries) // only a record that this package has not written fails
+	objects, _ := f.d.objects(f.d.texts, f.d.spans()) // only a record that this package has not written fails
 	return objects
 }
 

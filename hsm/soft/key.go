@@ -12,6 +12,7 @@ import (
 	"crypto/x509"
 	"encoding/binary"
 	"math/big"
+	"sync/atomic"
 
 	"filippo.io/mldsa"
 
@@ -28,6 +29,7 @@ type key struct {
 	private any
 	block   cipher.Block // AES
 	raw     []byte       // AES: the key itself, for Wrap
+	seen    atomic.Bool  // used since the cache's hand last passed
 }
 
 // generate makes a key of a supported type.
@@ -78,7 +80,7 @@ func (k *key) encode() (public, private []byte, err error) {
 		if public, err = p.PublicKey.Bytes(); err != nil {
 			return nil, nil, err
 		}
-		private, err = scalar(p)
+		private, err = keyblob.Scalar(p)
 		return public, private, err
 	case ed25519.PrivateKey:
 		return p.Public().(ed25519.PublicKey), append([]byte(nil), p.Seed()...), nil
@@ -88,14 +90,6 @@ func (k *key) encode() (public, private []byte, err error) {
 		return nil, bytes.Clone(p.Key), nil
 	}
 	return nil, append([]byte(nil), k.raw...), nil
-}
-
-// scalar returns a copy of the private scalar, which the caller may wipe. Bytes itself
-// returns the memory that crypto/ecdsa signs with: wiping that would break signatures
-// that are under way.
-func scalar(p *ecdsa.PrivateKey) ([]byte, error) {
-	own, err := p.Bytes()
-	return bytes.Clone(own), err
 }
 
 // decodePublic reverses the public half of encode; nil for a symmetric key.

@@ -32,7 +32,7 @@ func (d *Device) reserve(ctx context.Context, op string, slot hsm.Slot, keyType 
 		return 0, nil, d.fail(op, hsm.ErrBadInput, "label or tag too long")
 	case d.state.missing > 0:
 		return 0, nil, d.fail(op, hsm.ErrSharesMissing, "")
-	case taken || d.entries[slot] != nil:
+	case taken || d.entries.Get(slot) != nil:
 		return 0, nil, d.fail(op, hsm.ErrSlotUsed, "")
 	case d.occupied() >= d.slots:
 		return 0, nil, d.fail(op, hsm.ErrFull, "")
@@ -44,9 +44,9 @@ func (d *Device) reserve(ctx context.Context, op string, slot hsm.Slot, keyType 
 // occupied counts the slots that have a key or are reserved for one. A key that was just
 // stored is still reserved and counts once.
 func (d *Device) occupied() int {
-	n := len(d.entries)
+	n := d.entries.Len()
 	for slot := range d.reserved {
-		if d.entries[slot] == nil {
+		if d.entries.Get(slot) == nil {
 			n++
 		}
 	}
@@ -61,7 +61,7 @@ func (d *Device) release(slot hsm.Slot) {
 
 func (d *Device) unsupported(keyType hsm.KeyType) string {
 	text := "the software device makes no " + string(keyType) + " keys, only"
-	for i, t := range supported() {
+	for i, t := range supported {
 		if i > 0 {
 			text += ","
 		}
@@ -80,8 +80,7 @@ func (d *Device) store(op string, life uint64, slot hsm.Slot, keyType hsm.KeyTyp
 	record := r.encode()
 	defer secret.Wipe(record)
 	secret.Wipe(private)
-	e := newEntry(r)
-	object, err := e.object(slot)
+	object, err := r.object()
 	if err != nil {
 		return hsm.Object{}, d.fail(op, hsm.ErrUnsupported, err.Error())
 	}
@@ -96,11 +95,11 @@ func (d *Device) store(op string, life uint64, slot hsm.Slot, keyType hsm.KeyTyp
 	if size := len(record) + 8 + secret.BoxOverhead; d.bytes > 0 && d.used+int64(size) > int64(d.bytes) {
 		return hsm.Object{}, d.fail(op, hsm.ErrFull, "no key memory left")
 	}
-	if e.at, err = d.log.append(record); err != nil {
+	at, err := d.log.append(record)
+	if err != nil {
 		return hsm.Object{}, d.fail(op, hsm.ErrStorage, err.Error())
 	}
-	d.keep(slot, e)
-	d.cache.add(e, k)
+	d.cache.add(d.keep(r, record[1:], at), k)
 	return object, nil
 }
 
@@ -130,7 +129,7 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 	if err := d.ready(op); err != nil {
 		return err
 	}
-	if d.entries[slot] == nil {
+	if d.entries.Get(slot) == nil {
 		return d.fail(op, hsm.ErrNoKey, "")
 	}
 	if _, err := d.log.append(encodeDelete(slot)); err != nil {

@@ -14,6 +14,7 @@ const (
 	soTries      = 15       // SO-PIN tries for the life of the device
 	maxShares    = 255      // one byte in the card's commands
 	maxSealed    = 16 << 10 // bytes of one sealed record
+	chunkSize    = 32 << 10 // bytes of one chunk of texts: at least maxSealed, and less than 1 << 16
 	maxSymmetric = 1 << 20  // bytes of one Seal or CMAC
 	cachedKeys   = 2048     // parsed private keys kept in memory
 	compactFrom  = 1 << 20  // garbage bytes from which a file is rewritten

@@ -27,7 +27,7 @@ func (d *Device) load() error {
 			return d.loadKey(at, record[1:])
 		case kindDelete:
 			slot, err := decodeDelete(record[1:])
-			if err != nil || d.entries[slot] == nil {
+			if err != nil || d.entries.Get(slot) == nil {
 				return errRecord
 			}
 			d.forget(slot)
@@ -71,11 +71,9 @@ func (d *Device) loadKey(at place, record []byte) error {
 	if err != nil {
 		return err
 	}
-	if d.entries[k.slot] != nil {
+	if d.entries.Get(k.slot) != nil {
 		return errRecord
 	}
-	e := newEntry(k)
-	e.at = at
-	d.keep(k.slot, e)
+	d.keep(k, record, at)
 	return nil
 }

@@ -11,16 +11,13 @@ import (
 )
 
 // portable returns the key in the form that keyblob wraps, with this algorithm list; nil is
-// the default list. The result shares memory with k, except for an EC key, which is copied:
-// crypto/ecdsa keeps one scalar for each *ecdsa.PrivateKey and returns that very memory. A
-// wrap that wiped it would break a signature or another wrap that runs at the same time.
+// the default list. The result shares memory with k.
 func (k *key) portable(algorithms []byte) keyblob.PrivateKey {
 	switch p := k.private.(type) {
 	case *rsa.PrivateKey:
 		return keyblob.RSA{Key: p, Algorithms: algorithms}
 	case *ecdsa.PrivateKey:
-		own := *p
-		return keyblob.EC{Key: &own, Algorithms: algorithms}
+		return keyblob.EC{Key: p, Algorithms: algorithms, Computed: true}
 	case ed25519.PrivateKey:
 		return keyblob.Ed25519{Key: p, Algorithms: algorithms}
 	case keyblob.PrivateKey:

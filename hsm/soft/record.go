@@ -102,6 +102,15 @@ func (r *reader) uint32() uint32 {
 
 // decodeKey decodes a key record without its first byte, the kind.
 func decodeKey(b []byte) (keyRecord, error) {
+	k, err := splitKey(b)
+	if err == nil && len(k.private) == 0 {
+		return keyRecord{}, errRecord
+	}
+	return k, err
+}
+
+// splitKey is decodeKey for a record that may lack its private part.
+func splitKey(b []byte) (keyRecord, error) {
 	r := &reader{b: b}
 	k := keyRecord{slot: hsm.Slot(r.uint32())}
 	number := r.byte()
@@ -111,7 +120,7 @@ func decodeKey(b []byte) (keyRecord, error) {
 	k.public = r.take(r.uint16())
 	k.private = r.b
 	switch {
-	case r.failed || len(k.private) == 0:
+	case r.failed:
 		return keyRecord{}, errRecord
 	case k.keyType == "":
 		return keyRecord{}, fmt.Errorf("key type %d is unknown: written by a newer version", number)

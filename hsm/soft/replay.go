@@ -37,8 +37,9 @@ func (l *log) open(visit func(at place, record []byte) error) error {
 		return &damage{0, "not a software device file of this version"}
 	}
 	l.end = int64(headerSize)
+	buffer := make([]byte, maxSealed)
 	for l.end < size {
-		at, plain, err := l.readNext(in)
+		at, plain, err := l.readNext(in, buffer)
 		if err != nil {
 			if !errors.Is(err, errTorn) {
 				return err
@@ -74,20 +75,21 @@ func (l *log) settle() error {
 // errTorn is the error for an incomplete record.
 var errTorn = errors.New("record is incomplete")
 
-func (l *log) readNext(in io.Reader) (place, []byte, error) {
-	var frame [frameSize]byte
-	if _, err := io.ReadFull(in, frame[:]); err != nil {
+// readNext decrypts the next record into buffer.
+func (l *log) readNext(in *bufio.Reader, buffer []byte) (place, []byte, error) {
+	frame, err := in.Peek(frameSize)
+	if err != nil {
 		return place{}, nil, torn(err)
 	}
-	number, length := binary.BigEndian.Uint64(frame[:]), binary.BigEndian.Uint32(frame[8:])
+	number, length := binary.BigEndian.Uint64(frame), binary.BigEndian.Uint32(frame[8:])
 	if number != l.next || length > maxSealed {
 		return place{}, nil, errTorn
 	}
-	sealed := make([]byte, length)
-	if _, err := io.ReadFull(in, sealed); err != nil {
+	if frame, err = in.Peek(frameSize + int(length)); err != nil {
 		return place{}, nil, torn(err)
 	}
-	plain, err := l.box.Open(sealed, l.context(number))
+	plain, err := l.box.OpenInto(buffer, frame[frameSize:], l.context(number))
+	in.Discard(len(frame))
 	if err != nil || len(plain) < 8 {
 		return place{}, nil, errTorn
 	}

@@ -160,7 +160,7 @@ func agree(p *ecdsa.PrivateKey, peer *ecdsa.PublicKey) ([]byte, error) {
 
 // agreeP224 is agree for P-224, the one curve that crypto/ecdh lacks. peer is on the curve.
 func agreeP224(p *ecdsa.PrivateKey, peer *ecdsa.PublicKey) ([]byte, error) {
-	private, err := scalar(p)
+	private, err := keyblob.Scalar(p)
 	if err != nil {
 		return nil, err
 	}

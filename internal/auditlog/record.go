@@ -1,5 +1,5 @@
 // Package auditlog is the format in which audit records leave a node, and the offline check of files
-// with such records. docs/audit-records.md describes both.
+// with such records. docs/reference/audit-records.md describes both.
 package auditlog
 
 import (

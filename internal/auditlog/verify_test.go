@@ -202,7 +202,7 @@ func TestFilesAsTheyAreSaved(t *testing.T) {
 	}
 }
 
-// The hash of a use is as docs/audit-records.md says, and covers each field.
+// The hash of a use is as docs/reference/audit-records.md says, and covers each field.
 func TestHashOfAUse(t *testing.T) {
 	r := Record{
 		Cluster: "a", Node: "b", Run: 3, Seq: 4, At: "e", Action: "f", Target: "g", Detail: "h", Actor: "i", Caller: "j",

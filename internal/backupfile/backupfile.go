@@ -3,6 +3,7 @@
 package backupfile
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -22,30 +23,33 @@ import (
 // Busy reports slow work, until done is called.
 type Busy func(what string) (done func())
 
-// Read reads a backup file into memory, and verifies it by itself.
-func Read(ctx context.Context, busy Busy, path string) (*fsm.Backup, error) {
-	return readBackup(ctx, busy, path, path, fsm.ReadBackup)
-}
-
-// Open is Read for a restore: the keys stay in the file, unless that can be read only once, as a pipe.
-func Open(ctx context.Context, busy Busy, path string) (b *fsm.Backup, closeFile func(), err error) {
+// Open verifies a backup file with open, which may go on reading it until closeFile is called. The bytes of a file
+// that can be read only once, as a pipe, are kept in memory.
+func Open[T any](
+	ctx context.Context, busy Busy, path string, open func(io.ReaderAt) (*T, error),
+) (b *T, closeFile func(), err error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
-		b, err = Read(ctx, busy, path)
+		b, err = readBackup(ctx, busy, path, path, func(r io.Reader) (*T, error) {
+			var content bytes.Buffer
+			if _, err := fsm.VerifyBackup(io.TeeReader(r, &content)); err != nil { // other input may have no end
+				return nil, err
+			}
+			return open(bytes.NewReader(content.Bytes()))
+		})
 		return b, func() {}, err
 	}
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, nil, err
 	}
-	open := func(io.Reader) (*fsm.Backup, error) { return fsm.OpenBackup(file) }
-	if b, err = readBackup(ctx, busy, path, path, open); err != nil {
+	if b, err = readBackup(ctx, busy, path, path, func(io.Reader) (*T, error) { return open(file) }); err != nil {
 		file.Close()
 		return nil, nil, err
 	}
 	return b, func() { file.Close() }, nil
 }
 
-// Verify is Read without memory for the keys. Errors call the file name. See [Compare] for whose it is.
+// Verify verifies a backup without memory for the keys. Errors call the file name. See [Compare] for whose it is.
 func Verify(ctx context.Context, busy Busy, name, path string) (*fsm.BackupSummary, error) {
 	return readBackup(ctx, busy, name, path, fsm.VerifyBackup)
 }
@@ -75,6 +79,9 @@ func readBackup[T any](
 func withBackupHint(err error) error {
 	if errors.Is(err, fsm.ErrUnknownKind) {
 		return hints.With("read it with the version of nodectl that wrote it, or a later one", err)
+	}
+	if !errors.Is(err, fsm.ErrBackup) {
+		return err
 	}
 	return hints.With("this file restores nothing: take another backup", err)
 }

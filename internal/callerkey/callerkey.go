@@ -12,6 +12,7 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/armor"
 
+	"github.com/keycustodian/keycustodian/internal/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
@@ -56,7 +57,7 @@ func Open(content []byte, passphrases func() ([]string, error)) ([]byte, error) 
 		return content, nil
 	}
 	defer secret.Wipe(content)
-	return withPassphrases(passphrases, func(passphrase string) ([]byte, error) { return decrypt(content, passphrase) })
+	return privatekey.Unlock(passphrases, func(p string) ([]byte, error) { return decrypt(content, p) })
 }
 
 func decrypt(content []byte, passphrase string) ([]byte, error) {

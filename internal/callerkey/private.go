@@ -2,22 +2,21 @@ package callerkey
 
 import (
 	"crypto"
-	"crypto/ed25519"
 	"crypto/x509"
 	"encoding/asn1"
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"strings"
 
-	"golang.org/x/crypto/ssh"
-
+	"github.com/keycustodian/keycustodian/internal/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // ErrPassphrase means that no passphrase fits.
-var ErrPassphrase = errors.New("the passphrase does not open it, or the file is damaged")
+var ErrPassphrase = privatekey.ErrPassphrase
 
 // Parse reads the key of an operator or a client: in the forms of [client.ParseKey], as ssh-keygen
 // writes it, or encrypted by nodectl, openssl or ssh-keygen. It calls passphrases only for an
@@ -36,27 +35,19 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 		return nil, err
 	}
 	for _, block := range file.Blocks {
-		encrypted := block.Type == "ENCRYPTED PRIVATE KEY"
-		if !encrypted && block.Headers["DEK-Info"] == "" && block.Type != "OPENSSH PRIVATE KEY" {
+		if !strings.HasSuffix(block.Type, "PRIVATE KEY") {
 			continue
 		}
 		defer secret.Wipe(block.Bytes)
-		decrypt := decryptOther
-		if encrypted {
-			decrypt = decryptPKCS8
-		}
-		der, err := []byte(nil), ErrPassphrase
-		if block.Type == "OPENSSH PRIVATE KEY" { // which may be encrypted or not
-			der, err = decrypt(block, "")
-		}
-		if errors.Is(err, ErrPassphrase) {
-			der, err = withPassphrases(passphrases, func(passphrase string) ([]byte, error) { return decrypt(block, passphrase) })
-		}
+		kind, der, err := decryptBlock(block, passphrases)
 		if err != nil {
 			return nil, err
 		}
 		defer secret.Wipe(der)
-		*block = pem.Block{Type: "PRIVATE KEY", Bytes: der}
+		if what := privatekey.Unsupported(der); what != "" {
+			return nil, fmt.Errorf("a caller's key must be Ed25519 or ECDSA P-256, not %s", what)
+		}
+		*block = pem.Block{Type: kind, Bytes: der}
 	}
 	var plain []byte
 	defer func() { secret.Wipe(plain) }()
@@ -70,41 +61,21 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 	return client.ParseKey(plain)
 }
 
-// withPassphrases tries each passphrase until one fits.
-func withPassphrases(passphrases func() ([]string, error), try func(passphrase string) ([]byte, error)) ([]byte, error) {
-	all, err := passphrases()
-	if err != nil {
-		return nil, err
-	}
-	for _, passphrase := range all {
-		plain, tried := try(passphrase)
-		if !errors.Is(tried, ErrPassphrase) {
-			return plain, tried
-		}
-	}
-	return nil, ErrPassphrase
-}
-
-// decryptOther reads a key that ssh-keygen wrote, or one that openssl encrypted in the older way.
-func decryptOther(block *pem.Block, passphrase string) ([]byte, error) {
-	content := pem.EncodeToMemory(block)
-	defer secret.Wipe(content)
-	var key any
-	var err error
-	if passphrase == "" {
-		key, err = ssh.ParseRawPrivateKey(content)
-	} else {
-		key, err = ssh.ParseRawPrivateKeyWithPassphrase(content, []byte(passphrase))
-	}
-	var missing *ssh.PassphraseMissingError
+// decryptBlock returns the type and the bytes of a private key's block in a form that [client.ParseKey] reads.
+func decryptBlock(block *pem.Block, passphrases privatekey.Passphrases) (kind string, der []byte, err error) {
 	switch {
-	case errors.As(err, &missing) || errors.Is(err, x509.IncorrectPasswordError):
-		return nil, ErrPassphrase
-	case err != nil:
-		return nil, fmt.Errorf("the %s in it cannot be read", block.Type)
+	case block.Type == "ENCRYPTED PRIVATE KEY":
+		der, err = privatekey.DecryptPKCS8(block.Bytes, passphrases)
+	case block.Type == "OPENSSH PRIVATE KEY":
+		var key crypto.PrivateKey
+		if key, err = privatekey.ParseOpenSSH(block, passphrases); err == nil {
+			der, err = x509.MarshalPKCS8PrivateKey(key)
+		}
+	case block.Headers["DEK-Info"] != "":
+		der, err = privatekey.DecryptPEM(block, passphrases)
+		return block.Type, der, err
+	default:
+		return block.Type, block.Bytes, nil
 	}
-	if edwards, ok := key.(*ed25519.PrivateKey); ok {
-		key = *edwards
-	}
-	return x509.MarshalPKCS8PrivateKey(key)
+	return "PRIVATE KEY", der, err
 }

@@ -91,7 +91,6 @@ func FuzzRead(f *testing.F) {
 	f.Add(chain[0].Raw)
 	f.Fuzz(func(t *testing.T, content []byte) {
 		ReadRequest(bytes.Clone(content))
-		ReadCRL(bytes.Clone(content))
 		found, err := Read(bytes.Clone(content))
 		if err != nil {
 			return

@@ -7,10 +7,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
-
-	"github.com/keycustodian/keycustodian/internal/publickey"
 )
 
 // longestNotice is the longest time before a certificate's end in which it causes a warning.
@@ -24,13 +21,13 @@ type Chain []*x509.Certificate
 func Parse(public []byte, der [][]byte) (Chain, error) {
 	var chain Chain
 	for i, one := range der {
-		c, err := publickey.ParseCertificate(one)
+		c, err := ParseCertificate(one)
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("certificate %d: %w", i+1, err)
 		case i == 0 && !bytes.Equal(c.RawSubjectPublicKeyInfo, public):
 			return nil, fmt.Errorf("the certificate of %s is for another key", Name(c))
-		case i > 0 && !issued(c, chain[i-1]):
+		case i > 0 && !mayFollow(c, chain[i-1]):
 			return nil, fmt.Errorf("certificate %d, of %s, has not issued the one before it", i+1, Name(c))
 		}
 		chain = append(chain, c)
@@ -38,37 +35,9 @@ func Parse(public []byte, der [][]byte) (Chain, error) {
 	return chain, nil
 }
 
-// Order finds the chain of a key among certificates in any order, and returns the others too. If
-// several are for the key, it takes the first.
-func Order(public []byte, all []*x509.Certificate) (chain Chain, others []*x509.Certificate, err error) {
-	fits := func(c *x509.Certificate) bool { return bytes.Equal(c.RawSubjectPublicKeyInfo, public) }
-	others = slices.Clone(all)
-	for at := slices.IndexFunc(others, fits); at >= 0; {
-		last := others[at]
-		chain, others = append(chain, last), slices.DeleteFunc(others, last.Equal)
-		if issued(last, last) {
-			break
-		}
-		at = slices.IndexFunc(others, func(c *x509.Certificate) bool { return issued(c, last) })
-	}
-	switch {
-	case len(chain) > 0:
-		return chain, others, nil
-	case len(all) == 1:
-		return nil, nil, fmt.Errorf("the certificate of %s is for another key", Name(all[0]))
-	}
-	return nil, nil, fmt.Errorf("none of the %d certificates is for this key", len(all))
-}
-
-// Continues reports whether a certificate has issued the last one of a chain, which is no root.
-func Continues(chain Chain, c *x509.Certificate) bool {
-	last := chain[len(chain)-1]
-	return issued(c, last) && !issued(last, last)
-}
-
-// issued reports whether a certificate has signed another one. Under an algorithm that Go does not
-// verify, the names decide.
-func issued(issuer, c *x509.Certificate) bool {
+// mayFollow reports whether an issuer may follow a certificate in a stored chain. Under an algorithm that
+// crypto/x509 does not verify, the names decide. Chains were stored under this rule, so it cannot get stricter.
+func mayFollow(issuer, c *x509.Certificate) bool {
 	if !bytes.Equal(issuer.RawSubject, c.RawIssuer) && issuer.Subject.String() != c.Issuer.String() {
 		return false
 	}
@@ -81,6 +50,15 @@ var ErrMLDSA = errors.New("ML-DSA keys sign no requests, certificates and CRLs h
 
 // Name returns a certificate's subject for a message.
 func Name(c *x509.Certificate) string { return fmt.Sprintf("%.200q", c.Subject.String()) }
+
+// Identify is [Name] with [Details].
+func Identify(c *x509.Certificate) string { return Name(c) + " " + Details(c) }
+
+// Details returns what tells the certificates of one subject apart.
+func Details(c *x509.Certificate) string {
+	return fmt.Sprintf("(serial %.60s, until %s)",
+		fmt.Sprintf("%#x", c.SerialNumber), c.NotAfter.UTC().Format(time.DateOnly))
+}
 
 // DER returns the certificates as they were signed.
 func (chain Chain) DER() [][]byte {

@@ -4,11 +4,11 @@ package certs
 import (
 	"bytes"
 	"crypto/x509"
+	"encoding/asn1"
 	"encoding/pem"
 	"errors"
 	"fmt"
 
-	"github.com/keycustodian/keycustodian/internal/publickey"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
@@ -22,7 +22,7 @@ var signedDataOID = []byte("\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02")
 // text around it, and with a key or other blocks next to the certificates. It takes over content. If some
 // certificates cannot be read, it returns the others with the error.
 func Read(content []byte) ([]*x509.Certificate, error) {
-	if certificate, err := publickey.ParseCertificate(content); err == nil {
+	if certificate, err := ParseCertificate(content); err == nil {
 		return []*x509.Certificate{certificate}, nil
 	}
 	bundle := bytes.Contains(content[:min(len(content), 20)], signedDataOID)
@@ -34,10 +34,13 @@ func Read(content []byte) ([]*x509.Certificate, error) {
 	var failed error
 	for _, block := range file.Blocks {
 		bundle = bundle || block.Type == "PKCS7"
-		if block.Type != "CERTIFICATE" && block.Type != "X509 CERTIFICATE" {
+		if block.Type == "TRUSTED CERTIFICATE" { // OpenSSL's trust settings follow the certificate
+			settings, _ := asn1.Unmarshal(block.Bytes, new(asn1.RawValue))
+			block.Bytes = block.Bytes[:len(block.Bytes)-len(settings)]
+		} else if block.Type != "CERTIFICATE" && block.Type != "X509 CERTIFICATE" {
 			continue
 		}
-		certificate, err := publickey.ParseCertificate(block.Bytes)
+		certificate, err := ParseCertificate(block.Bytes)
 		if err != nil {
 			failed = errors.Join(failed, err)
 			continue
@@ -67,22 +70,12 @@ func ReadRequest(content []byte) (*x509.CertificateRequest, error) {
 			return nil, err
 		}
 	}
-	if err := request.CheckSignature(); err != nil {
+	if err := CheckSignature(request.Raw, request.PublicKey); errors.Is(err, ErrAlgorithm) {
+		return nil, fmt.Errorf("the request cannot be checked: %w", err)
+	} else if err != nil {
 		return nil, fmt.Errorf("the request is not signed by its own key: %w", err)
 	}
 	return request, nil
-}
-
-// ReadCRL reads a revocation list in DER or PEM. It takes over content.
-func ReadCRL(content []byte) (*x509.RevocationList, error) {
-	if list, err := x509.ParseRevocationList(content); err == nil {
-		return list, nil
-	}
-	der, err := onlyBlock(content, "CRL", "X509 CRL", "CRL")
-	if err != nil {
-		return nil, err
-	}
-	return x509.ParseRevocationList(der)
 }
 
 // onlyBlock returns the one PEM block of a type that has two names.

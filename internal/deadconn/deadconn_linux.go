@@ -16,3 +16,14 @@ func limitUnacknowledged(conn *net.TCPConn, limit time.Duration) {
 		})
 	}
 }
+
+// IsIdle reports, without waiting, whether a connection is open and has nothing to read. It must be TCP.
+func IsIdle(conn net.Conn) (idle bool) {
+	if raw, err := conn.(*net.TCPConn).SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) {
+			_, _, err := syscall.Recvfrom(int(fd), make([]byte, 1), syscall.MSG_PEEK)
+			idle = err == syscall.EAGAIN
+		})
+	}
+	return idle
+}

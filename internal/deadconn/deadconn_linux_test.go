@@ -31,3 +31,29 @@ func TestTheKernelHasTheLimit(t *testing.T) {
 		})
 	}
 }
+
+func TestIsIdle(t *testing.T) {
+	listener, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	for _, end := range []func(net.Conn){func(c net.Conn) { c.Close() }, func(c net.Conn) { c.Write([]byte{1}) }} {
+		other, err := net.Dial("tcp", listener.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer other.Close()
+		conn, err := listener.AcceptTCP()
+		if err != nil || !IsIdle(conn) {
+			t.Fatalf("a new connection is not idle: %v", err)
+		}
+		defer conn.Close()
+		end(other)
+		for began := time.Now(); IsIdle(conn); time.Sleep(time.Millisecond) {
+			if time.Since(began) > time.Minute {
+				t.Fatal("the connection stays idle")
+			}
+		}
+	}
+}

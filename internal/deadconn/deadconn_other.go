@@ -8,3 +8,6 @@ import (
 )
 
 func limitUnacknowledged(*net.TCPConn, time.Duration) {}
+
+// IsIdle is always false: only the version for Linux can tell.
+func IsIdle(net.Conn) bool { return false }

@@ -29,7 +29,7 @@ var byCode = map[api.Code]string{
 		"an operator sees them with nodectl client list and nodectl key show, and gives rights with nodectl client set",
 	api.CodeConflict:        "something changed meanwhile: look at it again, then repeat the command without --request-id",
 	api.CodeExpired:         "start again; if it should not have expired yet, look for a wrong clock with nodectl cluster status",
-	api.CodeTooMany:         "docs/all-limits.md says what to do at each limit",
+	api.CodeTooMany:         "docs/reference/all-limits.md says what to do at each limit",
 	api.CodeWrongState:      "its present state does not allow this: see it with the show or status command",
 	api.CodeUnknownKind:     "bring every node to the same version",
 	api.CodeUnapproved:      "send the same request again: it then asks for the approvals",

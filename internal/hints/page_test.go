@@ -18,10 +18,10 @@ var exits = [][]string{
 	{strconv.Itoa(api.ExitFailed), "failed"},
 	{strconv.Itoa(api.ExitUsage), "the command line or the configuration is wrong"},
 	{strconv.Itoa(api.ExitRetry), "try again later: the node is sealed or has no quorum, or no node answers"},
-	{strconv.Itoa(api.ExitFinal), "`nodectl run` only: the node [refuses its data folder](repair-start.md), and systemd does not restart it"},
-	{strconv.Itoa(api.ExitInvalid), "`nodectl key attest` only: the [attestation](attestation.md) is invalid"},
+	{strconv.Itoa(api.ExitFinal), "`nodectl run` only: the node [refuses its data folder](../repair/repair-start.md), and systemd does not restart it"},
+	{strconv.Itoa(api.ExitInvalid), "`nodectl key attest` only: the [attestation](../tasks/attestation.md) is invalid"},
 	{strconv.Itoa(api.ExitAbsent), "`nodectl key attest` only: the key version has no attestation"},
-	{strconv.Itoa(api.ExitDrift), "`nodectl apply --diff` only: the cluster [differs from the file](apply.md)"},
+	{strconv.Itoa(api.ExitDrift), "`nodectl apply --diff` only: the cluster [differs from the file](../tasks/apply.md)"},
 }
 
 var meanings = map[api.Code]string{
@@ -33,7 +33,7 @@ var meanings = map[api.Code]string{
 	api.CodeExpired:         "a ceremony, token or order has expired",
 	api.CodeForbidden:       "the caller lacks the right",
 	api.CodeInternal:        "an unexpected error in the node",
-	api.CodeLimited:         "a client's [rate limit or hours](clients.md#rate-limits-and-hours) forbid the use now",
+	api.CodeLimited:         "a client's [rate limit or hours](../tasks/clients.md#rate-limits-and-hours) forbid the use now",
 	api.CodeNoDKEK:          "the cluster or the device has no DKEK yet",
 	api.CodeNoQuorum:        "the node reaches no majority",
 	api.CodeNotAllowed:      "the key's usage, the policy or a rule forbids it",
@@ -44,7 +44,7 @@ var meanings = map[api.Code]string{
 	api.CodeTimeout:         "the time is over, and the outcome is unknown",
 	api.CodeTooLarge:        "the request or its input is [too large](all-limits.md)",
 	api.CodeTooMany:         "a [limit](all-limits.md) is reached",
-	api.CodeUnapproved:      "[approvals](approvals.md) that the key's rule demands are missing",
+	api.CodeUnapproved:      "[approvals](../tasks/approvals.md) that the key's rule demands are missing",
 	api.CodeUnauthenticated: "the caller presented no key",
 	api.CodeUnavailable:     "the node is stopping or overloaded, a required audit sink fails, no node with the key answers, or a rekey is under way",
 	api.CodeUnchanged:       "a request with `if_changed` asks for what is already in force",
@@ -65,6 +65,7 @@ var fields = map[string]string{
 	"tries_left":          "after a wrong PIN: how many tries are left",
 	"retry_after_seconds": "with `limited`: the time before which the request would be refused again",
 	"holder":              "the name of the node whose share was bad",
+	"no_cluster":          "with `wrong_state`: the node is in no cluster yet, so ask another node",
 	"pending":             "with `unapproved`: the ID of the `ceremony`, its `approvals` so far, how many are `needed`, and its `seconds_left`",
 }
 

@@ -78,8 +78,18 @@ func (t Type) Symmetric() bool { return t.Family == AES || t.Family == HMAC }
 // SignsMessages reports whether keys of this type sign a message itself, and not its digest.
 func (t Type) SignsMessages() bool { return t.Family == Ed25519 || t.Family == MLDSA }
 
+// p256Prefix is a SubjectPublicKeyInfo of P-256 up to the point. Operations on this curve are so fast that the
+// time of encoding/asn1 counts.
+const p256Prefix = "\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01" +
+	"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00"
+
 // ParsePublic reads the SubjectPublicKeyInfo of a key of any type. crypto/x509 lacks ML-DSA.
 func ParsePublic(der []byte) (crypto.PublicKey, error) {
+	if point, ok := bytes.CutPrefix(der, []byte(p256Prefix)); ok {
+		if public, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), point); err == nil {
+			return public, nil
+		}
+	}
 	if len(der) < mldsa.MLDSA44PublicKeySize { // spares other keys a second parse
 		return x509.ParsePKIXPublicKey(der)
 	}
@@ -92,6 +102,11 @@ func ParsePublic(der []byte) (crypto.PublicKey, error) {
 
 // MarshalPublic reverses ParsePublic.
 func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
+	if p, ok := public.(*ecdsa.PublicKey); ok && p.Curve == elliptic.P256() {
+		if point, err := p.Bytes(); err == nil {
+			return slices.Concat([]byte(p256Prefix), point), nil
+		}
+	}
 	return mldsax509.MarshalPKIXPublicKey(public)
 }
 

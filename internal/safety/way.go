@@ -101,7 +101,7 @@ func (f Facts) rebuild() string {
 		return ""
 	}
 	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and rebuild the cluster from both "+
-		"(nodectl key import-backup, docs/repair-everything.md)", f.Former.KCV, backup)
+		"(nodectl key import-backup, docs/repair/repair-everything.md)", f.Former.KCV, backup)
 	if left := f.count(func(Keys) bool { return true }) - saved; left > 0 {
 		text += fmt.Sprintf(", which leaves out %s made under the new DKEK", words.Count(left, "key version"))
 	}
@@ -133,7 +133,8 @@ func (f Facts) FilesWarning() string {
 		return f.backupMisfit()
 	}
 	text := fmt.Sprintf("no escrow or export of the DKEK is known: after the loss of %s of %d, no device can be filled again, "+
-		"not even from a backup. Give shares to people: nodectl dkek escrow (docs/escrow.md)", words.Count(len(d.Shares)-d.Threshold+1, "share"), len(d.Shares))
+		"not even from a backup. Give shares to people: nodectl dkek escrow (docs/tasks/escrow.md)",
+		words.Count(len(d.Shares)-d.Threshold+1, "share"), len(d.Shares))
 	if f.EscrowDue() {
 		text += ". Keep the files of the former DKEK: in a new cluster, they open the backups from before step 4 of the rekey"
 	}

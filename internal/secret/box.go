@@ -61,12 +61,15 @@ func (b *Box) Seal(plaintext, context []byte) []byte {
 }
 
 // Open returns the plaintext, which the caller wipes, or [ErrOpen].
-func (b *Box) Open(sealed, context []byte) ([]byte, error) {
+func (b *Box) Open(sealed, context []byte) ([]byte, error) { return b.OpenInto(nil, sealed, context) }
+
+// OpenInto is Open with a buffer, which takes the plaintext if it is large enough.
+func (b *Box) OpenInto(buffer, sealed, context []byte) ([]byte, error) {
 	if len(sealed) < BoxOverhead {
 		return nil, ErrOpen
 	}
 	nonce, ciphertext := sealed[:chacha20poly1305.NonceSizeX], sealed[chacha20poly1305.NonceSizeX:]
-	plaintext, err := b.aead.Open(nil, nonce, ciphertext, context)
+	plaintext, err := b.aead.Open(buffer[:0], nonce, ciphertext, context)
 	if err != nil {
 		return nil, ErrOpen
 	}

@@ -91,8 +91,8 @@ func ShownSource(source string) string {
 
 // marked matches secrets that say what they are, also if they were cut off or their lines were joined.
 var marked = regexp.MustCompile(`(?s)-*BEGIN [A-Z0-9 ]*PRIVATE KEY-----.*?(-----END [A-Z0-9 ]*-----|$)` +
-	`|(?i:AGE-SECRET-KEY-)[[:alnum:]-]{8,}|kcjoin1\.[[:alnum:]_-]{8,}`)
+	`|(?i:AGE-SECRET-KEY-)[[:alnum:]-]{8,}|kcjoin1\.[[:alnum:]_-]{8,}|kc[ts]1\.[[:alnum:]_-][[:alnum:]._-]{15,}`)
 
-// Scrub redacts private keys in PEM, age keys and join tokens in a message. It is for those that were
+// Scrub redacts private keys in PEM, age keys, tokens and sessions in a message. It is for those that were
 // given where no secret is expected.
 func Scrub(message string) string { return marked.ReplaceAllLiteralString(message, Redacted) }

@@ -42,6 +42,8 @@ func TestScrub(t *testing.T) {
 		"open -----BEGIN EC PRIVATE KEY-----; AAAA; -----END EC PRIVATE KEY-----: gone": "open [redacted]: gone",
 		`name "-----BEGIN PRIVATE KEY-----\nAAAA`:                                       `name "[redacted]`,
 		"a=AGE-SECRET-KEY-1QQQQQQQQQQ is no recipient":                                  "a=[redacted] is no recipient",
+		"no client kct1.0123456789abcdef01":                                             "no client [redacted]",
+		"open kcs1.AAAA-BBBB_CCCC.DDDD: gone":                                           "open [redacted]: gone",
 		"no token kcjoin1.AAAA-BBBB_CCCC":                                               "no token [redacted]",
 		"it has no age key (AGE-SECRET-KEY-1...) and no PRIVATE KEY":                    "it has no age key (AGE-SECRET-KEY-1...) and no PRIVATE KEY",
 	} {

@@ -1,4 +1,4 @@
-// Package subject writes and reads the facts in the detail of an audit record. docs/audit-records.md
+// Package subject writes and reads the facts in the detail of an audit record. docs/reference/audit-records.md
 // describes them. What it writes is hashed into the replicated state, so it must never change.
 // Programs outside this module cannot import it.
 //

@@ -2,6 +2,7 @@ package tobesigned
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/sha256"
@@ -56,15 +57,16 @@ func HasDigest(message []byte, hash crypto.Hash, digest []byte) bool {
 	return len(digest) > 0 && bytes.Equal(Input(hash, message), digest)
 }
 
-// Recorder keeps what is written to it, unless that is more than [MaxSize].
+// Recorder keeps what is written to it, unless that is more than its limit.
 type Recorder struct {
+	Limit    int // in bytes; 0 is [MaxSize]
 	kept     []byte
 	tooLarge bool
 }
 
 // Write implements io.Writer. It never fails.
 func (r *Recorder) Write(p []byte) (int, error) {
-	if r.tooLarge = r.tooLarge || len(r.kept)+len(p) > MaxSize; r.tooLarge {
+	if r.tooLarge = r.tooLarge || len(r.kept)+len(p) > cmp.Or(r.Limit, MaxSize); r.tooLarge {
 		r.kept = nil
 	} else {
 		r.kept = append(r.kept, p...)

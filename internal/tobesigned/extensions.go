@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/big"
 	"strings"
+	"time"
 
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
@@ -32,7 +33,7 @@ var (
 		"2.5.29.31": distributionPoints, "1.3.6.1.5.5.7.1.1": authorityAccess, "2.5.29.32": policies,
 	}
 	crlExtensions   = extensions{"2.5.29.35": authorityKeyID, "2.5.29.18": names("issuer's name"), "2.5.29.20": crlNumber}
-	entryExtensions = extensions{"2.5.29.21": revocationReason}
+	entryExtensions = extensions{"2.5.29.21": revocationReason, "2.5.29.24": invalidityDate}
 )
 
 // readExtensions reads a SEQUENCE of extensions. It refuses one that comes twice, since programs differ
@@ -214,6 +215,13 @@ func crlNumber(r *report, value der) bool {
 	}
 	r.add("CRL number", n.String())
 	return true
+}
+
+func invalidityDate(r *report, value der) bool {
+	var since time.Time
+	ok := readTime(&value, &since) && value.Empty()
+	r.add("invalid", "invalid since "+when(since))
+	return ok
 }
 
 func revocationReason(r *report, value der) bool {

@@ -85,7 +85,7 @@ func period(from, until time.Time) string {
 // readCRL reads a TBSCertList of RFC 5280.
 func readCRL(r *report, message []byte) bool {
 	s, ok := only(message, asn1.SEQUENCE)
-	var version, count int
+	var version int
 	var issuer string
 	var issued, next time.Time
 	var rest report
@@ -105,10 +105,20 @@ func readCRL(r *report, message []byte) bool {
 	if !s.ReadOptionalASN1(&entries, nil, asn1.SEQUENCE) {
 		return false
 	}
-	for ; !entries.Empty(); count++ {
-		if !rest.readRevoked(&entries) {
+	var all []revocation
+	for !entries.Empty() {
+		if !rest.readRevoked(&entries, &all) {
 			return false
 		}
+	}
+	count := len(all)
+	if count > maxSameLabel {
+		slices.Reverse(all)
+		slices.SortStableFunc(all, func(a, b revocation) int { return b.since.Compare(a.since) })
+		rest.add("entries", fmt.Sprintf("%d, of which the %d with the latest dates follow", count, maxSameLabel))
+	}
+	for _, entry := range all {
+		rest.add("revoked", entry.text)
 	}
 	if !s.Empty() {
 		if list, ok := only(s, tagged(0)); !ok || !r.readExtensions(list, crlExtensions) {
@@ -120,8 +130,14 @@ func readCRL(r *report, message []byte) bool {
 	return true
 }
 
-// readRevoked reads one entry of a CRL.
-func (r *report) readRevoked(entries *der) bool {
+// revocation is an entry of a CRL in words.
+type revocation struct {
+	since time.Time
+	text  string
+}
+
+// readRevoked reads one entry of a CRL, and appends it to all.
+func (r *report) readRevoked(entries *der, all *[]revocation) bool {
 	var entry der
 	var serial big.Int
 	var since time.Time
@@ -138,7 +154,7 @@ func (r *report) readRevoked(entries *der) bool {
 			text += ", " + line.Text
 		}
 	}
-	r.add("revoked", text)
+	*all = append(*all, revocation{since, text})
 	return true
 }
 

@@ -15,7 +15,6 @@ import (
 	"crypto"
 	"fmt"
 	"iter"
-	"regexp"
 	"strconv"
 	"strings"
 
@@ -51,14 +50,21 @@ type Custodian interface {
 	Random(ctx context.Context, n int) ([]byte, error)
 }
 
-// keyName allows no @, because that separates a name from a version.
-var keyName = regexp.MustCompile(`^[a-z0-9][a-z0-9._/-]{0,127}$`)
-
-// IsKeyName reports whether a key of a cluster may have this name.
-func IsKeyName(name string) bool { return keyName.MatchString(name) }
+// IsKeyName reports whether a key of a cluster may have this name. It allows no @, because that separates a name from
+// a version.
+func IsKeyName(name string) bool {
+	for i, c := range name {
+		if (c < 'a' || c > 'z') && (c < '0' || c > '9') && (i == 0 || !strings.ContainsRune("._/-", c)) {
+			return false
+		}
+	}
+	return name != "" && len(name) <= 128
+}
 
 // Ref returns the reference to a version of a key: NAME@VERSION.
-func Ref(name string, version uint32) string { return fmt.Sprintf("%s@%d", name, version) }
+func Ref(name string, version uint32) string {
+	return name + "@" + strconv.FormatUint(uint64(version), 10)
+}
 
 // ParseRef splits NAME@VERSION. For NAME alone the version is 0, which stands for the newest.
 func ParseRef(ref string) (name string, version uint32, err error) {

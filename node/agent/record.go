@@ -23,6 +23,12 @@ func WithProgram(ctx context.Context, p Program) context.Context {
 	return context.WithValue(ctx, programKey{}, p)
 }
 
+// ProgramOf returns the program of a context, or the zero value.
+func ProgramOf(ctx context.Context) Program {
+	p, _ := ctx.Value(programKey{}).(Program)
+	return p
+}
+
 // Use is one call that a program made.
 type Use struct {
 	Program
@@ -54,8 +60,7 @@ type recorded struct {
 }
 
 func (r *recorded) note(ctx context.Context, operation, key string, began time.Time, err error) {
-	program, _ := ctx.Value(programKey{}).(Program)
-	r.tell(Use{Program: program, Operation: operation, Key: key, Took: time.Since(began), Err: err})
+	r.tell(Use{Program: ProgramOf(ctx), Operation: operation, Key: key, Took: time.Since(began), Err: err})
 }
 
 func (r *recorded) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {

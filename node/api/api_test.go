@@ -188,7 +188,7 @@ func TestErrorsAreReadWithoutControlCharacters(t *testing.T) {
 		t.Errorf("%+v", said)
 	}
 	fields := reflect.TypeFor[api.Error]()
-	if texts := 7; fields.NumField() != texts+3 {
+	if texts := 7; fields.NumField() != texts+4 {
 		t.Errorf("this test does not check every field of %v", fields)
 	}
 }

@@ -150,6 +150,8 @@ type Error struct {
 	// Pending is the ceremony that waits for approvals of this request; null with other codes than
 	// "unapproved".
 	Pending *Pending `json:"pending,omitempty"`
+	// NoCluster says that the node is in no cluster, for example because it is still joining. Ask another node.
+	NoCluster bool `json:"no_cluster,omitempty"`
 }
 
 // packageNames matches the names of packages with which their errors begin, alone or joined.

@@ -1,5 +1,7 @@
 package api
 
+import "time"
+
 // Health states.
 const (
 	StateOpen    = "open"    // works
@@ -31,6 +33,8 @@ type Identity struct {
 	Role Who `json:"role"`
 	// Name that operators gave the caller.
 	Name string `json:"name,omitempty"`
+	// EndsAt is the time from which the client has no rights; absent if it has no end.
+	EndsAt *time.Time `json:"ends_at,omitempty"`
 	// Prefixes are the key name prefixes of a user.
 	Prefixes []string `json:"prefixes,omitempty"`
 	// Verbs are what a user may do under its prefixes.

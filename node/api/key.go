@@ -17,8 +17,10 @@ type Key struct {
 	// Clients are the fingerprints that alone may use it; empty is every client whose role
 	// allows it.
 	Clients []string `json:"clients,omitempty"`
-	// AbsentClients are those of Clients that belong to no user, operator or member.
+	// AbsentClients are those of Clients that belong to no user, operator or member, or to a login.
 	AbsentClients []string `json:"absent_clients,omitempty"`
+	// TokenClients are those of Clients that are tokens. Each node that has been sent such a token can use the key.
+	TokenClients []string `json:"token_clients,omitempty"`
 	// Rule says who must approve what is done with the key; null if nobody must.
 	Rule *KeyRule `json:"rule,omitempty"`
 	// Legacy is set where weak types, SHA-1 or MD5 are permitted.
@@ -271,7 +273,8 @@ type KeyMarkRequest struct {
 
 // KeyDeleteRequest starts the wait before a deletion.
 type KeyDeleteRequest struct {
-	// Key is NAME for all versions or NAME@VERSION for one.
+	// Key is NAME for all versions or NAME@VERSION for one. From command version 11 on, NAME@1-40 or
+	// NAME@1-3,7 names several, which must all exist and be older than the newest.
 	Key string `json:"key"`
 	// AfterSeconds is the wait; null is the cluster's policy, by default 7 days.
 	AfterSeconds *int64 `json:"after_seconds,omitempty"`

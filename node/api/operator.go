@@ -68,7 +68,7 @@ type GovernRequest struct {
 type Client struct {
 	// Name for people, unique among clients.
 	Name string `json:"name"`
-	// Fingerprint of its key.
+	// Fingerprint of its key, token or login.
 	Fingerprint string `json:"fingerprint"`
 	// Role is "user", "auditor" or "approver".
 	Role Who `json:"role"`
@@ -80,6 +80,14 @@ type Client struct {
 	Verbs []Verb `json:"verbs,omitempty"`
 	// Limits restrict how often and when a user uses keys.
 	Limits []Limit `json:"limits,omitempty"`
+	// Auth is "token" or "login"; absent for a client with a key.
+	Auth ClientAuth `json:"auth,omitempty"`
+	// Login says which JWTs log in as this client.
+	Login *LoginBinding `json:"login,omitempty"`
+	// EndsAt is the time from which the client has no rights; absent if it has no end.
+	EndsAt *time.Time `json:"ends_at,omitempty"`
+	// Ended is set if that time has come.
+	Ended bool `json:"ended,omitempty"`
 	// AddedAt is when it was added.
 	AddedAt time.Time `json:"added_at"`
 	// Added says who added it; null if that is not known.
@@ -93,11 +101,11 @@ type Clients struct {
 	Clients []Client `json:"clients"`
 }
 
-// ClientAddRequest adds a client.
+// ClientAddRequest adds a client. A token, a login and an end need command version 11.
 type ClientAddRequest struct {
 	// Name for people, [a-z0-9][a-z0-9-]{0,62}, unique among clients.
 	Name string `json:"name"`
-	// Public is the key's DER SubjectPublicKeyInfo.
+	// Public is the key's DER SubjectPublicKeyInfo. It is empty for a token or a login.
 	Public []byte `json:"public"`
 	// Role is "user", "auditor" or "approver".
 	Role Who `json:"role"`
@@ -105,6 +113,19 @@ type ClientAddRequest struct {
 	Prefixes []string `json:"prefixes,omitempty"`
 	// Verbs are what a user may do under its prefixes.
 	Verbs []Verb `json:"verbs,omitempty"`
+	// Limits hold for a user from the start. They need command version 11.
+	Limits []Limit `json:"limits,omitempty"`
+	// Auth is "token" or "login"; absent for a client with a key.
+	Auth ClientAuth `json:"auth,omitempty"`
+	// Fingerprint of a token, in hexadecimal: SHA-256 of "keycustodian v1 client token", a zero byte, the 16 bytes of
+	// the cluster's ID, and the token. The caller draws the token, with 256 random bits after "kct1.".
+	Fingerprint string `json:"fingerprint,omitempty"`
+	// Login says which JWTs log in as this client.
+	Login *LoginBinding `json:"login,omitempty"`
+	// EndsAt is the time from which the client has no rights; absent if it has no end.
+	EndsAt *time.Time `json:"ends_at,omitempty"`
+	// ValidForSeconds, in place of EndsAt, counts from when the change is made, which is after any approvals.
+	ValidForSeconds int64 `json:"valid_for_seconds,omitempty"`
 }
 
 // ClientRemoveRequest removes a client and cuts its connections.

@@ -46,12 +46,12 @@ func TestEveryHeaderIsDocumented(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	page, constant, found := read("../../docs/http-api.md"), regexp.MustCompile(`\bHeader\w+ += "(.+?)"`), 0
+	page, constant, found := read("../../docs/reference/http-api.md"), regexp.MustCompile(`\bHeader\w+ += "(.+?)"`), 0
 	for _, file := range files {
 		for _, header := range constant.FindAllStringSubmatch(read(file), -1) {
 			found++
 			if !strings.Contains(page, "\n| `"+header[1]+"` |") {
-				t.Errorf("docs/http-api.md has no row for the header %s", header[1])
+				t.Errorf("docs/reference/http-api.md has no row for the header %s", header[1])
 			}
 		}
 	}

@@ -68,6 +68,8 @@ type RekeyCheck struct {
 	Obstacles []string `json:"obstacles"`
 	// Outages are those of the obstacles that operators can accept, with a reason that begins with "[outage accepted]".
 	Outages []string `json:"outages,omitempty"`
+	// MissingShares are those of the obstacles that name a holder without a readable share.
+	MissingShares []string `json:"missing_shares,omitempty"`
 	// Warnings say what does not block the next step, but will stop a later one or is unwise.
 	Warnings []string `json:"warnings,omitempty"`
 	// RekeyHosts are the names of the members that would rewrap; empty if no rewrap is to come, or if none could.

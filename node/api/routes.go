@@ -27,13 +27,14 @@ func users() []Who     { return []Who{Operator, User} }
 func listers() []Who   { return []Who{Operator, User, Auditor, Approver} }
 func local() []Who     { return []Who{Socket} }
 
-// The names of the routes for health, metrics and the caller.
+// The names of the routes for health, metrics, profiles and the caller.
 const (
 	HealthAlive = "health.alive"
 	HealthReady = "health.ready"
 	HealthState = "health.state"
 	OpenAPI     = "openapi"
 	Metrics     = "metrics"
+	NodeProfile = "node.profile"
 	WhoAmI      = "whoami"
 )
 
@@ -50,6 +51,10 @@ func healthRoutes() []Route {
 			Doc: "This document."},
 		{Name: Metrics, Method: get, Path: "/metrics", Who: readers(),
 			Doc: "Metrics in the text format of Prometheus."},
+		{Name: NodeProfile, Method: post, Path: "/v1/node/profile", Who: local(),
+			Request: ProfileRequest{}, Response: Profile{},
+			Doing: "taking the profile",
+			Doc:   "Takes a CPU or goroutine profile of the node's process, also while the node is sealed."},
 		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(known(), Approver), Response: Identity{},
 			Doing: "asking who you are",
 			Doc:   "What the cluster knows about the caller."},

@@ -102,7 +102,7 @@ func keyRoutes() []Route {
 			Doc:   "Starts the wait after which versions are destroyed everywhere."},
 		{Name: KeyUndelete, Method: post, Path: "/v1/key/undelete", Who: users(), Verb: VerbManage, Request: KeyRequest{}, Response: Key{}, Changes: true,
 			Doing: "calling the deletion off",
-			Doc:   "Cancels a pending deletion."},
+			Doc:   "Cancels a pending deletion. The key may have ranges of versions, as in a deletion."},
 		{Name: KeyLabels, Method: post, Path: "/v1/key/labels", Who: users(), Verb: VerbManage, Request: KeyLabelsRequest{}, Response: Key{}, Changes: true,
 			Doing: "replacing the labels",
 			Doc:   "Replaces the labels of a key."},

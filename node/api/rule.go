@@ -48,8 +48,10 @@ type KeyRule struct {
 	Clients []string `json:"clients,omitempty"`
 	// ExcludesAsker is set if an approver's approval of their own request does not count.
 	ExcludesAsker bool `json:"excludes_asker,omitempty"`
-	// Former are the names of approvers who have been removed. Their approvals do not count.
+	// Former are the names of approvers who have been removed or have ended. They cannot approve.
 	Former []string `json:"former,omitempty"`
+	// Ended are those of Former who have ended. Unlike the others, their earlier approvals still count.
+	Ended []string `json:"ended,omitempty"`
 	// Pinned are the members that say that they have pinned the rule, with all versions of the key.
 	// They keep to it whatever the log says. It is set only where one key was asked for.
 	Pinned []string `json:"pinned,omitempty"`

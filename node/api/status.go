@@ -129,6 +129,8 @@ const (
 	TopicBackup         Topic = "backup"          // the newest backup is outdated or unconfirmed, or scheduled backups fail
 	TopicRule           Topic = "rule"            // a key whose approvers are no longer operators
 	TopicKeyClients     Topic = "key_clients"     // keys whose named clients are gone
+	TopicClientEnd      Topic = "client_end"      // clients that end soon, or have just ended
+	TopicLogin          Topic = "login"           // the node that answers cannot fetch the keys of an issuer
 	TopicFormerOperator Topic = "former_operator" // clients and pending deletions of former operators
 	TopicCertificate    Topic = "certificate"     // the node's ordinary certificate expires, or cannot be used
 	TopicWeakness       Topic = "weakness"        // something was set up to protect less than it could

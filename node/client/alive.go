@@ -5,8 +5,6 @@ import (
 	"context"
 	"fmt"
 	"net/http"
-	"net/http/httptrace"
-	"net/textproto"
 	"strconv"
 	"time"
 
@@ -51,15 +49,23 @@ type watcher struct {
 	once bool
 }
 
-// whileAlive does a request for as long as its node gives signs of life. Without them, an
+// interim takes the header of an answer with a status below 200.
+func (w watcher) interim(head http.Header) {
+	seconds, err := strconv.ParseFloat(head.Get(api.HeaderExpected), 64)
+	if err == nil && w.expects != nil && seconds > 0 && seconds < 1e6 {
+		w.expects(time.Duration(seconds * float64(time.Second)))
+	}
+}
+
+// whileAlive returns a context that lasts while a request's node gives signs of life. Without them, an
 // answer that takes long could not be told from a stopped process or a machine that went
 // away. HTTP/2 has pings for that, but makes a signature half as expensive again for a node.
 // So requests go over HTTP/1.1, and signs of life over a connection of their own.
-func (c *Client) whileAlive(req *http.Request, w watcher) (*http.Response, context.CancelFunc, error) {
+func (c *Client) whileAlive(req *http.Request, quiet func()) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(req.Context())
 	watch := time.AfterFunc(c.silence, func() {
 		for ctx.Err() == nil {
-			late := time.AfterFunc(c.silence, w.quiet)
+			late := time.AfterFunc(c.silence, quiet)
 			err := c.alive(ctx, req)
 			late.Stop()
 			if err != nil {
@@ -71,28 +77,10 @@ func (c *Client) whileAlive(req *http.Request, w watcher) (*http.Response, conte
 			}
 		}
 	})
-	stop := func() {
+	return ctx, func() {
 		watch.Stop()
 		cancel(nil)
 	}
-	connected := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GotConn: func(httptrace.GotConnInfo) { w.connected() },
-		Got1xxResponse: func(_ int, head textproto.MIMEHeader) error {
-			if seconds, err := strconv.ParseFloat(head.Get(api.HeaderExpected), 64); err == nil && w.expects != nil && seconds > 0 && seconds < 1e6 {
-				w.expects(time.Duration(seconds * float64(time.Second)))
-			}
-			return nil
-		},
-	})
-	answer, err := c.http.Do(req.WithContext(connected))
-	if err != nil {
-		stop()
-		if silent, ok := context.Cause(ctx).(*silentError); ok {
-			err = silent
-		}
-		return nil, nil, err
-	}
-	return answer, stop, nil
 }
 
 // alive waits for a sign of life from a request's node. It asks again after an error, which

@@ -75,7 +75,7 @@ func (c *Client) askApproved(ctx context.Context, call *call, request, response 
 	resume := func() {}
 	defer func() { resume() }()
 	for mayAttach := true; ; {
-		answer, err := c.ask(ctx, call, response)
+		answer, err := c.ask(ctx, call, response, false)
 		if err == nil {
 			return answer, nil
 		}

@@ -54,6 +54,6 @@ func (c *Client) attach(ctx context.Context, first *call, request any) bool {
 		return false
 	}
 	again.approval = first.approval
-	_, _ = c.ask(ctx, again, nil)
+	_, _ = c.ask(ctx, again, nil, false)
 	return true
 }

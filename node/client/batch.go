@@ -14,7 +14,7 @@ import (
 const (
 	// enough is how many signatures of one kind must be under way before further calls are
 	// gathered. Two callers gain nothing from it. With more callers, one batch at a time is
-	// cheaper than two small ones. See BenchmarkAPISign.
+	// cheaper than two small ones. See BenchmarkCompare/batch.
 	enough = 2
 	// maxGathering is the longest time that a call waits to be joined with others.
 	maxGathering = 10 * time.Millisecond

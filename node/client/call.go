@@ -12,6 +12,7 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -78,7 +79,7 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 // reads an answer of any length, in any time. It is called at most once for each address, and
 // its error ends the try.
 //
-// Addresses are tried in turn until one answers with something other than sealed, no quorum
+// Addresses are tried in turn until one answers with something other than sealed, no quorum, no cluster
 // or unavailable. A request that makes or uses a key also goes to the next node where a node
 // says that its device is in trouble or does not support it.
 //
@@ -112,6 +113,9 @@ func (c *Client) Do(ctx context.Context, name string, request, response any) (An
 }
 
 func (c *Client) doUntraced(ctx context.Context, name string, request, response any) (Answer, error) {
+	if c.inProcess != nil {
+		return c.inProcess(ctx, name, request, response)
+	}
 	route, ok := c.routes[name]
 	if !ok || route.Secrets != nil {
 		return Answer{}, fmt.Errorf("client: %s: no such route", name)
@@ -128,19 +132,26 @@ func (c *Client) doUntraced(ctx context.Context, name string, request, response 
 	return answer, err
 }
 
-// ask sends a call to one address after the other, until an answer counts.
-func (c *Client) ask(ctx context.Context, call *call, response any) (Answer, error) {
-	return c.askRound(ctx, call, response, false)
+// ask sends a call to one address after the other, until an answer counts. For again, see round.once.
+func (c *Client) ask(ctx context.Context, call *call, response any, again bool) (Answer, error) {
+	asking, cancel := context.WithCancel(ctx)
+	r := c.roundFor(ctx, call, response, again)
+	decide := sync.OnceValues(func() (Answer, error) { return r.decide(ctx, asking, cancel, response) })
+	// A use saves a goroutine: the caller's own asks the first node. If that node is quiet, the goroutine of the timer
+	// goes on with the round, and cancels the request. Closing a connection of Config.Dial might hold the caller up.
+	if call.uses() && c.direct.dial != nil {
+		r.prepare(asking, func() { decide() })()
+	}
+	return decide()
 }
 
-// askRound is ask. again says that no node did a use in the first round: see round.once.
-func (c *Client) askRound(ctx context.Context, call *call, response any, again bool) (Answer, error) {
-	asking, cancel := context.WithCancel(ctx)
+// decide takes the outcomes of a round until one counts. Its requests run under asking, which it then cancels.
+func (r *round) decide(ctx, asking context.Context, cancel context.CancelFunc, response any) (Answer, error) {
 	defer cancel()
-	var refused error
+	c, call := r.client, r.call
+	var refused *api.Error
 	var old *outcome        // the first answer to a look-up that no majority has confirmed
 	var nodeFailure outcome // the first answer that reports trouble of one node
-	r := c.roundFor(ctx, call, response, again)
 	tries := make([]error, len(r.addresses))
 	for o, ok := r.next(asking); ok; o, ok = r.next(asking) {
 		address, err := r.addresses[o.of], o.err
@@ -156,7 +167,7 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 		}
 		if err == nil {
 			if !r.spread && r.only == nil {
-				c.answered(address)
+				c.Prefer(address)
 			}
 			c.took(call, o.took)
 			return o.answer, nil
@@ -180,11 +191,11 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 			return o.answer, said
 		case old != nil: // a node of an earlier build may refuse by a state that is older still
 		case said.Code == api.CodeLimited: // a node that was asked earlier may have counted the use, and still do it
-			c.answered(address)
+			c.Prefer(address)
 			r.askNoMore()
 			nodeFailure.answer, nodeFailure.err = o.answer, said
-		case another(said.Code):
-			if refused == nil {
+		case another(said.Code), said.NoCluster:
+			if refused == nil || refused.NoCluster { // a member's reason tells more
 				refused = said
 			}
 		case ofOneNode(said.Code) && len(r.waiting) > 0, (call.makes() || call.uses()) && ofDevice(said.Code):
@@ -192,7 +203,7 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 				nodeFailure.answer, nodeFailure.err = o.answer, said
 			}
 		default:
-			c.answered(address)
+			c.Prefer(address)
 			return o.answer, said
 		}
 	}
@@ -204,7 +215,7 @@ func (c *Client) askRound(ctx context.Context, call *call, response any, again b
 		return nodeFailure.answer, nodeFailure.err
 	}
 	if r.once && slices.ContainsFunc(tries, endedEarly) {
-		return c.askRound(ctx, call, response, true)
+		return c.ask(ctx, call, response, true)
 	}
 	if refused != nil { // a node's reason tells more than the errors of silent nodes
 		return Answer{}, refused

@@ -26,6 +26,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"runtime"
 	"strings"
 	"sync"
 	"time"
@@ -114,6 +115,7 @@ type Client struct {
 	cluster      string
 	timeout      time.Duration
 	http         *http.Client
+	direct       direct             // has dial only for plain TCP on Linux, without links
 	probe        *http.Client       // asks for signs of life
 	asking       singleflight.Group // one question for a sign of life at a time, by host
 	silence      time.Duration      // without an answer, before the first sign of life is asked for
@@ -125,7 +127,8 @@ type Client struct {
 	file         string // path of the cluster file, or empty
 	writesFile   bool
 	refresher    refresher
-	config       Config // as given to New
+	config       Config  // as given to New
+	inProcess    Handler // set only by InProcess
 
 	mu           sync.Mutex
 	members      Pins
@@ -181,8 +184,18 @@ func New(config Config) (*Client, error) {
 	}
 	c.http = &http.Client{Transport: transport, CheckRedirect: refuseRedirect}
 	c.probe = &http.Client{Transport: to.probes(), CheckRedirect: refuseRedirect}
+	if config.Dial == nil && c.links == nil && runtime.GOOS == "linux" {
+		c.direct.dial = to.dial
+	}
 	return c, nil
 }
+
+// Handler carries out a request as [Client.Do] describes it.
+type Handler func(ctx context.Context, route string, request, response any) (Answer, error)
+
+// InProcess returns a client that gives each request to a handler, once. It has no connections and no members, so
+// use only [Client.Do] and the methods for keys. The Transit port of a node calls the node's own routes this way.
+func InProcess(handler Handler) *Client { return &Client{inProcess: handler} }
 
 // For returns a new client with the same key and settings that asks and trusts only the members of cluster.
 func (c *Client) For(cluster api.Cluster) (*Client, error) {
@@ -215,8 +228,15 @@ func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLa
 // Close closes idle connections. Those of an [SSHAgentKey] stay until that is closed. If the client
 // is refreshing [Config].File, Close first waits for that, which gives up after five seconds.
 func (c *Client) Close() {
-	c.refresher.wait(c.writesFile)
+	if c.inProcess == nil {
+		c.refresher.wait(c.writesFile)
+		c.closeIdle()
+	}
+}
+
+func (c *Client) closeIdle() {
 	c.http.CloseIdleConnections()
+	c.direct.close()
 }
 
 // Addresses returns the addresses in the order in which the next request tries them.
@@ -230,8 +250,9 @@ func (c *Client) Addresses() []string {
 	return addresses
 }
 
-// answered records the address that answered, which is tried first from then on.
-func (c *Client) answered(address string) {
+// Prefer makes requests try one of the client's addresses first, until another one answers in its place.
+// It ignores any other address.
+func (c *Client) Prefer(address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, a := range c.addresses {

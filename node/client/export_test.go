@@ -1,6 +1,8 @@
 package client
 
 import (
+	"context"
+	"net"
 	"net/http"
 	"time"
 )
@@ -12,7 +14,24 @@ func (c *Client) SetAliveTimeout(silence, aliveTimeout time.Duration) {
 }
 
 // SetTransport replaces the transport for requests.
-func (c *Client) SetTransport(transport http.RoundTripper) { c.http.Transport = transport }
+func (c *Client) SetTransport(transport http.RoundTripper) {
+	c.http.Transport = transport
+	if c.direct.dial != nil {
+		c.direct.dial = func(context.Context, string, string) (net.Conn, error) { return nil, net.ErrClosed }
+	}
+}
+
+// IdleDirect returns the number of idle direct connections to an address.
+func (c *Client) IdleDirect(address string) (count int) {
+	c.direct.mu.Lock()
+	defer c.direct.mu.Unlock()
+	for _, conn := range c.direct.conns[address] {
+		if conn.idle {
+			count++
+		}
+	}
+	return count
+}
 
 // Soon is how long a use of a key waits before the next node is asked too.
 const Soon = soon

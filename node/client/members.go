@@ -170,7 +170,7 @@ func (c *Client) take(p *poll, list api.Cluster, confirmed, automatic bool) erro
 		next.Warning = stillPinned(next, list)
 	}
 	if slices.ContainsFunc(c.members.all(), func(m api.Endpoint) bool { _, stays := withKey(next.all(), m.Fingerprint); return !stays }) {
-		defer c.http.CloseIdleConnections() // a pin is checked only when a connection is made
+		defer c.closeIdle() // a pin is checked only when a connection is made
 	}
 	c.ownAddresses = c.ownAddresses && automatic
 	former := slices.Concat(c.addresses[c.current:], c.addresses[:c.current])

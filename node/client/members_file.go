@@ -74,7 +74,7 @@ func (c *Client) loadNewerFile() {
 	defer c.mu.Unlock()
 	if err == nil && c.members.Cluster.OlderThan(file.Cluster) {
 		c.setMembers(Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed})
-		c.http.CloseIdleConnections()
+		c.closeIdle()
 	}
 }
 

@@ -104,18 +104,22 @@ func (r *round) ask(ctx context.Context) {
 			return
 		}
 	}
-	if r.asked == len(r.addresses) {
-		return
+	if r.asked < len(r.addresses) {
+		go r.prepare(ctx, func() {})()
 	}
+}
+
+// prepare returns a function that asks the next address. If that node is quiet, another goroutine calls whenQuiet.
+func (r *round) prepare(ctx context.Context, whenQuiet func()) func() {
 	i := r.asked
 	r.asked++
 	r.waiting[i] = r.atOnce
-	quiet := sync.OnceFunc(func() { r.quiet <- i })
+	quiet := sync.OnceFunc(func() { r.quiet <- i; whenQuiet() })
 	answered := func(time.Duration, error) {}
 	if r.spread {
 		answered = r.client.spread.ask(r.call.work, r.addresses[i])
 	}
-	go func() {
+	return func() {
 		began, w := time.Now(), watcher{quiet: quiet, repeated: i > 0 || r.again, once: r.once}
 		if r.call.uses() && r.client.links == nil { // a further node would cost a key in ssh-agent a signature
 			w.notPassedOn = func() { r.client.spread.begin(r.call.work) }
@@ -137,7 +141,7 @@ func (r *round) ask(ctx context.Context) {
 			o.server, o.voter = *w.shown, r.identify(ctx, r.addresses[i], *w.shown)
 		}
 		r.ended <- o
-	}()
+	}
 }
 
 // hedgeDelay is how long a call waits for one node before the next one is asked too. It is
@@ -184,7 +188,7 @@ func (c *Client) seeksMajority() bool {
 
 // foundNoMajority records that the answer of this address was the best there was.
 func (c *Client) foundNoMajority(address string) {
-	c.answered(address)
+	c.Prefer(address)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.noMajority = time.Now()

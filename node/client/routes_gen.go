@@ -29,6 +29,14 @@ func (c *Client) HealthState(ctx context.Context) (api.Health, error) {
 	return do[api.Health](ctx, c, api.HealthState, nil)
 }
 
+// NodeProfile calls POST /v1/node/profile. Takes a CPU or goroutine profile of the node's process, also while the node
+// is sealed.
+//
+// Allowed for: socket.
+func (c *Client) NodeProfile(ctx context.Context, request api.ProfileRequest) (api.Profile, error) {
+	return do[api.Profile](ctx, c, api.NodeProfile, request)
+}
+
 // WhoAmI calls GET /v1/whoami. What the cluster knows about the caller.
 //
 // Allowed for: operator, user, auditor, socket, approver.
@@ -243,14 +251,16 @@ func (c *Client) ClientList(ctx context.Context) (api.Clients, error) {
 	return do[api.Clients](ctx, c, api.ClientList, nil)
 }
 
-// ClientAdd calls POST /v1/clients. Adds a user, an auditor or an approver.
+// ClientAdd calls POST /v1/clients. Adds a user, an auditor or an approver. A user can have a token or a login in place
+// of a key.
 //
 // Allowed for: operator.
 func (c *Client) ClientAdd(ctx context.Context, request api.ClientAddRequest) (api.Client, error) {
 	return do[api.Client](ctx, c, api.ClientAdd, request)
 }
 
-// ClientSet calls POST /v1/clients/set. Changes the prefixes and verbs of a user, and keeps its limits.
+// ClientSet calls POST /v1/clients/set. Changes the prefixes and verbs of a user, or the end of any client, and keeps
+// its limits.
 //
 // Allowed for: operator.
 func (c *Client) ClientSet(ctx context.Context, request api.ClientSetRequest) (api.ClientChange, error) {
@@ -666,7 +676,8 @@ func (c *Client) KeyDelete(ctx context.Context, request api.KeyDeleteRequest) (a
 	return do[api.Key](ctx, c, api.KeyDelete, request)
 }
 
-// KeyUndelete calls POST /v1/key/undelete. Cancels a pending deletion.
+// KeyUndelete calls POST /v1/key/undelete. Cancels a pending deletion. The key may have ranges of versions, as in a
+// deletion.
 //
 // Allowed for: operator, user (manage).
 func (c *Client) KeyUndelete(ctx context.Context, request api.KeyRequest) (api.Key, error) {

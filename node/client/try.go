@@ -11,6 +11,8 @@ import (
 	mathrand "math/rand/v2"
 	"net"
 	"net/http"
+	"net/http/httptrace"
+	"net/textproto"
 	"net/url"
 	"strconv"
 	"strings"
@@ -33,7 +35,7 @@ func (c *Client) try(ctx context.Context, address string, call *call, read func(
 		answer, body, err := c.tryOnce(ctx, address, call, read, w)
 		dead := errors.Is(err, syscall.ETIMEDOUT)
 		if dead {
-			c.http.CloseIdleConnections() // what has forgotten one has forgotten all
+			c.closeIdle() // what has forgotten one has forgotten all
 		}
 		if pause > lastPause || read != nil || w.once || !endedEarly(err) || call.route.Changes && call.doubtful.Load() && !dead {
 			return answer, body, err
@@ -110,16 +112,46 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	return answer, body, err
 }
 
+func (c *Client) byTransport(ctx context.Context, req *http.Request, w watcher) (*http.Response, error) {
+	answer, err := c.http.Do(req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { w.connected() },
+		Got1xxResponse: func(_ int, head textproto.MIMEHeader) error {
+			w.interim(http.Header(head))
+			return nil
+		},
+	})))
+	if at, ok := errors.AsType[*url.Error](err); ok { // it repeats the address and the route
+		err = at.Err
+	}
+	return answer, err
+}
+
+func readBody(answer *http.Response) ([]byte, error) {
+	body, err := io.ReadAll(io.LimitReader(answer.Body, maxAnswer+1))
+	if err == nil && len(body) > maxAnswer {
+		err = fmt.Errorf("client: answer is longer than %d bytes", maxAnswer)
+	}
+	return body, err
+}
+
 func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
-	answer, done, err := c.whileAlive(req, w)
+	ctx, done := c.whileAlive(req, w.quiet)
+	defer done()
+	var answer *http.Response
+	var body []byte
+	var err error
+	if ctx.Err() == nil && c.direct.dial != nil && call.uses() && read == nil && len(call.body) <= maxDirectBody {
+		answer, body, err = c.direct.do(ctx, req, w)
+	}
+	if answer == nil && err == nil {
+		answer, err = c.byTransport(ctx, req, w)
+	}
 	if err != nil {
-		var at *url.Error // repeats the address and the route
-		if errors.As(err, &at) {
-			err = at.Err
+		if silent, ok := context.Cause(ctx).(*silentError); ok {
+			err = silent
 		}
 		return Answer{}, nil, err
 	}
-	defer done()
 	defer answer.Body.Close()
 	a := Answer{Node: answer.Header.Get(api.HeaderNode), StateAge: -1}
 	if w.shown != nil && answer.TLS != nil {
@@ -135,12 +167,10 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 	if read != nil && answer.StatusCode/100 == 2 {
 		return a, nil, read(answer.Body)
 	}
-	body, err := io.ReadAll(io.LimitReader(answer.Body, maxAnswer+1))
-	if err != nil {
-		return Answer{}, nil, err
-	}
-	if len(body) > maxAnswer {
-		return Answer{}, nil, fmt.Errorf("client: answer is longer than %d bytes", maxAnswer)
+	if body == nil {
+		if body, err = readBody(answer); err != nil {
+			return Answer{}, nil, err
+		}
 	}
 	if answer.StatusCode/100 != 2 && !(call.route.Name == api.HealthReady && answer.StatusCode == http.StatusServiceUnavailable) {
 		return a, nil, parseError(answer.StatusCode, body)

@@ -16,7 +16,7 @@ func (im *importer) attestations(ctx context.Context, name string, versions []*f
 		if !ok || h.Gone() || h.Imported == "" || asInBackup(v, h) != nil {
 			continue
 		}
-		for _, a := range im.view.Attestations(v.Ref()) {
+		for _, a := range im.keys.Attestations(v.Ref()) {
 			q := api.KeyAttestationRequest{Key: fmt.Sprintf("%s@%d", name, v.N), Attestation: api.AttestationStatement(a)}
 			if err := im.call(ctx, api.KeyAttestationAdd, q, new(api.Key)); im.ended {
 				return fmt.Errorf("the attestation of %s: %w", q.Key, err)

@@ -35,10 +35,11 @@ func (im *importer) devices(ctx context.Context) error {
 		}
 		switch {
 		case d.Lost == "":
-			im.warn("device %s left the former cluster with the DKEK %v, and nobody recorded what became of it: wipe it, or see docs/stolen.md", name, e.KCV)
+			im.warn("device %s left the former cluster with the DKEK %v, and nobody recorded what became of it: "+
+				"wipe it, or see docs/repair/stolen.md", name, e.KCV)
 			continue
 		case e.KCV == im.kcv:
-			im.warn("device %s is lost with the DKEK of this cluster (%s): replace the DKEK and rotate the keys, see docs/stolen.md", name, d.Lost)
+			im.warn("device %s is lost with the DKEK of this cluster (%s): replace the DKEK and rotate the keys, see docs/repair/stolen.md", name, d.Lost)
 		default:
 			im.warn("device %s is lost with the former DKEK %v (%s): rotate the keys that are older than the DKEK", name, e.KCV, d.Lost)
 		}

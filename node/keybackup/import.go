@@ -18,6 +18,9 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"io"
+	"iter"
+	"math"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -88,10 +91,47 @@ func (i Item) name() string {
 // the error is that of one of them. A failure that is not about one key, such as a lost connection, ends the
 // import. After any error, the report says what was done, and the same call imports the rest.
 func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Report, error) {
-	im := importer{cluster: call, view: b.Machine.State(), withoutRules: options.WithoutRules}
 	if err := Check(b, options); err != nil {
-		return im.report, err
+		return Report{}, err
 	}
+	view := b.Machine.State()
+	return (&File{view, func(yield func(*fsm.View, error) bool) { yield(view, nil) }, options}).Import(ctx, call)
+}
+
+// partVersions is about how many versions of a [File] are in memory at once, unless the file is very large.
+const partVersions = 10_000
+
+// File is a verified backup whose keys are read as they are imported.
+type File struct {
+	view    *fsm.View
+	parts   iter.Seq2[*fsm.View, error]
+	options Options
+}
+
+// Open verifies a backup, and does what [Check] does. The file must stay open until the import ends.
+func Open(file io.ReaderAt, options Options) (*File, error) {
+	b, err := fsm.VerifyBackup(io.NewSectionReader(file, 0, math.MaxInt64))
+	if err != nil {
+		return nil, err
+	}
+	parts := b.Parts(file, partVersions, options.Names...)
+	if len(options.Names) > 0 {
+		for keys, err := range parts {
+			if err == nil {
+				err = check(keys, options)
+			}
+			if err != nil {
+				return nil, err
+			}
+		}
+	}
+	return &File{b.State, parts, options}, nil
+}
+
+// Import is [Import] without memory for all keys. If the file changes meanwhile, it imports nothing of
+// the new content, and ends with [fsm.ErrBackup].
+func (f *File) Import(ctx context.Context, call Call) (Report, error) {
+	im := importer{cluster: call, view: f.view, withoutRules: f.options.WithoutRules}
 	if err := im.chooseDKEK(ctx); err != nil {
 		return im.report, err
 	}
@@ -101,21 +141,31 @@ func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Rep
 		}
 	}
 	var refused error
-	for key := range im.view.Keys("", "") {
-		if len(options.Names) > 0 && !slices.Contains(options.Names, key.Name) {
-			continue
+	ruled := map[string]bool{}
+	for keys, err := range f.parts {
+		if err != nil {
+			return im.report, errors.Join(err, im.failure)
 		}
-		if err := im.key(ctx, key); errors.Is(err, ErrNeedsRule) {
-			refused = err
-		} else if err != nil {
-			im.fail(key.Name, 0, err)
-		}
-		if im.ended {
-			return im.report, im.failure
+		im.keys = keys
+		for key := range keys.Keys("", "") {
+			if len(f.options.Names) > 0 && !slices.Contains(f.options.Names, key.Name) {
+				continue
+			}
+			if im.view.Rule(key.Name).Demands() {
+				ruled[key.Name] = true
+			}
+			if err := im.key(ctx, key); errors.Is(err, ErrNeedsRule) {
+				refused = err
+			} else if err != nil {
+				im.fail(key.Name, 0, err)
+			}
+			if im.ended {
+				return im.report, im.failure
+			}
 		}
 	}
 	for rule := range im.view.NewestRules() {
-		if _, exists := im.view.Key(rule.Name); !exists && rule.Demands() && len(options.Names) == 0 {
+		if !ruled[rule.Name] && rule.Demands() && len(f.options.Names) == 0 {
 			im.leaveOut(rule.Name, 0, "the backup has its rule (%s), but no such key", rule.Rule)
 		}
 	}
@@ -123,8 +173,9 @@ func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Rep
 }
 
 // Check returns the error of an [Import] that needs no cluster to be seen: an [ErrNoKey].
-func Check(b *fsm.Backup, options Options) error {
-	view := b.Machine.State()
+func Check(b *fsm.Backup, options Options) error { return check(b.Machine.State(), options) }
+
+func check(view *fsm.View, options Options) error {
 	for _, name := range options.Names {
 		if key, ok := view.Key(name); !ok || len(live(view, key)) == 0 {
 			return fmt.Errorf("%.128s: %w", name, ErrNoKey)
@@ -142,7 +193,8 @@ type importer struct {
 	cluster      Call
 	status       api.Status      // of the cluster, before the import
 	callers      map[string]bool // the fingerprints that the cluster knows; nil until they are needed
-	view         *fsm.View       // of the backup
+	view         *fsm.View       // of the backup; it may lack the keys
+	keys         *fsm.View       // the part of the backup that is being imported
 	kcv          dkek.KCV        // of the cluster's DKEK; zero if the backup has no blob under it
 	withoutRules bool
 	report       Report
@@ -179,7 +231,7 @@ func (im *importer) leaveOut(name string, n uint64, format string, args ...any) 
 
 // key imports the versions of a key that the cluster lacks.
 func (im *importer) key(ctx context.Context, key *fsm.Key) error {
-	versions := live(im.view, key)
+	versions := live(im.keys, key)
 	if len(versions) == 0 {
 		im.leaveOut(key.Name, 0, "it was destroyed")
 		return nil
@@ -196,7 +248,7 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 	}
 	before, whole := im.report.Imported, true
 	gaps := uint64(len(versions)) != key.Next()-1 || slices.ContainsFunc(versions, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
-	for v := range im.view.Versions(key.ID) {
+	for v := range im.keys.Versions(key.ID) {
 		if !v.State.Live() {
 			im.leaveOut(key.Name, v.N, "it was destroyed")
 		} else if im.blobOf(v) == nil {
@@ -239,7 +291,7 @@ func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Ve
 		return nil
 	}
 	for _, v := range versions {
-		chain := im.view.Chain(key.ID, v.N)
+		chain := im.keys.Chain(key.ID, v.N)
 		if h, _ := find(here, v); chain == nil || h.Certificate != nil || h.Gone() {
 			continue
 		}
@@ -248,7 +300,7 @@ func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Ve
 			return err
 		}
 	}
-	if s, ok := im.view.Schedule(key.ID); ok && here.RotateEverySeconds == 0 {
+	if s, ok := im.keys.Schedule(key.ID); ok && here.RotateEverySeconds == 0 {
 		return set(0, "schedule", api.KeySchedule, api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000})
 	}
 	return nil

@@ -55,6 +55,8 @@ type Options struct {
 	// Hosted puts each member into a [Host], whose log the custodians use. The
 	// environment variable KEYCUSTODIAN_TEST_HOSTED does that for every cluster.
 	Hosted bool
+	// Transit opens the Transit port of each member: see [Member.TransitURL] and [Cluster.TransitClient].
+	Transit bool
 	// Dir keeps data folders and device files in this folder, in node-0, node-1 and so
 	// on, instead of in memory. In a synctest bubble, access to the disk takes no time.
 	Dir string
@@ -73,6 +75,8 @@ type Cluster struct {
 	Members   []*Member
 	options   Options
 	clients   int // the number of clients that Client made
+
+	roots *x509.CertPool // has the certificates of the Transit ports
 }
 
 // Operator is a person with a key.
@@ -106,7 +110,7 @@ func Start(t testing.TB, n int) *Cluster { return StartWith(t, n, Options{}) }
 func StartWith(t testing.TB, n int, options Options) *Cluster {
 	t.Helper()
 	options.Hosted = options.Hosted || os.Getenv("KEYCUSTODIAN_TEST_HOSTED") != ""
-	c := &Cluster{T: t, Network: transport.NewMemory(), options: options}
+	c := &Cluster{T: t, Network: transport.NewMemory(), options: options, roots: x509.NewCertPool()}
 	for i := range max(options.Operators, 1) {
 		c.Operators = append(c.Operators, NewOperator(fmt.Sprintf("operator-%d", i)))
 	}

@@ -74,6 +74,9 @@ func (c *Cluster) NewMember() *Member {
 	if c.options.Hosted {
 		m.Embedder = newHost(m.Name, m.Host, m.Config.Network)
 	}
+	if c.options.Transit {
+		m.configureTransit()
+	}
 	m.NewDevice()
 	if c.options.Plug != nil {
 		m.Plug(c.options.Plug(i))

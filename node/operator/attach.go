@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -51,7 +50,7 @@ func (op *Operator) attach(
 		if err := op.examine(ctx, set, c, want); err != nil {
 			return c, nil, hints.With(stillOpenHint(c), err)
 		}
-		signed := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == own })
+		signed := signedBy(c, own)
 		if c.State == api.CeremonyOpen && !signed {
 			c, err = op.approveOwn(ctx, c)
 		} else if c.State == api.CeremonyOpen {

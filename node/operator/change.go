@@ -27,8 +27,8 @@ type Change interface {
 
 // PlanChanges returns a plan that makes some changes, at most one for each client, key and rule. Between its steps,
 // no client can use a key in a way that is allowed neither before nor after the plan. A lifetime of 0 is a day.
-// One exception: a client that gets a new limit may first get placeholder rights. They would apply to a matching key
-// that somebody else creates meanwhile. See docs/apply.md.
+// It refuses changes that have no such order, and below command version 11 those that need rights and limits set
+// in one step, a token, a login or an end.
 //
 // If the caller has an unfinished plan with this intention, PlanChanges returns that one. Otherwise it returns
 // [ErrUnchanged] if there are no changes.
@@ -41,17 +41,24 @@ func (op *Operator) PlanChanges(
 	} else if len(changes) == 0 {
 		return nil, ErrUnchanged
 	}
-	steps, err := orderChanges(changes, func(prefix string) (usage fsm.Verbs, _ error) {
-		for key, err := range op.client.Keys(ctx, api.KeyListQuery{Prefix: prefix}) {
-			if err != nil {
-				return 0, err
-			}
-			usage |= verbSet(key.Usage)
-		}
-		return usage, nil
-	})
+	steps, err := orderChanges(changes)
 	if err != nil {
 		return nil, err
+	}
+	status, err := op.client.ClusterStatus(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, s := range steps {
+		if c, ok := s.(*ClientChange); ok && status.CommandVersion < fsm.RightsWithLimitsSince && c.isCombined() {
+			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+				fmt.Errorf("setting the rights and limits of client %s in one step needs command version %d",
+					c.Name, fsm.RightsWithLimitsSince))
+		} else if ok && status.CommandVersion < fsm.ClientAuthSince && c.hasAuthOrEnd() {
+			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+				fmt.Errorf("the token, login or end of client %s needs command version %d",
+					c.Name, fsm.ClientAuthSince))
+		}
 	}
 	return op.newPlan(ctx, planDraft{intention: intention, reason: reason, lifetime: lifetime, steps: steps})
 }

@@ -10,10 +10,12 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ClientChange adds, changes or removes a client. To give a client another name, role or key, remove it and add it.
+// ClientChange adds, changes or removes a client. To give a client another name, role, key, token or login, remove it
+// and add it.
 type ClientChange struct {
 	sequence
 	Name        string  `json:"name"`
@@ -21,16 +23,20 @@ type ClientChange struct {
 	Role        api.Who `json:"role"`
 	// Public is the key of a client that is added.
 	Public []byte `json:"public,omitempty"`
+	// Auth and Login are as in [api.Client].
+	Auth  api.ClientAuth    `json:"auth,omitempty"`
+	Login *api.LoginBinding `json:"login,omitempty"`
 	// Before is nil if the client is added, and After if it is removed.
 	Before *Rights `json:"before,omitempty"`
 	After  *Rights `json:"after,omitempty"`
 }
 
-// Rights are what a client may do. They are empty for auditors and approvers.
+// Rights are what a client may do, and until when. Auditors and approvers have at most an end.
 type Rights struct {
 	Prefixes []string    `json:"prefixes,omitempty"`
 	Verbs    []api.Verb  `json:"verbs,omitempty"`
 	Limits   []api.Limit `json:"limits,omitempty"`
+	EndsAt   *time.Time  `json:"ends_at,omitempty"` // in whole milliseconds; nil is never
 }
 
 // Equal reports whether both allow the same in the same words, or both are nil.
@@ -49,28 +55,52 @@ func (r *Rights) Reaches(l api.Limit) bool {
 }
 
 func (r *Rights) sameAccess(other *Rights) bool {
-	return sameSet(r.Prefixes, other.Prefixes) && verbSet(r.Verbs) == verbSet(other.Verbs)
+	return sameSet(r.Prefixes, other.Prefixes) && verbSet(r.Verbs) == verbSet(other.Verbs) && r.sameEnd(other)
+}
+
+func (r *Rights) sameEnd(other *Rights) bool { return !r.outlasts(other) && !other.outlasts(r) }
+
+func (r *Rights) outlasts(other *Rights) bool {
+	return other.EndsAt != nil && (r.EndsAt == nil || r.EndsAt.After(*other.EndsAt))
 }
 
 func (r *Rights) covers(name string) bool {
 	return slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
 }
 
-// exceeds reports whether r has a verb or a key that other lacks.
+// exceeds reports whether r has a verb or a key that other lacks, or ends later.
 func (r *Rights) exceeds(other *Rights) bool {
-	return verbSet(r.Verbs)&^verbSet(other.Verbs) != 0 ||
+	return verbSet(r.Verbs)&^verbSet(other.Verbs) != 0 || r.outlasts(other) ||
 		slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return !other.covers(prefix) })
 }
 
-// shared returns the prefixes and verbs that both have, or nil if that allows nothing.
-func (r *Rights) shared(other *Rights) *Rights {
-	both := &Rights{Verbs: verbList(verbSet(r.Verbs) & verbSet(other.Verbs))}
-	both.Prefixes = slices.DeleteFunc(slices.Concat(r.Prefixes, other.Prefixes),
-		func(prefix string) bool { return !r.covers(prefix) || !other.covers(prefix) })
-	if both.Prefixes = sortedSet(both.Prefixes); len(both.Prefixes) == 0 || len(both.Verbs) == 0 {
-		return nil
+// exceedsOn reports whether r may allow a use of a key that other refuses.
+func (r *Rights) exceedsOn(key string, other *Rights) bool {
+	stricter := func(l api.Limit) bool { return limitCovers(l, key) && !limitWithin(r.limit(l.Keys), l) }
+	onKey := &Rights{Prefixes: []string{key}, Verbs: r.Verbs, EndsAt: r.EndsAt}
+	return r.covers(key) && (onKey.exceeds(other) || slices.ContainsFunc(other.Limits, stricter))
+}
+
+// restrictedBy returns r with those changes towards next that only restrict, as far as nodes accept the result.
+func (r *Rights) restrictedBy(next *Rights) *Rights {
+	kept := &Rights{Verbs: verbList(verbSet(r.Verbs) & verbSet(next.Verbs)), Limits: slices.Clone(r.Limits)}
+	kept.Prefixes = sortedSet(slices.DeleteFunc(slices.Concat(r.Prefixes, next.Prefixes),
+		func(prefix string) bool { return !r.covers(prefix) || !next.covers(prefix) }))
+	if len(kept.Prefixes) == 0 || len(kept.Prefixes) > fsm.MaxPrefixes || len(kept.Verbs) == 0 {
+		return r
 	}
-	return both
+	if kept.EndsAt = r.EndsAt; r.outlasts(next) {
+		kept.EndsAt = next.EndsAt
+	}
+	for _, l := range next.Limits {
+		i := slices.IndexFunc(kept.Limits, func(old api.Limit) bool { return old.Keys == l.Keys })
+		if i >= 0 && limitWithin(l, kept.Limits[i]) {
+			kept.Limits[i] = l
+		} else if i < 0 && kept.Reaches(l) && len(kept.Limits) < fsm.MaxUseLimits {
+			kept.Limits = append(kept.Limits, l)
+		}
+	}
+	return kept
 }
 
 func sortedSet(texts []string) []string { return slices.Compact(slices.Sorted(slices.Values(texts))) }
@@ -124,12 +154,24 @@ func (c *ClientChange) Explain() PlanStep {
 	prefix := func(text string) string { return cmp.Or(text, "EVERY KEY") }
 	terms := func(l api.Limit) string { return strings.TrimPrefix(limitText(l)[len(l.Keys):], ", ") }
 	s.field(string(c.Role), c.Fingerprint, c.Fingerprint)
+	s.field("auth", string(c.Auth), string(c.Auth))
+	for _, row := range describe.Login(c.Login) {
+		s.field(row[0], row[1], row[1])
+	}
+	if c.hasAuthOrEnd() {
+		s.field("ends", describe.ClientEnd(old.EndsAt), describe.ClientEnd(next.EndsAt))
+	}
 	s.field("prefixes", listOf(old.Prefixes, prefix), listOf(next.Prefixes, prefix))
 	s.field("verbs", verbSet(old.Verbs).String(), verbSet(next.Verbs).String())
 	for _, keys := range limitKeys(old, next) {
 		s.field("limit on "+keys, terms(old.limit(keys)), terms(next.limit(keys)))
 	}
 	return s
+}
+
+// hasAuthOrEnd reports whether the step needs [fsm.ClientAuthSince].
+func (c *ClientChange) hasAuthOrEnd() bool {
+	return c.Auth != api.AuthKey || c.Before != nil && c.Before.EndsAt != nil || c.After != nil && c.After.EndsAt != nil
 }
 
 // check refuses terms that are not those of one request.
@@ -139,19 +181,29 @@ func (c *ClientChange) check() error {
 			return fmt.Errorf("a client has at most %d prefixes and %d limits", fsm.MaxPrefixes, fsm.MaxUseLimits)
 		} else if r != nil && slices.ContainsFunc(r.Prefixes, func(p string) bool { return len(p) > fsm.MaxName }) {
 			return fmt.Errorf("a prefix of client %.63q would have more than %d characters", c.Name, fsm.MaxName)
+		} else if r != nil && r.EndsAt != nil && !r.EndsAt.Equal(r.EndsAt.Truncate(time.Millisecond)) {
+			return errors.New("a client's end is given in whole milliseconds")
 		}
 	}
 	switch {
 	case c.Before.Equal(c.After):
 		return errors.New("it changes nothing")
-	case c.Before == nil && (fsm.FingerprintOf(c.Public).String() != c.Fingerprint || len(c.After.Limits) > 0):
-		return errors.New("a client is added with its own public key, and without limits")
-	case c.Before != nil && c.After != nil:
-		if n := len(changedLimits(c.Before, c.After)); n > 1 || n == 1 && !c.Before.sameAccess(c.After) {
-			return errors.New("a step changes either one limit, or the prefixes and verbs")
-		}
+	case (c.Auth == api.AuthLogin) != (c.Login != nil),
+		c.Login != nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
+		return errors.New("a login is given with its own binding, and no other client has one")
+	case c.Auth != api.AuthKey && (c.Role != api.User || c.Public != nil || c.Login == nil && c.Auth != api.AuthToken):
+		return errors.New("a token or login is a user without a key, and there is no other kind")
+	case c.Before == nil && c.Auth == api.AuthKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint:
+		return errors.New("a client is added with its own public key")
 	}
 	return nil
+}
+
+// isCombined reports whether the step changes a limit and anything else, which needs [fsm.RightsWithLimitsSince].
+func (c *ClientChange) isCombined() bool {
+	before := cmp.Or(c.Before, &Rights{})
+	n := len(changedLimits(before, cmp.Or(c.After, before)))
+	return n > 1 || n == 1 && !before.sameAccess(c.After)
 }
 
 func (c *ClientChange) describe(at *planned) (stepFacts, error) {
@@ -175,12 +227,7 @@ func (c *ClientChange) describe(at *planned) (stepFacts, error) {
 		return facts, err
 	}
 	if c.After.exceeds(cmp.Or(c.Before, &Rights{})) && c.After.exceeds(cmp.Or(last.After, &Rights{})) {
-		facts.warnings = []string{fmt.Sprintf("client %s first gets a prefix or verb that it does not keep", c.Name)}
-	}
-	if c.Before != nil && last.After != nil {
-		if kept := c.Before.shared(last.After); kept != nil && kept.exceeds(c.After) {
-			facts.pauses = fmt.Sprintf("client %s loses rights until its last step is approved and done", c.Name)
-		}
+		facts.warnings = []string{"client " + c.Name + " first gets a prefix, verb or end that it does not keep"}
 	}
 	return facts, nil
 }
@@ -199,12 +246,13 @@ func (c *ClientChange) present(ctx context.Context, v *planView) (*api.Client, e
 }
 
 // matches reports whether a client is that of the change and has these rights, or whether both are nil.
+// A login's fingerprint covers its binding.
 func (c *ClientChange) matches(client *api.Client, r *Rights) bool {
 	if client == nil {
 		return r == nil
 	}
 	return client.Name == c.Name && client.Fingerprint == c.Fingerprint && client.Role == c.Role &&
-		r.Equal(&Rights{client.Prefixes, client.Verbs, client.Limits})
+		client.Auth == c.Auth && r.Equal(&Rights{client.Prefixes, client.Verbs, client.Limits, client.EndsAt})
 }
 
 func (c *ClientChange) done(ctx context.Context, v *planView, _ *planned) (bool, error) {
@@ -231,12 +279,20 @@ func (c *ClientChange) send(ctx context.Context, op *Operator) (err error) {
 	if c.After == nil {
 		_, err = op.client.ClientRemove(ctx, api.ClientRemoveRequest{Client: who})
 	} else if c.Before == nil {
-		_, err = SendGuarded(ctx, op, op.client.ClientAdd, api.ClientAddRequest{
+		q := api.ClientAddRequest{
 			Name: c.Name, Public: c.Public, Role: c.Role, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs,
-		})
-	} else if limits := changedLimits(c.Before, c.After); len(limits) == 0 {
-		_, err = SendGuarded(ctx, op, op.client.ClientSet,
-			api.ClientSetRequest{Client: who, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs})
+			Limits: c.After.Limits, Auth: c.Auth, Login: c.Login, EndsAt: c.After.EndsAt,
+		}
+		if c.Auth == api.AuthToken {
+			q.Fingerprint = who
+		}
+		_, err = SendGuarded(ctx, op, op.client.ClientAdd, q)
+	} else if limits := changedLimits(c.Before, c.After); len(limits) == 0 || c.isCombined() {
+		q := api.ClientSetRequest{Client: who, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs, Limits: limits}
+		if !c.Before.sameEnd(c.After) {
+			q.EndsAt, q.Forever = c.After.EndsAt, c.After.EndsAt == nil
+		}
+		_, err = SendGuarded(ctx, op, op.client.ClientSet, q)
 	} else if l := limits[0]; restricts(l) {
 		_, err = SendGuarded(ctx, op, op.client.ClientLimit, api.ClientLimitRequest{Client: who, Limit: l})
 	} else {
@@ -249,6 +305,11 @@ func (c *ClientChange) permits(_ *planRun, _ *planned, o *fsm.Open) error {
 	if !c.matches(clientOf(o.Permit.Client), c.After) || !c.matches(clientOf(o.Permit.Before), c.Before) {
 		return fmt.Errorf("it permits to %s, with other terms than the step", api.OneLine(o.Permit.String()))
 	}
+	for _, r := range []*fsm.ClientRights{o.Permit.Client, o.Permit.Before} {
+		if r != nil && r.ValidFor != 0 {
+			return errors.New("it gives the client a duration, which no step does")
+		}
+	}
 	return nil
 }
 
@@ -258,6 +319,9 @@ func clientOf(r *fsm.ClientRights) *api.Client {
 	}
 	client := &api.Client{Name: r.Name, Fingerprint: r.Fingerprint.String(), Role: api.Who(r.Role)}
 	client.Prefixes, client.Verbs = r.Prefixes, verbList(r.Verbs)
+	if client.Auth = api.ClientAuth(r.Auth); r.Ends != 0 {
+		client.EndsAt = new(time.UnixMilli(r.Ends))
+	}
 	for _, l := range r.Limits {
 		client.Limits = append(client.Limits, limitOf(l))
 	}

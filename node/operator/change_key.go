@@ -26,6 +26,8 @@ type KeyChange struct {
 	After  api.KeyCreateRequest  `json:"after"`
 	// Rotated is when the newest version was made. A schedule counts from then.
 	Rotated time.Time `json:"rotated,omitzero"`
+	// Tokens are the names of those of its new clients that are tokens. They only add a warning, and are not verified.
+	Tokens []string `json:"tokens,omitempty"`
 	// Rule is the key's present rule. Its approvers must agree to other clients or copies.
 	Rule api.KeyRule `json:"rule,omitzero"`
 }
@@ -60,6 +62,10 @@ func (c *KeyChange) explain(deadline time.Time) PlanStep {
 	}
 	if c.changesPolicy() && c.Rule.Approvals > 0 {
 		s.Details = append(s.Details, "needs the approval of "+describe.RuleFromWire(c.Rule).String())
+	}
+	for _, name := range c.Tokens {
+		s.Warnings = append(s.Warnings,
+			api.OneLine(fmt.Sprintf("key %s: client %.63s %s", c.After.Name, name, describe.NamedToken)))
 	}
 	return s
 }

@@ -6,8 +6,8 @@ import (
 	"math/rand/v2"
 	"reflect"
 	"slices"
-	"strings"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -35,6 +35,7 @@ type modelUse struct {
 	verb            fsm.Verbs
 	count           int64
 	hours, approver string
+	second          int64
 }
 
 var (
@@ -51,6 +52,7 @@ func (a access) allows(u modelUse) bool {
 		return limitCovers(l, u.key) && (l.Count != 0 && u.count > l.Count || l.Hours != nil && l.Hours.From != u.hours)
 	}
 	return !slices.ContainsFunc(a.rights.Limits, refuses) &&
+		(a.rights.EndsAt == nil || u.second < a.rights.EndsAt.Unix()) &&
 		(key.Clients == nil || slices.Contains(key.Clients, modelClient)) &&
 		(rule.Approvals == 0 || rule.Approvers[0].Name == u.approver)
 }
@@ -58,8 +60,9 @@ func (a access) allows(u modelUse) bool {
 func (a access) uses() (allowed []modelUse) {
 	for _, key := range modelKeys {
 		for _, verb := range []fsm.Verbs{fsm.Sign, fsm.Verify, fsm.Encrypt, fsm.Decrypt} {
-			for i := range 12 {
-				if u := (modelUse{key, verb, int64(i%3 + 1), "xy"[i/3%2:][:1], "xy"[i/6:][:1]}); a.allows(u) {
+			for i := range 24 {
+				u := modelUse{key, verb, int64(i%3 + 1), "xy"[i/3%2:][:1], "xy"[i/6%2:][:1], int64(i / 12)}
+				if a.allows(u) {
 					allowed = append(allowed, u)
 				}
 			}
@@ -89,6 +92,9 @@ func drawAccess(rng *rand.Rand) access {
 		if r.Reaches(l) {
 			r.Limits = append(r.Limits, l)
 		}
+	}
+	if rng.IntN(3) == 0 {
+		r.EndsAt = new(time.Unix(1, 0))
 	}
 	if r.Prefixes != nil && r.Verbs != nil {
 		a.rights = r
@@ -126,7 +132,7 @@ func (a *access) take(s step) error {
 		a.rules[c.Key] = c.After
 	case *ClientChange:
 		if !a.rights.Equal(c.Before) || c.After != nil && slices.ContainsFunc(c.After.Limits, func(l api.Limit) bool {
-			return !restricts(c.Before.limit(l.Keys)) && !c.Before.Reaches(l)
+			return (c.Before == nil || !restricts(c.Before.limit(l.Keys))) && !c.After.Reaches(l)
 		}) {
 			return fmt.Errorf("%+v cannot follow %+v", c.After, a.rights)
 		}
@@ -136,18 +142,17 @@ func (a *access) take(s step) error {
 	return nil
 }
 
-func checkOrder(t *testing.T, rng *rand.Rand, now, after access) {
+// checkOrder reports whether the changes were accepted.
+func checkOrder(t *testing.T, rng *rand.Rand, now, after access) bool {
 	t.Helper()
-	steps, err := orderChanges(now.changesTo(after), func(prefix string) (usage fsm.Verbs, _ error) {
-		for name, key := range now.keys {
-			if strings.HasPrefix(name, prefix) {
-				usage |= usageOf(key)
-			}
+	steps, err := orderChanges(now.changesTo(after))
+	if err != nil { // the hint says to divide them
+		half := access{after.rights, now.keys, now.rules}
+		if _, err := orderChanges(access{now.rights, after.keys, after.rules}.changesTo(after)); err != nil {
+			t.Fatal(err)
 		}
-		return usage, nil
-	})
-	if err != nil {
-		t.Fatal(err)
+		checkOrder(t, rng, half, after)
+		return false
 	}
 	rng.Shuffle(len(steps), reflect.Swapper(steps)) // a round has no order
 	slices.SortFunc(steps, func(a, b step) int { return a.(Change).position().Round - b.(Change).position().Round })
@@ -171,23 +176,30 @@ func checkOrder(t *testing.T, rng *rand.Rand, now, after access) {
 	if left := now.changesTo(after); left != nil {
 		t.Fatalf("the steps leave out %+v", left[0])
 	}
+	return true
 }
 
 func TestNoStepAllowsMoreThanBeforeOrAfter(t *testing.T) {
 	t.Parallel()
 	rng := rand.New(rand.NewPCG(1, 1))
+	refused := 0
 	for range 2000 {
 		before := drawAccess(rng)
 		for _, name := range subset(rng, subset(rng, modelKeys...)...) {
 			delete(before.keys, name)
 		}
-		checkOrder(t, rng, before, drawAccess(rng))
+		if !checkOrder(t, rng, before, drawAccess(rng)) {
+			refused++
+		}
+	}
+	if refused > 400 {
+		t.Errorf("%d of 2000 changes are refused", refused)
 	}
 
 	full := func(keys string) access {
 		a := drawAccess(rand.New(rand.NewPCG(1, 1)))
 		a.keys["a/1"].Clients = nil
-		a.rights = &Rights{[]string{"a/"}, []api.Verb{api.VerbSign}, []api.Limit{{Keys: keys, Count: 1}}}
+		a.rights = &Rights{[]string{"a/"}, []api.Verb{api.VerbSign}, []api.Limit{{Keys: keys, Count: 1}}, nil}
 		for i := range fsm.MaxUseLimits - 1 {
 			a.rights.Limits = append(a.rights.Limits, api.Limit{Keys: fmt.Sprint("a/x", i), Count: 1})
 		}
@@ -198,10 +210,10 @@ func TestNoStepAllowsMoreThanBeforeOrAfter(t *testing.T) {
 
 func TestAClientKeepsWorkingWhileItGetsALimitedPrefix(t *testing.T) {
 	before := &Rights{Prefixes: []string{"a/"}, Verbs: []api.Verb{api.VerbSign}}
-	after := &Rights{[]string{"a/", "b/"}, before.Verbs, []api.Limit{{Keys: "b/*", Count: 1}}}
-	steps, err := orderChanges([]Change{&ClientChange{Before: before, After: after}}, nil)
+	after := &Rights{[]string{"a/", "b/"}, before.Verbs, []api.Limit{{Keys: "b/*", Count: 1}}, nil}
+	steps, err := orderChanges([]Change{&ClientChange{Before: before, After: after}})
 	pauses := func(s step) bool { return before.exceeds(s.(*ClientChange).After) }
-	if err != nil || len(steps) != 3 || slices.ContainsFunc(steps, pauses) {
+	if err != nil || len(steps) != 1 || slices.ContainsFunc(steps, pauses) {
 		t.Fatal(len(steps), err)
 	}
 }

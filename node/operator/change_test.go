@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -92,6 +93,8 @@ func alterEachValue(v reflect.Value, path string, check func(path string)) {
 	case kind == reflect.Slice:
 		alterEachValue(v.Index(v.Len()-1), path, check)
 		v.SetLen(v.Len() - 1)
+	case kind == reflect.Map:
+		v.Set(reflect.ValueOf(map[string]string{"other": "value"}))
 	case kind == reflect.String:
 		v.SetString(v.String() + "x")
 	case kind == reflect.Bool:
@@ -122,6 +125,13 @@ func checkAlteredOpens(t *testing.T, remote *client.Client, p *operator.Plan, ce
 		must(t, p.CheckTermsOfStep(o))
 		byState := map[string]bool{ // the state refuses wrong ones, and the gate waits for that
 			"KeyPolicy.Key": true, "KeyPolicy.Before.Copies": true, "Rule.Hash": true, "Rule": o.Rule == nil,
+		}
+		if o.Permit != nil && o.Permit.Client.Auth == fsm.AuthToken {
+			o.Permit.Client.Auth = fsm.AuthKey
+			if p.CheckTermsOfStep(o) == nil {
+				t.Errorf("%s permits a key in place of a token", c.Reason)
+			}
+			o.Permit.Client.Auth = fsm.AuthToken
 		}
 		for _, field := range []string{"Permit", "Proposal", "Change", "KeyPolicy", "Rule"} {
 			alterEachValue(reflect.ValueOf(o).Elem().FieldByName(field), field, func(path string) {
@@ -170,7 +180,7 @@ func TestChangesSurviveInterruptionsAndPermitOnlyTheirTerms(t *testing.T) {
 		checkAlteredOpens(t, remote, followChanges(t, []operator.Change{
 			app, auditor, policy, newClientChange(carol, api.Approver, &operator.Rights{}),
 			&operator.KeyChange{After: key}, &operator.RuleChange{Key: key.Name, After: rule},
-		}, alice, bob), 6)
+		}, alice, bob), 5)
 
 		c.Operators = append(c.Operators, carol) // for her configuration
 		app.Before, app.After = app.After, &operator.Rights{
@@ -184,7 +194,7 @@ func TestChangesSurviveInterruptionsAndPermitOnlyTheirTerms(t *testing.T) {
 		checkAlteredOpens(t, remote, followChanges(t, []operator.Change{
 			app, auditor, &operator.KeyChange{Before: &key, After: next, Rule: rule},
 			&operator.RuleChange{Key: key.Name, Before: rule, After: ruleOf(2, c.Operators[1])},
-		}, alice, bob, c.OperatorConfig(2)), 5)
+		}, alice, bob, c.OperatorConfig(2)), 4)
 
 		got, err := remote.KeyShow(ctx, api.KeyQuery{Key: key.Name})
 		if err != nil || got.Copies != 2 || got.RotateEverySeconds != 7200 || got.Labels["team"] != "db" ||
@@ -204,6 +214,51 @@ func TestChangesSurviveInterruptionsAndPermitOnlyTheirTerms(t *testing.T) {
 		followChanges(t, []operator.Change{&operator.RuleChange{Key: key.Name, Before: rule}}, alice, bob)
 		if _, err := alice.PlanChanges(ctx, "test", "", 0, nil); !errors.Is(err, operator.ErrUnchanged) {
 			t.Errorf("after the end: %v", err)
+		}
+	})
+}
+
+func TestChangesPermitOnlyTheirKindBindingAndEnd(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
+		alice, bob := operator.New(c.OperatorConfig(0)), c.OperatorConfig(1)
+		present, err := alice.Client().PolicyShow(ctx)
+		must(t, err)
+		policy := &operator.PolicyChange{Before: present, After: present, ApprovalsBefore: 2, ApprovalsAfter: 2}
+		policy.After.DualControl = new(true)
+		inDays := func(n int) *time.Time { return new(time.Now().AddDate(0, 0, n).Truncate(time.Second)) }
+		rights := operator.Rights{Prefixes: []string{"a"}, Verbs: []api.Verb{api.VerbSign}, EndsAt: inDays(5)}
+		binding := &fsm.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"},
+			Keys: [][]byte{c.Operators[0].Public().Public}}
+		login := &operator.ClientChange{Name: "ci", Fingerprint: binding.Fingerprint().String(), Role: api.User,
+			Auth: api.AuthLogin, Login: (*api.LoginBinding)(binding), After: &rights}
+		token := &operator.ClientChange{Name: "web", Fingerprint: strings.Repeat("1", 64), Role: api.User,
+			Auth: api.AuthToken, After: &rights}
+		auditor := newClientChange(nodetest.NewOperator("audit"), api.Auditor, &operator.Rights{EndsAt: inDays(5)})
+
+		disguised := *login // shows approvers another binding than the one that they would permit
+		disguised.Fingerprint = token.Fingerprint
+		_, err = alice.PlanChanges(ctx, "", "", 0, []operator.Change{&disguised})
+		if !errors.Is(err, operator.ErrInvalid) {
+			t.Errorf("a login with another fingerprint: %v", err)
+		}
+		changes := []operator.Change{auditor, login, token}
+		checkAlteredOpens(t, alice.Client(), followChanges(t, append(changes, policy), alice, bob), 4)
+		for i, end := range []*time.Time{inDays(2), inDays(9), nil} { // only an earlier end needs no approvals
+			virtualtime.Sleep(time.Second) // plans are ordered by their time
+			for _, change := range []*operator.ClientChange{auditor, login, token} {
+				change.Before, change.After = change.After, new(*change.After)
+				change.After.EndsAt = end
+			}
+			checkAlteredOpens(t, alice.Client(), followChanges(t, changes, alice, bob), 3*min(i, 1))
+			list, err := alice.Client().ClientList(ctx)
+			must(t, err)
+			for _, got := range list.Clients {
+				if (got.EndsAt == nil) != (end == nil) || end != nil && !end.Equal(*got.EndsAt) {
+					t.Errorf("%s ends at %v, want %v", got.Name, got.EndsAt, end)
+				}
+			}
 		}
 	})
 }
@@ -239,6 +294,40 @@ func TestAStepStopsIfItsFormerValueHasChanged(t *testing.T) {
 			if err == nil || !strings.Contains(err.Error(), "changed since") {
 				t.Errorf("%s: %v", p.Intention, err)
 			}
+		}
+	})
+}
+
+func TestRightsWithLimitsNeedAnUpgradedCluster(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.RightsWithLimitsSince - 1) }
+		op := operator.New(nodetest.StartWith(t, 1, nodetest.Options{Configure: older}).OperatorConfig(0))
+		plain := operator.Rights{Prefixes: []string{"a"}, Verbs: []api.Verb{api.VerbSign}}
+		limited := plain
+		limited.Limits = []api.Limit{{Keys: "a", Count: 1, PerSeconds: 1}}
+		app := newClientChange(nodetest.NewOperator("app"), api.User, &limited)
+		_, err := op.PlanChanges(t.Context(), "test", "", 0, []operator.Change{app})
+		if err == nil || !strings.Contains(operator.Hint(err), "cluster upgrade") {
+			t.Errorf("the plan: %v", err)
+		}
+		_, err = op.Client().ClientAdd(t.Context(), api.ClientAddRequest{
+			Name: app.Name, Public: app.Public, Role: app.Role, Prefixes: plain.Prefixes, Verbs: plain.Verbs,
+			Limits: limited.Limits,
+		})
+		if err == nil || !strings.Contains(err.Error(), "cluster upgrade") {
+			t.Errorf("the request: %v", err)
+		}
+		ending := plain
+		ending.EndsAt, app.After = new(time.Now().AddDate(1, 0, 0).Truncate(time.Second)), &ending
+		_, err = op.PlanChanges(t.Context(), "test", "", 0, []operator.Change{app})
+		if err == nil || !strings.Contains(operator.Hint(err), "cluster upgrade") {
+			t.Errorf("a plan with an end: %v", err)
+		}
+		for _, app.After = range []*operator.Rights{&plain, &limited, &plain} { // each is one released command
+			followChanges(t, []operator.Change{app}, op)
+			app.Before = app.After
+			virtualtime.Sleep(time.Second) // plans are ordered by their time
 		}
 	})
 }

@@ -16,10 +16,10 @@ import (
 
 // explainUse shows what an approval permits, and to whom.
 func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
-	if u.N == 0 {
+	if u.N == 0 && u.Ranges == "" {
 		x.row("key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
 	} else {
-		x.row("key", fmt.Sprintf("%s@%d", u.Name, u.N))
+		x.row("key", u.Ref())
 	}
 	if u.Action.Verb() != fsm.Manage {
 		x.row("its fingerprint", u.Material.String())
@@ -28,6 +28,8 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 	switch {
 	case u.Action == fsm.ActionEnable:
 		x.row("permits", "to enable it")
+	case u.Ranges != "":
+		x.row("permits", "to destroy ALL THESE VERSIONS for ever, "+afterWait(u.After))
 	case u.Action == fsm.ActionDelete:
 		x.row("permits", "to destroy it for ever, "+afterWait(u.After))
 	case u.Input == nil:
@@ -58,8 +60,8 @@ func afterWait(milliseconds int64) string {
 }
 
 func actionOf(u *fsm.KeyUse) string {
-	key := fmt.Sprintf("%s@%d", u.Name, u.N)
-	if u.N == 0 {
+	key := u.Ref()
+	if u.N == 0 && u.Ranges == "" {
 		key = "all versions of " + u.Name
 	}
 	verb := verbOf(u.Action)

@@ -94,6 +94,37 @@ func (x *explainer) explainRights(after, before *fsm.ClientRights) {
 			x.detail("until now", cmp.Or(row.text(before), "none"))
 		}
 	}
+	moves := before != nil && before.Ends != after.Ends || after.ValidFor != 0
+	if moves || after.Ends != 0 || after.Auth != fsm.AuthKey {
+		x.row("ends", permittedEnd(after))
+	}
+	if moves && before != nil {
+		x.detail("until now", permittedEnd(before))
+	}
+	x.explainAuth(after)
+}
+
+func permittedEnd(r *fsm.ClientRights) string {
+	switch {
+	case r.ValidFor != 0:
+		return words.Duration(time.Duration(r.ValidFor)*time.Millisecond) + " after the change is made"
+	case r.Ends != 0:
+		return time.UnixMilli(r.Ends).UTC().Format(time.RFC3339)
+	}
+	return "NEVER"
+}
+
+// explainAuth shows who can act as a client that has no key.
+func (x *explainer) explainAuth(r *fsm.ClientRights) {
+	switch r.Auth {
+	case fsm.AuthToken:
+		x.row("auth", "a token: whoever has seen it has these rights, including its maker and each node it is sent to")
+	case fsm.AuthLogin:
+		x.row("auth", "a login: whoever has a JWT that meets these terms has these rights, and so has the issuer")
+		for _, row := range describe.Login((*api.LoginBinding)(r.Login)) {
+			x.row(row[0], row[1])
+		}
+	}
 }
 
 func listOf[T any](items []T, text func(T) string) string {

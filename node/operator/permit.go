@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"reflect"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -90,7 +90,7 @@ func approvePermit[R GuardedRequest](
 		return false, err
 	}
 	if c.Kind != fsm.CeremonyChange.String() ||
-		slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == own }) {
+		signedBy(c, own) {
 		return false, nil
 	}
 	set, err := op.pinnedOperators(ctx)
@@ -119,24 +119,31 @@ func permitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 	switch q := any(request).(type) {
 	case api.ClientAddRequest:
 		c := p.Client
-		return c != nil && p.Before == nil && c.Fingerprint == fsm.FingerprintOf(publickey.Standard(q.Public)) &&
+		return c != nil && p.Before == nil && hasCredential(c, q) && hasEnd(c, 0, q.EndsAt, q.ValidForSeconds) &&
 			c.Name == q.Name && string(c.Role) == string(q.Role) &&
-			sameSet(c.Prefixes, q.Prefixes) && sameSet(c.Verbs.Names(), q.Verbs) && len(c.Limits) == 0
+			sameSet(c.Prefixes, q.Prefixes) && sameSet(c.Verbs.Names(), q.Verbs) && hasLimits(c, nil, q.Limits...)
 	case api.ClientSetRequest:
-		undo := func(after *fsm.ClientRights) { after.Prefixes, after.Verbs = p.Before.Prefixes, p.Before.Verbs }
-		return changesClient(p, q.Client, undo) &&
+		if !changesClient(p, q.Client) {
+			return false
+		}
+		ends := p.Before.Ends
+		if q.Forever {
+			ends = 0
+		}
+		return hasEnd(p.Client, ends, q.EndsAt, q.ValidForSeconds) &&
+			hasLimits(p.Client, p.Before.Limits, q.Limits...) &&
 			isChanged(p.Client.Prefixes, p.Before.Prefixes, q.Prefixes, q.RemovePrefixes, q.AddPrefixes) &&
 			isChanged(p.Client.Verbs.Names(), p.Before.Verbs.Names(), q.Verbs, q.RemoveVerbs, q.AddVerbs)
 	case api.ClientLimitRequest:
-		return changesLimit(p, q.Client, q.Limit)
+		return permitsOnly(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{q.Limit}})
 	case api.ClientUnlimitRequest:
-		return changesLimit(p, q.Client, api.Limit{Keys: q.Keys})
+		return permitsOnly(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{{Keys: q.Keys}}})
 	case api.TokenCreateRequest:
 		return p.Covers(&fsm.Permit{By: p.By, Token: &fsm.TokenTerms{Name: q.Name, Seconds: q.ExpiresSeconds}})
 	case api.KeyDeleteRequest:
 		d := p.Delete
 		return d != nil && q.AfterSeconds != nil && d.After == max(*q.AfterSeconds*1000, 1) &&
-			(d.N == 0 && q.Key == d.Name || q.Key == fmt.Sprintf("%s@%d", d.Name, d.N))
+			q.Key == d.Ref()
 	case api.MemberRemoveRequest:
 		return q.AcceptLoss && p.Remove != nil && p.Remove.Node.String() == q.Node
 	case api.WipeRequest:
@@ -145,6 +152,31 @@ func permitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 		return permitsOrder(p, q.Statement)
 	}
 	return false
+}
+
+// hasCredential reports whether a client has the key, token or login of a request. fsm.ParseOpen has checked that a
+// login's fingerprint is that of its binding.
+func hasCredential(c *fsm.ClientRights, q api.ClientAddRequest) bool {
+	switch {
+	case c.Auth != fsm.ClientAuth(q.Auth):
+		return false
+	case c.Auth == fsm.AuthToken:
+		return strings.EqualFold(c.Fingerprint.String(), q.Fingerprint)
+	case c.Auth == fsm.AuthLogin:
+		return c.Fingerprint == (*fsm.LoginBinding)(q.Login).Fingerprint()
+	}
+	return c.Fingerprint == fsm.FingerprintOf(publickey.Standard(q.Public))
+}
+
+// hasEnd reports whether a client has the end that a request gives as a time or a duration, or else the default one.
+func hasEnd(c *fsm.ClientRights, byDefault int64, at *time.Time, seconds int64) bool {
+	ends := byDefault
+	if at != nil {
+		ends = at.UnixMilli()
+	} else if seconds != 0 {
+		ends = 0
+	}
+	return c.Ends == ends && c.ValidFor == seconds*1000
 }
 
 func sameSet[T ~string](have []string, want []T) bool {
@@ -163,31 +195,29 @@ func isChanged[T ~string](after, before []string, replace, remove, add []T) bool
 	return sameSet(after, append(slices.DeleteFunc(want, func(x T) bool { return slices.Contains(remove, x) }), add...))
 }
 
-// changesClient reports whether a permit changes the client of this name or fingerprint, and after undo nothing of it.
-func changesClient(p *fsm.Permit, client string, undo func(after *fsm.ClientRights)) bool {
-	if p.Client == nil || p.Before == nil || p.Before.Name != client && p.Before.Fingerprint.String() != client {
-		return false
-	}
-	after := *p.Client
-	undo(&after)
-	return reflect.DeepEqual(&after, p.Before)
+// changesClient reports whether a permit changes only the rights and limits of the client of this name or fingerprint.
+func changesClient(p *fsm.Permit, client string) bool {
+	old, next := p.Before, p.Client
+	return old != nil && next != nil && (old.Name == client || old.Fingerprint.String() == client) &&
+		next.Name == old.Name && next.Fingerprint == old.Fingerprint && next.Role == old.Role && next.Auth == old.Auth
 }
 
-// changesLimit reports whether a permit changes only one limit of a client. A limit without a count and hours is none.
-func changesLimit(p *fsm.Permit, client string, want api.Limit) bool {
-	if !changesClient(p, client, func(after *fsm.ClientRights) { after.Limits = p.Before.Limits }) {
-		return false
-	}
-	limits := func(r *fsm.ClientRights) map[string]string {
-		texts := map[string]string{want.Keys: want.Keys}
-		for _, l := range r.Limits {
-			texts[l.Keys] = limitText(limitOf(l))
+// hasLimits reports whether a client has the former limits with some changes. One without a count and hours is none.
+func hasLimits(c *fsm.ClientRights, former []fsm.UseLimit, changes ...api.Limit) bool {
+	texts := func(limits []fsm.UseLimit) map[string]string {
+		byKeys := map[string]string{}
+		for _, l := range limits {
+			byKeys[l.Keys] = limitText(limitOf(l))
 		}
-		return texts
+		return byKeys
 	}
-	wanted := limits(p.Before)
-	wanted[want.Keys] = limitText(want)
-	return reflect.DeepEqual(limits(p.Client), wanted)
+	wanted := texts(former)
+	for _, l := range changes {
+		if wanted[l.Keys] = limitText(l); !restricts(l) {
+			delete(wanted, l.Keys)
+		}
+	}
+	return maps.Equal(texts(c.Limits), wanted)
 }
 
 func permitsOrder(p *fsm.Permit, statement []byte) bool {

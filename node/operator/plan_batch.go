@@ -17,8 +17,10 @@ import (
 const (
 	// checkLifetime is how long the members' answers about a ceremony count. After that, the gate asks again.
 	checkLifetime = time.Second
-	// maxKeyRequests is how many new keys are looked up or created at a time.
+	// maxKeyRequests is how many new keys are created at a time.
 	maxKeyRequests = 8
+	// keysPerPage is small, since a page may have only one key of the plan.
+	keysPerPage = 50
 	// quickCreation is how soon a device must have created keys to be asked for several at a time.
 	quickCreation = 500 * time.Millisecond
 )
@@ -30,6 +32,19 @@ type exactCeremony struct{ id, open string }
 func (at *planned) inRound() bool {
 	_, ok := at.step.(Change)
 	return ok && at.group != ""
+}
+
+// preferLeader sends the requests of a long plan of changes to the leader, which learns of commits first.
+func (r *planRun) preferLeader(ctx context.Context) {
+	if rest := r.plan.steps[r.next:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].inRound() {
+		return
+	}
+	status, _ := r.op.client.ClusterStatus(ctx) // without an answer the plan is only slower
+	for _, m := range r.op.trust.Members() {
+		if m.ID == status.Leader {
+			r.op.client.Prefer(m.Address)
+		}
+	}
 }
 
 // postpone reports whether the author's approval of a ceremony is left to signPostponed.
@@ -70,6 +85,9 @@ func (r *planRun) signPostponed(ctx context.Context, open []begunStep) (*planned
 // checkAhead asks the members about several ceremonies before the first is signed. It stops at an error, which the
 // gate finds again and reports.
 func (r *planRun) checkAhead(ctx context.Context, ceremonies []api.Ceremony) {
+	if r.checked == nil { // the first batch
+		r.preferLeader(ctx)
+	}
 	r.checked = map[exactCeremony]time.Time{}
 	if len(ceremonies) < 2 {
 		return
@@ -101,53 +119,58 @@ type keyAnswer struct {
 // keyAnswers has the answers to requests that were sent before their steps' turn.
 type keyAnswers map[*planned]keyAnswer
 
-// take returns the answer for the first of some steps, once. If there is none yet, it calls send concurrently for
-// that step and those that follow it, up to the first that does not fit.
-func (a keyAnswers) take(
-	steps []*planned, fits func(*planned) bool, send func(api.KeyCreateRequest) (api.Key, error),
-) (api.Key, error) {
-	at := steps[0]
-	if _, ok := a[at]; !ok {
-		steps = steps[:min(len(steps), maxKeyRequests)]
-		ends := func(s *planned) bool { return s.first != at.first || s.newKey() == nil || !fits(s) }
-		if i := slices.IndexFunc(steps, ends); i >= 0 {
-			steps = steps[:max(i, 1)]
-		}
-		answers := make([]keyAnswer, len(steps))
-		var requests sync.WaitGroup
-		for i, s := range steps {
-			requests.Go(func() { answers[i].key, answers[i].err = send(s.step.(*KeyChange).After) })
-		}
-		requests.Wait()
-		for i, s := range steps {
-			a[s] = answers[i]
-		}
-	}
-	defer delete(a, at)
-	return a[at].key, a[at].err
-}
-
-// showKey returns the key of a step. With a new key it looks up the next new keys too.
+// showKey returns the key of a step. For steps without a ceremony it reads a page of the list of keys, which also
+// answers for the following steps if they are sorted by name.
 func (v *planView) showKey(ctx context.Context, at *planned) (api.Key, error) {
-	show := func(q api.KeyCreateRequest) (api.Key, error) {
-		return v.op.client.KeyShow(ctx, api.KeyQuery{Key: q.Name})
+	name := at.step.(*KeyChange).After.Name
+	if at.ceremony != 0 || name == "" {
+		return v.op.client.KeyShow(ctx, api.KeyQuery{Key: name})
+	} else if known, ok := v.knownKeys[at]; ok {
+		return known.key, known.err
 	}
-	return v.knownKeys.take(at.plan.steps[at.index:], func(*planned) bool { return true }, show)
+	before := []byte(name + "~") // no name has this character or a later one
+	before[len(name)-1]--
+	page, err := v.op.client.KeyList(ctx, api.KeyListQuery{After: string(before), Limit: keysPerPage})
+	if err != nil {
+		return api.Key{}, err
+	}
+	for _, s := range at.plan.steps[at.index:] {
+		c, ok := s.step.(*KeyChange)
+		if !ok || s.first != at.first ||
+			s != at && (c.After.Name < name || page.Next != "" && c.After.Name > page.Next) {
+			break
+		}
+		v.knownKeys[s] = keyAnswer{err: &api.Error{Code: api.CodeNotFound}}
+		if i := slices.IndexFunc(page.Keys, func(k api.Key) bool { return k.Name == c.After.Name }); i >= 0 {
+			v.knownKeys[s] = keyAnswer{key: page.Keys[i]}
+		}
+	}
+	return v.knownKeys[at].key, v.knownKeys[at].err
 }
 
 // createKey creates the key of the first due step. If the device was quick, it creates the next keys too.
 // Requests that queue at a slow device could time out, so RSA keys are always created one at a time.
 func (r *planRun) createKey(ctx context.Context) error {
-	fits := func(s *planned) bool {
+	at, steps := r.due[0], r.due[:min(len(r.due), maxKeyRequests)]
+	defer delete(r.created, at)
+	if answer, sent := r.created[at]; sent {
+		return answer.err
+	}
+	if i := slices.IndexFunc(steps, func(s *planned) bool {
 		_, sent := r.created[s]
-		return r.createsQuickly && !sent && !strings.HasPrefix(s.newKey().Type, "rsa")
+		return !r.createsQuickly || sent || s.newKey() == nil || strings.HasPrefix(s.newKey().Type, "rsa")
+	}); i >= 0 {
+		steps = steps[:max(i, 1)]
 	}
-	create := func(q api.KeyCreateRequest) (api.Key, error) { return r.op.client.KeyCreate(ctx, q) }
-	_, sent := r.created[r.due[0]]
-	began := time.Now()
-	_, err := r.created.take(r.due, fits, create)
-	if !sent {
-		r.createsQuickly = err == nil && time.Since(began) < quickCreation
+	began, answers := time.Now(), make([]keyAnswer, len(steps))
+	var requests sync.WaitGroup
+	for i, s := range steps {
+		requests.Go(func() { _, answers[i].err = r.op.client.KeyCreate(ctx, *s.newKey()) })
 	}
-	return err
+	requests.Wait()
+	for i, s := range steps {
+		r.created[s] = answers[i]
+	}
+	r.createsQuickly = answers[0].err == nil && time.Since(began) < quickCreation
+	return answers[0].err
 }

@@ -59,7 +59,8 @@ func (op *Operator) ReviewPlan(ctx context.Context, id string) (*Plan, error) {
 		return plans[0], nil
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
-		Hint: "see nodectl plan list; nodes forget plans when they restart, until the author gives the command again"}
+		Hint: "see nodectl plan list; nodes forget plans when they restart, until the author gives the command again; " +
+			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the file of --plan-out"}
 }
 
 func (op *Operator) plansWith(ctx context.Context, prefix string) ([]*Plan, error) {
@@ -205,6 +206,33 @@ func (p *Plan) post(
 	})...)
 }
 
+// syncPlan compares the caller's own plan with the members' reports. It records a cancellation that came while no
+// command ran. If the plan is done and the report of that was lost, it posts it again, since approvers wait for it.
+func (op *Operator) syncPlan(ctx context.Context, p *Plan) error {
+	own, members := p.doc.Author, op.witnessesOf(p)
+	j := op.journalOf(own, p.id)
+	if known, err := readRecord[api.PlanReport](j, recordCancel); err != nil || known.Signature != nil ||
+		!p.Mine || !p.Approved {
+		return err
+	}
+	for _, list := range askEach(ctx, members, op.client.PlanList) {
+		if i := slices.IndexFunc(list.Plans, func(o api.PostedPlan) bool { return o.ID == p.id }); i >= 0 {
+			p.Reports = append(p.Reports, list.Plans[i].Reports...)
+		}
+	}
+	if err := op.reviewPlan(p, own, p.Reports); err != nil {
+		return err
+	}
+	switch last := reportOf(p.Reports, own); {
+	case p.State == api.PlanCancelled:
+		op.note("plan %.16s is not resumed: %v", p.id, p.Refusal)
+		return writeRecord(j, recordCancel, undated(cancellationIn(p.Reports)))
+	case p.State == api.PlanDone && last.AgeSeconds >= 0 && last.Done < p.Done:
+		p.post(ctx, op.client, members, api.PlanProgress{State: p.State, Done: p.Done, Signature: last.Signature})
+	}
+	return nil
+}
+
 // CancelPlan ends a plan for the caller, denies its ceremonies that still wait for approvals, and tells the others,
 // whose programs stop if the caller is an operator. Finished steps stay in force, and approved ceremonies go on.
 func (op *Operator) CancelPlan(ctx context.Context, p *Plan, reason string) error {
@@ -226,14 +254,14 @@ func (op *Operator) CancelPlan(ctx context.Context, p *Plan, reason string) erro
 	list, err := op.client.CeremonyList(op.traced(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
 		if at := p.stepNamedBy(c.Reason); at != nil {
-			err = errors.Join(err, op.denyStep(ctx, at, c.ID))
+			err = errors.Join(err, op.denyStep(ctx, at, c.ID, decision.Detail))
 		}
 	}
 	return err
 }
 
 // denyStep denies a ceremony of a cancelled plan, unless the nodes are already carrying it out.
-func (op *Operator) denyStep(ctx context.Context, at *planned, id string) error {
+func (op *Operator) denyStep(ctx context.Context, at *planned, id, reason string) error {
 	c, err := op.client.CeremonyShow(op.traced(ctx), api.CeremonyQuery{ID: id})
 	if err != nil || hasEnded(c) {
 		return err
@@ -244,7 +272,8 @@ func (op *Operator) denyStep(ctx context.Context, at *planned, id string) error 
 		op.note("%s is already approved, and goes on: nodectl ceremony show %s", at, c.ID)
 		return nil
 	}
-	if _, err = op.sign(ctx, fsm.DomainDeny, c, ErrPlanCancelled.Error()); err == nil {
+	reason = strings.TrimSuffix(fmt.Sprintf("%v: %.200s", ErrPlanCancelled, reason), ": ")
+	if _, err = op.sign(ctx, fsm.DomainDeny, c, reason); err == nil {
 		op.say("denied ceremony %s of %s", c.ID, at)
 	}
 	return err

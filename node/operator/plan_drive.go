@@ -5,7 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
+	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -205,12 +205,21 @@ func (r *planRun) awaitCeremony(ctx context.Context, begun begunStep) (c api.Cer
 		}
 		text := fmt.Sprintf("%s: %s", begun.planned, stepOf(c))
 		if c.State == api.CeremonyOpen {
-			text += fmt.Sprintf("; approvers run nodectl plan approve %.16s", r.plan.id)
+			text += fmt.Sprintf("; approvers run nodectl plan approve %.16s; %s",
+				r.plan.id, r.notApprovedBy(begun.awaited(c)))
 		}
 		r.report(text)
 		return false, cmp.Or(r.checkValid(ctx), r.attend(ctx, begun.planned))
 	})
 	return c, err
+}
+
+// wasDenied reports whether a ceremony of a step was denied. That only chooses a hint, so an error counts as no.
+func (r *planRun) wasDenied(ctx context.Context, at *planned) bool {
+	list, _ := r.op.client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
+	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
+		return fsm.Outcome(c.Outcome) == fsm.OutcomeDenied && r.plan.stepNamedBy(c.Reason) == at
+	})
 }
 
 // sendPlanned is [SendGuarded] within a step. The gate decides about the caller's approval, and a refusal is an error.
@@ -219,7 +228,7 @@ func sendPlanned[R GuardedRequest, A any](
 ) (A, error) {
 	answer, refusal := send(ctx, request)
 	said, ok := errors.AsType[*api.Error](refusal)
-	if ok && said.Code == api.CodeNotAllowed && strings.Contains(said.Message, " was denied ") {
+	if ok && said.Code == api.CodeNotAllowed && r.wasDenied(ctx, r.doing) {
 		// The node advises to give another reason, but the plan has fixed that.
 		const hint = "to ask again, make a new plan: nodectl plan cancel %.16s, and then the same command"
 		return answer, hints.With(fmt.Sprintf(hint, r.plan.id), refusal)

@@ -105,13 +105,18 @@ func writeNewClusterFile(path string, file *client.ClusterFile) error {
 // enterRequest returns the plan with its approvals, or a [stepWaits] that says what the other operators do.
 func (r *planRun) enterRequest(others string) (api.SetupEnterRequest, error) {
 	request := api.SetupEnterRequest{Plan: r.plan.content}
-	for _, report := range r.reports() {
+	var missing []fsm.Operator
+	for _, o := range r.doing.operators.Operators {
+		report := reportOf(r.reports(), o.Fingerprint().String())
 		if report.Signature != nil && report.State != api.PlanCancelled {
 			request.Signatures = append(request.Signatures, report.Signature)
+		} else {
+			missing = append(missing, o)
 		}
 	}
 	if have, needed := len(request.Signatures), r.plan.doc.Operators.Approvals; have < needed {
-		return request, stepWaits(fmt.Sprintf("%d of %d approvals; other operators %s", have, needed, others))
+		return request, stepWaits(fmt.Sprintf("%d of %d approvals; other operators %s; %s",
+			have, needed, others, r.notApprovedBy(missing)))
 	}
 	return request, nil
 }

@@ -159,7 +159,7 @@ func (op *Operator) findPlan(ctx context.Context, intention string) (*Plan, erro
 	for _, p := range plans {
 		if p.Intention == intention && p.Approved &&
 			(p.doc.Cluster == "" || p.doc.Cluster == op.trust.File.Cluster.ID) {
-			return p, nil
+			return p, op.syncPlan(ctx, p)
 		}
 	}
 	return nil, err

@@ -44,6 +44,7 @@ func (s *removeStep) do(ctx context.Context, r *planRun, at *planned) (none api.
 	if m.Stolen {
 		return none, r.op.removeStolen(ctx, m.Endpoint, at.plan.doc.Reason)
 	}
+	r.op.rememberRemoved(ctx, m)
 	_, err = r.op.RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID})
 	return none, err
 }
@@ -126,10 +127,15 @@ func (r *planRun) checkAtMajority(ctx context.Context, check func(api.Status) er
 
 // deviceOf returns the device of a member, or zero.
 func deviceOf(st api.Status, id string) api.Device {
-	if i := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Node == id }); i >= 0 {
-		return st.Devices[i]
+	return firstOf(st.Devices, func(d api.Device) bool { return d.Node == id })
+}
+
+// firstOf returns the first element that fits, or zero.
+func firstOf[T any](list []T, fits func(T) bool) (none T) {
+	if i := slices.IndexFunc(list, fits); i >= 0 {
+		return list[i]
 	}
-	return api.Device{}
+	return none
 }
 
 func isFilled(st api.Status, id string) bool {

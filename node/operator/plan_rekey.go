@@ -243,7 +243,7 @@ func (s *retireStep) do(ctx context.Context, r *planRun, at *planned) (none api.
 	before := s.newestBackup(r)
 	if isAbsent(before) {
 		return none, blocked(GuardBackup,
-			"copy the backup from before the rekey there; if it is lost, see docs/rekey.md",
+			"copy the backup from before the rekey there; if it is lost, see docs/tasks/rekey.md",
 			fmt.Errorf("%s does not exist", before))
 	}
 	state, err := r.op.Step(ctx, Retire{

@@ -79,7 +79,8 @@ func (op *Operator) FollowPlan(ctx context.Context, p *Plan, options PlanOptions
 	defer op.idle()
 	r.report("")
 	if r.post(ctx) == 0 {
-		op.note("no node has taken the plan, as those up to 0.3.0 cannot: the other approvers need it as a file")
+		op.note("no node has taken the plan, as those up to 0.3.0 cannot: " +
+			"upgrade a node, or the other approvers need it as a file, which the author writes with --plan-out FILE")
 	}
 	running, stop := context.WithCancel(ctx)
 	defer stop()
@@ -258,18 +259,6 @@ func (r *planRun) approveSteps(ctx context.Context) error {
 	return err
 }
 
-func (r *planRun) waitingForAuthor() string {
-	report := reportOf(r.reports(), r.plan.doc.Author)
-	if report.State == api.PlanStopped && report.AgeSeconds >= 0 {
-		return fmt.Sprintf("the command of %s has stopped, and must be given again (%s)", report.Name,
-			cmp.Or(report.Detail, "no reason is known"))
-	}
-	if report.Detail != "" && report.Done >= r.next { // otherwise it is about an earlier step
-		return report.Detail
-	}
-	return "waiting for " + r.plan.steps[r.next].String()
-}
-
 // approveOpen signs the plan's ceremonies that lack the caller's approval, and reports whether there were any.
 func (r *planRun) approveOpen(ctx context.Context, handled map[string]bool) (found bool, _ error) {
 	if r.op.trust.File.Cluster.ID == "" {
@@ -320,8 +309,10 @@ func (r *planRun) approve(ctx context.Context, c api.Ceremony) (after api.Ceremo
 	return after, err
 }
 
-func (r *planRun) hasSigned(c api.Ceremony) bool {
-	return slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == r.own })
+func (r *planRun) hasSigned(c api.Ceremony) bool { return signedBy(c, r.own) }
+
+func signedBy(c api.Ceremony, fingerprint string) bool {
+	return slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == fingerprint })
 }
 
 // resumable adds the hint to repeat the command to an error that has no other.

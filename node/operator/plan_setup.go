@@ -168,6 +168,9 @@ func (op *Operator) findSetup(ctx context.Context, draft planDraft) (found *Plan
 	plans, err := op.Plans(ctx)
 	var conflict error
 	for _, p := range plans {
+		if p.Intention == draft.intention && err == nil {
+			err = op.syncPlan(ctx, p)
+		}
 		if !p.Approved && p.State == api.PlanDone { // reports are not signed; following the plan asks a majority
 			p.State, p.Done = api.PlanStopped, 0
 		}
@@ -226,7 +229,7 @@ func (op *Operator) newSetup(ctx context.Context, draft planDraft) (*Plan, error
 		named := endpointsOf(draft.members)
 		if len(clusterfile.Without(cluster.Members, named)) > 0 ||
 			sharing.KCV != "" && len(named) > len(cluster.Members) {
-			return nil, hints.With("nodectl cluster members lists them; to add a node, see docs/members.md",
+			return nil, hints.With("nodectl cluster members lists them; to add a node, see docs/tasks/members.md",
 				errors.New("the cluster exists already, with other members"))
 		}
 		draft.steps = stepsLeft(draft, cluster.ID, sharing.KCV)

@@ -2,6 +2,7 @@ package operator_test
 
 import (
 	"context"
+	"crypto"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -33,6 +34,7 @@ type founder struct {
 	*nodetest.Operator
 	folder   string
 	identity *age.X25519Identity
+	signer   crypto.Signer
 }
 
 func (f *founder) keys(context.Context) ([]*age.X25519Identity, error) {
@@ -45,7 +47,8 @@ func newSite(t *testing.T, options nodetest.Options) *site {
 	for _, name := range []string{"alice", "bob", "carol"} {
 		identity, err := age.GenerateX25519Identity()
 		must(t, err)
-		f := &founder{nodetest.NewOperator(name), t.TempDir(), identity}
+		person := nodetest.NewOperator(name)
+		f := &founder{person, t.TempDir(), identity, person.Key}
 		s.people = append(s.people, f)
 		s.setup.People = append(s.setup.People, api.OperatorKey{Name: name, Public: f.Public().Public})
 		s.setup.Escrow = append(s.setup.Escrow, api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
@@ -72,7 +75,7 @@ func (s *site) prepare(m *nodetest.Member, approvals int) {
 }
 
 func (s *site) connect(f *founder) *operator.Operator {
-	config := operator.Config{Signer: f.Key, Path: filepath.Join(f.folder, "cluster.json")}
+	config := operator.Config{Signer: f.signer, Path: filepath.Join(f.folder, "cluster.json")}
 	config.Confirm = func(context.Context, operator.Question) error { return nil }
 	first := s.nodes[0]
 	connection := client.Config{
@@ -81,7 +84,7 @@ func (s *site) connect(f *founder) *operator.Operator {
 	if config.Cluster, _ = client.ReadClusterFile(config.Path); config.Cluster != nil {
 		connection = config.Cluster.Config(nil)
 	}
-	connection.Key, connection.Dial = f.Key, s.Network.Host("127.0.2.1").Dial
+	connection.Key, connection.Dial = f.signer, s.Network.Host("127.0.2.1").Dial
 	config.Client, _ = client.New(connection)
 	return operator.New(config)
 }
@@ -258,10 +261,16 @@ func TestSetupNeedsTheSameCommandFromBoth(t *testing.T) {
 			if f.Name == "alice" {
 				setup.Escrow, want = setup.Escrow[:2], "deadline exceeded"
 			}
-			wantText(t, s.run(ctx, f, setup, nil), want)
+			var said string
+			wantText(t, s.run(ctx, f, setup, func(_ int, detail string) { said += detail + "\n" }), want)
+			if f.Name == "alice" && !strings.Contains(said, "not yet approved by bob\n") {
+				t.Errorf("alice is told: %s", said)
+			}
 			return nil
 		})
 		s.checkUnchanged()
+		s.both(func(ctx context.Context, f *founder) error { return s.run(ctx, f, s.setup, nil) }) // without a cancel
+		s.checkResult(0, 1, 0)
 	})
 }
 

@@ -94,6 +94,8 @@ func (r *planRun) hasState(ctx context.Context, at *planned, done bool) (bool, e
 		return is == done, err
 	}
 	switch {
+	case at.evidence == byAuthor && !r.isAuthor() && at.index == len(r.plan.steps)-1:
+		return r.authorHasFinished(at) == done, nil
 	case !r.isOperator && !slices.Contains(at.approvers, r.own): // the operators who sign too check the order
 		return done, nil
 	case at.evidence == byAuthor && (!r.isAuthor() || r.performed[at.index]):

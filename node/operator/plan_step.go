@@ -102,7 +102,7 @@ type evidence int
 const (
 	byMajority evidence = iota // done is true at a majority of the members
 	byCaller                   // done is called once, for no member in particular
-	byAuthor                   // byCaller or a successful do, for the author; the others skip the step
+	byAuthor                   // byCaller or a successful do, for the author; the others skip it unless it is last
 )
 
 // stepWaits is the error of a do or guard that must be repeated later. Its text says who has to do what.

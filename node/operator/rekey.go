@@ -18,7 +18,7 @@ import (
 
 // Rekey is the [Procedure] that replaces the DKEK: deal, rewrap, refill and drop. It is done when only the [Retire] is
 // left. It asks [TopicRekey] before it begins, and [TopicDKEKHost] for hosts that were neither named nor agreed to in
-// the same call. See docs/rekey.md.
+// the same call. See docs/tasks/rekey.md.
 type Rekey struct {
 	// Before is the file for the backup from before the rekey. Without it no rekey is begun, but one that is under way
 	// goes on. If keys are made while the deal waits, a second backup is written to Before + ".2".
@@ -73,7 +73,7 @@ func (r *rekeyer) status(ctx context.Context) (api.Status, error) {
 func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, error) {
 	found, err := r.op.client.DKEKRekeyCheck(r.op.traced(ctx), r.Hosts)
 	if retry.IsUnknownRoute(err) {
-		return found, hints.With("upgrade every member first: docs/upgrade.md",
+		return found, hints.With("upgrade every member first: docs/tasks/upgrade.md",
 			errors.New("the node that answers is too old to replace the DKEK"))
 	}
 	if r.AcceptOutage {

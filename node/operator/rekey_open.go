@@ -175,7 +175,7 @@ func (op *Operator) lacksOwnApproval(ctx context.Context, c api.Ceremony) bool {
 	}
 	set, err := op.pinnedOperators(ctx)
 	asker := requesterOf(*o, set)
-	if err != nil || slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == asker }) {
+	if err != nil || signedBy(c, asker) {
 		return false
 	}
 	_, own, err := op.signer(ctx)

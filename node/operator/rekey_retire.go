@@ -133,7 +133,7 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) error {
 	}
 	missing, destroyed := had.lackingIn(has)
 	if missing != nil {
-		return blocked(GuardComparison, "nothing was erased. Find out why, and see docs/rekey.md; "+
+		return blocked(GuardComparison, "nothing was erased. Find out why, and see docs/tasks/rekey.md; "+
 			"after the restore of an earlier backup that is right: --no-compare",
 			fmt.Errorf("%s of %s: %s",
 				words.Count(len(missing), "key version is missing or changed", "key versions are missing or changed"),

@@ -15,16 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/nodecode"
 	"github.com/keycustodian/keycustodian/internal/plandoc"
-	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Replacement says which member is replaced, and how. See docs/repair-node.md and docs/stolen.md.
+// Replacement says which member is replaced, and how. See docs/repair/repair-node.md and docs/repair/stolen.md.
 type Replacement struct {
-	// Node is the whole name of the member that leaves or has left.
+	// Node is the whole name or ID of the member that leaves or has left.
 	Node string
-	// With is the node code of a prepared machine, or the name of a member that has already joined. Only with Stolen
-	// may it be empty.
+	// With is the node code of a prepared machine, or the name of a member that has joined and holds no share. Only
+	// with Stolen may it be empty.
 	With string
 	// Stolen also replaces the DKEK. The next three fields belong to it.
 	Stolen bool
@@ -57,10 +56,11 @@ func (q Replacement) intention() string {
 type replacer struct {
 	Replacement
 	planDraft
-	op    *Operator
-	st    api.Status
-	old   api.Endpoint
-	spare plandoc.Member // zero if there is none
+	op      *Operator
+	st      api.Status
+	old     api.Endpoint
+	spare   plandoc.Member // zero if there is none
+	earlier *Plan          // the caller's last plan with the same intention, or nil
 }
 
 // PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
@@ -70,17 +70,22 @@ func (op *Operator) PlanReplacement(ctx context.Context, q Replacement) (*Plan, 
 	if !q.Stolen && (q.With == "" || q.Retire || q.Hosts != api.RekeyHosts{} || len(q.Escrow)+q.EscrowThreshold > 0) {
 		return nil, invalid("unless a node is stolen, its replacement needs With, and has no hosts, escrow or retire")
 	}
-	old, st, err := op.findReplaced(ctx, q)
-	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // a finished plan may have removed it
-		return nil, err
+	old, st, missing := op.findReplaced(ctx, q)
+	if missing != nil && !errors.Is(missing, &api.Error{Code: api.CodeNotFound}) { // a plan may have removed it
+		return nil, missing
 	}
-	r := &replacer{Replacement: q, op: op, st: st, old: old}
+	for _, m := range st.Members {
+		if !m.Reachable && m.ID != old.ID && missing == nil {
+			op.warn("member %s does not answer either: bring it back, or replace it too", m.Name)
+		}
+	}
+	earlier, err := op.findPlan(ctx, q.intention())
+	r := &replacer{Replacement: q, op: op, st: st, old: old, earlier: earlier}
 	r.st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
-	if p, err := op.findPlan(ctx, q.intention()); err != nil || r.continues(p) {
-		return p, err
-	}
-	if err != nil {
-		return nil, err
+	if err != nil || r.continues(earlier) {
+		return earlier, err
+	} else if missing != nil {
+		return nil, missing
 	}
 	r.planDraft = planDraft{intention: q.intention(), reason: q.Reason, lifetime: q.Expires}
 	if err := r.draft(ctx); err != nil {
@@ -117,6 +122,10 @@ func (r *replacer) draft(ctx context.Context) error {
 	}
 	if err := r.draftMembers(ctx); err != nil {
 		return err
+	} else if r.spareAddsNoHolder() {
+		return blocked(GuardObstacle, "give --with a new machine, or a member without a share; to go on with one "+
+			"member less, use nodectl cluster remove, or --stolen without --with after a theft",
+			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.spare.Name, r.old.Name))
 	}
 	shares, err := r.newShares(ctx)
 	if err != nil {
@@ -130,7 +139,10 @@ func (r *replacer) draft(ctx context.Context) error {
 		}
 	}
 	removes := r.old.Fingerprint != ""
-	first := r.Stolen || r.spare.Name == r.old.Name || r.spare.Address == r.old.Address
+	// A dead voter only raises the majority, and Restore.Possible says that the other shares are enough. A voter that
+	// runs stays until the end, since the cluster would tolerate one failure less without it.
+	runs := slices.ContainsFunc(r.st.Members, func(m api.Member) bool { return m.ID == r.old.ID && m.Reachable })
+	first := !runs || r.Stolen || r.spare.Name == r.old.Name || r.spare.Address == r.old.Address
 	add(removes && first, &removeStep{Node: r.old.ID})
 	add(r.spare.Joins && !isMember(r.st, r.spare.ID), &joinStep{Node: r.spare.ID})
 	add(r.spare.Joins && deviceOf(r.st, r.spare.ID).KCV == "", &provisionStep{Node: r.spare.ID})
@@ -141,6 +153,15 @@ func (r *replacer) draft(ctx context.Context) error {
 	}
 	add(r.steps != nil, &backupStep{})
 	return err
+}
+
+// spareAddsNoHolder reports whether the spare has a share that it did not get in place of the old member.
+func (r *replacer) spareAddsNoHolder() bool {
+	holds := func(id string) bool {
+		return slices.ContainsFunc(r.st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == id })
+	}
+	begun := r.earlier != nil && slices.Contains(endpointsOf(r.earlier.doc.Members), r.old)
+	return holds(r.spare.ID) && !begun && (holds(r.old.ID) || isMember(r.st, r.old.ID))
 }
 
 // draftMembers lists the members with their devices, and finds the spare.
@@ -173,7 +194,7 @@ func (r *replacer) draftMembers(ctx context.Context) error {
 	case codeErr != nil:
 		return invalid("the new node is neither a member nor the code that nodectl node setup printed: %w", codeErr)
 	case !slices.ContainsFunc(r.members, func(m plandoc.Member) bool { return !m.Leaves && r.knowsPlans(m.ID) }):
-		return blocked(GuardObstacle, "upgrade a member, or let the new node join with a token (docs/members.md) "+
+		return blocked(GuardObstacle, "upgrade a member, or let the new node join with a token (docs/tasks/members.md) "+
 			"and give --with its name", errors.New("members of release 0.3.0 or older cannot admit a node by a plan"))
 	}
 	r.spare = joiningMember(code)
@@ -211,7 +232,7 @@ func (r *replacer) draftRekey(ctx context.Context, shares shareTerms) error {
 		rekey.Former = now.FormerKCV
 	case now.Step != api.RekeyDone:
 		return blocked(GuardOrder, "make its share worthless now (nodectl dkek reshare), finish that rekey and "+
-			"retire its former DKEK (docs/rekey.md), and give the same command again",
+			"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
 			fmt.Errorf("an earlier rekey has not ended, and %s may have its new DKEK", r.old.Name))
 	default:
 		r.steps = append(r.steps, &dealStep{rekey, shares})
@@ -235,7 +256,7 @@ func (r *replacer) draftRekey(ctx context.Context, shares shareTerms) error {
 		}
 	}
 	r.steps = append(r.steps, &dropStep{rekey})
-	return r.warnOfObstacles(ctx)
+	return r.warnOfObstacles(ctx, shares)
 }
 
 func (r *replacer) draftRewrap(rekey rekeyTerms, shares shareTerms) error {
@@ -270,7 +291,7 @@ func (r *replacer) draftEscrow(shares shareTerms) error {
 	}
 	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
 	if writer < 0 {
-		return blocked(GuardEscrow, "upgrade a holder, or run nodectl dkek reshare and then follow docs/rekey.md",
+		return blocked(GuardEscrow, "upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
 			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
 	}
 	threshold := cmp.Or(r.EscrowThreshold, cmp.Or(present, &api.Escrow{}).Threshold, len(r.Escrow)/2+1)
@@ -280,17 +301,16 @@ func (r *replacer) draftEscrow(shares shareTerms) error {
 }
 
 // warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
-func (r *replacer) warnOfObstacles(ctx context.Context) error {
+func (r *replacer) warnOfObstacles(ctx context.Context, shares shareTerms) error {
 	var hosts api.RekeyHosts // the nodes may not know the planned ones yet, and any two do for this check
 	for _, m := range r.st.Members {
 		if m.Reachable && m.ID != r.old.ID {
 			hosts.Writer, hosts.Checker = m.ID, hosts.Writer
 		}
 	}
-	found, err := r.op.CheckRekey(ctx, Rekey{Hosts: hosts})
+	found, err := r.op.CheckRekey(ctx, Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0}) // the plan makes it
 	for _, text := range slices.Concat(found.Obstacles, found.Warnings) {
-		resharedFirst := strings.HasPrefix(text, "holder ")
-		if !resharedFirst && (text != safety.EscrowStop || len(r.Escrow) == 0) {
+		if shares.inForce(r.st.DKEK) || !slices.Contains(found.MissingShares, text) { // or the plan reshares first
 			r.op.warn("this may stop the replacement of the DKEK: %s", text)
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/nodecode"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
 	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -25,37 +26,40 @@ func (op *Operator) RemoveStolen(ctx context.Context, q Replacement) error {
 		return err
 	}
 	if isMember(st, old.ID) || lastDeviceOf(st, old.ID).Open > 0 {
-		text := fmt.Sprintf("%s (%s) is now removed permanently, and its device is recorded as lost",
+		text := fmt.Sprintf("%s (%s) will be removed permanently, and its device will be recorded as lost",
 			old.Name, old.ID)
 		if err := op.confirm(ctx, TopicRemoveStolen, text); err != nil {
 			return err
 		}
 	}
-	if err := op.rememberStolen(ctx, old); err != nil { // a full disk must not delay the removal
-		op.warn("%v; the other operators will have to run nodectl cluster refresh", err)
-	}
+	op.rememberRemoved(ctx, plandoc.Member{Endpoint: old, Stolen: true})
 	return op.removeStolen(ctx, old, q.Reason)
 }
 
-// stolenMembers returns the records of members that the caller has removed, by name. A plan needs the key of such a
-// member, so that the other operators can drop it from their cluster files.
-func (op *Operator) stolenMembers(ctx context.Context) (journal, error) {
+// removedMembers returns the records of members that the caller has removed, by name and by ID. A later plan needs the
+// key of such a member, so that the other operators can drop it from their cluster files.
+func (op *Operator) removedMembers(ctx context.Context) (journal, error) {
 	_, own, err := op.signer(ctx)
 	if err != nil {
 		return journal{}, err
 	}
-	return op.journalOf(own, "stolen"), nil
+	return op.journalOf(own, "removed"), nil
 }
 
-func (op *Operator) rememberStolen(ctx context.Context, m api.Endpoint) error {
-	j, err := op.stolenMembers(ctx)
-	if err == nil && j.memory == nil {
+// rememberRemoved only warns of a failure: a full disk must not delay the removal.
+func (op *Operator) rememberRemoved(ctx context.Context, m plandoc.Member) {
+	j, err := op.removedMembers(ctx)
+	if bad := cmp.Or(fsm.CheckName(m.Name), fsm.CheckName(m.ID)); bad != nil { // a node must not choose the path
+		err = bad
+	} else if err == nil && j.memory == nil {
 		err = makeFolder(j.folder)
 	}
-	if err != nil {
-		return err
+	if err == nil {
+		err = cmp.Or(writeRecord(j, "member-"+m.Name, m), writeRecord(j, "member-"+m.ID, m))
 	}
-	return writeRecord(j, "member-"+m.Name, m)
+	if err != nil {
+		op.warn("%v; the other operators may have to run nodectl cluster refresh", err)
+	}
 }
 
 func (op *Operator) removeStolen(ctx context.Context, m api.Endpoint, reason string) error {
@@ -66,7 +70,7 @@ func (op *Operator) removeStolen(ctx context.Context, m api.Endpoint, reason str
 	if ctx = client.WithMember(ctx, other); isMember(st, m.ID) {
 		if _, err := op.client.MemberRemove(op.traced(ctx), api.MemberRemoveRequest{Node: m.ID}); err != nil {
 			return hints.ForCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
-				"do what the error says, and give the same command again (docs/stolen.md)", err)
+				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
 		}
 		op.say("removed %s: the other members no longer accept its key", m.Name)
 		for _, text := range describe.KeysNaming(ctx, op.client, m.Name, m.Fingerprint) {
@@ -96,8 +100,8 @@ func lastDeviceOf(st api.Status, member string) (last api.FormerDevice) {
 
 // statusWithout returns the status at a member other than old that has a majority, and that member.
 func (op *Operator) statusWithout(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
-	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair-logs.md), " +
-		"and if their machines are lost, rebuild the cluster (docs/repair-everything.md)"
+	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
+		"and if their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
 	for _, m := range op.trust.Members() {
 		if m.ID == old.ID {
 			continue
@@ -107,7 +111,7 @@ func (op *Operator) statusWithout(ctx context.Context, old api.Endpoint) (st api
 			return st, m, nil
 		case err == nil:
 			remedy = "bring other members back; if they are lost, recover the quorum at " + m.Name +
-				" with nodectl cluster recover (docs/repair-quorum.md)"
+				" with nodectl cluster recover (docs/repair/repair-quorum.md)"
 		case ctx.Err() != nil || errors.As(err, new(*api.Error)) && !retry.IsTransient(err):
 			return st, m, err
 		}
@@ -118,7 +122,7 @@ func (op *Operator) statusWithout(ctx context.Context, old api.Endpoint) (st api
 }
 
 // findReplaced returns the present or former member that q replaces, and the status at another one. A former member
-// has a key only if the caller has removed it as stolen, or still has it pinned.
+// has a key only if the caller has removed it in a replacement, or still has it pinned.
 func (op *Operator) findReplaced(ctx context.Context, q Replacement) (old api.Endpoint, st api.Status, err error) {
 	if op.trust.File == nil || fsm.CheckName(q.Node) != nil || q.Node == q.With {
 		return old, st, invalid("a replacement needs a cluster file, and the name of a member other than the new one")
@@ -127,26 +131,27 @@ func (op *Operator) findReplaced(ctx context.Context, q Replacement) (old api.En
 	if err != nil && q.With != "" && fsm.CheckName(q.With) != nil {
 		return old, st, invalidError{err}
 	}
-	isOld := func(m api.Endpoint) bool { return m.Name == q.Node && m.ID != spare.ID.String() && !q.Retire }
-	if i := slices.IndexFunc(op.trust.Members(), isOld); i >= 0 {
-		old = op.trust.Members()[i]
+	isOld := func(m api.Endpoint) bool {
+		return (m.Name == q.Node || m.ID == q.Node) && m.ID != spare.ID.String() && !q.Retire
 	}
-	if st, _, err = op.statusWithout(ctx, old); err != nil {
+	pinned := firstOf(op.trust.Members(), isOld)
+	if st, _, err = op.statusWithout(ctx, pinned); err != nil {
 		return old, st, err
 	}
-	if i := slices.IndexFunc(st.Cluster.Members, isOld); i >= 0 && st.Cluster.Members[i].ID != old.ID {
-		return old, st, hints.With("run nodectl cluster refresh, and give the same command again",
-			fmt.Errorf("%s has joined since your cluster file was written", q.Node))
-	} else if old.ID != "" {
+	// A node may name a member that is newer than the cluster file, but may not rename a pinned one.
+	joined := firstOf(st.Cluster.Members, func(m api.Endpoint) bool {
+		return isOld(m) && !slices.ContainsFunc(op.trust.Members(), func(p api.Endpoint) bool { return p.ID == m.ID })
+	})
+	former, exposed, err := op.findFormer(ctx, st, q.Node)
+	switch old = cmp.Or(joined, pinned); {
+	case pinned.ID != "" && joined.ID != "":
+		return old, st, reusedName(pinned, joined)
+	case q.Stolen && exposed && isMember(st, old.ID):
+		return old, st, reusedName(former, old)
+	case old.ID != "":
 		return old, st, nil
 	}
-	j, err := op.stolenMembers(ctx)
-	if err == nil {
-		old, err = readRecord[api.Endpoint](j, "member-"+q.Node)
-	}
-	if d := lastDeviceOf(st, q.Node); d.Node != "" && d.Node != old.ID {
-		old = api.Endpoint{ID: d.Node, Name: d.Name}
-	}
+	old = former
 	if err == nil && old.ID == "" && q.Retire {
 		err = blocked(GuardOrder, "give the command without --retire first", fmt.Errorf("%s was not removed", q.Node))
 	} else if err == nil && old.ID == "" {
@@ -154,4 +159,28 @@ func (op *Operator) findReplaced(ctx context.Context, q Replacement) (old api.En
 			Hint: "give the whole name, as in nodectl cluster members"}
 	}
 	return old, st, err
+}
+
+// findFormer returns the last former member with this name or ID, or zero. It also reports whether that was stolen, or
+// its device is not known to be wiped.
+func (op *Operator) findFormer(ctx context.Context, st api.Status, name string) (api.Endpoint, bool, error) {
+	var m plandoc.Member
+	j, err := op.removedMembers(ctx)
+	if err == nil {
+		m, err = readRecord[plandoc.Member](j, "member-"+name)
+	}
+	ofMember := func(d api.FormerDevice) bool { return isMember(st, d.Node) }
+	st.DKEK.FormerDevices = slices.DeleteFunc(slices.Clone(st.DKEK.FormerDevices), ofMember)
+	d := lastDeviceOf(st, name)
+	if isMember(st, m.ID) || d.Node != "" && d.Node != m.ID {
+		m = plandoc.Member{Endpoint: api.Endpoint{ID: d.Node, Name: d.Name}}
+	}
+	return m.Endpoint, m.Stolen || d.Node != "", err
+}
+
+// reusedName refuses to guess: either a good member would be removed, or a stolen one would stay.
+func reusedName(former, present api.Endpoint) error {
+	const hint = "give an ID in place of the name: %s for the former member, or %s to remove the present one"
+	return blocked(GuardObstacle, fmt.Sprintf(hint, former.ID, present.ID),
+		fmt.Errorf("a new member has taken over the name %s, so nothing was changed", present.Name))
 }

@@ -207,8 +207,9 @@ func TestAReplacementIsInterruptedAtEachStep(t *testing.T) {
 		spare := r.prepare("d")
 		r.lose(r.old)
 		r.interruptEverywhere()
-		r.finish("join provision reshare remove backup")
+		r.finish("remove join provision reshare backup")
 		clustertest.SignsAt(t, spare, "k")
+		virtualtime.Sleep(time.Second) // the holders report their new shares
 		st := r.status()
 		if len(st.Members) != 3 || len(st.Restore.Holders) != 3 || st.DKEK.FormerDevices[0].Open != 1 {
 			t.Errorf("%+v", st)
@@ -353,7 +354,7 @@ func (r *replacing) withACard() (p *operator.Plan, toSoftware func()) {
 	card := r.Members[2]
 	clustertest.MakeHardware(card)
 	r.lose(r.old)
-	return r.wantPlan("provision reshare remove backup"), func() {
+	return r.wantPlan("remove provision reshare backup"), func() {
 		card.Close()
 		card.Config.Device.Device = card.Device
 		card.Start()
@@ -379,8 +380,8 @@ func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		p, toSoftware := r.withACard()
 		toSoftware()
-		if err := r.run(p); !errors.Is(err, operator.ErrPlanDiffers) || len(p.Steps[1].SeesDKEK) != 3 {
-			t.Errorf("%v see the DKEK: %v", p.Steps[1].SeesDKEK, err)
+		if err := r.run(p); !errors.Is(err, operator.ErrPlanDiffers) || len(p.Steps[2].SeesDKEK) != 3 {
+			t.Errorf("%v see the DKEK: %v", p.Steps[2].SeesDKEK, err)
 		}
 	})
 }

@@ -27,14 +27,14 @@ var agentPages = []struct {
 	name    string
 	recipes int
 }{
-	{"agent.md", 6}, {"agent-pkcs11.md", 11}, {"agent-vault.md", 4}, {"agent-vault-tokens.md", 0},
-	{"agent-kubernetes.md", 1},
+	{"integration/agent.md", 6}, {"integration/agent-pkcs11.md", 11}, {"integration/agent-vault.md", 4},
+	{"integration/agent-kubernetes.md", 1},
 }
 
 // recipes returns the recipes of agentPages as one script, which prints the heading before each.
 func recipes(t *testing.T) string {
 	t.Helper()
-	if all, err := filepath.Glob(filepath.Join(docs, "agent*.md")); err != nil || len(all) != len(agentPages) {
+	if all, err := filepath.Glob(filepath.Join(docs, "*/agent*.md")); err != nil || len(all) != len(agentPages) {
 		t.Fatalf("agentPages does not list %v: %v", all, err)
 	}
 	var script strings.Builder
@@ -147,6 +147,22 @@ func TestAgent(t *testing.T) {
 		for _, want := range []string{"== nginx\n", "\nserved\n", "\nNo errors\n", `Good "git" signature`, "\nvault:v1:"} {
 			if !strings.Contains(said, want) {
 				t.Errorf("%q is missing in\n%s", want, said)
+			}
+		}
+	})
+
+	// The recipe writes to /etc/pkcs11, of which it gets its own.
+	t.Run("PowerDNS", func(t *testing.T) {
+		testtier.Programs(t, "pdns_server", "pdnsutil", "drill", "ldns-verify-zone")
+		recipe := "trap 'kill $(jobs -p) || true' EXIT\nmount --mkdir -t tmpfs tmpfs /etc/pkcs11\n" +
+			readPage(t, "integration/agent-pkcs11.md").find("pdns_server")
+		for keyType, algorithm := range map[string]string{"ecdsa-p256": "ecdsa256", "rsa-2048": "rsasha256"} {
+			own := newPrograms(t, p)
+			script := strings.NewReplacer("ecdsa-p256", keyType, "ecdsa256", algorithm, "dns/zone", "dns/"+keyType,
+				"/run/dns-keys", filepath.Join(own.home, "keys"), "8053", freePort(t)("8053")).Replace(recipe)
+			said := own.run(t, "exec unshare --mount bash -euxc "+agentcmd.Quoted(script), func(string) {})
+			if !strings.Contains(said, "Zone is verified and complete") {
+				t.Errorf("%s: the zone is not verified:\n%s", keyType, said)
 			}
 		}
 	})

@@ -2,10 +2,7 @@ package e2e
 
 import (
 	"context"
-	"crypto/sha256"
 	"fmt"
-	"os"
-	"regexp"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -13,139 +10,126 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// failovers is how many leaders are killed for one result.
-const failovers = 20
-
-// BenchmarkFailover kills the leader of three nodes. It reports how long the election of
-// another one takes, and how long no create and no sign succeeds, for clients that go to the
-// next node when one does not answer. It measures an idle cluster, with one client of each kind
-// that asks every few milliseconds, and one under load, where 16 clients create and 8 sign
-// without a pause.
-func BenchmarkFailover(b *testing.B) {
-	for _, load := range []struct {
-		name              string
-		creators, signers int
-		pause             time.Duration
-	}{{"idle", 1, 1, 5 * time.Millisecond}, {"load", 16, 8, 0}} {
-		b.Run(load.name, func(b *testing.B) {
-			p := proctest.StartCluster(b, 3, asBuilt)
-			if _, err := p.Client().CreateKey(b.Context(), api.KeyCreateRequest{Name: "bench", Type: "ecdsa-p256"}); err != nil {
-				b.Fatal(err)
-			}
-			digest := sha256.Sum256([]byte("bench"))
-			var number atomic.Int64
-			creates := keepAsking(p, b, load.creators, load.pause, func(ctx context.Context, c *client.Client) error {
-				_, err := c.CreateKey(ctx, api.KeyCreateRequest{Name: fmt.Sprintf("bench/%d", number.Add(1)), Type: "ecdsa-p256"})
-				return err
-			})
-			defer creates.end()
-			signs := keepAsking(p, b, load.signers, load.pause, func(ctx context.Context, c *client.Client) error {
-				_, err := c.Do(ctx, api.KeySign, api.SignRequest{Key: "bench", Inputs: [][]byte{digest[:]}, Hash: api.SHA256}, &api.SignResponse{})
-				return err
-			})
-			defer signs.end()
-			var elected, noCreate, noSign []float64
-			for range b.N {
-				for range failovers {
-					time.Sleep(time.Second) // the cluster settles
-					leader := p.Leader()
-					creates.longest()
-					signs.longest()
-					killed := time.Now()
-					leader.Kill()
-					time.Sleep(5 * time.Second)
-					elected = append(elected, electedAt(p, killed, leader).Sub(killed).Seconds())
-					noCreate = append(noCreate, creates.longest().Seconds())
-					noSign = append(noSign, signs.longest().Seconds())
-					leader.Start()
-					p.AwaitReady()
-				}
-			}
-			b.ReportMetric(0, "ns/op")
-			b.ReportMetric(median(elected), "elected-median-s")
-			b.ReportMetric(slices.Max(elected), "elected-max-s")
-			b.ReportMetric(median(noCreate), "no-create-median-s")
-			b.ReportMetric(slices.Max(noCreate), "no-create-max-s")
-			b.ReportMetric(median(noSign), "no-sign-median-s")
-			b.ReportMetric(slices.Max(noSign), "no-sign-max-s")
-		})
-	}
-}
-
-// asking is a number of clients that repeat the same request.
-type asking struct {
-	cancel  context.CancelFunc
-	running sync.WaitGroup
-
-	mu   sync.Mutex
-	last time.Time     // last success of any of them
-	gap  time.Duration // longest time between two successes since the last call of longest
-}
-
-func keepAsking(p *proctest.Cluster, b *testing.B, clients int, pause time.Duration, one func(context.Context, *client.Client) error) *asking {
-	ctx, cancel := context.WithCancel(b.Context())
-	a := &asking{cancel: cancel, last: time.Now()}
-	for range clients {
-		c := p.NewClient()
-		a.running.Go(func() {
-			for ctx.Err() == nil {
-				if one(ctx, c) == nil {
-					a.succeeded()
-				}
-				time.Sleep(pause)
-			}
-		})
-	}
-	return a
-}
-
-func (a *asking) succeeded() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	now := time.Now()
-	a.gap, a.last = max(a.gap, now.Sub(a.last)), now
-}
-
-// longest returns the longest time without a success since the last call.
-func (a *asking) longest() time.Duration {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	gap := max(a.gap, time.Since(a.last))
-	a.gap = 0
-	return gap
-}
-
-func (a *asking) end() {
-	a.cancel()
-	a.running.Wait()
-}
-
-// raftElected matches the line that a node logs when it has won an election.
-var raftElected = regexp.MustCompile(`(?m)^time=(\S+) .*msg="entering leader state"`)
-
-// electedAt returns when another node than the dead one was first elected after since, or the
-// present time if none was.
-func electedAt(p *proctest.Cluster, since time.Time, dead *proctest.Node) time.Time {
-	p.T.Helper()
-	first := time.Now()
-	for _, n := range p.Nodes {
-		said, err := os.ReadFile(n.LogFile())
-		if err != nil {
-			p.T.Fatal(err)
+// failover kills the leaders by turns, and reports for how many seconds no signature and no create succeeds.
+// OpenBao has fewer turns, because they take long.
+func (s peers) failover(b *testing.B) {
+	all := map[string][]float64{}
+	note := func(side string, seconds map[string]float64) {
+		for verb, pause := range seconds {
+			all[side+"-"+verb] = append(all[side+"-"+verb], pause)
 		}
-		for _, line := range raftElected.FindAllSubmatch(said, -1) {
-			at, err := time.Parse(time.RFC3339Nano, string(line[1]))
+	}
+	for round := range scaled(20) {
+		note("this", s.this.killLeader(b))
+		note("release", s.release.killLeader(b))
+		if round%7 == 0 {
+			note("openbao", s.bao.killLeader(b))
+		}
+	}
+	for metric, seconds := range all {
+		b.ReportMetric(median(seconds), metric)
+		b.ReportMetric(slices.Max(seconds), metric+"-max")
+	}
+}
+
+func (p *benchCluster) killLeader(b *testing.B) map[string]float64 {
+	leader := p.Leader()
+	nodes := slices.DeleteFunc(slices.Clone(p.Nodes), func(n *proctest.Node) bool { return n == leader })
+	nodes = slices.Insert(nodes, 0, leader)
+	callers := failingOver(p.verbsAt(b, nodes[0]), p.verbsAt(b, nodes[1]), p.verbsAt(b, nodes[2]))
+	callers["client-sign"], callers["client-create"] = signs(b, p.NewClient(nodes...)), p.creates(p.NewClient(nodes...))
+	seconds := longestPauses(b, callers, leader.Kill)
+	leader.Restart()
+	awaitQuiet(b, leader.Cmd.Process.Pid)
+	return seconds
+}
+
+func (o *openBao) killLeader(b *testing.B) map[string]float64 {
+	o.awaitHealthy()
+	leader := o.leader()
+	others := slices.DeleteFunc(slices.Clone(o.nodes), func(n *baoNode) bool { return n == leader })
+	seconds := longestPauses(b, failingOver(o.verbsAt(leader), o.verbsAt(others[0]), o.verbsAt(others[1])), leader.kill)
+	o.start(leader)
+	o.open(leader)
+	awaitQuiet(b, leader.cmd.Process.Pid)
+	return seconds
+}
+
+// awaitQuiet waits until a restarted process uses less than a fifth of a core, so that it does not slow the next turn.
+func awaitQuiet(b *testing.B, pid int) {
+	const window = 300 * time.Millisecond
+	proctest.Eventually(b, "the process is quiet", func(context.Context) error {
+		before := processorTime(b, pid)
+		time.Sleep(window)
+		if used := processorTime(b, pid) - before; used > window/5 {
+			return fmt.Errorf("it used %v in %v", used, window)
+		}
+		return nil
+	})
+}
+
+// failingOver returns plain callers that go to the next server after an error, or after a second without an answer.
+func failingOver(servers ...verbs) map[string]caller {
+	over := func(verb func(verbs) caller) caller {
+		at := 0
+		return func(ctx context.Context) error {
+			ctx, cancel := context.WithTimeout(ctx, time.Second)
+			defer cancel()
+			err := verb(servers[at])(ctx)
 			if err != nil {
-				p.T.Fatal(err)
+				at = (at + 1) % len(servers)
 			}
-			if n != dead && at.After(since) && at.Before(first) {
-				first = at
-			}
+			return err
 		}
 	}
-	return first
+	return map[string]caller{
+		"sign":   over(func(v verbs) caller { return v.sign }),
+		"create": over(func(v verbs) caller { return v.create }),
+	}
+}
+
+// longestPauses lets each caller ask every 5 ms, and returns its longest time between two successes. That is watched
+// from the kill until every caller has succeeded with a request that began after it.
+func longestPauses(b *testing.B, callers map[string]caller, kill func()) map[string]float64 {
+	ctx, cancel := context.WithTimeout(b.Context(), proctest.SettleTime)
+	defer cancel()
+	var asking, warm sync.WaitGroup
+	var dead atomic.Bool
+	var mu sync.Mutex
+	longest, recovered := map[string]float64{}, map[string]bool{}
+	for name, call := range callers {
+		warm.Add(1)
+		warmed := sync.OnceFunc(warm.Done)
+		asking.Go(func() {
+			defer warmed()
+			for last, successes, over := time.Now(), 0, false; !over && ctx.Err() == nil; {
+				time.Sleep(5 * time.Millisecond)
+				after := dead.Load()
+				if call(ctx) != nil {
+					continue
+				}
+				mu.Lock()
+				longest[name], last = max(longest[name], time.Since(last).Seconds()), time.Now()
+				if after {
+					recovered[name] = true
+				}
+				over = len(recovered) == len(callers)
+				mu.Unlock()
+				if successes++; successes == 10 {
+					warmed()
+				}
+			}
+		})
+	}
+	warm.Wait()
+	mu.Lock()
+	clear(longest)
+	mu.Unlock()
+	kill()
+	dead.Store(true)
+	asking.Wait()
+	must(b, ctx.Err())
+	return longest
 }

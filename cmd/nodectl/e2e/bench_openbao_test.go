@@ -1,69 +1,26 @@
 package e2e
 
 import (
-	"bytes"
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/tls"
-	"crypto/x509"
-	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"fmt"
-	"io"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"testing"
-	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
-
-// transit is a client of Vault's API with one connection of its own.
-type transit struct {
-	http       *http.Client
-	url, token string
-}
-
-// call sends a request. answer may be nil.
-func (t transit) call(ctx context.Context, method, path string, body, answer any) error {
-	content, err := json.Marshal(body)
-	if err != nil {
-		return err
-	}
-	request, err := http.NewRequestWithContext(ctx, method, t.url+"/v1/"+path, bytes.NewReader(content))
-	if err != nil {
-		return err
-	}
-	if t.token != "" {
-		request.Header.Set("X-Vault-Token", t.token)
-	}
-	response, err := t.http.Do(request)
-	if err != nil {
-		return err
-	}
-	defer response.Body.Close()
-	if content, err = io.ReadAll(response.Body); err == nil && response.StatusCode >= 300 {
-		err = fmt.Errorf("%s: %s: %s", path, response.Status, content)
-	}
-	if err != nil || answer == nil {
-		return err
-	}
-	return json.Unmarshal(content, answer)
-}
 
 // openBao is a cluster of three OpenBao servers on loopback: integrated storage, TLS, and otherwise the defaults.
 type openBao struct {
 	b             *testing.B
 	program, dir  string
-	tls           *tls.Config
+	certificate   serverCertificate
 	nodes         []*baoNode
 	unseal, token string
+	names         keyNames
 }
 
 type baoNode struct {
@@ -71,9 +28,15 @@ type baoNode struct {
 	cmd             *exec.Cmd
 }
 
-func startOpenBao(b *testing.B, program string) *openBao {
-	o := &openBao{b: b, program: program, dir: b.TempDir()}
-	certificate := o.writeCertificate()
+// openBaoVariable names OpenBao's program.
+const openBaoVariable = "KEYCUSTODIAN_OPENBAO"
+
+func startOpenBao(b *testing.B) *openBao {
+	program := os.Getenv(openBaoVariable)
+	if program == "" {
+		b.Skipf("set %s to the path of bao", openBaoVariable)
+	}
+	o := &openBao{b: b, program: program, dir: b.TempDir(), certificate: newServerCertificate(b)}
 	for i := range 3 {
 		n := &baoNode{config: filepath.Join(o.dir, fmt.Sprintf("%d.hcl", i)), address: proctest.FreeAddress(b)}
 		o.nodes = append(o.nodes, n)
@@ -92,7 +55,7 @@ storage "raft" {
   path    = %[4]q
   node_id = "%[5]d"
 }
-`, n.address, cluster, filepath.Join(o.dir, "tls.pem"), data, i), 0o600))
+`, n.address, cluster, o.certificate.file, data, i), 0o600))
 		o.start(n)
 		b.Cleanup(n.kill)
 	}
@@ -105,28 +68,17 @@ storage "raft" {
 	o.open(o.nodes[0])
 	o.eventually(o.nodes[0], "sys/mounts/transit", map[string]string{"type": "transit"}, nil)
 	for _, n := range o.nodes[1:] {
-		o.eventually(n, "sys/storage/raft/join", map[string]string{"leader_api_addr": "https://" + o.nodes[0].address, "leader_ca_cert": certificate}, nil)
+		o.eventually(n, "sys/storage/raft/join",
+			map[string]string{"leader_api_addr": "https://" + o.nodes[0].address, "leader_ca_cert": o.certificate.pem}, nil)
 		o.open(n)
 	}
-	o.awaitHealthy()
+	for name, kind := range map[string]string{"signs": "ecdsa-p256", "encrypts": "aes256-gcm96"} {
+		o.eventually(o.leader(), "transit/keys/"+name, map[string]string{"type": kind}, nil)
+	}
+	var health struct{ Version string }
+	must(b, o.client(o.leader()).call(b.Context(), http.MethodGet, "sys/health", nil, &health))
+	fmt.Println("openbao:", health.Version)
 	return o
-}
-
-// writeCertificate writes the key and certificate of all servers, and returns the certificate.
-func (o *openBao) writeCertificate() string {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	must(o.b, err)
-	template := &x509.Certificate{NotAfter: time.Now().Add(24 * time.Hour), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		IsCA: true, BasicConstraintsValid: true}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	must(o.b, err)
-	private, err := x509.MarshalPKCS8PrivateKey(key)
-	must(o.b, err)
-	certificate := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
-	must(o.b, os.WriteFile(filepath.Join(o.dir, "tls.pem"), append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}), certificate...), 0o600))
-	o.tls = &tls.Config{RootCAs: x509.NewCertPool()}
-	o.tls.RootCAs.AppendCertsFromPEM(certificate)
-	return string(certificate)
 }
 
 func (o *openBao) start(n *baoNode) {
@@ -146,9 +98,7 @@ func (o *openBao) open(n *baoNode) {
 }
 
 func (o *openBao) client(n *baoNode) transit {
-	over := &http.Transport{TLSClientConfig: o.tls}
-	o.b.Cleanup(over.CloseIdleConnections)
-	return transit{&http.Client{Transport: over}, "https://" + n.address, o.token}
+	return o.certificate.client(o.b, n.address, o.token)
 }
 
 func (o *openBao) eventually(n *baoNode, path string, body, answer any) {

@@ -2,11 +2,10 @@ package e2e
 
 import (
 	"context"
-	"errors"
+	"flag"
 	"fmt"
+	"maps"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -18,33 +17,112 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 )
 
-// The benchmarks measure nodes as users run them: separate processes, built as `make build`
-// does, asked over TLS on loopback. The clients use the same processors.
+// The benchmarks of make performance measure nodes as users run them: separate processes, asked over TLS on loopback.
+// Each row of the results is a sub-benchmark, so a failure loses no other row that can still run. The templates in
+// internal/dev/performance refer to rows and metrics by name.
 
-// asBuilt makes the nodes run the program that users run, instead of the test binary.
-func asBuilt(p *proctest.Cluster) {
-	p.Program = filepath.Join(p.Dir, "nodectl")
-	build := exec.Command("go", "build", "-trimpath", "-o", p.Program, "..")
-	build.Env = append(os.Environ(), "GOEXPERIMENT=runtimesecret")
-	if out, err := build.CombinedOutput(); err != nil {
-		p.T.Fatalf("%v\n%s", err, out)
+var (
+	benchProgram = flag.String("program", "", "the nodectl that the benchmarks measure")
+	benchAgainst = flag.String("against", "", "the nodectl that they compare it with, instead of the newest release")
+	benchKeys    = flag.Int("keys", 100_000, "keys of the large cluster in BenchmarkSize")
+	benchScale   = flag.Float64("scale", 1, "factor for the benchmarks' counts and durations")
+)
+
+func scaled[N int | time.Duration](n N) N { return max(1, N(float64(n)**benchScale)) }
+
+// benchPrograms returns the paths of both builds.
+func benchPrograms(b *testing.B) (this, release string) {
+	if *benchProgram == "" {
+		b.Skip("needs -program: use make performance")
+	}
+	if *benchAgainst != "" {
+		return *benchProgram, *benchAgainst
+	}
+	fmt.Println("release:", releasetest.Newest().Name)
+	return *benchProgram, releasetest.Newest().Shipped(b)
+}
+
+// row runs a sub-benchmark that reports only its own metrics.
+func row(b *testing.B, name string, measure func(*testing.B)) {
+	b.Run(name, func(b *testing.B) {
+		b.ReportMetric(0, "ns/op")
+		measure(b)
+	})
+}
+
+// byTurns measures every side in each round, and reverses their order between rounds. It reports each side's median
+// under its name, and the median of its ratios to a base within a round as SIDE/BASE.
+func byTurns[S any](b *testing.B, rounds int, sides map[string]S, measure func(S) float64, bases ...string) {
+	names, figures := slices.Sorted(maps.Keys(sides)), map[string][]float64{}
+	for round := range scaled(rounds) {
+		for _, name := range names {
+			figures[name] = append(figures[name], measure(sides[name]))
+		}
+		for _, name := range names {
+			for _, base := range bases {
+				if ratio := name + "/" + base; name != base {
+					figures[ratio] = append(figures[ratio], figures[name][round]/figures[base][round])
+				}
+			}
+		}
+		slices.Reverse(names)
+	}
+	for metric, values := range figures {
+		b.ReportMetric(median(values), metric)
 	}
 }
 
 func median(values []float64) float64 {
 	slices.Sort(values)
-	return values[len(values)/2]
+	return (values[(len(values)-1)/2] + values[len(values)/2]) / 2
 }
 
-// processorCost returns the processor time of one operation in microseconds, where do makes
-// this many operations.
-func processorCost(b *testing.B, pid, operations int, do func()) float64 {
-	before := processorTime(b, pid)
-	do()
-	return float64((processorTime(b, pid) - before).Nanoseconds()) / 1000 / float64(operations)
+// A caller makes one request each time it is called.
+type caller func(context.Context) error
+
+// newCallers returns count callers that have each made a request, so that their connections are open.
+func newCallers(b *testing.B, count int, connect func() caller) (callers []caller) {
+	for i := range count {
+		callers = append(callers, connect())
+		must(b, callers[i](b.Context()))
+	}
+	return callers
+}
+
+// callWhile runs all callers at the same time, and returns how many requests they made.
+func callWhile(b *testing.B, callers []caller, more func(begun int) bool) float64 {
+	var begun, done atomic.Int64
+	working, ctx := errgroup.WithContext(b.Context())
+	for _, call := range callers {
+		working.Go(func() error {
+			for ; more(int(begun.Add(1)) - 1); done.Add(1) {
+				if err := call(ctx); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	must(b, working.Wait())
+	return float64(done.Load())
+}
+
+// rate makes count requests, and returns the requests a second.
+func rate(b *testing.B, callers []caller, count int) float64 {
+	began := time.Now()
+	return callWhile(b, callers, func(begun int) bool { return begun < count }) / time.Since(began).Seconds()
+}
+
+// compareRates reports the requests a second of each side, with this many callers.
+func compareRates(b *testing.B, callers, count int, sides map[string]func() caller, bases ...string) {
+	open := map[string][]caller{}
+	for name, connect := range sides {
+		open[name] = newCallers(b, callers, connect)
+	}
+	byTurns(b, 7, open, func(side []caller) float64 { return rate(b, side, scaled(count)) }, bases...)
 }
 
 // processorTime returns the processor time that a process has used so far, in user mode and in
@@ -58,15 +136,16 @@ func processorTime(b *testing.B, pid int) time.Duration {
 	return time.Duration(used.Nano())
 }
 
-// memory is the memory of a process in KiB: its own, pages of files, and the most of both that
-// it ever used.
-type memory struct{ anonymous, file, peak float64 }
-
-// settledMemory returns a node's memory after a pause in which it could release what its work needed.
-func settledMemory(n *proctest.Node, b *testing.B) memory {
-	time.Sleep(45 * time.Second)
-	return memoryOf(b, n.Cmd.Process.Pid)
+// clusterTime returns the processor time that all nodes have used so far.
+func clusterTime(b *testing.B, p *proctest.Cluster) (sum time.Duration) {
+	for _, n := range p.Nodes {
+		sum += processorTime(b, n.Cmd.Process.Pid)
+	}
+	return sum
 }
+
+// memory is the memory of a process in MiB: its own, and the most that it ever used, with pages of files.
+type memory struct{ anonymous, peak float64 }
 
 func memoryOf(b *testing.B, pid int) memory {
 	m, err := readMemory(pid)
@@ -84,76 +163,22 @@ func readMemory(pid int) (m memory, err error) {
 	}
 	for line := range strings.Lines(string(content)) {
 		fields := strings.Fields(line)
-		for name, value := range map[string]*float64{"RssAnon:": &m.anonymous, "RssFile:": &m.file, "VmHWM:": &m.peak} {
+		for name, value := range map[string]*float64{"RssAnon:": &m.anonymous, "VmHWM:": &m.peak} {
 			if fields[0] == name {
 				if *value, err = strconv.ParseFloat(fields[1], 64); err != nil {
 					return m, err
 				}
+				*value /= 1024
 			}
 		}
 	}
 	return m, nil
 }
 
-// clusterTime returns the processor time that all nodes have used so far.
-func clusterTime(b *testing.B, p *proctest.Cluster) (sum time.Duration) {
-	for _, n := range p.Nodes {
-		sum += processorTime(b, n.Cmd.Process.Pid)
-	}
-	return sum
-}
-
 // must ends a benchmark after an error. Call it on the benchmark's own goroutine.
-func must(b *testing.B, err error) {
+func must(b testing.TB, err error) {
 	b.Helper()
 	if err != nil {
 		b.Fatal(err)
 	}
-}
-
-// spread makes count calls with these callers, each of which has one call under way at a time.
-func spread[C any](b *testing.B, callers []C, count int, call func(caller C, i int) error) {
-	var next atomic.Int64
-	var working errgroup.Group
-	for _, c := range callers {
-		working.Go(func() error {
-			for i := int(next.Add(1)) - 1; i < count; i = int(next.Add(1)) - 1 {
-				if err := call(c, i); err != nil {
-					return err
-				}
-			}
-			return nil
-		})
-	}
-	must(b, working.Wait())
-}
-
-// clientsOf returns clients of one node, each with its own connection.
-func clientsOf(p *proctest.Cluster, n *proctest.Node, count int) (clients []*client.Client) {
-	for range count {
-		clients = append(clients, p.NewClient(n))
-	}
-	return clients
-}
-
-// nodectlCommand returns a command of the program that asBuilt has built, as alice. It ends with the benchmark at the latest.
-func nodectlCommand(b *testing.B, p *proctest.Cluster, args ...string) *exec.Cmd {
-	c := exec.CommandContext(b.Context(), p.Program, args...)
-	c.Env = append(os.Environ(), "NODECTL_CLUSTER="+p.Path("cluster.json"), "NODECTL_KEY="+p.Path("alice.pem"))
-	return c
-}
-
-// startAgent runs nodectl agent until the benchmark ends, and returns its folder and process ID. It asks this node first.
-func startAgent(b *testing.B, p *proctest.Cluster, n *proctest.Node) (dir string, pid int) {
-	dir, err := os.MkdirTemp("", "a") // the path of a socket must be short
-	must(b, err)
-	c := nodectlCommand(b, p, "--addr", n.Addr, "agent", "--dir", dir)
-	must(b, c.Start())
-	b.Cleanup(func() { c.Wait(); os.RemoveAll(dir) })
-	p.Eventually("the agent listens", func(context.Context) error {
-		_, pkcs11 := os.Stat(filepath.Join(dir, "pkcs11"))
-		_, vault := os.Stat(filepath.Join(dir, "vault"))
-		return errors.Join(pkcs11, vault)
-	})
-	return dir, c.Process.Pid
 }

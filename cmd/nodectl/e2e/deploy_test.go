@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// deployment is a site that was set up by docs/deploy.md. Its places are the machines a, b and c, the
+// deployment is a site that was set up by docs/getting-started/deploy.md. Its places are the machines a, b and c, the
 // operators alice and bob, carol of the escrow, and app with the key db/tables.
 type deployment struct {
 	*site
@@ -24,7 +24,7 @@ type deployment struct {
 	status string // what cluster status has printed
 }
 
-// deploy runs the commands of docs/deploy.md in the order of the page, up to the single commands.
+// deploy runs the commands of docs/getting-started/deploy.md in the order of the page, up to the single commands.
 func deploy(t *testing.T) *deployment {
 	t.Helper()
 	return newSite(t).deploy()
@@ -77,7 +77,7 @@ const addApp = "nodectl client add --name app --public app.pem.pub --role user -
 func (s *site) withPeople() *deployment {
 	s.t.Helper()
 	testtier.Programs(s.t, "openssl")
-	d := &deployment{site: s, guide: readPage(s.t, "deploy.md")}
+	d := &deployment{site: s, guide: readPage(s.t, "getting-started/deploy.md")}
 	alice, bob, carol := d.at("alice"), d.at("bob"), d.at("carol")
 	command := strings.TrimSpace(d.guide.next("person new"))
 	for _, p := range []*place{alice, bob, carol} {
@@ -160,7 +160,7 @@ func (d *deployment) form(first string, others ...string) {
 	}
 }
 
-// The cluster of docs/deploy.md loses two of its three machines, and Alice her share of the escrow. The shares of Bob
+// The cluster of docs/getting-started/deploy.md loses two of its three machines, and Alice her share of the escrow. The shares of Bob
 // and Carol and a scheduled backup of the third machine bring the application's key into new machines.
 func TestDeployedClusterSurvivesTwoMachines(t *testing.T) {
 	t.Parallel()

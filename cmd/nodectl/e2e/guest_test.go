@@ -41,7 +41,8 @@ func mustRun(t *testing.T, script string, args ...string) {
 // guest is a Debian system with a running systemd, in systemd-nspawn. It has its own /dev and cgroups, and can change neither
 // sysctls nor the clock. It shares the network of the test's process, which must have its own, and its own mounts.
 type guest struct {
-	pid string // of its systemd
+	pid       string // of its systemd, while it runs
+	switchOff func()
 }
 
 // prepareGuest makes the root of a guest in memory, on top of the image. Nothing of Debian's is enabled there.
@@ -77,14 +78,17 @@ exec systemd-nspawn --quiet --boot --register=no --keep-unit --console=pipe --li
 	p.site.must(proctest.StartChild(cmd))
 	ended := make(chan struct{})
 	go func() { cmd.Wait(); close(ended) }()
-	p.guest = &guest{}
+	p.guest = &guest{switchOff: func() {
+		cmd.Process.Kill()
+		<-ended
+		p.guest.pid = ""
+	}}
 	t.Cleanup(func() {
 		if t.Failed() && p.guest.pid != "" {
 			journal, _ := p.guest.command("journalctl", "--no-pager", "--lines=40").CombinedOutput()
 			t.Logf("the journal of %s:\n%s", p.name, journal)
 		}
-		cmd.Process.Kill()
-		<-ended
+		p.guest.switchOff()
 	})
 	proctest.Eventually(t, "systemd runs in "+p.name, func(context.Context) error {
 		if !proctest.IsOpen(ended) {

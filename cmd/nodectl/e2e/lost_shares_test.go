@@ -35,7 +35,7 @@ func dkekStatus(p *proctest.Cluster) (d api.DKEK) {
 }
 
 // Two of three nodes lose their share files, and another one its device. Nothing can fill that
-// device until the files of an export are typed in at two nodes. See docs/repair-shares.md.
+// device until the files of an export are typed in at two nodes. See docs/repair/repair-shares.md.
 func TestNoShareIsLeft(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()

@@ -7,6 +7,6 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	profileOnSignal()
+	serveBareIfAsked()
 	proctest.Main(m, "")
 }

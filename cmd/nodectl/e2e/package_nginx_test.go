@@ -15,7 +15,7 @@ import (
 // startNginx gives Debian's service nginx the key app/www, with the recipes of the manual.
 func (m machine) startNginx() {
 	m.site.t.Helper()
-	agent, recipes := readPage(m.site.t, "agent.md"), readPage(m.site.t, "agent-pkcs11.md")
+	agent, recipes := readPage(m.site.t, "integration/agent.md"), readPage(m.site.t, "integration/agent-pkcs11.md")
 	module, _, _ := strings.Cut(recipes.find("export MODULE="), "\n")
 	m.run(module + `
 export NODECTL_KEY=$PWD/app.pem NODECTL_CLUSTER=$PWD/cluster.json

@@ -24,12 +24,15 @@ const (
 	socketUnit = "keycustodian-agent.socket"
 	agentUnit  = "keycustodian-agent.service"
 	allUnits   = nodeUnit + " " + socketUnit + " " + agentUnit
+
+	backupFiles = "/var/backups/keycustodian/*.backup"
 )
 
 // Three Debian machines with a running systemd get their packages from apt, and follow the manual for node and agent: a and b
 // with 0.2.0, c with this version. Then the packages are upgraded, changed and removed while clients make and use keys.
+// The escrow and the backup schedule of a and b are from before their upgrade.
 //
-// The guests have no TPM, so the seal secret is on "another disk", as docs/seal-secret.md describes. LimitMEMLOCK is lower than in
+// The guests have no TPM, so the seal secret is on "another disk", as docs/tasks/seal-secret.md describes. LimitMEMLOCK is lower than in
 // the unit where this process may not raise its own limit.
 func TestPackagesUnderSystemd(t *testing.T) {
 	testtier.Programs(t, "git", "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "openssl")
@@ -39,7 +42,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	if !inOwnNetwork(t) {
 		return
 	}
-	s, install := newSite(t), readPage(t, "install.md")
+	s, install := newSite(t), readPage(t, "getting-started/install.md")
 	var all []machine
 	for i, packages := range []string{released, released, present} {
 		m := machine{s.at(string(rune('a' + i))), install}
@@ -60,14 +63,20 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	c.says("mkdir -m 700 /media/seal; ! "+setUp, "the node's user cannot have a file")
 	c.run("test ! -e /var/lib/keycustodian; chmod 755 /media/seal; umask 077; " + setUp)
 	d.form("a", "b", "c")
-	(&repair{deployment: d, page: d.guide}).paste(d.guide.find("dkek create"))
+	r := &repair{deployment: d, page: d.guide}
+	r.paste(d.guide.find("dkek create"))
+	d.makeEscrow()
 	d.addAgentClient()
 	for _, m := range []machine{a, b} {
+		m.scheduleBackups()
 		m.run("mkdir /etc/keycustodian-agent") // the released unit does not start without it
 	}
 	for _, m := range all {
 		m.startAgent()
 	}
+
+	a.writesBackup()
+	b.writesBackup()
 
 	p, l := d.cluster(all), proctest.NewLedger(t)
 	pace := time.Tick(200 * time.Millisecond) // without it the load takes all CPU while apt runs
@@ -82,6 +91,9 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	b.changesFromRelease()
 	l.AwaitProgress(p)
 	stop()
+	r.checkEscrow()
+	a.run("rm " + backupFiles)
+	b.run("rm " + backupFiles)
 
 	c.startNginx()
 	c.servesDuring(c.keepsSockets)
@@ -89,6 +101,8 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	c.outlastsWrongSetting()
 	c.opensSocketsAgain()
 	c.servesKubernetes()
+	a.writesBackup()
+	b.writesBackup()
 	a.startsNothingElse()
 	b.isRemoved()
 	b.runsFromArchive()
@@ -100,29 +114,26 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	l.EveryKeyAnswers(p)
 }
 
-// docs/deploy.md runs as printed on three Debian machines with this version's package, systemd and no TPM.
-func TestDeployUnderSystemd(t *testing.T) {
-	testtier.Programs(t, "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "openssl")
-	testtier.Root(t)
-	t.Parallel()
-	image, packages := guestImage(t), presentPackages(t)
-	if !inOwnNetwork(t) {
-		return
+// makeEscrow has a and b write the people's files.
+func (d *deployment) makeEscrow() {
+	d.t.Helper()
+	open := "nodectl dkek escrow --threshold 2 --reason vault"
+	for _, p := range [][2]string{{"alice", "a"}, {"bob", "a"}, {"carol", "b"}} {
+		open += fmt.Sprintf(" --person %s=$(grep -o 'age1[a-z0-9]*' %[1]s.person)@%s", p[0], p[1])
 	}
-	s, install := newSite(t), readPage(t, "install.md")
-	for i, name := range []string{"a", "b", "c"} {
-		m := machine{s.at(name), install}
-		m.boot(image, fmt.Sprintf("10.0.0.%d", i+1))
-		m.download(packages)
-		m.apt("keycustodian_")
-	}
-	d := s.deploy()
+	d.at("alice").start(open).approvedBy(d.at("bob"), "nodectl ceremony approve ID")
+	write := readPage(d.t, "tasks/escrow.md").find("dkek escrow /media/usb")
+	d.each(write+"for file in /media/usb/*.escrow; do mv $file ../$(basename $file .escrow); done", "a", "b")
+}
 
-	a := machine{s.at("a"), install}
-	a.run("echo 'backup-every: 1s' >> /etc/keycustodian/config.yaml; systemctl restart keycustodian")
-	a.says(d.guide.find("node setup"), "is a member", a.code) // it enters the seal secret
-	a.node.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
-	a.repeat("systemctl is-enabled keycustodian; ls /var/backups/keycustodian", `(?m)\.backup$`)
+// checkEscrow checks that the cluster knows the escrow, and that each person's file belongs to its DKEK.
+func (r *repair) checkEscrow() {
+	r.t.Helper()
+	r.says(r.at("bob").run("nodectl cluster status"), "any 2 of alice, bob, carol")
+	kcv := r.dkek().KCV
+	for _, name := range []string{"alice", "bob", "carol"} {
+		r.says(r.at(name).run(renamed(r.guide.find("dkek check"), "carol", name)), kcv)
+	}
 }
 
 // cluster returns the nodes as a cluster that Alice uses.
@@ -139,13 +150,13 @@ func (d *deployment) cluster(machines []machine) *proctest.Cluster {
 	return p
 }
 
-// machine is a guest that gets its packages as docs/install.md says.
+// machine is a guest that gets its packages as docs/getting-started/install.md says.
 type machine struct {
 	*place
 	install *page
 }
 
-// command returns the block of docs/install.md with this text.
+// command returns the block of docs/getting-started/install.md with this text.
 func (m machine) command(text string) string {
 	return strings.ReplaceAll(m.install.find(text), "amd64", runtime.GOARCH)
 }
@@ -231,20 +242,38 @@ func (m machine) dropIn(unit, settings string) {
 // withoutTPM prepares for the seal secret on another disk. The substitutions of a guest put it there.
 func (m machine) withoutTPM() {
 	m.site.t.Helper()
-	m.dropIn(nodeUnit, renamed(readPage(m.site.t, "seal-secret.md").find("RequiresMountsFor"), "a", m.name))
+	m.dropIn(nodeUnit, renamed(readPage(m.site.t, "tasks/seal-secret.md").find("RequiresMountsFor"), "a", m.name))
 }
 
-// addAgentClient adds the client of docs/agent.md, with the key app/www.
+// scheduleBackups does what docs/tasks/backups.md says, with a short period.
+func (m machine) scheduleBackups() {
+	m.site.t.Helper()
+	m.run(`install -d -o keycustodian -m 700 /var/backups/keycustodian
+printf '[Service]\nReadWritePaths=/var/backups/keycustodian\n' > /etc/systemd/system/keycustodian.service.d/backups.conf
+printf 'backup-dir: /var/backups/keycustodian\nbackup-every: 5s\n' >> /etc/keycustodian/config.yaml
+systemctl daemon-reload; systemctl restart keycustodian`)
+	m.node.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
+}
+
+// writesBackup waits until the backup folder has a file, and has Alice verify the newest one.
+func (m machine) writesBackup() {
+	m.site.t.Helper()
+	m.repeat("ls "+backupFiles, `(?m)\.backup$`)
+	m.run("cp $(ls " + backupFiles + " | tail -n 1) ../alice/scheduled.backup")
+	m.site.at("alice").run("nodectl cluster backup inspect scheduled.backup")
+}
+
+// addAgentClient adds the client of docs/integration/agent.md, with the key app/www.
 func (d *deployment) addAgentClient() {
 	d.t.Helper()
 	alice := d.at("alice")
-	alice.run(readPage(d.t, "agent.md").find("client add"))
+	alice.run(readPage(d.t, "integration/agent.md").find("client add"))
 	alice.run("NODECTL_KEY=app.pem nodectl key create app/www --type ecdsa-p256")
 }
 
 func (m machine) startAgent() {
 	m.site.t.Helper()
 	m.site.at("alice").carry(m.place, "app.pem", "cluster.json")
-	m.run(readPage(m.site.t, "agent.md").find("systemctl enable"))
+	m.run(readPage(m.site.t, "integration/agent.md").find("systemctl enable"))
 	m.works()
 }

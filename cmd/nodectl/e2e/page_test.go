@@ -122,6 +122,7 @@ func (p *place) substitutions() *strings.Replacer {
 		return strings.NewReplacer(
 			"listen: 10.0.0.1:7400", "listen: "+p.node.Addr,
 			"--listen 10.0.0.1:7400", "--listen "+p.node.Addr,
+			"--listen 10.0.0.4:7400", "--listen "+p.node.Addr,
 			// the TPM: see withoutTPM
 			"systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 ", "install -D -m 600 ",
 			".seal /etc/keycustodian/seal.cred", ".seal /media/seal/"+p.name+".seal",
@@ -131,7 +132,6 @@ func (p *place) substitutions() *strings.Replacer {
 		// addresses
 		"listen: 10.0.0.1:7400", "listen: "+p.node.Addr,
 		"--listen 10.0.0.1:7400", "--listen "+p.node.Addr,
-		"--listen 10.0.0.4:7400", "--listen "+p.node.Addr,
 		// what node setup would find out on a machine with systemd and a TPM
 		"nodectl node setup", fmt.Sprintf(`nodectl node setup --config %[1]s/etc/config.yaml --dir %[1]s/data \
 			--socket %[1]s/run/socket --backup-dir %[1]s/backups --seal-source credential:seal \
@@ -242,6 +242,9 @@ func (p *place) carry(to *place, files ...string) {
 // destroy ends the node, and deletes everything that the machine had.
 func (p *place) destroy() {
 	p.site.t.Helper()
+	if p.guest != nil {
+		p.guest.switchOff()
+	}
 	p.node.Kill()
 	p.site.must(os.RemoveAll(p.home))
 	delete(p.site.places, p.name)

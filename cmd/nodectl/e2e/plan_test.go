@@ -19,7 +19,10 @@ import (
 type planCluster struct{ *proctest.Cluster }
 
 func startPlanCluster(t *testing.T) planCluster {
-	p := proctest.StartCluster(t, 1)
+	return withDualControl(proctest.StartCluster(t, 1))
+}
+
+func withDualControl(p *proctest.Cluster) planCluster {
 	addClient(p, "audrey", "--role", "auditor")
 	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
 	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--wait")

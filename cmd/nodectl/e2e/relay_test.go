@@ -43,7 +43,7 @@ func newWebHost(t *testing.T, p *proctest.Cluster) *webHost {
 	h.env = []string{"PATH=" + h.dir + ":" + os.Getenv("PATH"), "NODECTL_CLUSTER=" + p.Path("cluster.json"), "NODECTL_KEY=" + p.Path("alice.pem")}
 	installNodectl(t, h.dir)
 	h.shell("mkdir certificates; MODULE=$(ls /usr/lib/*/pkcs11/p11-kit-client.so)\n" +
-		strings.SplitAfter(readPage(t, "agent-pkcs11.md").find("cat > openssl.cnf"), "\nEND\n")[0])
+		strings.SplitAfter(readPage(t, "integration/agent-pkcs11.md").find("cat > openssl.cnf"), "\nEND\n")[0])
 	t.Cleanup(func() {
 		h.stopAgent(syscall.SIGKILL)
 		if log := h.agentLog(); t.Failed() {
@@ -304,7 +304,7 @@ func noHandshakeFails(h *webHost) {
 	h.stopServers(servers)
 }
 
-// outagesEnd runs what docs/agent-pkcs11.md says in "During an outage".
+// outagesEnd runs what docs/integration/agent-pkcs11.md says in "During an outage".
 func outagesEnd(h *webHost) {
 	t := h.t
 	keys := h.certify("app/ec@1")

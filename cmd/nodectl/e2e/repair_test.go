@@ -17,8 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// The cluster of docs/deploy.md has one disaster after the other. Alice and Bob, each with their own key and
+// The cluster of docs/getting-started/deploy.md has one disaster after the other. Alice and Bob, each with their own key and
 // cluster file, paste the commands of the repair pages. Afterwards the application signs under its first public key.
+// TestDeployUnderSystemd replaces the dead and the stolen machine.
 func TestRepairPages(t *testing.T) {
 	t.Parallel()
 	r := &repair{deployment: deploy(t)}
@@ -26,19 +27,17 @@ func TestRepairPages(t *testing.T) {
 		page   string
 		follow func()
 	}{
-		{"repair-device.md", r.device},
-		{"repair-logs.md", r.logs},
-		{"repair-quorum.md", r.quorum},
-		{"repair-shares.md", r.shares},
-		{"repair-node.md", r.machine},
-		{"repair-everything.md", r.everything},
+		{"repair/repair-device.md", r.device},
+		{"repair/repair-logs.md", r.logs},
+		{"repair/repair-quorum.md", r.quorum},
+		{"repair/repair-shares.md", r.shares},
+		{"repair/repair-everything.md", r.everything},
 	} {
 		r.page = readPage(t, procedure.page)
 		procedure.follow()
 		r.page.end()
 		r.allRetired()
-		r.at("app").run(`nodectl key sign db/tables --in tables.txt --out again.sig
-openssl dgst -sha256 -verify tables.pub -signature again.sig tables.txt`)
+		r.appSigns()
 		r.at("alice").run("rm -f ../*/*.token ../*/*.sig ../*/plan*.json")
 	}
 	r.stolen()
@@ -48,6 +47,13 @@ openssl dgst -sha256 -verify tables.pub -signature again.sig tables.txt`)
 type repair struct {
 	*deployment
 	page *page
+}
+
+// appSigns checks that the application still signs under its first public key.
+func (r *repair) appSigns() {
+	r.t.Helper()
+	r.at("app").run(`nodectl key sign db/tables --in tables.txt --out again.sig
+openssl dgst -sha256 -verify tables.pub -signature again.sig tables.txt`)
 }
 
 // replaceDevice gives b a blank device, and waits until the cluster knows it.
@@ -120,27 +126,18 @@ func (r *repair) shares() {
 	if now := r.dkek(); now.Epoch <= before.Epoch || now.Origin != "imported" || !now.Proven {
 		r.t.Errorf("the DKEK is %+v", now)
 	}
-	filling := readPage(r.t, "repair-device.md").find("device replace")
+	filling := readPage(r.t, "repair/repair-device.md").find("device replace")
 	r.paste(filling)
 	r.paste(renamed(filling, "b", "c"))
 	r.follow("dkek drill")
 }
 
-func (r *repair) machine() {
-	r.at("b").destroy()
-	r.diagnose()
-	r.at("alice").carry(r.at("d"), "cluster.json")
-	r.says(r.follow("node replace"), "which b had, still has the DKEK")
-	r.follow("device retire")
-	// Bob can approve again. The rule is for the next disaster.
-	r.paste(readPage(r.t, "repair-everything.md").find("key rule set"))
-}
-
 func (r *repair) everything() {
 	alice := r.at("alice")
+	r.paste(readPage(r.t, r.page.name).find("key rule set")) // so that the backup has a rule
 	r.each("rm custodians.backup", "alice", "bob")
 	alice.run("nodectl key create root-ca --type ecdsa-p256; nodectl cluster backup --out custodians.backup")
-	for _, name := range []string{"a", "c", "d"} {
+	for _, name := range []string{"a", "b", "c"} {
 		r.at(name).destroy()
 	}
 	if said := r.follow("backup inspect"); !strings.Contains(said, r.kcv) {
@@ -261,22 +258,22 @@ func (r *repair) dkek() (d api.DKEK) {
 	return d
 }
 
-// diagnose runs the first command of docs/repair.md until its output leads to the present page.
+// diagnose runs the first command of docs/repair/repair.md until its output leads to the present page.
 func (r *repair) diagnose() {
 	r.t.Helper()
-	commands := readPage(r.t, "repair.md").next("cluster diagnose")
+	commands := readPage(r.t, "repair/repair.md").next("cluster diagnose")
 	proctest.Eventually(r.t, "the diagnosis leads to "+r.page.name, func(context.Context) error {
 		said, _ := r.at("alice").start(commands).result()
 		return r.leadsHere(said)
 	})
 }
 
-// leadsHere checks that the output has a message that docs/repair.md lists in the row of the present page.
+// leadsHere checks that the output has a message that docs/repair/repair.md lists in the row of the present page.
 func (r *repair) leadsHere(output string) error {
 	r.t.Helper()
-	start, err := os.ReadFile("../../../docs/repair.md")
+	start, err := os.ReadFile("../../../docs/repair/repair.md")
 	r.must(err)
-	row := regexp.MustCompile(`(?m)^\|.*\(` + regexp.QuoteMeta(r.page.name) + `\) \|$`).Find(start)
+	row := regexp.MustCompile(`(?m)^\|.*\(` + regexp.QuoteMeta(filepath.Base(r.page.name)) + `\) \|$`).Find(start)
 	for _, message := range regexp.MustCompile("`(.*?)`").FindAllSubmatch(row, -1) {
 		if strings.Contains(strings.Join(strings.Fields(output), " "), string(message[1])) {
 			return nil

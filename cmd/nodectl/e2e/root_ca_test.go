@@ -15,7 +15,7 @@ func TestRootCA(t *testing.T) {
 	for _, imported := range []bool{false, true} {
 		t.Run(map[bool]string{false: "created", true: "imported"}[imported], func(t *testing.T) {
 			t.Parallel()
-			s, guide := newSite(t), readPage(t, "root-ca.md")
+			s, guide := newSite(t), readPage(t, "tasks/root-ca.md")
 			alice, bob := s.at("alice"), s.at("bob")
 			dev := s.at("dev").start("nodectl dev --nodes 1 --dir /tmp/tutorial").await(regexp.MustCompile(`(?m)^ready$`))
 			defer func() { dev.interrupt().result() }()
@@ -25,49 +25,74 @@ func TestRootCA(t *testing.T) {
 			}
 			alice.run("nodectl operator policy --approvals 2 --wait")
 			rule, approve := guide.next("key rule set"), guide.next("ceremony approve")
-			approveAsBoth := func(j *job) string {
-				j.await(approval)
-				seen := bob.run(approve)
-				bob.run("NODECTL_KEY=" + alice.path("alice.pem") + " " + approve)
-				return seen
-			}
-			signs := func(commands string) string {
-				j := alice.start(commands)
-				seen := approveAsBoth(j)
-				j.wait()
-				return seen
-			}
 			alice.start(rule).approvedBy(bob, approve)
-			create, bring := guide.next("key create ca/root"), guide.next("key import")
-			if imported {
-				alice.run("openssl req -x509 -newkey rsa:2048 -noenc -keyout old.key -subj /CN=Old -days 3650 -out old.crt\n" +
-					"openssl pkcs12 -export -inkey old.key -in old.crt -passout pass: -out root.p12")
-				alice.start(bring).approvedBy(bob, approve)
-				alice.run("cmp old.crt root.crt")
-			} else if seen := signs(create); !strings.Contains(seen, `CA certificate for O="Example", CN="Example Root"`) {
-				t.Errorf("Bob sees:\n%s", seen)
+			approved := s.ceremony
+			// approveAll approves each ceremony that the job opens, and checks that Bob sees these words.
+			approveAll := func(j *job, words ...string) *job {
+				t.Helper()
+				var seen string
+				asks := func() bool { return s.ceremony != approved }
+				for j.until(asks); asks(); j.until(asks) {
+					approved = s.ceremony
+					command := renamed(approve, "ID", approved)
+					shown := bob.run(command)
+					if seen += shown; strings.Contains(shown, "asks to sign") { // who opens an import has approved it
+						bob.run("NODECTL_KEY=" + alice.path("alice.pem") + " " + command)
+					}
+				}
+				for _, want := range words {
+					if !strings.Contains(seen, want) {
+						t.Errorf("Bob does not see %q:\n%s", want, seen)
+					}
+				}
+				return j
 			}
+			signs := func(commands string, words ...string) {
+				t.Helper()
+				approveAll(alice.start(commands), words...).wait()
+			}
+			const request = "openssl req -newkey ec -pkeyopt group:P-256 -noenc "
+			create, moveIn := guide.next("key create ca/root"), guide.next("key import-ca")
+			if imported {
+				alice.run("openssl req -x509 -newkey rsa:2048 -noenc -keyout root.key " +
+					"-subj /CN=Old -days 3650 -out root.crt\n" +
+					`printf 'R\t400101000000Z\t200101000000Z,superseded\t1001\tunknown\t/CN=gone\n' > index.txt`)
+				signs(moveIn, "0x1001", "superseded")
+			} else {
+				signs(create, `CA certificate for O="Example", CN="Example Root"`)
+			}
+
 			alice.run(guide.next("key csr"))
 			issue := guide.next("--csr issuing.csr")
-			first := alice.start(issue)
-			seen := approveAsBoth(first)
-			if _, err := first.result(); err == nil || !strings.Contains(seen, "example.org") {
-				t.Errorf("without approvals: %v; Bob sees:\n%s", err, seen)
+			if _, err := approveAll(alice.start(issue), "example.org").result(); err == nil {
+				t.Error("the root signs without approvals")
 			}
 			alice.run(issue + "\ntest ! -e issuing.crt.pending")
-			alice.run(guide.next("openssl verify"))
-			signs(guide.next("--crl --valid-for"))
-			check := guide.find("-crl_check")
+			alice.run(guide.next("certificate set"))
+
+			alice.run(request + "-keyout stolen.key -subj /CN=Stolen -out stolen.csr")
+			signs("nodectl key certificate sign ca/root@1 --csr stolen.csr --valid-for 1d --out stolen.crt --wait")
+			revoke, check := guide.next("--revoke"), guide.next("openssl verify")
 			alice.run(check)
-			signs(guide.next("--revoke"))
-			said, _ := alice.start("nodectl key certificate sign ca/root@1 --crl --valid-for 1d --out root.crl").result()
+			signs(revoke, "key compromise")
+			const withoutFormer = "nodectl key certificate sign ca/root@1 --crl --valid-for 1d --out root.crl"
+			said, _ := alice.start(withoutFormer).result()
 			if !strings.Contains(said, "--from") {
 				t.Errorf("a list that lacks a revocation:\n%s", said)
 			}
-			signs("nodectl key certificate sign ca/root@1 --crl --from root.crl --valid-for 1d --out root.crl --wait")
+			signs(guide.next("--crl --from"), "key compromise")
 			if said, _ := alice.start(check).result(); !strings.Contains(said, "certificate revoked") {
 				t.Errorf("openssl says:\n%s", said)
 			}
+
+			signs(guide.next("--renew"), "(7300 days)", "Example Issuing CA", "example.org")
+			alice.run("nodectl key certificate show ca/root@1 | cmp - root-renewed.crt")
+			signs(guide.next("rollover"), "ca/root@1", "ca/root@2", "key compromise")
+			alice.run(request + "-x509 -keyout partner.key -subj /CN=Partner -days 3650 -out partner.crt")
+			signs(guide.next("--cross"), `CA certificate for CN="Partner"`, "example.net")
+			const verify = "openssl verify -crl_check_all -CRLfile root.crl -CRLfile root-2.crl "
+			alice.run(verify + "-trusted next/new.crt -untrusted next/old-with-new.crt issuing.crt issuing-renewed.crt")
+			alice.run(verify + "-trusted root.crt -untrusted next/new-with-old.crt partner-cross.crt")
 			guide.end()
 		})
 	}

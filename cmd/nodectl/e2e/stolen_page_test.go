@@ -1,10 +1,17 @@
 package e2e
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
 
-// stolen follows docs/stolen.md. It comes last, since the cluster is left without its client.
+// isForStolenMachine selects the blocks of docs/repair/stolen.md that TestDeployUnderSystemd runs.
+func isForStolenMachine(b *block) bool { return b.heading == "A whole machine" }
+
+// stolen follows the rest of docs/repair/stolen.md. It comes last, since the cluster is left without its client.
 func (r *repair) stolen() {
-	r.page = readPage(r.t, "stolen.md")
+	r.page = readPage(r.t, "repair/stolen.md")
+	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForStolenMachine)
 	alice := r.at("alice")
 	for name, command := range map[string]string{"carol": "operator", "dave": "client"} {
 		r.at(name).run("nodectl " + command + " new --out " + name + ".pem")
@@ -23,23 +30,9 @@ func (r *repair) stolen() {
 
 	r.replaceDevice()
 	r.says(r.follow("device replace"), "which b had, still has the DKEK")
-	r.stolenMachine()
 	r.allRetired()
 	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl dkek rekey")
 	r.page.end()
-}
-
-func (r *repair) stolenMachine() {
-	r.at("c").destroy()
-	r.at("alice").carry(r.at("d"), "cluster.json")
-	r.at("alice").run("rm ../*/*.escrow") // so that Carol gets the new one
-	r.says(r.follow("--stolen"), "removed c", "the thief still has", "db/tables",
-		"alice.escrow: checked", "bob.escrow: checked")
-	r.says(r.follow("dkek check"), r.dkek().KCV)
-	r.follow("--retire")
-	if now := r.dkek(); now.Rekey.FormerKCV != r.kcv || now.Rekey.Step != "done" || len(now.Holders) != 3 {
-		r.t.Errorf("the DKEK is %+v", now)
-	}
 }
 
 // approved runs a command of Alice, which Bob approves if it asks for that.

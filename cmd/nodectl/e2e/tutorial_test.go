@@ -8,11 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// docs/tutorial.md works as it is pasted into three terminals.
+// docs/getting-started/tutorial.md works as it is pasted into three terminals.
 func TestTutorial(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	s, tutorial := newSite(t), readPage(t, "tutorial.md")
+	s, tutorial := newSite(t), readPage(t, "getting-started/tutorial.md")
 	first, second, third := s.at("first"), s.at("second"), s.at("third")
 
 	dev := first.start(tutorial.next("nodectl dev")).await(regexp.MustCompile(`(?m)^ready$`))

@@ -19,6 +19,6 @@
 // fsm check that the state machine does the same as [Ceremonies]. A [Fault] switches off a
 // rule, and the tests check for every rule that a property is then violated.
 //
-// docs/threats.md says what was searched, and what the models leave out. `make test-all` does
+// DESIGN.md says what was searched, and docs/design/threats.md what the models leave out. `make test-all` does
 // the searches that take seconds, and `make model` the rest too.
 package model

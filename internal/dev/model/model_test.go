@@ -28,7 +28,7 @@ const (
 	large             // in `make model`: minutes
 )
 
-// searches are those that docs/threats.md describes.
+// searches are those that DESIGN.md describes.
 var searches = []struct {
 	name  string
 	size  size

@@ -7,6 +7,8 @@ import "fmt"
 // The plan has three steps: a reshare, a backup that only its author can see, and the deal of a new DKEK. One of three
 // members lies and leads. It gives any answer, and writes another log for each of the two honest members. One signature
 // approves a ceremony: the author and the approver each stand for enough people who sign alike.
+//
+// node/operator/plan_model_test.go compares its verdicts with those of the real check, by the texts of its actions.
 type Plan struct {
 	// AuthorLies lets the author sign everything. The properties are then about the approver alone.
 	AuthorLies bool

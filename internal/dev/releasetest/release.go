@@ -24,6 +24,9 @@ type Release struct{ Name, Commit string }
 // all lists the releases, the oldest first.
 var all = []Release{{"0.1.0", "71ddf92"}, {"0.2.0", "62f5b3d"}, {"0.3.0", "1ba50a7"}}
 
+// Newest returns the newest release.
+func Newest() Release { return all[len(all)-1] }
+
 // Each runs a subtest for every release: for the newest with make test-all, for the others with make release-check.
 // The name of the calling test must begin with TestReleased, because make compatibility selects tests by that.
 func Each(t *testing.T, test func(*testing.T, Release)) {
@@ -78,6 +81,18 @@ func (r Release) Nodectl(t testing.TB) string {
 	t.Helper()
 	source := r.Source(t)
 	return testcache.Path(t, "nodectl-"+r.Commit+"-"+runtime.GOARCH, func(program string) { build(t, source, program, "./cmd/nodectl") })
+}
+
+// Shipped is Nodectl for measurements: the program is that of the release's own make build.
+func (r Release) Shipped(t testing.TB) string {
+	t.Helper()
+	source := r.Source(t)
+	return testcache.Path(t, "shipped-"+r.Commit+"-"+runtime.Version()+"-"+runtime.GOARCH, func(program string) {
+		folder := t.TempDir()
+		run(t, source, "cp", "-R", ".", folder)
+		run(t, folder, "make", "build")
+		run(t, folder, "cp", "bin/nodectl", program)
+	})
 }
 
 // Build compiles a Go file of package main with the packages of the release, and returns the path of the program.

@@ -38,14 +38,14 @@ func main() {
 }
 `
 
-// The example of docs/embedding.md starts on a machine on which nothing was prepared for it but its
+// The example of docs/integration/embedding.md starts on a machine on which nothing was prepared for it but its
 // seal secret, and says what it waits for.
 func TestTheEmbeddingExampleStartsAsPasted(t *testing.T) {
 	testtier.Long(t)
 	t.Chdir(root)
-	example := regexp.MustCompile("(?s)## Be a node\n.*?```go\n(.*?)```").FindStringSubmatch(read(t, "docs/embedding.md"))
+	example := regexp.MustCompile("(?s)## Be a node\n.*?```go\n(.*?)```").FindStringSubmatch(read(t, "docs/integration/embedding.md"))
 	if example == nil {
-		t.Fatal("docs/embedding.md has no example under Be a node")
+		t.Fatal("docs/integration/embedding.md has no example under Be a node")
 	}
 	machine, err := os.MkdirTemp("", "example") // the path of t.TempDir may be too long for a socket
 	if err != nil {

@@ -40,29 +40,47 @@ func TestIndexLinksEveryPage(t *testing.T) {
 	t.Chdir(root)
 	const index = "docs/README.md"
 	links := linksOf(t, index)
-	for _, page := range sourceFiles(t, func(name string) bool { return path.Dir(name) == "docs" && strings.HasSuffix(name, ".md") }) {
+	for _, page := range sourceFiles(t, inManual) {
 		if page != index && !slices.ContainsFunc(links, func(l link) bool { return l.file == page }) {
 			t.Errorf("%s does not link to %s", index, page)
 		}
 	}
 }
 
-// The pages that code, units and examples name exist, and so do those that released programs print.
-func TestNamedPagesExist(t *testing.T) {
+// releasedPages has each NAME that the programs and example files of a release give as docs/NAME.md.
+const releasedPages = `
+	agent agent-vault agent-vault-tokens all-limits api-certificate approvals audit audit-records audit-verify
+	backups clocks devices disk-space drills embedding embedding-database emulated-card escrow format limits
+	metrics monitoring move-node operations performance pins pkcs11-token rekey repair repair-device
+	repair-device-errors repair-host repair-quorum repair-seal repair-shares seal-secret settings stolen threats
+	upgrade`
+
+// A page that a release names is still there, or has a row in the table of former names.
+func TestFormerPagesCanBeFound(t *testing.T) {
 	t.Chdir(root)
-	for _, name := range []string{"agent", "audit", "devices", "embedding", "format", "limits", "metrics", "operations", "threats"} {
-		if _, err := os.Stat("docs/" + name + ".md"); err != nil {
-			t.Errorf("released programs print this path: %v", err)
+	const table = "docs/operations.md"
+	rows := read(t, table)
+	for name := range strings.FieldsSeq(releasedPages) {
+		if _, err := os.Stat("docs/" + name + ".md"); err != nil && !strings.Contains(rows, "\n| `"+name+".md` | [") {
+			t.Errorf("a release names docs/%s.md, which is neither a page nor a row of %s", name, table)
 		}
 	}
-	named, found := regexp.MustCompile(`\bdocs/[a-z0-9-]+\.md\b`), 0
+}
+
+// The pages and sections that code, units and examples name exist.
+func TestNamedPagesExist(t *testing.T) {
+	t.Chdir(root)
+	named, found := regexp.MustCompile(`\bdocs/[a-z0-9/-]+\.md\b(?:#[a-z0-9-]+)?`), 0
 	for _, file := range sourceFiles(t, func(name string) bool {
 		return strings.HasSuffix(name, ".go") || strings.HasPrefix(name, "docs/examples/") || strings.HasPrefix(name, "packaging/")
 	}) {
-		for _, page := range named.FindAllString(read(t, file), -1) {
+		for _, name := range named.FindAllString(read(t, file), -1) {
 			found++
+			page, section, _ := strings.Cut(name, "#")
 			if _, err := os.Stat(page); err != nil {
 				t.Errorf("%s names %s, which does not exist", file, page)
+			} else if section != "" && !slices.Contains(anchorsOf(read(t, page)), section) {
+				t.Errorf("%s names %s, which has no such heading", file, name)
 			}
 		}
 	}
@@ -70,6 +88,9 @@ func TestNamedPagesExist(t *testing.T) {
 		t.Error("no name of a page was found")
 	}
 }
+
+// inManual reports whether a file is a page of the manual.
+func inManual(name string) bool { return strings.HasPrefix(name, "docs/") && path.Ext(name) == ".md" }
 
 // sourceFiles returns the wanted files of the tree, outside hidden folders and testdata.
 func sourceFiles(t *testing.T, wanted func(name string) bool) (names []string) {

@@ -24,12 +24,11 @@ func TestQuotedCodeIsCompiled(t *testing.T) {
 		}
 	}
 	source := flat(compiled.String())
-	pages, err := filepath.Glob("docs/*.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	quotes := 0
-	for _, page := range append(pages, "README.md") {
+	for _, page := range append(sourceFiles(t, inManual), "README.md") {
+		if page == "docs/getting-started/use-a-key.md" { // TestUseAKey runs its program
+			continue
+		}
 		for _, quote := range regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(read(t, page), -1) {
 			quotes++
 			if !strings.Contains(source, flat(quote[1])) {

@@ -1,7 +1,6 @@
 package repotest
 
 import (
-	"path"
 	"regexp"
 	"strings"
 	"testing"
@@ -29,9 +28,7 @@ func TestRemediesNameTheirTests(t *testing.T) {
 		}
 	}
 	marks := 0
-	for _, page := range sourceFiles(t, func(name string) bool {
-		return name == "README.md" || path.Dir(name) == "docs" && path.Ext(name) == ".md"
-	}) {
+	for _, page := range append(sourceFiles(t, inManual), "README.md") {
 		text := read(t, page)
 		if strings.HasPrefix(text, "<!--") { // generated
 			continue
@@ -43,7 +40,7 @@ func TestRemediesNameTheirTests(t *testing.T) {
 			if len(found) != strings.Count(section, "<!-- test")+strings.Count(section, "<!-- untested") {
 				t.Errorf("%s, %q: a comment does not match %s", page, heading, remedyMark)
 			}
-			if found == nil && (troubleshooting.MatchString(section) || strings.HasPrefix(page, "docs/repair") && procedure.MatchString(section)) {
+			if found == nil && (troubleshooting.MatchString(section) || strings.HasPrefix(page, "docs/repair/repair") && procedure.MatchString(section)) {
 				t.Errorf("%s, %q: end each remedy with <!-- test: TestName -->, or with <!-- untested: why -->", page, heading)
 			}
 			for _, mark := range found {

@@ -31,6 +31,7 @@ var (
 		"cmd/nodectl/internal/daemon/seal_weakness.go":       "systemd's units and /sys",
 		"cmd/nodectl/internal/demo/attacks.go":               "a file of the demo",
 		"cmd/nodectl/internal/demo/dev_node.go":              "files of nodectl dev",
+		"cmd/nodectl/internal/demo/dev_transit.go":           "its own token",
 		"cmd/nodectl/internal/localdevice/doctor_machine.go": "/sys and udev's rules",
 		"cmd/nodectl/internal/localdevice/doctor_module.go":  "SoftHSM2's configuration",
 		"cmd/nodectl/internal/localdevice/rejected.go":       "a file that it has written",
@@ -44,7 +45,6 @@ var (
 		"node/agent/pkcs11/certificate.go":                   "textfile.Blocks reads the text",
 		"node/agent/pkcs11/wire.go":                          "a message",
 		"node/agent/ssh/identities.go":                       "textfile.Plain reads the text",
-		"node/agent/vault/request.go":                        "a message",
 		"node/agent/vault/store.go":                          "a file that it has written",
 		"node/client/try.go":                                 "an answer",
 		"node/client/clusterfile.go":                         "textfile.JSON reads the text",
@@ -52,7 +52,7 @@ var (
 )
 
 // decryptsBlocks are the files that hand a block, which textfile has read, to a library.
-var decryptsBlocks = map[string]bool{"internal/callerkey/private.go": true, "cmd/nodectl/internal/keyread/encrypted.go": true}
+var decryptsBlocks = map[string]bool{"internal/privatekey/privatekey.go": true}
 
 // Text files and PEM are read in one place, so that no command is forgotten that refuses a byte-order mark.
 func TestTextIsReadInOnePlace(t *testing.T) {

@@ -21,19 +21,20 @@ import (
 // Update is the flag -update of the tests that import this package.
 var Update = flag.Bool("update", false, "write the generated files again")
 
-// Check compares a part of a page in docs/ with want, or writes it with -update. The first lines of the
+// Check compares a part of a page in docs/reference with want, or writes it with -update. The first lines of the
 // page must name the command that does that.
 func Check(t *testing.T, page, part, want string) {
 	t.Helper()
 	root, pkg := place(t)
-	path := filepath.Join(root, "docs", page)
+	page = "docs/reference/" + page
+	path := filepath.Join(root, page)
 	content, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
 	command := fmt.Sprintf("go test ./%s -run %s -update", pkg, t.Name())
 	if head, _, _ := strings.Cut(string(content), "\n# "); !strings.Contains(head, command) {
-		t.Errorf("docs/%s needs a comment above its title with: %s", page, command)
+		t.Errorf("%s needs a comment above its title with: %s", page, command)
 	}
 	begin, end := "<!-- "+part+": begin -->\n", "<!-- "+part+": end -->\n"
 	before, rest, begins := strings.Cut(string(content), begin)
@@ -41,14 +42,14 @@ func Check(t *testing.T, page, part, want string) {
 	want = "\n" + strings.TrimSpace(want) + "\n\n"
 	switch {
 	case !begins || !ends:
-		t.Errorf("docs/%s lacks the lines %q and %q", page, begin, end)
+		t.Errorf("%s lacks the lines %q and %q", page, begin, end)
 	case have == want:
 	case *Update:
 		if err := os.WriteFile(path, []byte(before+begin+want+end+after), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	default:
-		t.Errorf("the part %q of docs/%s is out of date: run %s", part, page, command)
+		t.Errorf("the part %q of %s is out of date: run %s", part, page, command)
 	}
 }
 
@@ -87,7 +88,7 @@ func Table(rows [][]string) string {
 
 var (
 	markup   = strings.NewReplacer(`\`, `\\`, "*", `\*`, "<", `\<`, "[", `\[`, "~", `\~`, "$", `\$`, "\n", " ")
-	pageName = regexp.MustCompile(`\bdocs/([a-z0-9-]+\.md)`)
+	pageName = regexp.MustCompile(`\bdocs/((?:[a-z-]+/)?([a-z0-9-]+\.md)(?:#[a-z0-9-]+)?)`)
 	// verbatim matches flags and URLs. GitHub would break lines in the former, and make links of the latter.
 	verbatim = regexp.MustCompile(`\B--[a-z][a-z0-9-]*|\b[a-z+]+://[\w/:]*\w`)
 )
@@ -96,7 +97,7 @@ var (
 func Text(text string) string {
 	parts := strings.Split(text, "`")
 	for i := 0; i < len(parts); i += 2 { // the others are between backquotes already
-		parts[i] = pageName.ReplaceAllString(verbatim.ReplaceAllString(markup.Replace(parts[i]), "`$0`"), "[$1]($1)")
+		parts[i] = pageName.ReplaceAllString(verbatim.ReplaceAllString(markup.Replace(parts[i]), "`$0`"), "[$2](../$1)")
 	}
 	return strings.Join(parts, "`")
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -58,6 +59,7 @@ func follow(events io.Reader, out io.Writer) ([]result, error) {
 		case ended && !isSubtest:
 			if e.Action == "fail" {
 				fmt.Fprint(out, r.output.String())
+				printSummary(out, r.output.String())
 			}
 			results = append(results, result{Package: e.Package, Test: name, Outcome: r.outcome(e.Action), Seconds: e.Elapsed})
 			delete(open[e.Package], name)
@@ -71,6 +73,26 @@ func (r *running) add(line string) {
 	r.untilRelease = r.untilRelease || strings.Contains(line, testtier.SkippedUntilRelease)
 	if !strings.HasPrefix(line, "=== ") && !strings.HasPrefix(strings.TrimLeft(line, " "), "--- PASS") {
 		r.output.WriteString(line)
+	}
+}
+
+// message matches a message of a test, and its line in the source. A test that runs in another process has two such
+// lines, and the second one counts.
+var message = regexp.MustCompile(`(?m)^\s*(?:\w+\.go:\d+: +)?((\w+\.go:\d+): .*)`)
+
+// printSummary repeats the first and the last message from each line of the source, for .ci/run. go test does not mark
+// which messages are errors, and one error can be hidden among thousands of lines of progress.
+func printSummary(out io.Writer, output string) {
+	messages := message.FindAllStringSubmatch(output, -1)
+	seen, last := make(map[string]bool), make(map[string]int)
+	for i, found := range messages {
+		last[found[2]] = i
+	}
+	for i, found := range messages {
+		if text, source := found[1], found[2]; !seen[source] || last[source] == i {
+			seen[source] = true
+			fmt.Fprintln(out, "summary:", text)
+		}
 	}
 }
 

@@ -68,3 +68,17 @@ func TestRunsOfASampleModule(t *testing.T) {
 		}
 	}
 }
+
+func TestSummaryHasTheFirstAndLastMessageOfEachLine(t *testing.T) {
+	var out strings.Builder
+	printSummary(&out, `    outer.go:81:     a_test.go:5: step 1
+        a_test.go:5: step 2
+    outer.go:81:     a_test.go:9: the error
+            a line of a log
+    outer.go:81:     a_test.go:5: step 3
+`)
+	want := "summary: a_test.go:5: step 1\nsummary: a_test.go:9: the error\nsummary: a_test.go:5: step 3\n"
+	if out.String() != want {
+		t.Errorf("got\n%swant\n%s", &out, want)
+	}
+}

@@ -299,6 +299,11 @@ func TestManage(t *testing.T) {
 		if key, err := manager.LabelKey(ctx, "k", map[string]string{"for": "rows"}); err != nil || key.Labels["for"] != "rows" {
 			f.Errorf("labels: %v, %v", key.Labels, err)
 		}
+		state(f.RotateKey(ctx, "k"))
+		state(f.RotateKey(ctx, "k"))
+		if got := state(manager.DeleteKey(ctx, "k@1-2")); got != api.VersionPending {
+			f.Errorf("deleted in a range: %s", got)
+		}
 		if got := state(manager.DeleteKey(ctx, "k")); got != api.VersionPending {
 			f.Errorf("deleted: %s", got)
 		}

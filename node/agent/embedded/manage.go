@@ -91,8 +91,9 @@ func (c custodian) EnableMarked(ctx context.Context, key, mark string) (api.Key,
 	return c.change(ctx, key, func(ctx context.Context) error { return c.node.EnableMarked(ctx, key, mark) })
 }
 
-func (c custodian) DeleteKey(ctx context.Context, name string) (api.Key, error) {
-	return c.change(ctx, name, func(ctx context.Context) error { return c.node.DeleteKey(ctx, name, 0) })
+func (c custodian) DeleteKey(ctx context.Context, ref string) (api.Key, error) {
+	shown, _ := fsm.CutRanges(ref)
+	return c.change(ctx, shown, func(ctx context.Context) error { return c.node.DeleteKey(ctx, ref, 0) })
 }
 
 func (c custodian) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {

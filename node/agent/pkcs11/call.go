@@ -1,6 +1,9 @@
 package pkcs11
 
-import "context"
+import (
+	"cmp"
+	"context"
+)
 
 // newestVersion of p11-kit's protocol that the server knows.
 const newestVersion = 2
@@ -66,7 +69,7 @@ func (a *application) answer(ctx context.Context, body []byte, failed error) []b
 		err = asked.run(a, x)
 	}
 	if _, plain := err.(returnValue); x.uses || err != nil && !plain {
-		a.config.report(asked.name, x.subject, err)
+		a.config.report(cmp.Or(asked.name, "unknown"), x.subject, err)
 	}
 	if err == nil {
 		return x.out.body
@@ -117,21 +120,34 @@ func init() { // the functions refer to the table
 		27: {"C_FindObjects", "ufu", "au", (*application).findNext},
 		28: {"C_FindObjectsFinal", "u", "", (*application).findFinal},
 		29: {name: "C_EncryptInit"},
+		30: {name: "C_Encrypt"},
+		31: {name: "C_EncryptUpdate"},
+		32: {name: "C_EncryptFinal"},
 		33: {"C_DecryptInit", "uMu", "", (*application).decryptInit},
 		34: {"C_Decrypt", "uayfy", "ay", (*application).decrypt},
 		35: {"C_DecryptUpdate", "uayfy", "ay", (*application).decryptUpdate},
 		36: {"C_DecryptFinal", "ufy", "ay", (*application).decryptFinal},
-		37: {name: "C_DigestInit"},
+		37: {"C_DigestInit", "uM", "", (*application).digestInit},
+		38: {"C_Digest", "uayfy", "ay", (*application).digest},
+		39: {"C_DigestUpdate", "uay", "", (*application).digestUpdate},
+		40: {name: "C_DigestKey"},
+		41: {"C_DigestFinal", "ufy", "ay", (*application).digestFinal},
 		42: {"C_SignInit", "uMu", "", (*application).signInit},
 		43: {"C_Sign", "uayfy", "ay", (*application).sign},
 		44: {"C_SignUpdate", "uay", "", (*application).signUpdate},
 		45: {"C_SignFinal", "ufy", "ay", (*application).signFinal},
 		46: {name: "C_SignRecoverInit"},
+		47: {name: "C_SignRecover"},
 		48: {"C_VerifyInit", "uMu", "", (*application).verifyInit},
 		49: {"C_Verify", "uayay", "", (*application).verify},
 		50: {"C_VerifyUpdate", "uay", "", (*application).verifyUpdate},
 		51: {"C_VerifyFinal", "uay", "", (*application).verifyFinal},
 		52: {name: "C_VerifyRecoverInit"},
+		53: {name: "C_VerifyRecover"},
+		54: {name: "C_DigestEncryptUpdate"},
+		55: {name: "C_DecryptDigestUpdate"},
+		56: {name: "C_SignEncryptUpdate"},
+		57: {name: "C_DecryptVerifyUpdate"},
 		58: {"C_GenerateKey", "uMaA", "u", (*application).generateKey},
 		59: {"C_GenerateKeyPair", "uMaAaA", "uu", (*application).generateKeyPair},
 		60: {name: "C_WrapKey"},
@@ -141,6 +157,27 @@ func init() { // the functions refer to the table
 		65: {"C_WaitForSlotEvent", "u", "u", (*application).slotEvent},
 		66: {"C_LoginUser", "uuayay", "", (*application).loginUser},
 		67: {"C_SessionCancel", "uu", "", (*application).cancel},
+		68: {name: "C_MessageEncryptInit"},
+		69: {name: "C_EncryptMessage"},
+		70: {name: "C_EncryptMessageBegin"},
+		71: {name: "C_EncryptMessageNext"},
+		72: {name: "C_MessageEncryptFinal"},
+		73: {name: "C_MessageDecryptInit"},
+		74: {name: "C_DecryptMessage"},
+		75: {name: "C_DecryptMessageBegin"},
+		76: {name: "C_DecryptMessageNext"},
+		77: {name: "C_MessageDecryptFinal"},
+		78: {name: "C_MessageSignInit"},
+		79: {name: "C_SignMessage"},
+		80: {name: "C_SignMessageBegin"},
+		81: {name: "C_SignMessageNext"},
+		82: {name: "C_MessageSignFinal"},
+		83: {name: "C_MessageVerifyInit"},
+		84: {name: "C_VerifyMessage"},
+		85: {name: "C_VerifyMessageBegin"},
+		86: {name: "C_VerifyMessageNext"},
+		87: {name: "C_MessageVerifyFinal"},
+		88: {name: "C_InitToken"},
 
 		callDeriveKey:  {"C_DeriveKey", "uMuaA", "u", (*application).deriveKey},
 		callDeriveKey2: {"C_DeriveKey", "uMuaA", "uPu", (*application).deriveKey2},

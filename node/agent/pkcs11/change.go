@@ -80,6 +80,9 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 		if err != nil {
 			return key, err
 		}
+		if err := a.token.claim(x, key.Name, labels, false); err != nil {
+			return key, err
+		}
 		all := map[string]string{}
 		maps.Copy(all, key.Labels)
 		maps.Copy(all, labels)

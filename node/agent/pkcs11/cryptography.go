@@ -265,6 +265,9 @@ func (a *application) cancel(x *exchange) error {
 	if which&ckfDecrypt != 0 {
 		s.decrypting = nil
 	}
+	if which&ckfDigest != 0 {
+		s.digesting = nil
+	}
 	if which&ckfFindObjects != 0 {
 		s.searching, s.found = false, nil
 	}

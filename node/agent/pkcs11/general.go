@@ -111,10 +111,13 @@ func (a *application) mechanismInfo(x *exchange) error {
 	if !ok || kind > uint64(noMechanism) {
 		return ckrMechanismInvalid
 	}
-	sizes := keySizes[known.key]
+	sizes, flags := keySizes[known.key], known.flags|ckfHW
+	if known.flags == ckfDigest { // it has no key, and no device computes it
+		sizes, flags = [2]uint64{}, ckfDigest
+	}
 	x.out.uint64(sizes[0])
 	x.out.uint64(sizes[1])
-	x.out.uint64(known.flags | ckfHW)
+	x.out.uint64(flags)
 	return x.read()
 }
 

@@ -2,7 +2,6 @@ package pkcs11
 
 import (
 	"bytes"
-	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
@@ -25,10 +24,7 @@ const (
 	maxLabel   = 256
 )
 
-// request turns the templates of C_GenerateKeyPair into a request to the cluster. Two
-// requests with the same CKA_ID ask for the same name, and a cluster makes only one key of
-// each name. So there is only one key, whichever agents a program asks and however often it
-// tries again.
+// request turns the templates of C_GenerateKeyPair into a request to the cluster.
 func (c *Config) request(m mechanism, public, private template) (api.KeyCreateRequest, error) {
 	var request api.KeyCreateRequest
 	if err := checkTemplates(public, private); err != nil {
@@ -176,17 +172,30 @@ var whenCreating = map[api.Code]returnValue{
 
 // create makes the key. If an earlier try ended without a known outcome and has made the key,
 // create returns that key.
-func (s *Server) create(ctx context.Context, request api.KeyCreateRequest) (api.Key, error) {
-	key, err := s.config.Custodian.CreateKey(ctx, request)
+//
+// The name is chosen before the ID is checked. So of two requests with one ID, at whichever agents, either the
+// later one sees the other's key, or both ask for the same name, of which the cluster makes only one key.
+func (s *Server) create(x *exchange, request api.KeyCreateRequest) (key api.Key, err error) {
+	base := request.Name
+	if tried, ok := s.unsettled.Load(base); ok {
+		request.Name = tried.(string)
+	} else if request.Name, err = s.token.freeName(x, base); err != nil {
+		return key, fromCluster(err, whenCreating)
+	}
+	x.ask(request.Name)
+	if err := s.token.claim(x, request.Name, request.Labels, request.Labels[labelID] == ""); err != nil {
+		return key, fromCluster(err, whenCreating)
+	}
+	key, err = s.config.Custodian.CreateKey(x, request)
 	var said *api.Error
 	switch {
 	case err == nil:
-		s.unsettled.Delete(request.Name)
+		s.unsettled.Delete(base)
 	case !errors.As(err, &said) || said.Code == api.CodeTimeout || said.Code == api.CodeUnavailable:
-		s.unsettled.Store(request.Name, true)
+		s.unsettled.Store(base, request.Name)
 	case said.Code == api.CodeExists:
-		if _, ours := s.unsettled.LoadAndDelete(request.Name); ours {
-			if key, err = s.config.Custodian.Key(ctx, request.Name); err == nil && !made(key, request) {
+		if _, ours := s.unsettled.LoadAndDelete(base); ours {
+			if key, err = s.config.Custodian.Key(x, request.Name); err == nil && !made(key, request) {
 				err = refuse(ckrAttributeValueInvalid, "key %s exists already, and is not like the request", request.Name)
 			}
 		}

@@ -25,8 +25,14 @@ func labelsOf(key api.Key, version uint32) *labels {
 	if version == 1 {
 		l.chosen = key.Labels[labelLabel]
 	}
+	if gaveUpName(key) {
+		l.chosen, l.newest = l.ofVersion, false
+	}
 	return l
 }
+
+// gaveUpName reports whether a key's name has become the label of another key. Its versions have NAME@VERSION instead.
+func gaveUpName(key api.Key) bool { return key.Labels[labelLabel] == agent.Ref(key.Name, 1) }
 
 // first returns the CKA_LABEL that the version's keys had when they were new.
 func (l *labels) first() string { return cmp.Or(l.chosen, l.name) }

@@ -48,6 +48,10 @@ var mechanisms = map[mechanismType]mechanismInfo{
 	ckmECDSASHA512:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA512},
 	ckmECDH1Derive:   {key: ckkEC, flags: ckfDerive | ckfCurves | ckfCompressed, parameters: (*mechanism).ecdh},
 	ckmAESGCM:        {key: ckkAES, flags: ckfDecrypt, parameters: (*mechanism).gcm},
+	ckmSHA1:          {flags: ckfDigest, hash: crypto.SHA1},
+	ckmSHA256:        {flags: ckfDigest, hash: crypto.SHA256},
+	ckmSHA384:        {flags: ckfDigest, hash: crypto.SHA384},
+	ckmSHA512:        {flags: ckfDigest, hash: crypto.SHA512},
 }
 
 func mechanismList() []uint64 {

@@ -186,7 +186,6 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	x.ask(request.Name)
 	key, err := a.create(x, request)
 	if err != nil {
 		return err

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/internal/publickey"
+	"github.com/keycustodian/keycustodian/internal/certs"
 )
 
 // Origin has the settings and the certificates of a token that another process defines. It is asked
@@ -68,7 +68,7 @@ func (t *token) certificates(ctx context.Context, keys []*object, chains map[str
 			return nil, err
 		}
 		for _, der := range others {
-			if c, err := publickey.ParseCertificate(der); err == nil { // a newer origin may read more
+			if c, err := certs.ParseCertificate(der); err == nil { // a newer origin may read more
 				found = append(found, c)
 			}
 		}

@@ -67,7 +67,7 @@ func (c *Config) report(operation, subject string, err error) {
 type Server struct {
 	config    Config
 	token     *token
-	unsettled *sync.Map // names of keys that a request may have made, although it failed
+	unsettled *sync.Map // by the result of nameFor: the name of a key that a failed request may have made
 }
 
 // New returns a server. It does not call the cluster yet.

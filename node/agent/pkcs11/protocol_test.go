@@ -403,7 +403,11 @@ func (f *fake) shown(name string) api.Key {
 }
 
 func (f *fake) Keys(context.Context, string) iter.Seq2[api.Key, error] {
-	return func(yield func(api.Key, error) bool) { yield(f.shown("www"), f.list) }
+	key := f.shown("www")
+	if f.create != nil {
+		key.Labels = nil // they are those of the key that it makes
+	}
+	return func(yield func(api.Key, error) bool) { yield(key, f.list) }
 }
 
 func (f *fake) Key(_ context.Context, name string) (api.Key, error) { return f.shown(name), nil }

@@ -281,6 +281,9 @@ func (c *comparison) changes() {
 				return nil, value
 			})
 		}
+		c.compare("C_SetAttributeValue", details+", a free ID", func(a *comparedAgent) ([]byte, returnValue) {
+			return nil, a.set(a.session, objects[a], attribute{ckaID, []byte(a.name)})
+		})
 		c.compare("C_DestroyObject", details, func(a *comparedAgent) ([]byte, returnValue) { return nil, a.destroy(a.session, objects[a]) })
 	}
 }
@@ -320,6 +323,13 @@ func (c *comparison) generation() {
 }
 
 func (c *comparison) mechanismInfos() {
+	listed := c.old.must(7, "ufu", func(e *encoder) { e.uint64(onlySlot); e.uint32(1000) })
+	listed.byte()
+	for range listed.uint32() { // the entry that excuses a longer list must not excuse a missing mechanism
+		if kind := listed.uint64(); !slices.Contains(mechanismList(), kind) {
+			c.tally.Add("C_GetMechanismList", "a mechanism is missing", fmt.Sprintf("%#x", kind))
+		}
+	}
 	for _, kind := range mechanismList() {
 		c.compare("C_GetMechanismInfo", fmt.Sprintf("%#x", kind), func(a *comparedAgent) ([]byte, returnValue) {
 			d, value := a.try(8, "uu", func(e *encoder) { e.uint64(onlySlot); e.uint64(kind) })

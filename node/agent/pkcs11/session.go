@@ -2,6 +2,7 @@ package pkcs11
 
 import (
 	"context"
+	"hash"
 	"sync"
 	"time"
 )
@@ -45,6 +46,7 @@ type session struct {
 	signing    *signing
 	verifying  *signing
 	decrypting *decryption
+	digesting  hash.Hash
 }
 
 func (a *application) open(flags uint64) (*session, error) {

@@ -164,6 +164,7 @@ const (
 	unavailable        uint64        = ^uint64(0) // CK_UNAVAILABLE_INFORMATION
 	ckfHW              uint64        = 0x1
 	ckfDecrypt         uint64        = 0x200
+	ckfDigest          uint64        = 0x400
 	ckfSign            uint64        = 0x800
 	ckfVerify          uint64        = 0x2000
 	ckfGenerateKeyPair uint64        = 0x10000

@@ -10,7 +10,6 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/certs"
-	"github.com/keycustodian/keycustodian/internal/publickey"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -74,10 +73,11 @@ func (a *application) setChain(ctx context.Context, ref string, chain certs.Chai
 }
 
 // storeCertificate makes a certificate that of its key, and the next one of each chain whose last certificate it has
-// issued. So programs can write a chain one by one, from the key's own on. It returns the certificate's handle.
+// issued. So programs can write a chain one by one, from the key's own on. An issuer's renewed certificate replaces
+// the older one in each chain. It returns the certificate's handle.
 func (a *application) storeCertificate(x *exchange, wanted template) (uint64, error) {
 	der, _ := wanted.value(ckaValue)
-	added, err := publickey.ParseCertificate(bytes.Clone(der))
+	added, err := certs.ParseCertificate(bytes.Clone(der))
 	switch {
 	case objectClass(wanted.number(ckaClass, 0)) != ckoCertificate:
 		return 0, refuse(ckrFunctionNotSupported, "programs can create only certificates: import keys with nodectl key import")
@@ -90,28 +90,38 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 	if err != nil {
 		return 0, err
 	}
-	known := []*x509.Certificate{added} // programs do not write the issuers that the token has
+	var known []*x509.Certificate // programs do not write the issuers that the token has
 	for _, o := range list.objects {
 		if o.certificate != nil {
 			known = append(known, o.certificate)
 		}
 	}
 	used := false
+	unused := refuse(ckrAttributeValueInvalid,
+		"the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
+		certs.Name(added))
 	for _, key := range list.objects {
 		if key.class() != ckoPrivateKey || key.second {
 			continue
 		}
 		public, _ := key.value(ckaPublicKeyInfo)
 		has, own := list.chains[key.ref].chain, bytes.Equal(public, added.RawSubjectPublicKeyInfo)
-		from := slices.Concat(has, known)
 		if own {
-			from = known
+			has = nil
 		} else if len(has) == 0 || !certs.Continues(has, added) {
-			used = used || slices.ContainsFunc(has, added.Equal)
+			// One chain that cannot be renewed, as for lack of a right, does not stop the others.
+			holds, err := a.renewIssuer(x, key.ref, has, added)
+			if value := valueOf(err); value == ckrActionProhibited || value == ckrAttributeValueInvalid {
+				a.config.report("certificates", key.ref, err)
+				unused = err
+			} else if err != nil {
+				return 0, err
+			}
+			used = used || holds
 			continue
 		}
 		x.ask(key.ref)
-		chain, _, _ := certs.Order(public, from)
+		chain := append(slices.Clip(has), added).Extend(known)
 		if err := a.setChain(x, key.ref, chain); err != nil {
 			return 0, err
 		}
@@ -122,10 +132,25 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 		}
 	}
 	if !used {
-		return 0, refuse(ckrAttributeValueInvalid, "the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
-			certs.Name(added))
+		return 0, unused
 	}
 	return a.token.handleOf(x, added)
+}
+
+// renewIssuer replaces an issuer's older certificate in a chain, and reports whether the chain now has c.
+func (a *application) renewIssuer(x *exchange, ref string, has certs.Chain, c *x509.Certificate) (bool, error) {
+	renewed, err := has.Renew(c)
+	if err != nil {
+		return false, refuse(ckrAttributeValueInvalid,
+			"the certificate of %s does not renew the chain of %s: %v; nodectl key certificate set replaces a chain",
+			certs.Identify(c), ref, err)
+	}
+	if renewed == nil {
+		return has.Has(c), nil
+	}
+	x.ask(ref)
+	err = a.setChain(x, ref, renewed)
+	return err == nil, err
 }
 
 // handleOf returns the handle of a certificate that has just been stored.

@@ -2,12 +2,16 @@ package pkcs11
 
 import (
 	"bytes"
+	"context"
+	"crypto"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -116,4 +120,64 @@ func TestTokenThatKeepsKeys(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+		caPublic, caKey, _ := ed25519.GenerateKey(nil)
+		issue := func(name string, public crypto.PublicKey, days int) []byte {
+			der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{Subject: pkix.Name{CommonName: name},
+				NotAfter: time.Now().AddDate(0, 0, days), IsCA: name == "ca", BasicConstraintsValid: true,
+			}, &x509.Certificate{Subject: pkix.Name{CommonName: "ca"}}, public, caKey)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return der
+		}
+		older, renewed := issue("ca", caPublic, 2), issue("ca", caPublic, 900)
+		certifier, want := custodian.(agent.Certifier), map[string][][]byte{}
+		for name, issuer := range map[string][]byte{"foreign": older, "mail": renewed, "www": renewed} {
+			key, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: name, Type: "ecdsa-p256"})
+			if err != nil {
+				t.Fatal(err)
+			}
+			public, _ := x509.ParsePKIXPublicKey(key.Versions[0].Public)
+			want[name] = [][]byte{issue(name, public, 100), issuer}
+			if _, err := certifier.SetCertificate(t.Context(), name, [][]byte{want[name][0], older}); err != nil {
+				t.Fatal(err)
+			}
+			if name == "www" { // a key's own certificate is taken even if it ends sooner
+				want[name][0] = issue(name, public, 50)
+			}
+		}
+		c, session := connect(t, serverOf(t, Config{Custodian: withForeignKey{custodian, certifier}}), 2)
+		for i, der := range [][]byte{want["www"][0], renewed, renewed} {
+			if value := c.write(session, der); value != ckrOK {
+				t.Fatal(i, value)
+			}
+		}
+		if value := c.write(session, issue("ca", caPublic, 1)); value != ckrAttributeValueInvalid {
+			t.Errorf("an older certificate: %v", value)
+		}
+		for name, want := range want {
+			if chain, err := certifier.Certificate(t.Context(), name); !slices.EqualFunc(chain, want, bytes.Equal) {
+				t.Errorf("%s has another chain: %v", name, err)
+			}
+		}
+	})
+}
+
+// withForeignKey lacks the right to manage the key "foreign".
+type withForeignKey struct {
+	agent.Custodian
+	agent.Certifier
+}
+
+func (w withForeignKey) SetCertificate(ctx context.Context, ref string, chain [][]byte) (api.Key, error) {
+	if ref == "foreign@1" {
+		return api.Key{}, &api.Error{Code: api.CodeForbidden}
+	}
+	return w.Certifier.SetCertificate(ctx, ref, chain)
 }

@@ -34,7 +34,7 @@ func recorded(t testing.TB) (offered []byte, bodies [][]byte) {
 	return offered, bodies
 }
 
-// busy returns an application whose session 1 is searching, signing and verifying.
+// busy returns an application whose session 1 is searching, hashing, signing and verifying.
 func busy(t testing.TB, offered byte) *application {
 	t.Helper()
 	a := &application{Server: serverOf(t, Config{Custodian: newFake(t)}), offered: offered, sessions: map[uint64]*session{}, secrets: map[uint64]derived{}}
@@ -53,6 +53,7 @@ func busy(t testing.TB, offered byte) *application {
 	m := mechanism{kind: ckmECDSASHA256, mechanismInfo: mechanisms[ckmECDSASHA256]}
 	s.searching, s.found = true, found
 	s.signing, s.verifying = newSigning(m, key), newSigning(m, key)
+	s.digesting = m.hash.New()
 	return a
 }
 
@@ -81,6 +82,7 @@ func FuzzAnswer(f *testing.F) {
 		f.Add(offered[i], bodies[i])
 		f.Add(byte(2), bodies[i])
 	}
+	f.Add(byte(2), []byte("\x00\x00\x00\x29\x00\x00\x00\x03ufy\x00\x00\x00\x00\x00\x00\x00\x01\x00\x00\x00\x20"))
 	f.Fuzz(func(t *testing.T, offered byte, body []byte) {
 		a := busy(t, offered)
 		for range 2 {

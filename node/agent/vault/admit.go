@@ -15,12 +15,13 @@ type caller struct {
 	hash      string // empty for the owner
 	token            // as it was after this use; Uses is lastUse if that was the last
 	namespace string // of the request, with its last slash
+	anonymous bool   // the path needs no token, and none was checked
 }
 
 // lastUse is what Vault shows as num_uses during the last use, because 0 means no limit.
 const lastUse = -1
 
-func (c caller) isOwner() bool { return c.hash == "" }
+func (c caller) isOwner() bool { return c.hash == "" && !c.anonymous }
 
 var (
 	// uncounted are the paths for which Vault needs no token. They do not use one up.
@@ -28,33 +29,34 @@ var (
 	// ofDefaultPolicy are the further paths that a token with only the policy default may use.
 	ofDefaultPolicy = []string{"auth/token/lookup-self", "auth/token/renew-self", "auth/token/revoke-self"}
 
-	errEnded = refuse(http.StatusForbidden, "permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one")
+	errEnded = refuse(http.StatusForbidden, "permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one").
+			because(reasonToken)
+	errWrongToken = refuse(http.StatusForbidden, "permission denied: X-Vault-Token is not the token of this agent").
+			because(reasonToken)
 )
 
 // admit finds out who asks, and counts one use of the token. It compares hashes, so that the
 // time does not reveal the length of the permanent token.
-func (s *server) admit(r *http.Request) (caller, error) {
-	c := caller{presented: presentedToken(r)}
-	if namespace := split(r.Header.Get("X-Vault-Namespace")); len(namespace) > 0 {
-		c.namespace = strings.Join(namespace, "/") + "/"
+func (s *server) admit(q *request) error {
+	c, path := &q.caller, q.path()
+	if s.token != "" && c.presented == "" && slices.Contains(uncounted, path) {
+		c.anonymous = true
+		return nil
 	}
 	permanent := s.token != "" && subtle.ConstantTimeCompare([]byte(hashOf(s.token)), []byte(hashOf(c.presented))) == 1
 	made := !permanent && strings.HasPrefix(c.presented, tokenPrefix)
 	if s.token != "" && !permanent && !made {
-		return c, refuse(http.StatusForbidden, "permission denied: X-Vault-Token is not the token of this agent")
-	}
-	if s.token != "" && r.Header.Get("X-Vault-Request") == "" {
-		return c, refuse(http.StatusForbidden, "permission denied: the header X-Vault-Request is missing; with curl: -H 'X-Vault-Request: true'")
+		return errWrongToken
 	}
 	if !made {
-		return c, nil
+		return nil
 	}
-	path := pathOf(r)
-	err := s.identify(r, &c, path)
+	err := s.identify(q.http, c, path)
 	if err == errEnded && s.token == "" && isLogin(path) { // clients log in again with their old token still set
-		return caller{namespace: c.namespace}, nil
+		*c = caller{namespace: c.namespace}
+		return nil
 	}
-	return c, err
+	return err
 }
 
 func presentedToken(r *http.Request) string {
@@ -130,11 +132,6 @@ func (c caller) mayUse(mount string) error {
 		return refuse(http.StatusForbidden, "permission denied: the token is only for the namespace %s", c.Within)
 	}
 	return nil
-}
-
-// pathOf returns the path below /v1/, without needless slashes.
-func pathOf(r *http.Request) string {
-	return strings.Join(split(strings.TrimPrefix(r.URL.Path, "/v1/")), "/")
 }
 
 // isLogin reports whether a path is auth/METHOD/login, with or without a user's name.

@@ -1,54 +1,66 @@
 package vault
 
 import (
-	"encoding/json"
+	"bytes"
 	"errors"
 	"fmt"
 	"net/http"
+	"strconv"
 	"strings"
 )
 
 // answer is what a client gets.
 type answer struct {
-	status   int // 0 is 200
-	data     any
-	auth     any
-	warnings []string
-	body     any // if set, the whole body, without an envelope
+	status     int // 0 is 200
+	data       any
+	auth       any
+	warnings   []string
+	body       any // if set, the whole body, without an envelope
+	retryAfter int // in seconds
 }
 
-// envelope is the body of most answers. Clients expect all of its fields.
-type envelope struct {
-	RequestID     string   `json:"request_id"`
-	LeaseID       string   `json:"lease_id"`
-	Renewable     bool     `json:"renewable"`
-	LeaseDuration int      `json:"lease_duration"`
-	Data          any      `json:"data"`
-	WrapInfo      any      `json:"wrap_info"`
-	Warnings      []string `json:"warnings"`
-	Auth          any      `json:"auth"`
+// writeBody writes the body, which for most answers is an envelope. Clients expect all of its fields.
+func (a *answer) writeBody(w *jsonWriter) {
+	if a.body != nil {
+		w.value(a.body)
+		return
+	}
+	w.WriteString(`{"request_id":"","lease_id":"","renewable":false,"lease_duration":0,"data":`)
+	w.value(a.data)
+	if w.WriteString(`,"wrap_info":null,"warnings":`); a.warnings == nil {
+		w.value(nil)
+	} else {
+		w.value(a.warnings)
+	}
+	w.WriteString(`,"auth":`)
+	w.value(a.auth)
+	w.WriteByte('}')
 }
 
 func (a *answer) write(w http.ResponseWriter) {
-	status, body := a.status, a.body
+	status := a.status
 	if status == 0 || status == http.StatusNoContent && len(a.warnings) > 0 {
 		status = http.StatusOK
 	}
-	if body == nil {
-		body = envelope{Data: a.data, Warnings: a.warnings, Auth: a.auth}
-	}
 	w.Header().Set("Cache-Control", "no-store")
+	if a.retryAfter > 0 {
+		w.Header().Set("Retry-After", strconv.Itoa(a.retryAfter))
+	}
 	if status == http.StatusNoContent {
 		w.WriteHeader(status)
 		return
 	}
-	content, err := json.Marshal(body)
-	if err != nil {
-		status, content = http.StatusInternalServerError, []byte(`{"errors":["the answer cannot be written"]}`)
+	body := jsonWriter{Buffer: buffers.Get().(*bytes.Buffer)}
+	defer release(body.Buffer)
+	if a.writeBody(&body); body.err != nil {
+		refused(errors.New("the answer cannot be written")).write(w)
+		return
 	}
-	w.Header().Set("Content-Type", "application/json") // hvac reads errors only with exactly this type
+	body.WriteByte('\n')
+	w.Header().Set("Content-Length", strconv.Itoa(body.Len())) // otherwise a long answer is sent in chunks
+	w.Header().Set("Content-Type", "application/json")         // hvac reads errors only with exactly this type
 	w.WriteHeader(status)
-	w.Write(append(content, '\n')) // the client has gone if this fails
+	w.Write(body.Bytes()) // the client has gone if this fails
 }
 
 // refusal is an error with its HTTP status. Without a text it means that there is nothing to
@@ -59,6 +71,10 @@ type refusal struct {
 	// ofKey is set where the error applies to every item of a batch, missing where the key or
 	// the version does not exist, and unapproved where a rule demands approvals.
 	ofKey, missing, unapproved bool
+
+	ofCustodian   bool   // the custodian has refused, and not the handler
+	reason, field string // see Refusal; without a reason, it follows from the status
+	retryAfter    int    // in seconds
 }
 
 func (r *refusal) Error() string { return r.text }
@@ -87,8 +103,9 @@ func refusalOf(err error) *refusal {
 // withIgnored adds the warnings about ignored fields to an error in the request, which a misspelt field may
 // have caused. Clients show no warnings beside an error.
 func withIgnored(err error, warnings []string) error {
-	if r := refusalOf(err); len(warnings) > 0 && r.status == http.StatusBadRequest {
-		return invalid("%s (%s)", r.text, strings.Join(warnings, "; "))
+	if r := *refusalOf(err); len(warnings) > 0 && r.status == http.StatusBadRequest {
+		r.text += " (" + strings.Join(warnings, "; ") + ")"
+		return &r
 	}
 	return err
 }
@@ -99,5 +116,5 @@ func refused(err error) *answer {
 	if r.text != "" {
 		texts = append(texts, r.text)
 	}
-	return &answer{status: r.status, body: map[string]any{"errors": texts}}
+	return &answer{status: r.status, retryAfter: r.retryAfter, body: map[string]any{"errors": texts}}
 }

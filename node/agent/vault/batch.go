@@ -37,6 +37,10 @@ func (s *server) each(ctx context.Context, q *request, blank map[string]any, do 
 		return &answer{data: data}, err
 	}
 	items := valueOf[[]any](q.fields, "batch_input")
+	if s.host != nil && q.sharedBytes() > MaxBody/len(items) {
+		return nil, refuse(http.StatusRequestEntityTooLarge, "the fields beside batch_input count for each item, "+
+			"and so have more than %d bytes: send several requests", MaxBody)
+	}
 	results := make([]map[string]any, len(items))
 	var failures []*refusal
 	for i, o := range q.all(ctx, items, do) {
@@ -54,7 +58,20 @@ func (s *server) each(ctx context.Context, q *request, blank map[string]any, do 
 			return nil, err
 		}
 	}
-	return &answer{status: q.batchStatus(failures, len(items)), data: map[string]any{"batch_results": results}}, nil
+	found := &answer{status: q.batchStatus(failures, len(items)), data: map[string]any{"batch_results": results}}
+	for _, failed := range failures {
+		found.retryAfter = max(found.retryAfter, failed.retryAfter)
+	}
+	return found, nil
+}
+
+// sharedBytes returns the size of the texts beside batch_input. Each item may repeat them in its work and its result.
+func (q *request) sharedBytes() (n int) {
+	for _, raw := range q.fields.raw {
+		text, _ := scalar(raw)
+		n += len(text)
+	}
+	return n
 }
 
 // ofAll returns the error of a batch in which every item has failed, or nil if each has its own.

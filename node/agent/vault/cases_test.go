@@ -189,7 +189,7 @@ func TestRecordedAnswers(t *testing.T) {
 
 // The manual's list has a row for every difference in the cases, and no other.
 func TestDifferencesAreListed(t *testing.T) {
-	page, err := os.ReadFile("../../../docs/agent-vault.md")
+	page, err := os.ReadFile("../../../docs/integration/agent-vault.md")
 	if err != nil {
 		t.Fatal(err)
 	}

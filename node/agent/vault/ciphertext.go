@@ -2,23 +2,38 @@ package vault
 
 import (
 	"encoding/base64"
-	"fmt"
 	"regexp"
 	"strconv"
 )
 
 // The form of ciphertexts and signatures: docs/format.md, "Vault's ciphertexts and signatures".
 
-var sealedForm = regexp.MustCompile(`(?s)^vault:v([1-9][0-9]{0,9}):(.*)$`)
+var sealedPrefix = regexp.MustCompile(`^vault:v([1-9][0-9]{0,9}):`)
 
-// encode writes a ciphertext or signature with the version of the key that made it.
-func encode(version uint32, content []byte, encoding *base64.Encoding) string {
-	return fmt.Sprintf("vault:v%d:%s", version, encoding.EncodeToString(content))
+// encoded is bytes in an answer. They are turned into base64 when the answer is written.
+type encoded struct {
+	version  uint32 // 0 for a plaintext, which has no prefix
+	content  []byte
+	encoding *base64.Encoding
 }
+
+// encode returns a ciphertext or signature with the version of the key that made it.
+func encode(version uint32, content []byte, encoding *base64.Encoding) encoded {
+	return encoded{version, content, encoding}
+}
+
+func (e encoded) appendTo(text []byte) []byte {
+	if e.version > 0 {
+		text = append(strconv.AppendUint(append(text, "vault:v"...), uint64(e.version), 10), ':')
+	}
+	return e.encoding.AppendEncode(text, e.content)
+}
+
+func (e encoded) MarshalText() ([]byte, error) { return e.appendTo(nil), nil }
 
 // decode splits a text that encode, or a real Vault, has written.
 func decode(what, text string, encoding *base64.Encoding) (version uint32, content []byte, err error) {
-	parts := sealedForm.FindStringSubmatch(text)
+	parts := sealedPrefix.FindStringSubmatch(text[:min(len(text), len("vault:v4294967295:"))])
 	if parts == nil {
 		return 0, nil, invalid("invalid %s: no prefix: want vault:vN: and base64", what)
 	}
@@ -26,7 +41,7 @@ func decode(what, text string, encoding *base64.Encoding) (version uint32, conte
 	if err != nil {
 		return 0, nil, invalid("invalid %s: version %s is too new", what, parts[1])
 	}
-	if content, err = encoding.DecodeString(parts[2]); err != nil {
+	if content, err = encoding.DecodeString(text[len(parts[0]):]); err != nil {
 		return 0, nil, invalid("invalid %s: could not decode base64: %v", what, err)
 	}
 	return uint32(number), content, nil

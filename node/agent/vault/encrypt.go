@@ -11,46 +11,41 @@ import (
 )
 
 func encrypt(s *server, ctx context.Context, q *request) (*answer, error) {
-	seal := s.encrypter(ctx, q)
-	return s.each(ctx, q, nil, func(_ context.Context, item fields) (map[string]any, error) {
+	return s.each(ctx, q, nil, func(ctx context.Context, item fields) (map[string]any, error) {
 		if !item.has("plaintext") {
 			return nil, invalid("missing plaintext to encrypt")
 		}
-		return seal(item.data("plaintext"), item)
+		return s.encrypt(ctx, q, item.data("plaintext"), item)
 	})
 }
 
-// encrypter returns a function that encrypts with the key of a request, as the fields of an item say.
-func (s *server) encrypter(ctx context.Context, q *request) func(plaintext []byte, item fields) (map[string]any, error) {
-	check := s.minimumOf(ctx, q)
-	return func(plaintext []byte, item fields) (map[string]any, error) {
-		ref, version := q.key, uint32(item.number("key_version"))
-		if err := check(version); err != nil {
-			return nil, err
-		}
-		if version > 0 {
-			ref = agent.Ref(q.key, version)
-		}
-		made, err := s.custodian.Encrypt(ctx, ref, plaintext, item.data("associated_data"))
-		if err != nil {
-			return nil, s.explain(ctx, err, api.VerbEncrypt, q.key)
-		}
-		return map[string]any{"ciphertext": encode(made.Version, made.Ciphertext, base64.StdEncoding), "key_version": made.Version}, nil
+// encrypt encrypts with the key of a request, as the fields of an item say.
+func (s *server) encrypt(ctx context.Context, q *request, plaintext []byte, item fields) (map[string]any, error) {
+	ref, version := q.key, uint32(item.number("key_version"))
+	if err := q.checkMinimum(version); err != nil {
+		return nil, err
 	}
+	if version > 0 {
+		ref = agent.Ref(q.key, version)
+	}
+	made, err := s.custodian.Encrypt(ctx, ref, plaintext, item.data("associated_data"))
+	if err != nil {
+		return nil, s.explain(ctx, err, api.VerbEncrypt, q.key)
+	}
+	return map[string]any{"ciphertext": encode(made.Version, made.Ciphertext, base64.StdEncoding), "key_version": made.Version}, nil
 }
 
 func decrypt(s *server, ctx context.Context, q *request) (*answer, error) {
-	keyFor := s.keyFor(ctx, q.key)
 	return s.each(ctx, q, map[string]any{"plaintext": ""}, func(ctx context.Context, item fields) (map[string]any, error) {
-		plaintext, err := s.decrypt(ctx, q.key, keyFor, item)
+		plaintext, err := s.decrypt(ctx, q, item)
 		if err != nil {
 			return nil, err
 		}
-		return map[string]any{"plaintext": base64.StdEncoding.EncodeToString(plaintext)}, nil
+		return map[string]any{"plaintext": encoded{content: plaintext, encoding: base64.StdEncoding}}, nil
 	})
 }
 
-func (s *server) decrypt(ctx context.Context, key string, keyFor func(uint32) (api.Key, error), item fields) ([]byte, error) {
+func (s *server) decrypt(ctx context.Context, q *request, item fields) ([]byte, error) {
 	if item.text("ciphertext") == "" {
 		return nil, invalid("missing ciphertext to decrypt")
 	}
@@ -58,14 +53,14 @@ func (s *server) decrypt(ctx context.Context, key string, keyFor func(uint32) (a
 	if err != nil {
 		return nil, err
 	}
-	plaintext, err := s.custodian.Decrypt(ctx, agent.Ref(key, version), ciphertext, item.data("associated_data"))
+	plaintext, err := s.custodian.Decrypt(ctx, agent.Ref(q.key, version), ciphertext, item.data("associated_data"))
 	if errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
-		if found, unseen := keyFor(version); unseen == nil {
-			return nil, tooOld(s.explain(ctx, err, api.VerbDecrypt, key), found, version)
+		if found, unseen := q.keyFor(version); unseen == nil {
+			return nil, tooOld(s.explain(ctx, err, api.VerbDecrypt, q.key), found, version)
 		}
 	}
 	if err != nil {
-		return nil, s.explain(ctx, err, api.VerbDecrypt, key)
+		return nil, s.explain(ctx, err, api.VerbDecrypt, q.key)
 	}
 	return plaintext, nil
 }
@@ -74,13 +69,12 @@ func (s *server) decrypt(ctx context.Context, key string, keyFor func(uint32) (a
 // The plaintext passes through the agent, and the client needs the rights to encrypt and to
 // decrypt.
 func rewrap(s *server, ctx context.Context, q *request) (*answer, error) {
-	seal, keyFor := s.encrypter(ctx, q), s.keyFor(ctx, q.key)
 	return s.each(ctx, q, nil, func(ctx context.Context, item fields) (map[string]any, error) {
-		plaintext, err := s.decrypt(ctx, q.key, keyFor, item)
+		plaintext, err := s.decrypt(ctx, q, item)
 		if err != nil {
 			return nil, err
 		}
-		return seal(plaintext, item)
+		return s.encrypt(ctx, q, plaintext, item)
 	})
 }
 
@@ -91,11 +85,11 @@ func dataKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	}
 	made := make([]byte, bits/8)
 	rand.Read(made)
-	data, err := s.encrypter(ctx, q)(made, q.fields)
+	data, err := s.encrypt(ctx, q, made, q.fields)
 	if err != nil {
 		return nil, err
 	}
-	if q.part["{kind}"] == "plaintext" {
+	if q.part("{kind}") == "plaintext" {
 		data["plaintext"] = base64.StdEncoding.EncodeToString(made)
 	}
 	return &answer{data: data}, nil

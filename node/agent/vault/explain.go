@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"math"
 	"net/http"
 	"slices"
 	"strings"
@@ -14,13 +15,23 @@ import (
 // explain turns an error of the custodian into Vault's words and status codes. right is the
 // right to the key that the request needed. Clients try again only after 5xx.
 func (s *server) explain(ctx context.Context, err error, right api.Verb, key string) error {
+	r := *translate(err)
+	if said := (*api.Error)(nil); r.status == http.StatusForbidden && !r.unapproved && errors.As(err, &said) {
+		r = *refusalOf(s.denied(ctx, said, right, key))
+	}
+	r.ofCustodian = true
+	return &r
+}
+
+// translate gives an error of a custodian or a host its status.
+func translate(err error) *refusal {
 	var said *api.Error
 	if !errors.As(err, &said) {
 		return refuse(http.StatusServiceUnavailable, "the custodians do not answer: %s", api.Plain(err.Error()))
 	}
 	switch said.Code {
 	case api.CodeNotAllowed, api.CodeForbidden, api.CodeUnauthenticated:
-		return s.denied(ctx, said, right, key)
+		return refuse(http.StatusForbidden, "permission denied: %s", text(said))
 	case api.CodeUnapproved:
 		r := refuse(http.StatusForbidden, "permission denied: %s", text(said))
 		r.unapproved = true
@@ -30,7 +41,8 @@ func (s *server) explain(ctx context.Context, err error, right api.Verb, key str
 		r.missing = true
 		return r
 	case api.CodeDecryption:
-		return invalid("cipher: message authentication failed: the ciphertext was changed, or belongs to another key or associated_data")
+		return refuse(http.StatusBadRequest,
+			"cipher: message authentication failed: the ciphertext was changed, or belongs to another key or associated_data")
 	case api.CodeTooLarge:
 		return refuse(http.StatusRequestEntityTooLarge, "%s; datakey makes such a key", text(said))
 	case api.CodeSealed:
@@ -38,11 +50,13 @@ func (s *server) explain(ctx context.Context, err error, right api.Verb, key str
 	case api.CodeNoQuorum, api.CodeStale, api.CodeUnavailable, api.CodeNoDKEK:
 		return refuse(http.StatusServiceUnavailable, "%s", text(said))
 	case api.CodeLimited:
-		return refuse(http.StatusTooManyRequests, "%s", text(said))
+		r := refuse(http.StatusTooManyRequests, "%s", text(said))
+		r.retryAfter = max(1, int(math.Ceil(said.RetryAfterSeconds)))
+		return r
 	case api.CodeTimeout:
 		return refuse(http.StatusGatewayTimeout, "%s", text(said))
 	case api.CodeBadRequest, api.CodeWrongState, api.CodeUnsupported, api.CodeTooMany, api.CodeConflict, api.CodeExists, api.CodeExpired, api.CodeUnknownKind:
-		return invalid("%s", text(said))
+		return refuse(http.StatusBadRequest, "%s", text(said))
 	}
 	return refuse(http.StatusInternalServerError, "%s", text(said))
 }
@@ -65,7 +79,7 @@ func text(said *api.Error) string {
 // denied explains a refused request. Either the key is not made for that use, or the client
 // lacks the right.
 func (s *server) denied(ctx context.Context, said *api.Error, right api.Verb, name string) error {
-	if key, err := s.custodian.Key(ctx, name); err == nil && slices.Contains(keyRights, right) {
+	if key, err := s.show(ctx, name); err == nil && slices.Contains(keyRights, right) {
 		if !slices.Contains(key.Usage, right) {
 			return ofKey("key type %s does not support this: key %s is for %s, not for %s", typeOf(key), name, joined(key.Usage), right)
 		}
@@ -73,14 +87,23 @@ func (s *server) denied(ctx context.Context, said *api.Error, right api.Verb, na
 			return refuse(http.StatusForbidden, "permission denied: %s", text(said))
 		}
 	}
+	if said.Code == api.CodeNotAllowed && strings.HasPrefix(said.Message, "key ") { // by its usage or named clients
+		return translate(said)
+	}
 	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)
-	also := ""
+	who, client, also := "The agent's client", "NAME", ""
+	if s.host != nil {
+		who, client = "The client", s.identity.Client
+	}
+	if right == api.VerbList && s.right != "" {
+		right = s.right
+	}
 	if right == api.VerbList {
 		also = ` To create a key it needs "create" too, to sign "sign", and to change or delete a key "manage".`
 	}
-	return refuse(http.StatusForbidden, "permission denied: %s. The agent's client needs the right %q for %s.%s "+
-		"An operator gives rights by nodectl client set NAME --add-verbs %s, or --add-prefix %s if it lacks the key",
-		said.Message, right, name, also, right, prefix)
+	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the right %q for %s.%s "+
+		"An operator gives rights by nodectl client set %s --add-verbs %s, or --add-prefix %s if it lacks the key",
+		said.Message, who, right, name, also, client, right, prefix)
 }
 
 // keyRights are the rights to which a key can be restricted.

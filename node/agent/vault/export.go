@@ -16,7 +16,7 @@ import (
 
 // export returns the public keys or the chains of all enabled versions, or of the one in the path.
 func export(s *server, ctx context.Context, q *request) (*answer, error) {
-	what := q.part["{type}"]
+	what := q.part("{type}")
 	key, err := s.key(ctx, q.key)
 	if isMissing(err) {
 		return nil, errNothing
@@ -25,7 +25,7 @@ func export(s *server, ctx context.Context, q *request) (*answer, error) {
 		return nil, err
 	}
 	versions := key.Versions
-	if text := q.part["{version}"]; text != "" {
+	if text := q.part("{version}"); text != "" {
 		number, _ := strconv.Atoi(strings.TrimPrefix(text, "v"))
 		if number == 0 && text != "latest" {
 			return nil, invalid("invalid version in the path: the first is 1")
@@ -59,7 +59,7 @@ func export(s *server, ctx context.Context, q *request) (*answer, error) {
 }
 
 func refuseExport(_ *server, _ context.Context, q *request) (*answer, error) {
-	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported", q.part["{export}"], stays)
+	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported", q.part("{export}"), stays)
 }
 
 // publicText returns the public key of a version as pem, der or raw. Without a format it is raw

@@ -3,6 +3,7 @@ package vault
 import (
 	"fmt"
 	"maps"
+	"net/http"
 	"reflect"
 	"slices"
 	"time"
@@ -64,7 +65,7 @@ func (t table) with(more table) table {
 // with the value null is missing.
 func (t table) decode(raw map[string]any) (found fields, unknown []string, err error) {
 	found = fields{table: t, raw: raw, given: map[string]any{}}
-	for _, name := range slices.Sorted(maps.Keys(raw)) {
+	for _, name := range sortedNames(make([]string, 0, 8), raw) {
 		row, known := t[name]
 		if raw[name] == nil {
 			continue
@@ -75,16 +76,21 @@ func (t table) decode(raw map[string]any) (found fields, unknown []string, err e
 		}
 		value, err := row.kind(raw[name])
 		if err != nil {
-			return found, nil, invalid("%s: %v", name, err)
+			return found, nil, wrongField(name, ": "+err.Error())
 		}
 		if row.why != "" && !isZero(value) && !slices.ContainsFunc(row.harmless, func(h any) bool { return reflect.DeepEqual(h, value) }) {
-			return found, nil, invalid("%s is not supported: %s", name, row.why)
+			return found, nil, wrongField(name, " is not supported: "+row.why)
 		}
 		if value != nil {
 			found.given[name] = value
 		}
 	}
 	return found, unknown, nil
+}
+
+// wrongField refuses a field of a table. Its text is the name and the problem.
+func wrongField(name, problem string) error {
+	return &refusal{status: http.StatusBadRequest, text: name + problem, reason: reasonField, field: name}
 }
 
 func isZero(value any) bool {

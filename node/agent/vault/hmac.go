@@ -13,13 +13,13 @@ import (
 func isHMAC(key api.Key) bool { return keytype.Named(key.Type).Family == keytype.HMAC }
 
 func makeHMAC(s *server, ctx context.Context, q *request) (*answer, error) {
-	hashName, keyFor := q.hashName("algorithm"), s.keyFor(ctx, q.key)
-	if _, err := keyFor(uint32(q.fields.number("key_version"))); err != nil {
+	hashName := q.hashName("algorithm")
+	if _, err := q.keyFor(uint32(q.fields.number("key_version"))); err != nil {
 		return nil, err
 	}
 	return s.each(ctx, q, nil, func(ctx context.Context, item fields) (map[string]any, error) {
 		number := uint32(item.number("key_version"))
-		key, err := keyFor(number)
+		key, err := q.keyFor(number)
 		if err == nil {
 			err = checkMinimum(key, number)
 		}

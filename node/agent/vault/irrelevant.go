@@ -24,9 +24,11 @@ type condition func(occurrence) bool
 
 func anywhere(occurrence) bool { return true }
 
+func isText(o occurrence) bool { _, ok := o.raw[o.name].(string); return ok }
+
 func besideBatch(o occurrence) bool { return !o.inItem && o.raw["batch_input"] != nil }
 
-func bytesInPath(o occurrence) bool { return o.request.part["{bytes}"] != "" }
+func bytesInPath(o occurrence) bool { return o.request.part("{bytes}") != "" }
 
 // forOwner holds for the permanent token and the socket.
 func forOwner(o occurrence) bool { return o.request.caller.isOwner() }
@@ -34,7 +36,7 @@ func forOwner(o occurrence) bool { return o.request.caller.isOwner() }
 // forKeys holds for keys of these families. It does not hold if the client may not look the key up.
 func forKeys(families ...string) condition {
 	return func(o occurrence) bool {
-		key, err := o.request.lookUp()
+		key, err := o.request.keyFor(0)
 		return err == nil && slices.Contains(families, keytype.Named(key.Type).Family)
 	}
 }
@@ -50,7 +52,7 @@ func hashIsSettled(o occurrence) bool {
 		return o.raw[o.name] == "" || o.raw[o.name] == o.request.hashName("hash_algorithm", "algorithm") || forKeys(keytype.Ed25519, keytype.MLDSA)(o)
 	}
 	preferred, _ := scalar(o.raw["hash_algorithm"])
-	return o.request.part["{hash}"] != "" || preferred != ""
+	return o.request.part("{hash}") != "" || preferred != ""
 }
 
 // withoutPadding holds for keys whose signatures have no padding and no salt.

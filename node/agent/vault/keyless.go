@@ -16,7 +16,7 @@ import (
 
 func randomBytes(s *server, ctx context.Context, q *request) (*answer, error) {
 	n := q.fields.number("bytes")
-	if inPath, err := strconv.Atoi(q.part["{bytes}"]); err == nil {
+	if inPath, err := strconv.Atoi(q.part("{bytes}")); err == nil {
 		if q.fields.has("bytes") && n != inPath {
 			q.warn("Endpoint ignored bytes, because the path names %d", inPath)
 		}
@@ -67,7 +67,7 @@ const minCache = 10
 // configureCache accepts any size, because the agent holds no secret key that a size could limit.
 func configureCache(_ *server, _ context.Context, q *request) (*answer, error) {
 	if size := q.fields.number("size"); size >= minCache {
-		q.warn("size has no effect and stays 0: the keys are in the devices, and not in a cache of the agent")
+		q.warn("size has no effect and stays 0: the keys are in the devices, and not in a cache")
 	} else if size != 0 {
 		return nil, invalid("size: want 0, or at least %d", minCache)
 	}

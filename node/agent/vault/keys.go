@@ -38,9 +38,9 @@ func typeOf(key api.Key) string {
 // key looks a key up. A deleted key counts as missing, as in Vault, though an operator can
 // still restore it.
 func (s *server) key(ctx context.Context, name string) (api.Key, error) {
-	key, err := s.custodian.Key(ctx, name)
+	key, err := s.show(ctx, name)
 	if err == nil && deleted(key) {
-		if err = unusable.Confirm(ctx, s.custodian.Key, name); err == nil {
+		if err = unusable.Confirm(ctx, s.show, name); err == nil {
 			err = &api.Error{
 				Code: api.CodeNotFound, Message: "key " + name + " is deleted", Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
 			}
@@ -169,7 +169,7 @@ func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
 		return nil, err
 	}
 	key, err := s.key(ctx, q.key)
-	if isMissing(err) {
+	if isMissing(err) || s.host != nil && isDenied(err) { // at a node, the right to create is enough
 		spec := api.KeyCreateRequest{Name: q.key, Type: ours, RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second)}
 		if key, err = s.custodian.CreateKey(ctx, spec); err == nil {
 			return s.describe(ctx, q, key), nil

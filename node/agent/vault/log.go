@@ -1,11 +1,37 @@
 package vault
 
 import (
+	"cmp"
 	"log/slog"
 	"net/http"
 	"sync"
 	"time"
 )
+
+// Refusal describes a refused request for a log or a metric. It has no text from the request, so there are only so
+// many different ones.
+type Refusal struct {
+	Status int    // of HTTP
+	Reason string // token, login, right, path, method, size, field, request or failure
+	Field  string // the name of the field or header, with the reason field
+	Client string // [Identity.Client], if a [Host] has accepted the token
+}
+
+const reasonToken, reasonLogin, reasonField = "token", "login", "field"
+
+// reasons has the reason of a refusal that names none.
+var reasons = map[int]string{
+	http.StatusBadRequest: "request", http.StatusForbidden: "right", http.StatusNotFound: "path",
+	http.StatusMethodNotAllowed: "method", http.StatusRequestEntityTooLarge: "size",
+}
+
+func (r *refusal) because(reason string) *refusal { r.reason = reason; return r }
+
+// report describes a refusal, and says whether it is the handler's own. An empty list or a missing key is none.
+func (r *refusal) report(client string) (what Refusal, own bool) {
+	what = Refusal{r.status, cmp.Or(r.reason, reasons[r.status], "failure"), r.field, client}
+	return what, !r.ofCustodian && r != errNothing
+}
 
 // logPause is the least time between two lines, since clients repeat a request that got status 500.
 const logPause = 10 * time.Second

@@ -50,7 +50,7 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 		}
 		marker, ok := s.custodian.(agent.Marker)
 		if !ok {
-			return key, refuseLowering("this agent's custodian has no marks")
+			return key, refuseLowering("the custodian has no marks")
 		}
 		var err error
 		if key, err = marker.EnableMarked(ctx, agent.Ref(name, v.Number), minimumMark); err != nil {

@@ -60,7 +60,7 @@ func (m mount) kept(path string) string {
 
 // mountPath returns the path that a request below sys/mounts is about.
 func (q *request) mountPath() (string, error) {
-	path := q.caller.namespace + q.part["{any}"]
+	path := q.caller.namespace + q.part("{any}")
 	if first, _, _ := strings.Cut(path, "/"); first == "sys" || first == "auth" {
 		return "", invalid("path %s/ is reserved: choose another", first)
 	}
@@ -162,9 +162,17 @@ func disableMount(s *server, ctx context.Context, q *request) (*answer, error) {
 	return &answer{status: http.StatusNoContent, warnings: warnings}, err
 }
 
+// knownMounts returns the paths that are mounts even without a key.
+func (s *server) knownMounts() (mounts, error) {
+	if s.host != nil {
+		return s.identity.mounts(), nil
+	}
+	return s.mounts.read()
+}
+
 // findMount returns the mount at a path. A path that has keys is one even if nobody mounted it.
 func (s *server) findMount(ctx context.Context, path string) (m mount, found bool, err error) {
-	all, err := s.mounts.read()
+	all, err := s.knownMounts()
 	if m, known := all[path]; known || err != nil {
 		return m, known && !m.Unmounted, err
 	}
@@ -180,7 +188,7 @@ func (s *server) requestedMount(ctx context.Context, q *request) (path string, m
 		return path, m, err
 	}
 	m, found, err := s.findMount(ctx, path)
-	if err == nil && !found {
+	if err == nil && !found && !s.identity.reaches(path) {
 		err = noMount(path)
 	}
 	return path, m, err

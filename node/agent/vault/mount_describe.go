@@ -64,7 +64,7 @@ func readTuning(s *server, ctx context.Context, q *request) (*answer, error) {
 // visibleMounts describes the mounts in the request's namespace: those that the agent
 // remembers, and the other paths that have keys.
 func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any, error) {
-	known, err := s.mounts.read()
+	known, err := s.knownMounts()
 	if err != nil {
 		return nil, err
 	}
@@ -113,7 +113,7 @@ const maxDepth = 8
 
 // mountOfPath finds the longest mount with which a path begins.
 func mountOfPath(s *server, ctx context.Context, q *request) (*answer, error) {
-	segments := split(q.part["{any}"])
+	segments := split(q.part("{any}"))
 	for n := min(len(segments), maxDepth); n > 0; n-- {
 		at := strings.Join(segments[:n], "/")
 		if q.caller.mayUse(q.caller.namespace+at) != nil {
@@ -129,5 +129,5 @@ func mountOfPath(s *server, ctx context.Context, q *request) (*answer, error) {
 			return &answer{data: data}, nil
 		}
 	}
-	return nil, refuse(http.StatusForbidden, "preflight capability check returned 403: no mount has the path %.140q", q.part["{any}"])
+	return nil, refuse(http.StatusForbidden, "preflight capability check returned 403: no mount has the path %.140q", q.part("{any}"))
 }

@@ -22,7 +22,7 @@ type mountSettings struct {
 }
 
 const (
-	noPlugins  = "the agent has no plugins"
+	noPlugins  = "there are no plugins"
 	noAuditLog = "the audit log never has the content of a request"
 	noHeaders  = "Transit reads and writes no headers of its own"
 	onlyOfAuth = "it is a setting of auth methods"
@@ -46,8 +46,8 @@ var tuneFields = table{
 	"allowed_managed_keys":         refusing(asList, onlyDevices),
 	"token_type":                   refusing(asText, onlyOfAuth),
 	"user_lockout_config":          refusing(asObject, onlyOfAuth),
-	"delegated_auth_accessors":     refusing(asList, "the agent has no auth methods"),
-	"identity_token_key":           refusing(asText, "the agent has no identity tokens"),
+	"delegated_auth_accessors":     refusing(asList, "mounts do not log in"),
+	"identity_token_key":           refusing(asText, "there are no identity tokens"),
 }
 
 var mountFields = table{
@@ -86,7 +86,7 @@ func (q *request) newMountSettings() (mountSettings, error) {
 		engine = cmp.Or(f.text("plugin_name"), config.text("plugin_name"))
 	}
 	if engine != "transit" {
-		return m, invalid("type %.40q is not supported: the agent has only the secrets engine transit", engine)
+		return m, invalid("type %.40q is not supported: the only secrets engine is transit", engine)
 	}
 	if name := f.text("plugin_name"); name != "" && name != engine {
 		return m, invalid("plugin_name is not supported: %s", noPlugins)

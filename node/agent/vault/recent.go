@@ -1,7 +1,6 @@
 package vault
 
 import (
-	"context"
 	"sync"
 	"time"
 
@@ -18,7 +17,7 @@ const (
 )
 
 // recent remembers keys for a short time, so that a program that makes many signatures does
-// not look up the key for each of them.
+// not look up the key for each of them. It is nil at a node, and then remembers nothing.
 type recent struct {
 	mu   sync.Mutex
 	keys map[string]seen
@@ -30,41 +29,65 @@ type seen struct {
 }
 
 func (r *recent) forget(name string) {
+	if r == nil {
+		return
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.keys, name)
 }
 
-// keyFor returns a function that gives the key of a request, for the use of a version. It looks
-// the key up at most once, and not at all for the newest version of a key that it remembers. So
-// min_encryption_version holds at once for all older ones.
-func (s *server) keyFor(ctx context.Context, name string) func(version uint32) (api.Key, error) {
-	s.recent.mu.Lock()
-	known, ok := s.recent.keys[name]
-	s.recent.mu.Unlock()
-	ok = ok && time.Since(known.at) < recentTime
-	look := sync.OnceValues(func() (api.Key, error) { return s.remember(ctx, name) })
-	return func(version uint32) (api.Key, error) {
-		if v, usable := agent.Version(known.key, version); ok && usable && v.Number == known.key.Newest {
-			return known.key, nil
-		}
-		return look()
+func (r *recent) get(name string) (api.Key, bool) {
+	if r == nil {
+		return api.Key{}, false
 	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	known, ok := r.keys[name]
+	return known.key, ok && time.Since(known.at) < recentTime
 }
 
-// remember looks a key up, and remembers it.
-func (s *server) remember(ctx context.Context, name string) (api.Key, error) {
-	now := time.Now()
-	key, err := s.key(ctx, name)
-	if err != nil {
-		s.recent.forget(name)
-		return key, err
+func (r *recent) put(name string, known seen) {
+	if r == nil {
+		return
 	}
-	s.recent.mu.Lock()
-	defer s.recent.mu.Unlock()
-	if s.recent.keys == nil || len(s.recent.keys) >= maxRecent {
-		s.recent.keys = map[string]seen{}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.keys == nil || len(r.keys) >= maxRecent {
+		r.keys = map[string]seen{}
 	}
-	s.recent.keys[name] = seen{key, now}
-	return key, nil
+	r.keys[name] = known
+}
+
+// lookedUp is what one request knows of its key.
+type lookedUp struct {
+	mu                sync.Mutex
+	key               api.Key
+	err               error
+	remembered, fresh bool // key is from recent, or from the custodian
+}
+
+// keyFor returns the key of a request, for the use of a version. It looks the key up at most once, and not at all for
+// the newest version of a key that the server remembers. So min_encryption_version holds at once for all older ones.
+func (q *request) keyFor(version uint32) (api.Key, error) {
+	s, l := q.server, &q.lookedUp
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !l.remembered && !l.fresh {
+		l.key, l.remembered = s.recent.get(q.key)
+	}
+	if v, usable := agent.Version(l.key, version); l.remembered && usable && v.Number == l.key.Newest {
+		return l.key, nil
+	}
+	if !l.fresh {
+		now := time.Now()
+		key, err := s.key(q.http.Context(), q.key)
+		if l.fresh, l.err = true, err; err != nil {
+			s.recent.forget(q.key)
+		} else {
+			l.key = key
+			s.recent.put(q.key, seen{key, now})
+		}
+	}
+	return l.key, l.err
 }

@@ -12,40 +12,42 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/keytype"
-	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
+	"github.com/keycustodian/keycustodian/node/agent"
 )
 
-// The agent of each release and this one get the same requests: every path with every key type and every field.
-// Both use one cluster, so most results can be compared by their values.
-func TestReleasedAgentAnswersAlike(t *testing.T) {
-	t.Parallel()
-	agenttest.Each(t, releasetest.Transit, func(t *testing.T, released *agenttest.Released, tally agenttest.Tally) {
-		ours := httptest.NewServer(New(Config{Custodian: released.Custodian}))
-		defer ours.Close()
-		socket := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(released.Sockets, "vault"))
-		}}
-		defer socket.CloseIdleConnections()
-		c := &comparison{
-			Released: released, tally: tally,
-			old: comparedAgent{t, "old", &http.Client{Transport: socket}, "http://localhost"}, new: comparedAgent{t, "new", ours.Client(), ours.URL},
-		}
-		for _, keyType := range agenttest.KeyTypes() {
-			c.pathsOfKey(keyType)
-		}
-		c.pathsWithoutKey()
-		c.mountsNamedLikeOperations()
-		c.headersAndQueries()
-		t.Logf("compared %d calls", c.calls)
-	})
+// Released is the agent of a release, for TestReleasedAgentAnswersAlike. The comparison needs this package's tables.
+// The test itself starts a cluster, whose nodes import this package, so it is in package vault_test.
+type Released struct {
+	Custodian agent.Custodian
+	Sockets   string
+	Create    func(name string, of keytype.Type)
+	Differs   func(topic, change, example string)
+}
+
+func (released Released) Compare(t *testing.T, keyTypes []keytype.Type) {
+	ours := httptest.NewServer(New(Config{Custodian: released.Custodian}))
+	defer ours.Close()
+	socket := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(released.Sockets, "vault"))
+	}}
+	defer socket.CloseIdleConnections()
+	c := &comparison{
+		Released: released,
+		old:      comparedAgent{t, "old", &http.Client{Transport: socket}, "http://localhost"}, new: comparedAgent{t, "new", ours.Client(), ours.URL},
+	}
+	for _, keyType := range keyTypes {
+		c.pathsOfKey(keyType)
+	}
+	c.pathsWithoutKey()
+	c.mountsNamedLikeOperations()
+	c.headersAndQueries()
+	t.Logf("compared %d calls", c.calls)
 }
 
 type comparison struct {
-	*agenttest.Released
+	Released
 	old, new comparedAgent
-	tally    agenttest.Tally
 	calls    int
 }
 
@@ -135,7 +137,7 @@ func (c *comparison) headersAndQueries() {
 
 // topicOf names an endpoint by its first two fixed segments, so that the forms of one operation are one topic.
 func topicOf(e endpoint) string {
-	fixed := slices.DeleteFunc(split(e.path), func(segment string) bool { return variables[segment] != nil })
+	fixed := slices.DeleteFunc(split(e.path), func(segment string) bool { return segment[0] == '{' })
 	return "path " + strings.Join(fixed[:min(len(fixed), 2)], "/")
 }
 
@@ -168,7 +170,7 @@ func (c *comparison) compare(topic string, request call, known string) (before r
 	c.calls++
 	before, after := c.ask(c.old, request), c.ask(c.new, request)
 	if change = before.changeTo(after); change != "" && change != known {
-		c.tally.Add(topic, change, fmt.Sprintf("%v\n\tbefore: %.400s\n\tnow:    %.400s", request, fmt.Sprint(before), fmt.Sprint(after)))
+		c.Differs(topic, change, fmt.Sprintf("%v\n\tbefore: %.400s\n\tnow:    %.400s", request, fmt.Sprint(before), fmt.Sprint(after)))
 	}
 	return before, change
 }

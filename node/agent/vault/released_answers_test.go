@@ -13,8 +13,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-
-	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 )
 
 // comparedAgent is one of the two agents.
@@ -23,6 +21,12 @@ type comparedAgent struct {
 	name   string
 	client *http.Client
 	url    string
+}
+
+func (a comparedAgent) must(err error) {
+	if a.t.Helper(); err != nil {
+		a.t.Fatal(err)
+	}
 }
 
 // reply is a status and a body.
@@ -35,19 +39,19 @@ type reply struct {
 func (a comparedAgent) send(c call, replacements ...string) (r reply) {
 	own := strings.NewReplacer(replacements...)
 	body, err := json.Marshal(c.body)
-	agenttest.Must(a.t, err)
+	a.must(err)
 	request, err := http.NewRequestWithContext(a.t.Context(), c.method, a.url+"/v1/"+own.Replace(c.path), strings.NewReader(own.Replace(string(body))))
-	agenttest.Must(a.t, err)
+	a.must(err)
 	for name, value := range c.header {
 		request.Header.Set(name, own.Replace(value))
 	}
 	response, err := a.client.Do(request)
-	agenttest.Must(a.t, err)
+	a.must(err)
 	defer response.Body.Close()
 	body, err = io.ReadAll(response.Body)
-	agenttest.Must(a.t, err)
+	a.must(err)
 	if r.status = response.StatusCode; len(body) > 0 {
-		agenttest.Must(a.t, json.Unmarshal(body, &r.body))
+		a.must(json.Unmarshal(body, &r.body))
 	}
 	return r
 }

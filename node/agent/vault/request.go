@@ -2,10 +2,8 @@ package vault
 
 import (
 	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"mime"
 	"net/http"
@@ -13,23 +11,39 @@ import (
 	"slices"
 	"strings"
 	"sync"
-
-	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // request is a request with its path split into parts, and its fields decoded.
 type request struct {
-	mount  string            // the beginning of key names, without its last slash
-	key    string            // the key's whole name, with the mount; empty where the path has none
-	part   map[string]string // the path's variable segments, by their names in the tables of endpoints
-	fields fields
-	path   string // below /v1/
-	caller caller
-	lookUp func() (api.Key, error) // returns the key, and asks the custodian at most once
+	http     *http.Request
+	server   *server
+	method   string   // see methodOf
+	segments []string // of the path below /v1/
+	pattern  string   // the path of the endpoint
+	matched  []string // the segments that fit pattern
+	mount    string   // the beginning of key names, without its last slash
+	key      string   // the key's whole name, with the mount; empty where the path has none
+	fields   fields
+	caller   caller
+	lookedUp lookedUp
 
 	mu       sync.Mutex // the items of a batch warn at the same time
 	warnings []string
 }
+
+func newRequest(r *http.Request) *request {
+	q := &request{http: r, method: methodOf(r), caller: caller{presented: presentedToken(r)}}
+	if path, ok := strings.CutPrefix(r.URL.Path, "/v1/"); ok {
+		q.segments = split(path)
+	}
+	if namespace := split(r.Header.Get("X-Vault-Namespace")); len(namespace) > 0 {
+		q.caller.namespace = strings.Join(namespace, "/") + "/"
+	}
+	return q
+}
+
+// path returns the path below /v1/, without needless slashes.
+func (q *request) path() string { return strings.Join(q.segments, "/") }
 
 // warn adds a warning to the answer, once.
 func (q *request) warn(format string, args ...any) {
@@ -46,9 +60,9 @@ var headers = table{
 	"X-Vault-Request":   reading(asText),
 	"X-Vault-Namespace": reading(asText),
 
-	"X-Vault-Wrap-Ttl":         refusing(asDuration, "the agent has no response wrapping (X-Vault-Wrap-TTL), so the answer would not be wrapped"),
-	"X-Vault-Mfa":              refusing(asText, "the agent checks no second factor; give the key a rule that demands approvals"),
-	"X-Vault-Inline-Auth-Path": refusing(asText, "the request would have the rights of the agent, and not those of that login"),
+	"X-Vault-Wrap-Ttl":         refusing(asDuration, "there is no response wrapping (X-Vault-Wrap-TTL), so the answer would not be wrapped"),
+	"X-Vault-Mfa":              refusing(asText, "no second factor is checked; give the key a rule that demands approvals"),
+	"X-Vault-Inline-Auth-Path": refusing(asText, "the request would have the rights of its token or socket, and not those of that login"),
 
 	"X-Vault-Wrap-Format":           needless(asText), // nothing is wrapped
 	"X-Vault-Policy-Override":       needless(asText), // there are no policies that may be overridden
@@ -64,25 +78,24 @@ func (q *request) read(w http.ResponseWriter, r *http.Request, t table) error {
 	if err := q.readHeaders(r.Header); err != nil {
 		return err
 	}
-	body, err := readBody(w, r)
+	body, err := q.readBody(w, r)
 	if err != nil {
 		return err
 	}
-	query, _ := readForm(r.URL.RawQuery) // a malformed parameter is refused by its name, if it is needed
-	if _, _, err := q.decode(ofQuery, query, false); err != nil {
+	query, err := q.readQuery(r.URL.RawQuery)
+	if err != nil {
 		return err
 	}
-	maps.DeleteFunc(query, func(name string, _ any) bool { return ofQuery[name].kind != nil })
 	own, stray, where := query, body, "query"
-	if methodOf(r) == writes {
+	if q.method == writes {
 		own, stray, where = body, query, "body"
 	}
-	options := maps.Clone(stray)
-	maps.DeleteFunc(options, func(name string, _ any) bool { return t[name].why == "" })
-	if _, _, err := q.decode(t, options, false); err != nil {
-		return err
-	}
 	if len(stray) > 0 {
+		options := maps.Clone(stray)
+		maps.DeleteFunc(options, func(name string, _ any) bool { return t[name].why == "" })
+		if _, _, err := q.decode(t, options, false); err != nil {
+			return err
+		}
 		q.warn("Endpoint ignored these parameters, because it reads only those in the %s: %.80s", where, slices.Sorted(maps.Keys(stray)))
 	}
 	var unknown []string
@@ -97,14 +110,29 @@ func (q *request) read(w http.ResponseWriter, r *http.Request, t table) error {
 var ofQuery = table{
 	"list": reading(asFlag).lenient(anywhere),
 	"scan": refusing(asFlag, "the keys of a mount are not nested; use list"),
-	"help": refusing(asText, "the agent has no help for paths; see docs/agent-vault.md"),
+	"help": refusing(asText, "there is no help for paths; see docs/integration/agent-vault.md"),
+}
+
+// readQuery checks the parameters that ofQuery has, and returns the others.
+func (q *request) readQuery(text string) (map[string]any, error) {
+	if text == "" {
+		return nil, nil
+	}
+	query, _ := readForm(text) // a malformed parameter is refused by its name, if it is needed
+	_, _, err := q.decode(ofQuery, query, false)
+	maps.DeleteFunc(query, func(name string, _ any) bool { return ofQuery[name].kind != nil })
+	return query, err
 }
 
 func (q *request) readHeaders(all http.Header) error {
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		if !strings.HasPrefix(name, "X-Vault-") {
-			continue
+	var names []string // those that are unknown, or may be refused
+	for name := range all {
+		if row, known := headers[name]; strings.HasPrefix(name, "X-Vault-") && (!known || row.why != "") {
+			names = append(names, name)
 		}
+	}
+	slices.Sort(names)
+	for _, name := range names {
 		for _, value := range all[name] {
 			_, unknown, err := headers.decode(map[string]any{name: value})
 			if err != nil {
@@ -120,29 +148,48 @@ func (q *request) readHeaders(all http.Header) error {
 
 // readBody reads a body as JSON, whatever its Content-Type. Only one that has the type of a form
 // and does not begin like JSON is a form. An empty body has no fields.
-func readBody(w http.ResponseWriter, r *http.Request) (map[string]any, error) {
-	content, err := io.ReadAll(http.MaxBytesReader(w, r.Body, MaxBody))
-	var long *http.MaxBytesError
-	if errors.As(err, &long) {
-		return nil, refuse(http.StatusRequestEntityTooLarge, "the request is longer than %d bytes: make a key with datakey, and encrypt with that", MaxBody)
+func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]any, error) {
+	limit, advice := int64(MaxBody), "make a key with datakey, and encrypt with that"
+	if q.caller.anonymous {
+		limit, advice = MaxOpenBody, "that is the limit without a token"
+	}
+	body := buffers.Get().(*bytes.Buffer)
+	defer release(body)
+	_, err := body.ReadFrom(http.MaxBytesReader(w, r.Body, limit))
+	if _, long := errors.AsType[*http.MaxBytesError](err); long {
+		return nil, refuse(http.StatusRequestEntityTooLarge, "the request is longer than %d bytes: %s", limit, advice)
 	}
 	if err != nil {
 		return nil, invalid("the request's body ended early")
 	}
-	if content = bytes.TrimSpace(content); len(content) == 0 {
+	content := bytes.TrimSpace(body.Bytes())
+	if len(content) == 0 {
 		return nil, nil
 	}
-	media, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
-	if media == "application/x-www-form-urlencoded" && content[0] != '{' && content[0] != '[' && bytes.ContainsRune(content, '=') {
-		return readForm(string(content))
+	if q.server.host != nil && len(content) > maxValues && separators(content) > maxValues {
+		return nil, refuse(http.StatusRequestEntityTooLarge, "the request has more than %d values", maxValues)
 	}
-	var found map[string]any // stays empty for null, which Vault's own client sends
-	decoder := json.NewDecoder(bytes.NewReader(content))
-	decoder.UseNumber()
-	if decoder.Decode(&found) != nil || decoder.InputOffset() != int64(len(content)) { // its error may quote a secret
+	if content[0] != '{' && content[0] != '[' && bytes.ContainsRune(content, '=') {
+		if media, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")); media == "application/x-www-form-urlencoded" {
+			return readForm(string(content))
+		}
+	}
+	found, ok := decodeJSON(content)
+	if !ok {
 		return nil, invalid("error parsing JSON: the body is no JSON object")
 	}
 	return found, nil
+}
+
+// maxValues is the most values of a body at a node. A decoded value takes many times the memory of its text.
+const maxValues = 32 * maxBatch
+
+// separators counts the characters that may begin a value of JSON or of a form. Base64 has none of them.
+func separators(content []byte) (n int) {
+	for _, c := range []byte(",[{&;") {
+		n += bytes.Count(content, []byte{c})
+	}
+	return n
 }
 
 // malformed is the value of a parameter that is not correctly escaped. No kind takes it.

@@ -3,7 +3,6 @@ package vault
 import (
 	"net/http"
 	"regexp"
-	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/node/agent"
@@ -40,9 +39,8 @@ type endpoint struct {
 
 // variables says which texts each variable segment may have. A mount may have the same name
 // as an operation, so a path is taken for an operation only if all its segments match.
+// {key} and {any} may have any text.
 var variables = map[string]*regexp.Regexp{
-	"{key}":     regexp.MustCompile(`.`),
-	"{any}":     regexp.MustCompile(`.`),
 	"{kind}":    regexp.MustCompile(`^(plaintext|wrapped)$`),
 	"{hash}":    regexp.MustCompile(`^(none|sha1|sha[23]-\d{3})$`),
 	"{bytes}":   regexp.MustCompile(`^\d{1,9}$`),
@@ -52,36 +50,36 @@ var variables = map[string]*regexp.Regexp{
 	"{source}":  regexp.MustCompile(`^(platform|seal|all)$`),
 }
 
-// route finds the endpoint that answers a request.
-func route(r *http.Request) (*request, *endpoint, error) {
-	segments, ok := strings.CutPrefix(r.URL.Path, "/v1/")
-	if !ok {
-		return nil, nil, refuse(http.StatusNotFound, "all paths begin with /v1/")
+// route finds the endpoint that answers a request. system has the paths that belong to no mount.
+func (q *request) route(system []endpoint) (*endpoint, error) {
+	if !strings.HasPrefix(q.http.URL.Path, "/v1/") {
+		return nil, refuse(http.StatusNotFound, "all paths begin with /v1/")
 	}
-	path := split(segments)
-	q := &request{path: pathOf(r)}
+	path := q.segments
 	if len(path) > 0 && (path[0] == "sys" || path[0] == "auth") {
-		e, err := q.find(ofAgent, methodOf(r), joinRest(path))
+		e, err := q.find(system, joinRest(path))
 		if err == errNoPath {
-			err = refuse(http.StatusNotFound, "no handler for %.80q: of auth and sys the agent has only tokens, mounts, tools and its health", q.path)
+			err = refuse(http.StatusNotFound, "no handler for %.80q: auth and sys have only some paths "+
+				"for tokens, logins, mounts, tools and health here", q.path())
 		}
-		return q, e, err
+		return e, err
 	}
-	path = append(split(r.Header.Get("X-Vault-Namespace")), path...) // to Vault, a namespace means the same in the header and in the path
+	if q.caller.namespace != "" { // to Vault, a namespace means the same in the header and in the path
+		path = append(split(q.caller.namespace), path...)
+	}
 	var nearest error = errNoPath
 	for _, endpoints := range [][]endpoint{ofMount, unsupported} {
 		for i := 1; i < len(path); i++ {
-			q.mount = strings.Join(path[:i], "/")
-			e, err := q.find(endpoints, methodOf(r), path[i:])
+			e, err := q.find(endpoints, path[i:])
 			if e != nil {
-				return q, e, err
+				return e, q.setMount(strings.Join(path[:i], "/"))
 			}
 			if nearest == errNoPath {
 				nearest = err
 			}
 		}
 	}
-	return nil, nil, nearest
+	return nil, nearest
 }
 
 // split splits a path into its segments. Some clients send two slashes where they mean one.
@@ -95,46 +93,61 @@ var (
 	errNoMethod = refuse(http.StatusMethodNotAllowed, "unsupported operation")
 )
 
+// setMount records the mount of a request, and the whole name of its key.
+func (q *request) setMount(mount string) error {
+	q.mount = mount
+	if name := q.part("{key}"); name != "" {
+		if q.key = mount + "/" + name; !agent.IsKeyName(q.key) {
+			return invalid("key name %.140q: the cluster's names have 128 characters at most of a-z 0-9 . _ - "+
+				"and no capital letters", q.key)
+		}
+	}
+	return nil
+}
+
 // find returns the endpoint of a path. If there is none, the error says what came nearest.
-func (q *request) find(endpoints []endpoint, method string, path []string) (*endpoint, error) {
+func (q *request) find(endpoints []endpoint, path []string) (*endpoint, error) {
 	var nearest error = errNoPath
 	for i, e := range endpoints {
-		switch fits, wrong := q.fits(strings.Split(e.path, "/"), path); {
-		case !fits:
-		case e.method != method:
-			if wrong == "" {
-				nearest = errNoMethod
-			}
-		case wrong != "":
-			nearest = invalid("invalid %s in the path: %.40q", strings.Trim(wrong, "{}"), q.part[wrong])
-		case q.key != "" && !agent.IsKeyName(q.key):
-			return &endpoints[i], invalid("key name %.140q: the cluster's names have 128 characters at most of a-z 0-9 . _ - and no capital letters", q.key)
-		default:
+		ok, wrong := fits(e.path, path)
+		if !ok {
+			continue
+		}
+		switch q.pattern, q.matched = e.path, path; {
+		case e.method == q.method && wrong == "":
 			return &endpoints[i], nil
+		case e.method == q.method:
+			nearest = invalid("invalid %s in the path: %.40q", strings.Trim(wrong, "{}"), q.part(wrong))
+		case wrong == "":
+			nearest = errNoMethod
 		}
 	}
 	return nil, nearest
 }
 
-// fits reports whether a path has the fixed segments of one of the table, and records the variable
-// ones. wrong is a variable that cannot have the text in its place.
-func (q *request) fits(want, path []string) (fits bool, wrong string) {
-	if len(want) != len(path) {
+// fits reports whether a path has the fixed segments of a pattern, whose first segment is always fixed. wrong is a
+// variable that cannot have the text in its place.
+func fits(pattern string, path []string) (ok bool, wrong string) {
+	if len(path) == 0 || !strings.HasPrefix(pattern, path[0]) || strings.Count(pattern, "/") != len(path)-1 {
 		return false, ""
 	}
-	for i, segment := range want {
-		if variable := variables[segment]; variable == nil && segment != path[i] {
+	for _, segment := range path {
+		var want string
+		if want, pattern, _ = strings.Cut(pattern, "/"); want[0] != '{' && want != segment {
 			return false, ""
-		} else if variable != nil && !variable.MatchString(path[i]) {
-			wrong = segment
+		}
+		if texts := variables[want]; texts != nil && !texts.MatchString(segment) {
+			wrong = want
 		}
 	}
-	q.key, q.part = "", map[string]string{}
-	if i := slices.Index(want, "{key}"); i >= 0 {
-		q.key = q.mount + "/" + path[i]
-	}
-	for i, segment := range want {
-		q.part[segment] = path[i]
-	}
 	return true, wrong
+}
+
+// part returns the text of a variable segment, such as {hash}. It is empty if the path has none of that name.
+func (q *request) part(name string) string {
+	before, _, found := strings.Cut(q.pattern, name)
+	if !found {
+		return ""
+	}
+	return q.matched[strings.Count(before, "/")]
 }

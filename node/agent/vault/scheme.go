@@ -3,7 +3,6 @@ package vault
 import (
 	"cmp"
 	"crypto"
-	"crypto/ecdsa"
 	"crypto/rsa"
 	_ "crypto/sha3" // for crypto.Hash.New
 	"encoding/base64"
@@ -11,8 +10,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
 )
@@ -57,7 +54,7 @@ func (s *scheme) unknownHash() error {
 
 // hashName returns the hash that the path names, or else the first of these fields that names one.
 func (q *request) hashName(names ...string) string {
-	chosen := q.part["{hash}"]
+	chosen := q.part("{hash}")
 	for _, name := range names {
 		if text := q.fields.text(name); q.fields.has(name) && text != "" {
 			if chosen = cmp.Or(chosen, text); chosen != text {
@@ -86,15 +83,15 @@ func asSalt(raw any) (any, error) {
 
 // digest returns what the key signs of an item's input, and the hash that made it. For Ed25519
 // and ML-DSA that is the input itself, and no hash. A missing input is the empty message.
-func (s *scheme) digest(q *request, item fields, public crypto.PublicKey) ([]byte, crypto.Hash, error) {
+func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, crypto.Hash, error) {
 	if item.mayBeMisplaced("input") {
 		return nil, 0, invalid("missing input")
 	}
 	input := item.data("input")
-	if _, ok := public.(*mldsa.PublicKey); ok && s.prehashed {
+	if keyType.Family == keytype.MLDSA && s.prehashed {
 		return nil, 0, ofKey("prehashed: an ML-DSA key signs the message itself here")
 	}
-	if keytype.OfPublic(public).SignsMessages() {
+	if keyType.SignsMessages() {
 		if s.prehashed {
 			q.warn("prehashed has no effect on an Ed25519 key: the input is the message of pure Ed25519, not the digest of Ed25519ph")
 		}
@@ -108,7 +105,7 @@ func (s *scheme) digest(q *request, item fields, public crypto.PublicKey) ([]byt
 		h.Write(input)
 		return h.Sum(nil), s.hash, nil
 	}
-	_, anyHash := public.(*ecdsa.PublicKey) // its signature does not depend on the name of the hash
+	anyHash := keyType.Family == keytype.EC // its signature does not depend on the name of the hash
 	for _, h := range signedHashes {
 		if len(input) == h.Size() && (anyHash || h == s.hash) {
 			return input, h, nil

@@ -3,8 +3,6 @@ package vault
 import (
 	"context"
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/ed25519"
 	"crypto/rsa"
 	"encoding/asn1"
 	"math/big"
@@ -22,21 +20,37 @@ func (s *server) enabledVersion(ctx context.Context, key api.Key, number uint32)
 	if usable {
 		return version, nil
 	}
-	if err := unusable.Confirm(ctx, s.custodian.Key, agent.Ref(key.Name, max(number, version.Number))); err != nil {
+	ref := agent.Ref(key.Name, max(number, version.Number))
+	var err error
+	if s.right == "" {
+		err = unusable.Confirm(ctx, s.show, ref)
+	} else { // the key may have come with only its newest version
+		var asked api.Key
+		asked, err = s.show(ctx, ref)
+		if found, usable := agent.Version(asked, number); err == nil && usable {
+			return found, nil
+		}
+	}
+	if err != nil {
 		return version, tooOld(s.explain(ctx, err, api.VerbList, key.Name), key, number)
 	}
 	return version, tooOld(invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number)), key, number)
 }
 
-// versionOf returns the version of a key that made a signature, or is to make one. 0 is the
-// newest.
-func (s *server) versionOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
+// signingVersion returns the version of a key that made a signature, or is to make one. 0 is the newest.
+func (s *server) signingVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
 	version, err := s.enabledVersion(ctx, key, number)
+	if err == nil && len(version.Public) == 0 {
+		err = ofKey("key type %s does not support signing", typeOf(key))
+	}
+	return version, err
+}
+
+// versionOf is signingVersion, and also parses the public key.
+func (s *server) versionOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
+	version, err := s.signingVersion(ctx, key, number)
 	if err != nil {
 		return version, nil, err
-	}
-	if len(version.Public) == 0 {
-		return version, nil, ofKey("key type %s does not support signing", typeOf(key))
 	}
 	public, err := keytype.ParsePublic(version.Public)
 	return version, public, err
@@ -47,28 +61,28 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	keyFor := s.keyFor(ctx, q.key)
-	if _, err := keyFor(uint32(q.fields.number("key_version"))); err != nil {
+	if _, err := q.keyFor(uint32(q.fields.number("key_version"))); err != nil {
 		return nil, err
 	}
 	return s.each(ctx, q, map[string]any{"key_version": 0}, func(ctx context.Context, item fields) (map[string]any, error) {
 		number := uint32(item.number("key_version"))
-		key, err := keyFor(number)
+		key, err := q.keyFor(number)
 		if err != nil {
 			return nil, err
 		}
 		if err := checkMinimum(key, number); err != nil {
 			return nil, err
 		}
-		version, public, err := s.versionOf(ctx, key, number)
+		version, err := s.signingVersion(ctx, key, number)
 		if err != nil {
 			return nil, err
 		}
-		digest, used, err := how.digest(q, item, public)
+		keyType := keytype.Named(key.Type)
+		digest, used, err := how.digest(q, item, keyType)
 		if err != nil {
 			return nil, err
 		}
-		options, err := how.options(public, used)
+		options, err := how.options(keyType, used)
 		if err != nil {
 			return nil, err
 		}
@@ -79,20 +93,20 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, s.explain(ctx, err, api.VerbSign, q.key)
 		}
-		if signature, err = how.marshal(public, signature); err != nil {
+		if signature, err = how.marshal(keyType, signature); err != nil {
 			return nil, err
 		}
 		data := map[string]any{"signature": encode(version.Number, signature, how.encoding()), "key_version": version.Number}
-		if raw, ok := public.(ed25519.PublicKey); ok {
-			data["public_key"] = []byte(raw)
+		if keyType.Family == keytype.Ed25519 {
+			data["public_key"], err = keytype.ParsePublic(version.Public)
 		}
-		return data, nil
+		return data, err
 	})
 }
 
 // options returns the scheme as options for a crypto.Signer.
-func (s *scheme) options(public crypto.PublicKey, used crypto.Hash) (crypto.SignerOpts, error) {
-	if _, ok := public.(*rsa.PublicKey); !ok || s.padding == "pkcs1v15" {
+func (s *scheme) options(keyType keytype.Type, used crypto.Hash) (crypto.SignerOpts, error) {
+	if keyType.Family != keytype.RSA || s.padding == "pkcs1v15" {
 		return used, nil
 	}
 	if s.salt != rsa.PSSSaltLengthAuto && s.salt != rsa.PSSSaltLengthEqualsHash && s.salt != used.Size() {
@@ -103,16 +117,15 @@ func (s *scheme) options(public crypto.PublicKey, used crypto.Hash) (crypto.Sign
 
 // marshal converts an ECDSA signature to the form of JSON Web Signatures if the client asked
 // for that.
-func (s *scheme) marshal(public crypto.PublicKey, signature []byte) ([]byte, error) {
-	key, ok := public.(*ecdsa.PublicKey)
-	if !ok || !s.jws {
+func (s *scheme) marshal(keyType keytype.Type, signature []byte) ([]byte, error) {
+	if keyType.Family != keytype.EC || !s.jws {
 		return signature, nil
 	}
 	var parts struct{ R, S *big.Int }
 	if _, err := asn1.Unmarshal(signature, &parts); err != nil {
 		return nil, err
 	}
-	size := (key.Curve.Params().BitSize + 7) / 8
+	size := (keyType.Curve.Params().BitSize + 7) / 8
 	both := make([]byte, 2*size)
 	parts.R.FillBytes(both[:size])
 	parts.S.FillBytes(both[size:])

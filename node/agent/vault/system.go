@@ -6,9 +6,8 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 	"time"
-
-	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // version is the version of Vault whose API this is. Terraform's provider finds out by it
@@ -31,12 +30,15 @@ var (
 	ownTokenField = table{"token": needless(asText)}
 )
 
-// ofAgent has the paths below /v1/ that belong to no mount.
-var ofAgent = []endpoint{
-	{reads, "sys/health", health, healthFields},
+// ofStatus has the paths beside sys/health that need no token.
+var ofStatus = []endpoint{
 	{reads, "sys/seal-status", sealStatus, nil},
 	{reads, "sys/init", always(map[string]any{"initialized": true}), nil},
 	{reads, "sys/leader", always(map[string]any{"ha_enabled": false}), nil},
+}
+
+// ofBoth has the paths that belong to no mount, and are the same in an agent and at a node.
+var ofBoth = []endpoint{
 	{writes, "sys/tools/random", randomBytes, randomFields},
 	{writes, "sys/tools/random/{bytes}", randomBytes, randomFields},
 	{writes, "sys/tools/random/{source}", randomBytes, randomFields},
@@ -46,12 +48,17 @@ var ofAgent = []endpoint{
 
 	{reads, "sys/mounts", listMounts, nil},
 	{reads, "sys/mounts/{any}", readMount, nil},
-	{writes, "sys/mounts/{any}", enableMount, mountFields},
-	{deletes, "sys/mounts/{any}", disableMount, nil},
 	{reads, "sys/mounts/{any}/tune", readTuning, nil},
-	{writes, "sys/mounts/{any}/tune", tuneMount, tuneFields},
 	{reads, "sys/internal/ui/mounts", listMountsForUI, nil},
 	{reads, "sys/internal/ui/mounts/{any}", mountOfPath, nil},
+}
+
+// ofAgent has all paths of an agent that belong to no mount.
+var ofAgent = slices.Concat(ofStatus, ofBoth, []endpoint{
+	{reads, "sys/health", health, healthFields},
+	{writes, "sys/mounts/{any}", enableMount, mountFields},
+	{deletes, "sys/mounts/{any}", disableMount, nil},
+	{writes, "sys/mounts/{any}/tune", tuneMount, tuneFields},
 
 	{writes, "auth/token/create", createToken, tokenFields},
 	{writes, "auth/token/create-orphan", createToken, tokenFields},
@@ -82,7 +89,7 @@ var ofAgent = []endpoint{
 	{writes, "sys/wrapping/{any}", never("wrapping: " + noWrapping), nil},
 	{writes, "sys/remount", never("remount: the path is the beginning of the names of its keys, and a key's name never changes"), nil},
 	{writes, "sys/seal", never("seal: stop the agent, or use nodectl key disable"), nil},
-}
+})
 
 // joinRest makes one segment of the path of a mount, which may have slashes.
 func joinRest(path []string) []string {
@@ -110,16 +117,40 @@ func never(why string) operation {
 // not exist or be visible to the client.
 func (s *server) sealed(ctx context.Context) bool {
 	_, err := s.custodian.Key(ctx, "sys/health")
-	if err == nil {
-		return false
-	}
-	var r *refusal
-	return errors.As(s.explain(ctx, err, api.VerbList, "sys/health"), &r) && r.status >= http.StatusInternalServerError
+	return err != nil && translate(err).status >= http.StatusInternalServerError
 }
 
-func (s *server) state(ctx context.Context) map[string]any {
+// probe is the last result of sealed for callers without a token, who must not cause a request to the cluster each.
+type probe struct {
+	mu     sync.Mutex
+	at     time.Time
+	sealed bool
+}
+
+// probeTime is how long such a request to the cluster may take. Its result holds for recentTime.
+const probeTime = 5 * time.Second
+
+func (s *server) health(ctx context.Context, q *request) Health {
+	if s.host != nil {
+		return s.host.Health()
+	}
+	if !q.caller.anonymous {
+		sealed := s.sealed(ctx)
+		return Health{Sealed: sealed, Ready: !sealed}
+	}
+	s.probe.mu.Lock()
+	defer s.probe.mu.Unlock()
+	if time.Since(s.probe.at) >= recentTime {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTime) // other callers get the result too
+		defer cancel()
+		s.probe.sealed, s.probe.at = s.sealed(ctx), time.Now()
+	}
+	return Health{Sealed: s.probe.sealed, Ready: !s.probe.sealed}
+}
+
+func (h Health) describe() map[string]any {
 	return map[string]any{
-		"type": "keycustodian", "initialized": true, "sealed": s.sealed(ctx), "standby": false, "performance_standby": false,
+		"type": "keycustodian", "initialized": true, "sealed": h.Sealed, "standby": false, "performance_standby": false,
 		"t": 1, "n": 1, "progress": 0, "nonce": "", "version": version, "build_date": "", "migration": false, "recovery_seal": false,
 		"cluster_name": "keycustodian", "cluster_id": "keycustodian", "storage_type": "raft", "server_time_utc": time.Now().Unix(),
 	}
@@ -143,18 +174,22 @@ func asStatus(raw any) (any, error) {
 }
 
 func health(s *server, ctx context.Context, q *request) (*answer, error) {
-	state := s.state(ctx)
+	h := s.health(ctx, q)
+	state := h.describe()
+	if s.host != nil {
+		state["ready"], state["quorum"] = h.Ready, h.Quorum
+	}
 	if len(q.warnings) > 0 { // this answer has no envelope
 		state["warnings"] = q.warnings
 	}
-	if state["sealed"] == true {
+	if h.Sealed || !h.Ready || q.fields.flag("quorum") && !h.Quorum {
 		return &answer{status: q.fields.number("sealedcode"), body: state}, nil
 	}
 	return &answer{status: q.fields.number("activecode"), body: state}, nil
 }
 
-func sealStatus(s *server, ctx context.Context, _ *request) (*answer, error) {
-	return &answer{body: s.state(ctx)}, nil
+func sealStatus(s *server, ctx context.Context, q *request) (*answer, error) {
+	return &answer{body: s.health(ctx, q).describe()}, nil
 }
 
 // always answers every request with the same body.

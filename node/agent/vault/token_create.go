@@ -103,7 +103,7 @@ var (
 func createToken(s *server, ctx context.Context, q *request) (*answer, error) {
 	f := q.fields
 	t := token{
-		Path: q.path, Orphan: f.flag("no_parent") || q.path == "auth/token/create-orphan", Uses: f.number("num_uses"),
+		Path: q.path(), Orphan: f.flag("no_parent") || q.path() == "auth/token/create-orphan", Uses: f.number("num_uses"),
 		Name: strings.TrimSuffix(notInName.ReplaceAllString("token-"+f.text("display_name"), "-"), "-"), Meta: valueOf[map[string]string](f, "meta"),
 		MaxTTL: wholeSeconds(f.duration("explicit_max_ttl")), Period: wholeSeconds(f.duration("period")), CanRenew: f.flag("renewable"),
 	}
@@ -140,7 +140,7 @@ func onlyDefault(f fields) (bool, error) {
 // login makes a token for a program that insists on logging in. It has the right already, by its
 // token or by the socket.
 func login(s *server, ctx context.Context, q *request) (*answer, error) {
-	method := split(q.path)[1] // what follows login may be a user's name
+	method := q.segments[1] // what follows login may be a user's name
 	if len(method) > maxNote {
 		return nil, errNoPath
 	}

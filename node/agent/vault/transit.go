@@ -5,6 +5,7 @@ import "github.com/keycustodian/keycustodian/internal/keytype"
 // Why an operation or a field of Vault's is refused.
 const (
 	notDerived  = "the devices derive no keys and choose the nonce themselves"
+	noContext   = "no key is derived, so every context gives the same result; associated_data binds a ciphertext"
 	stays       = "no key leaves the custodians in the clear"
 	onlyDevices = "every key is in the custodians' own devices"
 	onlyOAEP    = "RSA keys encrypt only with oaep here"
@@ -78,16 +79,19 @@ var (
 		"external_key_ref": refusing(asText, onlyDevices),
 	}
 	contextField  = table{"context": refusing(asText, notDerived)}
-	derivedFields = contextField.with(table{
+	derivedFields = table{
 		"derived":               refusing(asFlag, notDerived),
 		"convergent_encryption": refusing(asFlag, notDerived),
-	})
+	}
 	paddingField = refusing(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES))
-	cipherFields = contextField.with(table{
+	cipherFields = table{
+		// Vault ignores the context for a key that is not derived, and Ceph always sends one. It must not become
+		// associated data: what Vault has encrypted with an imported key would not decrypt.
+		"context":         refusing(asText, noContext).lenient(isText),
 		"nonce":           refusing(asText, notDerived),
 		"associated_data": reading(asData).in(ofEither),
 		"padding_scheme":  paddingField,
-	})
+	}
 	encryptingFields = cipherFields.with(derivedFields).with(table{"iv": refusing(asText, notDerived), "encrypt_padding_scheme": paddingField})
 	batchFields      = table{
 		"batch_input": reading(asItems),
@@ -103,7 +107,7 @@ var (
 		"salt_length":          reading(asSalt).lenient(inItems(withoutPadding)),
 		"signature_context":    refusing(asText, "the devices sign with pure Ed25519 and ML-DSA, without a context").lenient(forKeys(keytype.EC, keytype.RSA)),
 	})
-	settingFields = derivedFields.with(table{
+	settingFields = contextField.with(derivedFields).with(table{
 		"exportable":             refusing(asFlag, stays),
 		"allow_plaintext_backup": refusing(asFlag, stays),
 		"auto_rotate_period":     reading(orOff(asPeriod)),

@@ -7,6 +7,8 @@
 // rights that the cluster gives to the custodian's caller. Tokens can be limited in time and in
 // the number of their uses, and can be revoked.
 //
+// [New] serves one client, as the agent does. [NewShared] serves many, as a node does.
+//
 // Each operation has a table of its fields. A field is read, or accepted only with values that
 // change nothing, or refused by its name. One that is in no table is named in a warning, and so
 // is a wrong value that the request does not need.
@@ -18,7 +20,6 @@ import (
 	"log/slog"
 	"net/http"
 	"slices"
-	"sync"
 
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -32,8 +33,7 @@ type Config struct {
 	// Custodian has the keys.
 	Custodian agent.Custodian
 	// Token, if not empty, is the permanent token. It, or one that was made by auth/token/create,
-	// must come with every request as X-Vault-Token. The request must then also have the header
-	// X-Vault-Request, which a web page cannot make a browser send.
+	// must come as X-Vault-Token with every request, except for the health and the status.
 	// Without a token, any program that can connect may use the keys, so serve only a unix
 	// socket that only its owner can open.
 	Token string
@@ -46,24 +46,37 @@ type Config struct {
 	Client string
 	// Log, if not nil, gets the causes of answers with status 500, such as a full or damaged State.
 	Log *slog.Logger
+	// Refused, if not nil, is told of each refusal that does not come from the custodian.
+	Refused func(*http.Request, Refusal)
 }
 
+// server answers with the rights of one client. An agent has one server, and a node a new one for each request.
 type server struct {
 	custodian agent.Custodian
-	token     string
-	client    string
-	tokens    *store[tokens, token]
-	mounts    *store[mounts, mount]
-	recent    recent
-	failures  failureLog
+
+	// Only at a node:
+	host     Host
+	identity Identity
+	right    api.Verb // the request's entry in lookUpRights
+
+	// Only in an agent:
+	token    string
+	client   string
+	tokens   *store[tokens, token]
+	mounts   *store[mounts, mount]
+	recent   *recent
+	probe    probe
+	refused  func(*http.Request, Refusal)
+	failures failureLog
 }
 
 // New returns a handler for all paths below /v1/.
 func New(config Config) http.Handler {
 	return &server{
 		custodian: config.Custodian, token: config.Token, client: config.Client, failures: failureLog{to: config.Log},
+		recent: &recent{}, refused: config.Refused,
 		tokens: newStore[tokens](config.State, "vault-tokens.json", "delete it, which revokes all tokens but the permanent one"),
-		mounts: newStore[mounts](config.State, "vault-mounts.json", "delete it, and mount again as docs/agent-vault-tokens.md says"),
+		mounts: newStore[mounts](config.State, "vault-mounts.json", "delete it, and mount again as docs/integration/agent-vault.md says"),
 	}
 }
 
@@ -72,24 +85,32 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		found = refused(err)
 		s.failures.add(refusalOf(err))
+		if what, own := refusalOf(err).report(""); own && s.refused != nil {
+			s.refused(r, what)
+		}
 	}
 	found.write(w)
 }
 
 func (s *server) handle(w http.ResponseWriter, r *http.Request) (*answer, error) {
-	caller, err := s.admit(r)
+	q := newRequest(r)
+	if err := s.admit(q); err != nil {
+		return nil, err
+	}
+	e, err := q.route(ofAgent)
 	if err != nil {
 		return nil, err
 	}
-	q, e, err := route(r)
-	if err != nil {
-		return nil, err
-	}
-	q.caller = caller
 	if err := s.resolve(q); err != nil {
 		return nil, err
 	}
-	q.lookUp = sync.OnceValues(func() (api.Key, error) { return s.keyFor(r.Context(), q.key)(0) })
+	return s.run(w, q, e)
+}
+
+// run reads the fields of a request that was admitted, and carries it out.
+func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*answer, error) {
+	r := q.http
+	q.server = s
 	if err := q.read(w, r, e.fields); err != nil {
 		return nil, err
 	}

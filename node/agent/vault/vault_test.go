@@ -226,10 +226,8 @@ func TestRefusals(t *testing.T) {
 	}{
 		{"PUT db/encrypt/none", object("plaintext", ""), 400, "encryption key not found"},
 		{"PUT db/encrypt/app", object("plaintext", "", "key_version", 2), 400, "2"},
-		{"PUT db/encrypt/app", object("plaintext", "", "context", "YQ=="), 400, "context is not supported"},
+		{"PUT db/encrypt/app", object("plaintext", "", "derived", true), 400, "derived is not supported"},
 		{"PUT db/encrypt/app", object("plaintext", "", "nonce", "YQ=="), 400, "nonce is not supported"},
-		{"PUT db/decrypt/app", object("ciphertext", "vault:v1:AA==", "context", "YQ=="), 400, "context is not supported"},
-		{"PUT db/sign/ec", object("input", "", "context", "YQ=="), 400, "context is not supported"},
 		{"PUT db/keys/new", object("derived", true), 400, "derived is not supported"},
 		{"PUT db/keys/new", object("convergent_encryption", "true"), 400, "convergent_encryption is not supported"},
 		{"PUT db/keys/new", object("exportable", true), 400, "exportable is not supported"},
@@ -355,11 +353,11 @@ func TestToken(t *testing.T) {
 		header string
 		status int
 	}{
-		{"", 403}, {"X-Vault-Request=true", 403}, {"X-Vault-Token=hvs.secret", 403},
+		{"", 403}, {"X-Vault-Request=true", 403}, {"X-Vault-Token=hvs.secret", 200},
 		{"X-Vault-Request=true X-Vault-Token=hvs.secres", 403}, {"X-Vault-Request=true X-Vault-Token=hvs.secret", 200},
 		{"X-Vault-Request=true X-Vault-Token=hvs.secret X-Vault-Wrap-Ttl=60", 400},
 	} {
-		for _, what := range []string{"GET /v1/auth/token/lookup-self", "PUT /v1/auth/approle/login", "PUT /v1/auth/token/create", "GET /v1/sys/health"} {
+		for _, what := range []string{"GET /v1/auth/token/lookup-self", "PUT /v1/auth/approle/login", "PUT /v1/auth/token/create"} {
 			method, path, _ := strings.Cut(what, " ")
 			r := httptest.NewRequest(method, path, nil)
 			for _, header := range strings.Fields(c.header) {

@@ -9,9 +9,11 @@ import (
 	"math/big"
 
 	"filippo.io/mldsa"
+
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
-// verify checks signatures in the agent itself, with the public key.
+// verify checks signatures in the handler itself, with the public key.
 func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 	how, err := q.scheme()
 	if err != nil {
@@ -36,7 +38,7 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, err
 		}
-		digest, _, err := how.digest(q, item, public)
+		digest, _, err := how.digest(q, item, keytype.OfPublic(public))
 		if err != nil {
 			return nil, err
 		}

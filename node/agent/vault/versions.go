@@ -1,7 +1,6 @@
 package vault
 
 import (
-	"context"
 	"fmt"
 	"net/http"
 	"strconv"
@@ -66,22 +65,19 @@ func checkMinimum(key api.Key, version uint32) error {
 	return nil
 }
 
-// minimumOf returns checkMinimum for the key of a request. That looks the key up only if a version
-// is named, and a client that may encrypt need not have the right to look.
-func (s *server) minimumOf(ctx context.Context, q *request) func(version uint32) error {
-	keyFor := s.keyFor(ctx, q.key)
-	return func(version uint32) error {
-		if version == 0 {
-			return nil
-		}
-		key, err := keyFor(version)
-		if err == nil {
-			return checkMinimum(key, version)
-		}
-		if refusalOf(err).status != http.StatusForbidden {
-			return err
-		}
-		q.warn("key_version was not compared with min_encryption_version: the agent's client lacks the right %q", api.VerbList)
+// checkMinimum checks a version of the request's key. It looks the key up only if a version is named, and an agent's
+// client that may encrypt need not have the right to look.
+func (q *request) checkMinimum(version uint32) error {
+	if version == 0 {
 		return nil
 	}
+	key, err := q.keyFor(version)
+	if err == nil {
+		return checkMinimum(key, version)
+	}
+	if !isDenied(err) {
+		return err
+	}
+	q.warn("key_version was not compared with min_encryption_version: the client lacks the right %q", api.VerbList)
+	return nil
 }

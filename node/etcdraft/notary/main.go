@@ -34,8 +34,9 @@ const usage = `notary is one process of a replicated register of texts, which si
 
 Each process has a loopback address of its own, with the ports 7300 for HTTP and
 7400 for its custodian. Set up and operate the custodians like any others, with
-nodectl and the socket DIR/custodian/socket: docs/embedding-database.md has the
-commands. Then:
+nodectl and the socket DIR/custodian/socket:
+docs/integration/embedding.md#use-your-databases-raft-log has the commands.
+Then:
 
   nodectl key create notary --type ecdsa-p256
   curl --data-binary @FILE http://127.0.0.1:7300/    enter a text: its number and signature

@@ -28,7 +28,8 @@ func (r *Rules) logKeyTerms(view *fsm.View, name string) (signers fsm.OperatorSe
 	signers = r.pins.Set()
 	operators, ruled := signers.Digest(), dkek.Hash{}
 	if rule.Demands() {
-		signers.Approvals, signers.Operators, ruled = rule.Rule.Approvals, view.Approvers(rule.Rule, signers), rule.Ref().Hash
+		present := view.ApproversAt(rule.Rule, signers, view.Now(r.node.Now()))
+		signers.Approvals, signers.Operators, ruled = rule.Rule.Approvals, present, rule.Ref().Hash
 	}
 	return signers, sha256.Sum256(slices.Concat(key.ID[:], operators[:], ruled[:])), nil
 }

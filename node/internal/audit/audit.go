@@ -1,8 +1,9 @@
 // Package audit keeps the audit records that the replicated state has forgotten, and sends all records
-// to the node's sinks. docs/audit.md has the guarantee.
+// to the node's sinks. docs/tasks/audit.md has the guarantee.
 package audit
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // auditSegment is how many audit records one file holds. It is small compared with
@@ -49,14 +51,14 @@ func (a *Files) Start() {
 				written[name] = true
 			}
 		}
-		ticker := time.NewTicker(auditEvery) // a watch would wake for every command
-		defer ticker.Stop()
+		tick := wait.Tick(auditEvery) // a watch would wake for every command
 		var expired time.Time
 		for {
 			select {
 			case <-ctx.Done():
 				return
-			case <-ticker.C:
+			case <-tick:
+				tick = wait.Tick(auditEvery)
 			}
 			if err := a.write(n.View(), written); err != nil {
 				n.Logger().Error("audit: records are not written out yet", "reason", err)
@@ -85,18 +87,17 @@ func (a *Files) write(view *fsm.View, written map[string]bool) error {
 		if written[name] {
 			continue
 		}
-		var content strings.Builder
+		var content bytes.Buffer
+		lines := json.NewEncoder(&content)
 		for r := range view.Audit(segment*auditSegment + 1) {
 			if r.Seq > (segment+1)*auditSegment {
 				break
 			}
-			line, err := json.Marshal(auditLine{RecordOf(r), r.Previous.String()})
-			if err != nil {
+			if err := lines.Encode(auditLine{RecordOf(r), r.Previous.String()}); err != nil {
 				return err
 			}
-			content.Write(append(line, '\n'))
 		}
-		if err := a.Node.Files().Write(name, []byte(content.String())); err != nil {
+		if err := a.Node.Files().Write(name, content.Bytes()); err != nil {
 			return err
 		}
 		written[name] = true

@@ -44,6 +44,9 @@ func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
 		Action: "key." + use.Verb.String(), Target: use.Key, Caller: use.Caller.Kind.String(), Name: use.Caller.Name,
 		Via: use.Via, Device: use.Device, Outcome: cmp.Or(string(use.Outcome), "ok"),
 	}
+	if use.Login {
+		r.Action, r.Target = "client.login", use.Caller.Name
+	}
 	if use.Caller.Fingerprint != (dkek.Fingerprint{}) {
 		r.Actor = use.Caller.Fingerprint.String()
 	}
@@ -55,6 +58,7 @@ func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
 	if use.Reason != "" { // only now, or each other reason would make a refusal a new one
 		r.Detail = string(subject.Append(nil, subject.Fact{Name: "reason", Value: text.Clip(api.OneLine(use.Reason), fsm.MaxReason)}))
 	}
+	r.Detail += originFacts(local.OriginOf(ctx))
 	made := !s.uses.ended && s.freeSpace()
 	if made {
 		s.add(r)
@@ -68,6 +72,19 @@ func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
 		return local.ErrAuditSink
 	}
 	return s.awaitRequired(ctx, func(o *outlet) bool { return o.usesSent >= end })
+}
+
+func originFacts(o local.Origin) string {
+	var detail []byte
+	for _, f := range []subject.Fact{
+		{Name: "auth", Value: o.Auth}, {Name: "source", Value: o.Source}, {Name: "subject", Value: o.Subject},
+	} {
+		if f.Value != "" {
+			f.Value = text.Clip(api.OneLine(f.Value), fsm.MaxReason)
+			detail = subject.Append(detail, f)
+		}
+	}
+	return string(detail)
 }
 
 // freeSpace drops the oldest line of a full backlog. It returns false if a required sink lacks that line.

@@ -39,6 +39,7 @@ type RekeyCheck struct {
 	Obstacles       []string
 	Writer, Checker dkek.NodeID
 	Outages         []string
+	MissingShares   []string
 	Warnings        []string
 }
 
@@ -116,7 +117,7 @@ func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check Re
 // checkDeal is the check of a rekey that would begin with this reason.
 func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, reason string) RekeyCheck {
 	var check RekeyCheck
-	check.Obstacles, check.Warnings = c.rekeyObstacles(ctx, view)
+	check.Obstacles, check.MissingShares, check.Warnings = c.rekeyObstacles(ctx, view)
 	if _, begun := view.Former(); !begun {
 		facts := c.survey.WithKeyNames(view).Dealt()
 		check.addOutages(facts, reason)
@@ -128,22 +129,23 @@ func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, reason strin
 }
 
 // rekeyObstacles returns all that would keep a rekey from reaching its end, since its first step cannot be taken back.
-// The warnings say what could not be tried.
-func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstacles, warnings []string) {
+// shares repeats the obstacles about missing shares. The warnings say what could not be tried.
+func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstacles, shares, warnings []string) {
 	for _, refused := range view.RekeyObstacles() {
 		obstacles = append(obstacles, refused.Message)
 	}
 	proven, ok := view.Proven()
 	if !ok || proven.Plan.Former.Kept() {
-		return obstacles, nil
+		return obstacles, nil, nil
 	}
 	able, remedy := c.healthy(ctx, proven), "bring it back, or reshare without it"
 	if len(able) < proven.Plan.Threshold {
 		remedy = c.advice(ctx)
 	}
 	for _, name := range c.without(view, proven, able) {
-		obstacles = append(obstacles, fmt.Sprintf("holder %s does not answer with a readable share: %s", name, remedy))
+		shares = append(shares, fmt.Sprintf("holder %s does not answer with a readable share: %s", name, remedy))
 	}
+	obstacles = append(obstacles, shares...)
 	scratch, hardware := map[string][]*fsm.Member{}, map[string]bool{}
 	for _, a := range local.AskMembers(ctx, c.node, view, StepTimeout, func(ctx context.Context, m *fsm.Member) rekeyAnswer {
 		return c.askAboutRekey(ctx, m, rekeyQuestion{})
@@ -165,7 +167,7 @@ func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstac
 			obstacles, warnings = failed, append(warnings, untried...)
 		}
 	}
-	return obstacles, warnings
+	return obstacles, shares, warnings
 }
 
 // askAboutRekey makes an obstacle of a missing answer, unless the member's device is software.

@@ -17,13 +17,15 @@ func VersionToForge(view *fsm.View, id fsm.KeyID, n uint64) *fsm.Version {
 		}
 		place++
 	}
-	ascend := writable(reflect.ValueOf(view).Elem().FieldByName("tables")).Index(int(fsm.TableVersions)).Index(0).MethodByName("Ascend")
-	ascend.Call([]reflect.Value{reflect.MakeFunc(ascend.Type().In(0), func(record []reflect.Value) []reflect.Value {
-		if place--; place < 0 {
-			writable(record[0].Elem().FieldByName("row")).Set(reflect.ValueOf(version))
-		}
-		return []reflect.Value{reflect.ValueOf(place >= 0)}
-	})})
+	root := reflect.ValueOf(view).Elem().FieldByName("tables").Index(int(fsm.TableVersions)).Index(0).Elem()
+	if !root.FieldByName("children").IsNil() {
+		panic("clustertest: the versions must fit in one leaf")
+	}
+	rows, count := writable(root.FieldByName("rows")), view.Count(fsm.TableVersions)
+	if rows.IsNil() {
+		rows.Set(reflect.MakeSlice(rows.Type(), count, count))
+	}
+	rows.Index(place).Set(reflect.ValueOf(version))
 	return version
 }
 

@@ -13,6 +13,7 @@ type Memory struct {
 	mu      sync.Mutex
 	content map[string][]byte
 	refuse  func(name string, before []byte) error
+	onRead  func(name string) error
 	taken   bool
 }
 
@@ -41,6 +42,13 @@ func (m *Memory) OnChange(f func(name string, before []byte) error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.refuse = f
+}
+
+// OnRead sets a function that is called before every read of a file, and may refuse it.
+func (m *Memory) OnRead(f func(name string) error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.onRead = f
 }
 
 // CopyTo replaces the files of other by copies of these.
@@ -83,6 +91,11 @@ func (m *Memory) change(name string, do func()) error {
 func (m *Memory) Read(name string) ([]byte, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if m.onRead != nil {
+		if err := m.onRead(name); err != nil {
+			return nil, err
+		}
+	}
 	content, ok := m.content[name]
 	if !ok {
 		return nil, &fs.PathError{Op: "read", Path: name, Err: fs.ErrNotExist}

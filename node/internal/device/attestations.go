@@ -47,9 +47,14 @@ type Attestations struct {
 	files map[string]bool // the names of the statements' files
 	due   touched         // versions to compare with the files
 
-	loaded bool   // used by commitDue only: the folder was listed
-	basis  string // used by commitDue only: see attestationBasis
+	// Only commitDue uses these.
+	loaded  bool                    // the folder was listed
+	basis   string                  // see attestationBasis
+	pending map[fsm.VersionRef]bool // versions that have a file, and are not settled yet
 }
+
+// errUnreadable is a failure that concerns only one statement.
+var errUnreadable = errors.New("cannot read the attestation of a key")
 
 // statementFile is the content of a statement's file.
 type statementFile struct {
@@ -61,7 +66,7 @@ type statementFile struct {
 func newAttestations(d *Device) *Attestations {
 	return &Attestations{
 		node: d.node, device: d, wakes: make(chan struct{}, 1), files: map[string]bool{},
-		rescuing: wait.NewLock(), committing: wait.NewLock(),
+		rescuing: wait.NewLock(), committing: wait.NewLock(), pending: map[fsm.VersionRef]bool{},
 	}
 }
 
@@ -114,7 +119,7 @@ func (a *Attestations) read(public []byte) (*hsm.Attestation, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	} else if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("%w: %w", errUnreadable, err)
 	}
 	var file statementFile
 	if err := json.Unmarshal(content, &file); err != nil {

@@ -1,6 +1,7 @@
 package device
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -70,13 +71,30 @@ func (a *Attestations) commitDue(ctx context.Context) (time.Duration, error) {
 		versions = view.AllVersions(fsm.VersionRef{})
 	}
 	for v := range versions {
-		if err := a.settle(ctx, v); err != nil {
-			a.basis = "" // the next run compares all versions
-			return 0, err
+		if a.has(v.Material.Public) {
+			a.pending[v.Ref()] = true
 		}
 	}
 	a.basis = basis
-	return 0, unread
+	return 0, cmp.Or(a.settlePending(ctx, view), unread)
+}
+
+// settlePending leaves those versions pending that it cannot settle. It goes on after an unreadable file, but stops
+// at a failed commit, because each further one could wait as long.
+func (a *Attestations) settlePending(ctx context.Context, view *fsm.View) (failure error) {
+	unreadable := map[fsm.VersionRef]bool{}
+	for v := range versionsIn(view, maps.Keys(a.pending)) {
+		switch err := a.settle(ctx, v); {
+		case errors.Is(err, errUnreadable):
+			unreadable[v.Ref()], failure = true, err
+		case err != nil:
+			return err
+		default:
+			delete(a.pending, v.Ref())
+		}
+	}
+	a.pending = unreadable
+	return failure
 }
 
 // settle commits the saved statement of a version if the state takes it, or removes that of a destroyed version.

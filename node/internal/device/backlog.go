@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"iter"
+	"slices"
 
 	"github.com/google/btree"
 
@@ -28,7 +29,7 @@ const (
 
 // backlog has the live versions that the device could hold, and does not hold proven.
 type backlog struct {
-	queues map[class]*queue
+	queues []queue
 	places map[fsm.VersionRef]place
 	counts [ranks]int
 }
@@ -57,23 +58,23 @@ func (a queued) before(b queued) bool {
 }
 
 type place struct {
-	queue *queue
+	queue int // an index, so that the garbage collector need not read the places
 	order int64
 }
 
 func newBacklog() backlog {
-	return backlog{queues: make(map[class]*queue), places: make(map[fsm.VersionRef]place)}
+	return backlog{places: make(map[fsm.VersionRef]place)}
 }
 
 // put adds a version, or moves it.
 func (b *backlog) put(ref fsm.VersionRef, c class, order int64) {
 	b.remove(ref)
-	q := b.queues[c]
-	if q == nil {
-		q = &queue{c, btree.NewG(32, queued.before)}
-		b.queues[c] = q
+	q := slices.IndexFunc(b.queues, func(q queue) bool { return q.class == c })
+	if q < 0 {
+		q = len(b.queues)
+		b.queues = append(b.queues, queue{c, btree.NewG(32, queued.before)})
 	}
-	q.items.ReplaceOrInsert(queued{order, ref})
+	b.queues[q].items.ReplaceOrInsert(queued{order, ref})
 	b.places[ref] = place{q, order}
 	b.counts[c.rank]++
 }
@@ -83,8 +84,8 @@ func (b *backlog) remove(ref fsm.VersionRef) {
 	if !ok {
 		return
 	}
-	p.queue.items.Delete(queued{p.order, ref})
-	b.counts[p.queue.rank]--
+	b.queues[p.queue].items.Delete(queued{p.order, ref})
+	b.counts[b.queues[p.queue].rank]--
 	if delete(b.places, ref); len(b.places) == 0 {
 		b.places = make(map[fsm.VersionRef]place) // a map keeps the memory of its largest size
 	}
@@ -93,14 +94,14 @@ func (b *backlog) remove(ref fsm.VersionRef) {
 // has reports whether a version is there with this rank.
 func (b *backlog) has(ref fsm.VersionRef, r rank) bool {
 	p, ok := b.places[ref]
-	return ok && p.queue.rank == r
+	return ok && b.queues[p.queue].rank == r
 }
 
 // first returns the version that comes first among the classes that wants accepts.
 func (b *backlog) first(wants func(class) bool) (first queued, of class, ok bool) {
-	for c, q := range b.queues {
-		if item, any := q.items.Min(); any && (!ok || item.before(first)) && wants(c) {
-			first, of, ok = item, c, true
+	for _, q := range b.queues {
+		if item, any := q.items.Min(); any && (!ok || item.before(first)) && wants(q.class) {
+			first, of, ok = item, q.class, true
 		}
 	}
 	return first, of, ok
@@ -110,8 +111,8 @@ func (b *backlog) first(wants func(class) bool) (first queued, of class, ok bool
 func (b *backlog) upTo(r rank, last int64) iter.Seq[fsm.VersionRef] {
 	return func(yield func(fsm.VersionRef) bool) {
 		goesOn := true
-		for c, q := range b.queues {
-			if c.rank == r && goesOn {
+		for _, q := range b.queues {
+			if q.rank == r && goesOn {
 				q.items.Ascend(func(item queued) bool {
 					if item.order > last {
 						return false

@@ -67,7 +67,7 @@ const (
 func (s *Slots) presenceOf(ref fsm.VersionRef) presence {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.held[ref] != nil {
+	if s.held.get(ref) != nil {
 		return proven
 	}
 	if _, found := s.found[ref]; found {
@@ -83,7 +83,7 @@ func (s *Slots) presenceOf(ref fsm.VersionRef) presence {
 func (s *Slots) countProven() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(s.held)
+	return s.held.count()
 }
 
 // basis is what the backlog and this node's coverage depend on for all versions at once.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -15,14 +16,15 @@ import (
 )
 
 // coverDelay is how long a change of the device's keys waits, so that more changes go into the
-// same command.
-const coverDelay = 20 * time.Millisecond
+// same command. It waits up to lateCoverDelay while only keys are loaded that nobody waits for.
+const coverDelay, lateCoverDelay = 20 * time.Millisecond, 200 * time.Millisecond
 
 // holdings are the changes of the device's keys that are not in the state yet.
 type holdings struct {
 	mu      sync.Mutex
 	changed map[fsm.VersionRef]bool // true: the device holds it now
 	wake    chan struct{}
+	late    atomic.Bool // the loader runs, and has loaded only versions of rankLate
 }
 
 func newHoldings() *holdings {
@@ -80,8 +82,13 @@ func (r *Reconciler) cover(ctx context.Context) {
 			return
 		case <-r.holding.wake:
 		}
-		if !wait.Sleep(ctx, coverDelay) {
-			return
+		for range lateCoverDelay / coverDelay {
+			if !wait.Sleep(ctx, coverDelay) {
+				return
+			}
+			if !r.holding.late.Load() {
+				break
+			}
 		}
 		for {
 			add, drop := r.holding.next(r.node.View(), r.node.ID(), fsm.MaxItems)
@@ -94,6 +101,9 @@ func (r *Reconciler) cover(ctx context.Context) {
 				}
 				r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds", "reason", err)
 				r.retry(add, drop)
+			}
+			if len(add)+len(drop) < fsm.MaxItems && r.holding.late.Load() {
+				break // what was noted meanwhile has woken the outer loop
 			}
 		}
 	}

@@ -118,7 +118,7 @@ func (s *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
 		}
 	}
 	for ref := range s.doomed {
-		if _, found := s.found[ref]; found || s.held[ref] != nil {
+		if _, found := s.found[ref]; found || s.held.get(ref) != nil {
 			add(ref)
 		} else {
 			delete(s.doomed, ref)

@@ -14,7 +14,7 @@ import (
 func LoadAgainForTest(ctx context.Context, d *Device, key *fsm.Key, version *fsm.Version) error {
 	slots, tag := d.slots, ObjectTag{}
 	slots.mu.Lock()
-	tag = slots.held[version.Ref()].tag
+	tag = slots.held.get(version.Ref()).tag
 	slots.mu.Unlock()
 	slot, err := slots.unwrap(ctx, key, version, tag, false)
 	if err != nil {
@@ -50,7 +50,7 @@ func ListedEarlyForTest(d *Device, key *fsm.Key, version *fsm.Version) error {
 	slots := d.slots
 	slots.mu.Lock()
 	defer slots.mu.Unlock()
-	held := slots.held[version.Ref()]
+	held := slots.held.get(version.Ref())
 	if held == nil || slots.retire(held) {
 		return errors.New("the key is not here, or in use")
 	}

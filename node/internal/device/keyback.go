@@ -147,7 +147,7 @@ func (d *Device) KnownHere(ctx context.Context, view *fsm.View, kcv dkek.KCV, ve
 	var good, others []fsm.VersionRef
 	capabilities := d.token.Capabilities()
 	for _, ref := range versions {
-		if _, resident := d.slots.residents.Load(ref); resident {
+		if d.slots.held.get(ref) != nil {
 			good = append(good, ref)
 		} else if version, ok := view.Version(ref.Key, ref.N); ok && canHold(view, capabilities, version) {
 			others = append(others, ref)

@@ -150,7 +150,7 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 func (s *Slots) Lost(r *residence) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.held[r.ref] != r {
+	if s.held.get(r.ref) != r {
 		return
 	}
 	s.device.reconciler.gone(r.ref)

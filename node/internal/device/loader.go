@@ -122,13 +122,16 @@ func (l *loader) loadAll(ctx context.Context, view *fsm.View) (time.Duration, er
 	l.running = true
 	defer func() {
 		l.running, l.wasFull = false, false
+		l.holding.late.Store(false)
 		l.report(view)
 	}()
-	for busy := false; ; {
+	for busy, late := false, true; ; {
 		ref, c, ok := l.next()
 		if !ok {
 			return 0, nil
 		}
+		late = late && c.rank == rankLate
+		l.holding.late.Store(late)
 		if busy && !wait.Sleep(ctx, loadPause) || ctx.Err() != nil {
 			return 0, ctx.Err()
 		}

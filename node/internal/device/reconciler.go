@@ -82,6 +82,7 @@ func (r *Reconciler) part(name string, look func(context.Context) (time.Duration
 	r.node.Run(func(ctx context.Context) {
 		timer := time.NewTimer(wait.AtOnce)
 		defer timer.Stop()
+		var notBefore time.Time // the end of the pause, which needs a timer only if there is work before it
 		for {
 			select {
 			case <-ctx.Done():
@@ -90,21 +91,27 @@ func (r *Reconciler) part(name string, look func(context.Context) (time.Duration
 			case <-changed:
 			case <-wakes:
 			}
+			if left := time.Until(notBefore); left > 0 && !wait.Sleep(ctx, left) {
+				return
+			}
+			select { // this run also sees what has changed during the pause
+			case <-changed:
+			default:
+			}
 			began := time.Now()
 			again, err := look(ctx)
 			if err != nil && ctx.Err() == nil {
 				r.node.Logger().Info("upkeep: not done yet", "part", name, "reason", err)
 			}
-			if !wait.Sleep(ctx, min(max(minPause, pauseFactor*time.Since(began)), maxPause)) {
-				return
-			}
+			pause := min(max(minPause, pauseFactor*time.Since(began)), maxPause)
+			notBefore = time.Now().Add(pause)
 			if again <= 0 || again > reconcileEvery {
 				again = reconcileEvery
 			}
 			if err != nil {
 				again = min(again, reconcileRetry)
 			}
-			timer.Reset(again)
+			timer.Reset(pause + again)
 		}
 	})
 }

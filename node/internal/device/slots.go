@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/paged"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
@@ -47,11 +48,11 @@ var errDeviceFull = errors.New("node: the device is full")
 // residences whose blob is committed are evicted to make room. An operation owns its slot until
 // it releases it, whatever happens to the device or to the table meanwhile.
 type Slots struct {
-	device    *Device
-	residents sync.Map      // fsm.VersionRef to *residence: every use looks here
-	clock     atomic.Int64  // counts uses, for eviction
-	waiting   atomic.Int32  // operations that wait for a slot
-	closings  atomic.Uint64 // counts calls of Close
+	device   *Device
+	held     residences    // every use looks here
+	clock    atomic.Int64  // counts uses, for eviction
+	waiting  atomic.Int32  // operations that wait for a slot
+	closings atomic.Uint64 // counts calls of Close
 
 	opening   wait.Lock // one enumeration at a time
 	reserving wait.Lock // one change of the file at a time
@@ -61,15 +62,14 @@ type Slots struct {
 	life      uint64                    // changes at the last closing
 	count     int                       // slots of the device
 	changes   uint64                    // counts changes of content, and closings
-	keys      map[hsm.Slot]*keySlot     // the slots that are resident or found, which are nearly all
+	keys      keySlots                  // the slots that are resident or found, which are nearly all
 	content   map[hsm.Slot]*SlotContent // the other slots that are not empty
 	emptied   map[hsm.Slot]uint64       // changes when an operation left it empty; nil: no enumeration is under way
 	doomed    map[fsm.VersionRef]bool   // held or found, and seen to be destroyed
 	touched   touched
-	unclaimed map[fsm.RequestID]int         // orphans of each request
-	doubts    int                           // slots whose content is in doubt
-	held      map[fsm.VersionRef]*residence // the same as residents
-	found     map[fsm.VersionRef]hsm.Slot   // of an object that is not proven yet
+	unclaimed map[fsm.RequestID]int       // orphans of each request
+	doubts    int                         // slots whose content is in doubt
+	found     map[fsm.VersionRef]hsm.Slot // of an object that is not proven yet
 	loads     map[fsm.VersionRef]*keyLoad
 	runs      slotRuns
 	damaged   error         // what was wrong with the file of the runs
@@ -78,14 +78,19 @@ type Slots struct {
 	evicted   int           // keys evicted for their memory since a key last fitted
 }
 
-// residence is a proven key in a slot.
-type residence struct {
+// provenKey is the part of a residence that never changes.
+type provenKey struct {
 	ref      fsm.VersionRef
 	Slot     hsm.Slot
 	tag      ObjectTag
 	identity identity
-	pins     atomic.Int32 // uses under way; below 0: it is gone
-	used     atomic.Int64 // clock of the last use
+}
+
+// residence is a proven key in a slot.
+type residence struct {
+	provenKey
+	pins atomic.Int32 // uses under way; below 0: it is gone
+	used atomic.Int64 // clock of the last use
 }
 
 // IsGone reports whether a pinned key has been taken out of use, for example because the device is erased.
@@ -135,10 +140,12 @@ type keySlot struct {
 	ref   fsm.VersionRef
 }
 
+type keySlots = paged.Table[hsm.Slot, keySlot]
+
 func newSlotTable(d *Device) *Slots {
 	t := &Slots{
 		device: d, opening: wait.NewLock(), reserving: wait.NewLock(), freed: make(chan struct{}),
-		content: make(map[hsm.Slot]*SlotContent),
+		content: make(map[hsm.Slot]*SlotContent), held: residences{numbers: make(map[fsm.VersionRef]uint64)},
 	}
 	t.reset()
 	return t
@@ -146,8 +153,7 @@ func newSlotTable(d *Device) *Slots {
 
 func (s *Slots) reset() {
 	s.unclaimed, s.doubts = make(map[fsm.RequestID]int), 0
-	s.keys, s.doomed, s.touched = make(map[hsm.Slot]*keySlot), make(map[fsm.VersionRef]bool), touched{all: true}
-	s.held = make(map[fsm.VersionRef]*residence)
+	s.keys, s.doomed, s.touched = keySlots{}, make(map[fsm.VersionRef]bool), touched{all: true}
 	s.found = make(map[fsm.VersionRef]hsm.Slot)
 	s.loads = make(map[fsm.VersionRef]*keyLoad)
 	s.free, s.runs = nil, slotRuns{}
@@ -160,7 +166,7 @@ func (s *Slots) Close() {
 	defer s.mu.Unlock()
 	s.isOpen = false
 	s.closings.Add(1) // always: a listing that is under way must not open the table
-	for _, r := range s.held {
+	for r := range s.held.all {
 		s.retire(r)
 	}
 	maps.DeleteFunc(s.content, func(_ hsm.Slot, c *SlotContent) bool { return c.use != slotTaken })
@@ -174,8 +180,7 @@ func (s *Slots) Close() {
 // keep the slot, so that they cannot find another key there. The last one releases it. With mu
 // held.
 func (s *Slots) retire(r *residence) (inUse bool) {
-	delete(s.held, r.ref)
-	s.residents.Delete(r.ref)
+	s.held.remove(r.ref)
 	if r.pins.Add(-retired) == -retired {
 		return false
 	}
@@ -191,11 +196,10 @@ func (s *Slots) wake() {
 
 // pin returns a proven key, pinned until release, or nil if it is not here.
 func (s *Slots) pin(ref fsm.VersionRef) *residence {
-	value, ok := s.residents.Load(ref)
-	if !ok {
+	r := s.held.get(ref)
+	if r == nil {
 		return nil
 	}
-	r := value.(*residence)
 	for {
 		pins := r.pins.Load()
 		if pins < 0 {
@@ -222,21 +226,21 @@ func (s *Slots) Release(r *residence) {
 
 // at returns what a slot holds, or nil if it is empty. With mu held.
 func (s *Slots) at(slot hsm.Slot) *SlotContent {
-	if k := s.keys[slot]; k != nil {
+	if k := s.keys.Get(slot); k != nil {
 		return &SlotContent{use: k.use, since: k.since, Tag: k.tag, ref: k.ref, Object: hsm.Object{Slot: slot}}
 	}
 	return s.content[slot]
 }
 
 // isEmpty reports whether the table has nothing in a slot. With mu held.
-func (s *Slots) isEmpty(slot hsm.Slot) bool { return s.keys[slot] == nil && s.content[slot] == nil }
+func (s *Slots) isEmpty(slot hsm.Slot) bool { return s.keys.Get(slot) == nil && s.content[slot] == nil }
 
 // set says what a slot holds. With mu held.
 func (s *Slots) set(slot hsm.Slot, content SlotContent) {
 	s.unset(slot)
 	s.changes++
 	if content.use == slotResident || content.use == slotFound {
-		s.keys[slot] = &keySlot{content.use, s.changes, content.Tag, content.ref}
+		*s.keys.Put(slot) = keySlot{content.use, s.changes, content.Tag, content.ref}
 		s.touch(content.ref)
 		return
 	}
@@ -253,8 +257,8 @@ func (s *Slots) set(slot hsm.Slot, content SlotContent) {
 
 // unset forgets a slot: it is empty. With mu held.
 func (s *Slots) unset(slot hsm.Slot) {
-	if k := s.keys[slot]; k != nil {
-		delete(s.keys, slot)
+	if k := s.keys.Get(slot); k != nil {
+		s.keys.Delete(slot)
 		s.touch(k.ref)
 		return
 	}
@@ -291,7 +295,7 @@ func (s *Slots) Take(ctx context.Context, evict bool, own int) (hsm.Slot, error)
 			return slot, nil
 		}
 		hasSpace := s.runs.hasSpace(s.count)
-		freed, hopeless := s.freed, len(s.held) == 0 && s.underWay() <= own
+		freed, hopeless := s.freed, s.held.count() == 0 && s.underWay() <= own
 		s.mu.Unlock()
 		if hasSpace {
 			if err := s.reserve(ctx); err != nil {
@@ -432,16 +436,13 @@ func (s *Slots) settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, proven 
 	if !s.knows(slot) {
 		return nil, fmt.Errorf("node: the device was changed meanwhile: %w", hsm.ErrGone)
 	}
-	if old := s.held[ref]; old != nil && old.Slot != slot {
+	if old := s.held.get(ref); old != nil && old.Slot != slot {
 		old.pins.Add(1) // it cannot be withdrawn meanwhile: that takes mu
 		old.used.Store(s.clock.Add(1))
 		s.set(slot, SlotContent{use: slotSpare, Tag: tag, ref: ref, Object: hsm.Object{Slot: slot}})
 		s.device.reconciler.WakeUp()
 		return old, nil
 	}
-	r := &residence{ref: ref, Slot: slot, tag: tag, identity: proven}
-	r.pins.Store(1)
-	r.used.Store(s.clock.Add(1))
 	s.set(slot, SlotContent{use: slotResident, Tag: tag, ref: ref})
 	if other, ok := s.found[ref]; ok { // another object of the key was listed meanwhile
 		spare := *s.at(other)
@@ -450,19 +451,18 @@ func (s *Slots) settle(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, proven 
 		s.set(other, spare)
 		s.device.reconciler.WakeUp()
 	}
-	s.held[ref] = r
-	s.residents.Store(ref, r)
+	r := s.held.add(provenKey{ref, slot, tag, proven})
+	r.used.Store(s.clock.Add(1))
 	return r, nil
 }
 
 // withdrawLocked takes a key out of use if nobody uses it, and gives its slot to
 // the caller.
 func (s *Slots) withdrawLocked(r *residence) bool {
-	if s.held[r.ref] != r || !r.pins.CompareAndSwap(0, -1) {
+	if s.held.get(r.ref) != r || !r.pins.CompareAndSwap(0, -1) {
 		return false
 	}
-	delete(s.held, r.ref)
-	s.residents.Delete(r.ref)
+	s.held.remove(r.ref)
 	s.set(r.Slot, SlotContent{use: slotTaken})
 	return true
 }

@@ -70,9 +70,9 @@ func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 	for range fullRetries {
 		s.mu.Lock()
 		var victim *residence
-		c := s.keys[clash.Slot]
+		c := s.keys.Get(clash.Slot)
 		if c != nil && c.use == slotResident && s.device.loadsAgain(c.ref) {
-			victim = s.held[c.ref]
+			victim = s.held.get(c.ref)
 		}
 		withdrawn := victim != nil && s.withdrawLocked(victim)
 		s.mu.Unlock()
@@ -94,7 +94,7 @@ func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 // kept says that it has passed over a key that would not come back. With mu held.
 func (s *Slots) oldest() (oldest *residence, kept bool) {
 	sampled := 0
-	for _, r := range s.held {
+	for r := range s.held.all {
 		if r.pins.Load() != 0 {
 			continue
 		}
@@ -157,7 +157,7 @@ func (s *Slots) freeSlot(ctx context.Context) error {
 			s.mu.Unlock()
 			return errDeviceFull
 		}
-		freed, none := s.freed, len(s.held) == 0
+		freed, none := s.freed, s.held.count() == 0
 		s.mu.Unlock()
 		if none && (idle > 0 || !s.proveFound(ctx)) {
 			idle++ // a key that is being loaded may soon be there to be evicted

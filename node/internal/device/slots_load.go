@@ -53,7 +53,7 @@ func (s *Slots) acquire(ctx context.Context, key *fsm.Key, version *fsm.Version,
 			}
 			continue
 		}
-		if s.held[ref] != nil && s.held[ref].pins.Load() >= 0 {
+		if r := s.held.get(ref); r != nil && r.pins.Load() >= 0 {
 			s.mu.Unlock()
 			continue
 		}
@@ -155,7 +155,7 @@ func (s *Slots) claimFound(ref fsm.VersionRef) (hsm.Slot, ObjectTag, bool) {
 	if !ok {
 		return 0, ObjectTag{}, false
 	}
-	tag := s.keys[slot].tag
+	tag := s.keys.Get(slot).tag
 	s.unfind(ref)
 	s.set(slot, SlotContent{use: slotTaken, Tag: tag})
 	return slot, tag, true

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -85,18 +86,23 @@ type listedKey struct {
 // survey lists the device. Objects of a [hsm.Searcher] whose summaries show whose keys they are come
 // as keys, and not as objects.
 func (d *Device) survey(ctx context.Context) (objects []hsm.Object, keys []listedKey, err error) {
-	view := d.node.View()
+	view, info := d.node.View(), d.health.Load().Info
+	publics := sync.OnceValue(view.PublicIndex)
 	wants := func(o hsm.Summary) bool {
-		tag, ours := parseTag(o.Tag)
-		version, ok := view.VersionByRequest(tag.request)
-		if !ours || !ok || !isKeyOf(view, o, version) {
-			return true
+		var ref fsm.VersionRef
+		tag, known := parseTag(o.Tag)
+		if known && len(o.Public) > 0 {
+			ref, known = publics().Match(tag.request, o.Public)
+		} else if known {
+			ref, known = symmetricVersion(view, tag.request, o.Type)
 		}
-		keys = append(keys, listedKey{o.Slot, tag, version.Ref()})
-		return false
+		if known {
+			keys = append(keys, listedKey{o.Slot, tag, ref})
+		}
+		return !known
 	}
 	objects, err = d.search(ctx, func(device hsm.Searcher) ([]hsm.Object, error) {
-		keys = nil
+		keys = make([]listedKey, 0, max(0, info.Slots-info.FreeSlots))
 		return device.Select(ctx, wants)
 	})
 	return objects, keys, err
@@ -107,27 +113,28 @@ func (d *Device) search(ctx context.Context, do func(hsm.Searcher) ([]hsm.Object
 	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.(counted).search(ctx, do) })
 }
 
-// isKeyOf reports whether a summary shows all that classify asks of a version's object.
-func isKeyOf(view *fsm.View, o hsm.Summary, version *fsm.Version) bool {
-	if len(o.Public) > 0 {
-		return bytes.HasSuffix(version.Material.Public, o.Public)
+// symmetricVersion returns the version that a request made, if it is a symmetric key of this type.
+func symmetricVersion(view *fsm.View, request fsm.RequestID, keyType hsm.KeyType) (fsm.VersionRef, bool) {
+	version, ok := view.VersionByRequest(request)
+	if !ok || !keyType.Symmetric() {
+		return fsm.VersionRef{}, false
 	}
 	key, ok := view.KeyByID(version.Key)
-	return ok && key.Type == o.Type && o.Type.Symmetric()
+	return version.Ref(), ok && key.Type == keyType
 }
 
 // enter updates the table from an enumeration that began when changes had the value began. known
 // has the versions of listed objects without a tag. With mu held.
 func (s *Slots) enter(view *fsm.View, listed []hsm.Object, keys []listedKey, known map[hsm.Slot]*fsm.Version, began uint64) {
-	unlisted := make(map[hsm.Slot]bool, len(s.keys)+len(s.content))
-	for slot := range s.keys {
+	unlisted := make(map[hsm.Slot]bool, s.keys.Len()+len(s.content))
+	for slot := range s.keys.All {
 		unlisted[slot] = true
 	}
 	for slot := range s.content {
 		unlisted[slot] = true
 	}
-	if len(s.keys) == 0 {
-		s.keys, s.found = make(map[hsm.Slot]*keySlot, len(keys)), make(map[fsm.VersionRef]hsm.Slot, len(keys))
+	if s.keys.Len() == 0 {
+		s.found = make(map[fsm.VersionRef]hsm.Slot, len(keys))
 	}
 	// isNews notes that a slot was listed, and reports whether the table knows no more about it.
 	isNews := func(slot hsm.Slot) bool {
@@ -173,7 +180,7 @@ func (s *Slots) enter(view *fsm.View, listed []hsm.Object, keys []listedKey, kno
 
 // vanished removes the entry of an object that the device does not hold any more. With mu held.
 func (s *Slots) vanished(slot hsm.Slot, c *SlotContent) {
-	if r := s.held[c.ref]; c.use == slotResident && r != nil && r.Slot == slot {
+	if r := s.held.get(c.ref); c.use == slotResident && r != nil && r.Slot == slot {
 		s.device.reconciler.gone(c.ref)
 		if s.retire(r) {
 			return
@@ -185,7 +192,7 @@ func (s *Slots) vanished(slot hsm.Slot, c *SlotContent) {
 }
 
 func (s *Slots) forgetFound(slot hsm.Slot) {
-	if k := s.keys[slot]; k != nil && k.use == slotFound && s.found[k.ref] == slot {
+	if k := s.keys.Get(slot); k != nil && k.use == slotFound && s.found[k.ref] == slot {
 		s.unfind(k.ref)
 	}
 }
@@ -223,7 +230,7 @@ func (s *Slots) classify(view *fsm.View, object hsm.Object) SlotContent {
 // classifyOwn classifies an object that is the key c.ref, as far as is known without a proof. With
 // mu held.
 func (s *Slots) classifyOwn(c SlotContent) SlotContent {
-	if _, found := s.found[c.ref]; found || s.held[c.ref] != nil {
+	if _, found := s.found[c.ref]; found || s.held.get(c.ref) != nil {
 		c.use = slotSpare
 		return c
 	}
@@ -284,7 +291,7 @@ func (s *Slots) Objects() Objects {
 	awaits := s.device.node.AwaitsState()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	o := Objects{Slots: s.count, Resident: len(s.held), Found: len(s.keys) - len(s.held)}
+	o := Objects{Slots: s.count, Resident: s.held.count(), Found: s.keys.Len() - s.held.count()}
 	if !s.isOpen {
 		return Objects{}
 	}

@@ -54,7 +54,7 @@ func (s *Slots) claimSpares() []SlotContent {
 	defer s.mu.Unlock()
 	var spares []SlotContent
 	for slot, c := range s.content {
-		if c.use == slotSpare && s.held[c.ref] != nil {
+		if c.use == slotSpare && s.held.get(c.ref) != nil {
 			spares = append(spares, *c)
 			s.set(slot, SlotContent{use: slotTaken, Tag: c.Tag})
 		}

@@ -266,7 +266,7 @@ func (s *Slots) seize(slot hsm.Slot, began uint64) bool {
 	case c.use == slotTaken || c.since > began:
 		return false
 	case c.use == slotResident:
-		r := s.held[c.ref]
+		r := s.held.get(c.ref)
 		return r != nil && s.withdrawLocked(r)
 	}
 	s.forgetFound(slot)

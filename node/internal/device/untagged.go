@@ -245,7 +245,7 @@ func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) (slots map[h
 		if !ok {
 			continue
 		}
-		if r := s.held[version.Ref()]; r != nil {
+		if r := s.held.get(version.Ref()); r != nil {
 			slots[r.Slot] = request
 		}
 		if slot, ok := s.found[version.Ref()]; ok {

@@ -31,7 +31,7 @@ func (d *Device) CheckUnused(ctx context.Context) error {
 	}
 	objects, err := d.contents(ctx, info)
 	if len(objects) > 0 {
-		return fmt.Errorf("device %s is in use, with %s: take a blank one, or import its DKEK (docs/escrow.md)",
+		return fmt.Errorf("device %s is in use, with %s: take a blank one, or import its DKEK (docs/tasks/escrow.md)",
 			info.Serial, words.Count(len(objects), "object"))
 	}
 	return err

@@ -85,7 +85,7 @@ func TestOnlyAWrittenEscrowCounts(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		showsNone(c, c.Follower(), "after the loss of 2 shares of 3, no device can be filled again")
 		open(c, "alice", "bob")
-		showsNone(c, c.Follower(), "nodectl dkek escrow (docs/escrow.md)")
+		showsNone(c, c.Follower(), "nodectl dkek escrow (docs/tasks/escrow.md)")
 		virtualtime.Sleep(2 * time.Minute) // it expires
 		showsNone(c, c.Follower(), "no escrow")
 

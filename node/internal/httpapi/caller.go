@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 
@@ -40,7 +41,7 @@ func callerWithKey(view *fsm.View, key dkek.Fingerprint) Caller {
 	v := Caller{Role: api.Anyone, Fingerprint: key}
 	if operator, ok := view.Operator(v.Fingerprint); ok {
 		v.Role, v.Name = api.Operator, operator.Name
-	} else if client, ok := view.Client(v.Fingerprint); ok {
+	} else if client, ok := view.Client(v.Fingerprint); ok && client.Auth == fsm.AuthKey {
 		v.Role, v.Name, v.client = api.Who(client.Role), client.Name, client
 	}
 	return v
@@ -53,11 +54,12 @@ func whoOnSocket(*http.Request, *fsm.View) Caller {
 }
 
 // admit refuses callers whose role may not use this route. While the node is sealed it admits
-// only requests for health, status and the API's description, and the entry of the seal secret.
+// only requests for health, status, profiles and the API's description, and the entry of the seal secret.
 func (r *request) admit(ctx context.Context) error {
 	if r.node.Sealed() != nil {
 		switch r.route.Name {
-		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal:
+		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal,
+			api.NodeProfile:
 		default:
 			return r.node.Sealed()
 		}
@@ -84,8 +86,17 @@ func (r *request) admit(ctx context.Context) error {
 	})
 }
 
-// mayAsk refuses a caller whose role may not use this route.
+// mayAsk refuses a caller whose role may not use this route. A client that has ended gets only what anyone gets.
 func (r *request) mayAsk() error {
+	if c := r.caller.client; c != nil && c.Ends != 0 {
+		if ended, ok := errors.AsType[*fsm.Error](c.CheckEnd(r.view.Now(r.node.Now()))); ok {
+			if !r.route.May(api.Anyone) {
+				return &api.Error{Code: api.CodeForbidden, Message: ended.Message,
+					Hint: "an operator moves its end: nodectl client set " + c.Name + " --valid-for DURATION"}
+			}
+			r.caller = Caller{Role: api.Anyone, Fingerprint: c.Fingerprint}
+		}
+	}
 	switch {
 	case r.route.May(r.caller.Role):
 		return nil
@@ -133,6 +144,7 @@ func whoAmI(r *request) api.Identity {
 	}
 	if r.caller.client != nil {
 		id.Prefixes, id.Verbs = r.caller.client.Prefixes, verbsToWire(r.caller.client.Verbs)
+		id.EndsAt = endToWire(r.caller.client)
 	}
 	return id
 }

@@ -21,6 +21,14 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if err := r.node.AwaitVersion(ctx, fsm.KindClientSet, "changes of a client's rights"); err != nil {
 		return api.ClientChange{}, err
 	}
+	if body.Limits, err = r.limitsWithRights(ctx, q.Limits); err != nil {
+		return api.ClientChange{}, err
+	}
+	if body.MovesEnd() {
+		if err := r.node.AwaitNumber(ctx, fsm.ClientAuthSince, "clients with an end"); err != nil {
+			return api.ClientChange{}, err
+		}
+	}
 	body.Fingerprint = before.Fingerprint
 	if err := r.change(ctx, body); err != nil {
 		return api.ClientChange{}, err
@@ -34,11 +42,16 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 }
 
 func clientSetFromWire(q *api.ClientSetRequest) (body *fsm.ClientSet, err error) {
-	if len(slices.Concat(q.Prefixes, q.AddPrefixes, q.RemovePrefixes))+len(slices.Concat(q.Verbs, q.AddVerbs, q.RemoveVerbs)) == 0 {
-		return nil, local.Malformed("want prefixes or verbs to replace, to add or to remove")
-	}
 	ordered := func(prefixes []string) []string { return slices.Compact(slices.Sorted(slices.Values(prefixes))) }
 	body = &fsm.ClientSet{Prefixes: ordered(q.Prefixes), AddPrefixes: ordered(q.AddPrefixes), RemovePrefixes: ordered(q.RemovePrefixes)}
+	body.Forever = q.Forever
+	if body.Ends, body.ValidFor, err = endFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
+		return nil, err
+	}
+	if len(slices.Concat(q.Prefixes, q.AddPrefixes, q.RemovePrefixes))+
+		len(slices.Concat(q.Verbs, q.AddVerbs, q.RemoveVerbs))+len(q.Limits) == 0 && !body.MovesEnd() {
+		return nil, local.Malformed("want prefixes or verbs to replace, to add or to remove, or an end")
+	}
 	if body.Verbs, err = verbsFromWire(q.Verbs); err != nil {
 		return nil, err
 	}

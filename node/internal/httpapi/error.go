@@ -150,7 +150,7 @@ func (s *Server) Explain(err error) *api.Error {
 func (s *Server) translate(said *api.Error, err error) {
 	for _, m := range meanings() {
 		if errors.Is(err, m.is) {
-			said.Code, said.Hint = m.code, m.hint
+			said.Code, said.Hint, said.NoCluster = m.code, m.hint, m.is == local.ErrNoCluster
 			break
 		}
 	}

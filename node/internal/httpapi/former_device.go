@@ -50,10 +50,11 @@ func formerDevices(view *fsm.View) (all []api.FormerDevice) {
 // formerWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
 func formerWarnings(w *warnings, view *fsm.View) {
 	for d := range view.FormerDevices() {
-		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/stolen.md"
+		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
 		e := d.Exposure(view)
 		if e.KCV != d.KCV {
-			heals = fmt.Sprintf("it last reported %v, but may have been refilled since: replace the DKEK again and rotate the keys, see docs/stolen.md", d.KCV)
+			heals = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
+				"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
 		} else if e.Replaced {
 			which, heals = "a former DKEK", "with an old backup it gives keys of nodectl key list --older: rotate them, and delete their old versions"+
 				"; this warning ends when those are destroyed, after the wait of their deletion"

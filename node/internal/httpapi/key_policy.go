@@ -46,10 +46,15 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 	warned := 0
 	for _, client := range view.AbsentClients(view.NamedClients()) {
 		locked, shared := keysOfAbsent(view, client)
-		w.add(api.TopicKeyClients, locked.count > 0, "nobody can use key %s: all named clients are gone, or were never added. "+
-			"Name another one: nodectl key set NAME --client CLIENT. To find the keys: nodectl key list --client %v", locked, client)
-		w.add(api.TopicKeyClients, shared.count > 0, "a named client of key %s is gone, or was never added. "+
-			"Take it out: nodectl key set NAME --remove-client %v", shared, client)
+		all, one := "gone, or were never added", "gone, or was never added"
+		if view.AuthOf(client) == fsm.AuthLogin {
+			all, one = "gone or are logins, which such a key never admits", "a login, which such a key never admits"
+		}
+		w.add(api.TopicKeyClients, locked.count > 0, "nobody can use key %s: all named clients are %s. "+
+			"Name another one: nodectl key set NAME --client CLIENT. To find the keys: nodectl key list --client %v",
+			locked, all, client)
+		w.add(api.TopicKeyClients, shared.count > 0, "a named client of key %s is %s. "+
+			"Take it out: nodectl key set NAME --remove-client %v", shared, one, client)
 		if warned += min(1, locked.count+shared.count); warned == examplesNamed {
 			return
 		}

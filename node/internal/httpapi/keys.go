@@ -97,12 +97,15 @@ func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
 		Legacy: info.Legacy, CreatedAt: local.LogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
 		Omitted: info.Omitted,
 	}
-	wire.Rule = ruleToWire(r.view, r.view.Rule(key.Name))
+	wire.Rule = r.ruleToWire(r.view.Rule(key.Name))
 	if s, ok := r.view.Schedule(key.ID); ok {
 		wire.RotateEverySeconds, wire.RotateAt = s.Every/1000, new(local.LogTime(s.Due))
 	}
 	for _, client := range info.Clients {
 		wire.Clients = append(wire.Clients, client.String())
+		if r.view.AuthOf(client) == fsm.AuthToken {
+			wire.TokenClients = append(wire.TokenClients, client.String())
+		}
 	}
 	for _, client := range r.view.AbsentClients(info.Clients) {
 		wire.AbsentClients = append(wire.AbsentClients, client.String())
@@ -251,6 +254,7 @@ func (r *request) changed(ref string, err error) (api.Key, error) {
 		return api.Key{}, err
 	}
 	r.view, r.fresh = r.node.View(), true
+	ref, _ = fsm.CutRanges(ref)
 	name, number, _ := keys.SplitVersion(ref) // the change has read it
 	key, ok := r.view.Key(name)
 	if !ok {

@@ -14,11 +14,33 @@ func limitClient(ctx context.Context, r *request, q *api.ClientLimitRequest) (ap
 	if wire.Count < 0 || wire.PerSeconds < 0 || wire.Count == 0 && wire.Hours == nil {
 		return api.Client{}, local.Malformed("a limit needs a count with per_seconds, both above 0, or hours, or both")
 	}
-	hours, err := limit.HoursFromWire(wire.Hours)
+	to, err := limitFromWire(wire)
 	if err != nil {
 		return api.Client{}, err
 	}
-	return r.setLimit(ctx, q.Client, fsm.UseLimit{Keys: wire.Keys, Count: uint64(wire.Count), Seconds: uint64(wire.PerSeconds), Hours: hours})
+	return r.setLimit(ctx, q.Client, to)
+}
+
+// limitFromWire leaves the bounds to the state, for which a negative number is too large.
+func limitFromWire(l api.Limit) (fsm.UseLimit, error) {
+	hours, err := limit.HoursFromWire(l.Hours)
+	return fsm.UseLimit{Keys: l.Keys, Count: uint64(l.Count), Seconds: uint64(l.PerSeconds), Hours: hours}, err
+}
+
+// limitsWithRights translates the limits of a request that also sets rights, if the cluster's version allows them.
+func (r *request) limitsWithRights(ctx context.Context, wire []api.Limit) (limits []fsm.UseLimit, err error) {
+	if len(wire) == 0 {
+		return nil, nil
+	} else if len(wire) > 2*fsm.MaxUseLimits {
+		return nil, local.Malformed("limits: want at most %d", 2*fsm.MaxUseLimits)
+	}
+	limits = make([]fsm.UseLimit, len(wire))
+	for i, l := range wire {
+		if limits[i], err = limitFromWire(l); err != nil {
+			return nil, err
+		}
+	}
+	return limits, r.node.AwaitNumber(ctx, fsm.RightsWithLimitsSince, "rights and limits in one request")
 }
 
 func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest) (api.Client, error) {

@@ -32,6 +32,8 @@ type metrics struct {
 	device   *prometheus.CounterVec
 	took     *prometheus.HistogramVec
 	counts   *prometheus.Registry // device and took alone
+
+	TransitRefusals *prometheus.CounterVec
 }
 
 func newMetrics(s *Server) *metrics {
@@ -50,6 +52,10 @@ func newMetrics(s *Server) *metrics {
 	}
 	m.registry.MustRegister(m.requests, m.latency, m.device, m.took, &gauges{s}, sinkMetrics{s}, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	m.TransitRefusals = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "keycustodian_transit_refusals_total", Help: "Requests that the Transit port refused by itself.",
+	}, []string{"status", "reason"})
+	m.registry.MustRegister(m.TransitRefusals)
 	m.counts = prometheus.NewRegistry()
 	m.counts.MustRegister(m.device, m.took)
 	m.serve = promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{})
@@ -193,6 +199,11 @@ func gaugeTable() []gauge {
 			func(g *gaugeInput) float64 { return float64(g.keys.Expiring) }},
 		{"keycustodian_key_certificates_expired", "Certificates of keys in use that have expired.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Expired) }},
+		{"keycustodian_clients_ending", "Clients that are in the last sixth of their time, and end within 30 days.",
+			func(g *gaugeInput) float64 {
+				ending, _ := clientsNearEnd(g.view, g.now)
+				return float64(len(ending))
+			}},
 		{"keycustodian_keys_overdue", "Keys whose scheduled rotation is more than half an hour late, or has stopped because a clock was ahead.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Overdue) }},
 		{"keycustodian_ceremonies_open", "Ceremonies that have not ended.", func(g *gaugeInput) float64 { return float64(g.ceremonies) }},
@@ -294,7 +305,7 @@ var topics = []api.Topic{
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
 	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate, api.TopicFormerDevice,
 	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey, api.TopicKeyClients, api.TopicSnapshot,
-	api.TopicDeletedInUse, api.TopicDeletedByClient,
+	api.TopicDeletedInUse, api.TopicDeletedByClient, api.TopicClientEnd, api.TopicLogin,
 }
 
 func gossipDesc() *prometheus.Desc {

@@ -19,9 +19,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-const operatorTable = `the table "An operator" in docs/threats.md`
+const operatorTable = `the table "An operator" in docs/design/threats.md`
 
-// Every route does for one operator of two who must approve what the table in docs/threats.md says.
+// Every route does for one operator of two who must approve what the table in docs/design/threats.md says.
 func TestWhatOneOperatorCanDo(t *testing.T) {
 	for column, dual := range []bool{false, true} {
 		t.Run(fmt.Sprintf("dual control %v", dual), func(t *testing.T) {
@@ -62,7 +62,7 @@ func compareWithTable(t *testing.T, found, table map[string]string) {
 
 // readOperatorTable returns one of the last two columns, by the routes. A route can have several cases, as "key.delete sooner".
 func readOperatorTable(t *testing.T, column int) map[string]string {
-	page, err := os.ReadFile("../../../docs/threats.md")
+	page, err := os.ReadFile("../../../docs/design/threats.md")
 	clustertest.Must(t, err)
 	_, section, _ := strings.Cut(string(page), "\n### An operator\n")
 	section, _, _ = strings.Cut(section, "\n#")

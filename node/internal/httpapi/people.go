@@ -6,7 +6,6 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/publickey"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -100,7 +99,8 @@ func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
 		Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, Limits: r.limitsToWire(c), AddedAt: at.of(c.Index),
 		Added: actToWire(r.view, c.Acts.Added), Granted: actToWire(r.view, c.Acts.Granted),
 	}
-	wire.Public = c.Public
+	wire.Public, wire.Auth, wire.Login = c.Public, api.ClientAuth(c.Auth), (*api.LoginBinding)(c.Login)
+	wire.EndsAt, wire.Ended = endToWire(c), c.Ended(r.view.Now(r.node.Now()))
 	if c.Verbs != 0 {
 		wire.Verbs = verbsToWire(c.Verbs)
 	}
@@ -112,15 +112,25 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	if err != nil {
 		return api.Client{}, err
 	}
-	if q.Public = publickey.Standard(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublic {
-		return api.Client{}, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes", fsm.MaxPublic)
-	}
-	if _, err := parseClientKey(q.Public); err != nil {
+	fingerprint, err := newClientFingerprint(q)
+	if err != nil {
 		return api.Client{}, err
 	}
 	body := &fsm.ClientAdd{
-		Name: q.Name, Fingerprint: fsm.FingerprintOf(q.Public), Role: fsm.Role(q.Role),
+		Name: q.Name, Fingerprint: fingerprint, Role: fsm.Role(q.Role),
 		Prefixes: slices.Compact(slices.Sorted(slices.Values(q.Prefixes))), Verbs: verbs,
+		Auth: fsm.ClientAuth(q.Auth), Login: (*fsm.LoginBinding)(q.Login),
+	}
+	if body.Ends, body.ValidFor, err = endFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
+		return api.Client{}, err
+	}
+	if body.Auth != fsm.AuthKey || body.Ends != 0 || body.ValidFor != 0 {
+		if err := r.node.AwaitNumber(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end"); err != nil {
+			return api.Client{}, err
+		}
+	}
+	if body.Limits, err = r.limitsWithRights(ctx, q.Limits); err != nil {
+		return api.Client{}, err
 	}
 	if q.Role == api.Approver {
 		body.Public = q.Public

@@ -39,7 +39,10 @@ func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCh
 		return api.RekeyCheck{}, err
 	}
 	check, err := r.server.ceremonies.CheckRekey(ctx, hosts[0], hosts[1])
-	wire := api.RekeyCheck{Obstacles: append([]string{}, check.Obstacles...), Outages: check.Outages, Warnings: check.Warnings}
+	wire := api.RekeyCheck{
+		Obstacles: append([]string{}, check.Obstacles...), Outages: check.Outages, MissingShares: check.MissingShares,
+		Warnings: check.Warnings,
+	}
 	if m, ok := r.view.Member(check.Writer); ok {
 		wire.Writer = m.Name
 	}

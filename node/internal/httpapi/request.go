@@ -24,7 +24,7 @@ type request struct {
 	node        *local.Node
 	route       api.Route
 	http        *http.Request
-	writer      http.ResponseWriter
+	writer      http.ResponseWriter                   // nil in a call of Direct
 	who         func(*http.Request, *fsm.View) Caller // nil for the program that embeds the node
 	caller      Caller
 	id          fsm.RequestID // of a change
@@ -44,6 +44,8 @@ type endpoint struct {
 	Request, Response any
 	Secrets           int
 	serve             func(ctx context.Context, w http.ResponseWriter, r *request) (any, error)
+	// call is serve for [Direct]. Only the endpoints of withBody have it.
+	call func(ctx context.Context, r *request, query, answer any) error
 }
 
 // withBody makes an endpoint that takes a query or a JSON body.
@@ -55,6 +57,12 @@ func withBody[Q, A any](serve func(ctx context.Context, r *request, q *Q) (A, er
 			return nil, err
 		}
 		return serve(ctx, r, q)
+	}, call: func(ctx context.Context, r *request, query, answer any) error {
+		result, err := serve(ctx, r, new(query.(Q)))
+		if err == nil {
+			*answer.(*A) = result
+		}
+		return err
 	}}
 }
 

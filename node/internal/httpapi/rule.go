@@ -52,13 +52,14 @@ func (r *request) seconds(header string, least, most time.Duration) (time.Durati
 }
 
 // ruleToWire returns a rule that demands approvals, and nil for any other.
-func ruleToWire(view *fsm.View, rule *fsm.RuleRecord) *api.KeyRule {
+func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
 	if !rule.Demands() {
 		return nil
 	}
 	wire := &api.KeyRule{Key: rule.Name, Number: rule.Number, Approvals: rule.Rule.Approvals, ExcludesAsker: rule.Rule.ExcludesAsker}
-	cluster, _ := view.Cluster() // a state with a rule has one
-	present := fsm.OperatorSet{Operators: view.Approvers(rule.Rule, cluster.Operators)}
+	cluster, _ := r.view.Cluster() // a state with a rule has one
+	now := r.view.Now(r.node.Now())
+	present := fsm.OperatorSet{Operators: r.view.ApproversAt(rule.Rule, cluster.Operators, now)}
 	for _, o := range rule.Rule.Clients {
 		wire.Clients = append(wire.Clients, o.Name)
 	}
@@ -66,10 +67,14 @@ func ruleToWire(view *fsm.View, rule *fsm.RuleRecord) *api.KeyRule {
 		wire.Approvers = append(wire.Approvers, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
 		if _, ok := present.Find(o.Fingerprint()); !ok {
 			wire.Former = append(wire.Former, o.Name)
+			if c, ok := r.view.Client(o.Fingerprint()); ok && c.Role == fsm.RoleApprover && c.Ended(now) {
+				wire.Ended = append(wire.Ended, o.Name)
+			}
 		}
 	}
 	slices.Sort(wire.Clients)
 	slices.Sort(wire.Former)
+	slices.Sort(wire.Ended)
 	return wire
 }
 
@@ -81,7 +86,7 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 	if q.Key == "" {
 		var size pageSize
 		for rule := range r.view.NewestRules() {
-			if wire := ruleToWire(r.view, rule); wire != nil && rule.Name > q.After && r.seesRule(rule) {
+			if wire := r.ruleToWire(rule); wire != nil && rule.Name > q.After && r.seesRule(rule) {
 				if !size.takes(wire, largePage) {
 					list.Next = list.Rules[len(list.Rules)-1].Key
 					break
@@ -92,7 +97,7 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 		return list, r.listed(len(list.Rules), "rules")
 	}
 	rule := r.view.Rule(q.Key)
-	if wire := ruleToWire(r.view, rule); wire != nil && r.seesRule(rule) {
+	if wire := r.ruleToWire(rule); wire != nil && r.seesRule(rule) {
 		wire.Pinned, wire.NotPinned = r.server.keys.Rules().PinnedAt(ctx, r.view, rule)
 		list.Rules = append(list.Rules, *wire)
 	}

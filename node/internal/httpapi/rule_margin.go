@@ -9,12 +9,12 @@ import (
 )
 
 // ruleMargins lowers the keys of operators and approvers that can be lost to what each rule can spare.
-func ruleMargins(lose *api.CanLose, view *fsm.View, set fsm.OperatorSet) {
+func ruleMargins(lose *api.CanLose, view *fsm.View, set fsm.OperatorSet, now int64) {
 	for rule := range view.NewestRules() {
 		if !rule.Demands() {
 			continue
 		}
-		present := view.Approvers(rule.Rule, set)
+		present := view.ApproversAt(rule.Rule, set, now)
 		spare := max(0, rule.Rule.Spare(present, set))
 		if operators := (fsm.KeyRule{Approvers: present}).Among(set); spare < len(operators) { // else the clients are enough
 			lose.Operators = min(lose.Operators, spare)
@@ -30,12 +30,15 @@ const tightNamed = 5
 
 // ruleWarnings warns of rules that cannot be met, of those that need all their approvers, and of those
 // that fewer operators can go around.
-func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet) {
+func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now int64) {
 	var strictest *fsm.RuleRecord
 	var tight []string
 	for rule := range view.NewestRules() {
-		present := view.Approvers(rule.Rule, operators)
+		present := view.ApproversAt(rule.Rule, operators, now)
 		switch left := len(present); {
+		case left < rule.Rule.Approvals && left < len(view.ApproversAt(rule.Rule, operators, 0)):
+			w.add(api.TopicRule, true, "key %s cannot be used: it needs %s, and approvers have ended. "+
+				"Move their end: nodectl client set NAME --valid-for DURATION", rule.Name, rule.Rule)
 		case left < rule.Rule.Approvals && len(rule.Rule.Clients) > 0:
 			w.add(api.TopicRule, true, "key %s cannot be used: it needs %s, and %d of them are left. "+
 				"Add the others again, with their keys: nodectl client add --role approver, or nodectl operator add", rule.Name, rule.Rule, left)

@@ -44,7 +44,7 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 	late := lateByLogTime(view, now)
 	counts.Overdue = overdue.count + late.count
 	w.add(api.TopicRotation, late.count > 0, "the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
-		"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/clocks.md",
+		"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/repair/repair-start.md#correct-a-clock",
 		words.Count(late.count, "key"), local.LogTime(view.Time()).Format(time.RFC3339), late)
 	w.add(api.TopicRotation, overdue.count > 0, "the scheduled rotation of %s is overdue: %s. nodectl key rotate NAME says what stands in its way",
 		words.Count(overdue.count, "key"), overdue)

@@ -25,6 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/login"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
@@ -61,7 +62,8 @@ type Server struct {
 	audit      *audit.Files
 	acts       *orders.Orders
 
-	routes  map[string]endpoint
+	routes  map[string]endpoint // by pattern
+	named   map[string]endpoint // by name
 	plans   board.Board
 	Metrics *metrics
 	closing chan struct{} // closed when the node stops, so that no request waits any longer
@@ -78,7 +80,8 @@ type Parts struct {
 	Escrows *escrows.Escrows
 	Backups *backup.Backups
 	Survey  *survey.Survey
-	Sinks   *audit.Sinks // nil: none
+	Sinks   *audit.Sinks  // nil: none
+	Logins  *login.Logins // nil: none
 }
 
 // Lifecycle is what only the node as a whole can do.
@@ -104,11 +107,11 @@ func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Parts) *Se
 	s := &Server{node: n, lifecycle: lifecycle, settings: settings, parts: parts, routes: map[string]endpoint{}, closing: make(chan struct{})}
 	s.Metrics = newMetrics(s)
 	n.ReportBy(local.Reporter{Describe: s.report, Refused: s.refusedHere})
-	serve := Endpoints()
+	s.named = Endpoints()
 	for _, route := range api.Routes() {
-		if e, ok := serve[route.Name]; ok {
+		if e, ok := s.named[route.Name]; ok {
 			e.route = route
-			s.routes[route.Pattern()] = e
+			s.routes[route.Pattern()], s.named[route.Name] = e, e
 		}
 	}
 	return s

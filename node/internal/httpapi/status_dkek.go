@@ -166,7 +166,7 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 	voters += s.votersWithoutCustodian(view)
 	lose.Voters = max(0, able-(voters/2+1))
 	lose.Operators = len(cluster.Operators.Operators) - cluster.Operators.Approvals
-	ruleMargins(&lose, view, cluster.Operators)
+	ruleMargins(&lose, view, cluster.Operators, view.Now(s.node.Now()))
 	lose.Shares = survey.Reported(s.node, view).SpareShares()
 	lose.Nodes = min(lose.Voters, lose.Shares)
 	return lose

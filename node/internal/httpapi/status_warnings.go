@@ -43,6 +43,11 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		w.add(api.TopicRecord, true, "on this node: %s", strings.TrimPrefix(err.Error(), "node: "))
 	}
 	s.sinkWarnings(&w)
+	if s.parts.Logins != nil {
+		for _, warning := range s.parts.Logins.Warnings(view) {
+			w.add(api.TopicLogin, true, "on this node: %s", warning)
+		}
+	}
 	s.distanceWarning(&w, view)
 	s.snapshotWarnings(&w, view)
 	_, silent := s.parts.Members.LookedFor()
@@ -107,7 +112,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
 	formerWarnings(&w, view)
-	ruleWarnings(&w, view, cluster.Operators)
+	ruleWarnings(&w, view, cluster.Operators, view.Now(s.node.Now()))
+	clientEndWarnings(&w, view, s.node.Now())
 	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
 	for _, m := range local.MembersByName(view) {
@@ -120,7 +126,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	w.add(api.TopicWeakness, voters < 3, "%d of at least 3 nodes: fewer are for development, since one loss ends them", voters)
 	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single,
-		"one host has known the DKEK: with more holders, a new DKEK and new keys heal that (docs/rekey.md)")
+		"one host has known the DKEK: with more holders, a new DKEK and new keys heal that (docs/tasks/rekey.md)")
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.add(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
 	w.add(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,

@@ -35,6 +35,7 @@ func healthEndpoints() map[string]endpoint {
 			r.server.Metrics.serve.ServeHTTP(w, r.http)
 			return nil
 		}),
+		api.NodeProfile: withBody(takeProfile),
 		api.WhoAmI: withoutBody(func(ctx context.Context, r *request) (api.Identity, error) {
 			_ = r.refreshAnyView(ctx) // the socket is answered outside a cluster too
 			return whoAmI(r), nil

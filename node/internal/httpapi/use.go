@@ -30,7 +30,7 @@ func useEndpoints() map[string]endpoint {
 func (r *request) use(ctx context.Context, use keys.Use) (keys.Used, error) {
 	route := &keys.Route{Expects: r.expects}
 	used, err := r.useOne(r.limited(ctx, nil), use, route)
-	if route.NotPassedOn {
+	if route.NotPassedOn && r.writer != nil {
 		r.writer.Header().Set(api.HeaderNotPassedOn, "1")
 	}
 	if err == nil {

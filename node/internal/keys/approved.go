@@ -386,7 +386,7 @@ func (k *Keys) approveChange(ctx context.Context, caller local.Caller, command f
 		}
 		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionEnable}
 	case *fsm.KeyDelete:
-		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete, After: b.After}
+		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete}
 	default:
 		return nil
 	}
@@ -399,8 +399,14 @@ func (k *Keys) approveChange(ctx context.Context, caller local.Caller, command f
 	if !errors.Is(fsm.Validate(view, command), fsm.Unapproved) {
 		return nil // it is allowed, was done before, or is refused for another reason
 	}
-	_, _, err := k.awaitApproval(ctx, key.Change(asked.Action, asked.N, asked.After, k.node.ActorOf(caller).Who))
-	if err == nil && asked.Action == fsm.ActionDelete { // the log may have come to need the key during the wait
+	by := k.node.ActorOf(caller).Who
+	use := key.Change(asked.Action, asked.N, 0, by)
+	deletion, deletes := withoutMark(command.Body).(*fsm.KeyDelete)
+	if deletes {
+		use = deletion.Use(key, by)
+	}
+	_, _, err := k.awaitApproval(ctx, use)
+	if err == nil && deletes && use.Ranges == "" { // the log may have come to need the key during the wait
 		err = k.mayStop(ctx, asked.Name, asked.N)
 	}
 	return err

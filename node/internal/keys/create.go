@@ -83,12 +83,13 @@ func (k *Keys) rotate(ctx context.Context, caller local.Caller, name string, req
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
+	// The right is checked first, so that a caller without it does not learn whether the key exists.
+	if err := k.node.Authorise(view, caller, fsm.Rotate, name); err != nil {
+		return 0, operr.Wrap(err, "rotate key")
+	}
 	key, newest, err := FindVersion(view, name)
 	if err == nil && name != key.Name {
 		err = local.BadRequest("rotate wants a key's name, without a version")
-	}
-	if err == nil {
-		err = k.node.Authorise(view, caller, fsm.Rotate, name)
 	}
 	_, repeated := view.VersionByRequest(request) // whatever its state is
 	if err == nil && !repeated && !view.TakesVersions(key) {

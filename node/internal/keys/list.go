@@ -90,6 +90,13 @@ func prefixesOf(view *fsm.View, caller local.Caller, prefix string) []string {
 	if !ok || caller.Kind != local.CallerClient || client.Role == fsm.RoleAuditor {
 		return []string{prefix}
 	}
+	return prefixesOfClient(view, client, prefix)
+}
+
+func prefixesOfClient(view *fsm.View, client *fsm.Client, prefix string) (outermost []string) {
+	if client.Role == fsm.RoleUser && client.Verbs&fsm.List == 0 {
+		return nil
+	}
 	var all []string
 	granted := client.Prefixes
 	if client.Role == fsm.RoleApprover {
@@ -108,7 +115,12 @@ func prefixesOf(view *fsm.View, caller local.Caller, prefix string) []string {
 		}
 	}
 	slices.Sort(all)
-	return slices.CompactFunc(all, func(outer, inner string) bool { return strings.HasPrefix(inner, outer) })
+	for _, own := range all {
+		if n := len(outermost); n == 0 || !strings.HasPrefix(own, outermost[n-1]) {
+			outermost = append(outermost, own)
+		}
+	}
+	return outermost
 }
 
 func (f Filter) selects(view *fsm.View, key *fsm.Key) bool {

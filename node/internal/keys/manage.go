@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"time"
 
@@ -79,21 +80,41 @@ func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	return reasoned
 }
 
-// Remove schedules the destruction of the key or version that ref names. If after is 0, the policy's wait applies.
+// Remove schedules the destruction of the key or versions that ref names. If after is 0, the policy's wait applies.
 func (k *Keys) Remove(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, after time.Duration) error {
 	if after < 0 || after > 0 && after < time.Millisecond {
 		return local.BadRequest("delete after %v: want a millisecond or more, or 0 for the policy's wait", after)
 	}
+	ref, ranges, err := k.cutRanges(ctx, ref)
+	if err != nil {
+		return err
+	}
 	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
-		return &fsm.KeyDelete{Name: name, Version: version, After: after.Milliseconds()}
+		return &fsm.KeyDelete{Name: name, Version: version, After: after.Milliseconds(), Ranges: ranges}
 	})
 }
 
 // Undelete cancels a destruction that Remove has scheduled.
 func (k *Keys) Undelete(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string) error {
+	ref, ranges, err := k.cutRanges(ctx, ref)
+	if err != nil {
+		return err
+	}
 	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
-		return &fsm.KeyUndelete{Name: name, Version: version}
+		return &fsm.KeyUndelete{Name: name, Version: version, Ranges: ranges}
 	})
+}
+
+// cutRanges is fsm.CutRanges that refuses malformed ranges, and all below their command version.
+func (k *Keys) cutRanges(ctx context.Context, ref string) (string, fsm.VersionRanges, error) {
+	ref, ranges := fsm.CutRanges(ref)
+	if err := k.Ready(); err != nil || ranges == "" {
+		return ref, "", err
+	}
+	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
+		return "", "", err
+	}
+	return ref, ranges, k.node.AwaitNumber(ctx, fsm.RangesSince, "ranges of versions")
 }
 
 // Label replaces the labels of a key.
@@ -144,7 +165,7 @@ func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 	case *fsm.KeyState:
 		name, version, stops, needsRule = b.Name, b.Version, b.Disable, !b.Disable
 	case *fsm.KeyDelete:
-		name, version, stops, needsRule = b.Name, b.Version, true, true
+		name, version, stops, needsRule = b.Name, b.Version, b.Ranges == "", true // no range has the newest version
 	default:
 		return nil
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// A program behind the agent is refused for each cause in docs/agent.md. When the cause is gone, it signs again
+// A program behind the agent is refused for each cause in docs/integration/agent.md. When the cause is gone, it signs again
 // without a restart of the agent.
 func TestARefusedProgramWorksAgain(t *testing.T) {
 	t.Parallel()

@@ -19,7 +19,8 @@ func TestAScheduleAfterAClockThatWasAhead(t *testing.T) {
 		s.after(365 * day)
 		s.after(-365 * day)
 		status, warning := clustertest.StatusOn(s.Cluster, s.Leader(), api.TopicRotation)
-		if status.Keys.Overdue != 1 || !strings.Contains(warning, "nodectl key rotate") || !strings.Contains(warning, "docs/clocks.md") {
+		if status.Keys.Overdue != 1 || !strings.Contains(warning, "nodectl key rotate") ||
+			!strings.Contains(warning, "docs/repair/repair-start.md#correct-a-clock") {
 			t.Errorf("%d keys count as overdue, with the warning %q", status.Keys.Overdue, warning)
 		}
 		before := s.after(365 * day)

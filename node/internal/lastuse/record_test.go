@@ -42,6 +42,19 @@ func TestRecordIsBoundedAndSaysWhatItForgot(t *testing.T) {
 	}
 }
 
+func TestChangingCallersTakeNoMoreMemory(t *testing.T) {
+	r, use := newRecord(0), useOf(1)
+	name := versionName{use.Key, use.Version}
+	s, _ := r.used.shardOf(name)
+	for i := range 1000 {
+		use.Caller = strconv.Itoa(i)
+		r.add(use)
+		if got, _ := r.used.get(name); got != use || cap(s.names) > 100 {
+			t.Fatalf("%+v, want %+v; %d bytes of names", got, use, cap(s.names))
+		}
+	}
+}
+
 func TestFileFormat(t *testing.T) {
 	content, _ := hex.DecodeString("a3" + "0101" + "0205" + "0301" + // format 1, since 5, one event
 		"a8" + "01616b" + "0202" + "0307" + "046161" + "0505" + "0601" + "07f5" + "0809")

@@ -4,7 +4,6 @@ import (
 	"hash/maphash"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -33,69 +32,105 @@ type versionName struct {
 	number uint64
 }
 
+// nameHash stands for a versionName. It has 128 bits under random seeds, so that collisions can be ignored.
+type nameHash [2]uint64
+
+// note is an Event without pointers, so that the garbage collector need not read it.
+type note struct {
+	version          uint64
+	at, deleteAfter  int64
+	key, caller, end uint32 // where the names begin and end in shard.names
+	verb             fsm.Verbs
+	kind             local.CallerKind
+	refused          bool
+}
+
 // table has the last event of a bounded number of versions. When it is full, it forgets the oldest events.
 type table struct {
 	perShard int
-	seed     maphash.Seed
+	seeds    [2]maphash.Seed
 	shards   [shards]shard
 }
 
 type shard struct {
 	mu        sync.Mutex
-	events    map[versionName]*Event
-	forgotten int64 // the time of the newest event that was dropped
+	events    map[nameHash]note
+	names     []byte // of the events' keys and callers
+	forgotten int64  // the time of the newest event that was dropped
 }
 
 func newTable(capacity int) *table {
-	t := &table{perShard: capacity / shards, seed: maphash.MakeSeed()}
+	t := &table{perShard: capacity / shards, seeds: [2]maphash.Seed{maphash.MakeSeed(), maphash.MakeSeed()}}
 	for i := range t.shards {
-		t.shards[i].events = map[versionName]*Event{}
+		t.shards[i].events = map[nameHash]note{}
 	}
 	return t
 }
 
-func (t *table) shardOf(name versionName) *shard {
-	return &t.shards[(maphash.String(t.seed, name.key)+name.number)%shards]
+func (t *table) shardOf(name versionName) (*shard, nameHash) {
+	hash := nameHash{maphash.String(t.seeds[0], name.key) + name.number, maphash.String(t.seeds[1], name.key)}
+	return &t.shards[hash[0]%shards], hash
 }
 
-// put replaces the event of a version. It allocates only for a version that the table lacks.
+// put replaces the event of a version.
 func (t *table) put(e Event) {
-	name := versionName{e.Key, e.Version}
-	s := t.shardOf(name)
+	s, hash := t.shardOf(versionName{e.Key, e.Version})
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	kept := s.events[name]
-	if kept == nil {
-		if len(s.events) >= t.perShard {
-			s.forgetOldest()
-		}
-		kept = &Event{Key: strings.Clone(e.Key)} // the name may be part of a large request
-		s.events[versionName{kept.Key, e.Version}] = kept
+	n, kept := s.events[hash]
+	if !kept && len(s.events) >= t.perShard {
+		s.forgetOldest()
 	}
-	e.Key = kept.Key
-	*kept = e
+	if !kept || string(s.names[n.caller:n.end]) != e.Caller {
+		s.makeRoom(len(e.Key) + len(e.Caller))
+		n.key = uint32(len(s.names))
+		s.names = append(append(s.names, e.Key...), e.Caller...)
+		n.caller, n.end = n.key+uint32(len(e.Key)), uint32(len(s.names))
+	}
+	s.events[hash] = note{e.Version, e.At, e.DeleteAfter, n.key, n.caller, n.end, e.Verb, e.Kind, e.Refused}
+}
+
+func (s *shard) event(n note) Event {
+	key, caller := string(s.names[n.key:n.caller]), string(s.names[n.caller:n.end])
+	return Event{key, n.version, n.at, caller, n.kind, n.verb, n.refused, n.deleteAfter}
+}
+
+// makeRoom makes room for size more bytes of names. If it has to copy them, it drops those that no event has any more.
+func (s *shard) makeRoom(size int) {
+	if len(s.names)+size <= cap(s.names) {
+		return
+	}
+	for _, n := range s.events {
+		size += int(n.end - n.key)
+	}
+	names := make([]byte, 0, 2*size)
+	for hash, n := range s.events {
+		start := uint32(len(names))
+		names = append(names, s.names[n.key:n.end]...)
+		n.key, n.caller, n.end = start, start+n.caller-n.key, uint32(len(names))
+		s.events[hash] = n
+	}
+	s.names = names
 }
 
 // forgetOldest drops an eighth of the events at once, so that few uses pay for the sorting.
 func (s *shard) forgetOldest() {
 	times := make([]int64, 0, len(s.events))
 	for _, e := range s.events {
-		times = append(times, e.At)
+		times = append(times, e.at)
 	}
 	slices.Sort(times)
 	limit := times[len(times)/8]
-	maps.DeleteFunc(s.events, func(_ versionName, e *Event) bool { return e.At <= limit })
+	maps.DeleteFunc(s.events, func(_ nameHash, e note) bool { return e.at <= limit })
 	s.forgotten = max(s.forgotten, limit)
 }
 
 func (t *table) get(name versionName) (Event, bool) {
-	s := t.shardOf(name)
+	s, hash := t.shardOf(name)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if e := s.events[name]; e != nil {
-		return *e, true
-	}
-	return Event{}, false
+	n, ok := s.events[hash]
+	return s.event(n), ok
 }
 
 // all yields the events in no order. It holds no lock while it yields.
@@ -106,7 +141,7 @@ func (t *table) all(yield func(Event) bool) {
 		part = part[:0]
 		s.mu.Lock()
 		for _, e := range s.events {
-			part = append(part, *e)
+			part = append(part, s.event(e))
 		}
 		s.mu.Unlock()
 		for _, e := range part {

@@ -2,7 +2,7 @@
 //
 // For each client, one member counts the uses, and the node that gets a request asks it. All members
 // copy each other's counts, so that the next one can take over. Nothing goes into the log.
-// docs/limits.md says how exact that is.
+// docs/tasks/clients.md#rate-limits-and-hours says how exact that is.
 package limit
 
 import (

@@ -32,8 +32,31 @@ type AuditedUse struct {
 	Device  string // the member to which it was forwarded
 	Key     string // NAME or NAME@VERSION; empty for random bytes
 	Verb    fsm.Verbs
+	Login   bool     // it is a login, which has no key and no verb
 	Reason  string   // as the caller gave it
 	Outcome api.Code // empty: done
+}
+
+// Origin is what the record of a use says about a request to the Transit port.
+type Origin struct {
+	Auth    string // "token" or "login"
+	Source  string // the host that connected, which may be a load balancer
+	Subject string // of a login
+}
+
+type originKey struct{}
+
+// WithOrigin returns a context whose uses are recorded with an origin.
+func WithOrigin(ctx context.Context, origin *Origin) context.Context {
+	return context.WithValue(ctx, originKey{}, origin)
+}
+
+// OriginOf returns the origin of [WithOrigin], or the zero value.
+func OriginOf(ctx context.Context) Origin {
+	if origin, ok := ctx.Value(originKey{}).(*Origin); ok {
+		return *origin
+	}
+	return Origin{}
 }
 
 // AuditTo makes the node record to these sinks. It is called once, before anything runs. New cannot take them,

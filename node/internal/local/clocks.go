@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 const (
@@ -44,14 +45,14 @@ type Clocks struct {
 // would count from old answers where nobody looks at the status.
 func (n *Node) CompareClocks() {
 	n.Run(func(ctx context.Context) {
-		ticker := time.NewTicker(clocksEvery)
-		defer ticker.Stop()
+		tick := wait.Tick(clocksEvery)
 		for {
 			n.RefreshReports(ctx, n.View())
 			select {
 			case <-ctx.Done():
 				return
-			case <-ticker.C:
+			case <-tick:
+				tick = wait.Tick(clocksEvery)
 			}
 		}
 	})
@@ -148,7 +149,7 @@ func (c *Clocks) Wrong() []string {
 	if c.Log-leads > clocksApart {
 		until := c.now.Add(c.Median + c.Log).UTC().Format(time.RFC3339)
 		said = append(said, fmt.Sprintf("the log's time is %s most members' clocks, and never goes back: "+
-			"until these reach it, at %s, what is opened now lasts that much longer (docs/clocks.md)", apart(c.Log), until))
+			"until these reach it, at %s, what is opened now lasts that much longer (docs/repair/repair-start.md#correct-a-clock)", apart(c.Log), until))
 	}
 	return said
 }

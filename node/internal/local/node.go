@@ -176,14 +176,14 @@ func (n *Node) Run(loop func(ctx context.Context)) {
 // repeated at the next one.
 func (n *Node) RunOnChange(changed <-chan struct{}, every time.Duration, step func(ctx context.Context)) {
 	n.Run(func(ctx context.Context) {
-		ticker := time.NewTicker(every)
-		defer ticker.Stop()
+		tick := wait.Tick(every)
 		for {
 			select {
 			case <-ctx.Done():
 				return
 			case <-changed:
-			case <-ticker.C:
+			case <-tick:
+				tick = wait.Tick(every)
 			}
 			step(ctx)
 		}

@@ -16,7 +16,7 @@ const (
 	CallerSocket                         // the administrator of this machine, over the unix socket
 	CallerMember                         // another node, for itself
 	CallerOperator                       // an operator's key
-	CallerClient                         // a client's key
+	CallerClient                         // a client's key, token or login
 )
 
 func (k CallerKind) String() string {
@@ -64,15 +64,21 @@ func (n *Node) as(caller Caller, view *fsm.View) Caller {
 // is a *fsm.Error with code NotAllowed, or ErrForbidden for the socket, which
 // never acts on keys.
 func (n *Node) Authorise(view *fsm.View, caller Caller, verb fsm.Verbs, name string) error {
-	if err := caller.actsOnKeys(); err != nil {
+	if err := n.actsOnKeys(view, caller); err != nil {
 		return err
 	}
 	return view.May(n.as(caller, view).Fingerprint, verb, name)
 }
 
-func (c Caller) actsOnKeys() error {
+// actsOnKeys refuses the socket, and a client that has ended by this node's clock.
+func (n *Node) actsOnKeys(view *fsm.View, c Caller) error {
 	switch c.Kind {
-	case CallerSelf, CallerMember, CallerOperator, CallerClient:
+	case CallerClient:
+		if client, ok := view.Client(c.Fingerprint); ok && client.Ends != 0 {
+			return client.CheckEnd(view.Now(n.Now()))
+		}
+		return nil
+	case CallerSelf, CallerMember, CallerOperator:
 		return nil
 	}
 	return fmt.Errorf("%w: the %s does not act on keys: use a client's or operator's identity", ErrForbidden, c.Kind)
@@ -81,7 +87,7 @@ func (c Caller) actsOnKeys() error {
 // AuthoriseUse is Authorise for one use of a key that was looked up already. It is faster for
 // the program that the node runs in.
 func (n *Node) AuthoriseUse(view *fsm.View, caller Caller, verb fsm.Verbs, key *fsm.Key) error {
-	if err := caller.actsOnKeys(); err != nil {
+	if err := n.actsOnKeys(view, caller); err != nil {
 		return err
 	}
 	if caller.Kind == CallerSelf && key.Usage&verb == verb && (len(key.Policy.Clients) == 0 || slices.Contains(key.Policy.Clients, caller.Fingerprint)) {

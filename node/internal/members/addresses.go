@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 	"github.com/keycustodian/keycustodian/node/internal/throttle"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -83,8 +84,7 @@ func (ms *Members) ExchangeAddresses(cluster dkek.ClusterID) {
 }
 
 func (x *addressExchange) run(ctx context.Context) {
-	ticker := time.NewTicker(exchangeEvery)
-	defer ticker.Stop()
+	tick := wait.Tick(exchangeEvery)
 	for {
 		if x.speaks.Load() {
 			if err := x.say(0); err != nil {
@@ -101,7 +101,8 @@ func (x *addressExchange) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-x.wake:
-		case <-ticker.C:
+		case <-tick:
+			tick = wait.Tick(exchangeEvery)
 		}
 	}
 }

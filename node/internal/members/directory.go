@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -73,8 +74,8 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 // IsClient implements transport.Directory.
 func (d *directory) IsClient(f transport.Fingerprint) bool {
 	view := d.node.View()
-	if _, ok := view.Client(dkek.Fingerprint(f)); ok {
-		return true
+	if c, ok := view.Client(dkek.Fingerprint(f)); ok {
+		return c.Auth == fsm.AuthKey && !c.Ended(view.Now(d.node.Now()))
 	}
 	_, ok := view.Operator(dkek.Fingerprint(f))
 	return ok

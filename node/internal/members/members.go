@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -148,15 +149,15 @@ const farewell = time.Second
 // regular intervals it also closes those of members that this node believed in only before it
 // had caught up: their removal does not change its state.
 func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
-	ticker := time.NewTicker(tendEvery)
-	defer ticker.Stop()
+	tick := wait.Tick(tendEvery)
 	known := map[dkek.Fingerprint]bool{}
 	var until time.Time
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticker.C:
+		case <-tick:
+			tick = wait.Tick(tendEvery)
 			if time.Now().After(until) {
 				ms.node.Server().CutFormer()
 			}

@@ -234,11 +234,7 @@ func (ms *Members) keepPeerIndexes(log replog.Log) {
 		for pause := firstAskPause; ms.askPeerIndexes(ctx, log) && wait.Sleep(ctx, pause); pause = min(2*pause, maxAskPause) {
 		}
 	})
-	ms.node.Run(func(ctx context.Context) {
-		for wait.Sleep(ctx, peerIndexesInterval) {
-			ms.writePeerIndexes()
-		}
-	})
+	ms.node.RunOnChange(nil, peerIndexesInterval, func(context.Context) { ms.writePeerIndexes() })
 }
 
 // askPeerIndexes asks each member that has not answered yet, and reports whether any is left.

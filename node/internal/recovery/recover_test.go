@@ -40,6 +40,9 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		clustertest.MakeKeys(t, c.Leader(), "k", 3)
 		last, gone := c.Members[2], c.Members[:2]
 		clustertest.HeldBy(t, c, last, 3, "k-0", "k-1", "k-2")
+		clustertest.Must(t, clustertest.TakeSnapshot(last.Node)) // these keys stay on disk, and the next is in the log
+		clustertest.MakeKeys(t, c.Leader(), "late", 1)
+		clustertest.HeldBy(t, c, last, 3, "late-0")
 		last.Crash()
 		refused := func(why string, lost ...string) {
 			t.Helper()
@@ -93,6 +96,7 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		for i := range 3 {
 			clustertest.SignsAt(t, c.Leader(), fmt.Sprintf("k-%d", i))
 		}
+		clustertest.SignsAt(t, last, "late-0")
 		clustertest.MakeKeys(t, last, "after", 1)
 		clustertest.SignsAt(t, last, "after-0")
 		view := last.View()

@@ -3,6 +3,7 @@ package recovery
 import (
 	"errors"
 	"fmt"
+	"io"
 
 	"github.com/hashicorp/raft"
 
@@ -30,14 +31,17 @@ func (s *Stopped) log() *replog.StoppedLog {
 }
 
 // replay opens the stores as a start does, with the same refusals, and applies all
-// that they hold.
+// that they hold. The keys that neither the log nor a recovery reaches stay in the snapshot.
 func (s *Stopped) replay() (*replayed, error) {
 	if err := s.Node.WasRemoved(); err != nil {
 		return nil, err
 	}
 	r := &replayed{state: state.New(s.Node.IdentityNow().Cluster), voters: map[string]bool{}}
-	var err error
-	r.end, r.term, err = s.log().Replay(r.state, r.configure)
+	tail := fsm.Tail{}
+	_, _, err := s.log().Replay(tailReader{r.state, &tail}, r.configure)
+	if err == nil { // the folder is locked, so the log is still the same
+		r.end, r.term, err = s.log().Replay(partialState{r.state, tail, s.log()}, r.configure)
+	}
 	if errors.Is(err, replog.ErrLogGone) {
 		err = fmt.Errorf("node: replay: %w", errNoLog)
 	}
@@ -48,6 +52,33 @@ func (s *Stopped) replay() (*replayed, error) {
 		return nil, errors.New("node: replay: this node has no state of the cluster yet: recover at another one")
 	}
 	return r, nil
+}
+
+// tailReader only notes the commands after the snapshot.
+type tailReader struct {
+	*state.State
+	tail *fsm.Tail
+}
+
+func (t tailReader) Restore(snapshot io.Reader) error { return t.Check(snapshot) }
+
+func (t tailReader) Apply(_ uint64, command []byte) (any, error) {
+	t.tail.Add(command)
+	return nil, nil
+}
+
+// partialState restores only the keys that a tail needs.
+type partialState struct {
+	*state.State
+	tail fsm.Tail
+	log  *replog.StoppedLog
+}
+
+func (p partialState) Restore(io.Reader) error {
+	return p.RestoreFor(p.tail, func(read func(io.Reader) error) error {
+		_, err := p.log.Reach(read)
+		return err
+	})
 }
 
 // replayFrom is replay for a log that is in this incarnation or a later one. It returns nil for any other log, and

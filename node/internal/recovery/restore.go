@@ -110,6 +110,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
 			"that count has the numbers that were skipped then", had.incarnation))
 	}
+	notes = append(notes, tokenNotes(view, now)...)
 	notes = append(notes, waitAgain(view, statement)...)
 	notes = append(notes, destroyedNotes(view, had.incarnation > b.Incarnation)...)
 	notes = append(notes, s.memberNotes(b, lost, back)...)
@@ -134,6 +135,25 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	}
 	plan.Sharing, plan.Devices = sharing, devices
 	return plan, plan.setChanges(changes)
+}
+
+// tokenNotes lists the tokens and logins that work in a restored state.
+func tokenNotes(view *fsm.View, now int64) (notes []string) {
+	for c := range view.Clients() {
+		switch {
+		case c.Auth == fsm.AuthKey || c.Ended(now):
+		case c.Ends == 0:
+			notes = append(notes, fmt.Sprintf("%s %s works, with no end", c.Auth, c.Name))
+		default:
+			notes = append(notes, fmt.Sprintf("%s %s works until %s", c.Auth, c.Name, utc(c.Ends)))
+		}
+	}
+	if notes == nil {
+		return nil
+	}
+	slices.Sort(notes)
+	return slices.Insert(notes, 0, "the following tokens and logins work afterwards, even if they were removed or "+
+		"given an earlier end since: repeat that with nodectl client remove or client set")
 }
 
 // NotesOn returns what this node adds to the notes of a plan to restore, before it carries the

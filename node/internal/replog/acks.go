@@ -19,6 +19,7 @@ type ackedTransport struct {
 	peerHas  func(id raft.ServerID, index uint64)
 	requests chan raft.RPC
 	backlogs backlogs
+	repeats  repeats
 
 	mu    sync.Mutex
 	round uint64
@@ -37,7 +38,8 @@ func newAckedTransport(t raftTransport, peerHas func(raft.ServerID, uint64)) *ac
 		peerHas = func(raft.ServerID, uint64) {}
 	}
 	return &ackedTransport{raftTransport: t, peerHas: peerHas, requests: make(chan raft.RPC), acks: map[raft.ServerID]ack{},
-		backlogs: backlogs{of: map[raft.ServerID]*backlog{}}}
+		backlogs: backlogs{of: map[raft.ServerID]*backlog{}},
+		repeats:  repeats{prompt: map[raft.ServerID]bool{}, knows: map[raft.ServerID]uint64{}}}
 }
 
 // AppendEntries records the answers that count for rounds. Heartbeats come this way; answers in a
@@ -47,7 +49,9 @@ func (t *ackedTransport) AppendEntries(id raft.ServerID, target raft.ServerAddre
 	t.mu.Lock()
 	round := t.round
 	t.mu.Unlock()
+	answered := t.repeats.expect(id)
 	err := t.raftTransport.AppendEntries(id, target, request, response)
+	answered(err == nil && response.Success)
 	if err != nil || !response.Success || response.Term != request.Term {
 		return err
 	}

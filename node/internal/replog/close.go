@@ -51,6 +51,7 @@ func (l *Raft) finish(ctx context.Context, e *ending) {
 		}
 	}
 	l.letOut()
+	l.acks.repeats.pause()
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)

@@ -131,12 +131,14 @@ func (l *Raft) takeOver(ctx context.Context, term uint64) bool {
 // watch reacts to Raft's observations, and keeps the mark at most AppliedIndexInterval behind the applied
 // index.
 func (l *Raft) watch(events <-chan raft.Observation) {
-	ticker := time.NewTicker(AppliedIndexInterval)
-	defer ticker.Stop()
+	tick := wait.Tick(AppliedIndexInterval)
 	for {
 		select {
 		case <-events:
-		case <-ticker.C:
+			l.acks.repeats.forget()
+		case <-tick:
+			tick = wait.Tick(AppliedIndexInterval)
+			l.acks.repeats.send.Fire() // so that a stream that has ended is noticed
 			if err := l.appliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
 			}

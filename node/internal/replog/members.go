@@ -199,6 +199,8 @@ func (l *Raft) transferTo(ctx context.Context, server raft.Server, term uint64) 
 	if !l.transfer.claim(term) {
 		return fmt.Errorf("node: transfer leadership: already tried in term %d", term)
 	}
+	l.acks.repeats.pause()
+	defer l.acks.repeats.resume()
 	future := &Pending[raft.Future]{}
 	err := future.Wait(ctx, &l.gate, func() raft.Future { return l.raft.LeadershipTransferToServer(server.ID, server.Address) })
 	if err != nil {

@@ -89,7 +89,11 @@ func (t *ackedTransport) AppendEntriesPipeline(id raft.ServerID, target raft.Ser
 		return nil, err // compared by Raft
 	}
 	p := &notedPipeline{AppendPipeline: inner, answers: make(chan raft.AppendFuture), closed: make(chan struct{})}
-	go p.forward(func(answer raft.AppendFuture) { t.noteAnswer(id, answer.Request(), answer.Response()) })
+	p.hold = func(request *raft.AppendEntriesRequest) bool { return t.repeats.hold(id, request) }
+	go p.forward(func(answer raft.AppendFuture) {
+		t.noteAnswer(id, answer.Request(), answer.Response())
+		t.repeats.note(id, answer)
+	})
 	return p, nil
 }
 
@@ -99,9 +103,19 @@ func (t *ackedTransport) AppendEntriesPipeline(id raft.ServerID, target raft.Ser
 // again, and never end.
 type notedPipeline struct {
 	raft.AppendPipeline
+	hold    func(*raft.AppendEntriesRequest) (send bool)
 	answers chan raft.AppendFuture
 	once    sync.Once
 	closed  chan struct{}
+}
+
+// AppendEntries returns no future for a request that is dropped. Raft reads only those of Consumer.
+func (p *notedPipeline) AppendEntries(request *raft.AppendEntriesRequest,
+	response *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
+	if !p.hold(request) {
+		return nil, nil
+	}
+	return p.AppendPipeline.AppendEntries(request, response)
 }
 
 func (p *notedPipeline) Consumer() <-chan raft.AppendFuture { return p.answers }

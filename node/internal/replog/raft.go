@@ -134,6 +134,8 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 			stores.close()
 		}
 	}()
+	stores.snapshots.starting.Store(true)
+	defer stores.snapshots.starting.Store(false)
 	config.patch(stores)
 	hasState, err := stores.hasState()
 	if err != nil {
@@ -169,6 +171,8 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	l.batches.apply = l.apply
 	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.LeaderTimeout, config.Deadline)
 	seam := &seamLog{tailLog: tail}
+	log := wakingLog{seam, &l.acks.repeats}
+	l.acks.repeats.late = config.Heartbeat / 10
 	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, joins: seam.join, fail: l.fail}
 	l.receiver = &snapshotReceiver{stop: l.stop, disk: stores.disk, fail: l.fail}
 	l.acks.backlogs.appliedBytes, tail.firstNeeded = l.machine.bytes.Load, l.firstNeeded
@@ -179,7 +183,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	started := make(chan struct{})
 	go func() {
 		defer close(started)
-		l.raft, err = raft.NewRaft(config.raft(logger, notify), l.machine, seam, stores.stable, stores.snapshots, l.acks)
+		l.raft, err = raft.NewRaft(config.raft(logger, notify), l.machine, log, stores.stable, stores.snapshots, l.acks)
 	}()
 	<-started
 	if l.raft == nil && err == nil {

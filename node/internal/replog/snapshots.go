@@ -24,6 +24,10 @@ type snapshotStore struct {
 	raft.SnapshotStore
 	snapshotSpace
 	newest atomic.Pointer[snapshotExtent]
+
+	checked     *raft.SnapshotMeta // the snapshot whose checksum openSnapshots has compared, or nil
+	checkedFile string
+	starting    atomic.Bool // that was just now, so Open need not read it all again
 }
 
 // snapshotExtent is the last entry of a snapshot, and its bytes.
@@ -50,6 +54,11 @@ func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
 }
 
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	if s.starting.Load() && s.checked != nil && s.checked.ID == id {
+		if file, err := os.Open(s.checkedFile); err == nil {
+			return s.checked, &openSnapshot{file, *s.checked}, nil
+		}
+	}
 	meta, content, err := s.SnapshotStore.Open(id)
 	if err != nil {
 		return nil, nil, err
@@ -120,6 +129,7 @@ func openSnapshots(dir string, logger hclog.Logger, readOnly bool) (*snapshotSto
 	if err != nil {
 		return nil, &DamagedLogError{Path: filepath.Join(folder, list[0].ID), Cause: err}
 	}
+	store.checked, store.checkedFile = list[0], filepath.Join(folder, list[0].ID, "state.bin")
 	return store, content.Close()
 }
 

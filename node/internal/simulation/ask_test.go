@@ -50,6 +50,9 @@ func (w *world) connect(p *person, to ...*member) *client.Client {
 
 // once sends a request once. A request with the same ID is the same request.
 func (w *world) once(c caller, id [16]byte, route string, request, answer any) error {
+	if slices.Contains(bearers, c.person) {
+		return w.onceAtPort(c, route, request, answer)
+	}
 	if w.connections[c] == nil {
 		w.connections[c] = w.connect(c.person, c.at)
 	}

@@ -42,8 +42,8 @@ func (w *world) rewrapRequest() api.RekeyRequest {
 // one node, accept the outage in each run".
 func (w *world) hasOneCard() bool { return w.cards && len(w.members) == 1 }
 
-// freeCards deletes what cards have kept aside since a restore. foreign-keys.md: "the device cannot be wiped or
-// filled until an operator decides".
+// freeCards deletes what cards have kept aside since a restore. devices.md: "The device cannot be wiped or
+// provisioned until an operator has adopted or deleted each".
 func (w *world) freeCards() {
 	if w.cards && w.restored {
 		clear(w.aside)
@@ -68,7 +68,7 @@ func (w *world) pullDevices() {
 	}
 	outage := w.outage
 	w.fault("the devices of %v are pulled", pulled)
-	w.outage = outage // smartcard-hsm.md: "It keeps its vote and its share"
+	w.outage = outage // repair-device.md: the node "keeps its vote and its share"
 	w.lackedScratch = !w.cards
 	for _, m := range pulled {
 		m.pulled = true
@@ -125,7 +125,7 @@ func (w *world) noteLastCard() {
 }
 
 // watchLastCard checks rekey.md: "Nobody can use a key while the only card or token that serves it is erased and
-// filled. So the nodes refuse such a refill".
+// provisioned, so the nodes refuse such a rekey".
 func (w *world) watchLastCard() {
 	if w.lastCard == nil {
 		return
@@ -137,7 +137,7 @@ func (w *world) watchLastCard() {
 	}
 }
 
-// requireOtherCards follows the opening of a rekey. rekey.md: the nodes also refuse "step 1 of a rekey that would need"
+// requireOtherCards follows the opening of a rekey. rekey.md: the nodes refuse a rekey that would need
 // the refill of the last card.
 func (w *world) requireOtherCards() {
 	if w.lastCard == nil || w.lastCard.of.pulled || w.outage {

@@ -38,6 +38,8 @@
 // Every fourth seed also draws plans (plan_test.go), and the flag -plans runs only those seeds. The author and the
 // approvers run at the same time, and are killed. A plan that is left unfinished meets the next steps of the run.
 //
+// Another fourth draws tokens and logins at the Transit port (transit_test.go), and -transit runs only those.
+//
 // A new feature adds its actions to one of the tables of actions. An action picks what it needs with
 // pick, which ends the step if there is nothing. It sends requests with world.ask, which handles
 // faults and refusals, and changes the model after the answer:

@@ -208,7 +208,7 @@ func (w *world) settle() {
 				return fmt.Sprintf("%v shows the escrow %+v, and the last one was %q: %q", m, status.DKEK.Escrow, w.escrow, status.Topics)
 			}
 		}
-		for _, name := range those(keyNames, func(name string) bool { return w.rules[name] != nil }) {
+		for _, name := range those(w.keyNames(), func(name string) bool { return w.rules[name] != nil }) {
 			if count := w.askWhoPinned(name); count < len(w.members) {
 				return fmt.Sprintf("%d members have pinned the rule of %s", count, name)
 			}
@@ -281,7 +281,7 @@ func (w *world) finish() {
 	}
 	w.settle()
 	w.checkNothingFormer()
-	for _, name := range those(keyNames, w.lives) {
+	for _, name := range those(w.keyNames(), w.lives) {
 		if w.settings[name].copies > len(w.members) {
 			w.requireWarning(api.TopicCopies, name+" cannot be rotated")
 			w.rotate(w.operator(), name)

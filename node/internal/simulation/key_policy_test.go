@@ -13,11 +13,13 @@ import (
 // keySettings hold for all versions of a key.
 type keySettings struct {
 	named  []*person // who alone may use it; nil is everybody
+	bearer string    // the fingerprint of a token or login that is named beside those
 	copies int
 	every  time.Duration // the period of its schedule
 	// scheduled is set once it has had a short schedule. It may then have versions of which no user was told.
-	scheduled bool
-	fragile   bool // its schedule was set below command version 11
+	scheduled    bool
+	fragile      bool // its schedule was set below command version 11
+	defaultUsage bool // it was made at the Transit port
 }
 
 func (s keySettings) String() string {
@@ -29,6 +31,9 @@ func (s keySettings) admits(p *person) bool { return s.named == nil || slices.Co
 func (s keySettings) fingerprints() (all []string) {
 	for _, p := range s.named {
 		all = append(all, p.Public().Fingerprint().String())
+	}
+	if all != nil && s.bearer != "" {
+		all = append(all, s.bearer)
 	}
 	slices.Sort(all)
 	return all
@@ -103,6 +108,9 @@ func (w *world) userOf(name string) *person {
 			return nil
 		}
 		return app
+	}
+	if w.clients[byToken.Name] != nil && s.bearer == w.grants[byToken].fingerprint {
+		return nil
 	}
 	w.requireWarning(api.TopicKeyClients, "nobody can use "+name)
 	s.named, s.copies = []*person{w.cluster.Operators[0]}, min(s.copies, len(w.members))

@@ -14,7 +14,7 @@ import (
 func keyActions() []action {
 	return []action{
 		{"create", 6, func(w *world) {
-			w.create(w.user(), pick(w, those(keyNames, func(name string) bool { return w.newest(name) == nil })))
+			w.create(w.user(), pick(w, those(w.keyNames(), func(name string) bool { return w.newest(name) == nil })))
 		}},
 		{"rotate", 4, func(w *world) { w.rotate(w.user(), pick(w, sorted(w.versions, everyVersion)).name) }},
 		{"create under a name that was used", 1, func(w *world) {
@@ -26,6 +26,7 @@ func keyActions() []action {
 		{"use", 8, func(w *world) { w.use(w.user(), pick(w, w.inState(api.VersionEnabled))) }},
 		{"take a MAC, or agree on a secret", 2, func(w *world) {
 			c, v := w.user(), pick(w, w.inState(api.VersionEnabled))
+			need(!w.settings[v.name].defaultUsage)
 			u := otherUseOf(v)
 			w.say("%v asks for %s with %v", c, u.route, v)
 			w.refuseUnnamed(c, v, u.route, u.request)
@@ -75,7 +76,11 @@ func keyActions() []action {
 		{"disable with a mark", 2, (*world).disableMarked},
 		{"enable with a mark", 3, (*world).enableMarked},
 		{"delete", 3, func(w *world) {
-			w.delete(w.user(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled)))
+			if c, v := w.user(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled)); w.oneIn(3) {
+				w.deleteRange(c, v)
+			} else {
+				w.delete(c, v)
+			}
 		}},
 		{"undelete", 4, func(w *world) {
 			c, v := w.user(), pick(w, w.inState(api.VersionPending))
@@ -105,6 +110,46 @@ func (w *world) delete(c caller, v *version) {
 	began := w.now()
 	w.askApproved(c, v, api.KeyDelete, deletion(v, wait), nil)
 	v.deleted(began, wait)
+}
+
+// deleteRange deletes the versions from one up to the newest but one, and sometimes takes that back.
+func (w *world) deleteRange(c caller, first *version) {
+	for w.newest(first.name).number < first.number+2 {
+		w.rotate(c, first.name)
+	}
+	newest, expected := w.newest(first.name).number, w.unlessAt(fsm.RangesSince)
+	request := deletion(first, 7*day)
+	if w.oneIn(3) && !w.settings[first.name].scheduled {
+		request.Key = fmt.Sprintf("%v-%d", first, newest+uint32(1000*w.rand.IntN(2)))
+		if key, _ := w.show(c, first); key.Newest == newest {
+			w.say("%v deletes %s, with the newest version", c, request.Key)
+			refusal := w.once(c, [16]byte{}, api.KeyDelete, request, nil)
+			keysStay.require(refusal != nil, "%s is deleted", request.Key)
+		}
+		return
+	}
+	var within []*version // the model may lack versions that a schedule has made
+	for n := first.number; n < newest && w.versions[ref{first.name, n}] != nil; n++ {
+		within = append(within, w.versions[ref{first.name, n}])
+	}
+	request.Key = fmt.Sprintf("%v-%d", first, within[len(within)-1].number)
+	w.say("%v deletes %s", c, request.Key)
+	began := w.now()
+	w.askApproved(c, first, api.KeyDelete, request, nil, expected...)
+	deleted := those(within, func(v *version) bool { return v.state != api.VersionPending })
+	var numbers []uint64
+	for _, v := range deleted {
+		v.deleted(began, 7*day)
+		numbers = append(numbers, uint64(v.number))
+	}
+	if w.oneIn(2) {
+		undo := api.KeyRequest{Key: first.name + "@" + string(fsm.RangesOf(numbers))}
+		w.say("%v undeletes %s", c, undo.Key)
+		w.ask(c, api.KeyUndelete, undo, nil)
+		for _, v := range deleted {
+			v.state = v.before
+		}
+	}
 }
 
 // lives reports whether a key has a version that is not deleted.
@@ -224,7 +269,7 @@ func (w *world) compareKeys(members []*member) {
 			}
 		}
 	}
-	for _, name := range those(keyNames, w.lives) {
+	for _, name := range those(w.keyNames(), w.lives) {
 		w.compareSchedule(caller{w.cluster.Operators[0], members[0]}, name)
 	}
 	w.story = w.story[:said]

@@ -23,8 +23,8 @@ func (w *world) join() {
 	w.settle()
 }
 
-// removeMember tries to remove any member, whatever has failed. members.md promises a refusal for "a holder,
-// running or not", if "fewer other holders than the threshold are reachable and can read their shares".
+// removeMember tries to remove any member, whatever has failed. members.md promises a refusal for a holder
+// whose removal would leave "fewer reachable holders with a readable share than the threshold".
 func (w *world) removeMember() {
 	m := pick(w, w.members)
 	c := caller{pick(w, w.cluster.Operators), pick(w, those(w.running(), func(at *member) bool { return at != m }))}
@@ -84,7 +84,7 @@ func (w *world) askRemoval(c caller, m *member, acceptLoss bool) (refusal *api.E
 }
 
 // removeServer takes a member's server out of the host's log. If its custodian has to stay, the server is added again,
-// and the step ends. embedding-database.md: "It is not removed automatically while its share may be needed, because
+// and the step ends. embedding.md: "It is not removed automatically while its share may be needed, because
 // too few other holders answer. Bring back the server of a holder."
 func (w *world) removeServer(c caller, m *member) {
 	change := func(do func(*raft.Raft) raft.IndexFuture) {

@@ -18,12 +18,13 @@ type model struct {
 	labels   map[string]string      // by the name of the key
 	clients  map[string]*limits     // by name
 	settings map[string]keySettings // by the name of the key
+	grants   map[*person]grant      // of the bearers among the clients
 }
 
 func (m model) clone() model {
 	return model{
 		versions: cloneValues(m.versions), labels: maps.Clone(m.labels), clients: cloneValues(m.clients),
-		settings: maps.Clone(m.settings),
+		settings: maps.Clone(m.settings), grants: maps.Clone(m.grants),
 	}
 }
 
@@ -35,13 +36,18 @@ func cloneValues[K comparable, V any](from map[K]*V) map[K]*V {
 	return to
 }
 
-// keyNames are the names that keys get. The beginning of a name says the type of its key.
-var keyNames = []string{"aes-a", "aes-b", "ec-a", "ec-b", "ec-c", "hmac-a", "mldsa-a"}
+// keyNames are the names that keys get. The beginning of a name, after any mount, says the type of its key.
+func (s setup) keyNames() []string {
+	if s.transit {
+		return []string{"transit/aes-a", "transit/aes-b", "transit/ec-a", "transit/ec-b", "transit/ec-c"}
+	}
+	return []string{"aes-a", "aes-b", "ec-a", "ec-b", "ec-c", "hmac-a", "mldsa-a"}
+}
 
 var keyTypes = map[string]hsm.KeyType{"aes": hsm.AES256, "ec": hsm.ECDSAP256, "hmac": hsm.HMAC384, "mldsa": hsm.MLDSA44}
 
 func typeOf(name string) hsm.KeyType {
-	family, _, _ := strings.Cut(name, "-")
+	family, _, _ := strings.Cut(strings.TrimPrefix(name, "transit/"), "-")
 	return keyTypes[family]
 }
 

@@ -11,7 +11,7 @@ import (
 
 // importPrivate brings a key in under a name that is free.
 func (w *world) importPrivate() {
-	c, name := w.operator(), pick(w, those(keyNames, func(name string) bool { return w.newest(name) == nil }))
+	c, name := w.operator(), pick(w, those(w.keyNames(), func(name string) bool { return w.newest(name) == nil }))
 	w.reviveRule(name)
 	w.refillAll()
 	key := clustertest.PlainKey(w.t, typeOf(name))

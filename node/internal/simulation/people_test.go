@@ -16,7 +16,7 @@ var clientNames = []string{"app", "batch"}
 // removalsWin is the command version from which an operator cannot deny their own removal.
 const removalsWin = 7
 
-// countsMeet is how long after a fault the nodes may differ in their counts of uses: docs/clients.md.
+// countsMeet is how long after a fault the nodes may differ in their counts of uses: docs/tasks/clients.md.
 const countsMeet = 3 * time.Second
 
 func peopleActions() []action {
@@ -26,12 +26,7 @@ func peopleActions() []action {
 			w.addClient(c, name)
 			w.use(w.somewhere(w.people["app"]), pick(w, those(w.inState(api.VersionEnabled), func(*version) bool { return name == "app" })))
 		}},
-		{"remove a client", 1, func(w *world) {
-			c, name := w.operator(), w.anyClient()
-			w.say("%v removes the client %s", c, name)
-			w.ask(c, api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
-			delete(w.clients, name)
-		}},
+		{"remove a client", 1, func(w *world) { w.removeClient(w.operator(), w.anyClient()) }},
 		{"limit a client", 2, func(w *world) { w.limitClient(w.anyClient()) }},
 		{"lift a limit", 1, func(w *world) {
 			c, name := w.operator(), w.anyClient()
@@ -74,6 +69,12 @@ func (w *world) addClient(c caller, name string) {
 	request := api.ClientAddRequest{Name: name, Public: w.people[name].Public().Public, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs()}
 	w.ask(c, api.ClientAdd, request, nil)
 	w.clients[name] = &limits{}
+}
+
+func (w *world) removeClient(c caller, name string) {
+	w.say("%v removes the client %s", c, name)
+	w.ask(c, api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
+	delete(w.clients, name)
 }
 
 // limited returns the refusal that a caller's limits may cause. A node without a majority keeps to
@@ -150,7 +151,7 @@ func (w *world) removeOperator() {
 }
 
 // reviveRule checks that the status warns if too few approvers of a key are left, and adds the others again.
-// approvals.md: "The key works again once enough are operators again."
+// approvals.md: "If too few approvers remain, the key is locked until you add them back."
 func (w *world) reviveRule(name string) {
 	r := w.rules[name]
 	if r == nil || len(w.present(r)) >= r.needed {
@@ -176,5 +177,8 @@ func (w *world) compareClients() {
 		if c := w.somewhere(w.people[name]); w.clients[name] == nil {
 			keysStop.require(w.once(c, [16]byte{}, api.Random, api.RandomQuery{Bytes: 1}, nil) != nil, "%v is served", c)
 		}
+	}
+	if w.transit {
+		w.compareBearers()
 	}
 }

@@ -30,7 +30,7 @@ func (f *appliedFile) String() string {
 
 func (w *world) applyFile() {
 	f := &appliedFile{
-		client: w.people[pick(w, clientNames)], key: pick(w, keyNames), label: fmt.Sprint(w.rand.IntN(1e6)),
+		client: w.people[pick(w, clientNames)], key: pick(w, w.keyNames()), label: fmt.Sprint(w.rand.IntN(1e6)),
 		staleFor: pick(w, []int64{0, 30, 1800}),
 	}
 	if !w.oneIn(4) {
@@ -194,10 +194,6 @@ func (f *appliedFile) observeClient(w *world, now *operator.Rights) {
 		delete(w.clients, name)
 	case now.Equal(f.rights):
 		w.clients[name] = &limits{count: 2 * len(now.Limits)}
-	case !slices.Contains(now.Prefixes, ""): // the model has no client that can use no key
-		w.say("  %s can use no key yet, and an operator removes it", name)
-		w.ask(w.operator(), api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
-		delete(w.clients, name)
 	default:
 		limitsHold.require(before != nil && before.any() == (len(now.Limits) > 0), "%s has the rights %+v", name, now)
 	}

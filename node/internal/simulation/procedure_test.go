@@ -153,7 +153,7 @@ func (w *world) runProcedure() {
 	resumable.require(r.Step == api.RekeyDone && rekey.Before == "" || isRekey && r.Step == api.RekeyRetire,
 		"%T is done, and the step %s is due", p, r.Step)
 	if rekey.Resume = false; rekey.Before != "" {
-		// rekey.md: "With `--before` it fails if only the retire is left."
+		// rekey.md: "With `--before` it fails if only step 5 is left."
 		err := w.execute(process{caller: w.operator()}, func(ctx context.Context, op *operator.Operator) error {
 			_, err := op.Step(ctx, rekey)
 			return err

@@ -7,7 +7,7 @@ type property string
 
 const (
 	keysStay    property = "an acknowledged key works under its name, version and public key until it is deleted"
-	keysStop    property = "a key that is disabled or deleted is not used, nor is any key by a removed client"
+	keysStop    property = "a key that is disabled or deleted is not used, nor is any key by a client without the right"
 	approvals   property = "nothing that needs approvals happens without them"
 	limitsHold  property = "a client stays within its limits"
 	recorded    property = "every result has its record in the required sink"

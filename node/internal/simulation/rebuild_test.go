@@ -1,6 +1,7 @@
 package simulation_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"maps"
@@ -80,12 +81,16 @@ func (w *world) importKeys(b *backup) (keybackup.Report, error) {
 		}
 		return nil
 	}
-	report, err := keybackup.Import(w.ctx(), call, b.content, keybackup.Options{})
+	file, err := keybackup.Open(bytes.NewReader(b.file), keybackup.Options{})
+	if err != nil {
+		return keybackup.Report{}, err
+	}
+	report, err := file.Import(w.ctx(), call)
 	if !errors.Is(err, keybackup.ErrNeedsRule) {
 		return report, err
 	}
 	for _, item := range report.LeftOut {
-		if item.Version == 0 && slices.Contains(keyNames, item.Key) {
+		if item.Version == 0 && slices.Contains(w.keyNames(), item.Key) {
 			w.setRule(item.Key)
 		}
 	}

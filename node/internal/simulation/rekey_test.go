@@ -156,8 +156,9 @@ func (w *world) waitsForRekey(route string, err error) bool {
 	if !strings.Contains(err.Error(), "the DKEK is being replaced") {
 		return false
 	}
-	// rekey.md: "That is not possible for a key that has a rule or names its clients."
-	bound := len(w.rules) > 0 || slices.ContainsFunc(keyNames, func(k string) bool { return w.settings[k].named != nil })
+	// rekey.md: "That is not possible for a key that has an approval policy or names its clients"
+	bound := len(w.rules) > 0 ||
+		slices.ContainsFunc(w.keyNames(), func(k string) bool { return w.settings[k].named != nil })
 	makes := route == api.KeyCreate || route == api.KeyRotate
 	rights.require(makes || w.restored || w.faulty || bound, "%s: %v", route, err)
 	return true

@@ -167,7 +167,7 @@ func (w *world) planner(members []*member) func(file []byte, lost []string) (*no
 
 // restoreOwnLog follows repair-logs.md. If the backup is rightly refused, the nodes keep their logs, and the step ends.
 func (w *world) restoreOwnLog(b *backup) *node.RecoveryPlan {
-	// repair-logs.md: "members that joined since" are "no members".
+	// repair-logs.md: "members that joined since" are "no longer members".
 	stay := shuffled(w, those(w.members, func(m *member) bool { return slices.Contains(b.members, m.Name) }))
 	fits := w.isOwn(b) && len(stay) > 0 && w.restorable()(b)
 	if len(stay) == 0 {

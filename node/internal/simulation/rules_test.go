@@ -13,9 +13,9 @@ import (
 
 func ruleActions() []action {
 	return []action{
-		{"set a rule", 3, func(w *world) { w.setRule(pick(w, keyNames)) }},
+		{"set a rule", 3, func(w *world) { w.setRule(pick(w, w.keyNames())) }},
 		{"remove a rule", 1, func(w *world) {
-			w.changeRule(pick(w, those(keyNames, func(name string) bool { return w.rules[name] != nil })), nil)
+			w.changeRule(pick(w, those(w.keyNames(), func(name string) bool { return w.rules[name] != nil })), nil)
 		}},
 		{"request several uses", 3, (*world).requestUses},
 		{"deny a use", 1, func(w *world) {

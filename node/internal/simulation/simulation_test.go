@@ -22,6 +22,7 @@ var (
 	shorten   = flag.Duration("shorten", time.Minute, "how long to shorten the steps of a failure")
 	goOn      = flag.Bool("go-on", false, "go on with the next seed after a failure")
 	onlyPlans = flag.Bool("plans", false, "skip the seeds that draw no plans")
+	onlyPort  = flag.Bool("transit", false, "skip the seeds that draw no tokens and logins")
 	nodeLogs  = flag.Bool("logs", false, "print the logs of the nodes")
 )
 
@@ -194,11 +195,11 @@ func TestMoreSeeds(t *testing.T) {
 func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 	runs, steps, taken := 0, 0, map[string]int{}
 	for seed := range seeds {
-		if *onlyPlans && !drawsPlans(seed) {
+		if *onlyPlans && !drawsPlans(seed) || *onlyPort && !drawsTransit(seed) {
 			continue
 		}
 		t.Logf("seed %d", seed) // a node that panics ends the process
-		s := draw(seed).withPlans()
+		s := draw(seed).withPlans().withTransit()
 		o := s.run(t)
 		runs, steps = runs+1, steps+len(o.taken)
 		for _, step := range o.taken {
@@ -220,7 +221,7 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		}
 	}
 	var counts []string
-	for _, a := range append(actions(), planActions()...) {
+	for _, a := range slices.Concat(actions(), planActions(), transitActions()) {
 		counts = append(counts, fmt.Sprintf("%s: %d", a.name, taken[a.name]))
 	}
 	t.Logf("%d runs, %d steps (%s)", runs, steps, strings.Join(counts, ", "))

@@ -18,6 +18,7 @@ var recordOf = map[string]string{
 	api.KeySign: "key.sign", api.KeyEncrypt: "key.encrypt", api.KeyDecrypt: "key.decrypt",
 	api.KeyVerify: "key.verify", api.KeyDerive: "key.derive", api.KeyMAC: "key.mac",
 	api.KeyDisableMarked: "key.disable", api.ClientAdd: "client.add", api.CeremonyApprove: "ceremony.approve",
+	loginRoute: "client.login",
 }
 
 // A sink is the required audit sink of a node, a file. The zero value is none.

@@ -64,7 +64,7 @@ const sharesReplaced = "came into force: open it again"
 var voidCeremony = regexp.MustCompile(`ceremony (\w+) (?:is closed|ended): void`)
 
 // voidedByReshare reports whether an error is about this case of rekey.md: "a ceremony is void because a reshare has
-// replaced the shares that it takes".
+// replaced its shares".
 func (w *world) voidedByReshare(err error) bool {
 	id := voidCeremony.FindStringSubmatch(err.Error())
 	return id != nil && strings.HasSuffix(w.ceremony(id[1]).Detail, sharesReplaced)
@@ -94,13 +94,13 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		holds bool
 	}{
 		// repair-shares.md: "fewer holders than the threshold have their share. Devices keep working, but no blank one
-		// can be filled."
+		// can be provisioned."
 		{"reached that can give a share|too few holders|cannot be put together any more", w.outage || spare < 0},
 		// rekey.md, if "too few former shares are left before step 2 has ended": "the keys live only in the devices".
 		{"the keys cannot be rewrapped", w.outage || view.RewrapDue() && spare < 0},
-		// The obstacles in rekey.md: "a holder does not answer with a readable share", "a member runs a build that
-		// reads no command version 10", "only one working card or token could serve a key", "a card or token could not
-		// be erased: it [...] keeps objects aside", "the DKEK before this one is not retired".
+		// The obstacles in rekey.md: "a holder does not answer with a readable share", "only one working card or
+		// token could serve a key", "a card or token [...] has quarantined objects", "the previous rekey's former DKEK
+		// is not retired". upgrade.md: a rekey needs command version 10.
 		{"does not answer with a readable share", w.outage || !complete},
 		{"command version", w.unlessAt(fsm.RekeySince) != nil},
 		{"no other device could serve", w.cards && (w.outage || pulled || moving || len(w.members) == 1 || w.restored)},
@@ -112,7 +112,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"waits for its proof", awaitsProof(view) && w.newestState() != nil && hasExpiredReshare(w.newestState())},
 		// rekey.md: "No drill runs between steps 1 and 2."
 		{"not rewrapped yet", view.RewrapDue() || moving},
-		// rekey.md: "It warns of what will stop step 3, such as [...] a device that is gone."
+		// rekey.md: the check "warns of what will stop step 3, such as [...] a device that is gone."
 		{"does not answer|software device answer|no scratch device|is gone", w.outage || pulled},
 		{"has the DKEK already|no rewrap is due|is in force|the highest so far|is not the check value", moving},
 		{"a majority of the members is not in reach|consistent read", w.outage}, // of a member that checks its card

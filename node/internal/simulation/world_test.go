@@ -7,6 +7,7 @@ import (
 	"hash/fnv"
 	"log/slog"
 	"math/rand/v2"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -28,6 +30,7 @@ type setup struct {
 	scheduled bool   // each node writes backups
 	onDisk    bool   // the data folders are on a disk, where they can lose their logs
 	cards     bool   // a refill erases the devices
+	transit   bool   // the nodes have Transit ports
 	slots     int    // of each device; 0: enough for all keys
 	version   uint64 // the command version of the first build
 }
@@ -81,6 +84,9 @@ type world struct {
 	ahead       atomic.Int64 // how far all clocks have jumped
 	people      map[string]*person
 	connections map[caller]*client.Client
+	web         *http.Client // for the Transit ports
+	issuer      *testissuer.Issuer
+	session     loginSession
 
 	kept
 	workstations
@@ -129,7 +135,7 @@ func newWorld(t *testing.T, s setup) *world {
 		workstations: newWorkstations(t),
 		model: model{
 			versions: map[ref]*version{}, labels: map[string]string{}, clients: map[string]*limits{},
-			settings: map[string]keySettings{},
+			settings: map[string]keySettings{}, grants: map[*person]grant{},
 		},
 		rules: map[string]*rule{}, approved: map[permit]int{}, aside: map[ref]*version{},
 	}
@@ -149,7 +155,7 @@ func (w *world) start() {
 func (w *world) startBlank() {
 	options := nodetest.Options{
 		Operators: firstOperators, Approvals: neededOperators, Hosted: w.hosted, Blank: true, Configure: w.configure, Slots: w.slots,
-		Now: func(int) time.Time { return w.now() },
+		Now: func(int) time.Time { return w.now() }, Transit: w.transit,
 	}
 	if w.onDisk {
 		options.Dir = w.t.TempDir()
@@ -158,6 +164,9 @@ func (w *world) startBlank() {
 		options.Logger = slog.New(slog.NewTextHandler(os.Stderr, nil))
 	}
 	w.cluster = nodetest.StartWith(reporter{w.t}, 3, options)
+	if w.transit {
+		w.web, w.issuer = w.cluster.TransitClient("127.0.1.1"), testissuer.New("EdDSA")
+	}
 }
 
 func (w *world) configure(inside *nodetest.Member) {

@@ -25,6 +25,13 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
+// Tick returns a channel that gets one value within d: at the last whole second, or at the next multiple of a shorter
+// d. So periodic tasks share one wake-up of the process, which costs more than most of them do.
+func Tick(d time.Duration) <-chan time.Time {
+	now := time.Now()
+	return time.After(now.Add(d).Truncate(min(d, time.Second)).Sub(now))
+}
+
 // Lock is a mutex that can be awaited with a context.
 type Lock chan struct{}
 

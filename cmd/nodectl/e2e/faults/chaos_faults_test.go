@@ -93,7 +93,7 @@ func (f *chaos) paused(n *proctest.Node) func() *proctest.Node {
 	}
 }
 
-// burnt destroys a node with all its data. Another node replaces it, as docs/members.md
+// burnt destroys a node with all its data. Another node replaces it, as docs/tasks/members.md
 // describes.
 func (f *chaos) burnt(n *proctest.Node) func() *proctest.Node {
 	n.Kill()
@@ -275,8 +275,12 @@ var logDamages = []logDamage{
 	{"cut short", false, func(f *chaos, _, after [][]byte) [][]byte {
 		return after[:len(after)-f.rng.IntN(len(after)/2)-1]
 	}},
-	{"scrambled in a page", false, func(f *chaos, _, after [][]byte) [][]byte {
-		i := f.rng.IntN(len(after))
+	// The page is one of the last write. A start does not read entries from before the snapshot, so damage there would
+	// stop the node at some later time: when it leads, and sends them to a new member.
+	{"scrambled in a page", false, func(f *chaos, before, after [][]byte) [][]byte {
+		pages := f.rng.Perm(len(after))
+		written := func(i int) bool { return i >= len(before) || !bytes.Equal(before[i], after[i]) }
+		i := pages[max(0, slices.IndexFunc(pages, written))]
 		return slices.Concat(after[:i], [][]byte{f.scramble(after[i])}, after[i+1:])
 	}},
 }

@@ -24,7 +24,7 @@ import (
 
 // lie is a lie of a member that has a key of the cluster and follows no rules.
 type lie struct {
-	name string // as in docs/threats.md, "Lies that are told in tests"
+	name string // as in DESIGN.md, "Lies that are told in tests"
 	tell func(l *liar)
 }
 
@@ -71,9 +71,9 @@ var leaderLies = []lie{
 	{"a removal leaves fewer than t holders", (*liar).removals}, // the others ignore the liar after this one
 }
 
-// docs/threats.md lists these lies, in the same order.
+// DESIGN.md lists these lies, in the same order.
 func TestLiarsAreOnThePage(t *testing.T) {
-	page, err := os.ReadFile("../../../../docs/threats.md")
+	page, err := os.ReadFile("DESIGN.md")
 	if err != nil {
 		t.Fatal(err)
 	}

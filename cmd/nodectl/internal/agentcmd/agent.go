@@ -36,7 +36,8 @@ type agentOptions struct {
 	patience          time.Duration
 }
 
-func AgentCommand(a *cli.App) *cobra.Command {
+// AgentCommand returns nodectl agent. Unless tune is nil, it runs in the background while the agent serves sockets.
+func AgentCommand(a *cli.App, tune func()) *cobra.Command {
 	var o agentOptions
 	c := &cobra.Command{
 		Use:   "agent [flags] [-- COMMAND ARGS...]",
@@ -59,7 +60,7 @@ A program that uses PKCS#11 loses its keys when the agent restarts. Give servers
 the address of --env --relay instead: with it they keep working.
 
 The sockets need no password: only this user can open them, and with --group its members.
-docs/agent.md leads to a recipe for each program.`,
+docs/integration/agent.md leads to a recipe for each program.`,
 		Example: `  nodectl agent --dir /run/app &
   eval "$(nodectl agent --dir /run/app --env)"
   eval "$(nodectl agent --dir /run/app --env --relay)"
@@ -79,6 +80,9 @@ docs/agent.md leads to a recipe for each program.`,
 				return runRelay(c.Context(), a, o)
 			case o.stdio:
 				return agentOnPipes(c.Context(), a, o)
+			}
+			if tune != nil {
+				go tune()
 			}
 			return runAgent(c.Context(), a, o, command)
 		},

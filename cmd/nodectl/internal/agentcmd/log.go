@@ -7,6 +7,8 @@ import (
 	"io"
 	"log/slog"
 	"net/http"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -16,6 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -32,9 +35,10 @@ const notThere = "not there"
 
 // useLog counts what programs ask the agent for, for its log and for Prometheus.
 type useLog struct {
-	logger *slog.Logger
-	total  *prometheus.CounterVec
-	took   *prometheus.HistogramVec
+	logger  *slog.Logger
+	total   *prometheus.CounterVec
+	took    *prometheus.HistogramVec
+	refused *prometheus.CounterVec
 
 	mu     sync.Mutex
 	counts map[useKind]useCount
@@ -62,13 +66,18 @@ func newUseLog(w io.Writer, level slog.Level) *useLog {
 		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_agent_use_seconds", Help: "How long the cluster took for it.", Buckets: prometheus.ExponentialBuckets(0.001, 2, 14),
 		}, labels[:2]),
+		refused: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "keycustodian_agent_transit_refusals_total",
+			Help: "Transit requests that the agent itself refused, by HTTP status and reason.",
+		}, []string{"status", "reason"}),
 	}
 }
 
 // metrics returns the handler for Prometheus.
 func (l *useLog) metrics() http.Handler {
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(l.total, l.took, collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collectors.NewGoCollector())
+	registry.MustRegister(l.total, l.took, l.refused)
+	registry.MustRegister(collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collectors.NewGoCollector())
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	return mux
@@ -85,16 +94,27 @@ func (l *useLog) add(u agent.Use) {
 	}
 	l.total.WithLabelValues(u.Protocol, u.Operation, counted).Inc()
 	l.took.WithLabelValues(u.Protocol, u.Operation).Observe(u.Took.Seconds())
+	l.count(useKind{u.Program, u.Operation, u.Key, outcome}, u.Took)
+}
+
+// addRefusal counts a Transit request that the agent itself has refused.
+func (l *useLog) addRefusal(r *http.Request, what vault.Refusal) {
+	status := strconv.Itoa(what.Status)
+	l.refused.WithLabelValues(status, what.Reason).Inc()
+	outcome := strings.TrimSpace("refused with status " + status + ", reason: " + what.Reason + " " + what.Field)
+	l.count(useKind{Program: agent.ProgramOf(r.Context()), operation: "request", outcome: outcome}, 0)
+}
+
+func (l *useLog) count(kind useKind, took time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	kind := useKind{u.Program, u.Operation, u.Key, outcome}
 	count, known := l.counts[kind]
 	if !known && len(l.counts) >= maxUses {
 		kind = useKind{operation: "others", outcome: "more kinds of uses than are counted"}
 		count = l.counts[kind]
 	}
 	count.times++
-	count.slowest = max(count.slowest, u.Took)
+	count.slowest = max(count.slowest, took)
 	l.counts[kind] = count
 }
 

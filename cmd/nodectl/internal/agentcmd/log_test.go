@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -51,6 +53,37 @@ func TestTheLogDoesNotTakeUnknownForRoot(t *testing.T) {
 		if s.uses.flush(); !strings.Contains(log.String(), want) {
 			t.Errorf("%q is missing in %s", want, &log)
 		}
+	}
+}
+
+func TestRefusalsOfTransitAreCounted(t *testing.T) {
+	var log strings.Builder
+	uses := newUseLog(&log, slog.LevelInfo)
+	custodian := failingCustodian{err: &api.Error{Code: api.CodeForbidden}} // its refusals are counted as uses
+	handler := vault.New(vault.Config{Custodian: custodian, Token: "secret", Refused: uses.addRefusal})
+	for i := range 3 {
+		for _, c := range [][2]string{
+			{fmt.Sprint("secret", i), "a/sign/k"}, {"secret", fmt.Sprint("secret/", i)},
+			{"secret", "a/encrypt/k?nonce=secret"}, {"secret", "a/sign/k"},
+		} {
+			r := httptest.NewRequest("PUT", "/v1/"+c[1], nil)
+			r.Header.Set("X-Vault-Token", c[0])
+			handler.ServeHTTP(httptest.NewRecorder(), r)
+		}
+	}
+	uses.flush()
+	for _, want := range []string{"403, reason: token", "404, reason: path", "400, reason: field nonce"} {
+		if !strings.Contains(log.String(), want+`" times=3`) {
+			t.Errorf("%q is missing in %s", want, &log)
+		}
+	}
+	if strings.Count(log.String(), "\n") != 3 || strings.Contains(log.String(), "secret") {
+		t.Errorf("want three lines without text from a request: %s", &log)
+	}
+	w := httptest.NewRecorder()
+	uses.metrics().ServeHTTP(w, httptest.NewRequest("GET", "/metrics", nil))
+	if want := `refusals_total{reason="token",status="403"} 3`; !strings.Contains(w.Body.String(), want) {
+		t.Errorf("the metrics lack %s", want)
 	}
 }
 

@@ -95,7 +95,7 @@ func (s *served) serve(ctx context.Context, socket agentSocket) error {
 		return s.http(ctx, socket, server)
 	}
 	config := s.vault
-	config.Token = socket.token
+	config.Token, config.Refused = socket.token, s.uses.addRefusal
 	return s.http(ctx, socket, &http.Server{Handler: vault.New(config)})
 }
 

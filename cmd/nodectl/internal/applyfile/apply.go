@@ -29,8 +29,9 @@ type applyCommand struct {
 
 // applyResult is the output with -o json.
 type applyResult struct {
-	Changes []operator.PlanStep `json:"changes"`
-	Plan    *plancmd.Review     `json:"plan,omitempty"`
+	Changes  []operator.PlanStep `json:"changes"`
+	Warnings []string            `json:"warnings,omitempty"`
+	Plan     *plancmd.Review     `json:"plan,omitempty"`
 }
 
 // ApplyCommand returns nodectl apply.
@@ -40,7 +41,7 @@ func ApplyCommand(a *cli.App) *cobra.Command {
 		Use: "apply FILE", Short: "make the policy, clients, keys and rules match a file", Args: cobra.ExactArgs(1),
 		Long: `Compares the cluster with a YAML or JSON file, or with stdin for -, and makes the
 changes as one plan, which each approver reviews once. After an interruption,
-give the same command again. docs/apply.md describes the file.
+give the same command again. docs/tasks/apply.md describes the file.
 
 What the file leaves out stays as it is, except that --prune removes clients.
 No file can delete, disable or replace a key.`,
@@ -77,6 +78,10 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	}
 	noteUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
 	noteUnlisted(a, "keys stay", d.unlistedKeys)
+	result.Warnings = x.file.warnings(d.cluster)
+	for _, warning := range result.Warnings {
+		a.Say("warning: %s: %s", x.path, warning)
+	}
 	if x.onlyDiff {
 		return result.showDiff(a)
 	}
@@ -166,7 +171,7 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 		}
 	}
 	if err := d.compute(); err != nil {
-		return nil, cli.Hint("nothing was changed; see docs/apply.md", fmt.Errorf("%s: %w", x.path, err))
+		return nil, cli.Hint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
 	}
 	return d, nil
 }
@@ -186,6 +191,13 @@ func (x *applyCommand) fetchOtherKeys(ctx context.Context, s *cli.Session, clust
 		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 			return err
 		}
+	}
+	for keys := range x.file.unmatched(cluster) {
+		first, err := s.KeyList(ctx, api.KeyListQuery{Prefix: strings.TrimSuffix(keys, "*"), Limit: 1})
+		if err != nil {
+			return err
+		}
+		cluster.Keys = append(cluster.Keys, first.Keys...)
 	}
 	for _, gone := range x.file.removedOf(cluster.Clients, x.prune) {
 		for key, err := range s.Keys(ctx, api.KeyListQuery{After: last, Client: gone.Fingerprint}) {

@@ -4,10 +4,8 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
-	"path"
 	"reflect"
 	"slices"
-	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -33,6 +31,7 @@ type diff struct {
 	policy     api.Policy            // afterwards
 	clients    map[string]api.Client // afterwards, by name
 	roles      map[string]api.Who    // afterwards, by fingerprint; members count as operators
+	keyless    map[string]api.Client // the tokens and logins afterwards, by fingerprint
 	oldClients map[string]api.Client // by name and by fingerprint
 	oldKeys    map[string]api.Key
 	oldRules   map[string]api.KeyRule
@@ -92,127 +91,6 @@ func (d *diff) checkCopies(at Place, before, after int) error {
 	return nil
 }
 
-// removedOf returns the clients that are pruned, or replaced by one with another key or role.
-func (f *File) removedOf(clients []api.Client, prune bool) []api.Client {
-	wanted := index(f.Clients, func(c Client) string { return c.Name })
-	return slices.DeleteFunc(slices.Clone(clients), func(c api.Client) bool {
-		want, listed := wanted[c.Name]
-		return !listed && !prune || want.Fingerprint == c.Fingerprint && want.Role == c.Role
-	})
-}
-
-func rightsOf(c api.Client) *operator.Rights {
-	r := &operator.Rights{Prefixes: c.Prefixes, Verbs: c.Verbs}
-	for _, l := range c.Limits {
-		l.Used = 0
-		r.Limits = append(r.Limits, l)
-	}
-	return r
-}
-
-func (d *diff) compareClients() error {
-	d.clients, d.roles = index(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
-	d.oldClients = index(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
-	maps.Copy(d.oldClients, d.clients)
-	for _, c := range d.file.removedOf(d.cluster.Clients, d.prune) {
-		delete(d.clients, c.Name)
-		d.changes = append(d.changes,
-			&operator.ClientChange{Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Before: rightsOf(c)})
-	}
-	for _, c := range d.clients {
-		d.roles[c.Fingerprint] = c.Role
-	}
-	for _, o := range d.cluster.Operators {
-		d.roles[o.Fingerprint] = api.Operator
-	}
-	for _, m := range d.status.Members {
-		d.roles[m.Fingerprint] = api.Operator
-	}
-	unlisted := maps.Clone(d.clients)
-	for _, want := range d.file.Clients {
-		delete(unlisted, want.Name)
-		if err := d.compareClient(want); err != nil {
-			return err
-		}
-	}
-	d.unlistedClients = slices.Sorted(maps.Keys(unlisted))
-	return nil
-}
-
-func (d *diff) compareClient(want Client) error {
-	c := &operator.ClientChange{Name: want.Name, Fingerprint: want.Fingerprint, Role: want.Role}
-	c.After = &operator.Rights{Prefixes: want.Prefixes, Verbs: want.Verbs}
-	if old, stays := d.clients[want.Name]; stays {
-		c.Before, c.After.Limits = rightsOf(old), rightsOf(old).Limits
-	} else if err := d.checkNewClient(want); err != nil {
-		return err
-	} else {
-		c.Public, d.roles[c.Fingerprint] = want.Public, c.Role
-		d.clients[c.Name] = api.Client{Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public}
-	}
-	for _, l := range want.Limits {
-		if err := setLimit(c.After, l); err != nil {
-			return err
-		}
-	}
-	if n := len(c.After.Limits); n > fsm.MaxUseLimits {
-		return want.Field("limits").Errorf("the client would have %d limits, and %d are possible", n, fsm.MaxUseLimits)
-	}
-	if !c.After.Equal(c.Before) {
-		d.changes = append(d.changes, c)
-	}
-	return nil
-}
-
-func (d *diff) checkNewClient(want Client) error {
-	at, sameKey := want.Field("public"), d.oldClients[want.Fingerprint]
-	alone := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
-	switch role := d.roles[want.Fingerprint]; {
-	case role == api.Operator:
-		return at.Errorf("this is the key of an operator or a member")
-	case role != "":
-		return at.Errorf("client %s has this key: to rename that client, give --prune", sameKey.Name)
-	case want.Public == nil:
-		return at.Errorf("the client has to be added, and that needs its public key")
-	case want.Role == api.Approver && alone.Validate() != nil:
-		return at.Errorf("an approver cannot sign with this key: %w", alone.Validate())
-	case len(d.clients) >= fsm.MaxClients:
-		return want.Errorf("a cluster has at most %d clients", fsm.MaxClients)
-	}
-	for _, old := range slices.Concat(sameKey.Limits, d.oldClients[want.Name].Limits) {
-		repeated := slices.ContainsFunc(want.Limits, func(l Limit) bool { return l.Keys == old.Keys })
-		if want.Role == api.User && !repeated {
-			return want.Field("limits").Errorf("it replaces a client with a limit on %s: give that limit, or none",
-				old.Keys)
-		}
-	}
-	return nil
-}
-
-func setLimit(r *operator.Rights, l Limit) error {
-	var old api.Limit
-	if i := slices.IndexFunc(r.Limits, func(old api.Limit) bool { return old.Keys == l.Keys }); i >= 0 {
-		old = r.Limits[i]
-		r.Limits = slices.Delete(r.Limits, i, i+1)
-	}
-	switch {
-	case l.Count == 0 && l.Hours == nil:
-		return nil
-	case old.Keys == "" && !r.Reaches(l.Limit):
-		return l.Errorf("the client may use no such key, so the limit would restrict nothing")
-	case l.Hours != nil && !reflect.DeepEqual(old, l.Limit) && !isZone(l.Hours.Zone):
-		return l.Field("zone").Errorf("unknown time zone %.70q: want a name such as Europe/Berlin or UTC", l.Hours.Zone)
-	}
-	r.Limits = append(r.Limits, l.Limit)
-	return nil
-}
-
-// isZone reports whether a name is in the IANA database. The further names of some machines begin in lower case.
-func isZone(name string) bool {
-	_, err := time.LoadLocation(name)
-	return err == nil && name == path.Clean(name) && name != "Local" && name[0] < 'a'
-}
-
 func (d *diff) compareRules() error {
 	d.newRules = map[string]api.KeyRule{}
 	for _, want := range d.file.Rules {
@@ -250,6 +128,8 @@ func (d *diff) compareRule(want Rule) error {
 			return want.Field("approvers").Errorf("%s is no operator, and no client with the role approver", a.Name)
 		} else if cmp.Or(a.Fingerprint, key.Fingerprint) != key.Fingerprint {
 			return want.Field("approvers").Errorf("%s has another key, %s", a.Name, key.Fingerprint)
+		} else if !d.isApprover(key.Fingerprint) {
+			return want.Field("approvers").Errorf("%s has ended: give that client a later end", a.Name)
 		}
 		if next.Approvers = append(next.Approvers, key); isClient {
 			next.Clients = append(next.Clients, a.Name)
@@ -276,11 +156,13 @@ func (d *diff) approver(name string) (_ api.OperatorKey, isClient bool) {
 }
 
 func (d *diff) isApprover(fingerprint string) bool {
-	return d.roles[fingerprint] == api.Operator || d.roles[fingerprint] == api.Approver
+	ended := d.clients[d.oldClients[fingerprint].Name].Ended
+	return d.roles[fingerprint] == api.Operator || d.roles[fingerprint] == api.Approver && !ended
 }
 
 func (d *diff) wasApprover(fingerprint string) bool {
-	return d.roles[fingerprint] == api.Operator || d.oldClients[fingerprint].Role == api.Approver
+	old := d.oldClients[fingerprint]
+	return d.roles[fingerprint] == api.Operator || old.Role == api.Approver && !old.Ended
 }
 
 // canBeMet reports whether some operator can get the approvals of a rule from those approvers that count.
@@ -328,7 +210,8 @@ func (d *diff) locks(old api.Key, clients []string) bool {
 	return len(clients) > 0 && !slices.ContainsFunc(clients, func(f string) bool {
 		formerMemberKey := slices.Contains(old.Clients, f) && !slices.Contains(old.AbsentClients, f) &&
 			d.oldClients[f].Name == ""
-		return d.roles[f] == api.User || d.roles[f] == api.Operator || formerMemberKey
+		isUser := d.roles[f] == api.User && d.keyless[f].Auth != api.AuthLogin
+		return isUser || d.roles[f] == api.Operator || formerMemberKey
 	})
 }
 
@@ -343,7 +226,11 @@ func (d *diff) compareKey(want Key) error {
 			want.Copies = nil
 		}
 	}
-	c := &operator.KeyChange{After: want.appliedTo(before)}
+	tokens, err := d.namedTokens(want, old.Clients)
+	if err != nil {
+		return err
+	}
+	c := &operator.KeyChange{After: want.appliedTo(before), Tokens: tokens}
 	if d.locks(old, c.After.Clients) {
 		return want.Field("clients").Errorf("nobody could use the key: it names no user, operator or member")
 	}

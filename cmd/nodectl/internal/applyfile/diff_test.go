@@ -77,6 +77,13 @@ func TestDiff(t *testing.T) {
 			"line 1: rules.n.approvals: no op"},
 		{"rules: {own: none}", "line 1: rules.own: this change needs"},
 		{"clients: {carol: {public: n, role: approver}}\nrules: {k: none}", "line 2: rules.k: this change needs"},
+		{"rules: {k: {approvals: 1, approvers: [carol]}} # ended", "[]"},
+		{"rules: {k: none} # ended", "line 1: rules.k: this change needs"},
+		{"clients: {" + carol + "}\nrules: {k: none} # ended", "line 2: rules.k: this change needs"},
+		{"clients: {" + app + "}}\nrules: {k: none} # ended # prune", "line 2: rules.k: this change needs"},
+		{"rules: {n: {approvals: 1, approvers: [bob, carol]}} # ended", "line 1: rules.n.approvers: carol has ended"},
+		{"clients: {carol: {public: carol, role: approver, ends: never}}\nrules: {k: none} # ended",
+			"[change client carol remove the rule of key k]"},
 	} {
 		f, err := Parse([]byte(row[0]+"\nversion: 1"), func(name string) ([]byte, error) {
 			return keyOfPerson(name).Public, nil
@@ -89,6 +96,9 @@ func TestDiff(t *testing.T) {
 			status: api.Status{CommandVersion: fsm.CommandVersion, Members: make([]api.Member, 3)},
 			prune:  strings.HasSuffix(row[0], "# prune"),
 		}
+		if carol := &d.cluster.Clients[1]; strings.Contains(row[0], "# ended") {
+			carol.Ended, carol.EndsAt = true, new(time.Unix(1, 0))
+		}
 		err = d.compute()
 		var texts []string
 		for _, change := range d.changes {
@@ -96,6 +106,58 @@ func TestDiff(t *testing.T) {
 		}
 		if err == nil && fmt.Sprint(texts) != row[1] || err != nil && !strings.HasPrefix(err.Error(), row[1]) {
 			t.Errorf("%s: %v, %v", row[0], texts, err)
+		}
+	}
+}
+
+const sampleLogin = "login: {issuer: i, audience: a, claims: {sub: s}, issuer-keys: app.pub}"
+
+func TestDiffOfTokensLoginsAndEnds(t *testing.T) {
+	same, other := "auth: token, fingerprint: "+fingerprintOf("web"), "auth: token, fingerprint: "+fingerprintOf("x")
+	const named, token = "keys: {n: {type: aes-256, clients: [web]}}", "kct1.0123456789abcdef0123"
+	for _, row := range [][3]string{ // fields of the client web, more of the file, and a part of the error or changes
+		{same, "", "0 changes"},
+		{same + ", ends: 2020-01-01T01:00:00+01:00", "", "0 changes"},
+		{same + ", ends: 2999-01-31", "", "ends: 2020-01-01T00:00:00Z -> 2999-01-31T00:00:00Z"},
+		{same + ", ends: never", "", "-> never"},
+		{same + ", ends: 2021-01-01", "", "ends: that time has passed"},
+		{same + ", ends: 90d", "", "ends: want a day"},
+		{same + ", ends: 0001-01-01", "", "ends: want a day"},
+		{same + ", role: approver", "", "role: a token is always a user"},
+		{same + ", public: app.pub", "", "a token has no public key"},
+		{same + ", " + sampleLogin, "", "go together"},
+		{same, named, "key n: client web is a token"},
+		{other, "", "ends: a new token needs its end"},
+		{other + ", ends: never", "", "2 changes"},
+		{"fingerprint: " + fingerprintOf("web"), "", "auth: the fingerprint is that of a token"},
+		{"auth: token", "", "client new --token"},
+		{"auth: token, fingerprint: " + token, "", "this is a token"},
+		{"token: " + token, "", "unknown field"},
+		{"public: app.pub", "", "it replaces a client that ends"},
+		{sampleLogin + ", ends: never", "", `issuer: i audience: a claim: "sub" = "s" issuer's key: `},
+		{sampleLogin + ", ends: never", named, "keys.n.clients: client web is a login"},
+		{sampleLogin + ", fingerprint: " + fingerprintOf("x"), "", "if you have changed the login, delete this line"},
+		{"login: {issuer: i, audience: a, claims: {sub: s}}", "", "web.login: a login needs either"},
+	} {
+		d := diff{cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
+		d.cluster.Clients = append(d.cluster.Clients, api.Client{
+			Name: "web", Fingerprint: fingerprintOf("web"), Role: api.User, Auth: api.AuthToken,
+			Prefixes: []string{"n"}, Verbs: api.Verbs(), EndsAt: new(time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)),
+		})
+		var err error
+		d.file, err = parse("clients: {web: {verbs: all, prefixes: [n], " + row[0] + "}}\n" + row[1] + "\nversion: 1")
+		if err == nil {
+			err = d.compute()
+		}
+		got := fmt.Sprint(len(d.changes), " changes")
+		for _, change := range d.changes {
+			got += fmt.Sprint(change.Explain())
+		}
+		if err != nil {
+			got = err.Error()
+		}
+		if !strings.Contains(got, row[2]) || strings.Contains(got, token) {
+			t.Errorf("%q: %s", row, got)
 		}
 	}
 }

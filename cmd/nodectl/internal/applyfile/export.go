@@ -35,7 +35,7 @@ keys, and its approval rules as YAML, or as JSON with -o json. Applying this fil
 changes nothing. Operators and auditors may export.
 
 The file has no secrets and no key material, so it is not a backup. Deleted keys
-are left out. docs/apply.md describes the fields.`,
+are left out. docs/tasks/apply.md describes the fields.`,
 		Example: `  nodectl export --out custodian.yaml
   nodectl export --prefix db/ -o json
   nodectl export --schema --out custodian.schema.json`,

@@ -7,6 +7,7 @@ package applyfile
 
 import (
 	"fmt"
+	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -34,11 +35,14 @@ type Client struct {
 	Place
 	Name        string
 	Fingerprint string
-	Public      []byte // nil if only the fingerprint is known, which is not enough to add the client
+	Public      []byte // nil if only the fingerprint is known, which is not enough to add a client with a key
 	Role        api.Who
 	Prefixes    []string   // sorted
 	Verbs       []api.Verb // in the order of api.Verbs
 	Limits      []Limit    // sorted by Keys
+	Auth        api.ClientAuth
+	Login       *api.LoginBinding
+	Ends        *time.Time // the zero time is never
 }
 
 // Limit is a limit of a client. Without a count and hours, it is to be removed.

@@ -40,7 +40,7 @@ func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
 		return public, secret.WithShownPath(err, secret.ShownKeyPath)
 	})
 	if err != nil {
-		return nil, cli.Hint("correct the file; docs/apply.md describes it", fmt.Errorf("%s: %w", path, err))
+		return nil, cli.Hint("correct the file; docs/tasks/apply.md describes it", fmt.Errorf("%s: %w", path, err))
 	}
 	return f, nil
 }
@@ -184,6 +184,8 @@ func (r *reader) keyClients(v value) []string {
 
 func readFingerprint(v value, text string) string {
 	fingerprint, err := client.ParseFingerprint(text)
+	v.require(!strings.HasPrefix(text, api.ClientTokenPrefix),
+		"this is a token, which must not be in a file: make another with nodectl client new --token")
 	v.require(err == nil, "want a fingerprint of 64 hexadecimal digits")
 	return fingerprint.String()
 }

@@ -40,16 +40,19 @@ func (r *reader) client(v value) Client {
 	fields["role"] = func(v value) { c.Role = api.Who(v.text()) }
 	fields["public"] = func(v value) { c.Public = r.public(v) }
 	fields["fingerprint"] = func(v value) { c.Fingerprint = readFingerprint(v, v.text()) }
+	fields["auth"] = func(v value) { c.Auth = readAuth(v) }
+	fields["ends"] = func(v value) { c.Ends = new(readEnd(v)) }
+	var login value
+	fields["login"] = func(v value) { login = v }
 	v.object(fields)
 	c.Place = v.Place
 
-	if c.Public != nil {
-		actual := fsm.FingerprintOf(c.Public).String()
-		c.Fingerprint = cmp.Or(c.Fingerprint, actual)
-		v.at("fingerprint").require(c.Fingerprint == actual, "the public key has another fingerprint, %s", actual)
+	if login.node != nil {
+		c.Login = r.login(login, c.Fingerprint)
 	}
-	v.require(c.Fingerprint != "", "the field public or fingerprint is missing")
-	v.require(r.names[c.Fingerprint] == "", "it has the same key as client %s", r.names[c.Fingerprint])
+	c.identify(v)
+	v.require(r.names[c.Fingerprint] == "", "it has the same %s as client %s",
+		cmp.Or(c.Auth, "key"), r.names[c.Fingerprint])
 	r.names[c.Fingerprint], r.fingerprints[c.Name] = c.Name, c.Fingerprint
 
 	if role, ok := r.roles[string(c.Role)]; ok {
@@ -59,6 +62,7 @@ func (r *reader) client(v value) Client {
 	if c.Role == api.User {
 		v.require(c.Verbs != nil && c.Prefixes != nil, "a user needs verbs and prefixes")
 	} else {
+		v.at("role").require(c.Auth == api.AuthKey, "a %s is always a user", c.Auth)
 		v.require(len(c.Verbs)+len(c.Prefixes)+len(c.Limits) == 0, "an %s has no verbs, prefixes or limits", c.Role)
 	}
 	return c
@@ -81,14 +85,19 @@ func (c *Client) inherit(role Client) {
 // inlineKey tells a key in PEM or in the format of ssh-keygen from the path of a file.
 var inlineKey = regexp.MustCompile(`-----BEGIN |\sAAAA`)
 
-func (r *reader) public(v value) []byte {
+// keyText returns a value that is a key, or else the content of the file that it names.
+func (r *reader) keyText(v value) []byte {
 	content := []byte(v.nonEmpty())
 	var err error
 	if *v.err == nil && !inlineKey.Match(content) {
 		content, err = r.readFile(v.text())
 		v.check(err)
 	}
-	_, public, err := callerkey.ParsePublic(content)
+	return content
+}
+
+func (r *reader) public(v value) []byte {
+	_, public, err := callerkey.ParsePublic(r.keyText(v))
 	v.check(err)
 	return public
 }

@@ -201,6 +201,7 @@ func TestSchemaHasWhatTheReaderKnows(t *testing.T) {
 	for name, text := range map[string]string{
 		"file": "x: 1", "policy": "policy: {x: 1}", "role": "roles: {a: {x: 1}}", "client": "clients: {a: {x: 1}}",
 		"limit": "roles: {a: {limits: {k: {x: 1}}}}", "key": "keys: {k: {x: 1}}", "rule": "rules: {k: {x: 1}}",
+		"login": "clients: {a: {login: {x: 1}}}",
 	} {
 		fields := strings.Join(slices.Sorted(maps.Keys(root.Definitions[name].Properties)), ", ")
 		if _, err := parse(text + "\nversion: 1"); err == nil || !strings.HasSuffix(err.Error(), "want "+fields) {
@@ -217,6 +218,7 @@ func TestSchemaHasWhatTheReaderKnows(t *testing.T) {
 // FuzzParse checks that a part of a valid file is refused, or means the same.
 func FuzzParse(f *testing.F) {
 	f.Add([]byte(sample), uint(400))
+	f.Add([]byte("clients: {a: {verbs: all, prefixes: [a], ends: 2030-01-31, "+sampleLogin+"}}\nversion: 1"), uint(60))
 	f.Add([]byte(`{"version": 1, "keys": {"k": {"type": "aes-256", "copies": 2}}}`), uint(13))
 	f.Fuzz(func(t *testing.T, content []byte, cut uint) {
 		whole, err := parse(string(content))

@@ -38,11 +38,22 @@ type policyEntry struct {
 
 type clientEntry struct {
 	Role        api.Who               `json:"role"`
+	Auth        api.ClientAuth        `json:"auth,omitempty"`
 	Fingerprint string                `json:"fingerprint"`
 	Public      string                `json:"public,omitempty"`
+	Login       *loginEntry           `json:"login,omitempty"`
+	Ends        string                `json:"ends,omitempty"`
 	Prefixes    []string              `json:"prefixes,omitempty"`
 	Verbs       []api.Verb            `json:"verbs,omitempty"`
 	Limits      map[string]limitEntry `json:"limits,omitempty"`
+}
+
+type loginEntry struct {
+	Issuer   string            `json:"issuer"`
+	Audience string            `json:"audience"`
+	Claims   map[string]string `json:"claims"`
+	Keys     string            `json:"issuer-keys,omitempty"`
+	JWKSURL  string            `json:"jwks-url,omitempty"`
 }
 
 type limitEntry struct {
@@ -117,12 +128,25 @@ func (c *Cluster) policyEntry() policyEntry {
 	return e
 }
 
+func publicPEM(keys ...[]byte) (text string) {
+	for _, key := range keys {
+		text += string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: key}))
+	}
+	return text
+}
+
 func newClientEntry(c api.Client) clientEntry {
 	e := clientEntry{
 		Role: c.Role, Fingerprint: c.Fingerprint, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: map[string]limitEntry{},
 	}
 	if len(c.Public) > 0 {
-		e.Public = string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: c.Public}))
+		e.Public = publicPEM(c.Public)
+	}
+	if e.Auth = c.Auth; c.EndsAt != nil || c.Auth == api.AuthToken {
+		e.Ends = describe.ClientEnd(c.EndsAt)
+	}
+	if l := c.Login; l != nil {
+		e.Login = &loginEntry{l.Issuer, l.Audience, l.Claims, publicPEM(l.Keys...), l.JWKSURL}
 	}
 	for _, l := range c.Limits {
 		var limit limitEntry

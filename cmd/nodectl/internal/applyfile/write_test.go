@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -62,7 +63,22 @@ func randomClient(r *rand.Rand, name string) (api.Client, Client) {
 			c.Limits, limits = append(c.Limits, l), append(limits, Limit{Limit: l})
 		}
 	}
-	return c, Client{Place{}, name, c.Fingerprint, c.Public, c.Role, c.Prefixes, c.Verbs, limits}
+	var ends *time.Time
+	if kind := r.IntN(4); c.Role == api.User && kind == 0 {
+		c.Auth, ends = api.AuthToken, &time.Time{}
+	} else if c.Role == api.User && kind == 1 {
+		c.Auth, c.Login = api.AuthLogin, &api.LoginBinding{Issuer: name, Audience: oddText(r, 1),
+			Claims: map[string]string{oddText(r, 1): oddText(r, 1)}, JWKSURL: "https://issuer.test/?a=b#c"}
+		if r.IntN(2) == 0 { // in any order
+			c.Login.JWKSURL, c.Login.Keys = "", [][]byte{keyOfPerson(name).Public, keyOfPerson("x").Public}
+		}
+		c.Fingerprint = (*fsm.LoginBinding)(c.Login).Fingerprint().String()
+	}
+	if r.IntN(3) == 0 { // in the past or the future
+		ends = new(time.UnixMilli(1 + r.Int64N(4e12)).UTC())
+		c.EndsAt = ends
+	}
+	return c, Client{Place{}, name, c.Fingerprint, c.Public, c.Role, c.Prefixes, c.Verbs, limits, c.Auth, c.Login, ends}
 }
 
 func randomKey(r *rand.Rand, name string, policy api.Policy) (api.Key, Key) {

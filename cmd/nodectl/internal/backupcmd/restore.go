@@ -54,7 +54,7 @@ the data folder.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0])
+			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0], fsm.OpenBackup)
 			if err != nil {
 				return err
 			}

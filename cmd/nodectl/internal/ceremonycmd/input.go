@@ -11,6 +11,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 	"github.com/keycustodian/keycustodian/internal/tobesigned"
@@ -38,7 +39,9 @@ func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
 			}
 			cli.Row(w, mark+line.Label, line.Text)
 		}
-		if in.Message != nil {
+		if len(in.Message) > api.MaxAttached {
+			cli.Row(w, "checked here", fmt.Sprintf("%d bytes of your file have the digest below", len(in.Message)))
+		} else if in.Message != nil {
 			cli.Row(w, "checked here", fmt.Sprintf("these %d bytes have the digest below; "+
 				"ceremony show --save FILE saves them", len(in.Message)))
 		}
@@ -70,7 +73,7 @@ func compareFile(ctx context.Context, a *cli.App, o *fsm.Open, in *operator.Inpu
 	if err != nil {
 		return err
 	}
-	var content tobesigned.Recorder
+	content := tobesigned.Recorder{Limit: crl.MaxFile}
 	digest, err := digestOf(ctx, a, path, o.Use.Action, hash, &content)
 	if err != nil {
 		return err
@@ -84,8 +87,7 @@ func compareFile(ctx context.Context, a *cli.App, o *fsm.Open, in *operator.Inpu
 			fmt.Errorf("%s is not what was asked for: its %s would be %x", path, in.What, digest))
 	}
 	if in.Missing != "" {
-		in.Missing = fmt.Sprintf("your file has this digest, and more than %d KiB or nothing in it",
-			api.MaxAttached>>10)
+		in.Missing = fmt.Sprintf("your file has this digest, and more than %d MiB or nothing in it", crl.MaxFile>>20)
 	}
 	return nil
 }

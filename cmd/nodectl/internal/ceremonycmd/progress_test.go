@@ -85,7 +85,7 @@ func TestReadingABackupSaysSo(t *testing.T) {
 		}
 		os.WriteFile(backup, []byte("none"), 0o600)
 	}()
-	if _, err := backupfile.Read(t.Context(), a.Busy, backup); err == nil {
+	if _, err := backupfile.Verify(t.Context(), a.Busy, backup, backup); err == nil {
 		t.Error("it is taken for a backup")
 	}
 }

@@ -22,7 +22,8 @@ import (
 
 // Command returns nodectl key certificate.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("certificate", "a key's certificates: store, show, sign", a.Repeats(set(a)), show(a), a.Asks(sign(a)), a.Repeats(remove(a)))
+	return cli.Noun("certificate", "a key's certificates: store, show, sign",
+		a.Repeats(set(a)), show(a), a.Asks(sign(a)), a.Asks(rollover(a)), a.Repeats(remove(a)))
 }
 
 func set(a *cli.App) *cobra.Command {
@@ -31,14 +32,18 @@ func set(a *cli.App) *cobra.Command {
 		Long: `Stores a certificate and its issuers with the version of the key that it is for,
 or with NAME@2. It replaces the chain that the version has. The files are PEM or
 DER, and the certificates may be in any order. One that is not in the chain is
-named and left out. A chain has up to 10 certificates, of 32 KiB in all.`,
+named and left out. A chain has up to 10 certificates, of 32 KiB in all.
+
+Issuers are chosen by signature, key ID and validity. A chain that may not
+verify is stored with a warning. For a CA, the command also names the chains
+that still have its former certificate.`,
 		Example: "  nodectl key certificate set web/www fullchain.pem\n  nodectl key certificate set web/www www.crt issuing-ca.crt",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKey(args[0]); err != nil {
 				return err
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				all, err := readCertificates(ctx, a, args[1:]...)
+				all, err := ReadCertificates(ctx, a, args[1:]...)
 				if err != nil {
 					return err
 				}
@@ -54,6 +59,8 @@ named and left out. A chain has up to 10 certificates, of 32 KiB in all.`,
 				if expires.Before(time.Now()) {
 					a.Say("warning: a certificate of the chain has expired")
 				}
+				WarnOfFaults(a, chain)
+				warnOfFormerChains(ctx, s, chain[0])
 				return a.Done(key, "%s has the certificate of %s and %s, until %s",
 					ref, certs.Name(chain[0]), words.Count(len(chain)-1, "issuer"), words.Time(expires))
 			})
@@ -61,7 +68,25 @@ named and left out. A chain has up to 10 certificates, of 32 KiB in all.`,
 	}
 }
 
-func readCertificates(ctx context.Context, a *cli.App, paths ...string) (all []*x509.Certificate, err error) {
+// WarnOfFaults says why verifiers may refuse a chain that is stored.
+func WarnOfFaults(a *cli.App, chain certs.Chain) {
+	for _, fault := range faultsOf(chain) {
+		a.Say("warning: the chain may not verify: %v", fault)
+	}
+}
+
+func faultsOf(chain certs.Chain) []error {
+	faults := chain.Faults(time.Now())
+	for i := 1; i < len(chain); i++ {
+		if _, err := limitNames(chain[i], chain[:i]); err != nil {
+			faults = append(faults, fmt.Errorf("the certificate of %s %w", certs.Identify(chain[i]), err))
+		}
+	}
+	return faults
+}
+
+// ReadCertificates reads all certificates of some files.
+func ReadCertificates(ctx context.Context, a *cli.App, paths ...string) (all []*x509.Certificate, err error) {
 	for _, path := range paths {
 		found, err := readFile(ctx, a, path, "give a file with certificates in PEM or DER", certs.Read)
 		if err != nil {
@@ -101,7 +126,8 @@ func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certi
 		var others []*x509.Certificate
 		if chain, others, err = certs.Order(v.Public, all); err == nil {
 			for _, c := range others {
-				s.App.Say("note: the certificate of %s is not in the chain, and is left out", certs.Name(c))
+				s.App.Say("note: the certificate of %s is not in the chain, and is left out %s",
+					certs.Name(c), certs.Details(c))
 			}
 			return fmt.Sprintf("%s@%d", key.Name, v.Number), chain, nil
 		}

@@ -3,107 +3,256 @@ package certcmd
 import (
 	"bytes"
 	"context"
-	"crypto"
-	"crypto/rand"
 	"crypto/x509"
+	"errors"
 	"fmt"
-	"math/big"
-	"os"
-	"regexp"
+	"io/fs"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
+	"github.com/keycustodian/keycustodian/internal/certnames"
 	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // revoking has the flags that say what is in a CRL.
 type revoking struct {
-	former  string
-	revoked []string
+	from, reason    string
+	merged, revoked []string
+	everyFrom       recorded
+	imports         bool // import-ca has its own flag for a first CRL
+}
+
+// recorded is a flag that keeps every value that it was given.
+type recorded struct {
+	pflag.Value
+	values []string
+}
+
+func (r *recorded) Set(value string) error {
+	r.values = append(r.values, value)
+	return r.Value.Set(value)
 }
 
 func (f *revoking) add(c *cobra.Command) {
-	c.Flags().StringVar(&f.former, "from", "", "with --crl: `FILE` with the former list, whose entries stay")
-	c.Flags().StringArrayVar(&f.revoked, "revoke", nil, "with --crl: a `CERTIFICATE`, by its file or its serial number in hexadecimal; again for more")
+	flags := c.Flags()
+	flags.StringVar(&f.from, "from", "",
+		"with --crl: `FILE` with the former CRL or openssl's index.txt, whose entries stay")
+	from := flags.Lookup("from")
+	f.everyFrom.Value, from.Value = from.Value, &f.everyFrom
+	flags.StringArrayVar(&f.merged, "merge", nil,
+		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; again for more")
+	flags.StringArrayVar(&f.revoked, "revoke", nil,
+		"with --crl: a `CERTIFICATE`, by its file or its serial number in hexadecimal; again for more")
+	flags.StringVar(&f.reason, "revoke-reason", "",
+		"with --revoke: `REASON`, such as keyCompromise or superseded; removeFromCRL ends a certificateHold")
 }
 
-// maker returns how the CRL is made. Its number is its time in seconds, or follows that of the former list.
-func (f *revoking) maker(ctx context.Context, a *cli.App, issuer *x509.Certificate, validFor time.Duration) (maker, error) {
-	former, err := f.formerList(ctx, a, issuer)
+// Revocations is the checked content of the next CRL of a CA.
+type Revocations struct {
+	*crl.Next
+	issuer   *x509.Certificate
+	versions []api.KeyVersion // of the CA's key
+	given    []*crl.List
+	out      string
+	replaced []byte // what was in out
+}
+
+// ReadRevocations reads CRLs and index.txt files, and checks that the file out may be replaced. It asks no node.
+func ReadRevocations(
+	ctx context.Context, a *cli.App, issuer *x509.Certificate, files []string, out string,
+) (*Revocations, error) {
+	return (&revoking{merged: files, imports: true}).read(ctx, a, certs.Chain{issuer}, nil, out)
+}
+
+func (f *revoking) read(
+	ctx context.Context, a *cli.App, chain certs.Chain, versions []api.KeyVersion, out string,
+) (*Revocations, error) {
+	reason, err := crl.ParseReason(f.reason)
 	if err != nil {
-		return nil, err
+		return nil, cli.Usage("--revoke-reason: %v", err)
 	}
-	var serials []*big.Int
-	for _, which := range f.revoked {
-		serial, err := serialOf(ctx, a, which, issuer)
+	r := &Revocations{issuer: chain[0], versions: versions, out: out}
+	for _, path := range f.everyFrom.values {
+		if path != "" && path != f.from && !slices.Contains(f.merged, path) {
+			a.Say("warning: only the last --from is read: give --merge %s to keep its revocations", path)
+		}
+	}
+	for _, path := range append([]string{f.from}, f.merged...) {
+		found, err := r.readFormer(ctx, a, path)
 		if err != nil {
 			return nil, err
 		}
-		serials = append(serials, serial)
+		r.given = append(r.given, found...)
 	}
-	return func(d draft, key crypto.Signer) ([]byte, error) {
-		list := &x509.RevocationList{Number: big.NewInt(d.Time.Unix()), ThisUpdate: d.Time.Add(-earlier), NextUpdate: d.Time.Add(validFor)}
-		if former.Number != nil && former.Number.Cmp(list.Number) >= 0 {
-			list.Number.Add(former.Number, big.NewInt(1))
+	var revoked []*x509.Certificate
+	for _, which := range f.revoked {
+		found, err := toRevoke(ctx, a, which, chain)
+		if err != nil {
+			return nil, err
 		}
-		entries := slices.Clone(former.RevokedCertificateEntries)
-		for _, serial := range serials {
-			if !slices.ContainsFunc(entries, func(e x509.RevocationListEntry) bool { return e.SerialNumber.Cmp(serial) == 0 }) {
-				entries = append(entries, x509.RevocationListEntry{SerialNumber: serial, RevocationTime: list.ThisUpdate})
-			}
+		revoked = append(revoked, found...)
+	}
+	lists, err := r.withReplaced(ctx, a, slices.Clone(r.given), revoked)
+	if err != nil {
+		return nil, err
+	}
+	if len(lists) == 0 && !f.imports {
+		a.Say("warning: no former CRL is given: unless this is the CA's first, --from keeps its revocations")
+	}
+	if r.Next, err = crl.Merge(r.issuer, lists); err != nil {
+		return nil, cli.Hint("give this CA's complete CRL or its index.txt, and one --out for each scope", err)
+	}
+	for _, c := range revoked {
+		if c.Raw != nil && !r.Covers(c) {
+			return nil, cli.Hint(fmt.Sprintf("use its own CRL; --revoke=%#x lists it anyway", c.SerialNumber),
+				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s", certs.Name(c)))
 		}
-		list.RevokedCertificateEntries = entries
-		by := *issuer
-		by.KeyUsage |= x509.KeyUsageCRLSign // a certificate without that extension may do all
-		return x509.CreateRevocationList(rand.Reader, list, &by, key)
-	}, nil
+		if err := r.Revoke(c.SerialNumber, reason); err != nil {
+			return nil, cli.Hint("issue a new certificate", err)
+		}
+		if c.Raw != nil {
+			a.Say("serial number %#x is the certificate of %s", c.SerialNumber, certs.Name(c))
+		}
+	}
+	if r.RevokesRoot(r.issuer) {
+		a.Say("warning: the CRL lists its own root, %s: the CA revokes itself", certs.Identify(r.issuer))
+	}
+	for _, warning := range r.Warnings {
+		a.Say("warning: %s", warning)
+	}
+	return r, nil
 }
 
-// keepsEntries refuses to overwrite a CRL of this issuer that has entries, if no former list is named.
-func (f *revoking) keepsEntries(ctx context.Context, a *cli.App, issuer *x509.Certificate, out string) error {
-	if f.former != "" || !takesDraft(out) {
-		return nil
+// readFormer returns the CA's lists in a file.
+func (r *Revocations) readFormer(ctx context.Context, a *cli.App, path string) (own []*crl.List, _ error) {
+	const hint = "give the last CRL of this key, in PEM or DER, or openssl's index.txt"
+	if path == "" { // a script's variable before the first CRL
+		return nil, nil
 	}
-	if list, err := (&revoking{former: out}).formerList(ctx, a, issuer); err == nil && len(list.RevokedCertificateEntries) > 0 {
-		return cli.Hint("give --from "+out+" to keep them, or another --out", fmt.Errorf("%s has revocations that the new list would lack", out))
+	content, err := a.ReadIn(ctx, path, crl.MaxFile, hint)
+	if err != nil {
+		return nil, err
+	}
+	lists, err := crl.Read(content)
+	if err != nil {
+		return nil, cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+	}
+	for i, l := range lists {
+		if !hasIssuersName(r.issuer) && l.Records(r.issuer) {
+			return nil, cli.Hint(hint, fmt.Errorf("%s is the index of the CA above: it lists this CA", path))
+		} else if l.Raw == nil {
+			a.Say("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's", path)
+			a.Say("note: its last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
+		} else if err = r.checkSigner(l); err != nil {
+			if len(lists) > 1 {
+				a.Say("warning: %s: CRL %d is left out: %v", path, i+1, err)
+			}
+			continue
+		}
+		own = append(own, l)
+	}
+	if own == nil {
+		return nil, cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+	}
+	return own, nil
+}
+
+// checkSigner accepts a CRL of the CA's key, and one of another version of the key under the same name.
+func (r *Revocations) checkSigner(l *crl.List) error {
+	err := certs.CheckSignature(l.Raw, r.issuer.PublicKey)
+	l.OtherKey = err != nil && r.hasName(l) && r.versionOf(l) != 0
+	if err != nil && !l.OtherKey {
+		return fmt.Errorf("this key has not signed it: %w; its issuer has the %s",
+			err, certnames.Name{Kind: certnames.Directory, Value: string(l.Issuer)})
 	}
 	return nil
 }
 
-func (f *revoking) formerList(ctx context.Context, a *cli.App, issuer *x509.Certificate) (*x509.RevocationList, error) {
-	if f.former == "" {
-		return new(x509.RevocationList), nil
+// versionOf returns the version of the CA's key that has signed a CRL, or 0.
+func (r *Revocations) versionOf(l *crl.List) uint32 {
+	for _, v := range r.versions {
+		if public, err := cli.ParseSPKI(v.Public); err == nil && certs.CheckSignature(l.Raw, public) == nil {
+			return v.Number
+		}
 	}
-	return readFile(ctx, a, f.former, "give the last CRL of this key, in PEM or DER", func(content []byte) (*x509.RevocationList, error) {
-		list, err := certs.ReadCRL(content)
-		if err != nil {
-			return nil, err
-		}
-		if err := issuer.CheckSignature(list.SignatureAlgorithm, list.RawTBSRevocationList, list.Signature); err != nil {
-			return nil, fmt.Errorf("this key has not signed it: %w", err)
-		}
-		return list, nil
-	})
+	return 0
 }
 
-var serialNumber = regexp.MustCompile(`^(serial=|0x)?([0-9A-Fa-f]{1,40}|[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){1,20})$`)
+func (r *Revocations) hasName(l *crl.List) bool {
+	return certnames.Equal(l.Issuer, r.issuer.RawSubject)
+}
 
-// serialOf reads the serial number of a certificate that an issuer has made. which is its file, or the number itself.
-func serialOf(ctx context.Context, a *cli.App, which string, issuer *x509.Certificate) (*big.Int, error) {
-	if _, err := os.Stat(which); err != nil && serialNumber.MatchString(which) {
-		serial, _ := new(big.Int).SetString(strings.ReplaceAll(serialNumber.FindStringSubmatch(which)[2], ":", ""), 16)
-		return serial, nil
+// warnOfOtherVersions names the key's other CAs of the same name whose CRLs were not given.
+func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, key *signer) {
+	for _, v := range key.otherCertified() {
+		ref := fmt.Sprintf("%s@%d", key.key.Name, v.Number)
+		_, chain, err := storedChain(ctx, s, ref)
+		signed := func(l *crl.List) bool { return certs.CheckSignature(l.Raw, chain[0].PublicKey) == nil }
+		if err == nil && certnames.Equal(chain[0].RawSubject, r.issuer.RawSubject) &&
+			time.Now().Before(chain[0].NotAfter) && !slices.ContainsFunc(r.given, signed) {
+			s.App.Say("warning: %s has the same CA name, and certtool keeps only the newest CRL of a name: "+
+				"give that version's CRL as --merge, or certtool accepts what it revokes", ref)
+		}
 	}
-	found, err := readCertificates(ctx, a, which)
+}
+
+// readOut returns nothing if no file would be replaced.
+func (r *Revocations) readOut(ctx context.Context) ([]byte, error) {
+	if !takesDraft(r.out) {
+		return nil, nil
+	}
+	content, err := cli.ReadFile(ctx, r.out, crl.MaxFile, "give another --out")
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return content, err
+}
+
+// withReplaced adds the CRL in the output file to lists, so that its number, times and extensions count too.
+// It refuses a file with anything else, or with a serial number that is in neither lists nor revoked.
+func (r *Revocations) withReplaced(
+	ctx context.Context, a *cli.App, lists []*crl.List, revoked []*x509.Certificate,
+) (_ []*crl.List, err error) {
+	if r.replaced, err = r.readOut(ctx); err != nil || len(bytes.TrimSpace(r.replaced)) == 0 {
+		return lists, err
+	}
+	found, err := crl.Read(r.replaced)
+	if err == nil && (found[0].Raw == nil || found[0].Bundled) {
+		err = errors.New("it is not a single CRL")
+	} else if err == nil {
+		if err = r.checkSigner(found[0]); err != nil && r.hasName(found[0]) && len(found[0].Entries) == 0 {
+			a.Say("warning: %s is replaced: it is an empty CRL of this name, but %v", r.out, err)
+			return lists, nil
+		} else if found[0].OtherKey {
+			err = fmt.Errorf("it is the CRL of version %d, whose certificates need it: NAME@%[1]d signs the next one",
+				r.versionOf(found[0]))
+		}
+	}
 	if err != nil {
-		return nil, err
+		return nil, cli.Hint("give another --out", fmt.Errorf("%s is not replaced: %w", r.out, err))
 	}
-	if c := found[0]; !bytes.Equal(c.RawIssuer, issuer.RawSubject) {
-		return nil, cli.Hint("its own issuer revokes it", fmt.Errorf("%s: the certificate of %s is from another issuer", which, certs.Name(c)))
+	old, listed := found[0], map[string]bool{}
+	for _, c := range revoked {
+		listed[c.SerialNumber.Text(16)] = true
 	}
-	return found[0].SerialNumber, nil
+	for _, l := range lists {
+		for _, e := range l.Entries {
+			listed[e.Serial.Text(16)] = true
+		}
+	}
+	if slices.ContainsFunc(old.Entries, func(e crl.Entry) bool { return !listed[e.Serial.Text(16)] }) {
+		return nil, cli.Hint("give --from "+r.out+" to keep them, or another --out",
+			fmt.Errorf("%s has revocations that the new list would lack", r.out))
+	}
+	if !r.hasName(old) {
+		a.Say("warning: %s is from another CA name, whose certificates still need their own CRL", r.out)
+	}
+	forgetFinished(ctx, r.out, old.Raw)
+	return append(slices.DeleteFunc(lists, func(l *crl.List) bool { return bytes.Equal(l.Raw, old.Raw) }), old), nil
 }

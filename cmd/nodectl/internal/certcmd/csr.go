@@ -29,11 +29,19 @@ command succeeds once it is approved.`,
 			if n.subject == "" && !n.hasAlternatives() {
 				return cli.Usage("want --subject, or a name such as --dns")
 			}
-			request, err := n.parse()
+			h, err := n.parse()
 			if err != nil {
 				return err
 			}
+			request := &x509.CertificateRequest{RawSubject: h.subject}
+			if request.ExtraExtensions, err = h.extensions(); err != nil {
+				return err
+			}
+			h.warn(a)
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				if _, err := replaceable(ctx, out, "certificate request", x509.ParseCertificateRequest); err != nil {
+					return err
+				}
 				key, err := findSigner(ctx, s, args[0])
 				if err != nil {
 					return err

@@ -6,9 +6,11 @@ import (
 	"crypto"
 	"crypto/rand"
 	"crypto/sha256"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"math/big"
 	"os"
@@ -26,6 +28,9 @@ type draft struct {
 	Time   time.Time `json:"time"`
 	Serial []byte    `json:"serial"`
 	Digest []byte    `json:"sha256"` // of the bytes to be signed
+
+	// released has the names for a draft of 0.3.0, which left their order and the authority key ID to package x509.
+	released *x509.Certificate
 }
 
 // maker makes a certificate or a CRL.
@@ -41,18 +46,50 @@ func takesDraft(out string) bool {
 	return out != "-" && (err != nil || info.Mode().IsRegular())
 }
 
+// signDraft shows what build makes, keeps the draft beside out if the key has a rule, and returns the signed result.
+// prepare gets the bytes to be signed before anybody is asked.
+func (k *signer) signDraft(
+	ctx context.Context, a *cli.App, out string, build maker, prepare func(signed []byte) error,
+) ([]byte, error) {
+	d, signed, err := draftFor(ctx, out, k, build)
+	if err == nil {
+		err = prepare(signed)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if err := a.Print(a.Err, func(w io.Writer) { describe(w, "signing", signed) }); err != nil {
+		return nil, err
+	}
+	if k.key.Rule != nil && takesDraft(out) {
+		if err := d.keep(out); err != nil {
+			return nil, err
+		}
+	}
+	return build(d, k)
+}
+
+// keptDraft returns the draft of an earlier run, unless it is older than a ceremony can be.
+func keptDraft(ctx context.Context, out string) (kept draft, ok bool) {
+	content, err := cli.ReadFile(ctx, draftPath(out), 1<<10, "")
+	ok = takesDraft(out) && err == nil && json.Unmarshal(content, &kept) == nil
+	return kept, ok && time.Since(kept.Time).Abs() < fsm.MaxCeremonyTime
+}
+
 // draftFor returns the draft that an earlier run has kept, if it gives the same bytes now, and without one a new
 // one. So a serial number is never in two certificates. It also returns the bytes to be signed.
 func draftFor(ctx context.Context, out string, key *signer, build maker) (draft, []byte, error) {
-	var kept draft
-	if content, err := cli.ReadFile(ctx, draftPath(out), 1<<10, ""); takesDraft(out) && err == nil && json.Unmarshal(content, &kept) == nil &&
-		time.Since(kept.Time).Abs() < fsm.MaxCeremonyTime {
-		signed, err := unsigned(kept, key, build)
-		if sum := sha256.Sum256(signed); err == nil && !bytes.Equal(sum[:], kept.Digest) {
-			err = cli.Hint("repeat the earlier command exactly, or delete that file to ask for new approvals",
-				fmt.Errorf("%s is from a command with other flags or files", draftPath(out)))
+	if kept, ok := keptDraft(ctx, out); ok {
+		for range 2 {
+			signed, err := unsigned(kept, key, build)
+			if sum := sha256.Sum256(signed); err != nil || bytes.Equal(sum[:], kept.Digest) {
+				return kept, signed, err
+			}
+			kept.released, _ = parseUnsigned(signed) // nil for a CRL
 		}
-		return kept, signed, err
+		return kept, nil, cli.Hint("repeat the earlier command exactly, or delete that file to ask for new approvals; "+
+			"that drops what it would issue or revoke, which nodectl ceremony list and ceremony show tell",
+			fmt.Errorf("%s is from a command with other flags or files, or from another release", draftPath(out)))
 	}
 	var serial [16]byte
 	rand.Read(serial[:])

@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/x509"
-	"encoding/asn1"
 	"errors"
 	"fmt"
 	"maps"
@@ -25,30 +24,31 @@ import (
 const earlier = time.Minute
 
 var (
-	alternativeNames = asn1.ObjectIdentifier{2, 5, 29, 17}
-	emptySubject     = []byte{0x30, 0}
+	emptySubject = []byte{0x30, 0}
 
 	purposes = map[string]x509.ExtKeyUsage{
 		"server": x509.ExtKeyUsageServerAuth, "client": x509.ExtKeyUsageClientAuth, "code": x509.ExtKeyUsageCodeSigning,
 		"email": x509.ExtKeyUsageEmailProtection,
 	}
-	issuingFlags = []string{"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "for", "crl-url"}
+	issuingFlags = []string{"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "for", "crl-url", "all-names"}
 )
 
 // issuing has the flags that say what is in a certificate.
 type issuing struct {
 	names
-	ca                           bool
+	ca, allNames                 bool
 	pathLength                   int
 	permitted, purposes, crlURLs []string
+	predecessor                  *x509.Certificate // a CA certificate of the same name and key, or nil
 }
 
 func (f *issuing) add(c *cobra.Command) {
 	f.names.add(c)
 	flags := c.Flags()
+	flags.BoolVar(&f.allNames, "all-names", false, "with --csr: also take names such as a UPN or a directory name")
 	flags.BoolVar(&f.ca, "ca", false, "the certificate may sign certificates and CRLs")
-	flags.IntVar(&f.pathLength, "path-length", -1, "with --ca: how `MANY` CAs may be below it; -1 is any number")
-	flags.StringSliceVar(&f.permitted, "permit-dns", nil, "with --ca: `DOMAINS` to which it is confined")
+	flags.IntVar(&f.pathLength, "path-length", -1, "with --ca or --cross: how `MANY` CAs may be below it; -1 is any number")
+	flags.StringSliceVar(&f.permitted, "permit-dns", nil, "with --ca or --cross: `DOMAINS` to which it is confined")
 	flags.StringSliceVar(&f.purposes, "for", nil, "`PURPOSES` to which the certificate is confined: "+purposeNames())
 	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; again for more")
 }
@@ -57,8 +57,10 @@ func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purpose
 
 func (f *issuing) validate(c *cobra.Command, self bool) error {
 	switch {
-	case !f.ca && (c.Flags().Changed("path-length") || len(f.permitted) > 0):
-		return cli.Usage("--path-length and --permit-dns go with --ca")
+	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permitted) > 0):
+		return cli.Usage("--path-length and --permit-dns go with --ca or --cross")
+	case f.allNames && !c.Flags().Changed("csr"):
+		return cli.Usage("--all-names goes with --csr")
 	case f.pathLength < -1:
 		return cli.Usage("--path-length is 0 or more")
 	case self && f.subject == "":
@@ -93,53 +95,47 @@ func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateReque
 		return nil, cli.Hint("give a smaller --path-length, or make no CA",
 			fmt.Errorf("the issuer's certificate allows only %d CAs below it", issuer.MaxPathLen))
 	}
-	for _, name := range template.DNSNames {
-		if issuer != nil && (len(issuer.PermittedDNSDomains) > 0 && !within(name, issuer.PermittedDNSDomains) || within(name, issuer.ExcludedDNSDomains)) {
-			return nil, cli.Hint("give other names with --dns", fmt.Errorf("the issuer's certificate does not permit the name %.100q", name))
-		}
+	if f.predecessor != nil {
+		template.RawSubject, template.SubjectKeyId = f.predecessor.RawSubject, keyID(f.predecessor)
 	}
 	return func(d draft, key crypto.Signer) ([]byte, error) {
 		c, parent := *template, issuer
 		c.SerialNumber, c.NotBefore, c.NotAfter = d.serial(), d.Time.Add(-earlier), d.Time.Add(validFor)
 		if parent == nil {
 			parent = &c
+		} else if !bytes.Equal(request.RawSubjectPublicKeyInfo, parent.RawSubjectPublicKeyInfo) &&
+			(d.released == nil || bytes.Equal(c.RawSubject, parent.RawSubject)) {
+			c.AuthorityKeyId = keyID(parent) // package x509 sets none if the names are equal, or the issuer has none
 		}
 		if c.NotAfter.After(parent.NotAfter) {
-			return nil, cli.Hint("give a shorter --valid-for, or renew the issuer's certificate",
+			return nil, cli.Hint("give a shorter --valid-for, or renew the issuer's certificate with --renew",
 				fmt.Errorf("the certificate would end at %s, and its issuer's ends at %s", words.Time(c.NotAfter),
 					words.Time(parent.NotAfter)))
+		}
+		if n := d.released; n != nil && !f.allNames {
+			c.DNSNames, c.EmailAddresses, c.IPAddresses, c.URIs = n.DNSNames, n.EmailAddresses, n.IPAddresses, n.URIs
+			c.ExtraExtensions = nil
 		}
 		return x509.CreateCertificate(rand.Reader, &c, parent, request.PublicKey, key)
 	}, nil
 }
 
-// within reports whether a name meets one of these name constraints (RFC 5280, 4.2.1.10).
-func within(name string, domains []string) bool {
-	return slices.ContainsFunc(domains, func(domain string) bool {
-		below := strings.HasSuffix(strings.ToLower(name), "."+strings.ToLower(strings.TrimPrefix(domain, ".")))
-		return domain == "" || below || strings.EqualFold(name, domain)
-	})
-}
-
 // template takes the names of a request that no flag replaces, and nothing else of it.
 func (f *issuing) template(request *x509.CertificateRequest) (*x509.Certificate, error) {
-	given, err := f.parse()
+	h, err := f.chooseNames(request)
 	if err != nil {
 		return nil, err
 	}
-	subject, alternatives := request.RawSubject, request
-	if f.subject != "" {
-		subject = given.RawSubject
-	}
-	if f.hasAlternatives() {
-		alternatives = given
-	}
 	c := &x509.Certificate{
-		RawSubject: subject, DNSNames: alternatives.DNSNames, IPAddresses: alternatives.IPAddresses, EmailAddresses: alternatives.EmailAddresses,
-		URIs: alternatives.URIs, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageDigitalSignature, CRLDistributionPoints: f.crlURLs,
+		RawSubject: h.subject, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageDigitalSignature,
+		CRLDistributionPoints: f.crlURLs,
 	}
-	if bytes.Equal(subject, emptySubject) && (f.ca || len(c.DNSNames)+len(c.IPAddresses)+len(c.EmailAddresses)+len(c.URIs) == 0) {
-		return nil, cli.Hint("give --subject", errors.New("the request has no subject"))
+	if c.ExtraExtensions, err = h.extensions(); err != nil {
+		return nil, err
+	}
+	if bytes.Equal(h.subject, emptySubject) && (f.ca || len(h.alternatives) == 0) {
+		return nil, cli.Hint("give --subject, or --all-names if it has only names such as a UPN",
+			errors.New("the request has no subject"))
 	}
 	for _, name := range f.purposes {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, purposes[name])

@@ -5,13 +5,13 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/certnames"
 	"github.com/keycustodian/keycustodian/internal/certs"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -20,6 +20,9 @@ import (
 type signing struct {
 	self, crl            bool
 	request, issuer, out string
+	renew, cross         string
+	keepSerial           bool
+	chooseSerial         bool // --keep-serial is not given
 	validFor             time.Duration
 	issuing
 	revoking
@@ -28,7 +31,8 @@ type signing struct {
 func sign(a *cli.App) *cobra.Command {
 	var f signing
 	c := &cobra.Command{
-		Use: "sign NAME (--self | --csr FILE | --crl) --valid-for DURATION", Short: "make a self-signed certificate, sign a request, or sign a CRL",
+		Use:   "sign NAME (--self | --csr FILE | --renew FILE | --cross FILE | --crl) --valid-for DURATION",
+		Short: "make, renew or cross-sign a certificate, or sign a CRL",
 		Long: `Signs with the newest version, or with NAME@2, and writes PEM. It keeps no list of
 what it has issued: keep the files.
 
@@ -37,12 +41,19 @@ what it has issued: keep the files.
 unless flags give them, and nothing else: --ca and --for say what the certificate
 may do. --crl signs a list of what --revoke names, and of what is in the former
 list, --from. The last two need the key's stored certificate, or --issuer.
+Names such as a UPN need --all-names.
+
+--renew signs the key's own root again and stores it, or a certificate that the key
+has issued. --cross signs another CA's certificate; --path-length and --permit-dns
+may narrow it. Both keep the subject, the key and the extensions, say what differs,
+and end no later than the issuer's certificate.
 
 If the key needs approvals, the approvers see the certificate in words. The
 command then keeps the serial number and the time in FILE.pending beside --out, so
 that the same command goes on with the same bytes. If it has no such file, it waits.`,
 		Example: `  nodectl key certificate sign ca/root --self --ca --subject "CN=Example Root" --valid-for 3650d --out root.crt
   nodectl key certificate sign ca/root --csr issuing.csr --ca --path-length 0 --valid-for 1825d --out issuing.crt
+  nodectl key certificate sign ca/root --renew root.crt --valid-for 3650d --out renewed.crt
   nodectl key certificate sign ca/root --crl --from root.crl --revoke issuing.crt --valid-for 180d --out root.crl`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -62,6 +73,10 @@ that the same command goes on with the same bytes. If it has no such file, it wa
 	flags := c.Flags()
 	flags.BoolVar(&f.self, "self", false, "make the key's own certificate")
 	flags.StringVar(&f.request, "csr", "", "sign the request in `FILE`; - is stdin")
+	flags.StringVar(&f.renew, "renew", "", "sign the certificate in `FILE` again, with a new validity")
+	flags.StringVar(&f.cross, "cross", "", "cross-sign another CA's certificate in `FILE`")
+	flags.BoolVar(&f.keepSerial, "keep-serial", false,
+		"with --renew: keep the serial number; the default for a CA from easy-rsa or without a key ID")
 	flags.BoolVar(&f.crl, "crl", false, "sign a list of revoked certificates")
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` of the certificate, or until the next CRL, such as 365d")
 	flags.StringVar(&f.issuer, "issuer", "", "`FILE` with the key's certificate, in place of the stored one")
@@ -73,19 +88,25 @@ that the same command goes on with the same bytes. If it has no such file, it wa
 }
 
 func (f *signing) validate(c *cobra.Command) error {
-	if modes := []bool{f.self, f.request != "", f.crl}; len(slices.DeleteFunc(modes, func(given bool) bool { return !given })) != 1 {
-		return cli.Usage("want one of --self, --csr FILE and --crl")
+	f.chooseSerial = !c.Flags().Changed("keep-serial")
+	modes := []bool{f.self, f.request != "", f.renew != "", f.cross != "", f.crl}
+	if len(slices.DeleteFunc(modes, func(given bool) bool { return !given })) != 1 {
+		return cli.Usage("want one of --self, --csr FILE and --crl, or --renew FILE or --cross FILE")
 	}
 	if f.validFor < time.Minute {
 		return cli.Usage("want --valid-for, a minute or more, such as 365d")
 	}
-	if f.out != "-" && (f.out == f.request || f.out == f.issuer || slices.Contains(f.revoked, f.out)) {
+	if f.out != "-" && slices.Contains(append([]string{f.request, f.issuer, f.cross}, f.revoked...), f.out) {
 		return cli.Usage("--out would overwrite %s", f.out)
 	}
-	foreign := map[string]bool{"issuer": f.self, "revoke": !f.crl, "from": !f.crl}
-	for _, name := range issuingFlags {
-		foreign[name] = f.crl
+	foreign := map[string]bool{
+		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revoked == nil,
 	}
+	for _, name := range issuingFlags {
+		narrows := name == "path-length" || name == "permit-dns"
+		foreign[name] = f.crl || name != "crl-url" && (f.renew != "" || f.cross != "" && !narrows)
+	}
+	foreign["keep-serial"] = f.renew == ""
 	for name, wrong := range foreign {
 		if wrong && c.Flags().Changed(name) {
 			return cli.Usage("--%s does not go with this kind of signature: see --help", name)
@@ -100,81 +121,84 @@ func (f *signing) run(ctx context.Context, s *cli.Session, ref string) error {
 	if err != nil {
 		return err
 	}
-	build, err := f.maker(ctx, s, key)
-	if err != nil {
-		return err
+	if f.renew != "" || f.cross != "" {
+		return f.signAgain(ctx, s, key)
 	}
-	d, signed, err := draftFor(ctx, f.out, key, build)
-	if err != nil {
-		return err
-	}
-	if err := a.Print(a.Err, func(w io.Writer) { describe(w, "signing", signed) }); err != nil {
-		return err
-	}
-	if key.key.Rule != nil && takesDraft(f.out) {
-		if err := d.keep(f.out); err != nil {
+	var chain certs.Chain
+	if !f.self {
+		if chain, err = f.issuerOf(ctx, s, key); err != nil {
 			return err
 		}
 	}
-	der, err := build(d, key)
+	if f.crl {
+		list, err := f.revoking.read(ctx, a, chain, key.key.Versions, f.out)
+		if err != nil {
+			return err
+		}
+		list.warnOfOtherVersions(ctx, s, key)
+		return list.sign(ctx, a, key, f.validFor)
+	}
+	build, err := f.maker(ctx, s, key, chain)
 	if err != nil {
 		return err
 	}
-	field, kind := "certificate", "CERTIFICATE"
-	if f.crl {
-		field, kind = "crl", "X509 CRL"
-	}
-	if err := key.give(a, f.out, field, kind, der); err != nil {
+	c, err := f.certify(ctx, a, key, chain, build)
+	if err != nil || !f.self {
 		return err
 	}
-	removeDraft(f.out)
-	if f.self {
-		return storeOwn(ctx, s, key, der)
-	}
-	return nil
+	return storeOwn(ctx, s, key, c.Raw, false)
 }
 
-// maker reads the files, and returns how the result is made of them.
-func (f *signing) maker(ctx context.Context, s *cli.Session, key *signer) (maker, error) {
-	if f.self {
-		return f.issuing.maker(nil, &x509.CertificateRequest{PublicKey: key.public}, f.validFor)
-	}
-	issuer, err := f.issuerOf(ctx, s, key)
-	if err != nil {
-		return nil, err
-	}
-	if f.crl {
-		if err := f.keepsEntries(ctx, s.App, issuer, f.out); err != nil {
+func (f *signing) certify(
+	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, build maker,
+) (*x509.Certificate, error) {
+	return key.certify(ctx, a, f.out, chain, build, func(der []byte) error {
+		return key.give(a, f.out, "certificate", "CERTIFICATE", der)
+	})
+}
+
+// maker reads the request, and returns how the certificate is made.
+func (f *signing) maker(ctx context.Context, s *cli.Session, key *signer, chain certs.Chain) (_ maker, err error) {
+	var issuer *x509.Certificate
+	request := &x509.CertificateRequest{PublicKey: key.public, RawSubjectPublicKeyInfo: key.version.Public}
+	if !f.self {
+		issuer = chain[0]
+		request, err = readFile(ctx, s.App, f.request, "give a certificate request in PEM or DER", certs.ReadRequest)
+		if err != nil {
 			return nil, err
 		}
-		return f.revoking.maker(ctx, s.App, issuer, f.validFor)
 	}
-	request, err := readFile(ctx, s.App, f.request, "give a certificate request in PEM or DER", certs.ReadRequest)
-	if err != nil {
-		return nil, err
-	}
-	for _, e := range request.Extensions {
-		if !e.Id.Equal(alternativeNames) {
-			s.App.Say("note: the request asks for extensions; only its names are taken, and --ca and --for decide the rest")
-			break
+	f.sayLeftOut(s.App, request)
+	if h, err := f.chooseNames(request); err == nil && f.ca {
+		switch ref, stored := findStored(ctx, s, key, request.RawSubjectPublicKeyInfo); {
+		case stored != nil && isCA(stored) && certnames.Equal(stored.RawSubject, h.subject):
+			f.predecessor = stored
+			s.App.Say("note: %s has a certificate of this name, of which only the subject and the key ID are kept; "+
+				"--renew also keeps the extensions, and the serial number if it is needed", ref)
+		case stored != nil || !f.self:
+			s.App.Say("note: this makes a new CA; one that has already issued certificates needs --renew or --cross")
 		}
 	}
 	return f.issuing.maker(issuer, request, f.validFor)
 }
 
-// issuerOf returns the key's own certificate, if that is a CA's.
-func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (*x509.Certificate, error) {
+// issuerOf returns the key's chain, if its certificate is a CA's.
+func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (certs.Chain, error) {
 	var chain certs.Chain
 	var all []*x509.Certificate
 	var err error
 	switch {
 	case f.issuer != "":
-		if all, err = readCertificates(ctx, s.App, f.issuer); err == nil {
+		if all, err = ReadCertificates(ctx, s.App, f.issuer); err == nil {
 			_, chain, err = chainFor(ctx, s, key.ref(), all)
 		}
 	case key.version.Certificate == nil:
-		err = cli.Hint("make one with --self --ca, store one with nodectl key certificate set, or give --issuer FILE",
-			errors.New(key.ref()+" has no certificate"))
+		hint := "make one with --self --ca, store one with nodectl key certificate set, or give --issuer FILE"
+		if others := key.otherCertified(); len(others) > 0 {
+			hint = fmt.Sprintf("sign with %s@%d, which has one, or repeat an unfinished rollover; otherwise %s",
+				key.key.Name, others[0].Number, hint)
+		}
+		err = cli.Hint(hint, errors.New(key.ref()+" has no certificate"))
 	default:
 		_, chain, err = storedChain(ctx, s, key.ref())
 	}
@@ -185,15 +209,15 @@ func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (*x
 	if f.crl {
 		usage, what = x509.KeyUsageCRLSign, "CRLs"
 	}
-	if c := chain[0]; c.Version >= 3 && !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&usage == 0 {
+	if !certs.MaySign(chain[0], usage) {
 		return nil, cli.Hint("a CA's certificate is made with --ca", fmt.Errorf("the certificate of %s does not let it sign %s", key.ref(), what))
 	}
-	return chain[0], nil
+	return chain, nil
 }
 
-// storeOwn stores a self-signed certificate with a key that has none.
-func storeOwn(ctx context.Context, s *cli.Session, key *signer, der []byte) error {
-	if key.version.Certificate != nil {
+// storeOwn stores a self-signed certificate with a key that has none, or in place of the one that it renews.
+func storeOwn(ctx context.Context, s *cli.Session, key *signer, der []byte, renews bool) error {
+	if key.version.Certificate != nil && !renews {
 		s.App.Say("note: %s keeps the certificate that it has; nodectl key certificate set replaces it", key.ref())
 		return nil
 	}

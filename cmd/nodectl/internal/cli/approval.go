@@ -35,6 +35,11 @@ func (a *App) Asks(c *cobra.Command) *cobra.Command {
 		SecondsVar(f, &a.Approval.Expires, "expires", 0,
 			"the approvals can be given and used for `DURATION`, 24h at most; else 1h. It does not limit the result")
 	}
+	return a.ReportsPending(c)
+}
+
+// ReportsPending is [App.Asks] without the flags, for a command that fills in a.Approval itself.
+func (a *App) ReportsPending(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if d := a.Approval.Expires; d != 0 && (d < time.Minute || d > fsm.MaxCeremonyTime) {
@@ -65,8 +70,11 @@ func (a *App) Asks(c *cobra.Command) *cobra.Command {
 // Lasting marks a command, with those below it, as one whose result could be taken to end with --expires. It warns that it does not.
 func (a *App) Lasting(c *cobra.Command) *cobra.Command {
 	c.PersistentPostRun = func(ran *cobra.Command, _ []string) {
-		if ran.Flags().Changed("expires") {
+		if ran.Flags().Changed("expires") && !ran.Flags().Changed("valid-for") {
 			a.Say("warning: --expires limits only the time for approvals: the right or change itself does not expire, and stays until somebody undoes it")
+			if ran.Flag("valid-for") != nil {
+				a.Say("warning: to give the client an end, run nodectl client set --valid-for")
+			}
 		}
 	}
 	return c

@@ -113,7 +113,7 @@ func (a *App) HintFor(err error) string {
 		}
 		return "see " + command + " --help"
 	case retry.IsUnknownRoute(err):
-		return "the node that answers is too old for this command: upgrade it (docs/upgrade.md), or name a newer one with --addr"
+		return "the node that answers is too old for this command: upgrade it (docs/tasks/upgrade.md), or name a newer one with --addr"
 	case errors.As(err, &said):
 		if said.Hint == "" && !saysHow(said) {
 			return hints.Of(said.Code)

@@ -1,8 +1,13 @@
 package cli
 
 import (
+	"errors"
+	"fmt"
+	"io/fs"
 	"os"
+	"path/filepath"
 	"strings"
+	"syscall"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -50,4 +55,20 @@ func isSameFile(one, other string) bool {
 	a, errA := os.Stat(one)
 	b, errB := os.Stat(other)
 	return errA == nil && errB == nil && a.Mode().IsRegular() && os.SameFile(a, b)
+}
+
+// Writable checks that a file with this name can be written, and leaves nothing behind.
+func Writable(name string) error {
+	if info, err := os.Stat(name); err == nil && info.IsDir() {
+		return &fs.PathError{Op: "write", Path: name, Err: syscall.EISDIR}
+	}
+	beside, err := os.CreateTemp(filepath.Dir(name), ".nodectl-*")
+	if err == nil {
+		_, err = beside.Write([]byte{0}) // a full disk still accepts an empty file
+		err = errors.Join(err, beside.Close(), os.Remove(beside.Name()))
+	}
+	if err != nil {
+		return fmt.Errorf("%s cannot be written: %w", name, err)
+	}
+	return nil
 }

@@ -2,17 +2,18 @@
 package clientcmd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/describe"
-	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -25,79 +26,22 @@ func Command(a *cli.App) *cobra.Command {
 }
 
 func clientNew(a *cli.App) *cobra.Command {
-	return a.NewKeyCommand("client", "make a key for a client", "nodectl client add",
+	c := a.NewKeyCommand("client", "make a key or a token for a client", "nodectl client add",
 		`  nodectl client new --out app.pem
-  nodectl client new --out reviewer.pem --passphrase prompt`)
-}
-
-func clientAdd(a *cli.App) *cobra.Command {
-	var request api.ClientAddRequest
-	var keyPath, role string
-	var verbs []string
-	c := &cobra.Command{
-		Use:   "add --name NAME --public FILE.pub --role user|auditor|approver",
-		Short: "register a client's public key with its rights",
-		Long: `Registers a client's public key, which nodectl client new makes, with its rights.
-A user may use these verbs on the keys under its prefixes. An auditor may only
-read. An approver may only approve and deny for the keys whose rules name it.
-An operator may also do what a user may.
-
-Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`,
-		Example: `  nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list
-  nodectl client add --name reviewer --public reviewer.pem.pub --role auditor`,
-		Args: cobra.MaximumNArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
-			if len(args) == 1 { // as operator add takes it
-				if keyPath != "" {
-					return cli.Usage("want one file with a public key, and the client's name in --name")
-				}
-				keyPath = args[0]
-			}
-			if request.Name == "" {
-				return cli.Usage("client add wants --name NAME")
-			}
-			if err := cli.CheckName(request.Name); err != nil {
-				return err
-			}
-			request.Role = api.Who(role)
-			switch {
-			case keyPath == "":
-				return cli.Usage("client add wants --public FILE.pub")
-			case role != "user" && role != "auditor" && role != "approver":
-				return cli.Usage("role %.40q is not user, auditor or approver", role)
-			case role == "approver" && (len(verbs) > 0 || len(request.Prefixes) > 0):
-				return cli.Hint("nodectl key rule set --approvers names it for a key",
-					cli.Usage("an approver has no verbs and no prefixes"))
-			case role == "auditor" && (len(verbs) > 0 || len(request.Prefixes) > 0):
-				return cli.Usage("an auditor reads: it has no verbs and no prefixes")
-			case role == "user" && (len(verbs) == 0 || len(request.Prefixes) == 0):
-				return cli.Hint(`--prefix "" is every key, --verbs all is every verb`,
-					cli.Usage("a user wants --prefix and --verbs"))
-			}
-			var err error
-			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
-				return err
-			}
-			if _, request.Public, err = a.ReadPublic(ctx, keyPath, cli.PublicKeyHint); err != nil {
-				return err
-			}
-			var added api.Client
-			if err := a.Ask(ctx, api.ClientAdd, request, &added); err != nil {
-				return hints.ForCode(api.CodeExists,
-					"nodectl client set changes the rights of a client; for a new one choose another name and key, "+
-						"or free them with nodectl client remove", err)
-			}
-			a.Say("added %s %s", added.Role, added.Name)
-			return a.Show(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
-		},
+  nodectl client new --out reviewer.pem --passphrase prompt
+  nodectl client new --out web.token --token`)
+	token := c.Flags().Bool("token", false, "write a token instead, and print its fingerprint for nodectl apply")
+	newKey := c.RunE
+	c.RunE = func(c *cobra.Command, args []string) error {
+		out := c.Flag("out").Value.String()
+		if !*token {
+			return newKey(c, args)
+		} else if out == "" || out == "-" ||
+			slices.ContainsFunc([]string{"name", "passphrase", "passphrase-file"}, c.Flags().Changed) {
+			return cli.Usage("client new --token wants --out FILE, and takes no name or passphrase")
+		}
+		return newToken(c.Context(), a, out)
 	}
-	c.Flags().StringVar(&request.Name, "name", "", "`NAME` of the client")
-	c.Flags().StringVar(&keyPath, "public", "", "`FILE` with the client's public key")
-	c.Flags().StringVar(&role, "role", "user", "`ROLE`: user, auditor or approver")
-	c.Flags().StringArrayVar(&request.Prefixes, "prefix", nil, "`PREFIX` of key names; again for more")
-	c.Flags().StringSliceVar(&verbs, "verbs", nil, "`VERBS`, comma separated, or all")
 	return c
 }
 
@@ -128,6 +72,31 @@ func showClients(w io.Writer, clients []api.Client) {
 		fmt.Fprintln(w)
 	}
 	showLimits(w, clients...)
+	showAuth(w, clients)
+}
+
+// showAuth lists the tokens, the logins and the clients that end. They have their own table, since scripts read
+// the first one.
+func showAuth(w io.Writer, clients []api.Client) {
+	isPlain := func(c api.Client) bool { return c.Auth == api.AuthKey && c.EndsAt == nil }
+	for i, c := range slices.DeleteFunc(slices.Clone(clients), isPlain) {
+		if i == 0 {
+			fmt.Fprintln(w)
+			cli.Head(w, "CLIENT", "AUTH", "ENDS", "ENDED", "LOGIN")
+		}
+		var terms []string
+		for _, row := range describe.Login(c.Login) {
+			terms = append(terms, row[0]+" "+row[1])
+		}
+		cli.Row(w, c.Name, cmp.Or(c.Auth, "key"), endOf(c), cli.YesNo(c.Ended), strings.Join(terms, ", "))
+	}
+}
+
+func endOf(c api.Client) string {
+	if c.EndsAt != nil {
+		c.EndsAt = new(c.EndsAt.Truncate(time.Second))
+	}
+	return describe.ClientEnd(c.EndsAt)
 }
 
 func verbsOf(c api.Client) cli.Cell {

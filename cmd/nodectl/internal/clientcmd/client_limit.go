@@ -27,8 +27,9 @@ prefix together. The limit replaces the client's limit on the same key or
 prefix. A use must keep to all limits that cover its key.
 
 The rate counts the uses at all nodes together, within any such time. Nodes that
-are cut off from each other count separately: see docs/limits.md. Hours that end
-before they begin end on the next day. nodectl client list shows the limits.`,
+are cut off from each other count separately. Hours that end before they begin
+end on the next day. nodectl client list shows the limits.
+See docs/tasks/clients.md#rate-limits-and-hours.`,
 		Example: `  nodectl client limit ci release --rate 20/d
   nodectl client limit app --prefix db/ --rate 500/10s
   nodectl client limit ci --prefix "" --hours 08:00-18:00 --days mon-fri --zone Europe/Berlin`,

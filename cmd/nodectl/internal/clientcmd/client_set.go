@@ -20,19 +20,26 @@ func clientSet(a *cli.App) *cobra.Command {
 	var verbs, add, remove []string
 	c := &cobra.Command{
 		Use:   "set CLIENT",
-		Short: "change a client's prefixes and verbs, and keep its limits",
+		Short: "change a client's prefixes, verbs or end, and keep its limits",
 		Long: `Changes the rights of a user without interrupting it. Its limits stay, and so do
 the uses that they have counted. --prefix and --verbs replace all that it has; the
-other flags add or remove some. Every verb holds under every prefix.`,
+other flags add or remove some. Every verb holds under every prefix.
+
+--valid-for moves the end of a client of any role, also of one that has ended.
+It counts from when the change is made. A token stays the same.`,
 		Example: `  nodectl client set app --add-verbs decrypt --add-prefix mail/
   nodectl client set app --remove-verbs manage
-  nodectl client set app --prefix db/ --verbs sign,list`,
+  nodectl client set app --prefix db/ --verbs sign,list
+  nodectl client set app --valid-for 90d`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			request.Client = args[0]
 			changes := slices.Concat(request.Prefixes, request.AddPrefixes, request.RemovePrefixes, verbs, add, remove)
-			if len(changes) == 0 {
-				return cli.Usage("client set wants --prefix, --verbs, or one of the flags that add or remove them")
+			movesEnd := c.Flags().Changed("valid-for")
+			request.Forever = movesEnd && request.ValidForSeconds == 0
+			if len(changes) == 0 && !movesEnd {
+				return cli.Usage("client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
+					"or --valid-for")
 			}
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
 				return err
@@ -41,6 +48,9 @@ other flags add or remove some. Every verb holds under every prefix.`,
 				return err
 			}
 			if request.RemoveVerbs, err = cli.ParseVerbs(remove); err != nil {
+				return err
+			}
+			if err := checkPrefixes(a, slices.Concat(request.Prefixes, request.AddPrefixes)); err != nil {
 				return err
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -63,6 +73,7 @@ other flags add or remove some. Every verb holds under every prefix.`,
 	c.Flags().StringSliceVar(&verbs, "verbs", nil, "`VERBS` instead of all present ones, comma separated, or all")
 	c.Flags().StringSliceVar(&add, "add-verbs", nil, "`VERBS` to add, comma separated")
 	c.Flags().StringSliceVar(&remove, "remove-verbs", nil, "`VERBS` to remove, comma separated")
+	validForFlag(c, &request.ValidForSeconds)
 	return c
 }
 
@@ -78,6 +89,9 @@ func changesOf(before, after api.Client) (lines []string) {
 	add("loses the prefixes", cli.Prefixes(lost).Terminal)
 	add("gets the verbs", describe.JoinVerbs(without(after.Verbs, before.Verbs)))
 	add("loses the verbs", describe.JoinVerbs(without(before.Verbs, after.Verbs)))
+	if endOf(before) != endOf(after) {
+		add("now ends", endOf(after))
+	}
 	if len(lines) == 0 {
 		return []string{after.Name + " has these rights already"}
 	}

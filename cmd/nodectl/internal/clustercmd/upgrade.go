@@ -19,7 +19,7 @@ that need a new format. nodectl cluster status says when that is possible.
 
 It cannot be undone. Nodes of older releases can no longer be members, and an
 older nodectl can no longer make or read backups. So upgrade nodectl first on the
-machines of operators, approvers and backup jobs. See docs/upgrade.md.`,
+machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 		Example: "  nodectl cluster upgrade",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {

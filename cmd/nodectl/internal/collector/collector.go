@@ -14,8 +14,9 @@ const (
 	// busyGarbage is how much garbage a busy process collects at a time, in bytes. The live objects of
 	// an agent or a node with few keys take less, so it would collect dozens of times a second.
 	busyGarbage = 32 << 20
-	// busyCycles is after how many collections in a second a process counts as busy.
-	busyCycles = 4
+	// busyCycles is after how many collections in a second a process counts as busy. It stays so until there has
+	// been none for busySeconds: memory that is returned between two bursts costs a page fault for each page.
+	busyCycles, busySeconds = 4, 10
 	// calmPercent is for a process whose live objects take largeHeap bytes or more, and which has allocated less than
 	// calmBytes in each of calmSeconds. Under load it would take half of the processor time.
 	calmPercent, largeHeap = 20, 128 << 20
@@ -26,19 +27,22 @@ const (
 type collector struct {
 	percent int
 	calm    int // seconds
+	paused  int // seconds without a collection
 }
 
-// after is told how many collections there were in the last second, and how many bytes were allocated. It keeps a
-// raised setting as long as there is at least one collection. A raised setting is a multiple of usualPercent, so that
-// it seldom changes: each change stops the program for a moment.
+// after is told how many collections there were in the last second, and how many bytes were allocated. A raised
+// setting is a multiple of usualPercent, so that it seldom changes: each change stops the program for a moment.
 func (c *collector) after(cycles, allocated, live uint64) {
 	if c.calm++; allocated >= calmBytes {
 		c.calm = 0
 	}
+	if c.paused++; cycles > 0 {
+		c.paused = 0
+	}
 	switch {
 	case live >= largeHeap && c.calm >= calmSeconds:
 		c.percent = calmPercent
-	case cycles < busyCycles && (c.percent <= usualPercent || cycles == 0):
+	case cycles < busyCycles && (c.percent <= usualPercent || c.paused >= busySeconds):
 		c.percent = usualPercent
 	default:
 		c.percent = usualPercent * max(1, int(busyGarbage/max(live, 1<<20)))
@@ -52,6 +56,7 @@ func Tune() {
 	}
 	metrics.Read(figures)
 	c := collector{percent: usualPercent}
+	time.Sleep(time.Second - time.Duration(time.Now().Nanosecond())) // a node wakes at whole seconds anyway
 	for range time.Tick(time.Second) {
 		percent, cycles, allocated := c.percent, figures[0].Value.Uint64(), figures[1].Value.Uint64()
 		metrics.Read(figures)

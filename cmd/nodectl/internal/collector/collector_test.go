@@ -14,7 +14,7 @@ func TestOnlyBusyProcessesKeepGarbage(t *testing.T) {
 		{100, busyCycles, 8 * mib, 400},
 		{400, 1, 8 * mib, 400},
 		{400, 1, 12 * mib, 200},
-		{400, 0, 8 * mib, 100},
+		{400, 0, 8 * mib, 400},
 		{100, 50, 0, 3200},
 		{100, busyCycles, 100 * mib, 100},
 		{100, busyCycles, 500 * mib, 100},
@@ -27,12 +27,14 @@ func TestOnlyBusyProcessesKeepGarbage(t *testing.T) {
 }
 
 func TestOnlyACalmProcessWithManyKeysSavesMemory(t *testing.T) {
-	c := collector{percent: usualPercent}
+	c := collector{percent: 400}
 	for _, step := range []struct {
 		seconds         int
 		allocated, live uint64
 		want            int
 	}{
+		{busySeconds - 1, 0, busyGarbage / 4, 400},
+		{1, 0, busyGarbage / 4, usualPercent},
 		{calmSeconds, 0, largeHeap - 1, usualPercent},
 		{1, calmBytes - 1, largeHeap, calmPercent},
 		{1, calmBytes, largeHeap, usualPercent},

@@ -64,8 +64,9 @@ func (c *cluster) name(context.Context, nothing) (any, error) {
 // listedClient is a client, with the words that nodectl has for who made it.
 type listedClient struct {
 	api.Client
-	AddedBy   string `json:"added_by,omitempty"`
-	GrantedBy string `json:"granted_by,omitempty"` // if that was somebody else
+	AddedBy   string      `json:"added_by,omitempty"`
+	GrantedBy string      `json:"granted_by,omitempty"` // if that was somebody else
+	Binding   [][2]string `json:"binding,omitempty"`
 }
 
 func (c *cluster) clients(ctx context.Context, _ nothing) (any, error) {
@@ -73,7 +74,7 @@ func (c *cluster) clients(ctx context.Context, _ nothing) (any, error) {
 	err := c.ask(ctx, api.ClientList, nil, &list)
 	clients := []listedClient{}
 	for _, one := range list.Clients {
-		shown := listedClient{Client: one}
+		shown := listedClient{Client: one, Binding: describe.Login(one.Login)}
 		if one.Added != nil {
 			shown.AddedBy = one.Added.String()
 		}

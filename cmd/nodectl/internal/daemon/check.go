@@ -63,9 +63,10 @@ func (c *checker) addresses() error {
 		return nil // the start finds it out, and leaves nothing new behind
 	}
 	where := node.Config{Dir: c.cfg.Dir, Listen: c.cfg.Listen, APIListen: c.cfg.APIListen, Socket: c.cfg.Socket}
+	where.TransitListen = c.cfg.TransitListen
 	if !c.starting && inUse(c.cfg.Dir) {
 		c.warn("a node runs in %s: its ports and its socket may be in use", c.cfg.Dir)
-		for _, address := range []string{c.cfg.Listen, c.cfg.APIListen} {
+		for _, address := range []string{c.cfg.Listen, c.cfg.APIListen, c.cfg.TransitListen} {
 			if err := (node.Config{Listen: address}).Available(); err != nil && !errors.Is(err, syscall.EADDRINUSE) {
 				return err
 			}
@@ -103,7 +104,9 @@ func check(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 		return err
 	}
 	var failed []error
-	for _, step := range []func(context.Context) error{c.folder, c.devices, c.certificate, c.sinks, c.backups} {
+	for _, step := range []func(context.Context) error{
+		c.folder, c.devices, c.certificate, c.jwks, c.sinks, c.backups, c.healthPort,
+	} {
 		if err := step(ctx); err != nil {
 			failed = append(failed, err)
 		}
@@ -162,6 +165,9 @@ func (c *checker) certificate(context.Context) error {
 	return nil
 }
 
+// jwks checks the authorities for the hosts of issuers. It sends nothing.
+func (c *checker) jwks(context.Context) error { return node.JWKS{CAFile: c.cfg.JWKSCA}.Check() }
+
 // sinks checks the files that audit sinks name. It sends nothing.
 func (c *checker) sinks(ctx context.Context) error {
 	sinks, _ := c.cfg.Sinks() // Load has read them
@@ -177,7 +183,7 @@ func (c *checker) sinks(ctx context.Context) error {
 			c.warn("audit sink %s: %v", sink.Name, err)
 		default:
 			failed = append(failed,
-				cli.Hint("see docs/audit.md; while a required sink fails, the node uses no keys", fmt.Errorf("audit sink %s: %w", sink.Name, err)))
+				cli.Hint("see docs/tasks/audit.md; while a required sink fails, the node uses no keys", fmt.Errorf("audit sink %s: %w", sink.Name, err)))
 		}
 	}
 	return errors.Join(failed...)

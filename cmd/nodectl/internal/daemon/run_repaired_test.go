@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
-// A node ends with the exit code of each row of docs/repair-start.md. When the file is as it was, the check passes,
+// A node ends with the exit code of each row of docs/repair/repair-start.md. When the file is as it was, the check passes,
 // and the same node starts again.
 func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 	m := newMachine(t)
@@ -41,7 +41,7 @@ func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 		args := append([]string{"run", "--config", config, "--name", "late", "--dir", m.data, "--listen", m.listen}, more...)
 		return run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, os.Getenv), said.String()
 	}
-	page, err := os.ReadFile("../../../../docs/repair-start.md")
+	page, err := os.ReadFile("../../../../docs/repair/repair-start.md")
 	must(err)
 	for _, row := range []struct {
 		file, cause string

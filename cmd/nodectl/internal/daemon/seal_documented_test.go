@@ -196,7 +196,7 @@ func (m *tpmMachine) up() string {
 	return n.Fingerprint
 }
 
-// A node that was set up as docs/deploy.md says opens after an update of Secure Boot's lists.
+// A node that was set up as docs/getting-started/deploy.md says opens after an update of Secure Boot's lists.
 // With another TPM it can be restored from its copy. A node that was set up as an earlier
 // README said does not open after such an update, unless its secret was moved before.
 func TestTheDocumentedSealSecretSurvives(t *testing.T) {
@@ -206,7 +206,8 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 		return
 	}
 	m := newTPMMachine(t)
-	readme := commands(t, "docs/deploy.md", "### Start a node", "nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
+	readme := commands(t, "docs/getting-started/deploy.md", "### Start a node",
+		"nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
 	m.boot("shim 1")
 	m.do(readme[:2]...)
 	is := m.up()
@@ -229,7 +230,7 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 		t.Error("another TPM opens the credential")
 	}
 	m.boot("shim 2")
-	m.do(commands(t, "docs/repair-start.md", "## Restore the seal secret", "systemd-creds")...)
+	m.do(commands(t, "docs/repair/repair-start.md", "## Restore the seal secret", "systemd-creds")...)
 	same("from the copy")
 
 	former := []string{"systemd-creds encrypt --name=seal --with-key=tpm2 " + m.dir + "/credentials/seal /etc/keycustodian/seal.cred"}
@@ -243,10 +244,10 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	if err := os.Remove(m.dir + "/usb/a.seal"); err != nil {
 		t.Fatal(err)
 	}
-	m.do(commands(t, "docs/repair-start.md", "### Nodes without a copy, or bound to PCR 7", "nodectl", "systemd-creds")...)
+	m.do(commands(t, "docs/repair/repair-start.md", "### Nodes without a copy, or bound to PCR 7", "nodectl", "systemd-creds")...)
 	m.boot("shim 3")
 	same("taken over")
-	m.do(commands(t, "docs/seal-secret.md", "## Change it", "nodectl", "systemd-creds")...)
+	m.do(commands(t, "docs/tasks/seal-secret.md", "## Change it", "nodectl", "systemd-creds")...)
 	m.boot("shim 4")
 	same("under another secret")
 }

@@ -101,7 +101,7 @@ func (k sealKeeping) credentialWeakness(dir, name, path, what string) string {
 	case k.hasTPM():
 		return "one disk is " + what + ": " + fix
 	}
-	return "one disk is " + what + `: docs/seal-secret.md, "Without a TPM"`
+	return "one disk is " + what + `: docs/tasks/seal-secret.md, "Without a TPM"`
 }
 
 // SameDisk reports whether somebody who has the disk of a data folder can read a file too.

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -30,6 +31,8 @@ type Daemon interface {
 	Err() error
 	// Sealed says why the node is sealed, or nil.
 	Sealed() error
+	// Ready says why the node cannot use keys, or nil.
+	Ready() error
 	Close(ctx context.Context) error
 }
 
@@ -47,6 +50,12 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	}
 	a.Err, log.Logger = log, logger // the last error must not block either
 	tell := func(state string) { Tell(a.Getenv, logger, state) }
+	var health probes // before the node, whose start can take minutes
+	stopProbes, err := health.serve(cfg.HealthListen, logger)
+	if err != nil {
+		return err
+	}
+	defer stopProbes()
 	starting, endReports := reportStart(ctx, logger, tell)
 	n, err := start(starting, cfg, logger)
 	endReports()
@@ -65,6 +74,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		return errors.Join(fmt.Errorf("pid-file: %w", err), n.Close(ctx))
 	}
 	defer release()
+	health.node.Store(&n)
 	logger.Info("running", "name", cfg.Name, "listen", cfg.Listen, "socket", cfg.Socket)
 	if sealed := n.Sealed(); sealed != nil {
 		tell("READY=1\nSTATUS=sealed: " + api.OneLine(sealed.Error()))
@@ -73,12 +83,16 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	} else {
 		tell("READY=1\nSTATUS=")
 	}
+	if secret.Unlocked() {
+		logger.Warn("some secrets cannot be locked in memory, and may reach swap: raise the memlock limit")
+	}
 	select {
 	case <-ctx.Done():
 		logger.Info("stopping")
 	case <-n.Done():
 	}
 	tell("STOPPING=1")
+	health.node.Store(nil)
 	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), CloseTimeout)
 	defer cancel()
 	stopped := n.Err() // before Close, which may replace it with a reason of its own
@@ -90,7 +104,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		return err
 	}
 	if errors.Is(stopped, fsm.ErrUnknownKind) {
-		return cli.Hint("start the build that the other members run, or a later one: docs/upgrade.md",
+		return cli.Hint("start the build that the other members run, or a later one: docs/tasks/upgrade.md",
 			&cli.RefusedForGood{Cause: fmt.Errorf("the node stopped by itself: %w", stopped)})
 	}
 	if stopped != nil {

@@ -46,6 +46,7 @@ type stub struct {
 func (s *stub) Done() <-chan struct{}     { return s.done }
 func (s *stub) Err() error                { return s.err }
 func (*stub) Sealed() error               { return nil }
+func (*stub) Ready() error                { return nil }
 func (*stub) Close(context.Context) error { return nil }
 
 // cramped is a node that cannot write when it closes.

@@ -48,7 +48,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	weakness := thisSealKeeping().sealWeakness(cfg)
 	c := node.Config{
 		Dir: cfg.Dir, Name: cfg.Name, Listen: cfg.Listen, Advertise: cfg.Advertise, Peers: cfg.PeerList(), APIListen: cfg.APIListen, Socket: cfg.Socket,
-		APICertificateFile: cfg.APICert, APICertificateKeyFile: cfg.APICertKey,
+		APICertificateFile: cfg.APICert, APICertificateKeyFile: cfg.APICertKey, TransitListen: cfg.TransitListen,
 		Logger: logger, SealWeakness: weakness, SealCopyWanted: wantsCopy(cfg, weakness),
 	}
 	var err error
@@ -58,6 +58,11 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	if c.Timing.RoundTrip, err = cfg.GreatestRoundTrip(); err != nil {
 		return c, err
 	}
+	c.JWKS.Hosts = cfg.JWKSHostList()
+	if err := c.JWKS.Check(); err != nil {
+		return c, cli.Usage("%v", err)
+	}
+	c.JWKS.CAFile = cfg.JWKSCA // a file that cannot be read does not stop the node
 	c.Backups.Dir = cfg.Backups.Dir
 	if c.Backups.Every, c.Backups.Keep, err = cfg.Backups.Parse(); err != nil {
 		return c, err

@@ -42,6 +42,7 @@ func DevCommand(a *cli.App) *cobra.Command {
 	var dir string
 	var count int
 	var kinds []string
+	var transit bool
 	c := &cobra.Command{
 		Use: "dev --dir D", Short: "run a cluster for development: separate processes on loopback", Args: cobra.NoArgs,
 		Long: `Runs a cluster of separate node processes on loopback until it is interrupted,
@@ -57,6 +58,11 @@ and resumes it with the same folder. When it is ready, "ready" is printed and
 A node that dies is not restarted: start it with its config.yaml. To simulate a
 broken device, delete a device file: the node then starts with a blank one, which
 waits for nodectl device replace.
+
+With --transit the nodes also serve Vault's Transit API, then and at every later
+start. D/transit.env sets VAULT_ADDR for node 1, VAULT_CACERT, and a VAULT_TOKEN
+with all verbs for the prefix transit/. Each node's port is transit-listen in
+its config.yaml.
 
 With --device pkcs11 the nodes have SoftHSM2 tokens in D/softhsm, each with a
 second one in which it proves shares. That needs make build-hardware, and
@@ -85,16 +91,17 @@ here. nodectl cluster status warns of this.`,
 					return cli.Usage("device %.40q: want soft or pkcs11", kind)
 				}
 			}
-			return runDev(ctx, a, dir, count, c.Flags().Changed("nodes"), kinds)
+			return runDev(ctx, a, dir, count, c.Flags().Changed("nodes"), kinds, transit)
 		},
 	}
 	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for everything")
 	c.Flags().IntVar(&count, "nodes", devNodes, "`NUMBER` of nodes")
 	c.Flags().StringSliceVar(&kinds, "device", []string{"soft"}, "`KINDS` of devices that new nodes get, in turn: soft, pkcs11 (SoftHSM2)")
+	c.Flags().BoolVar(&transit, "transit", false, "open the Transit ports, and write D/transit.env with a token")
 	return c
 }
 
-func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, kinds []string) error {
+func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, kinds []string, transit bool) error {
 	// The kernel ends a child when the thread that started it ends, see devNode.start.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -106,6 +113,11 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 	}
 	defer release()
 	defer d.stop()
+	if transit = transit || !cli.Unwritten(d.transitFile("ca.pem")); transit {
+		if err := d.configureTransit(ctx); err != nil {
+			return err
+		}
+	}
 	for _, n := range d.nodes {
 		if err := n.start(ctx, d.program); err != nil {
 			return err
@@ -121,6 +133,11 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 	}
 	if err := d.writeEnv(); err != nil {
 		return err
+	}
+	if transit {
+		if err := d.writeTransitEnv(); err != nil {
+			return err
+		}
 	}
 	fmt.Fprintf(a.Out, "ready\n. %s\n", shellQuote(filepath.Join(d.dir, "env")))
 	a.Say("%s until this is interrupted", words.Count(len(d.nodes), "node runs", "nodes run"))

@@ -9,10 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"go.yaml.in/yaml/v3"
-
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -107,9 +104,7 @@ func (n *devNode) move(root string, values map[string]string) error {
 			return err
 		}
 	}
-	var err error
-	n.moved, err = yaml.Marshal(values)
-	return err
+	return nil
 }
 
 // settle refuses a folder whose nodes run already from another one. Else it writes the
@@ -129,10 +124,10 @@ func (d *dev) settle(ctx context.Context) error {
 	}
 	moved := ""
 	for _, n := range d.nodes {
-		if n.moved == nil {
+		if n.former == "" {
 			continue
 		}
-		if err := secret.WriteFile(n.config, n.moved); err != nil {
+		if err := n.writeSettings(); err != nil {
 			return err
 		}
 		moved = n.former

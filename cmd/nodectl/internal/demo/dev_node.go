@@ -42,8 +42,8 @@ type devNode struct {
 	name, dir                   string
 	config, pid, listen, socket string
 	say                         func(format string, args ...any)
-	former                      string // folder of the cluster before it was moved here; "" if it was not
-	moved                       []byte // the configuration for this place, if it was
+	former                      string            // folder of the cluster before it was moved here; "" if it was not
+	settings                    map[string]string // for this place
 
 	command *exec.Cmd
 	done    chan struct{} // closed when the process has ended; nil: another process started the node
@@ -65,6 +65,7 @@ func (n *devNode) prepare(seal string, port int, insert func() (demoURIs, error)
 	if err != nil {
 		return fmt.Errorf("%s: %w", n.config, err)
 	}
+	n.settings = values
 	if err := n.move(filepath.Dir(n.dir), values); err != nil {
 		return err
 	}
@@ -92,14 +93,18 @@ func (n *devNode) make(seal string, port int, insert func() (demoURIs, error)) e
 	if err != nil {
 		return err
 	}
-	settings := map[string]string{
+	n.settings = map[string]string{
 		"name": n.name, "dir": filepath.Join(n.dir, "data"), "listen": n.listen, "socket": n.socket, "pid-file": n.pid,
 		"device": uris.device, "seal-source": "file:" + seal,
 	}
 	if uris.scratch != "" {
-		settings["scratch"] = uris.scratch
+		n.settings["scratch"] = uris.scratch
 	}
-	content, err := yaml.Marshal(settings)
+	return n.writeSettings()
+}
+
+func (n *devNode) writeSettings() error {
+	content, err := yaml.Marshal(n.settings)
 	if err != nil {
 		return err
 	}
@@ -136,16 +141,16 @@ func WriteSeal(path string) error {
 	return err
 }
 
-// Ports for nodes are from FirstPort on and below LastPort. The system gives higher ports to
+// Ports for nodes are from firstPort on and below lastPort. The system gives higher ports to
 // outgoing connections: one of these could take a node's port while the node restarts.
-const FirstPort, LastPort = 10000, 32750
+const firstPort, lastPort = 10000, 32750
 
 // FreePorts finds free ports. It holds all of them until the last is found, so that no port is
 // returned twice.
 func FreePorts(count int) ([]int, error) {
 	var ports []int
 	for tries := 0; len(ports) < count; tries++ {
-		port := FirstPort + rand.IntN(LastPort-FirstPort)
+		port := firstPort + rand.IntN(lastPort-firstPort)
 		listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
 		if err != nil && tries > 100*count {
 			return nil, err

@@ -26,7 +26,7 @@ for it, RUNNING how many it does now, PARALLEL how many it can do at a time, and
 CAPACITY how many a second it can do, of the kinds that it did lately. STATE is
 "no answer" if the node does not answer; its keys are then as it last reported.
 DKEK says who had the whole DKEK in memory: the host of a software device always
-has it, other hosts only where they put it together. docs/threats.md says when.
+has it, other hosts only where they put it together (docs/design/threats.md).
 In a pipe, USES/S, RUNNING and PARALLEL are headed RATE, UNDER-WAY and AT-ONCE.
 
 With --local it lists the card readers of this machine instead, and the cards in

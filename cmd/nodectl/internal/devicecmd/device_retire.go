@@ -24,7 +24,7 @@ nothing to the device. DEVICE is its serial, or the name of the node that had it
 --wiped says that it was wiped or destroyed, with all copies of a software device's
 file, and ends the warning. --lost says that somebody else may have it. That cannot
 be taken back, and the status shows it as a weakness until the DKEK and the keys are
-replaced: see docs/stolen.md. Both are audited with the reason.
+replaced: see docs/repair/stolen.md. Both are audited with the reason.
 
 With --kcv, --lost also records a device that the cluster does not list: one of a
 former cluster with the same DKEK, or one that was wrongly retired as wiped. DEVICE

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const afterRestore = "docs/repair-host.md"
+const afterRestore = "docs/repair/repair-host.md"
 
 // ledElsewhere reports whether the log of the programs around the nodes is led by a member whose
 // custodian cannot take part. Then there is no quorum, although enough nodes may run.

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	lastResort = "docs/repair-quorum.md"
+	lastResort = "docs/repair/repair-quorum.md"
 	// atSocket begins commands that are typed on a node's own machine.
 	atSocket = "nodectl --addr unix:/run/keycustodian/socket "
 )

@@ -202,6 +202,7 @@ func (e *examination) findSaid() {
 		api.TopicFormerDevice:   localdevice.Warned,
 		api.TopicKeyCertificate: localdevice.Warned,
 		api.TopicRotation:       localdevice.Warned,
+		api.TopicClientEnd:      localdevice.Warned,
 		api.TopicKeyClients:     localdevice.Warned,
 		api.TopicRekey:          localdevice.Warned,
 		api.TopicSnapshot:       localdevice.Warned,
@@ -211,6 +212,7 @@ func (e *examination) findSaid() {
 		if p := &e.members[i]; p.speaks() {
 			e.say(p.self.status, p.Name, map[api.Topic]localdevice.Verdict{
 				api.TopicRecord: localdevice.Broken, api.TopicAudit: localdevice.Broken, api.TopicCertificate: localdevice.Warned,
+				api.TopicLogin: localdevice.Warned,
 			})
 		}
 	}
@@ -239,6 +241,9 @@ func (e *examination) say(status *api.Status, node string, topics map[api.Topic]
 		}
 		if topic == api.TopicCertificate {
 			fix = "write the new certificate and its key to the same files: the node takes them up within seconds"
+		}
+		if topic == api.TopicLogin && !strings.Contains(text, "add it again") {
+			fix = "check that node's jwks-hosts and jwks-ca, which it reads at its start, and that it reaches the issuer"
 		}
 		e.found(v, node, string(topic), text, fix)
 	}

@@ -281,6 +281,10 @@ func TestDiagnoseConcludes(t *testing.T) {
 			b.status.Warnings, b.status.Topics = []string{"on this node: x", "b's clock"}, []api.Topic{api.TopicRecord, api.TopicClock}
 			c.status.Warnings, c.status.Topics = []string{"c's certificate"}, []api.Topic{api.TopicCertificate}
 		}, []string{"broken//clock/a's clock", "broken/b/record/on this node: x", "warning//copies/few copies", "warning/c/certificate/c's certificate"}},
+		"logins fail at b and c": {func(a, b, c *Witness) {
+			b.status.Warnings, b.status.Topics = []string{"no host"}, []api.Topic{api.TopicLogin}
+			c.status.Warnings, c.status.Topics = []string{"no keys"}, []api.Topic{api.TopicLogin}
+		}, []string{"warning/b/login/no host", "warning/c/login/no keys", "ok//cluster/"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			heard := ward3()

@@ -63,7 +63,7 @@ help against a stolen device: nodectl dkek rekey does.
 With --retire it is the last step of a rekey, and also erases the shares of the former
 DKEK. After that, no backup from before the rewrap can be restored, nor such a backup
 of a program that embeds the nodes. First it compares the backup from before the rekey
-with a new one, and refuses if a key is missing. See docs/rekey.md.
+with a new one, and refuses if a key is missing. See docs/tasks/rekey.md.
 
 It takes as many holders with their shares as the threshold says. Where too few
 are left for ever, the new shares can be dealt from a copy of the DKEK outside the

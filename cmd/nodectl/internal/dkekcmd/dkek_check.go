@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"os"
+	"path/filepath"
 	"strings"
 
 	"filippo.io/age"
@@ -30,7 +32,10 @@ passphrase; - is stdin. The command asks no node and writes nothing.
 A good file holds what its dealers committed to. Whether that is a share of the
 DKEK shows only when enough files are put together (nodectl dkek import --escrow).
 Compare the line "sharing" with the other people's files and with nodectl ceremony
-show.`,
+show.
+
+A file of a former DKEK is good too. The command warns of that if a file of a newer
+DKEK is in the same folder. Otherwise compare the KCV with nodectl dkek status.`,
 		Example: `  nodectl dkek check alice.escrow --identity alice.key
   age -d alice.key.age | nodectl dkek check alice.escrow --identity -`,
 		Args: cobra.ExactArgs(1),
@@ -48,11 +53,32 @@ show.`,
 			if err != nil {
 				return err
 			}
+			warnIfOutdated(ctx, a, args[0], info)
 			return showEscrow(a, info)
 		},
 	}
 	c.Flags().StringVar(&identity, "identity", "", "`KEYFILE` with the person's age key; - is stdin")
 	return c
+}
+
+// warnIfOutdated looks beside a file for the newest escrow of its cluster, and warns if that has another DKEK.
+func warnIfOutdated(ctx context.Context, a *cli.App, path string, info operator.EscrowInfo) {
+	name, kcv, made := "", info.KCV, info.Made.UnixMilli()
+	entries, _ := os.ReadDir(filepath.Dir(path))
+	for _, entry := range entries {
+		if !entry.Type().IsRegular() || filepath.Ext(entry.Name()) != ".escrow" {
+			continue
+		}
+		content, _ := cli.ReadFile(ctx, filepath.Join(filepath.Dir(path), entry.Name()), escrow.MaxFile, "")
+		if f, err := escrow.Parse(content); err == nil && f.Sharing.Plan.Cluster.String() == info.Cluster &&
+			(f.Time > made || f.Time == made && f.Name == info.Person) {
+			name, kcv, made = entry.Name(), f.Sharing.Plan.KCV.String(), f.Time
+		}
+	}
+	if kcv != info.KCV {
+		a.Say("warning: this file is outdated: %s in the same folder is for the newer DKEK %s; "+
+			"check your file of that DKEK, and keep this one for older backups", name, kcv)
+	}
 }
 
 // readEscrow reads a person's escrow file. The key in the file identity is read when it is needed.

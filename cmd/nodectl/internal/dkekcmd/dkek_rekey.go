@@ -40,7 +40,7 @@ token is erased in step 3, and needs its SO-PIN (so-pin-source, or device enter 
 Other devices serve its keys meanwhile. If none can, the nodes demand --accept-outage.
 
 Whoever has the former DKEK and an old backup or disk keeps the keys of that time: after
-a theft, rotate the keys of nodectl key list --older. See docs/rekey.md.`,
+a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 		Example: `  nodectl dkek rekey --check
   nodectl dkek rekey --before before.backup --reason "a card was stolen"
   nodectl dkek rekey --writer node-1 --checker node-2`,

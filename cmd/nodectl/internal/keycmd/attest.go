@@ -31,7 +31,8 @@ A statement proves which card generated the key. It does not prove when, or that
 the key stayed in hardware: whoever has the DKEK can decrypt the key's blob.
 
 Exits 0 if the statement is verified, 5 if it is invalid, and 6 if there is none.
-Any other exit code means that there is no result. See docs/attestation.md.`,
+Any other exit code means that there is no result.
+See docs/tasks/attestation.md.`,
 		Example: `  nodectl key attest tables-2026 --root DESRCACC100001 --out tables.json
   nodectl key attest --bundle tables.json --root DESRCACC100001 --public tables.crt`,
 		Args: cobra.MaximumNArgs(1),

@@ -21,7 +21,7 @@ const (
 	// maxAttestFile is the longest root certificate or bundle, in bytes.
 	maxAttestFile = 256 << 10
 
-	rootHint   = "give the vendor's root certificate, such as DESRCACC100001: docs/attestation.md says where to get it"
+	rootHint   = "give the vendor's root certificate, such as DESRCACC100001: docs/tasks/attestation.md says where to get it"
 	bundleHint = "give the file that nodectl key attest --out wrote"
 	publicHint = "give a public key, a certificate or a certificate request, in PEM or DER"
 )

@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/backupfile"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -46,22 +45,23 @@ cluster. This command needs an operator's key.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, err := backupfile.Read(ctx, a.Busy, args[0])
-			if err != nil {
+			options.Names = args[1:]
+			open := func(file io.ReaderAt) (*keybackup.File, error) { return keybackup.Open(file, options) }
+			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0], open)
+			if errors.Is(err, keybackup.ErrNoKey) {
+				return cli.Hint("see what is in it with nodectl cluster backup inspect", err)
+			} else if err != nil {
 				return err
 			}
-			options.Names = args[1:]
-			if err := keybackup.Check(b, options); err != nil {
-				return cli.Hint("see what is in it with nodectl cluster backup inspect", err)
-			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return importBackup(ctx, s, b, options) })
+			defer closeFile()
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return importBackup(ctx, s, b) })
 		},
 	}
 	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false, "also import keys that had a rule and have none here: they then need no approvals")
 	return c
 }
 
-func importBackup(ctx context.Context, s *cli.Session, b *fsm.Backup, options keybackup.Options) error {
+func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File) error {
 	call := func(ctx context.Context, route string, request, response any) error {
 		err := s.Call(ctx, route, request, response)
 		if q, ok := request.(api.KeyImportRequest); ok && err != nil {
@@ -69,7 +69,7 @@ func importBackup(ctx context.Context, s *cli.Session, b *fsm.Backup, options ke
 		}
 		return err
 	}
-	report, err := keybackup.Import(ctx, call, b, options)
+	report, err := b.Import(ctx, call)
 	for _, item := range report.Notes {
 		s.App.Say("note: %s", item)
 	}

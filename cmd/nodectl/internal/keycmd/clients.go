@@ -1,6 +1,7 @@
 package keycmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -18,7 +20,8 @@ const seeClients = "nodectl client list shows the clients with their names and f
 
 // findClients returns the fingerprints of the clients that --client names. A fingerprint may also be of
 // an operator, of a node, or of a client that is added later: then a person at a terminal is asked.
-func findClients(ctx context.Context, s *cli.Session, named []string) ([]string, error) {
+// Each that is found must pass the checks.
+func findClients(ctx context.Context, s *cli.Session, named []string, checks ...clientCheck) ([]string, error) {
 	if len(named) == 0 {
 		return nil, nil
 	}
@@ -44,13 +47,18 @@ func findClients(ctx context.Context, s *cli.Session, named []string) ([]string,
 			return nil, cli.Hint(seeClients, cli.Usage("no client is called %.80q", text))
 		case fingerprint == client.Fingerprint{}:
 			return nil, cli.Hint(seeClients, cli.Usage("no client can have the fingerprint %s", text))
-		case !secret && !known[strings.ToLower(text)]:
+		case !secret && known[strings.ToLower(text)] == nil:
 			const unknown = "no client has the fingerprint "
 			const until = ": it cannot use the key until nodectl client add adds it"
 			if !s.App.Asked() {
 				s.App.Say("warning: %s%s%s", unknown, text, until)
 			} else if err := s.App.Confirm(ctx, unknown+text+until); err != nil {
 				return nil, cli.Hint(seeClients, err)
+			}
+		}
+		for _, check := range checks {
+			if err := check(s.App, *cmp.Or(known[strings.ToLower(text)], &api.Client{})); err != nil {
+				return nil, err
 			}
 		}
 		if !slices.Contains(found, text) {
@@ -60,9 +68,28 @@ func findClients(ctx context.Context, s *cli.Session, named []string) ([]string,
 	return found, nil
 }
 
-// whoIsKnown returns the clients' fingerprints by their names, and the fingerprints of all who may
-// use keys.
-func whoIsKnown(ctx context.Context, s *cli.Session) (byName map[string]string, known map[string]bool, err error) {
+type clientCheck func(*cli.App, api.Client) error
+
+func refuseLogin(_ *cli.App, c api.Client) error {
+	if c.Auth == api.AuthLogin {
+		return cli.Hint("name a client that has a key, or restrict the key by prefixes alone",
+			fmt.Errorf("client %s %s", c.Name, describe.NamedLogin))
+	}
+	return nil
+}
+
+func warnOfToken(a *cli.App, c api.Client) error {
+	if c.Auth == api.AuthToken {
+		a.Say("warning: client %s %s", c.Name, describe.NamedToken)
+	}
+	return nil
+}
+
+// whoIsKnown returns the clients' fingerprints by their names, and all who may use keys by their
+// fingerprints. The entries of operators and members are empty.
+func whoIsKnown(
+	ctx context.Context, s *cli.Session,
+) (byName map[string]string, known map[string]*api.Client, err error) {
 	var clients api.Clients
 	var operators api.OperatorSet
 	var cluster api.Cluster
@@ -71,15 +98,15 @@ func whoIsKnown(ctx context.Context, s *cli.Session) (byName map[string]string, 
 			return nil, nil, err
 		}
 	}
-	byName, known = map[string]string{}, map[string]bool{}
+	byName, known = map[string]string{}, map[string]*api.Client{}
 	for _, c := range clients.Clients {
-		byName[c.Name], known[c.Fingerprint] = c.Fingerprint, true
+		byName[c.Name], known[c.Fingerprint] = c.Fingerprint, &c
 	}
 	for _, o := range operators.Operators {
-		known[o.Fingerprint] = true
+		known[o.Fingerprint] = &api.Client{}
 	}
 	for _, m := range cluster.Members {
-		known[m.Fingerprint] = true
+		known[m.Fingerprint] = &api.Client{}
 	}
 	return byName, known, nil
 }

@@ -9,7 +9,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keyread"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -22,7 +21,7 @@ import (
 
 func keyImport(a *cli.App) *cobra.Command {
 	request := api.KeyImportRequest{}
-	private := privateImport{ceremony: ceremonycmd.CeremonyFlags{WaitsByDefault: true}}
+	var private privateImport
 	var terms keyTerms
 	var trust bool
 	c := &cobra.Command{
@@ -81,12 +80,12 @@ elsewhere. After the import delete the file, and the key where it came from.`,
 				return cli.Usage("--older is only for a key that is wrapped under the DKEK")
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
-				if request.Clients, err = findClients(ctx, s, terms.clients); err != nil {
+				if request.Clients, err = findClients(ctx, s, terms.clients, refuseLogin, warnOfToken); err != nil {
 					return err
 				}
 				warnOfOneClient(a, request.Name, request.Clients)
 				if wrapped == nil {
-					return private.run(ctx, s, request)
+					return private.run(ctx, s, request, showKey)
 				}
 				return importKeys(ctx, s, request, args[1:], wrapped)
 			})
@@ -96,10 +95,7 @@ elsewhere. After the import delete the file, and the key where it came from.`,
 	c.Flags().BoolVar(&trust, "trust-type", false, "believe --type, even if another node's device could check it")
 	c.Flags().BoolVar(&request.Older, "older", false, "the wrapped key was older than the DKEK where it comes from: key list --older shows it here too")
 	c.Flags().Uint32Var(&request.Version, "version", 1, "the `NUMBER` of the first file's version")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask before a host that --node does not name gets the DKEK")
-	c.Flags().StringVar(&private.passphrase, "import-passphrase", "prompt", "the passphrase of an encrypted file, "+cli.SourceHelp)
-	c.Flags().StringVar(&private.node, "node", "", "`NODE` that gets a private key; else one with a software device, or the one that answers")
-	private.ceremony.Add(c)
+	private.addFlags(c, a)
 	terms.add(c)
 	return c
 }

@@ -7,7 +7,10 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/spf13/cobra"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/certcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keyread"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -25,7 +28,8 @@ import (
 type privateImport struct {
 	node, passphrase string
 	ceremony         ceremonycmd.CeremonyFlags
-	versions         []privateVersion // ascending
+	versions         []privateVersion    // ascending
+	certificates     []*x509.Certificate // from other files than the key's
 }
 
 type privateVersion struct {
@@ -34,10 +38,21 @@ type privateVersion struct {
 	chain  certs.Chain
 }
 
+func (p *privateImport) addFlags(c *cobra.Command, a *cli.App) {
+	f := c.Flags()
+	f.BoolVar(&a.Yes, "yes", false, "do not ask before a host that --node does not name gets the DKEK")
+	f.StringVar(&p.passphrase, "import-passphrase", "prompt", "the passphrase of an encrypted file, "+cli.SourceHelp)
+	f.StringVar(&p.node, "node", "",
+		"`NODE` that gets a private key; else one with a software device, or the one that answers")
+	p.ceremony.WaitsByDefault = true
+	p.ceremony.Add(c)
+}
+
 func (p *privateImport) wipe() {
 	for _, v := range p.versions {
 		plainkey.Wipe(v.Key)
 	}
+	p.versions = nil
 }
 
 // add reads a file, and says what is in it. Its key gets the number next, unless the file has numbers.
@@ -71,7 +86,10 @@ func (p *privateImport) add(ctx context.Context, a *cli.App, path string, conten
 		what = words.Count(len(f.Keys), "version")
 	}
 	a.Say("%s: %s of type %s, in %s", path, what, last.Type, f.Format)
-	last.chain = chainIn(a, path, last.Public, f.Certificates)
+	for _, warning := range f.Warnings {
+		a.Say("warning: %s: %s", path, warning)
+	}
+	last.chain = chainIn(a, path, last.Public, append(f.Certificates, p.certificates...))
 	return f.Versions != nil, nil
 }
 
@@ -94,13 +112,19 @@ func chainIn(a *cli.App, path string, public []byte, all []*x509.Certificate) ce
 		others = all
 	}
 	for _, c := range others {
-		a.Say("note: %s: the certificate of %s is not in the key's chain, and is left out", path, certs.Name(c))
+		a.Say("note: %s: the certificate of %s is not in the key's chain, and is left out %s",
+			path, certs.Name(c), certs.Details(c))
+	}
+	if len(chain) > 0 {
+		certcmd.WarnOfFaults(a, chain)
 	}
 	return chain
 }
 
-// run imports the versions that the cluster lacks, and stores their chains.
-func (p *privateImport) run(ctx context.Context, s *cli.Session, wanted api.KeyImportRequest) error {
+// run imports the versions that the cluster lacks, and stores their chains. It calls then unless approvals are pending.
+func (p *privateImport) run(
+	ctx context.Context, s *cli.Session, wanted api.KeyImportRequest, then func(*cli.App, api.Key) error,
+) error {
 	keyType := p.versions[0].Type
 	q := operator.KeyImport{NoWait: !p.ceremony.Waits(), Request: api.PrivateImportRequest{
 		Name: wanted.Name, Usage: wanted.Usage, Labels: wanted.Labels, Copies: wanted.Copies,
@@ -124,5 +148,5 @@ func (p *privateImport) run(ctx context.Context, s *cli.Session, wanted api.KeyI
 		return s.App.Show(pending, func(w io.Writer) { cli.Row(w, pending.ID) })
 	}
 	s.App.Say("the key is imported; whoever has a copy of its file has the key too")
-	return showKey(s.App, key)
+	return then(s.App, key)
 }

@@ -3,7 +3,6 @@ package keycmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -17,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/hints"
-	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -26,7 +25,7 @@ func KeyCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("key", "keys: make, use, rotate, destroy",
 		a.Repeats(keyCreate(a)), a.Lasting(a.Repeats(keyImport(a))), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
 		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
-		keyAttest(a),
+		keyImportCA(a), keyAttest(a),
 		certcmd.RequestCommand(a), certcmd.Command(a), a.Lasting(keyRule(a)), a.Lasting(keySet(a)), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),
@@ -86,7 +85,7 @@ Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
 			}
 			request.Copies, request.Legacy = terms.copies, terms.legacy
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
-				if request.Clients, err = findClients(ctx, s, terms.clients); err != nil {
+				if request.Clients, err = findClients(ctx, s, terms.clients, refuseLogin); err != nil {
 					return err
 				}
 				var key api.Key
@@ -96,6 +95,9 @@ Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
 							legacyHint(request.Type)+", in addition to the right to create: nodectl client list", err)
 					}
 					return err
+				}
+				for _, token := range key.TokenClients { // from the answer, since a user may not list the clients
+					a.Say("warning: client %s %s", token, describe.NamedToken)
 				}
 				warnOfOneClient(a, key.Name, key.Clients)
 				return showKey(a, key)
@@ -123,7 +125,7 @@ func (k *keyTerms) add(c *cobra.Command) {
 	f.StringSliceVar(&k.usages, "usage", nil,
 		"`VERBS` that the key is for; without it all that its type can do, but a signing key derives only if derive is named")
 	f.StringArrayVar(&k.clients, "client", nil, "name or `FINGERPRINT` of a client that may use it, while others may not; again for more")
-	f.BoolVar(&k.legacy, "legacy", false, "permit weak types, SHA-1 and MD5 (the cluster's policy must too)")
+	f.BoolVar(&k.legacy, "legacy", false, "permit SHA-1, MD5 and the weak types of the cluster's policy")
 }
 
 func (k *keyTerms) parse() (labels map[string]string, usage []api.Verb, err error) {
@@ -192,13 +194,16 @@ func LabelFault(name, value string) string {
 
 // keyChange makes a verb whose only argument is a key.
 func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
-	which := "NAME is all versions, NAME@2 is one."
+	which, check := "NAME is all versions, NAME@2 is one.", cli.CheckKey
 	switch verb {
 	case "rotate":
 		which = "The versions before it stay as they are: NAME@1 goes on working.\nThe new version is enabled, even if all others are disabled."
 	case "disable":
 		which += "\nPrograms that use it fail at once. A warning says who used it last."
 		which += "\nA later key rotate makes a version that can be used: stop timers that rotate the key.\nIts own schedule leaves it alone."
+	case "undelete":
+		which += " NAME@1-40 and NAME@1-3,7 are several."
+		check = checkKeyOrRanges
 	case "enable":
 		which += "\nNAME also enables the versions below min_decryption_version of Vault's Transit API."
 	}
@@ -207,7 +212,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 		Long:    cli.Lower(short) + ".\n\n" + which,
 		Example: "  nodectl key " + verb + " tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := check(args[0]); err != nil {
 				return err
 			}
 			if verb == "rotate" && strings.Contains(args[0], "@") {
@@ -216,7 +221,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 				var key api.Key
 				if err := s.Call(ctx, route, api.KeyRequest{Key: args[0]}, &key); err != nil {
-					return err
+					return withRangesHint(args[0], err)
 				}
 				var uses *api.LastUses
 				switch verb {
@@ -231,86 +236,6 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 			})
 		},
 	}
-}
-
-func keyDelete(a *cli.App) *cobra.Command {
-	var after time.Duration
-	c := &cobra.Command{
-		Use: "delete NAME", Short: "destroy a key, or one version, after a wait", Args: cobra.ExactArgs(1),
-		Long: `Destroys a key in every device and deletes its blob, after a wait: 7 days, unless
-the cluster's policy or --after says otherwise. Until then key undelete calls it
-off. A wait of less than a minute counts as none, also if it comes from the
-policy: then the command asks you, or needs --yes. Old disks and backups are not
-erased. The name of a destroyed key cannot be used again.
-
-The key stops working at once, not when the wait ends. A warning says who used it
-last, and key show says so beforehand. During the wait, cluster status warns if the
-key is still asked for. A program that needs it less often, as at its start, may
-not ask in that time: disable such a key first, or choose a longer wait.`,
-		Example: "  nodectl key delete old --after 24h\n  nodectl key delete old@1 --after 0s --yes",
-		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
-				return err
-			}
-			if after < 0 || after > fsm.MaxDeleteWait {
-				return cli.Usage("--after is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
-			}
-			seconds := int64(after / time.Second)
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				if !c.Flags().Changed("after") {
-					var policy api.Policy
-					if err := s.Call(ctx, api.PolicyShow, nil, &policy); err != nil {
-						return err
-					}
-					seconds = policy.DeleteAfterSeconds
-				}
-				if effect := EffectOnKey(ctx, s.Call, args[0]); effect != "" {
-					a.Say("warning: %s", effect)
-				}
-				// A script need not confirm what can be called off. The request names the wait,
-				// so that it stays the same if the policy changes meanwhile.
-				atOnce := seconds < 60
-				var uses *api.LastUses
-				warnsFirst := a.Asked() && !a.Yes || a.Approval.Wait // otherwise a slow member must not use up the command's time
-				if warnsFirst {
-					uses = warnOfUses(ctx, s, args[0])
-				}
-				if a.Asked() || atOnce {
-					if err := a.Confirm(ctx, DeletionOf(args[0], atOnce)); err != nil {
-						return err
-					}
-				}
-				var key api.Key
-				err := s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: args[0], AfterSeconds: &seconds}, &key)
-				awaitsApprovals := errors.Is(err, &api.Error{Code: api.CodeUnapproved}) && a.Output != "json" // there stderr has only the error
-				if !warnsFirst && (err == nil || awaitsApprovals) {
-					uses = warnOfUses(ctx, s, args[0])
-				}
-				if err != nil {
-					return err
-				}
-				if !atOnce {
-					a.Say("nodectl key undelete %s calls it off", args[0])
-				}
-				return showUsedKey(a, key, uses)
-			})
-		},
-	}
-	cli.SecondsVar(c.Flags(), &after, "after", 0, "the wait, a `DURATION`; else the cluster's policy")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
-	return c
-}
-
-// DeletionOf says what is lost by a deletion.
-func DeletionOf(ref string, atOnce bool) string {
-	what, when := "every version of key "+ref, "after the wait"
-	if strings.Contains(ref, "@") {
-		what = "key version " + ref
-	}
-	if atOnce {
-		when = "at once, and cannot be called off"
-	}
-	return fmt.Sprintf("%s is destroyed for ever %s: what only it can decrypt or sign is lost", what, when)
 }
 
 func keyLabels(a *cli.App) *cobra.Command {

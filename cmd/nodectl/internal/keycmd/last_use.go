@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -28,19 +30,27 @@ type UseReport struct {
 	Warns bool `json:"warns"`
 }
 
-// askUses reports the last uses of NAME or NAME@VERSION. It does not fail: the report says what is not known.
+// askUses reports the last uses of a key or its versions. It does not fail: the report says what is not known.
 func askUses(ctx context.Context, s *cli.Session, ref string) UseReport {
 	ctx, cancel := context.WithTimeout(ctx, usesTimeout)
 	defer cancel()
 	var uses api.LastUses
-	_, err := s.Do(ctx, api.KeyLastUses, api.KeyQuery{Key: ref}, &uses)
+	asked, ranges := fsm.CutRanges(ref)
+	_, err := s.Do(ctx, api.KeyLastUses, api.KeyQuery{Key: asked}, &uses)
+	outside := func(u api.LastUse) bool { return ranges != "" && !ranges.Has(uint64(u.Version)) }
+	uses.Used, uses.Refused = slices.DeleteFunc(uses.Used, outside), slices.DeleteFunc(uses.Refused, outside)
 	return ReportUses(ref, uses, err)
+}
+
+// mayNotKnow reports whether a question was refused because the caller lacks the right.
+func mayNotKnow(err error) bool {
+	return errors.Is(err, &api.Error{Code: api.CodeForbidden}) || errors.Is(err, &api.Error{Code: api.CodeNotAllowed})
 }
 
 // ReportUses puts a node's answer, or the error of the request, into words.
 func ReportUses(ref string, uses api.LastUses, err error) UseReport {
 	switch {
-	case errors.Is(err, &api.Error{Code: api.CodeForbidden}), errors.Is(err, &api.Error{Code: api.CodeNotAllowed}):
+	case mayNotKnow(err):
 		return UseReport{}
 	case retry.IsUnknownRoute(err):
 		return UseReport{Warns: true, Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}

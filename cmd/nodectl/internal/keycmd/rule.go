@@ -98,10 +98,14 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 func RuleText(rule *api.KeyRule) string {
 	var names []string
 	for _, o := range rule.Approvers {
-		if former := slices.Contains(rule.Former, o.Name); former && slices.Contains(rule.Clients, o.Name) {
-			o.Name += " (removed)"
-		} else if former {
+		switch {
+		case !slices.Contains(rule.Former, o.Name):
+		case !slices.Contains(rule.Clients, o.Name):
 			o.Name += " (no longer an operator)"
+		case slices.Contains(rule.Ended, o.Name):
+			o.Name += " (ended)"
+		default:
+			o.Name += " (removed)"
 		}
 		names = append(names, o.Name)
 	}

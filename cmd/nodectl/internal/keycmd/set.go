@@ -67,7 +67,7 @@ the command asks you to confirm its fingerprint, or needs --yes.`,
 func resolveClients(ctx context.Context, s *cli.Session, request *api.KeySetRequest) (err error) {
 	for _, gaining := range []*[]string{&request.Clients, &request.AddClients} {
 		given := *gaining
-		if *gaining, err = findClients(ctx, s, given); err != nil {
+		if *gaining, err = findClients(ctx, s, given, refuseLogin, warnOfToken); err != nil {
 			return err
 		}
 		for _, found := range *gaining {

@@ -3,6 +3,7 @@ package keyread
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/x509"
 	"encoding/asn1"
 	"encoding/pem"
@@ -13,8 +14,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/certs"
 	"github.com/keycustodian/keycustodian/internal/plainkey"
-	"github.com/keycustodian/keycustodian/internal/publickey"
+	"github.com/keycustodian/keycustodian/internal/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
@@ -25,6 +27,9 @@ const MaxFile = 4 << 20
 // ErrUnknown means that a file is in none of the formats.
 var ErrUnknown = errors.New("it has no private key in PEM, DER or PKCS #12, is no export of Vault, and no wrapped key of sc-hsm-tool")
 
+// ErrPassphrase means that a passphrase does not open a file.
+var ErrPassphrase = errors.New("the passphrase is wrong, or the file is damaged")
+
 // File is what a file has.
 type File struct {
 	Format string         // in words
@@ -32,6 +37,7 @@ type File struct {
 	// Versions are the numbers of the keys in Vault, ascending. A file of another format has one key, and none.
 	Versions     []uint32
 	Certificates []*x509.Certificate
+	Warnings     []string // what the file lacks, or what is left out of it
 }
 
 // Options are what the user has said about a file.
@@ -42,9 +48,20 @@ type Options struct {
 	Passphrases func() ([]string, error)
 }
 
+func (o Options) passphrases() ([]string, error) {
+	all, err := o.Passphrases()
+	if err != nil {
+		return nil, fmt.Errorf("it is encrypted: %w", err)
+	}
+	return all, nil
+}
+
 // Read does not change content. The caller wipes it.
 func Read(content []byte, o Options) (f *File, err error) {
 	secret.Do(func() { f, err = read(content, o) })
+	if errors.Is(err, privatekey.ErrPassphrase) {
+		return nil, ErrPassphrase
+	}
 	if err == nil && o.Type != "" && f.Keys[0].Type != o.Type {
 		plainkey.Wipe(f.Keys...)
 		return nil, fmt.Errorf("its key is of type %s, not %s", f.Keys[0].Type, o.Type)
@@ -52,7 +69,7 @@ func Read(content []byte, o Options) (f *File, err error) {
 	return f, err
 }
 
-func read(content []byte, o Options) (*File, error) {
+func read(content []byte, o Options) (_ *File, failed error) {
 	if f, err := fromDER(content, o); !errors.Is(err, ErrUnknown) {
 		return f, err
 	}
@@ -61,6 +78,11 @@ func read(content []byte, o Options) (*File, error) {
 	if f, err := fromVault(text, o.Type); !errors.Is(err, ErrUnknown) {
 		return f, err
 	}
+	defer func() {
+		if failed != nil {
+			failed = cmp.Or(malformedExport(text), failed)
+		}
+	}()
 	if f, err := fromPEM(text, o); !errors.Is(err, ErrUnknown) {
 		return f, err
 	}
@@ -110,12 +132,25 @@ func fromDER(der []byte, o Options) (*File, error) {
 	case first.Tag == asn1.TagInteger && bytes.Equal(first.Bytes, []byte{3}):
 		return fromPKCS12(der, o)
 	case first.Tag == asn1.TagInteger:
-		return nil, fmt.Errorf("%w: its key is damaged, or of another algorithm or curve than RSA, Ed25519, ML-DSA and NIST's curves by name "+
-			"(openssl ec -param_enc named_curve)", plainkey.ErrUnsupported)
+		what := cmp.Or(privatekey.Unsupported(der), "its key is damaged, or is a DSA key")
+		return nil, fmt.Errorf("%w: %s", plainkey.ErrUnsupported, what)
 	case first.Tag == asn1.TagSequence:
 		return nil, errors.New("it has no private key: it looks like a certificate, a request or a public key")
 	}
 	return nil, ErrUnknown
+}
+
+func fromEncryptedPKCS8(der []byte, o Options) (*File, error) {
+	plain, err := privatekey.DecryptPKCS8(der, o.passphrases)
+	if err != nil {
+		return nil, err
+	}
+	defer secret.Wipe(plain)
+	f, err := fromDER(plain, o)
+	if err == nil {
+		f.Format = "encrypted PKCS #8"
+	}
+	return f, err
 }
 
 func fromPEM(text []byte, o Options) (*File, error) {
@@ -128,21 +163,31 @@ func fromPEM(text []byte, o Options) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
+	return fromBlocks(file, o)
+}
+
+// fromBlocks wipes the blocks of private keys.
+func fromBlocks(file textfile.PEM, o Options) (*File, error) {
+	var unreadable error
+	var warnings []string
 	var private []*pem.Block
 	var certificates []*x509.Certificate
 	for _, block := range file.Blocks {
 		if strings.HasSuffix(block.Type, "PRIVATE KEY") {
 			private = append(private, block)
 			defer secret.Wipe(block.Bytes)
-		} else if block.Type == "CERTIFICATE" {
-			c, err := publickey.ParseCertificate(block.Bytes)
-			if err != nil {
-				return nil, fmt.Errorf("a certificate in it cannot be read: %w", err)
+		} else if strings.HasSuffix(block.Type, "CERTIFICATE") {
+			found, err := certs.Read(pem.EncodeToMemory(&pem.Block{Type: block.Type, Bytes: block.Bytes}))
+			if certificates = append(certificates, found...); block.Type == "CERTIFICATE" {
+				unreadable = cmp.Or(unreadable, err)
+			} else if err != nil {
+				warnings = append(warnings, fmt.Sprintf("its %.40q cannot be read, and is left out", block.Type))
 			}
-			certificates = append(certificates, c)
 		}
 	}
 	switch {
+	case unreadable != nil:
+		return nil, fmt.Errorf("a certificate in it cannot be read: %w", unreadable)
 	case len(file.Blocks) == 0:
 		return nil, ErrUnknown
 	case len(private) == 0:
@@ -155,7 +200,7 @@ func fromPEM(text []byte, o Options) (*File, error) {
 		return nil, fmt.Errorf("its %.40s is damaged", private[0].Type)
 	}
 	if err == nil {
-		f.Certificates = certificates
+		f.Certificates, f.Warnings = certificates, warnings
 	}
 	return f, err
 }
@@ -163,9 +208,18 @@ func fromPEM(text []byte, o Options) (*File, error) {
 func fromBlock(block *pem.Block, o Options) (*File, error) {
 	switch {
 	case block.Type == "OPENSSH PRIVATE KEY":
-		return fromOpenSSH(block, o)
+		key, err := privatekey.ParseOpenSSH(block, o.passphrases)
+		if err != nil {
+			return nil, err
+		}
+		return one("OpenSSH", key)
 	case block.Headers["DEK-Info"] != "":
-		return fromEncryptedPEM(block, o)
+		plain, err := privatekey.DecryptPEM(block, o.passphrases)
+		if err != nil {
+			return nil, err
+		}
+		defer secret.Wipe(plain)
+		return fromDER(plain, o)
 	}
 	return fromDER(block.Bytes, o)
 }

@@ -96,7 +96,12 @@ func TestExportsOfVault(t *testing.T) {
 		f, err := Read(content, with(""))
 		if err != nil || !slices.Equal(f.Versions, []uint32{2, 10}) || f.Keys[0].Private.(keyblob.AES).Key[0] != 2 {
 			t.Errorf("%s: %v", how, err)
+		} else if !strings.Contains(fmt.Sprint(f.Warnings), "lacks version 1, versions 3 to 9.") {
+			t.Errorf("%s: warnings %q", how, f.Warnings)
 		}
+	}
+	if missing := missingVersions([]uint32{1, 2, 3}); missing != "" {
+		t.Errorf("a whole export lacks %s", missing)
 	}
 	text, source := sec1(t)
 	if f, err := Read([]byte(vaultExport("ecdsa-p256", text)), with("")); err != nil || f.Keys[0].Source != source {
@@ -119,6 +124,10 @@ func refusals(t testing.TB) map[string]string {
 		strings.Repeat("ab", 16): "--type aes-128",
 		zeros:                    "--type aes-256",
 		"ssh-ed25519 AAAA alice": "public key of OpenSSH",
+
+		"{\n\"keys\": {\"1\": " + zeros + "}}":                              "syntax error in line 2",
+		"Key  Value\n---  -----\nkeys  map[1:" + zeros + "]":                "-format=json",
+		"Key  Value\n---  -----\nkeys  map[1:" + text + " 2:" + other + "]": "-format=json",
 
 		strings.ReplaceAll(text, "EC PRIVATE", "PUBLIC"):               "only a PUBLIC KEY",
 		"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----": "its PRIVATE KEY is damaged",
@@ -203,6 +212,9 @@ func FuzzRead(f *testing.F) {
 	f.Add(block.Bytes)
 	for content := range refusals(f) {
 		f.Add([]byte(content))
+	}
+	for _, content := range costlyFiles(f) {
+		f.Add(content)
 	}
 	f.Fuzz(func(t *testing.T, content []byte) {
 		before := bytes.Clone(content)

@@ -1,13 +1,16 @@
 package keyread
 
 import (
+	"bytes"
 	"crypto/ed25519"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
+	"strings"
 
 	"filippo.io/mldsa"
 
@@ -56,7 +59,44 @@ func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 	if len(f.Keys) == 0 {
 		return nil, errors.New("it describes a key of Vault, and has none: read export/encryption-key/NAME or export/signing-key/NAME")
 	}
+	if missing := missingVersions(f.Versions); missing != "" {
+		f.Warnings = []string{"the export lacks " + missing + ". Vault exports none below min_decryption_version: " +
+			"before you delete the key there, lower that setting, export and import again, and raise it here"}
+	}
 	return f, nil
+}
+
+// missingVersions names the gaps in ascending numbers that should begin with 1.
+func missingVersions(versions []uint32) string {
+	var gaps []string
+	next := uint32(1)
+	for _, n := range versions {
+		if n-1 == next {
+			gaps = append(gaps, fmt.Sprintf("version %d", next))
+		} else if n > next {
+			gaps = append(gaps, fmt.Sprintf("versions %d to %d", next, n-1))
+		}
+		next = n + 1
+	}
+	return strings.Join(gaps, ", ")
+}
+
+var (
+	vaultTable = regexp.MustCompile(`(?m)^(keys\s+)?map\[\d+:`)
+	jsonObject = regexp.MustCompile(`^\s*\{\s*"\w+"|"keys"\s*:`)
+)
+
+// malformedExport returns why a text that looks like an export of Vault is none, or nil.
+func malformedExport(text []byte) error {
+	var syntax *json.SyntaxError // its message quotes the file
+	switch {
+	case vaultTable.Match(text):
+		return errors.New("it is Vault's output in table form: export it with vault read -format=json")
+	case jsonObject.Match(text) && errors.As(json.Unmarshal(text, new(struct{})), &syntax):
+		line := 1 + bytes.Count(text[:max(0, syntax.Offset-1)], []byte("\n"))
+		return fmt.Errorf("its JSON has a syntax error in line %d, or is cut off there: export it again", line)
+	}
+	return nil
 }
 
 func vaultKey(kind, text string) (plainkey.Key, error) {

@@ -81,7 +81,7 @@ func emulated(dir string, takes time.Duration) (*applet.Card, error) {
 	var file *os.PathError
 	switch {
 	case errors.Is(err, hsm.ErrStorage) && errors.As(err, &file) && filepath.Base(file.Path) == "quirks.json":
-		return nil, cli.Hint("correct that file, or delete it; docs/emulated-card.md shows its fields", file)
+		return nil, cli.Hint("correct that file, or delete it; docs/tasks/smartcard-hsm.md#emulate-a-card shows its fields", file)
 	case errors.Is(err, hsm.ErrInUse):
 		return nil, cli.Hint("a card is in one reader at a time: end the other nodectl device emulate, or name another folder", fmt.Errorf("%s: %w", dir, err))
 	case errors.Is(err, hsm.ErrStorage):

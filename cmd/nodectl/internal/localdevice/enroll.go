@@ -6,11 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -89,7 +86,7 @@ func (e *enrolling) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := writable(e.out); err != nil { // fail before the test, not minutes later
+	if err := cli.Writable(e.out); err != nil { // fail before the test, not minutes later
 		return err
 	}
 	if e.reportFile != "" {
@@ -151,22 +148,6 @@ func (e *enrolling) save(record enrol.Record) error {
 			cli.Row(w, r.Type, cli.YesNo(r.Back), r.Step, r.Why)
 		}
 	})
-}
-
-// writable checks that a file with this name can be written, and leaves nothing behind.
-func writable(name string) error {
-	if info, err := os.Stat(name); err == nil && info.IsDir() {
-		return &fs.PathError{Op: "write", Path: name, Err: syscall.EISDIR}
-	}
-	beside, err := os.CreateTemp(filepath.Dir(name), ".nodectl-*")
-	if err == nil {
-		_, err = beside.Write([]byte{0}) // a full disk still accepts an empty file
-		err = errors.Join(err, beside.Close(), os.Remove(beside.Name()))
-	}
-	if err != nil {
-		return fmt.Errorf("%s cannot be written: %w", name, err)
-	}
-	return nil
 }
 
 // failed returns the error of a device that restores no key.

@@ -21,7 +21,7 @@ func (e *enrolling) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 	if report, _ := filepath.Abs(e.reportFile); report == out {
 		return cli.Usage("--report and --out name the same file")
 	}
-	if err := writable(e.reportFile); err != nil {
+	if err := cli.Writable(e.reportFile); err != nil {
 		return err
 	}
 	failure := e.enrol(e.report.Observe(ctx), wanted)

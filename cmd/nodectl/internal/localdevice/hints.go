@@ -13,7 +13,7 @@ import (
 const hardwareBuild = "install the package keycustodian-hardware, or make build-hardware"
 
 // deviceHints are the hints for errors of a device that a command opens itself. The first match
-// counts. docs/repair-device-errors.md has the same list.
+// counts. docs/repair/repair-device.md#errors has the same list.
 var deviceHints = []struct {
 	is   error
 	hint string

@@ -320,13 +320,13 @@ type adviceRow struct {
 
 func troubleRows(t *testing.T) adviceRows {
 	t.Helper()
-	page, err := os.ReadFile("../../../../docs/repair-device-errors.md")
+	page, err := os.ReadFile("../../../../docs/repair/repair-device.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, section, found := strings.Cut(string(page), "\n## Errors\n")
 	if !found {
-		t.Fatal("docs/repair-device-errors.md has no section Errors")
+		t.Fatal("docs/repair/repair-device.md has no section Errors")
 	}
 	section, _, _ = strings.Cut(section, "\n## ")
 	rows := adviceRows{}

@@ -10,5 +10,6 @@ import (
 
 // Command returns nodectl node.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("node", "set up or replace a machine of the cluster", nodeSetup(a), replacecmd.Command(a))
+	return cli.Noun("node", "set up, replace or profile a machine of the cluster",
+		nodeSetup(a), replacecmd.Command(a), nodeProfile(a))
 }

@@ -63,7 +63,7 @@ func findService(configPath, startCommand string) (s service, err error) {
 
 func (s *service) check(ctx context.Context) error {
 	if s.systemd && (s.user == nil || systemctl(ctx, "cat", serviceName) != nil) {
-		return cli.Hint("install the package (docs/install.md), and run this as root",
+		return cli.Hint("install the package (docs/getting-started/install.md), and run this as root",
 			errors.New("the service needs root, and the unit and the user "+serviceName))
 	}
 	return nil

@@ -140,7 +140,8 @@ func (s *setup) run(ctx context.Context) (err error) {
 	case s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID:
 		err = cli.Hint("use another machine", errors.New("this node is a member of another cluster"))
 	default:
-		s.app.Say("%s is a member of the cluster %s already", s.cfg.Name, status.Cluster.Name)
+		// A node that has just started does not know the cluster's name yet.
+		s.app.Say("%s is already a member of cluster %s", s.cfg.Name, status.Cluster.ID)
 		err = s.enterSOPIN(ctx, device) // it may have restarted in the middle of the plan
 	}
 	if err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
@@ -88,7 +89,7 @@ func (s *setup) checkHardware(ctx context.Context) error {
 		return cli.Usage("name the token with serial=%s, since its label changes when it gets the DKEK", seen.Serial)
 	}
 	if !devicekind.Named(seen.Kind).Module && s.deviceParameter("enrolment") == "" {
-		return cli.Hint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/smartcard-hsm.md",
+		return cli.Hint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/tasks/smartcard-hsm.md",
 			errors.New("the card has no enrolment, so it would make no keys"))
 	}
 	return s.checkSOPIN(ctx)
@@ -97,8 +98,10 @@ func (s *setup) checkHardware(ctx context.Context) error {
 // checkUnused refuses a device that would lose something when the cluster initialises it.
 func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	if hasDKEK || objects > 0 && s.deviceParameter("initialised") != "yes" {
-		return cli.Hint("if it has only the throw-away DKEK of its enrolment, or nothing that is needed, erase it "+
-			"with nodectl device init; to keep its DKEK, see docs/escrow.md",
+		uri := strings.ReplaceAll(drivers.Redact(s.cfg.Device), "'", `'\''`)
+		return cli.Hint("to keep its DKEK, see docs/tasks/escrow.md. If it has only the throw-away DKEK of its enrolment, "+
+			"or nothing that is needed, erase it while no node runs, and repeat node setup. The enrolment stays "+
+			"valid. To erase it: nodectl device init --device '"+uri+"'",
 			fmt.Errorf("the device %s is in use: it has keys or a DKEK", serial))
 	}
 	return nil

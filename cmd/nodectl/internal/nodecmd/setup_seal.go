@@ -123,7 +123,7 @@ func (s *setup) machineSeal(ctx context.Context) (*secret.Bytes, error) {
 	return decryptInTPM(ctx, credential)
 }
 
-// encryptInTPM returns a credential that the TPM has decrypted once. docs/seal-secret.md explains the options.
+// encryptInTPM returns a credential that the TPM has decrypted once. docs/tasks/seal-secret.md explains the options.
 func encryptInTPM(ctx context.Context, seal *secret.Bytes) (credential []byte, err error) {
 	text, err := secret.CopyText(seal, "keycustodian: seal secret")
 	if err != nil {

@@ -187,7 +187,7 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 		return err
 	}
 	if len(state.Problems) > 0 {
-		return cli.Hint("correct that (docs/repair-device-errors.md), and run this command again",
+		return cli.Hint("correct that (docs/repair/repair-device.md#errors), and run this command again",
 			fmt.Errorf("%s cannot enter a cluster: %s", s.cfg.Name, strings.Join(state.Problems, "; ")))
 	}
 	s.sayPrepared()

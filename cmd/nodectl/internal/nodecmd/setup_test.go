@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -28,7 +29,7 @@ func TestMain(m *testing.M) {
 		a := &cli.App{Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv}
 		a.Commands = func(a *cli.App, root *cobra.Command) {
 			root.AddCommand(Command(a), daemon.RunCommand(a, daemon.Start), personcmd.Command(a), sealcmd.Command(a),
-				clustercmd.Command(a), devicecmd.Command(a, nil))
+				clustercmd.Command(a), devicecmd.Command(a, nil), plancmd.Command(a))
 		}
 		os.Exit(a.Run(context.Background(), os.Args[1:]))
 	}})

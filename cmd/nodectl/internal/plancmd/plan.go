@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"os"
 	"regexp"
 	"strings"
 	"unicode/utf8"
@@ -153,6 +154,8 @@ stop. A client with the role approver ends only its own part.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReason || !utf8.ValidString(reason) {
 				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReason)
+			} else if _, err := os.Stat(a.ClusterPath()); os.IsNotExist(err) {
+				return cli.Hint("give the cluster file with --cluster; "+abandonSetup, err)
 			}
 			return withPlan(a, c, args[0], func(ctx context.Context, op *operator.Operator, p *operator.Plan) error {
 				return cancel(ctx, a, op, p, reason)

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -121,6 +122,10 @@ func (f *Flags) writeFile(p *operator.Plan) error {
 	return cli.WriteOut(f.out, content, 0o644)
 }
 
+// abandonSetup is the advice for the time without a cluster file, which nodectl plan cancel needs.
+const abandonSetup = "before its first step, cluster setup needs no cancellation: " +
+	"each operator stops their command, and may give it again with other arguments"
+
 // explainInterruption replaces the error that follows from a signal or from --timeout.
 func explainInterruption(ctx context.Context, p *operator.Plan, err error) error {
 	if ctx.Err() == nil || errors.Is(err, operator.ErrPlanDiffers) || errors.Is(err, operator.ErrPlanCancelled) {
@@ -131,5 +136,8 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 		why = "timed out"
 	}
 	hint := fmt.Sprintf("give the same command again to resume, or end the plan: nodectl plan cancel %.16s", p.ID)
+	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit {
+		hint = "give the same command again to resume; " + abandonSetup
+	}
 	return cli.Hint(hint, fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
 }

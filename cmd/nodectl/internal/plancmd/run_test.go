@@ -21,6 +21,10 @@ func TestAnInterruptionSaysHowToResume(t *testing.T) {
 	if err := explainInterruption(ctx, p, operator.ErrPlanDiffers); err != operator.ErrPlanDiffers {
 		t.Errorf("the interruption hides a difference: %v", err)
 	}
+	p.Done, p.Steps[0].Kind = 0, "init"
+	if hint := operator.Hint(explainInterruption(ctx, p, ctx.Err())); !strings.Contains(hint, "needs no cancellation") {
+		t.Errorf("before the first step of a set-up: %s", hint)
+	}
 }
 
 func TestTheReviewHasTheRisksOfStepsThatAreReportedDone(t *testing.T) {

@@ -3,6 +3,7 @@ package proctest
 import (
 	"bytes"
 	"context"
+	"crypto/ed25519"
 	"crypto/x509"
 	"encoding/hex"
 	"encoding/json"
@@ -19,19 +20,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
+// AwaitDestroyed waits until at least this many acknowledged versions are destroyed, and returns all that are.
+func (l *Ledger) AwaitDestroyed(p *Cluster, least int) (gone []*ackedKey) {
+	l.t.Helper()
+	p.Eventually("enough versions are destroyed", func(context.Context) error {
+		versions := l.versions(p.Client())
+		remains := func(k *ackedKey) bool { return versions[k.ref].State != api.VersionDestroyed }
+		if gone = slices.DeleteFunc(slices.Clone(l.acked), remains); len(gone) < least {
+			return fmt.Errorf("%d of %d", len(gone), least)
+		}
+		return nil
+	})
+	return gone
+}
+
 // NoneComesBack asks every node to use each destroyed version, which must fail. There must be at least this many.
 func (l *Ledger) NoneComesBack(p *Cluster, least int) {
 	l.t.Helper()
-	versions := l.versions(p.Client())
-	var gone []*ackedKey
-	for _, k := range l.acked {
-		if versions[k.ref].State == api.VersionDestroyed {
-			gone = append(gone, k)
-		}
-	}
-	if len(gone) < least {
-		l.t.Errorf("%d versions are destroyed", len(gone))
-	}
+	gone := l.AwaitDestroyed(p, least)
 	var nodes sync.WaitGroup
 	for _, n := range p.Nodes {
 		c := p.Client(n)
@@ -251,7 +257,8 @@ func (l *Ledger) Compare(keys map[string]api.KeyVersion) {
 		}
 		if !acked[ref] { // made although its client got an error, or made by a rival: it must be whole
 			k := &ackedKey{ref: ref, name: name, public: v.Public}
-			if _, err := x509.ParsePKIXPublicKey(v.Public); err == nil && bytes.Contains(v.Public, []byte{0x2b, 0x65, 0x70}) {
+			public, _ := x509.ParsePKIXPublicKey(v.Public) // an AES key has none
+			if _, ok := public.(ed25519.PublicKey); ok {
 				k.typ = "ed25519"
 			}
 			l.acked = append(l.acked, k)

@@ -7,17 +7,15 @@ import (
 	"sync"
 	"syscall"
 	"testing"
-
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 )
 
 // FreeAddress finds a port that is still free when a node comes back to it. So the port is
-// below those that the system gives to outgoing connections, and in a range that no other test
+// above those that Linux gives to outgoing connections, and in a range that no other test
 // program uses: each program listens on the first port of its ranges.
 func FreeAddress(t testing.TB) string {
 	ports.Lock()
 	defer ports.Unlock()
-	for tries := 0; tries < (demo.LastPort-demo.FirstPort)/portRange; {
+	for tries := 0; tries < (lastPort-firstPort)/portRange; {
 		if ports.next%portRange != 0 {
 			address := fmt.Sprintf("127.0.0.1:%d", ports.next)
 			ports.next++
@@ -27,7 +25,7 @@ func FreeAddress(t testing.TB) string {
 			continue
 		}
 		tries++
-		ports.next = demo.FirstPort + rand.IntN((demo.LastPort-demo.FirstPort)/portRange)*portRange
+		ports.next = firstPort + rand.IntN((lastPort-firstPort)/portRange)*portRange
 		if listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", ports.next)); err == nil {
 			ports.held = append(ports.held, listener)
 			ports.next++
@@ -36,6 +34,9 @@ func FreeAddress(t testing.TB) string {
 	t.Fatal("no free port")
 	return ""
 }
+
+// Tests have other ports than nodectl dev, which takes any free one, also in a range that a test has reserved.
+const firstPort, lastPort = 61000, 65500
 
 // portRange is how many ports a test program reserves at a time.
 const portRange = 50

@@ -20,10 +20,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-const help = `Replaces a member in one plan, which each approver reviews once. The new machine joins,
-its device is filled, the shares are replaced, the old member is removed, and a backup
-is written. First run nodectl node setup --cluster FILE on the new machine, and give
---with the code that it prints. After an interruption, give the same command again.
+const help = `Replaces a member in one plan, which each approver reviews once. The old member is
+removed, the new machine joins, its device is filled, the shares are replaced, and a
+backup is written. A member that still answers stays until the shares are replaced.
+NODE is its whole name or ID.
+
+First run nodectl node setup --cluster FILE on the new machine, and give --with the code
+that it prints. After an interruption, give the same command again.
 
 --stolen removes the member at once, before any approval, and the plan also replaces
 the DKEK. It needs no new machine. If the DKEK has an escrow, name the people for the
@@ -33,7 +36,7 @@ with the keys that the thief still has. It rotates none of them.
 --stolen --retire is a second plan, for when no backup from before the theft is needed
 any more. It erases the shares of the former DKEK.
 
-See docs/repair-node.md and docs/stolen.md.`
+See docs/repair/repair-node.md and docs/repair/stolen.md.`
 
 type options struct {
 	operator.Replacement
@@ -138,7 +141,7 @@ func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result)
 		return err
 	} else if !o.Stolen {
 		for _, d := range st.DKEK.FormerDevices {
-			if d.Name == o.Node && d.Open > 0 {
+			if (d.Name == o.Node || d.Node == o.Node) && d.Open > 0 {
 				r.Next = describe.FormerDevices(ctx, s.Client, api.Endpoint{ID: d.Node, Name: d.Name})
 			}
 		}
@@ -154,7 +157,7 @@ func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result)
 	if r.ExposedVersions = st.Keys.Older; r.Exposed != nil {
 		r.Next = append(r.Next, "rotate these keys, and delete their old versions; nodectl key list --older lists all")
 	}
-	r.Next = append(r.Next, "read what the node did (nodectl audit), and replace its other secrets (docs/stolen.md)")
+	r.Next = append(r.Next, "read what the node did (nodectl audit), and replace its other secrets (docs/repair/stolen.md)")
 	if now := st.DKEK.Rekey; now != nil && now.Step == api.RekeyRetire {
 		r.Next = append(r.Next, "when all escrow files are checked, and no older backup is needed any more: "+
 			"nodectl node replace "+o.Node+" --stolen --retire")

@@ -150,7 +150,7 @@ func Check(ctx context.Context, a *cli.App, source string) (health api.Health, e
 func withMismatchHint(err error) error {
 	var said *api.Error
 	if errors.As(err, &said) && said.Code == api.CodeWrongState {
-		return cli.Hint("find the right copy, or make one now, while the node runs: docs/repair-seal.md",
+		return cli.Hint("find the right copy, or make one now, while the node runs: docs/repair/repair-start.md#restore-the-seal-secret",
 			errors.New("this is another seal secret than the node's"))
 	}
 	return err

@@ -26,11 +26,16 @@ const (
 // ServeHTTP answers until ctx ends, and returns nil when the requests under way are answered or their
 // [Grace] is over. It sets the server's limits, log, base context and ConnState.
 func ServeHTTP(ctx context.Context, server *http.Server, listener net.Listener, log *slog.Logger) error {
+	return ServeLimited(ctx, server, listener, maxConnections, log)
+}
+
+// ServeLimited is [ServeHTTP] with a lower limit of TCP connections.
+func ServeLimited(ctx context.Context, server *http.Server, listener net.Listener, limit int, log *slog.Logger) error {
 	requests, cancel := Grace(ctx)
 	defer cancel()
 	open := &connections{quiet: map[net.Conn]*list.Element{}}
 	if listener.Addr().Network() == "tcp" { // others than the owner can connect, and must not use up the descriptors
-		open.limit = affordable()
+		open.limit = min(limit, affordable())
 	}
 	server.ReadHeaderTimeout, server.ReadTimeout, server.IdleTimeout, server.MaxHeaderBytes = headerTime, readTime, idleTime, maxHeader
 	server.ErrorLog = slog.NewLogLogger(log.Handler(), slog.LevelWarn)

@@ -41,7 +41,7 @@ func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 	for _, required := range []bool{true, false} {
 		for _, url := range c.SinkURLs(required) {
 			if sinks, err = auditsink.Add(sinks, url, required, c.Name); err != nil {
-				return nil, cli.Hint("see docs/audit.md; a comma in a URL is written as %2C", cli.Usage("%s: %v", sinkSetting(required), err))
+				return nil, cli.Hint("see docs/tasks/audit.md; a comma in a URL is written as %2C", cli.Usage("%s: %v", sinkSetting(required), err))
 			}
 			if path, isFile := strings.CutPrefix(sinks[len(sinks)-1].Name, "file:"); isFile && c.isNodesOwn(path) {
 				return nil, cli.Hint("name a file elsewhere, such as /var/log/keycustodian/audit.jsonl",

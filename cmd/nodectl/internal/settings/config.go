@@ -50,7 +50,11 @@ type Config struct {
 	LogLevel   string
 	LogFormat  string
 
+	HealthListen  string
+	TransitListen string
+
 	AuditRequired, AuditBestEffort string // see SinkURLs
+	JWKSHosts, JWKSCA              string
 	AuditKeep                      string
 }
 
@@ -74,7 +78,8 @@ func (c *Config) Settings() []Setting {
 		{"api-listen", "", "`ADDRESS` of a separate listener for the API; else the API is at listen", &c.APIListen},
 		{"device", "", "device `URI`; else soft: in the data folder, under the seal secret of the node", &c.Device},
 		{"scratch", "",
-			"device `URI` of a token that is erased for every proof of shares; needed where device is hardware, see docs/drills.md", &c.Scratch},
+			"device `URI` of a token that is erased for every proof of shares; needed where device is hardware, " +
+				"see docs/tasks/backups.md#run-a-drill", &c.Scratch},
 		{"drill-every", "",
 			"`DURATION` after the last successful drill at which this node opens the next one, for operators to approve; else it opens none", &c.DrillEvery},
 		{"seal-source", "prompt",
@@ -82,11 +87,18 @@ func (c *Config) Settings() []Setting {
 		{"socket", "", "`PATH` of the unix socket; else socket in the data folder", &c.Socket},
 		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed", &c.APICert},
 		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey},
+		{"transit-listen", "", "`ADDRESS` at which the node serves Vault's Transit API to clients with a token; " +
+			"needs api-cert, see docs/integration/transit.md", &c.TransitListen},
+		{"jwks-hosts", "", "`HOSTS` from which the node may fetch the keys of JWT issuers, " +
+			"HOST or HOST:PORT with commas between them; else none", &c.JWKSHosts},
+		{"jwks-ca", "", "PEM `FILE` of the authorities that certify jwks-hosts; else those of the system", &c.JWKSCA},
+		{"health-listen", "", "`ADDRESS` for liveness and readiness probes in plain HTTP, " +
+			"which answers even while the node is sealed", &c.HealthListen},
 		{"backup-dir", "", "`FOLDER` into which the node writes backups of the cluster, best on another disk; else it writes none", &c.Backups.Dir},
 		{"backup-every", "", "`DURATION` between two backups; else 1d", &c.Backups.Every},
 		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; else 30", &c.Backups.Keep},
 		{auditRequired, "", "`URLS` of audit sinks, with commas between them, without whose record no use of a key and no change succeeds: " +
-			"file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/audit.md", &c.AuditRequired},
+			"file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/tasks/audit.md", &c.AuditRequired},
 		{auditBestEffort, "", "`URLS` of audit sinks for which nothing waits", &c.AuditBestEffort},
 		{"audit-keep", "", "`DURATION` for which records of changes stay in the data folder, 1d at least; else for ever", &c.AuditKeep},
 		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile},
@@ -235,7 +247,7 @@ func (s Setting) text(field *yaml.Node) (string, error) {
 	if field.Decode(&value) == nil {
 		return value, nil
 	}
-	if s.Name != "peers" && s.Name != auditRequired && s.Name != auditBestEffort {
+	if s.Name != "peers" && s.Name != "jwks-hosts" && s.Name != auditRequired && s.Name != auditBestEffort {
 		return "", fmt.Errorf("line %d: %s takes one value, and no list", field.Line, s.Name)
 	}
 	var list []string
@@ -285,7 +297,10 @@ func (c *Config) validate() error {
 	if _, err := secret.ParseSource(c.SealSource, "seal-source"); err != nil {
 		return &cli.UsageError{Cause: err}
 	}
-	for _, l := range []struct{ name, address string }{{"listen", c.Listen}, {"api-listen", c.APIListen}, {"advertise", c.Advertise}} {
+	for _, l := range []struct{ name, address string }{
+		{"listen", c.Listen}, {"api-listen", c.APIListen}, {"advertise", c.Advertise},
+		{"transit-listen", c.TransitListen}, {"health-listen", c.HealthListen},
+	} {
 		if l.address == "" && l.name != "listen" {
 			continue
 		}
@@ -314,6 +329,17 @@ func (c *Config) validate() error {
 	}
 	if (c.APICert == "") != (c.APICertKey == "") {
 		return cli.Usage("api-cert and api-cert-key go together")
+	}
+	if c.TransitListen != "" && (samePort(c.Listen, c.TransitListen) || samePort(c.APIListen, c.TransitListen)) {
+		return cli.Usage("transit-listen %q needs a port of its own", c.TransitListen)
+	}
+	for _, other := range []string{c.Listen, c.APIListen, c.TransitListen} {
+		if samePort(other, c.HealthListen) {
+			return cli.Usage("health-listen %q needs a port of its own", c.HealthListen)
+		}
+	}
+	if c.TransitListen != "" && c.APICert == "" {
+		return cli.Usage("transit-listen needs api-cert and api-cert-key: its clients check an ordinary certificate")
 	}
 	if _, _, err := c.Backups.Parse(); err != nil {
 		return err
@@ -346,11 +372,16 @@ func samePort(a, b string) bool {
 }
 
 // PeerList returns the addresses in Peers.
-func (c *Config) PeerList() []string {
-	if c.Peers == "" {
+func (c *Config) PeerList() []string { return addressList(c.Peers) }
+
+// JWKSHostList returns the hosts in JWKSHosts.
+func (c *Config) JWKSHostList() []string { return addressList(c.JWKSHosts) }
+
+func addressList(text string) []string {
+	if text == "" {
 		return nil
 	}
-	addresses := strings.Split(c.Peers, ",")
+	addresses := strings.Split(text, ",")
 	for i := range addresses {
 		addresses[i] = strings.TrimSpace(addresses[i])
 	}

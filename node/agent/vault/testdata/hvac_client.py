@@ -1,10 +1,11 @@
-# What hvac's users do, against an agent at VAULT_ADDR. It prints nothing and ends with 0.
+# What hvac's users do, against an agent or a node at VAULT_ADDR. It prints nothing and ends with 0.
 import base64
 import os
 
 import hvac
 
-client = hvac.Client(url=os.environ["VAULT_ADDR"], token=os.environ["VAULT_TOKEN"])
+server = {"url": os.environ["VAULT_ADDR"], "verify": os.environ.get("VAULT_CACERT", True)}
+client = hvac.Client(token=os.environ["VAULT_TOKEN"], **server)
 assert client.is_authenticated()
 assert not client.sys.is_sealed()
 transit = client.secrets.transit
@@ -51,7 +52,7 @@ try:
 except hvac.exceptions.InvalidRequest as error:
     assert "encryption key not found" in str(error), error
 try:
-    hvac.Client(url=os.environ["VAULT_ADDR"], token="another").secrets.transit.list_keys(mount_point="db")
+    hvac.Client(token="another", **server).secrets.transit.list_keys(mount_point="db")
     raise AssertionError("another token is let in")
 except hvac.exceptions.Forbidden as error:
     assert "permission denied" in str(error), error

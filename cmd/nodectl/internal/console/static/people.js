@@ -18,8 +18,15 @@ const limitOf = (l) =>
 
 const by = (words, who) => who && h("p", { class: "quiet" }, words, h("bdi", {}, who));
 
+const authOf = (c) => [
+  h("p", {}, c.auth ?? "key", c.ended && [" ", badge("bad", "ended")]),
+  (c.binding ?? []).map(([label, value]) => by(`${label} `, value)),
+  (c.ends_at || c.auth) && h("p", {}, c.ends_at ? `until ${when(c.ends_at)}` : "no end"),
+];
+
 const clientRow = (c) => [
-  c.fingerprint, [h("p", {}, nameOf(c)), fingerprintOf(c)], c.role, [keysOf(c), h("p", { class: "quiet" }, c.verbs?.join(", "))],
+  c.fingerprint, [h("p", {}, nameOf(c)), fingerprintOf(c)], c.role, authOf(c),
+  [keysOf(c), h("p", { class: "quiet" }, c.verbs?.join(", "))],
   (c.limits ?? []).map(limitOf), [h("p", {}, when(c.added_at)), by("by ", c.added_by), by("rights from ", c.granted_by)],
 ];
 
@@ -32,10 +39,12 @@ export const lookAtClients = watch({
   look: () => ask("clients"),
   draw(clients) {
     const text = $("#client-filter").elements.text.value.trim().toLowerCase();
-    const found = clients.filter((c) => [c.name, c.fingerprint, c.role, c.added_by, c.granted_by, c.prefixes].flat().join(" ").includes(text));
+    const words = (c) => [c.name, c.fingerprint, c.role, c.auth, c.binding, c.added_by, c.granted_by, c.prefixes];
+    const found = clients.filter((c) => words(c).flat(2).join(" ").toLowerCase().includes(text));
     show($("#clients-found"), found.length > clientsShown && `the first ${clientsShown} of `, count(found.length, "client"));
     show($("#client-list"), found.length
-      ? table("Clients", ["Name", "Role", "May use", "Limits", "Added"], found.slice(0, clientsShown).map(clientRow))
+      ? table("Clients", ["Name", "Role", "Credential", "May use", "Limits", "Added"],
+        found.slice(0, clientsShown).map(clientRow))
       : h("p", { class: "empty" }, "No client was found."));
   },
   fail: (error) => show($("#client-list"), problem(error)),

@@ -1,0 +1,161 @@
+package e2e
+
+import (
+	"context"
+	"crypto"
+	"crypto/rand"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// Every cluster of the benchmarks has these keys. At OpenBao they are in the mount transit.
+const signingKey, encryptionKey = "transit/signs", "transit/encrypts"
+
+var benchDigest = sha256.Sum256([]byte("bench"))
+
+// keyNames gives each new key of a cluster its name.
+type keyNames struct{ used atomic.Int64 }
+
+func (n *keyNames) next() string { return keyName(int(n.used.Add(1)) - 1) }
+
+func keyName(i int) string { return fmt.Sprintf("tenant-%07d", i) }
+
+// benchCluster is three nodes that run a given build.
+type benchCluster struct {
+	*proctest.Cluster
+	names keyNames
+}
+
+func startBenchCluster(b *testing.B, program string) *benchCluster {
+	p := &benchCluster{Cluster: proctest.StartCluster(b, 3, func(p *proctest.Cluster) { p.Program = program })}
+	p.Nodectl(nil, "key", "create", signingKey, "--type", "ecdsa-p256")
+	p.Nodectl(nil, "key", "create", encryptionKey, "--type", "aes-256")
+	return p
+}
+
+// creates returns a caller that makes keys with the Go client. It repeats a request as a program would, so that one
+// pause of the machine does not end a long run.
+func (p *benchCluster) creates(c *client.Client) caller {
+	return func(ctx context.Context) (err error) {
+		var id [16]byte
+		rand.Read(id[:])
+		request := api.KeyCreateRequest{Name: p.names.next(), Type: "ecdsa-p256"}
+		for range 5 {
+			if _, err = c.CreateKey(client.WithRequestID(ctx, id), request); err == nil {
+				break
+			}
+		}
+		return err
+	}
+}
+
+// signs returns a caller that signs with the Go client's crypto.Signer.
+func signs(b *testing.B, c *client.Client) caller {
+	key, err := c.Key(b.Context(), signingKey)
+	must(b, err)
+	return func(context.Context) error {
+		_, err := key.Sign(nil, benchDigest[:], crypto.SHA256)
+		return err
+	}
+}
+
+func signRequest(key string, digests int) api.SignRequest {
+	return api.SignRequest{Key: key, Inputs: slices.Repeat([][]byte{benchDigest[:]}, digests), Hash: api.SHA256}
+}
+
+func (p *benchCluster) writers(b *testing.B) []caller {
+	leader := p.Leader()
+	return newCallers(b, 32, func() caller { return p.creates(p.NewClient(leader)) })
+}
+
+// fill makes keys until there are count, and waits until every device has proven them.
+func (p *benchCluster) fill(b *testing.B, count int) {
+	writers := p.writers(b)
+	rate(b, writers, count-p.keys(b))
+	p.awaitProven(b)
+}
+
+func (p *benchCluster) keys(b *testing.B) (count int) {
+	proctest.Eventually(b, "the cluster has a status", func(ctx context.Context) error {
+		status, _, err := p.Client(p.Leader()).Status(ctx)
+		count = status.Keys.Keys
+		return err
+	})
+	return count
+}
+
+// awaitNode is proctest.Eventually for the steps that take longer with a million keys.
+func awaitNode(b *testing.B, n *proctest.Node, pause time.Duration, done func() bool) {
+	for began := time.Now(); !done(); time.Sleep(pause) {
+		if !proctest.IsOpen(n.Exited) || time.Since(began) > 4*proctest.SettleTime {
+			b.Fatalf("%s has ended or hangs:\n%s", n.Name, n.LogTail())
+		}
+	}
+}
+
+func (p *benchCluster) awaitDevices(b *testing.B, wanted func(api.DeviceDetails) bool, nodes ...*proctest.Node) {
+	for _, n := range nodes {
+		awaitNode(b, n, 100*time.Millisecond, func() bool {
+			d, err := p.Client(n).DeviceInfo(b.Context(), api.DeviceQuery{})
+			return err == nil && wanted(d)
+		})
+	}
+}
+
+// awaitLoaded waits until every device holds every key.
+func (p *benchCluster) awaitLoaded(b *testing.B) {
+	keys := p.keys(b)
+	p.awaitDevices(b, func(d api.DeviceDetails) bool { return d.Keys >= keys }, p.Nodes...)
+}
+
+// awaitProven waits until every device has proven every key, and the cluster knows that.
+func (p *benchCluster) awaitProven(b *testing.B) {
+	keys := p.keys(b)
+	p.awaitDevices(b, func(d api.DeviceDetails) bool {
+		return d.Keys >= keys && d.Restored != nil && d.Restored.Done >= keys
+	}, p.Nodes...)
+}
+
+// awaitSignature waits until a node signs in its own device, with the newest key.
+func (p *benchCluster) awaitSignature(b *testing.B, n *proctest.Node) {
+	c, request := p.NewClient(n), signRequest(keyName(int(p.names.used.Load())-1), 1)
+	request.Here = true
+	awaitNode(b, n, 20*time.Millisecond, func() bool {
+		_, err := c.KeySign(b.Context(), request)
+		return err == nil
+	})
+}
+
+// command returns a command of the cluster's build, as alice. It ends with the benchmark at the latest.
+func (p *benchCluster) command(b *testing.B, args ...string) *exec.Cmd {
+	c := exec.CommandContext(b.Context(), p.Program, args...)
+	c.Env = append(os.Environ(), "NODECTL_CLUSTER="+p.Path("cluster.json"), "NODECTL_KEY="+p.Path("alice.pem"))
+	return c
+}
+
+// startAgent runs nodectl agent until the benchmark ends, and returns its folder. It asks the leader first.
+func (p *benchCluster) startAgent(b *testing.B) string {
+	dir, err := os.MkdirTemp("", "a") // the path of a socket must be short
+	must(b, err)
+	c := p.command(b, "--addr", p.Leader().Addr, "agent", "--dir", dir)
+	must(b, c.Start())
+	b.Cleanup(func() { c.Wait(); os.RemoveAll(dir) })
+	proctest.Eventually(b, "the agent listens", func(context.Context) error {
+		_, pkcs11 := os.Stat(filepath.Join(dir, "pkcs11"))
+		_, vault := os.Stat(filepath.Join(dir, "vault"))
+		return errors.Join(pkcs11, vault)
+	})
+	return dir
+}

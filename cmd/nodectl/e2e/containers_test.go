@@ -1,0 +1,144 @@
+package e2e
+
+import (
+	"crypto/ecdsa"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/pem"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"runtime"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// docs/getting-started/containers.md runs as printed, with free ports and a project name of its own.
+func TestContainers(t *testing.T) {
+	testtier.Programs(t, "gcc", "curl", "openssl")
+	testtier.Root(t)
+	if out, err := exec.Command("docker", "info").CombinedOutput(); err != nil {
+		if os.Getenv("CI") == "true" {
+			t.Fatalf("CI needs a running Docker engine: %v\n%s", err, out)
+		}
+		testtier.Release(t) // make deps installs no Docker
+	}
+	t.Parallel()
+	h, page := newDockerHost(t), readPage(t, "getting-started/containers.md")
+	load := page.next("docker load")
+	h.paste(load)
+	nodectl := load[strings.Index(load, "nodectl()"):] // a function does not outlast its block
+	h.paste(nodectl + strings.Replace(page.next("person new"), "new alice", "new alice --no-passphrase", 1))
+	h.poll("docker compose logs | grep -c msg=running", `(?m)^3$`)
+	h.awaitProbes("unready\n503")
+	h.paste(nodectl + page.next("cluster setup"))
+
+	create, sign := page.next("keys/first"), page.next("sign/first")
+	public := transitPublicKey(t, h.paste(create))
+	signs := func() {
+		t.Helper()
+		h.awaitProbes("ready\n200")
+		_, text, _ := strings.Cut(h.paste(sign), "vault:v1:")
+		text, _, _ = strings.Cut(text, `"`)
+		signature, err := base64.StdEncoding.DecodeString(text)
+		if digest := sha256.Sum256([]byte("hello")); err != nil || !ecdsa.VerifyASN1(public, digest[:], signature) {
+			t.Fatalf("the signature %q is wrong: %v", text, err)
+		}
+	}
+	signs()
+
+	h.paste("export B=$(docker compose ps -q b)")
+	h.poll(`docker inspect -f '{{.State.Health.Status}} {{.HostConfig.ReadonlyRootfs}}' $B`, `^healthy true`)
+	h.poll(`cat /proc/$(docker inspect -f '{{.State.Pid}}' $B)/status`,
+		`(?s)Uid:\s+7400\s.*VmLck:\s+[1-9].*CapBnd:\s+0+\n.*NoNewPrivs:\s+1`)
+	h.paste(page.next("--force-recreate") + "test -z $(docker ps -aq --filter id=$B)")
+	signs()
+
+	h.paste("chown 0 b.seal; docker compose restart; export B=$(docker compose ps -q b)")
+	h.awaitProbes("sealed\n503")
+	const healthcheck = `docker exec $B $(docker inspect -f '{{join (slice .Config.Healthcheck.Test 1) " "}}' `
+	h.paste(". ./.env; " + healthcheck + "$IMAGE)")
+	h.poll(healthcheck+"$B) || echo exit $?", "exit 3")
+	h.paste(page.next("enter seal"))
+	signs()
+	page.end()
+
+	const unlocked = "cannot be locked"
+	if log := h.paste("docker logs $B"); strings.Contains(log, unlocked) {
+		t.Error("the memlock limit of the compose file is too low")
+	}
+	h.paste("sed -i 's/memlock: [0-9]*/memlock: 1/' compose.yaml; docker compose up -d c")
+	h.poll("docker compose logs c", unlocked)
+}
+
+// dockerHost is a place with this build's image archive and the compose file.
+type dockerHost struct {
+	*place
+	local *strings.Replacer // what differs from the page and the compose file
+}
+
+func newDockerHost(t *testing.T) dockerHost {
+	t.Helper()
+	differences := []string{
+		"amd64", runtime.GOARCH, "sudo ", "",
+		"nodectl node setup", "nodectl  node setup", // so that substitutions adds no flags
+		"  read_only:", "  dns: [127.0.0.1]\n  read_only:", // Docker would forward the name of a stopped node
+	}
+	for _, port := range []string{"8201", "8202", "8203", "7411", "7412", "7413"} {
+		differences = append(differences, "127.0.0.1:"+port, proctest.FreeAddress(t))
+	}
+	if exec.Command("docker", "compose", "version").Run() != nil {
+		differences = append(differences, "docker compose", "docker-compose")
+	}
+	h := dockerHost{newSite(t).at("host"), strings.NewReplacer(differences...)}
+	project := "test" + strings.ToLower(rand.Text()[:8])
+	// The C library is linked in, since a build without cgo would compile most packages again.
+	mustRun(t, `go build -buildvcs=false "$1" -ldflags='-s -w -linkmode=external -extldflags=-static' -o "$2/static" ..
+cd ../../../packaging
+go run "$1" . -image -out "$2/bin/packages" -program "$2/static" -version "$3"`, proctest.Trimpath(), h.home, project)
+	compose, err := os.ReadFile(filepath.Join(docs, "examples/compose.yaml"))
+	h.site.must(err)
+	h.run("mkdir -p docs/examples; export COMPOSE_PROJECT_NAME=" + project)
+	h.site.must(os.WriteFile(h.path("docs/examples/compose.yaml"), []byte(h.local.Replace(string(compose))), 0o644))
+	t.Cleanup(func() {
+		mustRun(t, h.local.Replace(`cd "$1"; docker compose -p "$2" down -v --rmi all`), h.path("cluster"), project)
+	})
+	return h
+}
+
+func (h dockerHost) paste(commands string) string {
+	h.site.t.Helper()
+	return h.run(h.local.Replace(commands))
+}
+
+func (h dockerHost) poll(commands, pattern string) {
+	h.site.t.Helper()
+	h.repeat(h.local.Replace(commands), pattern)
+}
+
+// awaitProbes waits until b is alive, and gives this body and status for its readiness.
+func (h dockerHost) awaitProbes(ready string) {
+	h.site.t.Helper()
+	h.poll(`curl -sw '%{http_code} ' http://127.0.0.1:7412/health/alive http://127.0.0.1:7412/health/ready`,
+		"^alive\n200 "+ready)
+}
+
+func transitPublicKey(t *testing.T, answer string) *ecdsa.PublicKey {
+	t.Helper()
+	text := regexp.MustCompile(`-----BEGIN[^"]+`).FindString(answer)
+	block, _ := pem.Decode([]byte(strings.ReplaceAll(text, `\n`, "\n")))
+	if block == nil {
+		t.Fatalf("no public key in %s", answer)
+	}
+	public, err := x509.ParsePKIXPublicKey(block.Bytes)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return public.(*ecdsa.PublicKey)
+}

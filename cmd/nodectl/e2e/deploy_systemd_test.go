@@ -1,0 +1,81 @@
+package e2e
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// docs/getting-started/deploy.md runs as printed on Debian machines with this version's package, systemd and no TPM. Then d replaces
+// the dead b by docs/repair/repair-node.md, and e replaces the stolen c by docs/repair/stolen.md.
+func TestDeployUnderSystemd(t *testing.T) {
+	testtier.Programs(t, "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "openssl")
+	testtier.Root(t)
+	t.Parallel()
+	image, packages := guestImage(t), presentPackages(t)
+	if !inOwnNetwork(t) {
+		return
+	}
+	s, install := newSite(t), readPage(t, "getting-started/install.md")
+	for i, name := range []string{"a", "b", "c", "d", "e"} {
+		m := machine{s.at(name), install}
+		m.boot(image, fmt.Sprintf("10.0.0.%d", i+1))
+		m.download(packages)
+		m.apt("keycustodian_")
+	}
+	r := &repair{deployment: s.deploy()}
+	for _, follow := range []func(){r.deadMachine, r.stolenMachine} {
+		follow()
+		r.page.end()
+		r.allRetired()
+		r.appSigns()
+	}
+
+	for name, page := range map[string]string{"a": "getting-started/deploy.md", "d": "repair/repair-node.md"} {
+		m := machine{s.at(name), install}
+		m.run("systemctl is-enabled keycustodian; systemctl stop keycustodian; rm -f " + backupFiles)
+		m.run("echo 'backup-every: 1s' >> /etc/keycustodian/config.yaml; systemctl start keycustodian")
+		setUp, _, _ := strings.Cut(readPage(t, page).find("node setup"), "# on d")
+		m.says(setUp, "is already a member", m.code) // it enters the seal secret
+		m.node.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
+		m.writesBackup()
+	}
+
+	s.at("a").destroy() // the last machine that the application was told of
+	r.appSigns()
+}
+
+func (r *repair) deadMachine() {
+	r.page = readPage(r.t, "repair/repair-node.md")
+	r.at("b").destroy()
+	r.diagnose()
+	r.at("alice").carry(r.at("d"), "cluster.json")
+	r.says(r.follow("node replace"), "which b had, still has the DKEK")
+	r.follow("device retire")
+}
+
+// stolenMachine calls the new machine e, since the page's d is a member by now.
+func (r *repair) stolenMachine() {
+	r.page = readPage(r.t, "repair/stolen.md")
+	r.page.blocks = slices.DeleteFunc(r.page.blocks, func(b *block) bool { return !isForStolenMachine(b) })
+	r.at("c").destroy()
+	r.at("alice").carry(r.at("e"), "cluster.json")
+	r.at("carol").run("mv carol.escrow former.escrow") // so that she gets the new one
+	said := r.paste(renamed(renamed(r.page.next("--stolen"), "d", "e"), "CODE-D", "CODE-E"))
+	r.says(said, "removed c", "the thief still has", "db/tables")
+	for _, name := range []string{"alice", "bob"} { // their former files are still there
+		if !regexp.MustCompile(name + `-\w+\.escrow: checked`).MatchString(said) {
+			r.t.Errorf("the new escrow file of %s was not checked:\n%s", name, said)
+		}
+	}
+	r.says(r.follow("dkek check"), r.dkek().KCV)
+	r.follow("--retire")
+	if now := r.dkek(); now.Rekey.FormerKCV != r.kcv || now.Rekey.Step != "done" || len(now.Holders) != 3 {
+		r.t.Errorf("the DKEK is %+v", now)
+	}
+}

@@ -1,0 +1,69 @@
+package e2e
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// docs/getting-started/use-a-key.md works as it is pasted. Then hvac runs the scenario that it runs at the agent, and logs in as the
+// clients of docs/integration/move-from-vault.md. No agent runs.
+func TestUseAKey(t *testing.T) {
+	testtier.Programs(t, "curl", "jq", "/usr/bin/python3")
+	testtier.Files(t, "/usr/lib/python3/dist-packages/hvac/__init__.py")
+	t.Parallel()
+	s, use, move := newSite(t), readPage(t, "getting-started/use-a-key.md"), readPage(t, "integration/move-from-vault.md")
+	first, second := s.at("first"), s.at("second")
+	save := func(name string, content []byte) { s.must(os.WriteFile(second.path(name), content, 0o600)) }
+	read := func(path string) []byte {
+		content, err := os.ReadFile(path)
+		s.must(err)
+		return content
+	}
+	s.must(os.Symlink("/usr/bin/python3", filepath.Join(s.dir, "python3"))) // hvac is a package of Debian's Python
+	goEnv, err := exec.Command("go", "env", "GOROOT", "GOCACHE").Output()   // so that go run compiles only the program
+	s.must(err)
+	goRoot, goCache, _ := strings.Cut(strings.TrimSpace(string(goEnv)), "\n")
+	second.run("export PATH='" + goRoot + "/bin':$PATH GOCACHE='" + goCache + "' GOFLAGS=" + proctest.Trimpath())
+	second.run("go telemetry off")
+	program := regexp.MustCompile("(?s)`([\\w.]+)`:\n\n```(?:python|go)\n(.*?)```")
+	for _, file := range program.FindAllSubmatch(read(filepath.Join(docs, use.name)), -1) {
+		save(string(file[1]), file[2])
+	}
+
+	first.start(use.next("nodectl dev")).await(regexp.MustCompile(`(?m)^ready$`))
+	for _, step := range []struct{ commands, prints string }{
+		{"transit.env", `^$`}, {"curl", `^orders\nvault:v1:\S+\nsecret\n$`},
+		{"python3", `^vault:v1:\S+\nTrue\n$`}, {"go run", `^vault:v1:\S+\nsecret\n$`},
+	} {
+		if said := second.run(use.next(step.commands)); !regexp.MustCompile(step.prints).MatchString(said) {
+			t.Errorf("%s prints %q, want %s", step.commands, said, step.prints)
+		}
+	}
+	use.end()
+
+	save("hvac_client.py", read("../../../node/agent/vault/testdata/hvac_client.py"))
+	second.run(`. /tmp/tutorial/env
+		nodectl client add --name db --token --valid-for 1d --out db.token --prefix db/ --verbs all
+		VAULT_TOKEN=$(cat db.token) python3 hvac_client.py`)
+
+	issuer := testissuer.New("RS256")
+	save("jwks.json", issuer.JWKS())
+	for _, account := range []string{"web", "other"} {
+		claims := testissuer.ClaimsOf("system:serviceaccount:shop:" + account)
+		claims["iss"], claims["aud"] = "https://kubernetes.default.svc.cluster.local", []string{"keycustodian"}
+		save(account+".jwt", []byte(issuer.Sign(claims)))
+	}
+	second.run(move.next("--token"))
+	second.run(move.next("--issuer"))
+	move.end()
+	save("hvac_logins.py", read("testdata/hvac_logins.py"))
+	second.run("python3 hvac_logins.py")
+}

@@ -1,0 +1,192 @@
+package applyfile
+
+import (
+	"cmp"
+	"maps"
+	"path"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// removedOf returns the clients that are pruned, or replaced by one with another key or role.
+func (f *File) removedOf(clients []api.Client, prune bool) []api.Client {
+	wanted := index(f.Clients, func(c Client) string { return c.Name })
+	return slices.DeleteFunc(slices.Clone(clients), func(c api.Client) bool {
+		want, listed := wanted[c.Name]
+		return !listed && !prune || want.Fingerprint == c.Fingerprint && want.Role == c.Role
+	})
+}
+
+func rightsOf(c api.Client) *operator.Rights {
+	r := &operator.Rights{Prefixes: c.Prefixes, Verbs: c.Verbs, EndsAt: c.EndsAt}
+	for _, l := range c.Limits {
+		l.Used = 0
+		r.Limits = append(r.Limits, l)
+	}
+	return r
+}
+
+func (d *diff) compareClients() error {
+	d.clients, d.roles = index(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
+	d.oldClients = index(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
+	maps.Copy(d.oldClients, d.clients)
+	for _, c := range d.file.removedOf(d.cluster.Clients, d.prune) {
+		delete(d.clients, c.Name)
+		d.changes = append(d.changes, &operator.ClientChange{
+			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Auth: c.Auth, Login: c.Login, Before: rightsOf(c),
+		})
+	}
+	for _, c := range d.clients {
+		d.roles[c.Fingerprint] = c.Role
+	}
+	for _, o := range d.cluster.Operators {
+		d.roles[o.Fingerprint] = api.Operator
+	}
+	for _, m := range d.status.Members {
+		d.roles[m.Fingerprint] = api.Operator
+	}
+	unlisted := maps.Clone(d.clients)
+	for _, want := range d.file.Clients {
+		delete(unlisted, want.Name)
+		if err := d.compareClient(want); err != nil {
+			return err
+		}
+	}
+	d.keyless = map[string]api.Client{}
+	for _, c := range d.clients {
+		if c.Auth != api.AuthKey {
+			d.keyless[c.Fingerprint] = c
+		}
+	}
+	d.unlistedClients = slices.Sorted(maps.Keys(unlisted))
+	return nil
+}
+
+func (d *diff) compareClient(want Client) error {
+	c := &operator.ClientChange{Name: want.Name, Fingerprint: want.Fingerprint, Role: want.Role}
+	c.Auth, c.Login = want.Auth, want.Login
+	c.After = &operator.Rights{Prefixes: want.Prefixes, Verbs: want.Verbs}
+	if old, stays := d.clients[want.Name]; stays {
+		c.Before, c.After.Limits = rightsOf(old), rightsOf(old).Limits
+	} else if err := d.checkNewClient(want); err != nil {
+		return err
+	} else {
+		c.Public, d.roles[c.Fingerprint] = want.Public, c.Role
+		d.clients[c.Name] = api.Client{
+			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public, Auth: c.Auth,
+		}
+	}
+	if err := d.compareAuth(want, c); err != nil {
+		return err
+	}
+	if old := d.clients[want.Name]; old.Ended && !reflect.DeepEqual(old.EndsAt, c.After.EndsAt) {
+		old.Ended = false // a new end is in the future
+		d.clients[want.Name] = old
+	}
+	for _, l := range want.Limits {
+		if err := setLimit(c.After, l); err != nil {
+			return err
+		}
+	}
+	if n := len(c.After.Limits); n > fsm.MaxUseLimits {
+		return want.Field("limits").Errorf("the client would have %d limits, and %d are possible", n, fsm.MaxUseLimits)
+	}
+	if !c.After.Equal(c.Before) {
+		d.changes = append(d.changes, c)
+	}
+	return nil
+}
+
+func (d *diff) checkNewClient(want Client) error {
+	at, sameKey := want.Field("public"), d.oldClients[want.Fingerprint]
+	if want.Auth != api.AuthKey {
+		at = want.Place
+	}
+	alone := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
+	switch role := d.roles[want.Fingerprint]; {
+	case role == api.Operator:
+		return at.Errorf("this is the key of an operator or a member")
+	case role != "":
+		return at.Errorf("client %s has this %s: to rename that client, give --prune",
+			sameKey.Name, cmp.Or(sameKey.Auth, "key"))
+	case want.Public == nil && want.Auth == api.AuthKey:
+		return at.Errorf("the client has to be added, and that needs its public key, or auth: token")
+	case want.Role == api.Approver && alone.Validate() != nil:
+		return at.Errorf("an approver cannot sign with this key: %w", alone.Validate())
+	case len(d.clients) >= fsm.MaxClients:
+		return want.Errorf("a cluster has at most %d clients", fsm.MaxClients)
+	}
+	for _, old := range slices.Concat(sameKey.Limits, d.oldClients[want.Name].Limits) {
+		repeated := slices.ContainsFunc(want.Limits, func(l Limit) bool { return l.Keys == old.Keys })
+		if want.Role == api.User && !repeated {
+			return want.Field("limits").Errorf("it replaces a client with a limit on %s: give that limit, or none",
+				old.Keys)
+		}
+	}
+	return nil
+}
+
+func setLimit(r *operator.Rights, l Limit) error {
+	var old api.Limit
+	if i := slices.IndexFunc(r.Limits, func(old api.Limit) bool { return old.Keys == l.Keys }); i >= 0 {
+		old = r.Limits[i]
+		r.Limits = slices.Delete(r.Limits, i, i+1)
+	}
+	switch {
+	case l.Count == 0 && l.Hours == nil:
+		return nil
+	case old.Keys == "" && !r.Reaches(l.Limit):
+		return l.Errorf("the client may use no such key, so the limit would restrict nothing")
+	case l.Hours != nil && !reflect.DeepEqual(old, l.Limit) && !isZone(l.Hours.Zone):
+		return l.Field("zone").Errorf("unknown time zone %.70q: want a name such as Europe/Berlin or UTC", l.Hours.Zone)
+	}
+	r.Limits = append(r.Limits, l.Limit)
+	return nil
+}
+
+// isZone reports whether a name is in the IANA database. The further names of some machines begin in lower case.
+func isZone(name string) bool {
+	_, err := time.LoadLocation(name)
+	return err == nil && name == path.Clean(name) && name != "Local" && name[0] < 'a'
+}
+
+// compareAuth checks a client's kind, and sets the end of its change.
+func (d *diff) compareAuth(want Client, c *operator.ClientChange) error {
+	at, same := want.Field("ends"), d.oldClients[want.Fingerprint]
+	former, isNew := cmp.Or(same.EndsAt, d.oldClients[want.Name].EndsAt), c.Before == nil
+	switch {
+	case same.Name != "" && same.Auth != want.Auth:
+		return want.Field("auth").Errorf("the fingerprint is that of a %s", cmp.Or(same.Auth, "key"))
+	case want.Ends == nil && isNew && want.Auth == api.AuthToken:
+		return at.Errorf("a new token needs its end: a day, a time or never")
+	case want.Ends == nil && isNew && former != nil:
+		return at.Errorf("it replaces a client that ends at %s: give an end, or never", describe.ClientEnd(former))
+	case want.Ends == nil, !isNew && former != nil && former.Equal(*want.Ends):
+		c.After.EndsAt = former
+	case want.Ends.After(time.Now()):
+		c.After.EndsAt = want.Ends
+	case !want.Ends.IsZero():
+		return at.Errorf("that time has passed: give a later one, or remove the client")
+	}
+	return nil
+}
+
+// namedTokens returns the names of the tokens that a key does not name yet, and refuses such logins.
+func (d *diff) namedTokens(want Key, before []string) (names []string, _ error) {
+	for _, f := range want.Clients {
+		switch c := d.keyless[f]; {
+		case slices.Contains(before, f):
+		case c.Auth == api.AuthLogin:
+			return nil, want.Field("clients").Errorf("client %s %s", c.Name, describe.NamedLogin)
+		case c.Auth == api.AuthToken:
+			names = append(names, c.Name)
+		}
+	}
+	return names, nil
+}

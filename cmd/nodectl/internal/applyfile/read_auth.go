@@ -1,0 +1,83 @@
+package applyfile
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/issuerkeys"
+	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func readAuth(v value) api.ClientAuth {
+	v.require(v.is("key") || v.is("token") || v.is("login"), "want key, token or login")
+	return api.ClientAuth(strings.TrimPrefix(v.text(), "key"))
+}
+
+// readEnd returns the zero time for never.
+func readEnd(v value) time.Time {
+	if v.is("never") {
+		return time.Time{}
+	}
+	at, err := time.Parse(time.RFC3339, v.text())
+	if err != nil {
+		at, err = time.Parse(time.DateOnly, v.text())
+	}
+	v.require(err == nil && at.UnixMilli() > 0 && at.UTC().Year() < 9999,
+		"want a day such as 2030-01-31, a time such as 2030-01-31T12:00:00Z, or never")
+	return at.UTC().Truncate(time.Millisecond)
+}
+
+// login reads a binding. fingerprint is the one that the file gives for the client, if any.
+func (r *reader) login(v value, fingerprint string) *api.LoginBinding {
+	l := &fsm.LoginBinding{Claims: map[string]string{}}
+	var keys []byte
+	v.object(readers{
+		"issuer":      func(v value) { l.Issuer = v.nonEmpty() },
+		"audience":    func(v value) { l.Audience = v.nonEmpty() },
+		"jwks-url":    func(v value) { l.JWKSURL = v.nonEmpty() },
+		"issuer-keys": func(v value) { keys = r.keyText(v) },
+		"claims": func(v value) {
+			for _, claim := range v.entries() {
+				l.Claims[claim.name] = claim.nonEmpty()
+			}
+		},
+	}, "issuer", "audience", "claims")
+	// An export has the keys as they are stored. A program may have added them in another order than Parse gives.
+	exported, _ := textfile.Blocks(bytes.Clone(keys)) // Parse reports the error
+	for _, block := range exported.Blocks {
+		l.Keys = append(l.Keys, block.Bytes)
+	}
+	if keys != nil && l.Fingerprint().String() != fingerprint {
+		var err error
+		l.Keys, err = issuerkeys.Parse(keys)
+		v.at("issuer-keys").check(err)
+	}
+	refusal, _ := errors.AsType[*fsm.Error](l.Validate())
+	v.checkState(refusal)
+	return (*api.LoginBinding)(l)
+}
+
+// identify checks that a client has one of a key, a token and a login, and sets its fingerprint.
+func (c *Client) identify(v value) {
+	if c.Login != nil && v.fields["auth"] == 0 {
+		c.Auth = api.AuthLogin
+	}
+	v.require((c.Auth == api.AuthLogin) == (c.Login != nil), "auth: login and the field login go together")
+	v.at("public").require(c.Public == nil || c.Auth == api.AuthKey, "a %s has no public key", c.Auth)
+	actual, what := c.Fingerprint, "public key"
+	if c.Public != nil {
+		actual = fsm.FingerprintOf(c.Public).String()
+	} else if c.Login != nil {
+		actual, what = (*fsm.LoginBinding)(c.Login).Fingerprint().String(), "login"
+	}
+	c.Fingerprint = cmp.Or(c.Fingerprint, actual)
+	v.at("fingerprint").require(c.Fingerprint == actual,
+		"the %s has another fingerprint, %s: if you have changed the %s, delete this line", what, actual, what)
+	v.require(actual != "" || c.Auth != api.AuthToken, "a token needs the fingerprint from nodectl client new --token")
+	v.require(actual != "", "the field public or fingerprint is missing")
+}

@@ -1,0 +1,58 @@
+package applyfile
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// restricted returns the keys and patterns on which the file sets a rule or limit, each with one of its places.
+func (f *File) restricted() map[string]Place {
+	places := map[string]Place{}
+	for _, c := range f.Clients {
+		for _, l := range c.Limits {
+			if l.Count != 0 || l.Hours != nil {
+				places[l.Keys] = l.Place
+			}
+		}
+	}
+	for _, r := range f.Rules {
+		if r.Approvals > 0 {
+			places[r.Key] = r.Place
+		}
+	}
+	return places
+}
+
+// unmatched returns those of restricted that match no key of the file or the cluster.
+func (f *File) unmatched(cluster *Cluster) map[string]Place {
+	var names []string
+	for _, key := range f.Keys {
+		names = append(names, key.Name)
+	}
+	for _, key := range cluster.Keys {
+		names = append(names, key.Name)
+	}
+	slices.Sort(names)
+	places := f.restricted()
+	maps.DeleteFunc(places, func(keys string, _ Place) bool {
+		i, _ := slices.BinarySearch(names, strings.TrimSuffix(keys, "*"))
+		return i < len(names) && (&fsm.UseLimit{Keys: keys}).Covers(names[i])
+	})
+	return places
+}
+
+// warnings names the rules and limits that match no key. They are no errors, since the key may be created later.
+func (f *File) warnings(cluster *Cluster) (texts []string) {
+	places := f.unmatched(cluster)
+	for _, keys := range slices.Sorted(maps.Keys(places)) {
+		text := places[keys].Errorf("matches no key of the cluster or the file, so it restricts nothing yet").Error()
+		if !strings.HasSuffix(keys, "*") && !strings.HasPrefix(places[keys].Path, "rules.") {
+			text += "; for a prefix, write " + keys + "*"
+		}
+		texts = append(texts, text)
+	}
+	return texts
+}

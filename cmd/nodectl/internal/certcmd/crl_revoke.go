@@ -1,0 +1,83 @@
+package certcmd
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"math/big"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/certnames"
+	"github.com/keycustodian/keycustodian/internal/certs"
+)
+
+var serialNumber = regexp.MustCompile(`^(serial=-?|-?0x)?([0-9A-Fa-f]{1,40}|[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){1,20})$`)
+
+// toRevoke returns the certificates that a value of --revoke names. For a serial number, only that field is set.
+func toRevoke(ctx context.Context, a *cli.App, which string, chain certs.Chain) ([]*x509.Certificate, error) {
+	parts := serialNumber.FindStringSubmatch(which)
+	if _, err := os.Lstat(which); err == nil || parts == nil {
+		return issuedIn(ctx, a, which, chain)
+	}
+	serial, _ := new(big.Int).SetString(strings.ReplaceAll(parts[2], ":", ""), 16)
+	if strings.Contains(parts[1], "-") {
+		serial.Neg(serial)
+	}
+	if parts[1] == "" && !strings.Contains(which, ":") && len(which) < 8 {
+		similar, _ := filepath.Glob(which + ".*")
+		for _, path := range similar { // db01 beside db01.crt is a mistyped file name
+			found, err := ReadCertificates(ctx, a, path)
+			if err == nil && which[0] >= 'a' && found[0].SerialNumber.Cmp(serial) != 0 {
+				return nil, cli.Hint("give "+path+", or write 0x"+which, fmt.Errorf("there is no file %s", which))
+			}
+		}
+		a.Say("warning: there is no file %s, so it is read as the hexadecimal serial number %#x", which, serial)
+	}
+	return []*x509.Certificate{{SerialNumber: serial}}, nil
+}
+
+// issuedIn returns the certificates of a file without the CA's own chain. The CA must have signed all of them.
+func issuedIn(ctx context.Context, a *cli.App, path string, chain certs.Chain) (issued []*x509.Certificate, _ error) {
+	found, err := ReadCertificates(ctx, a, path)
+	if err != nil {
+		return nil, err
+	}
+	issuer, own := chain[0], slices.Clone(chain)
+	for i := 0; i < len(own); i++ {
+		for _, c := range found {
+			if !own.Has(c) && (certs.SameHolder(c, own[i]) || certs.Issued(c, own[i])) {
+				own = append(own, c)
+			}
+		}
+	}
+	for _, c := range found {
+		// A link certificate or a certificate of the CA itself is revoked only if it is alone in its file.
+		if own.Has(c) && len(found) > 1 {
+			a.Say("warning: %s: the certificate of %s is in the CA's own chain: not revoked", path, certs.Name(c))
+			continue
+		}
+		if !certnames.Equal(c.RawIssuer, issuer.RawSubject) {
+			return nil, cli.Hint("its own issuer revokes it",
+				fmt.Errorf("%s: the certificate of %s is from another issuer", path, certs.Name(c)))
+		}
+		if err := certs.CheckSignature(c.Raw, issuer.PublicKey); errors.Is(err, certs.ErrAlgorithm) {
+			a.Say("warning: %s: the certificate of %s matches this CA only by name: %v", path, certs.Name(c), err)
+		} else if err != nil {
+			return nil, cli.Hint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover; "+
+				"--revoke=%#x lists its number without this check", c.SerialNumber),
+				fmt.Errorf("%s: the certificate of %s does not verify with this key: %w", path, certs.Name(c), err))
+		}
+		issued = append(issued, c)
+	}
+	if issued == nil {
+		return nil, cli.Hint("give a certificate that this CA has issued, or a serial number",
+			fmt.Errorf("%s has only the CA's own chain", path))
+	}
+	return issued, nil
+}

@@ -1,0 +1,93 @@
+package certcmd
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"crypto/sha256"
+	"encoding/pem"
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Sign signs the CRL with a version of a key, and writes it.
+func (r *Revocations) Sign(ctx context.Context, s *cli.Session, ref string, validFor time.Duration) error {
+	key, err := findSigner(ctx, s, ref)
+	if err != nil {
+		return err
+	}
+	return r.sign(ctx, s.App, key, validFor)
+}
+
+// sign gives the CRL its time in seconds as its number, unless a former list has that or a higher one.
+func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFor time.Duration) error {
+	algorithm, hash := algorithmOf(key.public)
+	build := func(d draft, key crypto.Signer) ([]byte, error) {
+		signed, err := r.ToBeSigned(r.issuer, algorithm, d.Time.Unix(), d.Time.Add(-earlier), d.Time.Add(validFor))
+		if hash == 0 && len(signed) > api.MaxMessage {
+			err = fmt.Errorf("the CRL has %d bytes, and an Ed25519 key signs at most %d", len(signed), api.MaxMessage)
+		}
+		if err != nil {
+			return nil, cli.Hint("give an index.txt without the expired certificates, and a new --out", err)
+		}
+		return signDER(key, signed)
+	}
+	der, err := key.signDraft(ctx, a, r.out, build, func(signed []byte) error {
+		if key.key.Rule == nil || len(signed) <= api.MaxAttached {
+			return nil
+		}
+		return r.offer(a, crl.Unsigned(signed, algorithm))
+	})
+	if err != nil {
+		return err
+	}
+	if now, err := r.readOut(ctx); err != nil {
+		return err
+	} else if !bytes.Equal(now, r.replaced) {
+		removeCRLDraft(r.out)
+		return cli.Hint("run the command again, with --from "+r.out,
+			fmt.Errorf("%s has changed since it was read, and is not replaced", r.out))
+	}
+	if err := key.give(a, r.out, "crl", "X509 CRL", der); err != nil {
+		return err
+	}
+	removeCRLDraft(r.out)
+	return nil
+}
+
+func unsignedPath(out string) string { return draftPath(out) + ".unsigned" }
+
+// offer writes a CRL that a ceremony cannot carry into a file for the approvers.
+func (r *Revocations) offer(a *cli.App, der []byte) error {
+	if !takesDraft(r.out) {
+		a.Say("warning: the CRL is too long for a ceremony, so approvers see only its digest; " +
+			"with --out FILE they get a file to compare")
+		return nil
+	}
+	path := unsignedPath(r.out)
+	if err := cli.WriteOut(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o644); err != nil {
+		return err
+	}
+	a.Say("note: the CRL is too long for a ceremony: send the approvers %s, for ceremony approve ID --file FILE", path)
+	return nil
+}
+
+// forgetFinished removes the draft of a run that was killed after it had written its CRL.
+func forgetFinished(ctx context.Context, out string, written []byte) {
+	signed, _ := tobesigned.SignedPart(written)
+	sum := sha256.Sum256(signed)
+	if kept, ok := keptDraft(ctx, out); ok && bytes.Equal(kept.Digest, sum[:]) {
+		removeCRLDraft(out)
+	}
+}
+
+func removeCRLDraft(out string) {
+	_ = os.Remove(unsignedPath(out)) // only a long CRL has one
+	removeDraft(out)
+}

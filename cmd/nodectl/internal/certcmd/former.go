@@ -1,0 +1,81 @@
+package certcmd
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Nodes have no index of issuers, so the search reads at most this many pages of keys, and chains.
+const searchedPages, searchedChains = 20, 500
+
+// warnOfFormerChains names the versions whose stored chains have another certificate of a CA's name and key.
+// The command has done its work by then, so a failure is only a warning.
+func warnOfFormerChains(ctx context.Context, s *cli.Session, renewed *x509.Certificate) {
+	if !isCA(renewed) {
+		return
+	}
+	refs, err := formerChains(renewed,
+		func(after string) (page api.Keys, err error) {
+			err = s.Call(ctx, api.KeyList, api.KeyListQuery{After: after, Limit: 1000}, &page)
+			return page, err
+		},
+		func(ref string) (found api.Certificate, err error) {
+			err = s.Call(ctx, api.KeyCertificateShow, api.KeyQuery{Key: ref}, &found)
+			return found, err
+		})
+	if len(refs) > 0 {
+		s.App.Say("warning: these chains still have a former certificate of %s: %s; renew each with "+
+			"nodectl key certificate show NAME | nodectl key certificate set NAME - RENEWED.crt",
+			certs.Name(renewed), strings.Join(refs, ", "))
+	}
+	if err != nil {
+		s.App.Say("warning: not all chains were searched for a former certificate of %s: %v", certs.Name(renewed), err)
+	}
+}
+
+// formerChains returns what it has found even if it fails.
+func formerChains(renewed *x509.Certificate, list func(after string) (api.Keys, error),
+	fetch func(ref string) (api.Certificate, error)) (refs []string, err error) {
+	isFormer := func(der []byte) bool { // a root and its link certificate do not replace each other
+		c, err := certs.ParseCertificate(der)
+		return err == nil && certs.SameHolder(c, renewed) && !c.Equal(renewed) &&
+			certs.Issued(c, c) == certs.Issued(renewed, renewed)
+	}
+	var page api.Keys
+	fetched := 0
+	for range searchedPages {
+		if page, err = list(page.Next); err != nil {
+			return refs, err
+		}
+		for _, key := range page.Keys {
+			for _, v := range key.Versions {
+				if v.Certificate == nil {
+					continue
+				}
+				ref := fmt.Sprintf("%s@%d", key.Name, v.Number)
+				if fetched++; fetched > searchedChains {
+					return refs, fmt.Errorf("the search stopped before %s, at its limit of %d chains", ref, searchedChains)
+				}
+				found, err := fetch(ref)
+				if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+					return refs, err
+				}
+				if len(found.Chain) > 1 && slices.ContainsFunc(found.Chain[1:], isFormer) {
+					refs = append(refs, ref)
+				}
+			}
+		}
+		if page.Next == "" {
+			return refs, nil
+		}
+	}
+	return refs, fmt.Errorf("there are too many keys: the search stopped after %s", page.Next)
+}

@@ -1,0 +1,202 @@
+package certcmd
+
+import (
+	"bytes"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/certnames"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/words"
+)
+
+// A limit compares a CA's certificate with those below it, of which the first is the new one. Its warning and its error
+// continue a sentence that begins with the CA's certificate.
+type limit func(ca *x509.Certificate, below certs.Chain) (warning string, err error)
+
+var limits = []struct {
+	check limit
+	hint  string
+}{
+	{limitCA, "a CA's certificate is made with --ca"},
+	{limitValidity, "renew that certificate, and store the new chain with nodectl key certificate set"},
+	{limitPathLength, "make no CA, or sign with a CA that is nearer to the root"},
+	{limitNames, "give other names with --dns, --ip, --email, --uri or --subject; a CN counts if there is no DNS name"},
+	{limitPurposes, "give other purposes with --for, or sign with another CA"},
+	{check: limitUnknown},
+}
+
+// checkLimits compares the to-be-signed part of a certificate with the limits of each certificate in its issuer's
+// chain. It refuses what cannot verify under that chain. A self-signed certificate has no limits.
+func checkLimits(tbs []byte, chain certs.Chain) (warnings []string, err error) {
+	if len(chain) == 0 {
+		return nil, nil
+	}
+	c, err := parseUnsigned(tbs)
+	if err != nil {
+		return nil, cli.Hint("give other names", fmt.Errorf("the certificate would be unreadable: %w", err))
+	}
+	if hasIssuersName(c) && bytes.Equal(c.RawSubjectPublicKeyInfo, chain[0].RawSubjectPublicKeyInfo) {
+		return nil, nil
+	}
+	below := certs.Chain{c}
+	for i, ca := range chain {
+		whose := "the issuer's certificate"
+		if i > 0 {
+			whose = "in the issuer's chain, the certificate of " + certs.Name(ca)
+		}
+		for _, l := range limits {
+			if warning, err := l.check(ca, below); err != nil {
+				if i > 0 {
+					l.hint += "; if verifiers trust a CA below that one, give its chain as --issuer FILE"
+				}
+				return nil, cli.Hint(l.hint, fmt.Errorf("%s %w", whose, err))
+			} else if warning != "" {
+				warnings = append(warnings, whose+" "+warning)
+			}
+		}
+		below = append(below, ca)
+	}
+	return warnings, nil
+}
+
+// parseUnsigned reads a TBSCertificate as a certificate with an empty signature.
+func parseUnsigned(tbs []byte) (*x509.Certificate, error) {
+	var start struct {
+		Version           int `asn1:"optional,explicit,tag:0"`
+		Serial, Algorithm asn1.RawValue
+	}
+	if _, err := asn1.Unmarshal(tbs, &start); err != nil {
+		return nil, err
+	}
+	signature := asn1.RawValue{Tag: asn1.TagBitString, Bytes: []byte{0}}
+	der, err := asn1.Marshal([]asn1.RawValue{{FullBytes: tbs}, start.Algorithm, signature})
+	if err != nil {
+		return nil, err
+	}
+	return certs.ParseCertificate(der)
+}
+
+// hasIssuersName reports whether a certificate is self-issued, as roots and the links of a rollover are.
+func hasIssuersName(c *x509.Certificate) bool { return certnames.Equal(c.RawSubject, c.RawIssuer) }
+
+func limitCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
+	if !isCA(ca) {
+		return "", errors.New("does not let its key sign certificates")
+	} else if !ca.IsCA && ca.Version >= 3 {
+		return "has no basic constraints, which some verifiers need", nil
+	}
+	return "", nil
+}
+
+// limitValidity refuses only for the issuer itself. Above it, verifiers may have a renewed certificate or another root.
+func limitValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
+	from, until := words.Time(ca.NotBefore), words.Time(ca.NotAfter)
+	switch c := below[0]; {
+	case ca.NotAfter.Before(c.NotBefore) || ca.NotBefore.After(c.NotAfter):
+		err := fmt.Errorf("is valid only from %s until %s", from, until)
+		if len(below) > 1 {
+			return err.Error() + ": verifiers need a renewal of it, or another chain", nil
+		}
+		return "", err
+	case ca.NotBefore.After(time.Now()):
+		return fmt.Sprintf("is not valid yet: the new certificate can verify only from %s until %s", from, until), nil
+	case ca.NotAfter.Before(c.NotAfter):
+		return fmt.Sprintf("ends at %s: unless it is renewed, the new certificate verifies only until then", until), nil
+	}
+	return "", nil
+}
+
+// limitPathLength counts a new CA too, since nothing that it issues would verify.
+func limitPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
+	if ca.MaxPathLen <= 0 && !ca.MaxPathLenZero {
+		return "", nil
+	}
+	left := ca.MaxPathLen
+	for _, c := range below {
+		if c.IsCA && !hasIssuersName(c) {
+			left--
+		}
+	}
+	if left < 0 {
+		return "", fmt.Errorf("allows only %s below it", words.Count(ca.MaxPathLen, "CA"))
+	}
+	if c := below[0]; c.IsCA && (c.MaxPathLen < 0 || c.MaxPathLen > left) {
+		return fmt.Sprintf("limits the new CA's path length to %d", left), nil
+	}
+	return "", nil
+}
+
+func limitNames(ca *x509.Certificate, below certs.Chain) (string, error) {
+	at := slices.IndexFunc(ca.Extensions, func(e pkix.Extension) bool { return e.Id.Equal(certnames.OIDConstraints) })
+	if at < 0 {
+		return "", nil
+	}
+	var all []certnames.Name
+	for _, c := range below {
+		if c.IsCA && hasIssuersName(c) {
+			continue
+		}
+		own, err := certnames.Constrained(c)
+		if err != nil {
+			return "", fmt.Errorf("has name constraints, and %s cannot meet them: %w", certs.Name(c), err)
+		}
+		all = append(all, own...)
+	}
+	return certnames.Check(all, ca.Extensions[at].Value)
+}
+
+// limitPurposes takes a CA's extended key usage as a limit for all below it, as openssl and Go do.
+func limitPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
+	const anyPurpose, ocspSigning = "2.5.29.37.0", "1.3.6.1.5.5.7.3.9" // a CA needs no purpose for its OCSP responder
+	wanted := purposesOf(below[0])
+	lackedBy := func(c *x509.Certificate) func(string) bool {
+		has := purposesOf(c)
+		return func(p string) bool { return len(has) > 0 && !slices.Contains(has, p) && p != ocspSigning }
+	}
+	if !slices.ContainsFunc(wanted, lackedBy(ca)) {
+		return "", nil
+	}
+	for _, c := range slices.Concat(below[1:], certs.Chain{ca}) {
+		if !slices.Contains(wanted, anyPurpose) && !slices.Contains(purposesOf(c), anyPurpose) {
+			wanted = slices.DeleteFunc(wanted, lackedBy(c))
+		}
+	}
+	if len(wanted) == 0 {
+		return "", errors.New("has an extended key usage that leaves the new certificate none of its purposes")
+	}
+	return "has an extended key usage that does not name every purpose of the new certificate", nil
+}
+
+func purposesOf(c *x509.Certificate) (oids []string) {
+	for _, usage := range c.ExtKeyUsage {
+		oids = append(oids, usage.OID().String())
+	}
+	for _, oid := range c.UnknownExtKeyUsage {
+		oids = append(oids, oid.String())
+	}
+	return oids
+}
+
+func limitUnknown(ca *x509.Certificate, _ certs.Chain) (string, error) {
+	var unknown []string
+	for _, oid := range ca.UnhandledCriticalExtensions {
+		if !oid.Equal(certnames.OIDConstraints) && !oid.Equal(certnames.OIDAlternatives) {
+			unknown = append(unknown, "the critical extension "+oid.String())
+		}
+	}
+	if ca.RequireExplicitPolicy > 0 || ca.RequireExplicitPolicyZero {
+		unknown = append(unknown, "policy constraints")
+	}
+	if len(unknown) == 0 {
+		return "", nil
+	}
+	return "has a limit that is not understood: " + strings.Join(unknown, ", "), nil
+}

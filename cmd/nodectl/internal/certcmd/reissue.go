@@ -1,0 +1,214 @@
+package certcmd
+
+import (
+	"bytes"
+	"cmp"
+	"crypto"
+	"crypto/sha1"
+	"crypto/x509"
+	"encoding/asn1"
+	"fmt"
+	"math/big"
+	"slices"
+	"time"
+
+	"golang.org/x/crypto/cryptobyte"
+	tags "golang.org/x/crypto/cryptobyte/asn1"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
+	"github.com/keycustodian/keycustodian/internal/certnames"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/words"
+)
+
+// tbsCertificate has every field of RFC 5280's TBSCertificate.
+type tbsCertificate struct {
+	Version           int `asn1:"optional,explicit,default:0,tag:0"`
+	Serial            *big.Int
+	Algorithm, Issuer asn1.RawValue
+	Validity          struct{ From, Until time.Time }
+	Subject, Key      asn1.RawValue
+	IssuerID          asn1.RawValue `asn1:"optional,tag:1"`
+	SubjectID         asn1.RawValue `asn1:"optional,tag:2"`
+	Extensions        []extension   `asn1:"omitempty,optional,explicit,tag:3"`
+}
+
+type extension struct {
+	Raw      asn1.RawContent // if it is set, it is written in place of the fields
+	ID       asn1.ObjectIdentifier
+	Critical bool `asn1:"optional"`
+	Value    []byte
+}
+
+// Extensions that are true only of one certificate, one issuer or one key.
+var (
+	ofCertificate = map[string]string{"1.3.6.1.4.1.11129.2.4.2": "certificate transparency timestamps"}
+	ofIssuer      = map[string]string{
+		"2.5.29.18": "issuer alternative name", "2.5.29.31": "CRL distribution points", "2.5.29.46": "freshest CRL",
+		"1.3.6.1.5.5.7.1.1": "authority information access", "2.16.840.1.113730.1.3": "Netscape revocation URL",
+		"2.16.840.1.113730.1.4": "Netscape CA revocation URL",
+	}
+	ofKey = map[string]string{
+		"2.5.29.16": "private key usage period", "1.3.6.1.4.1.311.21.1": "Microsoft CA version",
+		"1.3.6.1.4.1.311.21.2": "Microsoft previous certificate hash",
+	}
+)
+
+// reissue makes a certificate from a former one: a renewal, a cross-certificate, or the root of a new key.
+// It keeps the former bytes, except for the validity and what its remarks name.
+type reissue struct {
+	former     *x509.Certificate
+	tbs        tbsCertificate
+	keepSerial bool
+	latestEnd  time.Time // zero for a root
+	remarks    []string
+}
+
+// newReissue starts a certificate with the subject, key and key ID of holder. For a root, issuer is holder too.
+func newReissue(former, holder, issuer *x509.Certificate, keepSerial bool) (*reissue, error) {
+	r := &reissue{former: former}
+	if _, err := asn1.Unmarshal(former.RawTBSCertificate, &r.tbs); err != nil {
+		return nil, cli.Hint("make a new one with --csr or --self", fmt.Errorf("the former certificate: %w", err))
+	}
+	self, sameName := holder == issuer, certnames.Equal(former.RawIssuer, issuer.RawSubject)
+	renewal := self && holder == former || sameName && certs.CheckSignature(former.Raw, issuer.PublicKey) == nil
+	r.tbs.Subject.FullBytes, r.tbs.Key.FullBytes = holder.RawSubject, holder.RawSubjectPublicKeyInfo
+	r.tbs.Issuer.FullBytes, r.keepSerial = issuer.RawSubject, keepSerial && sameName
+	if !self {
+		r.latestEnd = issuer.NotAfter
+	}
+	if !renewal || !bytes.Equal(former.RawIssuer, issuer.RawSubject) {
+		r.say("note: the issuer's key or name differs: it was %+.200q", former.Issuer)
+	}
+	r.leaveOut(ofCertificate, "certificate")
+	if !renewal {
+		r.leaveOut(ofIssuer, "issuer")
+		if r.tbs.IssuerID.FullBytes != nil {
+			r.tbs.IssuerID = asn1.RawValue{}
+			r.say("note: the former issuer's unique ID is left out")
+		}
+		if isCA(former) && !former.IsCA {
+			r.setCA(-1)
+		}
+		if isCA(former) && former.KeyUsage == 0 { // digitalSignature, keyCertSign, cRLSign
+			r.set(15, "key usage", true, encode(tags.BIT_STRING, []byte{1, 0x86}))
+		}
+	}
+	if holder != former {
+		r.say("note: the key is new")
+		r.leaveOut(ofKey, "key")
+		r.set(14, "subject key ID", false, encode(tags.OCTET_STRING, keyID(holder)))
+	}
+	serial := certs.AuthoritySerial(former)
+	staleSerial := renewal && serial != nil && (serial.Cmp(issuer.SerialNumber) != 0 || self && !r.keepSerial)
+	if !renewal || staleSerial || !self && !bytes.Equal(former.AuthorityKeyId, keyID(issuer)) {
+		r.set(35, "authority key ID", false, encode(tags.SEQUENCE, encode(0x80, keyID(issuer))))
+	}
+	const dependents = "certificates that name their issuer by serial number, as easy-rsa's do,"
+	switch {
+	case r.keepSerial:
+		r.say("note: the serial number is kept, so that %s still verify. A CRL entry revokes both certificates, "+
+			"and NSS does not import both", dependents)
+	case holder != former || !isCA(former) || !renewal && !namedBySerial(former):
+		r.say("note: the serial number is new")
+	case renewal:
+		r.say("note: the serial number is new; %s need --keep-serial", dependents)
+	default:
+		r.say("warning: the serial number is new, so %s do not verify through this one in OpenSSL", dependents)
+	}
+	if algorithm, _ := algorithmOf(issuer.PublicKey); !bytes.Equal(algorithm, r.tbs.Algorithm.FullBytes) {
+		r.tbs.Algorithm.FullBytes = algorithm
+		r.say("note: the signature algorithm differs")
+	}
+	return r, nil
+}
+
+func (r *reissue) say(format string, args ...any) {
+	r.remarks = append(r.remarks, fmt.Sprintf(format, args...))
+}
+
+func (r *reissue) leaveOut(names map[string]string, owner string) {
+	r.tbs.Extensions = slices.DeleteFunc(r.tbs.Extensions, func(e extension) bool {
+		name, found := names[e.ID.String()]
+		if found {
+			r.say("note: the extension %q is left out: it describes the former %s", name, owner)
+		}
+		return found
+	})
+}
+
+// set adds or replaces the extension 2.5.29.number.
+func (r *reissue) set(number int, name string, critical bool, value []byte) {
+	e := extension{ID: asn1.ObjectIdentifier{2, 5, 29, number}, Critical: critical, Value: value}
+	if r.tbs.Version != 2 {
+		r.say("note: version %d becomes version 3", r.tbs.Version+1)
+		r.tbs.Version = 2
+	}
+	if at := slices.IndexFunc(r.tbs.Extensions, func(has extension) bool { return has.ID.Equal(e.ID) }); at < 0 {
+		r.tbs.Extensions = append(r.tbs.Extensions, e)
+		r.say("note: the extension %q is added", name)
+	} else if !bytes.Equal(r.tbs.Extensions[at].Value, value) {
+		r.tbs.Extensions[at] = e
+		r.say("note: the extension %q is replaced", name)
+	}
+}
+
+func (r *reissue) setCA(pathLength int) {
+	var b cryptobyte.Builder
+	b.AddASN1Boolean(true)
+	if pathLength >= 0 {
+		b.AddASN1Int64(int64(pathLength))
+	}
+	r.set(19, "basic constraints", true, encode(tags.SEQUENCE, b.BytesOrPanic()))
+}
+
+// maker says what differs, and returns how the certificate is made.
+func (r *reissue) maker(a *cli.App, validFor time.Duration) maker {
+	a.Say("note: made from the certificate of %s, with a new validity", certs.Identify(r.former))
+	for _, remark := range r.remarks {
+		a.Say("%s", remark)
+	}
+	if !r.latestEnd.IsZero() && time.Until(r.latestEnd) < validFor {
+		a.Say("note: it ends with the CA's certificate at %s, sooner than --valid-for", words.Time(r.latestEnd))
+	}
+	return func(d draft, key crypto.Signer) ([]byte, error) {
+		c, end := r.tbs, d.Time.Add(validFor)
+		if !r.keepSerial {
+			c.Serial = d.serial()
+		}
+		c.Validity.From, c.Validity.Until = d.Time.Add(-earlier), sooner(end, cmp.Or(r.latestEnd, end))
+		signed, err := asn1.Marshal(c)
+		if err != nil {
+			return nil, err
+		}
+		return signDER(key, signed)
+	}
+}
+
+func sooner(a, b time.Time) time.Time {
+	return slices.MinFunc([]time.Time{a, b}, time.Time.Compare).UTC()
+}
+
+var encode = crl.Element
+
+// keyID returns a certificate's subject key ID, or else the one that openssl would give it (RFC 5280, 4.2.1.2).
+func keyID(c *x509.Certificate) []byte {
+	var info struct {
+		Algorithm asn1.RawValue
+		Key       asn1.BitString
+	}
+	if _, err := asn1.Unmarshal(c.RawSubjectPublicKeyInfo, &info); err != nil || len(c.SubjectKeyId) > 0 {
+		return c.SubjectKeyId
+	}
+	sum := sha1.Sum(info.Key.Bytes)
+	return sum[:]
+}
+
+func isCA(c *x509.Certificate) bool { return certs.MaySign(c, x509.KeyUsageCertSign) }
+
+// namedBySerial reports whether what a CA has issued probably names the CA's serial number. easy-rsa writes it
+// into all certificates, the CA's own included, and openssl falls back to it if the CA has no key ID.
+func namedBySerial(ca *x509.Certificate) bool {
+	return isCA(ca) && (certs.AuthoritySerial(ca) != nil || len(ca.SubjectKeyId) == 0)
+}

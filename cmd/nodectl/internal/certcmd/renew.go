@@ -1,0 +1,165 @@
+package certcmd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/x509"
+	"encoding/asn1"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	tags "golang.org/x/crypto/cryptobyte/asn1"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/certnames"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// signAgain carries out --renew and --cross.
+func (f *signing) signAgain(ctx context.Context, s *cli.Session, key *signer) error {
+	former, err := f.readFormer(ctx, s, key)
+	if err != nil {
+		return err
+	}
+	var chain certs.Chain
+	issuer := former
+	if !key.holds(former) || !hasIssuersName(former) {
+		if chain, err = f.issuerOf(ctx, s, key); err != nil {
+			return err
+		}
+		issuer = chain[0]
+	}
+	r, err := newReissue(former, former, issuer, f.keepSerial || f.chooseSerial && namedBySerial(former))
+	if err != nil {
+		return err
+	}
+	if err := f.amend(r); err != nil {
+		return err
+	}
+	c, err := f.certify(ctx, s.App, key, chain, r.maker(s.App, f.validFor))
+	if err != nil || f.cross != "" {
+		return err
+	}
+	defer warnOfFormerChains(ctx, s, c)
+	ref, stored := findStored(ctx, s, key, c.RawSubjectPublicKeyInfo)
+	if issuer == former {
+		return storeOwn(ctx, s, key, c.Raw, stored != nil && certs.SameHolder(stored, c) && certs.Issued(c, stored))
+	}
+	if stored != nil && certs.SameHolder(stored, c) && certs.Issued(issuer, stored) {
+		s.App.Say("note: %s still has a former certificate; store the new one with "+
+			"nodectl key certificate show %s | nodectl key certificate set %[1]s RENEWED.crt -", ref, key.ref())
+	}
+	return nil
+}
+
+// readFormer returns the only certificate in the file of --renew or --cross that the key may sign again.
+func (f *signing) readFormer(ctx context.Context, s *cli.Session, key *signer) (*x509.Certificate, error) {
+	path := cmp.Or(f.renew, f.cross)
+	all, err := ReadCertificates(ctx, s.App, path)
+	if err != nil {
+		return nil, err
+	}
+	which, hint := "that "+key.ref()+" has signed", "name the key version that issued it; --cross signs another CA's"
+	fits := func(c *x509.Certificate) bool {
+		if err := certs.CheckSignature(c.Raw, key.public); !errors.Is(err, certs.ErrAlgorithm) {
+			return err == nil
+		}
+		which = "whose signature by " + key.ref() + " can be checked"
+		hint = "with an algorithm such as MD5 only the stored root is renewed: see nodectl key certificate show"
+		_, stored := findStored(ctx, s, key, key.version.Public)
+		return c.Equal(stored) && certs.Issued(c, c)
+	}
+	if f.cross != "" {
+		which, hint = "of a CA with another key", "--renew signs the key's own root again, and --csr signs a request"
+		fits = func(c *x509.Certificate) bool { return isCA(c) && !key.holds(c) }
+	}
+	var found certs.Chain
+	for _, c := range all {
+		if fits(c) && !found.Has(c) {
+			found = append(found, c)
+		} else if len(all) > 1 {
+			s.App.Say("note: the certificate of %s is left out", certs.Identify(c))
+		}
+	}
+	if len(found) == 0 {
+		return nil, cli.Hint(hint, fmt.Errorf("%s has no certificate %s", path, which))
+	} else if len(found) > 1 {
+		return nil, cli.Hint("give a file with only one", fmt.Errorf("%s has %d certificates %s", path, len(found), which))
+	}
+	return found[0], nil
+}
+
+// amend applies --crl-url, --path-length and --permit-dns. The last two can only narrow the former limits.
+func (f *issuing) amend(r *reissue) error {
+	var points, permitted [][]byte
+	for _, url := range f.crlURLs {
+		points = append(points, encode(tags.SEQUENCE, encode(0xa0, encode(0xa0, encode(0x86, []byte(url))))))
+	}
+	if points != nil {
+		r.set(31, "CRL distribution points", false, encode(tags.SEQUENCE, points...))
+	}
+	if c := r.former; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
+		return cli.Usage("--path-length can only narrow the certificate's own, which is %d", c.MaxPathLen)
+	} else if f.pathLength >= 0 {
+		r.setCA(f.pathLength)
+	}
+	for _, domain := range f.permitted {
+		covers := func(has string) bool {
+			return has == "" || strings.EqualFold(has, domain) ||
+				strings.HasSuffix(strings.ToLower(domain), "."+strings.ToLower(strings.TrimPrefix(has, ".")))
+		}
+		if has := r.former.PermittedDNSDomains; len(has) > 0 && !slices.ContainsFunc(has, covers) {
+			return cli.Usage("--permit-dns can only narrow the certificate's own domains, which are %q", has)
+		}
+		permitted = append(permitted, encode(tags.SEQUENCE, encode(0x82, []byte(domain))))
+	}
+	if permitted == nil {
+		return nil
+	}
+	var former struct {
+		Permitted []asn1.RawValue `asn1:"optional,tag:0"`
+		Excluded  asn1.RawValue   `asn1:"optional,tag:1"`
+	}
+	for _, e := range r.former.Extensions {
+		if e.Id.Equal(certnames.OIDConstraints) {
+			if _, err := asn1.Unmarshal(e.Value, &former); err != nil {
+				return cli.Usage("--permit-dns: the certificate's name constraints cannot be read: %v", err)
+			}
+		}
+	}
+	for _, subtree := range former.Permitted {
+		if !bytes.HasPrefix(subtree.Bytes, []byte{0x82}) { // no dNSName
+			permitted = append(permitted, subtree.FullBytes)
+		}
+	}
+	r.set(30, "name constraints", true, encode(tags.SEQUENCE, encode(0xa0, permitted...), former.Excluded.FullBytes))
+	return nil
+}
+
+// findStored returns a version with a public key and its stored certificate, or nil. Nodes have no index of public
+// keys, so it looks at the signer's key, one page of the keys beside it, and one page of all that the caller may list.
+func findStored(ctx context.Context, s *cli.Session, key *signer, public []byte) (string, *x509.Certificate) {
+	page := api.Keys{Keys: []api.Key{key.key}}
+	folder := key.key.Name[:strings.Index(key.key.Name, "/")+1]
+	for prefixes := slices.Compact([]string{folder, ""}); ; prefixes = prefixes[1:] {
+		for _, k := range page.Keys {
+			for _, v := range k.Versions {
+				if v.Certificate != nil && bytes.Equal(v.Public, public) {
+					ref := fmt.Sprintf("%s@%d", k.Name, v.Number)
+					if _, chain, err := storedChain(ctx, s, ref); err == nil {
+						return ref, chain[0]
+					}
+				}
+			}
+		}
+		page = api.Keys{}
+		if len(prefixes) == 0 || bytes.Equal(public, key.version.Public) ||
+			s.Call(ctx, api.KeyList, api.KeyListQuery{Prefix: prefixes[0], Limit: 1000}, &page) != nil {
+			return "", nil
+		}
+	}
+}

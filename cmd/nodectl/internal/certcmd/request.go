@@ -1,0 +1,76 @@
+package certcmd
+
+import (
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/certnames"
+)
+
+// sayLeftOut names what the certificate will not have of a request. Errors are left to template.
+func (f *issuing) sayLeftOut(a *cli.App, r *x509.CertificateRequest) {
+	_, present := certnames.Requested(r)
+	if slices.ContainsFunc(present, func(e pkix.Extension) bool { return !e.Id.Equal(certnames.OIDAlternatives) }) {
+		a.Say("note: the request asks for extensions; only its names are taken, and --ca and --for decide the rest")
+	}
+	if h, err := f.chooseNames(r); err == nil {
+		h.warn(a)
+	}
+}
+
+// chooseNames returns the subject and the alternative names of the certificate for a request, and a warning for each
+// name of the request that is left out.
+func (f *issuing) chooseNames(r *x509.CertificateRequest) (*holder, error) {
+	h, err := f.parse()
+	if err != nil {
+		return nil, err
+	}
+	if h.subject == nil {
+		h.subject = r.RawSubject
+	} else if len(r.RawSubject) > len(emptySubject) && !certnames.Equal(h.subject, r.RawSubject) {
+		h.warnings = append(h.warnings, fmt.Sprintf("--subject replaces the request's subject %+.200q", r.Subject))
+	}
+	extensions, present := certnames.Requested(r)
+	asked, err := certnames.Alternatives(extensions)
+	if err != nil {
+		return nil, cli.Hint("make the request again", err)
+	}
+	settled := map[certnames.Name]bool{}
+	for _, n := range h.alternatives {
+		settled[n] = true
+	}
+	leaveOut := func(n certnames.Name, why string) {
+		if !settled[n] {
+			h.warnings = append(h.warnings, fmt.Sprintf("the request's %s is left out: %s", n, why))
+		}
+	}
+	for _, n := range asked {
+		usual := n.Kind == certnames.DNS || n.Kind == certnames.IP ||
+			n.Kind == certnames.Email || n.Kind == certnames.URI
+		switch {
+		case usual && f.hasAlternatives():
+			leaveOut(n, "any of --dns, --ip, --email and --uri replaces the names of all four kinds")
+		case !usual && !f.allNames:
+			leaveOut(n, "this kind of name needs --all-names")
+		default:
+			h.alternatives = append(h.alternatives, n)
+		}
+		settled[n] = true
+	}
+	further, err := certnames.Alternatives(present)
+	if err != nil {
+		h.warnings = append(h.warnings, "the request's second list of names is damaged, and is left out")
+	}
+	for _, n := range further {
+		leaveOut(n, "it is in a second list of extensions")
+	}
+	hasHost := certnames.Has(h.alternatives, certnames.DNS) || certnames.Has(h.alternatives, certnames.IP)
+	if slices.Contains(f.purposes, "server") && !f.ca && !hasHost {
+		h.warnings = append(h.warnings, "the certificate has no DNS name or IP address, "+
+			"and many TLS clients ignore the CN: give --dns or --ip")
+	}
+	return h, nil
+}

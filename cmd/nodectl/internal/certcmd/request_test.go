@@ -1,0 +1,92 @@
+package certcmd
+
+import (
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// requestWith returns an unsigned request with the extensions of two sketches: under the standard attribute, and under
+// Microsoft's.
+func requestWith(subject []byte, standard, microsoft string) []byte {
+	var attributes string
+	for i, oid := range []asn1.ObjectIdentifier{{1, 2, 840, 113549, 1, 9, 14}, {1, 3, 6, 1, 4, 1, 311, 2, 1, 14}} {
+		if list := sketch([]string{standard, microsoft}[i]).ExtraExtensions; list != nil {
+			list = append(list, pkix.Extension{Id: []int{2, 5, 29, 19}, Value: []byte("\x30\x03\x01\x01\xff")}) // a CA
+			values := element(0x31, string(orPanic(asn1.Marshal(list))))
+			attributes += element(0x30, string(orPanic(asn1.Marshal(oid))), values)
+		}
+	}
+	key := orPanic(x509.MarshalPKIXPublicKey(localSigner().public))
+	info := element(0x30, element(2, "\x00"), string(subject), string(key), element(0xa0, attributes))
+	return []byte(element(0x30, info, element(0x30, element(6, "\x2b\x65\x70")), element(3, "\x00")))
+}
+
+const (
+	usualNames = "uri:URN:a:b ip:00000000000000000000ffffc0000201 mail:x@a dns:A "
+	otherNames = "upn:x@a dir:/CN=d rid:*a "
+)
+
+func TestNamesOfARequestAreKeptOrNamed(t *testing.T) {
+	ip := names{ips: []string{"10.0.0.1"}}
+	for _, row := range []struct {
+		flags                     issuing
+		standard, microsoft, want string
+		warnings                  []string
+	}{
+		{issuing{}, usualNames + "unknown", "", usualNames, nil},
+		{issuing{}, "", usualNames, usualNames, nil},
+		{issuing{}, "dns:a", "dns:a dns:b", "dns:a", []string{`"b" is left out`}},
+		{issuing{}, otherNames + usualNames, "", usualNames, []string{`UPN "x@a"`, `"CN=d"`, "ID 1.2.97"}},
+		{issuing{allNames: true}, otherNames + usualNames, "", otherNames + usualNames, nil},
+		{issuing{names: ip}, "dns:a ip:0a000001", "", "ip:0a000001", []string{`"a" is left out`}},
+		{issuing{names: ip, allNames: true}, otherNames, "", "ip:0a000001 " + otherNames, nil},
+		{issuing{names: names{subject: "other"}}, "", "", "", []string{`replaces the request's subject "CN=r"`}},
+		{issuing{purposes: []string{"server"}}, "", "", "", []string{"no DNS name"}},
+	} {
+		request := orPanic(x509.ParseCertificateRequest(requestWith(subjectDER("r"), row.standard, row.microsoft)))
+		want := sketch(row.want).ExtraExtensions
+		for i := range want {
+			want[i].Critical = false
+		}
+		if c := orPanic(row.flags.template(request)); c.IsCA || !reflect.DeepEqual(c.ExtraExtensions, want) {
+			t.Errorf("%+v: %v", row, c.ExtraExtensions)
+		}
+		got := orPanic(row.flags.chooseNames(request)).warnings
+		if !slices.EqualFunc(got, row.warnings, strings.Contains) {
+			t.Errorf("%+v: %q", row, got)
+		}
+	}
+}
+
+func TestMalformedNamesAreRefused(t *testing.T) {
+	for _, name := range []string{"dns:ü", "ip:01", "rid:", "none:x"} {
+		request := orPanic(x509.ParseCertificateRequest(requestWith(subjectDER("r"), "", name)))
+		if _, err := (&issuing{allNames: true}).template(request); !strings.Contains(fmt.Sprint(err), "malformed") {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+// A request gives no extension but its names, which are critical if there is no subject.
+func FuzzRequestedNames(f *testing.F) {
+	f.Add(requestWith(emptySubject, usualNames+otherNames, "dns:b"))
+	f.Add(requestWith(subjectDER("r"), "", usualNames+otherNames))
+	f.Fuzz(func(t *testing.T, der []byte) {
+		request, err := x509.ParseCertificateRequest(der)
+		if err != nil {
+			return
+		}
+		c, err := (&issuing{allNames: true}).template(request)
+		if err == nil && (c.IsCA || slices.ContainsFunc(c.ExtraExtensions, func(e pkix.Extension) bool {
+			return e.Id.String() != "2.5.29.17" || e.Critical != slices.Equal(c.RawSubject, emptySubject)
+		})) {
+			t.Errorf("%+v", c)
+		}
+	})
+}

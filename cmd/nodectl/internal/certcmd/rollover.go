@@ -1,0 +1,208 @@
+package certcmd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/x509"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/certnames"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const newRoot, newWithOld, oldWithNew = "new.crt", "new-with-old.crt", "old-with-new.crt"
+
+// rolling has the flags of nodectl key certificate rollover.
+type rolling struct {
+	names
+	to, dir  string
+	validFor time.Duration
+}
+
+func rollover(a *cli.App) *cobra.Command {
+	var f rolling
+	c := &cobra.Command{
+		Use: "rollover NAME@VERSION --valid-for DURATION --dir FOLDER", Args: cobra.ExactArgs(1),
+		Short: "move a root CA to a new key, with link certificates",
+		Long: `Rotates the key, unless it has the next version or --to names one. Then it writes
+new.crt, the new root, and stores it with that version; new-with-old.crt, for those
+who trust only the old root; and old-with-new.crt, for those who trust only the new
+one. Neither link outlasts either root.
+
+If the key needs approvals, each certificate needs its own. The same command goes
+on where it stopped: it keeps the files that are there, and a stored new root.`,
+		Example: "  nodectl key certificate rollover ca/root@1 --valid-for 3650d --dir rollover",
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := cmp.Or(cli.CheckKey(args[0]), cli.CheckKey(cmp.Or(f.to, args[0]))); err != nil {
+				return err
+			}
+			if !strings.Contains(args[0], "@") || f.dir == "" || f.validFor < time.Minute {
+				return cli.Usage("want the old version, such as ca/root@1, --dir, and --valid-for of a minute or more")
+			}
+			h, err := f.parse()
+			if err != nil {
+				return err
+			}
+			h.warn(a)
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				return f.run(ctx, s, args[0], h.subject)
+			})
+		},
+	}
+	c.Flags().StringVar(&f.to, "to", "", "`NAME` or NAME@2 of the new key, in place of the next version")
+	c.Flags().StringVar(&f.subject, "subject", "", "`NAME` of the new root, in place of the old one's")
+	c.Flags().StringVar(&f.dir, "dir", "", "`FOLDER` for the three certificates")
+	cli.SecondsVar(c.Flags(), &f.validFor, "valid-for", 0, "`DURATION` of the new root, such as 3650d")
+	return c
+}
+
+func (f *rolling) run(ctx context.Context, s *cli.Session, ref string, subject []byte) error {
+	oldKey, old, err := findRoot(ctx, s, ref)
+	if err != nil {
+		return err
+	} else if old == nil {
+		return cli.Hint("store its root with nodectl key certificate set", fmt.Errorf("%s has no certificate", ref))
+	}
+	var newKey *signer
+	var root *x509.Certificate
+	if newest := oldKey.key.Newest; f.to == "" && newest > oldKey.version.Number+1 {
+		return cli.Usage("%s has several later versions: name the new one with --to", ref)
+	} else if f.to != "" || newest > oldKey.version.Number {
+		if newKey, root, err = findRoot(ctx, s, cmp.Or(f.to, oldKey.key.Name)); err != nil {
+			return err
+		}
+	}
+	if subject == nil {
+		subject = cmp.Or(root, old).RawSubject
+	}
+	switch sameName := certnames.Equal(subject, old.RawSubject); {
+	case newKey != nil && newKey.holds(old):
+		return cli.Usage("%s is the old key: nodectl key certificate sign --renew keeps the key", newKey.ref())
+	case root != nil && !certnames.Equal(subject, root.RawSubject):
+		return cli.Usage("%s already has a root with another name than --subject", newKey.ref())
+	case sameName && (len(old.SubjectKeyId) == 0 || root != nil && len(root.SubjectKeyId) == 0):
+		return cli.Usage("a root has no key ID, so OpenSSL could not tell the two apart: give a new name with --subject")
+	case !sameName && (old.MaxPathLenZero || root != nil && root.MaxPathLenZero):
+		return cli.Usage("a root has path length 0, so a link to another name could not verify")
+	}
+	if err := os.MkdirAll(f.dir, 0o755); err != nil {
+		return cli.Hint("give another --dir", err)
+	}
+	if newKey == nil {
+		if newKey, err = f.rotate(ctx, s, oldKey.key.Name); err != nil {
+			return err
+		}
+	}
+	stored := root
+	if stored == nil {
+		root = &x509.Certificate{RawSubject: subject, RawSubjectPublicKeyInfo: newKey.version.Public}
+		root.PublicKey = newKey.public
+	}
+	if root, err = f.ensure(ctx, s.App, newRoot, newKey, old, root, root); err == nil && stored == nil {
+		err = storeOwn(ctx, s, newKey, root.Raw, false)
+	}
+	if err != nil {
+		return err
+	}
+	if _, err := f.ensure(ctx, s.App, newWithOld, oldKey, root, root, old); err != nil {
+		return err
+	}
+	if _, err := f.ensure(ctx, s.App, oldWithNew, newKey, old, old, root); err != nil {
+		return err
+	}
+	if certnames.Equal(subject, old.RawSubject) {
+		advice := "give the other key's CRL as --merge for each new one"
+		if newKey.key.Name != oldKey.key.Name {
+			advice = "list each revoked serial number in both CRLs"
+		}
+		s.App.Say("warning: both roots have the same name, and certtool keeps only the newest CRL of a name: "+
+			"%s, or it accepts revoked certificates", advice)
+	}
+	return s.App.Done(api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{root.Raw}},
+		"%s is the new root, and %s has its certificate and both links. Go on signing CRLs with %s too, for all "+
+			"that it has issued", newKey.ref(), f.dir, ref)
+}
+
+// findRoot returns a version and its root certificate, which is nil if the version has no certificate.
+func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.Certificate, error) {
+	key, err := findSigner(ctx, s, ref)
+	if err == nil && key.version.State != api.VersionEnabled {
+		err = cli.Hint("both keys must sign; see nodectl key show", fmt.Errorf("%s is %s", key.ref(), key.version.State))
+	}
+	if err != nil || key.version.Certificate == nil {
+		return key, nil, err
+	}
+	_, chain, err := storedChain(ctx, s, key.ref())
+	switch {
+	case err != nil:
+		return nil, nil, err
+	case !isCA(chain[0]) || !certs.Issued(chain[0], chain[0]):
+		err = cli.Hint("an issuing CA needs no links: rotate its key, and have its issuer sign a request",
+			fmt.Errorf("the certificate of %s is not that of a root CA", key.ref()))
+	case time.Now().After(chain[0].NotAfter):
+		err = cli.Hint("renew it with nodectl key certificate sign --renew",
+			fmt.Errorf("the root of %s has expired", key.ref()))
+	}
+	return key, chain[0], err
+}
+
+func (f *rolling) rotate(ctx context.Context, s *cli.Session, name string) (*signer, error) {
+	for _, file := range []string{newRoot, newWithOld, oldWithNew} {
+		if _, err := os.Stat(filepath.Join(f.dir, file)); err == nil {
+			return nil, errOtherRollover(filepath.Join(f.dir, file))
+		}
+	}
+	var key api.Key
+	if err := s.Call(ctx, api.KeyRotate, api.KeyRequest{Key: name}, &key); err != nil {
+		return nil, err
+	}
+	s.App.Say("rotated: %s without a version now means %[1]s@%d", name, key.Newest)
+	return findSigner(ctx, s, fmt.Sprintf("%s@%d", name, key.Newest))
+}
+
+func errOtherRollover(path string) error {
+	return cli.Hint("give another --dir", fmt.Errorf("%s is not from this rollover, and is not replaced", path))
+}
+
+// ensure returns the certificate in a file of the rollover. If there is none, it makes one as [newReissue] does.
+func (f *rolling) ensure(
+	ctx context.Context, a *cli.App, file string, key *signer, former, holder, issuer *x509.Certificate,
+) (*x509.Certificate, error) {
+	path := filepath.Join(f.dir, file)
+	if _, err := os.Stat(path); err == nil {
+		found, err := ReadCertificates(ctx, a, path)
+		if err != nil || len(found) != 1 || certs.CheckSignature(found[0].Raw, key.public) != nil ||
+			!bytes.Equal(found[0].RawSubjectPublicKeyInfo, holder.RawSubjectPublicKeyInfo) ||
+			!certnames.Equal(found[0].RawSubject, holder.RawSubject) {
+			return nil, errOtherRollover(path)
+		}
+		a.Say("%s is kept: %s", path, certs.Identify(found[0]))
+		removeDraft(path)
+		return found[0], nil
+	}
+	if holder == issuer && holder.Raw != nil {
+		a.Say("note: %s keeps the root that it has: %s", key.ref(), certs.Identify(holder))
+		return holder, cli.WriteOut(path, certs.PEM([][]byte{holder.Raw}), 0o644)
+	}
+	r, err := newReissue(former, holder, issuer, holder == former && namedBySerial(former))
+	if err != nil {
+		return nil, err
+	}
+	var chain certs.Chain
+	if holder != issuer {
+		chain, r.latestEnd = certs.Chain{issuer}, sooner(holder.NotAfter, issuer.NotAfter)
+	}
+	a.Say("making %s with %s", path, key.ref())
+	return key.certify(ctx, a, path, chain, r.maker(a, f.validFor), func(der []byte) error {
+		return cli.WriteOut(path, certs.PEM([][]byte{der}), 0o644)
+	})
+}

@@ -1,0 +1,212 @@
+package clientcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/issuerkeys"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+type addCommand struct {
+	request                  api.ClientAddRequest
+	login                    api.LoginBinding
+	token                    bool
+	keyPath, out, issuerKeys string
+	verbs, claims            []string
+}
+
+func clientAdd(a *cli.App) *cobra.Command {
+	var x addCommand
+	c := &cobra.Command{
+		Use:   "add --name NAME --public FILE.pub|--token|--issuer ISSUER",
+		Short: "register a client's key, token or login with its rights",
+		Long: `Registers a client's public key, which nodectl client new makes, with its rights.
+A user may use these verbs on the keys under its prefixes. An auditor may only
+read. An approver may only approve and deny for the keys whose rules name it.
+An operator may also do what a user may.
+
+A user of the nodes' Transit port has a token or a login instead of a key.
+--token makes a token, and prints it once or writes it to --out. With --out you
+can repeat the command after approvals or an interruption. --issuer lets every
+JWT with that issuer, audience and claims log in, with the name as Vault's role.
+
+Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`,
+		Example: `  nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list
+  nodectl client add --name reviewer --public reviewer.pem.pub --role auditor
+  nodectl client add --name web --token --valid-for 90d --out web.token --prefix transit/ --verbs all`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			if len(args) == 1 { // as operator add takes it
+				if x.keyPath != "" {
+					return cli.Usage("want one file with a public key, and the client's name in --name")
+				}
+				x.keyPath = args[0]
+			}
+			if err := x.check(c.Flags().Changed); err != nil {
+				return err
+			}
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			return x.run(ctx, a)
+		},
+	}
+	f := c.Flags()
+	f.StringVar(&x.request.Name, "name", "", "`NAME` of the client")
+	f.StringVar(&x.keyPath, "public", "", "`FILE` with the client's public key")
+	f.StringVar((*string)(&x.request.Role), "role", "user", "`ROLE`: user, auditor or approver")
+	f.StringArrayVar(&x.request.Prefixes, "prefix", nil, "`PREFIX` of key names; again for more")
+	f.StringSliceVar(&x.verbs, "verbs", nil, "`VERBS`, comma separated, or all")
+	validForFlag(c, &x.request.ValidForSeconds)
+	f.BoolVar(&x.token, "token", false, "make a token for the Transit port; needs --valid-for")
+	f.StringVar(&x.out, "out", "-", "new `FILE` for the token, with mode 0600; - is stdout")
+	f.StringVar(&x.login.Issuer, "issuer", "", "`ISSUER` of the JWTs that log in: their claim iss")
+	f.StringVar(&x.login.Audience, "audience", "", "`AUDIENCE` that their claim aud must have")
+	f.StringArrayVar(&x.claims, "claim", nil, "`NAME=VALUE` that they must have; /a/b is a nested name; again for more")
+	f.StringVar(&x.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
+	f.StringVar(&x.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
+	return c
+}
+
+// validForFlag adds --valid-for. The word forever is 0 seconds.
+func validForFlag(c *cobra.Command, seconds *int64) {
+	c.Flags().Func("valid-for", "the client ends after `DURATION`, such as 90d; or forever", func(text string) error {
+		if *seconds = 0; text == "forever" {
+			return nil
+		}
+		d, err := cli.ParseDuration(text)
+		if err == nil && (d < time.Second || d > fsm.MaxValidFor || d%time.Second != 0) {
+			err = errors.New("want whole seconds, from 1 second to " + words.Duration(fsm.MaxValidFor))
+		}
+		if *seconds = int64(d / time.Second); err != nil {
+			return fmt.Errorf("%w; or forever", err)
+		}
+		return nil
+	})
+}
+
+// check refuses flags that do not go together, and sets the request's kind and verbs.
+func (x *addCommand) check(given func(flag string) bool) (err error) {
+	q := &x.request
+	if q.Name == "" {
+		return cli.Usage("client add wants --name NAME")
+	}
+	if err := cli.CheckName(q.Name); err != nil {
+		return err
+	}
+	if slices.ContainsFunc([]string{"issuer", "audience", "claim", "issuer-keys", "jwks-url"}, given) {
+		q.Auth, q.Login = api.AuthLogin, &x.login
+	} else if x.token {
+		q.Auth = api.AuthToken
+	}
+	switch hasRights := len(x.verbs) > 0 || len(q.Prefixes) > 0; {
+	case q.Auth == api.AuthKey && x.keyPath == "":
+		return cli.Usage("client add wants --public FILE.pub, --token or --issuer")
+	case q.Auth != api.AuthKey && x.keyPath != "", q.Auth == api.AuthLogin && x.token:
+		return cli.Usage("a client has only one of a key, a token and a login; --token takes no value")
+	case given("out") && (!x.token || x.out == ""):
+		return cli.Usage("--out names the file for --token")
+	case q.Role != api.User && q.Role != api.Auditor && q.Role != api.Approver:
+		return cli.Usage("role %.40q is not user, auditor or approver", q.Role)
+	case q.Role != api.User && q.Auth != api.AuthKey:
+		return cli.Usage("a %s is always a user: an %s needs a key", q.Auth, q.Role)
+	case x.token && !given("valid-for"):
+		return cli.Usage("a token wants --valid-for, such as 90d or forever")
+	case q.Role == api.Approver && hasRights:
+		return cli.Hint("nodectl key rule set --approvers names it for a key",
+			cli.Usage("an approver has no verbs and no prefixes"))
+	case q.Role == api.Auditor && hasRights:
+		return cli.Usage("an auditor reads: it has no verbs and no prefixes")
+	case q.Role == api.User && (len(x.verbs) == 0 || len(q.Prefixes) == 0):
+		return cli.Hint(`--prefix "" is every key, --verbs all is every verb`,
+			cli.Usage("a user wants --prefix and --verbs"))
+	}
+	q.Verbs, err = cli.ParseVerbs(x.verbs)
+	return err
+}
+
+func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
+	l := &x.login
+	if l.Issuer == "" || l.Audience == "" || len(x.claims) == 0 || (x.issuerKeys == "") == (l.JWKSURL == "") {
+		return cli.Usage("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url")
+	}
+	l.Claims = map[string]string{}
+	for _, claim := range x.claims {
+		name, value, _ := strings.Cut(claim, "=")
+		if value == "" || l.Claims[name] != "" {
+			return cli.Usage("--claim wants NAME=VALUE, and each name only once")
+		}
+		l.Claims[name] = value
+		if strings.Contains(value, "*") {
+			a.Say("warning: claim %.40q must match exactly: * is no wildcard, so add a login for each value", name)
+		}
+	}
+	if x.issuerKeys == "" {
+		return nil
+	}
+	const hint = "give the issuer's public keys or certificates as PEM, or its JWK set"
+	content, err := a.ReadIn(ctx, x.issuerKeys, cli.MaxKeyFile, hint)
+	if err != nil {
+		return err
+	}
+	if l.Keys, err = issuerkeys.Parse(content); err != nil {
+		return cli.Hint(hint, fmt.Errorf("%s: %w", x.issuerKeys, err))
+	}
+	return nil
+}
+
+func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
+	if err := checkPrefixes(a, x.request.Prefixes); err != nil {
+		return err
+	}
+	switch x.request.Auth {
+	case api.AuthKey:
+		_, x.request.Public, err = a.ReadPublic(ctx, x.keyPath, cli.PublicKeyHint)
+	case api.AuthLogin:
+		err = x.readLogin(ctx, a)
+	}
+	if err != nil {
+		return err
+	}
+	s, err := a.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer s.End(ctx)
+	if x.token {
+		return addToken(ctx, s, x.request, x.out)
+	}
+	added, err := add(ctx, s, x.request)
+	if err != nil {
+		return err
+	}
+	if keys, err := url.Parse(x.login.JWKSURL); err == nil && keys.Host != "" {
+		a.Say("each node with a Transit port needs %s in its setting jwks-hosts; "+
+			"nodectl cluster diagnose names those that cannot fetch the keys", keys.Host)
+	}
+	return a.Show(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
+}
+
+func add(ctx context.Context, s *cli.Session, request api.ClientAddRequest) (added api.Client, _ error) {
+	if err := s.Call(ctx, api.ClientAdd, request, &added); err != nil {
+		return added, hints.ForCode(api.CodeExists,
+			"nodectl client set changes the rights of a client; for a new one choose another name and key, "+
+				"or free them with nodectl client remove", err)
+	}
+	if s.App.Say("added %s %s", added.Role, added.Name); added.EndsAt != nil {
+		s.App.Say("it ends at %s; nodectl client set --valid-for moves the end", endOf(added))
+	}
+	return added, nil
+}

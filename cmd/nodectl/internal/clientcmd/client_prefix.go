@@ -1,0 +1,33 @@
+package clientcmd
+
+import (
+	"fmt"
+	"regexp"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// transitPath matches a mount and an operation, with which a path in a policy of Vault begins.
+var transitPath = regexp.MustCompile(
+	`^(.+?/)(keys|sign|verify|encrypt|decrypt|rewrap|hmac|datakey/(plaintext|wrapped))/`)
+
+// checkPrefixes refuses a prefix with a wildcard, as a node would, and warns of one that looks like a Transit path.
+func checkPrefixes(a *cli.App, prefixes []string) error {
+	for _, prefix := range prefixes {
+		meant, _, hasWildcard := strings.Cut(transitPath.ReplaceAllString(prefix, "$1"), "*")
+		if hasWildcard {
+			return &api.Error{
+				Code:    api.CodeBadRequest,
+				Message: fmt.Sprintf("prefix %.40q: want the beginning of a key's name", prefix),
+				Hint:    fmt.Sprintf("a prefix has no wildcard: %.128q covers every key whose name begins so", meant),
+			}
+		}
+		if meant != prefix {
+			a.Say("warning: a prefix begins a key's name, which has no operation in it: "+
+				"if %.128q is a Transit path, the prefix is %.128q", prefix, meant)
+		}
+	}
+	return nil
+}

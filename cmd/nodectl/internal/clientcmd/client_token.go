@@ -1,0 +1,166 @@
+package clientcmd
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// pendingSuffix names the empty file beside a token that has yet to be added. Only such a token is sent again: any
+// other may have been removed because it was stolen.
+const pendingSuffix = ".pending"
+
+var tokenForm = regexp.MustCompile(`^` + regexp.QuoteMeta(api.ClientTokenPrefix) + `[0-9a-f]{64}$`)
+
+func drawToken() string {
+	var random [32]byte
+	rand.Read(random[:])
+	return fmt.Sprintf("%s%x", api.ClientTokenPrefix, random)
+}
+
+func tokenFingerprint(cluster api.Cluster, token string) (string, error) {
+	id, err := trust.ParseClusterID(cluster.ID)
+	return fsm.TokenFingerprint(id, token).String(), err
+}
+
+// newToken is client new --token.
+func newToken(ctx context.Context, a *cli.App, out string) error {
+	file, err := a.ClusterFile(ctx)
+	if err != nil {
+		return cli.Hint("a token is for one cluster: give its file with NODECTL_CLUSTER or --cluster", err)
+	}
+	token := drawToken()
+	fingerprint, err := tokenFingerprint(file.Cluster, token)
+	if err != nil {
+		return err
+	}
+	if err := cli.WritePrivate(out, []byte(token)); err != nil {
+		return err
+	}
+	a.Say("wrote %s (keep it secret); for nodectl apply, give the client auth: token, ends, and this fingerprint", out)
+	return a.Show(map[string]string{"fingerprint": fingerprint, "out": out},
+		func(w io.Writer) { cli.Row(w, fingerprint) })
+}
+
+// addToken is client add --token. It prints the token if out is "-".
+func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest, out string) error {
+	cluster, err := s.ClusterShow(ctx)
+	if err != nil {
+		return err
+	}
+	drawn := drawToken()
+	token := drawn
+	if out == "-" {
+		err = refuseRepetition(ctx, s)
+	} else {
+		token, err = keepToken(ctx, out, drawn)
+	}
+	if err != nil {
+		return err
+	}
+	if request.Fingerprint, err = tokenFingerprint(cluster, token); err != nil {
+		return err
+	}
+	if out != "-" {
+		return addKeptToken(ctx, s, request, out, token == drawn)
+	}
+	added, err := add(ctx, s, request)
+	if err != nil {
+		return err
+	}
+	s.App.Say("the token is shown only once: the cluster has only its hash")
+	err = s.App.Show(struct {
+		api.Client
+		Token string `json:"token"`
+	}{added, token}, func(w io.Writer) { fmt.Fprintln(w, token) })
+	if err != nil {
+		return cli.Hint("the token is lost: run nodectl client remove "+added.Name+", and add it again", err)
+	}
+	return nil
+}
+
+// refuseRepetition refuses a command without --out that is a repetition, or may need one.
+func refuseRepetition(ctx context.Context, s *cli.Session) error {
+	if s.App.Request != "" {
+		return cli.Hint("if nodectl client list shows the client, remove it; then add it without --request-id",
+			cli.Usage("--request-id needs the first command's token, which only --out FILE keeps"))
+	}
+	policy, err := s.PolicyShow(ctx)
+	if err == nil && describe.HasDualControl(policy) {
+		return cli.Usage("under dual control, --token wants --out FILE: the approvals are for one token")
+	}
+	return err
+}
+
+// keepToken returns the token in a file. It writes the drawn one if there is none yet.
+func keepToken(ctx context.Context, path, drawn string) (string, error) {
+	if cli.Unwritten(path) {
+		cli.RemoveUnwritten(path)
+		if err := cli.WriteOut(path+pendingSuffix, nil, 0o600); err != nil {
+			return "", err
+		}
+		return drawn, cli.WritePrivate(path, []byte(drawn))
+	}
+	const hint = "give --out the name of a new file"
+	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o007 != 0) {
+		return "", cli.Hint(hint, fmt.Errorf("%s exists, and is not a private file", path))
+	}
+	content, err := cli.ReadFile(ctx, path, cli.MaxKeyFile, hint)
+	token := strings.TrimSpace(string(content))
+	if err == nil && !tokenForm.MatchString(token) {
+		return "", cli.Hint(hint, fmt.Errorf("%s exists, and has no token", path))
+	}
+	return token, err
+}
+
+// addKeptToken adds the token in a file. Unless it is new, an earlier command may have sent it or got approvals for it.
+func addKeptToken(
+	ctx context.Context, s *cli.Session, request api.ClientAddRequest, path string, isNew bool,
+) (err error) {
+	added := findClient(ctx, s, request.Fingerprint)
+	if isResultOf(added, request) {
+		s.App.Say("%s has this token and these rights already; it ends: %s", added.Name, endOf(added))
+	} else if _, err = os.Stat(path + pendingSuffix); err != nil {
+		return cli.Hint("for a new token, delete that file or name another; nodectl client set changes a client",
+			fmt.Errorf("%s has an earlier token, which is not added again", path))
+	} else if added, err = add(ctx, s, request); err != nil {
+		if isNew && isRefusal(err) {
+			return errors.Join(err, os.Remove(path), os.Remove(path+pendingSuffix))
+		}
+		s.App.Say("kept %s and %s: a repeated command uses that token", path, path+pendingSuffix)
+		return err
+	}
+	if err := os.Remove(path + pendingSuffix); err != nil && !os.IsNotExist(err) {
+		return err
+	}
+	s.App.Say("its token is in %s; the output has its fingerprint, which is not the token and no secret", path)
+	return s.App.Show(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
+}
+
+// isRefusal reports whether a request has certainly added no client, and waits for no approvals.
+func isRefusal(err error) bool {
+	final := []api.Code{api.CodeExists, api.CodeBadRequest, api.CodeForbidden, api.CodeNotAllowed}
+	said, ok := errors.AsType[*api.Error](err)
+	return ok && slices.Contains(final, said.Code) && !errors.As(err, new(*client.OutcomeUnknownError))
+}
+
+// isResultOf reports whether a client is valid and has the terms of a request. Of its end, it compares only whether
+// there is one.
+func isResultOf(c api.Client, q api.ClientAddRequest) bool {
+	return c.Name == q.Name && !c.Ended && (c.EndsAt == nil) == (q.ValidForSeconds == 0) &&
+		len(without(c.Prefixes, q.Prefixes))+len(without(q.Prefixes, c.Prefixes)) == 0 &&
+		len(without(c.Verbs, q.Verbs))+len(without(q.Verbs, c.Verbs)) == 0
+}

@@ -1,0 +1,227 @@
+package crl
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"math/big"
+	"slices"
+	"time"
+
+	"golang.org/x/crypto/cryptobyte/asn1"
+
+	"github.com/keycustodian/keycustodian/internal/certs"
+)
+
+const (
+	oidNumber      = "2.5.29.20"
+	oidReason      = "2.5.29.21"
+	oidInstruction = "2.5.29.23"
+	oidInvalidity  = "2.5.29.24"
+	oidDelta       = "2.5.29.27"
+	oidScope       = "2.5.29.28" // issuing distribution point
+	oidEntryIssuer = "2.5.29.29"
+	oidKeyID       = "2.5.29.35"
+)
+
+var (
+	// outdated are the extensions that would be untrue in the next list.
+	outdated = map[string]string{
+		oidKeyID:               "the authority key ID is taken from the CA's certificate",
+		"2.5.29.46":            "it points to delta CRLs, and none are made here",
+		"1.3.6.1.4.1.311.21.4": "it is the time at which Windows would have published the next CRL",
+	}
+	// ofOneKey are those that would be untrue after a rollover: the CA certificate's URL, and Windows' CA version.
+	ofOneKey = []string{"1.3.6.1.5.5.7.1.1", "1.3.6.1.4.1.311.21.1"}
+)
+
+// Next is the content of the next CRL.
+type Next struct {
+	Warnings []string // name all that is left out or changed
+
+	entries    []Entry
+	places     map[string]int // in entries, by serial number
+	number     big.Int        // the highest so far
+	extensions extensions
+}
+
+// Merge joins the former lists of a CA. Where they differ, the newer one counts, and an index.txt is the oldest.
+func Merge(issuer *x509.Certificate, lists []*List) (*Next, error) {
+	lists = slices.SortedStableFunc(slices.Values(lists), func(a, b *List) int {
+		return cmp.Or(a.issued.Compare(b.issued), a.number.Cmp(&b.number))
+	})
+	complete := slices.DeleteFunc(slices.Clone(lists), func(l *List) bool { return l.Raw == nil || l.base != nil })
+	n := &Next{places: map[string]int{}}
+	holds := map[string]int{} // how many lists have each
+	for _, l := range lists {
+		if l.base != nil && !slices.ContainsFunc(complete, func(c *List) bool { return c.number.Cmp(l.base) >= 0 }) {
+			return nil, fmt.Errorf("a delta CRL has only the changes since CRL number %v, which is not given", l.base)
+		}
+		if l.number.Cmp(&n.number) > 0 {
+			n.number.Set(&l.number)
+		}
+		for _, e := range l.Entries {
+			if e.extensions.value(oidEntryIssuer) != nil {
+				return nil, fmt.Errorf("an indirect CRL cannot be continued: entry %#x names its own issuer", e.Serial)
+			}
+			if l.OtherKey && isOwn(issuer, e.Serial) { // a link certificate may have kept that number
+				n.warn("entry %#x of another key version is left out: it would revoke this root itself", e.Serial)
+				continue
+			} else if e.reason() == hold {
+				holds[e.Serial.Text(16)]++
+			}
+			n.add(e)
+		}
+	}
+	for _, l := range complete {
+		if !bytes.Equal(l.extensions.value(oidScope), complete[0].extensions.value(oidScope)) {
+			return nil, errors.New("the CRLs cover different certificates: their issuing distribution points differ")
+		}
+	}
+	for _, l := range slices.Backward(lists) {
+		n.carryExtensions(l, issuer)
+	}
+	if n.extensions.value(oidScope) != nil {
+		n.warn("the issuing distribution point is kept: the CRL counts only for certificates that match it")
+	}
+	for _, e := range n.entries {
+		if e.reason() == released {
+			n.warn("entry %#x is left out: its reason is removeFromCRL", e.Serial)
+		} else if e.reason() == hold && holds[e.Serial.Text(16)] < len(lists) {
+			n.warn("%#x is on hold in only some of the lists, and stays on hold: removeFromCRL ends that", e.Serial)
+		}
+	}
+	return n, nil
+}
+
+func (n *Next) warn(format string, args ...any) {
+	n.Warnings = append(n.Warnings, fmt.Sprintf(format, args...))
+}
+
+func (n *Next) carryExtensions(l *List, issuer *x509.Certificate) {
+	for _, e := range l.extensions {
+		why := outdated[e.oid]
+		switch kept := n.extensions.value(e.oid); {
+		case e.oid == oidNumber, kept != nil && bytes.Equal(kept, e.value),
+			e.oid == oidKeyID && (l.OtherKey || bytes.Equal(e.value, keyID(issuer))):
+			continue
+		case l.base != nil:
+			why = "it belongs to a delta CRL"
+		case l.OtherKey && slices.Contains(ofOneKey, e.oid):
+			why = "it describes another version of the key"
+		case kept != nil:
+			why = "a newer CRL has another value"
+		case why == "":
+			n.extensions = append(n.extensions, e)
+			continue
+		}
+		n.warn("extension %s of a former CRL is left out: %s", e.oid, why)
+	}
+}
+
+// add takes an entry of a newer list. It does not turn a revocation into a hold, or drop all its details.
+func (n *Next) add(e Entry) {
+	old := n.find(e.Serial)
+	if old == nil {
+		n.places[e.Serial.Text(16)], n.entries = len(n.entries), append(n.entries, e)
+	} else if !bytes.Equal(old.encode(), e.encode()) {
+		if !old.reason().final() || e.reason().final() && e.extensions != nil {
+			*old, e = e, *old
+		}
+		n.warn("the lists differ on %#x: the entry of %s is kept, that of %s is left out", e.Serial, old, &e)
+	}
+}
+
+func (n *Next) find(serial *big.Int) *Entry {
+	if i, listed := n.places[serial.Text(16)]; listed {
+		return &n.entries[i]
+	}
+	return nil
+}
+
+// Revoke lists a serial number. One that is listed keeps its time, and gets the reason if that is given or ends a hold.
+func (n *Next) Revoke(serial *big.Int, reason Reason) error {
+	switch old := n.find(serial); {
+	case old == nil && reason == released:
+		n.warn("%#x is not on hold", serial)
+	case old == nil:
+		n.add(Entry{Serial: serial, extensions: reason.extensions()})
+	case old.reason() == reason, old.reason().final() && reason == NoReason:
+	case old.reason().final() && !reason.final():
+		return fmt.Errorf("%#x is permanently revoked, so it cannot be put on hold or released", serial)
+	case reason == released:
+		n.warn("%#x has an entry of %s: the hold ends", serial, old)
+		old.extensions = reason.extensions()
+	default:
+		n.warn("%#x has an entry of %s: its reason is replaced", serial, old)
+		old.extensions = append(reason.extensions(), slices.DeleteFunc(slices.Clone(old.extensions),
+			func(e extension) bool { return e.oid == oidReason || e.oid == oidInstruction })...)
+	}
+	return nil
+}
+
+// isOwn reports whether an entry for a serial number would revoke the root that signs it.
+func isOwn(issuer *x509.Certificate, serial *big.Int) bool {
+	return issuer.SerialNumber.Cmp(serial) == 0 && certs.Issued(issuer, issuer)
+}
+
+// RevokesRoot reports whether the list has the serial number of the root that signs it.
+func (n *Next) RevokesRoot(issuer *x509.Certificate) bool {
+	e := n.find(issuer.SerialNumber)
+	return e != nil && e.reason() != released && isOwn(issuer, e.Serial)
+}
+
+// Count returns the number of entries.
+func (n *Next) Count() (count int) {
+	for _, e := range n.entries {
+		if e.reason() != released {
+			count++
+		}
+	}
+	return count
+}
+
+// Covers reports false if the issuing distribution point excludes a certificate, by its kind or by its CRL URLs.
+func (n *Next) Covers(c *x509.Certificate) bool {
+	const onlyUsers, onlyCAs, uri = 0x81, 0x82, 0x86
+	var scope, point, names, field der
+	var tag asn1.Tag
+	value := n.extensions.value(oidScope)
+	if !value.ReadASN1(&scope, asn1.SEQUENCE) || !scope.ReadOptionalASN1(&point, nil, tag0) {
+		return true
+	}
+	for scope.ReadAnyASN1(&field, &tag) {
+		if (tag == onlyUsers && c.IsCA || tag == onlyCAs && !c.IsCA) && string(field) != "\x00" {
+			return false
+		}
+	}
+	covered := !point.ReadASN1(&names, tag0)
+	for names.ReadAnyASN1(&field, &tag) {
+		covered = covered || tag != uri || slices.Contains(c.CRLDistributionPoints, string(field))
+	}
+	return covered
+}
+
+func (r Reason) final() bool { return r != hold && r != released }
+
+func (e Entry) reason() Reason {
+	var code int
+	if value := e.extensions.value(oidReason); !value.ReadASN1Enum(&code) || code < 0 || code >= len(reasons) {
+		return NoReason
+	}
+	return Reason(code)
+}
+
+// String gives the time and the reason.
+func (e Entry) String() string {
+	text := fmt.Sprintf("%.20q", []byte(e.since[min(2, len(e.since)):]))
+	if since := new(time.Time); readTime(&e.since, since) {
+		text = since.UTC().Format(time.RFC3339)
+	}
+	if reason := e.reason(); reason != NoReason {
+		text += " (" + reasons[reason] + ")"
+	}
+	return text
+}

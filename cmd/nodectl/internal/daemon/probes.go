@@ -1,0 +1,103 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// maxProbeConnections is the most connections to health-listen. One more closes the oldest without a request.
+const maxProbeConnections = 64
+
+// probes answers liveness and readiness probes at health-listen. An answer is one word, since the reason why a node
+// is sealed can name its files.
+type probes struct {
+	node atomic.Pointer[Daemon] // nil while the node starts or stops
+}
+
+func listenForProbes(address string) (net.Listener, error) {
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		return nil, cli.Hint("give health-listen a free port of this machine", fmt.Errorf("health-listen: %w", err))
+	}
+	return listener, nil
+}
+
+// serve answers until stop is called. Without an address it does nothing.
+func (p *probes) serve(address string, logger *slog.Logger) (stop func(), err error) {
+	if address == "" {
+		return func() {}, nil
+	}
+	listener, err := listenForProbes(address)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	var serving sync.WaitGroup
+	serving.Go(func() {
+		defer listener.Close()
+		server := &http.Server{Handler: p, DisableGeneralOptionsHandler: true}
+		if err := service.ServeLimited(ctx, server, listener, maxProbeConnections, logger); err != nil {
+			logger.Error("health-listen has stopped answering", "reason", err)
+		}
+	})
+	return func() {
+		cancel()
+		serving.Wait()
+	}, nil
+}
+
+func (p *probes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	// A caller must not keep its connection, for example with a body that it never sends.
+	_ = http.NewResponseController(w).SetReadDeadline(time.Now()) // else the server's timeout applies
+	w.Header().Set("Connection", "close")
+	w.Header().Set("Cache-Control", "no-store")
+	status, word := http.StatusNotFound, "this port answers only GET /health/alive and /health/ready"
+	switch r.Method + " " + r.URL.Path {
+	case "GET /health/alive", "HEAD /health/alive":
+		status, word = http.StatusOK, "alive"
+	case "GET /health/ready", "HEAD /health/ready":
+		status, word = p.readiness()
+	}
+	w.WriteHeader(status)
+	fmt.Fprintln(w, word)
+}
+
+func (p *probes) readiness() (status int, word string) {
+	if n := p.node.Load(); n != nil {
+		switch err := (*n).Ready(); {
+		case err == nil:
+			return http.StatusOK, "ready"
+		case errors.Is(err, node.ErrSealed):
+			return http.StatusServiceUnavailable, api.StateSealed
+		}
+	}
+	return http.StatusServiceUnavailable, api.StateUnready
+}
+
+// healthPort checks that the node can listen for probes, unless it runs and may have the port itself.
+func (c *checker) healthPort(context.Context) error {
+	if c.cfg.HealthListen == "" {
+		return nil
+	}
+	listener, err := listenForProbes(c.cfg.HealthListen)
+	if err == nil {
+		return listener.Close()
+	}
+	if errors.Is(err, syscall.EADDRINUSE) && inUse(c.cfg.Dir) {
+		return nil
+	}
+	return err
+}

@@ -1,0 +1,118 @@
+package demo
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func (d *dev) transitFile(name string) string { return filepath.Join(d.dir, "transit", name) }
+
+// configureTransit gives each node that has none a Transit port, with the certificate of this folder.
+func (d *dev) configureTransit(ctx context.Context) error {
+	ports, err := FreePorts(3 * len(d.nodes)) // two for each node may be in the settings already
+	if err != nil {
+		return err
+	}
+	address := func(port int) string { return fmt.Sprint("127.0.0.1:", port) }
+	for _, n := range d.nodes {
+		taken := []string{n.listen, n.settings["transit-listen"]}
+		ports = slices.DeleteFunc(ports, func(port int) bool { return slices.Contains(taken, address(port)) })
+	}
+	for i, n := range d.nodes {
+		switch s := n.settings; {
+		case s["transit-listen"] != "":
+			continue
+		case s["api-cert"] != "" || n.answers(ctx):
+			return cli.Hint("stop the node, and remove any api-cert from "+n.config,
+				fmt.Errorf("%s cannot get a Transit port while it runs or has its own certificate", n.name))
+		}
+		n.settings["transit-listen"] = address(ports[i])
+		n.settings["api-cert"], n.settings["api-cert-key"] = d.transitFile("cert.pem"), d.transitFile("key.pem")
+		if err := n.writeSettings(); err != nil {
+			return err
+		}
+	}
+	if cli.Unwritten(d.transitFile("ca.pem")) {
+		return d.writeCertificates()
+	}
+	return nil
+}
+
+// writeCertificates makes a certificate for loopback, from a CA whose key is not kept. It writes the CA's last.
+func (d *dev) writeCertificates() error {
+	caKey, caErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	key, keyErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err := errors.Join(caErr, keyErr, os.MkdirAll(d.transitFile(""), 0o700)); err != nil {
+		return err
+	}
+	ca := &x509.Certificate{
+		Subject: pkix.Name{CommonName: "nodectl dev CA"}, SubjectKeyId: []byte(rand.Text()[:20]),
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(10, 0, 0),
+		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+	}
+	leaf := &x509.Certificate{
+		Subject: pkix.Name{CommonName: "localhost"}, NotBefore: ca.NotBefore, NotAfter: ca.NotAfter,
+		DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+	}
+	caDER, caErr := x509.CreateCertificate(rand.Reader, ca, ca, caKey.Public(), caKey)
+	leafDER, leafErr := x509.CreateCertificate(rand.Reader, leaf, ca, key.Public(), caKey)
+	keyDER, keyErr := x509.MarshalPKCS8PrivateKey(key)
+	err := errors.Join(caErr, leafErr, keyErr)
+	write := func(name, kind string, der []byte) {
+		if err == nil {
+			err = secret.WriteFile(d.transitFile(name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
+		}
+	}
+	write("key.pem", "PRIVATE KEY", keyDER)
+	write("cert.pem", "CERTIFICATE", leafDER)
+	write("ca.pem", "CERTIFICATE", caDER)
+	return err
+}
+
+// writeTransitEnv writes the variables of Vault's clients. If the client transit does not exist, it gets a new token.
+func (d *dev) writeTransitEnv() error {
+	var list api.Clients
+	if out, err := d.call("", "client", "list", "-o", "json"); err != nil {
+		return err
+	} else if err := json.Unmarshal([]byte(out), &list); err != nil {
+		return err
+	}
+	path, env := d.transitFile("token"), filepath.Join(d.dir, "transit.env")
+	exists := slices.ContainsFunc(list.Clients, func(c api.Client) bool { return c.Name == "transit" })
+	if !exists || cli.Unwritten(path) {
+		os.Remove(path)
+		_, err := d.call("", "client", "add", "--name", "transit", "--token", "--valid-for", "forever",
+			"--prefix", "transit/", "--verbs", "all", "--out", path)
+		if err != nil { // the nodes must run, so that the user can remove the cause
+			d.app.Say("warning: %s was not written: %v", env, err)
+			return errors.Join(os.RemoveAll(path), os.RemoveAll(env))
+		}
+	}
+	token, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	d.app.Say("for Vault's clients: . %s", shellQuote(env))
+	return secret.WriteFile(env, fmt.Appendf(nil,
+		"export VAULT_ADDR=%s\nexport VAULT_CACERT=%s\nexport VAULT_TOKEN=%s\n",
+		shellQuote("https://"+d.nodes[0].settings["transit-listen"]), shellQuote(d.transitFile("ca.pem")),
+		shellQuote(string(token))))
+}

@@ -1,0 +1,167 @@
+package keycmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func keyDelete(a *cli.App) *cobra.Command {
+	var after time.Duration
+	c := &cobra.Command{
+		Use: "delete NAME", Short: "destroy a key, or some of its versions, after a wait", Args: cobra.ExactArgs(1),
+		Long: `Destroys a key in every device and deletes its blob, after a wait: 7 days, unless
+the cluster's policy or --after says otherwise. Until then key undelete calls it
+off. A wait of less than a minute counts as none, also if it comes from the
+policy: then the command asks you, or needs --yes. Old disks and backups are not
+erased. The name of a destroyed key cannot be used again.
+
+The key stops working at once, not when the wait ends. A warning says who used it
+last, and key show says so beforehand. During the wait, cluster status warns if the
+key is still asked for. A program that needs it less often, as at its start, may
+not ask in that time: disable such a key first, or choose a longer wait.
+
+NAME is all versions, NAME@2 is one, NAME@1-40 and NAME@1-3,7 are several. A range
+is one change, which approvers review once. It must end before the newest version.
+Versions that are deleted already keep their waits, so you can repeat the command.`,
+		Example: `  nodectl key delete old --after 24h
+  nodectl key delete old@1 --after 0s --yes
+  nodectl key delete db/tables@1-40`,
+		RunE: func(c *cobra.Command, args []string) error {
+			if err := checkKeyOrRanges(args[0]); err != nil {
+				return err
+			}
+			if after < 0 || after > fsm.MaxDeleteWait {
+				return cli.Usage("--after is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
+			}
+			seconds := int64(after / time.Second)
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				ref, err := narrowRanges(ctx, s, args[0])
+				if err != nil || ref == "" {
+					return err
+				}
+				if !c.Flags().Changed("after") {
+					var policy api.Policy
+					if err := s.Call(ctx, api.PolicyShow, nil, &policy); err != nil {
+						return err
+					}
+					seconds = policy.DeleteAfterSeconds
+				}
+				if effect := EffectOnKey(ctx, s.Call, ref); effect != "" {
+					a.Say("warning: %s", effect)
+				}
+				// A script need not confirm what can be called off. The request names the wait,
+				// so that it stays the same if the policy changes meanwhile.
+				atOnce := seconds < 60
+				var uses *api.LastUses
+				warnsFirst := a.Asked() && !a.Yes || a.Approval.Wait // otherwise a slow member must not use up the command's time
+				if warnsFirst {
+					uses = warnOfUses(ctx, s, ref)
+				}
+				if a.Asked() || atOnce {
+					if err := a.Confirm(ctx, DeletionOf(ref, atOnce)); err != nil {
+						return err
+					}
+				}
+				var key api.Key
+				err = s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: ref, AfterSeconds: &seconds}, &key)
+				awaitsApprovals := errors.Is(err, &api.Error{Code: api.CodeUnapproved}) && a.Output != "json" // there stderr has only the error
+				if !warnsFirst && (err == nil || awaitsApprovals) {
+					uses = warnOfUses(ctx, s, ref)
+				}
+				if err != nil {
+					return withRangesHint(ref, err)
+				}
+				if !atOnce {
+					defer a.Say("nodectl key undelete %s calls it off", ref) // after a long list of versions
+				}
+				return showUsedKey(a, key, uses)
+			})
+		},
+	}
+	cli.SecondsVar(c.Flags(), &after, "after", 0, "the wait, a `DURATION`; else the cluster's policy")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	return c
+}
+
+// DeletionOf says what is lost by a deletion.
+func DeletionOf(ref string, atOnce bool) string {
+	what, when := "every version of key "+ref, "after the wait"
+	if _, ranges := fsm.CutRanges(ref); ranges != "" {
+		what = "each of the key versions " + ref
+	} else if strings.Contains(ref, "@") {
+		what = "key version " + ref
+	}
+	if atOnce {
+		when = "at once, and cannot be called off"
+	}
+	return fmt.Sprintf("%s is destroyed for ever %s: what only it can decrypt or sign is lost", what, when)
+}
+
+// checkKeyOrRanges checks NAME, NAME@VERSION or NAME@RANGES.
+func checkKeyOrRanges(ref string) error {
+	ref, ranges := fsm.CutRanges(ref)
+	if err := cli.CheckKey(ref); err != nil || ranges == "" {
+		return err
+	}
+	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
+		return cli.Usage("%s", err.Message)
+	}
+	return nil
+}
+
+// narrowRanges reduces NAME@RANGES to the versions that are enabled or disabled now, so that the question, the
+// approvals and the undo name exactly what is deleted. If there are none, it shows the key and returns "".
+func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, error) {
+	name, ranges := fsm.CutRanges(ref)
+	if ranges == "" {
+		return ref, nil
+	}
+	var key api.Key
+	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); mayNotKnow(err) {
+		return ref, nil
+	} else if err != nil {
+		return "", err
+	}
+	if err := ranges.CheckBelow(uint64(key.Newest)); err != nil {
+		return "", &api.Error{Code: api.CodeWrongState, Message: err.Message, Hint: "see nodectl key show " + name}
+	}
+	kept := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return !describe.IsKept(v) })
+	var numbers []uint64
+	for _, v := range kept {
+		if ranges.Has(uint64(v.Number)) {
+			numbers = append(numbers, uint64(v.Number))
+		}
+	}
+	if len(numbers) == 0 {
+		s.App.Say("no version of %s is left to delete; to change the wait of a pending one, undelete it first", ref)
+		return "", showKey(s.App, key)
+	}
+	if len(numbers) > 1 && len(numbers) == len(kept) { // EffectOnKey warns of a single one
+		s.App.Say("warning: these are the last versions: without them %s cannot be used or rotated", name)
+	}
+	ref = name + "@" + string(fsm.RangesOf(numbers))
+	return ref, checkKeyOrRanges(ref)
+}
+
+// withRangesHint explains why a node up to 0.3.0 refuses well-formed ranges.
+func withRangesHint(ref string, err error) error {
+	if _, ranges := fsm.CutRanges(ref); ranges == "" {
+		return err
+	}
+	return hints.ForCode(api.CodeBadRequest,
+		"nodes up to 0.3.0 take one version at a time: upgrade them, then run nodectl cluster upgrade", err)
+}

@@ -1,0 +1,163 @@
+package keycmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/certcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// caImport has the flags of nodectl key import-ca.
+type caImport struct {
+	private                   privateImport
+	terms                     keyTerms
+	certificates, revocations []string
+	noRevocations             bool
+	validFor                  time.Duration
+	out                       string
+}
+
+func keyImportCA(a *cli.App) *cobra.Command {
+	var f caImport
+	c := &cobra.Command{
+		Use:   "import-ca NAME FILE (--revocations FILE | --no-revocations) --valid-for DURATION --out FILE",
+		Short: "import a CA: its key, certificates and revocations",
+		Long: `Imports a CA's private key like nodectl key import, stores its chain, and signs a
+CRL with its revocations. It checks all files before it changes anything. At the
+end it says whether issuing and revoking work: keep the key file until then.
+
+The cluster keeps no revocations. Publish the new CRL, and give it as --from to
+the next nodectl key certificate sign --crl.
+
+If NAME has a rule, the approvers are asked twice: for the import and for the CRL.
+After an interruption, or with --no-wait, the same command does what is left.`,
+		Example: `  nodectl key import-ca ca/root root.p12 --revocations old.crl --valid-for 180d --out root.crl
+  nodectl key import-ca ca/vpn ca.key --certificate ca.crt --revocations index.txt --valid-for 30d --out vpn.crl`,
+		Args: cobra.ExactArgs(2),
+		RunE: func(c *cobra.Command, args []string) error { return f.run(c, a, args[0], args[1]) },
+	}
+	flags := c.Flags()
+	flags.StringArrayVar(&f.certificates, "certificate", nil,
+		"`FILE` with the CA's certificate or its issuers, if the key file lacks them; again for more")
+	flags.StringArrayVar(&f.revocations, "revocations", nil,
+		"`FILE` with the CA's last CRL, or openssl's index.txt; again for more")
+	flags.BoolVar(&f.noRevocations, "no-revocations", false, "the CA has never revoked a certificate")
+	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` until the next CRL, such as 180d")
+	flags.StringVar(&f.out, "out", "", "`FILE` for the new CRL")
+	cli.Replaces(c, "out")
+	f.private.addFlags(c, a)
+	f.terms.add(c)
+	return a.ReportsPending(c)
+}
+
+func (f *caImport) validate(name string) (request api.KeyImportRequest, err error) {
+	request = api.KeyImportRequest{Name: name, Version: 1, Copies: f.terms.copies, Legacy: f.terms.legacy}
+	switch request.Labels, request.Usage, err = f.terms.parse(); {
+	case err != nil:
+	case f.noRevocations == (len(f.revocations) > 0) || slices.Contains(f.revocations, ""):
+		err = cli.Usage("want either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
+	case f.validFor < time.Minute || f.out == "" || f.out == "-":
+		err = cli.Usage("want --out FILE and --valid-for, a minute or more, for the new CRL")
+	case len(request.Usage) > 0 && !slices.Contains(request.Usage, api.VerbSign):
+		err = cli.Usage("the --usage of a CA's key must include sign")
+	default:
+		if err = CheckKeyName(name); err == nil {
+			err = f.private.ceremony.Validate()
+		}
+	}
+	return request, err
+}
+
+// readKey reads the key and its chain, and checks that they are those of a CA.
+func (f *caImport) readKey(
+	ctx context.Context, a *cli.App, request api.KeyImportRequest, path string,
+) (_ certs.Chain, err error) {
+	if f.private.certificates, err = certcmd.ReadCertificates(ctx, a, f.certificates...); err != nil {
+		return nil, err
+	}
+	if _, err := readKeys(ctx, a, []string{path}, request, false, &f.private); err != nil {
+		return nil, err
+	}
+	switch versions := f.private.versions; {
+	case len(versions) != 1:
+		err = errors.New("it is a wrapped key, or has several versions")
+	case versions[0].Type.Family() == hsm.FamilyMLDSA:
+		err = certs.ErrMLDSA
+	case len(versions[0].chain) == 0:
+		return nil, cli.Hint("nothing was sent; give the CA's own certificate with --certificate",
+			fmt.Errorf("there is no certificate for the key in %s", path))
+	default:
+		if err = certcmd.CheckCA(versions[0].chain[0]); err == nil {
+			return versions[0].chain, nil
+		}
+	}
+	return nil, cli.Hint("nothing was sent; nodectl key import takes such a key", fmt.Errorf("%s: %w", path, err))
+}
+
+func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
+	request, err := f.validate(name)
+	if err != nil {
+		return err
+	}
+	terms := f.private.ceremony.Terms() // also for the approval of the CRL
+	a.Approval.Reason, a.Approval.Expires = terms.Reason, time.Duration(terms.ExpiresSeconds)*time.Second
+	a.Approval.Wait = f.private.ceremony.Waits()
+	ctx, cancel := a.Context(c)
+	defer cancel()
+	defer f.private.wipe()
+	chain, err := f.readKey(ctx, a, request, path)
+	if err != nil {
+		return err
+	}
+	revocations, err := certcmd.ReadRevocations(ctx, a, chain[0], f.revocations, f.out)
+	if err != nil {
+		return cli.Hint("nothing was sent; --revocations takes this CA's last CRL or its index.txt, "+
+			"and --out a new file or one of these CRLs", err)
+	}
+	ref := fmt.Sprintf("%s@%d", name, f.private.versions[0].number)
+	return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
+		if request.Clients, err = findClients(ctx, s, f.terms.clients, refuseLogin, warnOfToken); err != nil {
+			return err
+		}
+		return f.private.run(ctx, s, request, func(_ *cli.App, key api.Key) error {
+			f.private.wipe() // the approvals for the CRL can take hours
+			if err := revocations.Sign(ctx, s, ref, f.validFor); err != nil {
+				a.Say("keep the key file: the CRL is not written yet")
+				return err
+			}
+			if err := certcmd.ReportIssuing(ctx, s, ref, chain); err != nil {
+				return err
+			}
+			a.Say("revoking works: %s has %s; publish it, and give it as --from for the next CRL",
+				f.out, words.Count(revocations.Count(), "revocation"))
+			a.Say("destroy the key file and its copies only when you have a backup from after this import " +
+				"(nodectl cluster backup) and an escrow of the DKEK (nodectl dkek escrow)")
+			warnOfNoBackup(ctx, s, key.Versions[len(key.Versions)-1].CreatedAt)
+			return nil
+		})
+	})
+}
+
+// warnOfNoBackup says what a rebuild would lack, if the status tells. The nodes cannot know that files still exist.
+func warnOfNoBackup(ctx context.Context, s *cli.Session, imported time.Time) {
+	var status api.Status
+	if s.Call(ctx, api.ClusterStatus, nil, &status) != nil {
+		return
+	}
+	if b := status.Backup; b == nil || b.Unconfirmed || b.At.Before(imported) {
+		s.App.Say("warning: the cluster knows of no backup with this key")
+	}
+	if status.DKEK.Escrow == nil {
+		s.App.Say("warning: the cluster knows of no escrow of its DKEK")
+	}
+}

@@ -1,0 +1,127 @@
+package keyread
+
+import (
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"errors"
+	"fmt"
+	"math/big"
+	"strings"
+
+	"software.sslmate.com/src/go-pkcs12"
+
+	"github.com/keycustodian/keycustodian/internal/plainkey"
+	"github.com/keycustodian/keycustodian/internal/privatekey"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/textfile"
+)
+
+// bundle is a PKCS #12 file.
+type bundle struct {
+	der   []byte
+	key   []byte   // its encrypted PKCS #8, if scan has found it
+	parts [][]byte // its encrypted parts, each in the form of an encrypted key
+}
+
+const scanDepth = 20 // deeper than the PBKDF2 of a key bag
+
+const unreadablePKCS12 = "it is PKCS #12, and cannot be read (%.200v): " +
+	"pipe it through openssl pkcs12 -nodes, and give - as the file"
+
+func fromPKCS12(der []byte, o Options) (*File, error) {
+	var pfx struct {
+		Version, Content asn1.RawValue
+		MAC              struct {
+			Digest, Salt asn1.RawValue
+			Rounds       *big.Int
+		}
+	}
+	if _, err := asn1.Unmarshal(der, &pfx); err == nil {
+		if err := privatekey.CheckRounds(pfx.MAC.Rounds); err != nil {
+			return nil, err
+		}
+	}
+	b := bundle{der: der}
+	if err := b.scan(der, scanDepth); err != nil {
+		return nil, err
+	} else if len(b.parts) > 2 { // the library reads no more
+		return nil, fmt.Errorf(unreadablePKCS12, fmt.Sprint(len(b.parts), " encrypted parts"))
+	}
+	if f, err := b.open(""); !errors.Is(err, privatekey.ErrPassphrase) {
+		return f, err
+	}
+	return privatekey.Unlock(o.passphrases, b.open)
+}
+
+// scan checks the rounds of each key derivation that is visible without the passphrase: the library has no limit.
+func (b *bundle) scan(der []byte, depth int) (err error) {
+	for depth > 0 && err == nil {
+		var element asn1.RawValue
+		if der, err = asn1.Unmarshal(der, &element); err != nil {
+			return nil // the end, or a value that is not DER
+		}
+		var typed pkix.AlgorithmIdentifier // a bag begins in the same way
+		_, _ = asn1.Unmarshal(element.FullBytes, &typed)
+		switch id := typed.Algorithm.String(); {
+		case id == "1.2.840.113549.1.12.10.1.2": // pkcs8ShroudedKeyBag
+			b.key = typed.Parameters.Bytes
+		case id == "1.2.840.113549.1.7.1": // data, which begins an EncryptedContentInfo
+			var part struct{ Type, Scheme, Sealed asn1.RawValue }
+			if _, plain := asn1.Unmarshal(element.FullBytes, &part); plain == nil {
+				part.Sealed = asn1.RawValue{Tag: asn1.TagOctetString, Bytes: part.Sealed.Bytes}
+				sealed, _ := asn1.Marshal([]asn1.RawValue{part.Scheme, part.Sealed})
+				b.parts = append(b.parts, sealed)
+			}
+		case id == "1.2.840.113549.1.5.12" || strings.HasPrefix(id, "1.2.840.113549.1.12.1."): // PBKDF2, pkcs-12PbeIds
+			var values struct {
+				Salt   asn1.RawValue
+				Rounds *big.Int
+			}
+			if _, damaged := asn1.Unmarshal(typed.Parameters.FullBytes, &values); damaged == nil {
+				err = privatekey.CheckRounds(values.Rounds)
+				continue
+			}
+		}
+		err = b.scan(element.Bytes, depth-1)
+	}
+	return err
+}
+
+func (b *bundle) open(passphrase string) (f *File, err error) {
+	defer func() {
+		if recover() != nil { // the library passes a ciphertext of any length to a block cipher
+			err = errors.New("the file is damaged")
+		}
+	}()
+	known := Options{Passphrases: func() ([]string, error) { return []string{passphrase}, nil }}
+	for _, part := range b.parts { // only the library can decrypt those with an older scheme
+		plain, _ := privatekey.DecryptPBES2(part, known.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
+		defer secret.Wipe(plain)
+		if err := new(bundle).scan(plain, scanDepth); err != nil {
+			return nil, err
+		}
+	}
+	key, first, others, err := pkcs12.DecodeChain(b.der, passphrase)
+	if errors.Is(err, pkcs12.ErrIncorrectPassword) || errors.Is(err, pkcs12.ErrDecryption) {
+		return nil, privatekey.ErrPassphrase
+	}
+	if err == nil {
+		if f, err = one("PKCS #12", key); err == nil {
+			f.Certificates = append(append(f.Certificates, first), others...)
+		}
+		return f, err
+	}
+	//lint:ignore SA1019 only this function returns certificates that crypto/x509 refuses, as for a negative serial
+	if blocks, err := pkcs12.ToPEM(b.der, passphrase); err == nil {
+		if f, err = fromBlocks(textfile.PEM{Blocks: blocks}, known); err == nil {
+			f.Format = "PKCS #12"
+		}
+		return f, err
+	}
+	if f, err := fromEncryptedPKCS8(b.key, known); errors.Is(err, plainkey.ErrUnsupported) { // names the algorithm
+		return nil, err
+	} else if err == nil {
+		plainkey.Wipe(f.Keys...)
+	}
+	return nil, fmt.Errorf(unreadablePKCS12, err)
+}

@@ -1,0 +1,72 @@
+package nodecmd
+
+import (
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func nodeProfile(a *cli.App) *cobra.Command {
+	var out string
+	var goroutines bool
+	var duration time.Duration
+	c := &cobra.Command{
+		Use: "profile --out FILE", Short: "take a CPU or goroutine profile of a running node", Args: cobra.NoArgs,
+		Long: `Writes a profile for go tool pprof. It has call stacks and their counts, and no
+memory contents. Run it on the node's machine, with the node's socket. The node
+may be sealed.`,
+		Example: `  nodectl --addr unix:/run/keycustodian/socket node profile --out cpu.pprof`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			request := api.ProfileRequest{Kind: api.ProfileCPU, Seconds: int(duration / time.Second)}
+			switch {
+			case out == "" || out == "-":
+				return cli.Usage("want --out FILE")
+			case goroutines && c.Flags().Changed("for"):
+				return cli.Usage("a goroutine profile has no duration: leave out --for")
+			case goroutines:
+				request = api.ProfileRequest{Kind: api.ProfileGoroutine}
+			case request.Seconds < 1 || request.Seconds > api.MaxProfileSeconds:
+				return cli.Usage("--for takes 1s to %ds", api.MaxProfileSeconds)
+			}
+			if err := checkProfilePath(out); err != nil {
+				return err
+			}
+			socket, err := a.Socket()
+			if err != nil {
+				return err
+			}
+			defer socket.Close()
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			done := a.Busy("taking the profile")
+			profile, err := socket.NodeProfile(ctx, request)
+			done()
+			if err != nil {
+				return err
+			}
+			if err := cli.WriteOut(out, profile.Pprof, 0o600); err != nil {
+				return err
+			}
+			return a.Done(map[string]string{"out": out}, "wrote %s: read it with go tool pprof", out)
+		},
+	}
+	c.Flags().StringVar(&out, "out", "", "write the profile to `FILE`")
+	c.Flags().BoolVar(&goroutines, "goroutines", false, "record where all goroutines are now, instead of CPU use")
+	cli.SecondsVar(c.Flags(), &duration, "for", 10*time.Second, "sample CPU use for `DURATION`, at most 1m")
+	cli.Replaces(c, "out")
+	return c
+}
+
+// checkProfilePath fails before the sampling if the profile cannot be written. It lets a profile replace only another
+// one, because the node's machine has files with secrets.
+func checkProfilePath(path string) error {
+	if _, err := os.Stat(path); err == nil && filepath.Ext(path) != ".pprof" {
+		return cli.Usage("%s exists: a profile replaces only a file whose name ends in .pprof", path)
+	}
+	return cli.Writable(path)
+}

@@ -1,0 +1,135 @@
+package fsm
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// ClientAuthSince is the first command version in which a client can be a token or a login, or have an end.
+const ClientAuthSince = 11
+
+// ClientAuth is how a client proves who it is. It never changes.
+type ClientAuth string
+
+const (
+	AuthKey   ClientAuth = ""      // a private key, in the TLS handshake
+	AuthToken ClientAuth = "token" // a secret that it sends
+	AuthLogin ClientAuth = "login" // a JWT that meets its [LoginBinding]
+)
+
+// Bounds of a [LoginBinding]. A larger value needs a new command version.
+const (
+	MaxLoginClaims = 16
+	MaxLoginKeys   = 8
+	MaxLoginKey    = 1 << 10 // bytes of one of them
+)
+
+// TokenFingerprint returns the fingerprint of a client's token. It is never that of a key, or of the same token in
+// another cluster.
+func TokenFingerprint(cluster dkek.ClusterID, token string) dkek.Fingerprint {
+	hashed := append(make([]byte, 0, 128), "keycustodian v1 client token\x00"...)
+	hashed = append(append(hashed, cluster[:]...), token...)
+	defer clear(hashed)
+	return sha256.Sum256(hashed)
+}
+
+// LoginBinding says which JWTs log in as a client. The state only stores it: the nodes verify the JWTs. It has the
+// fields of api.LoginBinding, so that each converts to the other.
+type LoginBinding struct {
+	Issuer   string `cbor:"1,keyasint"`
+	Audience string `cbor:"2,keyasint"`
+	// Claims must all have exactly these values. A name that begins with "/" is a JSON pointer.
+	Claims map[string]string `cbor:"3,keyasint"`
+	// Keys are the issuer's, each a DER SubjectPublicKeyInfo. Either they or JWKSURL are set.
+	Keys    [][]byte `cbor:"4,keyasint,omitempty"`
+	JWKSURL string   `cbor:"5,keyasint,omitempty"`
+}
+
+// Fingerprint returns the fingerprint of the client that has this binding.
+func (l *LoginBinding) Fingerprint() dkek.Fingerprint {
+	encoded, _ := marshal(l) // none of its fields can fail to encode
+	return sha256.Sum256(append([]byte("keycustodian v1 client login\x00"), encoded...))
+}
+
+// ClaimNames returns the names of the claims, ascending.
+func (l *LoginBinding) ClaimNames() []string { return slices.Sorted(maps.Keys(l.Claims)) }
+
+// Validate returns the [Error] with which the state would refuse the binding, or nil.
+func (l *LoginBinding) Validate() error {
+	if err := l.validate(); err != nil {
+		return err
+	}
+	return nil
+}
+
+func (l *LoginBinding) validate() *Error {
+	switch {
+	case l.Issuer == "" || l.Audience == "" || len(l.Claims) == 0:
+		return refuse(BadRequest, "a login needs an issuer, an audience and a claim such as sub: "+
+			"an issuer may sign for others too")
+	case len(l.Claims) > MaxLoginClaims || len(l.Keys) > MaxLoginKeys:
+		return refuse(BadRequest, "a login has at most %d claims and %d keys", MaxLoginClaims, MaxLoginKeys)
+	case (len(l.Keys) == 0) == (l.JWKSURL == ""):
+		return refuse(BadRequest, "a login needs either the issuer's keys or its JWKS address")
+	case l.JWKSURL != "" && !strings.HasPrefix(l.JWKSURL, "https://"):
+		return refuse(BadRequest, "a JWKS address begins with https://")
+	case slices.ContainsFunc(l.Keys, func(key []byte) bool { return len(key) == 0 || len(key) > MaxLoginKey }):
+		return refuse(BadRequest, "an issuer's key has 1 to %d bytes", MaxLoginKey)
+	}
+	for _, name := range l.ClaimNames() {
+		value := l.Claims[name]
+		if err := cmp.Or(checkText("a claim's name", name, MaxName), checkText("a claim", value, MaxText)); err != nil {
+			return err
+		}
+		common := []string{"", "iss", "aud", "exp", "nbf", "iat"}
+		if value == "" || slices.Contains(common, strings.TrimPrefix(name, "/")) {
+			return refuse(BadRequest, "claim %.40q: want one that identifies the caller, such as sub, and a value", name)
+		}
+	}
+	return cmp.Or(checkText("issuer", l.Issuer, MaxText), checkText("audience", l.Audience, MaxText),
+		checkText("JWKS address", l.JWKSURL, MaxReason))
+}
+
+// checkAuth checks that a client's role, fingerprint and binding fit the way in which it proves who it is.
+func checkAuth(auth ClientAuth, role Role, f dkek.Fingerprint, login *LoginBinding) *Error {
+	switch {
+	case auth != AuthKey && auth != AuthToken && auth != AuthLogin:
+		return refuse(BadRequest, "unknown kind of client %.40q: %s, %s, or none for a key", auth, AuthToken, AuthLogin)
+	case auth != AuthKey && role != RoleUser:
+		return refuse(BadRequest, "a %s can only have the role %s: the other roles need a key", auth, RoleUser)
+	case (auth == AuthLogin) != (login != nil):
+		return refuse(BadRequest, "a login needs a binding to an issuer, and no other client has one")
+	case login == nil:
+		return nil
+	case login.Fingerprint() != f:
+		return refuse(BadRequest, "the fingerprint is not that of the login's binding")
+	}
+	return login.validate()
+}
+
+func (l *LoginBinding) facts() facts {
+	if l == nil {
+		return nil
+	}
+	f := fact("issuer", l.Issuer).and("audience", l.Audience).and("jwks_url", l.JWKSURL)
+	for _, name := range l.ClaimNames() {
+		f = f.and("claim", name+"="+l.Claims[name])
+	}
+	for _, key := range l.Keys {
+		f = f.and("issuer_key", FingerprintOf(key).String())
+	}
+	return f
+}
+
+// AuthOf returns how the owner of a fingerprint proves who it is: by a key, unless it is a token or a login.
+func (v *View) AuthOf(f dkek.Fingerprint) ClientAuth {
+	if c, ok := v.Client(f); ok {
+		return c.Auth
+	}
+	return AuthKey
+}

@@ -1,0 +1,148 @@
+package certnames
+
+import (
+	"crypto/x509"
+	stdasn1 "encoding/asn1"
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+
+	"golang.org/x/crypto/cryptobyte"
+	"golang.org/x/crypto/cryptobyte/asn1"
+)
+
+// hostInCN matches the common names that openssl takes for host names.
+var hostInCN = regexp.MustCompile(`^\w([\w-]*\w)?(\.\w([\w-]*\w)?)+$`)
+
+// Constrained returns the names of a certificate to which constraints apply: its alternative names, its subject, the
+// mail addresses in that, and a host name in the common name of an end entity that has no DNS name.
+func Constrained(c *x509.Certificate) ([]Name, error) {
+	var subject []attributeSET
+	if _, err := stdasn1.Unmarshal(c.RawSubject, &subject); err != nil {
+		return nil, err
+	}
+	names, err := Alternatives(c.Extensions)
+	if len(subject) > 0 {
+		names = append(names, Name{Directory, string(c.RawSubject)})
+	}
+	usesCN := !c.IsCA && !Has(names, DNS)
+	for _, a := range slices.Concat(subject...) {
+		if oid := a.Type.String(); oid == oidEmail && a.Value.Tag != stdasn1.TagIA5String {
+			return nil, errors.New("openssl wants the mail address in a subject as an IA5String")
+		} else if oid == oidEmail {
+			names = append(names, Name{Email, a.text()})
+		} else if oid == oidCommonName && usesCN && hostInCN.MatchString(a.text()) {
+			names = append(names, Name{DNS, a.text()})
+		}
+	}
+	return names, err
+}
+
+// subtree is one name constraint.
+type subtree struct {
+	base     Name
+	excluded bool
+	bounded  bool // it has a minimum or a maximum, which RFC 5280 forbids
+}
+
+func readSubtrees(s cryptobyte.String) (all []subtree, ok bool) {
+	var lists cryptobyte.String
+	ok = s.ReadASN1(&lists, asn1.SEQUENCE) && s.Empty()
+	for _, tag := range []asn1.Tag{tag0, tag1} {
+		var list, entry cryptobyte.String
+		for ok = ok && lists.ReadOptionalASN1(&list, nil, tag); ok && !list.Empty(); {
+			var base Name
+			ok = list.ReadASN1(&entry, asn1.SEQUENCE) && base.read(&entry)
+			all = append(all, subtree{base, tag == tag1, !entry.Empty()})
+		}
+	}
+	return all, ok && lists.Empty()
+}
+
+// Check compares names with the value of a name constraints extension (RFC 5280, 4.2.1.10). The subject of the
+// warning and the error is the CA's certificate, which the caller puts before them.
+func Check(names []Name, constraints []byte) (warning string, err error) {
+	subtrees, ok := readSubtrees(constraints)
+	if !ok {
+		return "has name constraints that are not understood", nil
+	}
+	for _, n := range names {
+		var confined, permitted, excluded bool
+		for _, s := range subtrees {
+			if !s.appliesTo(n) {
+				continue
+			}
+			inside, sure := s.contains(n)
+			if !sure || s.bounded {
+				inside = !s.excluded
+				warning = fmt.Sprintf("has a constraint on the %s that is not understood, or where verifiers differ", n)
+			}
+			if s.excluded {
+				excluded = excluded || inside
+			} else {
+				confined, permitted = true, permitted || inside
+			}
+		}
+		if excluded || confined && !permitted {
+			return "", fmt.Errorf("does not permit the %s", n)
+		}
+	}
+	return warning, nil
+}
+
+func (s subtree) appliesTo(n Name) bool {
+	oid, _ := n.other()
+	baseOID, _ := s.base.other()
+	return n.Kind == s.base.Kind && oid == baseOID || oid == oidUTF8Email && s.base.Kind == Email
+}
+
+// contains reports whether a name is in the subtree. A URI or a mail address without a host violates every constraint
+// of its kind. An empty constraint of these two kinds has no name for openssl, and all names for Go.
+func (s subtree) contains(n Name) (inside, sure bool) {
+	base, name := s.base.Value, n.Value
+	switch n.Kind {
+	case DNS:
+		inside = base == "" || onHost(name, base) || onHost(name, "."+base)
+		_, parent, _ := strings.Cut(base, ".")
+		return inside, inside || !s.excluded || !onHost(name, "*."+parent) // a wildcard may cover an excluded name
+	case Email:
+		at, baseAt := strings.LastIndex(name, "@"), strings.LastIndex(base, "@")
+		if at < 0 {
+			return s.excluded, true
+		}
+		return onHost(name[at+1:], base[baseAt+1:]) && (baseAt <= 0 || name[:at] == base[:baseAt]), base != ""
+	case URI:
+		u, err := url.Parse(name)
+		if err != nil || u.Hostname() == "" {
+			return s.excluded, true
+		}
+		// OpenSSL 3.0 takes everything up to the next colon for the host, or else up to the next slash.
+		_, rest, _ := strings.Cut(name, "://")
+		host, _, hasColon := strings.Cut(rest, ":")
+		if !hasColon {
+			host, _, _ = strings.Cut(rest, "/")
+		}
+		inside = onHost(u.Hostname(), base)
+		return inside, base != "" && (inside == s.excluded || inside == onHost(host, base))
+	case IP:
+		inside = len(base) == 2*len(name)
+		for i := 0; inside && i < len(name); i++ {
+			inside = (name[i]^base[i])&base[len(name)+i] == 0
+		}
+		return inside, true
+	case Directory:
+		parts, ok := canonical([]byte(name))
+		prefix, alsoOK := canonical([]byte(base))
+		return len(prefix) <= len(parts) && slices.Equal(prefix, parts[:len(prefix)]), ok && alsoOK
+	}
+	return false, false
+}
+
+// onHost reports whether host is base, or is below a base that begins with a dot.
+func onHost(host, base string) bool {
+	host, base = lower(host), lower(base)
+	return host == base || strings.HasPrefix(base, ".") && strings.HasSuffix(host, base)
+}

@@ -1,0 +1,53 @@
+package certnames
+
+import (
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"fmt"
+	"slices"
+
+	"golang.org/x/crypto/cryptobyte"
+)
+
+// Requested returns the extensions that a request asks for. As in openssl, those under Microsoft's attribute count only
+// if the standard attribute is missing. present has those of all attributes.
+func Requested(r *x509.CertificateRequest) (extensions, present []pkix.Extension) {
+	const standard, microsoft = "1.2.840.113549.1.9.14", "1.3.6.1.4.1.311.2.1.14"
+	var info struct {
+		Version, Subject, Key asn1.RawValue
+		Attributes            []asn1.RawValue `asn1:"tag:0"`
+	}
+	if _, err := asn1.Unmarshal(r.RawTBSCertificateRequest, &info); err != nil {
+		return r.Extensions, nil
+	}
+	lists := map[string][][]pkix.Extension{}
+	for _, raw := range info.Attributes {
+		var a struct {
+			Type   asn1.ObjectIdentifier
+			Values [][]pkix.Extension `asn1:"set"`
+		}
+		if _, err := asn1.Unmarshal(raw.FullBytes, &a); err == nil {
+			lists[a.Type.String()] = append(lists[a.Type.String()], a.Values...)
+		}
+	}
+	all := slices.Concat(lists[standard], lists[microsoft])
+	if len(r.Extensions) > 0 || len(all) == 0 {
+		return r.Extensions, slices.Concat(all...)
+	}
+	return all[0], slices.Concat(all...)
+}
+
+// Extension returns the extension with these alternative names. It must be critical if the subject is empty.
+func Extension(names []Name, critical bool) (e pkix.Extension, err error) {
+	var list cryptobyte.Builder
+	for _, n := range names {
+		if text, valid := n.describe(); !valid {
+			return e, fmt.Errorf("the %s is malformed, or of a kind that is not supported", text)
+		}
+		list.AddASN1(n.Kind, func(b *cryptobyte.Builder) { b.AddBytes([]byte(n.Value)) })
+	}
+	e = pkix.Extension{Id: OIDAlternatives, Critical: critical}
+	e.Value, err = asn1.Marshal(asn1.RawValue{Tag: asn1.TagSequence, IsCompound: true, Bytes: list.BytesOrPanic()})
+	return e, err
+}

@@ -1,0 +1,141 @@
+package certnames
+
+import (
+	"cmp"
+	"encoding/asn1"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+)
+
+var attributeTypes = map[string]string{
+	"CN": oidCommonName, "SN": "2.5.4.4", "SERIALNUMBER": "2.5.4.5", "C": "2.5.4.6", "L": "2.5.4.7", "ST": "2.5.4.8",
+	"STREET": "2.5.4.9", "O": "2.5.4.10", "OU": "2.5.4.11", "TITLE": "2.5.4.12", "POSTALCODE": "2.5.4.17",
+	"GN": "2.5.4.42", "EMAILADDRESS": oidEmail, "UID": "0.9.2342.19200300.100.1.1", "DC": "0.9.2342.19200300.100.1.25",
+}
+
+var (
+	countryCode = regexp.MustCompile(`^[A-Z]{2}$`)
+	hexValue    = regexp.MustCompile(`^#([[:xdigit:]]{2}){3,}$`)
+	escape      = regexp.MustCompile(`\\([[:xdigit:]]{2}|.)`)
+	// A plus or a semicolon is a separator only before a type, so that O=A+B is one value.
+	comma, slash    = regexp.MustCompile(`^,`), regexp.MustCompile(`^/`)
+	plus, semicolon = regexp.MustCompile(`^\+ *[\w.-]+ *=`), regexp.MustCompile(`^; *[\w.-]+ *=`)
+	// value finds a value between white space. It does not match if a lone backslash ends the text.
+	value      = regexp.MustCompile(`^\pZ*((?:[^\\]|\\.)*?)\pZ*$`)
+	oldEscapes = regexp.MustCompile(`^(?:[^\\]|\\.)*\\x[[:xdigit:]]{2}`)
+)
+
+// ParseSubject reads a name as RFC 4514 writes it, the most specific part first, or as openssl's -subj takes it.
+// A text without = is a common name. The warning is for a text that may be in the opposite order.
+func ParseSubject(text string) (der []byte, warning string, err error) {
+	if !isText(text) {
+		return nil, "", errNoText
+	}
+	if !strings.Contains(text, "=") {
+		text = "/CN=" + strings.NewReplacer(`\`, `\\`, "/", `\/`).Replace(text)
+	}
+	text, slashes := strings.CutPrefix(text, "/")
+	parts := split(text, slash)
+	if !slashes {
+		parts = split(text, comma)
+		slices.Reverse(parts)
+	}
+	name := make([]attributeSET, len(parts))
+	for i, part := range parts {
+		for _, pair := range split(part, plus) {
+			a, err := parseAttribute(pair, slashes)
+			if err != nil {
+				return nil, "", fmt.Errorf("%.80q: %w", pair, err)
+			}
+			name[i] = append(name[i], a)
+		}
+	}
+	if !slashes && len(parts) > 1 && strings.HasPrefix(parts[0], " ") {
+		const order = "it looks like openssl's default output, whose order is the opposite of RFC 4514: " +
+			"print the name with -nameopt RFC2253, or write it without blanks around = and after commas"
+		kind, _, _ := strings.Cut(text, "=")
+		isCN := func(part attributeSET) bool { return part[0].Type.String() == oidCommonName }
+		spaced, reversed := strings.HasSuffix(kind, " "), isCN(name[0]) && !isCN(name[len(name)-1])
+		if spaced || reversed {
+			warning = order
+		}
+	}
+	der, err = asn1.Marshal(name)
+	return der, warning, err
+}
+
+var errNoText = errors.New("it has control characters, or is not UTF-8")
+
+func isText(text string) bool {
+	return utf8.ValidString(text) && !strings.ContainsFunc(text, unicode.IsControl)
+}
+
+// split cuts a text at each unescaped character at which the separator matches. It keeps the escapes.
+func split(text string, separator *regexp.Regexp) (parts []string) {
+	start := 0
+	for i := 0; i < len(text); i++ {
+		if text[i] == '\\' {
+			i++
+		} else if separator.MatchString(text[i:]) {
+			parts, start = append(parts, text[start:i]), i+1
+		}
+	}
+	return append(parts, text[start:])
+}
+
+func parseAttribute(pair string, slashes bool) (a attribute, err error) {
+	kind, text, _ := strings.Cut(pair, "=")
+	kind = strings.ToUpper(strings.TrimSpace(kind))
+	for number := range strings.SplitSeq(cmp.Or(attributeTypes[kind], kind), ".") {
+		n, failed := strconv.ParseUint(number, 10, 30)
+		a.Type, err = append(a.Type, int(n)), errors.Join(err, failed)
+	}
+	if err != nil || strings.TrimSpace(text) == "" {
+		return a, errors.New(`want CN, O, OU, C, ST, L, street, postalCode, serialNumber, emailAddress, DC, UID, ` +
+			`SN, GN, title or an OID, and a value; write \, for a comma in a value, and \+ for a plus`)
+	}
+	found := value.FindStringSubmatch(text)
+	if found == nil || oldEscapes.MatchString(text) {
+		return a, errors.New(`write \\ for a backslash, and a letter itself in place of \x and its code`)
+	}
+	switch text = found[1]; {
+	case slashes:
+	case hexValue.MatchString(text):
+		a.Value.FullBytes, _ = hex.DecodeString(text[1:])
+		if rest, err := asn1.Unmarshal(a.Value.FullBytes, new(asn1.RawValue)); err != nil || len(rest) > 0 {
+			break // a text such as #123456
+		}
+		if _, err := asn1.Unmarshal(a.Value.FullBytes, &text); err != nil || !isText(text) {
+			return a, errors.New(`want the DER of a string after #; write \# for that character`)
+		}
+		return a, nil
+	case len(split(text, semicolon)) > 1 || strings.HasPrefix(text, `"`) && strings.HasSuffix(text, `"`):
+		return a, errors.New(`RFC 4514 has no quoted values and no ; between parts: write \" and \; in a value`)
+	}
+	text = escape.ReplaceAllStringFunc(text, func(escaped string) string {
+		if code, err := hex.DecodeString(escaped[1:]); err == nil && !slashes {
+			return string(code)
+		}
+		return escaped[1:]
+	})
+	var stringType string // PrintableString if possible, or else UTF8String
+	switch oid := a.Type.String(); {
+	case !isText(text):
+		return a, errNoText
+	case oid == attributeTypes["C"] && !countryCode.MatchString(text):
+		return a, errors.New("a country is two capital letters")
+	case oid == oidEmail || oid == attributeTypes["DC"]:
+		if stringType = "ia5"; !isASCII(text) {
+			return a, errors.New("want ASCII")
+		}
+	}
+	a.Value.FullBytes, err = asn1.MarshalWithParams(text, stringType)
+	return a, err
+}

@@ -1,0 +1,41 @@
+package describe
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Why a key that names its clients takes a token only with a warning, and no login.
+const (
+	NamedToken = "is a token: every node or proxy that it is sent to can keep it, and then use the key"
+	NamedLogin = "is a login, which a key cannot name: any member could make a session for it"
+)
+
+// ClientEnd returns the time at which a client ends, or "never".
+func ClientEnd(at *time.Time) string {
+	if at == nil {
+		return "never"
+	}
+	return at.UTC().Format(time.RFC3339Nano)
+}
+
+// Login returns the terms of a binding, each as a label and its value. l may be nil.
+func Login(l *api.LoginBinding) (rows [][2]string) {
+	if l == nil {
+		return nil
+	}
+	rows = [][2]string{{"issuer", l.Issuer}, {"audience", l.Audience}}
+	for _, name := range (*fsm.LoginBinding)(l).ClaimNames() {
+		rows = append(rows, [2]string{"claim", fmt.Sprintf("%q = %q", name, l.Claims[name])})
+	}
+	for _, key := range l.Keys {
+		rows = append(rows, [2]string{"issuer's key", fsm.FingerprintOf(key).String()})
+	}
+	if l.JWKSURL != "" {
+		rows = append(rows, [2]string{"issuer's keys from", l.JWKSURL})
+	}
+	return rows
+}

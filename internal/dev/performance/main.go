@@ -1,0 +1,41 @@
+// Command performance writes docs/design/performance.md, its chart, and the figures that other pages repeat, from the
+// results of make performance. Run it in the top folder of the checkout. Without flags it measures nothing, and only
+// writes the pages again.
+package main
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+)
+
+func main() {
+	name := flag.String("record", "", "first store the benchmarks' output on stdin as the `RUN` main or large")
+	out := flag.String("out", ".", "keep the results and write the pages below `FOLDER`")
+	flag.Parse()
+	var failed error
+	if *name != "" {
+		failed = record(filepath.Join(*out, resultsFile(*name)), os.Stdin, os.Stdout)
+	}
+	pages, err := render(os.DirFS("."), os.DirFS(*out))
+	if err != nil && pages != nil && *out != "." { // a trial need not have every row
+		fmt.Fprintln(os.Stderr, err)
+		err = nil
+	}
+	for path, text := range pages {
+		err = errors.Join(err, write(filepath.Join(*out, path), text))
+	}
+	if err := errors.Join(failed, err); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+}
+
+func write(path, text string) error {
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	return os.WriteFile(path, []byte(text), 0o644)
+}

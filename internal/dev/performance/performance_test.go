@@ -1,0 +1,47 @@
+package main
+
+import (
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+var checkout = os.DirFS("../../..")
+
+func TestAFailedBenchmarkLosesNoOtherResult(t *testing.T) {
+	const output = `openbao: 9.9
+--- FAIL: BenchmarkCompare/sign=1
+BenchmarkCompare/sign=32-2   	       1	  1234567 this	  999.7 openbao	  0.0123 this/openbao
+FAIL
+`
+	out := t.TempDir()
+	if record(filepath.Join(out, resultsFile("main")), strings.NewReader(output), io.Discard) == nil {
+		t.Error("the failure is not reported")
+	}
+	pages, err := render(checkout, os.DirFS(out))
+	if err == nil || !strings.Contains(err.Error(), "Compare/sign=1") {
+		t.Errorf("the missing row is not named: %v", err)
+	}
+	for _, page := range []string{"README.md", "docs/design/performance.md"} {
+		for _, want := range []string{"OpenBao 9.9", "| 1,234,567 | 1,000 |", "| not measured |"} {
+			if !strings.Contains(pages[page], want) {
+				t.Errorf("%s lacks %q", page, want)
+			}
+		}
+	}
+}
+
+func TestPagesHaveTheRecordedFigures(t *testing.T) {
+	pages, err := render(checkout, checkout)
+	if err != nil {
+		t.Error(err)
+	}
+	for page, want := range pages {
+		if got, err := fs.ReadFile(checkout, page); err != nil || string(got) != want {
+			t.Errorf("%s differs from the results: edit its template, and go run ./internal/dev/performance", page)
+		}
+	}
+}

@@ -1,0 +1,118 @@
+package main
+
+import (
+	"cmp"
+	"embed"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"path"
+	"slices"
+	"strings"
+	"text/template"
+)
+
+//go:embed templates
+var templates embed.FS
+
+// The template of a page has its file's name. It gives the whole file, or the part between the two markers.
+var (
+	wholePages  = []string{"docs/design/performance.md", "docs/design/performance.svg"}
+	markedPages = []string{"README.md", "docs/tasks/sizing.md"}
+)
+
+const beginMarker, endMarker = "<!-- make performance writes from here -->\n", "<!-- to here -->\n"
+
+// report is what the templates see.
+type report struct {
+	run        // the main one
+	Runs []run // that, and the large one if there is one
+}
+
+// render returns the text of each page. If results are missing, it returns the pages and an error.
+func render(checkout, results fs.FS) (pages map[string]string, incomplete error) {
+	var r report
+	for _, name := range []string{"main", "large"} {
+		text, err := fs.ReadFile(results, resultsFile(name))
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, err
+		} else if err == nil {
+			r.Runs = append(r.Runs, parse(string(text)))
+		} else if name == "main" {
+			return nil, fmt.Errorf("the pages need the main run of make performance: %w", err)
+		}
+	}
+	r.run, pages = r.Runs[0], map[string]string{}
+	all := template.Must(template.New("").Option("missingkey=zero").ParseFS(templates, "templates/*"))
+	for _, page := range slices.Concat(wholePages, markedPages) {
+		var text strings.Builder
+		if err := all.ExecuteTemplate(&text, path.Base(page)+".tmpl", r); err != nil {
+			return nil, err
+		}
+		pages[page] = text.String()
+	}
+	for _, page := range markedPages {
+		text, err := fs.ReadFile(checkout, page)
+		before, rest, _ := strings.Cut(string(text), beginMarker)
+		_, after, ok := strings.Cut(rest, endMarker)
+		if !ok {
+			return nil, errors.Join(err, fmt.Errorf("%s lacks the markers of its figures", page))
+		}
+		pages[page] = before + beginMarker + "\n" + pages[page] + "\n" + endMarker + after
+	}
+	for _, run := range r.Runs {
+		if rows := slices.Sorted(maps.Keys(run.missing)); len(rows) > 0 {
+			incomplete = errors.Join(incomplete, fmt.Errorf("not measured: %s", strings.Join(rows, ", ")))
+		}
+	}
+	return pages, incomplete
+}
+
+// Release names the build that this one was compared with.
+func (r report) Release() string { return cmp.Or(r.Settings["release"], "other build") }
+
+// comparison is a row of the table and of the chart beside OpenBao.
+type comparison struct {
+	Label, Row string
+	// Side and Released are the metrics of this build and of the release. Released is empty if that lacks the feature.
+	Side, Released string
+}
+
+// Comparisons returns those rows.
+func (report) Comparisons() []comparison {
+	return []comparison{
+		{"new keys, 1 caller", "Compare/create=1", "this", "release"},
+		{"new keys, 8 callers", "Compare/create=8", "this", "release"},
+		{"new keys, 32 callers", "Compare/create=32", "this", "release"},
+		{"signatures, 1 caller", "Compare/sign=1", "this", "release"},
+		{"signatures, 32 callers", "Compare/sign=32", "this", "release"},
+		{"signatures at the Transit port, 1 caller", "Compare/sign=1", "port", ""},
+		{"signatures at the Transit port, 32 callers", "Compare/sign=32", "port", ""},
+		{"signatures through the agent, 1 caller", "Compare/sign=1", "agent", "release-agent"},
+		{"signatures through the agent, 32 callers", "Compare/sign=32", "agent", "release-agent"},
+		{"encryptions, 32 callers", "Compare/encrypt=32", "this", "release"},
+		{"encryptions at the Transit port, 32 callers", "Compare/encrypt=32", "port", ""},
+	}
+}
+
+// Ratio returns a side's rate as a multiple of OpenBao's.
+func (r report) Ratio(row, side string) figure { return r.Get(row, side+"/openbao") }
+
+// Width returns the length of a ratio's bar in the chart, in pixels.
+func (r report) Width(ratio figure) int {
+	const longest = 400
+	most := figure(1)
+	for name, f := range r.figures {
+		if strings.HasSuffix(name, "/openbao") {
+			most = max(most, f)
+		}
+	}
+	if ratio > 0 { // and so not NaN
+		return int(longest * ratio / most)
+	}
+	return 0
+}
+
+// Y returns the position of a row of the chart, in pixels.
+func (report) Y(row int) int { return 70 + 38*row }

@@ -1,0 +1,146 @@
+package privatekey
+
+import (
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/des"
+	"crypto/pbkdf2"
+	"crypto/sha1"
+	"crypto/sha256"
+	"crypto/sha512"
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"fmt"
+	"hash"
+	"math/big"
+
+	"golang.org/x/crypto/scrypt"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// Bounds for what a file may demand of the machine.
+const (
+	maxRounds       = 20_000_000
+	maxScrypt       = 1 << 30 // bytes of memory for N
+	maxScryptWork   = 1 << 25 // N*r*p
+	maxScryptBlocks = 1 << 16 // r*p
+)
+
+// encryptedKey is an EncryptedPrivateKeyInfo (RFC 5958) under PBES2 (RFC 8018).
+type encryptedKey struct {
+	Scheme struct {
+		Algorithm asn1.ObjectIdentifier
+		Values    struct{ Derivation, Cipher pkix.AlgorithmIdentifier }
+	}
+	Sealed []byte
+}
+
+type pbkdf2Values struct {
+	Salt   []byte
+	Rounds *big.Int
+	Size   int                      `asn1:"optional"`
+	Random pkix.AlgorithmIdentifier `asn1:"optional"`
+}
+
+type scryptValues struct {
+	Salt    []byte
+	N, R, P int64
+	Size    int `asn1:"optional"`
+}
+
+var (
+	pbes2      = asn1.ObjectIdentifier{1, 2, 840, 113549, 1, 5, 13}
+	pbkdf2ID   = asn1.ObjectIdentifier{1, 2, 840, 113549, 1, 5, 12}
+	scryptID   = asn1.ObjectIdentifier{1, 3, 6, 1, 4, 1, 11591, 4, 11}
+	hashesByID = map[string]func() hash.Hash{
+		"": sha1.New, "1.2.840.113549.2.7": sha1.New, "1.2.840.113549.2.9": sha256.New,
+		"1.2.840.113549.2.10": sha512.New384, "1.2.840.113549.2.11": sha512.New,
+	}
+	ciphersByID = map[string]struct {
+		size int
+		new  func([]byte) (cipher.Block, error)
+	}{
+		"2.16.840.1.101.3.4.1.2": {16, aes.NewCipher}, "2.16.840.1.101.3.4.1.22": {24, aes.NewCipher},
+		"2.16.840.1.101.3.4.1.42": {32, aes.NewCipher}, "1.2.840.113549.3.7": {24, des.NewTripleDESCipher},
+		// Some Go programs write CBC under the identifiers of GCM. Real GCM has other parameters, and is refused.
+		"2.16.840.1.101.3.4.1.6": {16, aes.NewCipher}, "2.16.840.1.101.3.4.1.26": {24, aes.NewCipher},
+		"2.16.840.1.101.3.4.1.46": {32, aes.NewCipher},
+	}
+)
+
+// DecryptPKCS8 decrypts what openssl pkey -aes256 writes. The caller wipes the result.
+func DecryptPKCS8(der []byte, passphrases Passphrases) ([]byte, error) {
+	return DecryptPBES2(der, passphrases, keyIn)
+}
+
+// DecryptPBES2 decrypts any content in the form of an encrypted key. read takes over the plaintext with its padding.
+func DecryptPBES2(der []byte, passphrases Passphrases, read func(plain []byte) ([]byte, error)) ([]byte, error) {
+	var sealed encryptedKey
+	if _, err := asn1.Unmarshal(der, &sealed); err != nil || !sealed.Scheme.Algorithm.Equal(pbes2) {
+		return nil, errScheme
+	}
+	with, known := ciphersByID[sealed.Scheme.Values.Cipher.Algorithm.String()]
+	var iv []byte
+	if _, err := asn1.Unmarshal(sealed.Scheme.Values.Cipher.Parameters.FullBytes, &iv); err != nil || !known {
+		return nil, errScheme
+	}
+	derive, err := derivation(sealed.Scheme.Values.Derivation, with.size)
+	if err != nil {
+		return nil, err
+	}
+	return Unlock(passphrases, func(passphrase string) ([]byte, error) {
+		key, err := derive(passphrase)
+		if err != nil {
+			return nil, fmt.Errorf("its key derivation fails: %w", err)
+		}
+		defer secret.Wipe(key)
+		block, err := with.new(key)
+		if err != nil || len(iv) != block.BlockSize() || len(sealed.Sealed) == 0 || len(sealed.Sealed)%len(iv) != 0 {
+			return nil, errScheme
+		}
+		plain := make([]byte, len(sealed.Sealed))
+		cipher.NewCBCDecrypter(block, iv).CryptBlocks(plain, sealed.Sealed)
+		return read(plain)
+	})
+}
+
+// CheckRounds refuses an iteration count that would take too long.
+func CheckRounds(rounds *big.Int) error {
+	switch {
+	case !rounds.IsInt64():
+		return fmt.Errorf("it asks for a number of rounds of %d bits, and the limit is %d", rounds.BitLen(), maxRounds)
+	case rounds.Int64() > maxRounds:
+		return fmt.Errorf("it asks for %d rounds of key derivation, and the limit is %d", rounds, maxRounds)
+	}
+	return nil
+}
+
+// derivation checks the costs of a key derivation, and returns it.
+func derivation(by pkix.AlgorithmIdentifier, size int) (func(passphrase string) ([]byte, error), error) {
+	switch {
+	case by.Algorithm.Equal(pbkdf2ID):
+		var v pbkdf2Values
+		_, err := asn1.Unmarshal(by.Parameters.FullBytes, &v)
+		random := hashesByID[v.Random.Algorithm.String()]
+		if err != nil || random == nil || v.Rounds.Sign() < 0 {
+			return nil, errScheme
+		}
+		return func(passphrase string) ([]byte, error) {
+			return pbkdf2.Key(random, passphrase, v.Salt, int(v.Rounds.Int64()), size)
+		}, CheckRounds(v.Rounds)
+	case by.Algorithm.Equal(scryptID):
+		var v scryptValues
+		if _, err := asn1.Unmarshal(by.Parameters.FullBytes, &v); err != nil || v.N < 2 || v.R < 1 || v.P < 1 {
+			return nil, errScheme
+		}
+		if v.N > maxScrypt/128/v.R || v.P > maxScryptBlocks/v.R || v.N*v.R*v.P > maxScryptWork {
+			return nil, fmt.Errorf("it asks for scrypt with N=%d, r=%d, p=%d, and the limits are %d MiB of memory, "+
+				"%d for r*p and %d for N*r*p", v.N, v.R, v.P, maxScrypt>>20, maxScryptBlocks, maxScryptWork)
+		}
+		return func(passphrase string) ([]byte, error) {
+			return scrypt.Key([]byte(passphrase), v.Salt, int(v.N), int(v.R), int(v.P), size)
+		}, nil
+	}
+	return nil, errScheme
+}

@@ -1,0 +1,71 @@
+package pkcs11
+
+// This file has the functions that hash. They need no key, so they do not use the cluster.
+
+import (
+	_ "crypto/sha1" // for crypto.Hash.New
+	_ "crypto/sha512"
+)
+
+func (a *application) digestInit(x *exchange) error {
+	s, err := a.session(x.in.uint64())
+	if err != nil {
+		return err
+	}
+	m, err := x.in.mechanism(a.offered, ckfDigest)
+	if err := firstError(err, x.read()); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case m.kind == noMechanism:
+		s.digesting = nil
+	case s.digesting != nil:
+		return ckrOperationActive
+	default:
+		s.digesting = m.hash.New()
+	}
+	return nil
+}
+
+func (a *application) digest(x *exchange) error {
+	handle, data, to := x.in.uint64(), x.in.data(), x.in.capacity()
+	return a.continueDigest(x, handle, func(s *session) { s.endDigest(x, data, to) })
+}
+
+func (a *application) digestUpdate(x *exchange) error {
+	handle, data := x.in.uint64(), x.in.data()
+	return a.continueDigest(x, handle, func(s *session) { s.digesting.Write(data) })
+}
+
+func (a *application) digestFinal(x *exchange) error {
+	handle, to := x.in.uint64(), x.in.capacity()
+	return a.continueDigest(x, handle, func(s *session) { s.endDigest(x, nil, to) })
+}
+
+// continueDigest runs a step with the session locked, if the session has begun a digest.
+func (a *application) continueDigest(x *exchange, handle uint64, step func(*session)) error {
+	s, err := a.session(handle)
+	if err := firstError(err, x.read()); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.digesting == nil {
+		return ckrOperationNotInitialized
+	}
+	step(s)
+	return nil
+}
+
+// endDigest hashes the last data and ends the operation, unless the caller's buffer is too small for the digest.
+func (s *session) endDigest(x *exchange, data []byte, to capacity) {
+	if size := s.digesting.Size(); !to.holds(size) {
+		x.out.length(size)
+		return
+	}
+	s.digesting.Write(data)
+	x.out.data(s.digesting.Sum(nil), to)
+	s.digesting = nil
+}

@@ -1,0 +1,69 @@
+package vault_test
+
+import (
+	"context"
+	"fmt"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/vault"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Ceph's object gateway sends a context with every request. As in Vault, it is not bound to the ciphertext.
+func TestContextIsIgnoredWithAWarning(t *testing.T) {
+	t.Parallel()
+	s := serve(t)
+	s.must("PUT db/keys/rgw", "")
+	made := s.must("POST db/datakey/plaintext/rgw", object("context", b64("one")))
+	_, said := s.ask("POST db/decrypt/rgw", object("ciphertext", made["ciphertext"], "context", b64("another")))
+	data, _ := said["data"].(map[string]any)
+	if data["plaintext"] != made["plaintext"] || !strings.Contains(fmt.Sprint(said["warnings"]), "context") {
+		t.Errorf("decrypted: %v", said)
+	}
+	s.refuses("PUT db/verify/rgw", object("context", b64("one")), 400, "context is not supported")
+	s.refuses("PUT db/keys/bucket", object("derived", true), 400, "derived is not supported")
+}
+
+// overLimit is a custodian whose client has reached a limit.
+type overLimit struct{ stub }
+
+func (overLimit) Encrypt(_ context.Context, _ string, plaintext, _ []byte) (api.EncryptResponse, error) {
+	if len(plaintext) == 0 {
+		return api.EncryptResponse{Version: 1}, nil
+	}
+	return api.EncryptResponse{}, &api.Error{Code: api.CodeLimited, RetryAfterSeconds: 2.1}
+}
+
+func TestRetryAfter(t *testing.T) {
+	const item = `{"plaintext":"YQ=="}`
+	for _, body := range []string{item, `{"batch_input":[` + item + `]}`, `{"batch_input":[{"plaintext":""},` + item + `]}`} {
+		w, r := httptest.NewRecorder(), httptest.NewRequest("PUT", "/v1/db/encrypt/k", strings.NewReader(body))
+		vault.New(vault.Config{Custodian: overLimit{}}).ServeHTTP(w, r)
+		if w.Code != 429 || w.Header().Get("Retry-After") != "3" {
+			t.Errorf("%s: %d %v", body, w.Code, w.Header())
+		}
+	}
+}
+
+func TestProbesNeedNoToken(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		asked := 0
+		handler := vault.New(vault.Config{Custodian: agent.Recorded(stub{}, func(agent.Use) { asked++ }), Token: "secret"})
+		probe := withToken(t, handler, "")
+		for second := 1; second <= 2; second++ {
+			for _, path := range []string{"health", "health", "seal-status", "init", "leader"} {
+				probe.must("GET sys/"+path, "")
+			}
+			if time.Sleep(time.Second); asked != second {
+				t.Errorf("the cluster was asked %d times in %d seconds", asked, second)
+			}
+		}
+		probe.refuses("GET sys/mounts", "", 403, "not the token")
+		probe.refuses("GET sys/health/keys/k", "", 403, "not the token")
+	})
+}

@@ -1,0 +1,127 @@
+package vault
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"strings"
+)
+
+// openAtNode has the paths that a node answers without a token.
+var openAtNode = slices.Concat(ofStatus, []endpoint{
+	{reads, "sys/health", health, healthFields.with(table{"quorum": reading(asFlag)})},
+	{writes, "auth/{any}/login", loginAtNode, table{
+		"role": reading(asNote), "jwt": reading(asText), "role_id": reading(asNote), "secret_id": reading(asText),
+	}},
+})
+
+// Why a node refuses an operation.
+const (
+	noChildren = "child tokens: an operator makes tokens with nodectl client add; in Terraform, set skip_child_token"
+	noRevoking = "revoke-self: a token is valid until its end, or until an operator runs nodectl client remove"
+	noMounts   = "a path is the beginning of the names of its keys, and has no settings; nodectl key disable stops a key"
+)
+
+// ofNode has the further paths of a node that belong to no mount.
+var ofNode = slices.Concat(ofBoth, []endpoint{
+	{writes, "sys/mounts/{any}", acceptMount, mountFields},
+	{reads, "auth/token/lookup-self", lookupIdentity, ownTokenField},
+	{writes, "auth/token/lookup-self", lookupIdentity, ownTokenField},
+	{writes, "auth/token/renew-self", renewIdentity, ownTokenField.with(table{"increment": needless(asLifetime)})},
+
+	{deletes, "sys/mounts/{any}", never("unmounting: " + noMounts), nil},
+	{writes, "sys/mounts/{any}/tune", never("tuning: " + noMounts), nil},
+	{writes, "auth/token/create", never(noChildren), nil},
+	{writes, "auth/token/create-orphan", never(noChildren), nil},
+	{writes, "auth/token/revoke-self", never(noRevoking), nil},
+	{writes, "auth/{any}/role/{any}", never("roles: a role is a client, which nodectl client add makes"), nil},
+})
+
+// joinLogin makes one segment of the mount in the path of a login, which may have slashes.
+func joinLogin(path []string) []string {
+	if last := len(path) - 1; last > 2 && path[0] == "auth" && path[last] == "login" {
+		return []string{"auth", strings.Join(path[1:last], "/"), "login"}
+	}
+	return path
+}
+
+// loginAtNode serves the methods jwt, kubernetes and approle. The fields say which is meant, whatever the mount.
+func loginAtNode(s *server, _ context.Context, q *request) (*answer, error) {
+	role, jwt := q.fields.text("role"), strings.TrimSpace(q.fields.text("jwt")) // files often end with a line break
+	roleID, secretID := q.fields.text("role_id"), strings.TrimSpace(q.fields.text("secret_id"))
+	switch {
+	case role != "" && jwt != "" && secretID == "":
+		text, id, err := s.host.Login(q.http, role, jwt)
+		if err != nil {
+			return nil, translate(err).because(reasonLogin)
+		}
+		return &answer{auth: id.token().auth(text)}, nil
+	case roleID != "" && secretID != "" && jwt == "":
+		err := s.authenticate(q.http, secretID)
+		if isDenied(err) || err == nil && s.identity.Client != roleID {
+			err = refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: "+
+				"want the name of a client that has not ended, and its token").because(reasonLogin)
+		}
+		if err != nil {
+			return nil, err
+		}
+		return &answer{auth: s.identity.token().auth(secretID)}, nil
+	}
+	return nil, invalid("missing credentials: want either role and jwt, or role_id and secret_id")
+}
+
+// token describes an identity. It is not renewable, so clients log in again before its end. NoKeys only shows the
+// policy default in place of root.
+func (id Identity) token() token {
+	meta := map[string]string{"role": id.Client}
+	if id.Subject != "" {
+		meta["subject"] = id.Subject
+	}
+	return token{Name: id.Client, Orphan: true, NoKeys: true, Meta: meta, EndsAt: id.Ends.UTC()}
+}
+
+func lookupIdentity(s *server, _ context.Context, q *request) (*answer, error) {
+	return &answer{data: s.identity.token().describe(q.caller.presented)}, nil
+}
+
+// renewIdentity gives the time that is left, and does not extend it.
+func renewIdentity(s *server, _ context.Context, q *request) (*answer, error) {
+	return &answer{auth: s.identity.token().auth(q.caller.presented)}, nil
+}
+
+// mounts returns the paths that the client's prefixes name.
+func (id Identity) mounts() mounts {
+	all := mounts{}
+	for _, prefix := range id.Prefixes {
+		if end := strings.LastIndex(prefix, "/"); end > 0 {
+			all[prefix[:end]] = mount{Prefix: prefix[:end]}
+		}
+	}
+	return all
+}
+
+// reaches reports whether the client may have keys in a mount.
+func (id Identity) reaches(path string) bool {
+	_, named := id.mounts()[path]
+	return named || slices.ContainsFunc(id.Prefixes, func(p string) bool { return strings.HasPrefix(path+"/", p) })
+}
+
+// acceptMount changes nothing, because a node serves every path. It is for programs that mount first.
+func acceptMount(s *server, _ context.Context, q *request) (*answer, error) {
+	path, err := q.mountPath()
+	if err != nil {
+		return nil, err
+	}
+	if !s.identity.reaches(path) {
+		return nil, refuse(http.StatusForbidden, "permission denied: the client has no prefix for %.140q", path+"/")
+	}
+	settings, err := q.newMountSettings()
+	if err != nil {
+		return nil, err
+	}
+	if chosen := strings.TrimSuffix(settings.Options["prefix"], "/"); chosen != "" && chosen != path {
+		return nil, invalid("options.prefix is not supported: use that prefix as the path")
+	}
+	q.warn("nothing was stored: a node serves every path without a mount, with the keys that it has already")
+	return &answer{status: http.StatusNoContent}, nil
+}

@@ -1,0 +1,57 @@
+package httpapi
+
+import (
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/publickey"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// newClientFingerprint returns the fingerprint of the key, token or login that a request adds. It puts the key in
+// its standard form.
+func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err error) {
+	switch {
+	case q.Auth == api.AuthKey && q.Fingerprint == "" && q.Login == nil:
+		if q.Public = publickey.Standard(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublic {
+			return f, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes", fsm.MaxPublic)
+		}
+		_, err = parseClientKey(q.Public)
+		return fsm.FingerprintOf(q.Public), err
+	case q.Auth == api.AuthToken && len(q.Public) == 0 && q.Login == nil:
+		if f, err = parseFingerprint(q.Fingerprint); err != nil { // that error would repeat a token sent by mistake
+			return f, local.Malformed("fingerprint: want the token's hash in 64 hexadecimal digits, not the token")
+		}
+		return f, nil
+	case q.Auth == api.AuthLogin && len(q.Public) == 0 && q.Fingerprint == "" && q.Login != nil:
+		for i, key := range q.Login.Keys {
+			if _, err := parseClientKey(key); err != nil {
+				return f, local.Malformed("login: key %d is not a DER SubjectPublicKeyInfo of a known kind", i+1)
+			}
+		}
+		return (*fsm.LoginBinding)(q.Login).Fingerprint(), nil
+	}
+	return f, local.Malformed(`want only one of: public; auth "token" with fingerprint; auth "login" with login`)
+}
+
+// endFromWire returns a client's end and duration in milliseconds.
+func endFromWire(at *time.Time, seconds int64) (ends, validFor int64, err error) {
+	if most := int64(fsm.MaxValidFor / time.Second); seconds < 0 || seconds > most {
+		return 0, 0, local.Malformed("valid_for_seconds: want 1 second to %s", api.FormatSeconds(most))
+	}
+	if at != nil {
+		if ends = at.UnixMilli(); ends <= 0 {
+			return 0, 0, local.Malformed("ends_at: want a time after the beginning of 1970")
+		}
+	}
+	return ends, seconds * 1000, nil
+}
+
+func endToWire(c *fsm.Client) *time.Time {
+	if c.Ends == 0 {
+		return nil
+	}
+	return new(local.LogTime(c.Ends))
+}

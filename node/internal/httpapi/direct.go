@@ -1,0 +1,94 @@
+package httpapi
+
+import (
+	"context"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// Direct calls endpoints in process, for one request that the Transit port has authenticated. Its errors are of type
+// *api.Error.
+type Direct struct {
+	Server *Server
+	Client *fsm.Client
+	Origin local.Origin
+
+	refused atomic.Bool // a call has failed, so KeyToUse is only asked for the explanation
+}
+
+// withoutHeaders is the HTTP request of every direct call. It is only read.
+var withoutHeaders http.Request
+
+// who looks only among the clients, and gives no other role than user.
+func (d *Direct) who(_ *http.Request, view *fsm.View) Caller {
+	client, ok := view.Client(d.Client.Fingerprint)
+	if !ok || client.Auth != d.Client.Auth {
+		return Caller{Role: api.Anyone, Fingerprint: d.Client.Fingerprint}
+	}
+	return Caller{Role: api.User, Fingerprint: client.Fingerprint, Name: client.Name, client: client}
+}
+
+// Call is Answer without HTTP and JSON. query has the route's type of request, and answer points to its type of
+// response. age is that of the state, as in the header of an answer.
+func (d *Direct) Call(ctx context.Context, route string, query, answer any) (age float64, err error) {
+	s, started := d.Server, time.Now()
+	limited := newRequestContext(local.WithOrigin(ctx, &d.Origin), started.Add(requestTimeout))
+	defer limited.close()
+	e := s.named[route]
+	r := &request{server: s, node: s.node, route: e.route, http: &withoutHeaders, who: d.who, view: s.node.View()}
+	r.caller = d.who(nil, r.view)
+	if e.route.Changes {
+		r.id = local.NewRequest()
+	}
+	if err = r.admit(limited); err != nil {
+		r.noteRefusal(limited, err)
+	} else {
+		err = r.confirmed(e.call(limited, r, query, answer))
+	}
+	if err != nil {
+		d.refused.Store(true)
+		said := s.Refusal(err)
+		s.Metrics.answered(route, string(said.Code), time.Since(started))
+		return 0, said
+	}
+	s.Metrics.answered(route, "", time.Since(started))
+	return r.ageOf(), nil
+}
+
+// KeyToUse is keys.Keys.BeforeUse. The key has only the fields that a use depends on. A refusal is recorded as that
+// of the use, which will not follow.
+func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.Key, error) {
+	s := d.Server
+	right, err := verbsFromWire([]api.Verb{verb})
+	if err != nil {
+		return api.Key{}, s.Refusal(err)
+	}
+	caller := local.Caller{Kind: local.CallerClient, Fingerprint: d.Client.Fingerprint, Name: d.Client.Name}
+	key, versions, err := s.keys.BeforeUse(ctx, caller, ref, right)
+	if err != nil {
+		if name, number, _ := keys.SplitVersion(ref); !d.refused.Swap(true) && s.node.AuditErr() == nil {
+			s.keys.Uses.Note(ctx, caller, nil, name, number, right, err)
+			_, err = s.keys.Recorded(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, right, keys.Used{}, err)
+		}
+		return api.Key{}, s.Refusal(err)
+	}
+	wire := api.Key{Name: key.Name, Type: string(key.Type), Usage: verbsToWire(key.Usage), Newest: uint32(key.Newest)}
+	wire.Labels = make(map[string]string, len(key.Labels))
+	for _, l := range key.Labels {
+		wire.Labels[l.Key] = l.Value
+	}
+	for _, client := range key.Policy.Clients {
+		wire.Clients = append(wire.Clients, client.String())
+	}
+	for _, v := range versions {
+		wire.Versions = append(wire.Versions,
+			api.KeyVersion{Number: uint32(v.N), State: versionState(v.State), Public: v.Material.Public})
+	}
+	return wire, nil
+}

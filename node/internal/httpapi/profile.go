@@ -1,0 +1,44 @@
+package httpapi
+
+import (
+	"bytes"
+	"context"
+	"runtime/pprof"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// takeProfile profiles the whole process. It also runs while the node is sealed.
+func takeProfile(ctx context.Context, r *request, q *api.ProfileRequest) (_ api.Profile, err error) {
+	var file bytes.Buffer
+	switch {
+	case q.Kind == api.ProfileGoroutine && q.Seconds == 0:
+		err = pprof.Lookup("goroutine").WriteTo(&file, 0) // format 2 would print the values of arguments
+	case q.Kind == api.ProfileCPU && q.Seconds >= 1 && q.Seconds <= api.MaxProfileSeconds:
+		err = r.server.profileCPU(ctx, &file, time.Duration(q.Seconds)*time.Second)
+	default:
+		err = local.Malformed("want the kind cpu with 1 to %d seconds, or goroutine without a duration",
+			api.MaxProfileSeconds)
+	}
+	return api.Profile{Pprof: file.Bytes()}, err
+}
+
+func (s *Server) profileCPU(ctx context.Context, file *bytes.Buffer, duration time.Duration) error {
+	if pprof.StartCPUProfile(file) != nil {
+		return &api.Error{Code: api.CodeWrongState, Message: "another CPU profile of this process is running",
+			Hint: "try again when it has ended"}
+	}
+	defer pprof.StopCPUProfile()
+	s.node.Logger().Info("a CPU profile has started", "duration", duration)
+	select {
+	case <-time.After(duration):
+		return nil
+	case <-ctx.Done():
+		s.node.Logger().Info("a CPU profile was cancelled")
+		return ctx.Err()
+	case <-s.closing:
+		return &api.Error{Code: api.CodeUnavailable, Message: "the node is stopping"}
+	}
+}

@@ -1,0 +1,106 @@
+package login
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/textfile"
+)
+
+const (
+	fetchTimeout = 5 * time.Second
+	maxSetSize   = 256 << 10
+)
+
+// JWKS is node.JWKS.
+type JWKS struct {
+	Hosts     []string
+	CAFile    string
+	Transport http.RoundTripper
+}
+
+// endpoint returns the host and port of an HTTPS address, and "" for any other.
+func endpoint(address string) string {
+	u, err := url.Parse(address)
+	if err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil {
+		return ""
+	}
+	return net.JoinHostPort(strings.ToLower(u.Hostname()), cmp.Or(u.Port(), "443"))
+}
+
+func (j JWKS) allows(address string) bool {
+	at := endpoint(address)
+	return at != "" && slices.ContainsFunc(j.Hosts, func(host string) bool { return endpoint("https://"+host) == at })
+}
+
+// CheckHosts refuses what is not HOST or HOST:PORT.
+func (j JWKS) CheckHosts() error {
+	for i, host := range j.Hosts {
+		if endpoint("https://"+host) == "" || strings.ContainsAny(host, "/?#*") {
+			return fmt.Errorf("jwks-hosts: entry %d: want HOST or HOST:PORT, without a scheme, path or wildcard", i+1)
+		}
+	}
+	return nil
+}
+
+// Roots reads CAFile. Without one it returns nil, which stands for the system's authorities.
+func (j JWKS) Roots() (*x509.CertPool, error) {
+	if j.CAFile == "" {
+		return nil, nil
+	}
+	content, err := os.ReadFile(j.CAFile)
+	if err != nil {
+		return nil, fmt.Errorf("jwks-ca: %w", secret.WithShownPath(err, secret.ShownKeyPath))
+	}
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM(textfile.Plain(content)) {
+		return nil, errors.New("jwks-ca: the file has no certificate in PEM")
+	}
+	return roots, nil
+}
+
+// fetch makes one request. It uses no http.Client, and so follows no redirect.
+func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
+	if j.Transport == nil {
+		roots, err := j.Roots()
+		if err != nil {
+			return nil, err
+		}
+		j.Transport = &http.Transport{
+			DialContext: (&net.Dialer{Timeout: fetchTimeout}).DialContext, TLSHandshakeTimeout: fetchTimeout,
+			TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true, MaxResponseHeaderBytes: 32 << 10,
+		}
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, fetchTimeout, errors.New("no answer within 5 seconds"))
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
+	if err != nil {
+		return nil, err
+	}
+	answer, err := j.Transport.RoundTrip(request)
+	if err != nil {
+		return nil, err
+	}
+	defer answer.Body.Close()
+	if answer.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("the answer has status %d, not 200", answer.StatusCode)
+	}
+	content, err := io.ReadAll(io.LimitReader(answer.Body, maxSetSize+1))
+	if len(content) > maxSetSize {
+		return nil, errors.New("the answer is longer than 256 KiB")
+	}
+	return content, err
+}

@@ -1,0 +1,147 @@
+package login
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/json" // unlike encoding/json, it minds case and refuses repeated names
+	"github.com/go-jose/go-jose/v4/jwt"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/issuerkeys"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/text"
+)
+
+const (
+	maxJWT     = 16 << 10
+	maxSubject = 256
+	skew       = time.Minute // by which the issuer's clock may differ
+)
+
+var algorithms = []jose.SignatureAlgorithm{jose.RS256, jose.PS256, jose.ES256, jose.ES384, jose.EdDSA}
+
+// parseJWT checks the form. Its refusals depend on no role.
+func parseJWT(token string) (*jose.JSONWebSignature, error) {
+	if len(token) > maxJWT {
+		return nil, refuse("the JWT is longer than 16 KiB")
+	}
+	signed, err := jose.ParseSignedCompact(strings.TrimSpace(token), algorithms)
+	if err != nil { // its text may repeat a part of the JWT
+		return nil, refuse("not a JWT that is signed with RS256, PS256, ES256, ES384 or EdDSA")
+	}
+	return signed, nil
+}
+
+// verify returns the payload if a key of the binding has signed it. Keys and addresses in the header are ignored.
+func (l *Logins) verify(ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature) ([]byte, error) {
+	set := l.setAt(binding.JWKSURL)
+	if set == nil {
+		return l.verifyWith(ctx, pinned(binding), signed)
+	}
+	before := set.state.Load()
+	payload, err := l.verifyWith(ctx, before.keysAt(l.node.Now()), signed)
+	if err != errUnverified {
+		return payload, err
+	}
+	l.refresh(ctx, set) // the issuer may have a new key
+	if after := set.state.Load(); after != before {
+		return l.verifyWith(ctx, after.keysAt(l.node.Now()), signed)
+	}
+	return nil, err
+}
+
+// pinned returns the usable keys of a binding. The state does not parse them.
+func pinned(binding *fsm.LoginBinding) (keys []issuerkeys.Key) {
+	for _, der := range binding.Keys {
+		if key, err := x509.ParsePKIXPublicKey(der); err == nil && issuerkeys.Supported(key) {
+			keys = append(keys, issuerkeys.Key{Public: key})
+		}
+	}
+	return keys
+}
+
+// verifyWith tries a bounded number of keys. Callers wait in the order of their arrival.
+func (l *Logins) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *jose.JSONWebSignature) ([]byte, error) {
+	select {
+	case l.verifying <- struct{}{}:
+		defer func() { <-l.verifying }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	id, tries := signed.Signatures[0].Header.KeyID, 0
+	for _, key := range keys {
+		if tries < fsm.MaxLoginKeys && (id == "" || key.ID == "" || key.ID == id) {
+			if payload, err := signed.Verify(key.Public); err == nil {
+				return payload, nil
+			}
+			tries++
+		}
+	}
+	return nil, errUnverified
+}
+
+// checkClaims compares a verified payload with a binding. A refusal names the claim but not the wanted value, because
+// a public issuer signs for anybody. The subject is returned with a refusal too.
+func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subject string, err error) {
+	var c jwt.Claims
+	if json.Unmarshal(payload, &c) != nil {
+		return "", refuse("the JWT's claims are malformed")
+	}
+	subject = text.Clip(api.OneLine(c.Subject), maxSubject)
+	clock := ": this node's time is " + shownTime(now)
+	switch {
+	case c.Issuer != binding.Issuer:
+		return subject, refuse(fmt.Sprintf("the JWT's issuer (iss) %.200q is not that of the role", c.Issuer))
+	case !c.Audience.Contains(binding.Audience):
+		return subject, refuse("the JWT's audience (aud) does not include that of the role")
+	case c.Expiry == nil:
+		return subject, refuse("the JWT has no expiry (exp)")
+	case int64(*c.Expiry) <= now.Add(-skew).Unix():
+		return subject, refuse("the JWT expired at " + shownTime(c.Expiry.Time()) + clock)
+	case max(c.NotBefore.Time().Unix(), c.IssuedAt.Time().Unix()) > now.Add(skew).Unix():
+		return subject, refuse("the JWT is not valid yet (nbf, iat)" + clock)
+	}
+	for _, name := range binding.ClaimNames() {
+		switch value, ok := claim(payload, name); {
+		case !ok:
+			return subject, refuse(fmt.Sprintf("the JWT has no claim %q that is a string, number or boolean", name))
+		case value != binding.Claims[name]:
+			return subject, refuse(fmt.Sprintf("the role does not allow the value %.200q of the claim %q", value, name))
+		}
+	}
+	return subject, nil
+}
+
+var pointerEscapes = strings.NewReplacer("~1", "/", "~0", "~")
+
+// claim returns a string, or a number or boolean as it is written. A name that begins with a slash is a JSON pointer
+// through objects.
+func claim(value json.RawMessage, name string) (found string, ok bool) {
+	path := []string{name}
+	if pointer, nested := strings.CutPrefix(name, "/"); nested {
+		path = strings.Split(pointer, "/")
+		for i := range path {
+			path[i] = pointerEscapes.Replace(path[i])
+		}
+	}
+	for _, step := range path {
+		var object map[string]json.RawMessage
+		if json.Unmarshal(value, &object) != nil || len(object[step]) == 0 {
+			return "", false
+		}
+		value = object[step]
+	}
+	switch value[0] {
+	case '{', '[', 'n':
+		return "", false
+	case '"':
+		err := json.Unmarshal(value, &found)
+		return found, err == nil
+	}
+	return string(value), true
+}

@@ -1,0 +1,198 @@
+package login
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/issuerkeys"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/text"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
+)
+
+const (
+	fetchPause = time.Minute     // between two requests for one address
+	refreshAge = 5 * time.Minute // at which a set is fetched again, so that withdrawn keys stop working
+	maxSetAge  = 24 * time.Hour
+	setsFolder = "jwks"
+)
+
+// keySet is the JWK set at one address. A login whose key is known does not wait for a fetch.
+type keySet struct {
+	address  string
+	state    atomic.Pointer[setState]
+	fetching wait.Lock // guards asked
+	asked    time.Time
+}
+
+type setState struct {
+	keys    []issuerkeys.Key
+	fetched time.Time
+	failure string // of the last fetch
+}
+
+func (s *setState) keysAt(now time.Time) []issuerkeys.Key {
+	if now.Sub(s.fetched).Abs() >= maxSetAge {
+		return nil
+	}
+	return s.keys
+}
+
+// setFile is the last good answer from an address. docs/format.md describes it.
+type setFile struct {
+	Format  int    `cbor:"1,keyasint"`
+	Fetched int64  `cbor:"2,keyasint"`
+	Content []byte `cbor:"3,keyasint"`
+}
+
+func fileOf(address string) string {
+	return fmt.Sprintf("%s/%x", setsFolder, sha256.Sum256([]byte(address)))
+}
+
+// setAt returns the set at an address, or nil if this node does not allow that.
+func (l *Logins) setAt(address string) *keySet {
+	if !l.jwks.allows(address) {
+		return nil
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.sets[address] == nil {
+		l.sets[address] = &keySet{address: address, fetching: wait.NewLock()}
+		l.sets[address].state.Store(l.readSet(address))
+	}
+	return l.sets[address]
+}
+
+// readSet treats a damaged file as a missing one: the next fetch replaces it.
+func (l *Logins) readSet(address string) *setState {
+	var file setFile
+	content, err := l.node.Files().Read(fileOf(address))
+	if err == nil && local.WireDecoder.Unmarshal(content, &file) == nil && file.Format == 1 {
+		if keys, err := issuerkeys.ParseSet(file.Content); err == nil {
+			return &setState{keys: keys, fetched: time.UnixMilli(file.Fetched)}
+		}
+	}
+	return &setState{}
+}
+
+// refresh fetches a set, unless that was tried within fetchPause. ctx ends only the wait for another fetch: otherwise
+// callers who hang up could make every fetch fail.
+func (l *Logins) refresh(ctx context.Context, set *keySet) {
+	if set.fetching.Take(ctx) != nil {
+		return
+	}
+	defer set.fetching.Give()
+	if time.Since(set.asked) < fetchPause {
+		return
+	}
+	set.asked = time.Now()
+	next := *set.state.Load()
+	if err := l.fetchInto(&next, set.address); err != nil && l.node.Context().Err() == nil {
+		next.failure = text.Clip(api.OneLine(err.Error()), 300)
+		l.node.Logger().Warn("an issuer's keys were not refreshed", "address", set.address, "error", next.failure)
+	}
+	set.state.Store(&next)
+}
+
+func (l *Logins) fetchInto(state *setState, address string) error {
+	content, err := l.jwks.fetch(l.node.Context(), address)
+	if err != nil {
+		return err
+	}
+	keys, err := issuerkeys.ParseSet(content)
+	if err != nil {
+		return err
+	}
+	*state = setState{keys: keys, fetched: l.node.Now()}
+	if content, err = local.WireEncoder.Marshal(setFile{1, state.fetched.UnixMilli(), content}); err != nil {
+		return err
+	}
+	return l.node.Files().Write(fileOf(address), content)
+}
+
+// roles returns the login clients that have not ended.
+func (l *Logins) roles(view *fsm.View) []*fsm.Client {
+	return slices.DeleteFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool {
+		return c.Auth != fsm.AuthLogin || c.Ended(view.Now(l.node.Now()))
+	})
+}
+
+// Start keeps the sets of all roles fresh, also without logins, and deletes the other sets.
+func (l *Logins) Start() {
+	l.node.RunOnChange(nil, 10*time.Second, func(ctx context.Context) {
+		for _, role := range l.roles(l.node.View()) {
+			if set := l.setAt(role.Login.JWKSURL); set != nil {
+				if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetched).Abs() >= refreshAge {
+					l.refresh(ctx, set)
+				}
+			}
+		}
+		if l.node.Confirmed() { // after a start, the state may still lack roles
+			l.deleteUnusedSets()
+		}
+	})
+}
+
+func (l *Logins) deleteUnusedSets() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	needed := map[string]bool{}
+	for client := range l.node.View().Clients() {
+		if client.Login != nil {
+			needed[fileOf(client.Login.JWKSURL)] = true
+		}
+	}
+	maps.DeleteFunc(l.sets, func(address string, _ *keySet) bool { return !needed[fileOf(address)] })
+	names, _ := l.node.Files().List(setsFolder) // after an error, the next round tries again
+	for _, name := range names {
+		if !needed[name] {
+			l.node.Files().Remove(name)
+		}
+	}
+}
+
+// Warnings says which roles cannot log in at this node, now or soon. It has one line for each cause.
+func (l *Logins) Warnings(view *fsm.View) (warnings []string) {
+	affected := map[string][]string{}
+	for _, role := range l.roles(view) {
+		if problem := l.problem(role.Login); problem != "" {
+			affected[problem] = append(affected[problem], role.Name)
+		}
+	}
+	for problem, names := range affected {
+		who := slices.Min(names)
+		if len(names) > 1 {
+			who += fmt.Sprintf(" and %d more", len(names)-1)
+		}
+		warnings = append(warnings, "logins as "+who+" "+problem)
+	}
+	slices.Sort(warnings)
+	return warnings
+}
+
+func (l *Logins) problem(binding *fsm.LoginBinding) string {
+	set, host := l.setAt(binding.JWKSURL), endpoint(binding.JWKSURL)
+	switch {
+	case len(pinned(binding)) > 0:
+		return ""
+	case host == "":
+		return "fail: the client has no usable key or JWKS address: remove it, and add it again"
+	case set == nil:
+		return "fail: the setting jwks-hosts does not allow " + host
+	}
+	state, when := set.state.Load(), "fail"
+	if state.failure == "" {
+		return ""
+	}
+	if state.keysAt(l.node.Now()) != nil {
+		when = "will fail from " + shownTime(state.fetched.Add(maxSetAge))
+	}
+	return fmt.Sprintf("%s: the keys from %s were not refreshed: %s", when, set.address, state.failure)
+}

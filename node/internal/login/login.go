@@ -1,0 +1,150 @@
+// Package login exchanges a JWT for a session, and checks sessions. A session is a statement that one member signs
+// with its node key and that all members accept, so a login writes nothing to the replicated log.
+//
+// Guaranteed: a session stands only for a client of the kind login. A caller without a JWT that the role's issuer
+// has signed gets the same refusal, whatever is wrong. No refusal has a value of a binding, and no error, log line
+// or record has a JWT or a session. Not guaranteed: that a member signs only after a login, that a JWT is used
+// once, or that the duration of a refusal hides whether a role exists.
+//
+// JWTs and sessions expire by the node's clock alone. The log's time stands still while it is ahead of the clocks,
+// so it would prolong sessions or refuse all JWTs.
+package login
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"runtime"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/throttle"
+)
+
+// A role may log in loginBurst times at once at a node, and then once in each loginInterval.
+const (
+	loginBurst    = 500
+	loginInterval = 20 * time.Millisecond
+)
+
+// errUnverified is the refusal for all who have not shown a signature of the role's issuer.
+var errUnverified = refuse("the role is unknown, or this node has no key of its issuer that verifies the JWT: " +
+	"an operator can check with nodectl client list and nodectl cluster diagnose")
+
+func refuse(why string) error { return &api.Error{Code: api.CodeForbidden, Message: why} }
+
+// Logins is a node's part in logins. Its methods may be called concurrently.
+type Logins struct {
+	node      *local.Node
+	jwks      JWKS
+	verifying chan struct{} // bounds the processors that verify JWTs
+	sessions  sessionCache
+	logged    throttle.Log
+
+	mu       sync.Mutex
+	sets     map[string]*keySet             // by address
+	refilled map[dkek.Fingerprint]time.Time // when a role has its whole burst again
+}
+
+// New makes the part. It reads no file and starts nothing.
+func New(node *local.Node, jwks JWKS) *Logins {
+	return &Logins{
+		node: node, jwks: jwks, verifying: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
+		sessions: sessionCache{verified: map[dkek.Hash]*statement{}}, logged: throttle.Log{Every: time.Minute},
+		sets: map[string]*keySet{}, refilled: map[dkek.Fingerprint]time.Time{},
+	}
+}
+
+// Login returns a session if the JWT meets the binding of the client that role names. It confirms a refusal with the
+// newest state. source is the caller's address, for the record.
+func (l *Logins) Login(ctx context.Context, view *fsm.View, role, token, source string) (Session, error) {
+	signed, err := parseJWT(token)
+	if err != nil {
+		return Session{}, err
+	}
+	var s Session // has a client only if its issuer has signed the JWT
+	err = l.node.Decide(ctx, view, func(deciding *fsm.View) error {
+		view, s = deciding, Session{}
+		client := clientOfRole(view, role)
+		if client == nil {
+			return errUnverified
+		}
+		payload, err := l.verify(ctx, client.Login, signed)
+		if err != nil {
+			return err
+		}
+		s.Client = client
+		if s.Subject, err = checkClaims(client.Login, payload, l.node.Now()); err != nil {
+			return err
+		}
+		return client.CheckEnd(view.Now(l.node.Now()))
+	})
+	if s.Client == nil || err != nil && !local.IsRefusal(err) {
+		return Session{}, err
+	}
+	if failing := l.node.AuditErr(); failing != nil {
+		return Session{}, failing
+	}
+	var outcome api.Code
+	if err != nil {
+		outcome = api.CodeForbidden
+	} else if !l.withinRate(s.Client.Fingerprint) {
+		outcome = api.CodeLimited
+		err = &api.Error{Code: outcome, RetryAfterSeconds: 1,
+			Message: "this role logs in too often: use each session until it ends"}
+	}
+	if err := cmp.Or(err, l.record(ctx, s, source, outcome, err)); err != nil {
+		return Session{}, err
+	}
+	return l.issue(view, s.Client, s.Subject)
+}
+
+func clientOfRole(view *fsm.View, role string) *fsm.Client {
+	for client := range view.Clients() {
+		if client.Name == role && client.Auth == fsm.AuthLogin {
+			return client
+		}
+	}
+	return nil
+}
+
+func shownTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+
+// withinRate counts a login. Only correct ones get here, so wrong ones cannot use up a role's rate.
+func (l *Logins) withinRate(role dkek.Fingerprint) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	now := time.Now()
+	maps.DeleteFunc(l.refilled, func(_ dkek.Fingerprint, at time.Time) bool { return at.Before(now) })
+	used := max(l.refilled[role].Sub(now), 0) + loginInterval
+	if used > loginBurst*loginInterval {
+		return false
+	}
+	l.refilled[role] = now.Add(used)
+	return true
+}
+
+// record writes a login with a verified signature to the log and the sinks. Both only count repeated refusals.
+func (l *Logins) record(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
+	use := local.AuditedUse{Login: true, Outcome: outcome,
+		Caller: local.Caller{Kind: local.CallerClient, Fingerprint: s.Client.Fingerprint, Name: s.Client.Name}}
+	message, about := "login", s.Client.Name
+	if refusal != nil {
+		message, about, use.Reason = "login refused", "", api.Plain(refusal.Error())
+	}
+	if l.node.HasAuditSinks() {
+		origin := &local.Origin{Auth: string(fsm.AuthLogin), Source: source, Subject: s.Subject}
+		if err := l.node.RecordUse(local.WithOrigin(ctx, origin), use); err != nil {
+			return err
+		}
+	}
+	if due, omitted := l.logged.Due(about); due {
+		l.node.Logger().Info(message, "role", s.Client.Name, "subject", s.Subject, "source", source,
+			"reason", use.Reason, "omitted", omitted)
+	}
+	return nil
+}

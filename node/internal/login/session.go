@@ -1,0 +1,150 @@
+package login
+
+import (
+	"crypto/ed25519"
+	"crypto/sha256"
+	"encoding/base64"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const (
+	lifetime    = 15 * time.Minute
+	maxLifetime = time.Hour // that is accepted from a member
+	maxSession  = 1 << 10   // bytes of a token
+	maxCached   = 10_000
+)
+
+var errNoSession = refuse("the session is not signed by a present member of this cluster: log in again")
+
+// Session is the result of a login.
+type Session struct {
+	Token   string // a secret
+	Client  *fsm.Client
+	Subject string // the JWT's claim sub
+	Ends    time.Time
+}
+
+// statement is what a member signs. docs/format.md describes it.
+type statement struct {
+	Cluster     dkek.ClusterID   `cbor:"1,keyasint"`
+	Incarnation uint64           `cbor:"2,keyasint"`
+	Signer      dkek.Fingerprint `cbor:"3,keyasint"`
+	Client      dkek.Fingerprint `cbor:"4,keyasint"`
+	Index       uint64           `cbor:"5,keyasint"` // of the client: one that is added again has another
+	Subject     string           `cbor:"6,keyasint"`
+	Ends        int64            `cbor:"7,keyasint"` // Unix milliseconds
+}
+
+func (s *statement) session(token string, client *fsm.Client) Session {
+	ends := s.Ends
+	if client.Ends != 0 {
+		ends = min(ends, client.Ends)
+	}
+	return Session{Token: token, Client: client, Subject: s.Subject, Ends: time.UnixMilli(ends)}
+}
+
+func (l *Logins) issue(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
+	key := l.node.OwnKey()
+	s := &statement{
+		Cluster: l.node.Cluster(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
+		Client: client.Fingerprint, Index: client.Index, Subject: subject, Ends: l.node.Now().Add(lifetime).UnixMilli(),
+	}
+	signed, err := fsm.SignStatement(key.Signer, fsm.DomainSession, s)
+	if err != nil {
+		return Session{}, err
+	}
+	return s.session(encodeSession(signed), client), nil
+}
+
+func encodeSession(s fsm.Signed) string {
+	return api.SessionPrefix + base64.RawURLEncoding.EncodeToString(slices.Concat(s.Signature, s.Statement))
+}
+
+// parseSession reads a token without verifying it. The statement is nil if it is malformed.
+func parseSession(token string) (*statement, fsm.Signed) {
+	if len(token) > maxSession {
+		return nil, fsm.Signed{}
+	}
+	content, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(token, api.SessionPrefix))
+	if err != nil || len(content) <= ed25519.SignatureSize {
+		return nil, fsm.Signed{}
+	}
+	var s statement
+	signed := fsm.Signed{Signature: content[:ed25519.SignatureSize], Statement: content[ed25519.SignatureSize:]}
+	if encodeSession(signed) != token || signed.Peek(&s) != nil { // other spellings would fill the cache
+		return nil, fsm.Signed{}
+	}
+	return &s, signed
+}
+
+// Check returns the session that a token stands for in this state. Call it in [local.Node.Decide]: the state may not
+// have the client or the signer yet. Only the checks of signature and binding are cached.
+func (l *Logins) Check(view *fsm.View, token string) (Session, error) {
+	hash := sha256.Sum256([]byte(token))
+	s, cached := l.sessions.get(hash)
+	var signed fsm.Signed
+	if !cached {
+		if s, signed = parseSession(token); s == nil {
+			return Session{}, errNoSession
+		}
+	}
+	signer, isMember := view.MemberByFingerprint(s.Signer)
+	if !isMember || s.Cluster != l.node.Cluster() {
+		return Session{}, errNoSession
+	}
+	if !cached && fsm.VerifyMessage(signer.Public, fsm.DomainSession, signed.Statement, signed.Signature) != nil {
+		return Session{}, errNoSession
+	}
+	now := l.node.Now()
+	client, exists := view.Client(s.Client)
+	switch {
+	case s.Ends <= now.UnixMilli():
+		// No newer state can change this. Decide does not confirm this code, so it is a 403 without a majority too.
+		return Session{}, &api.Error{Code: api.CodeUnauthenticated,
+			Message: "the session ended at " + shownTime(time.UnixMilli(s.Ends)) + ": log in again"}
+	case s.Ends > now.Add(maxLifetime).UnixMilli():
+		return Session{}, refuse("the session would last longer than an hour: compare the clocks of the nodes")
+	case s.Incarnation != view.Incarnation():
+		return Session{}, refuse("the cluster was restored or recovered since the login: log in again")
+	case !exists || client.Auth != fsm.AuthLogin || client.Index != s.Index:
+		return Session{}, refuse("the session's client was removed")
+	case !cached && client.Login.Fingerprint() != s.Client: // a leader's snapshot can call any client a login
+		return Session{}, refuse("the session's client does not have the fingerprint of its binding")
+	}
+	if err := client.CheckEnd(view.Now(now)); err != nil {
+		return Session{}, err
+	}
+	if !cached {
+		l.sessions.put(hash, s)
+	}
+	return s.session(token, client), nil
+}
+
+// sessionCache has the statements whose signatures were verified, by the hash of their token.
+type sessionCache struct {
+	mu       sync.RWMutex
+	verified map[dkek.Hash]*statement
+}
+
+func (c *sessionCache) get(hash dkek.Hash) (*statement, bool) {
+	c.mu.RLock()
+	defer c.mu.RUnlock()
+	s, ok := c.verified[hash]
+	return s, ok
+}
+
+func (c *sessionCache) put(hash dkek.Hash, s *statement) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.verified) >= maxCached {
+		clear(c.verified) // most have ended, and the others cost one verification each
+	}
+	c.verified[hash] = s
+}

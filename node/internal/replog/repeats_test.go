@@ -1,0 +1,125 @@
+package replog
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+)
+
+// pipelineAnswer is a member's answer to a request without entries.
+type pipelineAnswer struct {
+	raft.AppendFuture
+	last, commit uint64
+	refused      bool
+}
+
+func (a pipelineAnswer) Request() *raft.AppendEntriesRequest {
+	return &raft.AppendEntriesRequest{PrevLogEntry: a.last, LeaderCommitIndex: a.commit}
+}
+
+func (a pipelineAnswer) Response() *raft.AppendEntriesResponse {
+	return &raft.AppendEntriesResponse{Success: !a.refused}
+}
+
+func TestOnlyNeedlessRequestsAreHeld(t *testing.T) {
+	t.Parallel()
+	confirmed, uncommitted := pipelineAnswer{last: 7, commit: 7}, pipelineAnswer{last: 7, commit: 6}
+	refused := pipelineAnswer{last: 7, commit: 7, refused: true}
+	restart := func(r *repeats) { r.expect("b")(false); r.expect("b")(true) }
+	for name, test := range map[string]struct {
+		before, during func(*repeats)
+		want           string
+	}{
+		"a prompt heartbeat":      {during: func(r *repeats) { r.expect("b")(true) }, want: "held"},
+		"another member is down":  {during: func(r *repeats) { r.expect("c")(false) }, want: "held"},
+		"a late heartbeat":        {during: func(r *repeats) { r.expect("b") }, want: "sent"},
+		"a restart":               {during: restart, want: "sent"},
+		"a refusal":               {during: func(r *repeats) { r.note("b", refused) }, want: "sent"},
+		"another leader":          {during: (*repeats).forget, want: "dropped"},
+		"a pause":                 {during: (*repeats).pause, want: "dropped"},
+		"a pause that has ended":  {before: func(r *repeats) { r.pause(); r.resume() }, want: "held"},
+		"a restart before":        {before: restart, want: "sent"},
+		"another leader before":   {before: (*repeats).forget, want: "sent"},
+		"a new entry before":      {before: func(r *repeats) { r.stored.Add(1) }, want: "sent"},
+		"the commit is not known": {before: func(r *repeats) { r.note("b", uncommitted) }, want: "sent"},
+		"a distant member": {want: "sent", before: func(r *repeats) {
+			answered := r.expect("b")
+			virtualtime.Sleep(2 * r.late)
+			answered(true)
+			r.note("b", confirmed)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onVirtualTime(t, func(t *testing.T) {
+				r := &newAckedTransport(nil, nil).repeats
+				defer r.forget()
+				r.late = 50 * time.Millisecond
+				r.stored.Store(confirmed.last)
+				r.expect("b")(true)
+				r.note("b", confirmed)
+				if test.before != nil {
+					test.before(r)
+				}
+				sent := make(chan bool, 1)
+				go func() { sent <- r.hold("b", confirmed.Request()) }()
+				if virtualtime.Sleep(r.late); test.during != nil {
+					test.during(r)
+				}
+				got := "held"
+				if virtualtime.Sleep(r.late); len(sent) > 0 {
+					got = map[bool]string{true: "sent", false: "dropped"}[<-sent]
+				}
+				if got != test.want {
+					t.Errorf("the request is %s, want %s", got, test.want)
+				}
+			})
+		})
+	}
+}
+
+// An answer is noted before Raft sees it. A transfer in between sends one more request, and waits for that call.
+func TestATransferIsNotHeld(t *testing.T) {
+	t.Parallel()
+	onVirtualTime(t, func(t *testing.T) {
+		var slow atomic.Bool
+		cluster, a, b, _ := threeNodes(t, func(config *RaftConfig) {
+			config.Transport = config.Transport.(*testTransport).InmemTransport // which has pipelines
+			config.PeerHas = func(id raft.ServerID, _ uint64) {
+				if id == "b" && slow.Swap(false) {
+					time.Sleep(20 * time.Millisecond)
+				}
+			}
+		})
+		virtualtime.Sleep(time.Until(time.Now().Add(2 * time.Second).Truncate(time.Second)))
+		slow.Store(true)
+		_, err := a.propose("x")
+		cluster.must(err)
+		virtualtime.Sleep(time.Millisecond)
+		a.acks.repeats.note("b", pipelineAnswer{last: a.raft.LastIndex(), commit: a.raft.LastIndex()})
+		to := raft.Server{ID: "b", Address: raft.ServerAddress(b.peer().Addr)}
+		cluster.must(a.transferTo(t.Context(), to, a.raft.CurrentTerm()))
+	})
+}
+
+// An answer may arrive after the last change of Raft's state, and Raft's shutdown waits for each request.
+func TestAClosingLogHoldsNothing(t *testing.T) {
+	t.Parallel()
+	onVirtualTime(t, func(t *testing.T) {
+		_, a, _, _ := threeNodes(t)
+		r := &a.acks.repeats
+		defer r.forget()
+		a.close()
+		confirmed := pipelineAnswer{last: r.stored.Load(), commit: r.stored.Load()}
+		r.expect("b")(true)
+		r.note("b", confirmed)
+		ended := make(chan bool, 1)
+		go func() { ended <- r.hold("b", confirmed.Request()) }()
+		if virtualtime.Sleep(time.Millisecond); len(ended) == 0 {
+			t.Error("the request is held")
+		}
+	})
+}

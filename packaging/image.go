@@ -1,0 +1,163 @@
+package main
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	// imageName has a host, so that no engine looks for a missing image in a public registry.
+	imageName = "localhost/keycustodian"
+	imageUser = 7400
+	// imageVolume has the data folder below it, since the root of a volume often has another owner or mode.
+	imageVolume = "/var/lib/keycustodian"
+	ociType     = "application/vnd.oci.image."
+)
+
+// imageConfig is the configuration of an OCI image.
+type imageConfig struct {
+	Created      time.Time `json:"created"`
+	Architecture string    `json:"architecture"`
+	OS           string    `json:"os"`
+	Run          struct {
+		User                 string
+		Entrypoint, Cmd, Env []string
+		Volumes              map[string]struct{}
+		Labels               map[string]string
+		Healthcheck          struct{ Test []string } // Docker's extension
+	} `json:"config"`
+	Root struct {
+		Type    string   `json:"type"`
+		DiffIDs []string `json:"diff_ids"`
+	} `json:"rootfs"`
+}
+
+// descriptor refers to a blob of an OCI layout.
+type descriptor struct {
+	MediaType   string            `json:"mediaType"`
+	Digest      string            `json:"digest"`
+	Size        int               `json:"size"`
+	Annotations map[string]string `json:"annotations,omitempty"`
+}
+
+func (d descriptor) path() string { return "blobs/" + strings.Replace(d.Digest, ":", "/", 1) }
+
+func digest(content []byte) string { return fmt.Sprintf("sha256:%x", sha256.Sum256(content)) }
+
+// manifest is an OCI manifest, or with Manifests an index.
+type manifest struct {
+	SchemaVersion int          `json:"schemaVersion"`
+	MediaType     string       `json:"mediaType"`
+	Config        descriptor   `json:"config,omitzero"`
+	Layers        []descriptor `json:"layers,omitempty"`
+	Manifests     []descriptor `json:"manifests,omitempty"`
+}
+
+// dockerManifest is what docker load reads if it does not know OCI layouts.
+type dockerManifest struct {
+	Config           string
+	RepoTags, Layers []string
+}
+
+func encode[T imageConfig | manifest | []dockerManifest](document T) []byte {
+	content, _ := json.Marshal(document) // it cannot fail for these types
+	return content
+}
+
+// writeImage writes a container image as an archive that is both an OCI layout and an input of docker load.
+func (b *build) writeImage(out string) error {
+	contents, err := b.imageContents()
+	if err != nil {
+		return err
+	}
+	var layer, packed bytes.Buffer
+	packer := b.compressor(&packed)
+	if err := errors.Join(b.writeTar(io.MultiWriter(&layer, packer), "", contents), packer.Close()); err != nil {
+		return err
+	}
+
+	all := folders("blobs", "blobs/sha256")
+	addBlob := func(mediaType string, content []byte) descriptor {
+		d := descriptor{MediaType: mediaType, Digest: digest(content), Size: len(content)}
+		all = append(all, file{d.path(), content, 0o644})
+		return d
+	}
+	image := manifest{
+		SchemaVersion: 2, MediaType: ociType + "manifest.v1+json",
+		Config: addBlob(ociType+"config.v1+json", encode(b.imageConfig(digest(layer.Bytes())))),
+		Layers: []descriptor{addBlob(ociType+"layer.v1.tar+gzip", packed.Bytes())},
+	}
+	tag := strings.NewReplacer("~", "-", "+", "_").Replace(b.version)
+	name := imageName + ":" + tag
+	tagged := addBlob(image.MediaType, encode(image))
+	tagged.Annotations = map[string]string{"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": name}
+	index := manifest{SchemaVersion: 2, MediaType: ociType + "index.v1+json", Manifests: []descriptor{tagged}}
+	docker := []dockerManifest{{image.Config.path(), []string{name}, []string{image.Layers[0].path()}}}
+	all = append(all,
+		file{"index.json", encode(index), 0o644},
+		file{"manifest.json", encode(docker), 0o644},
+		file{"oci-layout", []byte(`{"imageLayoutVersion":"1.0.0"}`), 0o644})
+	return create(filepath.Join(out, b.fileName()+".image.tar"), func(w io.Writer) error {
+		return b.writeTar(w, "", all)
+	})
+}
+
+func (b *build) imageConfig(layerDigest string) imageConfig {
+	c := imageConfig{Created: b.time.UTC(), Architecture: b.arch, OS: b.system}
+	c.Root.Type, c.Root.DiffIDs = "layers", []string{layerDigest}
+	c.Run.User = fmt.Sprintf("%d:%[1]d", imageUser) // Kubernetes' runAsNonRoot needs a number
+	c.Run.Entrypoint, c.Run.Cmd = []string{"nodectl"}, []string{"run"}
+	c.Run.Env = []string{
+		"PATH=/usr/bin",
+		"KEYCUSTODIAN_DIR=" + imageVolume + "/data",
+		"KEYCUSTODIAN_HEALTH_LISTEN=:7402",
+		"NODECTL_ADDR=unix:" + imageVolume + "/data/socket",
+	}
+	c.Run.Volumes = map[string]struct{}{imageVolume: {}}
+	c.Run.Labels = map[string]string{
+		"org.opencontainers.image.source":   homepage,
+		"org.opencontainers.image.version":  b.version,
+		"org.opencontainers.image.licenses": licenceOf(b.parts),
+	}
+	// A sealed node passes, since some orchestrators restart an unhealthy container.
+	c.Run.Healthcheck.Test = []string{"CMD", "nodectl", "cluster", "status"}
+	return c
+}
+
+// imageContents returns the root file system: nodectl, the licences, and the folders for volumes.
+func (b *build) imageContents() ([]file, error) {
+	all := folders("etc", "usr", "usr/bin", "usr/share", "usr/share/doc", "usr/share/doc/"+b.name,
+		"var", "var/backups", "var/lib", "var/log")
+	for _, parent := range []string{"var/backups/", "var/lib/", "var/log/"} {
+		all = append(all, file{parent + "keycustodian", nil, nodeFolder})
+	}
+	all = append(all,
+		file{"etc/group", fmt.Appendf(nil, "keycustodian:x:%d:\n", imageUser), 0o644},
+		file{"etc/passwd", fmt.Appendf(nil, "keycustodian:x:%d:%[1]d::%s:\n", imageUser, imageVolume), 0o644})
+	packaged, err := b.contents("", "tar")
+	for _, f := range packaged {
+		if slices.Contains([]string{"bin/nodectl", b.doc("LICENSE"), b.doc("NOTICE"), b.doc(noticesFile)}, f.path) {
+			all = append(all, file{"usr/" + f.path, f.content, f.mode})
+		}
+	}
+	return all, err
+}
+
+// nodeFolder is the mode of the folders that belong to imageUser. Everything else belongs to root.
+const nodeFolder = os.ModeDir | 0o700
+
+func folders(paths ...string) (all []file) {
+	for _, path := range paths {
+		all = append(all, file{path, nil, os.ModeDir | 0o755})
+	}
+	return all
+}

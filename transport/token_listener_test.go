@@ -1,0 +1,45 @@
+package transport
+
+import (
+	"net"
+	"testing"
+	"testing/synctest"
+)
+
+// pipes accepts connections on which one byte arrives.
+type pipes struct{ net.Listener }
+
+func (pipes) Accept() (net.Conn, error) {
+	near, far := net.Pipe()
+	go far.Write([]byte{0})
+	return near, nil
+}
+
+func TestAClientsConnectionsAreLimitedAndSafeWhileBusy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := NewTokenListener(pipes{})
+		l.authenticated.bounds = tokenBounds(2, 0)
+		request := func(client string, admitted bool) *TokenConn {
+			t.Helper()
+			conn, _ := l.Accept()
+			conn.Read(make([]byte, 1))
+			c := conn.(*TokenConn)
+			if err := c.Authenticated(client); (err == nil) != admitted {
+				t.Fatalf("client %s: %v, want admitted: %v", client, err, admitted)
+			}
+			return c
+		}
+		first := request("a", true)
+		first.Idle()
+		first.Authenticated("a")
+		request("a", false)
+		second := request("b", true)
+		request("c", false)
+		first.Idle()
+		if request("c", true); first.open.Err() == nil || second.open.Err() != nil {
+			t.Error("the idle connection was not the one to be closed")
+		}
+		second.Close()
+		request("d", true)
+	})
+}
