@@ -12,6 +12,7 @@ FILES    := /usr/sbin/pcscd /usr/include/PCSC/winscard.h /usr/lib/pcsc/drivers/s
 FUZZTIME ?= 5s
 
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
+GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 
 # go.mod requires the oldest versions of modules that work, for programs that embed nodes. Our own
 # programs are built with those of this file. `make test` runs with the former, `make race` with these.
@@ -27,7 +28,7 @@ SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
 .PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire performance bench released
-.PHONY: bench-peer bench-size rig rig-up rig-down rig-test rig-soak rig-speed
+.PHONY: vuln bench-peer bench-size rig rig-up rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { \
@@ -150,6 +151,11 @@ check: deps ## gofmt, go vet and staticcheck
 	cd node/etcdraft && go vet ./... && go mod tidy -diff && go mod tidy -diff -modfile newest.mod && go run $(STATICCHECK) ./...
 	GOEXPERIMENT=runtimesecret go vet $(ERASING)
 	$(ALL) GOEXPERIMENT=runtimesecret go test -vet=off $(ERASING)
+
+vuln: ## known vulnerabilities that the shipped programs reach; needs what build-hardware needs, and the network
+	GOBIN=$(CURDIR)/bin go install $(GOVULNCHECK)
+	GOEXPERIMENT=runtimesecret GOFLAGS="$$GOFLAGS $(NEWEST)" bin/govulncheck $(if $(VULNDB),-db $(VULNDB)) \
+		-tags pkcs11 ./cmd/nodectl ./cmd/age-plugin-keycustodian
 
 modules: deps etcdraft ## the module files, the packaging tool, and our replacement of github.com/hashicorp/vault
 	cd packaging && go mod tidy -diff && go vet ./... && go run $(STATICCHECK) ./... && $(ALL) go test -vet=off ./...
