@@ -152,10 +152,13 @@ check: deps ## gofmt, go vet and staticcheck
 	GOEXPERIMENT=runtimesecret go vet $(ERASING)
 	$(ALL) GOEXPERIMENT=runtimesecret go test -vet=off $(ERASING)
 
+# In a copy of the sources, because govulncheck fails with -modfile.
 vuln: ## known vulnerabilities that the shipped programs reach; needs what build-hardware needs, and the network
 	GOBIN=$(CURDIR)/bin go install $(GOVULNCHECK)
-	GOEXPERIMENT=runtimesecret GOFLAGS="$$GOFLAGS $(NEWEST)" bin/govulncheck $(if $(VULNDB),-db $(VULNDB)) \
-		-tags pkcs11 ./cmd/nodectl ./cmd/age-plugin-keycustodian
+	copy=$$(mktemp -d) && trap 'rm -rf "$$copy"' EXIT && cp -R cmd dkek fsm hsm internal node transport "$$copy" && \
+		cd "$$copy" && cp internal/dev/newest/newest.mod go.mod && cp internal/dev/newest/newest.sum go.sum && \
+		GOEXPERIMENT=runtimesecret $(CURDIR)/bin/govulncheck $(if $(VULNDB),-db $(VULNDB)) \
+			-tags pkcs11 ./cmd/nodectl ./cmd/age-plugin-keycustodian
 
 modules: deps etcdraft ## the module files, the packaging tool, and our replacement of github.com/hashicorp/vault
 	cd packaging && go mod tidy -diff && go vet ./... && go run $(STATICCHECK) ./... && $(ALL) go test -vet=off ./...
