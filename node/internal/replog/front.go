@@ -225,6 +225,9 @@ func (r *Router) ReadIndex(ctx context.Context) (uint64, error) {
 	ctx, cancel := r.bounded(ctx)
 	defer cancel()
 	index, err := r.log.ReadIndexHere(ctx)
+	if err != nil && r.log.Err() != nil { // for the member that asks, a leader whose log has ended is no leader
+		err = fmt.Errorf("%w: %w", ErrNotLeading, err)
+	}
 	if err != nil {
 		return 0, fmt.Errorf("node: read index: %w", err)
 	}
