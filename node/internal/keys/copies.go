@@ -35,6 +35,9 @@ func (k *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version)
 		if have >= want || want <= 1 {
 			return nil
 		}
+		if now, ok := view.Version(version.Key, version.N); ok && !now.State.Live() {
+			return nil // it was made and then destroyed, so no device will load it
+		}
 		select {
 		case <-changed:
 		case <-ctx.Done():

@@ -381,6 +381,14 @@ func TestCopiesDoNotComeInTime(t *testing.T) {
 		if _, err := m.CreateKey(t.Context(), spec); err != nil {
 			t.Errorf("again: %v", err)
 		}
+		if err := m.DeleteKey(t.Context(), "k", time.Second); err != nil {
+			t.Fatal(err)
+		}
+		key, _ := m.View().Key("k")
+		f.Eventually("no device holds the key", func() bool { return len(m.View().Coverage(key.ID, 1)) == 0 })
+		if _, err := m.CreateKey(t.Context(), spec); errors.Is(err, node.ErrOutcomeUnknown) {
+			t.Errorf("after its destruction: %v", err)
+		}
 	})
 }
 
