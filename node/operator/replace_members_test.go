@@ -167,6 +167,18 @@ func TestAReplacementOfAMemberThatTheClusterFileLacks(t *testing.T) {
 	})
 }
 
+func TestATheftWaitsForAnElection(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.request.Stolen = true
+		r.lose(r.old, r.Members[2])
+		removed := make(chan error)
+		go func() { removed <- r.as(0).RemoveStolen(t.Context(), r.request) }()
+		virtualtime.Sleep(time.Second)
+		r.Members[2].Start()
+		must(t, <-removed)
+	})
+}
+
 func TestATheftAsksBeforeTheRemoval(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.request.Stolen = true

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/describe"
@@ -98,22 +99,35 @@ func lastDeviceOf(st api.Status, member string) (last api.FormerDevice) {
 	return last
 }
 
+// electionTime is how long members without a majority are asked again: the replaced member may have been their leader.
+const electionTime = 10 * time.Second
+
 // statusWithout returns the status at a member other than old that has a majority, and that member.
 func (op *Operator) statusWithout(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
 	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
 		"and if their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
-	for _, m := range op.trust.Members() {
-		if m.ID == old.ID {
-			continue
+	for began := time.Now(); ; {
+		answered := false
+		for _, m := range op.trust.Members() {
+			if m.ID == old.ID {
+				continue
+			}
+			switch st, err := op.client.ClusterStatus(client.WithMember(op.traced(ctx), m)); {
+			case err == nil && st.Quorum:
+				return st, m, nil
+			case err == nil:
+				answered = true
+				remedy = "bring other members back; if they are lost, recover the quorum at " + m.Name +
+					" with nodectl cluster recover (docs/repair/repair-quorum.md)"
+			case ctx.Err() != nil || errors.As(err, new(*api.Error)) && !retry.IsTransient(err):
+				return st, m, err
+			}
 		}
-		switch st, err := op.client.ClusterStatus(client.WithMember(op.traced(ctx), m)); {
-		case err == nil && st.Quorum:
-			return st, m, nil
-		case err == nil:
-			remedy = "bring other members back; if they are lost, recover the quorum at " + m.Name +
-				" with nodectl cluster recover (docs/repair/repair-quorum.md)"
-		case ctx.Err() != nil || errors.As(err, new(*api.Error)) && !retry.IsTransient(err):
-			return st, m, err
+		if !answered || time.Since(began) > electionTime {
+			break
+		}
+		if err := retry.Pause(ctx, time.Second); err != nil {
+			return st, at, err
 		}
 	}
 	return st, at, hints.With(remedy+"; nodectl cluster diagnose says more", &api.Error{
