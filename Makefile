@@ -238,7 +238,7 @@ rig-down: ## ends them, and removes all that rig-up made: their data, their imag
 	rm -rf operator bin/debian.tar
 
 rig-test: ## breaks what rig-up has started, once in each way that it knows, under load: minutes
-	go test -vet=off -count=1 -timeout 30m -tags rig -run '^TestRig$$' -v ./cmd/nodectl/e2e/rig
+	$(if $(CI),$(TESTRUN) --,go test -v) -vet=off -count=1 -timeout=30m -tags=rig -run='^TestRig$$' ./cmd/nodectl/e2e/rig
 
 rig-soak: ## ten minutes of that at random; docker/rig-report.md says what came of it
 	KEYCUSTODIAN_RIG_TIME=10m KEYCUSTODIAN_RIG_REPORT=$(CURDIR)/docker/rig-report.md $(MAKE) rig-test

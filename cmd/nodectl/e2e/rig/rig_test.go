@@ -86,8 +86,10 @@ func TestRig(t *testing.T) {
 	stop, checked := r.busy(), r.scraped()
 	r.walk(began)
 	checked()
+	r.rivals.AwaitEnough()
 	stop()
 	r.rivals.Check()
+	r.awaitWell()
 	r.destroyAll(r.l.Folder + "-") // keys of rivals and probes, since a card has little room
 	r.l.States(r.Cluster)
 	r.l.Revive(r.Cluster)

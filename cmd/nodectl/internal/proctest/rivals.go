@@ -300,6 +300,17 @@ func (r *Rivals) Lacks() string {
 	return strings.Join(lacking, ", ")
 }
 
+// AwaitEnough waits until the clients have enough known results for Check.
+func (r *Rivals) AwaitEnough() {
+	r.t.Helper()
+	Eventually(r.t, "rivals have done enough", func(context.Context) error {
+		if lacks := r.Lacks(); lacks != "" {
+			return errors.New(lacks)
+		}
+		return nil
+	})
+}
+
 // Check compares every history with the model, after the clients have ended.
 func (r *Rivals) Check() {
 	r.t.Helper()
