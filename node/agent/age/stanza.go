@@ -5,10 +5,13 @@ import (
 	"context"
 	"crypto/ecdh"
 	"crypto/ecdsa"
+	"crypto/hkdf"
+	"crypto/sha256"
 	"crypto/x509"
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 
 	"filippo.io/age"
 	"filippo.io/age/tag"
@@ -21,17 +24,26 @@ import (
 // Bodies of other lengths are refused, so that no body opens under two keys.
 const wrappedSize = 32
 
+// The labels of the stanza types that age 1.3 and age 1.4 write.
+const (
+	labelPrefix = "age-encryption.org/"
+	labelV1     = labelPrefix + "p256tag"
+	labelV2     = labelPrefix + "p256tagv2"
+)
+
 // stanza is a file key wrapped for a P-256 key.
 type stanza struct {
+	label   string
 	tag     []byte // tag of the recipient
 	sender  []byte // the ephemeral public key
 	wrapped []byte
 }
 
-// parseStanzas reads the stanzas of type p256tag.
+// parseStanzas reads the stanzas of the types p256tag and p256tagv2.
 func parseStanzas(all []*age.Stanza) (tagged []stanza, err error) {
 	for _, s := range all {
-		if s.Type != "p256tag" {
+		label := labelPrefix + s.Type
+		if label != labelV1 && label != labelV2 {
 			continue
 		}
 		if len(s.Args) != 2 || len(s.Body) != wrappedSize {
@@ -42,7 +54,7 @@ func parseStanzas(all []*age.Stanza) (tagged []stanza, err error) {
 		if err1 != nil || err2 != nil || len(mark) != 4 || len(sender) != 65 {
 			return nil, errMalformed
 		}
-		tagged = append(tagged, stanza{mark, sender, s.Body})
+		tagged = append(tagged, stanza{label, mark, sender, s.Body})
 	}
 	return tagged, nil
 }
@@ -50,6 +62,11 @@ func parseStanzas(all []*age.Stanza) (tagged []stanza, err error) {
 var errMalformed = errors.New("age: a stanza of the file's header is malformed")
 
 func (s stanza) isFor(recipient *tag.Recipient) bool {
+	if s.label == labelV2 { // go.mod allows age 1.3, which lacks Recipient.TagV2
+		digest := sha256.Sum256(recipient.Bytes())
+		mark, err := hkdf.Extract(sha256.New, slices.Concat(s.sender, digest[:]), []byte(s.label))
+		return err == nil && bytes.Equal(mark[:4], s.tag)
+	}
 	mark, err := recipient.Tag(s.sender)
 	return err == nil && bytes.Equal(mark, s.tag)
 }
@@ -61,7 +78,7 @@ func (s stanza) open(private *exchanger) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	r, err := hpke.NewRecipient(s.sender, key, hpke.HKDFSHA256(), hpke.ChaCha20Poly1305(), []byte("age-encryption.org/p256tag"))
+	r, err := hpke.NewRecipient(s.sender, key, hpke.HKDFSHA256(), hpke.ChaCha20Poly1305(), []byte(s.label))
 	if err != nil {
 		return nil, fmt.Errorf("age: %s: %w", private.ref, err)
 	}
