@@ -18,6 +18,8 @@ func sayWriters(s *cli.Session, c api.Ceremony) {
 		return
 	}
 	s.App.Say("next, once it is approved, write the files, each on its node")
+	defer s.App.Say("note: that is the socket of the packaged service; " +
+		"another node's is in its setting socket, or else in its data folder")
 	for _, id := range o.Quorum {
 		s.App.Say("on %s: nodectl --addr unix:/run/keycustodian/socket dkek export FILE.pbe",
 			describe.NodeName(s.Members(), id))

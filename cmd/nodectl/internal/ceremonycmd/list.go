@@ -78,7 +78,11 @@ func askedFor(c api.Ceremony) string {
 	} else if c.Kind == fsm.CeremonyKeyImport.String() {
 		c.Action = "import"
 	}
-	return strings.TrimSpace(c.Action+" "+c.Key) + ": " + c.Reason
+	what := strings.TrimSpace(c.Action + " " + c.Key)
+	if c.Reason == "" {
+		return what
+	}
+	return what + ": " + c.Reason
 }
 
 func ceremonyWatch(a *cli.App) *cobra.Command {

@@ -18,7 +18,11 @@ func CheckKey(key string) error {
 	}
 	if versioned {
 		if n, err := strconv.ParseUint(version, 10, 32); err != nil || n == 0 || strconv.FormatUint(n, 10) != version {
-			return Usage("version %.40q of %s is not a number from 1", version, name)
+			refusal := Usage("version %.40q of %s is not a number from 1", version, name)
+			if strings.IndexAny(version, "-,") > 0 {
+				return Hint("give one version at a time: only key delete and key undelete take several", refusal)
+			}
+			return refusal
 		}
 	}
 	return nil

@@ -42,6 +42,9 @@ func (a *App) answer(ctx context.Context, q operator.Question) error {
 	if q.Topic == operator.TopicRepeatStep {
 		return a.confirmRetry(ctx, q.Text)
 	}
+	if q.Topic == operator.TopicRetireDevice { // the text is also the report of success
+		q.Text = "if you confirm, " + q.Text
+	}
 	return a.Confirm(ctx, q.Text)
 }
 

@@ -16,3 +16,11 @@ func TestYesDoesNotRepeatAStep(t *testing.T) {
 		}
 	}
 }
+
+func TestAnUnconfirmedRetireDoesNotReadAsDone(t *testing.T) {
+	q := operator.Question{Topic: operator.TopicRetireDevice, Text: "device A is recorded as wiped or destroyed"}
+	want := "if you confirm, " + q.Text + ": not done without --yes"
+	if err := new(App).answer(t.Context(), q); err == nil || err.Error() != want {
+		t.Errorf("got %v, want %s", err, want)
+	}
+}
