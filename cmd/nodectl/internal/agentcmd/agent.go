@@ -41,9 +41,9 @@ func AgentCommand(a *cli.App, tune func()) *cobra.Command {
 	var o agentOptions
 	c := &cobra.Command{
 		Use:   "agent [flags] [-- COMMAND ARGS...]",
-		Short: "let other programs use keys, by protocols that they speak",
-		Long: `Opens sockets in a folder. Through them other programs use the cluster's keys,
-with the rights of the client whose key this command has:
+		Short: "offer keys to other programs over PKCS#11, Transit, ssh-agent and KMS",
+		Long: `Opens sockets in a folder. Through them other programs use the cluster's keys, with
+the permissions of the client whose key the agent uses:
 
   pkcs11   PKCS#11, by the module of p11-kit: openssl, nginx, GnuTLS, Java, ssh
   vault    the API of Vault's Transit engine: SOPS, cosign, Vault's own auto-unseal
@@ -96,7 +96,8 @@ docs/integration/agent.md leads to a recipe for each program.`,
 		"`NAMES` of the protocols to serve, or with --env to print, as pkcs11,ssh; their variables are set even if in use; default: all")
 	flags.StringVar(&o.group, "group", "", "`GROUP` whose members may use the sockets too")
 	flags.StringVar(&o.prefix, "prefix", "", "`PREFIX` of the keys that PKCS#11 shows, and of those that programs make through it")
-	flags.BoolVar(&o.keepKeys, "pkcs11-keep-keys", false, "refuse C_DestroyObject for keys, even if the client has the right to delete them")
+	flags.BoolVar(&o.keepKeys, "pkcs11-keep-keys", false,
+		"refuse C_DestroyObject for keys, even if the client has permission to delete them")
 	flags.StringVar(&o.sshPrefix, "ssh-prefix", ssh.DefaultPrefix, "`PREFIX` of the keys that ssh is offered")
 	flags.StringVar(&o.certificates, "certificates", "", "`FOLDER` with certificates for the keys: X.509 for PKCS#11, *.pub for ssh")
 	flags.StringVar(&o.kmsKey, "kms-key", "", "AES `KEY` with which Kubernetes encrypts; opens the socket kms")
@@ -104,7 +105,7 @@ docs/integration/agent.md leads to a recipe for each program.`,
 		"`HOST:PORT` on loopback for Vault's clients that cannot use a socket; they need the token in the file vault-token")
 	flags.StringVar(&o.metrics, "metrics", "", "`HOST:PORT` for Prometheus")
 	cli.WaitFlags(c, &a.Approval.Wait, new(bool),
-		"let programs wait for the approvals that a key needs; else their calls fail until those are given")
+		"let programs wait for the approvals that a key needs; otherwise their calls fail until those are given")
 	flags.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers of such calls")
 	a.Attaches(c)
 	flags.BoolVar(&o.env, "env", false, "print the variables of the agent that runs in --dir")
@@ -112,7 +113,8 @@ docs/integration/agent.md leads to a recipe for each program.`,
 		"speak p11-kit's protocol on standard input and output, for \"remote: |nodectl agent --stdio\" in a module file of p11-kit")
 	flags.BoolVar(&o.relay, "relay", false,
 		"with --env: print the address of PKCS#11 that outlasts restarts of the agent; alone: be the relay that this address starts")
-	cli.DurationVar(flags, &o.patience, "patience", relay.DefaultPatience, "`DURATION` for which a relay waits for an agent that is away")
+	cli.DurationVar(flags, &o.patience, "patience", relay.DefaultPatience,
+		"`DURATION` for which a relay waits for an unavailable agent")
 	return c
 }
 

@@ -24,13 +24,13 @@ func Command(a *cli.App) *cobra.Command {
 	var query api.AuditQuery
 	c := &cobra.Command{
 		Use: "audit", Short: "print the audit records, oldest first", Args: cobra.NoArgs,
-		Long: `Prints the hash-chained records of every accepted change. Of the uses of keys they
-have only those that approvers permitted. Each node writes the uses that it made
-or refused to its own log. It writes their counts every 10 seconds as "key uses",
-or with --log-level debug each use as "key use". A node that is killed loses the
-uses of the last 10 seconds.
+		Long: `Prints the hash-chained records of every accepted change. They include only those key
+operations that approvers permitted. Each node writes the operations that it performed
+or refused to its own log. It writes their counts every 10 seconds as "key uses", or
+with --log-level debug each operation as "key use". A node that is killed loses the
+operations of the last 10 seconds.
 
-Audit sinks get a record of each change and of each use as it occurs: see
+Audit sinks get a record of each change and of each operation as it occurs: see
 audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 		Example: `  nodectl audit --newest
   nodectl audit --since 7d --actor alice --kind client,operator

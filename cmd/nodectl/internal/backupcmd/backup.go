@@ -23,21 +23,21 @@ func BackupCommand(a *cli.App) *cobra.Command {
 	var out string
 	c := &cobra.Command{
 		Use: "backup --out FILE", Short: "write a backup of the cluster's state (or inspect one)",
-		Long: `Writes the newest state of the whole cluster to a file (mode 0600), signed by the
-node that gave it. The file holds the members, operators, clients, policy,
-ceremonies, the public half of the sharings, the name, public half and wrapped
-form of every key, and the newest audit records. The command then reads the file
-again and verifies it. A backup needs a quorum.
+		Long: `Writes the newest state of the whole cluster to a file (mode 0600), signed by the node
+that gave it. The file holds the members, operators, clients, policy, ceremonies, the
+public data of the share sets, the name, public key and wrapped form of every key, and
+the newest audit records. The command then reads the file again and verifies it. A
+backup needs a quorum.
 
-The file holds no secret: no share, no DKEK, no PIN, no seal secret, and only
-wrapped private keys. To restore it (nodectl cluster restore) takes as many
-members as the threshold says, with their data folders, shares and seal secrets,
-and as many operators as must approve. Without those the file restores nothing.
-With all share files of the DKEK, a new cluster can take over its keys (nodectl
-key import-backup). The file keeps keys that are destroyed later.
+The file holds no secret: no share, no DKEK, no PIN, no seal secret, and only wrapped
+private keys. To restore it (nodectl cluster restore) takes as many members as the
+threshold says, with their data folders, shares and seal secrets, and as many
+operators as must approve. Without those the file restores nothing. With all share
+files of the DKEK, a new cluster can import its keys (nodectl key import-backup). The
+file keeps keys that are destroyed later.
 
-Make a backup also after a node has joined: it cannot restore earlier ones. A
-node writes backups by itself if it has the setting backup-dir (nodectl run).`,
+Make a backup also after a node has joined: that node cannot restore earlier backups.
+A node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 		Example: `  nodectl cluster backup --out custodians.backup
   nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup`,
 		Args: cobra.NoArgs,
@@ -59,7 +59,7 @@ node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 			})
 		},
 	}
-	c.Flags().StringVar(&out, "out", "", "`FILE` for the backup; it must not be there yet")
+	c.Flags().StringVar(&out, "out", "", "`FILE` for the backup; it must not exist yet")
 	c.MarkFlagRequired("out")
 	c.AddCommand(backupInspect(a))
 	return c

@@ -17,11 +17,11 @@ import (
 func GoOnCommand(a *cli.App) *cobra.Command {
 	var o offline
 	c := &cobra.Command{
-		Use: "go-on --plan FILE", Short: "go on after the program that contains the custodians was restored",
-		Long: `For custodians inside another program, which use that program's log. When the
-program is restored from a backup, they notice that the log has gone back in time,
-and refuse every change. Keys can be used meanwhile. Restore the program as you
-would without custodians, then:
+		Use: "go-on --plan FILE", Short: "resume embedded nodes after their host program was restored",
+		Long: `Resumes embedded nodes, which run inside a host program and use its log. When the
+program is restored from a backup, they notice that the log has gone back in time, and
+refuse every change. Keys can be used meanwhile. Restore the program as you would
+without embedded nodes, then:
 
 1. --plan names the file that is written. --addr names a node that refuses changes
    for this reason.
@@ -30,13 +30,13 @@ would without custodians, then:
 3. run the command with --plan and a --signature for each of them: the node then
    carries out the plan.
 
-Deletions that are pending in the backup wait again, for a day at least. The plan
-names those keys: nodectl key undelete keeps them.
+Deletions that are pending in the backup get a new waiting period of at least a day.
+The plan names those keys: nodectl key undelete keeps them.
 
-Keys made after the backup are gone from the cluster; devices keep their copies of
-them aside (nodectl device aside). Keys that were deleted since are back, and so
-are the clients, rights and policies of that time: check them. To restore a
-cluster of nodectl run, use nodectl cluster restore.`,
+Keys made after the backup are gone from the cluster; devices quarantine their copies
+(nodectl device aside). Keys that were deleted since are back, and so are the clients,
+permissions and policies of that time: check them. To restore a cluster of nodectl
+run, use nodectl cluster restore.`,
 		Example: `  nodectl --addr unix:/srv/database/custodian/socket cluster go-on ` +
 			`--reason "restored from Sunday" --plan plan.json
   nodectl operator sign plan.json --out alice.sig
@@ -55,8 +55,8 @@ cluster of nodectl run, use nodectl cluster restore.`,
 		},
 	}
 	c.Flags().StringVar(&o.plan, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
-	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the record")
-	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl operator sign; again for more")
+	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the audit log")
+	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl operator sign; repeatable")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	c.MarkFlagRequired("plan")
 	return c

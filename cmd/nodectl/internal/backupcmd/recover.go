@@ -30,11 +30,11 @@ type offline struct {
 func (o *offline) add(c *cobra.Command) {
 	c.Flags().StringVar(&o.path, "config", "", "YAML `FILE` of the node, which must not be running")
 	c.Flags().StringVar(&o.plan, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
-	c.Flags().StringSliceVar(&o.lost, "lost", nil, "`MEMBER` that never comes back, by name or ID; again for more")
-	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the record")
+	c.Flags().StringSliceVar(&o.lost, "lost", nil, "`MEMBER` that never comes back, by name or ID; repeatable")
+	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the audit log")
 	c.Flags().BoolVar(&o.acceptLoss, "accept-loss", false,
-		"go on even if something is lost; without this flag the refusal says what")
-	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl operator sign; again for more")
+		"continue even if data is lost; without this flag the error says what would be lost")
+	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl operator sign; repeatable")
 	c.MarkFlagRequired("plan")
 	o.config.Add(c)
 }
@@ -70,22 +70,22 @@ func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *offline) 
 func RecoverCommand(a *cli.App) *cobra.Command {
 	var o offline
 	c := &cobra.Command{
-		Use: "recover --plan FILE", Short: "go on at a survivor when the quorum is lost for ever",
-		Long: `Goes on without members that are lost for ever, where too few are left to go on by
-themselves. Run it on the survivor whose log is the newest, and stop that node
-first; the other survivors run. Three steps:
+		Use: "recover --plan FILE", Short: "recover from a surviving node when the quorum is permanently lost",
+		Long: `Recovers a cluster that has permanently lost so many members that the rest have no
+quorum. Run it on the survivor whose log is the newest, and stop that node first;
+leave the other survivors running. Three steps:
 
 1. --lost names the members that never come back, and --plan the file that is
-   written. Refused where a lost member answers, where another survivor does not
-   answer or has a newer log, and where enough voters are left. A member that is
+   written. Refused if a lost member answers, if another survivor does not
+   answer or has a newer log, or if enough voters are left. A member that is
    merely cut off or sealed does not answer either: make sure that it never comes back.
 2. as many operators as must approve sign the plan, wherever their keys are:
    nodectl operator sign FILE --out SIGNATURE.
 3. run the command with --plan and a --signature for each of them, then start the node.
 
-Lost members are removed for ever, with their shares. The cluster begins a new
-incarnation, and open ceremonies are void. Changes that only lost members had
-acknowledged are lost; the survivor has all others. The former log stays next to
+Lost members are removed permanently, with their shares. The cluster begins a new
+generation (incarnation), and open ceremonies are void. Changes that only lost members
+had acknowledged are lost; the survivor has all others. The former log stays next to
 the new one, as raft-before-INCARNATION in the data folder.`,
 		Example: `  nodectl cluster recover --config /etc/keycustodian/config.yaml ` +
 			`--lost b --lost c --reason "destroyed" --plan plan.json

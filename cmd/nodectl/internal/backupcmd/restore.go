@@ -15,17 +15,17 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	var back []string
 	var known uint64
 	c := &cobra.Command{
-		Use: "restore BACKUP --plan FILE", Short: "begin again from a backup when all logs are lost or unusable",
-		Long: `Restores a cluster from a backup, where no member can go on from its own log any
-more: all logs are lost, damaged, or hold an entry that stops every node. It takes
-the data folders of the members, except their logs, and their seal secrets. As
-many members as the threshold says need their shares too: without them only share
-files can fill a device again (nodectl dkek reshare --at). Stop all members. Three
-steps:
+		Use:   "restore BACKUP --plan FILE",
+		Short: "restore the cluster from a backup when all logs are lost or unusable",
+		Long: `Restores a cluster from a backup when no member can start from its own log: all logs
+are lost, damaged, or hold an entry that stops every node. It takes the data folders
+of the members, except their logs, and their seal secrets. As many members as the
+threshold says need their shares too: without them only share files can provision a
+device again (nodectl dkek reshare --at). Stop all members. Three steps:
 
-1. on each of them, --plan names the file that is written. Refused where the backup
-   is damaged or of another cluster, where it does not have this node as a member,
-   and where any member answers. Also refused where this node knows of log entries
+1. on each of them, --plan names the file that is written. Refused if the backup
+   is damaged or of another cluster, if it does not have this node as a member,
+   or if any member answers. Also refused if this node knows of log entries
    that the backup lacks, unless --accept-loss gives them up: the plan says how many.
    The operators, the cluster's policy and the node keys stay the present ones.
 2. as many operators as must approve sign one plan (nodectl operator sign PLAN --out
@@ -36,15 +36,14 @@ steps:
 3. on every member that goes on, run the command with the same backup, the plan and
    a --signature for each operator. Then start them: nothing works before a majority runs.
 
-Deletions that are pending in the backup wait again, for a day at least. The plan
-names those keys: nodectl key undelete keeps them.
+Deletions that are pending in the backup get a new waiting period of at least a day.
+The plan names those keys: nodectl key undelete keeps them.
 
-Keys made after the backup are gone from the cluster; devices keep their copies of
-them aside (nodectl device aside). Keys that were deleted since are back, and so
-are the clients, rights and policies of that time: check them. Join tokens and
-open ceremonies are void. Where shares were dealt again since, the newer ones stay
-in force. The former log stays next to the new one, as raft-before-INCARNATION in
-the data folder.`,
+Keys made after the backup are gone from the cluster; devices quarantine their copies
+(nodectl device aside). Keys that were deleted since are back, and so are the clients,
+permissions and policies of that time: check them. Join tokens and open ceremonies are
+void. If there was a reshare after the backup, the newer shares stay active. The
+former log stays next to the new one, as raft-before-INCARNATION in the data folder.`,
 		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
 			`--accept-loss --reason "all logs lost" --plan plan.json
   nodectl operator sign plan.json --out alice.sig
@@ -85,7 +84,7 @@ the data folder.`,
 	}
 	o.add(c)
 	c.Flags().StringSliceVar(&back, "back", nil,
-		"`MEMBER` that was removed after the backup, and becomes a member again; again for more")
+		"`MEMBER` that was removed after the backup, and becomes a member again; repeatable")
 	c.Flags().Uint64Var(&known, "known", 0, "newest log `ENTRY` that another member knows of, from its refusal")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c

@@ -17,7 +17,8 @@ import (
 )
 
 func CeremonyCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("ceremony", "acts that need approvals", ceremonyList(a), ceremonyWatch(a), ceremonyShow(a), ceremonyApprove(a), ceremonyDeny(a))
+	return cli.Noun("ceremony", "review, approve and deny requests that need approvals", ceremonyList(a),
+		ceremonyWatch(a), ceremonyShow(a), ceremonyApprove(a), ceremonyDeny(a))
 }
 
 // CeremonyFlags are the flags of all commands that open a ceremony.
@@ -33,8 +34,8 @@ type CeremonyFlags struct {
 
 // Add adds the flags to a command.
 func (f *CeremonyFlags) Add(c *cobra.Command) {
-	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the record")
-	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony ends after `DURATION`, 24h at most")
+	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the audit log")
+	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony expires after `DURATION`, 24h at most")
 	cli.DurationVar(c.Flags(), &f.apart, "clocks-apart", operator.DefaultClockSkew,
 		"sign even if the cluster's clocks differ from this machine's by up to `DURATION`, and the ceremony is open for that much longer")
 	usage := "wait for its end, with progress"
@@ -136,17 +137,17 @@ func FindCeremony(ctx context.Context, s *cli.Session, id string) (api.Ceremony,
 func ceremonyApprove(a *cli.App) *cobra.Command {
 	var file string
 	c := &cobra.Command{
-		Use: "approve ID", Short: "show a ceremony, and sign it",
-		Long: `Shows what the ceremony is for and what it changes, read from the exact bytes that
-are signed, and then signs them with your key. Shares move only when enough
+		Use: "approve ID", Short: "review a ceremony, and approve it",
+		Long: `Shows what the ceremony is for and what it changes, read from the exact bytes that are
+signed, and then signs them with your key. Shares are released only when enough
 operators have signed.
 
-For the use of a key, give your own copy of the input with --file: the file that is
-signed, the ciphertext, or the peer's public key. If it differs, nothing is signed.
-A certificate, CRL or request in PEM or DER fits if its signed part does.
+For a key operation, give your own copy of the input with --file: the file that is
+signed, the ciphertext, or the peer's public key. If it differs, nothing is signed. A
+certificate, CRL or request in PEM or DER fits if its signed part does.
 
 If a request to sign carries its bytes, their digest is checked here, and they are
-shown in words. A line with ! gives unusual power, or is not understood.`,
+shown decoded. A line marked ! grants unusual privileges, or could not be interpreted.`,
 		Example: "  nodectl ceremony list\n  nodectl ceremony approve 74415eeb\n  nodectl ceremony approve 74415eeb --file release.tar",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -163,13 +164,13 @@ shown in words. A line with ! gives unusual power, or is not understood.`,
 func ceremonyDeny(a *cli.App) *cobra.Command {
 	var reason string
 	c := &cobra.Command{
-		Use: "deny ID", Short: "show a ceremony, and sign against it", Args: cobra.ExactArgs(1),
-		Long: `Shows a ceremony, and signs against it. That ends it, with two exceptions.
+		Use: "deny ID", Short: "review a ceremony, and deny it", Args: cobra.ExactArgs(1),
+		Long: `Shows a ceremony, and signs a denial. That ends the ceremony, with two exceptions.
 
-A change that removes an operator's key stays open while enough operators to
-approve it have not denied it. A rule that drops an approver stays open after
-that approver's denial, while enough others can approve it. The operator who
-asked for such a ceremony ends it alone.`,
+A change that removes an operator's key stays open while enough operators to approve
+it have not denied it. An approval policy that drops an approver stays open after that
+approver's denial, while enough others can approve it. The operator who asked for such
+a ceremony can end it with their denial alone.`,
 		Example: `  nodectl ceremony deny 74415eeb --reason "not the file of the release"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReason || !utf8.ValidString(reason) {
@@ -180,7 +181,7 @@ asked for such a ceremony ends it alone.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&reason, "reason", "", "`TEXT` for the one who asked, and for the record")
+	c.Flags().StringVar(&reason, "reason", "", "`TEXT` for the requester, and for the audit log")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }

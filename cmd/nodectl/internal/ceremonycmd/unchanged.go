@@ -16,7 +16,7 @@ import (
 // AddUnchanged adds the flags of a command that can open a ceremony which changes nothing.
 func (f *CeremonyFlags) AddUnchanged(c *cobra.Command) {
 	c.Flags().BoolVar(&f.IfChanged, "if-changed", false,
-		"open no ceremony if nothing would change; else it is skipped only if it would void others")
+		"open no ceremony if nothing would change; otherwise it is skipped only if it would void others")
 	c.Flags().BoolVar(&f.force, "force", false, "open the ceremony even if it changes nothing and voids others")
 }
 

@@ -46,9 +46,9 @@ func (f *revoking) add(c *cobra.Command) {
 	from := flags.Lookup("from")
 	f.everyFrom.Value, from.Value = from.Value, &f.everyFrom
 	flags.StringArrayVar(&f.merged, "merge", nil,
-		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; again for more")
+		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; repeatable")
 	flags.StringArrayVar(&f.revoked, "revoke", nil,
-		"with --crl: a `CERTIFICATE`, by its file or its serial number in hexadecimal; again for more")
+		"with --crl: a `CERTIFICATE`, by its file or its serial number in hexadecimal; repeatable")
 	flags.StringVar(&f.reason, "revoke-reason", "",
 		"with --revoke: `REASON`, such as keyCompromise or superseded; removeFromCRL ends a certificateHold")
 }

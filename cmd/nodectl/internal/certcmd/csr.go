@@ -15,12 +15,13 @@ func RequestCommand(a *cli.App) *cobra.Command {
 	var n names
 	var out string
 	c := &cobra.Command{
-		Use: "csr NAME --subject SUBJECT", Short: "write a request for a key's certificate", Args: cobra.ExactArgs(1),
+		Use: "csr NAME --subject SUBJECT", Short: "write a certificate signing request (CSR) for a key",
+		Args: cobra.ExactArgs(1),
 		Long: `Writes a certificate request (PKCS #10) in PEM, signed by the newest version, or by
 NAME@2. Store the certificate that you get for it with key certificate set.
 
-If the key needs approvals, the approvers see the request in words. The same
-command succeeds once it is approved.`,
+If the key needs approvals, the approvers see the decoded request. The same command
+succeeds once it is approved.`,
 		Example: `  nodectl key csr web/www --subject "CN=www.example.org" --dns www.example.org --out www.csr`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKey(args[0]); err != nil {

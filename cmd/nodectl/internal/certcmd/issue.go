@@ -50,7 +50,7 @@ func (f *issuing) add(c *cobra.Command) {
 	flags.IntVar(&f.pathLength, "path-length", -1, "with --ca or --cross: how `MANY` CAs may be below it; -1 is any number")
 	flags.StringSliceVar(&f.permitted, "permit-dns", nil, "with --ca or --cross: `DOMAINS` to which it is confined")
 	flags.StringSliceVar(&f.purposes, "for", nil, "`PURPOSES` to which the certificate is confined: "+purposeNames())
-	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; again for more")
+	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; repeatable")
 }
 
 func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purposes)), ", ") }

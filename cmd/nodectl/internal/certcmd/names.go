@@ -26,7 +26,7 @@ func (n *names) add(c *cobra.Command) {
 	f.StringSliceVar(&n.dns, "dns", nil, "host `NAMES`")
 	f.StringSliceVar(&n.ips, "ip", nil, "IP `ADDRESSES`")
 	f.StringSliceVar(&n.emails, "email", nil, "mail `ADDRESSES`")
-	f.StringArrayVar(&n.uris, "uri", nil, "`URI` such as spiffe://example.org/web; again for more")
+	f.StringArrayVar(&n.uris, "uri", nil, "`URI` such as spiffe://example.org/web; repeatable")
 }
 
 func (n *names) hasAlternatives() bool { return len(n.dns)+len(n.ips)+len(n.emails)+len(n.uris) > 0 }

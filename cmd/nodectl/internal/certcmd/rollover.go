@@ -38,8 +38,8 @@ new.crt, the new root, and stores it with that version; new-with-old.crt, for th
 who trust only the old root; and old-with-new.crt, for those who trust only the new
 one. Neither link outlasts either root.
 
-If the key needs approvals, each certificate needs its own. The same command goes
-on where it stopped: it keeps the files that are there, and a stored new root.`,
+If the key needs approvals, each certificate needs its own. The same command resumes
+where it stopped: it keeps the files that are there, and a stored new root.`,
 		Example: "  nodectl key certificate rollover ca/root@1 --valid-for 3650d --dir rollover",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cmp.Or(cli.CheckKey(args[0]), cli.CheckKey(cmp.Or(f.to, args[0]))); err != nil {

@@ -48,9 +48,9 @@ has issued. --cross signs another CA's certificate; --path-length and --permit-d
 may narrow it. Both keep the subject, the key and the extensions, say what differs,
 and end no later than the issuer's certificate.
 
-If the key needs approvals, the approvers see the certificate in words. The
-command then keeps the serial number and the time in FILE.pending beside --out, so
-that the same command goes on with the same bytes. If it has no such file, it waits.`,
+If the key needs approvals, the approvers see the decoded certificate. The command
+then keeps the serial number and the time in FILE.pending beside --out, so that the
+same command resumes with the same bytes. If it has no such file, it waits.`,
 		Example: `  nodectl key certificate sign ca/root --self --ca --subject "CN=Example Root" --valid-for 3650d --out root.crt
   nodectl key certificate sign ca/root --csr issuing.csr --ca --path-length 0 --valid-for 1825d --out issuing.crt
   nodectl key certificate sign ca/root --renew root.crt --valid-for 3650d --out renewed.crt

@@ -140,7 +140,8 @@ exits with 5 for an invalid statement, and with 6 if there is none.`,
 	flags.StringVar(&a.cluster, "cluster", "", "cluster `FILE` (env NODECTL_CLUSTER)")
 	flags.StringVar(&a.Key, "key", "", "key `FILE` of an operator or client; for ssh-agent its public key, or ssh-agent:NAME (env NODECTL_KEY)")
 	flags.StringVar(&a.Passphrase, "passphrase-file", "",
-		"`FILE` with the passphrase of an encrypted key file (env NODECTL_PASSPHRASE_FILE); else it is asked for")
+		"`FILE` with the passphrase of an encrypted key file (env NODECTL_PASSPHRASE_FILE); otherwise "+
+			"nodectl prompts for it")
 	flags.StringVarP(&a.Output, "output", "o", "text", "`FORMAT` of data: text, wide (tables are not fitted to the terminal) or json")
 	DurationVar(flags, &a.timeout, "timeout", 0, "give up after `DURATION`; 0 is never")
 	root.SetHelpFunc(func(c *cobra.Command, _ []string) { help.Print(c.OutOrStdout(), c) })

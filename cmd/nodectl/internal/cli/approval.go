@@ -29,11 +29,12 @@ func WaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
 // Asks adds the flags of a verb that the rule of its key, or dual control, may demand approvals for.
 func (a *App) Asks(c *cobra.Command) *cobra.Command {
 	f := c.Flags()
-	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the record, and for the approvers if any are needed")
+	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the audit log, and for the approvers if any are needed")
 	WaitFlags(c, &a.Approval.Wait, new(bool), "wait for the approvals that are needed, with progress")
 	if f.Lookup("expires") == nil { // a join token has its own
 		SecondsVar(f, &a.Approval.Expires, "expires", 0,
-			"the approvals can be given and used for `DURATION`, 24h at most; else 1h. It does not limit the result")
+			"the approvals can be given and used for `DURATION`, 24h at most; by default 1h. It does not "+
+				"limit the result")
 	}
 	return a.ReportsPending(c)
 }

@@ -59,7 +59,7 @@ The key never leaves this machine: nodes see signatures only.`,
 		},
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` of the private key; the public one is FILE.pub")
-	c.Flags().StringVar(&name, "name", "", "`NAME` of its owner; else from the file's name")
+	c.Flags().StringVar(&name, "name", "", "`NAME` of its owner; by default taken from the file's name")
 	c.Flags().StringVar(&prompt, "passphrase", "", "`prompt` asks for a passphrase to encrypt it with")
 	return c
 }

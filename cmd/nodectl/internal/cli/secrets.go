@@ -11,7 +11,7 @@ import (
 )
 
 // SourceHelp is the part of a flag's help that lists the sources of a secret.
-const SourceHelp = "where it comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt"
+const SourceHelp = "read from `SOURCE`: file:PATH, credential:NAME, fd:N or prompt"
 
 // Question is a secret to fetch: its name and its source.
 type Question struct {

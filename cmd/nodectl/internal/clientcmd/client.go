@@ -20,7 +20,7 @@ import (
 // Command returns nodectl client.
 func Command(a *cli.App) *cobra.Command {
 	guarded := func(c *cobra.Command) *cobra.Command { return a.Lasting(a.Guarded(a.Repeats(c))) }
-	return cli.Noun("client", "programs and auditors that use the cluster",
+	return cli.Noun("client", "programs, auditors and approvers that use the cluster",
 		clientNew(a), guarded(clientAdd(a)), clientList(a),
 		guarded(clientSet(a)), guarded(clientLimit(a)), guarded(clientUnlimit(a)), clientRemove(a))
 }
@@ -109,7 +109,8 @@ func verbsOf(c api.Client) cli.Cell {
 
 func clientRemove(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "remove NAME|FINGERPRINT", Short: "shut a client out and cut its connections", Args: cobra.ExactArgs(1),
+		Use: "remove NAME|FINGERPRINT", Short: "revoke a client's access, and close its connections",
+		Args:    cobra.ExactArgs(1),
 		Example: "  nodectl client remove app",
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {

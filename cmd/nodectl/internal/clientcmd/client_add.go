@@ -32,18 +32,18 @@ func clientAdd(a *cli.App) *cobra.Command {
 	var x addCommand
 	c := &cobra.Command{
 		Use:   "add --name NAME --public FILE.pub|--token|--issuer ISSUER",
-		Short: "register a client's key, token or login with its rights",
-		Long: `Registers a client's public key, which nodectl client new makes, with its rights.
-A user may use these verbs on the keys under its prefixes. An auditor may only
-read. An approver may only approve and deny for the keys whose rules name it.
-An operator may also do what a user may.
+		Short: "register a client's key, token or login with its permissions",
+		Long: `Registers a client's public key, which nodectl client new makes, with its permissions.
+A user may use its permissions (--verbs) on the keys under its prefixes. An auditor
+may only read. An approver may only approve and deny for the keys whose approval
+policies name it. An operator may also do what a user may.
 
 A user of the nodes' Transit port has a token or a login instead of a key.
 --token makes a token, and prints it once or writes it to --out. With --out you
 can repeat the command after approvals or an interruption. --issuer lets every
 JWT with that issuer, audience and claims log in, with the name as Vault's role.
 
-Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`,
+Permissions: create sign verify encrypt decrypt derive mac rotate manage list random.`,
 		Example: `  nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list
   nodectl client add --name reviewer --public reviewer.pem.pub --role auditor
   nodectl client add --name web --token --valid-for 90d --out web.token --prefix transit/ --verbs all`,
@@ -67,14 +67,15 @@ Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`
 	f.StringVar(&x.request.Name, "name", "", "`NAME` of the client")
 	f.StringVar(&x.keyPath, "public", "", "`FILE` with the client's public key")
 	f.StringVar((*string)(&x.request.Role), "role", "user", "`ROLE`: user, auditor or approver")
-	f.StringArrayVar(&x.request.Prefixes, "prefix", nil, "`PREFIX` of key names; again for more")
-	f.StringSliceVar(&x.verbs, "verbs", nil, "`VERBS`, comma separated, or all")
+	f.StringArrayVar(&x.request.Prefixes, "prefix", nil, "`PREFIX` of key names; repeatable")
+	f.StringSliceVar(&x.verbs, "verbs", nil, "permissions (`VERBS`), comma separated, or all")
 	validForFlag(c, &x.request.ValidForSeconds)
 	f.BoolVar(&x.token, "token", false, "make a token for the Transit port; needs --valid-for")
 	f.StringVar(&x.out, "out", "-", "new `FILE` for the token, with mode 0600; - is stdout")
 	f.StringVar(&x.login.Issuer, "issuer", "", "`ISSUER` of the JWTs that log in: their claim iss")
-	f.StringVar(&x.login.Audience, "audience", "", "`AUDIENCE` that their claim aud must have")
-	f.StringArrayVar(&x.claims, "claim", nil, "`NAME=VALUE` that they must have; /a/b is a nested name; again for more")
+	f.StringVar(&x.login.Audience, "audience", "", "`AUDIENCE` that a JWT's aud claim must contain")
+	f.StringArrayVar(&x.claims, "claim", nil,
+		"`NAME=VALUE` of a claim that a JWT must have; /a/b is a nested claim; repeatable")
 	f.StringVar(&x.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
 	f.StringVar(&x.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
 	return c
@@ -82,19 +83,20 @@ Verbs: create sign verify encrypt decrypt derive mac rotate manage list random.`
 
 // validForFlag adds --valid-for. The word forever is 0 seconds.
 func validForFlag(c *cobra.Command, seconds *int64) {
-	c.Flags().Func("valid-for", "the client ends after `DURATION`, such as 90d; or forever", func(text string) error {
-		if *seconds = 0; text == "forever" {
+	c.Flags().Func("valid-for", "the client expires after `DURATION`, such as 90d; or forever",
+		func(text string) error {
+			if *seconds = 0; text == "forever" {
+				return nil
+			}
+			d, err := cli.ParseDuration(text)
+			if err == nil && (d < time.Second || d > fsm.MaxValidFor || d%time.Second != 0) {
+				err = errors.New("want whole seconds, from 1 second to " + words.Duration(fsm.MaxValidFor))
+			}
+			if *seconds = int64(d / time.Second); err != nil {
+				return fmt.Errorf("%w; or forever", err)
+			}
 			return nil
-		}
-		d, err := cli.ParseDuration(text)
-		if err == nil && (d < time.Second || d > fsm.MaxValidFor || d%time.Second != 0) {
-			err = errors.New("want whole seconds, from 1 second to " + words.Duration(fsm.MaxValidFor))
-		}
-		if *seconds = int64(d / time.Second); err != nil {
-			return fmt.Errorf("%w; or forever", err)
-		}
-		return nil
-	})
+		})
 }
 
 // check refuses flags that do not go together, and sets the request's kind and verbs.

@@ -22,14 +22,14 @@ func clientLimit(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "limit CLIENT [KEY]",
 		Short: "limit how often and at which hours a client uses keys",
-		Long: `Limits how often and at which hours a client uses a key, or all keys under a
-prefix together. The limit replaces the client's limit on the same key or
-prefix. A use must keep to all limits that cover its key.
+		Long: `Limits how often and at which hours a client uses a key, or all keys under a prefix
+together. The limit replaces the client's limit on the same key or prefix. An
+operation must satisfy all limits that cover its key.
 
-The rate counts the uses at all nodes together, within any such time. Nodes that
-are cut off from each other count separately. Hours that end before they begin
-end on the next day. nodectl client list shows the limits.
-See docs/tasks/clients.md#rate-limits-and-hours.`,
+The rate counts the operations at all nodes together, in any window of the given
+length. Nodes that are cut off from each other count separately. Hours that end before
+they begin end on the next day. nodectl client list shows the limits. See
+docs/tasks/clients.md#rate-limits-and-hours.`,
 		Example: `  nodectl client limit ci release --rate 20/d
   nodectl client limit app --prefix db/ --rate 500/10s
   nodectl client limit ci --prefix "" --hours 08:00-18:00 --days mon-fri --zone Europe/Berlin`,
@@ -56,9 +56,12 @@ See docs/tasks/clients.md#rate-limits-and-hours.`,
 		},
 	}
 	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
-	c.Flags().StringVar(&rate, "rate", "", "`COUNT/TIME`: so many uses within any such time, as 100/h or 5/10m")
-	c.Flags().StringVar(&hours, "hours", "", "`FROM-UNTIL` at which uses are allowed, as 08:00-18:00; else all day")
-	c.Flags().StringVar(&days, "days", "", "`DAYS` on which the hours begin, as mon-fri or sat,sun; else every day")
+	c.Flags().StringVar(&rate, "rate", "",
+		"`COUNT/TIME`: at most COUNT operations in any window of TIME, as 100/h or 5/10m")
+	c.Flags().StringVar(&hours, "hours", "",
+		"`FROM-UNTIL` at which operations are allowed, as 08:00-18:00; by default all day")
+	c.Flags().StringVar(&days, "days", "",
+		"`DAYS` on which the hours begin, as mon-fri or sat,sun; by default every day")
 	c.Flags().StringVar(&zone, "zone", "", "time `ZONE` of the hours and days, as Europe/Berlin or UTC")
 	return c
 }

@@ -20,13 +20,13 @@ func clientSet(a *cli.App) *cobra.Command {
 	var verbs, add, remove []string
 	c := &cobra.Command{
 		Use:   "set CLIENT",
-		Short: "change a client's prefixes, verbs or end, and keep its limits",
-		Long: `Changes the rights of a user without interrupting it. Its limits stay, and so do
-the uses that they have counted. --prefix and --verbs replace all that it has; the
-other flags add or remove some. Every verb holds under every prefix.
+		Short: "change a client's prefixes, permissions or expiry, and keep its limits",
+		Long: `Changes the permissions of a user without interrupting it. Its limits stay, and so do
+the operations that they have counted. --prefix and --verbs replace all that it has;
+the other flags add or remove some. Every permission applies to every prefix.
 
---valid-for moves the end of a client of any role, also of one that has ended.
-It counts from when the change is made. A token stays the same.`,
+--valid-for changes the expiry of a client of any role, even one that has expired. It
+counts from when the change is made. A token stays the same.`,
 		Example: `  nodectl client set app --add-verbs decrypt --add-prefix mail/
   nodectl client set app --remove-verbs manage
   nodectl client set app --prefix db/ --verbs sign,list
@@ -67,12 +67,13 @@ It counts from when the change is made. A token stays the same.`,
 		},
 	}
 	c.Flags().StringArrayVar(&request.Prefixes, "prefix", nil,
-		"`PREFIX` instead of all present ones; again for more; \"\" is every key")
-	c.Flags().StringArrayVar(&request.AddPrefixes, "add-prefix", nil, "`PREFIX` to add; again for more")
-	c.Flags().StringArrayVar(&request.RemovePrefixes, "remove-prefix", nil, "`PREFIX` to remove; again for more")
-	c.Flags().StringSliceVar(&verbs, "verbs", nil, "`VERBS` instead of all present ones, comma separated, or all")
-	c.Flags().StringSliceVar(&add, "add-verbs", nil, "`VERBS` to add, comma separated")
-	c.Flags().StringSliceVar(&remove, "remove-verbs", nil, "`VERBS` to remove, comma separated")
+		"`PREFIX` that replaces the current ones; repeatable; \"\" is every key")
+	c.Flags().StringArrayVar(&request.AddPrefixes, "add-prefix", nil, "`PREFIX` to add; repeatable")
+	c.Flags().StringArrayVar(&request.RemovePrefixes, "remove-prefix", nil, "`PREFIX` to remove; repeatable")
+	c.Flags().StringSliceVar(&verbs, "verbs", nil,
+		"permissions (`VERBS`) that replace the current ones, comma separated, or all")
+	c.Flags().StringSliceVar(&add, "add-verbs", nil, "permissions (`VERBS`) to add, comma separated")
+	c.Flags().StringSliceVar(&remove, "remove-verbs", nil, "permissions (`VERBS`) to remove, comma separated")
 	validForFlag(c, &request.ValidForSeconds)
 	return c
 }

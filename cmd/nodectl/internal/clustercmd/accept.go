@@ -17,7 +17,7 @@ func clusterAccept(a *cli.App) *cobra.Command {
 		Long: `A cluster file takes new members as a node lists them. Ceremonies that name such a
 member show it as new until you accept it. First compare its key with the one that
 nodectl cluster join printed on that machine: a member can get a share of the DKEK,
-and a node that lies can list the right name and ID with another key. Over a node's
+and a compromised node can list the right name and ID with another key. Over a node's
 socket, nodectl cluster status -o wide shows the key again, as "own key".
 
 Without NODE it accepts all that are new. It asks no node, and writes a file beside

@@ -67,12 +67,12 @@ and the operator set, but no secret. Operators and clients need a copy of it.`,
 			return initCluster(ctx, a, request, out)
 		},
 	}
-	c.Flags().StringArrayVar(&operators, "operator", nil, "`FILE.pub` of an operator; again for more")
+	c.Flags().StringArrayVar(&operators, "operator", nil, "`FILE.pub` of an operator; repeatable")
 	c.Flags().IntVar(&approvals, "approvals", 1, "how `MANY` operators must approve a ceremony")
 	c.Flags().BoolVar(&dualControl, "dual-control", false,
-		"let as many operators approve what gives rights or destroys: see operator policy")
+		"require as many approvals to grant access or destroy data: see operator policy")
 	c.Flags().StringVar(&name, "name", "keycustodian", "`NAME` of the cluster")
-	c.Flags().StringVar(&out, "out", "", "`FILE` of the cluster file; else the one of --cluster")
+	c.Flags().StringVar(&out, "out", "", "`FILE` of the cluster file; by default the one of --cluster")
 	return c
 }
 

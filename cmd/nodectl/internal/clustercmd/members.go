@@ -48,7 +48,7 @@ names the members that came and went: compare them with what you know. Other
 commands refresh the file too, but an operator's file loses a member only here, or
 by your own cluster remove and cluster leave.
 
-If only one node answers, this command takes its word. With --addr it asks only
+If only one node answers, this command trusts that answer. With --addr it asks only
 those addresses.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

@@ -18,15 +18,15 @@ import (
 func clusterRemove(a *cli.App) *cobra.Command {
 	var acceptLoss bool
 	c := &cobra.Command{
-		Use: "remove NODE", Short: "remove a member for ever", Args: cobra.ExactArgs(1),
-		Long: `Removes a member. Its connections are cut, its ID is never used again, and its
-share is worthless after the next reshare. Refused where fewer holders than the
-threshold would remain. A member that answers is also not removed where the others
-that answer would be no majority of the voters.
+		Use: "remove NODE", Short: "remove a member permanently", Args: cobra.ExactArgs(1),
+		Long: `Removes a member. Its connections are cut, its ID is never used again, and its share
+is worthless after the next reshare. Refused if fewer holders than the threshold would
+remain. A member that answers is also not removed where the others that answer would
+be no majority of the voters.
 
 No holder is removed, whether it runs or not, unless enough others answer with a
-readable share. --accept-loss overrides that, and then it may be impossible to fill
-any device again. Under dual control, other operators must approve it.
+readable share. --accept-loss overrides that, and then it may be impossible to
+provision any device again. Under dual control, other operators must approve it.
 
 Its device still has the DKEK, and no reshare changes that. The status warns of it
 until nodectl device retire says that it was wiped, or is lost.
@@ -70,10 +70,10 @@ node-1 a second time must not remove node-10.`,
 func clusterLeave(a *cli.App) *cobra.Command {
 	var node string
 	c := &cobra.Command{
-		Use: "leave --node NODE", Short: "ask a running member to leave for ever", Args: cobra.NoArgs,
-		Long: `Asks a running member to leave the cluster for ever, with its share. Refused, like
-cluster remove, where the others that answer could not do without it. NODE is its
-whole name, or at least 4 characters of its ID.`,
+		Use: "leave --node NODE", Short: "ask a running member to leave permanently", Args: cobra.NoArgs,
+		Long: `Asks a running member to leave the cluster permanently, with its share. Refused, like
+cluster remove, if the other reachable members would lack a quorum or enough shares.
+NODE is its whole name, or at least 4 characters of its ID.`,
 		Example: "  nodectl cluster leave --node node-4",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

@@ -51,8 +51,9 @@ gets the backup and the remaining escrow files. After an interruption, run it ag
 	}
 	f := c.Flags()
 	f.StringVar(&setup.Name, "name", "keycustodian", "`NAME` of the cluster")
-	f.IntVar(&setup.Threshold, "threshold", 0, "how `MANY` nodes can rebuild the DKEK; else a majority")
-	f.IntVar(&setup.EscrowThreshold, "escrow-threshold", 0, "how `MANY` persons can rebuild the DKEK; else a majority")
+	f.IntVar(&setup.Threshold, "threshold", 0, "how `MANY` nodes can rebuild the DKEK; by default a majority")
+	f.IntVar(&setup.EscrowThreshold, "escrow-threshold", 0,
+		"how `MANY` persons can rebuild the DKEK; by default a majority")
 	f.BoolVar(&setup.NoEscrow, "no-escrow", false, "make no escrow, so that the keys depend on the nodes' shares alone")
 	f.BoolVar(&setup.NoDualControl, "no-dual-control", false,
 		"let one operator add clients and nodes, and destroy keys")

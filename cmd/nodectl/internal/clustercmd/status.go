@@ -21,14 +21,15 @@ import (
 func clusterStatus(a *cli.App) *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
-		Use: "status", Short: "show the cluster's state, what can still be lost and whether a restore would work",
+		Use: "status", Short: "show the cluster's state, which failures it tolerates, and whether a restore would work",
 		Args: cobra.NoArgs,
 		Example: `  nodectl cluster status
   nodectl cluster status -o json
   nodectl cluster status --wait --timeout 2m`,
-		Long: `Shows what the answering node knows: members, leader, the DKEK, its shares and
-its escrow, what can still be lost, whether a blank device could be filled now and who is
-needed for it. Also answers, with exit code 0, where there is no quorum.
+		Long: `Shows what the answering node knows: members, leader, the DKEK, its shares and its
+escrow, which failures the cluster tolerates, whether a blank device could be
+provisioned now and who is needed for it. It also answers without a quorum, with exit
+code 0.
 
 With --wait it asks again until a node answers that has a quorum and the newest
 state, as a script needs after a start. It exits 3 if --timeout passes first.

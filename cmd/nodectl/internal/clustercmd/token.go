@@ -19,9 +19,9 @@ func clusterToken(a *cli.App) *cobra.Command {
 	var name, via string
 	c := &cobra.Command{
 		Use: "token", Short: "make a join token for one node (or list, remove)",
-		Long: `Makes a random secret and prints it in a token. The cluster only gets a
-fingerprint of the key that follows from it: no node sees the secret before it is
-used. The operator set in the token is the one that you have pinned.`,
+		Long: `Makes a random secret and prints it in a token. The cluster only gets a fingerprint of
+the key derived from it: no node sees the secret before it is used. The operator set
+in the token is the one that you have pinned.`,
 		Example: `  nodectl cluster token --expires 1h > token`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -42,7 +42,7 @@ used. The operator set in the token is the one that you have pinned.`,
 	cli.SecondsVar(c.Flags(), &expires, "expires", time.Hour, "the token works for `DURATION`")
 	c.Flags().StringVar(&name, "name", "", "`NAME` for the list of tokens")
 	c.Flags().StringVar(&via, "via", "",
-		"`NODE` that lets the new node join; else the first in the cluster file that answers")
+		"`NODE` that lets the new node join; by default the first in the cluster file that answers")
 	c.AddCommand(tokenList(a), tokenRemove(a))
 	return a.Guarded(c)
 }

@@ -23,13 +23,13 @@ func Command(a *cli.App) *cobra.Command {
 	var open bool
 	c := &cobra.Command{
 		Use: "console", Short: "watch the cluster, approve ceremonies and manage keys in a browser", Args: cobra.NoArgs,
-		Long: `Serves a web page on this machine until it is interrupted, and prints its address.
-The page shows nodes, devices and shares, what can still be lost, and the findings
-of cluster diagnose, and also clients, operators, audit records and backups. In it
-you approve and deny ceremonies, approve and cancel plans, fill blank devices, and
-make, rotate, disable and delete keys. It acts with your key and your cluster file,
-as the other commands do, and offers what your role allows. The key never reaches
-the browser.
+		Long: `Serves a web page on this machine until it is interrupted, and prints its address. The
+page shows nodes, devices and shares, which failures the cluster tolerates, and the
+findings of cluster diagnose, and also clients, operators, audit records and backups.
+In it you approve and deny ceremonies, approve and cancel plans, provision blank
+devices, and make, rotate, disable and delete keys. It acts with your key and your
+cluster file, as the other commands do, and offers what your role allows. The key
+never reaches the browser.
 
 The address contains a secret: whoever opens it acts as you until the console
 ends. Each address works once, for one tab; then the next one is printed. Paste it

@@ -18,11 +18,11 @@ func RunCommand(a *cli.App, start Opener) *cobra.Command {
 	var checkOnly bool
 	c := &cobra.Command{
 		Use: "run --config FILE", Short: "run a node", Args: cobra.NoArgs,
-		Long: `Runs a node until SIGTERM or an interrupt. A setting is a flag, else an
-environment variable (--api-listen is KEYCUSTODIAN_API_LISTEN), else a field of
-the YAML file (api-listen), else its default. Unknown fields are refused.
+		Long: `Runs a node until SIGTERM or an interrupt. Each setting is taken from the first of
+these: a flag, an environment variable (--api-listen is KEYCUSTODIAN_API_LISTEN), a
+field of the YAML file (api-listen), its default. Unknown fields are refused.
 
-A node that lacks its seal secret or PIN starts sealed, answers health, says
+A node that lacks its seal secret or PIN starts sealed, answers health checks, says
 what is missing and waits for it on its socket (nodectl device enter).
 
 --check fails if the node would not start, or would start but not do what its

@@ -24,12 +24,12 @@ const demoTime = 10 * time.Minute
 func DemoCommand(a *cli.App) *cobra.Command {
 	var kind string
 	c := &cobra.Command{
-		Use: "demo", Short: "start a cluster on this machine, destroy a node, restore it, and prove every step", Args: cobra.NoArgs,
-		Long: `Starts three nodes with software devices on loopback, in one process and a
-temporary folder. Deals a DKEK, makes keys, destroys a node with its device,
-replaces it with a new one, and proves that every key is back. Then it tries
-attacks that must fail. Exits 0 only if every step was proven, and leaves nothing
-behind.
+		Use: "demo", Short: "start a cluster on this machine, destroy a node, restore it, and verify every step",
+		Args: cobra.NoArgs,
+		Long: `Starts three nodes with software devices on loopback, in one process and a temporary
+folder. Generates a DKEK, makes keys, destroys a node with its device, replaces it
+with a new one, and verifies that every key is back. Then it tries attacks that must
+fail. Exits 0 only if every step was verified, and leaves nothing behind.
 
 With --device smartcard-hsm the nodes have emulated SmartCard-HSMs, in virtual
 readers of a PC/SC service that the demo starts in namespaces of its own. That

@@ -60,13 +60,13 @@ broken device, delete a device file: the node then starts with a blank one, whic
 waits for nodectl device replace.
 
 With --transit the nodes also serve Vault's Transit API, then and at every later
-start. D/transit.env sets VAULT_ADDR for node 1, VAULT_CACERT, and a VAULT_TOKEN
-with all verbs for the prefix transit/. Each node's port is transit-listen in
-its config.yaml.
+start. D/transit.env sets VAULT_ADDR for node 1, VAULT_CACERT, and a VAULT_TOKEN with
+all permissions for the prefix transit/. Each node's port is transit-listen in its
+config.yaml.
 
-With --device pkcs11 the nodes have SoftHSM2 tokens in D/softhsm, each with a
-second one in which it proves shares. That needs make build-hardware, and
-Debian's softhsm2. With --device soft,pkcs11 every second node has tokens.
+With --device pkcs11 the nodes have SoftHSM2 tokens in D/softhsm, each with a second
+one in which it verifies shares. That needs make build-hardware, and Debian's
+softhsm2. With --device soft,pkcs11 every second node has tokens.
 
 The folder can be moved or copied while no node runs. Start it there with this
 command first, which writes the new paths into its files. A copy has the same

@@ -58,7 +58,7 @@ func deviceAside(a *cli.App) *cobra.Command {
 		c.MarkFlagRequired("node")
 		if act == fsm.ActAdopt {
 			c.Flags().StringVar(&name, "name", "",
-				"`NAME` or NAME@VERSION that it becomes; else the version that it was before a restore")
+				"`NAME` or NAME@VERSION that it becomes; by default the version that it was before a restore")
 			c.Flags().BoolVar(&deletes, "delete-object", false,
 				"delete the object afterwards: the program that made it no longer finds its key")
 		} else {
@@ -68,7 +68,7 @@ func deviceAside(a *cli.App) *cobra.Command {
 	}
 	c := deviceAsideList(a)
 	c.AddCommand(
-		decide(fsm.ActAdopt, "make an object a key",
+		decide(fsm.ActAdopt, "adopt a quarantined object as a key",
 			`Makes the object's key a key of the cluster, with the checks of nodectl key import: a
 key that was destroyed stays destroyed. The cluster wraps it and loads it into its
 devices. The object itself stays in its slot, with its label and ID, by which the
@@ -142,12 +142,12 @@ func custodiansObject(ctx context.Context, s *cli.Session, node string, slot uin
 func deviceAsideList(a *cli.App) *cobra.Command {
 	var query api.DeviceQuery
 	c := &cobra.Command{
-		Use: "aside", Short: "list objects in a device that belong to no key (or adopt, delete one)",
+		Use: "aside", Short: "list a device's quarantined objects (or adopt, delete one)",
 		Args: cobra.NoArgs,
-		Long: `Lists the objects in a node's device that are no keys of the cluster: another
-program made them, or they are from before a restore. As no backup of them is
-known, the device is neither wiped nor filled again while it holds any. Adopt or
-delete them; that works also where the device cannot be used.`,
+		Long: `Lists the quarantined objects in a node's device. They are not keys of the cluster:
+another program made them, or they are from before a restore. As no backup of them is
+known, the device is neither wiped nor provisioned again while it holds any. Adopt or
+delete them; that works even if the device cannot be used.`,
 		Example: "  nodectl device aside --node node-2",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -175,6 +175,6 @@ delete them; that works also where the device cannot be used.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; else the one that answers")
+	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; by default the one that answers")
 	return c
 }

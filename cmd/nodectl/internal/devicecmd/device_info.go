@@ -42,8 +42,8 @@ token it says whether it can be a member's device; some tell that only with the 
 	}
 	l = localdevice.LocalDevice(a, c).TakesPIN(c)
 	c.Flags().Lookup("pin-source").Usage = "with --device or --config, log in with the device's PIN, " +
-		cli.SourceHelp + "; else without a login"
-	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; else the one that answers")
+		cli.SourceHelp + "; by default without a login"
+	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; by default the one that answers")
 	return c
 }
 

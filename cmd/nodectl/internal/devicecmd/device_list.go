@@ -19,15 +19,15 @@ func deviceList(a *cli.App, machine localdevice.Surroundings) *cobra.Command {
 	var module string
 	c := &cobra.Command{
 		Use: "list", Short: "list the devices as their nodes last reported", Args: cobra.NoArgs,
-		Long: `Lists the devices by their nodes' names. KEYS is how many of all key versions a
-device holds. FAILED is how many could not be loaded or proven yet; the node tries
-them again. USES/S is how many uses of keys it does a second, WAITING how many wait
-for it, RUNNING how many it does now, PARALLEL how many it can do at a time, and
-CAPACITY how many a second it can do, of the kinds that it did lately. STATE is
-"no answer" if the node does not answer; its keys are then as it last reported.
-DKEK says who had the whole DKEK in memory: the host of a software device always
-has it, other hosts only where they put it together (docs/design/threats.md).
-In a pipe, USES/S, RUNNING and PARALLEL are headed RATE, UNDER-WAY and AT-ONCE.
+		Long: `Lists the devices by their nodes' names. KEYS is how many of all key versions a device
+holds. FAILED is how many could not be loaded or verified yet; the node tries them
+again. USES/S is how many operations it performs per second, WAITING how many wait for
+it, RUNNING how many it does now, PARALLEL how many it can do at a time, and CAPACITY
+how many a second it can do, of the kinds that it did lately. STATE is "no answer" if
+the node does not answer; its keys are then as it last reported. DKEK says who had the
+whole DKEK in memory: the host of a software device always has it, other hosts only if
+they reconstructed it (docs/design/threats.md). In a pipe, USES/S, RUNNING and
+PARALLEL are headed RATE, UNDER-WAY and AT-ONCE.
 
 With --local it lists the card readers of this machine instead, and the cards in
 them. The serial of a SmartCard-HSM is the one in its smartcard-hsm: URI. A card

@@ -14,11 +14,11 @@ func deviceReplace(a *cli.App) *cobra.Command {
 	var newDKEK bool
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "replace --node NODE --reason TEXT", Short: "fill a blank device, in place of a broken one",
-		Long: `Opens the ceremony that puts the DKEK into the blank device of a node. Once enough
-operators approve, as many holders as the threshold says release their shares for
-the device. Then every key is restored, and proven under its old public key. If an
-approval is needed, the command signs your own, and says so.
+		Use: "replace --node NODE --reason TEXT", Short: "provision a blank device in place of a broken one",
+		Long: `Opens the ceremony that provisions a node's blank device with the DKEK. Once enough
+operators approve, a threshold of holders release their shares for the device. Then
+every key is restored, and verified under its old public key. If an approval is
+needed, the command signs your own, and says so.
 
 A device that has the DKEK, or that is only locked, is refused: it needs no shares.
 Enter the PIN of a locked device, or unblock it with the SO-PIN. If both are lost,

@@ -15,15 +15,15 @@ func deviceRetire(a *cli.App) *cobra.Command {
 	var request api.RetireRequest
 	var wiped bool
 	c := &cobra.Command{
-		Use: "retire DEVICE --reason TEXT", Short: "say what became of a device that left with the DKEK",
+		Use: "retire DEVICE --reason TEXT", Short: "record that a former device was wiped or lost",
 		Args: cobra.ExactArgs(1),
 		Long: `A device that is replaced, or whose node is removed, still has the DKEK, and
 cluster status warns of it. This command records what became of it, and does
 nothing to the device. DEVICE is its serial, or the name of the node that had it.
 
 --wiped says that it was wiped or destroyed, with all copies of a software device's
-file, and ends the warning. --lost says that somebody else may have it. That cannot
-be taken back, and the status shows it as a weakness until the DKEK and the keys are
+file, and ends the warning. --lost says that somebody else may have it. That cannot be
+undone, and the status shows it as a weakness until the DKEK and the keys are
 replaced: see docs/repair/stolen.md. Both are audited with the reason.
 
 With --kcv, --lost also records a device that the cluster does not list: one of a

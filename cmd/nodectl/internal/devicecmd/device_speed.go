@@ -30,19 +30,19 @@ func deviceSpeed(a *cli.App) *cobra.Command {
 	var callers int
 	c := &cobra.Command{
 		Use: "speed", Short: "measure how fast the devices of a running cluster sign", Args: cobra.NoArgs,
-		Long: `Makes a temporary key, and measures how many signatures a second callers get that
-do not wait between them: from the cluster as a whole, and from each device alone.
-SHARE is how much of the sum of the devices the cluster reaches. For that sum, the
-highest rate of each device counts. In the cluster's measurements, the first caller
-asks the first node, the second one the next, and so on. The nodes then choose the
-devices. Everything else that uses the cluster meanwhile is slowed down, and makes
+		Long: `Makes a temporary key, and measures how many signatures per second callers get when
+they send requests back to back: from the cluster as a whole, and from each device
+alone. SHARE is how much of the sum of the devices the cluster reaches. For that sum,
+the highest rate of each device counts. In the cluster's measurements, the first
+caller asks the first node, the second one the next, and so on. The nodes then choose
+the devices. Everything else that uses the cluster meanwhile is slowed down, and makes
 the figures lower.
 
-After Ctrl-C the command shows what it has measured until then. The key is deleted
-at the end, also after Ctrl-C or an error. Its name stays: key list shows it as
-destroyed, with its public key, and the audit log has its creation and deletion.
-Its wrapped blob stays in backups made meanwhile, and in the nodes' logs until
-their next snapshot.
+After Ctrl-C the command shows what it has measured until then. The key is deleted at
+the end, also after Ctrl-C or an error. Its name stays: key list shows it as
+destroyed, with its public key, and the audit log has its creation and deletion. The
+wrapped key stays in backups made meanwhile, and in the nodes' logs until their next
+snapshot.
 
 You need the key of an operator, or of a user who may create, sign and manage. A
 node that does not answer, or whose device cannot hold such a key, is left out, and

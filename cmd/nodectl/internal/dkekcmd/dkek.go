@@ -18,7 +18,7 @@ import (
 
 // Command returns nodectl dkek.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every backup, and its shares",
+	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every key, and its shares",
 		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
 		dkekEscrow(a), dkekCheck(a))
 }
@@ -27,10 +27,10 @@ func dkekCreate(a *cli.App) *cobra.Command {
 	var request api.CreateDKEKRequest
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
-		Use: "create", Short: "deal the DKEK and put it into every device",
-		Long: `Opens the ceremony that deals the DKEK among all members and puts it into every
-member's device. Signs your own approval, and waits for the end. No dealer knows
-the DKEK, and nothing prints it; a software device has it in the memory of its
+		Use: "create", Short: "generate and split the DKEK, and provision every device",
+		Long: `Opens the ceremony that generates the DKEK, splits it among all members and loads it
+into every member's device. Signs your own approval, and waits for the end. No dealer
+knows the DKEK, and nothing prints it; a software device has it in the memory of its
 host. A cluster does this once.`,
 		Example: `  nodectl dkek create --reason "first deal"
   nodectl dkek create --threshold 3`,
@@ -40,7 +40,8 @@ host. A cluster does this once.`,
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).CreateDKEK, request)
 		},
 	}
-	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
+	c.Flags().IntVar(&request.Threshold, "threshold", 0,
+		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
 	f.Add(c)
 	return c
 }
@@ -54,10 +55,10 @@ func dkekReshare(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
 		Use:   "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]",
-		Short: "deal new shares of the same DKEK, to all members or those named",
-		Long: `Opens the ceremony that deals new shares of the same DKEK. Run it after a member
-came or went, when somebody may have read a share, and on schedule. Old shares are
-erased once the new ones are proven. The DKEK stays the same, so a reshare does not
+		Short: "give new shares of the same DKEK to all members, or to those named",
+		Long: `Opens the ceremony that creates new shares of the same DKEK. Run it after a member has
+joined or left, when somebody may have read a share, and on schedule. Old shares are
+erased once the new ones are verified. The DKEK stays the same, so a reshare does not
 help against a stolen device: nodectl dkek rekey does.
 
 With --retire it is the last step of a rekey, and also erases the shares of the former
@@ -65,11 +66,10 @@ DKEK. After that, no backup from before the rewrap can be restored, nor such a b
 of a program that embeds the nodes. First it compares the backup from before the rekey
 with a new one, and refuses if a key is missing. See docs/tasks/rekey.md.
 
-It takes as many holders with their shares as the threshold says. Where too few
-are left for ever, the new shares can be dealt from a copy of the DKEK outside the
-cluster: all files of an export (nodectl dkek export), all share files from which
-the DKEK was imported, or people's shares of an escrow (nodectl dkek escrow). That
-takes two steps:
+A reshare needs a threshold of holders with their shares. If too many are permanently
+lost, the new shares can be created from a copy of the DKEK outside the cluster: all
+files of an export (nodectl dkek export), all share files from which the DKEK was
+imported, or people's shares of an escrow (nodectl dkek escrow). That takes two steps:
 
 With --at it opens the ceremony, as an operator, and says how many of the files
 will be typed in at which node. Operators who approve are told that the shares
@@ -77,19 +77,18 @@ come from outside.
 
 With FILES, run it on each of those nodes, over its socket, when operators have
 approved. It asks for the password of each file, decrypts the file (up to half a
-minute each), and gives the shares to the node, which deals them to all holders at
-once. Then it waits for the end. Somebody who controls a machine on which all
-files are typed in can learn the DKEK: let several people type them, each on a
-machine of their own. If custodians have parts of a password, see nodectl dkek
-import --help.
+minute each), and gives the shares to the node, which splits them among all holders at
+once. Then it waits for the end. Somebody who controls a machine on which all files
+are typed in can learn the DKEK: let several people type them, each on a machine of
+their own. If custodians have parts of a password, see nodectl dkek import --help.
 
 With --escrow a person gives a share of an escrow instead of a file. As many
 people take part as the escrow's threshold says, and --with names all of them.
 Open the reshare for exactly as many files.
 
-The shares must make the DKEK in force: it is compared by its check value, and
-must bring back a key. Otherwise the ceremony fails and nothing has changed.
-Afterwards the DKEK counts as imported.`,
+The shares must reconstruct the current DKEK: the result must have the same key check
+value (KCV), and must restore a key. Otherwise the ceremony fails and nothing has
+changed. Afterwards the DKEK counts as imported.`,
 		Example: `  nodectl dkek reshare --reason "node-4 joined"
   nodectl dkek reshare --holder node-1 --holder node-2 --holder node-4
   nodectl dkek reshare --retire --before before.backup --backup after.backup
@@ -129,12 +128,13 @@ Afterwards the DKEK counts as imported.`,
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Reshare, request)
 		},
 	}
-	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that gets a share; again for more; without it all members")
+	c.Flags().StringArrayVar(&names, "holder", nil, "`NODE` that gets a share; repeatable; without it all members")
 	c.Flags().StringArrayVar(&where, "at", nil,
 		"where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); "+
-			"again for more")
+			"repeatable")
 	passwords.add(c)
-	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
+	c.Flags().IntVar(&request.Threshold, "threshold", 0,
+		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
 	people.add(c)
 	retire.add(a, c)
 	f.Add(c)
@@ -145,9 +145,9 @@ func dkekDrill(a *cli.App) *cobra.Command {
 	var request api.DrillRequest
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
-		Use: "drill", Short: "prove shares and a sample of blobs on a scratch device",
-		Long: `Opens the ceremony that fills a scratch device as if it replaced a broken one,
-restores a sample of the keys, proves each, and wipes the device. Run it to know
+		Use: "drill", Short: "verify the shares and a sample of wrapped keys on a scratch device",
+		Long: `Opens the ceremony that provisions a scratch device as if it replaced a broken one,
+restores a sample of the keys, verifies each, and wipes the device. Run it to know
 that a restore would work.`,
 		Example: `  nodectl dkek drill --sample 100 --reason "monthly"`,
 		Args:    cobra.NoArgs,
@@ -156,17 +156,18 @@ that a restore would work.`,
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Drill, request)
 		},
 	}
-	c.Flags().StringVar(&request.Node, "node", "", "`NODE` whose scratch device is used; else the one that answers")
-	c.Flags().IntVar(&request.Sample, "sample", 10, "how `MANY` wrapped keys are proven")
+	c.Flags().StringVar(&request.Node, "node", "",
+		"`NODE` whose scratch device is used; by default the one that answers")
+	c.Flags().IntVar(&request.Sample, "sample", 10, "how `MANY` wrapped keys are verified")
 	c.Flags().BoolVar(&request.InForce, "in-force", false,
-		"drill the shares in force, even if newer ones wait for their proof")
+		"drill the active shares, even if newer ones await verification")
 	f.Add(c)
 	return c
 }
 
 func dkekStatus(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "status", Short: "show the sharing, its holders and whether it is proven", Args: cobra.NoArgs,
+		Use: "status", Short: "show the share set, its holders and whether it is verified", Args: cobra.NoArgs,
 		Example: `  nodectl dkek status`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

@@ -29,10 +29,9 @@ encrypted to the person, and compares that with the dealer's commitments.
 --identity is the person's age key as age-keygen writes it, which may be under a
 passphrase; - is stdin. The command asks no node and writes nothing.
 
-A good file holds what its dealers committed to. Whether that is a share of the
-DKEK shows only when enough files are put together (nodectl dkek import --escrow).
-Compare the line "sharing" with the other people's files and with nodectl ceremony
-show.
+A good file holds what its dealers committed to. Whether that is a share of the DKEK
+shows only when enough files are combined (nodectl dkek import --escrow). Compare the
+line "sharing" with the other people's files and with nodectl ceremony show.
 
 A file of a former DKEK is good too. The command warns of that if a file of a newer
 DKEK is in the same folder. Otherwise compare the KCV with nodectl dkek status.`,
@@ -113,7 +112,7 @@ type keeperFlags struct{ files, identities, with []string }
 
 func (f *keeperFlags) add(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.files, "escrow", nil,
-		"escrow `FILE` of a person who gives a share at this node; again for more")
+		"escrow `FILE` of a person who gives a share at this node; repeatable")
 	c.Flags().StringArrayVar(&f.identities, "identity", nil,
 		"`KEYFILE` with the age key for each --escrow, in the same order")
 	c.Flags().StringSliceVar(&f.with, "with", nil,

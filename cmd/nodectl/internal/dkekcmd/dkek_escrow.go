@@ -22,9 +22,9 @@ func dkekEscrow(a *cli.App) *cobra.Command {
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "escrow (--person NAME=RECIPIENT... --threshold MANY | FOLDER)",
-		Short: "deal shares of the DKEK to people, each in a file for that person's age key",
-		Long: `Deals the DKEK again, to people: any MANY of them, each with their file and age
-key, can put the DKEK together, and fewer learn nothing. That takes two steps:
+		Short: "give people shares of the DKEK, each in a file encrypted to that person's age key",
+		Long: `Splits the DKEK among people: any MANY of them, each with their file and age key, can
+reconstruct the DKEK, and fewer learn nothing. That takes two steps:
 
 With --person it opens the ceremony, as an operator. It says who gets a share, and
 the age recipient to which that is encrypted: age-keygen makes a key, which the
@@ -57,9 +57,9 @@ change that.`,
 		},
 	}
 	c.Flags().StringArrayVar(&people, "person", nil,
-		"`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; again for more")
+		"`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; repeatable")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"how `MANY` of the people can put the DKEK together, 2 at least")
+		"how `MANY` of the people can reconstruct the DKEK, 2 at least")
 	f.Add(c)
 	return c
 }

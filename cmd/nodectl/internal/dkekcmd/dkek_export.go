@@ -22,10 +22,10 @@ func dkekExport(a *cli.App) *cobra.Command {
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "export [FILE.pbe]", Short: "export the DKEK as share files, each written at another holder",
-		Long: `Takes the DKEK out of the cluster: from its share files (.pbe), sc-hsm-tool fills
-a SmartCard-HSM with the DKEK, without this program. As many holders as the
-threshold says (t) write one file each. All t files are needed, and no command
-writes more than one. That takes two steps:
+		Long: `Takes the DKEK out of the cluster: from its share files (.pbe), sc-hsm-tool provisions
+a SmartCard-HSM with the DKEK, without this program. As many holders as the threshold
+says (t) write one file each. All t files are needed, and no command writes more than
+one. That takes two steps:
 
 Without FILE it opens the ceremony, as an operator, for the holders that are
 named, or for the first t that can give their share.
@@ -56,7 +56,7 @@ does not change that.`,
 		},
 	}
 	c.Flags().StringArrayVar(&names, "holder", nil,
-		"`NODE` that writes a file; again for more, exactly as many as the threshold")
+		"`NODE` that writes a file; repeatable, exactly as many as the threshold")
 	c.Flags().StringVar(&password, "password-source", "prompt", "the file's password, "+cli.SourceHelp)
 	f.Add(c)
 	return c

@@ -26,20 +26,20 @@ func dkekImport(a *cli.App) *cobra.Command {
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "import (--at NODE=COUNT... | FILE.pbe... | --escrow FILE)",
-		Short: "take over a DKEK that exists, from all its share files or from people's shares",
+		Short: "import an existing DKEK, from all its share files or from people's shares",
 		Long: `Makes the DKEK of existing SmartCard-HSMs the cluster's DKEK, instead of dkek
 create. It needs all the share files (.pbe) of that DKEK, and takes two steps:
 
-With --at it opens the ceremony, as an operator, and says how many of the files
-will be typed in at which node. Give the check value (KCV) of the cards: nothing
-else shows that a file is missing or belongs to another DKEK.
+With --at it opens the ceremony, as an operator, and says how many of the files will
+be typed in at which node. Give the key check value (KCV) of the cards: nothing else
+shows that a file is missing or belongs to another DKEK.
 
 With FILES, run it on each of those nodes, over its socket, when operators have
 approved. It asks for the password of each file, decrypts the file (up to half a
-minute each), and gives the shares to the node, which deals them to all holders at
-once. Then it waits for the end and shows the KCV. Somebody who controls a machine
-on which all files are typed in can learn the DKEK: let several people type them,
-each on a machine of their own.
+minute each), and gives the shares to the node, which splits them among all holders at
+once. Then it waits for the end and shows the KCV. Somebody who controls a machine on
+which all files are typed in can learn the DKEK: let several people type them, each on
+a machine of their own.
 
 Nobody has the password of a file that was made with sc-hsm-tool
 --pwd-shares-threshold: each custodian has a part of it. Say with --password-parts
@@ -91,11 +91,12 @@ share.`,
 		},
 	}
 	c.Flags().StringArrayVar(&where, "at", nil,
-		"`NODE=COUNT`: a node at which share files are typed in, and how many (1); again for more")
+		"`NODE=COUNT`: a node at which share files are typed in, and how many (1); repeatable")
 	c.Flags().StringVar(&request.KCV, "kcv", "",
 		"the check value that the DKEK must have, 16 `HEX` digits, "+
 			"as nodectl device info --pin-source shows it of a card")
-	c.Flags().IntVar(&request.Threshold, "threshold", 0, "how `MANY` holders it takes; 0 is the majority")
+	c.Flags().IntVar(&request.Threshold, "threshold", 0,
+		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
 	passwords.add(c)
 	people.add(c)
 	f.Add(c)

@@ -23,21 +23,23 @@ func dkekRekey(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	var check bool
 	c := &cobra.Command{
-		Use: "rekey [--check | --before FILE]", Short: "replace the DKEK, or go on with that", Args: cobra.NoArgs,
+		Use: "rekey [--check | --before FILE]", Short: "replace the DKEK, or resume its replacement",
+		Args: cobra.NoArgs,
 		Long: `Replaces the DKEK, after a theft or on schedule. Every key stays as it is. The command
 does the step that is due, then the next one. It can be stopped and run again at any
 time. Each ceremony needs its approvals.
 
-  1. deal    the holders deal a new DKEK. This cannot be taken back
+  1. deal    the holders generate a new DKEK. This cannot be undone
   2. rewrap  two hosts wrap every key under it. They see both DKEKs and every key
   3. refill  each device gets it: software devices together, the others one by one
-  4. drop    the leader drops the keys as the former DKEK wrapped them
+  4. drop    the leader deletes the copies that are wrapped under the former DKEK
   5. retire  much later, with nodectl dkek reshare --retire
 
-No key can be made from the end of step 1 until enough devices are refilled. To begin,
-give --before FILE: the command writes a backup there, which step 5 needs. A card or
-token is erased in step 3, and needs its SO-PIN (so-pin-source, or device enter so-pin).
-Other devices serve its keys meanwhile. If none can, the nodes demand --accept-outage.
+No key can be made from the end of step 1 until enough devices have the new DKEK. To
+begin, give --before FILE: the command writes a backup there, which step 5 needs. A
+card or token is erased in step 3, and needs its SO-PIN (so-pin-source, or device
+enter so-pin). Other devices serve its keys meanwhile. If none can, the nodes demand
+--accept-outage.
 
 Whoever has the former DKEK and an old backup or disk keeps the keys of that time: after
 a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
@@ -71,11 +73,11 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 	c.Flags().BoolVar(&check, "check", false, "only say what would block it; this changes nothing but scratch devices")
 	c.Flags().StringVar(&r.Before, "before", "", "begin a rekey, and first write a backup to this `FILE`")
 	c.Flags().StringVar(&r.Hosts.Writer, "writer", "",
-		"`NODE` whose host rewraps the keys; else one with a software device")
+		"`NODE` whose host rewraps the keys; by default one with a software device")
 	c.Flags().StringVar(&r.Hosts.Checker, "checker", "",
-		"`NODE` whose host checks that; else one with a software device")
+		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
 	c.Flags().BoolVar(&r.WithoutEscrow, "without-escrow", false,
-		"refill the devices although only the former DKEK has an escrow or share files")
+		"provision the devices although only the former DKEK has an escrow or share files")
 	c.Flags().BoolVar(&r.AcceptOutage, "accept-outage", false,
 		"erase a card or token even if no other device serves its keys meanwhile")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")

@@ -27,8 +27,8 @@ that has one.
 auditor verifies that file, and needs no cluster and no key file. The card does not
 sign the key's name, so give --public to say which key the statement must be about.
 
-A statement proves which card generated the key. It does not prove when, or that
-the key stayed in hardware: whoever has the DKEK can decrypt the key's blob.
+A statement proves which card generated the key. It does not prove when, or that the
+key stayed in hardware: whoever has the DKEK can decrypt the wrapped key.
 
 Exits 0 if the statement is verified, 5 if it is invalid, and 6 if there is none.
 Any other exit code means that there is no result.

@@ -17,23 +17,24 @@ import (
 func keyImportBackup(a *cli.App) *cobra.Command {
 	var options keybackup.Options
 	c := &cobra.Command{
-		Use: "import-backup BACKUP [NAME...]", Short: "take over the keys in a backup of a cluster that had the same DKEK",
-		Long: `For when every machine is lost, but a backup and all share files of the DKEK are
-left. In a new cluster that has imported the DKEK (nodectl dkek import), this
-imports every key of the backup, or those that are named. Like key import, it
-unwraps and proves each key, and commits it like a new one. Keys keep their name,
-type, usage, labels, clients and copies, and the numbers of their versions.
-Disabled versions stay disabled, and those that waited for their deletion become
-so. It names all that it leaves out, such as destroyed versions. After an
-interruption, run it again: it imports the rest. A key that is refused does not
-stop the others, and the command fails at the end. A key that wants more copies
-than there are devices gets fewer.
+		Use:   "import-backup BACKUP [NAME...]",
+		Short: "import the keys from a backup of a cluster that had the same DKEK",
+		Long: `Use this when every machine is lost, but a backup and all share files of the DKEK are
+left. In a new cluster that has imported the DKEK (nodectl dkek import), this imports
+every key of the backup, or those that are named. Like key import, it unwraps and
+verifies each key, and commits it like a new one. Keys keep their name, type, usage,
+labels, clients and number of replicas, and the numbers of their versions. Disabled
+versions stay disabled, and those that were pending deletion become disabled. The
+command lists everything that it leaves out, such as destroyed versions. After an
+interruption, run it again: it imports the rest. A key that is refused does not stop
+the others, and the command fails at the end. A key that requires more replicas than
+there are devices gets fewer.
 
 Versions that were weak or older than the DKEK stay so, and devices that were lost
 stay in cluster status.
 
-A key that had a rule is refused until it has one here: nodectl key rule set works
-before the key exists.
+A key that had an approval policy is refused until it has one here: nodectl key rule
+set works before the key exists.
 
 Members, operators, clients and policy are those of the new cluster: add the
 clients again that keys name. The backup itself proves only that it is complete:
@@ -57,7 +58,8 @@ cluster. This command needs an operator's key.`,
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return importBackup(ctx, s, b) })
 		},
 	}
-	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false, "also import keys that had a rule and have none here: they then need no approvals")
+	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false,
+		"also import keys that had an approval policy and have none here: they then need no approvals")
 	return c
 }
 

@@ -23,11 +23,11 @@ func keyDelete(a *cli.App) *cobra.Command {
 	var after time.Duration
 	c := &cobra.Command{
 		Use: "delete NAME", Short: "destroy a key, or some of its versions, after a wait", Args: cobra.ExactArgs(1),
-		Long: `Destroys a key in every device and deletes its blob, after a wait: 7 days, unless
-the cluster's policy or --after says otherwise. Until then key undelete calls it
-off. A wait of less than a minute counts as none, also if it comes from the
-policy: then the command asks you, or needs --yes. Old disks and backups are not
-erased. The name of a destroyed key cannot be used again.
+		Long: `Destroys a key in every device and deletes the wrapped key, after a waiting period: 7
+days, unless the cluster's policy or --after says otherwise. Until then key undelete
+cancels the deletion. A wait of less than a minute counts as none, also if it comes
+from the policy: then the command asks you, or needs --yes. Old disks and backups are
+not erased. The name of a destroyed key cannot be used again.
 
 The key stops working at once, not when the wait ends. A warning says who used it
 last, and key show says so beforehand. During the wait, cluster status warns if the
@@ -92,7 +92,7 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 			})
 		},
 	}
-	cli.SecondsVar(c.Flags(), &after, "after", 0, "the wait, a `DURATION`; else the cluster's policy")
+	cli.SecondsVar(c.Flags(), &after, "after", 0, "the wait, a `DURATION`; by default the cluster's policy")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }

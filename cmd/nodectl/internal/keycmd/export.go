@@ -68,7 +68,7 @@ nobody else can: the approvals name your key. The audit records show each time.`
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return exportKey(ctx, s, args[0], out, f) })
 		},
 	}
-	c.Flags().StringVar(&out, "out", "", "`FILE` to write, which must not be there yet")
+	c.Flags().StringVar(&out, "out", "", "`FILE` to write, which must not exist yet")
 	c.Flags().StringVar(&ceremony, "ceremony", "", "fetch the file of an approved export: its `ID`")
 	c.MarkFlagRequired("out")
 	f.Add(c)

@@ -26,10 +26,10 @@ func keyImport(a *cli.App) *cobra.Command {
 	var trust bool
 	c := &cobra.Command{
 		Use: "import NAME FILE...", Short: "import a key that was made elsewhere",
-		Long: `Imports a key, and ends when it is proven and committed like a new one. It needs
-an operator's key. Several files are the versions of one key, the oldest first. If
-NAME has versions already, --version is the number for the first file. They must
-have been imported too: no import replaces a key that was made here.
+		Long: `Imports a key, and ends when it is verified and committed like a new one. It needs an
+operator's key. Several files are the versions of one key, the oldest first. If NAME
+has versions already, --version is the number for the first file. They must have been
+imported too: no import replaces a key that was made here.
 
 FILE is a private key: PEM or DER (PKCS #8, PKCS #1, SEC 1, encrypted or not),
 PKCS #12, a key of OpenSSH, or with --type the bytes of an AES or HMAC key, also in
@@ -38,21 +38,21 @@ keep their numbers. For export/hmac-key give --type: the file does not show what
 is. - is stdin. Certificates in the file are stored with the key.
 
 The key is encrypted here to one node, which wraps it under the DKEK. That is a
-ceremony. It needs approvals under dual control, if NAME has a rule, or if that
-node has no software device: its host must then put the DKEK together. Name that
+ceremony. It needs approvals under dual control, if NAME has an approval policy, or if
+that node has no software device: its host must then reconstruct the DKEK. Name that
 host with --node, or confirm the one that the cluster proposes.
 
-FILE can also be wrapped under the cluster's DKEK, by sc-hsm-tool --wrap-key or as
-a bare blob. That needs no ceremony. A bare blob needs --type, and a device that
-finds another type in it refuses it. No card can tell aes-192 from aes-256, but a
-software device can. If another node has one, a node with a card refuses such a
-blob, and names that node. If there are only cards, --type is believed; with
---trust-type it is always believed, for when that other node is gone. A key with
-the wrong type cannot be restored into a software device.
+FILE can also be wrapped under the cluster's DKEK, by sc-hsm-tool --wrap-key or as a
+bare blob. That needs no ceremony. A bare blob needs --type, and a device that finds
+another type in it refuses it. No card can tell aes-192 from aes-256, but a software
+device can. If another node has one, a node with a card refuses such a blob, and names
+that node. If there are only cards, --type is trusted; with --trust-type it is always
+trusted, in case that other node is gone. A key with the wrong type cannot be restored
+into a software device.
 
-A key can be imported only once, and not after the cluster has destroyed it. key
-show says "imported", since others may have backups of the key and use it
-elsewhere. After the import delete the file, and the key where it came from.`,
+A key can be imported only once, and not after the cluster has destroyed it. key show
+says "imported", since others may have backups of the key and use it elsewhere. After
+the import delete the file, and the key in the system that it came from.`,
 		Example: `  nodectl key import ca/root root.key
   nodectl key import android/release release.p12 --usage sign,verify
   nodectl key import db/2019 old.bin new.bin --type aes-256 --copies 2

@@ -39,8 +39,8 @@ end it says whether issuing and revoking work: keep the key file until then.
 The cluster keeps no revocations. Publish the new CRL, and give it as --from to
 the next nodectl key certificate sign --crl.
 
-If NAME has a rule, the approvers are asked twice: for the import and for the CRL.
-After an interruption, or with --no-wait, the same command does what is left.`,
+If NAME has an approval policy, the approvers are asked twice: for the import and for
+the CRL. After an interruption, or with --no-wait, the same command does what is left.`,
 		Example: `  nodectl key import-ca ca/root root.p12 --revocations old.crl --valid-for 180d --out root.crl
   nodectl key import-ca ca/vpn ca.key --certificate ca.crt --revocations index.txt --valid-for 30d --out vpn.crl`,
 		Args: cobra.ExactArgs(2),
@@ -48,9 +48,9 @@ After an interruption, or with --no-wait, the same command does what is left.`,
 	}
 	flags := c.Flags()
 	flags.StringArrayVar(&f.certificates, "certificate", nil,
-		"`FILE` with the CA's certificate or its issuers, if the key file lacks them; again for more")
+		"`FILE` with the CA's certificate or its issuers, if the key file lacks them; repeatable")
 	flags.StringArrayVar(&f.revocations, "revocations", nil,
-		"`FILE` with the CA's last CRL, or openssl's index.txt; again for more")
+		"`FILE` with the CA's last CRL, or openssl's index.txt; repeatable")
 	flags.BoolVar(&f.noRevocations, "no-revocations", false, "the CA has never revoked a certificate")
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` until the next CRL, such as 180d")
 	flags.StringVar(&f.out, "out", "", "`FILE` for the new CRL")

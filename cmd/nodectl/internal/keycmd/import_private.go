@@ -43,7 +43,7 @@ func (p *privateImport) addFlags(c *cobra.Command, a *cli.App) {
 	f.BoolVar(&a.Yes, "yes", false, "do not ask before a host that --node does not name gets the DKEK")
 	f.StringVar(&p.passphrase, "import-passphrase", "prompt", "the passphrase of an encrypted file, "+cli.SourceHelp)
 	f.StringVar(&p.node, "node", "",
-		"`NODE` that gets a private key; else one with a software device, or the one that answers")
+		"`NODE` that gets a private key; by default one with a software device, or the one that answers")
 	p.ceremony.WaitsByDefault = true
 	p.ceremony.Add(c)
 }

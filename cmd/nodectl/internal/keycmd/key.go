@@ -28,10 +28,10 @@ func KeyCommand(a *cli.App) *cobra.Command {
 		keyImportCA(a), keyAttest(a),
 		certcmd.RequestCommand(a), certcmd.Command(a), a.Lasting(keyRule(a)), a.Lasting(keySet(a)), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
 		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
-		a.Repeats(keyChange(a, "disable", "keep a key, or one version, from being used", api.KeyDisable)),
-		a.Lasting(a.Asks(a.Repeats(keyChange(a, "enable", "let it be used again", api.KeyEnable)))),
+		a.Repeats(keyChange(a, "disable", "disable a key, or one version", api.KeyDisable)),
+		a.Lasting(a.Asks(a.Repeats(keyChange(a, "enable", "enable a disabled key or version", api.KeyEnable)))),
 		a.Lasting(a.Guarded(a.Repeats(keyDelete(a)))),
-		a.Repeats(keyChange(a, "undelete", "call off a deletion that waits", api.KeyUndelete)),
+		a.Repeats(keyChange(a, "undelete", "cancel a pending deletion", api.KeyUndelete)),
 		a.Repeats(keyLabels(a)), a.Repeats(keyDestroyExcept(a)))
 }
 
@@ -52,16 +52,16 @@ func keyCreate(a *cli.App) *cobra.Command {
 	var terms keyTerms
 	c := &cobra.Command{
 		Use: "create NAME --type TYPE", Short: "make a key",
-		Long: `Makes a key in a device. The command ends when the key's wrapped blob is proven
-and committed by the cluster. From then on the key survives the loss of as many
-nodes and operators' keys as nodectl cluster status says. The output names the
-nodes whose devices can hold the key, by its type and by the way in which its
-device has wrapped it. The command warns if there is only one: then only another
-device of that kind can restore the key.
+		Long: `Makes a key in a device. The command ends when the wrapped key is verified and
+committed by the cluster. From then on the key survives the loss of as many nodes and
+operators' keys as nodectl cluster status says. The output names the nodes whose
+devices can hold the key, by its type and by the way in which its device has wrapped
+it. The command warns if there is only one: then only another device of that kind can
+restore the key.
 
-With --client only the named clients may use the key. No node passes their uses on
-to another node's device then: one device does all that a request asks for.
-nodectl key set changes the clients and the copies later, with approvals.
+With --client only the named clients may use the key. No node forwards their
+operations to another node's device then: one device does all that a request asks for.
+nodectl key set changes the clients and the number of replicas later, with approvals.
 
 Types: ` + typeList() + `.
 Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
@@ -121,10 +121,12 @@ type keyTerms struct {
 func (k *keyTerms) add(c *cobra.Command) {
 	f := c.Flags()
 	f.IntVar(&k.copies, "copies", 0, "how `MANY` devices must hold it before it is acknowledged; 0 is the cluster's policy")
-	f.StringArrayVar(&k.labels, "label", nil, "`NAME=VALUE`; again for more")
+	f.StringArrayVar(&k.labels, "label", nil, "`NAME=VALUE`; repeatable")
 	f.StringSliceVar(&k.usages, "usage", nil,
-		"`VERBS` that the key is for; without it all that its type can do, but a signing key derives only if derive is named")
-	f.StringArrayVar(&k.clients, "client", nil, "name or `FINGERPRINT` of a client that may use it, while others may not; again for more")
+		"operations (`VERBS`) that the key allows; by default all that its type can do, but a signing key "+
+			"derives only if derive is named")
+	f.StringArrayVar(&k.clients, "client", nil,
+		"name or `FINGERPRINT` of a client that may use it, while others may not; repeatable")
 	f.BoolVar(&k.legacy, "legacy", false, "permit SHA-1, MD5 and the weak types of the cluster's policy")
 }
 
@@ -264,7 +266,7 @@ func keyLabels(a *cli.App) *cobra.Command {
 			return showKey(a, key)
 		},
 	}
-	c.Flags().StringArrayVar(&more, "label", nil, "`NAME=VALUE`, as key create has it; again for more")
+	c.Flags().StringArrayVar(&more, "label", nil, "`NAME=VALUE`, as key create has it; repeatable")
 	return c
 }
 
@@ -304,7 +306,7 @@ name, or at least 4 characters of its ID.`,
 			})
 		},
 	}
-	c.Flags().StringArrayVar(&nodes, "node", nil, "`NODE` that will not confirm; again for more")
+	c.Flags().StringArrayVar(&nodes, "node", nil, "`NODE` that will not confirm; repeatable")
 	c.MarkFlagRequired("node")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c

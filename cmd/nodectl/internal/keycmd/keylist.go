@@ -118,7 +118,8 @@ previous list.`,
 	c.Flags().StringVar(&query.After, "after", "", "begin after this `NAME`")
 	c.Flags().StringVar(&query.Label, "label", "", "`NAME` or NAME=VALUE")
 	c.Flags().StringVar(&query.Client, "client", "", "only keys that name this `CLIENT`, a name or a fingerprint")
-	c.Flags().BoolVar(&query.Older, "older", false, "only keys with a version that is older than the DKEK, which a former DKEK and an old backup give")
+	c.Flags().BoolVar(&query.Older, "older", false,
+		"only keys with a version that is older than the DKEK: a former DKEK can decrypt it from an old backup")
 	c.Flags().IntVar(&limit, "limit", 0, "how `MANY` keys at most; 0 is all")
 	return c
 }
@@ -184,9 +185,9 @@ func countStates(k api.Key) string {
 func keyShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "show NAME", Short: "show a key and its versions", Args: cobra.ExactArgs(1),
-		Long: `Shows a key and its versions. Operators, auditors and clients with the right manage
-also see who last used it, and which nodes' uses are not known. That goes to
-stderr, or with -o json into the field last_uses.`,
+		Long: `Shows a key and its versions. Operators, auditors and clients with the permission
+manage also see who last used it, and which nodes' operations are not known. That goes
+to stderr, or with -o json into the field last_uses.`,
 		Example: "  nodectl key show tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKey(args[0]); err != nil {

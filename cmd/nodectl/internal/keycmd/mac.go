@@ -24,7 +24,7 @@ func keyMAC(a *cli.App) *cobra.Command {
 uses the hash that is as long as the key, or --hash. The file has 256 KiB at most.
 
 With --verify it prints no MAC, and exits 0 if the given one is right, else 1. That
-takes the same right as making one.`,
+needs the same permission as making one.`,
 		Example: `  nodectl key mac tags --in message
   nodectl key mac hooks@2 --in body.json --verify "$signature"`,
 		RunE: func(c *cobra.Command, args []string) (err error) {

@@ -22,29 +22,30 @@ import (
 )
 
 func keyRule(a *cli.App) *cobra.Command {
-	return cli.Noun("rule", "keys that need people's approval", ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
+	return cli.Noun("rule", "approval policies (M of N) of keys", ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
 }
 
 func ruleSet(a *cli.App) *cobra.Command {
 	var request api.KeyRuleRequest
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "set NAME --approvals NUMBER", Short: "let a key need approvals, or change whose", Args: cobra.ExactArgs(1),
-		Long: `Opens the ceremony that gives a key a rule. From then on each signature, decryption,
-key agreement and MAC needs the approvals, and so do its export, its deletion,
-enabling it, and a change of the rule. The operators approve the first rule.
+		Use: "set NAME --approvals NUMBER", Short: "set or change a key's approval policy", Args: cobra.ExactArgs(1),
+		Long: `Opens the ceremony that gives a key an M-of-N approval policy (a rule). From then on
+each signature, decryption, key agreement and MAC needs the approvals, and so do its
+export, its deletion, enabling it, and a change of the policy. The operators approve a
+key's first policy.
 
-Approvers are operators, or clients with the role approver. If a rule names such a
-client, all but a use of the key also needs the operators. NAME=FINGERPRINT checks
-an approver's key.
+Approvers are operators, or clients with the role approver. If the policy names such a
+client, everything except an operation with the key also needs the operators'
+approval. NAME=FINGERPRINT checks an approver's key.
 
-An approver may approve their own request, unless --exclude-asker is given. That
-goes by the key which asks: the same person with a second key is not recognised.
+An approver may approve their own request, unless --exclude-asker is given. Requesters
+are identified by their key: the same person with a second key is not recognised.
 
-Set the rule before the key is created: it then never exists without one.
+Set the policy before the key is created: it then never exists without one.
 
-If fewer approvers than NUMBER still have their keys, nobody can use the key or
-change its rule any more. So name more approvers than must approve.`,
+If fewer approvers than NUMBER still have their keys, nobody can use the key or change
+its policy any more. So name more approvers than must approve.`,
 		Example: `  nodectl key rule set root-ca --approvals 2
   nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol
   nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker`,
@@ -57,7 +58,8 @@ change its rule any more. So name more approvers than must approve.`,
 		},
 	}
 	c.Flags().IntVar(&request.Approvals, "approvals", 0, "`NUMBER` of approvers who must sign")
-	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil, "`NAMES` of the operators and approvers who may; else all present operators")
+	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil,
+		"`NAMES` of the operators and approvers who may approve; by default all present operators")
 	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false, "do not count an approver's approval of their own request")
 	c.MarkFlagRequired("approvals")
 	f.Add(c)
@@ -68,7 +70,7 @@ change its rule any more. So name more approvers than must approve.`,
 func ruleRemove(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
-		Use: "remove NAME", Short: "let a key be used without approvals again", Args: cobra.ExactArgs(1),
+		Use: "remove NAME", Short: "remove a key's approval policy", Args: cobra.ExactArgs(1),
 		Long:    "Opens the ceremony that removes the rule of a key. It needs the approvals that the rule demands.",
 		Example: `  nodectl key rule remove root-ca --reason "retired"`,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -144,10 +146,12 @@ func ruleList(a *cli.App) *cobra.Command {
 
 func ruleShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "show NAME", Short: "show the rule of a key, and which nodes have pinned it", Args: cobra.ExactArgs(1),
-		Long: `Shows the rule of a key, and asks each node whether it has pinned that rule with all
-versions of the key. Such a node keeps to the rule whatever a leader writes into the
-log. Look at this after a rule was set, a key was created or rotated, or a node has joined.`,
+		Use: "show NAME", Short: "show a key's approval policy, and which nodes have pinned it",
+		Args: cobra.ExactArgs(1),
+		Long: `Shows the approval policy of a key, and asks each node whether it has pinned that
+policy with all versions of the key. Such a node enforces the policy whatever a leader
+writes into the log. Check this after a policy was set, a key was created or rotated,
+or a node has joined.`,
 		Example: "  nodectl key rule show root-ca",
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -185,7 +189,8 @@ log. Look at this after a rule was set, a key was created or rotated, or a node 
 func keyRequest(a *cli.App) *cobra.Command {
 	var request api.KeyUsesRequest
 	c := &cobra.Command{
-		Use: "request NAME --count NUMBER", Short: "ask for approval of several uses of a key", Args: cobra.ExactArgs(1),
+		Use: "request NAME --count NUMBER", Short: "ask for approval of several operations with a key",
+		Args: cobra.ExactArgs(1),
 		Long: `Opens a ceremony that permits you to use a key with NUMBER inputs of your choice,
 until it expires. It is for programs that sign what approvers cannot see
 beforehand. For a single known input, use the key: key sign asks for its approval.

@@ -20,15 +20,15 @@ func keySet(a *cli.App) *cobra.Command {
 	var copies int
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "set NAME", Short: "change a key's named clients or its copies", Args: cobra.ExactArgs(1),
-		Long: `Opens the ceremony that changes who may use a key, or how many devices must hold
-a new version. The operators approve it, also without dual control. If the key has
-a rule, its approvers must approve too. The last approval makes the change, for all
-versions of the key.
+		Use: "set NAME", Short: "change a key's named clients or its number of replicas", Args: cobra.ExactArgs(1),
+		Long: `Opens the ceremony that changes who may use a key, or how many devices must hold a new
+version. The operators approve it, also without dual control. If the key has an
+approval policy, its approvers must approve too. The last approval makes the change,
+for all versions of the key.
 
-A client is given by its fingerprint or its name. A node that lies could give a
-wrong fingerprint for a name. So if a client that gets the key is given by name,
-the command asks you to confirm its fingerprint, or needs --yes.`,
+A client is given by its fingerprint or its name. A compromised node could give a
+wrong fingerprint for a name. So if a client that gets the key is given by name, the
+command asks you to confirm its fingerprint, or needs --yes.`,
 		Example: `  nodectl key set payroll --client app --reason "app has a new key"
   nodectl key set payroll --add-client reports --remove-client app
   nodectl key set db/backup --copies 2`,
@@ -53,10 +53,13 @@ the command asks you to confirm its fingerprint, or needs --yes.`,
 		},
 	}
 	flags := c.Flags()
-	flags.StringArrayVar(&request.Clients, "client", nil, "`CLIENT` that may use it, in place of all who may now; again for more")
-	flags.StringArrayVar(&request.AddClients, "add-client", nil, "`CLIENT` to add to its named clients; again for more")
-	flags.StringArrayVar(&request.RemoveClients, "remove-client", nil, "`CLIENT` to take out of its named clients; again for more")
-	flags.BoolVar(&request.AnyClient, "any-client", false, "name no clients: everybody with the right may use it")
+	flags.StringArrayVar(&request.Clients, "client", nil,
+		"`CLIENT` that may use it, in place of all who may now; repeatable")
+	flags.StringArrayVar(&request.AddClients, "add-client", nil, "`CLIENT` to add to its named clients; repeatable")
+	flags.StringArrayVar(&request.RemoveClients, "remove-client", nil,
+		"`CLIENT` to take out of its named clients; repeatable")
+	flags.BoolVar(&request.AnyClient, "any-client", false,
+		"name no clients: every client with the permission may use it")
 	flags.IntVar(&copies, "copies", 0, "how `MANY` devices must hold a new version; 0 is the cluster's policy")
 	flags.BoolVar(&a.Yes, "yes", false, "do not ask")
 	f.Add(c)

@@ -33,7 +33,7 @@ func (i *input) add(c *cobra.Command) {
 	c.Flags().StringVar(&i.in, "in", "", "`FILE` that is signed; - is stdin")
 	c.Flags().StringVar(&i.digest, "digest", "", "`HEX` digest that is signed, in place of a file")
 	c.Flags().StringVar(&i.hash, "hash", "", "`HASH`: sha256 (the default), sha384 or sha512; sha1 and md5 for legacy keys")
-	c.Flags().BoolVar(&i.pss, "pss", false, "RSA-PSS, salt as long as the hash; else PKCS#1 v1.5")
+	c.Flags().BoolVar(&i.pss, "pss", false, "RSA-PSS, salt as long as the hash; by default PKCS#1 v1.5")
 }
 
 func (i *input) validate() error {
@@ -131,7 +131,8 @@ hedged variant with an empty context.
 
 If the key needs approvals (key rule), this opens a ceremony with the digest, the
 reason and who asked. The same command succeeds once it is approved. Approvers also
-see the file, up to 256 KiB, if --attach allows that.`,
+see the file, up to 256 KiB, if --attach allows that. nodectl key rule show NAME
+lists who may approve.`,
 		Example: `  nodectl key sign tables-2026 --in release.tar --out release.sig
   nodectl key public tables-2026 > tables.pub
   openssl dgst -sha256 -verify tables.pub -signature release.sig release.tar`,
@@ -179,7 +180,8 @@ func keyVerify(a *cli.App) *cobra.Command {
 	var i input
 	var sig string
 	c := &cobra.Command{
-		Use: "verify NAME (--in FILE | --digest HEX) --sig SIG", Short: "verify a signature here, with the key's public half",
+		Use:   "verify NAME (--in FILE | --digest HEX) --sig SIG",
+		Short: "verify a signature locally, with the public key",
 		Long: `Fetches the public key, and verifies with the newest version, or with NAME@2. SIG
 may be as key sign, openssl or JWS write it, or in base64 or hexadecimal digits.
 Exits 0 for a good signature, 1 for any other; -o json says "valid" true or false.`,

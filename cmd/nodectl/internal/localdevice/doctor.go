@@ -40,16 +40,16 @@ func DeviceDoctor(a *cli.App, here Surroundings) *cobra.Command {
 	var tryDefault bool
 	var module string
 	c := &cobra.Command{
-		Use: "doctor", Short: "look for what keeps a device from working", Args: cobra.NoArgs,
+		Use: "doctor", Short: "diagnose problems with a device", Args: cobra.NoArgs,
 		Long: `Checks the machine, from the build of nodectl to pcscd and the readers, and with
 --device or --config that device too. Shows what is wrong, and the command that
 fixes it. Changes nothing, and exits 1 if something is broken. With --module, or a
 pkcs11: device, it checks that PKCS#11 module instead of the readers.
 
 It sends no PIN unless you give --try-default-pins. It then logs in once with the
-PIN of the manuals, if at least three tries are left, and all of them if the device
-says how many it allows. If the device has another PIN, that costs a try, which the
-next login with the right PIN restores. It never tries the SO-PIN: a wrong one
+well-known default PIN, if at least three tries are left, and all of them if the
+device says how many it allows. If the device has another PIN, that costs a try, which
+the next login with the right PIN restores. It never tries the SO-PIN: a wrong one
 costs a try for the life of the device.`,
 		Example: ` nodectl device doctor
   nodectl device doctor --device smartcard-hsm:serial=DENK0100000 --try-default-pins
@@ -75,7 +75,8 @@ costs a try for the life of the device.`,
 	}
 	l = LocalDevice(a, c)
 	c.Flags().StringVar(&module, "module", "", "look at the PKCS#11 module at `PATH`, and its tokens")
-	c.Flags().BoolVar(&tryDefault, "try-default-pins", false, "find out whether the PIN is that of the manuals, at the cost of a try if it is not")
+	c.Flags().BoolVar(&tryDefault, "try-default-pins", false,
+		"find out whether the PIN is the well-known default, at the cost of a try if it is not")
 	return c
 }
 

@@ -62,7 +62,8 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 		},
 	}
 	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` that keeps the card; without it the card ends with this process")
-	cli.DurationVar(c.Flags(), &takes, "takes", 0, "`TIME` that a use of a key takes; real cards need 20ms to 40ms for a signature")
+	cli.DurationVar(c.Flags(), &takes, "takes", 0,
+		"`TIME` that a key operation takes; real cards need 20ms to 40ms for a signature")
 	c.Flags().StringVar(&host, "host", "127.0.0.1", "`HOST` of the virtual reader")
 	c.Flags().Uint16Var(&port, "port", 35963, "`PORT` of the virtual reader")
 	return c

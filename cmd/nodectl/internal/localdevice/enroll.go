@@ -45,13 +45,13 @@ serial and this firmware.
 It takes minutes on a real device, mostly for RSA; --types tries fewer. It leaves
 nothing behind: if it is killed, the next run removes what it made.
 
-The device must have a DKEK. The device of a member has one: stop its node first.
-With --scratch, a device that is blank or fresh from device init gets a DKEK that
-nobody keeps. That DKEK stays until nodectl dkek create or device replace
-initialises the device again. Make no keys under it, as none can be restored.
-On an empty card that it gave such a DKEK, the command also tries whether the PIN
-alone takes keys out: it clears the DKEK, imports another, and wraps a key. If that
-works, the status of the card's cluster shows it as a weakness.
+The device must have a DKEK. The device of a member has one: stop its node first. With
+--scratch, a device that is blank or fresh from device init gets a DKEK that nobody
+keeps. That DKEK stays until nodectl dkek create or device replace initialises the
+device again. Make no keys under it, as none can be restored. On an empty card that it
+gave such a DKEK, the command also tests whether the PIN alone is enough to extract
+keys: it clears the DKEK, imports another, and wraps a key. If that works, the status
+of the card's cluster shows it as a weakness.
 
 With --report, the command also tries what this project could not verify without
 hardware, which takes about twice as long. It needs --scratch and a device without
@@ -71,9 +71,12 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 	e.enrols = true
 	e.options = hsm.InitOptions{Shares: 1}
 	c.Flags().StringVar(&e.out, "out", "", "`FILE` that is written")
-	c.Flags().StringSliceVar(&e.types, "types", nil, "`TYPES` to try, with commas; else all that the device may have")
+	c.Flags().StringSliceVar(&e.types, "types", nil,
+		"`TYPES` to try, with commas; by default all that the device may have")
 	c.Flags().BoolVar(&e.scratch, "scratch", false, "give a device without a DKEK a throw-away one")
-	c.Flags().StringVar(&e.so, "so-pin-source", "", "the SO-PIN of a device that --scratch initialises, "+cli.SourceHelp+"; else that of the URI, else prompt")
+	c.Flags().StringVar(&e.so, "so-pin-source", "",
+		"the SO-PIN of a device that --scratch initialises, "+cli.SourceHelp+"; by default that of the URI, "+
+			"else prompt")
 	c.Flags().StringVar(&e.reportFile, "report", "",
 		"also try what is unverified on hardware, and write a report without serial numbers to `FILE`")
 	c.MarkFlagRequired("out")

@@ -38,9 +38,9 @@ means.
 
 A blank device takes the SO-PIN that you give, for life. Another device needs its
 present SO-PIN and keeps it, unless --new-so-pin-source gives a new one. A wrong
-SO-PIN costs one of the tries that the device has for its life. The PINs of the
-manuals (648219 and 3537363231383830) cannot be set, and no other command accepts
-them: replace an SO-PIN of the manuals with --new-so-pin-source.
+SO-PIN costs one of the tries that the device has for its life. The well-known default
+PINs (648219 and 3537363231383830) cannot be set, and no other command accepts them:
+replace a default SO-PIN with --new-so-pin-source.
 
 Some PKCS#11 tokens let only their user find out whether they can hold a DKEK. The
 command then logs in with the present PIN before it deletes anything. Without that
@@ -69,12 +69,16 @@ initialise it again, with the PINs that its node has.`,
 	}
 	i.Local = LocalDevice(a, c).spendsTries(c)
 	i.makes = true
-	c.Flags().StringVar(&i.PIN, "pin-source", "", "the new PIN, "+cli.SourceHelp+"; else that of the URI, else prompt")
-	c.Flags().StringVar(&i.so, "so-pin-source", "", "the SO-PIN, "+cli.SourceHelp+"; else that of the URI, else prompt")
+	c.Flags().StringVar(&i.PIN, "pin-source", "",
+		"the new PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
+	c.Flags().StringVar(&i.so, "so-pin-source", "",
+		"the SO-PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
 	c.Flags().StringVar(&i.newSO, "new-so-pin-source", "", "another SO-PIN for a device that has one, "+cli.SourceHelp)
 	c.Flags().StringVar(&i.present, "present-pin-source", "",
-		"the present PIN of a PKCS#11 token, to see what is on it, "+cli.SourceHelp+"; else prompt, if the token needs it")
-	c.Flags().StringVar(&i.options.Label, "label", "", "`LABEL` of the device, up to 32 bytes; else it keeps the one that it has")
+		"the present PIN of a PKCS#11 token, to see what is on it, "+cli.SourceHelp+"; by default prompt, "+
+			"if the token needs it")
+	c.Flags().StringVar(&i.options.Label, "label", "",
+		"`LABEL` of the device, up to 32 bytes; otherwise it keeps the one that it has")
 	c.Flags().IntVar(&i.options.Shares, "shares", 1, "`NUMBER` of shares that make the DKEK, 1 to 255")
 	c.Flags().IntVar(&i.options.Tries, "tries", 3, "`NUMBER` of wrong PINs until it is blocked, 1 to 10; a PKCS#11 token decides that itself")
 	c.Flags().StringVar(&i.yes, "yes", "", "do not ask, if the device's serial is `SERIAL`")

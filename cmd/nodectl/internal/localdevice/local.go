@@ -50,13 +50,14 @@ func LocalDevice(a *cli.App, c *cobra.Command) *Local {
 
 // TakesPIN adds the flags of commands that log in.
 func (l *Local) TakesPIN(c *cobra.Command) *Local {
-	c.Flags().StringVar(&l.PIN, "pin-source", "", "the device's PIN, "+cli.SourceHelp+"; else that of the URI, else prompt")
+	c.Flags().StringVar(&l.PIN, "pin-source", "",
+		"the device's PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
 	return l.spendsTries(c)
 }
 
 func (l *Local) spendsTries(c *cobra.Command) *Local {
-	c.Flags().BoolVar(&l.lastTry, "last-try", false, "send the PIN also if a wrong one would block it")
-	c.Flags().BoolVar(&l.again, "again", false, "send the PIN also if the device rejected it before")
+	c.Flags().BoolVar(&l.lastTry, "last-try", false, "send the PIN even if a wrong one would block it")
+	c.Flags().BoolVar(&l.again, "again", false, "send the PIN even if the device rejected it before")
 	return l
 }
 

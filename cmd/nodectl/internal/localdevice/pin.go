@@ -21,13 +21,13 @@ func devicePINChange(a *cli.App) *cobra.Command {
 	var l *Local
 	c := &cobra.Command{
 		Use: "change", Short: "change the PIN", Args: cobra.NoArgs,
-		Long: `Replaces the present PIN with a new one. Refused for a software device whose URI
-has no pin-source: its PIN follows from its seal secret.
+		Long: `Replaces the present PIN with a new one. Refused for a software device whose URI has
+no pin-source: its PIN is derived from its seal secret.
 
-With --device or --config it opens a device of this machine, which no node may
-have open. There --so changes the SO-PIN instead; a wrong one costs a try for the
-life of the device. The PIN and the SO-PIN of the manuals (648219,
-3537363231383830) are accepted as present ones, and not as new ones.`,
+With --device or --config it opens a device of this machine, which no node may have
+open. There --so changes the SO-PIN instead; a wrong one costs a try for the life of
+the device. The well-known default PIN and SO-PIN (648219, 3537363231383830) are
+accepted as present ones, and not as new ones.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket device pin change
   nodectl device pin change --device smartcard-hsm:serial=DENK0100000
   nodectl device pin change --so --device smartcard-hsm:serial=DENK0100000`,
@@ -74,9 +74,10 @@ have open. Without a source it then uses the sources of the URI, else it asks.`,
 		},
 	}
 	l = LocalDevice(a, c).spendsTries(c)
-	c.Flags().StringVar(&from, "so-pin-source", "", "the SO-PIN, "+cli.SourceHelp+"; else the node's own")
+	c.Flags().StringVar(&from, "so-pin-source", "", "the SO-PIN, "+cli.SourceHelp+"; by default the node's own")
 	c.Flags().StringVar(&from, "source", "", "`SOURCE`, the same as --so-pin-source")
-	c.Flags().StringVar(&next, "new-source", "", "the new PIN, "+cli.SourceHelp+"; else the one that the node uses")
+	c.Flags().StringVar(&next, "new-source", "",
+		"the new PIN, "+cli.SourceHelp+"; by default the one that the node uses")
 	return c
 }
 

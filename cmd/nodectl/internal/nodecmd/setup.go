@@ -70,16 +70,17 @@ or else as a background process.`,
 	}
 	f := c.Flags()
 	f.StringArrayVar(&s.operatorFiles, "operator", nil, "public `FILE` of an operator of the new cluster; repeat it")
-	f.IntVar(&s.request.Approvals, "approvals", 0, "`NUMBER` of them who must approve; else 2, or the only one")
+	f.IntVar(&s.request.Approvals, "approvals", 0, "`NUMBER` of them who must approve; by default 2, or the only one")
 	f.StringVar(&s.sealCopyDir, "seal-copy", "", "`FOLDER` on a removable disk for NAME.seal, the seal secret's copy")
 	f.StringVar(&s.configPath, "config", serviceConfig, "YAML `FILE` to write, or to use if it exists")
 	f.StringVar(&s.soPINSource, "so-pin-source", "prompt", "the SO-PIN of a card or token, "+cli.SourceHelp)
 	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service, and returns")
 	s.cfg.Add(c)
 	f.Lookup("seal-source").Usage = "where the node gets its seal secret: `SOURCE` is credential:seal (the TPM), " +
-		"file:PATH or prompt; else the TPM if there is one, else prompt"
-	f.Lookup("backup-dir").Usage = "`FOLDER` for backups; else " + serviceBackups + ", or with --dir beside that"
-	f.Lookup("socket").Usage = "`PATH` of the unix socket; else " + serviceSocket + ", or without systemd in --dir"
+		"file:PATH or prompt; by default the TPM if there is one, else prompt"
+	f.Lookup("backup-dir").Usage = "`FOLDER` for backups; by default " + serviceBackups + ", or with --dir beside that"
+	f.Lookup("socket").Usage = "`PATH` of the unix socket; by default " + serviceSocket + ", or without " +
+		"systemd in --dir"
 	return c
 }
 

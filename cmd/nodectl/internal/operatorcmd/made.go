@@ -52,11 +52,11 @@ func operatorAccept(a *cli.App) *cobra.Command {
 	var request api.AcceptRequest
 	c := &cobra.Command{
 		Use:   "accept --client NAME | --deletion KEY",
-		Short: "let a former operator's client or pending deletion stand",
-		Long: `Lets a client or a pending deletion of a former operator stand, in your name, so
-that cluster status no longer warns of it. The client keeps its rights, and the
-key is destroyed when its wait is over. To undo them instead, use nodectl client
-remove or nodectl key undelete.
+		Short: "take ownership of a former operator's client or pending deletion",
+		Long: `Makes you the owner of a former operator's client or pending deletion, so that cluster
+status no longer warns of it. The client keeps its permissions, and the key is
+destroyed when its wait is over. To undo them instead, use nodectl client remove or
+nodectl key undelete.
 
 Accept a client only if the former operator cannot have its private key.`,
 		Example: `  nodectl operator accept --client app
@@ -80,6 +80,6 @@ Accept a client only if the former operator cannot have its private key.`,
 		},
 	}
 	c.Flags().StringVar(&request.Client, "client", "", "`NAME` or fingerprint of the client")
-	c.Flags().StringVar(&request.Deletion, "deletion", "", "`KEY` or KEY@VERSION whose deletion goes on")
+	c.Flags().StringVar(&request.Deletion, "deletion", "", "`KEY` or KEY@VERSION whose pending deletion you accept")
 	return c
 }

@@ -16,7 +16,7 @@ import (
 
 // Command returns nodectl operator.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("operator", "who approves ceremonies",
+	return cli.Noun("operator", "the people who manage the cluster and approve ceremonies",
 		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a),
 		operatorSign(a),
 		operatorMade(a), a.Repeats(operatorAccept(a)))
@@ -76,7 +76,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use:   "add FILE.pub...",
-		Short: "open a govern ceremony that adds operators",
+		Short: "open a ceremony that adds operators",
 		Example: `  nodectl operator add bob.pem.pub
   nodectl operator add bob.pem.pub carol.pem.pub --approvals 2`,
 		Args: cobra.MinimumNArgs(1),
@@ -97,7 +97,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 			return govern(a, c, request, f, nil)
 		},
 	}
-	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; else the one in the file, or the file's")
+	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; by default the one in the file, or the file's")
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
 	f.Add(c)
 	return a.Lasting(c)
@@ -108,13 +108,13 @@ func operatorRemove(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use:   "remove NAME|FINGERPRINT...",
-		Short: "open a govern ceremony that removes operators",
+		Short: "open a ceremony that removes operators",
 		Long: `Opens a ceremony that removes operators. A denial does not end it while enough
 other operators can still approve it, so nobody can block their own removal alone
 unless all must approve.
 
 A removed operator no longer counts as an approver of a key. So first change the
-rules that name this operator (nodectl key rule list).
+approval policies that name this operator (nodectl key rule list).
 
 The operator's join tokens end with the removal. Clients, pending deletions and
 members stay: this command lists them, and so does nodectl operator made.`,

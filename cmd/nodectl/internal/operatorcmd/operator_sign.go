@@ -26,11 +26,11 @@ func operatorSign(a *cli.App) *cobra.Command {
 	var out string
 	c := &cobra.Command{
 		Use: "sign PLAN --out FILE", Short: "sign a plan to recover or restore the cluster, offline",
-		Long: `Shows what a plan of nodectl cluster recover or restore does, and signs it with
-the caller's key. It connects to no node: you can carry the plan and the signature
-to and from a machine without a network. It shows lost members by their names in
-the cluster file: make sure that none of them ever comes back. The other notes in
-the plan are the word of the node that made it.
+		Long: `Shows what a plan of nodectl cluster recover or restore does, and signs it with the
+caller's key. It connects to no node: you can carry the plan and the signature to and
+from a machine without a network. It shows lost members by their names in the cluster
+file: make sure that none of them ever comes back. The other notes in the plan are
+reported by the node that made it, and are not verified.
 
 A plan to restore names its backup by a hash. Compare that with the hash that
 nodectl cluster backup inspect shows.`,
@@ -77,7 +77,7 @@ nodectl cluster backup inspect shows.`,
 			return a.Done(signed, "signed; wrote %s: take it to the node", out)
 		},
 	}
-	c.Flags().StringVar(&out, "out", "", "`FILE` for the signature; it must not be there yet")
+	c.Flags().StringVar(&out, "out", "", "`FILE` for the signature; it must not exist yet")
 	c.MarkFlagRequired("out")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c

@@ -21,15 +21,15 @@ func operatorPolicy(a *cli.App) *cobra.Command {
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "policy",
-		Short: "show the policy, or open a govern ceremony that changes it",
-		Long: `Without a change it shows the policy, which applies to keys and sharings that have
-no settings of their own. With a change it opens a govern ceremony; settings that
-are not named stay.
+		Short: "show the policy, or open a ceremony that changes it",
+		Long: `Without a change it shows the policy, which applies to keys and share sets that have
+no settings of their own. With a change it opens a govern ceremony; settings that are
+not named stay.
 
 With --dual-control, as many operators as a ceremony needs must approve a new client
-or more rights for one, a join token, a deletion sooner than the policy's wait, a
-looser limit, a wipe, and the deletion of an object that is kept aside. Turning it on
-ends all join tokens, and gives pending deletions the policy's whole wait.`,
+or more permissions for one, a join token, a deletion sooner than the policy's wait, a
+looser limit, a wipe, and the deletion of a quarantined object. Turning it on revokes
+all join tokens, and gives pending deletions the policy's full waiting period.`,
 		Example: `  nodectl operator policy
   nodectl operator policy --copies 2 --reason "two devices before a key counts"
   nodectl operator policy --legacy rsa-1024 --delete-after 30d
@@ -39,17 +39,17 @@ ends all join tokens, and gives pending deletions the policy's whole wait.`,
 	}
 	flags := c.Flags()
 	flags.IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
-	flags.IntVar(&to.Copies, "copies", 0, "how `MANY` devices hold a key before it is acknowledged; 1 at first")
+	flags.IntVar(&to.Copies, "copies", 0, "how `MANY` devices hold a key before it is acknowledged; initially 1")
 	cli.SecondsVar(flags, &stale, "stale-for", 0,
-		"`DURATION` for which a node without a quorum goes on using keys; 0s is not at all, 1h at first")
+		"`DURATION` for which a node without a quorum keeps using keys; 0s is not at all; initially 1h")
 	cli.SecondsVar(flags, &wait, "delete-after", 0,
-		"`DURATION` after which a deleted key is destroyed, unless key delete names another; 7d at first")
+		"`DURATION` after which a deleted key is destroyed, unless key delete names another; initially 7d")
 	flags.IntVar(&to.Threshold, "threshold", 0,
-		"at least how `MANY` holders it takes to put the DKEK together, in later sharings; 0 is the majority")
+		"at least how `MANY` holders it takes to reconstruct the DKEK, in later share sets; 0 is the majority")
 	flags.StringSliceVar(&to.Legacy, "legacy", nil,
-		"legacy `TYPES` that are allowed: rsa-1024, ecdsa-p192; \"\" is none")
+		"legacy `TYPES` that are allowed: rsa-1024; \"\" is none; ecdsa-p192 may be listed, but its keys are refused")
 	flags.BoolVar(&dualControl, "dual-control", false,
-		"let operators approve what gives rights or destroys; --dual-control=false turns it off")
+		"require operators' approvals to grant access or destroy data; --dual-control=false turns it off")
 	f.Add(c)
 	f.AddUnchanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {

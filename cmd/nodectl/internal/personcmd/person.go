@@ -79,7 +79,7 @@ place of NAME.pem.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for the files; else the current one")
+	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for the files; by default the current one")
 	c.Flags().BoolVar(&plain, "no-passphrase", false, "do not encrypt NAME.pem")
 	return c
 }

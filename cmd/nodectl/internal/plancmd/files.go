@@ -16,7 +16,7 @@ import (
 func (f *Flags) AddFiles(c *cobra.Command) {
 	c.Flags().StringVar(&f.Options.Folder, "dir", ".", "`FOLDER` for the backups and escrow files of the plan")
 	c.Flags().StringVar(&f.identity, "identity", "",
-		"`KEYFILE` with your age key, to check your escrow file; else NAME.key beside your NAME.pem")
+		"`KEYFILE` with your age key, to check your escrow file; by default NAME.key beside your NAME.pem")
 }
 
 // EscrowKeys returns a function that reads the caller's age keys once, or nil if no such file is known.

@@ -96,7 +96,7 @@ func showList(a *cli.App, plans []*operator.Plan, all bool) error {
 
 func planShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "show ID|FILE", Short: "show the steps of a plan, and how far it is", Args: cobra.ExactArgs(1),
+		Use: "show ID|FILE", Short: "show the steps of a plan, and its progress", Args: cobra.ExactArgs(1),
 		Example: "  nodectl plan show 5d1c09be",
 		RunE: func(c *cobra.Command, args []string) error {
 			return withPlan(a, c, args[0], func(_ context.Context, _ *operator.Operator, p *operator.Plan) error {
@@ -114,8 +114,8 @@ func planApprove(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "approve ID|FILE", Short: "review a plan once, and sign each of its steps", Args: cobra.ExactArgs(1),
 		Long: `Shows the steps of a plan, which hosts see the DKEK, what cannot be undone, and what
-pauses meanwhile. After you agree, the command runs until the plan ends. It signs
-each ceremony that matches its step, and stops with the difference at any other.
+pauses meanwhile. After you agree, the command runs until the plan ends. It signs each
+ceremony that matches its step, and at any other it stops and shows the difference.
 
 If it is interrupted, give the same command again: there is no second review.
 A second ceremony for a step that you have signed needs your answer or --retries;
@@ -146,7 +146,7 @@ func planCancel(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "cancel ID|FILE", Short: "end a plan, and deny its open ceremonies", Args: cobra.ExactArgs(1),
 		Long: `Ends a plan, denies its ceremonies that wait for approvals, and lists the steps that
-are left. Finished steps stay in force, and an approved ceremony goes on.
+are left. Finished steps stay in force, and an approved ceremony continues.
 
 Any operator can cancel a plan: the commands of its author and its approvers then
 stop. A client with the role approver ends only its own part.`,

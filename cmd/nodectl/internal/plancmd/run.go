@@ -32,7 +32,7 @@ type Flags struct {
 
 // Add adds the flags to a command.
 func (f *Flags) Add(a *cli.App, c *cobra.Command) {
-	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the approvers and for the record")
+	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the approvers and for the audit log")
 	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour, "no step of the plan is signed after `DURATION`")
 	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
 	c.Flags().StringVar(&f.out, "plan-out", "", "also write the signed plan to `FILE`, for nodectl plan approve")

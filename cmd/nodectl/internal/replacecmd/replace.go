@@ -64,11 +64,13 @@ func Command(a *cli.App) *cobra.Command {
 	f.StringVar(&o.With, "with", "", "the new `NODE`: its code, or its name if it has already joined")
 	f.BoolVar(&o.Stolen, "stolen", false, "remove the member at once, and replace the DKEK too")
 	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
-	f.StringVar(&o.Hosts.Writer, "writer", "", "`NODE` whose host rewraps the keys; else one with a software device")
-	f.StringVar(&o.Hosts.Checker, "checker", "", "`NODE` whose host checks that; else one with a software device")
+	f.StringVar(&o.Hosts.Writer, "writer", "",
+		"`NODE` whose host rewraps the keys; by default one with a software device")
+	f.StringVar(&o.Hosts.Checker, "checker", "",
+		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
 	f.StringArrayVar(&o.people, "person", nil, "`NAME=RECIPIENT` of a person of the new escrow; can be repeated")
 	f.IntVar(&o.EscrowThreshold, "escrow-threshold", 0,
-		"any `N` of the people can recover the new DKEK; else as many as before")
+		"any `N` of the people can recover the new DKEK; by default as many as before")
 	o.plan.Add(a, c)
 	o.plan.AddFiles(c)
 	return c

@@ -25,9 +25,9 @@ func sealNew(a *cli.App) *cobra.Command {
 	var out, name string
 	c := &cobra.Command{
 		Use: "new --out FILE", Short: "make a seal secret, as the copy that people keep", Args: cobra.NoArgs,
-		Long: `Draws a seal secret and writes it to FILE (mode 0600, never overwritten), on a
-medium that does not stay in the node's machine. FILE is text of four lines, which
-can be printed, or written down, and typed in again: each line has check digits.
+		Long: `Generates a seal secret and writes it to FILE (mode 0600, never overwritten), on a
+medium that does not stay in the node's machine. FILE is text of four lines, which can
+be printed, or written down, and typed in again: each line has check digits.
 
 Then give the secret to the machine. Wherever a node reads a seal secret, it reads
 FILE as it is.`,
@@ -74,7 +74,8 @@ func sealCopy(a *cli.App) *cobra.Command {
 
 func copyFlags(c *cobra.Command, out, name *string) {
 	c.Flags().StringVar(out, "out", "", "`FILE` to write, on a medium that is kept apart from the node")
-	c.Flags().StringVar(name, "name", "", "`NAME` of the node, for the comment in FILE; else from the file's name")
+	c.Flags().StringVar(name, "name", "",
+		"`NAME` of the node, for the comment in FILE; by default taken from the file's name")
 }
 
 // showCopy writes the copy that the flags name, and shows the result.

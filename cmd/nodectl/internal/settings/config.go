@@ -67,40 +67,51 @@ type Setting struct {
 // Settings lists all settings with their defaults and help, each bound to its field of c.
 func (c *Config) Settings() []Setting {
 	return []Setting{
-		{"name", "", "`NAME` of the node, unique in the cluster; else the host's name", &c.Name},
+		{"name", "", "`NAME` of the node, unique in the cluster; by default the host's name", &c.Name},
 		{"dir", "/var/lib/keycustodian", "data `FOLDER`, mode 0700", &c.Dir},
 		{"listen", ":7400", "`ADDRESS` to listen on, for nodes and the API", &c.Listen},
-		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; else from listen", &c.Advertise},
+		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; by default taken from listen",
+			&c.Advertise},
 		{"peers", "", "`ADDRESSES` at which other members may be now, HOST:PORT with commas between them: " +
 			"the node asks there if it does not find all members by itself", &c.Peers},
 		{"round-trip", "", "greatest round trip between two members, a `DURATION` of 200ms to 1s from which the timeouts follow; " +
-			"the same at all members; else 200ms", &c.RoundTrip},
-		{"api-listen", "", "`ADDRESS` of a separate listener for the API; else the API is at listen", &c.APIListen},
-		{"device", "", "device `URI`; else soft: in the data folder, under the seal secret of the node", &c.Device},
+			"the same at all members; by default 200ms", &c.RoundTrip},
+		{"api-listen", "",
+			"`ADDRESS` of a separate listener for the API; otherwise the API uses the address of listen", &c.APIListen},
+		{"device", "", "device `URI`; by default soft: in the data folder, under the seal secret of the node",
+			&c.Device},
 		{"scratch", "",
-			"device `URI` of a token that is erased for every proof of shares; needed where device is hardware, " +
+			"device `URI` of a token that is erased each time shares are verified; needed where device is hardware, " +
 				"see docs/tasks/backups.md#run-a-drill", &c.Scratch},
 		{"drill-every", "",
-			"`DURATION` after the last successful drill at which this node opens the next one, for operators to approve; else it opens none", &c.DrillEvery},
+			"`DURATION` after the last successful drill at which this node opens the next one, for " +
+				"operators to approve; otherwise it opens none", &c.DrillEvery},
 		{"seal-source", "prompt",
 			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for device enter seal)", &c.SealSource},
-		{"socket", "", "`PATH` of the unix socket; else socket in the data folder", &c.Socket},
+		{"socket", "", "`PATH` of the unix socket; by default socket in the data folder", &c.Socket},
 		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed", &c.APICert},
 		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey},
 		{"transit-listen", "", "`ADDRESS` at which the node serves Vault's Transit API to clients with a token; " +
 			"needs api-cert, see docs/integration/transit.md", &c.TransitListen},
 		{"jwks-hosts", "", "`HOSTS` from which the node may fetch the keys of JWT issuers, " +
-			"HOST or HOST:PORT with commas between them; else none", &c.JWKSHosts},
-		{"jwks-ca", "", "PEM `FILE` of the authorities that certify jwks-hosts; else those of the system", &c.JWKSCA},
+			"HOST or HOST:PORT with commas between them; by default none", &c.JWKSHosts},
+		{"jwks-ca", "", "PEM `FILE` of the authorities that certify jwks-hosts; by default those of the system",
+			&c.JWKSCA},
 		{"health-listen", "", "`ADDRESS` for liveness and readiness probes in plain HTTP, " +
 			"which answers even while the node is sealed", &c.HealthListen},
-		{"backup-dir", "", "`FOLDER` into which the node writes backups of the cluster, best on another disk; else it writes none", &c.Backups.Dir},
-		{"backup-every", "", "`DURATION` between two backups; else 1d", &c.Backups.Every},
-		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; else 30", &c.Backups.Keep},
-		{auditRequired, "", "`URLS` of audit sinks, with commas between them, without whose record no use of a key and no change succeeds: " +
-			"file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/tasks/audit.md", &c.AuditRequired},
-		{auditBestEffort, "", "`URLS` of audit sinks for which nothing waits", &c.AuditBestEffort},
-		{"audit-keep", "", "`DURATION` for which records of changes stay in the data folder, 1d at least; else for ever", &c.AuditKeep},
+		{"backup-dir", "",
+			"`FOLDER` into which the node writes backups of the cluster, best on another disk; otherwise it " +
+				"writes none", &c.Backups.Dir},
+		{"backup-every", "", "`DURATION` between two backups; by default 1d", &c.Backups.Every},
+		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; by default 30", &c.Backups.Keep},
+		{auditRequired, "",
+			"`URLS` of audit sinks, comma separated, that must record each key operation and " +
+				"change before it succeeds: " +
+				"file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/tasks/audit.md", &c.AuditRequired},
+		{auditBestEffort, "", "`URLS` of audit sinks that never delay an operation", &c.AuditBestEffort},
+		{"audit-keep", "",
+			"`DURATION` for which records of changes stay in the data folder, 1d at least; by default for ever",
+			&c.AuditKeep},
 		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile},
 		{"log-level", "info", "`LEVEL`: debug, info, warn or error", &c.LogLevel},
 		{"log-format", "text", "`FORMAT`: text or json", &c.LogFormat},
