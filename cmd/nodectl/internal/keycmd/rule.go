@@ -71,7 +71,7 @@ func ruleRemove(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use: "remove NAME", Short: "remove a key's approval policy", Args: cobra.ExactArgs(1),
-		Long:    "Opens the ceremony that removes the rule of a key. It needs the approvals that the rule demands.",
+		Long:    "Opens the ceremony that removes a key's approval policy. It needs that policy's approvals.",
 		Example: `  nodectl key rule remove root-ca --reason "retired"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			return changeRule(a, c, api.KeyRuleRequest{Key: args[0]}, f)

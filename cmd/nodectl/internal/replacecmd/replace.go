@@ -21,7 +21,7 @@ import (
 )
 
 const help = `Replaces a member in one plan, which each approver reviews once. The old member is
-removed, the new machine joins, its device is filled, the shares are replaced, and a
+removed, the new machine joins, its device is provisioned, the shares are replaced, and a
 backup is written. A member that still answers stays until the shares are replaced.
 NODE is its whole name or ID.
 
