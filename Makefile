@@ -58,9 +58,10 @@ test: ## the tests that need only Go: minutes
 test-all: deps test ## also those that need other programs, emulated hardware, root or more time
 	@$(MAKE) --no-print-directory test-rest
 
-# What `make test` has left. Each part's output comes when it has ended.
-test-rest: deps
-	@$(SIDE_BY_SIDE) -j3 plain-rest faults hardware modules
+# What `make test` has left. The first part runs alone, because overloaded nodes miss their heartbeats.
+# The output of each other part comes when it has ended.
+test-rest: plain-rest
+	@$(SIDE_BY_SIDE) -j2 faults hardware modules
 
 plain: test plain-rest ## both tiers of a build without tags
 
