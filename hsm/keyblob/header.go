@@ -136,4 +136,12 @@ func split(blob []byte) (Header, []byte, error) {
 }
 
 // clone copies b. A copy of an empty field is empty, not nil: nil would ask for the default list.
-func clone(b []byte) []byte { return append([]byte{}, b...) }
+func clone(b []byte) []byte {
+	if len(b) == 0 {
+		return []byte{}
+	}
+	// The runtime keeps the objects that it must wipe in a sorted list for each 8 KiB of the heap. With objects of a
+	// few bytes that list gets so long that an insertion takes longer than wrapping the key.
+	const leastCapacity = 128
+	return append(make([]byte, 0, max(len(b), leastCapacity)), b...)
+}

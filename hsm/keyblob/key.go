@@ -94,7 +94,7 @@ const (
 
 func listOr(list []byte, otherwise string) []byte {
 	if list == nil {
-		return []byte(otherwise)
+		return clone([]byte(otherwise))
 	}
 	return list
 }
