@@ -90,7 +90,8 @@ func (p *benchCluster) singleCreate(b *testing.B) float64 {
 // compareIdle reports the percent of a core that each cluster uses in the same period. That is longer than the two
 // minutes after which Go collects garbage in any case.
 func compareIdle(b *testing.B, sides map[string]*benchCluster) {
-	time.Sleep(scaled(min(time.Minute, time.Duration(*benchKeys/10_000)*time.Second))) // for a snapshot that is due
+	// After a load, a node writes a snapshot within a minute, and returns free memory half a minute after that.
+	time.Sleep(scaled(2 * time.Minute))
 	before, began := map[*benchCluster]time.Duration{}, time.Now()
 	for _, p := range sides {
 		before[p] = clusterTime(b, p.Cluster)
