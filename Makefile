@@ -21,10 +21,15 @@ NEWEST := -modfile=$(CURDIR)/internal/dev/newest/newest.mod
 # go test, with a record of each test's result and time. Tests that wait leave room for others.
 RECORD  := $(CURDIR)/bin/tests.jsonl
 TESTRUN := go run ./internal/dev/testrun -record $(RECORD)
-GOTEST  := -vet=off -p=3 -parallel=8 -timeout=40m
+GOTEST  := -vet=off -p=3 -parallel=4 -timeout=40m
 # The tier of the tests that follow the first: see internal/dev/testtier.
 ALL     := KEYCUSTODIAN_TESTS=all
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
+
+# Without paths, checkouts in different folders share compiled packages. Without debug data, they compile sooner.
+# The programs that tests build get these flags too.
+TESTING := test plain-rest hardware faults modules etcdraft check race race-all hosted hosted-all compatibility rig
+$(TESTING): export GOFLAGS := $(shell go env GOFLAGS) -trimpath -gcflags=all=-dwarf=false
 
 .PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire performance bench released

@@ -31,7 +31,8 @@ func TestUseAKey(t *testing.T) {
 	goEnv, err := exec.Command("go", "env", "GOROOT", "GOCACHE").Output()   // so that go run compiles only the program
 	s.must(err)
 	goRoot, goCache, _ := strings.Cut(strings.TrimSpace(string(goEnv)), "\n")
-	second.run("export PATH='" + goRoot + "/bin':$PATH GOCACHE='" + goCache + "' GOFLAGS=" + proctest.Trimpath())
+	second.run("export PATH='" + goRoot + "/bin':$PATH GOCACHE='" + goCache + "' GOFLAGS='" +
+		os.Getenv("GOFLAGS") + " " + proctest.Trimpath() + "'")
 	second.run("go telemetry off")
 	program := regexp.MustCompile("(?s)`([\\w.]+)`:\n\n```(?:python|go)\n(.*?)```")
 	for _, file := range program.FindAllSubmatch(read(filepath.Join(docs, use.name)), -1) {
