@@ -36,7 +36,7 @@ func softHSMFixture(t *testing.T) hsmtest.Fixture {
 const otherToken = "KEYCUSTODIAN_ERASE_TOKEN"
 
 // SoftHSM2 behind a helper passes the conformance suite, or else the token that otherToken describes.
-func TestConformance(t *testing.T) {
+func TestTokenConformance(t *testing.T) {
 	needs(t, "softhsm2-util")
 	suite := hsmtest.Suite{SpendSOTries: true, NeverBlocks: true, Plain: true, Open: softHSMFixture}
 	if description := os.Getenv(otherToken); description != "" {

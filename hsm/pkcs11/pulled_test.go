@@ -13,7 +13,7 @@ import (
 
 // A token that was pulled is gone. Once it is back, it can be used without a new login by the
 // caller.
-func TestPulled(t *testing.T) {
+func TestPulledToken(t *testing.T) {
 	newTokens(t, "a token")
 	module := newTrouble(t)
 	device := open(t, pkcs11.Options{Module: module.path})

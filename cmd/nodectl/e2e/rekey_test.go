@@ -26,6 +26,7 @@ func TestRekey(t *testing.T) {
 	p.CreateKey("gone")
 	former := keysOfFiles(p, exportDKEK(p, p.Nodes[0], p.Nodes[1]))
 	l := proctest.NewLedger(t)
+	l.Pause = upgradePause
 	stop := p.Load(proctest.Seed(t), l, upgradeClients, nil)
 	l.AwaitProgress(p)
 	before, after := p.Path("before.backup"), p.Path("after.backup")

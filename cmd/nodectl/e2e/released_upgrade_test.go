@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -15,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// upgradeClients is how many clients use keys all the time.
-const upgradeClients = 2
+// upgradeClients is how many clients use keys all the time, with upgradePause between their requests.
+const upgradeClients, upgradePause = 2, 10 * time.Millisecond
 
 // The nodes of a cluster of a released version are upgraded to this one, one after the other,
 // while clients make and use keys. Nodes of both versions deal new shares and replace the DKEK. A backup by
@@ -29,6 +30,7 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 		old, rekeys := r.Nodectl(t), r.Has(t, "node/api/rekey.go")
 		p := proctest.StartCluster(t, 3, func(p *proctest.Cluster) { p.Program = old })
 		l := proctest.NewLedger(t)
+		l.Pause = upgradePause
 		stop := p.Load(proctest.Seed(t), l, upgradeClients, nil)
 		l.AwaitProgress(p)
 		for i, n := range p.Nodes {

@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// cacheLock is held while a file of the cache is made.
-var cacheLock sync.Mutex
+// locks has a *sync.Mutex for each name. It is held while that file is made.
+var locks sync.Map
 
 // Path returns the path of a file in the user's cache, where later runs and other checkouts find it.
 // If it is missing, create writes it.
@@ -24,8 +24,10 @@ func Path(t testing.TB, name string, create func(path string)) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cacheLock.Lock()
-	defer cacheLock.Unlock()
+	found, _ := locks.LoadOrStore(name, new(sync.Mutex))
+	lock := found.(*sync.Mutex)
+	lock.Lock()
+	defer lock.Unlock()
 	path := filepath.Join(folder, name)
 	if _, err := os.Stat(path); err == nil {
 		return path

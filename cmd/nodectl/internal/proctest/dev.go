@@ -140,10 +140,12 @@ func (d *Dev) Pid(node string) int {
 // Eventually waits until is returns true.
 func (d *Dev) Eventually(what string, is func() bool) {
 	d.T.Helper()
-	for limit := time.Now().Add(SettleTime); !is(); time.Sleep(50 * time.Millisecond) {
+	limit := time.Now().Add(SettleTime)
+	for began := time.Now(); !is(); began = time.Now() {
 		if time.Now().After(limit) {
 			d.T.Fatalf("not within %v: %s", SettleTime, what)
 		}
+		time.Sleep(pauseAfter(time.Since(began)))
 	}
 }
 

@@ -39,6 +39,7 @@ type Ledger struct {
 	Folder  string                  // folder of its keys
 	Creates int                     // for every 88 other acts, this many make a key
 	KeyType func(*rand.Rand) string // of a new key
+	Pause   time.Duration           // of each client before each act, for a load that need not saturate the nodes
 
 	mu      sync.Mutex
 	Limit   int         // how many versions may be made
@@ -109,6 +110,7 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 			l.t.Errorf("client %d: %v", worker, err)
 			return
 		}
+		time.Sleep(l.Pause)
 		var old *ownKey
 		if len(own) > 0 {
 			old = own[rng.IntN(len(own))]
