@@ -351,7 +351,10 @@ func (f *chaos) refuses(n *proctest.Node, said int, path string) bool {
 		refused = !proctest.IsOpen(n.Exited)
 		return refused || f.ready(n)
 	})
-	if words := string(n.FullLog()[said:]); refused && !strings.Contains(words, "its log and snapshots end") && !strings.Contains(words, path+" is damaged") {
+	// Stale pages can form an intact older log. The node's mark shows that, or another member if the mark lags.
+	reasons := []string{path + " is damaged", "its log and snapshots end", "was rolled back: its log ends at"}
+	words := string(n.FullLog()[said:])
+	if refused && !slices.ContainsFunc(reasons, func(reason string) bool { return strings.Contains(words, reason) }) {
 		f.T.Errorf("%s ended with %v, and does not say that %s is damaged:\n%s", n.Name, n.State, path, words)
 	}
 	return refused
