@@ -21,6 +21,7 @@ import (
 
 // A backup of each step is restored at each later step. The rekey is never undone, and goes on from there.
 func TestRestoreDuringARekey(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	// The stages are: before, dealt, rewrapped, one and two devices refilled, dropped, retired.
@@ -34,9 +35,6 @@ func TestRestoreDuringARekey(t *testing.T) {
 	for _, pair := range clustertest.AnyOf(t, pairs) {
 		made, restored := pair[0], pair[1]
 		t.Run(fmt.Sprintf("%d at %d", made, restored), func(t *testing.T) {
-			if made > 0 || restored%2 == 1 {
-				testtier.Long(t)
-			}
 			synctest.Test(t, func(t *testing.T) {
 				r := startRekeying(t, 3, nodetest.Options{})
 				r.makeHardware(r.Members[0])

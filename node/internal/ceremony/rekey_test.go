@@ -97,6 +97,7 @@ func (r *rekeying) load() (stop func()) {
 
 // A node dies at each point of each step. The step is opened again, and nothing is lost.
 func TestCrashInRekey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	type row struct {
 		step, point string
@@ -118,9 +119,6 @@ func TestCrashInRekey(t *testing.T) {
 	}
 	for _, c := range clustertest.AnyOf(t, rows) {
 		t.Run(fmt.Sprint(c), func(t *testing.T) {
-			if c.point != "some blobs" && c.point != "device ready" {
-				testtier.Long(t)
-			}
 			synctest.Test(t, func(t *testing.T) {
 				r := startRekeying(t, 3, nodetest.Options{})
 				victim := r.Members[c.victim]
