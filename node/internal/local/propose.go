@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// ProposeRetry is the longest pause before a proposal is repeated.
+// ProposeRetry is the pause before a proposal is repeated.
 const ProposeRetry = 50 * time.Millisecond
 
 // NewRequest draws a request ID.
@@ -52,7 +52,7 @@ func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 	}
 	unknown := false // an earlier try may have been appended
 	for {
-		asked, leaderChanged := n.contact.ask(), m.Log.LeaderChanged()
+		asked := n.contact.ask()
 		applied, err := m.Log.Propose(ctx, encoded)
 		if err == nil {
 			n.contact.confirm(asked)
@@ -70,8 +70,6 @@ func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 		if repeat && !errors.Is(err, replog.ErrNoLeader) && !errors.Is(err, replog.ErrDisk) && ctx.Err() == nil {
 			select {
 			case <-time.After(ProposeRetry):
-				continue
-			case <-leaderChanged:
 				continue
 			case <-ctx.Done():
 			}
