@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -37,6 +38,15 @@ func (s peers) failover(b *testing.B) {
 func (p *benchCluster) killLeader(b *testing.B) map[string]float64 {
 	leader := p.Leader()
 	nodes := slices.DeleteFunc(slices.Clone(p.Nodes), func(n *proctest.Node) bool { return n == leader })
+	// The member with the lowest ID stands for election first. Callers go to the other one, where a change takes longer.
+	// Otherwise the random IDs would decide which cluster seems quicker.
+	status, _, err := p.Client(leader).Status(b.Context())
+	must(b, err)
+	ids := map[string]string{}
+	for _, m := range status.Members {
+		ids[m.Name] = m.ID
+	}
+	slices.SortFunc(nodes, func(x, y *proctest.Node) int { return strings.Compare(ids[y.Name], ids[x.Name]) })
 	nodes = slices.Insert(nodes, 0, leader)
 	callers := failingOver(p.verbsAt(b, nodes[0]), p.verbsAt(b, nodes[1]), p.verbsAt(b, nodes[2]))
 	callers["client-sign"], callers["client-create"] = signs(b, p.NewClient(nodes...)), p.creates(p.NewClient(nodes...))
