@@ -74,7 +74,8 @@ func BenchmarkSize(b *testing.B) {
 // singleCreate returns the milliseconds of processor time that the nodes use for a create and in the pause after it,
 // less what they use when idle.
 func (p *benchCluster) singleCreate(b *testing.B) float64 {
-	const count, pause, idleWindow = 5, 300 * time.Millisecond, 500 * time.Millisecond
+	// The window is whole seconds, because a node does its periodic work once a second.
+	const count, pause, idleWindow = 10, 300 * time.Millisecond, 2 * time.Second
 	create := p.creates(p.Client(p.Leader()))
 	rested := clusterTime(b, p.Cluster)
 	time.Sleep(idleWindow)
