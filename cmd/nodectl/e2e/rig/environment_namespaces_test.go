@@ -201,7 +201,7 @@ func (m *namespaces) stop(n *proctest.Node) {
 	if !proctest.IsOpen(there.gone) {
 		return // it ended by itself
 	}
-	m.at(n, "pkill", "-TERM", "-f", " run --dir /data ")
+	m.at(n, "pkill", "-TERM", "-f", " run --config /beside/config.yaml")
 	select {
 	case <-there.gone:
 	case <-time.After(30 * time.Second):
