@@ -151,7 +151,8 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 	second.Stop()
 	checkNoPlan(p, first, "node-2 does not answer", with(recovery, "--lost", "node-3")...)
 	third.Stop()
-	without := signedPlan(p, first, "without", with(recovery, "--lost", "node-2", "--lost", "node-3")...)
+	// A node that stops before the others can hear of an entry that it no longer stores.
+	without := signedPlan(p, first, "without", with(recovery, "--lost", "node-2", "--lost", "node-3", "--accept-loss")...)
 	gives := signedPlan(p, first, "gives", with(restore, stale, "--accept-loss")...)
 	third.Start()
 	lastEntry(third)

@@ -53,6 +53,8 @@ func TestRecoverByCommandLine(t *testing.T) {
 	for _, n := range p.Nodes[:2] {
 		n.Destroy()
 	}
+	// A node that stops before the others can hear of an entry that it no longer stores.
+	lost = append(lost, "--accept-loss")
 	p.Nodectl(nil, lost...)
 	p.MustFail(1, lost...) // the plan exists already
 	if said := p.MustFail(2, "operator", "sign", plan, "--out", signature); !strings.Contains(said, "without node-1, node-2") {

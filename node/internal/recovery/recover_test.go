@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -205,6 +207,34 @@ func TestLostMembersThatComeBackAreRefused(t *testing.T) {
 			}
 		}
 		runs(t, c.Members[0])
+	})
+}
+
+// The survivor has heard that an entry was committed, but has not received it.
+func TestRecoverLosesKnownEntriesOnlyIfAccepted(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		last := c.Members[2]
+		clustertest.MembersOf(last.Node).PeerIndexes.Note(raft.ServerID(c.Members[0].ID().String()), 1000)
+		last.Close()
+		c.Members[0].Crash()
+		c.Members[1].Crash()
+		s := clustertest.OpenStopped(t, c, last)
+		defer s.Close()
+		const lost = "node-0 had entry 1000"
+		options := node.RecoverOptions{Lost: []string{"node-0", "node-1"}}
+		_, err := s.PlanRecovery(t.Context(), options)
+		if err == nil || !strings.Contains(err.Error(), lost) || !strings.Contains(err.Error(), "--accept-loss") {
+			t.Errorf("without AcceptLoss: %v", err)
+		}
+		options.AcceptLoss = true
+		plan, err := s.PlanRecovery(t.Context(), options)
+		clustertest.Must(t, err)
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, lost) {
+			t.Errorf("the plan does not tell its signers of the loss:\n%s", notes)
+		}
 	})
 }
 

@@ -247,10 +247,10 @@ func (c *crashes) recover(n *proctest.Node) {
 // From here on, two of three nodes are lost.
 func crashWithStoresBuilt(t *testing.T, c *crashes) {
 	last := c.Nodes[2]
-	last.Stop()
 	for _, n := range c.others(last) {
 		n.Destroy()
 	}
+	last.Stop()
 	c.Nodes = []*proctest.Node{last}
 	c.plan = c.Path("plan.json")
 	c.Nodectl(nil, "cluster", "recover", "--config", last.Config(), "--plan", c.plan, "--lost", "node-1", "--lost", "node-2", "--reason", "burnt")
