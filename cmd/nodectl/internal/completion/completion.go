@@ -21,11 +21,16 @@ type completer func(a *cli.App, prefix string) ([]string, cobra.ShellCompDirecti
 // operators come from the cluster file. Other names come from the cluster, if it answers within
 // timeout and the caller's key opens without a question.
 func Register(a *cli.App, c *cobra.Command) {
+	register(a, c, flagCompleters(), argumentCompleters())
+}
+
+// register runs for every command at each start of nodectl, so it must be quick.
+func register(a *cli.App, c *cobra.Command, flags, arguments map[string]completer) {
 	for _, verb := range c.Commands() {
-		Register(a, verb)
+		register(a, verb, flags, arguments)
 	}
-	for name, offer := range flagCompleters() {
-		if c.Flag(name) != nil {
+	for name, offer := range flags {
+		if c.Flags().Lookup(name) != nil || c.PersistentFlags().Lookup(name) != nil {
 			c.RegisterFlagCompletionFunc(name, completion(a, offer))
 		}
 	}
@@ -33,9 +38,9 @@ func Register(a *cli.App, c *cobra.Command) {
 		return
 	}
 	first, many := firstArgument(c.Use)
-	offer, known := argumentCompleters()[c.Parent().Name()+" "+c.Name()]
+	offer, known := arguments[c.Parent().Name()+" "+c.Name()]
 	if !known {
-		offer, known = argumentCompleters()[c.Parent().Name()+" "+first]
+		offer, known = arguments[c.Parent().Name()+" "+first]
 	}
 	if !known || c.Name() == "create" { // a new name cannot be completed
 		offer = fixed()
