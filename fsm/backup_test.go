@@ -10,6 +10,7 @@ import (
 	"testing/iotest"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // backedUp returns a backup file of the lab's state, signed by a member.
@@ -74,6 +75,7 @@ func TestABackupIsTheState(t *testing.T) {
 
 // A backup with one changed bit, cut anywhere, or with anything after its end is refused.
 func TestADamagedBackupIsRefused(t *testing.T) {
+	testtier.Long(t)
 	l := newLab(t)
 	l.init(fsm.Policy{})
 	good := l.backedUp(l.nodes[0])

@@ -57,6 +57,7 @@ func TestHelpOfEveryCommand(t *testing.T) {
 // A mistyped letter in the name of a command or a flag brings the right one, also where flags of
 // the command follow.
 func TestMistypedCommandsAreNamed(t *testing.T) {
+	testtier.Long(t)
 	try := func(want string, args ...string) {
 		t.Helper()
 		var said bytes.Buffer

@@ -35,6 +35,7 @@ FUNC TestMoody(t *testing.T) {
 `, testtier.SkippedUntilAll, testtier.SkippedUntilRelease)
 
 func TestRunsOfASampleModule(t *testing.T) {
+	testtier.Long(t)
 	t.Chdir(t.TempDir())
 	for name, content := range map[string]string{
 		"go.mod": "module sample\n", "p_test.go": strings.ReplaceAll(sample, "FUNC", "func"),

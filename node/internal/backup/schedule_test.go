@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -110,6 +111,7 @@ func TestBackupsFollowTheirSchedule(t *testing.T) {
 // Every member knows the newest backup, also after a restart. Status warns while that backup lacks
 // a member, and while a schedule fails.
 func TestStatusWarnsOfBackups(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		inTheWay := filepath.Join(t.TempDir(), "backups")

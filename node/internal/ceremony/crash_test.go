@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -25,6 +26,7 @@ func openCreate(t *testing.T, c *nodetest.Cluster, m *nodetest.Member) fsm.Cerem
 // Rows 3 to 12: a node dies at any point of a create, and it may be the leader. The ceremony
 // is lost, or it succeeds if the node's part was done. Another ceremony then makes the DKEK.
 func TestCrashInCreate(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, c := range clustertest.AnyOf(t, []struct {
 		point string

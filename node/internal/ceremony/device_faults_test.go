@@ -83,6 +83,7 @@ func (d deviceFault) check(t *testing.T, c *nodetest.Cluster, m *nodetest.Member
 // If a device fails during a create, the node tries again. In the end every device
 // has the same DKEK.
 func TestDeviceFailsInCreate(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, fault := range clustertest.AnyOf(t, deviceFaults()) {
 		t.Run(fault.String(), func(t *testing.T) {
@@ -104,6 +105,7 @@ func TestDeviceFailsInCreate(t *testing.T) {
 
 // The same holds for a provision, and all keys come back in the device.
 func TestDeviceFailsInProvision(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, fault := range clustertest.AnyOf(t, deviceFaults()) {
 		t.Run(fault.String(), func(t *testing.T) {
@@ -128,6 +130,7 @@ func TestDeviceFailsInProvision(t *testing.T) {
 // If a scratch device fails in a drill, another one is used. The drill does not use the
 // node's own device.
 func TestDeviceFailsInDrill(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, fault := range clustertest.AnyOf(t, deviceFaults()) {
 		t.Run(fault.String(), func(t *testing.T) {

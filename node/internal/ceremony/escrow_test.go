@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -379,6 +380,7 @@ func TestDealerDealsPeopleAnotherSecret(t *testing.T) {
 // Rows 39a to 39f of the crash table. What a dealer dealt is lost with it, and so is the
 // escrow, unless nothing was recorded yet. A node that only writes starts again.
 func TestCrashInEscrow(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, row := range clustertest.AnyOf(t, []struct {
 		point   string

@@ -27,6 +27,7 @@ import (
 )
 
 func TestRekeyUnderLoad(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for name, c := range clustertest.AnyCase(t, map[string]struct {
 		members, hardware int

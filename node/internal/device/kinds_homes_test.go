@@ -181,6 +181,7 @@ func TestAFullCard(t *testing.T) {
 
 // A key that does not fit does not keep out smaller keys.
 func TestSmallerKeysFit(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 2, nodetest.Options{}, 0)

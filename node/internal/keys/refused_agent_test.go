@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -20,6 +21,7 @@ import (
 // A program behind the agent is refused for each cause in docs/integration/agent.md. When the cause is gone, it signs again
 // without a restart of the agent.
 func TestARefusedProgramWorksAgain(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, nodetest.Options{})

@@ -90,6 +90,7 @@ func TestOthersWorkForADevice(t *testing.T) {
 
 // Every operation is shared, not only signatures.
 func TestDevicesShareEveryOperation(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 30 * time.Millisecond

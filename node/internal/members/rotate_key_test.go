@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
@@ -47,6 +48,7 @@ func use(t *testing.T, m *nodetest.Member, key *node.Key) (stop func()) {
 // Every node's key is rotated, one after the other, while all nodes work. Shares can
 // still be gathered, proven and dealt.
 func TestRotateEveryNodesKey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{})
