@@ -229,9 +229,15 @@ released: deps ## records COMMIT (this one) as a released version, which later b
 	internal/dev/samples/record.sh $(or $(COMMIT),HEAD)
 
 COMPOSE := $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose) -f docker/compose.yaml
+# The stage of the rig's image that has only Debian's packages. With a name, Docker keeps it for the next build.
+RIG_RUNTIME := local/keycustodian-runtime
+# `make rig` leaves these images, because they take minutes to build. `make rig-down` removes them.
+RIG_BASES   := $(RIG_RUNTIME) local/debian:bookworm-slim
 
 rig-up: build-hardware ## five custodians in containers, set up as a cluster; DEVICE=soft, pkcs11 or mixed for other devices
-	@base=$$(docker/base.sh) && export TARGET=prebuilt BASE_IMAGE=$$base && $(COMPOSE) build a && { $(COMPOSE) up -d || { \
+	@base=$$(docker/base.sh) && export TARGET=prebuilt BASE_IMAGE=$$base && \
+		docker build -f docker/Dockerfile --target runtime --build-arg BASE_IMAGE -t $(RIG_RUNTIME) . && \
+		$(COMPOSE) build a && { $(COMPOSE) up -d || { \
 		for node in $$(docker ps -a --filter 'name=^custodian-.$$' --filter status=exited --format '{{.Names}}'); do \
 			echo "$$node ended: $$(docker logs --tail 1 $$node 2>&1)" >&2; \
 		done; \
@@ -240,7 +246,7 @@ rig-up: build-hardware ## five custodians in containers, set up as a cluster; DE
 
 rig-down: ## ends them, and removes all that rig-up made: their data, their images, the copy of the operator's folder
 	$(COMPOSE) down -v --rmi all
-	! docker image inspect local/debian:bookworm-slim >/dev/null 2>&1 || docker image rm local/debian:bookworm-slim
+	for image in $(RIG_BASES); do ! docker image inspect $$image >/dev/null 2>&1 || docker image rm $$image || exit 1; done
 	rm -rf operator bin/debian.tar
 
 rig-test: ## breaks what rig-up has started, once in each way that it knows, under load: minutes
@@ -259,6 +265,6 @@ rig-speed: ## starts containers whose cards need TAKES (100ms) for a signature, 
 rig: deps ## two minutes of that in containers of its own, or in network namespaces where no Docker is; as root
 	@export KEYCUSTODIAN_RIG_TIME=2m; \
 	if docker info >/dev/null 2>&1 && $(MAKE) rig-up; then \
-		$(MAKE) rig-test; failed=$$?; $(MAKE) rig-down; exit $$failed; \
+		$(MAKE) rig-test; failed=$$?; $(MAKE) rig-down RIG_BASES=; exit $$failed; \
 	fi; \
 	export KEYCUSTODIAN_ENVIRONMENT=namespaces; $(MAKE) build-hardware && $(MAKE) rig-test
