@@ -30,7 +30,6 @@ func TestRepairPages(t *testing.T) {
 		{"repair/repair-device.md", r.device},
 		{"repair/repair-logs.md", r.logs},
 		{"repair/repair-quorum.md", r.quorum},
-		{"repair/repair-shares.md", r.shares},
 		{"repair/repair-everything.md", r.everything},
 	} {
 		r.page = readPage(t, procedure.page)
@@ -105,6 +104,10 @@ func (r *repair) quorum() {
 	r.follow("--signature")
 	r.follow("cluster refresh")
 	r.at("a").node.AwaitHealth(func(h api.Health) bool { return h.Ready })
+	r.appSigns()
+	linked := &repair{r.deployment, readPage(r.t, "repair/repair-shares.md")}
+	linked.shares()
+	linked.page.end()
 	r.follow("device retire")
 }
 
@@ -126,9 +129,8 @@ func (r *repair) shares() {
 	if now := r.dkek(); now.Epoch <= before.Epoch || now.Origin != "imported" || !now.Proven {
 		r.t.Errorf("the DKEK is %+v", now)
 	}
-	filling := readPage(r.t, "repair/repair-device.md").find("device replace")
-	r.paste(filling)
-	r.paste(renamed(filling, "b", "c"))
+	r.follow("device replace")
+	r.paste(renamed(r.page.find("device replace"), "b", "c"))
 	r.follow("dkek drill")
 }
 
