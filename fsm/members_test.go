@@ -155,6 +155,7 @@ func TestRemovalKeepsEnoughHolders(t *testing.T) {
 	a, b, c := l.nodes[0], l.nodes[1], l.nodes[2]
 	l.self(c, &fsm.MemberRemove{Node: c.id}) // it leaves by itself
 	l.refused(fsm.WrongState, l.alice, a, &fsm.MemberRemove{Node: b.id})
+	l.refused(fsm.WrongState, l.alice, a, &fsm.MemberRemove{Node: b.id, AcceptLoss: true})
 	one := ready(t, 1)
 	one.refused(fsm.WrongState, one.alice, one.nodes[0], &fsm.MemberRemove{Node: one.nodes[0].id})
 	// A recovery may: its members are lost already.

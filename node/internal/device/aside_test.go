@@ -92,6 +92,11 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 
 func TestForeignObjectsAreLeftAlone(t *testing.T) {
 	t.Parallel()
+	t.Run("a device that finds objects by their tags", func(t *testing.T) { leavesForeignObjects(t, true) })
+	t.Run("a device that only lists all objects", func(t *testing.T) { leavesForeignObjects(t, false) })
+}
+
+func leavesForeignObjects(t *testing.T, searches bool) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{Slots: 6})
 		m, ctx := f.Members[0], t.Context()
@@ -107,6 +112,9 @@ func TestForeignObjectsAreLeftAlone(t *testing.T) {
 			if _, err := inside.Generate(ctx, slot, hsm.Ed25519, hsm.Attributes{Label: "foreign", Tag: tag}); err != nil {
 				t.Fatal(err)
 			}
+		}
+		if !searches {
+			m.Config.Device.Device = struct{ hsm.Device }{m.Device} // no hsm.Searcher, like cards and tokens
 		}
 		m.Start()
 		f.Leader()

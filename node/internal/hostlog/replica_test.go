@@ -246,3 +246,20 @@ func TestASnapshotCanBeWrittenTwice(t *testing.T) {
 		}
 	}
 }
+
+// New entries can take the state beyond its former index before the node next looks at it.
+func TestARestoreIsNoticedAfterNewEntries(t *testing.T) {
+	var older bytes.Buffer
+	if _, err := begunReplica(t, 2).Snapshot().WriteTo(&older); err != nil {
+		t.Fatal(err)
+	}
+	r := begunReplica(t, 5)
+	l := openScripted(t, r, &scriptedLog{})
+	if err := r.Restore(&older); err != nil {
+		t.Fatal(err)
+	}
+	r.Apply(9, nil)
+	if err := l.whole(); !errors.Is(err, replog.ErrPutBack) {
+		t.Errorf("entries 3 to 5 are gone: %v", err)
+	}
+}

@@ -34,8 +34,8 @@ func (s *seamLog) join(index, term uint64) error {
 	return nil
 }
 
-// LastIndex implements raft.LogStore. Raft compares it with the index of its newest snapshot. If
-// the log ended before that, Raft would find a new snapshot due at every check.
+// LastIndex implements raft.LogStore. Raft subtracts the index of its newest snapshot from it. If
+// the log ended just before that, the result would wrap around, and a snapshot be due at every check.
 func (s *seamLog) LastIndex() (uint64, error) {
 	last, err := s.tailLog.LastIndex()
 	if end := s.end.Load(); end != nil && err == nil {

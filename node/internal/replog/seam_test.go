@@ -121,3 +121,15 @@ func TestASnapshotThatDoesNotVerifyCostsNoLog(t *testing.T) {
 		t.Error("the log was dropped, or goes on from a snapshot that was not restored")
 	}
 }
+
+func TestALogDoesNotEndBeforeItsSnapshot(t *testing.T) {
+	log := raft.NewInmemStore()
+	if err := log.StoreLog(&raft.Log{Index: 4, Term: 1}); err != nil {
+		t.Fatal(err)
+	}
+	seam := &seamLog{tailLog: &tailLog{LogStore: log}}
+	seam.end.Store(&snapshotEnd{index: 5, term: 1})
+	if last, err := seam.LastIndex(); err != nil || last != 5 {
+		t.Errorf("the log ends at %d, want 5: %v", last, err)
+	}
+}

@@ -19,7 +19,7 @@ var knownFaults = []struct {
 	action  string // the search skips seeds that draw this action less than twice; "" skips none
 	failure string // a regular expression for the detail
 }{
-	{"needed_holder", 50, "damage shares", "was removed: only .* have good shares"},
+	{"needed_holder", 8607, "damage shares", "was removed: only .* have good shares"},
 	{"last_card", 2087, "pull devices", "while no other one could serve"},
 	{"locked_key", 1016, "", "does not warn that nobody can use"},
 	{"deleted_newest", 1040, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
@@ -35,6 +35,8 @@ var knownFaults = []struct {
 // possibleIn says, for the faults that only some clusters can have, which those are. The search skips the others.
 var possibleIn = map[string]func(setup) bool{
 	"last_card": func(s setup) bool { return s.cards && !s.hosted && s.version >= fsm.RekeySince },
+	// From that version on, the state refuses the removal too once the damage is reported.
+	"needed_holder": func(s setup) bool { return !s.hosted && s.version < fsm.AcceptLossSince },
 }
 
 // searchTime is less than the time that make mutants gives a test.
