@@ -121,6 +121,7 @@ func endPackage(e event, open map[string]*running, out io.Writer) (results []res
 	case "fail":
 		for _, name := range slices.Sorted(maps.Keys(open))[1:] {
 			fmt.Fprint(out, open[name].output.String())
+			fmt.Fprintf(out, "summary: the process ended before %s did\n", name)
 			results = append(results, result{Package: e.Package, Test: name, Outcome: failed})
 		}
 		fmt.Fprint(out, own)

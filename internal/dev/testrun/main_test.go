@@ -51,7 +51,7 @@ func TestRunsOfASampleModule(t *testing.T) {
 		{"", "-- .", "1 passed, 0 failed, 3 skipped\n1 of the skipped", ""},
 		{"skip", "-rest -- .", "1 passed, 0 failed, 2 skipped", "sample TestMoody was skipped"},
 		{"fail", "-rest -- .", "the reason", "go test"},
-		{"exit", "-rest -- .", "the last words", "go test"},
+		{"exit", "-rest -- .", "the last words\nsummary: the process ended before TestMoody did", "go test"},
 		{"pass", "-rest -- .", "1 passed, 0 failed, 1 skipped", ""},
 		{"", "-tagged -- -tags=tag .", "1 passed, 0 failed, 0 skipped", ""},
 		{"", "-mode again -list list", "1 passed, 0 failed, 0 skipped", ""},
