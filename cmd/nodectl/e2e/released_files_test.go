@@ -314,6 +314,9 @@ func TestReleasedNodeStartsAlone(t *testing.T) {
 		p := r.start(filepath.Join(r.unpack("node.tar.gz"), "D"))
 		n := p.Nodes[0]
 		p.Eventually("it has the state of its snapshot", func(context.Context) error {
+			if !proctest.IsOpen(n.Exited) {
+				t.Fatalf("the node has ended: %v\n%s", n.State, n.LogTail())
+			}
 			if code, _, said := p.Try(nil, "key", "list"); code != 0 {
 				return errors.New(said)
 			}
