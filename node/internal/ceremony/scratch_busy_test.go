@@ -23,7 +23,7 @@ func TestABusyScratchDeviceMeansTryAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
 		m := r.Members[0]
-		slow := hsmtest.Plan{Op: hsmtest.OpImportShare, Flavour: hsmtest.Slow, Delay: 5 * time.Second}
+		slow := hsmtest.Plan{Op: hsmtest.OpImportShare, Flavour: hsmtest.Slow, Delay: 20 * time.Second}
 		giveScratch(m, hsmtest.Fault(soft.NewMemory(soft.Options{}), slow))
 		clustertest.MakeHardware(m)
 		virtualtime.Sleep(5 * time.Second)
@@ -40,5 +40,25 @@ func TestABusyScratchDeviceMeansTryAgain(t *testing.T) {
 			wantText(t, fmt.Sprint(err), "try again when that has ended")
 		}
 		r.Done(drill)
+	})
+}
+
+// A node still uses its scratch device for a moment after a ceremony has ended. The next ceremony waits for that.
+func TestACeremonyWaitsForAScratchDeviceThatIsBeingErased(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		m := c.Members[0]
+		slow := hsmtest.Plan{Op: hsmtest.OpInitialise, Flavour: hsmtest.Slow, Delay: time.Second, Times: -1}
+		giveScratch(m, hsmtest.Fault(soft.NewMemory(soft.Options{}), slow))
+		clustertest.MakeHardware(m)
+		virtualtime.Sleep(5 * time.Second)
+		drill, err := clustertest.OpenDrillAt(c, m)
+		clustertest.Must(t, err)
+		virtualtime.Sleep(slow.Delay * 3 / 2) // the first initialisation prepares the device, and the second erases it
+		clustertest.Deny(t, c, drill)
+		drill, err = clustertest.OpenDrillAt(c, m)
+		clustertest.Must(t, err)
+		c.Done(drill)
 	})
 }

@@ -30,6 +30,9 @@ const (
 	scratchFile = "scratch"
 	// scratchEvery is how often the erasure of a token that was not erased is tried again.
 	scratchEvery = time.Minute
+	// scratchWait is how long a caller waits for a device that is in use. Another caller may only be reading its
+	// serial, or erasing it for a ceremony that has ended. It is well below StepTimeout, so that the refusal arrives.
+	scratchWait = 3 * time.Second
 	// eraseTime is the limit for erasing a token. It is long enough for a slow one.
 	eraseTime = 5 * time.Minute
 )
@@ -133,9 +136,9 @@ func (s *Scratch) leave(serial string, holds bool) error {
 
 // open opens the device, for one proof at a time. Its close lets the next proof begin.
 func (s *Scratch) open(ctx context.Context) (*scratchDevice, error) {
-	select {
-	case s.turn <- struct{}{}:
-	default:
+	waiting, cancel := context.WithTimeout(ctx, scratchWait)
+	defer cancel()
+	if s.turn.Take(waiting) != nil {
 		return nil, errScratchBusy
 	}
 	d, err := s.opened(ctx)
