@@ -1,11 +1,14 @@
 package ceremony_test
 
 import (
+	"crypto"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -34,5 +37,20 @@ func TestCreate(t *testing.T) {
 				t.Errorf("%s: KCV %v, want %v", m.Name, kcv, row.KCV)
 			}
 		}
+	})
+}
+
+// When the ceremony has succeeded, no node still takes its device for blank, however slowly the device answers.
+func TestASlowDeviceSignsRightAfterTheCreate(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true})
+		m := c.Follower()
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: 2 * time.Second, Times: -1})
+		c.CreateDKEK()
+		clustertest.MakeKey(t, c.Leader(), "k")
+		use := node.KeyUse{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256, Here: true}
+		_, err := m.UseKey(t.Context(), m.Self(), use)
+		clustertest.Must(t, err)
 	})
 }

@@ -62,11 +62,11 @@ func (r *runner) prove(ctx context.Context, view *fsm.View, row *fsm.Ceremony, o
 			return err
 		}
 	}
-	info, err := r.all.device.Info(ctx)
+	health, err := r.all.device.Look(ctx) // so that the device is in use when the ceremony ends
 	if err != nil {
 		return err
 	}
-	return r.report(ctx, state, quorum, r.device.kcv, info, false)
+	return r.report(ctx, state, quorum, r.device.kcv, health.Info, false)
 }
 
 // proveInScratch combines what was gathered in the scratch device, and reports if all trials
