@@ -62,3 +62,23 @@ func TestACeremonyWaitsForAScratchDeviceThatIsBeingErased(t *testing.T) {
 		c.Done(drill)
 	})
 }
+
+// The check of every minute does not erase a device again that a proof has just erased.
+func TestAScratchDeviceIsErasedOnceAfterAProof(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		slow := hsmtest.Plan{Op: hsmtest.OpImportShare, Flavour: hsmtest.Slow, Delay: 2 * time.Second}
+		m, card := c.Members[0], hsmtest.Fault(soft.NewMemory(soft.Options{}), slow)
+		giveScratch(m, card)
+		clustertest.MakeHardware(m)
+		virtualtime.Sleep(time.Minute - slow.Delay/2)
+		drill, err := clustertest.OpenDrillAt(c, m)
+		clustertest.Must(t, err)
+		c.Done(drill)
+		virtualtime.Sleep(time.Second)
+		if n := card.Calls(hsmtest.OpInitialise); n != 2 {
+			t.Errorf("the device was initialised %d times, want once before the proof and once after it", n)
+		}
+	})
+}

@@ -79,7 +79,7 @@ func (s *Scratch) Start() {
 		again := time.NewTicker(scratchEvery)
 		defer again.Stop()
 		for {
-			if err := s.clean(ctx); err != nil && ctx.Err() == nil && !errors.Is(err, errScratchBusy) {
+			if err := s.clean(ctx); err != nil && ctx.Err() == nil {
 				s.node.Logger().Error("the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; "+
 					"where it was destroyed, delete the file "+scratchFile+" in the data folder", "reason", err)
 			}
@@ -95,12 +95,17 @@ func (s *Scratch) Start() {
 // clean erases the token if it may hold the DKEK. It does not change another token in its
 // place.
 func (s *Scratch) clean(ctx context.Context) error {
-	left, err := s.left()
-	if err != nil || len(left) == 0 {
+	if err := s.turn.Take(ctx); err != nil { // a running proof erases the token itself
 		return err
 	}
-	d, err := s.open(ctx)
+	left, err := s.left()
+	if err != nil || len(left) == 0 {
+		s.turn.Give()
+		return err
+	}
+	d, err := s.opened(ctx)
 	if err != nil {
+		s.turn.Give()
 		return err
 	}
 	if d.used = slices.Contains(left, d.info.Serial); !d.used {
@@ -136,7 +141,7 @@ func (s *Scratch) leave(serial string, holds bool) error {
 
 // open opens the device, for one proof at a time. Its close lets the next proof begin.
 func (s *Scratch) open(ctx context.Context) (*scratchDevice, error) {
-	waiting, cancel := context.WithTimeout(ctx, scratchWait)
+	waiting, cancel := context.WithTimeout(ctx, s.node.Stretch(scratchWait))
 	defer cancel()
 	if s.turn.Take(waiting) != nil {
 		return nil, errScratchBusy
