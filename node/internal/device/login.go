@@ -101,16 +101,19 @@ func (d *Device) pin(ctx context.Context) (*hsm.Secret, error) {
 }
 
 // withPIN sends one PIN by calling send, if that is safe, and calls then after success. One call
-// runs at a time.
+// runs at a time. A device that was locked is in use again when withPIN returns.
 func (d *Device) withPIN(ctx context.Context, what string, kind PINKind, pin *hsm.Secret, send, then func() error) error {
 	if err := d.logins.Take(ctx); err != nil {
 		return err
 	}
-	defer d.logins.Give()
 	if err := d.rejected.Guard(ctx, d.token, kind, pin, send); err != nil {
+		d.logins.Give()
 		return operr.Wrap(err, "%s", what)
 	}
-	return then()
+	err := then()
+	d.logins.Give()    // Look may have to log in
+	_, _ = d.Look(ctx) // the health shows its error
+	return err
 }
 
 // EnterPIN logs in with a PIN that a person gives, and keeps it for the next login.

@@ -323,6 +323,26 @@ func TestTheLastTryIsNeverSpent(t *testing.T) {
 	})
 }
 
+func TestASlowDeviceIsInUseRightAfterItsPINIsUnblocked(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f, m, device := startMoody(t)
+		clustertest.MakeKey(t, m, "k")
+		for tries(f, m) > 1 {
+			m.Device.Unwrapped().Login(t.Context(), clustertest.SecretOf("999999"))
+		}
+		device.out.Store(true)
+		if status, err := m.Node.Device(t.Context()); !errors.Is(status.Err, node.ErrLastTry) {
+			t.Fatalf("the device is not locked: %v, %v", status.Err, err)
+		}
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: time.Second, Times: -1})
+		clustertest.Must(t, m.UnblockPIN(t.Context(), nil, clustertest.SecretOf("333333")))
+		use := node.KeyUse{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
+		_, err := m.UseKey(t.Context(), m.Self(), use)
+		clustertest.Must(t, err)
+	})
+}
+
 func TestChangingThePINForgetsWhatWasRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

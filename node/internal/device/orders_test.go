@@ -236,3 +236,18 @@ func TestAWipeNamesTheSOPIN(t *testing.T) {
 func sendOrder(ctx context.Context, n *node.Node, to dkek.NodeID, statement []byte, by fsm.Approval) error {
 	return clustertest.LocalOf(n).Call(ctx, to, orders.Method, orders.Request{Statement: statement, By: by}, &struct{}{})
 }
+
+// A plan skips the provision of a device that is reported as ready.
+func TestTheClusterKnowsOfAWipeWhenItEnds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		clustertest.DevicesReady(c)
+		m, b := c.Members[0], clustertest.NewBrowser(t, c, c.Operators[0].Key)
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: time.Second, Times: -1})
+		clustertest.Read[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m)))
+		if row, _ := m.View().Member(m.ID()); row.Device.State == string(hsm.Ready) {
+			t.Error("the device is still reported as ready")
+		}
+	})
+}

@@ -41,5 +41,8 @@ func (d *Device) Wipe(ctx context.Context, serial string, canRefill func(context
 		return err
 	}
 	d.node.Logger().Warn("the device is wiped", "serial", serial)
+	if _, err := d.Look(ctx); err == nil {
+		_ = d.Report(ctx) // the next command must not take the device for ready; watch repeats a report that fails
+	}
 	return nil
 }

@@ -34,9 +34,6 @@ func enterPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Hea
 	if err := r.server.device.EnterPIN(ctx, secrets[0]); err != nil {
 		return api.Health{}, err
 	}
-	if _, err := r.server.device.Status(ctx); err != nil {
-		return api.Health{}, err
-	}
 	return r.server.Health(), nil
 }
 
