@@ -158,10 +158,10 @@ func TestConsoleMarksUnknownKeys(t *testing.T) {
 
 // The page highlights an unknown key, and offers no approval once the node has changed the bytes.
 func TestConsoleInABrowserAtALiar(t *testing.T) {
-	testtier.Programs(t, "chromium")
+	testtier.Programs(t, "chromium", "ip")
 	t.Parallel()
-	if testing.Short() {
-		t.Skip("takes long: a browser")
+	if !proctest.InOwnNetwork(t) {
+		return
 	}
 	p, f := atFake(t)
 	c := consoleAtFake{p.StartConsole(), p, f}

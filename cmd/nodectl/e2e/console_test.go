@@ -17,8 +17,11 @@ const markup = `<img src=x onerror=alert(1)><b>bold</b>`
 
 // An operator does everything in a real browser, with nodes that are processes.
 func TestConsoleInABrowser(t *testing.T) {
-	testtier.Programs(t, "chromium")
+	testtier.Programs(t, "chromium", "ip")
 	t.Parallel()
+	if !proctest.InOwnNetwork(t) {
+		return
+	}
 	p := proctest.StartCluster(t, 3)
 	public := p.CreateKey("db/tables")
 	p.Nodectl(nil, "cluster", "accept", "--yes")

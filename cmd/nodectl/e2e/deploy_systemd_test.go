@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -18,7 +19,7 @@ func TestDeployUnderSystemd(t *testing.T) {
 	testtier.Root(t)
 	t.Parallel()
 	image, packages := guestImage(t), presentPackages(t)
-	if !inOwnNetwork(t) {
+	if !proctest.InOwnNetwork(t) {
 		return
 	}
 	s, install := newSite(t), readPage(t, "getting-started/install.md")

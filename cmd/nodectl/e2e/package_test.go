@@ -39,7 +39,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	testtier.Root(t)
 	t.Parallel()
 	image, released, present := guestImage(t), releasedPackages(t), presentPackages(t)
-	if !inOwnNetwork(t) {
+	if !proctest.InOwnNetwork(t) {
 		return
 	}
 	s, install := newSite(t), readPage(t, "getting-started/install.md")

@@ -124,8 +124,11 @@ func TestPlanCommands(t *testing.T) {
 }
 
 func TestConsolePlans(t *testing.T) {
-	testtier.Programs(t, "chromium")
+	testtier.Programs(t, "chromium", "ip")
 	t.Parallel()
+	if !proctest.InOwnNetwork(t) {
+		return
+	}
 	p := startPlanCluster(t)
 	b := proctest.StartBrowser(t)
 	cancelsAPlan(p, b)

@@ -30,7 +30,7 @@ func TestReleasedClusterGoesOn(t *testing.T) {
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
 		t.Parallel()
-		if !inOwnNetwork(t) {
+		if !proctest.InOwnNetwork(t) {
 			return
 		}
 		dir := r.unpack("cluster.tar.gz")

@@ -34,7 +34,7 @@ func TestReleasedFeaturesGoOn(t *testing.T) {
 			return // it has none of these
 		}
 		t.Parallel()
-		if !inOwnNetwork(t) {
+		if !proctest.InOwnNetwork(t) {
 			return
 		}
 		f := &oldFeatures{release: release{t, r.unpack("features.tar.gz")}}

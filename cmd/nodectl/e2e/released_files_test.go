@@ -308,7 +308,7 @@ func TestReleasedNodeStartsAlone(t *testing.T) {
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
 		t.Parallel()
-		if !inOwnNetwork(t) {
+		if !proctest.InOwnNetwork(t) {
 			return
 		}
 		p := r.start(filepath.Join(r.unpack("node.tar.gz"), "D"))
@@ -354,7 +354,7 @@ func TestReleasedResealIsFinished(t *testing.T) {
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
 		t.Parallel()
-		if !inOwnNetwork(t) {
+		if !proctest.InOwnNetwork(t) {
 			return
 		}
 		dir := filepath.Join(r.unpack("reseal.tar.gz"), "D")

@@ -63,7 +63,7 @@ func eachGoverned(t *testing.T, archive string, test func(*testing.T, *governed)
 			return
 		}
 		nodectl := releasetest.Release{Commit: filepath.Base(r.folder)}.Nodectl(t) // the build may need the network
-		if !inOwnNetwork(t) {
+		if !proctest.InOwnNetwork(t) {
 			return
 		}
 		dir := r.unpack(archive + ".tar.gz")

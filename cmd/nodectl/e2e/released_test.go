@@ -8,10 +8,8 @@ import (
 	"errors"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -36,22 +34,6 @@ func eachRelease(t *testing.T, test func(t *testing.T, r release)) {
 		folder := filepath.Dir(list)
 		t.Run(filepath.Base(folder), func(t *testing.T) { test(t, release{t, folder}) })
 	}
-}
-
-// inOwnNetwork is for nodes with recorded addresses, which other processes of this machine may
-// use. It reports whether this process has its own network.
-func inOwnNetwork(t *testing.T) bool {
-	t.Helper()
-	if testing.Short() {
-		t.Skip("takes long: in a short run only TestKillsUnderLoad has processes")
-	}
-	if !proctest.InOwnMounts(t, syscall.CLONE_NEWNET) {
-		return false
-	}
-	if out, err := exec.Command("ip", "link", "set", "lo", "up").CombinedOutput(); err != nil {
-		t.Fatalf("ip link set lo up: %v: %s", err, out)
-	}
-	return true
 }
 
 func (r release) file(name string) []byte {

@@ -3,7 +3,9 @@
 package rig
 
 import (
+	"os/exec"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -15,6 +17,7 @@ func (r *rig) cardBurntInConsole(n *proctest.Node) func() {
 	public := r.Cluster.CreateKey(key)
 	b := proctest.StartBrowser(r.T)
 	r.Nodectl(nil, "cluster", "accept", "--yes")
+	awaitAddresses()
 	b.Open(r.StartConsole().Address)
 	b.Sees(proctest.CardOf(n), "ready")
 	r.machines.at(n, "card.sh", "burn")
@@ -23,10 +26,22 @@ func (r *rig) cardBurntInConsole(n *proctest.Node) func() {
 		r.machines.start(n)
 		r.awaitDevice(n, "the blank card is there", func(d api.DeviceDetails) bool { return d.State != "gone" })
 		r.awaitMembers(n)
+		awaitAddresses()
 		proctest.RefillByClicks(b, n, "foreign DKEK", key)
 		r.Cluster.AwaitSignature(n, key, public)
 		b.Inspect("rig")
 		b.Open("about:blank") // the page stops asking
 		r.destroyAll(key)
+	}
+}
+
+// awaitAddresses waits until the interface of a container that has just started has its IPv6 address, because Chromium
+// aborts its requests at that moment. The wait is limited: an interface without a carrier never gets its address.
+func awaitAddresses() {
+	for range 50 {
+		if pending, _ := exec.Command("ip", "-6", "address", "show", "tentative").Output(); len(pending) == 0 {
+			return
+		}
+		time.Sleep(100 * time.Millisecond)
 	}
 }

@@ -30,9 +30,11 @@ type Browser struct {
 
 	Requested  []string // the addresses of all requests of the tab
 	Complaints []string // exceptions of scripts, and violations of the content policy
+	failures   []string // why requests failed
 }
 
-// StartBrowser starts Chromium for the time of the test.
+// StartBrowser starts Chromium for the time of the test. Chromium aborts its requests whenever an address of the
+// machine changes, as when another test starts a container. InOwnNetwork prevents that.
 func StartBrowser(t testing.TB) *Browser {
 	t.Helper()
 	folder, err := os.MkdirTemp("", "chromium") // short, for the paths of its sockets
@@ -141,6 +143,10 @@ func (b *Browser) note(event string, params []byte) {
 		var sent struct{ Request struct{ URL string } }
 		json.Unmarshal(params, &sent)
 		b.Requested = append(b.Requested, sent.Request.URL)
+	case "Network.loadingFailed":
+		var failed struct{ Type, ErrorText string }
+		json.Unmarshal(params, &failed)
+		b.failures = append(b.failures, failed.Type+" "+failed.ErrorText)
 	case "Runtime.exceptionThrown":
 		b.Complaints = append(b.Complaints, string(params))
 	case "Log.entryAdded":
@@ -181,11 +187,12 @@ func (b *Browser) Await(expression string) {
 	})
 }
 
-// WithPage adds the browser's complaints and the text of the page to err.
+// WithPage adds the failed requests, the browser's complaints and the text of the page to err.
 func (b *Browser) WithPage(err error) error {
 	var page string
 	b.eval(&page, "document.body.innerText")
-	return fmt.Errorf("%v\n%s\nthe page:\n%s", err, strings.Join(b.Complaints, "\n"), page)
+	return fmt.Errorf("%v; failed requests: %q\n%s\nthe page:\n%s",
+		err, b.failures, strings.Join(b.Complaints, "\n"), page)
 }
 
 // Visible is an expression for the first visible element of a selector that contains a text.

@@ -36,7 +36,9 @@ func InOwnMounts(t *testing.T, more ...uintptr) bool {
 	if os.Getenv(OwnProcessVariable) != "" {
 		return true
 	}
-	Program(t, "nodectl") // once for all such processes
+	if os.Getenv(programsVariable) != "" {
+		Program(t, "nodectl") // once for all such processes
+	}
 	attributes := &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS}
 	if os.Geteuid() != 0 {
 		attributes.Cloneflags = syscall.CLONE_NEWUSER
@@ -55,6 +57,22 @@ func InOwnMounts(t *testing.T, more ...uintptr) bool {
 		t.Fatal(err)
 	}
 	return false
+}
+
+// InOwnNetwork is InOwnMounts with a network that has only loopback. It is for nodes with recorded
+// addresses, which other processes of this machine may use, and for [StartBrowser].
+func InOwnNetwork(t *testing.T) bool {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("takes long: in a short run only TestKillsUnderLoad has processes")
+	}
+	if !InOwnMounts(t, syscall.CLONE_NEWNET) {
+		return false
+	}
+	if out, err := exec.Command("ip", "link", "set", "lo", "up").CombinedOutput(); err != nil {
+		t.Fatalf("ip link set lo up: %v: %s", err, out)
+	}
+	return true
 }
 
 // runAgain runs the test in another process, and logs its output.
