@@ -177,3 +177,30 @@ func TestAnAppendEndsWithTheLead(t *testing.T) {
 		}
 	})
 }
+
+// A follower may have applied an entry that the host has not answered yet. A refusal then needs a barrier first.
+func TestARefusalWaitsForOpenEntries(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l, host := openLeader(t, begunReplica(t, 1), nil)
+		before, missing := host.barriers.Load(), errors.New("the first command is missing")
+		l.config.Stamp = func(command []byte) ([]byte, error) {
+			if string(command) == "second" && host.barriers.Load() == before {
+				return nil, missing
+			}
+			return command, nil
+		}
+		host.append = func(context.Context) (uint64, any, error) {
+			time.Sleep(time.Second)
+			return 2, fsm.Result{}, nil
+		}
+		if _, err := l.AppendHere(t.Context(), []byte("second")); !errors.Is(err, missing) {
+			t.Errorf("without an open entry: %v", err)
+		}
+		go l.AppendHere(t.Context(), []byte("first"))
+		synctest.Wait()
+		if _, err := l.AppendHere(t.Context(), []byte("second")); err != nil {
+			t.Errorf("with an open entry: %v", err)
+		}
+	})
+}

@@ -210,8 +210,8 @@ func (l *Log) AppendHere(ctx context.Context, command []byte) (replog.Applied, e
 		if err != nil {
 			return replog.Applied{}, notWhole(err)
 		}
-		if stamped, err = l.config.Stamp(command); err != nil {
-			return replog.Applied{}, &replog.RefusedError{Cause: err}
+		if stamped, err = l.stamp(ctx, command); err != nil {
+			return replog.Applied{}, err
 		}
 	}
 	if len(stamped) > replog.MaxCommand {
@@ -230,6 +230,25 @@ func (l *Log) AppendHere(ctx context.Context, command []byte) (replog.Applied, e
 		return replog.Applied{}, &ResultError{got: result}
 	}
 	return replog.Applied{Index: index, Result: result}, nil
+}
+
+// stamp calls Stamp. A refusal counts only if the state had every committed entry, as in package replog.
+func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
+	current := l.entries.allApplied(l.period())
+	stamped, err := l.config.Stamp(command)
+	if err != nil && !current {
+		if _, err := l.ReadIndexHere(ctx); err != nil {
+			return nil, replog.NotAppended(err)
+		}
+		if err := l.whole(); err != nil { // the host may have been put back meanwhile
+			return nil, notWhole(err)
+		}
+		stamped, err = l.config.Stamp(command)
+	}
+	if err != nil {
+		return nil, &replog.RefusedError{Cause: err}
+	}
+	return stamped, nil
 }
 
 // appendToHost is the host's Append. It stops waiting when this member has lost the lead, even if the

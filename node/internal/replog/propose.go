@@ -16,12 +16,9 @@ func (l *Raft) AppendHere(ctx context.Context, command []byte) (Applied, error) 
 	if err := l.mayAppend(ctx); err != nil {
 		return Applied{}, NotAppended(err)
 	}
-	if l.config.Stamp != nil {
-		stamped, err := l.config.Stamp(command, time.Now())
-		if err != nil {
-			return Applied{}, &RefusedError{Cause: err}
-		}
-		command = stamped
+	command, err := l.stamp(ctx, command)
+	if err != nil {
+		return Applied{}, err
 	}
 	if len(command) > MaxCommand {
 		return Applied{}, &RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", ErrTooLarge, len(command), MaxCommand)}
@@ -36,6 +33,26 @@ func (l *Raft) AppendHere(ctx context.Context, command []byte) (Applied, error) 
 		return Applied{}, UnknownOutcome(stopped.Cause)
 	}
 	return Applied{Index: future.Of.Index(), Result: result}, nil
+}
+
+// stamp calls Stamp. A refusal counts only if the state had every committed entry: a follower may have applied such an
+// entry already, and shown it to the caller.
+func (l *Raft) stamp(ctx context.Context, command []byte) ([]byte, error) {
+	if l.config.Stamp == nil {
+		return command, nil
+	}
+	committed, applied := l.raft.CommitIndex(), l.AppliedIndex()
+	stamped, err := l.config.Stamp(command, time.Now())
+	if leadership := l.leadership.Load(); err != nil && leadership != nil && applied < leadership.visible(committed) {
+		if err := l.WaitApplied(ctx, leadership.visible(committed)); err != nil {
+			return nil, NotAppended(err)
+		}
+		stamped, err = l.config.Stamp(command, time.Now())
+	}
+	if err != nil {
+		return nil, &RefusedError{Cause: err}
+	}
+	return stamped, nil
 }
 
 // apply gives a command to Raft. Only batches calls it.
