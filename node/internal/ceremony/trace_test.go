@@ -457,7 +457,7 @@ func watchFiles(m *node.Memory, f func(name string, before []byte)) {
 // appliedAt returns the index of the last command in the node's state; 0 outside a cluster.
 func appliedAt(n *node.Node) uint64 {
 	if c, err := clustertest.LocalOf(n).Membership(); err == nil {
-		return c.Log.AppliedIndex()
+		return max(c.Log.AppliedIndex(), c.State.State().Index()) // the state shows a command before the log does
 	}
 	return 0
 }

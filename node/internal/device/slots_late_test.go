@@ -244,11 +244,14 @@ func TestKeysThatWereListedEarlyMakeRoom(t *testing.T) {
 		m := clustertest.Start(t, 1, nodetest.Options{Slots: 4}).Members[0]
 		clustertest.MakeKeys(t, m, "old", 5)
 		virtualtime.Sleep(time.Minute)
+		listed := 0
 		for key := range m.View().Keys("", "") {
-			_ = listedEarly(m.Node, key.Name) // one is not in the device
+			if listedEarly(m.Node, key.Name) == nil { // one is not in the device
+				listed++
+			}
 		}
-		if o := clustertest.CountedObjects(m.Node); o.Orphans != 4 {
-			t.Fatalf("%+v", o)
+		if listed != 4 {
+			t.Fatalf("%d keys were in the device", listed)
 		}
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.ECDSAP256})
 		clustertest.Must(t, err)
