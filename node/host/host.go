@@ -27,7 +27,7 @@ import (
 //
 // Idle custodians add no entries to a log that is a [HostTerm] too. For any other log each of them asks
 // for a Barrier once a minute, to know that its state is current. If the cluster's stale-for is not
-// an hour, it asks once in a 60th of that.
+// an hour, it asks once in a 60th of that. The leader may also ask for one before it refuses a change.
 type HostLog interface {
 	// Append is called on the leader. It appends an entry of at most 64 KiB, and returns when this
 	// member has applied it: the entry's index, and what node.Replica.Apply returned for it. An error

@@ -41,9 +41,12 @@ func (l *Raft) stamp(ctx context.Context, command []byte) ([]byte, error) {
 	if l.config.Stamp == nil {
 		return command, nil
 	}
-	committed, applied := l.raft.CommitIndex(), l.AppliedIndex()
+	leadership, committed, applied := l.leadership.Load(), l.raft.CommitIndex(), l.AppliedIndex()
 	stamped, err := l.config.Stamp(command, time.Now())
-	if leadership := l.leadership.Load(); err != nil && leadership != nil && applied < leadership.visible(committed) {
+	if err != nil && leadership == nil && ctx.Value(takingOver{}) == nil {
+		return nil, NotAppended(l.notLeader())
+	}
+	if err != nil && leadership != nil && applied < leadership.visible(committed) {
 		if err := l.WaitApplied(ctx, leadership.visible(committed)); err != nil {
 			return nil, NotAppended(err)
 		}
