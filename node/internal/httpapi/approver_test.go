@@ -164,6 +164,7 @@ func TestAListWaitsForWhatTheCallerCanApprove(t *testing.T) {
 // The rule comes back from the nodes' pins. Its approver does not, until an operator adds it again.
 func TestARestoreThatLacksAnApprover(t *testing.T) {
 	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := startApproving(t, 1)
 		backup, erin := clustertest.Backup(t, c.Cluster), nodetest.NewOperator("erin")

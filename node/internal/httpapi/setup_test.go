@@ -60,6 +60,7 @@ func enterWith(c *nodetest.Cluster, m *nodetest.Member, token *api.JoinToken, ch
 
 func TestAPreparedNodeEntersOnlyByItsPlan(t *testing.T) {
 	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2, Blank: true})
 		m, stranger, token := c.NewMember(), nodetest.NewOperator("stranger"), c.Token()
