@@ -2,6 +2,7 @@ package transport_test
 
 import (
 	"fmt"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -46,6 +47,9 @@ func (g *gossips) hanging() <-chan struct{} {
 func nodeName(i int) string { return fmt.Sprintf("node-%d", i) }
 
 func newGossips(r *rig) *gossips {
+	// Go 1.26's race detector can crash if two threads run timers of one synctest bubble at the same time.
+	runtime.GOMAXPROCS(1)
+	r.t.Cleanup(runtime.SetDefaultGOMAXPROCS)
 	g := &gossips{rig: r, metas: map[string]string{}, kinds: map[string]transport.GossipKind{}}
 	for i := range r.nodes {
 		g.nodes = append(g.nodes, g.start(i))
