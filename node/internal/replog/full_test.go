@@ -203,6 +203,7 @@ func TestALeaderOnAFullDiskSaysWhy(t *testing.T) {
 			t.Errorf("a change at a leader whose disk is full: %v", err)
 		}
 		disk.full.Store(false)
+		cluster.until(func() bool { return cluster.leader(a, b, c).DiskErr() == nil }) // c may not have stepped down yet
 		_, err := cluster.leader(a, b, c).propose("two")
 		cluster.must(err)
 	})
