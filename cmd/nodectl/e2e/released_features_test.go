@@ -30,8 +30,8 @@ func TestReleasedFeaturesGoOn(t *testing.T) {
 	testtier.Files(t, "/usr/lib/*/pkcs11/p11-kit-client.so")
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
-		if !bytes.Contains(r.file("commands.txt"), []byte("command key rule set ")) {
-			return // it has none of these
+		if !r.offers("key rule set") || r.offers("plan approve") {
+			return // it has no such sample
 		}
 		t.Parallel()
 		if !proctest.InOwnNetwork(t) {

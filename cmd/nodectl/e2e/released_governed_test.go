@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -59,7 +58,7 @@ type governed struct {
 // eachGoverned starts the cluster of an archive, for each release that has these archives.
 func eachGoverned(t *testing.T, archive string, test func(*testing.T, *governed)) {
 	eachRelease(t, func(t *testing.T, r release) {
-		if !bytes.Contains(r.file("commands.txt"), []byte("command dkek rekey ")) || testing.Short() {
+		if !r.offers("dkek rekey") || r.offers("plan approve") || testing.Short() {
 			return
 		}
 		nodectl := releasetest.Release{Commit: filepath.Base(r.folder)}.Nodectl(t) // the build may need the network

@@ -45,6 +45,11 @@ func (r release) file(name string) []byte {
 	return content
 }
 
+// offers reports whether the release has a command.
+func (r release) offers(command string) bool {
+	return bytes.Contains(r.file("commands.txt"), []byte("command "+command+" "))
+}
+
 func (r release) json(name string, into any) {
 	r.t.Helper()
 	if err := json.Unmarshal(r.file(name), into); err != nil {

@@ -22,7 +22,7 @@ import (
 type Release struct{ Name, Commit string }
 
 // all lists the releases, the oldest first.
-var all = []Release{{"0.1.0", "71ddf92"}, {"0.2.0", "62f5b3d"}, {"0.3.0", "1ba50a7"}}
+var all = []Release{{"0.1.0", "71ddf92"}, {"0.2.0", "62f5b3d"}, {"0.3.0", "1ba50a7"}, {"0.4.0", "8ce9ebc"}}
 
 // Newest returns the newest release.
 func Newest() Release { return all[len(all)-1] }

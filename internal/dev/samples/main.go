@@ -31,6 +31,9 @@ func main() {
 	}
 }
 
+// plansSource is in the source of every version that has plans.
+const plansSource = "node/operator/plan.go"
+
 // step makes a sample.
 type step struct {
 	makes string
@@ -56,25 +59,32 @@ func write(folder string) (err error) {
 	m := &maker{folder: folder, work: work, program: filepath.Join(work, "nodectl")}
 	check(os.MkdirAll(filepath.Join(folder, "files"), 0o755))
 	m.run("go", "build", "-trimpath", "-o", m.program, "./cmd/nodectl")
-	for _, step := range []step{
+	steps := []step{
 		{"cluster.tar.gz", (*maker).cluster, "."},
 		{"node.tar.gz", (*maker).node, "."},
 		{"reseal.tar.gz", (*maker).reseal, "."},
 		{"card.tar.gz", (*maker).card, "."},
-		{"features.tar.gz", (*maker).features, "fsm/key_use.go"},
-		{"files/uses", (*maker).counts, "fsm/key_use.go"},
 		{"files/yubihsm.json", (*maker).yubiHSM, "hsm/keyblob/yubihsm.go"},
 		{"files/section", (*maker).section, "."},
 		{"files/blob.json", (*maker).blob, "."},
 		{"files/plain.json", (*maker).plain, "."},
-		{"governed.tar.gz", (*maker).governed, "node/api/rekey.go"},
-		rekeyStep("deal", "governed", (*devCluster).openDeal),
-		rekeyStep("rewrap", "governed", (*devCluster).deal),
-		rekeyStep("refill", "rekey-rewrap", (*devCluster).rewrap),
-		rekeyStep("drop", "rekey-refill", (*devCluster).holdDrop),
-		rekeyStep("retire", "rekey-refill", (*devCluster).refill),
-		rekeyStep("done", "rekey-retire", (*devCluster).retire),
-	} {
+		{"planned.tar.gz", (*maker).planned, plansSource},
+		{"attested.tar.gz", (*maker).attested, "hsm/applet/testroot.go"},
+	}
+	if lacks(plansSource) { // these take 5 MB, so later versions have planned.tar.gz in their place
+		steps = append(steps, []step{
+			{"features.tar.gz", (*maker).features, "fsm/key_use.go"},
+			{"files/uses", (*maker).counts, "fsm/key_use.go"},
+			{"governed.tar.gz", (*maker).governed, "node/api/rekey.go"},
+			rekeyStep("deal", "governed", (*devCluster).openDeal),
+			rekeyStep("rewrap", "governed", (*devCluster).deal),
+			rekeyStep("refill", "rekey-rewrap", (*devCluster).rewrap),
+			rekeyStep("drop", "rekey-refill", (*devCluster).holdDrop),
+			rekeyStep("retire", "rekey-refill", (*devCluster).refill),
+			rekeyStep("done", "rekey-retire", (*devCluster).retire),
+		}...)
+	}
+	for _, step := range steps {
 		if lacks(m.path(step.makes)) && !lacks(step.needs) {
 			fmt.Println(step.makes)
 			step.by(m)

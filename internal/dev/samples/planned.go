@@ -1,0 +1,56 @@
+package main
+
+import (
+	"crypto/ed25519"
+	"crypto/tls"
+	_ "embed"
+	"encoding/base64"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"time"
+)
+
+//go:embed planned.sh
+var plannedScript string
+
+// planned makes a small cluster by plans, with tokens and logins. Its last plan is interrupted during a rekey.
+func (m *maker) planned() {
+	c := &devCluster{maker: m, dir: filepath.Join(m.work, "planned")}
+	check(os.MkdirAll(c.at("D"), 0o700))
+	issuer := c.startIssuer()
+	defer issuer.Close()
+	m.run("env", "-C", c.dir, "PATH="+m.work+":"+os.Getenv("PATH"),
+		"bash", "-euxo", "pipefail", "-c", plannedScript, "bash", issuer.URL)
+	c.packAll("planned.tar.gz")
+}
+
+// startIssuer serves the keys of a JWT issuer. It writes them, a JWT, and its certificate, which the nodes use too.
+func (c *devCluster) startIssuer() *httptest.Server {
+	encode := base64.RawURLEncoding.EncodeToString
+	public, private, err := ed25519.GenerateKey(nil)
+	check(err)
+	keys := fmt.Appendf(nil, `{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": %q}]}`, encode(public))
+	c.run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=sample", "-days", "7300",
+		"-addext", "subjectAltName=IP:127.0.0.1", "-keyout", c.at("D/api.key"), "-out", c.at("D/api.crt"))
+	certificate, err := tls.LoadX509KeyPair(c.at("D/api.crt"), c.at("D/api.key"))
+	check(err)
+	issuer := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Write(keys) }))
+	issuer.TLS = &tls.Config{Certificates: []tls.Certificate{certificate}}
+	issuer.StartTLS()
+	claims := fmt.Appendf(nil, `{"iss": %q, "aud": "keycustodian", "sub": "shop", "exp": %d}`,
+		issuer.URL, time.Now().AddDate(20, 0, 0).Unix())
+	signed := encode([]byte(`{"alg": "EdDSA"}`)) + "." + encode(claims)
+	check(os.WriteFile(c.at("jwks.json"), keys, 0o600))
+	check(os.WriteFile(c.at("jwt"), []byte(signed+"."+encode(ed25519.Sign(private, []byte(signed)))), 0o600))
+	return issuer
+}
+
+// attested makes the folder of a node whose emulated card has generated a key, and the key's attestation bundle.
+func (m *maker) attested() {
+	dir := filepath.Join(m.work, "attested")
+	m.run("go", "run", "./internal/dev/samples/attested", m.program, dir)
+	m.pack("attested.tar.gz", dir, ".")
+}
