@@ -2,6 +2,8 @@
 // backups together, for the DKEK in force and the former one. The status, the check of a rekey, the guards, the warnings
 // for approvers and the hints of refusals all ask it, so they agree with each other.
 //
+// It also has the table of [Protections], for the present status and for the [Projection] of a plan.
+//
 // Every function is pure. A node collects the [Facts] with the package node/internal/survey.
 package safety
 
@@ -129,6 +131,14 @@ func (f Facts) count(test func(Keys) bool) (count int) {
 
 // underFormer counts the key versions that the former DKEK would open in a new backup.
 func (f Facts) underFormer() int { return f.count(func(k Keys) bool { return k.Under(f.Former.KCV) }) }
+
+// Wrapping returns the DKEKs that would open keys in a new backup.
+func (f Facts) Wrapping() []dkek.KCV {
+	if f.Former.KCV != (dkek.KCV{}) && f.underFormer() > 0 {
+		return []dkek.KCV{f.Former.KCV, f.Present.KCV}
+	}
+	return []dkek.KCV{f.Present.KCV}
+}
 
 // needsFormer reports whether some keys come back only with the former DKEK.
 func (f Facts) needsFormer() bool { return f.RewrapDue && f.underFormer() > 0 }

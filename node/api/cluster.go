@@ -117,6 +117,8 @@ type Member struct {
 	// ReplacedBy is the node whose device was filled in place of this member's, which holds no
 	// share any more and is to be removed; empty where there is none.
 	ReplacedBy string `json:"replaced_by,omitempty"`
+	// Settings are those on which the cluster relies; null if the member has not told them.
+	Settings *NodeSettings `json:"settings,omitempty"`
 }
 
 // Removal says what becomes of a member whose server is missing from the log of the program that

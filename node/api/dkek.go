@@ -31,6 +31,11 @@ type DKEK struct {
 	Rekey *Rekey `json:"rekey,omitempty"`
 	// Recovery says what would bring the keys back now; left out without a DKEK, and by nodes of older versions.
 	Recovery *KeyRecovery `json:"recovery,omitempty"`
+	// Files are all known escrows and exports of the DKEK, oldest first. Those of the former DKEK are listed for as
+	// long as it wraps a key.
+	Files []DKEKFiles `json:"files,omitempty"`
+	// FilesIncomplete says that earlier ones may have been forgotten.
+	FilesIncomplete bool `json:"files_incomplete,omitempty"`
 }
 
 // Escrow is an escrow that succeeded: the files of all its people were recorded as written. It stays

@@ -29,6 +29,12 @@ type SetupState struct {
 	DeviceSerial string `json:"device_serial,omitempty"`
 	// Problems say which peers it cannot reach, and why its device cannot be provisioned.
 	Problems []string `json:"problems,omitempty"`
+	// Settings are those on which the cluster relies; null from nodes before release 0.5.0.
+	Settings *NodeSettings `json:"settings,omitempty"`
+	// Types are the types of key that its device can hold.
+	Types []string `json:"types,omitempty"`
+	// BlobKinds are the formats of wrapped keys that its device reads.
+	BlobKinds []string `json:"blob_kinds,omitempty"`
 }
 
 // SetupEnterRequest brings a prepared node into a cluster.

@@ -53,6 +53,15 @@ type Status struct {
 	// Topics say in a word for programs what each of Warnings is about, in the same order:
 	// "quorum", "device", "clock".
 	Topics []Topic `json:"topics,omitempty"`
+	// Protections is the table of what the cluster protects. Nodes before release 0.5.0 send neither it nor the
+	// fields below.
+	Protections []Protection `json:"protections,omitempty"`
+	// KeyClasses says which devices can use which key versions.
+	KeyClasses []KeyClass `json:"key_classes,omitempty"`
+	// BackupGap describes the key versions that are in no backup; null if there are none.
+	BackupGap *BackupGap `json:"backup_gap,omitempty"`
+	// StoppedPlans are the plans that stopped half way.
+	StoppedPlans []StoppedPlan `json:"stopped_plans,omitempty"`
 }
 
 // Backup is a backup that a member wrote on its schedule and verified, or sent completely to a
@@ -144,6 +153,7 @@ const (
 	TopicRotation       Topic = "rotation"        // keys whose scheduled rotation is overdue
 	TopicLimit          Topic = "limit"           // a limit of the cluster is at 80 % or more
 	TopicRekey          Topic = "rekey"           // a step of the replacement of the DKEK is due
+	TopicProtection     Topic = "protection"      // a row of the table of protections is bad
 )
 
 // NodeStatus is what a node says about itself.

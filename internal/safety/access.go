@@ -1,0 +1,89 @@
+package safety
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// RevokeShare says what to do about an escrow share that somebody should no longer have.
+const RevokeShare = "only a rekey revokes a share (nodectl dkek rekey, docs/tasks/rekey.md), " +
+	"and the old files still open old backups"
+
+// dkekAccess lists everybody who can assemble a DKEK that wraps present keys.
+func dkekAccess(st *api.Status) (f finding) {
+	d := st.DKEK
+	if d.Threshold == 0 {
+		return finding{text: "there is no DKEK yet"}
+	}
+	var holders, lost []string
+	for _, h := range d.Holders {
+		holders = append(holders, h.Name)
+	}
+	ways := []string{fmt.Sprintf("any %d of the nodes %s", d.Threshold, list(holders))}
+	for _, files := range d.Files {
+		if way := DescribeFiles(files, d.KCV); !slices.Contains(ways, way) {
+			ways = append(ways, way)
+		}
+		f.names = distinct(append(f.names, files.People...))
+	}
+	for _, device := range d.FormerDevices {
+		if device.KCV == d.KCV && device.Lost != "" {
+			lost = append(lost, device.Name)
+		}
+	}
+	if lost != nil {
+		ways = append(ways, "whoever can read the lost device of "+list(distinct(lost)))
+		f.remedy = "replace the DKEK (docs/repair/stolen.md)"
+	}
+	if d.Origin == string(dkek.Imported) {
+		f.unknown = "it was imported, and who had files of it before is not known"
+	} else if d.FilesIncomplete {
+		f.unknown = "earlier escrows and exports may have been forgotten"
+	}
+	f.text = "the DKEK can be assembled by " + strings.Join(ways, "; or by ")
+	gone := leavers(d.Files)
+	if gone != nil {
+		f.text = fmt.Sprintf("the escrow share of %s still works, after a removal as operator or a newer escrow: %s",
+			list(gone), f.text)
+		f.remedy = RevokeShare
+	}
+	f.count, f.margins = len(f.names), [2]int{-len(f.names), -len(gone)}
+	return f
+}
+
+// DescribeFiles says who can assemble a DKEK from some files. present is the check value of the DKEK in force.
+func DescribeFiles(files api.DKEKFiles, present string) string {
+	who, kind := "whoever has the share files", "export"
+	if len(files.People) > 0 {
+		who, kind = fmt.Sprintf("any %d of %s", files.Threshold, list(files.People)), "escrow"
+	}
+	if files.Unfinished {
+		kind = "unfinished " + kind
+	}
+	if files.KCV != present {
+		kind += " of the former DKEK"
+	}
+	return fmt.Sprintf("%s (%s)", who, kind)
+}
+
+// leavers returns the people who have a share and should not. The newest finished escrow says who should, apart from
+// those who were removed as operators after it.
+func leavers(oldestFirst []api.DKEKFiles) (gone []string) {
+	var intended []string
+	for _, files := range slices.Backward(oldestFirst) {
+		if intended != nil {
+			gone = append(gone, slices.DeleteFunc(slices.Clone(files.People),
+				func(name string) bool { return slices.Contains(intended, name) })...)
+			continue
+		}
+		gone = append(gone, files.FormerOperators...)
+		if !files.Unfinished {
+			intended = files.People
+		}
+	}
+	return distinct(gone)
+}

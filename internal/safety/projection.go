@@ -1,0 +1,180 @@
+package safety
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Projection compares a status with the one that some steps would leave. It changes only what [Protections] reads.
+// A step that is already done changes nothing.
+type Projection struct {
+	before, after api.Status
+	filled        []string // the members whose devices are filled
+	dealt         bool     // new shares are dealt
+}
+
+// Project begins a projection without steps.
+func Project(st api.Status) *Projection {
+	p := &Projection{before: st, after: st}
+	p.after.Members, p.after.KeyClasses = slices.Clone(st.Members), slices.Clone(st.KeyClasses)
+	p.after.StoppedPlans = nil
+	return p
+}
+
+func (p *Projection) member(id string) api.Member {
+	if i := slices.IndexFunc(p.after.Members, func(m api.Member) bool { return m.ID == id }); i >= 0 {
+		return p.after.Members[i]
+	}
+	return api.Member{}
+}
+
+// Join adds a node that is no member yet. If it does not say what its device can hold, a device of its kind stands in.
+func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupState) {
+	st := &p.after
+	d := api.Device{Node: node.ID, Name: node.Name, Kind: deviceKind, Types: state.Types, BlobKinds: state.BlobKinds}
+	for _, other := range st.Devices {
+		if d.Types == nil && other.Kind == d.Kind {
+			d.Types, d.BlobKinds = other.Types, other.BlobKinds
+		}
+	}
+	st.Devices = append(slices.Clip(st.Devices), d)
+	st.Members = append(st.Members,
+		api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings})
+	p.recount()
+}
+
+// Fill gives a member's device the DKEK, and the keys that it can hold.
+func (p *Projection) Fill(id string) {
+	p.filled = append(p.filled, id)
+	d := deviceOf(&p.after, id)
+	if d.Silent || d.KCV != "" || d.State == string(hsm.Ready) { // then the status says what it really serves
+		return
+	}
+	for i, class := range p.after.KeyClasses {
+		if canHold(d, class) {
+			p.after.KeyClasses[i].Nodes = append(slices.Clip(class.Nodes), id)
+		}
+	}
+}
+
+// Wipe erases a member's device.
+func (p *Projection) Wipe(id string) {
+	for i, class := range p.after.KeyClasses {
+		p.after.KeyClasses[i].Nodes = slices.DeleteFunc(slices.Clone(class.Nodes), func(n string) bool { return n == id })
+	}
+}
+
+// Remove removes a member with its device and its share.
+func (p *Projection) Remove(id string) {
+	st := &p.after
+	if !p.dealt && slices.Contains(st.Restore.Holders, p.member(id).Name) {
+		st.CanLose.Shares = max(0, st.CanLose.Shares-1)
+	}
+	st.Members = slices.DeleteFunc(st.Members, func(m api.Member) bool { return m.ID == id })
+	p.Wipe(id)
+	p.recount()
+}
+
+// Deal gives new shares to members that stay.
+func (p *Projection) Deal(holders []string, threshold int) {
+	d := &p.after.DKEK
+	d.Holders, d.Threshold = nil, threshold
+	for _, id := range holders {
+		d.Holders = append(d.Holders, api.ShareHolder{Node: id, Name: p.member(id).Name})
+	}
+	p.after.CanLose.Shares, p.dealt = len(holders)-threshold, true
+	p.recount()
+}
+
+func (p *Projection) recount() {
+	can := &p.after.CanLose
+	voters, able := 0, 0
+	for _, m := range p.after.Members {
+		if m.Suffrage == "voter" {
+			if voters++; m.Reachable {
+				able++
+			}
+		}
+	}
+	if p.after.HostLog == nil { // otherwise the host decides who votes
+		can.Voters = max(0, able-(voters/2+1))
+	}
+	can.Nodes = min(can.Voters, can.Shares)
+}
+
+// Rekey replaces the DKEK with this check value, so that its files and devices open no present key.
+func (p *Projection) Rekey(former string) {
+	d := &p.after.DKEK
+	d.Files = slices.DeleteFunc(slices.Clone(d.Files), func(f api.DKEKFiles) bool { return f.KCV == former })
+	if d.KCV == former {
+		d.KCV, d.Origin, d.FilesIncomplete = "", "", false
+	}
+}
+
+// Escrow gives shares of the DKEK to people.
+func (p *Projection) Escrow(people []string, threshold int) {
+	d := &p.after.DKEK
+	d.Files = append(slices.Clip(d.Files), api.DKEKFiles{KCV: d.KCV, People: people, Threshold: threshold})
+}
+
+// Govern leaves this many more operators than approvals need.
+func (p *Projection) Govern(spare int) {
+	p.after.CanLose.Operators = min(p.after.CanLose.Operators, spare)
+}
+
+// AddKey makes a key version.
+func (p *Projection) AddKey() {
+	gap := *cmp.Or(p.after.BackupGap, &api.BackupGap{Since: p.after.Node.Time})
+	gap.Versions++
+	p.after.BackupGap = &gap
+}
+
+// Backup writes a backup.
+func (p *Projection) Backup() { p.after.BackupGap = nil }
+
+// LostKeys describes the key versions that lose their last working device. It is empty if there are none.
+func (p *Projection) LostKeys() string {
+	var lost []api.KeyClass
+	for i, class := range p.before.KeyClasses {
+		if len(class.Nodes) > 0 && len(p.after.KeyClasses[i].Nodes) == 0 {
+			lost = append(lost, class)
+		}
+	}
+	if lost == nil {
+		return ""
+	}
+	return describeClasses(lost)
+}
+
+// Effect is a row as the steps would leave it.
+type Effect struct {
+	Name api.ProtectionName
+	Text string
+	Bad  bool
+}
+
+// Effects returns the rows that get worse. Steps that deal shares set up or repair a cluster, so for them it also
+// returns the rows that stay bad.
+func (p *Projection) Effects() (effects []Effect) {
+	for _, id := range p.filled {
+		if text := cannotHold(&p.after, id); text != "" {
+			effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
+		}
+	}
+	for _, row := range protections {
+		before, after := row.assess(&p.before), row.assess(&p.after)
+		lower := after.margins[0] < before.margins[0] || after.margins[1] < before.margins[1]
+		switch {
+		case after.remedy != "" && (lower || p.dealt):
+			effects = append(effects, Effect{row.name, after.String() + ": " + after.remedy, true})
+		case lower && p.before.DKEK.Threshold > 0:
+			effects = append(effects, Effect{row.name, after.String() + " (now: " + before.text + ")", false})
+		case after.unknown != "" && after.unknown != before.unknown:
+			effects = append(effects, Effect{row.name, after.String(), false})
+		}
+	}
+	return effects
+}
