@@ -9,10 +9,12 @@ import (
 	"log/slog"
 	"net"
 	"regexp"
+	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/login"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -243,3 +245,13 @@ func (c *Config) validate() error {
 
 // MinAuditKeep is the shortest [Config.AuditKeep].
 const MinAuditKeep = 24 * time.Hour
+
+// shared returns the settings that the members compare.
+func (c *Config) shared() api.NodeSettings {
+	return api.NodeSettings{
+		RequiredSink:       slices.ContainsFunc(c.AuditSinks, func(s AuditSink) bool { return s.Required }),
+		TransitPort:        c.TransitListen != "",
+		Scratch:            c.OpenScratch != nil,
+		BackupEverySeconds: int64(c.Backups.Every / time.Second),
+	}
+}

@@ -25,6 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
 	"github.com/keycustodian/keycustodian/node/internal/share"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -63,6 +64,8 @@ func PeerMethods() map[string][]any {
 		limit.MethodCounts:      {limit.CountsRequest{Run: 1, After: 1}},
 		httpapi.MethodLoad:      {local.Empty{}},
 		drill.Method:            {local.Empty{}},
+		escrows.ListMethod:      {local.Empty{}},
+		survey.Method:           {local.Empty{}},
 		escrows.Method:          {local.Empty{}},
 		members.MethodMembers:   {local.Empty{}},
 		members.MethodPropose:   {members.Proposal{}, members.Proposal{Command: []byte{1, 0, 0xa0}}},

@@ -83,6 +83,7 @@ type Node struct {
 	drills  *drill.Drills
 	escrows *escrows.Escrows
 	survey  *survey.Survey
+	peers   *survey.Peers
 	backups *backup.Backups
 	sinks   *audit.Sinks  // nil: none
 	logins  *login.Logins // nil without a Transit port
@@ -120,7 +121,7 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	n.openCertificate()
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket},
 		httpapi.Parts{Members: n.members, Drills: n.drills, Escrows: n.escrows, Backups: n.backups, Survey: n.survey, Sinks: n.sinks,
-			Logins: n.logins})
+			Logins: n.logins, Peers: n.peers})
 	if err := n.api.StartSocket(); err != nil {
 		n.Close(ctx)
 		return nil, err
@@ -182,6 +183,7 @@ func newNode(config Config, files datadir.Files) *Node {
 	n.drills = drill.New(n.local, config.DrillEvery)
 	n.escrows = escrows.New(n.local)
 	n.survey = &survey.Survey{Node: n.local, Escrows: n.escrows, Backups: n.backups}
+	n.peers = survey.NewPeers(n.local, config.shared())
 	n.members = members.New(n.local, n.survey, config.Peers, cmp.Or(config.RemoveAfter, members.DefaultRemoveAfter))
 	return n
 }
@@ -306,6 +308,7 @@ func (n *Node) enter(ctx context.Context, id dkek.ClusterID) error {
 	n.scratch.Start()
 	n.drills.Start(m, n.ceremonies)
 	n.escrows.Start(m)
+	n.peers.Start()
 	n.audit.Start()
 	n.backups.Start(m)
 	n.forgetFormerBlobs(m)

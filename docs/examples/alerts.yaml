@@ -126,6 +126,12 @@ groups:
         annotations:
           summary: "a client ends soon: nodectl cluster status names it, nodectl client set --valid-for moves its end"
           manual: docs/tasks/clients.md
+      - alert: CustodiansProtectionBad
+        expr: count by (name) (keycustodian_protection == 0) > 0
+        for: 10m
+        annotations:
+          summary: "the protection {{ $labels.name }} is bad: nodectl cluster diagnose says why, and what to do"
+          manual: docs/tasks/monitoring.md
       - alert: CustodiansWarn # of what no other alarm is for
         expr: max by (topic) (keycustodian_warnings{topic=~"audit|distance|shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|former_device|weak_keys|deleted_in_use|former_operator|escrow|backup|rule|key_clients|login|certificate|key_certificate|rotation|limit|rekey"}) > 0
         for: 30m

@@ -178,6 +178,20 @@ tests:
         eval_time: 150m
         exp_alerts:
           - exp_annotations: {summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir", manual: docs/tasks/backups.md}
+  - name: a member lacks the required sink, and another protection is unknown
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_protection{instance="a",name="required_sinks"}', values: '1x20 0x40'}
+      - {series: 'keycustodian_protection{instance="b",name="required_sinks"}', values: '-1x60'}
+      - {series: 'keycustodian_protection{instance="a",name="dkek_access"}', values: '-1x60'}
+    alert_rule_test:
+      - alertname: CustodiansProtectionBad
+        eval_time: 25m
+      - alertname: CustodiansProtectionBad
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {name: required_sinks}
+            exp_annotations: {summary: "the protection required_sinks is bad: nodectl cluster diagnose says why, and what to do", manual: docs/tasks/monitoring.md}
   - name: a client ends soon
     interval: 1m
     input_series:

@@ -51,6 +51,23 @@ type Document struct {
 	Steps   []Step   `json:"steps"`
 }
 
+// Summary is what a node reads of a posted document, in order to report a plan that has stopped.
+type Summary struct {
+	Author, Intention string
+	Incarnation       uint64
+	Created, Deadline time.Time
+	Steps             int
+}
+
+// Summarise returns the zero Summary for content that is no document.
+func Summarise(content []byte) Summary {
+	d, err := Parse(content)
+	if err != nil {
+		return Summary{}
+	}
+	return Summary{d.Author, d.Intention, d.Incarnation, d.Created, d.Deadline, len(d.Steps)}
+}
+
 // Member is a node that is a member at some time during the plan.
 type Member struct {
 	api.Endpoint

@@ -1,5 +1,5 @@
 // Package board keeps the plans that operators post to a node, so that other operators and approvers can find them.
-// It keeps them in memory only, and does not read their documents.
+// It keeps them in memory only, and accepts any document.
 //
 // Each caller has room for a fixed number of reports, and a plan stays while any operator has a report about it. So
 // no caller can remove, replace or hide what another operator has posted.
@@ -15,6 +15,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -32,6 +33,7 @@ type Caller struct {
 
 type plan struct {
 	document []byte
+	summary  func() plandoc.Summary
 	reports  map[string]report // by fingerprint
 }
 
@@ -52,6 +54,7 @@ func (b *Board) Post(by Caller, q api.PlanPostRequest, now time.Time) (api.Poste
 	p := b.plans[q.ID]
 	if p == nil && len(q.Document) > 0 {
 		p = &plan{document: q.Document, reports: map[string]report{}}
+		p.summary = sync.OnceValue(func() plandoc.Summary { return plandoc.Summarise(p.document) })
 	}
 	if p == nil || !p.visibleTo(by) {
 		return api.PostedPlan{}, notFound(q.ID)
@@ -70,6 +73,17 @@ func (b *Board) Post(by Caller, q api.PlanPostRequest, now time.Time) (api.Poste
 	b.plans[q.ID] = p
 	b.dropOrphans()
 	return p.toWire(q.ID, now), nil
+}
+
+// Summary describes a posted plan. It is zero if there is none, or if its document cannot be read.
+func (b *Board) Summary(id string) plandoc.Summary {
+	b.mu.Lock()
+	p := b.plans[id]
+	b.mu.Unlock()
+	if p == nil {
+		return plandoc.Summary{}
+	}
+	return p.summary()
 }
 
 func check(q api.PlanPostRequest) error {

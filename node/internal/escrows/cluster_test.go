@@ -29,6 +29,11 @@ var people = []string{"alice", "bob", "carol"}
 // open opens and approves an escrow for any two of the people, and writes the files of these.
 func open(c *nodetest.Cluster, written ...string) fsm.CeremonyID {
 	c.T.Helper()
+	return openFor(c, people, written...)
+}
+
+func openFor(c *nodetest.Cluster, people []string, written ...string) fsm.CeremonyID {
+	c.T.Helper()
 	var persons []fsm.EscrowPerson
 	for _, name := range people {
 		identity, err := age.GenerateX25519Identity()
@@ -175,8 +180,15 @@ func TestEscrowOutlastsItsCeremony(t *testing.T) {
 		if _, ok := first.View().Ceremony(id); ok {
 			t.Fatal("the escrow is not forgotten")
 		}
-		first.Restart()
-		c.Add()
+		first.Close()
+		list := clustertest.ReadFile(first.Config.Memory, "escrow-list")
+		clustertest.RemoveFile(first.Config.Memory, "escrow-list") // as after an upgrade from 0.4.0
+		first.Start()
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionUnknown, 3)
+		first.Close()
+		clustertest.WriteFile(first.Config.Memory, "escrow-list", list)
+		first.Start()
+		clustertest.WantProtection(c, c.Add(), api.ProtectionDKEKAccess, api.ProtectionGood, 3)
 		shows(c, id)
 	})
 }

@@ -1,11 +1,13 @@
-// Package escrows remembers the newest escrow and the newest export of the DKEK, also when the state
+// Package escrows remembers the escrows and exports of the DKEK, also when the state
 // has forgotten their ceremonies or was restored from an earlier backup. It moves no share, and does
 // not know whether the files still exist.
 package escrows
 
 import (
+	"cmp"
 	"context"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -65,25 +67,36 @@ func (h *History) add(other History) (changed bool) {
 	return changed
 }
 
-// Escrows knows the newest escrow and export.
+// Escrows knows the newest escrow and export, which bring the DKEK back, and the list of all, which expose it.
 type Escrows struct {
 	node    *local.Node
 	history *exchange.Record[History, History]
+	list    *exchange.Record[List, List]
 	started atomic.Bool // the file was read; an earlier record would overwrite it
 }
 
 // New returns the escrows of a node. It reads no file and starts nothing.
 func New(n *local.Node) *Escrows {
 	names := exchange.Names{File: historyFile, Method: Method, Subject: "escrow: the record of the newest escrow"}
-	return &Escrows{node: n, history: exchange.New[History, History](n, names)}
+	list := exchange.Names{File: listFile, Method: ListMethod, Subject: "escrow: the list of all escrows"}
+	return &Escrows{node: n, history: exchange.New[History, History](n, names), list: exchange.New[List, List](n, list)}
 }
 
 // Start records escrows and exports, and exchanges the records with the members, until the node ends.
 func (e *Escrows) Start(m *local.Membership) {
 	n := e.node
 	e.history.Start(func(h History) History { return h })
+	e.list.Start(func(l List) List { return l })
 	e.started.Store(true)
-	n.RunOnChange(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) { e.note(e.read(n.View())) })
+	n.RunOnChange(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) {
+		caughtUp, view := n.Confirmed(), n.View()
+		news := e.readList(view)
+		if !caughtUp { // this node may never see the states between this one and the newest
+			news.Complete = nil
+		}
+		e.noteList(view, news)
+		e.note(e.read(view))
+	})
 	n.RunOnChange(nil, exchange.Interval, func(ctx context.Context) { e.Refresh(ctx, n.View()) })
 }
 
@@ -92,6 +105,9 @@ func (e *Escrows) Refresh(ctx context.Context, view *fsm.View) {
 	if !e.node.IsMember() || !e.started.Load() || !exchange.ExtentOf(view).MayLackAny() {
 		return
 	}
+	var asking sync.WaitGroup
+	defer asking.Wait()
+	asking.Go(func() { e.refreshList(ctx, view) })
 	e.history.Ask(ctx, view, func(_ dkek.NodeID, said History, _ error) {
 		e.note(History{e.believed(view, said.Escrow), e.believed(view, said.Export)})
 	})
@@ -124,7 +140,7 @@ func (e *Escrows) read(view *fsm.View) History {
 	return History{e.recordOf(newest[fsm.CeremonyEscrow]), e.recordOf(newest[fsm.CeremonyExport])}
 }
 
-// recordOf describes a ceremony that has ended; nil for nil.
+// recordOf describes a ceremony; nil for nil.
 func (e *Escrows) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
@@ -134,8 +150,8 @@ func (e *Escrows) recordOf(c *fsm.Ceremony) *Record {
 		return nil // the state accepts no such Open
 	}
 	r := &Record{
-		Ceremony: c.ID, Incarnation: open.Incarnation, Index: c.Closed, KCV: open.Source.KCV,
-		Time: min(c.ClosedAt, e.node.Now().UnixMilli()), // the log's time may be far ahead
+		Ceremony: c.ID, Incarnation: open.Incarnation, Index: cmp.Or(c.Closed, c.Opened), KCV: open.Source.KCV,
+		Time: min(cmp.Or(c.ClosedAt, c.Time), e.node.Now().UnixMilli()), // the log's time may be far ahead
 	}
 	if open.Escrow != nil {
 		r.Threshold = open.Escrow.Plan.Threshold

@@ -290,6 +290,7 @@ func (g *gauges) Describe(out chan<- *prometheus.Desc) {
 	out <- coverageDesc()
 	out <- gossipDesc()
 	out <- warningsDesc()
+	out <- protectionDesc()
 }
 
 func warningsDesc() *prometheus.Desc {
@@ -305,7 +306,7 @@ var topics = []api.Topic{
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
 	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate, api.TopicFormerDevice,
 	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey, api.TopicKeyClients, api.TopicSnapshot,
-	api.TopicDeletedInUse, api.TopicDeletedByClient, api.TopicClientEnd, api.TopicLogin,
+	api.TopicDeletedInUse, api.TopicDeletedByClient, api.TopicClientEnd, api.TopicLogin, api.TopicProtection,
 }
 
 func gossipDesc() *prometheus.Desc {
@@ -362,6 +363,7 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	for _, topic := range topics {
 		out <- prometheus.MustNewConstMetric(warningsDesc(), prometheus.GaugeValue, float64(warned[topic]), string(topic))
 	}
+	collectProtections(out, in.status.Protections)
 	covered := in.view.Covered()
 	for m := range in.view.Members() {
 		out <- prometheus.MustNewConstMetric(coverageDesc(), prometheus.GaugeValue, float64(covered[m.ID]), m.Name)

@@ -18,7 +18,13 @@ func planEndpoints() map[string]endpoint {
 			return r.board().Show(r.boardCaller(), q.ID, r.node.Now())
 		}),
 		api.PlanPost: withBody(func(_ context.Context, r *request, q *api.PlanPostRequest) (api.PostedPlan, error) {
-			return r.board().Post(r.boardCaller(), *q, r.node.Now())
+			by := r.boardCaller()
+			posted, err := r.board().Post(by, *q, r.node.Now())
+			if err == nil && by.Role == api.Operator {
+				report := api.PlanReport{Name: by.Name, Fingerprint: by.Fingerprint, PlanProgress: q.PlanProgress}
+				r.server.parts.Peers.NotePlan(q.ID, r.server.plans.Summary(q.ID), report)
+			}
+			return posted, err
 		}),
 	}
 }

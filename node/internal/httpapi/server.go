@@ -80,6 +80,7 @@ type Parts struct {
 	Escrows *escrows.Escrows
 	Backups *backup.Backups
 	Survey  *survey.Survey
+	Peers   *survey.Peers
 	Sinks   *audit.Sinks  // nil: none
 	Logins  *login.Logins // nil: none
 }

@@ -89,6 +89,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	} else if p == nil {
 		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now()}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.Cluster().String()
+		state.Settings = r.server.parts.Peers.Settings(r.node.ID())
 		return state, nil
 	}
 	if len(q.Peers) > maxSetupPeers {
@@ -107,6 +108,11 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	dialling.Wait()
 	state := api.SetupState{
 		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),
+	}
+	capabilities := r.server.device.Capabilities()
+	state.Settings, state.BlobKinds = r.server.parts.Peers.Settings(r.node.ID()), capabilities.BlobKinds
+	for _, keyType := range capabilities.Types {
+		state.Types = append(state.Types, string(keyType))
 	}
 	for _, err := range problems {
 		if err != nil {

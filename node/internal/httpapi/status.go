@@ -21,6 +21,7 @@ func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Sta
 	var asking sync.WaitGroup
 	asking.Go(func() { s.parts.Drills.Refresh(ctx, view) })
 	asking.Go(func() { s.refreshWanted(ctx, view) })
+	asking.Go(func() { s.parts.Peers.Refresh(ctx, view) })
 	s.parts.Survey.Refresh(ctx, view)
 	asking.Wait()
 	return s.statusAsHeard(view, fresh)
@@ -65,6 +66,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status.Backup = s.parts.Backups.Newest(view)
 	drills, due := s.parts.Drills.Status(view)
 	status.Drills = &drills
+	s.addProtections(view, &status)
 	w := s.warnings(view, &status, due)
 	status.Warnings, status.Topics = w.texts, w.topics
 	return status
@@ -116,7 +118,7 @@ func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
 		if !wire.Reachable {
 			wire.SilentSeconds = s.node.LastReport(m.ID).Silence()
 		}
-		wire.ReplacedBy = local.ReplacedBy(view, m.ID)
+		wire.ReplacedBy, wire.Settings = local.ReplacedBy(view, m.ID), s.parts.Peers.Settings(m.ID)
 		if s.node.Votes(m) {
 			wire.Suffrage = "voter"
 		}

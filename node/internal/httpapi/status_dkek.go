@@ -35,6 +35,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d.State, d.Proven, d.Epoch, d.Threshold = "proven", true, proven.Plan.Epoch, proven.Plan.Threshold
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
 	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyOf(view, facts, proven)
+	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, facts.Wrapping())
 	d.Recovery = &api.KeyRecovery{Way: facts.Way(), Advice: facts.Advice()}
 	if kcv, ok := facts.OpensBackup(); ok {
 		d.Recovery.RebuildKCV = kcv.String()

@@ -69,6 +69,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	lost := facts.Lost()
 	w.add(api.TopicLost, lost != "", "%s: %s", lost, facts.Advice())
 	w.add(api.TopicRestore, hasDKEK && lost == "" && !status.Restore.Possible, "a lost device could not be replaced now: %s", status.Restore.Why)
+	protectionWarnings(&w, status.Protections)
 	voters := view.Count(fsm.TableMembers)
 	missing := "bring back or replace those that are missing"
 	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
@@ -91,7 +92,11 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	if lost == "" { // otherwise it would repeat that warning
 		rekeyWarning(&w, status.DKEK.Rekey)
 	}
-	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && lost == "", "a reshare is due (nodectl dkek reshare): %s", status.DKEK.ReshareDue)
+	reshare := "nodectl dkek reshare"
+	if len(status.StoppedPlans) > 0 {
+		reshare = "first finish or cancel the stopped plan, which may include it"
+	}
+	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && lost == "", "a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
 	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
 		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",

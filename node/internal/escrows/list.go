@@ -1,0 +1,148 @@
+package escrows
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/exchange"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+const (
+	// listFile has this node's List. It is apart from historyFile, in which earlier releases accept no further field.
+	listFile = "escrow-list"
+	// ListMethod asks a member for its List.
+	ListMethod = "escrow.list"
+	// maxListed bounds the entries of a List.
+	maxListed = 200
+)
+
+// List has every escrow and export from which a file can exist, oldest first.
+type List struct {
+	Entries []Entry `cbor:"1,keyasint,omitempty"`
+	// Complete are the DKEKs whose list was begun before the state had forgotten any of their ceremonies.
+	Complete []dkek.KCV `cbor:"2,keyasint,omitempty"`
+}
+
+// Entry is one escrow or export. If it was first seen open, its Record has the index and the time of its opening.
+type Entry struct {
+	Record     Record `cbor:"1,keyasint"`
+	Operators  uint64 `cbor:"2,keyasint"` // the number of the operator set that approved it; 0 if not known
+	Unfinished bool   `cbor:"3,keyasint,omitempty"`
+}
+
+// add reports whether other had anything new. It does not write to the slices that l had.
+func (l *List) add(other List) (changed bool) {
+	l.Entries = slices.Clone(l.Entries)
+	for _, entry := range other.Entries {
+		i := slices.IndexFunc(l.Entries, func(e Entry) bool { return e.Record.Ceremony == entry.Record.Ceremony })
+		if i < 0 {
+			l.Entries, changed = append(l.Entries, entry), true
+		} else if l.Entries[i].Unfinished && !entry.Unfinished {
+			l.Entries[i].Unfinished, changed = false, true
+		}
+	}
+	slices.SortStableFunc(l.Entries, func(a, b Entry) int {
+		return cmp.Or(cmp.Compare(a.Record.Incarnation, b.Record.Incarnation), cmp.Compare(a.Record.Index, b.Record.Index))
+	})
+	for _, kcv := range other.Complete {
+		if !slices.Contains(l.Complete, kcv) {
+			l.Complete, changed = append(slices.Clip(l.Complete), kcv), true
+		}
+	}
+	return changed
+}
+
+// noteList stores new entries. A list that is full first forgets earlier DKEKs, and then takes no more.
+func (e *Escrows) noteList(view *fsm.View, news List) {
+	e.list.Update(func(l *List) (changed bool) {
+		for _, entry := range news.Entries {
+			if !entry.Record.of(view) {
+				continue
+			} else if len(l.Entries) >= maxListed {
+				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries), func(e Entry) bool { return !e.Record.of(view) })
+			}
+			changed = len(l.Entries) < maxListed && l.add(List{Entries: []Entry{entry}}) || changed
+		}
+		return l.add(List{Complete: news.Complete}) || changed
+	})
+}
+
+// refreshList takes from the members what the state can lack.
+func (e *Escrows) refreshList(ctx context.Context, view *fsm.View) {
+	e.list.Ask(ctx, view, func(_ dkek.NodeID, theirs List, _ error) {
+		var news List
+		for _, entry := range theirs.Entries[:min(len(theirs.Entries), maxListed)] {
+			if e.believed(view, &entry.Record) != nil {
+				news.Entries = append(news.Entries, entry)
+			}
+		}
+		news.Complete = slices.DeleteFunc(theirs.Complete, func(kcv dkek.KCV) bool { return !(&Record{KCV: kcv}).of(view) })
+		e.noteList(view, news)
+	})
+}
+
+// readList returns what a state and the History know.
+func (e *Escrows) readList(view *fsm.View) (l List) {
+	for c := range view.CeremoniesButUses() {
+		if c.Kind != fsm.CeremonyEscrow && c.Kind != fsm.CeremonyExport || len(c.Dealings)+len(c.Releases)+len(c.Files) == 0 {
+			continue
+		}
+		if open, err := fsm.ParseOpen(c.Open); err == nil {
+			l.Entries = append(l.Entries, Entry{*e.recordOf(c), open.Govern.Number, c.Outcome != fsm.OutcomeSuccess})
+		}
+	}
+	h := e.history.Value()
+	for _, r := range []*Record{h.Escrow, h.Export} {
+		if r != nil {
+			l.Entries = append(l.Entries, Entry{Record: *r})
+		}
+	}
+	proven, ok := view.Proven()
+	if !ok {
+		return l
+	}
+	former, hasAll := proven.Plan.Former, !exchange.ExtentOf(view).MayLackAny()
+	if former != nil && (hasAll || slices.Contains(e.list.Value().Complete, former.KCV)) {
+		l.Complete = []dkek.KCV{former.KCV, proven.KCV}
+	} else if hasAll || view.RewrapDue() { // until the rewrap the DKEK is new
+		l.Complete = []dkek.KCV{proven.KCV}
+	}
+	return l
+}
+
+// Files returns the escrows and exports of some DKEKs, oldest first, and whether there can be further ones.
+func (e *Escrows) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
+	var l List
+	l.add(e.readList(view)) // first, so that no member's word replaces what the state has
+	l.add(e.list.Value())
+	for _, entry := range l.Entries {
+		if r := entry.Record; slices.Contains(dkeks, r.KCV) {
+			all = append(all, api.DKEKFiles{
+				Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), KCV: r.KCV.String(), Threshold: r.Threshold,
+				People: slices.Clone(r.People), FormerOperators: entry.formerOperators(view), Unfinished: entry.Unfinished,
+			})
+		}
+	}
+	lacks := func(kcv dkek.KCV) bool { return !slices.Contains(l.Complete, kcv) }
+	return all, len(l.Entries) >= maxListed || slices.ContainsFunc(dkeks, lacks)
+}
+
+// formerOperators returns the people who have the name of an operator that was removed after the escrow.
+func (e Entry) formerOperators(view *fsm.View) (names []string) {
+	for _, name := range e.Record.People {
+		was, is := false, false
+		for g := range view.Governs(e.Operators) {
+			is = slices.ContainsFunc(g.Set.Operators, func(o fsm.Operator) bool { return o.Name == name })
+			was = was || is
+		}
+		if was && !is {
+			names = append(names, name)
+		}
+	}
+	return names
+}

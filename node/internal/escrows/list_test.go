@@ -1,0 +1,54 @@
+package escrows_test
+
+import (
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func TestAnEarlierEscrowIsListedUntilARekey(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, backup := clustertest.StartBackedUp(t)
+		escrow(c)
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionGood, 3)
+		c.Done(openFor(c, []string{"alice", "dave"}, "alice", "dave"))
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionBad, 4)
+
+		clustertest.LoseLogs(c)
+		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.WantProtection(c, c.Add(), api.ProtectionDKEKAccess, api.ProtectionBad, 4)
+	})
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2})
+		clustertest.MakeKey(t, c.Leader(), "k")
+		names := []string{c.Operators[0].Name, c.Operators[1].Name}
+		c.Done(openFor(c, names, names...))
+		without := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1}
+		opened, err := c.Leader().OpenGovern(t.Context(), without, node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		c.Approve(opened.ID, 1)
+		c.Done(opened.ID)
+		clustertest.RekeyUpTo(c, api.RekeyRefill)
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionBad, 2)
+		clustertest.RekeyUpTo(c, api.RekeyRetire)
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionGood, 0)
+	})
+}
+
+// Two files of three give the DKEK, although the ceremony never succeeds.
+func TestAnUnfinishedEscrowIsListed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		open(c, "alice", "bob")
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionGood, 3)
+	})
+}

@@ -1,0 +1,84 @@
+package httpapi
+
+import (
+	"slices"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
+)
+
+// addProtections completes a status with the table of protections, and with the facts that only this table needs.
+func (s *Server) addProtections(view *fsm.View, status *api.Status) {
+	status.KeyClasses = survey.Reported(s.node, view).KeyClasses()
+	status.StoppedPlans = s.parts.Peers.StoppedPlans(view)
+	status.BackupGap = backupGap(view, status.Backup, status.Keys.Versions)
+	status.Protections = safety.Protections(status)
+}
+
+// versionActions are the actions of the audit records that each stand for one new key version.
+var versionActions = []string{"key create", "key rotate", "key import"}
+
+// backupGap returns nil if no key version is later than a backup, which may be nil. It reads the audit records and not
+// the versions, of which there may be a million.
+func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
+	if live == 0 {
+		return nil
+	}
+	var gap api.BackupGap
+	at, first := newTimes(view), uint64(0)
+	if newest != nil {
+		first = at.after(newest.Index)
+	}
+	for r := range view.Audit(first) {
+		if !slices.Contains(versionActions, r.Action) {
+			continue
+		}
+		if gap.Versions++; gap.Versions == 1 {
+			gap.Since = local.LogTime(r.Time)
+		}
+		if newest == nil {
+			break
+		}
+	}
+	switch {
+	case newest == nil:
+		gap.Versions = live
+		for v := range view.AllVersions(fsm.VersionRef{}) { // any one, since it can be older than all audit records
+			if made := local.LogTime(v.Created); gap.Since.IsZero() || made.Before(gap.Since) {
+				gap.Since = made
+			}
+			break
+		}
+	case at.of(newest.Index).IsZero():
+		gap.AtLeast, gap.Since = true, newest.At
+	case gap.Versions == 0:
+		return nil
+	}
+	gap.Versions = min(gap.Versions, live)
+	return &gap
+}
+
+// protectionWarnings warns of the rows that are bad. The tolerated failures have warnings of their own, with the causes.
+func protectionWarnings(w *warnings, rows []api.Protection) {
+	for _, row := range rows {
+		w.add(api.TopicProtection, row.State == api.ProtectionBad && row.Name != api.ProtectionFailures,
+			"%s: %s", row.Text, row.Remedy)
+	}
+}
+
+func protectionDesc() *prometheus.Desc {
+	return prometheus.NewDesc("keycustodian_protection",
+		"Each row of the table of protections: 1 if it is good, 0 if it is bad, -1 if that is unknown.", []string{"name"}, nil)
+}
+
+func collectProtections(out chan<- prometheus.Metric, rows []api.Protection) {
+	for _, row := range rows {
+		value := one(row.State == api.ProtectionGood) - one(row.State == api.ProtectionUnknown)
+		out <- prometheus.MustNewConstMetric(protectionDesc(), prometheus.GaugeValue, value, string(row.Name))
+	}
+}

@@ -1,0 +1,86 @@
+package survey
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/exchange"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// Method asks a member for its settings, and for the progress of plans.
+const Method = "node.protections"
+
+// settings are api.NodeSettings between members.
+type settings struct {
+	RequiredSink       bool  `cbor:"1,keyasint"`
+	TransitPort        bool  `cbor:"2,keyasint"`
+	Scratch            bool  `cbor:"3,keyasint"`
+	BackupEverySeconds int64 `cbor:"4,keyasint"`
+}
+
+type report struct {
+	Settings settings   `cbor:"1,keyasint"`
+	Plans    []progress `cbor:"2,keyasint,omitempty"`
+}
+
+// Peers exchanges the facts with the members that are not in the log: their settings, and how far plans have come.
+type Peers struct {
+	node    *local.Node
+	own     api.NodeSettings
+	plans   *exchange.Record[[]progress, report]
+	started atomic.Bool // the file was read; an earlier record would overwrite it
+
+	mu    sync.Mutex
+	heard map[dkek.NodeID]api.NodeSettings // from the members that answered the last call
+}
+
+// NewPeers reads no file and starts nothing.
+func NewPeers(n *local.Node, own api.NodeSettings) *Peers {
+	names := exchange.Names{File: "plan-progress", Method: Method, Subject: "plan: the record of the progress of plans"}
+	return &Peers{
+		node: n, own: own, plans: exchange.New[[]progress, report](n, names), heard: map[dkek.NodeID]api.NodeSettings{},
+	}
+}
+
+// Start answers the members and asks them, until the node ends.
+func (p *Peers) Start() {
+	p.plans.Start(func(plans []progress) report { return report{settings(p.own), plans} })
+	p.started.Store(true)
+	p.node.RunOnChange(nil, exchange.Interval, func(ctx context.Context) { p.Refresh(ctx, p.node.View()) })
+}
+
+// Refresh asks the other members.
+func (p *Peers) Refresh(ctx context.Context, view *fsm.View) {
+	if !p.started.Load() {
+		return
+	}
+	p.plans.Ask(ctx, view, func(from dkek.NodeID, theirs report, err error) {
+		p.notePlans(theirs.Plans)
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if err == nil {
+			p.heard[from] = api.NodeSettings(theirs.Settings)
+		} else if !errors.Is(ctx.Err(), context.Canceled) {
+			delete(p.heard, from)
+		}
+	})
+}
+
+// Settings returns the settings of this node or another member, or nil if they are not known.
+func (p *Peers) Settings(id dkek.NodeID) *api.NodeSettings {
+	if id == p.node.ID() {
+		return new(p.own)
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if s, ok := p.heard[id]; ok {
+		return &s
+	}
+	return nil
+}

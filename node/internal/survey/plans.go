@@ -1,0 +1,113 @@
+package survey
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/text"
+)
+
+const (
+	maxPlans     = 200
+	maxPlanText  = 300
+	runningLasts = 30 * time.Second // after that, an author who has not reported again counts as stopped
+)
+
+// progress is how far a plan has come. Done and Ended never go back, so members can merge their records in any order.
+type progress struct {
+	ID          string `cbor:"1,keyasint"`
+	Author      string `cbor:"2,keyasint"`
+	Intention   string `cbor:"3,keyasint"`
+	Incarnation uint64 `cbor:"4,keyasint"`
+	Created     int64  `cbor:"5,keyasint"` // Unix milliseconds, like the other times
+	Deadline    int64  `cbor:"6,keyasint"`
+	Steps       int    `cbor:"7,keyasint"`
+	Done        int    `cbor:"8,keyasint"`
+	Ended       bool   `cbor:"9,keyasint"`  // it is done or cancelled, or a later plan has taken over
+	Reported    int64  `cbor:"10,keyasint"` // when its author last reported
+	Running     bool   `cbor:"11,keyasint"` // in that report
+}
+
+// NotePlan records what an operator has posted about a plan: the author's progress, or anybody's cancellation.
+func (p *Peers) NotePlan(id string, plan plandoc.Summary, by api.PlanReport) {
+	news := progress{
+		ID: id, Intention: plan.Intention, Incarnation: plan.Incarnation, Steps: plan.Steps,
+		Created: plan.Created.UnixMilli(), Deadline: plan.Deadline.UnixMilli(), Ended: by.State == api.PlanCancelled,
+	}
+	if by.Fingerprint == plan.Author {
+		news.Author, news.Done, news.Ended = by.Name, by.Done, news.Ended || by.Done >= plan.Steps
+		news.Reported, news.Running = p.node.Now().UnixMilli(), by.State == api.PlanRunning
+	}
+	if p.started.Load() && (news.Done > 0 || news.Ended) {
+		p.notePlans([]progress{news})
+	}
+}
+
+func (p *Peers) notePlans(news []progress) {
+	p.plans.Update(func(plans *[]progress) bool {
+		before := *plans
+		*plans = merged(before, news[:min(len(news), maxPlans)], p.node.Now())
+		return !slices.EqualFunc(before, *plans, func(a, b progress) bool {
+			a.Reported = b.Reported // which changes every second, and is not worth a write
+			return a == b
+		})
+	})
+}
+
+// merged returns the plans of both lists that are still kept, newest first.
+func merged(known, news []progress, now time.Time) []progress {
+	all := slices.Clone(known)
+	for _, n := range news {
+		for _, field := range []*string{&n.ID, &n.Author, &n.Intention} {
+			*field = text.Clip(api.OneLine(*field), maxPlanText)
+		}
+		n.Reported = min(n.Reported, now.UnixMilli())
+		i := slices.IndexFunc(all, func(p progress) bool { return p.ID == n.ID })
+		if i < 0 {
+			all = append(all, n)
+			continue
+		}
+		p := &all[i]
+		p.Done, p.Ended = max(p.Done, n.Done), p.Ended || n.Ended
+		if n.Reported > p.Reported || n.Reported == p.Reported && !n.Running {
+			p.Reported, p.Running = n.Reported, n.Running
+		}
+	}
+	all = slices.DeleteFunc(all, func(p progress) bool { return p.forgotten(now) })
+	slices.SortFunc(all, func(a, b progress) int {
+		return cmp.Or(cmp.Compare(b.Created, a.Created), cmp.Compare(a.ID, b.ID))
+	})
+	begun := map[string]bool{} // the intentions of later plans
+	for i, p := range all {
+		all[i].Ended = p.Ended || begun[p.Intention]
+		begun[p.Intention] = begun[p.Intention] || p.Done > 0
+	}
+	for i := len(all) - 1; i >= 0 && len(all) > maxPlans; i-- {
+		if all[i].Ended {
+			all = slices.Delete(all, i, i+1)
+		}
+	}
+	return all[:min(len(all), maxPlans)]
+}
+
+func (p progress) forgotten(now time.Time) bool {
+	left := time.UnixMilli(p.Deadline).Sub(now)
+	return left < -api.PlanRetention || left > plandoc.MaxLifetime+api.PlanRetention
+}
+
+// StoppedPlans returns the plans that have begun, and neither run nor have ended.
+func (p *Peers) StoppedPlans(view *fsm.View) (stopped []api.StoppedPlan) {
+	now := p.node.Now()
+	for _, plan := range p.plans.Value() {
+		runs := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < runningLasts
+		if !runs && !plan.Ended && !plan.forgotten(now) && plan.Incarnation == view.Incarnation() {
+			stopped = append(stopped,
+				api.StoppedPlan{ID: plan.ID, Author: plan.Author, Intention: plan.Intention, Done: plan.Done, Steps: plan.Steps})
+		}
+	}
+	return stopped
+}
