@@ -43,13 +43,13 @@ func RuleFromWire(wire api.KeyRule) fsm.KeyRule {
 }
 
 // Stranded says which keys would have too few approvers, or lose a named client, if operators replaced those of
-// set, as a node reports it. A node of an earlier version has no rules.
+// set, and who would keep an escrow share, as a node reports it. A node of an earlier version has no rules.
 func Stranded(ctx context.Context, c *client.Client, set fsm.OperatorSet, operators []fsm.Operator) []string {
 	list, err := AllRules(ctx, c.KeyRuleList)
 	if err != nil {
 		return nil
 	}
-	warnings := strandedRules(list.Rules, operators)
+	warnings := append(strandedRules(list.Rules, operators), keptShares(ctx, c, set, operators)...)
 	for _, o := range set.Operators {
 		if _, stays := (fsm.OperatorSet{Operators: operators}).Find(o.Fingerprint()); !stays {
 			warnings = append(warnings, KeysNaming(ctx, c, o.Name, o.Fingerprint().String())...)

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -33,6 +34,7 @@ func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (ap
 		for _, text := range describe.FormerDevices(op.traced(ctx), op.client, target) {
 			op.say("%s", text)
 		}
+		op.warnOfLowered(ctx, (*safety.Projection).Fill, target.ID)
 		q.Node, q.Replaces = target.ID, replaced.ID
 		check := func(o *fsm.Open) error {
 			return cmp.Or(checkRecipients(o, target), op.checkSuccessor(o, replaced))

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -34,6 +35,7 @@ func (op *Operator) WipeDevice(ctx context.Context, node string) (d api.DeviceDe
 		what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
 			"objects that other programs made are erased too, and do not come back")
 	}
+	op.warnOfLowered(ctx, (*safety.Projection).Wipe, d.Node)
 	if err := op.confirm(ctx, TopicWipeDevice, what); err != nil {
 		return d, ack, err
 	}

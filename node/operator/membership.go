@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/transport"
@@ -104,6 +105,7 @@ func (op *Operator) RemoveMember(ctx context.Context, q api.MemberRemoveRequest)
 		return api.Ack{}, err
 	}
 	q.Node = m.ID
+	op.warnOfLowered(ctx, (*safety.Projection).Remove, m.ID)
 	ack, err := SendGuarded(op.traced(ctx), op, op.client.MemberRemove, q)
 	if err != nil {
 		return ack, err

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -58,8 +59,10 @@ type Plan struct {
 	content []byte
 	doc     *plandoc.Document
 	steps   []*planned
-	sets    []fsm.OperatorSet // at the start and after each change, without the cluster's ID
-	drafted bool              // this program has made the plan
+	sets    []fsm.OperatorSet  // at the start and after each change, without the cluster's ID
+	drafted bool               // this program has made the plan
+	effects []Line             // on the protections
+	after   *safety.Projection // from which those follow; nil if they are not known
 }
 
 // PlanStep is one step of a [Plan], as an approver sees it. Its texts have no control characters.
@@ -123,7 +126,11 @@ func (op *Operator) newPlan(ctx context.Context, draft planDraft) (*Plan, error)
 		return nil, err
 	}
 	p.drafted = true
-	return p, op.reviewPlan(p, own, nil)
+	if err := op.reviewPlan(p, own, nil); err != nil {
+		return p, err
+	}
+	op.forecast(ctx, p)
+	return p, nil
 }
 
 // preparePlans updates the pins, and returns the caller's fingerprint. A member may be gone: the plan may remove it.
@@ -197,7 +204,11 @@ func (op *Operator) ReadPlan(ctx context.Context, content []byte) (*Plan, error)
 	if err != nil {
 		return nil, err
 	}
-	return op.reviewPosted(posted, own)
+	p, err := op.reviewPosted(posted, own)
+	if err == nil {
+		op.forecast(ctx, p)
+	}
+	return p, err
 }
 
 func (op *Operator) reviewPosted(posted api.PostedPlan, own string) (*Plan, error) {

@@ -56,6 +56,7 @@ func (op *Operator) ReviewPlan(ctx context.Context, id string) (*Plan, error) {
 	case len(plans) > 1:
 		return nil, invalid("%d plans have an ID that begins with %.64q", len(plans), id)
 	case len(plans) == 1:
+		op.forecast(ctx, plans[0])
 		return plans[0], nil
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),

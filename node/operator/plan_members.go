@@ -20,11 +20,16 @@ import (
 // removeStep removes a member. It never accepts the loss of a share that is needed.
 type removeStep struct {
 	Node string `json:"node"`
+	// AcceptLoss permits the removal of the last working device that can hold a key.
+	AcceptLoss bool `json:"accept_loss,omitempty"`
 }
 
 func (s *removeStep) describe(at *planned) (stepFacts, error) {
 	m, err := at.plan.member(s.Node)
 	facts := stepFacts{text: "remove member " + m.Name, final: m.Name + " is removed permanently"}
+	if s.AcceptLoss {
+		facts.warnings = []string{m.Name + " is removed even if no other working device can hold its keys"}
+	}
 	if m.Stolen {
 		facts.text += ", and record its device as lost"
 	} else if err == nil && !m.Leaves {
@@ -43,6 +48,14 @@ func (s *removeStep) do(ctx context.Context, r *planRun, at *planned) (none api.
 	m, _ := at.plan.member(s.Node)
 	if m.Stolen {
 		return none, r.op.removeStolen(ctx, m.Endpoint, at.plan.doc.Reason)
+	}
+	if !s.AcceptLoss { // this step has no ceremony, and so no guard
+		err = r.checkAtMajority(ctx, func(st api.Status) error {
+			return refuseLostKeys(r.op.project(ctx, st, at.plan.steps[at.index:]), m.Name)
+		})
+		if err != nil {
+			return none, err
+		}
 	}
 	r.op.rememberRemoved(ctx, m)
 	_, err = r.op.RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID})

@@ -145,6 +145,9 @@ func (op *Operator) explainPlan(p *Plan) []Line {
 			x.add(line)
 		}
 	}
+	for _, line := range p.effects {
+		x.add(line)
+	}
 	x.row("you sign", "the plan, and then at most "+words.Count(ceremonies, "ceremony", "ceremonies"))
 	return x.lines
 }

@@ -72,6 +72,9 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 		if err == nil && !checked && (p == nil || !p.Approved || op.trust.File.Cluster.ID == "") {
 			err = op.checkPrepared(ctx, codes...)
 		}
+		if p != nil && err == nil {
+			op.forecast(ctx, p)
+		}
 		if p != nil || err != nil {
 			return p, err
 		} else if makes {
@@ -131,7 +134,7 @@ func (s Setup) draft(codes []nodecode.Code) planDraft {
 
 // pinPrepared pins the first node and its operators, who must be among the people that the caller knows.
 func (op *Operator) pinPrepared(ctx context.Context, first nodecode.Code, people []api.OperatorKey) error {
-	state, err := op.askPrepared(ctx, first, nil)
+	state, err := op.askPrepared(ctx, joiningMember(first).Endpoint, nil)
 	if err != nil {
 		return err
 	}

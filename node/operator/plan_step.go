@@ -49,6 +49,8 @@ type step interface {
 	// any. It is called again after an interruption, after a [stepWaits], and after the ceremony is approved that the
 	// Pending of its error names. ctx has the terms for [SendGuarded]; other verbs need [planned.ceremonyTerms].
 	do(ctx context.Context, r *planRun, at *planned) (api.Ceremony, error)
+	// project states what the step does to the protections. All kinds have it in plan_protections.go.
+	project(p projecting)
 }
 
 // ceremonyStep is a step that may need approvals.

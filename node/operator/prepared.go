@@ -43,9 +43,8 @@ func unprepared(m api.Endpoint, err error) error {
 		fmt.Errorf("node %s: %w", m.Name, err))
 }
 
-func (op *Operator) askPrepared(ctx context.Context, code nodecode.Code, peers []string) (api.SetupState, error) {
-	defer op.busy("checking node " + code.Name)()
-	m := joiningMember(code).Endpoint
+func (op *Operator) askPrepared(ctx context.Context, m api.Endpoint, peers []string) (api.SetupState, error) {
+	defer op.busy("checking node " + m.Name)()
 	node, err := op.client.For(api.Cluster{Members: []api.Endpoint{m}})
 	if err != nil {
 		return api.SetupState{}, err
@@ -73,7 +72,7 @@ func (op *Operator) checkPrepared(ctx context.Context, codes ...nodecode.Code) e
 				others = append(others, other.Address)
 			}
 		}
-		state, err := op.askPrepared(ctx, code, others)
+		state, err := op.askPrepared(ctx, joiningMember(code).Endpoint, others)
 		if err != nil {
 			problems = append(problems, api.Plain(err.Error()))
 			continue

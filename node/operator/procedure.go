@@ -66,7 +66,7 @@ const (
 	GuardOrder      Guard = "order"      // an earlier step, ceremony or rekey must end first
 	GuardBackup     Guard = "backup"     // a file is not the backup that the step needs
 	GuardEscrow     Guard = "escrow"     // people have files of the former DKEK only
-	GuardDevices    Guard = "devices"    // a device cannot be refilled, or an erased one has not got its keys back
+	GuardDevices    Guard = "devices"    // a device cannot be refilled, lacks its keys, or is the last one for a key
 	GuardComparison Guard = "comparison" // the new backup lacks a key version of the old one
 )
 

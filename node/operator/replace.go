@@ -39,6 +39,8 @@ type Replacement struct {
 	Reason string
 	// Expires is how long the plan is valid. 0 is a day.
 	Expires time.Duration
+	// AcceptLoss removes the member even if it has the last working device that can hold a key. Stolen implies it.
+	AcceptLoss bool
 }
 
 func (q Replacement) intention() string {
@@ -91,7 +93,13 @@ func (op *Operator) PlanReplacement(ctx context.Context, q Replacement) (*Plan, 
 	if err := r.draft(ctx); err != nil {
 		return nil, err
 	}
-	return op.newPlan(ctx, r.planDraft)
+	p, err := op.newPlan(ctx, r.planDraft)
+	if err == nil && !q.Stolen && !q.AcceptLoss {
+		if err := refuseLostKeys(p.after, old.Name); err != nil {
+			return nil, err
+		}
+	}
+	return p, err
 }
 
 // continues reports whether an earlier plan still stands for this request. A name can be used again, and a restore
@@ -100,7 +108,7 @@ func (r *replacer) continues(p *Plan) bool {
 	if p == nil || r.Retire && p.doc.KCV != r.st.DKEK.KCV {
 		return false
 	} else if p.State != api.PlanDone {
-		return p.Refusal == nil
+		return p.Refusal == nil && (p.acceptsLoss() == r.removal().AcceptLoss || !isMember(r.st, r.old.ID))
 	}
 	m, _ := p.member(r.old.ID)
 	rekeyed := r.isRekeyed() || m.Stolen && p.doc.KCV != r.st.DKEK.KCV
@@ -143,16 +151,20 @@ func (r *replacer) draft(ctx context.Context) error {
 	// runs stays until the end, since the cluster would tolerate one failure less without it.
 	runs := slices.ContainsFunc(r.st.Members, func(m api.Member) bool { return m.ID == r.old.ID && m.Reachable })
 	first := !runs || r.Stolen || r.spare.Name == r.old.Name || r.spare.Address == r.old.Address
-	add(removes && first, &removeStep{Node: r.old.ID})
+	add(removes && first, r.removal())
 	add(r.spare.Joins && !isMember(r.st, r.spare.ID), &joinStep{Node: r.spare.ID})
 	add(r.spare.Joins && deviceOf(r.st, r.spare.ID).KCV == "", &provisionStep{Node: r.spare.ID})
 	add(!shares.inForce(r.st.DKEK), &reshareStep{shares})
-	add(removes && !first, &removeStep{Node: r.old.ID})
+	add(removes && !first, r.removal())
 	if r.Stolen {
 		err = r.draftRekey(ctx, shares)
 	}
 	add(r.steps != nil, &backupStep{})
 	return err
+}
+
+func (r *replacer) removal() *removeStep {
+	return &removeStep{Node: r.old.ID, AcceptLoss: r.AcceptLoss && !r.Stolen}
 }
 
 // spareAddsNoHolder reports whether the spare has a share that it did not get in place of the old member.

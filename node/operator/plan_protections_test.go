@@ -1,0 +1,115 @@
+package operator_test
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// onlyAES is a device that cannot hold the key of a replacing.
+type onlyAES struct{ hsm.Device }
+
+func (d onlyAES) Capabilities() hsm.Capabilities {
+	c := d.Device.Capabilities()
+	c.Types = []hsm.KeyType{hsm.AES256}
+	return c
+}
+
+// leaveOneDevice blanks all devices but that of the old member.
+func (r *replacing) leaveOneDevice() {
+	for _, m := range r.Members[1:3] {
+		clustertest.BlankDevice(r.Cluster, m)
+	}
+	virtualtime.Sleep(5 * time.Second)
+}
+
+func (r *replacing) addUnfitSpare() {
+	m := r.Add()
+	m.Close()
+	m.NewDevice()
+	m.Config.Device.Device = onlyAES{m.Device}
+	m.Start()
+	virtualtime.Sleep(5 * time.Second)
+	r.request.With = m.Name
+}
+
+func wantWarningLine(t *testing.T, p *operator.Plan, text string) {
+	t.Helper()
+	if !slices.ContainsFunc(p.Lines, func(l operator.Line) bool { return l.Warning && strings.Contains(l.Text, text) }) {
+		t.Errorf("the review does not warn %q: %v", text, p.Lines)
+	}
+}
+
+func TestAPlanKeepsTheLastDeviceOfAKey(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.addUnfitSpare()
+		p := r.wantPlan("provision reshare remove backup")
+		wantWarningLine(t, p, "cannot hold 1 key version")
+
+		r.leaveOneDevice()
+		_, err := r.plan()
+		r.wantStopped(err, operator.GuardDevices)
+		r.wantStopped(r.run(p), operator.GuardDevices) // it was drafted while the others had the key
+		clustertest.SignsAt(t, r.old, "k")
+		clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionPlans, api.ProtectionBad, 1)
+
+		r.request.AcceptLoss = true
+		p = r.wantPlan("remove backup")
+		must(t, r.as(0).ApprovePlan(t.Context(), p))
+		file, err := p.Encode()
+		must(t, err)
+		reviewed, err := r.as(1).ReadPlan(t.Context(), file)
+		must(t, err)
+		wantWarningLine(t, reviewed, "no working device can use 1 key version")
+		must(t, r.run(p))
+		clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionKeyDevices, api.ProtectionBad, 1)
+		clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionPlans, api.ProtectionGood, 0)
+	})
+}
+
+func TestASingleRemovalWarnsOfTheLastDevice(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.leaveOneDevice()
+		warned := false
+		r.configs[0].Notify = func(e operator.Event) { warned = warned || strings.Contains(e.Text, "no working device") }
+		_, err := r.as(0).RemoveMember(t.Context(), api.MemberRemoveRequest{Node: r.old.Name})
+		if must(t, err); !warned {
+			t.Error("there was no warning")
+		}
+	})
+}
+
+func TestAStoppedPlanOutlastsRestarts(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.lose(r.old)
+		r.prepare("d")
+		p := r.wantPlan("remove join provision reshare backup")
+		want := func(state api.ProtectionState, count int) {
+			t.Helper()
+			clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionPlans, state, count)
+		}
+		ctx, stop := context.WithCancel(t.Context())
+		ended := make(chan error)
+		go func() { ended <- r.follow(ctx, 0, func() (*operator.Plan, error) { return p, nil }) }()
+		virtualtime.Sleep(time.Minute)
+		want(api.ProtectionGood, 0) // it waits for the other operator
+		stop()
+		<-ended
+		r.CrashAll(r.Members[1:]...)
+		for _, m := range r.Members[1:] {
+			m.Start()
+		}
+		virtualtime.Sleep(time.Minute)
+		want(api.ProtectionBad, 1)
+		must(t, r.as(0).CancelPlan(t.Context(), p, ""))
+		want(api.ProtectionGood, 0)
+	})
+}
