@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -46,6 +47,9 @@ node-1 a second time must not remove node-10.`,
 				what := fmt.Sprintf("member %s (%s) is removed for ever, with its share", m.Name, m.ID)
 				if acceptLoss {
 					what += ", even if the DKEK cannot be put together without it"
+				}
+				if !a.Yes { // RemoveMember warns too, but only after the question
+					warnOfRemoval(ctx, s, m)
 				}
 				if err := a.Confirm(ctx, what); err != nil {
 					return err
@@ -84,6 +88,9 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			}
 			m, err := s.Trust().ExactMember(ctx, node)
 			others := otherAddresses(s.Members(), m)
+			if err == nil {
+				warnOfRemoval(ctx, s, m)
+			}
 			s.End(ctx)
 			if err != nil {
 				return err
@@ -123,6 +130,12 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 	c.MarkFlagRequired("node")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
+}
+
+func warnOfRemoval(ctx context.Context, s *cli.Session, m api.Endpoint) {
+	for _, text := range describe.Lowered(ctx, s.Client, (*safety.Projection).Remove, m.ID) {
+		s.App.Say("warning: %s", text)
+	}
 }
 
 // refreshAfterRemoval does what cluster refresh does, since another operator may have removed a member meanwhile.

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -29,7 +30,7 @@ func clusterStatus(a *cli.App) *cobra.Command {
 		Long: `Shows what the answering node knows: members, leader, the DKEK, its shares and its
 escrow, which failures the cluster tolerates, whether a blank device could be
 provisioned now and who is needed for it. It also answers without a quorum, with exit
-code 0.
+code 0. It names each protection that is bad or unknown, and -o wide shows them all.
 
 With --wait it asks again until a node answers that has a quorum and the newest
 state, as a script needs after a start. It exits 3 if --timeout passes first.
@@ -53,6 +54,9 @@ It does not wait for devices.`,
 					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
 				}
 				showStatus(w, st)
+				if a.Output == "wide" {
+					showProtections(w, st.Protections)
+				}
 			})
 		},
 	}
@@ -140,11 +144,15 @@ func showStatus(w io.Writer, st api.Status) {
 	} else {
 		cli.Row(w, "newest backup", "none known")
 	}
+	if gap := st.BackupGap; gap != nil && !gap.AtLeast {
+		cli.Row(w, "  in no backup", words.Count(gap.Versions, "key version"))
+	}
 	showDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {
 		cli.Row(w, "open ceremony",
 			fmt.Sprintf("%s %s, %d of %s", c.ID, c.Kind, len(c.Approvals), words.Count(c.Needed, "approval")))
 	}
+	showUnknown(w, st)
 	for _, warning := range st.Warnings {
 		cli.Row(w, "warning", warning)
 	}
@@ -155,6 +163,30 @@ func showStatus(w io.Writer, st api.Status) {
 	showMembers(w, st.Members)
 	fmt.Fprintln(w)
 	devicecmd.ShowDevices(w, st.Devices)
+}
+
+// showUnknown names the protections that the node cannot judge. Those that are bad are among the warnings.
+func showUnknown(w io.Writer, st api.Status) {
+	switch {
+	case st.Protections == nil:
+		cli.Row(w, "unknown", "the protections: this node runs a release before 0.5.0")
+	case !st.Quorum:
+		cli.Row(w, "unknown", "the protections: the state of this node may be outdated")
+	default:
+		for _, row := range st.Protections {
+			if row.State == api.ProtectionUnknown {
+				cli.Row(w, "unknown", safety.Label(row.Name)+": "+row.Text)
+			}
+		}
+	}
+}
+
+func showProtections(w io.Writer, rows []api.Protection) {
+	fmt.Fprintln(w)
+	cli.Head(w, "PROTECTION", "STATE", "FOUND")
+	for _, row := range rows {
+		cli.Row(w, safety.Label(row.Name), row.State, row.Text)
+	}
 }
 
 // showDrills shows the last successful drill and the schedule, if the node tells of them.

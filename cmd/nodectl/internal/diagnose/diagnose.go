@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -32,7 +33,8 @@ func ClusterDiagnose(a *cli.App) *cobra.Command {
 sockets of this machine, at those of the cluster file, and at those that the
 answering nodes know. It needs no quorum, and one node that answers is enough.
 From the answers, and from the nodes that do not answer, it concludes what is
-wrong, at which node, and what fixes it. The worst comes first.
+wrong, at which node, and what fixes it. A plan that stopped half way comes first,
+and then the worst.
 
 Changes nothing. Exits 1 if something is broken, and 0 if there are only warnings.
 Without a key, as on a node's socket, the other nodes only say whether they are
@@ -124,7 +126,7 @@ func diagnose(cluster string, heard []*Witness) []Cause {
 	for _, look := range []func(){
 		e.findMoved, e.findUntold, e.findRestored, e.findHostLog, e.findFar, e.findQuorum, e.findLost, e.findAbsent, e.findSilent,
 		e.findStrange, e.findCuts, e.findSealed, e.findDisks, e.findDevices, e.findUnready,
-		e.findAlone, e.findLate, e.findDiffering, e.findRestore, e.findVersions, e.findCeremonies, e.findSaid,
+		e.findAlone, e.findLate, e.findDiffering, e.findRestore, e.findVersions, e.findCeremonies, e.findProtections, e.findSaid,
 	} {
 		look()
 	}
@@ -135,6 +137,10 @@ func diagnose(cluster string, heard []*Witness) []Cause {
 	if len(e.causes) == 0 || e.causes[0].Verdict != localdevice.Broken {
 		answer := e.names(func(p *subject) bool { return p.self != nil })
 		e.found(localdevice.Fine, "", "cluster", fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(answer), len(e.members)), "")
+	}
+	// A stopped plan comes first, because the advice for other findings could make it invalid.
+	if i := slices.IndexFunc(e.causes, func(c Cause) bool { return c.Check == safety.Label(api.ProtectionPlans) }); i > 0 {
+		return slices.Concat(e.causes[i:i+1], e.causes[:i], e.causes[i+1:])
 	}
 	return e.causes
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -218,5 +219,10 @@ func ShowDKEK(w io.Writer, d api.DKEK) {
 		escrow = fmt.Sprintf("any %d of %s, made %s", e.Threshold, strings.Join(e.People, ", "), words.Time(e.At))
 	}
 	cli.Row(w, "escrow", escrow)
+	for _, files := range d.Files {
+		if d.Escrow == nil || files.Ceremony != d.Escrow.Ceremony {
+			cli.Row(w, "  also valid", safety.DescribeFiles(files, d.KCV)+", made "+words.Time(files.At))
+		}
+	}
 	showRekey(w, d.Rekey)
 }

@@ -25,6 +25,9 @@ removed, the new machine joins, its device is provisioned, the shares are replac
 backup is written. A member that still answers stays until the shares are replaced.
 NODE is its whole name or ID.
 
+The review shows which protections get worse. The plan is refused if a key would lose
+its last working device, unless you give --accept-loss.
+
 First run nodectl node setup --cluster FILE on the new machine, and give --with the code
 that it prints. After an interruption, give the same command again.
 
@@ -63,6 +66,7 @@ func Command(a *cli.App) *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&o.With, "with", "", "the new `NODE`: its code, or its name if it has already joined")
 	f.BoolVar(&o.Stolen, "stolen", false, "remove the member at once, and replace the DKEK too")
+	f.BoolVar(&o.AcceptLoss, "accept-loss", false, "go on even if the member has the last working device for a key")
 	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
 	f.StringVar(&o.Hosts.Writer, "writer", "",
 		"`NODE` whose host rewraps the keys; by default one with a software device")

@@ -34,9 +34,15 @@ const part = (title, about, [state, ...facts], warnings) =>
 
 export function drawBackups(status) {
   const about = (...topics) => (status.warnings ?? []).filter((_, i) => topics.includes(status.topics?.[i]));
+  const row = (name) => status.protections?.find((p) => p.name === name);
+  // A bad row is a warning of its part, and any other row is one of the facts.
+  const found = (label, p) => p && p.state !== "bad" && fact(label, p.text);
+  const bad = (p) => (p?.state === "bad" ? [`${p.text}: ${p.remedy}`] : []);
   show($("#backups"),
-    part("Newest backup", "The cluster's state, with its keys encrypted under the DKEK", backup(status.backup), about("backup")),
-    part("Escrow", "Shares of the DKEK that people keep, for when too many machines are lost", escrow(status.dkek.escrow), about("escrow")),
+    part("Newest backup", "The cluster's state, with its keys encrypted under the DKEK",
+      [...backup(status.backup), found("keys", row("backups"))], [...bad(row("backups")), ...about("backup")]),
+    part("Escrow", "Shares of the DKEK that people keep, for when too many machines are lost",
+      [...escrow(status.dkek.escrow), found("access", row("dkek_access"))], [...bad(row("dkek_access")), ...about("escrow")]),
     part("Last drill", "A test of a restore, on a spare device", drill(status.drills ?? {}), about("drill", "drill_due")),
     h("p", { class: "quiet" }, "The nodes know what was written. They do not know whether the files still exist."));
 }

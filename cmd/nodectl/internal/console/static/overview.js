@@ -25,14 +25,19 @@ const restore = ({ restore: r }) =>
     ? figure("A restore", "good", "Works now", `needs ${r.needed} of ${count(r.holders.length, "holder")}, ${count(r.approvals, "approval")}`)
     : figure("A restore", "bad", "Would not work", r.why);
 
-function keys({ keys: k }) {
+function keys({ keys: k, protections, backup_gap: gap }) {
+  const unusable = protections?.find((p) => p.name === "key_devices")?.count;
   const troubles = [
+    unusable && `${unusable} without a working device`,
     k.short && `${k.short} on too few devices`, k.one_home && `${k.one_home} with no second home`, k.weak && `${k.weak} weak`,
     k.expired && `${count(k.expired, "certificate")} expired`, k.expiring && `${count(k.expiring, "certificate")} about to expire`,
     k.overdue && `${k.overdue} overdue for rotation`,
   ].filter(Boolean);
-  const more = [count(k.versions, "version"), k.pending && `${k.pending} pending deletion`, ...troubles].filter(Boolean);
-  return figure("Keys", troubles.length ? "warn" : "good", k.keys.toLocaleString("en"), more.join(", "));
+  const more = [
+    count(k.versions, "version"), k.pending && `${k.pending} pending deletion`,
+    gap?.versions && `${gap.at_least ? "at least " : ""}${gap.versions} in no backup file`, ...troubles,
+  ].filter(Boolean);
+  return figure("Keys", unusable ? "bad" : troubles.length ? "warn" : "good", k.keys.toLocaleString("en"), more.join(", "));
 }
 
 let diagnosedFor; // what the last status said of things that the findings depend on
@@ -45,7 +50,7 @@ export function drawOverview(status) {
   drawPicture(status);
   // The diagnosis connects to every node, so it is repeated seldom, and when something has changed.
   const now = JSON.stringify([
-    status.quorum, status.topics, status.ceremonies?.map((c) => c.state),
+    status.quorum, status.topics, status.protections?.map((p) => p.state), status.ceremonies?.map((c) => c.state),
     status.members?.map((m) => [m.reachable, m.state]), status.devices?.map((d) => d.state),
   ]);
   changed ||= diagnosedFor !== undefined && now !== diagnosedFor;

@@ -1,0 +1,34 @@
+package diagnose
+
+import (
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// findProtections reports the rows that are bad or unknown. The checks of the quorum and the shares cover the tolerated
+// failures, and say why nothing is known without a quorum.
+func (e *examination) findProtections() {
+	if e.best == nil || !e.best.Quorum {
+		return
+	}
+	rows := e.best.Protections
+	for _, w := range e.heard {
+		if rows == nil && w.status != nil && w.status.Quorum { // the best one is of an earlier release
+			rows = w.status.Protections
+		}
+	}
+	const mostRows = 32 // a node's answer must not hide the other findings
+	for _, row := range rows[:min(len(rows), mostRows)] {
+		verdict := localdevice.Warned
+		switch {
+		case row.State == api.ProtectionGood || row.Name == api.ProtectionFailures:
+			continue
+		case row.State != api.ProtectionBad:
+			verdict = localdevice.Unchecked
+		case row.Name == api.ProtectionKeyDevices:
+			verdict = localdevice.Broken
+		}
+		e.found(verdict, "", safety.Label(row.Name), row.Text, row.Remedy)
+	}
+}

@@ -1,0 +1,33 @@
+package diagnose
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func TestProtectionsAreReported(t *testing.T) {
+	st := &api.Status{
+		Cluster: api.Cluster{ID: "1"}, Quorum: true, Node: api.NodeStatus{ID: "a", Name: "a"},
+		Members: []api.Member{{ID: "a", Name: "a", Suffrage: "voter", Reachable: true}},
+		Protections: []api.Protection{
+			{Name: api.ProtectionBackups, State: api.ProtectionUnknown, Text: "row"},
+			{Name: api.ProtectionTransitPort, State: api.ProtectionGood, Text: "row"},
+			{Name: api.ProtectionKeyDevices, State: api.ProtectionBad, Text: "row"},
+			{Name: api.ProtectionPlans, State: api.ProtectionBad, Text: "row"},
+		},
+	}
+	var got []localdevice.Verdict
+	causes := diagnose("1", []*Witness{{status: st}})
+	for _, c := range causes {
+		if c.What == "row" {
+			got = append(got, c.Verdict)
+		}
+	}
+	want := []localdevice.Verdict{localdevice.Warned, localdevice.Broken, localdevice.Unchecked}
+	if !slices.Equal(got, want) || causes[0].Check != "plans" {
+		t.Errorf("the causes are %+v", causes)
+	}
+}
