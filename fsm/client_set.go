@@ -51,8 +51,10 @@ func (*ClientSet) Kind() Kind { return KindClientSet }
 // Gives tells whether the client could do anything after the command that it cannot do in this state.
 // A command that would be refused gives nothing. ValidFor counts as later than any end, since the command
 // has no time yet.
-func (b *ClientSet) Gives(v *View) bool {
-	client, next, err := b.change(v, lastEnd)
+func (b *ClientSet) Gives(v *View) bool { return b.givesAt(v, lastEnd) }
+
+func (b *ClientSet) givesAt(v *View, now int64) bool {
+	client, next, err := b.change(v, now)
 	return err == nil && (next.exceeds(client) || !limitsWithin(next.Limits, client.Limits))
 }
 

@@ -91,11 +91,16 @@ func Lacks(v *View, c Command) *Permit {
 	if c.Body == nil || !v.DualControl() {
 		return nil
 	}
+	return dryRun(v, c).lacks
+}
+
+// dryRun applies a command without a commit, unless it was answered before.
+func dryRun(v *View, c Command) *txn {
 	t := newTxn(v, v.Index()+1, c)
 	if _, repeated := t.repeated(); !repeated {
 		t.run()
 	}
-	return t.lacks
+	return t
 }
 
 // openChange checks that the caller may make the change but for the approvals. Each operator has room

@@ -240,5 +240,6 @@ func (t *txn) takeApproval(asked *KeyUse) *Error {
 			return nil
 		}
 	}
+	t.lacksUse = asked
 	return refuse(Unapproved, "to %s key %s needs the approval of %s", asked.Action, asked.Name, rule.Rule)
 }

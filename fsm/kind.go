@@ -71,79 +71,80 @@ const (
 	KindDropFormer Kind = 79
 )
 
-// kinds has a row for each kind: its body, the command version that introduced it, whether it
-// depends on the audit sinks, and what it leaves behind when the operator who asked for it is removed.
+// kinds has a row for each kind: its body, the command version that introduced it, whether it depends on the audit
+// sinks, whether a key's rule applies, and what it leaves behind when the operator who asked for it is removed.
 var kinds = map[Kind]kindRow{
-	KindInit:         kindOf[Init](1, upkeep, nothingLasts),
-	KindVersionRaise: kindOf[VersionRaise](1, upkeep, nothingLasts),
-	KindRecover:      kindOf[Recover](1, upkeep, nothingLasts),
+	KindInit:         kindOf[Init](1, upkeep, noRule, nothingLasts),
+	KindVersionRaise: kindOf[VersionRaise](1, upkeep, noRule, nothingLasts),
+	KindRecover:      kindOf[Recover](1, upkeep, noRule, nothingLasts),
 
-	KindTokenCreate:     kindOf[TokenCreate](1, audited, rowHasAuthor),
-	KindTokenRemove:     kindOf[TokenRemove](1, audited, nothingLasts),
-	KindMemberAdd:       kindOf[MemberAdd](1, audited, rowHasAuthor),
-	KindMemberPromote:   kindOf[MemberPromote](1, upkeep, nothingLasts),
-	KindMemberRemove:    kindOf[MemberRemove](1, audited, removedMember),
-	KindMemberAddress:   kindOf[MemberAddress](1, upkeep, nothingLasts),
-	KindMemberRotateKey: kindOf[MemberRotateKey](1, upkeep, nothingLasts), // the node must use its new key at once, and waits for the sinks afterwards
-	KindMemberReport:    kindOf[MemberReport](1, upkeep, nothingLasts),
-	KindDeviceRetire:    kindOf[DeviceRetire](formerSince, audited, retiredDevice),
-	KindDeviceLost:      kindOf[DeviceLost](ExposureSince, audited, retiredDevice),
+	KindTokenCreate:     kindOf[TokenCreate](1, audited, noRule, rowHasAuthor),
+	KindTokenRemove:     kindOf[TokenRemove](1, protective, noRule, nothingLasts),
+	KindMemberAdd:       kindOf[MemberAdd](1, audited, noRule, rowHasAuthor),
+	KindMemberPromote:   kindOf[MemberPromote](1, upkeep, noRule, nothingLasts),
+	KindMemberRemove:    kindOf[MemberRemove](1, mayProtect, noRule, removedMember),
+	KindMemberAddress:   kindOf[MemberAddress](1, upkeep, noRule, nothingLasts),
+	KindMemberRotateKey: kindOf[MemberRotateKey](1, upkeep, noRule, nothingLasts), // it must use the key at once, and awaits the sinks afterwards
+	KindMemberReport:    kindOf[MemberReport](1, upkeep, noRule, nothingLasts),
+	KindDeviceRetire:    kindOf[DeviceRetire](formerSince, mayProtect, noRule, retiredDevice),
+	KindDeviceLost:      kindOf[DeviceLost](ExposureSince, protective, noRule, retiredDevice),
 
-	KindClientAdd:    kindOf[ClientAdd](1, audited, rowHasAuthor),
-	KindClientRemove: kindOf[ClientRemove](1, audited, removedClient),
-	KindClientLimit:  kindOf[ClientLimit](6, audited, clientLimit),
-	KindClientSet:    kindOf[ClientSet](8, audited, rowHasAuthor, clientRights),
-	KindAccept:       kindOf[Accept](authorsSince, audited, rowHasAuthor),
+	KindClientAdd:    kindOf[ClientAdd](1, audited, noRule, rowHasAuthor),
+	KindClientRemove: kindOf[ClientRemove](1, protective, noRule, removedClient),
+	KindClientLimit:  kindOf[ClientLimit](6, mayProtect, noRule, clientLimit),
+	KindClientSet:    kindOf[ClientSet](8, mayProtect, noRule, rowHasAuthor, clientRights),
+	KindAccept:       kindOf[Accept](authorsSince, audited, noRule, rowHasAuthor),
 
-	KindCeremonyOpen:    kindOf[CeremonyOpen](1, audited, nothingLasts),
-	KindCeremonyApprove: kindOf[CeremonyApprove](1, audited, approvedChange),
-	KindCeremonyDeny:    kindOf[CeremonyDeny](1, audited, nothingLasts),
-	KindRelease:         kindOf[Release](1, audited, nothingLasts),
-	KindDealingRecord:   kindOf[DealingRecord](1, audited, nothingLasts),
-	KindShareAck:        kindOf[ShareAck](1, audited, nothingLasts),
-	KindDeviceProof:     kindOf[DeviceProof](1, audited, nothingLasts),
-	KindCeremonyClose:   kindOf[CeremonyClose](1, audited, exportedVersion),
-	KindOldShareErased:  kindOf[OldShareErased](1, upkeep, nothingLasts),
-	KindFileWritten:     kindOf[FileWritten](2, audited, nothingLasts),
+	KindCeremonyOpen:    kindOf[CeremonyOpen](1, mayProtect, noRule, nothingLasts),
+	KindCeremonyApprove: kindOf[CeremonyApprove](1, mayProtect, noRule, approvedChange),
+	KindCeremonyDeny:    kindOf[CeremonyDeny](1, mayProtect, noRule, nothingLasts),
+	KindRelease:         kindOf[Release](1, audited, noRule, nothingLasts),
+	KindDealingRecord:   kindOf[DealingRecord](1, audited, noRule, nothingLasts),
+	KindShareAck:        kindOf[ShareAck](1, audited, noRule, nothingLasts),
+	KindDeviceProof:     kindOf[DeviceProof](1, audited, noRule, nothingLasts),
+	KindCeremonyClose:   kindOf[CeremonyClose](1, audited, noRule, exportedVersion),
+	KindOldShareErased:  kindOf[OldShareErased](1, upkeep, noRule, nothingLasts),
+	KindFileWritten:     kindOf[FileWritten](2, audited, noRule, nothingLasts),
 
-	KindKeyCreate:      kindOf[KeyCreate](1, audited, newVersion, keySchedule),
-	KindKeyRotate:      kindOf[KeyRotate](1, audited, newVersion),
-	KindKeyState:       kindOf[KeyState](1, audited, disabledVersion, enabledVersion),
-	KindKeyDelete:      kindOf[KeyDelete](1, audited, rowHasAuthor, clientsDeletion),
-	KindKeyUndelete:    kindOf[KeyUndelete](1, audited, undeletedVersion),
-	KindKeyLabels:      kindOf[KeyLabels](1, audited, keyLabels),
-	KindDestroy:        kindOf[Destroy](1, audited, nothingLasts),
-	KindDestroyConfirm: kindOf[DestroyConfirm](1, upkeep, nothingLasts),
-	KindDestroyExcept:  kindOf[DestroyExcept](1, audited, waivedDevice),
-	KindKeyImport:      kindOf[KeyImport](2, audited, importedVersion),
+	KindKeyCreate:      kindOf[KeyCreate](1, audited, noRule, newVersion, keySchedule),
+	KindKeyRotate:      kindOf[KeyRotate](1, audited, noRule, newVersion),
+	KindKeyState:       kindOf[KeyState](1, mayProtect, ruled, disabledVersion, enabledVersion),
+	KindKeyDelete:      kindOf[KeyDelete](1, audited, ruled, rowHasAuthor, clientsDeletion),
+	KindKeyUndelete:    kindOf[KeyUndelete](1, mayProtect, noRule, undeletedVersion),
+	KindKeyLabels:      kindOf[KeyLabels](1, audited, noRule, keyLabels),
+	KindDestroy:        kindOf[Destroy](1, audited, noRule, nothingLasts),
+	KindDestroyConfirm: kindOf[DestroyConfirm](1, upkeep, noRule, nothingLasts),
+	KindDestroyExcept:  kindOf[DestroyExcept](1, audited, noRule, waivedDevice),
+	KindKeyImport:      kindOf[KeyImport](2, audited, noRule, importedVersion),
 
-	KindCover:        kindOf[Cover](1, upkeep, nothingLasts),
-	KindCoverReset:   kindOf[CoverReset](1, upkeep, nothingLasts),
-	KindAbort:        kindOf[Abort](1, upkeep, nothingLasts),
-	KindAbortConfirm: kindOf[AbortConfirm](1, upkeep, nothingLasts),
-	KindKeyWeak:      kindOf[KeyWeak](4, upkeep, nothingLasts),
-	KindRuleRestore:  kindOf[RuleRestore](rulesSince, audited, approvedChange),
-	KindKeyUsed:      kindOf[KeyUsed](rulesSince, audited, nothingLasts),
-	KindKeyImportAt:  kindOf[KeyImportAt](numbersSince, audited, importedVersion),
-	KindKeyReserve:   kindOf[KeyReserve](numbersSince, audited, nothingLasts),
+	KindCover:        kindOf[Cover](1, upkeep, noRule, nothingLasts),
+	KindCoverReset:   kindOf[CoverReset](1, upkeep, noRule, nothingLasts),
+	KindAbort:        kindOf[Abort](1, upkeep, noRule, nothingLasts),
+	KindAbortConfirm: kindOf[AbortConfirm](1, upkeep, noRule, nothingLasts),
+	KindKeyWeak:      kindOf[KeyWeak](4, upkeep, noRule, nothingLasts),
+	KindRuleRestore:  kindOf[RuleRestore](rulesSince, audited, noRule, approvedChange),
+	KindKeyUsed:      kindOf[KeyUsed](rulesSince, audited, noRule, nothingLasts),
+	KindKeyImportAt:  kindOf[KeyImportAt](numbersSince, audited, noRule, importedVersion),
+	KindKeyReserve:   kindOf[KeyReserve](numbersSince, audited, noRule, nothingLasts),
 
-	KindKeyMarkedState: kindOf[KeyMarkedState](8, audited, disabledVersion, enabledVersion),
-	KindPermitUsed:     kindOf[PermitUsed](dualControlSince, audited, nothingLasts),
-	KindKeyReasoned:    kindOf[KeyReasoned](factsSince, audited, disabledVersion, enabledVersion, rowHasAuthor, clientsDeletion),
+	KindKeyMarkedState: kindOf[KeyMarkedState](8, mayProtect, ruled, disabledVersion, enabledVersion),
+	KindPermitUsed:     kindOf[PermitUsed](dualControlSince, audited, noRule, nothingLasts),
+	KindKeyReasoned:    kindOf[KeyReasoned](factsSince, mayProtect, ruled, disabledVersion, enabledVersion, rowHasAuthor, clientsDeletion),
 
-	KindKeyCertificate: kindOf[KeyCertificate](9, audited, keyCertificate),
-	KindKeySchedule:    kindOf[KeySchedule](schedulesSince, audited, keySchedule),
-	KindKeyRotateDue:   kindOf[KeyRotateDue](schedulesSince, audited, nothingLasts),
-	KindKeyAttest:      kindOf[KeyAttest](11, audited, keyAttestation),
+	KindKeyCertificate: kindOf[KeyCertificate](9, audited, noRule, keyCertificate),
+	KindKeySchedule:    kindOf[KeySchedule](schedulesSince, audited, noRule, keySchedule),
+	KindKeyRotateDue:   kindOf[KeyRotateDue](schedulesSince, audited, noRule, nothingLasts),
+	KindKeyAttest:      kindOf[KeyAttest](11, audited, noRule, keyAttestation),
 
-	KindRewrapped:  kindOf[Rewrapped](RekeySince, audited, nothingLasts),
-	KindDropFormer: kindOf[DropFormer](RekeySince, upkeep, nothingLasts),
+	KindRewrapped:  kindOf[Rewrapped](RekeySince, audited, noRule, nothingLasts),
+	KindDropFormer: kindOf[DropFormer](RekeySince, upkeep, noRule, nothingLasts),
 }
 
 type kindRow struct {
 	newBody func() Body
 	since   uint64
 	class   kindClass
+	rule    ruleClass
 	effects []*effect
 }
 
@@ -151,16 +152,26 @@ type kindRow struct {
 type kindClass int
 
 const (
-	audited kindClass = iota // no
-	upkeep                   // yes: see IsUpkeep
+	audited    kindClass = iota // no
+	upkeep                      // yes: see IsUpkeep
+	protective                  // yes: see Protects
+	mayProtect                  // if the body, a protector, says so
+)
+
+// ruleClass says whether the rule of a key can demand approvals for a command. For ceremonies, see openFields.
+type ruleClass bool
+
+const (
+	noRule ruleClass = false
+	ruled  ruleClass = true // the body is a ruledBody, and its apply calls takeApproval
 )
 
 // kindOf returns the row of a kind whose body is a *B. A row must name an effect, or nothingLasts.
 func kindOf[B any, P interface {
 	*B
 	Body
-}](since uint64, class kindClass, leaves *effect, more ...*effect) kindRow {
-	return kindRow{newBody: func() Body { return P(new(B)) }, since: since, class: class, effects: append(more, leaves)}
+}](since uint64, class kindClass, rule ruleClass, leaves *effect, more ...*effect) kindRow {
+	return kindRow{func() Body { return P(new(B)) }, since, class, rule, append(more, leaves)}
 }
 
 // newBody returns an empty body of a kind, and nil for an unknown one.

@@ -99,70 +99,69 @@ const (
 // openFields has a row for each such field. Refusals are replicated state, so the texts and the order of
 // the rows never change.
 var openFields = []struct {
-	field   openField
-	since   uint64 // the command version that introduced it
-	isSet   func(*Open) bool
-	refusal string             // if it is missing, or set in a kind that does not have it
-	then    func(*Open) *Error // a check of every Open that takes precedence over the rows below, or nil
+	field     openField
+	since     uint64 // the command version that introduced it
+	isSet     func(*Open) bool
+	keyName   func(*Open) string            // the key whose rule applies, or noKey
+	requester func(*Open) *dkek.Fingerprint // the only caller who may use the approval, or noRequester
+	refusal   string                        // if it is missing, or set in a kind that does not have it
+	then      func(*Open) *Error            // a check of every Open that takes precedence over the rows below, or nil
 }{
-	{fieldPlan, 1, func(o *Open) bool { return o.Plan != nil },
+	{fieldPlan, 1, func(o *Open) bool { return o.Plan != nil }, noKey, noRequester,
 		"a plan belongs to create and reshare, and only there", nil},
-	{fieldSuccessor, 1, func(o *Open) bool { return o.Successor != nil },
+	{fieldSuccessor, 1, func(o *Open) bool { return o.Successor != nil }, noKey, noRequester,
 		"only a provision names a successor", nil},
-	{fieldCites, 1, func(o *Open) bool { return o.Cites != nil },
+	{fieldCites, 1, func(o *Open) bool { return o.Cites != nil }, noKey, noRequester,
 		"only a reshare cites a provision", nil},
-	{fieldProposal, 1, func(o *Open) bool { return o.Proposal != nil },
+	{fieldProposal, 1, func(o *Open) bool { return o.Proposal != nil }, noKey, noRequester,
 		"a proposal belongs to govern, and only there", nil},
-	{fieldSample, 1, func(o *Open) bool { return o.Sample != 0 },
+	{fieldSample, 1, func(o *Open) bool { return o.Sample != 0 }, noKey, noRequester,
 		badSample, (*Open).checkSample},
-	{fieldQuorum, 2, func(o *Open) bool { return len(o.Quorum) > 0 },
+	{fieldQuorum, 2, func(o *Open) bool { return len(o.Quorum) > 0 }, noKey, noRequester,
 		"a quorum belongs to export, and only there", (*Open).checkNoRecipients},
-	{fieldEscrow, 2, func(o *Open) bool { return o.Escrow != nil },
+	{fieldEscrow, 2, func(o *Open) bool { return o.Escrow != nil }, noKey, noRequester,
 		"people belong to escrow, and only there", nil},
 	{fieldExport, 2, func(o *Open) bool { return o.Export != nil },
+		func(o *Open) string { return o.Export.Name }, func(o *Open) *dkek.Fingerprint { return &o.Export.To },
 		"a key belongs to its export, and only there", nil},
 	{fieldImport, PrivateImportSince, func(o *Open) bool { return o.Import != nil },
+		func(o *Open) string { return o.Import.Name }, func(o *Open) *dkek.Fingerprint { return &o.Import.By },
 		"keys from outside belong to their import, and only there", nil},
 	{fieldUse, rulesSince, func(o *Open) bool { return o.Use != nil },
+		func(o *Open) string { return o.Use.Name }, func(o *Open) *dkek.Fingerprint { return &o.Use.By },
 		"a use belongs to key use and a rule to key rule, and only there", nil},
 	{fieldChange, rulesSince, func(o *Open) bool { return o.Change != nil },
+		func(o *Open) string { return o.Change.Name }, noRequester,
 		"a use belongs to key use and a rule to key rule, and only there", nil},
-	{fieldRewrap, RekeySince, func(o *Open) bool { return o.Rewrap != nil },
+	{fieldRewrap, RekeySince, func(o *Open) bool { return o.Rewrap != nil }, noKey, noRequester,
 		badRewrap, (*Open).checkRewrapRecipients},
 	{fieldPermit, dualControlSince, func(o *Open) bool { return o.Permit != nil },
+		noKey, func(o *Open) *dkek.Fingerprint { return &o.Permit.By },
 		"a permit belongs to change, and only there", nil},
 	{fieldKeyPolicy, KeyPolicySince, func(o *Open) bool { return o.KeyPolicy != nil },
+		func(o *Open) string { return o.KeyPolicy.Name }, noRequester,
 		"a key's clients and copies belong to key policy, and only there", nil},
 }
 
+func noKey(*Open) string                  { return "" }
+func noRequester(*Open) *dkek.Fingerprint { return nil }
+
 // KeyName is the name of the key that a ceremony is about. It is empty if there is none.
 func (o *Open) KeyName() string {
-	switch {
-	case o.Export != nil:
-		return o.Export.Name
-	case o.Import != nil:
-		return o.Import.Name
-	case o.Use != nil:
-		return o.Use.Name
-	case o.Change != nil:
-		return o.Change.Name
-	case o.KeyPolicy != nil:
-		return o.KeyPolicy.Name
+	for _, f := range openFields {
+		if f.isSet(o) && f.keyName(o) != "" {
+			return f.keyName(o)
+		}
 	}
 	return ""
 }
 
 // requester returns the only caller who may do what a ceremony permits, if the Open names one.
 func (o *Open) requester() (dkek.Fingerprint, bool) {
-	switch {
-	case o.Use != nil:
-		return o.Use.By, true
-	case o.Export != nil:
-		return o.Export.To, true
-	case o.Import != nil:
-		return o.Import.By, true
-	case o.Permit != nil:
-		return o.Permit.By, true
+	for _, f := range openFields {
+		if f.isSet(o) && f.requester(o) != nil {
+			return *f.requester(o), true
+		}
 	}
 	return dkek.Fingerprint{}, false
 }

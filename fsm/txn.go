@@ -9,16 +9,17 @@ import (
 // txn is one command being applied: a view that can be written. To abandon it, the
 // caller drops it.
 type txn struct {
-	View          // its head is still the one before the command
-	before  *View // the state before the command
-	state   root
-	index   uint64
-	now     int64 // the log's time, Unix milliseconds
-	command Command
-	reason  string // the caller's, of a KeyReasoned
-	changes []Change
-	lacks   *Permit      // for want of which dual control has refused the command
-	scratch bytes.Buffer // buffer for the encoding of a row that is hashed
+	View           // its head is still the one before the command
+	before   *View // the state before the command
+	state    root
+	index    uint64
+	now      int64 // the log's time, Unix milliseconds
+	command  Command
+	reason   string // the caller's, of a KeyReasoned
+	changes  []Change
+	lacks    *Permit      // for want of which dual control has refused the command
+	lacksUse *KeyUse      // the same for a key's rule
+	scratch  bytes.Buffer // buffer for the encoding of a row that is hashed
 
 	adoptsFormer bool // see [KeyImport.Former]
 	// keepsNoAnswer says that the command's refusal is not remembered, so that its request ID can be used with another

@@ -94,6 +94,8 @@ type Client struct {
 	Added *Act `json:"added,omitempty"`
 	// Granted says who last gave it rights; null if that is not known.
 	Granted *Act `json:"granted,omitempty"`
+	// AuditPending is set in the answer to a limit that was set although a required audit sink fails.
+	AuditPending bool `json:"audit_pending,omitempty"`
 }
 
 // Clients is the list of clients.

@@ -32,6 +32,8 @@ func traced(ctx context.Context, route string, response any, send func() (Answer
 		switch r := response.(type) {
 		case *api.Ack:
 			answer.AuditPending = r.AuditPending
+		case *api.Client:
+			answer.AuditPending = r.AuditPending
 		case *api.ClientChange:
 			answer.AuditPending = r.AuditPending
 		case *api.Key:

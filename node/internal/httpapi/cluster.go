@@ -166,7 +166,11 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 	// A repeated request finds the member gone already.
 	if id, err := parseNodeID(q.Node); err == nil {
 		if gone, ok := r.view.Removed(id); ok {
-			return api.Ack{Index: gone.Index}, r.node.AwaitAudit(ctx)
+			err := r.node.AwaitAudit(ctx)
+			if q.AcceptLoss {
+				return api.Ack{Index: gone.Index}, err
+			}
+			return api.Ack{Index: gone.Index, AuditPending: err != nil}, nil
 		}
 	}
 	m, err := local.MemberForGood(r.view, q.Node)

@@ -280,7 +280,7 @@ func disableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.
 }
 
 func undeleteKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.Undelete(ctx, r.asCaller(), r.id, q.Key))
+	return r.changed(q.Key, r.server.keys.Undelete(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key))
 }
 
 func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Key, error) {

@@ -62,7 +62,9 @@ func (r *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (a
 	if !ok {
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
-	return r.clientToWire(client, newTimes(r.view)), nil
+	wire := r.clientToWire(client, newTimes(r.view))
+	wire.AuditPending = r.auditPending
+	return wire, nil
 }
 
 func (r *request) limitsToWire(c *fsm.Client) (wire []api.Limit) {

@@ -219,7 +219,7 @@ func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest
 
 func denyCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
 	return r.handIn(ctx, q, func(id fsm.CeremonyID, denial fsm.Approval) error {
-		return r.server.ceremonies.Deny(ctx, r.asCaller(), r.id, id, denial, q.Reason)
+		return r.server.ceremonies.Deny(r.withLateRecord(ctx), r.asCaller(), r.id, id, denial, q.Reason)
 	})
 }
 

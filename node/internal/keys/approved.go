@@ -377,37 +377,15 @@ func (k *Keys) unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left t
 
 // approveChange returns nil if the rule of a key does not stand against a command. Otherwise it
 // asks for the approvals to enable or delete the key. The state checks and uses them up.
-func (k *Keys) approveChange(ctx context.Context, caller local.Caller, command fsm.Command) error {
-	var asked fsm.KeyUse
-	switch b := withoutMark(command.Body).(type) {
-	case *fsm.KeyState:
-		if b.Disable {
-			return nil
-		}
-		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionEnable}
-	case *fsm.KeyDelete:
-		asked = fsm.KeyUse{Name: b.Name, N: b.Version, Action: fsm.ActionDelete}
-	default:
-		return nil
-	}
-	view := k.node.View()
-	key, ok := view.Key(asked.Name)
-	if !ok || !view.Rule(asked.Name).Demands() {
-		return nil
-	}
+func (k *Keys) approveChange(ctx context.Context, command fsm.Command) error {
 	command.Time = k.node.Now().UnixMilli()
-	if !errors.Is(fsm.Validate(view, command), fsm.Unapproved) {
-		return nil // it is allowed, was done before, or is refused for another reason
-	}
-	by := k.node.ActorOf(caller).Who
-	use := key.Change(asked.Action, asked.N, 0, by)
-	deletion, deletes := withoutMark(command.Body).(*fsm.KeyDelete)
-	if deletes {
-		use = deletion.Use(key, by)
+	use := fsm.LacksUse(k.node.View(), command)
+	if use == nil {
+		return nil
 	}
 	_, _, err := k.awaitApproval(ctx, use)
-	if err == nil && deletes && use.Ranges == "" { // the log may have come to need the key during the wait
-		err = k.mayStop(ctx, asked.Name, asked.N)
+	if err == nil && use.Action == fsm.ActionDelete && use.Ranges == "" {
+		err = k.mayStop(ctx, use.Name, use.N) // the log may have come to need the key during the wait
 	}
 	return err
 }

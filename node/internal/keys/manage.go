@@ -72,7 +72,7 @@ func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 		return body
 	}
 	reasoned := &fsm.KeyReasoned{Reason: text.Clip(api.OneLine(reason), fsm.MaxReason)}
-	if state, ok := body.(*fsm.KeyState); ok && !state.Disable { // disabling stays a revocation, which no sink holds up
+	if state, ok := body.(*fsm.KeyState); ok && !state.Disable {
 		reasoned.State = state
 	} else if reasoned.Delete, ok = body.(*fsm.KeyDelete); !ok {
 		return body
@@ -142,7 +142,7 @@ func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 	if err := k.CheckChange(ctx, command.Body); err != nil {
 		return err
 	}
-	if err := k.approveChange(ctx, caller, command); err != nil {
+	if err := k.approveChange(ctx, command); err != nil {
 		return err
 	}
 	command.Body = k.withReason(ctx, command.Body)
@@ -158,15 +158,17 @@ func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 // node may need the key for its log, and after a restore the log may lack the key's rule. It returns nil
 // for every other command.
 func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
-	var name string
+	name := fsm.RuledKey(body)
+	needsRule := name != ""
 	var version uint64
-	var stops, needsRule bool
+	var stops bool
 	switch b := withoutMark(body).(type) {
 	case *fsm.KeyState:
-		name, version, stops, needsRule = b.Name, b.Version, b.Disable, !b.Disable
+		name, version, stops = b.Name, b.Version, b.Disable
 	case *fsm.KeyDelete:
-		name, version, stops, needsRule = b.Name, b.Version, b.Ranges == "", true // no range has the newest version
-	default:
+		name, version, stops = b.Name, b.Version, b.Ranges == "" // no range has the newest version
+	}
+	if !stops && !needsRule {
 		return nil
 	}
 	err := k.Ready()

@@ -91,10 +91,20 @@ func (n *Node) AwaitAudit(ctx context.Context) error {
 	return nil
 }
 
+type lateRecordKey struct{}
+
+// WithLateRecord is for callers whose answer can say that a record is pending. Under the context, a command that
+// [fsm.Protects] succeeds even while a required sink fails, and then sets *late. A nil late ends this exception.
+func WithLateRecord(ctx context.Context, late *bool) context.Context {
+	return context.WithValue(ctx, lateRecordKey{}, late)
+}
+
 // proposeAudited refuses a command while a required sink fails, and succeeds only when each of them
 // has its record. [WithLateRecord] makes an exception.
 func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	if late, ok := ctx.Value(lateRecordKey{}).(*bool); ok && isRevocation(n.View(), command) {
+	stamped := command
+	stamped.Time = n.Now().UnixMilli()
+	if late, _ := ctx.Value(lateRecordKey{}).(*bool); late != nil && fsm.Protects(n.View(), stamped) {
 		result, err := n.propose(ctx, command)
 		*late = err == nil && n.AwaitAudit(ctx) != nil
 		return result, err

@@ -34,6 +34,7 @@ func (ms *Members) Propose(ctx context.Context, command fsm.Command) (fsm.Result
 		}
 		if remove.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
 			command.Body = &fsm.MemberRemove{Node: remove.Node, Reason: remove.Reason}
+			ctx = local.WithLateRecord(ctx, nil) // without the flag, it would count as protective
 		}
 	}
 	return ms.node.Propose(ctx, command)
