@@ -213,6 +213,7 @@ func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest
 		return api.Ceremony{}, local.Malformed("reason: only a denial has one")
 	}
 	return r.handIn(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
+		defer r.server.parts.Members.DelayCut(r.caller.Fingerprint)()
 		return r.server.ceremonies.Approve(r.withLateRecord(ctx), r.asCaller(), r.id, id, approval)
 	})
 }

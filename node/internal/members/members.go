@@ -52,6 +52,7 @@ type Members struct {
 	PeerIndexes      *peerIndexes
 	peerIndexAnswers peerIndexAnswers // which members have said in this boot what this node had
 	rotating         sync.Mutex       // held during an attempt to rotate the key
+	answering        sync.Map         // by an operator's fingerprint, the time.Time until which its connections stay open
 
 	removeAfter time.Duration // how long a member may be absent
 	absences    absences
@@ -145,12 +146,37 @@ func (ms *Members) reconcile(ctx context.Context, group OwnGroup) error {
 // refuse it.
 const farewell = time.Second
 
+// answerTime limits [Members.DelayCut]. It allows for the commit and for the wait for a required audit sink.
+const answerTime = 20 * time.Second
+
+// DelayCut keeps an operator's connections open until shortly after answered is called, since the request may remove
+// that operator. Further requests on them are refused all the same.
+func (ms *Members) DelayCut(f dkek.Fingerprint) (answered func()) {
+	if _, operator := ms.node.View().Operator(f); !operator {
+		return func() {}
+	}
+	limit := time.Now().Add(answerTime)
+	ms.answering.Store(f, limit)
+	return func() { ms.answering.CompareAndSwap(f, limit, time.Now().Add(farewell)) }
+}
+
+// cutAnswered cuts the removed callers that wait for no answer, and deletes them from the set.
+func (ms *Members) cutAnswered(removed map[dkek.Fingerprint]bool) {
+	for f := range removed {
+		if until, ok := ms.answering.Load(f); !ok || time.Now().After(until.(time.Time)) {
+			ms.node.Server().Cut(transport.Fingerprint(f))
+			ms.answering.Delete(f)
+			delete(removed, f)
+		}
+	}
+}
+
 // cutRemoved closes the connections of members, clients and operators that were removed. At
 // regular intervals it also closes those of members that this node believed in only before it
 // had caught up: their removal does not change its state.
 func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 	tick := wait.Tick(tendEvery)
-	known := map[dkek.Fingerprint]bool{}
+	known, uncut := map[dkek.Fingerprint]bool{}, map[dkek.Fingerprint]bool{}
 	var until time.Time
 	for {
 		select {
@@ -158,6 +184,7 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 			return
 		case <-tick:
 			tick = wait.Tick(tendEvery)
+			ms.cutAnswered(uncut)
 			if time.Now().After(until) {
 				ms.node.Server().CutFormer()
 			}
@@ -170,9 +197,13 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 			if _, there := present[f]; !there && member {
 				until = time.Now().Add(farewell)
 			} else if !there {
-				ms.node.Server().Cut(transport.Fingerprint(f))
+				uncut[f] = true
 			}
 		}
+		for f := range present { // it may have been added again
+			delete(uncut, f)
+		}
+		ms.cutAnswered(uncut)
 		known = present
 		if removed, ok := view.Removed(ms.node.ID()); ok {
 			ms.node.Stop(local.RemovedAt(strconv.FormatUint(removed.Index, 10)))
