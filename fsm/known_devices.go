@@ -91,8 +91,5 @@ func (b *Backup) WithDevices(devices []FormerDevice, s *RecoverStatement) (*Back
 			return nil, fmt.Errorf("fsm: known devices: %w", err)
 		}
 	}
-	next := *b
-	next.Machine = New()
-	next.Machine.view.Store(t.commit())
-	return &next, nil
+	return b.after(t), nil
 }

@@ -48,12 +48,7 @@ func (l *Later) Encode() ([]byte, error) { return marshal(l) }
 //
 // Operators who approve a restore sign the digest of the state, and with it these changes.
 func (b *Backup) Follow(later *Later, by dkek.NodeID) (*Backup, *Later, error) {
-	view := b.Machine.State()
-	actor := Actor{Node: by}
-	if m, ok := view.Member(by); ok {
-		actor.Who = m.Fingerprint
-	}
-	t := newTxn(view, view.Index(), Command{Header: Header{Actor: actor}})
+	t := b.txnBy(by)
 	next, added := *b, &Later{}
 	next.Sets = b.Sets[:len(b.Sets):len(b.Sets)]
 	for _, signed := range later.Rotations {
@@ -70,9 +65,7 @@ func (b *Backup) Follow(later *Later, by dkek.NodeID) (*Backup, *Later, error) {
 			next.Sets, added.Governs = append(next.Sets, *set), append(added.Governs, record)
 		}
 	}
-	next.Machine = New()
-	next.Machine.view.Store(t.commit())
-	return &next, added, nil
+	return next.after(t), added, nil
 }
 
 // followRotation gives a member the key that its present key has signed. It returns false for
@@ -156,4 +149,35 @@ func (t *txn) putGovern(open []byte, approvals []Approval) *Error {
 	t.operatorsNoClients(proposal.Operators)
 	t.endFormerTokens()
 	return nil
+}
+
+// WithoutClients returns the backup without clients that were removed after it was made. It skips those that the backup
+// lacks, and does not change the backup itself. by is the node that restores, for the audit.
+func (b *Backup) WithoutClients(removed []dkek.Fingerprint, by dkek.NodeID) *Backup {
+	t := b.txnBy(by)
+	for _, f := range removed {
+		if c, ok := t.Client(f); ok {
+			t.remove(c)
+			t.audit("client remove", c.Name, "it was removed after the backup", c.facts())
+		}
+	}
+	return b.after(t)
+}
+
+// txnBy begins a change of the backup's state in the name of a node.
+func (b *Backup) txnBy(node dkek.NodeID) *txn {
+	view := b.Machine.State()
+	actor := Actor{Node: node}
+	if m, ok := view.Member(node); ok {
+		actor.Who = m.Fingerprint
+	}
+	return newTxn(view, view.Index(), Command{Header: Header{Actor: actor}})
+}
+
+// after returns a copy of the backup with the state that t has made.
+func (b *Backup) after(t *txn) *Backup {
+	next := *b
+	next.Machine = New()
+	next.Machine.view.Store(t.commit())
+	return &next
 }

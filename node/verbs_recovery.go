@@ -45,6 +45,9 @@ type RestoreOptions struct {
 	// Known is a log entry that another member knows. That member names it when it
 	// refuses a plan that accepts a smaller loss.
 	Known uint64
+	// ClientsBack names clients of the backup whose later removal is undone. All others that this node knows to be
+	// removed stay removed.
+	ClientsBack []string
 }
 
 // PlanRestore makes a plan for making a backup the cluster's state, which operators then
@@ -62,8 +65,9 @@ func (s *Stopped) PlanRestore(ctx context.Context, b *fsm.Backup, options Restor
 }
 
 // NotesOn returns what this node adds to the notes of a restore plan before it carries
-// the plan out: for which later shares it cannot know whether they came into force. It
-// adds nothing to a plan that does not fit: Restore returns the reason.
+// the plan out: for which later shares it cannot know whether they came into force, and which
+// lost devices and removed clients the plan lacks. It adds nothing to a plan that does not fit:
+// Restore returns the reason.
 func (s *Stopped) NotesOn(plan *RecoveryPlan, b *fsm.Backup) []string {
 	return s.inside.NotesOn((*recovery.Plan)(plan), b)
 }
@@ -113,6 +117,9 @@ type RecoveryPlan struct {
 	// Devices, in a plan to restore, has the devices that got the DKEK or were lost after the backup, as encoded by
 	// fsm.KnownDevices.Encode. The statement has the digest of the state with these devices.
 	Devices []byte `json:"devices,omitempty"`
+	// RemovedClients, in a plan to restore, has the fingerprints of the backup's clients that were removed since, and
+	// stay removed. The statement has the digest of the state without them.
+	RemovedClients []string `json:"removed_clients,omitempty"`
 }
 
 // Kinds of plans.

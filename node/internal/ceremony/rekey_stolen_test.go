@@ -280,3 +280,22 @@ func TestOneKeyDoesNotStopARebuild(t *testing.T) {
 		}
 	})
 }
+
+func TestARestoredHostNamesARemovedClient(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{Hosted: true})
+		add := api.ClientAddRequest{Name: "web", Role: api.Auditor, Public: nodetest.NewOperator("web").Public().Public}
+		clustertest.Ask(r.Cluster, r.Leader(), api.ClientAdd, add, nil)
+		remove := func() {
+			clustertest.Ask(r.Cluster, r.Leader(), api.ClientRemove, api.ClientRemoveRequest{Client: "web"}, nil)
+		}
+		r.RestoreHost(remove)
+		plan, err := r.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
+		if err != nil || !strings.Contains(fmt.Sprint(plan.Notes), "nodectl client remove web") {
+			t.Fatalf("%+v, %v", plan, err)
+		}
+		r.GoOn(t)
+		remove()
+	})
+}

@@ -38,7 +38,7 @@ func readChanges(n *local.Node) (*fsm.Later, error) {
 	return changes, nil
 }
 
-// ChangesSinceBackup keeps ChangesSinceBackupFile and knownDevicesFile up to date while the node runs.
+// ChangesSinceBackup keeps ChangesSinceBackupFile, knownDevicesFile and knownClientsFile up to date while the node runs.
 type ChangesSinceBackup struct {
 	node *local.Node
 
@@ -51,6 +51,7 @@ func NewChangesSinceBackup(n *local.Node) *ChangesSinceBackup { return &ChangesS
 // Start follows the state until the node ends.
 func (k *ChangesSinceBackup) Start(m *local.Membership, pins *approval.Pins) {
 	keepDevices(k.node, m)
+	keepClients(k.node, m)
 	k.node.RunOnChange(m.State.Watch(fsm.TableGoverns, fsm.TableMembers), changesRetryInterval, func(context.Context) {
 		view := k.node.View()
 		if cluster, ok := view.Cluster(); ok {

@@ -120,5 +120,5 @@ func forgottenDevices(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) []
 }
 
 // revocationsNote says what else a restore takes back of the steps after a theft.
-const revocationsNote = "clients that were removed since have their rights again, and keys that were disabled, deleted or rotated since are in use again: " +
-	"repeat those changes, above all after a theft"
+const revocationsNote = "clients have the rights of that time, " +
+	"and keys that were disabled, deleted or rotated since are in use again: repeat those changes, above all after a theft"

@@ -44,6 +44,7 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	notes = append(notes, waitAgainOnHost(n, view, statement)...)
 	before, _ := n.View().Cluster()
 	notes = append(notes, destroyedNotes(view, before.Incarnation > cluster.Incarnation)...)
+	notes = append(notes, revivedClients(n, view)...)
 	notes = append(notes, tokenNotes(view, statement.Time)...)
 	notes = append(append(notes, revocationsNote), forgottenDevices(n, view, statement)...)
 	sharing, about, err := shares.addTo(statement.Restore, view, nil, "since")

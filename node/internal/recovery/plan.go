@@ -27,6 +27,9 @@ type Plan struct {
 	// Devices, in a plan to restore, has the devices that got the DKEK or were lost after the backup, as encoded by
 	// fsm.KnownDevices.Encode. The statement has the digest of the state with these devices.
 	Devices []byte `json:"devices,omitempty"`
+	// RemovedClients, in a plan to restore, has the fingerprints of the backup's clients that were removed since, and
+	// stay removed. The statement has the digest of the state without them.
+	RemovedClients []string `json:"removed_clients,omitempty"`
 }
 
 // Kinds of plans.

@@ -27,11 +27,12 @@ const skipped = 1 << 16
 
 // RestoreOptions say what to restore a cluster without.
 type RestoreOptions struct {
-	Lost       []string // members of the backup, by name or ID, that never come back
-	Back       []string // members of the backup that were removed since, and are members again
-	Reason     string   // for the audit record
-	AcceptLoss bool     // also if this node knows of log entries that the backup does not have
-	Known      uint64   // a log entry that another member knows of
+	Lost        []string // members of the backup, by name or ID, that never come back
+	Back        []string // members of the backup that were removed since, and are members again
+	Reason      string   // for the audit record
+	AcceptLoss  bool     // also if this node knows of log entries that the backup does not have
+	Known       uint64   // a log entry that another member knows of
+	ClientsBack []string // clients of the backup, by name, whose removal is undone
 }
 
 // PlanRestore makes a plan, for operators to sign, to make a backup the cluster's state. It
@@ -58,6 +59,11 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if err != nil {
 		return nil, err
 	}
+	removed, aboutClients, err := carryRemovals(s.Node, b.Machine.State(), options.ClientsBack)
+	if err != nil {
+		return nil, err
+	}
+	b, _ = withoutClients(b, removed, s.Node.ID())
 	view := b.Machine.State()
 	if err := s.fits(b); err != nil {
 		return nil, err
@@ -110,7 +116,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
 			"that count has the numbers that were skipped then", had.incarnation))
 	}
-	notes = append(notes, tokenNotes(view, now)...)
+	notes = slices.Concat(notes, aboutClients, tokenNotes(view, now))
 	notes = append(notes, waitAgain(view, statement)...)
 	notes = append(notes, destroyedNotes(view, had.incarnation > b.Incarnation)...)
 	notes = append(notes, s.memberNotes(b, lost, back)...)
@@ -133,7 +139,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if err != nil {
 		return nil, err
 	}
-	plan.Sharing, plan.Devices = sharing, devices
+	plan.Sharing, plan.Devices, plan.RemovedClients = sharing, devices, removed
 	return plan, plan.setChanges(changes)
 }
 
@@ -158,7 +164,7 @@ func tokenNotes(view *fsm.View, now int64) (notes []string) {
 
 // NotesOn returns what this node adds to the notes of a plan to restore, before it carries the
 // plan out: the later sharings of which it cannot know whether they came into force, and the devices
-// that the plan lacks. It adds nothing to a plan that does not fit: Restore says why.
+// and removals of clients that the plan lacks. It adds nothing to a plan that does not fit: Restore says why.
 func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	var statement fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: plan.Statement}).Peek(&statement); err != nil || statement.Restore == nil {
@@ -175,6 +181,7 @@ func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	if b, _, err = s.follow(b, changes, &statement); err != nil {
 		return nil
 	}
+	b, notes := withoutClients(b, plan.RemovedClients, statement.Node)
 	if b, err = plan.withDevices(b, &statement); err != nil {
 		return nil
 	}
@@ -183,7 +190,8 @@ func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	if err != nil {
 		return nil
 	}
-	notes := append(shares.unsettled(view, s.Node.ID()), forgottenDevices(s.Node, view, &statement)...)
+	notes = slices.Concat(notes, revivedClients(s.Node, view), shares.unsettled(view, s.Node.ID()),
+		forgottenDevices(s.Node, view, &statement))
 	return slices.DeleteFunc(notes, func(note string) bool { return slices.Contains(plan.Notes, note) })
 }
 
@@ -259,6 +267,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := wantTimeLeft(s.Node, statement); err != nil && s.wantSilence(ctx, view, 0) == nil { // a member may follow those that run
 		return err
 	}
+	b, _ = withoutClients(b, plan.RemovedClients, statement.Node)
 	if b, err = plan.withDevices(b, statement); err != nil {
 		return err
 	}
@@ -271,7 +280,11 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := s.forget(); err != nil { // before the new log is in place: a node that begins with it was not removed
 		return err
 	}
-	return s.replaceLog(b.Machine.State(), statement)
+	if err := s.replaceLog(b.Machine.State(), statement); err != nil {
+		return err
+	}
+	noteRestored(s.Node, b.Machine.State(), plan)
+	return nil
 }
 
 // forget deletes what the restore overrules: this node's removal, and how far others had come.

@@ -30,7 +30,7 @@ func TestARestorePlanListsTheTokensThatComeBack(t *testing.T) {
 		clustertest.Ask(c, m, api.ClientRemove, api.ClientRemoveRequest{Client: "removed"}, nil)
 		virtualtime.Sleep(2 * time.Second)
 		clustertest.LoseLogs(c)
-		plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true})
+		plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true, ClientsBack: []string{"removed"}})
 		clustertest.Must(t, err)
 		notes := strings.Join(plan.Notes, "\n")
 		if !strings.Contains(notes, "token unseal works, with no end") ||

@@ -12,7 +12,7 @@ import (
 // RestoreCommand returns nodectl cluster restore.
 func RestoreCommand(a *cli.App) *cobra.Command {
 	var o offline
-	var back []string
+	var back, clientsBack []string
 	var known uint64
 	c := &cobra.Command{
 		Use:   "restore BACKUP --plan FILE",
@@ -28,6 +28,8 @@ device again (nodectl dkek reshare --at). Stop all members. Three steps:
    or if any member answers. Also refused if this node knows of log entries
    that the backup lacks, unless --accept-loss gives them up: the plan says how many.
    The operators, the cluster's policy and the node keys stay the present ones.
+   Clients that this node knows to be removed stay removed, unless --client-back
+   names them.
 2. as many operators as must approve sign one plan (nodectl operator sign PLAN --out
    SIGNATURE), wherever their keys are: the plan that gives up most. They compare the
    hash that it shows with that of nodectl cluster backup inspect. A member that
@@ -40,7 +42,7 @@ Deletions that are pending in the backup get a new waiting period of at least a 
 The plan names those keys: nodectl key undelete keeps them.
 
 Keys made after the backup are gone from the cluster; devices quarantine their copies
-(nodectl device aside). Keys that were deleted since are back, and so are the clients,
+(nodectl device aside). Keys that were deleted since are back, and so are the
 permissions and policies of that time: check them. Join tokens and open ceremonies are
 void. If there was a reshare after the backup, the newer shares stay active. The
 former log stays next to the new one, as raft-before-INCARNATION in the data folder.`,
@@ -61,12 +63,13 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 			if len(o.signatures) == 0 {
 				options := node.RestoreOptions{
 					Lost: o.lost, Back: back, Reason: o.reason, AcceptLoss: o.acceptLoss, Known: known,
+					ClientsBack: clientsBack,
 				}
 				return plan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
 					return s.PlanRestore(ctx, b, options)
 				})
 			}
-			if len(o.lost)+len(back) > 0 || o.reason != "" || o.acceptLoss || known > 0 {
+			if len(o.lost)+len(back)+len(clientsBack) > 0 || o.reason != "" || o.acceptLoss || known > 0 {
 				return cli.Usage("the signed plan says what is lost, and why: give --signature alone")
 			}
 			return carryOut(ctx, a, c, &o, carrying{
@@ -85,6 +88,8 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 	o.add(c)
 	c.Flags().StringSliceVar(&back, "back", nil,
 		"`MEMBER` that was removed after the backup, and becomes a member again; repeatable")
+	c.Flags().StringSliceVar(&clientsBack, "client-back", nil,
+		"`NAME` of a client that was removed after the backup, and gets its rights back; repeatable")
 	c.Flags().Uint64Var(&known, "known", 0, "newest log `ENTRY` that another member knows of, from its refusal")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c

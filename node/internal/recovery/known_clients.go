@@ -1,0 +1,135 @@
+package recovery
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// knownClientsFile has a knownClients. It is neither sealed nor signed: it can only take clients out of a plan.
+const knownClientsFile = "known-clients"
+
+// maxRemovedClients is how many removals are noted for the backups of earlier incarnations.
+const maxRemovedClients = 10 * fsm.MaxClients
+
+// knownClients is what a node notes outside its log, so that a restore brings back no removed client.
+type knownClients struct {
+	Incarnation uint64   `json:"incarnation"` // of the newest state that was noted
+	Index       uint64   `json:"index"`
+	Present     []string `json:"present"` // the fingerprints of its clients, ascending
+	Removed     []string `json:"removed"` // those that were seen to be removed, the oldest first
+}
+
+func (k *knownClients) laterThan(v *fsm.View) bool {
+	return k.Incarnation > v.Incarnation() || k.Incarnation == v.Incarnation() && k.Index > v.Index()
+}
+
+func (k *knownClients) has(fingerprint string) bool {
+	_, found := slices.BinarySearch(k.Present, fingerprint)
+	return found
+}
+
+// after returns what is known once a later state was seen. A client that only a restore has lost is not removed: the
+// restore of a newer backup brings it back.
+func (k *knownClients) after(v *fsm.View) *knownClients {
+	next := &knownClients{Incarnation: v.Incarnation(), Index: v.Index()}
+	for c := range v.Clients() {
+		next.Present = append(next.Present, c.Fingerprint.String())
+	}
+	slices.Sort(next.Present)
+	removed := slices.Clone(k.Removed)
+	if k.Incarnation == next.Incarnation {
+		removed = append(removed, k.Present...)
+	}
+	removed = slices.DeleteFunc(removed, next.has)
+	next.Removed = removed[max(0, len(removed)-maxRemovedClients):]
+	return next
+}
+
+// removedSince returns the clients of a state that were removed later. Within one incarnation their absence shows
+// that, even if this node was away or ran an older release.
+func (k *knownClients) removedSince(v *fsm.View) (removed []*fsm.Client) {
+	if !k.laterThan(v) {
+		return nil
+	}
+	for c := range v.Clients() {
+		if f := c.Fingerprint.String(); k.Incarnation == v.Incarnation() && !k.has(f) || slices.Contains(k.Removed, f) {
+			removed = append(removed, c)
+		}
+	}
+	return removed
+}
+
+// readClients reads knownClientsFile. With an error, also for a missing file, it returns that nothing is known.
+func readClients(n *local.Node) (*knownClients, error) {
+	var known knownClients
+	content, err := n.Files().Read(knownClientsFile)
+	if err == nil {
+		err = json.Unmarshal(content, &known)
+	}
+	if err != nil {
+		return &knownClients{}, fmt.Errorf("the file %q cannot be read: %w", knownClientsFile, err)
+	}
+	return &known, nil
+}
+
+func (k *knownClients) write(n *local.Node) error {
+	content, err := json.Marshal(k)
+	if err != nil {
+		return err
+	}
+	return n.Files().Write(knownClientsFile, content)
+}
+
+// keepClients keeps knownClientsFile up to date until the node ends. It also writes if the clients are the same as
+// before, since a backup may have one that came and went in between.
+func keepClients(n *local.Node, m *local.Membership) {
+	known, err := readClients(n)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		n.Logger().Warn("the list of clients that a restore needs is written anew", "reason", err)
+	}
+	changed := m.State.Watch(fsm.TableClients, fsm.TableCluster)
+	n.Run(func(ctx context.Context) {
+		var retry <-chan time.Time
+		for {
+			select {
+			case <-ctx.Done():
+				return
+			case <-changed:
+			case <-retry:
+			}
+			view := n.View()
+			if view.Incarnation() == 0 || known.laterThan(view) { // the log is being replayed
+				continue
+			}
+			failing := retry != nil
+			known, retry = known.after(view), nil
+			if err := known.write(n); err != nil {
+				if retry = time.After(changesRetryInterval); !failing {
+					n.Logger().Error("the list of clients that a restore needs cannot be written", "reason", err)
+				}
+			}
+		}
+	})
+}
+
+// noteRestored notes the clients of a restored state, and those that its plan keeps removed. A failure must not stop
+// the restore.
+func noteRestored(n *local.Node, view *fsm.View, plan *Plan) {
+	known, _ := readClients(n) // NotesOn reports the error
+	for _, f := range plan.RemovedClients {
+		if !slices.Contains(known.Removed, f) {
+			known.Removed = append(known.Removed, f)
+		}
+	}
+	if err := known.after(view).write(n); err != nil {
+		n.Logger().Warn("the list of clients that a further restore needs cannot be written", "reason", err)
+	}
+}
