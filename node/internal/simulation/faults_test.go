@@ -233,6 +233,7 @@ func (w *world) revokeWithoutSinks() {
 		w.once(caller{w.people["app"], m}, [16]byte{}, api.Random, api.RandomQuery{Bytes: 1}, nil)
 	}
 	c := w.operator()
+	w.protectWithoutSinks(c)
 	w.once(c, [16]byte{}, api.KeyDisable, api.KeyRequest{Key: v.String()}, nil) // the answer may be that the record is missing
 	w.once(c, [16]byte{}, api.ClientRemove, api.ClientRemoveRequest{Client: "app"}, nil)
 	v.state = api.VersionDisabled

@@ -113,20 +113,29 @@ func (w *world) openGovern(c caller, request api.GovernRequest) (opened api.Cere
 
 // replaceOperator removes an operator whose key was stolen, and adds a new one. The thief denies that.
 func (w *world) replaceOperator() {
-	gone := pick(w, w.cluster.Operators)
+	gone, last := pick(w, w.cluster.Operators), w.oneIn(3)
+	if last { // gone approves last, and could not ask again if a fault lost the answer
+		w.settle()
+	}
 	others := those(w.cluster.Operators, func(p *person) bool { return p != gone })
 	c, added := w.somewhere(pick(w, others)), nodetest.NewOperator(fmt.Sprintf("operator-%d", firstOperators+w.governs))
 	w.say("%v replaces %s by %s", c, gone.Name, added.Name)
 	opened := w.openGovern(c, api.GovernRequest{
 		Add: []api.OperatorKey{{Name: added.Name, Public: added.Public().Public}}, Remove: []string{gone.Public().Fingerprint().String()},
 	})
-	if w.oneIn(2) && w.version >= removalsWin && !w.faulty && len(others) >= neededOperators {
+	if !last && w.oneIn(2) && w.version >= removalsWin && !w.faulty && len(others) >= neededOperators {
 		w.say("  %s denies it", gone.Name)
 		w.once(w.somewhere(gone), [16]byte{}, api.CeremonyDeny, sign(gone, fsm.DomainDeny, opened), nil)
 		operatorsDo.require(w.ceremony(opened.ID).State == api.CeremonyOpen, "%s has ended their own removal", gone.Name)
 	}
-	by := append([]*person{gone}, shuffled(w, others)...) // gone approves only if the others are too few
-	w.approve(opened.ID, by[len(by)-neededOperators:])
+	by := append([]*person{gone}, shuffled(w, others)...) // otherwise gone approves only if the others are too few
+	if by = by[len(by)-neededOperators:]; last {
+		w.approve(opened.ID, by[1:])
+		w.say("  %s approves last", gone.Name)
+		w.ask(w.somewhere(gone), api.CeremonyApprove, sign(gone, fsm.DomainApproval, opened), new(api.Ceremony))
+	} else {
+		w.approve(opened.ID, by)
+	}
 	w.cluster.Operators = append(others, added)
 	w.governs++
 }

@@ -3,6 +3,7 @@ package simulation_test
 import (
 	"bytes"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -65,11 +66,15 @@ func (w *world) restore() {
 			aside[v.ref] = v
 		}
 	}
+	time.Sleep(time.Millisecond) // repair-logs.md: "A node notes a removal just after it applies it"
+	present, incarnation := w.clients, w.members[0].View().Incarnation()
+	var exempt []string
 	var plan *node.RecoveryPlan
 	if w.hosted {
 		b, plan = w.restoreHost(b)
 	} else {
-		plan = w.restoreOwnLog(b)
+		exempt = those(slices.Sorted(maps.Keys(b.clients)), func(name string) bool { return present[name] == nil && w.oneIn(3) })
+		plan = w.restoreOwnLog(b, exempt)
 	}
 	w.restored, w.model = true, b.model.clone()
 	w.clearMarks()
@@ -77,6 +82,17 @@ func (w *world) restore() {
 		l.known, l.used = false, 0
 	}
 	notes := strings.Join(plan.Notes, "\n")
+	for _, name := range slices.Sorted(maps.Keys(w.clients)) {
+		// repair-logs.md: "Clients that were removed after the backup stay removed, and the plan names them."
+		// One of an earlier incarnation may instead have been lost in a restore.
+		named := strings.Contains(notes, "client "+name+" was removed")
+		rights.require(!named || present[name] == nil, "the plan calls %s removed: %q", name, plan.Notes)
+		keysStop.require(named || present[name] != nil || b.state().Incarnation() != incarnation,
+			"the plan does not name the removed client %s: %q", name, plan.Notes)
+		if named && !w.hosted && !slices.Contains(exempt, name) {
+			delete(w.clients, name)
+		}
+	}
 	for _, t := range w.thefts {
 		// stolen.md, on the restore of a host: "The plan names the other devices, with the command that records each."
 		t.reported = t.reported && !(w.hosted && strings.Contains(notes, "device retire "+t.serial))
@@ -146,7 +162,7 @@ func endangersKeys(plan *node.RecoveryPlan) bool {
 
 // planner returns how to make a plan that all members accept, once they have stopped. A member that
 // knows of later entries or shares than the plan refuses it, and says where and how to make another.
-func (w *world) planner(members []*member) func(file []byte, lost []string) (*node.RecoveryPlan, error) {
+func (w *world) planner(members []*member) func(file []byte, lost []string, exempt ...string) (*node.RecoveryPlan, error) {
 	at, epoch, known := members[0], uint64(0), uint64(0)
 	for _, m := range members {
 		known = max(known, m.View().Index()+100) // with entries that are not applied
@@ -156,9 +172,9 @@ func (w *world) planner(members []*member) func(file []byte, lost []string) (*no
 			}
 		}
 	}
-	return func(file []byte, lost []string) (plan *node.RecoveryPlan, err error) {
+	return func(file []byte, lost []string, exempt ...string) (plan *node.RecoveryPlan, err error) {
 		err = w.stopped(at, func(s *node.Stopped) (err error) {
-			plan, err = s.PlanRestore(w.ctx(), parseBackup(file), node.RestoreOptions{AcceptLoss: true, Lost: lost, Known: known})
+			plan, err = s.PlanRestore(w.ctx(), parseBackup(file), node.RestoreOptions{AcceptLoss: true, Lost: lost, Known: known, ClientsBack: exempt})
 			return err
 		})
 		return plan, err
@@ -166,7 +182,7 @@ func (w *world) planner(members []*member) func(file []byte, lost []string) (*no
 }
 
 // restoreOwnLog follows repair-logs.md. If the backup is rightly refused, the nodes keep their logs, and the step ends.
-func (w *world) restoreOwnLog(b *backup) *node.RecoveryPlan {
+func (w *world) restoreOwnLog(b *backup, exempt []string) *node.RecoveryPlan {
 	// repair-logs.md: "members that joined since" are "no longer members".
 	stay := shuffled(w, those(w.members, func(m *member) bool { return slices.Contains(b.members, m.Name) }))
 	fits := w.isOwn(b) && len(stay) > 0 && w.restorable()(b)
@@ -188,7 +204,7 @@ func (w *world) restoreOwnLog(b *backup) *node.RecoveryPlan {
 	}
 	planRestore := w.planner(stay)
 	w.cluster.CrashAll()
-	plan, err := planRestore(b.file, lost)
+	plan, err := planRestore(b.file, lost, exempt...)
 	if err != nil || endangersKeys(plan) {
 		// rekey.md, on the retire: "Afterwards no backup from before the end of step 2 can be restored".
 		// repair-everything.md: "only the members of a backup can restore it".
@@ -207,7 +223,7 @@ func (w *world) restoreOwnLog(b *backup) *node.RecoveryPlan {
 		for _, m := range w.members {
 			must(os.RemoveAll(filepath.Join(m.Config.Dir, "raft")))
 		}
-		plan, err = planRestore(b.file, lost)
+		plan, err = planRestore(b.file, lost, exempt...)
 		allEnds.require(err == nil, "%v", err)
 	}
 	if scheduled != nil {

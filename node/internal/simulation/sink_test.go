@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -58,7 +59,7 @@ func (s *sink) requireRecord(c caller, route string, since time.Time) {
 	if s.folder == "" || action == "" {
 		return
 	}
-	if action == "key.disable" && s.broken { // it is done all the same, and the record follows
+	if (action == "key.disable" || action == "key.undelete") && s.broken { // it is done all the same, and the record follows
 		return
 	}
 	if content, err := os.ReadFile(s.path()); err == nil {
@@ -74,6 +75,25 @@ func (s *sink) requireRecord(c caller, route string, since time.Time) {
 	recorded.require(slices.ContainsFunc(s.records, func(r record) bool {
 		return r.Action == action && (r.Outcome == "" || r.Outcome == "ok") && !r.At.Before(since.Truncate(time.Millisecond))
 	}), "%v has the result of %s, and the sink has no record of it since %v; its last ones are %v", c, route, since.UTC(), s.records[max(0, len(s.records)-4):])
+}
+
+// protectWithoutSinks takes further protective steps while all sinks fail, and nothing else does. Unlike ask, it
+// accepts no "try again". audit.md: "Operators can still take these protective steps".
+func (w *world) protectWithoutSinks(c caller) {
+	for _, v := range those(w.inState(api.VersionPending), func(v *version) bool { return !v.mayBeGone(w.now()) }) {
+		var key api.Key
+		err := w.once(c, [16]byte{}, api.KeyUndelete, api.KeyRequest{Key: v.String()}, &key)
+		keysStay.require(err == nil && key.AuditPending, "%v is not undeleted with its record pending: %v", v, err)
+		v.state = v.before
+	}
+	if c.at.View().CommandVersion() >= fsm.Since(fsm.KindClientLimit) {
+		var app api.Client
+		limit := api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "unused", Count: 1, PerSeconds: 1}}
+		err := w.once(c, [16]byte{}, api.ClientLimit, limit, &app)
+		operatorsDo.require(err == nil && app.AuditPending, "app is not limited with the record pending: %v", err)
+		err = w.once(c, [16]byte{}, api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "unused"}, nil)
+		recorded.require(err != nil, "a limit is lifted without a record")
+	}
 }
 
 // must is for errors of the simulation itself.
