@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -34,6 +35,13 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	s := &Stopped{recovery.Stopped{Node: n.local, Members: n.members, LogDir: n.logFolder(), Network: config.Network, Listen: config.Listen}, n.release}
 	if config.Memory != nil {
 		s.inside.Memory = &config.Memory.log
+	} else {
+		s.release = func() {
+			defer n.release()
+			if err := datadir.RestoreOwner(config.Dir); err != nil {
+				n.local.Logger().Error("files in the data folder still belong to root", "reason", err)
+			}
+		}
 	}
 	defer func() {
 		if err != nil {

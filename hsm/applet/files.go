@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -82,7 +83,7 @@ func (f *files) begin(life string) error {
 			}
 		}
 	}
-	return secret.SyncFolder(f.root)
+	return atomicfile.SyncFolder(f.root)
 }
 
 func (f *files) path(id uint16) string { return filepath.Join(f.folder, fmt.Sprintf("%04X", id)) }
@@ -117,7 +118,7 @@ func (f *files) remove(id uint16) error {
 		if err := os.Remove(f.path(id)); err != nil {
 			return fmt.Errorf("%w: %w", statusStorage, err)
 		}
-		if err := secret.SyncFolder(f.folder); err != nil {
+		if err := atomicfile.SyncFolder(f.folder); err != nil {
 			return fmt.Errorf("%w: %w", statusStorage, err)
 		}
 	}

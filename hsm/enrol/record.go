@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
@@ -91,7 +91,7 @@ func (r Record) Write(path string) error {
 	if err != nil {
 		return fmt.Errorf("enrol: %w", err)
 	}
-	if err := secret.WriteFileMode(path, append(content, '\n'), 0o644); err != nil {
+	if err := atomicfile.WriteOutput(path, append(content, '\n'), 0o644); err != nil {
 		return fmt.Errorf("enrol: %w", err)
 	}
 	return nil

@@ -251,3 +251,15 @@ func TestOpenSSLVerifies(t *testing.T) {
 		}
 	}
 }
+
+func TestALinkedDeviceIsTheFileBehindTheLink(t *testing.T) {
+	options := soft.Options{Path: filepath.Join(t.TempDir(), "device"), Seal: newSeal()}
+	defer mustOpen(t, options).Close()
+	if err := os.Symlink(options.Path, options.Path+"-link"); err != nil {
+		t.Fatal(err)
+	}
+	options.Path += "-link"
+	if _, err := soft.Open(options); !errors.Is(err, hsm.ErrInUse) {
+		t.Errorf("opened a second time: %v", err)
+	}
+}

@@ -9,7 +9,7 @@ import (
 	"path/filepath"
 	"sync"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 )
 
 // media stores the bytes of a log.
@@ -39,6 +39,9 @@ type disk struct {
 // openDisk opens the file at path and locks it against other processes. If there is no
 // file, exists is false, and replace makes one.
 func openDisk(path string) (d *disk, exists bool, err error) {
+	if target, err := filepath.EvalSymlinks(path); err == nil { // for the lock, and the folder that is synced
+		path = target
+	}
 	guard, err := lock(path)
 	if err != nil {
 		return nil, false, err
@@ -85,7 +88,7 @@ func (d *disk) sync() error {
 	if !folder {
 		return nil
 	}
-	if err := secret.SyncFolder(filepath.Dir(d.path)); err != nil {
+	if err := atomicfile.SyncFolder(filepath.Dir(d.path)); err != nil {
 		return err
 	}
 	d.mu.Lock()
@@ -97,25 +100,21 @@ func (d *disk) sync() error {
 }
 
 func (d *disk) replace(write func(w io.Writer) error) error {
-	beside := d.path + ".new"
-	file, err := os.OpenFile(beside, os.O_CREATE|os.O_TRUNC|os.O_RDWR, 0o600)
+	next, err := atomicfile.Create(d.path, atomicfile.Options{Mode: 0o600, Temporary: filepath.Base(d.path) + ".new"})
 	if err != nil {
 		return err
 	}
-	buffered := bufio.NewWriterSize(file, 256<<10)
-	err = errors.Join(keepOwner(file, d.path), write(buffered))
-	if err == nil {
-		err = buffered.Flush()
+	defer next.Discard()
+	file, err := os.OpenFile(next.Name(), os.O_RDWR, 0) // stays open after the commit
+	if err != nil {
+		return err
 	}
-	if err == nil {
-		err = file.Sync() // before the rename, so that the name never shows half a file
-	}
-	if err == nil {
-		err = os.Rename(beside, d.path)
+	buffered := bufio.NewWriterSize(next, 256<<10)
+	if err = errors.Join(keepOwner(file, d.path), write(buffered), buffered.Flush()); err == nil {
+		err = next.Commit()
 	}
 	if err != nil {
 		file.Close()
-		os.Remove(beside)
 		return err
 	}
 	d.mu.Lock()

@@ -7,10 +7,10 @@ import (
 	"path/filepath"
 	"sync"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 )
 
-// tearable lets a test interrupt the device's writes: see TearNow in internal/secret.
+// tearable lets a test interrupt the device's writes: see TearNow in internal/atomicfile.
 func tearable(d *disk) media {
 	size, err := d.size()
 	if err != nil {
@@ -26,11 +26,11 @@ type tornDisk struct {
 
 	mu     sync.Mutex
 	synced int64
-	lost   *secret.Torn // set: lose a part of what is not durable at the next sync, then die
-	broken bool         // set: fail the next sync
+	lost   *atomicfile.Torn // set: lose a part of what is not durable at the next sync, then die
+	broken bool             // set: fail the next sync
 }
 
-func (d *tornDisk) order() *secret.Torn { return secret.TearNow(filepath.Base(d.path)) }
+func (d *tornDisk) order() *atomicfile.Torn { return atomicfile.TearNow(filepath.Base(d.path)) }
 
 func (d *tornDisk) WriteAt(p []byte, offset int64) (int, error) {
 	order := d.order()
@@ -54,9 +54,9 @@ func (d *tornDisk) WriteAt(p []byte, offset int64) (int, error) {
 	}
 	n, _ := d.disk.WriteAt(p[:order.Random.IntN(len(p)+1)], offset)
 	if order.How == "cut" {
-		secret.Die()
+		atomicfile.Die()
 	}
-	return n, secret.ErrTorn
+	return n, atomicfile.ErrTorn
 }
 
 func (d *tornDisk) sync() error {
@@ -70,10 +70,10 @@ func (d *tornDisk) sync() error {
 	d.mu.Unlock()
 	if lost != nil {
 		d.disk.truncate(min(size, synced+lost.Random.Int64N(size-min(synced, size)+1)))
-		secret.Die()
+		atomicfile.Die()
 	}
 	if broken {
-		return secret.ErrTorn
+		return atomicfile.ErrTorn
 	}
 	if err := d.disk.sync(); err != nil {
 		return err
@@ -88,12 +88,12 @@ func (d *tornDisk) replace(write func(w io.Writer) error) error {
 	if order := d.order(); order != nil {
 		switch {
 		case order.How == "fail":
-			return secret.ErrTorn
+			return atomicfile.ErrTorn
 		case order.Random.IntN(2) == 0:
-			secret.Die()
+			atomicfile.Die()
 		}
 		d.disk.replace(write)
-		secret.Die()
+		atomicfile.Die()
 	}
 	if err := d.disk.replace(write); err != nil {
 		return err

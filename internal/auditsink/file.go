@@ -11,7 +11,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 )
 
 // file appends to a file and syncs it. It opens the path for each batch, so it follows a rotation
@@ -55,7 +55,7 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 		return err
 	}
 	if !known { // its name may not be on the disk yet
-		if err := secret.SyncFolder(filepath.Dir(f.path)); err != nil {
+		if err := atomicfile.SyncFolder(filepath.Dir(f.path)); err != nil {
 			return err
 		}
 	}

@@ -4,11 +4,10 @@ package clusterfile
 
 import (
 	"encoding/json"
-	"errors"
 	"os"
-	"path/filepath"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -22,21 +21,26 @@ func Write[T any](clusterPath, suffix string, value T) error {
 	if err != nil {
 		return err
 	}
-	path := clusterPath + suffix
-	beside, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*.new")
+	cluster, _ := os.Stat(clusterPath) // nil if there is none
+	file, err := atomicfile.Create(beside(clusterPath, suffix), atomicfile.Options{Mode: 0o600, Like: cluster})
 	if err != nil {
 		return err
 	}
-	defer os.Remove(beside.Name())
-	if cluster, err := os.Stat(clusterPath); err == nil {
-		copyOwner(beside, cluster)
-		beside.Chmod(cluster.Mode().Perm()) // fails only on disks without modes
-	}
-	_, err = beside.Write(append(content, '\n'))
-	if err = errors.Join(err, beside.Sync(), beside.Close()); err != nil {
+	defer file.Discard()
+	if _, err := file.Write(append(content, '\n')); err != nil {
 		return err
 	}
-	return os.Rename(beside.Name(), path)
+	return file.Commit()
+}
+
+// beside returns the path of a file that belongs to a cluster file. For a link it lies beside the target, so that all
+// who see a new member also see that it is not accepted. A file that already lies beside the link stays in use.
+func beside(clusterPath, suffix string) string {
+	target, err := atomicfile.Resolve(clusterPath)
+	if _, statErr := os.Lstat(clusterPath + suffix); err != nil || statErr == nil {
+		return clusterPath + suffix
+	}
+	return target + suffix
 }
 
 // Has reports whether a list has a member with the ID and the key of m.

@@ -3,10 +3,13 @@
 package clusterfile
 
 import (
+	"cmp"
 	"os"
 	"path/filepath"
 	"syscall"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 )
 
 // lockWait is much longer than a program needs to write the files.
@@ -16,7 +19,8 @@ const lockWait = 2 * time.Second
 // files are replaced. It returns without the lock if the disk has none, or after lockWait: a program
 // that was stopped must not block all others.
 func Lock(path string) (unlock func()) {
-	folder, err := os.Open(filepath.Dir(path))
+	target, _ := atomicfile.Resolve(path) // the write reports the error
+	folder, err := os.Open(filepath.Dir(cmp.Or(target, path)))
 	if err != nil {
 		return func() {}
 	}

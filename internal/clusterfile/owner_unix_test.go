@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func TestFilesThatRootWritesKeepTheClusterFilesOwner(t *testing.T) {
@@ -22,6 +24,23 @@ func TestFilesThatRootWritesKeepTheClusterFilesOwner(t *testing.T) {
 		var file syscall.Stat_t
 		if err := errors.Join(Write(path, suffix, 2), syscall.Stat(path+suffix, &file)); err != nil || file.Uid != 1234 || file.Gid != 5678 {
 			t.Errorf("cluster.json%s belongs to %d:%d: %v", suffix, file.Uid, file.Gid, err)
+		}
+	}
+}
+
+func TestALinkedClusterFileStaysShared(t *testing.T) {
+	t.Chdir(t.TempDir())
+	cluster := api.Cluster{ID: "c", Members: []api.Endpoint{{ID: "old"}, {ID: "new"}}}
+	if err := errors.Join(Write("shared", "", 1), WriteAccepted("earlier", "c", nil), os.Symlink("shared", "earlier"),
+		os.Symlink("shared", "link"), WriteAccepted("link", "c", cluster.Members[:1]), Write("link", "", 2)); err != nil {
+		t.Fatal(err)
+	}
+	if content, err := os.ReadFile("shared"); string(content) != "2\n" {
+		t.Errorf("the file behind the link has %q: %v", content, err)
+	}
+	for path, want := range map[string]int{"shared": 1, "link": 1, "earlier": 0} {
+		if got := Accepted(path, cluster); len(got) != want {
+			t.Errorf("%s accepts %v", path, got)
 		}
 	}
 }

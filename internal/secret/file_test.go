@@ -36,7 +36,7 @@ func TestWriteFileFails(t *testing.T) {
 	if err := secret.WriteFile(missing, []byte("x")); err == nil || !strings.Contains(err.Error(), missing) {
 		t.Errorf("into a missing folder: %v", err)
 	}
-	// A folder in the place of the file makes the rename fail, which is the last step.
+	// A folder in the place of the file is not replaced.
 	inTheWay := filepath.Join(folder, "share")
 	if err := os.Mkdir(inTheWay, 0o700); err != nil {
 		t.Fatal(err)
@@ -85,15 +85,6 @@ func TestWriteFileIsAtomic(t *testing.T) {
 	})
 	group.Wait()
 	alone(t, path)
-}
-
-func TestSyncFolder(t *testing.T) {
-	if err := secret.SyncFolder(t.TempDir()); err != nil {
-		t.Error(err)
-	}
-	if err := secret.SyncFolder(filepath.Join(t.TempDir(), "none")); err == nil {
-		t.Error("synced a missing folder")
-	}
 }
 
 // alone checks that the folder of path contains nothing else.

@@ -6,15 +6,14 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/backupfile"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/retry"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -29,8 +28,8 @@ func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary
 		return nil, err
 	}
 	folder := filepath.Dir(path)
-	name := filepath.Join(folder, "."+filepath.Base(path)+".new")
-	temp, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
+	atomicfile.RemoveUnfinished(path)
+	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, hints.With("make the folder "+folder+", or name a file in another one",
 			fmt.Errorf("%s: its folder is not there", path))
@@ -38,8 +37,8 @@ func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary
 	if err != nil {
 		return nil, err
 	}
-	defer os.Remove(name)
-	defer temp.Close()
+	defer temp.Discard()
+	name := temp.Name()
 	err = op.download(ctx, temp)
 	if local, ok := errors.AsType[*fs.PathError](err); ok && local.Path == name { // this disk failed, not a node
 		return nil, fmt.Errorf("%s cannot be written: %w", path, local.Err)
@@ -59,10 +58,10 @@ func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary
 		return nil, hints.With("the node's state is old, or forged: take the backup at another node",
 			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", path))
 	}
-	if err := os.Rename(name, path); err != nil {
+	if err := temp.Commit(); err != nil {
 		return nil, err
 	}
-	if err := secret.SyncFolder(folder); err != nil {
+	if err := atomicfile.SyncFolder(folder); err != nil {
 		return nil, err
 	}
 	// The client first asks the node that answered last, which sent the backup. Nodes up to 0.3.0 lack the route.
@@ -74,7 +73,7 @@ func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary
 }
 
 // download stores a backup in file, and syncs it.
-func (op *Operator) download(ctx context.Context, file *os.File) error {
+func (op *Operator) download(ctx context.Context, file *atomicfile.File) error {
 	receive := func(r io.Reader) error { // called once for each address that is tried
 		if written, err := file.Seek(0, io.SeekCurrent); err != nil || written > 0 {
 			if _, err := file.Seek(0, io.SeekStart); err != nil {

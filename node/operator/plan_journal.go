@@ -10,9 +10,9 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/hints"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -82,7 +82,7 @@ func writeRecord[T any](j journal, name string, value T) (err error) {
 		err = clusterfile.Write(path, "", value)
 	}
 	if err == nil {
-		err = secret.SyncFolder(j.folder)
+		err = atomicfile.SyncFolder(j.folder)
 	}
 	if err != nil {
 		return hints.With("keep the cluster file in a folder that you can write to, with free space",
@@ -98,7 +98,7 @@ func makeFolder(path string) error {
 	} else if err := makeFolder(filepath.Dir(path)); err != nil {
 		return err
 	}
-	return errors.Join(os.MkdirAll(path, 0o700), secret.SyncFolder(filepath.Dir(path)))
+	return errors.Join(os.MkdirAll(path, 0o700), atomicfile.SyncFolder(filepath.Dir(path)))
 }
 
 // swapRecord writes next if the record is still old, and returns an error if it is neither.

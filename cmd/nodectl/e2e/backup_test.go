@@ -29,6 +29,9 @@ type backupShown struct {
 func TestBackupIsWrittenAndVerified(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
+	if !proctest.InOwnMounts(t) {
+		return
+	}
 	p := proctest.StartCluster(t, 3)
 	p.Nodectl(nil, "key", "create", "db/one", "--type", "ecdsa-p256")
 	file := p.Path("one.backup")
@@ -61,10 +64,12 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 		return *st.Backup
 	}
 	stored := newest()
-	if err := os.Symlink("/dev/full", p.Path(".full.new")); err != nil { // the backup is first written to this file
+	disk, page := t.TempDir(), make([]byte, os.Getpagesize())
+	proctest.MountDisk(t, disk)
+	if err := errors.Join(os.WriteFile(disk+"/page", page, 0o600), proctest.SetDisk(disk, uint64(len(page)), true)); err != nil {
 		t.Fatal(err)
 	}
-	if said := p.MustFail(1, "cluster", "backup", "--out", p.Path("full")); !strings.Contains(said, "full cannot be written: no space left") ||
+	if said := p.MustFail(1, "cluster", "backup", "--out", disk+"/full"); !strings.Contains(said, "full cannot be written: no space left") ||
 		!strings.Contains(said, "make room on this machine") {
 		t.Errorf("on a full disk: %s", said)
 	}

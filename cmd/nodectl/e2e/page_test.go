@@ -147,7 +147,6 @@ func (p *place) substitutions() *strings.Replacer {
 		// systemd: the test starts and stops the node (see systemctl), and the service has no user of its own
 		"systemctl ", "ask_systemd ",
 		"-o keycustodian ", "",
-		"chown -R keycustodian: ", "test -d ",
 		// the TPM: the credential is not encrypted. TestTheDocumentedSealSecretSurvives runs this command with a TPM
 		"systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 ", "cp ",
 		// the ID that the last command printed for the approvers

@@ -24,6 +24,7 @@ var (
 	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "internal/certfile", "internal/callerkey"}
 	ownFiles   = map[string]string{
 		"cmd/nodectl/internal/cli/infile.go":                 "the reader for all commands",
+		"cmd/nodectl/internal/cli/outputs.go":                "an earlier output, for its format",
 		"cmd/nodectl/internal/agentcmd/sockets.go":           "its own token",
 		"cmd/nodectl/internal/agentcmd/serve.go":             "/proc",
 		"cmd/nodectl/internal/daemon/disks.go":               "/sys",

@@ -16,6 +16,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -98,7 +99,7 @@ func (s *store[M, T]) change(ctx context.Context, edit func(entries M) error) er
 	}
 	var content []byte
 	if s.path != "" {
-		secret.RemoveUnfinished(s.path) // with the lock, nobody else is writing
+		atomicfile.RemoveUnfinished(s.path) // with the lock, nobody else is writing
 		if content, err = encodeEntries(entries); err == nil {
 			err = secret.WriteFile(s.path, content)
 		}

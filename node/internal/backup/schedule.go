@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -118,12 +118,11 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	}
 	name := b.nameFor(member, now)
 	path := b.path(name)
-	unfinished, err := os.OpenFile(b.path("."+b.prefix(member)+"new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
+	unfinished, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, Temporary: "." + b.prefix(member) + "new"})
 	if err != nil {
 		return err
 	}
-	defer os.Remove(unfinished.Name())
-	defer unfinished.Close()
+	defer unfinished.Discard()
 	buffered := bufio.NewWriter(unfinished)
 	made, err := b.write(buffered, view)
 	if err != nil {
@@ -138,10 +137,10 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	if _, err := fsm.VerifyBackup(unfinished); err != nil {
 		return err
 	}
-	if err := os.Rename(unfinished.Name(), path); err != nil {
+	if err := unfinished.Commit(); err != nil {
 		return err
 	}
-	if err := secret.SyncFolder(b.schedule.Dir); err != nil {
+	if err := atomicfile.SyncFolder(b.schedule.Dir); err != nil {
 		return err
 	}
 	b.last = lastFile{name, made}

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -82,7 +83,7 @@ func (d Folder) Append(name string, content []byte) error {
 	if err := d.makeFolder(name); err != nil {
 		return err
 	}
-	return secret.AppendFile(d.path(name), content)
+	return atomicfile.Append(d.path(name), content)
 }
 
 func (d Folder) Remove(name string) error {
@@ -93,7 +94,7 @@ func (d Folder) Remove(name string) error {
 	if err != nil {
 		return err
 	}
-	return secret.SyncFolder(filepath.Dir(d.path(name)))
+	return atomicfile.SyncFolder(filepath.Dir(d.path(name)))
 }
 
 func (d Folder) List(folder string) ([]string, error) {
@@ -127,7 +128,7 @@ func (d Folder) makeFolder(name string) error {
 	if err != nil {
 		return err
 	}
-	return secret.SyncFolder(string(d))
+	return atomicfile.SyncFolder(string(d))
 }
 
 // ErrInUse: another process has the data folder open.

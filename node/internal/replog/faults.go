@@ -10,11 +10,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
-
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 )
 
@@ -35,7 +34,7 @@ func (c *RaftConfig) oftenSnapshot() {
 	}
 }
 
-// tear lets a test interrupt Raft's writes (secret.TearNow). The names are "log" for new entries,
+// tear lets a test interrupt Raft's writes (atomicfile.TearNow). The names are "log" for new entries,
 // "range" for deleted ones, "term" and "vote" for the other values in the log's file, and
 // "snapshots".
 func (s *raftStores) tear() {
@@ -91,15 +90,15 @@ type tornBolt struct {
 func (b *tornBolt) write(what string, write func() error) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	order := secret.TearNow(what)
+	order := atomicfile.TearNow(what)
 	switch {
 	case order == nil:
 		return write()
 	case order.How == "fail" && order.Random.IntN(2) == 0:
-		return secret.ErrTorn
+		return atomicfile.ErrTorn
 	case order.How == "fail":
 		write()
-		return secret.ErrTorn
+		return atomicfile.ErrTorn
 	}
 	before, err := os.ReadFile(b.path)
 	if err == nil {
@@ -108,7 +107,7 @@ func (b *tornBolt) write(what string, write func() error) error {
 	if err == nil {
 		write()
 	}
-	secret.Die()
+	atomicfile.Die()
 	return nil
 }
 
@@ -126,19 +125,19 @@ func (s tornSnapshots) Create(version raft.SnapshotVersion, index, term uint64, 
 
 type tornSink struct {
 	raft.SnapshotSink
-	order *secret.Torn // the process dies in Close
+	order *atomicfile.Torn // the process dies in Close
 }
 
 func (s *tornSink) Write(p []byte) (int, error) {
-	if order := secret.TearNow("snapshots"); order != nil && order.How == "lost" {
+	if order := atomicfile.TearNow("snapshots"); order != nil && order.How == "lost" {
 		s.order = order
 	} else if order != nil {
 		n, err := s.SnapshotSink.Write(p[:order.Random.IntN(len(p)+1)])
 		if order.How == "cut" {
-			secret.Die()
+			atomicfile.Die()
 		}
 		if err == nil {
-			err = secret.ErrTorn
+			err = atomicfile.ErrTorn
 		}
 		return n, err
 	}
@@ -150,7 +149,7 @@ func (s *tornSink) Close() error {
 		if s.order.Random.IntN(2) == 0 {
 			s.SnapshotSink.Close()
 		}
-		secret.Die()
+		atomicfile.Die()
 	}
 	return s.SnapshotSink.Close()
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -125,7 +126,7 @@ func (s *snapshotSink) finish() error {
 		return err
 	}
 	s.building = whole
-	return secret.SyncFolder(s.files.folder)
+	return atomicfile.SyncFolder(s.files.folder)
 }
 
 // Cancel removes the snapshot and frees all space that it has taken.

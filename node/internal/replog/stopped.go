@@ -11,7 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 )
 
@@ -235,7 +235,7 @@ func swapFolders(built, folder, former string) error {
 		return err
 	}
 	parent := filepath.Dir(folder)
-	if err := secret.SyncFolder(parent); err != nil {
+	if err := atomicfile.SyncFolder(parent); err != nil {
 		return err
 	}
 	if _, err := os.Stat(folder); err == nil {
@@ -245,7 +245,7 @@ func swapFolders(built, folder, former string) error {
 		if err := os.Rename(folder, former); err != nil {
 			return err
 		}
-		if err := secret.SyncFolder(parent); err != nil {
+		if err := atomicfile.SyncFolder(parent); err != nil {
 			return err
 		}
 	}
@@ -253,7 +253,7 @@ func swapFolders(built, folder, former string) error {
 	if err := os.Rename(folder+".next", folder); err != nil {
 		return err
 	}
-	return secret.SyncFolder(parent)
+	return atomicfile.SyncFolder(parent)
 }
 
 // FinishReplacing completes a Replace that a crash interrupted between its last two renames, and
@@ -272,5 +272,5 @@ func FinishReplacing(folder string) error {
 	if err := os.Rename(next, folder); err != nil {
 		return err
 	}
-	return secret.SyncFolder(filepath.Dir(folder))
+	return atomicfile.SyncFolder(filepath.Dir(folder))
 }

@@ -13,7 +13,7 @@ import (
 	"go.etcd.io/bbolt"
 	bbolterrors "go.etcd.io/bbolt/errors"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
@@ -161,7 +161,7 @@ func openBolt(path string, readOnly bool) (store *raftboltdb.BoltStore, err erro
 		return store, nil
 	}
 	if missing != nil { // a new file survives a power cut only if its folder is synced
-		if err := secret.SyncFolder(filepath.Dir(path)); err != nil {
+		if err := atomicfile.SyncFolder(filepath.Dir(path)); err != nil {
 			store.Close()
 			return nil, err
 		}

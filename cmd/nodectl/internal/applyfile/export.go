@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	_ "embed" // for the schema
+	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
@@ -42,6 +43,9 @@ are left out. docs/tasks/apply.md describes the fields.`,
 	}
 	write := func(content []byte) error {
 		if out != "-" {
+			if json.Valid(cli.FormerContent(out)) && !json.Valid(content) {
+				a.Say("warning: %s was JSON, and is replaced with YAML: to keep its format, add -o json", out)
+			}
 			return cli.WriteOut(out, content, 0o644)
 		}
 		_, err := a.Out.Write(content)

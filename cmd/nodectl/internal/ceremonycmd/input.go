@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -59,7 +58,7 @@ func saveInput(r *operator.Review, path string) error {
 		return cli.Hint("ask the caller for them, and compare: nodectl ceremony approve ID --file FILE",
 			errors.New("this ceremony has no bytes to save"))
 	}
-	return os.WriteFile(path, in.Message, 0o600)
+	return cli.WriteOut(path, in.Message, 0o600)
 }
 
 // compareFile returns an error unless a file is the one input that a ceremony permits. If the file has the

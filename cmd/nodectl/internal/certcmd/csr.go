@@ -14,6 +14,7 @@ import (
 func RequestCommand(a *cli.App) *cobra.Command {
 	var n names
 	var out string
+	var asDER bool
 	c := &cobra.Command{
 		Use: "csr NAME --subject SUBJECT", Short: "write a certificate signing request (CSR) for a key",
 		Args: cobra.ExactArgs(1),
@@ -51,12 +52,14 @@ succeeds once it is approved.`,
 				if err != nil {
 					return err
 				}
+				key.asDER = asDER
 				return key.give(a, out, "csr", "CERTIFICATE REQUEST", der)
 			})
 		},
 	}
 	n.add(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the request; - is stdout")
+	c.Flags().BoolVar(&asDER, "der", false, "write DER instead of PEM")
 	cli.Replaces(c, "out")
 	return a.Asks(c)
 }

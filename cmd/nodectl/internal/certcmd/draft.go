@@ -18,7 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 )
 
 // draft has all that makes the bytes of a certificate or CRL differ between two runs of one command. An
@@ -41,10 +41,7 @@ func (d draft) serial() *big.Int { return new(big.Int).SetBytes(d.Serial) }
 func draftPath(out string) string { return out + ".pending" }
 
 // takesDraft reports whether the output is a file, beside which a draft can be kept.
-func takesDraft(out string) bool {
-	info, err := os.Stat(out)
-	return out != "-" && (err != nil || info.Mode().IsRegular())
-}
+func takesDraft(out string) bool { return out != "-" && !atomicfile.IsStream(out) }
 
 // signDraft shows what build makes, keeps the draft beside out if the key has a rule, and returns the signed result.
 // prepare gets the bytes to be signed before anybody is asked.
@@ -117,7 +114,7 @@ func unsigned(d draft, key *signer, build maker) (signed []byte, err error) {
 func (d draft) keep(out string) error {
 	content, err := json.Marshal(d)
 	if err == nil {
-		err = secret.WriteFileMode(draftPath(out), content, 0o644)
+		err = atomicfile.Write(draftPath(out), content, 0o644)
 	}
 	if at := (*fs.PathError)(nil); errors.As(err, &at) {
 		return cli.Hint("the folder of --out must be there, and be yours to write to", err)

@@ -18,7 +18,7 @@ import (
 
 // signing has the flags of nodectl key certificate sign.
 type signing struct {
-	self, crl            bool
+	self, crl, der       bool
 	request, issuer, out string
 	renew, cross         string
 	keepSerial           bool
@@ -81,6 +81,7 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` of the certificate, or until the next CRL, such as 365d")
 	flags.StringVar(&f.issuer, "issuer", "", "`FILE` with the key's certificate, in place of the stored one")
 	flags.StringVar(&f.out, "out", "-", "`FILE` for the result; - is stdout")
+	flags.BoolVar(&f.der, "der", false, "write DER instead of PEM")
 	cli.Replaces(c, "out")
 	f.issuing.add(c)
 	f.revoking.add(c)
@@ -121,6 +122,7 @@ func (f *signing) run(ctx context.Context, s *cli.Session, ref string) error {
 	if err != nil {
 		return err
 	}
+	key.asDER = f.der
 	if f.renew != "" || f.cross != "" {
 		return f.signAgain(ctx, s, key)
 	}

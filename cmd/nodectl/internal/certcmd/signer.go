@@ -25,6 +25,7 @@ type signer struct {
 	version api.KeyVersion
 	public  crypto.PublicKey
 	sign    func(message []byte, hash crypto.Hash) ([]byte, error)
+	asDER   bool // for give
 }
 
 // findSigner looks a version up. Approvers get the messages that it signs.
@@ -111,8 +112,14 @@ func signDER(key crypto.Signer, signed []byte) ([]byte, error) {
 	return der, certs.CheckSignature(der, key.Public())
 }
 
-// give writes what was signed as PEM, to a file or to stdout.
+// give writes what was signed to a file or to stdout.
 func (k *signer) give(a *cli.App, out, field, kind string, der []byte) error {
-	text := pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})
-	return a.Give(out, cli.Result{Key: k.key.Name, Version: k.version.Number, Field: field, Bytes: text, Text: true, Done: "signed by " + k.ref()})
+	r := cli.Result{Key: k.key.Name, Version: k.version.Number, Field: field, Bytes: der, Done: "signed by " + k.ref()}
+	if !k.asDER {
+		r.Bytes, r.Text = pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), true
+		if _, err := asn1.Unmarshal(cli.FormerContent(out), new([]asn1.RawValue)); err == nil {
+			a.Say("warning: %s was DER, and is replaced with PEM: key certificate sign and key csr take --der", out)
+		}
+	}
+	return a.Give(out, r)
 }

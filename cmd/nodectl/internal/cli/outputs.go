@@ -1,16 +1,16 @@
 package cli
 
 import (
-	"errors"
 	"fmt"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"strings"
 	"syscall"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 )
 
 const replacesFile = "replaces-file"
@@ -61,14 +61,24 @@ func isSameFile(one, other string) bool {
 func Writable(name string) error {
 	if info, err := os.Stat(name); err == nil && info.IsDir() {
 		return &fs.PathError{Op: "write", Path: name, Err: syscall.EISDIR}
+	} else if atomicfile.IsStream(name) {
+		return nil
 	}
-	beside, err := os.CreateTemp(filepath.Dir(name), ".nodectl-*")
+	beside, err := atomicfile.Create(name, atomicfile.Options{Mode: 0o600})
 	if err == nil {
+		defer beside.Discard()
 		_, err = beside.Write([]byte{0}) // a full disk still accepts an empty file
-		err = errors.Join(err, beside.Close(), os.Remove(beside.Name()))
 	}
 	if err != nil {
 		return fmt.Errorf("%s cannot be written: %w", name, err)
 	}
 	return nil
+}
+
+// FormerContent returns what an output to path would replace, if that can be read.
+func FormerContent(path string) (content []byte) {
+	if path != "-" && !atomicfile.IsStream(path) {
+		content, _ = os.ReadFile(path)
+	}
+	return content
 }

@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/term"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 )
 
 // Result is the output of a verb that uses a key.
@@ -35,9 +35,11 @@ func (a *App) Give(out string, r Result) error {
 		if r.Secret {
 			mode = 0o600
 		}
+		old, _ := os.Stat(out) // nil if there is none
 		if err := WriteOut(out, r.Bytes, mode); err != nil {
 			return err
 		}
+		a.warnOfLostAccess(out, old)
 		shown["out"] = out
 	case a.Output == "json" && r.Text:
 		shown[r.Field] = string(r.Bytes)
@@ -60,17 +62,25 @@ func (a *App) Give(out string, r Result) error {
 	return nil
 }
 
-// WriteOut writes the whole file or nothing. If path is no regular file, such as a pipe or
-// /dev/null, it is written to and not replaced.
-func WriteOut(path string, content []byte, mode fs.FileMode) error {
-	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
-		return os.WriteFile(path, content, mode)
+// warnOfLostAccess warns if a replaced file could not keep its owner or its mode.
+func (a *App) warnOfLostAccess(path string, old fs.FileInfo) {
+	now, err := os.Stat(path)
+	if old == nil || err != nil {
+		return
 	}
-	err := secret.WriteFileMode(path, content, mode)
+	if was, is := atomicfile.OwnerOf(old), atomicfile.OwnerOf(now); was != is || old.Mode()&^now.Mode() != 0 {
+		a.Say("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it",
+			path, was.User, was.Group, old.Mode().Perm(), is.User, is.Group, now.Mode().Perm())
+	}
+}
+
+// WriteOut is [atomicfile.WriteOutput] with hints.
+func WriteOut(path string, content []byte, mode fs.FileMode) error {
+	err := atomicfile.WriteOutput(path, content, mode)
 	var at *fs.PathError // names the temporary file
 	if errors.As(err, &at) {
 		err = fmt.Errorf("write %s: %w", path, at.Err)
-		if !errors.Is(err, syscall.ENOSPC) { // a full disk has its own hint
+		if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS) {
 			err = Hint("its folder must be there, and be yours to write to", err)
 		}
 	}

@@ -14,7 +14,7 @@ import (
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 )
 
 // The names and paths of an installed node: see docs/examples/keycustodian.service.
@@ -91,7 +91,7 @@ func (s *service) makeFolder(dir string, forNode bool) error {
 			fmt.Errorf("make %s: %w", dir, errors.Unwrap(err)))
 	}
 	s.made = append(s.made, dir)
-	return errors.Join(os.Rename(unfinished, dir), secret.SyncFolder(filepath.Dir(dir)))
+	return errors.Join(os.Rename(unfinished, dir), atomicfile.SyncFolder(filepath.Dir(dir)))
 }
 
 // removeFolders removes those that makeFolder has made, if they are still empty.

@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
-	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // loadConfig takes the settings from the configuration file, which no flag may contradict, or else from the flags.
@@ -87,7 +87,7 @@ func (s *setup) write(path string, content []byte, mode os.FileMode, forNode boo
 	if err == nil {
 		_, err = file.Write(content)
 	}
-	if err := errors.Join(err, file.Sync(), file.Close(), secret.SyncFolder(filepath.Dir(path))); err != nil {
+	if err := errors.Join(err, file.Sync(), file.Close(), atomicfile.SyncFolder(filepath.Dir(path))); err != nil {
 		return errors.Join(err, os.Remove(path))
 	}
 	s.app.Say("wrote %s", path)

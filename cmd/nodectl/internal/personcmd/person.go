@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/callerkey"
 	"github.com/keycustodian/keycustodian/internal/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -93,7 +94,7 @@ func create(ctx context.Context, a *cli.App, name, base string, plain bool) (err
 	if p.Recipient, err = escrowKey(ctx, a, base+personfile.EscrowKeyExtension); err != nil {
 		return err
 	}
-	if err := secret.WriteFileMode(base+personfile.Extension, p.Encode(), 0o644); err != nil {
+	if err := atomicfile.Write(base+personfile.Extension, p.Encode(), 0o644); err != nil {
 		return err
 	}
 	a.Say("wrote %s, which is public: give it to the operators, and to whoever sets up a node",

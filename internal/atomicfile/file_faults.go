@@ -1,6 +1,6 @@
 //go:build faults
 
-package secret
+package atomicfile
 
 import (
 	"errors"
@@ -83,6 +83,8 @@ type tornFile struct {
 	begun  int64 // bytes that were there before
 	synced bool  // all that was written is durable
 }
+
+type handle = tornFile
 
 func openFile(path string, flags int, mode fs.FileMode) (*tornFile, error) {
 	file, err := os.OpenFile(path, flags, mode)

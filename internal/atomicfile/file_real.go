@@ -1,6 +1,6 @@
 //go:build !faults
 
-package secret
+package atomicfile
 
 import (
 	"io/fs"
@@ -9,6 +9,8 @@ import (
 
 // A build with the tag "faults" has functions that tear files instead: see
 // file_faults.go. These are the system's.
+
+type handle = os.File
 
 func openFile(path string, flags int, mode fs.FileMode) (*os.File, error) {
 	return os.OpenFile(path, flags, mode)

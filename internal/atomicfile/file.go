@@ -1,0 +1,114 @@
+package atomicfile
+
+import (
+	"cmp"
+	"crypto/rand"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+)
+
+// Options say how a file is replaced.
+type Options struct {
+	// Mode is that of a new file, before the umask. With 0600 the content is private, and never gets a wider mode.
+	Mode fs.FileMode
+	// Like, if set, gives the owner and the mode, in place of Mode and of the file that is replaced.
+	Like fs.FileInfo
+	// Temporary is a fixed name for the unfinished file, where only one process writes. By default it is random.
+	Temporary string
+}
+
+// Owner has the numeric IDs of a file's user and group.
+type Owner struct{ User, Group int }
+
+// File is the next content of a file. It lies beside that file until Commit.
+type File struct {
+	*handle
+	target string
+}
+
+// Create begins to replace the file that path leads to: see [Resolve]. The caller defers Discard.
+func Create(path string, o Options) (*File, error) {
+	target, err := Resolve(path)
+	if err != nil {
+		return nil, err
+	}
+	old, _ := os.Lstat(target) // nil if there is none
+	if old != nil && !old.Mode().IsRegular() {
+		return nil, &fs.PathError{Op: "replace", Path: path, Err: errors.New("not a regular file")}
+	}
+	folder, name := filepath.Split(target)
+	beside := folder + cmp.Or(o.Temporary, "."+name+"."+rand.Text()+".new")
+	if o.Temporary != "" {
+		syscall.Unlink(beside) // left by a crash
+	}
+	file, err := openFile(beside, os.O_RDWR|os.O_CREATE|os.O_EXCL, o.Mode)
+	if err != nil {
+		return nil, err
+	}
+	f := &File{file, target}
+	if o.Like != nil {
+		f.giveTo(OwnerOf(o.Like))
+		f.Chmod(o.Like.Mode().Perm()) // fails only on disks without modes
+	} else if old != nil {
+		f.inherit(old, o.Mode&0o077 == 0)
+	}
+	return f, nil
+}
+
+// inherit takes over the owner and the mode of the old file, where that is possible and safe.
+func (f *File) inherit(old fs.FileInfo, private bool) {
+	owner, mode := OwnerOf(old), old.Mode().Perm()
+	shared := fs.ModeSticky // the bits of a folder in which another user may have made the file in order to get ours
+	if private {
+		mode, shared = mode&0o600|0o400, shared|0o022
+	}
+	if isForeign(old) {
+		folder, err := os.Stat(filepath.Dir(f.target))
+		if err != nil || folder.Mode()&shared != 0 && OwnerOf(folder).User != owner.User {
+			return
+		}
+	}
+	fromMktemp := old.Size() == 0 && mode == 0o600 // nobody has chosen that mode
+	// Under another owner, a narrow mode would lock the file's readers out.
+	if kept := f.giveTo(owner); (kept || mode&0o004 != 0) && !fromMktemp {
+		f.Chmod(mode)
+	}
+}
+
+// giveTo sets the group separately, since its members may do that. It reports whether both are set.
+func (f *File) giveTo(o Owner) bool {
+	if info, err := f.Stat(); err == nil && OwnerOf(info) == o { // some sandboxes kill a process that calls chown
+		return true
+	}
+	return errors.Join(f.Chown(-1, o.Group), f.Chown(o.User, -1)) == nil
+}
+
+// Commit syncs and closes the file, and gives it its name. The name is durable after [SyncFolder].
+func (f *File) Commit() error {
+	if err := errors.Join(f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	return renameFile(f.Name(), f.target)
+}
+
+// Discard removes the file, unless it was committed.
+func (f *File) Discard() {
+	f.Close()
+	os.Remove(f.Name())
+}
+
+// RemoveUnfinished removes, as far as it can, the files that killed processes have left beside path. A write to path
+// that is in progress fails.
+func RemoveUnfinished(path string) {
+	entries, _ := os.ReadDir(filepath.Dir(path))
+	for _, entry := range entries {
+		rest, found := strings.CutPrefix(entry.Name(), "."+filepath.Base(path)+".")
+		if _, extension, _ := strings.Cut(rest, "."); found && extension == "new" {
+			os.Remove(filepath.Join(filepath.Dir(path), entry.Name()))
+		}
+	}
+}

@@ -1,0 +1,58 @@
+package atomicfile
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+)
+
+// ErrForeignLink refuses a link with which another user could choose the file that is overwritten.
+var ErrForeignLink = errors.New("the symbolic link belongs to another user: name the file that it points to")
+
+const maxLinks = 40 // as in Linux
+
+// Resolve returns the path of the file that a write to path changes or creates. If path is a symbolic link, this user
+// or root must own it, and each further one. Links to folders are not checked.
+func Resolve(path string) (string, error) {
+	for range maxLinks {
+		folder, name := filepath.Split(path)
+		if resolved, err := filepath.EvalSymlinks(folder); err == nil {
+			path = filepath.Join(resolved, name)
+		}
+		info, err := os.Lstat(path)
+		if err != nil || info.Mode()&fs.ModeSymlink == 0 || isDescriptor(path) {
+			return path, nil
+		}
+		if isForeign(info) {
+			return "", &fs.PathError{Op: "follow", Path: path, Err: ErrForeignLink}
+		}
+		if path, err = os.Readlink(path); err != nil {
+			return "", err
+		}
+		if !filepath.IsAbs(path) {
+			path = folder + path // Join would remove a ".." that follows a link
+		}
+	}
+	return "", &fs.PathError{Op: "follow", Path: path, Err: syscall.ELOOP}
+}
+
+// IsStream reports whether path leads to something that must not be replaced: anything but a regular file, or an open
+// descriptor, such as a standard output that is redirected to a file.
+func IsStream(path string) bool {
+	target, _ := Resolve(path) // a write reports the error
+	info, err := os.Stat(path)
+	return isDescriptor(target) || err == nil && !info.Mode().IsRegular()
+}
+
+func isDescriptor(resolved string) bool {
+	folder := filepath.Dir(resolved)
+	return folder == "/dev/fd" || strings.HasPrefix(folder, "/proc/") && filepath.Base(folder) == "fd"
+}
+
+func isForeign(info fs.FileInfo) bool {
+	user := OwnerOf(info).User
+	return user != 0 && user != os.Geteuid()
+}

@@ -1,0 +1,8 @@
+//go:build !unix
+
+package atomicfile
+
+import "io/fs"
+
+// OwnerOf returns the same for all files, on a system where they have no numeric owner.
+func OwnerOf(fs.FileInfo) Owner { return Owner{} }

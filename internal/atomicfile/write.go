@@ -1,0 +1,86 @@
+// Package atomicfile replaces files so that they keep their symbolic link, owner and mode, and a crash leaves either
+// the old content or the new one. Programs outside this module cannot import it.
+package atomicfile
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+)
+
+// Write replaces or creates a file, atomically and durably. mode is [Options.Mode].
+func Write(path string, content []byte, mode fs.FileMode) error {
+	f, err := Create(path, Options{Mode: mode})
+	if err == nil {
+		defer f.Discard()
+		if _, err = f.Write(content); err == nil {
+			err = f.Commit()
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
+	}
+	return SyncFolder(filepath.Dir(f.target))
+}
+
+// WriteOutput is Write for a path that may also be a stream: see [IsStream].
+func WriteOutput(path string, content []byte, mode fs.FileMode) error {
+	if !IsStream(path) {
+		return Write(path, content, mode)
+	}
+	for _, own := range []*os.File{os.Stdout, os.Stderr} { // opened again, they would have a second offset
+		named, _ := os.Stat(path)
+		if info, err := own.Stat(); err == nil && os.SameFile(info, named) {
+			_, err = own.Write(content)
+			return err
+		}
+	}
+	target, err := Resolve(path)
+	if err != nil {
+		return err
+	}
+	stream, err := os.OpenFile(target, os.O_WRONLY|os.O_APPEND, 0)
+	if err != nil {
+		return err
+	}
+	_, err = stream.Write(content)
+	return errors.Join(err, stream.Close())
+}
+
+// Append adds content to the end of the file at path. If there is no file, it
+// creates one with mode 0600. The content is durable when the call returns. After an
+// error or a crash, only a part of it may be there.
+func Append(path string, content []byte) error {
+	_, err := os.Stat(path)
+	isNew := errors.Is(err, fs.ErrNotExist)
+	file, err := openFile(path, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
+	if err != nil {
+		return fmt.Errorf("append: %w", err)
+	}
+	defer file.Close()
+	if _, err := file.Write(content); err != nil {
+		return fmt.Errorf("append: %w", err)
+	}
+	if err := file.Sync(); err != nil {
+		return fmt.Errorf("append: %w", err)
+	}
+	if isNew {
+		return SyncFolder(filepath.Dir(path))
+	}
+	return nil
+}
+
+// SyncFolder makes renames, creations and removals in a folder durable.
+func SyncFolder(folder string) error {
+	handle, err := os.Open(folder)
+	if err != nil {
+		return fmt.Errorf("sync folder: %w", err)
+	}
+	defer handle.Close()
+	if err := handle.Sync(); err != nil {
+		return fmt.Errorf("sync folder %s: %w", folder, err)
+	}
+	return nil
+}
