@@ -5,8 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
+	"syscall"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -114,10 +117,23 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	for _, keyType := range capabilities.Types {
 		state.Types = append(state.Types, string(keyType))
 	}
+	for _, sink := range r.server.parts.Sinks.States() { // only this process sees its sandbox
+		path, isFile := strings.CutPrefix(sink.Name, "file:")
+		if sink.Required && isFile && isReadOnly(path) {
+			problems = append(problems, fmt.Errorf("its audit sink %s is read-only: see ReadWritePaths of its unit", path))
+		}
+	}
 	for _, err := range problems {
 		if err != nil {
 			state.Problems = append(state.Problems, api.Plain(err.Error()))
 		}
 	}
 	return state, nil
+}
+
+// isReadOnly reports whether a file is, or would be created, on a read-only file system.
+func isReadOnly(path string) bool {
+	const writable = 2 // W_OK
+	err := syscall.Access(path, writable)
+	return errors.Is(err, syscall.EROFS) || errors.Is(err, syscall.ENOENT) && isReadOnly(filepath.Dir(path))
 }

@@ -30,7 +30,29 @@ func (c *checker) devices(ctx context.Context) error {
 	if err := drivers.Check(c.cfg.Scratch); err != nil {
 		return errors.Join(append(failed, cli.Hint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
 	}
+	if err := checkScratchURI(c.cfg.Device, c.cfg.Scratch); err != nil {
+		failed = append(failed, cli.Hint(ScratchHint, fmt.Errorf("scratch: %w", err)))
+	}
 	return errors.Join(append(failed, c.deviceFiles(ctx, "scratch", c.cfg.Scratch)...)...)
+}
+
+// ScratchHint says where the manual describes a scratch device.
+const ScratchHint = "see docs/tasks/backups.md#give-hardware-a-scratch-token"
+
+// checkScratchURI refuses a scratch device that the node would refuse at every verification.
+func checkScratchURI(device, scratch string) error {
+	own, kind := devicekind.OfURI(device), devicekind.OfURI(scratch)
+	name, query, _ := strings.Cut(scratch, "?")
+	values, _ := url.ParseQuery(query) // the drivers have accepted it
+	switch {
+	case !own.Software && (kind.Software || kind.HostKeepsShares && !own.HostKeepsShares):
+		return errors.New("it would put the DKEK into this machine's memory: name one of the same kind as device")
+	case strings.Contains(name, "serial=") && strings.HasPrefix(device+"?", name+"?"):
+		return errors.New("it is the node's own device")
+	case !kind.Software && (values.Get("pin-source") == "" || values.Get("so-pin-source") == ""):
+		return errors.New("it is initialised for each verification, so its URI needs pin-source and so-pin-source")
+	}
+	return nil
 }
 
 // deviceFiles checks the files of a URI that the drivers accept.

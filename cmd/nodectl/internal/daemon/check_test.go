@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -97,5 +98,22 @@ func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
+	}
+}
+
+func TestAScratchURIThatCannotWorkIsRefused(t *testing.T) {
+	const card, token, pins = "smartcard-hsm:serial=", "pkcs11:serial=", "?pin-source=file:p&so-pin-source=file:s"
+	for _, c := range []struct{ device, scratch, says string }{
+		{card + "12", card + "1" + pins, "<nil>"},
+		{token + "1", card + "2" + pins, "<nil>"},
+		{"soft:a", "soft:b", "<nil>"},
+		{card + "1", card + "1" + pins, "own device"},
+		{card + "1", card + "2?pin-source=file:p", "so-pin-source"},
+		{card + "1", token + "2" + pins, "memory"},
+		{token + "1", "soft:b", "memory"},
+	} {
+		if err := checkScratchURI(c.device, c.scratch); !strings.Contains(fmt.Sprint(err), c.says) {
+			t.Errorf("%+v: %v", c, err)
+		}
 	}
 }

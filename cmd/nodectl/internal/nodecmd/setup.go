@@ -18,13 +18,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// setup is one run of nodectl node setup. It keeps no record of its own: each step looks at the machine to see
+// setup is one run of nodectl node setup. It keeps no list of finished steps: each step looks at the machine to see
 // whether it is done.
 type setup struct {
 	app *cli.App
 
-	configPath, sealCopyDir, soPINSource, startCommand string
-	operatorFiles                                      []string
+	configPath, sealCopyDir, soPINSource, startCommand, settingsFrom string
+	operatorFiles                                                    []string
 
 	request   api.SetupPrepareRequest
 	cfg       settings.Config
@@ -75,6 +75,8 @@ or else as a background process.`,
 	f.StringVar(&s.configPath, "config", serviceConfig, "YAML `FILE` to write, or to use if it exists")
 	f.StringVar(&s.soPINSource, "so-pin-source", "prompt", "the SO-PIN of a card or token, "+cli.SourceHelp)
 	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service, and returns")
+	f.StringVar(&s.settingsFrom, "settings-from", "",
+		"another node's configuration `FILE`, whose settings for audit, Transit, JWTs and round-trip are the defaults")
 	s.cfg.Add(c)
 	f.Lookup("seal-source").Usage = "where the node gets its seal secret: `SOURCE` is credential:seal (the TPM), " +
 		"file:PATH or prompt; by default the TPM if there is one, else prompt"
@@ -179,7 +181,7 @@ func (s *setup) install(ctx context.Context) error {
 		return err
 	}
 	s.changed = true
-	if err := s.writeConfig(); err != nil { // first: see planSeal
+	if err := s.writeConfig(); err != nil {
 		return err
 	}
 	if err := s.writeSeal(seal); err != nil {

@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
+	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -16,12 +18,25 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node"
 )
 
 // check returns the first reason why the node would not work. It leaves nothing behind.
 func (s *setup) check(ctx context.Context, seal sealPlan) error {
 	if err := s.service.check(ctx); err != nil {
 		return err
+	}
+	if s.service.systemd {
+		unit, err := output(exec.CommandContext(ctx, "systemctl", "show", serviceName,
+			"--property=PrivateTmp,ProtectHome,BindPaths,BindReadOnlyPaths"))
+		if err == nil {
+			err = s.checkSandbox(string(unit))
+		}
+		if err != nil && !s.hasData() {
+			return err
+		} else if err != nil { // a member must still start
+			s.app.Say("warning: %v", err)
+		}
 	}
 	if seal.copy {
 		if err := s.checkPrivateFolder(s.sealCopyDir, false); err != nil {
@@ -56,6 +71,9 @@ func (s *setup) askAsNode(ctx context.Context, args ...string) ([]byte, error) {
 	for _, setting := range s.cfg.Settings() {
 		c.Env = append(c.Environ(), setting.Variable()+"="+setting.Value())
 	}
+	if slices.Contains(args, "--device") { // it may be the scratch device, and the two settings must differ
+		c.Env = append(c.Env, "KEYCUSTODIAN_SCRATCH=")
+	}
 	var messages strings.Builder
 	c.Stderr = &messages
 	out, err := c.Output()
@@ -69,14 +87,18 @@ func (s *setup) askAsNode(ctx context.Context, args ...string) ([]byte, error) {
 	return out, err
 }
 
-// checkHardware looks at a card or token. It sends no PIN, since a wrong one would cost a try.
-func (s *setup) checkHardware(ctx context.Context) error {
-	out, err := s.askAsNode(ctx, "device", "info", "--device", s.cfg.Device)
-	if err != nil {
-		return err
+// examine looks at a card or token. It sends no PIN, since a wrong one would cost a try.
+func (s *setup) examine(ctx context.Context, uri string) (seen localdevice.DeviceSummary, err error) {
+	out, err := s.askAsNode(ctx, "device", "info", "--device", uri)
+	if err == nil {
+		err = json.Unmarshal(out, &seen)
 	}
-	var seen localdevice.DeviceSummary
-	if err := json.Unmarshal(out, &seen); err != nil {
+	return seen, err
+}
+
+func (s *setup) checkHardware(ctx context.Context) error {
+	seen, err := s.examine(ctx, s.cfg.Device)
+	if err != nil {
 		return err
 	}
 	if err := s.checkUnused(seen.Serial, seen.State == string(hsm.Ready), len(seen.Objects)); err != nil {
@@ -92,7 +114,28 @@ func (s *setup) checkHardware(ctx context.Context) error {
 		return cli.Hint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/tasks/smartcard-hsm.md",
 			errors.New("the card has no enrolment, so it would make no keys"))
 	}
+	if err := s.checkScratch(ctx, seen.Serial); err != nil {
+		return cli.Hint(daemon.ScratchHint, fmt.Errorf("scratch: %w", err))
+	}
 	return s.checkSOPIN(ctx)
+}
+
+// checkScratch refuses a scratch device that the node would not use. One that nodes share may be absent.
+func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
+	if s.cfg.Scratch == "" {
+		s.app.Say("warning: without --scratch this node verifies no shares, so no reshare or replacement of a node "+
+			"can finish: %s", daemon.ScratchHint)
+		return nil
+	}
+	switch seen, err := s.examine(ctx, s.cfg.Scratch); {
+	case err != nil:
+		s.app.Say("warning: the scratch device is not checked: %v", err)
+	case seen.Serial == ownSerial:
+		return errors.New("it is the node's own device")
+	case seen.State != string(hsm.Blank) && seen.Label != node.ScratchLabel:
+		return fmt.Errorf("%s is not blank, and lacks the label %q", seen.Serial, node.ScratchLabel)
+	}
+	return nil
 }
 
 // checkUnused refuses a device that would lose something when the cluster initialises it.

@@ -14,4 +14,4 @@ func TestNodeSetupWithACard(t *testing.T) {
 	runScripts(t, "card")
 }
 
-func TestNodeSetupWithAToken(t *testing.T) { runScripts(t, "token") }
+func TestNodeSetupWithAToken(t *testing.T) { runScripts(t, "token", "scratch") }

@@ -3,6 +3,7 @@ package nodecmd
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"os"
@@ -65,14 +66,15 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 		if p.secret, err = s.machineSeal(ctx); err == nil && !p.copy && !p.secret.Equal(copied) {
 			err = cli.Hint("use another folder for the copy",
 				fmt.Errorf("%s and %s have different seal secrets", s.sealCopy(), s.sealPath()))
+		} else if err == nil && s.checkOwnCopy(p.secret) != nil {
+			s.app.Say("warning: the node gets the existing seal secret in %s: no other node may have had it", s.sealPath())
 		}
 		return p, err
 	}
 	if p.copy {
 		p.secret = secret.Random(secret.KeySize)
-	} else if s.newConfig { // an interrupted run would have written the configuration before the copy
-		return p, cli.Hint("choose another name or folder: that node may need the file, and no two may share a secret",
-			fmt.Errorf("%s is the seal secret of another node", s.sealCopy()))
+	} else if err := s.checkOwnCopy(p.secret); err != nil {
+		return p, err
 	}
 	if s.cfg.SealSource == sealInTPM {
 		p.credential, err = encryptInTPM(ctx, p.secret)
@@ -80,6 +82,25 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 		p.file = s.sealPath() != ""
 	}
 	return p, err
+}
+
+// sealRecord is the file with the hash of a secret that this machine has copied, until the node has that secret.
+func (s *setup) sealRecord() string { return filepath.Join(s.cfg.Dir, "setup-seal") }
+
+func sealHash(seal *secret.Bytes) []byte {
+	hash := sha256.New()
+	hash.Write([]byte("keycustodian v1 setup seal"))
+	seal.With(func(p []byte) { hash.Write(p) })
+	return hash.Sum(nil)
+}
+
+// checkOwnCopy refuses a copy for a new node, unless an interrupted run on this machine has written it.
+func (s *setup) checkOwnCopy(copied *secret.Bytes) error {
+	if recorded, _ := os.ReadFile(s.sealRecord()); !bytes.Equal(recorded, sealHash(copied)) {
+		return cli.Hint("no two nodes may share a secret: stop this node if it runs, and give another --seal-copy",
+			fmt.Errorf("%s may be the seal secret of another node: node setup did not write it here", s.sealCopy()))
+	}
+	return nil
 }
 
 func (s *setup) checkSealPlaces() error {
@@ -179,6 +200,9 @@ func (s *setup) checkPrivateFolder(dir string, forNode bool) error {
 // writeSeal writes the copy first, so that the machine never has a secret without one.
 func (s *setup) writeSeal(p sealPlan) error {
 	if p.copy {
+		if err := secret.WriteFile(s.sealRecord(), sealHash(p.secret)); err != nil {
+			return err
+		}
 		cli.RemoveUnwritten(s.sealCopy())
 		if err := sealcmd.WriteCopy(s.app, p.secret, s.sealCopy(), s.cfg.Name); err != nil {
 			return err

@@ -10,7 +10,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -91,25 +90,6 @@ func (s *setup) startUnit(ctx context.Context) error {
 	return systemctl(ctx, "enable", "--now", serviceName)
 }
 
-// dropIn returns what the package's unit lacks for this configuration.
-func (s *setup) dropIn() string {
-	line := func(setting, path string) string {
-		if path == "" {
-			return ""
-		}
-		return setting + "=" + strconv.Quote(strings.ReplaceAll(path, "%", "%%")) + "\n"
-	}
-	unit, service := "[Unit]\n"+line("RequiresMountsFor", s.cfg.Dir), "[Service]\n"+line("ReadWritePaths", s.cfg.Dir)
-	if s.cfg.Backups.Dir != "" { // with "-", the node starts even if the folder is gone
-		service += line("ReadWritePaths", "-"+s.cfg.Backups.Dir)
-	}
-	if s.cfg.SealSource != sealInTPM {
-		unit += line("RequiresMountsFor", s.sealPath())
-		service += "LoadCredentialEncrypted=\n"
-	}
-	return "# Written by nodectl node setup. For your own settings, use systemctl edit.\n" + unit + service
-}
-
 // startProcess starts a node that outlives this command. It calls ended if the node ends earlier.
 func (s *setup) startProcess(logPath string, ended func(error)) error {
 	c, err := s.service.nodectl(context.Background(), "run", "--config", s.configPath)
@@ -152,10 +132,21 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 			fmt.Errorf("another node runs here: %s at %s", n.Name, n.Address))
 	}
 	if path := s.sealCopy(); !cli.Unwritten(path) {
+		if !s.hasData() { // the node would take any secret
+			copied, err := readSeal(ctx, path)
+			if err != nil {
+				return status, err
+			}
+			defer copied.Wipe()
+			if err := s.checkOwnCopy(copied); err != nil {
+				return status, err
+			}
+		}
 		s.changed = s.changed || status.Node.State == api.StateSealed
 		if _, err := sealcmd.Check(ctx, s.app, "file:"+path); err != nil {
 			return status, err
 		}
+		os.Remove(s.sealRecord())
 		s.app.Say("checked %s: take it away from this machine, and keep it apart from other nodes' copies", path)
 		if daemon.SameDisk(s.cfg.Dir, path) {
 			s.app.Say("warning: %s is on the disk that holds the node's data, which it decrypts", path)

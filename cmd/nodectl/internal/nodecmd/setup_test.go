@@ -35,7 +35,13 @@ func TestMain(m *testing.M) {
 	}})
 }
 
-func TestNodeSetup(t *testing.T) { runScripts(t, "refusals", "again", "prompt") }
+func TestNodeSetup(t *testing.T) { runScripts(t, "refusals", "again", "prompt", "replacement") }
+
+func TestNodeSetupAsksTheNodeAboutItsSink(t *testing.T) {
+	testtier.Programs(t, "unshare")
+	testtier.Root(t)
+	runScripts(t, "readonly")
+}
 
 func TestClusterSetup(t *testing.T) { runScripts(t, "cluster") }
 

@@ -24,8 +24,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
 
-// maxConfig is the longest configuration file, in bytes.
-const maxConfig = 64 << 10
+// MaxFile is the longest configuration file, in bytes.
+const MaxFile = 64 << 10
 
 // Config is the configuration of nodectl run. Each setting is a flag (--api-listen), an
 // environment variable (KEYCUSTODIAN_API_LISTEN) and a YAML field (api-listen). The first of
@@ -157,7 +157,7 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 	file := map[string]string{}
 	if path != "" {
 		hint := "the settings are those of nodectl run --help, without the dashes"
-		content, err := cli.ReadFile(ctx, path, maxConfig, hint)
+		content, err := cli.ReadFile(ctx, path, MaxFile, hint)
 		if err != nil {
 			return err
 		}

@@ -1,0 +1,83 @@
+package nodecmd
+
+import (
+	"fmt"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+)
+
+// dropIn returns what the package's unit lacks for this configuration.
+func (s *setup) dropIn() string {
+	line := func(setting, path string) string {
+		if path == "" {
+			return ""
+		}
+		return setting + "=" + strconv.Quote(strings.ReplaceAll(path, "%", "%%")) + "\n"
+	}
+	unit, service := "[Unit]\n"+line("RequiresMountsFor", s.cfg.Dir), "[Service]\n"+line("ReadWritePaths", s.cfg.Dir)
+	for _, dir := range s.writtenFolders() { // with "-", the node starts even if the folder is gone
+		service += line("ReadWritePaths", "-"+dir)
+	}
+	if path := s.app.Getenv("SOFTHSM2_CONF"); path != "" { // the device was checked with it
+		service += line("Environment", "SOFTHSM2_CONF="+path)
+	}
+	if s.cfg.SealSource != sealInTPM {
+		unit += line("RequiresMountsFor", s.sealPath())
+		service += "LoadCredentialEncrypted=\n"
+	}
+	return "# Written by nodectl node setup. For your own settings, use systemctl edit.\n" + unit + service
+}
+
+// writtenFolders returns those in which the node writes, apart from the data folder and those that the unit makes.
+func (s *setup) writtenFolders() []string {
+	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
+	scratch, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Scratch))
+	paths := []string{s.cfg.Backups.Dir, s.cfg.Socket, s.cfg.PIDFile, device, scratch}
+	sinks, _ := s.cfg.Sinks() // Load has read them
+	for _, sink := range sinks {
+		paths = append(paths, strings.TrimPrefix(sink.Name, "file:"))
+	}
+	for i, path := range paths {
+		if info, err := os.Stat(path); path != s.cfg.Backups.Dir && (err != nil || !info.IsDir()) {
+			paths[i] = filepath.Dir(path)
+		}
+	}
+	return slices.DeleteFunc(paths, func(dir string) bool {
+		return !filepath.IsAbs(dir) || dir == s.cfg.Dir || dir == serviceLogs || dir == filepath.Dir(serviceSocket)
+	})
+}
+
+// hiddenBy has the folders that a service does not see, with the property of the unit that hides them.
+var hiddenBy = map[string]string{
+	"/tmp": "PrivateTmp=yes", "/var/tmp": "PrivateTmp=yes",
+	"/home": "ProtectHome=yes", "/root": "ProtectHome=yes", "/run/user": "ProtectHome=yes",
+}
+
+// pathInSetting finds the absolute paths in a setting, which may be a URI with parameters or a list.
+var pathInSetting = regexp.MustCompile(`(?:^|file:|soft:|=)(/[^?&#,]*)`)
+
+// checkSandbox refuses a path that the service would not see. unit is the output of systemctl show.
+func (s *setup) checkSandbox(unit string) error {
+	for _, setting := range s.cfg.Settings() {
+		for _, found := range pathInSetting.FindAllStringSubmatch(setting.Value(), -1) {
+			for dir := filepath.Clean(found[1]); dir != "/"; dir = filepath.Dir(dir) {
+				if strings.Contains(unit, ":"+dir+":") { // the target of a bind mount
+					break
+				}
+				if property := hiddenBy[dir]; property != "" && strings.Contains(unit, property) {
+					return cli.Hint("choose a path elsewhere, such as below /srv",
+						fmt.Errorf("%s: the service does not see %s: its unit has %s", setting.Name, dir, property))
+				}
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,58 @@
+package nodecmd
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+)
+
+func TestTheDropInHasWhatTheNodeNeeds(t *testing.T) {
+	s := setup{app: &cli.App{Getenv: func(string) string { return "/srv/hsm.conf" }}, cfg: settings.Config{
+		Dir: "/srv/data", Socket: serviceSocket, Device: "soft:/srv/soft/a", PIDFile: "/srv/pid/a",
+		AuditRequired: "file:/srv/audit/a,syslog:", Backups: settings.Backups{Dir: "/srv/backups"},
+	}}
+	want := `[Service]
+ReadWritePaths="/srv/data"
+ReadWritePaths="-/srv/backups"
+ReadWritePaths="-/srv/pid"
+ReadWritePaths="-/srv/soft"
+ReadWritePaths="-/srv/audit"
+Environment="SOFTHSM2_CONF=/srv/hsm.conf"
+`
+	if got := s.dropIn(); !strings.Contains(got, want) {
+		t.Error(got)
+	}
+}
+
+func TestPathsThatTheUnitHidesAreRefused(t *testing.T) {
+	const unit = "PrivateTmp=yes\nProtectHome=yes\nBindPaths=/srv/b:/tmp/bound:rbind\n"
+	for cfg, hidden := range map[settings.Config]bool{
+		{Backups: settings.Backups{Dir: "/var/tmp/backups"}}:                        true,
+		{AuditRequired: "syslog:, file:/home/a/log"}:                                true,
+		{Device: "pkcs11:serial=1?module-path=/lib/m.so&pin-source=file:/root/pin"}: true,
+		{Dir: "/homes/tmp", AuditRequired: "https://home/tmp/a"}:                    false,
+		{Dir: "/tmp/bound/a"}: false,
+	} {
+		s := setup{cfg: cfg}
+		if err := s.checkSandbox(unit); (err != nil) != hidden || s.checkSandbox("PrivateTmp=no\n") != nil {
+			t.Errorf("%+v: %v", cfg, err)
+		}
+	}
+}
+
+func TestTransitIsCarriedOverToTheNewAddress(t *testing.T) {
+	s := setup{settingsFrom: filepath.Join(t.TempDir(), "a.yaml"), cfg: settings.Config{Listen: "d:7400"}}
+	for theirs, want := range map[string]string{"a:8200": "d:8200", ":8200": ":8200", "[::1]:8200": "[::1]:8200"} {
+		if err := os.WriteFile(s.settingsFrom, fmt.Appendf(nil, "listen: a:1\ntransit-listen: %q", theirs), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := s.sharedSettings(t.Context()); got["KEYCUSTODIAN_TRANSIT_LISTEN"] != want {
+			t.Errorf("%s: %v, %v", theirs, got, err)
+		}
+	}
+}
