@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -97,8 +98,27 @@ func (s *dealStep) do(ctx context.Context, r *planRun, at *planned) (none api.Ce
 	if err != nil {
 		return none, err
 	}
+	if err := r.checkAtMajority(ctx, s.checkRefills); err != nil {
+		return none, err
+	}
 	k.addsBackups = true
+	k.lacksEscrow = !at.plan.settles(safety.EscrowStop)
 	return k.deal(ctx, st)
+}
+
+// checkRefills refuses a deal whose refills would stop, since no key could be made from then on.
+func (s *dealStep) checkRefills(st api.Status) error {
+	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
+	refills := refillsOf(st)
+	stops := slices.Concat(refills.Unavailable, refills.Failures)
+	if len(refills.Hardware) > 1 {
+		stops = append(stops, refills.Failing()...)
+	}
+	if len(stops) == 0 {
+		return nil
+	}
+	return blocked(GuardDevices, "do what that says, and give the same command again; nodectl dkek rekey begins regardless",
+		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+strings.Join(stops, "; ")))
 }
 
 func (s *dealStep) permits(r *planRun, at *planned, o *fsm.Open) error {

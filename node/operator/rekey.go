@@ -44,6 +44,7 @@ type rekeyer struct {
 	refilling []string       // the members whose provisions this step has opened
 
 	addsBackups bool // if Before lacks keys at the deal, another backup is written beside it
+	lacksEscrow bool // no escrow will follow the deal
 }
 
 func (p Rekey) start(op *Operator) execution {

@@ -34,6 +34,9 @@ func exposure(h api.RekeyHosts) string {
 // deal writes the backup, and opens the reshare that generates a new DKEK for the present holders.
 func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
 	found, err := r.preflight(ctx, st)
+	if err == nil && r.lacksEscrow {
+		err = refuseEscrowStop(found)
+	}
 	if err != nil {
 		return none, err
 	}

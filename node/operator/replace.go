@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/nodecode"
 	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -29,7 +30,7 @@ type Replacement struct {
 	Stolen bool
 	// Hosts rewrap the keys. Members with software devices stand in for those that are not named.
 	Hosts api.RekeyHosts
-	// Escrow lists the people who get files of the new DKEK. It is needed if the present one has an escrow.
+	// Escrow lists the people who get files of the new DKEK. It is needed if people have files of the present one.
 	Escrow []api.EscrowPerson
 	// EscrowThreshold is how many of them can recover the DKEK. 0 is that of the present escrow, or else a majority.
 	EscrowThreshold int
@@ -256,7 +257,10 @@ func (r *replacer) draftRekey(ctx context.Context, shares shareTerms) error {
 			return err
 		}
 	}
-	if err := r.draftEscrow(shares); err != nil {
+	found, err := r.checkRekey(ctx)
+	if err != nil {
+		return err
+	} else if err := r.draftEscrow(shares, found); err != nil {
 		return err
 	}
 	for _, software := range []bool{true, false} {
@@ -268,7 +272,8 @@ func (r *replacer) draftRekey(ctx context.Context, shares shareTerms) error {
 		}
 	}
 	r.steps = append(r.steps, &dropStep{rekey})
-	return r.warnOfObstacles(ctx, shares)
+	r.warnOfObstacles(shares, found)
+	return nil
 }
 
 func (r *replacer) draftRewrap(rekey rekeyTerms, shares shareTerms) error {
@@ -289,17 +294,15 @@ func (r *replacer) draftRewrap(rekey rekeyTerms, shares shareTerms) error {
 }
 
 // draftEscrow takes no recipient from a node, which could name its own keys.
-func (r *replacer) draftEscrow(shares shareTerms) error {
+func (r *replacer) draftEscrow(shares shareTerms, found api.RekeyCheck) error {
 	present := r.st.DKEK.Escrow
 	switch {
 	case present != nil && r.isRekeyed():
 		return nil
 	case len(r.Escrow) == 0 && present != nil:
-		return blocked(GuardEscrow, "add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
-			fmt.Errorf("the new DKEK needs an escrow, since %s have files of the stolen one",
-				strings.Join(present.People, ", ")))
+		return needsEscrow(strings.Join(present.People, ", "))
 	case len(r.Escrow) == 0:
-		return nil
+		return refuseEscrowStop(found)
 	}
 	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
 	if writer < 0 {
@@ -312,21 +315,36 @@ func (r *replacer) draftEscrow(shares shareTerms) error {
 	return nil
 }
 
-// warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
-func (r *replacer) warnOfObstacles(ctx context.Context, shares shareTerms) error {
+func needsEscrow(people string) error {
+	return blocked(GuardEscrow, "add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
+		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the stolen one", people))
+}
+
+// refuseEscrowStop returns an error if a rekey would stop for files, which may also be exported or imported ones.
+func refuseEscrowStop(found api.RekeyCheck) error {
+	if slices.Contains(slices.Concat(found.Obstacles, found.Warnings), safety.EscrowStop) {
+		return needsEscrow("people")
+	}
+	return nil
+}
+
+func (r *replacer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 	var hosts api.RekeyHosts // the nodes may not know the planned ones yet, and any two do for this check
 	for _, m := range r.st.Members {
 		if m.Reachable && m.ID != r.old.ID {
 			hosts.Writer, hosts.Checker = m.ID, hosts.Writer
 		}
 	}
-	found, err := r.op.CheckRekey(ctx, Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0}) // the plan makes it
+	return r.op.CheckRekey(ctx, Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0}) // the plan makes it
+}
+
+// warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
+func (r *replacer) warnOfObstacles(shares shareTerms, found api.RekeyCheck) {
 	for _, text := range slices.Concat(found.Obstacles, found.Warnings) {
 		if shares.inForce(r.st.DKEK) || !slices.Contains(found.MissingShares, text) { // or the plan reshares first
 			r.op.warn("this may stop the replacement of the DKEK: %s", text)
 		}
 	}
-	return err
 }
 
 func (r *replacer) draftRetire(shares shareTerms) error {

@@ -13,7 +13,6 @@ import (
 
 	"filippo.io/age"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -383,25 +382,6 @@ func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 		if err := r.run(p); !errors.Is(err, operator.ErrPlanDiffers) || len(p.Steps[2].SeesDKEK) != 3 {
 			t.Errorf("%v see the DKEK: %v", p.Steps[2].SeesDKEK, err)
 		}
-	})
-}
-
-func TestATheftStopsWhileOnlyTheFormerDKEKHasFiles(t *testing.T) {
-	withReplacement(t, func(t *testing.T, r *replacing) {
-		holders := r.Members[1:]
-		options := node.CeremonyOptions{Holders: []dkek.NodeID{holders[0].ID(), holders[1].ID()}}
-		id := clustertest.OpenExport(t, r.Leader(), options)
-		r.Approve(id, 2)
-		for _, m := range holders {
-			clustertest.ExportShare(r.Cluster, m)
-			clustertest.ConfirmWritten(r.Cluster, m, id)
-		}
-		r.Done(id)
-		r.lose(r.old)
-		r.request.Stolen = true
-		r.wantStopped(r.run(r.wantPlan("remove reshare deal rewrap refill refill drop backup")), operator.GuardEscrow)
-		r.escrowFor("carol", "dave")
-		r.finish("remove escrow backup refill refill drop backup")
 	})
 }
 

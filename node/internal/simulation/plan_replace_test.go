@@ -131,7 +131,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"is not replaced yet":                                r.Retire && (w.restored || laterRekey),
 		"command version":                                    !w.reached(fsm.RekeySince),
 		"an earlier rekey has not ended":                     rekeying || awaitsProof(r.before),
-		"needs an escrow|only the former DKEK":               r.Escrow == nil && len(w.dkekCopies) > 0,
+		"needs an escrow":                                    r.Escrow == nil && len(w.dkekCopies) > 0,
 	} {
 		if holds && regexp.MustCompile(named).MatchString(err.Error()) {
 			return true
