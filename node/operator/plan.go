@@ -55,6 +55,9 @@ type Plan struct {
 	// Refusal says why the plan cannot be approved or continued.
 	Refusal error `json:"-"`
 
+	overtaken error // what has changed in the cluster so that the plan cannot go on
+	earlier   *Plan // the author's last plan with the same intention, if this one is a draft
+
 	id      string
 	content []byte
 	doc     *plandoc.Document
@@ -86,6 +89,7 @@ type planDraft struct {
 	lifetime          time.Duration    // 0 is a day
 	members           []plandoc.Member // the other pinned members are added
 	steps             []step
+	earlier           *Plan // the caller's last plan with the same intention, or nil
 }
 
 // newPlan returns a plan with the caller as its author. It signs and stores nothing. If the cluster file has no ID
@@ -125,7 +129,7 @@ func (op *Operator) newPlan(ctx context.Context, draft planDraft) (*Plan, error)
 	if err != nil {
 		return nil, err
 	}
-	p.drafted = true
+	p.drafted, p.earlier = true, draft.earlier
 	if err := op.reviewPlan(p, own, nil); err != nil {
 		return p, err
 	}
@@ -206,6 +210,7 @@ func (op *Operator) ReadPlan(ctx context.Context, content []byte) (*Plan, error)
 	}
 	p, err := op.reviewPosted(posted, own)
 	if err == nil {
+		op.refuseOvertaken(ctx, p)
 		op.forecast(ctx, p)
 	}
 	return p, err
@@ -223,7 +228,8 @@ func (op *Operator) reviewPosted(posted api.PostedPlan, own string) (*Plan, erro
 }
 
 // ApprovePlan signs a plan and records that in the caller's journal, unless it is there already. It signs no step,
-// and tells no node.
+// and tells no node of it. If the plan was made because a change of shares or devices has overtaken an earlier one,
+// that one is cancelled.
 func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
 	own, err := op.preparePlans(ctx)
 	if err != nil {
@@ -232,6 +238,7 @@ func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
 	if err := op.reviewPlan(p, own, p.Reports); err != nil || p.Refusal != nil || p.Approved {
 		return cmp.Or(err, p.Refusal)
 	}
+	op.cancelOvertaken(ctx, p)
 	return op.recordDecision(ctx, p, recordApproval, api.PlanProgress{State: api.PlanStopped})
 }
 

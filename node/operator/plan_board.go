@@ -101,6 +101,7 @@ func (op *Operator) plansWith(ctx context.Context, prefix string) ([]*Plan, erro
 		}
 	}
 	plans, err := op.reviewAll(stored, own)
+	op.refuseOvertaken(ctx, plans...)
 	return plans, cmp.Or(err, ctx.Err())
 }
 

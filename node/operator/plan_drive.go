@@ -32,6 +32,9 @@ func (r *planRun) drive(ctx context.Context) error {
 		for end < len(steps) && steps[end].first == steps[r.next].first {
 			end++
 		}
+		if _, ok := steps[r.next].step.(dependentStep); ok {
+			r.noteOvertaken(ctx)
+		}
 		if at, err := r.driveGroup(ctx, steps[r.next:end]); err != nil {
 			return resumable(fmt.Errorf("%s: %w", at, err))
 		}

@@ -65,9 +65,15 @@ func TestAnApproverStopsAtACeremonyOutsideThePlan(t *testing.T) {
 		try("must be done first", file, 2, 2)
 		try("no ceremony of the kind reshare", file, 1, 2)
 		try("threshold is 2, not 3", stale, 1, 2)
+		op, reviewed := l.approve(theLatecomer, stale) // a later review would find it invalid
 		l.carryOut(file)
 		try("already done", file, 2, 2)
-		try("the plan starts at epoch", stale, 1, 3)
+		l.openAsStep(reviewed, 1, 3)
+		err := op.FollowPlan(l.ctx, reviewed, operator.PlanOptions{})
+		l.refused(err, "the plan starts at epoch")
+		if !errors.Is(err, operator.ErrPlanDiffers) || len(l.ceremonies()[0].Approvals) != 1 {
+			t.Fatalf("%v, approvals %v", err, l.ceremonies()[0].Approvals)
+		}
 	})
 }
 

@@ -159,7 +159,11 @@ func (op *Operator) findPlan(ctx context.Context, intention string) (*Plan, erro
 	for _, p := range plans {
 		if p.Intention == intention && p.Approved &&
 			(p.doc.Cluster == "" || p.doc.Cluster == op.trust.File.Cluster.ID) {
-			return p, op.syncPlan(ctx, p)
+			err := op.syncPlan(ctx, p)
+			if op.refuseOvertaken(ctx, p); p.overtaken != nil {
+				op.note("plan %.16s is not resumed: %v", p.id, p.overtaken)
+			}
+			return p, err
 		}
 	}
 	return nil, err

@@ -74,6 +74,8 @@ func (op *Operator) checkPlan(p *Plan) (err error) {
 		err = fmt.Errorf("the plan expired at %s", words.Time(doc.Deadline))
 	case time.Until(doc.Created) > op.config.ClockSkew:
 		err = fmt.Errorf("the plan is dated %s, in the future by this machine's clock", words.Time(doc.Created))
+	case p.overtaken != nil:
+		err = p.overtaken
 	case len(omitted) > 0:
 		return hints.With("if that member was removed: nodectl cluster refresh; otherwise the author makes a new plan",
 			fmt.Errorf("your cluster file has a member that the plan lacks: %s", describe.Member(omitted[0])))

@@ -59,11 +59,10 @@ func (q Replacement) intention() string {
 type replacer struct {
 	Replacement
 	planDraft
-	op      *Operator
-	st      api.Status
-	old     api.Endpoint
-	spare   plandoc.Member // zero if there is none
-	earlier *Plan          // the caller's last plan with the same intention, or nil
+	op    *Operator
+	st    api.Status
+	old   api.Endpoint
+	spare plandoc.Member // zero if there is none
 }
 
 // PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
@@ -83,14 +82,14 @@ func (op *Operator) PlanReplacement(ctx context.Context, q Replacement) (*Plan, 
 		}
 	}
 	earlier, err := op.findPlan(ctx, q.intention())
-	r := &replacer{Replacement: q, op: op, st: st, old: old, earlier: earlier}
+	r := &replacer{Replacement: q, op: op, st: st, old: old}
 	r.st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
 	if err != nil || r.continues(earlier) {
 		return earlier, err
 	} else if missing != nil {
 		return nil, missing
 	}
-	r.planDraft = planDraft{intention: q.intention(), reason: q.Reason, lifetime: q.Expires}
+	r.planDraft = planDraft{intention: q.intention(), reason: q.Reason, lifetime: q.Expires, earlier: earlier}
 	if err := r.draft(ctx); err != nil {
 		return nil, err
 	}
