@@ -33,7 +33,8 @@ func (n *Node) AdoptAside(ctx context.Context, caller Caller, slot hsm.Slot, nam
 }
 
 // EnterSOPIN keeps the SO-PIN only until the next initialise or provision of this node's
-// device. It refuses a value that this device cannot have as its SO-PIN.
+// device. It refuses a value that this device cannot have as its SO-PIN. If a plan provisions the
+// device with a DKEK that is recorded as lost, the SO-PIN is kept for the refill, for a day at most.
 func (n *Node) EnterSOPIN(soPIN *hsm.Secret) error {
 	if n.Sealed() != nil {
 		return n.Sealed()

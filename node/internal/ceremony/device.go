@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/plandoc"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -38,9 +40,14 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 	if !r.all.device.Capabilities().Combines {
 		shares = 1
 	}
+	entered := r.all.device.EnteredSOPIN()
+	defer entered.Wipe()
 	label := text.Clip("keycustodian "+r.node.Name(), 32)
 	if err := r.all.device.Initialise(ctx, label, shares, func() { r.device.begun = true }); err != nil {
 		return dkek.KCV{}, err
+	}
+	if refillFollows(r.node.View(), open) {
+		r.all.device.KeepSOPIN(entered)
 	}
 	if err := r.noteFilling(quorum); err != nil {
 		return dkek.KCV{}, err
@@ -69,6 +76,16 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 			status.Missing, status.Shares)
 	}
 	return dkek.KCV(status.KCV), nil
+}
+
+// refillFollows reports whether a plan loads a DKEK that is recorded as lost. After a theft, it goes on to replace that.
+func refillFollows(view *fsm.View, open *fsm.Open) bool {
+	for d := range view.FormerDevices() {
+		if d.Lost != "" && d.Exposure(view).KCV == open.Source.KCV {
+			return strings.HasPrefix(open.Reason, plandoc.ReasonPrefix)
+		}
+	}
+	return false
 }
 
 // changeDKEK is fill for a device that keeps its keys.

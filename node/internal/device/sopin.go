@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
@@ -80,4 +81,24 @@ func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	d.soRejected.Store(nil)
 	d.soPIN.Swap(soPIN.Clone()).Wipe()
 	return nil
+}
+
+// soPINKept is how long KeepSOPIN keeps an SO-PIN.
+const soPINKept = 24 * time.Hour
+
+// EnteredSOPIN returns a copy of the SO-PIN that a person has entered. It is empty if there is none.
+func (d *Device) EnteredSOPIN() *hsm.Secret { return d.soPIN.Load().Clone() }
+
+// KeepSOPIN enters an SO-PIN again for a limited time, unless it is empty or a person has entered another.
+func (d *Device) KeepSOPIN(soPIN *hsm.Secret) {
+	kept := soPIN.Clone()
+	if kept.Len() == 0 || !d.soPIN.CompareAndSwap(nil, kept) {
+		kept.Wipe()
+		return
+	}
+	time.AfterFunc(soPINKept, func() {
+		if d.soPIN.CompareAndSwap(kept, nil) {
+			kept.Wipe()
+		}
+	})
 }
