@@ -48,6 +48,14 @@ func (c Code) String() string {
 
 var errDamaged = errors.New("the node code is incomplete or mistyped")
 
+// WrappedHint is the advice for an argument that begins like a code, and is none.
+const WrappedHint = "copy the whole code; if it is wrapped over several lines, put it in quotes"
+
+// HasPrefix reports whether a text begins like a code.
+func HasPrefix(text string) bool {
+	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(text)), Prefix)
+}
+
 // Parse reads a code. It ignores case, and the blanks and line ends that a mail program may have added.
 func Parse(text string) (Code, error) {
 	text = strings.ToLower(strings.Join(strings.Fields(text), ""))

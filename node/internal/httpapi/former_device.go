@@ -56,7 +56,8 @@ func formerWarnings(w *warnings, view *fsm.View) {
 			heals = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
 				"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
 		} else if e.Replaced {
-			which, heals = "a former DKEK", "with an old backup it gives keys of nodectl key list --older: rotate them, and delete their old versions"+
+			which, heals = "a former DKEK", "with an old backup it gives keys of nodectl key list --older: rotate those whose newest version is older, "+
+				"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)"+
 				"; this warning ends when those are destroyed, after the wait of their deletion"
 		}
 		what := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)

@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"os"
 	"slices"
-	"strings"
 
 	"filippo.io/age"
 	"github.com/spf13/cobra"
@@ -65,7 +64,10 @@ gets the backup and the remaining escrow files. After an interruption, run it ag
 // readSetup sorts the arguments into nodes and people.
 func readSetup(ctx context.Context, a *cli.App, args []string, setup *operator.Setup) error {
 	for _, arg := range args {
-		if strings.HasPrefix(strings.ToLower(strings.TrimSpace(arg)), nodecode.Prefix) {
+		if nodecode.HasPrefix(arg) {
+			if _, err := nodecode.Parse(arg); err != nil {
+				return cli.Hint(nodecode.WrappedHint, cli.Usage("node %d: %v", len(setup.Nodes)+1, err))
+			}
 			setup.Nodes = append(setup.Nodes, arg)
 			continue
 		}
@@ -112,7 +114,7 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 func connectToNode(ctx context.Context, a *cli.App, text string) (*cli.Session, error) {
 	code, err := nodecode.Parse(text)
 	if err != nil {
-		return nil, cli.Usage("node 1: %v", err)
+		return nil, err
 	}
 	if _, err := os.Stat(a.ClusterPath()); !errors.Is(err, fs.ErrNotExist) {
 		return a.Connect(ctx)

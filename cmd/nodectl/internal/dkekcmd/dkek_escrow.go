@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -21,7 +22,7 @@ func dkekEscrow(a *cli.App) *cobra.Command {
 	var people []string
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use:   "escrow (--person NAME=RECIPIENT... --threshold MANY | FOLDER)",
+		Use:   "escrow ([FILE.person...] [--person NAME=RECIPIENT...] --threshold MANY | FOLDER)",
 		Short: "give people shares of the DKEK, each in a file encrypted to that person's age key",
 		Long: `Splits the DKEK among people: any MANY of them, each with their file and age key, can
 reconstruct the DKEK, and fewer learn nothing. That takes two steps:
@@ -29,7 +30,8 @@ reconstruct the DKEK, and fewer learn nothing. That takes two steps:
 With --person it opens the ceremony, as an operator. It says who gets a share, and
 the age recipient to which that is encrypted: age-keygen makes a key, which the
 person keeps, and prints the recipient, age1... After @ it says at which holder's
-node the file is written, else at the node that answers.
+node the file is written, else at the node that answers. A file from nodectl
+person new can take the place of a --person.
 
 With FOLDER, run it on each of these nodes, over its socket, when operators have
 approved. It writes that node's files, NAME.escrow, which no node can open. Give
@@ -38,16 +40,24 @@ each file to its person, who checks it with nodectl dkek check.
 nodectl dkek import --escrow brings the DKEK into a new cluster. Anybody who has
 MANY of the files and their age keys has every key, for ever: a reshare does not
 change that.`,
-		Example: `  nodectl dkek escrow --threshold 2 --person alice=age1... --person bob=age1... --person carol=age1...@node-2
+		Example: `  nodectl dkek escrow --threshold 2 alice.person bob.person carol.person
+  nodectl dkek escrow --threshold 2 --person alice=age1... --person bob=age1... --person carol=age1...@node-2
   nodectl --addr unix:/run/keycustodian/socket dkek escrow /media/usb`,
-		Args: cobra.MaximumNArgs(1),
-		RunE: func(c *cobra.Command, folders []string) error {
-			if len(folders) == 1 {
-				if len(people) > 0 || request.Threshold != 0 {
-					return cli.Usage("open the escrow with --person first; " +
+		Args: cobra.ArbitraryArgs,
+		RunE: func(c *cobra.Command, args []string) error {
+			if len(args) == 1 && len(people) == 0 && request.Threshold == 0 {
+				return writeEscrow(a, c, args[0])
+			}
+			for _, path := range args {
+				if filepath.Ext(path) != ".person" {
+					return cli.Usage("open the escrow with --person first, or with files NAME.person; " +
 						"write the files on the nodes when it is approved")
 				}
-				return writeEscrow(a, c, folders[0])
+				p, err := personcmd.Read(c.Context(), a, path)
+				if err != nil {
+					return err
+				}
+				people = append(people, p.Name+"="+p.Recipient)
 			}
 			if err := escrowTo(&request, people); err != nil {
 				return err

@@ -3,7 +3,6 @@ package replacecmd
 
 import (
 	"context"
-	"fmt"
 	"io"
 	"strings"
 
@@ -15,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/nodecode"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -32,9 +32,9 @@ First run nodectl node setup --cluster FILE on the new machine, and give --with 
 that it prints. After an interruption, give the same command again.
 
 --stolen removes the member at once, before any approval, and the plan also replaces
-the DKEK. It needs no new machine. If the DKEK has an escrow, name the people for the
-new one, by their files from nodectl person new or with --person. The command ends
-with the keys that the thief still has. It rotates none of them.
+the DKEK. It needs no new machine. If the DKEK has an escrow or share files, name the
+people for a new escrow, by their files from nodectl person new or with --person. The
+command ends with the tokens and keys that are exposed. It replaces none of them.
 
 --stolen --retire is a second plan, for when no backup from before the theft is needed
 any more. It erases the shares of the former DKEK.
@@ -83,6 +83,9 @@ func Command(a *cli.App) *cobra.Command {
 // read checks the command line, and reads the files that it names.
 func (o *options) read(ctx context.Context, a *cli.App, args []string) error {
 	o.Node, o.Reason, o.Expires = args[0], o.plan.Reason, o.plan.Expires
+	if _, err := nodecode.Parse(o.With); err != nil && nodecode.HasPrefix(o.With) {
+		return cli.Hint(nodecode.WrappedHint, cli.Usage("--with: %v", err))
+	}
 	switch people := len(args[1:]) + len(o.people); {
 	case !o.Stolen && (o.Retire || people > 0 || o.Hosts != api.RekeyHosts{}):
 		return cli.Usage("--retire, --writer, --checker and the people of an escrow need --stolen")
@@ -153,31 +156,25 @@ func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result)
 		}
 		return nil
 	}
+	clients, err := s.ClientList(ctx)
+	if err != nil {
+		return err
+	}
+	t := theft{node: o.Node, dkek: st.DKEK, clients: clients.Clients}
 	for key, err := range s.Keys(ctx, api.KeyListQuery{Older: true, Limit: mostExposed}) {
 		if err != nil {
 			return err
-		} else if r.Exposed = append(r.Exposed, key.Name); len(r.Exposed) == mostExposed {
+		} else if t.keys, r.Exposed = append(t.keys, key), append(r.Exposed, key.Name); len(t.keys) == mostExposed {
 			break
 		}
 	}
-	if r.ExposedVersions = st.Keys.Older; r.Exposed != nil {
-		r.Next = append(r.Next, "rotate these keys, and delete their old versions; nodectl key list --older lists all")
-	}
-	r.Next = append(r.Next, "read what the node did (nodectl audit), and replace its other secrets (docs/repair/stolen.md)")
-	if now := st.DKEK.Rekey; now != nil && now.Step == api.RekeyRetire {
-		r.Next = append(r.Next, "when all escrow files are checked, and no older backup is needed any more: "+
-			"nodectl node replace "+o.Node+" --stolen --retire")
-	}
+	r.ExposedVersions, r.Next = st.Keys.Older, t.advice()
 	return nil
 }
 
 func (r result) write(w io.Writer) {
 	if r.Exposed != nil {
-		names := strings.Join(r.Exposed, ", ")
-		if len(r.Exposed) == mostExposed {
-			names += ", ..."
-		}
-		cli.Row(w, "the thief still has", fmt.Sprintf("%s: %s", words.Count(r.ExposedVersions, "key version"), names))
+		cli.Row(w, "the thief still has", words.Count(r.ExposedVersions, "key version")+": "+listed(r.Exposed))
 	}
 	for _, text := range r.Next {
 		cli.Row(w, "next", text)

@@ -1,0 +1,76 @@
+package replacecmd
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// theft is what the cluster shows of the things that a stolen node has exposed.
+type theft struct {
+	node    string // its name or ID
+	dkek    api.DKEK
+	clients []api.Client
+	keys    []api.Key // the first mostExposed with a version that is older than the DKEK
+}
+
+// advice returns what is left to do. Credentials come first, since they would let the thief use the new key versions.
+func (t theft) advice() (next []string) {
+	add := func(text string, names []string) {
+		if len(names) > 0 {
+			next = append(next, text+": "+listed(names))
+		}
+	}
+	next = append(next, "unless that is done, replace the node's other secrets, such as api-cert-key and the "+
+		"credentials of audit sinks (docs/repair/stolen.md)")
+	add("remove these tokens and logins, which the node may have seen, and add new ones", t.seenClients())
+	var newest, undeleted []string
+	for _, key := range t.keys {
+		exposed := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool {
+			return !v.Older || v.State != fsm.Enabled.String() && v.State != fsm.Disabled.String()
+		})
+		if len(exposed) > 0 {
+			undeleted = append(undeleted, key.Name)
+		}
+		if slices.ContainsFunc(exposed, func(v api.KeyVersion) bool { return v.Number == key.Newest }) {
+			newest = append(newest, key.Name)
+		}
+	}
+	add("rotate these keys, whose newest version the thief has", newest)
+	add("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of", undeleted)
+	if len(t.keys) == mostExposed {
+		next = append(next, "treat the further keys of nodectl key list --older as docs/repair/stolen.md says")
+	}
+	next = append(next, "read what the node did: nodectl audit")
+	if now := t.dkek.Rekey; now != nil && now.Step == api.RekeyRetire {
+		next = append(next, "take the new backup off site", "when all escrow files are checked, and no older backup "+
+			"is needed any more: nodectl node replace "+t.node+" --stolen --retire")
+	}
+	return next
+}
+
+// seenClients names the tokens and logins that are not known to be newer than the node's removal.
+func (t theft) seenClients() (names []string) {
+	var left time.Time
+	for _, d := range t.dkek.FormerDevices {
+		if (d.Name == t.node || d.Node == t.node) && d.Left.After(left) {
+			left = d.Left
+		}
+	}
+	for _, c := range t.clients {
+		if c.Auth != "" && (left.IsZero() || !c.AddedAt.After(left)) {
+			names = append(names, c.Name)
+		}
+	}
+	return names
+}
+
+func listed(names []string) string {
+	if len(names) >= mostExposed {
+		return strings.Join(names[:mostExposed], ", ") + ", ..."
+	}
+	return strings.Join(names, ", ")
+}
