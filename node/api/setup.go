@@ -35,7 +35,19 @@ type SetupState struct {
 	Types []string `json:"types,omitempty"`
 	// BlobKinds are the formats of wrapped keys that its device reads.
 	BlobKinds []string `json:"blob_kinds,omitempty"`
+	// SOState says whether the SO-PIN is "entered", "missing" or "unneeded"; empty from nodes before release 0.5.0.
+	SOState SOPINState `json:"so_state,omitempty"`
 }
+
+// SOPINState says whether a person must enter the SO-PIN before a node can initialise its device.
+type SOPINState string
+
+// The states of an SO-PIN.
+const (
+	SOPINEntered  SOPINState = "entered"
+	SOPINMissing  SOPINState = "missing"
+	SOPINUnneeded SOPINState = "unneeded" // the node can read it from a source, or the device takes none
+)
 
 // SetupEnterRequest brings a prepared node into a cluster.
 type SetupEnterRequest struct {

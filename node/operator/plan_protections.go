@@ -21,9 +21,10 @@ func (op *Operator) forecast(ctx context.Context, p *Plan) {
 	}
 	defer func() { p.Lines = op.explainPlan(p) }()
 	st, err := op.statusBefore(ctx, p)
+	p.effects = op.forecastSOPINs(ctx, p, st)
 	if err != nil {
 		text := "the effect on the cluster's protections is not known: " + api.Plain(err.Error())
-		p.effects = []Line{{Label: "afterwards", Text: text, Unverified: true}}
+		p.effects = append(p.effects, Line{Label: "afterwards", Text: text, Unverified: true})
 		return
 	}
 	p.after = op.project(ctx, st, p.steps)

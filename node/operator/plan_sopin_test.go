@@ -3,6 +3,8 @@ package operator_test
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -73,6 +75,48 @@ func TestATheftTakesEachSOPINOnce(t *testing.T) {
 		for _, m := range r.Members[1:] {
 			r.wantSOPIN(m, device.ErrNoSOPIN)
 		}
+	})
+}
+
+// wantSOPINWarnings checks the review of the author, and that of an approver.
+func (r *replacing) wantSOPINWarnings(want ...string) {
+	r.t.Helper()
+	p := r.wantPlan(theftWithSpare)
+	drafted := p.Lines
+	must(r.t, r.as(0).ApprovePlan(r.t.Context(), p))
+	file, err := p.Encode()
+	must(r.t, err)
+	read, err := r.as(1).ReadPlan(r.t.Context(), file)
+	must(r.t, err)
+	for _, lines := range [][]operator.Line{drafted, read.Lines} {
+		lines = slices.DeleteFunc(lines, func(l operator.Line) bool { return !strings.Contains(l.Text, "SO-PIN") })
+		if !slices.EqualFunc(lines, want, func(l operator.Line, text string) bool { return strings.Contains(l.Text, text) }) {
+			r.t.Errorf("want %q: %v", want, lines)
+		}
+	}
+}
+
+func TestAReviewNamesAMissingSOPIN(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		withSource := r.Members[1]
+		source := withSource.Config.Device.SOPIN
+		r.enterSOPIN(r.stealAmongCards())
+		withSource.Close()
+		withSource.Config.Device.SOPIN = source
+		withSource.Start()
+		virtualtime.Sleep(15 * time.Second)
+		r.wantSOPINWarnings(r.Members[2].Name + " lacks the SO-PIN")
+	})
+}
+
+func TestAReviewNamesAnSOPINThatIsUsedUp(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		_, err := r.as(0).Client().DeviceWipe(t.Context(), clustertest.WipeRequest(t, r.Operators[0], r.old))
+		must(t, err) // so no device will be recorded as lost
+		spare := r.stealAmongCards()
+		r.enterSOPIN(r.Members[1:]...)
+		r.wantSOPINWarnings("step 2 uses up an SO-PIN that was entered at " + spare.Name)
+		r.wantStoppedBeforeRekey(r.wantPlan(theftWithSpare), operator.GuardObstacle)
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
@@ -101,4 +102,20 @@ func (d *Device) KeepSOPIN(soPIN *hsm.Secret) {
 			kept.Wipe()
 		}
 	})
+}
+
+// SOPINState says whether a person must enter the SO-PIN. It sends nothing to the device.
+func (d *Device) SOPINState(ctx context.Context) api.SOPINState {
+	if !hsm.NeedsSOPIN(d.bare) {
+		return api.SOPINUnneeded
+	} else if d.token.SOPIN != nil {
+		soPIN, err := readPIN(ctx, d.token.SOPIN, "SO-PIN")
+		if soPIN.Wipe(); err == nil {
+			return api.SOPINUnneeded
+		}
+	}
+	if d.soPIN.Load() != nil {
+		return api.SOPINEntered
+	}
+	return api.SOPINMissing
 }

@@ -93,6 +93,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now()}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.Cluster().String()
 		state.Settings = r.server.parts.Peers.Settings(r.node.ID())
+		state.SOState = r.server.device.SOPINState(ctx)
 		return state, nil
 	}
 	if len(q.Peers) > maxSetupPeers {
@@ -111,6 +112,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	dialling.Wait()
 	state := api.SetupState{
 		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),
+		SOState: r.server.device.SOPINState(ctx),
 	}
 	capabilities := r.server.device.Capabilities()
 	state.Settings, state.BlobKinds = r.server.parts.Peers.Settings(r.node.ID()), capabilities.BlobKinds
