@@ -57,7 +57,7 @@ type reader struct {
 func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, error) {
 	tree, err := parseTree(content)
 	if err != nil {
-		return nil, err
+		return nil, explainSpaces(content, err)
 	}
 	root := value{Place: Place{Line: tree.Line}, node: tree, err: &err}
 	checkEnd(root)
@@ -80,7 +80,7 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 		f.Keys = each(keys, fsm.MaxKeys, r.key)
 	}
 	if err != nil {
-		return nil, err
+		return nil, explainSpaces(content, err)
 	}
 	return &f, nil
 }

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"io"
 	"regexp"
-	"strings"
+	"sort"
 	"unicode"
 	"unicode/utf8"
 
@@ -66,13 +66,15 @@ var (
 	unknownAnchor = regexp.MustCompile(`unknown anchor '(.*)'`)
 	tabIndent     = regexp.MustCompile(`(?m)^ *\t`)
 	bareStar      = regexp.MustCompile(`(?m)(^|[{,]) *\*:`)
+	noBreakSpace  = regexp.MustCompile(`(?m)^ *(-|[\w./*-]+:)?[\x{a0}\x{2007}\x{202f}]`)
+	parserPrefix  = regexp.MustCompile(`^yaml: (line \d+: )?`)
 )
 
 // syntaxError explains the usual mistakes, for which the parser names no line or no remedy.
 func syntaxError(text []byte, err error) error {
-	at := func(offset int) Place { return Place{Line: 1 + bytes.Count(text[:max(offset, 0)], []byte("\n"))} }
 	if name := unknownAnchor.FindStringSubmatch(err.Error()); name != nil {
-		return at(bytes.Index(text, []byte("*"+name[1]))).Errorf("an alias has no anchor: put text with * in quotes")
+		return placeOf(text, bytes.Index(text, []byte("*"+name[1]))).
+			Errorf("an alias has no anchor: put text with * in quotes")
 	}
 	if bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) {
 		if err := textfile.JSON(text, new(json.RawMessage), false); err != nil {
@@ -80,16 +82,43 @@ func syntaxError(text []byte, err error) error {
 		}
 	}
 	if found := tabIndent.FindIndex(text); found != nil {
-		return at(found[0]).Errorf("YAML is indented with spaces, not tabs")
+		return placeOf(text, found[0]).Errorf("YAML is indented with spaces, not tabs")
 	}
 	if found := bareStar.FindIndex(text); found != nil {
-		return at(found[0]).Errorf(`put * in quotes: "*"`)
+		return placeOf(text, found[0]).Errorf(`put * in quotes: "*"`)
 	}
-	message := strings.TrimPrefix(err.Error(), "yaml: ")
-	if !strings.HasPrefix(message, "line ") && !strings.HasPrefix(message, "control characters") {
-		message = "line 1: " + message // the parser leaves out this number
+	return Place{Line: lineOfError(text, err)}.Errorf("%s (invalid YAML): check this line and the one before, "+
+		"and their indentation", parserPrefix.ReplaceAllString(err.Error(), ""))
+}
+
+// lineOfError returns how many lines of a text are enough for the parser's error. The parser itself often names the
+// line at which the enclosing mapping begins.
+func lineOfError(text []byte, whole error) int {
+	ends := []int{0}
+	for line := range bytes.Lines(text) {
+		ends = append(ends, ends[len(ends)-1]+len(line))
 	}
-	return fmt.Errorf("%s (invalid YAML)", message)
+	return sort.Search(len(ends)-1, func(lines int) bool {
+		for decoder := yaml.NewDecoder(bytes.NewReader(text[:ends[lines]])); ; {
+			if err := decoder.Decode(new(yaml.Node)); err != nil {
+				return err.Error() == whole.Error()
+			}
+		}
+	})
+}
+
+// explainSpaces replaces the error of a file that has a no-break space where YAML needs an ordinary one. The parser
+// takes it for part of a name, so any error can follow.
+func explainSpaces(content []byte, err error) error {
+	text := textfile.Plain(bytes.Clone(content))
+	if found := noBreakSpace.FindIndex(text); found != nil {
+		return placeOf(text, found[0]).Errorf("replace the no-break spaces with ordinary ones")
+	}
+	return err
+}
+
+func placeOf(text []byte, offset int) Place {
+	return Place{Line: 1 + bytes.Count(text[:max(offset, 0)], []byte("\n"))}
 }
 
 // parseJSON makes a tree of valid JSON.
