@@ -187,18 +187,6 @@ func (c *PolicyChange) done(ctx context.Context, v *planView, _ *planned) (bool,
 	return samePolicy(c.After, policy), err
 }
 
-// guard checks the former policy, which no Open has. A wrong one would hide a change in the review.
-func (c *PolicyChange) guard(ctx context.Context, r *planRun, at *planned, _ *fsm.Open) error {
-	shown, err := r.majority(ctx, func(ctx context.Context, _ *planView) (bool, error) {
-		present, err := r.op.client.PolicyShow(ctx)
-		return samePolicy(c.Before, present) || samePolicy(c.After, present), err // other approvers may be faster
-	})
-	if !shown {
-		return cmp.Or(err, at.changedMeanwhile("the policy"))
-	}
-	return nil
-}
-
 func (c *PolicyChange) do(ctx context.Context, r *planRun, at *planned) (api.Ceremony, error) {
 	if err := c.guard(ctx, r, at, nil); err != nil {
 		return api.Ceremony{}, err

@@ -227,6 +227,14 @@ func clientsIn(rule api.KeyRule) (fingerprints []string) {
 func (c *RuleChange) describe(at *planned) (stepFacts, error) {
 	facts, rule := c.facts(at, c.Explain()), describe.RuleFromWire(c.After)
 	facts.ceremony, facts.fields, facts.approvers = fsm.CeremonyKeyRule, []string{"Change"}, clientsIn(c.Before)
+	for _, a := range describe.RuleFromWire(c.Before).Named() { // a name may stay and get another key
+		if _, stays := (fsm.OperatorSet{Operators: rule.Named()}).Find(a.Fingerprint()); !stays {
+			facts.details = append(facts.details, fmt.Sprintf("no longer an approver: %s, %s", a.Name, a.Fingerprint()))
+		}
+	}
+	if rule.Approvals > 0 {
+		facts.details = append(facts.details, "own requests: "+describe.OwnRequest(rule.ExcludesAsker))
+	}
 	for _, a := range rule.Approvers {
 		if pinned, ok := at.operators.Find(a.Fingerprint()); !ok || pinned.Name != a.Name {
 			return facts, fmt.Errorf("no operator has the name %.63q and the key %s", a.Name, a.Fingerprint())

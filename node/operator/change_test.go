@@ -73,13 +73,18 @@ func followChanges(
 
 // alterEachValue changes each value below v in turn, and calls check meanwhile.
 func alterEachValue(v reflect.Value, path string, check func(path string)) {
+	if v.Kind() == reflect.Struct && v.Type() != reflect.TypeFor[time.Time]() {
+		for field, value := range v.Fields() {
+			if field.IsExported() || field.Anonymous {
+				alterEachValue(value, path+"."+field.Name, check)
+			}
+		}
+		return
+	}
 	old := reflect.ValueOf(v.Interface())
 	switch kind := v.Kind(); {
 	case kind == reflect.Struct:
-		for field, value := range v.Fields() {
-			alterEachValue(value, path+"."+field.Name, check)
-		}
-		return
+		v.Set(reflect.ValueOf(v.Interface().(time.Time).AddDate(200, 0, 0)))
 	case kind == reflect.Array:
 		alterEachValue(v.Index(0), path, check)
 		return

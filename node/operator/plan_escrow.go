@@ -47,7 +47,8 @@ func (s *escrowStep) request() api.EscrowRequest {
 
 func (s *escrowStep) describe(at *planned) (stepFacts, error) {
 	facts := stepFacts{ceremony: fsm.CeremonyEscrow, fields: []string{"Escrow"}}
-	if m, err := at.plan.member(s.Writer); err != nil || m.Leaves {
+	writer, err := at.plan.member(s.Writer)
+	if err != nil || writer.Leaves {
 		return facts, errors.New("the node that writes the files must stay a member")
 	}
 	if n := len(s.People); s.Threshold < 2 || s.Threshold > n || n > dkek.MaxHolders {
@@ -64,6 +65,7 @@ func (s *escrowStep) describe(at *planned) (stepFacts, error) {
 		}
 		names, facts.details = append(names, p.Name), append(facts.details, p.Name+": "+p.Recipient)
 	}
+	facts.details = append(facts.details, "the encrypted files are assembled at "+writer.Name)
 	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
 	facts.text, facts.final = "make an escrow for "+who, who+" together can get every key, permanently"
 	facts.warnings = []string{"get each age key of the escrow from its owner: whoever has that key gets the share"}

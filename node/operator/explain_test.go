@@ -1,0 +1,245 @@
+package operator_test
+
+import (
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// fillValue sets all exported values below v, and gives each list one item.
+func fillValue(v reflect.Value) {
+	switch kind := v.Kind(); {
+	case v.Type() == reflect.TypeFor[time.Time]() && v.CanSet():
+		v.Set(reflect.ValueOf(time.Unix(1, 0)))
+	case kind == reflect.Struct:
+		for _, field := range v.Fields() {
+			fillValue(field)
+		}
+	case !v.CanSet():
+	case kind == reflect.Pointer:
+		v.Set(reflect.New(v.Type().Elem()))
+		fillValue(v.Elem())
+	case kind == reflect.Slice:
+		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+		fillValue(v.Index(0))
+	case kind == reflect.Array:
+		fillValue(v.Index(0))
+	case kind == reflect.Map:
+		v.Set(reflect.ValueOf(map[string]string{"x": "x"}))
+	case v.Type() == reflect.TypeFor[api.Verb]():
+		v.SetString(string(api.VerbSign))
+	case kind == reflect.String:
+		v.SetString("x")
+	case kind == reflect.Bool:
+		v.SetBool(true)
+	case kind == reflect.Int64:
+		v.SetInt(3600_000)
+	case v.CanInt():
+		v.SetInt(1)
+	default:
+		v.SetUint(2)
+	}
+}
+
+// shownFields says of each field whether another value changes the review of some sample.
+type shownFields map[string]bool
+
+func (s shownFields) try(v reflect.Value, name string, review func() string) {
+	before := review()
+	alterEachValue(v, name, func(path string) {
+		defer func() { s[path] = recover() != nil || s[path] }() // the review reads a part that is now missing
+		s[path] = s[path] || review() != before
+	})
+}
+
+// check compares with the fields that need not be shown, which are listed by the reason.
+func (s shownFields) check(t *testing.T, excused map[string]string) {
+	for _, paths := range excused {
+		for path := range strings.FieldsSeq(paths) {
+			if shown, exists := s[path]; shown || !exists {
+				t.Errorf("%s needs no excuse", path)
+			}
+			s[path] = true
+		}
+	}
+	if maps.DeleteFunc(s, func(_ string, shown bool) bool { return shown }); len(s) > 0 {
+		t.Errorf("signed, but in no review: %s", slices.Sorted(maps.Keys(s)))
+	}
+}
+
+func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		op, shown := operator.New(nodetest.Start(t, 1).OperatorConfig(0)), shownFields{}
+		try := func(kind fsm.CeremonyKind, adjust func(*fsm.Open)) {
+			var signed struct {
+				fsm.Open
+				To fsm.RecipientStatement
+			}
+			fillValue(reflect.ValueOf(&signed).Elem())
+			signed.Kind = kind
+			adjust(&signed.Open)
+			review := func() string { return op.ShownOfOpen(t.Context(), &signed.Open, &signed.To) }
+			for field, value := range reflect.ValueOf(&signed.Open).Elem().Fields() {
+				shown.try(value, field.Name, review)
+			}
+			shown.try(reflect.ValueOf(&signed.To).Elem(), "To", review)
+		}
+		for _, kind := range fsm.CeremonyKinds() {
+			try(kind, func(*fsm.Open) {})
+		}
+		try(fsm.CeremonyDrill, func(o *fsm.Open) { o.Rewrap, o.Plan, o.Files = nil, nil, nil })
+		try(fsm.CeremonyReshare, func(o *fsm.Open) { o.Plan.Previous = dkek.Hash{} })
+		for _, adjust := range []func(*fsm.KeyUse){
+			func(u *fsm.KeyUse) { u.Action, u.Ranges = fsm.ActionSign, "" },
+			func(u *fsm.KeyUse) { u.Action, u.Ranges, u.Input, u.N = fsm.ActionSign, "", nil, 0 },
+		} {
+			try(fsm.CeremonyKeyUse, func(o *fsm.Open) { adjust(o.Use) })
+			try(fsm.CeremonyChange, func(o *fsm.Open) { adjust(o.Permit.Delete) })
+		}
+		for _, adjust := range []func(*fsm.Permit){
+			func(p *fsm.Permit) { p.Client.Auth = fsm.AuthLogin },
+			func(p *fsm.Permit) { p.Client.ValidFor, p.Before.ValidFor = 0, 0 },
+			func(p *fsm.Permit) { p.Client = nil },
+			func(p *fsm.Permit) { p.Client, p.Token = nil, nil },
+			func(p *fsm.Permit) { p.Client, p.Token, p.Remove, p.Device.Act = nil, nil, nil, fsm.ActDelete },
+		} {
+			try(fsm.CeremonyChange, func(o *fsm.Open) { o.Permit.Delete = nil; adjust(o.Permit) })
+		}
+		shown.check(t, map[string]string{
+			"compared with the cluster file": `Format Cluster Incarnation Govern.Digest Govern.Number Opener.Fingerprint`,
+			"the state accepts only what belongs to the key that is shown": `Export.Blob Export.Key KeyPolicy.Key Use.Key
+				Permit.Delete.Key Rule.Hash Rule.Number`,
+			"follows from the sharing, nodes and people that are shown": `Source.Attempt Source.Hash Rewrap.Former.Attempt
+				Rewrap.Former.Hash Plan.Attempt Plan.Cluster Plan.Dealers.Fingerprint Plan.Former.Attempt
+				Plan.Former.Epoch Plan.Former.Hash Plan.Former.KCV Plan.Former.Retired Escrow.Plan.Attempt
+				Escrow.Plan.Cluster Escrow.Plan.Epoch Escrow.Plan.Former Escrow.Plan.Former.Attempt
+				Escrow.Plan.Former.Epoch Escrow.Plan.Former.Hash Escrow.Plan.Former.KCV Escrow.Plan.Former.Retired
+				Escrow.Plan.Holders Escrow.Plan.Holders.Fingerprint Escrow.Plan.Holders.Node Escrow.Plan.KCV
+				Escrow.Plan.Origin Escrow.Plan.Previous`,
+			"signed by the recipient, whose key is shown": `Recipients Recipients.Signature Recipients.Statement To.Attempt
+				To.Ceremony To.Certificate To.Cluster To.Epoch To.Incarnation To.Key.Bytes To.Key.Suite.AEAD
+				To.Key.Suite.KDF To.Key.Suite.KEM To.Public`,
+			"only in a ceremony that needs no approval": `Cites Cites.Ceremony Cites.Hash Import.Alone`,
+			"cannot change, and is shown for Permit.Client": `Permit.Before.Auth Permit.Before.Login
+				Permit.Before.Login.Audience Permit.Before.Login.Claims Permit.Before.Login.Issuer
+				Permit.Before.Login.JWKSURL Permit.Before.Login.Keys`,
+		})
+	})
+}
+
+func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
+	t.Parallel()
+	shown := shownFields{}
+	for kind, s := range operator.EmptySteps() {
+		fillValue(s.Elem())
+		try := func() { shown.try(s.Elem(), kind, func() string { return operator.ShownOfStep(s) }) }
+		field := s.Elem().FieldByName
+		if former := field("Former"); former.Kind() == reflect.String {
+			former.SetString(dkek.KCV{1}.String())
+		}
+		switch kind {
+		case "rewrap":
+			field("Checker").SetString("y")
+		case "escrow":
+			var people []api.EscrowPerson
+			for _, name := range []string{"a", "b"} {
+				key, err := age.GenerateX25519Identity()
+				must(t, err)
+				people = append(people, api.EscrowPerson{Name: name, Recipient: key.Recipient().String()})
+			}
+			field("People").Set(reflect.ValueOf(people))
+			field("Threshold").SetInt(2)
+		case "client":
+			c := s.Interface().(*operator.ClientChange)
+			c.Auth, c.Role, c.Public, c.Before.Prefixes = api.AuthLogin, api.User, nil, []string{"y"}
+			c.Fingerprint = (*fsm.LoginBinding)(c.Login).Fingerprint().String()
+		case "key":
+			c := s.Interface().(*operator.KeyChange)
+			c.After.Copies, c.After.RotateEverySeconds = 3, 1
+			try()
+			c.Before = nil
+		}
+		try()
+	}
+	shown.check(t, map[string]string{
+		"shown as the order of several steps": `client.sequence.Round key.sequence.Round policy.sequence.Round
+			rule.sequence.Round`,
+		"verified details of a rule that is in force": `key.Rule.Approvers.Public key.Rule.Clients key.Rule.Number
+			rule.Before.Clients rule.Before.Number`,
+		"part of a type of the API, and without effect": `client.After.Limits.Used client.Before.Limits.Used
+			escrow.People.Node key.Rule.Approvers.Fingerprint key.Rule.Ended key.Rule.Former key.Rule.Key
+			key.Rule.NotPinned key.Rule.Pinned rule.After.Approvers.Fingerprint rule.After.Ended rule.After.Former
+			rule.After.Key rule.After.NotPinned rule.After.Number rule.After.Pinned rule.Before.Approvers.Fingerprint
+			rule.Before.Ended rule.Before.Former rule.Before.Key rule.Before.NotPinned rule.Before.Pinned`,
+	})
+}
+
+func TestAnApproverVerifiesFormerValues(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.StartWith(t, 2, nodetest.Options{Operators: 2, Approvals: 2})
+		alice, bob := operator.New(c.OperatorConfig(0)), operator.New(c.OperatorConfig(1))
+		ruleOf := func(name string, key *nodetest.Operator, excludes bool) api.KeyRule {
+			approvers := []api.OperatorKey{{Name: name, Public: key.Public().Public}}
+			return api.KeyRule{Approvals: 1, Approvers: approvers, ExcludesAsker: excludes}
+		}
+		name, key := c.Operators[1].Name, api.KeyCreateRequest{Name: "k", Type: "aes-256", Copies: 1}
+		rule, weaker := ruleOf(name, c.Operators[1], true), ruleOf(name, c.Operators[1], false)
+		followChanges(t, []operator.Change{&operator.KeyChange{After: key}, &operator.RuleChange{Key: "k", After: rule}},
+			alice, c.OperatorConfig(1))
+		policy, err := alice.Client().PolicyShow(ctx)
+		must(t, err)
+		copies := func(before int, rule api.KeyRule) operator.Change {
+			change := &operator.KeyChange{Before: new(key), After: key, Rule: rule}
+			change.Before.Copies, change.After.Copies = before, 2
+			return change
+		}
+		fewerApprovals := func(before api.Policy) operator.Change {
+			return &operator.PolicyChange{Before: before, After: policy, ApprovalsBefore: 2, ApprovalsAfter: 1}
+		}
+		for what, change := range map[string]operator.Change{
+			"true rule":              &operator.RuleChange{Key: "k", Before: rule},
+			"exclude-asker":          &operator.RuleChange{Key: "k", Before: weaker},
+			"an approver's name":     &operator.RuleChange{Key: "k", Before: ruleOf("eve", c.Operators[1], true)},
+			"an approver's key":      &operator.RuleChange{Key: "k", Before: ruleOf(name, c.Operators[0], true)},
+			"true copies":            copies(1, rule),
+			"true, as in the policy": copies(0, rule),
+			"copies":                 copies(3, rule),
+			"the rule of a key":      copies(1, weaker),
+			"true policy":            fewerApprovals(policy),
+			"policy":                 fewerApprovals(api.Policy{Copies: 3}),
+		} {
+			p, err := alice.PlanChanges(ctx, what, "", 0, []operator.Change{change})
+			must(t, err)
+			must(t, alice.ApprovePlan(ctx, p))
+			var opened api.Ceremony // outside the author's gate
+			switch terms := p.TermsOfStep(1); change.(type) {
+			case *operator.RuleChange:
+				opened, err = alice.SetKeyRule(ctx, api.KeyRuleRequest{Key: "k", CeremonyTerms: terms})
+			case *operator.KeyChange:
+				opened, err = alice.SetKeyPolicy(ctx, api.KeySetRequest{Key: "k", Copies: new(2), CeremonyTerms: terms})
+			default:
+				opened, err = alice.Govern(ctx, api.GovernRequest{Number: 1, Approvals: 1, CeremonyTerms: terms})
+			}
+			must(t, err)
+			must(t, bob.ApprovePlan(ctx, p))
+			if err := bob.Admit(ctx, p, opened); (err == nil) != strings.HasPrefix(what, "true") {
+				t.Errorf("%s: %v", what, err)
+			}
+			must(t, bob.CancelPlan(ctx, p, ""))
+		}
+	})
+}
