@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -36,4 +37,25 @@ func Pause(ctx context.Context, d time.Duration) error {
 func IsUnknownRoute(err error) bool {
 	said, ok := errors.AsType[*api.Error](err)
 	return ok && said.Code == api.CodeNotFound && strings.Contains(said.Message, "no such route")
+}
+
+// Unconfirmed is the error of a command that would skip work because of a state that may be old.
+func Unconfirmed() error {
+	return &api.Error{
+		Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
+		Message: "no majority confirms the state of the node that answers, so it is not known what is left to do",
+	}
+}
+
+// WatchReads returns a context for requests, and a function that returns [Unconfirmed] if one of them was answered
+// from a state that may be old. It replaces any trace of ctx.
+func WatchReads(ctx context.Context) (_ context.Context, unconfirmed func() error) {
+	var stale atomic.Bool
+	note := func(answer client.Answer, err error) { stale.CompareAndSwap(false, err == nil && answer.StateAge != 0) }
+	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return note }), func() error {
+		if stale.Load() {
+			return Unconfirmed()
+		}
+		return nil
+	}
 }

@@ -3,9 +3,11 @@ package agent
 import (
 	"context"
 	"crypto"
+	"errors"
 	"iter"
 	"sync"
 
+	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -42,9 +44,23 @@ func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
 	answer, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
 	if err == nil && answer.StateAge != 0 {
+		stale.Report(ctx)
 		err = unusable.Unconfirmed(key, name)
 	}
 	return key, err
+}
+
+func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
+	var made api.EncryptResponse
+	q := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsWatched(ctx)}
+	answer, err := r.Do(ctx, api.KeyEncrypt, q, &made)
+	if q.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) { // the node may be of 0.4.0 or older
+		stale.Report(ctx)
+		return r.Client.Encrypt(ctx, key, plaintext, additional)
+	} else if answer.StateAge != 0 {
+		stale.Report(ctx)
+	}
+	return made, err
 }
 
 func (r *remote) RotateKey(ctx context.Context, name string) (api.Key, error) {

@@ -64,7 +64,7 @@ const (
 	ExitInvalid = 5 // nodectl key attest: the statement does not verify
 	ExitAbsent  = 6 // nodectl key attest: the version has no statement
 
-	ExitDrift = 7 // nodectl apply --diff: the cluster differs from the file
+	ExitDrift = 7 // nodectl apply: the cluster differs from the file
 )
 
 // meaning has each code's HTTP status and exit code.

@@ -112,6 +112,9 @@ type EncryptRequest struct {
 	Additional []byte `json:"additional,omitempty"`
 	// Hash of OAEP; empty is "sha256".
 	Hash string `json:"hash,omitempty"`
+	// Confirm makes the node first ask a majority for the newest version, for about a second. It encrypts in any case,
+	// and the answer's state age is 0 if a majority has answered. Nodes up to 0.4.0 refuse it with bad_request.
+	Confirm bool `json:"confirm,omitempty"`
 }
 
 // EncryptResponse is the ciphertext.

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/certs"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/plainkey"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -72,9 +73,12 @@ func (op *Operator) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pend
 		}
 		request.Type, versions = string(plain.Type), append(versions, plainVersion{plain, v.Number, v.Chain})
 	}
-	key, err := op.client.KeyShow(op.traced(ctx), api.KeyQuery{Key: request.Name})
+	var key api.Key
+	answer, err := op.client.Do(op.traced(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return api.Key{}, nil, err
+	} else if err == nil && answer.StateAge != 0 {
+		return api.Key{}, nil, retry.Unconfirmed()
 	}
 	imported := func(v plainVersion) bool { return !v.in(key).Gone() && v.in(key).Number != 0 }
 	left := slices.DeleteFunc(slices.Clone(versions), imported)

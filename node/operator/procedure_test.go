@@ -218,3 +218,19 @@ func TestARetireFindsAKeyThatARestoreHasLost(t *testing.T) {
 		r.step(operator.Retire{WithoutComparison: true, After: before + "-after"})
 	})
 }
+
+func TestAStaleStateEndsNoProcedure(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 2)
+		op := operator.New(c.OperatorConfig(0))
+		c.Members[1].Close()
+		for _, p := range []operator.Procedure{
+			operator.Rekey{Resume: true}, operator.Retire{After: "unused", WithoutComparison: true},
+		} {
+			if state, err := op.Step(t.Context(), p); !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) {
+				t.Errorf("%T: %+v, %v", p, state, err)
+			}
+		}
+	})
+}

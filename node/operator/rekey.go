@@ -105,6 +105,9 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	}
 	begins := first && now.Step == api.RekeyDone && r.Before != ""
 	if state.Done = now.Step == api.RekeyRetire || now.Step == api.RekeyDone && !begins; state.Done {
+		if st.StateAgeSeconds != 0 {
+			return State{}, retry.Unconfirmed()
+		}
 		return state, nil
 	}
 	if err := checkNotLost(st); err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/backupfile"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -54,10 +55,13 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 			return none, err
 		}
 	}
-	d, err := r.op.client.DKEKStatus(r.op.traced(ctx))
+	var d api.DKEK
+	answer, err := r.op.client.Do(r.op.traced(ctx), api.DKEKStatus, nil, &d)
 	switch now := d.Rekey; {
 	case err != nil:
 		return none, err
+	case answer.StateAge != 0 && (now == nil || now.Step == api.RekeyDone):
+		return none, retry.Unconfirmed()
 	case now == nil:
 		return none, blocked(GuardOrder, "nodectl dkek rekey replaces the DKEK",
 			errors.New("there is no former DKEK to retire"))

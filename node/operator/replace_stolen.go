@@ -113,7 +113,7 @@ func (op *Operator) statusWithout(ctx context.Context, old api.Endpoint) (st api
 				continue
 			}
 			switch st, err := op.client.ClusterStatus(client.WithMember(op.traced(ctx), m)); {
-			case err == nil && st.Quorum:
+			case err == nil && st.Quorum && st.StateAgeSeconds == 0:
 				return st, m, nil
 			case err == nil:
 				answered = true

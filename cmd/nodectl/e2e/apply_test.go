@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func TestApply(t *testing.T) {
@@ -67,5 +68,42 @@ func BenchmarkApply(b *testing.B) {
 			p.Nodectl(nil, "apply", file, "--diff")
 			b.ReportMetric(time.Since(began).Seconds(), "s/diff")
 		})
+	}
+}
+
+func TestNothingToDoNeedsAMajority(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 3)
+	file, backup := p.Path("file.yaml"), p.Path("backup")
+	if err := os.WriteFile(file, []byte("keys: {k: {type: aes-256}}\nversion: 1\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if code, _, said := p.Try(nil, "apply", file, "--yes"); code != 0 || !strings.Contains(said, "no backup file") {
+		t.Fatalf("exit %d: %s", code, said)
+	}
+	p.Nodectl(nil, "key", "rotate", "k")
+	p.Nodectl(nil, "key", "rotate", "k")
+	p.Nodectl(nil, "client", "new", "--out", p.Path("outside.pem"))
+	p.Nodectl(nil, "cluster", "backup", "--out", backup)
+	commands := [][]string{
+		{"key", "import", "outside", p.Path("outside.pem"), "--yes"},
+		{"key", "rule", "set", "ca", "--approvals", "1", "--if-changed"},
+		{"client", "add", "--name", "web", "--token", "--out", p.Path("web"), "--prefix", "k", "--verbs", "list",
+			"--valid-for", "1d"},
+		{"key", "delete", "k@1-2", "--yes"},
+		{"apply", file, "--yes"},
+		{"apply", file, "--diff"},
+	}
+	for _, args := range commands {
+		p.Nodectl(nil, args...)
+	}
+	p.Nodes[1].Kill()
+	p.Nodes[2].Kill()
+	p.Nodes[0].AwaitHealth(func(h api.Health) bool { return !h.Quorum })
+	for _, args := range append(commands, []string{"key", "import-backup", backup}) {
+		if code, _, said := p.Try(nil, args...); code != api.ExitRetry {
+			t.Errorf("%q: exit %d: %s", args, code, said)
+		}
 	}
 }

@@ -139,6 +139,7 @@ func (r *repair) everything() {
 	r.paste(readPage(r.t, r.page.name).find("key rule set")) // so that the backup has a rule
 	r.each("rm custodians.backup", "alice", "bob")
 	alice.run("nodectl key create root-ca --type ecdsa-p256; nodectl cluster backup --out custodians.backup")
+	alice.run(`nodectl export --prefix root-ca | sed -n '/^keys:/,$p' > root-ca.yaml`)
 	for _, name := range []string{"a", "b", "c"} {
 		r.at(name).destroy()
 	}
@@ -154,7 +155,9 @@ func (r *repair) everything() {
 	r.paste(strings.ReplaceAll(r.page.next("--kcv"), "1AA7FB4A1C9B1F44", r.kcv))
 	r.follow("--escrow")
 	r.follow("key rule set")
+	alice.run("status=0; nodectl apply root-ca.yaml --yes || status=$?; test $status = 7")
 	r.follow("key import-backup")
+	alice.run("nodectl apply root-ca.yaml --diff")
 	alice.run("nodectl key public root-ca\n" + addApp)
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -78,6 +79,7 @@ func (c custodian) Key(ctx context.Context, name string) (api.Key, error) {
 	began := time.Now()
 	key, err := call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
 	if err == nil && c.node.StateAge() > time.Since(began) {
+		stale.Report(ctx)
 		err = unusable.Unconfirmed(key, name)
 	}
 	return key, err
@@ -114,6 +116,11 @@ func (c custodian) DecryptRSA(ctx context.Context, ref string, ciphertext []byte
 }
 
 func (c custodian) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
+	if stale.IsWatched(ctx) {
+		if _, err := c.Key(ctx, key); err != nil { // it brings the node's state up to date
+			return api.EncryptResponse{}, err
+		}
+	}
 	return call(ctx, c.node, func(ctx context.Context) (api.EncryptResponse, error) {
 		if err := checkSize(plaintext, api.MaxMessage, additional); err != nil {
 			return api.EncryptResponse{}, err

@@ -12,6 +12,7 @@ import (
 	"math/big"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/keylabel"
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -20,8 +21,8 @@ import (
 // These labels of a key in the cluster have the values that an application chose when it made
 // the key.
 const (
-	labelID    = "pkcs11.id"    // CKA_ID, in hexadecimal
-	labelLabel = "pkcs11.label" // CKA_LABEL
+	labelID    = keylabel.PKCS11ID    // CKA_ID, in hexadecimal
+	labelLabel = keylabel.PKCS11Label // CKA_LABEL
 )
 
 // object is a secret key, half of a key pair, or a certificate. It does not change.

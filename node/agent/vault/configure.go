@@ -6,15 +6,18 @@ import (
 	"maps"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/keylabel"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // The labels in which a key keeps its settings: docs/format.md, "Vault's ciphertexts and signatures".
 const (
-	labelDeletion   = "vault-deletion-allowed"
-	labelDecryption = "vault-min-decryption-version"
-	labelEncryption = "vault-min-encryption-version"
+	labelDeletion   = keylabel.VaultDeletion
+	labelDecryption = keylabel.VaultDecryption
+	labelEncryption = keylabel.VaultEncryption
 )
 
 func deletionAllowed(key api.Key) bool { return key.Labels[labelDeletion] == "true" }
@@ -26,10 +29,20 @@ func (s *server) manager() (agent.Manager, error) {
 	return nil, invalid("keys are not changed or deleted here: use nodectl key")
 }
 
+// keyToChange looks up a key whose present settings decide what has to be changed, so a majority must confirm them.
+func (s *server) keyToChange(ctx context.Context, name string) (api.Key, error) {
+	watched, wasStale := stale.Watch(ctx)
+	key, err := s.key(watched, name)
+	if err == nil && wasStale() {
+		err = s.explain(ctx, retry.Unconfirmed(), api.VerbList, name)
+	}
+	return key, err
+}
+
 // configureKey changes only the settings that differ from the request. Without a difference
 // it needs no right. It checks all settings before it changes one.
 func configureKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	key, err := s.key(ctx, q.key)
+	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
 		return nil, err
 	}

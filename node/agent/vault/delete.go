@@ -14,7 +14,7 @@ import (
 // wait ends. For the client the key is gone at once, because it cannot be used or read any
 // more.
 func deleteKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	key, err := s.key(ctx, q.key)
+	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
 		return nil, err
 	}
@@ -49,7 +49,7 @@ func destroyedAt(key api.Key) time.Time {
 // trimKey deletes the versions before min_available_version, with the same wait as deleteKey.
 // None of them is enabled, because they are before min_decryption_version.
 func trimKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	key, err := s.key(ctx, q.key)
+	key, err := s.keyToChange(ctx, q.key)
 	if err != nil {
 		return nil, err
 	}

@@ -5,8 +5,10 @@ import (
 	"crypto/rand"
 	"encoding/base64"
 	"errors"
+	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -15,20 +17,23 @@ func encrypt(s *server, ctx context.Context, q *request) (*answer, error) {
 		if !item.has("plaintext") {
 			return nil, invalid("missing plaintext to encrypt")
 		}
-		return s.encrypt(ctx, q, item.data("plaintext"), item)
+		return s.encrypt(ctx, q, s.custodian.Encrypt, item.data("plaintext"), item)
 	})
 }
 
-// encrypt encrypts with the key of a request, as the fields of an item say.
-func (s *server) encrypt(ctx context.Context, q *request, plaintext []byte, item fields) (map[string]any, error) {
+// encrypter is [agent.Custodian.Encrypt].
+type encrypter func(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error)
+
+// encrypt encrypts with the key of a request, as the fields of an item say. It calls with unless they name a version.
+func (s *server) encrypt(ctx context.Context, q *request, with encrypter, plaintext []byte, item fields) (map[string]any, error) {
 	ref, version := q.key, uint32(item.number("key_version"))
 	if err := q.checkMinimum(version); err != nil {
 		return nil, err
 	}
 	if version > 0 {
-		ref = agent.Ref(q.key, version)
+		ref, with = agent.Ref(q.key, version), s.custodian.Encrypt
 	}
-	made, err := s.custodian.Encrypt(ctx, ref, plaintext, item.data("associated_data"))
+	made, err := with(ctx, ref, plaintext, item.data("associated_data"))
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbEncrypt, q.key)
 	}
@@ -69,13 +74,45 @@ func (s *server) decrypt(ctx context.Context, q *request, item fields) ([]byte, 
 // The plaintext passes through the agent, and the client needs the rights to encrypt and to
 // decrypt.
 func rewrap(s *server, ctx context.Context, q *request) (*answer, error) {
+	newest := s.withNewest(q)
 	return s.each(ctx, q, nil, func(ctx context.Context, item fields) (map[string]any, error) {
 		plaintext, err := s.decrypt(ctx, q, item)
 		if err != nil {
 			return nil, err
 		}
-		return s.encrypt(ctx, q, plaintext, item)
+		return s.encrypt(ctx, q, newest, plaintext, item)
 	})
+}
+
+// withNewest returns an encrypter whose first call has a majority confirm the newest version. The other calls name
+// that version, since they may reach other nodes. If the first one fails, each of them asks again.
+func (s *server) withNewest(q *request) encrypter {
+	var begun atomic.Bool
+	firstDone := make(chan struct{})
+	var settled string // the key or version for the other calls
+	return func(ctx context.Context, key string, plaintext, additional []byte) (made api.EncryptResponse, err error) {
+		confirm := func() (next string) {
+			watched, wasStale := stale.Watch(ctx)
+			if made, err = s.custodian.Encrypt(watched, key, plaintext, additional); err != nil {
+				return ""
+			} else if !wasStale() {
+				return agent.Ref(key, made.Version)
+			}
+			q.warn("version %d may not be the newest, because no majority has confirmed it: "+
+				"rewrap again before you raise min_decryption_version", made.Version)
+			return key
+		}
+		if !begun.Swap(true) {
+			defer close(firstDone)
+			settled = confirm()
+			return made, err
+		}
+		if <-firstDone; settled == "" {
+			confirm()
+			return made, err
+		}
+		return s.custodian.Encrypt(ctx, settled, plaintext, additional)
+	}
 }
 
 func dataKey(s *server, ctx context.Context, q *request) (*answer, error) {
@@ -85,7 +122,7 @@ func dataKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	}
 	made := make([]byte, bits/8)
 	rand.Read(made)
-	data, err := s.encrypt(ctx, q, made, q.fields)
+	data, err := s.encrypt(ctx, q, s.custodian.Encrypt, made, q.fields)
 	if err != nil {
 		return nil, err
 	}

@@ -93,7 +93,14 @@ func encryptWith(ctx context.Context, r *request, q *api.EncryptRequest) (api.En
 	if err != nil {
 		return api.EncryptResponse{}, err
 	}
+	if q.Confirm {
+		_, unconfirmed := r.node.LookNow(ctx)
+		r.fresh = unconfirmed == nil
+	}
 	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash})
+	if r.fresh {
+		r.age = 0 // this node has chosen the version, even if another one has used it
+	}
 	return api.EncryptResponse{Version: uint32(used.Version), Ciphertext: used.Output}, err
 }
 

@@ -14,6 +14,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -23,6 +25,7 @@ import (
 type applyCommand struct {
 	plan            plancmd.Flags
 	onlyDiff, prune bool
+	createKeys      bool
 	path            string
 	file            *File
 }
@@ -31,6 +34,7 @@ type applyCommand struct {
 type applyResult struct {
 	Changes  []operator.PlanStep `json:"changes"`
 	Warnings []string            `json:"warnings,omitempty"`
+	ToImport []string            `json:"to_import,omitempty"`
 	Plan     *plancmd.Review     `json:"plan,omitempty"`
 }
 
@@ -45,7 +49,8 @@ changes as one plan, which each approver reviews once. After an interruption,
 give the same command again. docs/tasks/apply.md describes the file.
 
 What the file leaves out stays as it is, except that --prune removes clients.
-No file can delete, disable or replace a key.`,
+No file can delete, disable or replace a key. In a rebuild, apply leaves out the
+keys that are still to be imported, and exits with 7.`,
 		Example: `  nodectl apply custodian.yaml --diff
   nodectl apply custodian.yaml --reason "new billing service"
   nodectl apply custodian.yaml --prune`,
@@ -64,6 +69,7 @@ No file can delete, disable or replace a key.`,
 	}
 	c.Flags().BoolVar(&x.onlyDiff, "diff", false, "only show the differences, and exit with 7 if there are any")
 	c.Flags().BoolVar(&x.prune, "prune", false, "also remove the clients that the file lacks")
+	c.Flags().BoolVar(&x.createKeys, "create-keys", false, "also create keys that seem to await their import")
 	x.plan.Add(a, c)
 	return c
 }
@@ -73,13 +79,21 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if err != nil {
 		return err
 	}
-	a, result := s.App, applyResult{Changes: []operator.PlanStep{}}
+	a, result := s.App, applyResult{Changes: []operator.PlanStep{}, ToImport: d.toImport}
 	for _, change := range d.changes {
 		result.Changes = append(result.Changes, change.Explain())
 	}
 	noteUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
 	noteUnlisted(a, "keys stay", d.unlistedKeys)
 	result.Warnings = x.file.warnings(d.cluster)
+	if len(d.toImport) > 0 {
+		result.Warnings = append(result.Warnings, "the DKEK was imported, as in a rebuild, so these keys are not "+
+			"created: "+firstNames(d.toImport))
+	}
+	if d.mayTakeNames {
+		result.Warnings = append(result.Warnings, "this cluster has only imported keys: finish the import first, "+
+			"because no key can be imported under the name of one that is created now")
+	}
 	for _, warning := range result.Warnings {
 		a.Say("warning: %s: %s", x.path, warning)
 	}
@@ -94,6 +108,9 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if x.prune {
 		intention += " --prune"
 	}
+	if len(d.toImport) > 0 { // an unfinished plan that creates them must not be resumed
+		intention += " before an import"
+	}
 	p, err := op.PlanChanges(ctx, intention, x.plan.Reason, x.plan.Expires, d.changes)
 	if errors.Is(err, operator.ErrUnchanged) {
 		return result.showDiff(a)
@@ -106,6 +123,9 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if err := x.plan.Follow(ctx, a, op, p); err != nil || x.plan.DryRun {
 		return err
 	}
+	if slices.ContainsFunc(d.changes, createsKey) {
+		a.Say("warning: the new keys may be in no backup file yet: run nodectl cluster backup --out FILE")
+	}
 	if resumed { // the cluster may have changed since that plan was made
 		if d, err = x.compare(ctx, s); err != nil {
 			return err
@@ -115,20 +135,36 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		}
 	}
 	result.Plan = new(plancmd.ReviewOf(p))
-	return a.Show(result, func(io.Writer) {})
+	if err := a.Show(result, func(io.Writer) {}); err != nil || len(result.ToImport) == 0 {
+		return err
+	}
+	return result.stillDiffers(a)
 }
 
-func noteUnlisted(a *cli.App, what string, names []string) {
+// stillDiffers ends a command after which the cluster differs from the file.
+func (r applyResult) stillDiffers(a *cli.App) error {
+	if len(r.ToImport) > 0 {
+		a.Say("%s missing: run nodectl key import-backup FILE, and apply the file again; for keys that no backup has, "+
+			"then add --create-keys", words.Count(len(r.ToImport), "key is", "keys are"))
+	}
+	return &cli.CommandEnded{Code: api.ExitDrift}
+}
+
+func firstNames(names []string) string {
 	if len(names) > 10 {
 		names = append(names[:10:10], "and more")
 	}
+	return strings.Join(names, ", ")
+}
+
+func noteUnlisted(a *cli.App, what string, names []string) {
 	if len(names) > 0 {
-		a.Say("note: the file lacks %s; such %s", strings.Join(names, ", "), what)
+		a.Say("note: the file lacks %s; such %s", firstNames(names), what)
 	}
 }
 
 func (r applyResult) showDiff(a *cli.App) error {
-	if len(r.Changes) == 0 {
+	if len(r.Changes)+len(r.ToImport) == 0 {
 		return a.Done(r, "no changes: the cluster matches the file")
 	}
 	err := a.Show(r, func(w io.Writer) {
@@ -149,12 +185,13 @@ func (r applyResult) showDiff(a *cli.App) error {
 	if err != nil {
 		return err
 	}
-	a.Say("%s; nothing was changed", words.Count(len(r.Changes), "difference"))
-	return &cli.CommandEnded{Code: api.ExitDrift}
+	a.Say("%s; nothing was changed", words.Count(len(r.Changes)+len(r.ToImport), "difference"))
+	return r.stillDiffers(a)
 }
 
 // compare reads the cluster, and returns how it differs from the file.
 func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, error) {
+	ctx, unconfirmed := retry.WatchReads(ctx)
 	cluster, complete, err := fetch(ctx, s, "", len(x.file.Keys)+maxUnlistedKeys)
 	if err == nil && !complete {
 		err = x.fetchOtherKeys(ctx, s, cluster)
@@ -174,7 +211,17 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 	if err := d.compute(); err != nil {
 		return nil, cli.Hint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
 	}
-	return d, nil
+	if !x.createKeys && slices.ContainsFunc(d.changes, createsKey) {
+		if imported, err := hasImportedDKEK(ctx, s.Client, dkek.Origin(d.status.DKEK.Origin)); err != nil {
+			return nil, err
+		} else if imported {
+			d.leaveToImport()
+		}
+	}
+	if len(d.changes) > 0 && (x.onlyDiff || x.plan.DryRun) { // fetch has said if they may be outdated
+		return d, nil
+	}
+	return d, unconfirmed()
 }
 
 // maxUnlistedKeys is how many keys apply reads beyond those of the file, before it asks for single ones.

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/keylabel"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -27,6 +28,8 @@ type diff struct {
 
 	changes                       []operator.Change
 	unlistedClients, unlistedKeys []string
+	toImport                      []string // the keys that the cluster lacks, and that are not created
+	mayTakeNames                  bool     // keys are created in a cluster that has only imported ones
 
 	policy     api.Policy            // afterwards
 	clients    map[string]api.Client // afterwards, by name
@@ -234,6 +237,10 @@ func (d *diff) compareKey(want Key) error {
 	if d.locks(old, c.After.Clients) {
 		return want.Field("clients").Errorf("nobody could use the key: it names no user, operator or member")
 	}
+	if n := len(c.After.Labels); n > fsm.MaxLabels {
+		return want.Field("labels").Errorf("with those of Transit and PKCS #11 the key would have %d labels, "+
+			"and %d are possible", n, fsm.MaxLabels)
+	}
 	if !exists {
 		d.changes = append(d.changes, c)
 		return d.checkNewKey(want.Place, c.After)
@@ -259,8 +266,10 @@ func (k Key) appliedTo(q api.KeyCreateRequest) api.KeyCreateRequest {
 	if k.Usage != nil {
 		q.Usage = k.Usage
 	}
-	if k.Labels != nil && !maps.Equal(k.Labels, q.Labels) {
-		q.Labels = k.Labels
+	labels := maps.Collect(maps.All(q.Labels)) // those that the product keeps stay, unless the file names them
+	maps.DeleteFunc(labels, func(name, _ string) bool { return !slices.Contains(keylabel.All(), name) })
+	if maps.Copy(labels, k.Labels); k.Labels != nil && !maps.Equal(labels, q.Labels) {
+		q.Labels = labels
 	}
 	if k.Clients != nil && !slices.Equal(k.Clients, q.Clients) {
 		q.Clients = k.Clients

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func keyOfPerson(name string) api.OperatorKey {
@@ -176,6 +177,37 @@ func TestApplyingAnExportChangesNothing(t *testing.T) {
 		}
 		if d := (diff{file: f, cluster: c, prune: true}); d.compute() != nil || d.changes != nil {
 			t.Fatalf("seed %d: %v, %+v", seed, d.compute(), d.changes)
+		}
+	}
+}
+
+func TestLabelsOfTheProductStayUnlessTheFileNamesThem(t *testing.T) {
+	const others = "pkcs11.label:x vault-deletion-allowed:x vault-min-decryption-version:x vault-min-encryption-version:x"
+	var most []string
+	for i := range fsm.MaxLabels {
+		most = append(most, fmt.Sprintf("l%d: x", i))
+	}
+	for labels, want := range map[string]string{
+		"vault-team: x":          "<nil>",
+		"":                       "map[pkcs11.id:x " + others + "]",
+		"a: b, pkcs11.id: 01":    "map[a:b pkcs11.id:01 " + others + "]",
+		strings.Join(most, ", "): "line 1: keys.k.labels: with those of Transit",
+	} {
+		f, err := parse("keys: {k: {type: aes-256, labels: {" + labels + "}}}\nversion: 1")
+		if err != nil {
+			t.Fatal(err)
+		}
+		d := diff{file: f, cluster: clusterToCompare()}
+		d.cluster.Keys[0].Labels = map[string]string{"pkcs11.id": "x", "vault-team": "x"}
+		for label := range strings.FieldsSeq(others) {
+			d.cluster.Keys[0].Labels[strings.TrimSuffix(label, ":x")] = "x"
+		}
+		got := fmt.Sprint(d.compute())
+		for _, change := range d.changes {
+			got = fmt.Sprint(change.(*operator.KeyChange).After.Labels)
+		}
+		if !strings.HasPrefix(got, want) {
+			t.Errorf("%s: %s", labels, got)
 		}
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -130,8 +131,12 @@ func keepToken(ctx context.Context, path, drawn string) (string, error) {
 func addKeptToken(
 	ctx context.Context, s *cli.Session, request api.ClientAddRequest, path string, isNew bool,
 ) (err error) {
-	added := findClient(ctx, s, request.Fingerprint)
+	reading, unconfirmed := retry.WatchReads(ctx)
+	added := findClient(reading, s, request.Fingerprint)
 	if isResultOf(added, request) {
+		if err := unconfirmed(); err != nil {
+			return err
+		}
 		s.App.Say("%s has this token and these rights already; it ends: %s", added.Name, endOf(added))
 	} else if _, err = os.Stat(path + pendingSuffix); err != nil {
 		return cli.Hint("for a new token, delete that file or name another; nodectl client set changes a client",

@@ -33,7 +33,7 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 					newest = max(newest, m.ReadsTo)
 				}
 				result := api.Upgrade{CommandVersion: newest}
-				if newest == status.CommandVersion && status.Quorum {
+				if newest == status.CommandVersion && status.Quorum && status.StateAgeSeconds == 0 {
 					return a.Done(result,
 						"nothing to do: the cluster is at command version %d, and no member reads a newer one", newest)
 				}

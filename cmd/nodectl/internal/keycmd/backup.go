@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/backupfile"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/keybackup"
@@ -65,7 +66,11 @@ cluster. This command needs an operator's key.`,
 
 func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File) error {
 	call := func(ctx context.Context, route string, request, response any) error {
+		ctx, unconfirmed := retry.WatchReads(ctx)
 		err := s.Call(ctx, route, request, response)
+		if err == nil && route == api.KeyShow { // it decides which versions are here already
+			return unconfirmed()
+		}
 		if q, ok := request.(api.KeyImportRequest); ok && err != nil {
 			return withImportHint(q, err)
 		}

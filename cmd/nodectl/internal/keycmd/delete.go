@@ -1,6 +1,7 @@
 package keycmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -131,9 +133,10 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 		return ref, nil
 	}
 	var key api.Key
+	ctx, unconfirmed := retry.WatchReads(ctx)
 	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); mayNotKnow(err) {
 		return ref, nil
-	} else if err != nil {
+	} else if err := cmp.Or(err, unconfirmed()); err != nil {
 		return "", err
 	}
 	if err := ranges.CheckBelow(uint64(key.Newest)); err != nil {

@@ -4,11 +4,9 @@ import (
 	"strconv"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/keylabel"
 	"github.com/keycustodian/keycustodian/node/api"
 )
-
-// labelMinimum has Transit's min_decryption_version: docs/format.md, "Vault's ciphertexts and signatures".
-const labelMinimum = "vault-min-decryption-version"
 
 // noteRotated says if a rotation has made a disabled key usable.
 func noteRotated(a *cli.App, key api.Key) {
@@ -23,7 +21,7 @@ func noteRotated(a *cli.App, key api.Key) {
 
 // noteEnabled names the enabled versions that a client of Transit has ruled out.
 func noteEnabled(a *cli.App, key api.Key) {
-	minimum, err := strconv.ParseUint(key.Labels[labelMinimum], 10, 32)
+	minimum, err := strconv.ParseUint(key.Labels[keylabel.VaultDecryption], 10, 32)
 	if err != nil {
 		return
 	}

@@ -1,0 +1,69 @@
+package applyfile
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func TestARebuildLeavesKeysToTheirImport(t *testing.T) {
+	f, err := parse(`keys:
+  exported: {type: aes-256, usage: [mac], clients: any, rotate-every: none, labels: {}}
+  plain: {type: aes-256}
+  ruled: {type: aes-256}
+rules: {ruled: {approvals: 1, approvers: [bob]}}
+version: 1`)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, row := range []struct {
+		present, source, want string
+		changes               int
+		warns                 bool
+	}{
+		{"", "", "exported plain ruled", 1, false},
+		{"plain", "a backup", "exported ruled", 1, false},
+		{"other", "a backup", "exported ruled", 2, true},
+		{"other", "", "exported", 3, false},
+		{"plain", "", "", 3, false},
+	} {
+		d := diff{file: f, cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
+		versions := []api.KeyVersion{{State: api.VersionEnabled, Imported: row.source}}
+		if d.cluster.Keys = nil; row.present != "" {
+			d.cluster.Keys = []api.Key{{Name: row.present, Type: "aes-256", Versions: versions}}
+		}
+		if err := d.compute(); err != nil {
+			t.Fatal(err)
+		}
+		d.leaveToImport()
+		if !slices.Equal(d.toImport, strings.Fields(row.want)) || len(d.changes) != row.changes || d.mayTakeNames != row.warns {
+			t.Errorf("%+v: %q, %d changes, warning %t", row, d.toImport, len(d.changes), d.mayTakeNames)
+		}
+	}
+}
+
+func TestAnImportIsRecognisedAtAThresholdOfOne(t *testing.T) {
+	t.Parallel()
+	for _, imports := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := nodetest.StartWith(t, 1, nodetest.Options{Blank: imports})
+			if m := c.Leader(); imports {
+				parts := []node.ImportPart{{Node: m.ID(), Files: 1}}
+				if _, err := m.OpenImport(t.Context(), parts, dkek.KCV{}, node.CeremonyOptions{}); err != nil {
+					t.Fatal(err)
+				}
+			}
+			remote := c.OperatorConfig(0).Client
+			if got, err := hasImportedDKEK(t.Context(), remote, dkek.Single); got != imports || err != nil {
+				t.Errorf("got %t, want %t: %v", got, imports, err)
+			}
+		})
+	}
+}
