@@ -16,6 +16,8 @@ func Lowered(ctx context.Context, c *client.Client, step func(*safety.Projection
 	st, err := c.ClusterStatus(ctx)
 	if err != nil {
 		return nil
+	} else if st.Protections == nil {
+		return []string{"a node before release 0.5.0 cannot tell whether every key keeps a working device"}
 	}
 	after := safety.Project(st)
 	step(after, node)

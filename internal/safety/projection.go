@@ -13,7 +13,7 @@ import (
 type Projection struct {
 	before, after api.Status
 	filled        []string // the members whose devices are filled
-	dealt         bool     // new shares are dealt
+	joined, dealt bool     // a node joins; new shares are dealt
 }
 
 // Project begins a projection without steps.
@@ -40,7 +40,7 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 			d.Types, d.BlobKinds = other.Types, other.BlobKinds
 		}
 	}
-	st.Devices = append(slices.Clip(st.Devices), d)
+	st.Devices, p.joined = append(slices.Clip(st.Devices), d), true
 	st.Members = append(st.Members,
 		api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings})
 	p.recount()
@@ -172,7 +172,7 @@ func (p *Projection) Effects() (effects []Effect) {
 			effects = append(effects, Effect{row.name, after.String() + ": " + after.remedy, true})
 		case lower && p.before.DKEK.Threshold > 0:
 			effects = append(effects, Effect{row.name, after.String() + " (now: " + before.text + ")", false})
-		case after.unknown != "" && after.unknown != before.unknown:
+		case p.joined && after.unknown != "" && after.unknown != before.unknown:
 			effects = append(effects, Effect{row.name, after.String(), false})
 		}
 	}
