@@ -94,7 +94,13 @@ func costlyFiles(t testing.TB) map[string][]byte {
 	var scheme asn1.RawValue
 	_, _ = asn1.Unmarshal(pkcs8(pbkdf2, block, 1).FullBytes[2:], &scheme)
 	part := sequence(oid{1, 2, 840, 113549, 1, 7, 1}, scheme, asn1.RawValue{Class: 2, Bytes: hidden})
+	legacy := func(content oid, password []byte, rounds int) []byte {
+		return pkcs12(sequence(content, sequence(oid{1, 2, 840, 113549, 1, 12, 1, 3}, sequence(block, 1)),
+			sealedWith3DES(pkcs8(pbkdf2, block, rounds).FullBytes, block, password)), 1)
+	}
 	return map[string][]byte{
+		"20000006 rounds":   legacy(oid{1, 2, 840, 113549, 1, 7, 1}, []byte{0, 0}, 20000006),
+		"20000007 rounds":   legacy(oid{1, 2, 3}, nil, 20000007),
 		"20000005 rounds":   pkcs12(part, 1),
 		"3 encrypted parts": pkcs12(sequence(part, part, part), 1),
 		"N=2097152":         pkcs8(scrypt, block, 1<<21, 8, 1).FullBytes,

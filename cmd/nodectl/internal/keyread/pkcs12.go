@@ -19,8 +19,15 @@ import (
 // bundle is a PKCS #12 file.
 type bundle struct {
 	der   []byte
-	key   []byte   // its encrypted PKCS #8, if scan has found it
-	parts [][]byte // its encrypted parts, each in the form of an encrypted key
+	key   []byte // its encrypted PKCS #8, if scan has found it
+	parts []encryptedPart
+}
+
+// encryptedPart is an EncryptedContentInfo. The library ignores its Type.
+type encryptedPart struct {
+	Type   asn1.ObjectIdentifier
+	Scheme pkix.AlgorithmIdentifier
+	Sealed []byte `asn1:"tag:0"`
 }
 
 const scanDepth = 20 // deeper than the PBKDF2 of a key bag
@@ -60,18 +67,15 @@ func (b *bundle) scan(der []byte, depth int) (err error) {
 		if der, err = asn1.Unmarshal(der, &element); err != nil {
 			return nil // the end, or a value that is not DER
 		}
+		var part encryptedPart
+		if _, partErr := asn1.Unmarshal(element.FullBytes, &part); partErr == nil {
+			b.parts = append(b.parts, part)
+		}
 		var typed pkix.AlgorithmIdentifier // a bag begins in the same way
 		_, _ = asn1.Unmarshal(element.FullBytes, &typed)
 		switch id := typed.Algorithm.String(); {
 		case id == "1.2.840.113549.1.12.10.1.2": // pkcs8ShroudedKeyBag
 			b.key = typed.Parameters.Bytes
-		case id == "1.2.840.113549.1.7.1": // data, which begins an EncryptedContentInfo
-			var part struct{ Type, Scheme, Sealed asn1.RawValue }
-			if _, plain := asn1.Unmarshal(element.FullBytes, &part); plain == nil {
-				part.Sealed = asn1.RawValue{Tag: asn1.TagOctetString, Bytes: part.Sealed.Bytes}
-				sealed, _ := asn1.Marshal([]asn1.RawValue{part.Scheme, part.Sealed})
-				b.parts = append(b.parts, sealed)
-			}
 		case id == "1.2.840.113549.1.5.12" || strings.HasPrefix(id, "1.2.840.113549.1.12.1."): // PBKDF2, pkcs-12PbeIds
 			var values struct {
 				Salt   asn1.RawValue
@@ -94,11 +98,14 @@ func (b *bundle) open(passphrase string) (f *File, err error) {
 		}
 	}()
 	known := Options{Passphrases: func() ([]string, error) { return []string{passphrase}, nil }}
-	for _, part := range b.parts { // only the library can decrypt those with an older scheme
-		plain, _ := privatekey.DecryptPBES2(part, known.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
-		defer secret.Wipe(plain)
-		if err := new(bundle).scan(plain, scanDepth); err != nil {
-			return nil, err
+	for _, part := range b.parts {
+		asKey, _ := asn1.Marshal([]any{part.Scheme, part.Sealed})
+		plain, _ := privatekey.DecryptPBES2(asKey, known.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
+		for _, content := range append(part.decryptLegacy(passphrase), plain) {
+			defer secret.Wipe(content)
+			if err := new(bundle).scan(content, scanDepth); err != nil {
+				return nil, err
+			}
 		}
 	}
 	key, first, others, err := pkcs12.DecodeChain(b.der, passphrase)
