@@ -4,13 +4,17 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/certs"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
@@ -33,12 +37,16 @@ func (k *signer) certify(
 		if next, err = parseUnsigned(signed); err != nil {
 			return err
 		}
-		losses, err := checkReplaced(ctx, out, next, chain)
+		losses, _, err := checkReplaced(ctx, out, next, chain)
 		(&holder{warnings: append(warnings, losses...)}).warn(a)
 		return err
 	})
+	var keys []byte
 	if err == nil { // approvals may have taken hours
-		_, err = checkReplaced(ctx, out, next, chain)
+		_, keys, err = checkReplaced(ctx, out, next, chain)
+	}
+	if err == nil && keys != nil {
+		err = saveKeys(a, out, keys)
 	}
 	if err == nil {
 		err = write(der)
@@ -50,20 +58,40 @@ func (k *signer) certify(
 	return certs.ParseCertificate(der)
 }
 
+// saveKeys keeps the private keys of a file that is about to be replaced, in the same folder. They do not go into the
+// new file, which a script may publish. The name follows from the content, so each renewal writes the same copy.
+func saveKeys(a *cli.App, out string, keys []byte) error {
+	path, err := atomicfile.Resolve(out)
+	if err == nil {
+		path = fmt.Sprintf("%s.%.8x.key", path, sha256.Sum256(keys))
+		err = atomicfile.Write(path, keys, 0o600)
+	}
+	if err != nil {
+		return fmt.Errorf("%s is not replaced, because its private key cannot be saved: %w", out, err)
+	}
+	a.Say("warning: %s is replaced without its private key, which is saved in %s", out, path)
+	return nil
+}
+
 // checkReplaced lets next replace a file with one certificate, which may have those of the issuer's chain beside it.
+// If next renews that certificate, the file may also have its former issuers, and private keys, which must be saved.
 func checkReplaced(
 	ctx context.Context, out string, next *x509.Certificate, chain certs.Chain,
-) (warnings []string, _ error) {
-	all, err := replaceable(ctx, out, "certificate", certs.ParseCertificate)
+) (warnings []string, keys []byte, _ error) {
+	renewed := func(c *x509.Certificate) bool { return bytes.Equal(c.RawSubject, next.RawSubject) }
+	all, keys, err := replaceable(ctx, out, "certificate", certs.ParseCertificate, renewed)
 	if len(all) == 0 {
-		return nil, err
+		return nil, nil, err
 	}
 	own := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
 		issuer := func(ca *x509.Certificate) bool { return certs.SameHolder(c, ca) || certs.Issued(c, ca) }
 		return !certs.SameHolder(c, next) && slices.ContainsFunc(chain, issuer)
 	})
+	for last := len(own) - 1; last > 0 && renewed(own[0]) && certs.Issued(own[last], own[last-1]); last-- {
+		own = own[:last]
+	}
 	if len(own) != 1 {
-		return nil, cli.Hint("give another --out, or remove the file",
+		return nil, nil, cli.Hint("give another --out, or remove the file",
 			fmt.Errorf("%s is not replaced: it has only the issuer's chain, or several other certificates", out))
 	}
 	if len(all) > 1 {
@@ -74,37 +102,44 @@ func checkReplaced(
 	} else if own[0].SerialNumber.Cmp(next.SerialNumber) != 0 && own[0].NotAfter.After(next.NotBefore) {
 		warnings = append(warnings, out+" is replaced, and its certificate has not expired "+certs.Details(own[0]))
 	}
-	return warnings, nil
+	return warnings, keys, nil
 }
 
 // replaceable returns the certificates or requests in an output file, or none if the file is missing or empty.
-// It refuses any other content, such as a private key or a CRL.
+// If renewed is set and accepts the first, it also returns the private keys and their parameters, as PEM. It refuses
+// any other content, such as a CRL.
 func replaceable[T x509.Certificate | x509.CertificateRequest](
-	ctx context.Context, out, kind string, parse func(der []byte) (*T, error),
-) (all []*T, _ error) {
+	ctx context.Context, out, kind string, parse func(der []byte) (*T, error), renewed func(*T) bool,
+) (all []*T, keys []byte, _ error) {
 	if !takesDraft(out) {
-		return nil, nil
+		return nil, nil, nil
 	}
 	content, err := cli.ReadFile(ctx, out, certs.MaxFile, "give another --out")
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
+		return nil, nil, nil
 	} else if err != nil || len(bytes.TrimSpace(content)) == 0 {
-		return nil, err
+		return nil, nil, err
 	}
 	if found, err := parse(content); err == nil {
-		return []*T{found}, nil
+		return []*T{found}, nil, nil
 	}
 	begun := bytes.Count(content, []byte("-----BEGIN")) // this counts damaged blocks too
 	file, err := textfile.Blocks(content)
+	known := 0
 	for _, block := range file.Blocks {
 		if found, err := parse(block.Bytes); err == nil {
-			all = append(all, found)
+			all, known = append(all, found), known+1
+		} else if strings.HasSuffix(block.Type, "PRIVATE KEY") || strings.HasSuffix(block.Type, " PARAMETERS") {
+			keys, known = append(keys, pem.EncodeToMemory(block)...), known+1
 		}
 	}
-	if err != nil || len(all) < max(1, begun, len(file.Blocks)) {
-		return nil, cli.Hint("give another --out",
+	if renewed == nil || len(all) == 0 || !renewed(all[0]) {
+		known = len(all)
+	}
+	if err != nil || known < max(1, begun, len(file.Blocks)) {
+		return nil, nil, cli.Hint("give another --out",
 			fmt.Errorf("%s is not replaced: it has something other than a %s (%s)",
 				out, kind, cmp.Or(file.Types(), "no PEM")))
 	}
-	return all, nil
+	return all, keys, nil
 }

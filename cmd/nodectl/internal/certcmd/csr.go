@@ -41,7 +41,7 @@ succeeds once it is approved.`,
 			}
 			h.warn(a)
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				if _, err := replaceable(ctx, out, "certificate request", x509.ParseCertificateRequest); err != nil {
+				if _, _, err := replaceable(ctx, out, "certificate request", x509.ParseCertificateRequest, nil); err != nil {
 					return err
 				}
 				key, err := findSigner(ctx, s, args[0])

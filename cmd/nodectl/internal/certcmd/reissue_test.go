@@ -161,7 +161,7 @@ func TestOnlyCertificatesAreReplaced(t *testing.T) {
 		if err := os.WriteFile(out, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := replaceable(t.Context(), out, "certificate", certs.ParseCertificate); (err == nil) != want {
+		if _, _, err := replaceable(t.Context(), out, "certificate", certs.ParseCertificate, nil); (err == nil) != want {
 			t.Errorf("%q: %v", content, err)
 		}
 	}
