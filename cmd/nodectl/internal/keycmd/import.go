@@ -236,7 +236,7 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 	}
 	file, readErr := keyfile.Read(request.File)
 	if readErr == nil && file.Type.Legacy() {
-		err = hints.ForCode(api.CodeNotAllowed, legacyHint(string(file.Type))+", in addition to an operator's key", err)
+		err = hints.ForCode(api.CodeNotAllowed, legacyHint(string(file.Type), ", in addition to an operator's key"), err)
 	}
 	var known *hints.Error
 	if errors.As(err, &known) {

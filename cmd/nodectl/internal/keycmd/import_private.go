@@ -139,7 +139,7 @@ func (p *privateImport) run(
 		return err
 	case err != nil:
 		if keyType.Legacy() {
-			err = hints.ForCode(api.CodeNotAllowed, legacyHint(string(keyType)), err)
+			err = hints.ForCode(api.CodeNotAllowed, legacyHint(string(keyType), ""), err)
 		}
 		return hints.ForCode(api.CodeExists, existsHint, err)
 	case pending != nil:

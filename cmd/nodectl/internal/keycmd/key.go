@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/describe"
 	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -92,7 +93,7 @@ Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
 				if err := s.Call(ctx, api.KeyCreate, request, &key); err != nil {
 					if hsm.KeyType(request.Type).Legacy() {
 						return hints.ForCode(api.CodeNotAllowed,
-							legacyHint(request.Type)+", in addition to the right to create: nodectl client list", err)
+							legacyHint(request.Type, ", in addition to the right to create: nodectl client list"), err)
 					}
 					return err
 				}
@@ -142,9 +143,12 @@ func (k *keyTerms) given() bool {
 	return len(k.labels)+len(k.usages)+len(k.clients)+k.copies > 0 || k.legacy
 }
 
-// legacyHint is the hint for a refused weak type.
-func legacyHint(keyType string) string {
-	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType
+// legacyHint is the hint for a refused weak type. It ends with what else the caller needs.
+func legacyHint(keyType, also string) string {
+	if keytype.Named(keyType).PublicOnly {
+		return "no cluster accepts " + keyType + " keys, whatever its policy: use another type, such as ecdsa-p256"
+	}
+	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType + also
 }
 
 func TypeNames() []string {
