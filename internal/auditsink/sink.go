@@ -17,6 +17,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/certfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/textfile"
 )
@@ -167,7 +168,7 @@ func (t trust) config() (*tls.Config, error) {
 		if err := errors.Join(secret.WithShownPath(errCert, secret.ShownKeyPath), secret.WithShownPath(errKey, secret.ShownKeyPath)); err != nil {
 			return nil, fmt.Errorf("cert and key: %w", err)
 		}
-		pair, err := tls.X509KeyPair(textfile.Plain(cert), textfile.Plain(key))
+		pair, err := certfile.Parse(textfile.Plain(cert), textfile.Plain(key))
 		if err != nil {
 			return nil, fmt.Errorf("cert %s and key %s: %w", t.cert, t.key, err)
 		}

@@ -137,6 +137,13 @@ func TestSavedFiles(t *testing.T) {
 			t.Errorf("%s: %s", how, p.Warning(time.Now()))
 		}
 	}
+	other, _ := issue(t, 90*day)
+	for content, want := range map[string]string{string(other) + string(cert): "wrong order", string(other): "does not match"} {
+		write(t, certPath, []byte(content))
+		if warning := certfile.Open(certPath, keyPath).Warning(time.Now()); !strings.Contains(warning, want) {
+			t.Errorf("want %q: %s", want, warning)
+		}
+	}
 	write(t, certPath, cert)
 	for content, want := range map[string]string{
 		string(cert): "has no PRIVATE KEY in it, but a CERTIFICATE", "": "no PEM", string(key[:80]): "line 1",

@@ -45,7 +45,22 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 	if key == nil {
 		return none, fmt.Errorf("%s has no PRIVATE KEY in it, but %s", keyPath, keys.Types())
 	}
-	return tls.X509KeyPair(chain, key)
+	return Parse(chain, key)
+}
+
+// Parse is tls.X509KeyPair, with a clear error for a chain in the wrong order.
+func Parse(chain, key []byte) (tls.Certificate, error) {
+	pair, err := tls.X509KeyPair(chain, key)
+	if err == nil {
+		return pair, nil
+	}
+	file, _ := textfile.Blocks(chain) // if it is damaged, err stands
+	for _, block := range file.Blocks {
+		if _, laterErr := tls.X509KeyPair(pem.EncodeToMemory(block), key); laterErr == nil {
+			return pair, errors.New("the certificates are in the wrong order: put the key's own first, then its issuers")
+		}
+	}
+	return pair, err
 }
 
 func readPEM(path string) (textfile.PEM, error) {
