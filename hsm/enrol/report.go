@@ -10,8 +10,10 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/keytype"
 )
 
 // ErrNotScratch means that a device may be in use, so that no report is made of it.
@@ -39,7 +41,21 @@ type Report struct {
 type outcome struct {
 	keyType hsm.KeyType
 	failure string // free of names; empty means yes
+	untried string // the limit of this program that prevents an answer
 	took    time.Duration
+}
+
+func outcomeOf(t hsm.KeyType, took time.Duration, err error) outcome {
+	o := outcome{keyType: t, took: took}
+	switch {
+	case errors.Is(err, cvc.ErrUnsupported):
+		o.untried = "this program does not support the curve or algorithm of the card's certificate"
+	case errors.Is(err, keyblob.ErrUnsupported) && keytype.Named(t).PublicOnly:
+		o.untried = "this program does not support private keys on this curve"
+	case err != nil:
+		o.failure = anonymous(err.Error())
+	}
+	return o
 }
 
 // command sums up the exchanges of one kind with a card.
@@ -110,14 +126,12 @@ func (r *Report) askWith(ctx context.Context, s *sample) error {
 		}
 		began := time.Now()
 		err := q.ofKey(s, ctx)
-		o := outcome{keyType: s.keyType, took: time.Since(began)}
+		o := outcomeOf(s.keyType, time.Since(began), err)
 		switch {
 		case ctx.Err() != nil || errors.Is(err, hsm.ErrGone): // that is no answer
 			return cmp.Or(ctx.Err(), err)
 		case err == errOtherType:
 			continue
-		case err != nil:
-			o.failure = anonymous(err.Error())
 		}
 		r.outcomes[q.text] = append(r.outcomes[q.text], o)
 	}

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
 func TestManualListsTheQuestions(t *testing.T) {
@@ -44,6 +46,19 @@ func TestReportKeepsCodesAndNoNames(t *testing.T) {
 		got := string(r.Text())
 		if strings.Contains(got, "PRIVATE") || strings.Count(got, want) != 2 || !strings.Contains(got, "Maker ? ? ? ? ?,") {
 			t.Errorf("want %q twice, and no name:\n%s", want, got)
+		}
+	}
+}
+
+func TestLimitsOfTheProgramAreNoAnswer(t *testing.T) {
+	for want, o := range map[string]outcome{
+		"not tried for ecdsa-p192 (this program": outcomeOf(hsm.ECDSAP192, 0, keyblob.ErrUnsupported),
+		"not tried for ecdsa-p256 (this program": outcomeOf(hsm.ECDSAP256, 0, cvc.ErrUnsupported),
+		"**no** for ecdsa-p192":                  outcomeOf(hsm.ECDSAP192, 0, hsm.ErrUnsupported),
+		"**no** for ecdsa-p256":                  outcomeOf(hsm.ECDSAP256, 0, keyblob.ErrUnsupported),
+	} {
+		if got := summary([]outcome{o}); !strings.HasPrefix(got, want) {
+			t.Errorf("want %q: %s", want, got)
 		}
 	}
 }

@@ -55,13 +55,15 @@ func (r *Report) answer(q question) string {
 	return cmp.Or(found, "not tried: "+cmp.Or(q.skipped, why))
 }
 
-// summary names the types that failed, and then those that passed. It is empty without outcomes.
+// summary names the types that failed or were not tried, and then those that passed. It is empty without outcomes.
 func summary(outcomes []outcome) string {
 	var parts, passed []string
 	var longest time.Duration
 	for _, o := range outcomes {
 		if o.failure != "" {
 			parts = append(parts, fmt.Sprintf("**no** for %s (%s)", o.keyType, o.failure))
+		} else if o.untried != "" {
+			parts = append(parts, fmt.Sprintf("not tried for %s (%s)", o.keyType, o.untried))
 		} else {
 			passed, longest = append(passed, string(o.keyType)), max(longest, o.took)
 		}
