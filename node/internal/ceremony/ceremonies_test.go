@@ -329,6 +329,14 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 			}
 			c.Approve(opened.ID, 1)
 			c.Done(opened.ID)
+			row := clustertest.Ended(c, opened.ID)
+			open, err := fsm.ParseOpen(row.Open)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if p := ceremony.Progress(c.Leader().View(), row, open); i == 0 && (p.Done != 2 || p.Total != 2) {
+				t.Errorf("the progress after both proofs: %+v", p)
+			}
 			if i == len(c.Members)-1 {
 				break
 			}

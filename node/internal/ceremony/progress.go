@@ -90,7 +90,11 @@ func provisionProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.P
 	if done := len(row.Releases); done < source.Plan.Threshold {
 		return &api.Progress{Step: "gathering shares", Done: done, Total: source.Plan.Threshold}
 	}
-	return &api.Progress{Step: "proving in the device", Done: len(row.Reports), Total: 1}
+	total := 1
+	if source.Status == fsm.SharingStaged || len(row.Reports) > 1 { // a drill of new shares, which may put them in force
+		total = len(dkek.ProofQuorums(&source.Plan))
+	}
+	return &api.Progress{Step: "proving in the device", Done: len(row.Reports), Total: total}
 }
 
 func escrowSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
