@@ -1,4 +1,5 @@
 # Three nodes on one machine. docs/getting-started/containers.md has the commands that make them a cluster.
+# Keep this file in a folder of its own: with SELinux, z relabels that folder for containers. That was not tested.
 
 x-container: &container
   image: ${IMAGE:?write the name that docker load printed into the file .env}
@@ -30,9 +31,9 @@ services:
     volumes:
       - data-a:/var/lib/keycustodian
       - backups-a:/var/backups/keycustodian
-      - {type: bind, source: ./a.seal, target: /run/secrets/seal, read_only: true}
-      - ./tls:/tls:ro
-      - ./people:/people:ro
+      - {type: bind, source: ./a.seal, target: /run/secrets/seal, read_only: true, bind: {selinux: z}}
+      - ./tls:/tls:ro,z
+      - ./people:/people:ro,z
   b:
     <<: *node
     environment: {<<: *settings, KEYCUSTODIAN_NAME: b, KEYCUSTODIAN_ADVERTISE: "b:7400"}
@@ -40,9 +41,9 @@ services:
     volumes:
       - data-b:/var/lib/keycustodian
       - backups-b:/var/backups/keycustodian
-      - {type: bind, source: ./b.seal, target: /run/secrets/seal, read_only: true}
-      - ./tls:/tls:ro
-      - ./people:/people:ro
+      - {type: bind, source: ./b.seal, target: /run/secrets/seal, read_only: true, bind: {selinux: z}}
+      - ./tls:/tls:ro,z
+      - ./people:/people:ro,z
   c:
     <<: *node
     environment: {<<: *settings, KEYCUSTODIAN_NAME: c, KEYCUSTODIAN_ADVERTISE: "c:7400"}
@@ -50,9 +51,9 @@ services:
     volumes:
       - data-c:/var/lib/keycustodian
       - backups-c:/var/backups/keycustodian
-      - {type: bind, source: ./c.seal, target: /run/secrets/seal, read_only: true}
-      - ./tls:/tls:ro
-      - ./people:/people:ro
+      - {type: bind, source: ./c.seal, target: /run/secrets/seal, read_only: true, bind: {selinux: z}}
+      - ./tls:/tls:ro,z
+      - ./people:/people:ro,z
 
   # The operator's nodectl, in the nodes' network and with the files of this folder.
   operator:
@@ -61,6 +62,6 @@ services:
     environment: {HOME: /work, NODECTL_ADDR: ""}
     healthcheck: {disable: true}
     working_dir: /work
-    volumes: [".:/work"]
+    volumes: [".:/work:z"]
 
 volumes: {data-a: {}, data-b: {}, data-c: {}, backups-a: {}, backups-b: {}, backups-c: {}}
