@@ -60,7 +60,10 @@ func TestScriptsWithShareFiles(t *testing.T) {
 func TestReleasedScripts(t *testing.T) {
 	testtier.Programs(t, "curl", "openssl", "ssh-keygen")
 	t.Parallel()
-	releasetest.Each(t, func(t *testing.T, r releasetest.Release) { r.RunScripts(t, releasetest.FakeNode, withFakeNode("")) })
+	releasetest.Each(t, func(t *testing.T, r releasetest.Release) {
+		r.CheckKeptScripts(t)
+		r.RunScripts(t, releasetest.FakeNode, withFakeNode(""))
+	})
 }
 
 func runScripts(t *testing.T, folder string) {

@@ -393,6 +393,10 @@ func (e *existingKeys) restored(t *testing.T, p *proctest.Cluster) {
 
 // restoreAll deletes the logs of all nodes, and restores them from a backup.
 func restoreAll(p *proctest.Cluster, backup string) {
+	before, _, err := p.Client().Status(p.T.Context())
+	if err != nil {
+		p.T.Fatal(err)
+	}
 	for _, n := range p.Nodes {
 		n.Stop()
 		n.LoseLog()
@@ -407,7 +411,7 @@ func restoreAll(p *proctest.Cluster, backup string) {
 	}
 	p.AwaitReady()
 	p.Nodectl(nil, "cluster", "refresh")
-	awaitVersion(p, fsm.AutomaticVersion)
+	awaitVersion(p, max(int(before.CommandVersion), fsm.AutomaticVersion))
 }
 
 // moved makes a new cluster with the old DKEK from its share files, and imports the keys of the

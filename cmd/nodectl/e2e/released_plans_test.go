@@ -31,7 +31,10 @@ func TestReleasedNodesCarryOutPlans(t *testing.T) {
 		public, former := p.CreateKey("first"), dkekStatus(p.Cluster).KCV
 
 		apply := p.applyCommand("app", "rules: {app/main: {approvals: 1, approvers: [alice]}}")
-		p.start("plan", "approve", "0123456789abcdef")(1, "--plan-out") // these nodes keep no plans
+		keepsPlans := r.Has(t, "node/operator/plan.go")
+		if !keepsPlans {
+			p.start("plan", "approve", "0123456789abcdef")(1, "--plan-out")
+		}
 		p.approveByFile(apply...)
 		p.Nodectl(nil, append(apply, "--diff")...)
 		p.Nodectl(nil, "export", "--out", p.Path("export.yaml"))
@@ -42,16 +45,22 @@ func TestReleasedNodesCarryOutPlans(t *testing.T) {
 			"clients: {web: {public: web.pem.pub, verbs: [sign], prefixes: [first], limits: {first: {rate: 5/s}}}}",
 		} {
 			file := writeInput(p.Cluster, "later.yaml", []byte(later+"\nversion: 1\n"))
-			p.changesNothing("cluster upgrade", "apply", file, "--yes")
+			if keepsPlans {
+				p.approveByFile("--key", p.Path("bob.pem"), "apply", file, "--yes")
+			} else {
+				p.changesNothing("cluster upgrade", "apply", file, "--yes")
+			}
 		}
 
 		replace := p.loseNode(2, "node-4")
-		p.changesNothing("upgrade a member", replace...)
+		if !keepsPlans {
+			p.changesNothing("upgrade a member", replace...)
+		}
 		upgraded := p.Nodes[0]
 		upgraded.Stop()
 		upgraded.Program = ""
 		upgraded.Start()
-		p.awaitMember(upgraded, "is upgraded", func(m api.Member) bool { return m.ReadsTo == fsm.CommandVersion })
+		p.awaitMember(upgraded, "is upgraded", func(m api.Member) bool { return m.Reachable && m.ReadsTo == fsm.CommandVersion })
 		p.approveByFile(replace...)
 		p.AwaitReady()
 

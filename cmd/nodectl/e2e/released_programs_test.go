@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -37,7 +36,7 @@ func TestReleasedProgramsUseNewNodes(t *testing.T) {
 		old.Interrupt()
 		d := proctest.StartDev(t, realBinary(t), old.Dir)
 		d.Eventually("the leader has raised the command version", func() bool {
-			return printedBy[api.Status](d, "cluster", "status").CommandVersion == fsm.AutomaticVersion
+			return int(printedBy[api.Status](d, "cluster", "status").CommandVersion) == r.Upgraded
 		})
 		applications := func(prefix string) {
 			runIn(t, d, goClient, prefix+"go/")

@@ -28,6 +28,7 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 	releasetest.Each(t, func(t *testing.T, r releasetest.Release) {
 		t.Parallel()
 		old, rekeys := r.Nodectl(t), r.Has(t, "node/api/rekey.go")
+		newFeatures := r.Upgraded < fsm.CommandVersion
 		p := proctest.StartCluster(t, 3, func(p *proctest.Cluster) { p.Program = old })
 		l := proctest.NewLedger(t)
 		l.Pause = upgradePause
@@ -41,7 +42,9 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 			l.AwaitProgress(p)
 			if i == 0 {
 				p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--reason", "half way")
-				p.MustFail(1, "cluster", "upgrade", "--yes")
+				if newFeatures {
+					p.MustFail(1, "cluster", "upgrade", "--yes")
+				}
 				if rekeys {
 					p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("backup"), "--yes")
 				} else if said := p.MustFail(1, "dkek", "rekey", "--before", p.Path("backup"), "--yes"); !strings.Contains(said, "upgrade every member") {
@@ -52,12 +55,12 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 		}
 		stop()
 		t.Log(l)
-		awaitVersion(p, fsm.AutomaticVersion)
+		awaitVersion(p, r.Upgraded)
 		if rekeys { // earlier releases cannot read who has deleted a key
 			restoreAll(p, backupBy(t, old, p))
 		}
-		p.Eventually("the status says that features are not enabled", func(context.Context) error {
-			if status := p.Nodectl(nil, "cluster", "status"); !strings.Contains(status, "not enabled") {
+		p.Eventually("the status says whether features are not enabled", func(context.Context) error {
+			if status := p.Nodectl(nil, "cluster", "status"); strings.Contains(status, "not enabled") != newFeatures {
 				return errors.New(status)
 			}
 			return nil

@@ -19,10 +19,16 @@ import (
 )
 
 // Release is a released version. Its samples are in testdata/released/COMMIT.
-type Release struct{ Name, Commit string }
+type Release struct {
+	Name, Commit string
+	// Upgraded is the command version that its clusters have with nodes of this build, until cluster upgrade.
+	Upgraded int
+}
 
 // all lists the releases, the oldest first.
-var all = []Release{{"0.1.0", "71ddf92"}, {"0.2.0", "62f5b3d"}, {"0.3.0", "1ba50a7"}, {"0.4.0", "8ce9ebc"}}
+var all = []Release{
+	{"0.1.0", "71ddf92", 10}, {"0.2.0", "62f5b3d", 10}, {"0.3.0", "1ba50a7", 10}, {"0.4.0", "8ce9ebc", 11},
+}
 
 // Newest returns the newest release.
 func Newest() Release { return all[len(all)-1] }

@@ -26,6 +26,7 @@ const (
 	OwnCluster                    // nodectl dev while no other script runs, because this one adds a member
 	SoftHSM
 	PCSC
+	OwnTest // what only its ordinary test provides, so this checkout must keep the script as it is
 )
 
 // settings has the setting of each script, or else of its folder, by the path below cmd/nodectl in any release.
@@ -39,6 +40,14 @@ var settings = map[string]Setting{
 	"e2e/testdata/dev_alone":  OwnCluster,
 	"testdata/pkcs11":         SoftHSM,
 	"testdata/pcsc":           PCSC,
+
+	"e2e/testdata/apply":        OwnTest,
+	"e2e/testdata/import_ca":    OwnTest,
+	"e2e/testdata/key_set":      OwnTest,
+	"e2e/testdata/renew":        OwnTest,
+	"e2e/testdata/repeat":       OwnTest,
+	"e2e/testdata/tokens":       OwnTest,
+	"internal/nodecmd/testdata": OwnTest,
 }
 
 const (
@@ -58,6 +67,17 @@ func (r Release) RunScripts(t *testing.T, setting Setting, params testscript.Par
 			continue
 		}
 		r.runScript(t, name, s, params)
+	}
+}
+
+// CheckKeptScripts fails if this checkout has changed or removed one of the release's scripts of the setting OwnTest.
+func (r Release) CheckKeptScripts(t *testing.T) {
+	t.Helper()
+	for name, s := range r.scripts(t, OwnTest) {
+		differences := r.Differences(t, name)
+		if now, _ := os.ReadFile(filepath.Join(checkout(t), scriptsFolder, name)); !bytes.Equal(now, s.content) {
+			differences.Found("it is unchanged", "restore it, and put new lines into a new script")
+		}
 	}
 }
 
@@ -105,7 +125,7 @@ func (r Release) scripts(t *testing.T, setting Setting) map[string]script {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(found) == 0 {
+	if len(found) == 0 && setting != OwnTest {
 		t.Fatalf("%s has no script of this setting", r.Name)
 	}
 	return found

@@ -33,9 +33,12 @@ func (c *devCluster) startIssuer() *httptest.Server {
 	public, private, err := ed25519.GenerateKey(nil)
 	check(err)
 	keys := fmt.Appendf(nil, `{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": %q}]}`, encode(public))
-	c.run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=sample", "-days", "7300",
-		"-addext", "subjectAltName=IP:127.0.0.1", "-keyout", c.at("D/api.key"), "-out", c.at("D/api.crt"))
-	certificate, err := tls.LoadX509KeyPair(c.at("D/api.crt"), c.at("D/api.key"))
+	key := c.run("openssl", "genpkey", "-algorithm", "ed25519")
+	check(os.WriteFile(c.at("D/api.key"), key, 0o600))
+	chain := c.run("openssl", "req", "-x509", "-key", c.at("D/api.key"), "-subj", "/CN=sample", "-days", "7300",
+		"-addext", "subjectAltName=IP:127.0.0.1")
+	check(os.WriteFile(c.at("D/api.crt"), chain, 0o600))
+	certificate, err := tls.X509KeyPair(chain, key)
 	check(err)
 	issuer := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Write(keys) }))
 	issuer.TLS = &tls.Config{Certificates: []tls.Certificate{certificate}}

@@ -16,7 +16,7 @@ await() {
 	local end=$((SECONDS + 90))
 	until "$@"; do
 		[ $SECONDS -lt $end ]
-		sleep 0.5
+		sleep 0.1
 	done
 }
 prepare() {
@@ -42,9 +42,9 @@ cat > applied.yaml <<END
 roles:
   program: {verbs: [sign, encrypt, decrypt, list], prefixes: [transit/]}
 clients:
-  app: {public: app.pem.pub, role: program, ends: $(date -d '2 days' +%F)}
+  app: {public: app.pem.pub, role: program, ends: $(date -d '7000 days' +%F)}
   web: {auth: token, fingerprint: $(token web), role: program, ends: never, limits: {transit/*: {rate: 500/10s}}}
-  brief: {auth: token, fingerprint: $(token brief), role: program, ends: $(date -d '2 days' +%F)}
+  expiring: {auth: token, fingerprint: $(token expiring), role: program, ends: $(date -d '7000 days' +%F)}
   pinned: {login: {$login, issuer-keys: jwks.json}, role: program}
   fetched: {login: {$login, jwks-url: "$issuer/keys"}, role: program}
 keys:
@@ -69,21 +69,23 @@ vault auth/jwt/login "{\"role\": \"fetched\", \"jwt\": \"$(cat jwt)\"}" | field 
 vault transit/encrypt/data "{\"plaintext\": \"$(echo old plaintext | base64)\"}" --header "X-Vault-Token: $(cat web.token)" |
 	field ciphertext > ciphertext
 
-# bob approves one ceremony after the other, until the first device is to be refilled.
+# Both operators stop at step 9, which loads the new DKEK into the first device.
 stop D/node-3/pid
 rm -r D/node-3 D/seal/3
 prepare 4 --cluster D/cluster.json
 await nodectl node replace node-3 --stolen --with "$(cat node-4.code)" ./*.person --dry-run
 nodectl node replace node-3 --stolen --with "$(cat node-4.code)" ./*.person --dir stolen --plan-out stolen.plan --yes &
-refill_waits() {
-	id=$(bob ceremony list --mine -o json | field id | head -n 1)
-	[ -n "$id" ] || return 1
-	[ "$(nodectl dkek status -o json | field step)" != refill ] || return 0
-	bob cluster refresh
-	bob ceremony approve "$id" --yes || exit
-	false
-}
-await refill_waits
-kill $!
-wait $! || true
+author=$!
+await test -e stolen.plan
+nodectl --cluster bob.json --key bob.pem plan approve stolen.plan --dir stolen --yes &
+await compgen -G "bob.json.plans/*/$(field id < stolen.plan)/step-9"
+kill $author $!
+wait
+settled() { [ -z "$(nodectl ceremony list -o json | field state | grep approved)" ]; }
+await settled
+[ "$(nodectl dkek status -o json | field step)" = refill ]
+cp alice.pem D/operator.pem
+cp alice.person D/operator.pem.pub
 date --utc +%FT%TZ > time
+stop D/*/pid
+rm D/*/data/node.log D/*/data-backups/* ./*/*.backup # other samples have backups, which are large

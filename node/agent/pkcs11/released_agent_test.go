@@ -264,6 +264,10 @@ func (c *comparison) attributes(key comparedKey) {
 
 // changes lets each agent change and destroy keys of its own.
 func (c *comparison) changes() {
+	// The agents share a cluster, so this ID must be taken before the first of them asks for it.
+	if value := c.new.set(c.new.session, c.new.object("aes-128", ckoSecretKey), attribute{ckaID, []byte("id")}); value != ckrOK {
+		c.new.T.Fatalf("setting the ID: %#x", uint64(value))
+	}
 	c.compare("C_CreateObject", "a key's certificate", func(a *comparedAgent) ([]byte, returnValue) {
 		public, _ := a.attribute(a.session, a.object(a.name+"/pair", ckoPublicKey), ckaPublicKeyInfo)
 		own, _ := certificatesFor(a.T, public)

@@ -25,7 +25,7 @@ export NODECTL_CLUSTER=cluster.json NODECTL_KEY=operator.pem
 "$0" key create attested --type ecdsa-p256
 "$0" key public attested > public.pem
 "$0" key attest attested --root card/test-root.cvc --out bundle.json
-"$0" cluster backup --out attested.backup
+date --utc +%FT%TZ > time
 `
 
 func main() {
