@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -111,5 +112,21 @@ func TestAStoppedPlanOutlastsRestarts(t *testing.T) {
 		want(api.ProtectionBad, 1)
 		must(t, r.as(0).CancelPlan(t.Context(), p, ""))
 		want(api.ProtectionGood, 0)
+	})
+}
+
+// The shares are good, so the advice on shares would lead nowhere.
+func TestAReplacementThatSinksPreventNamesTheDiagnosis(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.request.With = r.Add().Name
+		for _, m := range r.Members {
+			m.Close()
+			m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + t.TempDir() + "/missing/audit", Required: true}}
+			m.Start()
+		}
+		virtualtime.Sleep(time.Minute)
+		if _, err := r.plan(); !strings.Contains(operator.Hint(err), "cluster diagnose") {
+			t.Errorf("%v: %s", err, operator.Hint(err))
+		}
 	})
 }

@@ -125,7 +125,10 @@ func (r *replacer) isRekeyed() bool {
 
 func (r *replacer) draft(ctx context.Context) error {
 	if !r.st.Restore.Possible {
-		advice := cmp.Or(r.st.DKEK.Recovery, &api.KeyRecovery{Advice: "see nodectl cluster diagnose"}).Advice
+		advice := "mend what nodectl cluster diagnose finds, and give the same command again"
+		if way := r.st.DKEK.Recovery; way != nil && way.Way != api.ByShares {
+			advice = way.Advice
+		}
 		return blocked(GuardObstacle, advice, errors.New("no device can be filled now: "+r.st.Restore.Why))
 	}
 	if err := r.draftMembers(ctx); err != nil {
