@@ -31,13 +31,13 @@ func dkekAccess(st *api.Status) (f finding) {
 		f.names = distinct(append(f.names, files.People...))
 	}
 	for _, device := range d.FormerDevices {
-		if device.KCV == d.KCV && device.Lost != "" {
+		if device.Lost != "" && wrapsKeys(d, device.KCV) {
 			lost = append(lost, device.Name)
 		}
 	}
 	if lost != nil {
 		ways = append(ways, "whoever can read the lost device of "+list(distinct(lost)))
-		f.remedy = "replace the DKEK (docs/repair/stolen.md)"
+		f.remedy = "replace the DKEK, or finish the rekey that has begun (docs/repair/stolen.md)"
 	}
 	if d.Origin == string(dkek.Imported) {
 		f.unknown = "it was imported, and who had files of it before is not known"
@@ -68,6 +68,12 @@ func DescribeFiles(files api.DKEKFiles, present string) string {
 		kind += " of the former DKEK"
 	}
 	return fmt.Sprintf("%s (%s)", who, kind)
+}
+
+// wrapsKeys reports whether a DKEK is in force, or is the former one and still opens keys in a new backup.
+func wrapsKeys(d api.DKEK, kcv string) bool {
+	r := d.Rekey
+	return kcv == d.KCV || r != nil && kcv == r.FormerKCV && r.NotRewrapped+r.FormerBlobs > 0
 }
 
 // leavers returns the people who have a share and should not. The newest finished escrow says who should, apart from

@@ -109,6 +109,7 @@ func (p *Projection) recount() {
 func (p *Projection) Rekey(former string) {
 	d := &p.after.DKEK
 	d.Files = slices.DeleteFunc(slices.Clone(d.Files), func(f api.DKEKFiles) bool { return f.KCV == former })
+	d.Rekey = nil
 	if d.KCV == former {
 		d.KCV, d.Origin, d.FilesIncomplete = "", "", false
 	}

@@ -70,7 +70,11 @@ func stoppedPlans(st *api.Status) finding {
 	f := finding{count: len(st.StoppedPlans)}
 	var texts []string
 	for _, p := range st.StoppedPlans {
-		f.names = append(f.names, p.ID)
+		if f.names = append(f.names, p.ID); p.Done == 0 {
+			f.unknown = fmt.Sprintf("plan %.16s of %s (%s) may have begun before its program stopped reporting: "+
+				"give the same command again, or cancel the plan", p.ID, p.Author, p.Intention)
+			continue
+		}
 		texts = append(texts,
 			fmt.Sprintf("plan %.16s of %s (%s) stopped after step %d of %d", p.ID, p.Author, p.Intention, p.Done, p.Steps))
 		f.remedy = "before you follow other advice, let its author give the same command again, " +
@@ -177,6 +181,9 @@ func backups(st *api.Status) finding {
 	gap := cmp.Or(st.BackupGap, &api.BackupGap{})
 	f := finding{count: gap.Versions, margins: [2]int{-gap.Versions}}
 	f.text = words.Count(gap.Versions, "key version is", "key versions are") + " in no backup file"
+	if st.Backup != nil && st.Backup.Unconfirmed {
+		f.unknown = "the newest backup was sent but not confirmed, so its file may not exist"
+	}
 	if gap.AtLeast {
 		f.text, f.unknown = "at least "+f.text, "too much has changed since the newest backup to count them all"
 	}

@@ -38,6 +38,14 @@ func escrowOf(people string) api.DKEKFiles {
 	return api.DKEKFiles{KCV: "1", Threshold: 2, People: strings.Fields(people)}
 }
 
+// afterTheft adds a lost device with the former DKEK of a rekey.
+func afterTheft(r api.Rekey) func(*api.Status) {
+	r.FormerKCV = "0"
+	return func(st *api.Status) {
+		st.DKEK.Rekey, st.DKEK.FormerDevices = &r, []api.FormerDevice{{Name: "d", KCV: "0", Lost: "stolen"}}
+	}
+}
+
 func TestProtections(t *testing.T) {
 	gap := func(st *api.Status, hours time.Duration) {
 		st.BackupGap = &api.BackupGap{Versions: 2, Since: st.Node.Time.Add(-hours * time.Hour)}
@@ -64,7 +72,12 @@ func TestProtections(t *testing.T) {
 		"overdue":         {"backups bad 2", func(st *api.Status) { gap(st, 49) }},
 		"hourly":          {"backups bad 2", func(st *api.Status) { gap(st, 3); st.Members[1].Settings.BackupEverySeconds = 3600 }},
 		"embedded":        {"backups unknown 2", func(st *api.Status) { gap(st, 49); st.HostLog = &api.HostLog{} }},
-		"stopped":         {"plans bad 1", func(st *api.Status) { st.StoppedPlans = []api.StoppedPlan{{}} }},
+		"stopped":         {"plans bad 1", func(st *api.Status) { st.StoppedPlans = []api.StoppedPlan{{Done: 1}} }},
+		"killed early":    {"plans unknown 1", func(st *api.Status) { st.StoppedPlans = []api.StoppedPlan{{}} }},
+		"unconfirmed":     {"backups unknown 0", func(st *api.Status) { st.Backup = &api.Backup{Unconfirmed: true} }},
+		"theft, dealt":    {"dkek_access bad 3", afterTheft(api.Rekey{NotRewrapped: 2})},
+		"theft, rewrap":   {"dkek_access bad 3", afterTheft(api.Rekey{FormerBlobs: 2})},
+		"theft, dropped":  {"", afterTheft(api.Rekey{})},
 		"former operator who is named again": {"", func(st *api.Status) {
 			st.DKEK.Files[0].FormerOperators = []string{"bob"}
 			escrow(st, "alice bob carol")

@@ -88,6 +88,27 @@ func TestASingleRemovalWarnsOfTheLastDevice(t *testing.T) {
 	})
 }
 
+func TestAPlanWhoseAuthorIsKilledEarlyMayHaveBegun(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.lose(r.old)
+		r.prepare("d")
+		p := r.wantPlan("remove join provision reshare backup")
+		op := r.as(0)
+		must(t, op.ApprovePlan(t.Context(), p))
+		ctx, kill := context.WithCancel(t.Context())
+		defer kill()
+		op.FollowPlan(ctx, p, operator.PlanOptions{Progress: func(done int, _ string) {
+			if done > 0 {
+				r.Network.Unplug("127.0.2.1") // so that it cannot report its end
+				kill()
+			}
+		}})
+		r.Network.Plug("127.0.2.1")
+		virtualtime.Sleep(time.Minute)
+		clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionPlans, api.ProtectionUnknown, 1)
+	})
+}
+
 func TestAStoppedPlanOutlastsRestarts(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.lose(r.old)

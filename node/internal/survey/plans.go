@@ -42,7 +42,7 @@ func (p *Peers) NotePlan(id string, plan plandoc.Summary, by api.PlanReport) {
 		news.Author, news.Done, news.Ended = by.Name, by.Done, news.Ended || by.Done >= plan.Steps
 		news.Reported, news.Running = p.node.Now().UnixMilli(), by.State == api.PlanRunning
 	}
-	if p.started.Load() && (news.Done > 0 || news.Ended) {
+	if p.started.Load() && (by.Fingerprint == plan.Author || news.Ended) {
 		p.notePlans([]progress{news})
 	}
 }
@@ -87,7 +87,7 @@ func merged(known, news []progress, now time.Time) []progress {
 		begun[p.Intention] = begun[p.Intention] || p.Done > 0
 	}
 	for i := len(all) - 1; i >= 0 && len(all) > maxPlans; i-- {
-		if all[i].Ended {
+		if all[i].Ended || all[i].Done == 0 {
 			all = slices.Delete(all, i, i+1)
 		}
 	}
@@ -99,12 +99,13 @@ func (p progress) forgotten(now time.Time) bool {
 	return left < -api.PlanRetention || left > plandoc.MaxLifetime+api.PlanRetention
 }
 
-// StoppedPlans returns the plans that have begun, and neither run nor have ended.
+// StoppedPlans returns the plans that may have begun, and neither run nor have ended.
 func (p *Peers) StoppedPlans(view *fsm.View) (stopped []api.StoppedPlan) {
 	now := p.node.Now()
 	for _, plan := range p.plans.Value() {
 		runs := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < runningLasts
-		if !runs && !plan.Ended && !plan.forgotten(now) && plan.Incarnation == view.Incarnation() {
+		mayHaveBegun := plan.Done > 0 || plan.Running // a program that is killed does not report its last steps
+		if mayHaveBegun && !runs && !plan.Ended && !plan.forgotten(now) && plan.Incarnation == view.Incarnation() {
 			stopped = append(stopped,
 				api.StoppedPlan{ID: plan.ID, Author: plan.Author, Intention: plan.Intention, Done: plan.Done, Steps: plan.Steps})
 		}
