@@ -25,7 +25,12 @@ type caller struct {
 func (c caller) String() string { return fmt.Sprintf("%s at %v", c.Name, c.at) }
 
 // somewhere lets a person ask any running node.
-func (w *world) somewhere(p *person) caller { return caller{p, pick(w, w.running())} }
+func (w *world) somewhere(p *person) caller { return caller{p, pick(w, servingOf(p, w.running()))} }
+
+// servingOf returns those members that have a port for a person.
+func servingOf(p *person, members []*member) []*member {
+	return those(members, func(m *member) bool { return m.hasPort() || !slices.Contains(bearers, p) })
+}
 
 func (w *world) operator() caller { return w.somewhere(pick(w, w.cluster.Operators)) }
 
@@ -66,6 +71,7 @@ func (w *world) once(c caller, id [16]byte, route string, request, answer any) e
 // If the node says "try again" during a fault, the step ends. If the outcome of a change is unknown,
 // the faults are repaired and the request is repeated, as the manual says. So the model is exact.
 func (w *world) ask(c caller, route string, request, answer any, expected ...api.Code) *api.Error {
+	c.at = w.nodeFor(c, request)
 	var id [16]byte
 	rand.Read(id[:])
 	time.Sleep(2 * time.Millisecond) // its records have another time than those of the request before

@@ -95,7 +95,11 @@ func (w *world) forget(gone ...*member) {
 func (w *world) tryStatus() {
 	w.settle()
 	c := w.operator()
-	promised := w.status(c).CanLose
+	status := w.status(c)
+	promised := status.CanLose
+	for _, row := range those(status.Protections, func(p api.Protection) bool { return p.Name == api.ProtectionFailures }) {
+		promised.Nodes = max(promised.Nodes, row.Count)
+	}
 	w.say("status tells %v that %d operators and %d nodes can be lost", c, promised.Operators, promised.Nodes)
 	statusHolds.require(len(w.cluster.Operators)-promised.Operators >= neededOperators, "too few operators would be left")
 	for _, v := range w.inState(api.VersionEnabled, api.VersionDisabled) {

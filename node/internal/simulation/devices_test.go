@@ -40,7 +40,7 @@ func (w *world) rewrapRequest() api.RekeyRequest {
 
 // hasOneCard reports whether no refill is possible without an outage. rekey.md: "If there is none, as in a cluster of
 // one node, accept the outage in each run".
-func (w *world) hasOneCard() bool { return w.cards && len(w.members) == 1 }
+func (w *world) hasOneCard() bool { return w.cards && len(w.members) == 1 || w.hasSingleDevice() }
 
 // freeCards deletes what cards have kept aside since a restore. devices.md: "The device cannot be wiped or
 // provisioned until an operator has adopted or deleted each".
@@ -69,15 +69,19 @@ func (w *world) pullDevices() {
 	outage := w.outage
 	w.fault("the devices of %v are pulled", pulled)
 	w.outage = outage // repair-device.md: the node "keeps its vote and its share"
-	w.lackedScratch = !w.cards
+	w.lackedScratch = !w.cards || w.mixed
 	for _, m := range pulled {
-		m.pulled = true
-		m.Device.Plan(hsmtest.Plan{Times: -1, Op: hsmtest.OpClose, Flavour: hsmtest.Slow}) // it can still be closed
-		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Err: hsm.ErrGone}})
-		clustertest.DeviceOf(m.Node).Suspect()
+		m.pullDevice()
 	}
 	time.Sleep(2 * time.Second)
 	w.noteLastCard()
+}
+
+func (m *member) pullDevice() {
+	m.pulled = true
+	m.Device.Plan(hsmtest.Plan{Times: -1, Op: hsmtest.OpClose, Flavour: hsmtest.Slow}) // it can still be closed
+	m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Err: hsm.ErrGone}})
+	clustertest.DeviceOf(m.Node).Suspect()
 }
 
 // plugDevices puts the pulled devices back, and waits until the cluster knows. All members must run.
@@ -112,7 +116,7 @@ type lastCard struct {
 
 func (w *world) noteLastCard() {
 	left := those(w.members, func(m *member) bool { return !m.pulled || !w.reportedGone(m) })
-	if !w.cards || len(left) != 1 || left[0].blank || !left[0].runs() {
+	if !w.cards || len(left) != 1 || left[0].blank || !left[0].runs() || left[0].has.device.kind == soft.Kind {
 		return
 	}
 	m, device, view := left[0], left[0].Device.Unwrapped(), w.newestView()

@@ -35,10 +35,16 @@
 // operator, with each person's own cluster file. Its process is killed at a random event or write, and another
 // one resumes. A killed process sends nothing more, but it finishes a write to a file.
 //
-// Every fourth seed also draws plans (plan_test.go), and the flag -plans runs only those seeds. The author and the
+// Every fourth seed also draws plans (plan_test.go), and the flag -plans skips seeds without any. The author and the
 // approvers run at the same time, and are killed. A plan that is left unfinished meets the next steps of the run.
 //
-// Another fourth draws tokens and logins at the Transit port (transit_test.go), and -transit runs only those.
+// Another fourth draws tokens and logins at the Transit port (transit_test.go), and -transit skips seeds without any.
+//
+// In a further fourth, which -mixed runs, each node and spare has its own device and settings (equipment_test.go). All
+// devices are software devices, of which some report the kind and the capabilities of hardware. These runs have plans,
+// also during faults, and half of them have Transit. After each step, trials find out which protections hold
+// (trials_test.go), and the status must not claim more (protections_test.go). The other runs try only people's files,
+// whenever they have settled. A mixed cluster has its own log and the newest version, and lacks needsEqualDevices.
 //
 // A new feature adds its actions to one of the tables of actions. An action picks what it needs with
 // pick, which ends the step if there is nothing. It sends requests with world.ask, which handles

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -26,21 +27,30 @@ type dkekCopy struct {
 	kcv    string
 	enter  enterFiles
 	files  int // how many are entered
+
+	ceremony  string
+	cluster   *nodetest.Cluster       // only to be compared
+	combined  map[string]*dkek.Secret // what each person got by combining files
+	operators []string                // those of them who were operators when they last got a file
 }
+
+// exportKeeper has the share files of an export.
+const exportKeeper = "the keeper of the share files"
 
 // enterFiles decrypts files, and enters them at the socket of a node.
 type enterFiles func(*operator.Operator, fsm.CeremonyKind) (api.Ceremony, error)
 
 func (c *dkekCopy) String() string { return fmt.Sprintf("copy %d of a DKEK", c.number) }
 
-// keepCopy keeps the files of a ceremony that has succeeded. It returns the check value that was approved.
-func (w *world) keepCopy(c api.Ceremony, files int, enter enterFiles) string {
+// keepCopy keeps the files of a ceremony that has succeeded.
+func (w *world) keepCopy(c api.Ceremony, files int, enter enterFiles) *dkekCopy {
 	terms, err := fsm.ParseOpen(c.Open)
 	must(err)
 	kept := &dkekCopy{number: len(w.dkekCopies) + 1, kcv: terms.Source.KCV.String(), files: files, enter: enter}
+	kept.ceremony, kept.cluster = c.ID, w.cluster
 	w.say("  people keep it as %v", kept)
 	w.dkekCopies = append(w.dkekCopies, kept)
-	return kept.kcv
+	return kept
 }
 
 func (w *world) copiesOf(kcv string) []*dkekCopy {
@@ -108,19 +118,23 @@ func (w *world) exportDKEK() {
 		return err
 	})
 	paths, _ := filepath.Glob(filepath.Join(folder, "*.pbe"))
-	w.keepCopy(opened, len(paths), func(op *operator.Operator, kind fsm.CeremonyKind) (api.Ceremony, error) {
-		return op.EnterShares(w.ctx(), kind, len(paths), func(context.Context) (shares []*dkek.Secret, _ error) {
-			for _, path := range paths {
-				share, err := keyblob.OpenShareWith(key, readFile(path))
-				filesOpen.require(err == nil, "%s: %v", filepath.Base(path), err)
-				shares = append(shares, share)
-			}
-			return shares, nil
-		})
+	decrypt := func() (shares []*dkek.Secret) {
+		for _, path := range paths {
+			share, err := keyblob.OpenShareWith(key, readFile(path))
+			filesOpen.require(err == nil, "%s: %v", filepath.Base(path), err)
+			shares = append(shares, share)
+		}
+		return shares
+	}
+	kept := w.keepCopy(opened, len(paths), func(op *operator.Operator, kind fsm.CeremonyKind) (api.Ceremony, error) {
+		return op.EnterShares(w.ctx(), kind, len(paths), func(context.Context) ([]*dkek.Secret, error) { return decrypt(), nil })
 	})
+	combined, err := dkek.Import(decrypt())
+	filesOpen.require(err == nil, "%v: %v", kept, err)
+	kept.combined = map[string]*dkek.Secret{exportKeeper: combined}
 }
 
-// escrowPeople are three people, of whom any two open their files later.
+// escrowPeople are two operators and a notary, of whom any two open their files later.
 type escrowPeople struct {
 	request api.EscrowRequest
 	keys    map[string][]*age.X25519Identity
@@ -129,7 +143,7 @@ type escrowPeople struct {
 
 func (w *world) newEscrowPeople() escrowPeople {
 	e := escrowPeople{api.EscrowRequest{Threshold: 2}, map[string][]*age.X25519Identity{}, w.t.TempDir()}
-	for _, name := range []string{"alice", "bob", "carol"} {
+	for _, name := range append(names(w.enoughOperators()), "notary") {
 		key, err := age.GenerateX25519Identity()
 		must(err)
 		e.keys[name] = append(e.keys[name], key)
@@ -171,7 +185,15 @@ func (w *world) keepEscrow(e escrowPeople, c api.Ceremony) {
 		}
 		return op.EnterEscrowFiles(w.ctx(), kind, present, files...)
 	}
-	w.escrow, w.escrowOf = c.ID, w.keepCopy(c, e.request.Threshold, enter)
+	operators := names(w.cluster.Operators)
+	for _, earlier := range w.dkekCopies { // whoever gets a file after leaving is meant to have one
+		earlier.operators = those(earlier.operators, func(name string) bool {
+			return contents[name] == nil || slices.Contains(operators, name)
+		})
+	}
+	kept := w.keepCopy(c, e.request.Threshold, enter)
+	kept.combined, kept.operators = e.combine(contents), those(operators, func(name string) bool { return contents[name] != nil })
+	w.escrow, w.escrowOf = c.ID, kept.kcv
 }
 
 // showsEscrow reports whether a status has the last escrow, whatever has happened since, and then no warning about it.
@@ -194,6 +216,7 @@ func (w *world) importDKEK(from *dkekCopy) {
 
 // reshareFrom replaces lost shares.
 func (w *world) reshareFrom(from *dkekCopy) {
+	w.addScratchDevices()
 	m := pick(w, w.members)
 	w.say("  new shares are dealt from %v", from)
 	request := api.ReshareRequest{At: []api.ImportPart{{Node: m.Name, Files: from.files}}}

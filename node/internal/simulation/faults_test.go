@@ -61,7 +61,7 @@ func faultActions() []action {
 			w.links(m, func(a, b string) { w.cluster.Network.Delay(a, b, 40*time.Millisecond) })
 		}},
 		{"break a sink", 2, func(w *world) {
-			m := pick(w, those(w.members, func(m *member) bool { return w.sinks && !m.sink.broken }))
+			m := pick(w, those(w.members, func(m *member) bool { return m.hasRequiredSink() && !m.sink.broken }))
 			w.fault("the sink of %v fails", m)
 			m.sink.setBroken(true)
 		}},
@@ -141,7 +141,9 @@ func (w *world) loseDevice(m *member) {
 		m.Crash()
 	}
 	m.NewDevice()
-	if w.cards {
+	if w.mixed {
+		m.equip(m.has)
+	} else if w.cards {
 		m.useCards()
 	}
 	m.blank = true
@@ -269,7 +271,9 @@ func (w *world) finish() {
 		}
 		return ""
 	})
-	if !w.recovered {
+	if w.mixed && !w.recovered { // a software device brings back the keys that had none
+		w.changeDevice(w.members[0], deviceModels[0])
+	} else if !w.recovered {
 		w.fault("the device of %v dies", w.members[0])
 		w.loseDevice(w.members[0])
 	}

@@ -3,6 +3,7 @@ package simulation_test
 import (
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -11,14 +12,16 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/mutant"
 )
 
-// knownFaults were in the product once. Each has a section in internal/dev/mutant/testdata that puts it back, within
-// one function.
-var knownFaults = []struct {
+type knownFault struct {
 	name    string
 	seed    uint64 // where the search begins. It found the fault once, but new actions change what a seed does
 	action  string // the search skips seeds that draw this action less than twice; "" skips none
 	failure string // a regular expression for the detail
-}{
+}
+
+// knownFaults were in the product once. Each has a section in internal/dev/mutant/testdata that puts it back, within
+// one function.
+var knownFaults = []knownFault{
 	{"needed_holder", 8607, "damage shares", "was removed: only .* have good shares"},
 	{"last_card", 2087, "pull devices", "while no other one could serve"},
 	{"locked_key", 1016, "", "does not warn that nobody can use"},
@@ -30,6 +33,19 @@ var knownFaults = []struct {
 	{"advice_in_rekey", 37, "lose a majority", "and a new backup would save"},
 	{"escrow_opens_no_backup", 6, "take one step of a rekey", "they do not open its keys"},
 	{"rebuild_forgets_older", 67, "lose all machines", "not shown as older"},
+}
+
+// mixedFaults are searched for in mixed clusters. Each row of the protections has one in which the status hides a loss.
+var mixedFaults = []knownFault{
+	{"last_device", 11, "", "is removed with the last device"},
+	{"hidden_key", 7, "", "key_devices is good .* work nowhere"},
+	{"hidden_failure", 3, "", "failures is good .* can be lost"},
+	{"hidden_sink", 7, "", "required_sinks is good .* has none"},
+	{"hidden_port", 7, "", "transit_port is good .* has none"},
+	{"hidden_scratch", 23, "", "scratch_devices is good .* has none"},
+	{"hidden_leaver", 31, "", "dkek_access is good .*has left: true"},
+	{"hidden_download", 23, "", "backups is good .* no file has"},
+	{"hidden_plan", 3, "", "plans is good .* the last plan has stopped"},
 }
 
 // possibleIn says, for the faults that only some clusters can have, which those are. The search skips the others.
@@ -45,7 +61,7 @@ const searchTime = 5 * time.Minute
 // Under a mutant, a subtest runs one seed after the other, and fails when its fault shows. Other failures do not count.
 // Without a mutant there is nothing to search for.
 func TestKnownFaultsAreFound(t *testing.T) {
-	for _, fault := range knownFaults {
+	for _, fault := range slices.Concat(knownFaults, mixedFaults) {
 		t.Run(fault.name, func(t *testing.T) {
 			shows, needed := regexp.MustCompile(fault.failure), func(a action) bool { return a.name == fault.action }
 			if fault.action != "" && len(those(actions(), needed)) == 0 {
@@ -54,6 +70,11 @@ func TestKnownFaultsAreFound(t *testing.T) {
 			end, runs := time.Now().Add(searchTime), 0
 			for seed := fault.seed; os.Getenv(mutant.Variable) != "" && time.Now().Before(end); seed++ {
 				s := draw(seed)
+				if slices.Contains(mixedFaults, fault) {
+					if s = drawAll(seed); !s.setup.mixed {
+						continue
+					}
+				}
 				if fault.action != "" && len(those(s.steps, func(s step) bool { return needed(s.action) })) < 2 {
 					continue
 				}

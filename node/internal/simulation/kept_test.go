@@ -75,10 +75,13 @@ func (w *world) keepFiles() {
 // checkKept compares the status of a settled member with what people and the thief have.
 func (w *world) checkKept(m *member) {
 	c := caller{w.cluster.Operators[0], m}
-	status := w.status(c)
+	state, status := m.View(), w.status(c)
 	w.promisedRebuild(status)
 	w.checkOlder(c, status)
 	w.checkThefts(c, status)
+	if w.refute(status, state, byFiles()) != "" {
+		w.checkClaims(m, byFiles())
+	}
 }
 
 // promisedRebuild returns the backup and the DKEK from which a status promises a rebuild, or nil. It checks that

@@ -41,7 +41,7 @@ func (s keySettings) fingerprints() (all []string) {
 
 // drawSettings changes the clients or the copies. It may name a removed client, or want more copies than devices.
 func (w *world) drawSettings(s keySettings) keySettings {
-	if w.oneIn(2) {
+	if w.oneIn(2) || w.mixed { // the model of copies takes every device to be eligible
 		s.named = some(w, []*person{w.people["app"], pick(w, w.cluster.Operators)})
 	} else {
 		s.copies = len(w.members) + pick(w, []int{-1, 0, 1})

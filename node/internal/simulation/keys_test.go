@@ -159,7 +159,7 @@ func (m model) lives(name string) bool {
 
 func (w *world) rotate(c caller, name string) {
 	w.say("%v rotates %s", c, name)
-	expected := w.unlessDevices(w.settings[name])
+	expected := append(w.unlessDevices(w.settings[name]), c.unlessMakes(name)...)
 	if w.restored { // it may have to skip the numbers of versions that are kept aside
 		expected = append(expected, w.unlessAt(fsm.Since(fsm.KindKeyReserve))...)
 	}
@@ -191,7 +191,7 @@ func (w *world) create(c caller, name string) {
 	}
 	request.Clients, request.Copies = s.fingerprints(), s.copies
 	w.say("%v creates %s with %v", c, name, s)
-	expected := w.unlessDevices(s)
+	expected := append(w.unlessDevices(s), c.unlessMakes(name)...)
 	if since := fsm.KeyTypeSince(typeOf(name)); since > 1 {
 		expected = append(expected, w.unlessAt(since)...)
 	}
@@ -260,6 +260,7 @@ func (w *world) compareKeys(members []*member) {
 			w.compareAttestation(c, v, shown)
 			keysStay.require(key.Labels["label"] == w.labels[v.name], "%s has the labels %v", v.name, key.Labels)
 			switch u := useOf(v); {
+			case len(w.eligibleFor(v.String())) == 0: // refuteKeyDevices checks that the status says so
 			case v.state == api.VersionEnabled:
 				if c.person = w.userOf(v.name); c.person != nil {
 					w.use(c, v)

@@ -30,7 +30,9 @@ type workstations struct {
 	before   map[string]string  // the backup from before a rekey, by the check value of the DKEK that it replaces
 	imported map[string]bool    // the backups in the folder that are among those that people keep
 
-	unfinished *command // whose plan was left alone or cancelled
+	unfinished   *command     // whose plan was left alone or cancelled
+	stoppedPlan  *stoppedPlan // the last plan, or nil
+	awaitsDrills bool         // a plan has dealt shares to a holder without a scratch device
 }
 
 func newWorkstations(t *testing.T) workstations {

@@ -187,7 +187,7 @@ func (w *world) compareClients() {
 			keysStop.require(w.once(c, [16]byte{}, api.Random, api.RandomQuery{Bytes: 1}, nil) != nil, "%v is served", c)
 		}
 	}
-	if w.transit {
+	if w.transit && slices.ContainsFunc(w.members, (*member).hasPort) {
 		w.compareBearers()
 	}
 }

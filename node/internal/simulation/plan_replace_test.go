@@ -24,28 +24,43 @@ type replacement struct {
 	oldRuns    bool    // the old machine is not dead, or the thief leaves it on the network
 	joined     bool    // the spare has been a member
 	theft      *theft
-	before     *fsm.View // when the command was given last
+	before     *fsm.View       // when the command was given last
+	served     []storedVersion // what worked in the old device then, if it runs and the cluster is mixed
 }
 
 func (r *replacement) String() string {
-	return fmt.Sprintf("replace %v (stolen: %v, running: %v, retire: %v) by %v",
-		r.old, r.Stolen, r.oldRuns, r.Retire, r.spare)
+	return fmt.Sprintf("replace %v (stolen: %v, running: %v, retire: %v, loss accepted: %v) by %v",
+		r.old, r.Stolen, r.oldRuns, r.Retire, r.AcceptLoss, r.spare)
+}
+
+func (w *world) newReplacement(old *member, runs bool) *replacement {
+	r := &replacement{people: w.newEscrowPeople(), old: old, oldRuns: runs}
+	r.Node, r.Expires = old.Name, plandoc.MaxLifetime
+	return r
+}
+
+// newSpare returns a machine that is no member yet.
+func (w *world) newSpare() *member {
+	w.cluster.NewMember()
+	spare := w.members[len(w.members)-1]
+	w.members = w.members[:len(w.members)-1]
+	return spare
 }
 
 // replaceNode replaces any member, also one that the majority, the threshold or a rekey needs.
 func (w *world) replaceNode(stolen bool) {
 	need(!w.hosted) // a host chooses its own servers
 	w.settle()
-	r := &replacement{people: w.newEscrowPeople(), old: pick(w, w.members), oldRuns: w.oneIn(3)}
-	r.Node, r.Stolen, r.Expires = r.old.Name, stolen, plandoc.MaxLifetime
+	r := w.newReplacement(pick(w, w.members), w.oneIn(3))
+	r.Stolen = stolen
+	stay := those(w.members, func(m *member) bool { return m != r.old })
 	if !stolen || !w.oneIn(4) {
-		w.cluster.NewMember()
-		r.spare = w.members[len(w.members)-1]
+		r.spare = w.newSpare()
+		stay = append(stay, r.spare)
 	}
-	if stay := those(w.members, func(m *member) bool { return m != r.old }); stolen && w.cards && len(stay) > 1 {
+	if stolen && w.cards && len(stay) > 1 {
 		r.Hosts = api.RekeyHosts{Writer: stay[0].Name, Checker: stay[len(stay)-1].Name}
 	}
-	w.members = those(w.members, func(m *member) bool { return m != r.spare })
 	if stolen && !w.oneIn(4) {
 		r.Escrow = r.people.request.People
 	}
@@ -72,6 +87,7 @@ func (r *replacement) prepare(w *world) []*person {
 			time.Sleep(10 * time.Second)
 		}
 	}
+	r.served = those(liveVersions(r.before), func(v storedVersion) bool { return w.mixed && w.worksAt(r.old, v) })
 	if r.spare != nil && !r.joined {
 		w.members = append(w.members, r.spare)
 		r.spare.Start()
@@ -126,12 +142,16 @@ func (r *replacement) refuses(w *world, err error) bool {
 	for named, holds := range map[string]bool{
 		"no majority of the members is working":              r.before.Count(fsm.TableMembers) <= 2,
 		"no device (can|could) be filled|holders are needed": spare < 0,
+		"the former DKEK could not be put together":          spare < 0,
 		"release 0.3.0 or older":                             !w.reached(fsm.CommandVersion),
 		"no member is called":                                !wasMember && unrecorded,
 		"is not replaced yet":                                r.Retire && (w.restored || laterRekey),
 		"command version":                                    !w.reached(fsm.RekeySince),
 		"an earlier rekey has not ended":                     rekeying || awaitsProof(r.before),
 		"needs an escrow":                                    r.Escrow == nil && len(w.dkekCopies) > 0,
+		"has the last working device":                        len(r.forbiddenLosses(w)) > 0,
+		"no other device could serve":                        w.hasSingleDevice(),
+		"no (member has a )?scratch device":                  len(w.withoutScratch()) > 0,
 	} {
 		if holds && regexp.MustCompile(named).MatchString(err.Error()) {
 			return true
@@ -140,11 +160,19 @@ func (r *replacement) refuses(w *world, err error) bool {
 	return false
 }
 
+// forbiddenLosses returns the versions for whose sake the old member must stay.
+func (r *replacement) forbiddenLosses(w *world) []storedVersion {
+	return those(r.served, func(v storedVersion) bool {
+		return !r.Stolen && !r.AcceptLoss && !slices.ContainsFunc(w.eligible(v), func(m *member) bool { return m != r.old })
+	})
+}
+
 // observe leaves an old machine that is still a member to the next repair, which starts it again.
 func (r *replacement) observe(w *world, done bool) {
-	view := w.newestView()
+	view, lost := w.newestView(), r.forbiddenLosses(w)
 	for _, m := range those(w.members, func(m *member) bool { _, stays := m.rowIn(view); return !stays }) {
 		noSilentLoss.require(m == r.old || m == r.spare && !r.joined, "%v is removed", m)
+		noSilentLoss.require(m != r.old || len(lost) == 0, "%v is removed with the last device for %v", m, lost)
 		if w.forget(m); m.runs() {
 			m.Crash()
 		}
@@ -153,6 +181,7 @@ func (r *replacement) observe(w *world, done bool) {
 	if r.joined = slices.Contains(w.members, r.spare); r.joined {
 		device, _ := r.spare.Node.Device(w.ctx())
 		r.spare.blank = device.KCV == dkek.KCV{}
+		w.faulty = w.faulty || r.spare.blank
 	}
 	w.insisting = true
 	d, rekey := w.rekey()

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -29,6 +30,7 @@ type session struct {
 	incidentAt float64      // the part of the steps that is done by then
 	disturbed  bool         // something else than a kill has happened, so the command may have to be given again
 	cancelled  bool
+	undoFault  func() // nil unless the fault of beginFault lasts
 
 	mu       sync.Mutex
 	progress planProgress
@@ -156,6 +158,10 @@ func (s *session) run() (err error) {
 	s.settled = false
 	s.publish(planProgress{})
 	s.launch(s.author)
+	var repairDue <-chan time.Time
+	if s.undoFault != nil {
+		repairDue = time.After(faultLasts)
+	}
 	for followed, limit := "", time.After(2*patience); len(s.processes) > 0 && err == nil; {
 		select {
 		case <-s.advanced:
@@ -168,7 +174,15 @@ func (s *session) run() (err error) {
 				}
 			}
 			resumable.require(now.id == followed, "the same command makes a second plan")
+			if s.mixed && strings.Contains(now.detail, "wait for their proof") {
+				refusalsDue.require(s.lackedScratch, "%s", now.detail)
+				s.say("  the plan waits for drills")
+				s.awaitsDrills = true
+				return s.leave()
+			}
 			err = s.causeIncident(now)
+		case <-repairDue:
+			s.endFault()
 		case e := <-s.exits:
 			if delete(s.processes, e.of); e.err == errKilled {
 				s.say("  the process of %s is killed after step %d", e.of.Name, s.shown().done)
@@ -222,6 +236,7 @@ func (s *session) loseJournal() error {
 
 // cancelByAnybody checks that all processes end by themselves.
 func (s *session) cancelByAnybody() error {
+	s.endFault()
 	s.cancel(pick(s.world, s.cluster.Operators))
 	for limit := time.After(patience); len(s.processes) > 0; {
 		select {

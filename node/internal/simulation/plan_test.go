@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -22,7 +23,7 @@ func planActions() []action {
 	}
 }
 
-func drawsPlans(seed uint64) bool { return seed%4 == 0 }
+func drawsPlans(seed uint64) bool { return seed%4 == 0 || drawsMixed(seed) }
 
 // withPlans exchanges some steps for plans, if the seed draws any. It has its own generator, so that it does not change
 // the seeds that find the known faults.
@@ -31,11 +32,12 @@ func (s script) withPlans() script {
 		return s
 	}
 	r, all := rand.New(rand.NewPCG(s.seed, 1)), planActions()
-	var urn []action
-	for _, a := range all {
-		urn = append(urn, slices.Repeat([]action{a}, a.weight)...)
+	urn := urnOf(all)
+	const stepsPerPlan = 12 // a plan takes as long as several other steps
+	plans := 3
+	if s.setup.mixed { // its own actions have further ones
+		plans = 2
 	}
-	const plans, stepsPerPlan = 3, 12 // a plan takes as long as several other steps
 	s.steps = slices.Clone(s.steps[:plans*stepsPerPlan])
 	for part := range slices.Chunk(s.steps, stepsPerPlan) {
 		at := 4 + r.IntN(stepsPerPlan-5)
@@ -69,11 +71,22 @@ type command struct {
 	ended  string // the ID of a plan whose cancellation the author has seen
 }
 
+// A stoppedPlan is one whose author saw some steps done and others not, and which nobody has cancelled.
+type stoppedPlan struct {
+	id          string
+	incarnation uint64
+	at          time.Time
+}
+
 // give gives a command until its plan is done, refused, cancelled or left alone, and reports whether it is done.
 func (w *world) give(c *command) (done bool) {
 	resumed := w.unfinished == c
 	w.unfinished = nil
 	w.stopWaiting()
+	if w.awaitsDrills {
+		w.awaitsDrills = false
+		w.proveShares()
+	}
 	w.settle()
 	if !resumed {
 		w.denyLeftovers()
@@ -88,6 +101,9 @@ func (w *world) give(c *command) (done bool) {
 	s := w.newSession(c, c.prepare(w))
 	defer s.killAll()
 	s.disturbed = resumed
+	if w.mixed && w.oneIn(2) {
+		s.beginFault()
+	}
 	err := s.runToEnd()
 	if err == nil && resumed { // other steps of the run may have undone steps of the plan
 		err = s.runToEnd()
@@ -98,6 +114,10 @@ func (w *world) give(c *command) (done bool) {
 		w.unfinished = c
 	}
 	s.awaitRest()
+	w.stoppedPlan = nil
+	if now := s.shown(); err != nil && !s.cancelled && 0 < now.done && now.done < now.steps {
+		w.stoppedPlan = &stoppedPlan{now.id, w.newestView().Incarnation(), w.now()}
+	}
 	c.observe(w, err == nil)
 	return err == nil
 }
@@ -106,12 +126,16 @@ func (w *world) give(c *command) (done bool) {
 func (s *session) runToEnd() error {
 	for try := 1; ; try++ {
 		err := s.run()
+		hadFault := s.endFault()
 		if err == nil || err == errLeft {
 			return err
 		}
 		s.say("  it stops: %.200v", err)
 		if errors.Is(err, operator.ErrPlanCancelled) && s.cancelled || s.refuses(s.world, err) {
 			return err
+		}
+		if hadFault {
+			try--
 		}
 		plansEnd.require(s.disturbed && try < 4, "%v (%s)", err, operator.Hint(err))
 		s.awaitRest()

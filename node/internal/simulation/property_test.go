@@ -24,6 +24,7 @@ const (
 	noSilentLoss  property = "a step that loses something is refused, unless the loss is announced"
 	resumable     property = "what a killed process of an operator has begun can be resumed"
 	plansEnd      property = "a plan ends with its result or stops for a cause, and a cancelled plan does not go on"
+	claimsHold    property = "the status claims no protection that a trial refutes"
 	refusalsDue   property = "the cause that a refusal names is there"
 )
 

@@ -29,7 +29,7 @@ func (w *world) loseAllMachines() {
 func (w *world) replaceCluster() {
 	w.end()
 	s, kept, people, random, story, ahead := w.setup, w.kept, w.people, w.rand, w.story, w.ahead.Load()
-	s.version = fsm.CommandVersion
+	s.version, s.mixed = fsm.CommandVersion, false
 	*w = *newWorld(w.t, s)
 	w.kept, w.people, w.rand, w.story = kept, people, random, story
 	w.ahead.Store(ahead)

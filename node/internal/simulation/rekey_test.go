@@ -102,6 +102,7 @@ func (w *world) refillAll() {
 // goOnWithRekey carries out the rewrap, or the next refills.
 func (w *world) goOnWithRekey(r api.Rekey) {
 	w.say("  the rekey goes on: %s", r.Step)
+	w.addScratchDevices()
 	resumable.eventually(func() string {
 		if _, now := w.rekey(); now.Step != r.Step || len(now.NotRefilled) < len(r.NotRefilled) {
 			return ""

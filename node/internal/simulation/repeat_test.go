@@ -23,7 +23,7 @@ func (o outcome) transcript() []string {
 func countRepeats(t *testing.T, first, count uint64) {
 	same := 0
 	for seed := range between(first, first+count-1) {
-		s := draw(seed).withPlans().withTransit()
+		s := drawAll(seed)
 		a, b := s.run(t).transcript(), s.run(t).transcript()
 		if slices.Equal(a, b) {
 			same++

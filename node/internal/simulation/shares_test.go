@@ -96,6 +96,7 @@ func (w *world) repairShares() {
 		return
 	}
 	w.say("  the damaged shares are repaired as the status advises")
+	w.addScratchDevices()
 	for _, m := range w.withDamagedShares() {
 		clustertest.SharesOf(m.Node).Look() // as it does once a day
 	}

@@ -23,6 +23,7 @@ var (
 	goOn      = flag.Bool("go-on", false, "go on with the next seed after a failure")
 	onlyPlans = flag.Bool("plans", false, "skip the seeds that draw no plans")
 	onlyPort  = flag.Bool("transit", false, "skip the seeds that draw no tokens and logins")
+	onlyMixed = flag.Bool("mixed", false, "skip the seeds whose nodes are all alike")
 	nodeLogs  = flag.Bool("logs", false, "print the logs of the nodes")
 )
 
@@ -88,6 +89,17 @@ func draw(seed uint64) script {
 		s.steps = append(s.steps, step{urn[r.IntN(len(urn))], r.Uint64()})
 	}
 	return s
+}
+
+// drawAll is draw with the features that only some seeds have.
+func drawAll(seed uint64) script { return draw(seed).withTransit().withMixed().withPlans() }
+
+// urnOf has each action as often as its weight says.
+func urnOf(all []action) (urn []action) {
+	for _, a := range all {
+		urn = append(urn, slices.Repeat([]action{a}, a.weight)...)
+	}
+	return urn
 }
 
 // emphasis multiplies the weights of one table in some runs, so that its faults meet before they are repaired.
@@ -195,11 +207,11 @@ func TestMoreSeeds(t *testing.T) {
 func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 	runs, steps, taken := 0, 0, map[string]int{}
 	for seed := range seeds {
-		if *onlyPlans && !drawsPlans(seed) || *onlyPort && !drawsTransit(seed) {
+		if *onlyPlans && !drawsPlans(seed) || *onlyPort && !drawsTransit(seed) || *onlyMixed && !drawsMixed(seed) {
 			continue
 		}
 		t.Logf("seed %d", seed) // a node that panics ends the process
-		s := draw(seed).withPlans().withTransit()
+		s := drawAll(seed)
 		o := s.run(t)
 		runs, steps = runs+1, steps+len(o.taken)
 		for _, step := range o.taken {
@@ -221,7 +233,7 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		}
 	}
 	var counts []string
-	for _, a := range slices.Concat(actions(), planActions(), transitActions()) {
+	for _, a := range slices.Concat(actions(), planActions(), transitActions(), mixedActions()) {
 		counts = append(counts, fmt.Sprintf("%s: %d", a.name, taken[a.name]))
 	}
 	t.Logf("%d runs, %d steps (%s)", runs, steps, strings.Join(counts, ", "))

@@ -84,7 +84,7 @@ func transitActions() []action {
 	}
 }
 
-func drawsTransit(seed uint64) bool { return seed%4 == 2 }
+func drawsTransit(seed uint64) bool { return seed%4 == 2 || seed%8 == 7 }
 
 // withTransit is withPlans for tokens and logins.
 func (s script) withTransit() script {
@@ -92,10 +92,7 @@ func (s script) withTransit() script {
 		return s
 	}
 	r, all := rand.New(rand.NewPCG(s.seed, 2)), transitActions()
-	var urn []action
-	for _, a := range all {
-		urn = append(urn, slices.Repeat([]action{a}, a.weight)...)
-	}
+	urn := urnOf(all)
 	for _, name := range []string{"back up", "restore", "set a rule", "cut a node off", "let hours or days pass"} {
 		urn = append(urn, actionNamed(name))
 	}
@@ -240,7 +237,7 @@ func (w *world) createAtPort() {
 		return
 	}
 	expected := w.unlessCertain(c.person)
-	if w.restored {
+	if w.restored || c.unlessMakes(name) != nil {
 		expected = append(expected, api.CodeWrongState) // as in create
 	}
 	need(w.ask(c, api.KeyCreate, request, nil, expected...) == nil)

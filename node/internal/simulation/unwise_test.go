@@ -103,7 +103,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		// is not retired". upgrade.md: a rekey needs command version 10.
 		{"does not answer with a readable share", w.outage || !complete},
 		{"command version", w.unlessAt(fsm.RekeySince) != nil},
-		{"no other device could serve", w.cards && (w.outage || pulled || moving || len(w.members) == 1 || w.restored)},
+		{"no other device could serve", w.cards && (w.outage || pulled || moving || w.hasOneCard() || w.restored)},
 		{"aside", w.cards && w.restored},
 		{"is not retired yet|has yet to erase its share", moving},
 		// rekey.md: "Holders without a scratch device need a drill". One whose software device is pulled has none.
@@ -114,6 +114,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"not rewrapped yet", view.RewrapDue() || moving},
 		// rekey.md: the check "warns of what will stop step 3, such as [...] a device that is gone."
 		{"does not answer|software device answer|no scratch device|is gone", w.outage || pulled},
+		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
 		{"has the DKEK already|no rewrap is due|is in force|the highest so far|is not the check value", moving},
 		{"a majority of the members is not in reach|consistent read", w.outage}, // of a member that checks its card
 		{"in use for another proof", w.cards && moving},

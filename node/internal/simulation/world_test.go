@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"net/http"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -33,6 +34,9 @@ type setup struct {
 	transit   bool   // the nodes have Transit ports
 	slots     int    // of each device; 0: enough for all keys
 	version   uint64 // the command version of the first build
+
+	mixed         bool // each node has its own equipment
+	equipmentSeed uint64
 }
 
 func drawSetup(r *rand.Rand) setup {
@@ -67,6 +71,9 @@ type member struct {
 	pulled bool   // its device is out of its reader
 
 	damaged map[string][]byte // what its damaged share files held, by name
+
+	has   equipment // zero unless the cluster is mixed
+	shown behaviour // nil until its settings are tried
 }
 
 func (m *member) String() string { return m.Name }
@@ -113,7 +120,7 @@ type world struct {
 	restored  bool      // a backup was restored
 
 	lastCard        *lastCard
-	lackedScratch   bool // a software device was pulled at some time
+	lackedScratch   bool // a software device was pulled at some time, or hardware had no scratch device
 	removesOperator bool // the step does nothing else
 
 	rand  *rand.Rand // of the step
@@ -144,18 +151,19 @@ func newWorld(t *testing.T, s setup) *world {
 func (w *world) start() {
 	w.say("three nodes start: %+v", w.setup)
 	w.startBlank()
+	said := len(w.story)
 	w.cluster.CreateDKEK()
 	for _, name := range clientNames {
 		w.addClient(w.operator(), name)
 	}
 	w.handOutClusterFile()
-	w.story = w.story[:1]
+	w.story = w.story[:said]
 }
 
 func (w *world) startBlank() {
 	options := nodetest.Options{
 		Operators: firstOperators, Approvals: neededOperators, Hosted: w.hosted, Blank: true, Configure: w.configure, Slots: w.slots,
-		Now: func(int) time.Time { return w.now() }, Transit: w.transit,
+		Now: func(int) time.Time { return w.now() }, Transit: w.transit || w.mixed,
 	}
 	if w.onDisk {
 		options.Dir = w.t.TempDir()
@@ -164,7 +172,7 @@ func (w *world) startBlank() {
 		options.Logger = slog.New(slog.NewTextHandler(os.Stderr, nil))
 	}
 	w.cluster = nodetest.StartWith(reporter{w.t}, 3, options)
-	if w.transit {
+	if options.Transit {
 		w.web, w.issuer = w.cluster.TransitClient("127.0.1.1"), testissuer.New("EdDSA")
 	}
 }
@@ -175,7 +183,11 @@ func (w *world) configure(inside *nodetest.Member) {
 		m.Config.Memory.ReadUpTo(w.version)
 	}
 	m.damaged = map[string][]byte{}
-	if w.cards {
+	if w.mixed {
+		m.equip(drawEquipment(rand.New(rand.NewPCG(w.equipmentSeed, uint64(netip.MustParseAddr(m.Host).As4()[3])))))
+		w.say("  %v has %v", m, m.has)
+		w.lackedScratch = w.lackedScratch || m.has.lacksScratch()
+	} else if w.cards {
 		m.useCards()
 	}
 	if w.sinks {
@@ -233,6 +245,7 @@ func (w *world) take(s step) {
 	w.watchWaiting()
 	w.keepFiles()
 	w.watchLastCard()
+	w.tryProtections()
 	for _, m := range w.running() {
 		allEnds.require(m.Err() == nil, "%v has stopped: %v", m, m.Err())
 	}
