@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -36,6 +37,9 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
 	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyOf(view, facts, proven)
 	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, facts.Wrapping())
+	if former, ok := view.Former(); ok && former.Plan.Origin == dkek.Imported && len(facts.Wrapping()) > 1 {
+		d.FilesIncomplete = true // the files from which it was imported still open keys
+	}
 	d.Recovery = &api.KeyRecovery{Way: facts.Way(), Advice: facts.Advice()}
 	if kcv, ok := facts.OpensBackup(); ok {
 		d.Recovery.RebuildKCV = kcv.String()
