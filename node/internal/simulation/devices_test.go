@@ -40,7 +40,7 @@ func (w *world) rewrapRequest() api.RekeyRequest {
 
 // hasOneCard reports whether no refill is possible without an outage. rekey.md: "If there is none, as in a cluster of
 // one node, accept the outage in each run".
-func (w *world) hasOneCard() bool { return w.cards && len(w.members) == 1 || w.hasSingleDevice() }
+func (w *world) hasOneCard() bool { return w.cards && len(w.members) == 1 || w.hasSingleDevice(nil) }
 
 // freeCards deletes what cards have kept aside since a restore. devices.md: "The device cannot be wiped or
 // provisioned until an operator has adopted or deleted each".

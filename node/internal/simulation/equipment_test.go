@@ -62,6 +62,7 @@ func (d limitedDevice) Capabilities() hsm.Capabilities {
 type equipment struct {
 	device       deviceModel
 	scratch      bool
+	fullScratch  bool // the scratch device holds all keys, and not only those that the node's own can
 	requiredSink bool // otherwise it has a sink that is not required
 	port         bool // for Transit
 }
@@ -84,8 +85,11 @@ func (m *member) equip(e equipment) {
 	m.has, m.shown = e, nil
 	m.Config.Device.Device, m.Config.OpenScratch = limitedDevice{card{m.Device}, e.device}, nil
 	if e.scratch {
-		scratch := m.Config.Device
-		scratch.Device = limitedDevice{card{hsmtest.Fault(soft.NewMemory(soft.Options{}))}, e.device}
+		scratch, model := m.Config.Device, e.device
+		if e.fullScratch {
+			model = deviceModel{kind: model.kind}
+		}
+		scratch.Device = limitedDevice{card{hsmtest.Fault(soft.NewMemory(soft.Options{}))}, model}
 		m.Config.OpenScratch = func(context.Context) (hsm.Token, error) { return scratch, nil }
 	}
 	if m.Config.TransitListen = ""; e.port {

@@ -228,5 +228,9 @@ func (w *world) enterCopy(from *dkekCopy, at *member, kind fsm.CeremonyKind, c a
 		_, err := from.enter(op, kind)
 		return err
 	})
+	if w.changesScratch(c.Detail) {
+		w.reshareFrom(from)
+		return
+	}
 	filesOpen.require(c.State == api.CeremonyDone, "the %s: %s: %s", c.Kind, c.Outcome, c.Detail)
 }

@@ -2,6 +2,7 @@ package simulation_test
 
 import (
 	"math/rand/v2"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -144,9 +145,10 @@ func (w *world) nodeFor(c caller, request any) *member {
 }
 
 // hasSingleDevice reports whether a key version has just one eligible device, so that its refill is an outage.
-func (w *world) hasSingleDevice() bool {
+// It leaves out one member, which may be nil.
+func (w *world) hasSingleDevice(without *member) bool {
 	return w.mixed && slices.ContainsFunc(liveVersions(w.newestView()), func(v storedVersion) bool {
-		return len(w.eligible(v)) == 1
+		return len(those(w.eligible(v), func(m *member) bool { return m != without })) == 1
 	})
 }
 
@@ -157,13 +159,39 @@ func (w *world) withoutScratch() []*member {
 // addScratchDevices does what the status advises. It is no fault, since it waits until the nodes are back.
 func (w *world) addScratchDevices() {
 	for _, m := range w.withoutScratch() {
-		w.say("  %v gets a scratch device", m)
-		m.has.scratch, w.outage, w.settled = true, true, false
-		m.equip(m.has)
-		w.restart(m)
-		w.forgetUses()
-		w.awaitService(m)
+		w.addScratchDevice(m)
 	}
+}
+
+func (w *world) addScratchDevice(m *member) {
+	w.say("  %v gets a scratch device (for all keys: %v)", m, m.has.fullScratch)
+	m.has.scratch, w.outage, w.settled = true, true, false
+	m.equip(m.has)
+	w.restart(m)
+	w.forgetUses()
+	allEnds.eventually(func() string {
+		if err := w.askRandom(m); err != nil {
+			return err.Error()
+		}
+		return ""
+	})
+}
+
+var unfitScratch = regexp.MustCompile(`the scratch device of (\S+), .* can hold none of the keys`)
+
+// changesScratch follows the advice of a ceremony that has failed for the model of a scratch device, if it is one.
+func (w *world) changesScratch(detail string) bool {
+	named := unfitScratch.FindStringSubmatch(detail)
+	if named == nil {
+		return false
+	}
+	m := w.members[slices.Index(w.memberNames(), named[1])]
+	unfit := func(v storedVersion) bool { return !m.has.device.canHold(v) }
+	refusalsDue.require(!m.has.fullScratch && slices.ContainsFunc(liveVersions(w.newestView()), unfit), "%s", detail)
+	m.has.fullScratch = true
+	w.addScratchDevice(m)
+	w.settle()
+	return true
 }
 
 // proveShares follows repair-node.md: "run nodectl dkek drill --node NODE for each holder".
@@ -172,6 +200,9 @@ func (w *world) proveShares() {
 	w.addScratchDevices()
 	w.settle()
 	for _, m := range w.members {
-		w.say("  a drill at %v: %s", m, w.carryOut(api.DKEKDrill, api.DrillRequest{Node: m.Name, Sample: 1}))
+		for again := true; again; {
+			w.say("  %v runs a drill", m)
+			again = w.changesScratch(w.carryOut(api.DKEKDrill, api.DrillRequest{Node: m.Name, Sample: 1}))
+		}
 	}
 }

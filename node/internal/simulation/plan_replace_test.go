@@ -139,6 +139,13 @@ func (r *replacement) refuses(w *world, err error) bool {
 	laterRekey := rekeying && r.theft != nil && former.KCV.String() != r.theft.kcv
 	_, wasMember := r.old.rowIn(r.before)
 	unrecorded := w.restored || w.version < fsm.Since(fsm.KindDeviceRetire) // no former device has its name
+	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
+	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
+		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
+			_, joined := m.rowIn(w.newestView())
+			return m != r.old && (!joined || w.worksAt(m, v))
+		})
+	}
 	for named, holds := range map[string]bool{
 		"no majority of the members is working":              r.before.Count(fsm.TableMembers) <= 2,
 		"no device (can|could) be filled|holders are needed": spare < 0,
@@ -149,8 +156,9 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"command version":                                    !w.reached(fsm.RekeySince),
 		"an earlier rekey has not ended":                     rekeying || awaitsProof(r.before),
 		"needs an escrow":                                    r.Escrow == nil && len(w.dkekCopies) > 0,
-		"has the last working device":                        len(r.forbiddenLosses(w)) > 0,
-		"no other device could serve":                        w.hasSingleDevice(),
+		"two different members that stay":                    len(those(w.memberNames(), isHost)) < 2 && w.cards,
+		"has the last working device":                        !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
+		"no other device could serve":                        w.hasSingleDevice(r.old) || w.hasSingleDevice(nil),
 		"no (member has a )?scratch device":                  len(w.withoutScratch()) > 0,
 	} {
 		if holds && regexp.MustCompile(named).MatchString(err.Error()) {

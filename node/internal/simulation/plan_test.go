@@ -75,7 +75,7 @@ type command struct {
 type stoppedPlan struct {
 	id          string
 	incarnation uint64
-	at          time.Time
+	at          time.Time // by the author's clock, which does not jump
 }
 
 // give gives a command until its plan is done, refused, cancelled or left alone, and reports whether it is done.
@@ -92,10 +92,7 @@ func (w *world) give(c *command) (done bool) {
 		w.denyLeftovers()
 	}
 	for _, p := range w.cluster.Operators { // they know of earlier joins and removals, but not of those in the plan
-		w.execute(process{caller: w.somewhere(p)}, func(ctx context.Context, op *operator.Operator) error {
-			_, err := op.RefreshMembers(ctx)
-			return err
-		})
+		w.execute(process{caller: w.somewhere(p)}, refreshMembers)
 	}
 	w.say("%s gives the command (again: %v): %v", c.author.Name, resumed, c.intention)
 	s := w.newSession(c, c.prepare(w))
@@ -116,10 +113,15 @@ func (w *world) give(c *command) (done bool) {
 	s.awaitRest()
 	w.stoppedPlan = nil
 	if now := s.shown(); err != nil && !s.cancelled && 0 < now.done && now.done < now.steps {
-		w.stoppedPlan = &stoppedPlan{now.id, w.newestView().Incarnation(), w.now()}
+		w.stoppedPlan = &stoppedPlan{now.id, w.newestView().Incarnation(), time.Now()}
 	}
 	c.observe(w, err == nil)
 	return err == nil
+}
+
+func refreshMembers(ctx context.Context, op *operator.Operator) error {
+	_, err := op.RefreshMembers(ctx)
+	return err
 }
 
 // runToEnd does what the errors of the command advise. It returns an error only if that has a cause.
@@ -141,6 +143,11 @@ func (s *session) runToEnd() error {
 		s.awaitRest()
 		if strings.Contains(operator.Hint(err), "plan cancel") {
 			s.cancel(s.author)
+		}
+		if strings.Contains(operator.Hint(err), "cluster refresh") {
+			for _, p := range s.approvers {
+				s.alone(p, refreshMembers)
+			}
 		}
 		if id := otherCeremony.FindStringSubmatch(err.Error() + operator.Hint(err)); id != nil {
 			s.deny(id[1])

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"testing"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -174,8 +175,8 @@ func (w *world) refuteAccess(c claim) string {
 const backupOverdue = 2*day + time.Hour
 
 func (w *world) refuteBackups(c claim) string {
-	if b := c.status.Backup; b != nil && w.newestBackup(c.status) == nil && !b.Unconfirmed {
-		return "" // newestBackup has checked that the nodes cannot know of the file's loss
+	if b := c.status.Backup; b != nil && w.newestBackup(c.status) == nil && (!b.Unconfirmed || c.State == api.ProtectionBad) {
+		return "" // the nodes cannot know of the file's loss, as newestBackup has checked, or they warn of it
 	}
 	missing := w.inNoBackup(c.state)
 	overdue := func(v storedVersion) bool { return w.now().Sub(time.UnixMilli(v.Created)) > backupOverdue }
@@ -192,4 +193,22 @@ func (w *world) refutePlans(c claim) string {
 		return ""
 	}
 	return "the last plan has stopped half way"
+}
+
+// Few seeds begin a rekey in a rebuilt cluster, whose keys the files of the former cluster still open.
+func TestFilesOfAnImportedDKEKCountUntilTheDrop(t *testing.T) {
+	rekeying := false
+	do := func(w *world) {
+		var key api.Key
+		w.ask(w.operator(), api.KeyCreate, api.KeyCreateRequest{Name: "ec-a", Type: string(typeOf("ec-a"))}, &key)
+		w.made(w.operator(), key)
+		w.makeEscrow()
+		w.rebuild(w.dkekCopies[0], w.storeBackup(w.operator()))
+		rekeying = w.carryOut(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal}) == ""
+		w.settle()
+	}
+	s := script{seed: 1, setup: setup{version: fsm.CommandVersion}, steps: []step{{action: action{do: do}}}}
+	if o := s.run(t); o.failure != nil || !rekeying {
+		t.Error(o.transcript())
+	}
 }
