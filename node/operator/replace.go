@@ -245,6 +245,9 @@ func (r *replacer) draftRekey(ctx context.Context, shares shareTerms) error {
 	switch {
 	case r.isRekeyed():
 		rekey.Former = now.FormerKCV
+	case now.Step == api.RekeyDeal && len(now.Ceremonies) > 0:
+		return blocked(GuardOrder, "end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
+			errors.New("the first ceremony of another rekey is open"))
 	case now.Step != api.RekeyDone:
 		return blocked(GuardOrder, "make its share worthless now (nodectl dkek reshare), finish that rekey and "+
 			"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",

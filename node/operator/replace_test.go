@@ -308,6 +308,19 @@ func TestAnEarlierRekeyDoesNotCountForATheft(t *testing.T) {
 	})
 }
 
+func TestATheftNamesTheOpenCeremonyOfARekey(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		var opened api.Ceremony
+		_, err := r.as(0).Client().Do(t.Context(), api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal}, &opened)
+		must(t, err)
+		r.request.Stolen = true
+		_, err = r.as(0).PlanReplacement(t.Context(), r.request)
+		if hint := operator.Hint(err); !strings.Contains(hint, "ceremony deny "+opened.ID) {
+			t.Errorf("%v: %s", err, hint)
+		}
+	})
+}
+
 func TestAStolenNodeStaysWhileItsShareIsNeeded(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.Add()
