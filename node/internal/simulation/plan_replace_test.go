@@ -139,10 +139,11 @@ func (r *replacement) refuses(w *world, err error) bool {
 	laterRekey := rekeying && r.theft != nil && former.KCV.String() != r.theft.kcv
 	_, wasMember := r.old.rowIn(r.before)
 	unrecorded := w.restored || w.version < fsm.Since(fsm.KindDeviceRetire) // no former device has its name
+	now := w.newestView()
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
 	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
 		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
-			_, joined := m.rowIn(w.newestView())
+			_, joined := m.rowIn(now)
 			return m != r.old && (!joined || w.worksAt(m, v))
 		})
 	}
@@ -157,6 +158,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"an earlier rekey has not ended":                     rekeying || awaitsProof(r.before),
 		"needs an escrow":                                    r.Escrow == nil && len(w.dkekCopies) > 0,
 		"two different members that stay":                    len(those(w.memberNames(), isHost)) < 2 && w.cards,
+		"already holds a share":                              r.spare != nil && w.lostJournal && holds(now, neededSharings(now)[0], r.spare),
 		"has the last working device":                        !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
 		"no other device could serve":                        w.hasSingleDevice(r.old) || w.hasSingleDevice(nil),
 		"no (member has a )?scratch device":                  len(w.withoutScratch()) > 0,

@@ -230,6 +230,7 @@ func (s *session) loseJournal() error {
 	s.killAll()
 	_, path := s.ownClusterFile(who)
 	must(os.RemoveAll(path + ".plans"))
+	s.lostJournal = s.lostJournal || who == s.author
 	s.disturbed = true
 	return fmt.Errorf("%s has lost the journal", who.Name)
 }
