@@ -24,7 +24,7 @@ type knownFault struct {
 var knownFaults = []knownFault{
 	{"needed_holder", 8607, "damage shares", "was removed: only .* have good shares"},
 	{"last_card", 2474, "pull devices", "while no other one could serve"},
-	{"locked_key", 1016, "", "does not warn that nobody can use"},
+	{"locked_key", 1041, "", "does not warn that nobody can use"},
 	{"deleted_newest", 1101, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
 	{"fixed_copies", 123, "remove a member", "this advice does not help a key that exists"},
 	{"second_rekey", 1, "take steps of a rekey", "a second rekey succeeds"},
@@ -32,7 +32,7 @@ var knownFaults = []knownFault{
 	{"stolen_called_former", 53, "refill all devices", "has the DKEK in force, and the warning about it is"},
 	{"advice_in_rekey", 37, "lose a majority", "and a new backup would save"},
 	{"escrow_opens_no_backup", 6, "take one step of a rekey", "they do not open its keys"},
-	{"rebuild_forgets_older", 67, "lose all machines", "not shown as older"},
+	{"rebuild_forgets_older", 121, "lose all machines", "not shown as older"},
 }
 
 // mixedFaults are searched for in mixed clusters. Each row of the protections has one in which the status hides a loss.
