@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -44,8 +45,17 @@ func TestStatusCountsKeysInNoBackup(t *testing.T) {
 		var ahead atomic.Int64
 		c := nodetest.StartWith(t, 1, nodetest.Options{Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
 		m := c.Leader()
+		remote := clustertest.Dial(c, c.Operators[0], m)
+		defer remote.Close()
+		storeBackup := func() {
+			var file []byte
+			_, err := remote.Do(client.WithBackupConfirmation(t.Context()), api.ClusterBackup, nil, &file)
+			clustertest.Must(t, err)
+			b := clustertest.ReadBackup(t, file)
+			clustertest.Ask(c, m, api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time)}, nil)
+		}
 		clustertest.MakeKey(t, m, "old")
-		clustertest.Backup(t, c)
+		storeBackup()
 		clustertest.WantProtection(c, m, api.ProtectionBackups, api.ProtectionGood, 0)
 
 		clustertest.MakeKey(t, m, "new")
@@ -54,7 +64,11 @@ func TestStatusCountsKeysInNoBackup(t *testing.T) {
 		clustertest.WantProtection(c, m, api.ProtectionBackups, api.ProtectionGood, 3)
 		ahead.Store(int64(49 * time.Hour))
 		clustertest.WantProtection(c, m, api.ProtectionBackups, api.ProtectionBad, 3)
-		clustertest.Backup(t, c)
+		storeBackup()
 		clustertest.WantProtection(c, m, api.ProtectionBackups, api.ProtectionGood, 0)
+
+		clustertest.MakeKey(t, m, "last")
+		clustertest.Backup(t, c) // which nobody confirms
+		clustertest.WantProtection(c, m, api.ProtectionBackups, api.ProtectionUnknown, 0)
 	})
 }
