@@ -12,6 +12,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/retry"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -137,6 +138,8 @@ func (a *App) HintFor(err error) string {
 		return "name another file, or make this one first"
 	case errors.Is(err, syscall.ENAMETOOLONG):
 		return "give the path of a file, not its content"
+	case errors.Is(err, atomicfile.ErrForeignLink), errors.Is(err, syscall.ELOOP):
+		return "name another file, or remove the link; ls -l shows its owner and where it points"
 	case errors.Is(err, syscall.EISDIR):
 		return "that is a folder: name a file"
 	case errors.Is(err, syscall.ENOTDIR):

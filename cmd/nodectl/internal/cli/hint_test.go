@@ -1,9 +1,13 @@
 package cli_test
 
 import (
+	"io/fs"
+	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -19,5 +23,13 @@ func TestNoGeneralHintBelowTheWayOut(t *testing.T) {
 	}
 	if lost := (&api.Error{Code: api.CodeTimeout, Message: "look with nodectl device info"}); new(cli.App).HintFor(lost) == "" {
 		t.Error("an unknown outcome goes without its hint")
+	}
+}
+
+func TestHintForALinkThatIsNotFollowed(t *testing.T) {
+	for _, cause := range []error{atomicfile.ErrForeignLink, syscall.ELOOP} {
+		if got := new(cli.App).HintFor(&fs.PathError{Err: cause}); !strings.Contains(got, "remove the link") {
+			t.Errorf("%v: %q", cause, got)
+		}
 	}
 }
