@@ -4,19 +4,21 @@ import { $, badge, button, duration, fact, h, notice, show, when } from "./dom.j
 
 const command = (text) => h("code", {}, `nodectl ${text}`);
 
-function backup(b) {
+const made = (row) => (row?.state === "bad" ? badge("warn", "needs attention") : badge("good", "made"));
+
+function backup(b, row) {
   if (!b) return [badge("warn", "none known"), fact("make one", command("cluster backup --out FILE"))];
   const outdated = [...(b.before ?? []), ...(b.lacks ?? []).map((name) => `${name} joined, and cannot restore it`)];
   return [
-    outdated.length ? badge("warn", "outdated") : badge("good", "made"),
+    outdated.length ? badge("warn", "outdated") : made(row),
     fact("made", when(b.at)), fact("by node", b.by), fact("last log entry", b.index),
     outdated.length > 0 && fact("since then", outdated.join("; ")), fact("make another", command("cluster backup --out FILE")),
   ];
 }
 
-function escrow(e) {
+function escrow(e, row) {
   if (!e) return [badge("warn", "none known"), fact("make one", command("dkek escrow --help"))];
-  return [badge("good", "made"), fact("made", when(e.at)), fact("needs", `${e.threshold} of ${e.people.join(", ")}`)];
+  return [made(row), fact("made", when(e.at)), fact("needs", `${e.threshold} of ${e.people.join(", ")}`)];
 }
 
 const drill = ({ last, every_seconds: every, nodes, waiting }) => [
@@ -40,9 +42,10 @@ export function drawBackups(status) {
   const bad = (p) => (p?.state === "bad" ? [`${p.text}: ${p.remedy}`] : []);
   show($("#backups"),
     part("Newest backup", "The cluster's state, with its keys encrypted under the DKEK",
-      [...backup(status.backup), found("keys", row("backups"))], [...bad(row("backups")), ...about("backup")]),
+      [...backup(status.backup, row("backups")), found("keys", row("backups"))], [...bad(row("backups")), ...about("backup")]),
     part("Escrow", "Shares of the DKEK that people keep, for when too many machines are lost",
-      [...escrow(status.dkek.escrow), found("access", row("dkek_access"))], [...bad(row("dkek_access")), ...about("escrow")]),
+      [...escrow(status.dkek.escrow, row("dkek_access")), found("access", row("dkek_access"))],
+      [...bad(row("dkek_access")), ...about("escrow")]),
     part("Last drill", "A test of a restore, on a spare device", drill(status.drills ?? {}), about("drill", "drill_due")),
     h("p", { class: "quiet" }, "The nodes know what was written. They do not know whether the files still exist."));
 }
