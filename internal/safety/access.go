@@ -76,19 +76,21 @@ func wrapsKeys(d api.DKEK, kcv string) bool {
 	return kcv == d.KCV || r != nil && kcv == r.FormerKCV && r.NotRewrapped+r.FormerBlobs > 0
 }
 
-// leavers returns the people who have a share and should not. The newest finished escrow says who should, apart from
-// those who were removed as operators after it.
+// leavers returns the people who have a share and should not. The newest finished escrow says who should, and with
+// which age key, apart from those who were removed as operators after it.
 func leavers(oldestFirst []api.DKEKFiles) (gone []string) {
-	var intended []string
+	var intended api.DKEKFiles
 	for _, files := range slices.Backward(oldestFirst) {
-		if intended != nil {
-			gone = append(gone, slices.DeleteFunc(slices.Clone(files.People),
-				func(name string) bool { return slices.Contains(intended, name) })...)
+		if intended.People != nil {
+			gone = append(gone, slices.DeleteFunc(slices.Clone(files.People), func(name string) bool {
+				recipient, known := files.Recipients[name]
+				return slices.Contains(intended.People, name) && (!known || recipient == intended.Recipients[name])
+			})...)
 			continue
 		}
 		gone = append(gone, files.FormerOperators...)
 		if !files.Unfinished {
-			intended = files.People
+			intended = files
 		}
 	}
 	return distinct(gone)

@@ -116,9 +116,13 @@ func (p *Projection) Rekey(former string) {
 }
 
 // Escrow gives shares of the DKEK to people.
-func (p *Projection) Escrow(people []string, threshold int) {
+func (p *Projection) Escrow(people []api.EscrowPerson, threshold int) {
 	d := &p.after.DKEK
-	d.Files = append(slices.Clip(d.Files), api.DKEKFiles{KCV: d.KCV, People: people, Threshold: threshold})
+	files := api.DKEKFiles{KCV: d.KCV, Threshold: threshold, Recipients: map[string]string{}}
+	for _, person := range people {
+		files.People, files.Recipients[person.Name] = append(files.People, person.Name), person.Recipient
+	}
+	d.Files = append(slices.Clip(d.Files), files)
 }
 
 // Govern leaves this many more operators than approvals need.

@@ -129,9 +129,12 @@ func TestProjection(t *testing.T) {
 		"approvals":    {"failures", func(p *safety.Projection) { p.Govern(0) }},
 		"key":          {"backups", func(p *safety.Projection) { p.AddKey() }},
 		"key, backup":  {"", func(p *safety.Projection) { p.AddKey(); p.Backup() }},
-		"escrow":       {"dkek_access!", func(p *safety.Projection) { p.Escrow([]string{"alice", "bob"}, 2) }},
-		"rekey":        {"", func(p *safety.Projection) { p.Rekey("1"); p.Escrow([]string{"alice", "bob"}, 2) }},
-		"last device":  {"key_devices! lost", func(p *safety.Projection) { p.Wipe("a"); p.Wipe("b"); p.Wipe("c") }},
+		"escrow":       {"dkek_access!", func(p *safety.Projection) { p.Escrow([]api.EscrowPerson{{Name: "alice"}, {Name: "bob"}}, 2) }},
+		"rekey": {"", func(p *safety.Projection) {
+			p.Rekey("1")
+			p.Escrow([]api.EscrowPerson{{Name: "alice"}, {Name: "bob"}}, 2)
+		}},
+		"last device": {"key_devices! lost", func(p *safety.Projection) { p.Wipe("a"); p.Wipe("b"); p.Wipe("c") }},
 	} {
 		st := healthy()
 		p := safety.Project(*st)

@@ -36,6 +36,8 @@ type DKEK struct {
 	Files []DKEKFiles `json:"files,omitempty"`
 	// FilesIncomplete says that earlier ones may have been forgotten.
 	FilesIncomplete bool `json:"files_incomplete,omitempty"`
+	// FormerOperators are the names of all removed operator keys. The review of an escrow warns of these people.
+	FormerOperators []string `json:"former_operators,omitempty"`
 }
 
 // Escrow is an escrow that succeeded: the files of all its people were recorded as written. It stays

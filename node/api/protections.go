@@ -75,7 +75,9 @@ type DKEKFiles struct {
 	// Threshold is how many of People can assemble the DKEK. An export has neither.
 	Threshold int      `json:"threshold,omitempty"`
 	People    []string `json:"people,omitempty"`
-	// FormerOperators are those of People who have been removed as operators since then.
+	// Recipients has the age recipient of each of People. It is left out if a release before 0.5.0 has forgotten them.
+	Recipients map[string]string `json:"recipients,omitempty"`
+	// FormerOperators are those of People whose operator key has been removed since then, even if they have a new one.
 	FormerOperators []string `json:"former_operators,omitempty"`
 	// Unfinished says that the ceremony has not succeeded, so that some files may not exist.
 	Unfinished bool `json:"unfinished,omitempty"`

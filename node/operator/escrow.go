@@ -33,6 +33,12 @@ func (op *Operator) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremo
 				q.People[i].Node = writer.ID
 			}
 		}
+		if !op.inStep() { // the review of a plan has shown it
+			d, _ := op.client.DKEKStatus(op.traced(ctx)) // a warning must not make the command fail
+			for _, text := range sharesOfFormerOperators(d, q.People) {
+				op.warn("%s", text)
+			}
+		}
 		check := func(o *fsm.Open) error { return checkEscrow(o.Escrow, q) }
 		repeats := func(o *fsm.Open) (err error) {
 			for _, p := range q.People {
@@ -45,6 +51,17 @@ func (op *Operator) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremo
 		send := sending(op.client.DKEKEscrow, q)
 		return intent{kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
 	})
+}
+
+// sharesOfFormerOperators warns of the people whose operator key was removed, as a node reports it.
+func sharesOfFormerOperators(d api.DKEK, people []api.EscrowPerson) (warnings []string) {
+	for _, p := range people {
+		if slices.Contains(d.FormerOperators, p.Name) {
+			warnings = append(warnings, fmt.Sprintf("an operator key of %s was removed: check that %[1]s should get "+
+				"a share, and that nobody else has the age key of %s", p.Name, p.Recipient))
+		}
+	}
+	return warnings
 }
 
 // checkEscrow checks that exactly the people of a request get shares.

@@ -82,14 +82,20 @@ func (op *Operator) isRefill(ctx context.Context, o *fsm.Open, node dkek.NodeID)
 }
 
 // explainEscrow shows who would get a share.
-func (x *explainer) explainEscrow(context.Context) {
+func (x *explainer) explainEscrow(ctx context.Context) {
 	e := x.open.Escrow
 	x.row("who has the DKEK then", fmt.Sprintf("any %d of these %d people, for ever", e.Plan.Threshold, len(e.People)))
+	var people []api.EscrowPerson
 	for _, p := range e.People {
+		people = append(people, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
 		x.detail("a share for", fmt.Sprintf("%s, %s, file written at %s", p.Name, p.Recipient, x.op.nodeName(p.Writer)))
 	}
 	for _, d := range e.Plan.Dealers {
 		x.detail("dealt by", x.op.nodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))
+	}
+	d, _ := x.op.client.DKEKStatus(x.op.traced(ctx)) // a warning must not make the review fail
+	for _, text := range sharesOfFormerOperators(d, people) {
+		x.warnUnverified(text)
 	}
 }
 

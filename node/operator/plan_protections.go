@@ -27,6 +27,13 @@ func (op *Operator) forecast(ctx context.Context, p *Plan) {
 		p.effects = append(p.effects, Line{Label: "afterwards", Text: text, Unverified: true})
 		return
 	}
+	for _, at := range p.steps {
+		if s, ok := at.step.(*escrowStep); ok {
+			for _, text := range sharesOfFormerOperators(st.DKEK, s.People) {
+				p.effects = append(p.effects, Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
+			}
+		}
+	}
 	p.after = op.project(ctx, st, p.steps)
 	for _, e := range p.after.Effects() {
 		line := Line{Label: "afterwards", Text: e.Text, Warning: e.Bad, Unverified: true}
@@ -115,6 +122,7 @@ func (s *provisionStep) project(p projecting) { p.Fill(s.Node) }
 func (s *reshareStep) project(p projecting)   { p.Deal(s.Holders, s.Threshold) }
 func (s *retireStep) project(p projecting)    { p.Deal(s.Holders, s.Threshold) }
 func (s *dropStep) project(p projecting)      { p.Rekey(s.Former) }
+func (s *escrowStep) project(p projecting)    { p.Escrow(s.People, s.Threshold) }
 func (*backupStep) project(p projecting)      { p.Backup() }
 func (*rewrapStep) project(projecting)        {}
 func (*refillStep) project(projecting)        {}
@@ -132,14 +140,6 @@ func (s *createStep) project(p projecting) {
 		holders = append(holders, m.ID)
 	}
 	p.Deal(holders, s.Threshold)
-}
-
-func (s *escrowStep) project(p projecting) {
-	var people []string
-	for _, person := range s.People {
-		people = append(people, person.Name)
-	}
-	p.Escrow(people, s.Threshold)
 }
 
 func (c *PolicyChange) project(p projecting) {

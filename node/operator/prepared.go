@@ -35,7 +35,7 @@ func unprepared(m api.Endpoint, err error) error {
 		return nil
 	case errors.Is(err, &api.Error{Code: api.CodeWrongState}):
 		return fmt.Errorf("node %s does not know you as an operator, or was restarted: "+
-			"run nodectl node setup there again", m.Name)
+			"run nodectl node setup there again; if it has --cluster, give it a new copy of your cluster file", m.Name)
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
 		return fmt.Errorf("node %s is in a cluster of which you are no operator", m.Name)
 	}
@@ -83,7 +83,7 @@ func (op *Operator) checkPrepared(ctx context.Context, codes ...nodecode.Code) e
 		}
 	}
 	if problems = append(problems, op.clockProblems(ahead)...); len(problems) > 0 {
-		return cmp.Or(ctx.Err(), hints.With("nothing was changed: correct that, and give the same command again",
+		return cmp.Or(ctx.Err(), hints.With("the plan has not begun: correct that, and give the same command again",
 			errors.New(strings.Join(problems, "; "))))
 	}
 	return nil
@@ -96,7 +96,12 @@ func (op *Operator) problemsOf(code nodecode.Code, state api.SetupState) []strin
 	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
 		return []string{"it belongs to cluster " + state.Cluster}
 	case plainSet(named).Ref() != plainSet(*file.Operators).Ref():
-		return []string{"nodectl node setup was given other operators or approvals there than the other nodes have"}
+		problem := "nodectl node setup was given other operators or approvals there than the other nodes have"
+		if file.Cluster.ID != "" { // preparePlans has pinned the present operators
+			problem += ": copy your cluster file there, which is up to date now, " +
+				"and repeat nodectl node setup --cluster FILE"
+		}
+		return []string{problem}
 	case !state.Member && len(state.Problems) == 0 &&
 		code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial:
 		return []string{"its device is not the one in its code: nodectl node setup prints the new code"}

@@ -34,12 +34,20 @@ func open(c *nodetest.Cluster, written ...string) fsm.CeremonyID {
 
 func openFor(c *nodetest.Cluster, people []string, written ...string) fsm.CeremonyID {
 	c.T.Helper()
-	var persons []fsm.EscrowPerson
+	return openTo(c, withNewKeys(c, people...), written...)
+}
+
+func withNewKeys(c *nodetest.Cluster, people ...string) (persons []fsm.EscrowPerson) {
 	for _, name := range people {
 		identity, err := age.GenerateX25519Identity()
 		clustertest.Must(c.T, err)
 		persons = append(persons, fsm.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 	}
+	return persons
+}
+
+func openTo(c *nodetest.Cluster, persons []fsm.EscrowPerson, written ...string) fsm.CeremonyID {
+	c.T.Helper()
 	m := c.Leader()
 	opened, err := m.OpenEscrow(c.T.Context(), persons, node.CeremonyOptions{Threshold: 2, Expires: time.Minute})
 	clustertest.Must(c.T, err)

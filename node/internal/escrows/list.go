@@ -3,6 +3,7 @@ package escrows
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -33,6 +34,8 @@ type Entry struct {
 	Record     Record `cbor:"1,keyasint"`
 	Operators  uint64 `cbor:"2,keyasint"` // the number of the operator set that approved it; 0 if not known
 	Unfinished bool   `cbor:"3,keyasint,omitempty"`
+	// Recipients has the age recipient of each person, by name. An entry that was made from the History has none.
+	Recipients map[string]string `cbor:"4,keyasint,omitempty"`
 }
 
 // add reports whether other had anything new. It does not write to the slices that l had.
@@ -42,8 +45,14 @@ func (l *List) add(other List) (changed bool) {
 		i := slices.IndexFunc(l.Entries, func(e Entry) bool { return e.Record.Ceremony == entry.Record.Ceremony })
 		if i < 0 {
 			l.Entries, changed = append(l.Entries, entry), true
-		} else if l.Entries[i].Unfinished && !entry.Unfinished {
-			l.Entries[i].Unfinished, changed = false, true
+			continue
+		}
+		known := &l.Entries[i]
+		if known.Unfinished && !entry.Unfinished {
+			known.Unfinished, changed = false, true
+		}
+		if len(known.Recipients) == 0 && len(entry.Recipients) > 0 {
+			known.Operators, known.Recipients, changed = entry.Operators, entry.Recipients, true
 		}
 	}
 	slices.SortStableFunc(l.Entries, func(a, b Entry) int {
@@ -78,6 +87,10 @@ func (e *Escrows) refreshList(ctx context.Context, view *fsm.View) {
 		var news List
 		for _, entry := range theirs.Entries[:min(len(theirs.Entries), maxListed)] {
 			if e.believed(view, &entry.Record) != nil {
+				maps.DeleteFunc(entry.Recipients, func(name, recipient string) bool {
+					return !slices.Contains(entry.Record.People, name) ||
+						dkek.Person{Name: name, Recipient: recipient}.Validate() != nil
+				})
 				news.Entries = append(news.Entries, entry)
 			}
 		}
@@ -93,7 +106,11 @@ func (e *Escrows) readList(view *fsm.View) (l List) {
 			continue
 		}
 		if open, err := fsm.ParseOpen(c.Open); err == nil {
-			l.Entries = append(l.Entries, Entry{*e.recordOf(c), open.Govern.Number, c.Outcome != fsm.OutcomeSuccess})
+			entry := Entry{*e.recordOf(c), open.Govern.Number, c.Outcome != fsm.OutcomeSuccess, map[string]string{}}
+			for _, p := range cmp.Or(open.Escrow, &fsm.Escrow{}).People {
+				entry.Recipients[p.Name] = p.Recipient
+			}
+			l.Entries = append(l.Entries, entry)
 		}
 	}
 	h := e.history.Value()
@@ -115,34 +132,38 @@ func (e *Escrows) readList(view *fsm.View) (l List) {
 	return l
 }
 
-// Files returns the escrows and exports of some DKEKs, oldest first, and whether there can be further ones.
+// Files returns the escrows and exports of some DKEKs, oldest first, and whether some or their age keys are unknown.
 func (e *Escrows) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
 	var l List
 	l.add(e.readList(view)) // first, so that no member's word replaces what the state has
 	l.add(e.list.Value())
 	for _, entry := range l.Entries {
 		if r := entry.Record; slices.Contains(dkeks, r.KCV) {
+			incomplete = incomplete || len(entry.Recipients) < len(r.People)
+			hasNoShare := func(name string) bool { return !slices.Contains(r.People, name) }
 			all = append(all, api.DKEKFiles{
 				Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), KCV: r.KCV.String(), Threshold: r.Threshold,
-				People: slices.Clone(r.People), FormerOperators: entry.formerOperators(view), Unfinished: entry.Unfinished,
+				People: slices.Clone(r.People), Recipients: maps.Clone(entry.Recipients), Unfinished: entry.Unfinished,
+				FormerOperators: slices.DeleteFunc(FormerOperators(view, entry.Operators), hasNoShare),
 			})
 		}
 	}
 	lacks := func(kcv dkek.KCV) bool { return !slices.Contains(l.Complete, kcv) }
-	return all, len(l.Entries) >= maxListed || slices.ContainsFunc(dkeks, lacks)
+	return all, incomplete || len(l.Entries) >= maxListed || slices.ContainsFunc(dkeks, lacks)
 }
 
-// formerOperators returns the people who have the name of an operator that was removed after the escrow.
-func (e Entry) formerOperators(view *fsm.View) (names []string) {
-	for _, name := range e.Record.People {
-		was, is := false, false
-		for g := range view.Governs(e.Operators) {
-			is = slices.ContainsFunc(g.Set.Operators, func(o fsm.Operator) bool { return o.Name == name })
-			was = was || is
-		}
-		if was && !is {
-			names = append(names, name)
+// FormerOperators returns the sorted names of the keys that an operator set from this number on had, and the present
+// one lacks. The name may be in use again, with another key.
+func FormerOperators(view *fsm.View, from uint64) (names []string) {
+	sets := slices.Collect(view.Governs(from))
+	for _, g := range sets {
+		for _, o := range g.Set.Operators {
+			same := func(p fsm.Operator) bool { return slices.Equal(p.Public, o.Public) }
+			if !slices.ContainsFunc(sets[len(sets)-1].Set.Operators, same) {
+				names = append(names, o.Name)
+			}
 		}
 	}
-	return names
+	slices.Sort(names)
+	return slices.Compact(names)
 }

@@ -31,11 +31,7 @@ func TestAnEarlierEscrowIsListedUntilARekey(t *testing.T) {
 		clustertest.MakeKey(t, c.Leader(), "k")
 		names := []string{c.Operators[0].Name, c.Operators[1].Name}
 		c.Done(openFor(c, names, names...))
-		without := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1}
-		opened, err := c.Leader().OpenGovern(t.Context(), without, node.CeremonyOptions{})
-		clustertest.Must(t, err)
-		c.Approve(opened.ID, 1)
-		c.Done(opened.ID)
+		setOperators(c, c.Operators[0].Public())
 		clustertest.RekeyUpTo(c, api.RekeyRefill)
 		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionBad, 2)
 		clustertest.RekeyUpTo(c, api.RekeyRetire)
@@ -50,5 +46,48 @@ func TestAnUnfinishedEscrowIsListed(t *testing.T) {
 		c := nodetest.Start(t, 1)
 		open(c, "alice", "bob")
 		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionGood, 3)
+	})
+}
+
+func setOperators(c *nodetest.Cluster, operators ...fsm.Operator) {
+	c.T.Helper()
+	opened, err := c.Leader().OpenGovern(c.T.Context(), fsm.Proposal{Operators: operators, Approvals: 1}, node.CeremonyOptions{})
+	clustertest.Must(c.T, err)
+	c.Approve(opened.ID, 1)
+	c.Done(opened.ID)
+}
+
+func TestANewOperatorKeyRevokesNoShare(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 3})
+		stays, robbed := c.Operators[0].Public(), c.Operators[1].Public()
+		persons := withNewKeys(c, stays.Name, robbed.Name)
+		c.Done(openTo(c, persons, stays.Name, robbed.Name))
+		setOperators(c, stays)
+		setOperators(c, stays, robbed)
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionGood, 2)
+		setOperators(c, stays)
+		setOperators(c, stays, fsm.Operator{Name: robbed.Name, Public: c.Operators[2].Public().Public})
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionBad, 2)
+		c.Done(openTo(c, persons, stays.Name, robbed.Name)) // the operators still trust that age key
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionGood, 2)
+	})
+}
+
+func TestANewAgeKeyRevokesNoShare(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, backup := clustertest.StartBackedUp(t)
+		persons := withNewKeys(c, people...)
+		c.Done(openTo(c, persons, people...))
+		c.Done(openTo(c, append(withNewKeys(c, "carol"), persons[:2]...), people...))
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionBad, 3)
+
+		clustertest.LoseLogs(c)
+		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoredEverywhere(t, c, 2, 3)
+		clustertest.WantProtection(c, c.Add(), api.ProtectionDKEKAccess, api.ProtectionBad, 3)
 	})
 }

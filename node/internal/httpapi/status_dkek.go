@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
@@ -37,6 +38,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
 	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyOf(view, facts, proven)
 	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, facts.Wrapping())
+	d.FormerOperators = escrows.FormerOperators(view, 0)
 	if former, ok := view.Former(); ok && former.Plan.Origin == dkek.Imported && len(facts.Wrapping()) > 1 {
 		d.FilesIncomplete = true // the files from which it was imported still open keys
 	}

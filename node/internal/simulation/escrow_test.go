@@ -31,7 +31,7 @@ type dkekCopy struct {
 	ceremony  string
 	cluster   *nodetest.Cluster       // only to be compared
 	combined  map[string]*dkek.Secret // what each person got by combining files
-	operators []string                // those of them who were operators when they last got a file
+	operators []string                // those of them who were operators then; a later escrow has other age keys
 }
 
 // exportKeeper has the share files of an export.
@@ -186,11 +186,6 @@ func (w *world) keepEscrow(e escrowPeople, c api.Ceremony) {
 		return op.EnterEscrowFiles(w.ctx(), kind, present, files...)
 	}
 	operators := names(w.cluster.Operators)
-	for _, earlier := range w.dkekCopies { // whoever gets a file after leaving is meant to have one
-		earlier.operators = those(earlier.operators, func(name string) bool {
-			return contents[name] == nil || slices.Contains(operators, name)
-		})
-	}
 	kept := w.keepCopy(c, e.request.Threshold, enter)
 	kept.combined, kept.operators = e.combine(contents), those(operators, func(name string) bool { return contents[name] != nil })
 	w.escrow, w.escrowOf = c.ID, kept.kcv
