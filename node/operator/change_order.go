@@ -42,6 +42,12 @@ type ordering struct {
 	added    map[string]bool        // the names and fingerprints of new clients
 }
 
+// CheckOrder returns the error of [Operator.PlanChanges] for changes that have no safe order. It asks no node.
+func CheckOrder(changes []Change) error {
+	_, err := orderChanges(changes)
+	return err
+}
+
 // orderChanges returns the steps for some changes.
 func orderChanges(changes []Change) ([]step, error) {
 	o := &ordering{

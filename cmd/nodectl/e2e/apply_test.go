@@ -107,3 +107,33 @@ func TestNothingToDoNeedsAMajority(t *testing.T) {
 		}
 	}
 }
+
+func TestDiffWarnsOfChangesWithoutASafeOrder(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 1)
+	p.Nodectl(nil, "client", "new", "--out", p.Path("a"))
+	p.Nodectl(nil, "client", "new", "--out", p.Path("b"))
+	apply := func(verb, client, flag string, want int) string {
+		text := fmt.Sprintf(`clients:
+  a: {public: a.pub, verbs: [%s], prefixes: [k]}
+  b: {public: b.pub, verbs: [sign], prefixes: [k]}
+keys: {k: {type: ecdsa-p256, clients: [%s]}}
+version: 1
+`, verb, client)
+		if err := os.WriteFile(p.Path("file.yaml"), []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		code, _, said := p.Try(nil, "apply", p.Path("file.yaml"), flag)
+		if code != want {
+			t.Fatalf("exit %d: %s", code, said)
+		}
+		return said
+	}
+	apply("sign", "a", "--yes", 0)
+	for client, unsafe := range map[string]bool{"a": false, "b": true} {
+		if said := apply("decrypt", client, "--diff", api.ExitDrift); strings.Contains(said, "one after the other") != unsafe {
+			t.Errorf("the key is for %s: %s", client, said)
+		}
+	}
+}

@@ -94,6 +94,11 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		result.Warnings = append(result.Warnings, "this cluster has only imported keys: finish the import first, "+
 			"because no key can be imported under the name of one that is created now")
 	}
+	if x.onlyDiff {
+		if err := operator.CheckOrder(d.changes); err != nil {
+			result.Warnings = append(result.Warnings, err.Error()+"; apply these two changes one after the other")
+		}
+	}
 	for _, warning := range result.Warnings {
 		a.Say("warning: %s: %s", x.path, warning)
 	}
