@@ -287,6 +287,20 @@ func TestDrill(t *testing.T) {
 	})
 }
 
+func TestADrillIsRefusedIfTheSharesAreLost(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		c.CrashAll()
+		clustertest.RecoverAt(t, c, c.Members[0], "node-1", "node-2")
+		_, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{})
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "dkek reshare --at") {
+			t.Errorf("a drill with one share of two: %v", err)
+		}
+	})
+}
+
 // A reshare whose proof is missing is staged when it expires. The old shares stay until
 // drills have proven the new ones.
 func TestDrillProvesAStagedSharing(t *testing.T) {

@@ -114,7 +114,8 @@ func (s *scratchDevice) able(view *fsm.View) ([]fsm.VersionRef, error) {
 	if len(versions) == 0 && len(unable) > 0 {
 		return nil, &approval.Failure{Detail: fmt.Sprintf("the scratch device of %s, %s, "+
 			"can hold none of the keys that there are (%s), so nothing shows that these shares are the DKEK: "+
-			"configure one there that can hold one of these (scratch), and open this again", s.scratch.node.Name(), s.name(), strings.Join(unable, ", "))}
+			"configure one there that can hold one of these (scratch), and open this again after a restart of that node; "+
+			"docs/reference/devices.md says which devices can", s.scratch.node.Name(), s.name(), strings.Join(unable, ", "))}
 	}
 	return versions, nil
 }

@@ -156,6 +156,10 @@ func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, err
 			}
 		} else if view.NeedsFormer() {
 			return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, so a drill cannot show that they come back: nodectl dkek rekey"}
+		} else if ok && survey.Stored(view).Lost() != "" { // it may wait for holders that are only away
+			if refused := c.tooFewShares(ctx, s); refused != nil {
+				return refused
+			}
 		}
 		if o.Sample = options.Sample; o.Sample == 0 {
 			o.Sample = defaultSample
