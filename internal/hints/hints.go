@@ -51,3 +51,6 @@ var byCode = map[api.Code]string{
 	api.CodeUnavailable:     "no node that could answer can be reached: see nodectl cluster status",
 	api.CodeInternal:        "see the node's log",
 }
+
+// SeeDiagnosis ends an error that does not name its cause. The diagnosis itself leaves it out.
+const SeeDiagnosis = ": nodectl cluster diagnose says why"

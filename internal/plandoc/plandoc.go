@@ -22,6 +22,8 @@ const (
 	MaxSteps = 10_000
 	// MaxLifetime is the longest time from the creation of a plan to its deadline.
 	MaxLifetime = 30 * 24 * time.Hour
+	// ReportLasts is the time after which a program that has not reported again counts as stopped.
+	ReportLasts = 15 * time.Second
 )
 
 // The message in both domains is the plan's ID in hexadecimal, which is short enough for every card.

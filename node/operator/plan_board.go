@@ -21,9 +21,8 @@ import (
 )
 
 const (
-	boardTimeout = 3 * time.Second  // for the answer of one member
-	postEvery    = time.Second      // while a plan is followed
-	reportLasts  = 15 * time.Second // after that, a program that reported to be running counts as stopped
+	boardTimeout = 3 * time.Second // for the answer of one member
+	postEvery    = time.Second     // while a plan is followed
 )
 
 // askEach sends a request to all members at once, and returns the answers that arrive in time.
@@ -142,7 +141,7 @@ func (p *Plan) verifyReports(operators []api.OperatorKey, reports []api.PlanRepo
 			continue
 		}
 		if r.State != api.PlanDone && r.State != api.PlanCancelled &&
-			(r.State != api.PlanRunning || r.AgeSeconds > int64(reportLasts/time.Second)) {
+			(r.State != api.PlanRunning || r.AgeSeconds > int64(plandoc.ReportLasts/time.Second)) {
 			r.State = api.PlanStopped
 		}
 		r.Name, r.Detail, r.Done = api.OneLine(r.Name), api.OneLine(r.Detail), min(max(r.Done, 0), len(p.steps))

@@ -104,7 +104,7 @@ func TestAPlanWhoseAuthorIsKilledEarlyMayHaveBegun(t *testing.T) {
 			}
 		}})
 		r.Network.Plug("127.0.2.1")
-		virtualtime.Sleep(time.Minute)
+		virtualtime.Sleep(16 * time.Second) // plans.md: it "has not reported for 15 seconds"
 		clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionPlans, api.ProtectionUnknown, 1)
 	})
 }
@@ -148,6 +148,10 @@ func TestAReplacementThatSinksPreventNamesTheDiagnosis(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		if _, err := r.plan(); !strings.Contains(operator.Hint(err), "cluster diagnose") {
 			t.Errorf("%v: %s", err, operator.Hint(err))
+		}
+		r.lose(r.old)
+		if st, said := clustertest.StatusOn(r.Cluster, r.Members[1], api.TopicMargin); said == "" {
+			t.Errorf("the failing sinks hide that no further node may be lost: %q", st.Warnings)
 		}
 	})
 }

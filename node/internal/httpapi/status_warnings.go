@@ -75,7 +75,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
 		missing = "remove those that were replaced, and " + missing
 	}
-	w.add(api.TopicMargin, voters >= 3 && hasDKEK && status.Restore.Possible && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
+	enough := hasDKEK && status.Quorum && facts.Shortage() == "" // otherwise too many are lost already
+	w.add(api.TopicMargin, voters >= 3 && enough && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
 	w.addAll(api.TopicShared, device.SharedWarnings(view)...)
 	s.membersWarnings(&w, view, *status)
 	clocks := s.node.Clocks(view)

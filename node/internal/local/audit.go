@@ -5,13 +5,14 @@ import (
 	"errors"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
 // ErrAuditSink means that a record cannot be written to a required audit sink. It does not say which
 // sink or why, because every caller may read it.
-var ErrAuditSink = errors.New("node: a required audit sink does not take records: nodectl cluster diagnose says why")
+var ErrAuditSink = errors.New("node: a required audit sink does not take records" + hints.SeeDiagnosis)
 
 // AuditSinks are a node's audit sinks, as the parts see them whose operations are recorded. Each error
 // is an [ErrAuditSink], or that of the context.

@@ -12,9 +12,8 @@ import (
 )
 
 const (
-	maxPlans     = 200
-	maxPlanText  = 300
-	runningLasts = 30 * time.Second // after that, an author who has not reported again counts as stopped
+	maxPlans    = 200
+	maxPlanText = 300
 )
 
 // progress is how far a plan has come. Done and Ended never go back, so members can merge their records in any order.
@@ -103,7 +102,7 @@ func (p progress) forgotten(now time.Time) bool {
 func (p *Peers) StoppedPlans(view *fsm.View) (stopped []api.StoppedPlan) {
 	now := p.node.Now()
 	for _, plan := range p.plans.Value() {
-		runs := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < runningLasts
+		runs := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportLasts
 		mayHaveBegun := plan.Done > 0 || plan.Running // a program that is killed does not report its last steps
 		if mayHaveBegun && !runs && !plan.Ended && !plan.forgotten(now) && plan.Incarnation == view.Incarnation() {
 			stopped = append(stopped,

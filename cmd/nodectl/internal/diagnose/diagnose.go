@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/hints"
 	"github.com/keycustodian/keycustodian/internal/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -157,6 +158,7 @@ var ofProgram = strings.NewReplacer(
 
 func (e *examination) found(v localdevice.Verdict, node, check, what, fix string) {
 	const most = 2000 // characters: a node's text must not hide the other findings
+	what = strings.ReplaceAll(what, hints.SeeDiagnosis, "")
 	if e.best != nil && e.best.Node.Embedded {
 		fix = ofProgram.Replace(fix)
 	}

@@ -2,6 +2,7 @@ package diagnose
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
@@ -29,5 +30,20 @@ func TestProtectionsAreReported(t *testing.T) {
 	want := []localdevice.Verdict{localdevice.Warned, localdevice.Broken, localdevice.Unchecked}
 	if !slices.Equal(got, want) || causes[0].Check != "plans" {
 		t.Errorf("the causes are %+v", causes)
+	}
+}
+
+func TestDiagnosisWhileRequiredSinksFail(t *testing.T) {
+	heard := ward3()
+	for _, w := range heard {
+		w.status.Restore.Possible, w.status.CanLose.Nodes, w.status.Node.State = false, 0, api.StateUnready
+		w.status.Node.Missing = "a required audit sink does not take records: nodectl cluster diagnose says why"
+	}
+	causes := diagnose("ours", heard)
+	if slices.ContainsFunc(causes, func(c Cause) bool { return strings.Contains(c.What, "diagnose") }) {
+		t.Errorf("it refers to itself: %+v", causes)
+	}
+	if !slices.ContainsFunc(causes, func(c Cause) bool { return c.Check == "margin" }) {
+		t.Errorf("it does not say that no further node may be lost: %+v", causes)
 	}
 }

@@ -155,9 +155,13 @@ func (e *examination) findRestore() {
 		e.found(localdevice.Broken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
 	case e.best.Quorum && e.best.DKEK.Recovery != nil && e.best.DKEK.Recovery.Way != api.ByShares:
 		e.found(localdevice.Broken, "", "shares", "no blank device could be filled now: "+r.Why, e.best.DKEK.Recovery.Advice)
-	case e.best.Quorum && !r.Possible:
-		e.found(localdevice.Broken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
-	case e.best.Quorum && lose.Nodes == 0 && len(e.members) >= 3:
+	case e.best.Quorum:
+		if !r.Possible {
+			e.found(localdevice.Broken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
+		}
+		if lose.Nodes > 0 || len(e.members) < 3 {
+			return
+		}
 		why := "with one voter less there is no quorum"
 		if lose.Shares == 0 {
 			why = fmt.Sprintf("%s there, and %d are needed", words.Count(len(r.Holders), "holder of a share is", "holders of shares are"), r.Needed)
