@@ -17,7 +17,8 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 	for _, k := range f.Keys {
 		class := api.KeyClass{Type: string(k.Type), BlobKind: k.BlobKind}
 		for _, d := range f.Devices {
-			if d.serves(k) {
+			// After the restore of a backup from before a rewrap, a device holds keys that it could not load again.
+			if d.serves(k) || d.works() && d.holds(k) {
 				class.Nodes = append(class.Nodes, d.Node.String())
 			}
 		}

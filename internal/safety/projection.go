@@ -13,7 +13,8 @@ import (
 type Projection struct {
 	before, after api.Status
 	filled        []string // the members whose devices are filled
-	joined, dealt bool     // a node joins; new shares are dealt
+	joined        []string // the names of the nodes that join
+	dealt         bool     // new shares are dealt
 }
 
 // Project begins a projection without steps.
@@ -40,7 +41,7 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 			d.Types, d.BlobKinds = other.Types, other.BlobKinds
 		}
 	}
-	st.Devices, p.joined = append(slices.Clip(st.Devices), d), true
+	st.Devices, p.joined = append(slices.Clip(st.Devices), d), append(p.joined, node.Name)
 	st.Members = append(st.Members,
 		api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings})
 	p.recount()
@@ -81,7 +82,7 @@ func (p *Projection) Remove(id string) {
 // Deal gives new shares to members that stay.
 func (p *Projection) Deal(holders []string, threshold int) {
 	d := &p.after.DKEK
-	d.Holders, d.Threshold = nil, threshold
+	d.Holders, d.UnprovenHolders, d.Threshold = nil, nil, threshold
 	for _, id := range holders {
 		d.Holders = append(d.Holders, api.ShareHolder{Node: id, Name: p.member(id).Name})
 	}
@@ -162,7 +163,7 @@ type Effect struct {
 }
 
 // Effects returns the rows that get worse. Steps that deal shares set up or repair a cluster, so for them it also
-// returns the rows that stay bad.
+// returns the rows that stay bad or keep a caveat.
 func (p *Projection) Effects() (effects []Effect) {
 	for _, id := range p.filled {
 		if text := cannotHold(&p.after, id); text != "" {
@@ -172,12 +173,17 @@ func (p *Projection) Effects() (effects []Effect) {
 	for _, row := range protections {
 		before, after := row.assess(&p.before), row.assess(&p.after)
 		lower := after.margins[0] < before.margins[0] || after.margins[1] < before.margins[1]
+		prepared := slices.DeleteFunc(slices.Clone(p.joined), func(n string) bool { return !slices.Contains(after.names, n) })
+		if after.restart && len(prepared) > 0 { // a node forgets its preparation when it restarts
+			after.remedy += "; then run nodectl node setup again at " + list(prepared) + ", unless it has joined by then"
+		}
 		switch {
 		case after.remedy != "" && (lower || p.dealt):
 			effects = append(effects, Effect{row.name, after.String() + ": " + after.remedy, true})
 		case lower && p.before.DKEK.Threshold > 0:
 			effects = append(effects, Effect{row.name, after.String() + " (now: " + before.text + ")", false})
-		case p.joined && after.unknown != "" && after.unknown != before.unknown:
+		case p.joined != nil && after.unknown != "" && after.unknown != before.unknown,
+			after.caveat != "" && (p.dealt || after.caveat != before.caveat):
 			effects = append(effects, Effect{row.name, after.String(), false})
 		}
 	}

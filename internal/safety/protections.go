@@ -34,8 +34,10 @@ type finding struct {
 	text    string
 	remedy  string // set if the row is bad
 	unknown string // which facts are missing
+	caveat  string // what the text does not cover, although the row may be good
 	count   int
 	names   []string
+	restart bool   // the remedy restarts the nodes in names
 	margins [2]int // the row gets worse if one of them falls
 }
 
@@ -59,7 +61,12 @@ func Protections(st *api.Status) (rows []api.Protection) {
 	return rows
 }
 
-func (f finding) String() string { return strings.Trim(f.text+"; "+f.unknown, "; ") }
+func (f finding) String() string {
+	if f.caveat != "" {
+		f.text += ", but " + f.caveat
+	}
+	return strings.Trim(f.text+"; "+f.unknown, "; ")
+}
 
 // Label returns the name of a row for people.
 func Label(name api.ProtectionName) string {
@@ -114,6 +121,20 @@ func failures(st *api.Status) finding {
 	if can.Nodes == 0 {
 		f.remedy = "bring back, replace or add nodes, until there are more voters and shares than are needed"
 	}
+	var scarce []api.KeyClass
+	var needed []string
+	for _, class := range st.KeyClasses {
+		if len(class.Nodes) == 0 || len(class.Nodes) > can.Nodes {
+			continue
+		}
+		scarce = append(scarce, class)
+		for _, id := range class.Nodes {
+			needed = append(needed, deviceOf(st, id).Name)
+		}
+	}
+	if scarce != nil {
+		f.caveat = describeClasses(scarce) + " would be unusable after the loss of " + list(distinct(needed))
+	}
 	return f
 }
 
@@ -129,7 +150,7 @@ func transitPort(st *api.Status) finding {
 // onEveryMember assesses a setting that all members should have if one has it.
 func onEveryMember(st *api.Status, what, setting string, has func(*api.NodeSettings) bool) finding {
 	with, without, unknown := bySetting(st.Members, has)
-	f := finding{unknown: unknown, margins: [2]int{min(len(with), 1)}}
+	f := finding{unknown: unknown, restart: true, margins: [2]int{min(len(with), 1)}}
 	switch {
 	case with == nil:
 		f.text = "no member reports a " + what
@@ -145,15 +166,28 @@ func onEveryMember(st *api.Status, what, setting string, has func(*api.NodeSetti
 
 func scratchDevices(st *api.Status) finding {
 	needing := slices.DeleteFunc(slices.Clone(st.Members), func(m api.Member) bool {
-		holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == m.ID })
+		holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == m.ID }) ||
+			slices.Contains(st.DKEK.UnprovenHolders, m.ID)
 		return !holds || devicekind.Named(deviceOf(st, m.ID).Kind).Software
 	})
 	_, without, unknown := bySetting(needing, func(s *api.NodeSettings) bool { return s.Scratch })
-	f := finding{count: len(without), names: without, unknown: unknown, margins: [2]int{-len(without)}}
+	f := finding{count: len(without), names: without, unknown: unknown, restart: true, margins: [2]int{-len(without)}}
 	if f.text = "no holder is known to lack the setting for a scratch device"; without != nil {
 		f.text = "no scratch device is configured at " + list(without) +
 			", so a reshare or the replacement of a node cannot finish"
 		f.remedy = "set scratch there, also if the nodes share one device, and restart the node (docs/tasks/backups.md)"
+	}
+	var unfit []string // a scratch device is usually of the same model as the node's own
+	for _, m := range needing {
+		d := deviceOf(st, m.ID)
+		fits := func(class api.KeyClass) bool { return canHold(d, class) }
+		if len(d.Types) > 0 && len(st.KeyClasses) > 0 && !slices.ContainsFunc(st.KeyClasses, fits) {
+			unfit = append(unfit, m.Name)
+		}
+	}
+	if unfit != nil && without == nil {
+		f.caveat = "a drill or reshare fails at " + list(unfit) +
+			" unless the scratch device, unlike the node's own, can hold one of the keys"
 	}
 	return f
 }

@@ -122,7 +122,7 @@ func TestProjection(t *testing.T) {
 		steps func(*safety.Projection)
 	}{
 		"alike":        {"", replace(func(*api.SetupState) {})},
-		"other format": {"key_devices! key_devices", replace(func(s *api.SetupState) { s.BlobKinds = []string{"other"} })},
+		"other format": {"key_devices! key_devices scratch_devices", replace(func(s *api.SetupState) { s.BlobKinds = []string{"other"} })},
 		"no settings":  {"required_sinks! transit_port! scratch_devices!", replace(func(s *api.SetupState) { *s.Settings = api.NodeSettings{} })},
 		"old release":  {"required_sinks transit_port scratch_devices", replace(func(s *api.SetupState) { *s = api.SetupState{} })},
 		"removal":      {"key_devices failures!", func(p *safety.Projection) { p.Remove("a") }},
@@ -152,5 +152,46 @@ func TestProjection(t *testing.T) {
 		if !reflect.DeepEqual(st, healthy()) {
 			t.Errorf("%s: the projection has changed the status", name)
 		}
+	}
+}
+
+// replacing returns what the review says if the new node d takes the place of a.
+func replacing(st *api.Status, d api.SetupState) string {
+	p := safety.Project(*st)
+	p.Remove("a")
+	p.Join(api.Endpoint{ID: "d", Name: "d"}, "smartcard-hsm", d)
+	p.Fill("d")
+	p.Deal([]string{"b", "c", "d"}, 2)
+	return fmt.Sprint(p.Effects())
+}
+
+func TestKeysWithFewDevicesLimitTheToleratedFailures(t *testing.T) {
+	const want = "but 3 key versions (aes-256; wrapped for blob) would be unusable after the loss of b"
+	st := healthy()
+	st.KeyClasses = append(st.KeyClasses, api.KeyClass{Type: "aes-256", BlobKind: "blob", Versions: 3})
+	for nodes, limited := range map[string]bool{"b": true, "b c": false} {
+		st.KeyClasses[1].Nodes = strings.Fields(nodes)
+		for _, said := range []string{fmt.Sprint(safety.Protections(st)), replacing(st, alike())} {
+			if strings.Contains(said, want) != limited {
+				t.Errorf("with the devices %s: %s", nodes, said)
+			}
+		}
+	}
+}
+
+func TestAReviewAdvisesOnTheNewNode(t *testing.T) {
+	const setup, scratch = "run nodectl node setup again at d", "a drill or reshare fails at d unless"
+	st, d := healthy(), alike()
+	st.Members[1].Settings.RequiredSink = false
+	if said := replacing(st, d); strings.Contains(said, "node setup") || strings.Contains(said, scratch) {
+		t.Errorf("only a member lacks a setting: %s", said)
+	}
+	d.Types = []string{"aes-256"}
+	if said := replacing(st, d); !strings.Contains(said, scratch) {
+		t.Errorf("the new device can hold no key: %s", said)
+	}
+	d.Settings = &api.NodeSettings{}
+	if said := replacing(st, d); strings.Count(said, setup) != 3 {
+		t.Errorf("the new node lacks three settings: %s", said)
 	}
 }

@@ -17,6 +17,8 @@ type DKEK struct {
 	Proven bool `json:"proven"`
 	// Unproven is the epoch of a staged sharing that no drill has proven yet.
 	Unproven uint64 `json:"unproven,omitempty"`
+	// UnprovenHolders are the node IDs of the holders of that sharing; left out by nodes before 0.5.0.
+	UnprovenHolders []string `json:"unproven_holders,omitempty"`
 	// Threshold is how many holders are needed to put the DKEK together.
 	Threshold int `json:"threshold"`
 	// Holders of the proven sharing.

@@ -299,3 +299,30 @@ func TestARestoredHostNamesARemovedClient(t *testing.T) {
 		remove()
 	})
 }
+
+// The refilled devices still hold the keys, which have no blob under their DKEK in that backup.
+func TestStatusAfterARestoreFromBeforeATheft(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		m, file := r.Members[0], clustertest.Backup(t, r.Cluster)
+		r.Members[2].Crash()
+		r.Members = r.Members[:2]
+		virtualtime.Sleep(time.Minute)
+		clustertest.Ask(r.Cluster, m, api.MemberRemove, api.MemberRemoveRequest{Node: "node-2"}, nil)
+		r.retireAll(true)
+		clustertest.Reshare(t, r.Cluster, node.CeremonyOptions{})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+		clustertest.LoseLogs(r.Cluster)
+		options := node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}}
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, options)
+		virtualtime.Sleep(time.Minute)
+		r.keysWork()
+		clustertest.WantProtection(r.Cluster, m, api.ProtectionKeyDevices, api.ProtectionGood, 0)
+		wantWeakness(t, r.Cluster, "is lost with")
+		if st, said := clustertest.StatusOn(r.Cluster, m, api.TopicFormerDevice); said != "" {
+			t.Errorf("the lost device is also said to wait for its retirement: %q", st.Warnings)
+		}
+	})
+}

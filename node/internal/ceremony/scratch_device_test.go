@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -450,5 +451,21 @@ func TestAScratchTokenThatOnlyItsUserCanTryIsErased(t *testing.T) {
 		if info, err := token.Info(t.Context()); err != nil || info.State != hsm.SharesMissing {
 			t.Errorf("afterwards the token is %+v, %v", info, err)
 		}
+	})
+}
+
+func TestAHolderOfUnprovenSharesNeedsAScratchDevice(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 2)
+		m := c.Add()
+		clustertest.MakeHardware(m)
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionScratchDevices, api.ProtectionGood, 0)
+		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
+		c.Approve(id, 1)
+		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeUnproven {
+			t.Fatalf("it ended as %s: %s", row.Outcome, row.Detail)
+		}
+		clustertest.WantProtection(c, c.Leader(), api.ProtectionScratchDevices, api.ProtectionBad, 1)
 	})
 }

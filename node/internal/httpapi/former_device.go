@@ -64,13 +64,14 @@ func formerWarnings(w *warnings, view *fsm.View) {
 		if d.Name == "" {
 			what = "device " + d.Serial
 		}
+		lost := d.Lost != "" && e.OpensKeys
 		if d.Serial == "" {
 			what = "a device that the list had no room for"
 			w.add(api.TopicFormerDevice, d.Open > 0, "%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), hints.Retire(hints.Unlisted))
-		} else {
+		} else if !lost { // a lost device leaves once more with the restore of a backup in which a member has it
 			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", what, which, hints.Retire(d.Serial))
 		}
-		w.add(api.TopicWeakness, d.Lost != "" && e.OpensKeys, "%s is lost with %s %v (%s): %s", what, which, e.KCV, d.Lost, heals)
+		w.add(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s", what, which, e.KCV, d.Lost, heals)
 	}
 }

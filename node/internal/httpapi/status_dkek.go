@@ -48,6 +48,9 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	}
 	if staged, ok := stagedAfter(view, proven); ok {
 		d.Proven, d.Unproven = false, staged.Plan.Epoch
+		for _, h := range staged.Plan.Holders {
+			d.UnprovenHolders = append(d.UnprovenHolders, h.Node.String())
+		}
 	}
 	for _, h := range proven.Plan.Holders {
 		holder := api.ShareHolder{Node: h.Node.String(), Name: local.MemberName(view, h.Node)}
