@@ -34,7 +34,7 @@ func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResp
 	use := keys.Use{Key: q.Key, Verb: fsm.Sign, Input: q.Inputs[0], Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
 	ctx = r.limited(ctx, q.Inputs)
 	began := time.Now()
-	first, err := r.use(ctx, use)
+	first, err := r.useKey(ctx, use)
 	if err != nil {
 		return api.SignResponse{}, err
 	}
@@ -80,7 +80,7 @@ func (r *request) signAll(ctx context.Context, use keys.Use, inputs, signatures 
 		return err
 	}
 	for _, u := range used {
-		r.tookAge(u)
+		r.noteStateAge(u)
 	}
 	return nil
 }

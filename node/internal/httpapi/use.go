@@ -26,15 +26,15 @@ func useEndpoints() map[string]endpoint {
 	}
 }
 
-// use does one operation, and records how old the state was that allowed it.
-func (r *request) use(ctx context.Context, use keys.Use) (keys.Used, error) {
+// useKey does one operation, and records how old the state was that allowed it.
+func (r *request) useKey(ctx context.Context, use keys.Use) (keys.Used, error) {
 	route := &keys.Route{Expects: r.expects}
 	used, err := r.useOne(r.limited(ctx, nil), use, route)
 	if route.NotPassedOn && r.writer != nil {
 		r.writer.Header().Set(api.HeaderNotPassedOn, "1")
 	}
 	if err == nil {
-		r.tookAge(used)
+		r.noteStateAge(used)
 	}
 	return used, err
 }
@@ -46,11 +46,11 @@ func (r *request) useOne(ctx context.Context, use keys.Use, route *keys.Route) (
 			Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", keys.InputLimit(use.Verb), api.MaxMessage),
 			Hint:    "sign its digest, or encrypt a random data key with the custodians and the document with that"}
 	}
-	return r.server.keys.UseNamed(ctx, r.asCaller(), use, route)
+	return r.server.keys.UseRef(ctx, r.asCaller(), use, route)
 }
 
-// tookAge records the age of the state if another node did the operation.
-func (r *request) tookAge(used keys.Used) {
+// noteStateAge records the age of the state if another node did the operation.
+func (r *request) noteStateAge(used keys.Used) {
 	if used.Node != r.node.ID() {
 		r.age = max(r.age, used.Age)
 	}
@@ -84,7 +84,7 @@ func verifyWith(ctx context.Context, r *request, q *api.VerifyRequest) (api.Veri
 	if err != nil {
 		return api.VerifyResponse{}, err
 	}
-	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
+	used, err := r.useKey(ctx, keys.Use{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
 	return api.VerifyResponse{Valid: used.Valid, Version: uint32(used.Version)}, err
 }
 
@@ -97,7 +97,7 @@ func encryptWith(ctx context.Context, r *request, q *api.EncryptRequest) (api.En
 		_, unconfirmed := r.node.LookNow(ctx)
 		r.fresh = unconfirmed == nil
 	}
-	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash})
+	used, err := r.useKey(ctx, keys.Use{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash})
 	if r.fresh {
 		r.age = 0 // this node has chosen the version, even if another one has used it
 	}
@@ -110,7 +110,7 @@ func decryptWith(ctx context.Context, r *request, q *api.DecryptRequest) (api.De
 		return api.DecryptResponse{}, err
 	}
 	use := keys.Use{Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme)}
-	used, err := r.use(ctx, use)
+	used, err := r.useKey(ctx, use)
 	if used.Output == nil {
 		used.Output = []byte{} // an empty plaintext is not null
 	}
@@ -118,7 +118,7 @@ func decryptWith(ctx context.Context, r *request, q *api.DecryptRequest) (api.De
 }
 
 func deriveWith(ctx context.Context, r *request, q *api.DeriveRequest) (api.DeriveResponse, error) {
-	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.Derive, Input: q.Peer})
+	used, err := r.useKey(ctx, keys.Use{Key: q.Key, Verb: fsm.Derive, Input: q.Peer})
 	return api.DeriveResponse{Version: uint32(used.Version), Shared: used.Output}, err
 }
 
@@ -127,7 +127,7 @@ func macWith(ctx context.Context, r *request, q *api.MACRequest) (api.MACRespons
 	if err != nil {
 		return api.MACResponse{}, err
 	}
-	used, err := r.use(ctx, keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash})
+	used, err := r.useKey(ctx, keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash})
 	return api.MACResponse{Version: uint32(used.Version), MAC: used.Output}, err
 }
 

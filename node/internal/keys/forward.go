@@ -161,7 +161,7 @@ func (k *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.
 		err = fmt.Errorf("%w: key %s needs approvals: its callers must ask this node themselves", local.ErrForbidden, allowed.key.Name)
 	}
 	if err == nil && allowed != nil {
-		err = k.useToEnd(ctx, allowed, &use, &used)
+		err = k.queueAndFinish(ctx, allowed, &use, &used)
 	}
 	if age, ok := k.node.StateAge(); ok { // the last read barrier may be ten seconds old with a leader in touch
 		used.Age = min(used.Age, age)
@@ -179,7 +179,7 @@ func (k *Keys) answerRandom(ctx context.Context, caller local.Caller, count int)
 	}
 	if err == nil {
 		var used Used
-		err = k.useToEnd(ctx, &allowed{view: view}, &Use{Verb: fsm.Random, Input: make([]byte, count)}, &used)
+		err = k.queueAndFinish(ctx, &allowed{view: view}, &Use{Verb: fsm.Random, Input: make([]byte, count)}, &used)
 		answer.Output = used.Output
 	}
 	return answer, err

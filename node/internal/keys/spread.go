@@ -67,11 +67,11 @@ type outcome struct {
 	busy  bool
 }
 
-// useSoonest does a use in the device that is expected to end it first: this node's or another one's.
+// routeToFastest does a use in the device that is expected to end it first: this node's or another one's.
 // If a device is late or fails, the next one is asked. failure is why this node's device could not do
 // it; nil if it was not tried. It is also the answer if the input was too large for every device.
 // Used.Node is the node whose answer is final, even if it refused.
-func (k *Keys) useSoonest(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used, failure error) (Used, error) {
+func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used, failure error) (Used, error) {
 	s := &spread{keys: k, allowed: a, use: use.kept(), used: used}
 	if err := s.prepare(caller, failure); err != nil {
 		return s.unanswered(), err
@@ -218,7 +218,7 @@ func (s *spread) here(p *place) func(context.Context) outcome {
 		ended := make(chan outcome, 1)
 		go func() {
 			o, began := outcome{place: p, used: s.used}, time.Now()
-			o.err = s.keys.useToEnd(ctx, s.allowed, &s.use, &o.used)
+			o.err = s.keys.queueAndFinish(ctx, s.allowed, &s.use, &o.used)
 			o.took = time.Since(began)
 			o.final = o.err != nil && !elsewhere(ctx, o.err)
 			ended <- o

@@ -54,8 +54,8 @@ type Route struct {
 	NotPassedOn bool
 }
 
-// UseNamed does one operation for a caller in this node's device, or in another node's.
-func (k *Keys) UseNamed(ctx context.Context, caller local.Caller, use Use, route *Route) (Used, error) {
+// UseRef does one operation for a caller in this node's device, or in another node's.
+func (k *Keys) UseRef(ctx context.Context, caller local.Caller, use Use, route *Route) (Used, error) {
 	if err := k.Ready(); err != nil {
 		return Used{}, err
 	}
@@ -64,24 +64,24 @@ func (k *Keys) UseNamed(ctx context.Context, caller local.Caller, use Use, route
 		return Used{}, err
 	}
 	use.Key = name
-	return k.use(ctx, caller, use, version, route)
+	return k.useAndAudit(ctx, caller, use, version, route)
 }
 
-// Use is UseNamed for a key's name and a separate version number. number 0 is the newest version.
+// Use is UseRef for a key's name and a separate version number. number 0 is the newest version.
 func (k *Keys) Use(ctx context.Context, caller local.Caller, use Use, number uint64) (Used, error) {
 	if err := k.Ready(); err != nil {
 		return Used{}, err
 	}
-	return k.use(ctx, caller, use, number, nil)
+	return k.useAndAudit(ctx, caller, use, number, nil)
 }
 
-func (k *Keys) use(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
+func (k *Keys) useAndAudit(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
 	if err := k.node.AuditErr(); err != nil {
 		return Used{}, err
 	}
-	used, err := k.useSomewhere(ctx, caller, use, number, route)
+	used, err := k.authoriseAndRoute(ctx, caller, use, number, route)
 	if number == 0 && (errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid) && k.wasRotated(ctx, use.Key, used.Version) {
-		used, err = k.useSomewhere(ctx, caller, use, number, route)
+		used, err = k.authoriseAndRoute(ctx, caller, use, number, route)
 	}
 	k.noteLastUse(caller, &use, used.Version, err)
 	if k.endedHere(used) {
@@ -113,7 +113,7 @@ func (k *Keys) endedHere(used Used) bool {
 	return used.Node == k.node.ID() || used.Node == dkek.NodeID{}
 }
 
-func (k *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
+func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
 	allowed, used, err := k.allow(ctx, caller, &use, number, k.admit)
 	if err != nil || allowed == nil {
 		return used, err
@@ -125,20 +125,20 @@ func (k *Keys) useSomewhere(ctx context.Context, caller local.Caller, use Use, n
 		use.Here = true // another node would have to believe this one about who asks
 	}
 	allowed.route = route
-	return k.useAllowed(ctx, caller, allowed, use, used)
+	return k.route(ctx, caller, allowed, use, used)
 }
 
-// useAllowed does a use in this node's device. If that is a token which has more to do than another
+// route does a use in this node's device. If that is a token which has more to do than another
 // node's, or if it fails, the other one does it, unless the use is for this device only.
-func (k *Keys) useAllowed(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used) (Used, error) {
+func (k *Keys) route(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used) (Used, error) {
 	if !use.Here && k.device.IsHardware() && k.loadHere(a.work(use.Verb, use.Input, k.node.ID())).Cost() > hopGain {
-		return k.useSoonest(ctx, caller, a, use, used, nil)
+		return k.routeToFastest(ctx, caller, a, use, used, nil)
 	}
-	err := k.useHere(ctx, a, &use, &used)
+	err := k.queueAndOperate(ctx, a, &use, &used)
 	if err == nil || use.Here || !elsewhere(ctx, err) {
 		return used, err
 	}
-	return k.useSoonest(ctx, caller, a, use, used, err)
+	return k.routeToFastest(ctx, caller, a, use, used, err)
 }
 
 // allowed is a version of a key that the caller may use as it asks, by a state that is recent
@@ -239,8 +239,8 @@ func (k *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint
 	return key, version, err
 }
 
-// useHere does a use in this node's device. A token gets as many uses as it does at a time.
-func (k *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
+// queueAndOperate does a use in this node's device. A token gets as many uses as it does at a time.
+func (k *Keys) queueAndOperate(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
 	d := k.device
 	if d.IsHardware() {
 		var turn *balance.Turn
@@ -249,15 +249,15 @@ func (k *Keys) useHere(ctx context.Context, a *allowed, use *Use, used *Used) (e
 		}
 		defer func() { turn.End(k.howEnded(ctx, err)) }()
 	}
-	return k.operate(ctx, a, use, used)
+	return k.loadAndOperate(ctx, a, use, used)
 }
 
-// useToEnd is useHere for a use that another device may end first. Once it has begun in a token, it keeps
+// queueAndFinish is queueAndOperate for a use that another device may end first. Once it has begun in a token, it keeps
 // its place there until the token answers, or for hopTime after ctx has ended. The token works on it
 // anyway. So the queue knows that a token hangs, and when it answers again.
-func (k *Keys) useToEnd(ctx context.Context, a *allowed, use *Use, used *Used) error {
+func (k *Keys) queueAndFinish(ctx context.Context, a *allowed, use *Use, used *Used) error {
 	if !k.device.IsHardware() {
-		return k.operate(ctx, a, use, used)
+		return k.loadAndOperate(ctx, a, use, used)
 	}
 	turn, err := k.device.Queue().Take(ctx, a.work(use.Verb, use.Input, k.node.ID()))
 	if err != nil {
@@ -276,14 +276,14 @@ func (k *Keys) useToEnd(ctx context.Context, a *allowed, use *Use, used *Used) e
 		}
 		giveUp(nil)
 	})()
-	if err = k.operate(begun, a, use, used); begun.Err() == nil {
+	if err = k.loadAndOperate(begun, a, use, used); begun.Err() == nil {
 		how = k.howEnded(begun, err)
 	}
 	return err
 }
 
-// operate does a use in this node's device at once, and loads the key if necessary.
-func (k *Keys) operate(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
+// loadAndOperate does a use in this node's device at once, and loads the key if necessary.
+func (k *Keys) loadAndOperate(ctx context.Context, a *allowed, use *Use, used *Used) (err error) {
 	d := k.device
 	if use.Verb == fsm.Random {
 		used.Output, err = k.randomHere(ctx, len(use.Input))
@@ -372,7 +372,7 @@ func (k *Keys) randomSomewhere(ctx context.Context, caller local.Caller, count i
 		return used, err
 	}
 	used.Node = k.node.ID()
-	return k.useAllowed(ctx, caller, &allowed{view: view}, Use{Verb: fsm.Random, Input: make([]byte, count)}, used)
+	return k.route(ctx, caller, &allowed{view: view}, Use{Verb: fsm.Random, Input: make([]byte, count)}, used)
 }
 
 func (k *Keys) randomHere(ctx context.Context, count int) ([]byte, error) {
