@@ -3,6 +3,7 @@ package audit
 import (
 	"bytes"
 	"fmt"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -67,4 +68,24 @@ func TestRepeatedRefusalsAreCounted(t *testing.T) {
 		want(`"2 more since `, 1)
 		f.complete(0)
 	})
+}
+
+func TestTheRecordsOfABatchAreSentTogether(t *testing.T) {
+	for _, c := range []struct {
+		uses, sends int
+		perLine     time.Duration
+	}{{100, 1, 0}, {1000, 3, 0}, {1000, 8, 20 * time.Millisecond}} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t, true)
+			f.store.mu.Lock()
+			f.store.perLine = c.perLine
+			f.store.mu.Unlock()
+			formerLines, formerSends := f.store.count()
+			err := f.RecordUse(t.Context(), slices.Repeat([]local.AuditedUse{{Key: "k@1", Verb: fsm.Sign}}, c.uses)...)
+			if lines, sends := f.store.count(); err != nil || lines-formerLines != c.uses || sends-formerSends != c.sends {
+				t.Errorf("%+v: %d lines in %d sends, %v", c, lines-formerLines, sends-formerSends, err)
+			}
+			f.complete(0)
+		})
+	}
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -38,8 +39,46 @@ func (u *uses) dropBefore(position uint64) {
 	u.backlog, u.dropped = u.backlog[count:], position
 }
 
+// The records of a large batch are made in parts of usesAtOnce, until the required sinks take a part within quickSink.
+// All at once, they could overrun the time limit of a slow sink, or fill the backlog of a busy one.
+const (
+	usesAtOnce = 128
+	quickSink  = 50 * time.Millisecond
+)
+
 // RecordUse implements local.AuditSinks.
-func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
+func (s *Sinks) RecordUse(ctx context.Context, uses ...local.AuditedUse) (err error) {
+	for slow := true; slow && err == nil && len(uses) > usesAtOnce; uses = uses[usesAtOnce:] {
+		began := time.Now()
+		err = s.recordAtOnce(ctx, uses[:usesAtOnce])
+		slow = time.Since(began) > quickSink
+	}
+	restErr := s.recordAtOnce(ctx, uses) // also after an error, because the key was used
+	return cmp.Or(err, restErr)
+}
+
+func (s *Sinks) recordAtOnce(ctx context.Context, uses []local.AuditedUse) error {
+	origin := originFacts(local.OriginOf(ctx))
+	s.mu.Lock()
+	begin, made := s.uses.end(), true
+	for _, use := range uses {
+		made = s.addUse(use, origin) && made
+	}
+	end := s.uses.end()
+	s.mu.Unlock()
+	switch {
+	case !slices.ContainsFunc(s.outlets, func(o *outlet) bool { return o.Required }):
+		return nil
+	case !made:
+		return local.ErrAuditSink
+	case end == begin: // all were only counted
+		return nil
+	}
+	return s.awaitRequired(ctx, func(o *outlet) bool { return o.usesSent >= end })
+}
+
+// addUse makes the record of a use, or counts a refusal that repeats an earlier one. It returns false if it cannot.
+func (s *Sinks) addUse(use local.AuditedUse, origin string) bool {
 	r := auditlog.Record{
 		Action: "key." + use.Verb.String(), Target: use.Key, Caller: use.Caller.Kind.String(), Name: use.Caller.Name,
 		Via: use.Via, Device: use.Device, Outcome: cmp.Or(string(use.Outcome), "ok"),
@@ -50,28 +89,18 @@ func (s *Sinks) RecordUse(ctx context.Context, use local.AuditedUse) error {
 	if use.Caller.Fingerprint != (dkek.Fingerprint{}) {
 		r.Actor = use.Caller.Fingerprint.String()
 	}
-	s.mu.Lock()
 	if !s.uses.ended && isRefusal(use.Outcome) && s.countRefusal(r) {
-		s.mu.Unlock()
-		return nil
+		return true
 	}
 	if use.Reason != "" { // only now, or each other reason would make a refusal a new one
 		r.Detail = string(subject.Append(nil, subject.Fact{Name: "reason", Value: text.Clip(api.OneLine(use.Reason), fsm.MaxReason)}))
 	}
-	r.Detail += originFacts(local.OriginOf(ctx))
+	r.Detail += origin
 	made := !s.uses.ended && s.freeSpace()
 	if made {
 		s.add(r)
 	}
-	end := s.uses.end()
-	s.mu.Unlock()
-	switch {
-	case !slices.ContainsFunc(s.outlets, func(o *outlet) bool { return o.Required }):
-		return nil
-	case !made:
-		return local.ErrAuditSink
-	}
-	return s.awaitRequired(ctx, func(o *outlet) bool { return o.usesSent >= end })
+	return made
 }
 
 func originFacts(o local.Origin) string {

@@ -19,9 +19,9 @@ var ErrAuditSink = errors.New("node: a required audit sink does not take records
 type AuditSinks interface {
 	// Err returns an error while a required sink fails.
 	Err() error
-	// RecordUse makes the record of a use, and returns when each required sink has it. A refusal that
+	// RecordUse makes a record of each use, and returns when each required sink has them. A refusal that
 	// repeats an earlier one is only counted.
-	RecordUse(ctx context.Context, use AuditedUse) error
+	RecordUse(ctx context.Context, uses ...AuditedUse) error
 	// AwaitChanges returns when each required sink has the records of all changes in this node's state.
 	AwaitChanges(ctx context.Context) error
 }
@@ -68,8 +68,8 @@ func (n *Node) AuditTo(sinks AuditSinks) { n.audit = sinks }
 func (n *Node) HasAuditSinks() bool { return n.audit != nil }
 
 // RecordUse is that of [AuditSinks], for a node that has some.
-func (n *Node) RecordUse(ctx context.Context, use AuditedUse) error {
-	return n.audit.RecordUse(ctx, use)
+func (n *Node) RecordUse(ctx context.Context, uses ...AuditedUse) error {
+	return n.audit.RecordUse(ctx, uses...)
 }
 
 // AuditErr returns an error while this node must refuse operations that are recorded.
