@@ -48,6 +48,25 @@ func HashName(hash crypto.Hash) string {
 	return ""
 }
 
+// Item is one of 1 to 1000 inputs of a request to sign, encrypt, decrypt or make a MAC. All get the same version of the
+// key. Limits and audit records count each item. A key that needs approvals for the operation refuses items with
+// bad_request, and so do nodes up to 0.4.0: send one request for each then.
+type Item struct {
+	// Input is the digest, message, plaintext or ciphertext.
+	Input []byte `json:"input"`
+	// Additional as in a request to encrypt or decrypt.
+	Additional []byte `json:"additional,omitempty"`
+}
+
+// Result is the outcome of the item at the same place. There may be fewer results than items, but at least one: the node
+// begins no further item after a second, or after an error that is not about an input. Send the others again.
+type Result struct {
+	// Output is the signature, MAC, ciphertext or plaintext.
+	Output []byte `json:"output,omitempty"`
+	// Error is set if the item has failed.
+	Error *Error `json:"error,omitempty"`
+}
+
 // SignRequest signs one or several inputs with one version.
 type SignRequest struct {
 	// Key is NAME or NAME@VERSION.
@@ -67,6 +86,8 @@ type SignRequest struct {
 	// are missing, the approvers can read it, unless it has more than 262144 bytes. Send it only after an
 	// answer with "wants_message": nodes of earlier versions refuse the field.
 	Message []byte `json:"message,omitempty"`
+	// Items take the place of Inputs, which must then be empty. Each gets its own result or error.
+	Items []Item `json:"items,omitempty"`
 }
 
 // SignResponse has the signatures in the order of the inputs. An RSA signature is as long as
@@ -77,6 +98,8 @@ type SignResponse struct {
 	// Version that signed.
 	Version    uint32   `json:"version"`
 	Signatures [][]byte `json:"signatures"`
+	// Results answer a request with items.
+	Results []Result `json:"results,omitempty"`
 }
 
 // VerifyRequest checks a signature under the replicated public key.
@@ -115,6 +138,8 @@ type EncryptRequest struct {
 	// Confirm makes the node first ask a majority for the newest version, for about a second. It encrypts in any case,
 	// and the answer's state age is 0 if a majority has answered. Nodes up to 0.4.0 refuse it with bad_request.
 	Confirm bool `json:"confirm,omitempty"`
+	// Items take the place of Plaintext and Additional, which must then be empty. Each gets its own result or error.
+	Items []Item `json:"items,omitempty"`
 }
 
 // EncryptResponse is the ciphertext.
@@ -124,6 +149,8 @@ type EncryptResponse struct {
 	// Ciphertext is nonce (12) || ciphertext || tag (16) for AES, and as long
 	// as the modulus for RSA.
 	Ciphertext []byte `json:"ciphertext"`
+	// Results answer a request with items.
+	Results []Result `json:"results,omitempty"`
 }
 
 // DecryptRequest decrypts a ciphertext.
@@ -138,6 +165,8 @@ type DecryptRequest struct {
 	Scheme string `json:"scheme,omitempty"`
 	// Hash of OAEP; empty is "sha256".
 	Hash string `json:"hash,omitempty"`
+	// Items take the place of Ciphertext and Additional, which must then be empty. Each gets its own result or error.
+	Items []Item `json:"items,omitempty"`
 }
 
 // DecryptResponse is the plaintext.
@@ -145,6 +174,8 @@ type DecryptResponse struct {
 	// Version that decrypted.
 	Version   uint32 `json:"version"`
 	Plaintext []byte `json:"plaintext"`
+	// Results answer a request with items.
+	Results []Result `json:"results,omitempty"`
 }
 
 // DeriveRequest agrees on a shared secret with a peer by ECDH.
@@ -172,6 +203,8 @@ type MACRequest struct {
 	Message []byte `json:"message"`
 	// Hash of an HMAC: "sha256", "sha384" or "sha512". The default is the one that is as long as the key.
 	Hash string `json:"hash,omitempty"`
+	// Items take the place of Message, which must then be empty. Each gets its own result or error.
+	Items []Item `json:"items,omitempty"`
 }
 
 // MACResponse is the AES-CMAC or the HMAC.
@@ -180,6 +213,8 @@ type MACResponse struct {
 	Version uint32 `json:"version"`
 	// MAC: 16 bytes of AES-CMAC, or an HMAC that is as long as its hash.
 	MAC []byte `json:"mac"`
+	// Results answer a request with items.
+	Results []Result `json:"results,omitempty"`
 }
 
 // RandomQuery asks for random bytes of the node's device.

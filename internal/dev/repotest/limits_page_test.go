@@ -66,7 +66,7 @@ var limits = []limit{
 	{"node/api.MaxMessage", size, "input to encrypt, to sign whole (Ed25519, ML-DSA) or for a MAC; additional data",
 		tooLarge + "; sign a digest, or use [envelope encryption](../integration/go-client.md#envelope-encryption)"},
 	{"node/api.MaxCiphertext", size, "ciphertext", tooLarge},
-	{"node/api.MaxInputs", count, "inputs of one request to sign", badRequest},
+	{"node/api.MaxInputs", count, "inputs or items of one request", badRequest},
 	{"node/api.MaxRandom", size, "random bytes of one request", badRequest},
 	{"node/api.MaxPage", count, "entries of one page of a list", badRequest + "; ask for the next page"},
 	{"node/api.MaxPageBytes", size, "keys of one page, as JSON", "the page ends, and says where to go on"},

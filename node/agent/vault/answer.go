@@ -95,9 +95,10 @@ func invalid(format string, args ...any) error {
 var errNothing = &refusal{status: http.StatusNotFound}
 
 func refusalOf(err error) *refusal {
-	r := refuse(http.StatusInternalServerError, "%v", err)
-	errors.As(err, &r)
-	return r
+	if r, ok := errors.AsType[*refusal](err); ok {
+		return r
+	}
+	return refuse(http.StatusInternalServerError, "%v", err)
 }
 
 // withIgnored adds the warnings about ignored fields to an error in the request, which a misspelt field may

@@ -7,58 +7,80 @@ import (
 	"net/http"
 	"reflect"
 	"slices"
-	"strconv"
-	"strings"
-	"sync"
+
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const (
-	// maxBatch is the most items of a request. parallel is how many of them are processed at
-	// the same time.
-	maxBatch = 1000
-	parallel = 16
-)
+// maxBatch is the most items of a request.
+const maxBatch = api.MaxInputs
 
-// one does the operation for one set of fields: those of the request, or of one item.
-type one func(ctx context.Context, item fields) (map[string]any, error)
-
-// outcome is what became of one item.
-type outcome struct {
+// item is one set of fields on its way through an operation: those of the request, or of an element of batch_input.
+type item struct {
+	fields
+	use    keyUse
+	input  api.Item // of the use
+	output []byte   // of the use
 	result map[string]any
 	failed *refusal
 }
 
-// each answers a request with or without batch_input. The error of an item takes the place of its
-// result, beside the fields of blank. Only if nothing was done, for a reason that is not that of
-// an item, is the answer an error without results.
-func (s *server) each(ctx context.Context, q *request, blank map[string]any, do one) (*answer, error) {
-	if !q.fields.has("batch_input") {
-		data, err := do(ctx, q.fields)
-		return &answer{data: data}, err
+type items []*item
+
+// batchResults has one result for each item, and so is never empty.
+type batchResults []map[string]any
+
+// do takes a step, unless the item has failed.
+func (it *item) do(step func(*item) error) {
+	if it.failed != nil {
+		return
 	}
-	items := valueOf[[]any](q.fields, "batch_input")
-	if s.host != nil && q.sharedBytes() > MaxBody/len(items) {
+	if err := step(it); err != nil {
+		it.failed = refusalOf(err)
+	}
+}
+
+func (all items) each(step func(*item) error) {
+	for _, it := range all {
+		it.do(step)
+	}
+}
+
+// answerItems answers a request with or without batch_input. operate gives each item a result or an error. The error
+// takes the place of the result, beside the fields of blank. Only if nothing was done, for a reason that is not that of
+// an item, is the answer an error without results.
+func (s *server) answerItems(ctx context.Context, q *request, blank map[string]any, operate func(items)) (*answer, error) {
+	if !q.fields.has("batch_input") {
+		only := &item{fields: q.fields}
+		if operate(items{only}); only.failed != nil {
+			return nil, only.failed
+		}
+		return &answer{data: only.result}, nil
+	}
+	elements := valueOf[[]any](q.fields, "batch_input")
+	if s.host != nil && q.sharedBytes() > MaxBody/len(elements) {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the fields beside batch_input count for each item, "+
 			"and so have more than %d bytes: send several requests", MaxBody)
 	}
-	results := make([]map[string]any, len(items))
+	all := q.decodeItems(elements)
+	operate(all)
+	results, sharedReference := make(batchResults, len(all)), q.fields.text("reference")
 	var failures []*refusal
-	for i, o := range q.all(ctx, items, do) {
-		if results[i] = o.result; o.failed != nil {
-			failures = append(failures, o.failed)
-			results[i] = map[string]any{"error": o.failed.text}
+	for i, it := range all {
+		if results[i] = it.result; it.failed != nil {
+			failures = append(failures, it.failed)
+			results[i] = map[string]any{"error": it.failed.text}
 			maps.Copy(results[i], blank)
 		}
-		own, _ := items[i].(map[string]any)
+		own, _ := elements[i].(map[string]any)
 		reference, _ := scalar(own["reference"])
-		results[i]["reference"] = cmp.Or(reference, q.fields.text("reference"))
+		results[i]["reference"] = cmp.Or(reference, sharedReference)
 	}
-	if len(failures) == len(items) {
+	if len(failures) == len(all) {
 		if err := s.ofAll(ctx, q.key, failures); err != nil {
 			return nil, err
 		}
 	}
-	found := &answer{status: q.batchStatus(failures, len(items)), data: map[string]any{"batch_results": results}}
+	found := &answer{status: q.batchStatus(failures, len(all)), data: map[string]any{"batch_results": results}}
 	for _, failed := range failures {
 		found.retryAfter = max(found.retryAfter, failed.retryAfter)
 	}
@@ -106,29 +128,18 @@ func (q *request) batchStatus(failures []*refusal, items int) int {
 	return failures[0].status
 }
 
-// all does the operation for all items.
-func (q *request) all(ctx context.Context, items []any, do one) []outcome {
-	outcomes := make([]outcome, len(items))
-	turn := make(chan struct{}, parallel)
-	var running sync.WaitGroup
-	var tries attempts
-	unknown := map[string]bool{}
-	for i, raw := range items {
-		item, names, err := q.item(raw)
+// decodeItems decodes the elements of batch_input. One that is wrong gives an item that has failed.
+func (q *request) decodeItems(elements []any) items {
+	all, unknown := make(items, len(elements)), map[string]bool{}
+	for i, raw := range elements {
+		decoded, names, err := q.item(raw)
 		for _, name := range names {
 			unknown[name] = true
 		}
-		if err != nil {
-			outcomes[i].failed = refusalOf(err)
-			continue
+		if all[i] = (&item{fields: decoded}); err != nil {
+			all[i].failed = refusalOf(err)
 		}
-		turn <- struct{}{}
-		running.Go(func() {
-			defer func() { <-turn }()
-			outcomes[i] = tries.try(ctx, item, do)
-		})
 	}
-	running.Wait()
 	if len(unknown) > 0 {
 		q.warn("%s in the items of batch_input", unrecognized(slices.Sorted(maps.Keys(unknown))))
 	}
@@ -137,7 +148,7 @@ func (q *request) all(ctx context.Context, items []any, do one) []outcome {
 			q.warn("Endpoint ignored %s beside batch_input for the items that have their own", name)
 		}
 	}
-	return outcomes
+	return all
 }
 
 // item decodes an item, and adds the fields of the request that hold for it.
@@ -150,9 +161,11 @@ func (q *request) item(raw any) (item fields, unknown []string, err error) {
 	if item, unknown, err = q.decode(t, own, true); err != nil {
 		return item, nil, err
 	}
-	for _, name := range slices.Sorted(maps.Keys(item.given)) {
-		mine, all := item.value(name), q.fields.value(name)
-		if t[name].place == ofRequest && !reflect.DeepEqual(mine, all) && !(isZero(mine) && isZero(all)) {
+	for _, name := range sortedNames(make([]string, 0, 8), item.given) {
+		if t[name].place != ofRequest {
+			continue
+		}
+		if mine, all := item.value(name), q.fields.value(name); !reflect.DeepEqual(mine, all) && !(isZero(mine) && isZero(all)) {
 			err := invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
 			if !t[name].excuses(occurrence{q, name, own, true}, err) {
 				return item, unknown, err
@@ -161,7 +174,7 @@ func (q *request) item(raw any) (item fields, unknown []string, err error) {
 		}
 	}
 	for name, value := range q.fields.given {
-		if q.inherits(item, name) {
+		if name != "batch_input" && q.inherits(item, name) {
 			item.given[name] = value
 		}
 	}
@@ -178,38 +191,4 @@ func (q *request) inherits(item fields, name string) bool {
 	_, named := item.raw[name]
 	replaced := name == "signature" && !isZero(item.raw["hmac"]) || name == "hmac" && !isZero(item.raw["signature"])
 	return !named && !replaced && !item.incomplete && !isZero(q.fields.value(name))
-}
-
-// attempts keeps a long batch from asking for each item while the custodians are away or the
-// client is over its limit. It counts by the version of the key, because the devices of one
-// version can be away while those of another answer.
-type attempts struct {
-	mu     sync.Mutex
-	failed map[string][]*refusal // since the last success
-}
-
-func (a *attempts) try(ctx context.Context, item fields, do one) outcome {
-	prefix, _, _ := strings.Cut(strings.TrimPrefix(item.text("ciphertext"), "vault:"), ":")
-	version := prefix + " " + strconv.Itoa(item.number("key_version"))
-	a.mu.Lock()
-	before := a.failed[version]
-	a.mu.Unlock()
-	if len(before) >= parallel {
-		return outcome{failed: before[0]}
-	}
-	result, err := do(ctx, item)
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if err == nil {
-		delete(a.failed, version)
-		return outcome{result: result}
-	}
-	failed := refusalOf(err)
-	if failed.general() && !failed.unapproved { // each item has its own approvals
-		if a.failed == nil {
-			a.failed = map[string][]*refusal{}
-		}
-		a.failed[version] = append(a.failed[version], failed)
-	}
-	return outcome{failed: failed}
 }

@@ -23,7 +23,7 @@ func (s *server) pairOf(ctx context.Context, q *request) (api.Key, api.KeyVersio
 	if err != nil {
 		return key, api.KeyVersion{}, nil, err
 	}
-	version, public, err := s.versionOf(ctx, key, uint32(q.fields.number("version")))
+	version, public, err := q.versionOf(ctx, key, uint32(q.fields.number("version")))
 	return key, version, public, err
 }
 

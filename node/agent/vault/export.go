@@ -30,7 +30,7 @@ func export(s *server, ctx context.Context, q *request) (*answer, error) {
 		if number == 0 && text != "latest" {
 			return nil, invalid("invalid version in the path: the first is 1")
 		}
-		version, _, err := s.versionOf(ctx, key, uint32(number))
+		version, _, err := q.versionOf(ctx, key, uint32(number))
 		if err != nil {
 			return nil, err
 		}

@@ -2,7 +2,6 @@ package vault
 
 import (
 	"context"
-	"crypto/hmac"
 	"encoding/base64"
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
@@ -17,59 +16,36 @@ func makeHMAC(s *server, ctx context.Context, q *request) (*answer, error) {
 	if _, err := q.keyFor(uint32(q.fields.number("key_version"))); err != nil {
 		return nil, err
 	}
-	return s.each(ctx, q, nil, func(ctx context.Context, item fields) (map[string]any, error) {
-		number := uint32(item.number("key_version"))
-		key, err := q.keyFor(number)
-		if err == nil {
-			err = checkMinimum(key, number)
-		}
-		if err != nil {
-			return nil, err
-		}
-		number, mac, err := s.hmacOf(ctx, key, number, hashName, item)
-		if err != nil {
-			return nil, err
-		}
-		return map[string]any{"hmac": encode(number, mac, base64.StdEncoding)}, nil
+	return s.answerItems(ctx, q, nil, func(all items) {
+		all.each(func(it *item) error {
+			key, number, err := q.keyToSign(it)
+			if err != nil {
+				return err
+			}
+			return q.planHMAC(ctx, it, key, number, hashName)
+		})
+		q.useKey(ctx, all)
+		all.each(func(it *item) error {
+			it.result = map[string]any{"hmac": encode(it.use.version, it.output, base64.StdEncoding)}
+			return nil
+		})
 	})
 }
 
-// verifyHMAC has a device make the HMAC again. So it takes the right to make one.
-func (s *server) verifyHMAC(ctx context.Context, key api.Key, hashName string, item fields) (map[string]any, error) {
-	if item.text("signature") != "" {
-		return nil, invalid("give only one of signature and hmac")
-	}
-	number, given, err := decode("hmac", item.text("hmac"), base64.StdEncoding)
-	if err != nil {
-		return nil, err
-	}
-	_, mac, err := s.hmacOf(ctx, key, number, hashName, item)
-	if err != nil {
-		return nil, err
-	}
-	return map[string]any{"valid": hmac.Equal(mac, given)}, nil
-}
-
-// hmacOf returns the HMAC of an item's input, and the version that made it. 0 is the newest.
-func (s *server) hmacOf(ctx context.Context, key api.Key, number uint32, hashName string, item fields) (uint32, []byte, error) {
-	custodian, able := s.custodian.(agent.HMACer)
+// planHMAC asks for the HMAC of an item's input by a version. 0 is the newest.
+func (q *request) planHMAC(ctx context.Context, it *item, key api.Key, number uint32, hashName string) error {
+	_, able := q.server.custodian.(agent.HMACer)
 	switch {
 	case !able:
-		return 0, nil, ofKey("hmac: there are no HMACs here: use nodectl key mac")
+		return ofKey("hmac: there are no HMACs here: use nodectl key mac")
 	case !isHMAC(key):
-		return 0, nil, ofKey("hmac: key %s is of type %s, and only a key of type hmac makes HMACs here", key.Name, typeOf(key))
+		return ofKey("hmac: key %s is of type %s, and only a key of type hmac makes HMACs here", key.Name, typeOf(key))
 	case !keytype.IsHMACHash(hashes[hashName]):
-		return 0, nil, ofKey("algorithm: unsupported algorithm %.40q: HMAC keys take sha2-256, sha2-384 or sha2-512 here", hashName)
-	case !item.has("input"):
-		return 0, nil, invalid("missing input")
+		return ofKey("algorithm: unsupported algorithm %.40q: HMAC keys take sha2-256, sha2-384 or sha2-512 here", hashName)
+	case !it.has("input"):
+		return invalid("missing input")
 	}
-	version, err := s.enabledVersion(ctx, key, number)
-	if err != nil {
-		return 0, nil, err
-	}
-	mac, err := custodian.HMAC(ctx, agent.Ref(key.Name, version.Number), hashes[hashName], item.data("input"))
-	if err != nil {
-		return 0, nil, s.explain(ctx, err, api.VerbMAC, key.Name)
-	}
-	return version.Number, mac, nil
+	version, err := q.enabledVersion(ctx, key, number)
+	it.use, it.input.Input = keyUse{verb: api.VerbMAC, version: version.Number, hash: hashes[hashName]}, it.data("input")
+	return err
 }

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+
+	"github.com/keycustodian/keycustodian/node/internal/plainjson"
 )
 
 // maxPooled is the largest buffer that is used again.
@@ -22,24 +24,6 @@ func release(b *bytes.Buffer) {
 	if b.Reset(); b.Cap() <= maxPooled {
 		buffers.Put(b)
 	}
-}
-
-// special is 1 for the bytes that need encoding/json if they are in a string.
-var special = func() (is [256]byte) {
-	for c := range is {
-		if c < ' ' || c > '~' || c == '\\' || c == '"' {
-			is[c] = 1
-		}
-	}
-	return is
-}()
-
-func isPlain[T string | []byte](text T) bool {
-	var found byte
-	for i := range len(text) {
-		found |= special[text[i]]
-	}
-	return found == 0
 }
 
 // decodeJSON decodes an object, or null, which Vault's own client sends. The result does not refer to content.
@@ -59,42 +43,24 @@ func decodeAny(content []byte) (object map[string]any, ok bool) {
 
 // decodeFlat decodes an object that has only booleans and plain strings. It fails for anything else.
 func decodeFlat(content []byte) (map[string]any, bool) {
-	rest, object := unread(content), map[string]any{}
-	for separator := "{"; rest.skip(separator); separator = "," {
-		name, ok := rest.text()
+	s, object := plainjson.Scanner(content), map[string]any{}
+	ok := s.Sequence("{", "}", func() bool {
+		name, ok := s.Text()
 		switch {
-		case !ok || !rest.skip(":"):
-			return nil, false
-		case rest.skip("true"):
-			object[name] = true
-		case rest.skip("false"):
-			object[name] = false
+		case !ok || !s.Skip(":"):
+			return false
+		case s.Skip("true"):
+			object[string(name)] = true
+		case s.Skip("false"):
+			object[string(name)] = false
 		default:
-			if object[name], ok = rest.text(); !ok {
-				return nil, false
-			}
+			var text []byte
+			text, ok = s.Text()
+			object[string(name)] = string(text)
 		}
-	}
-	return object, len(object) > 0 && rest.skip("}") && len(rest) == 0
-}
-
-// unread is the rest of a JSON text.
-type unread []byte
-
-// skip reads spaces, and then this token if it comes next.
-func (u *unread) skip(token string) (found bool) {
-	*u, found = bytes.CutPrefix(bytes.TrimLeft(*u, " "), []byte(token))
-	return found
-}
-
-// text reads a plain string.
-func (u *unread) text() (string, bool) {
-	opened := u.skip(`"`)
-	text, rest, closed := bytes.Cut(*u, []byte(`"`))
-	if *u = rest; !opened || !closed || !isPlain(text) {
-		return "", false
-	}
-	return string(text), true
+		return ok
+	})
+	return object, ok && len(s) == 0
 }
 
 // jsonWriter appends to a buffer. err is set if a value cannot be written.
@@ -115,6 +81,14 @@ func (w *jsonWriter) value(value any) {
 		w.WriteByte('"')
 	case map[string]any:
 		w.object(v)
+	case batchResults:
+		separator := byte('[')
+		for _, object := range v {
+			w.WriteByte(separator)
+			w.object(object)
+			separator = ','
+		}
+		w.WriteByte(']')
 	default:
 		w.marshal(v)
 	}
@@ -129,7 +103,7 @@ func (w *jsonWriter) marshal(value any) {
 
 func (w *jsonWriter) object(object map[string]any) {
 	names := sortedNames(make([]string, 0, 8), object)
-	if len(names) == 0 || slices.ContainsFunc(names, func(name string) bool { return !isPlain(name) }) {
+	if len(names) == 0 || slices.ContainsFunc(names, func(name string) bool { return !plainjson.IsPlain(name) }) {
 		w.marshal(object)
 		return
 	}

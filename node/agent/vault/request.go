@@ -10,7 +10,6 @@ import (
 	"net/url"
 	"slices"
 	"strings"
-	"sync"
 )
 
 // request is a request with its path split into parts, and its fields decoded.
@@ -26,8 +25,7 @@ type request struct {
 	fields   fields
 	caller   caller
 	lookedUp lookedUp
-
-	mu       sync.Mutex // the items of a batch warn at the same time
+	versions map[uint32]versionOrError // those that the custodian was asked about
 	warnings []string
 }
 
@@ -47,8 +45,6 @@ func (q *request) path() string { return strings.Join(q.segments, "/") }
 
 // warn adds a warning to the answer, once.
 func (q *request) warn(format string, args ...any) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
 	if text := fmt.Sprintf(format, args...); !slices.Contains(q.warnings, text) {
 		q.warnings = append(q.warnings, text)
 	}

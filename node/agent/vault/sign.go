@@ -8,18 +8,35 @@ import (
 	"math/big"
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
-	"github.com/keycustodian/keycustodian/internal/tobesigned"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // enabledVersion returns a version of a key if it can be used. 0 is the newest.
-func (s *server) enabledVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
-	version, usable := agent.Version(key, number)
-	if usable {
+func (q *request) enabledVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
+	if version, usable := agent.Version(key, number); usable {
 		return version, nil
 	}
+	if q.versions == nil {
+		q.versions = map[uint32]versionOrError{}
+	}
+	found, asked := q.versions[number]
+	if !asked {
+		found.version, found.err = q.server.askForVersion(ctx, key, number)
+		q.versions[number] = found
+	}
+	return found.version, found.err
+}
+
+type versionOrError struct {
+	version api.KeyVersion
+	err     error
+}
+
+// askForVersion asks the custodian about a version that the key does not show as enabled.
+func (s *server) askForVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
+	version, _ := agent.Version(key, number)
 	ref := agent.Ref(key.Name, max(number, version.Number))
 	var err error
 	if s.right == "" {
@@ -38,8 +55,8 @@ func (s *server) enabledVersion(ctx context.Context, key api.Key, number uint32)
 }
 
 // signingVersion returns the version of a key that made a signature, or is to make one. 0 is the newest.
-func (s *server) signingVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
-	version, err := s.enabledVersion(ctx, key, number)
+func (q *request) signingVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
+	version, err := q.enabledVersion(ctx, key, number)
 	if err == nil && len(version.Public) == 0 {
 		err = ofKey("key type %s does not support signing", typeOf(key))
 	}
@@ -47,8 +64,8 @@ func (s *server) signingVersion(ctx context.Context, key api.Key, number uint32)
 }
 
 // versionOf is signingVersion, and also parses the public key.
-func (s *server) versionOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
-	version, err := s.signingVersion(ctx, key, number)
+func (q *request) versionOf(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, crypto.PublicKey, error) {
+	version, err := q.signingVersion(ctx, key, number)
 	if err != nil {
 		return version, nil, err
 	}
@@ -61,58 +78,56 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	if _, err := q.keyFor(uint32(q.fields.number("key_version"))); err != nil {
+	key, err := q.keyFor(uint32(q.fields.number("key_version")))
+	if err != nil {
 		return nil, err
 	}
-	return s.each(ctx, q, map[string]any{"key_version": 0}, func(ctx context.Context, item fields) (map[string]any, error) {
-		number := uint32(item.number("key_version"))
-		key, err := q.keyFor(number)
-		if err != nil {
-			return nil, err
-		}
-		if err := checkMinimum(key, number); err != nil {
-			return nil, err
-		}
-		version, err := s.signingVersion(ctx, key, number)
-		if err != nil {
-			return nil, err
-		}
-		keyType := keytype.Named(key.Type)
-		digest, used, err := how.digest(q, item, keyType)
-		if err != nil {
-			return nil, err
-		}
-		options, err := how.options(keyType, used)
-		if err != nil {
-			return nil, err
-		}
-		if !how.prehashed {
-			ctx = tobesigned.WithSource(ctx, func() []byte { return item.data("input") })
-		}
-		signature, err := s.custodian.Sign(ctx, agent.Ref(q.key, version.Number), digest, options)
-		if err != nil {
-			return nil, s.explain(ctx, err, api.VerbSign, q.key)
-		}
-		if signature, err = how.marshal(keyType, signature); err != nil {
-			return nil, err
-		}
-		data := map[string]any{"signature": encode(version.Number, signature, how.encoding()), "key_version": version.Number}
-		if keyType.Family == keytype.Ed25519 {
-			data["public_key"], err = keytype.ParsePublic(version.Public)
-		}
-		return data, err
+	keyType := keytype.Named(key.Type)
+	return s.answerItems(ctx, q, map[string]any{"key_version": 0}, func(all items) {
+		all.each(func(it *item) error { return q.planSignature(ctx, it, &how, keyType) })
+		q.useKey(ctx, all)
+		all.each(func(it *item) error {
+			signature, err := how.marshal(keyType, it.output)
+			it.result["signature"] = encode(it.use.version, signature, how.encoding())
+			return err
+		})
 	})
 }
 
-// options returns the scheme as options for a crypto.Signer.
-func (s *scheme) options(keyType keytype.Type, used crypto.Hash) (crypto.SignerOpts, error) {
-	if keyType.Family != keytype.RSA || s.padding == "pkcs1v15" {
-		return used, nil
+// keyToSign returns the key and the version that an item names for a signature or an HMAC. 0 is the newest.
+func (q *request) keyToSign(it *item) (api.Key, uint32, error) {
+	number := uint32(it.number("key_version"))
+	key, err := q.keyFor(number)
+	if err != nil {
+		return key, 0, err
 	}
-	if s.salt != rsa.PSSSaltLengthAuto && s.salt != rsa.PSSSaltLengthEqualsHash && s.salt != used.Size() {
-		return nil, ofKey("salt_length: the devices take a salt that is as long as the hash")
+	return key, number, checkMinimum(key, number)
+}
+
+// planSignature also writes the item's result, except for the signature.
+func (q *request) planSignature(ctx context.Context, it *item, how *scheme, keyType keytype.Type) error {
+	key, number, err := q.keyToSign(it)
+	if err != nil {
+		return err
 	}
-	return &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: used}, nil
+	version, err := q.signingVersion(ctx, key, number)
+	if err != nil {
+		return err
+	}
+	digest, hash, err := how.digest(q, it.fields, keyType)
+	if err != nil {
+		return err
+	}
+	pss := keyType.Family == keytype.RSA && how.padding != "pkcs1v15"
+	if pss && how.salt != rsa.PSSSaltLengthAuto && how.salt != rsa.PSSSaltLengthEqualsHash && how.salt != hash.Size() {
+		return ofKey("salt_length: the devices take a salt that is as long as the hash")
+	}
+	it.use, it.input.Input = keyUse{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}, digest
+	it.result = map[string]any{"key_version": version.Number}
+	if keyType.Family == keytype.Ed25519 {
+		it.result["public_key"], err = keytype.ParsePublic(version.Public)
+	}
+	return err
 }
 
 // marshal converts an ECDSA signature to the form of JSON Web Signatures if the client asked

@@ -5,12 +5,17 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
+	"crypto/hmac"
 	"crypto/rsa"
+	"encoding/base64"
 	"math/big"
+	"runtime"
 
 	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/batch"
 )
 
 // verify checks signatures in the handler itself, with the public key.
@@ -23,30 +28,60 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return s.each(ctx, q, map[string]any{"valid": false}, func(ctx context.Context, item fields) (map[string]any, error) {
-		if item.text("hmac") != "" {
-			return s.verifyHMAC(ctx, key, how.hashName, item)
+	return s.answerItems(ctx, q, map[string]any{"valid": false}, func(all items) {
+		checks := make([]func() bool, len(all))
+		for i, it := range all {
+			it.do(func(it *item) (err error) {
+				if it.text("hmac") != "" {
+					checks[i], err = q.hmacCheck(ctx, it, key, how.hashName)
+				} else {
+					checks[i], err = q.signatureCheck(ctx, it, key, &how)
+				}
+				return err
+			})
 		}
-		if !item.has("signature") {
-			return nil, invalid("missing signature")
-		}
-		number, signature, err := decode("signature", item.text("signature"), how.encoding())
-		if err != nil {
-			return nil, err
-		}
-		_, public, err := s.versionOf(ctx, key, number)
-		if err != nil {
-			return nil, err
-		}
-		digest, _, err := how.digest(q, item, keytype.OfPublic(public))
-		if err != nil {
-			return nil, err
-		}
-		if key, ok := public.(*rsa.PublicKey); ok && how.padding != "pkcs1v15" && how.salt > key.Size()-how.hash.Size()-2 {
-			q.warn("salt_length: a PSS signature of this key has no room for %d bytes", how.salt)
-		}
-		return map[string]any{"valid": how.valid(public, digest, signature)}, nil
+		q.useKey(ctx, all)
+		batch.Run(len(all), runtime.GOMAXPROCS(0), func(i int) bool {
+			if all[i].failed == nil {
+				all[i].result = map[string]any{"valid": checks[i]()}
+			}
+			return true
+		})
 	})
+}
+
+// hmacCheck has a device make the HMAC again, which takes the right to make one. Call isValid after that.
+func (q *request) hmacCheck(ctx context.Context, it *item, key api.Key, hashName string) (isValid func() bool, err error) {
+	if it.text("signature") != "" {
+		return nil, invalid("give only one of signature and hmac")
+	}
+	number, given, err := decode("hmac", it.text("hmac"), base64.StdEncoding)
+	if err != nil {
+		return nil, err
+	}
+	return func() bool { return len(given) > 0 && hmac.Equal(it.output, given) }, q.planHMAC(ctx, it, key, number, hashName)
+}
+
+func (q *request) signatureCheck(ctx context.Context, it *item, key api.Key, how *scheme) (isValid func() bool, err error) {
+	if !it.has("signature") {
+		return nil, invalid("missing signature")
+	}
+	number, signature, err := decode("signature", it.text("signature"), how.encoding())
+	if err != nil {
+		return nil, err
+	}
+	_, public, err := q.versionOf(ctx, key, number)
+	if err != nil {
+		return nil, err
+	}
+	digest, _, err := how.digest(q, it.fields, keytype.OfPublic(public))
+	if err != nil {
+		return nil, err
+	}
+	if key, ok := public.(*rsa.PublicKey); ok && how.padding != "pkcs1v15" && how.salt > key.Size()-how.hash.Size()-2 {
+		q.warn("salt_length: a PSS signature of this key has no room for %d bytes", how.salt)
+	}
+	return func() bool { return how.valid(public, digest, signature) }, nil
 }
 
 func (s *scheme) valid(public crypto.PublicKey, digest, signature []byte) bool {

@@ -80,9 +80,8 @@ func (r *request) limitsToWire(c *fsm.Client) (wire []api.Limit) {
 // limited returns the context for the uses of this request, so that they are counted together and once.
 // inputs are those of a request that may have several.
 func (r *request) limited(ctx context.Context, inputs [][]byte) context.Context {
-	if r.counted || r.caller.client == nil || len(r.caller.client.Limits) == 0 {
+	if r.caller.client == nil || len(r.caller.client.Limits) == 0 {
 		return ctx
 	}
-	r.counted = true
 	return limit.With(ctx, &limit.Request{Repeated: r.http.Header.Get(api.HeaderRepeated) != "", Inputs: inputs})
 }

@@ -32,7 +32,6 @@ type request struct {
 	fresh       bool          // view is linearizable
 	unconfirmed error         // why refreshView could not get the newest state
 	age         time.Duration // of the state at another node that carried it out
-	counted     bool          // its context has a limit.Request
 
 	auditPending bool // its change is in force, and a required sink lacks the record
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto"
 	"crypto/x509"
-	"fmt"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -26,34 +25,14 @@ func useEndpoints() map[string]endpoint {
 	}
 }
 
-// useKey does one operation, and records how old the state was that allowed it.
+// useKey does the one operation of a request.
 func (r *request) useKey(ctx context.Context, use keys.Use) (keys.Used, error) {
-	route := &keys.Route{Expects: r.expects}
-	used, err := r.useOne(r.limited(ctx, nil), use, route)
-	if route.NotPassedOn && r.writer != nil {
-		r.writer.Header().Set(api.HeaderNotPassedOn, "1")
+	items := []api.Item{{Input: use.Input, Additional: use.Additional}}
+	results, err := r.useBatch(r.limited(ctx, nil), keys.Batch{Use: use, Items: items})
+	if err != nil {
+		return keys.Used{}, err
 	}
-	if err == nil {
-		r.noteStateAge(used)
-	}
-	return used, err
-}
-
-// useOne does one operation. It is safe for concurrent use.
-func (r *request) useOne(ctx context.Context, use keys.Use, route *keys.Route) (keys.Used, error) {
-	if use.CheckSize() != nil { // HTTP has a status for this
-		return keys.Used{}, &api.Error{Code: api.CodeTooLarge,
-			Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", keys.InputLimit(use.Verb), api.MaxMessage),
-			Hint:    "sign its digest, or encrypt a random data key with the custodians and the document with that"}
-	}
-	return r.server.keys.UseRef(ctx, r.asCaller(), use, route)
-}
-
-// noteStateAge records the age of the state if another node did the operation.
-func (r *request) noteStateAge(used keys.Used) {
-	if used.Node != r.node.ID() {
-		r.age = max(r.age, used.Age)
-	}
+	return results[0].Used, results[0].Err
 }
 
 // noteRefusal logs that a caller may not use keys at all. The body, with the key's name, was
@@ -97,10 +76,15 @@ func encryptWith(ctx context.Context, r *request, q *api.EncryptRequest) (api.En
 		_, unconfirmed := r.node.LookNow(ctx)
 		r.fresh = unconfirmed == nil
 	}
-	used, err := r.useKey(ctx, keys.Use{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash})
 	if r.fresh {
-		r.age = 0 // this node has chosen the version, even if another one has used it
+		defer func() { r.age = 0 }() // this node chooses the version, even if another one uses it
 	}
+	use := keys.Use{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}
+	if q.Items != nil {
+		version, results, err := r.useKeyForItems(ctx, use, q.Items)
+		return api.EncryptResponse{Version: version, Ciphertext: []byte{}, Results: results}, err
+	}
+	used, err := r.useKey(ctx, use)
 	return api.EncryptResponse{Version: uint32(used.Version), Ciphertext: used.Output}, err
 }
 
@@ -110,6 +94,10 @@ func decryptWith(ctx context.Context, r *request, q *api.DecryptRequest) (api.De
 		return api.DecryptResponse{}, err
 	}
 	use := keys.Use{Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme)}
+	if q.Items != nil {
+		version, results, err := r.useKeyForItems(ctx, use, q.Items)
+		return api.DecryptResponse{Version: version, Plaintext: []byte{}, Results: results}, err
+	}
 	used, err := r.useKey(ctx, use)
 	if used.Output == nil {
 		used.Output = []byte{} // an empty plaintext is not null
@@ -127,7 +115,12 @@ func macWith(ctx context.Context, r *request, q *api.MACRequest) (api.MACRespons
 	if err != nil {
 		return api.MACResponse{}, err
 	}
-	used, err := r.useKey(ctx, keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash})
+	use := keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash}
+	if q.Items != nil {
+		version, results, err := r.useKeyForItems(ctx, use, q.Items)
+		return api.MACResponse{Version: version, MAC: []byte{}, Results: results}, err
+	}
+	used, err := r.useKey(ctx, use)
 	return api.MACResponse{Version: uint32(used.Version), MAC: used.Output}, err
 }
 

@@ -321,9 +321,9 @@ func (k *Keys) loadHere(w balance.Work) balance.Load {
 	return l
 }
 
-// Width returns how many uses the devices of the cluster do at a time, as seen from this node, or only
+// width returns how many uses the devices of the cluster do at a time, as seen from this node, or only
 // this node's own device if here is set. A software device does as many as there are processors.
-func (k *Keys) Width(here bool) int {
+func (k *Keys) width(here bool) int {
 	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)
 	}

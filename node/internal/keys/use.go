@@ -2,6 +2,7 @@ package keys
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto"
 	"errors"
@@ -55,7 +56,7 @@ type Route struct {
 }
 
 // UseRef does one operation for a caller in this node's device, or in another node's.
-func (k *Keys) UseRef(ctx context.Context, caller local.Caller, use Use, route *Route) (Used, error) {
+func (k *Keys) UseRef(ctx context.Context, caller local.Caller, use Use) (Used, error) {
 	if err := k.Ready(); err != nil {
 		return Used{}, err
 	}
@@ -64,7 +65,7 @@ func (k *Keys) UseRef(ctx context.Context, caller local.Caller, use Use, route *
 		return Used{}, err
 	}
 	use.Key = name
-	return k.useAndAudit(ctx, caller, use, version, route)
+	return k.useAndAudit(ctx, caller, use, version)
 }
 
 // Use is UseRef for a key's name and a separate version number. number 0 is the newest version.
@@ -72,25 +73,33 @@ func (k *Keys) Use(ctx context.Context, caller local.Caller, use Use, number uin
 	if err := k.Ready(); err != nil {
 		return Used{}, err
 	}
-	return k.useAndAudit(ctx, caller, use, number, nil)
+	return k.useAndAudit(ctx, caller, use, number)
 }
 
-func (k *Keys) useAndAudit(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
+// A use passes these layers: useAndAudit or UseBatch, useAndCount, authoriseAndRoute, route, and then
+// queueAndOperate and loadAndOperate for this node's device, or routeToFastest for any node's.
+
+// useAndAudit returns a result only when each required audit sink has its record.
+func (k *Keys) useAndAudit(ctx context.Context, caller local.Caller, use Use, number uint64) (Used, error) {
 	if err := k.node.AuditErr(); err != nil {
 		return Used{}, err
 	}
-	used, err := k.authoriseAndRoute(ctx, caller, use, number, route)
-	if number == 0 && (errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid) && k.wasRotated(ctx, use.Key, used.Version) {
-		used, err = k.authoriseAndRoute(ctx, caller, use, number, route)
+	used, err := k.useAndCount(ctx, caller, use, number, nil, nil)
+	return k.Recorded(ctx, caller, nil, use.Key, number, use.Verb, used, err)
+}
+
+// useAndCount notes a use in the node's log and as the key's last use. route and last may be nil.
+func (k *Keys) useAndCount(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route, last *lastCheck) (Used, error) {
+	used, err := k.authoriseAndRoute(ctx, caller, use, number, route, last)
+	mismatch := errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid
+	if number == 0 && mismatch && k.wasRotated(ctx, use.Key, used.Version) {
+		used, err = k.authoriseAndRoute(ctx, caller, use, number, route, last)
 	}
 	k.noteLastUse(caller, &use, used.Version, err)
 	if k.endedHere(used) {
-		if used.Version != 0 {
-			number = used.Version
-		}
-		k.Uses.Note(ctx, caller, nil, use.Key, number, use.Verb, err)
+		k.Uses.Note(ctx, caller, nil, use.Key, cmp.Or(used.Version, number), use.Verb, err)
 	}
-	return k.Recorded(ctx, caller, nil, use.Key, number, use.Verb, used, err)
+	return used, err
 }
 
 // wasRotated reports whether the newest state has a later version of a key. A ciphertext or a
@@ -113,8 +122,9 @@ func (k *Keys) endedHere(used Used) bool {
 	return used.Node == k.node.ID() || used.Node == dkek.NodeID{}
 }
 
-func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route) (Used, error) {
-	allowed, used, err := k.allow(ctx, caller, &use, number, k.admit)
+// authoriseAndRoute checks rights, limits and approvals before a device gets the use.
+func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route, last *lastCheck) (Used, error) {
+	allowed, used, err := k.allowItem(ctx, caller, &use, number, last)
 	if err != nil || allowed == nil {
 		return used, err
 	}

@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -13,12 +14,33 @@ import (
 // error: a failed decryption tells something too. via is the member that forwarded the use, or nil.
 func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
 	number uint64, verb fsm.Verbs, used Used, err error) (Used, error) {
+	if failure := k.record(ctx, caller, via, key, number, verb, []Result{{used, err}}); failure != nil {
+		return Used{Version: used.Version, Node: used.Node}, failure
+	}
+	return used, err
+}
+
+// record makes one record for each result, and waits for the sinks once. If that fails, it wipes the outputs.
+func (k *Keys) record(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
+	number uint64, verb fsm.Verbs, results []Result) error {
 	if !k.node.HasAuditSinks() {
-		return used, err
+		return nil
 	}
-	if used.Version != 0 {
-		number = used.Version
+	records := make([]local.AuditedUse, len(results))
+	for i, r := range results {
+		records[i] = k.recordOf(ctx, caller, via, key, cmp.Or(r.Version, number), verb, r)
 	}
+	if err := k.node.RecordUse(ctx, records...); err != nil {
+		for _, r := range results {
+			secret.Wipe(r.Output)
+		}
+		return err
+	}
+	return nil
+}
+
+func (k *Keys) recordOf(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
+	number uint64, verb fsm.Verbs, result Result) local.AuditedUse {
 	record := local.AuditedUse{Caller: caller, Key: key, Verb: verb, Reason: askingOf(ctx).Reason}
 	switch {
 	case key == "":
@@ -30,17 +52,13 @@ func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Membe
 	if via != nil {
 		record.Via = via.Name
 	}
-	if !k.endedHere(used) {
-		record.Device = local.MemberName(k.node.View(), used.Node)
+	if !k.endedHere(result.Used) {
+		record.Device = local.MemberName(k.node.View(), result.Node)
 	}
-	if err != nil {
-		record.Outcome = k.Uses.codeOf(err)
+	if result.Err != nil {
+		record.Outcome = k.Uses.codeOf(result.Err)
 	}
-	if failure := k.node.RecordUse(ctx, record); failure != nil {
-		secret.Wipe(used.Output)
-		return Used{Version: used.Version, Node: used.Node}, failure
-	}
-	return used, err
+	return record
 }
 
 // NoteRefusal records that a caller may not use keys at all. A caller without a kind is a stranger. Its

@@ -76,6 +76,14 @@ func With(ctx context.Context, r *Request) context.Context {
 	return context.WithValue(ctx, requestKey{}, r)
 }
 
+// ForItem returns a context for one use of a request whose uses are admitted one by one.
+func ForItem(ctx context.Context) context.Context {
+	if r, ok := ctx.Value(requestKey{}).(*Request); ok {
+		return With(ctx, &Request{Repeated: r.Repeated})
+	}
+	return ctx
+}
+
 // limitsOf returns the client's row if the caller has limits.
 func limitsOf(view *fsm.View, caller local.Caller) *fsm.Client {
 	if caller.Kind != local.CallerClient {

@@ -23,9 +23,29 @@ type transitAnswer struct {
 		Token string `json:"client_token"`
 	}
 	Data struct {
-		Signature string
-		Plaintext []byte
+		transitResult
+		Results []transitResult `json:"batch_results"`
 	}
+}
+
+type transitResult struct {
+	Signature, Error string
+	Plaintext        []byte
+}
+
+// postUse is post for a use of a key. The token sends it as a batch of two items, which inherit the fields.
+func (w *world) postUse(c caller, endpoint, format string, args ...any) (transitAnswer, error) {
+	if w.resultsAtPort = 1; c.person != byToken {
+		return w.post(c, endpoint, format, args...)
+	}
+	got, err := w.post(c, endpoint, `{"batch_input":[{},{}],`+format[1:], args...)
+	good := those(got.Data.Results, func(r transitResult) bool { return r.Error == "" })
+	if w.resultsAtPort = len(good); len(good) > 0 {
+		got.Data.transitResult, err = good[len(good)-1], nil
+	} else if len(got.Data.Results) > 0 {
+		err = &api.Error{Code: codeOfStatus[http.StatusBadRequest], Message: got.Data.Results[0].Error}
+	}
+	return got, err
 }
 
 // onceAtPort is once for a token or a login. It translates between the API and Transit, so that the checks of rules,
@@ -49,14 +69,14 @@ func (w *world) onceAtPort(c caller, route string, request, answer any) error {
 		q := request.(api.SignRequest)
 		name, number, _ := strings.Cut(path.Base(q.Key), "@")
 		const body = `{"input":%q,"prehashed":true,"key_version":%s}`
-		got, err := w.post(c, "transit/sign/"+name, body, encode(q.Inputs[0]), number)
+		got, err := w.postUse(c, "transit/sign/"+name, body, encode(q.Inputs[0]), number)
 		signature, _ := base64.StdEncoding.DecodeString(strings.TrimPrefix(got.Data.Signature, "vault:v"+number+":"))
 		answer.(*api.SignResponse).Signatures = [][]byte{signature}
 		return err
 	case api.KeyDecrypt:
 		q := request.(api.DecryptRequest)
 		name, number, _ := strings.Cut(path.Base(q.Key), "@")
-		got, err := w.post(c, "transit/decrypt/"+name, `{"ciphertext":"vault:v%s:%s"}`, number, encode(q.Ciphertext))
+		got, err := w.postUse(c, "transit/decrypt/"+name, `{"ciphertext":"vault:v%s:%s"}`, number, encode(q.Ciphertext))
 		answer.(*api.DecryptResponse).Plaintext = got.Data.Plaintext
 		return err
 	}
@@ -87,7 +107,7 @@ func (w *world) post(c caller, endpoint, format string, args ...any) (got transi
 	if err := json.NewDecoder(response.Body).Decode(&got); err != nil || response.StatusCode == http.StatusOK {
 		return got, err
 	}
-	refusal := &api.Error{Code: cmp.Or(codeOfStatus[response.StatusCode], api.CodeDevice), Message: got.Errors[0]}
+	refusal := &api.Error{Code: cmp.Or(codeOfStatus[response.StatusCode], api.CodeDevice), Message: strings.Join(got.Errors, "")}
 	if id := awaitedCeremony.FindStringSubmatch(refusal.Message); id != nil && refusal.Code == api.CodeForbidden {
 		refusal.Code, refusal.Pending = api.CodeUnapproved, &api.Pending{Ceremony: id[1]}
 	} else if endedSession.MatchString(refusal.Message) && refusal.Code == api.CodeForbidden {

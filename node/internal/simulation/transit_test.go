@@ -217,7 +217,9 @@ func (w *world) useAtPort(p *person, v *version) {
 		return
 	}
 	w.askApproved(c, v, u.route, u.request, u.answer, append(w.limited(c), w.unlessCertain(p)...)...)
-	w.used(p, v, u)
+	for range w.resultsAtPort {
+		w.used(p, v, u)
+	}
 }
 
 // unlessCertain returns the refusal of a session whose node had missed a removal of its client, or a restore.

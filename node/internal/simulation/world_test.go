@@ -86,14 +86,15 @@ type world struct {
 
 	t *testing.T
 	setup
-	cluster     *nodetest.Cluster
-	members     []*member
-	ahead       atomic.Int64 // how far all clocks have jumped
-	people      map[string]*person
-	connections map[caller]*client.Client
-	web         *http.Client // for the Transit ports
-	issuer      *testissuer.Issuer
-	session     loginSession
+	cluster       *nodetest.Cluster
+	members       []*member
+	ahead         atomic.Int64 // how far all clocks have jumped
+	people        map[string]*person
+	connections   map[caller]*client.Client
+	web           *http.Client // for the Transit ports
+	issuer        *testissuer.Issuer
+	session       loginSession
+	resultsAtPort int // of the last use there
 
 	kept
 	workstations

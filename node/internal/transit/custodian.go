@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/batch"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 )
 
@@ -19,6 +20,7 @@ type ofClient interface {
 	agent.Certifier
 	agent.Scheduler
 	agent.HMACer
+	batch.Custodian
 }
 
 // custodian has the keys of one client, for one request.

@@ -1,0 +1,66 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/batch"
+)
+
+// UseBatch implements batch.Custodian.
+func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
+	version, results, err := r.sendItems(ctx, op, items)
+	switch {
+	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}): // the key needs approvals, or the node is of 0.4.0 or older
+		return 0, nil, nil
+	case len(results) > len(items):
+		return 0, nil, fmt.Errorf("agent: %s: %d results for %d items", op.Verb, len(results), len(items))
+	}
+	return version, results, err
+}
+
+func (r *remote) sendItems(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
+	switch op.Verb {
+	case api.VerbEncrypt:
+		answer, err := r.KeyEncrypt(ctx, api.EncryptRequest{Key: op.Key, Items: items})
+		return answer.Version, answer.Results, err
+	case api.VerbDecrypt:
+		answer, err := r.KeyDecrypt(ctx, api.DecryptRequest{Key: op.Key, Items: items})
+		return answer.Version, answer.Results, err
+	case api.VerbMAC:
+		answer, err := r.KeyMAC(ctx, api.MACRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)})
+		return answer.Version, answer.Results, err
+	}
+	q := api.SignRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)}
+	if op.PSS {
+		q.Scheme = api.SchemePSS
+	}
+	answer, err := r.KeySign(ctx, q)
+	return answer.Version, answer.Results, err
+}
+
+// UseBatch implements batch.Custodian. It reports each item as a call, with its part of the time.
+func (r *recorded) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
+	custodian, able := r.of.(batch.Custodian)
+	if !able {
+		return 0, nil, nil
+	}
+	began := time.Now()
+	version, results, err := custodian.UseBatch(ctx, op, items)
+	if err != nil {
+		r.note(ctx, string(op.Verb), op.Key, began, err)
+		return 0, nil, err
+	}
+	program, took := ProgramOf(ctx), time.Since(began)
+	for _, result := range results {
+		use := Use{Program: program, Operation: string(op.Verb), Key: op.Key, Took: took / time.Duration(len(results))}
+		if result.Error != nil {
+			use.Err = result.Error
+		}
+		r.tell(use)
+	}
+	return version, results, nil
+}

@@ -1,0 +1,158 @@
+package vault
+
+// This file has the custodian use the key for the items of a request: together if it can, and otherwise one by one.
+
+import (
+	"context"
+	"crypto"
+	"crypto/rsa"
+	"errors"
+	"net/http"
+	"slices"
+	"sync"
+
+	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/batch"
+)
+
+// keyUse is what the custodian is to do for an item. Items with equal values can share a request.
+type keyUse struct {
+	verb    api.Verb // empty: nothing
+	version uint32   // 0 is the newest, until an encryption has shown its number
+	hash    crypto.Hash
+	pss     bool
+}
+
+func (q *request) operation(u keyUse) batch.Operation {
+	op := batch.Operation{Verb: u.verb, Key: q.key, Hash: u.hash, PSS: u.pss}
+	if u.version > 0 {
+		op.Key = agent.Ref(q.key, u.version)
+	}
+	return op
+}
+
+// useKey gives an output or an error to each item that has a use and has not failed.
+func (q *request) useKey(ctx context.Context, all items) {
+	var groups []items
+	place := map[keyUse]int{}
+	for _, it := range all {
+		if it.failed != nil || it.use.verb == "" {
+			continue
+		}
+		i, known := place[it.use]
+		if !known {
+			i, place[it.use], groups = len(groups), len(groups), append(groups, nil)
+		}
+		groups[i] = append(groups[i], it)
+	}
+	batch.Run(len(groups), batch.Parallel, func(i int) bool {
+		groups[i] = q.useTogether(ctx, groups[i])
+		return true
+	})
+	q.useOneByOne(ctx, slices.Concat(groups...))
+}
+
+// useTogether sends items of the same use in as few requests as their size allows. It returns those that are left.
+func (q *request) useTogether(ctx context.Context, rest items) (left items) {
+	custodian, able := q.server.custodian.(batch.Custodian)
+	for able && len(rest) > 1 {
+		inputs := rest.firstInputs()
+		if len(inputs) < 2 {
+			left, rest = append(left, rest[0]), rest[1:]
+			continue
+		}
+		version, results, err := custodian.UseBatch(ctx, q.operation(rest[0].use), inputs)
+		if err != nil {
+			failed := q.explainUse(ctx, rest[0].use, err)
+			rest.each(func(*item) error { return failed })
+			return left
+		}
+		for i, result := range results {
+			if it := rest[i]; result.Error == nil {
+				it.output, it.use.version = result.Output, version
+			} else if r := translate(result.Error); r.unapproved || r.status >= http.StatusInternalServerError {
+				left = append(left, it) // a request of its own waits for approvals, and tries the other nodes
+			} else {
+				it.failed = q.explainUse(ctx, it.use, result.Error)
+			}
+		}
+		rest, able = rest[len(results):], len(results) == len(inputs)
+	}
+	return append(left, rest...)
+}
+
+// firstInputs returns the inputs of as many items as are together no longer than one message.
+func (all items) firstInputs() []api.Item {
+	inputs, size := make([]api.Item, 0, len(all)), 0
+	for _, it := range all {
+		if size += len(it.input.Input) + len(it.input.Additional); size > api.MaxMessage {
+			break
+		}
+		inputs = append(inputs, it.input)
+	}
+	return inputs
+}
+
+// useOneByOne makes a call for each item. It stops asking while the custodians are away or the client is over its
+// limit. It decides that for each version, because the devices of one can be away while those of another answer.
+func (q *request) useOneByOne(ctx context.Context, all items) {
+	var mu sync.Mutex
+	failures := map[uint32][]*refusal{} // since the last success
+	batch.Run(len(all), batch.Parallel, func(i int) bool {
+		it, use := all[i], all[i].use
+		mu.Lock()
+		before := failures[use.version]
+		mu.Unlock()
+		if len(before) >= batch.Parallel {
+			it.failed = before[0]
+			return true
+		}
+		if err := q.callCustodian(ctx, it); err != nil {
+			it.failed = q.explainUse(ctx, use, err)
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		if it.failed == nil {
+			delete(failures, use.version)
+		} else if it.failed.general() && !it.failed.unapproved { // each item has its own approvals
+			failures[use.version] = append(failures[use.version], it.failed)
+		}
+		return true
+	})
+}
+
+func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
+	custodian, op, in := q.server.custodian, q.operation(it.use), it.input
+	switch op.Verb {
+	case api.VerbEncrypt:
+		var made api.EncryptResponse
+		made, err = custodian.Encrypt(ctx, op.Key, in.Input, in.Additional)
+		it.output, it.use.version = made.Ciphertext, made.Version
+	case api.VerbDecrypt:
+		it.output, err = custodian.Decrypt(ctx, op.Key, in.Input, in.Additional)
+	case api.VerbMAC:
+		it.output, err = custodian.(agent.HMACer).HMAC(ctx, op.Key, op.Hash, in.Input) // planHMAC has checked the type
+	case api.VerbSign:
+		var options crypto.SignerOpts = op.Hash
+		if op.PSS {
+			options = &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: op.Hash}
+		}
+		if !q.fields.flag("prehashed") {
+			ctx = tobesigned.WithSource(ctx, func() []byte { return it.data("input") })
+		}
+		it.output, err = custodian.Sign(ctx, op.Key, in.Input, options)
+	}
+	return err
+}
+
+func (q *request) explainUse(ctx context.Context, use keyUse, err error) *refusal {
+	explained := q.server.explain(ctx, err, use.verb, q.key)
+	if use.verb == api.VerbDecrypt && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
+		if key, err := q.keyFor(use.version); err == nil {
+			explained = tooOld(explained, key, use.version)
+		}
+	}
+	return refusalOf(explained)
+}

@@ -1,0 +1,61 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// useKeyForItems answers a request with items. use has the fields beside them.
+func (r *request) useKeyForItems(ctx context.Context, use keys.Use, items []api.Item) (uint32, []api.Result, error) {
+	if len(use.Input)+len(use.Additional) > 0 {
+		return 0, nil, errInputBesideItems
+	}
+	results, err := r.useBatch(r.limited(ctx, nil), keys.Batch{Use: use, Items: items, Partial: true})
+	if err != nil {
+		return 0, nil, err
+	}
+	wire := make([]api.Result, len(results))
+	for i, result := range results {
+		if result.Err != nil {
+			wire[i].Error = r.server.Refusal(result.Err)
+		} else {
+			wire[i].Output = result.Output
+		}
+	}
+	return uint32(results[0].Version), wire, nil
+}
+
+var errInputBesideItems = local.Malformed("a request with items has no input, message or additional data beside them")
+
+// useBatch checks the sizes, has the key used, and notes what the headers of the answer say about that.
+func (r *request) useBatch(ctx context.Context, b keys.Batch) ([]keys.Result, error) {
+	if len(b.Items) == 0 || len(b.Items) > api.MaxInputs {
+		return nil, local.Malformed("%d inputs: want 1 to %d", len(b.Items), api.MaxInputs)
+	}
+	for _, item := range b.Items {
+		if limit := keys.InputLimit(b.Verb); len(item.Input) > limit || len(item.Additional) > api.MaxMessage {
+			return nil, &api.Error{Code: api.CodeTooLarge,
+				Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", limit, api.MaxMessage),
+				Hint:    "sign its digest, or encrypt a random data key with the custodians and the document with that"}
+		}
+		if len(item.Additional) > 0 && b.Verb&(fsm.Encrypt|fsm.Decrypt) == 0 {
+			return nil, local.Malformed("only encrypt and decrypt take additional data")
+		}
+	}
+	route := &keys.Route{Expects: r.expects}
+	results, err := r.server.keys.UseBatch(ctx, r.asCaller(), b, route)
+	if route.NotPassedOn && r.writer != nil {
+		r.writer.Header().Set(api.HeaderNotPassedOn, "1")
+	}
+	for _, result := range results {
+		if result.Err == nil && result.Node != r.node.ID() {
+			r.age = max(r.age, result.Age)
+		}
+	}
+	return results, err
+}
