@@ -192,9 +192,9 @@ fuzz: ## every fuzz target for FUZZTIME; one program for each package, which go 
 BENCH := go test -vet=off -run '^$$' -timeout 0
 performance: deps build ## measures, and writes docs/design/performance.md and the figures that other pages repeat: 15 minutes on an idle machine; needs KEYCUSTODIAN_OPENBAO; KEYS=1000000 is the second run
 	@[ -n "$(KEYS)$(ROWS)" ] || [ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
-	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Compare|Size)))' ./cmd/nodectl/e2e \
+	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Transit|Audited|Compare|Size)))' ./cmd/nodectl/e2e \
 		$(if $(KEYS),$(if $(ROWS),,-skip Size/repair) -keys $(KEYS)) \
-		-program $(CURDIR)/bin/nodectl -against '$(abspath $(AGAINST))' -scale $(or $(SCALE),1); \
+		-program $(CURDIR)/bin/nodectl -against '$(abspath $(AGAINST))' -profiles '$(abspath $(PROFILES))' -scale $(or $(SCALE),1); \
 	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkSignP256$$/=1$$' ./node; \
 	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkValue$$' ./node/envelope; \
 	  echo "openbao: $$OPENBAO_VERSION"; echo "note: $$NOTE"; \

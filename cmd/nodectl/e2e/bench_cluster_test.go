@@ -11,9 +11,12 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -43,6 +46,44 @@ func startBenchCluster(b *testing.B, program string) *benchCluster {
 	p.Nodectl(nil, "key", "create", signingKey, "--type", "ecdsa-p256")
 	p.Nodectl(nil, "key", "create", encryptionKey, "--type", "aes-256")
 	return p
+}
+
+// benchClusters has the side this, and in a trial with another build the side against.
+type benchClusters map[string]*benchCluster
+
+func startBenchClusters(b *testing.B) benchClusters {
+	if *benchProgram == "" {
+		b.Skip("needs -program: use make performance")
+	}
+	all := benchClusters{"this": startBenchCluster(b, *benchProgram)}
+	if *benchAgainst != "" {
+		all["against"] = startBenchCluster(b, *benchAgainst)
+	}
+	return all
+}
+
+func (all benchClusters) awaitLoaded(b *testing.B) {
+	for _, p := range all {
+		p.awaitLoaded(b)
+	}
+}
+
+// profile writes a CPU profile of each node under this load, if -profiles asks for that.
+func (p *benchCluster) profile(b *testing.B, callers []caller) {
+	if *benchProfile == "" {
+		return
+	}
+	const length = 5 * time.Second
+	dir := filepath.Join(*benchProfile, strings.TrimPrefix(b.Name(), "Benchmark"))
+	must(b, os.MkdirAll(dir, 0o700))
+	var profiling errgroup.Group
+	for _, n := range p.Nodes {
+		file := filepath.Join(dir, n.Name+".pprof")
+		os.Remove(file) // that of an earlier run
+		profiling.Go(p.command(b, "--addr", n.Socket(), "node", "profile", "--for", length.String(), "--out", file).Run)
+	}
+	rateFor(b, callers, length)
+	must(b, profiling.Wait())
 }
 
 // creates returns a caller that makes keys with the Go client. It repeats a request as a program would, so that one

@@ -21,7 +21,7 @@ type peers struct {
 // BenchmarkCompare compares this build with the newest release and with OpenBao. Callers ask the leader.
 func BenchmarkCompare(b *testing.B) {
 	this, release := benchPrograms(b)
-	s := peers{bao: startOpenBao(b), this: startBenchCluster(b, this), release: startBenchCluster(b, release)}
+	s := peers{bao: startOpenBao(b, false), this: startBenchCluster(b, this), release: startBenchCluster(b, release)}
 	s.ports, s.token = openTransitPorts(s.this.Cluster, s.bao.certificate), addToken(s.this.Cluster)
 	s.session = addSession(s.this.Cluster, s.bao.certificate.client(b, s.ports[s.this.Leader()], s.token))
 	s.bare = startBare(b, s.bao.certificate)
@@ -67,7 +67,7 @@ func (s peers) sign(b *testing.B, callers, count int) {
 	sides := s.sides(b, func(v verbs) caller { return v.sign })
 	for name, p := range map[string]*benchCluster{"agent": s.this, "release-agent": s.release} {
 		dir := p.startAgent(b)
-		sides[name] = func() caller { return p.agentVerbs(dir).sign }
+		sides[name] = func() caller { return transitVerbs(agentClient(dir), &p.names).sign }
 	}
 	leader := s.this.Leader()
 	sides["this-client"] = func() caller { // the name puts its turn next to that of this

@@ -81,12 +81,12 @@ func transitVerbs(to transit, names *keyNames) verbs {
 	}
 }
 
-// agentVerbs returns the requests of that API at the agent with this folder.
-func (p *benchCluster) agentVerbs(dir string) verbs {
+// agentClient returns a client of that API at the agent with this folder.
+func agentClient(dir string) transit {
 	over := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(dir, "vault"))
 	}}
-	return transitVerbs(transit{http: &http.Client{Transport: over}, url: "http://localhost"}, &p.names)
+	return transit{http: &http.Client{Transport: over}, url: "http://localhost"}
 }
 
 func (o *openBao) verbsAt(n *baoNode) verbs { return transitVerbs(o.client(n), &o.names) }

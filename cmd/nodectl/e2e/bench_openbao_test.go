@@ -31,16 +31,26 @@ type baoNode struct {
 // openBaoVariable names OpenBao's program.
 const openBaoVariable = "KEYCUSTODIAN_OPENBAO"
 
-func startOpenBao(b *testing.B) *openBao {
+// baoAudit must be the same at all servers, so the path is relative to the folder of each.
+const baoAudit = `
+audit "file" "file" {
+  options { file_path = "audit.jsonl" }
+}`
+
+func startOpenBao(b *testing.B, audited bool) *openBao {
 	program := os.Getenv(openBaoVariable)
 	if program == "" {
 		b.Skipf("set %s to the path of bao", openBaoVariable)
 	}
 	o := &openBao{b: b, program: program, dir: b.TempDir(), certificate: newServerCertificate(b)}
+	audit := ""
+	if audited {
+		audit = baoAudit
+	}
 	for i := range 3 {
-		n := &baoNode{config: filepath.Join(o.dir, fmt.Sprintf("%d.hcl", i)), address: proctest.FreeAddress(b)}
-		o.nodes = append(o.nodes, n)
 		data, cluster := filepath.Join(o.dir, fmt.Sprint(i)), proctest.FreeAddress(b)
+		n := &baoNode{config: filepath.Join(data, "config.hcl"), address: proctest.FreeAddress(b)}
+		o.nodes = append(o.nodes, n)
 		must(b, os.Mkdir(data, 0o700))
 		must(b, os.WriteFile(n.config, fmt.Appendf(nil, `
 api_addr     = "https://%[1]s"
@@ -55,7 +65,7 @@ storage "raft" {
   path    = %[4]q
   node_id = "%[5]d"
 }
-`, n.address, cluster, o.certificate.file, data, i), 0o600))
+`+audit, n.address, cluster, o.certificate.file, data, i), 0o600))
 		o.start(n)
 		b.Cleanup(n.kill)
 	}
@@ -75,6 +85,10 @@ storage "raft" {
 	for name, kind := range map[string]string{"signs": "ecdsa-p256", "encrypts": "aes256-gcm96"} {
 		o.eventually(o.leader(), "transit/keys/"+name, map[string]string{"type": kind}, nil)
 	}
+	if audited {
+		_, err := os.Stat(filepath.Join(filepath.Dir(o.leader().config), "audit.jsonl"))
+		must(b, err)
+	}
 	var health struct{ Version string }
 	must(b, o.client(o.leader()).call(b.Context(), http.MethodGet, "sys/health", nil, &health))
 	fmt.Println("openbao:", health.Version)
@@ -83,7 +97,7 @@ storage "raft" {
 
 func (o *openBao) start(n *baoNode) {
 	n.cmd = exec.Command(o.program, "server", "-config", n.config)
-	n.cmd.Env = []string{"HOME=" + o.dir}
+	n.cmd.Dir, n.cmd.Env = filepath.Dir(n.config), []string{"HOME=" + o.dir}
 	must(o.b, proctest.StartChild(n.cmd))
 }
 

@@ -27,6 +27,7 @@ import (
 var (
 	benchProgram = flag.String("program", "", "the nodectl that the benchmarks measure")
 	benchAgainst = flag.String("against", "", "the nodectl that they compare it with, instead of the newest release")
+	benchProfile = flag.String("profiles", "", "folder for CPU profiles of the nodes under the load of each Transit row")
 	benchKeys    = flag.Int("keys", 100_000, "keys of the large cluster in BenchmarkSize")
 	benchScale   = flag.Float64("scale", 1, "factor for the benchmarks' counts and durations")
 )
@@ -54,9 +55,12 @@ func row(b *testing.B, name string, measure func(*testing.B)) {
 }
 
 // byTurns measures every side in each round, and reverses their order between rounds. It reports each side's median
-// under its name, and the median of its ratios to a base within a round as SIDE/BASE.
+// under its name, and the median of its ratios to a base within a round as SIDE/BASE. The side against is a base too.
 func byTurns[S any](b *testing.B, rounds int, sides map[string]S, measure func(S) float64, bases ...string) {
 	names, figures := slices.Sorted(maps.Keys(sides)), map[string][]float64{}
+	if _, ok := sides["against"]; ok {
+		bases = append(bases, "against")
+	}
 	for round := range scaled(rounds) {
 		for _, name := range names {
 			figures[name] = append(figures[name], measure(sides[name]))
@@ -114,6 +118,13 @@ func callWhile(b *testing.B, callers []caller, more func(begun int) bool) float6
 func rate(b *testing.B, callers []caller, count int) float64 {
 	began := time.Now()
 	return callWhile(b, callers, func(begun int) bool { return begun < count }) / time.Since(began).Seconds()
+}
+
+// rateFor begins requests for this long, and returns the requests a second.
+func rateFor(b *testing.B, callers []caller, length time.Duration) float64 {
+	began := time.Now()
+	more := func(begun int) bool { return begun < len(callers) || time.Since(began) < length }
+	return callWhile(b, callers, more) / time.Since(began).Seconds()
 }
 
 // compareRates reports the requests a second of each side, with this many callers.

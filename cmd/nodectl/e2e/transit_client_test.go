@@ -54,19 +54,27 @@ func (t transit) send(ctx context.Context, method, path string, body []byte) ([]
 
 // do adds the token to a request, and returns the body of the answer.
 func (t transit) do(request *http.Request) ([]byte, error) {
+	var answer bytes.Buffer
+	err := t.copy(&answer, request)
+	return answer.Bytes(), err
+}
+
+// copy is do with a writer for the body.
+func (t transit) copy(answer io.Writer, request *http.Request) error {
 	if t.token != "" {
 		request.Header.Set("X-Vault-Token", t.token)
 	}
 	response, err := t.http.Do(request)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer response.Body.Close()
-	content, err := io.ReadAll(response.Body)
-	if err == nil && response.StatusCode >= 300 {
-		err = fmt.Errorf("%s: %s: %s", request.URL.Path, response.Status, content)
+	if response.StatusCode >= 300 {
+		content, _ := io.ReadAll(io.TeeReader(response.Body, answer))
+		return fmt.Errorf("%s: %s: %s", request.URL.Path, response.Status, content)
 	}
-	return content, err
+	_, err = io.Copy(answer, response.Body)
+	return err
 }
 
 // serverCertificate is self-signed, for 127.0.0.1 and the name in the manual. Its file also has the key.

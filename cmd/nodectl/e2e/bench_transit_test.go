@@ -1,0 +1,186 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// BenchmarkTransit compares the Transit ports, and the agent, with OpenBao.
+func BenchmarkTransit(b *testing.B) {
+	compareTransit(b, false, "sign-p256", "sign-ed25519", "sign-rsa", "verify", "encrypt", "decrypt", "encrypt-large",
+		"hmac", "datakey", "batch-encrypt", "batch-decrypt", "batch-rewrap", "batch-sign-p256", "batch-hmac",
+		"agent-sign-p256", "agent-batch-encrypt", "read", "create")
+}
+
+// BenchmarkAudited does that with an audit file at every server.
+func BenchmarkAudited(b *testing.B) {
+	compareTransit(b, true, "sign-p256", "encrypt", "batch-encrypt", "create")
+}
+
+// compareTransit reports requests a second. The name of a row is [agent-][batch-]OPERATION=CALLERS.
+func compareTransit(b *testing.B, audited bool, rows ...string) {
+	clusters, bao := startBenchClusters(b), startOpenBao(b, audited)
+	sides := map[string]*transitSide{}
+	for name, p := range clusters {
+		if audited {
+			for _, n := range p.Nodes {
+				n.Reconfigure("log-level:", "audit-required: file:"+n.Dir+"/audit.jsonl\nlog-level:")
+			}
+		}
+		ports := slices.Collect(maps.Values(openTransitPorts(p.Cluster, bao.certificate)))
+		sides[name] = newTransitSide(b, bao.certificate, addToken(p.Cluster), ports...)
+	}
+	sides["openbao"] = newTransitSide(b, bao.certificate, bao.token,
+		bao.nodes[0].address, bao.nodes[1].address, bao.nodes[2].address)
+
+	for _, name := range rows {
+		for _, callers := range []int{1, 32} {
+			row(b, fmt.Sprintf("%s=%d", name, callers), func(b *testing.B) {
+				name, throughAgent := strings.CutPrefix(name, "agent-")
+				settle := func() {}
+				if name == "create" {
+					bao.awaitHealthy() // until then its leader is the only voter
+					settle = func() { clusters.awaitLoaded(b) }
+				}
+				open := map[string][]caller{}
+				for side, s := range sides {
+					servers := s.servers
+					if p := clusters[side]; throughAgent && p != nil {
+						servers = []transit{pooled(agentClient(p.startAgent(b)))}
+					}
+					open[side] = slices.Repeat([]caller{s.caller(b, name, servers)}, callers)
+					rateFor(b, open[side], scaled(100*time.Millisecond)) // opens the connections
+				}
+				byTurns(b, 5, open, func(side []caller) float64 {
+					settle()
+					return rateFor(b, side, 250*time.Millisecond)
+				}, "openbao")
+				clusters["this"].profile(b, open["this"])
+			})
+		}
+	}
+}
+
+// transitFields are those of all requests.
+type transitFields struct {
+	Type       string          `json:"type,omitempty"`
+	KeySize    int             `json:"key_size,omitempty"`
+	Input      []byte          `json:"input,omitempty"`
+	Plaintext  []byte          `json:"plaintext,omitempty"`
+	Ciphertext string          `json:"ciphertext,omitempty"`
+	Signature  string          `json:"signature,omitempty"`
+	Batch      []transitFields `json:"batch_input,omitempty"`
+}
+
+// transitOperation is a request, and a text that its result must have.
+type transitOperation struct {
+	path string
+	body *transitFields // nil for GET
+	want string
+}
+
+// transitSide is one cluster.
+type transitSide struct {
+	servers    []transit
+	operations map[string]transitOperation
+	names      keyNames
+}
+
+// pooled lets a client keep a connection for each caller.
+func pooled(t transit) transit {
+	over := t.http.Transport.(*http.Transport)
+	over.MaxIdleConnsPerHost, over.DisableCompression = 64, true
+	return t
+}
+
+func newTransitSide(b *testing.B, c serverCertificate, token string, addresses ...string) *transitSide {
+	s := &transitSide{}
+	for _, address := range addresses {
+		s.servers = append(s.servers, pooled(c.client(b, address, token)))
+	}
+	// prepare asks every server, so that each has the key before the first row.
+	prepare := func(path string, body transitFields) transitFields {
+		var answer struct{ Data transitFields }
+		for _, server := range s.servers {
+			proctest.Eventually(b, server.url+" takes "+path, func(ctx context.Context) error {
+				return server.call(ctx, http.MethodPost, "transit/"+path, body, &answer)
+			})
+		}
+		return answer.Data
+	}
+	value := bytes.Repeat([]byte("v"), 64)
+	encoded, _ := json.Marshal(value)
+	input, plain := transitFields{Input: value}, transitFields{Plaintext: value}
+	prepare("keys/ed", transitFields{Type: "ed25519"})
+	prepare("keys/rsa", transitFields{Type: "rsa-2048"})
+	prepare("keys/mac", transitFields{Type: "hmac", KeySize: 32})
+	prepare("hmac/mac", input)
+	encrypted, signed := prepare("encrypt/encrypts", plain), prepare("sign/signs", input)
+	const signature, ciphertext = `"signature":"vault:v1:`, `"ciphertext":"vault:v1:`
+	s.operations = map[string]transitOperation{
+		"sign-p256":     {"sign/signs", &input, signature},
+		"sign-ed25519":  {"sign/ed", &input, signature},
+		"sign-rsa":      {"sign/rsa", &input, signature},
+		"verify":        {"verify/signs", &transitFields{Input: value, Signature: signed.Signature}, `"valid":true`},
+		"encrypt":       {"encrypt/encrypts", &plain, ciphertext},
+		"encrypt-large": {"encrypt/encrypts", &transitFields{Plaintext: make([]byte, 128<<10)}, ciphertext},
+		"decrypt":       {"decrypt/encrypts", &encrypted, `"plaintext":` + string(encoded)},
+		"rewrap":        {"rewrap/encrypts", &encrypted, ciphertext},
+		"hmac":          {"hmac/mac", &input, `"hmac":"vault:v1:`},
+		"datakey":       {"datakey/plaintext/encrypts", &transitFields{}, ciphertext},
+		"read":          {"keys/signs", nil, "BEGIN PUBLIC KEY"},
+		"create":        {"keys/", &transitFields{Type: "ecdsa-p256"}, "BEGIN PUBLIC KEY"},
+	}
+	return s
+}
+
+// caller checks one answer of each server. It returns a caller that asks them in rotation, as a load balancer does, and
+// checks only the status.
+func (s *transitSide) caller(b *testing.B, name string, servers []transit) caller {
+	name, batch := strings.CutPrefix(name, "batch-")
+	op, results := s.operations[name], 1
+	if batch {
+		results = 100
+		op.body = &transitFields{Batch: slices.Repeat([]transitFields{*op.body}, results)}
+	}
+	method, content := http.MethodGet, []byte(nil)
+	if op.body != nil {
+		method = http.MethodPost
+		content, _ = json.Marshal(op.body) // its types cannot fail
+	}
+	var turn atomic.Int64
+	send := func(ctx context.Context, answer io.Writer) error {
+		to := servers[int(turn.Add(1))%len(servers)]
+		url := to.url + "/v1/transit/" + op.path
+		if name == "create" {
+			url += s.names.next()
+		}
+		request, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(content))
+		if err != nil {
+			return err
+		}
+		request.Header.Set("Content-Type", api.TypeJSON)
+		return to.copy(answer, request)
+	}
+	for range servers {
+		var answer strings.Builder
+		must(b, send(b.Context(), &answer))
+		if text := answer.String(); strings.Count(text, op.want) != results || strings.Contains(text, `"error":`) {
+			b.Fatalf("%s must answer %d times with %s, and without an error: %.500s", op.path, results, op.want, text)
+		}
+	}
+	return func(ctx context.Context) error { return send(ctx, io.Discard) }
+}
