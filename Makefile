@@ -188,9 +188,9 @@ fuzz: ## every fuzz target for FUZZTIME; one program for each package, which go 
 			[ $$failed = 0 ] || exit 255; \
 		done' sh
 
-# With ROWS, SCALE or AGAINST the run is a trial, which writes below bin/.performance. See CONTRIBUTING.md.
+# With ROWS, SCALE, AGAINST or PROFILES the run is a trial, which writes below bin/.performance. See CONTRIBUTING.md.
 BENCH := go test -vet=off -run '^$$' -timeout 0
-performance: deps build ## measures, and writes docs/design/performance.md and the figures that other pages repeat: 15 minutes on an idle machine; needs KEYCUSTODIAN_OPENBAO; KEYS=1000000 is the second run
+performance: deps build ## measures, and writes docs/design/performance.md and the figures that other pages repeat: 11 minutes on an idle machine; needs KEYCUSTODIAN_OPENBAO; KEYS=1000000 is the second run
 	@[ -n "$(KEYS)$(ROWS)" ] || [ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
 	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Transit|Audited|Compare|Size)))' ./cmd/nodectl/e2e \
 		$(if $(KEYS),$(if $(ROWS),,-skip Size/repair) -keys $(KEYS)) \
@@ -198,11 +198,11 @@ performance: deps build ## measures, and writes docs/design/performance.md and t
 	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkSignP256$$/=1$$' ./node; \
 	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkValue$$' ./node/envelope; \
 	  echo "openbao: $$OPENBAO_VERSION"; echo "note: $$NOTE"; \
-	} | go run ./internal/dev/performance -record $(if $(KEYS),large,main) $(if $(ROWS)$(SCALE)$(AGAINST),-out bin/.performance)
+	} | go run ./internal/dev/performance -record $(if $(KEYS),large,main) $(if $(ROWS)$(SCALE)$(AGAINST)$(PROFILES),-out bin/.performance)
 
 bench: performance
 bench-peer:
-	@$(MAKE) --no-print-directory performance ROWS=Compare
+	@$(MAKE) --no-print-directory performance ROWS='(Transit|Audited|Compare)'
 bench-size:
 	@$(MAKE) --no-print-directory performance ROWS=Size
 

@@ -116,14 +116,10 @@ func signRequest(key string, digests int) api.SignRequest {
 	return api.SignRequest{Key: key, Inputs: slices.Repeat([][]byte{benchDigest[:]}, digests), Hash: api.SHA256}
 }
 
-func (p *benchCluster) writers(b *testing.B) []caller {
-	leader := p.Leader()
-	return newCallers(b, 32, func() caller { return p.creates(p.NewClient(leader)) })
-}
-
 // fill makes keys until there are count, and waits until every device has proven them.
 func (p *benchCluster) fill(b *testing.B, count int) {
-	writers := p.writers(b)
+	leader := p.Leader()
+	writers := newCallers(b, 32, func() caller { return p.creates(p.NewClient(leader)) })
 	rate(b, writers, count-p.keys(b))
 	p.awaitProven(b)
 }

@@ -17,14 +17,18 @@ import (
 // OpenBao has fewer turns, because they take long.
 func (s peers) failover(b *testing.B) {
 	all := map[string][]float64{}
+	kills := map[string]float64{}
 	note := func(side string, seconds map[string]float64) {
+		kills[side]++
+		b.ReportMetric(kills[side], side+"-kills")
 		for verb, pause := range seconds {
 			all[side+"-"+verb] = append(all[side+"-"+verb], pause)
 		}
 	}
-	for round := range scaled(20) {
-		note("this", s.this.killLeader(b))
-		note("release", s.release.killLeader(b))
+	for round := range scaled(10) {
+		for side, p := range s.ours {
+			note(side, p.killLeader(b))
+		}
 		if round%7 == 0 {
 			note("openbao", s.bao.killLeader(b))
 		}

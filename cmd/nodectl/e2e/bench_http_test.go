@@ -18,11 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// verbs are the requests of a plain net/http caller with one connection. Every ratio to OpenBao has this caller on
-// both sides.
-type verbs struct{ sign, encrypt, create caller }
-
-var benchPlaintext = make([]byte, 4<<10)
+// verbs are the requests of a plain net/http caller with one connection.
+type verbs struct{ sign, create caller }
 
 // posts returns a caller that sends the same bytes each time, and looks for a text in the answer.
 func posts[Body any](to transit, path string, body Body, want string) caller {
@@ -56,10 +53,8 @@ func (p *benchCluster) verbsAt(b *testing.B, n *proctest.Node) verbs {
 	}}
 	b.Cleanup(over.CloseIdleConnections)
 	to := transit{http: &http.Client{Transport: over}, url: "https://" + n.Addr}
-	encrypt := api.EncryptRequest{Key: encryptionKey, Plaintext: benchPlaintext}
 	return verbs{
-		sign:    posts(to, "key/sign", signRequest(signingKey, 1), `"signatures"`),
-		encrypt: posts(to, "key/encrypt", encrypt, `"ciphertext"`),
+		sign: posts(to, "key/sign", signRequest(signingKey, 1), `"signatures"`),
 		create: func(ctx context.Context) error {
 			return posts(to, "keys", api.KeyCreateRequest{Name: p.names.next(), Type: "ecdsa-p256"}, "ecdsa-p256")(ctx)
 		},
@@ -73,8 +68,7 @@ func transitVerbs(to transit, names *keyNames) verbs {
 		Prehashed bool   `json:"prehashed"`
 	}{benchDigest[:], true}
 	return verbs{
-		sign:    posts(to, "transit/sign/signs", sign, `"vault:v1:`),
-		encrypt: posts(to, "transit/encrypt/encrypts", map[string][]byte{"plaintext": benchPlaintext}, `"vault:v1:`),
+		sign: posts(to, "transit/sign/signs", sign, `"vault:v1:`),
 		create: func(ctx context.Context) error {
 			return posts(to, "transit/keys/"+names.next(), map[string]string{"type": "ecdsa-p256"}, "ecdsa-p256")(ctx)
 		},

@@ -15,12 +15,13 @@ import (
 
 // nginx reports its new TLS connections a second, with its key in a file and behind the agent of each build.
 func (s peers) nginx(b *testing.B) {
-	this, release := startNginx(b, s.this), startNginx(b, s.release)
-	compareRates(b, 8, 800, map[string]func() caller{
-		"file":    func() caller { return handshakes(this + "/file.tls") },
-		"this":    func() caller { return handshakes(this + "/agent.tls") },
-		"release": func() caller { return handshakes(release + "/agent.tls") },
-	}, "file")
+	sides := map[string]func() caller{}
+	for side, p := range s.ours {
+		dir := startNginx(b, p)
+		sides[side] = func() caller { return handshakes(dir + "/agent.tls") }
+		sides["file"] = func() caller { return handshakes(dir + "/file.tls") }
+	}
+	compareRates(b, 8, 500, sides, "file")
 }
 
 const nginxSetup = `

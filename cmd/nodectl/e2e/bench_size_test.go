@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
 	"os"
@@ -15,34 +16,44 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// BenchmarkSize compares a large cluster with two of 1,000 keys, of this build and of the newest release. Then it takes
-// the large one through a list, a backup, restarts and repairs.
+// BenchmarkSize compares a large cluster with one of 1,000 keys. Then it takes the large one through a list, a backup,
+// restarts and repairs.
 func BenchmarkSize(b *testing.B) {
-	const spare = 100 // for the single creates, since a cluster has at most a million keys
-	this, release := benchPrograms(b)
-	// The large cluster stays at the release's feature version, so that both builds can start on the same data.
-	large := startBenchCluster(b, release)
-	large.Program = this
-	for _, n := range large.Nodes {
-		n.Stop()
-		n.Program = this
-		n.Restart()
+	spare := scaled(createRounds) * createsInRound // a cluster has at most a million keys
+	sides, builds := startBenchClusters(b), map[string]string{}
+	for side, p := range sides {
+		builds[side] = p.Program
+		p.fill(b, 1000)
 	}
+	// In a trial the large cluster stays at the other build's feature version, so that both can start on the same data.
+	large := startBenchCluster(b, cmp.Or(*benchAgainst, *benchProgram))
+	if large.Program != *benchProgram {
+		large.Program = *benchProgram
+		for _, n := range large.Nodes {
+			n.Stop()
+			n.Program = large.Program
+			n.Restart()
+		}
+	}
+	sides["large"] = large
 	began := time.Now()
 	large.fill(b, scaled(*benchKeys)-spare)
 	row(b, "fill", func(b *testing.B) {
 		b.ReportMetric(float64(scaled(*benchKeys)), "keys")
 		b.ReportMetric(float64(large.keys(b))/time.Since(began).Seconds(), "keys/s")
 	})
-	small, released := startBenchCluster(b, this), startBenchCluster(b, release)
-	small.fill(b, 1000)
-	released.fill(b, 1000)
-	sides := map[string]*benchCluster{"large": large, "this": small, "release": released}
-
+	// After a load, a node writes a snapshot within a minute, and returns free memory half a minute after that.
+	// The next two rows use that time.
+	rested := time.Now().Add(scaled(100 * time.Second))
+	row(b, "repair-rekey", func(b *testing.B) { startBenchCluster(b, *benchProgram).rekey(b) })
 	row(b, "create", func(b *testing.B) {
-		byTurns(b, 5, sides, func(p *benchCluster) float64 { return p.singleCreate(b) }, "this", "release")
+		time.Sleep(time.Until(rested) - scaled(createRounds*time.Second))
+		compareSingleCreates(b, sides)
 	})
-	row(b, "idle", func(b *testing.B) { compareIdle(b, sides) })
+	row(b, "idle", func(b *testing.B) {
+		time.Sleep(time.Until(rested))
+		compareIdle(b, sides)
+	})
 	row(b, "memory", func(b *testing.B) {
 		var most memory
 		for _, n := range large.Nodes {
@@ -54,53 +65,66 @@ func BenchmarkSize(b *testing.B) {
 		b.ReportMetric(mebibytesIn(b, large.Nodes[0].Dir), "disk-MiB")
 	})
 	row(b, "sign", func(b *testing.B) {
-		byTurns(b, 5, sides, func(p *benchCluster) float64 { return p.signWithAll(b) }, "this", "release")
+		byTurns(b, 5, sides, func(p *benchCluster) float64 { return p.signWithAll(b) }, "this")
 	})
 	row(b, "list", func(b *testing.B) { large.measureCommand(b, "key", "list") })
 	row(b, "backup", func(b *testing.B) {
 		large.measureCommand(b, "cluster", "backup", "--out", large.Path("backup"))
 		b.ReportMetric(mebibytesIn(b, large.Path("backup")), "file-MiB")
 	})
-	row(b, "restart", func(b *testing.B) { large.restart(b, map[string]string{"this": this, "release": release}) })
+	row(b, "restart", func(b *testing.B) { large.restart(b, builds) })
 	row(b, "repair-device", large.replaceDevice)
 	row(b, "repair-join", large.join)
 	row(b, "repair-restore", large.restore)
-	for _, n := range large.Nodes {
-		n.Kill()
-	}
-	row(b, "repair-rekey", small.rekey)
 }
 
-// singleCreate returns the milliseconds of processor time that the nodes use for a create and in the pause after it,
-// less what they use when idle.
-func (p *benchCluster) singleCreate(b *testing.B) float64 {
-	// The window is whole seconds, because a node does its periodic work once a second.
-	const count, pause, idleWindow = 10, 300 * time.Millisecond, 2 * time.Second
-	create := p.creates(p.Client(p.Leader()))
-	rested := clusterTime(b, p.Cluster)
-	time.Sleep(idleWindow)
-	before, began := clusterTime(b, p.Cluster), time.Now()
-	for range count {
-		must(b, create(b.Context()))
-		time.Sleep(pause)
+const createRounds, createsInRound = 25, 4
+
+// compareSingleCreates reports the milliseconds of processor time that the nodes use for a create and in the pause
+// until the next. All clusters share each round, and create at different moments of it. A round is one second, because
+// a node does its periodic work once a second. The median leaves out rounds with a snapshot or a garbage collection.
+func compareSingleCreates(b *testing.B, sides benchClusters) {
+	var creates []caller
+	for _, p := range sides {
+		creates = append(creates, p.creates(p.Client(p.Leader())))
 	}
-	idle := (before - rested).Seconds() * time.Since(began).Seconds() / idleWindow.Seconds()
-	return 1000 * ((clusterTime(b, p.Cluster) - before).Seconds() - idle) / count
+	creates = slices.Repeat(creates, createsInRound)
+	tick := time.Tick(time.Second / time.Duration(len(creates)))
+	figures := map[string][]float64{}
+	for range scaled(createRounds) {
+		for side, used := range sides.timeDuring(b, func() {
+			for _, create := range creates {
+				must(b, create(b.Context()))
+				<-tick
+			}
+		}) {
+			figures[side] = append(figures[side], 1000*used.Seconds()/createsInRound)
+		}
+	}
+	reportRounds(b, figures, "this")
+}
+
+// timeDuring returns the processor time that each cluster uses while work runs.
+func (all benchClusters) timeDuring(b *testing.B, work func()) map[string]time.Duration {
+	used := map[string]time.Duration{}
+	for side, p := range all {
+		used[side] = -clusterTime(b, p.Cluster)
+	}
+	work()
+	for side, p := range all {
+		used[side] += clusterTime(b, p.Cluster)
+	}
+	return used
 }
 
 // compareIdle reports the percent of a core that each cluster uses in the same period. That is longer than the two
 // minutes after which Go collects garbage in any case.
-func compareIdle(b *testing.B, sides map[string]*benchCluster) {
-	// After a load, a node writes a snapshot within a minute, and returns free memory half a minute after that.
-	time.Sleep(scaled(2 * time.Minute))
-	before, began := map[*benchCluster]time.Duration{}, time.Now()
-	for _, p := range sides {
-		before[p] = clusterTime(b, p.Cluster)
+func compareIdle(b *testing.B, sides benchClusters) {
+	period, figures := scaled(125*time.Second), map[string][]float64{}
+	for side, used := range sides.timeDuring(b, func() { time.Sleep(period) }) {
+		figures[side] = []float64{100 * used.Seconds() / period.Seconds()}
 	}
-	time.Sleep(scaled(125 * time.Second))
-	byTurns(b, 1, sides, func(p *benchCluster) float64 {
-		return 100 * (clusterTime(b, p.Cluster) - before[p]).Seconds() / time.Since(began).Seconds()
-	}, "this", "release")
+	reportRounds(b, figures, "this")
 }
 
 // signWithAll returns the nodes' microseconds of processor time for a signature by a key that is drawn from all.
@@ -167,7 +191,7 @@ func (p *benchCluster) restart(b *testing.B, builds map[string]string) {
 		p.awaitSignature(b, n)
 		seconds[program] = append(seconds[program], time.Since(began).Seconds())
 		return processorTime(b, n.Cmd.Process.Pid).Seconds()
-	}, "release")
+	})
 	for side, program := range builds {
 		b.ReportMetric(median(seconds[program]), side+"-s")
 	}

@@ -17,7 +17,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 )
 
 // The benchmarks of make performance measure nodes as users run them: separate processes, asked over TLS on loopback.
@@ -26,25 +25,13 @@ import (
 
 var (
 	benchProgram = flag.String("program", "", "the nodectl that the benchmarks measure")
-	benchAgainst = flag.String("against", "", "the nodectl that they compare it with, instead of the newest release")
+	benchAgainst = flag.String("against", "", "another nodectl that they compare it with")
 	benchProfile = flag.String("profiles", "", "folder for CPU profiles of the nodes under the load of each Transit row")
 	benchKeys    = flag.Int("keys", 100_000, "keys of the large cluster in BenchmarkSize")
 	benchScale   = flag.Float64("scale", 1, "factor for the benchmarks' counts and durations")
 )
 
 func scaled[N int | time.Duration](n N) N { return max(1, N(float64(n)**benchScale)) }
-
-// benchPrograms returns the paths of both builds.
-func benchPrograms(b *testing.B) (this, release string) {
-	if *benchProgram == "" {
-		b.Skip("needs -program: use make performance")
-	}
-	if *benchAgainst != "" {
-		return *benchProgram, *benchAgainst
-	}
-	fmt.Println("release:", releasetest.Newest().Name)
-	return *benchProgram, releasetest.Newest().Shipped(b)
-}
 
 // row runs a sub-benchmark that reports only its own metrics.
 func row(b *testing.B, name string, measure func(*testing.B)) {
@@ -54,33 +41,38 @@ func row(b *testing.B, name string, measure func(*testing.B)) {
 	})
 }
 
-// byTurns measures every side in each round, and reverses their order between rounds. It reports each side's median
-// under its name, and the median of its ratios to a base within a round as SIDE/BASE. The side against is a base too.
+// byTurns measures every side in each round, reverses their order between rounds, and reports the rounds.
 func byTurns[S any](b *testing.B, rounds int, sides map[string]S, measure func(S) float64, bases ...string) {
 	names, figures := slices.Sorted(maps.Keys(sides)), map[string][]float64{}
-	if _, ok := sides["against"]; ok {
-		bases = append(bases, "against")
-	}
-	for round := range scaled(rounds) {
+	for range scaled(rounds) {
 		for _, name := range names {
 			figures[name] = append(figures[name], measure(sides[name]))
 		}
-		for _, name := range names {
-			for _, base := range bases {
-				if ratio := name + "/" + base; name != base {
-					figures[ratio] = append(figures[ratio], figures[name][round]/figures[base][round])
-				}
-			}
-		}
 		slices.Reverse(names)
 	}
-	for metric, values := range figures {
-		b.ReportMetric(median(values), metric)
+	reportRounds(b, figures, bases...)
+}
+
+// reportRounds reports each side's median under its name, and the median of its ratios to a base within a round as
+// SIDE/BASE. The side against is a base too.
+func reportRounds(b *testing.B, figures map[string][]float64, bases ...string) {
+	for side, values := range figures {
+		b.ReportMetric(median(values), side)
+		for _, base := range append(bases, "against") {
+			if base == side || figures[base] == nil {
+				continue
+			}
+			ratios := slices.Clone(values)
+			for round := range ratios {
+				ratios[round] /= figures[base][round]
+			}
+			b.ReportMetric(median(ratios), side+"/"+base)
+		}
 	}
 }
 
 func median(values []float64) float64 {
-	slices.Sort(values)
+	values = slices.Sorted(slices.Values(values))
 	return (values[(len(values)-1)/2] + values[len(values)/2]) / 2
 }
 
@@ -133,7 +125,7 @@ func compareRates(b *testing.B, callers, count int, sides map[string]func() call
 	for name, connect := range sides {
 		open[name] = newCallers(b, callers, connect)
 	}
-	byTurns(b, 7, open, func(side []caller) float64 { return rate(b, side, scaled(count)) }, bases...)
+	byTurns(b, 5, open, func(side []caller) float64 { return rate(b, side, scaled(count)) }, bases...)
 }
 
 // processorTime returns the processor time that a process has used so far, in user mode and in

@@ -62,11 +62,11 @@ func compareTransit(b *testing.B, audited bool, rows ...string) {
 						servers = []transit{pooled(agentClient(p.startAgent(b)))}
 					}
 					open[side] = slices.Repeat([]caller{s.caller(b, name, servers)}, callers)
-					rateFor(b, open[side], scaled(100*time.Millisecond)) // opens the connections
+					rateFor(b, open[side], scaled(50*time.Millisecond)) // opens the connections
 				}
 				byTurns(b, 5, open, func(side []caller) float64 {
 					settle()
-					return rateFor(b, side, 250*time.Millisecond)
+					return rateFor(b, side, 200*time.Millisecond)
 				}, "openbao")
 				clusters["this"].profile(b, open["this"])
 			})

@@ -7,14 +7,15 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/fstest"
 )
 
 var checkout = os.DirFS("../../..")
 
 func TestAFailedBenchmarkLosesNoOtherResult(t *testing.T) {
 	const output = `openbao: 9.9
---- FAIL: BenchmarkCompare/sign=1
-BenchmarkCompare/sign=32-2   	       1	  1234567 this	  999.7 openbao	  0.0123 this/openbao
+--- FAIL: BenchmarkTransit/sign-p256=1
+BenchmarkTransit/sign-p256=32-2   	       1	  1234567 this	  999.7 openbao	  0.0123 this/openbao
 FAIL
 `
 	out := t.TempDir()
@@ -22,7 +23,7 @@ FAIL
 		t.Error("the failure is not reported")
 	}
 	pages, err := render(checkout, os.DirFS(out))
-	if err == nil || !strings.Contains(err.Error(), "Compare/sign=1") {
+	if err == nil || !strings.Contains(err.Error(), "Transit/sign-p256=1") {
 		t.Errorf("the missing row is not named: %v", err)
 	}
 	for _, page := range []string{"README.md", "docs/design/performance.md"} {
@@ -30,6 +31,22 @@ FAIL
 			if !strings.Contains(pages[page], want) {
 				t.Errorf("%s lacks %q", page, want)
 			}
+		}
+	}
+}
+
+func TestPagesListExactlyTheSlowerRows(t *testing.T) {
+	pages, _ := render(checkout, fstest.MapFS{resultsFile("main"): {Data: []byte(`
+BenchmarkTransit/read=1-2 1 0.7 this/openbao
+BenchmarkTransit/read=32-2 1 0.998 this/openbao
+BenchmarkTransit/verify=32-2 1 0.9 this/openbao
+BenchmarkAudited/encrypt=1-2 1 1.2 this/openbao
+`)}})
+	want := "|---|---|\n| read a key: 0.70 with 1 caller | " + majority + " |\n" +
+		"| verify: 0.90 with 32 callers | " + unknown + " |\n\n"
+	for _, page := range []string{"README.md", "docs/design/performance.md"} {
+		if !strings.Contains(pages[page], want) {
+			t.Errorf("%s lacks\n%s", page, want)
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"embed"
 	"errors"
 	"fmt"
@@ -68,51 +67,3 @@ func render(checkout, results fs.FS) (pages map[string]string, incomplete error)
 	}
 	return pages, incomplete
 }
-
-// Release names the build that this one was compared with.
-func (r report) Release() string { return cmp.Or(r.Settings["release"], "other build") }
-
-// comparison is a row of the table and of the chart beside OpenBao.
-type comparison struct {
-	Label, Row string
-	// Side and Released are the metrics of this build and of the release. Released is empty if that lacks the feature.
-	Side, Released string
-}
-
-// Comparisons returns those rows.
-func (report) Comparisons() []comparison {
-	return []comparison{
-		{"new keys, 1 caller", "Compare/create=1", "this", "release"},
-		{"new keys, 8 callers", "Compare/create=8", "this", "release"},
-		{"new keys, 32 callers", "Compare/create=32", "this", "release"},
-		{"signatures, 1 caller", "Compare/sign=1", "this", "release"},
-		{"signatures, 32 callers", "Compare/sign=32", "this", "release"},
-		{"signatures at the Transit port, 1 caller", "Compare/sign=1", "port", ""},
-		{"signatures at the Transit port, 32 callers", "Compare/sign=32", "port", ""},
-		{"signatures through the agent, 1 caller", "Compare/sign=1", "agent", "release-agent"},
-		{"signatures through the agent, 32 callers", "Compare/sign=32", "agent", "release-agent"},
-		{"encryptions, 32 callers", "Compare/encrypt=32", "this", "release"},
-		{"encryptions at the Transit port, 32 callers", "Compare/encrypt=32", "port", ""},
-	}
-}
-
-// Ratio returns a side's rate as a multiple of OpenBao's.
-func (r report) Ratio(row, side string) figure { return r.Get(row, side+"/openbao") }
-
-// Width returns the length of a ratio's bar in the chart, in pixels.
-func (r report) Width(ratio figure) int {
-	const longest = 400
-	most := figure(1)
-	for name, f := range r.figures {
-		if strings.HasSuffix(name, "/openbao") {
-			most = max(most, f)
-		}
-	}
-	if ratio > 0 { // and so not NaN
-		return int(longest * ratio / most)
-	}
-	return 0
-}
-
-// Y returns the position of a row of the chart, in pixels.
-func (report) Y(row int) int { return 70 + 38*row }

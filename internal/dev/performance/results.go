@@ -18,7 +18,7 @@ import (
 func resultsFile(run string) string { return "internal/dev/performance/results/" + run + ".txt" }
 
 var (
-	settingLine = regexp.MustCompile(`^(commit|date|go|cores|memory|system|cpu|release|openbao|note): (.+)$`)
+	settingLine = regexp.MustCompile(`^(commit|date|go|cores|memory|system|cpu|openbao|note): (.+)$`)
 	resultLine  = regexp.MustCompile(`^Benchmark(\S+?)(?:-\d+)? \d+ (.+)$`)
 )
 

@@ -89,18 +89,6 @@ func (r Release) Nodectl(t testing.TB) string {
 	return testcache.Path(t, "nodectl-"+r.Commit+"-"+runtime.GOARCH, func(program string) { build(t, source, program, "./cmd/nodectl") })
 }
 
-// Shipped is Nodectl for measurements: the program is that of the release's own make build.
-func (r Release) Shipped(t testing.TB) string {
-	t.Helper()
-	source := r.Source(t)
-	return testcache.Path(t, "shipped-"+r.Commit+"-"+runtime.Version()+"-"+runtime.GOARCH, func(program string) {
-		folder := t.TempDir()
-		run(t, source, "cp", "-R", ".", folder)
-		run(t, folder, "make", "build")
-		run(t, folder, "cp", "bin/nodectl", program)
-	})
-}
-
 // Build compiles a Go file of package main with the packages of the release, and returns the path of the program.
 func (r Release) Build(t testing.TB, file string) string {
 	t.Helper()

@@ -1,0 +1,128 @@
+package main
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+)
+
+// The reasons why a row can be slower than at OpenBao. The pages show one only if its row was.
+const (
+	viaAgent = "The agent sends a second request, to a node."
+	synced   = "A node syncs a record of each value before it answers. OpenBao does not sync its audit file."
+	majority = "A majority confirms that the answer has every acknowledged change. OpenBao's standbys answer from their own state."
+	unknown  = "The cause is not known."
+)
+
+// operation is a row of the table and of the chart beside OpenBao.
+type operation struct{ label, row, whySlower string }
+
+var groups = []struct {
+	title      string
+	suffix     string // for a label that is shown without the title
+	operations []operation
+}{
+	{"Transit port", "", []operation{
+		{"sign", "Transit/sign-p256", ""},
+		{"sign with Ed25519", "Transit/sign-ed25519", ""},
+		{"sign with RSA-2048", "Transit/sign-rsa", ""},
+		{"verify", "Transit/verify", ""},
+		{"encrypt", "Transit/encrypt", ""},
+		{"decrypt", "Transit/decrypt", ""},
+		{"encrypt 128 KiB", "Transit/encrypt-large", ""},
+		{"HMAC", "Transit/hmac", ""},
+		{"generate a data key", "Transit/datakey", ""},
+		{"read a key", "Transit/read", majority},
+		{"create a key", "Transit/create", ""},
+	}},
+	{"Batches at the Transit port", "", []operation{
+		{"encrypt 100 values", "Transit/batch-encrypt", ""},
+		{"decrypt 100 values", "Transit/batch-decrypt", ""},
+		{"rewrap 100 values", "Transit/batch-rewrap", ""},
+		{"sign 100 values", "Transit/batch-sign-p256", ""},
+		{"HMAC of 100 values", "Transit/batch-hmac", ""},
+	}},
+	{"Transit port with an audit file", " with an audit file", []operation{
+		{"sign", "Audited/sign-p256", synced},
+		{"encrypt", "Audited/encrypt", synced},
+		{"encrypt 100 values", "Audited/batch-encrypt", synced},
+		{"create a key", "Audited/create", ""},
+	}},
+	{"Through the agent", " through the agent", []operation{
+		{"sign", "Transit/agent-sign-p256", viaAgent},
+		{"encrypt 100 values", "Transit/agent-batch-encrypt", viaAgent},
+	}},
+	{"Own API at the leader", " with the nodes' own API", []operation{
+		{"sign", "Compare/sign", ""},
+		{"create a key", "Compare/create", ""},
+	}},
+}
+
+// rates are the requests a second of both sides with some callers.
+type rates struct {
+	Callers              string
+	This, OpenBao, Ratio figure
+}
+
+// Slower says whether the ratio is below 1 as the pages print it.
+func (r rates) Slower() bool { return r.Ratio < 0.995 }
+
+func (r report) rates(op operation) (all []rates) {
+	for _, callers := range []string{"1 caller", "32 callers"} {
+		row := op.row + "=" + strings.Fields(callers)[0]
+		all = append(all, rates{callers, r.Get(row, "this"), r.Get(row, "openbao"), r.Get(row, "this/openbao")})
+	}
+	return all
+}
+
+// line is an operation with its rates, or the title of a group without any.
+type line struct {
+	Label string
+	Rates []rates
+}
+
+// Comparisons returns the lines of the table and of the chart.
+func (r report) Comparisons() (lines []line) {
+	for _, group := range groups {
+		lines = append(lines, line{Label: group.title})
+		for _, op := range group.operations {
+			lines = append(lines, line{op.label, r.rates(op)})
+		}
+	}
+	return lines
+}
+
+// Slower returns the rates that are below OpenBao's, by their cause.
+func (r report) Slower() map[string][]line {
+	byCause := map[string][]line{}
+	for _, group := range groups {
+		for _, op := range group.operations {
+			if slower := slices.DeleteFunc(r.rates(op), func(r rates) bool { return !r.Slower() }); len(slower) > 0 {
+				cause := cmp.Or(op.whySlower, unknown)
+				byCause[cause] = append(byCause[cause], line{op.label + group.suffix, slower})
+			}
+		}
+	}
+	return byCause
+}
+
+// Width returns the length of a ratio's bar in the chart, in pixels.
+func (r report) Width(ratio figure) int {
+	const longest = 230
+	most := figure(1)
+	for name, f := range r.figures {
+		if strings.HasSuffix(name, " this/openbao") {
+			most = max(most, f)
+		}
+	}
+	if ratio > 0 { // and so not NaN
+		return int(longest * ratio / most)
+	}
+	return 0
+}
+
+// X returns the position of a column of the chart, in pixels.
+func (report) X(column int) int { return 220 + 280*column }
+
+// Y returns the position of a line of the chart, in pixels.
+func (report) Y(line int) int { return 80 + 21*line }
