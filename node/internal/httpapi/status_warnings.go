@@ -186,6 +186,7 @@ func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status)
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
 		} else if ok && s.node.Reachable(m.ID) {
 			w.add(api.TopicUnready, said.State == api.StateUnready, "%s is unready: %.300s", m.Name, said.Missing)
+			w.add(api.TopicUnready, said.State == api.StateOpen && s.node.Lags(m.ID), "%s has not caught up", m.Name)
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 const (
@@ -92,24 +93,31 @@ type lastReport struct {
 	Report Report
 	at     time.Time     // of the last call
 	lives  bool          // it answered that call
+	lags   bool          // see Lags
 	spoke  time.Time     // when it last answered; zero if never
 	ahead  time.Duration // how far its clock is ahead of this node's
 }
 
 // RefreshReports asks all members that were not asked within reportLifetime. It waits for reportTimeout
-// at most.
+// at most. A member that lags gets half of that time to catch up, since it may just have started.
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
+	var joined uint64
+	for m := range view.Members() {
+		joined = max(joined, min(m.Added, view.Index()))
+	}
+	end := time.Now().Add(n.Stretch(reportTimeout) / 2)
 	n.AskOthers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {
-		if !n.reports.old(id) {
-			return
+		for again := n.reports.old(id); again; {
+			var w Report
+			asked, began := n.Now(), time.Now()
+			err := n.Call(ctx, id, "node.word", struct{}{}, &w)
+			if err != nil && errors.Is(ctx.Err(), context.Canceled) {
+				return // the caller has gone, which says nothing about the member
+			}
+			lags := err == nil && w.Applied < joined && n.HasQuorum()
+			n.reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err), lags)
+			again = lags && time.Now().Before(end) && wait.Sleep(ctx, reportTimeout/10)
 		}
-		var w Report
-		asked, began := n.Now(), time.Now()
-		err := n.Call(ctx, id, "node.word", struct{}{}, &w)
-		if err != nil && errors.Is(ctx.Err(), context.Canceled) {
-			return // the caller has gone, which says nothing about the member
-		}
-		n.reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err))
 	})
 }
 
@@ -124,17 +132,17 @@ func (w *reports) old(id dkek.NodeID) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	last, ok := w.last[id]
-	return !ok || time.Since(last.at) > reportLifetime
+	return !ok || last.lags || time.Since(last.at) > reportLifetime
 }
 
-func (w *reports) note(id dkek.NodeID, said Report, ahead time.Duration, lives bool) {
+func (w *reports) note(id dkek.NodeID, said Report, ahead time.Duration, lives, lags bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.last == nil {
 		w.last = map[dkek.NodeID]lastReport{}
 	}
 	last := w.last[id]
-	last.at, last.lives = time.Now(), lives
+	last.at, last.lives, last.lags = time.Now(), lives, lags
 	if lives {
 		last.Report, last.ahead, last.spoke = said, ahead, last.at
 	}
@@ -186,11 +194,15 @@ func (n *Node) Refuses(id dkek.NodeID, ref fsm.VersionRef) bool {
 	return slices.Contains(n.ReportOf(id).Refused, ref)
 }
 
+// Lags reports whether a member's last answer showed no state, or one from before the newest member's join, although
+// there was a quorum. Such a member may not know the leader.
+func (n *Node) Lags(id dkek.NodeID) bool { return n.LastReport(id).lags }
+
 // TakesPart reports whether a member can take part in a commit: it answers, can write its log, and
-// is not absent.
+// neither lags nor is absent.
 func (n *Node) TakesPart(id dkek.NodeID) bool {
 	m, ok := n.View().Member(id)
-	return n.Reachable(id) && !n.ReportOf(id).Stuck && !(ok && n.Absent(m))
+	return n.Reachable(id) && !n.Lags(id) && !n.ReportOf(id).Stuck && !(ok && n.Absent(m))
 }
 
 // CanCommit is false if so many voters cannot write their log that no majority is left. All of

@@ -85,16 +85,13 @@ func MemberListOf(view *fsm.View) MemberList {
 // node's state does not know. Their index is that of the oldest answer: when the state has come
 // as far, it counts instead.
 func (ms *Members) askMembers(ctx context.Context) MemberList {
-	view := ms.node.View()
-	asked, named, oldest := 0, map[MemberIdentity]int{}, uint64(math.MaxUint64)
-	for m := range view.Members() {
-		if m.ID == ms.node.ID() {
-			continue
-		}
-		asked++
+	view, asked := ms.node.View(), ms.others()
+	named, oldest := map[MemberIdentity]int{}, uint64(math.MaxUint64)
+	for _, m := range asked {
+		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}
 		var list MemberList
 		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
-		err := ms.node.Call(call, m.ID, MethodMembers, local.Empty{}, &list)
+		err := ms.node.CallPeer(call, peer, MethodMembers, local.Empty{}, &list)
 		cancel()
 		if err != nil || len(list.Members) > fsm.MaxVoters+fsm.MaxNonvoters {
 			continue
@@ -110,7 +107,7 @@ func (ms *Members) askMembers(ctx context.Context) MemberList {
 	}
 	heard := MemberList{Index: oldest}
 	for one, times := range named {
-		if _, known := view.MemberByFingerprint(one.Fingerprint); !known && times > asked/2 {
+		if _, known := view.MemberByFingerprint(one.Fingerprint); !known && times > len(asked)/2 {
 			heard.Members = append(heard.Members, one)
 		}
 	}

@@ -34,6 +34,7 @@ type OwnGroup interface {
 	AddMember(ctx context.Context, peer replog.Peer) error
 	Promote(ctx context.Context, id string) error
 	RemoveMember(ctx context.Context, id string) error
+	TransferLeadership(ctx context.Context) error
 }
 
 var _ OwnGroup = (*replog.Raft)(nil)
@@ -77,6 +78,9 @@ func (ms *Members) Start(m *local.Membership) {
 	ms.learnMembers()
 	ms.measureRoundTrips()
 	ms.followKey(m)
+	if group, ok := m.Log.(OwnGroup); ok {
+		ms.node.RunOnChange(nil, echoEvery, func(ctx context.Context) { ms.transferIfRefused(ctx, group) })
+	}
 }
 
 // followTable keeps connections, Raft's configuration and this node's own row

@@ -26,8 +26,9 @@ const (
 
 // roundTrips are the durations of the last calls that each member answered in a row.
 type roundTrips struct {
-	mu   sync.Mutex
-	last map[dkek.NodeID][]time.Duration
+	mu      sync.Mutex
+	last    map[dkek.NodeID][]time.Duration
+	refused map[dkek.NodeID]int // how many calls in a row a member did not admit
 }
 
 // Distance is the round trip to a member.
@@ -45,38 +46,41 @@ func (ms *Members) measureRoundTrips() {
 		ctx, cancel := context.WithTimeout(ctx, echoTimeout)
 		defer cancel()
 		var asking sync.WaitGroup
-		for _, m := range ms.measured() {
+		for _, m := range ms.others() {
 			asking.Go(func() {
 				began := time.Now()
 				err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr},
 					MethodEcho, local.Empty{}, &local.Empty{})
-				// A member of an earlier version refuses the method, which takes as long.
-				ms.trips.note(m.Node, time.Since(began), err == nil || errors.As(err, new(*local.PeerError)))
+				ms.trips.note(m.Node, time.Since(began), err)
 			})
 		}
 		asking.Wait()
 	})
 }
 
-// measured returns the other members. Those that are too far apart may elect no leader, so that the
-// state stays empty after a start: then the list in the data folder counts.
-func (ms *Members) measured() []MemberIdentity {
+// others returns the other members. After a start the state stays empty or old until a leader reaches this node:
+// then the list in the data folder counts.
+func (ms *Members) others() []MemberIdentity {
 	list := MemberListOf(ms.node.View()).Members
-	if learned := ms.Directory.Learned.Load(); len(list) == 0 && learned != nil {
+	if learned := ms.Directory.behind(); learned != nil {
 		list = slices.Clone(learned.Members)
 	}
 	return slices.DeleteFunc(list, func(m MemberIdentity) bool { return m.Node == ms.node.ID() })
 }
 
-func (r *roundTrips) note(id dkek.NodeID, took time.Duration, answered bool) {
+func (r *roundTrips) note(id dkek.NodeID, took time.Duration, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !answered {
+	if r.last == nil {
+		r.last, r.refused = map[dkek.NodeID][]time.Duration{}, map[dkek.NodeID]int{}
+	}
+	if r.refused[id]++; !errors.Is(err, transport.ErrNotAdmitted) {
+		delete(r.refused, id)
+	}
+	// A member of an earlier version refuses the method, which takes as long.
+	if err != nil && !errors.As(err, new(*local.PeerError)) {
 		delete(r.last, id)
 		return
-	}
-	if r.last == nil {
-		r.last = map[dkek.NodeID][]time.Duration{}
 	}
 	all := append(r.last[id], took)
 	r.last[id] = all[max(0, len(all)-echoes):]
@@ -87,7 +91,7 @@ func (ms *Members) Distances() (all []Distance) {
 	if !ms.node.IsMember() {
 		return nil
 	}
-	others := ms.measured()
+	others := ms.others()
 	ms.trips.mu.Lock()
 	defer ms.trips.mu.Unlock()
 	for _, m := range others {

@@ -143,6 +143,8 @@ func whyAway(n *local.Node, m *fsm.Member, said local.Report) string {
 		return "cannot write on its disk"
 	case m.ID == n.ID() && n.Sealed() != nil, m.ID != n.ID() && said.State == api.StateSealed:
 		return "sealed"
+	case n.Lags(m.ID):
+		return "has not caught up"
 	}
 	return ""
 }

@@ -1,0 +1,118 @@
+package members_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// missJoin stops the second of three members, and adds one that then leads. It may replace the first.
+func missJoin(t *testing.T, c *nodetest.Cluster, replace bool) (away, old, joined *nodetest.Member) {
+	t.Helper()
+	away, old = c.Members[1], c.Members[2]
+	virtualtime.Sleep(time.Second)
+	away.Close()
+	joined = c.Add()
+	if gone := c.Members[0]; replace {
+		remove := &fsm.MemberRemove{Node: gone.ID()}
+		clustertest.Must(t, old.ProposeAs(t.Context(), c.Operators[0].Public().Fingerprint(), remove))
+		virtualtime.Sleep(5 * time.Second)
+		gone.Crash()
+	}
+	makeLeader(c, joined)
+	return away, old, joined
+}
+
+func makeLeader(c *nodetest.Cluster, m *nodetest.Member) {
+	for c.Leader() != m {
+		c.Leader().Restart()
+	}
+}
+
+func TestAMemberCatchesUpThatMissedTheLeadersJoin(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	for name, tc := range map[string]struct{ replace, rotate bool }{
+		"added": {}, "added, new keys": {rotate: true}, "replaced": {replace: true}, "replaced, new keys": {true, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+				away, old, joined := missJoin(t, c, tc.replace)
+				if tc.rotate {
+					for _, m := range []*nodetest.Member{joined, old} {
+						_, err := m.RotateNodeKey(t.Context())
+						clustertest.Must(t, err)
+					}
+				}
+				away.Start()
+				c.Eventually("it catches up", func() bool { return away.View().Index() >= joined.View().Index() })
+				if joined.Leads() == tc.replace {
+					t.Errorf("%s leads: the leader must change only if too few members can name it", c.Leader().Name)
+				}
+			})
+		})
+	}
+}
+
+func TestAMemberThatRefusesTheLeaderCausesFewElections(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		away, old, joined := missJoin(t, c, true)
+		if virtualtime.Sleep(time.Minute); !joined.Leads() {
+			t.Fatal("a member that is down caused an election")
+		}
+		c.Network.Partition(away.Host, old.Host)
+		away.Start()
+		c.Eventually("the older member leads", old.Leads)
+		makeLeader(c, joined)
+		if virtualtime.Sleep(time.Minute); !joined.Leads() {
+			t.Error("the leadership was transferred again at once")
+		}
+	})
+}
+
+func TestTheStatusDoesNotCountAMemberThatCannotCatchUp(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	for name, snapshot := range map[string]bool{"no state": false, "an old state": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := nodetest.Start(t, 3)
+				clustertest.MakeKeys(t, c.Leader(), "k", 1)
+				if snapshot {
+					clustertest.Must(t, clustertest.TakeSnapshot(c.Members[1].Node))
+				}
+				away, old, joined := missJoin(t, c, false)
+				want := func(counts bool) {
+					t.Helper()
+					st, warnings := clustertest.StatusOn(c, old, api.TopicUnready)
+					works := slices.Contains(st.KeyClasses[0].Nodes, away.ID().String())
+					if can := st.CanLose; (can.Voters == 1) != counts || (can.Shares == 1) != counts || works != counts ||
+						!counts && !strings.Contains(warnings, away.Name) {
+						t.Errorf("want counted=%v: can lose %+v, device works: %v, warnings %q", counts, can, works, warnings)
+					}
+				}
+				c.Network.Partition(away.Host, joined.Host)
+				away.Start()
+				want(false)
+				c.Network.HealAll()
+				c.Eventually("it catches up", func() bool { return away.View().Index() >= joined.View().Index() })
+				want(true)
+				virtualtime.Sleep(time.Second)
+				away.Restart()
+				want(true)
+			})
+		})
+	}
+}
