@@ -62,6 +62,7 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	settings := raft.DefaultConfig()
 	settings.LocalID = raft.ServerID(c.name) // also the custodian's name, see node.RaftOptions
 	settings.LogLevel = "WARN"
+	settings.CommitTimeout = 10 * time.Millisecond // how soon followers learn of a commit
 	if l.raft, err = raft.NewRaft(settings, machine, l.store, l.store, snapshots, l.transport); err != nil {
 		return nil, err
 	}

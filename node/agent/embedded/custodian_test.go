@@ -318,6 +318,7 @@ func TestManage(t *testing.T) {
 func TestOtherNodesKeysAreThere(t *testing.T) {
 	both(t, 3, func(f *fixture) {
 		maker := f.cluster.Leader()
+		f.cluster.Network.Delay(maker.Host, f.cluster.Members[2].Host, 20*time.Millisecond) // so that it lags
 		if _, err := maker.CreateKey(f.Context(), node.KeySpec{Name: "k", Type: hsm.AES256}); err != nil {
 			f.Fatal(err)
 		}

@@ -36,7 +36,7 @@ func (l *Log) ReadsAreFree(answers func(replog.Peer) bool) bool {
 
 // ReadIndexHere implements replog.Routed. Callers that ask while a barrier is in progress share
 // the next one.
-func (l *Log) ReadIndexHere(ctx context.Context) (uint64, error) {
+func (l *Log) ReadIndexHere(ctx context.Context, _ replog.Asker) (uint64, error) {
 	if err := l.Err(); err != nil {
 		return 0, err
 	}

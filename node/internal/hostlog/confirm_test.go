@@ -87,7 +87,7 @@ func TestAMajorityConfirmsTheTerm(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l, host := openLeader(t, begunReplica(t, 1), test.known)
 				before := host.barriers.Load()
-				if _, err := l.ReadIndexHere(t.Context()); err != nil {
+				if _, err := l.ReadIndexHere(t.Context(), replog.Asker{}); err != nil {
 					t.Fatal(err)
 				}
 				if free := host.barriers.Load() == before; free != test.free {
@@ -146,7 +146,7 @@ func TestWhatNeedsABarrierAgain(t *testing.T) {
 				test.happens(t, l, host)
 				before := host.barriers.Load()
 				for range 3 {
-					if _, err := l.ReadIndexHere(t.Context()); err != nil {
+					if _, err := l.ReadIndexHere(t.Context(), replog.Asker{}); err != nil {
 						t.Fatal(err)
 					}
 				}

@@ -102,7 +102,7 @@ func (l *Log) follow(ctx context.Context) {
 		l.SeesLeader(led)
 		l.AnnounceLeader()
 		if leads && !l.isSettled() {
-			if _, err := l.ReadIndexHere(ctx); err != nil {
+			if _, err := l.ReadIndexHere(ctx, replog.Asker{}); err != nil {
 				l.config.Logger.Info("taking over: the host's log gives no barrier yet", "reason", err)
 				wait.Sleep(ctx, l.config.Heartbeat/5)
 				continue
@@ -237,7 +237,7 @@ func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
 	current := l.entries.allApplied(l.period())
 	stamped, err := l.config.Stamp(command)
 	if err != nil && !current {
-		if _, err := l.ReadIndexHere(ctx); err != nil {
+		if _, err := l.ReadIndexHere(ctx, replog.Asker{}); err != nil {
 			return nil, replog.NotAppended(err)
 		}
 		if err := l.whole(); err != nil { // the host may have been put back meanwhile

@@ -19,7 +19,9 @@ type leaderAt struct {
 	index uint64
 }
 
-func (l *leaderAt) ReadIndex(context.Context, replog.Peer) (uint64, error) { return l.index, nil }
+func (l *leaderAt) ReadIndex(context.Context, replog.Peer, uint64) (uint64, error) {
+	return l.index, nil
+}
 
 func openFollower(t *testing.T, r *Replica, leader *leaderAt, files datadir.Files) *Log {
 	t.Helper()

@@ -162,7 +162,7 @@ func TestNoReadIndexBehindAnEntryThatIsNotApplied(t *testing.T) {
 			return nil
 		}
 		log.leads("a")
-		if index, err := l.ReadIndexHere(t.Context()); err == nil {
+		if index, err := l.ReadIndexHere(t.Context(), replog.Asker{}); err == nil {
 			t.Errorf("the state has everything up to %d, says a member that applied less", index)
 		}
 	})

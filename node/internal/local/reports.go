@@ -101,9 +101,13 @@ type lastReport struct {
 // RefreshReports asks all members that were not asked within reportLifetime. It waits for reportTimeout
 // at most. A member that lags gets half of that time to catch up, since it may just have started.
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
-	var joined uint64
+	joined, due := uint64(0), false
 	for m := range view.Members() {
 		joined = max(joined, min(m.Added, view.Index()))
+		due = due || m.ID != n.ID() && n.reports.old(m.ID)
+	}
+	if !due { // each read of a key comes here
+		return
 	}
 	end := time.Now().Add(n.Stretch(reportTimeout) / 2)
 	n.AskOthers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {

@@ -40,6 +40,8 @@ type directory struct {
 	written  atomic.Pointer[MemberList] // what the file has
 	unknown  chan struct{}              // signals that an unknown peer called
 	Book     *addressBook
+
+	oldLeaderTerm atomic.Uint64 // the last term whose leader did not know MethodReadInTerm
 }
 
 func NewDirectory(n *local.Node) *directory {

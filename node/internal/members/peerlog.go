@@ -25,6 +25,8 @@ const MethodReadIndex = "log.read-index"
 // Methods of peer calls that carry the log.
 const (
 	MethodApplied = "log.applied"
+	// MethodReadInTerm is MethodReadIndex with the caller's term. Members before 0.5.0 do not know it.
+	MethodReadInTerm = "log.read-in-term"
 	// MethodHostTerm asks for the Raft term of the program around a member. Members of older
 	// versions do not know it.
 	MethodHostTerm = "log.host-term"
@@ -48,8 +50,8 @@ type LogIndex struct {
 	Index uint64 `cbor:"1,keyasint"`
 }
 
-// HostTerm is a member's answer with the term of its host's log.
-type HostTerm struct {
+// LogTerm is a request or an answer that consists of a member's Raft term.
+type LogTerm struct {
 	Term uint64 `cbor:"1,keyasint"`
 }
 
@@ -76,9 +78,19 @@ func (p PeerLog) ProposeHere(ctx context.Context, leader replog.Peer, command []
 }
 
 // ReadIndex implements PeerCalls.
-func (p PeerLog) ReadIndex(ctx context.Context, leader replog.Peer) (uint64, error) {
+func (p PeerLog) ReadIndex(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
 	var at LogIndex
-	err := p.ask(ctx, leader, MethodReadIndex, local.Empty{}, &at)
+	var err error
+	plain := term == 0 || term == p.Directory.oldLeaderTerm.Load()
+	if !plain {
+		err = p.ask(ctx, leader, MethodReadInTerm, LogTerm{term}, &at)
+		if plain = local.IsUnknownMethod(err); plain {
+			p.Directory.oldLeaderTerm.Store(term)
+		}
+	}
+	if plain {
+		err = p.ask(ctx, leader, MethodReadIndex, local.Empty{}, &at)
+	}
 	if local.IsAnswer(err) {
 		err = replog.Answered(err)
 	}
@@ -94,7 +106,7 @@ func (p PeerLog) AppliedIndex(ctx context.Context, peer replog.Peer) (uint64, er
 
 // HostTerm asks a member for the Raft term of the program around it.
 func (p PeerLog) HostTerm(ctx context.Context, peer replog.Peer) (uint64, error) {
-	var at HostTerm
+	var at LogTerm
 	err := p.ask(ctx, peer, MethodHostTerm, local.Empty{}, &at)
 	return at.Term, err
 }
@@ -131,15 +143,19 @@ func (ms *Members) HandleLog(log replog.Log) {
 		return Proposed{applied.Index, result.Err, result.Value, result.Repeated}, nil
 	})
 	local.Handle(ms.node, MethodReadIndex, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (LogIndex, error) {
-		index, err := log.ReadIndex(ctx)
+		index, err := log.ReadIndex(ctx, replog.Asker{})
+		return LogIndex{index}, err
+	})
+	local.Handle(ms.node, MethodReadInTerm, func(ctx context.Context, from *fsm.Member, q LogTerm) (LogIndex, error) {
+		index, err := log.ReadIndex(ctx, replog.Asker{ID: from.ID.String(), Term: q.Term})
 		return LogIndex{index}, err
 	})
 	local.Handle(ms.node, MethodApplied, func(context.Context, *fsm.Member, local.Empty) (LogIndex, error) {
 		return LogIndex{log.AppliedIndex()}, nil
 	})
 	if hosted, ok := log.(*hostlog.Log); ok {
-		local.Handle(ms.node, MethodHostTerm, func(context.Context, *fsm.Member, local.Empty) (HostTerm, error) {
-			return HostTerm{hosted.Term()}, nil
+		local.Handle(ms.node, MethodHostTerm, func(context.Context, *fsm.Member, local.Empty) (LogTerm, error) {
+			return LogTerm{hosted.Term()}, nil
 		})
 	}
 }

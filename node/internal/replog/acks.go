@@ -1,10 +1,13 @@
 package replog
 
 import (
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // ackedTransport records the newest answer of each member to this leader, and the round in which
@@ -20,6 +23,8 @@ type ackedTransport struct {
 	requests chan raft.RPC
 	backlogs backlogs
 	repeats  repeats
+	announce func(*notedPipeline) // if set, it runs beside each pipeline
+	acked    wait.Signal          // acks has changed
 
 	mu    sync.Mutex
 	round uint64
@@ -60,6 +65,7 @@ func (t *ackedTransport) AppendEntries(id raft.ServerID, target raft.ServerAddre
 	defer t.mu.Unlock()
 	if old := t.acks[id]; old.term < request.Term || old.term == request.Term && old.round <= round {
 		t.acks[id] = ack{request.Term, round, time.Now()}
+		t.acked.Fire()
 	}
 	return nil
 }
@@ -72,9 +78,9 @@ func (t *ackedTransport) begin() uint64 {
 	return t.round
 }
 
-// confirmed reports whether a majority of the voters, this node included, answered in this term to
-// requests of this round or a later one.
-func (t *ackedTransport) confirmed(self raft.ServerID, servers []raft.Server, term, round uint64) bool {
+// confirmed reports whether a majority of the voters answered in this term to requests of this round
+// or a later one. Those in known, such as this node, count without an answer.
+func (t *ackedTransport) confirmed(servers []raft.Server, term, round uint64, known ...string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	voters, confirmed := 0, 0
@@ -84,7 +90,7 @@ func (t *ackedTransport) confirmed(self raft.ServerID, servers []raft.Server, te
 		}
 		voters++
 		answer := t.acks[server.ID]
-		if server.ID == self || answer.term == term && answer.round >= round {
+		if slices.Contains(known, string(server.ID)) || answer.term == term && answer.round >= round {
 			confirmed++
 		}
 	}

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // maxGather is the longest time for which a command waits for others. It matters only where a
@@ -18,7 +20,8 @@ const maxGather = 5 * time.Millisecond
 // So while commands are being committed, others wait for that, or for maxGather. A command that is
 // alone never waits.
 type batches[F raft.Future] struct {
-	apply func(command []byte) F
+	apply   func(command []byte) F
+	drained wait.Signal // Raft has answered all commands that it had
 
 	mu      sync.Mutex
 	flying  int // commands that Raft has
@@ -41,8 +44,16 @@ func (b *batches[F]) append(command []byte) F {
 	defer b.mu.Unlock()
 	if b.flying--; b.flying == 0 {
 		b.flush()
+		b.drained.Fire()
 	}
 	return future
+}
+
+// busy reports whether commands are being committed.
+func (b *batches[F]) busy() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.flying > 0
 }
 
 // give returns when Raft has the command.

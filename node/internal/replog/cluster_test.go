@@ -357,12 +357,12 @@ func (p testPeers) ProposeHere(ctx context.Context, leader Peer, command []byte)
 	return applied, err
 }
 
-func (p testPeers) ReadIndex(ctx context.Context, leader Peer) (uint64, error) {
+func (p testPeers) ReadIndex(ctx context.Context, leader Peer, term uint64) (uint64, error) {
 	n, err := p.reach(leader)
 	if err != nil {
 		return 0, err
 	}
-	index, err := n.ReadIndex(ctx)
+	index, err := n.ReadIndex(ctx, Asker{p.from, term})
 	if _, mute := p.cluster.faults(p.from, leader.ID); mute {
 		return 0, errLost
 	}

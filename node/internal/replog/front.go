@@ -20,7 +20,7 @@ type Routed interface {
 	// AppendHere stamps and appends a command; ReadIndexHere is the leader's part of
 	// [Log].ReadIndex. Both fail on a member that does not lead.
 	AppendHere(ctx context.Context, command []byte) (Applied, error)
-	ReadIndexHere(ctx context.Context) (uint64, error)
+	ReadIndexHere(ctx context.Context, asker Asker) (uint64, error)
 	// DiskErr says why this member's disk takes no entries, or nil.
 	DiskErr() error
 	// NoLeader returns the [ErrNoLeader] for a request that reaches no leader. cause says why the
@@ -37,6 +37,8 @@ type Router struct {
 	heartbeat     time.Duration
 	leaderTimeout time.Duration // how long a request waits for a leader to be found
 	deadline      time.Duration // of a request whose context has none
+	term          func() uint64 // this member's; always 0 on a host's log
+	reads         sharedReads
 
 	leaderChanged wait.Signal
 	leaderMu      sync.Mutex
@@ -47,7 +49,9 @@ type Router struct {
 // NewRouter returns a log's Router. self is this member's ID. leaderTimeout is the time for which a
 // request waits for a leader, and deadline bounds a request whose context has no deadline.
 func NewRouter(log Routed, self string, peers PeerCalls, heartbeat, leaderTimeout, deadline time.Duration) *Router {
-	return &Router{log: log, self: self, peers: peers, heartbeat: heartbeat, leaderTimeout: leaderTimeout, deadline: deadline, leaderless: time.Now()}
+	r := &Router{log: log, self: self, peers: peers, heartbeat: heartbeat, leaderTimeout: leaderTimeout, deadline: deadline, leaderless: time.Now()}
+	r.term, r.reads.ask = func() uint64 { return 0 }, r.askReadIndex
+	return r
 }
 
 // LeaderChanged implements Log.
@@ -175,7 +179,7 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 	defer cancel()
 	var noLeader error // from the last attempt that found none
 	for start := time.Now(); ; {
-		index, err := r.askReadIndex(ctx)
+		index, err := r.reads.index(ctx)
 		if err == nil {
 			return index, r.log.WaitApplied(ctx, index)
 		}
@@ -198,7 +202,7 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 
 func (r *Router) askReadIndex(ctx context.Context) (uint64, error) {
 	if r.log.Leads() {
-		return r.log.ReadIndexHere(ctx)
+		return r.log.ReadIndexHere(ctx, Asker{})
 	}
 	if err := errors.Join(r.log.Err(), r.log.DiskErr()); err != nil {
 		return 0, err
@@ -209,7 +213,7 @@ func (r *Router) askReadIndex(ctx context.Context) (uint64, error) {
 	}
 	asking, cancel := r.whileLeads(ctx, leader)
 	defer cancel()
-	index, err := r.peers.ReadIndex(asking, leader)
+	index, err := r.peers.ReadIndex(asking, leader, r.term())
 	switch {
 	case err == nil:
 	case errors.Is(context.Cause(asking), errOtherLeader):
@@ -221,10 +225,10 @@ func (r *Router) askReadIndex(ctx context.Context) (uint64, error) {
 }
 
 // ReadIndex implements Log.
-func (r *Router) ReadIndex(ctx context.Context) (uint64, error) {
+func (r *Router) ReadIndex(ctx context.Context, asker Asker) (uint64, error) {
 	ctx, cancel := r.bounded(ctx)
 	defer cancel()
-	index, err := r.log.ReadIndexHere(ctx)
+	index, err := r.log.ReadIndexHere(ctx, asker)
 	if err != nil && r.log.Err() != nil { // for the member that asks, a leader whose log has ended is no leader
 		err = fmt.Errorf("%w: %w", ErrNotLeading, err)
 	}

@@ -45,7 +45,7 @@ func TestGuard04AReadIsNeverStale(t *testing.T) {
 		cluster.must(err)
 		cluster.isolate(a)
 		// While a still believes that it leads, it must not answer.
-		if index, err := a.ReadIndex(t.Context()); err == nil {
+		if index, err := a.ReadIndex(t.Context(), Asker{}); err == nil {
 			t.Errorf("an isolated leader gave read index %d", index)
 		}
 		leader := cluster.leader(b, c)
@@ -78,14 +78,14 @@ func TestGuard04AnAnswerToAnOldHeartbeatDoesNotConfirmALeader(t *testing.T) {
 		_ = acks.AppendEntries("b", "", &raft.AppendEntriesRequest{Term: 7}, &raft.AppendEntriesResponse{})
 	}
 	send(func() { round = acks.begin() }) // the question is asked while a heartbeat is on its way
-	if acks.confirmed("a", servers, 7, round) {
+	if acks.confirmed(servers, 7, round, "a") {
 		t.Error("confirmed by an answer to an older heartbeat")
 	}
 	send(func() {})
-	if !acks.confirmed("a", servers, 7, round) {
+	if !acks.confirmed(servers, 7, round, "a") {
 		t.Error("not confirmed by an answer to a newer heartbeat")
 	}
-	if acks.confirmed("a", servers, 8, round) {
+	if acks.confirmed(servers, 8, round, "a") {
 		t.Error("confirmed in another term")
 	}
 }

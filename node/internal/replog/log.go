@@ -34,7 +34,7 @@ type Log interface {
 	ReadBarrier(ctx context.Context) (uint64, error)
 	// ReadIndex is the leader's part of ReadBarrier. It returns the index that a reader's state
 	// must reach.
-	ReadIndex(ctx context.Context) (uint64, error)
+	ReadIndex(ctx context.Context, asker Asker) (uint64, error)
 
 	// Leader returns the leader, as far as this member knows.
 	Leader() (Peer, bool)
@@ -111,7 +111,7 @@ type Machine interface {
 // is an answerError.
 type PeerCalls interface {
 	ProposeHere(ctx context.Context, leader Peer, command []byte) (Applied, error)
-	ReadIndex(ctx context.Context, leader Peer) (uint64, error)
+	ReadIndex(ctx context.Context, leader Peer, term uint64) (uint64, error) // term: see [Asker]
 	AppliedIndex(ctx context.Context, peer Peer) (uint64, error)
 }
 

@@ -2,8 +2,11 @@ package replog
 
 import (
 	"sync"
+	"sync/atomic"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // sharedEnd returns the last committed entry that an AppendEntries request shows: its sender has
@@ -88,12 +91,16 @@ func (t *ackedTransport) AppendEntriesPipeline(id raft.ServerID, target raft.Ser
 	if err != nil {
 		return nil, err // compared by Raft
 	}
-	p := &notedPipeline{AppendPipeline: inner, answers: make(chan raft.AppendFuture), closed: make(chan struct{})}
+	p := &notedPipeline{AppendPipeline: inner, answers: make(chan raft.AppendFuture), closed: make(chan struct{}),
+		sending: wait.NewLock()}
 	p.hold = func(request *raft.AppendEntriesRequest) bool { return t.repeats.hold(id, request) }
 	go p.forward(func(answer raft.AppendFuture) {
 		t.noteAnswer(id, answer.Request(), answer.Response())
 		t.repeats.note(id, answer)
 	})
+	if t.announce != nil {
+		go t.announce(p)
+	}
 	return p, nil
 }
 
@@ -107,6 +114,11 @@ type notedPipeline struct {
 	answers chan raft.AppendFuture
 	once    sync.Once
 	closed  chan struct{}
+
+	sending  wait.Lock                                 // Raft and announce both send; guards last
+	last     *raft.AppendEntriesRequest                // the last one that was sent
+	accepted atomic.Pointer[raft.AppendEntriesRequest] // the last one that the member accepted
+	answered wait.Signal                               // accepted has changed
 }
 
 // AppendEntries returns no future for a request that is dropped. Raft reads only those of Consumer.
@@ -115,6 +127,9 @@ func (p *notedPipeline) AppendEntries(request *raft.AppendEntriesRequest,
 	if !p.hold(request) {
 		return nil, nil
 	}
+	p.sending <- struct{}{}
+	defer p.sending.Give()
+	p.last = request
 	return p.AppendPipeline.AppendEntries(request, response)
 }
 
@@ -142,7 +157,10 @@ func (p *notedPipeline) forward(note func(raft.AppendFuture)) {
 			case p.answers <- answer:
 			}
 			request, response := answer.Request(), answer.Response()
-			over = !response.Success || response.Term > request.Term
+			if over = !response.Success || response.Term > request.Term; !over {
+				p.accepted.Store(request)
+				p.answered.Fire()
+			}
 		}
 	}
 }

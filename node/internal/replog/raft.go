@@ -170,6 +170,8 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 		failed: make(chan struct{}), stop: make(chan struct{})}
 	l.batches.apply = l.apply
 	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.LeaderTimeout, config.Deadline)
+	l.acks.announce = l.announce
+	l.Router.term = func() uint64 { return l.raft.CurrentTerm() }
 	seam := &seamLog{tailLog: tail}
 	log := wakingLog{seam, &l.acks.repeats}
 	l.acks.repeats.late = config.Heartbeat / 10

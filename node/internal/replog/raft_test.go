@@ -243,7 +243,7 @@ func TestALeaderThatClosesHandsOverAndLosesNothing(t *testing.T) {
 		if _, err := a.propose("x"); !errors.Is(err, ErrClosed) {
 			t.Errorf("a closed log says %v", err)
 		}
-		if _, err := a.ReadIndex(t.Context()); !errors.Is(err, ErrNotLeading) {
+		if _, err := a.ReadIndex(t.Context(), Asker{}); !errors.Is(err, ErrNotLeading) {
 			t.Errorf("a follower that asks for a read index is told: %v", err)
 		}
 		_, err = leader.propose("after")

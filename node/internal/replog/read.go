@@ -4,16 +4,22 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/hashicorp/raft"
-
-	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
+
+// Asker is the member that asks the leader for a read index.
+type Asker struct {
+	ID   string
+	Term uint64 // its term at a moment after the read began; 0: unknown
+}
 
 // ReadIndexHere reads the commit index first. Then it makes sure that this node led at that
 // moment: a majority must answer, in this term, heartbeats that were sent afterwards. So the index
-// includes everything that any leader committed before the call.
-func (l *Raft) ReadIndexHere(ctx context.Context) (uint64, error) {
+// includes everything that any leader committed before the read began. An asker in this term counts
+// as if it had answered.
+func (l *Raft) ReadIndexHere(ctx context.Context, asker Asker) (uint64, error) {
 	if err := l.Err(); err != nil {
 		return 0, err
 	}
@@ -22,20 +28,32 @@ func (l *Raft) ReadIndexHere(ctx context.Context) (uint64, error) {
 		return 0, l.notLeader()
 	}
 	index := leadership.visible(l.raft.CommitIndex())
-	round := l.acks.begin()
-	for {
-		future := &Pending[raft.Future]{}
-		if err := future.Wait(ctx, &l.gate, l.raft.VerifyLeader); err != nil {
-			return 0, l.readError(err)
-		}
+	round, known := l.acks.begin(), []string{l.config.ID}
+	if asker.Term == leadership.term {
+		known = append(known, asker.ID)
+	}
+	for verify := true; ; {
+		acked := l.acks.acked.Next()
+		servers := l.raft.GetConfiguration().Configuration().Servers
 		if l.raft.State() != raft.Leader || l.raft.CurrentTerm() != leadership.term {
 			return 0, l.notLeader()
 		}
-		servers := l.raft.GetConfiguration().Configuration().Servers
-		if l.acks.confirmed(raft.ServerID(l.config.ID), servers, leadership.term, round) {
+		if l.acks.confirmed(servers, leadership.term, round, known...) {
 			return index, nil
 		}
-		if !wait.Sleep(ctx, l.config.Heartbeat/80) {
+		if verify { // makes Raft send heartbeats, but may return on answers to older ones
+			future := &Pending[raft.Future]{}
+			if err := future.Wait(ctx, &l.gate, l.raft.VerifyLeader); err != nil {
+				return 0, l.readError(err)
+			}
+			verify = false
+			continue
+		}
+		select {
+		case <-acked:
+		case <-time.After(l.config.Heartbeat / 10):
+			verify = true
+		case <-ctx.Done():
 			return 0, context.Cause(ctx)
 		}
 	}

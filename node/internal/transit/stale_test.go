@@ -36,6 +36,7 @@ func TestAStaleStateDecidesNothing(t *testing.T) {
 		t.Run(via, func(t *testing.T) {
 			run(t, 3, nodetest.Options{}, func(t *testing.T, f *fixture) {
 				f.at = f.Follower()
+				f.Network.Delay(f.Leader().Host, f.at.Host, 20*time.Millisecond) // so that it lags
 				at := api.Endpoint{ID: f.at.ID().String(), Address: f.at.Addr(), Fingerprint: f.at.Fingerprint().String()}
 				switch via {
 				case "agent":
