@@ -31,7 +31,7 @@ services:
     volumes:
       - data-a:/var/lib/keycustodian
       - backups-a:/var/backups/keycustodian
-      - {type: bind, source: ./a.seal, target: /run/secrets/seal, read_only: true, bind: {selinux: z}}
+      - {type: bind, source: ./a.seal, target: /run/secrets/seal, read_only: true}
       - ./tls:/tls:ro,z
       - ./people:/people:ro,z
   b:
@@ -41,7 +41,7 @@ services:
     volumes:
       - data-b:/var/lib/keycustodian
       - backups-b:/var/backups/keycustodian
-      - {type: bind, source: ./b.seal, target: /run/secrets/seal, read_only: true, bind: {selinux: z}}
+      - {type: bind, source: ./b.seal, target: /run/secrets/seal, read_only: true}
       - ./tls:/tls:ro,z
       - ./people:/people:ro,z
   c:
@@ -51,7 +51,7 @@ services:
     volumes:
       - data-c:/var/lib/keycustodian
       - backups-c:/var/backups/keycustodian
-      - {type: bind, source: ./c.seal, target: /run/secrets/seal, read_only: true, bind: {selinux: z}}
+      - {type: bind, source: ./c.seal, target: /run/secrets/seal, read_only: true}
       - ./tls:/tls:ro,z
       - ./people:/people:ro,z
 
