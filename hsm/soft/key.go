@@ -28,6 +28,7 @@ type key struct {
 	// keyblob.HMAC, or nil for AES.
 	private any
 	block   cipher.Block // AES
+	gcm     cipher.AEAD  // of block
 	raw     []byte       // AES: the key itself, for Wrap
 	seen    atomic.Bool  // used since the cache's hand last passed
 }
@@ -66,7 +67,8 @@ func newAES(raw []byte) (*key, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &key{block: block, raw: raw}, nil
+	gcm, err := cipher.NewGCMWithRandomNonce(block)
+	return &key{block: block, gcm: gcm, raw: raw}, err
 }
 
 // encode returns the public and the private part of a key record. The caller

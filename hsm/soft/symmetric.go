@@ -2,7 +2,6 @@ package soft
 
 import (
 	"context"
-	"crypto/cipher"
 	"crypto/hmac"
 	"crypto/rand"
 	"fmt"
@@ -37,11 +36,7 @@ func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional 
 	if err != nil {
 		return nil, err
 	}
-	gcm, err := cipher.NewGCMWithRandomNonce(k.block)
-	if err != nil {
-		return nil, d.fail(op, hsm.ErrUnsupported, err.Error())
-	}
-	return gcm.Seal(nil, nil, plaintext, additional), nil
+	return k.gcm.Seal(nil, nil, plaintext, additional), nil
 }
 
 // Open reverses Seal.
@@ -52,11 +47,7 @@ func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []b
 	if err != nil {
 		return nil, err
 	}
-	gcm, err := cipher.NewGCMWithRandomNonce(k.block)
-	if err != nil {
-		return nil, d.fail(op, hsm.ErrUnsupported, err.Error())
-	}
-	plaintext, err := gcm.Open(nil, nil, sealed, additional)
+	plaintext, err := k.gcm.Open(nil, nil, sealed, additional)
 	if err != nil {
 		return nil, d.fail(op, hsm.ErrDecryption, "")
 	}
