@@ -99,7 +99,7 @@ type lastReport struct {
 }
 
 // RefreshReports asks all members that were not asked within reportLifetime. It waits for reportTimeout
-// at most. A member that lags gets half of that time to catch up, since it may just have started.
+// at most. A member that begins to lag gets half of that time to catch up, since it may just have started.
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 	joined, due := uint64(0), false
 	for m := range view.Members() {
@@ -111,6 +111,7 @@ func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 	}
 	end := time.Now().Add(n.Stretch(reportTimeout) / 2)
 	n.AskOthers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {
+		lagged := n.Lags(id)
 		for again := n.reports.old(id); again; {
 			var w Report
 			asked, began := n.Now(), time.Now()
@@ -120,7 +121,7 @@ func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 			}
 			lags := err == nil && w.Applied < joined && n.HasQuorum()
 			n.reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err), lags)
-			again = lags && time.Now().Before(end) && wait.Sleep(ctx, reportTimeout/10)
+			again = lags && !lagged && time.Now().Before(end) && wait.Sleep(ctx, reportTimeout/10)
 		}
 	})
 }

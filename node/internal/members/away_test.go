@@ -106,6 +106,10 @@ func TestTheStatusDoesNotCountAMemberThatCannotCatchUp(t *testing.T) {
 				c.Network.Partition(away.Host, joined.Host)
 				away.Start()
 				want(false)
+				began := time.Now()
+				if clustertest.LocalOf(old.Node).RefreshReports(t.Context(), old.View()); time.Since(began) > 100*time.Millisecond {
+					t.Errorf("each read of a key waits %s for that member", time.Since(began))
+				}
 				c.Network.HealAll()
 				c.Eventually("it catches up", func() bool { return away.View().Index() >= joined.View().Index() })
 				want(true)
