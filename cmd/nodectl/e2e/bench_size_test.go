@@ -65,7 +65,12 @@ func BenchmarkSize(b *testing.B) {
 		b.ReportMetric(mebibytesIn(b, large.Nodes[0].Dir), "disk-MiB")
 	})
 	row(b, "sign", func(b *testing.B) {
-		byTurns(b, 5, sides, func(p *benchCluster) float64 { return p.signWithAll(b) }, "this")
+		sign := func(p *benchCluster) float64 { return p.signWithAll(b, scaled(3000)) }
+		b.ReportMetric(sign(large), "large-cold")
+		for _, p := range sides { // until the node has regained the memory that it returned while it was idle
+			p.signWithAll(b, max(scaled(3000), int(p.names.used.Load())/3))
+		}
+		byTurns(b, 5, sides, sign, "this")
 	})
 	row(b, "list", func(b *testing.B) { large.measureCommand(b, "key", "list") })
 	row(b, "backup", func(b *testing.B) {
@@ -128,8 +133,8 @@ func compareIdle(b *testing.B, sides benchClusters) {
 }
 
 // signWithAll returns the nodes' microseconds of processor time for a signature by a key that is drawn from all.
-func (p *benchCluster) signWithAll(b *testing.B) float64 {
-	c, count := p.Client(p.Nodes[0]), scaled(3000)
+func (p *benchCluster) signWithAll(b *testing.B, count int) float64 {
+	c := p.Client(p.Nodes[0])
 	before := clusterTime(b, p.Cluster)
 	rate(b, slices.Repeat([]caller{func(ctx context.Context) error {
 		_, err := c.KeySign(ctx, signRequest(keyName(rand.N(int(p.names.used.Load()))), 1))
