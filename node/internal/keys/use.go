@@ -76,7 +76,7 @@ func (k *Keys) Use(ctx context.Context, caller local.Caller, use Use, number uin
 	return k.useAndAudit(ctx, caller, use, number)
 }
 
-// A use passes these layers: useAndAudit or UseBatch, useAndCount, authoriseAndRoute, route, and then
+// A use passes these layers: useAndAudit or UseBatch, retryIfRotated, authoriseAndRoute, route, and then
 // queueAndOperate and loadAndOperate for this node's device, or routeToFastest for any node's.
 
 // useAndAudit returns a result only when each required audit sink has its record.
@@ -84,22 +84,34 @@ func (k *Keys) useAndAudit(ctx context.Context, caller local.Caller, use Use, nu
 	if err := k.node.AuditErr(); err != nil {
 		return Used{}, err
 	}
-	used, err := k.useAndCount(ctx, caller, use, number, nil, nil)
+	used, err := k.retryIfRotated(ctx, caller, use, number, nil, nil)
+	k.count(ctx, caller, &use, number, []Result{{used, err}})
 	return k.Recorded(ctx, caller, nil, use.Key, number, use.Verb, used, err)
 }
 
-// useAndCount notes a use in the node's log and as the key's last use. route and last may be nil.
-func (k *Keys) useAndCount(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route, last *lastCheck) (Used, error) {
+// retryIfRotated repeats a use whose input may be of a version that this node did not know. route and last may be nil.
+func (k *Keys) retryIfRotated(ctx context.Context, caller local.Caller, use Use, number uint64, route *Route, last *lastCheck) (Used, error) {
 	used, err := k.authoriseAndRoute(ctx, caller, use, number, route, last)
 	mismatch := errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid
 	if number == 0 && mismatch && k.wasRotated(ctx, use.Key, used.Version) {
 		used, err = k.authoriseAndRoute(ctx, caller, use, number, route, last)
 	}
-	k.noteLastUse(caller, &use, used.Version, err)
-	if k.endedHere(used) {
-		k.Uses.Note(ctx, caller, nil, use.Key, cmp.Or(used.Version, number), use.Verb, err)
-	}
 	return used, err
+}
+
+// count notes results in the node's log and as the key's last use. Successes in a row in one device are noted together.
+func (k *Keys) count(ctx context.Context, caller local.Caller, use *Use, number uint64, results []Result) {
+	for len(results) > 0 {
+		r, n := results[0], 1
+		for r.Err == nil && n < len(results) && results[n].Err == nil && results[n].Node == r.Node {
+			n++
+		}
+		k.noteLastUse(caller, use, r.Version, r.Err)
+		if k.endedHere(r.Used) {
+			k.Uses.add(ctx, k.Uses.rowOf(caller, nil, use.Key, cmp.Or(r.Version, number), use.Verb, r.Err), n)
+		}
+		results = results[n:]
+	}
 }
 
 // wasRotated reports whether the newest state has a later version of a key. A ciphertext or a

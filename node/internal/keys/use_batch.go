@@ -21,8 +21,9 @@ const (
 	// batchTime is the time after which no further item of a partial batch is begun. So a slow device does not
 	// run into the request's deadline, which would lose all results.
 	batchTime = time.Second
-	// workerShare is the least work for which another goroutine is worth its start.
-	workerShare = 500 * time.Microsecond
+	// workerShare is the least work for which another goroutine is worth its start, as estimated from the
+	// first item, which takes longer than the others.
+	workerShare = 1500 * time.Microsecond
 )
 
 // Batch is one operation on many inputs.
@@ -57,6 +58,7 @@ func (k *Keys) UseBatch(ctx context.Context, caller local.Caller, b Batch, route
 		return nil, local.BadRequest("key %s needs approvals for each use: send one request for each item", name)
 	}
 	results := k.useItems(ctx, caller, b, number, route)
+	k.count(ctx, caller, &b.Use, number, results)
 	if err := k.record(ctx, caller, nil, name, number, b.Verb, results); err != nil {
 		return nil, err
 	}
@@ -87,7 +89,7 @@ func (k *Keys) useItems(ctx context.Context, caller local.Caller, b Batch, numbe
 		if b.Partial {
 			ctx = limit.ForItem(ctx)
 		}
-		r.Used, r.Err = k.useAndCount(ctx, caller, use, number, route, checked)
+		r.Used, r.Err = k.retryIfRotated(ctx, caller, use, number, route, checked)
 		if b.Partial {
 			return (r.Err == nil || isWrongInput(r.Err)) && time.Since(began) < batchTime
 		}

@@ -100,10 +100,10 @@ const useLogSeveral api.Code = "several"
 
 // Note counts one use that ended here. via is the member that forwarded it, or nil.
 func (l *useLog) Note(ctx context.Context, caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) {
-	logger := l.node.Logger()
-	if !logger.Enabled(ctx, slog.LevelInfo) {
-		return
-	}
+	l.add(ctx, l.rowOf(caller, via, key, version, verb, err), 1)
+}
+
+func (l *useLog) rowOf(caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) useRow {
 	row := useRow{kind: caller.Kind, fingerprint: caller.Fingerprint, name: caller.Name, key: key, version: version, verb: verb}
 	if via != nil && via.Fingerprint != caller.Fingerprint {
 		row.via = via.Name
@@ -114,20 +114,30 @@ func (l *useLog) Note(ctx context.Context, caller local.Caller, via *fsm.Member,
 			row.key, row.version = "(not a name)", 0 // do not log the caller's own text
 		}
 	}
+	return row
+}
+
+func (l *useLog) add(ctx context.Context, row useRow, uses int) {
+	logger := l.node.Logger()
+	if !logger.Enabled(ctx, slog.LevelInfo) {
+		return
+	}
 	now := l.node.Now().UnixMilli()
 	if logger.Enabled(ctx, slog.LevelDebug) {
-		logger.LogAttrs(ctx, slog.LevelDebug, "key use", row.attributes()...)
+		for range uses {
+			logger.LogAttrs(ctx, slog.LevelDebug, "key use", row.attributes()...)
+		}
 	}
-	one := useCount{1, now, now}
+	more := useCount{uint64(uses), now, now}
 	shard := &l.shards[rand.Uint32N(useShards)]
 	shard.mu.Lock()
 	ended := shard.ended
 	if !ended {
-		shard.table.add(row, one)
+		shard.table.add(row, more)
 	}
 	shard.mu.Unlock()
 	if ended {
-		l.write(row, one)
+		l.write(row, more)
 	}
 }
 

@@ -62,6 +62,7 @@ func TestABatchIsOneRequestWithARecordForEachItem(t *testing.T) {
 				wantCount(t, string(records), `"decryption_failed"`, 50)
 				for _, verb := range []string{"encrypt", "decrypt", "sign", "mac"} {
 					wantCount(t, string(records), `"key.`+verb+`"`, 100)
+					wantCount(t, strings.Join(regexp.MustCompile(`"key use".*`).FindAllString(string(f.log.Bytes()), -1), ""), "verb="+verb, 100)
 					wantCount(t, string(metrics), `requests_total{code="",route="key.`+verb+"\"} 1\n", 1)
 					if via == "agent" && told[verb] != 100 {
 						t.Errorf("the agent has logged %d calls of %s", told[verb], verb)
