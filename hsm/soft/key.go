@@ -31,6 +31,8 @@ type key struct {
 	gcm     cipher.AEAD  // of block
 	raw     []byte       // AES: the key itself, for Wrap
 	seen    atomic.Bool  // used since the cache's hand last passed
+
+	idleMAC atomic.Pointer[keyedMAC] // HMAC; nil while it is in use
 }
 
 // generate makes a key of a supported type.

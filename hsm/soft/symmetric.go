@@ -2,9 +2,11 @@ package soft
 
 import (
 	"context"
+	"crypto"
 	"crypto/hmac"
 	"crypto/rand"
 	"fmt"
+	"hash"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
@@ -64,7 +66,7 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 	return mac[:], nil
 }
 
-func (d *Device) hmac(k keyblob.HMAC, message []byte, options hsm.SignOptions) ([]byte, error) {
+func (d *Device) hmac(k *key, secret keyblob.HMAC, message []byte, options hsm.SignOptions) ([]byte, error) {
 	const op = "sign"
 	switch {
 	case options.Scheme != hsm.HMAC || !keytype.IsHMACHash(options.Hash):
@@ -72,9 +74,21 @@ func (d *Device) hmac(k keyblob.HMAC, message []byte, options hsm.SignOptions) (
 	case len(message) > maxSymmetric:
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
 	}
-	mac := hmac.New(options.Hash.New, k.Key)
+	mac := k.idleMAC.Swap(nil)
+	if mac == nil || mac.hash != options.Hash {
+		mac = &keyedMAC{hmac.New(options.Hash.New, secret.Key), options.Hash}
+	}
 	mac.Write(message)
-	return mac.Sum(nil), nil
+	sum := mac.Sum(nil)
+	mac.Reset()
+	k.idleMAC.Store(mac)
+	return sum, nil
+}
+
+// keyedMAC is kept for the next message, because setting it up takes longer than hashing a short one.
+type keyedMAC struct {
+	hash.Hash
+	hash crypto.Hash
 }
 
 // Random returns n bytes from the system's generator.

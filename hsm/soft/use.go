@@ -37,7 +37,7 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, options 
 		return nil, err
 	}
 	if p, ok := k.private.(keyblob.HMAC); ok {
-		return d.hmac(p, input, options)
+		return d.hmac(k, p, input, options)
 	}
 	if options.Hash != 0 && (!known(options.Hash) || options.Hash.Size() != len(input)) {
 		return nil, d.fail(op, hsm.ErrBadInput, "the input is not as long as a digest of the hash")

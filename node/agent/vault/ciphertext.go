@@ -4,11 +4,12 @@ import (
 	"encoding/base64"
 	"regexp"
 	"strconv"
+	"strings"
 )
 
 // The form of ciphertexts and signatures: docs/format.md, "Vault's ciphertexts and signatures".
 
-var sealedPrefix = regexp.MustCompile(`^vault:v([1-9][0-9]{0,9}):`)
+var sealedPrefix = regexp.MustCompile(`^vault:v[1-9][0-9]{0,9}:`)
 
 // encoded is bytes in an answer. They are turned into base64 when the answer is written.
 type encoded struct {
@@ -33,15 +34,15 @@ func (e encoded) MarshalText() ([]byte, error) { return e.appendTo(nil), nil }
 
 // decode splits a text that encode, or a real Vault, has written.
 func decode(what, text string, encoding *base64.Encoding) (version uint32, content []byte, err error) {
-	parts := sealedPrefix.FindStringSubmatch(text[:min(len(text), len("vault:v4294967295:"))])
-	if parts == nil {
+	if !sealedPrefix.MatchString(text[:min(len(text), len("vault:v4294967295:"))]) {
 		return 0, nil, invalid("invalid %s: no prefix: want vault:vN: and base64", what)
 	}
-	number, err := strconv.ParseUint(parts[1], 10, 32)
+	digits, rest, _ := strings.Cut(text[len("vault:v"):], ":")
+	number, err := strconv.ParseUint(digits, 10, 32)
 	if err != nil {
-		return 0, nil, invalid("invalid %s: version %s is too new", what, parts[1])
+		return 0, nil, invalid("invalid %s: version %s is too new", what, digits)
 	}
-	if content, err = encoding.DecodeString(text[len(parts[0]):]); err != nil {
+	if content, err = encoding.DecodeString(rest); err != nil {
 		return 0, nil, invalid("invalid %s: could not decode base64: %v", what, err)
 	}
 	return uint32(number), content, nil

@@ -73,7 +73,8 @@ func (u *Use) plan(key *fsm.Key) error {
 	if u.Hash != 0 && !u.Hash.Available() {
 		return local.BadRequest("unknown hash")
 	}
-	wantsHash := key.Type.Family() == hsm.FamilyRSA || key.Type.Family() == hsm.FamilyEC && u.Verb != fsm.Derive
+	family := key.Type.Family()
+	wantsHash := family == hsm.FamilyRSA || family == hsm.FamilyEC && u.Verb != fsm.Derive
 	if wantsHash && !(u.Verb == fsm.Decrypt && u.Scheme == hsm.PKCS1v15) && legacyHash(u.Hash) && !key.Legacy {
 		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("SHA-1, MD5 and unnamed digests need the legacy permission, which key %s lacks", key.Name)}
 	}
