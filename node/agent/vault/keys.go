@@ -168,8 +168,13 @@ func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	key, err := s.key(ctx, q.key)
-	if isMissing(err) || s.host != nil && isDenied(err) { // at a node, the right to create is enough
+	var key api.Key
+	local, atNode := s.custodian.(interface{ SeemsFree(name string) bool })
+	free := atNode && local.SeemsFree(q.key) // saves the read barrier of a lookup; the creation decides
+	if !free {
+		key, err = s.key(ctx, q.key)
+	}
+	if free || isMissing(err) || s.host != nil && isDenied(err) { // at a node, the right to create is enough
 		spec := api.KeyCreateRequest{Name: q.key, Type: ours, RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second)}
 		if key, err = s.custodian.CreateKey(ctx, spec); err == nil {
 			return s.describe(ctx, q, key), nil

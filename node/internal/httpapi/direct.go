@@ -61,6 +61,17 @@ func (d *Direct) Call(ctx context.Context, route string, query, answer any) (age
 	return r.ageOf(), nil
 }
 
+// SeemsFree reports whether, by this node's state, the client could create a key of this name now.
+func (d *Direct) SeemsFree(name string) bool {
+	n := d.Server.node
+	_, exists := n.View().Key(name)
+	return !exists && n.HasQuorum() && n.Authorise(n.View(), d.caller(), fsm.Create, name) == nil
+}
+
+func (d *Direct) caller() local.Caller {
+	return local.Caller{Kind: local.CallerClient, Fingerprint: d.Client.Fingerprint, Name: d.Client.Name}
+}
+
 // KeyToUse is keys.Keys.BeforeUse. The key has only the fields that a use depends on. A refusal is recorded as that
 // of the use, which will not follow.
 func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.Key, error) {
@@ -69,7 +80,7 @@ func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.K
 	if err != nil {
 		return api.Key{}, s.Refusal(err)
 	}
-	caller := local.Caller{Kind: local.CallerClient, Fingerprint: d.Client.Fingerprint, Name: d.Client.Name}
+	caller := d.caller()
 	key, versions, err := s.keys.BeforeUse(ctx, caller, ref, right)
 	if err != nil {
 		if name, number, _ := keys.SplitVersion(ref); !d.refused.Swap(true) && s.node.AuditErr() == nil {

@@ -168,3 +168,13 @@ func TestUsesAreRecordedWithoutTheToken(t *testing.T) {
 		f.want(503, "", "GET sys/health", "")
 	})
 }
+
+func TestOnlyAKeyThatExistsIsLookedUpForItsCreation(t *testing.T) {
+	run(t, 1, nodetest.Options{}, func(t *testing.T, f *fixture) {
+		f.want(200, f.owner, "PUT a/keys/new", "{}")
+		f.want(200, f.owner, "PUT a/keys/new", "{}", "already existed")
+		metrics := string(clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Get(f.at, "/metrics").Body)
+		wantCount(t, metrics, `code="not_found",route="key.show"`, 0)
+		wantCount(t, metrics, `code="exists"`, 0)
+	})
+}
