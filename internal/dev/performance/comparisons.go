@@ -10,7 +10,7 @@ import (
 const (
 	viaAgent = "The agent sends a second request, to a node."
 	synced   = "A node syncs a record of each value before it answers. OpenBao does not sync its audit file."
-	majority = "A majority confirms that the answer has every acknowledged change. OpenBao's standbys answer from their own state."
+	majority = "A majority confirms that the answer has every acknowledged change, or it has a warning. OpenBao's standbys answer from their own state."
 	unknown  = "The cause is not known."
 )
 

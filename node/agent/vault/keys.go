@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/keytype"
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -67,7 +68,7 @@ func isMissing(err error) bool {
 }
 
 func readKey(s *server, ctx context.Context, q *request) (*answer, error) {
-	key, err := s.key(ctx, q.key)
+	key, err := s.keyToShow(ctx, q)
 	if isMissing(err) {
 		return nil, errNothing
 	}
@@ -172,7 +173,7 @@ func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	local, atNode := s.custodian.(interface{ SeemsFree(name string) bool })
 	free := atNode && local.SeemsFree(q.key) // saves the read barrier of a lookup; the creation decides
 	if !free {
-		key, err = s.key(ctx, q.key)
+		key, err = s.keyToShow(ctx, q)
 	}
 	if free || isMissing(err) || s.host != nil && isDenied(err) { // at a node, the right to create is enough
 		spec := api.KeyCreateRequest{Name: q.key, Type: ours, RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second)}
@@ -182,7 +183,7 @@ func createKey(s *server, ctx context.Context, q *request) (*answer, error) {
 		if !errors.Is(err, &api.Error{Code: api.CodeExists}) {
 			return nil, s.explain(ctx, err, api.VerbCreate, q.key)
 		}
-		if key, err = s.key(ctx, q.key); isMissing(err) { // otherwise another request was faster
+		if key, err = s.keyToShow(ctx, q); isMissing(err) { // otherwise another request was faster
 			return nil, invalid("there was a key %s, which is deleted: names are not used again; choose another", q.key)
 		}
 	}
@@ -221,4 +222,14 @@ func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
 		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.key)
 	}
 	return s.describe(ctx, q, key), nil
+}
+
+// keyToShow looks up the key of a request, and warns if it may be outdated.
+func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
+	watched, wasStale := stale.Watch(ctx)
+	key, err := s.key(watched, q.key)
+	if err == nil && wasStale() {
+		q.warn("this answer may be outdated, because no majority has confirmed it")
+	}
+	return key, err
 }

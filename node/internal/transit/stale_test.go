@@ -67,6 +67,8 @@ func checkStaleState(t *testing.T, f *fixture) {
 	f.want(200, token, "PUT a/rewrap/aes", `{"key_version":2,`+old[1:], "vault:v2:")
 	f.want(200, f.owner, "PUT a/keys/aes/config", config)
 	f.want(200, f.owner, "PUT a/keys/aes/trim", trim)
+	const outdated = "may be outdated"
+	wantCount(t, f.want(200, f.owner, "GET a/keys/aes", ""), outdated, 0)
 	for _, m := range f.Members {
 		if m != f.at {
 			f.Network.Partition(m.Host, f.at.Host)
@@ -82,5 +84,6 @@ func checkStaleState(t *testing.T, f *fixture) {
 	}
 	f.want(503, f.owner, "PUT a/keys/aes/config", config)
 	f.want(503, f.owner, "PUT a/keys/aes/trim", trim)
-	f.want(200, f.owner, "GET a/keys/aes", "")
+	f.want(200, f.owner, "GET a/keys/aes", "", outdated)
+	f.want(200, f.owner, "PUT a/keys/aes", "{}", outdated)
 }
