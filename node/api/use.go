@@ -62,7 +62,7 @@ type Item struct {
 // begins no further item after a second, or after an error that is not about an input. Send the others again.
 type Result struct {
 	// Output is the signature, MAC, ciphertext or plaintext.
-	Output []byte `json:"output,omitempty"`
+	Output []byte `json:"output,omitzero"`
 	// Error is set if the item has failed.
 	Error *Error `json:"error,omitempty"`
 }

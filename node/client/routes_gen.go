@@ -722,8 +722,8 @@ func (c *Client) KeyUses(ctx context.Context, request api.KeyUsesRequest) (api.C
 	return do[api.Ceremony](ctx, c, api.KeyUses, request)
 }
 
-// KeySign calls POST /v1/key/sign. Signs digests, or whole messages for Ed25519. With items, each input gets its own
-// result or error.
+// KeySign calls POST /v1/key/sign. Signs digests, or whole messages for Ed25519. Takes many inputs as items, unless the
+// key needs approvals. Check each result's error, and send those items again that have no result.
 //
 // Allowed for: operator, user (sign).
 func (c *Client) KeySign(ctx context.Context, request api.SignRequest) (api.SignResponse, error) {
@@ -737,15 +737,17 @@ func (c *Client) KeyVerify(ctx context.Context, request api.VerifyRequest) (api.
 	return do[api.VerifyResponse](ctx, c, api.KeyVerify, request)
 }
 
-// KeyEncrypt calls POST /v1/key/encrypt. Encrypts: AES-GCM in the device, RSA-OAEP under the public key. With items,
-// each input gets its own result or error.
+// KeyEncrypt calls POST /v1/key/encrypt. Encrypts: AES-GCM in the device, RSA-OAEP under the public key. Takes many
+// inputs as items, unless the key needs approvals. Check each result's error, and send those items again that have no
+// result.
 //
 // Allowed for: operator, user (encrypt).
 func (c *Client) KeyEncrypt(ctx context.Context, request api.EncryptRequest) (api.EncryptResponse, error) {
 	return do[api.EncryptResponse](ctx, c, api.KeyEncrypt, request)
 }
 
-// KeyDecrypt calls POST /v1/key/decrypt. Decrypts. With items, each input gets its own result or error.
+// KeyDecrypt calls POST /v1/key/decrypt. Decrypts. Takes many inputs as items, unless the key needs approvals. Check
+// each result's error, and send those items again that have no result.
 //
 // Allowed for: operator, user (decrypt).
 func (c *Client) KeyDecrypt(ctx context.Context, request api.DecryptRequest) (api.DecryptResponse, error) {
@@ -759,7 +761,8 @@ func (c *Client) KeyDerive(ctx context.Context, request api.DeriveRequest) (api.
 	return do[api.DeriveResponse](ctx, c, api.KeyDerive, request)
 }
 
-// KeyMAC calls POST /v1/key/mac. Computes an AES-CMAC or an HMAC. With items, each input gets its own result or error.
+// KeyMAC calls POST /v1/key/mac. Computes an AES-CMAC or an HMAC. Takes many inputs as items, unless the key needs
+// approvals. Check each result's error, and send those items again that have no result.
 //
 // Allowed for: operator, user (mac).
 func (c *Client) KeyMAC(ctx context.Context, request api.MACRequest) (api.MACResponse, error) {

@@ -71,21 +71,13 @@ func TestRepeatedRefusalsAreCounted(t *testing.T) {
 }
 
 func TestTheRecordsOfABatchAreSentTogether(t *testing.T) {
-	for _, c := range []struct {
-		uses, sends int
-		perLine     time.Duration
-	}{{100, 1, 0}, {1000, 3, 0}, {1000, 8, 20 * time.Millisecond}} {
-		synctest.Test(t, func(t *testing.T) {
-			f := newFixture(t, true)
-			f.store.mu.Lock()
-			f.store.perLine = c.perLine
-			f.store.mu.Unlock()
-			formerLines, formerSends := f.store.count()
-			err := f.RecordUse(t.Context(), slices.Repeat([]local.AuditedUse{{Key: "k@1", Verb: fsm.Sign}}, c.uses)...)
-			if lines, sends := f.store.count(); err != nil || lines-formerLines != c.uses || sends-formerSends != c.sends {
-				t.Errorf("%+v: %d lines in %d sends, %v", c, lines-formerLines, sends-formerSends, err)
-			}
-			f.complete(0)
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, true)
+		formerLines, formerSends := f.store.count()
+		err := f.RecordUse(t.Context(), slices.Repeat([]local.AuditedUse{{Key: "k@1", Verb: fsm.Sign}}, 100)...)
+		if lines, sends := f.store.count(); err != nil || lines-formerLines != 100 || sends-formerSends != 1 {
+			t.Errorf("%d lines in %d sends, %v", lines-formerLines, sends-formerSends, err)
+		}
+		f.complete(0)
+	})
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -39,25 +38,8 @@ func (u *uses) dropBefore(position uint64) {
 	u.backlog, u.dropped = u.backlog[count:], position
 }
 
-// The records of a large batch are made in parts of usesAtOnce, until the required sinks take a part within quickSink.
-// All at once, they could overrun the time limit of a slow sink, or fill the backlog of a busy one.
-const (
-	usesAtOnce = 128
-	quickSink  = 50 * time.Millisecond
-)
-
 // RecordUse implements local.AuditSinks.
-func (s *Sinks) RecordUse(ctx context.Context, uses ...local.AuditedUse) (err error) {
-	for slow := true; slow && err == nil && len(uses) > usesAtOnce; uses = uses[usesAtOnce:] {
-		began := time.Now()
-		err = s.recordAtOnce(ctx, uses[:usesAtOnce])
-		slow = time.Since(began) > quickSink
-	}
-	restErr := s.recordAtOnce(ctx, uses) // also after an error, because the key was used
-	return cmp.Or(err, restErr)
-}
-
-func (s *Sinks) recordAtOnce(ctx context.Context, uses []local.AuditedUse) error {
+func (s *Sinks) RecordUse(ctx context.Context, uses ...local.AuditedUse) error {
 	origin := originFacts(local.OriginOf(ctx))
 	s.mu.Lock()
 	begin, made := s.uses.end(), true

@@ -23,8 +23,8 @@ func (r *request) useKeyForItems(ctx context.Context, use keys.Use, items []api.
 	for i, result := range results {
 		if result.Err != nil {
 			wire[i].Error = r.server.Refusal(result.Err)
-		} else {
-			wire[i].Output = result.Output
+		} else if wire[i].Output = result.Output; result.Output == nil {
+			wire[i].Output = []byte{} // an empty plaintext is not left out
 		}
 	}
 	return uint32(results[0].Version), wire, nil

@@ -21,6 +21,9 @@ const (
 	// batchTime is the time after which no further item of a partial batch is begun. So a slow device does not
 	// run into the request's deadline, which would lose all results.
 	batchTime = time.Second
+	// auditedPart is how many items are done before their records are made. It bounds the results that a failing sink
+	// withholds, and how late a record is.
+	auditedPart = 128
 	// workerShare is the least work for which another goroutine is worth its start, as estimated from the
 	// first item, which takes longer than the others.
 	workerShare = 1500 * time.Microsecond
@@ -42,7 +45,7 @@ type Result struct {
 }
 
 // UseBatch does one operation for each item, all with the version of the key that the first one gets. It returns the
-// results of the first items, at least one: the others were not tried. Each required audit sink has their records.
+// results of the first items, at least one. An output is returned only when each required audit sink has its record.
 func (k *Keys) UseBatch(ctx context.Context, caller local.Caller, b Batch, route *Route) ([]Result, error) {
 	if err := k.Ready(); err != nil {
 		return nil, err
@@ -57,12 +60,25 @@ func (k *Keys) UseBatch(ctx context.Context, caller local.Caller, b Batch, route
 	if b.Key = name; b.Partial && k.needsApprovals(caller, &b.Use, number) {
 		return nil, local.BadRequest("key %s needs approvals for each use: send one request for each item", name)
 	}
-	results := k.useItems(ctx, caller, b, number, route)
-	k.count(ctx, caller, &b.Use, number, results)
-	if err := k.record(ctx, caller, nil, name, number, b.Verb, results); err != nil {
-		return nil, err
+	run, size := &batchRun{Batch: b, keys: k, caller: caller, number: number, began: time.Now()}, len(b.Items)
+	if run.results = make([]Result, size); size > 1 {
+		run.checked = new(lastCheck)
 	}
-	return results, nil
+	if k.node.HasAuditSinks() {
+		size = auditedPart
+	}
+	workers, done := run.useFirst(ctx, route), 1
+	for recorded := 0; ; recorded = done {
+		done = run.useItems(ctx, done, min(recorded+size, len(b.Items)), workers)
+		part := run.results[recorded:done]
+		k.count(ctx, caller, &b.Use, number, part)
+		if err := k.record(ctx, caller, nil, name, number, b.Verb, part); err != nil {
+			return append(run.results[:recorded], Result{Err: err}), nil
+		}
+		if done == len(b.Items) || run.stopped.Load() {
+			return run.results[:done], nil
+		}
+	}
 }
 
 // needsApprovals is no guard, since each use checks the rule. It keeps one request from opening a thousand ceremonies.
@@ -76,41 +92,58 @@ func (k *Keys) needsApprovals(caller local.Caller, use *Use, number uint64) bool
 	return rule != nil
 }
 
-// useItems does the first item alone, which shows the version and how long an item takes, and then the others.
-func (k *Keys) useItems(ctx context.Context, caller local.Caller, b Batch, number uint64, route *Route) []Result {
-	results, began := make([]Result, len(b.Items)), time.Now()
-	var checked *lastCheck
-	if len(results) > 1 {
-		checked = new(lastCheck)
+// batchRun is a batch in progress.
+type batchRun struct {
+	Batch
+	keys    *Keys
+	caller  local.Caller
+	number  uint64 // of the version
+	began   time.Time
+	checked *lastCheck // nil for a single item
+	results []Result
+	stopped atomic.Bool // no further item begins
+}
+
+// useFirst does the first item alone, which shows the version and how many goroutines the others are worth.
+func (b *batchRun) useFirst(ctx context.Context, route *Route) (workers int) {
+	k, others := b.keys, len(b.Items)-1
+	if !b.useItem(ctx, 0, route) || others == 0 {
+		return 0
 	}
-	useItem := func(i int, route *Route) (goOn bool) {
-		use, ctx, r := b.Use, ctx, &results[i]
-		use.Input, use.Additional = b.Items[i].Input, b.Items[i].Additional
-		if b.Partial {
-			ctx = limit.ForItem(ctx)
-		}
-		r.Used, r.Err = k.retryIfRotated(ctx, caller, use, number, route, checked)
-		if b.Partial {
-			return (r.Err == nil || isWrongInput(r.Err)) && time.Since(began) < batchTime
-		}
-		return r.Err == nil
-	}
-	others := len(results) - 1
-	if !useItem(0, route) || others == 0 {
-		return results[:1]
-	}
-	number = max(number, results[0].Version)
-	work, workers := time.Since(began)*time.Duration(others), k.width(b.Here)
-	route.Expects(work / time.Duration(workers))
+	b.number = max(b.number, b.results[0].Version)
+	work, width := time.Since(b.began)*time.Duration(others), k.width(b.Here)
+	route.Expects(work / time.Duration(width))
 	switch {
 	case k.device.IsHardware():
-		workers *= 2 // so that a token has the next item when it is done with one
-	case !k.endedHere(results[0].Used), b.Partial && limit.Applies(k.node.View(), caller):
-		workers = batch.Parallel // each item waits for another node
-	default:
-		workers = min(workers, int(work/workerShare))
+		return 2 * width // so that a token has the next item when it is done with one
+	case !k.endedHere(b.results[0].Used), b.Partial && limit.Applies(k.node.View(), b.caller):
+		return batch.Parallel // each item waits for another node
 	}
-	return results[:1+batch.Run(others, workers, func(i int) bool { return useItem(1+i, nil) })]
+	return min(width, int(work/workerShare))
+}
+
+// useItems does the items from first to end-1, and returns the first one that was not tried.
+func (b *batchRun) useItems(ctx context.Context, first, end, workers int) int {
+	if first == end || b.stopped.Load() {
+		return first
+	}
+	return first + batch.Run(end-first, workers, func(i int) bool { return b.useItem(ctx, first+i, nil) })
+}
+
+func (b *batchRun) useItem(ctx context.Context, i int, route *Route) (goOn bool) {
+	use, r := b.Use, &b.results[i]
+	use.Input, use.Additional = b.Items[i].Input, b.Items[i].Additional
+	if b.Partial {
+		ctx = limit.ForItem(ctx)
+	}
+	r.Used, r.Err = b.keys.retryIfRotated(ctx, b.caller, use, b.number, route, b.checked)
+	if goOn = r.Err == nil; b.Partial {
+		goOn = (goOn || isWrongInput(r.Err)) && time.Since(b.began) < batchTime
+	}
+	if !goOn {
+		b.stopped.Store(true)
+	}
+	return goOn
 }
 
 // isWrongInput reports whether an error may be about one item, and so says nothing about the next one.

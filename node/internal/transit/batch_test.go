@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -44,9 +45,14 @@ func TestABatchIsOneRequestWithARecordForEachItem(t *testing.T) {
 		t.Run(via, func(t *testing.T) {
 			run(t, 1, nodetest.Options{Configure: configure}, func(t *testing.T, f *fixture) {
 				f.Create(f.at, "a/mac", hsm.HMAC256)
+				var mu sync.Mutex
 				told := map[string]int{}
 				if via == "agent" {
-					custodian := agent.Recorded(agent.FromClient(f.Client()), func(u agent.Use) { told[u.Operation]++ })
+					custodian := agent.Recorded(agent.FromClient(f.Client()), func(u agent.Use) {
+						mu.Lock()
+						defer mu.Unlock()
+						told[u.Operation]++
+					})
 					at := api.Endpoint{ID: f.at.ID().String(), Address: f.at.Addr(), Fingerprint: f.at.Fingerprint().String()}
 					f.http = &http.Client{Transport: viaAgent{custodian, at}}
 				}
@@ -139,6 +145,25 @@ func TestSlowDevicesShareABatch(t *testing.T) {
 		wantCount(t, f.want(200, f.owner, "PUT a/sign/ec", batchOf(count, input)), "vault:v1:", count)
 		if took := time.Since(began); took > count*takes/2 {
 			t.Errorf("three devices took %s of virtual time", took)
+		}
+	})
+}
+
+func TestASinkThatFailsCostsOnePartOfABatch(t *testing.T) {
+	sink := filepath.Join(t.TempDir(), "audit")
+	configure := func(m *nodetest.Member) {
+		m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + sink, Required: true}}
+	}
+	run(t, 1, nodetest.Options{Configure: configure}, func(t *testing.T, f *fixture) {
+		before := f.at.Device.Calls(hsmtest.OpSeal)
+		f.at.Device.Hook(func(call hsmtest.Call) {
+			if call.Op == hsmtest.OpSeal && call.Number == before+300 {
+				clustertest.Must(t, errors.Join(os.Remove(sink), os.Mkdir(sink, 0o700)))
+			}
+		}, nil)
+		wantCount(t, f.want(503, f.owner, "PUT a/encrypt/aes", batchOf(1000, plaintext), "audit sink"), "vault:v1:", 256)
+		if used := f.at.Device.Calls(hsmtest.OpSeal) - before; used != 384 {
+			t.Errorf("the key was used %d times", used)
 		}
 	})
 }
