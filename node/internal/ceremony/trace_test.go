@@ -31,6 +31,7 @@ type trace struct {
 
 	mu      sync.Mutex
 	changes [][]change // the changes of each member's files, in order
+	newest  uint64     // of the last change: a node that has just started has applied nothing
 }
 
 // change is a change of one file of a node.
@@ -57,7 +58,7 @@ func traced(t *testing.T, c *nodetest.Cluster) *trace {
 			}
 			tr.mu.Lock()
 			defer tr.mu.Unlock()
-			at := change{name: name, before: bytes.Clone(before)}
+			at := change{name: name, before: bytes.Clone(before), newest: tr.newest}
 			for j, other := range tr.members {
 				if other.Node != nil {
 					at.newest = max(at.newest, appliedAt(other.Node))
@@ -66,6 +67,7 @@ func traced(t *testing.T, c *nodetest.Cluster) *trace {
 					}
 				}
 			}
+			tr.newest = at.newest
 			switch {
 			case name == "lock": // the node starts: entries that others have applied were there before
 				at.own = at.newest
