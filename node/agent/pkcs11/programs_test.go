@@ -266,7 +266,7 @@ func TestPkcs11ToolMakesKeys(t *testing.T) {
 		t.Errorf("a second key of one ID: %v\n%s", err, out)
 	}
 	restarted := begin(t, pkcs11.Config{Custodian: r.custodian, Prefix: "dns/"})
-	if list := restarted.tool("--list-objects"); strings.Count(list, "0102") != 2 || strings.Count(list, "Zone É 1") != 2 || strings.Contains(list, "other") {
+	if list := restarted.tool("--list-objects"); strings.Count(list, " 0102") != 2 || strings.Count(list, "Zone É 1") != 2 || strings.Contains(list, "other") {
 		t.Errorf("after a restart the objects are:\n%s", list)
 	}
 	digest := sha512.Sum384([]byte("text"))
