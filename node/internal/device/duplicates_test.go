@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -75,6 +76,44 @@ func TestKeysThatExcludeEachOther(t *testing.T) {
 				f.Signs(m, name)
 				holds(m, name+"@1")
 			}
+		}
+	})
+}
+
+// slowLoads delays the loads of a-2, and the answer to each load of a-1. So upkeep is still loading a-1 again when the use
+// that has evicted it tries a-2 for the second time.
+type slowLoads struct {
+	*numbered
+	delays atomic.Int32 // how many more loads of a-2 are delayed
+}
+
+func (d *slowLoads) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
+	if attributes.Label == "a-1@1" {
+		defer time.Sleep(200 * time.Millisecond)
+	} else if d.delays.Add(-1) >= 0 {
+		time.Sleep(100 * time.Millisecond)
+	}
+	return d.numbered.Unwrap(ctx, slot, blob, attributes)
+}
+
+func TestAUseEvictsAKeyThatIsStillBeingLoaded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		device := &slowLoads{numbered: &numbered{Device: soft.NewMemory(soft.Options{})}}
+		f := clustertest.Start(t, 2, nodetest.Options{Plug: func(i int) nodetest.Opener {
+			plugged := []hsm.Device{device, &numbered{Device: soft.NewMemory(soft.Options{})}}[i]
+			return func(context.Context) (hsm.Device, error) { return plugged, nil }
+		}})
+		for i, name := range []string{"a-1", "a-2"} {
+			if _, err := f.Members[i].CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.Ed25519, Copies: 1}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		time.Sleep(10 * time.Second)
+		device.delays.Store(2)
+		f.Signs(f.Members[0], "a-2")
+		if held := f.Objects(f.Members[0]); len(held) != 1 || held[0].Label != "a-2@1" {
+			t.Errorf("the device holds %v, want a-2@1", held)
 		}
 	})
 }

@@ -61,7 +61,7 @@ func isClash(err error) bool {
 }
 
 // evictConflicting evicts the key that is in the way of another one, if the device refused that one for this
-// reason. It waits while the key is in use. It returns false if the refused key need not be tried again.
+// reason. It waits while the key is in use or being loaded. It returns false if the refused key need not be tried again.
 func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 	var clash *hsm.ClashError
 	if !errors.As(refusal, &clash) {
@@ -75,6 +75,8 @@ func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 			victim = s.held.get(c.ref)
 		}
 		withdrawn := victim != nil && s.withdrawLocked(victim)
+		other := s.content[clash.Slot]
+		loading := other != nil && other.use == slotTaken // upkeep may load a key again as soon as it is evicted
 		s.mu.Unlock()
 		switch {
 		case withdrawn:
@@ -83,7 +85,7 @@ func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 			}
 			s.PutBack(victim.Slot)
 			return true
-		case victim == nil || !wait.Sleep(ctx, fullPause):
+		case victim == nil && !loading, !wait.Sleep(ctx, fullPause):
 			return false
 		}
 	}
