@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
 // AuditRecord is one accepted change. Records are chained by hash. The newest [MaxAudit] are

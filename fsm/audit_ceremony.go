@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
 // auditCeremony appends a record whose target is a ceremony. It says what the ceremony is about.

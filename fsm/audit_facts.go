@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
 // facts are the subject of an audit record. They are hashed into the state: once their command version is

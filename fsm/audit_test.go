@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/auditlog"
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
 func (p person) named() string { return p.name + ":" + p.fingerprint().String() }

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 

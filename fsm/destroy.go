@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // Tombstone says that a version is destroyed and which devices have yet to confirm

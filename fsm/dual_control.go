@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // dualControlSince is the first command version that has [Policy.DualControl].

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // KeyAction is something that a [KeyRule] demands approvals for.

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
 // Left is a change that outlasts the removal of the operator who is responsible for it.

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
 // The story uses every kind, so a new kind or action fails here until its row says what it leaves behind.

@@ -5,7 +5,7 @@ import (
 	"crypto/sha256"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // Operator is a person who approves ceremonies, with the public key for it.

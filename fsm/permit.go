@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // Permit is the one change that a ceremony of kind [CeremonyChange] permits, once, until the

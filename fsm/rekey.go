@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // RekeySince is the first command version in which the DKEK can be replaced.

@@ -6,7 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // RewrapTerms are those of a ceremony of kind [CeremonyRewrap]. Its recipients put the DKEK in force and the former one

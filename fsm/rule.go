@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // rulesSince is the command version that introduced rules of keys.

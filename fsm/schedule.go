@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // schedulesSince is the first command version in which keys are rotated on a schedule.

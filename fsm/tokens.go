@@ -3,7 +3,7 @@ package fsm
 import (
 	"github.com/keycustodian/keycustodian/dkek"
 
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // Token lets one node join, once. Only the fingerprint of its public key is

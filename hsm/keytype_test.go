@@ -25,7 +25,7 @@ func TestEveryKeyTypeHasItsConstant(t *testing.T) {
 		}
 	}
 	if !slices.Equal(constants, hsm.KeyTypes()) {
-		t.Errorf("the constants are\n%v, the table of internal/keytype has\n%v", constants, hsm.KeyTypes())
+		t.Errorf("the constants are\n%v, the table of internal/keys/keytype has\n%v", constants, hsm.KeyTypes())
 	}
 	for _, keyType := range constants {
 		if !slices.Contains([]hsm.Family{hsm.FamilyRSA, hsm.FamilyEC, hsm.FamilyEd25519, hsm.FamilyAES, hsm.FamilyHMAC, hsm.FamilyMLDSA}, keyType.Family()) {

@@ -7,7 +7,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/keycustodian/keycustodian/internal/unixsocket"
+	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/transport"
 )

@@ -5,7 +5,7 @@ import (
 	"crypto/tls"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/certfile"
+	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 )
 
 // certificateEvery is how often the node checks the files of the ordinary certificate for changes.

@@ -36,7 +36,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/certfile"
+	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"

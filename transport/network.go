@@ -5,7 +5,7 @@ import (
 	"net"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/deadconn"
+	"github.com/keycustodian/keycustodian/internal/system/deadconn"
 )
 
 // Network is how connections are made: [TCP], or a host of a [Memory].

@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/accept"
+	"github.com/keycustodian/keycustodian/internal/system/accept"
 )
 
 // Config says who a server is and where. Identity, Listen and Directory are

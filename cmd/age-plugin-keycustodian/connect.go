@@ -13,7 +13,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/client"
 )

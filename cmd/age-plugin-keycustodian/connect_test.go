@@ -11,7 +11,7 @@ import (
 
 	"filippo.io/age/armor"
 
-	"github.com/keycustodian/keycustodian/internal/clusterfile/memberstest"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // Kinds of files, by the first byte of their identifier. The second byte is the number of the key.

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"math/big"
 
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // P192 is NIST P-192 (FIPS 186-4), which crypto/elliptic lacks. Its arithmetic is not

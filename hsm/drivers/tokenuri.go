@@ -11,7 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // ModuleOf returns the path of the PKCS#11 module in a URI, or "" if there is none or the URI

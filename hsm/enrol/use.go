@@ -15,7 +15,7 @@ import (
 	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // use lets the key do everything that its type is for, and checks the results under the

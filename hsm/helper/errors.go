@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 var (

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 const (

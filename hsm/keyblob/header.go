@@ -3,7 +3,7 @@ package keyblob
 import (
 	"fmt"
 
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // Type is the kind of key in a blob.

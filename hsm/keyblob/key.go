@@ -12,7 +12,7 @@ import (
 	"log/slog"
 	"math/big"
 
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 

@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/helper"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // Options says which card to open.

@@ -14,8 +14,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/keytype"
-	"github.com/keycustodian/keycustodian/internal/publickey"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
 // publicHalf is the object with the public key of a pair.

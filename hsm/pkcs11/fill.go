@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // fill is a DKEK whose shares are being combined here, since the token cannot do so. It also

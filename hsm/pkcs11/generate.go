@@ -10,7 +10,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // allowed lists the uses of a family's private or secret keys.

@@ -6,8 +6,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
-	"github.com/keycustodian/keycustodian/internal/keytype"
-	"github.com/keycustodian/keycustodian/internal/keytype/keytypetest"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
 )
 
 // Supported means that an enrolment tries the type.

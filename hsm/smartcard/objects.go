@@ -6,7 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
-	"github.com/keycustodian/keycustodian/internal/publickey"
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
 // List reads every key from the card, with three exchanges or more for each. After the keys it lists

@@ -24,7 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // These tests check card and driver with OpenSC, over a pcscd of their own with the emulated

@@ -9,7 +9,7 @@ import (
 	"math/big"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // A card does not return the public half of a key that it has unwrapped. But the public half

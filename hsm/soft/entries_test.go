@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 func TestCompactionDropsTheTextsOfDeletedKeys(t *testing.T) {

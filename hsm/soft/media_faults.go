@@ -7,10 +7,10 @@ import (
 	"path/filepath"
 	"sync"
 
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// tearable lets a test interrupt the device's writes: see TearNow in internal/atomicfile.
+// tearable lets a test interrupt the device's writes: see TearNow in internal/system/atomicfile.
 func tearable(d *disk) media {
 	size, err := d.size()
 	if err != nil {

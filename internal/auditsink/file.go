@@ -11,7 +11,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // file appends to a file and syncs it. It opens the path for each batch, so it follows a rotation

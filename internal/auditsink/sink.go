@@ -17,9 +17,9 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/certfile"
+	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // Destination takes lines. Its methods must not be called concurrently.

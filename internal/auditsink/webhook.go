@@ -14,8 +14,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/deadconn"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/deadconn"
 )
 
 // maxAnswer is how much of an answer is read, so that its connection can be used again.

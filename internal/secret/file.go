@@ -5,7 +5,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // WriteFile is [atomicfile.Write] for a file that only its owner may read.

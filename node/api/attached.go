@@ -1,6 +1,6 @@
 package api
 
-import "github.com/keycustodian/keycustodian/internal/tobesigned"
+import "github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 
 // MaxAttached is the most bytes that a request to sign can carry for its approvers.
 const MaxAttached = tobesigned.MaxSize

@@ -3,7 +3,7 @@ package api
 import (
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
 // AuditRecord is one accepted change. Signatures and decryptions are in each node's own log

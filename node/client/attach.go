@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -9,8 +9,8 @@ import (
 	"os"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/internal/clusterfile"
-	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

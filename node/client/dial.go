@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/deadconn"
+	"github.com/keycustodian/keycustodian/internal/system/deadconn"
 )
 
 const (

@@ -12,7 +12,7 @@ import (
 
 	"filippo.io/mldsa"
 
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

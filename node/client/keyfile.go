@@ -13,7 +13,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // ParseKey reads the caller's own key, [Config].Key, from PEM: PKCS #8, as nodectl client new

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

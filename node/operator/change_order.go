@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

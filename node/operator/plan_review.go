@@ -9,11 +9,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/clusterfile"
-	"github.com/keycustodian/keycustodian/internal/describe"
-	"github.com/keycustodian/keycustodian/internal/hints"
-	"github.com/keycustodian/keycustodian/internal/plandoc"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -50,7 +50,7 @@ var limits = []limit{
 	{"cmd/nodectl/internal/keycmd.maxAttestFile", size, "root or bundle for `key attest`", "the file is refused"},
 	{"fsm.MaxAttestations", count, "attestations of one key version, not counting its maker's", tooMany},
 	{"fsm.MaxOwnAttestations", count, "attestations of an imported version through one member", tooMany},
-	{"internal/certs.MaxFile", size, "file of certificates or of a request", "the file is refused"},
+	{"internal/pki/certs.MaxFile", size, "file of certificates or of a request", "the file is refused"},
 	{"cmd/nodectl/internal/crl.MaxFile", size, "file of a CRL, or an `index.txt`", "the file is refused"},
 	{"cmd/nodectl/internal/crl.MaxEntries", count, "entries of a CRL; for Ed25519 see the input to sign whole",
 		"the CRL is refused"},
@@ -94,7 +94,7 @@ var limits = []limit{
 	{"node/internal/login.maxJWT", size, "JWT of a login", "HTTP status 403"},
 	{"node/internal/login.loginBurst", count, "logins of one role at once", "HTTP status 429"},
 	{"node/internal/login.maxSetSize", size, "JWK set of an issuer", "the fetch fails"},
-	{"internal/issuerkeys.MaxSet", count, "keys in that set", "the fetch fails"},
+	{"internal/keys/issuerkeys.MaxSet", count, "keys in that set", "the fetch fails"},
 	{"node/internal/login.fetchTimeout", duration, "time to fetch it", "the fetch fails"},
 
 	{what: "Members"},
@@ -140,7 +140,7 @@ var limits = []limit{
 	{"fsm.MaxOwnOpenChanges", count, "changes that wait under dual control, of one caller", tooMany + "; make or deny some"},
 	{"fsm.MaxOpenChanges", count, "changes that wait under dual control, of all who are not operators", tooMany + "; make or deny some"},
 	{"fsm.MaxOpenUses", count, "open requests for approval, of all callers", tooMany + "; other ceremonies can still be opened"},
-	{"internal/tobesigned.MaxSize", size, "[bytes to be signed](../tasks/approvals.md#see-what-is-signed) that approvers see", "they see only the digest"},
+	{"internal/pki/tobesigned.MaxSize", size, "[bytes to be signed](../tasks/approvals.md#see-what-is-signed) that approvers see", "they see only the digest"},
 	{"fsm.MaxRules", count, "changes of keys' [rules](../tasks/approvals.md), ever", tooMany + "; the count never goes down"},
 
 	{what: "Plans"},

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// oneReader lists calls that read a user's text in another way than internal/textfile does, and so refuse
+// oneReader lists calls that read a user's text in another way than internal/text/textfile does, and so refuse
 // or misread what editors save. The value says what to call instead.
 var oneReader = map[string]string{
 	"pem.Decode(":             "textfile.Blocks",
@@ -21,7 +21,7 @@ var oneReader = map[string]string{
 // readsFiles lists the folders whose programs read files that users name, and ownFiles the files in them
 // that read something else.
 var (
-	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "internal/certfile", "internal/callerkey"}
+	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "internal/pki/certfile", "internal/caller/callerkey"}
 	ownFiles   = map[string]string{
 		"cmd/nodectl/internal/cli/infile.go":                 "the reader for all commands",
 		"cmd/nodectl/internal/cli/outputs.go":                "an earlier output, for its format",
@@ -39,8 +39,8 @@ var (
 		"cmd/nodectl/internal/nodecmd/setup_seal.go":         "a systemd credential",
 		"cmd/nodectl/internal/relay/wire.go":                 "a message",
 		"cmd/age-plugin-keycustodian/connect.go":             "callerkey.Parse reads the text",
-		"internal/callerkey/callerkey.go":                    "a decrypted key",
-		"internal/certfile/load.go":                          "textfile.Blocks reads the text",
+		"internal/caller/callerkey/callerkey.go":             "a decrypted key",
+		"internal/pki/certfile/load.go":                      "textfile.Blocks reads the text",
 		"node/agent/kms/grpc.go":                             "a message",
 		"node/agent/kms/version.go":                          "a file that it has written",
 		"node/agent/pkcs11/certificate.go":                   "textfile.Blocks reads the text",
@@ -53,7 +53,7 @@ var (
 )
 
 // decryptsBlocks are the files that hand a block, which textfile has read, to a library.
-var decryptsBlocks = map[string]bool{"internal/privatekey/privatekey.go": true}
+var decryptsBlocks = map[string]bool{"internal/keys/privatekey/privatekey.go": true}
 
 // Text files and PEM are read in one place, so that no command is forgotten that refuses a byte-order mark.
 func TestTextIsReadInOnePlace(t *testing.T) {
@@ -75,7 +75,7 @@ func TestTextIsReadInOnePlace(t *testing.T) {
 		}
 		source, name := string(content), filepath.ToSlash(path)
 		for call, instead := range oneReader {
-			if strings.Contains(source, call) && !strings.HasPrefix(name, "internal/textfile/") && !decryptsBlocks[name] {
+			if strings.Contains(source, call) && !strings.HasPrefix(name, "internal/text/textfile/") && !decryptsBlocks[name] {
 				t.Errorf("%s calls %s...): call %s, which reads files as people save them", name, call, instead)
 			}
 		}

@@ -6,11 +6,11 @@ import (
 	"os"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
 func TestACertificateWithACompressedPointBelongsToItsKey(t *testing.T) {
-	content, err := os.ReadFile("../../../internal/publickey/testdata/P-256.pem")
+	content, err := os.ReadFile("../../../internal/keys/publickey/testdata/P-256.pem")
 	if err != nil {
 		t.Fatal(err)
 	}

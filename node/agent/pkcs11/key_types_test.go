@@ -3,8 +3,8 @@ package pkcs11
 import (
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/keytype"
-	"github.com/keycustodian/keycustodian/internal/keytype/keytypetest"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -12,8 +12,8 @@ import (
 	"math/big"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/internal/keylabel"
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )

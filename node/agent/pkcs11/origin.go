@@ -9,7 +9,7 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
 // Origin has the settings and the certificates of a token that another process defines. It is asked

@@ -15,7 +15,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 )
 

@@ -12,7 +12,7 @@ import (
 	"hash"
 	"math/big"
 
-	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 

@@ -14,8 +14,8 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
-	"github.com/keycustodian/keycustodian/internal/textfile"
-	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )

@@ -6,8 +6,8 @@ import (
 	"maps"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/keylabel"
-	"github.com/keycustodian/keycustodian/internal/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/api"

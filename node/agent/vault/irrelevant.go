@@ -8,7 +8,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // occurrence is a field in a request, or in one item of its batch.

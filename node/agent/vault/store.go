@@ -16,8 +16,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 const (

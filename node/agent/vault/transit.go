@@ -1,6 +1,6 @@
 package vault
 
-import "github.com/keycustodian/keycustodian/internal/keytype"
+import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 
 // Why an operation or a field of Vault's is refused.
 const (

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/publickey"
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
 // Standard returns a caller's list of operators as the state takes it: each key in its standard form, in

@@ -7,7 +7,7 @@ import (
 	"io/fs"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/auditlog"
 	"github.com/keycustodian/keycustodian/internal/auditsink"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/wait"

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/auditlog"
+	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -15,7 +15,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/safety"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 )
 
 // refuseOutage refuses to open the refill of the last device that serves a key, unless the reason accepts that.

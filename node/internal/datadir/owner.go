@@ -6,7 +6,7 @@ import (
 	"path/filepath"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // RestoreOwner gives what root has made in a stopped node's folder to the owner of the node's identity file.

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/textfile/textfiletest"
+	"github.com/keycustodian/keycustodian/internal/text/textfile/textfiletest"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/publickey/publickeytest"
+	"github.com/keycustodian/keycustodian/internal/keys/publickey/publickeytest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"

@@ -6,8 +6,8 @@ import (
 	"net"
 	"os"
 
-	"github.com/keycustodian/keycustodian/internal/accept"
-	"github.com/keycustodian/keycustodian/internal/unixsocket"
+	"github.com/keycustodian/keycustodian/internal/system/accept"
+	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 )
 
 // StartSocket opens the unix socket for local administration. It has mode 0600, and only this

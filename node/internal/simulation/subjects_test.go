@@ -3,7 +3,7 @@ package simulation_test
 import (
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/subject"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
 // checkSubjects reads the audit records of each member that runs. From command version 8 on they name their actor,

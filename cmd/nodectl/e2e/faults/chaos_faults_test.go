@@ -151,7 +151,7 @@ func (f *chaos) diskFull(n *proctest.Node) func() *proctest.Node {
 	}
 }
 
-// torn makes a node's next write fail: see internal/atomicfile, file_faults.go. If there is a
+// torn makes a node's next write fail: see internal/system/atomicfile, file_faults.go. If there is a
 // cause, it makes the node write, and is repeated until the write has failed.
 func (f *chaos) torn(n *proctest.Node, how, what string, cause func()) (heal func() *proctest.Node) {
 	f.T.Helper()

@@ -15,7 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/unixsocket"
+	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 )
 
 // agentSockets are the sockets that an agent opened itself, or those that systemd opened for

@@ -9,7 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/callerkey"
+	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/textfile/textfiletest"
+	"github.com/keycustodian/keycustodian/internal/text/textfile/textfiletest"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

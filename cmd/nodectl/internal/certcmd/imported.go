@@ -7,8 +7,8 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/certs"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // CheckCA returns why a certificate's key cannot both issue and revoke.

@@ -20,9 +20,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/certnames"
-	"github.com/keycustodian/keycustodian/internal/certs"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/pki/certnames"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
 func orPanic[T any](value T, err error) T {

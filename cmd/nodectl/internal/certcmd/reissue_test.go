@@ -21,7 +21,7 @@ import (
 	tags "golang.org/x/crypto/cryptobyte/asn1"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
 // formerRoot makes a root with serial number 7. Seed 0 gives the key of localSigner.

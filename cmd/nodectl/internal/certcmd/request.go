@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/certnames"
+	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 )
 
 // sayLeftOut names what the certificate will not have of a request. Errors are left to template.

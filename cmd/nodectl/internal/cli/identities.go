@@ -9,7 +9,7 @@ import (
 
 	"filippo.io/age"
 
-	"github.com/keycustodian/keycustodian/internal/personfile"
+	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 

@@ -16,11 +16,11 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/armor"
 
-	"github.com/keycustodian/keycustodian/internal/callerkey"
-	"github.com/keycustodian/keycustodian/internal/hints"
-	"github.com/keycustodian/keycustodian/internal/keytype"
+	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/userfile"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 

@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 const replacesFile = "replaces-file"

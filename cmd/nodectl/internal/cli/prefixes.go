@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 )
 
 // Prefixes describes the keys that a client may use. The empty prefix stands for all keys.

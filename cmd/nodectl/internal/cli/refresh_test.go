@@ -13,9 +13,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/clusterfile"
-	"github.com/keycustodian/keycustodian/internal/clusterfile/memberstest"
-	"github.com/keycustodian/keycustodian/internal/trust"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )

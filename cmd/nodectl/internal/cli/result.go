@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/term"
 
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // Result is the output of a verb that uses a key.

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

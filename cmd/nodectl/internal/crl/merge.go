@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/crypto/cryptobyte/asn1"
 
-	"github.com/keycustodian/keycustodian/internal/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
 const (

@@ -18,9 +18,9 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
-	"github.com/keycustodian/keycustodian/internal/certfile"
+	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/unixsocket"
+	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 	"github.com/keycustodian/keycustodian/node"
 )
 

@@ -2,7 +2,7 @@ package diagnose
 
 import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // findAbsent reports the members whose servers are missing from the log of the program that embeds

@@ -4,7 +4,7 @@ import (
 	"strconv"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/keylabel"
+	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -24,7 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
-	"github.com/keycustodian/keycustodian/internal/textfile/textfiletest"
+	"github.com/keycustodian/keycustodian/internal/text/textfile/textfiletest"
 )
 
 func with(keyType hsm.KeyType, passphrases ...string) Options {

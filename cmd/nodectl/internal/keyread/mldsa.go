@@ -10,7 +10,7 @@ import (
 	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/plainkey"
+	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
 )
 
 // parameterSets are ML-DSA's, by their identifiers (RFC 9881).

@@ -10,10 +10,10 @@ import (
 
 	"software.sslmate.com/src/go-pkcs12"
 
-	"github.com/keycustodian/keycustodian/internal/plainkey"
-	"github.com/keycustodian/keycustodian/internal/privatekey"
+	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
+	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // bundle is a PKCS #12 file.

@@ -12,7 +12,7 @@ import (
 	"slices"
 	"unicode/utf16"
 
-	"github.com/keycustodian/keycustodian/internal/privatekey"
+	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 

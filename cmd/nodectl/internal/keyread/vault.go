@@ -16,8 +16,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/keytype"
-	"github.com/keycustodian/keycustodian/internal/plainkey"
+	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // enrolWithReport enrols the device, and writes the report even if that fails.

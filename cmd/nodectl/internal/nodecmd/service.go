@@ -14,7 +14,7 @@ import (
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // The names and paths of an installed node: see docs/examples/keycustodian.service.

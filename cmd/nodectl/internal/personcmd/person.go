@@ -13,10 +13,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/atomicfile"
-	"github.com/keycustodian/keycustodian/internal/callerkey"
-	"github.com/keycustodian/keycustodian/internal/personfile"
+	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // Command returns nodectl person.

@@ -17,7 +17,7 @@ func (n *Node) lieFile() string { return filepath.Join(n.Dir, "lie") }
 // OrderFile holds the point at which the node sends itself a signal: see Order.
 func (n *Node) OrderFile() string { return filepath.Join(n.Dir, "crash") }
 
-// TornFile holds the write that is to fail: see internal/atomicfile/file_faults.go.
+// TornFile holds the write that is to fail: see internal/system/atomicfile/file_faults.go.
 func (n *Node) TornFile() string { return n.Dir + ".torn" }
 
 // ClockFile holds the number of seconds by which the node's clock is wrong.

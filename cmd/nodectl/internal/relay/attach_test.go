@@ -6,7 +6,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 )
 
 func TestBytesLeaveTheRelayOnlyWhenTheAgentAsks(t *testing.T) {

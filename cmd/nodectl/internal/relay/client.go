@@ -13,7 +13,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/accept"
+	"github.com/keycustodian/keycustodian/internal/system/accept"
 )
 
 // Limits for the clients of ServeHTTP. An answer has no limit of time: it may wait for approvals.

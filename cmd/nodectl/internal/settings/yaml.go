@@ -10,7 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/textfile"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // explainYAML names the line that is most likely the cause of a YAML error, if the value on it means

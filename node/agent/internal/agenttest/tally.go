@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
-	"github.com/keycustodian/keycustodian/internal/words"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // Tally groups the calls whose answers differ. One change shows in many calls, so the list of allowed differences has

@@ -1,0 +1,162 @@
+// Package backupfile reads and verifies backup files, and compares them with a cluster file. Programs outside this
+// module cannot import it.
+package backupfile
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// Busy reports slow work, until done is called.
+type Busy func(what string) (done func())
+
+// Open verifies a backup file with open, which may go on reading it until closeFile is called. The bytes of a file
+// that can be read only once, as a pipe, are kept in memory.
+func Open[T any](
+	ctx context.Context, busy Busy, path string, open func(io.ReaderAt) (*T, error),
+) (b *T, closeFile func(), err error) {
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
+		b, err = readBackup(ctx, busy, path, path, func(r io.Reader) (*T, error) {
+			var content bytes.Buffer
+			if _, err := fsm.VerifyBackup(io.TeeReader(r, &content)); err != nil { // other input may have no end
+				return nil, err
+			}
+			return open(bytes.NewReader(content.Bytes()))
+		})
+		return b, func() {}, err
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, nil, err
+	}
+	if b, err = readBackup(ctx, busy, path, path, func(io.Reader) (*T, error) { return open(file) }); err != nil {
+		file.Close()
+		return nil, nil, err
+	}
+	return b, func() { file.Close() }, nil
+}
+
+// Verify verifies a backup without memory for the keys. Errors call the file name. See [Compare] for whose it is.
+func Verify(ctx context.Context, busy Busy, name, path string) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, busy, name, path, fsm.VerifyBackup)
+}
+
+// Scan is Verify that shows each key and version: see [fsm.ScanBackup].
+func Scan(
+	ctx context.Context, busy Busy, path string, key func(*fsm.Key), version func(*fsm.Version),
+) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, busy, path, path, func(r io.Reader) (*fsm.BackupSummary, error) {
+		return fsm.ScanBackup(r, key, version)
+	})
+}
+
+func readBackup[T any](
+	ctx context.Context, busy Busy, name, path string, read func(io.Reader) (*T, error),
+) (*T, error) {
+	defer busy("reading and verifying the backup")()
+	return userfile.Read(ctx, path, func(file *os.File) (*T, error) {
+		b, err := read(file)
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", name, withBackupHint(err))
+		}
+		return b, nil
+	})
+}
+
+func withBackupHint(err error) error {
+	if errors.Is(err, fsm.ErrUnknownKind) {
+		return hints.With("read it with the version of nodectl that wrote it, or a later one", err)
+	}
+	if !errors.Is(err, fsm.ErrBackup) {
+		return err
+	}
+	return hints.With("this file restores nothing: take another backup", err)
+}
+
+// Checks say what is known of a backup's origin, and what is not.
+type Checks struct {
+	Checked, Unchecked []string // for people
+	Older              bool     // it ends before the operator set that the cluster file pins
+	UnknownSigner      bool     // the cluster file lacks the key that signed it
+}
+
+// Compare compares a backup with a cluster file, which may be nil. It returns an error if they
+// contradict each other.
+func Compare(b *fsm.BackupSummary, known *client.ClusterFile) (Checks, error) {
+	c := Checks{Checked: []string{
+		"it is complete, a member that it names signed it, and each of its operator sets signed the next",
+	}}
+	if known == nil {
+		c.Unchecked = []string{"whether its cluster, members and operators are yours: there is no cluster file"}
+		return c, nil
+	}
+	if b.Cluster.String() != known.Cluster.ID {
+		return c, hints.With("name the cluster file of that cluster, or the right backup",
+			fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
+	}
+	signer, _ := b.State.Member(b.Node) // fsm.VerifyBackup verified the signature with this member's key
+	c.UnknownSigner = !slices.ContainsFunc(known.Cluster.Members, func(m api.Endpoint) bool {
+		return m.ID == b.Node.String() && m.Fingerprint == fsm.FingerprintOf(signer.Public).String()
+	})
+	if c.UnknownSigner {
+		c.Unchecked = append(c.Unchecked, "whether one of your members signed it: "+
+			"the cluster file lacks that key, as after a change of members or a rotation")
+	} else {
+		c.Checked = append(c.Checked, "the key that signed it is that of a member in the cluster file")
+	}
+	if known.Operators == nil {
+		c.Unchecked = append(c.Unchecked, "whether its operators are yours: the cluster file pins none")
+		return c, nil
+	}
+	pinned, err := trust.SetFromWire(known.Cluster.ID, *known.Operators)
+	if err != nil {
+		return c, fmt.Errorf("cluster file: %w", err)
+	}
+	switch last := b.Sets[len(b.Sets)-1].Number; {
+	case last < pinned.Number:
+		c.Older = true
+		c.Unchecked = append(c.Unchecked, fmt.Sprintf("whether its operators were yours: "+
+			"it ends at set %d, and the cluster file pins only set %d. nodectl cluster restore checks that",
+			last, pinned.Number))
+	case b.HasSet(pinned):
+		c.Checked = append(c.Checked, fmt.Sprintf("it has operator set %d, which the cluster file pins", pinned.Number))
+	default:
+		return c, hints.With("it is forged, or the cluster file is: take another backup",
+			fmt.Errorf("its operator set %d is not the one that the cluster file pins", pinned.Number))
+	}
+	return c, nil
+}
+
+// Err returns an error if the backup is older than the pinned operators and no known member signed it:
+// anybody could have made such a file.
+func (c Checks) Err() error {
+	if !c.Older || !c.UnknownSigner {
+		return nil
+	}
+	return hints.With("inspect it with a cluster file of its time, or compare the fingerprints with your own "+
+		"records; nodectl cluster restore checks its operators by itself",
+		errors.New("the cluster file confirms neither its operators nor the key that signed it: "+
+			"it is older than changes of both, or forged"))
+}
+
+// CheckAbsent returns an error unless path is free for a new backup.
+func CheckAbsent(path string) error {
+	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
+		return hints.With("name another file: a backup that is overwritten is gone",
+			fmt.Errorf("%s is there already", path))
+	}
+	return nil
+}

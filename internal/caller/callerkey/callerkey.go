@@ -1,0 +1,95 @@
+// Package callerkey reads the key files of operators and clients: the private ones, which may be
+// encrypted with a passphrase, and the public ones. docs/format.md describes them.
+package callerkey
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"strings"
+
+	"filippo.io/age"
+	"filippo.io/age/armor"
+
+	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+)
+
+// MaxSize bounds a key file, in bytes.
+const MaxSize = 64 << 10
+
+const header = "age-encryption.org/v1\n" // of a file that is not armoured
+
+func isArmoured(content []byte) bool { return bytes.HasPrefix(content, []byte(armor.Header)) }
+
+// IsEncrypted tells whether a key file takes a passphrase.
+func IsEncrypted(content []byte) bool {
+	return isArmoured(content) || bytes.HasPrefix(content, []byte(header))
+}
+
+// IsLocked tells whether a key file takes a passphrase, whichever program has encrypted it. It returns
+// false for a key of ssh-keygen, which does not show it.
+func IsLocked(content []byte) bool {
+	text := textfile.Plain(bytes.Clone(content))
+	defer secret.Wipe(text)
+	if IsEncrypted(text) {
+		return true
+	}
+	file, err := textfile.Blocks(text)
+	locked := false
+	for _, block := range file.Blocks {
+		if strings.HasSuffix(block.Type, "PRIVATE KEY") {
+			if locked = block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != ""; !locked {
+				return false
+			}
+		}
+	}
+	return err == nil && locked
+}
+
+// Open returns the content of a key file as plain text, decrypted if nodectl or age has encrypted it.
+// It takes over content. The caller wipes the result.
+func Open(content []byte, passphrases func() ([]string, error)) ([]byte, error) {
+	content = textfile.Plain(content)
+	if !IsEncrypted(content) {
+		return content, nil
+	}
+	defer secret.Wipe(content)
+	return privatekey.Unlock(passphrases, func(p string) ([]byte, error) { return decrypt(content, p) })
+}
+
+func decrypt(content []byte, passphrase string) ([]byte, error) {
+	identity, err := age.NewScryptIdentity(passphrase)
+	if err != nil {
+		return nil, err
+	}
+	var sealed io.Reader = bytes.NewReader(content)
+	if isArmoured(content) {
+		sealed = armor.NewReader(sealed)
+	}
+	r, err := age.Decrypt(sealed, identity)
+	if err != nil {
+		return nil, ErrPassphrase
+	}
+	return io.ReadAll(io.LimitReader(r, MaxSize))
+}
+
+// Passphrases fetches a passphrase, and what else its file may stand for: see [secret.Others]. Age
+// needs them as strings, which cannot be wiped.
+func Passphrases(ctx context.Context, source secret.Source) ([]string, error) {
+	passphrase, err := source(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer passphrase.Wipe()
+	if passphrase.Len() == 0 {
+		return nil, errors.New("the passphrase is empty")
+	}
+	var all []string
+	for _, form := range append([]*secret.Bytes{passphrase}, secret.Others(passphrase)...) {
+		form.With(func(p []byte) { all = append(all, string(p)) })
+	}
+	return all, nil
+}

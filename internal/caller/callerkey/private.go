@@ -1,0 +1,81 @@
+package callerkey
+
+import (
+	"crypto"
+	"crypto/x509"
+	"encoding/asn1"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// ErrPassphrase means that no passphrase fits.
+var ErrPassphrase = privatekey.ErrPassphrase
+
+// Parse reads the key of an operator or a client: in the forms of [client.ParseKey], as ssh-keygen
+// writes it, or encrypted by nodectl, openssl or ssh-keygen. It calls passphrases only for an
+// encrypted key, and wipes content.
+func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer, error) {
+	content, err := Open(content, passphrases)
+	if err != nil {
+		return nil, err
+	}
+	defer secret.Wipe(content)
+	if rest, err := asn1.Unmarshal(content, new(asn1.RawValue)); err == nil && len(rest) == 0 && content[0] == sequence {
+		return nil, errors.New("there is no PEM in it, but DER or PKCS #12: openssl pkey -in FILE -out NEW converts a key")
+	}
+	file, err := textfile.Blocks(content)
+	if err != nil {
+		return nil, err
+	}
+	for _, block := range file.Blocks {
+		if !strings.HasSuffix(block.Type, "PRIVATE KEY") {
+			continue
+		}
+		defer secret.Wipe(block.Bytes)
+		kind, der, err := decryptBlock(block, passphrases)
+		if err != nil {
+			return nil, err
+		}
+		defer secret.Wipe(der)
+		if what := privatekey.Unsupported(der); what != "" {
+			return nil, fmt.Errorf("a caller's key must be Ed25519 or ECDSA P-256, not %s", what)
+		}
+		*block = pem.Block{Type: kind, Bytes: der}
+	}
+	var plain []byte
+	defer func() { secret.Wipe(plain) }()
+	for _, block := range file.Blocks {
+		encoded := pem.EncodeToMemory(block)
+		longer := append(append(make([]byte, 0, len(plain)+len(encoded)), plain...), encoded...)
+		secret.Wipe(plain)
+		secret.Wipe(encoded)
+		plain = longer
+	}
+	return client.ParseKey(plain)
+}
+
+// decryptBlock returns the type and the bytes of a private key's block in a form that [client.ParseKey] reads.
+func decryptBlock(block *pem.Block, passphrases privatekey.Passphrases) (kind string, der []byte, err error) {
+	switch {
+	case block.Type == "ENCRYPTED PRIVATE KEY":
+		der, err = privatekey.DecryptPKCS8(block.Bytes, passphrases)
+	case block.Type == "OPENSSH PRIVATE KEY":
+		var key crypto.PrivateKey
+		if key, err = privatekey.ParseOpenSSH(block, passphrases); err == nil {
+			der, err = x509.MarshalPKCS8PrivateKey(key)
+		}
+	case block.Headers["DEK-Info"] != "":
+		der, err = privatekey.DecryptPEM(block, passphrases)
+		return block.Type, der, err
+	default:
+		return block.Type, block.Bytes, nil
+	}
+	return "PRIVATE KEY", der, err
+}

@@ -1,0 +1,168 @@
+package callerkey
+
+import (
+	"bytes"
+	"crypto/x509"
+	"encoding/asn1"
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+)
+
+// ParsePublic reads the file of one public key: PEM or DER as openssl writes it, or the line of
+// ssh-keygen. It returns the name in a line "# name" before the key, if there is one, and the key as
+// a SubjectPublicKeyInfo in its standard form. A file with something else than one key is refused.
+func ParsePublic(content []byte) (name string, spki []byte, err error) {
+	if spki, ok := readDER(content); ok {
+		return "", bytes.Clone(spki), nil
+	}
+	if name, spki, err = parseText(content); err == nil && countKeys(content) > 1 {
+		return "", nil, errors.New("holds several keys: give each key in a file of its own")
+	}
+	return name, spki, err
+}
+
+// readDER returns a SubjectPublicKeyInfo in its standard form, and whether it is one.
+func readDER(der []byte) (spki []byte, ok bool) {
+	spki = publickey.Standard(der)
+	_, err := x509.ParsePKIXPublicKey(spki)
+	return spki, err == nil
+}
+
+// keyBegins matches the beginning of a key in PEM or in the line of ssh-keygen.
+var keyBegins = regexp.MustCompile(`-----BEGIN |(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
+
+// countKeys also counts the keys that parseText takes for a comment or for other text. They come from
+// files that were joined without a line end between them, or in different encodings.
+func countKeys(content []byte) (count int) {
+	narrow := bytes.ReplaceAll(content, []byte{0}, nil) // ASCII in UTF-16 is ASCII then
+	for _, line := range lines(narrow) {
+		if !strings.HasPrefix(strings.TrimLeft(strings.ToValidUTF8(line, ""), "\uFEFF"), "#") { // without byte order marks
+			count += len(keyBegins.FindAllString(line, -1))
+		}
+	}
+	for i := range content {
+		var value asn1.RawValue
+		if content[i] != sequence {
+			continue
+		}
+		if _, err := asn1.Unmarshal(content[i:], &value); err != nil {
+			continue
+		}
+		if _, ok := readDER(value.FullBytes); ok {
+			count++
+		}
+	}
+	return count
+}
+
+// sequence is the first byte of a key in DER.
+const sequence = 0x30
+
+// IsPublic reports whether a file has a public key or an age recipient, and no private key.
+func IsPublic(content []byte) bool {
+	text := textfile.Plain(bytes.Clone(content))
+	defer secret.Wipe(text)
+	return publicWords.Match(text) && !privateWords.Match(text)
+}
+
+var (
+	publicWords  = regexp.MustCompile(`(?m)PUBLIC KEY-----|^(ssh-|ecdsa-sha2-|age1)|(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
+	privateWords = regexp.MustCompile(`(?i)PRIVATE KEY|AGE-SECRET-KEY|AGE-PLUGIN|age-encryption|AGE ENCRYPTED`)
+)
+
+// parseText reads the first key of a text, and refuses others in the same encoding.
+func parseText(content []byte) (name string, spki []byte, err error) {
+	file, err := textfile.Blocks(bytes.Clone(content))
+	if err != nil {
+		return "", nil, err
+	}
+	others := lines(file.Before)
+	if len(others) > 0 {
+		if text, found := strings.CutPrefix(others[0], "#"); found {
+			name = strings.TrimSpace(text)
+		}
+	}
+	if len(file.Blocks) == 0 {
+		spki, err = parseLine(others)
+		return name, spki, err
+	}
+	for _, line := range append(others, lines(file.After)...) {
+		if _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line)); err == nil {
+			return "", nil, fmt.Errorf("holds %s and the key of ssh-keygen: give each key in a file of its own", file.Types())
+		}
+	}
+	if len(file.Blocks) > 1 {
+		return "", nil, fmt.Errorf("holds %s: give each key in a file of its own", file.Types())
+	}
+	block := file.Blocks[0]
+	switch {
+	case block.Type == "PUBLIC KEY":
+		if spki, ok := readDER(block.Bytes); ok {
+			return name, spki, nil
+		}
+		return "", nil, errors.New("not a public key that can be read")
+	case block.Type == "RSA PUBLIC KEY":
+		key, err := x509.ParsePKCS1PublicKey(block.Bytes)
+		if err != nil {
+			return "", nil, errors.New("not a public key that can be read")
+		}
+		spki, err = x509.MarshalPKIXPublicKey(key)
+		return name, spki, err
+	case block.Type == "CERTIFICATE":
+		return "", nil, errors.New("holds a CERTIFICATE, not a PUBLIC KEY: openssl x509 -pubkey -noout -in FILE shows its key")
+	case strings.HasSuffix(block.Type, "PRIVATE KEY"):
+		return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY: openssl pkey -pubout -in FILE shows its public half", file.Types())
+	}
+	return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY", file.Types())
+}
+
+// parseLine reads the public key of ssh-keygen, which is one line. The options that it has in authorized_keys are ignored.
+func parseLine(lines []string) (spki []byte, err error) {
+	for _, line := range lines {
+		if strings.HasPrefix(line, "#") {
+			continue
+		}
+		if strings.HasPrefix(line, "---- BEGIN SSH2 PUBLIC KEY") {
+			return nil, errors.New("holds an SSH2 PUBLIC KEY: ssh-keygen -i -f FILE converts it")
+		}
+		key, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line))
+		if err != nil {
+			continue
+		}
+		if strings.HasPrefix(key.Type(), "sk-") {
+			return nil, fmt.Errorf("holds a FIDO key of type %.60s, which only ssh uses", key.Type())
+		}
+		public, ok := key.(ssh.CryptoPublicKey)
+		if !ok {
+			return nil, fmt.Errorf("holds a key of type %.60s, which only ssh uses", key.Type())
+		}
+		if spki != nil {
+			return nil, errors.New("holds several keys: give each key in a file of its own")
+		}
+		if spki, err = x509.MarshalPKIXPublicKey(public.CryptoPublicKey()); err != nil {
+			return nil, fmt.Errorf("holds a key of type %.60s, which only ssh uses", key.Type())
+		}
+	}
+	if spki == nil {
+		return nil, errors.New("no PEM in it")
+	}
+	return spki, nil
+}
+
+// lines returns the lines that are not blank, without blanks around them.
+func lines(text []byte) (all []string) {
+	for line := range strings.Lines(string(text)) {
+		if line = strings.TrimSpace(line); line != "" {
+			all = append(all, line)
+		}
+	}
+	return all
+}

@@ -1,0 +1,41 @@
+package describe
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// FormerDevices names the devices that have left a member with the DKEK, and are not retired.
+func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts []string) {
+	status, _ := c.DKEKStatus(ctx) // the cluster's status has the same warning
+	for _, d := range status.FormerDevices {
+		if d.Open != 0 && d.Node == m.ID {
+			texts = append(texts, fmt.Sprintf("device %s %s, which %s had, still has the DKEK: %s",
+				d.Kind, d.Serial, d.Name, hints.Retire(d.Serial)))
+		}
+	}
+	return texts
+}
+
+// DevicesOfRemoved is FormerDevices for a removed member. The cluster lists no device below command version 8, or
+// if the member last reported it as blank.
+func DevicesOfRemoved(ctx context.Context, c *client.Client, m api.Endpoint) []string {
+	if texts := FormerDevices(ctx, c, m); texts != nil {
+		return texts
+	}
+	return []string{"unless the device of " + m.Name + " is blank, it still has the DKEK: wipe or destroy it"}
+}
+
+// Retired says what is recorded of a device that left with the DKEK.
+func Retired(d api.FormerDevice, lost bool) string {
+	device := "device " + cmp.Or(d.Serial, hints.Unlisted)
+	if lost {
+		return device + " is recorded as lost with the DKEK, for ever"
+	}
+	return device + " is recorded as wiped or destroyed"
+}

@@ -1,0 +1,60 @@
+package describe
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// OneApproval is the warning for a cluster that has dual control and needs only one approval.
+const OneApproval = "dual control does not restrain an operator while one approval is enough: " +
+	"nodectl operator policy --approvals 2"
+
+// Policy is a policy in one line.
+func Policy(p api.Policy) string {
+	text := fmt.Sprintf("copies %d, stale for %s, deletion after %s, threshold %s, legacy types %s",
+		p.Copies, Seconds(p.StaleForSeconds), Seconds(p.DeleteAfterSeconds), Threshold(p), Legacy(p))
+	if HasDualControl(p) {
+		text += ", dual control"
+	}
+	return text
+}
+
+func HasDualControl(p api.Policy) bool { return p.DualControl != nil && *p.DualControl }
+
+func Seconds(count int64) string { return words.Duration(time.Duration(count) * time.Second) }
+
+func Threshold(p api.Policy) string {
+	if p.Threshold == 0 {
+		return "majority"
+	}
+	return fmt.Sprint(p.Threshold)
+}
+
+func Legacy(p api.Policy) string { return cmp.Or(strings.Join(p.Legacy, ", "), "none") }
+
+// PolicyOf is the policy that a proposal puts in force, with its defaults in place.
+func PolicyOf(p fsm.Policy) api.Policy {
+	wire := api.Policy{Copies: p.CopiesOrDefault(), StaleForSeconds: int64(p.StaleTime() / time.Second),
+		DeleteAfterSeconds: int64(p.DeleteTime() / time.Second), Threshold: p.Threshold, Legacy: []string{}}
+	if p.DualControl {
+		wire.DualControl = &p.DualControl
+	}
+	for _, keyType := range p.Legacy {
+		wire.Legacy = append(wire.Legacy, string(keyType))
+	}
+	return wire
+}
+
+// OwnRequest says whether a rule counts the approval of the one who asks.
+func OwnRequest(excludesAsker bool) string {
+	if excludesAsker {
+		return "an approver's approval of their own request does not count"
+	}
+	return "an approver may approve their own request"
+}

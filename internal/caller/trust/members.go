@@ -1,0 +1,156 @@
+package trust
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// Members returns the members in the cluster file.
+func (s *Store) Members() []api.Endpoint {
+	if s.File == nil {
+		return nil
+	}
+	return s.File.Cluster.Members
+}
+
+// Member refreshes the members, and finds one by [FindMember]. Without a cluster file it believes the node's list.
+func (s *Store) Member(ctx context.Context, text string) (api.Endpoint, error) {
+	var cluster api.Cluster
+	var err error
+	if s.File == nil {
+		cluster, err = s.Client.ClusterShow(ctx)
+	} else {
+		cluster.Members, err = s.CurrentMembers(ctx)
+	}
+	if err != nil {
+		return api.Endpoint{}, err
+	}
+	return FindMember(cluster.Members, text)
+}
+
+// ExactMember is Member for changes that cannot be undone: it needs the whole name or the ID.
+// A command for node-1 that is repeated after node-1 is gone must not take node-10.
+func (s *Store) ExactMember(ctx context.Context, text string) (api.Endpoint, error) {
+	m, err := s.Member(ctx, text)
+	if err != nil || m.Name == text || len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text) {
+		return m, err
+	}
+	return api.Endpoint{}, hints.With("give the whole name or the ID: this cannot be undone",
+		fmt.Errorf("no member is called %.80q", text))
+}
+
+// Unpin refreshes the cluster file after the caller has removed m. From now on a node's list may lack m, but no
+// other member: the next refresh reports that. Any other failure is only noted, since the removal is done.
+func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
+	s.removed = append(s.removed, m)
+	if err := s.Refresh(ctx); err != nil && !errors.Is(err, ErrMemberGone) {
+		s.Note("the cluster file was not refreshed: %s", api.Plain(err.Error()))
+	}
+}
+
+// FindMember returns the member with this name or ID, or else the only one whose name or ID begins with text.
+// The beginning of an ID needs at least [api.ShortestID] characters.
+func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
+	// A whole ID comes first and must be unique: a node could list another member with that ID as its name or ID.
+	var found []api.Endpoint
+	for _, fits := range []func(api.Endpoint) bool{
+		func(m api.Endpoint) bool { return m.ID == text },
+		func(m api.Endpoint) bool { return m.Name == text },
+		func(m api.Endpoint) bool {
+			return text != "" && strings.HasPrefix(m.Name, text) ||
+				len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text)
+		},
+	} {
+		found = slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return !fits(m) })
+		if len(found) > 0 {
+			break
+		}
+	}
+	switch len(found) {
+	case 1:
+		return found[0], nil
+	case 0:
+		return api.Endpoint{}, hints.With("see nodectl cluster members", fmt.Errorf("no member is called %.80q", text))
+	}
+	return api.Endpoint{}, hints.With("give the whole name or ID",
+		fmt.Errorf("%.80q fits %d members", text, len(found)))
+}
+
+// CheckHolder compares a node's key with the one in the cluster file.
+func (s *Store) CheckHolder(h dkek.Holder) error {
+	if s.File == nil {
+		return nil
+	}
+	for _, m := range s.File.Cluster.Members {
+		if m.ID == h.Node.String() {
+			if m.Fingerprint != h.Fingerprint.String() {
+				return fmt.Errorf("node %s has the key %s in it, and %s in your cluster file",
+					m.Name, words.ShortID(h.Fingerprint.String()), words.ShortID(m.Fingerprint))
+			}
+			return nil
+		}
+	}
+	return fmt.Errorf("node %s is no member in your cluster file", h.Node)
+}
+
+// NewMembers returns the members of an operator's cluster file that only a node has vouched for.
+func (s *Store) NewMembers() []api.Endpoint {
+	if s.File == nil || s.File.Operators == nil {
+		return nil
+	}
+	return clusterfile.Without(s.Members(), s.readAccepted(s.File.Cluster))
+}
+
+// Accept records that the operator has checked these members.
+func (s *Store) Accept(members []api.Endpoint) error {
+	defer s.lock()()
+	stillNew := clusterfile.Without(s.NewMembers(), members)
+	return s.writeAccepted(clusterfile.Without(s.Members(), stillNew))
+}
+
+// saveAccepted writes the accepted members before the cluster file gets those of next. A member stays
+// accepted with a key that its accepted key has signed.
+func (s *Store) saveAccepted(ctx context.Context, file client.ClusterFile, next []api.Endpoint) error {
+	if file.Operators == nil {
+		return nil
+	}
+	return s.writeAccepted(s.Client.FollowKeys(ctx, s.readAccepted(file.Cluster), next))
+}
+
+func (s *Store) readAccepted(cluster api.Cluster) []api.Endpoint {
+	switch {
+	case s.Path != "":
+		return clusterfile.Accepted(s.Path, cluster)
+	case s.accepted == nil:
+		return cluster.Members
+	}
+	return s.accepted
+}
+
+func (s *Store) writeAccepted(members []api.Endpoint) error {
+	if s.Path != "" {
+		return clusterfile.WriteAccepted(s.Path, s.File.Cluster.ID, members)
+	}
+	s.accepted = append([]api.Endpoint{}, members...)
+	return nil
+}
+
+// NoteNew says how new members are accepted, if there are any.
+func (s *Store) NoteNew(members []api.Endpoint) {
+	if len(members) > 0 {
+		s.Note("you have not accepted %s yet: compare the keys with what cluster join printed on those machines, "+
+			"then run nodectl cluster accept",
+			describe.Names(members))
+	}
+}

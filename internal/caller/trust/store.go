@@ -1,0 +1,204 @@
+// Package trust keeps what a caller believes about a cluster whatever a node says: the pinned members and operators,
+// and the members that were accepted. It also signs with the caller's key. Package operator and nodectl share it.
+// Programs outside this module cannot import it.
+package trust
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// Store guards the pins of a cluster file. It is not safe for concurrent use.
+type Store struct {
+	Client   *client.Client
+	File     *client.ClusterFile // updated in place; nil if there is none, as on a socket
+	Path     string              // where File is saved; empty keeps everything in memory
+	Follows  bool                // the caller is no operator, so Client keeps the file up to date
+	Trusting bool                // a node is believed about which members are gone
+
+	Say, Note func(format string, args ...any)
+	Busy      func(what string) (done func())
+
+	accepted []api.Endpoint // used without a Path; nil until the members first change
+	removed  []api.Endpoint // by the caller: see Unpin
+}
+
+// ErrMemberGone means that a member of an operator's cluster file is missing from a node's list.
+var ErrMemberGone = errors.New("is no longer a member, or has another key")
+
+// Refresh refreshes the cluster file now, before its members are compared with something that
+// is signed. If the answering node knows an older list than the file, the file stays. Only
+// commands that have to update the file (Trusting) return that as an error.
+//
+// A file with operators is guarded here whoever calls: it may not know yet that the caller is one.
+func (s *Store) Refresh(ctx context.Context) error {
+	if s.File != nil && (s.File.Operators != nil || s.Trusting) {
+		s.Follows = false
+	}
+	_, err := s.CurrentMembers(ctx)
+	return err
+}
+
+// CurrentMembers is Refresh for a command that signs nothing. It returns the members, confirmed or not.
+func (s *Store) CurrentMembers(ctx context.Context) ([]api.Endpoint, error) {
+	if s.File == nil {
+		return nil, nil
+	}
+	done := s.Busy(describe.Doing(api.ClusterShow))
+	cluster, err := s.Client.Refresh(ctx)
+	done()
+	switch {
+	case errors.Is(err, client.ErrOlder) && s.Trusting:
+		return nil, hints.With("try again when a majority is in reach; if that does not help, "+
+			"get another copy of the cluster file from an operator whom you trust", err)
+	case errors.Is(err, client.ErrOlder):
+		s.Note("the nodes that answer know an older list of members than the cluster file: it stays as it is")
+		cluster = s.File.Cluster // a client may have dropped members from it
+	case err != nil:
+		return nil, err
+	}
+	if s.Follows {
+		s.NoteSaved()
+		s.File.Cluster = s.Client.Pins().Cluster
+		return cluster.Members, nil
+	}
+	return cluster.Members, s.Save(ctx, cluster)
+}
+
+// Save stores the result of a refresh: it writes the cluster file if the members have changed, and
+// updates its modification time if they have not. For a caller who is no operator the client has done
+// that, and Save returns its warning.
+//
+// The list may come from one node alone. Save names new members, and they stay among [Store.NewMembers]
+// until they are accepted. An operator's file drops a member, or takes another key for it, only in
+// commands that have to do so (Trusting): a node that could hide members could have all shares dealt
+// to itself. A key that the member's former key has signed is taken in any command.
+func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
+	if s.Follows {
+		return s.Client.Pins().Warning
+	}
+	defer s.lock()()
+	stored := s.storedFile()
+	pending, err := s.pending(stored.Cluster)
+	if err != nil && !s.Trusting {
+		return err
+	}
+	if cluster.OlderThan(stored.Cluster) { // another program was faster
+		cluster = stored.Cluster
+	}
+	before := slices.Concat(pending.Dropped, clusterfile.Without(stored.Cluster.Members, pending.Dropped))
+	if stored.Operators != nil && !s.Trusting {
+		expected := s.Client.FollowKeys(ctx, clusterfile.Without(before, s.removed), cluster.Members)
+		if _, gone := memberChanges(expected, cluster.Members); len(gone) > 0 {
+			return hints.With("if that is right: nodectl cluster refresh, and repeat",
+				fmt.Errorf("the node says that %s %w", strings.Join(gone, ", "), ErrMemberGone))
+		}
+	}
+	if len(pending.Dropped) > 0 || len(clusterfile.Without(cluster.Members, before)) > 0 {
+		if err := s.saveAccepted(ctx, stored, cluster.Members); err != nil {
+			return err
+		}
+	}
+	if err := s.write(ctx, stored, cluster); err != nil {
+		return err
+	}
+	s.noteAdded(cluster)
+	if s.Trusting {
+		_, gone := memberChanges(clusterfile.Without(pending.Dropped, s.File.Cluster.Members), cluster.Members)
+		for _, text := range gone {
+			s.Say("gone from the cluster file since a client refreshed it: %s", text)
+		}
+	}
+	s.File.Cluster = cluster
+	return nil
+}
+
+// write stores the cluster file with the members of cluster.
+func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster api.Cluster) error {
+	if s.Path == "" {
+		return nil
+	}
+	if err := (clusterfile.Pending{Unconfirmed: s.unconfirmed(ctx, cluster)}).Write(s.Path, cluster); err != nil {
+		return err
+	}
+	if reflect.DeepEqual(cluster, stored.Cluster) {
+		now := time.Now()
+		os.Chtimes(s.Path, now, now)
+		return nil
+	}
+	stored.Cluster = cluster
+	return stored.Write(s.Path)
+}
+
+func (s *Store) lock() (unlock func()) {
+	if s.Path == "" {
+		return func() {}
+	}
+	return clusterfile.Lock(s.Path)
+}
+
+func (s *Store) pending(cluster api.Cluster) (clusterfile.Pending, error) {
+	if s.Path == "" {
+		return clusterfile.Pending{}, nil
+	}
+	return clusterfile.ReadPending(s.Path, cluster)
+}
+
+// storedFile returns the cluster file as it is now: another program may have changed it during the session.
+func (s *Store) storedFile() client.ClusterFile {
+	if info, err := os.Stat(s.Path); err == nil && info.Mode().IsRegular() {
+		if file, err := client.ReadClusterFile(s.Path); err == nil && file.Cluster.ID == s.File.Cluster.ID {
+			return *file
+		}
+	}
+	return *s.File
+}
+
+// unconfirmed returns the members of a list that too few nodes have named. Without that mark, members
+// that one node has invented could outvote the others.
+func (s *Store) unconfirmed(ctx context.Context, cluster api.Cluster) []api.Endpoint {
+	confirmed := s.Client.Pins().Confirmed()
+	if s.Trusting || len(confirmed) == 0 || confirmed[0].ID == "" { // the client has no cluster file, as on a socket
+		return nil
+	}
+	return clusterfile.Without(cluster.Members, s.Client.FollowKeys(ctx, confirmed, cluster.Members))
+}
+
+// NoteSaved names the members that the client has added to the cluster file.
+func (s *Store) NoteSaved() {
+	if pins := s.Client.Pins(); !errors.Is(pins.Warning, clusterfile.ErrNotSaved) {
+		s.noteAdded(pins.Cluster)
+	}
+}
+
+// noteAdded names the members that the session's cluster file lacked.
+func (s *Store) noteAdded(cluster api.Cluster) {
+	came, _ := memberChanges(s.File.Cluster.Members, cluster.Members)
+	for _, text := range came {
+		s.Note("new in the cluster file: %s", text)
+	}
+}
+
+// memberChanges names the members that came and went. A member whose key changed is in both
+// lists.
+func memberChanges(before, after []api.Endpoint) (came, gone []string) {
+	for _, m := range clusterfile.Without(after, before) {
+		came = append(came, describe.Member(m))
+	}
+	for _, m := range clusterfile.Without(before, after) {
+		gone = append(gone, describe.Member(m))
+	}
+	return came, gone
+}

@@ -1,0 +1,196 @@
+package auditlog
+
+import (
+	"bufio"
+	"bytes"
+	"compress/gzip"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+)
+
+const (
+	// maxLine is the longest line in which records are looked for. A record has less than 8 KiB.
+	maxLine = 1 << 20
+	// maxMisses is how many objects that are no records a line may have before one that is.
+	maxMisses = 16
+	// maxWide is the longest file in UTF-16, which is converted in memory.
+	maxWide = 1 << 30
+)
+
+// Found is a record in a line.
+type Found struct {
+	Record
+	// Wrong says why the record is not as a node wrote it. It is nil if it is.
+	Wrong error
+}
+
+// In yields the records in a line. They may have other text around them, such as the header of a
+// syslog daemon.
+func In(line []byte) iter.Seq[Found] {
+	return func(yield func(Found) bool) {
+		for misses := 0; misses < maxMisses; {
+			start := bytes.IndexByte(line, '{')
+			if start < 0 {
+				return
+			}
+			found, length := object(line[start:])
+			if length == 0 {
+				line, misses = line[start+1:], misses+1
+				continue
+			}
+			if line = line[start+length:]; !yield(found) {
+				return
+			}
+		}
+	}
+}
+
+// field returns where the value of a field goes, or nil if records have no such field.
+func (r *Record) field(name string) any {
+	switch name {
+	case "audit":
+		return &r.Format
+	case "kind":
+		return &r.Kind
+	case "cluster":
+		return &r.Cluster
+	case "node":
+		return &r.Node
+	case "run":
+		return &r.Run
+	case "seq":
+		return &r.Seq
+	case "index":
+		return &r.Index
+	case "at":
+		return &r.At
+	case "action":
+		return &r.Action
+	case "target":
+		return &r.Target
+	case "detail":
+		return &r.Detail
+	case "actor":
+		return &r.Actor
+	case "caller":
+		return &r.Caller
+	case "name":
+		return &r.Name
+	case "via":
+		return &r.Via
+	case "device":
+		return &r.Device
+	case "outcome":
+		return &r.Outcome
+	case "follows":
+		return &r.Follows
+	case "previous":
+		return &r.Previous
+	case "hash":
+		return &r.Hash
+	}
+	return nil
+}
+
+// object reads the record at the beginning of a text. length is 0 if there is none. Fields that a
+// receiver has added are ignored. A field that is there twice, or in capitals, makes the record wrong:
+// other programs might show another value than the one that was checked.
+func object(text []byte) (found Found, length int) {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	if _, err := decoder.Token(); err != nil {
+		return found, 0
+	}
+	seen := map[string]bool{}
+	for decoder.More() {
+		token, err := decoder.Token()
+		name, ok := token.(string)
+		if err != nil || !ok {
+			return found, 0
+		}
+		plain := strings.ToLower(strings.ToUpper(name))
+		into := found.field(plain)
+		if into == nil {
+			into = new(json.RawMessage)
+		} else if seen[plain] || name != plain {
+			found.Wrong = fmt.Errorf("its field %s is repeated or misspelled", plain)
+		}
+		seen[plain] = true
+		if err := decoder.Decode(into); errors.As(err, new(*json.UnmarshalTypeError)) {
+			found.Wrong = fmt.Errorf("its field %s is malformed", plain)
+		} else if err != nil {
+			return found, 0
+		}
+	}
+	if _, err := decoder.Token(); err != nil {
+		return found, 0
+	}
+	switch {
+	case found.Format == Format:
+	case !seen["audit"] && !seen["kind"] && seen["seq"] && seen["index"] && seen["actor"] && seen["previous"] && seen["hash"]:
+		found.Kind = KindChange // a line of a node's own audit files
+	default:
+		return found, 0
+	}
+	if found.Wrong == nil {
+		found.Wrong = found.check()
+	}
+	return found, int(decoder.InputOffset())
+}
+
+// eachLine calls a function for each line of a file, which may be compressed by gzip, or saved in
+// UTF-16. Of a line that is longer than maxLine it passes only the beginning.
+func eachLine(file io.Reader, each func(number int, line []byte)) error {
+	r, err := plainText(file)
+	if err != nil {
+		return err
+	}
+	for number := 1; ; number++ {
+		line, err := r.ReadSlice('\n')
+		if len(bytes.TrimSpace(line)) > 0 {
+			each(number, line)
+		}
+		for errors.Is(err, bufio.ErrBufferFull) {
+			_, err = r.ReadSlice('\n')
+		}
+		if errors.Is(err, io.EOF) {
+			return nil
+		} else if err != nil {
+			return fmt.Errorf("line %d: %w", number, err)
+		}
+	}
+}
+
+func plainText(file io.Reader) (*bufio.Reader, error) {
+	r := bufio.NewReaderSize(file, maxLine)
+	head, err := r.Peek(2)
+	if string(head) == "\x1f\x8b" {
+		var unpacked *gzip.Reader
+		if unpacked, err = gzip.NewReader(r); err != nil {
+			return nil, err
+		}
+		r = bufio.NewReaderSize(unpacked, maxLine)
+		head, err = r.Peek(2)
+	}
+	if errors.Is(err, io.EOF) {
+		return r, nil
+	} else if err != nil {
+		return nil, err
+	}
+	if wide := string(head) == "\xff\xfe" || string(head) == "\xfe\xff" || (head[0] == 0) != (head[1] == 0); !wide {
+		return r, nil
+	}
+	content, err := io.ReadAll(io.LimitReader(r, maxWide+1))
+	if err != nil {
+		return nil, err
+	}
+	if len(content) > maxWide {
+		return nil, errors.New("it is in UTF-16 and longer than 1 GiB: convert it to UTF-8")
+	}
+	return bufio.NewReaderSize(bytes.NewReader(textfile.Plain(content)), maxLine), nil
+}

@@ -1,0 +1,187 @@
+// Package plainkey has private keys that are not wrapped under a DKEK, on their way from an
+// operator's machine to the node that imports them. docs/format.md has the format.
+package plainkey
+
+import (
+	"bytes"
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/hmac"
+	"crypto/rsa"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"filippo.io/mldsa"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+	"github.com/keycustodian/keycustodian/internal/secret"
+)
+
+// ErrUnsupported means that no cluster can hold a key of this kind or size.
+var ErrUnsupported = errors.New("not supported")
+
+// Key is a private key of a type that clusters have. It cannot be printed or encoded.
+type Key struct {
+	Private keyblob.PrivateKey
+	Type    hsm.KeyType
+	Public  []byte    // DER SubjectPublicKeyInfo; nil for a symmetric key
+	Source  dkek.Hash // identifies the key, and gives nothing of it away
+}
+
+// New takes over a private key of package crypto, mldsa or keyblob, or the bytes of an AES key.
+func New(private any) (Key, error) {
+	converted, err := convert(private)
+	if err != nil {
+		return Key{}, err
+	}
+	if p, copied := private.(*mldsa.PrivateKey); copied {
+		*p = mldsa.PrivateKey{}
+	}
+	return of(converted)
+}
+
+// Borrow is New for a key that stays the caller's, and must be of the type want, if that is set. It also takes a
+// secret with a symmetric key of that type. release wipes what was copied; call it after an error too.
+func Borrow(private crypto.PrivateKey, want hsm.KeyType) (k Key, release func(), err error) {
+	release = func() {}
+	var converted keyblob.PrivateKey
+	_, copied := private.(*mldsa.PrivateKey)
+	if s, ok := private.(*secret.Bytes); ok && want.Symmetric() {
+		var raw []byte
+		s.With(func(p []byte) { raw = bytes.Clone(p) })
+		if converted, copied = (keyblob.HMAC{Key: raw}), true; want.Family() == hsm.FamilyAES {
+			converted = keyblob.AES{Key: raw}
+		}
+	} else if converted, err = convert(private); err != nil {
+		return Key{}, release, err
+	}
+	if copied {
+		release = converted.Wipe
+	}
+	if k, err = identify(converted); err == nil && want != "" && k.Type != want {
+		err = fmt.Errorf("the key is of type %s, not %s", k.Type, want)
+	}
+	return k, release, err
+}
+
+// convert copies only a key of ML-DSA. Every other result shares its memory with private.
+func convert(private crypto.PrivateKey) (keyblob.PrivateKey, error) {
+	switch p := private.(type) {
+	case *rsa.PrivateKey:
+		return keyblob.RSA{Key: p}, nil
+	case *ecdsa.PrivateKey:
+		return keyblob.EC{Key: p}, nil
+	case ed25519.PrivateKey:
+		return keyblob.Ed25519{Key: p}, nil
+	case *ed25519.PrivateKey:
+		return keyblob.Ed25519{Key: *p}, nil
+	case []byte:
+		return keyblob.AES{Key: p}, nil
+	case *mldsa.PrivateKey:
+		return keyblob.MLDSAOf(p), nil
+	case keyblob.PrivateKey:
+		return p, nil
+	}
+	return nil, fmt.Errorf("%w: it is no key of RSA, ECDSA, Ed25519 or ML-DSA", ErrUnsupported)
+}
+
+// of wipes a key that it refuses.
+func of(private keyblob.PrivateKey) (k Key, err error) {
+	if k, err = identify(private); err != nil {
+		private.Wipe()
+	}
+	return k, err
+}
+
+func identify(private keyblob.PrivateKey) (k Key, err error) {
+	k.Private, k.Type = private, hsm.KeyType(keyblob.TypeNameOf(private))
+	if k.Type.Family() == "" {
+		return Key{}, fmt.Errorf("%w: a key of type %s", ErrUnsupported, k.Type)
+	}
+	plain, err := keyblob.MarshalPlain(private) // which checks the key
+	if err != nil {
+		return Key{}, err
+	}
+	defer secret.Wipe(plain)
+	if k.Type.Symmetric() {
+		mac := hmac.New(sha256.New, plain)
+		mac.Write([]byte("keycustodian v1 key import"))
+		mac.Sum(k.Source[:0])
+		return k, nil
+	}
+	k.Public, err = keytype.MarshalPublic(private.Public())
+	k.Source = sha256.Sum256(k.Public)
+	return k, err
+}
+
+// Wipe overwrites keys, as far as [keyblob.PrivateKey] can.
+func Wipe(keys ...Key) {
+	for _, k := range keys {
+		k.Private.Wipe()
+	}
+}
+
+// Seal encrypts keys to the recipient of the ceremony whose Open has this hash.
+func Seal(to dkek.PublicKey, open dkek.Hash, keys []Key) ([]byte, error) {
+	parts, size := make([][]byte, len(keys)), 0
+	for i, k := range keys {
+		var err error
+		if parts[i], err = keyblob.MarshalPlain(k.Private); err != nil {
+			return nil, err
+		}
+		defer secret.Wipe(parts[i])
+		size += 2 + len(parts[i])
+	}
+	all := secret.New(size)
+	defer all.Wipe()
+	all.With(func(p []byte) {
+		for _, part := range parts {
+			binary.BigEndian.PutUint16(p, uint16(len(part)))
+			p = p[2+copy(p[2:], part):]
+		}
+	})
+	return to.SealImport(open, all)
+}
+
+// Open reverses Seal for keys of one type. The caller wipes them.
+func Open(with *dkek.RecipientKey, open dkek.Hash, sealed []byte, keyType hsm.KeyType) (keys []Key, err error) {
+	all, err := with.OpenImport(open, sealed)
+	if err != nil {
+		return nil, errors.New("the keys are not encrypted to this node for this ceremony")
+	}
+	defer all.Wipe()
+	all.With(func(p []byte) { keys, err = parse(p, keyType) })
+	if err != nil {
+		Wipe(keys...)
+		return nil, err
+	}
+	return keys, nil
+}
+
+// parse also returns the keys that it has read before an error.
+func parse(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
+	for len(p) > 0 {
+		if len(p) < 2 || len(p) < 2+int(binary.BigEndian.Uint16(p)) {
+			return keys, errors.New("the last key is cut off")
+		}
+		end := 2 + int(binary.BigEndian.Uint16(p))
+		private, err := keyblob.ParsePlain(keyblob.TypeOf(keyType.Family()), p[2:end])
+		if err != nil {
+			return keys, err
+		}
+		k, err := of(private)
+		if err != nil {
+			return keys, err
+		}
+		if keys, p = append(keys, k), p[end:]; k.Type != keyType {
+			return keys, fmt.Errorf("a key is of type %s, not %s", k.Type, keyType)
+		}
+	}
+	return keys, nil
+}

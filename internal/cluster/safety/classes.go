@@ -1,0 +1,70 @@
+package safety
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// KeyClasses groups the key versions by type, format and the devices that serve them.
+func (f Facts) KeyClasses() (classes []api.KeyClass) {
+	compare := func(a, b api.KeyClass) int {
+		return cmp.Or(cmp.Compare(a.Type, b.Type), cmp.Compare(a.BlobKind, b.BlobKind), slices.Compare(a.Nodes, b.Nodes))
+	}
+	for _, k := range f.Keys {
+		class := api.KeyClass{Type: string(k.Type), BlobKind: k.BlobKind}
+		for _, d := range f.Devices {
+			// After the restore of a backup from before a rewrap, a device holds keys that it could not load again.
+			if d.serves(k) || d.works() && d.holds(k) {
+				class.Nodes = append(class.Nodes, d.Node.String())
+			}
+		}
+		i, found := slices.BinarySearchFunc(classes, class, compare)
+		if !found {
+			classes = slices.Insert(classes, i, class)
+		}
+		classes[i].Versions += k.Count
+	}
+	return classes
+}
+
+// cannotHold says which key versions a member's device lacks the type or the format for. It is empty if there are none.
+func cannotHold(st *api.Status, node string) string {
+	d := deviceOf(st, node)
+	unfit := slices.DeleteFunc(slices.Clone(st.KeyClasses), func(class api.KeyClass) bool { return canHold(d, class) })
+	if len(unfit) == 0 || len(d.Types) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("the device of %s cannot hold %s", d.Name, describeClasses(unfit))
+}
+
+func canHold(d api.Device, class api.KeyClass) bool {
+	return slices.Contains(d.Types, class.Type) && slices.Contains(d.BlobKinds, class.BlobKind)
+}
+
+// deviceOf returns the device of a member, or zero.
+func deviceOf(st *api.Status, node string) api.Device {
+	if i := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Node == node }); i >= 0 {
+		return st.Devices[i]
+	}
+	return api.Device{}
+}
+
+func versionsIn(classes []api.KeyClass) (count int) {
+	for _, class := range classes {
+		count += class.Versions
+	}
+	return count
+}
+
+func describeClasses(classes []api.KeyClass) string {
+	var types, formats []string
+	for _, class := range classes {
+		types, formats = append(types, class.Type), append(formats, class.BlobKind)
+	}
+	return fmt.Sprintf("%s (%s; wrapped for %s)",
+		words.Count(versionsIn(classes), "key version"), list(distinct(types)), list(distinct(formats)))
+}

@@ -1,0 +1,216 @@
+package safety
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Device is the device of a member.
+type Device struct {
+	fsm.Device
+	Node    dkek.NodeID
+	Name    string // of the member
+	Answers bool   // the member takes part in the cluster
+	Loaded  api.Restored
+	Refused []string // names of some of the key versions that it could not load
+	// Refill is the log index at which an open provision of the device was approved; 0 if there is none.
+	Refill uint64
+}
+
+func (d Device) works() bool {
+	return d.Answers && (d.State == string(hsm.Ready) || d.State == api.DeviceFormer)
+}
+
+// hardware reports whether a refill erases the device.
+func (d Device) hardware() bool { return !devicekind.Named(d.Kind).Software }
+
+func (d Device) loading() bool {
+	return !d.Loaded.Full && d.Loaded.Done+d.Loaded.Unable < d.Loaded.Total
+}
+
+func (d Device) canLoad(k Keys) bool { return d.CanHold(k.Type, k.BlobKind) && k.Under(d.KCV) }
+
+func (d Device) holds(k Keys) bool { return slices.Contains(k.HeldBy, d.Node) }
+
+// serves reports whether a device works, and has the keys or can be expected to load them.
+func (d Device) serves(k Keys) bool {
+	return d.works() && d.canLoad(k) && (d.holds(k) || d.Loaded.Failed == 0)
+}
+
+// failedKeys counts the key versions that a device could not load, and names the first ten.
+func (d Device) failedKeys() string {
+	count, names := words.Count(d.Loaded.Failed, "key version"), d.Refused[:min(len(d.Refused), 10)]
+	switch {
+	case len(names) == 0:
+		return count
+	case len(names) < d.Loaded.Failed:
+		return count + " (among them " + strings.Join(names, ", ") + ")"
+	}
+	return count + " (" + strings.Join(names, ", ") + ")"
+}
+
+// trouble says why a device does not work.
+func (d Device) trouble() string {
+	if !d.Answers {
+		return d.Name + " does not answer"
+	}
+	return fmt.Sprintf("the device of %s is %s", d.Name, d.State)
+}
+
+// device returns the device of a member, or zero.
+func (f Facts) device(id dkek.NodeID) Device {
+	if i := slices.IndexFunc(f.Devices, func(d Device) bool { return d.Node == id }); i >= 0 {
+		return f.Devices[i]
+	}
+	return Device{}
+}
+
+// onlyAt counts the key versions that a device can have, and that no other one serves.
+func (f Facts) onlyAt(d Device, serves func(Device, Keys) bool) int {
+	return f.count(func(k Keys) bool {
+		return d.canLoad(k) && !slices.ContainsFunc(f.Devices, func(other Device) bool { return other.Node != d.Node && serves(other, k) })
+	})
+}
+
+func (f Facts) outage(d Device, serves func(Device, Keys) bool) string {
+	count := f.onlyAt(d, serves)
+	if count == 0 {
+		return ""
+	}
+	text := fmt.Sprintf("while the device of %s is erased, no other device could serve %s", d.Name, words.Count(count, "key version"))
+	var troubles []string
+	for _, other := range f.Devices {
+		if other.Node != d.Node && !other.works() {
+			troubles = append(troubles, other.trouble())
+		}
+	}
+	if troubles != nil {
+		text += " (" + strings.Join(troubles, ", ") + ")"
+	}
+	return text
+}
+
+// Outage says which keys nobody could use while a member's device is erased. It is empty if other devices serve them all.
+func (f Facts) Outage(id dkek.NodeID) string { return f.outage(f.device(id), Device.serves) }
+
+// OutageNow is Outage for the moment of the erasure. It does not count on a device that has yet to load the keys, nor on one
+// whose refill was approved earlier: otherwise two devices could be erased at once, each counting on the other.
+func (f Facts) OutageNow(id dkek.NodeID) string {
+	d := f.device(id)
+	return f.outage(d, func(other Device, k Keys) bool {
+		goesFirst := other.hardware() && other.Refill != 0 && other.Refill < d.Refill
+		return other.serves(k) && !goesFirst && (other.holds(k) || !other.loading())
+	})
+}
+
+// RefillOutage is Outage if a provision of a member would erase a working device with the former DKEK. Otherwise it is empty.
+func (f Facts) RefillOutage(id dkek.NodeID) string {
+	if d := f.device(id); f.awaitsRefill(d) && d.works() && d.hardware() {
+		return f.Outage(id)
+	}
+	return ""
+}
+
+// OutageRemedy says what to do about the outage of a refill.
+func (f Facts) OutageRemedy() string {
+	const remedy = "add or bring back a member with a device for those keys"
+	if f.Hosted {
+		return remedy + ", which the host's log may need"
+	}
+	return remedy + ", or accept the outage: nodectl dkek rekey --accept-outage"
+}
+
+// Accepts reports whether the signed reason of a ceremony permits an outage. On a host's log nothing does: the refill needs
+// that log, and the log may need a key.
+func (f Facts) Accepts(reason string) bool {
+	return !f.Hosted && strings.HasPrefix(reason, api.OutageAccepted)
+}
+
+func (f Facts) awaitsRefill(d Device) bool { return f.Former.Threshold > 0 && d.KCV == f.Former.KCV }
+
+// Dealt returns the facts as they would be after step 1 of a new rekey.
+func (f Facts) Dealt() Facts {
+	f.Former, f.RewrapDue = f.Present, true
+	f.Present.KCV, f.Present.Files = dkek.KCV{}, false
+	f.Backup.UnderFormer, f.Backup.UnderPresent = f.Backup.UnderPresent, false
+	return f
+}
+
+// Refills describes what is left of step 3 of a rekey.
+type Refills struct {
+	// Software and Hardware are the working devices that have the former DKEK.
+	Software, Hardware []Device
+	// Unavailable names the other devices that have it, and says what to do about each.
+	Unavailable []string
+	// Outages are those that the refills of Hardware would cause, each with its remedy.
+	Outages []string
+	// Failures and Loading say why it is unwise to erase a further device. Loading ends by itself.
+	Failures, Loading []string
+}
+
+// Refills returns what is left of step 3 of a rekey.
+func (f Facts) Refills() (r Refills) {
+	var silent []string
+	for _, d := range f.Devices {
+		switch {
+		case !f.awaitsRefill(d):
+		case !d.Answers:
+			silent = append(silent, d.Name)
+		case !d.works():
+			r.Unavailable = append(r.Unavailable, d.trouble()+", and cannot be refilled: repair or replace it (nodectl device info --node "+d.Name+")")
+		case d.hardware():
+			r.Hardware = append(r.Hardware, d)
+		default:
+			r.Software = append(r.Software, d)
+		}
+		if outage := f.RefillOutage(d.Node); outage != "" {
+			r.Outages = append(r.Outages, outage+": "+f.OutageRemedy())
+		}
+	}
+	if silent != nil {
+		r.Unavailable = append(r.Unavailable, "members that have the former DKEK in their devices do not answer: "+strings.Join(silent, ", ")+
+			": bring each back, or remove it (nodectl cluster remove NODE)")
+	}
+	if r.Hardware != nil {
+		r.Failures, r.Loading = f.unfinished()
+	}
+	return r
+}
+
+// Failing describes the cards and tokens that fail to load keys even before their refills.
+func (r Refills) Failing() (texts []string) {
+	for _, d := range r.Hardware {
+		if d.Loaded.Failed > 0 {
+			texts = append(texts, fmt.Sprintf("the device of %s cannot load %s, so step 3 will erase no further "+
+				"device after it: the log of that node has the reason", d.Name, d.failedKeys()))
+		}
+	}
+	return texts
+}
+
+// unfinished describes the cards and tokens that were erased, and do not have their keys back.
+func (f Facts) unfinished() (failures, loading []string) {
+	for _, d := range f.Devices {
+		switch {
+		case !d.Answers || !d.hardware():
+		case d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing):
+			failures = append(failures,
+				fmt.Sprintf(`the device of %s has no DKEK: fill it first (nodectl device replace --node %[1]s --reason "rekey")`, d.Name))
+		case !d.works() || d.KCV != f.Present.KCV:
+		case d.Loaded.Failed > 0:
+			failures = append(failures, fmt.Sprintf("the device of %s has the new DKEK and could not load %s: see nodectl device info --node %[1]s",
+				d.Name, d.failedKeys()))
+		case d.loading():
+			loading = append(loading, fmt.Sprintf("%s loads its keys: %d of %d", d.Name, d.Loaded.Done, d.Loaded.Total-d.Loaded.Unable))
+		}
+	}
+	return failures, loading
+}

@@ -1,0 +1,252 @@
+package safety
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// protections is the table of what a cluster protects. Each row follows from a status alone, so an operator's program
+// can also compute it for the status that a plan would leave.
+var protections = []struct {
+	name   api.ProtectionName
+	assess func(*api.Status) finding
+}{
+	{api.ProtectionPlans, stoppedPlans},
+	{api.ProtectionKeyDevices, keyDevices},
+	{api.ProtectionFailures, failures},
+	{api.ProtectionRequiredSinks, requiredSinks},
+	{api.ProtectionTransitPort, transitPort},
+	{api.ProtectionScratchDevices, scratchDevices},
+	{api.ProtectionDKEKAccess, dkekAccess},
+	{api.ProtectionBackups, backups},
+}
+
+// finding is the result for one row.
+type finding struct {
+	text    string
+	remedy  string // set if the row is bad
+	unknown string // which facts are missing
+	caveat  string // what the text does not cover, although the row may be good
+	count   int
+	names   []string
+	restart bool   // the remedy restarts the nodes in names
+	margins [2]int // the row gets worse if one of them falls
+}
+
+// Protections returns the table for a status.
+func Protections(st *api.Status) (rows []api.Protection) {
+	for _, p := range protections {
+		f := p.assess(st)
+		if len(st.Members) == 0 {
+			f = finding{unknown: "this node does not have the state of a cluster"}
+		} else if !st.Quorum {
+			f.unknown = "this node has no quorum, so its state may be outdated"
+		}
+		row := api.Protection{Name: p.name, State: api.ProtectionGood, Count: f.count, Names: f.names, Text: f.String()}
+		if f.remedy != "" {
+			row.State, row.Remedy = api.ProtectionBad, f.remedy
+		} else if f.unknown != "" {
+			row.State = api.ProtectionUnknown
+		}
+		rows = append(rows, row)
+	}
+	return rows
+}
+
+func (f finding) String() string {
+	if f.caveat != "" {
+		f.text += ", but " + f.caveat
+	}
+	return strings.Trim(f.text+"; "+f.unknown, "; ")
+}
+
+// Label returns the name of a row for people.
+func Label(name api.ProtectionName) string {
+	return strings.NewReplacer("_", " ", "dkek", "DKEK", "transit", "Transit").Replace(string(name))
+}
+
+func stoppedPlans(st *api.Status) finding {
+	f := finding{count: len(st.StoppedPlans)}
+	var texts []string
+	for _, p := range st.StoppedPlans {
+		if f.names = append(f.names, p.ID); p.Done == 0 {
+			f.unknown = fmt.Sprintf("plan %.16s of %s (%s) may have begun before its program stopped reporting: "+
+				"give the same command again, or cancel the plan", p.ID, p.Author, p.Intention)
+			continue
+		}
+		texts = append(texts,
+			fmt.Sprintf("plan %.16s of %s (%s) stopped after step %d of %d", p.ID, p.Author, p.Intention, p.Done, p.Steps))
+		f.remedy = "before you follow other advice, let its author give the same command again, " +
+			"or end it with nodectl plan cancel ID"
+	}
+	f.text = cmp.Or(strings.Join(texts, "; "), "no plan is known to have stopped half way")
+	return f
+}
+
+func keyDevices(st *api.Status) finding {
+	least := math.MaxInt
+	var unserved []api.KeyClass
+	for _, class := range st.KeyClasses {
+		if least = min(least, len(class.Nodes)); len(class.Nodes) == 0 {
+			unserved = append(unserved, class)
+		}
+	}
+	f := finding{count: versionsIn(unserved), margins: [2]int{least, -versionsIn(unserved)}}
+	switch {
+	case unserved != nil:
+		f.text = "no working device can use " + describeClasses(unserved)
+		f.remedy = "bring back or add a member with a device for those keys, and wipe no device until then " +
+			"(docs/reference/devices.md)"
+	case len(st.KeyClasses) == 0:
+		f.text = "there are no keys"
+	default:
+		f.text = "each key version has at least " + words.Count(least, "working device")
+	}
+	return f
+}
+
+func failures(st *api.Status) finding {
+	can := st.CanLose
+	f := finding{count: can.Nodes, margins: [2]int{can.Nodes, can.Operators}}
+	f.text = fmt.Sprintf("the cluster tolerates the loss of %s and of %s",
+		words.Count(can.Nodes, "node"), words.Count(can.Operators, "operator key"))
+	if can.Nodes == 0 {
+		f.remedy = "bring back, replace or add nodes, until there are more voters and shares than are needed"
+	}
+	var scarce []api.KeyClass
+	var needed []string
+	for _, class := range st.KeyClasses {
+		if len(class.Nodes) == 0 || len(class.Nodes) > can.Nodes {
+			continue
+		}
+		scarce = append(scarce, class)
+		for _, id := range class.Nodes {
+			needed = append(needed, deviceOf(st, id).Name)
+		}
+	}
+	if scarce != nil {
+		f.caveat = describeClasses(scarce) + " would be unusable after the loss of " + list(distinct(needed))
+	}
+	return f
+}
+
+func requiredSinks(st *api.Status) finding {
+	return onEveryMember(st, "required audit sink", "audit-required",
+		func(s *api.NodeSettings) bool { return s.RequiredSink })
+}
+
+func transitPort(st *api.Status) finding {
+	return onEveryMember(st, "Transit port", "transit-listen", func(s *api.NodeSettings) bool { return s.TransitPort })
+}
+
+// onEveryMember assesses a setting that all members should have if one has it.
+func onEveryMember(st *api.Status, what, setting string, has func(*api.NodeSettings) bool) finding {
+	with, without, unknown := bySetting(st.Members, has)
+	f := finding{unknown: unknown, restart: true, margins: [2]int{min(len(with), 1)}}
+	switch {
+	case with == nil:
+		f.text = "no member reports a " + what
+	case without == nil:
+		f.text = fmt.Sprintf("there is a %s at %s", what, list(with))
+	default:
+		f.count, f.names, f.margins[1] = len(without), without, -len(without)
+		f.text = fmt.Sprintf("there is no %s at %s, but there is one at %s", what, list(without), list(with))
+		f.remedy = fmt.Sprintf("set %s at %s, and restart the node", setting, list(without))
+	}
+	return f
+}
+
+func scratchDevices(st *api.Status) finding {
+	needing := slices.DeleteFunc(slices.Clone(st.Members), func(m api.Member) bool {
+		holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == m.ID }) ||
+			slices.Contains(st.DKEK.UnprovenHolders, m.ID)
+		return !holds || devicekind.Named(deviceOf(st, m.ID).Kind).Software
+	})
+	_, without, unknown := bySetting(needing, func(s *api.NodeSettings) bool { return s.Scratch })
+	f := finding{count: len(without), names: without, unknown: unknown, restart: true, margins: [2]int{-len(without)}}
+	if f.text = "no holder is known to lack the setting for a scratch device"; without != nil {
+		f.text = "no scratch device is configured at " + list(without) +
+			", so a reshare or the replacement of a node cannot finish"
+		f.remedy = "set scratch there, also if the nodes share one device, and restart the node (docs/tasks/backups.md)"
+	}
+	var unfit []string // a scratch device is usually of the same model as the node's own
+	for _, m := range needing {
+		d := deviceOf(st, m.ID)
+		fits := func(class api.KeyClass) bool { return canHold(d, class) }
+		if len(d.Types) > 0 && len(st.KeyClasses) > 0 && !slices.ContainsFunc(st.KeyClasses, fits) {
+			unfit = append(unfit, m.Name)
+		}
+	}
+	if unfit != nil && without == nil {
+		f.caveat = "a drill or reshare fails at " + list(unfit) +
+			" unless the scratch device, unlike the node's own, can hold one of the keys"
+	}
+	return f
+}
+
+// bySetting names the members with and without a setting, and says whose settings are not known.
+func bySetting(members []api.Member, has func(*api.NodeSettings) bool) (with, without []string, unknown string) {
+	var silent []string
+	for _, m := range members {
+		switch {
+		case m.Settings == nil:
+			silent = append(silent, m.Name)
+		case has(m.Settings):
+			with = append(with, m.Name)
+		default:
+			without = append(without, m.Name)
+		}
+	}
+	if silent != nil {
+		unknown = "the settings of " + list(silent) + " are not known (no answer, or a release before 0.5.0)"
+	}
+	return with, without, unknown
+}
+
+func backups(st *api.Status) finding {
+	gap := cmp.Or(st.BackupGap, &api.BackupGap{})
+	f := finding{count: gap.Versions, margins: [2]int{-gap.Versions}}
+	f.text = words.Count(gap.Versions, "key version is", "key versions are") + " in no backup file"
+	if st.Backup != nil && st.Backup.Unconfirmed {
+		f.unknown = "the newest backup was sent but not confirmed, so its file may not exist"
+	}
+	if gap.AtLeast {
+		f.text, f.unknown = "at least "+f.text, "too much has changed since the newest backup to count them all"
+	}
+	switch age := st.Node.Time.Sub(gap.Since); {
+	case gap.Versions == 0 && !gap.AtLeast:
+		f.text = "no key version is waiting for a backup"
+	case st.HostLog != nil && st.Backup == nil:
+		f.unknown = "the backups of the program that embeds the nodes are not known"
+	case gap.Versions > 0 && age > backupDue(st):
+		f.text += ", and a backup is overdue"
+		f.remedy = "run nodectl cluster backup, and set backup-dir for scheduled backups"
+	}
+	return f
+}
+
+// backupDue is how long a key may be in no backup: an hour more than the shortest schedule, or two days without one.
+func backupDue(st *api.Status) time.Duration {
+	var intervals []int64
+	for _, m := range st.Members {
+		if m.Settings != nil && m.Settings.BackupEverySeconds > 0 {
+			intervals = append(intervals, m.Settings.BackupEverySeconds)
+		}
+	}
+	if intervals == nil {
+		return 48 * time.Hour
+	}
+	return time.Duration(slices.Min(intervals))*time.Second + time.Hour
+}
+
+func list(names []string) string { return strings.Join(names, ", ") }
+
+func distinct(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }

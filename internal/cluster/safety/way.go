@@ -1,0 +1,154 @@
+package safety
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Way returns the simplest known way to bring the keys into a blank device.
+func (f Facts) Way() api.RecoveryWay {
+	switch {
+	case f.Shortage() == "":
+		return api.ByShares
+	case f.Lost() == "":
+		return api.ByAbsentHolders
+	}
+	return f.byFiles(f.Former.lost())
+}
+
+// byFiles returns the way that is left when the shares are too few.
+func (f Facts) byFiles(formerLost bool) api.RecoveryWay {
+	switch {
+	case f.Present.Files && f.reshareHelps(formerLost):
+		return api.ByReshare
+	case f.Former.Files && f.rebuild() != "":
+		return api.ByRebuild
+	}
+	return api.ByNothingKnown
+}
+
+// reshareHelps reports whether new shares of the DKEK in force would be enough. No reshare renews those of the former one.
+func (f Facts) reshareHelps(formerLost bool) bool { return !formerLost || !f.needsFormer() }
+
+// Shortage says why the shares could not fill a device with all keys now. It is empty if they could.
+func (f Facts) Shortage() string {
+	switch {
+	case !f.Present.Usable():
+		return f.Present.shortage()
+	case f.needsFormer() && !f.Former.Usable():
+		return "the keys are not rewrapped yet, and too few holders answer with a share of the former DKEK"
+	}
+	return ""
+}
+
+// Lost says that too few shares are left, even if every member answers. Otherwise it is empty.
+func (f Facts) Lost() string {
+	var losses []string
+	if d := f.Present; d.lost() {
+		left := d.Holders(Away)
+		losses = append(losses, fmt.Sprintf("the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed",
+			d.Epoch, words.Count(len(left), "holder is", "holders are"), strings.Join(left, ", "), words.Count(d.Threshold, "is", "are")))
+	}
+	if d := f.Former; d.lost() && f.needsFormer() {
+		losses = append(losses, fmt.Sprintf("the keys cannot be rewrapped: %s a share of the former DKEK, and it takes %d",
+			words.Count(len(d.Holders(Away)), "member has", "members have"), d.Threshold))
+	}
+	return strings.Join(losses, "; ")
+}
+
+// Advice says how to follow [Facts.Way].
+func (f Facts) Advice() string {
+	switch f.Way() {
+	case api.ByShares:
+		return "the holders' shares fill a blank device: nodectl device replace --node NODE --reason TEXT"
+	case api.ByAbsentHolders:
+		return "bring more holders back. If their shares are lost for good: " + f.filesAdvice(!f.Former.Usable())
+	}
+	return "keep the devices, which have the keys. Unless lost shares can be brought back: " + f.filesAdvice(f.Former.lost())
+}
+
+// filesAdvice describes byFiles. If no files are known, it says which would help: people may have some all the same.
+func (f Facts) filesAdvice(formerLost bool) string {
+	const reshare = "deal new shares from the escrow or share files of the DKEK in force (nodectl dkek reshare --at NODE=COUNT)"
+	switch f.byFiles(formerLost) {
+	case api.ByReshare:
+		return reshare
+	case api.ByRebuild:
+		return f.rebuild()
+	}
+	var ways []string
+	if f.reshareHelps(formerLost) {
+		ways = append(ways, reshare)
+	}
+	if rebuild := f.rebuild(); rebuild != "" {
+		ways = append(ways, rebuild)
+	}
+	return "if there are such files, " + strings.Join(ways, "; or ") +
+		". Without them, make a new cluster with new keys while the devices work, and move to it what these keys protect"
+}
+
+// rebuild says how files of the former DKEK bring keys back. It is empty if they bring none.
+func (f Facts) rebuild() string {
+	saved, backup := f.underFormer(), "make a backup now (nodectl cluster backup)"
+	if saved == 0 {
+		saved, backup = f.count(func(k Keys) bool { return k.Born != dkek.KCV{} }), "take the last backup from before step 4 of the rekey"
+	}
+	if saved == 0 || f.Former.KCV == (dkek.KCV{}) {
+		return ""
+	}
+	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and rebuild the cluster from both "+
+		"(nodectl key import-backup, docs/repair/repair-everything.md)", f.Former.KCV, backup)
+	if left := f.count(func(Keys) bool { return true }) - saved; left > 0 {
+		text += fmt.Sprintf(", which leaves out %s made under the new DKEK", words.Count(left, "key version"))
+	}
+	return text
+}
+
+// OpensBackup returns the DKEK whose known files open the newest backup, as a rebuild after the loss of all machines needs.
+func (f Facts) OpensBackup() (dkek.KCV, bool) {
+	switch {
+	case f.Present.Files && f.Backup.UnderPresent:
+		return f.Present.KCV, true
+	case f.Former.Files && f.Backup.UnderFormer:
+		return f.Former.KCV, true
+	}
+	return dkek.KCV{}, false
+}
+
+// EscrowDue reports whether a rekey is under way, and only files of the former DKEK are known.
+func (f Facts) EscrowDue() bool { return f.Former.Threshold > 0 && f.Former.Files && !f.Present.Files }
+
+// FilesWarning says why people's files would not bring the keys back after a loss of shares or machines. It is empty if
+// they would, and also if the shares are lost already: then no files can be made.
+func (f Facts) FilesWarning() string {
+	d := f.Present
+	if d.Threshold == 0 || f.Lost() != "" {
+		return ""
+	}
+	if d.Files {
+		return f.backupMisfit()
+	}
+	text := fmt.Sprintf("no escrow or export of the DKEK is known: after the loss of %s of %d, no device can be filled again, "+
+		"not even from a backup. Give shares to people: nodectl dkek escrow (docs/tasks/escrow.md)",
+		words.Count(len(d.Shares)-d.Threshold+1, "share"), len(d.Shares))
+	if f.EscrowDue() {
+		text += ". Keep the files of the former DKEK: in a new cluster, they open the backups from before step 4 of the rekey"
+	}
+	return text
+}
+
+// backupMisfit says that the DKEK was replaced, and the new one opens no known backup. Otherwise it is empty.
+func (f Facts) backupMisfit() string {
+	if f.Former.KCV == (dkek.KCV{}) || f.Backup.UnderPresent || len(f.Keys) == 0 {
+		return ""
+	}
+	todo := "make a backup now (nodectl cluster backup)"
+	if f.RewrapDue {
+		todo = "rewrap the keys (nodectl dkek rekey), then make a backup"
+	}
+	return "the new DKEK and its escrow or share files open no known backup: " + todo + ", and keep any files of the former DKEK until then"
+}

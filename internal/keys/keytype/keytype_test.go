@@ -1,0 +1,97 @@
+package keytype_test
+
+import (
+	"bytes"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"math/big"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
+)
+
+func TestEveryRowIsFound(t *testing.T) {
+	for _, row := range keytype.All() {
+		if family, _, _ := strings.Cut(row.Name, "-"); family != row.Family || keytype.Named(row.Name).Bits != row.Bits {
+			t.Errorf("%s: the name is there twice, or does not begin with the family %q", row.Name, row.Family)
+		}
+		if found := keytype.OfSize(row.Family, row.Bits); found.Name != row.Name {
+			t.Errorf("%s has the family and size of %s: hsm/smartcard and hsm/keyfile read descriptions that say no more", row.Name, found.Name)
+		}
+		if (row.Curve != nil) != (row.Family == keytype.EC) || (row.OID != nil) != (row.Family == keytype.EC || row.Family == keytype.Ed25519) {
+			t.Errorf("%s: its curve or its OID is missing, or must not be there", row.Name)
+			continue
+		}
+		if row.OID != nil && keytype.OfOID(row.OID).Name != row.Name {
+			t.Errorf("%s is not found by its OID", row.Name)
+		}
+		if !row.Symmetric() && keytype.OfPublic(keytypetest.Public(t, row)).Name != row.Name {
+			t.Errorf("%s is not found by a public key", row.Name)
+		}
+	}
+}
+
+func TestNothingElseIsFound(t *testing.T) {
+	other := *elliptic.P256().Params()
+	for what, found := range map[string]keytype.Type{
+		"no name": keytype.Named(""), "another name": keytype.Named("ecdsa-p255"), "another size": keytype.OfSize(keytype.RSA, 1536),
+		"no curve": keytype.OfCurve(nil), "another curve": keytype.OfCurve(&other), "no OID": keytype.OfOID(nil), "no key": keytype.OfPublic(nil),
+	} {
+		if found.Name != "" || found.Curve != nil {
+			t.Errorf("%s: found %s", what, found.Name)
+		}
+	}
+}
+
+// Code elsewhere assumes this of every curve.
+func TestCurves(t *testing.T) {
+	for _, row := range keytype.All() {
+		if row.Curve == nil {
+			continue
+		}
+		c := row.Curve.Params()
+		if c.BitSize != row.Bits || row.Bits > 521 {
+			t.Errorf("%s: %d bits, its curve has %d; hsm/keyblob and hsm/smartcard read 521 at most", row.Name, row.Bits, c.BitSize)
+		}
+		right := new(big.Int).Exp(c.Gx, big.NewInt(3), c.P)
+		right.Sub(right, new(big.Int).Mul(c.Gx, big.NewInt(3))).Add(right, c.B).Mod(right, c.P)
+		if new(big.Int).Exp(c.Gy, big.NewInt(2), c.P).Cmp(right) != 0 {
+			t.Errorf("%s is not y^2 = x^3 - 3x + b, as hsm/cvc, hsm/keyblob and hsm/smartcard assume", row.Name)
+			continue
+		}
+		key, err := ecdsa.GenerateKey(row.Curve, rand.Reader)
+		if err != nil {
+			t.Fatal(err)
+		}
+		der, err := x509.MarshalPKIXPublicKey(&key.PublicKey)
+		if (err != nil) != row.PublicOnly {
+			t.Errorf("%s is PublicOnly: %v, but crypto/x509 says: %v", row.Name, row.PublicOnly, err)
+		}
+		if err == nil && !bytes.Contains(der, row.OID) {
+			t.Errorf("%s: crypto/x509 writes another OID than %x", row.Name, row.OID)
+		}
+	}
+}
+
+func TestSamePublic(t *testing.T) {
+	row := keytype.Named("ecdsa-p256")
+	a, b, other := keytypetest.Public(t, row), keytypetest.Public(t, row), keytypetest.Public(t, keytype.Named("ed25519"))
+	if !keytype.SamePublic(a, a) || !keytype.SamePublic(nil, nil) {
+		t.Error("the same keys differ")
+	}
+	for i, pair := range [][2]any{{a, b}, {a, other}, {a, nil}, {nil, a}, {"no key", "no key"}} {
+		if keytype.SamePublic(pair[0], pair[1]) {
+			t.Errorf("pair %d is the same", i)
+		}
+	}
+}
+
+func TestCurveNames(t *testing.T) {
+	if got := keytype.CurveNames([]elliptic.Curve{keytype.P192, elliptic.P256(), elliptic.P521()}, "or"); got != "P-192, P-256 or P-521" {
+		t.Error(got)
+	}
+}

@@ -1,0 +1,125 @@
+// Package publickey reads elliptic curve public keys in the encodings that other programs write and
+// crypto/x509 refuses: with a compressed or a hybrid point (SEC 1, 2.3.4; X9.62), and with the numbers
+// of a curve instead of its name.
+//
+// A key from outside goes through [Standard] before it is stored, hashed or passed on, so that a key has
+// one fingerprint, and nodes of earlier versions read it.
+package publickey
+
+import (
+	"bytes"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/x509"
+	"encoding/asn1"
+	"fmt"
+	"math/big"
+
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+)
+
+// The first byte of a point. The last bit of the compressed and the hybrid form is that of Y.
+const compressed, uncompressed, hybrid = 2, 4, 6
+
+// ParsePoint reads a point in any form, and checks that it is on the curve.
+func ParsePoint(curve elliptic.Curve, point []byte) (*ecdsa.PublicKey, error) {
+	size := (curve.Params().BitSize + 7) / 8
+	switch {
+	case len(point) == 1+size && point[0]&^1 == compressed:
+		if x, y := elliptic.UnmarshalCompressed(curve, point); x != nil {
+			point = append(append([]byte{uncompressed}, point[1:]...), y.FillBytes(make([]byte, size))...)
+		}
+	case len(point) == 1+2*size && point[0] == hybrid|point[2*size]&1:
+		point = append([]byte{uncompressed}, point[1:]...)
+	}
+	key, err := ecdsa.ParseUncompressedPublicKey(curve, point)
+	if err != nil {
+		return nil, fmt.Errorf("not a point of the curve %s", curve.Params().Name)
+	}
+	return key, nil
+}
+
+// ParsePKCS11Point is ParsePoint for PKCS #11, where a point comes plain or in an OCTET STRING. Both
+// may begin with the byte 4, so only the length tells them apart.
+func ParsePKCS11Point(curve elliptic.Curve, value []byte) (*ecdsa.PublicKey, error) {
+	key, refusal := ParsePoint(curve, value)
+	var point []byte
+	if rest, err := asn1.Unmarshal(value, &point); refusal != nil && err == nil && len(rest) == 0 {
+		return ParsePoint(curve, point)
+	}
+	return key, refusal
+}
+
+var (
+	oidEC         = asn1.ObjectIdentifier{1, 2, 840, 10045, 2, 1}
+	oidPrimeField = asn1.ObjectIdentifier{1, 2, 840, 10045, 1, 1}
+)
+
+// Standard returns the DER SubjectPublicKeyInfo of an elliptic curve key with a named curve and an
+// uncompressed point. It returns anything else as it is, also a damaged key: the caller's parser refuses that.
+func Standard(spki []byte) []byte {
+	var info struct {
+		Algorithm struct {
+			OID   asn1.ObjectIdentifier
+			Curve asn1.RawValue
+		}
+		Point asn1.BitString
+	}
+	if rest, err := asn1.Unmarshal(spki, &info); err != nil || len(rest) > 0 || !info.Algorithm.OID.Equal(oidEC) || info.Point.BitLength%8 != 0 {
+		return spki
+	}
+	curve := curveOf(info.Algorithm.Curve.FullBytes)
+	if curve == nil {
+		return spki
+	}
+	key, err := ParsePoint(curve, info.Point.Bytes)
+	if err != nil {
+		return spki
+	}
+	standard, err := x509.MarshalPKIXPublicKey(key)
+	if err != nil {
+		return spki
+	}
+	return standard
+}
+
+// curveOf returns the curve that ECParameters (SEC 1, C.2) name or spell out, or nil. Every number must
+// be that of the named curve: with another generator, the same point is another key.
+func curveOf(der []byte) elliptic.Curve {
+	if named := keytype.OfOID(der); named.HasPrivateCurve() {
+		return named.Curve
+	}
+	var given struct {
+		Version int
+		Field   struct {
+			Type  asn1.ObjectIdentifier
+			Prime *big.Int
+		}
+		Curve     struct{ A, B []byte } // a seed may follow
+		Generator []byte
+		Order     *big.Int
+		Cofactor  int `asn1:"optional,default:1"`
+	}
+	if _, err := asn1.Unmarshal(der, &given); err != nil || !given.Field.Type.Equal(oidPrimeField) || given.Cofactor != 1 {
+		return nil
+	}
+	known := keytype.OfSize(keytype.EC, given.Field.Prime.BitLen())
+	if !known.HasPrivateCurve() {
+		return nil
+	}
+	generator, err := ParsePoint(known.Curve, given.Generator)
+	if err != nil {
+		return nil
+	}
+	point, err := generator.Bytes()
+	want := known.Curve.Params()
+	is := func(number []byte, want *big.Int) bool {
+		return bytes.Equal(bytes.TrimLeft(number, "\x00"), want.Bytes())
+	}
+	if err != nil || given.Field.Prime.Cmp(want.P) != 0 || given.Order.Cmp(want.N) != 0 ||
+		!is(given.Curve.A, new(big.Int).Sub(want.P, big.NewInt(3))) || !is(given.Curve.B, want.B) ||
+		!is(point[1:1+len(point)/2], want.Gx) || !is(point[1+len(point)/2:], want.Gy) {
+		return nil
+	}
+	return known.Curve
+}

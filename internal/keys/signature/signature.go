@@ -1,0 +1,121 @@
+// Package signature reads and verifies signatures as other programs write them.
+//
+// Guaranteed: [Verify] accepts only what the key has signed. Not guaranteed: that a signature has only
+// one form, so compare signatures never by their bytes.
+package signature
+
+import (
+	"bytes"
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/rsa"
+	"encoding/asn1"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"math/big"
+
+	"filippo.io/mldsa"
+
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+)
+
+// ErrForm means that a text or file holds no signature of this kind of key.
+var ErrForm = errors.New("no signature of this type of key")
+
+type pair struct{ R, S *big.Int }
+
+// Read returns the signature in content as devices write it: DER for ECDSA, the raw bytes for others.
+// It also reads r||s, which JWS has, and text: base64, hexadecimal digits, PEM, or JSON with a field
+// "signature". Line ends behind the signature are ignored. Errors: [ErrForm], which says what was found.
+func Read(public crypto.PublicKey, content []byte) ([]byte, error) {
+	for _, end := range []string{"", "\n", "\r\n", "\n\n", "\r\n\r\n"} { // \r alone may be the last byte of a signature
+		if signature := fromBytes(public, bytes.TrimSuffix(content, []byte(end))); signature != nil {
+			return signature, nil
+		}
+	}
+	for _, decoded := range textfile.Encoded(content, "signature") {
+		if signature := fromBytes(public, decoded); signature != nil {
+			return signature, nil
+		}
+	}
+	return nil, fmt.Errorf("%w: it has %d bytes, and %s", ErrForm, len(content), wanted(public))
+}
+
+func wanted(public crypto.PublicKey) string {
+	switch key := public.(type) {
+	case *ecdsa.PublicKey:
+		return fmt.Sprintf("one of ECDSA is DER, or r and s of %d bytes each", fieldSize(key))
+	case *rsa.PublicKey:
+		return fmt.Sprintf("one of this RSA key has %d", key.Size())
+	case ed25519.PublicKey:
+		return fmt.Sprintf("one of Ed25519 has %d", ed25519.SignatureSize)
+	case *mldsa.PublicKey:
+		return fmt.Sprintf("one of %v has %d", key.Parameters(), key.Parameters().SignatureSize())
+	}
+	return "this key signs nothing"
+}
+
+func fieldSize(key *ecdsa.PublicKey) int { return (key.Curve.Params().BitSize + 7) / 8 }
+
+// fromBytes returns nil if raw has not the form of a signature by this key.
+func fromBytes(public crypto.PublicKey, raw []byte) []byte {
+	switch key := public.(type) {
+	case *ecdsa.PublicKey:
+		var numbers pair
+		if rest, err := asn1.Unmarshal(raw, &numbers); err == nil && len(rest) == 0 {
+			return raw
+		}
+		size := fieldSize(key)
+		if len(raw) != 2*size || isDigits(raw) { // digits may be those of a shorter signature
+			return nil
+		}
+		der, err := asn1.Marshal(pair{new(big.Int).SetBytes(raw[:size]), new(big.Int).SetBytes(raw[size:])})
+		if err != nil {
+			return nil
+		}
+		return der
+	case *rsa.PublicKey:
+		if len(raw) == key.Size() {
+			return raw
+		}
+	case ed25519.PublicKey:
+		if len(raw) == ed25519.SignatureSize {
+			return raw
+		}
+	case *mldsa.PublicKey:
+		if len(raw) == key.Parameters().SignatureSize() {
+			return raw
+		}
+	}
+	return nil
+}
+
+func isDigits(raw []byte) bool {
+	_, err := hex.Decode(make([]byte, len(raw)/2), raw)
+	return err == nil
+}
+
+// Verify reports whether the signature, in any form that [Read] reads, is good. input is a digest, or for
+// Ed25519 and ML-DSA the message. pss is for RSA: PSS with a salt of any length, else PKCS #1 v1.5.
+func Verify(public crypto.PublicKey, input, signature []byte, hash crypto.Hash, pss bool) bool {
+	signature, err := Read(public, signature)
+	if err != nil {
+		return false
+	}
+	switch key := public.(type) {
+	case ed25519.PublicKey:
+		return ed25519.Verify(key, input, signature)
+	case *mldsa.PublicKey:
+		return mldsa.Verify(key, input, signature, nil) == nil
+	case *ecdsa.PublicKey:
+		return ecdsa.VerifyASN1(key, input, signature)
+	case *rsa.PublicKey:
+		if pss {
+			return rsa.VerifyPSS(key, hash, input, signature, &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthAuto}) == nil
+		}
+		return rsa.VerifyPKCS1v15(key, hash, input, signature) == nil
+	}
+	return false
+}

@@ -1,0 +1,88 @@
+package certfile
+
+import (
+	"crypto/tls"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+)
+
+// load is tls.LoadX509KeyPair for files as people save them. Its errors say what is in a file that
+// does not fit.
+func load(certPath, keyPath string) (none tls.Certificate, err error) {
+	certs, err := readPEM(certPath)
+	if err != nil {
+		return none, err
+	}
+	keys, err := readPEM(keyPath)
+	if err != nil {
+		return none, err
+	}
+	defer func() {
+		for _, block := range keys.Blocks {
+			clear(block.Bytes)
+		}
+	}()
+	chain := encode(certs, func(block *pem.Block) bool { return block.Type == "CERTIFICATE" })
+	if chain == nil {
+		return none, fmt.Errorf("%s has no CERTIFICATE in it, but %s", certPath, certs.Types())
+	}
+	for _, block := range keys.Blocks {
+		if block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != "" {
+			return none, fmt.Errorf("%s is encrypted, and nothing could decrypt it when the node starts: "+
+				"openssl pkey -in %s -out NEW writes it without a passphrase", keyPath, keyPath)
+		}
+		if block.Type == "OPENSSH PRIVATE KEY" {
+			return none, fmt.Errorf("%s holds an OPENSSH PRIVATE KEY: on a copy of it, ssh-keygen -p -m PKCS8 -f COPY converts it", keyPath)
+		}
+	}
+	key := encode(keys, func(block *pem.Block) bool { return strings.HasSuffix(block.Type, "PRIVATE KEY") })
+	defer clear(key)
+	if key == nil {
+		return none, fmt.Errorf("%s has no PRIVATE KEY in it, but %s", keyPath, keys.Types())
+	}
+	return Parse(chain, key)
+}
+
+// Parse is tls.X509KeyPair, with a clear error for a chain in the wrong order.
+func Parse(chain, key []byte) (tls.Certificate, error) {
+	pair, err := tls.X509KeyPair(chain, key)
+	if err == nil {
+		return pair, nil
+	}
+	file, _ := textfile.Blocks(chain) // if it is damaged, err stands
+	for _, block := range file.Blocks {
+		if _, laterErr := tls.X509KeyPair(pem.EncodeToMemory(block), key); laterErr == nil {
+			return pair, errors.New("the certificates are in the wrong order: put the key's own first, then its issuers")
+		}
+	}
+	return pair, err
+}
+
+func readPEM(path string) (textfile.PEM, error) {
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return textfile.PEM{}, err
+	}
+	file, err := textfile.Blocks(content)
+	if err == nil && len(file.Blocks) == 0 {
+		err = errors.New("there is no PEM in it")
+	}
+	if err != nil {
+		return file, fmt.Errorf("%s: %w", path, err)
+	}
+	return file, nil
+}
+
+func encode(file textfile.PEM, wanted func(*pem.Block) bool) (content []byte) {
+	for _, block := range file.Blocks {
+		if wanted(block) {
+			content = append(content, pem.EncodeToMemory(block)...)
+		}
+	}
+	return content
+}

@@ -1,0 +1,61 @@
+package certs
+
+import (
+	"bytes"
+	"crypto/x509"
+	"encoding/asn1"
+	"math/big"
+
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
+)
+
+// ParseCertificate is [publickey.ParseCertificate] that also reads what old CAs wrote and crypto/x509 refuses:
+// a negative serial number, and a name with a character such as _ or @ in a PrintableString. It parses a
+// corrected copy, and returns the serial number and the Raw fields of the original.
+func ParseCertificate(der []byte) (*x509.Certificate, error) {
+	c, refusal := publickey.ParseCertificate(der)
+	if refusal == nil {
+		return c, nil
+	}
+	var old struct {
+		Signed struct {
+			Raw                                          asn1.RawContent
+			Version                                      int `asn1:"optional,explicit,tag:0"`
+			Serial, Algorithm, Issuer, Validity, Subject asn1.RawValue
+		}
+	}
+	var serial *big.Int
+	if _, err := asn1.Unmarshal(der, &old); err != nil { // before the copy, since der may hold a private key
+		return nil, refusal
+	}
+	original := old.Signed
+	if _, err := asn1.Unmarshal(original.Serial.FullBytes, &serial); err != nil {
+		return nil, refusal
+	}
+	corrected := bytes.Clone(der)
+	if _, err := asn1.Unmarshal(corrected, &old); err != nil { // the raw values now point into the copy
+		return nil, refusal
+	}
+	old.Signed.Serial.Bytes[0] = 1
+	relaxStrings(old.Signed.Issuer.Bytes, 2)
+	relaxStrings(old.Signed.Subject.Bytes, 2)
+	c, err := publickey.ParseCertificate(corrected)
+	if err != nil {
+		return nil, err
+	}
+	c.Raw, c.RawTBSCertificate, c.SerialNumber = der, original.Raw, serial
+	c.RawIssuer, c.RawSubject = original.Issuer.FullBytes, original.Subject.FullBytes
+	return c, nil
+}
+
+// relaxStrings turns each PrintableString at a depth into a T61String, which may have any character.
+func relaxStrings(der []byte, depth int) {
+	var v asn1.RawValue
+	for rest, err := asn1.Unmarshal(der, &v); err == nil; rest, err = asn1.Unmarshal(rest, &v) {
+		if depth > 0 {
+			relaxStrings(v.Bytes, depth-1)
+		} else if v.FullBytes[0] == asn1.TagPrintableString {
+			v.FullBytes[0] = asn1.TagT61String
+		}
+	}
+}

@@ -1,0 +1,209 @@
+package certs
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/x509"
+	"encoding/asn1"
+	"errors"
+	"fmt"
+	"math/big"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/pki/certnames"
+)
+
+const (
+	// maxAlternatives bounds a search, since cross-signatures allow exponentially many chains.
+	maxAlternatives = 64
+	// clockSkew is how long before its start a certificate counts as valid: its issuer's clock may be ahead.
+	clockSkew = 5 * time.Minute
+)
+
+// Issued reports whether a certificate has the name and the key of another one's issuer. If the signature
+// cannot be checked ([ErrAlgorithm]), the name decides.
+func Issued(issuer, c *x509.Certificate) bool {
+	if !mayFollow(issuer, c) {
+		return false
+	}
+	err := CheckSignature(c.Raw, issuer.PublicKey)
+	return err == nil || errors.Is(err, ErrAlgorithm)
+}
+
+// MaySign reports whether a certificate is a CA's with a key usage. As in openssl, a root needs no basic constraints
+// if it is older than version 3 or has key usages, and a CA without key usages has them all.
+func MaySign(c *x509.Certificate, usage x509.KeyUsage) bool {
+	oldRoot := !c.BasicConstraintsValid && (c.Version < 3 || c.KeyUsage != 0) && Issued(c, c)
+	return (c.IsCA || oldRoot) && (c.KeyUsage == 0 || c.KeyUsage&usage != 0)
+}
+
+// SameHolder reports whether two certificates have the same subject and the same key.
+func SameHolder(a, b *x509.Certificate) bool {
+	return bytes.Equal(a.RawSubjectPublicKeyInfo, b.RawSubjectPublicKeyInfo) &&
+		certnames.Equal(a.RawSubject, b.RawSubject)
+}
+
+// Order finds the chain of a key among certificates in any order, and returns the others too. Of several chains
+// it prefers the one with the fewest [Chain.Faults], then one that reaches a root, then the one that lasts longest.
+// The key's own certificate is the first one that is valid now, or a renewal of that one.
+func Order(public []byte, all []*x509.Certificate) (chain Chain, others []*x509.Certificate, err error) {
+	own := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
+		return !bytes.Equal(c.RawSubjectPublicKeyInfo, public)
+	})
+	switch {
+	case len(own) == 0 && len(all) == 1:
+		return nil, nil, fmt.Errorf("the certificate of %s is for another key", Name(all[0]))
+	case len(own) == 0:
+		return nil, nil, fmt.Errorf("none of the %d certificates is for this key", len(all))
+	}
+	s := newSearch(all)
+	first := own[max(0, slices.IndexFunc(own, func(c *x509.Certificate) bool { return Chain{c}.Faults(s.now) == nil }))]
+	chain = s.best(nil, func(c *x509.Certificate) bool {
+		return SameHolder(c, first) && sameIssuer(c, first) && !c.NotBefore.Before(first.NotBefore)
+	})
+	return chain, slices.DeleteFunc(slices.Clone(all), chain.Has), nil
+}
+
+// sameIssuer reports whether two certificates of one holder name the same CA.
+func sameIssuer(a, b *x509.Certificate) bool {
+	return certnames.Equal(a.RawIssuer, b.RawIssuer) && !differ(a.AuthorityKeyId, b.AuthorityKeyId) &&
+		Issued(a, a) == Issued(b, b)
+}
+
+// Has reports whether a certificate is in the chain.
+func (chain Chain) Has(c *x509.Certificate) bool { return slices.ContainsFunc(chain, c.Equal) }
+
+// Extend returns the chain with the further issuers that [Order] would choose among some certificates.
+func (chain Chain) Extend(all []*x509.Certificate) Chain { return newSearch(all).extend(chain) }
+
+// Continues reports whether a certificate has issued the last one of a chain, which is no root, and does not lead
+// back into the chain, as the second of two link certificates does.
+func Continues(chain Chain, c *x509.Certificate) bool {
+	last := chain[len(chain)-1]
+	loops := func(has *x509.Certificate) bool { return SameHolder(has, c) || Issued(has, c) }
+	return Issued(c, last) && !Issued(last, last) && !slices.ContainsFunc(chain, loops)
+}
+
+type search struct {
+	all          []*x509.Certificate // the newest first
+	alternatives int
+	now          time.Time
+}
+
+func newSearch(all []*x509.Certificate) *search {
+	return &search{all: slices.CompactFunc(slices.SortedStableFunc(slices.Values(all), newestFirst),
+		(*x509.Certificate).Equal), now: time.Now()}
+}
+
+func newestFirst(a, b *x509.Certificate) int {
+	return cmp.Or(b.NotAfter.Compare(a.NotAfter), b.NotBefore.Compare(a.NotBefore))
+}
+
+func (s *search) extend(chain Chain) Chain {
+	return s.best(chain, func(c *x509.Certificate) bool { return Continues(chain, c) })
+}
+
+// best returns the best chain that goes on from start with a certificate that fits, or start if none does.
+func (s *search) best(start Chain, fits func(*x509.Certificate) bool) Chain {
+	best, n := start, len(start)
+	for _, c := range s.all {
+		if len(best) > n && s.alternatives >= maxAlternatives || !fits(c) {
+			continue
+		}
+		if len(best) > n {
+			s.alternatives++
+		}
+		next := s.extend(append(slices.Clip(start), c))
+		if len(best) == n || slices.Compare(s.rank(next, n), s.rank(best, n)) < 0 {
+			best = next
+		}
+	}
+	return best
+}
+
+// rank is lower for the better of two chains that share their first certificates.
+func (s *search) rank(chain Chain, shared int) []int64 {
+	var rootless int64
+	if last := chain[len(chain)-1]; !Issued(last, last) {
+		rootless = 1
+	}
+	expires, _ := chain[shared:].Expiry()
+	return []int64{int64(len(chain.Faults(s.now))), rootless, -expires.Unix()}
+}
+
+// Renew returns the chain with c in place of an issuer's older certificate, or nil if it has none. It fails if
+// c comes from another CA, which would change who trusts the chain, or if the result has more faults.
+func (chain Chain) Renew(c *x509.Certificate) (Chain, error) {
+	at := slices.IndexFunc(chain, func(has *x509.Certificate) bool { return SameHolder(has, c) })
+	if at < 1 || c.Equal(chain[at]) {
+		return nil, nil
+	}
+	former, renewed, now := chain[at], slices.Clone(chain), time.Now()
+	renewed[at] = c
+	sameCA := sameIssuer(c, former)
+	if at+1 < len(chain) {
+		sameCA = Issued(chain[at+1], c)
+	}
+	switch faults := renewed.Faults(now); {
+	case newestFirst(c, former) > 0:
+		return nil, fmt.Errorf("the chain has a newer one: %s", Identify(former))
+	case !sameCA:
+		return nil, errors.New("it is from another CA than the one in the chain")
+	case len(faults) > len(chain.Faults(now)):
+		return nil, errors.Join(faults...)
+	}
+	return renewed, nil
+}
+
+// Faults returns why verifiers may refuse a chain at a time. It does not check the constraints on names.
+func (chain Chain) Faults(now time.Time) (faults []error) {
+	below := 0 // the CAs that count for a path length
+	for i, c := range chain {
+		fault := func(found bool, what string) {
+			if found {
+				faults = append(faults, fmt.Errorf("the certificate of %s %s", Identify(c), what))
+			}
+		}
+		fault(now.After(c.NotAfter), "has expired")
+		fault(now.Add(clockSkew).Before(c.NotBefore), "is not valid yet")
+		if i == 0 {
+			continue
+		}
+		child := chain[i-1]
+		if err := CheckSignature(child.Raw, c.PublicKey); err != nil {
+			fault(true, "matches only by name: "+err.Error())
+		}
+		serial := AuthoritySerial(child)
+		fault(!MaySign(c, x509.KeyUsageCertSign), "is not that of a CA, or lacks the key usage keyCertSign")
+		fault(c.Version >= 3 && !c.BasicConstraintsValid, "has no basic constraints")
+		fault(differ(child.AuthorityKeyId, c.SubjectKeyId), "has another key ID than "+Name(child)+" names")
+		fault(serial != nil && serial.Cmp(c.SerialNumber) != 0, "has another serial number than "+Name(child)+" names")
+		fault(c.IsCA && c.MaxPathLen >= 0 && below > c.MaxPathLen, "has more CAs below it than its path length allows")
+		if !certnames.Equal(c.RawSubject, c.RawIssuer) {
+			below++
+		}
+	}
+	return faults
+}
+
+// differ reports whether two key IDs are both present and not equal.
+func differ(a, b []byte) bool { return len(a) > 0 && len(b) > 0 && !bytes.Equal(a, b) }
+
+// AuthoritySerial returns the serial number in a certificate's authority key identifier, or nil. easy-rsa writes
+// one, and OpenSSL then accepts only an issuer's certificate with that number.
+func AuthoritySerial(c *x509.Certificate) *big.Int {
+	var id struct {
+		Key    []byte        `asn1:"optional,tag:0"`
+		Issuer asn1.RawValue `asn1:"optional,tag:1"`
+		Serial *big.Int      `asn1:"optional,tag:2"`
+	}
+	for _, e := range c.Extensions {
+		if e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 35}) {
+			if _, err := asn1.Unmarshal(e.Value, &id); err == nil {
+				return id.Serial
+			}
+		}
+	}
+	return nil
+}

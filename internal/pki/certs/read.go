@@ -1,0 +1,111 @@
+// Package certs reads, checks and orders the certificate chains of keys.
+package certs
+
+import (
+	"bytes"
+	"crypto/x509"
+	"encoding/asn1"
+	"encoding/pem"
+	"errors"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+)
+
+// MaxFile is the longest file of certificates that is read, in bytes.
+const MaxFile = 1 << 20
+
+// signedDataOID begins a PKCS #7 bundle.
+var signedDataOID = []byte("\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02")
+
+// Read accepts DER, and PEM as people save it: with a byte-order mark, with Windows line ends, with
+// text around it, and with a key or other blocks next to the certificates. It takes over content. If some
+// certificates cannot be read, it returns the others with the error.
+func Read(content []byte) ([]*x509.Certificate, error) {
+	if certificate, err := ParseCertificate(content); err == nil {
+		return []*x509.Certificate{certificate}, nil
+	}
+	bundle := bytes.Contains(content[:min(len(content), 20)], signedDataOID)
+	file, err := textfile.Blocks(content)
+	if err != nil {
+		return nil, err
+	}
+	var found []*x509.Certificate
+	var failed error
+	for _, block := range file.Blocks {
+		bundle = bundle || block.Type == "PKCS7"
+		if block.Type == "TRUSTED CERTIFICATE" { // OpenSSL's trust settings follow the certificate
+			settings, _ := asn1.Unmarshal(block.Bytes, new(asn1.RawValue))
+			block.Bytes = block.Bytes[:len(block.Bytes)-len(settings)]
+		} else if block.Type != "CERTIFICATE" && block.Type != "X509 CERTIFICATE" {
+			continue
+		}
+		certificate, err := ParseCertificate(block.Bytes)
+		if err != nil {
+			failed = errors.Join(failed, err)
+			continue
+		}
+		found = append(found, certificate)
+	}
+	switch {
+	case len(found) > 0 || failed != nil:
+		return found, failed
+	case bundle:
+		return nil, errors.New("it is a PKCS #7 bundle: take its certificates out with openssl pkcs7 -print_certs")
+	case len(file.Blocks) > 0:
+		return nil, fmt.Errorf("there is no certificate in it, only %s", file.Types())
+	}
+	return nil, errors.New("there is no certificate in it, neither PEM nor DER")
+}
+
+// ReadRequest reads a certificate request in DER or PEM, and checks its signature. It takes over content.
+func ReadRequest(content []byte) (*x509.CertificateRequest, error) {
+	request, err := x509.ParseCertificateRequest(content)
+	if err != nil {
+		var der []byte
+		if der, err = onlyBlock(content, "certificate request", "CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST"); err != nil {
+			return nil, err
+		}
+		if request, err = x509.ParseCertificateRequest(der); err != nil {
+			return nil, err
+		}
+	}
+	if err := CheckSignature(request.Raw, request.PublicKey); errors.Is(err, ErrAlgorithm) {
+		return nil, fmt.Errorf("the request cannot be checked: %w", err)
+	} else if err != nil {
+		return nil, fmt.Errorf("the request is not signed by its own key: %w", err)
+	}
+	return request, nil
+}
+
+// onlyBlock returns the one PEM block of a type that has two names.
+func onlyBlock(content []byte, what, name, otherName string) (der []byte, err error) {
+	file, err := textfile.Blocks(content)
+	if err != nil {
+		return nil, err
+	}
+	for _, block := range file.Blocks {
+		if block.Type != name && block.Type != otherName {
+			continue
+		}
+		if der != nil {
+			return nil, fmt.Errorf("there is more than one %s in it", what)
+		}
+		der = block.Bytes
+	}
+	switch {
+	case der != nil:
+		return der, nil
+	case len(file.Blocks) > 0:
+		return nil, fmt.Errorf("there is no %s in it, only %s", what, file.Types())
+	}
+	return nil, fmt.Errorf("there is no %s in it, neither PEM nor DER", what)
+}
+
+// PEM writes certificates one after the other.
+func PEM(chain [][]byte) (text []byte) {
+	for _, der := range chain {
+		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
+	}
+	return text
+}

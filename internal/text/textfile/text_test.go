@@ -1,0 +1,118 @@
+package textfile_test
+
+import (
+	"bytes"
+	"encoding/pem"
+	"math/rand/v2"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+	"github.com/keycustodian/keycustodian/internal/text/textfile/textfiletest"
+)
+
+func TestPlain(t *testing.T) {
+	for _, text := range []string{"648219\n", "name: Köln 😀\n", "{\"a\": 1}\n"} {
+		for name, saved := range textfiletest.Saved(text) {
+			if name == "UTF-16 without a mark" && strings.Contains(text, "ö") {
+				continue // only ASCII is recognised without a mark
+			}
+			if got := strings.TrimSpace(string(textfile.Plain(saved))); got != strings.TrimSpace(text) {
+				t.Errorf("%s: got %q", name, got)
+			}
+		}
+	}
+	for _, other := range []string{"", "a", "\x30\x59\x30\x13", "a\x00", "\x00\x00\x00\x00", "ab\x00\x00"} {
+		if got := textfile.Plain([]byte(other)); string(got) != other {
+			t.Errorf("%q became %q", other, got)
+		}
+	}
+}
+
+// Blocks reads the same blocks however the file was saved.
+func TestBlocks(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for range 50 {
+		var file strings.Builder
+		file.WriteString("# alice\n")
+		var want []pem.Block
+		for range 1 + random.IntN(3) {
+			block := pem.Block{Type: []string{"PUBLIC KEY", "CERTIFICATE"}[random.IntN(2)], Bytes: make([]byte, 1+random.IntN(100))}
+			for i := range block.Bytes {
+				block.Bytes[i] = byte(random.Uint32())
+			}
+			want = append(want, block)
+			file.Write(pem.EncodeToMemory(&block))
+		}
+		forms := textfiletest.Saved(file.String())
+		forms["indented"] = []byte(strings.ReplaceAll(file.String(), "\n", "\n    "))
+		forms["joined from files with a mark"] = []byte(strings.ReplaceAll(file.String(), "-----BEGIN", "\uFEFF-----BEGIN"))
+		forms["old Mac"] = []byte(strings.ReplaceAll(file.String(), "\n", "\r"))
+		for name, saved := range forms {
+			got, err := textfile.Blocks(saved)
+			if err != nil || len(got.Blocks) != len(want) || strings.TrimSpace(string(got.Before)) != "# alice" || len(got.After) > 0 {
+				t.Fatalf("%s: %d blocks after %q, %v", name, len(got.Blocks), got.Before, err)
+			}
+			for i, block := range got.Blocks {
+				if block.Type != want[i].Type || !bytes.Equal(block.Bytes, want[i].Bytes) {
+					t.Errorf("%s: block %d differs", name, i+1)
+				}
+			}
+		}
+	}
+}
+
+// A block that is cut off or damaged is an error with its line: it must not look as if it were not there.
+func TestDamagedBlock(t *testing.T) {
+	whole := string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: make([]byte, 60)}))
+	for name, text := range map[string]string{
+		"cut off": whole[:60], "second one cut off": whole + whole[:60], "first one damaged": strings.Replace(whole, "AAAA", "A?AA", 1) + whole,
+		"first one without its end": whole[:90] + "\n" + whole,
+		"second one in UTF-16":      whole + "\xFF\xFE" + strings.Join(strings.Split(whole, ""), "\x00") + "\x00",
+	} {
+		if file, err := textfile.Blocks([]byte(text)); err == nil || !strings.Contains(err.Error(), "line ") {
+			t.Errorf("%s: %d blocks, %v", name, len(file.Blocks), err)
+		}
+	}
+}
+
+func FuzzBlocks(f *testing.F) {
+	whole := string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: make([]byte, 60)}))
+	for _, saved := range textfiletest.Saved("# a\n" + whole + whole) {
+		f.Add(saved)
+	}
+	f.Add([]byte(whole[:60]))
+	f.Fuzz(func(t *testing.T, content []byte) {
+		file, err := textfile.Blocks(bytes.Clone(content))
+		if err != nil {
+			return
+		}
+		if again := textfile.Plain(textfile.Plain(bytes.Clone(content))); len(again) > 2*len(content) {
+			t.Fatalf("%d bytes became %d", len(content), len(again))
+		}
+		if len(file.Blocks) > 0 == (file.Types() == "") {
+			t.Fatalf("%d blocks are called %q", len(file.Blocks), file.Types())
+		}
+	})
+}
+
+func TestJSON(t *testing.T) {
+	type value struct{ Name string }
+	for how, saved := range textfiletest.Saved("{\n  \"name\": \"a\"\n}\n") {
+		var got value
+		if err := textfile.JSON(saved, &got, true); err != nil || got.Name != "a" {
+			t.Errorf("%s: %+v, %v", how, got, err)
+		}
+	}
+	for text, want := range map[string]string{
+		"": "empty", " \n": "empty", "{\n\"name\": \"a\"": "ends too early", "{\n\"name\": 'a'}": "line 2: ", "{\n\n\"name\": 1}": "line 3: ",
+		"{}\n{}": "goes on after its end", "{\"other\": 1}": "unknown field",
+	} {
+		if err := textfile.JSON([]byte(text), &value{}, true); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: %v", text, err)
+		}
+	}
+	if err := textfile.JSON([]byte("{\"other\": 1}"), &value{}, false); err != nil {
+		t.Errorf("another field: %v", err)
+	}
+}
