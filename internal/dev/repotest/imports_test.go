@@ -1,8 +1,11 @@
 package repotest
 
 import (
+	"cmp"
 	"os"
 	"os/exec"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -73,6 +76,38 @@ func TestTheProductImportsNoDevelopmentTool(t *testing.T) {
 		for _, imported := range imports {
 			if strings.HasPrefix(imported, devFolder) {
 				t.Errorf("%s lets %s import %s, which is only for development", importsFile, name, imported)
+			}
+		}
+	}
+}
+
+// The packages below internal import only what the table in its README allows.
+func TestInternalHasItsLayers(t *testing.T) {
+	t.Chdir(root)
+	layers, above := map[string][]string{}, []string{}
+	for line := range strings.Lines(read(t, "internal/README.md")) {
+		if !strings.HasPrefix(line, "| `") {
+			continue
+		}
+		cells := strings.Split(strings.NewReplacer("`", "", ",", "").Replace(line), "|")
+		above = append(above, strings.Fields(cells[3])...)
+		for folder := range strings.FieldsSeq(cells[1]) {
+			above = append(above, "internal/"+folder)
+			layers["internal/"+folder] = above
+		}
+	}
+	folderOf := regexp.MustCompile(`^internal/[^/]+`).FindString
+	for name, imports := range allowedImports(t) {
+		if folderOf(name) == "" || strings.HasPrefix(name, devFolder) {
+			continue
+		}
+		allowed, listed := layers[folderOf(name)]
+		if !listed {
+			t.Errorf("%s is in no row of internal/README.md", name)
+		}
+		for _, imported := range imports {
+			if !strings.Contains(imported, ".") && !slices.Contains(allowed, cmp.Or(folderOf(imported), imported)) {
+				t.Errorf("%s imports %s, which internal/README.md does not allow", name, imported)
 			}
 		}
 	}
