@@ -103,14 +103,20 @@ func makeFolder(path string) error {
 
 // swapRecord writes next if the record is still old, and returns an error if it is neither.
 func swapRecord[T comparable](j journal, name string, old, next T) error {
+	busy := false
 	if j.memory == nil {
-		defer clusterfile.Lock(filepath.Join(j.folder, name))()
+		var unlock func()
+		unlock, busy = clusterfile.TryLock(filepath.Join(j.folder, name))
+		defer unlock()
 	}
 	switch present, err := readRecord[T](j, name); {
 	case err != nil || present == next:
 		return err
 	case present != old:
 		return fmt.Errorf("your journal has %v as the plan's %s, not %v", present, name, next)
+	case busy:
+		return hints.With("end your other program that follows this plan, and give the same command again",
+			fmt.Errorf("the journal %s is locked", j.folder))
 	}
 	return writeRecord(j, name, next)
 }

@@ -15,19 +15,18 @@ import (
 // lockWait is much longer than a program needs to write the files.
 const lockWait = 2 * time.Second
 
-// Lock makes programs that change the cluster file at path take turns. It locks the folder, since the
-// files are replaced. It returns without the lock if the disk has none, or after lockWait: a program
-// that was stopped must not block all others.
-func Lock(path string) (unlock func()) {
+// TryLock is [Lock] for a caller that must not go on if another program has kept the lock, which busy reports.
+func TryLock(path string) (unlock func(), busy bool) {
 	target, _ := atomicfile.Resolve(path) // the write reports the error
 	folder, err := os.Open(filepath.Dir(cmp.Or(target, path)))
 	if err != nil {
-		return func() {}
+		return func() {}, false
 	}
+	unlock = func() { folder.Close() }
 	for began := time.Now(); time.Since(began) < lockWait; time.Sleep(10 * time.Millisecond) {
 		if syscall.Flock(int(folder.Fd()), syscall.LOCK_EX|syscall.LOCK_NB) != syscall.EWOULDBLOCK {
-			break
+			return unlock, false
 		}
 	}
-	return func() { folder.Close() }
+	return unlock, true
 }

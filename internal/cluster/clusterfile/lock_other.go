@@ -2,5 +2,5 @@
 
 package clusterfile
 
-// Lock does nothing on a system without flock. Each file is still replaced atomically.
-func Lock(string) (unlock func()) { return func() {} }
+// TryLock does nothing on a system without flock. Each file is still replaced atomically.
+func TryLock(string) (unlock func(), busy bool) { return func() {}, false }
