@@ -1,7 +1,6 @@
 package operator
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -44,7 +43,10 @@ func (op *Operator) WriteEscrowFiles(ctx context.Context, folder string) (_ api.
 		}
 	}
 	err = c.checkReady("escrow", people != nil, "this node writes no file in the escrow that is open")
-	if err = cmp.Or(err, checkFolder(folder)); err != nil { // before any holder releases a share
+	if err == nil {
+		err = checkFolder(folder) // before any holder releases a share
+	}
+	if err != nil {
 		return c.Ceremony, nil, err
 	}
 	for _, name := range people {

@@ -130,7 +130,7 @@ func (r *planRun) begin(ctx context.Context, at *planned) (begun begunStep, err 
 	r.report(at.String())
 	again := false
 	_, err = r.poll(ctx, 0, func() (bool, error) {
-		if err := cmp.Or(r.checkValid(ctx), r.attend(ctx, at)); err != nil {
+		if err := r.attendIfValid(ctx, at); err != nil {
 			return false, err
 		}
 		if again { // a request without an answer may have had its effect
@@ -154,6 +154,13 @@ func (r *planRun) begin(ctx context.Context, at *planned) (begun begunStep, err 
 		return false, err
 	})
 	return begun, err
+}
+
+func (r *planRun) attendIfValid(ctx context.Context, at *planned) error {
+	if err := r.checkValid(ctx); err != nil {
+		return err
+	}
+	return r.attend(ctx, at)
 }
 
 func (r *planRun) perform(ctx context.Context, at *planned) (api.Ceremony, error) {
@@ -191,8 +198,11 @@ func (r *planRun) awaitProof(ctx context.Context, at *planned) error {
 	_, err := r.poll(ctx, 0, func() (bool, error) {
 		r.report(at.String() + ": the new shares wait for their proof: plug a scratch device into each holder in " +
 			"turn, and run nodectl dkek drill --node NODE")
+		if err := r.checkValid(ctx); err != nil {
+			return false, err
+		}
 		now, err := r.op.client.DKEKStatus(ctx)
-		return now.Unproven == 0, cmp.Or(r.checkValid(ctx), err)
+		return now.Unproven == 0, err
 	})
 	return err
 }
@@ -212,7 +222,7 @@ func (r *planRun) awaitCeremony(ctx context.Context, begun begunStep) (c api.Cer
 				r.plan.id, r.notApprovedBy(begun.awaited(c)))
 		}
 		r.report(text)
-		return false, cmp.Or(r.checkValid(ctx), r.attend(ctx, begun.planned))
+		return false, r.attendIfValid(ctx, begun.planned)
 	})
 	return c, err
 }

@@ -2,6 +2,9 @@ package operator_test
 
 import (
 	"context"
+	"path/filepath"
+	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -26,5 +29,32 @@ func TestNobodyFollowsAPlanThatGivesTheirShareToAnotherKey(t *testing.T) {
 			return nil
 		})
 		s.checkUnchanged()
+	})
+}
+
+func TestACancelledPlanStoresNoEscrowFile(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{})
+		author := s.people[0]
+		cancel := sync.OnceFunc(func() {
+			time.Sleep(10 * time.Second) // the escrow is approved and dealt meanwhile
+			op := s.connect(author)
+			defer op.Close()
+			plans, err := op.Plans(t.Context())
+			must(t, err)
+			must(t, op.CancelPlan(t.Context(), plans[0], ""))
+		})
+		s.both(func(ctx context.Context, f *founder) error {
+			wantText(t, s.run(ctx, f, s.setup, func(_ int, detail string) {
+				if f == author && strings.Contains(detail, "): escrow: ") {
+					cancel()
+				}
+			}), "the plan was cancelled")
+			return nil
+		})
+		if stored, _ := filepath.Glob(filepath.Join(author.folder, "*.escrow")); stored != nil {
+			t.Errorf("the author has stored %v", stored)
+		}
 	})
 }

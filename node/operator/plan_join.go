@@ -93,7 +93,10 @@ func writeNewClusterFile(path string, file *client.ClusterFile) error {
 	if path == "" {
 		return nil
 	} else if isAbsent(path) {
-		return cmp.Or(makeFolder(filepath.Dir(path)), file.Write(path))
+		if err := makeFolder(filepath.Dir(path)); err != nil {
+			return err
+		}
+		return file.Write(path)
 	}
 	present, err := client.ReadClusterFile(path)
 	if err == nil && present.Cluster.ID != file.Cluster.ID {

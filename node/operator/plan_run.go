@@ -143,12 +143,13 @@ func (r *planRun) finish(ctx context.Context, err error) error {
 		r.shared.progress.State, r.shared.progress.Detail = api.PlanStopped, err.Error()
 	}
 	r.post(ctx)
-	if err != nil {
-		err = cmp.Or(r.checkNotCancelled(), err)
-	} else {
+	if err == nil {
 		err = r.acceptMembers()
+	} else if cancelErr := r.checkNotCancelled(); cancelErr != nil {
+		err = cancelErr
 	}
-	return cmp.Or(err, r.op.reviewPlan(r.plan, r.own, r.reports()))
+	reviewErr := r.op.reviewPlan(r.plan, r.own, r.reports()) // the caller sees the final state after an error too
+	return cmp.Or(err, reviewErr)
 }
 
 // report tells the caller how far the plan is. The nodes learn it with the next post.
@@ -206,7 +207,10 @@ func (r *planRun) checkNotCancelled() error {
 
 // checkValid returns an error if the plan must not go on.
 func (r *planRun) checkValid(ctx context.Context) error {
-	if err := cmp.Or(r.checkNotCancelled(), ctx.Err(), r.op.checkPlan(r.plan)); err != nil {
+	if err := r.checkNotCancelled(); err != nil {
+		return err
+	}
+	if err := cmp.Or(ctx.Err(), r.op.checkPlan(r.plan)); err != nil {
 		return err
 	}
 	if r.plan.doc.Cluster == "" {

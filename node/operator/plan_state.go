@@ -123,7 +123,8 @@ func (r *planRun) advance(ctx context.Context, end int) (err error) {
 		return err
 	}
 	r.report("")
-	return cmp.Or(writeRecord(r.journal, recordDone, r.next), err)
+	writeErr := writeRecord(r.journal, recordDone, r.next)
+	return cmp.Or(writeErr, err)
 }
 
 func (r *planRun) attend(ctx context.Context, at *planned) error {

@@ -55,8 +55,10 @@ func (op *Operator) rememberRemoved(ctx context.Context, m plandoc.Member) {
 	} else if err == nil && j.memory == nil {
 		err = makeFolder(j.folder)
 	}
-	if err == nil {
-		err = cmp.Or(writeRecord(j, "member-"+m.Name, m), writeRecord(j, "member-"+m.ID, m))
+	for _, name := range []string{m.Name, m.ID} {
+		if err == nil {
+			err = writeRecord(j, "member-"+name, m)
+		}
 	}
 	if err != nil {
 		op.warn("%v; the other operators may have to run nodectl cluster refresh", err)
