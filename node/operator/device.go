@@ -1,19 +1,8 @@
 package operator
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
-	"slices"
-	"strings"
-	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -21,179 +10,29 @@ import (
 // With Replaces, the approval also covers the reshare that drops the share of that member. If the caller has
 // already filled the device for that, it signs nothing and returns the finished ceremony, for [Operator.Wait].
 func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ceremony, error) {
-	var target, replaced api.Endpoint
-	c, err := op.open(ctx, func(fsm.OperatorSet) (_ intent, err error) {
-		if target, err = op.member(q.Node); err != nil {
-			return intent{}, err
-		}
-		if q.Replaces != "" {
-			if replaced, err = op.member(q.Replaces); err != nil {
-				return intent{}, err
-			}
-		}
-		for _, text := range describe.FormerDevices(op.traced(ctx), op.client, target) {
-			op.say("%s", text)
-		}
-		op.warnOfLowered(ctx, (*safety.Projection).Fill, target.ID)
-		q.Node, q.Replaces = target.ID, replaced.ID
-		check := func(o *fsm.Open) error {
-			return cmp.Or(checkRecipients(o, target), op.checkSuccessor(o, replaced))
-		}
-		repeats := func(o *fsm.Open) error {
-			now, err := op.client.DKEKStatus(op.traced(ctx))
-			r := now.Rekey
-			needsFormer := r != nil && r.Step == api.RekeyRewrap && r.NotRewrapped+r.FormerBlobs > 0
-			if needsFormer && !q.NewDKEK && q.Replaces == "" {
-				now.KCV = r.FormerKCV
-			}
-			return cmp.Or(err, checkEqual("DKEK", o.Source.KCV.String(), now.KCV))
-		}
-		send := sending(op.client.DeviceReplace, q)
-		return intent{
-			kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
-		}, nil
-	})
-	if replaced.ID == "" {
-		return c, err
-	}
-	if c.ID == "" && (errors.Is(err, &api.Error{Code: api.CodeWrongState}) ||
-		errors.Is(err, &api.Error{Code: api.CodeNotFound})) {
-		c, err = op.resumeReplacement(ctx, target, replaced, err)
-	}
-	if err == nil {
-		op.say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", replaced.Name)
-	}
-	return c, err
+	return op.verbs.ReplaceDevice(ctx, q)
 }
 
-// resumeReplacement returns the caller's finished provision, if the device still has the DKEK and the successor has
-// dropped the old share or may yet do so. If there is nothing to resume, it returns the node's refusal.
-func (op *Operator) resumeReplacement(
-	ctx context.Context, target, replaced api.Endpoint, refusal error,
-) (none api.Ceremony, _ error) {
-	c, successor, err := op.findReplacement(ctx, target, replaced)
-	if err != nil || c.ID == "" {
-		return none, cmp.Or(err, refusal)
-	}
-	op.awaitReports(ctx, c)
-	st, err := op.client.ClusterStatus(op.traced(ctx))
-	hasDKEK := slices.ContainsFunc(st.Devices, func(d api.Device) bool {
-		return d.Node == target.ID && !d.Silent && d.State == "ready" && d.KCV == st.DKEK.KCV
-	})
-	holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == replaced.ID })
-	pending := !hasEnded(successor) && (successor.ID != "" || time.Now().Before(c.ExpiresAt))
-	switch {
-	case err != nil || !hasDKEK:
-		return none, cmp.Or(err, refusal)
-	case holds && !pending:
-		return none, hints.With("reshare among the others: nodectl dkek reshare --holder NODE ...", &api.Error{
-			Code:    api.CodeWrongState,
-			Message: fmt.Sprintf("the device of %s is filled, but %s still holds a share", target.Name, replaced.Name),
-		})
-	case !pending && successor.State != api.CeremonyDone: // another reshare has dropped it
-		return none, refusal
-	}
-	op.say("ceremony %s, which you opened before, has filled the device of %s", c.ID, target.Name)
-	return c, nil
+// WipeDevice erases a member's device with its DKEK, after asking [TopicWipeDevice]. It returns the device as it was.
+// On the node's own socket it needs no key. For dual control, see [SendGuarded].
+func (op *Operator) WipeDevice(ctx context.Context, node string) (d api.DeviceDetails, ack api.Ack, err error) {
+	return op.verbs.WipeDevice(ctx, node)
 }
 
-// findReplacement returns the caller's newest finished provision of target in place of replaced, and its successor.
-// Each is zero if there is none.
-func (op *Operator) findReplacement(
-	ctx context.Context, target, replaced api.Endpoint,
-) (provision, successor api.Ceremony, _ error) {
-	set, err := op.pinnedOperators(ctx)
-	if err != nil {
-		return provision, successor, err
-	}
-	_, own, err := op.signer(ctx)
-	if err != nil {
-		return provision, successor, err
-	}
-	list, err := op.client.CeremonyList(op.traced(ctx), api.CeremonyListQuery{Limit: api.MaxPage})
-	for _, listed := range list.Ceremonies {
-		if listed.Kind != fsm.CeremonyProvision.String() || listed.State != api.CeremonyDone {
-			continue
-		}
-		c, err := op.client.CeremonyShow(op.traced(ctx), api.CeremonyQuery{ID: listed.ID})
-		if err != nil {
-			return provision, successor, err
-		}
-		o, err := fsm.ParseOpen(c.Open)
-		if err == nil && o.Successor != nil && o.Successor.Replaced.String() == replaced.ID &&
-			checkRecipients(o, target) == nil && requesterOf(*o, set) == own {
-			provision = c
-			break
-		}
-	}
-	if provision.Successor != "" {
-		successor, err = op.client.CeremonyShow(op.traced(ctx), api.CeremonyQuery{ID: provision.Successor})
-	}
-	return provision, successor, err
+// AdoptObject makes an object that a member's device keeps aside the key NAME or NAME@VERSION. For dual control, see
+// [SendGuarded].
+func (op *Operator) AdoptObject(ctx context.Context, node string, slot uint32, name string) (api.Ack, error) {
+	return op.verbs.AdoptObject(ctx, node, slot, name)
 }
 
-const defaultSample = 10 // see [api.DrillRequest]
-
-// Drill opens the ceremony that verifies the shares and a sample of the wrapped keys on a scratch device, and
-// approves it.
-func (op *Operator) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, error) {
-	return op.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		check := func(*fsm.Open) error { return nil } // any member may be chosen
-		if q.Node != "" {
-			target, err := op.member(q.Node)
-			if err != nil {
-				return intent{}, err
-			}
-			q.Node, check = target.ID, func(o *fsm.Open) error { return checkRecipients(o, target) }
-		}
-		repeats := func(o *fsm.Open) error {
-			now, err := op.client.DKEKStatus(op.traced(ctx))
-			if !q.InForce {
-				now.Epoch = cmp.Or(now.Unproven, now.Epoch)
-			}
-			if recipients, _ := trust.RecipientsOf(o); err == nil && q.Node == "" { // verifyOpen has read them
-				err = op.checkAnsweringNode(ctx, recipients[0].Node.Node)
-			}
-			return cmp.Or(err, checkEqual("epoch", o.Source.Epoch, now.Epoch),
-				checkEqual("sample", o.Sample, cmp.Or(q.Sample, defaultSample)))
-		}
-		send := sending(op.client.DKEKDrill, q)
-		return intent{kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
-	})
+// DeleteObject deletes an object that a member's device keeps aside. No backup of it is known. For dual control, see
+// [SendGuarded].
+func (op *Operator) DeleteObject(ctx context.Context, node string, slot uint32) (api.Ack, error) {
+	return op.verbs.DeleteObject(ctx, node, slot)
 }
 
-// checkSuccessor checks that only the reshare follows that drops replaced, and none if replaced is zero.
-func (op *Operator) checkSuccessor(o *fsm.Open, replaced api.Endpoint) error {
-	switch {
-	case replaced.ID == "" && o.Successor == nil:
-		return nil
-	case replaced.ID == "":
-		return errors.New("the node adds a reshare, which was not asked for")
-	case o.Successor == nil || o.Successor.Replaced.String() != replaced.ID:
-		return fmt.Errorf("the node does not add the reshare that drops %s", replaced.Name)
-	}
-	rest := slices.DeleteFunc(slices.Clone(op.trust.Members()), func(m api.Endpoint) bool {
-		return m.ID == replaced.ID
-	})
-	return checkHolders(o.Successor.Holders, o.Successor.Threshold, rest, 0)
-}
-
-// checkRecipients checks that only the targets are sent shares.
-func checkRecipients(o *fsm.Open, targets ...api.Endpoint) error {
-	recipients, err := trust.RecipientsOf(o)
-	if err != nil {
-		return err
-	}
-	var names []string
-	same := len(recipients) == len(targets)
-	for _, target := range targets {
-		names = append(names, target.Name)
-		same = same && slices.ContainsFunc(recipients, func(r *fsm.RecipientStatement) bool {
-			return r.Node.Node.String() == target.ID && r.Node.Fingerprint.String() == target.Fingerprint
-		})
-	}
-	if !same {
-		return fmt.Errorf("the node would send the shares to others than %s", strings.Join(names, " and "))
-	}
-	return nil
+// RetireDevice records that a device which left with the DKEK is wiped or lost, after asking [TopicRetireDevice].
+// It returns that device. Without a KCV, Serial may also be the name of the node that had it, and Index may be 0.
+func (op *Operator) RetireDevice(ctx context.Context, q api.RetireRequest) (api.FormerDevice, api.Ack, error) {
+	return op.verbs.RetireDevice(ctx, q)
 }

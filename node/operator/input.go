@@ -43,7 +43,7 @@ func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error
 		in.Missing = "nodes keep the bytes only while the ceremony is open"
 		return in, nil
 	}
-	attached, err := op.client.CeremonyAttached(op.traced(ctx), api.AttachedQuery{ID: o.Ceremony.String()})
+	attached, err := op.session.client.CeremonyAttached(op.session.traced(ctx), api.AttachedQuery{ID: o.Ceremony.String()})
 	if err != nil {
 		in.Missing = "the node does not give the bytes: " + api.OneLine(api.Plain(err.Error()))
 		return in, nil
@@ -86,17 +86,4 @@ func (in *Input) Match(message []byte) bool {
 		in.Lines = append(in.Lines, Line{Label: "hash", Text: text, Warning: true})
 	}
 	return true
-}
-
-// inputOf says what the digest of a use is, and by which hash it is made of a file.
-func inputOf(u *fsm.KeyUse) (what, hash string) {
-	switch {
-	case u.Action == fsm.ActionSign && u.Input.Hash != "":
-		return u.Input.Hash + " digest", u.Input.Hash
-	case u.Action == fsm.ActionDecrypt:
-		return "sha256 of the ciphertext", api.SHA256
-	case u.Action == fsm.ActionDerive:
-		return "sha256 of the peer's key", api.SHA256
-	}
-	return "sha256 of the message", api.SHA256
 }

@@ -20,11 +20,8 @@ import (
 	"cmp"
 	"context"
 	"crypto"
-	"errors"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -59,25 +56,27 @@ type Config struct {
 // Operator acts on a cluster with one person's key. It is not safe for concurrent use. Several Operators may share a
 // Client and a Path, but each needs its own [Config].Cluster.
 type Operator struct {
-	config Config
-	client *client.Client
-	trust  *trust.Store
-
-	run      *planRun          // the plan that is being followed, or nil
-	journals map[string][]byte // the records of plans, if there is no Path
+	session *session
+	verbs   *verbs // with the person as approver
+	engine  *engine
+	drafter *drafter
 }
 
 // New returns an Operator. It sends no request.
 func New(config Config) *Operator {
-	config.ClockSkew = max(cmp.Or(config.ClockSkew, DefaultClockSkew), 0)
-	op := &Operator{config: config, client: config.Client}
-	op.trust = &trust.Store{
-		Client: config.Client, File: config.Cluster, Path: config.Path, Say: op.say, Note: op.note, Busy: op.busy,
+	user := sessionUser{key: config.Signer, loadKey: config.LoadSigner}
+	if config.Notify != nil {
+		user.notify = func(kind EventKind, text string) { config.Notify(Event{Kind: kind, Text: text}) }
 	}
-	if config.Client != nil && config.Cluster != nil && config.Cluster.Operators == nil {
-		members := config.Client.Pins().Cluster.Members
-		op.trust.Follows = len(members) > 0 && members[0].ID != "" // only a client that keeps the file knows IDs
+	if config.Confirm != nil {
+		user.confirm = func(ctx context.Context, topic Topic, text string) error {
+			return config.Confirm(ctx, Question{Topic: topic, Text: text})
+		}
 	}
+	skew := max(cmp.Or(config.ClockSkew, DefaultClockSkew), 0)
+	s := newSession(config.Client, config.Cluster, config.Path, skew, user)
+	op := &Operator{session: s, verbs: byPerson(s), engine: newEngine(s)}
+	op.drafter = &drafter{engine: op.engine, verbs: op.verbs}
 	return op
 }
 
@@ -102,30 +101,11 @@ func Dial(config Config) (*Operator, error) {
 }
 
 // Client returns the client, for requests that need no signature.
-func (op *Operator) Client() *client.Client { return op.client }
+func (op *Operator) Client() *client.Client { return op.session.client }
 
 // Close closes the client.
 func (op *Operator) Close() {
-	if op.client != nil {
-		op.client.Close()
+	if op.session.client != nil {
+		op.session.client.Close()
 	}
-}
-
-// signer returns the caller's key and its fingerprint.
-func (op *Operator) signer(ctx context.Context) (key crypto.Signer, fingerprint string, err error) {
-	if op.config.Signer == nil {
-		if op.config.LoadSigner == nil {
-			return nil, "", errors.New("there is no key to sign with")
-		}
-		if key, err = op.config.LoadSigner(ctx); err != nil {
-			return nil, "", err
-		}
-		op.config.Signer = key
-	}
-	fingerprint, err = trust.SignerFingerprint(op.config.Signer)
-	return op.config.Signer, fingerprint, err
-}
-
-func (op *Operator) pinnedOperators(ctx context.Context) (fsm.OperatorSet, error) {
-	return op.trust.Operators(op.traced(ctx))
 }

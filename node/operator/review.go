@@ -11,9 +11,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -66,9 +64,16 @@ type Line struct {
 	Unverified  bool // a node reports it, and it is not signed
 }
 
+func publicLines(lines []reviewLine) (public []Line) {
+	for _, l := range lines {
+		public = append(public, Line(l))
+	}
+	return public
+}
+
 // Review fetches a ceremony by its ID or a prefix of it, explains it, and checks it against the pins. It signs nothing.
 func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
-	c, err := op.client.CeremonyShow(op.traced(ctx), api.CeremonyQuery{ID: id})
+	c, err := op.session.client.CeremonyShow(op.session.traced(ctx), api.CeremonyQuery{ID: id})
 	if err != nil {
 		return nil, err
 	}
@@ -77,7 +82,7 @@ func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
 
 // reviewAnswer reviews the ceremony that a node gave when it was asked for id.
 func (op *Operator) reviewAnswer(ctx context.Context, id string, c api.Ceremony) (*Review, error) {
-	_, refusal := op.checkApproval(ctx, c) // first, since it updates the pins
+	_, refusal := op.verbs.checkApproval(ctx, c) // first, since it updates the pins
 	r, err := op.Explain(ctx, c)
 	if err != nil {
 		return nil, err
@@ -100,28 +105,22 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 	if err != nil {
 		return nil, err
 	}
-	op.learnMembers(ctx, o, recipients)
-	kind, x := kinds[o.Kind], &explainer{op: op, open: o, recipients: recipients}
-	if kind.needsOperators {
-		if x.set, err = op.pinnedOperators(ctx); err != nil {
-			return nil, err
-		}
+	op.session.learnMembers(ctx, o, recipients)
+	x, err := explainCeremony(ctx, op.session, c, o, recipients)
+	if err != nil {
+		return nil, err
 	}
-	if kind.requester != nil {
-		x.requester = op.trust.CallerOf(ctx, kind.requester(o).String())
-	}
-	x.explain(ctx, kind, c)
 	r := &Review{
-		Ceremony: c, Terms: o, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.newMembersIn(o),
-		UnknownKeys: x.unknownKeys(kind), Requester: Requester(x.requester),
-		Summary: kind.summaryOf(o, x.requester.Name), Lines: x.lines, reviewed: c,
+		Ceremony: c, Terms: o, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.session.newMembersIn(o),
+		UnknownKeys: x.UnknownKeys, Requester: Requester(x.Requester),
+		Summary: x.Summary, Lines: publicLines(x.Lines), reviewed: c,
 	}
 	r.reviewed.Open = bytes.Clone(c.Open)
 	for _, recipient := range recipients {
-		r.Recipients = append(r.Recipients, op.memberOf(recipient.Node))
+		r.Recipients = append(r.Recipients, op.session.memberOf(recipient.Node))
 	}
 	for _, holder := range holdersOf(o) {
-		r.Holders = append(r.Holders, op.memberOf(holder))
+		r.Holders = append(r.Holders, op.session.memberOf(holder))
 	}
 	r.Input, r.mismatch = op.inputFor(ctx, c)
 	r.Refusal = r.mismatch
@@ -139,14 +138,14 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 
 // Approve repeats the checks of [Operator.Review], and signs the bytes that were reviewed.
 func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error) {
-	o, err := op.checkApproval(ctx, r.reviewed)
+	o, err := op.verbs.checkApproval(ctx, r.reviewed)
 	if err := cmp.Or(err, r.mismatch); err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := op.confirmNewMembers(ctx, o); err != nil {
+	if err := op.session.confirmNewMembers(ctx, o); err != nil {
 		return api.Ceremony{}, err
 	}
-	return op.sign(ctx, fsm.DomainApproval, r.reviewed, "")
+	return op.verbs.approver.approve(ctx, r.reviewed)
 }
 
 // Deny signs against the bytes that were reviewed. That ends the ceremony, unless it removes an operator or
@@ -158,37 +157,9 @@ func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Cer
 	if err := checkNotEnded(r.reviewed); err != nil {
 		return api.Ceremony{}, err
 	}
-	return op.sign(ctx, fsm.DomainDeny, r.reviewed, reason)
+	return op.session.signDenial(ctx, r.reviewed, reason)
 }
 
-func checkNotEnded(c api.Ceremony) error {
-	if c.State == api.CeremonyDone || c.State == api.CeremonyFailed {
-		return hints.With("nodectl ceremony list has those that are open",
-			fmt.Errorf("ceremony %s has ended: %s", c.ID, describe.State(c)))
-	}
-	return nil
-}
-
-// checkApproval returns the Open of a ceremony, or an error if it must not be approved.
-func (op *Operator) checkApproval(ctx context.Context, c api.Ceremony) (*fsm.Open, error) {
-	if err := checkNotEnded(c); err != nil {
-		return nil, err
-	}
-	set, err := op.pinnedOperators(ctx)
-	if err != nil {
-		return nil, err
-	}
-	o, err := op.verifyOpen(ctx, set, c)
-	if errors.Is(err, trust.ErrMemberGone) {
-		return nil, hints.With("ask the other operators whether that is right; if so: nodectl cluster refresh, "+
-			"and repeat", err)
-	}
-	if err != nil {
-		return nil, hints.With("do not approve it; ask the other operators", err)
-	}
-	if err := checkExpired(o, op.config.ClockSkew); err != nil {
-		return nil, hints.With("open another one; if this one should have time left, set the clock that is wrong",
-			fmt.Errorf("%w. Clocks: %s", err, op.clocks(ctx)))
-	}
-	return o, nil
-}
+// Purpose says what a ceremony in a list asks for: "to sign with release". A list lacks the bytes that are signed,
+// so this is not verified.
+func Purpose(c api.Ceremony) string { return listedPurpose(c) }

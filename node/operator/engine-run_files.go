@@ -1,0 +1,198 @@
+package operator
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// ownFileTime is how long the author leaves an escrow file for the approver whose file it is.
+const ownFileTime = 30 * time.Second
+
+type escrowRunner struct {
+	*escrowStep
+	opened   string    // the ceremony that this process has opened
+	attended string    // the ceremony that the next fields are about
+	approved time.Time // when this process first saw it approved
+	stored   []string  // the people whose files need no more work here
+}
+
+func (s *escrowRunner) do(ctx context.Context, r *planRun, at *planned) (api.Ceremony, error) {
+	if err := checkFolder(cmp.Or(r.options.Folder, ".")); err != nil {
+		return api.Ceremony{}, err
+	}
+	q := s.request()
+	q.CeremonyTerms = at.ceremonyTerms()
+	c, err := r.verbsFor(at).Escrow(ctx, q)
+	s.opened = c.ID
+	return c, err
+}
+
+// done also compares the caller's files with the sharing that the member has recorded: the writer could invent them.
+func (s *escrowRunner) done(ctx context.Context, v *planView, at *planned) (bool, error) {
+	status, err := v.status(ctx)
+	if err != nil || status.DKEK.Escrow == nil {
+		return false, err
+	}
+	c, o, err := s.show(ctx, v.engine, status.DKEK.Escrow.Ceremony)
+	if o == nil || at.rekeyed && o.Source.KCV.String() == at.plan.doc.KCV {
+		return false, err
+	}
+	for _, p := range s.People {
+		path, _, file := findEscrowFile(v.options.Folder, o, p.Name)
+		if file != nil && !strings.Contains(c.Detail, file.SharingHash().String()) {
+			return false, hints.With("do not rely on this escrow: tell the other operators",
+				fmt.Errorf("%s is not of the sharing that the cluster has recorded", path))
+		}
+	}
+	return true, nil
+}
+
+// show fetches a ceremony. The Open is nil unless it is an escrow with the terms of this step.
+func (s *escrowRunner) show(ctx context.Context, e *engine, id string) (api.Ceremony, *fsm.Open, error) {
+	c, err := e.client.CeremonyShow(ctx, api.CeremonyQuery{ID: id})
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return c, nil, nil
+	} else if err != nil {
+		return c, nil, err
+	}
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil || o.Ceremony.String() != id || o.Escrow == nil || checkEscrow(o.Escrow, s.request()) != nil {
+		return c, nil, err
+	}
+	return c, o, nil
+}
+
+func (s *escrowRunner) attend(ctx context.Context, r *planRun, at *planned) error {
+	signed, err := r.signedFor(at)
+	id := cmp.Or(s.opened, signed.Ceremony)
+	if err != nil || id == "" || r.options.Folder == "" && !r.isAuthor() {
+		return err
+	}
+	c, o, err := s.show(ctx, r.engine, id)
+	self := reportOf(r.reports(), r.own).Name
+	if o != nil && c.State == api.CeremonyDone && !slices.Contains(s.stored, self) {
+		return r.checkOwnEscrow(ctx, o, self) // an earlier call may have stopped at this check
+	} else if o == nil || c.State != api.CeremonyApproved || !r.isAuthor() && !r.hasSigned(c) {
+		return err
+	}
+	if s.attended != id {
+		s.attended, s.approved, s.stored = id, time.Now(), nil
+	}
+	for _, p := range s.People {
+		own := p.Name == self
+		approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name })
+		leftOver := r.isAuthor() && (!approves || time.Since(s.approved) > ownFileTime)
+		if slices.Contains(s.stored, p.Name) || !own && !leftOver {
+			continue
+		}
+		switch err := s.collect(ctx, r, o, p.Name, own); {
+		case errors.Is(err, &api.Error{Code: api.CodeWrongState}): // the dealers are not ready, or it has just ended
+			return nil
+		case err != nil && !errors.Is(err, &api.Error{Code: api.CodeExists}):
+			return err
+		}
+		s.stored = append(s.stored, p.Name)
+	}
+	return nil
+}
+
+// collect stores a person's file, checks it if it is the caller's own, and only then lets the cluster record it.
+func (s *escrowRunner) collect(ctx context.Context, r *planRun, o *fsm.Open, name string, own bool) error {
+	writer, _ := r.plan.member(s.Writer)
+	ctx = client.WithMember(ctx, writer.Endpoint)
+	q := api.EscrowCollectRequest{EscrowFileRequest: api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}}
+	path, content, file := findEscrowFile(r.options.Folder, o, name)
+	if file == nil {
+		answer, err := r.client.EscrowCollect(ctx, q)
+		if err != nil {
+			return err
+		} else if err := saveEscrowFile(o, name, path, answer.File); err != nil {
+			return err
+		}
+		content = answer.File
+	}
+	next := fmt.Sprintf("%s takes it, and runs nodectl dkek check %s --identity %[1]s.key", name, filepath.Base(path))
+	if own && r.options.EscrowKeys != nil {
+		if err := r.checkOwnEscrow(ctx, o, name); err != nil {
+			return err
+		}
+		next = "checked with your escrow key"
+	}
+	hash := sha256.Sum256(content)
+	q.SHA256 = hash[:]
+	_, err := r.client.EscrowCollect(ctx, q)
+	if err == nil || errors.Is(err, &api.Error{Code: api.CodeExists}) {
+		r.say("wrote %s: %s", path, next)
+		if usual := name + ".escrow"; filepath.Base(path) != usual {
+			r.note("%s is not of this escrow, and was left as it is", usual)
+		}
+	}
+	return err
+}
+
+// checkOwnRecipient refuses a plan that encrypts the caller's share to another key. The check of the file would come
+// too late for that: by then the author can have fetched it.
+func (r *planRun) checkOwnRecipient(ctx context.Context) error {
+	self := reportOf(r.reports(), r.own).Name
+	for _, at := range r.plan.steps[r.next:] {
+		s, ok := at.step.(*escrowStep)
+		if !ok || r.options.EscrowKeys == nil {
+			continue
+		}
+		for _, p := range s.People {
+			if p.Name != self {
+				continue
+			}
+			fits := func(k *age.X25519Identity) bool { return k.Recipient().String() == p.Recipient }
+			if keys, err := r.options.EscrowKeys(ctx); err != nil {
+				return err
+			} else if !slices.ContainsFunc(keys, fits) {
+				return hints.With("if you have that key, give it with --identity; otherwise run nodectl plan cancel",
+					fmt.Errorf("the plan encrypts the share of %s to %s, which is not your escrow key",
+						self, p.Recipient))
+			}
+		}
+	}
+	return nil
+}
+
+// checkOwnEscrow checks the caller's file, if the caller has it and its key.
+func (r *planRun) checkOwnEscrow(ctx context.Context, o *fsm.Open, name string) (err error) {
+	path, content, file := findEscrowFile(r.options.Folder, o, name)
+	if _, keeps := o.Escrow.Person(name); keeps && file == nil {
+		r.note("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)
+	} else if keeps && r.options.EscrowKeys != nil {
+		_, err = escrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Check(ctx)
+	}
+	return err
+}
+
+type backupRunner struct{ *backupStep }
+
+// done trusts the name, which a backup gets only after it was verified.
+func (*backupRunner) done(_ context.Context, v *planView, at *planned) (bool, error) {
+	return !isAbsent(v.backupPath(at)), nil
+}
+
+func (*backupRunner) do(ctx context.Context, r *planRun, at *planned) (none api.Ceremony, _ error) {
+	_, err := writeBackupFile(ctx, r.session, r.backupPath(at))
+	return none, err
+}
+
+func (r *planRun) backupPath(at *planned) string {
+	return filepath.Join(r.options.Folder, at.backupName())
+}

@@ -1,0 +1,163 @@
+package operator
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// writeEscrowFiles writes the files that the approved escrow assigns to a node, as NAME.escrow in folder.
+func writeEscrowFiles(ctx context.Context, s *session, folder string) (_ api.Ceremony, paths []string, _ error) {
+	c, err := findLocal(ctx, s, fsm.CeremonyEscrow)
+	if err != nil {
+		return api.Ceremony{}, nil, err
+	}
+	if c == nil {
+		return api.Ceremony{}, nil, noEscrowError(ctx, s)
+	}
+	var people []string
+	for _, p := range c.terms.Escrow.People {
+		if c.isLocal(p.Writer) {
+			people = append(people, p.Name)
+		}
+	}
+	err = c.checkReady("escrow", people != nil, "this node writes no file in the escrow that is open")
+	if err == nil {
+		err = checkFolder(folder) // before any holder releases a share
+	}
+	if err != nil {
+		return c.Ceremony, nil, err
+	}
+	for _, name := range people {
+		content, err := fetchEscrowFile(ctx, s, c.terms, name)
+		if errors.Is(err, &api.Error{Code: api.CodeExists}) {
+			s.say("%s: no file written: %v", name, err)
+			continue
+		}
+		path := filepath.Join(folder, name+".escrow")
+		if err == nil {
+			err = saveEscrowFile(c.terms, name, path, content)
+		}
+		if err != nil {
+			return c.Ceremony, paths, err
+		}
+		hash := sha256.Sum256(content)
+		request := api.WrittenRequest{Ceremony: c.terms.Ceremony.String(), Person: name, SHA256: hash[:]}
+		after, err := recordFile(ctx, s, path, request, "delete it and run this again while the escrow is open")
+		if err != nil {
+			return c.Ceremony, paths, err
+		}
+		s.say("wrote %s: give it to %s, who checks it with nodectl dkek check", path, name)
+		c.Ceremony, paths = after, append(paths, path)
+	}
+	return c.Ceremony, paths, nil
+}
+
+// fetchEscrowFile fetches a file from the node. It asks again while the dealers have not dealt yet.
+func fetchEscrowFile(ctx context.Context, s *session, o *fsm.Open, name string) ([]byte, error) {
+	for began := time.Now(); ; {
+		request := api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}
+		file, err := s.client.EscrowFetch(s.traced(ctx), request)
+		if !errors.Is(err, &api.Error{Code: api.CodeWrongState}) || time.Since(began) > fileRetryTime ||
+			retry.Pause(ctx, time.Second) != nil {
+			return file.File, err
+		}
+	}
+}
+
+// saveEscrowFile writes content to path, if it is the file of this person in this escrow.
+func saveEscrowFile(o *fsm.Open, name, path string, content []byte) error {
+	verify := func(read []byte) error {
+		f, err := escrow.Parse(read)
+		if err == nil && (f.Name != name || f.Ceremony != o.Ceremony || f.Sharing.Plan.Hash() != o.Escrow.Plan.Hash()) {
+			err = fmt.Errorf("it is a file of %s in escrow %x", f.Name, f.Ceremony)
+		}
+		return err
+	}
+	if err := verify(content); err != nil {
+		return fmt.Errorf("the node returned the wrong file for %s, so none was written: %w", name, err)
+	}
+	err := writeVerified(path, content, verify)
+	if errors.Is(err, fs.ErrExist) {
+		return hints.With("name another folder: as long as the escrow is open, the same share is written again; "+
+			"keep the file that is there: it may belong to the only escrow of this DKEK or a former one",
+			fmt.Errorf("%s is there already, and is not overwritten", path))
+	}
+	if err != nil {
+		return hints.With("run it again, or name another folder: "+
+			"as long as the escrow is open, the same share is written again", err)
+	}
+	return nil
+}
+
+// noEscrowError returns an error that says what became of the last escrow, where none is open.
+func noEscrowError(ctx context.Context, s *session) error {
+	const open = "nodectl dkek escrow --person NAME=RECIPIENT..."
+	list, err := s.listCeremonies(ctx, api.CeremonyListQuery{})
+	if err != nil {
+		return err
+	}
+	last := slices.IndexFunc(list, func(c api.Ceremony) bool {
+		return c.Kind == fsm.CeremonyEscrow.String() && c.EndedAt != nil
+	})
+	if last < 0 {
+		return hints.With("an operator opens one first: "+open, errors.New("no escrow is open"))
+	}
+	ended := words.Time(*list[last].EndedAt)
+	c, err := s.client.CeremonyShow(s.traced(ctx), api.CeremonyQuery{ID: list[last].ID})
+	if err != nil {
+		return err
+	}
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil {
+		return err
+	}
+	if c.State != api.CeremonyDone || o.Escrow == nil {
+		return hints.With("destroy the files that were written, and ask an operator to open another: "+open,
+			fmt.Errorf("no escrow is open: the last one, %s, ended at %s: %s", c.ID, ended,
+				strings.TrimSpace(describe.State(c)+" "+c.Detail)))
+	}
+	cluster, err := s.client.ClusterShow(s.traced(ctx))
+	if err != nil {
+		return err
+	}
+	var written []string
+	for node, people := range describe.EscrowWriters(o.Escrow, cluster.Members) {
+		written = append(written, "at "+node+" of "+strings.Join(people, ", "))
+	}
+	slices.Sort(written)
+	return hints.With("a copy of a file is as good as the file; "+
+		"if one is lost, ask an operator to open another escrow: "+open,
+		fmt.Errorf("no escrow is open: the last one, %s, was done at %s. Its files were written %s",
+			c.ID, ended, strings.Join(written, "; ")))
+}
+
+// findEscrowFile returns a person's file of an escrow, or only the path for it if the folder lacks it.
+func findEscrowFile(folder string, o *fsm.Open, name string) (path string, _ []byte, _ *escrow.File) {
+	for _, base := range []string{fmt.Sprintf("%s-%.8s", name, o.Ceremony.String()), name} {
+		candidate := filepath.Join(folder, base+".escrow")
+		content, _ := os.ReadFile(candidate)
+		if f, err := escrow.Parse(content); err == nil && f.Ceremony == o.Ceremony && f.Name == name {
+			return candidate, content, f
+		}
+		if path == "" || isAbsent(candidate) {
+			path = candidate
+		}
+	}
+	return path, nil, nil
+}

@@ -1,0 +1,89 @@
+package operator
+
+import (
+	"context"
+	"reflect"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// member finds a pinned member.
+func (s *session) member(name string) (api.Endpoint, error) {
+	return trust.FindMember(s.trust.Members(), name)
+}
+
+// members finds distinct pinned members, and returns their IDs too.
+func (s *session) members(names []string) (members []api.Endpoint, ids []string, err error) {
+	for _, name := range names {
+		m, err := s.member(name)
+		if err != nil {
+			return nil, nil, err
+		}
+		if slices.Contains(members, m) {
+			return nil, nil, invalid("%s is named twice", m.Name)
+		}
+		members, ids = append(members, m), append(ids, m.ID)
+	}
+	return members, ids, nil
+}
+
+// memberOf returns the pinned member with this ID and key. If there is none, the result has no name and no address.
+func (s *session) memberOf(h dkek.Holder) api.Endpoint {
+	if m, err := s.member(h.Node.String()); err == nil && m.ID == h.Node.String() && s.trust.CheckHolder(h) == nil {
+		return m
+	}
+	return api.Endpoint{ID: h.Node.String(), Fingerprint: h.Fingerprint.String()}
+}
+
+// nodeName returns a node's name in the cluster file, else its ID.
+func (s *session) nodeName(id dkek.NodeID) string { return describe.NodeName(s.trust.Members(), id) }
+
+// learnMembers refreshes the cluster file if it lacks a node that a ceremony names, so that the node
+// is shown by its name. After a failure it is shown as unknown, and verifyOpen reports the cause.
+func (s *session) learnMembers(ctx context.Context, o *fsm.Open, recipients []*fsm.RecipientStatement) {
+	nodes := append(holdersOf(o), o.Opener)
+	for _, r := range recipients {
+		nodes = append(nodes, r.Node)
+	}
+	for _, node := range nodes {
+		if s.trust.CheckHolder(node) != nil {
+			s.trust.Refresh(ctx)
+			return
+		}
+	}
+}
+
+// newMembersIn returns the members that a ceremony names, and that the operator has not accepted.
+// The node that only opened it does not count: it gets nothing.
+func (s *session) newMembersIn(o *fsm.Open) []api.Endpoint {
+	named := *o
+	named.Opener.Fingerprint = [32]byte{}
+	recipients, _ := trust.RecipientsOf(o) // the callers have checked them
+	keys := fingerprintsIn(reflect.ValueOf([]any{named, recipients}))
+	return s.newMembersWith(keys)
+}
+
+func (s *session) newMembersWith(keys []string) []api.Endpoint {
+	return slices.DeleteFunc(s.trust.NewMembers(), func(m api.Endpoint) bool {
+		return !slices.Contains(keys, m.Fingerprint)
+	})
+}
+
+// confirmNewMembers asks before a ceremony is approved that names members which were not accepted.
+func (s *session) confirmNewMembers(ctx context.Context, o *fsm.Open) error {
+	members := s.newMembersIn(o)
+	if len(members) == 0 {
+		return nil
+	}
+	text := "the ceremony names members that you have not accepted: " + describe.Names(members)
+	if err := s.ask(ctx, TopicNewMembers, text); err != nil {
+		return hints.With("get their fingerprints from their own machines, call AcceptMembers, and repeat", err)
+	}
+	return nil
+}
