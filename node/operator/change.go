@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
 // Change is a [*PolicyChange], [*ClientChange], [*KeyChange] or [*RuleChange]. Its values must have the form and the
@@ -12,7 +14,7 @@ import (
 type Change interface {
 	// Explain describes the change as a whole. A plan may need several steps for it.
 	Explain() PlanStep
-	internal() changeStep
+	internal() plan.Change
 }
 
 // PlanChanges returns a plan that makes some changes, at most one for each client, key and rule. Between its steps,
@@ -30,11 +32,11 @@ func (op *Operator) PlanChanges(
 
 // CheckOrder returns the error of [Operator.PlanChanges] for changes that have no safe order. It asks no node.
 func CheckOrder(changes []Change) error {
-	_, err := orderChanges(internalChanges(changes))
+	_, err := draft.Order(internalChanges(changes))
 	return err
 }
 
-func internalChanges(changes []Change) (all []changeStep) {
+func internalChanges(changes []Change) (all []plan.Change) {
 	for _, c := range changes {
 		if c != nil {
 			all = append(all, c.internal())
@@ -61,8 +63,8 @@ type PolicyChange struct {
 // Explain implements [Change].
 func (c *PolicyChange) Explain() PlanStep { return PlanStep(c.internal().Explain()) }
 
-func (c *PolicyChange) internal() changeStep {
-	return &policyStep{
+func (c *PolicyChange) internal() plan.Change {
+	return &plan.PolicyChange{
 		Before: c.Before, After: c.After, ApprovalsBefore: c.ApprovalsBefore, ApprovalsAfter: c.ApprovalsAfter,
 	}
 }
@@ -87,10 +89,10 @@ type ClientChange struct {
 // Explain implements [Change].
 func (c *ClientChange) Explain() PlanStep { return PlanStep(c.internal().Explain()) }
 
-func (c *ClientChange) internal() changeStep {
-	return &clientStep{
+func (c *ClientChange) internal() plan.Change {
+	return &plan.ClientChange{
 		Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public, Auth: c.Auth, Login: c.Login,
-		Before: (*clientRights)(c.Before), After: (*clientRights)(c.After),
+		Before: (*plan.Rights)(c.Before), After: (*plan.Rights)(c.After),
 	}
 }
 
@@ -103,10 +105,10 @@ type Rights struct {
 }
 
 // Equal reports whether both allow the same in the same words, or both are nil.
-func (r *Rights) Equal(other *Rights) bool { return (*clientRights)(r).Equal((*clientRights)(other)) }
+func (r *Rights) Equal(other *Rights) bool { return (*plan.Rights)(r).Equal((*plan.Rights)(other)) }
 
 // Reaches reports whether a limit covers a key that these rights allow to use. Nodes refuse any other new limit.
-func (r *Rights) Reaches(l api.Limit) bool { return (*clientRights)(r).Reaches(l) }
+func (r *Rights) Reaches(l api.Limit) bool { return (*plan.Rights)(r).Reaches(l) }
 
 // KeyChange creates a key, or changes its labels, schedule, clients or copies.
 type KeyChange struct {
@@ -125,8 +127,8 @@ type KeyChange struct {
 // Explain implements [Change]. It marks a rotation as final that falls due within a day.
 func (c *KeyChange) Explain() PlanStep { return PlanStep(c.internal().Explain()) }
 
-func (c *KeyChange) internal() changeStep {
-	return &keyStep{Before: c.Before, After: c.After, Rotated: c.Rotated, Tokens: c.Tokens, Rule: c.Rule}
+func (c *KeyChange) internal() plan.Change {
+	return &plan.KeyChange{Before: c.Before, After: c.After, Rotated: c.Rotated, Tokens: c.Tokens, Rule: c.Rule}
 }
 
 // RuleChange sets or removes the approval rule of a key. A rule with 0 approvals is none.
@@ -140,6 +142,6 @@ type RuleChange struct {
 // Explain implements [Change].
 func (c *RuleChange) Explain() PlanStep { return PlanStep(c.internal().Explain()) }
 
-func (c *RuleChange) internal() changeStep {
-	return &ruleStep{Key: c.Key, Before: c.Before, After: c.After}
+func (c *RuleChange) internal() plan.Change {
+	return &plan.RuleChange{Key: c.Key, Before: c.Before, After: c.After}
 }

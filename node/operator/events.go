@@ -1,13 +1,56 @@
 package operator
 
+import (
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
 // Event tells a person what happens.
 type Event struct {
 	Kind EventKind
 	Text string // one line, without control characters
 }
 
+// EventKind says how an [Event] is shown. Later releases may add kinds.
+type EventKind = session.EventKind
+
+const (
+	EventInfo     EventKind = session.EventInfo     // what was done, or comes next
+	EventNote     EventKind = session.EventNote     // something unusual
+	EventWarning  EventKind = session.EventWarning  // a risk
+	EventProgress EventKind = session.EventProgress // the state of a wait; it replaces the one before, and may repeat it
+	EventBusy     EventKind = session.EventBusy     // work begins that is worth showing only if it takes long
+	EventIdle     EventKind = session.EventIdle     // the wait or the work is over; it has no text
+)
+
 // Question asks whether to take a risk.
 type Question struct {
 	Topic Topic
 	Text  string // what happens if the caller agrees
 }
+
+// Topic is what a [Question] is about. Later releases may add topics: refuse those that you do not know.
+type Topic = session.Topic
+
+const (
+	// TopicNewMembers asks whether to approve a ceremony with members that only a node has vouched for.
+	// [Operator.AcceptMembers] avoids the question.
+	TopicNewMembers Topic = session.TopicNewMembers
+	// TopicWipeDevice asks whether to erase the device that a member has reported.
+	TopicWipeDevice Topic = session.TopicWipeDevice
+	// TopicRetireDevice asks whether to record a former device as wiped or lost.
+	TopicRetireDevice Topic = session.TopicRetireDevice
+	// TopicRemoveStolen asks whether to remove a stolen member, and to record its device as lost.
+	TopicRemoveStolen Topic = session.TopicRemoveStolen
+	// TopicDKEKHost asks whether a host that a node has chosen may see the DKEK.
+	TopicDKEKHost Topic = session.TopicDKEKHost
+	// TopicRekey asks whether to replace the DKEK, and whether the hosts that the text names may see every key.
+	TopicRekey Topic = session.TopicRekey
+	// TopicFewerHolders asks whether to generate a DKEK of which some pinned members get no share.
+	TopicFewerHolders Topic = session.TopicFewerHolders
+	// TopicDestroyedKeys asks whether a plan may retire a DKEK whose backup has key versions that were destroyed since.
+	TopicDestroyedKeys Topic = session.TopicDestroyedKeys
+	// TopicRetire asks whether to erase the shares of the former DKEK.
+	TopicRetire Topic = session.TopicRetire
+	// TopicRepeatStep asks whether to sign a second ceremony for the same step of a [Plan].
+	TopicRepeatStep Topic = session.TopicRepeatStep
+)

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
 // fillValue sets all exported values below v, and gives each list one item.
@@ -163,11 +164,11 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 			field("People").Set(reflect.ValueOf(people))
 			field("Threshold").SetInt(2)
 		case "client":
-			c := s.Interface().(*operator.ClientStep)
+			c := s.Interface().(*plan.ClientChange)
 			c.Auth, c.Role, c.Public, c.Before.Prefixes = api.AuthLogin, api.User, nil, []string{"y"}
 			c.Fingerprint = (*fsm.LoginBinding)(c.Login).Fingerprint().String()
 		case "key":
-			c := s.Interface().(*operator.KeyStep)
+			c := s.Interface().(*plan.KeyChange)
 			c.After.Copies, c.After.RotateEverySeconds = 3, 1
 			try()
 			c.Before = nil
@@ -175,8 +176,8 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 		try()
 	}
 	shown.check(t, map[string]string{
-		"shown as the order of several steps": `client.changePosition.Round key.changePosition.Round policy.changePosition.Round
-			rule.changePosition.Round`,
+		"shown as the order of several steps": `client.Sequence.Round key.Sequence.Round policy.Sequence.Round
+			rule.Sequence.Round`,
 		"verified details of a rule that is in force": `key.Rule.Approvers.Public key.Rule.Clients key.Rule.Number
 			rule.Before.Clients rule.Before.Number`,
 		"part of a type of the API, and without effect": `client.After.Limits.Used client.Before.Limits.Used

@@ -9,12 +9,13 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 )
 
 // Backup writes a backup of the cluster to a new file, with mode 0600. The file gets its name only after it was read
 // back, verified and compared with the pins. Only then does the cluster count the backup.
 func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary, error) {
-	return writeBackupFile(ctx, op.session, path)
+	return localfile.Backup(ctx, op.session, path)
 }
 
 // WriteEscrowFiles writes the files that the approved escrow assigns to a node, as NAME.escrow in folder. It needs that
@@ -24,7 +25,7 @@ func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary
 // A repeated call skips recorded files, and fails once the escrow has ended. No file is overwritten: if an interrupted
 // call has left one that is not recorded, name another folder.
 func (op *Operator) WriteEscrowFiles(ctx context.Context, folder string) (_ api.Ceremony, paths []string, _ error) {
-	return writeEscrowFiles(ctx, op.session, folder)
+	return localfile.WriteEscrowFiles(ctx, op.session, folder)
 }
 
 // EscrowFile is a person's file of an escrow, with the means to decrypt it.
@@ -54,7 +55,7 @@ type EscrowInfo struct {
 // Check decrypts the share, verifies it against its dealers' commitments, and wipes it. It asks no node. Whether it is
 // a share of the DKEK shows only when enough files are entered.
 func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
-	info, err := escrowFile(e).Check(ctx)
+	info, err := localfile.EscrowFile(e).Check(ctx)
 	return EscrowInfo(info), err
 }
 
@@ -64,11 +65,11 @@ func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
 func (op *Operator) EnterEscrowFiles(
 	ctx context.Context, kind fsm.CeremonyKind, with []string, files ...EscrowFile,
 ) (api.Ceremony, error) {
-	var all []escrowFile
+	var all []localfile.EscrowFile
 	for _, f := range files {
-		all = append(all, escrowFile(f))
+		all = append(all, localfile.EscrowFile(f))
 	}
-	return enterEscrowFiles(ctx, op.session, kind, with, all...)
+	return localfile.EnterEscrowFiles(ctx, op.session, kind, with, all...)
 }
 
 // WriteShareFile writes a holder's share file (.pbe) of the approved export. It needs that node's socket. The file is
@@ -80,7 +81,7 @@ func (op *Operator) EnterEscrowFiles(
 func (op *Operator) WriteShareFile(
 	ctx context.Context, path string, newKey func(context.Context) (*dkek.Secret, error),
 ) (api.Ceremony, error) {
-	return writeShareFile(ctx, op.session, path, newKey)
+	return localfile.WriteShareFile(ctx, op.session, path, newKey)
 }
 
 // EnterShares gives a node its count shares for the approved import ([fsm.CeremonyCreate]) or reshare from files
@@ -91,5 +92,5 @@ func (op *Operator) WriteShareFile(
 func (op *Operator) EnterShares(
 	ctx context.Context, kind fsm.CeremonyKind, count int, decrypt func(context.Context) ([]*dkek.Secret, error),
 ) (api.Ceremony, error) {
-	return enterShares(ctx, op.session, kind, count, decrypt)
+	return localfile.EnterShares(ctx, op.session, kind, count, decrypt)
 }

@@ -192,18 +192,3 @@ func TestARepeatedKeyImportDoesWhatIsLeft(t *testing.T) {
 		}
 	})
 }
-
-// The node answers with the export of another key, and says that it needs no approvals.
-func TestAKeyExportWithoutApprovalsIsChecked(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		ctx, c := t.Context(), nodetest.Start(t, 1)
-		config := c.OperatorConfig(0)
-		_, err := config.Client.KeyCreate(ctx, api.KeyCreateRequest{Name: "other", Type: "aes-256"})
-		must(t, err)
-		lie, err := config.Client.KeyExport(ctx, api.KeyExportRequest{Key: "other"})
-		must(t, err)
-		lie.Needed = 0
-		failsWith(t, operator.New(config).OpenExportAnswered(ctx, "wanted", lie), "the node would export other@1")
-	})
-}

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
 // Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
@@ -32,5 +33,5 @@ type GuardedRequest interface {
 func SendGuarded[R GuardedRequest, A any](
 	ctx context.Context, op *Operator, send func(context.Context, R) (A, error), request R,
 ) (A, error) {
-	return sendGuarded(ctx, op.verbs, send, request)
+	return verbs.SendGuarded(ctx, op.verbs, send, request)
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
 // Input is the one input for which a ceremony permits the use of a key.
@@ -35,7 +36,7 @@ func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error
 		return nil, err
 	}
 	in := &Input{Digest: fmt.Sprintf("%x", o.Use.Input.Digest)}
-	in.What, in.Hash = inputOf(o.Use)
+	in.What, in.Hash = review.InputOf(o.Use)
 	if o.Use.Action != fsm.ActionSign {
 		return in, nil
 	}
@@ -43,7 +44,7 @@ func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error
 		in.Missing = "nodes keep the bytes only while the ceremony is open"
 		return in, nil
 	}
-	attached, err := op.session.client.CeremonyAttached(op.session.traced(ctx), api.AttachedQuery{ID: o.Ceremony.String()})
+	attached, err := op.session.Client.CeremonyAttached(op.session.Traced(ctx), api.AttachedQuery{ID: o.Ceremony.String()})
 	if err != nil {
 		in.Missing = "the node does not give the bytes: " + api.OneLine(api.Plain(err.Error()))
 		return in, nil

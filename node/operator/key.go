@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
 // SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller may.
@@ -58,9 +59,9 @@ type PrivateVersion struct {
 // With NoWait it returns a pending ceremony instead of the key, as long as a version is missing. After that ceremony,
 // or after an interruption, the same call does what is left.
 func (op *Operator) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending *api.Ceremony, _ error) {
-	request := keyImport{Request: q.Request, NoWait: q.NoWait}
+	request := verbs.KeyImport{Request: q.Request, NoWait: q.NoWait}
 	for _, v := range q.Versions {
-		request.Versions = append(request.Versions, privateVersion(v))
+		request.Versions = append(request.Versions, verbs.PrivateVersion(v))
 	}
 	return op.verbs.ImportKey(ctx, request)
 }

@@ -7,37 +7,38 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
 // AcceptMembers records that the caller has checked the members with these keys. A cluster file takes new members as a
 // node lists them, so get each fingerprint from the member's own machine.
 func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) error {
-	if op.session.trust.File == nil {
-		return invalid("there is no cluster file")
+	if op.session.Trust.File == nil {
+		return session.Invalid("there is no cluster file")
 	}
 	for _, key := range fingerprints {
-		if slices.Contains(op.session.trust.File.Fingerprints(), key) {
+		if slices.Contains(op.session.Trust.File.Fingerprints(), key) {
 			continue
 		}
-		if err := op.session.trust.Refresh(ctx); err != nil {
+		if err := op.session.Trust.Refresh(ctx); err != nil {
 			return err
 		}
-		if !slices.Contains(op.session.trust.File.Fingerprints(), key) {
+		if !slices.Contains(op.session.Trust.File.Fingerprints(), key) {
 			return fmt.Errorf("no member has the key %.64q", key)
 		}
 	}
-	return op.session.trust.Accept(op.session.newMembersWith(fingerprints))
+	return op.session.Trust.Accept(op.session.NewMembersWith(fingerprints))
 }
 
 // RefreshMembers updates the pinned members, and returns those that it has dropped. Unlike all other methods, it
 // believes the nodes that answer, even a single one, about which members are gone. Call it only after a removal
 // that you know of, and check the result: a node that can hide members can have all shares dealt to itself.
 func (op *Operator) RefreshMembers(ctx context.Context) (dropped []api.Endpoint, err error) {
-	before, follows := op.session.trust.Members(), op.session.trust.Follows
-	op.session.trust.Trusting = true
-	defer func() { op.session.trust.Trusting, op.session.trust.Follows = false, follows }()
-	err = op.session.trust.Refresh(ctx)
-	return clusterfile.Without(before, op.session.trust.Members()), err
+	before, follows := op.session.Trust.Members(), op.session.Trust.Follows
+	op.session.Trust.Trusting = true
+	defer func() { op.session.Trust.Trusting, op.session.Trust.Follows = false, follows }()
+	err = op.session.Trust.Refresh(ctx)
+	return clusterfile.Without(before, op.session.Trust.Members()), err
 }
 
 // CreateJoinToken registers a token with which one node can join, and returns its secret text. The token names the

@@ -23,6 +23,10 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
 // DefaultClockSkew allows for a wrong time zone and some drift.
@@ -56,27 +60,27 @@ type Config struct {
 // Operator acts on a cluster with one person's key. It is not safe for concurrent use. Several Operators may share a
 // Client and a Path, but each needs its own [Config].Cluster.
 type Operator struct {
-	session *session
-	verbs   *verbs // with the person as approver
-	engine  *engine
-	drafter *drafter
+	session *session.Session
+	verbs   *verbs.Verbs // with the person as approver
+	engine  *engine.Engine
+	drafter *draft.Drafter
 }
 
 // New returns an Operator. It sends no request.
 func New(config Config) *Operator {
-	user := sessionUser{key: config.Signer, loadKey: config.LoadSigner}
+	user := session.User{Key: config.Signer, LoadKey: config.LoadSigner}
 	if config.Notify != nil {
-		user.notify = func(kind EventKind, text string) { config.Notify(Event{Kind: kind, Text: text}) }
+		user.Notify = func(kind EventKind, text string) { config.Notify(Event{Kind: kind, Text: text}) }
 	}
 	if config.Confirm != nil {
-		user.confirm = func(ctx context.Context, topic Topic, text string) error {
+		user.Confirm = func(ctx context.Context, topic Topic, text string) error {
 			return config.Confirm(ctx, Question{Topic: topic, Text: text})
 		}
 	}
 	skew := max(cmp.Or(config.ClockSkew, DefaultClockSkew), 0)
-	s := newSession(config.Client, config.Cluster, config.Path, skew, user)
-	op := &Operator{session: s, verbs: byPerson(s), engine: newEngine(s)}
-	op.drafter = &drafter{engine: op.engine, verbs: op.verbs}
+	s := session.New(config.Client, config.Cluster, config.Path, skew, user)
+	op := &Operator{session: s, verbs: verbs.ByPerson(s), engine: engine.New(s)}
+	op.drafter = &draft.Drafter{Engine: op.engine, Verbs: op.verbs}
 	return op
 }
 
@@ -84,7 +88,7 @@ func New(config Config) *Operator {
 // from Path unless it is set. Call [Operator.Close] when you are done.
 func Dial(config Config) (*Operator, error) {
 	if config.Client != nil || config.Signer == nil {
-		return nil, invalid("Dial needs a Signer and no Client")
+		return nil, session.Invalid("Dial needs a Signer and no Client")
 	}
 	var err error
 	if config.Cluster == nil {
@@ -101,11 +105,11 @@ func Dial(config Config) (*Operator, error) {
 }
 
 // Client returns the client, for requests that need no signature.
-func (op *Operator) Client() *client.Client { return op.session.client }
+func (op *Operator) Client() *client.Client { return op.session.Client }
 
 // Close closes the client.
 func (op *Operator) Close() {
-	if op.session.client != nil {
-		op.session.client.Close()
+	if op.session.Client != nil {
+		op.session.Client.Close()
 	}
 }

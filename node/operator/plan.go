@@ -8,6 +8,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 )
 
 // Plan is a list of steps that each approver reviews once. Show it, call [Operator.ApprovePlan], and then
@@ -38,7 +39,7 @@ type Plan struct {
 	// Refusal says why the plan cannot be approved or continued.
 	Refusal error `json:"-"`
 
-	inner *reviewedPlan
+	inner *engine.Reviewed
 }
 
 // PlanStep is one step of a [Plan], as an approver sees it. Its texts have no control characters.
@@ -57,7 +58,7 @@ type PlanStep struct {
 }
 
 // publish returns the public form of a plan, which may be nil, and passes err on.
-func publish(inner *reviewedPlan, err error) (*Plan, error) {
+func publish(inner *engine.Reviewed, err error) (*Plan, error) {
 	if inner == nil {
 		return nil, err
 	}
@@ -68,9 +69,9 @@ func publish(inner *reviewedPlan, err error) (*Plan, error) {
 
 // update sets all exported fields.
 func (p *Plan) update() {
-	inner, doc := p.inner, p.inner.doc
+	inner, doc := p.inner, p.inner.Doc
 	*p = Plan{
-		ID: inner.id, Intention: doc.Intention, Reason: doc.Reason, Author: inner.Author, Mine: inner.Mine,
+		ID: inner.ID, Intention: doc.Intention, Reason: doc.Reason, Author: inner.Author, Mine: inner.Mine,
 		Created: doc.Created, Deadline: doc.Deadline, Needed: doc.Operators.Approvals, Approved: inner.Approved,
 		State: inner.State, Done: inner.Done, Reports: inner.Reports, Refusal: inner.Refusal,
 		Lines: publicLines(inner.Lines), Steps: make([]PlanStep, len(inner.StepReviews)), inner: inner,
@@ -81,13 +82,13 @@ func (p *Plan) update() {
 }
 
 // internal returns the plan with the reports that the caller has left in it. They are verified again.
-func (p *Plan) internal() *reviewedPlan {
+func (p *Plan) internal() *engine.Reviewed {
 	p.inner.Reports = p.Reports
 	return p.inner
 }
 
 // Encode returns the plan as a file for [Operator.ReadPlan]. The author must have approved it.
-func (p *Plan) Encode() ([]byte, error) { return json.MarshalIndent(p.internal().posted(), "", "  ") }
+func (p *Plan) Encode() ([]byte, error) { return json.MarshalIndent(p.internal().Posted(), "", "  ") }
 
 // Plans reviews the plans that the members carry and those in the caller's journal, newest first.
 func (op *Operator) Plans(ctx context.Context) ([]*Plan, error) {
@@ -141,7 +142,7 @@ func (op *Operator) FollowPlan(ctx context.Context, p *Plan, options PlanOptions
 			progress(done, detail)
 		}
 	}
-	return op.engine.FollowPlan(ctx, p.internal(), runOptions(options))
+	return op.engine.FollowPlan(ctx, p.internal(), engine.Options(options))
 }
 
 // CancelPlan ends a plan for the caller, denies its ceremonies that still wait for approvals, and tells the others,

@@ -4,12 +4,13 @@ import (
 	"context"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
 // Procedure is work of several steps: a [Rekey] or a [Retire]. Its progress is in the cluster and in the files that it
 // names. So it can be interrupted at any time, and resumed by another Operator.
 type Procedure interface {
-	internal() procedure
+	internal() verbs.Procedure
 }
 
 // State says how far a [Procedure] is, as a node reports it.
@@ -57,11 +58,11 @@ type Rekey struct {
 	Terms api.CeremonyTerms
 }
 
-func (p Rekey) internal() procedure { return rekeyProcedure(p) }
+func (p Rekey) internal() verbs.Procedure { return verbs.Rekey(p) }
 
 // CheckRekey returns what would block a rekey with these options. It changes nothing but scratch devices.
 func (op *Operator) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error) {
-	return op.verbs.CheckRekey(ctx, rekeyProcedure(p))
+	return op.verbs.CheckRekey(ctx, verbs.Rekey(p))
 }
 
 // Retire is the [Procedure] that ends a rekey: a reshare that erases the shares of the former DKEK. Afterwards no
@@ -82,4 +83,4 @@ type Retire struct {
 	Terms     api.CeremonyTerms
 }
 
-func (p Retire) internal() procedure { return retireProcedure(p) }
+func (p Retire) internal() verbs.Procedure { return verbs.Retire(p) }

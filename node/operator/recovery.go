@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
 // RecoveryReview is a node's plan to recover, to restore, to go on after its host was restored, or to permit a log
@@ -29,14 +30,14 @@ func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*Recov
 	if err := (fsm.Signed{Statement: statement}).Peek(terms); err != nil {
 		return nil, err
 	}
-	if file := op.session.trust.File; file != nil && file.Cluster.ID != terms.Cluster.String() {
+	if file := op.session.Trust.File; file != nil && file.Cluster.ID != terms.Cluster.String() {
 		return nil, hints.With("name the cluster file of that cluster",
 			fmt.Errorf("the plan is for cluster %s, and the cluster file is of %s", terms.Cluster, file.Cluster.ID))
 	}
 	if backup != nil && (terms.LogKey != "" || terms.Restore == nil || terms.Restore.Backup != backup.Hash) {
 		return nil, fmt.Errorf("the plan does not restore the backup with the hash %s", backup.Hash)
 	}
-	summary := api.OneLine(describeRecovery(terms, op.session.nodeName))
+	summary := api.OneLine(review.Recovery(terms, op.session.NodeName))
 	return &RecoveryReview{Terms: terms, Summary: summary, reviewed: bytes.Clone(statement)}, nil
 }
 
@@ -46,5 +47,5 @@ func (op *Operator) ApproveRecovery(ctx context.Context, r *RecoveryReview) (fsm
 	if _, err := op.ReviewRecovery(r.reviewed, nil); err != nil { // r may be another Operator's
 		return fsm.Approval{}, err
 	}
-	return op.session.signStatement(ctx, fsm.DomainRecover, r.reviewed)
+	return op.session.SignStatement(ctx, fsm.DomainRecover, r.reviewed)
 }

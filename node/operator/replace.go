@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
 )
 
 // Replacement says which member is replaced, and how. See docs/repair/repair-node.md and docs/repair/stolen.md.
@@ -36,12 +37,12 @@ type Replacement struct {
 // otherwise a new plan for what is left. It changes nothing but scratch devices. After a theft, call
 // [Operator.RemoveStolen] first.
 func (op *Operator) PlanReplacement(ctx context.Context, q Replacement) (*Plan, error) {
-	return publish(op.drafter.PlanReplacement(ctx, replaceRequest(q)))
+	return publish(op.drafter.PlanReplacement(ctx, draft.Replacement(q)))
 }
 
 // RemoveStolen removes the member that q replaces and records its device as lost, after asking [TopicRemoveStolen].
 // That needs no approvals, so call it before [Operator.PlanReplacement]. It takes no answer from that member, and does
 // nothing that is already done. The nodes refuse it if too few good shares would remain.
 func (op *Operator) RemoveStolen(ctx context.Context, q Replacement) error {
-	return op.drafter.RemoveStolen(ctx, replaceRequest(q))
+	return op.drafter.RemoveStolen(ctx, draft.Replacement(q))
 }

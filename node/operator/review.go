@@ -13,6 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // Review is a ceremony as an approver sees it. Unless a field says otherwise, it is read from the exact bytes that
@@ -64,7 +67,7 @@ type Line struct {
 	Unverified  bool // a node reports it, and it is not signed
 }
 
-func publicLines(lines []reviewLine) (public []Line) {
+func publicLines(lines []review.Line) (public []Line) {
 	for _, l := range lines {
 		public = append(public, Line(l))
 	}
@@ -73,7 +76,7 @@ func publicLines(lines []reviewLine) (public []Line) {
 
 // Review fetches a ceremony by its ID or a prefix of it, explains it, and checks it against the pins. It signs nothing.
 func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
-	c, err := op.session.client.CeremonyShow(op.session.traced(ctx), api.CeremonyQuery{ID: id})
+	c, err := op.session.Client.CeremonyShow(op.session.Traced(ctx), api.CeremonyQuery{ID: id})
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +85,7 @@ func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
 
 // reviewAnswer reviews the ceremony that a node gave when it was asked for id.
 func (op *Operator) reviewAnswer(ctx context.Context, id string, c api.Ceremony) (*Review, error) {
-	_, refusal := op.verbs.checkApproval(ctx, c) // first, since it updates the pins
+	_, refusal := op.verbs.CheckApproval(ctx, c) // first, since it updates the pins
 	r, err := op.Explain(ctx, c)
 	if err != nil {
 		return nil, err
@@ -105,22 +108,22 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 	if err != nil {
 		return nil, err
 	}
-	op.session.learnMembers(ctx, o, recipients)
-	x, err := explainCeremony(ctx, op.session, c, o, recipients)
+	op.session.LearnMembers(ctx, o, recipients)
+	x, err := review.Ceremony(ctx, op.session, c, o, recipients)
 	if err != nil {
 		return nil, err
 	}
 	r := &Review{
-		Ceremony: c, Terms: o, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.session.newMembersIn(o),
+		Ceremony: c, Terms: o, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.session.NewMembersIn(o),
 		UnknownKeys: x.UnknownKeys, Requester: Requester(x.Requester),
 		Summary: x.Summary, Lines: publicLines(x.Lines), reviewed: c,
 	}
 	r.reviewed.Open = bytes.Clone(c.Open)
 	for _, recipient := range recipients {
-		r.Recipients = append(r.Recipients, op.session.memberOf(recipient.Node))
+		r.Recipients = append(r.Recipients, op.session.MemberOf(recipient.Node))
 	}
-	for _, holder := range holdersOf(o) {
-		r.Holders = append(r.Holders, op.session.memberOf(holder))
+	for _, holder := range wire.HoldersOf(o) {
+		r.Holders = append(r.Holders, op.session.MemberOf(holder))
 	}
 	r.Input, r.mismatch = op.inputFor(ctx, c)
 	r.Refusal = r.mismatch
@@ -138,14 +141,14 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 
 // Approve repeats the checks of [Operator.Review], and signs the bytes that were reviewed.
 func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error) {
-	o, err := op.verbs.checkApproval(ctx, r.reviewed)
+	o, err := op.verbs.CheckApproval(ctx, r.reviewed)
 	if err := cmp.Or(err, r.mismatch); err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := op.session.confirmNewMembers(ctx, o); err != nil {
+	if err := op.session.ConfirmNewMembers(ctx, o); err != nil {
 		return api.Ceremony{}, err
 	}
-	return op.verbs.approver.approve(ctx, r.reviewed)
+	return op.verbs.Approver.Approve(ctx, r.reviewed)
 }
 
 // Deny signs against the bytes that were reviewed. That ends the ceremony, unless it removes an operator or
@@ -154,12 +157,12 @@ func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Cer
 	if errors.Is(r.mismatch, trust.ErrAnotherCeremony) {
 		return api.Ceremony{}, r.mismatch
 	}
-	if err := checkNotEnded(r.reviewed); err != nil {
+	if err := verify.NotEnded(r.reviewed); err != nil {
 		return api.Ceremony{}, err
 	}
-	return op.session.signDenial(ctx, r.reviewed, reason)
+	return op.session.SignDenial(ctx, r.reviewed, reason)
 }
 
 // Purpose says what a ceremony in a list asks for: "to sign with release". A list lacks the bytes that are signed,
 // so this is not verified.
-func Purpose(c api.Ceremony) string { return listedPurpose(c) }
+func Purpose(c api.Ceremony) string { return review.Purpose(c) }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
 )
 
 // Setup describes a new cluster, for [Operator.PlanSetup].
@@ -33,5 +34,5 @@ type Setup struct {
 // [Config].Cluster is nil until following the plan has written it to [Config].Path. Until then [Config].Client only
 // supplies the key and the way to connect: the Operator replaces it, so call [Operator.Close].
 func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
-	return publish(op.drafter.PlanSetup(ctx, setupRequest(s)))
+	return publish(op.drafter.PlanSetup(ctx, draft.Setup(s)))
 }

@@ -2,7 +2,7 @@ package model
 
 import "fmt"
 
-// Plan is the model of what the programs of people sign while they follow a plan (node/operator/plan_gate.go).
+// Plan is the model of what the programs of people sign while they follow a plan (node/operator/internal/gate).
 //
 // The plan has three steps: a reshare, a backup that only its author can see, and the deal of a new DKEK. One of three
 // members lies and leads. It gives any answer, and writes another log for each of the two honest members. One signature

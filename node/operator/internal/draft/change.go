@@ -1,0 +1,219 @@
+package draft
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// PlanChanges returns a plan that makes some changes, at most one for each client, key and rule.
+func (dr *Drafter) PlanChanges(
+	ctx context.Context, intention, reason string, lifetime time.Duration, changes []plan.Change,
+) (*engine.Reviewed, error) {
+	p, err := dr.FindPlan(ctx, intention)
+	if err != nil || p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine {
+		return p, err
+	} else if len(changes) == 0 {
+		return nil, session.ErrUnchanged
+	}
+	steps, err := Order(changes)
+	if err != nil {
+		return nil, err
+	}
+	status, err := dr.Client.ClusterStatus(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, s := range steps {
+		if c, ok := s.(*plan.ClientChange); ok && status.CommandVersion < fsm.RightsWithLimitsSince && c.IsCombined() {
+			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+				fmt.Errorf("setting the rights and limits of client %s in one step needs command version %d",
+					c.Name, fsm.RightsWithLimitsSince))
+		} else if ok && status.CommandVersion < fsm.ClientAuthSince && c.HasAuthOrEnd() {
+			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+				fmt.Errorf("the token, login or end of client %s needs command version %d",
+					c.Name, fsm.ClientAuthSince))
+		}
+	}
+	return dr.NewPlan(ctx, engine.Draft{Intention: intention, Reason: reason, Lifetime: lifetime, Steps: steps})
+}
+
+// phase orders the steps of changes. A use of a key needs the client's rights, its limits, the key's clients and the
+// key's rule to allow it. So for each client and key, the steps that only restrict come first, then at most one step
+// that does both, and then those that only allow.
+type phase int
+
+const (
+	phaseRevoke     phase = iota // clients lose rights, or are removed
+	phasePolicy                  // it ends open ceremonies, and new keys may depend on it
+	phaseApprover                // new rules may name new approvers
+	phaseRestrict                // fewer clients of a key, first rules
+	phaseEarlyUsers              // other rights, for users who lose some on a key of phaseReplace
+	phaseReplace                 // rules and clients of keys that restrict some uses and allow others
+	phaseUsers                   // other rights, for all other users
+	phaseKeys                    // new keys, labels and schedules
+	phaseGrant                   // new clients, more clients of a key, removed rules
+	phaseCleanUp                 // the approvers of former rules are removed
+
+	roundsPerPhase = 100 // more than the steps of one subject
+)
+
+// ordering divides changes into steps of one request or ceremony each.
+type ordering struct {
+	steps    []plan.Terms
+	rounds   map[subjectPhase]int        // how many are taken
+	rules    map[string]*plan.RuleChange // by key
+	replaced []string                    // the keys whose rule or clients change in phaseReplace
+	needed   map[string]bool             // the fingerprints of the approvers of rules that have to agree
+	added    map[string]bool             // the names and fingerprints of new clients
+}
+
+// Order returns the steps for some changes.
+func Order(changes []plan.Change) ([]plan.Terms, error) {
+	o := &ordering{
+		rounds: map[subjectPhase]int{}, rules: map[string]*plan.RuleChange{}, needed: map[string]bool{},
+		added: map[string]bool{},
+	}
+	var keys []plan.KeyChange
+	var clients []plan.ClientChange
+	for _, change := range changes {
+		switch c := change.(type) {
+		case *plan.PolicyChange:
+			o.add(phasePolicy, new(*c))
+		case *plan.RuleChange:
+			o.addRule(*c)
+		case *plan.KeyChange:
+			keys = append(keys, *c)
+		case *plan.ClientChange:
+			if clients = append(clients, *c); c.Before == nil {
+				o.added[c.Name], o.added[c.Fingerprint] = true, true
+			}
+		}
+	}
+	for _, c := range keys {
+		o.addKey(c)
+	}
+	for _, c := range clients {
+		if err := o.addClient(c); err != nil {
+			return nil, err
+		}
+	}
+	slices.SortStableFunc(o.steps, func(a, b plan.Terms) int {
+		return a.(plan.Change).Position().Round - b.(plan.Change).Position().Round
+	})
+	return o.steps, nil
+}
+
+// add puts a step into a phase, after the steps that its subject already has there.
+func (o *ordering) add(p phase, c plan.Change) {
+	at := subjectPhase{c.Subject(), p}
+	c.Position().Round = int(p)*roundsPerPhase + o.rounds[at]
+	o.rounds[at]++
+	o.steps = append(o.steps, c)
+}
+
+type subjectPhase struct {
+	subject string
+	phase   phase
+}
+
+func (o *ordering) addRule(c plan.RuleChange) {
+	o.rules[c.Key] = &c
+	o.needApprovers(c.Before)
+	switch {
+	case c.Before.Approvals == 0:
+		o.add(phaseRestrict, &c)
+	case c.After.Approvals == 0:
+		o.add(phaseGrant, &c)
+	default:
+		o.replaced = append(o.replaced, c.Key)
+		o.add(phaseReplace, &c)
+	}
+}
+
+func (o *ordering) needApprovers(rule api.KeyRule) {
+	for _, fingerprint := range plan.ClientsIn(rule) {
+		o.needed[fingerprint] = true
+	}
+}
+
+func (o *ordering) addKey(c plan.KeyChange) {
+	if !c.ChangesPolicy() {
+		c.Rule = api.KeyRule{}
+		o.add(phaseKeys, &c)
+		return
+	}
+	o.needApprovers(c.Rule)
+	rule, old, next := o.rules[c.After.Name], c.Before.Clients, c.After.Clients
+	add := func(p phase, c plan.KeyChange) {
+		if o.add(p, &c); rule != nil && rule.Round < c.Round {
+			c.Rule = rule.After
+		}
+	}
+	kept := slices.DeleteFunc(slices.Clone(old), func(f string) bool { return !slices.Contains(next, f) })
+	switch {
+	case len(old) == 0 || len(next) > 0 && len(kept) == len(next):
+		add(phaseRestrict, c)
+	case len(next) == 0 || len(kept) == len(old):
+		add(phaseGrant, c)
+	case rule == nil || rule.Before.Approvals == 0 || rule.After.Approvals == 0:
+		o.replaced = append(o.replaced, c.After.Name)
+		add(phaseReplace, c)
+	default: // former clients must not get the new rule, nor new clients the former one
+		first := c
+		first.After = *c.Before
+		if first.After.Clients = kept; len(kept) == 0 {
+			first.After.Clients = []string{plan.NoClient}
+		}
+		c.Before = &first.After
+		add(phaseRestrict, first)
+		add(phaseGrant, c)
+	}
+}
+
+func (o *ordering) addClient(c plan.ClientChange) error {
+	switch {
+	case c.After == nil && o.needed[c.Fingerprint] && !o.added[c.Name] && !o.added[c.Fingerprint]:
+		o.add(phaseCleanUp, &c)
+	case c.After == nil:
+		o.add(phaseRevoke, &c)
+	case c.Role == api.Approver:
+		o.add(phaseApprover, &c)
+	case c.Before == nil:
+		o.add(phaseGrant, &c)
+	default:
+		return o.changeUser(c)
+	}
+	return nil
+}
+
+// changeUser first takes rights away, which needs no approvals, and makes the rest of the change in one step. A key's
+// new rule or clients must not meet rights that this step removes, nor its former ones rights that this step gives.
+func (o *ordering) changeUser(c plan.ClientChange) error {
+	first := c
+	if first.After = c.Before.RestrictedBy(c.After); !first.After.Equal(c.Before) {
+		o.add(phaseRevoke, &first)
+	}
+	c.Before = first.After
+	loses := slices.IndexFunc(o.replaced, func(key string) bool { return c.Before.ExceedsOn(key, c.After) })
+	switch {
+	case c.Before.Equal(c.After):
+	case loses < 0:
+		o.add(phaseUsers, &c)
+	case !slices.ContainsFunc(o.replaced, func(key string) bool { return c.After.ExceedsOn(key, c.Before) }):
+		o.add(phaseEarlyUsers, &c)
+	default:
+		return hints.With("nothing was changed; apply these two changes one after the other", fmt.Errorf(
+			"client %s cannot change together with the rule or clients of key %s: between the steps "+
+				"it could do what is allowed neither before nor after", c.Name, o.replaced[loses]))
+	}
+	return nil
+}

@@ -1,0 +1,133 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// draftRekey adds the steps that are left of the rekey after a theft.
+func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
+	now, rekey := r.st.DKEK.Rekey, plan.RekeyTerms{Former: r.st.DKEK.KCV}
+	switch {
+	case r.isRekeyed():
+		rekey.Former = now.FormerKCV
+	case now.Step == api.RekeyDeal && len(now.Ceremonies) > 0:
+		return session.Block(session.GuardOrder, "end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
+			errors.New("the first ceremony of another rekey is open"))
+	case now.Step != api.RekeyDone:
+		return session.Block(session.GuardOrder, "make its share worthless now (nodectl dkek reshare), finish that rekey and "+
+			"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
+			fmt.Errorf("an earlier rekey has not ended, and %s may have its new DKEK", r.old.Name))
+	default:
+		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
+	}
+	if wire.RekeyIsPast(r.st, rekey.Former, api.RekeyDrop) {
+		return nil
+	} else if !wire.RekeyIsPast(r.st, rekey.Former, api.RekeyRewrap) {
+		if err := r.draftRewrap(rekey, shares); err != nil {
+			return err
+		}
+	}
+	found, err := r.checkRekey(ctx)
+	if err != nil {
+		return err
+	} else if err := r.draftEscrow(shares, found); err != nil {
+		return err
+	}
+	for _, software := range []bool{true, false} {
+		for _, m := range r.Members {
+			hasFormer := wire.DeviceOf(r.st, m.ID).KCV == rekey.Former || m == r.spare && !r.isRekeyed()
+			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
+				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
+			}
+		}
+	}
+	r.Steps = append(r.Steps, &plan.Drop{RekeyTerms: rekey})
+	r.warnOfObstacles(shares, found)
+	return nil
+}
+
+func (r *replacer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) error {
+	names, ids := []string{r.Hosts.Writer, r.Hosts.Checker}, make([]string, 2)
+	for i, name := range names {
+		found := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
+			standsIn := devicekind.Named(m.DeviceKind).Software && slices.Contains(shares.Holders, m.ID)
+			return !m.Leaves && m.Name != names[1-i] && (m.Name == name || name == "" && standsIn)
+		})
+		if found < 0 {
+			return hints.With("add --writer NODE --checker NODE, with two members that you trust with that",
+				errors.New("two different members that stay must rewrap the keys, and their hosts see every key"))
+		}
+		names[i], ids[i] = r.Members[found].Name, r.Members[found].ID
+	}
+	r.Steps = append(r.Steps, &plan.Rewrap{RekeyTerms: rekey, Writer: ids[0], Checker: ids[1]})
+	return nil
+}
+
+// draftEscrow takes no recipient from a node, which could name its own keys.
+func (r *replacer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) error {
+	present := r.st.DKEK.Escrow
+	switch {
+	case present != nil && r.isRekeyed():
+		return nil
+	case len(r.Escrow) == 0 && present != nil:
+		return verify.NeedsEscrow(strings.Join(present.People, ", "))
+	case len(r.Escrow) == 0:
+		return verify.NoEscrowStop(found)
+	}
+	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
+	if writer < 0 {
+		return session.Block(session.GuardEscrow, "upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
+			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
+	}
+	threshold := cmp.Or(r.EscrowThreshold, cmp.Or(present, &api.Escrow{}).Threshold, len(r.Escrow)/2+1)
+	r.Steps = append(r.Steps, &plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[writer]},
+		&plan.Backup{}) // the first one that the new files open
+	return nil
+}
+
+func (r *replacer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
+	var hosts api.RekeyHosts // the nodes may not know the planned ones yet, and any two do for this check
+	for _, m := range r.st.Members {
+		if m.Reachable && m.ID != r.old.ID {
+			hosts.Writer, hosts.Checker = m.ID, hosts.Writer
+		}
+	}
+	return r.Verbs.CheckRekey(ctx, verbs.Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0}) // the plan makes it
+}
+
+// warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
+func (r *replacer) warnOfObstacles(shares plan.ShareTerms, found api.RekeyCheck) {
+	for _, text := range slices.Concat(found.Obstacles, found.Warnings) {
+		if shares.InForce(r.st.DKEK) || !slices.Contains(found.MissingShares, text) { // or the plan reshares first
+			r.Warn("this may stop the replacement of the DKEK: %s", text)
+		}
+	}
+}
+
+func (r *replacer) draftRetire(shares plan.ShareTerms) error {
+	now := r.st.DKEK.Rekey
+	if wire.IsMember(r.st, r.old.ID) || wire.LastDeviceOf(r.st, r.old.ID).KCV == r.st.DKEK.KCV || now.FormerKCV == "" ||
+		!wire.RekeyIsPast(r.st, now.FormerKCV, api.RekeyDrop) {
+		return session.Block(session.GuardOrder, "see nodectl dkek status, and give the command without --retire first",
+			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
+	} else if now.Step == api.RekeyRetire {
+		retire := &plan.Retire{RekeyTerms: plan.RekeyTerms{Former: now.FormerKCV}, ShareTerms: shares}
+		r.Steps = []plan.Terms{retire, &plan.Backup{}}
+	}
+	return nil
+}

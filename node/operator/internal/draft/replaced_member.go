@@ -1,0 +1,98 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// RemoveStolen removes the member that q replaces and records its device as lost, after asking
+// [TopicRemoveStolen].
+func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
+	old, st, err := dr.findReplaced(ctx, q)
+	if err != nil {
+		return err
+	}
+	if wire.IsMember(st, old.ID) || wire.LastDeviceOf(st, old.ID).Open > 0 {
+		text := fmt.Sprintf("%s (%s) will be removed permanently, and its device will be recorded as lost",
+			old.Name, old.ID)
+		if err := dr.Ask(ctx, session.TopicRemoveStolen, text); err != nil {
+			return err
+		}
+	}
+	dr.RememberRemoved(ctx, plandoc.Member{Endpoint: old, Stolen: true})
+	return dr.Verbs.RemoveStolen(ctx, old, q.Reason)
+}
+
+// findReplaced returns the present or former member that q replaces, and the status at another one. A former member
+// has a key only if the caller has removed it in a replacement, or still has it pinned.
+func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.Endpoint, st api.Status, err error) {
+	if dr.Trust.File == nil || fsm.CheckName(q.Node) != nil || q.Node == q.With {
+		return old, st, session.Invalid("a replacement needs a cluster file, and the name of a member other than the new one")
+	}
+	spare, err := nodecode.Parse(q.With) // it may have taken over the name
+	if err != nil && q.With != "" && fsm.CheckName(q.With) != nil {
+		return old, st, session.Invalid("%w", err)
+	}
+	isOld := func(m api.Endpoint) bool {
+		return (m.Name == q.Node || m.ID == q.Node) && m.ID != spare.ID.String() && !q.Retire
+	}
+	pinned := wire.FirstOf(dr.Trust.Members(), isOld)
+	if st, _, err = dr.Verbs.StatusWithout(ctx, pinned); err != nil {
+		return old, st, err
+	}
+	// A node may name a member that is newer than the cluster file, but may not rename a pinned one.
+	joined := wire.FirstOf(st.Cluster.Members, func(m api.Endpoint) bool {
+		return isOld(m) && !slices.ContainsFunc(dr.Trust.Members(), func(p api.Endpoint) bool { return p.ID == m.ID })
+	})
+	former, exposed, err := dr.findFormer(ctx, st, q.Node)
+	switch old = cmp.Or(joined, pinned); {
+	case pinned.ID != "" && joined.ID != "":
+		return old, st, reusedName(pinned, joined)
+	case q.Stolen && exposed && wire.IsMember(st, old.ID):
+		return old, st, reusedName(former, old)
+	case old.ID != "":
+		return old, st, nil
+	}
+	old = former
+	if err == nil && old.ID == "" && q.Retire {
+		err = session.Block(session.GuardOrder, "give the command without --retire first", fmt.Errorf("%s was not removed", q.Node))
+	} else if err == nil && old.ID == "" {
+		err = &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),
+			Hint: "give the whole name, as in nodectl cluster members"}
+	}
+	return old, st, err
+}
+
+// findFormer returns the last former member with this name or ID, or zero. It also reports whether that was stolen, or
+// its device is not known to be wiped.
+func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (api.Endpoint, bool, error) {
+	var m plandoc.Member
+	j, err := dr.RemovedMembers(ctx)
+	if err == nil {
+		m, err = journal.Read[plandoc.Member](j, "member-"+name)
+	}
+	ofMember := func(d api.FormerDevice) bool { return wire.IsMember(st, d.Node) }
+	st.DKEK.FormerDevices = slices.DeleteFunc(slices.Clone(st.DKEK.FormerDevices), ofMember)
+	d := wire.LastDeviceOf(st, name)
+	if wire.IsMember(st, m.ID) || d.Node != "" && d.Node != m.ID {
+		m = plandoc.Member{Endpoint: api.Endpoint{ID: d.Node, Name: d.Name}}
+	}
+	return m.Endpoint, m.Stolen || d.Node != "", err
+}
+
+// reusedName refuses to guess: either a good member would be removed, or a stolen one would stay.
+func reusedName(former, present api.Endpoint) error {
+	const hint = "give an ID in place of the name: %s for the former member, or %s to remove the present one"
+	return session.Block(session.GuardObstacle, fmt.Sprintf(hint, former.ID, present.ID),
+		fmt.Errorf("a new member has taken over the name %s, so nothing was changed", present.Name))
+}

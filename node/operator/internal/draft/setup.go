@@ -1,0 +1,233 @@
+package draft
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// Setup describes a new cluster, for PlanSetup. Package operator explains the fields.
+type Setup struct {
+	Name                       string
+	Nodes                      []string
+	People                     []api.OperatorKey
+	Escrow                     []api.EscrowPerson
+	Threshold, EscrowThreshold int
+	NoEscrow, NoDualControl    bool
+	Reason                     string
+	Lifetime                   time.Duration
+	NoWait                     bool
+}
+
+// PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a
+// backup.
+func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, error) {
+	codes, err := s.codes()
+	if err != nil {
+		return nil, err
+	}
+	draft := s.draft(codes)
+	if file := dr.Trust.File; file == nil || file.Cluster.ID == "" {
+		err = dr.pinPrepared(ctx, codes[0], s.People)
+	} else if !clusterfile.Has(file.Cluster.Members, draft.Members[0].Endpoint) {
+		err = hints.With("name a new file with --cluster or NODECTL_CLUSTER",
+			fmt.Errorf("the cluster file %s exists, and does not have the node %s", dr.Trust.Path, codes[0].Name))
+	}
+	if err != nil {
+		return nil, err
+	}
+	own, err := dr.PreparePlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	author := dr.firstOperator(s.People)
+	makes := s.NoWait || author.Fingerprint().String() == own
+	for checked := false; ; checked = true {
+		p, err := dr.findSetup(ctx, draft)
+		if err == nil && !checked && (p == nil || !p.Approved || dr.Trust.File.Cluster.ID == "") {
+			err = dr.checkPrepared(ctx, codes...)
+		}
+		if p != nil && err == nil {
+			dr.Forecast(ctx, p)
+		}
+		if p != nil || err != nil {
+			return p, err
+		} else if makes {
+			return dr.newSetup(ctx, draft)
+		} else if !checked {
+			dr.Say("waiting for %s, who is named first, to give the same command", author.Name)
+		}
+		if err := retry.Pause(ctx, engine.PostEvery); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// codes returns the nodes, sorted by name.
+func (s Setup) codes() (codes []nodecode.Code, _ error) {
+	if len(s.Nodes) == 0 || len(s.Nodes) > fsm.MaxVoters {
+		return nil, session.Invalid("a cluster is set up with 1 to %d nodes", fsm.MaxVoters)
+	} else if s.NoEscrow != (len(s.Escrow) == 0) {
+		return nil, session.Invalid("give either Escrow or NoEscrow")
+	}
+	for i, text := range s.Nodes {
+		c, err := nodecode.Parse(text)
+		if err != nil {
+			return nil, session.Invalid("node %d: %w", i+1, err)
+		}
+		for _, o := range codes {
+			sameDevice := c.DeviceSerial != "" && o.DeviceKind == c.DeviceKind && o.DeviceSerial == c.DeviceSerial
+			if o.Name == c.Name || o.Address == c.Address || sameDevice {
+				return nil, session.Invalid("the nodes %s and %s have the same name, address or device", o.Name, c.Name)
+			}
+		}
+		codes = append(codes, c)
+	}
+	slices.SortFunc(codes, func(a, b nodecode.Code) int { return cmp.Compare(a.Name, b.Name) })
+	return codes, nil
+}
+
+func (s Setup) draft(codes []nodecode.Code) engine.Draft {
+	first := codes[0].ID.String()
+	d := engine.Draft{Intention: "cluster setup", Reason: s.Reason, Lifetime: s.Lifetime}
+	d.Steps = []plan.Terms{&plan.Init{Name: cmp.Or(s.Name, "keycustodian"), Node: first, DualControl: !s.NoDualControl}}
+	for i, code := range codes {
+		if d.Members = append(d.Members, joiningMember(code)); i > 0 {
+			d.Steps = append(d.Steps, &plan.Join{Node: code.ID.String()})
+		}
+	}
+	d.Steps = append(d.Steps, &plan.Create{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl})
+	if !s.NoEscrow {
+		people := slices.Clone(s.Escrow)
+		slices.SortFunc(people, func(a, b api.EscrowPerson) int { return cmp.Compare(a.Name, b.Name) })
+		threshold := cmp.Or(s.EscrowThreshold, len(people)/2+1)
+		d.Steps = append(d.Steps, &plan.Escrow{Threshold: threshold, People: people, Writer: first})
+	}
+	d.Steps = append(d.Steps, &plan.Backup{})
+	return d
+}
+
+// pinPrepared pins the first node and its operators, who must be among the people that the caller knows.
+func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people []api.OperatorKey) error {
+	state, err := dr.AskPrepared(ctx, joiningMember(first).Endpoint, nil)
+	if err != nil {
+		return err
+	}
+	set := trust.SetToWire(plan.PlainSet(api.OperatorSet{Approvals: state.Approvals, Operators: state.Operators}))
+	for _, o := range set.Operators {
+		same := func(p api.OperatorKey) bool { return p.Name == o.Name && bytes.Equal(p.Public, o.Public) }
+		if !slices.ContainsFunc(people, same) {
+			return hints.With("name the person file of every operator, as you got it from that person",
+				fmt.Errorf("node %s has the operator %.63q with the key %s, which you have not named",
+					first.Name, o.Name, o.Fingerprint))
+		}
+	}
+	members := []api.Endpoint{joiningMember(first).Endpoint}
+	dr.Trust.File = &client.ClusterFile{
+		Format: client.ClusterFormat, Cluster: api.Cluster{Members: members}, Operators: &set,
+	}
+	if err := dr.Reconnect(); err != nil || !state.Member {
+		return err
+	}
+	return dr.PinNewCluster(ctx)
+}
+
+func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
+	for _, p := range people {
+		if o, ok := plan.PlainSet(*dr.Trust.File.Operators).Find(fsm.FingerprintOf(p.Public)); ok {
+			return o
+		}
+	}
+	return fsm.Operator{Name: "an operator"}
+}
+
+// findSetup returns a plan that does what the draft says, or nil. Of several, it takes the oldest with most approvals.
+func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *engine.Reviewed, _ error) {
+	plans, err := dr.Plans(ctx)
+	var conflict error
+	for _, p := range plans {
+		if p.Doc.Intention == draft.Intention && err == nil {
+			err = dr.SyncPlan(ctx, p)
+		}
+		if !p.Approved && p.State == api.PlanDone { // reports are not signed; following the plan asks a majority
+			p.State, p.Done = api.PlanStopped, 0
+		}
+		skipsJoins := p.Doc.KCV != "" && len(clusterfile.Without(plan.EndpointsOf(draft.Members), dr.Trust.Members())) > 0
+		if p.Doc.Intention != draft.Intention || skipsJoins || p.Refusal != nil && p.State != api.PlanDone {
+			continue
+		}
+		if difference := setupDifference(p, draft); difference == "" {
+			if found == nil || len(p.Reports) >= len(found.Reports) {
+				found = p
+			}
+		} else if p.State == api.PlanRunning && !p.Mine {
+			conflict = hints.With("compare the node codes, person files and flags with "+p.Author,
+				fmt.Errorf("the plan of %s differs from your command in %s", p.Author, difference))
+		}
+	}
+	if found != nil {
+		return found, err
+	}
+	return nil, cmp.Or(err, conflict)
+}
+
+// setupDifference names where a plan differs from a draft, or returns "".
+func setupDifference(p *engine.Reviewed, draft engine.Draft) string {
+	steps := stepsLeft(draft, p.Doc.Cluster, p.Doc.KCV)
+	if !slices.Equal(p.Doc.Members, draft.Members) {
+		return "the nodes"
+	} else if len(steps) != len(p.Steps) {
+		return "the number of steps"
+	}
+	for i, s := range steps {
+		if encoded, _ := plan.EncodeStep(s); !reflect.DeepEqual(encoded, p.Doc.Steps[i]) {
+			return p.Steps[i].String()
+		}
+	}
+	return ""
+}
+
+// stepsLeft omits what a plan has done that was cancelled or has expired: the cluster, or also its DKEK.
+func stepsLeft(draft engine.Draft, cluster, kcv string) []plan.Terms {
+	switch {
+	case cluster == "":
+		return draft.Steps
+	case kcv == "":
+		return draft.Steps[1:]
+	}
+	return draft.Steps[len(draft.Members)+1:]
+}
+
+func (dr *Drafter) newSetup(ctx context.Context, draft engine.Draft) (*engine.Reviewed, error) {
+	if cluster := dr.Trust.File.Cluster; cluster.ID != "" {
+		sharing, err := dr.Client.DKEKStatus(ctx)
+		if err != nil {
+			return nil, err
+		}
+		named := plan.EndpointsOf(draft.Members)
+		if len(clusterfile.Without(cluster.Members, named)) > 0 ||
+			sharing.KCV != "" && len(named) > len(cluster.Members) {
+			return nil, hints.With("nodectl cluster members lists them; to add a node, see docs/tasks/members.md",
+				errors.New("the cluster exists already, with other members"))
+		}
+		draft.Steps = stepsLeft(draft, cluster.ID, sharing.KCV)
+	}
+	return dr.NewPlan(ctx, draft)
+}

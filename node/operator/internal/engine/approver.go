@@ -1,0 +1,90 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
+)
+
+// stepApprover approves what the verbs open for one step of the author's plan: through the gate, and only so.
+type stepApprover struct {
+	run  *Run
+	step *plan.Step
+}
+
+// verbsFor returns the verbs whose approver is a step.
+func (r *Run) verbsFor(step *plan.Step) *verbs.Verbs {
+	return &verbs.Verbs{Session: r.Session, Approver: stepApprover{r, step}}
+}
+
+func (a stepApprover) RefreshPins(ctx context.Context) error {
+	return a.run.Gate.RefreshPins(ctx, a.step)
+}
+
+// Forewarn shows nothing, since the review of the plan has these warnings.
+func (stepApprover) Forewarn(func() []string) {}
+
+// Confirm asks the person, unless the review of the step has answered the question.
+func (a stepApprover) Confirm(ctx context.Context, topic session.Topic, text string) error {
+	if slices.Contains(a.step.Answers, topic) {
+		return nil
+	}
+	return a.run.Ask(ctx, topic, text)
+}
+
+func (a stepApprover) MayAttach(reason string) bool { return a.step.Plan.StepNamedBy(reason) == a.step }
+
+// AcceptsLifetime accepts any, since the lifetime shrinks towards the plan's deadline. The gate checks the expiry.
+func (stepApprover) AcceptsLifetime(_, _ time.Duration) bool { return true }
+
+// Examine leaves the members and the expiry to the gate, which compares both with the plan.
+func (stepApprover) Examine(context.Context, *fsm.Open, time.Duration) error { return nil }
+
+func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
+	if a.run.postpone(a.step, c) {
+		return c, nil
+	}
+	return a.run.approve(ctx, c, a.step)
+}
+
+// SendGuarded does not wait for approvals: it returns the node's refusal, which names the ceremony. The gate compares
+// the permit with the step.
+func (a stepApprover) SendGuarded(
+	ctx context.Context, send func(context.Context) error, _ func(*fsm.Permit) bool,
+) error {
+	r, sendErr := a.run, send(ctx)
+	apiErr, ok := errors.AsType[*api.Error](sendErr)
+	if ok && apiErr.Code == api.CodeNotAllowed && r.wasDenied(ctx, a.step) {
+		// The node advises to give another reason, but the plan has fixed that.
+		const hint = "to ask again, make a new plan: nodectl plan cancel %.16s, and then the same command"
+		return hints.With(fmt.Sprintf(hint, r.plan.ID), sendErr)
+	} else if !ok || apiErr.Pending == nil {
+		return sendErr
+	}
+	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: apiErr.Pending.Ceremony})
+	if err == nil && c.Reason != a.step.CeremonyTerms().Reason {
+		err = hints.With("approve or deny it with nodectl ceremony, and give the same command again",
+			fmt.Errorf("ceremony %.32s already asks for the same change outside this plan", api.OneLine(c.ID)))
+	} else if err == nil && !r.hasSigned(c) {
+		_, err = r.verbsFor(a.step).ApproveOwn(ctx, c)
+	}
+	return cmp.Or(err, sendErr)
+}
+
+// wasDenied reports whether a ceremony of a step was denied. That only chooses a hint, so an error counts as no.
+func (r *Run) wasDenied(ctx context.Context, step *plan.Step) bool {
+	list, _ := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
+	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
+		return fsm.Outcome(c.Outcome) == fsm.OutcomeDenied && r.plan.StepNamedBy(c.Reason) == step
+	})
+}

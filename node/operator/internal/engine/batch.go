@@ -1,0 +1,147 @@
+package engine
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// A follower learns of a commit up to 100 ms after the leader, and holds back its answers until then. So a round of
+// changes does not alternate between writing and reading: it opens several ceremonies, checks them, and signs them.
+
+const (
+	// maxKeyRequests is how many new keys are created at a time.
+	maxKeyRequests = 8
+	// keysPerPage is small, since a page may have only one key of the plan.
+	keysPerPage = 50
+	// quickCreation is how soon a device must have created keys to be asked for several at a time.
+	quickCreation = 500 * time.Millisecond
+)
+
+// preferLeader sends the requests of a long plan of changes to the leader, which learns of commits first.
+func (r *Run) preferLeader(ctx context.Context) {
+	if rest := r.plan.Steps[r.next:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].InRound() {
+		return
+	}
+	status, _ := r.Client.ClusterStatus(ctx) // without an answer the plan is only slower
+	for _, m := range r.Trust.Members() {
+		if m.ID == status.Leader {
+			r.Client.Prefer(m.Address)
+		}
+	}
+}
+
+// postpone reports whether the author's approval of a ceremony is left to signPostponed.
+func (r *Run) postpone(step *plan.Step, c api.Ceremony) bool {
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil || r.postponed == nil || !step.InRound() || !gate.AwaitsAuthor(step, c, o) {
+		return false
+	}
+	r.postponed[step] = c
+	return true
+}
+
+// signPostponed passes the postponed ceremonies of some steps through the gate. With an error it returns the step.
+func (r *Run) signPostponed(ctx context.Context, open []begunStep) (*plan.Step, error) {
+	var steps []*plan.Step
+	var ceremonies []api.Ceremony
+	for _, begun := range open {
+		if c, ok := r.postponed[begun.Step]; ok {
+			steps, ceremonies = append(steps, begun.Step), append(ceremonies, c)
+		}
+	}
+	r.postponed = nil
+	r.checkAhead(ctx, ceremonies)
+	defer r.muteVerbs()()
+	for i, step := range steps {
+		ceremonies[i].Warnings = nil // the verb has shown them
+		_, err := r.Poll(ctx, 0, func() (bool, error) {
+			_, err := r.verbsFor(step).ApproveOwn(ctx, ceremonies[i])
+			return true, err
+		})
+		if err != nil {
+			return step, err
+		}
+	}
+	return nil, nil
+}
+
+// CheckAhead lets the gate check a batch of ceremonies together.
+func (r *Run) checkAhead(ctx context.Context, ceremonies []api.Ceremony) {
+	if !r.choseNode {
+		r.choseNode = true
+		r.preferLeader(ctx)
+	}
+	r.Gate.CheckAhead(ctx, ceremonies)
+}
+
+type keyAnswer struct {
+	key api.Key
+	err error
+}
+
+// keyAnswers has the answers to requests that were sent before their steps' turn.
+type keyAnswers map[*plan.Step]keyAnswer
+
+// showKey returns the key of a step. For steps without a ceremony it reads a page of the list of keys, which also
+// answers for the following steps if they are sorted by name.
+func (v *view) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
+	name := step.Terms.(*plan.KeyChange).After.Name
+	if step.Ceremony != 0 || name == "" {
+		return v.Client.KeyShow(ctx, api.KeyQuery{Key: name})
+	} else if known, ok := v.knownKeys[step]; ok {
+		return known.key, known.err
+	}
+	before := []byte(name + "~") // no name has this character or a later one
+	before[len(name)-1]--
+	page, err := v.Client.KeyList(ctx, api.KeyListQuery{After: string(before), Limit: keysPerPage})
+	if err != nil {
+		return api.Key{}, err
+	}
+	for _, s := range step.Plan.Steps[step.Index:] {
+		c, ok := s.Terms.(*plan.KeyChange)
+		if !ok || s.First != step.First ||
+			s != step && (c.After.Name < name || page.Next != "" && c.After.Name > page.Next) {
+			break
+		}
+		v.knownKeys[s] = keyAnswer{err: &api.Error{Code: api.CodeNotFound}}
+		if i := slices.IndexFunc(page.Keys, func(k api.Key) bool { return k.Name == c.After.Name }); i >= 0 {
+			v.knownKeys[s] = keyAnswer{key: page.Keys[i]}
+		}
+	}
+	return v.knownKeys[step].key, v.knownKeys[step].err
+}
+
+// createKey creates the key of the first due step. If the device was quick, it creates the next keys too.
+// Requests that queue at a slow device could time out, so RSA keys are always created one at a time.
+func (r *Run) createKey(ctx context.Context) error {
+	step, steps := r.due[0], r.due[:min(len(r.due), maxKeyRequests)]
+	defer delete(r.created, step)
+	if answer, sent := r.created[step]; sent {
+		return answer.err
+	}
+	if i := slices.IndexFunc(steps, func(s *plan.Step) bool {
+		_, sent := r.created[s]
+		return !r.createsQuickly || sent || s.NewKey() == nil || strings.HasPrefix(s.NewKey().Type, "rsa")
+	}); i >= 0 {
+		steps = steps[:max(i, 1)]
+	}
+	began, answers := time.Now(), make([]keyAnswer, len(steps))
+	var requests sync.WaitGroup
+	for i, s := range steps {
+		requests.Go(func() { _, answers[i].err = r.Client.KeyCreate(ctx, *s.NewKey()) })
+	}
+	requests.Wait()
+	for i, s := range steps {
+		r.created[s] = answers[i]
+	}
+	r.createsQuickly = answers[0].err == nil && time.Since(began) < quickCreation
+	return answers[0].err
+}

@@ -1,0 +1,210 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+const (
+	boardTimeout = 3 * time.Second // for the answer of one member
+	PostEvery    = time.Second     // while a plan is followed
+)
+
+// askEach sends a request to all members at once, and returns the answers that arrive in time.
+func askEach[T any](ctx context.Context, members []api.Endpoint, ask func(context.Context) (T, error)) (answers []T) {
+	var group sync.WaitGroup
+	var mu sync.Mutex
+	for _, m := range members {
+		group.Go(func() {
+			ctx, cancel := approvalwait.Timeout(client.WithMember(ctx, m), boardTimeout)
+			defer cancel()
+			if answer, err := ask(ctx); err == nil {
+				mu.Lock()
+				defer mu.Unlock()
+				answers = append(answers, answer)
+			}
+		})
+	}
+	group.Wait()
+	return answers
+}
+
+// Plans reviews the plans that the members carry and those in the caller's journal, newest first.
+func (e *Engine) Plans(ctx context.Context) ([]*Reviewed, error) { return e.plansWith(ctx, "") }
+
+// ReviewPlan fetches a plan by its ID or a prefix of it, explains it, and checks it against the pins.
+func (e *Engine) ReviewPlan(ctx context.Context, id string) (*Reviewed, error) {
+	switch plans, err := e.plansWith(ctx, strings.ToLower(id)); {
+	case err != nil:
+		return nil, err
+	case len(plans) > 1:
+		return nil, session.Invalid("%d plans have an ID that begins with %.64q", len(plans), id)
+	case len(plans) == 1:
+		e.Forecast(ctx, plans[0])
+		return plans[0], nil
+	}
+	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
+		Hint: "see nodectl plan list; nodes forget plans when they restart, until the author gives the command again; " +
+			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the file of --plan-out"}
+}
+
+func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*Reviewed, error) {
+	own, err := e.PreparePlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	stored, err := e.journals.Plans(own, prefix)
+	if err != nil {
+		return nil, err
+	}
+	boards := askEach(ctx, e.Trust.Members(), func(ctx context.Context) (found []api.PostedPlan, _ error) {
+		list, err := e.Client.PlanList(ctx)
+		for _, posted := range list.Plans {
+			posted.Document = stored[posted.ID].Document
+			if posted.Document == nil && strings.HasPrefix(posted.ID, prefix) {
+				shown, _ := e.Client.PlanShow(ctx, api.PlanQuery{ID: posted.ID}) // another member may have it
+				posted.Document = shown.Document
+			}
+			if strings.HasPrefix(posted.ID, prefix) {
+				found = append(found, posted)
+			}
+		}
+		return found, err
+	})
+	for _, posted := range slices.Concat(boards...) {
+		if api.PlanID(posted.Document) != posted.ID {
+			posted.Document = stored[posted.ID].Document
+		}
+		posted.Reports = append(posted.Reports, stored[posted.ID].Reports...)
+		stored[posted.ID] = posted
+	}
+	for id, posted := range stored {
+		if posted.Document == nil { // on a slow link, one operator's large plans must not hide those of others
+			e.Note("plan %.16q is left out, as no member has sent it in time: try nodectl plan show with that ID", id)
+			delete(stored, id)
+		}
+	}
+	plans, err := e.reviewAll(stored, own)
+	e.refuseOvertaken(ctx, plans...)
+	return plans, cmp.Or(err, ctx.Err())
+}
+
+// reviewAll returns the plans that can be parsed, newest first.
+func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*Reviewed, _ error) {
+	for id, posted := range all {
+		if p, err := e.reviewPosted(posted, own); errors.Is(err, session.ErrInvalid) {
+			e.Note("plan %.16s is left out: %v", id, err)
+		} else if err != nil {
+			return nil, err
+		} else {
+			plans = append(plans, p)
+		}
+	}
+	slices.SortFunc(plans, func(a, b *Reviewed) int {
+		return cmp.Or(b.Doc.Created.Compare(a.Doc.Created), cmp.Compare(a.ID, b.ID))
+	})
+	return plans, nil
+}
+
+// verifyReports returns one report for each person: their cancellation, or else the newest. A report keeps its
+// signature only if that is verified, which is not possible for approver clients.
+func (p *Reviewed) verifyReports(operators []api.OperatorKey, reports []api.PlanReport) []api.PlanReport {
+	newest, clients := map[string]api.PlanReport{}, p.ApproverClients()
+	for _, r := range reports {
+		if signer, ok := plandoc.Signer(operators, domainOf(r.PlanProgress), p.ID, r.Fingerprint, r.Signature); ok {
+			r.Name = signer.Name
+		} else if r.Signature = nil; signer.Name != "" || !slices.Contains(clients, r.Fingerprint) {
+			continue
+		}
+		if r.State != api.PlanDone && r.State != api.PlanCancelled &&
+			(r.State != api.PlanRunning || r.AgeSeconds > int64(plandoc.ReportLasts/time.Second)) {
+			r.State = api.PlanStopped
+		}
+		r.Name, r.Detail, r.Done = api.OneLine(r.Name), api.OneLine(r.Detail), min(max(r.Done, 0), len(p.Steps))
+		other, known := newest[r.Fingerprint]
+		if !known || r.State == api.PlanCancelled || other.State != api.PlanCancelled && isNewer(r, other) {
+			newest[r.Fingerprint] = r
+		}
+	}
+	return slices.SortedFunc(maps.Values(newest), func(a, b api.PlanReport) int { return cmp.Compare(a.Name, b.Name) })
+}
+
+// isNewer compares the ages of two reports. One from a file or a journal has none: see undated.
+func isNewer(a, b api.PlanReport) bool {
+	return a.AgeSeconds >= 0 && (b.AgeSeconds < 0 || a.AgeSeconds < b.AgeSeconds)
+}
+
+// undated returns a report as it is stored, without what is true only at the moment.
+func undated(r api.PlanReport) api.PlanReport {
+	if r.AgeSeconds, r.Done = -1, 0; r.State != api.PlanCancelled {
+		r.State, r.Detail = api.PlanStopped, ""
+	}
+	return r
+}
+
+func reportOf(reports []api.PlanReport, fingerprint string) api.PlanReport {
+	if i := slices.IndexFunc(reports, func(r api.PlanReport) bool { return r.Fingerprint == fingerprint }); i >= 0 {
+		return reports[i]
+	}
+	return api.PlanReport{}
+}
+
+// post gives members the plan and the caller's progress. It returns their reports, unverified.
+func (p *Reviewed) post(
+	ctx context.Context, c *client.Client, members []api.Endpoint, progress api.PlanProgress,
+) []api.PlanReport {
+	progress.Detail = fmt.Sprintf("%.*s", api.MaxPlanReport/4, api.OneLine(progress.Detail))
+	clients := p.ApproverClients()
+	clients = clients[:min(len(clients), api.MaxPlanApprovers)] // further ones need the file
+	return slices.Concat(askEach(ctx, members, func(ctx context.Context) ([]api.PlanReport, error) {
+		q := api.PlanPostRequest{ID: p.ID, Approvers: clients, PlanProgress: progress}
+		posted, err := c.PlanPost(ctx, q)
+		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && !retry.IsUnknownRoute(err) {
+			q.Document = p.Content
+			posted, err = c.PlanPost(ctx, q)
+		}
+		return posted.Reports, err
+	})...)
+}
+
+// SyncPlan compares the caller's own plan with the members' reports. It records a cancellation that came while no
+// command ran. If the plan is done and the report of that was lost, it posts it again, since approvers wait for it.
+func (e *Engine) SyncPlan(ctx context.Context, p *Reviewed) error {
+	own, members := p.Doc.Author, e.witnessesOf(p)
+	j := e.journals.Of(own, p.ID)
+	if known, err := journal.Read[api.PlanReport](j, journal.RecordCancel); err != nil || known.Signature != nil ||
+		!p.Mine || !p.Approved {
+		return err
+	}
+	for _, list := range askEach(ctx, members, e.Client.PlanList) {
+		if i := slices.IndexFunc(list.Plans, func(o api.PostedPlan) bool { return o.ID == p.ID }); i >= 0 {
+			p.Reports = append(p.Reports, list.Plans[i].Reports...)
+		}
+	}
+	if err := e.reviewPlan(p, own, p.Reports); err != nil {
+		return err
+	}
+	switch last := reportOf(p.Reports, own); {
+	case p.State == api.PlanCancelled:
+		e.Note("plan %.16s is not resumed: %v", p.ID, p.Refusal)
+		return journal.Write(j, journal.RecordCancel, undated(cancellationIn(p.Reports)))
+	case p.State == api.PlanDone && last.AgeSeconds >= 0 && last.Done < p.Done:
+		p.post(ctx, e.Client, members, api.PlanProgress{State: p.State, Done: p.Done, Signature: last.Signature})
+	}
+	return nil
+}

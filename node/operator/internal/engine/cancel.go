@@ -1,0 +1,134 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// ErrPlanCancelled means that the caller or an operator has cancelled the plan.
+var ErrPlanCancelled = errors.New("the plan was cancelled")
+
+// CancelPlan ends a plan for the caller, denies its ceremonies that still wait for approvals, and tells the
+// others, whose programs stop if the caller is an operator.
+func (e *Engine) CancelPlan(ctx context.Context, p *Reviewed, reason string) error {
+	decision := api.PlanProgress{State: api.PlanCancelled, Detail: api.OneLine(reason)}
+	if err := e.recordDecision(ctx, p, journal.RecordCancel, decision); err != nil {
+		return err
+	}
+	_, own, err := e.Signer(ctx)
+	if err != nil {
+		return err
+	}
+	decision.Signature, decision.Done = reportOf(p.Reports, own).Signature, p.Done
+	if p.post(ctx, e.Client, e.witnessesOf(p), decision) == nil {
+		e.Warn("no node has taken the cancellation: tell the other approvers yourself")
+	}
+	if e.Trust.File.Cluster.ID == "" {
+		return nil
+	}
+	list, err := e.Client.CeremonyList(e.Traced(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
+	for _, c := range list.Ceremonies {
+		if step := p.StepNamedBy(c.Reason); step != nil {
+			err = errors.Join(err, e.denyStep(ctx, step, c.ID, decision.Detail))
+		}
+	}
+	return err
+}
+
+// denyStep denies a ceremony of a cancelled plan, unless the nodes are already carrying it out.
+func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason string) error {
+	c, err := e.Client.CeremonyShow(e.Traced(ctx), api.CeremonyQuery{ID: id})
+	if err != nil || wire.HasEnded(c) {
+		return err
+	}
+	if o, err := fsm.ParseOpen(c.Open); err != nil || step.Plan.StepNamedBy(o.Reason) != step {
+		return err
+	} else if c.State == api.CeremonyApproved && o.Permit == nil {
+		e.Note("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
+		return nil
+	}
+	reason = strings.TrimSuffix(fmt.Sprintf("%v: %.200s", ErrPlanCancelled, reason), ": ")
+	if _, err = e.SignDenial(ctx, c, reason); err == nil {
+		e.Say("denied ceremony %s of %s", c.ID, step)
+	}
+	return err
+}
+
+// cancellationIn returns the cancellation of an operator among verified reports, or zero.
+func cancellationIn(reports []api.PlanReport) api.PlanReport {
+	for _, r := range reports {
+		if r.State == api.PlanCancelled && r.Signature != nil {
+			return r
+		}
+	}
+	return api.PlanReport{}
+}
+
+func cancelledBy(r api.PlanReport) error {
+	who := strings.TrimSuffix(cmp.Or(r.Name, "you")+": "+r.Detail, ": ")
+	return hints.With("finished steps stay in force; the author's command makes a new plan for what is left",
+		fmt.Errorf("%w by %s", ErrPlanCancelled, who))
+}
+
+// noteOvertaken makes the plan invalid if a majority shows that a step which is left cannot be carried out. Without
+// their answers it stays valid: the gate refuses such a step anyway.
+func (r *Run) noteOvertaken(ctx context.Context) {
+	var found error
+	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *view) (bool, error) {
+		ctx, cancel := approvalwait.Timeout(ctx, gate.LagTime)
+		defer cancel()
+		for _, step := range r.plan.Steps[r.next:] {
+			s, ok := step.Terms.(plan.Dependent)
+			if !ok {
+				continue
+			}
+			st, err := v.status(ctx)
+			if err != nil {
+				return false, err
+			}
+			if change := s.Overtaken(st, step); change != nil {
+				if done, err := r.plan.runners[step.Index].done(ctx, v, step); err != nil || !done {
+					found = cmp.Or(found, change)
+					return true, err
+				}
+			}
+		}
+		return false, nil
+	})
+	if confirmed {
+		r.plan.overtaken = found
+	}
+}
+
+// refuseOvertaken is noteOvertaken for plans that are reviewed.
+func (e *Engine) refuseOvertaken(ctx context.Context, plans ...*Reviewed) {
+	for _, p := range plans {
+		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" {
+			r := &Run{Engine: e, plan: p, next: max(p.Done, 0), failures: map[string]int{}}
+			r.forget()
+			r.noteOvertaken(ctx)
+			p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.overtaken)
+		}
+	}
+}
+
+// cancelOvertaken ends the plan that p takes over from, so that nobody and no ceremony waits for it any more.
+func (e *Engine) cancelOvertaken(ctx context.Context, p *Reviewed) {
+	if old := p.earlier; old != nil && old.overtaken != nil {
+		if err := e.CancelPlan(ctx, old, fmt.Sprintf("%v; plan %.16s takes its place", old.overtaken, p.ID)); err != nil {
+			e.Warn("%v; run nodectl plan cancel %.16s", err, old.ID)
+		}
+	}
+}

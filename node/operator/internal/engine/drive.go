@@ -1,0 +1,233 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// maxOpenSteps is how many ceremonies a plan has open at a time. It leaves room for other work.
+const maxOpenSteps = fsm.MaxOpenCeremonies / 2
+
+// begunStep is a step whose ceremony has not ended.
+type begunStep struct {
+	*plan.Step
+	id     string
+	permit bool // the ceremony only permits the step, which must be sent again
+}
+
+// drive carries the steps out, one group after the other.
+func (r *Run) drive(ctx context.Context) error {
+	for steps := r.plan.Steps; r.next < len(steps); {
+		end := r.next + 1
+		for end < len(steps) && steps[end].First == steps[r.next].First {
+			end++
+		}
+		if _, ok := steps[r.next].Terms.(plan.Dependent); ok {
+			r.noteOvertaken(ctx)
+		}
+		if step, err := r.driveGroup(ctx, steps[r.next:end]); err != nil {
+			return resumable(fmt.Errorf("%s: %w", step, err))
+		}
+		confirmed, err := r.Poll(ctx, verbs.StallTime, func() (bool, error) {
+			err := r.advance(ctx, end)
+			if r.next < end {
+				r.report("waiting for the members to confirm " + steps[r.next].String())
+			}
+			return r.next == end, err
+		})
+		if err != nil {
+			return resumable(err)
+		} else if !confirmed {
+			return resumable(fmt.Errorf("%s was carried out, but after %s no majority of the members shows its result",
+				steps[r.next], words.Duration(verbs.StallTime)))
+		}
+	}
+	return nil
+}
+
+// driveGroup carries out those of some independent steps that are not done. With an error it returns the step.
+func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, error) {
+	var due []*plan.Step
+	for _, step := range group {
+		_, err := r.Poll(ctx, 0, func() (bool, error) {
+			done, err := r.hasState(ctx, step, true)
+			if err != nil {
+				r.forget()
+			} else if !done {
+				due = append(due, step)
+			}
+			return true, err
+		})
+		if err != nil {
+			return step, err
+		}
+	}
+	for r.due = due; len(r.due) > 0; {
+		if step, err := r.driveBatch(ctx); err != nil {
+			return step, err
+		}
+	}
+	return nil, nil
+}
+
+// driveBatch begins due steps until maxOpenSteps of them have a ceremony, and completes those.
+func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
+	var open []begunStep
+	r.postponed = map[*plan.Step]api.Ceremony{}
+	for ; len(r.due) > 0 && len(open) < maxOpenSteps; r.due = r.due[1:] {
+		begun, err := r.resume(ctx, r.due[0])
+		if err == nil && begun.id == "" {
+			begun, err = r.begin(ctx, r.due[0])
+		}
+		if err != nil {
+			return r.due[0], err
+		} else if begun.id != "" {
+			open = append(open, begun)
+		}
+	}
+	if step, err := r.signPostponed(ctx, open); err != nil {
+		return step, err
+	}
+	for _, begun := range open {
+		if err := r.complete(ctx, begun); err != nil {
+			return begun.Step, err
+		}
+	}
+	return nil, nil
+}
+
+// resume returns the ceremony that an earlier call has signed for a step, if the nodes carry it out or have done so.
+// The verb of the step finds all other ceremonies again by itself.
+func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ error) {
+	signed, err := r.signedFor(step)
+	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyChange {
+		return none, err
+	}
+	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return none, nil
+	}
+	// A step that is not done long after its ceremony has lost its result, unless that waits for a proof.
+	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTime || c.Outcome == string(fsm.OutcomeUnproven)
+	if err != nil || c.State == api.CeremonyFailed || c.State == api.CeremonyOpen && !r.hasSigned(c) || !recent {
+		return none, err
+	}
+	return begunStep{Step: step, id: c.ID}, nil
+}
+
+// begin calls the do of a step until that no longer waits.
+func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err error) {
+	r.report(step.String())
+	again := false
+	_, err = r.Poll(ctx, 0, func() (bool, error) {
+		if err := r.attendIfValid(ctx, step); err != nil {
+			return false, err
+		}
+		if again { // a request without an answer may have had its effect
+			r.forget()
+			if done, err := r.hasState(ctx, step, true); done || err != nil {
+				return done, err
+			}
+		}
+		again = true
+		c, err := r.perform(ctx, step)
+		if waits, ok := errors.AsType[plan.Waiting](err); ok {
+			r.report(fmt.Sprintf("%s: %s", step, waits))
+			return false, nil
+		} else if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil {
+			begun = begunStep{Step: step, id: apiErr.Pending.Ceremony, permit: true}
+			return true, nil
+		} else if err == nil || errors.Is(err, session.ErrUnchanged) {
+			begun, r.performed[step.Index] = begunStep{Step: step, id: c.ID}, true
+			return true, nil
+		}
+		return false, err
+	})
+	return begun, err
+}
+
+func (r *Run) attendIfValid(ctx context.Context, step *plan.Step) error {
+	if err := r.CheckValid(ctx); err != nil {
+		return err
+	}
+	return r.attend(ctx, step)
+}
+
+func (r *Run) perform(ctx context.Context, step *plan.Step) (api.Ceremony, error) {
+	defer r.muteVerbs()()
+	terms := step.CeremonyTerms()
+	approval := client.Approval{Reason: terms.Reason, Expires: time.Duration(terms.ExpiresSeconds) * time.Second}
+	return r.plan.runners[step.Index].do(client.WithApproval(ctx, approval), r, step)
+}
+
+// complete waits for the ceremony of a step, and then makes the change that it permits.
+func (r *Run) complete(ctx context.Context, begun begunStep) error {
+	c, err := r.awaitCeremony(ctx, begun)
+	switch {
+	case err != nil:
+		return err
+	case begun.permit && c.State != api.CeremonyFailed:
+		next, err := r.begin(ctx, begun.Step)
+		if err == nil && next.id != "" {
+			err = fmt.Errorf("ceremony %s is approved, but the node asks for the approval of %.32q", c.ID, next.id)
+		}
+		return err
+	case c.Outcome == string(fsm.OutcomeUnproven):
+		err = r.awaitProof(ctx, begun.Step)
+	case begun.Group != "": // such steps fill no device, so there are no reports to wait for
+		_, err = r.verbsFor(begun.Step).WaitFor(ctx, c, api.CeremonyDone)
+	default:
+		_, err = r.verbsFor(begun.Step).Wait(ctx, c)
+	}
+	return err
+}
+
+// awaitProof waits until people have proven the shares that a step has dealt.
+func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
+	_, err := r.Poll(ctx, 0, func() (bool, error) {
+		r.report(step.String() + ": the new shares wait for their proof: plug a scratch device into each holder in " +
+			"turn, and run nodectl dkek drill --node NODE")
+		if err := r.CheckValid(ctx); err != nil {
+			return false, err
+		}
+		now, err := r.Client.DKEKStatus(ctx)
+		return now.Unproven == 0, err
+	})
+	return err
+}
+
+func (r *Run) awaitCeremony(ctx context.Context, begun begunStep) (c api.Ceremony, err error) {
+	_, err = r.Poll(ctx, 0, func() (bool, error) {
+		next, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: begun.id, After: c.Revision, WaitSeconds: 1})
+		if err != nil {
+			return false, err
+		}
+		if c = next; wire.HasEnded(c) || begun.permit && c.State == api.CeremonyApproved {
+			return true, nil
+		}
+		text := fmt.Sprintf("%s: %s", begun.Step, verbs.StepOf(c))
+		if c.State == api.CeremonyOpen {
+			text += fmt.Sprintf("; approvers run nodectl plan approve %.16s; %s",
+				r.plan.ID, r.notApprovedBy(awaited(begun.Step, c)))
+		}
+		r.report(text)
+		return false, r.attendIfValid(ctx, begun.Step)
+	})
+	return c, err
+}
+
+// muteVerbs hides what verbs say about their own progress, since the plan reports its own.
+func (r *Run) muteVerbs() (unmute func()) {
+	return r.Mute(func(kind session.EventKind, _ string) bool { return kind == session.EventInfo })
+}

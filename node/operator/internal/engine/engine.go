@@ -1,0 +1,160 @@
+// Package engine reviews, exchanges and follows plans. For the author it carries out the steps. Every approval of a
+// ceremony goes through package gate.
+package engine
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// Engine reviews, approves and follows plans for one person.
+type Engine struct {
+	*session.Session
+	journals journal.Store
+}
+
+func New(s *session.Session) *Engine {
+	return &Engine{Session: s, journals: journal.Open(s.Trust.Path)}
+}
+
+// Reviewed is a plan with what the caller knows about it. The type Plan of package operator explains the first
+// group of fields.
+type Reviewed struct {
+	*plan.Plan
+
+	Author         string
+	Mine, Approved bool
+	Lines          []review.Line
+	StepReviews    []review.Step
+	State          api.PlanState
+	Done           int
+	Reports        []api.PlanReport
+	Refusal        error
+
+	After     *safety.Projection // the protections after the plan; nil if they are not known
+	effects   []review.Line      // what follows from those
+	drafted   bool               // this program has made the plan
+	earlier   *Reviewed          // the author's last plan with the same intention, if this one is a draft
+	overtaken error              // what has changed in the cluster so that the plan cannot go on
+	runners   []runner           // one for each step
+}
+
+// parseForReview returns a plan that has yet to be reviewed.
+func parseForReview(content []byte) (*Reviewed, error) {
+	parsed, err := plan.Parse(content)
+	if err != nil {
+		return nil, err
+	}
+	p := &Reviewed{Plan: parsed}
+	for _, step := range p.Steps {
+		p.runners = append(p.runners, newRunner(step.Terms))
+	}
+	return p, nil
+}
+
+// Draft is what a command knows about its new plan.
+type Draft struct {
+	Intention, Reason string
+	Lifetime          time.Duration    // 0 is a day
+	Members           []plandoc.Member // the other pinned members are added
+	Steps             []plan.Terms
+	Earlier           *Reviewed // the caller's last plan with the same intention, or nil
+}
+
+// NewPlan returns a plan with the caller as its author. It signs and stores nothing. If the cluster file has no ID
+// yet, the plan is one that creates the cluster.
+func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*Reviewed, error) {
+	own, err := e.PreparePlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	file, now := e.Trust.File, time.Now().UTC()
+	doc := plandoc.Document{
+		Format: plandoc.Format, Intention: draft.Intention, Reason: draft.Reason, Author: own, Nonce: rand.Text(),
+		Created: now, Deadline: now.Add(cmp.Or(draft.Lifetime, 24*time.Hour)), Cluster: file.Cluster.ID,
+		Incarnation: max(file.Cluster.Incarnation, 1), Operators: *file.Operators, Members: slices.Clone(draft.Members),
+	}
+	if doc.Cluster != "" {
+		sharing, err := e.Client.DKEKStatus(e.Traced(ctx))
+		if err != nil {
+			return nil, err
+		}
+		doc.Epoch, doc.KCV = sharing.Epoch, sharing.KCV
+	}
+	for _, m := range clusterfile.Without(e.Trust.Members(), plan.EndpointsOf(draft.Members)) {
+		doc.Members = append(doc.Members, plandoc.Member{Endpoint: m})
+	}
+	doc.Steps = make([]plandoc.Step, len(draft.Steps))
+	for i, s := range draft.Steps {
+		if doc.Steps[i], err = plan.EncodeStep(s); err != nil {
+			return nil, err
+		}
+	}
+	content, err := json.Marshal(doc)
+	if err != nil {
+		return nil, err
+	}
+	p, err := parseForReview(content)
+	if err != nil {
+		return nil, err
+	}
+	p.drafted, p.earlier = true, draft.Earlier
+	if err := e.reviewPlan(p, own, nil); err != nil {
+		return p, err
+	}
+	e.Forecast(ctx, p)
+	return p, nil
+}
+
+// PreparePlans updates the pins, and returns the caller's fingerprint. A member may be gone: the plan may remove it.
+func (e *Engine) PreparePlans(ctx context.Context) (own string, err error) {
+	if file := e.Trust.File; file == nil || file.Operators == nil || file.Cluster.ID != "" {
+		if _, err := e.PinnedOperators(ctx); err != nil {
+			return "", err
+		}
+		if err := e.Trust.Refresh(ctx); err != nil && !errors.Is(err, session.ErrMemberGone) {
+			return "", err
+		}
+	}
+	_, own, err = e.Signer(ctx)
+	return own, err
+}
+
+// FindPlan returns the newest plan with this intention that the caller has approved, or nil. It can be continued
+// unless its State is done or it has a Refusal.
+func (e *Engine) FindPlan(ctx context.Context, intention string) (*Reviewed, error) {
+	own, err := e.PreparePlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	stored, err := e.journals.Plans(own, "")
+	if err != nil {
+		return nil, err
+	}
+	plans, err := e.reviewAll(stored, own)
+	for _, p := range plans {
+		if p.Doc.Intention == intention && p.Approved &&
+			(p.Doc.Cluster == "" || p.Doc.Cluster == e.Trust.File.Cluster.ID) {
+			err := e.SyncPlan(ctx, p)
+			if e.refuseOvertaken(ctx, p); p.overtaken != nil {
+				e.Note("plan %.16s is not resumed: %v", p.ID, p.overtaken)
+			}
+			return p, err
+		}
+	}
+	return nil, err
+}

@@ -1,0 +1,132 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Forecast adds to the review of a plan which protections get worse. That rests on the nodes' reports, so it is not
+// signed, and waives no check.
+func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
+	if p.Refusal != nil || p.Approved || p.State == api.PlanDone || len(p.Steps) == 0 {
+		return
+	}
+	defer func() { p.Lines = e.explainPlan(p) }()
+	st, err := e.statusBefore(ctx, p)
+	p.effects = e.forecastSOPINs(ctx, p, st)
+	if err != nil {
+		text := "the effect on the cluster's protections is not known: " + api.Plain(err.Error())
+		p.effects = append(p.effects, review.Line{Label: "afterwards", Text: text, Unverified: true})
+		return
+	}
+	for _, step := range p.Steps {
+		if s, ok := step.Terms.(*plan.Escrow); ok {
+			for _, text := range review.SharesOfFormerOperators(st.DKEK, s.People) {
+				p.effects = append(p.effects, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
+			}
+		}
+	}
+	p.After = e.project(ctx, st, p.Steps)
+	for _, e := range p.After.Effects() {
+		line := review.Line{Label: "afterwards", Text: e.Text, Warning: e.Bad, Unverified: true}
+		if e.Bad {
+			line.Label, line.Text = "WARNING", "afterwards "+e.Text
+		}
+		p.effects = append(p.effects, line)
+	}
+}
+
+// statusBefore returns a status with the facts of the protections. It is empty if the plan has yet to begin the cluster.
+func (e *Engine) statusBefore(ctx context.Context, p *Reviewed) (api.Status, error) {
+	if e.Trust.File.Cluster.ID == "" {
+		return api.Status{}, nil
+	}
+	usable := func(st api.Status) bool { return st.Protections != nil && st.Quorum }
+	st, err := e.Client.ClusterStatus(e.Traced(ctx))
+	if err != nil || usable(st) {
+		return st, err
+	}
+	if st = wire.FirstOf(askEach(ctx, e.witnessesOf(p), e.Client.ClusterStatus), usable); !usable(st) {
+		return st, errors.New("no member of release 0.5.0 or later answers with a quorum")
+	}
+	return st, nil
+}
+
+// project applies some steps to a status.
+func (e *Engine) project(ctx context.Context, st api.Status, steps []*plan.Step) *safety.Projection {
+	return plan.Project(st, steps, func(m plandoc.Member) api.SetupState { return e.describeJoining(ctx, m) })
+}
+
+// describeJoining returns what a prepared node says about itself. If it does not answer, its settings show as not known.
+func (e *Engine) describeJoining(ctx context.Context, m plandoc.Member) api.SetupState {
+	ctx, cancel := approvalwait.Timeout(ctx, 3*boardTimeout)
+	defer cancel()
+	state, _ := e.AskPrepared(ctx, m.Endpoint, nil)
+	return state
+}
+
+// forecastSOPINs says which SO-PINs the steps of a plan will lack. A set-up needs none of this: see checkPrepared.
+func (e *Engine) forecastSOPINs(ctx context.Context, p *Reviewed, st api.Status) (lines []review.Line) {
+	for _, m := range p.Doc.Members {
+		steps := p.stepsThatInitialise(st, m.ID)
+		if len(steps) == 0 || devicekind.Named(m.DeviceKind).Software {
+			continue
+		}
+		warn := func(format string, args ...any) {
+			text := fmt.Sprintf(format, args...) + ": run nodectl device enter so-pin there"
+			lines = append(lines, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
+		}
+		keeps := p.beginsWithLostDKEK(st)
+		switch e.describeJoining(ctx, m).SOState {
+		case api.SOPINUnneeded:
+			continue
+		case api.SOPINEntered:
+		case api.SOPINMissing:
+			warn("%s lacks the SO-PIN for step %d", m.Name, steps[0])
+		default:
+			keeps = false
+			warn("%s does not say whether it has the SO-PIN for step %d, and may lack it", m.Name, steps[0])
+		}
+		if len(steps) > 1 && !keeps {
+			warn("step %d uses up an SO-PIN that was entered at %s, and step %d needs it again", steps[0], m.Name, steps[1])
+		}
+	}
+	return lines
+}
+
+// stepsThatInitialise returns the numbers of the steps that have yet to initialise the device of a member.
+func (p *Reviewed) stepsThatInitialise(st api.Status, member string) (numbers []int) {
+	for _, step := range p.Steps {
+		due := false
+		switch s := step.Terms.(type) {
+		case *plan.Provision:
+			due = s.Node == member && wire.DeviceOf(st, member).KCV == ""
+		case *plan.Refill:
+			due = s.Node == member && (st.DKEK.KCV == s.Former || !wire.IsFilled(st, member))
+		}
+		if due {
+			numbers = append(numbers, step.Index+1)
+		}
+	}
+	return numbers
+}
+
+// beginsWithLostDKEK reports whether the DKEK is or will be recorded as lost. A node that loads it keeps its SO-PIN.
+func (p *Reviewed) beginsWithLostDKEK(st api.Status) bool {
+	stolen := func(id string) bool { m, _ := p.Member(id); return m.Stolen }
+	return slices.ContainsFunc(st.Devices, func(d api.Device) bool { return d.KCV == p.Doc.KCV && stolen(d.Node) }) ||
+		slices.ContainsFunc(st.DKEK.FormerDevices, func(d api.FormerDevice) bool {
+			return d.KCV == p.Doc.KCV && (d.Lost != "" || stolen(d.Node))
+		})
+}

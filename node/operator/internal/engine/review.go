@@ -1,0 +1,139 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// ReadPlan is ReviewPlan for the content of a file.
+func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*Reviewed, error) {
+	var posted api.PostedPlan
+	if len(content) > 2*api.MaxPlan {
+		return nil, session.Invalid("this is not a plan: it has more than %d bytes", 2*api.MaxPlan)
+	} else if err := textfile.JSON(content, &posted, true); err != nil {
+		return nil, session.Invalid("this is not a plan: %w", err)
+	}
+	own, err := e.PreparePlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	p, err := e.reviewPosted(posted, own)
+	if err == nil {
+		e.refuseOvertaken(ctx, p)
+		e.Forecast(ctx, p)
+	}
+	return p, err
+}
+
+func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*Reviewed, error) {
+	if api.PlanID(posted.Document) != posted.ID {
+		return nil, session.Invalid("the plan was changed: its content does not match its ID")
+	}
+	p, err := parseForReview(posted.Document)
+	if err != nil {
+		return nil, err
+	}
+	return p, e.reviewPlan(p, own, posted.Reports)
+}
+
+// reviewPlan sets the exported fields of a plan from its document, the pins, the journal and some reports.
+func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) error {
+	j, doc := e.journals.Of(own, p.ID), p.Doc
+	approval, approvalErr := journal.Read[api.PlanReport](j, journal.RecordApproval)
+	cancel, cancelErr := journal.Read[api.PlanReport](j, journal.RecordCancel)
+	done, doneErr := journal.Read[int](j, journal.RecordDone)
+	if err := cmp.Or(approvalErr, cancelErr, doneErr); err != nil {
+		return err
+	}
+	operators := e.Trust.File.Operators.Operators
+	p.Mine, p.Approved = doc.Author == own, approval.Signature != nil
+	p.Reports = p.verifyReports(operators, append(slices.Clone(reports), approval, cancel))
+	author, _ := plandoc.Signer(operators, plandoc.DomainApproval, p.ID, doc.Author, nil)
+	p.Author = cmp.Or(author.Name, "unknown")
+	report := reportOf(p.Reports, doc.Author)
+	if cancel.Signature == nil {
+		cancel = cancellationIn(p.Reports)
+	}
+	p.State, p.Done = api.PlanStopped, done
+	if !p.Mine {
+		p.Done = max(done, report.Done)
+	}
+	switch p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.overtaken); {
+	case author.Name == "" || report.Signature == nil && !p.drafted:
+		p.Refusal = hints.With("its author must be an operator, and give the command again",
+			errors.New("the plan does not have the signature of its author"))
+	case cancel.Signature != nil && done < len(p.Steps):
+		p.State, p.Refusal = api.PlanCancelled, cancelledBy(cancel)
+	case p.Done >= len(p.Steps):
+		p.State = api.PlanDone
+	case report.State == api.PlanRunning:
+		p.State = api.PlanRunning
+	}
+	p.StepReviews = p.ExplainSteps()
+	p.Lines = e.explainPlan(p)
+	return nil
+}
+
+func (e *Engine) explainPlan(p *Reviewed) []review.Line {
+	return review.Plan(e.Session, review.PlanSummary{
+		ID: p.ID, Doc: p.Doc, Author: p.Author, Approved: p.Approved, Steps: p.StepReviews, Effects: p.effects,
+	})
+}
+
+func (p *Reviewed) Posted() api.PostedPlan {
+	posted := api.PostedPlan{ID: p.ID, Document: p.Content}
+	for _, report := range p.Reports {
+		posted.Reports = append(posted.Reports, undated(report))
+	}
+	return posted
+}
+
+// ApprovePlan signs a plan and records that in the caller's journal, unless it is there already.
+func (e *Engine) ApprovePlan(ctx context.Context, p *Reviewed) error {
+	own, err := e.PreparePlans(ctx)
+	if err != nil {
+		return err
+	}
+	if err := e.reviewPlan(p, own, p.Reports); err != nil || p.Refusal != nil || p.Approved {
+		return cmp.Or(err, p.Refusal)
+	}
+	e.cancelOvertaken(ctx, p)
+	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})
+}
+
+// recordDecision signs the caller's approval or cancellation, and writes it to the journal with the plan.
+func (e *Engine) recordDecision(ctx context.Context, p *Reviewed, record string, decision api.PlanProgress) error {
+	signed, err := e.SignStatement(ctx, domainOf(decision), []byte(p.ID))
+	if err != nil {
+		return err
+	}
+	decision.Signature = signed.Signature
+	own := signed.Operator.String()
+	j := e.journals.Of(own, p.ID)
+	if err := journal.Write(j, journal.RecordPlan, p.Posted()); err != nil {
+		return err
+	}
+	if err := journal.Write(j, record, undated(api.PlanReport{Fingerprint: own, PlanProgress: decision})); err != nil {
+		return err
+	}
+	return e.reviewPlan(p, own, p.Reports)
+}
+
+func domainOf(report api.PlanProgress) fsm.Domain {
+	if report.State == api.PlanCancelled {
+		return plandoc.DomainCancel
+	}
+	return plandoc.DomainApproval
+}

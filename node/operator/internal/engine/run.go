@@ -1,0 +1,312 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Options are the caller's own settings for following a plan. Package operator explains the fields.
+type Options struct {
+	Progress   func(done int, detail string)
+	Folder     string
+	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
+}
+
+// Run is one call of FollowPlan.
+type Run struct {
+	*Engine
+	Gate       *gate.Gate
+	plan       *Reviewed
+	options    Options
+	journal    journal.Journal
+	own        string // the caller's fingerprint
+	isOperator bool
+
+	next        int          // all steps before this index are done
+	performed   map[int]bool // the steps that this call has carried out
+	views       map[string]*view
+	viewsExpire time.Time
+	failures    map[string]int // how often a member has not answered, by ID
+
+	due            []*plan.Step                // the steps of the present group that the author has yet to begin
+	postponed      map[*plan.Step]api.Ceremony // opened and not yet signed; nil while approvals are signed at once
+	choseNode      bool                        // preferLeader has run
+	created        keyAnswers
+	createsQuickly bool
+
+	mu     sync.Mutex
+	shared shared
+}
+
+// shared is what a run shares with the goroutine that posts its progress.
+type shared struct {
+	client    *client.Client
+	members   []api.Endpoint
+	operators []api.OperatorKey
+	progress  api.PlanProgress
+	reports   []api.PlanReport // verified
+}
+
+// FollowPlan follows a plan that the caller has approved to its end, and keeps p up to date.
+func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) error {
+	r, err := e.StartPlan(ctx, p, options)
+	if err != nil || r.next == len(p.Steps) {
+		return err
+	}
+	if err := r.checkOwnRecipient(ctx); err != nil {
+		return err
+	}
+	unmute := e.Mute(func(kind session.EventKind, text string) bool {
+		// A plan has its own line of progress, which the end of each busy period would clear.
+		return kind == session.EventBusy || kind == session.EventWarning && p.Settles(text)
+	})
+	defer unmute()
+	defer e.Idle()
+	r.report("")
+	if r.post(ctx) == 0 {
+		e.Note("no node has taken the plan, as those up to 0.3.0 cannot: " +
+			"upgrade a node, or the other approvers need it as a file, which the author writes with --plan-out FILE")
+	}
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	var poster sync.WaitGroup
+	poster.Go(func() {
+		for cancellationIn(r.reports()).Signature == nil && retry.Pause(running, PostEvery) == nil {
+			r.post(running)
+		}
+		stop()
+	})
+	if r.isAuthor() {
+		err = r.drive(running)
+	} else {
+		err = r.approveSteps(running)
+	}
+	stop()
+	poster.Wait()
+	return r.finish(context.WithoutCancel(ctx), err)
+}
+
+// StartPlan checks a plan again, and returns a run that begins after the steps that the journal has as done.
+func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*Run, error) {
+	own, err := e.PreparePlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	r := &Run{
+		Engine: e, plan: p, options: options, journal: e.journals.Of(own, p.ID), own: own,
+		performed: map[int]bool{}, failures: map[string]int{}, created: keyAnswers{},
+	}
+	r.forget()
+	isOwn := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == own }
+	r.isOperator = slices.ContainsFunc(e.Trust.File.Operators.Operators, isOwn)
+	r.Gate = &gate.Gate{
+		Session: e.Session, Plan: p.Plan, State: r, Announce: r.announce,
+		IsAuthor: r.isAuthor(), IsOperator: r.isOperator,
+	}
+	if err := e.reviewPlan(p, own, p.Reports); err != nil {
+		return nil, err
+	}
+	r.next, err = journal.Read[int](r.journal, journal.RecordDone)
+	switch r.next = min(max(r.next, 0), len(p.Steps)); {
+	case err != nil || r.next == len(p.Steps):
+		return r, err
+	case p.Refusal != nil:
+		return nil, p.Refusal
+	case !p.Approved:
+		return nil, session.Invalid("you have not approved plan %.16s", p.ID)
+	}
+	r.shared.reports, r.shared.progress.Signature = p.Posted().Reports, reportOf(p.Reports, own).Signature
+	for _, m := range p.Doc.Members {
+		if m.Leaves {
+			e.Trust.Unpin(ctx, m.Endpoint) // the pin stays for as long as the nodes list the member
+		}
+	}
+	return r, nil
+}
+
+func (r *Run) isAuthor() bool { return r.own == r.plan.Doc.Author }
+
+// finish posts how the run has ended, and returns its error.
+func (r *Run) finish(ctx context.Context, err error) error {
+	r.report("")
+	if r.shared.progress.State = api.PlanDone; err != nil {
+		r.shared.progress.State, r.shared.progress.Detail = api.PlanStopped, err.Error()
+	}
+	r.post(ctx)
+	if err == nil {
+		err = r.acceptMembers()
+	} else if cancelErr := r.checkNotCancelled(); cancelErr != nil {
+		err = cancelErr
+	}
+	reviewErr := r.reviewPlan(r.plan, r.own, r.reports()) // the caller sees the final state after an error too
+	return cmp.Or(err, reviewErr)
+}
+
+// report tells the caller how far the plan is. The nodes learn it with the next post.
+func (r *Run) report(detail string) {
+	detail = api.OneLine(detail)
+	r.mu.Lock()
+	s := &r.shared
+	changed := s.progress.State == "" || s.progress.Done != r.next || s.progress.Detail != detail
+	s.client, s.members, s.operators = r.Client, r.witnessesOf(r.plan), r.Trust.File.Operators.Operators
+	s.progress.State, s.progress.Done, s.progress.Detail = api.PlanRunning, r.next, detail
+	r.plan.State, r.plan.Done, r.plan.Reports = api.PlanRunning, r.next, slices.Clone(s.reports)
+	r.mu.Unlock()
+	if changed && r.options.Progress != nil {
+		r.options.Progress(r.next, detail)
+	}
+	if changed && detail != "" {
+		r.Progress(detail)
+	}
+}
+
+// post sends the progress to the members, and returns the number of reports in their answers.
+func (r *Run) post(ctx context.Context) int {
+	r.mu.Lock()
+	s := r.shared
+	r.mu.Unlock()
+	reports := r.plan.post(ctx, s.client, s.members, s.progress)
+	count := len(reports)
+	for _, known := range s.reports {
+		reports = append(reports, undated(known))
+	}
+	reports = r.plan.verifyReports(s.operators, reports)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.shared.reports = reports
+	return count
+}
+
+// reports returns the newest report of each person. Those with a signature are from operators, and verified.
+func (r *Run) reports() []api.PlanReport {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.shared.reports)
+}
+
+// acceptMembers accepts the pinned members whose keys the review has shown as new.
+func (r *Run) acceptMembers() error {
+	var keys []string
+	for _, m := range r.plan.Doc.Members {
+		if !m.Leaves {
+			keys = append(keys, m.Fingerprint)
+		}
+	}
+	if members := r.NewMembersWith(keys); len(members) > 0 {
+		return r.Trust.Accept(members)
+	}
+	return nil
+}
+
+// approveSteps signs the ceremonies that the author opens, until all steps are done.
+func (r *Run) approveSteps(ctx context.Context) error {
+	handled := map[string]bool{}
+	for r.next < len(r.plan.Steps) {
+		_, err := r.Poll(ctx, 0, func() (bool, error) {
+			if err := r.CheckValid(ctx); err != nil {
+				return false, err
+			}
+			if signed, err := r.approveOpen(ctx, handled); signed || err != nil {
+				return signed, err
+			}
+			before := r.next
+			if r.plan.Steps[before].Group != "" && time.Now().Before(r.viewsExpire) {
+				return false, nil
+			}
+			if err := r.advance(ctx, len(r.plan.Steps)); err != nil || r.next > before {
+				return true, err
+			}
+			r.report(r.waitingForAuthor())
+			_, err := r.PreparePlans(ctx) // notices a restore, and other members or operators
+			return false, err
+		})
+		if err != nil {
+			return err
+		}
+	}
+	_, err := r.PreparePlans(ctx)
+	return err
+}
+
+// approveOpen signs the plan's ceremonies that lack the caller's approval, and reports whether there were any.
+func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found bool, _ error) {
+	if r.Trust.File.Cluster.ID == "" {
+		return false, nil
+	}
+	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage})
+	var steps []*plan.Step
+	var open []api.Ceremony
+	for _, listed := range slices.Backward(list.Ceremonies) {
+		step := r.plan.StepNamedBy(listed.Reason)
+		// Any client can give a reason that names the plan. That must not stop it.
+		if step == nil || handled[listed.ID] || listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.Doc.Author {
+			continue
+		}
+		switch c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: listed.ID}); {
+		case err != nil:
+			return false, fmt.Errorf("%s: %w", step, err)
+		case c.State == api.CeremonyOpen:
+			steps, open = append(steps, step), append(open, c)
+		default:
+			handled[listed.ID], found = true, true
+		}
+	}
+	r.checkAhead(ctx, open)
+	for i, c := range open {
+		if _, err := r.approve(ctx, c, nil); errors.As(err, new(plan.Waiting)) {
+			continue
+		} else if err != nil {
+			return false, fmt.Errorf("%s: %w", steps[i], err)
+		}
+		handled[c.ID], found = true, true
+	}
+	return found, err
+}
+
+// approve signs a ceremony if the gate admits it. It is no error if other approvers were faster.
+func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) (api.Ceremony, error) {
+	after, err := r.Gate.Approve(ctx, c, expected)
+	if errors.Is(err, gate.ErrOvertaken) || errors.As(err, new(*api.Error)) {
+		now, showErr := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
+		if errors.Is(err, gate.ErrOvertaken) || showErr == nil && (now.State != api.CeremonyOpen || r.hasSigned(now)) {
+			c.State, c.Outcome, c.Detail, c.Approvals = now.State, now.Outcome, now.Detail, now.Approvals
+			return c, showErr
+		}
+	}
+	return after, err
+}
+
+func (r *Run) hasSigned(c api.Ceremony) bool { return wire.SignedBy(c, r.own) }
+
+// resumable adds the hint to repeat the command to an error that has no other.
+func resumable(err error) error {
+	return hints.With(cmp.Or(session.Hint(err), "give the same command again: it goes on with this step"), err)
+}
+
+// announce shows a ceremony that is about to be signed. For the author, the verb does that.
+func (r *Run) announce(step *plan.Step, c api.Ceremony) {
+	if !r.isAuthor() {
+		r.report("signing " + step.String())
+		for _, warning := range c.Warnings {
+			r.Warn("%s", warning)
+		}
+	}
+}

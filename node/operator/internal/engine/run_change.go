@@ -1,0 +1,199 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+type policyRunner struct{ *plan.PolicyChange }
+
+func (c *policyRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	return c.InForce(ctx, v.Client)
+}
+
+func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	if err := r.Gate.Guard(ctx, step, nil); err != nil {
+		return api.Ceremony{}, err
+	}
+	policy := c.After
+	if c.EndsDualControl() {
+		policy.DualControl = new(false)
+	}
+	return r.verbsFor(step).Govern(ctx, api.GovernRequest{
+		Number: step.Operators.Number, Approvals: c.ApprovalsAfter, Policy: &policy, CeremonyTerms: step.CeremonyTerms(),
+	})
+}
+
+type clientRunner struct{ *plan.ClientChange }
+
+// present returns the client with the key of the change, or nil.
+func (c *clientRunner) present(ctx context.Context, v *view) (*api.Client, error) {
+	clients, err := cached(ctx, v, &v.knownClients, func(ctx context.Context) (map[string]*api.Client, error) {
+		list, err := v.Client.ClientList(ctx)
+		clients := map[string]*api.Client{}
+		for _, client := range list.Clients {
+			clients[client.Fingerprint] = &client
+		}
+		return clients, err
+	})
+	return clients[c.Fingerprint], err
+}
+
+func (c *clientRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	client, err := c.present(ctx, v)
+	isResult := func(s plan.Change) bool { return s.(*plan.ClientChange).Matches(client, s.(*plan.ClientChange).After) }
+	return err == nil && (isResult(c.ClientChange) || slices.ContainsFunc(c.LaterSteps(), isResult)), err
+}
+
+func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	if time.Now().After(r.viewsExpire) {
+		r.forget()
+	}
+	switch client, err := c.present(ctx, r.viewOf("")); {
+	case err != nil || c.Matches(client, c.After):
+		return none, err
+	case !c.Matches(client, c.Before):
+		return none, step.ChangedMeanwhile("client " + c.Name)
+	}
+	return none, c.send(ctx, r.verbsFor(step))
+}
+
+func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs) (err error) {
+	who := c.Fingerprint
+	if c.After == nil {
+		_, err = v.Client.ClientRemove(ctx, api.ClientRemoveRequest{Client: who})
+	} else if c.Before == nil {
+		q := api.ClientAddRequest{
+			Name: c.Name, Public: c.Public, Role: c.Role, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs,
+			Limits: c.After.Limits, Auth: c.Auth, Login: c.Login, EndsAt: c.After.EndsAt,
+		}
+		if c.Auth == api.AuthToken {
+			q.Fingerprint = who
+		}
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
+	} else if limits := plan.ChangedLimits(c.Before, c.After); len(limits) == 0 || c.IsCombined() {
+		q := api.ClientSetRequest{Client: who, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs, Limits: limits}
+		if !c.Before.SameEnd(c.After) {
+			q.EndsAt, q.Forever = c.After.EndsAt, c.After.EndsAt == nil
+		}
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientSet, q)
+	} else if l := limits[0]; wire.Restricts(l) {
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientLimit, api.ClientLimitRequest{Client: who, Limit: l})
+	} else {
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit, api.ClientUnlimitRequest{Client: who, Keys: l.Keys})
+	}
+	return err
+}
+
+type keyRunner struct{ *plan.KeyChange }
+
+func (c *keyRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	key, err := v.showKey(ctx, step)
+	switch {
+	case v.isHidden(err): // the caller is an approver under an earlier or a later rule
+		return slices.ContainsFunc(c.LaterSteps(), func(s plan.Change) bool { _, ok := s.(*plan.RuleChange); return ok }), nil
+	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
+		return false, nil
+	case err != nil:
+		return false, err
+	}
+	isResult := func(s plan.Change) bool {
+		k, ok := s.(*plan.KeyChange)
+		return ok && keyMatches(key, &c.After, &k.After)
+	}
+	switch {
+	case !isResult(c.KeyChange) && !slices.ContainsFunc(c.LaterSteps(), isResult):
+		return false, nil
+	case c.Before == nil || c.Before.Copies == c.After.Copies:
+		return true, nil
+	case c.After.Copies != 0:
+		return key.Copies == c.After.Copies, nil
+	case !v.isOperator:
+		return key.Copies != c.Before.Copies, nil
+	}
+	policy, err := cached(ctx, v, &v.knownPolicy, v.Client.PolicyShow)
+	return key.Copies == policy.Copies, err // nodes report the policy's copies for a key that sets none
+}
+
+// isHidden reports whether an approver was refused a key because the key's rule does not name them.
+func (v *view) isHidden(err error) bool {
+	apiErr, ok := errors.AsType[*api.Error](err)
+	return ok && !v.isOperator &&
+		slices.Contains([]api.Code{api.CodeForbidden, api.CodeNotAllowed, api.CodeNotFound}, apiErr.Code)
+}
+
+// keyMatches reports whether each setting of a key, except for its copies, is that of a or of b.
+func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
+	return key.Type == a.Type && wire.VerbSet(key.Usage) == plan.UsageOf(a) && key.Legacy == a.Legacy &&
+		(slices.Equal(key.Clients, a.Clients) || slices.Equal(key.Clients, b.Clients)) &&
+		(maps.Equal(key.Labels, a.Labels) || maps.Equal(key.Labels, b.Labels)) &&
+		(key.RotateEverySeconds == a.RotateEverySeconds || key.RotateEverySeconds == b.RotateEverySeconds)
+}
+
+func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, err error) {
+	remote, next := r.Client, c.After
+	if c.Before == nil {
+		if err = r.createKey(ctx); !errors.Is(err, &api.Error{Code: api.CodeExists}) {
+			return none, err
+		}
+	}
+	key, err := remote.KeyShow(ctx, api.KeyQuery{Key: next.Name})
+	if err != nil || !keyMatches(key, cmp.Or(c.Before, &next), &next) {
+		return none, cmp.Or(err, step.ChangedMeanwhile(c.Subject()))
+	}
+	if !maps.Equal(key.Labels, next.Labels) {
+		_, err = remote.KeyLabels(ctx, api.KeyLabelsRequest{Key: next.Name, Labels: next.Labels})
+	}
+	if every := next.RotateEverySeconds; err == nil && key.RotateEverySeconds != every {
+		_, err = remote.KeySchedule(ctx, api.KeyScheduleRequest{Key: next.Name, RotateEverySeconds: every})
+	}
+	if err != nil || !c.ChangesPolicy() {
+		return none, err
+	}
+	return r.verbsFor(step).SetKeyPolicy(ctx, c.Request(step))
+}
+
+type ruleRunner struct{ *plan.RuleChange }
+
+func (c *ruleRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	rule, err := v.verbsFor(step).PresentRule(ctx, c.Key)
+	if err == nil && !v.isOperator && rule.Approvals == 0 { // an approver sees only the rules that name them
+		return true, nil
+	}
+	return err == nil && rule.Equal(describe.RuleFromWire(c.After)), err
+}
+
+func (c *ruleRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	// The approvers of a rule may end an earlier try at any moment without the author. So that is looked up first.
+	if signed, err := r.signedFor(step); err == nil && signed.Ceremony != "" {
+		earlier, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
+		if err == nil && earlier.State == api.CeremonyOpen {
+			return r.verbsFor(step).ApproveOwn(ctx, earlier)
+		}
+	}
+	switch rule, err := r.verbsFor(step).PresentRule(ctx, c.Key); {
+	case err != nil || rule.Equal(describe.RuleFromWire(c.After)):
+		return none, err
+	case !rule.Equal(describe.RuleFromWire(c.Before)):
+		return none, step.ChangedMeanwhile("the rule of key " + c.Key)
+	}
+	q := api.KeyRuleRequest{
+		CeremonyTerms: step.CeremonyTerms(), Key: c.Key, Approvals: c.After.Approvals,
+		ExcludesAsker: c.After.ExcludesAsker,
+	}
+	for _, a := range c.After.Approvers {
+		q.Approvers = append(q.Approvers, a.Name+"="+fsm.FingerprintOf(a.Public).String())
+	}
+	return r.verbsFor(step).SetKeyRule(ctx, q)
+}

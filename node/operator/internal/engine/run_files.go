@@ -1,0 +1,201 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+)
+
+// ownFileTime is how long the author leaves an escrow file for the approver whose file it is.
+const ownFileTime = 30 * time.Second
+
+type escrowRunner struct {
+	*plan.Escrow
+	opened   string    // the ceremony that this process has opened
+	attended string    // the ceremony that the next fields are about
+	approved time.Time // when this process first saw it approved
+	stored   []string  // the people whose files need no more work here
+}
+
+func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	if err := localfile.CheckFolder(cmp.Or(r.options.Folder, ".")); err != nil {
+		return api.Ceremony{}, err
+	}
+	q := s.Request()
+	q.CeremonyTerms = step.CeremonyTerms()
+	c, err := r.verbsFor(step).Escrow(ctx, q)
+	s.opened = c.ID
+	return c, err
+}
+
+// done also compares the caller's files with the sharing that the member has recorded: the writer could invent them.
+func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	status, err := v.status(ctx)
+	if err != nil || status.DKEK.Escrow == nil {
+		return false, err
+	}
+	c, o, err := s.show(ctx, v.Engine, status.DKEK.Escrow.Ceremony)
+	if o == nil || step.Rekeyed && o.Source.KCV.String() == step.Plan.Doc.KCV {
+		return false, err
+	}
+	for _, p := range s.People {
+		path, _, file := localfile.FindEscrowFile(v.options.Folder, o, p.Name)
+		if file != nil && !strings.Contains(c.Detail, file.SharingHash().String()) {
+			return false, hints.With("do not rely on this escrow: tell the other operators",
+				fmt.Errorf("%s is not of the sharing that the cluster has recorded", path))
+		}
+	}
+	return true, nil
+}
+
+// show fetches a ceremony. The Open is nil unless it is an escrow with the terms of this step.
+func (s *escrowRunner) show(ctx context.Context, e *Engine, id string) (api.Ceremony, *fsm.Open, error) {
+	c, err := e.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: id})
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return c, nil, nil
+	} else if err != nil {
+		return c, nil, err
+	}
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil || o.Ceremony.String() != id || o.Escrow == nil || verify.Escrow(o.Escrow, s.Request()) != nil {
+		return c, nil, err
+	}
+	return c, o, nil
+}
+
+func (s *escrowRunner) attend(ctx context.Context, r *Run, step *plan.Step) error {
+	signed, err := r.signedFor(step)
+	id := cmp.Or(s.opened, signed.Ceremony)
+	if err != nil || id == "" || r.options.Folder == "" && !r.isAuthor() {
+		return err
+	}
+	c, o, err := s.show(ctx, r.Engine, id)
+	self := reportOf(r.reports(), r.own).Name
+	if o != nil && c.State == api.CeremonyDone && !slices.Contains(s.stored, self) {
+		return r.checkOwnEscrow(ctx, o, self) // an earlier call may have stopped at this check
+	} else if o == nil || c.State != api.CeremonyApproved || !r.isAuthor() && !r.hasSigned(c) {
+		return err
+	}
+	if s.attended != id {
+		s.attended, s.approved, s.stored = id, time.Now(), nil
+	}
+	for _, p := range s.People {
+		own := p.Name == self
+		approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name })
+		leftOver := r.isAuthor() && (!approves || time.Since(s.approved) > ownFileTime)
+		if slices.Contains(s.stored, p.Name) || !own && !leftOver {
+			continue
+		}
+		switch err := s.collect(ctx, r, o, p.Name, own); {
+		case errors.Is(err, &api.Error{Code: api.CodeWrongState}): // the dealers are not ready, or it has just ended
+			return nil
+		case err != nil && !errors.Is(err, &api.Error{Code: api.CodeExists}):
+			return err
+		}
+		s.stored = append(s.stored, p.Name)
+	}
+	return nil
+}
+
+// collect stores a person's file, checks it if it is the caller's own, and only then lets the cluster record it.
+func (s *escrowRunner) collect(ctx context.Context, r *Run, o *fsm.Open, name string, own bool) error {
+	writer, _ := r.plan.Member(s.Writer)
+	ctx = client.WithMember(ctx, writer.Endpoint)
+	q := api.EscrowCollectRequest{EscrowFileRequest: api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}}
+	path, content, file := localfile.FindEscrowFile(r.options.Folder, o, name)
+	if file == nil {
+		answer, err := r.Client.EscrowCollect(ctx, q)
+		if err != nil {
+			return err
+		} else if err := localfile.SaveEscrowFile(o, name, path, answer.File); err != nil {
+			return err
+		}
+		content = answer.File
+	}
+	next := fmt.Sprintf("%s takes it, and runs nodectl dkek check %s --identity %[1]s.key", name, filepath.Base(path))
+	if own && r.options.EscrowKeys != nil {
+		if err := r.checkOwnEscrow(ctx, o, name); err != nil {
+			return err
+		}
+		next = "checked with your escrow key"
+	}
+	hash := sha256.Sum256(content)
+	q.SHA256 = hash[:]
+	_, err := r.Client.EscrowCollect(ctx, q)
+	if err == nil || errors.Is(err, &api.Error{Code: api.CodeExists}) {
+		r.Say("wrote %s: %s", path, next)
+		if usual := name + ".escrow"; filepath.Base(path) != usual {
+			r.Note("%s is not of this escrow, and was left as it is", usual)
+		}
+	}
+	return err
+}
+
+// checkOwnRecipient refuses a plan that encrypts the caller's share to another key. The check of the file would come
+// too late for that: by then the author can have fetched it.
+func (r *Run) checkOwnRecipient(ctx context.Context) error {
+	self := reportOf(r.reports(), r.own).Name
+	for _, step := range r.plan.Steps[r.next:] {
+		s, ok := step.Terms.(*plan.Escrow)
+		if !ok || r.options.EscrowKeys == nil {
+			continue
+		}
+		for _, p := range s.People {
+			if p.Name != self {
+				continue
+			}
+			fits := func(k *age.X25519Identity) bool { return k.Recipient().String() == p.Recipient }
+			if keys, err := r.options.EscrowKeys(ctx); err != nil {
+				return err
+			} else if !slices.ContainsFunc(keys, fits) {
+				return hints.With("if you have that key, give it with --identity; otherwise run nodectl plan cancel",
+					fmt.Errorf("the plan encrypts the share of %s to %s, which is not your escrow key",
+						self, p.Recipient))
+			}
+		}
+	}
+	return nil
+}
+
+// checkOwnEscrow checks the caller's file, if the caller has it and its key.
+func (r *Run) checkOwnEscrow(ctx context.Context, o *fsm.Open, name string) (err error) {
+	path, content, file := localfile.FindEscrowFile(r.options.Folder, o, name)
+	if _, keeps := o.Escrow.Person(name); keeps && file == nil {
+		r.Note("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)
+	} else if keeps && r.options.EscrowKeys != nil {
+		_, err = localfile.EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Check(ctx)
+	}
+	return err
+}
+
+type backupRunner struct{ *plan.Backup }
+
+// done trusts the name, which a backup gets only after it was verified.
+func (*backupRunner) done(_ context.Context, v *view, step *plan.Step) (bool, error) {
+	return !localfile.IsAbsent(v.backupPath(step)), nil
+}
+
+func (*backupRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	_, err := localfile.Backup(ctx, r.Session, r.backupPath(step))
+	return none, err
+}
+
+func (r *Run) backupPath(step *plan.Step) string {
+	return filepath.Join(r.options.Folder, step.BackupName())
+}

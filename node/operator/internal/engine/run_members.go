@@ -1,0 +1,105 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+type removeRunner struct{ *plan.Remove }
+
+func (s *removeRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	m, _ := step.Plan.Member(s.Node)
+	st, err := v.status(ctx)
+	return err == nil && !wire.IsMember(st, m.ID) && (!m.Stolen || wire.LastDeviceOf(st, m.ID).Open == 0), err
+}
+
+func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, err error) {
+	m, _ := step.Plan.Member(s.Node)
+	if m.Stolen {
+		return none, r.verbsFor(step).RemoveStolen(ctx, m.Endpoint, step.Plan.Doc.Reason)
+	}
+	if !s.AcceptLoss { // this step has no ceremony, and so no guard
+		err = r.Gate.CheckAtMajority(ctx, func(st api.Status) error {
+			return verify.NoKeyLost(r.project(ctx, st, step.Plan.Steps[step.Index:]), m.Name)
+		})
+		if err != nil {
+			return none, err
+		}
+	}
+	r.RememberRemoved(ctx, m)
+	_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID})
+	return none, err
+}
+
+// attend updates the pins before the journal has the step as done.
+func (s *removeRunner) attend(ctx context.Context, r *Run, _ *plan.Step) error {
+	if _, err := r.PreparePlans(ctx); err != nil {
+		return err
+	}
+	return r.acceptMembers()
+}
+
+type provisionRunner struct{ *plan.Provision }
+
+func (s *provisionRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	st, err := v.status(ctx)
+	refilledLater := !step.Rekeyed && step.Plan.Steps[len(step.Plan.Steps)-1].Rekeyed
+	return wire.IsFilled(st, s.Node) || refilledLater && wire.RekeyIsPast(st, step.Plan.Doc.KCV, api.RekeyDeal), err
+}
+
+func (s *provisionRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	now, err := r.Client.DKEKStatus(ctx)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	q := api.ReplaceRequest{Node: s.Node, NewDKEK: now.Rekey != nil, CeremonyTerms: step.CeremonyTerms()}
+	return r.verbsFor(step).ReplaceDevice(ctx, q)
+}
+
+type reshareRunner struct{ *plan.Reshare }
+
+func (s *reshareRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	st, err := v.status(ctx)
+	return st.DKEK.Epoch > step.Plan.Doc.Epoch && s.InForce(st.DKEK), err
+}
+
+func (s *reshareRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	q := api.ReshareRequest{Holders: s.Holders, Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()}
+	return r.verbsFor(step).Reshare(ctx, q)
+}
+
+// RemovedMembers returns the records of members that the caller has removed, by name and by ID. A later plan needs the
+// key of such a member, so that the other operators can drop it from their cluster files.
+func (e *Engine) RemovedMembers(ctx context.Context) (journal.Journal, error) {
+	_, own, err := e.Signer(ctx)
+	if err != nil {
+		return journal.Journal{}, err
+	}
+	return e.journals.Of(own, "removed"), nil
+}
+
+// RememberRemoved only warns of a failure: a full disk must not delay the removal.
+func (e *Engine) RememberRemoved(ctx context.Context, m plandoc.Member) {
+	j, err := e.RemovedMembers(ctx)
+	if bad := cmp.Or(fsm.CheckName(m.Name), fsm.CheckName(m.ID)); bad != nil { // a node must not choose the path
+		err = bad
+	} else if err == nil {
+		err = j.Create()
+	}
+	for _, name := range []string{m.Name, m.ID} {
+		if err == nil {
+			err = journal.Write(j, "member-"+name, m)
+		}
+	}
+	if err != nil {
+		e.Warn("%v; the other operators may have to run nodectl cluster refresh", err)
+	}
+}

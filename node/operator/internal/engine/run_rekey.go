@@ -1,0 +1,143 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+func (v *view) isPast(ctx context.Context, s plan.RekeyTerms, stage string) (bool, error) {
+	st, err := v.status(ctx)
+	return wire.RekeyIsPast(st, s.Former, stage), err
+}
+
+// newestBackup returns the path of the last backup that completeBefore has written, or else that of the first.
+func (r *Run) newestBackup(s plan.RekeyTerms) string {
+	first := filepath.Join(r.options.Folder, s.BackupName())
+	newest := first
+	for n := 2; !localfile.IsAbsent(fmt.Sprintf("%s.%d", first, n)); n++ {
+		newest = fmt.Sprintf("%s.%d", first, n)
+	}
+	return newest
+}
+
+// rekeyFor returns the procedure for a step, and the status. It waives no guard.
+func (r *Run) rekeyFor(ctx context.Context, step *plan.Step, s plan.RekeyTerms) (verbs.Rekey, api.Status, error) {
+	p := verbs.Rekey{Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: step.CeremonyTerms()}
+	for _, other := range step.Plan.Steps {
+		if rewrap, ok := other.Terms.(*plan.Rewrap); ok {
+			p.Hosts = api.RekeyHosts{Writer: rewrap.Writer, Checker: rewrap.Checker}
+		}
+	}
+	st, err := r.verbsFor(step).RekeyStatus(ctx)
+	return p, st, cmp.Or(err, verify.SharesNotLost(st))
+}
+
+type dealRunner struct{ *plan.Deal }
+
+func (s *dealRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	return v.isPast(ctx, s.RekeyTerms, api.RekeyDeal)
+}
+
+func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	rekey, st, err := r.rekeyFor(ctx, step, s.RekeyTerms)
+	if err != nil {
+		return none, err
+	}
+	if err := r.Gate.CheckAtMajority(ctx, s.checkRefills); err != nil {
+		return none, err
+	}
+	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.Settles(safety.EscrowStop))
+}
+
+// checkRefills refuses a deal whose refills would stop, since no key could be made from then on.
+func (s *dealRunner) checkRefills(st api.Status) error {
+	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
+	refills := verify.RefillsOf(st)
+	stops := slices.Concat(refills.Unavailable, refills.Failures)
+	if len(refills.Hardware) > 1 {
+		stops = append(stops, refills.Failing()...)
+	}
+	if len(stops) == 0 {
+		return nil
+	}
+	return session.Block(session.GuardDevices, "do what that says, and give the same command again; nodectl dkek rekey begins regardless",
+		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+strings.Join(stops, "; ")))
+}
+
+type rewrapRunner struct{ *plan.Rewrap }
+
+func (s *rewrapRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	return v.isPast(ctx, s.RekeyTerms, api.RekeyRewrap)
+}
+
+func (s *rewrapRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	rekey, st, err := r.rekeyFor(ctx, step, s.RekeyTerms)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	return r.verbsFor(step).RewrapKeys(ctx, rekey, st)
+}
+
+type refillRunner struct{ *plan.Refill }
+
+func (s *refillRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	st, err := v.status(ctx)
+	return wire.RekeyIsPast(st, s.Former, api.RekeyRewrap) && wire.IsFilled(st, s.Node), err
+}
+
+func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	if err := r.Gate.Guard(ctx, step, nil); err != nil {
+		return api.Ceremony{}, err
+	}
+	return (&provisionRunner{&s.Provision}).do(ctx, r, step)
+}
+
+type dropRunner struct{ *plan.Drop }
+
+func (s *dropRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	return v.isPast(ctx, s.RekeyTerms, api.RekeyDrop)
+}
+
+func (s *dropRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	_, st, err := r.rekeyFor(ctx, step, s.RekeyTerms)
+	if err == nil && !wire.RekeyIsPast(st, s.Former, api.RekeyDrop) {
+		err = plan.Waiting(st.DKEK.Rekey.Todo)
+	}
+	return none, err
+}
+
+type retireRunner struct{ *plan.Retire }
+
+func (s *retireRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	return v.isPast(ctx, s.RekeyTerms, api.RekeyRetire)
+}
+
+func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	before := r.newestBackup(s.RekeyTerms)
+	if localfile.IsAbsent(before) {
+		return none, session.Block(session.GuardBackup,
+			"copy the backup from before the rekey there; if it is lost, see docs/tasks/rekey.md",
+			fmt.Errorf("%s does not exist", before))
+	}
+	state, err := r.verbsFor(step).RetireDKEK(ctx, verbs.Retire{
+		Before: before, After: r.backupPath(step), Holders: s.Holders, Threshold: s.Threshold, Terms: step.CeremonyTerms(),
+	})
+	if err != nil || state.Done {
+		return none, err
+	}
+	return state.Ceremonies[0], nil
+}

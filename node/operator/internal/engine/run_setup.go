@@ -1,0 +1,207 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+type initRunner struct{ *plan.Init }
+
+// done also pins the cluster, as soon as that exists.
+func (s *initRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	if v.Trust.File.Cluster.ID != "" {
+		return true, nil
+	}
+	state, err := v.Client.SetupCheck(ctx, api.SetupCheckRequest{})
+	if err != nil || !state.Member {
+		m, _ := step.Plan.Member(s.Node)
+		return false, unprepared(m.Endpoint, err)
+	}
+	return true, v.PinNewCluster(ctx)
+}
+
+func (s *initRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	request, err := r.enterRequest(step, "give the same command")
+	if err == nil {
+		_, err = r.Client.SetupEnter(ctx, request)
+	}
+	return api.Ceremony{}, err
+}
+
+// PinNewCluster completes the cluster file, and writes it. Its operators and its one member stay as they are.
+func (e *Engine) PinNewCluster(ctx context.Context) error {
+	shown, err := e.Client.ClusterShow(ctx)
+	if err != nil {
+		return err
+	}
+	id, err := trust.ParseClusterID(shown.ID)
+	if err != nil {
+		return err
+	}
+	file := *e.Trust.File
+	set := trust.SetToWire(trust.MakeSet(id, 1, file.Operators.Approvals, file.Operators.Operators))
+	if pinned, err := e.Client.OperatorList(ctx); err != nil || pinned.Digest != set.Digest {
+		return cmp.Or(err, errors.New("the node is in a cluster with other operators or a changed policy: "+
+			"get the cluster file from one of its operators"))
+	}
+	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
+	if err := writeNewClusterFile(e.Trust.Path, &file); err != nil {
+		return err
+	}
+	*e.Trust.File = file
+	return e.Reconnect()
+}
+
+// writeNewClusterFile replaces no file. Another operator who shares the path may have been faster.
+func writeNewClusterFile(path string, file *client.ClusterFile) error {
+	if path == "" {
+		return nil
+	} else if localfile.IsAbsent(path) {
+		if err := localfile.MakeFolder(filepath.Dir(path)); err != nil {
+			return err
+		}
+		return file.Write(path)
+	}
+	present, err := client.ReadClusterFile(path)
+	if err == nil && present.Cluster.ID != file.Cluster.ID {
+		return fmt.Errorf("%s belongs to another cluster, and is not overwritten", path)
+	}
+	return err
+}
+
+// enterRequest returns the plan with its approvals, or a [plan.Waiting] that says what the other operators do.
+func (r *Run) enterRequest(step *plan.Step, others string) (api.SetupEnterRequest, error) {
+	request := api.SetupEnterRequest{Plan: r.plan.Content}
+	var missing []fsm.Operator
+	for _, o := range step.Operators.Operators {
+		report := reportOf(r.reports(), o.Fingerprint().String())
+		if report.Signature != nil && report.State != api.PlanCancelled {
+			request.Signatures = append(request.Signatures, report.Signature)
+		} else {
+			missing = append(missing, o)
+		}
+	}
+	if have, needed := len(request.Signatures), r.plan.Doc.Operators.Approvals; have < needed {
+		return request, plan.Waiting(fmt.Sprintf("%d of %d approvals; other operators %s; %s",
+			have, needed, others, r.notApprovedBy(missing)))
+	}
+	return request, nil
+}
+
+type joinRunner struct {
+	*plan.Join
+	token string // kept for another try in the same process
+}
+
+func (s *joinRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	want, _ := step.Plan.Member(s.Node)
+	// Only pinned members are asked about later steps. A node that hid this one could confirm them alone.
+	if !clusterfile.Has(v.Trust.Members(), want.Endpoint) {
+		return false, nil
+	}
+	status, err := v.status(ctx)
+	return slices.ContainsFunc(status.Members, func(m api.Member) bool {
+		return m.ID == want.ID && m.Fingerprint == want.Fingerprint && m.Suffrage == "voter"
+	}), err
+}
+
+// attend pins the new member.
+func (s *joinRunner) attend(ctx context.Context, r *Run, _ *plan.Step) error {
+	if _, err := r.PreparePlans(ctx); err != nil {
+		return err
+	}
+	return r.acceptMembers()
+}
+
+func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	request, err := r.enterRequest(step, fmt.Sprintf("run nodectl plan approve %.16s", r.plan.ID))
+	if err != nil {
+		return none, err
+	}
+	m, _ := step.Plan.Member(s.Node)
+	node, err := r.Client.For(api.Cluster{Members: []api.Endpoint{m.Endpoint}})
+	if err != nil {
+		return none, err
+	}
+	defer node.Close()
+	catchesUp := plan.Waiting("waiting until " + m.Name + " has caught up, and votes")
+	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
+	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
+		return none, fmt.Errorf("%s is in another cluster", m.Name)
+	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)):
+		return none, catchesUp
+	case err != nil:
+		return none, unprepared(m.Endpoint, err)
+	}
+	if s.token == "" {
+		if s.token, _, err = r.verbsFor(step).CreateJoinToken(ctx, s.TokenRequest(step), r.sponsorFor(ctx, m.ID)); err != nil {
+			return none, err
+		}
+	}
+	request.Token = s.token
+	if _, err = node.SetupEnter(ctx, request); !retry.IsTransient(err) {
+		s.token = ""
+	}
+	return none, cmp.Or(err, error(catchesUp))
+}
+
+// sponsorFor returns the ID of another member that answers and stays in the cluster, or "".
+func (r *Run) sponsorFor(ctx context.Context, joining string) string {
+	for _, m := range r.witnessesOf(r.plan) {
+		if m.ID != joining && len(askEach(ctx, []api.Endpoint{m}, r.Client.WhoAmI)) > 0 {
+			return m.ID
+		}
+	}
+	return ""
+}
+
+// unprepared explains the error, if any, of a request to a node that should be prepared.
+func unprepared(m api.Endpoint, err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, &api.Error{Code: api.CodeWrongState}):
+		return fmt.Errorf("node %s does not know you as an operator, or was restarted: "+
+			"run nodectl node setup there again; if it has --cluster, give it a new copy of your cluster file", m.Name)
+	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
+		return fmt.Errorf("node %s is in a cluster of which you are no operator", m.Name)
+	}
+	return hints.With("check that the node runs, and that this machine reaches "+m.Address,
+		fmt.Errorf("node %s: %w", m.Name, err))
+}
+
+func (e *Engine) AskPrepared(ctx context.Context, m api.Endpoint, peers []string) (api.SetupState, error) {
+	defer e.Busy("checking node " + m.Name)()
+	node, err := e.Client.For(api.Cluster{Members: []api.Endpoint{m}})
+	if err != nil {
+		return api.SetupState{}, err
+	}
+	defer node.Close()
+	state, err := node.SetupCheck(ctx, api.SetupCheckRequest{Peers: peers})
+	return state, unprepared(m, err)
+}
+
+type createRunner struct{ *plan.Create }
+
+func (s *createRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	status, err := v.status(ctx)
+	return status.DKEK.Epoch > 0, err
+}
+
+func (s *createRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	return r.verbsFor(step).CreateDKEK(ctx, api.CreateDKEKRequest{Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()})
+}

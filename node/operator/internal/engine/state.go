@@ -1,0 +1,226 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
+)
+
+// view keeps the answers of one member for a moment, so that many steps share one request.
+type view struct {
+	*Run
+	knownStatus  *api.Status
+	knownPolicy  *api.Policy
+	knownClients *map[string]*api.Client // by fingerprint
+	knownKeys    keyAnswers
+}
+
+// cached returns the result of read, which it calls only if known, a field of the view, is still nil.
+func cached[T any](ctx context.Context, v *view, known **T, read func(context.Context) (T, error)) (T, error) {
+	if *known != nil {
+		return **known, nil
+	}
+	began := time.Now()
+	answer, err := read(ctx)
+	if err == nil {
+		*known = &answer
+		v.viewsExpire = v.viewsExpire.Add(10 * time.Since(began)) // long listings take at most a tenth of the time
+	}
+	return answer, err
+}
+
+func (v *view) status(ctx context.Context) (api.Status, error) {
+	return cached(ctx, v, &v.knownStatus, v.Client.ClusterStatus)
+}
+
+// forget discards the answers of all members.
+func (r *Run) forget() {
+	r.views, r.viewsExpire = map[string]*view{}, time.Now().Add(time.Second)
+}
+
+func (r *Run) viewOf(member string) *view {
+	if r.views[member] == nil {
+		r.views[member] = &view{Run: r, knownKeys: keyAnswers{}}
+	}
+	return r.views[member]
+}
+
+// witnessesOf returns the pinned members that stay in a plan. While there are none, it returns all pinned members.
+func (e *Engine) witnessesOf(p *Reviewed) []api.Endpoint {
+	staying := slices.DeleteFunc(slices.Clone(e.Trust.Members()), func(pinned api.Endpoint) bool {
+		m, err := p.Member(pinned.ID)
+		return err != nil || m.Leaves || m.Fingerprint != pinned.Fingerprint
+	})
+	if len(staying) == 0 {
+		return slices.Clone(e.Trust.Members())
+	}
+	return staying
+}
+
+// majorityOfViews reports whether more than half of the members that stay confirm something. It returns an error if
+// that depends on members that gave no answer. Those are asked last from then on.
+func (r *Run) majorityOfViews(
+	ctx context.Context, confirms func(context.Context, *view) (bool, error),
+) (_ bool, failure error) {
+	members := r.witnessesOf(r.plan)
+	slices.SortStableFunc(members, func(a, b api.Endpoint) int { return r.failures[a.ID] - r.failures[b.ID] })
+	yes, no, needed := 0, 0, len(members)/2+1
+	for _, m := range members {
+		if ok, err := confirms(client.WithMember(ctx, m), r.viewOf(m.ID)); err != nil {
+			r.failures[m.ID]++
+			failure = cmp.Or(failure, fmt.Errorf("member %s: %w", m.Name, err))
+		} else if ok {
+			yes++
+		} else {
+			no++
+		}
+		if yes >= needed || no > len(members)-needed {
+			return yes >= needed, nil
+		}
+	}
+	return false, failure
+}
+
+// hasState reports whether it is established that a step is done, or that it is not done. Both can be false.
+func (r *Run) hasState(ctx context.Context, step *plan.Step, done bool) (bool, error) {
+	confirms := func(ctx context.Context, v *view) (bool, error) {
+		is, err := r.plan.runners[step.Index].done(ctx, v, step)
+		return is == done, err
+	}
+	switch {
+	case step.Evidence == plan.ByAuthor && !r.isAuthor() && step.Index == len(r.plan.Steps)-1:
+		return r.authorHasFinished(step) == done, nil
+	case !r.isOperator && !slices.Contains(step.Approvers, r.own): // the operators who sign too check the order
+		return done, nil
+	case step.Evidence == plan.ByAuthor && (!r.isAuthor() || r.performed[step.Index]):
+		return done, nil
+	case step.Evidence == plan.ByMajority:
+		return r.majorityOfViews(ctx, confirms)
+	}
+	return confirms(ctx, r.viewOf(""))
+}
+
+// advance reads the state again, and moves past the steps before end that are done.
+func (r *Run) advance(ctx context.Context, end int) (err error) {
+	r.forget()
+	start := r.next
+	for done := true; done && err == nil && r.next < end; {
+		step := r.plan.Steps[r.next]
+		if done, err = r.hasState(ctx, step, true); err == nil {
+			err = r.attend(ctx, step)
+		}
+		if done && err == nil {
+			r.next++
+		}
+	}
+	if r.next == start {
+		return err
+	}
+	r.report("")
+	writeErr := journal.Write(r.journal, journal.RecordDone, r.next)
+	return cmp.Or(writeErr, err)
+}
+
+func (r *Run) attend(ctx context.Context, step *plan.Step) error {
+	if s, ok := r.plan.runners[step.Index].(attendedRunner); ok && r.isOperator {
+		return s.attend(ctx, r, step)
+	}
+	return nil
+}
+
+// Poll calls try at growing intervals until it returns true, and returns false after limit. A limit of 0 is none.
+// It tolerates transient errors for verbs.FollowTimeout.
+func (r *Run) Poll(ctx context.Context, limit time.Duration, try func() (bool, error)) (bool, error) {
+	began, heard := time.Now(), time.Now()
+	for pause := 5 * time.Millisecond; ; pause = min(pause*3/2, time.Second) {
+		switch ok, err := try(); {
+		case err == nil && (ok || limit > 0 && time.Since(began) > limit):
+			return ok, nil
+		case err == nil:
+			heard = time.Now()
+		case !retry.IsTransient(err) || time.Since(heard) > verbs.FollowTimeout:
+			return false, err
+		default:
+			r.report("trying again: " + err.Error())
+		}
+		if err := retry.Pause(ctx, pause); err != nil {
+			return false, err
+		}
+	}
+}
+
+// Majority is majorityOfViews without cached answers.
+func (r *Run) Majority(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error) {
+	return r.majorityOfViews(ctx, func(ctx context.Context, _ *view) (bool, error) { return confirms(ctx) })
+}
+
+func (r *Run) StepsDone(ctx context.Context, want int) (done int, err error) {
+	if r.next < want {
+		err = r.advance(ctx, want)
+	}
+	return r.next, err
+}
+
+func (r *Run) IsDue(ctx context.Context, step *plan.Step) (bool, error) {
+	if step.Group == "" || time.Now().After(r.viewsExpire) { // the steps of a group share recent answers
+		r.forget()
+	}
+	due, err := r.hasState(ctx, step, false)
+	return due && step.Index >= r.next, err
+}
+
+// signedFor returns the last ceremony that the caller has signed for a step, or zero.
+func (r *Run) signedFor(step *plan.Step) (journal.SignedStep, error) {
+	return journal.Read[journal.SignedStep](r.journal, journal.RecordOfStep(step.Index))
+}
+
+func (r *Run) RecordSigned(step *plan.Step, next journal.SignedStep, accept func(before journal.SignedStep) error) error {
+	before, err := r.signedFor(step)
+	if err != nil {
+		return err
+	}
+	if err := accept(before); err != nil {
+		return err
+	}
+	return journal.Swap(r.journal, journal.RecordOfStep(step.Index), before, next)
+}
+
+func (r *Run) RecordNewKCV(kcv string) error {
+	return journal.Swap(r.journal, journal.RecordKCV, "", kcv)
+}
+
+// CheckValid returns an error if the plan must not go on.
+func (r *Run) CheckValid(ctx context.Context) error {
+	if err := r.checkNotCancelled(); err != nil {
+		return err
+	}
+	if err := cmp.Or(ctx.Err(), gate.CheckPlan(r.Session, r.plan.Plan, r.plan.overtaken)); err != nil {
+		return err
+	}
+	if r.plan.Doc.Cluster == "" {
+		return journal.Swap(r.journal, journal.RecordCluster, "", r.Trust.File.Cluster.ID)
+	}
+	return nil
+}
+
+// checkNotCancelled also writes a cancellation to the journal, since the nodes may forget it.
+func (r *Run) checkNotCancelled() error {
+	cancel, err := journal.Read[api.PlanReport](r.journal, journal.RecordCancel)
+	if cancel.Signature != nil {
+		return cancelledBy(cancel)
+	} else if cancel = cancellationIn(r.reports()); cancel.Signature != nil {
+		return errors.Join(cancelledBy(cancel), journal.Write(r.journal, journal.RecordCancel, undated(cancel)))
+	}
+	return err
+}

@@ -1,0 +1,172 @@
+package gate
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Guard checks the conditions on the cluster's state that some kinds of step have. The author also calls it before
+// opening a ceremony, with a nil Open: only steps for keys and rules need one.
+func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.Open) error {
+	switch s := step.Terms.(type) {
+	case *plan.Create:
+		return g.guardCreate(ctx, s)
+	case *plan.Provision:
+		return g.guardProvision(ctx, s)
+	case *plan.Refill:
+		return g.CheckAtMajority(ctx, func(st api.Status) error { return checkRefillIsDue(s, st) })
+	case *plan.PolicyChange:
+		return g.checkFormerPolicy(ctx, step, s)
+	case *plan.KeyChange:
+		return g.checkFormerKey(ctx, step, o, s)
+	case *plan.RuleChange:
+		return g.checkFormerRule(ctx, step, o, s.Before)
+	}
+	return nil
+}
+
+// CheckAtMajority returns nil once the status of a majority passes a check. Members that lag get some time.
+func (g *Gate) CheckAtMajority(ctx context.Context, check func(api.Status) error) (refusal error) {
+	passed, err := g.State.Poll(ctx, LagTime, func() (bool, error) {
+		return g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
+			st, err := g.Session.Client.ClusterStatus(ctx)
+			if err != nil {
+				return false, err
+			}
+			found := check(st)
+			refusal = cmp.Or(found, refusal)
+			return found == nil, nil
+		})
+	})
+	if passed || err != nil {
+		return err
+	}
+	return refusal
+}
+
+// guardCreate checks the policy, which until now was only the word of the first node.
+func (g *Gate) guardCreate(ctx context.Context, s *plan.Create) error {
+	if !s.DualControl {
+		return nil
+	}
+	on, err := g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
+		policy, err := g.Session.Client.PolicyShow(ctx)
+		return policy.DualControl != nil && *policy.DualControl, err
+	})
+	if err == nil && !on {
+		return hints.With("if you began it so: nodectl operator policy --dual-control, and then this command again",
+			fmt.Errorf("%w: the cluster was begun without dual control", ErrPlanDiffers))
+	}
+	return err
+}
+
+// guardProvision keeps this step from erasing a device, which only a plan.Refill announces and checks.
+func (g *Gate) guardProvision(ctx context.Context, s *plan.Provision) error {
+	return g.CheckAtMajority(ctx, func(st api.Status) error {
+		if d := wire.DeviceOf(st, s.Node); st.DKEK.Rekey != nil && slices.Contains(st.DKEK.Rekey.NotRefilled, d.Name) {
+			return session.Block(session.GuardOrder, "nodectl dkek rekey refills it",
+				fmt.Errorf("the device of %s has the former DKEK", d.Name))
+		}
+		return nil
+	})
+}
+
+// checkRefillIsDue applies the guards of a rekey to this device.
+func checkRefillIsDue(s *plan.Refill, st api.Status) error {
+	if err := verify.SharesNotLost(st); err != nil {
+		return err
+	} else if !wire.RekeyIsPast(st, s.Former, api.RekeyRewrap) {
+		return session.Block(session.GuardOrder, "nodectl dkek rekey does that", errors.New("the keys must be rewrapped first"))
+	}
+	name := wire.DeviceOf(st, s.Node).Name
+	if !slices.Contains(st.DKEK.Rekey.NotRefilled, name) { // an earlier try has erased it
+		return nil
+	}
+	due, waiting, err := verify.DueRefills(st, false)
+	switch {
+	case err != nil:
+		return err
+	case waiting != "":
+		return plan.Waiting(waiting)
+	case !devicekind.Named(due[0].Kind).Software: // the plan says which card or token is next
+		due = verify.RefillsOf(st).Hardware
+	}
+	if !slices.ContainsFunc(due, func(d safety.Device) bool { return d.Name == name }) {
+		return session.Block(session.GuardDevices, "nodectl dkek rekey --check says why; then give the same command again",
+			fmt.Errorf("the device of %s cannot be refilled now", name))
+	}
+	return nil
+}
+
+// The author of a plan writes the former values that its review shows, and a wrong one would hide a change. These
+// guards check those that CheckStep cannot compare with the Open.
+
+// checkFormer returns an error unless a majority confirms a former value.
+func (g *Gate) checkFormer(
+	ctx context.Context, step *plan.Step, what string, confirms func(context.Context) (bool, error),
+) error {
+	if confirmed, err := g.State.Majority(ctx, confirms); !confirmed {
+		return cmp.Or(err, fmt.Errorf("%w, or the plan misstates it", step.ChangedMeanwhile(what)))
+	}
+	return nil
+}
+
+func (g *Gate) checkFormerPolicy(ctx context.Context, step *plan.Step, c *plan.PolicyChange) error {
+	return g.checkFormer(ctx, step, "the policy", func(ctx context.Context) (bool, error) {
+		if present, err := g.Session.Client.PolicyShow(ctx); err != nil || wire.SamePolicy(c.Before, present) {
+			return true, err
+		}
+		return c.InForce(ctx, g.Session.Client) // other approvers may be faster
+	})
+}
+
+// checkFormerRule checks the terms of the rule that an Open names by its number. If other approvers were faster, that
+// rule may be replaced or removed by now, and a signature then has no effect.
+func (g *Gate) checkFormerRule(ctx context.Context, step *plan.Step, o *fsm.Open, shown api.KeyRule) error {
+	if shown.Approvals == 0 { // checkPresentRule has compared that
+		return nil
+	}
+	contradicts := func(rule api.KeyRule) bool {
+		same := wire.SameRule(describe.RuleFromWire(rule), describe.RuleFromWire(shown))
+		return rule.Number < o.Rule.Number || rule.Number == o.Rule.Number && !same
+	}
+	return g.checkFormer(ctx, step, "the rule of key "+o.KeyName(), func(ctx context.Context) (bool, error) {
+		list, err := g.Session.Client.KeyRuleList(ctx, api.KeyRuleQuery{Key: o.KeyName()})
+		return !slices.ContainsFunc(list.Rules, contradicts), err
+	})
+}
+
+func (g *Gate) checkFormerKey(ctx context.Context, step *plan.Step, o *fsm.Open, c *plan.KeyChange) error {
+	shown, actual := c.Before.Copies, o.KeyPolicy.Before.Copies
+	if err := g.checkFormerRule(ctx, step, o, c.Rule); err != nil || shown == actual || shown == c.After.Copies {
+		return err
+	}
+	// Nodes do not tell the author whether the key or the policy sets a number, so 0 stands for that of the policy.
+	same := func(p api.Policy) bool { return cmp.Or(shown, p.Copies) == cmp.Or(actual, p.Copies) }
+	return g.checkFormer(ctx, step, c.Subject(), func(ctx context.Context) (bool, error) {
+		for _, earlier := range step.Plan.Steps[:step.Index] {
+			if policy, ok := earlier.Terms.(*plan.PolicyChange); ok {
+				return same(policy.Before), nil
+			}
+		}
+		if !g.IsOperator { // only the operators, who must sign too, can read the policy
+			return shown == 0 || actual == 0, nil
+		}
+		policy, err := g.Session.Client.PolicyShow(ctx)
+		return same(policy), err
+	})
+}

@@ -1,0 +1,138 @@
+package gate
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// CheckStep compares an Open with the terms of its step: the recipients, and every field that the step lists.
+// CheckTerms has checked the kind and all other fields. A kind of step that is missing here permits nothing.
+func CheckStep(step *plan.Step, o *fsm.Open) error {
+	switch s := step.Terms.(type) {
+	case *plan.Join:
+		return checkJoinStep(s, step, o)
+	case *plan.Create:
+		return checkCreateStep(s, step, o)
+	case *plan.Escrow:
+		return verify.Escrow(o.Escrow, s.Request())
+	case *plan.Provision:
+		return checkProvisionStep(s, step, o)
+	case *plan.Refill:
+		return checkProvisionStep(&s.Provision, step, o)
+	case *plan.Reshare:
+		return checkShares(s.ShareTerms, step, o, verify.DKEKChange{})
+	case *plan.Deal:
+		return checkShares(s.ShareTerms, step, o, verify.DKEKChange{Replaces: true})
+	case *plan.Retire:
+		return checkShares(s.ShareTerms, step, o, verify.DKEKChange{Retires: s.Former})
+	case *plan.Rewrap:
+		return checkRewrapStep(s, step, o)
+	case *plan.PolicyChange:
+		return checkPolicyStep(s, step, o)
+	case *plan.ClientChange:
+		return checkClientStep(s, o)
+	case *plan.KeyChange:
+		return checkKeyStep(s, step, o)
+	case *plan.RuleChange:
+		return checkRuleStep(s, o)
+	}
+	return errors.New("the step has no ceremony")
+}
+
+func checkJoinStep(s *plan.Join, step *plan.Step, o *fsm.Open) error {
+	if o.Permit == nil || !verify.PermitsOnly(o.Permit, s.TokenRequest(step)) {
+		return errors.New("it permits something else than the join token of this step")
+	}
+	return nil
+}
+
+func checkCreateStep(s *plan.Create, step *plan.Step, o *fsm.Open) error {
+	return cmp.Or(
+		verify.Sharing(o, plan.EndpointsOf(step.Plan.Doc.Members), verify.ShareSet{}),
+		verify.Equal("threshold", o.Plan.Threshold, s.Threshold),
+		verify.Equal("number of dealers", len(o.Plan.Dealers), len(o.Plan.Holders)),
+	)
+}
+
+func checkProvisionStep(s *plan.Provision, step *plan.Step, o *fsm.Open) error {
+	target, err := step.Plan.Staying(s.Node)
+	return cmp.Or(err, verify.Recipients(o, plan.EndpointsOf(target)...))
+}
+
+func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.Open, change verify.DKEKChange) error {
+	recipients, err := trust.RecipientsOf(o)
+	for _, to := range recipients {
+		if m, _ := step.Plan.Member(to.Node.Node.String()); hostCombines(to.DeviceKind) && !hostCombines(m.DeviceKind) {
+			return errors.New("the host of " + m.Name + " would combine the shares itself, and not in a card")
+		}
+	}
+	holders, _ := step.Plan.Staying(s.Holders...) // facts has checked them
+	return cmp.Or(err, verify.Sharing(o, plan.EndpointsOf(holders), verify.ShareSet{Change: change}),
+		verify.Equal("threshold", o.Plan.Threshold, s.Threshold))
+}
+
+// hostCombines reports whether an honest host has the whole DKEK when it fills a kind of device. "" is any kind.
+func hostCombines(kind string) bool {
+	traits := devicekind.Named(kind)
+	return kind == "" || traits.Software || traits.HostKeepsShares
+}
+
+func checkRewrapStep(s *plan.Rewrap, step *plan.Step, o *fsm.Open) error {
+	hosts, _ := step.Plan.Staying(s.Writer, s.Checker) // describe has checked them
+	return cmp.Or(verify.Rewrap(o, plan.EndpointsOf(hosts)), verify.Equal("former DKEK", o.Rewrap.Former.KCV.String(), s.Former))
+}
+
+func checkPolicyStep(c *plan.PolicyChange, step *plan.Step, o *fsm.Open) error {
+	p, set := o.Proposal, c.OperatorsAfter(step.Operators)
+	if p.Changes(set, p.Policy) || p.EndsDualControl != c.EndsDualControl() {
+		return errors.New("it proposes other operators, approvals or dual control than the step")
+	}
+	return verify.Policy(c.After, p)
+}
+
+func checkClientStep(c *plan.ClientChange, o *fsm.Open) error {
+	if !c.Matches(wire.ClientOf(o.Permit.Client), c.After) || !c.Matches(wire.ClientOf(o.Permit.Before), c.Before) {
+		return fmt.Errorf("it permits to %s, with other terms than the step", api.OneLine(o.Permit.String()))
+	}
+	for _, r := range []*fsm.ClientRights{o.Permit.Client, o.Permit.Before} {
+		if r != nil && r.ValidFor != 0 {
+			return errors.New("it gives the client a duration, which no step does")
+		}
+	}
+	return nil
+}
+
+func checkKeyStep(c *plan.KeyChange, step *plan.Step, o *fsm.Open) error {
+	before := wire.ListOf(o.KeyPolicy.Before.Clients, dkek.Fingerprint.String)
+	return cmp.Or(verify.KeyPolicy(o, c.Request(step)), checkPresentRule(o, c.Rule),
+		verify.Equal("list of present clients", before, strings.Join(c.Before.Clients, "; ")))
+}
+
+func checkRuleStep(c *plan.RuleChange, o *fsm.Open) error {
+	if o.Change.Name != c.Key || !wire.SameRule(o.Change.Rule, describe.RuleFromWire(c.After)) {
+		return fmt.Errorf("it sets another rule than the step: %.200q for key %.128q", o.Change.Rule, o.Change.Name)
+	}
+	return checkPresentRule(o, c.Before)
+}
+
+// checkPresentRule checks that an Open names the rule that the review has shown. One that the same plan sets has no
+// number yet.
+func checkPresentRule(o *fsm.Open, shown api.KeyRule) error {
+	named := cmp.Or(o.Rule, &fsm.RuleRef{})
+	if named.Approvals != shown.Approvals || named.Number != cmp.Or(shown.Number, named.Number) {
+		return errors.New("the key has another rule than the step shows")
+	}
+	return nil
+}

@@ -1,0 +1,130 @@
+package gate
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// fieldCheck says what restricts a field of fsm.Open.
+type fieldCheck int
+
+const (
+	checkedByStep  fieldCheck = iota // it must be zero, unless the step lists it in its fields
+	checkedByGate                    // the gate compares it with the plan
+	checkedByState                   // a node chooses it, and a majority must have accepted it into the log
+)
+
+// openChecks has a row for each field of fsm.Open. A field without a row would have to be zero.
+var openChecks = map[string]fieldCheck{
+	"Format": checkedByState, "Ceremony": checkedByState, "Rule": checkedByState,
+
+	"Cluster": checkedByGate, "Incarnation": checkedByGate, "Kind": checkedByGate, "Purpose": checkedByGate,
+	"Reason": checkedByGate, "Opener": checkedByGate, "Expires": checkedByGate, "Govern": checkedByGate,
+	"Source": checkedByGate, "Recipients": checkedByGate,
+
+	"Plan": checkedByStep, "Successor": checkedByStep, "Cites": checkedByStep, "Proposal": checkedByStep,
+	"Sample": checkedByStep, "Files": checkedByStep, "Quorum": checkedByStep, "Export": checkedByStep,
+	"Escrow": checkedByStep, "Use": checkedByStep, "Change": checkedByStep, "Permit": checkedByStep,
+	"Import": checkedByStep, "Retire": checkedByStep, "Rewrap": checkedByStep, "KeyPolicy": checkedByStep,
+}
+
+// CheckTerms checks the fields of an Open that follow from the plan alone.
+func CheckTerms(step *plan.Step, o *fsm.Open, skew time.Duration) error {
+	if step.Ceremony == 0 || o.Kind != step.Ceremony {
+		return fmt.Errorf("the step has no ceremony of the kind %s", o.Kind)
+	}
+	for field, value := range reflect.ValueOf(*o).Fields() {
+		if openChecks[field.Name] == checkedByStep && !value.IsZero() && !slices.Contains(step.Fields, field.Name) {
+			return fmt.Errorf("it has the field %s, which the step does not permit", field.Name)
+		}
+	}
+	doc, set := step.Plan.Doc, step.Operators
+	set.Cluster = o.Cluster // checkPinned compares that with the pins
+	return cmp.Or(
+		verify.Equal("incarnation", o.Incarnation, doc.Incarnation),
+		verify.Equal("operator set", o.Govern, set.Ref()),
+		verify.Equal("reason", strconv.Quote(o.Reason), strconv.Quote(step.CeremonyTerms().Reason)),
+		verify.Equal("requester", wire.RequesterOf(*o, set), doc.Author),
+		verify.Expiry(o, min(time.Until(doc.Deadline), plan.StepLifetime), skew),
+	)
+}
+
+// CheckNodes checks that every node in an Open has its key from the plan, and may take its part.
+func CheckNodes(step *plan.Step, o *fsm.Open) error {
+	recipients, err := trust.RecipientsOf(o)
+	if err != nil {
+		return err
+	}
+	receivers, senders := wire.HoldersOf(o), []dkek.Holder{o.Opener}
+	if o.Plan != nil {
+		senders = append(senders, o.Plan.Dealers...)
+	}
+	if o.Escrow != nil {
+		senders = append(senders, o.Escrow.Plan.Dealers...)
+	}
+	for _, to := range recipients {
+		receivers = append(receivers, to.Node)
+		m, _ := step.Plan.Member(to.Node.Node.String())
+		same := cmp.Or(m.DeviceKind, to.DeviceKind) == to.DeviceKind &&
+			cmp.Or(m.DeviceSerial, to.DeviceSerial) == to.DeviceSerial
+		if !same && (o.Kind == fsm.CeremonyCreate || o.Kind == fsm.CeremonyProvision) {
+			return fmt.Errorf("it fills another device at %s: %q", m.Name, to.DeviceKind+" "+to.DeviceSerial)
+		}
+	}
+	for i, node := range slices.Concat(receivers, senders) {
+		switch m, err := step.Plan.Member(node.Node.String()); {
+		case err != nil:
+			return err
+		case m.Fingerprint != node.Fingerprint.String():
+			return fmt.Errorf("it names %s with the key %s, which is not the plan's", m.Name, node.Fingerprint)
+		case m.Stolen, m.Leaves && i < len(receivers):
+			return fmt.Errorf("%s takes part in it, although the plan removes that member", m.Name)
+		}
+	}
+	return nil
+}
+
+// CheckSource checks that the DKEK and its sharing change only where the plan says so.
+func CheckSource(step *plan.Step, o *fsm.Open) error {
+	doc := step.Plan.Doc
+	switch generates := o.Plan != nil && o.Plan.Previous == (dkek.Hash{}); {
+	case generates != step.NewDKEK:
+		return errors.New("only one of the ceremony and the step generates a new DKEK")
+	case o.Plan != nil && !generates && (o.Plan.Previous != o.Source.Hash || o.Plan.KCV != o.Source.KCV):
+		return errors.New("it deals other shares than it names as its source")
+	case o.Source == (fsm.SharingRef{}):
+		return nil
+	case (o.Source.KCV.String() != doc.KCV) != step.Rekeyed:
+		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", o.Source.KCV)
+	case o.Source.Epoch < doc.Epoch, o.Source.Epoch > doc.Epoch && !step.Reshared:
+		return fmt.Errorf("it uses the shares of epoch %d, and the plan starts at epoch %d", o.Source.Epoch, doc.Epoch)
+	}
+	return nil
+}
+
+// AwaitsAuthor reports whether a ceremony lacks the author's approval. Without that, a node could open the next step by
+// itself, before the author has done what only the author can check. The rule of a key may not let the author sign.
+func AwaitsAuthor(step *plan.Step, c api.Ceremony, o *fsm.Open) bool {
+	if o.Change != nil && o.Rule != nil && o.Rule.Approvals > 0 {
+		return false
+	}
+	fingerprint, _ := client.ParseFingerprint(step.Plan.Doc.Author) // the review has found that operator
+	author, _ := step.Operators.Find(dkek.Fingerprint(fingerprint))
+	return !slices.ContainsFunc(c.Approvals, func(a api.Approval) bool {
+		return fsm.VerifyMessage(author.Public, fsm.DomainApproval, c.Open, a.Signature) == nil
+	})
+}

@@ -1,0 +1,22 @@
+package gate
+
+import (
+	"maps"
+	"reflect"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+func TestTheGateAccountsForEveryFieldOfOpen(t *testing.T) {
+	rows := maps.Clone(openChecks)
+	for field := range reflect.TypeFor[fsm.Open]().Fields() {
+		if _, ok := rows[field.Name]; !ok {
+			t.Errorf("openChecks must say what restricts fsm.Open.%s in a plan", field.Name)
+		}
+		delete(rows, field.Name)
+	}
+	for name := range rows {
+		t.Errorf("fsm.Open has no field %s", name)
+	}
+}

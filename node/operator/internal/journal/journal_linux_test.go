@@ -1,0 +1,23 @@
+package journal
+
+import (
+	"path/filepath"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+)
+
+func TestNothingIsRecordedWhileAnotherProgramHasTheLock(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		j := Journal{folder: t.TempDir()}
+		unlock := clusterfile.Lock(filepath.Join(j.folder, RecordKCV))
+		if Swap(j, RecordKCV, "", "a") == nil {
+			t.Error("the record was written without the lock")
+		}
+		unlock()
+		if err := Swap(j, RecordKCV, "", "b"); err != nil {
+			t.Error(err)
+		}
+	})
+}

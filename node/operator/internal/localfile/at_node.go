@@ -1,0 +1,107 @@
+package localfile
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// This file has what the procedures on a node's socket share.
+
+// fileRetryTime is how long fetching or recording a file is retried.
+const fileRetryTime = 20 * time.Second
+
+// localCeremony is an open ceremony, as the node on the socket shows it.
+type localCeremony struct {
+	api.Ceremony
+	terms *fsm.Open
+	node  string // the ID of that node
+}
+
+func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.node }
+
+// checkReady returns an error unless the node takes part, and operators have approved. what names the ceremony, and
+// uninvolved is the error's text for a node without a part.
+func (c *localCeremony) checkReady(what string, takesPart bool, uninvolved string) error {
+	if !takesPart {
+		return hints.With("nodectl ceremony show "+c.ID+" shows which nodes do", errors.New(uninvolved))
+	}
+	if c.State == api.CeremonyOpen {
+		return hints.With(fmt.Sprintf("%d of %d operators have approved; others run nodectl ceremony approve %s",
+			len(c.Approvals), c.Needed, c.ID), fmt.Errorf("the %s is not approved yet", what))
+	}
+	return nil
+}
+
+// findLocal returns the open ceremony of a kind that writes or takes files, or nil. There is at most one.
+func findLocal(ctx context.Context, s *session.Session, kind fsm.CeremonyKind) (*localCeremony, error) {
+	list, err := s.ListCeremonies(ctx, api.CeremonyListQuery{Open: true})
+	if err != nil {
+		return nil, err
+	}
+	for _, c := range list {
+		if c.Kind != kind.String() || c.Outcome != "" {
+			continue
+		}
+		answer, err := s.Client.Do(ctx, api.CeremonyShow, api.CeremonyQuery{ID: c.ID}, &c)
+		if err != nil {
+			return nil, err
+		}
+		switch o, err := fsm.ParseOpen(c.Open); {
+		case err != nil:
+			return nil, err
+		case o.Kind != kind:
+			return nil, fmt.Errorf("the node shows ceremony %s as of kind %s, and it is a %s", c.ID, kind, o.Kind)
+		case o.Plan == nil || len(o.Files) > 0:
+			return &localCeremony{Ceremony: c, terms: o, node: answer.Node}, nil
+		}
+	}
+	return nil, nil
+}
+
+// enterSecrets sends secrets to the node, joined into one, and wipes that copy.
+func enterSecrets[T any](
+	ctx context.Context, send func(context.Context, []byte) (T, error), secrets ...*dkek.Secret,
+) (T, error) {
+	size := 0
+	for _, s := range secrets {
+		size += s.Len()
+	}
+	body := make([]byte, 0, size)
+	defer secret.Wipe(body[:size])
+	for _, s := range secrets {
+		s.With(func(p []byte) { body = append(body, p...) })
+	}
+	return send(ctx, body)
+}
+
+// recordFile tells the cluster that the file at path is written. It retries after an uncertain failure, since the
+// cluster records a file only once. remedy says what to do with a file that was not recorded.
+func recordFile(ctx context.Context, s *session.Session, path string, q api.WrittenRequest, remedy string) (
+	api.Ceremony, error,
+) {
+	for began := time.Now(); ; {
+		after, err := s.Client.DKEKWritten(s.Traced(ctx), q)
+		if err == nil {
+			return after, nil
+		}
+		refusal, refused := errors.AsType[*api.Error](err)
+		if refused && refusal.Code.Exit() != api.ExitRetry || time.Since(began) > fileRetryTime ||
+			retry.Pause(ctx, time.Second) != nil {
+			hint := fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows "+
+				"file.written with %x, the file counts; if not, %s", q.SHA256, remedy)
+			// %v hides an unknown outcome, whose hint would replace this one.
+			err = fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", path, err)
+			return after, hints.With(hint, err)
+		}
+	}
+}

@@ -1,0 +1,90 @@
+package localfile
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"path/filepath"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// Backup writes a backup of the cluster to a new file, with mode 0600.
+func Backup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSummary, error) {
+	if path == "" {
+		return nil, errors.New("the backup's file name is empty")
+	}
+	if err := backupfile.CheckAbsent(path); err != nil && !IsAbsent(path) {
+		return nil, err
+	}
+	folder := filepath.Dir(path)
+	atomicfile.RemoveUnfinished(path)
+	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, hints.With("make the folder "+folder+", or name a file in another one",
+			fmt.Errorf("%s: its folder is not there", path))
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer temp.Discard()
+	name := temp.Name()
+	err = download(ctx, s, temp)
+	if local, ok := errors.AsType[*fs.PathError](err); ok && local.Path == name { // this disk failed, not a node
+		return nil, fmt.Errorf("%s cannot be written: %w", path, local.Err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	b, err := backupfile.Verify(ctx, s.Busy, path, name)
+	if err != nil {
+		return nil, err
+	}
+	checks, err := backupfile.Compare(b, s.Trust.File)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	if checks.Older { // a new backup has the newest operators
+		return nil, hints.With("the node's state is old, or forged: take the backup at another node",
+			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", path))
+	}
+	if err := temp.Commit(); err != nil {
+		return nil, err
+	}
+	if err := atomicfile.SyncFolder(folder); err != nil {
+		return nil, err
+	}
+	// The client first asks the node that answered last, which sent the backup. Nodes up to 0.3.0 lack the route.
+	stored := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
+	if _, err := s.Client.ClusterBackupConfirm(ctx, stored); err != nil && !retry.IsUnknownRoute(err) {
+		s.Warn("%s is stored and verified, but the status may not show it: the confirmation failed: %v", path, err)
+	}
+	return b, nil
+}
+
+// download stores a backup in file, and syncs it.
+func download(ctx context.Context, s *session.Session, file *atomicfile.File) error {
+	receive := func(r io.Reader) error { // called once for each address that is tried
+		if written, err := file.Seek(0, io.SeekCurrent); err != nil || written > 0 {
+			if _, err := file.Seek(0, io.SeekStart); err != nil {
+				return err
+			}
+			if err := file.Truncate(0); err != nil {
+				return err
+			}
+		}
+		_, err := io.Copy(file, r)
+		return err
+	}
+	return errors.Join(s.Client.ClusterBackup(client.WithBackupConfirmation(s.Traced(ctx)), receive), file.Sync())
+}

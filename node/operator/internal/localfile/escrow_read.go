@@ -1,0 +1,153 @@
+package localfile
+
+import (
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// EscrowFile is a person's file of an escrow, with the means to decrypt it.
+type EscrowFile struct {
+	Name    string // for errors, such as its path
+	Content []byte
+	// Identities returns age keys, one of which is the person's. It is called once Content is known to be intact.
+	// The keys stay in this process.
+	Identities func(context.Context) ([]*age.X25519Identity, error)
+}
+
+// EscrowInfo is the public part of an [EscrowFile]. Package operator explains the fields.
+type EscrowInfo struct {
+	Cluster     string
+	ClusterName string
+	Person      string
+	Recipient   string
+	Threshold   int
+	People      []string
+	KCV         string
+	Epoch       uint64
+	Made        time.Time
+	Ceremony    string
+	Sharing     string
+}
+
+// Check decrypts the share, verifies it against its dealers' commitments, and wipes it.
+func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
+	f, share, err := e.open(ctx)
+	if err != nil {
+		return EscrowInfo{}, err
+	}
+	share.Wipe()
+	plan := &f.Sharing.Plan
+	return EscrowInfo{
+		Cluster: plan.Cluster.String(), ClusterName: f.Cluster, Person: f.Name, Recipient: f.Person().Recipient,
+		Threshold: plan.Threshold, People: f.Names(), KCV: plan.KCV.String(), Epoch: plan.Epoch,
+		Made: time.UnixMilli(f.Time).UTC(), Ceremony: hex.EncodeToString(f.Ceremony[:]),
+		Sharing: f.SharingHash().String(),
+	}, nil
+}
+
+// open decrypts and verifies the share. The caller wipes it.
+func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Bundle, error) {
+	if e.Identities == nil {
+		return nil, nil, session.Invalid("an EscrowFile needs Identities")
+	}
+	f, err := escrow.Parse(e.Content)
+	if err != nil {
+		hint := "nodectl dkek escrow writes such files, NAME.escrow"
+		if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
+			hint = "take another copy of the file; without one, it takes the shares of other people"
+		}
+		return nil, nil, hints.With(hint, fmt.Errorf("%s: %w", e.Name, err))
+	}
+	identities, err := e.Identities(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	share, err := f.Open(identities...)
+	var bad *dkek.ShareError
+	switch {
+	case errors.Is(err, escrow.ErrIdentity):
+		return nil, nil, hints.With("give the key of that recipient with --identity", fmt.Errorf("%s: %w", e.Name, err))
+	case errors.As(err, &bad) && bad.Dealer != dkek.NodeID{}:
+		return nil, nil, hints.With("this file is useless: tell the operators which node dealt it, "+
+			"and let them make another escrow without that node",
+			fmt.Errorf("%s: node %v dealt %s a bad share: %v", e.Name, bad.Dealer, f.Name, bad.Reason))
+	case err != nil:
+		return nil, nil, hints.With("ask the operators for another escrow", fmt.Errorf("%s: %w", e.Name, err))
+	}
+	return f, share, nil
+}
+
+// EnterEscrowFiles is EnterShares for people's escrow files.
+func EnterEscrowFiles(
+	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, with []string, files ...EscrowFile,
+) (api.Ceremony, error) {
+	return enterShares(ctx, s, kind, len(files), func(o *fsm.Open) ([]*dkek.Secret, error) {
+		total := 0
+		for _, n := range o.Files {
+			total += n
+		}
+		if total != len(with) {
+			return nil, hints.With("open the ceremony for one file of each of these people",
+				fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(with), total))
+		}
+		return partials(ctx, files, slices.Sorted(slices.Values(with)), o.Plan.KCV)
+	})
+}
+
+// partials returns each file's part of the DKEK with this check value, if exactly the people in with take part. The
+// caller wipes the parts, after an error too.
+func partials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.KCV) (shares []*dkek.Secret, err error) {
+	var first *escrow.File
+	seen := map[string]string{}
+	for _, given := range files {
+		name := given.Name
+		file, share, err := given.open(ctx)
+		if err != nil {
+			return shares, err
+		}
+		defer share.Wipe()
+		switch {
+		case first == nil:
+			first = file
+		case first.SharingHash() != file.SharingHash():
+			return shares, hints.With("compare the files with nodectl dkek check: "+
+				"the line sharing is the same in all files of one escrow",
+				fmt.Errorf("%s is of another escrow than %s", name, files[0].Name))
+		}
+		if other, twice := seen[file.Name]; twice {
+			return shares, hints.With("give each person's file once: the same share twice cancels itself out",
+				fmt.Errorf("%s is %s's, as is %s", name, file.Name, other))
+		}
+		seen[file.Name] = name
+		if file.Sharing.Plan.KCV != kcv {
+			wanted := kcv.String()
+			if kcv == (dkek.KCV{}) {
+				wanted = "any"
+			}
+			return shares, hints.With("open an import from an escrow with the --kcv of its files; "+
+				"after a rekey, give the newer escrow file",
+				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v",
+					name, file.Sharing.Plan.KCV, wanted))
+		}
+		partial, err := file.Partial(share, with)
+		if err != nil {
+			return shares, hints.With("name with --with everybody who gives a share, the same names at each node",
+				fmt.Errorf("%s: %w", name, err))
+		}
+		shares = append(shares, partial)
+	}
+	return shares, nil
+}

@@ -1,0 +1,164 @@
+package localfile
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// WriteEscrowFiles writes the files that the approved escrow assigns to a node, as NAME.escrow in folder.
+func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (_ api.Ceremony, paths []string, _ error) {
+	c, err := findLocal(ctx, s, fsm.CeremonyEscrow)
+	if err != nil {
+		return api.Ceremony{}, nil, err
+	}
+	if c == nil {
+		return api.Ceremony{}, nil, noEscrowError(ctx, s)
+	}
+	var people []string
+	for _, p := range c.terms.Escrow.People {
+		if c.isLocal(p.Writer) {
+			people = append(people, p.Name)
+		}
+	}
+	err = c.checkReady("escrow", people != nil, "this node writes no file in the escrow that is open")
+	if err == nil {
+		err = CheckFolder(folder) // before any holder releases a share
+	}
+	if err != nil {
+		return c.Ceremony, nil, err
+	}
+	for _, name := range people {
+		content, err := fetchEscrowFile(ctx, s, c.terms, name)
+		if errors.Is(err, &api.Error{Code: api.CodeExists}) {
+			s.Say("%s: no file written: %v", name, err)
+			continue
+		}
+		path := filepath.Join(folder, name+".escrow")
+		if err == nil {
+			err = SaveEscrowFile(c.terms, name, path, content)
+		}
+		if err != nil {
+			return c.Ceremony, paths, err
+		}
+		hash := sha256.Sum256(content)
+		request := api.WrittenRequest{Ceremony: c.terms.Ceremony.String(), Person: name, SHA256: hash[:]}
+		after, err := recordFile(ctx, s, path, request, "delete it and run this again while the escrow is open")
+		if err != nil {
+			return c.Ceremony, paths, err
+		}
+		s.Say("wrote %s: give it to %s, who checks it with nodectl dkek check", path, name)
+		c.Ceremony, paths = after, append(paths, path)
+	}
+	return c.Ceremony, paths, nil
+}
+
+// fetchEscrowFile fetches a file from the node. It asks again while the dealers have not dealt yet.
+func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.Open, name string) ([]byte, error) {
+	for began := time.Now(); ; {
+		request := api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}
+		file, err := s.Client.EscrowFetch(s.Traced(ctx), request)
+		if !errors.Is(err, &api.Error{Code: api.CodeWrongState}) || time.Since(began) > fileRetryTime ||
+			retry.Pause(ctx, time.Second) != nil {
+			return file.File, err
+		}
+	}
+}
+
+// SaveEscrowFile writes content to path, if it is the file of this person in this escrow.
+func SaveEscrowFile(o *fsm.Open, name, path string, content []byte) error {
+	verify := func(read []byte) error {
+		f, err := escrow.Parse(read)
+		if err == nil && (f.Name != name || f.Ceremony != o.Ceremony || f.Sharing.Plan.Hash() != o.Escrow.Plan.Hash()) {
+			err = fmt.Errorf("it is a file of %s in escrow %x", f.Name, f.Ceremony)
+		}
+		return err
+	}
+	if err := verify(content); err != nil {
+		return fmt.Errorf("the node returned the wrong file for %s, so none was written: %w", name, err)
+	}
+	err := writeVerified(path, content, verify)
+	if errors.Is(err, fs.ErrExist) {
+		return hints.With("name another folder: as long as the escrow is open, the same share is written again; "+
+			"keep the file that is there: it may belong to the only escrow of this DKEK or a former one",
+			fmt.Errorf("%s is there already, and is not overwritten", path))
+	}
+	if err != nil {
+		return hints.With("run it again, or name another folder: "+
+			"as long as the escrow is open, the same share is written again", err)
+	}
+	return nil
+}
+
+// noEscrowError returns an error that says what became of the last escrow, where none is open.
+func noEscrowError(ctx context.Context, s *session.Session) error {
+	const open = "nodectl dkek escrow --person NAME=RECIPIENT..."
+	list, err := s.ListCeremonies(ctx, api.CeremonyListQuery{})
+	if err != nil {
+		return err
+	}
+	last := slices.IndexFunc(list, func(c api.Ceremony) bool {
+		return c.Kind == fsm.CeremonyEscrow.String() && c.EndedAt != nil
+	})
+	if last < 0 {
+		return hints.With("an operator opens one first: "+open, errors.New("no escrow is open"))
+	}
+	ended := words.Time(*list[last].EndedAt)
+	c, err := s.Client.CeremonyShow(s.Traced(ctx), api.CeremonyQuery{ID: list[last].ID})
+	if err != nil {
+		return err
+	}
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil {
+		return err
+	}
+	if c.State != api.CeremonyDone || o.Escrow == nil {
+		return hints.With("destroy the files that were written, and ask an operator to open another: "+open,
+			fmt.Errorf("no escrow is open: the last one, %s, ended at %s: %s", c.ID, ended,
+				strings.TrimSpace(describe.State(c)+" "+c.Detail)))
+	}
+	cluster, err := s.Client.ClusterShow(s.Traced(ctx))
+	if err != nil {
+		return err
+	}
+	var written []string
+	for node, people := range describe.EscrowWriters(o.Escrow, cluster.Members) {
+		written = append(written, "at "+node+" of "+strings.Join(people, ", "))
+	}
+	slices.Sort(written)
+	return hints.With("a copy of a file is as good as the file; "+
+		"if one is lost, ask an operator to open another escrow: "+open,
+		fmt.Errorf("no escrow is open: the last one, %s, was done at %s. Its files were written %s",
+			c.ID, ended, strings.Join(written, "; ")))
+}
+
+// FindEscrowFile returns a person's file of an escrow, or only the path for it if the folder lacks it.
+func FindEscrowFile(folder string, o *fsm.Open, name string) (path string, _ []byte, _ *escrow.File) {
+	for _, base := range []string{fmt.Sprintf("%s-%.8s", name, o.Ceremony.String()), name} {
+		candidate := filepath.Join(folder, base+".escrow")
+		content, _ := os.ReadFile(candidate)
+		if f, err := escrow.Parse(content); err == nil && f.Ceremony == o.Ceremony && f.Name == name {
+			return candidate, content, f
+		}
+		if path == "" || IsAbsent(candidate) {
+			path = candidate
+		}
+	}
+	return path, nil, nil
+}

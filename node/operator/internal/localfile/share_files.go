@@ -1,0 +1,160 @@
+package localfile
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// WriteShareFile writes a holder's share file (.pbe) of the approved export.
+func WriteShareFile(
+	ctx context.Context, s *session.Session, path string, newKey func(context.Context) (*dkek.Secret, error),
+) (api.Ceremony, error) {
+	const advice = "keep it and its password apart from the others"
+	if _, err := os.Lstat(path); err == nil {
+		if after, ok := findRecorded(ctx, s, path); ok {
+			s.Say("%s was written before, and the cluster has recorded it: %s", path, advice)
+			return after, nil
+		}
+		return api.Ceremony{}, hints.With("give another name; a file that an interrupted run left is a share too: "+
+			"destroy it, unless nodectl audit -o wide shows file.written with its SHA-256",
+			fmt.Errorf("%s exists: files are not overwritten", path))
+	}
+	c, err := findLocal(ctx, s, fsm.CeremonyExport)
+	if c == nil {
+		return api.Ceremony{}, cmp.Or(err,
+			hints.With("an operator opens one first: nodectl dkek export", errors.New("no export is open")))
+	}
+	writes := slices.ContainsFunc(c.terms.Quorum, c.isLocal)
+	if err := c.checkReady("export", writes, "this node writes no file in the export that is open"); err != nil {
+		return c.Ceremony, err
+	}
+	key, err := newKey(ctx)
+	if err != nil {
+		return c.Ceremony, err
+	}
+	defer key.Wipe()
+	made, err := enterSecrets(s.Traced(ctx), s.Client.SecretShareKey, key)
+	if err != nil {
+		return c.Ceremony, err
+	}
+	err = writeVerified(path, made.File, func(read []byte) error {
+		share, err := keyblob.OpenShareWith(key, read)
+		if err == nil {
+			share.Wipe()
+		}
+		return err
+	})
+	if err != nil {
+		const hint = "run it again: as long as the export is open, the same share is written again"
+		return c.Ceremony, hints.With(hint, err)
+	}
+	hash := sha256.Sum256(made.File)
+	request := api.WrittenRequest{Ceremony: made.Ceremony, SHA256: hash[:]}
+	after, err := recordFile(ctx, s, path, request, "destroy it and run this again while the export is open")
+	if err == nil {
+		s.Say("wrote %s, one of several files that are all needed: %s", path, advice)
+	}
+	return after, err
+}
+
+// findRecorded finds the ceremony in which an existing file was recorded. An earlier run may have
+// been interrupted before it could report that.
+func findRecorded(ctx context.Context, s *session.Session, path string) (api.Ceremony, bool) {
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() != keyblob.ShareFile {
+		return api.Ceremony{}, false
+	}
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return api.Ceremony{}, false
+	}
+	hash := fmt.Sprintf("%x", sha256.Sum256(content))
+	query := api.AuditQuery{Limit: api.MaxPage}
+	for {
+		page, err := s.Client.AuditList(s.Traced(ctx), query)
+		if err != nil {
+			return api.Ceremony{}, false
+		}
+		for _, r := range page.Records {
+			if r.Action == "file.written" && strings.Contains(r.Detail, hash) {
+				c, err := s.Client.CeremonyShow(s.Traced(ctx), api.CeremonyQuery{ID: r.Target})
+				return c, err == nil
+			}
+		}
+		if page.Next <= query.After {
+			return api.Ceremony{}, false
+		}
+		query.After = page.Next
+	}
+}
+
+// EnterShares gives a node its count shares for the approved import ([fsm.CeremonyCreate]) or reshare from files
+// ([fsm.CeremonyReshare]).
+func EnterShares(
+	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int, decrypt func(context.Context) ([]*dkek.Secret, error),
+) (api.Ceremony, error) {
+	return enterShares(ctx, s, kind, count, func(*fsm.Open) ([]*dkek.Secret, error) { return decrypt(ctx) })
+}
+
+func enterShares(
+	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int, decrypt func(*fsm.Open) ([]*dkek.Secret, error),
+) (api.Ceremony, error) {
+	o, err := findAwaitingShares(ctx, s, kind, count)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	shares, err := decrypt(o)
+	for _, share := range shares {
+		defer share.Wipe()
+	}
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	entered, err := enterSecrets(s.Traced(ctx), s.Client.SecretShares, shares...)
+	if errors.Is(err, &api.Error{Code: api.CodeExists}) {
+		s.Say("the node has its shares from an earlier run; waiting for those that are typed in at other nodes")
+		return s.Client.CeremonyShow(s.Traced(ctx), api.CeremonyQuery{ID: o.Ceremony.String()})
+	}
+	if err == nil {
+		s.Say("the node has dealt its shares; waiting for those that are typed in at other nodes")
+	}
+	return entered, err
+}
+
+// findAwaitingShares returns the ceremony of this kind in which the node waits for count shares.
+func findAwaitingShares(ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int) (*fsm.Open, error) {
+	what, command := "import", "import"
+	if kind == fsm.CeremonyReshare {
+		what, command = "reshare from share files", "reshare"
+	} else if kind != fsm.CeremonyCreate {
+		return nil, session.Invalid("a ceremony of kind %s takes no shares", kind)
+	}
+	c, err := findLocal(ctx, s, kind)
+	if c == nil {
+		return nil, cmp.Or(err, hints.With("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; "+
+			"nodectl dkek status shows whether it is already done", fmt.Errorf("no %s is open", what)))
+	}
+	i := slices.IndexFunc(c.terms.Plan.Dealers, func(d dkek.Holder) bool { return c.isLocal(d.Node) })
+	if err := c.checkReady(what, i >= 0, "the "+what+" that is open wants no share files at this node"); err != nil {
+		return nil, err
+	}
+	if approved := c.terms.Files[i]; approved != count {
+		return nil, hints.With("give all share files of this node at once",
+			fmt.Errorf("got %s, but %s approved for this node",
+				words.Count(count, "share file"), words.Count(approved, "was", "were")))
+	}
+	return c.terms, nil
+}

@@ -1,0 +1,139 @@
+package plan
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Change is a [*PolicyChange], [*ClientChange], [*KeyChange] or [*RuleChange].
+type Change interface {
+	// Explain describes the change as a whole. A plan may need several steps for it.
+	Explain() review.Step
+
+	Terms
+	Subject() string
+	Position() *Sequence
+}
+
+// Sequence is the position of a change among the steps of a plan.
+type Sequence struct {
+	// Round is set by PlanChanges. The steps of one round are independent of each other.
+	Round int `json:"round"`
+
+	later []Change // the following steps with the same subject; nil until linkChanges has run
+}
+
+func (s *Sequence) Position() *Sequence { return s }
+
+// LaterSteps returns the following steps of the plan that have the same subject.
+func (s *Sequence) LaterSteps() []Change { return s.later }
+
+// InRound reports whether a step is a change of a client, key or rule.
+func (step *Step) InRound() bool {
+	_, ok := step.Terms.(Change)
+	return ok && step.Group != ""
+}
+
+// facts returns what all kinds of change have in common.
+func (s *Sequence) facts(step *Step, shown review.Step) Facts {
+	if s.later == nil {
+		linkChanges(step.Plan.Steps)
+	}
+	group := fmt.Sprint("round ", s.Round)
+	if step.Index > 0 && step.Plan.Steps[step.Index-1].Group == group {
+		first := step.Plan.Steps[step.Index-1].First
+		shown.Details = append(shown.Details, fmt.Sprintf("does not wait for step %d or any later one", first+1))
+	}
+	return Facts{
+		Text: shown.Text, Details: shown.Details, Final: shown.Final, Warnings: shown.Warnings, Group: group,
+	}
+}
+
+func linkChanges(steps []*Step) {
+	bySubject := map[string][]Change{}
+	for _, step := range steps {
+		if c, ok := step.Terms.(Change); ok {
+			bySubject[c.Subject()] = append(bySubject[c.Subject()], c)
+		}
+	}
+	for _, changes := range bySubject {
+		for i, c := range changes {
+			c.Position().later = changes[i+1:]
+		}
+	}
+}
+
+// ChangedMeanwhile is the error of a step that does not find the value which it is to replace.
+func (step *Step) ChangedMeanwhile(what string) error {
+	return hints.With(fmt.Sprintf("run nodectl plan cancel %.16s, and give the same command again", step.Plan.ID),
+		fmt.Errorf("%s has changed since the plan was made", what))
+}
+
+// PolicyChange changes the policy, or how many operators must approve.
+type PolicyChange struct {
+	Sequence
+	Before          api.Policy `json:"before"`
+	After           api.Policy `json:"after"`
+	ApprovalsBefore int        `json:"approvals_before"`
+	ApprovalsAfter  int        `json:"approvals_after"`
+}
+
+func (c *PolicyChange) Subject() string { return "policy" }
+
+// Explain implements [Change].
+func (c *PolicyChange) Explain() review.Step {
+	s, old, next := review.Step{Kind: "policy", Text: "change the policy"}, c.Before, c.After
+	s.Field("approvals", fmt.Sprint(c.ApprovalsBefore), fmt.Sprint(c.ApprovalsAfter))
+	s.Field("dual-control", fmt.Sprint(describe.HasDualControl(old)), fmt.Sprint(describe.HasDualControl(next)))
+	s.Field("copies", fmt.Sprint(old.Copies), fmt.Sprint(next.Copies))
+	s.Field("threshold", describe.Threshold(old), describe.Threshold(next))
+	s.Field("stale-for", describe.Seconds(old.StaleForSeconds), describe.Seconds(next.StaleForSeconds))
+	s.Field("delete-after", describe.Seconds(old.DeleteAfterSeconds), describe.Seconds(next.DeleteAfterSeconds))
+	s.Field("legacy", describe.Legacy(old), describe.Legacy(next))
+	s.Warnings = []string{"a change of the policy ends all other open ceremonies and plans"}
+	if c.EndsDualControl() {
+		s.Warnings = append(s.Warnings, review.DualControlEnds)
+	} else if describe.HasDualControl(next) && c.ApprovalsAfter == 1 {
+		s.Warnings = append(s.Warnings, describe.OneApproval)
+	}
+	return s
+}
+
+func (c *PolicyChange) EndsDualControl() bool {
+	return describe.HasDualControl(c.Before) && !describe.HasDualControl(c.After)
+}
+
+func (c *PolicyChange) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet {
+	set.Approvals = c.ApprovalsAfter
+	return set
+}
+
+func (c *PolicyChange) Describe(step *Step) (Facts, error) {
+	facts := c.facts(step, c.Explain())
+	facts.Ceremony, facts.Fields, facts.Group = fsm.CeremonyGovern, []string{"Proposal"}, ""
+	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
+		facts.Warnings = append(facts.Warnings, review.AllMustApprove)
+	}
+	return facts, cmp.Or(c.OperatorsAfter(step.Operators).Validate(),
+		verify.Equal("present number of approvals", c.ApprovalsBefore, step.Operators.Approvals))
+}
+
+// InForce reports whether the member that answers has the new policy.
+func (c *PolicyChange) InForce(ctx context.Context, member *client.Client) (bool, error) {
+	set, err := member.OperatorList(ctx)
+	if err != nil || set.Approvals != c.ApprovalsAfter {
+		return false, err
+	}
+	policy, err := member.PolicyShow(ctx)
+	return wire.SamePolicy(c.After, policy), err
+}

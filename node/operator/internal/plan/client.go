@@ -1,0 +1,134 @@
+package plan
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// ClientChange adds, changes or removes a client.
+type ClientChange struct {
+	Sequence
+	Name        string  `json:"name"`
+	Fingerprint string  `json:"fingerprint"`
+	Role        api.Who `json:"role"`
+	// Public is the key of a client that is added.
+	Public []byte `json:"public,omitempty"`
+	// Auth and Login are as in [api.Client].
+	Auth  api.ClientAuth    `json:"auth,omitempty"`
+	Login *api.LoginBinding `json:"login,omitempty"`
+	// Before is nil if the client is added, and After if it is removed.
+	Before *Rights `json:"before,omitempty"`
+	After  *Rights `json:"after,omitempty"`
+}
+
+func (c *ClientChange) Subject() string { return "client " + c.Fingerprint }
+
+// Explain implements [Change].
+func (c *ClientChange) Explain() review.Step {
+	s := review.Step{Kind: "client", Text: "change client " + c.Name}
+	if c.Before == nil {
+		s.Text = "add client " + c.Name
+	} else if c.After == nil {
+		s.Text = "remove client " + c.Name
+	}
+	old, next := cmp.Or(c.Before, c.After, &Rights{}), cmp.Or(c.After, c.Before, &Rights{})
+	prefix := func(text string) string { return cmp.Or(text, "EVERY KEY") }
+	terms := func(l api.Limit) string { return strings.TrimPrefix(wire.LimitText(l)[len(l.Keys):], ", ") }
+	s.Field(string(c.Role), c.Fingerprint, c.Fingerprint)
+	s.Field("auth", string(c.Auth), string(c.Auth))
+	for _, row := range describe.Login(c.Login) {
+		s.Field(row[0], row[1], row[1])
+	}
+	if c.HasAuthOrEnd() {
+		s.Field("ends", describe.ClientEnd(old.EndsAt), describe.ClientEnd(next.EndsAt))
+	}
+	s.Field("prefixes", wire.ListOf(old.Prefixes, prefix), wire.ListOf(next.Prefixes, prefix))
+	s.Field("verbs", wire.VerbSet(old.Verbs).String(), wire.VerbSet(next.Verbs).String())
+	for _, keys := range limitKeys(old, next) {
+		s.Field("limit on "+keys, terms(old.Limit(keys)), terms(next.Limit(keys)))
+	}
+	return s
+}
+
+// HasAuthOrEnd reports whether the step needs [fsm.ClientAuthSince].
+func (c *ClientChange) HasAuthOrEnd() bool {
+	return c.Auth != api.AuthKey || c.Before != nil && c.Before.EndsAt != nil || c.After != nil && c.After.EndsAt != nil
+}
+
+// Check refuses terms that are not those of one request.
+func (c *ClientChange) Check() error {
+	for _, r := range []*Rights{c.Before, c.After} {
+		if r != nil && (len(r.Prefixes) > fsm.MaxPrefixes || len(r.Limits) > fsm.MaxUseLimits) {
+			return fmt.Errorf("a client has at most %d prefixes and %d limits", fsm.MaxPrefixes, fsm.MaxUseLimits)
+		} else if r != nil && slices.ContainsFunc(r.Prefixes, func(p string) bool { return len(p) > fsm.MaxName }) {
+			return fmt.Errorf("a prefix of client %.63q would have more than %d characters", c.Name, fsm.MaxName)
+		} else if r != nil && r.EndsAt != nil && !r.EndsAt.Equal(r.EndsAt.Truncate(time.Millisecond)) {
+			return errors.New("a client's end is given in whole milliseconds")
+		}
+	}
+	switch {
+	case c.Before.Equal(c.After):
+		return errors.New("it changes nothing")
+	case (c.Auth == api.AuthLogin) != (c.Login != nil),
+		c.Login != nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
+		return errors.New("a login is given with its own binding, and no other client has one")
+	case c.Auth != api.AuthKey && (c.Role != api.User || c.Public != nil || c.Login == nil && c.Auth != api.AuthToken):
+		return errors.New("a token or login is a user without a key, and there is no other kind")
+	case c.Before == nil && c.Auth == api.AuthKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint:
+		return errors.New("a client is added with its own public key")
+	}
+	return nil
+}
+
+// IsCombined reports whether the step changes a limit and anything else, which needs [fsm.RightsWithLimitsSince].
+func (c *ClientChange) IsCombined() bool {
+	before := cmp.Or(c.Before, &Rights{})
+	n := len(ChangedLimits(before, cmp.Or(c.After, before)))
+	return n > 1 || n == 1 && !before.sameAccess(c.After)
+}
+
+func (c *ClientChange) Describe(step *Step) (Facts, error) {
+	if err := c.Check(); err != nil {
+		return Facts{}, err
+	}
+	facts := c.facts(step, c.Explain())
+	if c.After == nil {
+		return facts, nil
+	}
+	loosens := func(l api.Limit) bool { return !limitWithin(l, c.Before.Limit(l.Keys)) }
+	if c.Before == nil || c.After.Exceeds(c.Before) || slices.ContainsFunc(ChangedLimits(c.Before, c.After), loosens) {
+		facts.Ceremony, facts.Fields = fsm.CeremonyChange, []string{"Permit"}
+	}
+	if len(c.later) == 0 {
+		return facts, nil
+	}
+	facts.Details = append(facts.Details, "a later step changes these rights; they remain if the plan stops first")
+	last := c.later[len(c.later)-1].(*ClientChange)
+	if err := last.Check(); err != nil {
+		return facts, err
+	}
+	if c.After.Exceeds(cmp.Or(c.Before, &Rights{})) && c.After.Exceeds(cmp.Or(last.After, &Rights{})) {
+		facts.Warnings = []string{"client " + c.Name + " first gets a prefix, verb or end that it does not keep"}
+	}
+	return facts, nil
+}
+
+// Matches reports whether a client is that of the change and has these rights, or whether both are nil.
+// A login's fingerprint covers its binding.
+func (c *ClientChange) Matches(client *api.Client, r *Rights) bool {
+	if client == nil {
+		return r == nil
+	}
+	return client.Name == c.Name && client.Fingerprint == c.Fingerprint && client.Role == c.Role &&
+		client.Auth == c.Auth && r.Equal(&Rights{client.Prefixes, client.Verbs, client.Limits, client.EndsAt})
+}

@@ -1,0 +1,66 @@
+package plan
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Escrow deals shares to people. Approvers fetch and check their own files, and the author fetches the others.
+type Escrow struct {
+	Threshold int                `json:"threshold"`
+	People    []api.EscrowPerson `json:"people"`
+	Writer    string             `json:"writer"` // the ID of the holder that assembles the files
+}
+
+func (s *Escrow) Request() api.EscrowRequest {
+	q := api.EscrowRequest{Threshold: s.Threshold, People: slices.Clone(s.People)}
+	for i := range q.People {
+		q.People[i].Node = s.Writer
+	}
+	return q
+}
+
+func (s *Escrow) Describe(step *Step) (Facts, error) {
+	facts := Facts{Ceremony: fsm.CeremonyEscrow, Fields: []string{"Escrow"}}
+	writer, err := step.Plan.Member(s.Writer)
+	if err != nil || writer.Leaves {
+		return facts, errors.New("the node that writes the files must stay a member")
+	}
+	if n := len(s.People); s.Threshold < 2 || s.Threshold > n || n > dkek.MaxHolders {
+		return facts, fmt.Errorf("an escrow needs from 2 to %d people, and a threshold from 2 to their number",
+			dkek.MaxHolders)
+	}
+	var names []string
+	for i, p := range s.People {
+		same := func(o api.EscrowPerson) bool { return o.Name == p.Name || o.Recipient == p.Recipient }
+		if err := escrow.CheckRecipient(dkek.Person{Name: p.Name, Recipient: p.Recipient}); err != nil {
+			return facts, err
+		} else if slices.ContainsFunc(s.People[:i], same) {
+			return facts, fmt.Errorf("the name or the age key of %s is given twice", p.Name)
+		}
+		names, facts.Details = append(names, p.Name), append(facts.Details, p.Name+": "+p.Recipient)
+	}
+	facts.Details = append(facts.Details, "the encrypted files are assembled at "+writer.Name)
+	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
+	facts.Text, facts.Final = "make an escrow for "+who, who+" together can get every key, permanently"
+	facts.Warnings = []string{"get each age key of the escrow from its owner: whoever has that key gets the share"}
+	return facts, nil
+}
+
+// Backup writes a verified backup into the author's [engine.Options].Folder.
+type Backup struct{}
+
+func (*Backup) Describe(step *Step) (Facts, error) {
+	return Facts{Text: "write the backup " + step.BackupName() + " on the author's machine", Evidence: ByAuthor}, nil
+}
+
+func (step *Step) BackupName() string {
+	return fmt.Sprintf("plan-%.8s-step-%d.backup", step.Plan.ID, step.Index+1)
+}

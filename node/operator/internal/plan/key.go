@@ -1,0 +1,189 @@
+package plan
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// NoClient is a fingerprint of no key.
+var NoClient = strings.Repeat("f", 64)
+
+// KeyChange creates a key, or changes its labels, schedule, clients or copies.
+type KeyChange struct {
+	Sequence
+	// Before is nil if the key is created.
+	Before *api.KeyCreateRequest `json:"before,omitempty"`
+	After  api.KeyCreateRequest  `json:"after"`
+	// Rotated is when the newest version was made. A schedule counts from then.
+	Rotated time.Time `json:"rotated,omitzero"`
+	// Tokens are the names of those of its new clients that are tokens. They only add a warning, and are not verified.
+	Tokens []string `json:"tokens,omitempty"`
+	// Rule is the key's present rule. Its approvers must agree to other clients or copies.
+	Rule api.KeyRule `json:"rule,omitzero"`
+}
+
+func (c *KeyChange) Subject() string { return "key " + c.After.Name }
+
+func (c *KeyChange) ChangesPolicy() bool {
+	return c.Before != nil && (c.Before.Copies != c.After.Copies || !slices.Equal(c.Before.Clients, c.After.Clients))
+}
+
+// Explain implements [Change].
+func (c *KeyChange) Explain() review.Step { return c.explain(time.Now().Add(24 * time.Hour)) }
+
+func (c *KeyChange) explain(deadline time.Time) review.Step {
+	s, old, next := review.Step{Kind: "key", Text: "change key " + c.After.Name}, cmp.Or(c.Before, &c.After), &c.After
+	if c.Before == nil {
+		s.Text = fmt.Sprintf("create key %s (%s, for %s)", next.Name, next.Type, UsageOf(next))
+	}
+	before, after := keySettings(old), keySettings(next)
+	for _, name := range slices.Sorted(maps.Keys(after)) {
+		if before[name] != after[name] || c.Before == nil && after[name] != defaultKeySettings[name] {
+			s.Field(name, before[name], after[name])
+		}
+	}
+	every := time.Duration(next.RotateEverySeconds) * time.Second
+	if due := c.Rotated.Add(every); every != 0 && old.RotateEverySeconds != next.RotateEverySeconds {
+		if due.Before(time.Now()) {
+			s.Final = fmt.Sprintf("a rotation of key %s falls due at once", next.Name)
+		} else if due.Before(deadline) {
+			s.Final = fmt.Sprintf("a rotation of key %s falls due at %s", next.Name, words.Time(due))
+		}
+	}
+	if c.ChangesPolicy() && c.Rule.Approvals > 0 {
+		s.Details = append(s.Details, "needs the approval of "+describe.RuleFromWire(c.Rule).String())
+	}
+	for _, name := range c.Tokens {
+		s.Warnings = append(s.Warnings,
+			api.OneLine(fmt.Sprintf("key %s: client %.63s %s", c.After.Name, name, describe.NamedToken)))
+	}
+	return s
+}
+
+var defaultKeySettings = map[string]string{
+	"clients": "any", "copies": "as in the policy", "labels": "", "legacy": "false", "rotate-every": "",
+}
+
+func keySettings(k *api.KeyCreateRequest) map[string]string {
+	texts := maps.Clone(defaultKeySettings)
+	texts["clients"], texts["legacy"] = cmp.Or(strings.Join(k.Clients, ", "), texts["clients"]), fmt.Sprint(k.Legacy)
+	texts["labels"] = wire.ListOf(slices.Sorted(maps.Keys(k.Labels)),
+		func(name string) string { return fmt.Sprintf("%s=%q", name, k.Labels[name]) })
+	if k.Copies != 0 {
+		texts["copies"] = fmt.Sprint(k.Copies)
+	}
+	if k.RotateEverySeconds != 0 {
+		texts["rotate-every"] = describe.Seconds(k.RotateEverySeconds)
+	}
+	return texts
+}
+
+func UsageOf(k *api.KeyCreateRequest) fsm.Verbs {
+	return cmp.Or(wire.VerbSet(k.Usage), fsm.DefaultUsage(hsm.KeyType(k.Type)))
+}
+
+func (c *KeyChange) Describe(step *Step) (Facts, error) {
+	facts, old, next := c.facts(step, c.explain(step.Plan.Doc.Deadline)), cmp.Or(c.Before, &c.After), &c.After
+	if old.Name != next.Name || old.Type != next.Type || UsageOf(old) != UsageOf(next) || old.Legacy != next.Legacy {
+		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change")
+	}
+	if c.ChangesPolicy() {
+		facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyPolicy, []string{"KeyPolicy"}, ClientsIn(c.Rule)
+	}
+	if slices.Equal(next.Clients, []string{NoClient}) {
+		facts.Pauses = fmt.Sprintf("nobody can use key %s until it has its new rule and clients", next.Name)
+	}
+	return facts, nil
+}
+
+func (c *KeyChange) Request(step *Step) api.KeySetRequest {
+	q := api.KeySetRequest{CeremonyTerms: step.CeremonyTerms(), Key: c.After.Name, Clients: c.After.Clients}
+	if q.AnyClient = len(q.Clients) == 0; c.Before.Copies != c.After.Copies {
+		q.Copies = &c.After.Copies
+	}
+	return q
+}
+
+// RuleChange sets or removes the approval rule of a key.
+type RuleChange struct {
+	Sequence
+	Key    string      `json:"key"`
+	Before api.KeyRule `json:"before,omitzero"`
+	After  api.KeyRule `json:"after,omitzero"`
+}
+
+func (c *RuleChange) Subject() string { return "key " + c.Key }
+
+// Explain implements [Change].
+func (c *RuleChange) Explain() review.Step {
+	s, old := review.Step{Kind: "rule", Text: "set the rule of key " + c.Key}, describe.RuleFromWire(c.Before)
+	s.Field("rule", old.String(), describe.RuleFromWire(c.After).String())
+	for _, a := range c.After.Approvers {
+		who := "operator " + a.Name
+		if slices.Contains(c.After.Clients, a.Name) {
+			who = "client " + a.Name + " (no operator: compare the fingerprint)"
+		}
+		s.Details = append(s.Details, fmt.Sprintf("%s: %s", who, fsm.FingerprintOf(a.Public)))
+	}
+	if c.After.Approvals == 0 {
+		s.Text = "remove the rule of key " + c.Key
+		s.Warnings = []string{fmt.Sprintf("key %s can then be used without approvals", c.Key)}
+	} else if c.After.Approvals == len(c.After.Approvers) {
+		s.Warnings = []string{"a rule needs all its approvers: if one loses their key, nobody can use or change it"}
+	}
+	if old.Approvals > 0 {
+		s.Details = append(s.Details, fmt.Sprintf("needs the approval of %s, and ends the key's open requests", old))
+	}
+	return s
+}
+
+// ClientsIn returns the fingerprints of the approvers of a rule that are clients.
+func ClientsIn(rule api.KeyRule) (fingerprints []string) {
+	for _, approver := range describe.RuleFromWire(rule).Clients {
+		fingerprints = append(fingerprints, approver.Fingerprint().String())
+	}
+	return fingerprints
+}
+
+func (c *RuleChange) Describe(step *Step) (Facts, error) {
+	facts, rule := c.facts(step, c.Explain()), describe.RuleFromWire(c.After)
+	facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyRule, []string{"Change"}, ClientsIn(c.Before)
+	for _, a := range describe.RuleFromWire(c.Before).Named() { // a name may stay and get another key
+		if _, stays := (fsm.OperatorSet{Operators: rule.Named()}).Find(a.Fingerprint()); !stays {
+			facts.Details = append(facts.Details, fmt.Sprintf("no longer an approver: %s, %s", a.Name, a.Fingerprint()))
+		}
+	}
+	if rule.Approvals > 0 {
+		facts.Details = append(facts.Details, "own requests: "+describe.OwnRequest(rule.ExcludesAsker))
+	}
+	for _, a := range rule.Approvers {
+		if pinned, ok := step.Operators.Find(a.Fingerprint()); !ok || pinned.Name != a.Name {
+			return facts, fmt.Errorf("no operator has the name %.63q and the key %s", a.Name, a.Fingerprint())
+		}
+	}
+	if rule.Spare(rule.Named(), step.Operators) < 0 {
+		return facts, fmt.Errorf("no operator could get the approval of %.200q", rule)
+	}
+	return facts, nil
+}
+
+// NewKey returns the request of a step that creates a key, and nil for other steps.
+func (step *Step) NewKey() *api.KeyCreateRequest {
+	if c, ok := step.Terms.(*KeyChange); ok && c.Before == nil {
+		return &c.After
+	}
+	return nil
+}

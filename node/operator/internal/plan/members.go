@@ -1,0 +1,128 @@
+package plan
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// joinTokenSeconds is short, since a token is delivered as soon as it is made.
+const joinTokenSeconds = 600
+
+// Join makes a join token, and gives it to a prepared node.
+type Join struct {
+	Node string `json:"node"`
+}
+
+func (s *Join) Describe(step *Step) (Facts, error) {
+	m, err := step.Plan.Member(s.Node)
+	if err == nil && !m.Joins {
+		err = fmt.Errorf("%s is not a new member", m.Name)
+	}
+	return Facts{Text: "let " + m.Name + " join", Ceremony: fsm.CeremonyChange, Fields: []string{"Permit"}}, err
+}
+
+func (s *Join) TokenRequest(step *Step) api.TokenCreateRequest {
+	m, _ := step.Plan.Member(s.Node)
+	return api.TokenCreateRequest{Name: m.Name, ExpiresSeconds: joinTokenSeconds}
+}
+
+// Remove removes a member. It never accepts the loss of a share that is needed.
+type Remove struct {
+	Node string `json:"node"`
+	// AcceptLoss permits the removal of the last working device that can hold a key.
+	AcceptLoss bool `json:"accept_loss,omitempty"`
+}
+
+func (s *Remove) Describe(step *Step) (Facts, error) {
+	m, err := step.Plan.Member(s.Node)
+	facts := Facts{Text: "remove member " + m.Name, Final: m.Name + " is removed permanently"}
+	if s.AcceptLoss {
+		facts.Warnings = []string{m.Name + " is removed even if no other working device can hold its keys"}
+	}
+	if m.Stolen {
+		facts.Text += ", and record its device as lost"
+	} else if err == nil && !m.Leaves {
+		err = fmt.Errorf("the plan does not say that %s leaves", m.Name)
+	}
+	return facts, err
+}
+
+// AcceptsLoss reports whether a plan may remove the last working device of a key.
+func (p *Plan) AcceptsLoss() bool {
+	return slices.ContainsFunc(p.Steps, func(step *Step) bool {
+		s, ok := step.Terms.(*Remove)
+		return ok && s.AcceptLoss
+	})
+}
+
+// Provision fills the blank device of a member with the DKEK in force.
+type Provision struct {
+	Node string `json:"node"`
+}
+
+func (s *Provision) Describe(step *Step) (Facts, error) {
+	target, err := step.Plan.Staying(s.Node)
+	return Facts{
+		Text:     "load the DKEK and the keys into the device of " + describe.Names(EndpointsOf(target)),
+		SeesDKEK: exposedHosts(target), Ceremony: fsm.CeremonyProvision,
+	}, err
+}
+
+// exposedHosts returns the names of members that are sent enough shares to rebuild the DKEK. A card is no exception:
+// its host can keep the shares, and only the author and that host say that it is a card.
+func exposedHosts(members []plandoc.Member) (names []string) {
+	for _, m := range members {
+		names = append(names, m.Name)
+	}
+	return names
+}
+
+// ShareTerms are the terms of a step that deals shares.
+type ShareTerms struct {
+	Holders   []string `json:"holders"`
+	Threshold int      `json:"threshold"`
+}
+
+func (s ShareTerms) facts(step *Step, what string) (Facts, error) {
+	members, err := step.Plan.Staying(s.Holders...)
+	if n := len(s.Holders); err != nil || s.Threshold <= n/2 || s.Threshold > n {
+		return Facts{}, cmp.Or(err, fmt.Errorf("the threshold %d is no majority of %d holders", s.Threshold, n))
+	}
+	holders := EndpointsOf(members)
+	facts := Facts{
+		Text:     fmt.Sprintf("%s: any %d of %s", what, s.Threshold, describe.Names(holders)),
+		SeesDKEK: exposedHosts(members), Ceremony: fsm.CeremonyReshare, Fields: []string{"Plan"}, reshares: true,
+	}
+	for _, m := range step.Plan.Doc.Members {
+		if !m.Leaves && !clusterfile.Has(holders, m.Endpoint) {
+			facts.Warnings = append(facts.Warnings, "member "+m.Name+" gets no share")
+		}
+	}
+	if s.Threshold == len(holders) {
+		facts.Warnings = append(facts.Warnings, "every share is needed afterwards: add a node soon")
+	}
+	return facts, nil
+}
+
+func (s ShareTerms) InForce(now api.DKEK) bool {
+	var holders []string
+	for _, h := range now.Holders {
+		holders = append(holders, h.Node)
+	}
+	return now.Threshold == s.Threshold && wire.SameSet(holders, s.Holders)
+}
+
+// Reshare deals new shares of the DKEK in force.
+type Reshare struct{ ShareTerms }
+
+func (s *Reshare) Describe(step *Step) (Facts, error) {
+	return s.facts(step, "replace the shares of the DKEK")
+}

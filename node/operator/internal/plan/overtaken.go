@@ -1,0 +1,61 @@
+package plan
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Dependent relies on the shares or devices that the cluster had when its plan was made.
+type Dependent interface {
+	// Overtaken says what has changed so that the step cannot be carried out. It counts only if the step is not done.
+	Overtaken(st api.Status, step *Step) error
+}
+
+var errReshared = errors.New("the shares were replaced outside the plan")
+
+// checkEpoch foresees the refusal of gate.CheckSource.
+func (step *Step) checkEpoch(st api.Status) error {
+	if st.DKEK.Epoch > step.Plan.Doc.Epoch && !step.Reshared {
+		return errReshared
+	}
+	return nil
+}
+
+func (ShareTerms) Overtaken(st api.Status, step *Step) error { return step.checkEpoch(st) }
+func (*Rewrap) Overtaken(st api.Status, step *Step) error    { return step.checkEpoch(st) }
+func (*Escrow) Overtaken(st api.Status, step *Step) error    { return step.checkEpoch(st) }
+
+func (s *Deal) Overtaken(st api.Status, step *Step) error {
+	if st.DKEK.Epoch > step.Plan.Doc.Epoch && (!s.InForce(st.DKEK) || st.DKEK.KCV != s.Former) {
+		return errReshared
+	}
+	return step.checkEpoch(st)
+}
+
+func (s *Provision) Overtaken(st api.Status, step *Step) error {
+	m, _ := step.Plan.Member(s.Node)
+	if serial := wire.DeviceOf(st, s.Node).Serial; serial != "" && m.DeviceSerial != "" && serial != m.DeviceSerial {
+		return fmt.Errorf("%s has another device than the plan names", m.Name)
+	}
+	return step.checkEpoch(st)
+}
+
+func (s *Drop) Overtaken(st api.Status, step *Step) error {
+	for _, m := range step.Plan.Doc.Members {
+		if !m.Leaves && wire.DeviceOf(st, m.ID).KCV == s.Former && !step.Plan.refills(m.ID) {
+			return fmt.Errorf("the device of %s has the DKEK to be replaced, and the plan does not refill it", m.Name)
+		}
+	}
+	return nil
+}
+
+func (p *Plan) refills(member string) bool {
+	return slices.ContainsFunc(p.Steps, func(step *Step) bool {
+		s, ok := step.Terms.(*Refill)
+		return ok && s.Node == member
+	})
+}

@@ -1,0 +1,136 @@
+// Package plan parses a plan. For each kind of step it has the terms, their validation, and what follows from them.
+package plan
+
+import (
+	"cmp"
+	"fmt"
+	"reflect"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// Plan is a document with its decoded steps. It depends on nothing but the bytes that approvers sign.
+type Plan struct {
+	ID      string // the SHA-256 of the content, in hexadecimal
+	Content []byte
+	Doc     *plandoc.Document
+	Steps   []*Step
+	Sets    []fsm.OperatorSet // at the start and after each change, without the cluster's ID
+}
+
+func Parse(content []byte) (*Plan, error) {
+	doc, err := plandoc.Parse(content)
+	if err != nil {
+		return nil, session.Invalid("%w", err)
+	}
+	p := &Plan{ID: api.PlanID(content), Content: content, Doc: doc, Sets: []fsm.OperatorSet{PlainSet(doc.Operators)}}
+	if err := p.Sets[0].Validate(); err != nil {
+		return nil, session.Invalid("the operators of the plan: %w", err)
+	}
+	return p, p.readSteps()
+}
+
+// readSteps decodes and describes the steps of the document.
+func (p *Plan) readSteps() (err error) {
+	for i, encoded := range p.Doc.Steps {
+		row, ok := stepKinds[encoded.Kind]
+		if !ok {
+			return session.Invalid("step %d has the unknown kind %.40q: it may be from a newer release", i+1, encoded.Kind)
+		}
+		s := reflect.New(reflect.TypeOf(row).Elem()).Interface().(Terms)
+		if err := plandoc.Decode(encoded.Terms, s); err != nil {
+			return session.Invalid("step %d (%s): %w", i+1, encoded.Kind, err)
+		}
+		p.Steps = append(p.Steps, &Step{Terms: s, Plan: p, Index: i, First: i})
+	}
+	before := &Step{}
+	for i, step := range p.Steps {
+		step.Operators = p.Sets[len(p.Sets)-1]
+		step.Rekeyed = before.Rekeyed || before.NewDKEK
+		step.Reshared = before.Reshared || before.reshares || step.Rekeyed
+		if step.Facts, err = step.Describe(step); err != nil {
+			return session.Invalid("step %d (%s): %w", i+1, p.Doc.Steps[i].Kind, err)
+		}
+		if step.Group != "" && step.Group == before.Group {
+			step.First = before.First
+		}
+		if s, ok := step.Terms.(governingStep); ok {
+			next := s.OperatorsAfter(step.Operators)
+			next.Number = step.Operators.Number + 1
+			p.Sets = append(p.Sets, next)
+		}
+		before = step
+	}
+	return nil
+}
+
+// PlainSet returns an operator set without the cluster's ID, which a plan for a new cluster cannot know.
+func PlainSet(wire api.OperatorSet) fsm.OperatorSet {
+	return trust.MakeSet(dkek.ClusterID{}, max(wire.Number, 1), wire.Approvals, wire.Operators)
+}
+
+func EndpointsOf(members []plandoc.Member) (all []api.Endpoint) {
+	for _, m := range members {
+		all = append(all, m.Endpoint)
+	}
+	return all
+}
+
+// Member returns the member of the plan that has this ID.
+func (p *Plan) Member(id string) (plandoc.Member, error) {
+	for _, m := range p.Doc.Members {
+		if m.ID == id {
+			return m, nil
+		}
+	}
+	return plandoc.Member{}, fmt.Errorf("node %.40q is not in the plan", id)
+}
+
+// Staying returns the members with these IDs, which must be distinct and must not leave.
+func (p *Plan) Staying(ids ...string) (members []plandoc.Member, _ error) {
+	for _, id := range ids {
+		m, err := p.Member(id)
+		if err != nil || m.Leaves || slices.Contains(members, m) {
+			return nil, cmp.Or(err, fmt.Errorf("%s is named twice, or leaves", m.Name))
+		}
+		members = append(members, m)
+	}
+	return members, nil
+}
+
+// ApproverClients returns the fingerprints of the clients who may have to sign a step.
+func (p *Plan) ApproverClients() (all []string) {
+	for _, step := range p.Steps {
+		all = append(all, step.Approvers...)
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
+func (p *Plan) ExplainSteps() []review.Step {
+	clean := func(texts []string) (lines []string) {
+		for _, text := range texts {
+			lines = append(lines, api.OneLine(text))
+		}
+		return lines
+	}
+	steps := make([]review.Step, len(p.Steps))
+	for i, step := range p.Steps {
+		steps[i] = review.Step{
+			Kind: p.Doc.Steps[i].Kind, Text: api.OneLine(step.Text), Details: clean(step.Details),
+			SeesDKEK: clean(step.SeesDKEK), Final: api.OneLine(step.Final), Pauses: api.OneLine(step.Pauses),
+			Warnings: clean(step.Warnings),
+		}
+		if step.Ceremony != 0 {
+			steps[i].Ceremony = step.Ceremony.String()
+		}
+	}
+	return steps
+}

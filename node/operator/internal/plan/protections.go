@@ -1,0 +1,66 @@
+package plan
+
+import (
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Project applies some steps to a status. ask returns what a node that joins says about itself.
+func Project(st api.Status, steps []*Step, ask func(plandoc.Member) api.SetupState) *safety.Projection {
+	after := safety.Project(st)
+	for _, step := range steps {
+		join := func(id string) {
+			if m, err := step.Plan.Member(id); err == nil && !wire.IsMember(st, id) {
+				after.Join(m.Endpoint, m.DeviceKind, ask(m))
+			}
+		}
+		step.project(projecting{after, step, join})
+	}
+	return after
+}
+
+// projecting is what a step needs to state its effect on the protections.
+type projecting struct {
+	*safety.Projection
+	step *Step
+	join func(id string)
+}
+
+func (s *Init) project(p projecting)      { p.join(s.Node) }
+func (s *Join) project(p projecting)      { p.join(s.Node) }
+func (s *Remove) project(p projecting)    { p.Remove(s.Node) }
+func (s *Provision) project(p projecting) { p.Fill(s.Node) }
+func (s *Reshare) project(p projecting)   { p.Deal(s.Holders, s.Threshold) }
+func (s *Retire) project(p projecting)    { p.Deal(s.Holders, s.Threshold) }
+func (s *Drop) project(p projecting)      { p.Rekey(s.Former) }
+func (s *Escrow) project(p projecting)    { p.Escrow(s.People, s.Threshold) }
+func (*Backup) project(p projecting)      { p.Backup() }
+func (*Rewrap) project(projecting)        {}
+func (*Refill) project(projecting)        {}
+func (*ClientChange) project(projecting)  {}
+func (*RuleChange) project(projecting)    {}
+
+func (s *Deal) project(p projecting) {
+	p.Deal(s.Holders, s.Threshold)
+	p.Rekey(s.Former)
+}
+
+func (s *Create) project(p projecting) {
+	var holders []string
+	for _, m := range p.step.Plan.Doc.Members {
+		holders = append(holders, m.ID)
+	}
+	p.Deal(holders, s.Threshold)
+}
+
+func (c *PolicyChange) project(p projecting) {
+	p.Govern(len(p.step.Operators.Operators) - c.ApprovalsAfter)
+}
+
+func (c *KeyChange) project(p projecting) {
+	if c.Before == nil {
+		p.AddKey()
+	}
+}

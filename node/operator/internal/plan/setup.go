@@ -1,0 +1,64 @@
+package plan
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+)
+
+// Init makes a cluster of one prepared node.
+type Init plandoc.Init
+
+func (s *Init) Describe(step *Step) (Facts, error) {
+	m, err := step.Plan.Member(s.Node)
+	if step.Index > 0 || step.Plan.Doc.Cluster != "" {
+		err = errors.New("only the first step of a plan for a new cluster can begin it")
+	} else if wrong := fsm.CheckName(s.Name); wrong != nil {
+		err = wrong
+	}
+	set := step.Operators
+	facts := Facts{Evidence: ByCaller, Text: fmt.Sprintf("begin the cluster %s at %s", s.Name, m.Name)}
+	for _, o := range set.Operators {
+		facts.Details = append(facts.Details, fmt.Sprintf("operator %s, key %s", o.Name, o.Fingerprint()))
+	}
+	control := fmt.Sprintf("%d of %d must approve each ceremony", set.Approvals, len(set.Operators))
+	if s.DualControl && set.Approvals > 1 {
+		control += ", and dual control is on"
+	}
+	facts.Details = append(facts.Details, control)
+	return facts, err
+}
+
+// Create generates the DKEK, and gives every member of the plan a share and a provisioned device.
+type Create struct {
+	Threshold   int  `json:"threshold"`
+	DualControl bool `json:"dual_control"` // the policy must have it
+}
+
+func (s *Create) Describe(step *Step) (Facts, error) {
+	n := len(step.Plan.Doc.Members)
+	facts := Facts{
+		Text:     fmt.Sprintf("generate the DKEK, shared %d of %d, and provision the devices", s.Threshold, n),
+		Final:    "the devices are initialised, which erases a DKEK that is on them",
+		Ceremony: fsm.CeremonyCreate, Fields: []string{"Plan"}, reshares: true, NewDKEK: true,
+	}
+	for _, m := range step.Plan.Doc.Members {
+		facts.SeesDKEK = append(facts.SeesDKEK, m.Name)
+	}
+	if s.Threshold == n {
+		facts.Warnings = []string{"after the loss of one node, only an escrow can provision a device again"}
+	}
+	if !slices.ContainsFunc(step.Plan.Doc.Steps, func(s plandoc.Step) bool { return s.Kind == "escrow" }) {
+		facts.Warnings = append(facts.Warnings, "without an escrow, no backup helps once too many nodes are lost")
+	}
+	if !s.DualControl || step.Operators.Approvals < 2 {
+		facts.Warnings = append(facts.Warnings, "one operator alone can add clients and nodes, and destroy keys")
+	}
+	if s.Threshold <= n/2 || s.Threshold > n {
+		return facts, fmt.Errorf("the threshold must be from %d to %d", n/2+1, n)
+	}
+	return facts, nil
+}

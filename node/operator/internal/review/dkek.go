@@ -1,0 +1,144 @@
+package review
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+func createPurpose(o *fsm.Open) string {
+	if len(o.Files) > 0 {
+		return "import an existing DKEK, and put it into every device"
+	}
+	return ""
+}
+
+func resharePurpose(o *fsm.Open) string {
+	switch {
+	case len(o.Files) > 0:
+		return "deal new shares of the same DKEK, from share files that come from outside"
+	case o.Plan.Fresh():
+		return "replace the DKEK by a new one, which cannot be taken back"
+	case o.Retire != dkek.KCV{}:
+		return "erase the shares of the former DKEK for good, and deal new shares of the present one"
+	}
+	return ""
+}
+
+// explainReshare shows what follows from a reshare that takes share files, or is a step of a rekey.
+func (x *explainer) explainReshare(context.Context) {
+	o := x.open
+	if len(o.Files) > 0 {
+		x.row("what is dealt", "not what the holders have, but what people type in at the nodes below")
+		x.row("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
+	}
+	switch {
+	case o.Plan.Fresh():
+		x.row("what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; "+
+			"uses go on")
+		if warning := FewerHolders(x.session, o); warning != "" {
+			x.warn(warning)
+		}
+	case o.Retire != dkek.KCV{}:
+		x.row("erases the former DKEK", o.Retire.String())
+		x.warn("no backup from before the rewrap can then be restored, " +
+			"nor such a backup of a program that embeds the nodes")
+	}
+}
+
+func (x *explainer) explainProvision(ctx context.Context) {
+	if isRefill(ctx, x.session, x.open, x.recipients[0].Node.Node) {
+		x.unverified("part of (unverified)", "step 3 of a rekey: the device has the former DKEK, and gets the new one")
+	}
+}
+
+func (x *explainer) explainRewrap(context.Context) {
+	o := x.open
+	x.warn("the hosts that get shares see both DKEKs and every key, also keys with a rule")
+	x.row("writer", x.session.NodeName(o.Rewrap.Writer))
+	for _, r := range x.recipients {
+		if r.Node.Node != o.Rewrap.Writer {
+			x.row("checker", x.session.NodeName(r.Node.Node))
+		}
+	}
+	x.row("former DKEK", fmt.Sprintf("epoch %d (KCV %s)", o.Rewrap.Former.Epoch, o.Rewrap.Former.KCV))
+}
+
+// isRefill reports whether the node that answers takes a provision for a step of a rekey.
+func isRefill(ctx context.Context, s *session.Session, o *fsm.Open, node dkek.NodeID) bool {
+	d, err := s.Client.DKEKStatus(s.Traced(ctx))
+	if err != nil || d.Rekey == nil || d.KCV != o.Source.KCV.String() {
+		return false
+	}
+	return slices.ContainsFunc(s.Trust.Members(), func(m api.Endpoint) bool {
+		return m.ID == node.String() && slices.Contains(d.Rekey.NotRefilled, m.Name)
+	})
+}
+
+// explainEscrow shows who would get a share.
+func (x *explainer) explainEscrow(ctx context.Context) {
+	e := x.open.Escrow
+	x.row("who has the DKEK then", fmt.Sprintf("any %d of these %d people, for ever", e.Plan.Threshold, len(e.People)))
+	var people []api.EscrowPerson
+	for _, p := range e.People {
+		people = append(people, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
+		x.detail("a share for", fmt.Sprintf("%s, %s, file written at %s", p.Name, p.Recipient, x.session.NodeName(p.Writer)))
+	}
+	for _, d := range e.Plan.Dealers {
+		x.detail("dealt by", x.session.NodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))
+	}
+	d, _ := x.session.Client.DKEKStatus(x.session.Traced(ctx)) // a warning must not make the review fail
+	for _, text := range SharesOfFormerOperators(d, people) {
+		x.warnUnverified(text)
+	}
+}
+
+func (x *explainer) explainQuorum(context.Context) {
+	for _, id := range x.open.Quorum {
+		x.row("a share file at", x.session.NodeName(id))
+	}
+}
+
+func (x *explainer) explainDrill(context.Context) {
+	x.row("blobs to prove", strconv.Itoa(x.open.Sample))
+}
+
+// FewerHolders returns a warning if pinned members get no share of a new DKEK, or "".
+func FewerHolders(s *session.Session, o *fsm.Open) string {
+	var holders []api.Endpoint
+	for _, h := range o.Plan.Holders {
+		holders = append(holders, s.MemberOf(h))
+	}
+	others := clusterfile.Without(s.Trust.Members(), holders)
+	if len(others) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("any %d of %s will have the new DKEK, and no share goes to %s: "+
+		"that is right only if you know that they hold none now",
+		o.Plan.Threshold, describe.Names(holders), describe.Names(others))
+}
+
+// Exposure says what the hosts of a rewrap see.
+func Exposure(h api.RekeyHosts) string {
+	return describe.Hosts(h) + " will see both DKEKs and every key"
+}
+
+// SharesOfFormerOperators warns of the people whose operator key was removed, as a node reports it.
+func SharesOfFormerOperators(d api.DKEK, people []api.EscrowPerson) (warnings []string) {
+	for _, p := range people {
+		if slices.Contains(d.FormerOperators, p.Name) {
+			warnings = append(warnings, fmt.Sprintf("an operator key of %s was removed: check that %[1]s should get "+
+				"a share, and that nobody else has the age key of %s", p.Name, p.Recipient))
+		}
+	}
+	return warnings
+}

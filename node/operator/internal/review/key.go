@@ -1,0 +1,254 @@
+package review
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// explainUse shows what an approval permits, and to whom.
+func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
+	if u.N == 0 && u.Ranges == "" {
+		x.row("key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
+	} else {
+		x.row("key", u.Ref())
+	}
+	if u.Action.Verb() != fsm.Manage {
+		x.row("its fingerprint", u.Material.String())
+	}
+	x.row("asked for by", by.String())
+	switch {
+	case u.Action == fsm.ActionEnable:
+		x.row("permits", "to enable it")
+	case u.Ranges != "":
+		x.row("permits", "to destroy ALL THESE VERSIONS for ever, "+afterWait(u.After))
+	case u.Action == fsm.ActionDelete:
+		x.row("permits", "to destroy it for ever, "+afterWait(u.After))
+	case u.Input == nil:
+		x.row("permits", fmt.Sprintf("to %s %s THAT THE CALLER CHOOSES, until it expires", u.Action,
+			words.Count(u.Count, "input")))
+	default:
+		x.row("permits", fmt.Sprintf("to %s this input, until it expires", u.Action))
+		what, _ := InputOf(u)
+		x.row(what, fmt.Sprintf("%x", u.Input.Digest))
+		if u.Input.Scheme != "" {
+			x.row("scheme", u.Input.Scheme+" "+u.Input.Hash)
+		}
+		if len(u.Input.Additional) > 0 {
+			x.row("sha256 of the additional data", fmt.Sprintf("%x", u.Input.Additional))
+		}
+	}
+}
+
+func afterWait(milliseconds int64) string {
+	wait := time.Duration(milliseconds) * time.Millisecond
+	switch {
+	case wait == 0:
+		return "after the wait of the cluster's policy"
+	case wait < time.Minute:
+		return "AT ONCE"
+	}
+	return "after " + words.Duration(wait)
+}
+
+func actionOf(u *fsm.KeyUse) string {
+	key := u.Ref()
+	if u.N == 0 && u.Ranges == "" {
+		key = "all versions of " + u.Name
+	}
+	verb := verbOf(u.Action)
+	switch {
+	case u.Action.Verb() == fsm.Manage:
+		return verb + " " + key
+	case u.Input == nil:
+		return fmt.Sprintf("%s with %s, for %s of its own choice", verb, key, words.Count(u.Count, "input"))
+	}
+	return verb + " with " + key
+}
+
+func verbOf(action fsm.KeyAction) string {
+	if action == fsm.ActionMAC {
+		return "make a MAC"
+	}
+	return string(action)
+}
+
+// explainRule shows how the rule of a key would change.
+func (x *explainer) explainRule(context.Context) {
+	o := x.open
+	x.row("key", o.Change.Name)
+	now := 0
+	if o.Rule != nil {
+		now = o.Rule.Approvals
+	}
+	if o.Change.Rule.Approvals == 0 {
+		x.row("approvals needed", fmt.Sprintf("NONE from then on, now %d", now))
+		return
+	}
+	x.row("approvals needed", fmt.Sprintf("%d from then on, now %d", o.Change.Rule.Approvals, now))
+	for _, approver := range o.Change.Rule.Approvers {
+		note := ""
+		if pinned, ok := x.set.Find(approver.Fingerprint()); !ok || pinned.Name != approver.Name {
+			note = "  NOT AS IN YOUR CLUSTER FILE"
+		}
+		x.detail("approver", approver.Name+" "+approver.Fingerprint().String()+note)
+	}
+	for _, c := range o.Change.Rule.Clients {
+		x.detail("approver", c.Name+" "+c.Fingerprint().String()+"  no operator: "+
+			"compare the fingerprint with its owner")
+	}
+	x.row("own requests", describe.OwnRequest(o.Change.Rule.ExcludesAsker))
+}
+
+// explainKeyPolicy shows how the clients and the copies of a key would change.
+func (x *explainer) explainKeyPolicy(ctx context.Context) {
+	change := x.open.KeyPolicy
+	before, after := change.Before, change.After
+	x.row("key", change.Name)
+	if before.Copies != after.Copies {
+		x.row("copies", fmt.Sprintf("%s from then on, now %s", copiesText(after), copiesText(before)))
+	}
+	switch {
+	case slices.Equal(before.Clients, after.Clients):
+		return
+	case len(after.Clients) == 0:
+		x.row("who may use it",
+			"EVERY OPERATOR, EVERY NODE AND EVERY CLIENT WITH THE RIGHT; now only its named clients")
+		return
+	case len(before.Clients) == 0:
+		x.row("who may use it", "only these; now everybody with the right")
+	default:
+		x.row("who may use it", "only its named clients")
+	}
+	for _, client := range after.Clients {
+		if who := x.session.Trust.CallerOf(ctx, client.String()); slices.Contains(before.Clients, client) {
+			x.detail("stays", who.String())
+		} else {
+			x.detail("ADDED", who.String()+"  compare the fingerprint with its owner")
+		}
+	}
+	for _, client := range before.Clients {
+		if !slices.Contains(after.Clients, client) {
+			x.detail("removed", x.session.Trust.CallerOf(ctx, client.String()).String())
+		}
+	}
+}
+
+func copiesText(p fsm.KeyPolicy) string {
+	if p.Copies == 0 {
+		return "as the cluster's policy says"
+	}
+	return strconv.Itoa(p.Copies)
+}
+
+// explainExport shows which key leaves the cluster, and who gets it.
+func (x *explainer) explainExport(ctx context.Context) {
+	e := x.open.Export
+	x.row("key", fmt.Sprintf("%s@%d, %s", e.Name, e.N, e.Type))
+	x.unverified("its state (unverified)", stateOfVersion(ctx, x.session, e))
+	if !e.Type.Symmetric() {
+		x.row("what it signs", "a request for itself in the file, even if it is disabled, "+
+			"to be deleted or not for signing")
+	}
+	x.row("what leaves", "its wrapped key: anybody who also has the DKEK then has the key")
+	x.row("who fetches it", whoFetches(ctx, x.session, e))
+}
+
+func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) string {
+	key, err := s.Client.KeyShow(s.Traced(ctx), api.KeyQuery{Key: e.Name})
+	if err != nil {
+		return "not known: " + err.Error()
+	}
+	for _, v := range key.Versions {
+		if uint64(v.Number) == e.N {
+			return describe.Version(v)
+		}
+	}
+	return "not known: the node shows no such version"
+}
+
+// whoFetches names the one key that may fetch the file: an operator's, by the pinned set, or a
+// node's, for the program that the node runs in.
+func whoFetches(ctx context.Context, s *session.Session, e *fsm.KeyExport) string {
+	to := e.To.String()
+	set, err := s.PinnedOperators(ctx)
+	if err != nil {
+		return "the key " + to + " alone" // no operators are pinned here, so it has no name
+	}
+	if operator, ok := set.Find(e.To); ok {
+		return "operator " + operator.Name + " alone, " + to
+	}
+	for _, m := range s.Trust.File.Cluster.Members {
+		if m.Fingerprint == to {
+			return "the program of node " + m.Name + " alone, " + to
+		}
+	}
+	return "NOBODY IN YOUR CLUSTER FILE, " + to
+}
+
+// explainImport shows which keys come in, and who sees them.
+func (x *explainer) explainImport(context.Context) {
+	o, to := x.open, x.recipients[0]
+	i, label, identity := o.Import, "who sees them", "SHA-256 of its public key"
+	if o.Source != (fsm.SharingRef{}) {
+		label = "WARNING"
+	}
+	if i.Type.Symmetric() {
+		identity = "identified as"
+	}
+	x.add(Line{Label: label, Text: WhoSeesImport(x.session, o, to), Warning: label == "WARNING"})
+	x.row("key", fmt.Sprintf("%s, %s", i.Name, i.Type))
+	for _, k := range i.Keys {
+		x.detail(fmt.Sprintf("version %d", k.Version), identity+" "+k.Source.String())
+	}
+	if i.Usage != 0 {
+		x.row("usage", i.Usage.String())
+	}
+	for _, l := range i.Labels {
+		x.row("label", l.Key+"="+l.Value)
+	}
+	for _, client := range i.Policy.Clients {
+		x.row("only for", client.String())
+	}
+	if i.Policy.Copies != 0 {
+		x.row("copies", strconv.Itoa(i.Policy.Copies))
+	}
+	if i.Legacy {
+		x.row("legacy", "weak types, SHA-1 and MD5 are permitted")
+	}
+	by := x.requester
+	x.row("who knows the keys",
+		by.Name+" "+words.ShortID(by.Fingerprint)+", and whoever else has their files: no rule binds them")
+}
+
+// InputOf says what the digest of a use is, and by which hash it is made of a file.
+func InputOf(u *fsm.KeyUse) (what, hash string) {
+	switch {
+	case u.Action == fsm.ActionSign && u.Input.Hash != "":
+		return u.Input.Hash + " digest", u.Input.Hash
+	case u.Action == fsm.ActionDecrypt:
+		return "sha256 of the ciphertext", api.SHA256
+	case u.Action == fsm.ActionDerive:
+		return "sha256 of the peer's key", api.SHA256
+	}
+	return "sha256 of the message", api.SHA256
+}
+
+// WhoSeesImport says which host gets the keys of an import in the clear, and whether it gets the DKEK for that.
+func WhoSeesImport(s *session.Session, o *fsm.Open, to *fsm.RecipientStatement) string {
+	name := s.NodeName(to.Node.Node)
+	if o.Source == (fsm.SharingRef{}) {
+		return "the keys go to " + name + ", whose software device wraps them; no share moves"
+	}
+	return "the keys go to " + name +
+		", whose host puts the DKEK together in its memory to wrap them: if that host is corrupt, it has every key"
+}

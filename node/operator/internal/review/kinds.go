@@ -1,0 +1,174 @@
+package review
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// kind says how one kind of ceremony is reviewed. Only purpose is required. The functions may rely on the fields of
+// their kind, since fsm.ParseOpen has checked the form.
+type kind struct {
+	// purpose completes "Operators are asked to".
+	purpose string
+	// variant returns a more exact purpose, or "".
+	variant func(*fsm.Open) string
+	// summary replaces the sentence that is made of the purpose.
+	summary func(o *fsm.Open, requester string) string
+	// listed replaces the purpose in a list, which lacks the Open.
+	listed func(api.Ceremony) string
+	// effects adds lines before those that all kinds have, and terms after them.
+	effects, terms func(*explainer, context.Context)
+	// needsOperators is set if those lines compare with the pinned operators.
+	needsOperators bool
+	// requester returns the key that the ceremony permits something.
+	requester func(*fsm.Open) dkek.Fingerprint
+	// dropUnpinned removes from a shallow copy the fingerprints that no cluster file has: those of clients and keys.
+	dropUnpinned func(*fsm.Open)
+}
+
+var kinds = map[fsm.CeremonyKind]kind{
+	fsm.CeremonyCreate: {
+		purpose: "deal the DKEK and put it into every device",
+		variant: createPurpose,
+	},
+	fsm.CeremonyProvision: {
+		purpose: "put the DKEK into one device",
+		effects: (*explainer).explainProvision,
+	},
+	fsm.CeremonyReshare: {
+		purpose: "deal new shares of the same DKEK",
+		variant: resharePurpose,
+		effects: (*explainer).explainReshare,
+	},
+	fsm.CeremonyGovern: {
+		purpose:        "change who approves, or the policy",
+		terms:          (*explainer).explainProposal,
+		needsOperators: true,
+	},
+	fsm.CeremonyDrill: {
+		purpose: "prove shares and blobs on a scratch device",
+		terms:   (*explainer).explainDrill,
+	},
+	fsm.CeremonyEscrow: {
+		purpose: "deal shares of the DKEK to people",
+		terms:   (*explainer).explainEscrow,
+	},
+	fsm.CeremonyExport: {
+		purpose: "write the DKEK into share files, all of which are needed",
+		terms:   (*explainer).explainQuorum,
+	},
+	fsm.CeremonyKeyImport: {
+		purpose:   "import private keys from outside",
+		terms:     (*explainer).explainImport,
+		requester: func(o *fsm.Open) dkek.Fingerprint { return o.Import.By },
+		listed:    func(c api.Ceremony) string { return "import " + c.Key },
+		summary: func(o *fsm.Open, _ string) string {
+			if o.Source != (fsm.SharingRef{}) {
+				return "An operator asks to import " + o.Import.Name + ", for which one host gets the DKEK"
+			}
+			return "An operator asks to import " + o.Import.Name
+		},
+		dropUnpinned: func(o *fsm.Open) {
+			terms := *o.Import
+			terms.Policy.Clients, o.Import = nil, &terms
+		},
+	},
+	fsm.CeremonyKeyExport: {
+		purpose:   "hand out one wrapped key",
+		terms:     (*explainer).explainExport,
+		requester: func(o *fsm.Open) dkek.Fingerprint { return o.Export.To },
+		listed:    func(c api.Ceremony) string { return "export " + c.Key },
+	},
+	fsm.CeremonyKeyUse: {
+		purpose:   "let one caller do something with a key that needs approvals",
+		terms:     func(x *explainer, _ context.Context) { x.explainUse(x.open.Use, x.requester) },
+		requester: func(o *fsm.Open) dkek.Fingerprint { return o.Use.By },
+		listed: func(c api.Ceremony) string {
+			action := fsm.KeyAction(c.Action)
+			if action.Verb() == fsm.Manage {
+				return verbOf(action) + " " + c.Key
+			}
+			return verbOf(action) + " with " + c.Key
+		},
+		summary:      func(o *fsm.Open, who string) string { return who + " asks to " + actionOf(o.Use) },
+		dropUnpinned: func(o *fsm.Open) { o.Use = nil },
+	},
+	fsm.CeremonyKeyRule: {
+		purpose:        "change who must approve what is done with a key",
+		terms:          (*explainer).explainRule,
+		needsOperators: true,
+		listed:         func(c api.Ceremony) string { return "change the rule of " + c.Key },
+		summary: func(o *fsm.Open, _ string) string {
+			if o.Change.Rule.Approvals == 0 {
+				return "An operator asks to remove the rule of " + o.Change.Name
+			}
+			return fmt.Sprintf("An operator asks that %s needs the approval of %s", o.Change.Name, o.Change.Rule)
+		},
+		dropUnpinned: func(o *fsm.Open) {
+			change := *o.Change
+			change.Rule.Clients, o.Change = nil, &change
+		},
+	},
+	fsm.CeremonyKeyPolicy: {
+		purpose: "change who may use a key, or its copies",
+		terms:   (*explainer).explainKeyPolicy,
+		listed:  func(c api.Ceremony) string { return "change the clients or copies of " + c.Key },
+		summary: func(o *fsm.Open, _ string) string {
+			return "An operator asks to change the clients or copies of " + o.KeyPolicy.Name
+		},
+		dropUnpinned: func(o *fsm.Open) { o.KeyPolicy = nil },
+	},
+	fsm.CeremonyRewrap: {
+		purpose: "let hosts see the former DKEK and the new one, and wrap every key under the new one",
+		effects: (*explainer).explainRewrap,
+	},
+	fsm.CeremonyChange: {
+		purpose:      "let one caller make one change that dual control guards",
+		terms:        (*explainer).explainPermit,
+		requester:    func(o *fsm.Open) dkek.Fingerprint { return o.Permit.By },
+		summary:      func(o *fsm.Open, who string) string { return who + " asks to " + o.Permit.String() },
+		dropUnpinned: func(o *fsm.Open) { o.Permit = nil },
+	},
+}
+
+func (k kind) purposeOf(o *fsm.Open) string {
+	if k.variant == nil {
+		return k.purpose
+	}
+	return cmp.Or(k.variant(o), k.purpose)
+}
+
+// summaryOf says in one sentence what an Open asks for. The reason comes last, since it is anybody's text.
+func (k kind) summaryOf(o *fsm.Open, requester string) string {
+	sentence := "Operators are asked to " + k.purposeOf(o)
+	if k.summary != nil {
+		sentence = k.summary(o, cmp.Or(requester, "An unknown caller"))
+	}
+	if o.Reason != "" {
+		sentence += ": " + o.Reason
+	}
+	return strings.Join(strings.Fields(api.OneLine(sentence)), " ")
+}
+
+// Purpose says what a ceremony in a list asks for: "to sign with release".
+func Purpose(c api.Ceremony) string {
+	var row kind
+	for id, k := range kinds {
+		if id.String() == c.Kind {
+			row = k
+		}
+	}
+	if row.listed != nil {
+		return "to " + row.listed(c)
+	}
+	if purpose := cmp.Or(c.Action, row.purpose); purpose != "" {
+		return "to " + purpose
+	}
+	return "for a ceremony of the kind " + c.Kind
+}

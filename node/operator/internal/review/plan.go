@@ -1,0 +1,110 @@
+package review
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// Step is one step of a [plan.Plan], as an approver sees it.
+type Step struct {
+	Kind    string
+	Text    string
+	Details []string
+	// Ceremony is the kind of the ceremony that the step may need.
+	Ceremony string
+	// SeesDKEK names the hosts that see the DKEK, or pass enough shares of it to their devices.
+	SeesDKEK []string
+	// Final says what cannot be undone, and Pauses what does not work meanwhile.
+	Final    string
+	Pauses   string
+	Warnings []string
+}
+
+// Field adds a value to the details, with the former one if that differs.
+func (s *Step) Field(name, before, after string) {
+	if before != after {
+		after = cmp.Or(before, "none") + " -> " + cmp.Or(after, "none")
+	}
+	if after != "" {
+		s.Details = append(s.Details, api.OneLine(name+": "+after))
+	}
+}
+
+// PlanSummary has what the review of a whole plan is made of.
+type PlanSummary struct {
+	ID       string
+	Doc      *plandoc.Document
+	Author   string // the name
+	Approved bool   // by the caller
+	Steps    []Step
+	Effects  []Line // on the protections
+}
+
+// Plan describes a plan as a whole. An approver must see its steps too.
+func Plan(s *session.Session, p PlanSummary) []Line {
+	x := &explainer{session: s}
+	x.row("plan", p.ID)
+	x.row("author", p.Author)
+	if p.Doc.Reason != "" {
+		x.row("reason", p.Doc.Reason)
+	}
+	x.row("valid until", words.Time(p.Doc.Deadline))
+	if pinned := s.Trust.File.Cluster; p.Doc.Cluster == "" && pinned.ID != "" && !p.Approved {
+		x.warn("the plan says that it creates a cluster, but its steps apply to your existing cluster " + pinned.Name)
+	}
+	x.explainPlanMembers(p.Doc.Members)
+	var hosts []string
+	var risks []Line
+	ceremonies, seen := 0, map[Line]bool{}
+	for _, s := range p.Steps {
+		if hosts = append(hosts, s.SeesDKEK...); s.Ceremony != "" {
+			ceremonies++
+		}
+		risks = append(risks, Line{Label: "final", Text: s.Final, Warning: true}, Line{Label: "pauses", Text: s.Pauses})
+		for _, text := range s.Warnings {
+			risks = append(risks, Line{Label: "WARNING", Text: text, Warning: true})
+		}
+	}
+	slices.Sort(hosts)
+	x.row("sees the DKEK", cmp.Or(strings.Join(slices.Compact(hosts), ", "), "no host"))
+	slices.SortStableFunc(risks, func(a, b Line) int { return cmp.Compare(a.Label, b.Label) })
+	for _, line := range risks {
+		if line.Text != "" && !seen[line] {
+			seen[line] = true
+			x.add(line)
+		}
+	}
+	for _, line := range p.Effects {
+		x.add(line)
+	}
+	x.row("you sign", "the plan, and then at most "+words.Count(ceremonies, "ceremony", "ceremonies"))
+	return x.lines
+}
+
+func (x *explainer) explainPlanMembers(members []plandoc.Member) {
+	unaccepted := x.session.Trust.NewMembers()
+	for _, m := range members {
+		text := fmt.Sprintf("%s at %s, key %s", m.Name, m.Address, m.Fingerprint)
+		if m.DeviceKind+m.DeviceSerial != "" {
+			text += strings.TrimRight(", device "+m.DeviceKind+" "+m.DeviceSerial, " ")
+		}
+		switch {
+		case m.Stolen:
+			x.add(Line{Label: "stolen", Text: text, Warning: true})
+		case m.Leaves:
+			x.add(Line{Label: "leaves", Text: text, Warning: true})
+		case m.Joins || clusterfile.Has(unaccepted, m.Endpoint):
+			x.add(Line{Label: "new member", Text: text + ": compare the key with that machine's own", Warning: true})
+		case m.DeviceKind+m.DeviceSerial != "":
+			x.row("member", text)
+		}
+	}
+}

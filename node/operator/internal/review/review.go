@@ -1,0 +1,220 @@
+// Package review puts a ceremony or a plan into words for the person who approves it. It decides nothing.
+package review
+
+import (
+	"context"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Line is one line of an explanation.
+type Line struct {
+	Label, Text string
+	Detail      bool // it belongs to the line before
+	Warning     bool // it names a risk or an unusual power
+	Unverified  bool // a node reports it, and it is not signed
+}
+
+// Explanation is a ceremony in words.
+type Explanation struct {
+	Summary     string // one sentence
+	Lines       []Line
+	Requester   trust.Caller // zero for kinds that name nobody
+	UnknownKeys []string     // the fingerprints that should be pinned, and are not
+}
+
+// Ceremony describes the Open o of the ceremony c, with the recipients that o names.
+func Ceremony(
+	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.Open, recipients []*fsm.RecipientStatement,
+) (_ Explanation, err error) {
+	kind, x := kinds[o.Kind], &explainer{session: s, open: o, recipients: recipients}
+	if kind.needsOperators {
+		if x.set, err = s.PinnedOperators(ctx); err != nil {
+			return Explanation{}, err
+		}
+	}
+	if kind.requester != nil {
+		x.requester = s.Trust.CallerOf(ctx, kind.requester(o).String())
+	}
+	x.explain(ctx, kind, c)
+	return Explanation{
+		Summary: kind.summaryOf(o, x.requester.Name), Lines: x.lines,
+		Requester: x.requester, UnknownKeys: x.unknownKeys(kind),
+	}, nil
+}
+
+// explainer collects the lines of a review.
+type explainer struct {
+	session    *session.Session
+	open       *fsm.Open
+	recipients []*fsm.RecipientStatement
+	requester  trust.Caller
+	set        fsm.OperatorSet // only if the kind needs it
+	lines      []Line
+}
+
+func (x *explainer) add(l Line) {
+	l.Text = api.OneLine(l.Text)
+	x.lines = append(x.lines, l)
+}
+
+func (x *explainer) row(label, text string) { x.add(Line{Label: label, Text: text}) }
+func (x *explainer) detail(label, text string) {
+	x.add(Line{Label: label, Text: text, Detail: true})
+}
+
+func (x *explainer) unverified(label, text string) {
+	x.add(Line{Label: label, Text: text, Unverified: true})
+}
+
+func (x *explainer) warn(text string) { x.add(Line{Label: "WARNING", Text: text, Warning: true}) }
+
+func (x *explainer) warnUnverified(text string) {
+	x.add(Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
+}
+
+// explain describes what would be signed, as read from the Open itself. What only the node says is marked as
+// unverified.
+func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
+	o := x.open
+	if o.Use != nil {
+		x.row("request", kind.summaryOf(o, x.requester.Name))
+	}
+	x.row("ceremony", o.Ceremony.String())
+	x.row("kind", o.Kind.String()+": "+kind.purposeOf(o))
+	if strings.HasPrefix(o.Reason, api.OutageAccepted) {
+		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
+	}
+	if kind.effects != nil {
+		kind.effects(x, ctx)
+	}
+	for _, warning := range c.Warnings {
+		x.warnUnverified(warning + " (the node's word)")
+	}
+	if o.Purpose != "" {
+		x.row("purpose", o.Purpose)
+	}
+	x.row("reason", o.Reason)
+	for _, stuck := range c.Waiting {
+		x.unverified("waits for", stuck.Node+": "+stuck.Why)
+	}
+	x.row("opened by", x.session.NodeName(o.Opener.Node))
+	x.row("expires", words.Time(time.UnixMilli(o.Expires)))
+	if o.Source.Epoch > 0 {
+		what := "shares of epoch"
+		if len(o.Files) > 0 {
+			what = "instead of epoch"
+		}
+		x.row(what, fmt.Sprintf("%d (KCV %s)", o.Source.Epoch, o.Source.KCV))
+	}
+	for _, r := range x.recipients {
+		device := "device " + r.DeviceKind + " " + r.DeviceSerial
+		if r.DeviceKind == fsm.NoDevice {
+			device = "no device: proves nothing"
+		}
+		what := "shares go to"
+		if o.Rewrap != nil {
+			device = "in the memory of its host"
+		}
+		if o.Import != nil && o.Source.Epoch == 0 {
+			what = "keys go to"
+		}
+		x.row(what, fmt.Sprintf("%s, %s, key %s", x.session.NodeName(r.Node.Node), device,
+			words.ShortID(r.Node.Fingerprint.String())))
+	}
+	x.explainHolders(o)
+	for _, m := range x.session.NewMembersIn(o) {
+		x.row("new member", describe.Member(m)+", not accepted yet")
+	}
+	if kind.terms != nil {
+		kind.terms(x, ctx)
+	}
+	x.unverified("state (unverified)", describe.State(c)+" "+c.Detail)
+	if c.EndedAt != nil {
+		x.unverified("ended (unverified)", words.Time(*c.EndedAt))
+	}
+	x.unverified("approvals (unverified)", fmt.Sprintf("%d of %d", len(c.Approvals), c.Needed))
+	for _, a := range c.Approvals {
+		text := a.Name + " " + words.ShortID(a.Operator) + " " + words.Time(a.At)
+		x.add(Line{Text: text, Detail: true, Unverified: true})
+	}
+	for _, d := range c.Denials {
+		x.unverified("denied by (unverified)", strings.TrimSuffix(d.Name+": "+d.Reason, ": "))
+	}
+}
+
+func (x *explainer) explainHolders(o *fsm.Open) {
+	if o.Plan != nil {
+		x.row("new epoch", fmt.Sprintf("%d, any %d of %s", o.Plan.Epoch, o.Plan.Threshold,
+			words.Count(len(o.Plan.Holders), "holder")))
+	}
+	for i, count := range o.Files {
+		x.row("share files at", fmt.Sprintf("%s: %d", x.session.NodeName(o.Plan.Dealers[i].Node), count))
+	}
+	if len(o.Files) > 0 && o.Plan.KCV != (dkek.KCV{}) {
+		x.row("KCV must be", o.Plan.KCV.String())
+	} else if len(o.Files) > 0 {
+		x.row("KCV must be", "anything: compare it at the end")
+	}
+	if len(o.Files) > 0 {
+		x.row("origin from then on", fmt.Sprintf("%s: nobody can say who has seen the DKEK", o.Plan.Origin))
+	}
+	if o.Successor != nil {
+		x.row("then a reshare",
+			fmt.Sprintf("any %d of %s, no further approval", o.Successor.Threshold,
+				words.Count(len(o.Successor.Holders), "holder")))
+		if o.Successor.Replaced != (dkek.NodeID{}) {
+			x.detail("without", x.session.NodeName(o.Successor.Replaced))
+		}
+	}
+	for _, h := range wire.HoldersOf(o) {
+		note := ""
+		if err := x.session.Trust.CheckHolder(h); err != nil {
+			note = "  NOT AS IN YOUR CLUSTER FILE"
+		}
+		x.detail("holder", x.session.NodeName(h.Node)+" "+words.ShortID(h.Fingerprint.String())+note)
+	}
+}
+
+// unknownKeys returns the fingerprints in the Open that the cluster file should vouch for, and does not.
+func (x *explainer) unknownKeys(kind kind) []string {
+	o := *x.open
+	if kind.dropUnpinned != nil {
+		kind.dropUnpinned(&o)
+	}
+	keys := wire.FingerprintsIn(reflect.ValueOf([]any{o, x.recipients}))
+	if kind.requester != nil && x.requester.Source == "" { // no cluster file has clients
+		keys = append(keys, x.requester.Fingerprint)
+	}
+	slices.Sort(keys)
+	return unknownOf(slices.Compact(keys), x.session.Trust.File, x.session.NewMembersIn(x.open))
+}
+
+// unknownOf returns the fingerprints that are neither a pinned operator's nor an accepted member's. A
+// cluster file takes new members as a node lists them, so it is not enough that the file has one.
+func unknownOf(keys []string, file *client.ClusterFile, unaccepted []api.Endpoint) []string {
+	if file == nil {
+		return keys
+	}
+	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+		hasKey := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == key }
+		if file.Operators != nil && slices.ContainsFunc(file.Operators.Operators, hasKey) {
+			return true
+		}
+		isNew := slices.ContainsFunc(unaccepted, func(m api.Endpoint) bool { return m.Fingerprint == key })
+		return slices.Contains(file.Fingerprints(), key) && !isNew
+	})
+}

@@ -1,0 +1,135 @@
+package review
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Warnings about a new policy.
+const (
+	AllMustApprove = "all operators must approve from then on: if one of them loses their key, " +
+		"no ceremony and no restore can ever be approved again"
+	DualControlEnds = "it turns dual control off: one operator can then add clients and nodes, and destroy a key at once"
+)
+
+// explainProposal shows how the operators and the policy would change.
+func (x *explainer) explainProposal(ctx context.Context) {
+	set, p := x.set, x.open.Proposal
+	x.row("approvals needed", fmt.Sprintf("%d, now %d", p.Approvals, set.Approvals))
+	next := fsm.OperatorSet{Operators: p.Operators}
+	for _, operator := range p.Operators {
+		text := operator.Name + " " + operator.Fingerprint().String()
+		if _, there := set.Find(operator.Fingerprint()); there {
+			x.detail("stays", text)
+		} else {
+			x.row("+ comes", text)
+		}
+	}
+	for _, operator := range set.Operators {
+		if _, there := next.Find(operator.Fingerprint()); !there {
+			x.row("- goes", operator.Name+" "+operator.Fingerprint().String())
+		}
+	}
+	x.row("policy from then on", describe.Policy(describe.PolicyOf(p.Policy)))
+	if p.EndsDualControl {
+		x.warn(DualControlEnds)
+	}
+	for _, warning := range describe.Stranded(ctx, x.session.Client, set, p.Operators) {
+		x.warnUnverified(warning)
+	}
+	for _, row := range describe.LeftBy(ctx, x.session.Client, describe.RemovedBy(set, x.open)) {
+		x.unverified(row[0], row[1]+" (the node's word)")
+	}
+}
+
+// explainPermit shows the change that an approval permits under dual control, and to whom.
+func (x *explainer) explainPermit(ctx context.Context) {
+	p := x.open.Permit
+	if p.Delete != nil {
+		x.explainUse(p.Delete, x.session.Trust.CallerOf(ctx, p.Delete.By.String()))
+		return
+	}
+	x.row("asked for by", x.requester.String())
+	x.row("permits", "to "+p.String()+", once")
+	switch {
+	case p.Client != nil:
+		x.explainRights(p.Client, p.Before)
+	case p.Token != nil:
+		lifetime := (time.Duration(p.Token.Seconds) * time.Second).Round(time.Minute)
+		x.row("token", cmp.Or(p.Token.Name, "without a name")+", works for "+words.Duration(lifetime))
+		x.row("what it allows", "whoever has it adds one node, which has a vote and can use every key without a rule")
+	case p.Remove != nil:
+		x.row("member", x.session.NodeName(p.Remove.Node))
+		x.row("what is lost", "its share: it may then be impossible to put the DKEK together, "+
+			"and to fill any device again")
+	case p.Device != nil:
+		x.row("device", fmt.Sprintf("%s %s of node %s", p.Device.Kind, p.Device.Serial, x.session.NodeName(p.Device.Node)))
+		if p.Device.Act == fsm.ActDelete {
+			x.row("what is lost", "whatever is kept aside in that slot, which may be the last copy of a key: "+
+				"see nodectl device aside")
+		}
+	}
+}
+
+// explainRights shows a client's rights, each with what it was if it changes. before is nil for a new client.
+func (x *explainer) explainRights(after, before *fsm.ClientRights) {
+	for _, row := range []struct {
+		name string
+		text func(*fsm.ClientRights) string
+	}{
+		{"client", func(r *fsm.ClientRights) string { return r.Name }},
+		{"its fingerprint", func(r *fsm.ClientRights) string { return r.Fingerprint.String() }},
+		{"role", func(r *fsm.ClientRights) string { return string(r.Role) }},
+		{"prefixes", func(r *fsm.ClientRights) string {
+			return wire.ListOf(r.Prefixes, func(prefix string) string { return cmp.Or(prefix, "EVERY KEY") })
+		}},
+		{"verbs", func(r *fsm.ClientRights) string { return r.Verbs.String() }},
+		{"limits", func(r *fsm.ClientRights) string {
+			return wire.ListOf(r.Limits, func(l fsm.UseLimit) string { return wire.LimitText(wire.LimitOf(l)) })
+		}},
+	} {
+		x.row(row.name, cmp.Or(row.text(after), "none"))
+		if before != nil && row.text(before) != row.text(after) {
+			x.detail("until now", cmp.Or(row.text(before), "none"))
+		}
+	}
+	moves := before != nil && before.Ends != after.Ends || after.ValidFor != 0
+	if moves || after.Ends != 0 || after.Auth != fsm.AuthKey {
+		x.row("ends", permittedEnd(after))
+	}
+	if moves && before != nil {
+		x.detail("until now", permittedEnd(before))
+	}
+	x.explainAuth(after)
+}
+
+func permittedEnd(r *fsm.ClientRights) string {
+	switch {
+	case r.ValidFor != 0:
+		return words.Duration(time.Duration(r.ValidFor)*time.Millisecond) + " after the change is made"
+	case r.Ends != 0:
+		return time.UnixMilli(r.Ends).UTC().Format(time.RFC3339)
+	}
+	return "NEVER"
+}
+
+// explainAuth shows who can act as a client that has no key.
+func (x *explainer) explainAuth(r *fsm.ClientRights) {
+	switch r.Auth {
+	case fsm.AuthToken:
+		x.row("auth", "a token: whoever has seen it has these rights, including its maker and each node it is sent to")
+	case fsm.AuthLogin:
+		x.row("auth", "a login: whoever has a JWT that meets these terms has these rights, and so has the issuer")
+		for _, row := range describe.Login((*api.LoginBinding)(r.Login)) {
+			x.row(row[0], row[1])
+		}
+	}
+}

@@ -1,0 +1,71 @@
+package session
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// Package operator publishes and explains these.
+var (
+	ErrInvalid      = errors.New("invalid request")
+	ErrNotConfirmed = errors.New("not confirmed")
+	ErrUnchanged    = errors.New("unchanged: this is already in force, so no ceremony was opened")
+	ErrMemberGone   = trust.ErrMemberGone
+)
+
+// Hint returns what a person can do about an error of this package, or "" if nothing is known.
+func Hint(err error) string {
+	if hinted, ok := errors.AsType[*hints.Error](err); ok {
+		return hinted.Hint
+	}
+	if refusal, ok := errors.AsType[*api.Error](err); ok {
+		return cmp.Or(refusal.Hint, hints.Of(refusal.Code))
+	}
+	return ""
+}
+
+type invalidError struct{ error }
+
+func (e invalidError) Unwrap() []error { return []error{e.error, ErrInvalid} }
+
+// Invalid returns an error that matches [ErrInvalid].
+func Invalid(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }
+
+// Blocked is the error of a procedure that a guard has stopped. [Hint] returns the remedy.
+type Blocked struct {
+	Guard Guard
+	Err   error
+}
+
+func (b *Blocked) Error() string { return b.Err.Error() }
+func (b *Blocked) Unwrap() error { return b.Err }
+
+// Guard names a check that can stop a procedure. Later releases may add guards.
+type Guard string
+
+// Package operator publishes and explains these.
+const (
+	GuardObstacle   Guard = "obstacle"
+	GuardOrder      Guard = "order"
+	GuardBackup     Guard = "backup"
+	GuardEscrow     Guard = "escrow"
+	GuardDevices    Guard = "devices"
+	GuardComparison Guard = "comparison"
+)
+
+func Block(guard Guard, remedy string, err error) error {
+	return &Blocked{Guard: guard, Err: hints.With(remedy, err)}
+}
+
+// IsIncomplete reports whether a check failed because it got no answer, and not because it found a difference.
+func IsIncomplete(ctx context.Context, err error) bool {
+	return err != nil &&
+		(ctx.Err() != nil || errors.As(err, new(*api.Error)) || errors.As(err, new(*client.UnreachableError)))
+}

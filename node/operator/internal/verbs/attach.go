@@ -1,0 +1,93 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// attach continues the caller's open ceremony for the same request. If there is none, it returns a zero Ceremony, and
+// for the ID of each open one of this kind, how it differs. It never denies.
+func (v *Verbs) attach(
+	ctx context.Context, set fsm.OperatorSet, want intent,
+) (_ api.Ceremony, differences map[string]error, _ error) {
+	list, err := v.Client.CeremonyList(v.Traced(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) { // the request itself explains that better
+		return api.Ceremony{}, nil, err
+	}
+	differences = map[string]error{}
+	for _, listed := range list.Ceremonies {
+		if listed.Kind != want.kind.String() || wire.HasEnded(listed) || !v.Approver.MayAttach(listed.Reason) {
+			continue
+		}
+		if err := v.checkUpToDate(ctx); err != nil { // it may have ended
+			return api.Ceremony{}, nil, err
+		}
+		_, own, err := v.Signer(ctx)
+		if err != nil {
+			return api.Ceremony{}, nil, err
+		}
+		c, err := v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: listed.ID})
+		if err == nil {
+			err = v.checkRepeat(ctx, set, c, want, own)
+		}
+		if session.IsIncomplete(ctx, err) && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+			return api.Ceremony{}, nil, err
+		} else if err != nil {
+			differences[listed.ID] = err
+			continue
+		}
+		v.Say("attached to ceremony %s (%s), which you opened before, until %s", c.ID, c.Kind, words.Time(c.ExpiresAt))
+		if err := v.examine(ctx, set, c, want); err != nil {
+			return c, nil, hints.With(stillOpenHint(c), err)
+		}
+		signed := wire.SignedBy(c, own)
+		if c.State == api.CeremonyOpen && !signed {
+			c, err = v.ApproveOwn(ctx, c)
+		} else if c.State == api.CeremonyOpen {
+			v.sayMissing(c)
+		}
+		return c, nil, err
+	}
+	return api.Ceremony{}, differences, nil
+}
+
+// checkRepeat returns an error unless a ceremony is the one that a node would open for the caller's request now.
+func (v *Verbs) checkRepeat(
+	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, own string,
+) error {
+	o, err := v.match(ctx, set, c, want)
+	if err != nil {
+		return err
+	}
+	expires := time.UnixMilli(o.Expires)
+	switch lifetime := expires.Sub(c.OpenedAt); {
+	case wire.RequesterOf(*o, set) != own:
+		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
+	case wire.HasEnded(c) || time.Now().After(expires):
+		return errors.New("it has ended or expired")
+	case !v.Approver.AcceptsLifetime(lifetime, want.lifetime()):
+		return fmt.Errorf("it lasts %s, until %s, and %s was asked for", words.Duration(lifetime.Round(time.Minute)),
+			words.Time(expires), words.Duration(want.lifetime()))
+	case want.repeats != nil:
+		return want.repeats(o)
+	}
+	return nil
+}
+
+// checkAnsweringNode checks a node that a request leaves out: that means the node which is asked.
+func (v *Verbs) checkAnsweringNode(ctx context.Context, id dkek.NodeID) error {
+	status, err := v.Client.ClusterStatus(v.Traced(ctx))
+	return cmp.Or(err, verify.Equal("node", v.NodeName(id), status.Node.Name))
+}

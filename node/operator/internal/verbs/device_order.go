@@ -1,0 +1,159 @@
+package verbs
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// orderLifetime is how long an operator's signed request about a device is valid. It allows for
+// clocks that differ between this machine and the node.
+const orderLifetime = 15 * time.Minute
+
+// WipeDevice erases a member's device with its DKEK, after asking [TopicWipeDevice].
+func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetails, ack api.Ack, err error) {
+	if d, err = v.deviceOf(ctx, node); err != nil {
+		return d, ack, err
+	}
+	what := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %s: "+
+		"those that no other device holds cannot be used until device replace has filled it again",
+		d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
+	if n := len(d.Copies); n > 0 {
+		what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
+			"objects that other programs made are erased too, and do not come back")
+	}
+	v.warnOfLowered(ctx, (*safety.Projection).Wipe, d.Node)
+	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, what); err != nil {
+		return d, ack, err
+	}
+	q := api.WipeRequest{Node: d.Node, Serial: d.Serial}
+	if q.OperatorWord, err = v.signOrder(ctx, d, fsm.DeviceStatement{Act: fsm.ActWipe}); err != nil {
+		return d, ack, err
+	}
+	ack, err = SendGuarded(v.Traced(ctx), v, v.Client.DeviceWipe, q)
+	return d, ack, err
+}
+
+// AdoptObject makes an object that a member's device keeps aside the key NAME or NAME@VERSION.
+func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name string) (api.Ack, error) {
+	d, err := v.deviceOf(ctx, node)
+	if err != nil {
+		return api.Ack{}, err
+	}
+	key, _, _ := strings.Cut(name, "@")
+	keyLost := false
+	i := slices.IndexFunc(d.Aside, func(o api.AsideObject) bool { return o.Slot == slot && o.Incarnation > 0 })
+	if i >= 0 { // a custodian made it
+		_, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: key})
+		keyLost = errors.Is(err, &api.Error{Code: api.CodeNotFound})
+	}
+	ack, err := v.orderAside(ctx, d, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: slot, Name: name})
+	if err != nil {
+		return ack, hints.ForCode(api.CodeNotAllowed,
+			"an operator adopts an object, and a version of a key with a rule only under that key's name", err)
+	}
+	if keyLost {
+		usage := "every usage of its type"
+		if label, _, _ := strings.Cut(d.Aside[i].Label, "@"); !strings.HasSuffix(key, label) {
+			usage = "the default usage of its type" // under another name it is an ordinary import
+		}
+		v.Warn("the cluster had no key %[1]s, and a device does not keep a key's settings: it has %[2]s, "+
+			"no labels and no list of clients, so only the rights of clients and a rule restrict its use; "+
+			"see nodectl key show %[1]s", key, usage)
+	}
+	return ack, nil
+}
+
+// DeleteObject deletes an object that a member's device keeps aside.
+func (v *Verbs) DeleteObject(ctx context.Context, node string, slot uint32) (api.Ack, error) {
+	d, err := v.deviceOf(ctx, node)
+	if err != nil {
+		return api.Ack{}, err
+	}
+	return v.orderAside(ctx, d, fsm.DeviceStatement{Act: fsm.ActDelete, Slot: slot})
+}
+
+func (v *Verbs) orderAside(ctx context.Context, d api.DeviceDetails, s fsm.DeviceStatement) (api.Ack, error) {
+	order, err := v.signOrder(ctx, d, s)
+	if err != nil {
+		return api.Ack{}, err
+	}
+	return SendGuarded(v.Traced(ctx), v, v.Client.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order})
+}
+
+// wire.DeviceOf asks a node about its device before the caller signs a change to it. The cluster file
+// says which node is meant, not the node that answers, except on a node's own socket.
+func (v *Verbs) deviceOf(ctx context.Context, node string) (api.DeviceDetails, error) {
+	if v.Unsigned() {
+		return v.Client.DeviceInfo(v.Traced(ctx), api.DeviceQuery{Node: node})
+	}
+	if v.Trust.File == nil {
+		return api.DeviceDetails{}, session.Invalid("there is no cluster file")
+	}
+	m, err := v.Trust.Member(ctx, node)
+	if err != nil {
+		return api.DeviceDetails{}, err
+	}
+	d, err := v.Client.DeviceInfo(v.Traced(ctx), api.DeviceQuery{Node: m.ID})
+	if err == nil && d.Node != m.ID {
+		err = fmt.Errorf("the node was asked about the device of %s, and answered about another", m.Name)
+	}
+	return d, err
+}
+
+// signOrder signs a change to a device with the caller's key. The node whose device it is checks
+// the signature, and need not trust the node that passes the request on. A node's own socket
+// needs no signature.
+func (v *Verbs) signOrder(
+	ctx context.Context, d api.DeviceDetails, statement fsm.DeviceStatement,
+) (order api.OperatorWord, err error) {
+	if v.Unsigned() {
+		return order, nil
+	}
+	if statement.Cluster, err = trust.ParseClusterID(v.Trust.File.Cluster.ID); err != nil {
+		return order, err
+	}
+	if n, err := hex.Decode(statement.Node[:], []byte(d.Node)); err != nil || n != len(statement.Node) {
+		return order, fmt.Errorf("node ID %.40q is not 32 hexadecimal digits", d.Node)
+	}
+	rand.Read(statement.Request[:])
+	statement.Incarnation = v.Trust.File.Cluster.Incarnation
+	statement.Expires = v.orderStart(ctx).Add(orderLifetime).UnixMilli()
+	statement.DeviceKind, statement.DeviceSerial = d.Kind, d.Serial
+	if order.Statement, err = statement.Encode(); err != nil {
+		return order, err
+	}
+	signed, err := v.SignStatement(ctx, fsm.DomainDevice, order.Statement)
+	order.Operator, order.Signature = signed.Operator.String(), signed.Signature
+	return order, err
+}
+
+// orderStart returns the time from which the validity of an operator's order about a device is
+// counted. That is this machine's time, or the cluster's time if it is ahead by at most
+// Config.ClockSkew: the node that has the device goes by the later of its clock and the log's time.
+func (v *Verbs) orderStart(ctx context.Context) time.Time {
+	now := time.Now()
+	st, err := v.Client.ClusterStatus(v.Polling(ctx))
+	if err != nil {
+		return now
+	}
+	for _, t := range []time.Time{st.LogTime, st.Node.Time} {
+		if t.After(now) && t.Sub(now) <= v.ClockSkew {
+			now = t
+		}
+	}
+	return now
+}

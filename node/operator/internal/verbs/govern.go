@@ -1,0 +1,127 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
+func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
+	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
+		policy, err := v.Client.PolicyShow(v.Traced(ctx))
+		if err != nil {
+			return intent{}, err
+		}
+		present := policy
+		if q.Policy != nil {
+			dualControl := cmp.Or(q.Policy.DualControl, policy.DualControl)
+			policy = *q.Policy
+			policy.DualControl = dualControl
+		}
+		next, err := proposed(set, &q)
+		if err != nil {
+			return intent{}, err
+		}
+		check := func(o *fsm.Open) error {
+			if o.Govern.Number != q.Number {
+				return fmt.Errorf("the node would change operator set %d, not %d", o.Govern.Number, q.Number)
+			}
+			got := next
+			got.Approvals, got.Operators = o.Proposal.Approvals, o.Proposal.Operators
+			if got.Digest() != next.Digest() {
+				return errors.New("the node proposes other operators or approvals than you asked for")
+			}
+			return verify.Policy(policy, o.Proposal)
+		}
+		renumbered := set
+		renumbered.Number = next.Number
+		q.IfChanged = q.IfChanged && renumbered.Digest() == next.Digest() && wire.SamePolicy(policy, present)
+		if !q.IfChanged {
+			v.announceProposal(ctx, set, next, q.Remove, policy)
+		}
+		confirm := func(ctx context.Context, _ *fsm.Open) error {
+			if q.IfChanged { // a node has opened it all the same
+				v.announceProposal(ctx, set, next, q.Remove, policy)
+			}
+			return nil
+		}
+		send := sending(v.Client.OperatorGovern, q)
+		return intent{
+			kind: fsm.CeremonyGovern, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,
+			confirm: confirm,
+		}, nil
+	})
+}
+
+// announceProposal reports the consequences of replacing set by next.
+func (v *Verbs) announceProposal(
+	ctx context.Context, set, next fsm.OperatorSet, removed []string, policy api.Policy,
+) {
+	if len(removed) > 0 {
+		for _, warning := range describe.Stranded(ctx, v.Client, set, next.Operators) {
+			v.Warn("%s", warning)
+		}
+		for _, row := range describe.LeftBy(ctx, v.Client, removed) {
+			v.Say("%s: %s", row[0], row[1])
+		}
+	}
+	if next.Approvals > 1 && next.Approvals == len(next.Operators) {
+		v.Warn(review.AllMustApprove)
+	}
+	if describe.HasDualControl(policy) && next.Approvals == 1 {
+		v.Warn(describe.OneApproval)
+	}
+	v.Say("policy from then on: %s", describe.Policy(policy))
+}
+
+// proposed returns the set that a request leads to. Operators to remove may be given by name;
+// proposed replaces the names in the request with fingerprints.
+func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet, error) {
+	next := fsm.OperatorSet{Cluster: set.Cluster, Number: set.Number + 1, Approvals: set.Approvals}
+	if request.Approvals != 0 {
+		next.Approvals = request.Approvals
+	}
+	request.Remove = slices.Clone(request.Remove)
+	remove := map[dkek.Fingerprint]bool{}
+	for i, who := range request.Remove {
+		at := slices.IndexFunc(set.Operators,
+			func(o fsm.Operator) bool { return o.Name == who || o.Fingerprint().String() == who })
+		if at < 0 {
+			return next, hints.With("see nodectl operator list", fmt.Errorf("%.80q is no operator", who))
+		}
+		remove[set.Operators[at].Fingerprint()] = true
+		request.Remove[i] = set.Operators[at].Fingerprint().String()
+	}
+	for _, o := range set.Operators {
+		if !remove[o.Fingerprint()] {
+			next.Operators = append(next.Operators, o)
+		}
+	}
+	request.Add = slices.DeleteFunc(slices.Clone(request.Add), func(o api.OperatorKey) bool {
+		present, ok := next.Find(fsm.FingerprintOf(o.Public))
+		return request.IfChanged && ok && present.Name == o.Name
+	})
+	for _, o := range request.Add {
+		next.Operators = append(next.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
+	}
+	trust.SortOperators(next.Operators)
+	request.Number = cmp.Or(request.Number, set.Number)
+	if err := next.Validate(); err != nil {
+		return next, session.Invalid("%w", err)
+	}
+	return next, nil
+}

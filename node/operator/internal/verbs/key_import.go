@@ -1,0 +1,161 @@
+package verbs
+
+import (
+	"context"
+	"crypto"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// KeyImport is an import of private keys, as the versions of one key. Package operator explains the fields.
+type KeyImport struct {
+	Request  api.PrivateImportRequest
+	Versions []PrivateVersion
+	NoWait   bool
+}
+
+// PrivateVersion is one version of a [KeyImport]. Package operator explains the fields.
+type PrivateVersion struct {
+	Number uint32
+	Key    crypto.PrivateKey
+	Chain  []*x509.Certificate
+}
+
+type plainVersion struct {
+	plainkey.Key
+	number uint32
+	chain  certs.Chain
+}
+
+// in returns the version as a key in the cluster has it, or the zero value.
+func (v plainVersion) in(key api.Key) api.KeyVersion {
+	for _, here := range key.Versions {
+		if here.Number == v.number && here.Imported == v.Source.String() {
+			return here
+		}
+	}
+	return api.KeyVersion{}
+}
+
+// ImportKey imports the versions that the cluster lacks, in ceremonies of up to [fsm.MaxImportKeys].
+func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending *api.Ceremony, _ error) {
+	request := q.Request
+	if len(q.Versions) == 0 {
+		return api.Key{}, nil, session.Invalid("there is no version to import")
+	}
+	var versions []plainVersion
+	for _, version := range q.Versions {
+		plain, release, err := plainkey.Borrow(version.Key, hsm.KeyType(request.Type))
+		defer release()
+		if err != nil {
+			return api.Key{}, nil, session.Invalid("version %d: %w", version.Number, err)
+		}
+		request.Type, versions = string(plain.Type), append(versions, plainVersion{plain, version.Number, version.Chain})
+	}
+	var key api.Key
+	answer, err := v.Client.Do(v.Traced(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return api.Key{}, nil, err
+	} else if err == nil && answer.StateAge != 0 {
+		return api.Key{}, nil, retry.Unconfirmed()
+	}
+	imported := func(version plainVersion) bool { return !version.in(key).Gone() && version.in(key).Number != 0 }
+	left := slices.DeleteFunc(slices.Clone(versions), imported)
+	further := api.PrivateImportRequest{ // without the settings of a key
+		Name: request.Name, Type: request.Type, Node: request.Node, CeremonyTerms: request.CeremonyTerms,
+	}
+	if here := len(versions) - len(left); here > 0 {
+		v.Say("%s imported already, and the key keeps its settings", words.Count(here, "version is", "versions are"))
+		request = further
+	}
+	for batch := range slices.Chunk(left, fsm.MaxImportKeys) {
+		opened, err := v.sendKeys(ctx, request, batch)
+		if err != nil {
+			return api.Key{}, nil, err
+		}
+		if q.NoWait {
+			return api.Key{}, &opened, nil
+		}
+		if _, err := v.WaitFor(ctx, opened, api.CeremonyDone); err != nil {
+			return api.Key{}, nil, err
+		}
+		request = further
+	}
+	key, err = v.finishImport(ctx, request.Name, versions)
+	return key, nil, err
+}
+
+// sendKeys opens a ceremony for some versions, and encrypts them to its recipient, whose node key is pinned.
+func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch []plainVersion) (
+	api.Ceremony, error,
+) {
+	keys := make([]plainkey.Key, len(batch))
+	q.Keys = make([]api.ImportedKey, len(batch))
+	for i, version := range batch {
+		keys[i], q.Keys[i] = version.Key, api.ImportedKey{Version: version.number, Source: version.Source.String()}
+	}
+	opened, err := v.OpenKeyImport(ctx, q)
+	if err != nil {
+		return opened, err
+	}
+	o, err := fsm.ParseOpen(opened.Open)
+	if err != nil {
+		return opened, err
+	}
+	to, err := trust.RecipientsOf(o)
+	if err != nil {
+		return opened, err
+	}
+	sealed, err := plainkey.Seal(to[0].Key, fsm.OpenHash(opened.Open), keys)
+	if err == nil {
+		_, err = v.Client.KeyImportSend(v.Traced(ctx), api.PrivateKeysRequest{Ceremony: opened.ID, Sealed: sealed})
+	}
+	if err != nil {
+		err = hints.With("end the ceremony with nodectl ceremony deny "+opened.ID+", and repeat this command", err)
+	}
+	return opened, err
+}
+
+// finishImport checks that the cluster has each version, and stores the chains that it lacks.
+func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainVersion) (api.Key, error) {
+	key, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: name})
+	if err != nil {
+		return key, err
+	}
+	for _, version := range versions {
+		ref, here := fmt.Sprintf("%s@%d", name, version.number), version.in(key)
+		if here.Number == 0 || !slices.Equal(here.Public, version.Public) {
+			return key, hints.With("keep the file, and ask another node with --addr",
+				fmt.Errorf("the node does not show %s as this key", ref))
+		}
+		if here.State != api.VersionEnabled && here.State != api.VersionDisabled {
+			return key, hints.With("keep the file; nodectl key undelete "+ref+" brings the version back",
+				fmt.Errorf("%s is this key, and is deleted", ref))
+		}
+		if len(here.HeldBy) < key.Copies {
+			v.Warn("%s is in %s, and %d are wanted: keep the file",
+				ref, words.Count(len(here.HeldBy), "device"), key.Copies)
+		}
+		if len(version.chain) == 0 || here.Certificate != nil {
+			continue
+		}
+		request := api.KeyCertificateRequest{Key: ref, Chain: version.chain.DER()}
+		if key, err = v.Client.KeyCertificateSet(v.Traced(ctx), request); err != nil {
+			return key, hints.With("the key is imported; store its chain with nodectl key certificate set", err)
+		}
+	}
+	return key, nil
+}

@@ -1,0 +1,187 @@
+package verbs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller
+// may.
+func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Ceremony, error) {
+	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
+		var want fsm.KeyRule
+		if q.Approvals > 0 {
+			var err error
+			if want, err = v.wantedRule(ctx, set, q); err != nil {
+				return intent{}, err
+			}
+		}
+		q.Approvers = slices.Clone(q.Approvers)
+		for i, text := range q.Approvers {
+			q.Approvers[i], _, _ = strings.Cut(text, "=")
+		}
+		check := func(o *fsm.Open) error {
+			if got := o.Change.Rule; o.Change.Name != q.Key || !wire.SameRule(got, want) {
+				return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s",
+					got, o.Change.Name)
+			}
+			return nil
+		}
+		if q.IfChanged {
+			present, err := v.PresentRule(ctx, q.Key)
+			if err != nil {
+				return intent{}, err
+			}
+			q.IfChanged = present.Equal(want)
+		}
+		if q.IfChanged && q.Approvals <= 0 { // there is no rule to remove, so the name may be mistyped
+			if _, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key}); err != nil {
+				return intent{}, err
+			}
+		}
+		if q.Approvals > 0 && !q.IfChanged {
+			if err := v.judgeRule(set, q.Key, want); err != nil {
+				return intent{}, err
+			}
+		}
+		if q.Approvals > 0 {
+			_, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key})
+			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+				v.Note("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
+			}
+		}
+		confirm := func(context.Context, *fsm.Open) error {
+			if q.Approvals > 0 && q.IfChanged { // a node has opened it all the same
+				return v.judgeRule(set, q.Key, want)
+			}
+			return nil
+		}
+		send := sending(v.Client.KeyRuleSet, q)
+		return intent{
+			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,
+			confirm: confirm,
+		}, nil
+	})
+}
+
+// PresentRule returns the rule of a key as a node reports it, or zero if there is none.
+func (v *Verbs) PresentRule(ctx context.Context, key string) (rule fsm.KeyRule, _ error) {
+	list, err := v.Client.KeyRuleList(v.Traced(ctx), api.KeyRuleQuery{Key: key})
+	for _, r := range list.Rules {
+		rule = describe.RuleFromWire(r)
+	}
+	return rule, err
+}
+
+// wantedRule returns the rule that a request leads to. Its approvers are NAME or NAME=FINGERPRINT.
+func (v *Verbs) wantedRule(
+	ctx context.Context, set fsm.OperatorSet, request api.KeyRuleRequest,
+) (fsm.KeyRule, error) {
+	rule := fsm.KeyRule{Approvals: request.Approvals, ExcludesAsker: request.ExcludesAsker}
+	if len(request.Approvers) == 0 {
+		rule.Approvers = slices.Clone(set.Operators)
+	}
+	for _, text := range request.Approvers {
+		name, fingerprint, given := strings.Cut(text, "=")
+		named := func(o fsm.Operator) bool { return o.Name == name }
+		if slices.ContainsFunc(rule.Named(), named) {
+			return rule, session.Invalid("approver %s is named twice", name)
+		}
+		var approver fsm.Operator
+		var err error
+		if i := slices.IndexFunc(set.Operators, named); i >= 0 {
+			approver = set.Operators[i]
+			rule.Approvers = append(rule.Approvers, approver)
+		} else if approver, err = v.clientApprover(ctx, name); err != nil {
+			return rule, err
+		} else if rule.Clients = append(rule.Clients, approver); !given {
+			v.Note("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that", name,
+				approver.Fingerprint())
+		}
+		if given && !strings.EqualFold(fingerprint, approver.Fingerprint().String()) {
+			return rule, hints.With("nothing was opened: ask the approver, and see nodectl client list",
+				fmt.Errorf("approver %s has the key %s, not %.64q", name, approver.Fingerprint(), fingerprint))
+		}
+	}
+	trust.SortOperators(rule.Approvers)
+	trust.SortOperators(rule.Clients)
+	return rule, nil
+}
+
+// clientApprover returns the client with the role approver that has a name, as the node tells it.
+func (v *Verbs) clientApprover(ctx context.Context, name string) (fsm.Operator, error) {
+	list, err := v.Client.ClientList(v.Traced(ctx))
+	if err != nil {
+		return fsm.Operator{}, err
+	}
+	for _, c := range list.Clients {
+		if c.Name == name && c.Role == api.Approver {
+			return fsm.Operator{Name: name, Public: c.Public}, nil
+		}
+	}
+	return fsm.Operator{}, hints.With("see nodectl operator list and nodectl client list; "+
+		"nodectl client add --role approver adds an approver",
+		fmt.Errorf("%.80q is no operator, and no client with the role approver", name))
+}
+
+// judgeRule refuses a rule that cannot be met. It describes any other, and warns of its risks.
+func (v *Verbs) judgeRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
+	const more = "name more approvers; nodectl client add --role approver adds one"
+	named := rule.Named()
+	spare := rule.Spare(named, set)
+	switch {
+	case rule.Approvals > len(named):
+		return hints.With(more,
+			fmt.Errorf("%d approvals cannot come from %s", rule.Approvals, words.Count(len(named), "approver")))
+	case spare < 0:
+		return hints.With(more,
+			fmt.Errorf("no operator could get the approval of %s, not even to change the rule", rule))
+	}
+	v.Say("key %s needs from then on: %s", key, rule)
+	v.Say("%s", describe.OwnRequest(rule.ExcludesAsker))
+	if len(rule.Clients) > 0 {
+		v.Say("to enable, delete or export it, or to change its rule, %d of the operators must approve too",
+			set.Approvals)
+	}
+	if rule.Approvals == len(named) {
+		v.Warn("all approvers must sign: if one of them loses their key, nobody can use %s or change its rule", key)
+		if rule.ExcludesAsker && len(rule.Approvers) > 0 {
+			v.Warn("no request of an approver can be approved: somebody else has to ask")
+		}
+	} else if spare == 0 {
+		v.Warn("if one approver loses their key, no present operator can use %s or change its rule", key)
+	}
+	if rule.Approvals > set.Approvals {
+		v.Warn("%d of the operators can take the DKEK, and with it this key: nodectl operator policy --approvals %d",
+			set.Approvals, rule.Approvals)
+	}
+	return nil
+}
+
+// SetKeyPolicy opens the ceremony that changes the clients or the copies of a key, and approves it.
+func (v *Verbs) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Ceremony, error) {
+	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		check := func(o *fsm.Open) error { return verify.KeyPolicy(o, q) }
+		send := func(ctx context.Context) (api.Ceremony, error) {
+			c, err := v.Client.KeySet(ctx, q)
+			if errors.Is(err, &api.Error{Code: api.CodeExists}) && strings.Contains(err.Error(), "key "+q.Key) {
+				return c, session.ErrUnchanged
+			}
+			return c, err
+		}
+		return intent{kind: fsm.CeremonyKeyPolicy, terms: q.CeremonyTerms, send: send, check: check}, nil
+	})
+}

@@ -1,0 +1,118 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+)
+
+// ExportKey opens the ceremony that lets the caller fetch one wrapped key, and approves it.
+func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Ceremony, error) {
+	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		_, own, err := v.Signer(ctx)
+		if err != nil {
+			return intent{}, err
+		}
+		check := func(o *fsm.Open) error { return verify.KeyExport(o, q.Key, own) }
+		repeats := func(o *fsm.Open) error {
+			if err := v.checkNoRekeySince(ctx, o.Ceremony); err != nil || strings.Contains(q.Key, "@") {
+				return err
+			}
+			key, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key})
+			return cmp.Or(err, verify.Equal("version", o.Export.N, uint64(key.Newest)))
+		}
+		send := sending(v.Client.KeyExport, q)
+		return intent{
+			kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
+		}, nil
+	})
+}
+
+// checkNoRekeySince returns an error if the DKEK was replaced after an export was opened. Such an export stays open,
+// but names a wrapped key that no node hands out.
+func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error {
+	now, err := v.Client.DKEKStatus(v.Traced(ctx))
+	if err != nil || now.Rekey == nil || now.Rekey.ReplacedAt == nil {
+		return err
+	}
+	c, err := v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: id.String()})
+	if err == nil && !c.OpenedAt.After(*now.Rekey.ReplacedAt) {
+		return errors.New("the DKEK was replaced since it was opened")
+	}
+	return err
+}
+
+// FetchKey returns the file of an approved export.
+func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
+	set, err := v.PinnedOperators(ctx)
+	if err != nil {
+		return nil, err
+	}
+	o, err := v.verifyOpen(ctx, set, c)
+	if err != nil {
+		return nil, err
+	}
+	if o.Export == nil {
+		return nil, fmt.Errorf("ceremony %s is a %s and exports no key", c.ID, o.Kind)
+	}
+	file, err := v.Client.KeyFetch(v.Traced(ctx), api.KeyFileRequest{Ceremony: c.ID})
+	if err != nil {
+		return nil, hints.ForCode(api.CodeWrongState, "see its progress: nodectl ceremony show "+c.ID, err)
+	}
+	approvals, err := trust.ApprovalsFromWire(c.Approvals)
+	if err == nil {
+		err = fsm.VerifyApprovals(set, c.Open, approvals)
+	}
+	if err != nil {
+		return nil, hints.With("ask another node with --addr, and check the one that answered",
+			fmt.Errorf("the node gave a key that your operators have not approved: nothing is written: %w", err))
+	}
+	key, err := keyfile.Read(file.File)
+	if err != nil {
+		return nil, err
+	}
+	if dkek.Hash(sha256.Sum256(key.Blob)) != o.Export.Blob || key.Type != o.Export.Type {
+		return nil, hints.With("ask another node with --addr, and check the one that answered",
+			errors.New("the node gave another key than the one that was approved: nothing is written"))
+	}
+	return file.File, nil
+}
+
+// OpenKeyImport opens the ceremony that imports private keys, and approves it.
+func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (api.Ceremony, error) {
+	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		if q.Node != "" {
+			host, err := v.Member(q.Node)
+			if err != nil {
+				return intent{}, err
+			}
+			q.Node = host.ID
+		}
+		confirm := func(ctx context.Context, o *fsm.Open) error {
+			recipients, _ := trust.RecipientsOf(o) // verify.KeyImport has read them
+			v.Say("%s", review.WhoSeesImport(v.Session, o, recipients[0]))
+			if o.Source != (fsm.SharingRef{}) && q.Node == "" {
+				return v.Approver.Confirm(ctx, session.TopicDKEKHost, "that host gets the DKEK, and --node would choose another")
+			}
+			return nil
+		}
+		check := func(o *fsm.Open) error { return verify.KeyImport(o, q) }
+		send := sending(v.Client.KeyImportOpen, q)
+		return intent{
+			kind: fsm.CeremonyKeyImport, terms: q.CeremonyTerms, send: send, check: check, confirm: confirm,
+		}, nil
+	})
+}

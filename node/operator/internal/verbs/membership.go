@@ -1,0 +1,185 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+	"github.com/keycustodian/keycustodian/transport"
+)
+
+// CreateJoinToken registers a token with which one node can join, and returns its secret text.
+func (v *Verbs) CreateJoinToken(
+	ctx context.Context, q api.TokenCreateRequest, via string,
+) (string, api.Token, error) {
+	set, err := v.PinnedOperators(ctx)
+	if err != nil {
+		return "", api.Token{}, err
+	}
+	m, peer, err := v.sponsor(ctx, via)
+	if err != nil {
+		return "", api.Token{}, err
+	}
+	fingerprint, err := client.ParseFingerprint(m.Fingerprint)
+	if err != nil {
+		return "", api.Token{}, err
+	}
+	token := &api.JoinToken{
+		Cluster: set.Cluster, Address: peer, Fingerprint: fingerprint, Govern: set.Number, Operators: set.Digest(),
+	}
+	rand.Read(token.Secret[:])
+	defer clear(token.Secret[:])
+	registered, err := transport.TokenFingerprint(token.Secret[:])
+	if err != nil {
+		return "", api.Token{}, err
+	}
+	text, err := token.Text()
+	if err != nil {
+		return "", api.Token{}, err
+	}
+	q.Fingerprint, q.ExpiresSeconds = registered.String(), cmp.Or(q.ExpiresSeconds, 3600)
+	made, err := SendGuarded(v.Traced(ctx), v, v.Client.TokenCreate, q)
+	if err != nil {
+		return "", api.Token{}, err
+	}
+	made.Fingerprint = q.Fingerprint
+	return text, made, nil
+}
+
+// sponsor returns the member that the new node asks to join, and the address at which that
+// member listens to other nodes. That address may differ from its API's. Without via it is
+// the first member in the cluster file that the answering node reaches, and whose key is the
+// one in the file, or follows from it.
+func (v *Verbs) sponsor(ctx context.Context, via string) (api.Endpoint, string, error) {
+	candidates := v.Trust.Members()
+	if via != "" {
+		m, err := v.Trust.Member(ctx, via)
+		if err != nil {
+			return m, "", err
+		}
+		candidates = []api.Endpoint{m}
+	}
+	list, err := v.Client.MemberList(v.Traced(ctx))
+	if err != nil {
+		return api.Endpoint{}, "", err
+	}
+	member := func(m api.Endpoint) *api.Member {
+		if i := slices.IndexFunc(list.Members, func(member api.Member) bool { return member.ID == m.ID }); i >= 0 {
+			return &list.Members[i]
+		}
+		return nil
+	}
+	claimed := make([]api.Endpoint, len(list.Members))
+	for i, row := range list.Members {
+		claimed[i] = api.Endpoint{ID: row.ID, Fingerprint: row.Fingerprint}
+	}
+	candidates = v.Client.FollowKeys(ctx, candidates, claimed)
+	for _, m := range candidates {
+		if row := member(m); row != nil && row.Reachable && row.Fingerprint == m.Fingerprint {
+			return m, row.Address, nil
+		}
+	}
+	m := candidates[0] // none fits: ask the first
+	if row := member(m); row != nil {
+		return m, row.Address, nil
+	}
+	return m, "", fmt.Errorf("member %s is not in the list of members", m.Name)
+}
+
+// RemoveMember removes a member for ever, and drops its pin and no other.
+func (v *Verbs) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (api.Ack, error) {
+	m, err := v.Member(q.Node)
+	if err != nil || m.ID != q.Node { // a pinned ID needs no refresh
+		m, err = v.Trust.ExactMember(ctx, q.Node)
+	}
+	if err != nil {
+		return api.Ack{}, err
+	}
+	q.Node = m.ID
+	v.warnOfLowered(ctx, (*safety.Projection).Remove, m.ID)
+	ack, err := SendGuarded(v.Traced(ctx), v, v.Client.MemberRemove, q)
+	if err != nil {
+		return ack, err
+	}
+	v.Trust.Unpin(ctx, m)
+	for _, text := range describe.DevicesOfRemoved(v.Traced(ctx), v.Client, m) {
+		v.Say("%s", text)
+	}
+	for _, text := range describe.KeysNaming(ctx, v.Client, m.Name, m.Fingerprint) {
+		v.Warn("%s", text)
+	}
+	return ack, nil
+}
+
+func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string) error {
+	st, other, err := v.StatusWithout(ctx, m)
+	if err != nil {
+		return err
+	}
+	if ctx = client.WithMember(ctx, other); wire.IsMember(st, m.ID) {
+		if _, err := v.Client.MemberRemove(v.Traced(ctx), api.MemberRemoveRequest{Node: m.ID}); err != nil {
+			return hints.ForCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
+				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
+		}
+		v.Say("removed %s: the other members no longer accept its key", m.Name)
+		for _, text := range describe.KeysNaming(ctx, v.Client, m.Name, m.Fingerprint) {
+			v.Warn("%s", text)
+		}
+	}
+	v.Trust.Unpin(ctx, m)
+	st.DKEK, err = v.Client.DKEKStatus(v.Traced(ctx))
+	if d := wire.LastDeviceOf(st, m.ID); err == nil && d.Open > 0 {
+		q := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
+		if _, err = v.Client.DeviceRetire(v.Traced(ctx), q); err == nil {
+			v.Say("recorded the device %s %s as lost", d.Kind, d.Serial)
+		}
+	}
+	return err
+}
+
+// electionTime is how long members without a majority are asked again: the replaced member may have been their leader.
+const electionTime = 10 * time.Second
+
+// StatusWithout returns the status at a member other than old that has a majority, and that member.
+func (v *Verbs) StatusWithout(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
+	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
+		"and if their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
+	for began := time.Now(); ; {
+		answered := false
+		for _, m := range v.Trust.Members() {
+			if m.ID == old.ID {
+				continue
+			}
+			switch st, err := v.Client.ClusterStatus(client.WithMember(v.Traced(ctx), m)); {
+			case err == nil && st.Quorum && st.StateAgeSeconds == 0:
+				return st, m, nil
+			case err == nil:
+				answered = true
+				remedy = "bring other members back; if they are lost, recover the quorum at " + m.Name +
+					" with nodectl cluster recover (docs/repair/repair-quorum.md)"
+			case ctx.Err() != nil || errors.As(err, new(*api.Error)) && !retry.IsTransient(err):
+				return st, m, err
+			}
+		}
+		if !answered || time.Since(began) > electionTime {
+			break
+		}
+		if err := retry.Pause(ctx, time.Second); err != nil {
+			return st, at, err
+		}
+	}
+	return st, at, hints.With(remedy+"; nodectl cluster diagnose says more", &api.Error{
+		Code: api.CodeNoQuorum, Message: "no majority of the members is working, so nothing was changed",
+	})
+}

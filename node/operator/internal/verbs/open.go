@@ -1,0 +1,238 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+)
+
+// intent is a ceremony that the caller wants.
+type intent struct {
+	kind  fsm.CeremonyKind
+	terms api.CeremonyTerms
+	// send asks a node to open it.
+	send func(context.Context) (api.Ceremony, error)
+	// check returns an error unless an Open of this kind is what was asked for. It has no side effects.
+	check func(*fsm.Open) error
+	// confirm, if set, may still refuse what the node was free to choose.
+	confirm func(context.Context, *fsm.Open) error
+	// repeats, if set, compares an earlier Open that passed check with what only a node can resolve, such as defaults.
+	repeats func(*fsm.Open) error
+	// unchanged says that the request has IfChanged, and equals the pins and what a node reports.
+	unchanged bool
+}
+
+func (i intent) lifetime() time.Duration {
+	return cmp.Or(time.Duration(i.terms.ExpiresSeconds)*time.Second, time.Hour)
+}
+
+// sending binds a request to the client's method for its route.
+func sending[R any](
+	method func(context.Context, R) (api.Ceremony, error), request R,
+) func(context.Context) (api.Ceremony, error) {
+	return func(ctx context.Context) (api.Ceremony, error) { return method(ctx, request) }
+}
+
+// open opens a ceremony or attaches to it, verifies it, and signs the caller's own approval. It calls prepare once the
+// pins are up to date.
+func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent, error)) (api.Ceremony, error) {
+	set, err := v.PinnedOperators(ctx)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	if err := v.Approver.RefreshPins(ctx); err != nil {
+		return api.Ceremony{}, err
+	}
+	want, err := prepare(set)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	var differences map[string]error
+	if !want.unchanged {
+		var attached api.Ceremony
+		if attached, differences, err = v.attach(ctx, set, want); err != nil || attached.ID != "" {
+			return attached, err
+		}
+	}
+	var id fsm.CeremonyID // of the request and of the ceremony
+	rand.Read(id[:])
+	opened, err := want.send(client.WithRequestID(v.Traced(ctx), id))
+	if err != nil && want.unchanged {
+		return opened, v.asUnchanged(ctx, err)
+	} else if err != nil {
+		for other, difference := range differences {
+			if strings.Contains(err.Error(), other) { // a node names the ceremony that is in the way
+				err = fmt.Errorf("%w. That ceremony differs from your request: %v", err, difference)
+			}
+		}
+		return opened, hints.ForCode(api.CodeWrongState,
+			"nothing was opened: do what the error says; nodectl device list and nodectl dkek status show more", err)
+	}
+	v.Say("opened ceremony %s (%s), until %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
+	// Without approvals nothing is signed. But the caller goes on to send or fetch keys in these two kinds.
+	if opened.Needed == 0 && want.kind != fsm.CeremonyKeyImport && want.kind != fsm.CeremonyKeyExport {
+		return opened, nil
+	}
+	if err := v.examine(ctx, set, opened, want); err != nil {
+		return opened, v.withdraw(ctx, id, opened, err)
+	}
+	if opened.Needed == 0 {
+		return opened, nil
+	}
+	approved, err := v.ApproveOwn(ctx, opened)
+	if errors.Is(err, session.ErrNotConfirmed) && session.Hint(err) != "" { // that hint says how to confirm
+		return opened, err
+	} else if err != nil {
+		return opened, hints.With(stillOpenHint(opened), err)
+	}
+	return approved, nil
+}
+
+// asUnchanged returns [ErrUnchanged] if a node's refusal confirms that a request changes nothing.
+func (v *Verbs) asUnchanged(ctx context.Context, refusal error) error {
+	if errors.Is(refusal, &api.Error{Code: api.CodeBadRequest}) {
+		// An older node does not know IfChanged.
+		if err := v.checkUpToDate(ctx); err != nil {
+			return err
+		}
+	} else if !errors.Is(refusal, &api.Error{Code: api.CodeUnchanged}) {
+		return refusal
+	}
+	return session.ErrUnchanged
+}
+
+// checkUpToDate returns an error if no node with a majority answers. The client asks that node first afterwards.
+func (v *Verbs) checkUpToDate(ctx context.Context) error {
+	query := api.CeremonyListQuery{Limit: 1, WaitSeconds: 1} // a node without a majority refuses to wait
+	if _, err := v.Client.CeremonyList(v.Traced(ctx), query); retry.IsTransient(err) {
+		return err
+	}
+	return ctx.Err()
+}
+
+// match returns the Open of a ceremony, and an error if that is not what was asked for. It asks no questions.
+func (v *Verbs) match(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) (*fsm.Open, error) {
+	o, err := v.verifyOpen(ctx, set, c)
+	if err != nil {
+		return nil, err
+	}
+	if o.Reason != want.terms.Reason {
+		return nil, fmt.Errorf("the node gave the reason %.80q", o.Reason)
+	}
+	if o.Kind != want.kind {
+		article := "a"
+		if strings.ContainsAny(want.kind.String()[:1], "aeiou") {
+			article = "an"
+		}
+		return nil, fmt.Errorf("the node opened a %s ceremony, not %s %s", o.Kind, article, want.kind)
+	}
+	return o, want.check(o)
+}
+
+// examine returns an error if a ceremony is not what was asked for, or if the caller declines a question about it.
+func (v *Verbs) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) error {
+	o, err := v.match(ctx, set, c, want)
+	if err != nil {
+		return err
+	}
+	if want.confirm != nil {
+		if err := want.confirm(ctx, o); err != nil {
+			return err
+		}
+	}
+	return v.Approver.Examine(ctx, o, want.lifetime())
+}
+
+// withdraw denies a ceremony that the caller has opened and does not sign, and returns an error
+// that says why. After the denial nobody can approve it by mistake, and the next try is not
+// blocked by it. withdraw only denies the ID that was drawn here: another ceremony may be
+// another operator's, which the node shows instead.
+func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, cause error) error {
+	if session.IsIncomplete(ctx, cause) {
+		return hints.With(stillOpenHint(c), cause)
+	}
+	hint := "see with nodectl ceremony show " + c.ID +
+		" what was opened, and try again: if that differs too, tell the other operators"
+	var known *hints.Error
+	var apart *verify.ExpiryError
+	switch {
+	case errors.As(cause, &apart):
+		hint = apart.Hint()
+		cause = fmt.Errorf("%w. Clocks differ: %s", cause, v.clocks(ctx))
+	case errors.As(cause, &known):
+		hint = known.Hint
+	}
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil || o.Ceremony != id || c.ID != id.String() || len(c.Approvals) > 0 {
+		return hints.With(stillOpenHint(c), cause)
+	}
+	if _, err := v.SignDenial(ctx, c, ""); err != nil {
+		return hints.With("deny it: nodectl ceremony deny "+c.ID+"; then "+hint,
+			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
+	}
+	return hints.With(hint,
+		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
+}
+
+// stillOpenHint is the hint for a ceremony that stays open.
+func stillOpenHint(c api.Ceremony) string {
+	return fmt.Sprintf("look at it with nodectl ceremony show %s, and if it is not what you asked for: "+
+		"nodectl ceremony deny %[1]s", c.ID)
+}
+
+// ApproveOwn lets the approver sign a ceremony that the caller has opened, and says who else must approve.
+func (v *Verbs) ApproveOwn(ctx context.Context, opened api.Ceremony) (api.Ceremony, error) {
+	for _, warning := range opened.Warnings {
+		v.Warn("%s", warning)
+	}
+	approved, err := v.Approver.Approve(ctx, opened)
+	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
+		v.Say("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)
+		return opened, nil
+	}
+	if err != nil {
+		return opened, err
+	}
+	v.Say("signed your own approval: %d of %d", len(approved.Approvals), approved.Needed)
+	v.sayMissing(approved)
+	return approved, nil
+}
+
+// sayMissing says who has yet to approve.
+func (v *Verbs) sayMissing(c api.Ceremony) {
+	if left := c.Needed - len(c.Approvals); left > 0 {
+		who := "other operators"
+		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
+			who = "other operators or the key's approvers"
+		}
+		v.Say("%d more needed: %s run nodectl ceremony approve %s", left, who, c.ID)
+	}
+}
+
+// verifyOpen returns the Open of a ceremony, if that fits the pins once they are up to date.
+func (v *Verbs) verifyOpen(ctx context.Context, set fsm.OperatorSet, c api.Ceremony) (*fsm.Open, error) {
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil {
+		return nil, err
+	}
+	if err := v.Approver.RefreshPins(ctx); err != nil {
+		return nil, err
+	}
+	if err := verify.Pins(v.Trust, set, c.ID, o); err != nil {
+		return nil, err
+	}
+	return o, nil
+}

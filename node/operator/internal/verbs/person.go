@@ -1,0 +1,148 @@
+package verbs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// person approves what they have just asked for or reviewed, and is asked every question.
+type person struct{ *session.Session }
+
+// ByPerson returns the verbs whose approver is the person.
+func ByPerson(s *session.Session) *Verbs { return &Verbs{Session: s, Approver: person{s}} }
+
+func (p person) RefreshPins(ctx context.Context) error { return p.Trust.Refresh(ctx) }
+
+func (p person) Forewarn(find func() []string) {
+	for _, text := range find() {
+		p.Warn("%s", text)
+	}
+}
+
+func (p person) Confirm(ctx context.Context, topic session.Topic, text string) error {
+	return p.Ask(ctx, topic, text)
+}
+
+// MayAttach has every ceremony compared, so that an error can say how the one that is in the way differs.
+func (person) MayAttach(string) bool { return true }
+
+func (person) AcceptsLifetime(got, want time.Duration) bool { return (got - want).Abs() <= time.Minute }
+
+func (p person) Examine(ctx context.Context, o *fsm.Open, lifetime time.Duration) error {
+	p.Trust.NoteNew(p.NewMembersIn(o))
+	if err := p.ConfirmNewMembers(ctx, o); err != nil {
+		return err
+	}
+	return verify.Expiry(o, lifetime, p.ClockSkew) // last: everything else is as asked for
+}
+
+func (p person) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
+	return p.SignApproval(ctx, c)
+}
+
+func (p person) SendGuarded(
+	ctx context.Context, send func(context.Context) error, matches func(*fsm.Permit) bool,
+) error {
+	approval, tried := p.Client.ApprovalFor(ctx), ""
+	approve := func(pending api.Pending) (signed bool) {
+		if pending.Ceremony == tried {
+			return false
+		}
+		tried = pending.Ceremony
+		signed, err := ByPerson(p.Session).approvePermit(ctx, matches, pending.Ceremony, approval.Expires)
+		if err != nil {
+			p.Warn("you have not approved: %v", err)
+		}
+		return signed
+	}
+	progress := approval.Progress
+	approval.Progress = func(pending api.Pending) {
+		if approve(pending) {
+			pending.Approvals++
+		}
+		if pending.Approvals < pending.Needed && progress != nil {
+			progress(pending)
+		}
+	}
+	err := send(client.WithApproval(ctx, approval))
+	if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil && approve(*apiErr.Pending) {
+		return send(ctx) // that may have been the last one needed
+	}
+	return err
+}
+
+// approvePermit approves the ceremony that a request waits for, and reports whether it has signed. It does nothing if
+// the caller is no operator or has approved already, or if the ceremony is not one of dual control.
+func (v *Verbs) approvePermit(
+	ctx context.Context, matches func(*fsm.Permit) bool, id string, lifetime time.Duration,
+) (bool, error) {
+	if v.Trust.File == nil || v.Trust.File.Operators == nil {
+		return false, nil
+	}
+	_, own, err := v.Signer(ctx)
+	if err != nil {
+		return false, err
+	}
+	c, err := v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: id})
+	if errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
+		return false, nil // the caller is a client
+	} else if err != nil {
+		return false, err
+	}
+	if c.Kind != fsm.CeremonyChange.String() || wire.SignedBy(c, own) {
+		return false, nil
+	}
+	set, err := v.PinnedOperators(ctx)
+	if err != nil {
+		return false, err
+	}
+	o, err := v.verifyOpen(ctx, set, c)
+	if err != nil {
+		return false, err
+	}
+	if o.Permit == nil || o.Permit.By.String() != own || !matches(o.Permit) {
+		return false, fmt.Errorf("ceremony %s could not be matched with your request: "+
+			"read it with nodectl ceremony approve %[1]s", c.ID)
+	}
+	if time.Until(time.UnixMilli(o.Expires)) > max(lifetime, time.Hour)+v.ClockSkew {
+		return false, fmt.Errorf("ceremony %s is open for longer than you asked: "+
+			"read it with nodectl ceremony approve %[1]s", c.ID)
+	}
+	_, err = v.ApproveOwn(ctx, c)
+	return err == nil, err
+}
+
+// CheckApproval returns the Open of a ceremony, or an error if it must not be approved.
+func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Open, error) {
+	if err := verify.NotEnded(c); err != nil {
+		return nil, err
+	}
+	set, err := v.PinnedOperators(ctx)
+	if err != nil {
+		return nil, err
+	}
+	o, err := v.verifyOpen(ctx, set, c)
+	if errors.Is(err, trust.ErrMemberGone) {
+		return nil, hints.With("ask the other operators whether that is right; if so: nodectl cluster refresh, "+
+			"and repeat", err)
+	}
+	if err != nil {
+		return nil, hints.With("do not approve it; ask the other operators", err)
+	}
+	if err := verify.NotExpired(o, v.ClockSkew); err != nil {
+		return nil, hints.With("open another one; if this one should have time left, set the clock that is wrong",
+			fmt.Errorf("%w. Clocks: %s", err, v.clocks(ctx)))
+	}
+	return o, nil
+}

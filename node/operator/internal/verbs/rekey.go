@@ -1,0 +1,200 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+)
+
+// Rekey is the [procedure] that replaces the DKEK: deal, rewrap, refill and drop. Package operator explains the
+// fields.
+type Rekey struct {
+	Before        string
+	Resume        bool
+	Hosts         api.RekeyHosts
+	WithoutEscrow bool
+	AcceptOutage  bool
+	Terms         api.CeremonyTerms
+}
+
+type rekeyer struct {
+	Rekey
+	*Verbs
+	begun     bool           // the rekey that the status shows is the caller's
+	confirmed api.RekeyHosts // the hosts that the caller has agreed to
+	refilling []string       // the members whose provisions this step has opened
+
+	addsBackups bool // if Before lacks keys at the deal, another backup is written beside it
+	lacksEscrow bool // no escrow will follow the deal
+}
+
+func (p Rekey) start(v *Verbs) execution {
+	if p.AcceptOutage {
+		p.Terms.Reason = strings.TrimSpace(api.OutageAccepted + " " + p.Terms.Reason)
+	}
+	return &rekeyer{Rekey: p, Verbs: v}
+}
+
+// CheckRekey returns what would block a rekey with these options.
+func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error) {
+	r := rekeyer{Rekey: p, Verbs: v}
+	st, err := r.RekeyStatus(ctx)
+	if err != nil {
+		return api.RekeyCheck{}, err
+	}
+	return r.check(ctx, st.DKEK.Rekey)
+}
+
+func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, error) {
+	found, err := r.Client.DKEKRekeyCheck(r.Traced(ctx), r.Hosts)
+	if retry.IsUnknownRoute(err) {
+		return found, hints.With("upgrade every member first: docs/tasks/upgrade.md",
+			errors.New("the node that answers is too old to replace the DKEK"))
+	}
+	if r.AcceptOutage {
+		isOutage := func(text string) bool { return slices.Contains(found.Outages, text) }
+		found.Obstacles = slices.DeleteFunc(found.Obstacles, isOutage)
+		found.Warnings, found.Outages = append(found.Warnings, found.Outages...), nil
+	}
+	if at := slices.Index(found.Warnings, safety.EscrowStop); at >= 0 && (r.WithoutEscrow || verify.StopsForEscrow(now)) {
+		if found.Warnings = slices.Delete(found.Warnings, at, at+1); !r.WithoutEscrow {
+			found.Obstacles = append(found.Obstacles, safety.EscrowStop)
+		}
+	}
+	return found, err
+}
+
+func (r *rekeyer) step(ctx context.Context) (state State, err error) {
+	st, err := r.RekeyStatus(ctx)
+	if err != nil {
+		return state, err
+	}
+	now := st.DKEK.Rekey
+	first := !r.begun && !r.resumes(ctx, st)
+	state.Step, r.begun, r.refilling = now.Step, true, nil
+	if first {
+		if err := r.checkBefore(ctx, now); err != nil {
+			return state, err
+		}
+	}
+	begins := first && now.Step == api.RekeyDone && r.Before != ""
+	if state.Done = now.Step == api.RekeyRetire || now.Step == api.RekeyDone && !begins; state.Done {
+		if st.StateAgeSeconds != 0 {
+			return State{}, retry.Unconfirmed()
+		}
+		return state, nil
+	}
+	if err := verify.SharesNotLost(st); err != nil {
+		return state, err
+	}
+	if begins {
+		c, err := r.deal(ctx, st)
+		return stateOf(api.RekeyDeal, c), err
+	}
+	r.Say("step %d of 5: %s", now.Number, now.Step)
+	switch {
+	case len(now.Ceremonies) > 0:
+		state.Ceremonies, err = r.rejoin(ctx, st)
+	case now.Step == api.RekeyDeal:
+		err = session.Block(session.GuardObstacle,
+			"run nodectl dkek drill --node NODE for each holder with a scratch device, then this again",
+			fmt.Errorf("the new DKEK of epoch %d waits for its proof", st.DKEK.Unproven))
+	case now.Step == api.RekeyRewrap:
+		c, err := r.rewrap(ctx, st)
+		return stateOf(now.Step, c), err
+	case now.Step == api.RekeyRefill:
+		return r.refill(ctx, st)
+	case now.Step == api.RekeyDrop:
+		state.Waiting, err = dropping(st)
+	default:
+		err = fmt.Errorf("the rekey is at the unknown step %.40q", now.Step)
+	}
+	return state, err
+}
+
+// stateOf returns the state of a step that has opened c, or nothing if c is zero.
+func stateOf(step string, c api.Ceremony) State {
+	if c.ID == "" {
+		return State{Step: step}
+	}
+	return State{Step: step, Ceremonies: []api.Ceremony{c}}
+}
+
+func (r *rekeyer) wait(ctx context.Context, state *State) error {
+	for i, c := range state.Ceremonies {
+		c, err := r.Wait(ctx, c)
+		switch state.Ceremonies[i] = c; {
+		case err != nil && ctx.Err() != nil:
+			return hints.With("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
+		case err != nil && c.State == api.CeremonyFailed:
+			return hints.With(afterFailure(c), err)
+		case err != nil:
+			return err
+		}
+	}
+	switch {
+	case state.Step == api.RekeyDrop:
+		const stalled = "the leader drops nothing while a device is being filled, or too few holders answer"
+		return r.poll(ctx, stalled, dropping)
+	case state.Waiting != "":
+		return r.poll(ctx, "no further device is erased until then", verify.Loading)
+	case r.refilling != nil:
+		return r.poll(ctx, "a node has not reported its device", r.unreported)
+	}
+	return nil
+}
+
+// dropping says how many former wrapped keys the leader has yet to drop.
+func dropping(st api.Status) (string, error) {
+	if now := st.DKEK.Rekey; now.Step == api.RekeyDrop {
+		return fmt.Sprintf("dropping the former wrapped keys: %d left", now.FormerBlobs), nil
+	}
+	return "", nil
+}
+
+// StallTime is how long a rekey waits for work of the nodes that shows no progress.
+const StallTime = 2 * time.Minute
+
+// poll reports the text that progress returns, until that is "". stalled is the hint if the text does not change.
+func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.Status) (string, error)) error {
+	defer r.Idle()
+	for last, changed, pause := "", time.Now(), 50*time.Millisecond; ; pause = min(2*pause, time.Second) {
+		text := "waiting for a node that answers"
+		st, err := r.RekeyStatus(ctx)
+		if err == nil {
+			if text, err = progress(st); text == "" || err != nil {
+				return err
+			}
+		} else if !retry.IsTransient(err) {
+			return err
+		}
+		if r.Progress(text); text != last {
+			last, changed = text, time.Now()
+		} else if time.Since(changed) > StallTime {
+			return hints.With(stalled+": see nodectl cluster status, and run this again",
+				fmt.Errorf("no progress for %s: %s", words.Duration(StallTime), text))
+		}
+		if err := retry.Pause(ctx, pause); err != nil {
+			return err
+		}
+	}
+}
+
+// RekeyStatus returns the cluster's status, in which DKEK.Rekey is never nil.
+func (v *Verbs) RekeyStatus(ctx context.Context) (api.Status, error) {
+	st, err := v.Client.ClusterStatus(v.Polling(ctx))
+	st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
+	return st, err
+}

@@ -1,0 +1,136 @@
+package verbs
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// resumes reports whether the caller asks to resume, and Before is a backup from before the latest rekey.
+func (r *rekeyer) resumes(ctx context.Context, st api.Status) bool {
+	if !r.Resume || st.DKEK.Rekey.FormerKCV == "" {
+		return false
+	}
+	b, err := backupfile.Verify(ctx, r.Busy, r.Before, r.Before)
+	return err == nil && b.Cluster.String() == st.Cluster.ID && keysUnder(b) == st.DKEK.Rekey.FormerKCV
+}
+
+// checkBefore keeps an earlier rekey from being taken for a new one. With Before it returns an error, unless the
+// caller can go on with that rekey.
+func (r *rekeyer) checkBefore(ctx context.Context, now *api.Rekey) error {
+	notBegun := fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", now.Number, now.Step)
+	const retire = "to replace the DKEK again, first retire the former one (nodectl dkek reshare --retire), " +
+		"then give --before a new file"
+	switch {
+	case now.Step == api.RekeyDone && r.Before == "":
+		r.Say("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
+		r.warnOfFailedDeal(ctx)
+	case now.Step == api.RekeyDone, now.Step == api.RekeyDeal:
+	case now.Step == api.RekeyRetire && r.Before != "":
+		return session.Block(session.GuardOrder, retire, notBegun)
+	case now.Step == api.RekeyRetire:
+		r.Warn("%v; %s", notBegun, retire)
+	case r.Before == "":
+	case now.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before):
+		return session.Block(session.GuardOrder, "run nodectl dkek rekey without --before: it says what is left of that one",
+			notBegun)
+	default:
+		r.Warn("%v, and this command goes on with it. "+
+			"If its new DKEK may have been stolen, another rekey must follow", notBegun)
+	}
+	return nil
+}
+
+// writeBefore writes the backup from before the rekey. It keeps that of an earlier run if no key was made since.
+func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
+	if localfile.IsAbsent(r.Before) || r.addsBackups {
+		return r.addBackup(ctx, st, st.DKEK.KCV)
+	}
+	complete, err := r.hasAllKeys(ctx, r.Before, st, st.DKEK.KCV)
+	if err != nil {
+		return err
+	}
+	if !complete {
+		return session.Block(session.GuardBackup, "to begin a rekey, name another file with --before",
+			fmt.Errorf("%s is there already, and is no backup of the present keys and DKEK", r.Before))
+	}
+	r.Say("%s is a backup with all present keys, and stays", r.Before)
+	return nil
+}
+
+// completeBefore writes a second backup before the rewrap, if keys were made while step 1 waited.
+// No file is overwritten.
+func (r *rekeyer) completeBefore(ctx context.Context, st api.Status) error {
+	if r.Before == "" {
+		r.Say("if keys were made since the backup from before the rekey, " +
+			"make another one before step 3: nodectl cluster backup")
+		return nil
+	}
+	return r.addBackup(ctx, st, st.DKEK.Rekey.FormerKCV)
+}
+
+// addBackup writes the next of the files Before, Before.2 and so on, unless one has all keys under this DKEK.
+func (r *rekeyer) addBackup(ctx context.Context, st api.Status, kcv string) error {
+	for n, path := 2, r.Before; ; n, path = n+1, fmt.Sprintf("%s.%d", r.Before, n) {
+		if localfile.IsAbsent(path) {
+			return r.writeBackup(ctx, path)
+		}
+		if complete, err := r.hasAllKeys(ctx, path, st, kcv); complete || err != nil {
+			return err
+		}
+	}
+}
+
+func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
+	_, err := localfile.Backup(ctx, r.Session, path)
+	if err == nil {
+		r.Say("wrote the backup %s: keep it until the former DKEK is retired", path)
+	}
+	return err
+}
+
+// hasAllKeys reports whether a file is a backup under a DKEK, with every live key version of the cluster.
+func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
+	held := newBackedUp()
+	b, err := backupfile.Scan(ctx, r.Busy, path, held.addKey, held.addVersion)
+	if err != nil || b.Cluster.String() != st.Cluster.ID || keysUnder(b) != kcv {
+		return false, ctx.Err()
+	}
+	defer r.Busy(describe.Doing(api.KeyList))()
+	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
+		if err != nil || !held.has(key) {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// backedUp lists the versions whose wrapped keys a backup has.
+type backedUp struct {
+	ids     map[string]fsm.KeyID
+	created map[fsm.VersionRef]int64 // after a restore, a number may be that of another version
+}
+
+func newBackedUp() backedUp          { return backedUp{map[string]fsm.KeyID{}, map[fsm.VersionRef]int64{}} }
+func (b backedUp) addKey(k *fsm.Key) { b.ids[k.Name] = k.ID }
+
+func (b backedUp) addVersion(v *fsm.Version) {
+	if v.State.Live() {
+		b.created[v.Ref()] = v.Created
+	}
+}
+
+// has reports whether the backup has every live version of a key.
+func (b backedUp) has(k api.Key) bool {
+	return !slices.ContainsFunc(k.Versions, func(v api.KeyVersion) bool {
+		ref := fsm.VersionRef{Key: b.ids[k.Name], N: uint64(v.Number)}
+		return !v.Gone() && b.created[ref] != v.CreatedAt.UnixMilli()
+	})
+}

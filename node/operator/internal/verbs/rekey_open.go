@@ -1,0 +1,221 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// DealDKEK opens only the first step of a rekey. If p.Before lacks keys, another backup is written beside it. Unless an
+// escrow follows, it refuses a rekey that would stop for one.
+func (v *Verbs) DealDKEK(
+	ctx context.Context, p Rekey, st api.Status, escrowFollows bool,
+) (api.Ceremony, error) {
+	r := &rekeyer{Rekey: p, Verbs: v, addsBackups: true, lacksEscrow: !escrowFollows}
+	return r.deal(ctx, st)
+}
+
+// RewrapKeys opens only the second step of a rekey.
+func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, st api.Status) (api.Ceremony, error) {
+	return (&rekeyer{Rekey: p, Verbs: v}).rewrap(ctx, st)
+}
+
+// preflight runs the check, and returns an error if it finds an obstacle.
+func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck, error) {
+	found, err := r.check(ctx, st.DKEK.Rekey)
+	if err == nil && len(found.Obstacles) > 0 {
+		err = session.Block(session.GuardObstacle, "nothing was changed: do what that says, and run this again",
+			errors.New("the rekey is blocked: "+strings.Join(found.Obstacles, "; ")))
+	}
+	return found, err
+}
+
+// deal writes the backup, and opens the reshare that generates a new DKEK for the present holders.
+func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
+	found, err := r.preflight(ctx, st)
+	if err == nil && r.lacksEscrow {
+		err = verify.NoEscrowStop(found)
+	}
+	if err != nil {
+		return none, err
+	}
+	for _, warning := range found.Warnings {
+		r.Warn("%s", warning)
+	}
+	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
+		"no key can be made until devices have the new one; %s", st.DKEK.KCV, review.Exposure(found.RekeyHosts))
+	if err := r.Approver.Confirm(ctx, session.TopicRekey, what); err != nil {
+		return none, err
+	}
+	r.confirmed = found.RekeyHosts
+	if st.DKEK.Rekey.Step == api.RekeyDeal { // an interrupted call has opened it
+		err = r.completeBefore(ctx, st)
+	} else if err = r.writeBefore(ctx, st); err == nil {
+		r.Say("step 1 of 5: %s", api.RekeyDeal)
+	}
+	if err != nil {
+		return none, err
+	}
+	if st, err = r.RekeyStatus(ctx); err != nil { // a reshare may have ended during the check, the question or the backup
+		return none, err
+	}
+	want := verify.ShareSet{Holders: []api.Endpoint{}, Threshold: st.DKEK.Threshold, Change: verify.DKEKChange{Replaces: true}}
+	for _, h := range st.DKEK.Holders {
+		want.Holders = append(want.Holders, api.Endpoint{ID: h.Node, Name: h.Name})
+	}
+	return r.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		return intent{
+			kind: fsm.CeremonyReshare, terms: r.Terms, confirm: r.confirmHolders,
+			send:  sending(r.Client.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal, CeremonyTerms: r.Terms}),
+			check: func(o *fsm.Open) error { return verify.Sharing(o, r.Trust.Members(), want) },
+		}, nil
+	})
+}
+
+// confirmHolders asks before a new DKEK is approved that leaves out pinned members. Only a node says who the present
+// holders are, and one that is left out takes no part in the deal, so it cannot refuse.
+func (v *Verbs) confirmHolders(ctx context.Context, o *fsm.Open) error {
+	warning := review.FewerHolders(v.Session, o)
+	if warning == "" {
+		return nil
+	}
+	v.Warn("%s", warning)
+	return v.Approver.Confirm(ctx, session.TopicFewerHolders, warning)
+}
+
+// rewrap opens the ceremony that wraps every key under the new DKEK, unless somebody else has just finished that.
+func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
+	found, err := r.preflight(ctx, st)
+	if err != nil {
+		return none, err
+	}
+	if err := r.completeBefore(ctx, st); err != nil || found.Writer == "" {
+		return none, err
+	}
+	chosen := api.RekeyHosts{Writer: cmp.Or(r.Hosts.Writer, found.Writer)}
+	names := []string{chosen.Writer}
+	if chosen.Checker = cmp.Or(r.Hosts.Checker, found.Checker); chosen.Checker != "" {
+		names = append(names, chosen.Checker)
+	}
+	if chosen != r.Hosts && found.RekeyHosts != r.confirmed {
+		if err := r.Approver.Confirm(ctx, session.TopicDKEKHost, review.Exposure(found.RekeyHosts)); err != nil {
+			return none, err
+		}
+	}
+	return r.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		hosts, ids, err := r.Members(slices.Compact(names))
+		if err != nil {
+			return intent{}, err
+		}
+		q := api.RekeyRequest{Step: api.RekeyRewrap, CeremonyTerms: r.Terms}
+		if q.Writer = ids[0]; len(ids) > 1 {
+			q.Checker = ids[1]
+		}
+		check := func(o *fsm.Open) error { return verify.Rewrap(o, hosts) }
+		send := sending(r.Client.DKEKRekey, q)
+		return intent{kind: fsm.CeremonyRewrap, terms: r.Terms, send: send, check: check}, nil
+	})
+}
+
+// rejoin returns the ceremonies that an earlier call has opened. It signs only those that the caller has opened and
+// not signed; all others need a review.
+func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony, err error) {
+	for _, id := range st.DKEK.Rekey.Ceremonies {
+		c, err := r.Client.CeremonyShow(r.Traced(ctx), api.CeremonyQuery{ID: id})
+		if err != nil {
+			return nil, err
+		}
+		o, err := fsm.ParseOpen(c.Open)
+		if err != nil {
+			return nil, err
+		}
+		if err := r.checkHosts(o, st.Cluster.Members); err != nil {
+			return nil, err
+		}
+		if o.Reason == r.Terms.Reason && r.lacksOwnApproval(ctx, c) {
+			if c, err = r.repeat(ctx, st, c); err != nil || c.ID == "" {
+				return nil, err
+			}
+		}
+		if c.State == api.CeremonyOpen {
+			r.Say("ceremony %s has %d of %s: operators run nodectl ceremony approve %[1]s",
+				c.ID, len(c.Approvals), words.Count(c.Needed, "approval"))
+		}
+		all = append(all, c)
+	}
+	return all, nil
+}
+
+// lacksOwnApproval reports whether the caller has asked for a ceremony that is open, and has not signed it.
+func (v *Verbs) lacksOwnApproval(ctx context.Context, c api.Ceremony) bool {
+	o, err := fsm.ParseOpen(c.Open)
+	if err != nil || c.State != api.CeremonyOpen {
+		return false
+	}
+	set, err := v.PinnedOperators(ctx)
+	asker := wire.RequesterOf(*o, set)
+	if err != nil || wire.SignedBy(c, asker) {
+		return false
+	}
+	_, own, err := v.Signer(ctx)
+	return err == nil && own == asker
+}
+
+// repeat does the step that opens c again, with all its guards and questions, since only a node says that the caller
+// has opened it. The request then attaches to c. If the step would not open c, repeat returns it as it is.
+func (r *rekeyer) repeat(ctx context.Context, st api.Status, c api.Ceremony) (api.Ceremony, error) {
+	switch step := st.DKEK.Rekey.Step; {
+	case step == api.RekeyDeal && r.Before != "":
+		return r.deal(ctx, st)
+	case step == api.RekeyRewrap:
+		return r.rewrap(ctx, st)
+	case step == api.RekeyRefill:
+		due, _, _ := verify.DueRefills(st, r.WithoutEscrow) // none if a guard stops them
+		targets, _ := filledBy(c)
+		for _, d := range due {
+			if m, err := r.Member(d.Name); err == nil && slices.Contains(targets, m.ID) {
+				return r.provision(ctx, d)
+			}
+		}
+	}
+	return c, nil
+}
+
+// checkHosts refuses to follow a rewrap at other hosts than the caller has named.
+func (r *rekeyer) checkHosts(o *fsm.Open, members []api.Endpoint) error {
+	if o.Rewrap == nil {
+		return nil
+	}
+	recipients, err := trust.RecipientsOf(o)
+	if err != nil {
+		return err
+	}
+	for _, host := range recipients {
+		role, named := "checker", r.Hosts.Checker
+		if host.Node.Node == o.Rewrap.Writer {
+			role, named = "writer", r.Hosts.Writer
+		}
+		if named == "" {
+			continue
+		}
+		if m, err := trust.FindMember(members, named); err != nil {
+			return err
+		} else if m.ID != host.Node.Node.String() {
+			return session.Block(session.GuardOrder, "end it first: nodectl ceremony deny "+o.Ceremony.String(),
+				fmt.Errorf("a rewrap is open, and its %s is not %s", role, m.Name))
+		}
+	}
+	return nil
+}

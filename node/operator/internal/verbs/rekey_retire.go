@@ -1,0 +1,226 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// Retire is the [procedure] that ends a rekey: a reshare that erases the shares of the former DKEK. Package
+// operator explains the fields.
+type Retire struct {
+	Before            string
+	After             string
+	WithoutComparison bool
+	Again             bool
+	Holders           []string
+	Threshold         int
+	Terms             api.CeremonyTerms
+}
+
+type retirer struct {
+	Retire
+	*Verbs
+	asksIfDestroyed bool // whether destroyed key versions need a question of their own
+}
+
+func (p Retire) start(v *Verbs) execution { return retirer{Retire: p, Verbs: v} }
+
+// RetireDKEK does what is due in a retire that the person has agreed to in advance. So it asks about key versions that
+// were destroyed, which that review could not name.
+func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (State, error) {
+	return retirer{Retire: p, Verbs: v, asksIfDestroyed: true}.step(ctx)
+}
+
+func (r retirer) step(ctx context.Context) (none State, err error) {
+	if r.After == "" || (r.Before == "") != r.WithoutComparison {
+		return none, session.Invalid("a retire needs After, and either Before or WithoutComparison")
+	}
+	if len(r.Holders) > 0 { // a wrong name fails before a file is written
+		if err := r.Trust.Refresh(ctx); err != nil {
+			return none, err
+		}
+		if _, _, err := r.Members(r.Holders); err != nil {
+			return none, err
+		}
+	}
+	var d api.DKEK
+	answer, err := r.Client.Do(r.Traced(ctx), api.DKEKStatus, nil, &d)
+	switch now := d.Rekey; {
+	case err != nil:
+		return none, err
+	case answer.StateAge != 0 && (now == nil || now.Step == api.RekeyDone):
+		return none, retry.Unconfirmed()
+	case now == nil:
+		return none, session.Block(session.GuardOrder, "nodectl dkek rekey replaces the DKEK",
+			errors.New("there is no former DKEK to retire"))
+	case now.Step == api.RekeyDone && !r.Again:
+		return State{Done: true, Step: api.RekeyDone}, nil
+	case now.Step != api.RekeyRetire && now.Step != api.RekeyDone:
+		return none, session.Block(session.GuardOrder, "nodectl dkek rekey goes on with it",
+			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", now.Number, now.Step))
+	case len(now.Ceremonies) > 0 && !r.Again:
+		c, err := r.Client.CeremonyShow(r.Traced(ctx), api.CeremonyQuery{ID: now.Ceremonies[0]})
+		if err != nil || !r.lacksOwnApproval(ctx, c) {
+			return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
+		}
+	}
+	if err := r.compare(ctx, d); err != nil {
+		return none, err
+	}
+	what := fmt.Sprintf("the shares of the former DKEK %s are erased: no backup from before the rewrap can then be "+
+		"restored, nor such a backup of a program that embeds the nodes", d.Rekey.FormerKCV)
+	if err := r.Approver.Confirm(ctx, session.TopicRetire, what); err != nil {
+		return none, err
+	}
+	c, err := r.reshare(ctx, api.ReshareRequest{
+		Retire: d.Rekey.FormerKCV, Holders: r.Holders, Threshold: r.Threshold, CeremonyTerms: r.Terms,
+	})
+	return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
+}
+
+func (r retirer) wait(ctx context.Context, state *State) (err error) {
+	if state.Ceremonies[0], err = r.Wait(ctx, state.Ceremonies[0]); err == nil {
+		state.Done, state.Step = true, api.RekeyDone
+	}
+	return err
+}
+
+// compare returns an error unless the new backup needs only the new DKEK, and has every version of the old one.
+func (r retirer) compare(ctx context.Context, d api.DKEK) error {
+	var had backupVersions
+	if !r.WithoutComparison {
+		before, err := had.read(ctx, r.Verbs, r.Before)
+		if errors.Is(err, fs.ErrNotExist) {
+			return session.Block(session.GuardBackup,
+				"name a backup from before the rekey, or give --no-compare if none is left", err)
+		}
+		if err != nil {
+			return err
+		}
+		if kcv := keysUnder(before); kcv != d.Rekey.FormerKCV {
+			return session.Block(session.GuardBackup,
+				"give --before the file that nodectl dkek rekey --before wrote, "+
+					"or another backup from before the rekey",
+				fmt.Errorf("%s is a backup under the DKEK %s, and the former one is %s",
+					r.Before, cmp.Or(kcv, "none"), d.Rekey.FormerKCV))
+		}
+	}
+	if localfile.IsAbsent(r.After) {
+		if _, err := localfile.Backup(ctx, r.Session, r.After); err != nil {
+			return err
+		}
+		r.Say("wrote the backup %s", r.After)
+	} else {
+		r.Say("%s is there already, and stays: it lacks any keys that were made after it", r.After)
+	}
+	var has backupVersions
+	after, err := has.read(ctx, r.Verbs, r.After)
+	if err != nil {
+		return err
+	}
+	counts := after.State.RekeyCounts()
+	if keysUnder(after) != d.KCV || after.State.RewrapDue() || counts.NotRewrapped+counts.FormerBlobs > 0 {
+		return session.Block(session.GuardBackup, "give --backup the name of a new file",
+			fmt.Errorf("%s is from before the former wrapped keys were dropped", r.After))
+	}
+	missing, destroyed := had.lackingIn(has)
+	if missing != nil {
+		return session.Block(session.GuardComparison, "nothing was erased. Find out why, and see docs/tasks/rekey.md; "+
+			"after the restore of an earlier backup that is right: --no-compare",
+			fmt.Errorf("%s of %s: %s",
+				words.Count(len(missing), "key version is missing or changed", "key versions are missing or changed"),
+				r.Before, someOf(missing)))
+	}
+	if destroyed != nil {
+		text := fmt.Sprintf("%s, and will be lost for good: %s",
+			words.Count(len(destroyed), "key version of "+r.Before+" was destroyed since",
+				"key versions of "+r.Before+" were destroyed since"),
+			someOf(destroyed))
+		if !r.asksIfDestroyed {
+			r.Say("%s", text)
+		} else if err := r.Approver.Confirm(ctx, session.TopicDestroyedKeys, text); err != nil {
+			return err
+		}
+	}
+	if !r.WithoutComparison {
+		r.Say("%s has every key version of %s that was not destroyed, under the new DKEK only",
+			r.After, r.Before)
+	}
+	return nil
+}
+
+// keysUnder returns the check value of the DKEK on which the keys of a backup depend.
+func keysUnder(b *fsm.BackupSummary) string {
+	if former, ok := b.State.Former(); ok && b.State.RewrapDue() {
+		return former.KCV.String()
+	}
+	if proven, ok := b.State.Proven(); ok {
+		return proven.KCV.String()
+	}
+	return ""
+}
+
+// someOf lists up to 50 names.
+func someOf(names []string) string {
+	const most = 50
+	if len(names) > most {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
+	}
+	return strings.Join(names, ", ")
+}
+
+// backupVersions are the keys of a backup, without their blobs.
+type backupVersions struct {
+	names map[fsm.KeyID]string
+	marks map[fsm.VersionRef]dkek.Hash // of the public key or the check of a live version; zero for a destroyed one
+}
+
+func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string) (*fsm.BackupSummary, error) {
+	versions.names, versions.marks = map[fsm.KeyID]string{}, map[fsm.VersionRef]dkek.Hash{}
+	addKey := func(k *fsm.Key) { versions.names[k.ID] = k.Name }
+	b, err := backupfile.Scan(ctx, v.Busy, path, addKey, func(version *fsm.Version) {
+		if versions.marks[version.Ref()] = (dkek.Hash{}); version.State.Live() {
+			versions.marks[version.Ref()] = sha256.Sum256(slices.Concat(version.Material.Public, version.Material.Check))
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	if _, err := backupfile.Compare(b, v.Trust.File); err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	return b, nil
+}
+
+// lackingIn names the live versions that a later backup lacks, and those that it has as destroyed.
+func (versions *backupVersions) lackingIn(later backupVersions) (missing, destroyed []string) {
+	for ref, mark := range versions.marks {
+		now, there := later.marks[ref]
+		if mark == (dkek.Hash{}) || now == mark && later.names[ref.Key] == versions.names[ref.Key] {
+			continue
+		}
+		if name := fmt.Sprintf("%s@%d", versions.names[ref.Key], ref.N); there && now == (dkek.Hash{}) {
+			destroyed = append(destroyed, name)
+		} else {
+			missing = append(missing, name)
+		}
+	}
+	slices.Sort(missing)
+	slices.Sort(destroyed)
+	return missing, destroyed
+}

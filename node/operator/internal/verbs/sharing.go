@@ -1,0 +1,107 @@
+package verbs
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+)
+
+// CreateDKEK opens the ceremony that generates the DKEK, shares it among all members and provisions their devices,
+// and approves it.
+func (v *Verbs) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ceremony, error) {
+	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		check := func(o *fsm.Open) error {
+			return verify.Sharing(o, v.Trust.Members(), verify.ShareSet{Threshold: q.Threshold})
+		}
+		repeats := v.sameThreshold(ctx, q.Threshold)
+		send := sending(v.Client.DKEKCreate, q)
+		return intent{kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+	})
+}
+
+// ImportDKEK opens the ceremony that imports a DKEK from share files, and approves it.
+func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ceremony, error) {
+	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		var kcv dkek.KCV // zero: unknown
+		var err error
+		if q.KCV != "" {
+			if kcv, err = dkek.ParseKCV(q.KCV); err != nil {
+				return intent{}, session.Invalid("KCV: %w", err)
+			}
+		}
+		if q.At, err = v.resolveParts(q.At); err != nil {
+			return intent{}, err
+		}
+		check := func(o *fsm.Open) error {
+			if err := verify.Sharing(o, v.Trust.Members(), verify.ShareSet{Threshold: q.Threshold, Files: q.At}); err != nil {
+				return err
+			}
+			if o.Plan.KCV != kcv {
+				return fmt.Errorf("the node wants the check value %v", o.Plan.KCV)
+			}
+			return nil
+		}
+		repeats := v.sameThreshold(ctx, q.Threshold)
+		send := sending(v.Client.DKEKImport, q)
+		return intent{kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+	})
+}
+
+// Reshare opens the ceremony that deals new shares of the same DKEK, and approves it.
+func (v *Verbs) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
+	if q.Retire != "" {
+		return api.Ceremony{}, session.Invalid("only the procedure Retire retires a DKEK, after it has compared the backups")
+	}
+	return v.reshare(ctx, q)
+}
+
+func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
+	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		holders, ids, err := v.Members(q.Holders)
+		if err != nil {
+			return intent{}, err
+		}
+		files, err := v.resolveParts(q.At)
+		if err != nil {
+			return intent{}, err
+		}
+		q.Holders, q.At = ids, files
+		want := verify.ShareSet{Holders: holders, Threshold: q.Threshold, Files: files, Change: verify.DKEKChange{Retires: q.Retire}}
+		check := func(o *fsm.Open) error { return verify.Sharing(o, v.Trust.Members(), want) }
+		repeats := v.sameThreshold(ctx, q.Threshold)
+		send := sending(v.Client.DKEKReshare, q)
+		return intent{
+			kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
+		}, nil
+	})
+}
+
+// sameThreshold returns a check for exactly this threshold. 0 is the least that the policy allows.
+func (v *Verbs) sameThreshold(ctx context.Context, threshold int) func(*fsm.Open) error {
+	return func(o *fsm.Open) error {
+		policy, err := v.Client.PolicyShow(v.Traced(ctx))
+		least := fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(o.Plan.Holders))
+		return cmp.Or(err, verify.Equal("threshold", o.Plan.Threshold, cmp.Or(threshold, least)))
+	}
+}
+
+// resolveParts returns a copy of parts that names members by their IDs.
+func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
+	var names []string
+	for _, part := range parts {
+		names = append(names, part.Node)
+	}
+	_, ids, err := v.Members(names)
+	parts = slices.Clone(parts)
+	for i, id := range ids {
+		parts[i].Node = id
+	}
+	return parts, err
+}

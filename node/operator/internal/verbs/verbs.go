@@ -1,0 +1,66 @@
+// Package verbs opens ceremonies and sends signed requests, for a person or for a step of a plan: see [Approver].
+// Package operator documents the verbs in full.
+package verbs
+
+import (
+	"context"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+)
+
+// Verbs carries out single requests. Each verb compares the ceremony that a node opens with its request, and then
+// leaves the approval to the approver.
+type Verbs struct {
+	*session.Session
+	Approver Approver
+}
+
+// Approver decides whether the caller's key approves what a verb has opened. It is the person who has made the
+// request, or a step of a plan that this person has reviewed.
+type Approver interface {
+	// RefreshPins updates the pinned members, before a ceremony is compared with them.
+	RefreshPins(ctx context.Context) error
+	// Forewarn shows the warnings that find returns, unless the person has already seen them.
+	Forewarn(find func() []string)
+	// Confirm answers a question: nil agrees.
+	Confirm(ctx context.Context, topic session.Topic, text string) error
+
+	// MayAttach reports whether an open ceremony with this reason may be an earlier attempt at the same request.
+	MayAttach(reason string) bool
+	// AcceptsLifetime reports whether the lifetime of such an attempt fits the wanted one.
+	AcceptsLifetime(got, want time.Duration) bool
+
+	// Examine checks the members and the expiry of an Open that matches the request.
+	Examine(ctx context.Context, o *fsm.Open, lifetime time.Duration) error
+	// Approve signs the caller's approval, or returns the reason not to.
+	Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error)
+	// SendGuarded calls send, and approves the ceremony that dual control may open for that request.
+	// matches reports whether a permit is for the request and nothing more.
+	SendGuarded(ctx context.Context, send func(context.Context) error, matches func(*fsm.Permit) bool) error
+}
+
+// SendGuarded sends a request for which dual control may demand approvals.
+func SendGuarded[R verify.GuardedRequest, A any](
+	ctx context.Context, v *Verbs, send func(context.Context, R) (A, error), request R,
+) (answer A, err error) {
+	if v.Unsigned() {
+		return send(ctx, request)
+	}
+	sendRequest := func(ctx context.Context) (err error) {
+		answer, err = send(ctx, request)
+		return err
+	}
+	err = v.Approver.SendGuarded(ctx, sendRequest, func(p *fsm.Permit) bool { return verify.PermitsOnly(p, request) })
+	return answer, err
+}
+
+// warnOfLowered warns of what a change of a node does to the cluster's protections.
+func (v *Verbs) warnOfLowered(ctx context.Context, change func(*safety.Projection, string), node string) {
+	v.Approver.Forewarn(func() []string { return describe.Lowered(v.Traced(ctx), v.Client, change, node) })
+}

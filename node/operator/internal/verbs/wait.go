@@ -1,0 +1,200 @@
+package verbs
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// waitSeconds is how long a node may hold back the answer to a request for progress until there
+// is any.
+const waitSeconds = 20
+
+// FollowTimeout is how long a wait goes on while no node answers.
+const FollowTimeout = time.Minute
+
+// Wait follows a ceremony to its end, and also the reshare that it may name as its successor.
+func (v *Verbs) Wait(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
+	c, err := v.WaitFor(ctx, c, api.CeremonyDone)
+	if err != nil {
+		return c, err
+	}
+	if err := v.awaitSuccessor(ctx, c); err != nil {
+		return c, err
+	}
+	v.awaitReports(ctx, c)
+	return c, nil
+}
+
+// WaitFor follows a ceremony until it has a state, such as [api.CeremonyApproved], or ends.
+func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.Ceremony, error) {
+	defer v.Idle()
+	heard := time.Now()
+	for c.State != api.CeremonyDone && c.State != api.CeremonyFailed && c.State != state {
+		v.Progress(StepOf(c))
+		query := api.CeremonyQuery{ID: c.ID, After: c.Revision, WaitSeconds: waitSeconds}
+		next, err := v.Client.CeremonyShow(v.Polling(ctx), query)
+		if err != nil {
+			if !retry.IsTransient(err) || time.Since(heard) > FollowTimeout {
+				return c, hints.With("the ceremony goes on without you: nodectl ceremony show "+c.ID, err)
+			}
+			v.Progress("waiting for a node that answers")
+			if err := retry.Pause(ctx, time.Second); err != nil {
+				return c, err
+			}
+			continue
+		}
+		if next.ID != c.ID || c.Open != nil && !bytes.Equal(next.Open, c.Open) {
+			return c, trust.ErrAnotherCeremony
+		}
+		heard, c = time.Now(), next
+	}
+	v.Progress(c.Kind + ": " + describe.State(c))
+	if c.State == api.CeremonyFailed {
+		return c, hints.With("see nodectl ceremony show "+c.ID,
+			fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
+	}
+	if c.Outcome == string(fsm.OutcomeUnproven) {
+		return c, hints.With("plug in a scratch device at each of them and run: nodectl dkek drill --node NODE",
+			fmt.Errorf("the new shares wait for their proof: %s", c.Detail))
+	}
+	return c, nil
+}
+
+// awaitSuccessor follows the reshare that a provision named, if it named one. Only after that is the
+// share of the replaced node worthless.
+func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
+	open, err := fsm.ParseOpen(c.Open)
+	if err != nil || open.Successor == nil {
+		return nil
+	}
+	defer v.Idle()
+	for since := time.Now(); c.Successor == ""; {
+		v.Progress("waiting for the reshare that drops the old share")
+		if time.Since(since) > FollowTimeout {
+			return hints.With("see nodectl ceremony list and nodectl cluster status",
+				errors.New("the device is filled, but no node has opened the reshare that drops the old share"))
+		}
+		if err := retry.Pause(ctx, time.Second); err != nil {
+			return err
+		}
+		if next, err := v.Client.CeremonyShow(v.Polling(ctx), api.CeremonyQuery{ID: c.ID}); err == nil {
+			c.Successor = next.Successor
+		} else if !retry.IsTransient(err) {
+			return err
+		}
+	}
+	_, err = v.WaitFor(ctx, api.Ceremony{ID: c.Successor, Kind: fsm.CeremonyReshare.String()}, api.CeremonyDone)
+	return err
+}
+
+func StepOf(c api.Ceremony) string {
+	text := progressOf(c)
+	for _, w := range c.Waiting {
+		text += fmt.Sprintf("; %s waits: %s", w.Node, w.Why)
+	}
+	return text
+}
+
+func progressOf(c api.Ceremony) string {
+	switch {
+	case c.State == api.CeremonyOpen:
+		return fmt.Sprintf("%s: waiting for approvals, %d of %d", c.Kind, len(c.Approvals), c.Needed)
+	case c.Progress == nil:
+		return c.Kind + ": under way"
+	case c.Progress.Total > 0:
+		return fmt.Sprintf("%s: %s, %d of %d", c.Kind, c.Progress.Step, c.Progress.Done, c.Progress.Total)
+	}
+	return c.Kind + ": " + c.Progress.Step
+}
+
+// reportTime is how long Wait waits, after a ceremony has succeeded, for the reports of the
+// nodes concerned.
+const reportTime = 5 * time.Second
+
+// awaitReports waits until a node's status shows the result of a ceremony. The nodes check their
+// devices and shares, and report them, a moment after its end. Before that, status would advise
+// to do what was just done. If the reports take longer, the wait still succeeds.
+func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
+	targets, kcv := filledBy(c)
+	done := v.Busy("waiting for the nodes' reports")
+	var missing []string
+	for began := time.Now(); ; {
+		st, err := v.Client.ClusterStatus(ctx)
+		if err != nil {
+			break
+		}
+		if missing = unreported(st, targets, kcv); len(missing) == 0 || time.Since(began) > reportTime {
+			break
+		}
+		if retry.Pause(ctx, 100*time.Millisecond) != nil {
+			break
+		}
+	}
+	done()
+	if len(missing) > 0 {
+		v.Note("not reported yet: %s; nodectl cluster status says when they are", strings.Join(missing, ", "))
+	}
+}
+
+// filledBy returns the IDs of the nodes whose own devices a ceremony fills, and for a provision the check value of
+// their DKEK.
+func filledBy(c api.Ceremony) (ids []string, kcv string) {
+	open, err := fsm.ParseOpen(c.Open)
+	if err != nil || open.Kind != fsm.CeremonyCreate && open.Kind != fsm.CeremonyProvision {
+		return nil, ""
+	}
+	recipients, err := trust.RecipientsOf(open)
+	if err != nil {
+		return nil, ""
+	}
+	for _, r := range recipients {
+		ids = append(ids, r.Node.Node.String())
+	}
+	if open.Kind == fsm.CeremonyProvision {
+		kcv = open.Source.KCV.String()
+	}
+	return ids, kcv
+}
+
+// unreported names what the reachable nodes have yet to report: their shares of the sharing in
+// force, and the devices that were filled.
+func unreported(st api.Status, targets []string, kcv string) []string {
+	if st.DKEK.State != "proven" {
+		return nil // this node has yet to hear of the sharing, or it is already replaced
+	}
+	var missing []string
+	for _, h := range st.DKEK.Holders {
+		if h.Reachable && (h.Share == nil || h.Share.Epoch != st.DKEK.Epoch) {
+			missing = append(missing, "the share of "+h.Name)
+		}
+	}
+	for _, id := range targets {
+		m := slices.IndexFunc(st.Members, func(m api.Member) bool { return m.ID == id && m.Reachable })
+		d := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Node == id })
+		if m >= 0 && (d < 0 || st.Devices[d].KCV != cmp.Or(kcv, st.DKEK.KCV) ||
+			!filled(st, st.Members[m], st.Devices[d])) {
+			missing = append(missing, "the device of "+st.Members[m].Name)
+		}
+	}
+	return missing
+}
+
+// filled reports whether a member has reported that its device works, and how many keys
+// it should hold.
+func filled(st api.Status, m api.Member, d api.Device) bool {
+	counted := st.Keys.Versions == 0 || d.Restored != nil && d.Restored.Total > 0
+	return m.State != api.StateUnready && counted
+}

@@ -1,0 +1,136 @@
+package verify
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// GuardedRequest is a request for which dual control may demand approvals.
+type GuardedRequest interface {
+	api.ClientAddRequest | api.ClientSetRequest | api.ClientLimitRequest | api.ClientUnlimitRequest |
+		api.TokenCreateRequest | api.KeyDeleteRequest | api.MemberRemoveRequest | api.WipeRequest | api.AsideRequest
+}
+
+// PermitsOnly reports whether a permit is for this request and nothing more. What a client had before is not
+// verified, but the state refuses the change if that is wrong.
+func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
+	switch q := any(request).(type) {
+	case api.ClientAddRequest:
+		c := p.Client
+		return c != nil && p.Before == nil && hasCredential(c, q) && hasEnd(c, 0, q.EndsAt, q.ValidForSeconds) &&
+			c.Name == q.Name && string(c.Role) == string(q.Role) &&
+			wire.SameSet(c.Prefixes, q.Prefixes) && wire.SameSet(c.Verbs.Names(), q.Verbs) && hasLimits(c, nil, q.Limits...)
+	case api.ClientSetRequest:
+		if !changesClient(p, q.Client) {
+			return false
+		}
+		ends := p.Before.Ends
+		if q.Forever {
+			ends = 0
+		}
+		return hasEnd(p.Client, ends, q.EndsAt, q.ValidForSeconds) &&
+			hasLimits(p.Client, p.Before.Limits, q.Limits...) &&
+			isChanged(p.Client.Prefixes, p.Before.Prefixes, q.Prefixes, q.RemovePrefixes, q.AddPrefixes) &&
+			isChanged(p.Client.Verbs.Names(), p.Before.Verbs.Names(), q.Verbs, q.RemoveVerbs, q.AddVerbs)
+	case api.ClientLimitRequest:
+		return PermitsOnly(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{q.Limit}})
+	case api.ClientUnlimitRequest:
+		return PermitsOnly(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{{Keys: q.Keys}}})
+	case api.TokenCreateRequest:
+		return p.Covers(&fsm.Permit{By: p.By, Token: &fsm.TokenTerms{Name: q.Name, Seconds: q.ExpiresSeconds}})
+	case api.KeyDeleteRequest:
+		d := p.Delete
+		return d != nil && q.AfterSeconds != nil && d.After == max(*q.AfterSeconds*1000, 1) &&
+			q.Key == d.Ref()
+	case api.MemberRemoveRequest:
+		return q.AcceptLoss && p.Remove != nil && p.Remove.Node.String() == q.Node
+	case api.WipeRequest:
+		return permitsOrder(p, q.Statement)
+	case api.AsideRequest:
+		return permitsOrder(p, q.Statement)
+	}
+	return false
+}
+
+// hasCredential reports whether a client has the key, token or login of a request. fsm.ParseOpen has checked that a
+// login's fingerprint is that of its binding.
+func hasCredential(c *fsm.ClientRights, q api.ClientAddRequest) bool {
+	switch {
+	case c.Auth != fsm.ClientAuth(q.Auth):
+		return false
+	case c.Auth == fsm.AuthToken:
+		return strings.EqualFold(c.Fingerprint.String(), q.Fingerprint)
+	case c.Auth == fsm.AuthLogin:
+		return c.Fingerprint == (*fsm.LoginBinding)(q.Login).Fingerprint()
+	}
+	return c.Fingerprint == fsm.FingerprintOf(publickey.Standard(q.Public))
+}
+
+// hasEnd reports whether a client has the end that a request gives as a time or a duration, or else the default one.
+func hasEnd(c *fsm.ClientRights, byDefault int64, at *time.Time, seconds int64) bool {
+	ends := byDefault
+	if at != nil {
+		ends = at.UnixMilli()
+	} else if seconds != 0 {
+		ends = 0
+	}
+	return c.Ends == ends && c.ValidFor == seconds*1000
+}
+
+// isChanged reports whether after is before with the changes of a request to set a client's rights.
+func isChanged[T ~string](after, before []string, replace, remove, add []T) bool {
+	want := slices.Clone(replace)
+	if len(replace) == 0 {
+		for _, x := range before {
+			want = append(want, T(x))
+		}
+	}
+	return wire.SameSet(after, append(slices.DeleteFunc(want, func(x T) bool { return slices.Contains(remove, x) }), add...))
+}
+
+// changesClient reports whether a permit changes only the rights and limits of the client of this name or fingerprint.
+func changesClient(p *fsm.Permit, client string) bool {
+	old, next := p.Before, p.Client
+	return old != nil && next != nil && (old.Name == client || old.Fingerprint.String() == client) &&
+		next.Name == old.Name && next.Fingerprint == old.Fingerprint && next.Role == old.Role && next.Auth == old.Auth
+}
+
+// hasLimits reports whether a client has the former limits with some changes. One without a count and hours is none.
+func hasLimits(c *fsm.ClientRights, former []fsm.UseLimit, changes ...api.Limit) bool {
+	texts := func(limits []fsm.UseLimit) map[string]string {
+		byKeys := map[string]string{}
+		for _, l := range limits {
+			byKeys[l.Keys] = wire.LimitText(wire.LimitOf(l))
+		}
+		return byKeys
+	}
+	wanted := texts(former)
+	for _, l := range changes {
+		if wanted[l.Keys] = wire.LimitText(l); !wire.Restricts(l) {
+			delete(wanted, l.Keys)
+		}
+	}
+	return maps.Equal(texts(c.Limits), wanted)
+}
+
+func permitsOrder(p *fsm.Permit, statement []byte) bool {
+	var order fsm.DeviceStatement
+	return fsm.Signed{Statement: statement}.Peek(&order) == nil && order.Permit(p.By).Covers(p)
+}
+
+// Policy checks that a proposal has the policy that was shown.
+func Policy(want api.Policy, proposal *fsm.Proposal) error {
+	if got := describe.PolicyOf(proposal.Policy); !wire.SamePolicy(want, got) {
+		return fmt.Errorf("the node proposes another policy than you asked for: %s", describe.Policy(got))
+	}
+	return nil
+}

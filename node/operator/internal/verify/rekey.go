@@ -1,0 +1,108 @@
+package verify
+
+import (
+	"cmp"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// SharesNotLost returns an error if too few shares are left for a rekey to go on.
+func SharesNotLost(st api.Status) error {
+	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) {
+		return session.Block(session.GuardObstacle, "do what that says", errors.New("the rekey is blocked: "+st.Warnings[at]))
+	}
+	return nil
+}
+
+// StopsForEscrow reports whether the rekey stands before a refill, and waits for files of the new DKEK.
+func StopsForEscrow(now *api.Rekey) bool {
+	return now.Step == api.RekeyRefill && now.EscrowDue
+}
+
+// DueRefills returns all software devices that work, or else the next card or token. While an earlier one loads its
+// keys, it returns a text about that instead.
+func DueRefills(st api.Status, withoutEscrow bool) (due []safety.Device, waiting string, err error) {
+	if StopsForEscrow(st.DKEK.Rekey) && !withoutEscrow {
+		return nil, "", session.Block(session.GuardEscrow,
+			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup, and keep the former files "+
+				"until then. Then run nodectl dkek rekey again; --without-escrow goes on without",
+			errors.New("people have files of the former DKEK only, and those open no backup that is made after "+
+				"the last refill. No key can be made or rotated until the rekey goes on"))
+	}
+	refills := RefillsOf(st)
+	switch {
+	case refills.Software != nil:
+		return refills.Software, "", nil
+	case refills.Hardware == nil:
+		return nil, "", session.Block(session.GuardDevices, "do what that says, and run this again",
+			errors.New(strings.Join(refills.Unavailable, "; ")))
+	}
+	if waiting, err = Loading(st); err != nil || waiting != "" {
+		return nil, waiting, err
+	}
+	return refills.Hardware[:1], "", nil
+}
+
+// RefillsOf orders the refills by what a status says about the devices. The nodes check for outages themselves.
+func RefillsOf(st api.Status) safety.Refills {
+	kcv := func(text string) (parsed dkek.KCV) {
+		decoded, _ := hex.DecodeString(text) // a device without a DKEK has none
+		copy(parsed[:], decoded)
+		return parsed
+	}
+	facts := safety.Facts{
+		Present: safety.DKEK{KCV: kcv(st.DKEK.KCV)},
+		Former:  safety.DKEK{KCV: kcv(st.DKEK.Rekey.FormerKCV), Threshold: st.DKEK.Rekey.FormerThreshold},
+	}
+	for _, d := range st.Devices {
+		facts.Devices = append(facts.Devices, safety.Device{
+			Device: fsm.Device{Kind: d.Kind, Serial: d.Serial, State: d.State, KCV: kcv(d.KCV)},
+			Name:   d.Name, Answers: !d.Silent, Loaded: *cmp.Or(d.Restored, &api.Restored{}),
+		})
+	}
+	return facts.Refills()
+}
+
+// Loading says which card or token is still loading its keys. It returns an error if one is blank or has refused
+// keys, so that no further one is erased.
+func Loading(st api.Status) (string, error) {
+	refills := RefillsOf(st)
+	if refills.Failures != nil {
+		return "", session.Block(session.GuardDevices, "do what that says, and run this again; "+
+			"nodectl device replace --node NODE --reason TEXT refills another one all the same",
+			errors.New("no further device is erased: "+strings.Join(refills.Failures, "; ")))
+	}
+	return strings.Join(refills.Loading, "; "), nil
+}
+
+// NoEscrowStop returns an error if a rekey would stop for files, which may also be exported or imported ones.
+func NoEscrowStop(found api.RekeyCheck) error {
+	if slices.Contains(slices.Concat(found.Obstacles, found.Warnings), safety.EscrowStop) {
+		return NeedsEscrow("people")
+	}
+	return nil
+}
+
+func NeedsEscrow(people string) error {
+	return session.Block(session.GuardEscrow, "add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
+		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the stolen one", people))
+}
+
+// NoKeyLost returns an error if a projection, which may be nil, leaves a key without its last working device.
+func NoKeyLost(after *safety.Projection, member string) error {
+	if after == nil || after.LostKeys() == "" {
+		return nil
+	}
+	return session.Block(session.GuardDevices, "take a new node whose device can hold those keys (docs/reference/devices.md), or bring "+
+		"back another member that has them; with --accept-loss, nobody can use them until such a device is added",
+		fmt.Errorf("%s has the last working device for %s", member, after.LostKeys()))
+}

@@ -1,0 +1,74 @@
+// Package verify compares the bytes that a node wants signed with the pins and with a request, and has the conditions
+// for erasing a device. It sends no request. The verbs and the gate both use it.
+package verify
+
+import (
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// Pins returns an error unless an Open is of the ceremony with this ID, of the pinned cluster and operator
+// set, and names nodes only with the keys that the cluster file has for them.
+func Pins(pins *trust.Store, set fsm.OperatorSet, id string, o *fsm.Open) error {
+	switch {
+	case o.Ceremony.String() != id:
+		return fmt.Errorf("the bytes to sign are of ceremony %s, not %.40s", o.Ceremony, id)
+	case o.Cluster != set.Cluster:
+		return fmt.Errorf("the bytes to sign are of cluster %s, not yours", o.Cluster)
+	case o.Govern != set.Ref():
+		return fmt.Errorf("it was opened under operator set %d, which is not the set %d that you have pinned",
+			o.Govern.Number, set.Number)
+	}
+	nodes := wire.HoldersOf(o)
+	if len(o.Files) > 0 {
+		nodes = append(nodes, o.Plan.Dealers...)
+	}
+	if o.Escrow != nil {
+		nodes = append(nodes, o.Escrow.Plan.Dealers...)
+	}
+	for _, node := range nodes {
+		if err := pins.CheckHolder(node); err != nil {
+			return err
+		}
+	}
+	recipients, err := trust.RecipientsOf(o)
+	if err != nil {
+		return err
+	}
+	for _, r := range recipients {
+		if err := pins.CheckHolder(r.Node); err != nil {
+			return err
+		}
+	}
+	if o.Escrow != nil {
+		for _, p := range o.Escrow.Whose() {
+			if err := escrow.CheckRecipient(p); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func NotEnded(c api.Ceremony) error {
+	if c.State == api.CeremonyDone || c.State == api.CeremonyFailed {
+		return hints.With("nodectl ceremony list has those that are open",
+			fmt.Errorf("ceremony %s has ended: %s", c.ID, describe.State(c)))
+	}
+	return nil
+}
+
+// Equal returns an error if a value of an open ceremony is not the one that is wanted.
+func Equal[T comparable](what string, got, want T) error {
+	if got != want {
+		return fmt.Errorf("its %s is %v, not %v", what, got, want)
+	}
+	return nil
+}
