@@ -112,3 +112,5 @@ func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.Open) (kind string, _ error
 	return p.inner.Doc.Steps[step.Index].Kind, cmp.Or(gate.CheckTerms(step, o, op.session.ClockSkew), gate.CheckNodes(step, o),
 		gate.CheckSource(step, o), gate.CheckStep(step, o))
 }
+
+var TermsOf = Change.internal
