@@ -105,11 +105,11 @@ func Dial(config Config) (*Operator, error) {
 }
 
 // Client returns the client, for requests that need no signature.
-func (op *Operator) Client() *client.Client { return op.session.Client }
+func (op *Operator) Client() *client.Client { return cmp.Or(op.session, &session.Session{}).Client }
 
 // Close closes the client.
 func (op *Operator) Close() {
-	if op.session.Client != nil {
-		op.session.Client.Close()
+	if c := op.Client(); c != nil {
+		c.Close()
 	}
 }

@@ -1,6 +1,7 @@
 package operator
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"time"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
 // Plan is a list of steps that each approver reviews once. Show it, call [Operator.ApprovePlan], and then
@@ -62,14 +64,12 @@ func publish(inner *engine.Reviewed, err error) (*Plan, error) {
 	if inner == nil {
 		return nil, err
 	}
-	p := &Plan{inner: inner}
-	p.update()
-	return p, err
+	return new(Plan).update(inner), err
 }
 
-// update sets all exported fields.
-func (p *Plan) update() {
-	inner, doc := p.inner, p.inner.Doc
+// update sets all fields, and returns p.
+func (p *Plan) update(inner *engine.Reviewed) *Plan {
+	doc := inner.Doc
 	*p = Plan{
 		ID: inner.ID, Intention: doc.Intention, Reason: doc.Reason, Author: inner.Author, Mine: inner.Mine,
 		Created: doc.Created, Deadline: doc.Deadline, Needed: doc.Operators.Approvals, Approved: inner.Approved,
@@ -79,12 +79,15 @@ func (p *Plan) update() {
 	for i, s := range inner.StepReviews {
 		p.Steps[i] = PlanStep(s)
 	}
+	return p
 }
 
-// internal returns the plan with the reports that the caller has left in it. They are verified again.
+// internal returns a copy for one call to change, since copies of a Plan share p.inner. The reports that the caller has
+// left in p are verified again.
 func (p *Plan) internal() *engine.Reviewed {
-	p.inner.Reports = p.Reports
-	return p.inner
+	inner := *cmp.Or(p.inner, &engine.Reviewed{Plan: &plan.Plan{}})
+	inner.Reports = p.Reports
+	return &inner
 }
 
 // Encode returns the plan as a file for [Operator.ReadPlan]. The author must have approved it.
@@ -95,9 +98,7 @@ func (op *Operator) Plans(ctx context.Context) ([]*Plan, error) {
 	found, err := op.engine.Plans(ctx)
 	var plans []*Plan
 	for _, inner := range found {
-		p := &Plan{inner: inner}
-		p.update()
-		plans = append(plans, p)
+		plans = append(plans, new(Plan).update(inner))
 	}
 	return plans, err
 }
@@ -116,8 +117,9 @@ func (op *Operator) ReadPlan(ctx context.Context, content []byte) (*Plan, error)
 // and tells no node of it. If the plan was made because a change of shares or devices has overtaken an earlier one,
 // that one is cancelled.
 func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
-	defer p.update()
-	return op.engine.ApprovePlan(ctx, p.internal())
+	inner := p.internal()
+	defer p.update(inner)
+	return op.engine.ApprovePlan(ctx, inner)
 }
 
 // PlanOptions are the caller's own settings for following a plan. They are not part of the plan.
@@ -133,21 +135,25 @@ type PlanOptions struct {
 // FollowPlan follows a plan that the caller has approved to its end, and keeps p up to date. For the author it carries
 // the steps out. For everybody it signs each ceremony that the plan permits, and returns [ErrPlanDiffers] at any other
 // that claims to be a step. It can be interrupted at any time, and called again. It may ask [TopicRepeatStep].
+// Other methods that a callback calls meanwhile are not part of the plan, and sign as they always do.
 func (op *Operator) FollowPlan(ctx context.Context, p *Plan, options PlanOptions) error {
-	defer p.update()
+	inner := p.internal()
+	defer p.update(inner)
 	progress := options.Progress
 	options.Progress = func(done int, detail string) {
-		p.State, p.Done, p.Reports = p.inner.State, p.inner.Done, p.inner.Reports
+		p.State, p.Done, p.Reports = inner.State, inner.Done, inner.Reports
+		p.Mine, p.Approved, p.Refusal = inner.Mine, inner.Approved, inner.Refusal
 		if progress != nil {
 			progress(done, detail)
 		}
 	}
-	return op.engine.FollowPlan(ctx, p.internal(), engine.Options(options))
+	return op.engine.FollowPlan(ctx, inner, engine.Options(options))
 }
 
 // CancelPlan ends a plan for the caller, denies its ceremonies that still wait for approvals, and tells the others,
 // whose programs stop if the caller is an operator. Finished steps stay in force, and approved ceremonies go on.
 func (op *Operator) CancelPlan(ctx context.Context, p *Plan, reason string) error {
-	defer p.update()
-	return op.engine.CancelPlan(ctx, p.internal(), reason)
+	inner := p.internal()
+	defer p.update(inner)
+	return op.engine.CancelPlan(ctx, inner, reason)
 }

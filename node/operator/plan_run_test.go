@@ -292,3 +292,22 @@ func TestAPlanMustFitThePins(t *testing.T) {
 		}
 	})
 }
+
+func TestCopiesOfAPlanAreIndependent(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		op, p := l.approve(1, l.propose(nil, l.reshare(2)))
+		copied := *p
+		must(t, op.CancelPlan(t.Context(), p, ""))
+		ended, cancel := context.WithCancel(t.Context())
+		cancel()
+		if err := l.as(0).ApprovePlan(ended, &copied); err == nil || copied.State == api.PlanCancelled {
+			t.Errorf("the copy is %s: %v", copied.State, err)
+		}
+	})
+}
+
+func TestZeroValuesDoNotPanic(t *testing.T) {
+	new(operator.Operator).Close()
+	_, err := new(operator.Plan).Encode()
+	must(t, err)
+}

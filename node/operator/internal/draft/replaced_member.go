@@ -16,7 +16,7 @@ import (
 )
 
 // RemoveStolen removes the member that q replaces and records its device as lost, after asking
-// [TopicRemoveStolen].
+// [session.TopicRemoveStolen].
 func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	old, st, err := dr.findReplaced(ctx, q)
 	if err != nil {

@@ -42,7 +42,7 @@ func (a stepApprover) Confirm(ctx context.Context, topic session.Topic, text str
 	return a.run.Ask(ctx, topic, text)
 }
 
-func (a stepApprover) MayAttach(reason string) bool { return a.step.Plan.StepNamedBy(reason) == a.step }
+func (a stepApprover) MayAttach(reason string) bool { return reason == a.step.CeremonyTerms().Reason }
 
 // AcceptsLifetime accepts any, since the lifetime shrinks towards the plan's deadline. The gate checks the expiry.
 func (stepApprover) AcceptsLifetime(_, _ time.Duration) bool { return true }

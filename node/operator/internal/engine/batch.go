@@ -73,7 +73,7 @@ func (r *Run) signPostponed(ctx context.Context, open []begunStep) (*plan.Step, 
 	return nil, nil
 }
 
-// CheckAhead lets the gate check a batch of ceremonies together.
+// checkAhead lets the gate check a batch of ceremonies together.
 func (r *Run) checkAhead(ctx context.Context, ceremonies []api.Ceremony) {
 	if !r.choseNode {
 		r.choseNode = true

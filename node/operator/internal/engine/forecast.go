@@ -76,7 +76,7 @@ func (e *Engine) describeJoining(ctx context.Context, m plandoc.Member) api.Setu
 	return state
 }
 
-// forecastSOPINs says which SO-PINs the steps of a plan will lack. A set-up needs none of this: see checkPrepared.
+// forecastSOPINs says which SO-PINs the steps of a plan will lack. A set-up needs none of this: its draft checks the nodes.
 func (e *Engine) forecastSOPINs(ctx context.Context, p *Reviewed, st api.Status) (lines []review.Line) {
 	for _, m := range p.Doc.Members {
 		steps := p.stepsThatInitialise(st, m.ID)

@@ -24,7 +24,7 @@ func (v *view) isPast(ctx context.Context, s plan.RekeyTerms, stage string) (boo
 	return wire.RekeyIsPast(st, s.Former, stage), err
 }
 
-// newestBackup returns the path of the last backup that completeBefore has written, or else that of the first.
+// newestBackup returns the path of the last backup that the rekey has written, or else that of the first.
 func (r *Run) newestBackup(s plan.RekeyTerms) string {
 	first := filepath.Join(r.options.Folder, s.BackupName())
 	newest := first

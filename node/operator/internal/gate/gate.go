@@ -38,7 +38,7 @@ type Gate struct {
 	State      State
 	IsAuthor   bool
 	IsOperator bool                           // otherwise the person only approves under the rules of keys
-	Announce   func(*plan.Step, api.Ceremony) // shows a ceremony that has passed the checks
+	Announce   func(*plan.Step, api.Ceremony) // shows a ceremony before its signature is recorded
 
 	checked map[exactCeremony]time.Time // when CheckAhead asked about the ceremonies that passed
 }

@@ -78,7 +78,7 @@ func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.Open, change verify.
 			return errors.New("the host of " + m.Name + " would combine the shares itself, and not in a card")
 		}
 	}
-	holders, _ := step.Plan.Staying(s.Holders...) // facts has checked them
+	holders, _ := step.Plan.Staying(s.Holders...) // Describe has checked them
 	return cmp.Or(err, verify.Sharing(o, plan.EndpointsOf(holders), verify.ShareSet{Change: change}),
 		verify.Equal("threshold", o.Plan.Threshold, s.Threshold))
 }
@@ -90,7 +90,7 @@ func hostCombines(kind string) bool {
 }
 
 func checkRewrapStep(s *plan.Rewrap, step *plan.Step, o *fsm.Open) error {
-	hosts, _ := step.Plan.Staying(s.Writer, s.Checker) // describe has checked them
+	hosts, _ := step.Plan.Staying(s.Writer, s.Checker) // Describe has checked them
 	return cmp.Or(verify.Rewrap(o, plan.EndpointsOf(hosts)), verify.Equal("former DKEK", o.Rewrap.Former.KCV.String(), s.Former))
 }
 

@@ -54,7 +54,7 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 	return facts, nil
 }
 
-// Backup writes a verified backup into the author's [engine.Options].Folder.
+// Backup writes a verified backup into the author's folder.
 type Backup struct{}
 
 func (*Backup) Describe(step *Step) (Facts, error) {

@@ -74,13 +74,13 @@ type Facts struct {
 	Warnings []string
 
 	Ceremony  fsm.CeremonyKind // 0 if the step never needs approvals
-	Fields    []string         // the fields of fsm.Open, by name, that the gate's gate.CheckStep compares
+	Fields    []string         // the fields of fsm.Open, by name, that the gate compares
 	Approvers []string         // fingerprints of the approver clients who may have to sign
 	Answers   []session.Topic  // questions of the verb that the review has answered
 	reshares  bool             // a new sharing is in force afterwards
 	NewDKEK   bool             // that sharing is of a new DKEK
 
-	// group, if set, lets adjacent steps with the same group run in any order, and together.
+	// Group, if set, lets adjacent steps with the same group run in any order, and together.
 	Group    string
 	Evidence Evidence
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// Step is one step of a [plan.Plan], as an approver sees it.
+// Step is one step of a plan, as an approver sees it.
 type Step struct {
 	Kind    string
 	Text    string

@@ -1,4 +1,4 @@
-// Package review puts a ceremony or a plan into words for the person who approves it. It decides nothing.
+// Package review puts a ceremony or a plan into words for the person who approves it. It signs nothing.
 package review
 
 import (

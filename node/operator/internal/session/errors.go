@@ -20,7 +20,7 @@ var (
 	ErrMemberGone   = trust.ErrMemberGone
 )
 
-// Hint returns what a person can do about an error of this package, or "" if nothing is known.
+// Hint returns what a person can do about an error, or "" if nothing is known.
 func Hint(err error) string {
 	if hinted, ok := errors.AsType[*hints.Error](err); ok {
 		return hinted.Hint

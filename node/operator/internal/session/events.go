@@ -93,7 +93,7 @@ func (s *Session) Traced(ctx context.Context) context.Context {
 	})
 }
 
-// Polling is traced without the [EventBusy], for loops that report their own progress.
+// Polling is Traced without the [EventBusy], for loops that report their own progress.
 func (s *Session) Polling(ctx context.Context) context.Context {
 	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return s.noteAnswer })
 }

@@ -46,7 +46,7 @@ func (s *Session) MemberOf(h dkek.Holder) api.Endpoint {
 func (s *Session) NodeName(id dkek.NodeID) string { return describe.NodeName(s.Trust.Members(), id) }
 
 // LearnMembers refreshes the cluster file if it lacks a node that a ceremony names, so that the node
-// is shown by its name. After a failure it is shown as unknown, and verifyOpen reports the cause.
+// is shown by its name. After a failure it is shown as unknown, and the check of the pins reports the cause.
 func (s *Session) LearnMembers(ctx context.Context, o *fsm.Open, recipients []*fsm.RecipientStatement) {
 	nodes := append(wire.HoldersOf(o), o.Opener)
 	for _, r := range recipients {

@@ -79,7 +79,7 @@ func (s *Session) SignStatement(ctx context.Context, domain fsm.Domain, statemen
 	if err != nil {
 		return fsm.Approval{}, err
 	}
-	own, _ := client.KeyFingerprint(key.Public()) // signer has checked the key
+	own, _ := client.KeyFingerprint(key.Public()) // Signer has checked the key
 	signature, err := trust.SignStatement(ctx, key, domain, statement, s.Say)
 	return fsm.Approval{Operator: dkek.Fingerprint(own), Signature: signature}, err
 }

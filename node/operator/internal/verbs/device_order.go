@@ -23,7 +23,7 @@ import (
 // clocks that differ between this machine and the node.
 const orderLifetime = 15 * time.Minute
 
-// WipeDevice erases a member's device with its DKEK, after asking [TopicWipeDevice].
+// WipeDevice erases a member's device with its DKEK, after asking [session.TopicWipeDevice].
 func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetails, ack api.Ack, err error) {
 	if d, err = v.deviceOf(ctx, node); err != nil {
 		return d, ack, err
@@ -94,7 +94,7 @@ func (v *Verbs) orderAside(ctx context.Context, d api.DeviceDetails, s fsm.Devic
 	return SendGuarded(v.Traced(ctx), v, v.Client.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order})
 }
 
-// wire.DeviceOf asks a node about its device before the caller signs a change to it. The cluster file
+// deviceOf asks a node about its device before the caller signs a change to it. The cluster file
 // says which node is meant, not the node that answers, except on a node's own socket.
 func (v *Verbs) deviceOf(ctx context.Context, node string) (api.DeviceDetails, error) {
 	if v.Unsigned() {

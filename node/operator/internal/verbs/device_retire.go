@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// RetireDevice records that a device which left with the DKEK is wiped or lost, after asking [TopicRetireDevice].
+// RetireDevice records that a device which left with the DKEK is wiped or lost, after asking [session.TopicRetireDevice].
 func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.FormerDevice, api.Ack, error) {
 	d, err := v.deviceToRetire(ctx, q)
 	if err != nil {

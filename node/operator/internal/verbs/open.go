@@ -101,7 +101,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	return approved, nil
 }
 
-// asUnchanged returns [ErrUnchanged] if a node's refusal confirms that a request changes nothing.
+// asUnchanged returns [session.ErrUnchanged] if a node's refusal confirms that a request changes nothing.
 func (v *Verbs) asUnchanged(ctx context.Context, refusal error) error {
 	if errors.Is(refusal, &api.Error{Code: api.CodeBadRequest}) {
 		// An older node does not know IfChanged.

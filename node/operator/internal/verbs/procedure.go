@@ -19,7 +19,7 @@ type execution interface {
 	wait(context.Context, *State) error
 }
 
-// State says how far a [procedure] is, as a node reports it. Package operator explains the fields.
+// State says how far a [Procedure] is, as a node reports it. Package operator explains the fields.
 type State struct {
 	Done       bool
 	Step       string

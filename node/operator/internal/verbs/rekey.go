@@ -18,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// Rekey is the [procedure] that replaces the DKEK: deal, rewrap, refill and drop. Package operator explains the
+// Rekey is the [Procedure] that replaces the DKEK: deal, rewrap, refill and drop. Package operator explains the
 // fields.
 type Rekey struct {
 	Before        string

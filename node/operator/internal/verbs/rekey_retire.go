@@ -20,7 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// Retire is the [procedure] that ends a rekey: a reshare that erases the shares of the former DKEK. Package
+// Retire is the [Procedure] that ends a rekey: a reshare that erases the shares of the former DKEK. Package
 // operator explains the fields.
 type Retire struct {
 	Before            string
