@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
+	"slices"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -68,4 +69,18 @@ func TestForgedShareFiles(t *testing.T) {
 	check(t, err)
 	_, err = file.Open(box)
 	check(t, err)
+}
+
+func TestAShareFileHidesTheShare(t *testing.T) {
+	s := deal(t, firstPlan(3, 2), nil)
+	content, err := s.bundles[id(2)].SealAtRest(newBox(t, 1), s.Sharing)
+	check(t, err)
+	for part := range slices.Chunk(s.open(t, id(2)), 16) {
+		if len(part) == 16 && bytes.Contains(content, part) {
+			t.Fatal("the file has a part of the share in the clear")
+		}
+	}
+	if _, err := dkek.OpenAtRest(newBox(t, 2), content, s.Sharing, id(2)); err == nil {
+		t.Error("another seal secret opens the file")
+	}
 }

@@ -154,6 +154,13 @@ func TestALoadedKeyIsProven(t *testing.T) {
 					shows:   func(_ []byte, o *hsm.Object) { o.Public = public },
 				}
 			}, "not this key"},
+		"a key that can only sign": {hsm.Ed25519, node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:]},
+			func(other []byte, public crypto.PublicKey) lies {
+				return lies{
+					unwraps: func([]byte) []byte { return other },
+					shows:   func(_ []byte, o *hsm.Object) { o.Public = public },
+				}
+			}, "not this key"},
 		"a key that authenticates": {hsm.AES256, node.KeyUse{Verb: fsm.MAC, Input: clustertest.Digest[:]},
 			func(other []byte, _ crypto.PublicKey) lies {
 				return lies{unwraps: func([]byte) []byte { return other }}
