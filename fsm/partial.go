@@ -63,7 +63,11 @@ func (f *backupFile) writeRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) (
 		}
 	})
 	defer stop()
-	write := func(r row) { failed = cmp.Or(failed, writeChunk(w, buffer, r)) }
+	write := func(r row) {
+		if failed == nil {
+			failed = writeChunk(w, buffer, r)
+		}
+	}
 	own, more := next()
 	compare := func(r row) int { return cmp.Or(cmp.Compare(own.table(), r.table()), cmp.Compare(own.key(), r.key())) }
 	_, err := f.read(func(r row) bool {

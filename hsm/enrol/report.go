@@ -109,7 +109,8 @@ func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, pro
 		if err == nil { // while the key is there
 			r.weaknesses = append(r.weaknesses, strings.Split(token.CurrentWeakness(ctx), "; ")...)
 		}
-		if err := cmp.Or(err, Clean(context.WithoutCancel(ctx), device)); err != nil {
+		cleanErr := Clean(context.WithoutCancel(ctx), device) // also after a failure
+		if err := cmp.Or(err, cleanErr); err != nil {
 			return err
 		}
 	}

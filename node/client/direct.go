@@ -117,7 +117,8 @@ func (d *direct) do(ctx context.Context, req *http.Request, w watcher) (answer *
 		d.release(req.URL.Host, conn, keep() && err == nil && !answer.Close && conn.in.Buffered() == 0)
 	}()
 	err = req.Write(conn.out)
-	err = cmp.Or(conn.out.Flush(), err) // Write may hide the connection's error
+	flushErr := conn.out.Flush()
+	err = cmp.Or(flushErr, err) // Write may hide the connection's error
 	for conn.limit.N = maxAnswer + http.DefaultMaxHeaderBytes; err == nil; {
 		if answer, err = http.ReadResponse(conn.in, req); err != nil {
 			break

@@ -76,7 +76,8 @@ func (a *Attestations) commitDue(ctx context.Context) (time.Duration, error) {
 		}
 	}
 	a.basis = basis
-	return 0, cmp.Or(a.settlePending(ctx, view), unread)
+	settleErr := a.settlePending(ctx, view)
+	return 0, cmp.Or(settleErr, unread)
 }
 
 // settlePending leaves those versions pending that it cannot settle. It goes on after an unreadable file, but stops

@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -45,7 +44,10 @@ func escrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.
 // collectEscrowFile does for the operators behind a plan's escrow what otherwise needs the node's socket.
 func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequest) (none api.EscrowFile, _ error) {
 	id, err := ceremonyID(q.Ceremony)
-	if err = cmp.Or(err, r.refreshView(ctx)); err != nil {
+	if err != nil {
+		return none, err
+	}
+	if err := r.refreshView(ctx); err != nil {
 		return none, err
 	}
 	c, err := r.ceremonyNow(id)

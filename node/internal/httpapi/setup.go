@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -108,7 +107,9 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 			}
 		})
 	}
-	problems[0] = cmp.Or(r.node.WasRemoved(), r.server.device.CheckUnused(ctx))
+	if problems[0] = r.node.WasRemoved(); problems[0] == nil {
+		problems[0] = r.server.device.CheckUnused(ctx)
+	}
 	dialling.Wait()
 	state := api.SetupState{
 		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),

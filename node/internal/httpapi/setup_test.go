@@ -58,6 +58,22 @@ func enterWith(c *nodetest.Cluster, m *nodetest.Member, token *api.JoinToken, ch
 	return err
 }
 
+func TestAMalformedEscrowRequestWaitsForNoMajority(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true})
+		caller := clustertest.Dial(c, c.Operators[0], c.Members[1])
+		c.Members[0].Close()
+		var q api.EscrowCollectRequest
+		q.Ceremony, q.Person = "no ID", "x"
+		began := time.Now()
+		_, err := caller.EscrowCollect(t.Context(), q)
+		if took := time.Since(began); !errors.Is(err, &api.Error{Code: api.CodeBadRequest}) || took > 0 {
+			t.Errorf("after %v: %v", took, err)
+		}
+	})
+}
+
 func TestAPreparedNodeEntersOnlyByItsPlan(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)

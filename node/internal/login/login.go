@@ -97,7 +97,8 @@ func (l *Logins) Login(ctx context.Context, view *fsm.View, role, token, source 
 		err = &api.Error{Code: outcome, RetryAfterSeconds: 1,
 			Message: "this role logs in too often: use each session until it ends"}
 	}
-	if err := cmp.Or(err, l.record(ctx, s, source, outcome, err)); err != nil {
+	recordErr := l.record(ctx, s, source, outcome, err) // refusals are recorded too
+	if err := cmp.Or(err, recordErr); err != nil {
 		return Session{}, err
 	}
 	return l.issue(view, s.Client, s.Subject)

@@ -119,7 +119,8 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 				if a.Output == "json" {
 					return a.Show(found, nil)
 				}
-				return cmp.Or(showLines(a, a.Out, r), showInput(a, a.Out, r.Input), r.Refusal)
+				err = showReview(a, a.Out, r)
+				return cmp.Or(err, r.Refusal)
 			})
 		},
 	}

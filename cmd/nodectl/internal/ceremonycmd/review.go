@@ -27,8 +27,8 @@ func approve(ctx context.Context, s *cli.Session, id, file string) error {
 	if refusal == nil && file != "" {
 		refusal = compareFile(ctx, a, r.Terms, r.Input, file)
 	}
-	if err := cmp.Or(showInput(a, a.Err, r.Input), refusal); err != nil {
-		return err
+	if err := showInput(a, a.Err, r.Input); err != nil || refusal != nil {
+		return cmp.Or(err, refusal)
 	}
 	if file != "" {
 		a.Say("%s is what was asked for", file)
@@ -58,7 +58,7 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	if err != nil {
 		return err
 	}
-	if err := cmp.Or(showLines(a, a.Err, r), showInput(a, a.Err, r.Input)); err != nil {
+	if err := showReview(a, a.Err, r); err != nil {
 		return err
 	}
 	ended := found.State == api.CeremonyDone || found.State == api.CeremonyFailed // Deny refuses those
@@ -129,4 +129,11 @@ func sayOwnRequest(ctx context.Context, s *cli.Session, c api.Ceremony) {
 		s.App.Say("note: this is your own request, and the rule of key %s lets an approver approve that: "+
 			"nodectl key rule set --exclude-asker forbids it", c.Key)
 	}
+}
+
+func showReview(a *cli.App, out io.Writer, r *operator.Review) error {
+	if err := showLines(a, out, r); err != nil {
+		return err
+	}
+	return showInput(a, out, r.Input)
 }

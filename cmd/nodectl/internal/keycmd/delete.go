@@ -1,7 +1,6 @@
 package keycmd
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -136,7 +135,10 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 	ctx, unconfirmed := retry.WatchReads(ctx)
 	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); mayNotKnow(err) {
 		return ref, nil
-	} else if err := cmp.Or(err, unconfirmed()); err != nil {
+	} else if err != nil {
+		return "", err
+	}
+	if err := unconfirmed(); err != nil {
 		return "", err
 	}
 	if err := ranges.CheckBelow(uint64(key.Newest)); err != nil {

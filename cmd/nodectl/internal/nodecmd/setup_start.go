@@ -105,7 +105,10 @@ func (s *setup) startProcess(logPath string, ended func(error)) error {
 	if err := c.Start(); err != nil {
 		return err
 	}
-	go func() { ended(cmp.Or(c.Wait(), errors.New("it has ended"))) }()
+	go func() {
+		err := c.Wait()
+		ended(cmp.Or(err, errors.New("it has ended")))
+	}()
 	s.app.Say("started the node as process %d, with its log in %s", c.Process.Pid, logPath)
 	s.app.Say("warning: nothing starts it after a reboot: let your service manager run nodectl run --config %s",
 		s.configPath)

@@ -61,7 +61,8 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	case f.DryRun && f.out != "":
 		return cli.Usage("give --dry-run or --plan-out, not both: a dry run signs no plan")
 	case f.DryRun:
-		return cmp.Or(a.Show(ReviewOf(p), func(w io.Writer) { writeReview(w, p) }), refusalOf(p))
+		err := a.Show(ReviewOf(p), func(w io.Writer) { writeReview(w, p) })
+		return cmp.Or(err, refusalOf(p))
 	case len(p.Steps) == 0:
 		a.Say("there is nothing to do")
 		return nil
@@ -102,8 +103,8 @@ func approve(ctx context.Context, a *cli.App, op *operator.Operator, p *operator
 		}
 		return p.Refusal
 	}
-	if err := cmp.Or(a.Print(a.Err, func(w io.Writer) { writeReview(w, p) }), p.Refusal); err != nil {
-		return err
+	if err := a.Print(a.Err, func(w io.Writer) { writeReview(w, p) }); err != nil || p.Refusal != nil {
+		return cmp.Or(err, p.Refusal)
 	}
 	if err := a.Confirm(ctx, fmt.Sprintf("approve plan %.16s and all its steps", p.ID)); err != nil {
 		return err
