@@ -1,8 +1,6 @@
 package node
 
 import (
-	"fmt"
-
 	"github.com/keycustodian/keycustodian/internal/auditsink"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -28,7 +26,7 @@ type AuditSink struct {
 func (c *Config) sinks() (sinks []*auditsink.Sink, err error) {
 	for i, sink := range c.AuditSinks {
 		if sinks, err = auditsink.Add(sinks, sink.URL, sink.Required, c.Name); err != nil {
-			return nil, fmt.Errorf("node: config: AuditSinks[%d]: %w", i, err)
+			return nil, badConfig("AuditSinks[%d]: %w", i, err)
 		}
 	}
 	return sinks, nil

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -148,11 +147,11 @@ type BackupSchedule struct {
 func (s *BackupSchedule) validate() error {
 	switch {
 	case s.Dir == "" && *s != BackupSchedule{}:
-		return errors.New("node: config: Backups has no Dir")
+		return badConfig("Backups has no Dir")
 	case s.Dir == "":
 		return nil
 	case s.Every != 0 && s.Every < time.Second, s.Keep < 0:
-		return errors.New("node: config: Backups: Every must be a second at least, and Keep must not be negative")
+		return badConfig("Backups: Every must be a second at least, and Keep must not be negative")
 	}
 	s.Every, s.Keep = cmp.Or(s.Every, 24*time.Hour), cmp.Or(s.Keep, 30)
 	return nil
@@ -169,55 +168,55 @@ var nodeName = regexp.MustCompile(`^[a-z0-9][a-z0-9-]{0,62}$`)
 // validate fills in defaults, and returns an error that says what is wrong and what to do.
 func (c *Config) validate() error {
 	if (c.Dir == "") == (c.Memory == nil) {
-		return errors.New("node: config: set one of Dir and Memory")
+		return badConfig("set one of Dir and Memory")
 	}
 	if _, _, err := net.SplitHostPort(c.Name); err == nil {
-		return fmt.Errorf("node: config: Name %.80q is an address: choose a name of a-z 0-9 -. "+
+		return badConfig("Name %.80q is an address: choose a name of a-z 0-9 -. "+
 			"If the servers of the program's own Raft have addresses as IDs, RaftOptions.Name returns the name that belongs to each", c.Name)
 	}
 	if !nodeName.MatchString(c.Name) {
-		return fmt.Errorf("node: config: Name %.80q: must be a letter or digit, then up to 62 of a-z 0-9 -", c.Name)
+		return badConfig("Name %.80q: must be a letter or digit, then up to 62 of a-z 0-9 -", c.Name)
 	}
 	if (c.Device.Device == nil) == (c.OpenDevice == nil) {
-		return errors.New("node: config: set one of Device and OpenDevice: open one with drivers.Open, or drivers.OpenWith")
+		return badConfig("set one of Device and OpenDevice: open one with drivers.Open, or drivers.OpenWith")
 	}
 	for _, name := range c.LogKeys {
 		if c.Replica == nil || fsm.CheckKeyName(name) != nil {
-			return fmt.Errorf("node: config: LogKeys %.80q: want names of keys without a version, and only with Replica", name)
+			return badConfig("LogKeys %.80q: want names of keys without a version, and only with Replica", name)
 		}
 	}
 	if c.AuditKeep != 0 && c.AuditKeep < MinAuditKeep {
-		return fmt.Errorf("node: config: AuditKeep %v: want a day at least, or 0 for ever", c.AuditKeep)
+		return badConfig("AuditKeep %v: want a day at least, or 0 for ever", c.AuditKeep)
 	}
 	if c.Seal == nil {
-		return errors.New("node: config: Seal is missing: a share and the node key are sealed under it")
+		return badConfig("Seal is missing: a share and the node key are sealed under it")
 	}
 	if _, _, err := net.SplitHostPort(c.Listen); err != nil {
-		return fmt.Errorf("node: config: Listen %q: must be HOST:PORT", c.Listen)
+		return badConfig("Listen %q: must be HOST:PORT", c.Listen)
 	}
 	if (c.APICertificateFile == "") != (c.APICertificateKeyFile == "") || c.APICertificateFile != "" && c.APICertificate != nil {
-		return errors.New("node: config: set APICertificate, or both APICertificateFile and APICertificateKeyFile")
+		return badConfig("set APICertificate, or both APICertificateFile and APICertificateKeyFile")
 	}
 	if c.TransitListen != "" && c.APICertificateFile == "" && c.APICertificate == nil {
-		return errors.New("node: config: TransitListen needs APICertificate or APICertificateFile")
+		return badConfig("TransitListen needs APICertificate or APICertificateFile")
 	}
 	if c.Advertise == "" {
 		c.Advertise = c.Listen
 	}
 	host, port, err := net.SplitHostPort(c.Advertise)
 	if err != nil {
-		return fmt.Errorf("node: config: Advertise %q: must be HOST:PORT", c.Advertise)
+		return badConfig("Advertise %q: must be HOST:PORT", c.Advertise)
 	}
 	if ip := net.ParseIP(host); host == "" || ip != nil && ip.IsUnspecified() || port == "0" {
-		return fmt.Errorf("node: config: Advertise %q: others cannot dial that: give this node's own address", c.Advertise)
+		return badConfig("Advertise %q: others cannot dial that: give this node's own address", c.Advertise)
 	}
 	for _, addr := range c.Peers {
 		if err := fsm.CheckAddress(addr); err != nil {
-			return fmt.Errorf("node: config: Peers: %w", err)
+			return badConfig("Peers: %w", err)
 		}
 	}
 	if err := login.JWKS(c.JWKS).CheckHosts(); err != nil {
-		return fmt.Errorf("node: config: %w", err)
+		return badConfig("%w", err)
 	}
 	if err := c.Backups.validate(); err != nil {
 		return err
@@ -226,10 +225,10 @@ func (c *Config) validate() error {
 		return err
 	}
 	if c.DrillEvery != 0 && (c.DrillEvery < time.Minute || c.DrillEvery > 10*365*24*time.Hour) {
-		return fmt.Errorf("node: config: DrillEvery %v: must be between a minute and ten years, or 0 for no scheduled drills", c.DrillEvery)
+		return badConfig("DrillEvery %v: must be between a minute and ten years, or 0 for no scheduled drills", c.DrillEvery)
 	}
 	if trip := c.Timing.RoundTrip; trip < 0 || trip > transport.MaxRoundTrip {
-		return fmt.Errorf("node: config: Timing.RoundTrip %v: must be between 0 and %v", trip, transport.MaxRoundTrip)
+		return badConfig("Timing.RoundTrip %v: must be between 0 and %v", trip, transport.MaxRoundTrip)
 	}
 	if c.Network == nil {
 		c.Network = transport.TCP()
@@ -254,4 +253,8 @@ func (c *Config) shared() api.NodeSettings {
 		Scratch:            c.OpenScratch != nil,
 		BackupEverySeconds: int64(c.Backups.Every / time.Second),
 	}
+}
+
+func badConfig(format string, args ...any) error {
+	return fmt.Errorf("%w: %w", ErrConfig, fmt.Errorf(format, args...))
 }

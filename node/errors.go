@@ -1,6 +1,8 @@
 package node
 
 import (
+	"errors"
+
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
@@ -13,6 +15,8 @@ import (
 // of the log are in logerrors.go. A refusal by the replicated state is a *fsm.Error, and
 // one by a device an *hsm.Error.
 var (
+	// ErrConfig: a field of [Config] is missing or invalid.
+	ErrConfig = errors.New("node: config")
 	// ErrSealed: the node lacks its seal secret or PIN. It answers only health and status.
 	ErrSealed = local.ErrSealed
 	// ErrNoCluster: the node is not in a cluster yet.

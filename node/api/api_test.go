@@ -170,7 +170,7 @@ func TestPlain(t *testing.T) {
 func TestErrorsAreReadWithoutControlCharacters(t *testing.T) {
 	dirty := "a\x1b[2J\r\nb\u009b1mc\x7f\x00\td"
 	content, err := json.Marshal(map[string]any{"code": dirty, "message": dirty, "hint": dirty, "node": dirty,
-		"device": dirty, "leader": dirty, "holder": dirty, "tries_left": 2,
+		"device": dirty, "leader": dirty, "holder": dirty, "cause": dirty, "tries_left": 2,
 		"pending": map[string]any{"ceremony": dirty}})
 	if err != nil {
 		t.Fatal(err)
@@ -181,14 +181,14 @@ func TestErrorsAreReadWithoutControlCharacters(t *testing.T) {
 	}
 	clean := "a [2J  b 1mc   d"
 	want := api.Error{
-		Code: api.Code(clean), Message: clean,
+		Code: api.Code(clean), Cause: api.Cause(clean), Message: clean,
 		Hint: clean, Node: clean, Device: clean, Leader: clean, Holder: clean, TriesLeft: said.TriesLeft, Pending: said.Pending,
 	}
 	if *said != want || *said.TriesLeft != 2 || said.Pending.Ceremony != clean {
 		t.Errorf("%+v", said)
 	}
 	fields := reflect.TypeFor[api.Error]()
-	if texts := 7; fields.NumField() != texts+4 {
+	if texts := 8; fields.NumField() != texts+4 {
 		t.Errorf("this test does not check every field of %v", fields)
 	}
 }

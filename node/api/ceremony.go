@@ -30,6 +30,8 @@ type Ceremony struct {
 	// Action is what a key-use permits: "sign", "decrypt", "derive", "mac", "enable" or "delete". For a
 	// change under dual control, and a reshare that replaces or retires a DKEK, it is a few words, such as "add client ci".
 	Action string `json:"action,omitempty"`
+	// ReplacesDKEK is true for the reshare that begins a rekey.
+	ReplacesDKEK bool `json:"replaces_dkek,omitempty"`
 	// State is "open", "approved", "done" or "failed".
 	State string `json:"state"`
 	// Outcome says how it ended: "success", "unproven", "failed", "denied",
@@ -66,6 +68,8 @@ type Ceremony struct {
 	// Warnings say what is unwise about it, and what would be lost, while it waits for approvals. Show them to each
 	// approver. They are not signed.
 	Warnings []string `json:"warnings,omitempty"`
+	// WarningCauses maps some of Warnings to a code for programs: "escrow_due".
+	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
 	// Successor is the ID of the reshare that followed a provision.
 	Successor string `json:"successor,omitempty"`
 	// Revision grows with every change. Pass it as After to wait for the next change.

@@ -99,6 +99,8 @@ type DeviceDetails struct {
 	Firmware string `json:"firmware,omitempty"`
 	// Why says why its keys cannot be used now; empty where they can.
 	Why string `json:"why,omitempty"`
+	// Cause is Why for programs: "device_in_use", "device_storage", or empty.
+	Cause Cause `json:"cause,omitempty" cbor:"-"` // members refuse unknown fields
 	// LoggedIn is true where its PIN was accepted.
 	LoggedIn bool `json:"logged_in"`
 	// FreeSlots is how many more keys it has room for, at least; -1 where it cannot tell.

@@ -152,6 +152,9 @@ type Error struct {
 	Pending *Pending `json:"pending,omitempty"`
 	// NoCluster says that the node is in no cluster, for example because it is still joining. Ask another node.
 	NoCluster bool `json:"no_cluster,omitempty"`
+	// Cause tells apart some errors of one code: "unknown_route", "unknown_parameter", "dkek_not_created",
+	// "key_forbids" or "key_unchanged".
+	Cause Cause `json:"cause,omitempty"`
 }
 
 // packageNames matches the names of packages with which their errors begin, alone or joined.
@@ -180,7 +183,7 @@ func (e *Error) UnmarshalJSON(content []byte) error {
 	if err := json.Unmarshal(content, (*plain)(e)); err != nil {
 		return err
 	}
-	e.Code = Code(OneLine(string(e.Code)))
+	e.Code, e.Cause = Code(OneLine(string(e.Code))), Cause(OneLine(string(e.Cause)))
 	for _, text := range []*string{&e.Message, &e.Hint, &e.Node, &e.Device, &e.Leader, &e.Holder} {
 		*text = OneLine(*text)
 	}

@@ -35,7 +35,8 @@ func DecodeQuery(values url.Values, query any) error {
 	for name, given := range values {
 		field, ok := fields[name]
 		if !ok {
-			return fmt.Errorf("unknown query parameter %.40q", name)
+			return &Error{Code: CodeBadRequest, Cause: CauseUnknownParameter,
+				Message: fmt.Sprintf("unknown query parameter %.40q", name)}
 		}
 		if len(given) != 1 {
 			return fmt.Errorf("query parameter %s is given %d times", name, len(given))

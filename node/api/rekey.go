@@ -72,6 +72,8 @@ type RekeyCheck struct {
 	MissingShares []string `json:"missing_shares,omitempty"`
 	// Warnings say what does not block the next step, but will stop a later one or is unwise.
 	Warnings []string `json:"warnings,omitempty"`
+	// WarningCauses maps some of Warnings to a code for programs: "escrow_due".
+	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
 	// RekeyHosts are the names of the members that would rewrap; empty if no rewrap is to come, or if none could.
 	RekeyHosts
 }

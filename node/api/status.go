@@ -53,6 +53,8 @@ type Status struct {
 	// Topics say in a word for programs what each of Warnings is about, in the same order:
 	// "quorum", "device", "clock".
 	Topics []Topic `json:"topics,omitempty"`
+	// WarningCauses maps some of Warnings to a code for programs: "backup_fails", "sink_fails" or "jwks_fails".
+	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
 	// Protections is the table of what the cluster protects. Nodes before release 0.5.0 send neither it nor the
 	// fields below.
 	Protections []Protection `json:"protections,omitempty"`
@@ -168,6 +170,8 @@ type NodeStatus struct {
 	State string `json:"state"`
 	// Missing says what a sealed or unready node waits for.
 	Missing string `json:"missing,omitempty"`
+	// Cause is Missing for programs: "starting", or empty.
+	Cause Cause `json:"cause,omitempty"`
 	// Version is the program's version.
 	Version string `json:"version"`
 	// Embedded is true where the node runs inside another program than nodectl.

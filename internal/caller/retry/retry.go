@@ -4,10 +4,10 @@ package retry
 import (
 	"context"
 	"errors"
-	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -35,8 +35,7 @@ func Pause(ctx context.Context, d time.Duration) error {
 
 // IsUnknownRoute reports whether a node lacks the route of a request, as one of an older release may.
 func IsUnknownRoute(err error) bool {
-	said, ok := errors.AsType[*api.Error](err)
-	return ok && said.Code == api.CodeNotFound && strings.Contains(said.Message, "no such route")
+	return causes.OfError(err) == api.CauseUnknownRoute
 }
 
 // Unconfirmed is the error of a command that would skip work because of a state that may be old.

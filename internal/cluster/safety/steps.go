@@ -6,6 +6,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // Loss is what the removal of a member would take away.
@@ -42,6 +43,14 @@ func (f Facts) Removal(id dkek.NodeID) *Loss {
 // EscrowStop announces that nodectl stops a rekey if [Facts.EscrowDue].
 const EscrowStop = "people have files of the DKEK that is replaced, so nodectl dkek rekey stops before step 3 until the new one has an escrow or " +
 	"an export (nodectl dkek escrow), unless it is given --without-escrow. No key can be made or rotated during that stop"
+
+// CausesOf returns the causes of warnings that this process has written.
+func CausesOf(warnings []string) map[string]api.Cause {
+	if !slices.Contains(warnings, EscrowStop) {
+		return nil
+	}
+	return map[string]api.Cause{EscrowStop: api.CauseEscrowDue}
+}
 
 // Stops returns where a rekey that has not reached step 3 will stop, unless something changes until then.
 func (f Facts) Stops() (stops []string) {

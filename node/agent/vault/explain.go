@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -87,7 +88,7 @@ func (s *server) denied(ctx context.Context, said *api.Error, right api.Verb, na
 			return refuse(http.StatusForbidden, "permission denied: %s", text(said))
 		}
 	}
-	if said.Code == api.CodeNotAllowed && strings.HasPrefix(said.Message, "key ") { // by its usage or named clients
+	if causes.OfError(said) == api.CauseKeyForbids {
 		return translate(said)
 	}
 	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)

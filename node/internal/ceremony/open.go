@@ -7,11 +7,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -387,7 +387,7 @@ func dealers(view *fsm.View, o *fsm.Open, source *fsm.SharingRow, holders []dkek
 // value in them.
 func wrongDealers(view *fsm.View, source *fsm.SharingRow) (wrong [][]dkek.Holder) {
 	for c := range view.CeremoniesButUses() {
-		if c.Kind != fsm.CeremonyReshare || c.Outcome != fsm.OutcomeFailed || !strings.HasPrefix(c.Detail, wrongKCV) {
+		if c.Kind != fsm.CeremonyReshare || c.Outcome != fsm.OutcomeFailed || !causes.IsWrongKCV(c.Detail) {
 			continue
 		}
 		if c.Approved == 0 || len(c.Releases) == 0 {

@@ -65,7 +65,10 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 	}
 	for _, m := range local.MembersByName(view) {
 		failure := s.parts.Backups.LastError(m.ID)
-		w.add(api.TopicBackup, failure != "", "%s writes no scheduled backups, and tries again each minute: %s", m.Name, failure)
+		if failure != "" {
+			w.addCause(api.TopicBackup, api.CauseBackupFails,
+				"%s writes no scheduled backups, and tries again each minute: %s", m.Name, failure)
+		}
 	}
 }
 

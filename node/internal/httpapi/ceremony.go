@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -142,13 +143,14 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 		return wire // the state took it, so it parses
 	}
 	wire.Reason, wire.Key, wire.Warnings = open.Reason, open.KeyName(), s.parts.Survey.Warnings(view, c, open)
+	wire.WarningCauses = safety.CausesOf(wire.Warnings)
 	switch {
 	case open.Use != nil:
 		wire.Action = string(open.Use.Action)
 	case open.Permit != nil:
 		wire.Action = open.Permit.String()
 	case open.Plan != nil && open.Plan.Fresh():
-		wire.Action = "replace the DKEK"
+		wire.Action, wire.ReplacesDKEK = "replace the DKEK", true
 	case open.Retire != dkek.KCV{}:
 		wire.Action = "erase the shares of the former DKEK"
 	}

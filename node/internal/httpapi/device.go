@@ -2,10 +2,13 @@ package httpapi
 
 import (
 	"context"
+	"errors"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -134,7 +137,9 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 		}
 		id = m.ID
 	}
-	return onMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
+	d, err := onMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
+	d.Cause = causes.OfDevice(d) // another member sends none
+	return d, err
 }
 
 // MethodDevice asks a member for the details of its device.
@@ -160,6 +165,11 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	d.ReportedAt = status.Looked.UTC()
 	if status.Err != nil {
 		d.Why = api.Plain(device.WithoutPath(status.Err).Error())
+	}
+	if errors.Is(status.Err, hsm.ErrStorage) {
+		d.Cause = api.CauseDeviceStorage
+	} else if errors.Is(status.Err, hsm.ErrInUse) {
+		d.Cause = api.CauseDeviceInUse
 	}
 	d.Restored = (*api.Restored)(s.report().Restored)
 	d.UnknownObjects = status.Objects.Unknown

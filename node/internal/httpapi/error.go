@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -111,7 +112,7 @@ func (s *Server) Explain(err error) *api.Error {
 		said = &copied
 	case errors.As(err, &refused) && !errors.Is(err, replog.ErrOutcomeUnknown):
 		said.Code, said.Message, said.Hint = api.Code(refused.Code), refused.Message, ""
-		if refused.Message == hostlog.ErrNoCommand.Message { // also from another node
+		if causes.IsNoCommand(refused.Message) { // also from another node
 			said.Hint = hintProgram
 		}
 		if fsm.IsNotNamed(refused) {
@@ -144,6 +145,11 @@ func (s *Server) Explain(err error) *api.Error {
 		said.Node = s.node.Name()
 	}
 	said.Message = api.Plain(said.Message)
+	if refused != nil || far != nil { // neither the state nor a member can send a cause
+		said.Cause = causes.OfError(said)
+	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.BeingCreated)) {
+		said.Cause = api.CauseDKEKNotCreated
+	}
 	return said
 }
 

@@ -22,6 +22,9 @@ func (s *Server) Health() api.Health {
 		h.Missing = api.Plain(err.Error())
 	case errors.Is(err, local.ErrSealed):
 		h.State, h.Missing = api.StateSealed, api.Plain(err.Error())
+		if errors.Is(err, local.ErrStarting) {
+			h.Cause = api.CauseStarting
+		}
 	default:
 		h.State, h.Missing = api.StateUnready, api.Plain(err.Error())
 	}

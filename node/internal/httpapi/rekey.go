@@ -41,7 +41,7 @@ func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCh
 	check, err := r.server.ceremonies.CheckRekey(ctx, hosts[0], hosts[1])
 	wire := api.RekeyCheck{
 		Obstacles: append([]string{}, check.Obstacles...), Outages: check.Outages, MissingShares: check.MissingShares,
-		Warnings: check.Warnings,
+		Warnings: check.Warnings, WarningCauses: safety.CausesOf(check.Warnings),
 	}
 	if m, ok := r.view.Member(check.Writer); ok {
 		wire.Writer = m.Name

@@ -112,10 +112,10 @@ func (r *request) read(w http.ResponseWriter, q any, plain plainFields) error {
 		if err == nil {
 			err = api.DecodeQuery(values, q)
 		}
-		if err != nil {
+		if err != nil && !errors.As(err, new(*api.Error)) {
 			return local.Malformed("%v", err)
 		}
-		return nil
+		return err
 	}
 	if err := r.noQuery(); err != nil {
 		return err

@@ -211,7 +211,8 @@ func (s *Server) find(r *http.Request) (endpoint, error) {
 			return endpoint{}, &api.Error{Code: api.CodeBadRequest, Message: r.URL.Path + " does not answer " + r.Method, Hint: "ask for " + route.Pattern()}
 		}
 	}
-	return endpoint{}, &api.Error{Code: api.CodeNotFound, Message: "there is no such route", Hint: "GET /openapi.json says which there are"}
+	return endpoint{}, &api.Error{Code: api.CodeNotFound, Cause: api.CauseUnknownRoute,
+		Message: "there is no such route", Hint: "GET /openapi.json says which there are"}
 }
 
 // heads sets what every answer says about its node and its freshness.

@@ -34,7 +34,8 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status := api.Status{
 		Cluster: s.cluster(view), Quorum: health.Quorum && s.node.CanCommit(view), StateAgeSeconds: s.stateAge(fresh),
 		Node: api.NodeStatus{
-			Name: n.Name(), Address: n.Advertise(), State: health.State, Missing: health.Missing, Version: health.Version,
+			Name: n.Name(), Address: n.Advertise(), State: health.State, Missing: health.Missing,
+			Cause: health.Cause, Version: health.Version,
 			Embedded: local.Embedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied(),
 		},
 		LogTime: local.LogTime(view.Time()),
@@ -68,7 +69,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status.Drills = &drills
 	s.addProtections(view, &status)
 	w := s.warnings(view, &status, due)
-	status.Warnings, status.Topics = w.texts, w.topics
+	status.Warnings, status.Topics, status.WarningCauses = w.texts, w.topics, w.causes
 	return status
 }
 

@@ -13,13 +13,16 @@ func (s *Server) sinkWarnings(w *warnings) {
 	for _, sink := range s.parts.Sinks.States() {
 		switch {
 		case sink.LastError != "" && sink.Required:
-			w.add(api.TopicAudit, true, "on this node: uses of keys and changes are refused until the required audit sink %s works again: %s",
+			w.addCause(api.TopicAudit, api.CauseSinkFails,
+				"on this node: uses of keys and changes are refused until the required audit sink %s works again: %s",
 				sink.Name, sink.LastError)
 		case sink.LastError != "":
-			w.add(api.TopicAudit, true, "on this node: the audit sink %s fails, and %s for it: %s",
+			w.addCause(api.TopicAudit, api.CauseSinkFails,
+				"on this node: the audit sink %s fails, and %s for it: %s",
 				sink.Name, words.Count(sink.Behind, "record waits", "records wait"), sink.LastError)
 		case sink.Gap != "":
-			w.add(api.TopicAudit, true, "on this node: the audit sink %s still lacks %s", sink.Name, sink.Gap)
+			w.addCause(api.TopicAudit, api.CauseSinkFails,
+				"on this node: the audit sink %s still lacks %s", sink.Name, sink.Gap)
 		}
 		w.add(api.TopicAudit, sink.Lost > 0,
 			"on this node: %s since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them",

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -215,7 +216,7 @@ func (s *Server) anyRecords(view *fsm.View) bool {
 	for m := range view.Members() {
 		said := s.node.ReportOf(m.ID)
 		// Below command version 7 only Missing tells it, unless the member lacks something else too.
-		fails := said.SinkFails || strings.Contains(said.Missing, api.Plain(local.ErrAuditSink.Error()))
+		fails := said.SinkFails || causes.SinkFails(said.Missing)
 		if s.node.TakesPart(m.ID) && !fails {
 			return true
 		}

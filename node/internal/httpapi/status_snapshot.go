@@ -2,10 +2,10 @@ package httpapi
 
 import (
 	"fmt"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -36,7 +36,7 @@ func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 			continue
 		}
 		said, text := s.node.ReportOf(m.ID), s.snapshotProgress(m.ID)
-		if s.node.Reachable(m.ID) && strings.HasPrefix(said.Missing, receivingSnapshot) {
+		if s.node.Reachable(m.ID) && causes.ReceivesSnapshot(said.Missing) {
 			text = said.Missing
 		}
 		w.add(api.TopicSnapshot, text != "" && !said.Stuck, "%s is %.300s", m.Name, text)

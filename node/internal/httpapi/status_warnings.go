@@ -3,14 +3,15 @@ package httpapi
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -19,11 +20,20 @@ import (
 type warnings struct {
 	texts  []string
 	topics []api.Topic // of each text
+	causes map[string]api.Cause
 }
 
 func (w *warnings) add(topic api.Topic, when bool, format string, args ...any) {
 	if when {
 		w.addAll(topic, fmt.Sprintf(format, args...))
+	}
+}
+
+func (w *warnings) addCause(topic api.Topic, cause api.Cause, format string, args ...any) {
+	text := fmt.Sprintf(format, args...)
+	w.addAll(topic, text)
+	if cause != "" {
+		w.causes[text] = cause
 	}
 }
 
@@ -35,7 +45,7 @@ func (w *warnings) addAll(topic api.Topic, texts ...string) {
 
 // warnings returns the warnings for a status, the most urgent first. It adds the counts of keys that depend on the time.
 func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) warnings {
-	var w warnings
+	w := warnings{causes: map[string]api.Cause{}}
 	if err := s.node.Err(); err != nil {
 		w.add(api.TopicStopped, true, "this node has stopped: %s", api.Plain(err.Error()))
 	}
@@ -44,8 +54,9 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	s.sinkWarnings(&w)
 	if s.parts.Logins != nil {
-		for _, warning := range s.parts.Logins.Warnings(view) {
-			w.add(api.TopicLogin, true, "on this node: %s", warning)
+		found := s.parts.Logins.Warnings(view)
+		for _, warning := range slices.Sorted(maps.Keys(found)) {
+			w.addCause(api.TopicLogin, found[warning], "on this node: %s", warning)
 		}
 	}
 	s.distanceWarning(&w, view)
@@ -179,7 +190,7 @@ func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status)
 		said := s.node.ReportOf(m.ID)
 		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.Reachable(m.ID),
 			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
-		unwritten := strings.HasPrefix(said.Missing, datadir.NoSpace) || strings.HasPrefix(said.Missing, datadir.NoWriting)
+		unwritten := causes.CannotWrite(said.Missing)
 		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.Reachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Missing)
 		serves := m.Device != nil && view.IsFormer(m.Device.KCV)
 		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV && !serves) { // without a DKEK, dkek create fills the others

@@ -65,7 +65,7 @@ func (n *Node) NoDKEK() error {
 	case n.Confirmed():
 		for c := range n.View().OpenCeremonies() {
 			if c.Kind == fsm.CeremonyCreate {
-				return beingCreated{c.ID}
+				return BeingCreated{c.ID}
 			}
 		}
 		return ErrNoDKEK
@@ -73,11 +73,11 @@ func (n *Node) NoDKEK() error {
 	return n.Behind()
 }
 
-// beingCreated is an ErrNoDKEK while a ceremony creates the DKEK.
-type beingCreated struct{ ceremony fsm.CeremonyID }
+// BeingCreated is an ErrNoDKEK while a ceremony creates the DKEK.
+type BeingCreated struct{ ceremony fsm.CeremonyID }
 
-func (b beingCreated) Error() string {
+func (b BeingCreated) Error() string {
 	return "node: the cluster has no DKEK yet, a ceremony creates it: nodectl ceremony show " + b.ceremony.String()
 }
 
-func (beingCreated) Is(target error) bool { return target == ErrNoDKEK }
+func (BeingCreated) Is(target error) bool { return target == ErrNoDKEK }

@@ -158,12 +158,15 @@ func (l *Logins) deleteUnusedSets() {
 	}
 }
 
-// Warnings says which roles cannot log in at this node, now or soon. It has one line for each cause.
-func (l *Logins) Warnings(view *fsm.View) (warnings []string) {
-	affected := map[string][]string{}
+// Warnings says which roles cannot log in at this node, now or soon. It maps each line to its cause, if any.
+func (l *Logins) Warnings(view *fsm.View) map[string]api.Cause {
+	affected, cause, warnings := map[string][]string{}, map[string]api.Cause{}, map[string]api.Cause{}
 	for _, role := range l.roles(view) {
 		if problem := l.problem(role.Login); problem != "" {
 			affected[problem] = append(affected[problem], role.Name)
+			if endpoint(role.Login.JWKSURL) != "" {
+				cause[problem] = api.CauseJWKSFails
+			}
 		}
 	}
 	for problem, names := range affected {
@@ -171,9 +174,8 @@ func (l *Logins) Warnings(view *fsm.View) (warnings []string) {
 		if len(names) > 1 {
 			who += fmt.Sprintf(" and %d more", len(names)-1)
 		}
-		warnings = append(warnings, "logins as "+who+" "+problem)
+		warnings["logins as "+who+" "+problem] = cause[problem]
 	}
-	slices.Sort(warnings)
 	return warnings
 }
 

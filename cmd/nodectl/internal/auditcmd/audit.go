@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -105,8 +106,7 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 		}
 		var page api.Audit
 		err := s.Call(ctx, api.AuditList, query, &page)
-		var refusal *api.Error
-		if errors.As(err, &refusal) && strings.Contains(refusal.Message, "unknown query parameter") {
+		if causes.OfError(err) == api.CauseUnknownParameter {
 			return all, cli.Hint("upgrade the node, ask another one with --addr, or give only --after and --limit",
 				errors.New("the node is of an older release, which cannot search its audit records"))
 		} else if err != nil {

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -41,7 +42,7 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 	r.addLosses(status)
 	if r.Escrow != nil {
 		ended, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony}) // old ceremonies are forgotten
-		r.Sharing, _, _ = strings.Cut(strings.TrimPrefix(ended.Detail, "sharing "), ",")
+		r.Sharing = causes.SharingOf(ended)
 	}
 	return a.Show(r, func(w io.Writer) {
 		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)

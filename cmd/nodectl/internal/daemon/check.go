@@ -142,7 +142,7 @@ func (c *checker) folder(ctx context.Context) error {
 	case errors.Is(err, node.ErrSealed):
 		return cli.Hint("seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt",
 			fmt.Errorf("seal-source: %w", err))
-	case strings.HasPrefix(err.Error(), "node: config:"):
+	case errors.Is(err, node.ErrConfig):
 		return &cli.UsageError{Cause: err}
 	default:
 		return WithStartHint(c.cfg, err)

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -52,7 +53,7 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "device", d.Kind+" "+d.Serial)
 	cli.Row(w, "model", d.Model+" "+d.Firmware)
 	state := d.State
-	if state == "gone" && strings.Contains(d.Why, hsm.ErrInUse.Error()) {
+	if state == "gone" && causes.OfDevice(d) == api.CauseDeviceInUse {
 		state = "in use" // the node cannot open it, but it is there
 	}
 	cli.Row(w, "state", cli.Standing(state, d.Why))

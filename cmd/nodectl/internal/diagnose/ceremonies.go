@@ -2,7 +2,6 @@ package diagnose
 
 import (
 	"fmt"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -22,17 +21,14 @@ func (e *examination) findCeremonies() {
 			e.found(localdevice.Warned, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
 				c.Kind, c.ID, len(c.Approvals),
 				words.Count(c.Needed, "approval"), words.Time(c.ExpiresAt)),
-				approveCommand+c.ID+", or nodectl ceremony deny "+c.ID)
+				"nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
+			e.causes[len(e.causes)-1].awaitsApprovals = true
 		}
 	}
 }
 
-const approveCommand = "nodectl ceremony approve "
-
 // AwaitsApprovals reports whether the cause is only that a ceremony lacks approvals.
-func (c Cause) AwaitsApprovals() bool {
-	return c.Check == "ceremony" && strings.HasPrefix(c.Fix, approveCommand)
-}
+func (c Cause) AwaitsApprovals() bool { return c.awaitsApprovals }
 
 // unlessFilled adds to an advice that a ceremony may be filling the device already: another one
 // for the same device is refused. The status does not tell for which device a ceremony is.

@@ -25,6 +25,8 @@ import (
 type Cause struct {
 	localdevice.Finding
 	Node string `json:"node,omitempty"`
+
+	awaitsApprovals bool
 }
 
 func ClusterDiagnose(a *cli.App) *cobra.Command {
@@ -162,8 +164,9 @@ func (e *examination) found(v localdevice.Verdict, node, check, what, fix string
 	if e.best != nil && e.best.Node.Embedded {
 		fix = ofProgram.Replace(fix)
 	}
-	e.causes = append(e.causes,
-		Cause{localdevice.Finding{Check: check, Verdict: v, What: fmt.Sprintf("%.*s", most, what), Fix: fmt.Sprintf("%.*s", most, fix)}, node})
+	e.causes = append(e.causes, Cause{Node: node, Finding: localdevice.Finding{
+		Check: check, Verdict: v, What: fmt.Sprintf("%.*s", most, what), Fix: fmt.Sprintf("%.*s", most, fix),
+	}})
 }
 
 // gather finds the status that knows most, and each member's own answer.

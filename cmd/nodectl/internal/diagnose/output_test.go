@@ -18,7 +18,8 @@ func TestOutputDrawsNothing(t *testing.T) {
 		var out bytes.Buffer
 		a := &cli.App{Output: format}
 		a.Out = &out
-		if err := showCauses(a, []Cause{{localdevice.Finding{Check: "check", Verdict: localdevice.Warned, What: text, Fix: text}, text}}); err != nil {
+		finding := localdevice.Finding{Check: "check", Verdict: localdevice.Warned, What: text, Fix: text}
+		if err := showCauses(a, []Cause{{Finding: finding, Node: text}}); err != nil {
 			t.Fatal(err)
 		}
 		drawn := func(r rune) bool { return r != '\n' && !unicode.IsGraphic(r) }

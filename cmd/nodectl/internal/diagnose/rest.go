@@ -8,7 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
-	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -86,9 +86,9 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	}
 	replace := "nodectl device replace --node " + name + ` --reason "new device"`
 	switch {
-	case d.State == "gone" && strings.Contains(d.Why, hsm.ErrStorage.Error()):
+	case d.State == "gone" && causes.OfDevice(d) == api.CauseDeviceStorage:
 		return which + " cannot be used" + why, "make its storage writable again, then the node goes on by itself; see on that node nodectl device doctor"
-	case d.State == "gone" && strings.Contains(d.Why, hsm.ErrInUse.Error()):
+	case d.State == "gone" && causes.OfDevice(d) == api.CauseDeviceInUse:
 		return which + " cannot be used" + why, "end the other program that uses it, then the node goes on by itself; see on that node nodectl device doctor"
 	case d.State == "gone":
 		return which + " is gone" + why, "put it back, or see on that node nodectl device doctor; where it is dead, put in a blank one, then " + replace
@@ -233,20 +233,20 @@ func (e *examination) say(status *api.Status, node string, topics map[api.Topic]
 		if !ok {
 			continue
 		}
-		fix := ""
-		if topic == api.TopicCopies && !strings.Contains(text, "nodectl") {
+		fix, cause := "", causes.OfWarning(status.WarningCauses, topic, text)
+		if topic == api.TopicCopies && causes.LacksRemedy(status, text) {
 			fix = "each device takes up what it lacks by itself: nodectl device list says how far they are"
 		}
-		if topic == api.TopicBackup && !strings.Contains(text, "nodectl") {
+		if cause == api.CauseBackupFails {
 			fix = "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"
 		}
-		if topic == api.TopicAudit && !strings.Contains(text, "nodectl") {
+		if cause == api.CauseSinkFails {
 			fix = "remove that cause: the node then sends what the sink lacks by itself"
 		}
 		if topic == api.TopicCertificate {
 			fix = "write the new certificate and its key to the same files: the node takes them up within seconds"
 		}
-		if topic == api.TopicLogin && !strings.Contains(text, "add it again") {
+		if cause == api.CauseJWKSFails {
 			fix = "check that node's jwks-hosts and jwks-ca, which it reads at its start, and that it reaches the issuer"
 		}
 		e.found(v, node, string(topic), text, fix)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -14,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -231,7 +231,7 @@ func sayType(file []byte, given hsm.KeyType) ([]byte, error) {
 // withImportHint adds a hint to a refusal that has none.
 func withImportHint(request api.KeyImportRequest, err error) error {
 	var said *api.Error
-	if errors.As(err, &said) && said.Code == api.CodeNoDKEK && strings.Contains(said.Message, "dkek create") { // a new DKEK would not unwrap the key
+	if errors.As(err, &said) && causes.OfError(said) == api.CauseDKEKNotCreated { // a new DKEK would not unwrap the key
 		return &api.Error{Code: said.Code, Message: "the cluster has no DKEK yet", Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
 	}
 	file, readErr := keyfile.Read(request.File)

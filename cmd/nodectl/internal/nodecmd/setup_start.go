@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -119,7 +120,7 @@ func (s *setup) startProcess(logPath string, ended func(error)) error {
 func (s *setup) settled(ctx context.Context) (status api.Status, err error) {
 	waited := s.await(ctx, func() bool {
 		status, err = s.socket.ClusterStatus(ctx)
-		return err != nil || !strings.Contains(status.Node.Missing, "starting")
+		return err != nil || !causes.IsStarting(status.Node)
 	})
 	return status, cmp.Or(err, waited)
 }

@@ -1,0 +1,29 @@
+package api
+
+// Cause tells programs more exactly than a [Code], a [Topic] or a state what an error or a warning is about.
+// Causes are stable, and more may be added. Most messages have none, and nodes before 0.5.0 send none.
+type Cause string
+
+// Causes of errors.
+const (
+	CauseUnknownRoute     Cause = "unknown_route"     // the node does not have the route
+	CauseUnknownParameter Cause = "unknown_parameter" // the route does not have a parameter of the query
+	CauseDKEKNotCreated   Cause = "dkek_not_created"  // the cluster has no DKEK, and is not known to be creating one
+	CauseKeyForbids       Cause = "key_forbids"       // because of the key, such as its usage or its named clients
+	CauseKeyUnchanged     Cause = "key_unchanged"     // the key already has these clients and copies
+)
+
+// Causes of the state of a node or a device.
+const (
+	CauseStarting      Cause = "starting"       // the node is sealed only because it has not read its identity yet
+	CauseDeviceInUse   Cause = "device_in_use"  // another program has the device
+	CauseDeviceStorage Cause = "device_storage" // the device cannot read or write its storage
+)
+
+// Causes of warnings.
+const (
+	CauseEscrowDue   Cause = "escrow_due"   // a rekey will stop until the new DKEK has an escrow
+	CauseBackupFails Cause = "backup_fails" // a member writes no scheduled backups
+	CauseSinkFails   Cause = "sink_fails"   // an audit sink lacks records that it can still get
+	CauseJWKSFails   Cause = "jwks_fails"   // the node cannot fetch the keys of a login's issuer
+)
