@@ -244,3 +244,36 @@ func TestAnApproverVerifiesFormerValues(t *testing.T) {
 		}
 	})
 }
+
+func TestTheLinesOfAReviewHaveCodes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		op := operator.New(nodetest.Start(t, 1).OperatorConfig(0))
+		check := func(kind fsm.CeremonyKind, label string, want operator.LineCode, adjust func(*fsm.Open)) {
+			var o fsm.Open
+			fillValue(reflect.ValueOf(&o).Elem())
+			o.Kind, o.Use.Action, o.Use.Ranges = kind, fsm.ActionSign, ""
+			adjust(&o)
+			lines, err := op.LinesOfOpen(t.Context(), &o)
+			if !slices.ContainsFunc(lines, func(l operator.Line) bool { return l.Label == label && l.Code == want }) {
+				t.Errorf("%s: no line %q with the code %q: %v", kind, label, want, err)
+			}
+			for _, l := range lines {
+				if strings.Contains(l.Text, "YOUR CLUSTER FILE") != (l.Code == operator.LineUnknownKey) {
+					t.Errorf("%s: %+v", kind, l)
+				}
+			}
+		}
+		for _, kind := range fsm.CeremonyKinds() {
+			check(kind, "reason", operator.LineQuote, func(*fsm.Open) {})
+		}
+		check(fsm.CeremonyKeyPolicy, "removed", operator.LineUnknownKey,
+			func(o *fsm.Open) { o.KeyPolicy.After.Clients = []dkek.Fingerprint{{99}} })
+		check(fsm.CeremonyKeyUse, "permits", operator.LineRoutine, func(*fsm.Open) {})
+		check(fsm.CeremonyKeyUse, "permits", "", func(o *fsm.Open) { o.Use.Input = nil })
+		check(fsm.CeremonyChange, "key", "", func(o *fsm.Open) { o.Use = nil })
+		check(fsm.CeremonyChange, "its fingerprint", "", func(o *fsm.Open) { o.Use, o.Permit.Delete = nil, nil })
+		check(fsm.CeremonyCreate, "kind", "", func(*fsm.Open) {})
+		check(fsm.CeremonyCreate, "kind", operator.LineRoutine, func(o *fsm.Open) { o.Files = nil })
+	})
+}

@@ -31,6 +31,12 @@ func (op *Operator) ShownOfOpen(ctx context.Context, o *fsm.Open, to *fsm.Recipi
 	return fmt.Sprint(x.Lines, err)
 }
 
+// LinesOfOpen returns the lines of the review of an Open that need not be well formed.
+func (op *Operator) LinesOfOpen(ctx context.Context, o *fsm.Open) ([]Line, error) {
+	x, err := review.Ceremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{{}})
+	return publicLines(x.Lines), err
+}
+
 // EmptySteps returns a pointer to a step of each kind.
 func EmptySteps() map[string]reflect.Value {
 	steps := map[string]reflect.Value{}

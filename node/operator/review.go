@@ -62,14 +62,25 @@ type Requester struct {
 // Line is one line of an explanation. It has no control characters.
 type Line struct {
 	Label, Text string
-	Detail      bool // it belongs to the line before
-	Warning     bool // it names a risk or an unusual power
-	Unverified  bool // a node reports it, and it is not signed
+	Detail      bool     // it belongs to the line before
+	Warning     bool     // it names a risk or an unusual power
+	Unverified  bool     // a node reports it, and it is not signed
+	Code        LineCode `json:",omitempty"`
 }
+
+// LineCode tells a program how to present a line of a ceremony's review. Most lines have none.
+type LineCode string
+
+// The codes of lines. More may be added: keep a line with an unknown code in sight.
+const (
+	LineUnknownKey LineCode = review.UnknownKey // it names a key that the cluster file lacks, or has otherwise
+	LineRoutine    LineCode = review.Routine    // other parts of the review repeat it, or nobody can compare it
+	LineQuote      LineCode = review.Quote      // it repeats the summary, with words that the requester chose
+)
 
 func publicLines(lines []review.Line) (public []Line) {
 	for _, l := range lines {
-		public = append(public, Line(l))
+		public = append(public, Line{l.Label, l.Text, l.Detail, l.Warning, l.Unverified, LineCode(l.Code)})
 	}
 	return public
 }

@@ -59,7 +59,7 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		}
 		shown = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Refusal: problemOf(r.Refusal, c.app.HintFor)}
 		shown.Unknown = r.UnknownKeys
-		shown.Lines = markLines(r.Lines, foldedLabels(r.Terms, r.Input), shown.Unknown)
+		shown.Lines = markLines(r.Lines, shown.Unknown)
 		if r.Input != nil {
 			shown.Input = inputOf(r.Input, r.Terms.Use.Action)
 		}
@@ -69,31 +69,13 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 	return shown, err
 }
 
-// foldedLabels names the lines that other parts of the review repeat, or that nobody can compare with
-// anything. Every other line is in sight, so a new one is not hidden by mistake.
-func foldedLabels(o *fsm.Open, in *operator.Input) []string {
-	labels := []string{"request", "ceremony", "kind", "reason", "opened by", "expires", "state (unverified)", "approvals (unverified)",
-		"denied by (unverified)"}
-	if o.Use != nil {
-		labels = append(labels, "key", "its fingerprint", "asked for by", "scheme")
-	}
-	if in != nil {
-		labels = append(labels, "permits", in.What)
-	}
-	if len(o.Files) > 0 { // only this line says that the shares come from outside
-		labels = slices.DeleteFunc(labels, func(label string) bool { return label == "kind" })
-	}
-	return labels
-}
-
 // markLines marks the lines that need a second look. Those are never folded away.
-func markLines(all []operator.Line, foldedLabels, unknown []string) (lines []line) {
+func markLines(all []operator.Line, unknown []string) (lines []line) {
 	folded := false
 	for _, l := range all {
-		alarm := strings.Contains(l.Text, "YOUR CLUSTER FILE") ||
+		alarm := l.Code == operator.LineUnknownKey || l.Code != operator.LineQuote &&
 			slices.ContainsFunc(unknown, func(key string) bool { return strings.Contains(l.Text, words.ShortID(key)) })
-		alarm = alarm && l.Label != "request" && l.Label != "reason" // these have the caller's own text
-		folded = slices.Contains(foldedLabels, l.Label) || folded && l.Detail
+		folded = l.Code == operator.LineRoutine || l.Code == operator.LineQuote || folded && l.Detail
 		lines = append(lines, line{
 			Label: l.Label, Text: cmp.Or(strings.TrimSpace(l.Text), "-"), Detail: l.Detail,
 			Alarm: alarm, Warning: l.Warning, Folded: folded && !alarm,

@@ -1,11 +1,10 @@
 package console
 
 import (
-	"slices"
+	"maps"
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -13,29 +12,22 @@ import (
 func TestWhatMattersIsNotFolded(t *testing.T) {
 	stranger := strings.Repeat("ab", 32)
 	lines := []operator.Line{
-		{Label: "kind"}, {Label: "reason", Text: "NOT AS IN YOUR CLUSTER FILE"}, {Label: "its fingerprint"}, {Label: "asked for by", Text: stranger},
-		{Label: "permits"}, {Label: "a label of a later version"}, {Label: "approvals (unverified)"}, {Text: "alice", Detail: true},
+		{Label: "reason", Text: stranger, Code: operator.LineQuote},
+		{Label: "asked for by", Text: stranger, Code: operator.LineRoutine},
+		{Label: "label", Text: "NOT AS IN YOUR CLUSTER FILE"},
+		{Label: "later", Code: "of_a_later_version"},
+		{Label: "approvals", Code: operator.LineRoutine},
+		{Label: "alice", Detail: true},
+		{Label: "holder", Detail: true, Code: operator.LineUnknownKey},
 	}
-	for name, c := range map[string]struct {
-		open  fsm.Open
-		input *operator.Input
-		want  []string
-	}{
-		"one input": {fsm.Open{Use: &fsm.KeyUse{}}, &operator.Input{What: "digest"},
-			[]string{"asked for by", "a label of a later version"}},
-		"any inputs":  {fsm.Open{Use: &fsm.KeyUse{}}, nil, []string{"asked for by", "permits", "a label of a later version"}},
-		"a client":    {fsm.Open{}, nil, []string{"its fingerprint", "asked for by", "permits", "a label of a later version"}},
-		"share files": {fsm.Open{Files: []int{1}}, nil, []string{"kind", "its fingerprint", "asked for by", "permits", "a label of a later version"}},
-	} {
-		var inSight []string
-		for _, l := range markLines(lines, foldedLabels(&c.open, c.input), []string{stranger}) {
-			if !l.Folded {
-				inSight = append(inSight, l.Label)
-			}
+	alarms := map[string]bool{} // of the lines in sight
+	for _, l := range markLines(lines, []string{stranger}) {
+		if !l.Folded {
+			alarms[l.Label] = l.Alarm
 		}
-		if !slices.Equal(inSight, c.want) {
-			t.Errorf("%s: %q", name, inSight)
-		}
+	}
+	if !maps.Equal(alarms, map[string]bool{"asked for by": true, "label": false, "later": false, "holder": true}) {
+		t.Error(alarms)
 	}
 }
 

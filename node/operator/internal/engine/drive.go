@@ -229,5 +229,5 @@ func (r *Run) awaitCeremony(ctx context.Context, begun begunStep) (c api.Ceremon
 
 // muteVerbs hides what verbs say about their own progress, since the plan reports its own.
 func (r *Run) muteVerbs() (unmute func()) {
-	return r.Mute(func(kind session.EventKind, _ string) bool { return kind == session.EventInfo })
+	return r.Mute(func(kind session.EventKind, _ api.Cause) bool { return kind == session.EventInfo })
 }

@@ -74,9 +74,9 @@ func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) e
 	if err := r.checkOwnRecipient(ctx); err != nil {
 		return err
 	}
-	unmute := e.Mute(func(kind session.EventKind, text string) bool {
+	unmute := e.Mute(func(kind session.EventKind, cause api.Cause) bool {
 		// A plan has its own line of progress, which the end of each busy period would clear.
-		return kind == session.EventBusy || kind == session.EventWarning && p.Settles(text)
+		return kind == session.EventBusy || cause == api.CauseEscrowDue && p.EscrowsNewDKEK()
 	})
 	defer unmute()
 	defer e.Idle()
@@ -305,8 +305,6 @@ func resumable(err error) error {
 func (r *Run) announce(step *plan.Step, c api.Ceremony) {
 	if !r.isAuthor() {
 		r.report("signing " + step.String())
-		for _, warning := range c.Warnings {
-			r.Warn("%s", warning)
-		}
+		r.PassOn(c.Warnings, c.WarningCauses)
 	}
 }

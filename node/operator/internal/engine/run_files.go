@@ -8,12 +8,12 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -56,7 +56,7 @@ func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 	}
 	for _, p := range s.People {
 		path, _, file := localfile.FindEscrowFile(v.options.Folder, o, p.Name)
-		if file != nil && !strings.Contains(c.Detail, file.SharingHash().String()) {
+		if file != nil && causes.SharingOf(c) != file.SharingHash().String() {
 			return false, hints.With("do not rely on this escrow: tell the other operators",
 				fmt.Errorf("%s is not of the sharing that the cluster has recorded", path))
 		}

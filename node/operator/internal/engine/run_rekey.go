@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -60,7 +59,7 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	if err := r.Gate.CheckAtMajority(ctx, s.checkRefills); err != nil {
 		return none, err
 	}
-	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.Settles(safety.EscrowStop))
+	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.EscrowsNewDKEK())
 }
 
 // checkRefills refuses a deal whose refills would stop, since no key could be made from then on.

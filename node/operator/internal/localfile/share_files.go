@@ -8,11 +8,11 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -89,7 +89,7 @@ func findRecorded(ctx context.Context, s *session.Session, path string) (api.Cer
 			return api.Ceremony{}, false
 		}
 		for _, r := range page.Records {
-			if r.Action == "file.written" && strings.Contains(r.Detail, hash) {
+			if causes.RecordsFile(r, hash) {
 				c, err := s.Client.CeremonyShow(s.Traced(ctx), api.CeremonyQuery{ID: r.Target})
 				return c, err == nil
 			}

@@ -7,7 +7,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
@@ -28,9 +27,9 @@ func (s RekeyTerms) validate() error {
 // BackupName is that of the backup from before the rekey. It does not depend on the plan, so a later plan finds it.
 func (s RekeyTerms) BackupName() string { return "before-rekey-" + s.Former + ".backup" }
 
-// Settles reports whether a warning of the nodes only asks for a step that the plan has.
-func (p *Plan) Settles(warning string) bool {
-	return warning == safety.EscrowStop && slices.ContainsFunc(p.Steps, func(step *Step) bool {
+// EscrowsNewDKEK reports whether the plan makes an escrow after it has replaced the DKEK.
+func (p *Plan) EscrowsNewDKEK() bool {
+	return slices.ContainsFunc(p.Steps, func(step *Step) bool {
 		return step.Rekeyed && step.Ceremony == fsm.CeremonyEscrow
 	})
 }

@@ -17,15 +17,20 @@ import (
 
 // explainUse shows what an approval permits, and to whom.
 func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
+	code := ""
+	if x.open.Use != nil { // the summary and the input repeat these lines
+		code = Routine
+	}
 	if u.N == 0 && u.Ranges == "" {
-		x.row("key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
+		x.coded(code, "key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
 	} else {
-		x.row("key", u.Ref())
+		x.coded(code, "key", u.Ref())
 	}
 	if u.Action.Verb() != fsm.Manage {
-		x.row("its fingerprint", u.Material.String())
+		x.coded(code, "its fingerprint", u.Material.String())
 	}
-	x.row("asked for by", by.String())
+	x.coded(code, "asked for by", by.String())
+	x.mark(UnknownKey, by.Role == "")
 	switch {
 	case u.Action == fsm.ActionEnable:
 		x.row("permits", "to enable it")
@@ -37,11 +42,11 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 		x.row("permits", fmt.Sprintf("to %s %s THAT THE CALLER CHOOSES, until it expires", u.Action,
 			words.Count(u.Count, "input")))
 	default:
-		x.row("permits", fmt.Sprintf("to %s this input, until it expires", u.Action))
+		x.coded(code, "permits", fmt.Sprintf("to %s this input, until it expires", u.Action))
 		what, _ := InputOf(u)
-		x.row(what, fmt.Sprintf("%x", u.Input.Digest))
+		x.coded(code, what, fmt.Sprintf("%x", u.Input.Digest))
 		if u.Input.Scheme != "" {
-			x.row("scheme", u.Input.Scheme+" "+u.Input.Hash)
+			x.coded(code, "scheme", u.Input.Scheme+" "+u.Input.Hash)
 		}
 		if len(u.Input.Additional) > 0 {
 			x.row("sha256 of the additional data", fmt.Sprintf("%x", u.Input.Additional))
@@ -101,6 +106,7 @@ func (x *explainer) explainRule(context.Context) {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
 		}
 		x.detail("approver", approver.Name+" "+approver.Fingerprint().String()+note)
+		x.mark(UnknownKey, note != "")
 	}
 	for _, c := range o.Change.Rule.Clients {
 		x.detail("approver", c.Name+" "+c.Fingerprint().String()+"  no operator: "+
@@ -130,15 +136,19 @@ func (x *explainer) explainKeyPolicy(ctx context.Context) {
 		x.row("who may use it", "only its named clients")
 	}
 	for _, client := range after.Clients {
-		if who := x.session.Trust.CallerOf(ctx, client.String()); slices.Contains(before.Clients, client) {
+		who := x.session.Trust.CallerOf(ctx, client.String())
+		if slices.Contains(before.Clients, client) {
 			x.detail("stays", who.String())
 		} else {
 			x.detail("ADDED", who.String()+"  compare the fingerprint with its owner")
 		}
+		x.mark(UnknownKey, who.Role == "")
 	}
 	for _, client := range before.Clients {
 		if !slices.Contains(after.Clients, client) {
-			x.detail("removed", x.session.Trust.CallerOf(ctx, client.String()).String())
+			who := x.session.Trust.CallerOf(ctx, client.String())
+			x.detail("removed", who.String())
+			x.mark(UnknownKey, who.Role == "")
 		}
 	}
 }
@@ -160,7 +170,8 @@ func (x *explainer) explainExport(ctx context.Context) {
 			"to be deleted or not for signing")
 	}
 	x.row("what leaves", "its wrapped key: anybody who also has the DKEK then has the key")
-	x.row("who fetches it", whoFetches(ctx, x.session, e))
+	who, code := whoFetches(ctx, x.session, e)
+	x.coded(code, "who fetches it", who)
 }
 
 func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) string {
@@ -178,21 +189,21 @@ func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) s
 
 // whoFetches names the one key that may fetch the file: an operator's, by the pinned set, or a
 // node's, for the program that the node runs in.
-func whoFetches(ctx context.Context, s *session.Session, e *fsm.KeyExport) string {
+func whoFetches(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who, code string) {
 	to := e.To.String()
 	set, err := s.PinnedOperators(ctx)
 	if err != nil {
-		return "the key " + to + " alone" // no operators are pinned here, so it has no name
+		return "the key " + to + " alone", "" // no operators are pinned here, so it has no name
 	}
 	if operator, ok := set.Find(e.To); ok {
-		return "operator " + operator.Name + " alone, " + to
+		return "operator " + operator.Name + " alone, " + to, ""
 	}
 	for _, m := range s.Trust.File.Cluster.Members {
 		if m.Fingerprint == to {
-			return "the program of node " + m.Name + " alone, " + to
+			return "the program of node " + m.Name + " alone, " + to, ""
 		}
 	}
-	return "NOBODY IN YOUR CLUSTER FILE, " + to
+	return "NOBODY IN YOUR CLUSTER FILE, " + to, UnknownKey
 }
 
 // explainImport shows which keys come in, and who sees them.
@@ -205,7 +216,7 @@ func (x *explainer) explainImport(context.Context) {
 	if i.Type.Symmetric() {
 		identity = "identified as"
 	}
-	x.add(Line{Label: label, Text: WhoSeesImport(x.session, o, to), Warning: label == "WARNING"})
+	x.add(Line{Label: label, Text: WhoSeesImport(x.session, o, to), Warning: o.Source != fsm.SharingRef{}})
 	x.row("key", fmt.Sprintf("%s, %s", i.Name, i.Type))
 	for _, k := range i.Keys {
 		x.detail(fmt.Sprintf("version %d", k.Version), identity+" "+k.Source.String())

@@ -26,7 +26,15 @@ type Line struct {
 	Detail      bool // it belongs to the line before
 	Warning     bool // it names a risk or an unusual power
 	Unverified  bool // a node reports it, and it is not signed
+	Code        string
 }
+
+// The codes of lines: see operator.LineCode.
+const (
+	UnknownKey = "unknown_key"
+	Routine    = "routine"
+	Quote      = "quote"
+)
 
 // Explanation is a ceremony in words.
 type Explanation struct {
@@ -71,6 +79,17 @@ func (x *explainer) add(l Line) {
 	x.lines = append(x.lines, l)
 }
 
+// mark gives the last line a code, if the condition holds.
+func (x *explainer) mark(code string, when bool) {
+	if when {
+		x.lines[len(x.lines)-1].Code = code
+	}
+}
+
+func (x *explainer) coded(code, label, text string) {
+	x.add(Line{Label: label, Text: text, Code: code})
+}
+
 func (x *explainer) row(label, text string) { x.add(Line{Label: label, Text: text}) }
 func (x *explainer) detail(label, text string) {
 	x.add(Line{Label: label, Text: text, Detail: true})
@@ -91,10 +110,11 @@ func (x *explainer) warnUnverified(text string) {
 func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	o := x.open
 	if o.Use != nil {
-		x.row("request", kind.summaryOf(o, x.requester.Name))
+		x.coded(Quote, "request", kind.summaryOf(o, x.requester.Name))
 	}
-	x.row("ceremony", o.Ceremony.String())
+	x.coded(Routine, "ceremony", o.Ceremony.String())
 	x.row("kind", o.Kind.String()+": "+kind.purposeOf(o))
+	x.mark(Routine, len(o.Files) == 0) // only this line says that the shares come from outside
 	if strings.HasPrefix(o.Reason, api.OutageAccepted) {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
 	}
@@ -107,12 +127,12 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	if o.Purpose != "" {
 		x.row("purpose", o.Purpose)
 	}
-	x.row("reason", o.Reason)
+	x.coded(Quote, "reason", o.Reason)
 	for _, stuck := range c.Waiting {
 		x.unverified("waits for", stuck.Node+": "+stuck.Why)
 	}
-	x.row("opened by", x.session.NodeName(o.Opener.Node))
-	x.row("expires", words.Time(time.UnixMilli(o.Expires)))
+	x.coded(Routine, "opened by", x.session.NodeName(o.Opener.Node))
+	x.coded(Routine, "expires", words.Time(time.UnixMilli(o.Expires)))
 	if o.Source.Epoch > 0 {
 		what := "shares of epoch"
 		if len(o.Files) > 0 {
@@ -143,16 +163,19 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 		kind.terms(x, ctx)
 	}
 	x.unverified("state (unverified)", describe.State(c)+" "+c.Detail)
+	x.mark(Routine, true)
 	if c.EndedAt != nil {
 		x.unverified("ended (unverified)", words.Time(*c.EndedAt))
 	}
 	x.unverified("approvals (unverified)", fmt.Sprintf("%d of %d", len(c.Approvals), c.Needed))
+	x.mark(Routine, true)
 	for _, a := range c.Approvals {
 		text := a.Name + " " + words.ShortID(a.Operator) + " " + words.Time(a.At)
 		x.add(Line{Text: text, Detail: true, Unverified: true})
 	}
 	for _, d := range c.Denials {
 		x.unverified("denied by (unverified)", strings.TrimSuffix(d.Name+": "+d.Reason, ": "))
+		x.mark(Routine, true)
 	}
 }
 
@@ -186,6 +209,7 @@ func (x *explainer) explainHolders(o *fsm.Open) {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
 		}
 		x.detail("holder", x.session.NodeName(h.Node)+" "+words.ShortID(h.Fingerprint.String())+note)
+		x.mark(UnknownKey, note != "")
 	}
 }
 

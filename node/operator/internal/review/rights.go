@@ -58,6 +58,7 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		return
 	}
 	x.row("asked for by", x.requester.String())
+	x.mark(UnknownKey, x.requester.Role == "")
 	x.row("permits", "to "+p.String()+", once")
 	switch {
 	case p.Client != nil:

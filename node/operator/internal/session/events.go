@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -50,16 +51,16 @@ func (s *Session) Ask(ctx context.Context, topic Topic, text string) error {
 
 // Mute hides the events that match, in addition to those that are already hidden, until unmute is called.
 // It hides no question, and changes no check.
-func (s *Session) Mute(matches func(kind EventKind, text string) bool) (unmute func()) {
+func (s *Session) Mute(matches func(kind EventKind, cause api.Cause) bool) (unmute func()) {
 	before := s.muted
-	s.muted = func(kind EventKind, text string) bool {
-		return matches(kind, text) || before != nil && before(kind, text)
+	s.muted = func(kind EventKind, cause api.Cause) bool {
+		return matches(kind, cause) || before != nil && before(kind, cause)
 	}
 	return func() { s.muted = before }
 }
 
 func (s *Session) notify(kind EventKind, text string) (shown bool) {
-	if s.user.Notify == nil || s.muted != nil && s.muted(kind, text) {
+	if s.user.Notify == nil || s.muted != nil && s.muted(kind, "") {
 		return false
 	}
 	s.user.Notify(kind, api.OneLine(text))
@@ -73,6 +74,15 @@ func (s *Session) Warn(format string, args ...any) {
 }
 func (s *Session) Progress(text string) { s.notify(EventProgress, text) }
 func (s *Session) Idle()                { s.notify(EventIdle, "") }
+
+// PassOn shows the warnings of a node's answer. sent is WarningCauses of that answer.
+func (s *Session) PassOn(warnings []string, sent map[string]api.Cause) {
+	for _, text := range warnings {
+		if s.muted == nil || !s.muted(EventWarning, causes.OfWarning(sent, "", text)) {
+			s.notify(EventWarning, text)
+		}
+	}
+}
 
 // Busy reports work that is worth showing only if it takes long.
 func (s *Session) Busy(what string) (done func()) {

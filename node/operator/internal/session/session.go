@@ -22,7 +22,7 @@ type Session struct {
 	ClockSkew time.Duration
 
 	user  User
-	muted func(EventKind, string) bool // may be nil
+	muted func(EventKind, api.Cause) bool // may be nil
 }
 
 // User has the person's key, and the ways to reach them. Every field may be nil.

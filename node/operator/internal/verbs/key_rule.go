@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -177,7 +178,7 @@ func (v *Verbs) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Cere
 		check := func(o *fsm.Open) error { return verify.KeyPolicy(o, q) }
 		send := func(ctx context.Context) (api.Ceremony, error) {
 			c, err := v.Client.KeySet(ctx, q)
-			if errors.Is(err, &api.Error{Code: api.CodeExists}) && strings.Contains(err.Error(), "key "+q.Key) {
+			if causes.OfError(err) == api.CauseKeyUnchanged {
 				return c, session.ErrUnchanged
 			}
 			return c, err

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -74,7 +75,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 		return opened, v.asUnchanged(ctx, err)
 	} else if err != nil {
 		for other, difference := range differences {
-			if strings.Contains(err.Error(), other) { // a node names the ceremony that is in the way
+			if causes.NamesCeremony(err, other) {
 				err = fmt.Errorf("%w. That ceremony differs from your request: %v", err, difference)
 			}
 		}
@@ -195,9 +196,7 @@ func stillOpenHint(c api.Ceremony) string {
 
 // ApproveOwn lets the approver sign a ceremony that the caller has opened, and says who else must approve.
 func (v *Verbs) ApproveOwn(ctx context.Context, opened api.Ceremony) (api.Ceremony, error) {
-	for _, warning := range opened.Warnings {
-		v.Warn("%s", warning)
-	}
+	v.PassOn(opened.Warnings, opened.WarningCauses)
 	approved, err := v.Approver.Approve(ctx, opened)
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
 		v.Say("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)

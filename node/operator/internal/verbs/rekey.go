@@ -11,7 +11,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -68,10 +67,12 @@ func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, er
 		found.Obstacles = slices.DeleteFunc(found.Obstacles, isOutage)
 		found.Warnings, found.Outages = append(found.Warnings, found.Outages...), nil
 	}
-	if at := slices.Index(found.Warnings, safety.EscrowStop); at >= 0 && (r.WithoutEscrow || verify.StopsForEscrow(now)) {
-		if found.Warnings = slices.Delete(found.Warnings, at, at+1); !r.WithoutEscrow {
-			found.Obstacles = append(found.Obstacles, safety.EscrowStop)
+	at := slices.IndexFunc(found.Warnings, verify.IsEscrowStop(found))
+	if at >= 0 && (r.WithoutEscrow || verify.StopsForEscrow(now)) {
+		if !r.WithoutEscrow {
+			found.Obstacles = append(found.Obstacles, found.Warnings[at])
 		}
+		found.Warnings = slices.Delete(found.Warnings, at, at+1)
 	}
 	return found, err
 }

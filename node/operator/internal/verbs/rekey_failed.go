@@ -6,16 +6,14 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 )
-
-// isDeal reports whether a ceremony is step 1 of a rekey.
-func isDeal(c api.Ceremony) bool { return c.Action == "replace the DKEK" }
 
 // afterFailure says how a rekey goes on after one of its ceremonies has failed.
 func afterFailure(c api.Ceremony) string {
 	see := "see nodectl ceremony show " + c.ID
-	if isDeal(c) {
+	if causes.ReplacesDKEK(c) {
 		return see + "; the DKEK was not replaced: nodectl dkek rekey --before FILE, " +
 			"with a new FILE, opens the step again"
 	}
@@ -24,7 +22,7 @@ func afterFailure(c api.Ceremony) string {
 
 // failedDeal returns a warning if the last rekey failed in step 1, or "". The list has the newest ceremony first.
 func failedDeal(list []api.Ceremony) string {
-	last := slices.IndexFunc(list, isDeal)
+	last := slices.IndexFunc(list, causes.ReplacesDKEK)
 	if last < 0 || list[last].State != api.CeremonyFailed {
 		return ""
 	}

@@ -51,9 +51,7 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	if err != nil {
 		return none, err
 	}
-	for _, warning := range found.Warnings {
-		r.Warn("%s", warning)
-	}
+	r.PassOn(found.Warnings, found.WarningCauses)
 	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
 		"no key can be made until devices have the new one; %s", st.DKEK.KCV, review.Exposure(found.RekeyHosts))
 	if err := r.Approver.Confirm(ctx, session.TopicRekey, what); err != nil {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -84,9 +85,14 @@ func Loading(st api.Status) (string, error) {
 	return strings.Join(refills.Loading, "; "), nil
 }
 
+// IsEscrowStop returns a test for the warning of a check that announces the stop for an escrow.
+func IsEscrowStop(found api.RekeyCheck) func(text string) bool {
+	return func(text string) bool { return causes.OfWarning(found.WarningCauses, "", text) == api.CauseEscrowDue }
+}
+
 // NoEscrowStop returns an error if a rekey would stop for files, which may also be exported or imported ones.
 func NoEscrowStop(found api.RekeyCheck) error {
-	if slices.Contains(slices.Concat(found.Obstacles, found.Warnings), safety.EscrowStop) {
+	if slices.ContainsFunc(slices.Concat(found.Obstacles, found.Warnings), IsEscrowStop(found)) {
 		return NeedsEscrow("people")
 	}
 	return nil
