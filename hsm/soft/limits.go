@@ -18,5 +18,4 @@ const (
 	maxSymmetric = 1 << 20  // bytes of one Seal or CMAC
 	cachedKeys   = 2048     // parsed private keys kept in memory
 	compactFrom  = 1 << 20  // garbage bytes from which a file is rewritten
-	rsaExponent  = 65537
 )

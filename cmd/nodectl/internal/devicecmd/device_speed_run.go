@@ -60,7 +60,7 @@ func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 			n.first.Close()
 		}
 	}()
-	if err := m.chooseKeyName(ctx, s); err != nil {
+	if err := m.chooseKeyName(ctx); err != nil {
 		return nil, err
 	}
 	if err := m.each(ctx, probeTimeout, m.probe); err != nil {
@@ -110,7 +110,7 @@ func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 
 // chooseKeyName chooses the name of the key. It first checks all rights that are needed, so that no key is left
 // behind that the caller may not delete.
-func (m *speedRun) chooseKeyName(ctx context.Context, s *cli.Session) error {
+func (m *speedRun) chooseKeyName(ctx context.Context) error {
 	var who api.Identity
 	if _, err := m.nodes[0].first.Do(ctx, api.WhoAmI, nil, &who); err != nil {
 		return err

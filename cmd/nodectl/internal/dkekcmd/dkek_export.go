@@ -77,13 +77,13 @@ func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
 // shareKey asks for a password and derives the key of a share file from it. A password that
 // somebody types is asked for twice.
 func shareKey(ctx context.Context, a *cli.App, name, source string) (*secret.Bytes, error) {
-	password, err := askPassword(ctx, a, source, "password for "+name)
+	password, err := askPassword(ctx, source, "password for "+name)
 	if err != nil {
 		return nil, err
 	}
 	defer password.Wipe()
 	if source == "prompt" {
-		again, err := askPassword(ctx, a, source, "the same password again")
+		again, err := askPassword(ctx, source, "the same password again")
 		if err != nil {
 			return nil, err
 		}

@@ -60,7 +60,7 @@ func (f *passwordFlags) perFile(count int) ([][]string, error) {
 }
 
 // askPassword fetches the password of a share file.
-func askPassword(ctx context.Context, a *cli.App, source, what string) (*secret.Bytes, error) {
+func askPassword(ctx context.Context, source, what string) (*secret.Bytes, error) {
 	from, err := secret.ParseSource(source, what)
 	if err != nil {
 		return nil, &cli.UsageError{Cause: err}

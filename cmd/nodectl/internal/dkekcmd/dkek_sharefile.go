@@ -82,7 +82,7 @@ func openShares(
 func openWithPassword(
 	ctx context.Context, a *cli.App, name string, content []byte, source string,
 ) (*secret.Bytes, error) {
-	password, err := askPassword(ctx, a, source, "password of "+name)
+	password, err := askPassword(ctx, source, "password of "+name)
 	if err != nil {
 		return nil, err
 	}
