@@ -4,15 +4,13 @@ import (
 	"bytes"
 	"context"
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/ed25519"
-	"crypto/rsa"
 	"crypto/sha256"
 	"crypto/x509"
 	"errors"
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -76,15 +74,7 @@ var ErrWrongAnswer = errors.New("the answer is not that of the key that was ackn
 
 // Verifies reports whether a signature is good under a public key.
 func Verifies(public crypto.PublicKey, digest, signature []byte) bool {
-	switch public := public.(type) {
-	case *ecdsa.PublicKey:
-		return ecdsa.VerifyASN1(public, digest, signature)
-	case ed25519.PublicKey:
-		return ed25519.Verify(public, digest, signature)
-	case *rsa.PublicKey:
-		return rsa.VerifyPKCS1v15(public, crypto.SHA256, digest, signature) == nil
-	}
-	return false
+	return demo.VerifyWithLibrary(public, digest, signature) == nil
 }
 
 // excused reports whether a cluster with one node down may return this error. Other errors fail

@@ -7,6 +7,7 @@ import (
 	"crypto/ed25519"
 	"crypto/x509"
 	"encoding/hex"
+	"maps"
 	"os"
 	"path/filepath"
 	"strings"
@@ -102,9 +103,7 @@ func (s *SecretSearch) Plant(name, home string, value []byte) {
 func (s *SecretSearch) search(folder string, said map[string][]byte) {
 	s.t.Helper()
 	places := map[string][]byte{}
-	for what, text := range said {
-		places[what] = text
-	}
+	maps.Copy(places, said)
 	if err := cli.FilesInUse(os.DirFS(folder), func(path string, content []byte) error {
 		places[filepath.Join(folder, path)] = content
 		return nil
