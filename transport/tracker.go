@@ -2,7 +2,9 @@ package transport
 
 import (
 	"context"
+	"maps"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 )
@@ -112,10 +114,7 @@ func (t *tracker) remove(c *tracked) {
 // cut closes every connection of one owner.
 func (t *tracker) cut(owner Fingerprint) int {
 	t.mu.Lock()
-	var cut []*tracked
-	for c := range t.owned[owner] {
-		cut = append(cut, c)
-	}
+	cut := slices.Collect(maps.Keys(t.owned[owner]))
 	t.mu.Unlock()
 	for _, c := range cut {
 		c.Close()
@@ -143,10 +142,7 @@ func (t *tracker) members() []Fingerprint {
 func (t *tracker) closeAll() {
 	t.mu.Lock()
 	t.closed = true
-	var all []*tracked
-	for c := range t.conns {
-		all = append(all, c)
-	}
+	all := slices.Collect(maps.Keys(t.conns))
 	t.mu.Unlock()
 	for _, c := range all {
 		c.Close()

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/miekg/pkcs11"
 
@@ -73,15 +74,7 @@ var sudden = map[pkcs11.Error]bool{
 // isCode reports whether err is one of these codes of a module.
 func isCode(err error, codes ...pkcs11.Error) bool {
 	var code pkcs11.Error
-	if !errors.As(err, &code) {
-		return false
-	}
-	for _, c := range codes {
-		if code == c {
-			return true
-		}
-	}
-	return false
+	return errors.As(err, &code) && slices.Contains(codes, code)
 }
 
 // codeOf returns the module's code in an error, or CKR_OK.

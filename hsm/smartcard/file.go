@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
@@ -114,14 +115,7 @@ type inventory struct {
 	long  bool // a reader may have cut the list
 }
 
-func (i inventory) has(slot hsm.Slot) bool {
-	for _, k := range i.keys {
-		if k == slot {
-			return true
-		}
-	}
-	return false
-}
+func (i inventory) has(slot hsm.Slot) bool { return slices.Contains(i.keys, slot) }
 
 // cut reports whether the reader may have cut an answer. With short lengths, answers come in pieces.
 func (d *Device) cut(data []byte) bool {

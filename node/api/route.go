@@ -1,5 +1,7 @@
 package api
 
+import "slices"
+
 // Who is a kind of caller.
 type Who string
 
@@ -70,10 +72,5 @@ func (r Route) Pattern() string { return r.Method + " " + r.Path }
 
 // May reports whether this kind of caller may use the route at all.
 func (r Route) May(who Who) bool {
-	for _, w := range r.Who {
-		if w == who || w == Anyone {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(r.Who, who) || slices.Contains(r.Who, Anyone)
 }

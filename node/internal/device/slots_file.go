@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
@@ -28,12 +29,7 @@ type slotRuns struct {
 }
 
 func (r slotRuns) holds(slot hsm.Slot) bool {
-	for _, run := range r.Runs {
-		if run[0] <= slot && slot <= run[1] {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(r.Runs, func(run [2]hsm.Slot) bool { return run[0] <= slot && slot <= run[1] })
 }
 
 // last is the highest slot of all runs.
