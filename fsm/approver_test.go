@@ -134,6 +134,22 @@ func TestARuleExcludesTheOneWhoAsks(t *testing.T) {
 	}
 }
 
+// No node adds a remark to these kinds, but replicas must agree on any log.
+func TestARemarkHidesTheAskerOnlyFromCommands(t *testing.T) {
+	l := ready(t, 2)
+	rule := l.ruleChange("k", 1, l.alice, l.bob)
+	rule.Change.Rule.ExcludesAsker = true
+	l.signedBy(rule, l.alice)
+	removal := l.ruleChange("k", 0)
+	removal.Purpose = "asked for by " + l.alice.name + " (a remark)"
+	if row, _ := l.machine.State().Cluster(); removal.Asker(row.Operators) != l.alice.fingerprint() {
+		t.Error("the Open names nobody")
+	}
+	if l.signedBy(removal, l.alice); l.row(removal).Approved == 0 {
+		t.Error("the approval does not count, as it does in released builds")
+	}
+}
+
 func TestApproversNeedTheirCommandVersion(t *testing.T) {
 	l := readyAt(t, fsm.ApproversSince-1, 2)
 	a, dana := l.nodes[0], newPerson("dana")

@@ -3,9 +3,9 @@ package fsm
 import (
 	"encoding/hex"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
@@ -60,9 +60,8 @@ func (t *txn) askedBy(o *Open) string {
 	if by, ok := o.requester(); ok {
 		return t.person(by)
 	}
-	name, ok := strings.CutPrefix(o.Purpose, askedForBy)
-	name, _, _ = strings.Cut(name, " (") // the opener may add a remark
-	if !ok || CheckName(name) != nil {
+	name := marker.Requester(o.Purpose)
+	if CheckName(name) != nil {
 		return t.person(o.Opener.Fingerprint)
 	}
 	for _, operator := range t.governOf(o).Set.Operators {

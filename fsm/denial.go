@@ -2,29 +2,33 @@ package fsm
 
 import (
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 )
 
 // approvalsWin is the first command version in which fewer than k operators cannot keep k others
 // from removing them, neither by denials nor by ceremonies that they leave open.
 const approvalsWin = 7
 
-// askedForBy begins the purpose of a ceremony that a node opens for a caller. The caller's name follows.
-const askedForBy = "asked for by "
-
 // AskedForBy returns the purpose of a ceremony that a node opens for the caller of this name. Each
 // operator who is named so can have a change of operators open, and can withdraw it.
-func AskedForBy(name string) string { return askedForBy + name }
+func AskedForBy(name string) string { return marker.AskedForBy(name) }
 
 // asker returns the name of the operator who asked for a ceremony according to its opener, or "".
 func (t *txn) asker(o *Open) string {
-	name, ok := strings.CutPrefix(o.Purpose, askedForBy)
-	if !ok || !slices.ContainsFunc(t.cluster().Operators.Operators, func(x Operator) bool { return x.Name == name }) {
-		return ""
+	operator, _ := t.cluster().Operators.namedBy(o.Purpose)
+	return operator.Name
+}
+
+// namedBy returns the operator whom a purpose names. One with a remark names nobody: released commands apply that way.
+func (s OperatorSet) namedBy(purpose string) (Operator, bool) {
+	for _, operator := range s.Operators {
+		if purpose == AskedForBy(operator.Name) {
+			return operator, true
+		}
 	}
-	return name
+	return Operator{}, false
 }
 
 // CeremonyDeny is an operator's signature against a ceremony: over the exact bytes of its Open,

@@ -2,24 +2,27 @@ package fsm
 
 import (
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 )
 
 // Asker returns the key of the one who asked for a ceremony, or zero if the Open names nobody. For a
 // use, an export, an import or a change that is the only caller who can do it. For others it is the operator of set
 // whom the opener names in the purpose.
 func (o *Open) Asker(set OperatorSet) dkek.Fingerprint {
+	plain := *o
+	plain.Purpose = AskedForBy(marker.Requester(o.Purpose))
+	return plain.excludedAsker(set)
+}
+
+// excludedAsker is the Asker whom a rule can exclude. Commands must use this one: see [OperatorSet.namedBy].
+func (o *Open) excludedAsker(set OperatorSet) dkek.Fingerprint {
 	if by, ok := o.requester(); ok {
 		return by
 	}
-	if name, ok := strings.CutPrefix(o.Purpose, askedForBy); ok {
-		for _, operator := range set.Operators {
-			if operator.Name == name {
-				return operator.Fingerprint()
-			}
-		}
+	if operator, ok := set.namedBy(o.Purpose); ok {
+		return operator.Fingerprint()
 	}
 	return dkek.Fingerprint{}
 }
@@ -38,7 +41,7 @@ func (o *Open) withoutAsker(set OperatorSet, rule KeyRule, approvers []Operator)
 	if !rule.ExcludesAsker {
 		return approvers
 	}
-	asker := o.Asker(set)
+	asker := o.excludedAsker(set)
 	return slices.DeleteFunc(approvers, func(a Operator) bool { return a.Fingerprint() == asker })
 }
 

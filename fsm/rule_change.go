@@ -64,7 +64,7 @@ func (t *txn) mayApprove(o *Open, operator Operator) *Error {
 	case o.NeedsOperators(rule):
 	case !operator.in(rule.Rule.Named()):
 		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", operator.Name, rule.Name, rule.Rule)
-	case rule.Rule.ExcludesAsker && o.Asker(t.cluster().Operators) == operator.Fingerprint():
+	case rule.Rule.ExcludesAsker && o.excludedAsker(t.cluster().Operators) == operator.Fingerprint():
 		return refuse(NotAllowed, "%s cannot approve their own request: key %s needs %s", operator.Name, rule.Name, rule.Rule)
 	}
 	return nil

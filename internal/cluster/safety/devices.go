@@ -128,11 +128,9 @@ func (f Facts) OutageRemedy() string {
 	return remedy + ", or accept the outage: nodectl dkek rekey --accept-outage"
 }
 
-// Accepts reports whether the signed reason of a ceremony permits an outage. On a host's log nothing does: the refill needs
+// OutageAcceptable reports whether operators can accept an outage. On a host's log they cannot: the refill needs
 // that log, and the log may need a key.
-func (f Facts) Accepts(reason string) bool {
-	return !f.Hosted && strings.HasPrefix(reason, api.OutageAccepted)
-}
+func (f Facts) OutageAcceptable() bool { return !f.Hosted }
 
 func (f Facts) awaitsRefill(d Device) bool { return f.Former.Threshold > 0 && d.KCV == f.Former.KCV }
 

@@ -172,7 +172,7 @@ func TestOutage(t *testing.T) {
 			t.Errorf("%s: %q, %q", name, f.RefillOutage(a), f.OutageNow(a))
 		}
 	}
-	if (safety.Facts{Hosted: true}).Accepts(api.OutageAccepted) {
+	if (safety.Facts{Hosted: true}).OutageAcceptable() {
 		t.Error("an outage is accepted on a host's log")
 	}
 }

@@ -4,12 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -82,7 +81,7 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 func refillFollows(view *fsm.View, open *fsm.Open) bool {
 	for d := range view.FormerDevices() {
 		if d.Lost != "" && d.Exposure(view).KCV == open.Source.KCV {
-			return strings.HasPrefix(open.Reason, plandoc.ReasonPrefix)
+			return marker.HasStep(open.Reason)
 		}
 	}
 	return false

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -117,7 +118,7 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 		if refused := c.tooFewShares(ctx, source); refused != nil {
 			return refused
 		}
-		if err := c.refuseOutage(ctx, view, cmp.Or(options.Node, c.node.ID()), options.Reason); err != nil {
+		if err := c.refuseOutage(ctx, view, cmp.Or(options.Node, c.node.ID()), o); err != nil {
 			return err
 		}
 		o.Source = source.Ref()
@@ -345,7 +346,7 @@ func followingPlan(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin, o
 }
 
 // suspectDealers is added to the purpose of an Open, to warn the operators who approve it.
-const suspectDealers = " (these dealers gave a wrong check value before, and no others are in reach)"
+var suspectDealers = marker.Remark("these dealers gave a wrong check value before, and no others are in reach")
 
 // dealers picks t of the holders that can give their share. It avoids any t holders whose
 // dealings gave a wrong check value before. If there are no others, it takes those that did so

@@ -9,14 +9,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 )
 
-// refuseOutage refuses to open the refill of the last device that serves a key, unless the reason accepts that.
-func (c *Ceremonies) refuseOutage(ctx context.Context, view *fsm.View, target dkek.NodeID, reason string) error {
+// refuseOutage refuses to open the refill of the last device that serves a key, unless the Open accepts that.
+func (c *Ceremonies) refuseOutage(ctx context.Context, view *fsm.View, target dkek.NodeID, open *fsm.Open) error {
 	if _, replacing := view.Former(); !replacing || view.RewrapDue() { // no device is erased before the rewrap
 		return nil
 	}
 	c.node.RefreshReports(ctx, view)
 	facts := c.survey.Facts(view)
-	return unlessAccepted(facts, facts.RefillOutage(target), reason)
+	return unlessAccepted(facts, facts.RefillOutage(target), open)
 }
 
 // awaitOtherDevices returns an error while this node's device has the former DKEK and is the last one that serves a key,
@@ -33,15 +33,15 @@ func (r *runner) awaitOtherDevices(ctx context.Context, open *fsm.Open) error {
 	}
 	r.node.RefreshReports(ctx, view)
 	facts := r.all.survey.Facts(view)
-	err = unlessAccepted(facts, facts.OutageNow(r.node.ID()), open.Reason)
+	err = unlessAccepted(facts, facts.OutageNow(r.node.ID()), open)
 	if refused, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
 		refused.Message += ", after nodectl ceremony deny " + r.id.String() // otherwise that command only waits for this ceremony
 	}
 	return err
 }
 
-func unlessAccepted(facts safety.Facts, outage, reason string) error {
-	if outage == "" || facts.Accepts(reason) {
+func unlessAccepted(facts safety.Facts, outage string, open *fsm.Open) error {
+	if outage == "" || facts.OutageAcceptable() && open.AcceptsOutage() {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: outage + ": " + facts.OutageRemedy()}

@@ -35,7 +35,7 @@ func (c *Ceremonies) OpenRekey(ctx context.Context, options Options) (*Info, err
 			return local.ErrNoDKEK
 		}
 		c.node.RefreshReports(ctx, view)
-		if obstacles := c.checkDeal(ctx, view, options.Reason).Obstacles; obstacles != nil {
+		if obstacles := c.checkDeal(ctx, view, o.AcceptsOutage()).Obstacles; obstacles != nil {
 			return &fsm.Error{Code: fsm.WrongState, Message: "the DKEK cannot be replaced now: " + strings.Join(obstacles, "; ")}
 		}
 		options.Holders, options.Threshold = nil, source.Plan.Threshold

@@ -43,13 +43,13 @@ type RekeyCheck struct {
 	Warnings        []string
 }
 
-// addOutages makes obstacles of the outages that the refills would cause, unless a ceremony with this reason accepts them.
-func (check *RekeyCheck) addOutages(facts safety.Facts, reason string) {
-	if facts.Accepts(reason) {
+// addOutages makes obstacles of the outages that the refills would cause, unless they are accepted.
+func (check *RekeyCheck) addOutages(facts safety.Facts, accepted bool) {
+	if accepted && facts.OutageAcceptable() {
 		return
 	}
 	outages := facts.Refills().Outages
-	if check.Obstacles = append(check.Obstacles, outages...); facts.Accepts(api.OutageAccepted) {
+	if check.Obstacles = append(check.Obstacles, outages...); facts.OutageAcceptable() {
 		check.Outages = outages
 	}
 }
@@ -68,7 +68,7 @@ func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID
 			"nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
 		return check, nil
 	case !begun, view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0: // only the retire is left of that one
-		if check = c.checkDeal(ctx, view, ""); begun {
+		if check = c.checkDeal(ctx, view, false); begun {
 			return check, ctx.Err()
 		}
 	case !view.RewrapDue():
@@ -98,7 +98,7 @@ func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check Re
 	facts := c.survey.WithKeyNames(view)
 	refills := facts.Refills()
 	check.Obstacles = slices.Concat(refills.Unavailable, refills.Failures)
-	check.addOutages(facts, "")
+	check.addOutages(facts, false)
 	if facts.EscrowDue() && !view.MayDropFormer() {
 		check.Warnings = []string{safety.EscrowStop}
 	}
@@ -114,13 +114,13 @@ func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check Re
 	return check
 }
 
-// checkDeal is the check of a rekey that would begin with this reason.
-func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, reason string) RekeyCheck {
+// checkDeal is the check of a rekey that would begin now. accepted says whether it accepts an outage.
+func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, accepted bool) RekeyCheck {
 	var check RekeyCheck
 	check.Obstacles, check.MissingShares, check.Warnings = c.rekeyObstacles(ctx, view)
 	if _, begun := view.Former(); !begun {
 		facts := c.survey.WithKeyNames(view).Dealt()
-		check.addOutages(facts, reason)
+		check.addOutages(facts, accepted)
 		check.Warnings = append(check.Warnings, facts.Stops()...)
 	} else if facts := c.survey.Facts(view); facts.Lost() != "" { // the retire that is due would fail
 		check.Obstacles = []string{facts.Lost() + ": " + facts.Advice()}

@@ -3,10 +3,8 @@ package httpapi
 import (
 	"context"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -41,7 +39,7 @@ func escrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.
 	return api.EscrowFile{File: file}, err
 }
 
-// collectEscrowFile does for the operators behind a plan's escrow what otherwise needs the node's socket.
+// collectEscrowFile does for the operators behind an escrow that allows it what otherwise needs the node's socket.
 func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequest) (none api.EscrowFile, _ error) {
 	id, err := ceremonyID(q.Ceremony)
 	if err != nil {
@@ -54,10 +52,14 @@ func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequ
 	if err != nil {
 		return none, err
 	}
+	open, err := fsm.ParseOpen(c.Open)
+	if err != nil {
+		return none, err
+	}
 	own := r.caller.Fingerprint.String()
 	approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == own })
 	switch {
-	case c.Kind != fsm.CeremonyEscrow.String() || !strings.HasPrefix(c.Reason, plandoc.ReasonPrefix):
+	case !open.AllowsCollection():
 		return none, notAllowed("ceremony %s is not the escrow of a plan: its files are written at the nodes", c.ID)
 	case !approves && (c.AskedBy == nil || c.AskedBy.Fingerprint != own):
 		return none, notAllowed("only operators who have opened or approved escrow %s get its files", c.ID)

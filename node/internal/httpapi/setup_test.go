@@ -119,7 +119,9 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 			request.People = append(request.People,
 				api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 		}
-		for reason, allowed := range map[string]int{"by hand": 0, plandoc.ReasonPrefix + "1 step 1]": 2} {
+		for reason, allowed := range map[string]int{
+			"by hand": 0, "[plan B] by hand": 0, "[plan 0123456789abcdef0123456789abcdef step 1]": 2,
+		} {
 			request.Reason = reason
 			opened, err := alice.Escrow(t.Context(), request)
 			clustertest.Must(t, err)
