@@ -185,5 +185,6 @@ func (t *txn) openingFacts(c *Ceremony, o *Open) facts {
 	if o.Cites != nil {
 		f = f.and("approved_in", o.Cites.Ceremony.String())
 	}
-	return f
+	// A marker shows only in the reason, since the records of released commands must not change.
+	return f.and("accept_outage", when(o.AcceptOutage, "true")).and("allow_collection", when(o.AllowCollection, "true"))
 }

@@ -103,12 +103,12 @@ func init() {
 			succeeded: (*txn).sharingVerified,
 		},
 		CeremonyProvision: {
-			name: "provision", since: 1, optional: fieldSuccessor, shares: toOneNode,
+			name: "provision", since: 1, optional: fieldSuccessor | fieldAcceptOutage, shares: toOneNode,
 			open:      (*txn).openProvision,
 			succeeded: (*txn).recipientReported,
 		},
 		CeremonyReshare: {
-			name: "reshare", since: 1, required: fieldPlan, optional: fieldCites,
+			name: "reshare", since: 1, required: fieldPlan, optional: fieldCites | fieldAcceptOutage,
 			shares: toNewHolders, holdersGiveUp: true,
 			validate:  (*Open).checkSharing,
 			open:      (*txn).openReshare,
@@ -128,7 +128,8 @@ func init() {
 			succeeded: (*txn).recipientReported,
 		},
 		CeremonyEscrow: {
-			name: "escrow", since: 2, required: fieldEscrow, shares: toFiles, holdersGiveUp: true,
+			name: "escrow", since: 2, required: fieldEscrow, optional: fieldAllowCollection,
+			shares: toFiles, holdersGiveUp: true,
 			validate:  (*Open).checkEscrow,
 			open:      (*txn).openEscrow,
 			succeeded: (*txn).escrowed,

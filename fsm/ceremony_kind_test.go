@@ -52,6 +52,8 @@ func TestEveryFieldOfOpenHasItsRow(t *testing.T) {
 			value.Set(reflect.MakeSlice(field.Type, 1, 1))
 		case reflect.Int:
 			value.SetInt(1)
+		case reflect.Bool:
+			value.SetBool(true)
 		}
 		if o.checkFields(&ceremonyKindRow{}) == nil {
 			t.Errorf("a kind that does not list %s may have it", field.Name)

@@ -51,6 +51,7 @@ var laterFields = []string{
 	"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped", "Former", "Retire", "Rewrap", "Open.Import", "RestoreTerms.KCV",
 	"KeyImport.Older", "KeyImport.Weak", "Open.KeyPolicy", "MemberRemove.AcceptLoss", "Ranges",
 	"ClientAdd.Limits", "ClientSet.Limits", "Auth", "Login", "ClientAdd.Ends", "ClientSet.Ends", "ValidFor", "Forever",
+	"AcceptOutage", "AllowCollection",
 }
 
 // fill gives every field a different value: numbers count up, texts are the field's
@@ -134,6 +135,11 @@ func TestGoldenStatements(t *testing.T) {
 				t.Errorf("an Open with all fields encodes to\n%x, %v", whole, err)
 			}
 			o.Rule, o.Use, o.Change = nil, nil, nil // the others are as released
+			whole, err := fsm.EncodeOpen(&fsm.Open{AcceptOutage: true, AllowCollection: true})
+			want := golden["Fields of an Open since command version 12"]
+			if want == nil || !bytes.HasSuffix(whole, want) {
+				t.Errorf("an Open with both permissions encodes to\n%x, %v", whole, err)
+			}
 		}
 		if s, ok := v.Interface().(*fsm.RecoverStatement); ok {
 			if whole, err := fsm.EncodeRecover(s); err != nil || !bytes.HasSuffix(whole, golden["Fields of a RecoverStatement since command version 7"]) {

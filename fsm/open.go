@@ -74,6 +74,10 @@ type Open struct {
 	Rewrap *RewrapTerms `cbor:"28,keyasint,omitempty"`
 	// KeyPolicy, at key policy only, is the key's policy until then and from then on. Since version 11.
 	KeyPolicy *KeyPolicyChange `cbor:"29,keyasint,omitempty"`
+	// AcceptOutage is at provision and at the deal of a new DKEK only: see [Open.AcceptsOutage]. Since version 12.
+	AcceptOutage bool `cbor:"30,keyasint,omitempty"`
+	// AllowCollection is at escrow only: see [Open.AllowsCollection]. Since version 12.
+	AllowCollection bool `cbor:"31,keyasint,omitempty"`
 }
 
 // openField is a set of the fields of an [Open] that only some kinds of ceremony have.
@@ -94,6 +98,8 @@ const (
 	fieldRewrap
 	fieldPermit
 	fieldKeyPolicy
+	fieldAcceptOutage
+	fieldAllowCollection
 )
 
 // openFields has a row for each such field. Refusals are replicated state, so the texts and the order of
@@ -141,6 +147,10 @@ var openFields = []struct {
 	{fieldKeyPolicy, KeyPolicySince, func(o *Open) bool { return o.KeyPolicy != nil },
 		func(o *Open) string { return o.KeyPolicy.Name }, noRequester,
 		"a key's clients and copies belong to key policy, and only there", nil},
+	{fieldAcceptOutage, PermissionsSince, func(o *Open) bool { return o.AcceptOutage }, noKey, noRequester,
+		badOutage, (*Open).checkOutage},
+	{fieldAllowCollection, PermissionsSince, func(o *Open) bool { return o.AllowCollection }, noKey, noRequester,
+		"only an escrow has files to collect", nil},
 }
 
 func noKey(*Open) string                  { return "" }

@@ -44,6 +44,12 @@ type CeremonyOptions struct {
 	// IfChanged, at govern and key rule, opens nothing and returns [ErrUnchanged] if what is asked for is
 	// already in force. Without it such a ceremony voids open requests, as any change does.
 	IfChanged bool
+	// AcceptOutage, at provision and at the deal of a rekey, permits erasing the last device that serves a key.
+	// It needs command version 12, and other ceremonies refuse it.
+	AcceptOutage bool
+	// AllowCollection, at escrow, lets the operators who open or approve it fetch its files over the port.
+	// It needs command version 12, and other ceremonies refuse it.
+	AllowCollection bool
 }
 
 // CeremonyInfo is a ceremony from the point of view of this node. Open, in the embedded

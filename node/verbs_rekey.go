@@ -12,7 +12,7 @@ type RekeyCheck struct {
 	Obstacles []string // what would keep a rekey from reaching its end, and what to do
 	// Writer and Checker would rewrap the keys. They are zero if no rewrap is to come, or if no member could.
 	Writer, Checker dkek.NodeID
-	// Outages are those of the obstacles that a reason which begins with api.OutageAccepted overcomes.
+	// Outages are those of the obstacles that [CeremonyOptions.AcceptOutage] or api.OutageAccepted overcomes.
 	Outages []string
 	// MissingShares are those of the obstacles that name a holder without a readable share.
 	MissingShares []string

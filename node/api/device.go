@@ -146,6 +146,8 @@ type ReplaceRequest struct {
 	// NewDKEK matters only while the DKEK is being replaced and keys are not rewrapped yet. The device then gets the
 	// new DKEK, and makes keys. Otherwise it gets the former one, and loads the keys that there are.
 	NewDKEK bool `json:"new_dkek,omitempty"`
+	// AcceptOutage lets a rekey erase the device even if no other one serves its keys. It needs command version 12.
+	AcceptOutage bool `json:"accept_outage,omitempty"`
 	CeremonyTerms
 }
 

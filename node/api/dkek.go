@@ -130,6 +130,9 @@ type EscrowRequest struct {
 	Threshold int `json:"threshold"`
 	// People get a share each, up to 15.
 	People []EscrowPerson `json:"people"`
+	// AllowCollection lets the operators who open or approve the escrow fetch all its files over the port.
+	// It needs command version 12.
+	AllowCollection bool `json:"allow_collection,omitempty"`
 	CeremonyTerms
 }
 

@@ -14,6 +14,7 @@ const (
 
 // OutageAccepted at the start of a ceremony's reason accepts that some keys cannot be used while a device is refilled. Without
 // it, nodes refuse the refill of the last device that serves a key, and a rekey that would need one. Approvers sign the reason.
+// From command version 12 on, the field AcceptOutage of a request does the same.
 const OutageAccepted = "[outage accepted]"
 
 // Rekey says how far the replacement of the DKEK is.
@@ -59,6 +60,9 @@ type RekeyRequest struct {
 	Step string `json:"step"`
 	// RekeyHosts are for a rewrap only.
 	RekeyHosts
+	// AcceptOutage, for a deal only, begins a rekey that must erase the last device that serves a key. That refill
+	// has to accept the outage too. It needs command version 12.
+	AcceptOutage bool `json:"accept_outage,omitempty"`
 	CeremonyTerms
 }
 
@@ -66,7 +70,8 @@ type RekeyRequest struct {
 type RekeyCheck struct {
 	// Obstacles say what would keep it from reaching its end, and what to do.
 	Obstacles []string `json:"obstacles"`
-	// Outages are those of the obstacles that operators can accept, with a reason that begins with "[outage accepted]".
+	// Outages are those of the obstacles that operators can accept: with accept_outage, or with a reason
+	// that begins with "[outage accepted]".
 	Outages []string `json:"outages,omitempty"`
 	// MissingShares are those of the obstacles that name a holder without a readable share.
 	MissingShares []string `json:"missing_shares,omitempty"`

@@ -21,7 +21,7 @@ func setupRoutes() []Route {
 			Doc: "Makes a prepared node begin or join a cluster, by a plan that enough of its operators have signed."},
 		{Name: EscrowCollect, Method: post, Path: "/v1/dkek/escrow/collect", Who: operators(), Changes: true,
 			Request: EscrowCollectRequest{}, Response: EscrowFile{}, Doing: "fetching the escrow file",
-			Doc: "Answers with a person's encrypted file of an approved escrow that is a step of a plan, " +
-				"or records that the file is stored. Ask the node that writes the file."},
+			Doc: "Answers with a person's encrypted file of an approved escrow that is a step of a plan " +
+				"or has allow_collection, or records that the file is stored. Ask the node that writes the file."},
 	}
 }

@@ -816,7 +816,7 @@ func (c *Client) SetupEnter(ctx context.Context, request api.SetupEnterRequest) 
 }
 
 // EscrowCollect calls POST /v1/dkek/escrow/collect. Answers with a person's encrypted file of an approved escrow that
-// is a step of a plan, or records that the file is stored. Ask the node that writes the file.
+// is a step of a plan or has allow_collection, or records that the file is stored. Ask the node that writes the file.
 //
 // Allowed for: operator.
 func (c *Client) EscrowCollect(ctx context.Context, request api.EscrowCollectRequest) (api.EscrowFile, error) {

@@ -35,6 +35,8 @@ type Options struct {
 	Sample    int            // at drill: how many keys are restored and proven; 0 is 10
 	NewDKEK   bool           // at provision: the DKEK in force, also while keys are wrapped only under the former one
 	IfChanged bool           // at govern and key rule: local.ErrUnchanged instead of a ceremony that changes nothing
+
+	AcceptOutage, AllowCollection bool // the fields of fsm.Open
 }
 
 const defaultSample = 10
@@ -194,6 +196,11 @@ func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Op
 // open is Open with a fill that may return the recipients, if they do not follow from the Open and the options.
 func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Options,
 	fill func(context.Context, *fsm.View, *fsm.Open) ([]dkek.NodeID, error)) (*Info, error) {
+	if options.AcceptOutage || options.AllowCollection {
+		if err := c.node.AwaitNumber(ctx, fsm.PermissionsSince, "a permission as a signed field"); err != nil {
+			return nil, err
+		}
+	}
 	view, err := c.node.Consistent(ctx)
 	if err != nil {
 		return nil, err
@@ -216,6 +223,8 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 		Format: fsm.OpenFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Kind: kind,
 		Purpose: options.Purpose, Reason: options.Reason, Opener: own.Holder(c.node.ID()),
 		Expires: c.node.ExpiryOf(view, options.Expires, fsm.MaxCeremonyTime), Govern: cluster.Operators.Ref(),
+		// A marker never sets these: the older programs that send only a marker cannot read them.
+		AcceptOutage: options.AcceptOutage, AllowCollection: options.AllowCollection,
 	}
 	if o.Ceremony = options.ID; o.Ceremony == (fsm.CeremonyID{}) {
 		rand.Read(o.Ceremony[:])

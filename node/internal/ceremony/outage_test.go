@@ -75,6 +75,42 @@ func TestTheLastWorkingCardIsRefilledOnlyIfThatIsAccepted(t *testing.T) {
 	})
 }
 
+func TestASignedFieldAcceptsAnOutage(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startWithCards(t, 2)
+		r.pull(r.Members[1])
+		m := r.Members[0]
+		finish := func(opened api.Ceremony, err error) {
+			t.Helper()
+			clustertest.Must(t, err)
+			open, err := fsm.ParseOpen(opened.Open)
+			clustertest.Must(t, err)
+			r.Approve(open.Ceremony, 1)
+			r.Done(open.Ceremony)
+		}
+		alice := clustertest.Dial(r.Cluster, r.Operators[0], m)
+		finish(alice.DKEKRekey(t.Context(), api.RekeyRequest{Step: api.RekeyDeal, AcceptOutage: true}))
+		_, err := alice.DKEKRekey(t.Context(), api.RekeyRequest{Step: api.RekeyRewrap, AcceptOutage: true})
+		wantText(t, fmt.Sprint(err), "only a deal")
+		clustertest.RekeyStep(r.Cluster)
+		finish(alice.DeviceReplace(t.Context(), api.ReplaceRequest{Node: m.Name, AcceptOutage: true}))
+	})
+}
+
+func TestASignedPermissionNamesTheUpgrade(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.PermissionsSince - 1) }
+		c := nodetest.StartWith(t, 1, nodetest.Options{Configure: older})
+		_, err := c.Leader().OpenRekey(t.Context(), node.CeremonyOptions{AcceptOutage: true})
+		wantText(t, fmt.Sprint(err), "nodectl cluster upgrade")
+		_, err = c.Leader().OpenRekey(t.Context(), node.CeremonyOptions{Reason: api.OutageAccepted})
+		clustertest.Must(t, err)
+	})
+}
+
 // The other card fails after the refill was opened. The refill waits, and goes on when that card is back.
 func TestARefillChecksAgainBeforeItErases(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)

@@ -13,7 +13,7 @@ func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Cere
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	options.Threshold = q.Threshold
+	options.Threshold, options.AllowCollection = q.Threshold, q.AllowCollection
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}

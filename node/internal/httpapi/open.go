@@ -126,7 +126,7 @@ func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ce
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	options.Node, options.NewDKEK = m.ID, q.NewDKEK
+	options.Node, options.NewDKEK, options.AcceptOutage = m.ID, q.NewDKEK, q.AcceptOutage
 	if q.Replaces != "" {
 		if options.Replaces, err = r.holderCalled(q.Replaces); err != nil {
 			return api.Ceremony{}, err

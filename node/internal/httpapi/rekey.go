@@ -20,6 +20,9 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	if err != nil {
 		return api.Ceremony{}, err
 	}
+	if options.AcceptOutage = q.AcceptOutage; q.AcceptOutage && q.Step != api.RekeyDeal {
+		return api.Ceremony{}, local.Malformed("accept_outage: only a deal has it")
+	}
 	if q.Step == api.RekeyDeal && q.RekeyHosts == (api.RekeyHosts{}) {
 		return r.opened(r.server.ceremonies.OpenRekey(ctx, options))
 	}

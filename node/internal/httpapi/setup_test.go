@@ -120,13 +120,16 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 				api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 		}
 		for reason, allowed := range map[string]int{
-			"by hand": 0, "[plan B] by hand": 0, "[plan 0123456789abcdef0123456789abcdef step 1]": 2,
+			"by hand": 0, "[plan B] by hand": 0, "[plan 0123456789abcdef0123456789abcdef step 1]": 2, "by field": 2,
 		} {
-			request.Reason = reason
+			request.Reason, request.AllowCollection = reason, reason == "by field"
 			opened, err := alice.Escrow(t.Context(), request)
 			clustertest.Must(t, err)
 			review, err := alice.Review(t.Context(), opened.ID)
 			clustertest.Must(t, err)
+			if review.Terms.AllowCollection != request.AllowCollection {
+				t.Errorf("%s: the signed field is not as requested", reason)
+			}
 			collect := func(who int) error {
 				var q api.EscrowCollectRequest
 				q.Ceremony, q.Person = opened.ID, "x"

@@ -209,7 +209,7 @@ func (w *world) newestBackup(status api.Status) *backup {
 	// backups.md: "A backup counts as soon as it is sent if the caller does not confirm backups". From
 	// command version 11 on, the status shows it as `sent but not confirmed`.
 	// And nodes "do not know whether a file still exists".
-	statusHolds.require(status.Backup.Unconfirmed || w.version < fsm.CommandVersion || w.scheduled,
+	statusHolds.require(status.Backup.Unconfirmed || w.version < versionOf040 || w.scheduled,
 		"status names a backup that nobody has: %+v", status.Backup)
 	return nil
 }

@@ -151,7 +151,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"no majority of the members is working":              r.before.Count(fsm.TableMembers) <= 2,
 		"no device (can|could) be filled|holders are needed": spare < 0,
 		"the former DKEK could not be put together":          spare < 0,
-		"release 0.3.0 or older":                             !w.reached(fsm.CommandVersion),
+		"release 0.3.0 or older":                             !w.reached(versionOf040),
 		"no member is called":                                !wasMember && unrecorded,
 		"is not replaced yet":                                r.Retire && (w.restored || laterRekey),
 		"command version":                                    !w.reached(fsm.RekeySince),

@@ -135,7 +135,9 @@ func (w *world) refillAfterRestore(m *member) {
 			}
 			w.freeCards()
 			request := api.ReplaceRequest{Node: m.Name}
-			if w.hasOneCard() {
+			if w.version >= fsm.PermissionsSince {
+				request.AcceptOutage = w.hasOneCard()
+			} else if w.hasOneCard() {
 				request.Reason = api.OutageAccepted
 			}
 			return w.carryOut(api.DeviceReplace, request)

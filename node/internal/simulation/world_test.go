@@ -39,11 +39,14 @@ type setup struct {
 	equipmentSeed uint64
 }
 
+// versionOf040 is the newest command version of release 0.4.0.
+const versionOf040 = 11
+
 func drawSetup(r *rand.Rand) setup {
 	s := setup{hosted: r.IntN(3) == 0, sinks: r.IntN(2) == 0, scheduled: r.IntN(3) == 0, version: fsm.CommandVersion}
 	switch r.IntN(4) {
 	case 0:
-		s.version = []uint64{2, 6, fsm.CommandVersion - 1}[r.IntN(3)]
+		s.version = []uint64{2, 2, 6, 6, 10, versionOf040}[r.IntN(6)]
 	case 1:
 		s.onDisk = true
 	case 2:
