@@ -55,13 +55,14 @@ func TestARepeatedRequestAttaches(t *testing.T) {
 			terms := api.CeremonyTerms{Reason: reason}
 			return asking((*op).ReplaceDevice, api.ReplaceRequest{Node: c.Members[2].Name, CeremonyTerms: terms})
 		}
+		withOutage := asking((*op).ReplaceDevice, api.ReplaceRequest{Node: c.Members[2].Name, AcceptOutage: true})
 		a, _ := age.GenerateX25519Identity()
 		b, _ := age.GenerateX25519Identity()
-		escrow := func(node string) opening {
+		escrow := func(node string, collect bool) opening {
 			return asking((*op).Escrow, api.EscrowRequest{Threshold: 2, People: []api.EscrowPerson{
 				{Name: "a", Recipient: a.Recipient().String(), Node: node},
 				{Name: "b", Recipient: b.Recipient().String()},
-			}})
+			}, AllowCollection: collect})
 		}
 		imports := func(usage ...api.Verb) opening {
 			keys := []api.ImportedKey{{Version: 1, Source: strings.Repeat("01", 32)}}
@@ -84,7 +85,9 @@ func TestARepeatedRequestAttaches(t *testing.T) {
 			{"sample", drill(api.DrillRequest{Sample: 3}), drill(api.DrillRequest{}), "its sample is 3, not 10"},
 			{"node", drill(api.DrillRequest{Node: second}), drill(api.DrillRequest{}), ""},
 			{"reason", replace("broken"), replace("lost"), `the reason "broken"`},
-			{"writer", escrow(second), escrow(""), "its node is"},
+			{"outage", withOutage, replace(""), "outage is true, not false"},
+			{"writer", escrow(second, false), escrow("", false), "its node is"},
+			{"collection", escrow(second, true), escrow(second, false), "collect files is true, not false"},
 			{"set", govern(0), govern(7), "another operator set"},
 			{"rule", rule(1), rule(2), ""},
 			{"copies", copies(2), copies(3), ""},

@@ -15,6 +15,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -129,6 +130,11 @@ func (s *site) checkResult(keepers ...int) {
 	backups, _ := filepath.Glob(filepath.Join(s.people[0].folder, "*.backup"))
 	if len(status.DKEK.Holders) != 3 || status.DKEK.Escrow == nil || !*policy.DualControl || len(backups) != 1 {
 		t.Fatalf("%+v, %+v, backups %v", status.DKEK, policy, backups)
+	}
+	c, err := socket.CeremonyShow(t.Context(), api.CeremonyQuery{ID: status.DKEK.Escrow.Ceremony})
+	must(t, err)
+	if o, err := fsm.ParseOpen(c.Open); err != nil || !o.AllowCollection {
+		t.Errorf("the escrow lacks its signed permission: %v", err)
 	}
 	for i, f := range s.people {
 		content, err := os.ReadFile(filepath.Join(s.people[keepers[i]].folder, f.Name+".escrow"))

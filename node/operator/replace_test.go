@@ -438,6 +438,8 @@ func TestAlteredStepsOfAReplacementAreRefused(t *testing.T) {
 			"a new DKEK":            {"reshare retire", func(o *fsm.Open) { clear(o.Plan.Previous[:]) }},
 			"a successor":           {"provision refill", func(o *fsm.Open) { o.Successor = &fsm.Successor{} }},
 			"an outage":             {all, func(o *fsm.Open) { o.Reason = api.OutageAccepted + " " + o.Reason }},
+			"an outage by field":    {all, func(o *fsm.Open) { o.AcceptOutage = true }},
+			"collection":            {all, func(o *fsm.Open) { o.AllowCollection = true }},
 			"the stolen DKEK":       {"refill", func(o *fsm.Open) { o.Source.KCV = opens["deal"]().Source.KCV }},
 			"another former DKEK":   {"rewrap", func(o *fsm.Open) { o.Rewrap.Former.KCV[0]++ }},
 			"another writer":        {"rewrap", func(o *fsm.Open) { o.Rewrap.Writer[0]++ }},

@@ -90,9 +90,6 @@ type Step struct {
 	Terms json.RawMessage `json:"terms"`
 }
 
-// ReasonPrefix begins the reason of a ceremony that is a step of a plan.
-const ReasonPrefix = "[plan "
-
 // KindInit is the kind of the step that begins a cluster. Its terms are an [Init].
 const KindInit = "init"
 

@@ -3,6 +3,7 @@ package httpapi_test
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -129,6 +130,9 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 			clustertest.Must(t, err)
 			if review.Terms.AllowCollection != request.AllowCollection {
 				t.Errorf("%s: the signed field is not as requested", reason)
+			}
+			if strings.Contains(fmt.Sprint(review.Warnings), "over the port") != (allowed > 0) {
+				t.Errorf("%s: the review warns of %q", reason, review.Warnings)
 			}
 			collect := func(who int) error {
 				var q api.EscrowCollectRequest

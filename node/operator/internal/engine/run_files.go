@@ -37,8 +37,12 @@ func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := localfile.CheckFolder(cmp.Or(r.options.Folder, ".")); err != nil {
 		return api.Ceremony{}, err
 	}
+	st, err := r.Client.ClusterStatus(r.Traced(ctx))
+	if err != nil {
+		return api.Ceremony{}, err
+	}
 	q := s.Request()
-	q.CeremonyTerms = step.CeremonyTerms()
+	q.CeremonyTerms, q.AllowCollection = step.CeremonyTerms(), st.CommandVersion >= fsm.PermissionsSince
 	c, err := r.verbsFor(step).Escrow(ctx, q)
 	s.opened = c.ID
 	return c, err

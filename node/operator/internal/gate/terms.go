@@ -40,6 +40,7 @@ var openChecks = map[string]fieldCheck{
 	"Sample": checkedByStep, "Files": checkedByStep, "Quorum": checkedByStep, "Export": checkedByStep,
 	"Escrow": checkedByStep, "Use": checkedByStep, "Change": checkedByStep, "Permit": checkedByStep,
 	"Import": checkedByStep, "Retire": checkedByStep, "Rewrap": checkedByStep, "KeyPolicy": checkedByStep,
+	"AllowCollection": checkedByStep, "AcceptOutage": checkedByStep, // no step lists AcceptOutage
 }
 
 // CheckTerms checks the fields of an Open that follow from the plan alone.
@@ -58,7 +59,7 @@ func CheckTerms(step *plan.Step, o *fsm.Open, skew time.Duration) error {
 		verify.Equal("incarnation", o.Incarnation, doc.Incarnation),
 		verify.Equal("operator set", o.Govern, set.Ref()),
 		verify.Equal("reason", strconv.Quote(o.Reason), strconv.Quote(step.CeremonyTerms().Reason)),
-		verify.Equal("requester", wire.RequesterOf(*o, set), doc.Author),
+		verify.Equal("requester", o.Asker(set).String(), doc.Author),
 		verify.Expiry(o, min(time.Until(doc.Deadline), plan.StepLifetime), skew),
 	)
 }

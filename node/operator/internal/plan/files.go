@@ -28,7 +28,7 @@ func (s *Escrow) Request() api.EscrowRequest {
 }
 
 func (s *Escrow) Describe(step *Step) (Facts, error) {
-	facts := Facts{Ceremony: fsm.CeremonyEscrow, Fields: []string{"Escrow"}}
+	facts := Facts{Ceremony: fsm.CeremonyEscrow, Fields: []string{"Escrow", "AllowCollection"}}
 	writer, err := step.Plan.Member(s.Writer)
 	if err != nil || writer.Leaves {
 		return facts, errors.New("the node that writes the files must stay a member")
@@ -47,7 +47,8 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 		}
 		names, facts.Details = append(names, p.Name), append(facts.Details, p.Name+": "+p.Recipient)
 	}
-	facts.Details = append(facts.Details, "the encrypted files are assembled at "+writer.Name)
+	facts.Details = append(facts.Details, "the encrypted files are assembled at "+writer.Name,
+		"each operator who approves can fetch all of them")
 	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
 	facts.Text, facts.Final = "make an escrow for "+who, who+" together can get every key, permanently"
 	facts.Warnings = []string{"get each age key of the escrow from its owner: whoever has that key gets the share"}

@@ -4,12 +4,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
@@ -129,20 +128,16 @@ func EncodeStep(s Terms) (plandoc.Step, error) {
 // StepLifetime is the longest time for which the ceremony of a step is open.
 const StepLifetime = 12 * time.Hour
 
-func (p *Plan) reasonPrefix() string { return plandoc.ReasonPrefix + p.ID[:32] + " step " }
-
 // CeremonyTerms returns the terms for the ceremony of a step. Its reason names the plan and the step.
 func (step *Step) CeremonyTerms() api.CeremonyTerms {
-	reason := fmt.Sprintf("%s%d] %s", step.Plan.reasonPrefix(), step.Index+1, step.Plan.Doc.Reason)
+	reason := marker.WithStep(step.Plan.ID, step.Index+1, step.Plan.Doc.Reason)
 	lifetime := max(min(time.Until(step.Plan.Doc.Deadline)-time.Minute, StepLifetime), time.Minute)
-	return api.CeremonyTerms{Reason: strings.TrimSpace(reason), ExpiresSeconds: int64(lifetime / time.Second)}
+	return api.CeremonyTerms{Reason: reason, ExpiresSeconds: int64(lifetime / time.Second)}
 }
 
 // StepNamedBy returns the step that the reason of a ceremony names, or nil.
 func (p *Plan) StepNamedBy(reason string) *Step {
-	rest, ok := strings.CutPrefix(reason, p.reasonPrefix())
-	number, _, _ := strings.Cut(rest, "]")
-	if n, err := strconv.Atoi(number); ok && err == nil && n >= 1 && n <= len(p.Steps) {
+	if id, n, ok := marker.Step(reason); ok && id == p.ID[:32] && n <= len(p.Steps) {
 		return p.Steps[n-1]
 	}
 	return nil

@@ -115,8 +115,11 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	x.coded(Routine, "ceremony", o.Ceremony.String())
 	x.row("kind", o.Kind.String()+": "+kind.purposeOf(o))
 	x.mark(Routine, len(o.Files) == 0) // only this line says that the shares come from outside
-	if strings.HasPrefix(o.Reason, api.OutageAccepted) {
+	if o.AcceptsOutage() {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
+	}
+	if o.AllowsCollection() {
+		x.warn("each operator who opens or approves this can fetch everybody's encrypted file over the port")
 	}
 	if kind.effects != nil {
 		kind.effects(x, ctx)

@@ -73,7 +73,7 @@ func (v *Verbs) checkRepeat(
 	}
 	expires := time.UnixMilli(o.Expires)
 	switch lifetime := expires.Sub(c.OpenedAt); {
-	case wire.RequesterOf(*o, set) != own:
+	case o.Asker(set).String() != own:
 		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
 	case wire.HasEnded(c) || time.Now().After(expires):
 		return errors.New("it has ended or expired")

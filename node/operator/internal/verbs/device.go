@@ -49,7 +49,8 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		}
 		send := sending(v.Client.DeviceReplace, q)
 		return intent{
-			kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
+			kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, acceptOutage: q.AcceptOutage,
+			send: send, check: check, repeats: repeats,
 		}, nil
 	})
 	if replaced.ID == "" {
@@ -120,7 +121,7 @@ func (v *Verbs) findReplacement(
 		}
 		o, err := fsm.ParseOpen(c.Open)
 		if err == nil && o.Successor != nil && o.Successor.Replaced.String() == replaced.ID &&
-			verify.Recipients(o, target) == nil && wire.RequesterOf(*o, set) == own {
+			verify.Recipients(o, target) == nil && o.Asker(set).String() == own {
 			provision = c
 			break
 		}

@@ -47,7 +47,10 @@ func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, 
 			return err
 		}
 		send := sending(v.Client.DKEKEscrow, q)
-		return intent{kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+		return intent{
+			kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, allowCollection: q.AllowCollection,
+			send: send, check: check, repeats: repeats,
+		}, nil
 	})
 }
 

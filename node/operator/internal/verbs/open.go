@@ -24,6 +24,8 @@ import (
 type intent struct {
 	kind  fsm.CeremonyKind
 	terms api.CeremonyTerms
+	// acceptOutage and allowCollection are those fields of the request.
+	acceptOutage, allowCollection bool
 	// send asks a node to open it.
 	send func(context.Context) (api.Ceremony, error)
 	// check returns an error unless an Open of this kind is what was asked for. It has no side effects.
@@ -38,6 +40,18 @@ type intent struct {
 
 func (i intent) lifetime() time.Duration {
 	return cmp.Or(time.Duration(i.terms.ExpiresSeconds)*time.Second, time.Hour)
+}
+
+// checkPermissions returns an error unless an Open permits what was asked for. A field and its marker are equivalent,
+// so a request also attaches to a ceremony from before an upgrade.
+func (i intent) checkPermissions(o *fsm.Open) error {
+	asked := fsm.Open{
+		Kind: i.kind, Reason: i.terms.Reason, AcceptOutage: i.acceptOutage, AllowCollection: i.allowCollection,
+	}
+	return cmp.Or(
+		verify.Equal("acceptance of an outage", o.AcceptsOutage(), asked.AcceptsOutage()),
+		verify.Equal("permission to collect files", o.AllowsCollection(), asked.AllowsCollection()),
+	)
 }
 
 // sending binds a request to the client's method for its route.
@@ -139,6 +153,9 @@ func (v *Verbs) match(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, 
 			article = "an"
 		}
 		return nil, fmt.Errorf("the node opened a %s ceremony, not %s %s", o.Kind, article, want.kind)
+	}
+	if err := want.checkPermissions(o); err != nil {
+		return nil, err
 	}
 	return o, want.check(o)
 }

@@ -6,11 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -41,9 +42,14 @@ type rekeyer struct {
 
 func (p Rekey) start(v *Verbs) execution {
 	if p.AcceptOutage {
-		p.Terms.Reason = strings.TrimSpace(api.OutageAccepted + " " + p.Terms.Reason)
+		p.Terms.Reason = marker.WithOutage(p.Terms.Reason)
 	}
 	return &rekeyer{Rekey: p, Verbs: v}
+}
+
+// outageField returns AcceptOutage for a request. In an older cluster only the marker in the reason accepts the outage.
+func (r *rekeyer) outageField(st api.Status) bool {
+	return r.AcceptOutage && st.CommandVersion >= fsm.PermissionsSince
 }
 
 // CheckRekey returns what would block a rekey with these options.

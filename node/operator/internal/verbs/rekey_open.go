@@ -74,9 +74,10 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 		want.Holders = append(want.Holders, api.Endpoint{ID: h.Node, Name: h.Name})
 	}
 	return r.open(ctx, func(fsm.OperatorSet) (intent, error) {
+		q := api.RekeyRequest{Step: api.RekeyDeal, AcceptOutage: r.outageField(st), CeremonyTerms: r.Terms}
 		return intent{
-			kind: fsm.CeremonyReshare, terms: r.Terms, confirm: r.confirmHolders,
-			send:  sending(r.Client.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal, CeremonyTerms: r.Terms}),
+			kind: fsm.CeremonyReshare, terms: r.Terms, acceptOutage: q.AcceptOutage, confirm: r.confirmHolders,
+			send:  sending(r.Client.DKEKRekey, q),
 			check: func(o *fsm.Open) error { return verify.Sharing(o, r.Trust.Members(), want) },
 		}, nil
 	})
@@ -163,7 +164,7 @@ func (v *Verbs) lacksOwnApproval(ctx context.Context, c api.Ceremony) bool {
 		return false
 	}
 	set, err := v.PinnedOperators(ctx)
-	asker := wire.RequesterOf(*o, set)
+	asker := o.Asker(set).String()
 	if err != nil || wire.SignedBy(c, asker) {
 		return false
 	}
@@ -184,7 +185,7 @@ func (r *rekeyer) repeat(ctx context.Context, st api.Status, c api.Ceremony) (ap
 		targets, _ := filledBy(c)
 		for _, d := range due {
 			if m, err := r.Member(d.Name); err == nil && slices.Contains(targets, m.ID) {
-				return r.provision(ctx, d)
+				return r.provision(ctx, st, d)
 			}
 		}
 	}

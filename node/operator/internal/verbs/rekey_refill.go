@@ -14,7 +14,7 @@ func (r *rekeyer) refill(ctx context.Context, st api.Status) (State, error) {
 	due, waiting, err := verify.DueRefills(st, r.WithoutEscrow)
 	state := State{Step: api.RekeyRefill, Waiting: waiting}
 	for _, d := range due {
-		c, err := r.provision(ctx, d)
+		c, err := r.provision(ctx, st, d)
 		if err != nil {
 			return state, err
 		}
@@ -23,10 +23,11 @@ func (r *rekeyer) refill(ctx context.Context, st api.Status) (State, error) {
 	return state, err
 }
 
-func (r *rekeyer) provision(ctx context.Context, d safety.Device) (api.Ceremony, error) {
+func (r *rekeyer) provision(ctx context.Context, st api.Status, d safety.Device) (api.Ceremony, error) {
 	r.Say("refilling device %s %s of %s", d.Kind, d.Serial, d.Name)
 	r.refilling = append(r.refilling, d.Name)
-	return r.ReplaceDevice(ctx, api.ReplaceRequest{Node: d.Name, CeremonyTerms: r.Terms})
+	q := api.ReplaceRequest{Node: d.Name, AcceptOutage: r.outageField(st), CeremonyTerms: r.Terms}
+	return r.ReplaceDevice(ctx, q)
 }
 
 // unreported names a member that has yet to report the new DKEK in its refilled device.

@@ -3,7 +3,6 @@ package wire
 import (
 	"reflect"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -16,12 +15,6 @@ func HasEnded(c api.Ceremony) bool {
 
 func SignedBy(c api.Ceremony, fingerprint string) bool {
 	return slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == fingerprint })
-}
-
-// RequesterOf returns the fingerprint of the operator who, as a node says, has asked for a ceremony.
-func RequesterOf(o fsm.Open, set fsm.OperatorSet) string {
-	o.Purpose, _, _ = strings.Cut(o.Purpose, " (") // a remark on the dealers may follow the name
-	return o.Asker(set).String()
 }
 
 // HoldersOf returns all nodes that would hold a share afterwards.
