@@ -37,7 +37,7 @@ func (a *Attestations) touch(t touched) {
 
 // attestationBasis returns what decides for many versions at once whether a state takes their statements.
 func attestationBasis(view *fsm.View) string {
-	basis := fmt.Sprint(view.Incarnation(), view.CommandVersion())
+	basis := fmt.Sprint(view.Incarnation(), view.CommandVersion() >= fsm.Since(fsm.KindKeyAttest))
 	for m := range view.Members() {
 		if m.Device != nil {
 			basis += fmt.Sprint(" ", m.ID, m.Device.Serial)
