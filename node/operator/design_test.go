@@ -26,8 +26,8 @@ func sources(t *testing.T) map[string]string {
 func TestOnlyThePersonAndTheGateApprove(t *testing.T) {
 	for use, want := range map[string]string{
 		".SignApproval":      "internal/gate/gate.go internal/verbs/person.go",
-		"trust.SignCeremony": "internal/session/sign.go",
-		"fsm.DomainApproval": "internal/gate/terms.go internal/session/sign.go", // the first verifies the author's
+		"trust.SignCeremony": "internal/session/session.go",
+		"fsm.DomainApproval": "internal/gate/terms.go internal/session/session.go", // the first verifies the author's
 		"verbs.ByPerson":     "operator.go",                                     // so no step acts as the person
 	} {
 		var found []string

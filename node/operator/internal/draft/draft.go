@@ -3,7 +3,20 @@
 package draft
 
 import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
@@ -11,4 +24,92 @@ import (
 type Drafter struct {
 	*engine.Engine
 	Verbs *verbs.Verbs // with the person as approver
+}
+
+// maxClockGap is how far the clocks of new nodes may differ. Beyond it the status of a cluster warns.
+const maxClockGap = 10 * time.Second
+
+func joiningMember(code nodecode.Code) plandoc.Member {
+	return plandoc.Member{
+		Endpoint: api.Endpoint{
+			ID: code.ID.String(), Name: code.Name, Fingerprint: code.Fingerprint.String(),
+			Address: cmp.Or(code.APIAddress, code.Address),
+		},
+		Joins: true, DeviceKind: code.DeviceKind, DeviceSerial: code.DeviceSerial,
+	}
+}
+
+// checkPrepared returns all that would keep these nodes from becoming working members. It changes nothing.
+func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) error {
+	var peers, problems []string
+	ahead := map[string]time.Duration{} // of this machine's clock, by node
+	if dr.Trust.File.Cluster.ID != "" {
+		status, err := dr.Client.ClusterStatus(ctx)
+		if err != nil {
+			return err
+		}
+		peers, ahead[status.Node.Name] = strings.Fields(status.Node.Address), time.Until(status.Node.Time)
+	}
+	for _, code := range codes {
+		others := peers[:len(peers):len(peers)]
+		for _, other := range codes {
+			if other != code {
+				others = append(others, other.Address)
+			}
+		}
+		state, err := dr.AskPrepared(ctx, joiningMember(code).Endpoint, others)
+		if err != nil {
+			problems = append(problems, api.Plain(err.Error()))
+			continue
+		}
+		ahead[code.Name] = time.Until(state.Time)
+		for _, text := range dr.problemsOf(code, state) {
+			problems = append(problems, "node "+code.Name+": "+api.OneLine(text))
+		}
+	}
+	if problems = append(problems, dr.clockProblems(ahead)...); len(problems) > 0 {
+		return cmp.Or(ctx.Err(), hints.With("the plan has not begun: correct that, and give the same command again",
+			errors.New(strings.Join(problems, "; "))))
+	}
+	return nil
+}
+
+func (dr *Drafter) problemsOf(code nodecode.Code, state api.SetupState) []string {
+	file := dr.Trust.File
+	named := api.OperatorSet{Number: file.Operators.Number, Approvals: state.Approvals, Operators: state.Operators}
+	switch {
+	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
+		return []string{"it belongs to cluster " + state.Cluster}
+	case plan.PlainSet(named).Ref() != plan.PlainSet(*file.Operators).Ref():
+		problem := "nodectl node setup was given other operators or approvals there than the other nodes have"
+		if file.Cluster.ID != "" { // PreparePlans has pinned the present operators
+			problem += ": copy your cluster file there, which is up to date now, " +
+				"and repeat nodectl node setup --cluster FILE"
+		}
+		return []string{problem}
+	case !state.Member && len(state.Problems) == 0 &&
+		code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial:
+		return []string{"its device is not the one in its code: nodectl node setup prints the new code"}
+	}
+	return state.Problems
+}
+
+func (dr *Drafter) clockProblems(ahead map[string]time.Duration) []string {
+	var first, last string
+	for name, by := range ahead {
+		if first == "" || by > ahead[first] {
+			first = name
+		}
+		if last == "" || by < ahead[last] {
+			last = name
+		}
+	}
+	gap := ahead[first] - ahead[last]
+	if gap <= maxClockGap {
+		if gap, last = ahead[first].Abs(), "this machine"; gap <= max(dr.ClockSkew, maxClockGap) {
+			return nil
+		}
+	}
+	return []string{fmt.Sprintf("the clocks of %s and %s differ by %s: synchronise them, for example with NTP",
+		first, last, words.Duration(gap.Round(time.Second)))}
 }

@@ -1,0 +1,190 @@
+// Package wire reads and compares the values that nodes send. It sends no request, and verifies nothing.
+package wire
+
+import (
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func IsMember(st api.Status, id string) bool {
+	return slices.ContainsFunc(st.Members, func(m api.Member) bool { return m.ID == id })
+}
+
+// DeviceOf returns the device of a member, or zero.
+func DeviceOf(st api.Status, id string) api.Device {
+	return FirstOf(st.Devices, func(d api.Device) bool { return d.Node == id })
+}
+
+// LastDeviceOf returns the last device that left with the DKEK from the member with this ID or name, or zero.
+func LastDeviceOf(st api.Status, member string) (last api.FormerDevice) {
+	for _, d := range st.DKEK.FormerDevices {
+		if (d.Node == member || d.Name == member) && d.Index > last.Index {
+			last = d
+		}
+	}
+	return last
+}
+
+func IsFilled(st api.Status, id string) bool {
+	d := DeviceOf(st, id)
+	return d.KCV == st.DKEK.KCV && d.State == string(hsm.Ready)
+}
+
+// RekeyIsPast reports whether the replacement of a DKEK has finished a step.
+func RekeyIsPast(st api.Status, former, step string) bool {
+	order := []string{api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire, api.RekeyDone}
+	now := st.DKEK.Rekey
+	return now != nil && now.FormerKCV == former && slices.Index(order, now.Step) > slices.Index(order, step)
+}
+
+func HasEnded(c api.Ceremony) bool {
+	return c.State == api.CeremonyDone || c.State == api.CeremonyFailed
+}
+
+func SignedBy(c api.Ceremony, fingerprint string) bool {
+	return slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == fingerprint })
+}
+
+// HoldersOf returns all nodes that would hold a share afterwards.
+func HoldersOf(o *fsm.Open) []dkek.Holder {
+	var holders []dkek.Holder
+	if o.Plan != nil {
+		holders = append(holders, o.Plan.Holders...)
+	}
+	if o.Successor != nil {
+		holders = append(holders, o.Successor.Holders...)
+	}
+	return holders
+}
+
+// FingerprintsIn finds fingerprints by their type, so that none is missed in any kind of ceremony.
+func FingerprintsIn(v reflect.Value) (found []string) {
+	if !v.IsValid() || !v.CanInterface() {
+		return nil
+	}
+	switch it := v.Interface().(type) {
+	case []byte:
+		return nil
+	case fsm.Operator:
+		return []string{it.Fingerprint().String()}
+	case dkek.Fingerprint:
+		if it == (dkek.Fingerprint{}) {
+			return nil
+		}
+		return []string{it.String()}
+	}
+	switch v.Kind() {
+	case reflect.Pointer, reflect.Interface:
+		return FingerprintsIn(v.Elem())
+	case reflect.Slice:
+		for i := range v.Len() {
+			found = append(found, FingerprintsIn(v.Index(i))...)
+		}
+	case reflect.Struct:
+		for i := range v.NumField() {
+			found = append(found, FingerprintsIn(v.Field(i))...)
+		}
+	}
+	return found
+}
+
+func VerbSet(verbs []api.Verb) (set fsm.Verbs) {
+	for _, verb := range verbs {
+		one, _ := fsm.ParseVerbs([]string{string(verb)}) // nodes refuse an unknown one
+		set |= one
+	}
+	return set
+}
+
+func VerbList(set fsm.Verbs) []api.Verb {
+	return slices.DeleteFunc(api.Verbs(), func(verb api.Verb) bool { return VerbSet([]api.Verb{verb})&set == 0 })
+}
+
+func ClientOf(r *fsm.ClientRights) *api.Client {
+	if r == nil {
+		return nil
+	}
+	client := &api.Client{Name: r.Name, Fingerprint: r.Fingerprint.String(), Role: api.Who(r.Role)}
+	client.Prefixes, client.Verbs = r.Prefixes, VerbList(r.Verbs)
+	if client.Auth = api.ClientAuth(r.Auth); r.Ends != 0 {
+		client.EndsAt = new(time.UnixMilli(r.Ends))
+	}
+	for _, l := range r.Limits {
+		client.Limits = append(client.Limits, LimitOf(l))
+	}
+	return client
+}
+
+func LimitOf(l fsm.UseLimit) api.Limit {
+	wire := api.Limit{Keys: l.Keys, Count: int64(l.Count), PerSeconds: int64(l.Seconds)}
+	if h := l.Hours; h != nil {
+		clock := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
+		wire.Hours = &api.Hours{From: clock(h.From), Until: clock(h.Until), Zone: h.Zone}
+		for _, day := range []time.Weekday{1, 2, 3, 4, 5, 6, 0} {
+			if h.Days != 1<<7-1 && h.Days&(1<<day) != 0 {
+				wire.Hours.Days = append(wire.Hours.Days, strings.ToLower(day.String()[:3]))
+			}
+		}
+	}
+	return wire
+}
+
+func LimitText(l api.Limit) string {
+	text := l.Keys
+	if l.Count > 0 {
+		text += fmt.Sprintf(", %s in %s", words.Count(int(l.Count), "use"), describe.Seconds(l.PerSeconds))
+	}
+	if l.Hours != nil {
+		text += ", " + l.Hours.String()
+	}
+	return text
+}
+
+func Restricts(l api.Limit) bool { return l.Count != 0 || l.Hours != nil }
+
+// SamePolicy compares the policy of a request with one in the form that nodes give.
+func SamePolicy(want, got api.Policy) bool {
+	if !describe.HasDualControl(want) {
+		want.DualControl = nil
+	}
+	want.Legacy = append([]string{}, slices.Compact(slices.Sorted(slices.Values(want.Legacy)))...)
+	return reflect.DeepEqual(got, want)
+}
+
+// SameRule reports whether two rules demand the same of the same people.
+func SameRule(a, b fsm.KeyRule) bool {
+	same := func(x, y fsm.Operator) bool { return x.Name == y.Name && x.Fingerprint() == y.Fingerprint() }
+	return a.Approvals == b.Approvals && a.ExcludesAsker == b.ExcludesAsker &&
+		slices.EqualFunc(a.Approvers, b.Approvers, same) && slices.EqualFunc(a.Clients, b.Clients, same)
+}
+
+// FirstOf returns the first element that fits, or zero.
+func FirstOf[T any](list []T, fits func(T) bool) (none T) {
+	if i := slices.IndexFunc(list, fits); i >= 0 {
+		return list[i]
+	}
+	return none
+}
+
+func ListOf[T any](items []T, text func(T) string) string {
+	texts := make([]string, len(items))
+	for i, item := range items {
+		texts[i] = text(item)
+	}
+	return strings.Join(texts, "; ")
+}
+
+func SameSet[T ~string](have []string, want []T) bool {
+	return !slices.ContainsFunc(have, func(x string) bool { return !slices.Contains(want, T(x)) }) &&
+		!slices.ContainsFunc(want, func(x T) bool { return !slices.Contains(have, string(x)) })
+}
