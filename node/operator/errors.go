@@ -39,6 +39,6 @@ const (
 	GuardOrder      Guard = session.GuardOrder      // an earlier step, ceremony or rekey must end first
 	GuardBackup     Guard = session.GuardBackup     // a file is not the backup that the step needs
 	GuardEscrow     Guard = session.GuardEscrow     // people have files of the former DKEK only
-	GuardDevices    Guard = session.GuardDevices    // a device cannot be refilled, lacks its keys, or is the last one for a key
+	GuardDevices    Guard = session.GuardDevices    // a device cannot be refilled, lacks its keys, or alone has a key
 	GuardComparison Guard = session.GuardComparison // the new backup lacks a key version of the old one
 )

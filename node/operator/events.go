@@ -17,7 +17,7 @@ const (
 	EventInfo     EventKind = session.EventInfo     // what was done, or comes next
 	EventNote     EventKind = session.EventNote     // something unusual
 	EventWarning  EventKind = session.EventWarning  // a risk
-	EventProgress EventKind = session.EventProgress // the state of a wait; it replaces the one before, and may repeat it
+	EventProgress EventKind = session.EventProgress // the state of a wait; it replaces the last one, and may repeat it
 	EventBusy     EventKind = session.EventBusy     // work begins that is worth showing only if it takes long
 	EventIdle     EventKind = session.EventIdle     // the wait or the work is over; it has no text
 )

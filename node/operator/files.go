@@ -2,6 +2,7 @@ package operator
 
 import (
 	"context"
+	"encoding/hex"
 	"time"
 
 	"filippo.io/age"
@@ -55,8 +56,17 @@ type EscrowInfo struct {
 // Check decrypts the share, verifies it against its dealers' commitments, and wipes it. It asks no node. Whether it is
 // a share of the DKEK shows only when enough files are entered.
 func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
-	info, err := localfile.EscrowFile(e).Check(ctx)
-	return EscrowInfo(info), err
+	f, err := localfile.EscrowFile(e).Check(ctx)
+	if err != nil {
+		return EscrowInfo{}, err
+	}
+	plan := &f.Sharing.Plan
+	return EscrowInfo{
+		Cluster: plan.Cluster.String(), ClusterName: f.Cluster, Person: f.Name, Recipient: f.Person().Recipient,
+		Threshold: plan.Threshold, People: f.Names(), KCV: plan.KCV.String(), Epoch: plan.Epoch,
+		Made: time.UnixMilli(f.Time).UTC(), Ceremony: hex.EncodeToString(f.Ceremony[:]),
+		Sharing: f.SharingHash().String(),
+	}, nil
 }
 
 // EnterEscrowFiles is [Operator.EnterShares] for people's escrow files. with names all who give a share, at this node
@@ -92,5 +102,6 @@ func (op *Operator) WriteShareFile(
 func (op *Operator) EnterShares(
 	ctx context.Context, kind fsm.CeremonyKind, count int, decrypt func(context.Context) ([]*dkek.Secret, error),
 ) (api.Ceremony, error) {
-	return localfile.EnterShares(ctx, op.session, kind, count, decrypt)
+	shares := func(*fsm.Open) ([]*dkek.Secret, error) { return decrypt(ctx) }
+	return localfile.EnterShares(ctx, op.session, kind, count, shares)
 }

@@ -114,8 +114,8 @@ func (op *Operator) ReadPlan(ctx context.Context, content []byte) (*Plan, error)
 }
 
 // ApprovePlan signs a plan and records that in the caller's journal, unless it is there already. It signs no step,
-// and tells no node of it. If the plan was made because a change of shares or devices has overtaken an earlier one,
-// that one is cancelled.
+// and tells no node of it. If the plan was made because a change of shares or devices has made an earlier one
+// impossible, that one is cancelled.
 func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
 	inner := p.internal()
 	defer p.update(inner)

@@ -51,8 +51,8 @@ type Review struct {
 	// Lines explain the ceremony to a person.
 	Lines []Line
 
-	reviewed api.Ceremony // with its own copy of the bytes
-	mismatch error        // the node gave another ceremony or input than it was asked for
+	reviewed    api.Ceremony // with its own copy of the bytes
+	mismatchErr error        // the node gave another ceremony or input than it was asked for
 }
 
 // Requester is the owner of a key that asks for something.
@@ -100,15 +100,15 @@ func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
 
 // reviewAnswer reviews the ceremony that a node gave when it was asked for id.
 func (op *Operator) reviewAnswer(ctx context.Context, id string, c api.Ceremony) (*Review, error) {
-	_, refusal := op.verbs.CheckApproval(ctx, c) // first, since it updates the pins
+	_, approvalErr := op.verbs.CheckApproval(ctx, c) // first, since it updates the pins
 	r, err := op.Explain(ctx, c)
 	if err != nil {
 		return nil, err
 	}
 	if !strings.HasPrefix(c.ID, strings.ToLower(id)) {
-		r.mismatch = trust.ErrAnotherCeremony
+		r.mismatchErr = trust.ErrAnotherCeremony
 	}
-	r.Refusal = cmp.Or(refusal, r.mismatch)
+	r.Refusal = cmp.Or(approvalErr, r.mismatchErr)
 	return r, nil
 }
 
@@ -140,8 +140,8 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 	for _, holder := range wire.HoldersOf(o) {
 		r.Holders = append(r.Holders, op.session.MemberOf(holder))
 	}
-	r.Input, r.mismatch = op.inputFor(ctx, c)
-	r.Refusal = r.mismatch
+	r.Input, r.mismatchErr = op.inputFor(ctx, c)
+	r.Refusal = r.mismatchErr
 	lines := r.Lines
 	if r.Input != nil {
 		lines = slices.Concat(lines, r.Input.Lines)
@@ -157,7 +157,7 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 // Approve repeats the checks of [Operator.Review], and signs the bytes that were reviewed.
 func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error) {
 	o, err := op.verbs.CheckApproval(ctx, r.reviewed)
-	if err := cmp.Or(err, r.mismatch); err != nil {
+	if err := cmp.Or(err, r.mismatchErr); err != nil {
 		return api.Ceremony{}, err
 	}
 	if err := op.session.ConfirmNewMembers(ctx, o); err != nil {
@@ -169,8 +169,8 @@ func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error
 // Deny signs against the bytes that were reviewed. That ends the ceremony, unless it removes an operator or
 // approver and enough others can still approve it.
 func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Ceremony, error) {
-	if errors.Is(r.mismatch, trust.ErrAnotherCeremony) {
-		return api.Ceremony{}, r.mismatch
+	if errors.Is(r.mismatchErr, trust.ErrAnotherCeremony) {
+		return api.Ceremony{}, r.mismatchErr
 	}
 	if err := verify.NotEnded(r.reviewed); err != nil {
 		return api.Ceremony{}, err
@@ -208,11 +208,12 @@ func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error
 	if o.Use.Action != fsm.ActionSign {
 		return in, nil
 	}
-	if c.State == api.CeremonyDone || c.State == api.CeremonyFailed {
+	if wire.HasEnded(c) {
 		in.Missing = "nodes keep the bytes only while the ceremony is open"
 		return in, nil
 	}
-	attached, err := op.session.Client.CeremonyAttached(op.session.Traced(ctx), api.AttachedQuery{ID: o.Ceremony.String()})
+	query := api.AttachedQuery{ID: o.Ceremony.String()}
+	attached, err := op.session.Client.CeremonyAttached(op.session.Traced(ctx), query)
 	if err != nil {
 		in.Missing = "the node does not give the bytes: " + api.OneLine(api.Plain(err.Error()))
 		return in, nil
@@ -240,8 +241,8 @@ func (in *Input) take(message []byte) error {
 // Match reports whether message has the digest of an input that is signed. If so, it becomes Message, and is described.
 func (in *Input) Match(message []byte) bool {
 	hash, err := api.HashNamed(in.Hash)
-	digest, malformed := hex.DecodeString(in.Digest)
-	if err != nil || malformed != nil || !tobesigned.HasDigest(message, hash, digest) {
+	digest, digestErr := hex.DecodeString(in.Digest)
+	if err != nil || digestErr != nil || !tobesigned.HasDigest(message, hash, digest) {
 		return false
 	}
 	described := tobesigned.Describe(message)

@@ -9,11 +9,12 @@ import (
 )
 
 const (
-	maxColumns = 160
-	tabColumns = 4
+	maxColumns         = 160
+	maxOperatorColumns = 120 // in node/operator, except for its tests
+	tabColumns         = 4
 )
 
-// No line of Go is wider than maxColumns. Files in testdata are left as they were recorded.
+// No line of Go is wider than its limit. Files in testdata are left as they were recorded.
 func TestLinesAreNotTooWide(t *testing.T) {
 	t.Chdir(root)
 	files := 0
@@ -27,9 +28,14 @@ func TestLinesAreNotTooWide(t *testing.T) {
 			return nil
 		}
 		files++
+		limit := maxColumns
+		if strings.HasPrefix(filepath.ToSlash(path), "node/operator/") && !strings.HasSuffix(path, "_test.go") {
+			limit = maxOperatorColumns
+		}
 		for i, line := range strings.Split(read(t, path), "\n") {
-			if columns := utf8.RuneCountInString(line) + (tabColumns-1)*strings.Count(line, "\t"); columns > maxColumns {
-				t.Errorf("%s:%d has %d columns, and %d are allowed (a tab counts %d): break the line", path, i+1, columns, maxColumns, tabColumns)
+			if columns := utf8.RuneCountInString(line) + (tabColumns-1)*strings.Count(line, "\t"); columns > limit {
+				t.Errorf("%s:%d has %d columns, and %d are allowed (a tab counts %d): break the line",
+					path, i+1, columns, limit, tabColumns)
 			}
 		}
 		return nil

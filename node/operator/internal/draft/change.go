@@ -19,7 +19,8 @@ func (dr *Drafter) PlanChanges(
 	ctx context.Context, intention, reason string, lifetime time.Duration, changes []plan.Change,
 ) (*engine.Reviewed, error) {
 	p, err := dr.FindPlan(ctx, intention)
-	if err != nil || p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine {
+	resumable := p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine
+	if err != nil || resumable {
 		return p, err
 	} else if len(changes) == 0 {
 		return nil, session.ErrUnchanged
@@ -76,6 +77,11 @@ type ordering struct {
 	added    map[string]bool             // the names and fingerprints of new clients
 }
 
+type subjectPhase struct {
+	subject string
+	phase   phase
+}
+
 // Order returns the steps for some changes.
 func Order(changes []plan.Change) ([]plan.Terms, error) {
 	o := &ordering{
@@ -93,7 +99,8 @@ func Order(changes []plan.Change) ([]plan.Terms, error) {
 		case *plan.KeyChange:
 			keys = append(keys, *c)
 		case *plan.ClientChange:
-			if clients = append(clients, *c); c.Before == nil {
+			clients = append(clients, *c)
+			if c.Before == nil {
 				o.added[c.Name], o.added[c.Fingerprint] = true, true
 			}
 		}
@@ -118,11 +125,6 @@ func (o *ordering) add(p phase, c plan.Change) {
 	c.Position().Round = int(p)*roundsPerPhase + o.rounds[at]
 	o.rounds[at]++
 	o.steps = append(o.steps, c)
-}
-
-type subjectPhase struct {
-	subject string
-	phase   phase
 }
 
 func (o *ordering) addRule(c plan.RuleChange) {
@@ -154,12 +156,13 @@ func (o *ordering) addKey(c plan.KeyChange) {
 	o.needApprovers(c.Rule)
 	rule, old, next := o.rules[c.After.Name], c.Before.Clients, c.After.Clients
 	add := func(p phase, c plan.KeyChange) {
-		if o.add(p, &c); rule != nil && rule.Round < c.Round {
+		o.add(p, &c)
+		if rule != nil && rule.Round < c.Round { // the new rule is in force by then
 			c.Rule = rule.After
 		}
 	}
 	kept := slices.DeleteFunc(slices.Clone(old), func(f string) bool { return !slices.Contains(next, f) })
-	switch {
+	switch { // an empty list admits every client
 	case len(old) == 0 || len(next) > 0 && len(kept) == len(next):
 		add(phaseRestrict, c)
 	case len(next) == 0 || len(kept) == len(old):
@@ -170,7 +173,8 @@ func (o *ordering) addKey(c plan.KeyChange) {
 	default: // former clients must not get the new rule, nor new clients the former one
 		first := c
 		first.After = *c.Before
-		if first.After.Clients = kept; len(kept) == 0 {
+		first.After.Clients = kept
+		if len(kept) == 0 {
 			first.After.Clients = []string{plan.NoClient}
 		}
 		c.Before = &first.After
@@ -199,7 +203,8 @@ func (o *ordering) addClient(c plan.ClientChange) error {
 // new rule or clients must not meet rights that this step removes, nor its former ones rights that this step gives.
 func (o *ordering) changeUser(c plan.ClientChange) error {
 	first := c
-	if first.After = c.Before.RestrictedBy(c.After); !first.After.Equal(c.Before) {
+	first.After = c.Before.RestrictedBy(c.After)
+	if !first.After.Equal(c.Before) {
 		o.add(phaseRevoke, &first)
 	}
 	c.Before = first.After

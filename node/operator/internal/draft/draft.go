@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -48,10 +49,11 @@ func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) er
 		if err != nil {
 			return err
 		}
-		peers, ahead[status.Node.Name] = strings.Fields(status.Node.Address), time.Until(status.Node.Time)
+		peers = strings.Fields(status.Node.Address)
+		ahead[status.Node.Name] = time.Until(status.Node.Time)
 	}
 	for _, code := range codes {
-		others := peers[:len(peers):len(peers)]
+		others := slices.Clone(peers)
 		for _, other := range codes {
 			if other != code {
 				others = append(others, other.Address)
@@ -67,7 +69,8 @@ func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) er
 			problems = append(problems, "node "+code.Name+": "+api.OneLine(text))
 		}
 	}
-	if problems = append(problems, dr.clockProblems(ahead)...); len(problems) > 0 {
+	problems = append(problems, dr.clockProblems(ahead)...)
+	if len(problems) > 0 {
 		return cmp.Or(ctx.Err(), hints.With("the plan has not begun: correct that, and give the same command again",
 			errors.New(strings.Join(problems, "; "))))
 	}
@@ -94,6 +97,7 @@ func (dr *Drafter) problemsOf(code nodecode.Code, state api.SetupState) []string
 	return state.Problems
 }
 
+// clockProblems compares the fastest clock with the slowest and, if those agree, with this machine's.
 func (dr *Drafter) clockProblems(ahead map[string]time.Duration) []string {
 	var first, last string
 	for name, by := range ahead {
@@ -106,7 +110,8 @@ func (dr *Drafter) clockProblems(ahead map[string]time.Duration) []string {
 	}
 	gap := ahead[first] - ahead[last]
 	if gap <= maxClockGap {
-		if gap, last = ahead[first].Abs(), "this machine"; gap <= max(dr.ClockSkew, maxClockGap) {
+		gap, last = ahead[first].Abs(), "this machine"
+		if gap <= max(dr.ClockSkew, maxClockGap) {
 			return nil
 		}
 	}

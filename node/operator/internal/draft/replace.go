@@ -35,6 +35,7 @@ type Replacement struct {
 	AcceptLoss bool
 }
 
+// intention returns the text by which the same request finds its plan again.
 func (q Replacement) intention() string {
 	if q.Retire {
 		return "retire the DKEK that was stolen with " + q.Node
@@ -59,15 +60,17 @@ type replacer struct {
 // PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
 // otherwise a new plan for what is left.
 func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.Reviewed, error) {
-	if !q.Stolen && (q.With == "" || q.Retire || q.Hosts != api.RekeyHosts{} || len(q.Escrow)+q.EscrowThreshold > 0) {
-		return nil, session.Invalid("unless a node is stolen, its replacement needs With, and has no hosts, escrow or retire")
+	hasTheftOptions := q.Retire || q.Hosts != api.RekeyHosts{} || len(q.Escrow)+q.EscrowThreshold > 0
+	if !q.Stolen && (q.With == "" || hasTheftOptions) {
+		return nil, session.Invalid(
+			"unless a node is stolen, its replacement needs With, and has no hosts, escrow or retire")
 	}
-	old, st, missing := dr.findReplaced(ctx, q)
-	if missing != nil && !errors.Is(missing, &api.Error{Code: api.CodeNotFound}) { // a plan may have removed it
-		return nil, missing
+	old, st, findErr := dr.findReplaced(ctx, q)
+	if findErr != nil && !errors.Is(findErr, &api.Error{Code: api.CodeNotFound}) { // a plan may have removed it
+		return nil, findErr
 	}
 	for _, m := range st.Members {
-		if !m.Reachable && m.ID != old.ID && missing == nil {
+		if !m.Reachable && m.ID != old.ID && findErr == nil {
 			dr.Warn("member %s does not answer either: bring it back, or replace it too", m.Name)
 		}
 	}
@@ -76,8 +79,8 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	r.st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
 	if err != nil || r.continues(earlier) {
 		return earlier, err
-	} else if missing != nil {
-		return nil, missing
+	} else if findErr != nil {
+		return nil, findErr
 	}
 	r.Draft = engine.Draft{Intention: q.intention(), Reason: q.Reason, Lifetime: q.Expires, Earlier: earlier}
 	if err := r.draft(ctx); err != nil {
@@ -102,15 +105,16 @@ func (r *replacer) continues(p *engine.Reviewed) bool {
 	}
 	m, _ := p.Member(r.old.ID)
 	rekeyed := r.isRekeyed() || m.Stolen && p.Doc.KCV != r.st.DKEK.KCV
-	return p.Doc.Incarnation == r.st.Cluster.Incarnation && !wire.IsMember(r.st, r.old.ID) &&
-		(!r.Stolen || r.Retire || rekeyed)
+	noRekeyDue := !r.Stolen || r.Retire || rekeyed
+	return p.Doc.Incarnation == r.st.Cluster.Incarnation && !wire.IsMember(r.st, r.old.ID) && noRekeyDue
 }
 
 // isRekeyed reports whether the DKEK in force is one that the old member cannot have seen.
 func (r *replacer) isRekeyed() bool {
-	d, replaced := wire.LastDeviceOf(r.st, r.old.ID), r.st.DKEK.Rekey.ReplacedAt
-	return !wire.IsMember(r.st, r.old.ID) && d.Node != "" && d.KCV != r.st.DKEK.KCV && replaced != nil &&
-		d.Left.Before(*replaced)
+	d := wire.LastDeviceOf(r.st, r.old.ID)
+	replacedAt := r.st.DKEK.Rekey.ReplacedAt
+	leftWithOtherDKEK := !wire.IsMember(r.st, r.old.ID) && d.Node != "" && d.KCV != r.st.DKEK.KCV
+	return leftWithOtherDKEK && replacedAt != nil && d.Left.Before(*replacedAt)
 }
 
 func (r *replacer) draft(ctx context.Context) error {
@@ -119,13 +123,15 @@ func (r *replacer) draft(ctx context.Context) error {
 		if way := r.st.DKEK.Recovery; way != nil && way.Way != api.ByShares {
 			advice = way.Advice
 		}
-		return session.Block(session.GuardObstacle, advice, errors.New("no device can be filled now: "+r.st.Restore.Why))
+		return session.Block(session.GuardObstacle, advice,
+			errors.New("no device can be filled now: "+r.st.Restore.Why))
 	}
 	if err := r.draftMembers(ctx); err != nil {
 		return err
 	} else if r.spareAddsNoHolder() {
-		return session.Block(session.GuardObstacle, "give --with a new machine, or a member without a share; to go on with one "+
-			"member less, use nodectl cluster remove, or --stolen without --with after a theft",
+		return session.Block(session.GuardObstacle,
+			"give --with a new machine, or a member without a share; to go on with one "+
+				"member less, use nodectl cluster remove, or --stolen without --with after a theft",
 			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.spare.Name, r.old.Name))
 	}
 	shares, err := r.newShares(ctx)
@@ -186,7 +192,8 @@ func (r *replacer) draftMembers(ctx context.Context) error {
 		m := plandoc.Member{Endpoint: pinned, DeviceKind: d.Kind, DeviceSerial: d.Serial}
 		// The review shows a spare as new even if it has joined, since the approvers may not have it pinned.
 		m.Joins = !r.Retire && (m.Name == r.With || m.Fingerprint == code.Fingerprint.String())
-		if r.Members = append(r.Members, m); m.Joins {
+		r.Members = append(r.Members, m)
+		if m.Joins {
 			r.spare = m
 		}
 	}
@@ -197,10 +204,13 @@ func (r *replacer) draftMembers(ctx context.Context) error {
 	case r.With == "" || r.spare.ID != "" || r.Retire:
 		return nil
 	case codeErr != nil:
-		return session.Invalid("the new node is neither a member nor the code that nodectl node setup printed: %w", codeErr)
+		return session.Invalid("the new node is neither a member nor the code that nodectl node setup printed: %w",
+			codeErr)
 	case !slices.ContainsFunc(r.Members, func(m plandoc.Member) bool { return !m.Leaves && r.knowsPlans(m.ID) }):
-		return session.Block(session.GuardObstacle, "upgrade a member, or let the new node join with a token (docs/tasks/members.md) "+
-			"and give --with its name", errors.New("members of release 0.3.0 or older cannot admit a node by a plan"))
+		return session.Block(session.GuardObstacle,
+			"upgrade a member, or let the new node join with a token (docs/tasks/members.md) "+
+				"and give --with its name",
+			errors.New("members of release 0.3.0 or older cannot admit a node by a plan"))
 	}
 	r.spare = joiningMember(code)
 	r.Members = append(r.Members, r.spare)

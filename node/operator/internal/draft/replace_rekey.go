@@ -26,11 +26,13 @@ func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error
 	case r.isRekeyed():
 		rekey.Former = now.FormerKCV
 	case now.Step == api.RekeyDeal && len(now.Ceremonies) > 0:
-		return session.Block(session.GuardOrder, "end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
+		return session.Block(session.GuardOrder,
+			"end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
 			errors.New("the first ceremony of another rekey is open"))
 	case now.Step != api.RekeyDone:
-		return session.Block(session.GuardOrder, "make its share worthless now (nodectl dkek reshare), finish that rekey and "+
-			"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
+		return session.Block(session.GuardOrder,
+			"make its share worthless now (nodectl dkek reshare), finish that rekey and "+
+				"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
 			fmt.Errorf("an earlier rekey has not ended, and %s may have its new DKEK", r.old.Name))
 	default:
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
@@ -48,7 +50,7 @@ func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error
 	} else if err := r.draftEscrow(shares, found); err != nil {
 		return err
 	}
-	for _, software := range []bool{true, false} {
+	for _, software := range []bool{true, false} { // software devices first
 		for _, m := range r.Members {
 			hasFormer := wire.DeviceOf(r.st, m.ID).KCV == rekey.Former || m == r.spare && !r.isRekeyed()
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
@@ -61,12 +63,15 @@ func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error
 	return nil
 }
 
+// draftRewrap adds the rewrap. A holder with a software device stands in for a host that is not named.
 func (r *replacer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) error {
 	names, ids := []string{r.Hosts.Writer, r.Hosts.Checker}, make([]string, 2)
 	for i, name := range names {
 		found := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
 			standsIn := devicekind.Named(m.DeviceKind).Software && slices.Contains(shares.Holders, m.ID)
-			return !m.Leaves && m.Name != names[1-i] && (m.Name == name || name == "" && standsIn)
+			wanted := m.Name == name || name == "" && standsIn
+			hasOtherRole := m.Name == names[1-i]
+			return !m.Leaves && !hasOtherRole && wanted
 		})
 		if found < 0 {
 			return hints.With("add --writer NODE --checker NODE, with two members that you trust with that",
@@ -78,7 +83,7 @@ func (r *replacer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) er
 	return nil
 }
 
-// draftEscrow takes no recipient from a node, which could name its own keys.
+// draftEscrow adds the escrow of the new DKEK. It takes no recipient from a node, which could name its own keys.
 func (r *replacer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) error {
 	present := r.st.DKEK.Escrow
 	switch {
@@ -91,7 +96,8 @@ func (r *replacer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) err
 	}
 	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
 	if writer < 0 {
-		return session.Block(session.GuardEscrow, "upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
+		return session.Block(session.GuardEscrow,
+			"upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
 			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
 	}
 	threshold := cmp.Or(r.EscrowThreshold, cmp.Or(present, &api.Escrow{}).Threshold, len(r.Escrow)/2+1)

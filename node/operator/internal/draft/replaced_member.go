@@ -37,7 +37,8 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 // has a key only if the caller has removed it in a replacement, or still has it pinned.
 func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.Endpoint, st api.Status, err error) {
 	if dr.Trust.File == nil || fsm.CheckName(q.Node) != nil || q.Node == q.With {
-		return old, st, session.Invalid("a replacement needs a cluster file, and the name of a member other than the new one")
+		return old, st, session.Invalid(
+			"a replacement needs a cluster file, and the name of a member other than the new one")
 	}
 	spare, err := nodecode.Parse(q.With) // it may have taken over the name
 	if err != nil && q.With != "" && fsm.CheckName(q.With) != nil {
@@ -55,7 +56,8 @@ func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.End
 		return isOld(m) && !slices.ContainsFunc(dr.Trust.Members(), func(p api.Endpoint) bool { return p.ID == m.ID })
 	})
 	former, exposed, err := dr.findFormer(ctx, st, q.Node)
-	switch old = cmp.Or(joined, pinned); {
+	old = cmp.Or(joined, pinned)
+	switch {
 	case pinned.ID != "" && joined.ID != "":
 		return old, st, reusedName(pinned, joined)
 	case q.Stolen && exposed && wire.IsMember(st, old.ID):
@@ -65,7 +67,8 @@ func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.End
 	}
 	old = former
 	if err == nil && old.ID == "" && q.Retire {
-		err = session.Block(session.GuardOrder, "give the command without --retire first", fmt.Errorf("%s was not removed", q.Node))
+		err = session.Block(session.GuardOrder, "give the command without --retire first",
+			fmt.Errorf("%s was not removed", q.Node))
 	} else if err == nil && old.ID == "" {
 		err = &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),
 			Hint: "give the whole name, as in nodectl cluster members"}

@@ -36,8 +36,7 @@ type Setup struct {
 	NoWait                     bool
 }
 
-// PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a
-// backup.
+// PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
 func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, error) {
 	codes, err := s.codes()
 	if err != nil {
@@ -58,10 +57,11 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 		return nil, err
 	}
 	author := dr.firstOperator(s.People)
-	makes := s.NoWait || author.Fingerprint().String() == own
+	isAuthor := s.NoWait || author.Fingerprint().String() == own
 	for checked := false; ; checked = true {
 		p, err := dr.findSetup(ctx, draft)
-		if err == nil && !checked && (p == nil || !p.Approved || dr.Trust.File.Cluster.ID == "") {
+		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
+		if err == nil && !checked && notBegun {
 			err = dr.checkPrepared(ctx, codes...)
 		}
 		if p != nil && err == nil {
@@ -69,7 +69,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 		}
 		if p != nil || err != nil {
 			return p, err
-		} else if makes {
+		} else if isAuthor {
 			return dr.newSetup(ctx, draft)
 		} else if !checked {
 			dr.Say("waiting for %s, who is named first, to give the same command", author.Name)
@@ -109,11 +109,13 @@ func (s Setup) draft(codes []nodecode.Code) engine.Draft {
 	d := engine.Draft{Intention: "cluster setup", Reason: s.Reason, Lifetime: s.Lifetime}
 	d.Steps = []plan.Terms{&plan.Init{Name: cmp.Or(s.Name, "keycustodian"), Node: first, DualControl: !s.NoDualControl}}
 	for i, code := range codes {
-		if d.Members = append(d.Members, joiningMember(code)); i > 0 {
+		d.Members = append(d.Members, joiningMember(code))
+		if i > 0 {
 			d.Steps = append(d.Steps, &plan.Join{Node: code.ID.String()})
 		}
 	}
-	d.Steps = append(d.Steps, &plan.Create{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl})
+	create := &plan.Create{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl}
+	d.Steps = append(d.Steps, create)
 	if !s.NoEscrow {
 		people := slices.Clone(s.Escrow)
 		slices.SortFunc(people, func(a, b api.EscrowPerson) int { return cmp.Compare(a.Name, b.Name) })
@@ -161,7 +163,7 @@ func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
 // findSetup returns a plan that does what the draft says, or nil. Of several, it takes the oldest with most approvals.
 func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *engine.Reviewed, _ error) {
 	plans, err := dr.Plans(ctx)
-	var conflict error
+	var conflictErr error
 	for _, p := range plans {
 		if p.Doc.Intention == draft.Intention && err == nil {
 			err = dr.SyncPlan(ctx, p)
@@ -169,8 +171,10 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *en
 		if !p.Approved && p.State == api.PlanDone { // reports are not signed; following the plan asks a majority
 			p.State, p.Done = api.PlanStopped, 0
 		}
-		skipsJoins := p.Doc.KCV != "" && len(clusterfile.Without(plan.EndpointsOf(draft.Members), dr.Trust.Members())) > 0
-		if p.Doc.Intention != draft.Intention || skipsJoins || p.Refusal != nil && p.State != api.PlanDone {
+		notJoined := clusterfile.Without(plan.EndpointsOf(draft.Members), dr.Trust.Members())
+		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0
+		refused := p.Refusal != nil && p.State != api.PlanDone
+		if p.Doc.Intention != draft.Intention || skipsJoins || refused {
 			continue
 		}
 		if difference := setupDifference(p, draft); difference == "" {
@@ -178,14 +182,14 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *en
 				found = p
 			}
 		} else if p.State == api.PlanRunning && !p.Mine {
-			conflict = hints.With("compare the node codes, person files and flags with "+p.Author,
+			conflictErr = hints.With("compare the node codes, person files and flags with "+p.Author,
 				fmt.Errorf("the plan of %s differs from your command in %s", p.Author, difference))
 		}
 	}
 	if found != nil {
 		return found, err
 	}
-	return nil, cmp.Or(err, conflict)
+	return nil, cmp.Or(err, conflictErr)
 }
 
 // setupDifference names where a plan differs from a draft, or returns "".
@@ -210,9 +214,9 @@ func stepsLeft(draft engine.Draft, cluster, kcv string) []plan.Terms {
 	case cluster == "":
 		return draft.Steps
 	case kcv == "":
-		return draft.Steps[1:]
+		return draft.Steps[1:] // without the Init
 	}
-	return draft.Steps[len(draft.Members)+1:]
+	return draft.Steps[len(draft.Members)+1:] // also without each Join and the Create
 }
 
 func (dr *Drafter) newSetup(ctx context.Context, draft engine.Draft) (*engine.Reviewed, error) {

@@ -62,7 +62,8 @@ func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony
 func (a stepApprover) SendGuarded(
 	ctx context.Context, send func(context.Context) error, _ func(*fsm.Permit) bool,
 ) error {
-	r, sendErr := a.run, send(ctx)
+	r := a.run
+	sendErr := send(ctx)
 	apiErr, ok := errors.AsType[*api.Error](sendErr)
 	if ok && apiErr.Code == api.CodeNotAllowed && r.wasDenied(ctx, a.step) {
 		// The node advises to give another reason, but the plan has fixed that.

@@ -99,7 +99,8 @@ func (v *view) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
 	} else if known, ok := v.knownKeys[step]; ok {
 		return known.key, known.err
 	}
-	before := []byte(name + "~") // no name has this character or a later one
+	// The page begins after a text that sorts just before name: "kex~" for "key". No name has "~" or a later character.
+	before := []byte(name + "~")
 	before[len(name)-1]--
 	page, err := v.Client.KeyList(ctx, api.KeyListQuery{After: string(before), Limit: keysPerPage})
 	if err != nil {
@@ -107,8 +108,11 @@ func (v *view) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
 	}
 	for _, s := range step.Plan.Steps[step.Index:] {
 		c, ok := s.Terms.(*plan.KeyChange)
-		if !ok || s.First != step.First ||
-			s != step && (c.After.Name < name || page.Next != "" && c.After.Name > page.Next) {
+		if !ok || s.First != step.First {
+			break
+		}
+		offPage := c.After.Name < name || page.Next != "" && c.After.Name > page.Next
+		if s != step && offPage {
 			break
 		}
 		v.knownKeys[s] = keyAnswer{err: &api.Error{Code: api.CodeNotFound}}
@@ -127,13 +131,15 @@ func (r *Run) createKey(ctx context.Context) error {
 	if answer, sent := r.created[step]; sent {
 		return answer.err
 	}
-	if i := slices.IndexFunc(steps, func(s *plan.Step) bool {
+	endsBatch := func(s *plan.Step) bool {
 		_, sent := r.created[s]
 		return !r.createsQuickly || sent || s.NewKey() == nil || strings.HasPrefix(s.NewKey().Type, "rsa")
-	}); i >= 0 {
+	}
+	if i := slices.IndexFunc(steps, endsBatch); i >= 0 {
 		steps = steps[:max(i, 1)]
 	}
-	began, answers := time.Now(), make([]keyAnswer, len(steps))
+	began := time.Now()
+	answers := make([]keyAnswer, len(steps))
 	var requests sync.WaitGroup
 	for i, s := range steps {
 		requests.Go(func() { _, answers[i].err = r.Client.KeyCreate(ctx, *s.NewKey()) })

@@ -63,7 +63,8 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*Reviewed, error) {
 		return plans[0], nil
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
-		Hint: "see nodectl plan list; nodes forget plans when they restart, until the author gives the command again; " +
+		Hint: "see nodectl plan list; nodes forget plans when they restart, " +
+			"until the author gives the command again; " +
 			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the file of --plan-out"}
 }
 
@@ -104,7 +105,7 @@ func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*Reviewed, err
 		}
 	}
 	plans, err := e.reviewAll(stored, own)
-	e.refuseOvertaken(ctx, plans...)
+	e.refuseInfeasible(ctx, plans...)
 	return plans, cmp.Or(err, ctx.Err())
 }
 
@@ -132,16 +133,20 @@ func (p *Reviewed) verifyReports(operators []api.OperatorKey, reports []api.Plan
 	for _, r := range reports {
 		if signer, ok := plandoc.Signer(operators, domainOf(r.PlanProgress), p.ID, r.Fingerprint, r.Signature); ok {
 			r.Name = signer.Name
-		} else if r.Signature = nil; signer.Name != "" || !slices.Contains(clients, r.Fingerprint) {
-			continue
+		} else if signer.Name != "" || !slices.Contains(clients, r.Fingerprint) {
+			continue // a forged report of an operator, or one of a stranger
+		} else {
+			r.Signature = nil
 		}
-		if r.State != api.PlanDone && r.State != api.PlanCancelled &&
-			(r.State != api.PlanRunning || r.AgeSeconds > int64(plandoc.ReportLasts/time.Second)) {
+		running := r.State == api.PlanRunning && r.AgeSeconds <= int64(plandoc.ReportLasts/time.Second)
+		if r.State != api.PlanDone && r.State != api.PlanCancelled && !running {
 			r.State = api.PlanStopped
 		}
-		r.Name, r.Detail, r.Done = api.OneLine(r.Name), api.OneLine(r.Detail), min(max(r.Done, 0), len(p.Steps))
+		r.Name, r.Detail = api.OneLine(r.Name), api.OneLine(r.Detail)
+		r.Done = min(max(r.Done, 0), len(p.Steps))
 		other, known := newest[r.Fingerprint]
-		if !known || r.State == api.PlanCancelled || other.State != api.PlanCancelled && isNewer(r, other) {
+		supersedes := r.State == api.PlanCancelled || other.State != api.PlanCancelled && isNewer(r, other)
+		if !known || supersedes {
 			newest[r.Fingerprint] = r
 		}
 	}
@@ -155,17 +160,15 @@ func isNewer(a, b api.PlanReport) bool {
 
 // undated returns a report as it is stored, without what is true only at the moment.
 func undated(r api.PlanReport) api.PlanReport {
-	if r.AgeSeconds, r.Done = -1, 0; r.State != api.PlanCancelled {
+	r.AgeSeconds, r.Done = -1, 0
+	if r.State != api.PlanCancelled {
 		r.State, r.Detail = api.PlanStopped, ""
 	}
 	return r
 }
 
 func reportOf(reports []api.PlanReport, fingerprint string) api.PlanReport {
-	if i := slices.IndexFunc(reports, func(r api.PlanReport) bool { return r.Fingerprint == fingerprint }); i >= 0 {
-		return reports[i]
-	}
-	return api.PlanReport{}
+	return wire.FirstOf(reports, func(r api.PlanReport) bool { return r.Fingerprint == fingerprint })
 }
 
 // post gives members the plan and the caller's progress. It returns their reports, unverified.
@@ -191,14 +194,13 @@ func (p *Reviewed) post(
 func (e *Engine) SyncPlan(ctx context.Context, p *Reviewed) error {
 	own, members := p.Doc.Author, e.witnessesOf(p)
 	j := e.journals.Of(own, p.ID)
-	if known, err := journal.Read[api.PlanReport](j, journal.RecordCancel); err != nil || known.Signature != nil ||
-		!p.Mine || !p.Approved {
+	cancellation, err := journal.Read[api.PlanReport](j, journal.RecordCancel)
+	if err != nil || cancellation.Signature != nil || !p.Mine || !p.Approved {
 		return err
 	}
 	for _, list := range askEach(ctx, members, e.Client.PlanList) {
-		if i := slices.IndexFunc(list.Plans, func(o api.PostedPlan) bool { return o.ID == p.ID }); i >= 0 {
-			p.Reports = append(p.Reports, list.Plans[i].Reports...)
-		}
+		posted := wire.FirstOf(list.Plans, func(o api.PostedPlan) bool { return o.ID == p.ID })
+		p.Reports = append(p.Reports, posted.Reports...)
 	}
 	if err := e.reviewPlan(p, own, p.Reports); err != nil {
 		return err

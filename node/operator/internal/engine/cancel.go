@@ -68,12 +68,8 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 
 // cancellationIn returns the cancellation of an operator among verified reports, or zero.
 func cancellationIn(reports []api.PlanReport) api.PlanReport {
-	for _, r := range reports {
-		if r.State == api.PlanCancelled && r.Signature != nil {
-			return r
-		}
-	}
-	return api.PlanReport{}
+	isCancellation := func(r api.PlanReport) bool { return r.State == api.PlanCancelled && r.Signature != nil }
+	return wire.FirstOf(reports, isCancellation)
 }
 
 func cancelledBy(r api.PlanReport) error {
@@ -82,10 +78,10 @@ func cancelledBy(r api.PlanReport) error {
 		fmt.Errorf("%w by %s", ErrPlanCancelled, who))
 }
 
-// noteOvertaken makes the plan invalid if a majority shows that a step which is left cannot be carried out. Without
+// noteInfeasible makes the plan invalid if a majority shows that a step which is left cannot be carried out. Without
 // their answers it stays valid: the gate refuses such a step anyway.
-func (r *Run) noteOvertaken(ctx context.Context) {
-	var found error
+func (r *Run) noteInfeasible(ctx context.Context) {
+	var firstErr error
 	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *view) (bool, error) {
 		ctx, cancel := approvalwait.Timeout(ctx, gate.LagTime)
 		defer cancel()
@@ -98,9 +94,9 @@ func (r *Run) noteOvertaken(ctx context.Context) {
 			if err != nil {
 				return false, err
 			}
-			if change := s.Overtaken(st, step); change != nil {
+			if stepErr := s.CheckFeasible(st, step); stepErr != nil {
 				if done, err := r.plan.runners[step.Index].done(ctx, v, step); err != nil || !done {
-					found = cmp.Or(found, change)
+					firstErr = cmp.Or(firstErr, stepErr)
 					return true, err
 				}
 			}
@@ -108,26 +104,27 @@ func (r *Run) noteOvertaken(ctx context.Context) {
 		return false, nil
 	})
 	if confirmed {
-		r.plan.overtaken = found
+		r.plan.infeasibleErr = firstErr
 	}
 }
 
-// refuseOvertaken is noteOvertaken for plans that are reviewed.
-func (e *Engine) refuseOvertaken(ctx context.Context, plans ...*Reviewed) {
+// refuseInfeasible is noteInfeasible for plans that are reviewed.
+func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*Reviewed) {
 	for _, p := range plans {
 		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" {
 			r := &Run{Engine: e, plan: p, next: max(p.Done, 0), failures: map[string]int{}}
 			r.forget()
-			r.noteOvertaken(ctx)
-			p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.overtaken)
+			r.noteInfeasible(ctx)
+			p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.infeasibleErr)
 		}
 	}
 }
 
-// cancelOvertaken ends the plan that p takes over from, so that nobody and no ceremony waits for it any more.
-func (e *Engine) cancelOvertaken(ctx context.Context, p *Reviewed) {
-	if old := p.earlier; old != nil && old.overtaken != nil {
-		if err := e.CancelPlan(ctx, old, fmt.Sprintf("%v; plan %.16s takes its place", old.overtaken, p.ID)); err != nil {
+// cancelInfeasible ends the plan that p takes over from, so that nobody and no ceremony waits for it any more.
+func (e *Engine) cancelInfeasible(ctx context.Context, p *Reviewed) {
+	if old := p.earlier; old != nil && old.infeasibleErr != nil {
+		reason := fmt.Sprintf("%v; plan %.16s takes its place", old.infeasibleErr, p.ID)
+		if err := e.CancelPlan(ctx, old, reason); err != nil {
 			e.Warn("%v; run nodectl plan cancel %.16s", err, old.ID)
 		}
 	}

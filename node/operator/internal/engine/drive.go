@@ -34,7 +34,7 @@ func (r *Run) drive(ctx context.Context) error {
 			end++
 		}
 		if _, ok := steps[r.next].Terms.(plan.Dependent); ok {
-			r.noteOvertaken(ctx)
+			r.noteInfeasible(ctx)
 		}
 		if step, err := r.driveGroup(ctx, steps[r.next:end]); err != nil {
 			return resumable(fmt.Errorf("%s: %w", step, err))
@@ -118,15 +118,16 @@ func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ er
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return none, nil
 	}
-	// A step that is not done long after its ceremony has lost its result, unless that waits for a proof.
+	// If the ceremony ended long ago and the step is still not done, its result was lost, or still waits for a proof.
 	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTime || c.Outcome == string(fsm.OutcomeUnproven)
-	if err != nil || c.State == api.CeremonyFailed || c.State == api.CeremonyOpen && !r.hasSigned(c) || !recent {
+	unsigned := c.State == api.CeremonyOpen && !r.hasSigned(c)
+	if err != nil || c.State == api.CeremonyFailed || unsigned || !recent {
 		return none, err
 	}
 	return begunStep{Step: step, id: c.ID}, nil
 }
 
-// begin calls the do of a step until that no longer waits.
+// begin starts a step, and tries again for as long as its runner returns a plan.Waiting.
 func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err error) {
 	r.report(step.String())
 	again := false
@@ -142,14 +143,15 @@ func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err 
 		}
 		again = true
 		c, err := r.perform(ctx, step)
-		if waits, ok := errors.AsType[plan.Waiting](err); ok {
-			r.report(fmt.Sprintf("%s: %s", step, waits))
+		if waitErr, ok := errors.AsType[plan.Waiting](err); ok {
+			r.report(fmt.Sprintf("%s: %s", step, waitErr))
 			return false, nil
 		} else if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil {
 			begun = begunStep{Step: step, id: apiErr.Pending.Ceremony, permit: true}
 			return true, nil
 		} else if err == nil || errors.Is(err, session.ErrUnchanged) {
-			begun, r.performed[step.Index] = begunStep{Step: step, id: c.ID}, true
+			begun = begunStep{Step: step, id: c.ID}
+			r.performed[step.Index] = true
 			return true, nil
 		}
 		return false, err
@@ -213,10 +215,11 @@ func (r *Run) awaitCeremony(ctx context.Context, begun begunStep) (c api.Ceremon
 		if err != nil {
 			return false, err
 		}
-		if c = next; wire.HasEnded(c) || begun.permit && c.State == api.CeremonyApproved {
+		c = next
+		if wire.HasEnded(c) || begun.permit && c.State == api.CeremonyApproved {
 			return true, nil
 		}
-		text := fmt.Sprintf("%s: %s", begun.Step, verbs.StepOf(c))
+		text := fmt.Sprintf("%s: %s", begun.Step, verbs.ProgressText(c))
 		if c.State == api.CeremonyOpen {
 			text += fmt.Sprintf("; approvers run nodectl plan approve %.16s; %s",
 				r.plan.ID, r.notApprovedBy(awaited(begun.Step, c)))

@@ -45,12 +45,12 @@ type Reviewed struct {
 	Reports        []api.PlanReport
 	Refusal        error
 
-	After     *safety.Projection // the protections after the plan; nil if they are not known
-	effects   []review.Line      // what follows from those
-	drafted   bool               // this program has made the plan
-	earlier   *Reviewed          // the author's last plan with the same intention, if this one is a draft
-	overtaken error              // what has changed in the cluster so that the plan cannot go on
-	runners   []runner           // one for each step
+	After         *safety.Projection // the protections after the plan; nil if they are not known
+	effects       []review.Line      // what follows from those
+	drafted       bool               // this program has made the plan
+	earlier       *Reviewed          // the author's last plan with the same intention, if this one is a draft
+	infeasibleErr error              // what has changed in the cluster so that the plan cannot go on
+	runners       []runner           // one for each step
 }
 
 // parseForReview returns a plan that has yet to be reviewed.
@@ -147,11 +147,12 @@ func (e *Engine) FindPlan(ctx context.Context, intention string) (*Reviewed, err
 	}
 	plans, err := e.reviewAll(stored, own)
 	for _, p := range plans {
-		if p.Doc.Intention == intention && p.Approved &&
-			(p.Doc.Cluster == "" || p.Doc.Cluster == e.Trust.File.Cluster.ID) {
+		ofThisCluster := p.Doc.Cluster == "" || p.Doc.Cluster == e.Trust.File.Cluster.ID
+		if p.Doc.Intention == intention && p.Approved && ofThisCluster {
 			err := e.SyncPlan(ctx, p)
-			if e.refuseOvertaken(ctx, p); p.overtaken != nil {
-				e.Note("plan %.16s is not resumed: %v", p.ID, p.overtaken)
+			e.refuseInfeasible(ctx, p)
+			if p.infeasibleErr != nil {
+				e.Note("plan %.16s is not resumed: %v", p.ID, p.infeasibleErr)
 			}
 			return p, err
 		}

@@ -33,21 +33,22 @@ func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
 	for _, step := range p.Steps {
 		if s, ok := step.Terms.(*plan.Escrow); ok {
 			for _, text := range review.SharesOfFormerOperators(st.DKEK, s.People) {
-				p.effects = append(p.effects, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
+				warning := review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true}
+				p.effects = append(p.effects, warning)
 			}
 		}
 	}
 	p.After = e.project(ctx, st, p.Steps)
-	for _, e := range p.After.Effects() {
-		line := review.Line{Label: "afterwards", Text: e.Text, Warning: e.Bad, Unverified: true}
-		if e.Bad {
-			line.Label, line.Text = "WARNING", "afterwards "+e.Text
+	for _, effect := range p.After.Effects() {
+		line := review.Line{Label: "afterwards", Text: effect.Text, Warning: effect.Bad, Unverified: true}
+		if effect.Bad {
+			line.Label, line.Text = "WARNING", "afterwards "+effect.Text
 		}
 		p.effects = append(p.effects, line)
 	}
 }
 
-// statusBefore returns a status with the facts of the protections. It is empty if the plan has yet to begin the cluster.
+// statusBefore returns a status with the facts of the protections. It is empty if there is no cluster yet.
 func (e *Engine) statusBefore(ctx context.Context, p *Reviewed) (api.Status, error) {
 	if e.Trust.File.Cluster.ID == "" {
 		return api.Status{}, nil
@@ -57,7 +58,8 @@ func (e *Engine) statusBefore(ctx context.Context, p *Reviewed) (api.Status, err
 	if err != nil || usable(st) {
 		return st, err
 	}
-	if st = wire.FirstOf(askEach(ctx, e.witnessesOf(p), e.Client.ClusterStatus), usable); !usable(st) {
+	st = wire.FirstOf(askEach(ctx, e.witnessesOf(p), e.Client.ClusterStatus), usable)
+	if !usable(st) {
 		return st, errors.New("no member of release 0.5.0 or later answers with a quorum")
 	}
 	return st, nil
@@ -68,7 +70,7 @@ func (e *Engine) project(ctx context.Context, st api.Status, steps []*plan.Step)
 	return plan.Project(st, steps, func(m plandoc.Member) api.SetupState { return e.describeJoining(ctx, m) })
 }
 
-// describeJoining returns what a prepared node says about itself. If it does not answer, its settings show as not known.
+// describeJoining returns what a prepared node says about itself. If it does not answer, its settings are unknown.
 func (e *Engine) describeJoining(ctx context.Context, m plandoc.Member) api.SetupState {
 	ctx, cancel := approvalwait.Timeout(ctx, 3*boardTimeout)
 	defer cancel()
@@ -76,7 +78,7 @@ func (e *Engine) describeJoining(ctx context.Context, m plandoc.Member) api.Setu
 	return state
 }
 
-// forecastSOPINs says which SO-PINs the steps of a plan will lack. A set-up needs none of this: its draft checks the nodes.
+// forecastSOPINs says which SO-PINs the steps of a plan will lack. For a set-up, the draft checks that instead.
 func (e *Engine) forecastSOPINs(ctx context.Context, p *Reviewed, st api.Status) (lines []review.Line) {
 	for _, m := range p.Doc.Members {
 		steps := p.stepsThatInitialise(st, m.ID)
@@ -99,7 +101,8 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *Reviewed, st api.Status)
 			warn("%s does not say whether it has the SO-PIN for step %d, and may lack it", m.Name, steps[0])
 		}
 		if len(steps) > 1 && !keeps {
-			warn("step %d uses up an SO-PIN that was entered at %s, and step %d needs it again", steps[0], m.Name, steps[1])
+			warn("step %d uses up an SO-PIN that was entered at %s, and step %d needs it again",
+				steps[0], m.Name, steps[1])
 		}
 	}
 	return lines

@@ -31,7 +31,7 @@ func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*Reviewed, error
 	}
 	p, err := e.reviewPosted(posted, own)
 	if err == nil {
-		e.refuseOvertaken(ctx, p)
+		e.refuseInfeasible(ctx, p)
 		e.Forecast(ctx, p)
 	}
 	return p, err
@@ -70,7 +70,8 @@ func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) e
 	if !p.Mine {
 		p.Done = max(done, report.Done)
 	}
-	switch p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.overtaken); {
+	p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.infeasibleErr)
+	switch {
 	case author.Name == "" || report.Signature == nil && !p.drafted:
 		p.Refusal = hints.With("its author must be an operator, and give the command again",
 			errors.New("the plan does not have the signature of its author"))
@@ -92,6 +93,7 @@ func (e *Engine) explainPlan(p *Reviewed) []review.Line {
 	})
 }
 
+// Posted returns the plan with its reports, in the form for a file or the journal.
 func (p *Reviewed) Posted() api.PostedPlan {
 	posted := api.PostedPlan{ID: p.ID, Document: p.Content}
 	for _, report := range p.Reports {
@@ -109,7 +111,7 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *Reviewed) error {
 	if err := e.reviewPlan(p, own, p.Reports); err != nil || p.Refusal != nil || p.Approved {
 		return cmp.Or(err, p.Refusal)
 	}
-	e.cancelOvertaken(ctx, p)
+	e.cancelInfeasible(ctx, p)
 	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})
 }
 

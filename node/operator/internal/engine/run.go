@@ -49,8 +49,8 @@ type Run struct {
 	due            []*plan.Step                // the steps of the present group that the author has yet to begin
 	postponed      map[*plan.Step]api.Ceremony // opened and not yet signed; nil while approvals are signed at once
 	choseNode      bool                        // preferLeader has run
-	created        keyAnswers
-	createsQuickly bool
+	created        keyAnswers                  // of keys that were created before their steps' turn
+	createsQuickly bool                        // the last keys took less than quickCreation
 
 	mu     sync.Mutex
 	shared shared
@@ -125,7 +125,8 @@ func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*
 		return nil, err
 	}
 	r.next, err = journal.Read[int](r.journal, journal.RecordDone)
-	switch r.next = min(max(r.next, 0), len(p.Steps)); {
+	r.next = min(max(r.next, 0), len(p.Steps))
+	switch {
 	case err != nil || r.next == len(p.Steps):
 		return r, err
 	case p.Refusal != nil:
@@ -133,7 +134,8 @@ func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*
 	case !p.Approved:
 		return nil, session.Invalid("you have not approved plan %.16s", p.ID)
 	}
-	r.shared.reports, r.shared.progress.Signature = p.Posted().Reports, reportOf(p.Reports, own).Signature
+	r.shared.reports = p.Posted().Reports
+	r.shared.progress.Signature = reportOf(p.Reports, own).Signature
 	for _, m := range p.Doc.Members {
 		if m.Leaves {
 			e.Trust.Unpin(ctx, m.Endpoint) // the pin stays for as long as the nodes list the member
@@ -147,7 +149,8 @@ func (r *Run) isAuthor() bool { return r.own == r.plan.Doc.Author }
 // finish posts how the run has ended, and returns its error.
 func (r *Run) finish(ctx context.Context, err error) error {
 	r.report("")
-	if r.shared.progress.State = api.PlanDone; err != nil {
+	r.shared.progress.State = api.PlanDone
+	if err != nil {
 		r.shared.progress.State, r.shared.progress.Detail = api.PlanStopped, err.Error()
 	}
 	r.post(ctx)
@@ -257,7 +260,8 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 	for _, listed := range slices.Backward(list.Ceremonies) {
 		step := r.plan.StepNamedBy(listed.Reason)
 		// Any client can give a reason that names the plan. That must not stop it.
-		if step == nil || handled[listed.ID] || listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.Doc.Author {
+		notByAuthor := listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.Doc.Author
+		if step == nil || handled[listed.ID] || notByAuthor {
 			continue
 		}
 		switch c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: listed.ID}); {
@@ -284,9 +288,10 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 // approve signs a ceremony if the gate admits it. It is no error if other approvers were faster.
 func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) (api.Ceremony, error) {
 	after, err := r.Gate.Approve(ctx, c, expected)
-	if errors.Is(err, gate.ErrOvertaken) || errors.As(err, new(*api.Error)) {
+	if errors.Is(err, gate.ErrNoLongerOpen) || errors.As(err, new(*api.Error)) {
 		now, showErr := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
-		if errors.Is(err, gate.ErrOvertaken) || showErr == nil && (now.State != api.CeremonyOpen || r.hasSigned(now)) {
+		needsNoSignature := showErr == nil && (now.State != api.CeremonyOpen || r.hasSigned(now))
+		if errors.Is(err, gate.ErrNoLongerOpen) || needsNoSignature {
 			c.State, c.Outcome, c.Detail, c.Approvals = now.State, now.Outcome, now.Detail, now.Approvals
 			return c, showErr
 		}
@@ -305,6 +310,6 @@ func resumable(err error) error {
 func (r *Run) announce(step *plan.Step, c api.Ceremony) {
 	if !r.isAuthor() {
 		r.report("signing " + step.String())
-		r.PassOn(c.Warnings, c.WarningCauses)
+		r.ShowWarnings(c.Warnings, c.WarningCauses)
 	}
 }

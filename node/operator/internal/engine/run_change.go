@@ -31,7 +31,8 @@ func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 		policy.DualControl = new(false)
 	}
 	return r.verbsFor(step).Govern(ctx, api.GovernRequest{
-		Number: step.Operators.Number, Approvals: c.ApprovalsAfter, Policy: &policy, CeremonyTerms: step.CeremonyTerms(),
+		Number: step.Operators.Number, Approvals: c.ApprovalsAfter, Policy: &policy,
+		CeremonyTerms: step.CeremonyTerms(),
 	})
 }
 
@@ -102,7 +103,8 @@ func (c *keyRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, e
 	key, err := v.showKey(ctx, step)
 	switch {
 	case v.isHidden(err): // the caller is an approver under an earlier or a later rule
-		return slices.ContainsFunc(c.LaterSteps(), func(s plan.Change) bool { _, ok := s.(*plan.RuleChange); return ok }), nil
+		isRuleChange := func(s plan.Change) bool { _, ok := s.(*plan.RuleChange); return ok }
+		return slices.ContainsFunc(c.LaterSteps(), isRuleChange), nil
 	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
 		return false, nil
 	case err != nil:
@@ -135,10 +137,11 @@ func (v *view) isHidden(err error) bool {
 
 // keyMatches reports whether each setting of a key, except for its copies, is that of a or of b.
 func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
-	return key.Type == a.Type && wire.VerbSet(key.Usage) == plan.UsageOf(a) && key.Legacy == a.Legacy &&
-		(slices.Equal(key.Clients, a.Clients) || slices.Equal(key.Clients, b.Clients)) &&
-		(maps.Equal(key.Labels, a.Labels) || maps.Equal(key.Labels, b.Labels)) &&
-		(key.RotateEverySeconds == a.RotateEverySeconds || key.RotateEverySeconds == b.RotateEverySeconds)
+	fixedMatch := key.Type == a.Type && wire.VerbSet(key.Usage) == plan.UsageOf(a) && key.Legacy == a.Legacy
+	clientsMatch := slices.Equal(key.Clients, a.Clients) || slices.Equal(key.Clients, b.Clients)
+	labelsMatch := maps.Equal(key.Labels, a.Labels) || maps.Equal(key.Labels, b.Labels)
+	scheduleMatches := key.RotateEverySeconds == a.RotateEverySeconds || key.RotateEverySeconds == b.RotateEverySeconds
+	return fixedMatch && clientsMatch && labelsMatch && scheduleMatches
 }
 
 func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, err error) {

@@ -83,17 +83,21 @@ func (s *escrowRunner) show(ctx context.Context, e *Engine, id string) (api.Cere
 	return c, o, nil
 }
 
+// attend collects the caller's own file. The author also collects those that their owners do not.
 func (s *escrowRunner) attend(ctx context.Context, r *Run, step *plan.Step) error {
 	signed, err := r.signedFor(step)
 	id := cmp.Or(s.opened, signed.Ceremony)
-	if err != nil || id == "" || r.options.Folder == "" && !r.isAuthor() {
+	storesNothing := r.options.Folder == "" && !r.isAuthor()
+	if err != nil || id == "" || storesNothing {
 		return err
 	}
 	c, o, err := s.show(ctx, r.Engine, id)
 	self := reportOf(r.reports(), r.own).Name
 	if o != nil && c.State == api.CeremonyDone && !slices.Contains(s.stored, self) {
 		return r.checkOwnEscrow(ctx, o, self) // an earlier call may have stopped at this check
-	} else if o == nil || c.State != api.CeremonyApproved || !r.isAuthor() && !r.hasSigned(c) {
+	}
+	mayCollect := r.isAuthor() || r.hasSigned(c)
+	if o == nil || c.State != api.CeremonyApproved || !mayCollect {
 		return err
 	}
 	if s.attended != id {

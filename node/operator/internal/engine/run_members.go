@@ -13,12 +13,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-type removeRunner struct{ *plan.Remove }
+type removeRunner struct {
+	*plan.Remove
+	pinUpdater
+}
 
 func (s *removeRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	m, _ := step.Plan.Member(s.Node)
 	st, err := v.status(ctx)
-	return err == nil && !wire.IsMember(st, m.ID) && (!m.Stolen || wire.LastDeviceOf(st, m.ID).Open == 0), err
+	deviceRecorded := !m.Stolen || wire.LastDeviceOf(st, m.ID).Open == 0
+	return err == nil && !wire.IsMember(st, m.ID) && deviceRecorded, err
 }
 
 func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, err error) {
@@ -39,8 +43,11 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	return none, err
 }
 
+// pinUpdater is part of the runners that change the members.
+type pinUpdater struct{}
+
 // attend updates the pins before the journal has the step as done.
-func (s *removeRunner) attend(ctx context.Context, r *Run, _ *plan.Step) error {
+func (pinUpdater) attend(ctx context.Context, r *Run, _ *plan.Step) error {
 	if _, err := r.PreparePlans(ctx); err != nil {
 		return err
 	}
@@ -86,11 +93,11 @@ func (e *Engine) RemovedMembers(ctx context.Context) (journal.Journal, error) {
 	return e.journals.Of(own, "removed"), nil
 }
 
-// RememberRemoved only warns of a failure: a full disk must not delay the removal.
+// RememberRemoved adds to RemovedMembers. It only warns of a failure: a full disk must not delay the removal.
 func (e *Engine) RememberRemoved(ctx context.Context, m plandoc.Member) {
 	j, err := e.RemovedMembers(ctx)
-	if bad := cmp.Or(fsm.CheckName(m.Name), fsm.CheckName(m.ID)); bad != nil { // a node must not choose the path
-		err = bad
+	if nameErr := cmp.Or(fsm.CheckName(m.Name), fsm.CheckName(m.ID)); nameErr != nil {
+		err = nameErr // a node must not choose the path
 	} else if err == nil {
 		err = j.Create()
 	}

@@ -64,6 +64,7 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 
 // checkRefills refuses a deal whose refills would stop, since no key could be made from then on.
 func (s *dealRunner) checkRefills(st api.Status) error {
+	// Pretend that the deal is done: no device has the new DKEK.
 	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
 	refills := verify.RefillsOf(st)
 	stops := slices.Concat(refills.Unavailable, refills.Failures)
@@ -73,7 +74,8 @@ func (s *dealRunner) checkRefills(st api.Status) error {
 	if len(stops) == 0 {
 		return nil
 	}
-	return session.Block(session.GuardDevices, "do what that says, and give the same command again; nodectl dkek rekey begins regardless",
+	return session.Block(session.GuardDevices,
+		"do what that says, and give the same command again; nodectl dkek rekey begins regardless",
 		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+strings.Join(stops, "; ")))
 }
 
@@ -133,7 +135,8 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 			fmt.Errorf("%s does not exist", before))
 	}
 	state, err := r.verbsFor(step).RetireDKEK(ctx, verbs.Retire{
-		Before: before, After: r.backupPath(step), Holders: s.Holders, Threshold: s.Threshold, Terms: step.CeremonyTerms(),
+		Before: before, After: r.backupPath(step), Holders: s.Holders, Threshold: s.Threshold,
+		Terms: step.CeremonyTerms(),
 	})
 	if err != nil || state.Done {
 		return none, err

@@ -104,6 +104,7 @@ func (r *Run) enterRequest(step *plan.Step, others string) (api.SetupEnterReques
 
 type joinRunner struct {
 	*plan.Join
+	pinUpdater
 	token string // kept for another try in the same process
 }
 
@@ -119,14 +120,6 @@ func (s *joinRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, 
 	}), err
 }
 
-// attend pins the new member.
-func (s *joinRunner) attend(ctx context.Context, r *Run, _ *plan.Step) error {
-	if _, err := r.PreparePlans(ctx); err != nil {
-		return err
-	}
-	return r.acceptMembers()
-}
-
 func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	request, err := r.enterRequest(step, fmt.Sprintf("run nodectl plan approve %.16s", r.plan.ID))
 	if err != nil {
@@ -138,17 +131,18 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 		return none, err
 	}
 	defer node.Close()
-	catchesUp := plan.Waiting("waiting until " + m.Name + " has caught up, and votes")
+	catchingUpErr := plan.Waiting("waiting until " + m.Name + " has caught up, and votes")
 	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
 	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
 		return none, fmt.Errorf("%s is in another cluster", m.Name)
 	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)):
-		return none, catchesUp
+		return none, catchingUpErr
 	case err != nil:
 		return none, unprepared(m.Endpoint, err)
 	}
 	if s.token == "" {
-		if s.token, _, err = r.verbsFor(step).CreateJoinToken(ctx, s.TokenRequest(step), r.sponsorFor(ctx, m.ID)); err != nil {
+		s.token, _, err = r.verbsFor(step).CreateJoinToken(ctx, s.TokenRequest(step), r.sponsorFor(ctx, m.ID))
+		if err != nil {
 			return none, err
 		}
 	}
@@ -156,7 +150,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	if _, err = node.SetupEnter(ctx, request); !retry.IsTransient(err) {
 		s.token = ""
 	}
-	return none, cmp.Or(err, error(catchesUp))
+	return none, cmp.Or(err, error(catchingUpErr))
 }
 
 // sponsorFor returns the ID of another member that answers and stays in the cluster, or "".
@@ -184,6 +178,7 @@ func unprepared(m api.Endpoint, err error) error {
 		fmt.Errorf("node %s: %w", m.Name, err))
 }
 
+// AskPrepared returns what a prepared node says about itself, and lets it try to reach the addresses in peers.
 func (e *Engine) AskPrepared(ctx context.Context, m api.Endpoint, peers []string) (api.SetupState, error) {
 	defer e.Busy("checking node " + m.Name)()
 	node, err := e.Client.For(api.Cluster{Members: []api.Endpoint{m}})
@@ -203,5 +198,6 @@ func (s *createRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, e
 }
 
 func (s *createRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	return r.verbsFor(step).CreateDKEK(ctx, api.CreateDKEKRequest{Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()})
+	q := api.CreateDKEKRequest{Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()}
+	return r.verbsFor(step).CreateDKEK(ctx, q)
 }

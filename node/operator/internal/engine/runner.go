@@ -35,7 +35,7 @@ func newRunner(terms plan.Terms) runner {
 	case *plan.Create:
 		return &createRunner{s}
 	case *plan.Remove:
-		return &removeRunner{s}
+		return &removeRunner{Remove: s}
 	case *plan.Provision:
 		return &provisionRunner{s}
 	case *plan.Reshare:

@@ -72,14 +72,14 @@ func (e *Engine) witnessesOf(p *Reviewed) []api.Endpoint {
 // that depends on members that gave no answer. Those are asked last from then on.
 func (r *Run) majorityOfViews(
 	ctx context.Context, confirms func(context.Context, *view) (bool, error),
-) (_ bool, failure error) {
+) (_ bool, firstErr error) {
 	members := r.witnessesOf(r.plan)
 	slices.SortStableFunc(members, func(a, b api.Endpoint) int { return r.failures[a.ID] - r.failures[b.ID] })
 	yes, no, needed := 0, 0, len(members)/2+1
 	for _, m := range members {
 		if ok, err := confirms(client.WithMember(ctx, m), r.viewOf(m.ID)); err != nil {
 			r.failures[m.ID]++
-			failure = cmp.Or(failure, fmt.Errorf("member %s: %w", m.Name, err))
+			firstErr = cmp.Or(firstErr, fmt.Errorf("member %s: %w", m.Name, err))
 		} else if ok {
 			yes++
 		} else {
@@ -89,10 +89,11 @@ func (r *Run) majorityOfViews(
 			return yes >= needed, nil
 		}
 	}
-	return false, failure
+	return false, firstErr
 }
 
-// hasState reports whether it is established that a step is done, or that it is not done. Both can be false.
+// hasState reports whether a step is confirmed as done or, if done is false, as not done. Without a majority for
+// either, both are false. DESIGN.md explains the exceptions.
 func (r *Run) hasState(ctx context.Context, step *plan.Step, done bool) (bool, error) {
 	confirms := func(ctx context.Context, v *view) (bool, error) {
 		is, err := r.plan.runners[step.Index].done(ctx, v, step)
@@ -165,6 +166,7 @@ func (r *Run) Majority(ctx context.Context, confirms func(context.Context) (bool
 	return r.majorityOfViews(ctx, func(ctx context.Context, _ *view) (bool, error) { return confirms(ctx) })
 }
 
+// StepsDone implements [gate.State], as do IsDue, RecordSigned and RecordNewKCV.
 func (r *Run) StepsDone(ctx context.Context, want int) (done int, err error) {
 	if r.next < want {
 		err = r.advance(ctx, want)
@@ -185,7 +187,7 @@ func (r *Run) signedFor(step *plan.Step) (journal.SignedStep, error) {
 	return journal.Read[journal.SignedStep](r.journal, journal.RecordOfStep(step.Index))
 }
 
-func (r *Run) RecordSigned(step *plan.Step, next journal.SignedStep, accept func(before journal.SignedStep) error) error {
+func (r *Run) RecordSigned(step *plan.Step, next journal.SignedStep, accept func(journal.SignedStep) error) error {
 	before, err := r.signedFor(step)
 	if err != nil {
 		return err
@@ -205,7 +207,7 @@ func (r *Run) CheckValid(ctx context.Context) error {
 	if err := r.checkNotCancelled(); err != nil {
 		return err
 	}
-	if err := cmp.Or(ctx.Err(), gate.CheckPlan(r.Session, r.plan.Plan, r.plan.overtaken)); err != nil {
+	if err := cmp.Or(ctx.Err(), gate.CheckPlan(r.Session, r.plan.Plan, r.plan.infeasibleErr)); err != nil {
 		return err
 	}
 	if r.plan.Doc.Cluster == "" {

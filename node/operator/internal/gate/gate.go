@@ -27,7 +27,7 @@ var ErrPlanDiffers = errors.New("the ceremony differs from the plan, and was not
 
 // These errors do not end the plan, since the ceremony does not differ from it.
 var (
-	ErrOvertaken    = errors.New("the ceremony no longer waits for approvals")
+	ErrNoLongerOpen = errors.New("the ceremony no longer waits for approvals")
 	errAwaitsAuthor = plan.Waiting("the author of the plan has not approved the ceremony")
 )
 
@@ -78,8 +78,9 @@ func (g *Gate) Admit(ctx context.Context, c api.Ceremony, expected *plan.Step) e
 	if err != nil {
 		return err
 	}
-	if err := g.checkOpen(ctx, step, c, o); session.IsIncomplete(ctx, err) || errors.Is(err, ErrOvertaken) {
-		return err
+	err = g.checkWithMembers(ctx, step, c, o)
+	if session.IsIncomplete(ctx, err) || errors.Is(err, ErrNoLongerOpen) {
+		return err // no difference was found
 	} else if err != nil {
 		return g.differs(c, err)
 	}
@@ -112,10 +113,11 @@ func (g *Gate) checkWithPlan(c api.Ceremony, expected *plan.Step) (*plan.Step, *
 	return step, o, nil
 }
 
-func (g *Gate) differs(c api.Ceremony, difference error) error {
+// differs wraps the error of a failed check in ErrPlanDiffers.
+func (g *Gate) differs(c api.Ceremony, err error) error {
 	return hints.With(fmt.Sprintf("tell the other operators, and see nodectl ceremony show %.32s; "+
 		"to end the plan: nodectl plan cancel %.16s", api.OneLine(c.ID), g.Plan.ID),
-		fmt.Errorf("%w: %v", ErrPlanDiffers, difference))
+		fmt.Errorf("%w: %v", ErrPlanDiffers, err))
 }
 
 // recordSignature writes to the journal that a ceremony will be signed. A signature cannot be withdrawn, so a second
@@ -132,9 +134,9 @@ func (g *Gate) recordSignature(ctx context.Context, step *plan.Step, c api.Cerem
 	})
 }
 
-// CheckPlan returns an error if a plan does not fit the pins or this machine's clock. overtaken, if set, is a
+// CheckPlan returns an error if a plan does not fit the pins or this machine's clock. infeasibleErr, if set, is a
 // change in the cluster that has made a step impossible.
-func CheckPlan(s *session.Session, p *plan.Plan, overtaken error) (err error) {
+func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error) {
 	file, doc := s.Trust.File, p.Doc
 	pinned := plan.PlainSet(*file.Operators).Ref()
 	staying := slices.DeleteFunc(slices.Clone(doc.Members), func(m plandoc.Member) bool { return m.Joins || m.Leaves })
@@ -151,8 +153,8 @@ func CheckPlan(s *session.Session, p *plan.Plan, overtaken error) (err error) {
 		err = fmt.Errorf("the plan expired at %s", words.Time(doc.Deadline))
 	case time.Until(doc.Created) > s.ClockSkew:
 		err = fmt.Errorf("the plan is dated %s, in the future by this machine's clock", words.Time(doc.Created))
-	case overtaken != nil:
-		err = overtaken
+	case infeasibleErr != nil:
+		err = infeasibleErr
 	case len(omitted) > 0:
 		return hints.With("if that member was removed: nodectl cluster refresh; otherwise the author makes a new plan",
 			fmt.Errorf("your cluster file has a member that the plan lacks: %s", describe.Member(omitted[0])))

@@ -40,25 +40,26 @@ func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.Open) error {
 }
 
 // CheckAtMajority returns nil once the status of a majority passes a check. Members that lag get some time.
-func (g *Gate) CheckAtMajority(ctx context.Context, check func(api.Status) error) (refusal error) {
+func (g *Gate) CheckAtMajority(ctx context.Context, check func(api.Status) error) error {
+	var lastCheckErr error
 	passed, err := g.State.Poll(ctx, LagTime, func() (bool, error) {
 		return g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
 			st, err := g.Session.Client.ClusterStatus(ctx)
 			if err != nil {
 				return false, err
 			}
-			found := check(st)
-			refusal = cmp.Or(found, refusal)
-			return found == nil, nil
+			checkErr := check(st)
+			lastCheckErr = cmp.Or(checkErr, lastCheckErr)
+			return checkErr == nil, nil
 		})
 	})
 	if passed || err != nil {
 		return err
 	}
-	return refusal
+	return lastCheckErr
 }
 
-// guardCreate checks the policy, which until now was only the word of the first node.
+// guardCreate checks that dual control is on, if the plan says so. Until now only the first node has claimed that.
 func (g *Gate) guardCreate(ctx context.Context, s *plan.Create) error {
 	if !s.DualControl {
 		return nil
@@ -90,7 +91,8 @@ func checkRefillIsDue(s *plan.Refill, st api.Status) error {
 	if err := verify.SharesNotLost(st); err != nil {
 		return err
 	} else if !wire.RekeyIsPast(st, s.Former, api.RekeyRewrap) {
-		return session.Block(session.GuardOrder, "nodectl dkek rekey does that", errors.New("the keys must be rewrapped first"))
+		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",
+			errors.New("the keys must be rewrapped first"))
 	}
 	name := wire.DeviceOf(st, s.Node).Name
 	if !slices.Contains(st.DKEK.Rekey.NotRefilled, name) { // an earlier try has erased it
@@ -106,16 +108,15 @@ func checkRefillIsDue(s *plan.Refill, st api.Status) error {
 		due = verify.RefillsOf(st).Hardware
 	}
 	if !slices.ContainsFunc(due, func(d safety.Device) bool { return d.Name == name }) {
-		return session.Block(session.GuardDevices, "nodectl dkek rekey --check says why; then give the same command again",
+		return session.Block(session.GuardDevices,
+			"nodectl dkek rekey --check says why; then give the same command again",
 			fmt.Errorf("the device of %s cannot be refilled now", name))
 	}
 	return nil
 }
 
-// The author of a plan writes the former values that its review shows, and a wrong one would hide a change. These
-// guards check those that CheckStep cannot compare with the Open.
-
-// checkFormer returns an error unless a majority confirms a former value.
+// checkFormer returns an error unless a majority confirms the value that a step claims to replace. The author wrote
+// that value, and a wrong one would hide a change from the review. CheckStep compares those that an Open has.
 func (g *Gate) checkFormer(
 	ctx context.Context, step *plan.Step, what string, confirms func(context.Context) (bool, error),
 ) error {
@@ -150,6 +151,7 @@ func (g *Gate) checkFormerRule(ctx context.Context, step *plan.Step, o *fsm.Open
 	})
 }
 
+// checkFormerKey checks the key's rule and its number of copies, as the review has shown them.
 func (g *Gate) checkFormerKey(ctx context.Context, step *plan.Step, o *fsm.Open, c *plan.KeyChange) error {
 	shown, actual := c.Before.Copies, o.KeyPolicy.Before.Copies
 	if err := g.checkFormerRule(ctx, step, o, c.Rule); err != nil || shown == actual || shown == c.After.Copies {

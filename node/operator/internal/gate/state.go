@@ -21,13 +21,14 @@ const (
 	checkLifetime = time.Second
 )
 
-// checkOpen has the checks that need answers of the members.
-func (g *Gate) checkOpen(ctx context.Context, step *plan.Step, c api.Ceremony, o *fsm.Open) error {
+// checkWithMembers has the checks that need answers of the members.
+func (g *Gate) checkWithMembers(ctx context.Context, step *plan.Step, c api.Ceremony, o *fsm.Open) error {
 	done, err := g.checkOrder(ctx, step)
 	if err != nil {
 		return err
 	}
-	if time.Since(g.checked[exactCeremony{c.ID, string(c.Open)}]) < checkLifetime && step.Index >= done {
+	checkedAhead := time.Since(g.checked[exactCeremony{c.ID, string(c.Open)}]) < checkLifetime
+	if checkedAhead && step.Index >= done {
 		return nil
 	}
 	err = g.checkPinned(ctx, step, c, o)
@@ -38,7 +39,7 @@ func (g *Gate) checkOpen(ctx context.Context, step *plan.Step, c api.Ceremony, o
 		err = g.checkState(ctx, step, o)
 	}
 	// Other approvers may have completed the step meanwhile, and then the checks above fail for a harmless reason.
-	if loggedErr := g.checkLogged(ctx, c); err == nil || errors.Is(loggedErr, ErrOvertaken) {
+	if loggedErr := g.checkLogged(ctx, c); err == nil || errors.Is(loggedErr, ErrNoLongerOpen) {
 		return loggedErr
 	}
 	return err
@@ -114,7 +115,7 @@ func (g *Gate) checkLogged(ctx context.Context, c api.Ceremony) error {
 		open, err := shows(true)
 		if !open {
 			if ended, _ := shows(false); ended {
-				return false, ErrOvertaken
+				return false, ErrNoLongerOpen
 			}
 		}
 		return open, err
@@ -138,8 +139,9 @@ func (g *Gate) CheckAhead(ctx context.Context, ceremonies []api.Ceremony) {
 	began := time.Now()
 	for _, c := range ceremonies {
 		asked := time.Now()
+		outOfTime := asked.Sub(began) > checkLifetime/2 // the first results must still count when they are used
 		step, o, err := g.checkWithPlan(c, nil)
-		if err != nil || !step.InRound() || asked.Sub(began) > checkLifetime/2 || g.checkOpen(ctx, step, c, o) != nil {
+		if err != nil || !step.InRound() || outOfTime || g.checkWithMembers(ctx, step, c, o) != nil {
 			return
 		}
 		g.checked[exactCeremony{c.ID, string(c.Open)}] = asked

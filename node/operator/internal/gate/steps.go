@@ -71,6 +71,8 @@ func checkProvisionStep(s *plan.Provision, step *plan.Step, o *fsm.Open) error {
 	return cmp.Or(err, verify.Recipients(o, plan.EndpointsOf(target)...))
 }
 
+// checkShares checks the holders and the threshold of a reshare. A holder that the plan shows with a card must not name
+// a kind of device for which its host combines the shares.
 func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.Open, change verify.DKEKChange) error {
 	recipients, err := trust.RecipientsOf(o)
 	for _, to := range recipients {
@@ -91,7 +93,8 @@ func hostCombines(kind string) bool {
 
 func checkRewrapStep(s *plan.Rewrap, step *plan.Step, o *fsm.Open) error {
 	hosts, _ := step.Plan.Staying(s.Writer, s.Checker) // Describe has checked them
-	return cmp.Or(verify.Rewrap(o, plan.EndpointsOf(hosts)), verify.Equal("former DKEK", o.Rewrap.Former.KCV.String(), s.Former))
+	return cmp.Or(verify.Rewrap(o, plan.EndpointsOf(hosts)),
+		verify.Equal("former DKEK", o.Rewrap.Former.KCV.String(), s.Former))
 }
 
 func checkPolicyStep(c *plan.PolicyChange, step *plan.Step, o *fsm.Open) error {

@@ -80,6 +80,7 @@ func CheckNodes(step *plan.Step, o *fsm.Open) error {
 	for _, to := range recipients {
 		receivers = append(receivers, to.Node)
 		m, _ := step.Plan.Member(to.Node.Node.String())
+		// A kind or serial that the plan leaves empty matches any.
 		same := cmp.Or(m.DeviceKind, to.DeviceKind) == to.DeviceKind &&
 			cmp.Or(m.DeviceSerial, to.DeviceSerial) == to.DeviceSerial
 		if !same && (o.Kind == fsm.CeremonyCreate || o.Kind == fsm.CeremonyProvision) {
@@ -87,12 +88,13 @@ func CheckNodes(step *plan.Step, o *fsm.Open) error {
 		}
 	}
 	for i, node := range slices.Concat(receivers, senders) {
+		receives := i < len(receivers)
 		switch m, err := step.Plan.Member(node.Node.String()); {
 		case err != nil:
 			return err
 		case m.Fingerprint != node.Fingerprint.String():
 			return fmt.Errorf("it names %s with the key %s, which is not the plan's", m.Name, node.Fingerprint)
-		case m.Stolen, m.Leaves && i < len(receivers):
+		case m.Stolen, m.Leaves && receives:
 			return fmt.Errorf("%s takes part in it, although the plan removes that member", m.Name)
 		}
 	}
@@ -102,14 +104,17 @@ func CheckNodes(step *plan.Step, o *fsm.Open) error {
 // CheckSource checks that the DKEK and its sharing change only where the plan says so.
 func CheckSource(step *plan.Step, o *fsm.Open) error {
 	doc := step.Plan.Doc
-	switch generates := o.Plan != nil && o.Plan.Previous == (dkek.Hash{}); {
+	generates := o.Plan != nil && o.Plan.Previous == (dkek.Hash{})
+	reshares := o.Plan != nil && !generates
+	usesNewDKEK := o.Source.KCV.String() != doc.KCV
+	switch {
 	case generates != step.NewDKEK:
 		return errors.New("only one of the ceremony and the step generates a new DKEK")
-	case o.Plan != nil && !generates && (o.Plan.Previous != o.Source.Hash || o.Plan.KCV != o.Source.KCV):
+	case reshares && (o.Plan.Previous != o.Source.Hash || o.Plan.KCV != o.Source.KCV):
 		return errors.New("it deals other shares than it names as its source")
 	case o.Source == (fsm.SharingRef{}):
 		return nil
-	case (o.Source.KCV.String() != doc.KCV) != step.Rekeyed:
+	case usesNewDKEK != step.Rekeyed:
 		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", o.Source.KCV)
 	case o.Source.Epoch < doc.Epoch, o.Source.Epoch > doc.Epoch && !step.Reshared:
 		return fmt.Errorf("it uses the shares of epoch %d, and the plan starts at epoch %d", o.Source.Epoch, doc.Epoch)
@@ -118,10 +123,10 @@ func CheckSource(step *plan.Step, o *fsm.Open) error {
 }
 
 // AwaitsAuthor reports whether a ceremony lacks the author's approval. Without that, a node could open the next step by
-// itself, before the author has done what only the author can check. The rule of a key may not let the author sign.
+// itself, before the author has done what only the author can check.
 func AwaitsAuthor(step *plan.Step, c api.Ceremony, o *fsm.Open) bool {
 	if o.Change != nil && o.Rule != nil && o.Rule.Approvals > 0 {
-		return false
+		return false // the key's present rule decides who approves its change, and may exclude the author
 	}
 	fingerprint, _ := client.ParseFingerprint(step.Plan.Doc.Author) // the review has found that operator
 	author, _ := step.Operators.Find(dkek.Fingerprint(fingerprint))

@@ -40,8 +40,8 @@ func Backup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSu
 	defer temp.Discard()
 	name := temp.Name()
 	err = download(ctx, s, temp)
-	if local, ok := errors.AsType[*fs.PathError](err); ok && local.Path == name { // this disk failed, not a node
-		return nil, fmt.Errorf("%s cannot be written: %w", path, local.Err)
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok && pathErr.Path == name { // this disk failed, not a node
+		return nil, fmt.Errorf("%s cannot be written: %w", path, pathErr.Err)
 	}
 	if err != nil {
 		return nil, err

@@ -2,11 +2,9 @@ package localfile
 
 import (
 	"context"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"filippo.io/age"
 
@@ -20,42 +18,18 @@ import (
 
 // EscrowFile is a person's file of an escrow, with the means to decrypt it.
 type EscrowFile struct {
-	Name    string // for errors, such as its path
-	Content []byte
-	// Identities returns age keys, one of which is the person's. It is called once Content is known to be intact.
-	// The keys stay in this process.
+	Name       string // for errors, such as its path
+	Content    []byte
 	Identities func(context.Context) ([]*age.X25519Identity, error)
 }
 
-// EscrowInfo is the public part of an [EscrowFile]. Package operator explains the fields.
-type EscrowInfo struct {
-	Cluster     string
-	ClusterName string
-	Person      string
-	Recipient   string
-	Threshold   int
-	People      []string
-	KCV         string
-	Epoch       uint64
-	Made        time.Time
-	Ceremony    string
-	Sharing     string
-}
-
-// Check decrypts the share, verifies it against its dealers' commitments, and wipes it.
-func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
+// Check decrypts the share, verifies it against its dealers' commitments, and wipes it. It returns the parsed file.
+func (e EscrowFile) Check(ctx context.Context) (*escrow.File, error) {
 	f, share, err := e.open(ctx)
-	if err != nil {
-		return EscrowInfo{}, err
+	if err == nil {
+		share.Wipe()
 	}
-	share.Wipe()
-	plan := &f.Sharing.Plan
-	return EscrowInfo{
-		Cluster: plan.Cluster.String(), ClusterName: f.Cluster, Person: f.Name, Recipient: f.Person().Recipient,
-		Threshold: plan.Threshold, People: f.Names(), KCV: plan.KCV.String(), Epoch: plan.Epoch,
-		Made: time.UnixMilli(f.Time).UTC(), Ceremony: hex.EncodeToString(f.Ceremony[:]),
-		Sharing: f.SharingHash().String(),
-	}, nil
+	return f, err
 }
 
 // open decrypts and verifies the share. The caller wipes it.
@@ -76,14 +50,14 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Bundle, error
 		return nil, nil, err
 	}
 	share, err := f.Open(identities...)
-	var bad *dkek.ShareError
+	var shareErr *dkek.ShareError
 	switch {
 	case errors.Is(err, escrow.ErrIdentity):
 		return nil, nil, hints.With("give the key of that recipient with --identity", fmt.Errorf("%s: %w", e.Name, err))
-	case errors.As(err, &bad) && bad.Dealer != dkek.NodeID{}:
+	case errors.As(err, &shareErr) && shareErr.Dealer != dkek.NodeID{}:
 		return nil, nil, hints.With("this file is useless: tell the operators which node dealt it, "+
 			"and let them make another escrow without that node",
-			fmt.Errorf("%s: node %v dealt %s a bad share: %v", e.Name, bad.Dealer, f.Name, bad.Reason))
+			fmt.Errorf("%s: node %v dealt %s a bad share: %v", e.Name, shareErr.Dealer, f.Name, shareErr.Reason))
 	case err != nil:
 		return nil, nil, hints.With("ask the operators for another escrow", fmt.Errorf("%s: %w", e.Name, err))
 	}
@@ -94,7 +68,7 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Bundle, error
 func EnterEscrowFiles(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, with []string, files ...EscrowFile,
 ) (api.Ceremony, error) {
-	return enterShares(ctx, s, kind, len(files), func(o *fsm.Open) ([]*dkek.Secret, error) {
+	return EnterShares(ctx, s, kind, len(files), func(o *fsm.Open) ([]*dkek.Secret, error) {
 		total := 0
 		for _, n := range o.Files {
 			total += n

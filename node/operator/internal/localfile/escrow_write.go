@@ -23,7 +23,9 @@ import (
 )
 
 // WriteEscrowFiles writes the files that the approved escrow assigns to a node, as NAME.escrow in folder.
-func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (_ api.Ceremony, paths []string, _ error) {
+func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
+	_ api.Ceremony, paths []string, _ error,
+) {
 	c, err := findLocal(ctx, s, fsm.CeremonyEscrow)
 	if err != nil {
 		return api.Ceremony{}, nil, err
@@ -64,7 +66,8 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (_
 			return c.Ceremony, paths, err
 		}
 		s.Say("wrote %s: give it to %s, who checks it with nodectl dkek check", path, name)
-		c.Ceremony, paths = after, append(paths, path)
+		c.Ceremony = after
+		paths = append(paths, path)
 	}
 	return c.Ceremony, paths, nil
 }
@@ -148,7 +151,8 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 			c.ID, ended, strings.Join(written, "; ")))
 }
 
-// FindEscrowFile returns a person's file of an escrow, or only the path for it if the folder lacks it.
+// FindEscrowFile returns a person's file of an escrow, or only the path for it if the folder lacks it. That path is
+// NAME.escrow, or NAME-CEREMONY.escrow if another file has that name.
 func FindEscrowFile(folder string, o *fsm.Open, name string) (path string, _ []byte, _ *escrow.File) {
 	for _, base := range []string{fmt.Sprintf("%s-%.8s", name, o.Ceremony.String()), name} {
 		candidate := filepath.Join(folder, base+".escrow")

@@ -24,7 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// IsAbsent is also true for a path that cannot be looked at. The attempt to write it then says why.
+// IsAbsent reports whether a path does not exist or cannot be examined. An attempt to write the latter says why.
 func IsAbsent(path string) bool {
 	_, err := os.Lstat(path)
 	return err != nil
@@ -144,9 +144,9 @@ func recordFile(ctx context.Context, s *session.Session, path string, q api.Writ
 		if err == nil {
 			return after, nil
 		}
-		refusal, refused := errors.AsType[*api.Error](err)
-		if refused && refusal.Code.Exit() != api.ExitRetry || time.Since(began) > fileRetryTime ||
-			retry.Pause(ctx, time.Second) != nil {
+		apiErr, ok := errors.AsType[*api.Error](err)
+		refused := ok && apiErr.Code.Exit() != api.ExitRetry
+		if refused || time.Since(began) > fileRetryTime || retry.Pause(ctx, time.Second) != nil {
 			hint := fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows "+
 				"file.written with %x, the file counts; if not, %s", q.SHA256, remedy)
 			// %v hides an unknown outcome, whose hint would replace this one.

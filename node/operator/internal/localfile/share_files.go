@@ -104,13 +104,8 @@ func findRecorded(ctx context.Context, s *session.Session, path string) (api.Cer
 // EnterShares gives a node its count shares for the approved import ([fsm.CeremonyCreate]) or reshare from files
 // ([fsm.CeremonyReshare]).
 func EnterShares(
-	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int, decrypt func(context.Context) ([]*dkek.Secret, error),
-) (api.Ceremony, error) {
-	return enterShares(ctx, s, kind, count, func(*fsm.Open) ([]*dkek.Secret, error) { return decrypt(ctx) })
-}
-
-func enterShares(
-	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int, decrypt func(*fsm.Open) ([]*dkek.Secret, error),
+	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int,
+	decrypt func(*fsm.Open) ([]*dkek.Secret, error),
 ) (api.Ceremony, error) {
 	o, err := findAwaitingShares(ctx, s, kind, count)
 	if err != nil {

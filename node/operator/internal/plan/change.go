@@ -21,7 +21,7 @@ type Change interface {
 	Explain() review.Step
 
 	Terms
-	Subject() string
+	Subject() string // what is changed, such as "key release"
 	Position() *Sequence
 }
 
@@ -59,6 +59,7 @@ func (s *Sequence) facts(step *Step, shown review.Step) Facts {
 	}
 }
 
+// linkChanges tells each change the later ones with the same subject.
 func linkChanges(steps []*Step) {
 	bySubject := map[string][]Change{}
 	for _, step := range steps {
@@ -92,7 +93,8 @@ func (c *PolicyChange) Subject() string { return "policy" }
 
 // Explain implements [Change].
 func (c *PolicyChange) Explain() review.Step {
-	s, old, next := review.Step{Kind: "policy", Text: "change the policy"}, c.Before, c.After
+	s := review.Step{Kind: "policy", Text: "change the policy"}
+	old, next := c.Before, c.After
 	s.Field("approvals", fmt.Sprint(c.ApprovalsBefore), fmt.Sprint(c.ApprovalsAfter))
 	s.Field("dual-control", fmt.Sprint(describe.HasDualControl(old)), fmt.Sprint(describe.HasDualControl(next)))
 	s.Field("copies", fmt.Sprint(old.Copies), fmt.Sprint(next.Copies))
@@ -120,7 +122,8 @@ func (c *PolicyChange) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet {
 
 func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
-	facts.Ceremony, facts.Fields, facts.Group = fsm.CeremonyGovern, []string{"Proposal"}, ""
+	facts.Ceremony, facts.Fields = fsm.CeremonyGovern, []string{"Proposal"}
+	facts.Group = "" // it ends all other open ceremonies, so it runs alone
 	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
 		facts.Warnings = append(facts.Warnings, review.AllMustApprove)
 	}

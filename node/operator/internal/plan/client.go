@@ -15,20 +15,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// ClientChange adds, changes or removes a client.
+// ClientChange adds, changes or removes a client. Package operator explains the fields.
 type ClientChange struct {
 	Sequence
-	Name        string  `json:"name"`
-	Fingerprint string  `json:"fingerprint"`
-	Role        api.Who `json:"role"`
-	// Public is the key of a client that is added.
-	Public []byte `json:"public,omitempty"`
-	// Auth and Login are as in [api.Client].
-	Auth  api.ClientAuth    `json:"auth,omitempty"`
-	Login *api.LoginBinding `json:"login,omitempty"`
-	// Before is nil if the client is added, and After if it is removed.
-	Before *Rights `json:"before,omitempty"`
-	After  *Rights `json:"after,omitempty"`
+	Name        string            `json:"name"`
+	Fingerprint string            `json:"fingerprint"`
+	Role        api.Who           `json:"role"`
+	Public      []byte            `json:"public,omitempty"`
+	Auth        api.ClientAuth    `json:"auth,omitempty"`
+	Login       *api.LoginBinding `json:"login,omitempty"`
+	Before      *Rights           `json:"before,omitempty"` // nil if the client is added
+	After       *Rights           `json:"after,omitempty"`  // nil if it is removed
 }
 
 func (c *ClientChange) Subject() string { return "client " + c.Fingerprint }
@@ -62,27 +59,32 @@ func (c *ClientChange) Explain() review.Step {
 
 // HasAuthOrEnd reports whether the step needs [fsm.ClientAuthSince].
 func (c *ClientChange) HasAuthOrEnd() bool {
-	return c.Auth != api.AuthKey || c.Before != nil && c.Before.EndsAt != nil || c.After != nil && c.After.EndsAt != nil
+	hasEnd := func(r *Rights) bool { return r != nil && r.EndsAt != nil }
+	return c.Auth != api.AuthKey || hasEnd(c.Before) || hasEnd(c.After)
 }
 
 // Check refuses terms that are not those of one request.
 func (c *ClientChange) Check() error {
 	for _, r := range []*Rights{c.Before, c.After} {
-		if r != nil && (len(r.Prefixes) > fsm.MaxPrefixes || len(r.Limits) > fsm.MaxUseLimits) {
+		switch {
+		case r == nil:
+		case len(r.Prefixes) > fsm.MaxPrefixes || len(r.Limits) > fsm.MaxUseLimits:
 			return fmt.Errorf("a client has at most %d prefixes and %d limits", fsm.MaxPrefixes, fsm.MaxUseLimits)
-		} else if r != nil && slices.ContainsFunc(r.Prefixes, func(p string) bool { return len(p) > fsm.MaxName }) {
+		case slices.ContainsFunc(r.Prefixes, func(p string) bool { return len(p) > fsm.MaxName }):
 			return fmt.Errorf("a prefix of client %.63q would have more than %d characters", c.Name, fsm.MaxName)
-		} else if r != nil && r.EndsAt != nil && !r.EndsAt.Equal(r.EndsAt.Truncate(time.Millisecond)) {
+		case r.EndsAt != nil && !r.EndsAt.Equal(r.EndsAt.Truncate(time.Millisecond)):
 			return errors.New("a client's end is given in whole milliseconds")
 		}
 	}
+	unknownAuth := c.Login == nil && c.Auth != api.AuthToken
+	badTokenOrLogin := c.Role != api.User || c.Public != nil || unknownAuth
 	switch {
 	case c.Before.Equal(c.After):
 		return errors.New("it changes nothing")
 	case (c.Auth == api.AuthLogin) != (c.Login != nil),
 		c.Login != nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
 		return errors.New("a login is given with its own binding, and no other client has one")
-	case c.Auth != api.AuthKey && (c.Role != api.User || c.Public != nil || c.Login == nil && c.Auth != api.AuthToken):
+	case c.Auth != api.AuthKey && badTokenOrLogin:
 		return errors.New("a token or login is a user without a key, and there is no other kind")
 	case c.Before == nil && c.Auth == api.AuthKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint:
 		return errors.New("a client is added with its own public key")
@@ -157,7 +159,8 @@ func (r *Rights) Reaches(l api.Limit) bool {
 }
 
 func (r *Rights) sameAccess(other *Rights) bool {
-	return wire.SameSet(r.Prefixes, other.Prefixes) && wire.VerbSet(r.Verbs) == wire.VerbSet(other.Verbs) && r.SameEnd(other)
+	return wire.SameSet(r.Prefixes, other.Prefixes) && wire.VerbSet(r.Verbs) == wire.VerbSet(other.Verbs) &&
+		r.SameEnd(other)
 }
 
 func (r *Rights) SameEnd(other *Rights) bool {
@@ -187,13 +190,15 @@ func (r *Rights) ExceedsOn(key string, other *Rights) bool {
 
 // RestrictedBy returns r with those changes towards next that only restrict, as far as nodes accept the result.
 func (r *Rights) RestrictedBy(next *Rights) *Rights {
-	kept := &Rights{Verbs: wire.VerbList(wire.VerbSet(r.Verbs) & wire.VerbSet(next.Verbs)), Limits: slices.Clone(r.Limits)}
+	commonVerbs := wire.VerbList(wire.VerbSet(r.Verbs) & wire.VerbSet(next.Verbs))
+	kept := &Rights{Verbs: commonVerbs, Limits: slices.Clone(r.Limits)}
 	kept.Prefixes = sortedSet(slices.DeleteFunc(slices.Concat(r.Prefixes, next.Prefixes),
 		func(prefix string) bool { return !r.Covers(prefix) || !next.Covers(prefix) }))
 	if len(kept.Prefixes) == 0 || len(kept.Prefixes) > fsm.MaxPrefixes || len(kept.Verbs) == 0 {
 		return r
 	}
-	if kept.EndsAt = r.EndsAt; r.outlasts(next) {
+	kept.EndsAt = r.EndsAt
+	if r.outlasts(next) {
 		kept.EndsAt = next.EndsAt
 	}
 	for _, l := range next.Limits {
@@ -238,6 +243,9 @@ func LimitCovers(l api.Limit, key string) bool { return (&fsm.UseLimit{Keys: l.K
 
 // limitWithin reports whether l is at least as strict as other. Different periods or hours are not compared.
 func limitWithin(l, other api.Limit) bool {
-	return (other.Count == 0 || l.Count != 0 && l.Count <= other.Count && l.PerSeconds == other.PerSeconds) &&
-		(other.Hours == nil || l.Hours != nil && l.Hours.String() == other.Hours.String())
+	noMoreUses := l.Count != 0 && l.Count <= other.Count && l.PerSeconds == other.PerSeconds
+	if other.Count != 0 && !noMoreUses {
+		return false
+	}
+	return other.Hours == nil || l.Hours != nil && l.Hours.String() == other.Hours.String()
 }

@@ -9,15 +9,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Dependent relies on the shares or devices that the cluster had when its plan was made.
+// Dependent is a step that relies on the shares or devices that the cluster had when its plan was made.
 type Dependent interface {
-	// Overtaken says what has changed so that the step cannot be carried out. It counts only if the step is not done.
-	Overtaken(st api.Status, step *Step) error
+	// CheckFeasible returns an error if a change has made the step impossible. Ignore it if the step is done.
+	CheckFeasible(st api.Status, step *Step) error
 }
 
 var errReshared = errors.New("the shares were replaced outside the plan")
 
-// checkEpoch foresees the refusal of gate.CheckSource.
+// checkEpoch returns an error after an unplanned reshare, since gate.CheckSource would then refuse the step.
 func (step *Step) checkEpoch(st api.Status) error {
 	if st.DKEK.Epoch > step.Plan.Doc.Epoch && !step.Reshared {
 		return errReshared
@@ -25,18 +25,18 @@ func (step *Step) checkEpoch(st api.Status) error {
 	return nil
 }
 
-func (ShareTerms) Overtaken(st api.Status, step *Step) error { return step.checkEpoch(st) }
-func (*Rewrap) Overtaken(st api.Status, step *Step) error    { return step.checkEpoch(st) }
-func (*Escrow) Overtaken(st api.Status, step *Step) error    { return step.checkEpoch(st) }
+func (ShareTerms) CheckFeasible(st api.Status, step *Step) error { return step.checkEpoch(st) }
+func (*Rewrap) CheckFeasible(st api.Status, step *Step) error    { return step.checkEpoch(st) }
+func (*Escrow) CheckFeasible(st api.Status, step *Step) error    { return step.checkEpoch(st) }
 
-func (s *Deal) Overtaken(st api.Status, step *Step) error {
+func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
 	if st.DKEK.Epoch > step.Plan.Doc.Epoch && (!s.InForce(st.DKEK) || st.DKEK.KCV != s.Former) {
 		return errReshared
 	}
 	return step.checkEpoch(st)
 }
 
-func (s *Provision) Overtaken(st api.Status, step *Step) error {
+func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
 	m, _ := step.Plan.Member(s.Node)
 	if serial := wire.DeviceOf(st, s.Node).Serial; serial != "" && m.DeviceSerial != "" && serial != m.DeviceSerial {
 		return fmt.Errorf("%s has another device than the plan names", m.Name)
@@ -44,7 +44,7 @@ func (s *Provision) Overtaken(st api.Status, step *Step) error {
 	return step.checkEpoch(st)
 }
 
-func (s *Drop) Overtaken(st api.Status, step *Step) error {
+func (s *Drop) CheckFeasible(st api.Status, step *Step) error {
 	for _, m := range step.Plan.Doc.Members {
 		if !m.Leaves && wire.DeviceOf(st, m.ID).KCV == s.Former && !step.Plan.refills(m.ID) {
 			return fmt.Errorf("the device of %s has the DKEK to be replaced, and the plan does not refill it", m.Name)

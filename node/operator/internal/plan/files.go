@@ -45,12 +45,14 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 		} else if slices.ContainsFunc(s.People[:i], same) {
 			return facts, fmt.Errorf("the name or the age key of %s is given twice", p.Name)
 		}
-		names, facts.Details = append(names, p.Name), append(facts.Details, p.Name+": "+p.Recipient)
+		names = append(names, p.Name)
+		facts.Details = append(facts.Details, p.Name+": "+p.Recipient)
 	}
 	facts.Details = append(facts.Details, "the encrypted files are assembled at "+writer.Name,
 		"each operator who approves can fetch all of them")
 	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
-	facts.Text, facts.Final = "make an escrow for "+who, who+" together can get every key, permanently"
+	facts.Text = "make an escrow for " + who
+	facts.Final = who + " together can get every key, permanently"
 	facts.Warnings = []string{"get each age key of the escrow from its owner: whoever has that key gets the share"}
 	return facts, nil
 }

@@ -18,25 +18,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// NoClient is a fingerprint of no key.
+// NoClient is a fingerprint that no client has. As a key's only client it admits nobody: an empty list admits all.
 var NoClient = strings.Repeat("f", 64)
 
 // KeyChange creates a key, or changes its labels, schedule, clients or copies.
 type KeyChange struct {
 	Sequence
-	// Before is nil if the key is created.
-	Before *api.KeyCreateRequest `json:"before,omitempty"`
-	After  api.KeyCreateRequest  `json:"after"`
-	// Rotated is when the newest version was made. A schedule counts from then.
-	Rotated time.Time `json:"rotated,omitzero"`
-	// Tokens are the names of those of its new clients that are tokens. They only add a warning, and are not verified.
-	Tokens []string `json:"tokens,omitempty"`
-	// Rule is the key's present rule. Its approvers must agree to other clients or copies.
-	Rule api.KeyRule `json:"rule,omitzero"`
+	Before  *api.KeyCreateRequest `json:"before,omitempty"` // nil if the key is created
+	After   api.KeyCreateRequest  `json:"after"`
+	Rotated time.Time             `json:"rotated,omitzero"` // when the newest version was made
+	Tokens  []string              `json:"tokens,omitempty"` // new clients that are tokens; only for a warning
+	Rule    api.KeyRule           `json:"rule,omitzero"`    // the present one
 }
 
 func (c *KeyChange) Subject() string { return "key " + c.After.Name }
 
+// ChangesPolicy reports whether an existing key gets other clients or copies, which needs a ceremony.
 func (c *KeyChange) ChangesPolicy() bool {
 	return c.Before != nil && (c.Before.Copies != c.After.Copies || !slices.Equal(c.Before.Clients, c.After.Clients))
 }
@@ -45,7 +42,8 @@ func (c *KeyChange) ChangesPolicy() bool {
 func (c *KeyChange) Explain() review.Step { return c.explain(time.Now().Add(24 * time.Hour)) }
 
 func (c *KeyChange) explain(deadline time.Time) review.Step {
-	s, old, next := review.Step{Kind: "key", Text: "change key " + c.After.Name}, cmp.Or(c.Before, &c.After), &c.After
+	s := review.Step{Kind: "key", Text: "change key " + c.After.Name}
+	old, next := cmp.Or(c.Before, &c.After), &c.After
 	if c.Before == nil {
 		s.Text = fmt.Sprintf("create key %s (%s, for %s)", next.Name, next.Type, UsageOf(next))
 	}
@@ -79,7 +77,8 @@ var defaultKeySettings = map[string]string{
 
 func keySettings(k *api.KeyCreateRequest) map[string]string {
 	texts := maps.Clone(defaultKeySettings)
-	texts["clients"], texts["legacy"] = cmp.Or(strings.Join(k.Clients, ", "), texts["clients"]), fmt.Sprint(k.Legacy)
+	texts["clients"] = cmp.Or(strings.Join(k.Clients, ", "), texts["clients"])
+	texts["legacy"] = fmt.Sprint(k.Legacy)
 	texts["labels"] = wire.ListOf(slices.Sorted(maps.Keys(k.Labels)),
 		func(name string) string { return fmt.Sprintf("%s=%q", name, k.Labels[name]) })
 	if k.Copies != 0 {
@@ -96,7 +95,8 @@ func UsageOf(k *api.KeyCreateRequest) fsm.Verbs {
 }
 
 func (c *KeyChange) Describe(step *Step) (Facts, error) {
-	facts, old, next := c.facts(step, c.explain(step.Plan.Doc.Deadline)), cmp.Or(c.Before, &c.After), &c.After
+	facts := c.facts(step, c.explain(step.Plan.Doc.Deadline))
+	old, next := cmp.Or(c.Before, &c.After), &c.After
 	if old.Name != next.Name || old.Type != next.Type || UsageOf(old) != UsageOf(next) || old.Legacy != next.Legacy {
 		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change")
 	}
@@ -111,7 +111,8 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 
 func (c *KeyChange) Request(step *Step) api.KeySetRequest {
 	q := api.KeySetRequest{CeremonyTerms: step.CeremonyTerms(), Key: c.After.Name, Clients: c.After.Clients}
-	if q.AnyClient = len(q.Clients) == 0; c.Before.Copies != c.After.Copies {
+	q.AnyClient = len(q.Clients) == 0
+	if c.Before.Copies != c.After.Copies {
 		q.Copies = &c.After.Copies
 	}
 	return q
@@ -129,7 +130,8 @@ func (c *RuleChange) Subject() string { return "key " + c.Key }
 
 // Explain implements [Change].
 func (c *RuleChange) Explain() review.Step {
-	s, old := review.Step{Kind: "rule", Text: "set the rule of key " + c.Key}, describe.RuleFromWire(c.Before)
+	s := review.Step{Kind: "rule", Text: "set the rule of key " + c.Key}
+	old := describe.RuleFromWire(c.Before)
 	s.Field("rule", old.String(), describe.RuleFromWire(c.After).String())
 	for _, a := range c.After.Approvers {
 		who := "operator " + a.Name
@@ -159,7 +161,8 @@ func ClientsIn(rule api.KeyRule) (fingerprints []string) {
 }
 
 func (c *RuleChange) Describe(step *Step) (Facts, error) {
-	facts, rule := c.facts(step, c.Explain()), describe.RuleFromWire(c.After)
+	facts := c.facts(step, c.Explain())
+	rule := describe.RuleFromWire(c.After)
 	facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyRule, []string{"Change"}, ClientsIn(c.Before)
 	for _, a := range describe.RuleFromWire(c.Before).Named() { // a name may stay and get another key
 		if _, stays := (fsm.OperatorSet{Operators: rule.Named()}).Find(a.Fingerprint()); !stays {

@@ -25,6 +25,7 @@ type Plan struct {
 	Sets    []fsm.OperatorSet // at the start and after each change, without the cluster's ID
 }
 
+// Parse decodes and validates the document of a plan.
 func Parse(content []byte) (*Plan, error) {
 	doc, err := plandoc.Parse(content)
 	if err != nil {
@@ -42,7 +43,8 @@ func (p *Plan) readSteps() (err error) {
 	for i, encoded := range p.Doc.Steps {
 		row, ok := stepKinds[encoded.Kind]
 		if !ok {
-			return session.Invalid("step %d has the unknown kind %.40q: it may be from a newer release", i+1, encoded.Kind)
+			return session.Invalid("step %d has the unknown kind %.40q: it may be from a newer release",
+				i+1, encoded.Kind)
 		}
 		s := reflect.New(reflect.TypeOf(row).Elem()).Interface().(Terms)
 		if err := plandoc.Decode(encoded.Terms, s); err != nil {

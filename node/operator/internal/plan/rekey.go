@@ -45,7 +45,8 @@ func (s *Deal) Describe(step *Step) (Facts, error) {
 	facts.Details = []string{"the author first writes the backup " + s.BackupName()}
 	facts.Final = "the DKEK " + s.Former + " is replaced"
 	facts.Pauses = "no key can be created, rotated or imported until devices have the new DKEK"
-	facts.NewDKEK, facts.Answers = true, []session.Topic{session.TopicRekey, session.TopicFewerHolders}
+	facts.NewDKEK = true
+	facts.Answers = []session.Topic{session.TopicRekey, session.TopicFewerHolders}
 	return facts, cmp.Or(err, s.validate(), verify.Equal("DKEK", s.Former, step.Plan.Doc.KCV))
 }
 
@@ -78,7 +79,8 @@ type Refill struct {
 func (s *Refill) Describe(step *Step) (Facts, error) {
 	facts, err := s.Provision.Describe(step)
 	m, _ := step.Plan.Member(s.Node)
-	if facts.Text = "load the new DKEK into the device of " + m.Name; !devicekind.Named(m.DeviceKind).Software {
+	facts.Text = "load the new DKEK into the device of " + m.Name
+	if !devicekind.Named(m.DeviceKind).Software {
 		facts.Text = "erase the device of " + m.Name + ", and load the new DKEK and the keys"
 		facts.Pauses = "one card or token at a time is out of service while it is erased and filled"
 	}
@@ -99,10 +101,12 @@ type Retire struct {
 }
 
 func (s *Retire) Describe(step *Step) (Facts, error) {
-	facts, err := s.facts(step, "erase the shares of the former DKEK "+s.Former+", and replace those of the present one")
+	facts, err := s.facts(step,
+		"erase the shares of the former DKEK "+s.Former+", and replace those of the present one")
 	facts.Details = []string{"the author first checks that a new backup has every key version of " + s.BackupName()}
 	facts.Final = "no backup from before the DKEK was replaced can be restored afterwards, " +
 		"nor such a backup of a program that embeds the nodes; key versions that were destroyed since are lost"
-	facts.Fields, facts.Answers = append(facts.Fields, "Retire"), []session.Topic{session.TopicRetire}
+	facts.Fields = append(facts.Fields, "Retire")
+	facts.Answers = []session.Topic{session.TopicRetire}
 	return facts, cmp.Or(err, s.validate())
 }

@@ -16,8 +16,8 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 	m, err := step.Plan.Member(s.Node)
 	if step.Index > 0 || step.Plan.Doc.Cluster != "" {
 		err = errors.New("only the first step of a plan for a new cluster can begin it")
-	} else if wrong := fsm.CheckName(s.Name); wrong != nil {
-		err = wrong
+	} else if nameErr := fsm.CheckName(s.Name); nameErr != nil {
+		err = nameErr
 	}
 	set := step.Operators
 	facts := Facts{Evidence: ByCaller, Text: fmt.Sprintf("begin the cluster %s at %s", s.Name, m.Name)}
@@ -45,9 +45,7 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 		Final:    "the devices are initialised, which erases a DKEK that is on them",
 		Ceremony: fsm.CeremonyCreate, Fields: []string{"Plan"}, reshares: true, NewDKEK: true,
 	}
-	for _, m := range step.Plan.Doc.Members {
-		facts.SeesDKEK = append(facts.SeesDKEK, m.Name)
-	}
+	facts.SeesDKEK = exposedHosts(step.Plan.Doc.Members)
 	if s.Threshold == n {
 		facts.Warnings = []string{"after the loss of one node, only an escrow can provision a device again"}
 	}

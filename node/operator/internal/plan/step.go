@@ -88,12 +88,12 @@ type Facts struct {
 type Evidence int
 
 const (
-	ByMajority Evidence = iota // done is true at a majority of the members
-	ByCaller                   // done is called once, for no member in particular
-	ByAuthor                   // ByCaller or a successful do, for the author; the others skip it unless it is last
+	ByMajority Evidence = iota // a majority of the members shows the result
+	ByCaller                   // the caller checks it once, without a majority
+	ByAuthor                   // only the author can see it; the others skip it unless it is last
 )
 
-// Waiting is the error of a do or guard that must be repeated later. Its text says who has to do what.
+// Waiting is the error of a step that must be tried again later. Its text says who has to do what.
 type Waiting string
 
 func (w Waiting) Error() string { return string(w) }

@@ -91,7 +91,8 @@ func (x *explainer) explainEscrow(ctx context.Context) {
 	var people []api.EscrowPerson
 	for _, p := range e.People {
 		people = append(people, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
-		x.detail("a share for", fmt.Sprintf("%s, %s, file written at %s", p.Name, p.Recipient, x.session.NodeName(p.Writer)))
+		x.detail("a share for",
+			fmt.Sprintf("%s, %s, file written at %s", p.Name, p.Recipient, x.session.NodeName(p.Writer)))
 	}
 	for _, d := range e.Plan.Dealers {
 		x.detail("dealt by", x.session.NodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))

@@ -209,7 +209,8 @@ func whoFetches(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who,
 // explainImport shows which keys come in, and who sees them.
 func (x *explainer) explainImport(context.Context) {
 	o, to := x.open, x.recipients[0]
-	i, label, identity := o.Import, "who sees them", "SHA-256 of its public key"
+	i := o.Import
+	label, identity := "who sees them", "SHA-256 of its public key"
 	if o.Source != (fsm.SharingRef{}) {
 		label = "WARNING"
 	}

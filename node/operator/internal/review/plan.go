@@ -13,16 +13,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// Step is one step of a plan, as an approver sees it.
+// Step is one step of a plan, as an approver sees it. operator.PlanStep explains the fields.
 type Step struct {
-	Kind    string
-	Text    string
-	Details []string
-	// Ceremony is the kind of the ceremony that the step may need.
+	Kind     string
+	Text     string
+	Details  []string
 	Ceremony string
-	// SeesDKEK names the hosts that see the DKEK, or pass enough shares of it to their devices.
 	SeesDKEK []string
-	// Final says what cannot be undone, and Pauses what does not work meanwhile.
 	Final    string
 	Pauses   string
 	Warnings []string
@@ -65,7 +62,8 @@ func Plan(s *session.Session, p PlanSummary) []Line {
 	var risks []Line
 	ceremonies, seen := 0, map[Line]bool{}
 	for _, s := range p.Steps {
-		if hosts = append(hosts, s.SeesDKEK...); s.Ceremony != "" {
+		hosts = append(hosts, s.SeesDKEK...)
+		if s.Ceremony != "" {
 			ceremonies++
 		}
 		risks = append(risks, Line{Label: "final", Text: s.Final, Warning: true}, Line{Label: "pauses", Text: s.Pauses})

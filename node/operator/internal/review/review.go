@@ -48,7 +48,8 @@ type Explanation struct {
 func Ceremony(
 	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.Open, recipients []*fsm.RecipientStatement,
 ) (_ Explanation, err error) {
-	kind, x := kinds[o.Kind], &explainer{session: s, open: o, recipients: recipients}
+	kind := kinds[o.Kind]
+	x := &explainer{session: s, open: o, recipients: recipients}
 	if kind.needsOperators {
 		if x.set, err = s.PinnedOperators(ctx); err != nil {
 			return Explanation{}, err

@@ -17,7 +17,8 @@ import (
 const (
 	AllMustApprove = "all operators must approve from then on: if one of them loses their key, " +
 		"no ceremony and no restore can ever be approved again"
-	DualControlEnds = "it turns dual control off: one operator can then add clients and nodes, and destroy a key at once"
+	DualControlEnds = "it turns dual control off: " +
+		"one operator can then add clients and nodes, and destroy a key at once"
 )
 
 // explainProposal shows how the operators and the policy would change.
@@ -72,7 +73,8 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		x.row("what is lost", "its share: it may then be impossible to put the DKEK together, "+
 			"and to fill any device again")
 	case p.Device != nil:
-		x.row("device", fmt.Sprintf("%s %s of node %s", p.Device.Kind, p.Device.Serial, x.session.NodeName(p.Device.Node)))
+		x.row("device",
+			fmt.Sprintf("%s %s of node %s", p.Device.Kind, p.Device.Serial, x.session.NodeName(p.Device.Node)))
 		if p.Device.Act == fsm.ActDelete {
 			x.row("what is lost", "whatever is kept aside in that slot, which may be the last copy of a key: "+
 				"see nodectl device aside")

@@ -22,11 +22,11 @@ var (
 
 // Hint returns what a person can do about an error, or "" if nothing is known.
 func Hint(err error) string {
-	if hinted, ok := errors.AsType[*hints.Error](err); ok {
-		return hinted.Hint
+	if hintErr, ok := errors.AsType[*hints.Error](err); ok {
+		return hintErr.Hint
 	}
-	if refusal, ok := errors.AsType[*api.Error](err); ok {
-		return cmp.Or(refusal.Hint, hints.Of(refusal.Code))
+	if apiErr, ok := errors.AsType[*api.Error](err); ok {
+		return cmp.Or(apiErr.Hint, hints.Of(apiErr.Code))
 	}
 	return ""
 }
@@ -60,6 +60,7 @@ const (
 	GuardComparison Guard = "comparison"
 )
 
+// Block returns a [Blocked] error whose hint is remedy.
 func Block(guard Guard, remedy string, err error) error {
 	return &Blocked{Guard: guard, Err: hints.With(remedy, err)}
 }

@@ -75,8 +75,8 @@ func (s *Session) Warn(format string, args ...any) {
 func (s *Session) Progress(text string) { s.notify(EventProgress, text) }
 func (s *Session) Idle()                { s.notify(EventIdle, "") }
 
-// PassOn shows the warnings of a node's answer. sent is WarningCauses of that answer.
-func (s *Session) PassOn(warnings []string, sent map[string]api.Cause) {
+// ShowWarnings shows the warnings of a node's answer. sent is WarningCauses of that answer.
+func (s *Session) ShowWarnings(warnings []string, sent map[string]api.Cause) {
 	for _, text := range warnings {
 		if s.muted == nil || !s.muted(EventWarning, causes.OfWarning(sent, "", text)) {
 			s.notify(EventWarning, text)

@@ -70,6 +70,7 @@ func (s *Session) NewMembersIn(o *fsm.Open) []api.Endpoint {
 	return s.NewMembersWith(keys)
 }
 
+// NewMembersWith returns the members with these fingerprints that the operator has not accepted.
 func (s *Session) NewMembersWith(keys []string) []api.Endpoint {
 	return slices.DeleteFunc(s.Trust.NewMembers(), func(m api.Endpoint) bool {
 		return !slices.Contains(keys, m.Fingerprint)

@@ -39,9 +39,7 @@ type User struct {
 }
 
 // New returns a session with the pins of a cluster file, which is saved at path. It sends no request.
-func New(
-	c *client.Client, file *client.ClusterFile, path string, skew time.Duration, user User,
-) *Session {
+func New(c *client.Client, file *client.ClusterFile, path string, skew time.Duration, user User) *Session {
 	s := &Session{Client: c, ClockSkew: skew, user: user}
 	s.Trust = &trust.Store{Client: c, File: file, Path: path, Say: s.Say, Note: s.Note, Busy: s.Busy}
 	if c != nil && file != nil && file.Operators == nil {
@@ -51,6 +49,7 @@ func New(
 	return s
 }
 
+// PinnedOperators returns the operator set that the cluster file pins.
 func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	return s.Trust.Operators(s.Traced(ctx))
 }
@@ -139,6 +138,7 @@ func (s *Session) sendSignature(
 	return after, nil
 }
 
+// SignStatement signs bytes other than an Open, such as the ID of a plan. It sends nothing.
 func (s *Session) SignStatement(ctx context.Context, domain fsm.Domain, statement []byte) (fsm.Approval, error) {
 	key, _, err := s.Signer(ctx)
 	if err != nil {

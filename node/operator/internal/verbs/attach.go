@@ -64,9 +64,7 @@ func (v *Verbs) attach(
 }
 
 // checkRepeat returns an error unless a ceremony is the one that a node would open for the caller's request now.
-func (v *Verbs) checkRepeat(
-	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, own string,
-) error {
+func (v *Verbs) checkRepeat(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, own string) error {
 	o, err := v.match(ctx, set, c, want)
 	if err != nil {
 		return err
@@ -86,7 +84,7 @@ func (v *Verbs) checkRepeat(
 	return nil
 }
 
-// checkAnsweringNode checks a node that a request leaves out: that means the node which is asked.
+// checkAnsweringNode checks that id is the node that answers, which is the default if a request names no node.
 func (v *Verbs) checkAnsweringNode(ctx context.Context, id dkek.NodeID) error {
 	status, err := v.Client.ClusterStatus(v.Traced(ctx))
 	return cmp.Or(err, verify.Equal("node", v.NodeName(id), status.Node.Name))

@@ -14,8 +14,7 @@ import (
 // minReportedSkew is the smallest difference between clocks that is reported.
 const minReportedSkew = 10 * time.Second
 
-// clocks describes the clocks of this machine and of the cluster, as the answering node sees
-// them.
+// clocks describes the clocks of this machine and of the cluster, as the answering node sees them.
 func (v *Verbs) clocks(ctx context.Context) string {
 	asked := time.Now()
 	st, err := v.Client.ClusterStatus(v.Polling(ctx))

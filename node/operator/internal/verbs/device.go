@@ -71,11 +71,11 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 // resumeReplacement returns the caller's finished provision, if the device still has the DKEK and the successor has
 // dropped the old share or may yet do so. If there is nothing to resume, it returns the node's refusal.
 func (v *Verbs) resumeReplacement(
-	ctx context.Context, target, replaced api.Endpoint, refusal error,
+	ctx context.Context, target, replaced api.Endpoint, sendErr error,
 ) (none api.Ceremony, _ error) {
 	c, successor, err := v.findReplacement(ctx, target, replaced)
 	if err != nil || c.ID == "" {
-		return none, cmp.Or(err, refusal)
+		return none, cmp.Or(err, sendErr)
 	}
 	v.awaitReports(ctx, c)
 	st, err := v.Client.ClusterStatus(v.Traced(ctx))
@@ -86,14 +86,14 @@ func (v *Verbs) resumeReplacement(
 	pending := !wire.HasEnded(successor) && (successor.ID != "" || time.Now().Before(c.ExpiresAt))
 	switch {
 	case err != nil || !hasDKEK:
-		return none, cmp.Or(err, refusal)
+		return none, cmp.Or(err, sendErr)
 	case holds && !pending:
 		return none, hints.With("reshare among the others: nodectl dkek reshare --holder NODE ...", &api.Error{
 			Code:    api.CodeWrongState,
 			Message: fmt.Sprintf("the device of %s is filled, but %s still holds a share", target.Name, replaced.Name),
 		})
 	case !pending && successor.State != api.CeremonyDone: // another reshare has dropped it
-		return none, refusal
+		return none, sendErr
 	}
 	v.Say("ceremony %s, which you opened before, has filled the device of %s", c.ID, target.Name)
 	return c, nil
@@ -122,8 +122,8 @@ func (v *Verbs) findReplacement(
 			return provision, successor, err
 		}
 		o, err := fsm.ParseOpen(c.Open)
-		if err == nil && o.Successor != nil && o.Successor.Replaced.String() == replaced.ID &&
-			verify.Recipients(o, target) == nil && o.Asker(set).String() == own {
+		dropsReplaced := err == nil && o.Successor != nil && o.Successor.Replaced.String() == replaced.ID
+		if dropsReplaced && verify.Recipients(o, target) == nil && o.Asker(set).String() == own {
 			provision = c
 			break
 		}
@@ -146,7 +146,8 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 			if err != nil {
 				return intent{}, err
 			}
-			q.Node, check = target.ID, func(o *fsm.Open) error { return verify.Recipients(o, target) }
+			q.Node = target.ID
+			check = func(o *fsm.Open) error { return verify.Recipients(o, target) }
 		}
 		repeats := func(o *fsm.Open) error {
 			now, err := v.Client.DKEKStatus(v.Traced(ctx))
@@ -164,7 +165,7 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 	})
 }
 
-// RetireDevice records that a device which left with the DKEK is wiped or lost, after asking [session.TopicRetireDevice].
+// RetireDevice records that a device which left with the DKEK is wiped or lost, after asking the approver.
 func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.FormerDevice, api.Ack, error) {
 	d, err := v.deviceToRetire(ctx, q)
 	if err != nil {
@@ -207,8 +208,10 @@ func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found 
 	for _, d := range all {
 		serial := cmp.Or(d.Serial, hints.Unlisted)
 		numbered := fmt.Sprintf("%s@%d", serial, d.Index)
-		named := name == serial || name == numbered || name != "" && name == d.Name
-		if named && d.Open != 0 && (index == 0 || index == d.Index) {
+		isNodeName := name != "" && name == d.Name
+		named := name == serial || name == numbered || isNodeName
+		indexFits := index == 0 || index == d.Index
+		if named && d.Open != 0 && indexFits {
 			found, names = d, append(names, numbered)
 		}
 	}

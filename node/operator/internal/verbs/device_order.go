@@ -115,8 +115,7 @@ func (v *Verbs) deviceOf(ctx context.Context, node string) (api.DeviceDetails, e
 }
 
 // signOrder signs a change to a device with the caller's key. The node whose device it is checks
-// the signature, and need not trust the node that passes the request on. A node's own socket
-// needs no signature.
+// the signature, and need not trust the node that passes the request on. A node's own socket needs no signature.
 func (v *Verbs) signOrder(
 	ctx context.Context, d api.DeviceDetails, statement fsm.DeviceStatement,
 ) (order api.OperatorWord, err error) {

@@ -68,9 +68,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 }
 
 // announceProposal reports the consequences of replacing set by next.
-func (v *Verbs) announceProposal(
-	ctx context.Context, set, next fsm.OperatorSet, removed []string, policy api.Policy,
-) {
+func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet, removed []string, policy api.Policy) {
 	if len(removed) > 0 {
 		for _, warning := range describe.Stranded(ctx, v.Client, set, next.Operators) {
 			v.Warn("%s", warning)

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // KeyImport is an import of private keys, as the versions of one key. Package operator explains the fields.
@@ -42,12 +43,9 @@ type plainVersion struct {
 
 // in returns the version as a key in the cluster has it, or the zero value.
 func (v plainVersion) in(key api.Key) api.KeyVersion {
-	for _, here := range key.Versions {
-		if here.Number == v.number && here.Imported == v.Source.String() {
-			return here
-		}
-	}
-	return api.KeyVersion{}
+	return wire.FirstOf(key.Versions, func(here api.KeyVersion) bool {
+		return here.Number == v.number && here.Imported == v.Source.String()
+	})
 }
 
 // ImportKey imports the versions that the cluster lacks, in ceremonies of up to [fsm.MaxImportKeys].
@@ -63,7 +61,8 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 		if err != nil {
 			return api.Key{}, nil, session.Invalid("version %d: %w", version.Number, err)
 		}
-		request.Type, versions = string(plain.Type), append(versions, plainVersion{plain, version.Number, version.Chain})
+		request.Type = string(plain.Type)
+		versions = append(versions, plainVersion{plain, version.Number, version.Chain})
 	}
 	var key api.Key
 	answer, err := v.Client.Do(v.Traced(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
@@ -99,13 +98,12 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 }
 
 // sendKeys opens a ceremony for some versions, and encrypts them to its recipient, whose node key is pinned.
-func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch []plainVersion) (
-	api.Ceremony, error,
-) {
+func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch []plainVersion) (api.Ceremony, error) {
 	keys := make([]plainkey.Key, len(batch))
 	q.Keys = make([]api.ImportedKey, len(batch))
 	for i, version := range batch {
-		keys[i], q.Keys[i] = version.Key, api.ImportedKey{Version: version.number, Source: version.Source.String()}
+		keys[i] = version.Key
+		q.Keys[i] = api.ImportedKey{Version: version.number, Source: version.Source.String()}
 	}
 	opened, err := v.OpenKeyImport(ctx, q)
 	if err != nil {
@@ -136,7 +134,8 @@ func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainV
 		return key, err
 	}
 	for _, version := range versions {
-		ref, here := fmt.Sprintf("%s@%d", name, version.number), version.in(key)
+		ref := fmt.Sprintf("%s@%d", name, version.number)
+		here := version.in(key)
 		if here.Number == 0 || !slices.Equal(here.Public, version.Public) {
 			return key, hints.With("keep the file, and ask another node with --addr",
 				fmt.Errorf("the node does not show %s as this key", ref))

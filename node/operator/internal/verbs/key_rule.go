@@ -19,8 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller
-// may.
+// SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller may.
 func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
 		var want fsm.KeyRule
@@ -88,9 +87,7 @@ func (v *Verbs) PresentRule(ctx context.Context, key string) (rule fsm.KeyRule, 
 }
 
 // wantedRule returns the rule that a request leads to. Its approvers are NAME or NAME=FINGERPRINT.
-func (v *Verbs) wantedRule(
-	ctx context.Context, set fsm.OperatorSet, request api.KeyRuleRequest,
-) (fsm.KeyRule, error) {
+func (v *Verbs) wantedRule(ctx context.Context, set fsm.OperatorSet, request api.KeyRuleRequest) (fsm.KeyRule, error) {
 	rule := fsm.KeyRule{Approvals: request.Approvals, ExcludesAsker: request.ExcludesAsker}
 	if len(request.Approvers) == 0 {
 		rule.Approvers = slices.Clone(set.Operators)
@@ -108,9 +105,12 @@ func (v *Verbs) wantedRule(
 			rule.Approvers = append(rule.Approvers, approver)
 		} else if approver, err = v.clientApprover(ctx, name); err != nil {
 			return rule, err
-		} else if rule.Clients = append(rule.Clients, approver); !given {
-			v.Note("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that", name,
-				approver.Fingerprint())
+		} else {
+			rule.Clients = append(rule.Clients, approver)
+			if !given {
+				v.Note("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that",
+					name, approver.Fingerprint())
+			}
 		}
 		if given && !strings.EqualFold(fingerprint, approver.Fingerprint().String()) {
 			return rule, hints.With("nothing was opened: ask the approver, and see nodectl client list",

@@ -105,7 +105,8 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (
 			recipients, _ := trust.RecipientsOf(o) // verify.KeyImport has read them
 			v.Say("%s", review.WhoSeesImport(v.Session, o, recipients[0]))
 			if o.Source != (fsm.SharingRef{}) && q.Node == "" {
-				return v.Approver.Confirm(ctx, session.TopicDKEKHost, "that host gets the DKEK, and --node would choose another")
+				return v.Approver.Confirm(ctx, session.TopicDKEKHost,
+					"that host gets the DKEK, and --node would choose another")
 			}
 			return nil
 		}

@@ -20,9 +20,7 @@ import (
 )
 
 // CreateJoinToken registers a token with which one node can join, and returns its secret text.
-func (v *Verbs) CreateJoinToken(
-	ctx context.Context, q api.TokenCreateRequest, via string,
-) (string, api.Token, error) {
+func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, via string) (string, api.Token, error) {
 	set, err := v.PinnedOperators(ctx)
 	if err != nil {
 		return "", api.Token{}, err
@@ -48,7 +46,8 @@ func (v *Verbs) CreateJoinToken(
 	if err != nil {
 		return "", api.Token{}, err
 	}
-	q.Fingerprint, q.ExpiresSeconds = registered.String(), cmp.Or(q.ExpiresSeconds, 3600)
+	q.Fingerprint = registered.String()
+	q.ExpiresSeconds = cmp.Or(q.ExpiresSeconds, 3600)
 	made, err := SendGuarded(v.Traced(ctx), v, v.Client.TokenCreate, q)
 	if err != nil {
 		return "", api.Token{}, err
@@ -122,12 +121,14 @@ func (v *Verbs) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (ap
 	return ack, nil
 }
 
+// RemoveStolen removes a member and records its device as lost, unless that is done. It asks only other members.
 func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string) error {
 	st, other, err := v.StatusWithout(ctx, m)
 	if err != nil {
 		return err
 	}
-	if ctx = client.WithMember(ctx, other); wire.IsMember(st, m.ID) {
+	ctx = client.WithMember(ctx, other)
+	if wire.IsMember(st, m.ID) {
 		if _, err := v.Client.MemberRemove(v.Traced(ctx), api.MemberRemoveRequest{Node: m.ID}); err != nil {
 			return hints.ForCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
 				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)

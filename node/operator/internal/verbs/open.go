@@ -88,9 +88,9 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	if err != nil && want.unchanged {
 		return opened, v.asUnchanged(ctx, err)
 	} else if err != nil {
-		for other, difference := range differences {
+		for other, differenceErr := range differences {
 			if causes.NamesCeremony(err, other) {
-				err = fmt.Errorf("%w. That ceremony differs from your request: %v", err, difference)
+				err = fmt.Errorf("%w. That ceremony differs from your request: %v", err, differenceErr)
 			}
 		}
 		return opened, hints.ForCode(api.CodeWrongState,
@@ -117,14 +117,14 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 }
 
 // asUnchanged returns [session.ErrUnchanged] if a node's refusal confirms that a request changes nothing.
-func (v *Verbs) asUnchanged(ctx context.Context, refusal error) error {
-	if errors.Is(refusal, &api.Error{Code: api.CodeBadRequest}) {
+func (v *Verbs) asUnchanged(ctx context.Context, sendErr error) error {
+	if errors.Is(sendErr, &api.Error{Code: api.CodeBadRequest}) {
 		// An older node does not know IfChanged.
 		if err := v.checkUpToDate(ctx); err != nil {
 			return err
 		}
-	} else if !errors.Is(refusal, &api.Error{Code: api.CodeUnchanged}) {
-		return refusal
+	} else if !errors.Is(sendErr, &api.Error{Code: api.CodeUnchanged}) {
+		return sendErr
 	}
 	return session.ErrUnchanged
 }
@@ -178,31 +178,31 @@ func (v *Verbs) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony
 // that says why. After the denial nobody can approve it by mistake, and the next try is not
 // blocked by it. withdraw only denies the ID that was drawn here: another ceremony may be
 // another operator's, which the node shows instead.
-func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, cause error) error {
-	if session.IsIncomplete(ctx, cause) {
-		return hints.With(stillOpenHint(c), cause)
+func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, examineErr error) error {
+	if session.IsIncomplete(ctx, examineErr) {
+		return hints.With(stillOpenHint(c), examineErr)
 	}
 	hint := "see with nodectl ceremony show " + c.ID +
 		" what was opened, and try again: if that differs too, tell the other operators"
-	var known *hints.Error
-	var apart *verify.ExpiryError
+	var hintErr *hints.Error
+	var expiryErr *verify.ExpiryError
 	switch {
-	case errors.As(cause, &apart):
-		hint = apart.Hint()
-		cause = fmt.Errorf("%w. Clocks differ: %s", cause, v.clocks(ctx))
-	case errors.As(cause, &known):
-		hint = known.Hint
+	case errors.As(examineErr, &expiryErr):
+		hint = expiryErr.Hint()
+		examineErr = fmt.Errorf("%w. Clocks differ: %s", examineErr, v.clocks(ctx))
+	case errors.As(examineErr, &hintErr):
+		hint = hintErr.Hint
 	}
 	o, err := fsm.ParseOpen(c.Open)
 	if err != nil || o.Ceremony != id || c.ID != id.String() || len(c.Approvals) > 0 {
-		return hints.With(stillOpenHint(c), cause)
+		return hints.With(stillOpenHint(c), examineErr)
 	}
 	if _, err := v.SignDenial(ctx, c, ""); err != nil {
 		return hints.With("deny it: nodectl ceremony deny "+c.ID+"; then "+hint,
-			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
+			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", examineErr, err))
 	}
 	return hints.With(hint,
-		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
+		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", examineErr, c.ID))
 }
 
 // stillOpenHint is the hint for a ceremony that stays open.
@@ -213,7 +213,7 @@ func stillOpenHint(c api.Ceremony) string {
 
 // ApproveOwn lets the approver sign a ceremony that the caller has opened, and says who else must approve.
 func (v *Verbs) ApproveOwn(ctx context.Context, opened api.Ceremony) (api.Ceremony, error) {
-	v.PassOn(opened.Warnings, opened.WarningCauses)
+	v.ShowWarnings(opened.Warnings, opened.WarningCauses)
 	approved, err := v.Approver.Approve(ctx, opened)
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
 		v.Say("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)

@@ -54,7 +54,8 @@ func (p person) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, erro
 func (p person) SendGuarded(
 	ctx context.Context, send func(context.Context) error, matches func(*fsm.Permit) bool,
 ) error {
-	approval, tried := p.Client.ApprovalFor(ctx), ""
+	approval := p.Client.ApprovalFor(ctx)
+	var tried string // the last ceremony that approve has seen
 	approve := func(pending api.Pending) (signed bool) {
 		if pending.Ceremony == tried {
 			return false

@@ -20,8 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// Rekey is the [Procedure] that replaces the DKEK: deal, rewrap, refill and drop. Package operator explains the
-// fields.
+// Rekey is the [Procedure] that replaces the DKEK: deal, rewrap, refill and drop. Package operator explains the fields.
 type Rekey struct {
 	Before        string
 	Resume        bool
@@ -92,14 +91,16 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	}
 	now := st.DKEK.Rekey
 	first := !r.begun && !r.resumes(ctx, st)
-	state.Step, r.begun, r.refilling = now.Step, true, nil
+	state.Step = now.Step
+	r.begun, r.refilling = true, nil
 	if first {
 		if err := r.checkBefore(ctx, now); err != nil {
 			return state, err
 		}
 	}
 	begins := first && now.Step == api.RekeyDone && r.Before != ""
-	if state.Done = now.Step == api.RekeyRetire || now.Step == api.RekeyDone && !begins; state.Done {
+	state.Done = now.Step == api.RekeyRetire || now.Step == api.RekeyDone && !begins
+	if state.Done {
 		if st.StateAgeSeconds != 0 {
 			return State{}, retry.Unconfirmed()
 		}
@@ -144,7 +145,8 @@ func stateOf(step string, c api.Ceremony) State {
 func (r *rekeyer) wait(ctx context.Context, state *State) error {
 	for i, c := range state.Ceremonies {
 		c, err := r.Wait(ctx, c)
-		switch state.Ceremonies[i] = c; {
+		state.Ceremonies[i] = c
+		switch {
 		case err != nil && ctx.Err() != nil:
 			return hints.With("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
 		case err != nil && c.State == api.CeremonyFailed:
@@ -179,7 +181,8 @@ const StallTime = 2 * time.Minute
 // poll reports the text that progress returns, until that is "". stalled is the hint if the text does not change.
 func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.Status) (string, error)) error {
 	defer r.Idle()
-	for last, changed, pause := "", time.Now(), 50*time.Millisecond; ; pause = min(2*pause, time.Second) {
+	last, changed := "", time.Now()
+	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		text := "waiting for a node that answers"
 		st, err := r.RekeyStatus(ctx)
 		if err == nil {
@@ -189,7 +192,8 @@ func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.St
 		} else if !retry.IsTransient(err) {
 			return err
 		}
-		if r.Progress(text); text != last {
+		r.Progress(text)
+		if text != last {
 			last, changed = text, time.Now()
 		} else if time.Since(changed) > StallTime {
 			return hints.With(stalled+": see nodectl cluster status, and run this again",

@@ -25,7 +25,7 @@ func (r *rekeyer) resumes(ctx context.Context, st api.Status) bool {
 // checkBefore keeps an earlier rekey from being taken for a new one. With Before it returns an error, unless the
 // caller can go on with that rekey.
 func (r *rekeyer) checkBefore(ctx context.Context, now *api.Rekey) error {
-	notBegun := fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", now.Number, now.Step)
+	notBegunErr := fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", now.Number, now.Step)
 	const retire = "to replace the DKEK again, first retire the former one (nodectl dkek reshare --retire), " +
 		"then give --before a new file"
 	switch {
@@ -34,16 +34,16 @@ func (r *rekeyer) checkBefore(ctx context.Context, now *api.Rekey) error {
 		r.warnOfFailedDeal(ctx)
 	case now.Step == api.RekeyDone, now.Step == api.RekeyDeal:
 	case now.Step == api.RekeyRetire && r.Before != "":
-		return session.Block(session.GuardOrder, retire, notBegun)
+		return session.Block(session.GuardOrder, retire, notBegunErr)
 	case now.Step == api.RekeyRetire:
-		r.Warn("%v; %s", notBegun, retire)
+		r.Warn("%v; %s", notBegunErr, retire)
 	case r.Before == "":
 	case now.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before):
-		return session.Block(session.GuardOrder, "run nodectl dkek rekey without --before: it says what is left of that one",
-			notBegun)
+		return session.Block(session.GuardOrder,
+			"run nodectl dkek rekey without --before: it says what is left of that one", notBegunErr)
 	default:
 		r.Warn("%v, and this command goes on with it. "+
-			"If its new DKEK may have been stolen, another rekey must follow", notBegun)
+			"If its new DKEK may have been stolen, another rekey must follow", notBegunErr)
 	}
 	return nil
 }

@@ -21,9 +21,7 @@ import (
 
 // DealDKEK opens only the first step of a rekey. If p.Before lacks keys, another backup is written beside it. Unless an
 // escrow follows, it refuses a rekey that would stop for one.
-func (v *Verbs) DealDKEK(
-	ctx context.Context, p Rekey, st api.Status, escrowFollows bool,
-) (api.Ceremony, error) {
+func (v *Verbs) DealDKEK(ctx context.Context, p Rekey, st api.Status, escrowFollows bool) (api.Ceremony, error) {
 	r := &rekeyer{Rekey: p, Verbs: v, addsBackups: true, lacksEscrow: !escrowFollows}
 	return r.deal(ctx, st)
 }
@@ -52,7 +50,7 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	if err != nil {
 		return none, err
 	}
-	r.PassOn(found.Warnings, found.WarningCauses)
+	r.ShowWarnings(found.Warnings, found.WarningCauses)
 	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
 		"no key can be made until devices have the new one; %s", st.DKEK.KCV, review.Exposure(found.RekeyHosts))
 	if err := r.Approver.Confirm(ctx, session.TopicRekey, what); err != nil {
@@ -67,10 +65,12 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	if err != nil {
 		return none, err
 	}
-	if st, err = r.RekeyStatus(ctx); err != nil { // a reshare may have ended during the check, the question or the backup
+	st, err = r.RekeyStatus(ctx) // a reshare may have ended during the check, the question or the backup
+	if err != nil {
 		return none, err
 	}
-	want := verify.ShareSet{Holders: []api.Endpoint{}, Threshold: st.DKEK.Threshold, Change: verify.DKEKChange{Replaces: true}}
+	want := verify.ShareSet{Holders: []api.Endpoint{}, Threshold: st.DKEK.Threshold}
+	want.Change.Replaces = true
 	for _, h := range st.DKEK.Holders {
 		want.Holders = append(want.Holders, api.Endpoint{ID: h.Node, Name: h.Name})
 	}
@@ -106,7 +106,8 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 	}
 	chosen := api.RekeyHosts{Writer: cmp.Or(r.Hosts.Writer, found.Writer)}
 	names := []string{chosen.Writer}
-	if chosen.Checker = cmp.Or(r.Hosts.Checker, found.Checker); chosen.Checker != "" {
+	chosen.Checker = cmp.Or(r.Hosts.Checker, found.Checker)
+	if chosen.Checker != "" {
 		names = append(names, chosen.Checker)
 	}
 	if chosen != r.Hosts && found.RekeyHosts != r.confirmed {
@@ -120,7 +121,8 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 			return intent{}, err
 		}
 		q := api.RekeyRequest{Step: api.RekeyRewrap, CeremonyTerms: r.Terms}
-		if q.Writer = ids[0]; len(ids) > 1 {
+		q.Writer = ids[0]
+		if len(ids) > 1 {
 			q.Checker = ids[1]
 		}
 		check := func(o *fsm.Open) error { return verify.Rewrap(o, hosts) }

@@ -194,9 +194,11 @@ func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string)
 	versions.names, versions.marks = map[fsm.KeyID]string{}, map[fsm.VersionRef]dkek.Hash{}
 	addKey := func(k *fsm.Key) { versions.names[k.ID] = k.Name }
 	b, err := backupfile.Scan(ctx, v.Busy, path, addKey, func(version *fsm.Version) {
-		if versions.marks[version.Ref()] = (dkek.Hash{}); version.State.Live() {
-			versions.marks[version.Ref()] = sha256.Sum256(slices.Concat(version.Material.Public, version.Material.Check))
+		var mark dkek.Hash
+		if version.State.Live() {
+			mark = sha256.Sum256(slices.Concat(version.Material.Public, version.Material.Check))
 		}
+		versions.marks[version.Ref()] = mark
 	})
 	if err != nil {
 		return nil, err
@@ -214,7 +216,8 @@ func (versions *backupVersions) lackingIn(later backupVersions) (missing, destro
 		if mark == (dkek.Hash{}) || now == mark && later.names[ref.Key] == versions.names[ref.Key] {
 			continue
 		}
-		if name := fmt.Sprintf("%s@%d", versions.names[ref.Key], ref.N); there && now == (dkek.Hash{}) {
+		name := fmt.Sprintf("%s@%d", versions.names[ref.Key], ref.N)
+		if there && now == (dkek.Hash{}) {
 			destroyed = append(destroyed, name)
 		} else {
 			missing = append(missing, name)

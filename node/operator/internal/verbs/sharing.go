@@ -42,7 +42,8 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 			return intent{}, err
 		}
 		check := func(o *fsm.Open) error {
-			if err := verify.Sharing(o, v.Trust.Members(), verify.ShareSet{Threshold: q.Threshold, Files: q.At}); err != nil {
+			want := verify.ShareSet{Threshold: q.Threshold, Files: q.At}
+			if err := verify.Sharing(o, v.Trust.Members(), want); err != nil {
 				return err
 			}
 			if o.Plan.KCV != kcv {
@@ -59,7 +60,8 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 // Reshare opens the ceremony that deals new shares of the same DKEK, and approves it.
 func (v *Verbs) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
 	if q.Retire != "" {
-		return api.Ceremony{}, session.Invalid("only the procedure Retire retires a DKEK, after it has compared the backups")
+		return api.Ceremony{}, session.Invalid(
+			"only the procedure Retire retires a DKEK, after it has compared the backups")
 	}
 	return v.reshare(ctx, q)
 }
@@ -75,7 +77,8 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 			return intent{}, err
 		}
 		q.Holders, q.At = ids, files
-		want := verify.ShareSet{Holders: holders, Threshold: q.Threshold, Files: files, Change: verify.DKEKChange{Retires: q.Retire}}
+		want := verify.ShareSet{Holders: holders, Threshold: q.Threshold, Files: files}
+		want.Change.Retires = q.Retire
 		check := func(o *fsm.Open) error { return verify.Sharing(o, v.Trust.Members(), want) }
 		repeats := v.sameThreshold(ctx, q.Threshold)
 		send := sending(v.Client.DKEKReshare, q)
@@ -112,7 +115,8 @@ func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
 func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		if n := len(q.People); q.Threshold < 2 || q.Threshold > n {
-			return intent{}, session.Invalid("threshold %d of %d people: it must be from 2 to their number", q.Threshold, n)
+			return intent{}, session.Invalid("threshold %d of %d people: it must be from 2 to their number",
+				q.Threshold, n)
 		}
 		q.People = slices.Clone(q.People)
 		for i, p := range q.People {

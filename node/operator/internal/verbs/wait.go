@@ -16,10 +16,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// waitSeconds is how long a node may hold back the answer to a request for progress until there
-// is any.
+// waitSeconds is how long a node may hold back the answer to a request for progress until there is any.
 const waitSeconds = 20
 
 // FollowTimeout is how long a wait goes on while no node answers.
@@ -42,8 +42,8 @@ func (v *Verbs) Wait(ctx context.Context, c api.Ceremony) (api.Ceremony, error) 
 func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.Ceremony, error) {
 	defer v.Idle()
 	heard := time.Now()
-	for c.State != api.CeremonyDone && c.State != api.CeremonyFailed && c.State != state {
-		v.Progress(StepOf(c))
+	for !wire.HasEnded(c) && c.State != state {
+		v.Progress(ProgressText(c))
 		query := api.CeremonyQuery{ID: c.ID, After: c.Revision, WaitSeconds: waitSeconds}
 		next, err := v.Client.CeremonyShow(v.Polling(ctx), query)
 		if err != nil {
@@ -100,7 +100,8 @@ func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 	return err
 }
 
-func StepOf(c api.Ceremony) string {
+// ProgressText says how far a ceremony is, and what its nodes wait for.
+func ProgressText(c api.Ceremony) string {
 	text := progressOf(c)
 	for _, w := range c.Waiting {
 		text += fmt.Sprintf("; %s waits: %s", w.Node, w.Why)
@@ -120,8 +121,7 @@ func progressOf(c api.Ceremony) string {
 	return c.Kind + ": " + c.Progress.Step
 }
 
-// reportTime is how long Wait waits, after a ceremony has succeeded, for the reports of the
-// nodes concerned.
+// reportTime is how long Wait waits, after a ceremony has succeeded, for the reports of the nodes concerned.
 const reportTime = 5 * time.Second
 
 // awaitReports waits until a node's status shows the result of a ceremony. The nodes check their
@@ -136,7 +136,8 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 		if err != nil {
 			break
 		}
-		if missing = unreported(st, targets, kcv); len(missing) == 0 || time.Since(began) > reportTime {
+		missing = unreported(st, targets, kcv)
+		if len(missing) == 0 || time.Since(began) > reportTime {
 			break
 		}
 		if retry.Pause(ctx, 100*time.Millisecond) != nil {
@@ -184,16 +185,15 @@ func unreported(st api.Status, targets []string, kcv string) []string {
 	for _, id := range targets {
 		m := slices.IndexFunc(st.Members, func(m api.Member) bool { return m.ID == id && m.Reachable })
 		d := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Node == id })
-		if m >= 0 && (d < 0 || st.Devices[d].KCV != cmp.Or(kcv, st.DKEK.KCV) ||
-			!filled(st, st.Members[m], st.Devices[d])) {
+		hasDKEK := d >= 0 && st.Devices[d].KCV == cmp.Or(kcv, st.DKEK.KCV)
+		if m >= 0 && (!hasDKEK || !filled(st, st.Members[m], st.Devices[d])) {
 			missing = append(missing, "the device of "+st.Members[m].Name)
 		}
 	}
 	return missing
 }
 
-// filled reports whether a member has reported that its device works, and how many keys
-// it should hold.
+// filled reports whether a member has reported that its device works, and how many keys it should hold.
 func filled(st api.Status, m api.Member, d api.Device) bool {
 	counted := st.Keys.Versions == 0 || d.Restored != nil && d.Restored.Total > 0
 	return m.State != api.StateUnready && counted

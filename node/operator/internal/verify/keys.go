@@ -18,11 +18,12 @@ import (
 // KeyPolicy returns an error unless an Open makes just the change of a request. The former policy in it
 // is not verified, but the state refuses the change if that is wrong.
 func KeyPolicy(o *fsm.Open, request api.KeySetRequest) error {
-	var malformed error
+	var parseErr error
 	parse := func(texts []string) (all []dkek.Fingerprint) {
 		for _, text := range texts {
 			f, err := client.ParseFingerprint(text) // it may come from a node
-			all, malformed = append(all, dkek.Fingerprint(f)), errors.Join(malformed, err)
+			all = append(all, dkek.Fingerprint(f))
+			parseErr = errors.Join(parseErr, err)
 		}
 		return all
 	}
@@ -30,7 +31,7 @@ func KeyPolicy(o *fsm.Open, request api.KeySetRequest) error {
 		Clients: parse(request.Clients), AddClients: parse(request.AddClients),
 		RemoveClients: parse(request.RemoveClients)}
 	want, err := edit.Apply(o.KeyPolicy.Before)
-	if malformed != nil || err != nil || o.KeyPolicy.Name != request.Key || !want.Equal(o.KeyPolicy.After) {
+	if parseErr != nil || err != nil || o.KeyPolicy.Name != request.Key || !want.Equal(o.KeyPolicy.After) {
 		return fmt.Errorf("the node proposes another change than you asked for, of key %s", o.KeyPolicy.Name)
 	}
 	return nil
@@ -81,11 +82,15 @@ func hasSettings(i *fsm.ImportTerms, asked api.PrivateImportRequest) bool {
 	for _, verb := range i.Usage.Names() {
 		usage = append(usage, api.Verb(verb))
 	}
-	return maps.Equal(labels, asked.Labels) && sameSetFold(clients, asked.Clients) &&
-		(len(asked.Usage) == 0 && i.Usage == fsm.DefaultUsage(i.Type) || sameSetFold(usage, asked.Usage)) &&
-		i.Policy.Copies == asked.Copies && i.Legacy == asked.Legacy
+	if !maps.Equal(labels, asked.Labels) || !sameSetFold(clients, asked.Clients) {
+		return false
+	}
+	defaultUsage := len(asked.Usage) == 0 && i.Usage == fsm.DefaultUsage(i.Type)
+	sameUsage := defaultUsage || sameSetFold(usage, asked.Usage)
+	return sameUsage && i.Policy.Copies == asked.Copies && i.Legacy == asked.Legacy
 }
 
+// sameSetFold reports whether two lists have the same elements, ignoring order and case.
 func sameSetFold[T ~string](a, b []T) bool {
 	within := func(some, all []T) bool {
 		return !slices.ContainsFunc(some, func(x T) bool {

@@ -25,10 +25,7 @@ type GuardedRequest interface {
 func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 	switch q := any(request).(type) {
 	case api.ClientAddRequest:
-		c := p.Client
-		return c != nil && p.Before == nil && hasCredential(c, q) && hasEnd(c, 0, q.EndsAt, q.ValidForSeconds) &&
-			c.Name == q.Name && string(c.Role) == string(q.Role) &&
-			wire.SameSet(c.Prefixes, q.Prefixes) && wire.SameSet(c.Verbs.Names(), q.Verbs) && hasLimits(c, nil, q.Limits...)
+		return p.Client != nil && p.Before == nil && isRequestedClient(p.Client, q)
 	case api.ClientSetRequest:
 		if !changesClient(p, q.Client) {
 			return false
@@ -39,8 +36,8 @@ func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 		}
 		return hasEnd(p.Client, ends, q.EndsAt, q.ValidForSeconds) &&
 			hasLimits(p.Client, p.Before.Limits, q.Limits...) &&
-			isChanged(p.Client.Prefixes, p.Before.Prefixes, q.Prefixes, q.RemovePrefixes, q.AddPrefixes) &&
-			isChanged(p.Client.Verbs.Names(), p.Before.Verbs.Names(), q.Verbs, q.RemoveVerbs, q.AddVerbs)
+			isEditedList(p.Client.Prefixes, p.Before.Prefixes, q.Prefixes, q.RemovePrefixes, q.AddPrefixes) &&
+			isEditedList(p.Client.Verbs.Names(), p.Before.Verbs.Names(), q.Verbs, q.RemoveVerbs, q.AddVerbs)
 	case api.ClientLimitRequest:
 		return PermitsOnly(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{q.Limit}})
 	case api.ClientUnlimitRequest:
@@ -48,7 +45,7 @@ func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 	case api.TokenCreateRequest:
 		return p.Covers(&fsm.Permit{By: p.By, Token: &fsm.TokenTerms{Name: q.Name, Seconds: q.ExpiresSeconds}})
 	case api.KeyDeleteRequest:
-		d := p.Delete
+		d := p.Delete // After is in milliseconds; "at once" is 1, since 0 means the wait of the policy
 		return d != nil && q.AfterSeconds != nil && d.After == max(*q.AfterSeconds*1000, 1) &&
 			q.Key == d.Ref()
 	case api.MemberRemoveRequest:
@@ -59,6 +56,14 @@ func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 		return permitsOrder(p, q.Statement)
 	}
 	return false
+}
+
+// isRequestedClient reports whether a new client has exactly the identity and the rights of a request.
+func isRequestedClient(c *fsm.ClientRights, q api.ClientAddRequest) bool {
+	sameClient := hasCredential(c, q) && hasEnd(c, 0, q.EndsAt, q.ValidForSeconds) &&
+		c.Name == q.Name && string(c.Role) == string(q.Role)
+	return sameClient && wire.SameSet(c.Prefixes, q.Prefixes) && wire.SameSet(c.Verbs.Names(), q.Verbs) &&
+		hasLimits(c, nil, q.Limits...)
 }
 
 // hasCredential reports whether a client has the key, token or login of a request. fsm.ParseOpen has checked that a
@@ -86,25 +91,31 @@ func hasEnd(c *fsm.ClientRights, byDefault int64, at *time.Time, seconds int64) 
 	return c.Ends == ends && c.ValidFor == seconds*1000
 }
 
-// isChanged reports whether after is before with the changes of a request to set a client's rights.
-func isChanged[T ~string](after, before []string, replace, remove, add []T) bool {
+// isEditedList reports whether after is before with the changes of a request to set a client's rights.
+func isEditedList[T ~string](after, before []string, replace, remove, add []T) bool {
 	want := slices.Clone(replace)
 	if len(replace) == 0 {
 		for _, x := range before {
 			want = append(want, T(x))
 		}
 	}
-	return wire.SameSet(after, append(slices.DeleteFunc(want, func(x T) bool { return slices.Contains(remove, x) }), add...))
+	want = slices.DeleteFunc(want, func(x T) bool { return slices.Contains(remove, x) })
+	return wire.SameSet(after, append(want, add...))
 }
 
 // changesClient reports whether a permit changes only the rights and limits of the client of this name or fingerprint.
 func changesClient(p *fsm.Permit, client string) bool {
 	old, next := p.Before, p.Client
-	return old != nil && next != nil && (old.Name == client || old.Fingerprint.String() == client) &&
-		next.Name == old.Name && next.Fingerprint == old.Fingerprint && next.Role == old.Role && next.Auth == old.Auth
+	if old == nil || next == nil {
+		return false
+	}
+	isNamed := old.Name == client || old.Fingerprint.String() == client
+	return isNamed && next.Name == old.Name && next.Fingerprint == old.Fingerprint &&
+		next.Role == old.Role && next.Auth == old.Auth
 }
 
-// hasLimits reports whether a client has the former limits with some changes. One without a count and hours is none.
+// hasLimits reports whether a client has the former limits with some changes. A change with neither a count nor
+// hours removes its limit.
 func hasLimits(c *fsm.ClientRights, former []fsm.UseLimit, changes ...api.Limit) bool {
 	texts := func(limits []fsm.UseLimit) map[string]string {
 		byKeys := map[string]string{}
@@ -115,13 +126,15 @@ func hasLimits(c *fsm.ClientRights, former []fsm.UseLimit, changes ...api.Limit)
 	}
 	wanted := texts(former)
 	for _, l := range changes {
-		if wanted[l.Keys] = wire.LimitText(l); !wire.Restricts(l) {
+		wanted[l.Keys] = wire.LimitText(l)
+		if !wire.Restricts(l) {
 			delete(wanted, l.Keys)
 		}
 	}
 	return maps.Equal(texts(c.Limits), wanted)
 }
 
+// permitsOrder reports whether a permit is for the encoded fsm.DeviceStatement of a request.
 func permitsOrder(p *fsm.Permit, statement []byte) bool {
 	var order fsm.DeviceStatement
 	return fsm.Signed{Statement: statement}.Peek(&order) == nil && order.Permit(p.By).Covers(p)

@@ -19,7 +19,8 @@ import (
 // SharesNotLost returns an error if too few shares are left for a rekey to go on.
 func SharesNotLost(st api.Status) error {
 	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) {
-		return session.Block(session.GuardObstacle, "do what that says", errors.New("the rekey is blocked: "+st.Warnings[at]))
+		return session.Block(session.GuardObstacle, "do what that says",
+			errors.New("the rekey is blocked: "+st.Warnings[at]))
 	}
 	return nil
 }
@@ -29,8 +30,8 @@ func StopsForEscrow(now *api.Rekey) bool {
 	return now.Step == api.RekeyRefill && now.EscrowDue
 }
 
-// DueRefills returns all software devices that work, or else the next card or token. While an earlier one loads its
-// keys, it returns a text about that instead.
+// DueRefills returns the devices to refill now: all working software devices, or else the next card or token. While
+// an earlier card or token still loads its keys, none is due, and waiting says why.
 func DueRefills(st api.Status, withoutEscrow bool) (due []safety.Device, waiting string, err error) {
 	if StopsForEscrow(st.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.Block(session.GuardEscrow,
@@ -85,12 +86,12 @@ func Loading(st api.Status) (string, error) {
 	return strings.Join(refills.Loading, "; "), nil
 }
 
-// IsEscrowStop returns a test for the warning of a check that announces the stop for an escrow.
+// IsEscrowStop returns a predicate that matches the warning that a rekey will stop until there is a new escrow.
 func IsEscrowStop(found api.RekeyCheck) func(text string) bool {
 	return func(text string) bool { return causes.OfWarning(found.WarningCauses, "", text) == api.CauseEscrowDue }
 }
 
-// NoEscrowStop returns an error if a rekey would stop for files, which may also be exported or imported ones.
+// NoEscrowStop returns an error if a rekey would stop because people have escrow or share files of the former DKEK.
 func NoEscrowStop(found api.RekeyCheck) error {
 	if slices.ContainsFunc(slices.Concat(found.Obstacles, found.Warnings), IsEscrowStop(found)) {
 		return NeedsEscrow("people")
@@ -98,8 +99,10 @@ func NoEscrowStop(found api.RekeyCheck) error {
 	return nil
 }
 
+// NeedsEscrow returns the error for a rekey without an escrow, where these people have files of the stolen DKEK.
 func NeedsEscrow(people string) error {
-	return session.Block(session.GuardEscrow, "add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
+	return session.Block(session.GuardEscrow,
+		"add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
 		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the stolen one", people))
 }
 
@@ -108,7 +111,8 @@ func NoKeyLost(after *safety.Projection, member string) error {
 	if after == nil || after.LostKeys() == "" {
 		return nil
 	}
-	return session.Block(session.GuardDevices, "take a new node whose device can hold those keys (docs/reference/devices.md), or bring "+
-		"back another member that has them; with --accept-loss, nobody can use them until such a device is added",
+	return session.Block(session.GuardDevices,
+		"take a new node whose device can hold those keys (docs/reference/devices.md), or bring "+
+			"back another member that has them; with --accept-loss, nobody can use them until such a device is added",
 		fmt.Errorf("%s has the last working device for %s", member, after.LostKeys()))
 }

@@ -54,27 +54,27 @@ func Sharing(o *fsm.Open, members []api.Endpoint, want ShareSet) error {
 	return errors.New("the node would import a DKEK, not deal a new one")
 }
 
-func checkHolders(got []dkek.Holder, t int, want []api.Endpoint, threshold int) error {
-	names := map[string]bool{}
+// checkHolders checks that exactly the wanted members get shares, with a threshold of at least minimum and a majority.
+func checkHolders(got []dkek.Holder, threshold int, want []api.Endpoint, minimum int) error {
+	planned := map[string]bool{}
 	for _, h := range got {
-		names[h.Node.String()] = true
+		planned[h.Node.String()] = true
 	}
 	for _, m := range want {
-		if !names[m.ID] {
+		if !planned[m.ID] {
 			return fmt.Errorf("the node leaves %s without a share", m.Name)
 		}
 	}
 	if len(got) != len(want) {
 		return fmt.Errorf("the node plans %s, not %d", words.Count(len(got), "holder"), len(want))
 	}
-	if least := max(threshold, len(got)/2+1); t < least {
-		return fmt.Errorf("the node plans the threshold %d: less than %d", t, least)
+	if least := max(minimum, len(got)/2+1); threshold < least {
+		return fmt.Errorf("the node plans the threshold %d: less than %d", threshold, least)
 	}
 	return nil
 }
 
-// checkFiles checks that exactly these numbers of share files are typed in at these
-// members, and none at others.
+// checkFiles checks that exactly these numbers of share files are entered at these members, and none at others.
 func checkFiles(o *fsm.Open, members []api.Endpoint, parts []api.ImportPart) error {
 	got, files := map[string]int{}, map[string]int{}
 	for _, part := range parts {
@@ -95,7 +95,7 @@ func checkFiles(o *fsm.Open, members []api.Endpoint, parts []api.ImportPart) err
 	return nil
 }
 
-// Successor checks that only the reshare follows that drops replaced, and none if replaced is zero.
+// Successor checks the reshare that follows a provision: it must drop only replaced, or be absent if that is zero.
 func Successor(o *fsm.Open, members []api.Endpoint, replaced api.Endpoint) error {
 	switch {
 	case replaced.ID == "" && o.Successor == nil:
@@ -105,9 +105,7 @@ func Successor(o *fsm.Open, members []api.Endpoint, replaced api.Endpoint) error
 	case o.Successor == nil || o.Successor.Replaced.String() != replaced.ID:
 		return fmt.Errorf("the node does not add the reshare that drops %s", replaced.Name)
 	}
-	rest := slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool {
-		return m.ID == replaced.ID
-	})
+	rest := slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return m.ID == replaced.ID })
 	return checkHolders(o.Successor.Holders, o.Successor.Threshold, rest, 0)
 }
 

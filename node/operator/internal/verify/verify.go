@@ -59,8 +59,9 @@ func Pins(pins *trust.Store, set fsm.OperatorSet, id string, o *fsm.Open) error 
 	return nil
 }
 
+// NotEnded returns an error if a ceremony is done or has failed.
 func NotEnded(c api.Ceremony) error {
-	if c.State == api.CeremonyDone || c.State == api.CeremonyFailed {
+	if wire.HasEnded(c) {
 		return hints.With("nodectl ceremony list has those that are open",
 			fmt.Errorf("ceremony %s has ended: %s", c.ID, describe.State(c)))
 	}
@@ -93,8 +94,7 @@ func NotExpired(o *fsm.Open, skew time.Duration) error {
 	return nil
 }
 
-// Expiry checks that a ceremony expires when it should, because an approval is valid for
-// as long.
+// Expiry checks that a ceremony expires when it should, because an approval is valid for as long.
 func Expiry(o *fsm.Open, lifetime, skew time.Duration) error {
 	left := time.Until(time.UnixMilli(o.Expires))
 	if left > lifetime+skew {

@@ -35,6 +35,7 @@ func LastDeviceOf(st api.Status, member string) (last api.FormerDevice) {
 	return last
 }
 
+// IsFilled reports whether the device of a member is ready, with the DKEK in force.
 func IsFilled(st api.Status, id string) bool {
 	d := DeviceOf(st, id)
 	return d.KCV == st.DKEK.KCV && d.State == string(hsm.Ready)
@@ -51,6 +52,7 @@ func HasEnded(c api.Ceremony) bool {
 	return c.State == api.CeremonyDone || c.State == api.CeremonyFailed
 }
 
+// SignedBy reports whether a ceremony lists an approval by this key.
 func SignedBy(c api.Ceremony, fingerprint string) bool {
 	return slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == fingerprint })
 }
@@ -116,7 +118,8 @@ func ClientOf(r *fsm.ClientRights) *api.Client {
 	}
 	client := &api.Client{Name: r.Name, Fingerprint: r.Fingerprint.String(), Role: api.Who(r.Role)}
 	client.Prefixes, client.Verbs = r.Prefixes, VerbList(r.Verbs)
-	if client.Auth = api.ClientAuth(r.Auth); r.Ends != 0 {
+	client.Auth = api.ClientAuth(r.Auth)
+	if r.Ends != 0 {
 		client.EndsAt = new(time.UnixMilli(r.Ends))
 	}
 	for _, l := range r.Limits {
@@ -130,8 +133,10 @@ func LimitOf(l fsm.UseLimit) api.Limit {
 	if h := l.Hours; h != nil {
 		clock := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
 		wire.Hours = &api.Hours{From: clock(h.From), Until: clock(h.Until), Zone: h.Zone}
-		for _, day := range []time.Weekday{1, 2, 3, 4, 5, 6, 0} {
-			if h.Days != 1<<7-1 && h.Days&(1<<day) != 0 {
+		const everyDay = 1<<7 - 1 // the API lists no days for that
+
+		for _, day := range []time.Weekday{1, 2, 3, 4, 5, 6, 0} { // Monday first
+			if h.Days != everyDay && h.Days&(1<<day) != 0 {
 				wire.Hours.Days = append(wire.Hours.Days, strings.ToLower(day.String()[:3]))
 			}
 		}
@@ -150,6 +155,7 @@ func LimitText(l api.Limit) string {
 	return text
 }
 
+// Restricts reports whether a limit has any effect.
 func Restricts(l api.Limit) bool { return l.Count != 0 || l.Hours != nil }
 
 // SamePolicy compares the policy of a request with one in the form that nodes give.
@@ -176,6 +182,7 @@ func FirstOf[T any](list []T, fits func(T) bool) (none T) {
 	return none
 }
 
+// ListOf joins the texts of some items with semicolons.
 func ListOf[T any](items []T, text func(T) string) string {
 	texts := make([]string, len(items))
 	for i, item := range items {

@@ -22,8 +22,8 @@ func (r *replacing) beginAlone(p *operator.Plan) {
 	}
 }
 
-// wantOvertaken checks that a plan is invalid for everybody, and that the same request then takes these steps.
-func (r *replacing) wantOvertaken(p *operator.Plan, why, steps string) {
+// wantInfeasible checks that a plan is invalid for everybody, and that the same request then takes these steps.
+func (r *replacing) wantInfeasible(p *operator.Plan, why, steps string) {
 	r.t.Helper()
 	ctx, cancel := context.WithTimeout(r.t.Context(), time.Minute)
 	defer cancel()
@@ -54,7 +54,7 @@ func TestAReshareOvertakesAPlan(t *testing.T) {
 		p := r.wantPlan(steps)
 		must(t, r.as(0).ApprovePlan(t.Context(), p))
 		r.reshareAmong(r.Members[1:3]...)
-		r.wantOvertaken(p, "shares were replaced", steps)
+		r.wantInfeasible(p, "shares were replaced", steps)
 	})
 }
 
@@ -72,7 +72,7 @@ func TestAReshareOvertakesAPlanAfterItsOwn(t *testing.T) {
 		r.wantStopped(r.run(p), operator.GuardOrder)
 		r.request.Retire, r.interrupts = false, nil
 		r.reshareAmong(r.Members[1], r.Members[2], other)
-		r.wantOvertaken(p, "shares were replaced", "remove deal rewrap refill refill drop backup")
+		r.wantInfeasible(p, "shares were replaced", "remove deal rewrap refill refill drop backup")
 	})
 }
 
@@ -95,7 +95,7 @@ func TestAnotherDeviceOvertakesAPlan(t *testing.T) {
 		r.beginAlone(p)
 		clustertest.BlankDevice(r.Cluster, spare)
 		virtualtime.Sleep(15 * time.Second)
-		r.wantOvertaken(p, "another device", "remove provision reshare backup")
+		r.wantInfeasible(p, "another device", "remove provision reshare backup")
 	})
 }
 
@@ -106,6 +106,6 @@ func TestAFurtherDeviceOvertakesAPlan(t *testing.T) {
 		p := r.wantPlan(theftWithoutSpare)
 		must(t, r.as(0).ApprovePlan(t.Context(), p))
 		r.provision(other)
-		r.wantOvertaken(p, "does not refill", "remove reshare deal rewrap refill refill refill drop backup")
+		r.wantInfeasible(p, "does not refill", "remove reshare deal rewrap refill refill refill drop backup")
 	})
 }
