@@ -183,7 +183,7 @@ func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, er
 
 // checkPrivateFolder checks that a file can be made in a folder, and that not every user can read it.
 func (s *setup) checkPrivateFolder(dir string, forNode bool) error {
-	probe := filepath.Join(dir, ".keycustodian-probe")
+	probe := filepath.Join(dir, ".keycustodian-probe-"+s.cfg.Name) // nodes may share the folder
 	cli.RemoveUnwritten(probe)
 	defer cli.RemoveUnwritten(probe)
 	err := cli.WritePrivate(probe, nil)
