@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -22,7 +23,7 @@ func (r *request) noQuery() error {
 	if r.route.Request != nil {
 		return local.Malformed("%s takes no query: everything belongs into the body", r.route.Path)
 	}
-	return local.Malformed("%s takes no query", r.route.Path)
+	return &api.Error{Code: api.CodeBadRequest, Cause: api.CauseUnknownParameter, Message: r.route.Path + " takes no query"}
 }
 
 // decodeBody reads a JSON body strictly. It also reads one that an editor has saved: see

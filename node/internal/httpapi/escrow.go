@@ -60,7 +60,8 @@ func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequ
 	approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == own })
 	switch {
 	case !open.AllowsCollection():
-		return none, notAllowed("ceremony %s is not the escrow of a plan: its files are written at the nodes", c.ID)
+		return none, notAllowed("ceremony %s is not the escrow of a plan: its files are written at the nodes, "+
+			"unless it is opened with allow_collection", c.ID)
 	case !approves && (c.AskedBy == nil || c.AskedBy.Fingerprint != own):
 		return none, notAllowed("only operators who have opened or approved escrow %s get its files", c.ID)
 	case q.SHA256 == nil:
