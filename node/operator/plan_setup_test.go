@@ -133,8 +133,8 @@ func (s *site) checkResult(keepers ...int) {
 	}
 	c, err := socket.CeremonyShow(t.Context(), api.CeremonyQuery{ID: status.DKEK.Escrow.Ceremony})
 	must(t, err)
-	if o, err := fsm.ParseOpen(c.Open); err != nil || !o.AllowCollection {
-		t.Errorf("the escrow lacks its signed permission: %v", err)
+	if o, err := fsm.ParseOpen(c.Open); err != nil || o.AllowCollection {
+		t.Errorf("approvers of release 0.4.0 cannot read the escrow: %v", err)
 	}
 	for i, f := range s.people {
 		content, err := os.ReadFile(filepath.Join(s.people[keepers[i]].folder, f.Name+".escrow"))

@@ -37,12 +37,10 @@ func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := localfile.CheckFolder(cmp.Or(r.options.Folder, ".")); err != nil {
 		return api.Ceremony{}, err
 	}
-	st, err := r.Client.ClusterStatus(r.Traced(ctx))
-	if err != nil {
-		return api.Ceremony{}, err
-	}
+	// The step's reason already allows the collection. Approvers of release 0.4.0 could not read AllowCollection,
+	// and would stop in the middle of a rekey.
 	q := s.Request()
-	q.CeremonyTerms, q.AllowCollection = step.CeremonyTerms(), st.CommandVersion >= fsm.PermissionsSince
+	q.CeremonyTerms = step.CeremonyTerms()
 	c, err := r.verbsFor(step).Escrow(ctx, q)
 	s.opened = c.ID
 	return c, err

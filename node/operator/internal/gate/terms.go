@@ -40,7 +40,7 @@ var openChecks = map[string]fieldCheck{
 	"Sample": checkedByStep, "Files": checkedByStep, "Quorum": checkedByStep, "Export": checkedByStep,
 	"Escrow": checkedByStep, "Use": checkedByStep, "Change": checkedByStep, "Permit": checkedByStep,
 	"Import": checkedByStep, "Retire": checkedByStep, "Rewrap": checkedByStep, "KeyPolicy": checkedByStep,
-	"AllowCollection": checkedByStep, "AcceptOutage": checkedByStep, // no step lists AcceptOutage
+	"AllowCollection": checkedByStep, "AcceptOutage": checkedByStep, // no step lists these
 }
 
 // CheckTerms checks the fields of an Open that follow from the plan alone.

@@ -28,7 +28,7 @@ func (s *Escrow) Request() api.EscrowRequest {
 }
 
 func (s *Escrow) Describe(step *Step) (Facts, error) {
-	facts := Facts{Ceremony: fsm.CeremonyEscrow, Fields: []string{"Escrow", "AllowCollection"}}
+	facts := Facts{Ceremony: fsm.CeremonyEscrow, Fields: []string{"Escrow"}}
 	writer, err := step.Plan.Member(s.Writer)
 	if err != nil || writer.Leaves {
 		return facts, errors.New("the node that writes the files must stay a member")
