@@ -30,7 +30,7 @@ type Sequence struct {
 	// Round is set by PlanChanges. The steps of one round are independent of each other.
 	Round int `json:"round"`
 
-	later []Change // the following steps with the same subject; nil until linkChanges has run
+	later []Change // the following steps with the same subject; set by Parse
 }
 
 func (s *Sequence) Position() *Sequence { return s }
@@ -41,14 +41,11 @@ func (s *Sequence) LaterSteps() []Change { return s.later }
 // InRound reports whether a step is a change of a client, key or rule.
 func (step *Step) InRound() bool {
 	_, ok := step.Terms.(Change)
-	return ok && step.Group != ""
+	return ok && step.Group != "" // a change of the policy has no group
 }
 
 // facts returns what all kinds of change have in common.
 func (s *Sequence) facts(step *Step, shown review.Step) Facts {
-	if s.later == nil {
-		linkChanges(step.Plan.Steps)
-	}
 	group := fmt.Sprint("round ", s.Round)
 	if step.Index > 0 && step.Plan.Steps[step.Index-1].Group == group {
 		first := step.Plan.Steps[step.Index-1].First

@@ -38,9 +38,9 @@ func (c *ClientChange) Explain() review.Step {
 	} else if c.After == nil {
 		s.Text = "remove client " + c.Name
 	}
+	// Field shows equal values once, so a client that is added or removed gets the same rights on both sides.
 	old, next := cmp.Or(c.Before, c.After, &Rights{}), cmp.Or(c.After, c.Before, &Rights{})
 	prefix := func(text string) string { return cmp.Or(text, "EVERY KEY") }
-	terms := func(l api.Limit) string { return strings.TrimPrefix(wire.LimitText(l)[len(l.Keys):], ", ") }
 	s.Field(string(c.Role), c.Fingerprint, c.Fingerprint)
 	s.Field("auth", string(c.Auth), string(c.Auth))
 	for _, row := range describe.Login(c.Login) {
@@ -52,7 +52,7 @@ func (c *ClientChange) Explain() review.Step {
 	s.Field("prefixes", wire.ListOf(old.Prefixes, prefix), wire.ListOf(next.Prefixes, prefix))
 	s.Field("verbs", wire.VerbSet(old.Verbs).String(), wire.VerbSet(next.Verbs).String())
 	for _, keys := range limitKeys(old, next) {
-		s.Field("limit on "+keys, terms(old.Limit(keys)), terms(next.Limit(keys)))
+		s.Field("limit on "+keys, wire.LimitTerms(old.Limit(keys)), wire.LimitTerms(next.Limit(keys)))
 	}
 	return s
 }
@@ -76,15 +76,15 @@ func (c *ClientChange) Check() error {
 			return errors.New("a client's end is given in whole milliseconds")
 		}
 	}
-	unknownAuth := c.Login == nil && c.Auth != api.AuthToken
-	badTokenOrLogin := c.Role != api.User || c.Public != nil || unknownAuth
+	isTokenOrLogin := c.Auth == api.AuthToken || c.Login != nil
+	isKeylessUser := c.Role == api.User && c.Public == nil
 	switch {
 	case c.Before.Equal(c.After):
 		return errors.New("it changes nothing")
 	case (c.Auth == api.AuthLogin) != (c.Login != nil),
 		c.Login != nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
 		return errors.New("a login is given with its own binding, and no other client has one")
-	case c.Auth != api.AuthKey && badTokenOrLogin:
+	case c.Auth != api.AuthKey && (!isTokenOrLogin || !isKeylessUser):
 		return errors.New("a token or login is a user without a key, and there is no other kind")
 	case c.Before == nil && c.Auth == api.AuthKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint:
 		return errors.New("a client is added with its own public key")
@@ -104,7 +104,7 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 		return Facts{}, err
 	}
 	facts := c.facts(step, c.Explain())
-	if c.After == nil {
+	if c.After == nil { // dual control guards only what adds rights
 		return facts, nil
 	}
 	loosens := func(l api.Limit) bool { return !limitWithin(l, c.Before.Limit(l.Keys)) }

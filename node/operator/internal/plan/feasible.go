@@ -30,6 +30,7 @@ func (*Rewrap) CheckFeasible(st api.Status, step *Step) error    { return step.c
 func (*Escrow) CheckFeasible(st api.Status, step *Step) error    { return step.checkEpoch(st) }
 
 func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
+	// A deal keeps the present holders and threshold, so even after a planned reshare they must be its own.
 	if st.DKEK.Epoch > step.Plan.Doc.Epoch && (!s.InForce(st.DKEK) || st.DKEK.KCV != s.Former) {
 		return errReshared
 	}

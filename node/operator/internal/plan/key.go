@@ -41,6 +41,7 @@ func (c *KeyChange) ChangesPolicy() bool {
 // Explain implements [Change].
 func (c *KeyChange) Explain() review.Step { return c.explain(time.Now().Add(24 * time.Hour)) }
 
+// explain marks a rotation as final if the new schedule makes it due before the deadline.
 func (c *KeyChange) explain(deadline time.Time) review.Step {
 	s := review.Step{Kind: "key", Text: "change key " + c.After.Name}
 	old, next := cmp.Or(c.Before, &c.After), &c.After

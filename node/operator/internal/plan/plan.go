@@ -39,7 +39,7 @@ func Parse(content []byte) (*Plan, error) {
 }
 
 // readSteps decodes and describes the steps of the document.
-func (p *Plan) readSteps() (err error) {
+func (p *Plan) readSteps() error {
 	for i, encoded := range p.Doc.Steps {
 		row, ok := stepKinds[encoded.Kind]
 		if !ok {
@@ -52,6 +52,12 @@ func (p *Plan) readSteps() (err error) {
 		}
 		p.Steps = append(p.Steps, &Step{Terms: s, Plan: p, Index: i, First: i})
 	}
+	linkChanges(p.Steps)
+	return p.describeSteps()
+}
+
+// describeSteps derives the facts of each step from its terms and from the steps before it.
+func (p *Plan) describeSteps() (err error) {
 	before := &Step{}
 	for i, step := range p.Steps {
 		step.Operators = p.Sets[len(p.Sets)-1]

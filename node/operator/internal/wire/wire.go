@@ -145,14 +145,22 @@ func LimitOf(l fsm.UseLimit) api.Limit {
 }
 
 func LimitText(l api.Limit) string {
-	text := l.Keys
+	if terms := LimitTerms(l); terms != "" {
+		return l.Keys + ", " + terms
+	}
+	return l.Keys
+}
+
+// LimitTerms describes the count and the hours of a limit, without its keys.
+func LimitTerms(l api.Limit) string {
+	var terms []string
 	if l.Count > 0 {
-		text += fmt.Sprintf(", %s in %s", words.Count(int(l.Count), "use"), describe.Seconds(l.PerSeconds))
+		terms = append(terms, words.Count(int(l.Count), "use")+" in "+describe.Seconds(l.PerSeconds))
 	}
 	if l.Hours != nil {
-		text += ", " + l.Hours.String()
+		terms = append(terms, l.Hours.String())
 	}
-	return text
+	return strings.Join(terms, ", ")
 }
 
 // Restricts reports whether a limit has any effect.
@@ -163,7 +171,7 @@ func SamePolicy(want, got api.Policy) bool {
 	if !describe.HasDualControl(want) {
 		want.DualControl = nil
 	}
-	want.Legacy = append([]string{}, slices.Compact(slices.Sorted(slices.Values(want.Legacy)))...)
+	want.Legacy = append([]string{}, slices.Compact(slices.Sorted(slices.Values(want.Legacy)))...) // sorted, never nil
 	return reflect.DeepEqual(got, want)
 }
 
