@@ -38,7 +38,7 @@ func (s Store) Of(own, id string) Journal {
 
 // Plans returns the plans in the caller's journal whose IDs begin with prefix.
 func (s Store) Plans(own, prefix string) (map[string]api.PostedPlan, error) {
-	root, ids := s.Of(own, ""), map[string]bool{}
+	root, ids := s.Of(own, ""), map[string]bool{} // root is the folder above the person's journals
 	for path := range root.memory {
 		ids[filepath.Base(filepath.Dir(path))] = true
 	}
@@ -126,7 +126,7 @@ func Write[T any](j Journal, name string, value T) (err error) {
 		j.memory[path], err = json.Marshal(value)
 		return err
 	}
-	if name == RecordPlan {
+	if name == RecordPlan { // a plan's first record
 		err = localfile.MakeFolder(j.folder)
 	}
 	if err == nil {
@@ -144,15 +144,17 @@ func Write[T any](j Journal, name string, value T) (err error) {
 
 // Swap writes next if the record is still old, and returns an error if it is neither.
 func Swap[T comparable](j Journal, name string, old, next T) error {
-	busy := false
+	busy := false // another program has the lock
 	if j.memory == nil {
 		var unlock func()
 		unlock, busy = clusterfile.TryLock(filepath.Join(j.folder, name))
 		defer unlock()
 	}
 	switch present, err := Read[T](j, name); {
-	case err != nil || present == next:
+	case err != nil:
 		return err
+	case present == next: // nothing to write, so the lock is not needed
+		return nil
 	case present != old:
 		return fmt.Errorf("your journal has %v as the plan's %s, not %v", present, name, next)
 	case busy:

@@ -24,6 +24,7 @@ func Backup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSu
 	if path == "" {
 		return nil, errors.New("the backup's file name is empty")
 	}
+	// Only a file that exists is refused here. For a path that cannot be examined, Create has the better error.
 	if err := backupfile.CheckAbsent(path); err != nil && !IsAbsent(path) {
 		return nil, err
 	}
@@ -75,7 +76,7 @@ func Backup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSu
 // download stores a backup in file, and syncs it.
 func download(ctx context.Context, s *session.Session, file *atomicfile.File) error {
 	receive := func(r io.Reader) error { // called once for each address that is tried
-		if written, err := file.Seek(0, io.SeekCurrent); err != nil || written > 0 {
+		if written, err := file.Seek(0, io.SeekCurrent); err != nil || written > 0 { // discard an earlier attempt
 			if _, err := file.Seek(0, io.SeekStart); err != nil {
 				return err
 			}

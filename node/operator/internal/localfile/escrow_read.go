@@ -85,7 +85,7 @@ func EnterEscrowFiles(
 // caller wipes the parts, after an error too.
 func partials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.KCV) (shares []*dkek.Secret, err error) {
 	var first *escrow.File
-	seen := map[string]string{}
+	seen := map[string]string{} // the name of each person's file
 	for _, given := range files {
 		name := given.Name
 		file, share, err := given.open(ctx)

@@ -48,7 +48,7 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
 	}
 	for _, name := range people {
 		content, err := fetchEscrowFile(ctx, s, c.terms, name)
-		if errors.Is(err, &api.Error{Code: api.CodeExists}) {
+		if errors.Is(err, &api.Error{Code: api.CodeExists}) { // an earlier call has recorded it
 			s.Say("%s: no file written: %v", name, err)
 			continue
 		}
@@ -160,7 +160,7 @@ func FindEscrowFile(folder string, o *fsm.Open, name string) (path string, _ []b
 		if f, err := escrow.Parse(content); err == nil && f.Ceremony == o.Ceremony && f.Name == name {
 			return candidate, content, f
 		}
-		if path == "" || IsAbsent(candidate) {
+		if path == "" || IsAbsent(candidate) { // the short name comes last, and wins if it is free
 			path = candidate
 		}
 	}

@@ -111,7 +111,7 @@ func findLocal(ctx context.Context, s *session.Session, kind fsm.CeremonyKind) (
 			return nil, err
 		case o.Kind != kind:
 			return nil, fmt.Errorf("the node shows ceremony %s as of kind %s, and it is a %s", c.ID, kind, o.Kind)
-		case o.Plan == nil || len(o.Files) > 0:
+		case o.Plan == nil || len(o.Files) > 0: // an escrow or export, or a create or reshare from files
 			return &localCeremony{Ceremony: c, terms: o, node: answer.Node}, nil
 		}
 	}

@@ -94,7 +94,7 @@ func findRecorded(ctx context.Context, s *session.Session, path string) (api.Cer
 				return c, err == nil
 			}
 		}
-		if page.Next <= query.After {
+		if page.Next <= query.After { // the last page
 			return api.Ceremony{}, false
 		}
 		query.After = page.Next

@@ -34,7 +34,7 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 	switch {
 	case u.Action == fsm.ActionEnable:
 		x.row("permits", "to enable it")
-	case u.Ranges != "":
+	case u.Ranges != "": // only a deletion has ranges
 		x.row("permits", "to destroy ALL THESE VERSIONS for ever, "+afterWait(u.After))
 	case u.Action == fsm.ActionDelete:
 		x.row("permits", "to destroy it for ever, "+afterWait(u.After))
@@ -211,13 +211,14 @@ func (x *explainer) explainImport(context.Context) {
 	o, to := x.open, x.recipients[0]
 	i := o.Import
 	label, identity := "who sees them", "SHA-256 of its public key"
-	if o.Source != (fsm.SharingRef{}) {
+	hostGetsDKEK := o.Source != fsm.SharingRef{}
+	if hostGetsDKEK {
 		label = "WARNING"
 	}
 	if i.Type.Symmetric() {
 		identity = "identified as"
 	}
-	x.add(Line{Label: label, Text: WhoSeesImport(x.session, o, to), Warning: o.Source != fsm.SharingRef{}})
+	x.add(Line{Label: label, Text: WhoSeesImport(x.session, o, to), Warning: hostGetsDKEK})
 	x.row("key", fmt.Sprintf("%s, %s", i.Name, i.Type))
 	for _, k := range i.Keys {
 		x.detail(fmt.Sprintf("version %d", k.Version), identity+" "+k.Source.String())

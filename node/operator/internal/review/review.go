@@ -166,6 +166,11 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	if kind.terms != nil {
 		kind.terms(x, ctx)
 	}
+	x.explainProgress(c)
+}
+
+// explainProgress shows the state, the approvals and the denials, as the node reports them.
+func (x *explainer) explainProgress(c api.Ceremony) {
 	x.unverified("state (unverified)", describe.State(c)+" "+c.Detail)
 	x.mark(Routine, true)
 	if c.EndedAt != nil {
@@ -224,7 +229,7 @@ func (x *explainer) unknownKeys(kind kind) []string {
 		kind.dropUnpinned(&o)
 	}
 	keys := wire.FingerprintsIn(reflect.ValueOf([]any{o, x.recipients}))
-	if kind.requester != nil && x.requester.Source == "" { // no cluster file has clients
+	if kind.requester != nil && x.requester.Source == "" { // one with a Source is a client, which no file pins
 		keys = append(keys, x.requester.Fingerprint)
 	}
 	slices.Sort(keys)

@@ -104,11 +104,11 @@ func (x *explainer) explainRights(after, before *fsm.ClientRights) {
 			x.detail("until now", cmp.Or(row.text(before), "none"))
 		}
 	}
-	moves := before != nil && before.Ends != after.Ends || after.ValidFor != 0
-	if moves || after.Ends != 0 || after.Auth != fsm.AuthKey {
+	endChanges := (before != nil && before.Ends != after.Ends) || after.ValidFor != 0
+	if endChanges || after.Ends != 0 || after.Auth != fsm.AuthKey {
 		x.row("ends", permittedEnd(after))
 	}
-	if moves && before != nil {
+	if endChanges && before != nil {
 		x.detail("until now", permittedEnd(before))
 	}
 	x.explainAuth(after)

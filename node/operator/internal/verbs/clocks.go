@@ -21,7 +21,7 @@ func (v *Verbs) clocks(ctx context.Context) string {
 	if err != nil {
 		return "not known, because no node answered: " + api.Plain(err.Error())
 	}
-	here := asked.Add(time.Since(asked) / 2)
+	here := asked.Add(time.Since(asked) / 2) // about when the node read its clock
 	said := []string{"here it is " + words.Time(here)}
 	if !st.Node.Time.IsZero() {
 		said = append(said, fmt.Sprintf("at %.63s %s", st.Node.Name, againstHere(st.Node.Time, here)))
@@ -31,7 +31,7 @@ func (v *Verbs) clocks(ctx context.Context) string {
 	}
 	for _, m := range st.Members {
 		if off := m.ClockAheadSeconds; off != nil && math.Abs(*off) > minReportedSkew.Seconds() &&
-			math.Abs(*off) < math.MaxInt32 {
+			math.Abs(*off) < math.MaxInt32 { // an absurd report could overflow a Duration
 			said = append(said, fmt.Sprintf("%.63s's clock is %s most members'", m.Name,
 				ahead(time.Duration(*off)*time.Second)))
 		}

@@ -42,12 +42,13 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		}
 		repeats := func(o *fsm.Open) error {
 			now, err := v.Client.DKEKStatus(v.Traced(ctx))
-			r := now.Rekey
+			// Until the keys are rewrapped, a device can load them only with the former DKEK, so a node gives that one.
+			wantKCV, r := now.KCV, now.Rekey
 			needsFormer := r != nil && r.Step == api.RekeyRewrap && r.NotRewrapped+r.FormerBlobs > 0
 			if needsFormer && !q.NewDKEK && q.Replaces == "" {
-				now.KCV = r.FormerKCV
+				wantKCV = r.FormerKCV
 			}
-			return cmp.Or(err, verify.Equal("DKEK", o.Source.KCV.String(), now.KCV))
+			return cmp.Or(err, verify.Equal("DKEK", o.Source.KCV.String(), wantKCV))
 		}
 		send := sending(v.Client.DeviceReplace, q)
 		return intent{
@@ -55,9 +56,10 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 			send: send, check: check, repeats: repeats,
 		}, nil
 	})
-	if replaced.ID == "" {
+	if replaced.ID == "" { // no member is replaced, so no reshare follows
 		return c, err
 	}
+	// A node also refuses to open it if an earlier call has already filled the device.
 	if c.ID == "" && (errors.Is(err, &api.Error{Code: api.CodeWrongState}) ||
 		errors.Is(err, &api.Error{Code: api.CodeNotFound})) {
 		c, err = v.resumeReplacement(ctx, target, replaced, err)
@@ -83,6 +85,7 @@ func (v *Verbs) resumeReplacement(
 		return d.Node == target.ID && !d.Silent && d.State == "ready" && d.KCV == st.DKEK.KCV
 	})
 	holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == replaced.ID })
+	// The reshare is under way, or a node can still open it.
 	pending := !wire.HasEnded(successor) && (successor.ID != "" || time.Now().Before(c.ExpiresAt))
 	switch {
 	case err != nil || !hasDKEK:
@@ -151,13 +154,14 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 		}
 		repeats := func(o *fsm.Open) error {
 			now, err := v.Client.DKEKStatus(v.Traced(ctx))
-			if !q.InForce {
-				now.Epoch = cmp.Or(now.Unproven, now.Epoch)
+			wantEpoch := now.Epoch
+			if !q.InForce && now.Unproven != 0 { // shares that wait for their proof are drilled first
+				wantEpoch = now.Unproven
 			}
 			if recipients, _ := trust.RecipientsOf(o); err == nil && q.Node == "" { // verifyOpen has read them
 				err = v.checkAnsweringNode(ctx, recipients[0].Node.Node)
 			}
-			return cmp.Or(err, verify.Equal("epoch", o.Source.Epoch, now.Epoch),
+			return cmp.Or(err, verify.Equal("epoch", o.Source.Epoch, wantEpoch),
 				verify.Equal("sample", o.Sample, cmp.Or(q.Sample, defaultSample)))
 		}
 		send := sending(v.Client.DKEKDrill, q)
@@ -211,7 +215,8 @@ func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found 
 		isNodeName := name != "" && name == d.Name
 		named := name == serial || name == numbered || isNodeName
 		indexFits := index == 0 || index == d.Index
-		if named && d.Open != 0 && indexFits {
+		awaitsRetirement := d.Open != 0
+		if named && awaitsRetirement && indexFits {
 			found, names = d, append(names, numbered)
 		}
 	}

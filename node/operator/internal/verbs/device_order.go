@@ -54,7 +54,7 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 		return api.Ack{}, err
 	}
 	key, _, _ := strings.Cut(name, "@")
-	keyLost := false
+	keyLost := false // the object was a key's version, and the cluster has no key of this name
 	i := slices.IndexFunc(d.Aside, func(o api.AsideObject) bool { return o.Slot == slot && o.Incarnation > 0 })
 	if i >= 0 { // a custodian made it
 		_, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: key})
@@ -144,15 +144,15 @@ func (v *Verbs) signOrder(
 // counted. That is this machine's time, or the cluster's time if it is ahead by at most
 // Config.ClockSkew: the node that has the device goes by the later of its clock and the log's time.
 func (v *Verbs) orderStart(ctx context.Context) time.Time {
-	now := time.Now()
+	start := time.Now()
 	st, err := v.Client.ClusterStatus(v.Polling(ctx))
 	if err != nil {
-		return now
+		return start
 	}
 	for _, t := range []time.Time{st.LogTime, st.Node.Time} {
-		if t.After(now) && t.Sub(now) <= v.ClockSkew {
-			now = t
+		if t.After(start) && t.Sub(start) <= v.ClockSkew {
+			start = t
 		}
 	}
-	return now
+	return start
 }

@@ -22,15 +22,14 @@ import (
 // Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
 func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
-		policy, err := v.Client.PolicyShow(v.Traced(ctx))
+		present, err := v.Client.PolicyShow(v.Traced(ctx))
 		if err != nil {
 			return intent{}, err
 		}
-		present := policy
+		policy := present
 		if q.Policy != nil {
-			dualControl := cmp.Or(q.Policy.DualControl, policy.DualControl)
 			policy = *q.Policy
-			policy.DualControl = dualControl
+			policy.DualControl = cmp.Or(policy.DualControl, present.DualControl)
 		}
 		next, err := proposed(set, &q)
 		if err != nil {
@@ -47,21 +46,22 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 			}
 			return verify.Policy(policy, o.Proposal)
 		}
-		renumbered := set
+		renumbered := set // a digest covers the number, which always changes
 		renumbered.Number = next.Number
-		q.IfChanged = q.IfChanged && renumbered.Digest() == next.Digest() && wire.SamePolicy(policy, present)
-		if !q.IfChanged {
+		unchanged := q.IfChanged && renumbered.Digest() == next.Digest() && wire.SamePolicy(policy, present)
+		if !unchanged {
 			v.announceProposal(ctx, set, next, q.Remove, policy)
 		}
 		confirm := func(ctx context.Context, _ *fsm.Open) error {
-			if q.IfChanged { // a node has opened it all the same
+			if unchanged { // a node has opened it all the same
 				v.announceProposal(ctx, set, next, q.Remove, policy)
 			}
 			return nil
 		}
+		q.IfChanged = unchanged // a node may answer "unchanged" only if this program finds so too
 		send := sending(v.Client.OperatorGovern, q)
 		return intent{
-			kind: fsm.CeremonyGovern, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,
+			kind: fsm.CeremonyGovern, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
 			confirm: confirm,
 		}, nil
 	})
@@ -86,8 +86,8 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 	v.Say("policy from then on: %s", describe.Policy(policy))
 }
 
-// proposed returns the set that a request leads to. Operators to remove may be given by name;
-// proposed replaces the names in the request with fingerprints.
+// proposed returns the set that a request leads to. It also prepares the request for a node: names to remove become
+// fingerprints, Number gets its default, and with IfChanged the operators who are there already are not added.
 func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet, error) {
 	next := fsm.OperatorSet{Cluster: set.Cluster, Number: set.Number + 1, Approvals: set.Approvals}
 	if request.Approvals != 0 {

@@ -68,12 +68,12 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 	answer, err := v.Client.Do(v.Traced(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return api.Key{}, nil, err
-	} else if err == nil && answer.StateAge != 0 {
+	} else if err == nil && answer.StateAge != 0 { // a stale node may show a version that is gone
 		return api.Key{}, nil, retry.Unconfirmed()
 	}
 	imported := func(version plainVersion) bool { return !version.in(key).Gone() && version.in(key).Number != 0 }
 	left := slices.DeleteFunc(slices.Clone(versions), imported)
-	further := api.PrivateImportRequest{ // without the settings of a key
+	further := api.PrivateImportRequest{ // for a key that exists: only the first ceremony has its settings
 		Name: request.Name, Type: request.Type, Node: request.Node, CeremonyTerms: request.CeremonyTerms,
 	}
 	if here := len(versions) - len(left); here > 0 {

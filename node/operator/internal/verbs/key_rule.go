@@ -22,8 +22,9 @@ import (
 // SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller may.
 func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
-		var want fsm.KeyRule
-		if q.Approvals > 0 {
+		setsRule := q.Approvals > 0
+		var want fsm.KeyRule // zero removes the rule
+		if setsRule {
 			var err error
 			if want, err = v.wantedRule(ctx, set, q); err != nil {
 				return intent{}, err
@@ -31,7 +32,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 		}
 		q.Approvers = slices.Clone(q.Approvers)
 		for i, text := range q.Approvers {
-			q.Approvers[i], _, _ = strings.Cut(text, "=")
+			q.Approvers[i], _, _ = strings.Cut(text, "=") // a node takes only the names
 		}
 		check := func(o *fsm.Open) error {
 			if got := o.Change.Rule; o.Change.Name != q.Key || !wire.SameRule(got, want) {
@@ -40,38 +41,40 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 			}
 			return nil
 		}
+		unchanged := false
 		if q.IfChanged {
 			present, err := v.PresentRule(ctx, q.Key)
 			if err != nil {
 				return intent{}, err
 			}
-			q.IfChanged = present.Equal(want)
+			unchanged = present.Equal(want)
 		}
-		if q.IfChanged && q.Approvals <= 0 { // there is no rule to remove, so the name may be mistyped
+		if !setsRule && unchanged { // there is no rule to remove, so the name may be mistyped
 			if _, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key}); err != nil {
 				return intent{}, err
 			}
 		}
-		if q.Approvals > 0 && !q.IfChanged {
+		if setsRule && !unchanged {
 			if err := v.judgeRule(set, q.Key, want); err != nil {
 				return intent{}, err
 			}
 		}
-		if q.Approvals > 0 {
+		if setsRule {
 			_, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key})
 			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 				v.Note("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
 			}
 		}
 		confirm := func(context.Context, *fsm.Open) error {
-			if q.Approvals > 0 && q.IfChanged { // a node has opened it all the same
+			if setsRule && unchanged { // a node has opened it all the same
 				return v.judgeRule(set, q.Key, want)
 			}
 			return nil
 		}
+		q.IfChanged = unchanged // a node may answer "unchanged" only if this program finds so too
 		send := sending(v.Client.KeyRuleSet, q)
 		return intent{
-			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: q.IfChanged,
+			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
 			confirm: confirm,
 		}, nil
 	})
@@ -80,7 +83,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 // PresentRule returns the rule of a key as a node reports it, or zero if there is none.
 func (v *Verbs) PresentRule(ctx context.Context, key string) (rule fsm.KeyRule, _ error) {
 	list, err := v.Client.KeyRuleList(v.Traced(ctx), api.KeyRuleQuery{Key: key})
-	for _, r := range list.Rules {
+	for _, r := range list.Rules { // at most one
 		rule = describe.RuleFromWire(r)
 	}
 	return rule, err

@@ -28,8 +28,11 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 		}
 		check := func(o *fsm.Open) error { return verify.KeyExport(o, q.Key, own) }
 		repeats := func(o *fsm.Open) error {
-			if err := v.checkNoRekeySince(ctx, o.Ceremony); err != nil || strings.Contains(q.Key, "@") {
+			if err := v.checkNoRekeySince(ctx, o.Ceremony); err != nil {
 				return err
+			}
+			if strings.Contains(q.Key, "@") {
+				return nil // check has compared the version; without one, the newest is meant
 			}
 			key, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key})
 			return cmp.Or(err, verify.Equal("version", o.Export.N, uint64(key.Newest)))
@@ -45,8 +48,11 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 // but names a wrapped key that no node hands out.
 func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error {
 	now, err := v.Client.DKEKStatus(v.Traced(ctx))
-	if err != nil || now.Rekey == nil || now.Rekey.ReplacedAt == nil {
+	if err != nil {
 		return err
+	}
+	if now.Rekey == nil || now.Rekey.ReplacedAt == nil {
+		return nil
 	}
 	c, err := v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: id.String()})
 	if err == nil && !c.OpenedAt.After(*now.Rekey.ReplacedAt) {
@@ -104,7 +110,7 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (
 		confirm := func(ctx context.Context, o *fsm.Open) error {
 			recipients, _ := trust.RecipientsOf(o) // verify.KeyImport has read them
 			v.Say("%s", review.WhoSeesImport(v.Session, o, recipients[0]))
-			if o.Source != (fsm.SharingRef{}) && q.Node == "" {
+			if getsDKEK := o.Source != (fsm.SharingRef{}); getsDKEK && q.Node == "" {
 				return v.Approver.Confirm(ctx, session.TopicDKEKHost,
 					"that host gets the DKEK, and --node would choose another")
 			}

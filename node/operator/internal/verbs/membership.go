@@ -139,8 +139,8 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 		}
 	}
 	v.Trust.Unpin(ctx, m)
-	st.DKEK, err = v.Client.DKEKStatus(v.Traced(ctx))
-	if d := wire.LastDeviceOf(st, m.ID); err == nil && d.Open > 0 {
+	st.DKEK, err = v.Client.DKEKStatus(v.Traced(ctx))               // the removal has made its device a former one
+	if d := wire.LastDeviceOf(st, m.ID); err == nil && d.Open > 0 { // not retired yet
 		q := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
 		if _, err = v.Client.DeviceRetire(v.Traced(ctx), q); err == nil {
 			v.Say("recorded the device %s %s as lost", d.Kind, d.Serial)

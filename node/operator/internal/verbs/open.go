@@ -78,8 +78,11 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	var differences map[string]error
 	if !want.unchanged {
 		var attached api.Ceremony
-		if attached, differences, err = v.attach(ctx, set, want); err != nil || attached.ID != "" {
+		if attached, differences, err = v.attach(ctx, set, want); err != nil {
 			return attached, err
+		}
+		if attached.ID != "" {
+			return attached, nil
 		}
 	}
 	var id fsm.CeremonyID // of the request and of the ceremony
@@ -215,6 +218,7 @@ func stillOpenHint(c api.Ceremony) string {
 func (v *Verbs) ApproveOwn(ctx context.Context, opened api.Ceremony) (api.Ceremony, error) {
 	v.ShowWarnings(opened.Warnings, opened.WarningCauses)
 	approved, err := v.Approver.Approve(ctx, opened)
+	// An operator may ask to change a rule without being one of its approvers.
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
 		v.Say("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)
 		return opened, nil

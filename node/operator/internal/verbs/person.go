@@ -51,6 +51,7 @@ func (p person) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, erro
 	return p.SignApproval(ctx, c)
 }
 
+// SendGuarded learns of the ceremony from the progress of a request that waits, or from the error of one that does not.
 func (p person) SendGuarded(
 	ctx context.Context, send func(context.Context) error, matches func(*fsm.Permit) bool,
 ) error {

@@ -63,6 +63,7 @@ func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error)
 	return r.check(ctx, st.DKEK.Rekey)
 }
 
+// check asks a node what stands in the way, and sorts that into obstacles and warnings by the caller's options.
 func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, error) {
 	found, err := r.Client.DKEKRekeyCheck(r.Traced(ctx), r.Hosts)
 	if retry.IsUnknownRoute(err) {
@@ -74,6 +75,7 @@ func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, er
 		found.Obstacles = slices.DeleteFunc(found.Obstacles, isOutage)
 		found.Warnings, found.Outages = append(found.Warnings, found.Outages...), nil
 	}
+	// The warning of a missing escrow is dropped if the caller waives it, and is an obstacle once the refill is next.
 	at := slices.IndexFunc(found.Warnings, verify.IsEscrowStop(found))
 	if at >= 0 && (r.WithoutEscrow || verify.StopsForEscrow(now)) {
 		if !r.WithoutEscrow {
@@ -90,16 +92,16 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 		return state, err
 	}
 	now := st.DKEK.Rekey
-	first := !r.begun && !r.resumes(ctx, st)
+	newRequest := !r.begun && !r.resumes(ctx, st) // a rekey in the status is then an earlier one
 	state.Step = now.Step
 	r.begun, r.refilling = true, nil
-	if first {
+	if newRequest {
 		if err := r.checkBefore(ctx, now); err != nil {
 			return state, err
 		}
 	}
-	begins := first && now.Step == api.RekeyDone && r.Before != ""
-	state.Done = now.Step == api.RekeyRetire || now.Step == api.RekeyDone && !begins
+	begins := newRequest && now.Step == api.RekeyDone && r.Before != ""
+	state.Done = now.Step == api.RekeyRetire || (now.Step == api.RekeyDone && !begins) // Retire runs separately
 	if state.Done {
 		if st.StateAgeSeconds != 0 {
 			return State{}, retry.Unconfirmed()
@@ -159,7 +161,7 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 	case state.Step == api.RekeyDrop:
 		const stalled = "the leader drops nothing while a device is being filled, or too few holders answer"
 		return r.poll(ctx, stalled, dropping)
-	case state.Waiting != "":
+	case state.Waiting != "": // a card or token still loads its keys
 		return r.poll(ctx, "no further device is erased until then", verify.Loading)
 	case r.refilling != nil:
 		return r.poll(ctx, "a node has not reported its device", r.unreported)
@@ -186,8 +188,11 @@ func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.St
 		text := "waiting for a node that answers"
 		st, err := r.RekeyStatus(ctx)
 		if err == nil {
-			if text, err = progress(st); text == "" || err != nil {
+			if text, err = progress(st); err != nil {
 				return err
+			}
+			if text == "" {
+				return nil
 			}
 		} else if !retry.IsTransient(err) {
 			return err

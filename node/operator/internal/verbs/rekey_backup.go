@@ -32,13 +32,13 @@ func (r *rekeyer) checkBefore(ctx context.Context, now *api.Rekey) error {
 	case now.Step == api.RekeyDone && r.Before == "":
 		r.Say("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
 		r.warnOfFailedDeal(ctx)
-	case now.Step == api.RekeyDone, now.Step == api.RekeyDeal:
+	case now.Step == api.RekeyDone, now.Step == api.RekeyDeal: // no earlier rekey is in the way
 	case now.Step == api.RekeyRetire && r.Before != "":
 		return session.Block(session.GuardOrder, retire, notBegunErr)
 	case now.Step == api.RekeyRetire:
 		r.Warn("%v; %s", notBegunErr, retire)
-	case r.Before == "":
-	case now.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before):
+	case r.Before == "": // the caller only wants to go on
+	case now.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before): // too late to write that backup
 		return session.Block(session.GuardOrder,
 			"run nodectl dkek rekey without --before: it says what is left of that one", notBegunErr)
 	default:
@@ -82,8 +82,10 @@ func (r *rekeyer) addBackup(ctx context.Context, st api.Status, kcv string) erro
 		if localfile.IsAbsent(path) {
 			return r.writeBackup(ctx, path)
 		}
-		if complete, err := r.hasAllKeys(ctx, path, st, kcv); complete || err != nil {
+		if complete, err := r.hasAllKeys(ctx, path, st, kcv); err != nil {
 			return err
+		} else if complete {
+			return nil
 		}
 	}
 }
@@ -101,7 +103,7 @@ func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kc
 	held := newBackedUp()
 	b, err := backupfile.Scan(ctx, r.Busy, path, held.addKey, held.addVersion)
 	if err != nil || b.Cluster.String() != st.Cluster.ID || keysUnder(b) != kcv {
-		return false, ctx.Err()
+		return false, ctx.Err() // an unreadable file is just no such backup, unless the scan was interrupted
 	}
 	defer r.Busy(describe.Doing(api.KeyList))()
 	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {

@@ -69,7 +69,7 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	if err != nil {
 		return none, err
 	}
-	want := verify.ShareSet{Holders: []api.Endpoint{}, Threshold: st.DKEK.Threshold}
+	want := verify.ShareSet{Holders: []api.Endpoint{}, Threshold: st.DKEK.Threshold} // nil would be all members
 	want.Change.Replaces = true
 	for _, h := range st.DKEK.Holders {
 		want.Holders = append(want.Holders, api.Endpoint{ID: h.Node, Name: h.Name})
@@ -101,8 +101,11 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 	if err != nil {
 		return none, err
 	}
-	if err := r.completeBefore(ctx, st); err != nil || found.Writer == "" {
+	if err := r.completeBefore(ctx, st); err != nil {
 		return none, err
+	}
+	if found.Writer == "" { // the check names no host once every key is rewrapped
+		return none, nil
 	}
 	chosen := api.RekeyHosts{Writer: cmp.Or(r.Hosts.Writer, found.Writer)}
 	names := []string{chosen.Writer}
@@ -110,7 +113,9 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 	if chosen.Checker != "" {
 		names = append(names, chosen.Checker)
 	}
-	if chosen != r.Hosts && found.RekeyHosts != r.confirmed {
+	namedByCaller := chosen == r.Hosts
+	confirmedAtDeal := found.RekeyHosts == r.confirmed
+	if !namedByCaller && !confirmedAtDeal {
 		if err := r.Approver.Confirm(ctx, session.TopicDKEKHost, review.Exposure(found.RekeyHosts)); err != nil {
 			return none, err
 		}
@@ -147,8 +152,11 @@ func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony
 			return nil, err
 		}
 		if o.Reason == r.Terms.Reason && r.lacksOwnApproval(ctx, c) {
-			if c, err = r.repeat(ctx, st, c); err != nil || c.ID == "" {
+			if c, err = r.repeat(ctx, st, c); err != nil {
 				return nil, err
+			}
+			if c.ID == "" { // the step has ended meanwhile
+				return nil, nil
 			}
 		}
 		if c.State == api.CeremonyOpen {

@@ -73,7 +73,7 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 	case now.Step != api.RekeyRetire && now.Step != api.RekeyDone:
 		return none, session.Block(session.GuardOrder, "nodectl dkek rekey goes on with it",
 			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", now.Number, now.Step))
-	case len(now.Ceremonies) > 0 && !r.Again:
+	case len(now.Ceremonies) > 0 && !r.Again: // already open: go on below only to add the caller's approval
 		c, err := r.Client.CeremonyShow(r.Traced(ctx), api.CeremonyQuery{ID: now.Ceremonies[0]})
 		if err != nil || !r.lacksOwnApproval(ctx, c) {
 			return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
@@ -102,7 +102,7 @@ func (r retirer) wait(ctx context.Context, state *State) (err error) {
 
 // compare returns an error unless the new backup needs only the new DKEK, and has every version of the old one.
 func (r retirer) compare(ctx context.Context, d api.DKEK) error {
-	var had backupVersions
+	var had backupVersions // stays empty without a comparison, so nothing is missing
 	if !r.WithoutComparison {
 		before, err := had.read(ctx, r.Verbs, r.Before)
 		if errors.Is(err, fs.ErrNotExist) {
@@ -213,7 +213,9 @@ func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string)
 func (versions *backupVersions) lackingIn(later backupVersions) (missing, destroyed []string) {
 	for ref, mark := range versions.marks {
 		now, there := later.marks[ref]
-		if mark == (dkek.Hash{}) || now == mark && later.names[ref.Key] == versions.names[ref.Key] {
+		wasDestroyed := mark == dkek.Hash{}
+		kept := now == mark && later.names[ref.Key] == versions.names[ref.Key]
+		if wasDestroyed || kept {
 			continue
 		}
 		name := fmt.Sprintf("%s@%d", versions.names[ref.Key], ref.N)

@@ -171,7 +171,7 @@ func filledBy(c api.Ceremony) (ids []string, kcv string) {
 }
 
 // unreported names what the reachable nodes have yet to report: their shares of the sharing in
-// force, and the devices that were filled.
+// force, and the devices that were filled. An empty kcv means the DKEK in force.
 func unreported(st api.Status, targets []string, kcv string) []string {
 	if st.DKEK.State != "proven" {
 		return nil // this node has yet to hear of the sharing, or it is already replaced

@@ -86,7 +86,7 @@ func hasEnd(c *fsm.ClientRights, byDefault int64, at *time.Time, seconds int64) 
 	if at != nil {
 		ends = at.UnixMilli()
 	} else if seconds != 0 {
-		ends = 0
+		ends = 0 // a permit has a duration in ValidFor instead
 	}
 	return c.Ends == ends && c.ValidFor == seconds*1000
 }

@@ -18,7 +18,7 @@ import (
 
 // SharesNotLost returns an error if too few shares are left for a rekey to go on.
 func SharesNotLost(st api.Status) error {
-	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) {
+	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) { // one topic for each warning
 		return session.Block(session.GuardObstacle, "do what that says",
 			errors.New("the rekey is blocked: "+st.Warnings[at]))
 	}
@@ -44,7 +44,7 @@ func DueRefills(st api.Status, withoutEscrow bool) (due []safety.Device, waiting
 	switch {
 	case refills.Software != nil:
 		return refills.Software, "", nil
-	case refills.Hardware == nil:
+	case refills.Hardware == nil: // all devices that are left are unavailable
 		return nil, "", session.Block(session.GuardDevices, "do what that says, and run this again",
 			errors.New(strings.Join(refills.Unavailable, "; ")))
 	}

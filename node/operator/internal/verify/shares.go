@@ -156,7 +156,7 @@ func Escrow(e *fsm.Escrow, request api.EscrowRequest) error {
 	return nil
 }
 
-// Quorum checks that the holders which were named write the files of an export.
+// Quorum checks that the holders which were named write the files of an export. With nil, the node chooses them.
 func Quorum(o *fsm.Open, holders []api.Endpoint) error {
 	for _, m := range holders {
 		if !slices.ContainsFunc(o.Quorum, func(id dkek.NodeID) bool { return id.String() == m.ID }) {

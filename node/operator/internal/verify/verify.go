@@ -109,7 +109,7 @@ func Expiry(o *fsm.Open, lifetime, skew time.Duration) error {
 func (e *ExpiryError) Hint() string {
 	hint := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
 	if e.over > 0 && e.over < fsm.MaxCeremonyTime {
-		accept := (e.over + time.Minute).Truncate(time.Minute) + time.Minute
+		accept := (e.over + time.Minute).Truncate(time.Minute) + time.Minute // rounded up, with a minute to spare
 		hint += fmt.Sprintf("; the log's time never goes back: "+
 			"until the clocks have reached it, --clocks-apart %s accepts that a ceremony is open for that much longer",
 			api.FormatSeconds(int64(accept/time.Second)))
