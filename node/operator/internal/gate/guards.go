@@ -53,8 +53,10 @@ func (g *Gate) CheckAtMajority(ctx context.Context, check func(api.Status) error
 			return checkErr == nil, nil
 		})
 	})
-	if passed || err != nil {
+	if err != nil {
 		return err
+	} else if passed {
+		return nil
 	}
 	return lastCheckErr
 }
@@ -138,7 +140,7 @@ func (g *Gate) checkFormerPolicy(ctx context.Context, step *plan.Step, c *plan.P
 // checkFormerRule checks the terms of the rule that an Open names by its number. If other approvers were faster, that
 // rule may be replaced or removed by now, and a signature then has no effect.
 func (g *Gate) checkFormerRule(ctx context.Context, step *plan.Step, o *fsm.Open, shown api.KeyRule) error {
-	if shown.Approvals == 0 { // checkPresentRule has compared that
+	if shown.Approvals == 0 { // the key has no rule, which checkPresentRule has compared with the Open
 		return nil
 	}
 	contradicts := func(rule api.KeyRule) bool {
@@ -154,15 +156,17 @@ func (g *Gate) checkFormerRule(ctx context.Context, step *plan.Step, o *fsm.Open
 // checkFormerKey checks the key's rule and its number of copies, as the review has shown them.
 func (g *Gate) checkFormerKey(ctx context.Context, step *plan.Step, o *fsm.Open, c *plan.KeyChange) error {
 	shown, actual := c.Before.Copies, o.KeyPolicy.Before.Copies
-	if err := g.checkFormerRule(ctx, step, o, c.Rule); err != nil || shown == actual || shown == c.After.Copies {
+	if err := g.checkFormerRule(ctx, step, o, c.Rule); err != nil {
 		return err
+	} else if shown == actual || shown == c.After.Copies {
+		return nil // the review was right, or the step does not change the copies
 	}
 	// Nodes do not tell the author whether the key or the policy sets a number, so 0 stands for that of the policy.
 	same := func(p api.Policy) bool { return cmp.Or(shown, p.Copies) == cmp.Or(actual, p.Copies) }
 	return g.checkFormer(ctx, step, c.Subject(), func(ctx context.Context) (bool, error) {
 		for _, earlier := range step.Plan.Steps[:step.Index] {
 			if policy, ok := earlier.Terms.(*plan.PolicyChange); ok {
-				return same(policy.Before), nil
+				return same(policy.Before), nil // the review was written under that policy
 			}
 		}
 		if !g.IsOperator { // only the operators, who must sign too, can read the policy

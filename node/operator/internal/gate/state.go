@@ -27,9 +27,8 @@ func (g *Gate) checkWithMembers(ctx context.Context, step *plan.Step, c api.Cere
 	if err != nil {
 		return err
 	}
-	checkedAhead := time.Since(g.checked[exactCeremony{c.ID, string(c.Open)}]) < checkLifetime
-	if checkedAhead && step.Index >= done {
-		return nil
+	if step.Index >= done && g.passedAhead(c) {
+		return nil // the same bytes have just passed all checks below, and the step is not known to be done since
 	}
 	err = g.checkPinned(ctx, step, c, o)
 	if err == nil {
@@ -43,6 +42,12 @@ func (g *Gate) checkWithMembers(ctx context.Context, step *plan.Step, c api.Cere
 		return loggedErr
 	}
 	return err
+}
+
+// passedAhead reports whether CheckAhead has put these exact bytes through checkWithMembers within checkLifetime.
+func (g *Gate) passedAhead(c api.Ceremony) bool {
+	asked, passed := g.checked[exactCeremony{c.ID, string(c.Open)}]
+	return passed && time.Since(asked) < checkLifetime
 }
 
 // checkOrder checks that all steps before the group of a step are done. It returns how many are.
@@ -83,8 +88,10 @@ func (g *Gate) checkState(ctx context.Context, step *plan.Step, o *fsm.Open) err
 	if due, err := g.State.IsDue(ctx, step); err != nil || !due {
 		return cmp.Or(err, errors.New("the step is already done"))
 	}
-	if err := CheckSource(step, o); err != nil || o.Source == (fsm.SharingRef{}) {
+	if err := CheckSource(step, o); err != nil {
 		return err
+	} else if o.Source == (fsm.SharingRef{}) {
+		return nil // it uses no shares
 	}
 	kcv := o.Source.KCV.String()
 	inForce, err := g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
@@ -94,7 +101,7 @@ func (g *Gate) checkState(ctx context.Context, step *plan.Step, o *fsm.Open) err
 	if err != nil || !inForce {
 		return cmp.Or(err, fmt.Errorf("it uses the shares of epoch %d, which are not in force", o.Source.Epoch))
 	} else if step.Rekeyed {
-		return g.State.RecordNewKCV(kcv)
+		return g.State.RecordNewKCV(kcv) // the plan cannot name its new DKEK, so all steps must use the first seen
 	}
 	return nil
 }
@@ -129,8 +136,8 @@ func (g *Gate) checkLogged(ctx context.Context, c api.Ceremony) error {
 // exactCeremony identifies a ceremony together with the bytes to sign.
 type exactCeremony struct{ id, open string }
 
-// CheckAhead asks the members about several ceremonies before the first is signed. It stops at an error, which the
-// gate finds again and reports.
+// CheckAhead asks the members about several ceremonies before the first is signed, since each signature delays
+// their next answers. It stops at an error, which Admit finds again and reports.
 func (g *Gate) CheckAhead(ctx context.Context, ceremonies []api.Ceremony) {
 	g.checked = map[exactCeremony]time.Time{}
 	if len(ceremonies) < 2 {

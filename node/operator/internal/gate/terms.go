@@ -112,7 +112,7 @@ func CheckSource(step *plan.Step, o *fsm.Open) error {
 		return errors.New("only one of the ceremony and the step generates a new DKEK")
 	case reshares && (o.Plan.Previous != o.Source.Hash || o.Plan.KCV != o.Source.KCV):
 		return errors.New("it deals other shares than it names as its source")
-	case o.Source == (fsm.SharingRef{}):
+	case o.Source == (fsm.SharingRef{}): // it uses no shares
 		return nil
 	case usesNewDKEK != step.Rekeyed:
 		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", o.Source.KCV)
