@@ -70,7 +70,7 @@ func (a stepApprover) SendGuarded(
 		const hint = "to ask again, make a new plan: nodectl plan cancel %.16s, and then the same command"
 		return hints.With(fmt.Sprintf(hint, r.plan.ID), sendErr)
 	} else if !ok || apiErr.Pending == nil {
-		return sendErr
+		return sendErr // it has succeeded or failed without a ceremony
 	}
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: apiErr.Pending.Ceremony})
 	if err == nil && c.Reason != a.step.CeremonyTerms().Reason {

@@ -40,6 +40,7 @@ func (r *Run) preferLeader(ctx context.Context) {
 
 // postpone reports whether the author's approval of a ceremony is left to signPostponed.
 func (r *Run) postpone(step *plan.Step, c api.Ceremony) bool {
+	// Only a ceremony whose other approvers wait for the author can be postponed: nobody completes it meanwhile.
 	o, err := fsm.ParseOpen(c.Open)
 	if err != nil || r.postponed == nil || !step.InRound() || !gate.AwaitsAuthor(step, c, o) {
 		return false
@@ -57,14 +58,14 @@ func (r *Run) signPostponed(ctx context.Context, open []begunStep) (*plan.Step, 
 			steps, ceremonies = append(steps, begun.Step), append(ceremonies, c)
 		}
 	}
-	r.postponed = nil
+	r.postponed = nil // so that ApproveOwn signs now, and does not postpone again
 	r.checkAhead(ctx, ceremonies)
 	defer r.muteVerbs()()
 	for i, step := range steps {
 		ceremonies[i].Warnings = nil // the verb has shown them
-		_, err := r.Poll(ctx, 0, func() (bool, error) {
+		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
 			_, err := r.verbsFor(step).ApproveOwn(ctx, ceremonies[i])
-			return true, err
+			return true, err // Poll only repeats this after a transient error
 		})
 		if err != nil {
 			return step, err
@@ -136,7 +137,7 @@ func (r *Run) createKey(ctx context.Context) error {
 		return !r.createsQuickly || sent || s.NewKey() == nil || strings.HasPrefix(s.NewKey().Type, "rsa")
 	}
 	if i := slices.IndexFunc(steps, endsBatch); i >= 0 {
-		steps = steps[:max(i, 1)]
+		steps = steps[:max(i, 1)] // the first is due in any case
 	}
 	began := time.Now()
 	answers := make([]keyAnswer, len(steps))

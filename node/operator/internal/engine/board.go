@@ -68,19 +68,20 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*Reviewed, error) {
 			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the file of --plan-out"}
 }
 
+// plansWith merges the plans in the journal with those of the members, and reviews those whose ID has a prefix.
 func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*Reviewed, error) {
 	own, err := e.PreparePlans(ctx)
 	if err != nil {
 		return nil, err
 	}
-	stored, err := e.journals.Plans(own, prefix)
+	byID, err := e.journals.Plans(own, prefix)
 	if err != nil {
 		return nil, err
 	}
 	boards := askEach(ctx, e.Trust.Members(), func(ctx context.Context) (found []api.PostedPlan, _ error) {
 		list, err := e.Client.PlanList(ctx)
 		for _, posted := range list.Plans {
-			posted.Document = stored[posted.ID].Document
+			posted.Document = byID[posted.ID].Document
 			if posted.Document == nil && strings.HasPrefix(posted.ID, prefix) {
 				shown, _ := e.Client.PlanShow(ctx, api.PlanQuery{ID: posted.ID}) // another member may have it
 				posted.Document = shown.Document
@@ -92,19 +93,19 @@ func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*Reviewed, err
 		return found, err
 	})
 	for _, posted := range slices.Concat(boards...) {
-		if api.PlanID(posted.Document) != posted.ID {
-			posted.Document = stored[posted.ID].Document
+		if api.PlanID(posted.Document) != posted.ID { // a missing or false document must not replace a good one
+			posted.Document = byID[posted.ID].Document
 		}
-		posted.Reports = append(posted.Reports, stored[posted.ID].Reports...)
-		stored[posted.ID] = posted
+		posted.Reports = append(posted.Reports, byID[posted.ID].Reports...)
+		byID[posted.ID] = posted
 	}
-	for id, posted := range stored {
+	for id, posted := range byID {
 		if posted.Document == nil { // on a slow link, one operator's large plans must not hide those of others
 			e.Note("plan %.16q is left out, as no member has sent it in time: try nodectl plan show with that ID", id)
-			delete(stored, id)
+			delete(byID, id)
 		}
 	}
-	plans, err := e.reviewAll(stored, own)
+	plans, err := e.reviewAll(byID, own)
 	e.refuseInfeasible(ctx, plans...)
 	return plans, cmp.Or(err, ctx.Err())
 }
@@ -153,12 +154,14 @@ func (p *Reviewed) verifyReports(operators []api.OperatorKey, reports []api.Plan
 	return slices.SortedFunc(maps.Values(newest), func(a, b api.PlanReport) int { return cmp.Compare(a.Name, b.Name) })
 }
 
-// isNewer compares the ages of two reports. One from a file or a journal has none: see undated.
+// isDated is false for a report from a file or a journal, which has no age.
+func isDated(r api.PlanReport) bool { return r.AgeSeconds >= 0 }
+
 func isNewer(a, b api.PlanReport) bool {
-	return a.AgeSeconds >= 0 && (b.AgeSeconds < 0 || a.AgeSeconds < b.AgeSeconds)
+	return isDated(a) && (!isDated(b) || a.AgeSeconds < b.AgeSeconds)
 }
 
-// undated returns a report as it is stored, without what is true only at the moment.
+// undated returns a report as it is byID, without what is true only at the moment.
 func undated(r api.PlanReport) api.PlanReport {
 	r.AgeSeconds, r.Done = -1, 0
 	if r.State != api.PlanCancelled {
@@ -175,13 +178,13 @@ func reportOf(reports []api.PlanReport, fingerprint string) api.PlanReport {
 func (p *Reviewed) post(
 	ctx context.Context, c *client.Client, members []api.Endpoint, progress api.PlanProgress,
 ) []api.PlanReport {
-	progress.Detail = fmt.Sprintf("%.*s", api.MaxPlanReport/4, api.OneLine(progress.Detail))
+	progress.Detail = fmt.Sprintf("%.*s", api.MaxPlanReport/4, api.OneLine(progress.Detail)) // up to 4 bytes per rune
 	clients := p.ApproverClients()
 	clients = clients[:min(len(clients), api.MaxPlanApprovers)] // further ones need the file
 	return slices.Concat(askEach(ctx, members, func(ctx context.Context) ([]api.PlanReport, error) {
 		q := api.PlanPostRequest{ID: p.ID, Approvers: clients, PlanProgress: progress}
 		posted, err := c.PlanPost(ctx, q)
-		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && !retry.IsUnknownRoute(err) {
+		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && !retry.IsUnknownRoute(err) { // it lacks the plan
 			q.Document = p.Content
 			posted, err = c.PlanPost(ctx, q)
 		}
@@ -209,7 +212,7 @@ func (e *Engine) SyncPlan(ctx context.Context, p *Reviewed) error {
 	case p.State == api.PlanCancelled:
 		e.Note("plan %.16s is not resumed: %v", p.ID, p.Refusal)
 		return journal.Write(j, journal.RecordCancel, undated(cancellationIn(p.Reports)))
-	case p.State == api.PlanDone && last.AgeSeconds >= 0 && last.Done < p.Done:
+	case p.State == api.PlanDone && isDated(last) && last.Done < p.Done:
 		p.post(ctx, e.Client, members, api.PlanProgress{State: p.State, Done: p.Done, Signature: last.Signature})
 	}
 	return nil
@@ -218,7 +221,7 @@ func (e *Engine) SyncPlan(ctx context.Context, p *Reviewed) error {
 // waitingForAuthor says what an approver waits for.
 func (r *Run) waitingForAuthor() string {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
-	if report.State == api.PlanStopped && report.AgeSeconds >= 0 {
+	if report.State == api.PlanStopped && isDated(report) {
 		return fmt.Sprintf("the command of %s has stopped, and must be given again (%s)", report.Name,
 			cmp.Or(report.Detail, "no reason is known"))
 	}
@@ -232,10 +235,10 @@ func (r *Run) waitingForAuthor() string {
 // Without a report there is nothing to wait for: an author who has finished posts no more.
 func (r *Run) authorHasFinished(last *plan.Step) bool {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
-	if report.AgeSeconds < 0 {
+	if !isDated(report) {
 		r.Warn("no node has the author's progress: ask %s whether %s has succeeded", r.plan.Author, last)
 	}
-	return report.AgeSeconds < 0 || report.Done > last.Index
+	return !isDated(report) || report.Done > last.Index
 }
 
 // awaited returns the people whose approval would bring the ceremony of a step closer to its quorums.

@@ -36,7 +36,7 @@ func (e *Engine) CancelPlan(ctx context.Context, p *Reviewed, reason string) err
 		e.Warn("no node has taken the cancellation: tell the other approvers yourself")
 	}
 	if e.Trust.File.Cluster.ID == "" {
-		return nil
+		return nil // there is no cluster yet, and so no ceremony
 	}
 	list, err := e.Client.CeremonyList(e.Traced(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
@@ -54,8 +54,8 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 		return err
 	}
 	if o, err := fsm.ParseOpen(c.Open); err != nil || step.Plan.StepNamedBy(o.Reason) != step {
-		return err
-	} else if c.State == api.CeremonyApproved && o.Permit == nil {
+		return err // nil for a ceremony that only the unsigned list has put under this step
+	} else if c.State == api.CeremonyApproved && o.Permit == nil { // an approved permit can still be denied
 		e.Note("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
 		return nil
 	}
@@ -81,7 +81,7 @@ func cancelledBy(r api.PlanReport) error {
 // noteInfeasible makes the plan invalid if a majority shows that a step which is left cannot be carried out. Without
 // their answers it stays valid: the gate refuses such a step anyway.
 func (r *Run) noteInfeasible(ctx context.Context) {
-	var firstErr error
+	var infeasibleErr error
 	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *view) (bool, error) {
 		ctx, cancel := approvalwait.Timeout(ctx, gate.LagTime)
 		defer cancel()
@@ -95,8 +95,9 @@ func (r *Run) noteInfeasible(ctx context.Context) {
 				return false, err
 			}
 			if stepErr := s.CheckFeasible(st, step); stepErr != nil {
+				// A step that is done need not be feasible any more.
 				if done, err := r.plan.runners[step.Index].done(ctx, v, step); err != nil || !done {
-					firstErr = cmp.Or(firstErr, stepErr)
+					infeasibleErr = cmp.Or(infeasibleErr, stepErr)
 					return true, err
 				}
 			}
@@ -104,14 +105,14 @@ func (r *Run) noteInfeasible(ctx context.Context) {
 		return false, nil
 	})
 	if confirmed {
-		r.plan.infeasibleErr = firstErr
+		r.plan.infeasibleErr = infeasibleErr
 	}
 }
 
 // refuseInfeasible is noteInfeasible for plans that are reviewed.
 func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*Reviewed) {
 	for _, p := range plans {
-		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" {
+		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" { // a set-up may have no cluster to ask
 			r := &Run{Engine: e, plan: p, next: max(p.Done, 0), failures: map[string]int{}}
 			r.forget()
 			r.noteInfeasible(ctx)

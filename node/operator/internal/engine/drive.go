@@ -22,8 +22,8 @@ const maxOpenSteps = fsm.MaxOpenCeremonies / 2
 // begunStep is a step whose ceremony has not ended.
 type begunStep struct {
 	*plan.Step
-	id     string
-	permit bool // the ceremony only permits the step, which must be sent again
+	id     string // of the ceremony; "" if there is none to wait for
+	permit bool   // the ceremony only permits the step, which must be sent again
 }
 
 // drive carries the steps out, one group after the other.
@@ -60,14 +60,14 @@ func (r *Run) drive(ctx context.Context) error {
 func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, error) {
 	var due []*plan.Step
 	for _, step := range group {
-		_, err := r.Poll(ctx, 0, func() (bool, error) {
-			done, err := r.hasState(ctx, step, true)
+		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
+			done, err := r.hasState(ctx, step, stepDone)
 			if err != nil {
 				r.forget()
 			} else if !done {
 				due = append(due, step)
 			}
-			return true, err
+			return true, err // Poll only repeats this after a transient error
 		})
 		if err != nil {
 			return step, err
@@ -111,7 +111,7 @@ func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 // The verb of the step finds all other ceremonies again by itself.
 func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ error) {
 	signed, err := r.signedFor(step)
-	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyChange {
+	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyChange { // ruleRunner.do resumes that
 		return none, err
 	}
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
@@ -130,18 +130,18 @@ func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ er
 // begin starts a step, and tries again for as long as its runner returns a plan.Waiting.
 func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err error) {
 	r.report(step.String())
-	again := false
-	_, err = r.Poll(ctx, 0, func() (bool, error) {
+	tried := false
+	_, err = r.Poll(ctx, noLimit, func() (bool, error) {
 		if err := r.attendIfValid(ctx, step); err != nil {
 			return false, err
 		}
-		if again { // a request without an answer may have had its effect
+		if tried { // a request without an answer may have had its effect
 			r.forget()
-			if done, err := r.hasState(ctx, step, true); done || err != nil {
+			if done, err := r.hasState(ctx, step, stepDone); done || err != nil {
 				return done, err
 			}
 		}
-		again = true
+		tried = true
 		c, err := r.perform(ctx, step)
 		if waitErr, ok := errors.AsType[plan.Waiting](err); ok {
 			r.report(fmt.Sprintf("%s: %s", step, waitErr))
@@ -197,7 +197,7 @@ func (r *Run) complete(ctx context.Context, begun begunStep) error {
 
 // awaitProof waits until people have proven the shares that a step has dealt.
 func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
-	_, err := r.Poll(ctx, 0, func() (bool, error) {
+	_, err := r.Poll(ctx, noLimit, func() (bool, error) {
 		r.report(step.String() + ": the new shares wait for their proof: plug a scratch device into each holder in " +
 			"turn, and run nodectl dkek drill --node NODE")
 		if err := r.CheckValid(ctx); err != nil {
@@ -210,7 +210,7 @@ func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 }
 
 func (r *Run) awaitCeremony(ctx context.Context, begun begunStep) (c api.Ceremony, err error) {
-	_, err = r.Poll(ctx, 0, func() (bool, error) {
+	_, err = r.Poll(ctx, noLimit, func() (bool, error) {
 		next, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: begun.id, After: c.Revision, WaitSeconds: 1})
 		if err != nil {
 			return false, err

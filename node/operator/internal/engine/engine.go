@@ -122,7 +122,9 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*Reviewed, error) {
 
 // PreparePlans updates the pins, and returns the caller's fingerprint. A member may be gone: the plan may remove it.
 func (e *Engine) PreparePlans(ctx context.Context) (own string, err error) {
-	if file := e.Trust.File; file == nil || file.Operators == nil || file.Cluster.ID != "" {
+	file := e.Trust.File
+	awaitsSetup := file != nil && file.Operators != nil && file.Cluster.ID == "" // there is no cluster to ask yet
+	if !awaitsSetup {
 		if _, err := e.PinnedOperators(ctx); err != nil {
 			return "", err
 		}
@@ -147,7 +149,7 @@ func (e *Engine) FindPlan(ctx context.Context, intention string) (*Reviewed, err
 	}
 	plans, err := e.reviewAll(stored, own)
 	for _, p := range plans {
-		ofThisCluster := p.Doc.Cluster == "" || p.Doc.Cluster == e.Trust.File.Cluster.ID
+		ofThisCluster := p.Doc.Cluster == "" || p.Doc.Cluster == e.Trust.File.Cluster.ID // a set-up names none
 		if p.Doc.Intention == intention && p.Approved && ofThisCluster {
 			err := e.SyncPlan(ctx, p)
 			e.refuseInfeasible(ctx, p)

@@ -20,11 +20,11 @@ import (
 // signed, and waives no check.
 func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
 	if p.Refusal != nil || p.Approved || p.State == api.PlanDone || len(p.Steps) == 0 {
-		return
+		return // the caller has nothing to decide
 	}
 	defer func() { p.Lines = e.explainPlan(p) }()
 	st, err := e.statusBefore(ctx, p)
-	p.effects = e.forecastSOPINs(ctx, p, st)
+	p.effects = e.forecastSOPINs(ctx, p, st) // also without a status, since it asks each node
 	if err != nil {
 		text := "the effect on the cluster's protections is not known: " + api.Plain(err.Error())
 		p.effects = append(p.effects, review.Line{Label: "afterwards", Text: text, Unverified: true})
@@ -89,18 +89,19 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *Reviewed, st api.Status)
 			text := fmt.Sprintf(format, args...) + ": run nodectl device enter so-pin there"
 			lines = append(lines, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
 		}
-		keeps := p.beginsWithLostDKEK(st)
-		switch e.describeJoining(ctx, m).SOState {
-		case api.SOPINUnneeded:
+		state := e.describeJoining(ctx, m).SOState
+		known := state == api.SOPINEntered || state == api.SOPINMissing
+		switch {
+		case state == api.SOPINUnneeded:
 			continue
-		case api.SOPINEntered:
-		case api.SOPINMissing:
+		case state == api.SOPINMissing:
 			warn("%s lacks the SO-PIN for step %d", m.Name, steps[0])
-		default:
-			keeps = false
+		case !known:
 			warn("%s does not say whether it has the SO-PIN for step %d, and may lack it", m.Name, steps[0])
 		}
-		if len(steps) > 1 && !keeps {
+		// A node forgets an entered SO-PIN after one use, unless it loads a lost DKEK: then a refill must follow.
+		keepsSOPIN := known && p.beginsWithLostDKEK(st)
+		if len(steps) > 1 && !keepsSOPIN {
 			warn("step %d uses up an SO-PIN that was entered at %s, and step %d needs it again",
 				steps[0], m.Name, steps[1])
 		}
@@ -114,7 +115,7 @@ func (p *Reviewed) stepsThatInitialise(st api.Status, member string) (numbers []
 		due := false
 		switch s := step.Terms.(type) {
 		case *plan.Provision:
-			due = s.Node == member && wire.DeviceOf(st, member).KCV == ""
+			due = s.Node == member && wire.DeviceOf(st, member).KCV == "" // the device has no DKEK yet
 		case *plan.Refill:
 			due = s.Node == member && (st.DKEK.KCV == s.Former || !wire.IsFilled(st, member))
 		}
@@ -125,7 +126,7 @@ func (p *Reviewed) stepsThatInitialise(st api.Status, member string) (numbers []
 	return numbers
 }
 
-// beginsWithLostDKEK reports whether the DKEK is or will be recorded as lost. A node that loads it keeps its SO-PIN.
+// beginsWithLostDKEK reports whether the DKEK is or will be recorded as lost.
 func (p *Reviewed) beginsWithLostDKEK(st api.Status) bool {
 	stolen := func(id string) bool { m, _ := p.Member(id); return m.Stolen }
 	return slices.ContainsFunc(st.Devices, func(d api.Device) bool { return d.KCV == p.Doc.KCV && stolen(d.Node) }) ||

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // ReadPlan is ReviewPlan for the content of a file.
@@ -52,34 +53,37 @@ func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*Reviewed, err
 func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) error {
 	j, doc := e.journals.Of(own, p.ID), p.Doc
 	approval, approvalErr := journal.Read[api.PlanReport](j, journal.RecordApproval)
-	cancel, cancelErr := journal.Read[api.PlanReport](j, journal.RecordCancel)
-	done, doneErr := journal.Read[int](j, journal.RecordDone)
+	ownCancel, cancelErr := journal.Read[api.PlanReport](j, journal.RecordCancel)
+	confirmedDone, doneErr := journal.Read[int](j, journal.RecordDone)
 	if err := cmp.Or(approvalErr, cancelErr, doneErr); err != nil {
 		return err
 	}
 	operators := e.Trust.File.Operators.Operators
 	p.Mine, p.Approved = doc.Author == own, approval.Signature != nil
-	p.Reports = p.verifyReports(operators, append(slices.Clone(reports), approval, cancel))
-	author, _ := plandoc.Signer(operators, plandoc.DomainApproval, p.ID, doc.Author, nil)
+	p.Reports = p.verifyReports(operators, append(slices.Clone(reports), approval, ownCancel))
+	isAuthor := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == doc.Author }
+	author := wire.FirstOf(operators, isAuthor) // zero if the author is no pinned operator
 	p.Author = cmp.Or(author.Name, "unknown")
-	report := reportOf(p.Reports, doc.Author)
-	if cancel.Signature == nil {
+	authorReport := reportOf(p.Reports, doc.Author) // it has a signature only if verifyReports has verified that
+	cancel := ownCancel
+	if ownCancel.Signature == nil {
 		cancel = cancellationIn(p.Reports)
 	}
-	p.State, p.Done = api.PlanStopped, done
+	// p.Done includes the author's progress, which is not signed. So only confirmedDone can outweigh a cancellation.
+	p.State, p.Done = api.PlanStopped, confirmedDone
 	if !p.Mine {
-		p.Done = max(done, report.Done)
+		p.Done = max(confirmedDone, authorReport.Done)
 	}
 	p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.infeasibleErr)
 	switch {
-	case author.Name == "" || report.Signature == nil && !p.drafted:
+	case author.Name == "" || authorReport.Signature == nil && !p.drafted:
 		p.Refusal = hints.With("its author must be an operator, and give the command again",
 			errors.New("the plan does not have the signature of its author"))
-	case cancel.Signature != nil && done < len(p.Steps):
+	case cancel.Signature != nil && confirmedDone < len(p.Steps):
 		p.State, p.Refusal = api.PlanCancelled, cancelledBy(cancel)
 	case p.Done >= len(p.Steps):
 		p.State = api.PlanDone
-	case report.State == api.PlanRunning:
+	case authorReport.State == api.PlanRunning:
 		p.State = api.PlanRunning
 	}
 	p.StepReviews = p.ExplainSteps()
@@ -108,8 +112,10 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *Reviewed) error {
 	if err != nil {
 		return err
 	}
-	if err := e.reviewPlan(p, own, p.Reports); err != nil || p.Refusal != nil || p.Approved {
+	if err := e.reviewPlan(p, own, p.Reports); err != nil || p.Refusal != nil {
 		return cmp.Or(err, p.Refusal)
+	} else if p.Approved {
+		return nil
 	}
 	e.cancelInfeasible(ctx, p)
 	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})

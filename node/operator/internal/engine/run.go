@@ -40,9 +40,9 @@ type Run struct {
 	own        string // the caller's fingerprint
 	isOperator bool
 
-	next        int          // all steps before this index are done
-	performed   map[int]bool // the steps that this call has carried out
-	views       map[string]*view
+	next        int              // all steps before this index are done
+	performed   map[int]bool     // the steps that this call has carried out
+	views       map[string]*view // by member ID
 	viewsExpire time.Time
 	failures    map[string]int // how often a member has not answered, by ID
 
@@ -68,8 +68,10 @@ type shared struct {
 // FollowPlan follows a plan that the caller has approved to its end, and keeps p up to date.
 func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) error {
 	r, err := e.StartPlan(ctx, p, options)
-	if err != nil || r.next == len(p.Steps) {
+	if err != nil {
 		return err
+	} else if r.next == len(p.Steps) {
+		return nil
 	}
 	if err := r.checkOwnRecipient(ctx); err != nil {
 		return err
@@ -92,7 +94,7 @@ func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) e
 		for cancellationIn(r.reports()).Signature == nil && retry.Pause(running, PostEvery) == nil {
 			r.post(running)
 		}
-		stop()
+		stop() // a cancellation interrupts the steps
 	})
 	if r.isAuthor() {
 		err = r.drive(running)
@@ -127,7 +129,7 @@ func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*
 	r.next, err = journal.Read[int](r.journal, journal.RecordDone)
 	r.next = min(max(r.next, 0), len(p.Steps))
 	switch {
-	case err != nil || r.next == len(p.Steps):
+	case err != nil || r.next == len(p.Steps): // a finished plan is not refused, even after its deadline
 		return r, err
 	case p.Refusal != nil:
 		return nil, p.Refusal
@@ -189,7 +191,7 @@ func (r *Run) post(ctx context.Context) int {
 	reports := r.plan.post(ctx, s.client, s.members, s.progress)
 	count := len(reports)
 	for _, known := range s.reports {
-		reports = append(reports, undated(known))
+		reports = append(reports, undated(known)) // keeps what the nodes have forgotten
 	}
 	reports = r.plan.verifyReports(s.operators, reports)
 	r.mu.Lock()
@@ -223,7 +225,7 @@ func (r *Run) acceptMembers() error {
 func (r *Run) approveSteps(ctx context.Context) error {
 	handled := map[string]bool{}
 	for r.next < len(r.plan.Steps) {
-		_, err := r.Poll(ctx, 0, func() (bool, error) {
+		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
 			if err := r.CheckValid(ctx); err != nil {
 				return false, err
 			}
@@ -232,7 +234,7 @@ func (r *Run) approveSteps(ctx context.Context) error {
 			}
 			before := r.next
 			if r.plan.Steps[before].Group != "" && time.Now().Before(r.viewsExpire) {
-				return false, nil
+				return false, nil // a group can be long, so its state is not read again after each signature
 			}
 			if err := r.advance(ctx, len(r.plan.Steps)); err != nil || r.next > before {
 				return true, err
@@ -269,12 +271,13 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 			return false, fmt.Errorf("%s: %w", step, err)
 		case c.State == api.CeremonyOpen:
 			steps, open = append(steps, step), append(open, c)
-		default:
+		default: // it needs no approval any more
 			handled[listed.ID], found = true, true
 		}
 	}
 	r.checkAhead(ctx, open)
 	for i, c := range open {
+		// No step is expected: the gate finds it in the bytes to sign, and does not trust the list.
 		if _, err := r.approve(ctx, c, nil); errors.As(err, new(plan.Waiting)) {
 			continue
 		} else if err != nil {

@@ -51,6 +51,7 @@ func (c *clientRunner) present(ctx context.Context, v *view) (*api.Client, error
 	return clients[c.Fingerprint], err
 }
 
+// done also accepts the result of a later step for the same client, which overwrites that of this one.
 func (c *clientRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
 	client, err := c.present(ctx, v)
 	isResult := func(s plan.Change) bool { return s.(*plan.ClientChange).Matches(client, s.(*plan.ClientChange).After) }
@@ -61,8 +62,8 @@ func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	if time.Now().After(r.viewsExpire) {
 		r.forget()
 	}
-	switch client, err := c.present(ctx, r.viewOf("")); {
-	case err != nil || c.Matches(client, c.After):
+	switch client, err := c.present(ctx, r.viewOf(anyMember)); {
+	case err != nil || c.Matches(client, c.After): // a match leaves nothing to do
 		return none, err
 	case !c.Matches(client, c.Before):
 		return none, step.ChangedMeanwhile("client " + c.Name)
@@ -99,10 +100,13 @@ func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs) (err error) {
 
 type keyRunner struct{ *plan.KeyChange }
 
+// done also accepts the result of a later step for the same key, which overwrites that of this one.
 func (c *keyRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	key, err := v.showKey(ctx, step)
 	switch {
-	case v.isHidden(err): // the caller is an approver under an earlier or a later rule
+	case v.isHidden(err):
+		// The key's rule does not name this approver. If a later step changes the rule, that step is taken to have
+		// dropped them, so this one is past. Otherwise the rule that names them is yet to come, and so is this step.
 		isRuleChange := func(s plan.Change) bool { _, ok := s.(*plan.RuleChange); return ok }
 		return slices.ContainsFunc(c.LaterSteps(), isRuleChange), nil
 	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
@@ -114,14 +118,20 @@ func (c *keyRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, e
 		k, ok := s.(*plan.KeyChange)
 		return ok && keyMatches(key, &c.After, &k.After)
 	}
-	switch {
-	case !isResult(c.KeyChange) && !slices.ContainsFunc(c.LaterSteps(), isResult):
+	if !isResult(c.KeyChange) && !slices.ContainsFunc(c.LaterSteps(), isResult) {
 		return false, nil
-	case c.Before == nil || c.Before.Copies == c.After.Copies:
+	}
+	return c.copiesDone(ctx, v, key)
+}
+
+// copiesDone reports whether a key has the copies that the step sets. In a step, 0 stands for the policy's number.
+func (c *keyRunner) copiesDone(ctx context.Context, v *view, key api.Key) (bool, error) {
+	switch {
+	case c.Before == nil || c.Before.Copies == c.After.Copies: // the step does not change them
 		return true, nil
 	case c.After.Copies != 0:
 		return key.Copies == c.After.Copies, nil
-	case !v.isOperator:
+	case !v.isOperator: // only operators can read the policy, so any change counts
 		return key.Copies != c.Before.Copies, nil
 	}
 	policy, err := cached(ctx, v, &v.knownPolicy, v.Client.PolicyShow)
@@ -135,7 +145,8 @@ func (v *view) isHidden(err error) bool {
 		slices.Contains([]api.Code{api.CodeForbidden, api.CodeNotAllowed, api.CodeNotFound}, apiErr.Code)
 }
 
-// keyMatches reports whether each setting of a key, except for its copies, is that of a or of b.
+// keyMatches reports whether each setting of a key, except for its copies, is that of a or of b. A mix is
+// possible because each setting has its own request.
 func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
 	fixedMatch := key.Type == a.Type && wire.VerbSet(key.Usage) == plan.UsageOf(a) && key.Legacy == a.Legacy
 	clientsMatch := slices.Equal(key.Clients, a.Clients) || slices.Equal(key.Clients, b.Clients)
@@ -146,7 +157,7 @@ func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
 
 func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, err error) {
 	remote, next := r.Client, c.After
-	if c.Before == nil {
+	if c.Before == nil { // a new key; if it exists, an earlier try may have made it, so it is compared below
 		if err = r.createKey(ctx); !errors.Is(err, &api.Error{Code: api.CodeExists}) {
 			return none, err
 		}
@@ -186,7 +197,7 @@ func (c *ruleRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 		}
 	}
 	switch rule, err := r.verbsFor(step).PresentRule(ctx, c.Key); {
-	case err != nil || rule.Equal(describe.RuleFromWire(c.After)):
+	case err != nil || rule.Equal(describe.RuleFromWire(c.After)): // a match leaves nothing to do
 		return none, err
 	case !rule.Equal(describe.RuleFromWire(c.Before)):
 		return none, step.ChangedMeanwhile("the rule of key " + c.Key)

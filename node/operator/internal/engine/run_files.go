@@ -53,7 +53,7 @@ func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 		return false, err
 	}
 	c, o, err := s.show(ctx, v.Engine, status.DKEK.Escrow.Ceremony)
-	if o == nil || step.Rekeyed && o.Source.KCV.String() == step.Plan.Doc.KCV {
+	if o == nil || step.Rekeyed && o.Source.KCV.String() == step.Plan.Doc.KCV { // other terms, or the former DKEK
 		return false, err
 	}
 	for _, p := range s.People {
@@ -98,7 +98,12 @@ func (s *escrowRunner) attend(ctx context.Context, r *Run, step *plan.Step) erro
 	if o == nil || c.State != api.CeremonyApproved || !mayCollect {
 		return err
 	}
-	if s.attended != id {
+	return s.collectDue(ctx, r, c, o, self)
+}
+
+// collectDue collects the files of an approved ceremony that are now up to the caller, whose name is self.
+func (s *escrowRunner) collectDue(ctx context.Context, r *Run, c api.Ceremony, o *fsm.Open, self string) error {
+	if id := o.Ceremony.String(); s.attended != id {
 		s.attended, s.approved, s.stored = id, time.Now(), nil
 	}
 	for _, p := range s.People {
@@ -111,7 +116,7 @@ func (s *escrowRunner) attend(ctx context.Context, r *Run, step *plan.Step) erro
 		switch err := s.collect(ctx, r, o, p.Name, own); {
 		case errors.Is(err, &api.Error{Code: api.CodeWrongState}): // the dealers are not ready, or it has just ended
 			return nil
-		case err != nil && !errors.Is(err, &api.Error{Code: api.CodeExists}):
+		case err != nil && !errors.Is(err, &api.Error{Code: api.CodeExists}): // CodeExists: it is already collected
 			return err
 		}
 		s.stored = append(s.stored, p.Name)
@@ -142,7 +147,7 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, o *fsm.Open, name st
 		next = "checked with your escrow key"
 	}
 	hash := sha256.Sum256(content)
-	q.SHA256 = hash[:]
+	q.SHA256 = hash[:] // with the hash, the same request confirms that the file is stored
 	_, err := r.Client.EscrowCollect(ctx, q)
 	if err == nil || errors.Is(err, &api.Error{Code: api.CodeExists}) {
 		r.Say("wrote %s: %s", path, next)
@@ -182,9 +187,9 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 // checkOwnEscrow checks the caller's file, if the caller has it and its key.
 func (r *Run) checkOwnEscrow(ctx context.Context, o *fsm.Open, name string) (err error) {
 	path, content, file := localfile.FindEscrowFile(r.options.Folder, o, name)
-	if _, keeps := o.Escrow.Person(name); keeps && file == nil {
+	if _, hasShare := o.Escrow.Person(name); hasShare && file == nil {
 		r.Note("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)
-	} else if keeps && r.options.EscrowKeys != nil {
+	} else if hasShare && r.options.EscrowKeys != nil {
 		_, err = localfile.EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Check(ctx)
 	}
 	return err

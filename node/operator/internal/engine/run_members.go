@@ -21,7 +21,7 @@ type removeRunner struct {
 func (s *removeRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	m, _ := step.Plan.Member(s.Node)
 	st, err := v.status(ctx)
-	deviceRecorded := !m.Stolen || wire.LastDeviceOf(st, m.ID).Open == 0
+	deviceRecorded := !m.Stolen || wire.LastDeviceOf(st, m.ID).Open == 0 // no device waits to be recorded as lost
 	return err == nil && !wire.IsMember(st, m.ID) && deviceRecorded, err
 }
 
@@ -58,6 +58,7 @@ type provisionRunner struct{ *plan.Provision }
 
 func (s *provisionRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
+	// After a later deal the device no longer has the DKEK in force, but this step must stay done.
 	refilledLater := !step.Rekeyed && step.Plan.Steps[len(step.Plan.Steps)-1].Rekeyed
 	return wire.IsFilled(st, s.Node) || refilledLater && wire.RekeyIsPast(st, step.Plan.Doc.KCV, api.RekeyDeal), err
 }

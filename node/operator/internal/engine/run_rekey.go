@@ -113,6 +113,7 @@ func (s *dropRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, err
 	return v.isPast(ctx, s.RekeyTerms, api.RekeyDrop)
 }
 
+// do only waits: the nodes carry this step out by themselves.
 func (s *dropRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	_, st, err := r.rekeyFor(ctx, step, s.RekeyTerms)
 	if err == nil && !wire.RekeyIsPast(st, s.Former, api.RekeyDrop) {

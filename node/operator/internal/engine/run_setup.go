@@ -68,7 +68,7 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 
 // writeNewClusterFile replaces no file. Another operator who shares the path may have been faster.
 func writeNewClusterFile(path string, file *client.ClusterFile) error {
-	if path == "" {
+	if path == "" { // the pins are only in memory
 		return nil
 	} else if localfile.IsAbsent(path) {
 		if err := localfile.MakeFolder(filepath.Dir(path)); err != nil {
@@ -135,7 +135,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
 	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
 		return none, fmt.Errorf("%s is in another cluster", m.Name)
-	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)):
+	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)): // it has joined, or is busy
 		return none, catchingUpErr
 	case err != nil:
 		return none, unprepared(m.Endpoint, err)
@@ -148,9 +148,9 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	}
 	request.Token = s.token
 	if _, err = node.SetupEnter(ctx, request); !retry.IsTransient(err) {
-		s.token = ""
+		s.token = "" // it is used up or refused
 	}
-	return none, cmp.Or(err, error(catchingUpErr))
+	return none, cmp.Or(err, error(catchingUpErr)) // after a success too: the step is done once the node votes
 }
 
 // sponsorFor returns the ID of another member that answers and stays in the cluster, or "".

@@ -49,6 +49,8 @@ func (r *Run) forget() {
 	r.views, r.viewsExpire = map[string]*view{}, time.Now().Add(time.Second)
 }
 
+const anyMember = "" // names the view of whichever member the client chooses
+
 func (r *Run) viewOf(member string) *view {
 	if r.views[member] == nil {
 		r.views[member] = &view{Run: r, knownKeys: keyAnswers{}}
@@ -85,44 +87,50 @@ func (r *Run) majorityOfViews(
 		} else {
 			no++
 		}
-		if yes >= needed || no > len(members)-needed {
+		if yes >= needed || no > len(members)-needed { // the other answers cannot change the result
 			return yes >= needed, nil
 		}
 	}
 	return false, firstErr
 }
 
-// hasState reports whether a step is confirmed as done or, if done is false, as not done. Without a majority for
-// either, both are false. DESIGN.md explains the exceptions.
-func (r *Run) hasState(ctx context.Context, step *plan.Step, done bool) (bool, error) {
+type stepState bool
+
+const stepDone, stepNotDone stepState = true, false
+
+// hasState reports whether a step is confirmed to be in a state. Without a majority for either, it is in neither.
+func (r *Run) hasState(ctx context.Context, step *plan.Step, want stepState) (bool, error) {
 	confirms := func(ctx context.Context, v *view) (bool, error) {
-		is, err := r.plan.runners[step.Index].done(ctx, v, step)
-		return is == done, err
+		done, err := r.plan.runners[step.Index].done(ctx, v, step)
+		return stepState(done) == want, err
 	}
+	var assumed stepState
 	switch {
 	case step.Evidence == plan.ByAuthor && !r.isAuthor() && step.Index == len(r.plan.Steps)-1:
-		return r.authorHasFinished(step) == done, nil
-	case !r.isOperator && !slices.Contains(step.Approvers, r.own): // the operators who sign too check the order
-		return done, nil
+		assumed = stepState(r.authorHasFinished(step)) // no ceremony follows, so only the author's report can tell
+	case !r.isOperator && !slices.Contains(step.Approvers, r.own):
+		assumed = stepDone // it is not this approver's step; the operators who sign too check the order
 	case step.Evidence == plan.ByAuthor && (!r.isAuthor() || r.performed[step.Index]):
-		return done, nil
+		assumed = stepDone // only the author can see it, and signs the next ceremony only after performing it
 	case step.Evidence == plan.ByMajority:
 		return r.majorityOfViews(ctx, confirms)
+	default: // no majority can confirm a file of the author, or the start of a cluster
+		return confirms(ctx, r.viewOf(anyMember))
 	}
-	return confirms(ctx, r.viewOf(""))
+	return assumed == want, nil
 }
 
-// advance reads the state again, and moves past the steps before end that are done.
+// advance reads the state again, and moves past the steps before end that are done. It records them despite an error.
 func (r *Run) advance(ctx context.Context, end int) (err error) {
 	r.forget()
 	start := r.next
-	for done := true; done && err == nil && r.next < end; {
-		step := r.plan.Steps[r.next]
-		if done, err = r.hasState(ctx, step, true); err == nil {
+	for ; r.next < end; r.next++ {
+		step, done := r.plan.Steps[r.next], false
+		if done, err = r.hasState(ctx, step, stepDone); err == nil {
 			err = r.attend(ctx, step)
 		}
-		if done && err == nil {
-			r.next++
+		if err != nil || !done {
+			break
 		}
 	}
 	if r.next == start {
@@ -140,17 +148,19 @@ func (r *Run) attend(ctx context.Context, step *plan.Step) error {
 	return nil
 }
 
-// Poll calls try at growing intervals until it returns true, and returns false after limit. A limit of 0 is none.
+const noLimit time.Duration = 0
+
+// Poll calls try at growing intervals until it returns true, and returns false after limit, unless that is noLimit.
 // It tolerates transient errors for verbs.FollowTimeout.
 func (r *Run) Poll(ctx context.Context, limit time.Duration, try func() (bool, error)) (bool, error) {
-	began, heard := time.Now(), time.Now()
+	began, lastAnswer := time.Now(), time.Now()
 	for pause := 5 * time.Millisecond; ; pause = min(pause*3/2, time.Second) {
 		switch ok, err := try(); {
 		case err == nil && (ok || limit > 0 && time.Since(began) > limit):
 			return ok, nil
 		case err == nil:
-			heard = time.Now()
-		case !retry.IsTransient(err) || time.Since(heard) > verbs.FollowTimeout:
+			lastAnswer = time.Now()
+		case !retry.IsTransient(err) || time.Since(lastAnswer) > verbs.FollowTimeout:
 			return false, err
 		default:
 			r.report("trying again: " + err.Error())
@@ -178,7 +188,7 @@ func (r *Run) IsDue(ctx context.Context, step *plan.Step) (bool, error) {
 	if step.Group == "" || time.Now().After(r.viewsExpire) { // the steps of a group share recent answers
 		r.forget()
 	}
-	due, err := r.hasState(ctx, step, false)
+	due, err := r.hasState(ctx, step, stepNotDone)
 	return due && step.Index >= r.next, err
 }
 
@@ -210,7 +220,7 @@ func (r *Run) CheckValid(ctx context.Context) error {
 	if err := cmp.Or(ctx.Err(), gate.CheckPlan(r.Session, r.plan.Plan, r.plan.infeasibleErr)); err != nil {
 		return err
 	}
-	if r.plan.Doc.Cluster == "" {
+	if r.plan.Doc.Cluster == "" { // a set-up names no cluster, so the journal binds it to the first that is pinned
 		return journal.Swap(r.journal, journal.RecordCluster, "", r.Trust.File.Cluster.ID)
 	}
 	return nil
