@@ -131,9 +131,9 @@ func (o *ordering) addRule(c plan.RuleChange) {
 	o.rules[c.Key] = &c
 	o.needApprovers(c.Before)
 	switch {
-	case c.Before.Approvals == 0:
+	case c.Before.Approvals == 0: // the key gets its first rule
 		o.add(phaseRestrict, &c)
-	case c.After.Approvals == 0:
+	case c.After.Approvals == 0: // the rule is removed
 		o.add(phaseGrant, &c)
 	default:
 		o.replaced = append(o.replaced, c.Key)
@@ -163,11 +163,11 @@ func (o *ordering) addKey(c plan.KeyChange) {
 	}
 	kept := slices.DeleteFunc(slices.Clone(old), func(f string) bool { return !slices.Contains(next, f) })
 	switch { // an empty list admits every client
-	case len(old) == 0 || len(next) > 0 && len(kept) == len(next):
+	case len(old) == 0 || len(next) > 0 && len(kept) == len(next): // no client is added
 		add(phaseRestrict, c)
-	case len(next) == 0 || len(kept) == len(old):
+	case len(next) == 0 || len(kept) == len(old): // no client is removed
 		add(phaseGrant, c)
-	case rule == nil || rule.Before.Approvals == 0 || rule.After.Approvals == 0:
+	case rule == nil || rule.Before.Approvals == 0 || rule.After.Approvals == 0: // the rule is not replaced too
 		o.replaced = append(o.replaced, c.After.Name)
 		add(phaseReplace, c)
 	default: // former clients must not get the new rule, nor new clients the former one
@@ -186,7 +186,7 @@ func (o *ordering) addKey(c plan.KeyChange) {
 func (o *ordering) addClient(c plan.ClientChange) error {
 	switch {
 	case c.After == nil && o.needed[c.Fingerprint] && !o.added[c.Name] && !o.added[c.Fingerprint]:
-		o.add(phaseCleanUp, &c)
+		o.add(phaseCleanUp, &c) // it has yet to approve, and no new client needs its name or key
 	case c.After == nil:
 		o.add(phaseRevoke, &c)
 	case c.Role == api.Approver:
@@ -207,10 +207,10 @@ func (o *ordering) changeUser(c plan.ClientChange) error {
 	if !first.After.Equal(c.Before) {
 		o.add(phaseRevoke, &first)
 	}
-	c.Before = first.After
+	c.Before = first.After // c is now the rest of the change
 	loses := slices.IndexFunc(o.replaced, func(key string) bool { return c.Before.ExceedsOn(key, c.After) })
 	switch {
-	case c.Before.Equal(c.After):
+	case c.Before.Equal(c.After): // the first step was the whole change
 	case loses < 0:
 		o.add(phaseUsers, &c)
 	case !slices.ContainsFunc(o.replaced, func(key string) bool { return c.After.ExceedsOn(key, c.Before) }):

@@ -49,7 +49,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) er
 		if err != nil {
 			return err
 		}
-		peers = strings.Fields(status.Node.Address)
+		peers = strings.Fields(status.Node.Address) // one address, or none if it is empty
 		ahead[status.Node.Name] = time.Until(status.Node.Time)
 	}
 	for _, code := range codes {
@@ -99,22 +99,22 @@ func (dr *Drafter) problemsOf(code nodecode.Code, state api.SetupState) []string
 
 // clockProblems compares the fastest clock with the slowest and, if those agree, with this machine's.
 func (dr *Drafter) clockProblems(ahead map[string]time.Duration) []string {
-	var first, last string
+	var fastest, slowest string
 	for name, by := range ahead {
-		if first == "" || by > ahead[first] {
-			first = name
+		if fastest == "" || by > ahead[fastest] {
+			fastest = name
 		}
-		if last == "" || by < ahead[last] {
-			last = name
+		if slowest == "" || by < ahead[slowest] {
+			slowest = name
 		}
 	}
-	gap := ahead[first] - ahead[last]
+	gap, comparedWith := ahead[fastest]-ahead[slowest], slowest
 	if gap <= maxClockGap {
-		gap, last = ahead[first].Abs(), "this machine"
+		gap, comparedWith = ahead[fastest].Abs(), "this machine"
 		if gap <= max(dr.ClockSkew, maxClockGap) {
 			return nil
 		}
 	}
 	return []string{fmt.Sprintf("the clocks of %s and %s differ by %s: synchronise them, for example with NTP",
-		first, last, words.Duration(gap.Round(time.Second)))}
+		fastest, comparedWith, words.Duration(gap.Round(time.Second)))}
 }

@@ -53,7 +53,7 @@ type replacer struct {
 	engine.Draft
 	*Drafter
 	st    api.Status
-	old   api.Endpoint
+	old   api.Endpoint   // without a Fingerprint if it has left, and its key is no longer known
 	spare plandoc.Member // zero if there is none
 }
 
@@ -76,7 +76,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	}
 	earlier, err := dr.FindPlan(ctx, q.intention())
 	r := &replacer{Replacement: q, Drafter: dr, st: st, old: old}
-	r.st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
+	r.st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone}) // no rekey counts as a finished one
 	if err != nil || r.continues(earlier) {
 		return earlier, err
 	} else if findErr != nil {
@@ -101,8 +101,10 @@ func (r *replacer) continues(p *engine.Reviewed) bool {
 	if p == nil || r.Retire && p.Doc.KCV != r.st.DKEK.KCV {
 		return false
 	} else if p.State != api.PlanDone {
+		// Another AcceptLoss needs a new plan, but only until the member is removed.
 		return p.Refusal == nil && (p.AcceptsLoss() == r.removal().AcceptLoss || !wire.IsMember(r.st, r.old.ID))
 	}
+	// A finished plan stands for as long as its results do.
 	m, _ := p.Member(r.old.ID)
 	rekeyed := r.isRekeyed() || m.Stolen && p.Doc.KCV != r.st.DKEK.KCV
 	noRekeyDue := !r.Stolen || r.Retire || rekeyed
@@ -147,7 +149,8 @@ func (r *replacer) draft(ctx context.Context) error {
 	}
 	removes := r.old.Fingerprint != ""
 	// A dead voter only raises the majority, and Restore.Possible says that the other shares are enough. A voter that
-	// runs stays until the end, since the cluster would tolerate one failure less without it.
+	// runs stays until the end, since the cluster would tolerate one failure less without it. But it goes first
+	// if it is stolen, or the spare needs its name or address.
 	runs := slices.ContainsFunc(r.st.Members, func(m api.Member) bool { return m.ID == r.old.ID && m.Reachable })
 	first := !runs || r.Stolen || r.spare.Name == r.old.Name || r.spare.Address == r.old.Address
 	add(removes && first, r.removal())

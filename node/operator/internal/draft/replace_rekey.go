@@ -24,7 +24,7 @@ func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error
 	now, rekey := r.st.DKEK.Rekey, plan.RekeyTerms{Former: r.st.DKEK.KCV}
 	switch {
 	case r.isRekeyed():
-		rekey.Former = now.FormerKCV
+		rekey.Former = now.FormerKCV // an earlier plan has dealt the new DKEK
 	case now.Step == api.RekeyDeal && len(now.Ceremonies) > 0:
 		return session.Block(session.GuardOrder,
 			"end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
@@ -52,6 +52,7 @@ func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error
 	}
 	for _, software := range []bool{true, false} { // software devices first
 		for _, m := range r.Members {
+			// The spare is filled before the deal, so it will have the former DKEK too.
 			hasFormer := wire.DeviceOf(r.st, m.ID).KCV == rekey.Former || m == r.spare && !r.isRekeyed()
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
@@ -87,7 +88,7 @@ func (r *replacer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) er
 func (r *replacer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) error {
 	present := r.st.DKEK.Escrow
 	switch {
-	case present != nil && r.isRekeyed():
+	case present != nil && r.isRekeyed(): // the new DKEK has its escrow
 		return nil
 	case len(r.Escrow) == 0 && present != nil:
 		return verify.NeedsEscrow(strings.Join(present.People, ", "))
@@ -110,7 +111,7 @@ func (r *replacer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 	var hosts api.RekeyHosts // the nodes may not know the planned ones yet, and any two do for this check
 	for _, m := range r.st.Members {
 		if m.Reachable && m.ID != r.old.ID {
-			hosts.Writer, hosts.Checker = m.ID, hosts.Writer
+			hosts.Writer, hosts.Checker = m.ID, hosts.Writer // keeps the last two
 		}
 	}
 	return r.Verbs.CheckRekey(ctx, verbs.Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0}) // the plan makes it

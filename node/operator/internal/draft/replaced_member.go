@@ -22,7 +22,7 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	if err != nil {
 		return err
 	}
-	if wire.IsMember(st, old.ID) || wire.LastDeviceOf(st, old.ID).Open > 0 {
+	if wire.IsMember(st, old.ID) || wire.LastDeviceOf(st, old.ID).Open > 0 { // otherwise both are done
 		text := fmt.Sprintf("%s (%s) will be removed permanently, and its device will be recorded as lost",
 			old.Name, old.ID)
 		if err := dr.Ask(ctx, session.TopicRemoveStolen, text); err != nil {
@@ -44,7 +44,7 @@ func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.End
 	if err != nil && q.With != "" && fsm.CheckName(q.With) != nil {
 		return old, st, session.Invalid("%w", err)
 	}
-	isOld := func(m api.Endpoint) bool {
+	isOld := func(m api.Endpoint) bool { // never with Retire, which is about a former member
 		return (m.Name == q.Node || m.ID == q.Node) && m.ID != spare.ID.String() && !q.Retire
 	}
 	pinned := wire.FirstOf(dr.Trust.Members(), isOld)
@@ -55,7 +55,7 @@ func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.End
 	joined := wire.FirstOf(st.Cluster.Members, func(m api.Endpoint) bool {
 		return isOld(m) && !slices.ContainsFunc(dr.Trust.Members(), func(p api.Endpoint) bool { return p.ID == m.ID })
 	})
-	former, exposed, err := dr.findFormer(ctx, st, q.Node)
+	former, exposed, formerErr := dr.findFormer(ctx, st, q.Node)
 	old = cmp.Or(joined, pinned)
 	switch {
 	case pinned.ID != "" && joined.ID != "":
@@ -64,16 +64,16 @@ func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.End
 		return old, st, reusedName(former, old)
 	case old.ID != "":
 		return old, st, nil
-	}
-	old = former
-	if err == nil && old.ID == "" && q.Retire {
-		err = session.Block(session.GuardOrder, "give the command without --retire first",
+	case formerErr != nil:
+		return former, st, formerErr
+	case former.ID != "":
+		return former, st, nil
+	case q.Retire:
+		return former, st, session.Block(session.GuardOrder, "give the command without --retire first",
 			fmt.Errorf("%s was not removed", q.Node))
-	} else if err == nil && old.ID == "" {
-		err = &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),
-			Hint: "give the whole name, as in nodectl cluster members"}
 	}
-	return old, st, err
+	return former, st, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),
+		Hint: "give the whole name, as in nodectl cluster members"}
 }
 
 // findFormer returns the last former member with this name or ID, or zero. It also reports whether that was stolen, or
@@ -87,7 +87,7 @@ func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (
 	ofMember := func(d api.FormerDevice) bool { return wire.IsMember(st, d.Node) }
 	st.DKEK.FormerDevices = slices.DeleteFunc(slices.Clone(st.DKEK.FormerDevices), ofMember)
 	d := wire.LastDeviceOf(st, name)
-	if wire.IsMember(st, m.ID) || d.Node != "" && d.Node != m.ID {
+	if wire.IsMember(st, m.ID) || d.Node != "" && d.Node != m.ID { // the journal's record is out of date or missing
 		m = plandoc.Member{Endpoint: api.Endpoint{ID: d.Node, Name: d.Name}}
 	}
 	return m.Endpoint, m.Stolen || d.Node != "", err

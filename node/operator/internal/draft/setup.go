@@ -58,10 +58,11 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	}
 	author := dr.firstOperator(s.People)
 	isAuthor := s.NoWait || author.Fingerprint().String() == own
-	for checked := false; ; checked = true {
+	// All operators give the same command. One drafts the plan, and the others wait here until they find it.
+	for firstTry := true; ; firstTry = false {
 		p, err := dr.findSetup(ctx, draft)
 		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
-		if err == nil && !checked && notBegun {
+		if err == nil && firstTry && notBegun {
 			err = dr.checkPrepared(ctx, codes...)
 		}
 		if p != nil && err == nil {
@@ -71,7 +72,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 			return p, err
 		} else if isAuthor {
 			return dr.newSetup(ctx, draft)
-		} else if !checked {
+		} else if firstTry {
 			dr.Say("waiting for %s, who is named first, to give the same command", author.Name)
 		}
 		if err := retry.Pause(ctx, engine.PostEvery); err != nil {
@@ -145,8 +146,10 @@ func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people 
 	dr.Trust.File = &client.ClusterFile{
 		Format: client.ClusterFormat, Cluster: api.Cluster{Members: members}, Operators: &set,
 	}
-	if err := dr.Reconnect(); err != nil || !state.Member {
+	if err := dr.Reconnect(); err != nil {
 		return err
+	} else if !state.Member {
+		return nil // there is no cluster to pin yet
 	}
 	return dr.PinNewCluster(ctx)
 }
@@ -172,13 +175,13 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *en
 			p.State, p.Done = api.PlanStopped, 0
 		}
 		notJoined := clusterfile.Without(plan.EndpointsOf(draft.Members), dr.Trust.Members())
-		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0
+		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0 // a plan that begins with a DKEK has no Join
 		refused := p.Refusal != nil && p.State != api.PlanDone
 		if p.Doc.Intention != draft.Intention || skipsJoins || refused {
 			continue
 		}
 		if difference := setupDifference(p, draft); difference == "" {
-			if found == nil || len(p.Reports) >= len(found.Reports) {
+			if found == nil || len(p.Reports) >= len(found.Reports) { // the plans come newest first
 				found = p
 			}
 		} else if p.State == api.PlanRunning && !p.Mine {
