@@ -161,7 +161,7 @@ func isNewer(a, b api.PlanReport) bool {
 	return isDated(a) && (!isDated(b) || a.AgeSeconds < b.AgeSeconds)
 }
 
-// undated returns a report as it is byID, without what is true only at the moment.
+// undated returns a report as it is stored, without what is true only at the moment.
 func undated(r api.PlanReport) api.PlanReport {
 	r.AgeSeconds, r.Done = -1, 0
 	if r.State != api.PlanCancelled {
