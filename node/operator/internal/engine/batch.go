@@ -124,31 +124,37 @@ func (v *view) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
 	return v.knownKeys[step].key, v.knownKeys[step].err
 }
 
-// createKey creates the key of the first due step. If the device was quick, it creates the next keys too.
-// Requests that queue at a slow device could time out, so RSA keys are always created one at a time.
+// createKey creates the key of the first due step, and may create the next keys with it. Their steps get those
+// answers when it is their turn.
 func (r *Run) createKey(ctx context.Context) error {
-	step, steps := r.due[0], r.due[:min(len(r.due), maxKeyRequests)]
-	defer delete(r.created, step)
-	if answer, sent := r.created[step]; sent {
+	if answer, sent := r.created[r.due[0]]; sent {
+		delete(r.created, r.due[0]) // another try sends the request again
 		return answer.err
 	}
-	endsBatch := func(s *plan.Step) bool {
-		_, sent := r.created[s]
-		return !r.createsQuickly || sent || s.NewKey() == nil || strings.HasPrefix(s.NewKey().Type, "rsa")
-	}
-	if i := slices.IndexFunc(steps, endsBatch); i >= 0 {
-		steps = steps[:max(i, 1)] // the first is due in any case
-	}
-	began := time.Now()
+	steps, began := r.nextKeys(), time.Now()
 	answers := make([]keyAnswer, len(steps))
 	var requests sync.WaitGroup
 	for i, s := range steps {
 		requests.Go(func() { _, answers[i].err = r.Client.KeyCreate(ctx, *s.NewKey()) })
 	}
 	requests.Wait()
-	for i, s := range steps {
-		r.created[s] = answers[i]
+	for i := 1; i < len(steps); i++ {
+		r.created[steps[i]] = answers[i]
 	}
 	r.createsQuickly = answers[0].err == nil && time.Since(began) < quickCreation
 	return answers[0].err
+}
+
+// nextKeys returns the due steps whose keys are created together. Requests that queue at a slow device could time
+// out, so there are several only if the device was quick, and never for RSA keys.
+func (r *Run) nextKeys() []*plan.Step {
+	steps := r.due[:min(len(r.due), maxKeyRequests)]
+	endsBatch := func(s *plan.Step) bool {
+		_, sent := r.created[s]
+		return !r.createsQuickly || sent || s.NewKey() == nil || strings.HasPrefix(s.NewKey().Type, "rsa")
+	}
+	if i := slices.IndexFunc(steps, endsBatch); i >= 0 {
+		return steps[:max(i, 1)] // the first is due in any case
+	}
+	return steps
 }

@@ -53,20 +53,20 @@ func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*Reviewed, err
 func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) error {
 	j, doc := e.journals.Of(own, p.ID), p.Doc
 	approval, approvalErr := journal.Read[api.PlanReport](j, journal.RecordApproval)
-	ownCancel, cancelErr := journal.Read[api.PlanReport](j, journal.RecordCancel)
+	recordedCancel, cancelErr := journal.Read[api.PlanReport](j, journal.RecordCancel)
 	confirmedDone, doneErr := journal.Read[int](j, journal.RecordDone)
 	if err := cmp.Or(approvalErr, cancelErr, doneErr); err != nil {
 		return err
 	}
 	operators := e.Trust.File.Operators.Operators
 	p.Mine, p.Approved = doc.Author == own, approval.Signature != nil
-	p.Reports = p.verifyReports(operators, append(slices.Clone(reports), approval, ownCancel))
+	p.Reports = p.verifyReports(operators, append(slices.Clone(reports), approval, recordedCancel))
 	isAuthor := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == doc.Author }
 	author := wire.FirstOf(operators, isAuthor) // zero if the author is no pinned operator
 	p.Author = cmp.Or(author.Name, "unknown")
 	authorReport := reportOf(p.Reports, doc.Author) // it has a signature only if verifyReports has verified that
-	cancel := ownCancel
-	if ownCancel.Signature == nil {
+	cancel := recordedCancel
+	if recordedCancel.Signature == nil {
 		cancel = cancellationIn(p.Reports)
 	}
 	// p.Done includes the author's progress, which is not signed. So only confirmedDone can outweigh a cancellation.

@@ -104,20 +104,27 @@ func (r *Run) hasState(ctx context.Context, step *plan.Step, want stepState) (bo
 		done, err := r.plan.runners[step.Index].done(ctx, v, step)
 		return stepState(done) == want, err
 	}
-	var assumed stepState
-	switch {
-	case step.Evidence == plan.ByAuthor && !r.isAuthor() && step.Index == len(r.plan.Steps)-1:
-		assumed = stepState(r.authorHasFinished(step)) // no ceremony follows, so only the author's report can tell
-	case !r.isOperator && !slices.Contains(step.Approvers, r.own):
-		assumed = stepDone // it is not this approver's step; the operators who sign too check the order
-	case step.Evidence == plan.ByAuthor && (!r.isAuthor() || r.performed[step.Index]):
-		assumed = stepDone // only the author can see it, and signs the next ceremony only after performing it
-	case step.Evidence == plan.ByMajority:
-		return r.majorityOfViews(ctx, confirms)
-	default: // no majority can confirm a file of the author, or the start of a cluster
+	if assumed, ok := r.assumedState(step); ok {
+		return assumed == want, nil
+	}
+	if step.Evidence != plan.ByMajority { // a file of the author, or the start of a cluster
 		return confirms(ctx, r.viewOf(anyMember))
 	}
-	return assumed == want, nil
+	return r.majorityOfViews(ctx, confirms)
+}
+
+// assumedState returns the state of a step whose result the caller does not check. For all others, ok is false.
+func (r *Run) assumedState(step *plan.Step) (_ stepState, ok bool) {
+	switch {
+	case step.Evidence != plan.ByAuthor:
+		// An approver who is no operator checks only their own steps. The operators who sign too check the order.
+		return stepDone, !r.isOperator && !slices.Contains(step.Approvers, r.own)
+	case r.isAuthor():
+		return stepDone, r.performed[step.Index]
+	case step.Index == len(r.plan.Steps)-1: // no ceremony follows, so only the author's report can tell
+		return stepState(r.authorHasFinished(step)), true
+	}
+	return stepDone, true // the author signs the next ceremony only after this step
 }
 
 // advance reads the state again, and moves past the steps before end that are done. It records them despite an error.

@@ -162,17 +162,17 @@ func (g *Gate) checkFormerKey(ctx context.Context, step *plan.Step, o *fsm.Open,
 		return nil // the review was right, or the step does not change the copies
 	}
 	// Nodes do not tell the author whether the key or the policy sets a number, so 0 stands for that of the policy.
-	same := func(p api.Policy) bool { return cmp.Or(shown, p.Copies) == cmp.Or(actual, p.Copies) }
+	sameUnder := func(p api.Policy) bool { return cmp.Or(shown, p.Copies) == cmp.Or(actual, p.Copies) }
 	return g.checkFormer(ctx, step, c.Subject(), func(ctx context.Context) (bool, error) {
 		for _, earlier := range step.Plan.Steps[:step.Index] {
 			if policy, ok := earlier.Terms.(*plan.PolicyChange); ok {
-				return same(policy.Before), nil // the review was written under that policy
+				return sameUnder(policy.Before), nil // the review was written under that policy
 			}
 		}
 		if !g.IsOperator { // only the operators, who must sign too, can read the policy
 			return shown == 0 || actual == 0, nil
 		}
 		policy, err := g.Session.Client.PolicyShow(ctx)
-		return same(policy), err
+		return sameUnder(policy), err
 	})
 }

@@ -76,20 +76,28 @@ func (c *ClientChange) Check() error {
 			return errors.New("a client's end is given in whole milliseconds")
 		}
 	}
-	isTokenOrLogin := c.Auth == api.AuthToken || c.Login != nil
-	isKeylessUser := c.Role == api.User && c.Public == nil
-	switch {
-	case c.Before.Equal(c.After):
+	if c.Before.Equal(c.After) {
 		return errors.New("it changes nothing")
-	case (c.Auth == api.AuthLogin) != (c.Login != nil),
+	}
+	return c.checkCredential()
+}
+
+// checkCredential checks that the client is exactly one of a key, a token and a login, with that one's fingerprint.
+func (c *ClientChange) checkCredential() error {
+	isLogin := c.Auth == api.AuthLogin
+	switch {
+	case isLogin != (c.Login != nil),
 		c.Login != nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
 		return errors.New("a login is given with its own binding, and no other client has one")
-	case c.Auth != api.AuthKey && (!isTokenOrLogin || !isKeylessUser):
-		return errors.New("a token or login is a user without a key, and there is no other kind")
-	case c.Before == nil && c.Auth == api.AuthKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint:
-		return errors.New("a client is added with its own public key")
+	case c.Auth == api.AuthKey:
+		if c.Before == nil && fsm.FingerprintOf(c.Public).String() != c.Fingerprint {
+			return errors.New("a client is added with its own public key")
+		}
+		return nil
+	case (isLogin || c.Auth == api.AuthToken) && c.Role == api.User && c.Public == nil:
+		return nil
 	}
-	return nil
+	return errors.New("a token or login is a user without a key, and there is no other kind")
 }
 
 // IsCombined reports whether the step changes a limit and anything else, which needs [fsm.RightsWithLimitsSince].

@@ -79,8 +79,8 @@ func (v *Verbs) checkRepeat(ctx context.Context, set fsm.OperatorSet, c api.Cere
 	case !v.Approver.AcceptsLifetime(lifetime, want.lifetime()):
 		return fmt.Errorf("it lasts %s, until %s, and %s was asked for", words.Duration(lifetime.Round(time.Minute)),
 			words.Time(expires), words.Duration(want.lifetime()))
-	case want.repeats != nil:
-		return want.repeats(o)
+	case want.checkEarlier != nil:
+		return want.checkEarlier(o)
 	}
 	return nil
 }

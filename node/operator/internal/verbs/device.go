@@ -40,7 +40,7 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		check := func(o *fsm.Open) error {
 			return cmp.Or(verify.Recipients(o, target), verify.Successor(o, v.Trust.Members(), replaced))
 		}
-		repeats := func(o *fsm.Open) error {
+		checkEarlier := func(o *fsm.Open) error {
 			now, err := v.Client.DKEKStatus(v.Traced(ctx))
 			// Until the keys are rewrapped, a device can load them only with the former DKEK, so a node gives that one.
 			wantKCV, r := now.KCV, now.Rekey
@@ -53,7 +53,7 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		send := sending(v.Client.DeviceReplace, q)
 		return intent{
 			kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, acceptOutage: q.AcceptOutage,
-			send: send, check: check, repeats: repeats,
+			send: send, check: check, checkEarlier: checkEarlier,
 		}, nil
 	})
 	if replaced.ID == "" { // no member is replaced, so no reshare follows
@@ -152,7 +152,7 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 			q.Node = target.ID
 			check = func(o *fsm.Open) error { return verify.Recipients(o, target) }
 		}
-		repeats := func(o *fsm.Open) error {
+		checkEarlier := func(o *fsm.Open) error {
 			now, err := v.Client.DKEKStatus(v.Traced(ctx))
 			wantEpoch := now.Epoch
 			if !q.InForce && now.Unproven != 0 { // shares that wait for their proof are drilled first
@@ -165,7 +165,9 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 				verify.Equal("sample", o.Sample, cmp.Or(q.Sample, defaultSample)))
 		}
 		send := sending(v.Client.DKEKDrill, q)
-		return intent{kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+		return intent{
+			kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
+		}, nil
 	})
 }
 

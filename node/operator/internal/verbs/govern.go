@@ -31,7 +31,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 			policy = *q.Policy
 			policy.DualControl = cmp.Or(policy.DualControl, present.DualControl)
 		}
-		next, err := proposed(set, &q)
+		next, err := proposed(set, &q) // also completes q
 		if err != nil {
 			return intent{}, err
 		}

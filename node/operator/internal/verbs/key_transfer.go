@@ -27,7 +27,7 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 			return intent{}, err
 		}
 		check := func(o *fsm.Open) error { return verify.KeyExport(o, q.Key, own) }
-		repeats := func(o *fsm.Open) error {
+		checkEarlier := func(o *fsm.Open) error {
 			if err := v.checkNoRekeySince(ctx, o.Ceremony); err != nil {
 				return err
 			}
@@ -39,7 +39,7 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 		}
 		send := sending(v.Client.KeyExport, q)
 		return intent{
-			kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
+			kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
 		}, nil
 	})
 }

@@ -32,8 +32,9 @@ type intent struct {
 	check func(*fsm.Open) error
 	// confirm, if set, may still refuse what the node was free to choose.
 	confirm func(context.Context, *fsm.Open) error
-	// repeats, if set, compares an earlier Open that passed check with what only a node can resolve, such as defaults.
-	repeats func(*fsm.Open) error
+	// checkEarlier, if set, decides whether to attach to an earlier Open that has passed check. It also compares what
+	// a node was free to choose, such as defaults, with what it would choose now.
+	checkEarlier func(*fsm.Open) error
 	// unchanged says that the request has IfChanged, and equals the pins and what a node reports.
 	unchanged bool
 }

@@ -26,7 +26,7 @@ type Retire struct {
 	Before            string
 	After             string
 	WithoutComparison bool
-	Again             bool
+	Again             bool // reshares even if the former DKEK is already retired
 	Holders           []string
 	Threshold         int
 	Terms             api.CeremonyTerms
@@ -63,7 +63,7 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 	switch now := d.Rekey; {
 	case err != nil:
 		return none, err
-	case answer.StateAge != 0 && (now == nil || now.Step == api.RekeyDone):
+	case answer.StateAge != 0 && (now == nil || now.Step == api.RekeyDone): // a stale node may have missed a rekey
 		return none, retry.Unconfirmed()
 	case now == nil:
 		return none, session.Block(session.GuardOrder, "nodectl dkek rekey replaces the DKEK",

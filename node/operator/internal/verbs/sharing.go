@@ -22,9 +22,11 @@ func (v *Verbs) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ce
 		check := func(o *fsm.Open) error {
 			return verify.Sharing(o, v.Trust.Members(), verify.ShareSet{Threshold: q.Threshold})
 		}
-		repeats := v.sameThreshold(ctx, q.Threshold)
+		checkEarlier := v.sameThreshold(ctx, q.Threshold)
 		send := sending(v.Client.DKEKCreate, q)
-		return intent{kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+		return intent{
+			kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
+		}, nil
 	})
 }
 
@@ -51,9 +53,11 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 			}
 			return nil
 		}
-		repeats := v.sameThreshold(ctx, q.Threshold)
+		checkEarlier := v.sameThreshold(ctx, q.Threshold)
 		send := sending(v.Client.DKEKImport, q)
-		return intent{kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats}, nil
+		return intent{
+			kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
+		}, nil
 	})
 }
 
@@ -80,10 +84,10 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 		want := verify.ShareSet{Holders: holders, Threshold: q.Threshold, Files: files}
 		want.Change.Retires = q.Retire
 		check := func(o *fsm.Open) error { return verify.Sharing(o, v.Trust.Members(), want) }
-		repeats := v.sameThreshold(ctx, q.Threshold)
+		checkEarlier := v.sameThreshold(ctx, q.Threshold)
 		send := sending(v.Client.DKEKReshare, q)
 		return intent{
-			kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, repeats: repeats,
+			kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, checkEarlier: checkEarlier,
 		}, nil
 	})
 }
@@ -137,7 +141,7 @@ func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, 
 			return review.SharesOfFormerOperators(d, q.People)
 		})
 		check := func(o *fsm.Open) error { return verify.Escrow(o.Escrow, q) }
-		repeats := func(o *fsm.Open) (err error) {
+		checkEarlier := func(o *fsm.Open) (err error) {
 			for _, p := range q.People {
 				if got, _ := o.Escrow.Person(p.Name); err == nil && p.Node == "" {
 					err = v.checkAnsweringNode(ctx, got.Writer)
@@ -148,7 +152,7 @@ func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, 
 		send := sending(v.Client.DKEKEscrow, q)
 		return intent{
 			kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, allowCollection: q.AllowCollection,
-			send: send, check: check, repeats: repeats,
+			send: send, check: check, checkEarlier: checkEarlier,
 		}, nil
 	})
 }
