@@ -62,7 +62,7 @@ func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.End
 		return old, st, reusedName(pinned, joined)
 	case q.Stolen && exposed && wire.IsMember(st, old.ID):
 		return old, st, reusedName(former, old)
-	case old.ID != "":
+	case old.ID != "": // also if the journal cannot be read, which must not delay a removal
 		return old, st, nil
 	case formerErr != nil:
 		return former, st, formerErr

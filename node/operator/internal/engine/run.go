@@ -229,8 +229,8 @@ func (r *Run) approveSteps(ctx context.Context) error {
 			if err := r.CheckValid(ctx); err != nil {
 				return false, err
 			}
-			if signed, err := r.approveOpen(ctx, handled); signed || err != nil {
-				return signed, err
+			if found, err := r.approveOpen(ctx, handled); found || err != nil {
+				return found, err
 			}
 			before := r.next
 			if r.plan.Steps[before].Group != "" && time.Now().Before(r.viewsExpire) {
@@ -251,12 +251,15 @@ func (r *Run) approveSteps(ctx context.Context) error {
 	return err
 }
 
-// approveOpen signs the plan's ceremonies that lack the caller's approval, and reports whether there were any.
+// approveOpen signs the plan's ceremonies that lack the caller's approval. It reports whether it has handled any.
 func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found bool, _ error) {
 	if r.Trust.File.Cluster.ID == "" {
 		return false, nil
 	}
 	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage})
+	if err != nil {
+		return false, err
+	}
 	var steps []*plan.Step
 	var open []api.Ceremony
 	for _, listed := range slices.Backward(list.Ceremonies) {
@@ -285,7 +288,7 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 		}
 		handled[c.ID], found = true, true
 	}
-	return found, err
+	return found, nil
 }
 
 // approve signs a ceremony if the gate admits it. It is no error if other approvers were faster.

@@ -90,7 +90,7 @@ func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs) (err error) {
 			q.EndsAt, q.Forever = c.After.EndsAt, c.After.EndsAt == nil
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientSet, q)
-	} else if l := limits[0]; wire.Restricts(l) {
+	} else if l := limits[0]; wire.Restricts(l) { // since it is not combined, this is the only change
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientLimit, api.ClientLimitRequest{Client: who, Limit: l})
 	} else {
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit, api.ClientUnlimitRequest{Client: who, Keys: l.Keys})

@@ -66,7 +66,7 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 	return e.Reconnect()
 }
 
-// writeNewClusterFile replaces no file. Another operator who shares the path may have been faster.
+// writeNewClusterFile keeps a file that it finds. Another operator who shares the path may have been faster.
 func writeNewClusterFile(path string, file *client.ClusterFile) error {
 	if path == "" { // the pins are only in memory
 		return nil

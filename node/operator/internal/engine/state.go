@@ -113,14 +113,16 @@ func (r *Run) hasState(ctx context.Context, step *plan.Step, want stepState) (bo
 	return r.majorityOfViews(ctx, confirms)
 }
 
-// assumedState returns the state of a step whose result the caller does not check. For all others, ok is false.
-func (r *Run) assumedState(step *plan.Step) (_ stepState, ok bool) {
+// assumedState reports whether the caller skips the check of a step's result, and which state it then assumes.
+func (r *Run) assumedState(step *plan.Step) (_ stepState, skipsCheck bool) {
 	switch {
 	case step.Evidence != plan.ByAuthor:
 		// An approver who is no operator checks only their own steps. The operators who sign too check the order.
-		return stepDone, !r.isOperator && !slices.Contains(step.Approvers, r.own)
+		skipsCheck = !r.isOperator && !slices.Contains(step.Approvers, r.own)
+		return stepDone, skipsCheck
 	case r.isAuthor():
-		return stepDone, r.performed[step.Index]
+		skipsCheck = r.performed[step.Index]
+		return stepDone, skipsCheck
 	case step.Index == len(r.plan.Steps)-1: // no ceremony follows, so only the author's report can tell
 		return stepState(r.authorHasFinished(step)), true
 	}

@@ -37,8 +37,11 @@ func (g *Gate) checkWithMembers(ctx context.Context, step *plan.Step, c api.Cere
 	if err == nil {
 		err = g.checkState(ctx, step, o)
 	}
+	if err == nil {
+		return g.checkLogged(ctx, c)
+	}
 	// Other approvers may have completed the step meanwhile, and then the checks above fail for a harmless reason.
-	if loggedErr := g.checkLogged(ctx, c); err == nil || errors.Is(loggedErr, ErrNoLongerOpen) {
+	if loggedErr := g.checkLogged(ctx, c); errors.Is(loggedErr, ErrNoLongerOpen) {
 		return loggedErr
 	}
 	return err

@@ -99,6 +99,7 @@ func checkRewrapStep(s *plan.Rewrap, step *plan.Step, o *fsm.Open) error {
 
 func checkPolicyStep(c *plan.PolicyChange, step *plan.Step, o *fsm.Open) error {
 	p, set := o.Proposal, c.OperatorsAfter(step.Operators)
+	// Given its own policy, Changes compares only the operators and the approvals. The policy follows below.
 	if p.Changes(set, p.Policy) || p.EndsDualControl != c.EndsDualControl() {
 		return errors.New("it proposes other operators, approvals or dual control than the step")
 	}

@@ -33,7 +33,7 @@ type Rekey struct {
 type rekeyer struct {
 	Rekey
 	*Verbs
-	begun     bool           // the rekey that the status shows is the caller's
+	begun     bool           // step has run before, so it begins no further rekey
 	confirmed api.RekeyHosts // the hosts that the caller has agreed to
 	refilling []string       // the members whose provisions this step has opened
 
@@ -103,7 +103,7 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	begins := newRequest && now.Step == api.RekeyDone && r.Before != ""
 	state.Done = now.Step == api.RekeyRetire || (now.Step == api.RekeyDone && !begins) // Retire runs separately
 	if state.Done {
-		if st.StateAgeSeconds != 0 {
+		if st.StateAgeSeconds != 0 { // a stale node may have missed a later rekey
 			return State{}, retry.Unconfirmed()
 		}
 		return state, nil

@@ -69,7 +69,7 @@ func HoldersOf(o *fsm.Open) []dkek.Holder {
 	return holders
 }
 
-// FingerprintsIn finds fingerprints by their type, so that none is missed in any kind of ceremony.
+// FingerprintsIn finds the fingerprints in exported fields and slices by their type, for any kind of ceremony.
 func FingerprintsIn(v reflect.Value) (found []string) {
 	if !v.IsValid() || !v.CanInterface() {
 		return nil
