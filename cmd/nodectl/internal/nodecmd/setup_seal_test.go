@@ -1,6 +1,7 @@
 package nodecmd
 
 import (
+	"os"
 	"sync"
 	"testing"
 
@@ -22,4 +23,7 @@ func TestNodesCheckOneFolderAtTheSameTime(t *testing.T) {
 		})
 	}
 	nodes.Wait()
+	if left, err := os.ReadDir(folder); err != nil || len(left) > 0 {
+		t.Errorf("the checks have left %v: %v", left, err)
+	}
 }
