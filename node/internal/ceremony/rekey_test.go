@@ -334,6 +334,7 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 			if before {
 				clustertest.RekeyStep(r.Cluster)
 				clustertest.RekeyStepFor(r.Cluster, api.OutageAccepted)
+				virtualtime.Sleep(time.Minute) // the retire is refused until the card has loaded the key, and reported that
 				clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
 			} else if row := clustertest.Ended(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); !strings.Contains(row.Detail, "odd@1") {
 				t.Errorf("%s: %s", row.Outcome, row.Detail)
