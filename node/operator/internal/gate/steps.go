@@ -17,6 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+var errNoCeremony = errors.New("the step has no ceremony")
+
 // CheckStep compares an Open with the terms of its step: the recipients, and every field that the step lists.
 // CheckTerms has checked the kind and all other fields. A kind of step that is missing here permits nothing.
 func CheckStep(step *plan.Step, o *fsm.Open) error {
@@ -48,7 +50,7 @@ func CheckStep(step *plan.Step, o *fsm.Open) error {
 	case *plan.RuleChange:
 		return checkRuleStep(s, o)
 	}
-	return errors.New("the step has no ceremony")
+	return errNoCeremony
 }
 
 func checkJoinStep(s *plan.Join, step *plan.Step, o *fsm.Open) error {
