@@ -11,6 +11,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -38,7 +39,7 @@ func TestACancelledPlanStoresNoEscrowFile(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
 		author := s.people[0]
 		cancel := sync.OnceFunc(func() {
-			time.Sleep(10 * time.Second) // the escrow is approved and dealt meanwhile
+			virtualtime.Sleep(10 * time.Second) // the escrow is approved and dealt meanwhile
 			op := s.connect(author)
 			defer op.Close()
 			plans, err := op.Plans(t.Context())

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -109,7 +110,7 @@ func TestAUseEvictsAKeyThatIsStillBeingLoaded(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		time.Sleep(10 * time.Second)
+		virtualtime.Sleep(10 * time.Second)
 		device.delays.Store(2)
 		f.Signs(f.Members[0], "a-2")
 		if held := f.Objects(f.Members[0]); len(held) != 1 || held[0].Label != "a-2@1" {
