@@ -27,6 +27,21 @@ type Setup struct {
 	Lifetime time.Duration
 	// NoWait makes a plan instead of waiting for that of the first operator.
 	NoWait bool
+	// DKEK, if set, imports the DKEK instead of generating one.
+	DKEK *DKEKSource
+}
+
+// DKEKSource names the files from which a plan takes the DKEK. While the plan waits, people enter them at the nodes
+// with [Operator.EnterEscrowFiles] or [Operator.EnterShares].
+type DKEKSource struct {
+	// KCV is the key check value that the files must give. An escrow file has its own.
+	KCV string
+	// Escrow is the content of one file of an escrow. It is not decrypted. Without it, the files are share files.
+	Escrow []byte
+	// With names the people who enter their escrow files. By default operators come first.
+	With []string
+	// At says how many files are entered at which nodes. By default escrow files are spread over the first nodes.
+	At []api.ImportPart
 }
 
 // PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
@@ -35,7 +50,11 @@ type Setup struct {
 // [Config].Cluster is nil until following the plan has written it to [Config].Path. Until then [Config].Client only
 // supplies the key and the way to connect: the Operator replaces it, so call [Operator.Close].
 func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
-	return publish(op.drafter.PlanSetup(ctx, draft.Setup(s)))
+	return publish(op.drafter.PlanSetup(ctx, draft.Setup{
+		Name: s.Name, Nodes: s.Nodes, People: s.People, Escrow: s.Escrow, Threshold: s.Threshold,
+		EscrowThreshold: s.EscrowThreshold, NoEscrow: s.NoEscrow, NoDualControl: s.NoDualControl, Reason: s.Reason,
+		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK),
+	}))
 }
 
 // Replacement says which member is replaced, and how. See docs/repair/repair-node.md and docs/repair/stolen.md.

@@ -24,6 +24,7 @@ import (
 
 func clusterSetup(a *cli.App) *cobra.Command {
 	var setup operator.Setup
+	var source plancmd.SourceFlags
 	flags := plancmd.Flags{Others: "the other operators give the same command, with their own keys"}
 	c := &cobra.Command{
 		Use: "setup CODE... FILE.person...", Short: "make a cluster of prepared nodes, with an escrow and a backup",
@@ -38,11 +39,14 @@ and your escrow file. The operator who is named first carries the plan out, and 
 gets the backup and the remaining escrow files. After an interruption, run it again.`,
 		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person`,
 		Args:    cobra.MinimumNArgs(2),
-		RunE: func(c *cobra.Command, args []string) error {
+		RunE: func(c *cobra.Command, args []string) (err error) {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			setup.Reason, setup.Lifetime, setup.NoWait = flags.Reason, flags.Expires, flags.DryRun
 			if err := readSetup(ctx, a, args, &setup); err != nil {
+				return err
+			}
+			if setup.DKEK, err = source.Read(ctx, a, &flags); err != nil {
 				return err
 			}
 			return runSetup(ctx, a, setup, &flags)
@@ -56,6 +60,7 @@ gets the backup and the remaining escrow files. After an interruption, run it ag
 	f.BoolVar(&setup.NoEscrow, "no-escrow", false, "make no escrow, so that the keys depend on the nodes' shares alone")
 	f.BoolVar(&setup.NoDualControl, "no-dual-control", false,
 		"let one operator add clients and nodes, and destroy keys")
+	source.Add(c)
 	flags.Add(a, c)
 	flags.AddFiles(c)
 	return c

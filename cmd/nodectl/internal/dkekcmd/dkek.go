@@ -122,7 +122,7 @@ changed. Afterwards the DKEK counts as imported.`,
 				return retire.run(a, c, f, request)
 			}
 			var err error
-			if request.At, err = typedAt(where); err != nil {
+			if request.At, err = cli.ParseAt(where); err != nil {
 				return err
 			}
 			f.NoWait = f.NoWait || len(where) > 0 // the files are still to be typed in

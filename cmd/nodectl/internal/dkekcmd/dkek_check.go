@@ -8,13 +8,11 @@ import (
 	"path/filepath"
 	"strings"
 
-	"filippo.io/age"
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -44,7 +42,7 @@ DKEK is in the same folder. Otherwise compare the KCV with nodectl dkek status.`
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			file, err := readEscrow(ctx, a, args[0], identity)
+			file, err := a.ReadEscrow(ctx, args[0], identity)
 			if err != nil {
 				return err
 			}
@@ -78,14 +76,6 @@ func warnIfOutdated(ctx context.Context, a *cli.App, path string, info operator.
 		a.Say("warning: this file is outdated: %s in the same folder is for the newer DKEK %s; "+
 			"check your file of that DKEK, and keep this one for older backups", name, kcv)
 	}
-}
-
-// readEscrow reads a person's escrow file. The key in the file identity is read when it is needed.
-func readEscrow(ctx context.Context, a *cli.App, name, identity string) (operator.EscrowFile, error) {
-	content, err := cli.ReadFile(ctx, name, escrow.MaxFile, "nodectl dkek escrow writes such files, NAME.escrow")
-	keys := func(ctx context.Context) ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, identity) }
-	file := operator.EscrowFile{Name: name, Content: content, Identities: keys}
-	return file, cli.SecretFileError("FILE", err, secret.ShownKeyPath)
 }
 
 func showEscrow(a *cli.App, info operator.EscrowInfo) error {
@@ -132,7 +122,7 @@ func typeEscrow(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f keeperFla
 	return enterAtNode(a, c, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
 		files := make([]operator.EscrowFile, len(f.files))
 		for i, name := range f.files {
-			if files[i], err = readEscrow(ctx, a, name, f.identities[i]); err != nil {
+			if files[i], err = a.ReadEscrow(ctx, name, f.identities[i]); err != nil {
 				return api.Ceremony{}, err
 			}
 		}

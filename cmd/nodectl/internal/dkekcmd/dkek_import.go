@@ -1,11 +1,8 @@
 package dkekcmd
 
 import (
-	"cmp"
 	"context"
 	"io"
-	"strconv"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -80,7 +77,7 @@ share.`,
 			if request.KCV != "" && err != nil {
 				return cli.Usage("--kcv: %v", err)
 			}
-			if request.At, err = typedAt(where); err != nil {
+			if request.At, err = cli.ParseAt(where); err != nil {
 				return err
 			}
 			if request.KCV == "" {
@@ -101,19 +98,6 @@ share.`,
 	people.add(c)
 	f.Add(c)
 	return c
-}
-
-// typedAt reads --at: it returns how many share files are typed in at each member.
-func typedAt(where []string) (parts []api.ImportPart, err error) {
-	for _, text := range where {
-		name, count, found := strings.Cut(text, "=")
-		n, err := strconv.Atoi(cmp.Or(count, "1"))
-		if err != nil || found && count == "" || n < 1 || n > fsm.MaxShareFiles {
-			return nil, cli.Usage("--at %.80q: want NODE=COUNT, of 1 to %d files", text, fsm.MaxShareFiles)
-		}
-		parts = append(parts, api.ImportPart{Node: name, Files: n})
-	}
-	return parts, nil
 }
 
 // typeShares decrypts share files and gives their content to the node, for the import (a

@@ -34,6 +34,7 @@ type Setup struct {
 	Reason                     string
 	Lifetime                   time.Duration
 	NoWait                     bool
+	DKEK                       *DKEKSource
 }
 
 // PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
@@ -42,10 +43,9 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	if err != nil {
 		return nil, err
 	}
-	draft := s.draft(codes)
 	if file := dr.Trust.File; file == nil || file.Cluster.ID == "" {
 		err = dr.pinPrepared(ctx, codes[0], s.People)
-	} else if !clusterfile.Has(file.Cluster.Members, draft.Members[0].Endpoint) {
+	} else if !clusterfile.Has(file.Cluster.Members, joiningMember(codes[0]).Endpoint) {
 		err = hints.With("name a new file with --cluster or NODECTL_CLUSTER",
 			fmt.Errorf("the cluster file %s exists, and does not have the node %s", dr.Trust.Path, codes[0].Name))
 	}
@@ -53,6 +53,10 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 		return nil, err
 	}
 	own, err := dr.PreparePlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	draft, err := s.draft(codes, dr.Trust.File.Operators.Operators)
 	if err != nil {
 		return nil, err
 	}
@@ -105,7 +109,7 @@ func (s Setup) codes() (codes []nodecode.Code, _ error) {
 	return codes, nil
 }
 
-func (s Setup) draft(codes []nodecode.Code) engine.Draft {
+func (s Setup) draft(codes []nodecode.Code, operators []api.OperatorKey) (_ engine.Draft, err error) {
 	first := codes[0].ID.String()
 	d := engine.Draft{Intention: "cluster setup", Reason: s.Reason, Lifetime: s.Lifetime}
 	d.Steps = []plan.Terms{&plan.Init{Name: cmp.Or(s.Name, "keycustodian"), Node: first, DualControl: !s.NoDualControl}}
@@ -116,6 +120,9 @@ func (s Setup) draft(codes []nodecode.Code) engine.Draft {
 		}
 	}
 	create := &plan.Create{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl}
+	if create.From, err = s.DKEK.resolve(d.Members, operators, ""); err != nil {
+		return d, err
+	}
 	d.Steps = append(d.Steps, create)
 	if !s.NoEscrow {
 		people := slices.Clone(s.Escrow)
@@ -124,7 +131,7 @@ func (s Setup) draft(codes []nodecode.Code) engine.Draft {
 		d.Steps = append(d.Steps, &plan.Escrow{Threshold: threshold, People: people, Writer: first})
 	}
 	d.Steps = append(d.Steps, &plan.Backup{})
-	return d
+	return d, nil
 }
 
 // pinPrepared pins the first node and its operators, who must be among the people that the caller knows.

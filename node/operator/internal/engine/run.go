@@ -44,6 +44,7 @@ type Run struct {
 	performed   map[int]bool     // the steps that this call has carried out
 	views       map[string]*view // by member ID
 	viewsExpire time.Time
+	askedFor    string         // the last ceremony for which people were told to enter files
 	failures    map[string]int // how often a member has not answered, by ID
 
 	due            []*plan.Step                // the steps of the present group that the author has yet to begin

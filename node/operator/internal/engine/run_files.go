@@ -195,6 +195,25 @@ func (r *Run) checkOwnEscrow(ctx context.Context, o *fsm.Open, name string) (err
 	return err
 }
 
+// askForFiles says once how people enter the files of a step, as soon as the nodes wait for them.
+func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
+	source := plan.SourceOf(step)
+	if source == nil {
+		return nil
+	}
+	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
+	for _, c := range list.Ceremonies {
+		if c.State == api.CeremonyApproved && r.plan.StepNamedBy(c.Reason) == step && c.ID != r.askedFor {
+			r.askedFor = c.ID
+			r.Say("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
+			for _, line := range source.Commands(step) {
+				r.Say("%s", line)
+			}
+		}
+	}
+	return err
+}
+
 type backupRunner struct{ *plan.Backup }
 
 // done trusts the name, which a backup gets only after it was verified.

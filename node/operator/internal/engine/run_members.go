@@ -81,6 +81,7 @@ func (s *reshareRunner) done(ctx context.Context, v *view, step *plan.Step) (boo
 
 func (s *reshareRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
 	q := api.ReshareRequest{Holders: s.Holders, Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()}
+	q.At = s.From.Parts()
 	return r.verbsFor(step).Reshare(ctx, q)
 }
 

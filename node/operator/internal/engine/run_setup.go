@@ -198,6 +198,11 @@ func (s *createRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, e
 }
 
 func (s *createRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	if s.From != nil {
+		return r.verbsFor(step).ImportDKEK(ctx, api.ImportDKEKRequest{
+			At: s.From.At, KCV: s.From.KCV, Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms(),
+		})
+	}
 	q := api.CreateDKEKRequest{Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()}
 	return r.verbsFor(step).CreateDKEK(ctx, q)
 }

@@ -154,7 +154,7 @@ func (r *Run) attend(ctx context.Context, step *plan.Step) error {
 	if s, ok := r.plan.runners[step.Index].(attendedRunner); ok && r.isOperator {
 		return s.attend(ctx, r, step)
 	}
-	return nil
+	return r.askForFiles(ctx, step)
 }
 
 const noLimit time.Duration = 0

@@ -61,11 +61,14 @@ func checkJoinStep(s *plan.Join, step *plan.Step, o *fsm.Open) error {
 }
 
 func checkCreateStep(s *plan.Create, step *plan.Step, o *fsm.Open) error {
-	return cmp.Or(
-		verify.Sharing(o, plan.EndpointsOf(step.Plan.Doc.Members), verify.ShareSet{}),
+	err := cmp.Or(
+		verify.Sharing(o, plan.EndpointsOf(step.Plan.Doc.Members), verify.ShareSet{Files: s.From.Parts()}),
 		verify.Equal("threshold", o.Plan.Threshold, s.Threshold),
-		verify.Equal("number of dealers", len(o.Plan.Dealers), len(o.Plan.Holders)),
 	)
+	if s.From != nil {
+		return cmp.Or(err, verify.Equal("check value", o.Plan.KCV.String(), s.From.KCV))
+	}
+	return cmp.Or(err, verify.Equal("number of dealers", len(o.Plan.Dealers), len(o.Plan.Holders)))
 }
 
 func checkProvisionStep(s *plan.Provision, step *plan.Step, o *fsm.Open) error {
@@ -83,7 +86,8 @@ func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.Open, change verify.
 		}
 	}
 	holders, _ := step.Plan.Staying(s.Holders...) // Describe has checked them
-	return cmp.Or(err, verify.Sharing(o, plan.EndpointsOf(holders), verify.ShareSet{Change: change}),
+	want := verify.ShareSet{Holders: plan.EndpointsOf(holders), Files: plan.SourceOf(step).Parts(), Change: change}
+	return cmp.Or(err, verify.Sharing(o, plan.EndpointsOf(step.Plan.Doc.Members), want),
 		verify.Equal("threshold", o.Plan.Threshold, s.Threshold))
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
@@ -121,8 +122,16 @@ func (s ShareTerms) InForce(now api.DKEK) bool {
 }
 
 // Reshare deals new shares of the DKEK in force.
-type Reshare struct{ ShareTerms }
+type Reshare struct {
+	ShareTerms
+	From *Source `json:"from,omitempty"` // nil takes the present shares
+}
 
 func (s *Reshare) Describe(step *Step) (Facts, error) {
-	return s.facts(step, "replace the shares of the DKEK")
+	facts, err := s.facts(step, "replace the shares of the DKEK")
+	if s.From == nil {
+		return facts, err
+	}
+	sourceErr := s.From.describe(step, &facts)
+	return facts, cmp.Or(err, sourceErr, verify.Equal("DKEK", s.From.KCV, step.Plan.Doc.KCV))
 }

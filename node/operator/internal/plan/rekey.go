@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -19,10 +18,7 @@ type RekeyTerms struct {
 	Former string `json:"former"`
 }
 
-func (s RekeyTerms) validate() error {
-	kcv, err := dkek.ParseKCV(s.Former)
-	return cmp.Or(err, verify.Equal("check value", s.Former, kcv.String()))
-}
+func (s RekeyTerms) validate() error { return checkKCV(s.Former) }
 
 // BackupName is that of the backup from before the rekey. It does not depend on the plan, so a later plan finds it.
 func (s RekeyTerms) BackupName() string { return "before-rekey-" + s.Former + ".backup" }

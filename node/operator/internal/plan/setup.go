@@ -32,16 +32,20 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 	return facts, err
 }
 
-// Create generates the DKEK, and gives every member of the plan a share and a provisioned device.
+// Create generates or imports the DKEK, and gives every member of the plan a share and a provisioned device.
 type Create struct {
-	Threshold   int  `json:"threshold"`
-	DualControl bool `json:"dual_control"` // the policy must have it
+	Threshold   int     `json:"threshold"`
+	DualControl bool    `json:"dual_control"`   // the policy must have it
+	From        *Source `json:"from,omitempty"` // nil generates the DKEK
 }
 
-func (s *Create) Describe(step *Step) (Facts, error) {
-	n := len(step.Plan.Doc.Members)
+func (s *Create) Describe(step *Step) (_ Facts, err error) {
+	n, verb := len(step.Plan.Doc.Members), "generate"
+	if s.From != nil {
+		verb = "import"
+	}
 	facts := Facts{
-		Text:     fmt.Sprintf("generate the DKEK, shared %d of %d, and provision the devices", s.Threshold, n),
+		Text:     fmt.Sprintf("%s the DKEK, shared %d of %d, and provision the devices", verb, s.Threshold, n),
 		Final:    "the devices are initialised, which erases a DKEK that is on them",
 		Ceremony: fsm.CeremonyCreate, Fields: []string{"Plan"}, reshares: true, NewDKEK: true,
 	}
@@ -49,7 +53,10 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 	if s.Threshold == n {
 		facts.Warnings = []string{"after the loss of one node, only an escrow can provision a device again"}
 	}
-	if !slices.ContainsFunc(step.Plan.Doc.Steps, func(s plandoc.Step) bool { return s.Kind == "escrow" }) {
+	if s.From != nil {
+		err = s.From.describe(step, &facts)
+		facts.Warnings = append(facts.Warnings, "the files and devices that have this DKEK now can also open new keys")
+	} else if !slices.ContainsFunc(step.Plan.Doc.Steps, func(s plandoc.Step) bool { return s.Kind == "escrow" }) {
 		facts.Warnings = append(facts.Warnings, "without an escrow, no backup helps once too many nodes are lost")
 	}
 	if !s.DualControl || step.Operators.Approvals < 2 {
@@ -58,5 +65,5 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 	if s.Threshold <= n/2 || s.Threshold > n {
 		return facts, fmt.Errorf("the threshold must be from %d to %d", n/2+1, n)
 	}
-	return facts, nil
+	return facts, err
 }

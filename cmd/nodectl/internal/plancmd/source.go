@@ -1,0 +1,63 @@
+package plancmd
+
+import (
+	"context"
+	"errors"
+
+	"filippo.io/age"
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// SourceFlags name the files from which a plan takes the DKEK.
+type SourceFlags struct {
+	escrow, kcv string
+	with, at    []string
+}
+
+// Add adds the flags to a command.
+func (f *SourceFlags) Add(c *cobra.Command) {
+	c.Flags().StringVar(&f.escrow, "escrow", "", "take the DKEK from an escrow: your `FILE` of it, or a copy of another")
+	c.Flags().StringSliceVar(&f.with, "with", nil,
+		"`NAMES` of the people who will enter their escrow files; by default operators first")
+	c.Flags().StringArrayVar(&f.at, "at", nil,
+		"`NODE=COUNT`: where escrow or share files will be entered, and how many (1); repeatable")
+	c.Flags().StringVar(&f.kcv, "kcv", "", "the key check value that share files must give, 16 `HEX` digits")
+}
+
+// Read returns the source, or nil if no flag was given. It checks the escrow file, and its share if the caller has
+// the key for that.
+func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *operator.DKEKSource, err error) {
+	if f.escrow+f.kcv == "" && len(f.with)+len(f.at) == 0 {
+		return nil, nil
+	}
+	source := &operator.DKEKSource{With: f.with}
+	if f.kcv != "" {
+		kcv, err := dkek.ParseKCV(f.kcv)
+		if err != nil {
+			return nil, cli.Usage("--kcv: %v", err)
+		}
+		source.KCV = kcv.String()
+	}
+	if source.At, err = cli.ParseAt(f.at); err != nil || f.escrow == "" {
+		return source, err
+	}
+	file, err := a.ReadEscrow(ctx, f.escrow, "")
+	if err != nil {
+		return nil, err
+	}
+	source.Escrow = file.Content
+	if file.Identities = flags.EscrowKeys(a); file.Identities == nil {
+		file.Identities = func(context.Context) ([]*age.X25519Identity, error) { return nil, nil }
+	}
+	if _, err = file.Check(ctx); errors.Is(err, escrow.ErrIdentity) {
+		a.Say("note: %s is not for your escrow key, so its share is not checked: its owner can run nodectl dkek check",
+			f.escrow)
+		return source, nil
+	}
+	return source, err
+}

@@ -1,0 +1,89 @@
+package draft
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// DKEKSource names the files from which a DKEK comes. Package operator explains the fields.
+type DKEKSource struct {
+	KCV    string
+	Escrow []byte
+	With   []string
+	At     []api.ImportPart
+}
+
+// resolve returns the terms of a step, or nil for nil. Files are entered at the members, the first ones by default.
+// kcv is the check value if the source has none; the caller compares it otherwise.
+func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorKey, kcv string) (*plan.Source, error) {
+	if s == nil {
+		return nil, nil
+	}
+	from := &plan.Source{KCV: cmp.Or(strings.ToUpper(s.KCV), kcv)}
+	switch {
+	case s.Escrow != nil:
+		if err := s.readEscrow(from, operators); err != nil {
+			return nil, err
+		}
+	case len(s.With) > 0 || len(s.At) == 0:
+		return nil, session.Invalid("give an escrow file with --escrow, or say with --at where share files are entered")
+	case from.KCV == "":
+		return nil, session.Invalid("give the key check value of the share files with --kcv")
+	}
+	members = slices.DeleteFunc(slices.Clone(members), func(m plandoc.Member) bool { return m.Leaves })
+	for _, part := range s.At {
+		m := wire.FirstOf(members, func(m plandoc.Member) bool { return m.Name == part.Node || m.ID == part.Node })
+		if m.ID == "" {
+			return nil, session.Invalid("files can be entered at %s, and not at %.64q",
+				describe.Names(plan.EndpointsOf(members)), part.Node)
+		}
+		from.At = append(from.At, api.ImportPart{Node: m.ID, Files: part.Files})
+	}
+	if len(s.At) == 0 { // as few files at each node as possible
+		for i, m := range members[:min(len(members), len(from.People))] {
+			files := (len(from.People) - i + len(members) - 1) / len(members)
+			from.At = append(from.At, api.ImportPart{Node: m.ID, Files: files})
+		}
+	}
+	return from, nil
+}
+
+// readEscrow takes the check value and the people from the escrow file. By default, operators give their files.
+func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) error {
+	file, err := escrow.Parse(s.Escrow)
+	if err != nil {
+		return session.Invalid("the escrow file: %w", err)
+	}
+	holders, needed, kcv := file.Names(), file.Sharing.Plan.Threshold, file.Sharing.Plan.KCV.String()
+	if s.KCV != "" && from.KCV != kcv {
+		return session.Invalid("the escrow file is for the DKEK %s, not %.16s", kcv, s.KCV)
+	}
+	people := s.With
+	if len(people) == 0 {
+		var others []string
+		for _, name := range slices.Sorted(slices.Values(holders)) {
+			if slices.ContainsFunc(operators, func(o api.OperatorKey) bool { return o.Name == name }) {
+				people = append(people, name)
+			} else {
+				others = append(others, name)
+			}
+		}
+		people = append(people, others...)[:needed]
+	}
+	from.KCV, from.Sharing = kcv, file.SharingHash().String()
+	from.People = slices.Compact(slices.Sorted(slices.Values(people)))
+	isStranger := func(name string) bool { return !slices.Contains(holders, name) }
+	if len(from.People) != needed || slices.ContainsFunc(people, isStranger) {
+		return session.Invalid("--with must name exactly %d of %s", needed, strings.Join(holders, ", "))
+	}
+	return nil
+}
