@@ -22,6 +22,7 @@ import (
 	"iter"
 	"math"
 	"slices"
+	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -58,6 +59,26 @@ type Options struct {
 	Names []string
 	// WithoutRules also imports keys that had a rule and have none in the cluster. They then need no approvals.
 	WithoutRules bool
+	// Skip selects live versions that are left out without a line in the report. Their numbers stay reserved.
+	// A key with no other live version is left out whole.
+	Skip func(key *fsm.Key, v *fsm.Version) bool
+	// Progress is told after each key how many live versions are dealt with so far, without the skipped ones.
+	Progress func(versions int)
+	// Resume says that only this import has changed the cluster. Certificates and schedules that an interrupted
+	// import did not set are then set. Otherwise they are only noted, since somebody may have removed them.
+	Resume bool
+	// Parallel is how many keys are imported at a time; 0 is 1. With more, the [Call] must be safe for
+	// concurrent use. Skip and Progress are never called concurrently, and the report keeps its order.
+	Parallel int
+	// Hash, if set, refuses a backup with another [fsm.BackupStatement.Hash], as an [fsm.ErrBackup].
+	Hash dkek.Hash
+}
+
+func (o Options) checkHash(hash dkek.Hash) error {
+	if o.Hash != (dkek.Hash{}) && o.Hash != hash {
+		return fmt.Errorf("its hash is %v, and %v is expected: %w", hash, o.Hash, fsm.ErrBackup)
+	}
+	return nil
 }
 
 // Report says what an import has done.
@@ -86,7 +107,7 @@ func (i Item) name() string {
 	return fmt.Sprintf("%s@%d", i.Key, i.Version)
 }
 
-// Import imports the keys of a backup one after the other. A version that waited for its deletion is
+// Import imports the keys of a backup. A version that waited for its deletion is
 // imported as disabled. A key or version that is refused does not stop the others: the report names each, and
 // the error is that of one of them. A failure that is not about one key, such as a lost connection, ends the
 // import. After any error, the report says what was done, and the same call imports the rest.
@@ -114,6 +135,9 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := options.checkHash(b.Hash); err != nil {
+		return nil, err
+	}
 	parts := b.Parts(file, partVersions, options.Names...)
 	if len(options.Names) > 0 {
 		for keys, err := range parts {
@@ -131,8 +155,8 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 // Import is [Import] without memory for all keys. If the file changes meanwhile, it imports nothing of
 // the new content, and ends with [fsm.ErrBackup].
 func (f *File) Import(ctx context.Context, call Call) (Report, error) {
-	im := importer{cluster: call, view: f.view, withoutRules: f.options.WithoutRules}
-	if err := im.chooseDKEK(ctx); err != nil {
+	im := importer{cluster: call, view: f.view, options: f.options, callers: new(atomic.Pointer[map[string]bool])}
+	if err := im.readCluster(ctx); err != nil {
 		return im.report, err
 	}
 	if im.kcv != (dkek.KCV{}) {
@@ -140,28 +164,14 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 			return im.report, err
 		}
 	}
-	var refused error
 	ruled := map[string]bool{}
 	for keys, err := range f.parts {
 		if err != nil {
 			return im.report, errors.Join(err, im.failure)
 		}
 		im.keys = keys
-		for key := range keys.Keys("", "") {
-			if len(f.options.Names) > 0 && !slices.Contains(f.options.Names, key.Name) {
-				continue
-			}
-			if im.view.Rule(key.Name).Demands() {
-				ruled[key.Name] = true
-			}
-			if err := im.key(ctx, key); errors.Is(err, ErrNeedsRule) {
-				refused = err
-			} else if err != nil {
-				im.fail(key.Name, 0, err)
-			}
-			if im.ended {
-				return im.report, im.failure
-			}
+		if im.part(ctx, ruled); im.ended {
+			return im.report, im.failure
 		}
 	}
 	for rule := range im.view.NewestRules() {
@@ -169,11 +179,16 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 			im.leaveOut(rule.Name, 0, "the backup has its rule (%s), but no such key", rule.Rule)
 		}
 	}
-	return im.report, cmp.Or(im.failure, refused)
+	return im.report, cmp.Or(im.failure, im.needsRule)
 }
 
-// Check returns the error of an [Import] that needs no cluster to be seen: an [ErrNoKey].
-func Check(b *fsm.Backup, options Options) error { return check(b.Machine.State(), options) }
+// Check returns the error of an [Import] that needs no cluster to be seen: an [ErrNoKey], or a wrong hash.
+func Check(b *fsm.Backup, options Options) error {
+	if err := options.checkHash(b.Hash); err != nil {
+		return err
+	}
+	return check(b.Machine.State(), options)
+}
 
 func check(view *fsm.View, options Options) error {
 	for _, name := range options.Names {
@@ -189,21 +204,30 @@ func live(view *fsm.View, key *fsm.Key) []*fsm.Version {
 	return slices.DeleteFunc(slices.Collect(view.Versions(key.ID)), func(v *fsm.Version) bool { return !v.State.Live() })
 }
 
+// importer is the state of an import. Each key is imported by a copy of it, with an outcome of its own.
 type importer struct {
-	cluster      Call
-	status       api.Status      // of the cluster, before the import
-	callers      map[string]bool // the fingerprints that the cluster knows; nil until they are needed
-	view         *fsm.View       // of the backup; it may lack the keys
-	keys         *fsm.View       // the part of the backup that is being imported
-	kcv          dkek.KCV        // of the cluster's DKEK; zero if the backup has no blob under it
-	withoutRules bool
-	report       Report
-	failure      error // see fail
-	ended        bool  // by a failure that every further key would meet
+	cluster Call
+	status  api.Status                       // of the cluster, before the import
+	copies  int                              // of the cluster's policy
+	callers *atomic.Pointer[map[string]bool] // see listCallers
+	view    *fsm.View                        // of the backup; it may lack the keys
+	keys    *fsm.View                        // the part of the backup that is being imported
+	kcv     dkek.KCV                         // of the cluster's DKEK; zero if the backup has no blob under it
+	options Options
+	outcome
 }
 
-// chooseDKEK finds out which blobs the cluster reads. A backup that was made during a rekey has those of two DKEKs.
-func (im *importer) chooseDKEK(ctx context.Context) error {
+type outcome struct {
+	report    Report
+	versions  int // see Options.Progress
+	needsRule error
+	failure   error // see fail
+	ended     bool  // by a failure that every further key would meet
+}
+
+// readCluster asks for the policy and the status, and finds out which blobs the cluster reads.
+// A backup that was made during a rekey has those of two DKEKs.
+func (im *importer) readCluster(ctx context.Context) error {
 	var here api.DKEK // the status alone may be from before the DKEK was imported
 	if err := im.call(ctx, api.DKEKStatus, nil, &here); err != nil {
 		return err
@@ -215,6 +239,11 @@ func (im *importer) chooseDKEK(ctx context.Context) error {
 			}
 		}
 	}
+	var policy api.Policy
+	if err := im.call(ctx, api.PolicyShow, nil, &policy); err != nil {
+		return err
+	}
+	im.copies = policy.Copies
 	return im.call(ctx, api.ClusterStatus, nil, &im.status)
 }
 
@@ -229,9 +258,8 @@ func (im *importer) leaveOut(name string, n uint64, format string, args ...any) 
 	im.report.LeftOut = append(im.report.LeftOut, Item{name, n, fmt.Sprintf(format, args...)})
 }
 
-// key imports the versions of a key that the cluster lacks.
-func (im *importer) key(ctx context.Context, key *fsm.Key) error {
-	versions := live(im.keys, key)
+// key imports those of these live versions of a key that the cluster lacks.
+func (im *importer) key(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
 	if len(versions) == 0 {
 		im.leaveOut(key.Name, 0, "it was destroyed")
 		return nil
@@ -246,11 +274,13 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 	if err := im.rule(ctx, key.Name, slices.ContainsFunc(versions, func(v *fsm.Version) bool { _, ok := find(here, v); return !ok })); err != nil {
 		return err
 	}
-	before, whole := im.report.Imported, true
+	whole := true
 	gaps := uint64(len(versions)) != key.Next()-1 || slices.ContainsFunc(versions, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
 	for v := range im.keys.Versions(key.ID) {
 		if !v.State.Live() {
 			im.leaveOut(key.Name, v.N, "it was destroyed")
+		} else if !slices.ContainsFunc(versions, func(wanted *fsm.Version) bool { return wanted.N == v.N }) {
+			continue
 		} else if im.blobOf(v) == nil {
 			im.leaveOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
 		} else if err := im.version(ctx, key, v, gaps, &here); err != nil {
@@ -270,7 +300,7 @@ func (im *importer) key(ctx context.Context, key *fsm.Key) error {
 		return err
 	}
 	// A schedule must not give the number of a version that is still to be imported.
-	return im.extras(ctx, key, versions, here, whole && im.report.Imported > before)
+	return im.extras(ctx, key, versions, here, whole && (im.options.Resume || im.report.Imported > 0))
 }
 
 // extras copies the certificates and the schedule of a key that has just got its last versions. Otherwise it only notes
@@ -320,7 +350,7 @@ func (im *importer) rule(ctx context.Context, name string, lacking bool) error {
 	case len(has.Rules) > 0 && has.Rules[0].Approvals < had.Rule.Approvals:
 		im.note(name, 0, "it needed the approval of %s, and needs only %d here", had.Rule, has.Rules[0].Approvals)
 	case len(has.Rules) > 0:
-	case im.withoutRules || !lacking:
+	case im.options.WithoutRules || !lacking:
 		im.note(name, 0, "it needed the approval of %s, and needs none here", had.Rule)
 	default:
 		im.leaveOut(name, 0, "it needed the approval of %s, and has no rule here", had.Rule)
@@ -361,7 +391,7 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if im.keepsExposure() {
 		q.Older, q.Weak = im.view.IsOlder(v), v.Weak
 	}
-	now, err := im.send(ctx, q, v.Material.BlobKind)
+	now, err := im.send(ctx, q, v.Material.BlobKind, len(here.Versions) == 0)
 	if err != nil {
 		return err
 	}

@@ -38,3 +38,19 @@ func TestABackupSaysWhichAESKeyItHas(t *testing.T) {
 		}
 	}
 }
+
+func TestHomesAreCountedByTheKindAfterTheImport(t *testing.T) {
+	device := func(node string, kinds ...string) api.Device {
+		return api.Device{Node: node, Types: []string{"aes-256"}, BlobKinds: kinds}
+	}
+	status := api.Status{Devices: []api.Device{
+		device("soft", hsm.BlobSmartCardHSM, hsm.BlobPKCS11), device("card", hsm.BlobSmartCardHSM),
+		device("token", hsm.BlobPKCS11), device("other token", hsm.BlobPKCS11),
+	}}
+	for node, want := range map[string]int{"soft": 3, "card": 2, "token": 3} {
+		status.Node.ID = node
+		if got := homes(&status, "aes-256", hsm.BlobSmartCardHSM); got != want {
+			t.Errorf("at %s: %d, want %d", node, got, want)
+		}
+	}
+}

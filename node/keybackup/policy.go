@@ -1,6 +1,7 @@
 package keybackup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -10,20 +11,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// send makes an import. If that is refused, and the key wants more copies than devices can hold it, it asks for fewer.
-func (im *importer) send(ctx context.Context, q api.KeyImportRequest, blobKind string) (now api.Key, err error) {
-	err = im.call(ctx, api.KeyImport, q, &now)
-	able := 0
-	for _, d := range im.status.Devices {
-		if slices.Contains(d.Types, q.Type) && slices.Contains(d.BlobKinds, blobKind) {
-			able++
+// send makes an import. If that of a key's first version is refused, and the key or the cluster's policy wants more
+// copies than devices can hold it, it asks for fewer.
+func (im *importer) send(ctx context.Context, q api.KeyImportRequest, kind string, first bool) (api.Key, error) {
+	var now api.Key
+	err := im.call(ctx, api.KeyImport, q, &now)
+	if first && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
+		if able := homes(&im.status, q.Type, kind); 0 < able && able < cmp.Or(q.Copies, im.copies) {
+			q.Copies = able
+			err = im.call(ctx, api.KeyImport, q, &now)
 		}
 	}
-	if errors.Is(err, &api.Error{Code: api.CodeWrongState}) && 0 < able && able < q.Copies {
-		q.Copies = able
-		err = im.call(ctx, api.KeyImport, q, &now)
-	}
 	return now, err
+}
+
+// homes counts the devices that can hold a key once it is imported from a blob of this kind. The importing device
+// wraps it anew, in that of its kinds which most devices read. It is the answering node's, if that reads the blob.
+func homes(status *api.Status, keyType, kind string) (most int) {
+	readers := func(kind string) []api.Device {
+		return slices.DeleteFunc(slices.Clone(status.Devices), func(d api.Device) bool {
+			return !slices.Contains(d.Types, keyType) || !slices.Contains(d.BlobKinds, kind)
+		})
+	}
+	importers := readers(kind)
+	if i := slices.IndexFunc(importers, func(d api.Device) bool { return d.Node == status.Node.ID }); i >= 0 {
+		importers = importers[i : i+1]
+	}
+	for _, d := range importers {
+		for _, written := range d.BlobKinds {
+			most = max(most, len(readers(written)))
+		}
+	}
+	return most
 }
 
 // policy notes that a key has fewer copies than in the backup, or names clients that the cluster lacks. Its list of
@@ -32,17 +51,21 @@ func (im *importer) policy(ctx context.Context, key *fsm.Key, here api.Key) erro
 	if here.Copies < key.Policy.Copies {
 		im.note(key.Name, 0, "it had %d copies, and has %d here: once there are enough devices, run nodectl key set %s --copies %d",
 			key.Policy.Copies, here.Copies, key.Name, key.Policy.Copies)
+	} else if key.Policy.Copies == 0 && here.Copies < im.copies {
+		im.note(key.Name, 0, "the cluster's policy wants %d copies, and it has %d: once enough devices can hold it, "+
+			"run nodectl key set %s --copies 0", im.copies, here.Copies, key.Name)
 	}
 	if len(here.Clients) == 0 {
 		return nil
 	}
-	if err := im.listCallers(ctx); err != nil {
+	known, err := im.listCallers(ctx)
+	if err != nil {
 		return err
 	}
 	var lacking []string
 	for _, fingerprint := range key.Policy.Clients {
 		name := fingerprint.String()
-		if im.callers[name] || !slices.Contains(here.Clients, name) {
+		if known[name] || !slices.Contains(here.Clients, name) {
 			continue
 		}
 		if c, ok := im.view.Client(fingerprint); ok {
@@ -59,28 +82,29 @@ func (im *importer) policy(ctx context.Context, key *fsm.Key, here api.Key) erro
 	return nil
 }
 
-// listCallers fills im.callers at its first call.
-func (im *importer) listCallers(ctx context.Context) error {
-	if im.callers != nil {
-		return nil
+// listCallers returns the fingerprints that the cluster knows. It keeps the answer for later keys.
+func (im *importer) listCallers(ctx context.Context) (map[string]bool, error) {
+	if known := im.callers.Load(); known != nil {
+		return *known, nil
 	}
 	var clients api.Clients
 	if err := im.call(ctx, api.ClientList, nil, &clients); err != nil {
-		return err
+		return nil, err
 	}
 	var set api.OperatorSet
 	if err := im.call(ctx, api.OperatorList, nil, &set); err != nil {
-		return err
+		return nil, err
 	}
-	im.callers = map[string]bool{}
+	known := map[string]bool{}
 	for _, c := range clients.Clients {
-		im.callers[c.Fingerprint] = true
+		known[c.Fingerprint] = true
 	}
 	for _, o := range set.Operators {
-		im.callers[o.Fingerprint] = true
+		known[o.Fingerprint] = true
 	}
 	for _, m := range im.status.Members {
-		im.callers[m.Fingerprint] = true
+		known[m.Fingerprint] = true
 	}
-	return nil
+	im.callers.Store(&known)
+	return known, nil
 }

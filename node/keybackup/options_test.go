@@ -1,0 +1,134 @@
+package keybackup_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/keybackup"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// rebuild is a backup of the keys a to d, each with two versions and a schedule, and an empty cluster with its DKEK.
+type rebuild struct {
+	*nodetest.Cluster
+	backup []byte
+	call   keybackup.Call
+}
+
+func withRebuild(t *testing.T, policy node.Policy, test func(*testing.T, rebuild)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		share := clustertest.NewExistingCards(t, 1).Shares[0]
+		start := func(policy node.Policy) *nodetest.Cluster {
+			c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true, Policy: policy})
+			id := clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Leader(), 1))
+			c.Approve(id, 1)
+			clustertest.EnterShares(c, c.Leader(), share.Clone())
+			c.Done(id)
+			clustertest.DevicesReady(c)
+			return c
+		}
+		first, next := start(node.Policy{}), start(policy)
+		for _, name := range []string{"a", "b", "c", "d"} {
+			_, err := first.Leader().CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.AES256, RotateEvery: time.Hour})
+			clustertest.Must(t, err)
+			_, err = first.Leader().RotateKey(t.Context(), name, node.RequestID{})
+			clustertest.Must(t, err)
+		}
+		test(t, rebuild{next, clustertest.Backup(t, first), keybackup.Through(clustertest.Dial(next, next.Operators[0], next.Leader()))})
+	})
+}
+
+func (r rebuild) run(call keybackup.Call, options keybackup.Options) (keybackup.Report, error) {
+	file, err := keybackup.Open(bytes.NewReader(r.backup), options)
+	if err != nil {
+		return keybackup.Report{}, err
+	}
+	return file.Import(r.T.Context(), call)
+}
+
+func TestSkippedVersionsKeepTheirNumbersReserved(t *testing.T) {
+	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
+		var progress []int
+		report, err := r.run(r.call, keybackup.Options{
+			Skip:     func(key *fsm.Key, v *fsm.Version) bool { return key.Name == "a" || key.Name == "b" && v.N == 2 },
+			Progress: func(versions int) { progress = append(progress, versions) },
+		})
+		if err != nil || report.Imported != 5 || report.LeftOut != nil || !slices.Equal(progress, []int{1, 3, 5}) {
+			t.Fatal(report, progress, err)
+		}
+		if b, _ := r.Leader().View().Key("b"); b.Newest != 1 || b.Next() != 3 {
+			t.Errorf("%+v", b)
+		}
+	})
+}
+
+func TestAResumedImportSetsWhatIsMissing(t *testing.T) {
+	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
+		interrupted := func(ctx context.Context, route string, request, response any) error {
+			if route == api.KeySchedule {
+				return io.EOF
+			}
+			return r.call(ctx, route, request, response)
+		}
+		if report, err := r.run(interrupted, keybackup.Options{Parallel: 2}); !errors.Is(err, io.EOF) || report.Imported != 4 {
+			t.Fatal(report, err)
+		}
+		for i, notes := range []int{2, 0, 0} {
+			if report, err := r.run(r.call, keybackup.Options{Resume: i == 1}); err != nil || len(report.Notes) != notes {
+				t.Fatal(i, report, err)
+			}
+		}
+	})
+}
+
+// The policy wants more copies than there are devices, so each key has a note.
+func TestAParallelImportReportsInOrder(t *testing.T) {
+	withRebuild(t, node.Policy{Copies: 2}, func(t *testing.T, r rebuild) {
+		firstIsLast := func(ctx context.Context, route string, request, response any) error {
+			if q, ok := request.(api.KeyQuery); ok && q.Key == "a" {
+				virtualtime.Sleep(5 * time.Second)
+				if count := r.Leader().View().Count(fsm.TableKeys); count != 2 {
+					t.Errorf("%d keys were imported beside the first", count)
+				}
+			}
+			return r.call(ctx, route, request, response)
+		}
+		report, err := r.run(firstIsLast, keybackup.Options{Parallel: 3})
+		if err != nil || report.Imported != 8 || len(report.Notes) != 4 {
+			t.Fatal(report, err)
+		}
+		for i, note := range report.Notes {
+			if !strings.HasPrefix(note.String(), fmt.Sprintf("%c: the cluster's policy wants 2 copies, and it has 1", 'a'+i)) {
+				t.Error(i, note)
+			}
+		}
+	})
+}
+
+func TestABackupWithAnotherHashIsRefused(t *testing.T) {
+	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
+		backup := clustertest.ReadBackup(t, r.backup)
+		for hash, want := range map[dkek.Hash]error{{1}: fsm.ErrBackup, backup.Hash: nil} {
+			options := keybackup.Options{Hash: hash}
+			if _, err := r.run(r.call, options); !errors.Is(err, want) || !errors.Is(keybackup.Check(backup, options), want) {
+				t.Error(hash, err)
+			}
+		}
+	})
+}
