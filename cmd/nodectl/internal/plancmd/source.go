@@ -21,7 +21,7 @@ type SourceFlags struct {
 
 // Add adds the flags to a command.
 func (f *SourceFlags) Add(c *cobra.Command) {
-	c.Flags().StringVar(&f.escrow, "escrow", "", "take the DKEK from an escrow: your `FILE` of it, or a copy of another")
+	c.Flags().StringVar(&f.escrow, "escrow", "", "take the DKEK from the escrow that your `FILE` belongs to")
 	c.Flags().StringSliceVar(&f.with, "with", nil,
 		"`NAMES` of the people who will enter their escrow files; by default operators first")
 	c.Flags().StringArrayVar(&f.at, "at", nil,
