@@ -135,6 +135,9 @@ func (t *txn) proposalFacts(o *Open) (added, removed []Operator, settings facts)
 			settings = settings.and(is.Name, is.Value).and("former_"+is.Name, was[i].Value)
 		}
 	}
+	if next.EndsRebuild {
+		settings = settings.and("rebuilding", "false").and("former_rebuilding", "true")
+	}
 	return without(next.Operators, former.Set.Operators), without(former.Set.Operators, next.Operators), settings
 }
 

@@ -206,7 +206,10 @@ func (t *txn) clusterFacts() facts {
 	for m := range t.Members() {
 		f = f.and("member", t.node(m.ID))
 	}
-	return append(f, c.Policy.facts()...)
+	for _, id := range c.RebuiltFrom {
+		f = f.and("rebuilt_from", id.String())
+	}
+	return append(f, c.Policy.facts()...).and("rebuilding", when(c.Policy.Rebuilding, "true"))
 }
 
 func (t *txn) recoveryFacts(s *RecoverStatement, approvals []Approval) facts {

@@ -79,6 +79,9 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 	if err := t.ceremonyQuota().check(); err != nil && !t.hasOwnLimit(o.Kind) {
 		return err
 	}
+	if err := t.checkRebuild(o); err != nil {
+		return err
+	}
 	return t.underItsRule(o)
 }
 

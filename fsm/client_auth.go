@@ -30,7 +30,7 @@ const (
 )
 
 // TokenFingerprint returns the fingerprint of a client's token. It is never that of a key, or of the same token in
-// another cluster.
+// another cluster: see [Cluster.RebuiltFrom].
 func TokenFingerprint(cluster dkek.ClusterID, token string) dkek.Fingerprint {
 	hashed := append(make([]byte, 0, 128), "keycustodian v1 client token\x00"...)
 	hashed = append(append(hashed, cluster[:]...), token...)

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -34,6 +35,9 @@ type Cluster struct {
 	RewrapDue bool `cbor:"13,keyasint,omitempty"`
 	// Replaced is when the DKEK was last replaced, in the log's time; 0: never. Since version 10.
 	Replaced int64 `cbor:"14,keyasint,omitempty"`
+	// RebuiltFrom are the IDs of the clusters that this one replaces, newest first. A client's token may be hashed
+	// with one of them. They count for nothing else. Since version 12.
+	RebuiltFrom []dkek.ClusterID `cbor:"15,keyasint,omitempty"`
 }
 
 func (*Cluster) table() Table { return TableCluster }
@@ -55,6 +59,9 @@ type Policy struct {
 	Legacy []hsm.KeyType `cbor:"5,keyasint,omitempty"`
 	// DualControl makes k operators approve what gives rights or destroys: see [Permit]. Since version 8.
 	DualControl bool `cbor:"6,keyasint,omitempty"`
+	// Rebuilding keeps every key from being used, generated, privately imported or exported, and a DKEK from being
+	// generated. Only an [Init] turns it on, and only [Proposal.EndsRebuild] off. Since version 12.
+	Rebuilding bool `cbor:"7,keyasint,omitempty"`
 }
 
 // CopiesOrDefault returns Copies with its default.
@@ -114,9 +121,22 @@ type Init struct {
 	Approvals int            `cbor:"5,keyasint"` // k
 	Policy    Policy         `cbor:"6,keyasint"`
 	Hosted    bool           `cbor:"7,keyasint,omitempty"` // see [Cluster]
+	// RebuiltFrom is that of [Cluster]. It is set together with Policy.Rebuilding.
+	RebuiltFrom []dkek.ClusterID `cbor:"8,keyasint,omitempty"`
 }
 
 func (*Init) Kind() Kind { return KindInit }
+
+// firstVersion is the command version of the new cluster. No older build can read this command, so none is left behind.
+func (b *Init) firstVersion() uint64 {
+	switch {
+	case b.Policy.Rebuilding || len(b.RebuiltFrom) > 0:
+		return rebuildSince
+	case b.Policy.DualControl:
+		return dualControlSince
+	}
+	return 1
+}
 
 func (b *Init) apply(t *txn) (Value, *Error) {
 	if _, ok := t.Cluster(); ok {
@@ -128,7 +148,7 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 	if err := CheckName(b.Name); err != nil {
 		return Value{}, err
 	}
-	if err := b.Policy.validate(); err != nil {
+	if err := cmp.Or(b.Policy.validate(), b.checkRebuild()); err != nil {
 		return Value{}, err
 	}
 	set := OperatorSet{Cluster: b.Cluster, Number: 1, Approvals: b.Approvals, Operators: b.Operators}
@@ -145,12 +165,11 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 	if _, taken := set.Find(member.Fingerprint); taken {
 		return Value{}, refuse(NotAllowed, "a node's key cannot be an operator's")
 	}
-	version := uint64(1)
-	if b.Policy.DualControl { // no older build can read this command, so none is left behind
-		version = dualControlSince
-	}
 	member.Voter = true
-	t.put(&Cluster{ID: b.Cluster, Name: b.Name, Incarnation: 1, Version: version, Policy: b.Policy, Operators: set, Hosted: b.Hosted})
+	t.put(&Cluster{
+		ID: b.Cluster, Name: b.Name, Incarnation: 1, Version: b.firstVersion(), Policy: b.Policy, Operators: set,
+		Hosted: b.Hosted, RebuiltFrom: b.RebuiltFrom,
+	})
 	t.put(&GovernRecord{Number: 1, Digest: set.Digest(), Set: set, Policy: b.Policy})
 	t.put(member)
 	t.changeMember(MemberChange{Action: ChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public})

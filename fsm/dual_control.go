@@ -200,10 +200,10 @@ func (b *PermitUsed) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// tooNewInit tells whether a command is an Init with dual control in a cluster below its version. Older
+// tooNewInit tells whether a command is an Init in a cluster below its first version. Older
 // builds cannot decode it, so all builds skip it.
 func (t *txn) tooNewInit() bool {
 	b, ok := t.command.Body.(*Init)
 	_, exists := t.Cluster()
-	return ok && b.Policy.DualControl && exists && t.version() < dualControlSince
+	return ok && exists && t.version() < b.firstVersion()
 }

@@ -34,6 +34,9 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 			return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
 		}
 	}
+	if err := t.notRebuilding(); err != nil {
+		return Value{}, err
+	}
 	if err := t.byUser(Create, b.Name); err != nil {
 		return Value{}, err
 	}
@@ -132,6 +135,9 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	}
 	if made, ok := t.VersionByRequest(t.command.Request); ok && made.Key == key.ID && made.N > 1 {
 		return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
+	}
+	if err := t.notRebuilding(); err != nil {
+		return Value{}, err
 	}
 	if !t.TakesVersions(key) {
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)

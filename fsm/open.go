@@ -229,6 +229,8 @@ type Proposal struct {
 	Policy    Policy     `cbor:"3,keyasint"` // the whole policy from then on
 	// EndsDualControl must be set if Policy turns dual control off, and only then. Since version 8.
 	EndsDualControl bool `cbor:"4,keyasint,omitempty"`
+	// EndsRebuild must be set if Policy turns Rebuilding off, and only then. Since version 12.
+	EndsRebuild bool `cbor:"5,keyasint,omitempty"`
 }
 
 // EncodeOpen returns the bytes to be signed.

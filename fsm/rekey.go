@@ -119,6 +119,9 @@ func (v *View) RekeyObstacles() (obstacles []*Error) {
 	if !ok {
 		return []*Error{refuse(WrongState, "there is no DKEK yet")}
 	}
+	if err := v.notRebuilding(); err != nil {
+		return []*Error{err}
+	}
 	if proven.Plan.Former.Kept() {
 		add("the DKEK %v, which was replaced before, is not retired yet: nodectl dkek reshare --retire", proven.Plan.Former.KCV)
 	}

@@ -27,6 +27,8 @@ var (
 	ErrStale = local.ErrStale
 	// ErrNoDKEK: the cluster has no proven DKEK yet.
 	ErrNoDKEK = local.ErrNoDKEK
+	// ErrRebuilding: no key is used or generated until the operators have finished the cluster's rebuild.
+	ErrRebuilding = local.ErrRebuilding
 	// ErrUnchanged: no ceremony was opened, because of [CeremonyOptions.IfChanged].
 	ErrUnchanged = local.ErrUnchanged
 	// ErrNotHere: the key cannot be used on this node, and no other node was reached.

@@ -211,6 +211,9 @@ type InitOptions struct {
 	Operators []Operator
 	Approvals int    // how many operators must approve a ceremony; 0 is 1
 	Policy    Policy // the zero value suits most clusters; with [Config].Replica, DualControl is refused: turn it on later
+	// RebuiltFrom has the IDs of the clusters that this one replaces, newest first, so that their tokens can be added.
+	// It turns Policy.Rebuilding on: see [ErrRebuilding]. With [Config].Replica it is refused.
+	RebuiltFrom []dkek.ClusterID
 }
 
 // Init begins a cluster with this node as its only member, and pins its first operators.
@@ -292,6 +295,12 @@ func (n *Node) initCommand(options InitOptions, again bool) (*fsm.Init, error) {
 	command := &fsm.Init{
 		Name: options.Name, Member: n.newMember(), Operators: approval.Standard(options.Operators),
 		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
+	}
+	if command.RebuiltFrom = options.RebuiltFrom; len(command.RebuiltFrom) > 0 {
+		if command.Hosted { // a replica of an older build would skip this Init, and the host's log may need a key
+			return nil, local.BadRequest("a cluster on a host's log cannot begin as a rebuild: import its DKEK and keys one step at a time")
+		}
+		command.Policy.Rebuilding = true
 	}
 	if command.Name == "" {
 		command.Name = "custodian"

@@ -28,8 +28,11 @@ func (n *Node) Explain(err error) error {
 type wholeNode struct{ *Node }
 
 // Begin is Init.
-func (n wholeNode) Begin(ctx context.Context, name string, operators []fsm.Operator, approvals int, policy fsm.Policy) error {
-	_, err := n.Init(ctx, InitOptions{Name: name, Operators: operators, Approvals: approvals, Policy: policy})
+func (n wholeNode) Begin(ctx context.Context, first fsm.Init) error {
+	_, err := n.Init(ctx, InitOptions{
+		Name: first.Name, Operators: first.Operators, Approvals: first.Approvals, Policy: first.Policy,
+		RebuiltFrom: first.RebuiltFrom,
+	})
 	return err
 }
 

@@ -21,8 +21,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -306,7 +306,7 @@ func (f *fake) clusterHandlers() handlers {
 		},
 		api.OperatorList:  func(api.Who, any, any) (any, error) { return trust.SetToWire(f.set_), nil },
 		api.OperatorChain: f.chainAfter,
-		api.PolicyShow:    func(api.Who, any, any) (any, error) { return describe.PolicyOf(f.policy), nil },
+		api.PolicyShow:    func(api.Who, any, any) (any, error) { return apiform.Policy(f.policy), nil },
 		api.ClientAdd: func(_ api.Who, _, request any) (any, error) {
 			r := request.(*api.ClientAddRequest)
 			c := api.Client{

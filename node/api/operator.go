@@ -121,6 +121,7 @@ type ClientAddRequest struct {
 	Auth ClientAuth `json:"auth,omitempty"`
 	// Fingerprint of a token, in hexadecimal: SHA-256 of "keycustodian v1 client token", a zero byte, the 16 bytes of
 	// the cluster's ID, and the token. The caller draws the token, with 256 random bits after "kct1.".
+	// For a user or auditor with a key, it can take the place of Public: SHA-256 of that.
 	Fingerprint string `json:"fingerprint,omitempty"`
 	// Login says which JWTs log in as this client.
 	Login *LoginBinding `json:"login,omitempty"`

@@ -17,4 +17,8 @@ type Policy struct {
 	// DualControl makes as many operators as a ceremony needs approve what gives rights or destroys. An answer
 	// leaves it out if it is off. A request that leaves it out keeps it as it is.
 	DualControl *bool `json:"dual_control,omitempty"`
+	// Rebuilding is true until the operators have finished the rebuild with which the cluster began. No key is used
+	// or generated until then. An answer leaves it out if it is off. A request that leaves it out keeps it as it is,
+	// and false ends the rebuild. It cannot be turned on.
+	Rebuilding *bool `json:"rebuilding,omitempty"`
 }

@@ -64,6 +64,8 @@ type Status struct {
 	BackupGap *BackupGap `json:"backup_gap,omitempty"`
 	// StoppedPlans are the plans that stopped half way.
 	StoppedPlans []StoppedPlan `json:"stopped_plans,omitempty"`
+	// RebuiltFrom are the IDs of the clusters that this one replaces, newest first. Their clients' tokens can work here.
+	RebuiltFrom []string `json:"rebuilt_from,omitempty"`
 }
 
 // Backup is a backup that a member wrote on its schedule and verified, or sent completely to a
@@ -156,6 +158,7 @@ const (
 	TopicLimit          Topic = "limit"           // a limit of the cluster is at 80 % or more
 	TopicRekey          Topic = "rekey"           // a step of the replacement of the DKEK is due
 	TopicProtection     Topic = "protection"      // a row of the table of protections is bad
+	TopicRebuild        Topic = "rebuild"         // the rebuild with which the cluster began is unfinished
 )
 
 // NodeStatus is what a node says about itself.

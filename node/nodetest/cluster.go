@@ -52,6 +52,8 @@ type Options struct {
 	Configure func(*Member)
 	// Blank leaves the cluster without a DKEK.
 	Blank bool
+	// RebuiltFrom is that of [node.InitOptions]. It needs Blank, since a rebuild imports its DKEK.
+	RebuiltFrom []dkek.ClusterID
 	// Hosted puts each member into a [Host], whose log the custodians use. The
 	// environment variable KEYCUSTODIAN_TEST_HOSTED does that for every cluster.
 	Hosted bool
@@ -117,7 +119,7 @@ func StartWith(t testing.TB, n int, options Options) *Cluster {
 	t.Cleanup(c.stop)
 	first := c.NewMember()
 	first.Start()
-	init := node.InitOptions{Name: "test", Approvals: options.Approvals, Policy: options.Policy}
+	init := node.InitOptions{Name: "test", Approvals: options.Approvals, Policy: options.Policy, RebuiltFrom: options.RebuiltFrom}
 	for _, o := range c.Operators {
 		init.Operators = append(init.Operators, o.Public())
 	}

@@ -163,7 +163,7 @@ type ClientChange struct {
 	Name        string  `json:"name"`
 	Fingerprint string  `json:"fingerprint"`
 	Role        api.Who `json:"role"`
-	// Public is the key of a client that is added.
+	// Public is the key of a client that is added. Only an approver needs it.
 	Public []byte `json:"public,omitempty"`
 	// Auth and Login are as in [api.Client].
 	Auth  api.ClientAuth    `json:"auth,omitempty"`

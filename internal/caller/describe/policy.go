@@ -6,7 +6,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -22,10 +21,18 @@ func Policy(p api.Policy) string {
 	if HasDualControl(p) {
 		text += ", dual control"
 	}
+	if IsRebuilding(p) {
+		text += ", rebuild unfinished"
+	}
 	return text
 }
 
 func HasDualControl(p api.Policy) bool { return p.DualControl != nil && *p.DualControl }
+
+func IsRebuilding(p api.Policy) bool { return p.Rebuilding != nil && *p.Rebuilding }
+
+// EndsRebuild reports whether the policy of a request asks for the end of a rebuild.
+func EndsRebuild(p api.Policy) bool { return p.Rebuilding != nil && !*p.Rebuilding }
 
 func Seconds(count int64) string { return words.Duration(time.Duration(count) * time.Second) }
 
@@ -37,19 +44,6 @@ func Threshold(p api.Policy) string {
 }
 
 func Legacy(p api.Policy) string { return cmp.Or(strings.Join(p.Legacy, ", "), "none") }
-
-// PolicyOf is the policy that a proposal puts in force, with its defaults in place.
-func PolicyOf(p fsm.Policy) api.Policy {
-	wire := api.Policy{Copies: p.CopiesOrDefault(), StaleForSeconds: int64(p.StaleTime() / time.Second),
-		DeleteAfterSeconds: int64(p.DeleteTime() / time.Second), Threshold: p.Threshold, Legacy: []string{}}
-	if p.DualControl {
-		wire.DualControl = &p.DualControl
-	}
-	for _, keyType := range p.Legacy {
-		wire.Legacy = append(wire.Legacy, string(keyType))
-	}
-	return wire
-}
 
 // OwnRequest says whether a rule counts the approval of the one who asks.
 func OwnRequest(excludesAsker bool) string {

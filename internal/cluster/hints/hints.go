@@ -13,6 +13,12 @@ const LaterBackup = "restore the program from a backup that was made after clust
 	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted. " +
 	"If there is no such backup, the keys can be given up: stop all members, move those folders aside, and begin a new cluster with blank devices"
 
+// FinishRebuild says what to do about anything that waits for the end of a rebuild.
+const FinishRebuild = "to finish the rebuild, the operators repeat nodectl cluster setup --from"
+
+// OrImport follows the advice to create a DKEK.
+const OrImport = "keys from a backup or a card need their own DKEK instead: nodectl dkek import"
+
 // Emptied says how a member comes back whose data folder was emptied. nodectl is the command with the address of
 // that node's socket.
 func Emptied(name, nodectl string) string {
@@ -42,7 +48,7 @@ var byCode = map[api.Code]string{
 	api.CodeSealed:          "on that node: nodectl device enter seal (or pin), then try again",
 	api.CodeNoQuorum:        "too few nodes answer: bring them back, then try again",
 	api.CodeStale:           "the node has been without a majority for too long: bring the others back, then try again",
-	api.CodeNoDKEK:          "deal the DKEK first: nodectl dkek create",
+	api.CodeNoDKEK:          "deal the DKEK first: nodectl dkek create; " + OrImport,
 	api.CodeUnsupported:     "see what a device can do: nodectl device info --node NODE",
 	api.CodeWrongPIN:        "see how many tries are left before you try again: nodectl device info",
 	api.CodePINBlocked:      "on that node: nodectl device pin unblock",

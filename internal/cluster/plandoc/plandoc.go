@@ -98,6 +98,10 @@ type Init struct {
 	Name        string `json:"name"`
 	Node        string `json:"node"` // its ID
 	DualControl bool   `json:"dual_control"`
+	// RebuiltFrom makes the cluster begin as a rebuild of those with these IDs, newest first.
+	RebuiltFrom []string `json:"rebuilt_from,omitempty"`
+	// Policy is the first policy; nil is the default. Its DualControl and Rebuilding are ignored.
+	Policy *api.Policy `json:"policy,omitempty"`
 }
 
 // Init returns the terms of the first step, if that begins a cluster.

@@ -124,6 +124,7 @@ var limits = []limit{
 	{"fsm.MaxLoginClaims", count, "claims that a login demands", badRequest},
 	{"fsm.MaxLoginKeys", count, "pinned keys of an issuer", badRequest},
 	{"fsm.MaxLoginKey", size, "one of those keys", badRequest},
+	{"fsm.MaxRebuiltFrom", count, "former clusters whose tokens can work after rebuilds", badRequest},
 	{"cmd/nodectl/internal/applyfile.MaxBytes", size, "[file of clients, keys and rules](../tasks/apply.md)", "it is refused"},
 	{"cmd/nodectl/internal/applyfile.MaxDepth", count, "levels of nesting in that file", "it is refused"},
 

@@ -15,7 +15,7 @@ import (
 func (c *Ceremonies) EnoughShares(ctx context.Context, view *fsm.View) error {
 	proven, ok := view.Proven()
 	if !ok {
-		return local.ErrNoDKEK
+		return local.NoDKEKIn(view)
 	}
 	if refused := c.tooFewShares(ctx, proven); refused != nil {
 		return fmt.Errorf("node: %s", refused.Message)

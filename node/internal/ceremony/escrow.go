@@ -36,7 +36,7 @@ func (c *Ceremonies) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, 
 	return c.Open(ctx, fsm.CeremonyEscrow, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
 		source, ok := view.Proven()
 		if !ok {
-			return local.ErrNoDKEK
+			return local.NoDKEKIn(view)
 		}
 		o.Source = source.Ref()
 		plan := dkek.Plan{

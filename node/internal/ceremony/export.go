@@ -23,7 +23,7 @@ func (c *Ceremonies) OpenExport(ctx context.Context, options Options) (*Info, er
 	return c.Open(ctx, fsm.CeremonyExport, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
 		source, ok := view.Proven()
 		if !ok {
-			return local.ErrNoDKEK
+			return local.NoDKEKIn(view)
 		}
 		t := source.Plan.Threshold
 		o.Source, o.Quorum = source.Ref(), sorted(options.Holders)

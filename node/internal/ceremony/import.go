@@ -56,7 +56,7 @@ func (c *Ceremonies) OpenReshareFrom(ctx context.Context, parts []ImportPart, op
 	return c.Open(ctx, fsm.CeremonyReshare, options, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
 		source, ok := view.Proven()
 		if !ok {
-			return local.ErrNoDKEK
+			return local.NoDKEKIn(view)
 		}
 		plan, err := followingPlan(view, source, source.Plan.Origin.Typed(), options)
 		if err != nil {

@@ -60,7 +60,7 @@ func (c *Ceremonies) OpenKeyImport(ctx context.Context, to *fsm.Member, terms *f
 		}
 		source, ok := view.Proven()
 		if !ok {
-			return local.ErrNoDKEK
+			return local.NoDKEKIn(view)
 		}
 		if refused := c.tooFewShares(ctx, source); refused != nil {
 			return refused

@@ -92,7 +92,7 @@ func (c *Ceremonies) OpenSuccessor(ctx context.Context, options Options, cites *
 func (c *Ceremonies) planReshare(ctx context.Context, view *fsm.View, o *fsm.Open, options Options) (err error) {
 	source, ok := view.Proven()
 	if !ok {
-		return local.ErrNoDKEK
+		return local.NoDKEKIn(view)
 	}
 	if o.Plan, err = followingPlan(view, source, source.Plan.Origin, options); err != nil {
 		return err
@@ -107,7 +107,7 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 	return c.Open(ctx, fsm.CeremonyProvision, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
 		source, ok := view.Proven()
 		if !ok {
-			return local.ErrNoDKEK
+			return local.NoDKEKIn(view)
 		}
 		alone := !options.Successor && options.Replaces == dkek.NodeID{}
 		if former, ok := view.Former(); ok && alone && !options.NewDKEK && view.NeedsFormer() {
@@ -149,7 +149,7 @@ func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, err
 		if o.Source == (fsm.SharingRef{}) {
 			proven, ok := view.Proven()
 			if !ok {
-				return local.ErrNoDKEK
+				return local.NoDKEKIn(view)
 			}
 			o.Source = proven.Ref()
 		}

@@ -32,7 +32,7 @@ func (c *Ceremonies) OpenRekey(ctx context.Context, options Options) (*Info, err
 	return c.Open(ctx, fsm.CeremonyReshare, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
 		source, ok := view.Proven()
 		if !ok {
-			return local.ErrNoDKEK
+			return local.NoDKEKIn(view)
 		}
 		c.node.RefreshReports(ctx, view)
 		if obstacles := c.checkDeal(ctx, view, o.AcceptsOutage()).Obstacles; obstacles != nil {

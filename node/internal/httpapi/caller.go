@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -144,7 +145,7 @@ func whoAmI(r *request) api.Identity {
 	}
 	if r.caller.client != nil {
 		id.Prefixes, id.Verbs = r.caller.client.Prefixes, verbsToWire(r.caller.client.Verbs)
-		id.EndsAt = endToWire(r.caller.client)
+		id.EndsAt = apiform.Client(r.caller.client).EndsAt
 	}
 	return id
 }

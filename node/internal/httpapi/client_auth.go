@@ -20,6 +20,11 @@ func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err erro
 		}
 		_, err = parseClientKey(q.Public)
 		return fsm.FingerprintOf(q.Public), err
+	case q.Auth == api.AuthKey && len(q.Public) == 0 && q.Login == nil:
+		if f, err = parseFingerprint(q.Fingerprint); err != nil || q.Role == api.Approver {
+			return f, local.Malformed("fingerprint: want 64 hexadecimal digits; an approver needs public instead")
+		}
+		return f, nil
 	case q.Auth == api.AuthToken && len(q.Public) == 0 && q.Login == nil:
 		if f, err = parseFingerprint(q.Fingerprint); err != nil { // that error would repeat a token sent by mistake
 			return f, local.Malformed("fingerprint: want the token's hash in 64 hexadecimal digits, not the token")
@@ -33,7 +38,7 @@ func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err erro
 		}
 		return (*fsm.LoginBinding)(q.Login).Fingerprint(), nil
 	}
-	return f, local.Malformed(`want only one of: public; auth "token" with fingerprint; auth "login" with login`)
+	return f, local.Malformed(`want only one of: public; auth "token" with fingerprint; auth "login" with login; fingerprint`)
 }
 
 // endFromWire returns a client's end and duration in milliseconds.
@@ -47,11 +52,4 @@ func endFromWire(at *time.Time, seconds int64) (ends, validFor int64, err error)
 		}
 	}
 	return ends, seconds * 1000, nil
-}
-
-func endToWire(c *fsm.Client) *time.Time {
-	if c.Ends == 0 {
-		return nil
-	}
-	return new(local.LogTime(c.Ends))
 }

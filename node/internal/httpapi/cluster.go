@@ -69,12 +69,17 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 }
 
 func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitResponse, error) {
-	var operators []fsm.Operator
+	return r.begin(ctx, q, fsm.Init{})
+}
+
+// begin begins the cluster. first has what only a plan can set.
+func (r *request) begin(ctx context.Context, q *api.InitRequest, first fsm.Init) (api.InitResponse, error) {
+	first.Name, first.Approvals, first.Policy.DualControl = q.Name, q.Approvals, q.DualControl
 	for _, o := range q.Operators {
-		operators = append(operators, fsm.Operator{Name: o.Name, Public: o.Public})
+		first.Operators = append(first.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	err := r.server.lifecycle.Begin(ctx, q.Name, operators, q.Approvals, fsm.Policy{DualControl: q.DualControl})
-	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, approval.Standard(operators))
+	err := r.server.lifecycle.Begin(ctx, first)
+	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, approval.Standard(first.Operators))
 	if err != nil && !before {
 		return api.InitResponse{}, err
 	}

@@ -53,6 +53,8 @@ func meanings() []meaning {
 		{replog.ErrPutBack, api.CodeWrongState, "keys can be used meanwhile; to go on, at this node: nodectl cluster go-on"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
+		{local.ErrRebuilding, api.CodeUnavailable, hints.FinishRebuild},
+		{local.ErrDKEKNotImported, api.CodeNoDKEK, hints.FinishRebuild},
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Of(api.CodeNoDKEK)},
 		{local.ErrUnchanged, api.CodeUnchanged, hints.Of(api.CodeUnchanged)},
 		{local.ErrTooFew, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
@@ -145,7 +147,9 @@ func (s *Server) Explain(err error) *api.Error {
 		said.Node = s.node.Name()
 	}
 	said.Message = api.Plain(said.Message)
-	if refused != nil || far != nil { // neither the state nor a member can send a cause
+	if errors.Is(err, local.ErrRebuilding) || errors.Is(err, local.ErrDKEKNotImported) {
+		said.Cause = api.CauseRebuilding
+	} else if refused != nil || far != nil { // neither the state nor a member can send a cause
 		said.Cause = causes.OfError(said)
 	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.BeingCreated)) {
 		said.Cause = api.CauseDKEKNotCreated

@@ -67,16 +67,6 @@ func (r *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (a
 	return wire, nil
 }
 
-func (r *request) limitsToWire(c *fsm.Client) (wire []api.Limit) {
-	for _, l := range c.Limits {
-		wire = append(wire, api.Limit{
-			Keys: l.Keys, Count: int64(l.Count), PerSeconds: int64(l.Seconds), Hours: limit.HoursToWire(l.Hours),
-			Used: int64(r.server.keys.Limits.Used(c, &l)),
-		})
-	}
-	return wire
-}
-
 // limited returns the context for the uses of this request, so that they are counted together and once.
 // inputs are those of a request that may have several.
 func (r *request) limited(ctx context.Context, inputs [][]byte) context.Context {

@@ -186,6 +186,8 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 		}
 		proposal.Policy.DualControl = *cmp.Or(q.Policy.DualControl, &cluster.Policy.DualControl)
 		proposal.EndsDualControl = cluster.Policy.DualControl && !proposal.Policy.DualControl
+		proposal.Policy.Rebuilding = *cmp.Or(q.Policy.Rebuilding, &cluster.Policy.Rebuilding)
+		proposal.EndsRebuild = cluster.Policy.Rebuilding && !proposal.Policy.Rebuilding
 	}
 	for _, text := range q.Remove {
 		f, err := parseFingerprint(text)

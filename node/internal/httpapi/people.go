@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -95,14 +96,11 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 }
 
 func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
-	wire := api.Client{
-		Name: c.Name, Fingerprint: c.Fingerprint.String(), Role: api.Who(c.Role), Prefixes: c.Prefixes, Limits: r.limitsToWire(c), AddedAt: at.of(c.Index),
-		Added: actToWire(r.view, c.Acts.Added), Granted: actToWire(r.view, c.Acts.Granted),
-	}
-	wire.Public, wire.Auth, wire.Login = c.Public, api.ClientAuth(c.Auth), (*api.LoginBinding)(c.Login)
-	wire.EndsAt, wire.Ended = endToWire(c), c.Ended(r.view.Now(r.node.Now()))
-	if c.Verbs != 0 {
-		wire.Verbs = verbsToWire(c.Verbs)
+	wire := apiform.Client(c)
+	wire.Added, wire.Granted = actToWire(r.view, c.Acts.Added), actToWire(r.view, c.Acts.Granted)
+	wire.AddedAt, wire.Ended = at.of(c.Index), c.Ended(r.view.Now(r.node.Now()))
+	for i := range c.Limits {
+		wire.Limits[i].Used = int64(r.server.keys.Limits.Used(c, &c.Limits[i]))
 	}
 	return wire
 }

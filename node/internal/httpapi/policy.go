@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -16,18 +17,7 @@ func (r *request) policy() (api.Policy, error) {
 	if !ok {
 		return api.Policy{}, local.ErrNothingYet
 	}
-	p := cluster.Policy
-	wire := api.Policy{
-		Copies: p.CopiesOrDefault(), StaleForSeconds: int64(p.StaleTime() / time.Second),
-		DeleteAfterSeconds: int64(p.DeleteTime() / time.Second), Threshold: p.Threshold, Legacy: []string{},
-	}
-	if p.DualControl {
-		wire.DualControl = &p.DualControl
-	}
-	for _, keyType := range p.Legacy {
-		wire.Legacy = append(wire.Legacy, string(keyType))
-	}
-	return wire, nil
+	return apiform.Policy(cluster.Policy), nil
 }
 
 // policyFromWire sets every field, also to a default, so that a later change of a default

@@ -37,6 +37,9 @@ func lateByLogTime(view *fsm.View, now time.Time) (late examples) {
 
 // scheduleWarnings counts and names the keys that should have been rotated.
 func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
+	if view.Rebuilding() { // schedules wait for its end
+		return
+	}
 	var overdue examples
 	for key := range view.Due(now.Add(-keys.OverdueAfter).UnixMilli()) {
 		overdue.add(func() string { return key.Name })

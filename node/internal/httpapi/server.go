@@ -87,7 +87,7 @@ type Parts struct {
 
 // Lifecycle is what only the node as a whole can do.
 type Lifecycle interface {
-	Begin(ctx context.Context, name string, operators []fsm.Operator, approvals int, policy fsm.Policy) error
+	Begin(ctx context.Context, first fsm.Init) error // the node fills in Cluster, Member and Hosted
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
 	Reseal(ctx context.Context, present, next *hsm.Secret) error

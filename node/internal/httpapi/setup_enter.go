@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"encoding/hex"
 	"fmt"
 	"slices"
 
@@ -26,13 +27,31 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 		return api.Ack{}, err
 	}
 	if first, ok := doc.Init(); ok && first.Node == r.node.ID().String() {
-		_, err = initCluster(ctx, r, &api.InitRequest{
-			Name: first.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: first.DualControl,
-		})
+		err = p.begin(ctx, r, first)
 	} else if err = p.checkToken(doc, q.Token); err == nil {
 		_, err = joinCluster(ctx, r, &api.JoinRequest{Token: q.Token})
 	}
 	return api.Ack{}, err
+}
+
+// begin begins the cluster with the terms of a plan's first step.
+func (p *preparation) begin(ctx context.Context, r *request, terms plandoc.Init) (err error) {
+	var first fsm.Init
+	if terms.Policy != nil {
+		if first.Policy, err = policyFromWire(*terms.Policy); err != nil {
+			return err
+		}
+	}
+	for _, text := range terms.RebuiltFrom {
+		id, err := hex.DecodeString(text)
+		if err != nil || len(id) != len(dkek.ClusterID{}) {
+			return local.Malformed("rebuilt_from: %.40q is no cluster ID", text)
+		}
+		first.RebuiltFrom = append(first.RebuiltFrom, dkek.ClusterID(id))
+	}
+	q := api.InitRequest{Name: terms.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: terms.DualControl}
+	_, err = r.begin(ctx, &q, first)
+	return err
 }
 
 // approvedPlan returns the plan of a request, if enough of the named operators have signed it for this node.

@@ -61,6 +61,9 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	if cluster, ok := view.Cluster(); ok {
 		status.CommandVersion, status.UpgradeTo = cluster.Version, s.node.UpgradeTo(view)
 		status.Operators, status.Approvals = len(cluster.Operators.Operators), cluster.Operators.Approvals
+		for _, id := range cluster.RebuiltFrom {
+			status.RebuiltFrom = append(status.RebuiltFrom, id.String())
+		}
 	}
 	status.CanLose = s.canLose(view)
 	status.Restore = s.restore(view, status.Quorum)

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -75,6 +76,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	s.hostWarnings(&w, view, status.HostLog)
 	w.add(api.TopicQuorum, !status.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most",
 		words.Duration(cluster.Policy.StaleTime()))
+	w.add(api.TopicRebuild, view.Rebuilding(), "the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
 	proven, hasDKEK := view.Proven()
 	facts := s.parts.Survey.Facts(view)
 	lost := facts.Lost()

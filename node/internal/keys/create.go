@@ -230,6 +230,11 @@ func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 	if err := k.node.DiskErr(); err != nil {
 		return nil, replog.NotAppended(err)
 	}
+	if m.from == nil {
+		if err := k.node.Decide(ctx, k.node.View(), local.NotRebuilding); err != nil {
+			return nil, err
+		}
+	}
 	if err := k.dealt(ctx); err != nil {
 		return nil, err
 	}
@@ -291,7 +296,7 @@ func (k *Keys) dealt(ctx context.Context) error {
 		return err
 	}
 	if _, ok := view.Proven(); !ok {
-		return local.ErrNoDKEK
+		return local.NoDKEKIn(view)
 	}
 	return nil
 }

@@ -255,7 +255,7 @@ func importable(view *fsm.View, from *source) error {
 	file := from.file
 	proven, ok := view.Proven()
 	if !ok {
-		return local.ErrNoDKEK
+		return local.NoDKEKIn(view)
 	}
 	if from.plain && view.IsFormer(dkek.KCV(file.KCV)) {
 		return &fsm.Error{Code: fsm.Conflict, Message: "the DKEK was replaced meanwhile: import the key again, at a node that has the new one"}

@@ -45,7 +45,7 @@ func (k *Keys) PlanPrivateImport(ctx context.Context, caller local.Caller, q Pri
 	}
 	view := k.node.View()
 	if _, ok := view.Proven(); !ok {
-		return nil, nil, local.ErrNoDKEK
+		return nil, nil, local.NoDKEKIn(view)
 	}
 	body := q.body()
 	terms := &fsm.ImportTerms{Name: q.Name, Type: q.Type, Labels: body.Labels, Policy: body.Policy, Legacy: q.Legacy, Keys: q.Keys, By: caller.Fingerprint}

@@ -51,7 +51,7 @@ func (k *Keys) keepSchedules() {
 		}
 		view := k.node.View()
 		for key, s := range view.Due(k.logNow(view)) {
-			if ctx.Err() != nil || !k.node.HasQuorum() {
+			if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
 				return
 			}
 			if _, failed := tried[key.ID]; failed || !k.hasTurn(view, key, s) || !view.MayRotate(key) {

@@ -197,6 +197,9 @@ func (k *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number 
 // allowBy is allow by one state, without the limits.
 func (k *Keys) allowBy(view *fsm.View, age time.Duration, caller local.Caller, use *Use, number uint64) (*allowed, Used, error) {
 	var used Used
+	if view.Rebuilding() { // also for a key that is yet to be imported
+		return nil, used, local.ErrRebuilding
+	}
 	key, version, err := k.lookUp(view, caller, use, number)
 	if err != nil {
 		return nil, used, err

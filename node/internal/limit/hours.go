@@ -134,18 +134,3 @@ func minuteOf(text string) (uint16, error) {
 	}
 	return uint16(t.Hour()*60 + t.Minute()), nil
 }
-
-// HoursToWire reverses HoursFromWire.
-func HoursToWire(h *fsm.UseHours) *api.Hours {
-	if h == nil {
-		return nil
-	}
-	clock := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
-	wire := &api.Hours{From: clock(h.From), Until: clock(h.Until), Zone: h.Zone}
-	for i := range dayNames {
-		if day := (i + 1) % 7; h.Days != everyDay && h.Days&(1<<day) != 0 { // Monday first
-			wire.Days = append(wire.Days, dayNames[day])
-		}
-	}
-	return wire
-}

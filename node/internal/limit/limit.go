@@ -17,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -125,7 +126,7 @@ func (l *Limits) CheckHours(view *fsm.View, caller local.Caller, key string) err
 	if closed == nil {
 		return nil
 	}
-	return refusal(now, opens.Sub(now), "client %s may use %s only at these hours: %s", client.Name, closed.Keys, HoursToWire(closed.Hours))
+	return refusal(now, opens.Sub(now), "client %s may use %s only at these hours: %s", client.Name, closed.Keys, apiform.Hours(closed.Hours))
 }
 
 // Admit checks a use against the caller's limits, and counts it. Only the node that got the request

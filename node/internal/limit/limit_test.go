@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -186,7 +187,7 @@ func TestHours(t *testing.T) {
 		{half, "2026-03-29 00:00", "2026-03-29 01:00"}, // the clock jumps into them
 	} {
 		h, err := HoursFromWire(&c.hours)
-		if err != nil || !reflect.DeepEqual(*HoursToWire(h), c.hours) {
+		if err != nil || !reflect.DeepEqual(*apiform.Hours(h), c.hours) {
 			t.Fatalf("%v: %+v, %v", c.hours, h, err)
 		}
 		const layout = "2006-01-02 15:04"

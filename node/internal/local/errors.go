@@ -23,7 +23,7 @@ var (
 	// ErrStale: no contact to a quorum for longer than the policy allows.
 	ErrStale = errors.New("node: no contact to a quorum for longer than the policy allows")
 	// ErrNoDKEK: the cluster has no proven DKEK yet.
-	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: run dkek create")
+	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: run dkek create, or dkek import for existing keys")
 	// ErrNotHere: the key cannot be used on this node and no other was reached.
 	ErrNotHere = errors.New("node: no device that holds this key was reached")
 	// ErrForbidden: the caller's role does not allow this.

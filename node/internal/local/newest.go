@@ -123,7 +123,7 @@ func IsRefusal(err error) bool {
 		api.CodeUnapproved, api.CodeLimited, api.CodeTooLarge: // the last: more inputs than a limit allows
 		return true
 	}
-	return errors.Is(err, ErrForbidden) || errors.Is(err, ErrNoDKEK)
+	return errors.Is(err, ErrForbidden) || errors.Is(err, ErrNoDKEK) || errors.Is(err, ErrRebuilding)
 }
 
 // Unconfirmed turns a refusal by a state that may be old into an error that says to try again. It has

@@ -48,6 +48,7 @@ var wireCodes = []struct {
 	{"no-cluster", ErrNoCluster},
 	{"stale", ErrStale},
 	{"no-dkek", ErrNoDKEK},
+	{"rebuilding", ErrRebuilding},
 	{"not-here", ErrNotHere},
 	{"forbidden", ErrForbidden},
 	{"put-back", replog.ErrPutBack},

@@ -68,7 +68,7 @@ func (n *Node) NoDKEK() error {
 				return BeingCreated{c.ID}
 			}
 		}
-		return ErrNoDKEK
+		return NoDKEKIn(n.View())
 	}
 	return n.Behind()
 }

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
@@ -15,6 +16,8 @@ import (
 var errToken = &api.Error{
 	Code: api.CodeForbidden, Message: "invalid token", Hint: "an operator makes one with nodectl client add --token",
 }
+
+var errRebuilding = &api.Error{Code: api.CodeUnavailable, Message: "the cluster is being rebuilt", Hint: hints.FinishRebuild}
 
 // Authenticate implements [vault.Host]. A valid token needs no read barrier. The barriers that confirm refusals are
 // shared: see local.Node.Newest.
@@ -63,6 +66,9 @@ func (p *Port) usableState(r *http.Request) (*fsm.View, error) {
 	}
 	if p.Node.IsMember() && p.Node.Err() == nil {
 		if view, _, err := p.Node.Fresh(r.Context()); err == nil {
+			if view.Rebuilding() && p.Node.Decide(r.Context(), view, local.NotRebuilding) != nil {
+				return nil, errRebuilding // also for a client that is yet to be added
+			}
 			return view, nil
 		}
 	}
@@ -71,8 +77,20 @@ func (p *Port) usableState(r *http.Request) (*fsm.View, error) {
 }
 
 // clientOf looks only among the clients: operators and members have no tokens.
+//
+// The state cannot see that two hashes, with the IDs of two clusters, are of one token. Such a token is refused, so
+// that a token which works has one client, whose removal revokes it.
 func (p *Port) clientOf(view *fsm.View, token string) (*fsm.Client, error) {
 	client, ok := view.Client(fsm.TokenFingerprint(p.Node.Cluster(), token))
+	cluster, _ := view.Cluster()
+	for _, id := range cluster.RebuiltFrom {
+		if former, found := view.Client(fsm.TokenFingerprint(id, token)); found && ok {
+			return nil, &api.Error{Code: api.CodeForbidden, Hint: "an operator removes one, or both to revoke the token",
+				Message: "the clients " + client.Name + " and " + former.Name + " have the same token"}
+		} else if found {
+			client, ok = former, true
+		}
+	}
 	if !ok || client.Auth != fsm.AuthToken || client.Role != fsm.RoleUser {
 		return nil, errToken
 	}

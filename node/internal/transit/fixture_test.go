@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -31,7 +32,8 @@ type fixture struct {
 	at    *nodetest.Member // gets the requests
 	http  *http.Client
 	log   clustertest.LockedBuffer
-	owner string // its token
+	owner string       // its token
+	ahead atomic.Int64 // nanoseconds by which the clocks of a rebuild are set forward
 }
 
 func run(t *testing.T, members int, options nodetest.Options, test func(t *testing.T, f *fixture)) {

@@ -126,9 +126,11 @@ func (p *Port) Close() {
 
 // Health implements [vault.Host]. It asks no other node.
 func (p *Port) Health() vault.Health {
-	err := p.API.Standing(p.Node.View())
+	view := p.Node.View()
+	err := p.API.Standing(view)
 	return vault.Health{
-		Sealed: errors.Is(err, local.ErrSealed), Ready: err == nil && !p.stopping.Load(), Quorum: p.Node.HasQuorum(),
+		Sealed: errors.Is(err, local.ErrSealed), Quorum: p.Node.HasQuorum(),
+		Ready: err == nil && !p.stopping.Load() && !view.Rebuilding(),
 	}
 }
 

@@ -76,6 +76,9 @@ func (d *diff) comparePolicy() error {
 	if given(want.DualControl, describe.HasDualControl(old)) {
 		d.policy.DualControl = new(true)
 	}
+	if describe.IsRebuilding(old) {
+		d.policy.Rebuilding = new(true)
+	}
 	switch approvals := given(want.Approvals, d.cluster.Approvals); {
 	case approvals > len(set):
 		return want.Field("approvals").Errorf("want at most %d, the number of operators", len(set))

@@ -115,8 +115,8 @@ func (d *diff) checkNewClient(want Client) error {
 	case role != "":
 		return at.Errorf("client %s has this %s: to rename that client, give --prune",
 			sameKey.Name, cmp.Or(sameKey.Auth, "key"))
-	case want.Public == nil && want.Auth == api.AuthKey:
-		return at.Errorf("the client has to be added, and that needs its public key, or auth: token")
+	case want.Public == nil && want.Role == api.Approver:
+		return at.Errorf("the approver has to be added, and that needs its public key")
 	case want.Role == api.Approver && alone.Validate() != nil:
 		return at.Errorf("an approver cannot sign with this key: %w", alone.Validate())
 	case len(d.clients) >= fsm.MaxClients:

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -41,8 +42,8 @@ func (e *examination) findDevices() {
 	if e.best == nil {
 		return
 	}
-	if e.best.DKEK.State == "none" && len(e.best.Members) > 0 {
-		e.found(localdevice.Broken, "", "DKEK", "the cluster has none yet: it can make no keys", "nodectl dkek create")
+	if e.best.DKEK.State == "none" && len(e.best.Members) > 0 && !slices.Contains(e.best.Topics, api.TopicRebuild) {
+		e.found(localdevice.Broken, "", "DKEK", "the cluster has none yet: it can make no keys; "+hints.OrImport, "nodectl dkek create")
 	}
 	for i := range e.members {
 		p := &e.members[i]
@@ -211,6 +212,7 @@ func (e *examination) findSaid() {
 		api.TopicRekey:          localdevice.Warned,
 		api.TopicSnapshot:       localdevice.Warned,
 		api.TopicLimit:          localdevice.Warned,
+		api.TopicRebuild:        localdevice.Broken,
 	})
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() {

@@ -31,6 +31,7 @@ func govern(
 			if err := s.Call(ctx, api.PolicyShow, nil, request.Policy); err != nil {
 				return err
 			}
+			request.Policy.Rebuilding = nil // only change may end a rebuild
 			change(request.Policy)
 		}
 		op := f.Operator(s)

@@ -15,7 +15,7 @@ import (
 
 func operatorPolicy(a *cli.App) *cobra.Command {
 	var approvals int
-	var dualControl bool
+	var dualControl, endRebuild bool
 	var to api.Policy
 	var stale, wait time.Duration
 	var f ceremonycmd.CeremonyFlags
@@ -50,6 +50,8 @@ all join tokens, and gives pending deletions the policy's full waiting period.`,
 		"legacy `TYPES` that are allowed: rsa-1024; \"\" is none; ecdsa-p192 may be listed, but its keys are refused")
 	flags.BoolVar(&dualControl, "dual-control", false,
 		"require operators' approvals to grant access or destroy data; --dual-control=false turns it off")
+	flags.BoolVar(&endRebuild, "end-rebuild", false,
+		"end an unfinished cluster setup --from, without comparing the keys with the backup")
 	f.Add(c)
 	f.AddUnchanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {
@@ -61,6 +63,12 @@ all join tokens, and gives pending deletions the policy's full waiting period.`,
 			"dual-control": func(p *api.Policy) {
 				if dualControl || describe.HasDualControl(*p) { // a node of an earlier version refuses the field
 					p.DualControl = &dualControl
+				}
+			},
+			"end-rebuild": func(p *api.Policy) {
+				if endRebuild {
+					p.Rebuilding = new(false)
+					a.Say("warning: this ends a rebuild although nobody has compared the keys with the backup")
 				}
 			},
 			"legacy": func(p *api.Policy) {
@@ -100,5 +108,8 @@ func showPolicy(a *cli.App, c *cobra.Command) error {
 		cli.Row(w, "threshold", describe.Threshold(p))
 		cli.Row(w, "legacy types", describe.Legacy(p))
 		cli.Row(w, "dual control", cli.YesNo(describe.HasDualControl(p)))
+		if describe.IsRebuilding(p) {
+			cli.Row(w, "rebuild", "unfinished")
+		}
 	})
 }

@@ -80,7 +80,7 @@ func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs) (err error) {
 			Name: c.Name, Public: c.Public, Role: c.Role, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs,
 			Limits: c.After.Limits, Auth: c.Auth, Login: c.Login, EndsAt: c.After.EndsAt,
 		}
-		if c.Auth == api.AuthToken {
+		if len(c.Public) == 0 && c.Login == nil {
 			q.Fingerprint = who
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)

@@ -3,6 +3,7 @@ package plan
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -100,6 +101,9 @@ func (c *PolicyChange) Explain() review.Step {
 	s.Field("delete-after", describe.Seconds(old.DeleteAfterSeconds), describe.Seconds(next.DeleteAfterSeconds))
 	s.Field("legacy", describe.Legacy(old), describe.Legacy(next))
 	s.Warnings = []string{"a change of the policy ends all other open ceremonies and plans"}
+	if describe.EndsRebuild(next) {
+		s.Warnings = append(s.Warnings, review.RebuildEnds)
+	}
 	if c.EndsDualControl() {
 		s.Warnings = append(s.Warnings, review.DualControlEnds)
 	} else if describe.HasDualControl(next) && c.ApprovalsAfter == 1 {
@@ -123,6 +127,9 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	facts.Group = "" // it ends all other open ceremonies, so it runs alone
 	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
 		facts.Warnings = append(facts.Warnings, review.AllMustApprove)
+	}
+	if describe.IsRebuilding(c.Before) && c.After.Rebuilding == nil {
+		return facts, errors.New("the cluster is being rebuilt, and the new policy does not say whether that goes on")
 	}
 	return facts, cmp.Or(c.OperatorsAfter(step.Operators).Validate(),
 		verify.Equal("present number of approvals", c.ApprovalsBefore, step.Operators.Approvals))

@@ -90,7 +90,8 @@ func (c *ClientChange) checkCredential() error {
 		c.Login != nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
 		return errors.New("a login is given with its own binding, and no other client has one")
 	case c.Auth == api.AuthKey:
-		if c.Before == nil && fsm.FingerprintOf(c.Public).String() != c.Fingerprint {
+		needsKey := len(c.Public) > 0 || c.Role == api.Approver
+		if c.Before == nil && needsKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint {
 			return errors.New("a client is added with its own public key")
 		}
 		return nil

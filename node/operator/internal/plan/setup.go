@@ -4,8 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 )
 
@@ -29,6 +31,15 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 		control += ", and dual control is on"
 	}
 	facts.Details = append(facts.Details, control)
+	if s.Policy != nil {
+		policy := *s.Policy
+		policy.DualControl, policy.Rebuilding = nil, nil
+		facts.Details = append(facts.Details, "policy: "+describe.Policy(policy))
+	}
+	if len(s.RebuiltFrom) > 0 {
+		facts.Details = append(facts.Details, "no key can be used until the operators end the rebuild",
+			"clients can be added with their tokens of cluster "+strings.Join(s.RebuiltFrom, ", "))
+	}
 	return facts, err
 }
 

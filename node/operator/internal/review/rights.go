@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -19,6 +20,8 @@ const (
 		"no ceremony and no restore can ever be approved again"
 	DualControlEnds = "it turns dual control off: " +
 		"one operator can then add clients and nodes, and destroy a key at once"
+	RebuildEnds = "it ends the rebuild, so keys can be used. Unless nodectl cluster setup --from does this, " +
+		"nobody has compared them with the backup: one may be missing, or have another name and no approval policy"
 )
 
 // explainProposal shows how the operators and the policy would change.
@@ -39,7 +42,10 @@ func (x *explainer) explainProposal(ctx context.Context) {
 			x.row("- goes", operator.Name+" "+operator.Fingerprint().String())
 		}
 	}
-	x.row("policy from then on", describe.Policy(describe.PolicyOf(p.Policy)))
+	x.row("policy from then on", describe.Policy(apiform.Policy(p.Policy)))
+	if p.EndsRebuild {
+		x.warn(RebuildEnds)
+	}
 	if p.EndsDualControl {
 		x.warn(DualControlEnds)
 	}
@@ -96,7 +102,7 @@ func (x *explainer) explainRights(after, before *fsm.ClientRights) {
 		}},
 		{"verbs", func(r *fsm.ClientRights) string { return r.Verbs.String() }},
 		{"limits", func(r *fsm.ClientRights) string {
-			return wire.ListOf(r.Limits, func(l fsm.UseLimit) string { return wire.LimitText(wire.LimitOf(l)) })
+			return wire.ListOf(r.Limits, func(l fsm.UseLimit) string { return wire.LimitText(apiform.Limit(l)) })
 		}},
 	} {
 		x.row(row.name, cmp.Or(row.text(after), "none"))

@@ -26,10 +26,14 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 		if err != nil {
 			return intent{}, err
 		}
+		if !describe.IsRebuilding(present) {
+			present.Rebuilding = nil // a node's false must not become a request to end a rebuild
+		}
 		policy := present
 		if q.Policy != nil {
 			policy = *q.Policy
 			policy.DualControl = cmp.Or(policy.DualControl, present.DualControl)
+			policy.Rebuilding = cmp.Or(policy.Rebuilding, present.Rebuilding)
 		}
 		next, err := proposed(set, &q) // also completes q
 		if err != nil {

@@ -1,6 +1,7 @@
 package verify
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -72,7 +74,7 @@ func hasCredential(c *fsm.ClientRights, q api.ClientAddRequest) bool {
 	switch {
 	case c.Auth != fsm.ClientAuth(q.Auth):
 		return false
-	case c.Auth == fsm.AuthToken:
+	case c.Auth == fsm.AuthToken, c.Auth == fsm.AuthKey && len(q.Public) == 0:
 		return strings.EqualFold(c.Fingerprint.String(), q.Fingerprint)
 	case c.Auth == fsm.AuthLogin:
 		return c.Fingerprint == (*fsm.LoginBinding)(q.Login).Fingerprint()
@@ -120,7 +122,7 @@ func hasLimits(c *fsm.ClientRights, former []fsm.UseLimit, changes ...api.Limit)
 	texts := func(limits []fsm.UseLimit) map[string]string {
 		byKeys := map[string]string{}
 		for _, l := range limits {
-			byKeys[l.Keys] = wire.LimitText(wire.LimitOf(l))
+			byKeys[l.Keys] = wire.LimitText(apiform.Limit(l))
 		}
 		return byKeys
 	}
@@ -142,7 +144,10 @@ func permitsOrder(p *fsm.Permit, statement []byte) bool {
 
 // Policy checks that a proposal has the policy that was shown.
 func Policy(want api.Policy, proposal *fsm.Proposal) error {
-	if got := describe.PolicyOf(proposal.Policy); !wire.SamePolicy(want, got) {
+	if proposal.EndsRebuild && !describe.EndsRebuild(want) {
+		return errors.New("the node proposes to end the rebuild, which you did not ask for")
+	}
+	if got := apiform.Policy(proposal.Policy); !wire.SamePolicy(want, got) {
 		return fmt.Errorf("the node proposes another policy than you asked for: %s", describe.Policy(got))
 	}
 	return nil

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // An operator's own approval is signed unread, so a node must not get it for another change.
@@ -24,7 +24,7 @@ func TestOwnApprovalIsOnlyForTheRequest(t *testing.T) {
 	other.Public = []byte("another key")
 	set := api.ClientSetRequest{Client: "app", AddVerbs: []api.Verb{api.VerbList}}
 	limited := add
-	limited.Limits = []api.Limit{wire.LimitOf(a)}
+	limited.Limits = []api.Limit{apiform.Limit(a)}
 	deletion := api.KeyDeleteRequest{Key: "k@1", AfterSeconds: new(int64)}
 	for name, c := range map[string]struct{ got, want bool }{
 		"the client":  {PermitsOnly(&fsm.Permit{Client: app(fsm.Sign)}, add), true},

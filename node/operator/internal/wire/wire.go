@@ -2,16 +2,15 @@
 package wire
 
 import (
-	"fmt"
 	"reflect"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -116,32 +115,10 @@ func ClientOf(r *fsm.ClientRights) *api.Client {
 	if r == nil {
 		return nil
 	}
-	client := &api.Client{Name: r.Name, Fingerprint: r.Fingerprint.String(), Role: api.Who(r.Role)}
-	client.Prefixes, client.Verbs = r.Prefixes, VerbList(r.Verbs)
-	client.Auth = api.ClientAuth(r.Auth)
-	if r.Ends != 0 {
-		client.EndsAt = new(time.UnixMilli(r.Ends))
-	}
-	for _, l := range r.Limits {
-		client.Limits = append(client.Limits, LimitOf(l))
-	}
-	return client
-}
-
-func LimitOf(l fsm.UseLimit) api.Limit {
-	wire := api.Limit{Keys: l.Keys, Count: int64(l.Count), PerSeconds: int64(l.Seconds)}
-	if h := l.Hours; h != nil {
-		clock := func(minute uint16) string { return fmt.Sprintf("%02d:%02d", minute/60, minute%60) }
-		wire.Hours = &api.Hours{From: clock(h.From), Until: clock(h.Until), Zone: h.Zone}
-		const everyDay = 1<<7 - 1 // the API lists no days for that
-
-		for _, day := range []time.Weekday{1, 2, 3, 4, 5, 6, 0} { // Monday first
-			if h.Days != everyDay && h.Days&(1<<day) != 0 {
-				wire.Hours.Days = append(wire.Hours.Days, strings.ToLower(day.String()[:3]))
-			}
-		}
-	}
-	return wire
+	return new(apiform.Client(&fsm.Client{
+		Name: r.Name, Fingerprint: r.Fingerprint, Role: r.Role, Auth: r.Auth,
+		Prefixes: r.Prefixes, Verbs: r.Verbs, Limits: r.Limits, Ends: r.Ends,
+	}))
 }
 
 func LimitText(l api.Limit) string {
@@ -170,6 +147,9 @@ func Restricts(l api.Limit) bool { return l.Count != 0 || l.Hours != nil }
 func SamePolicy(want, got api.Policy) bool {
 	if !describe.HasDualControl(want) {
 		want.DualControl = nil
+	}
+	if !describe.IsRebuilding(want) {
+		want.Rebuilding = nil
 	}
 	want.Legacy = append([]string{}, slices.Compact(slices.Sorted(slices.Values(want.Legacy)))...) // sorted, never nil
 	return reflect.DeepEqual(got, want)
