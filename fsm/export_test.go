@@ -71,3 +71,18 @@ func AddLiveKeys(v *View, more int) { v.census.keys += more }
 func HasEffect(kind Kind, action string) bool {
 	return slices.ContainsFunc(kinds[kind].effects, func(e *effect) bool { return slices.Contains(e.actions, action) })
 }
+
+// VersionsToSearch counts the versions that the next search for generated ones reads.
+func VersionsToSearch(v *View) int { return v.tables[TableVersions][byKey].toSearch() }
+
+func (n *tree) toSearch() (count int) {
+	if n.allImported.Load() {
+		return 0
+	} else if n.children == nil {
+		return n.page.count()
+	}
+	for _, child := range n.children {
+		count += child.toSearch()
+	}
+	return count
+}

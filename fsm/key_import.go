@@ -213,22 +213,23 @@ func (i *Imported) validate(keyType hsm.KeyType) *Error {
 	return nil
 }
 
-// knownKey finds the version that is the same key, even if it is destroyed. It goes
-// through all versions: imports are rare.
-func (v *View) knownKey(m *Material, i *Imported) (*Version, string) {
-	for known := range v.VersionsWith(m.Public, i.Source[:], i.Mark) {
+// knownKey finds the version that is the same key, even if it is destroyed.
+func (v *View) knownKey(m *Material, i *Imported) (known *Version, name string) {
+	known, _ = v.FindVersion(func(known *Version) bool {
 		same := len(m.Public) > 0 && bytes.Equal(known.Material.Public, m.Public)
 		if known.Imported != nil {
 			same = same || known.Imported.Source == i.Source || len(i.Mark) > 0 && bytes.Equal(known.Imported.Mark, i.Mark)
 		}
 		if !same {
-			continue
+			return false
 		}
-		if key, ok := v.KeyByID(known.Key); ok {
-			return known, key.Name
+		key, ok := v.KeyByID(known.Key)
+		if ok {
+			name = key.Name
 		}
-	}
-	return nil, ""
+		return ok
+	}, m.Public, i.Source[:], i.Mark)
+	return known, name
 }
 
 // KnownKey finds the version that has this public half (DER SubjectPublicKeyInfo),

@@ -27,6 +27,7 @@ const (
 	listAwaiting = "a" // and a node's ID: tombstones
 	listLabelled = "l" // and a label's hash: keys
 	listNamed    = "c" // and a client's fingerprint: keys whose policy names it
+	listImported = "i" // and the hash of one of their identities: imported versions
 )
 
 // entriesOf returns the keys of a row's entries in the lists.
@@ -50,6 +51,13 @@ func entriesOf(r row) (keys []string) {
 			add(true, listPending+number(uint64(max(r.DeleteAfter, 0))))
 		}
 		add(r.Weak != "" && (r.State == Enabled || r.State == Disabled), listWeak)
+		if r.Imported != nil {
+			for _, value := range r.identities() {
+				if len(value) > 0 {
+					add(true, importedList(value))
+				}
+			}
+		}
 	case *Tombstone:
 		for _, node := range r.Awaiting {
 			add(true, listAwaiting+string(node[:]))
@@ -86,10 +94,14 @@ func (t *txn) relist(key string, former, next row) {
 		return
 	}
 	for _, entry := range before {
-		t.tables.remove(tableLists, byKey, entry)
+		if !slices.Contains(after, entry) {
+			t.tables.remove(tableLists, byKey, entry)
+		}
 	}
 	for _, entry := range after {
-		t.tables.put(tableLists, byKey, entry, record{packed: []byte(key)})
+		if !slices.Contains(before, entry) {
+			t.tables.put(tableLists, byKey, entry, record{packed: []byte(key)})
+		}
 	}
 }
 

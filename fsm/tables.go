@@ -1,6 +1,9 @@
 package fsm
 
-import "iter"
+import (
+	"bytes"
+	"iter"
+)
 
 // record is a row as it is kept: as its encoding if unpack reads that, and otherwise decoded. In a list, and in the
 // second order of a packed row, packed is the row's key.
@@ -10,6 +13,11 @@ type record struct {
 }
 
 func (x record) exists() bool { return x.packed != nil || x.row != nil }
+
+// mayHave is false only if no field of the row is this value, or if that is empty.
+func (x record) mayHave(value []byte) bool {
+	return len(value) > 0 && (x.row != nil || bytes.Contains(x.packed, value))
+}
 
 // of returns the row of a record of this table. It shares no memory with a page.
 func (x record) of(table Table) row {

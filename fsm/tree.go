@@ -1,6 +1,9 @@
 package fsm
 
-import "slices"
+import (
+	"slices"
+	"sync/atomic"
+)
 
 // tree is a node of a persistent B+tree. It is never changed: a write returns a new root, which shares all nodes but
 // those on the path to the entry. Only a root can be empty.
@@ -9,6 +12,8 @@ type tree struct {
 	page     page
 	children []*tree // nil in a leaf
 	rows     []row   // of a leaf's records; may be nil if all are packed
+
+	allImported atomic.Bool // a cache for the table of versions: see tree.generated
 }
 
 // entry is a key with its record in a leaf, or with its child in an inner node.

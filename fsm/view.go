@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"bytes"
 	"iter"
 	"slices"
 	"strings"
@@ -235,12 +234,9 @@ func (v *View) AllVersions(after VersionRef) iter.Seq[*Version] {
 // VersionsWith yields the versions in which one of these values may be a field: all in which one is, and
 // some others. That is far quicker than [View.AllVersions], but still goes through all versions.
 func (v *View) VersionsWith(values ...[]byte) iter.Seq[*Version] {
-	wanted := slices.DeleteFunc(slices.Clone(values), func(value []byte) bool { return len(value) == 0 })
 	return func(yield func(*Version) bool) {
 		for _, x := range v.tables.from(TableVersions, byKey, "") {
-			has := func(value []byte) bool { return bytes.Contains(x.packed, value) }
-			may := x.row != nil || slices.ContainsFunc(wanted, has)
-			if may && !yield(x.of(TableVersions).(*Version)) {
+			if slices.ContainsFunc(values, x.mayHave) && !yield(x.of(TableVersions).(*Version)) {
 				return
 			}
 		}

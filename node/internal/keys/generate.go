@@ -188,9 +188,6 @@ func (k *Keys) describe(ctx context.Context, m *making, made *madeKey, blob []by
 	}
 	if m.key.Type.Symmetric() {
 		made.material.Check, err = d.CheckValue(ctx, made.slot, m.key.Type, fsm.CheckMessage(m.request))
-		if err == nil && m.from != nil {
-			m.from.importMAC, err = d.CheckValue(ctx, made.slot, m.key.Type, fsm.ImportMessage())
-		}
 		return err
 	}
 	if made.object.Public == nil {

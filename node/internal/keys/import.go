@@ -310,8 +310,8 @@ func alreadyKnown(view *fsm.View, known *fsm.Version) error {
 // clear, under another type: they would be a key that an operator knows, without the approvals of a private import.
 func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 	if wrapped := keyblob.ShortKeyHash(file.Blob); wrapped != nil {
-		for version := range view.VersionsWith(wrapped) {
-			if version.Imported != nil && bytes.Equal(version.Imported.Wrapped, wrapped) {
+		for version := range view.ImportedWith(wrapped) {
+			if bytes.Equal(version.Imported.Wrapped, wrapped) {
 				return version, true
 			}
 		}
@@ -319,12 +319,8 @@ func knownFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 	if der, err := device.MarshalPublic(file.Public); err == nil && der != nil {
 		return view.KnownKey(der)
 	}
-	for version := range view.VersionsWith(file.Blob) {
-		if bytes.Equal(version.BlobUnder(dkek.KCV(file.KCV)), file.Blob) {
-			return version, true
-		}
-	}
-	return nil, false
+	same := func(v *fsm.Version) bool { return bytes.Equal(v.BlobUnder(dkek.KCV(file.KCV)), file.Blob) }
+	return view.FindVersion(same, file.Blob)
 }
 
 // record returns what the cluster keeps of the source.
@@ -372,15 +368,22 @@ func (s *source) fits(object hsm.Object, want hsm.KeyType) error {
 }
 
 // unknownKey refuses a symmetric key that the cluster has or had, even if it is wrapped in another
-// blob. Such a key has no public half. So it is recognised by the recorded check value of its
-// version, which stays when the version is destroyed. This costs the device one MAC for every
-// symmetric version that there ever was.
-func (k *Keys) unknownKey(ctx context.Context, m *making, slot hsm.Slot) error {
+// blob. Such a key has no public half. So an imported version is recognised by its mark, and a generated one by
+// its check value, at the cost of one MAC each. Both stay when the version is destroyed. It sets the source's mark.
+func (k *Keys) unknownKey(ctx context.Context, m *making, slot hsm.Slot) (err error) {
 	if m.from == nil || !m.key.Type.Symmetric() {
 		return nil
 	}
+	if m.from.importMAC, err = k.device.CheckValue(ctx, slot, m.key.Type, fsm.ImportMessage()); err != nil {
+		return fmt.Errorf("compare with the imported keys: %w", err)
+	}
 	view := k.node.View()
-	for version := range view.AllVersions(fsm.VersionRef{}) {
+	for version := range view.ImportedWith(m.from.importMAC) {
+		if version.Request != m.request && bytes.Equal(version.Imported.Mark, m.from.importMAC) {
+			return alreadyKnown(view, version)
+		}
+	}
+	for version := range view.GeneratedVersions() {
 		if len(version.Material.Check) == 0 || version.Request == m.request {
 			continue
 		}

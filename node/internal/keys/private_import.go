@@ -67,9 +67,14 @@ func (k *Keys) mayImport(ctx context.Context, view *fsm.View, caller local.Calle
 	sources := map[dkek.Hash]bool{}
 	for _, key := range terms.Keys {
 		sources[key.Source] = true
+		for known := range view.ImportedWith(key.Source[:]) {
+			if known.Imported.Source == key.Source || dkek.Hash(known.Material.Fingerprint()) == key.Source {
+				return alreadyKnown(view, known)
+			}
+		}
 	}
-	for known := range view.AllVersions(fsm.VersionRef{}) {
-		if known.Imported != nil && sources[known.Imported.Source] || sources[dkek.Hash(known.Material.Fingerprint())] {
+	for known := range view.GeneratedVersions() {
+		if sources[dkek.Hash(known.Material.Fingerprint())] {
 			return alreadyKnown(view, known)
 		}
 	}
