@@ -28,6 +28,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -69,6 +70,7 @@ type Options struct {
 	Resume bool
 	// Parallel is how many keys are imported at a time; 0 is 1. With more, the [Call] must be safe for
 	// concurrent use. Skip and Progress are never called concurrently, and the report keeps its order.
+	// A cluster with a hardware device gets one key at a time, since requests that queue for it would time out.
 	Parallel int
 	// Hash, if set, refuses a backup with another [fsm.BackupStatement.Hash], as an [fsm.ErrBackup].
 	Hash dkek.Hash
@@ -158,6 +160,9 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 	im := importer{cluster: call, view: f.view, options: f.options, callers: new(atomic.Pointer[map[string]bool])}
 	if err := im.readCluster(ctx); err != nil {
 		return im.report, err
+	}
+	if slices.ContainsFunc(im.status.Devices, func(d api.Device) bool { return !devicekind.Named(d.Kind).Software }) {
+		im.options.Parallel = 1
 	}
 	if im.kcv != (dkek.KCV{}) {
 		if err := im.devices(ctx); err != nil {

@@ -132,3 +132,24 @@ func TestABackupWithAnotherHashIsRefused(t *testing.T) {
 		}
 	})
 }
+
+func TestHardwareGetsOneKeyAtATime(t *testing.T) {
+	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
+		withCard := func(ctx context.Context, route string, request, response any) error {
+			if q, ok := request.(api.KeyQuery); ok && q.Key == "a" {
+				virtualtime.Sleep(5 * time.Second)
+				if count := r.Leader().View().Count(fsm.TableKeys); count != 0 {
+					t.Errorf("%d keys were imported beside the first", count)
+				}
+			}
+			err := r.call(ctx, route, request, response)
+			if status, ok := response.(*api.Status); ok {
+				status.Devices = append(status.Devices, api.Device{Kind: "smartcard-hsm"})
+			}
+			return err
+		}
+		if report, err := r.run(withCard, keybackup.Options{Parallel: 3}); err != nil || report.Imported != 8 {
+			t.Fatal(report, err)
+		}
+	})
+}

@@ -53,7 +53,7 @@ func (im *importer) policy(ctx context.Context, key *fsm.Key, here api.Key) erro
 			key.Policy.Copies, here.Copies, key.Name, key.Policy.Copies)
 	} else if key.Policy.Copies == 0 && here.Copies < im.copies {
 		im.note(key.Name, 0, "the cluster's policy wants %d copies, and it has %d: once enough devices can hold it, "+
-			"run nodectl key set %s --copies 0", im.copies, here.Copies, key.Name)
+			"run nodectl key set with --copies 0", im.copies, here.Copies)
 	}
 	if len(here.Clients) == 0 {
 		return nil

@@ -1,9 +1,12 @@
 package keycmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
+	"sync"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -47,7 +50,11 @@ cluster. This command needs an operator's key.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			options.Names = args[1:]
+			progress := &importProgress{line: a.ProgressLine(), shown: time.Now(), every: cmp.Or(a.Slow, time.Second)}
+			if !a.ProgressLine().Terminal {
+				progress.every *= 10
+			}
+			options.Names, options.Parallel, options.Progress = args[1:], 32, progress.show
 			open := func(file io.ReaderAt) (*keybackup.File, error) { return keybackup.Open(file, options) }
 			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0], open)
 			if errors.Is(err, keybackup.ErrNoKey) {
@@ -56,7 +63,9 @@ cluster. This command needs an operator's key.`,
 				return err
 			}
 			defer closeFile()
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return importBackup(ctx, s, b) })
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				return importBackup(ctx, s, b, progress)
+			})
 		},
 	}
 	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false,
@@ -64,10 +73,41 @@ cluster. This command needs an operator's key.`,
 	return c
 }
 
-func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File) error {
+// importProgress shows how far an import is, and the notes on the answers to its concurrent requests.
+type importProgress struct {
+	mu   sync.Mutex // for stderr
+	line interface {
+		Show(text string)
+		End()
+	}
+	shown time.Time
+	every time.Duration
+}
+
+func (p *importProgress) show(versions int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if time.Since(p.shown) >= p.every {
+		p.shown = time.Now()
+		p.line.Show("importing the keys: " + words.Count(versions, "version") + " done")
+	}
+}
+
+func (p *importProgress) call(ctx context.Context, s *cli.Session, route string, request, response any) error {
+	if route == api.DKEKStatus { // the first request, which may wait for a node
+		return s.Call(ctx, route, request, response)
+	}
+	answer, err := s.Do(ctx, route, request, response)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s.SayNotes(answer, err)
+	return err
+}
+
+func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File, progress *importProgress) error {
 	call := func(ctx context.Context, route string, request, response any) error {
 		ctx, unconfirmed := retry.WatchReads(ctx)
-		err := s.Call(ctx, route, request, response)
+		err := progress.call(ctx, s, route, request, response)
 		if err == nil && route == api.KeyShow { // it decides which versions are here already
 			return unconfirmed()
 		}
@@ -77,6 +117,7 @@ func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File) error 
 		return err
 	}
 	report, err := b.Import(ctx, call)
+	progress.line.End()
 	for _, item := range report.Notes {
 		s.App.Say("note: %s", item)
 	}
