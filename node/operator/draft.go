@@ -96,6 +96,42 @@ func (op *Operator) RemoveStolen(ctx context.Context, q Replacement) error {
 	return op.drafter.RemoveStolen(ctx, draft.Replacement(q))
 }
 
+// ClusterChange names what changes about the members, the shares and the DKEK. All fields but Retire can be combined.
+type ClusterChange struct {
+	// Add has the node codes of prepared machines, or the names of members that have joined. Each gets a share.
+	Add []string
+	// Remove has the whole names or IDs of members that leave, or that a recovery has dropped.
+	Remove []string
+	// Threshold is how many nodes can rebuild the DKEK. 0 is the least that the policy allows, unless it was raised.
+	Threshold int
+	// DKEK names files that replace the shares, if too few are left. The holders' blank devices are provisioned too.
+	DKEK *DKEKSource
+	// Rekey replaces the DKEK. The next three fields belong to it, and are as in [Replacement].
+	Rekey           bool
+	Hosts           api.RekeyHosts
+	Escrow          []api.EscrowPerson
+	EscrowThreshold int
+	// Retire erases the shares of the former DKEK, which must happen between two rekeys.
+	Retire bool
+
+	Reason string
+	// Expires is how long the plan is valid. 0 is a day.
+	Expires time.Duration
+	// AcceptLoss removes a member even if it has the last working device that can hold a key.
+	AcceptLoss bool
+}
+
+// PlanClusterChange returns the caller's earlier plan for the same change if that can go on, or is done and its results
+// stand. Otherwise it returns a new plan for what is left, which may have no steps. A finished rekey stands until the
+// deadline of its plan, and for the same Reason. At the nodes, the call changes nothing but scratch devices.
+func (op *Operator) PlanClusterChange(ctx context.Context, q ClusterChange) (*Plan, error) {
+	return publish(op.drafter.PlanClusterChange(ctx, draft.ClusterChange{
+		Add: q.Add, Remove: q.Remove, Threshold: q.Threshold, DKEK: (*draft.DKEKSource)(q.DKEK), Rekey: q.Rekey,
+		Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire, Reason: q.Reason,
+		Expires: q.Expires, AcceptLoss: q.AcceptLoss,
+	}))
+}
+
 // Change is a [*PolicyChange], [*ClientChange], [*KeyChange] or [*RuleChange]. Its values must have the form and the
 // order in which nodes report them.
 type Change interface {

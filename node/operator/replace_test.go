@@ -30,6 +30,7 @@ type replacing struct {
 	t       *testing.T
 	old     *nodetest.Member
 	request operator.Replacement
+	change  *operator.ClusterChange // if set, it takes the place of request
 	configs [2]operator.Config
 	// interrupts says whether an operator's program is stopped at this point.
 	interrupts func(who, done int, detail string) bool
@@ -100,6 +101,9 @@ func (r *replacing) escrowFor(names ...string) {
 
 // plan does what nodectl node replace does before the review.
 func (r *replacing) plan() (*operator.Plan, error) {
+	if r.change != nil {
+		return r.as(0).PlanClusterChange(r.t.Context(), *r.change)
+	}
 	if r.request.Stolen && !r.request.Retire {
 		if err := r.as(0).RemoveStolen(r.t.Context(), r.request); err != nil {
 			return nil, err
@@ -117,7 +121,7 @@ func (r *replacing) wantPlan(steps string) *operator.Plan {
 		kinds = append(kinds, s.Kind)
 	}
 	if clustertest.Hosted() {
-		steps = strings.Replace(steps, "join ", "", 1)
+		steps = strings.ReplaceAll(steps, "join ", "")
 	}
 	if strings.Join(kinds, " ") != steps {
 		r.t.Fatalf("the steps are %v, want %s", kinds, steps)

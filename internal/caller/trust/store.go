@@ -33,7 +33,12 @@ type Store struct {
 
 	accepted []api.Endpoint // used without a Path; nil until the members first change
 	removed  []api.Endpoint // by the caller: see Unpin
+	reported uint64         // the incarnation of the last list that Save has seen
 }
+
+// Incarnation returns that of the cluster file, or the later one of a list that Save has refused only because members
+// are gone. So a plan that removes the members lost in a recovery can be reviewed before their pins are dropped.
+func (s *Store) Incarnation() uint64 { return max(s.File.Cluster.Incarnation, s.reported, 1) }
 
 // ErrMemberGone means that a member of an operator's cluster file is missing from a node's list.
 var ErrMemberGone = errors.New("is no longer a member, or has another key")
@@ -98,6 +103,7 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	if cluster.OlderThan(stored.Cluster) { // another program was faster
 		cluster = stored.Cluster
 	}
+	s.reported = cluster.Incarnation
 	before := slices.Concat(pending.Dropped, clusterfile.Without(stored.Cluster.Members, pending.Dropped))
 	if stored.Operators != nil && !s.Trusting {
 		expected := s.Client.FollowKeys(ctx, clusterfile.Without(before, s.removed), cluster.Members)

@@ -10,7 +10,7 @@ import (
 )
 
 // RevokeShare says what to do about an escrow share that somebody should no longer have.
-const RevokeShare = "only a rekey revokes a share (nodectl dkek rekey, docs/tasks/rekey.md), " +
+const RevokeShare = "only a rekey revokes a share (nodectl cluster change --rekey, docs/tasks/rekey.md), " +
 	"and the old files still open old backups"
 
 // dkekAccess lists everybody who can assemble a DKEK that wraps present keys.

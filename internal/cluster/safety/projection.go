@@ -141,14 +141,19 @@ func (p *Projection) AddKey() {
 // Backup writes a backup.
 func (p *Projection) Backup() { p.after.BackupGap = nil }
 
-// LostKeys describes the key versions that lose their last working device. It is empty if there are none.
-func (p *Projection) LostKeys() string {
-	var lost []api.KeyClass
+// LostClasses returns the key versions that lose their last working device.
+func (p *Projection) LostClasses() (lost []api.KeyClass) {
 	for i, class := range p.before.KeyClasses {
 		if len(class.Nodes) > 0 && len(p.after.KeyClasses[i].Nodes) == 0 {
 			lost = append(lost, class)
 		}
 	}
+	return lost
+}
+
+// LostKeys describes LostClasses. It is empty if there are none.
+func (p *Projection) LostKeys() string {
+	lost := p.LostClasses()
 	if lost == nil {
 		return ""
 	}

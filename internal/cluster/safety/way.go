@@ -73,7 +73,8 @@ func (f Facts) Advice() string {
 
 // filesAdvice describes byFiles. If no files are known, it says which would help: people may have some all the same.
 func (f Facts) filesAdvice(formerLost bool) string {
-	const reshare = "deal new shares from the escrow or share files of the DKEK in force (nodectl dkek reshare --at NODE=COUNT)"
+	const reshare = "deal new shares from the escrow or share files of the DKEK in force (nodectl dkek reshare --at NODE=COUNT), " +
+		"for which nodectl cluster change --escrow FILE or --at NODE=COUNT makes a plan"
 	switch f.byFiles(formerLost) {
 	case api.ByReshare:
 		return reshare

@@ -47,11 +47,11 @@ var readsMessages = map[string]string{
 	"node/internal/httpapi/error.go translate":  ownConstant,
 	"node/internal/httpapi/metrics.go Collect":  ownConstant,
 
-	"cmd/nodectl/internal/console/review.go markLines":              noWords,
-	"node/internal/ceremony/lies.go":                                noWords,
-	"node/internal/httpapi/ceremony.go approvedAt":                  noWords,
-	"node/operator/internal/draft/replace_rekey.go warnOfObstacles": noWords,
-	"hsm/smartcard/dkek.go ImportShare":                             noWords,
+	"cmd/nodectl/internal/console/review.go markLines":      noWords,
+	"node/internal/ceremony/lies.go":                        noWords,
+	"node/internal/httpapi/ceremony.go approvedAt":          noWords,
+	"node/operator/internal/draft/rekey.go warnOfObstacles": noWords,
+	"hsm/smartcard/dkek.go ImportShare":                     noWords,
 }
 
 var (

@@ -121,7 +121,8 @@ func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Reke
 			words.Count(counts.FormerBlobs, "key version"))
 	default:
 		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf("the shares of the former DKEK are kept since %s, and no reshare renews them. "+
-			"When no backup from before the rewrap is needed any more: nodectl dkek reshare --retire --before FILE --backup FILE",
+			"When no backup from before the rewrap is needed any more: nodectl cluster change --retire, "+
+			"or after a rekey without a plan nodectl dkek reshare --retire --before FILE --backup FILE",
 			r.ReplacedAt.UTC().Format(time.DateOnly))
 	}
 	if lost := facts.Lost(); lost != "" && former.Kept() {

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/backupcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/replacecmd"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 )
 
@@ -16,6 +17,7 @@ import (
 func Command(a *cli.App) *cobra.Command {
 	return cli.Noun("cluster", "the cluster and its members",
 		clusterSetup(a),
+		replacecmd.ChangeCommand(a),
 		clusterInit(a),
 		clusterToken(a),
 		clusterJoin(a),

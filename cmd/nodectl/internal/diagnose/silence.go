@@ -137,7 +137,8 @@ func (e *examination) findSilent() {
 		if w := e.failureOf(p.Member); w != nil && errors.As(w.Err, new(*client.PinError)) { // only here: a member that others reach has its data
 			fix = ifRotated + "; " + hints.Emptied(p.Name, atSocket) + "; " + elseStranger
 		} else if e.best != nil && e.best.Restore.Possible && e.best.HostLog == nil {
-			fix += "; if its machine is lost: nodectl node replace " + p.Name + " (docs/repair/repair-node.md)"
+			fix += "; if its machine is lost: nodectl node replace " + p.Name + " (docs/repair/repair-node.md)" +
+				", or without a new one nodectl cluster change --remove " + p.Name
 		}
 		e.found(localdevice.Broken, p.Name, "node", what, fix)
 	}

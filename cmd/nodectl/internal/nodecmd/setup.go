@@ -40,7 +40,8 @@ func nodeSetup(a *cli.App) *cobra.Command {
 		Use: "setup", Short: "prepare this machine, start its node, and print the node code", Args: cobra.NoArgs,
 		Long: `Checks ports, clock, device and permissions. Then writes a configuration with daily
 backups, makes the seal secret and its copy, starts the node, and prints the node
-code, which is public. The operators need it for cluster setup or node replace.
+code, which is public. The operators need it for cluster setup, cluster change or
+node replace.
 
 The node enters a cluster only by a plan that these operators approve: those of
 --operator for a new cluster, or those in the file of --cluster. It forgets them if

@@ -208,6 +208,9 @@ func (s *setup) sayPrepared() {
 	for _, o := range s.request.Operators {
 		s.app.Say("  %s %s", o.Name, o.Fingerprint)
 	}
+	if s.request.Cluster != "" {
+		s.app.Say("one of them runs nodectl cluster change --add CODE, or nodectl node replace NODE --with CODE")
+	}
 	s.app.Say("give each of them this node code yourself:")
 }
 

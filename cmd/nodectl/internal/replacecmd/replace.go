@@ -1,20 +1,15 @@
-// Package replacecmd is nodectl node replace.
+// Package replacecmd is nodectl node replace and nodectl cluster change.
 package replacecmd
 
 import (
 	"context"
 	"io"
-	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
-	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -39,12 +34,13 @@ command ends with the tokens and keys that are exposed. It replaces none of them
 --stolen --retire is a second plan, for when no backup from before the theft is needed
 any more. It erases the shares of the former DKEK.
 
+To add or remove nodes, or to replace several, use nodectl cluster change.
 See docs/repair/repair-node.md and docs/repair/stolen.md.`
 
 type options struct {
 	operator.Replacement
-	plan   plancmd.Flags
-	people []string
+	plan  plancmd.Flags
+	rekey rekeyFlags
 }
 
 // Command returns nodectl node replace.
@@ -68,47 +64,27 @@ func Command(a *cli.App) *cobra.Command {
 	f.BoolVar(&o.Stolen, "stolen", false, "remove the member at once, and replace the DKEK too")
 	f.BoolVar(&o.AcceptLoss, "accept-loss", false, "go on even if the member has the last working device for a key")
 	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
-	f.StringVar(&o.Hosts.Writer, "writer", "",
-		"`NODE` whose host rewraps the keys; by default one with a software device")
-	f.StringVar(&o.Hosts.Checker, "checker", "",
-		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
-	f.StringArrayVar(&o.people, "person", nil, "`NAME=RECIPIENT` of a person of the new escrow; can be repeated")
-	f.IntVar(&o.EscrowThreshold, "escrow-threshold", 0,
-		"any `N` of the people can recover the new DKEK; by default as many as before")
+	o.rekey.add(c)
 	o.plan.Add(a, c)
 	o.plan.AddFiles(c)
 	return c
 }
 
 // read checks the command line, and reads the files that it names.
-func (o *options) read(ctx context.Context, a *cli.App, args []string) error {
+func (o *options) read(ctx context.Context, a *cli.App, args []string) (err error) {
 	o.Node, o.Reason, o.Expires = args[0], o.plan.Reason, o.plan.Expires
-	if _, err := nodecode.Parse(o.With); err != nil && nodecode.HasPrefix(o.With) {
-		return cli.Hint(nodecode.WrappedHint, cli.Usage("--with: %v", err))
+	o.Hosts, o.EscrowThreshold = o.rekey.hosts, o.rekey.threshold
+	if err := checkCodes("--with", o.With); err != nil {
+		return err
 	}
-	switch people := len(args[1:]) + len(o.people); {
+	switch people := len(args[1:]) + len(o.rekey.people); {
 	case !o.Stolen && (o.Retire || people > 0 || o.Hosts != api.RekeyHosts{}):
 		return cli.Usage("--retire, --writer, --checker and the people of an escrow need --stolen")
 	case !o.Stolen && o.With == "":
 		return cli.Usage("give --with the code that nodectl node setup printed on the new machine")
-	case people == 1 || o.EscrowThreshold != 0 && (o.EscrowThreshold < 2 || o.EscrowThreshold > people):
-		return cli.Usage("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
 	}
-	for _, path := range args[1:] {
-		p, err := personcmd.Read(ctx, a, path)
-		if err != nil {
-			return err
-		}
-		o.Escrow = append(o.Escrow, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
-	}
-	for i, text := range o.people { // errors do not repeat it: a secret key may stand where the recipient should
-		name, recipient, found := strings.Cut(text, "=")
-		if !found || escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}) != nil {
-			return cli.Usage("--person, number %d: want a name and a public age key, as in carol=age1...", i+1)
-		}
-		o.Escrow = append(o.Escrow, api.EscrowPerson{Name: name, Recipient: recipient})
-	}
-	return nil
+	o.Escrow, err = o.rekey.readPeople(ctx, a, args[1:])
+	return err
 }
 
 func (o *options) run(ctx context.Context, s *cli.Session) error {
@@ -127,10 +103,12 @@ func (o *options) run(ctx context.Context, s *cli.Session) error {
 	}
 	r := result{Review: plancmd.ReviewOf(p)}
 	if err := o.findWhatIsLeft(ctx, s, &r); err != nil {
-		return cli.Hint("the plan is done; give the same command again to see what is left for you", err)
+		return cli.Hint(repeatHint, err)
 	}
 	return s.App.Show(r, r.write)
 }
+
+const repeatHint = "the plan is done; give the same command again to see what is left for you"
 
 // mostExposed is how many exposed keys the result names.
 const mostExposed = 100

@@ -46,10 +46,14 @@ func (t theft) advice() (next []string) {
 	}
 	next = append(next, "read what the node did: nodectl audit")
 	if now := t.dkek.Rekey; now != nil && now.Step == api.RekeyRetire {
-		next = append(next, "take the new backup off site", "when all escrow files are checked, and no older backup "+
-			"is needed any more: nodectl node replace "+t.node+" --stolen --retire")
+		next = append(next, adviceToRetire("nodectl node replace "+t.node+" --stolen --retire")...)
 	}
 	return next
+}
+
+func adviceToRetire(command string) []string {
+	return []string{"take the new backup off site",
+		"when all escrow files are checked, and no older backup is needed any more: " + command}
 }
 
 // seenClients names the tokens and logins that are not known to be newer than the node's removal.

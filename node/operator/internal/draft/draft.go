@@ -1,5 +1,5 @@
-// Package draft writes the plans for a set-up, a replacement, or changes of clients and keys. Approvers do not rely
-// on it: they review the steps.
+// Package draft writes the plans for a set-up, and for changes of members, the DKEK, clients and keys. Approvers do not
+// rely on it: they review the steps.
 package draft
 
 import (

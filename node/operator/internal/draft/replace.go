@@ -1,7 +1,6 @@
 package draft
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -9,14 +8,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
-	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
@@ -47,14 +42,22 @@ func (q Replacement) intention() string {
 	return fmt.Sprintf("replace node %s (options %.4x)", q.Node, options)
 }
 
-// replacer drafts the plan of a replacement. The status is one node's word, so all that follows from it is reviewed.
+// change returns the same request in the general form.
+func (q Replacement) change() ClusterChange {
+	c := ClusterChange{
+		Rekey: q.Stolen, Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire,
+		Reason: q.Reason, Expires: q.Expires, AcceptLoss: q.AcceptLoss && !q.Stolen,
+	}
+	if q.With != "" {
+		c.Add = []string{q.With}
+	}
+	return c
+}
+
+// replacer is a changer with one member that leaves, and at most one spare.
 type replacer struct {
-	Replacement
-	engine.Draft
-	*Drafter
-	st    api.Status
-	old   api.Endpoint   // without a Fingerprint if it has left, and its key is no longer known
-	spare plandoc.Member // zero if there is none
+	*changer
+	old api.Endpoint
 }
 
 // PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
@@ -75,39 +78,33 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 		}
 	}
 	earlier, err := dr.FindPlan(ctx, q.intention())
-	r := &replacer{Replacement: q, Drafter: dr, st: st, old: old}
-	r.st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone}) // no rekey counts as a finished one
-	if err != nil || r.continues(earlier) {
+	r := &replacer{dr.newChanger(q.change(), q.intention(), st, earlier), old}
+	r.leaving, r.stolen, r.rekeyed = []api.Endpoint{old}, q.Stolen, r.isRekeyed()
+	if err != nil || r.resumes() || r.stands(earlier) {
 		return earlier, err
 	} else if findErr != nil {
 		return nil, findErr
-	}
-	r.Draft = engine.Draft{Intention: q.intention(), Reason: q.Reason, Lifetime: q.Expires, Earlier: earlier}
-	if err := r.draft(ctx); err != nil {
+	} else if err := r.draft(ctx); err != nil {
 		return nil, err
 	}
-	p, err := dr.NewPlan(ctx, r.Draft)
-	if err == nil && !q.Stolen && !q.AcceptLoss {
-		if err := verify.NoKeyLost(p.After, old.Name); err != nil {
-			return nil, err
-		}
+	p, err := r.NewPlan(ctx, r.Draft)
+	if err != nil {
+		return p, err
+	} else if err := r.checkDevices(p); err != nil {
+		return nil, err
 	}
-	return p, err
+	return p, nil
 }
 
-// continues reports whether an earlier plan still stands for this request. A name can be used again, and a restore
+// stands reports whether an earlier plan is done, and its results still hold. A name can be used again, and a restore
 // can undo a plan.
-func (r *replacer) continues(p *engine.Reviewed) bool {
-	if p == nil || r.Retire && p.Doc.KCV != r.st.DKEK.KCV {
+func (r *replacer) stands(p *engine.Reviewed) bool {
+	if !r.wasDone() || r.Retire && p.Doc.KCV != r.st.DKEK.KCV {
 		return false
-	} else if p.State != api.PlanDone {
-		// Another AcceptLoss needs a new plan, but only until the member is removed.
-		return p.Refusal == nil && (p.AcceptsLoss() == r.removal().AcceptLoss || !wire.IsMember(r.st, r.old.ID))
 	}
-	// A finished plan stands for as long as its results do.
 	m, _ := p.Member(r.old.ID)
-	rekeyed := r.isRekeyed() || m.Stolen && p.Doc.KCV != r.st.DKEK.KCV
-	noRekeyDue := !r.Stolen || r.Retire || rekeyed
+	rekeyed := r.rekeyed || m.Stolen && p.Doc.KCV != r.st.DKEK.KCV
+	noRekeyDue := !r.stolen || r.Retire || rekeyed
 	return p.Doc.Incarnation == r.st.Cluster.Incarnation && !wire.IsMember(r.st, r.old.ID) && noRekeyDue
 }
 
@@ -121,123 +118,35 @@ func (r *replacer) isRekeyed() bool {
 
 func (r *replacer) draft(ctx context.Context) error {
 	if !r.st.Restore.Possible {
-		advice := "mend what nodectl cluster diagnose finds, and give the same command again"
-		if way := r.st.DKEK.Recovery; way != nil && way.Way != api.ByShares {
-			advice = way.Advice
-		}
-		return session.Block(session.GuardObstacle, advice,
-			errors.New("no device can be filled now: "+r.st.Restore.Why))
+		return r.cannotFill()
 	}
-	if err := r.draftMembers(ctx); err != nil {
+	if err := r.draftMembers(ctx, "--with"); err != nil {
 		return err
 	} else if r.spareAddsNoHolder() {
 		return session.Block(session.GuardObstacle,
 			"give --with a new machine, or a member without a share; to go on with one "+
-				"member less, use nodectl cluster remove, or --stolen without --with after a theft",
-			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.spare.Name, r.old.Name))
+				"member less, use nodectl cluster change --remove, or --stolen without --with after a theft",
+			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.spares[0].Name, r.old.Name))
 	}
-	shares, err := r.newShares(ctx)
-	if err != nil {
+	shares, _, err := r.newShares(ctx)
+	switch now := r.st.DKEK; {
+	case err != nil:
 		return err
-	} else if r.Retire {
-		return r.draftRetire(shares)
+	case shares.Threshold > len(shares.Holders):
+		return session.Block(session.GuardObstacle, "bring the other holders back, or name a new machine with --with",
+			fmt.Errorf("%d holders are needed, and only %d would remain", shares.Threshold, len(shares.Holders)))
+	case !r.Retire:
+		return r.draftSteps(ctx, shares)
+	case r.removesMember() || wire.LastDeviceOf(r.st, r.old.ID).KCV == now.KCV || now.Rekey.FormerKCV == "" ||
+		!wire.RekeyIsPast(r.st, now.Rekey.FormerKCV, api.RekeyDrop):
+		return session.Block(session.GuardOrder, "see nodectl dkek status, and give the command without --retire first",
+			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
 	}
-	add := func(when bool, s plan.Terms) {
-		if when {
-			r.Steps = append(r.Steps, s)
-		}
-	}
-	removes := r.old.Fingerprint != ""
-	// A dead voter only raises the majority, and Restore.Possible says that the other shares are enough. A voter that
-	// runs stays until the end, since the cluster would tolerate one failure less without it. But it goes first
-	// if it is stolen, or the spare needs its name or address.
-	runs := slices.ContainsFunc(r.st.Members, func(m api.Member) bool { return m.ID == r.old.ID && m.Reachable })
-	first := !runs || r.Stolen || r.spare.Name == r.old.Name || r.spare.Address == r.old.Address
-	add(removes && first, r.removal())
-	add(r.spare.Joins && !wire.IsMember(r.st, r.spare.ID), &plan.Join{Node: r.spare.ID})
-	add(r.spare.Joins && wire.DeviceOf(r.st, r.spare.ID).KCV == "", &plan.Provision{Node: r.spare.ID})
-	add(!shares.InForce(r.st.DKEK), &plan.Reshare{ShareTerms: shares})
-	add(removes && !first, r.removal())
-	if r.Stolen {
-		err = r.draftRekey(ctx, shares)
-	}
-	add(r.Steps != nil, &plan.Backup{})
-	return err
-}
-
-func (r *replacer) removal() *plan.Remove {
-	return &plan.Remove{Node: r.old.ID, AcceptLoss: r.AcceptLoss && !r.Stolen}
+	return r.draftRetire(shares)
 }
 
 // spareAddsNoHolder reports whether the spare has a share that it did not get in place of the old member.
 func (r *replacer) spareAddsNoHolder() bool {
-	holds := func(id string) bool {
-		return slices.ContainsFunc(r.st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == id })
-	}
 	begun := r.Earlier != nil && slices.Contains(plan.EndpointsOf(r.Earlier.Doc.Members), r.old)
-	return holds(r.spare.ID) && !begun && (holds(r.old.ID) || wire.IsMember(r.st, r.old.ID))
-}
-
-// draftMembers lists the members with their devices, and finds the spare.
-func (r *replacer) draftMembers(ctx context.Context) error {
-	if !wire.IsMember(r.st, r.old.ID) {
-		r.Trust.Unpin(ctx, r.old)
-	}
-	if err := r.Trust.Refresh(ctx); err != nil {
-		return err
-	}
-	code, codeErr := nodecode.Parse(r.With)
-	for _, pinned := range r.Trust.Members() {
-		if pinned.ID == r.old.ID {
-			continue
-		}
-		d := wire.DeviceOf(r.st, pinned.ID)
-		m := plandoc.Member{Endpoint: pinned, DeviceKind: d.Kind, DeviceSerial: d.Serial}
-		// The review shows a spare as new even if it has joined, since the approvers may not have it pinned.
-		m.Joins = !r.Retire && (m.Name == r.With || m.Fingerprint == code.Fingerprint.String())
-		r.Members = append(r.Members, m)
-		if m.Joins {
-			r.spare = m
-		}
-	}
-	if r.old.Fingerprint != "" && !r.Retire {
-		r.Members = append(r.Members, plandoc.Member{Endpoint: r.old, Leaves: true, Stolen: r.Stolen})
-	}
-	switch {
-	case r.With == "" || r.spare.ID != "" || r.Retire:
-		return nil
-	case codeErr != nil:
-		return session.Invalid("the new node is neither a member nor the code that nodectl node setup printed: %w",
-			codeErr)
-	case !slices.ContainsFunc(r.Members, func(m plandoc.Member) bool { return !m.Leaves && r.knowsPlans(m.ID) }):
-		return session.Block(session.GuardObstacle,
-			"upgrade a member, or let the new node join with a token (docs/tasks/members.md) "+
-				"and give --with its name",
-			errors.New("members of release 0.3.0 or older cannot admit a node by a plan"))
-	}
-	r.spare = joiningMember(code)
-	r.Members = append(r.Members, r.spare)
-	return r.checkPrepared(ctx, code)
-}
-
-// knowsPlans is false for a member that runs release 0.3.0 or an older one. Those read up to command version 10.
-func (r *replacer) knowsPlans(id string) bool {
-	return !slices.ContainsFunc(r.st.Members, func(m api.Member) bool { return m.ID == id && m.ReadsTo <= 10 })
-}
-
-// newShares returns the holders that stay and answer, and the spare. It never lowers the threshold.
-func (r *replacer) newShares(ctx context.Context) (s plan.ShareTerms, _ error) {
-	for _, m := range r.Members {
-		holds := func(h api.ShareHolder) bool { return h.Node == m.ID && (h.Reachable || r.Retire) }
-		if m == r.spare || !m.Leaves && slices.ContainsFunc(r.st.DKEK.Holders, holds) {
-			s.Holders = append(s.Holders, m.ID)
-		}
-	}
-	policy, err := r.Client.PolicyShow(r.Traced(ctx))
-	s.Threshold = max(r.st.DKEK.Threshold, fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(s.Holders)))
-	if err == nil && s.Threshold > len(s.Holders) {
-		err = session.Block(session.GuardObstacle, "bring the other holders back, or name a new machine with --with",
-			fmt.Errorf("%d holders are needed, and only %d would remain", s.Threshold, len(s.Holders)))
-	}
-	return s, err
+	return r.spares != nil && r.holds(r.spares[0].ID) && !begun && (r.holds(r.old.ID) || r.removesMember())
 }

@@ -34,18 +34,22 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 }
 
 // findReplaced returns the present or former member that q replaces, and the status at another one. A former member
-// has a key only if the caller has removed it in a replacement, or still has it pinned.
-func (dr *Drafter) findReplaced(ctx context.Context, q Replacement) (old api.Endpoint, st api.Status, err error) {
+// has a key only if the caller has removed it in a replacement, or still has it pinned. The nodes with the codes
+// q.With and spares may have taken over the name.
+func (dr *Drafter) findReplaced(
+	ctx context.Context, q Replacement, spares ...string,
+) (old api.Endpoint, st api.Status, err error) {
 	if dr.Trust.File == nil || fsm.CheckName(q.Node) != nil || q.Node == q.With {
 		return old, st, session.Invalid(
 			"a replacement needs a cluster file, and the name of a member other than the new one")
 	}
-	spare, err := nodecode.Parse(q.With) // it may have taken over the name
-	if err != nil && q.With != "" && fsm.CheckName(q.With) != nil {
+	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.CheckName(q.With) != nil {
 		return old, st, session.Invalid("%w", err)
 	}
 	isOld := func(m api.Endpoint) bool { // never with Retire, which is about a former member
-		return (m.Name == q.Node || m.ID == q.Node) && m.ID != spare.ID.String() && !q.Retire
+		isCode := func(text string) bool { code, _ := nodecode.Parse(text); return code.ID.String() == m.ID }
+		isSpare := isCode(q.With) || slices.ContainsFunc(spares, isCode)
+		return (m.Name == q.Node || m.ID == q.Node) && !isSpare && !q.Retire
 	}
 	pinned := wire.FirstOf(dr.Trust.Members(), isOld)
 	if st, _, err = dr.Verbs.StatusWithout(ctx, pinned); err != nil {

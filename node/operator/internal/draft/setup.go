@@ -238,7 +238,7 @@ func (dr *Drafter) newSetup(ctx context.Context, draft engine.Draft) (*engine.Re
 		named := plan.EndpointsOf(draft.Members)
 		if len(clusterfile.Without(cluster.Members, named)) > 0 ||
 			sharing.KCV != "" && len(named) > len(cluster.Members) {
-			return nil, hints.With("nodectl cluster members lists them; to add a node, see docs/tasks/members.md",
+			return nil, hints.With("nodectl cluster members lists them; nodectl cluster change --add adds one",
 				errors.New("the cluster exists already, with other members"))
 		}
 		draft.Steps = stepsLeft(draft, cluster.ID, sharing.KCV)

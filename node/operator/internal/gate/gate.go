@@ -145,7 +145,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 	switch {
 	case doc.Cluster != "" && doc.Cluster != file.Cluster.ID: // the plan of a set-up names no cluster
 		err = fmt.Errorf("the plan is for cluster %.32q, which is not yours", doc.Cluster)
-	case doc.Incarnation != max(file.Cluster.Incarnation, 1): // a file without one is of the first
+	case doc.Incarnation != s.Trust.Incarnation():
 		err = errors.New("the cluster was restored or recovered since the plan was made")
 	case !slices.ContainsFunc(p.Sets, func(s fsm.OperatorSet) bool { return s.Ref() == pinned }):
 		err = errors.New("the operators or the policy are not those for which the plan was made")

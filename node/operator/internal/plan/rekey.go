@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
@@ -86,8 +87,13 @@ func (s *Refill) Describe(step *Step) (Facts, error) {
 // Drop waits until the leader has dropped the former wrapped keys.
 type Drop struct{ RekeyTerms }
 
-func (s *Drop) Describe(*Step) (Facts, error) {
-	return Facts{Text: "wait until no key is wrapped under the former DKEK any more"}, s.validate()
+func (s *Drop) Describe(step *Step) (Facts, error) {
+	facts := Facts{Text: "wait until no key is wrapped under the former DKEK any more"}
+	// A thief has the keys without any file.
+	if !slices.ContainsFunc(step.Plan.Doc.Members, func(m plandoc.Member) bool { return m.Stolen }) {
+		facts.Warnings = []string{"old escrow and share files still open old backups, with all keys that exist now"}
+	}
+	return facts, s.validate()
 }
 
 // Retire erases the shares of the former DKEK.

@@ -45,7 +45,7 @@ func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck,
 func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
 	found, err := r.preflight(ctx, st)
 	if err == nil && r.lacksEscrow {
-		err = verify.NoEscrowStop(found)
+		err = verify.NoEscrowStop(found, "former")
 	}
 	if err != nil {
 		return none, err

@@ -92,18 +92,19 @@ func IsEscrowStop(found api.RekeyCheck) func(text string) bool {
 }
 
 // NoEscrowStop returns an error if a rekey would stop because people have escrow or share files of the former DKEK.
-func NoEscrowStop(found api.RekeyCheck) error {
+func NoEscrowStop(found api.RekeyCheck, which string) error {
 	if slices.ContainsFunc(slices.Concat(found.Obstacles, found.Warnings), IsEscrowStop(found)) {
-		return NeedsEscrow("people")
+		return NeedsEscrow("people", which)
 	}
 	return nil
 }
 
-// NeedsEscrow returns the error for a rekey without an escrow, where these people have files of the stolen DKEK.
-func NeedsEscrow(people string) error {
+// NeedsEscrow returns the error for a rekey without an escrow, where these people have files of the "stolen" or
+// "former" DKEK.
+func NeedsEscrow(people, which string) error {
 	return session.Block(session.GuardEscrow,
 		"add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
-		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the stolen one", people))
+		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the %s one", people, which))
 }
 
 // NoKeyLost returns an error if a projection, which may be nil, leaves a key without its last working device.

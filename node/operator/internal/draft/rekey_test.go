@@ -11,7 +11,7 @@ import (
 
 func TestTheEscrowAfterATheftIsNotPlannedAtAnOldNode(t *testing.T) {
 	t.Parallel()
-	r := &replacer{Replacement: Replacement{Escrow: make([]api.EscrowPerson, 2)}}
+	r := &changer{ClusterChange: ClusterChange{Escrow: make([]api.EscrowPerson, 2)}}
 	r.st.Members = []api.Member{{ID: "old", ReadsTo: 10}, {ID: "new", ReadsTo: 11}}
 	if err := r.draftEscrow(plan.ShareTerms{Holders: []string{"old"}}, api.RekeyCheck{}); !errors.As(err, new(*session.Blocked)) {
 		t.Fatal(err)

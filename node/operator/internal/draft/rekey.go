@@ -19,21 +19,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// draftRekey adds the steps that are left of the rekey after a theft.
-func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
+// draftRekey adds the steps that are left of a rekey.
+func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
 	now, rekey := r.st.DKEK.Rekey, plan.RekeyTerms{Former: r.st.DKEK.KCV}
 	switch {
-	case r.isRekeyed():
+	case r.rekeyed:
 		rekey.Former = now.FormerKCV // an earlier plan has dealt the new DKEK
 	case now.Step == api.RekeyDeal && len(now.Ceremonies) > 0:
 		return session.Block(session.GuardOrder,
 			"end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
 			errors.New("the first ceremony of another rekey is open"))
+	case now.Step != api.RekeyDone && !r.stolen: // its DKEK waits for drills
+		return session.Block(session.GuardOrder, now.Todo, errors.New("an earlier rekey has not ended"))
 	case now.Step != api.RekeyDone:
 		return session.Block(session.GuardOrder,
 			"make its share worthless now (nodectl dkek reshare), finish that rekey and "+
 				"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
-			fmt.Errorf("an earlier rekey has not ended, and %s may have its new DKEK", r.old.Name))
+			fmt.Errorf("an earlier rekey has not ended, and %s may have its new DKEK", r.leaving[0].Name))
 	default:
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
 	}
@@ -52,8 +54,8 @@ func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error
 	}
 	for _, software := range []bool{true, false} { // software devices first
 		for _, m := range r.Members {
-			// The spare is filled before the deal, so it will have the former DKEK too.
-			hasFormer := wire.DeviceOf(r.st, m.ID).KCV == rekey.Former || m == r.spare && !r.isRekeyed()
+			// A spare is filled before the deal, so it will have the former DKEK too.
+			hasFormer := wire.DeviceOf(r.st, m.ID).KCV == rekey.Former || (m.Joins || r.fills(m)) && !r.rekeyed
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
 			}
@@ -65,7 +67,7 @@ func (r *replacer) draftRekey(ctx context.Context, shares plan.ShareTerms) error
 }
 
 // draftRewrap adds the rewrap. A holder with a software device stands in for a host that is not named.
-func (r *replacer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) error {
+func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) error {
 	names, ids := []string{r.Hosts.Writer, r.Hosts.Checker}, make([]string, 2)
 	for i, name := range names {
 		found := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
@@ -85,15 +87,18 @@ func (r *replacer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) er
 }
 
 // draftEscrow adds the escrow of the new DKEK. It takes no recipient from a node, which could name its own keys.
-func (r *replacer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) error {
-	present := r.st.DKEK.Escrow
+func (r *changer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) error {
+	present, which := r.st.DKEK.Escrow, "former"
+	if r.stolen {
+		which = "stolen"
+	}
 	switch {
-	case present != nil && r.isRekeyed(): // the new DKEK has its escrow
+	case present != nil && r.rekeyed: // the new DKEK has its escrow
 		return nil
 	case len(r.Escrow) == 0 && present != nil:
-		return verify.NeedsEscrow(strings.Join(present.People, ", "))
+		return verify.NeedsEscrow(strings.Join(present.People, ", "), which)
 	case len(r.Escrow) == 0:
-		return verify.NoEscrowStop(found)
+		return verify.NoEscrowStop(found, which)
 	}
 	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
 	if writer < 0 {
@@ -101,16 +106,22 @@ func (r *replacer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) err
 			"upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
 			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
 	}
-	threshold := cmp.Or(r.EscrowThreshold, cmp.Or(present, &api.Escrow{}).Threshold, len(r.Escrow)/2+1)
+	before := cmp.Or(present, &api.Escrow{}).Threshold
+	for _, f := range slices.Backward(r.st.DKEK.Files) { // after the deal, only this list has the former escrow
+		if before == 0 && !f.Unfinished {
+			before = f.Threshold
+		}
+	}
+	threshold := cmp.Or(r.EscrowThreshold, before, len(r.Escrow)/2+1)
 	r.Steps = append(r.Steps, &plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[writer]},
 		&plan.Backup{}) // the first one that the new files open
 	return nil
 }
 
-func (r *replacer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
+func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 	var hosts api.RekeyHosts // the nodes may not know the planned ones yet, and any two do for this check
 	for _, m := range r.st.Members {
-		if m.Reachable && m.ID != r.old.ID {
+		if m.Reachable && !r.leaves(m.ID) {
 			hosts.Writer, hosts.Checker = m.ID, hosts.Writer // keeps the last two
 		}
 	}
@@ -118,23 +129,22 @@ func (r *replacer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 }
 
 // warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
-func (r *replacer) warnOfObstacles(shares plan.ShareTerms, found api.RekeyCheck) {
+func (r *changer) warnOfObstacles(shares plan.ShareTerms, found api.RekeyCheck) {
+	reshares := r.renews || !shares.InForce(r.st.DKEK)
 	for _, text := range slices.Concat(found.Obstacles, found.Warnings) {
-		if shares.InForce(r.st.DKEK) || !slices.Contains(found.MissingShares, text) { // or the plan reshares first
+		if !reshares || !slices.Contains(found.MissingShares, text) {
 			r.Warn("this may stop the replacement of the DKEK: %s", text)
 		}
 	}
 }
 
-func (r *replacer) draftRetire(shares plan.ShareTerms) error {
-	now := r.st.DKEK.Rekey
-	if wire.IsMember(r.st, r.old.ID) || wire.LastDeviceOf(r.st, r.old.ID).KCV == r.st.DKEK.KCV || now.FormerKCV == "" ||
-		!wire.RekeyIsPast(r.st, now.FormerKCV, api.RekeyDrop) {
-		return session.Block(session.GuardOrder, "see nodectl dkek status, and give the command without --retire first",
-			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
-	} else if now.Step == api.RekeyRetire {
+func (r *changer) draftRetire(shares plan.ShareTerms) error {
+	if now := r.st.DKEK.Rekey; now.Step == api.RekeyRetire {
 		retire := &plan.Retire{RekeyTerms: plan.RekeyTerms{Former: now.FormerKCV}, ShareTerms: shares}
 		r.Steps = []plan.Terms{retire, &plan.Backup{}}
+	} else if now.Step != api.RekeyDone {
+		return session.Block(session.GuardOrder, "finish it first: nodectl cluster change --rekey FILE.person...",
+			errors.New("a rekey is under way, and its next step is "+now.Step))
 	}
 	return nil
 }

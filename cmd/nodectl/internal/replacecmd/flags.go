@@ -1,0 +1,65 @@
+package replacecmd
+
+import (
+	"context"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// rekeyFlags are the flags of a plan that replaces the DKEK.
+type rekeyFlags struct {
+	hosts     api.RekeyHosts
+	people    []string
+	threshold int
+}
+
+func (o *rekeyFlags) add(c *cobra.Command) {
+	f := c.Flags()
+	f.StringVar(&o.hosts.Writer, "writer", "",
+		"`NODE` whose host rewraps the keys; by default one with a software device")
+	f.StringVar(&o.hosts.Checker, "checker", "",
+		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
+	f.StringArrayVar(&o.people, "person", nil, "`NAME=RECIPIENT` of a person of the new escrow; can be repeated")
+	f.IntVar(&o.threshold, "escrow-threshold", 0,
+		"any `N` of the people can recover the new DKEK; by default as many as before")
+}
+
+// readPeople returns the people of the new escrow, from person files and from --person.
+func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string) (people []api.EscrowPerson, _ error) {
+	if n := len(paths) + len(o.people); n == 1 || o.threshold != 0 && (o.threshold < 2 || o.threshold > n) {
+		return nil, cli.Usage("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
+	}
+	for _, path := range paths {
+		p, err := personcmd.Read(ctx, a, path)
+		if err != nil {
+			return nil, err
+		}
+		people = append(people, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
+	}
+	for i, text := range o.people { // errors do not repeat it: a secret key may stand where the recipient should
+		name, recipient, found := strings.Cut(text, "=")
+		if !found || escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}) != nil {
+			return nil, cli.Usage("--person, number %d: want a name and a public age key, as in carol=age1...", i+1)
+		}
+		people = append(people, api.EscrowPerson{Name: name, Recipient: recipient})
+	}
+	return people, nil
+}
+
+// checkCodes refuses a damaged node code. Any other text may be the name of a member.
+func checkCodes(flag string, nodes ...string) error {
+	for _, text := range nodes {
+		if _, err := nodecode.Parse(text); err != nil && nodecode.HasPrefix(text) {
+			return cli.Hint(nodecode.WrappedHint, cli.Usage("%s: %v", flag, err))
+		}
+	}
+	return nil
+}

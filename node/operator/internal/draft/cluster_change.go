@@ -1,0 +1,295 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// ClusterChange names what changes about the members, the shares and the DKEK. Package operator explains the fields.
+type ClusterChange struct {
+	Add, Remove     []string
+	Threshold       int
+	DKEK            *DKEKSource
+	Rekey           bool
+	Hosts           api.RekeyHosts
+	Escrow          []api.EscrowPerson
+	EscrowThreshold int
+	Retire          bool
+
+	Reason     string
+	Expires    time.Duration
+	AcceptLoss bool
+}
+
+func (q ClusterChange) check() error {
+	changes := len(q.Add)+len(q.Remove) > 0 || q.Threshold != 0 || q.DKEK != nil || q.Rekey
+	switch {
+	case changes == q.Retire:
+		return session.Invalid("give --add, --remove, --threshold, --escrow, --at or --rekey, or else only --retire")
+	case !q.Rekey && (q.Hosts != api.RekeyHosts{} || len(q.Escrow) > 0 || q.EscrowThreshold != 0):
+		return session.Invalid("--writer, --checker and the people of a new escrow need --rekey")
+	case slices.ContainsFunc(q.Remove, func(name string) bool { return fsm.CheckName(name) != nil }):
+		return session.Invalid("--remove needs the name or ID of a member")
+	}
+	return nil
+}
+
+// intention returns the text by which the same request finds its plan again.
+func (q ClusterChange) intention() string {
+	if q.Retire {
+		return "retire the former DKEK"
+	}
+	options := fmt.Appendf(nil, "%q %q %d %v %t %q %q %d", slices.Sorted(slices.Values(q.Add)),
+		slices.Sorted(slices.Values(q.Remove)), q.Threshold, q.DKEK, q.Rekey, q.Hosts, q.Escrow, q.EscrowThreshold)
+	return fmt.Sprintf("change the cluster (options %.8x)", sha256.Sum256(options))
+}
+
+// PlanClusterChange returns the caller's earlier plan for the same change if that can go on or its results stand, and
+// otherwise a new plan for what is left.
+func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*engine.Reviewed, error) {
+	if err := q.check(); err != nil {
+		return nil, err
+	} else if dr.Trust.File == nil {
+		return nil, session.Invalid("a change of the cluster needs a cluster file")
+	}
+	st, _, err := dr.Verbs.StatusWithout(ctx, api.Endpoint{})
+	if err != nil {
+		return nil, err
+	}
+	earlier, err := dr.FindPlan(ctx, q.intention())
+	if err != nil {
+		return nil, err
+	}
+	r := dr.newChanger(q, q.intention(), st, earlier)
+	if err := r.findLeaving(ctx); err != nil {
+		return nil, err
+	} else if r.resumes() {
+		return earlier, nil
+	} else if err := r.draftChange(ctx); err != nil {
+		return nil, err
+	} else if r.Steps == nil && r.wasDone() {
+		return earlier, nil
+	}
+	r.add(r.Steps == nil && earlier != nil, &plan.Backup{}) // the earlier plan has ended before that step
+	p, err := r.NewPlan(ctx, r.Draft)
+	if err != nil {
+		return p, err
+	} else if err := r.checkDevices(p); err != nil {
+		return nil, fmt.Errorf("%w: %s", err, r.namesIn(ctx, p.After.LostClasses()))
+	}
+	return p, nil
+}
+
+// namesIn names the first key versions of some classes that no device holds which stays. The search is bounded.
+func (r *changer) namesIn(ctx context.Context, classes []api.KeyClass) string {
+	const most, searchTime = 20, 30 * time.Second
+	ctx, cancel := context.WithTimeout(ctx, searchTime)
+	defer cancel()
+	var names []string
+	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
+		if err != nil || len(names) >= most {
+			names = append(names, "... (nodectl key list -o json has the homes of each key)")
+			break
+		}
+		for _, v := range key.Versions {
+			has := func(c api.KeyClass) bool { return c.Type == key.Type && c.BlobKind == v.BlobKind }
+			keeps := func(m api.Member) bool { return !r.leaves(m.ID) && slices.Contains(v.HeldBy, m.Name) }
+			if len(v.Homes) > 0 && slices.ContainsFunc(classes, has) && !slices.ContainsFunc(r.st.Members, keeps) {
+				names = append(names, fmt.Sprintf("%s@%d", key.Name, v.Number))
+			}
+		}
+	}
+	return api.OneLine(strings.Join(names, ", "))
+}
+
+func (r *changer) wasDone() bool { return r.Earlier != nil && r.Earlier.State == api.PlanDone }
+
+// findLeaving finds the present or former members that Remove names.
+func (r *changer) findLeaving(ctx context.Context) error {
+	for _, name := range r.Remove {
+		old, _, err := r.findReplaced(ctx, Replacement{Node: name}, r.Add...)
+		switch gone := !wire.IsMember(r.st, old.ID); {
+		case errors.Is(err, &api.Error{Code: api.CodeNotFound}) && r.Earlier != nil:
+			continue // the earlier plan knew it, so the name is no mistake
+		case err != nil:
+			return err
+		case r.leaves(old.ID):
+			return session.Invalid("%s is named twice", old.Name)
+		case gone && clusterfile.Has(r.Trust.Members(), old): // its pin is dropped even if this draft fails
+			r.RememberRemoved(ctx, plandoc.Member{Endpoint: old})
+		case gone && r.wasDone():
+			continue
+		}
+		r.leaving = append(r.leaving, old)
+	}
+	return nil
+}
+
+func (r *changer) draftChange(ctx context.Context) error {
+	if err := r.checkMembers(); err != nil {
+		return err
+	} else if err := r.draftMembers(ctx, "--add"); err != nil {
+		return err
+	}
+	shares, policy, err := r.newShares(ctx)
+	if err != nil {
+		return err
+	} else if err := r.chooseSource(shares); err != nil {
+		return err
+	} else if shares.Threshold, err = r.chooseThreshold(shares, policy); err != nil {
+		return err
+	} else if r.Retire {
+		return r.draftRetire(shares)
+	} else if err := r.checkEarlyRemovals(); err != nil {
+		return err
+	} else if err := r.chooseRekey(); err != nil {
+		return err
+	}
+	return r.draftSteps(ctx, shares)
+}
+
+// checkMembers keeps a holder from losing its share only because it is silent now.
+func (r *changer) checkMembers() error {
+	staying := slices.DeleteFunc(slices.Clone(r.st.Members), func(m api.Member) bool { return r.leaves(m.ID) })
+	if len(staying) == 0 {
+		return session.Invalid("one of the present members must stay: remove it with a second command")
+	}
+	for _, m := range staying {
+		if !m.Reachable && (r.holds(m.ID) || slices.Contains(r.Add, m.Name)) {
+			return session.Block(session.GuardObstacle, "bring it back, or remove it with --remove "+m.Name,
+				fmt.Errorf("member %s does not answer, so it cannot get a share", m.Name))
+		}
+	}
+	return nil
+}
+
+// chooseSource takes the DKEK from files only if the shares are too few.
+func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
+	d, rekey := r.st.DKEK, r.st.DKEK.Rekey
+	r.renews = slices.ContainsFunc(d.Holders, func(h api.ShareHolder) bool {
+		return h.Share != nil && h.Share.Epoch == d.Epoch && !h.Share.OK
+	})
+	// No reshare renews the shares of the former DKEK.
+	formerLost := rekey.Step == api.RekeyRewrap && rekey.NotRewrapped+rekey.FormerBlobs > 0 &&
+		len(rekey.FormerHolders) < rekey.FormerThreshold
+	switch {
+	case r.st.Restore.Possible:
+		if r.DKEK != nil && r.Earlier == nil {
+			r.Note("enough holders have their shares, so no files are needed")
+		}
+		return nil
+	case r.DKEK == nil, len(r.st.Restore.Holders) >= d.Threshold, formerLost,
+		d.Recovery != nil && d.Recovery.Way == api.ByRebuild:
+		return r.cannotFill()
+	}
+	holders := slices.DeleteFunc(slices.Clone(r.Members), func(m plandoc.Member) bool {
+		return !slices.Contains(shares.Holders, m.ID)
+	})
+	if r.from, err = r.DKEK.resolve(holders, r.Trust.File.Operators.Operators, d.KCV); err != nil {
+		return err
+	} else if r.from.KCV != d.KCV {
+		return session.Block(session.GuardEscrow, "nodectl dkek status lists the escrows and exports that fit",
+			fmt.Errorf("the files are for the DKEK %s, and the cluster has %s", r.from.KCV, d.KCV))
+	}
+	return nil
+}
+
+// chooseThreshold lets the least threshold follow the number of holders. It does not lower one that people have
+// raised, and does not by itself give one node the whole DKEK.
+func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (int, error) {
+	d, n := r.st.DKEK, len(shares.Holders)
+	switch least := policy.LeastThreshold(n); {
+	case n == 0 || n > fsm.MaxVoters:
+		return 0, session.Invalid("%d members would hold a share, and it must be from 1 to %d", n, fsm.MaxVoters)
+	case r.Threshold != 0 && (r.Threshold < least || r.Threshold > n):
+		return 0, session.Invalid("for %s, --threshold must be from %d to %d", words.Count(n, "holder"), least, n)
+	case r.Threshold != 0 || n >= len(d.Holders):
+		return cmp.Or(r.Threshold, shares.Threshold), nil
+	case n > 1 && d.Threshold <= policy.LeastThreshold(len(d.Holders)):
+		return least, nil
+	case shares.Threshold >= n:
+		return 0, session.Block(session.GuardObstacle,
+			fmt.Sprintf("add a node, or choose a --threshold from %d to %d", least, n),
+			fmt.Errorf("the threshold is %d, and only %s would remain", d.Threshold, words.Count(n, "holder")))
+	}
+	return shares.Threshold, nil
+}
+
+// checkEarlyRemovals refuses a plan that would stop because the nodes keep a holder whose name a spare needs.
+func (r *changer) checkEarlyRemovals() error {
+	good := slices.Clone(r.st.Restore.Holders)
+	for _, old := range r.leaving {
+		if !wire.IsMember(r.st, old.ID) || !r.holds(old.ID) || !r.goesFirst(old) {
+			continue
+		}
+		good = slices.DeleteFunc(good, func(name string) bool { return name == old.Name })
+		if len(good) < r.st.DKEK.Threshold {
+			return session.Block(session.GuardOrder, "set up the new nodes with new names and addresses",
+				fmt.Errorf("%s would have to leave before the reshare, and too few shares would remain", old.Name))
+		}
+	}
+	return nil
+}
+
+// chooseRekey decides whether the request begins a rekey, or means the last one. The same words begin another once
+// their plan is done and has expired.
+func (r *changer) chooseRekey() error {
+	d, now, p := r.st.DKEK, r.st.DKEK.Rekey, r.Earlier
+	if !r.Rekey || now.ReplacedAt == nil {
+		return nil
+	}
+	own := p != nil && (p.Doc.KCV == now.FormerKCV || p.Doc.KCV == d.KCV)
+	ended, fits := wire.RekeyIsPast(r.st, now.FormerKCV, api.RekeyDrop), r.presentDKEKFits()
+	when := words.Time(*now.ReplacedAt)
+	switch {
+	case fits && ended && own && r.wasDone() && p.Doc.Reason == r.Draft.Reason && time.Now().Before(p.Doc.Deadline):
+		r.Note("the DKEK was replaced at %s; to replace it again, give another --reason", when)
+	case now.Step == api.RekeyDone:
+		return nil
+	case fits && (!ended || own && !r.wasDone()):
+		r.Warn("this plan generates no DKEK: it finishes the rekey of %s", when)
+	case ended:
+		return session.Block(session.GuardOrder, "run nodectl cluster change --retire, and then this command again",
+			fmt.Errorf("the DKEK %s, which was replaced at %s, is not retired yet", now.FormerKCV, when))
+	default:
+		return session.Block(session.GuardOrder,
+			"finish that rekey and retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
+			errors.New("an earlier rekey has not ended, and other people or devices may have its new DKEK"))
+	}
+	r.rekeyed = true
+	return nil
+}
+
+// presentDKEKFits reports whether only those are known to have the DKEK in force who would also get a new one.
+func (r *changer) presentDKEKFits() bool {
+	d := r.st.DKEK
+	files := d.Files
+	if files == nil && d.Escrow != nil { // nodes before 0.5.0 tell only of the newest escrow
+		files = []api.DKEKFiles{{KCV: d.KCV, People: d.Escrow.People, Threshold: d.Escrow.Threshold}}
+	}
+	differs := func(f api.DKEKFiles) bool {
+		lacks := func(p api.EscrowPerson) bool {
+			return !slices.Contains(f.People, p.Name) || cmp.Or(f.Recipients[p.Name], p.Recipient) != p.Recipient
+		}
+		return f.KCV == d.KCV && (len(f.People) != len(r.Escrow) || slices.ContainsFunc(r.Escrow, lacks) ||
+			cmp.Or(r.EscrowThreshold, f.Threshold) != f.Threshold)
+	}
+	return !r.removesMember() && !slices.ContainsFunc(files, differs) &&
+		!slices.ContainsFunc(d.FormerDevices, func(f api.FormerDevice) bool { return f.KCV == d.KCV && f.Lost != "" })
+}
