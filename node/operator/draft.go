@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
@@ -29,6 +30,27 @@ type Setup struct {
 	NoWait bool
 	// DKEK, if set, imports the DKEK instead of generating one.
 	DKEK *DKEKSource
+	// From, if set, also restores the keys, rules, clients and policy of a backup. It needs DKEK. By default the
+	// cluster then has the backup's name, and dual control only if the backup has it.
+	From *Rebuild
+}
+
+// Rebuild names the backup from which a [Setup] restores a cluster. If [Config].Cluster is that of the backup's
+// cluster, the backup is verified with it, and the plan keeps its file under another name.
+type Rebuild struct {
+	// Backup is the path of the file. Each operator needs a copy.
+	Backup string
+	// WithoutKeys, each NAME or NAME@VERSION, and WithoutClients are left out.
+	WithoutKeys, WithoutClients []string
+	// AcceptLoss leaves out the keys that no new device can import, or that the DKEK does not open.
+	AcceptLoss bool
+}
+
+// RehearseRebuild checks that an escrow file fits the backup at a path, and says what a rebuild would restore. It
+// needs no client and no key, and does not assemble the DKEK. It does not check who made the backup.
+func (op *Operator) RehearseRebuild(ctx context.Context, backup string, file EscrowFile) ([]Line, error) {
+	lines, err := op.drafter.RehearseRebuild(ctx, backup, localfile.EscrowFile(file))
+	return publicLines(lines), err
 }
 
 // DKEKSource names the files from which a plan takes the DKEK. While the plan waits, people enter them at the nodes
@@ -53,7 +75,7 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 	return publish(op.drafter.PlanSetup(ctx, draft.Setup{
 		Name: s.Name, Nodes: s.Nodes, People: s.People, Escrow: s.Escrow, Threshold: s.Threshold,
 		EscrowThreshold: s.EscrowThreshold, NoEscrow: s.NoEscrow, NoDualControl: s.NoDualControl, Reason: s.Reason,
-		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK),
+		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK), From: (*draft.Rebuild)(s.From),
 	}))
 }
 

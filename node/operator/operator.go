@@ -34,8 +34,8 @@ const DefaultClockSkew = time.Hour + 5*time.Minute
 
 // Config says as whom an [Operator] acts, and what it trusts.
 type Config struct {
-	// Client reaches the cluster, or one node's socket. Only [Operator.ReviewRecovery] and
-	// [Operator.ApproveRecovery] work without one.
+	// Client reaches the cluster, or one node's socket. Only [Operator.ReviewRecovery],
+	// [Operator.ApproveRecovery] and [Operator.RehearseRebuild] work without one.
 	Client *client.Client
 	// Signer is the key of an operator, or of a client with the role approver.
 	Signer crypto.Signer

@@ -40,6 +40,8 @@ type Plan struct {
 	Reports []api.PlanReport `json:"reports"`
 	// Refusal says why the plan cannot be approved or continued.
 	Refusal error `json:"-"`
+	// Headline, if set, is the one of the warnings in Lines that should also be shown first.
+	Headline string `json:"headline,omitempty"`
 
 	inner *engine.Reviewed
 }
@@ -77,7 +79,7 @@ func (p *Plan) update(inner *engine.Reviewed) *Plan {
 		Lines: publicLines(inner.Lines), Steps: make([]PlanStep, len(inner.StepReviews)), inner: inner,
 	}
 	for i, s := range inner.StepReviews {
-		p.Steps[i] = PlanStep(s)
+		p.Steps[i], p.Headline = PlanStep(s), cmp.Or(p.Headline, inner.Steps[i].Headline)
 	}
 	return p
 }

@@ -54,12 +54,18 @@ func newSite(t *testing.T, options nodetest.Options) *site {
 		s.setup.People = append(s.setup.People, api.OperatorKey{Name: name, Public: f.Public().Public})
 		s.setup.Escrow = append(s.setup.Escrow, api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 	}
+	return s.withNodes()
+}
+
+// withNodes prepares three new nodes.
+func (s *site) withNodes() *site {
+	s.nodes, s.setup.Nodes = nil, nil
 	for range 3 {
 		m := s.NewMember()
 		m.Start()
 		s.prepare(m, 2)
-		device, err := s.Socket(m).DeviceInfo(t.Context(), api.DeviceQuery{})
-		must(t, err)
+		device, err := s.Socket(m).DeviceInfo(s.T.Context(), api.DeviceQuery{})
+		must(s.T, err)
 		code := nodecode.Code{
 			Name: m.Name, ID: m.ID(), Fingerprint: m.Fingerprint(), Address: m.Config.Listen,
 			DeviceKind: device.Kind, DeviceSerial: device.Serial,
@@ -102,6 +108,23 @@ func (s *site) run(ctx context.Context, f *founder, setup operator.Setup, progre
 		return err
 	}
 	return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: f.folder, EscrowKeys: f.keys, Progress: progress})
+}
+
+// runWithInterruptions interrupts the command at each new line of progress, and gives it again.
+func (s *site) runWithInterruptions(ctx context.Context, f *founder) error {
+	for seen := map[string]bool{}; ; {
+		once, interrupt := context.WithCancel(ctx)
+		err := s.run(once, f, s.setup, func(_ int, detail string) {
+			if !seen[detail] {
+				seen[detail] = true
+				interrupt()
+			}
+		})
+		interrupted := once.Err() != nil
+		if interrupt(); !interrupted || ctx.Err() != nil {
+			return err
+		}
+	}
 }
 
 // both lets the two operators work at the same time.
@@ -165,21 +188,7 @@ func TestSetupGoesOnAfterEveryInterruption(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
-		s.both(func(ctx context.Context, f *founder) error {
-			for seen := map[string]bool{}; ; {
-				once, interrupt := context.WithCancel(ctx)
-				err := s.run(once, f, s.setup, func(_ int, detail string) {
-					if !seen[detail] {
-						seen[detail] = true
-						interrupt()
-					}
-				})
-				interrupted := once.Err() != nil
-				if interrupt(); !interrupted || ctx.Err() != nil {
-					return err
-				}
-			}
-		})
+		s.both(s.runWithInterruptions)
 		must(t, s.run(t.Context(), s.people[0], s.setup, nil)) // changes nothing, and needs nobody else
 		s.checkResult(0, 1, 0)
 	})

@@ -91,7 +91,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	} else if p == nil {
 		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now()}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.Cluster().String()
-		state.Settings = r.server.parts.Peers.Settings(r.node.ID())
+		r.server.describeEquipment(&state)
 		state.SOState = r.server.device.SOPINState(ctx)
 		return state, nil
 	}
@@ -115,11 +115,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),
 		SOState: r.server.device.SOPINState(ctx),
 	}
-	capabilities := r.server.device.Capabilities()
-	state.Settings, state.BlobKinds = r.server.parts.Peers.Settings(r.node.ID()), capabilities.BlobKinds
-	for _, keyType := range capabilities.Types {
-		state.Types = append(state.Types, string(keyType))
-	}
+	r.server.describeEquipment(&state)
 	for _, sink := range r.server.parts.Sinks.States() { // only this process sees its sandbox
 		path, isFile := strings.CutPrefix(sink.Name, "file:")
 		if sink.Required && isFile && isReadOnly(path) {
@@ -132,6 +128,15 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		}
 	}
 	return state, nil
+}
+
+// describeEquipment adds the node's settings, and what its device can hold.
+func (s *Server) describeEquipment(state *api.SetupState) {
+	capabilities := s.device.Capabilities()
+	state.Settings, state.BlobKinds = s.parts.Peers.Settings(s.node.ID()), capabilities.BlobKinds
+	for _, keyType := range capabilities.Types {
+		state.Types = append(state.Types, string(keyType))
+	}
 }
 
 // isReadOnly reports whether a file is, or would be created, on a read-only file system.

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -32,9 +33,9 @@ backup needs a quorum.
 The file holds no secret: no share, no DKEK, no PIN, no seal secret, and only wrapped
 private keys. To restore it (nodectl cluster restore) takes as many members as the
 threshold says, with their data folders, shares and seal secrets, and as many
-operators as must approve. Without those the file restores nothing. With all share
-files of the DKEK, a new cluster can import its keys (nodectl key import-backup). The
-file keeps keys that are destroyed later.
+operators as must approve. Without those, it takes an escrow or share files to rebuild
+the cluster on new machines (nodectl cluster setup --from). The file keeps keys that
+are destroyed later.
 
 Make a backup also after a node has joined: that node cannot restore earlier backups.
 A node writes backups by itself if it has the setting backup-dir (nodectl run).`,
@@ -55,7 +56,7 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 					return err
 				}
 				a.Say("wrote %s, read it again and verified it", out)
-				return showBackup(a, b, checks)
+				return showBackup(a, b, checks, nil)
 			})
 		},
 	}
@@ -66,7 +67,8 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 }
 
 func backupInspect(a *cli.App) *cobra.Command {
-	return &cobra.Command{
+	var own rehearsalFlags
+	c := &cobra.Command{
 		Use:   "inspect FILE",
 		Short: "verify a backup file offline, and say what is in it and what it takes to restore it",
 		Long: `Reads a whole backup file and verifies it: the member that the file names signed
@@ -81,9 +83,14 @@ pinned operators. It is verified only partly, and nodectl cluster restore checks
 the rest. If the cluster file lacks the key that signed it too, the command shows
 the backup and fails.
 
-Operators who sign a plan to restore the backup compare its hash with the plan's.`,
+Operators who sign a plan to restore the backup compare its hash with the plan's.
+
+With --escrow the command rehearses a rebuild, without a cluster. It checks your share,
+fails if that is not for the DKEK of all keys in the backup, and lists what would come
+back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 		Example: `  nodectl cluster backup inspect custodians.backup
-  nodectl cluster backup inspect custodians.backup -o json`,
+  nodectl cluster backup inspect custodians.backup -o json
+  nodectl cluster backup inspect custodians.backup --escrow alice.escrow --identity alice.key`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -103,7 +110,11 @@ Operators who sign a plan to restore the backup compare its hash with the plan's
 			if known == nil {
 				a.Say("note: there is no cluster file to compare it with: check yourself that these are your operators")
 			}
-			if err := showBackup(a, b, checks); err != nil {
+			rehearsal, err := own.rehearse(ctx, a, args[0])
+			if err != nil {
+				return err
+			}
+			if err := showBackup(a, b, checks, rehearsal); err != nil {
 				return err
 			}
 			if err := checks.Err(); err != nil {
@@ -112,6 +123,8 @@ Operators who sign a plan to restore the backup compare its hash with the plan's
 			return nil
 		},
 	}
+	own.add(c)
+	return c
 }
 
 // backupShown is a backup as inspect shows it.
@@ -141,6 +154,9 @@ type backupShown struct {
 	Checked     []string `json:"checked"`
 	Unchecked   []string `json:"unchecked,omitempty"`
 	Restore     string   `json:"restore"`
+
+	Rebuild   string         `json:"rebuild,omitempty"`
+	Rehearsal []plancmd.Line `json:"rehearsal,omitempty"`
 }
 
 type memberShown struct {
@@ -150,8 +166,9 @@ type memberShown struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
-func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks) error {
+func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks, rehearsal []plancmd.Line) error {
 	shown := describeBackup(b)
+	shown.Rebuild, shown.Rehearsal = neededToRebuild(b.State, shown), rehearsal
 	shown.Verified = !checks.Older && !checks.UnknownSigner
 	shown.Checked, shown.Unchecked = checks.Checked, checks.Unchecked
 	verified := "yes"
@@ -198,6 +215,12 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks) erro
 			cli.Row(w, "  not checked", text)
 		}
 		cli.Row(w, "to restore it", shown.Restore)
+		if shown.Rebuild != "" {
+			cli.Row(w, "to rebuild", shown.Rebuild)
+		}
+		for _, line := range rehearsal {
+			cli.Row(w, line.Label, line.Text)
+		}
 	})
 }
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"reflect"
 	"slices"
 
 	"filippo.io/age"
@@ -24,6 +25,7 @@ import (
 
 func clusterSetup(a *cli.App) *cobra.Command {
 	var setup operator.Setup
+	var rebuild operator.Rebuild
 	var source plancmd.SourceFlags
 	flags := plancmd.Flags{Others: "the other operators give the same command, with their own keys"}
 	c := &cobra.Command{
@@ -36,15 +38,28 @@ that the nodes were given, and must be among the persons.
 Each operator gives the same command with their own key, and reviews the plan once.
 Get each code and person file from its owner. The command writes your cluster file
 and your escrow file. The operator who is named first carries the plan out, and also
-gets the backup and the remaining escrow files. After an interruption, run it again.`,
-		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person`,
-		Args:    cobra.MinimumNArgs(2),
+gets the backup and the remaining escrow files. After an interruption, run it again.
+
+With --escrow or --at, the DKEK is imported: the plan says when and where to enter the
+files. With --from, the plan also restores the keys, approval policies, clients and
+policy of a backup. Your former cluster file verifies the backup, and is kept under
+another name. See docs/repair/repair-everything.md.`,
+		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person
+  nodectl cluster setup CODE-A CODE-B CODE-C *.person --from custodians.backup --escrow alice.escrow`,
+		Args: cobra.MinimumNArgs(2),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			setup.Reason, setup.Lifetime, setup.NoWait = flags.Reason, flags.Expires, flags.DryRun
 			if err := readSetup(ctx, a, args, &setup); err != nil {
 				return err
+			}
+			if rebuild.Backup != "" {
+				if setup.From = &rebuild; !c.Flags().Changed("name") {
+					setup.Name = ""
+				}
+			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() {
+				return cli.Usage("a rebuild needs the file of a backup: --from FILE")
 			}
 			if setup.DKEK, err = source.Read(ctx, a, &flags); err != nil {
 				return err
@@ -60,6 +75,10 @@ gets the backup and the remaining escrow files. After an interruption, run it ag
 	f.BoolVar(&setup.NoEscrow, "no-escrow", false, "make no escrow, so that the keys depend on the nodes' shares alone")
 	f.BoolVar(&setup.NoDualControl, "no-dual-control", false,
 		"let one operator add clients and nodes, and destroy keys")
+	f.StringVar(&rebuild.Backup, "from", "", "rebuild the cluster of the backup in `FILE`")
+	f.StringSliceVar(&rebuild.WithoutKeys, "without-key", nil, "leave out the keys or versions with these `NAMES`")
+	f.StringSliceVar(&rebuild.WithoutClients, "without-client", nil, "leave out the clients with these `NAMES`")
+	f.BoolVar(&rebuild.AcceptLoss, "accept-loss", false, "leave out the backup's keys that no new device can import")
 	source.Add(c)
 	flags.Add(a, c)
 	flags.AddFiles(c)

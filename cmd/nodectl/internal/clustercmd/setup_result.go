@@ -27,6 +27,7 @@ type setupResult struct {
 	Survives    []string    `json:"survives"`
 	Risks       []string    `json:"risks"`
 	Warnings    []string    `json:"warnings"`
+	Next        []string    `json:"next,omitempty"`
 }
 
 func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Plan) error {
@@ -38,6 +39,14 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 		Plan: p.ID, Cluster: status.Cluster, ClusterFile: a.ClusterPath(), KCV: status.DKEK.KCV,
 		Escrow: status.DKEK.Escrow, CanLose: status.CanLose, Warnings: append([]string{}, status.Warnings...),
 		Keep: whoKeepsWhat(status, p.Author), Survives: []string{}, Risks: []string{},
+	}
+	if len(status.RebuiltFrom) > 0 {
+		r.Next = []string{
+			"repeat the revocations that are newer than the backup",
+			"give the new cluster file to clients with a key file; tokens and logins need only the address",
+			"delete the escrow files and escrow keys from the nodes",
+			"when every key works, wipe the former devices: they have the same DKEK",
+		}
 	}
 	r.addLosses(status)
 	if r.Escrow != nil {
@@ -60,6 +69,7 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 		rows("survives", r.Survives)
 		rows("risk", r.Risks)
 		rows("warning", r.Warnings)
+		rows("next", r.Next)
 	})
 }
 

@@ -61,6 +61,9 @@ func stepsDone(p *operator.Plan) string {
 // writeReview puts the summary last, so that it is on the screen with the question however long the plan is.
 // It marks no step as done: that is the author's word, and the approval covers every step.
 func writeReview(w io.Writer, p *operator.Plan) {
+	if p.Headline != "" {
+		cli.Row(w, "WARNING", p.Headline)
+	}
 	writeSteps(w, p, 0)
 	fmt.Fprintln(w)
 	for _, line := range p.Lines {

@@ -11,11 +11,13 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
@@ -35,11 +37,16 @@ type Setup struct {
 	Lifetime                   time.Duration
 	NoWait                     bool
 	DKEK                       *DKEKSource
+	From                       *Rebuild
 }
 
 // PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
 func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, error) {
 	codes, err := s.codes()
+	if err != nil {
+		return nil, err
+	}
+	backup, err := dr.beginRebuild(ctx, s, joiningMember(codes[0]).Endpoint)
 	if err != nil {
 		return nil, err
 	}
@@ -56,7 +63,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	if err != nil {
 		return nil, err
 	}
-	draft, err := s.draft(codes, dr.Trust.File.Operators.Operators)
+	draft, err := dr.draftSetup(ctx, s, codes, backup)
 	if err != nil {
 		return nil, err
 	}
@@ -70,6 +77,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 			err = dr.checkPrepared(ctx, codes...)
 		}
 		if p != nil && err == nil {
+			p.Backup = draft.Backup
 			dr.Forecast(ctx, p)
 		}
 		if p != nil || err != nil {
@@ -109,7 +117,10 @@ func (s Setup) codes() (codes []nodecode.Code, _ error) {
 	return codes, nil
 }
 
-func (s Setup) draft(codes []nodecode.Code, operators []api.OperatorKey) (_ engine.Draft, err error) {
+// draftSetup returns all steps of a set-up. backup is nil unless it is a rebuild.
+func (dr *Drafter) draftSetup(
+	ctx context.Context, s Setup, codes []nodecode.Code, backup *rebuilder,
+) (_ engine.Draft, err error) {
 	first := codes[0].ID.String()
 	d := engine.Draft{Intention: "cluster setup", Reason: s.Reason, Lifetime: s.Lifetime}
 	d.Steps = []plan.Terms{&plan.Init{Name: cmp.Or(s.Name, "keycustodian"), Node: first, DualControl: !s.NoDualControl}}
@@ -120,10 +131,15 @@ func (s Setup) draft(codes []nodecode.Code, operators []api.OperatorKey) (_ engi
 		}
 	}
 	create := &plan.Create{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl}
-	if create.From, err = s.DKEK.resolve(d.Members, operators, ""); err != nil {
+	if create.From, err = s.DKEK.resolve(d.Members, dr.Trust.File.Operators.Operators, backup.kcv()); err != nil {
 		return d, err
 	}
 	d.Steps = append(d.Steps, create)
+	if backup != nil {
+		if err := dr.addRebuild(ctx, backup, s, &d); err != nil {
+			return d, err
+		}
+	}
 	if !s.NoEscrow {
 		people := slices.Clone(s.Escrow)
 		slices.SortFunc(people, func(a, b api.EscrowPerson) int { return cmp.Compare(a.Name, b.Name) })
@@ -192,7 +208,7 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *en
 				found = p
 			}
 		} else if p.State == api.PlanRunning && !p.Mine {
-			conflictErr = hints.With("compare the node codes, person files and flags with "+p.Author,
+			conflictErr = hints.With("compare the node codes, files and flags with "+p.Author,
 				fmt.Errorf("the plan of %s differs from your command in %s", p.Author, difference))
 		}
 	}
@@ -204,9 +220,12 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *en
 
 // setupDifference names where a plan differs from a draft, or returns "".
 func setupDifference(p *engine.Reviewed, draft engine.Draft) string {
-	steps := stepsLeft(draft, p.Doc.Cluster, p.Doc.KCV)
+	steps := stepsLeft(draft, p.Doc.Cluster, p.Doc.KCV, plan.Find[*plan.Resume](p.Steps) != nil)
 	if !slices.Equal(p.Doc.Members, draft.Members) {
 		return "the nodes"
+	} else if s := plan.Find[*plan.Import](p.Steps); s != nil && draft.Backup != nil &&
+		s.Backup != draft.Backup.Options.Hash.String() {
+		return "the backup, which was made at " + words.Time(s.Made)
 	} else if len(steps) != len(p.Steps) {
 		return "the number of steps"
 	}
@@ -218,13 +237,16 @@ func setupDifference(p *engine.Reviewed, draft engine.Draft) string {
 	return ""
 }
 
-// stepsLeft omits what a plan has done that was cancelled or has expired: the cluster, or also its DKEK.
-func stepsLeft(draft engine.Draft, cluster, kcv string) []plan.Terms {
+// stepsLeft omits what a plan has done that was cancelled or has expired: the cluster, its DKEK, or a rebuild.
+func stepsLeft(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.Terms {
+	resume := slices.IndexFunc(draft.Steps, func(s plan.Terms) bool { _, ok := s.(*plan.Resume); return ok })
 	switch {
 	case cluster == "":
 		return draft.Steps
 	case kcv == "":
 		return draft.Steps[1:] // without the Init
+	case resume >= 0 && !rebuilding:
+		return draft.Steps[resume+1:]
 	}
 	return draft.Steps[len(draft.Members)+1:] // also without each Join and the Create
 }
@@ -241,7 +263,13 @@ func (dr *Drafter) newSetup(ctx context.Context, draft engine.Draft) (*engine.Re
 			return nil, hints.With("nodectl cluster members lists them; nodectl cluster change --add adds one",
 				errors.New("the cluster exists already, with other members"))
 		}
-		draft.Steps = stepsLeft(draft, cluster.ID, sharing.KCV)
+		policy, err := dr.Client.PolicyShow(ctx)
+		if err != nil {
+			return nil, err
+		} else if describe.IsRebuilding(policy) && draft.Backup == nil {
+			return nil, session.Invalid("the cluster is being rebuilt: give its backup with --from")
+		}
+		draft.Steps = stepsLeft(draft, cluster.ID, sharing.KCV, describe.IsRebuilding(policy))
 	}
 	return dr.NewPlan(ctx, draft)
 }

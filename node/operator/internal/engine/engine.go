@@ -24,6 +24,7 @@ import (
 // Engine reviews, approves and follows plans for one person.
 type Engine struct {
 	*session.Session
+	Replaces string // the ID of a former cluster whose cluster file a set-up may set aside
 	journals journal.Store
 }
 
@@ -45,6 +46,7 @@ type Reviewed struct {
 	Reports        []api.PlanReport
 	Refusal        error
 
+	Backup        *OwnBackup         // of a rebuild; nil if the caller has not given it
 	After         *safety.Projection // the protections after the plan; nil if they are not known
 	effects       []review.Line      // what follows from those
 	drafted       bool               // this program has made the plan
@@ -60,8 +62,13 @@ func parseForReview(content []byte) (*Reviewed, error) {
 		return nil, err
 	}
 	p := &Reviewed{Plan: parsed}
+	rebuilds := plan.Find[*plan.Import](p.Steps) != nil
 	for _, step := range p.Steps {
-		p.runners = append(p.runners, newRunner(step.Terms))
+		next := newRunner(step.Terms)
+		if rebuilds && step.InRound() {
+			next = restoreRunner{next}
+		}
+		p.runners = append(p.runners, next)
 	}
 	return p, nil
 }
@@ -73,6 +80,7 @@ type Draft struct {
 	Members           []plandoc.Member // the other pinned members are added
 	Steps             []plan.Terms
 	Earlier           *Reviewed // the caller's last plan with the same intention, or nil
+	Backup            *OwnBackup
 }
 
 // NewPlan returns a plan with the caller as its author. It signs and stores nothing. If the cluster file has no ID
@@ -112,7 +120,7 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*Reviewed, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.drafted, p.earlier = true, draft.Earlier
+	p.drafted, p.earlier, p.Backup = true, draft.Earlier, draft.Backup
 	if err := e.reviewPlan(p, own, nil); err != nil {
 		return p, err
 	}

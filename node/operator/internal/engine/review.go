@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -92,8 +93,12 @@ func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) e
 }
 
 func (e *Engine) explainPlan(p *Reviewed) []review.Line {
+	effects := p.effects
+	if p.Backup != nil && plan.Find[*plan.Import](p.Steps) != nil {
+		effects = append(review.Warnings(p.Backup.Warnings), effects...)
+	}
 	return review.Plan(e.Session, review.PlanSummary{
-		ID: p.ID, Doc: p.Doc, Author: p.Author, Approved: p.Approved, Steps: p.StepReviews, Effects: p.effects,
+		ID: p.ID, Doc: p.Doc, Author: p.Author, Approved: p.Approved, Steps: p.StepReviews, Effects: effects,
 	})
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
 type initRunner struct{ *plan.Init }
@@ -54,12 +55,17 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 	}
 	file := *e.Trust.File
 	set := trust.SetToWire(trust.MakeSet(id, 1, file.Operators.Approvals, file.Operators.Operators))
-	if pinned, err := e.Client.OperatorList(ctx); err != nil || pinned.Digest != set.Digest {
-		return cmp.Or(err, errors.New("the node is in a cluster with other operators or a changed policy: "+
+	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
+	// The policy may have changed since, as at the end of a rebuild. The first operators must have signed that:
+	// otherwise the file keeps the first set, whose digest differs.
+	unsaved := trust.Store{Client: e.Client, File: &file, Say: e.Say}
+	if _, err := unsaved.Operators(ctx); session.IsIncomplete(ctx, err) {
+		return err
+	} else if pinned, err := e.Client.OperatorList(ctx); err != nil || pinned.Digest != file.Operators.Digest {
+		return cmp.Or(err, errors.New("the node is in a cluster with other operators: "+
 			"get the cluster file from one of its operators"))
 	}
-	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
-	if err := writeNewClusterFile(e.Trust.Path, &file); err != nil {
+	if err := e.writeNewClusterFile(e.Trust.Path, &file); err != nil {
 		return err
 	}
 	*e.Trust.File = file
@@ -67,7 +73,7 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 }
 
 // writeNewClusterFile keeps a file that it finds. Another operator who shares the path may have been faster.
-func writeNewClusterFile(path string, file *client.ClusterFile) error {
+func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) error {
 	if path == "" { // the pins are only in memory
 		return nil
 	} else if localfile.IsAbsent(path) {
@@ -77,7 +83,14 @@ func writeNewClusterFile(path string, file *client.ClusterFile) error {
 		return file.Write(path)
 	}
 	present, err := client.ReadClusterFile(path)
-	if err == nil && present.Cluster.ID != file.Cluster.ID {
+	if err == nil && present.Cluster.ID == e.Replaces {
+		former := FormerPath(path, e.Replaces)
+		if err := present.Write(former); err != nil {
+			return err
+		}
+		e.Say("the file of the former cluster is kept as %s", former)
+		return file.Write(path)
+	} else if err == nil && present.Cluster.ID != file.Cluster.ID {
 		return fmt.Errorf("%s belongs to another cluster, and is not overwritten", path)
 	}
 	return err

@@ -34,6 +34,10 @@ func newRunner(terms plan.Terms) runner {
 		return &joinRunner{Join: s}
 	case *plan.Create:
 		return &createRunner{s}
+	case *plan.Import:
+		return &importRunner{s}
+	case *plan.Resume:
+		return &resumeRunner{s}
 	case *plan.Remove:
 		return &removeRunner{Remove: s}
 	case *plan.Provision:

@@ -24,7 +24,12 @@ import (
 func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.Open) error {
 	switch s := step.Terms.(type) {
 	case *plan.Create:
+		if err := g.guardRebuilding(ctx); err != nil {
+			return err
+		}
 		return g.guardCreate(ctx, s)
+	case *plan.Resume:
+		return g.guardResume(ctx, step)
 	case *plan.Provision:
 		return g.guardProvision(ctx, s)
 	case *plan.Refill:

@@ -41,6 +41,8 @@ func CheckStep(step *plan.Step, o *fsm.Open) error {
 		return checkShares(s.ShareTerms, step, o, verify.DKEKChange{Retires: s.Former})
 	case *plan.Rewrap:
 		return checkRewrapStep(s, step, o)
+	case *plan.Resume:
+		return checkResumeStep(s, step, o)
 	case *plan.PolicyChange:
 		return checkPolicyStep(s, step, o)
 	case *plan.ClientChange:

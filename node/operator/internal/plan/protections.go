@@ -37,6 +37,8 @@ func (s *Retire) project(p projecting)    { p.Deal(s.Holders, s.Threshold) }
 func (s *Drop) project(p projecting)      { p.Rekey(s.Former) }
 func (s *Escrow) project(p projecting)    { p.Escrow(s.People, s.Threshold) }
 func (*Backup) project(p projecting)      { p.Backup() }
+func (*Import) project(projecting)        {}
+func (*Resume) project(projecting)        {}
 func (*Rewrap) project(projecting)        {}
 func (*Refill) project(projecting)        {}
 func (*ClientChange) project(projecting)  {}

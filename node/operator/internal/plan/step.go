@@ -21,6 +21,10 @@ var stepKinds = map[string]Terms{
 	"create":         (*Create)(nil),
 	"escrow":         (*Escrow)(nil),
 
+	// Rebuild.
+	"import": (*Import)(nil),
+	"resume": (*Resume)(nil),
+
 	// Members, devices and shares.
 	"remove":    (*Remove)(nil),
 	"provision": (*Provision)(nil),
@@ -71,6 +75,7 @@ type Facts struct {
 	Final    string   // what cannot be undone
 	Pauses   string   // what does not work meanwhile
 	Warnings []string
+	Headline string // what an approver must know before reading the plan
 
 	Ceremony  fsm.CeremonyKind // 0 if the step never needs approvals
 	Fields    []string         // the fields of fsm.Open, by name, that the gate compares

@@ -106,3 +106,11 @@ func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 		}
 	}
 }
+
+// Warnings returns a line for each text.
+func Warnings(texts []string) (lines []Line) {
+	for _, text := range texts {
+		lines = append(lines, Line{Label: "WARNING", Text: api.OneLine(text), Warning: true})
+	}
+	return lines
+}

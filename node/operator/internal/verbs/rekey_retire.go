@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io/fs"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -18,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // Retire is the [Procedure] that ends a rekey: a reshare that erases the shares of the former DKEK. Package
@@ -144,13 +144,13 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) error {
 			"after the restore of an earlier backup that is right: --no-compare",
 			fmt.Errorf("%s of %s: %s",
 				words.Count(len(missing), "key version is missing or changed", "key versions are missing or changed"),
-				r.Before, someOf(missing)))
+				r.Before, wire.SomeOf(missing)))
 	}
 	if destroyed != nil {
 		text := fmt.Sprintf("%s, and will be lost for good: %s",
 			words.Count(len(destroyed), "key version of "+r.Before+" was destroyed since",
 				"key versions of "+r.Before+" were destroyed since"),
-			someOf(destroyed))
+			wire.SomeOf(destroyed))
 		if !r.asksIfDestroyed {
 			r.Say("%s", text)
 		} else if err := r.Approver.Confirm(ctx, session.TopicDestroyedKeys, text); err != nil {
@@ -173,15 +173,6 @@ func keysUnder(b *fsm.BackupSummary) string {
 		return proven.KCV.String()
 	}
 	return ""
-}
-
-// someOf lists up to 50 names.
-func someOf(names []string) string {
-	const most = 50
-	if len(names) > most {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
-	}
-	return strings.Join(names, ", ")
 }
 
 // backupVersions are the keys of a backup, without their blobs.

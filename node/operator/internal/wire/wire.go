@@ -2,6 +2,7 @@
 package wire
 
 import (
+	"fmt"
 	"reflect"
 	"slices"
 	"strings"
@@ -182,4 +183,13 @@ func ListOf[T any](items []T, text func(T) string) string {
 func SameSet[T ~string](have []string, want []T) bool {
 	return !slices.ContainsFunc(have, func(x string) bool { return !slices.Contains(want, T(x)) }) &&
 		!slices.ContainsFunc(want, func(x T) bool { return !slices.Contains(have, string(x)) })
+}
+
+// SomeOf lists up to 50 names.
+func SomeOf(names []string) string {
+	const most = 50
+	if len(names) > most {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
+	}
+	return strings.Join(names, ", ")
 }

@@ -1,0 +1,200 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"os"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// Rebuild names the backup from which a set-up restores a cluster. Package operator explains the fields.
+type Rebuild struct {
+	Backup                      string
+	WithoutKeys, WithoutClients []string
+	AcceptLoss                  bool
+}
+
+// rebuilder turns a backup into steps. The member that signed the backup could have invented any of it, so each
+// client and rule becomes a step to review, and operators and escrow holders are never taken from it.
+type rebuilder struct {
+	Rebuild
+	backup *fsm.BackupSummary
+	former *fsm.Cluster
+	own    engine.OwnBackup
+}
+
+func (r *rebuilder) warn(format string, args ...any) {
+	r.own.Warnings = append(r.own.Warnings, fmt.Sprintf(format, args...))
+}
+
+// openBackup verifies a backup by itself.
+func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error) {
+	if info, err := os.Stat(q.Backup); err == nil && !info.Mode().IsRegular() {
+		return nil, session.Invalid("%s is read several times, so it must be a regular file", q.Backup)
+	}
+	b, err := backupfile.Verify(ctx, dr.Busy, q.Backup, q.Backup)
+	if err != nil {
+		return nil, err
+	} else if _, ok := b.State.Proven(); !ok {
+		return nil, hints.With("take a newer backup", fmt.Errorf("%s was made before the cluster had a DKEK", q.Backup))
+	}
+	r := &rebuilder{Rebuild: q, backup: b}
+	r.former, _ = b.State.Cluster() // every verified backup has one
+	r.own.Path, r.own.Options.Hash = q.Backup, b.Hash
+	return r, nil
+}
+
+// beginRebuild verifies the backup of a set-up against the caller's former cluster file. It returns nil if the set-up
+// has no backup. If that file is still in its place, the session drops its pins, and the plan sets it aside.
+func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint) (*rebuilder, error) {
+	if s.From == nil {
+		return nil, nil
+	}
+	r, err := dr.openBackup(ctx, *s.From)
+	if err != nil {
+		return nil, err
+	} else if s.DKEK == nil {
+		return nil, session.Invalid("a rebuild needs the DKEK: give --escrow FILE, or --at NODE for share files")
+	}
+	id := r.backup.Cluster.String()
+	known, _ := client.ReadClusterFile(engine.FormerPath(dr.Trust.Path, id)) // without it, the review warns
+	if file := dr.Trust.File; file != nil && file.Cluster.ID != "" && !clusterfile.Has(file.Cluster.Members, first) {
+		known = file
+	}
+	checks, err := backupfile.Compare(r.backup, known)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", r.Backup, err)
+	} else if err := checks.Err(); err != nil {
+		return nil, hints.With("take a newer backup; to use this one unchecked, name a new cluster file with --cluster",
+			fmt.Errorf("%s: %w", r.Backup, err))
+	}
+	r.warnOfOrigin(checks, known)
+	if known != nil && known == dr.Trust.File {
+		if dr.Answers(ctx) {
+			r.warn("a node of the former cluster still runs, and this plan does not stop it; " +
+				"to repair that cluster instead, see docs/repair/repair.md")
+		}
+		dr.Trust.File, dr.Replaces = nil, id
+	}
+	return r, nil
+}
+
+func (r *rebuilder) warnOfOrigin(checks backupfile.Checks, known *client.ClusterFile) {
+	if known == nil || checks.UnknownSigner {
+		r.warn("no cluster file of yours confirms the member that signed the backup: " +
+			"check each client and rule, and that no rule is missing")
+	}
+	if checks.Older {
+		r.warn("the backup is outdated: your cluster file shows a later change of the operators or the policy")
+	}
+}
+
+// kcv returns the check value of the DKEK under which the backup has all keys; "" for nil.
+func (r *rebuilder) kcv() string {
+	if r == nil {
+		return ""
+	}
+	proven, _ := r.backup.State.Proven()
+	if r.backup.State.RewrapDue() && proven.Plan.Former != nil {
+		return proven.Plan.Former.KCV.String()
+	}
+	return proven.KCV.String()
+}
+
+// addRebuild adds the steps that restore the backup to a draft that ends with its plan.Create, and adapts the others.
+func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s Setup, d *engine.Draft) error {
+	first, create := d.Steps[0].(*plan.Init), d.Steps[len(d.Steps)-1].(*plan.Create)
+	devices, err := dr.newDevices(ctx, r, d.Members)
+	if err != nil {
+		return err
+	}
+	keys, err := r.scanKeys(ctx, dr.Busy, create.From.KCV, s.DKEK.Escrow, devices)
+	if err != nil {
+		return err
+	}
+	changes, err := r.clientsAndRules(plan.PlainSet(*dr.Trust.File.Operators))
+	if err != nil {
+		return err
+	}
+	policy := r.policyFor(s, len(d.Members))
+	first.Name, first.RebuiltFrom = cmp.Or(s.Name, r.former.Name), r.formerIDs()
+	// Until the end, the policy admits every key of the backup, and does not wait for copies.
+	first.Policy = new(apiform.Policy(fsm.Policy{Legacy: keys.legacyTypes()}))
+	first.DualControl, create.DualControl = policy.DualControl, policy.DualControl
+	create.Threshold = cmp.Or(s.Threshold, policy.LeastThreshold(len(d.Members)))
+	d.Backup = &r.own
+	d.Steps = slices.Concat(d.Steps, changes, []plan.Terms{keys.step, &plan.Resume{Policy: apiform.Policy(policy)}})
+	return nil
+}
+
+// newDevices returns what the devices of the new nodes can hold. It refuses a cluster that is no rebuild of the former.
+func (dr *Drafter) newDevices(
+	ctx context.Context, r *rebuilder, members []plandoc.Member,
+) (devices []api.Device, _ error) {
+	if dr.Trust.File.Cluster.ID != "" {
+		switch st, err := dr.Client.ClusterStatus(ctx); {
+		case err != nil:
+			return nil, err
+		case slices.Index(st.RebuiltFrom, r.backup.Cluster.String()) != 0:
+			return nil, hints.With("a rebuild needs nodes that are in no cluster; nodectl key import-backup adds keys",
+				fmt.Errorf("%s is in a cluster that was not begun from a backup of cluster %s",
+					members[0].Name, r.backup.Cluster))
+		case st.DKEK.KCV != "": // from here on, a majority of the nodes is enough
+			return st.Devices, nil
+		}
+	}
+	for _, m := range members {
+		state, err := dr.AskPrepared(ctx, m.Endpoint, nil)
+		if err != nil {
+			return nil, err
+		} else if state.Settings == nil {
+			return nil, fmt.Errorf("node %s needs release 0.5.0 or later for a rebuild", m.Name)
+		}
+		devices = append(devices, api.Device{Name: m.Name, Types: state.Types, BlobKinds: state.BlobKinds})
+	}
+	return devices, nil
+}
+
+// policyFor returns the backup's policy, as far as the new cluster can keep it.
+func (r *rebuilder) policyFor(s Setup, nodes int) fsm.Policy {
+	policy := r.former.Policy
+	policy.Rebuilding = false
+	if policy.Copies > nodes {
+		r.warn("the policy wanted %d copies of each key, and will want %d", policy.Copies, nodes)
+		policy.Copies = nodes
+	}
+	if most := cmp.Or(s.Threshold, nodes); policy.Threshold > most {
+		r.warn("the policy wanted a threshold of at least %d, and will want %d", policy.Threshold, most)
+		policy.Threshold = most
+	}
+	if policy.DualControl && s.NoDualControl {
+		r.warn("the former cluster had dual control, and this one will not")
+		policy.DualControl = false
+	}
+	return policy
+}
+
+// formerIDs returns the clusters whose tokens go on working, the newest first.
+func (r *rebuilder) formerIDs() []string {
+	ids := []string{r.backup.Cluster.String()}
+	for _, id := range r.former.FormerIDs() {
+		ids = append(ids, id.String())
+	}
+	if len(ids) > fsm.MaxRebuiltFrom {
+		r.warn("tokens that were made more than %d rebuilds ago will not work", fsm.MaxRebuiltFrom)
+	}
+	return ids[:min(len(ids), fsm.MaxRebuiltFrom)]
+}

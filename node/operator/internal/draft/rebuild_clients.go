@@ -1,0 +1,132 @@
+package draft
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// clientsAndRules returns the steps that restore the clients and rules of the backup, for new operators.
+func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
+	if before := r.former.Operators.Approvals; set.Approvals < before {
+		r.warn("%d operators had to approve in the former cluster, and only %d will here", before, set.Approvals)
+	}
+	var changes []plan.Change
+	byName := func(a, b *fsm.Client) int { return cmp.Compare(a.Name, b.Name) }
+	clients := slices.SortedFunc(r.backup.State.Clients(), byName)
+	for _, name := range r.WithoutClients {
+		if !slices.ContainsFunc(clients, func(c *fsm.Client) bool { return c.Name == name }) {
+			return nil, session.Invalid("the backup has no client %.63q to leave out", name)
+		}
+	}
+	approvers := map[dkek.Fingerprint]string{}
+	for _, c := range clients {
+		if r.keepsClient(c, set) {
+			changes = append(changes, addition(c))
+			if c.Role == fsm.RoleApprover {
+				approvers[c.Fingerprint] = c.Name
+			}
+		}
+	}
+	for record := range r.backup.State.NewestRules() {
+		if !record.Demands() {
+			continue
+		}
+		if rule, ok := r.ruleFor(record, set, approvers); ok {
+			changes = append(changes, &plan.RuleChange{Key: record.Name, After: ruleToWire(rule)})
+		} else if !slices.Contains(r.WithoutKeys, record.Name) {
+			return nil, hints.With("name more operators in nodectl node setup, or leave the key out with --without-key",
+				fmt.Errorf("key %s needs the approval of %s, and too few people are left", record.Name, record.Rule))
+		}
+	}
+	return Order(changes)
+}
+
+// keepsClient reports whether a client gets a step. A user that has ended since the backup gets one, so that the
+// operators' drafts do not depend on the time. The plan skips that step.
+func (r *rebuilder) keepsClient(c *fsm.Client, set fsm.OperatorSet) bool {
+	isApprover := c.Role == fsm.RoleApprover
+	isOperator := slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool {
+		return o.Fingerprint() == c.Fingerprint || isApprover && o.Name == c.Name
+	})
+	switch {
+	case slices.Contains(r.WithoutClients, c.Name):
+		r.warn("left out: client %s", c.Name)
+	case isOperator:
+		r.warn("left out: client %s, who is now an operator", c.Name)
+	case c.Ended(r.backup.Time):
+	case c.Ended(time.Now().UnixMilli()):
+		r.warn("left out: client %s, which has ended at %s", c.Name, words.Time(time.UnixMilli(c.Ends)))
+		return !isApprover // no new rule may name it
+	default:
+		return true
+	}
+	return false
+}
+
+// addition returns the change that adds a client. It omits limits that restrict nothing, which nodes refuse.
+func addition(c *fsm.Client) *plan.ClientChange {
+	client := apiform.Client(c)
+	rights := &plan.Rights{Prefixes: client.Prefixes, Verbs: client.Verbs, EndsAt: client.EndsAt}
+	rights.Limits = slices.DeleteFunc(client.Limits, func(l api.Limit) bool { return !rights.Reaches(l) })
+	return &plan.ClientChange{
+		Name: c.Name, Fingerprint: client.Fingerprint, Role: client.Role, Public: c.Public, Auth: client.Auth,
+		Login: client.Login, After: rights,
+	}
+}
+
+// ruleFor returns a rule with the people of the new cluster, whose approver clients are given by their keys. An
+// operator takes the place of the approver with the same key, or else the same name. If too few are left, all
+// operators become approvers. The number of approvals is never lowered: ok is false if it cannot be reached.
+func (r *rebuilder) ruleFor(
+	record *fsm.RuleRecord, set fsm.OperatorSet, clients map[dkek.Fingerprint]string,
+) (rule fsm.KeyRule, ok bool) {
+	old := record.Rule
+	rule = fsm.KeyRule{Approvals: old.Approvals, ExcludesAsker: old.ExcludesAsker}
+	for _, a := range old.Clients {
+		if a.Name = clients[a.Fingerprint()]; a.Name != "" {
+			rule.Clients = append(rule.Clients, a)
+		}
+	}
+	for _, o := range set.Operators {
+		if slices.ContainsFunc(old.Named(), func(a fsm.Operator) bool {
+			_, keyStays := set.Find(a.Fingerprint())
+			return a.Fingerprint() == o.Fingerprint() || a.Name == o.Name && !keyStays
+		}) {
+			rule.Approvers = append(rule.Approvers, o)
+		}
+	}
+	if rule.Spare(rule.Named(), set) < 0 {
+		rule.Approvers = set.Operators
+	}
+	switch ok = rule.Spare(rule.Named(), set) >= 0; {
+	case !ok || wire.SameRule(rule, old):
+	case rule.String() == old.String():
+		r.warn("key %s still needs %s, but some of them have new keys", record.Name, rule)
+	default:
+		r.warn("key %s needed %s, and will need %s", record.Name, old, rule)
+	}
+	return rule, ok
+}
+
+func ruleToWire(rule fsm.KeyRule) api.KeyRule {
+	sent := api.KeyRule{Approvals: rule.Approvals, ExcludesAsker: rule.ExcludesAsker}
+	for _, a := range rule.Named() {
+		sent.Approvers = append(sent.Approvers, api.OperatorKey{Name: a.Name, Public: a.Public})
+	}
+	for _, a := range rule.Clients {
+		sent.Clients = append(sent.Clients, a.Name)
+	}
+	return sent
+}

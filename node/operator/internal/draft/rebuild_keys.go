@@ -1,0 +1,193 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// keyClass is what decides which devices can hold a key version.
+type keyClass struct {
+	keyType  hsm.KeyType
+	blobKind string
+}
+
+// backupKeys are the key versions of a backup that the caller wants, each as NAME@VERSION.
+type backupKeys struct {
+	step      *plan.Import
+	classes   map[keyClass][]string // under the chosen DKEK
+	otherDKEK []string
+}
+
+func (k *backupKeys) sortedClasses() []keyClass {
+	return slices.SortedFunc(maps.Keys(k.classes), func(a, b keyClass) int {
+		return cmp.Or(cmp.Compare(a.keyType, b.keyType), cmp.Compare(a.blobKind, b.blobKind))
+	})
+}
+
+func (k *backupKeys) legacyTypes() (types []hsm.KeyType) {
+	for _, class := range k.sortedClasses() {
+		if class.keyType.Legacy() {
+			types = append(types, class.keyType)
+		}
+	}
+	return slices.Compact(types)
+}
+
+// scanKeys finds out which key versions come back with a DKEK, and sets the options of their import. escrowFile may be
+// nil. With nil devices, any device is assumed.
+func (r *rebuilder) scanKeys(
+	ctx context.Context, busy backupfile.Busy, checkValue string, escrowFile []byte, devices []api.Device,
+) (*backupKeys, error) {
+	kcv, _ := dkek.ParseKCV(checkValue) // checkDKEK refuses zero
+	if err := r.checkDKEK(kcv, escrowFile); err != nil {
+		return nil, err
+	}
+	r.own.Options.Skip = func(key *fsm.Key, v *fsm.Version) bool {
+		_, homes := wire.ImportAt(devices, string(key.Type), v.Material.BlobKind)
+		return r.omits(key, v) || v.BlobUnder(kcv) == nil || devices != nil && homes == nil
+	}
+	var wanted verify.KeySet
+	found, byID := &backupKeys{classes: map[keyClass][]string{}}, map[fsm.KeyID]*fsm.Key{}
+	unknown := slices.Clone(r.WithoutKeys)
+	again, err := backupfile.Scan(ctx, busy, r.Backup, func(key *fsm.Key) { byID[key.ID] = key }, func(v *fsm.Version) {
+		key := cmp.Or(byID[v.Key], &fsm.Key{})
+		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
+		unknown = slices.DeleteFunc(unknown, func(given string) bool { return given == key.Name || given == name })
+		switch {
+		case !v.State.Live() || r.omits(key, v):
+		case v.BlobUnder(kcv) == nil:
+			found.otherDKEK = append(found.otherDKEK, name)
+		default:
+			if found.classes[class] = append(found.classes[class], name); !r.own.Options.Skip(key, v) {
+				wanted.Add(asImported(key, v, kcv))
+			}
+		}
+	})
+	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).Demands() })
+	if err != nil || again.Hash != r.backup.Hash {
+		return nil, cmp.Or(err, fmt.Errorf("%s has changed while it was read", r.Backup))
+	} else if len(unknown) > 0 {
+		return nil, session.Invalid("the backup has no key %.200q to leave out", unknown[0])
+	}
+	for _, names := range found.classes {
+		slices.Sort(names)
+	}
+	found.step = &plan.Import{
+		Backup: r.backup.Hash.String(), Made: time.UnixMilli(r.backup.Time).UTC(),
+		Versions: wanted.Len(), Digest: wanted.Digest(),
+	}
+	return found, r.checkLosses(found, devices)
+}
+
+func versionName(key *fsm.Key, v *fsm.Version) string { return fmt.Sprintf("%s@%d", key.Name, v.N) }
+
+func (r *rebuilder) omits(key *fsm.Key, v *fsm.Version) bool {
+	return slices.Contains(r.WithoutKeys, key.Name) || slices.Contains(r.WithoutKeys, versionName(key, v))
+}
+
+// asImported returns a version as nodes will list it after its import.
+func asImported(key *fsm.Key, v *fsm.Version, kcv dkek.KCV) (*api.Key, *api.KeyVersion) {
+	listed := &api.Key{Name: key.Name, Type: string(key.Type), Usage: wire.VerbList(key.Usage), Legacy: key.Legacy}
+	for _, client := range key.Policy.Clients {
+		listed.Clients = append(listed.Clients, client.String())
+	}
+	version := &api.KeyVersion{Number: uint32(v.N), State: api.VersionDisabled, Public: v.Material.Public}
+	version.Imported = dkek.Hash(sha256.Sum256(v.BlobUnder(kcv))).String()
+	if v.State == fsm.Enabled {
+		version.State = api.VersionEnabled
+	}
+	return listed, version
+}
+
+// checkDKEK refuses a DKEK that opens nothing in the backup, and an escrow file that contradicts the backup's record.
+func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
+	view := r.backup.State
+	proven, _ := view.Proven()
+	fits := kcv == proven.KCV
+	for class := range view.Census() {
+		fits = fits || class.Under(kcv)
+	}
+	what, hint := "the share files are", "give the files of that DKEK, or another backup"
+	if file, err := escrow.Parse(escrowFile); err == nil {
+		what = "the escrow file of " + words.Time(time.UnixMilli(file.Time)) + " is"
+		c, recorded := view.Ceremony(file.Ceremony)
+		switch {
+		case recorded && c.Outcome == fsm.OutcomeSuccess &&
+			causes.SharingOf(api.Ceremony{Detail: c.Detail}) != file.SharingHash().String():
+			return hints.With("give another file", errors.New(what+" not of the sharing that the backup records"))
+		case recorded && c.Outcome != fsm.OutcomeSuccess && c.Outcome != fsm.OutcomeOpen:
+			r.warn("%s from an escrow that was not completed, so others may have no file of it", what)
+		case file.Sharing.Plan.Cluster != r.backup.Cluster:
+			hint = "the escrow file is from another cluster: " + hint
+		case file.Time > r.backup.Time:
+			hint = "the backup is older than that DKEK: give a newer backup, or an older escrow file"
+		default:
+			hint = "the escrow file is outdated: give the newer one, which may be called NAME-ID.escrow"
+		}
+	}
+	if !fits {
+		return hints.With(hint,
+			fmt.Errorf("%s for the DKEK %v, and %s needs the DKEK %s", what, kcv, r.Backup, r.kcv()))
+	}
+	exposed := kcv != proven.KCV
+	for d := range view.FormerDevices() {
+		exposed = exposed || d.Lost != "" && d.Exposure(view).KCV == kcv
+	}
+	if exposed {
+		r.warn("this DKEK was being replaced, or a lost device has it: afterwards run nodectl cluster change --rekey")
+	}
+	return nil
+}
+
+// checkLosses names the versions that some devices cannot hold, and refuses to leave any out unless that is accepted.
+func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
+	var losses []string
+	hint := "give the files of the other DKEK, or another backup"
+	if len(found.otherDKEK) > 0 {
+		losses = []string{"a rekey was under way, and only the other DKEK opens " + wire.SomeOf(found.otherDKEK)}
+	}
+	for _, class := range found.sortedClasses() {
+		keys := fmt.Sprintf("%s (%s, wrapped for %s)", wire.SomeOf(found.classes[class]), class.keyType, class.blobKind)
+		switch _, homes := wire.ImportAt(devices, string(class.keyType), class.blobKind); {
+		case len(homes) == len(devices):
+		case homes == nil:
+			hint = "add a node whose device can, such as a temporary one with a software device, " +
+				"which sees the DKEK and converts keys (docs/repair/repair-everything.md)"
+			losses = append(losses, "no new device can import "+keys)
+		default:
+			r.warn("only %s can hold %s", wire.SomeOf(homes), keys)
+		}
+	}
+	if len(losses) > 0 && !r.AcceptLoss {
+		return hints.With(hint+"; with --accept-loss, a rebuild leaves them out",
+			errors.New(strings.Join(losses, "; ")))
+	}
+	if len(r.WithoutKeys) > 0 {
+		losses = append(losses, wire.SomeOf(r.WithoutKeys))
+	}
+	for _, text := range losses {
+		r.warn("left out: %s; one operator who has the backup can import that later, under any name", text)
+	}
+	return nil
+}

@@ -1,0 +1,83 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// planReserve is the room in a plan for its members, its operators, and the steps of every set-up.
+const planReserve = 32 << 10
+
+// RehearseRebuild checks that an escrow file fits a backup, and says what its operators could restore.
+func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfile.EscrowFile) ([]review.Line, error) {
+	r, err := dr.openBackup(ctx, Rebuild{Backup: path})
+	if err != nil {
+		return nil, err
+	}
+	file, err := own.Check(ctx)
+	if err != nil {
+		return nil, err
+	}
+	sharing := file.Sharing.Plan
+	keys, err := r.scanKeys(ctx, dr.Busy, sharing.KCV.String(), own.Content, nil)
+	if err != nil {
+		return nil, err
+	}
+	steps, err := r.clientsAndRules(r.former.Operators)
+	if err != nil {
+		return nil, err
+	}
+	lines := []review.Line{
+		{Label: "your share", Text: "good: it matches its dealers' commitments, and names the DKEK of all these keys"},
+		{Label: "it takes", Text: fmt.Sprintf("any %d of %s, whose files must all show the sharing %v",
+			sharing.Threshold, wire.SomeOf(file.Names()), file.SharingHash())},
+	}
+	for _, text := range r.contents(keys, steps) {
+		lines = append(lines, review.Line{Label: "comes back", Text: api.OneLine(text)})
+	}
+	const limits = "the DKEK was not assembled, so a false share from a dealer or a bad wrapped key shows only in a " +
+		"rebuild; the other people's files, and changes after the backup, are not known"
+	lines = append(lines, review.Warnings(r.own.Warnings)...)
+	return append(lines, review.Line{Label: "not proven", Text: limits}), nil
+}
+
+// contents describes what the steps of a rebuild restore.
+func (r *rebuilder) contents(keys *backupKeys, steps []plan.Terms) (texts []string) {
+	for _, class := range keys.sortedClasses() {
+		names := keys.classes[class]
+		texts = append(texts, fmt.Sprintf("%s of type %s, for devices that read the format %s: %s",
+			words.Count(len(names), "key version"), class.keyType, class.blobKind, wire.SomeOf(names)))
+	}
+	names, size := map[string][]string{}, planReserve
+	for _, step := range steps {
+		switch c := step.(type) {
+		case *plan.RuleChange:
+			kind := "the rule " + describe.RuleFromWire(c.After).String() + " for"
+			names[kind] = append(names[kind], c.Key)
+		case *plan.ClientChange:
+			kind := fmt.Sprintf("%ss with a %s:", c.Role, cmp.Or(string(c.Auth), "key"))
+			names[kind] = append(names[kind], c.Name)
+		}
+		encoded, _ := plan.EncodeStep(step)
+		size += len(`{"kind":"client","terms":},`) + len(encoded.Terms)
+	}
+	for _, kind := range slices.Sorted(maps.Keys(names)) {
+		texts = append(texts, kind+" "+wire.SomeOf(names[kind]))
+	}
+	if size > api.MaxPlan {
+		r.warn("the clients and rules may not fit into one plan: see docs/repair/repair-everything.md")
+	}
+	return append(texts, "the policy: "+describe.Policy(apiform.Policy(r.former.Policy)))
+}

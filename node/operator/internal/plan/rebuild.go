@@ -1,0 +1,73 @@
+package plan
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Import imports the keys of a backup that the author has. Approvers check the result before they sign the [Resume].
+type Import struct {
+	Backup   string    `json:"backup"` // its hash
+	Made     time.Time `json:"made"`
+	Versions int       `json:"versions"`
+	Digest   string    `json:"digest"` // of those versions: see verify.KeySet
+}
+
+func (s *Import) Describe(step *Step) (Facts, error) {
+	age := max(step.Plan.Doc.Created.Sub(s.Made), 0).Round(time.Second)
+	if age > time.Hour {
+		age = age.Round(time.Hour)
+	}
+	headline := fmt.Sprintf("the backup is %s old (%s): newer keys are missing, and keys and clients "+
+		"that were revoked since then will work again", words.Duration(age), words.Time(s.Made))
+	return Facts{
+		Text:     "import " + words.Count(s.Versions, "key version") + " from the backup",
+		Details:  []string{"hash of the backup: " + s.Backup, "digest of the keys: " + s.Digest},
+		Headline: headline, Warnings: []string{headline}, Evidence: ByAuthor,
+	}, nil
+}
+
+// Resume ends a rebuild and sets the policy. Keys can be used from then on.
+type Resume struct {
+	Policy api.Policy `json:"policy"`
+}
+
+// Request returns the policy in the form that ends the rebuild.
+func (s *Resume) Request() api.Policy {
+	policy := s.Policy
+	policy.Rebuilding = new(false)
+	return policy
+}
+
+func (s *Resume) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet { return set }
+
+func (s *Resume) Describe(step *Step) (Facts, error) {
+	facts := Facts{
+		Text: "end the rebuild, and set the policy",
+		Details: []string{
+			describe.Policy(s.Policy), "each approver first compares all keys and clients with the plan",
+		},
+		Pauses:   "no key can be used or created until the rebuild ends",
+		Ceremony: fsm.CeremonyGovern, Fields: []string{"Proposal"},
+	}
+	if Find[*Import](step.Plan.Steps[:step.Index]) == nil || s.Policy.Rebuilding != nil {
+		return facts, errors.New("the import of a backup must come first, and the policy must end the rebuild")
+	}
+	return facts, nil
+}
+
+// Find returns the terms of the first step of a kind, or nil.
+func Find[T Terms](steps []*Step) (none T) {
+	for _, step := range steps {
+		if s, ok := step.Terms.(T); ok {
+			return s
+		}
+	}
+	return none
+}

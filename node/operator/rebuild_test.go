@@ -1,0 +1,436 @@
+package operator_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/keybackup"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// lostSite is a cluster to be rebuilt. It has an approver, a user with a key and one with a token. Its keys are root
+// (under a rule), app/data (two versions, the first disabled) and app/own (for one client).
+type lostSite struct {
+	*site
+	former  service
+	escrows map[string][]byte // by person
+}
+
+// service is what a rebuild must bring back.
+type service struct{ keys, clients, rules, policy string }
+
+func inLostSite(t *testing.T, test func(*testing.T, *lostSite)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := &lostSite{site: newSite(t, nodetest.Options{}), escrows: map[string][]byte{}}
+		s.both(s.once)
+		s.fill()
+		s.former = s.service()
+		for i, keeper := range []int{0, 1, 0} {
+			name := s.people[i].Name
+			s.escrows[name], _ = os.ReadFile(filepath.Join(s.people[keeper].folder, name+".escrow"))
+		}
+		s.setup.From = &operator.Rebuild{Backup: s.backUp()}
+		s.setup.DKEK = &operator.DKEKSource{Escrow: s.escrows["alice"]}
+		test(t, s)
+	})
+}
+
+func (s *lostSite) once(ctx context.Context, f *founder) error { return s.run(ctx, f, s.setup, nil) }
+
+func (s *lostSite) as(person int) *operator.Operator {
+	op := s.connect(s.people[person])
+	s.T.Cleanup(op.Close)
+	return op
+}
+
+func (s *lostSite) backUp() string {
+	path := filepath.Join(s.T.TempDir(), "last.backup")
+	_, err := s.as(0).Backup(s.T.Context(), path)
+	must(s.T, err)
+	return path
+}
+
+func (s *lostSite) loseNodes() {
+	for _, m := range s.nodes {
+		m.Crash()
+	}
+	s.withNodes()
+}
+
+func (s *lostSite) fill() {
+	t, ctx, alice := s.T, s.T.Context(), s.as(0)
+	before, err := alice.Client().PolicyShow(ctx)
+	must(t, err)
+	after := before
+	after.Copies, after.DeleteAfterSeconds = 2, 99
+	client := func(name string, role api.Who, rights operator.Rights) *operator.ClientChange {
+		public := nodetest.NewOperator(name).Public()
+		return &operator.ClientChange{
+			Name: name, Role: role, Public: public.Public, Fingerprint: public.Fingerprint().String(), After: &rights,
+		}
+	}
+	rights := operator.Rights{Prefixes: []string{"app/"}, Verbs: []api.Verb{api.VerbSign}}
+	rights.Limits = []api.Limit{{Keys: "app/*", Count: 5, PerSeconds: 60}}
+	app, token := client("app", api.User, rights), client("token", api.User, rights)
+	token.Auth, token.Public, token.After.EndsAt = api.AuthToken, nil, new(time.Now().Add(time.Hour).Round(time.Second))
+	dave := client("dave", api.Approver, operator.Rights{})
+	rule := api.KeyRule{Approvals: 2, Clients: []string{"dave"}}
+	rule.Approvers = []api.OperatorKey{s.setup.People[1], {Name: "dave", Public: dave.Public}}
+	key := func(name, keyType string, clients ...string) *operator.KeyChange {
+		return &operator.KeyChange{After: api.KeyCreateRequest{Name: name, Type: keyType, Clients: clients}}
+	}
+	p, err := alice.PlanChanges(ctx, "fill", "", 0, []operator.Change{
+		&operator.PolicyChange{Before: before, After: after, ApprovalsBefore: 2, ApprovalsAfter: 2},
+		app, token, dave, &operator.RuleChange{Key: "root", After: rule},
+		key("app/data", "aes-256"), key("app/own", "ed25519", app.Fingerprint), key("root", "ecdsa-p256"),
+	})
+	must(t, err)
+	must(t, alice.ApprovePlan(ctx, p))
+	file, err := p.Encode()
+	must(t, err)
+	s.both(func(ctx context.Context, f *founder) error {
+		op := s.as(slices.Index(s.people, f))
+		p, err := op.ReadPlan(ctx, file)
+		if err != nil {
+			return err
+		}
+		return errors.Join(op.ApprovePlan(ctx, p), op.FollowPlan(ctx, p, operator.PlanOptions{}))
+	})
+	_, err = alice.Client().KeyRotate(ctx, api.KeyRequest{Key: "app/data"})
+	must(t, err)
+	_, err = alice.Client().KeyDisable(ctx, api.KeyRequest{Key: "app/data@1"})
+	must(t, err)
+}
+
+func (s *lostSite) service() (has service) {
+	t, ctx, c := s.T, s.T.Context(), s.as(0).Client()
+	for key, err := range c.Keys(ctx, api.KeyListQuery{}) {
+		must(t, err)
+		for _, v := range key.Versions {
+			has.keys += fmt.Sprintf("%s@%d %s %v %x\n", key.Name, v.Number, v.State, key.Clients, v.Public)
+		}
+		if key.Rule != nil {
+			has.rules += fmt.Sprintf("%s: %s\n", key.Name, describe.RuleFromWire(*key.Rule))
+		}
+	}
+	list, err := c.ClientList(ctx)
+	must(t, err)
+	for _, c := range list.Clients {
+		has.clients += fmt.Sprintln(c.Name, c.Fingerprint, c.Role, c.Auth, c.Prefixes, c.Verbs, c.EndsAt,
+			wire.ListOf(c.Limits, wire.LimitText))
+	}
+	policy, err := c.PolicyShow(ctx)
+	must(t, err)
+	has.policy = describe.Policy(policy)
+	return has
+}
+
+func (s *lostSite) escrowOf(person int) operator.EscrowFile {
+	f := s.people[person]
+	return operator.EscrowFile{Name: f.Name + ".escrow", Content: s.escrows[f.Name], Identities: f.keys}
+}
+
+// rebuild is both, while Alice and Bob enter their escrow files as soon as the nodes take them.
+func (s *lostSite) rebuild(work func(context.Context, *founder) error) {
+	ctx, stop := context.WithCancel(s.T.Context())
+	var entering sync.WaitGroup
+	for i := range 2 {
+		op := operator.New(operator.Config{Client: s.Socket(s.nodes[i])})
+		entering.Go(func() {
+			for retry.Pause(ctx, time.Second) == nil {
+				op.EnterEscrowFiles(ctx, fsm.CeremonyCreate, []string{"alice", "bob"}, s.escrowOf(i))
+			}
+		})
+	}
+	s.both(work)
+	stop()
+	entering.Wait()
+}
+
+// The numbers of steps: init, two joins, the DKEK, dave, the rule, two users, the keys, and the end of the rebuild.
+const dkekStep, keysStep, resumeStep = 4, 9, 10
+
+// until returns work that stops when a number of steps is done.
+func (s *lostSite) until(steps int) func(context.Context, *founder) error {
+	return func(ctx context.Context, f *founder) error {
+		ctx, interrupt := context.WithCancel(ctx)
+		defer interrupt()
+		wantText(s.T, s.run(ctx, f, s.setup, func(done int, _ string) {
+			if done >= steps {
+				interrupt()
+			}
+		}), "context canceled")
+		return nil
+	}
+}
+
+func (s *lostSite) checkService() {
+	s.T.Helper()
+	if now := s.service(); now != s.former {
+		s.T.Errorf("the cluster had\n%+v\nand has\n%+v", s.former, now)
+	}
+}
+
+func TestARebuildGoesOnAfterEveryInterruption(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		s.rebuild(s.runWithInterruptions)
+		s.checkService()
+		if kept, _ := filepath.Glob(filepath.Join(s.people[1].folder, "cluster.json.former-????????")); len(kept) != 1 {
+			t.Errorf("the former cluster file is kept as %v", kept)
+		}
+
+		// Neither a repeated command nor an operator who comes late brings back a client that was removed since.
+		_, err := s.as(0).Client().ClientRemove(t.Context(), api.ClientRemoveRequest{Client: "app"})
+		must(t, err)
+		s.former, s.people[1].folder = s.service(), t.TempDir()
+		s.both(s.once)
+		s.checkService()
+	})
+}
+
+func TestARebuildIsFinishedByNewPlans(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		s.setup.Lifetime = 2 * time.Minute
+		for _, steps := range []int{2, 5, resumeStep - dkekStep} { // later plans lack the first steps
+			s.rebuild(s.until(steps))
+			virtualtime.Sleep(s.setup.Lifetime)
+		}
+		p, err := s.as(0).PlanSetup(t.Context(), s.setup)
+		if must(t, err); len(p.Steps) != 2 {
+			t.Errorf("after the rebuild, more than the escrow and the backup is left: %+v", p.Steps)
+		}
+		s.rebuild(s.once)
+		s.checkService()
+	})
+}
+
+func TestARebuildWithOtherPeople(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		bob := nodetest.NewOperator("bob's new key")
+		s.people[1].signer, s.setup.People[1].Public = bob.Key, bob.Public().Public
+		review := func(want ...string) {
+			t.Helper()
+			p, err := s.as(0).PlanSetup(t.Context(), s.setup)
+			must(t, err)
+			for _, text := range want {
+				wantText(t, fmt.Errorf("%s %v", p.Headline, p.Lines), text)
+			}
+		}
+		former := s.nodes
+		s.withNodes()
+		review("the former cluster still runs", "root still needs 2 of bob, dave, but some of them have new keys")
+		for _, m := range former {
+			m.Crash()
+		}
+		virtualtime.Sleep(time.Hour)
+		s.setup.From.WithoutClients, s.setup.From.WithoutKeys = []string{"dave"}, []string{"app/data@1", "app/own"}
+		review("the backup is 1 hour old", "will need 2 of alice, bob", "client token, which has ended")
+		s.rebuild(s.once)
+		now := s.service()
+		if now.rules != "root: 2 of alice, bob\n" || strings.Count(now.clients, "\n") != 1 ||
+			!strings.HasPrefix(now.keys, "app/data@2 enabled [] \nroot@1") {
+			t.Errorf("%+v", now)
+		}
+	})
+}
+
+func TestARebuildChecksBeforeItChangesAnything(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		good, later := *s.setup.From, s.backUp()
+		content, err := os.ReadFile(later)
+		must(t, err)
+		must(t, os.WriteFile(later+".cut", content[:len(content)-9], 0o600))
+		altered := func(alter func(*dkek.Sharing)) []byte {
+			file, err := escrow.Parse(s.escrows["alice"])
+			must(t, err)
+			alter(file.Sharing)
+			content, err := file.Encode()
+			must(t, err)
+			return content
+		}
+		s.loseNodes()
+		for want, spoil := range map[string]func(operator.Setup){
+			"last.backup.cut: ":   func(q operator.Setup) { q.From.Backup = later + ".cut" },
+			`no key "app/data@3"`: func(q operator.Setup) { q.From.WithoutKeys = []string{"app/data@3"} },
+			`no client "eve"`:     func(q operator.Setup) { q.From.WithoutClients = []string{"eve"} },
+			"the escrow file: ":   func(q operator.Setup) { q.DKEK.Escrow = q.DKEK.Escrow[:99] },
+			"exactly 2 of":        func(q operator.Setup) { q.DKEK.With = []string{"bob", "eve"} },
+			"not of the sharing": func(q operator.Setup) {
+				q.DKEK.Escrow = altered(func(s *dkek.Sharing) { s.Dealings[0].Commitments[0][0]++ })
+			},
+			"are for the DKEK 0011223344556677": func(q operator.Setup) {
+				q.DKEK.Escrow, q.DKEK.KCV = nil, "0011223344556677"
+				q.DKEK.At = []api.ImportPart{{Node: s.nodes[0].Name, Files: 1}}
+			},
+		} {
+			setup := s.setup
+			setup.From, setup.DKEK = new(good), new(*s.setup.DKEK)
+			spoil(setup)
+			_, err := s.as(0).PlanSetup(t.Context(), setup)
+			wantText(t, err, want)
+		}
+		s.both(func(ctx context.Context, f *founder) error {
+			ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+			defer cancel()
+			setup, want := s.setup, "differs from your command in the backup"
+			if f.Name == "alice" {
+				first, _ := filepath.Glob(filepath.Join(f.folder, "*.backup"))
+				setup.From, want = &operator.Rebuild{Backup: first[0]}, "deadline exceeded"
+			}
+			wantText(t, s.run(ctx, f, setup, nil), want)
+			return nil
+		})
+		s.checkUnchanged()
+	})
+}
+
+// importAs imports the first version of a key of the backup, as one operator can.
+func (s *lostSite) importAs(original string, q api.KeyImportRequest) {
+	content, err := os.ReadFile(s.setup.From.Backup)
+	must(s.T, err)
+	b, err := fsm.ReadBackup(bytes.NewReader(content))
+	must(s.T, err)
+	key, _ := b.Machine.State().Key(original)
+	v, _ := b.Machine.State().Version(key.ID, 1)
+	q.File, q.Type = v.Material.Blob, string(key.Type)
+	_, err = s.as(0).Client().KeyImport(s.T.Context(), q)
+	must(s.T, err)
+}
+
+// askBob lets Alice open a ceremony for a step by hand, and returns the error of Bob's command.
+func (s *lostSite) askBob(step int, open func(*operator.Operator, api.CeremonyTerms) (api.Ceremony, error)) error {
+	ctx, cancel := context.WithTimeout(s.T.Context(), time.Minute)
+	defer cancel()
+	alice := s.as(0)
+	p, err := alice.PlanSetup(ctx, s.setup)
+	must(s.T, err)
+	c, err := open(alice, p.TermsOfStep(step))
+	must(s.T, err)
+	refusal := s.once(ctx, s.people[1])
+	review, err := alice.Review(s.T.Context(), c.ID)
+	must(s.T, err)
+	_, err = alice.Deny(s.T.Context(), review, "")
+	must(s.T, err)
+	return refusal
+}
+
+func (s *lostSite) askBobToResume(alter func(*api.GovernRequest)) error {
+	return s.askBob(resumeStep, func(op *operator.Operator, terms api.CeremonyTerms) (api.Ceremony, error) {
+		policy := api.Policy{Copies: 2, DeleteAfterSeconds: 99, StaleForSeconds: 3600, Rebuilding: new(false)}
+		q := api.GovernRequest{Policy: &policy, CeremonyTerms: terms}
+		alter(&q)
+		return op.Govern(s.T.Context(), q)
+	})
+}
+
+func TestARebuildDoesNotEndWithOtherKeys(t *testing.T) {
+	t.Parallel()
+	for original, q := range map[string]api.KeyImportRequest{
+		"root": {Name: "mine"}, "app/own": {Name: "app/own"}, "app/data": {Name: "app/data"},
+	} { // without its rule, without its clients, and enabled
+		t.Run(original, func(t *testing.T) {
+			inLostSite(t, func(t *testing.T, s *lostSite) {
+				s.loseNodes()
+				s.rebuild(s.until(keysStep - 1))
+				s.importAs(original, q)
+				wantText(t, s.askBobToResume(func(*api.GovernRequest) {}), "has 1 key version, and the plan has 4")
+				file, err := os.Open(s.setup.From.Backup)
+				must(t, err)
+				defer file.Close()
+				rest, err := keybackup.Open(file, keybackup.Options{})
+				must(t, err)
+				rest.Import(t.Context(), keybackup.Through(s.as(0).Client())) // fails for root
+				wantText(t, s.askBobToResume(func(*api.GovernRequest) {}), "another name, state, usage or list")
+			})
+		})
+	}
+}
+
+func TestARebuildSignsNoOtherTerms(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		s.both(s.until(dkekStep - 1))
+		info, err := s.escrowOf(0).Check(t.Context())
+		must(t, err)
+		at := []api.ImportPart{{Node: s.nodes[0].Name, Files: 1}, {Node: s.nodes[1].Name, Files: 1}}
+		for want, q := range map[string]api.ImportDKEKRequest{
+			"check value": {At: at}, "share files at": {At: at[:1], KCV: info.KCV},
+		} {
+			wantText(t, s.askBob(dkekStep, func(op *operator.Operator, terms api.CeremonyTerms) (api.Ceremony, error) {
+				q.CeremonyTerms = terms
+				return op.ImportDKEK(t.Context(), q)
+			}), want)
+		}
+		s.rebuild(s.until(keysStep))
+		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Approvals = 1 }), "other operators or approvals")
+		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Policy.Copies = 1 }), "another policy")
+
+		s.setup.From.WithoutClients = []string{"token"} // too late: the new plan must not pretend that it is gone
+		wantText(t, s.once(t.Context(), s.people[0]), `client "token" is not in the plan`)
+	})
+}
+
+func TestARebuildTakesNoDKEKIntoAClusterThatUsesKeys(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		alice, ctx := s.as(0), t.Context()
+		for _, m := range s.nodes {
+			s.prepare(m, 1)
+		}
+		p, err := alice.PlanSetup(ctx, s.setup)
+		must(t, err)
+		must(t, alice.ApprovePlan(ctx, p))
+		_, err = s.Socket(s.nodes[0]).ClusterInit(ctx,
+			api.InitRequest{Operators: s.setup.People[:2], DualControl: true})
+		must(t, err)
+		ctx, cancel := context.WithTimeout(ctx, time.Minute)
+		defer cancel()
+		wantText(t, alice.FollowPlan(ctx, p, operator.PlanOptions{}), "would use keys before they have their rules")
+		wantText(t, s.once(ctx, s.people[0]), "was not begun from a backup")
+	})
+}
+
+func TestARehearsalSaysWhatComesBack(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		rehearse := func(file operator.EscrowFile) error {
+			lines, err := operator.New(operator.Config{}).RehearseRebuild(t.Context(), s.setup.From.Backup, file)
+			return fmt.Errorf("%v, %v", lines, err)
+		}
+		for _, want := range []string{
+			"app/data@1, app/data@2", "2 of bob, dave for root", "users with a token: token", "copies 2", "not proven",
+		} {
+			wantText(t, rehearse(s.escrowOf(2)), want)
+		}
+		file := s.escrowOf(2)
+		file.Identities = s.people[0].keys
+		wantText(t, rehearse(file), "the identity given is of")
+
+		other := newSite(t, nodetest.Options{})
+		other.both(func(ctx context.Context, f *founder) error { return other.run(ctx, f, other.setup, nil) })
+		file.Identities = other.people[0].keys
+		file.Content, _ = os.ReadFile(filepath.Join(other.people[0].folder, "alice.escrow"))
+		wantText(t, rehearse(file), "last.backup needs the DKEK")
+	})
+}
