@@ -102,7 +102,7 @@ func (f Facts) rebuild() string {
 		return ""
 	}
 	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and rebuild the cluster from both "+
-		"(nodectl key import-backup, docs/repair/repair-everything.md)", f.Former.KCV, backup)
+		"(nodectl cluster setup --from, docs/repair/repair-everything.md)", f.Former.KCV, backup)
 	if left := f.count(func(Keys) bool { return true }) - saved; left > 0 {
 		text += fmt.Sprintf(", which leaves out %s made under the new DKEK", words.Count(left, "key version"))
 	}
