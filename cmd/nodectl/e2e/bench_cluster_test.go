@@ -38,7 +38,8 @@ func keyName(i int) string { return fmt.Sprintf("tenant-%07d", i) }
 // benchCluster is three nodes that run a given build.
 type benchCluster struct {
 	*proctest.Cluster
-	names keyNames
+	names   keyNames
+	withAES bool // every second new key is an AES key
 }
 
 func startBenchCluster(b *testing.B, program string) *benchCluster {
@@ -93,6 +94,9 @@ func (p *benchCluster) creates(c *client.Client) caller {
 		var id [16]byte
 		rand.Read(id[:])
 		request := api.KeyCreateRequest{Name: p.names.next(), Type: "ecdsa-p256"}
+		if lastDigit := request.Name[len(request.Name)-1]; p.withAES && lastDigit%2 == 0 {
+			request.Type = "aes-256"
+		}
 		for range 5 {
 			if _, err = c.CreateKey(client.WithRequestID(ctx, id), request); err == nil {
 				break
