@@ -86,7 +86,7 @@ func TestTheAdviceBringsTheKeysBack(t *testing.T) {
 				virtualtime.Sleep(5 * time.Second)
 				r.CrashAll()
 				plan := clustertest.RecoverAt(t, r.Cluster, m, "node-1", "node-2")
-				wantText(t, fmt.Sprint(plan.Notes), "import-backup")
+				wantText(t, fmt.Sprint(plan.Notes), "setup --from")
 				r.Members = r.Members[:1]
 				r.keysWork()
 
