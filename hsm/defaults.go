@@ -93,6 +93,10 @@ func (k known) Attestations(ctx context.Context) (map[string][]byte, error) {
 	return nil, nil
 }
 
+func (k known) InspectKey(ctx context.Context, slot Slot) (KeyDetails, error) {
+	return InspectKey(ctx, k.Device, slot)
+}
+
 // TryDKEK calls the underlying device, if it is a Trier.
 func (k known) TryDKEK(ctx context.Context) error {
 	if trier, ok := k.Device.(Trier); ok {

@@ -80,3 +80,22 @@ type Attester interface {
 	// Attestations returns the files with these statements and with the device's certificates, by their names in the device.
 	Attestations(ctx context.Context) (map[string][]byte, error)
 }
+
+// KeyDetails is what another program may have stored with a key.
+type KeyDetails struct {
+	Certificate []byte // X.509 in DER, not verified; nil if there is none
+	Counted     bool   // the device limits the number of its uses
+}
+
+// KeyInspector is a Device whose keys can have [KeyDetails].
+type KeyInspector interface {
+	InspectKey(ctx context.Context, slot Slot) (KeyDetails, error)
+}
+
+// InspectKey calls a device, if it is a [KeyInspector]. The keys of any other have no details.
+func InspectKey(ctx context.Context, device Device, slot Slot) (KeyDetails, error) {
+	if inspector, ok := device.(KeyInspector); ok {
+		return inspector.InspectKey(ctx, slot)
+	}
+	return KeyDetails{}, nil
+}

@@ -236,6 +236,10 @@ func (l *lazyDevice) Attestations(ctx context.Context) (map[string][]byte, error
 	})
 }
 
+func (l *lazyDevice) InspectKey(ctx context.Context, slot hsm.Slot) (hsm.KeyDetails, error) {
+	return with(ctx, l, "inspect", func(d hsm.Device) (hsm.KeyDetails, error) { return hsm.InspectKey(ctx, d, slot) })
+}
+
 // TryDKEK calls the device, if it is a Trier.
 func (l *lazyDevice) TryDKEK(ctx context.Context) error {
 	return l.done(ctx, "try", func(d hsm.Device) error {

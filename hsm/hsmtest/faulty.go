@@ -94,6 +94,11 @@ func (f *Faulty) Attestations(ctx context.Context) (map[string][]byte, error) {
 	return nil, nil
 }
 
+// InspectKey calls the device without faults.
+func (f *Faulty) InspectKey(ctx context.Context, slot hsm.Slot) (hsm.KeyDetails, error) {
+	return hsm.InspectKey(ctx, f.device, slot)
+}
+
 func (f *Faulty) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
 	return run(ctx, f, OpUnwrap, slot, func() (hsm.Object, error) { return f.device.Unwrap(ctx, slot, blob, attributes) }, nil)
 }

@@ -56,6 +56,10 @@ type Key struct {
 	Public crypto.PublicKey
 	// Label is the label in the file's description, at most MaxLabel bytes, or "".
 	Label string
+	// Certificate is the file's X.509 certificate in DER, or nil.
+	Certificate []byte
+	// HasCV says that the file has a card's attestation, or a CV certificate.
+	HasCV bool
 }
 
 // MaxLabel is the longest label that is kept, in bytes.
@@ -157,6 +161,11 @@ func (k *Key) describe(der []byte) (bits int, err error) {
 // certify takes the public key from a certificate. The issuer does not matter: the key itself is
 // compared when it is unwrapped.
 func (k *Key) certify(der []byte) error {
+	if der[0] == keyblob.CertificateX509 {
+		k.Certificate = der
+	} else if c, _, err := cvc.Parse(der); err == nil {
+		k.HasCV = c.Holder != holder
+	}
 	var err error
 	if k.Public, err = publicIn(der); err != nil || k.Public == nil {
 		return err

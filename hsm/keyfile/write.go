@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
 // Signer signs a SHA-256 digest with the key of the file: RSA with PKCS#1 v1.5, ECDSA in
@@ -23,11 +24,16 @@ const (
 	holder    = "UTKCUST00001"
 )
 
+// maxCertificate is the size of sc-hsm-tool's buffer for a certificate.
+const maxCertificate = 4096
+
 // Write returns a file that sc-hsm-tool --unwrap-key can load into a card. It has the
 // blob, the description and, for a key pair, the request in which OpenSC finds the public
 // key. The key itself makes both signatures of the request, so sign is called twice; it
 // is not called for an AES key. k needs Blob, Type, Public and Label. Errors:
 // [ErrUnsupported] for Ed25519, which no card has, and the errors of sign.
+//
+// k.Certificate takes the place of the request, unless sc-hsm-tool or [Read] could not read it.
 func Write(k Key, sign Signer) ([]byte, error) {
 	family := k.Type.Family()
 	if family != hsm.FamilyRSA && family != hsm.FamilyEC && family != hsm.FamilyAES {
@@ -39,7 +45,9 @@ func Write(k Key, sign Signer) ([]byte, error) {
 	}
 	d := description{family: family, bits: k.Type.Bits(), label: k.Label, id: id}
 	file := keyblob.File{Blob: k.Blob, Description: d.encode()}
-	if family != hsm.FamilyAES {
+	if _, err := publickey.ParseCertificate(k.Certificate); err == nil && len(k.Certificate) <= maxCertificate {
+		file.Certificate = k.Certificate
+	} else if family != hsm.FamilyAES {
 		if file.Certificate, err = request(k.Public, sign); err != nil {
 			return nil, err
 		}

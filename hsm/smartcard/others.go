@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
 // Other programs keep certificates and data in files of a card. They are lost when the card is
@@ -53,6 +54,31 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 		objects = append(objects, object)
 	}
 	return objects, nil
+}
+
+// InspectKey reads a key's certificate, and its control information. That has a use counter as the data object 90
+// in A5, where the vendor's scripts read it. A card that refuses to select the key shows no counter.
+func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.KeyDetails, _ error) {
+	const op = "inspect"
+	done, err := d.begin(ctx, op)
+	if err != nil {
+		return details, err
+	}
+	defer done()
+	content, err := d.readFile(ctx, op, fileOf(prefixPublic, slot))
+	if err != nil && !isNoFile(err) {
+		return details, err
+	}
+	if first, _, err := cvc.Take(content); err == nil && first.Tag == keyblob.CertificateX509 {
+		details.Certificate = first.Whole
+	}
+	value, _, err := d.ask(ctx, op, apdu{instruction: 0xA4, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: 256})
+	for _, tag := range []uint32{0x62, 0xA5, 0x90} {
+		fields, _ := cvc.Split(value)
+		value, _ = cvc.Find(fields, tag)
+	}
+	details.Counted = len(value) > 0 && string(value) != "\xFF\xFF\xFF\xFF"
+	return details, err
 }
 
 // labelIn returns the label in a PKCS#15 description of any kind, or "".

@@ -10,6 +10,8 @@ type SetupPrepareRequest struct {
 	Approvals int `json:"approvals"`
 	// Cluster is the ID of the cluster to join; empty for a new cluster.
 	Cluster string `json:"cluster,omitempty"`
+	// Adopt lets the node's card keep its DKEK and keys, for a new cluster that imports that DKEK.
+	Adopt bool `json:"adopt,omitempty"`
 }
 
 // SetupCheckRequest asks a prepared node to check itself.
@@ -37,6 +39,36 @@ type SetupState struct {
 	BlobKinds []string `json:"blob_kinds,omitempty"`
 	// SOState says whether the SO-PIN is "entered", "missing" or "unneeded"; empty from nodes before release 0.5.0.
 	SOState SOPINState `json:"so_state,omitempty"`
+	// Card is what its card held when it was prepared with Adopt. A member still names that.
+	Card *CardInventory `json:"card,omitempty"`
+}
+
+// CardInventory is the content of a card that another program has set up.
+type CardInventory struct {
+	// Serial of the card.
+	Serial string `json:"serial"`
+	// KCV of its DKEK.
+	KCV string `json:"kcv"`
+	// Objects are its keys, and the certificates and data that belong to none, by slot.
+	Objects []CardObject `json:"objects"`
+}
+
+// CardObject is an object of a CardInventory.
+type CardObject struct {
+	// Slot in the card. For a key it is the key reference of sc-hsm-tool.
+	Slot uint32 `json:"slot"`
+	// Label that the card stores.
+	Label string `json:"label,omitempty"`
+	// Type of the object; empty if it is not known.
+	Type string `json:"type,omitempty"`
+	// Fingerprint is the SHA-256 of the public key, or of an AES key's check value.
+	Fingerprint string `json:"fingerprint,omitempty"`
+	// Certificate is true if the key has an X.509 certificate that a cluster can store.
+	Certificate bool `json:"certificate,omitempty"`
+	// Derives is true if the card allows ECDH with the key.
+	Derives bool `json:"derives,omitempty"`
+	// Obstacle says why it cannot be adopted; empty if it can.
+	Obstacle string `json:"obstacle,omitempty"`
 }
 
 // SOPINState says whether a person must enter the SO-PIN before a node can initialise its device.

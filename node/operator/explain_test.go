@@ -152,6 +152,9 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 			former.SetString(dkek.KCV{1}.String())
 		}
 		switch kind {
+		case "adopt":
+			try()
+			s.Interface().(*plan.Adopt).Objects[0].Name = ""
 		case "rewrap":
 			field("Checker").SetString("y")
 		case "escrow":

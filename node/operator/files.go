@@ -105,3 +105,12 @@ func (op *Operator) EnterShares(
 	shares := func(*fsm.Open) ([]*dkek.Secret, error) { return decrypt(ctx) }
 	return localfile.EnterShares(ctx, op.session, kind, count, shares)
 }
+
+// PlanExport returns the plan that exports the enabled versions of all keys with a prefix for cards, or resumes
+// the caller's. Follow it with folder as [PlanOptions].Folder. Versions with a file there are left out, and if none
+// remains, the error is [ErrUnchanged]. Warnings name those that need [Operator.ExportKey], or that no card reads.
+func (op *Operator) PlanExport(
+	ctx context.Context, prefix, folder, reason string, lifetime time.Duration,
+) (*Plan, error) {
+	return publish(op.drafter.PlanExport(ctx, prefix, folder, reason, lifetime))
+}

@@ -7,5 +7,5 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	proctest.Main(m, "")
+	proctest.Main(m, proctest.BuildSetting("-tags"))
 }

@@ -20,6 +20,14 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 	if err := r.isTarget(ctx, open); err != nil {
 		return dkek.KCV{}, err
 	}
+	if r.all.device.StaysAsItIs(ctx, importedKCV(open)) { // its own check value would prove nothing about the shares
+		var kcv dkek.KCV
+		err := importQuorum(r.gathered, quorum, true, dkek.KCV{}, func(whole *dkek.Secret) error {
+			kcv = dkek.KCVOf(whole)
+			return nil
+		})
+		return kcv, err
+	}
 	// A node that started with a state from before the new DKEK would take its device for another cluster's.
 	if r.gathered.sharing.Plan.Former != nil {
 		if err := r.all.keepState(); err != nil {

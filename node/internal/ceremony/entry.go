@@ -32,6 +32,7 @@ type PrepareRequest struct {
 	Scratch     bool           `cbor:"5,keyasint,omitempty"` // a scratch device, not the node's own
 	Import      bool           `cbor:"6,keyasint,omitempty"` // the node's own device, which gets keys and no shares
 	InHost      bool           `cbor:"7,keyasint,omitempty"` // no device: the host puts the DKEK together
+	Imported    []byte         `cbor:"8,keyasint,omitempty"` // the KCV of a DKEK that is imported; since version 12
 }
 
 type prepareAnswer struct {
@@ -116,6 +117,9 @@ func (c *Ceremonies) target(ctx context.Context, q PrepareRequest) (hsm.Info, er
 	}
 	if err := c.wantsDKEK(ctx); err != nil {
 		return info, err
+	}
+	if len(q.Imported) == len(dkek.KCV{}) && c.device.StaysAsItIs(ctx, dkek.KCV(q.Imported)) {
+		return info, nil
 	}
 	if c.device.KeepsKeys(ctx) {
 		return info, refusalOf(ctx, c.device.MayLoseDKEK(ctx, info))

@@ -45,6 +45,17 @@ func (c *Ceremonies) OpenImport(ctx context.Context, parts []ImportPart, kcv dke
 	})
 }
 
+// keptDevicesSince is the command version from which all members read PrepareRequest.Imported.
+const keptDevicesSince = 12
+
+// importedKCV returns the check value that the import of a DKEK names, and zero for any other ceremony.
+func importedKCV(o *fsm.Open) dkek.KCV {
+	if o.Kind != fsm.CeremonyCreate || len(o.Files) == 0 {
+		return dkek.KCV{}
+	}
+	return o.Plan.KCV
+}
+
 // OpenReshareFrom is Node.OpenReshareFrom.
 func (c *Ceremonies) OpenReshareFrom(ctx context.Context, parts []ImportPart, options Options) (*Info, error) {
 	if err := checkParts(c.node.View(), parts); err != nil {

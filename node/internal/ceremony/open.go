@@ -277,6 +277,9 @@ func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Ope
 	case kind.targeted:
 		ids = []dkek.NodeID{cmp.Or(options.Node, c.node.ID())}
 	}
+	if kcv := importedKCV(o); kcv != (dkek.KCV{}) && c.node.View().CommandVersion() >= keptDevicesSince {
+		q.Imported = kcv[:]
+	}
 	if !q.Scratch && !q.Import && !q.InHost {
 		if err := device.DevicesApart(c.node.View(), ids, o); err != nil {
 			return nil, err

@@ -72,6 +72,9 @@ func (r *runner) mayFill(ctx context.Context, open *fsm.Open) error {
 	if err := r.isTarget(ctx, open); err != nil || r.gathered != nil {
 		return err
 	}
+	if r.all.device.StaysAsItIs(ctx, importedKCV(open)) {
+		return nil
+	}
 	if r.all.device.KeepsKeys(ctx) {
 		return r.all.device.MayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: r.all.device.Serial()})
 	}

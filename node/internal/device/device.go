@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -61,6 +62,7 @@ type Device struct {
 	samples    samples
 
 	attestations *Attestations
+	unfinished   atomic.Pointer[api.CardInventory] // where the next TakeInventory goes on
 }
 
 // DeviceHealth is what a look at the device found.

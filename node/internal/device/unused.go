@@ -19,6 +19,9 @@ func (d *Device) CheckUnused(ctx context.Context) error {
 	if len(d.Capabilities().Types) == 0 {
 		return d.MakesNothing()
 	}
+	if card, err := d.Inventory(); err != nil || card != nil && card.Serial == info.Serial {
+		return err // it is not initialised
+	}
 	err = d.CanInitialise(ctx)
 	if unfit, ok := errors.AsType[*UnfitPIN](err); ok {
 		return fmt.Errorf("device %s cannot be initialised: %w: %s", info.Serial, unfit, unfit.Hint())
@@ -31,7 +34,7 @@ func (d *Device) CheckUnused(ctx context.Context) error {
 	}
 	objects, err := d.contents(ctx, info)
 	if len(objects) > 0 {
-		return fmt.Errorf("device %s is in use, with %s: take a blank one, or import its DKEK (docs/tasks/escrow.md)",
+		return fmt.Errorf("device %s is in use, with %s: take a blank one, or keep its keys with node setup --adopt",
 			info.Serial, words.Count(len(objects), "object"))
 	}
 	return err

@@ -36,7 +36,7 @@ type preparation struct {
 	set fsm.OperatorSet // without a cluster
 }
 
-func prepareNode(_ context.Context, r *request, q *api.SetupPrepareRequest) (api.Ack, error) {
+func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (api.Ack, error) {
 	if r.server.hasEntered() {
 		return api.Ack{}, local.ErrHasCluster
 	}
@@ -49,6 +49,16 @@ func prepareNode(_ context.Context, r *request, q *api.SetupPrepareRequest) (api
 	}
 	set.Operators = approval.Standard(set.Operators)
 	if err := set.Validate(); err != nil {
+		return api.Ack{}, err
+	}
+	if q.Adopt && q.Cluster != "" {
+		return api.Ack{}, local.BadRequest("only a new cluster adopts the keys of a card")
+	}
+	err := r.server.device.ForgetInventory()
+	if err == nil && q.Adopt {
+		err = r.server.device.TakeInventory(ctx)
+	}
+	if err != nil {
 		return api.Ack{}, err
 	}
 	r.server.prepared.Store(&preparation{*q, set})
@@ -86,10 +96,13 @@ func (r *request) asksAsPrepared() bool {
 
 func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (api.SetupState, error) {
 	p := r.server.preparation()
-	if p == nil && !r.server.hasEntered() {
+	card, err := r.server.device.Inventory()
+	if err != nil {
+		return api.SetupState{}, err
+	} else if p == nil && !r.server.hasEntered() {
 		return api.SetupState{}, r.node.NotJoinedError()
 	} else if p == nil {
-		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now()}
+		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now(), Card: card}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.Cluster().String()
 		r.server.describeEquipment(&state)
 		state.SOState = r.server.device.SOPINState(ctx)
@@ -113,7 +126,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	dialling.Wait()
 	state := api.SetupState{
 		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),
-		SOState: r.server.device.SOPINState(ctx),
+		SOState: r.server.device.SOPINState(ctx), Card: card,
 	}
 	r.server.describeEquipment(&state)
 	for _, sink := range r.server.parts.Sinks.States() { // only this process sees its sandbox

@@ -36,8 +36,10 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 	if err := k.mayDecideAside(caller); err != nil {
 		return nil, err
 	}
-	if key, err := k.adoptedBefore(ctx, slot, ref); key != nil || err != nil {
+	if key, err := k.adoptedBefore(ctx, slot, ref); err != nil {
 		return key, err
+	} else if key != nil {
+		return key, k.adoptCertificate(ctx, caller, slot)
 	}
 	object, blob, err := k.device.WrapAside(ctx, slot)
 	if err != nil {
@@ -51,7 +53,24 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 		k.node.Logger().Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
 	}
 	key, _ := k.node.View().KeyByID(version.Key)
-	return key, nil
+	return key, k.adoptCertificate(ctx, caller, slot)
+}
+
+// adoptCertificate stores the certificate that another program keeps with an adopted object.
+func (k *Keys) adoptCertificate(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
+	ref, _ := k.device.Slots().CopyIn(slot)
+	version, ok := k.node.View().Version(ref.Key, ref.N)
+	if !ok {
+		return nil
+	}
+	details, err := k.device.InspectKey(ctx, slot)
+	if err == nil {
+		err = k.keepCertificate(ctx, caller, version, details.Certificate)
+	}
+	if err != nil {
+		return operr.Wrap(err, "slot %d is adopted; repeat that to store its certificate", slot)
+	}
+	return nil
 }
 
 // adopt returns the version that an object has become.
@@ -143,7 +162,12 @@ func (k *Keys) adoptedAs(view *fsm.View, object hsm.Object, ref string) (spec Im
 	if _, exists := view.Key(spec.Name); spec.adopted && !exists {
 		spec.Usage, spec.Legacy = fsm.Usable(spec.Type), spec.Type.Legacy() // what the key was for is lost
 	}
-	return spec, nil
+	card, err := k.device.Inventory()
+	derives := func(o api.CardObject) bool { return o.Derives && o.Fingerprint == fsm.FingerprintOf(public).String() }
+	if card != nil && !spec.KeepNumber && slices.ContainsFunc(card.Objects, derives) {
+		spec.Usage = fsm.Usable(spec.Type) // its owner may have data that only ECDH opens
+	}
+	return spec, err
 }
 
 // returned returns the version that a lost object is already, as after the adoption of its copy at another

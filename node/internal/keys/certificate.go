@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -50,6 +51,17 @@ func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request 
 		body.Subject = text.Clip(api.OneLine(chain[0].Subject.String()), fsm.MaxText)
 	}
 	return k.change(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
+}
+
+// keepCertificate stores the certificate that came with an imported version, unless that has one or it is unfit.
+func (k *Keys) keepCertificate(ctx context.Context, caller local.Caller, v *fsm.Version, certificate []byte) error {
+	view := k.node.View()
+	key, ok := view.KeyByID(v.Key)
+	if !ok || view.Chain(v.Key, v.N) != nil || view.CommandVersion() < fsm.Since(fsm.KindKeyCertificate) ||
+		!device.IsCertificateOf(v.Material.Public, certificate) {
+		return nil
+	}
+	return k.SetCertificate(ctx, caller, local.NewRequest(), VersionRef(key.Name, uint32(v.N)), [][]byte{certificate})
 }
 
 // ChainOf returns a copy of a version's chain. If it has none, the error is a "not found".

@@ -135,6 +135,9 @@ func (k *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport
 	if key.Type.Symmetric() {
 		return keyfile.Write(file, nil)
 	}
+	if chain := view.Chain(key.ID, version.N); chain != nil {
+		file.Certificate = chain[0]
+	}
 	d := k.device
 	held, err := d.Slots().Acquire(ctx, key, version, true)
 	if err != nil {

@@ -69,6 +69,9 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 	if err != nil {
 		return 0, operr.Wrap(err, "import key %s", spec.Name)
 	}
+	if err := k.keepCertificate(ctx, caller, version, file.Certificate); err != nil { // the answer shows it
+		k.node.Logger().Warn("keys: the certificate of an imported key is not stored", "key", spec.Name, "reason", err)
+	}
 	return version.N, nil
 }
 

@@ -213,9 +213,22 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 			}
 			return withImportHint(request, fmt.Errorf("%s: %w", path, err))
 		}
+		warnOfDropped(s.App, path, request, key)
 		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1, Type: request.Type, Older: request.Older}
 	}
 	return showKey(s.App, key)
+}
+
+// warnOfDropped says what an imported file has and the cluster lacks.
+func warnOfDropped(a *cli.App, path string, request api.KeyImportRequest, key api.Key) {
+	file, _ := keyfile.Read(request.File) // readWrapped has read it
+	for _, v := range key.Versions {
+		if v.Number == request.Version && file.Certificate != nil && v.Certificate == nil {
+			a.Say("warning: the certificate in %s is not stored: see nodectl key certificate set", path)
+		} else if v.Number == request.Version && file.HasCV && !v.HasAttestation {
+			a.Say("warning: the attestation or CV certificate in %s is not stored: keep the file if you need it", path)
+		}
+	}
 }
 
 // sayType turns the bare blob of an AES key into a file that says its type. A node believes

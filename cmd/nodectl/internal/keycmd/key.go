@@ -24,7 +24,8 @@ import (
 
 func KeyCommand(a *cli.App) *cobra.Command {
 	return cli.Noun("key", "keys: make, use, rotate, destroy",
-		a.Repeats(keyCreate(a)), a.Lasting(a.Repeats(keyImport(a))), keyImportBackup(a), keyExport(a), keyList(a), keyShow(a), keyPublic(a),
+		a.Repeats(keyCreate(a)), a.Lasting(a.Repeats(keyImport(a))), keyImportBackup(a), keyExport(a), keyExportAll(a),
+		keyList(a), keyShow(a), keyPublic(a),
 		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
 		keyImportCA(a), keyAttest(a),
 		certcmd.RequestCommand(a), certcmd.Command(a), a.Lasting(keyRule(a)), a.Lasting(keySet(a)), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),

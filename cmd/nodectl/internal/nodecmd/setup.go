@@ -72,6 +72,7 @@ or else as a background process.`,
 	f := c.Flags()
 	f.StringArrayVar(&s.operatorFiles, "operator", nil, "public `FILE` of an operator of the new cluster; repeat it")
 	f.IntVar(&s.request.Approvals, "approvals", 0, "`NUMBER` of them who must approve; by default 2, or the only one")
+	f.BoolVar(&s.request.Adopt, "adopt", false, "keep the DKEK and keys of a SmartCard-HSM for the new cluster")
 	f.StringVar(&s.sealCopyDir, "seal-copy", "", "`FOLDER` on a removable disk for NAME.seal, the seal secret's copy")
 	f.StringVar(&s.configPath, "config", serviceConfig, "YAML `FILE` to write, or to use if it exists")
 	f.StringVar(&s.soPINSource, "so-pin-source", "prompt", "the SO-PIN of a card or token, "+cli.SourceHelp)
@@ -93,7 +94,9 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 	if hasCluster == (len(s.operatorFiles) > 0) || hasCluster && r.Approvals != 0 {
 		return cli.Usage("give either --operator and --approvals for a new cluster, or --cluster for an existing one")
 	}
-	if hasCluster {
+	if hasCluster && r.Adopt {
+		return cli.Usage("--adopt is for a new cluster: give --operator instead of --cluster")
+	} else if hasCluster {
 		file, err := s.app.ClusterFile(ctx)
 		if err != nil {
 			return err

@@ -140,9 +140,13 @@ func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 
 // checkUnused refuses a device that would lose something when the cluster initialises it.
 func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
-	if hasDKEK || objects > 0 && s.deviceParameter("initialised") != "yes" {
+	if s.request.Adopt && !hasDKEK {
+		return cli.Hint("see docs/tasks/existing-card.md; for a blank device, leave out --adopt",
+			fmt.Errorf("the device %s has no complete DKEK from share files, so no key can leave it", serial))
+	} else if !s.request.Adopt && (hasDKEK || objects > 0 && s.deviceParameter("initialised") != "yes") {
 		uri := strings.ReplaceAll(drivers.Redact(s.cfg.Device), "'", `'\''`)
-		return cli.Hint("to keep its DKEK, see docs/tasks/escrow.md. If it has only the throw-away DKEK of its enrolment, "+
+		return cli.Hint("to keep a card's DKEK and keys, add --adopt: see docs/tasks/existing-card.md. "+
+			"If it has only the throw-away DKEK of its enrolment, "+
 			"or nothing that is needed, erase it while no node runs, and repeat node setup. The enrolment stays "+
 			"valid. To erase it: nodectl device init --device '"+uri+"'",
 			fmt.Errorf("the device %s is in use: it has keys or a DKEK", serial))
@@ -151,7 +155,7 @@ func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 }
 
 func (s *setup) needsSOPIN() bool {
-	return !devicekind.OfURI(s.cfg.Device).Software &&
+	return !devicekind.OfURI(s.cfg.Device).Software && !s.request.Adopt &&
 		s.deviceParameter("so-pin-source") == "" && s.deviceParameter("initialised") != "yes"
 }
 

@@ -185,6 +185,11 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 		return cli.Hint("correct that (docs/repair/repair-device.md#errors), and run this command again",
 			fmt.Errorf("%s cannot enter a cluster: %s", s.cfg.Name, strings.Join(state.Problems, "; ")))
 	}
+	for _, o := range cmp.Or(state.Card, &api.CardInventory{}).Objects {
+		if o.Obstacle != "" {
+			s.app.Say("warning: %q in slot %d cannot move: %s", o.Label, o.Slot, o.Obstacle)
+		}
+	}
 	s.sayPrepared()
 	return nil
 }

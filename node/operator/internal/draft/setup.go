@@ -130,6 +130,10 @@ func (dr *Drafter) draftSetup(
 			d.Steps = append(d.Steps, &plan.Join{Node: code.ID.String()})
 		}
 	}
+	adoptions, err := dr.adoptions(ctx, &s, codes)
+	if err != nil {
+		return d, err
+	}
 	create := &plan.Create{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl}
 	if create.From, err = s.DKEK.resolve(d.Members, dr.Trust.File.Operators.Operators, backup.kcv()); err != nil {
 		return d, err
@@ -146,7 +150,7 @@ func (dr *Drafter) draftSetup(
 		threshold := cmp.Or(s.EscrowThreshold, len(people)/2+1)
 		d.Steps = append(d.Steps, &plan.Escrow{Threshold: threshold, People: people, Writer: first})
 	}
-	d.Steps = append(d.Steps, &plan.Backup{})
+	d.Steps = append(append(d.Steps, adoptions...), &plan.Backup{})
 	return d, nil
 }
 

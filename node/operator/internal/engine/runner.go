@@ -38,6 +38,10 @@ func newRunner(terms plan.Terms) runner {
 		return &importRunner{s}
 	case *plan.Resume:
 		return &resumeRunner{s}
+	case *plan.Adopt:
+		return &adoptRunner{s}
+	case *plan.Export:
+		return &exportRunner{s}
 	case *plan.Remove:
 		return &removeRunner{Remove: s}
 	case *plan.Provision:

@@ -24,6 +24,8 @@ type view struct {
 	knownPolicy  *api.Policy
 	knownClients *map[string]*api.Client // by fingerprint
 	knownKeys    keyAnswers
+
+	knownCeremonies *api.Ceremonies
 }
 
 // cached returns the result of read, which it calls only if known, a field of the view, is still nil.

@@ -39,6 +39,8 @@ func (s *Escrow) project(p projecting)    { p.Escrow(s.People, s.Threshold) }
 func (*Backup) project(p projecting)      { p.Backup() }
 func (*Import) project(projecting)        {}
 func (*Resume) project(projecting)        {}
+func (*Adopt) project(p projecting)       { p.AddKey() }
+func (*Export) project(projecting)        {}
 func (*Rewrap) project(projecting)        {}
 func (*Refill) project(projecting)        {}
 func (*ClientChange) project(projecting)  {}

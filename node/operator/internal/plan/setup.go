@@ -60,6 +60,9 @@ func (s *Create) Describe(step *Step) (_ Facts, err error) {
 		Final:    "the devices are initialised, which erases a DKEK that is on them",
 		Ceremony: fsm.CeremonyCreate, Fields: []string{"Plan"}, reshares: true, NewDKEK: true,
 	}
+	if slices.ContainsFunc(step.Plan.Doc.Steps, func(s plandoc.Step) bool { return s.Kind == "adopt" }) {
+		facts.Final += ", except for cards that have this DKEK and keys"
+	}
 	facts.SeesDKEK = exposedHosts(step.Plan.Doc.Members)
 	if s.Threshold == n {
 		facts.Warnings = []string{"after the loss of one node, only an escrow can provision a device again"}

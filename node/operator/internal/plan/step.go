@@ -25,6 +25,10 @@ var stepKinds = map[string]Terms{
 	"import": (*Import)(nil),
 	"resume": (*Resume)(nil),
 
+	// Keys from and for cards.
+	"adopt":  (*Adopt)(nil),
+	"export": (*Export)(nil),
+
 	// Members, devices and shares.
 	"remove":    (*Remove)(nil),
 	"provision": (*Provision)(nil),

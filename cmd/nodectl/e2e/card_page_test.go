@@ -1,0 +1,123 @@
+//go:build pkcs11 && linux
+
+package e2e
+
+import (
+	"context"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// plugCard gives a place its own pcscd with a blank emulated card, and PINs for that.
+func (p *place) plugCard() (serial string) {
+	s := p.site
+	rig, err := pcsctest.Start(1)
+	s.must(err)
+	s.t.Cleanup(func() { rig.Close() })
+	card, err := applet.New(applet.Options{})
+	s.must(err)
+	s.t.Cleanup(func() { card.Close() })
+	pull, err := rig.Plug(context.Background(), 0, card)
+	s.must(err)
+	s.t.Cleanup(pull)
+	socket := "PCSCLITE_CSOCK_NAME=" + rig.Socket()
+	p.node.Env = append(p.node.Env, socket)
+	p.run("export PIN=135724681357 SO_PIN=1122aabb3344ccdd " + socket +
+		"; umask 077; echo $PIN > /etc/keycustodian/pin; echo $SO_PIN > so-pin")
+	p.repeat("opensc-tool --name", "SmartCard-HSM")
+	return card.Serial()
+}
+
+const (
+	cardTool = "pkcs11-tool --login --pin $PIN "
+	// makeOwnersKeys ends with two keys that are only in files: 4.key has a certificate, and 5.key an attestation.
+	makeOwnersKeys = `generate() { ` + cardTool + `--keypairgen --id $1 --key-type $2 --label "$3"; }
+generate 01 rsa:2048 'Root CA'; generate 02 EC:prime256v1 web/tls; generate 03 rsa:1024 old
+generate 04 EC:prime256v1 four; generate 05 EC:prime256v1 five
+openssl ecparam -name prime256v1 -genkey -out issuer.key
+for id in 01 04; do
+	pkcs15-tool --read-public-key $id > $id.pub
+	openssl x509 -new -subj /CN=owner-$id -force_pubkey $id.pub -key issuer.key -days 400 -outform DER -out $id.crt
+	` + cardTool + `--write-object $id.crt --type cert --id $id --label 'Root CA' # the key gets this label too
+done
+for n in 4 5; do sc-hsm-tool --wrap-key $n.key --key-reference $n --pin $PIN; done
+` + cardTool + `--delete-object --type cert --id 04
+for id in 04 05; do ` + cardTool + `--delete-object --type privkey --id $id; done`
+	verifyAsOwner = "\nopenssl dgst -sha256 -verify 01.pub -signature signature 01.pub; rm signature"
+	signInCard    = cardTool + "--sign -m SHA256-RSA-PKCS -i 01.pub -o signature --id "
+)
+
+// The commands of docs/tasks/existing-card.md, with OpenSC before and after. They differ from the page in the card's
+// serial, in fewer enrolled types, and in that sc-hsm-tool gets its passwords as arguments.
+func TestACardsOwnerMovesInAndOut(t *testing.T) {
+	testtier.Root(t)
+	testtier.Programs(t, "pcscd", "opensc-tool", "pkcs11-tool", "pkcs15-tool", "sc-hsm-tool")
+	t.Parallel()
+	d, page := newSite(t).withPeople(), readPage(t, "tasks/existing-card.md")
+	a, b, c, alice, bob := d.at("a"), d.at("b"), d.at("c"), d.at("alice"), d.at("bob")
+	wants := func(output string, patterns ...string) {
+		t.Helper()
+		for _, pattern := range patterns {
+			if !regexp.MustCompile(pattern).MatchString(strings.Join(strings.Fields(output), " ")) {
+				t.Errorf("no %q in\n%s", pattern, output)
+			}
+		}
+	}
+	withPasswords := strings.NewReplacer("a.pbe", "a.pbe --password '"+a.passphrase()+"'", "b.pbe", "b.pbe --password '"+b.passphrase()+"'")
+	eachLine := func(p *place, commands string) { // each takes seconds
+		for line := range strings.Lines(commands) {
+			p.run(withPasswords.Replace(line))
+		}
+	}
+	serial := a.plugCard()
+	eachLine(a, `sc-hsm-tool --initialize --so-pin $SO_PIN --pin $PIN --dkek-shares 2
+sc-hsm-tool --create-dkek-share share-a.pbe
+sc-hsm-tool --create-dkek-share share-b.pbe
+sc-hsm-tool --import-dkek-share share-a.pbe
+sc-hsm-tool --import-dkek-share share-b.pbe`)
+	a.run(makeOwnersKeys)
+	a.carry(b, "share-b.pbe")
+	a.carry(alice, "*.pbe", "01.pub", "?.key")
+	for _, p := range []*place{a, b, c} {
+		alice.carry(p, "*.person")
+	}
+
+	const types = " --types rsa-2048,ecdsa-p256"
+	enrol, setUp := strings.TrimSpace(page.next("device enroll"))+types, page.next("node setup")
+	a.run(renamed(enrol, "DENK0100000", serial) + "; export CARD")
+	refusal, _ := a.start(strings.Replace(setUp, "--adopt", "", 1)).result()
+	wants(refusal, "is in use.* add --adopt")
+	wants(a.run(setUp), `"old" in slot 3 cannot move`)
+	serial = b.plugCard()
+	erase := "\nnodectl device init --pin-source file:etc/pin --so-pin-source file:so-pin --device smartcard-hsm:serial=" + serial
+	b.run(erase + "\n" + renamed(enrol, "DENK0100000", serial) + " --scratch; export CARD" + erase + " --yes " + serial)
+	b.run(strings.Replace(renamed(setUp, "a", "b"), "--adopt", "--so-pin-source file:so-pin", 1))
+	c.run(renamed(d.guide.find("node setup"), "a", "c"))
+
+	setUp, enter := page.next("cluster setup"), page.next("dkek import")
+	hers, his := alice.start(setUp), bob.start(renamed(setUp, "alice.pem", "bob.pem"))
+	hers.await(regexp.MustCompile(`dkek\s+import`))
+	entering := a.start(enter)
+	b.run(renamed(enter, "a", "b"))
+	entering.wait()
+	hers.wait()
+	wants(his.wait(), `"Root CA" -> root-ca, with its certificate`, `not adopted.*"old"`, "a later rekey erases")
+	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
+	wants(alice.run("nodectl key show web/tls -o json"), `"has_attestation": ?true`)
+	alice.run("nodectl key import four 4.key")
+	wants(alice.run("nodectl key import five 5.key"), "warning: the attestation")
+
+	alice.start(page.next("key export-all")).approvedBy(bob, page.next("plan approve"))
+	wants(alice.run(page.find("key export-all")), "nothing to do")
+	alice.plugCard()
+	eachLine(alice, page.next("--unwrap-key"))
+	page.end()
+	wants(alice.run(cardTool+"--list-objects"), "CN=owner-01", "CN=owner-04", "web/tls@1", "five@1")
+	alice.run(signInCard + "$(openssl pkey -pubin -in 01.pub -outform DER | sha256sum | cut -c 1-40)" + verifyAsOwner)
+	a.run("systemctl stop keycustodian\n" + signInCard + "01" + verifyAsOwner)
+}

@@ -1,0 +1,44 @@
+package keycmd
+
+import (
+	"context"
+	"errors"
+	"os"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+func keyExportAll(a *cli.App) *cobra.Command {
+	var prefix string
+	var flags plancmd.Flags
+	c := &cobra.Command{
+		Use: "export-all FOLDER", Short: "export keys for a SmartCard-HSM, with one review", Args: cobra.ExactArgs(1),
+		Long: `Makes a plan with a key export for each enabled version, and writes their files as
+NAME@VERSION.wrapped, with + for each slash. Versions that have a file are skipped.
+Warnings name all others that are left out. After an interruption, run it again.`,
+		Example: `  nodectl key export-all keys --prefix signing/ --reason "back to a card"`,
+		RunE: func(c *cobra.Command, args []string) error {
+			flags.Options.Folder = args[0]
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				op := s.Operator()
+				p, err := op.PlanExport(ctx, prefix, args[0], flags.Reason, flags.Expires)
+				if errors.Is(err, operator.ErrUnchanged) {
+					p, err = &operator.Plan{}, nil
+				} else if err == nil && !flags.DryRun {
+					err = os.MkdirAll(args[0], 0o700)
+				}
+				if err != nil {
+					return err
+				}
+				return flags.Run(ctx, a, op, p)
+			})
+		},
+	}
+	c.Flags().StringVar(&prefix, "prefix", "", "only keys whose names begin with `PREFIX`")
+	flags.Add(a, c)
+	return c
+}

@@ -1,0 +1,82 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// adoptions returns a step for each card that was prepared with its keys, and sets the check value in s to theirs.
+func (dr *Drafter) adoptions(ctx context.Context, s *Setup, codes []nodecode.Code) (steps []plan.Terms, _ error) {
+	names := keyNames{}
+	for _, code := range codes {
+		if traits := devicekind.Named(code.DeviceKind); traits.Software || traits.Module {
+			continue
+		}
+		state, err := dr.AskPrepared(ctx, joiningMember(code).Endpoint, nil)
+		switch card := state.Card; {
+		case err != nil && s.DKEK != nil: // otherwise checkPrepared reports it, if the node is still needed
+			return nil, err
+		case card == nil:
+		case s.From != nil: // its keys could get other names than their approval policies have
+			return nil, fmt.Errorf("a rebuild adopts no keys: set up %s with a blank device", code.Name)
+		case s.DKEK == nil:
+			return nil, hints.With("say with --at where its share files are entered: see docs/tasks/existing-card.md",
+				fmt.Errorf("the card of %s keeps its keys, so the cluster must import its DKEK", code.Name))
+		case s.DKEK.KCV != "" && !strings.EqualFold(s.DKEK.KCV, card.KCV):
+			return nil, hints.With("leave out --kcv, and use only cards with the same DKEK",
+				fmt.Errorf("the card of %s has the DKEK %.16q, not %.16q", code.Name, card.KCV, s.DKEK.KCV))
+		default:
+			s.DKEK = new(*s.DKEK) // the caller's stays as it is
+			s.DKEK.KCV = card.KCV
+			steps = append(steps, &plan.Adopt{Node: code.ID.String(), Objects: names.assign(card.Objects)})
+		}
+	}
+	return steps, nil
+}
+
+// keyNames has the names that are given, by the fingerprints of their keys.
+type keyNames map[string]string
+
+var notInName = regexp.MustCompile(`[^a-z0-9._/-]+`)
+
+// nameOf makes a valid name of a label, or "". It leaves room for a suffix.
+func nameOf(label string) string {
+	name := strings.Trim(notInName.ReplaceAllString(strings.ToLower(label), "-"), "._/-")
+	return name[:min(len(name), fsm.MaxName-16)]
+}
+
+// assign names keys after their labels. If several labels give one name, each key gets its slot appended, so that no
+// application finds the wrong key under the plain name.
+func (names keyNames) assign(objects []api.CardObject) (named []plan.CardObject) {
+	for _, o := range objects {
+		entry := plan.CardObject{CardObject: o}
+		isTaken := func(name string) bool {
+			return slices.Contains(slices.Collect(maps.Values(names)), name) ||
+				slices.ContainsFunc(objects, func(other api.CardObject) bool {
+					return other.Obstacle == "" && other.Fingerprint != o.Fingerprint && nameOf(other.Label) == name
+				})
+		}
+		if first, ok := names[o.Fingerprint]; ok {
+			entry.Obstacle = "it is the same key as " + first
+		} else if o.Obstacle == "" {
+			for entry.Name = nameOf(o.Label); entry.Name == "" || isTaken(entry.Name); {
+				entry.Name = fmt.Sprintf("%s-%d", cmp.Or(entry.Name, "key"), o.Slot)
+			}
+			names[o.Fingerprint] = entry.Name
+		}
+		named = append(named, entry)
+	}
+	return named
+}

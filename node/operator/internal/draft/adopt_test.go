@@ -1,0 +1,28 @@
+package draft
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func TestKeysAreNamedAfterTheirLabels(t *testing.T) {
+	names, long := keyNames{}, strings.Repeat("x", 112)
+	for _, card := range [][]struct{ label, key, want string }{{
+		{"tls", "a", "tls-1-1"}, {"TLS", "b", "tls-2"}, {"tls-1", "c", "tls-1"}, {"", "d", "key-4"}, {"鍵", "e", "key-5"},
+		{"../Root CA (2019)", "f", "root-ca-2019"}, {long + long, "g", long}, {"db/x", "h", "db/x"}, {"db/x", "h", ""},
+	}, {
+		{"on a second card", "a", ""}, {"db/x", "i", "db/x-2"},
+	}} {
+		var objects []api.CardObject
+		for i, o := range card {
+			objects = append(objects, api.CardObject{Slot: uint32(i + 1), Label: o.label, Fingerprint: o.key})
+		}
+		for i, o := range names.assign(objects) {
+			if o.Name != card[i].want {
+				t.Errorf("%q is named %q, want %q", o.Label, o.Name, card[i].want)
+			}
+		}
+	}
+}

@@ -1,0 +1,77 @@
+package draft
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// maxExports is how many keys a card has room for.
+const maxExports = 255
+
+// PlanExport returns the plan that exports the versions of keys with a prefix whose files a folder lacks.
+func (dr *Drafter) PlanExport(
+	ctx context.Context, prefix, folder, reason string, lifetime time.Duration,
+) (*engine.Reviewed, error) {
+	draft := engine.Draft{Intention: fmt.Sprintf("key export-all %q", prefix), Reason: reason, Lifetime: lifetime}
+	p, err := dr.FindPlan(ctx, draft.Intention)
+	if err != nil || p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine {
+		return p, err
+	}
+	for key, err := range dr.Client.Keys(ctx, api.KeyListQuery{Prefix: prefix}) {
+		if err != nil {
+			return nil, err
+		}
+		for _, v := range key.Versions {
+			step := &plan.Export{Key: key.Name, Version: v.Number}
+			if due, err := dr.isExportDue(key, v, filepath.Join(folder, step.FileName())); err != nil {
+				return nil, err
+			} else if due {
+				draft.Steps = append(draft.Steps, step)
+			}
+		}
+		if len(draft.Steps) > maxExports {
+			return nil, session.Invalid("a card holds %d key versions at most: choose fewer with --prefix", maxExports)
+		}
+	}
+	if len(draft.Steps) == 0 {
+		return nil, session.ErrUnchanged
+	}
+	return dr.NewPlan(ctx, draft)
+}
+
+// isExportDue reports whether a plan exports a version, and warns of what it leaves behind.
+func (dr *Drafter) isExportDue(key api.Key, v api.KeyVersion, path string) (bool, error) {
+	switch content, err := os.ReadFile(path); {
+	case v.Gone():
+	case v.BlobKind != hsm.BlobSmartCardHSM || !keyblob.TypeOf(hsm.KeyType(key.Type).Family()).OfVendor():
+		dr.Warn("%s@%d is left out: no card reads its type or format", key.Name, v.Number)
+	case !errors.Is(err, fs.ErrNotExist):
+		if file, err := keyfile.Read(content); err != nil || dkek.KCV(file.KCV).String() != v.KCV {
+			return false, hints.With("name another folder", fmt.Errorf("%s is no key under the present DKEK", path))
+		}
+	case v.State != api.VersionEnabled || key.Rule != nil || v.Weak != "":
+		dr.Warn("%s@%d is left out: it is not enabled, is weak or has an approval policy; use nodectl key export",
+			key.Name, v.Number)
+	default:
+		if v.Older {
+			dr.Warn("a former DKEK and an old backup give %s@%d, and its file does not say so", key.Name, v.Number)
+		}
+		return true, nil
+	}
+	return false, nil
+}

@@ -1,0 +1,65 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+type adoptRunner struct{ *plan.Adopt }
+
+func (s *adoptRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
+	for _, o := range slices.Backward(s.Keys()) { // the last one is missing longest
+		if adopted, err := v.isAdopted(ctx, o); !adopted {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// isAdopted reports whether the cluster has an object's key and certificate. Of an AES key it compares only the type.
+func (e *Engine) isAdopted(ctx context.Context, o plan.CardObject) (bool, error) {
+	key, err := e.Client.KeyShow(ctx, api.KeyQuery{Key: o.Name})
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return false, nil
+	} else if err != nil {
+		return false, err
+	}
+	v := wire.FirstOf(key.Versions, func(v api.KeyVersion) bool { return v.Number == 1 })
+	same := hsm.KeyType(o.Type).Symmetric() || fsm.FingerprintOf(v.Public).String() == o.Fingerprint
+	if !same || key.Type != o.Type || v.Imported == "" {
+		return false, hints.With(adoptionHint, fmt.Errorf("key %s is not the one from slot %d", o.Name, o.Slot))
+	}
+	return !o.Certificate || v.Certificate != nil || v.Gone(), nil
+}
+
+const adoptionHint = "the card still has all its keys: see docs/tasks/existing-card.md#if-it-fails"
+
+// do goes on after a key that is refused, so that this does not keep the others out.
+func (s *adoptRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, refused error) {
+	for _, o := range s.Keys() {
+		adopted, err := r.isAdopted(ctx, o)
+		if err == nil && !adopted {
+			r.report(fmt.Sprintf("%s: %s", step, o.Name))
+			if err := r.CheckValid(ctx); err != nil {
+				return none, err
+			}
+			_, err = r.verbsFor(step).AdoptObject(ctx, s.Node, o.Slot, o.Name)
+		}
+		if retry.IsTransient(err) {
+			return none, err
+		} else if err != nil {
+			refused = hints.With(adoptionHint, errors.Join(refused, fmt.Errorf("%s: %w", o.Name, err)))
+		}
+	}
+	return none, refused
+}

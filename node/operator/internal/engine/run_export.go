@@ -1,0 +1,52 @@
+package engine
+
+import (
+	"context"
+	"path/filepath"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+type exportRunner struct{ *plan.Export }
+
+// done looks for the ceremony of the step, which ends when its file is fetched.
+func (s *exportRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
+	signed, err := v.signedFor(step)
+	if err != nil {
+		return false, err
+	}
+	list, err := cached(ctx, v, &v.knownCeremonies, func(ctx context.Context) (api.Ceremonies, error) {
+		return v.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
+	})
+	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
+		counts := c.ID == signed.Ceremony || !v.isAuthor() && step.Plan.StepNamedBy(c.Reason) == step
+		return counts && c.State == api.CeremonyDone
+	}), err
+}
+
+func (s *exportRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	return r.verbsFor(step).ExportKey(ctx, api.KeyExportRequest{Key: s.Ref(), CeremonyTerms: step.CeremonyTerms()})
+}
+
+// attend writes the author's file, also if an earlier call was interrupted after it had fetched that.
+func (s *exportRunner) attend(ctx context.Context, r *Run, step *plan.Step) error {
+	path := filepath.Join(r.options.Folder, s.FileName())
+	signed, err := r.signedFor(step)
+	if err != nil || !r.isAuthor() || signed.Ceremony == "" || !localfile.IsAbsent(path) {
+		return err
+	}
+	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
+	if err != nil || c.State != api.CeremonyApproved && c.State != api.CeremonyDone {
+		return err
+	}
+	file, err := r.verbsFor(step).FetchKey(ctx, c)
+	if err != nil {
+		return hints.With("give the same command again; if that fails too, run nodectl plan cancel first", err)
+	}
+	return atomicfile.Write(path, file, 0o600)
+}

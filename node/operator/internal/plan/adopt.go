@@ -1,0 +1,64 @@
+package plan
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Adopt makes keys of the cluster from the keys that a member's card already has.
+type Adopt struct {
+	Node    string       `json:"node"`
+	Objects []CardObject `json:"objects"`
+}
+
+// CardObject is an object with the name that it gets. One without a name is not adopted.
+type CardObject struct {
+	api.CardObject
+	Name string `json:"name,omitempty"`
+}
+
+// Keys returns the objects that are adopted.
+func (s *Adopt) Keys() []CardObject {
+	return slices.DeleteFunc(slices.Clone(s.Objects), func(o CardObject) bool { return o.Name == "" })
+}
+
+func (s *Adopt) Describe(step *Step) (Facts, error) {
+	m, err := step.Plan.Member(s.Node)
+	card := "the card of " + m.Name
+	facts := Facts{
+		Text:   fmt.Sprintf("adopt %s from %s, which is not initialised", words.Count(len(s.Keys()), "key"), card),
+		Pauses: "other programs cannot open " + card + " while its node runs; their keys stay in it",
+		Warnings: []string{
+			"whoever has " + card + " and its PIN can still use the originals, also after a key is deleted here",
+			"a later rekey erases " + card + ": adopted keys return to it, but without the labels, IDs and " +
+				"certificates by which other programs find them",
+		},
+	}
+	for _, o := range s.Objects {
+		text := fmt.Sprintf("slot %d, %s, %q", o.Slot, cmp.Or(o.Type, "unknown type"), o.Label)
+		if o.Name == "" {
+			facts.Warnings = append(facts.Warnings, fmt.Sprintf("not adopted at %s: %s: %s", m.Name, text, o.Obstacle))
+			continue
+		} else if nameErr := fsm.CheckKeyName(o.Name); nameErr != nil {
+			return facts, nameErr
+		}
+		text += " -> " + o.Name
+		if o.Certificate {
+			text += ", with its certificate"
+		}
+		if o.Derives {
+			text += ", also for ECDH"
+		}
+		facts.Details = append(facts.Details, text+"; key "+o.Fingerprint)
+	}
+	if len(s.Keys()) < len(s.Objects) {
+		facts.Warnings = append(facts.Warnings,
+			"what is only in "+card+" is in no backup, and blocks a rekey until you delete it or replace the card")
+	}
+	return facts, err
+}
