@@ -137,3 +137,28 @@ version: 1
 		}
 	}
 }
+
+func TestAnExportAppliesToAnotherCluster(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	from, to := proctest.StartCluster(t, 1), proctest.StartCluster(t, 1)
+	from.Nodectl(nil, "client", "new", "--out", from.Path("app.pem"))
+	from.Nodectl(nil, "operator", "new", "--out", from.Path("carol.pem"))
+	from.Nodectl(nil, "client", "add", "--name", "web", "--token", "--valid-for", "1d", "--prefix", "k", "--verbs", "all")
+	from.Nodectl(nil, "apply", "--yes", writeInput(from, "first.yaml", []byte(`policy: {dual-control: true}
+clients:
+  app: {public: app.pem.pub, verbs: all, prefixes: [k], limits: {k: {rate: 5/s}}}
+  carol: {public: carol.pem.pub, role: approver}
+  shop: {login: {issuer: i, audience: a, claims: {sub: s}, issuer-keys: app.pem.pub}, verbs: all, prefixes: [k]}
+keys: {k: {type: ed25519, clients: [app]}}
+rules: {ca: {approvals: 1, approvers: [carol]}}
+version: 1`)))
+	file := from.Path("export.yaml")
+	from.Nodectl(nil, "export", "--out", file)
+	for _, row := range [][2]string{{"--yes", "left out: web."}, {"--diff", "1 difference"}} {
+		if code, _, said := to.Try(nil, "apply", file, row[0]); code != api.ExitDrift || !strings.Contains(said, row[1]) {
+			t.Fatalf("exit %d: %s", code, said)
+		}
+	}
+	to.Nodectl(nil, "--key", from.Path("app.pem"), "key", "sign", "k", "--in", file, "--out", to.Path("signature"))
+}

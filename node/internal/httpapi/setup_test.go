@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -153,6 +154,39 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 			}
 			_, err = alice.Deny(t.Context(), review, "")
 			clustertest.Must(t, err)
+		}
+	})
+}
+
+func TestAPlanBeginsARebuildWithItsPolicy(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2, Blank: true})
+		former, set := c.Leader().Pins()
+		m, token := c.NewMember(), c.Token()
+		m.Start()
+		_, err := c.Socket(m).SetupPrepare(t.Context(), api.SetupPrepareRequest{Operators: set.Operators, Approvals: 2})
+		clustertest.Must(t, err)
+		begin := func(from string) error {
+			terms, _ := json.Marshal(plandoc.Init{
+				Name: "new", Node: m.ID().String(), DualControl: true, RebuiltFrom: []string{from},
+				Policy: &api.Policy{Copies: 3, Threshold: 3, DeleteAfterSeconds: 1, Rebuilding: new(false)},
+			})
+			return enterWith(c, m, token, func(e *entry) { e.Cluster, e.Steps = "", []plandoc.Step{{Kind: plandoc.KindInit, Terms: terms}} })
+		}
+		if err := begin("00"); !errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
+			t.Fatal(err)
+		}
+		clustertest.Must(t, begin(former.ID))
+		got, _ := m.View().Cluster()
+		if p := got.Policy; !p.Rebuilding || !p.DualControl || p.Copies != 3 || p.Threshold != 3 || got.FormerIDs()[0].String() != former.ID {
+			t.Errorf("got %+v", got)
+		}
+		records, err := clustertest.Dial(c, c.Operators[0], m).AuditList(t.Context(), api.AuditQuery{})
+		clustertest.Must(t, err)
+		if _, facts := records.Records[0].Subject(); !slices.Contains(facts, api.AuditFact{Name: "rebuilt_from", Value: former.ID}) {
+			t.Errorf("the first record has %v", facts)
 		}
 	})
 }

@@ -15,8 +15,10 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -36,6 +38,9 @@ type applyResult struct {
 	Warnings []string            `json:"warnings,omitempty"`
 	ToImport []string            `json:"to_import,omitempty"`
 	Plan     *plancmd.Review     `json:"plan,omitempty"`
+
+	ForeignTokens []string `json:"foreign_tokens,omitempty"`
+	rebuilding    bool
 }
 
 // ApplyCommand returns nodectl apply.
@@ -80,6 +85,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		return err
 	}
 	a, result := s.App, applyResult{Changes: []operator.PlanStep{}, ToImport: d.toImport}
+	result.ForeignTokens, result.rebuilding = d.foreignTokens, describe.IsRebuilding(d.policy)
 	for _, change := range d.changes {
 		result.Changes = append(result.Changes, change.Explain())
 	}
@@ -89,6 +95,13 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if len(d.toImport) > 0 {
 		result.Warnings = append(result.Warnings, "the DKEK was imported, as in a rebuild, so these keys are not "+
 			"created: "+firstNames(d.toImport))
+	}
+	if len(d.foreignTokens) > 0 {
+		result.Warnings = append(result.Warnings, foreignTokensText(d.foreignTokens))
+	}
+	if len(d.doubtfulTokens) > 0 {
+		result.Warnings = append(result.Warnings, "these clients' tokens may be for another cluster, and then do "+
+			"not work here: "+firstNames(d.doubtfulTokens))
 	}
 	if d.mayTakeNames {
 		result.Warnings = append(result.Warnings, "this cluster has only imported keys: finish the import first, "+
@@ -140,15 +153,19 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		}
 	}
 	result.Plan = new(plancmd.ReviewOf(p))
-	if err := a.Show(result, func(io.Writer) {}); err != nil || len(result.ToImport) == 0 {
+	if err := a.Show(result, func(io.Writer) {}); err != nil || result.leftOut() == 0 {
 		return err
 	}
 	return result.stillDiffers(a)
 }
 
+func (r applyResult) leftOut() int { return len(r.ToImport) + len(r.ForeignTokens) }
+
 // stillDiffers ends a command after which the cluster differs from the file.
 func (r applyResult) stillDiffers(a *cli.App) error {
-	if len(r.ToImport) > 0 {
+	if r.rebuilding {
+		a.Say(hints.FinishRebuild)
+	} else if len(r.ToImport) > 0 {
 		a.Say("%s missing: run nodectl key import-backup FILE, and apply the file again; for keys that no backup has, "+
 			"then add --create-keys", words.Count(len(r.ToImport), "key is", "keys are"))
 	}
@@ -169,7 +186,7 @@ func noteUnlisted(a *cli.App, what string, names []string) {
 }
 
 func (r applyResult) showDiff(a *cli.App) error {
-	if len(r.Changes)+len(r.ToImport) == 0 {
+	if len(r.Changes)+r.leftOut() == 0 {
 		return a.Done(r, "no changes: the cluster matches the file")
 	}
 	err := a.Show(r, func(w io.Writer) {
@@ -190,7 +207,7 @@ func (r applyResult) showDiff(a *cli.App) error {
 	if err != nil {
 		return err
 	}
-	a.Say("%s; nothing was changed", words.Count(len(r.Changes)+len(r.ToImport), "difference"))
+	a.Say("%s; nothing was changed", words.Count(len(r.Changes)+r.leftOut(), "difference"))
 	return r.stillDiffers(a)
 }
 
@@ -214,9 +231,14 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 		}
 	}
 	if err := d.compute(); err != nil {
+		if len(d.foreignTokens) > 0 { // a key may name only these
+			s.App.Say("warning: %s: %s", x.path, foreignTokensText(d.foreignTokens))
+		}
 		return nil, cli.Hint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
 	}
-	if !x.createKeys && slices.ContainsFunc(d.changes, createsKey) {
+	if describe.IsRebuilding(d.policy) {
+		d.leaveToImport()
+	} else if !x.createKeys && slices.ContainsFunc(d.changes, createsKey) {
 		if imported, err := hasImportedDKEK(ctx, s.Client, dkek.Origin(d.status.DKEK.Origin)); err != nil {
 			return nil, err
 		} else if imported {

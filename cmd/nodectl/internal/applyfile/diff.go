@@ -30,6 +30,8 @@ type diff struct {
 	unlistedClients, unlistedKeys []string
 	toImport                      []string // the keys that the cluster lacks, and that are not created
 	mayTakeNames                  bool     // keys are created in a cluster that has only imported ones
+	foreignTokens                 []string // the clients that are left out, because their tokens cannot work here
+	doubtfulTokens                []string // those that are added, although their tokens may not work
 
 	policy     api.Policy            // afterwards
 	clients    map[string]api.Client // afterwards, by name

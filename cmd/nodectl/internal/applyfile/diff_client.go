@@ -6,6 +6,7 @@ import (
 	"path"
 	"reflect"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -36,7 +37,11 @@ func (d *diff) compareClients() error {
 	d.clients, d.roles = index(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
 	d.oldClients = index(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
 	maps.Copy(d.oldClients, d.clients)
+	d.findForeignTokens()
 	for _, c := range d.file.removedOf(d.cluster.Clients, d.prune) {
+		if slices.Contains(d.foreignTokens, c.Name) { // a client that works is not replaced with one that cannot
+			continue
+		}
 		delete(d.clients, c.Name)
 		d.changes = append(d.changes, &operator.ClientChange{
 			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Auth: c.Auth, Login: c.Login, Before: rightsOf(c),
@@ -54,6 +59,9 @@ func (d *diff) compareClients() error {
 	unlisted := maps.Clone(d.clients)
 	for _, want := range d.file.Clients {
 		delete(unlisted, want.Name)
+		if slices.Contains(d.foreignTokens, want.Name) {
+			continue
+		}
 		if err := d.compareClient(want); err != nil {
 			return err
 		}
@@ -103,12 +111,16 @@ func (d *diff) compareClient(want Client) error {
 	return nil
 }
 
+// byFingerprintSince is the command version that nodes read since they add a key's client by its fingerprint.
+const byFingerprintSince = 12
+
 func (d *diff) checkNewClient(want Client) error {
 	at, sameKey := want.Field("public"), d.oldClients[want.Fingerprint]
 	if want.Auth != api.AuthKey {
 		at = want.Place
 	}
 	alone := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
+	isOlder := func(m api.Member) bool { return max(m.ReadsTo, d.status.CommandVersion) < byFingerprintSince }
 	switch role := d.roles[want.Fingerprint]; {
 	case role == api.Operator:
 		return at.Errorf("this is the key of an operator or a member")
@@ -117,6 +129,9 @@ func (d *diff) checkNewClient(want Client) error {
 			sameKey.Name, cmp.Or(sameKey.Auth, "key"))
 	case want.Public == nil && want.Role == api.Approver:
 		return at.Errorf("the approver has to be added, and that needs its public key")
+	case want.Public == nil && want.Auth == api.AuthKey && slices.ContainsFunc(d.status.Members, isOlder):
+		return at.Errorf("the client has to be added, and that needs its public key, or auth: token, " +
+			"until all members run release 0.5.0")
 	case want.Role == api.Approver && alone.Validate() != nil:
 		return at.Errorf("an approver cannot sign with this key: %w", alone.Validate())
 	case len(d.clients) >= fsm.MaxClients:
@@ -189,4 +204,29 @@ func (d *diff) namedTokens(want Key, before []string) (names []string, _ error) 
 		}
 	}
 	return names, nil
+}
+
+// tokenClusters returns the IDs of the clusters whose tokens work in this one.
+func tokenClusters(status api.Status) []string {
+	return append([]string{status.Cluster.ID}, status.RebuiltFrom...)
+}
+
+// findForeignTokens notes the new tokens that were, or may have been, made for another cluster.
+func (d *diff) findForeignTokens() {
+	ids := tokenClusters(d.status)
+	for _, c := range d.file.Clients {
+		others := slices.DeleteFunc(slices.Clone(c.Clusters), func(id string) bool { return slices.Contains(ids, id) })
+		switch {
+		case len(others) == 0 || d.oldClients[c.Fingerprint].Name != "":
+		case len(others) == len(c.Clusters):
+			d.foreignTokens = append(d.foreignTokens, c.Name)
+		default:
+			d.doubtfulTokens = append(d.doubtfulTokens, c.Name)
+		}
+	}
+}
+
+func foreignTokensText(clients []string) string {
+	return "the tokens of these clients are for another cluster, so they are left out: " + strings.Join(clients, ", ") +
+		". Give each a fingerprint from nodectl client new --token, and delete its field clusters"
 }

@@ -60,6 +60,11 @@ are left out. docs/tasks/apply.md describes the fields.`,
 			if err != nil || !complete {
 				return cmp.Or(err, errTooLong)
 			}
+			status, err := s.ClusterStatus(ctx)
+			if err != nil {
+				return err
+			}
+			cluster.IDs = tokenClusters(status)
 			content, err := cluster.Export(a.Output == "json" || strings.HasSuffix(out, ".json"))
 			if err != nil {
 				return err
@@ -82,6 +87,7 @@ type Cluster struct {
 	Clients   []api.Client
 	Keys      []api.Key
 	Rules     []api.KeyRule
+	IDs       []string // for an export: see tokenClusters
 }
 
 // fetch reads a cluster, with the rules and the first keys under a prefix. It takes several requests, so it may see

@@ -35,7 +35,7 @@ type Client struct {
 	Place
 	Name        string
 	Fingerprint string
-	Public      []byte // nil if only the fingerprint is known, which is not enough to add a client with a key
+	Public      []byte // nil if only the fingerprint is known, which is not enough to add an approver
 	Role        api.Who
 	Prefixes    []string   // sorted
 	Verbs       []api.Verb // in the order of api.Verbs
@@ -43,6 +43,7 @@ type Client struct {
 	Auth        api.ClientAuth
 	Login       *api.LoginBinding
 	Ends        *time.Time // the zero time is never
+	Clusters    []string   `json:",omitempty"` // a token was made for one of those with these IDs
 }
 
 // Limit is a limit of a client. Without a count and hours, it is to be removed.

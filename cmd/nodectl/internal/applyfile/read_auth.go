@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -16,6 +17,12 @@ import (
 func readAuth(v value) api.ClientAuth {
 	v.require(v.is("key") || v.is("token") || v.is("login"), "want key, token or login")
 	return api.ClientAuth(strings.TrimPrefix(v.text(), "key"))
+}
+
+func readClusterID(v value) string {
+	id, err := trust.ParseClusterID(v.text())
+	v.require(err == nil, "want a cluster's ID of 32 hexadecimal digits")
+	return id.String()
 }
 
 // readEnd returns the zero time for never.
@@ -69,6 +76,7 @@ func (c *Client) identify(v value) {
 	}
 	v.require((c.Auth == api.AuthLogin) == (c.Login != nil), "auth: login and the field login go together")
 	v.at("public").require(c.Public == nil || c.Auth == api.AuthKey, "a %s has no public key", c.Auth)
+	v.at("clusters").require(c.Clusters == nil || c.Auth == api.AuthToken, "only a token belongs to a cluster")
 	actual, what := c.Fingerprint, "public key"
 	if c.Public != nil {
 		actual = fsm.FingerprintOf(c.Public).String()

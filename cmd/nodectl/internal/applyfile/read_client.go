@@ -42,6 +42,7 @@ func (r *reader) client(v value) Client {
 	fields["fingerprint"] = func(v value) { c.Fingerprint = readFingerprint(v, v.text()) }
 	fields["auth"] = func(v value) { c.Auth = readAuth(v) }
 	fields["ends"] = func(v value) { c.Ends = new(readEnd(v)) }
+	fields["clusters"] = func(v value) { c.Clusters = v.list(1, 1+fsm.MaxRebuiltFrom, readClusterID) }
 	var login value
 	fields["login"] = func(v value) { login = v }
 	v.object(fields)

@@ -6,13 +6,14 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// A name is never used again, so a key that apply creates in a rebuild prevents the import of the real one. No cluster
-// knows that it is being rebuilt. The signs are an imported DKEK, and that it has not generated keys.
+// A name is never used again, so a key that apply creates in a rebuild prevents the import of the real one. A cluster
+// that is rebuilt by hand does not know that. The signs are an imported DKEK, and no generated keys.
 
 // hasImportedDKEK reports whether the DKEK came from an escrow or from share files.
 func hasImportedDKEK(ctx context.Context, remote *client.Client, origin dkek.Origin) (imported bool, _ error) {
@@ -58,7 +59,8 @@ func (d *diff) leaveToImport() {
 		}
 		key := change.(*operator.KeyChange).After
 		importRefuses := rules[key.Name].Approvals > 0 || key.Legacy // until the file is applied
-		if len(d.cluster.Keys) == 0 || entries[key.Name].isExported() || !generated && importRefuses {
+		all := len(d.cluster.Keys) == 0 || describe.IsRebuilding(d.policy)
+		if all || entries[key.Name].isExported() || !generated && importRefuses {
 			d.toImport = append(d.toImport, key.Name)
 			return true
 		}

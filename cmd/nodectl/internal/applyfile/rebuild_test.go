@@ -1,6 +1,7 @@
 package applyfile
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -65,5 +67,47 @@ func TestAnImportIsRecognisedAtAThresholdOfOne(t *testing.T) {
 				t.Errorf("got %t, want %t: %v", got, imports, err)
 			}
 		})
+	}
+}
+
+func TestARebuildGoesOnAfterApply(t *testing.T) {
+	f, err := parse("policy: {stale-for: 5s}\nkeys: {new: {type: aes-256}}\nversion: 1")
+	d := diff{file: f, cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
+	if d.cluster.Policy.Rebuilding = new(true); err != nil || d.compute() != nil {
+		t.Fatal("the file is refused", err)
+	}
+	d.leaveToImport()
+	if len(d.changes) != 1 || len(d.toImport) != 1 || !describe.IsRebuilding(d.policy) {
+		t.Errorf("%+v", d)
+	}
+}
+
+func TestTokensOfOtherClustersAreNamed(t *testing.T) {
+	id := func(b byte) string { return dkek.ClusterID{b}.String() }
+	for want, ids := range map[string][]string{ // changes, foreign and doubtful tokens
+		"2 [] []": {id(1), id(2)}, "0 [web] []": {id(3)}, "2 [] [web]": {id(3), id(2)},
+	} {
+		web := api.Client{Name: "web", Fingerprint: fingerprintOf("old"), Role: api.User, Auth: api.AuthToken,
+			Prefixes: []string{"k"}, Verbs: api.Verbs()}
+		c := &Cluster{Approvals: 1, Operators: []api.OperatorKey{keyOfPerson("alice")}, Policy: api.Policy{Copies: 1},
+			Clients: []api.Client{web}, IDs: ids}
+		content, _ := c.Export(false)
+		f, err := parse(string(content))
+		c.Clients[0].Fingerprint = fingerprintOf("new")
+		d := diff{file: f, cluster: c, prune: true, status: api.Status{Cluster: api.Cluster{ID: id(1)}, RebuiltFrom: []string{id(2)}}}
+		if err == nil {
+			err = d.compute()
+		}
+		if got := fmt.Sprint(len(d.changes), d.foreignTokens, d.doubtfulTokens); got != want || err != nil {
+			t.Errorf("got %s, want %s: %v", got, want, err)
+		}
+	}
+}
+
+func TestOlderMembersNeedAClientsKey(t *testing.T) {
+	f, _ := parse("clients: {n: {role: auditor, fingerprint: " + fingerprintOf("x") + "}}\nversion: 1")
+	d := diff{file: f, cluster: clusterToCompare(), status: api.Status{Members: []api.Member{{ReadsTo: 12}, {ReadsTo: 11}}}}
+	if err := d.compute(); err == nil || !strings.Contains(err.Error(), "needs its public key") {
+		t.Error(err)
 	}
 }

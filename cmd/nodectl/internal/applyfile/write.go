@@ -40,6 +40,7 @@ type clientEntry struct {
 	Role        api.Who               `json:"role"`
 	Auth        api.ClientAuth        `json:"auth,omitempty"`
 	Fingerprint string                `json:"fingerprint"`
+	Clusters    []string              `json:"clusters,omitempty"`
 	Public      string                `json:"public,omitempty"`
 	Login       *loginEntry           `json:"login,omitempty"`
 	Ends        string                `json:"ends,omitempty"`
@@ -93,7 +94,7 @@ func (c *Cluster) document() document {
 	d := document{c.policyEntry(), map[string]clientEntry{}, map[string]keyEntry{}, map[string]ruleEntry{}, 1}
 	names := map[string]string{}
 	for _, client := range c.Clients {
-		d.Clients[client.Name], names[client.Fingerprint] = newClientEntry(client), client.Name
+		d.Clients[client.Name], names[client.Fingerprint] = newClientEntry(client, c.IDs), client.Name
 	}
 	for _, key := range c.Keys {
 		if !isDeleted(key) {
@@ -135,7 +136,7 @@ func publicPEM(keys ...[]byte) (text string) {
 	return text
 }
 
-func newClientEntry(c api.Client) clientEntry {
+func newClientEntry(c api.Client, clusters []string) clientEntry {
 	e := clientEntry{
 		Role: c.Role, Fingerprint: c.Fingerprint, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: map[string]limitEntry{},
 	}
@@ -144,6 +145,9 @@ func newClientEntry(c api.Client) clientEntry {
 	}
 	if e.Auth = c.Auth; c.EndsAt != nil || c.Auth == api.AuthToken {
 		e.Ends = describe.ClientEnd(c.EndsAt)
+	}
+	if c.Auth == api.AuthToken {
+		e.Clusters = clusters
 	}
 	if l := c.Login; l != nil {
 		e.Login = &loginEntry{l.Issuer, l.Audience, l.Claims, publicPEM(l.Keys...), l.JWKSURL}

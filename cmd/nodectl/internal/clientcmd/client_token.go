@@ -32,8 +32,8 @@ func drawToken() string {
 	return fmt.Sprintf("%s%x", api.ClientTokenPrefix, random)
 }
 
-func tokenFingerprint(cluster api.Cluster, token string) (string, error) {
-	id, err := trust.ParseClusterID(cluster.ID)
+func tokenFingerprint(cluster, token string) (string, error) {
+	id, err := trust.ParseClusterID(cluster)
 	return fsm.TokenFingerprint(id, token).String(), err
 }
 
@@ -44,7 +44,7 @@ func newToken(ctx context.Context, a *cli.App, out string) error {
 		return cli.Hint("a token is for one cluster: give its file with NODECTL_CLUSTER or --cluster", err)
 	}
 	token := drawToken()
-	fingerprint, err := tokenFingerprint(file.Cluster, token)
+	fingerprint, err := tokenFingerprint(file.Cluster.ID, token)
 	if err != nil {
 		return err
 	}
@@ -72,8 +72,19 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	if err != nil {
 		return err
 	}
-	if request.Fingerprint, err = tokenFingerprint(cluster, token); err != nil {
+	if request.Fingerprint, err = tokenFingerprint(cluster.ID, token); err != nil {
 		return err
+	}
+	if token != drawn { // its client may have come from a former cluster
+		status, err := s.ClusterStatus(ctx)
+		if err != nil {
+			return err
+		}
+		for _, id := range status.RebuiltFrom {
+			if former, err := tokenFingerprint(id, token); err == nil && findClient(ctx, s, former).Name != "" {
+				request.Fingerprint = former
+			}
+		}
 	}
 	if out != "-" {
 		return addKeptToken(ctx, s, request, out, token == drawn)

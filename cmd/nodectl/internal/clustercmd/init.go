@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -108,6 +109,7 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	}
 	if len(made.Cluster.Members) <= 1 || !made.Before {
 		a.Say("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
+		a.Say(hints.OrImport)
 	}
 	made.Before = false // a repeated command prints the same result, also as JSON
 	return a.Show(made, func(w io.Writer) { cli.Row(w, made.Cluster.ID) })

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -58,14 +59,19 @@ it before they run nodectl cluster accept.`,
 				}
 				return err
 			}
-			sayOwnKey(ctx, a)
+			status := sayOwnKey(ctx, a)
 			if joined.Before {
 				a.Say("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
 				return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 			}
-			a.Say("node %s joined cluster %s. next: nodectl dkek create; if there is a DKEK already, "+
-				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device",
-				joined.Node, joined.Cluster.ID)
+			next := "nodectl dkek create; if there is a DKEK already, " +
+				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device"
+			if slices.Contains(status.Topics, api.TopicRebuild) {
+				next = hints.FinishRebuild
+			} else if status.DKEK.KCV == "" {
+				next += "; " + hints.OrImport
+			}
+			a.Say("node %s joined cluster %s. next: %s", joined.Node, joined.Cluster.ID, next)
 			a.Say("if the cluster has keys, make a backup now (nodectl cluster backup): " +
 				"this node cannot restore earlier ones")
 			return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
@@ -76,14 +82,14 @@ it before they run nodectl cluster accept.`,
 }
 
 // sayOwnKey names the key of the node behind the socket, for operators to compare. It does not use the
-// node's list of members, which another node has sent.
-func sayOwnKey(ctx context.Context, a *cli.App) {
-	var status api.Status
+// node's list of members, which another node has sent. It returns the status, or an empty one.
+func sayOwnKey(ctx context.Context, a *cli.App) (status api.Status) {
 	if err := askSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
 		a.Say("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it",
 			api.Plain(err.Error()))
-		return
+		return status
 	}
 	a.Say("this is %s: each operator compares that key before nodectl cluster accept",
 		describe.Member(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
+	return status
 }

@@ -158,9 +158,9 @@ func (s DeviceSummary) findDKEK() Finding {
 	f := Finding{Check: "DKEK", Verdict: Fine, What: s.dkek()}
 	switch hsm.State(s.State) {
 	case hsm.Blank:
-		f.Verdict, f.What, f.Fix = Warned, "the device is blank", "nodectl device init --device URI, then nodectl dkek create or device replace"
+		f.Verdict, f.What, f.Fix = Warned, "the device is blank", "nodectl device init --device URI, then nodectl dkek create, dkek import or device replace"
 	case hsm.SharesMissing:
-		f.Verdict, f.Fix = Warned, "nodectl dkek create, or nodectl device replace --node NODE --reason TEXT"
+		f.Verdict, f.Fix = Warned, "nodectl dkek create or dkek import, or nodectl device replace --node NODE --reason TEXT"
 	case hsm.NoBackup:
 		f.Verdict, f.Fix = Broken, "nodectl device init --device URI, which deletes its keys"
 		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised it

@@ -299,7 +299,7 @@ func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
 			return e.WithHint(err)
 		}
 	}
-	e.App.Say("the device has a throw-away DKEK now: make no keys under it; nodectl dkek create or device replace initialises it again")
+	e.App.Say("the device has a throw-away DKEK now: make no keys under it; nodectl dkek create, dkek import or device replace initialises it again")
 	return nil
 }
 

@@ -36,9 +36,11 @@ var deviceHints = []struct {
 	{hsm.ErrPINBlocked, "set a new PIN with the SO-PIN: nodectl device pin unblock --device URI"},
 	{hsm.ErrBadPINFormat, "give one of the form that the device takes: nothing was sent"},
 	{hsm.ErrFewTries, "log in with the right PIN first, which restores the tries"},
-	{hsm.ErrNotInitialised, "initialise it: nodectl device init --device URI; the device of a member is initialised by nodectl dkek create or device replace"},
+	{hsm.ErrNotInitialised,
+		"initialise it: nodectl device init --device URI; the device of a member is initialised by nodectl dkek create, dkek import or device replace"},
 	{hsm.ErrSharesMissing,
-		"the DKEK is put in by nodectl dkek create or device replace, never by hand; for a device to try things on: nodectl device enroll --scratch"},
+		"the DKEK is put in by nodectl dkek create, dkek import or device replace, never by hand; " +
+			"for a device to try things on: nodectl device enroll --scratch"},
 	{hsm.ErrTooManyShares, "the DKEK is complete; for another one initialise the device again"},
 	{hsm.ErrNoBackup, "initialise it again, which deletes its keys: nodectl device init --device URI"},
 	{hsm.ErrFull, "see what is on it: nodectl device objects --device URI. A node makes room for its own keys; " +

@@ -86,3 +86,23 @@ func TestOwnApprovalIsOnlyForTheKindAndEnd(t *testing.T) {
 		}
 	}
 }
+
+func TestOwnApprovalIsOnlyForTheFingerprint(t *testing.T) {
+	q := api.ClientAddRequest{Fingerprint: fsm.FingerprintOf([]byte("key")).String()}
+	for _, key := range []string{"key", "another", ""} {
+		if PermitsOnly(&fsm.Permit{Client: &fsm.ClientRights{Fingerprint: fsm.FingerprintOf([]byte(key))}}, q) != (key == "key") {
+			t.Errorf("wrong for %q", key)
+		}
+	}
+}
+
+func TestOnlyAnExplicitRequestEndsARebuild(t *testing.T) {
+	want := apiform.Policy(fsm.Policy{})
+	for i, asked := range []*bool{nil, new(true), new(false)} {
+		for j, p := range []*fsm.Proposal{{Policy: fsm.Policy{Rebuilding: true}}, {EndsRebuild: true}} {
+			if want.Rebuilding = asked; (Policy(want, p) == nil) != (i == j+1) {
+				t.Errorf("wrong for request %d and proposal %d", i, j)
+			}
+		}
+	}
+}
