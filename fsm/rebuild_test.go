@@ -75,7 +75,10 @@ func TestARebuildOnlyImports(t *testing.T) {
 	l.refused(fsm.BadRequest, first, first, l.openCommand(govern(true, true), first))
 	l.openApproved(govern(true, false))
 	waits(l.keyCreate("new"))
-	l.openApproved(govern(false, true))
+	records := l.recordsOf(func() { l.openApproved(govern(false, true)) })
+	if got := valuesOf(records, "policy change", "rebuilding"); len(got) != 1 || got[0] != "false" {
+		t.Errorf("the end is recorded as %q", got)
+	}
 	l.createKey("new")
 	l.refused(fsm.WrongState, first, first, l.openCommand(govern(true, false), first))
 }

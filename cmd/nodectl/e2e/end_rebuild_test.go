@@ -1,0 +1,64 @@
+package e2e
+
+import (
+	"context"
+	"crypto/x509"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func TestARebuildIsEndedByHand(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartNodes(t, 2)
+	first := p.Nodes[0]
+	first.Stop()
+	seal, _ := hsm.ParseSource("file:"+first.Seal, "seal secret")
+	n, err := node.Open(t.Context(), node.Config{
+		Dir: first.File(""), Name: first.Name, Listen: first.Addr, Seal: seal,
+		OpenDevice: func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
+			return drivers.OpenWith(ctx, "soft:"+first.DevicePath(), seal)
+		},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	public, _ := x509.MarshalPKIXPublicKey(p.Key.Public())
+	_, err = n.Init(t.Context(), node.InitOptions{
+		Name: "new", Operators: []node.Operator{{Name: "alice", Public: public}}, RebuiltFrom: []dkek.ClusterID{{1}},
+	})
+	if n.Close(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	first.Start()
+	first.AwaitHealth(func(h api.Health) bool { return h.Quorum })
+	says := func(at *proctest.Node, want string, args ...string) {
+		t.Helper()
+		_, printed, said := p.Try(at, args...)
+		if said += printed; !strings.Contains(said, want) || strings.Contains(said, "dkek create") {
+			t.Fatalf("%q: %s", args, said)
+		}
+	}
+	p.Nodectl(first, "cluster", "init", "--name", "new", "--operator", p.Path("alice.pem.pub")) // writes the cluster file
+	const finish = "repeat nodectl cluster setup --from"
+	file := writeInput(p, "file.yaml", []byte("policy: {stale-for: 5m}\nkeys: {k: {type: aes-256}}\nversion: 1\n"))
+	says(nil, finish, "apply", file, "--yes", "--create-keys")
+	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
+	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--approvals", "1", "--wait")
+	says(nil, finish, "cluster", "diagnose")
+	says(nil, finish, "cluster", "status")
+	says(p.Nodes[1], finish, "cluster", "join", strings.TrimSpace(p.Nodectl(nil, "cluster", "token")))
+	says(nil, "unfinished", "operator", "policy")
+	says(nil, "nobody has compared", "operator", "policy", "--end-rebuild", "--wait")
+	if policy := p.Nodectl(nil, "operator", "policy"); strings.Contains(policy, "rebuild") || !strings.Contains(policy, "5 min") {
+		t.Error(policy)
+	}
+}
