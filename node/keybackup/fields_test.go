@@ -8,12 +8,10 @@ import (
 	"reflect"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // notInTheRequest says what becomes of the fields that change neither the import of a version nor its notes.
@@ -39,8 +37,8 @@ const (
 	deletion     = "reported with the state: a pending deletion ends"
 )
 
-// A new field of a key or version fails here until the import sends it or notes it, or notInTheRequest says why not.
-func TestEveryFieldIsCarriedOrReported(t *testing.T) {
+// CheckEveryField fails for a new field of a key or version until the import sends it or notes it, or notInTheRequest says why not.
+func CheckEveryField(t *testing.T, view *fsm.View) {
 	blob, _ := hex.DecodeString("01020304050607080F00086086480165030401" + "000000000000" + strings.Repeat("11", 64))
 	rows := struct {
 		Key      fsm.Key
@@ -50,7 +48,6 @@ func TestEveryFieldIsCarriedOrReported(t *testing.T) {
 		Key:     fsm.Key{Name: "k", Type: hsm.AES256},
 		Version: fsm.Version{N: 1, State: fsm.Enabled, Material: fsm.Material{Blob: blob}, Imported: &fsm.Imported{}},
 	}
-	view := emptyCluster(t)
 	outcome := func() (sent string) {
 		im := importer{view: view, status: api.Status{CommandVersion: fsm.CommandVersion}}
 		im.cluster = func(_ context.Context, _ string, request, response any) error {
@@ -98,10 +95,4 @@ func change(v reflect.Value) {
 	default:
 		v.SetUint(v.Uint() + 1)
 	}
-}
-
-// emptyCluster returns the state of a cluster that has no DKEK.
-func emptyCluster(t *testing.T) (view *fsm.View) {
-	synctest.Test(t, func(t *testing.T) { view = nodetest.StartWith(t, 1, nodetest.Options{Blank: true}).Leader().View() })
-	return view
 }

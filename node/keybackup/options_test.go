@@ -153,3 +153,10 @@ func TestHardwareGetsOneKeyAtATime(t *testing.T) {
 		}
 	})
 }
+
+// This test is in the external package because nodetest imports keybackup.
+func TestEveryFieldIsCarriedOrReported(t *testing.T) {
+	var view *fsm.View
+	synctest.Test(t, func(t *testing.T) { view = nodetest.StartWith(t, 1, nodetest.Options{Blank: true}).Leader().View() })
+	keybackup.CheckEveryField(t, view)
+}
