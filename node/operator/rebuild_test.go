@@ -206,6 +206,9 @@ func TestARebuildGoesOnAfterEveryInterruption(t *testing.T) {
 		s.former, s.people[1].folder = s.service(), t.TempDir()
 		s.both(s.once)
 		s.checkService()
+
+		s.loseNodes()
+		wantText(t, s.once(t.Context(), s.people[0]), "your cluster file is of an earlier rebuild")
 	})
 }
 

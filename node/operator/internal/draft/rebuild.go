@@ -72,6 +72,10 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	id := r.backup.Cluster.String()
 	known, _ := client.ReadClusterFile(engine.FormerPath(dr.Trust.Path, id)) // without it, the review warns
 	if file := dr.Trust.File; file != nil && file.Cluster.ID != "" && !clusterfile.Has(file.Cluster.Members, first) {
+		if known != nil && file.Cluster.ID != id {
+			return nil, hints.With("to give up that cluster and begin again, move "+dr.Trust.Path+" away",
+				fmt.Errorf("your cluster file is of an earlier rebuild, and does not have the node %s", first.Name))
+		}
 		known = file
 	}
 	checks, err := backupfile.Compare(r.backup, known)
@@ -190,7 +194,7 @@ func (r *rebuilder) policyFor(s Setup, nodes int) fsm.Policy {
 // formerIDs returns the clusters whose tokens go on working, the newest first.
 func (r *rebuilder) formerIDs() []string {
 	ids := []string{r.backup.Cluster.String()}
-	for _, id := range r.former.FormerIDs() {
+	for _, id := range r.former.RebuiltFrom {
 		ids = append(ids, id.String())
 	}
 	if len(ids) > fsm.MaxRebuiltFrom {

@@ -15,7 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/keybackup"
@@ -92,8 +91,6 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	for _, m := range st.Members {
 		if m.Reachable && !wire.IsFilled(st, m.ID) { // the format of an imported key depends on all devices
 			return none, plan.Waiting("waiting until the device of " + m.Name + " is ready")
-		} else if !devicekind.Named(wire.DeviceOf(st, m.ID).Kind).Software {
-			options.Parallel = 0
 		}
 	}
 	file, closeFile, err := backupfile.Open(ctx, r.Busy, own.Path, func(f io.ReaderAt) (*keybackup.File, error) {
