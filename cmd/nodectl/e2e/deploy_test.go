@@ -69,9 +69,6 @@ openssl dgst -sha256 -verify tables.pub -signature tables.sig tables.txt`)
 	return d
 }
 
-// addApp gives the application its rights again, in a new cluster without dual control.
-const addApp = "nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs create,sign,list"
-
 // withPeople begins a deployment with the people's keys. nodectl's scrypt takes seconds for each, so only the test of
 // the page itself lets nodectl encrypt one. In the end all are encrypted.
 func (s *site) withPeople() *deployment {
@@ -170,7 +167,7 @@ func TestDeployedClusterSurvivesTwoMachines(t *testing.T) {
 	if !regexp.MustCompile(`escrow +any 2 of alice, bob, carol`).MatchString(d.status) {
 		t.Errorf("the status does not show the escrow:\n%s", d.status)
 	}
-	alice, bob, app := d.at("alice"), d.at("bob"), d.at("app")
+	alice, bob := d.at("alice"), d.at("bob")
 	survivor := d.at("c")
 	survivor.run(`systemctl stop keycustodian; rm -f /var/backups/keycustodian/*.backup
 echo 'backup-every: 2s' >> /etc/keycustodian/config.yaml; systemctl start keycustodian`) // for one with the key
@@ -180,23 +177,19 @@ echo 'backup-every: 2s' >> /etc/keycustodian/config.yaml; systemctl start keycus
 	alice.run("rm alice.escrow alice.key")
 	survivor.run("systemctl stop keycustodian") // so that its device has no part in what follows
 	survivor.carry(alice, "$(ls /var/backups/keycustodian/*.backup | tail -n 1)")
-	alice.run("nodectl cluster backup inspect *.backup")
+	alice.run("mv *.backup custodians.backup; rm alice.person; nodectl person new alice") // for a new escrow key
+	alice.carry(bob, "alice.person")
+	bob.carry(alice, "bob.escrow")
 
-	d.prepare("d", "e", "f")
-	d.form("d", "e", "f")
-	alice.start("nodectl dkek import --at d --at e --reason lost --kcv "+d.kcv).approvedBy(bob, "nodectl ceremony approve ID")
-	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek import --with bob,carol"
-	bob.carry(d.at("d"), "bob.escrow", "bob.key")
-	d.at("carol").carry(d.at("e"), "carol.escrow", "carol.key")
-	entering := d.at("d").start(enter + " --escrow bob.escrow --identity bob.key")
-	d.at("e").run(enter + " --escrow carol.escrow --identity carol.key")
-	entering.wait()
-	alice.run("nodectl key import-backup *.backup")
+	r := d.rebuildOn("d", "e", "f")
+	r.setUpMachines(nil)
+	r.hers = r.begin("alice", renamed(r.setUpCommand(0), "alice.escrow", "bob.escrow")+" --with bob,carol")
+	r.his = r.begin("bob", r.setUpCommand(1)+" --with bob,carol")
+	r.enterFiles("bob", "carol")
+	r.finish()
 
-	d.guide.find("dkek create") // TestPackagesUnderSystemd runs it
+	for _, single := range []string{"seal new", "cluster init", "cluster join", "dkek create"} {
+		d.guide.find(single) // TestPackagesUnderSystemd runs them
+	}
 	d.guide.end()
-	alice.run(addApp)
-	alice.carry(app, "cluster.json")
-	app.run(`nodectl key sign db/tables --in tables.txt --out again.sig
-openssl dgst -sha256 -verify tables.pub -signature again.sig tables.txt`)
 }

@@ -274,6 +274,7 @@ type job struct {
 	place    *place
 	commands string
 	keyboard io.Writer
+	group    int // of its processes
 	output   string
 	answered int // how much of the output has been answered
 	ended    bool
@@ -319,6 +320,7 @@ func (p *place) start(commands string) *job {
 	}
 	c.Stdin, c.Stdout, c.Stderr, c.SysProcAttr = terminal, terminal, terminal, &syscall.SysProcAttr{Setsid: true, Setctty: true}
 	s.must(c.Start())
+	j.group = c.Process.Pid
 	tell := func(event func()) {
 		select {
 		case s.events <- event:
@@ -354,6 +356,16 @@ func (p *place) start(commands string) *job {
 func (j *job) interrupt() *job {
 	io.WriteString(j.keyboard, "\x03")
 	return j
+}
+
+// kill ends running commands with SIGKILL.
+func (j *job) kill() {
+	j.place.site.t.Helper()
+	if j.ended {
+		j.place.site.t.Fatalf("ended too early %v", j)
+	}
+	j.place.site.must(syscall.Kill(-j.group, syscall.SIGKILL))
+	j.result()
 }
 
 // hear notes output, and answers it if it ends with a question.

@@ -134,33 +134,6 @@ func (r *repair) shares() {
 	r.follow("dkek drill")
 }
 
-func (r *repair) everything() {
-	alice := r.at("alice")
-	r.paste(readPage(r.t, r.page.name).find("key rule set")) // so that the backup has a rule
-	r.each("rm custodians.backup", "alice", "bob")
-	alice.run("nodectl key create root-ca --type ecdsa-p256; nodectl cluster backup --out custodians.backup")
-	alice.run(`nodectl export --prefix root-ca | sed -n '/^keys:/,$p' > root-ca.yaml`)
-	for _, name := range []string{"a", "b", "c"} {
-		r.at(name).destroy()
-	}
-	if said := r.follow("backup inspect"); !strings.Contains(said, r.kcv) {
-		r.t.Errorf("the operators do not see the KCV %s:\n%s", r.kcv, said)
-	}
-	r.prepare("a", "b", "c")
-	r.follow("cluster init")
-	for _, name := range []string{"alice", "bob", "app"} {
-		r.at("a").carry(r.at(name), "cluster.json")
-	}
-	r.follow("cluster join")
-	r.paste(strings.ReplaceAll(r.page.next("--kcv"), "1AA7FB4A1C9B1F44", r.kcv))
-	r.follow("--escrow")
-	r.follow("key rule set")
-	alice.run("status=0; nodectl apply root-ca.yaml --yes || status=$?; test $status = 7")
-	r.follow("key import-backup")
-	alice.run("nodectl apply root-ca.yaml --diff")
-	alice.run("nodectl key public root-ca\n" + addApp)
-}
-
 var (
 	// addressed matches a command, with its continuation lines, and the comment that says who runs it.
 	addressed = regexp.MustCompile(`((?:.*\\\n)*.*?) +# (?:on )?(.+)\n`)

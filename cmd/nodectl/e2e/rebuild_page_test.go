@@ -1,0 +1,99 @@
+package e2e
+
+import (
+	"regexp"
+	"strings"
+)
+
+// rebuild is a deployment whose operators follow docs/repair/repair-everything.md.
+type rebuild struct {
+	*repair
+	machines  []string // in the place of a, b and c
+	hers, his *job     // cluster setup of Alice and Bob
+}
+
+func (d *deployment) rebuildOn(machines ...string) *rebuild {
+	return &rebuild{repair: &repair{d, readPage(d.t, "repair/repair-everything.md")}, machines: machines}
+}
+
+// everything loses all machines. The export, which has clients, rules and the policy, is the same afterwards.
+func (r *repair) everything() {
+	alice := r.at("alice")
+	r.approved("nodectl key rule set root-ca --approvals 2 --wait")
+	r.each("rm custodians.backup", "alice", "bob")
+	alice.run(`nodectl key create root-ca --type ecdsa-p256; nodectl export --out before.yaml
+nodectl cluster backup --out custodians.backup`)
+	b := &rebuild{repair: r, machines: []string{"a", "b", "c"}}
+	for _, name := range b.machines {
+		r.at(name).destroy()
+	}
+	rehearse := strings.TrimSpace(readPage(r.t, "tasks/backups.md").find("--escrow"))
+	for _, name := range []string{"alice", "carol"} { // Carol has no cluster file
+		r.says(r.begin(name, renamed(rehearse, "alice", name)).wait(),
+			r.kcv, "any 2 of alice, bob, carol", "db/tables@1", "for root-ca", "users with a key: app", "not proven")
+	}
+	b.setUpMachines(nil)
+	for _, file := range []string{"custodians.backup", "alice.escrow"} {
+		alice.run("head -c -40 " + file + " > damaged-file")
+		r.refused("alice", renamed(rehearse, file, "damaged-file"), "damaged-file")
+		r.refused("alice", renamed(b.setUpCommand(0), file, "damaged-file"), "damaged-file")
+	}
+	b.start()
+	b.enterFiles("alice", "bob")
+	b.finish()
+	alice.run("nodectl apply before.yaml --diff --prune")
+	r.says(alice.run("nodectl key rule show root-ca"), "2 of alice, bob")
+}
+
+// setUpMachines is the first step, with more flags by machine.
+func (r *rebuild) setUpMachines(flags map[string]string) {
+	r.t.Helper()
+	command := addressed.FindStringSubmatch(r.page.next("node setup"))[1]
+	for _, name := range r.machines {
+		r.at("alice").carry(r.at(name), "*.person")
+		r.at(name).run(renamed(command, "a", name) + " " + flags[name])
+	}
+}
+
+// setUpCommand returns the second step of Alice (0) or Bob (1).
+func (r *rebuild) setUpCommand(operator int) string {
+	command := addressed.FindAllStringSubmatch(r.page.find("cluster setup"), -1)[operator][1]
+	return renamed(command, "CODE-A CODE-B CODE-C", "CODE-"+strings.ToUpper(strings.Join(r.machines, " CODE-")))
+}
+
+func (r *rebuild) start() {
+	r.hers, r.his = r.begin("alice", r.setUpCommand(0)), r.begin("bob", r.setUpCommand(1))
+}
+
+var asksForFiles = regexp.MustCompile(`(?s)run:\s+nodectl.*run:\s+nodectl.*--with\s+\S+\s`)
+
+// await serves the terminals until done returns true. Neither operator's command may end meanwhile.
+func (r *rebuild) await(done func() bool) {
+	r.t.Helper()
+	if r.hers.until(func() bool { return r.his.ended || done() }); r.hers.ended || r.his.ended {
+		r.t.Fatalf("ended too early:\n%v\n%v", r.hers, r.his)
+	}
+}
+
+// enterFiles is the third step, by these people. The plan must print the same commands as the page.
+func (r *rebuild) enterFiles(first, second string) {
+	r.t.Helper()
+	r.await(func() bool { return asksForFiles.MatchString(r.hers.output) })
+	block := strings.NewReplacer("alice", first, "bob", second, "on a", "on "+r.machines[0], "on b", "on "+r.machines[1]).
+		Replace(r.page.next("dkek import"))
+	for _, found := range addressed.FindAllStringSubmatch(block, -1) {
+		r.says(r.hers.output, "on "+found[2]+", run: "+strings.Join(strings.Fields(strings.ReplaceAll(found[1], `\`, "")), " "))
+	}
+	r.paste(block)
+}
+
+// finish waits for the end of the plan. The application then needs only the new cluster file.
+func (r *rebuild) finish() {
+	r.t.Helper()
+	if r.hers.until(func() bool { return r.his.err != nil }); r.hers.ended {
+		r.hers.wait()
+	}
+	r.says(r.his.wait(), "KCV "+r.kcv)
+	r.at("alice").carry(r.at("app"), "cluster.json")
+	r.appSigns()
+}
