@@ -26,6 +26,14 @@ func (n *Node) emptyState(cluster dkek.ClusterID) *state.State {
 	return state.New(cluster)
 }
 
+// hostReplica returns nil if the node has its own log.
+func (n *Node) hostReplica() *hostlog.Replica {
+	if n.config.Replica == nil {
+		return nil
+	}
+	return n.config.Replica.host
+}
+
 // ride enters a cluster whose log is that of the host program.
 func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, error) {
 	if cluster, ok := m.State.State().Cluster(); ok && cluster.ID != m.ID {
@@ -101,7 +109,9 @@ func (n *Node) hostLeads(ctx context.Context) error {
 		if log != nil {
 			leader = log.Leader()
 		}
-		switch {
+		switch cluster, begun := hostlog.StateOf(n.config.Replica.host).Machine.State().Cluster(); {
+		case leader == n.local.Name() && begun:
+			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: let this node join it", cluster.ID)}
 		case leader == n.local.Name():
 			return nil
 		case leader != "" && !members.HasMember(log.Members(), n.local.Name()):

@@ -224,13 +224,18 @@ type InitOptions struct {
 // The cluster gets the newest command version of this build, so nodes of builds that do not
 // read it cannot join.
 func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, error) {
+	return n.begin(ctx, false, options)
+}
+
+// begin is Init. hostChecked says that no server of the host has an older build.
+func (n *Node) begin(ctx context.Context, hostChecked bool, options InitOptions) (dkek.ClusterID, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	again := n.begun()
 	if err := n.ready(); err != nil && !again {
 		return dkek.ClusterID{}, err
 	}
-	command, err := n.initCommand(options, again)
+	command, err := n.initCommand(options, again, hostChecked)
 	if err != nil {
 		return dkek.ClusterID{}, err
 	}
@@ -284,9 +289,9 @@ func (n *Node) begun() bool {
 }
 
 // initCommand checks the options with the rules of the state before anything is written.
-func (n *Node) initCommand(options InitOptions, again bool) (*fsm.Init, error) {
+func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.Init, error) {
 	// A replica of an older build would skip that Init and go on without the cluster. At a raise of the version it stops.
-	if options.Policy.DualControl && n.config.Replica != nil {
+	if options.Policy.DualControl && n.config.Replica != nil && !hostChecked {
 		return nil, fmt.Errorf("node: init: %w", &fsm.Error{
 			Code:    fsm.BadRequest,
 			Message: "a cluster on a host's log begins without dual control: turn it on afterwards, with nodectl operator policy --dual-control",
@@ -297,8 +302,9 @@ func (n *Node) initCommand(options InitOptions, again bool) (*fsm.Init, error) {
 		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
 	}
 	if command.RebuiltFrom = options.RebuiltFrom; len(command.RebuiltFrom) > 0 {
-		if command.Hosted { // a replica of an older build would skip this Init, and the host's log may need a key
-			return nil, local.BadRequest("a cluster on a host's log cannot begin as a rebuild: import its DKEK and keys one step at a time")
+		if command.Hosted && (!hostChecked || len(n.config.LogKeys) > 0) { // a replica of an older build would skip this Init, and the host's log may need a key
+			return nil, local.BadRequest("a cluster on a host's log cannot begin as a rebuild if the log needs a key, " +
+				"or without a plan for all its servers: import its DKEK and keys one step at a time")
 		}
 		command.Policy.Rebuilding = true
 	}

@@ -121,7 +121,7 @@ func Open(ctx context.Context, config Config) (*Node, error) {
 	n.openCertificate()
 	n.api = httpapi.New(n.local, wholeNode{n}, httpapi.Settings{Dir: n.config.Dir, Socket: n.config.Socket},
 		httpapi.Parts{Members: n.members, Drills: n.drills, Escrows: n.escrows, Backups: n.backups, Survey: n.survey, Sinks: n.sinks,
-			Logins: n.logins, Peers: n.peers})
+			Logins: n.logins, Peers: n.peers, Replica: n.hostReplica()})
 	if err := n.api.StartSocket(); err != nil {
 		n.Close(ctx)
 		return nil, err

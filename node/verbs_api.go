@@ -28,8 +28,8 @@ func (n *Node) Explain(err error) error {
 type wholeNode struct{ *Node }
 
 // Begin is Init.
-func (n wholeNode) Begin(ctx context.Context, first fsm.Init) error {
-	_, err := n.Init(ctx, InitOptions{
+func (n wholeNode) Begin(ctx context.Context, first fsm.Init, hostChecked bool) error {
+	_, err := n.begin(ctx, hostChecked, InitOptions{
 		Name: first.Name, Operators: first.Operators, Approvals: first.Approvals, Policy: first.Policy,
 		RebuiltFrom: first.RebuiltFrom,
 	})

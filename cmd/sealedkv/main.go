@@ -31,7 +31,7 @@ const usage = `sealedkv is one process of a small replicated database that is en
 Each process has a loopback address of its own, with the ports 7200 for the API,
 7300 for Raft and 7400 for its custodian. Set up and operate the custodians like
 any others, with nodectl and the socket DIR/custodian/socket:
-docs/integration/embedding.md#use-your-databases-raft-log has the commands.
+docs/integration/embedding.md#try-the-example has a set-up and a replacement.
 Then:
 
   curl -L -T FILE   http://127.0.0.1:7200/values/NAME    put a value of up to 1 MiB

@@ -99,14 +99,19 @@ type process struct {
 // networks counts the clusters of this test run. Each cluster has its own network 127.x.y.0.
 var networks atomic.Uint32
 
-func startCluster(t testing.TB, kind string, names ...string) *cluster {
-	c := &cluster{t: t, dir: t.TempDir()}
+// newNetwork returns the start of a cluster's addresses.
+func newNetwork() string {
 	var run [1]byte
 	rand.Read(run[:])
-	network := byte(networks.Add(1))
+	return fmt.Sprintf("127.%d.%d.", 1+run[0]%250, byte(networks.Add(1)))
+}
+
+func startCluster(t testing.TB, kind string, names ...string) *cluster {
+	c := &cluster{t: t, dir: t.TempDir()}
+	network := newNetwork()
 	var peers []string
 	for i, name := range names {
-		p := &process{name: name, address: fmt.Sprintf("127.%d.%d.%d", 1+run[0]%250, network, i+1)}
+		p := &process{name: name, address: fmt.Sprint(network, i+1)}
 		peers = append(peers, name+"="+p.address)
 		c.nodes = append(c.nodes, p)
 		seal := make([]byte, 32)
@@ -245,8 +250,7 @@ func (c *cluster) begin() *process {
 	return first
 }
 
-// startSealed starts a database, and makes its custodians a cluster with a key, as described by
-// -h and in docs/integration/embedding.md.
+// startSealed starts a database, and makes its custodians a cluster with a key, by single commands.
 func startSealed(t testing.TB, names ...string) *cluster {
 	t.Helper()
 	c := startCluster(t, "sealed", names...)

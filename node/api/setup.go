@@ -39,6 +39,10 @@ type SetupState struct {
 	BlobKinds []string `json:"blob_kinds,omitempty"`
 	// SOState says whether the SO-PIN is "entered", "missing" or "unneeded"; empty from nodes before release 0.5.0.
 	SOState SOPINState `json:"so_state,omitempty"`
+	// APIAddress is where its API listens; empty from nodes before release 0.5.0.
+	APIAddress string `json:"api_address,omitempty"`
+	// HostLog is the log of the program that embeds it; null if it has its own, is a member, or is older than 0.5.0.
+	HostLog *HostLog `json:"host_log,omitempty"`
 	// Card is what its card held when it was prepared with Adopt. A member still names that.
 	Card *CardInventory `json:"card,omitempty"`
 }
@@ -89,6 +93,9 @@ type SetupEnterRequest struct {
 	Signatures [][]byte `json:"signatures"`
 	// Token is the join token; empty for the node that begins the cluster.
 	Token string `json:"token,omitempty"`
+	// TransferLead makes the node enter no cluster. If it leads a host's log, it transfers the leadership to the node
+	// that begins the plan's cluster. Since release 0.5.0.
+	TransferLead bool `json:"transfer_lead,omitempty"`
 }
 
 // EscrowCollectRequest asks for a person's escrow file, or says that it is stored.

@@ -103,6 +103,18 @@ type HostLog struct {
 	// WithoutCustodian are the names of its members that have no custodian in this cluster. While
 	// one of them leads, nothing can be changed.
 	WithoutCustodian []string `json:"without_custodian,omitempty"`
+	// Servers are all its members; absent from nodes before release 0.5.0.
+	Servers []HostServer `json:"servers,omitzero"`
+	// Cluster is the ID of the cluster that has begun in it, if any; empty from nodes before release 0.5.0.
+	Cluster string `json:"cluster,omitempty"`
+}
+
+// HostServer is a member of a host's log.
+type HostServer struct {
+	// Name is that of its node; empty if the host does not know it.
+	Name string `json:"name"`
+	// Voter is true if it has a vote.
+	Voter bool `json:"voter"`
 }
 
 // Topic is what a warning is about. It stays the same when the words of the warning change.

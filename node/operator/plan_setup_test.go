@@ -72,6 +72,9 @@ func (s *site) withNodes() *site {
 		}
 		s.nodes, s.setup.Nodes = append(s.nodes, m), append(s.setup.Nodes, code.String())
 	}
+	if s.nodes[0].Embedder != nil {
+		s.startHosts()
+	}
 	return s
 }
 
@@ -259,6 +262,7 @@ func TestSetupNoticesThatDualControlIsOff(t *testing.T) {
 		for _, m := range s.nodes {
 			s.prepare(m, 1)
 		}
+		s.lead(s.nodes[0])
 		_, err := s.Socket(s.nodes[0]).ClusterInit(t.Context(), api.InitRequest{Operators: s.setup.People[:2]})
 		must(t, err)
 		wantText(t, s.run(t.Context(), s.people[0], s.setup, nil), "without dual control")
@@ -385,6 +389,7 @@ func TestSetupBelievesNoReportThatItIsDone(t *testing.T) {
 		done := api.PlanProgress{State: api.PlanDone, Done: len(p.Steps), Signature: p.Reports[0].Signature}
 		_, err = alice.Client().PlanPost(ctx, api.PlanPostRequest{ID: p.ID, PlanProgress: done})
 		must(t, err)
+		s.lead(s.nodes[0])
 		_, err = s.Socket(s.nodes[0]).ClusterInit(ctx, api.InitRequest{Operators: s.setup.People[:2], Approvals: 2})
 		must(t, err)
 		if p, err = bob.PlanSetup(ctx, s.setup); err != nil || p.State == api.PlanDone {

@@ -9,7 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
-	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -61,7 +60,6 @@ func TestAnEscrowWarnsOfAShareForAFormerOperator(t *testing.T) {
 }
 
 func TestASpareWithFormerOperatorsIsPreparedAgain(t *testing.T) {
-	clustertest.NeedsOwnRaft(t)
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.removeSecondOperator()
 		spare := r.prepare("spare")

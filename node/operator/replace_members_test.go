@@ -18,8 +18,8 @@ func (r *replacing) runUntil(p *operator.Plan, steps int) {
 	ctx, stop := context.WithTimeout(r.t.Context(), time.Minute)
 	defer stop()
 	must(r.t, r.as(0).ApprovePlan(ctx, p))
-	err := r.as(0).FollowPlan(ctx, p, operator.PlanOptions{Folder: r.folder(0), Progress: func(done int, _ string) {
-		if done == steps {
+	err := r.as(0).FollowPlan(ctx, p, operator.PlanOptions{Folder: r.folder(0), Progress: func(done int, detail string) {
+		if r.administerHost(detail); done == steps {
 			stop()
 		}
 	}})
@@ -29,7 +29,6 @@ func (r *replacing) runUntil(p *operator.Plan, steps int) {
 }
 
 func TestAReplacementKeepsTheMajorityIfTheNewNodeDies(t *testing.T) {
-	clustertest.NeedsOwnRaft(t)
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		spare := r.prepare("d")
 		r.lose(r.old)
@@ -83,7 +82,6 @@ func TestAReplacementByAHolderIsRefused(t *testing.T) {
 }
 
 func TestAReplacementGoesOnOnceTheNewNodeIsAHolder(t *testing.T) {
-	clustertest.NeedsOwnRaft(t) // a host would go on leading without its custodian
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.request.With, r.request.Expires = r.Add().Name, time.Minute
 		virtualtime.Sleep(5 * time.Second)
@@ -124,10 +122,10 @@ func TestAReplacementWarnsOnlyOfWhatItLeaves(t *testing.T) {
 }
 
 func TestARepeatedTheftSparesTheNewNodeOfThatName(t *testing.T) {
-	clustertest.NeedsOwnRaft(t)
 	withReplacement(t, func(t *testing.T, r *replacing) {
-		first, spare := r.old.ID().String(), r.prepare(r.old.Name)
+		first := r.old.ID().String()
 		r.lose(r.old)
+		spare := r.prepare(r.old.Name)
 		r.request.Stolen = true
 		r.finish("remove join provision reshare deal rewrap refill refill refill drop backup")
 		second := spare.ID().String()

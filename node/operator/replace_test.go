@@ -34,13 +34,21 @@ type replacing struct {
 	configs [2]operator.Config
 	// interrupts says whether an operator's program is stopped at this point.
 	interrupts func(who, done int, detail string) bool
+	hostTasks  []string // what the plans have asked of the host's administrator
 }
 
 func withReplacement(t *testing.T, test func(*testing.T, *replacing)) {
+	withReplacementOn(t, false, test)
+}
+
+func withReplacementOn(t *testing.T, hosted bool, test func(*testing.T, *replacing)) {
 	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		r := &replacing{Cluster: nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2}), t: t}
+		r := &replacing{Cluster: nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2, Hosted: hosted}), t: t}
+		for _, m := range r.Members {
+			go m.HandOnLead(t.Context())
+		}
 		r.old, r.request.Node = r.Members[0], r.Members[0].Name
 		clustertest.MakeKey(t, r.Leader(), "k")
 		for who := range r.configs {
@@ -69,14 +77,15 @@ func (r *replacing) lose(members ...*nodetest.Member) {
 	virtualtime.Sleep(15 * time.Second)
 }
 
-// prepare starts a machine with a name, and makes it the spare. On a host's log it has to join first.
+// prepare starts a machine with a name, and makes it the spare. On a host's log, only the old name can be chosen.
 func (r *replacing) prepare(name string) *nodetest.Member {
-	if clustertest.Hosted() {
-		m := r.Add()
-		r.request.With = m.Name
-		return m
-	}
 	m, file := r.NewMember(), r.configs[0].Cluster
+	if m.Embedder != nil && name == r.old.Name {
+		m.Embedder = r.old.Embedder
+		r.Network.Resume(r.old.Host)
+	} else if m.Embedder != nil {
+		name = m.Name
+	}
 	m.Name, m.Config.Name = name, name
 	m.Start()
 	q := api.SetupPrepareRequest{Operators: file.Operators.Operators, Approvals: 2, Cluster: file.Cluster.ID}
@@ -120,9 +129,6 @@ func (r *replacing) wantPlan(steps string) *operator.Plan {
 	for _, s := range p.Steps {
 		kinds = append(kinds, s.Kind)
 	}
-	if clustertest.Hosted() {
-		steps = strings.ReplaceAll(steps, "join ", "")
-	}
 	if strings.Join(kinds, " ") != steps {
 		r.t.Fatalf("the steps are %v, want %s", kinds, steps)
 	}
@@ -144,6 +150,8 @@ func (r *replacing) follow(ctx context.Context, who int, find func() (*operator.
 		progress := func(done int, detail string) {
 			if last += detail + "\n"; try.Err() == nil && r.interrupts != nil && r.interrupts(who, done, detail) {
 				stop()
+			} else if who == 0 {
+				r.administerHost(detail)
 			}
 		}
 		err = r.as(who).FollowPlan(try, p, operator.PlanOptions{Folder: r.folder(who), Progress: progress})
@@ -153,6 +161,12 @@ func (r *replacing) follow(ctx context.Context, who int, find func() (*operator.
 		} else if !interrupted {
 			return fmt.Errorf("operator %d: %s%w", who, last, err)
 		}
+	}
+}
+
+func (r *replacing) administerHost(progress string) {
+	if task := clustertest.AdministerHost(r.Members, progress); task != "" {
+		r.hostTasks = append(r.hostTasks, task)
 	}
 }
 
@@ -223,7 +237,6 @@ func TestAReplacementIsInterruptedAtEachStep(t *testing.T) {
 }
 
 func TestAReplacementKeepsTheName(t *testing.T) {
-	clustertest.NeedsOwnRaft(t)
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.lose(r.old)
 		spare := r.prepare(r.old.Name)
@@ -234,16 +247,15 @@ func TestAReplacementKeepsTheName(t *testing.T) {
 
 func TestATheftIsInterruptedAtEachStep(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
-		spare, before := r.prepare(r.old.Name), r.status().DKEK.KCV
 		r.lose(r.old)
+		spare, before := r.prepare(r.old.Name), r.status().DKEK.KCV
 		r.request.Stolen = true
 		r.escrowFor(r.Operators[1].Name, "carol")
 		r.interruptEverywhere()
 		r.finish("remove join provision reshare deal rewrap escrow backup refill refill refill drop backup")
-		if r.request.With += "x"; !clustertest.Hosted() {
-			if _, err := r.plan(); !errors.Is(err, operator.ErrInvalid) || len(r.status().Members) != 3 {
-				t.Fatalf("with a damaged code, the new node was taken for the stolen one: %v", err)
-			}
+		r.request.With += "x"
+		if _, err := r.plan(); !errors.Is(err, operator.ErrInvalid) || len(r.status().Members) != 3 {
+			t.Fatalf("with a damaged code, the new node was taken for the stolen one: %v", err)
 		}
 		r.request.Retire, r.request.With = true, ""
 		r.finish("retire backup")
@@ -255,9 +267,6 @@ func TestATheftIsInterruptedAtEachStep(t *testing.T) {
 			t.Errorf("%+v", st)
 		}
 
-		if clustertest.Hosted() { // the hosts still count the first machine, and would have no majority
-			return
-		}
 		r.request = operator.Replacement{Node: r.Members[2].Name, Stolen: true}
 		_, err := r.plan()
 		if r.wantStopped(err, operator.GuardEscrow); len(r.status().Members) != 2 {
@@ -267,9 +276,12 @@ func TestATheftIsInterruptedAtEachStep(t *testing.T) {
 }
 
 func TestANewPlanDoesWhatIsLeftOfATheft(t *testing.T) {
-	clustertest.NeedsOwnRaft(t) // a host would go on leading without its custodian
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.request.Stolen, r.request.Expires = true, 3*time.Minute // the stolen node still runs, and leads
+		if r.old.Embedder != nil {
+			must(t, r.old.Embedder.RemoveServer(clustertest.ServerOf(r.old).ID, 0, 0).Error())
+			virtualtime.Sleep(5 * time.Second)
+		}
 		r.interrupts = func(who, done int, _ string) bool {
 			if who == 0 && done == 4 {
 				r.request.Retire = true // too early
@@ -403,7 +415,6 @@ func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 }
 
 func TestAReplacementKeepsAHigherThreshold(t *testing.T) {
-	clustertest.NeedsOwnRaft(t) // a host would go on leading without its custodian
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		id := clustertest.OpenReshare(t, r.Leader(), node.CeremonyOptions{Threshold: 3})
 		r.Approve(id, 2)

@@ -100,7 +100,13 @@ func (p *Projection) recount() {
 			}
 		}
 	}
-	if p.after.HostLog == nil { // otherwise the host decides who votes
+	host := cmp.Or(p.after.HostLog, &api.HostLog{})
+	for _, s := range host.Servers {
+		if s.Voter && slices.Contains(host.WithoutCustodian, s.Name) && !slices.Contains(p.joined, s.Name) {
+			voters++
+		}
+	}
+	if p.after.HostLog == nil || host.Servers != nil && p.dealt { // only a plan has the host change its servers too
 		can.Voters = max(0, able-(voters/2+1))
 	}
 	can.Nodes = min(can.Voters, can.Shares)

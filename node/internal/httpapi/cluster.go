@@ -69,16 +69,16 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 }
 
 func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitResponse, error) {
-	return r.begin(ctx, q, fsm.Init{})
+	return r.begin(ctx, q, fsm.Init{}, false)
 }
 
 // begin begins the cluster. first has what only a plan can set.
-func (r *request) begin(ctx context.Context, q *api.InitRequest, first fsm.Init) (api.InitResponse, error) {
+func (r *request) begin(ctx context.Context, q *api.InitRequest, first fsm.Init, hostChecked bool) (api.InitResponse, error) {
 	first.Name, first.Approvals, first.Policy.DualControl = q.Name, q.Approvals, q.DualControl
 	for _, o := range q.Operators {
 		first.Operators = append(first.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	err := r.server.lifecycle.Begin(ctx, first)
+	err := r.server.lifecycle.Begin(ctx, first, hostChecked)
 	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, approval.Standard(first.Operators))
 	if err != nil && !before {
 		return api.InitResponse{}, err

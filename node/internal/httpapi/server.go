@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -23,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/drill"
 	"github.com/keycustodian/keycustodian/node/internal/escrows"
+	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/login"
@@ -70,7 +72,8 @@ type Server struct {
 	socket  *http.Server  // set by StartSocket, even without a path
 	port    *http.Server  // nil: sealed
 
-	prepared atomic.Pointer[preparation] // nil until the local administrator names operators
+	prepared     atomic.Pointer[preparation] // nil until the local administrator names operators
+	transferring sync.Mutex                  // held by transferLead
 }
 
 // Parts are the parts that a node has even while it is sealed.
@@ -81,13 +84,15 @@ type Parts struct {
 	Backups *backup.Backups
 	Survey  *survey.Survey
 	Peers   *survey.Peers
-	Sinks   *audit.Sinks  // nil: none
-	Logins  *login.Logins // nil: none
+	Sinks   *audit.Sinks     // nil: none
+	Logins  *login.Logins    // nil: none
+	Replica *hostlog.Replica // nil: the node has its own log
 }
 
 // Lifecycle is what only the node as a whole can do.
 type Lifecycle interface {
-	Begin(ctx context.Context, first fsm.Init) error // the node fills in Cluster, Member and Hosted
+	// Begin fills in Cluster, Member and Hosted. hostChecked says that all servers of a host can read the command.
+	Begin(ctx context.Context, first fsm.Init, hostChecked bool) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
 	Reseal(ctx context.Context, present, next *hsm.Secret) error

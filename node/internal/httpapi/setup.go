@@ -105,7 +105,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now(), Card: card}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.Cluster().String()
 		r.server.describeEquipment(&state)
-		state.SOState = r.server.device.SOPINState(ctx)
+		state.SOState, state.APIAddress = r.server.device.SOPINState(ctx), r.node.APIAddress()
 		return state, nil
 	}
 	if len(q.Peers) > maxSetupPeers {
@@ -127,6 +127,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	state := api.SetupState{
 		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),
 		SOState: r.server.device.SOPINState(ctx), Card: card,
+		APIAddress: r.node.APIAddress(), HostLog: r.server.describeHost(),
 	}
 	r.server.describeEquipment(&state)
 	for _, sink := range r.server.parts.Sinks.States() { // only this process sees its sandbox

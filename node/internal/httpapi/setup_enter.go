@@ -25,9 +25,11 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 	doc, err := p.approvedPlan(r, q)
 	if err != nil {
 		return api.Ack{}, err
+	} else if q.TransferLead {
+		return api.Ack{}, r.server.transferLead(ctx, doc)
 	}
 	if first, ok := doc.Init(); ok && first.Node == r.node.ID().String() {
-		err = p.begin(ctx, r, first)
+		err = p.begin(ctx, r, first, r.server.coversHost(doc))
 	} else if err = p.checkToken(doc, q.Token); err == nil {
 		_, err = joinCluster(ctx, r, &api.JoinRequest{Token: q.Token})
 	}
@@ -35,7 +37,7 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 }
 
 // begin begins the cluster with the terms of a plan's first step.
-func (p *preparation) begin(ctx context.Context, r *request, terms plandoc.Init) (err error) {
+func (p *preparation) begin(ctx context.Context, r *request, terms plandoc.Init, hostChecked bool) (err error) {
 	var first fsm.Init
 	if terms.Policy != nil {
 		if first.Policy, err = policyFromWire(*terms.Policy); err != nil {
@@ -50,7 +52,7 @@ func (p *preparation) begin(ctx context.Context, r *request, terms plandoc.Init)
 		first.RebuiltFrom = append(first.RebuiltFrom, dkek.ClusterID(id))
 	}
 	q := api.InitRequest{Name: terms.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: terms.DualControl}
-	_, err = r.begin(ctx, &q, first)
+	_, err = r.begin(ctx, &q, first, hostChecked)
 	return err
 }
 

@@ -17,12 +17,11 @@ import (
 // hostLog describes the log of the programs around the nodes. It is nil if the nodes have a log of
 // their own, or if this node does not know the members yet.
 func (s *Server) hostLog(view *fsm.View) *api.HostLog {
-	log, hosted := s.node.HostLog()
-	if _, known := view.Member(s.node.ID()); !hosted || !known {
+	h := s.describeHost()
+	if _, known := view.Member(s.node.ID()); h == nil || !known {
 		return nil
 	}
-	h := &api.HostLog{Leader: log.HostLeader()}
-	for _, m := range log.Members() {
+	for _, m := range h.Servers {
 		if _, ok := local.MemberNamed(view, m.Name); !ok && m.Name != "" { // "": the program does not know its custodian's name
 			h.WithoutCustodian = append(h.WithoutCustodian, m.Name)
 		}

@@ -21,7 +21,8 @@ import (
 // setup is one run of nodectl node setup. It keeps no list of finished steps: each step looks at the machine to see
 // whether it is done.
 type setup struct {
-	app *cli.App
+	app      *cli.App
+	embedded bool // the command is node prepare: another program runs the node, and has its configuration
 
 	configPath, sealCopyDir, soPINSource, startCommand, settingsFrom string
 	operatorFiles                                                    []string
@@ -66,16 +67,14 @@ or else as a background process.`,
 			if err := s.loadConfig(ctx, c); err != nil {
 				return err
 			}
-			return s.run(ctx)
+			a.Addr = "unix:" + s.cfg.Socket
+			return s.run(ctx, s.unseal)
 		},
 	}
+	s.addPrepareFlags(c)
 	f := c.Flags()
-	f.StringArrayVar(&s.operatorFiles, "operator", nil, "public `FILE` of an operator of the new cluster; repeat it")
-	f.IntVar(&s.request.Approvals, "approvals", 0, "`NUMBER` of them who must approve; by default 2, or the only one")
-	f.BoolVar(&s.request.Adopt, "adopt", false, "keep the DKEK and keys of a SmartCard-HSM for the new cluster")
 	f.StringVar(&s.sealCopyDir, "seal-copy", "", "`FOLDER` on a removable disk for NAME.seal, the seal secret's copy")
 	f.StringVar(&s.configPath, "config", serviceConfig, "YAML `FILE` to write, or to use if it exists")
-	f.StringVar(&s.soPINSource, "so-pin-source", "prompt", "the SO-PIN of a card or token, "+cli.SourceHelp)
 	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service, and returns")
 	f.StringVar(&s.settingsFrom, "settings-from", "",
 		"another node's configuration `FILE`, whose settings for audit, Transit, JWTs and round-trip are the defaults")
@@ -117,24 +116,25 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 	return err
 }
 
-func (s *setup) run(ctx context.Context) (err error) {
+// run prepares the node, once open has returned its status, and prints its code.
+func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status, error)) (err error) {
 	if err := secret.HideMemory(); err != nil {
 		return err
 	}
-	s.app.Addr = "unix:" + s.cfg.Socket
 	if s.socket, err = s.app.Socket(); err != nil {
 		return err
 	}
 	defer s.socket.Close()
-	if !s.listens() {
+	if !s.embedded && !s.listens() {
 		if err := s.install(ctx); err != nil {
 			return err
 		}
 	}
-	status, err := s.unseal(ctx)
+	status, err := open(ctx)
 	if err != nil {
 		return err
 	}
+	s.cfg.Name = status.Node.Name
 	device, err := s.socket.DeviceInfo(ctx, api.DeviceQuery{})
 	if err != nil {
 		return err
@@ -154,7 +154,7 @@ func (s *setup) run(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	code, err := s.code(status.Node, device)
+	code, err := s.code(ctx, status.Node, device)
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package nodecmd
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -144,7 +145,7 @@ func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 		return cli.Hint("see docs/tasks/existing-card.md; for a blank device, leave out --adopt",
 			fmt.Errorf("the device %s has no complete DKEK from share files, so no key can leave it", serial))
 	} else if !s.request.Adopt && (hasDKEK || objects > 0 && s.deviceParameter("initialised") != "yes") {
-		uri := strings.ReplaceAll(drivers.Redact(s.cfg.Device), "'", `'\''`)
+		uri := strings.ReplaceAll(cmp.Or(drivers.Redact(s.cfg.Device), "URI"), "'", `'\''`)
 		return cli.Hint("to keep a card's DKEK and keys, add --adopt: see docs/tasks/existing-card.md. "+
 			"If it has only the throw-away DKEK of its enrolment, "+
 			"or nothing that is needed, erase it while no node runs, and repeat node setup. The enrolment stays "+

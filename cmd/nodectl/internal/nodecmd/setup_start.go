@@ -155,13 +155,8 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		if daemon.SameDisk(s.cfg.Dir, path) {
 			s.app.Say("warning: %s is on the disk that holds the node's data, which it decrypts", path)
 		}
-		status, err = s.settled(ctx)
 	}
-	if err == nil && status.Node.State == api.StateSealed {
-		err = cli.Hint("give it what it lacks with nodectl --addr "+s.app.Addr+" device enter, and run this again",
-			&api.Error{Code: api.CodeSealed, Message: status.Node.Missing})
-	}
-	return status, err
+	return s.unsealed(ctx)
 }
 
 // prepare lets a node that is in no cluster follow a plan of the operators.
@@ -171,10 +166,10 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 	if err := s.checkUnused(d.Serial, hasDKEK, 0); err != nil {
 		return err
 	}
-	if err := s.enterSOPIN(ctx, d); err != nil {
+	if _, err := s.socket.SetupPrepare(ctx, s.request); err != nil {
 		return err
 	}
-	if _, err := s.socket.SetupPrepare(ctx, s.request); err != nil {
+	if err := s.enterSOPIN(ctx, d); err != nil {
 		return err
 	}
 	state, err := s.socket.SetupCheck(ctx, api.SetupCheckRequest{})
@@ -196,7 +191,15 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 
 // enterSOPIN gives the node what it needs to initialise hardware that has no DKEK yet.
 func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
-	if !s.needsSOPIN() || d.KCV != "" {
+	needed := s.needsSOPIN()
+	if s.embedded {
+		state, err := s.socket.SetupCheck(ctx, api.SetupCheckRequest{})
+		if err != nil {
+			return err
+		}
+		needed = state.SOState == api.SOPINMissing || state.SOState == api.SOPINEntered // it may have been wrong
+	}
+	if !needed || d.KCV != "" {
 		return nil
 	}
 	return s.app.Enter(ctx, api.SecretSOPIN, &api.Health{}, cli.Question{What: "SO-PIN", Source: s.soPINSource})
@@ -206,7 +209,7 @@ func (s *setup) sayPrepared() {
 	if s.cfg.SealSource == "prompt" {
 		s.app.Say("warning: no TPM keeps the seal secret. After each start the node waits for: "+
 			"nodectl --addr %s device enter seal", s.app.Addr)
-	} else if config, err := daemon.NodeConfig(&s.cfg, nil); err == nil && config.SealWeakness != "" {
+	} else if config, err := daemon.NodeConfig(&s.cfg, nil); !s.embedded && err == nil && config.SealWeakness != "" {
 		s.app.Say("warning: the seal secret is badly protected: %s", config.SealWeakness)
 	}
 	s.app.Say("%s waits for a plan that %d of these operators approve:", s.cfg.Name, s.request.Approvals)
@@ -219,7 +222,15 @@ func (s *setup) sayPrepared() {
 	s.app.Say("give each of them this node code yourself:")
 }
 
-func (s *setup) code(n api.NodeStatus, device api.DeviceDetails) (nodecode.Code, error) {
+func (s *setup) code(ctx context.Context, n api.NodeStatus, device api.DeviceDetails) (nodecode.Code, error) {
+	if s.embedded {
+		state, err := s.socket.SetupCheck(ctx, api.SetupCheckRequest{})
+		if err != nil {
+			return nodecode.Code{}, err
+		} else if state.APIAddress != n.Address {
+			s.cfg.APIListen = state.APIAddress
+		}
+	}
 	c := nodecode.Code{Name: n.Name, Address: n.Address, DeviceKind: device.Kind, DeviceSerial: device.Serial}
 	if host, port, err := net.SplitHostPort(s.cfg.APIListen); err == nil {
 		if host == "" || net.ParseIP(host).IsUnspecified() {

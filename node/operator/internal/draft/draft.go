@@ -44,6 +44,7 @@ func joiningMember(code nodecode.Code) plandoc.Member {
 func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) error {
 	var peers, problems []string
 	ahead := map[string]time.Duration{} // of this machine's clock, by node
+	states, hosted := map[string]api.SetupState{}, false
 	if dr.Trust.File.Cluster.ID != "" {
 		status, err := dr.Client.ClusterStatus(ctx)
 		if err != nil {
@@ -51,6 +52,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) er
 		}
 		peers = strings.Fields(status.Node.Address) // one address, or none if it is empty
 		ahead[status.Node.Name] = time.Until(status.Node.Time)
+		hosted = status.HostLog != nil
 	}
 	for _, code := range codes {
 		others := slices.Clone(peers)
@@ -64,12 +66,12 @@ func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) er
 			problems = append(problems, api.Plain(err.Error()))
 			continue
 		}
-		ahead[code.Name] = time.Until(state.Time)
+		ahead[code.Name], states[code.Name] = time.Until(state.Time), state
 		for _, text := range dr.problemsOf(code, state) {
 			problems = append(problems, "node "+code.Name+": "+api.OneLine(text))
 		}
 	}
-	problems = append(problems, dr.clockProblems(ahead)...)
+	problems = slices.Concat(problems, dr.clockProblems(ahead), dr.hostProblems(hosted, codes, states))
 	if len(problems) > 0 {
 		return cmp.Or(ctx.Err(), hints.With("the plan has not begun: correct that, and give the same command again",
 			errors.New(strings.Join(problems, "; "))))

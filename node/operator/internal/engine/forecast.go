@@ -30,6 +30,7 @@ func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
 		p.effects = append(p.effects, review.Line{Label: "afterwards", Text: text, Unverified: true})
 		return
 	}
+	p.effects = append(p.effects, forecastHost(p.Plan, st)...)
 	for _, step := range p.Steps {
 		if s, ok := step.Terms.(*plan.Escrow); ok {
 			for _, text := range review.SharesOfFormerOperators(st.DKEK, s.People) {

@@ -38,7 +38,10 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 			return none, err
 		}
 	}
-	r.RememberRemoved(ctx, m)
+	r.RememberRemoved(ctx, m) // first, since a host may remove the member with its server
+	if err := r.awaitHost(ctx, m); err != nil {
+		return none, err
+	}
 	_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID})
 	return none, err
 }

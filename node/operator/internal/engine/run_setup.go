@@ -37,8 +37,17 @@ func (s *initRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, 
 
 func (s *initRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
 	request, err := r.enterRequest(step, "give the same command")
-	if err == nil {
-		_, err = r.Client.SetupEnter(ctx, request)
+	if err != nil {
+		return api.Ceremony{}, err
+	}
+	first, _ := step.Plan.Member(s.Node)
+	if err := r.leadAtFirst(ctx, first, request); err != nil {
+		return api.Ceremony{}, err
+	}
+	if _, err = r.Client.SetupEnter(ctx, request); err != nil {
+		if leadErr := r.leadAtFirst(ctx, first, request); errors.As(leadErr, new(plan.Waiting)) {
+			err = leadErr // the host's leader has just changed
+		}
 	}
 	return api.Ceremony{}, err
 }
@@ -139,6 +148,9 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 		return none, err
 	}
 	m, _ := step.Plan.Member(s.Node)
+	if err := r.awaitHost(ctx, m); err != nil {
+		return none, err
+	}
 	node, err := r.Client.For(api.Cluster{Members: []api.Endpoint{m.Endpoint}})
 	if err != nil {
 		return none, err
@@ -183,7 +195,8 @@ func unprepared(m api.Endpoint, err error) error {
 		return nil
 	case errors.Is(err, &api.Error{Code: api.CodeWrongState}):
 		return fmt.Errorf("node %s does not know you as an operator, or was restarted: "+
-			"run nodectl node setup there again; if it has --cluster, give it a new copy of your cluster file", m.Name)
+			"run nodectl node setup there again; if it has --cluster, give it a new copy of your cluster file; "+
+			"for an embedded node, the command is nodectl node prepare", m.Name)
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
 		return fmt.Errorf("node %s is in a cluster of which you are no operator", m.Name)
 	}

@@ -134,6 +134,10 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
 		}
 		v.Say("removed %s: the other members no longer accept its key", m.Name)
+		if st.HostLog != nil { // a rekey does not wait for that
+			v.Warn("the host's administrator must shut the stolen server %s out of the host's Raft group: "+
+				"until then it gets the log, and may lead it", m.Name)
+		}
 		for _, text := range describe.KeysNaming(ctx, v.Client, m.Name, m.Fingerprint) {
 			v.Warn("%s", text)
 		}

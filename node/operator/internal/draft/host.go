@@ -1,0 +1,45 @@
+package draft
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// hostProblems checks that the nodes are all on one host's log, or that none is. states has the answers by name.
+func (dr *Drafter) hostProblems(hosted bool, codes []nodecode.Code, states map[string]api.SetupState) (all []string) {
+	cluster := dr.Trust.File.Cluster.ID
+	for _, state := range states {
+		hosted = hosted || cluster == "" && state.HostLog != nil
+	}
+	for name, state := range states {
+		switch h := state.HostLog; {
+		case state.Member, cluster != "" && state.Settings == nil: // a node before 0.5.0 does not say what it uses
+		case h == nil && hosted:
+			all = append(all, "node "+name+": unlike others, it is not on a host's log, or is older than 0.5.0")
+		case h == nil:
+		case !hosted:
+			all = append(all, "node "+name+": it is on a host's log, and the cluster has its own")
+		case h.Cluster != "" && h.Cluster != cluster:
+			all = append(all, fmt.Sprintf("the host's log already has the cluster %.32q, and cannot have a second: "+
+				"see docs/repair/repair-host.md", h.Cluster))
+		case cluster == "":
+			all = append(all, unnamedServers(h, codes)...)
+		}
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
+// unnamedServers finds servers whose build is not known to read the first entry of a new cluster.
+func unnamedServers(h *api.HostLog, codes []nodecode.Code) (problems []string) {
+	for _, s := range h.Servers {
+		if !slices.ContainsFunc(codes, func(c nodecode.Code) bool { return c.Name == s.Name }) {
+			problems = append(problems, fmt.Sprintf(
+				"the host also has the server %.63q: run nodectl node prepare there, and add its code", s.Name))
+		}
+	}
+	return problems
+}

@@ -1,0 +1,100 @@
+package engine
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// hostTask returns what the program that embeds the nodes must change before a member can join or leave, or "".
+func hostTask(h *api.HostLog, p *plan.Plan, m plandoc.Member) string {
+	if h == nil || h.Servers == nil { // the nodes have their own log, or are too old to list the servers
+		return ""
+	}
+	server := wire.FirstOf(h.Servers, func(s api.HostServer) bool { return s.Name == m.Name })
+	reused := slices.ContainsFunc(p.Doc.Members, func(o plandoc.Member) bool { return o.Name == m.Name && !o.Leaves })
+	switch {
+	case m.Leaves && server.Name != "" && !reused:
+		return "remove the server " + m.Name + " from the host's Raft group"
+	case m.Joins && server.Name == "":
+		return "add the server " + m.Name + " to the host's Raft group, as a voter"
+	case m.Joins && !server.Voter:
+		return "make the server " + m.Name + " a voter in the host's Raft group"
+	}
+	return ""
+}
+
+// waitingForHost returns a [plan.Waiting] for a task, or nil if that is "".
+func waitingForHost(task string) error {
+	if task == "" {
+		return nil
+	}
+	return plan.Waiting("waiting for the host's administrator to " + task)
+}
+
+// awaitHost returns a [plan.Waiting] while the host's servers or its leader keep a member from joining or leaving.
+func (r *Run) awaitHost(ctx context.Context, m plandoc.Member) error {
+	// A member whose server was removed may never learn of that, so a majority of those that stay is asked.
+	var task string
+	ready, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *view) (bool, error) {
+		st, err := v.status(ctx)
+		due := hostTask(st.HostLog, r.plan.Plan, m)
+		if h := st.HostLog; due == "" && h != nil && slices.Contains(h.WithoutCustodian, h.Leader) {
+			due = fmt.Sprintf("transfer the leadership from %s to %s, unless the host does so itself",
+				h.Leader, st.Node.Name)
+		}
+		if due != "" {
+			task = due
+		}
+		return due == "", err
+	})
+	if ready {
+		return nil
+	}
+	return waitingForHost(task) // a member that does not answer is left to the step
+}
+
+// leadAtFirst returns nil if the first node of a new cluster can append to its log. On a host's log only the leader
+// can, so the node there is asked to transfer the leadership. The plan thus does not depend on who leads.
+func (r *Run) leadAtFirst(ctx context.Context, first plandoc.Member, request api.SetupEnterRequest) error {
+	state, err := r.AskPrepared(ctx, first.Endpoint, nil)
+	h := state.HostLog
+	if err != nil || h == nil || h.Leader == first.Name {
+		return err
+	} else if task := hostTask(h, r.plan.Plan, first); task != "" {
+		return waitingForHost(task)
+	} else if h.Leader == "" {
+		return plan.Waiting("waiting until the host has elected a leader")
+	}
+	task := fmt.Sprintf("transfer the leadership from %s to %s", h.Leader, first.Name)
+	leader := wire.FirstOf(r.plan.Doc.Members, func(m plandoc.Member) bool { return m.Name == h.Leader })
+	if leader.ID == "" {
+		return waitingForHost(task)
+	}
+	node, err := r.Client.For(api.Cluster{Members: []api.Endpoint{leader.Endpoint}})
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	request.TransferLead = true
+	if _, err := node.SetupEnter(ctx, request); err != nil {
+		return waitingForHost(fmt.Sprintf("%s (%s)", task, api.Plain(unprepared(leader.Endpoint, err).Error())))
+	}
+	return plan.Waiting("waiting until " + first.Name + " leads the host's Raft group")
+}
+
+// forecastHost tells the reviewer which servers the host will have to change.
+func forecastHost(p *plan.Plan, st api.Status) (lines []review.Line) {
+	for _, m := range p.Doc.Members {
+		if task := hostTask(st.HostLog, p, m); task != "" {
+			lines = append(lines, review.Line{Label: "host", Text: "its administrator must " + task, Unverified: true})
+		}
+	}
+	return lines
+}
