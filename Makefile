@@ -95,7 +95,7 @@ hosted: deps ## the tests of internal/dev/testrun/hosted.txt on the logs of prog
 
 # Not the simulation, which draws for each run whether it has a host.
 hosted-all: deps ## the same for all tests with a cluster
-	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) $$(go list ./node ./node/operator ./node/internal/... | grep -v '/simulation$$')
+	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) $$(go list ./node ./node/internal/... | grep -v '/simulation$$')
 
 compatibility: deps ## the scripts and programs of every release against this build, where `make test-all` has only the newest: minutes
 	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -run '^TestReleased' ./...

@@ -24,7 +24,6 @@ type clusterChange = operator.ClusterChange
 const rekeySteps = "deal rewrap escrow backup refill refill refill drop backup"
 
 func withChange(t *testing.T, test func(*testing.T, *replacing)) {
-	clustertest.NeedsOwnRaft(t) // a host changes its own servers
 	withReplacement(t, test)
 }
 
@@ -77,8 +76,8 @@ func (r *replacing) cancelAfter(p *operator.Plan, steps int) {
 	go func() {
 		ended <- r.follow(ctx, 1, func() (*operator.Plan, error) { return r.as(1).ReadPlan(ctx, file) })
 	}()
-	err = r.as(0).FollowPlan(ctx, p, operator.PlanOptions{Folder: r.folder(0), Progress: func(done int, _ string) {
-		if done >= steps {
+	err = r.as(0).FollowPlan(ctx, p, operator.PlanOptions{Folder: r.folder(0), Progress: func(done int, detail string) {
+		if r.administerHost(detail); done >= steps {
 			stop()
 		}
 	}})
@@ -131,7 +130,7 @@ func TestAClusterGrowsAndShrinks(t *testing.T) {
 	eachWay(t, func(t *testing.T, r *replacing, change changing) {
 		change(&clusterChange{Add: r.codes("d", "e")}, "join join provision provision reshare backup")
 		r.wantShares(3, 5)
-		change(&clusterChange{Remove: []string{r.old.Name, "e"}}, "reshare remove remove backup")
+		change(&clusterChange{Remove: []string{r.old.Name, r.Members[4].Name}}, "reshare remove remove backup")
 		r.wantShares(2, 3)
 	})
 }
@@ -214,6 +213,7 @@ func (r *replacing) exportFiles() *operator.DKEKSource {
 
 // Neither operator refreshes their cluster file after the recovery.
 func TestTwoOfThreeMachinesAreReplaced(t *testing.T) {
+	clustertest.NeedsOwnRaft(t) // a host recovers its own log
 	eachWay(t, func(t *testing.T, r *replacing, change changing) {
 		files, lost := r.exportFiles(), []string{r.old.Name, r.Members[2].Name}
 		r.lose(r.old, r.Members[2])
@@ -255,6 +255,7 @@ func TestLostSharesAreReplaced(t *testing.T) {
 }
 
 func TestFilesDoNotReplaceTheFormerShares(t *testing.T) {
+	clustertest.NeedsOwnRaft(t) // a host recovers its own log
 	withChange(t, func(t *testing.T, r *replacing) {
 		files, lost := r.exportFiles(), []string{r.old.Name, r.Members[2].Name}
 		r.change = r.rekeyFor("carol", "dave")
@@ -309,6 +310,7 @@ func TestAChangeKeepsARaisedThreshold(t *testing.T) {
 }
 
 func TestUnwiseChangesAreRefused(t *testing.T) {
+	clustertest.NeedsOwnRaft(t) // two running servers cannot have one name
 	withChange(t, func(t *testing.T, r *replacing) {
 		a, b, c := r.old.Name, r.Members[1].Name, r.Members[2].Name
 		codes := r.codes(a, b)

@@ -170,3 +170,14 @@ func TestAHostedReplacementWaitsForTheHost(t *testing.T) {
 		})
 	}
 }
+
+func TestAHostedClusterIsRebuilt(t *testing.T) {
+	testtier.Long(t)
+	inLostSiteOn(t, true, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		s.rebuild(s.once)
+		if now := s.service(); now != s.former {
+			t.Errorf("got %v, want %v", now, s.former)
+		}
+	})
+}

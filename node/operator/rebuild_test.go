@@ -38,10 +38,12 @@ type lostSite struct {
 // service is what a rebuild must bring back.
 type service struct{ keys, clients, rules, policy string }
 
-func inLostSite(t *testing.T, test func(*testing.T, *lostSite)) {
+func inLostSite(t *testing.T, test func(*testing.T, *lostSite)) { inLostSiteOn(t, false, test) }
+
+func inLostSiteOn(t *testing.T, hosted bool, test func(*testing.T, *lostSite)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := &lostSite{site: newSite(t, nodetest.Options{}), escrows: map[string][]byte{}}
+		s := &lostSite{site: newSite(t, nodetest.Options{Hosted: hosted}), escrows: map[string][]byte{}}
 		s.both(s.once)
 		s.fill()
 		s.former = s.service()
