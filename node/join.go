@@ -302,7 +302,7 @@ func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.I
 		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
 	}
 	if command.RebuiltFrom = options.RebuiltFrom; len(command.RebuiltFrom) > 0 {
-		if command.Hosted && (!hostChecked || len(n.config.LogKeys) > 0) { // a replica of an older build would skip this Init, and the host's log may need a key
+		if command.Hosted && (!hostChecked || len(n.config.LogKeys) > 0) { // a replica of an older build would skip this Init
 			return nil, local.BadRequest("a cluster on a host's log cannot begin as a rebuild if the log needs a key, " +
 				"or without a plan for all its servers: import its DKEK and keys one step at a time")
 		}

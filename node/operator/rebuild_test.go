@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -398,6 +399,7 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 }
 
 func TestARebuildTakesNoDKEKIntoAClusterThatUsesKeys(t *testing.T) {
+	clustertest.NeedsOwnRaft(t) // for cluster init with dual control
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		alice, ctx := s.as(0), t.Context()

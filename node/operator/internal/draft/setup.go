@@ -75,6 +75,10 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
 		if err == nil && firstTry && notBegun {
 			err = dr.checkPrepared(ctx, codes...)
+			unpinned := err != nil && dr.Trust.File.Cluster.ID == ""
+			if unpinned && dr.pinPrepared(ctx, codes[0], s.People) == nil && dr.Trust.File.Cluster.ID != "" {
+				return dr.PlanSetup(ctx, s) // the author has begun the cluster meanwhile
+			}
 		}
 		if p != nil && err == nil {
 			p.Backup = draft.Backup
