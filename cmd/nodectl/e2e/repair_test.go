@@ -102,36 +102,11 @@ func (r *repair) quorum() {
 	r.follow("--lost")
 	r.follow("operator sign")
 	r.follow("--signature")
-	r.follow("cluster refresh")
 	r.at("a").node.AwaitHealth(func(h api.Health) bool { return h.Ready })
 	r.appSigns()
-	linked := &repair{r.deployment, readPage(r.t, "repair/repair-shares.md")}
-	linked.shares()
-	linked.page.end()
+	r.changeWithFiles(r.page.next("cluster change"), readPage(r.t, "repair/repair-shares.md").find("dkek reshare"))
+	r.at("alice").carry(r.at("app"), "cluster.json")
 	r.follow("device retire")
-}
-
-// shares goes on where quorum has left one node with one share.
-func (r *repair) shares() {
-	r.diagnose()
-	before := r.dkek()
-	r.prepare("b", "c")
-	r.follow("cluster join")
-	r.paste(renamed(r.page.find("cluster join"), "b", "c"))
-	r.follow("--at a")
-
-	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
-	r.refused("a", enter+"alice,bob,carol", "3 people are named")
-	r.refused("c", enter+"alice,bob", "wants no share files at this node")
-	if said := r.follow("--escrow"); strings.Count(said, "KCV  "+before.KCV+"\n") != 2 {
-		r.t.Errorf("not both people see the KCV %s:\n%s", before.KCV, said)
-	}
-	if now := r.dkek(); now.Epoch <= before.Epoch || now.Origin != "imported" || !now.Proven {
-		r.t.Errorf("the DKEK is %+v", now)
-	}
-	r.follow("device replace")
-	r.paste(renamed(r.page.find("device replace"), "b", "c"))
-	r.follow("dkek drill")
 }
 
 var (

@@ -1,0 +1,88 @@
+package e2e
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// The cluster of docs/getting-started/deploy.md grows and shrinks, loses its shares, and gives Carol's escrow share to Dave.
+func TestChangePages(t *testing.T) {
+	t.Parallel()
+	r := &repair{deployment: deploy(t), page: readPage(t, "tasks/members.md")}
+	r.paste(r.setUpNodes(r.page.next("--add")))
+	r.wantShares(3, 5)
+	r.says(r.follow("--remove"), "former device of d", "former device of e")
+	r.follow("device retire")
+	r.allRetired()
+	r.says(r.at("alice").run("nodectl cluster change --remove e --remove d"), "already done")
+	r.wantShares(2, 3)
+
+	r.page = readPage(t, "repair/repair-shares.md")
+	for _, name := range []string{"b", "c"} {
+		r.at(name).run("systemctl stop keycustodian; rm /var/lib/keycustodian/shares/*; systemctl start keycustodian")
+		r.awaitMember(name)
+	}
+	r.diagnose()
+	r.changeWithFiles(r.page.next("cluster change"), r.page.next("dkek reshare"))
+	r.page.end()
+
+	r.page = readPage(t, "tasks/rekey.md")
+	r.at("dave").run("nodectl person new dave --no-passphrase")
+	said := r.follow("--rekey")
+	sharing := regexp.MustCompile(`(?m)^sharing +(\S+)`).FindStringSubmatch(r.follow("dkek check"))[1]
+	r.says(said, "sharing "+sharing, "still open old backups", "take the new backup off site")
+	r.follow("--retire")
+	r.says(r.at("alice").run("nodectl cluster change --rekey alice.person bob.person dave.person"), "already done")
+	r.page.end()
+	if d := r.dkek(); d.Rekey.FormerKCV != r.kcv || len(d.Files) != 1 || slices.Contains(d.Escrow.People, "carol") {
+		t.Errorf("the DKEK is %+v", d)
+	}
+	r.wantShares(2, 3)
+}
+
+func (r *repair) wantShares(threshold, holders int) {
+	r.t.Helper()
+	if d := r.dkek(); d.Threshold != threshold || len(d.Holders) != holders || !d.Proven {
+		r.t.Errorf("want %d of %d: %+v", threshold, holders, d)
+	}
+	r.appSigns()
+}
+
+// setUpNodes runs each node setup of a block, and returns the other commands.
+func (r *repair) setUpNodes(block string) (rest string) {
+	r.t.Helper()
+	for _, found := range addressed.FindAllStringSubmatch(block, -1) {
+		if !strings.Contains(found[1], "node setup") {
+			rest += found[0]
+			continue
+		}
+		machine := r.at(found[2])
+		r.at("alice").carry(machine, "cluster.json")
+		command := regexp.MustCompile(`10\.0\.0\.\d:7400`).ReplaceAllString(found[1], machine.node.Addr)
+		r.says(machine.run(command), "cluster change --add")
+	}
+	return rest
+}
+
+// changeWithFiles pastes a block with a plan, and another one with the commands that this plan must ask for.
+func (r *repair) changeWithFiles(plan, files string) {
+	r.t.Helper()
+	commands := addressed.FindAllStringSubmatch(r.setUpNodes(plan), -1)
+	hers := r.begin("alice", commands[0][1]).await(approval)
+	his := r.begin("bob", commands[1][1])
+	his.await(regexp.MustCompile(`(?s)run: nodectl.*run: nodectl.*alice,bob`))
+	for _, found := range addressed.FindAllStringSubmatch(files, -1) {
+		r.says(his.output, "on "+found[2]+", run: "+strings.Join(strings.Fields(strings.ReplaceAll(found[1], `\`, "")), " "))
+	}
+	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
+	r.refused("a", enter+"alice,bob,carol", "3 people are named")
+	r.refused("c", enter+"alice,bob", "wants no share files at this node")
+	if said := r.paste(files); strings.Count(said, "KCV  "+r.kcv+"\n") != 2 {
+		r.t.Errorf("not both people see the KCV %s:\n%s", r.kcv, said)
+	}
+	hers.wait()
+	his.wait()
+	r.wantShares(2, 3)
+}
