@@ -1,6 +1,7 @@
 package simulation_test
 
 import (
+	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -14,6 +15,8 @@ func (s *session) beginFault() {
 	others := s.running()
 	if r, ok := s.intention.(*replacement); ok {
 		others = those(others, func(m *member) bool { return m != r.old && m != r.spare })
+	} else if c, ok := s.intention.(*clusterChange); ok {
+		others = those(others, func(m *member) bool { return !slices.Contains(slices.Concat(c.leaving, c.spares), m) })
 	}
 	if len(others) < 2 {
 		return

@@ -89,15 +89,7 @@ func (r *replacement) prepare(w *world) []*person {
 	}
 	r.served = those(liveVersions(r.before), func(v storedVersion) bool { return w.mixed && w.worksAt(r.old, v) })
 	if r.spare != nil && !r.joined {
-		w.members = append(w.members, r.spare)
-		r.spare.Start()
-		r.setUpSpare(w)
-		device, err := r.spare.Node.Device(w.ctx())
-		must(err)
-		r.With = nodecode.Code{
-			Name: r.spare.Name, ID: r.spare.ID(), Fingerprint: r.spare.Fingerprint(), Address: r.spare.Addr(),
-			DeviceKind: device.Info.Kind, DeviceSerial: device.Info.Serial,
-		}.String()
+		r.With = w.startSpare(r.spare, r.before)
 	}
 	return nil
 }
@@ -107,19 +99,32 @@ func (r *replacement) restart(w *world, m *member) {
 		return
 	}
 	if w.restart(m); m == r.spare {
-		r.setUpSpare(w)
+		w.setUpSpare(m, r.before)
 	}
 }
 
+// startSpare returns the code of the node.
+func (w *world) startSpare(spare *member, view *fsm.View) string {
+	w.members = append(w.members, spare)
+	spare.Start()
+	w.setUpSpare(spare, view)
+	device, err := spare.Node.Device(w.ctx())
+	must(err)
+	return nodecode.Code{
+		Name: spare.Name, ID: spare.ID(), Fingerprint: spare.Fingerprint(), Address: spare.Addr(),
+		DeviceKind: device.Info.Kind, DeviceSerial: device.Info.Serial,
+	}.String()
+}
+
 // setUpSpare does the last part of nodectl node setup, which a member refuses.
-func (r *replacement) setUpSpare(w *world) {
-	r.spare.Node.Device(w.ctx())
-	cluster, _ := r.before.Cluster()
+func (w *world) setUpSpare(spare *member, view *fsm.View) {
+	spare.Node.Device(w.ctx())
+	cluster, _ := view.Cluster()
 	q := api.SetupPrepareRequest{Approvals: neededOperators, Cluster: cluster.ID.String()}
 	for _, p := range w.cluster.Operators {
 		q.Operators = append(q.Operators, api.OperatorKey{Name: p.Name, Public: p.Public().Public})
 	}
-	socket := w.cluster.Socket(r.spare.Member)
+	socket := w.cluster.Socket(spare.Member)
 	defer socket.Close()
 	socket.SetupPrepare(w.ctx(), q)
 }
@@ -202,7 +207,7 @@ func (r *replacement) observe(w *world, done bool) {
 		w.keepEscrow(r.people, w.ceremony(d.Escrow.Ceremony))
 	}
 	w.insisting = false
-	r.keepBackups(w)
+	w.keepBackupsIn(r.people.folder)
 	spare, _ := w.spareShares(view, nil)
 	noSilentLoss.require(spare >= 0 || w.recovered, "too few shares are left")
 	if done {
@@ -210,8 +215,8 @@ func (r *replacement) observe(w *world, done bool) {
 	}
 }
 
-func (r *replacement) keepBackups(w *world) {
-	paths, _ := filepath.Glob(filepath.Join(r.people.folder, "*.backup*"))
+func (w *world) keepBackupsIn(folder string) {
+	paths, _ := filepath.Glob(filepath.Join(folder, "*.backup*"))
 	for _, path := range those(paths, func(path string) bool { return !w.imported[path] }) {
 		w.imported[path] = true
 		w.keepBackup(readFile(path))

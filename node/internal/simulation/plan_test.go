@@ -16,6 +16,7 @@ func planActions() []action {
 		{"apply a file", 2, (*world).applyFile},
 		{"replace a node", 1, func(w *world) { w.replaceNode(false) }},
 		{"replace a stolen node", 1, func(w *world) { w.replaceNode(true) }},
+		{"change the cluster", 2, (*world).changeCluster},
 		{"go on with a plan", 0, func(w *world) {
 			need(w.unfinished != nil && slices.Contains(w.cluster.Operators, w.unfinished.author))
 			w.give(w.unfinished)
