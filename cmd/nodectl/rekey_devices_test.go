@@ -163,3 +163,34 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 		t.Errorf("the public key is %s", now)
 	}
 }
+
+// A cluster of SoftHSM2 tokens gives up its only software member, once no key depends on it.
+func TestTheSoftwareMemberLeavesAClusterOfTokens(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	program, err := exec.LookPath(realCommand)
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"), "--device", "soft,pkcs11,pkcs11")
+	var status api.Status
+	if err := json.Unmarshal([]byte(d.Must("cluster", "status", "-o", "json")), &status); err != nil {
+		t.Fatal(err)
+	}
+	d.Must("--addr", status.Members[0].APIAddress, "key", "create", "moves", "--type", "ecdsa-p256")
+	d.Must("--addr", status.Members[0].APIAddress, "key", "create", "stays", "--type", "ed25519")
+	remove := []string{"cluster", "change", "--remove", "node-1", "--yes", "--dir", d.Path("")}
+	if out, code := d.Nodectl(remove...); code != 1 || !strings.Contains(out, "stays@1") || strings.Contains(out, "moves") {
+		t.Fatalf("exit %d: %s", code, out)
+	}
+	d.Must("key", "delete", "stays", "--after", "1s", "--yes")
+	d.Eventually("the key is destroyed", func() bool {
+		_, code := d.Nodectl(append(remove, "--dry-run")...)
+		return code == 0
+	})
+	if d.Must(remove...); strings.Contains(d.Must("cluster", "members"), "node-1") {
+		t.Error("the software member has stayed")
+	}
+	d.Must("key", "sign", "moves", "--in", d.Path("env"), "--out", d.Path("signature"))
+}
