@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -335,5 +336,32 @@ func TestUnwiseChangesAreRefused(t *testing.T) {
 		r.wantRefusal(&clusterChange{Remove: []string{a}}, "): k@1")
 		r.lose(r.Members[2])
 		r.wantRefusal(&clusterChange{Threshold: 2}, "--remove "+c)
+	})
+}
+
+// Approvers sign only the ceremonies of their own plan, so it must not wait for that of another.
+func TestARetireNamesTheOpenCeremonyOfAnotherPlan(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		r.change = &clusterChange{Rekey: true}
+		r.finish("deal rewrap refill refill refill drop backup")
+		r.change = &clusterChange{Retire: true}
+		ctx, stop := context.WithTimeout(t.Context(), 10*time.Second)
+		defer stop()
+		r.follow(ctx, 0, r.plan)
+		must(t, os.RemoveAll(r.configs[0].Path+".plans"))
+		r.wantStopped(r.run(r.wantPlan("retire backup")), operator.GuardOrder)
+	})
+}
+
+func TestARecoveryEndsAPlanBeforeAnyRefresh(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		r.change = &clusterChange{Threshold: 3}
+		p := r.wantPlan("reshare backup")
+		r.lose(r.Members...)
+		clustertest.RecoverAt(t, r.Cluster, r.Members[1], r.old.Name, r.Members[2].Name)
+		virtualtime.Sleep(15 * time.Second)
+		if err := r.as(0).ApprovePlan(t.Context(), p); !strings.Contains(fmt.Sprint(err), "recovered since") {
+			t.Error(err)
+		}
 	})
 }

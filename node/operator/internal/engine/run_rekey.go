@@ -142,5 +142,11 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	if err != nil || state.Done {
 		return none, err
 	}
-	return state.Ceremonies[0], nil
+	c := state.Ceremonies[0]
+	if c.State == api.CeremonyOpen && step.Plan.StepNamedBy(c.Reason) != step { // this plan's approvers ignore it
+		return none, session.Block(session.GuardOrder,
+			"end it (nodectl ceremony deny "+c.ID+"), and give the same command again",
+			errors.New("another ceremony that retires the former DKEK is open"))
+	}
+	return c, nil
 }
