@@ -14,4 +14,4 @@ func TestNodeSetupWithACard(t *testing.T) {
 	runScripts(t, "card")
 }
 
-func TestNodeSetupWithAToken(t *testing.T) { runScripts(t, "token", "scratch") }
+func TestNodeSetupWithAToken(t *testing.T) { runScripts(t, "token", "scratch", "prepare") }

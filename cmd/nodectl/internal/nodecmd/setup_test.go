@@ -65,7 +65,7 @@ func runScripts(t *testing.T, names ...string) {
 		}
 		env.Defer(func() { busy.Close() })
 		env.Vars = append(env.Vars, "FREE="+proctest.FreeAddress(t), "BUSY="+busy.Addr().String(),
-			"XDG_STATE_HOME="+env.WorkDir+"/state", "NODECTL_ADDR=unix:"+env.WorkDir+"/data/socket")
+			"FREE_TOO="+proctest.FreeAddress(t), "XDG_STATE_HOME="+env.WorkDir+"/state", "NODECTL_ADDR=unix:"+env.WorkDir+"/data/socket")
 		return os.Mkdir(env.WorkDir+"/usb", 0o700)
 	}
 	p.Cmds = map[string]func(*testscript.TestScript, bool, []string){
