@@ -266,6 +266,7 @@ func TestFilesDoNotReplaceTheFormerShares(t *testing.T) {
 		clustertest.RecoverAt(t, r.Cluster, r.Members[1], lost...)
 		virtualtime.Sleep(15 * time.Second)
 		r.wantRefusal(&clusterChange{Remove: lost, DKEK: files}, "rebuild the cluster")
+		r.wantRefusal(&clusterChange{Remove: []string{r.Members[1].Name}}, "must stay")
 	})
 }
 

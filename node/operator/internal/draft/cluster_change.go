@@ -37,6 +37,8 @@ type ClusterChange struct {
 	AcceptLoss bool
 }
 
+var errNoneStays = session.Invalid("one of the present members must stay: remove it with a second command")
+
 func (q ClusterChange) check() error {
 	changes := len(q.Add)+len(q.Remove) > 0 || q.Threshold != 0 || q.DKEK != nil || q.Rekey
 	switch {
@@ -123,6 +125,9 @@ func (r *changer) wasDone() bool { return r.Earlier != nil && r.Earlier.State ==
 // findLeaving finds the present or former members that Remove names.
 func (r *changer) findLeaving(ctx context.Context) error {
 	for _, name := range r.Remove {
+		if all := r.st.Members; len(all) == 1 && (all[0].Name == name || all[0].ID == name) {
+			return errNoneStays // findReplaced would find no other member to ask
+		}
 		old, _, err := r.findReplaced(ctx, Replacement{Node: name}, r.Add...)
 		switch gone := !wire.IsMember(r.st, old.ID); {
 		case errors.Is(err, &api.Error{Code: api.CodeNotFound}) && r.Earlier != nil:
@@ -168,7 +173,7 @@ func (r *changer) draftChange(ctx context.Context) error {
 func (r *changer) checkMembers() error {
 	staying := slices.DeleteFunc(slices.Clone(r.st.Members), func(m api.Member) bool { return r.leaves(m.ID) })
 	if len(staying) == 0 {
-		return session.Invalid("one of the present members must stay: remove it with a second command")
+		return errNoneStays
 	}
 	for _, m := range staying {
 		if !m.Reachable && (r.holds(m.ID) || slices.Contains(r.Add, m.Name)) {
