@@ -45,7 +45,9 @@ func inLostSiteOn(t *testing.T, hosted bool, test func(*testing.T, *lostSite)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := &lostSite{site: newSite(t, nodetest.Options{Hosted: hosted}), escrows: map[string][]byte{}}
+		s.setup.Threshold = 3
 		s.both(s.once)
+		s.setup.Threshold = 0
 		s.fill()
 		s.former = s.service()
 		for i, keeper := range []int{0, 1, 0} {
@@ -58,7 +60,11 @@ func inLostSiteOn(t *testing.T, hosted bool, test func(*testing.T, *lostSite)) {
 	})
 }
 
-func (s *lostSite) once(ctx context.Context, f *founder) error { return s.run(ctx, f, s.setup, nil) }
+func (s *lostSite) once(ctx context.Context, f *founder) error {
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
+	defer cancel()
+	return s.run(ctx, f, s.setup, nil)
+}
 
 func (s *lostSite) as(person int) *operator.Operator {
 	op := s.connect(s.people[person])
@@ -144,7 +150,9 @@ func (s *lostSite) service() (has service) {
 	}
 	policy, err := c.PolicyShow(ctx)
 	must(t, err)
-	has.policy = describe.Policy(policy)
+	shares, err := c.DKEKStatus(ctx)
+	must(t, err)
+	has.policy = fmt.Sprint(describe.Policy(policy), "; shares: ", shares.Threshold)
 	return has
 }
 
@@ -252,7 +260,9 @@ func TestARebuildWithOtherPeople(t *testing.T) {
 		}
 		virtualtime.Sleep(time.Hour)
 		s.setup.From.WithoutClients, s.setup.From.WithoutKeys = []string{"dave"}, []string{"app/data@1", "app/own"}
-		review("the backup is 1 hour old", "will need 2 of alice, bob", "client token, which has ended")
+		s.setup.Threshold = 2
+		review("the backup is 1 hour old", "it took 3 nodes",
+			"will need 2 of alice, bob", "client token, which has ended")
 		s.rebuild(s.once)
 		now := s.service()
 		if now.rules != "root: 2 of alice, bob\n" || strings.Count(now.clients, "\n") != 1 ||
@@ -385,7 +395,7 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 			"check value": {At: at}, "share files at": {At: at[:1], KCV: info.KCV},
 		} {
 			wantText(t, s.askBob(dkekStep, func(op *operator.Operator, terms api.CeremonyTerms) (api.Ceremony, error) {
-				q.CeremonyTerms = terms
+				q.CeremonyTerms, q.Threshold = terms, 3
 				return op.ImportDKEK(t.Context(), q)
 			}), want)
 		}
@@ -393,8 +403,54 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Approvals = 1 }), "other operators or approvals")
 		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Policy.Copies = 1 }), "another policy")
 
+		// Without his copy of the backup, Bob neither follows this plan nor approves another.
+		bob := s.as(1)
+		for _, without := range [][]string{{"root"}, nil} {
+			s.setup.From.WithoutKeys = without
+			alice := s.as(0)
+			p, err := alice.PlanSetup(t.Context(), s.setup)
+			must(t, err)
+			must(t, alice.ApprovePlan(t.Context(), p))
+			file, err := p.Encode()
+			must(t, err)
+			p, err = bob.ReadPlan(t.Context(), file)
+			must(t, err)
+			wantText(t, bob.ApprovePlan(t.Context(), p), "their own copy of the backup")
+			if p.Approved {
+				wantText(t, bob.FollowPlan(t.Context(), p, operator.PlanOptions{}), "their own copy of the backup")
+			}
+		}
+
 		s.setup.From.WithoutClients = []string{"token"} // too late: the new plan must not pretend that it is gone
 		wantText(t, s.once(t.Context(), s.people[0]), `client "token" is not in the plan`)
+	})
+}
+
+func TestARebuildDoesNotEndWithoutARule(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		s.setup.From.WithoutClients = []string{"dave"} // so that the operators alone can remove the rule
+		s.rebuild(s.until(keysStep - 1))
+		c, err := s.as(0).SetKeyRule(t.Context(), api.KeyRuleRequest{Key: "root"})
+		must(t, err)
+		bob := s.as(1)
+		review, err := bob.Review(t.Context(), c.ID)
+		must(t, err)
+		_, err = bob.Approve(t.Context(), review)
+		must(t, err)
+		wantText(t, s.once(t.Context(), s.people[0]), "key root has another rule")
+	})
+}
+
+func TestABackupOfAnUnfinishedRebuildDoesNotCount(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		s.rebuild(s.until(keysStep - 1))
+		_, err := s.as(0).RehearseRebuild(t.Context(), s.backUp(), s.escrowOf(0))
+		wantText(t, err, "was made during a rebuild")
+		s.both(s.until(resumeStep))
+		status, err := s.as(0).Client().ClusterStatus(t.Context())
+		wantText(t, fmt.Errorf("%v %v", status.Warnings, err), "the rebuild was finished")
 	})
 }
 

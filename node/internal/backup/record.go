@@ -39,10 +39,12 @@ type Contents struct {
 	Rules   int    `cbor:"3,keyasint"` // how many changes of rules there were
 	// Rekeyed is the last epoch of the former DKEK, once that opens nothing in the state; else 0.
 	Rekeyed uint64 `cbor:"4,keyasint,omitempty"`
+	// Rebuilding says that keys and clients of the former cluster may be missing. Since command version 12.
+	Rebuilding bool `cbor:"5,keyasint,omitempty"`
 }
 
 func contentsOf(view *fsm.View) Contents {
-	c := Contents{Rules: view.Count(fsm.TableRules)}
+	c := Contents{Rules: view.Count(fsm.TableRules), Rebuilding: view.Rebuilding()}
 	if cluster, ok := view.Cluster(); ok {
 		c.Version = cluster.Version
 	}
@@ -110,6 +112,7 @@ func (r *Record) before(view *fsm.View) (changes []string) {
 		{cluster.Incarnation > r.Incarnation, "the cluster was recovered or restored"},
 		{now.Rekeyed > then.Rekeyed, "the DKEK was replaced"},
 		{now.Rekeyed == 0 && then.DKEK && now.DKEK && !view.RewrapDue() && !r.facts(view).UnderPresent, "the keys were wrapped under the new DKEK"},
+		{then.Rebuilding && !now.Rebuilding, "the rebuild was finished"},
 		{now.Rules > then.Rules, "a rule was changed"},
 		{now.Version > then.Version, "the command version was raised"},
 	} {

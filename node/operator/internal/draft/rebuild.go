@@ -7,6 +7,8 @@ import (
 	"os"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
@@ -48,6 +50,9 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 	b, err := backupfile.Verify(ctx, dr.Busy, q.Backup, q.Backup)
 	if err != nil {
 		return nil, err
+	} else if b.State.Rebuilding() {
+		return nil, hints.With("take a newer backup, or the one from which that rebuild began",
+			fmt.Errorf("%s was made during a rebuild, and may lack keys, clients and rules", q.Backup))
 	} else if _, ok := b.State.Proven(); !ok {
 		return nil, hints.With("take a newer backup", fmt.Errorf("%s was made before the cluster had a DKEK", q.Backup))
 	}
@@ -118,8 +123,9 @@ func (r *rebuilder) kcv() string {
 	return proven.KCV.String()
 }
 
-// addRebuild adds the steps that restore the backup to a draft that ends with its plan.Create, and adapts the others.
-func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s Setup, d *engine.Draft) error {
+// addRebuild adds the steps that restore the backup to a draft that ends with its plan.Create. It adapts the
+// earlier steps, and the threshold of the escrow in s.
+func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *engine.Draft) error {
 	first, create := d.Steps[0].(*plan.Init), d.Steps[len(d.Steps)-1].(*plan.Create)
 	devices, err := dr.newDevices(ctx, r, d.Members)
 	if err != nil {
@@ -136,9 +142,15 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s Setup, d *eng
 	policy := r.policyFor(s, len(d.Members))
 	first.Name, first.RebuiltFrom = cmp.Or(s.Name, r.former.Name), r.formerIDs()
 	// Until the end, the policy admits every key of the backup, and does not wait for copies.
-	first.Policy = new(apiform.Policy(fsm.Policy{Legacy: keys.legacyTypes()}))
+	interim := policy
+	interim.Copies, interim.Legacy = 1, keys.legacyTypes()
+	first.Policy = new(apiform.Policy(interim))
 	first.DualControl, create.DualControl = policy.DualControl, policy.DualControl
-	create.Threshold = cmp.Or(s.Threshold, policy.LeastThreshold(len(d.Members)))
+	proven, _ := r.backup.State.Proven()
+	create.Threshold = max(r.threshold("nodes", proven.Plan, s.Threshold, len(d.Members)), policy.Threshold)
+	if file, err := escrow.Parse(s.DKEK.Escrow); err == nil && !s.NoEscrow {
+		s.EscrowThreshold = r.threshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))
+	}
 	d.Backup = &r.own
 	d.Steps = slices.Concat(d.Steps, changes, []plan.Terms{keys.step, &plan.Resume{Policy: apiform.Policy(policy)}})
 	return nil
@@ -173,7 +185,7 @@ func (dr *Drafter) newDevices(
 }
 
 // policyFor returns the backup's policy, as far as the new cluster can keep it.
-func (r *rebuilder) policyFor(s Setup, nodes int) fsm.Policy {
+func (r *rebuilder) policyFor(s *Setup, nodes int) fsm.Policy {
 	policy := r.former.Policy
 	policy.Rebuilding = false
 	if policy.Copies > nodes {
@@ -189,6 +201,18 @@ func (r *rebuilder) policyFor(s Setup, nodes int) fsm.Policy {
 		policy.DualControl = false
 	}
 	return policy
+}
+
+// threshold returns the given one, or else a majority. A higher former one stays, unless there are fewer holders.
+func (r *rebuilder) threshold(who string, former dkek.Plan, given, holders int) int {
+	threshold := cmp.Or(given, holders/2+1)
+	if given == 0 && holders >= len(former.Holders) {
+		threshold = max(threshold, former.Threshold)
+	}
+	if threshold < former.Threshold {
+		r.warn("it took %d %s to assemble the DKEK, and will take only %d", former.Threshold, who, threshold)
+	}
+	return threshold
 }
 
 // formerIDs returns the clusters whose tokens go on working, the newest first.

@@ -37,6 +37,7 @@ type backupKeys struct {
 	step      *plan.Import
 	classes   map[keyClass][]string // under the chosen DKEK
 	otherDKEK []string
+	copies    map[keyClass]int // the most that a key of the class wants
 }
 
 func (k *backupKeys) sortedClasses() []keyClass {
@@ -68,8 +69,8 @@ func (r *rebuilder) scanKeys(
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || devices != nil && homes == nil
 	}
 	var wanted verify.KeySet
-	found, byID := &backupKeys{classes: map[keyClass][]string{}}, map[fsm.KeyID]*fsm.Key{}
-	unknown := slices.Clone(r.WithoutKeys)
+	found := &backupKeys{classes: map[keyClass][]string{}, copies: map[keyClass]int{}}
+	byID, unknown := map[fsm.KeyID]*fsm.Key{}, slices.Clone(r.WithoutKeys)
 	again, err := backupfile.Scan(ctx, busy, r.Backup, func(key *fsm.Key) { byID[key.ID] = key }, func(v *fsm.Version) {
 		key := cmp.Or(byID[v.Key], &fsm.Key{})
 		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
@@ -79,6 +80,7 @@ func (r *rebuilder) scanKeys(
 		case v.BlobUnder(kcv) == nil:
 			found.otherDKEK = append(found.otherDKEK, name)
 		default:
+			found.copies[class] = max(found.copies[class], key.Policy.Copies)
 			if found.classes[class] = append(found.classes[class], name); !r.own.Options.Skip(key, v) {
 				wanted.Add(asImported(key, v, kcv))
 			}
@@ -169,7 +171,11 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 	}
 	for _, class := range found.sortedClasses() {
 		keys := fmt.Sprintf("%s (%s, wrapped for %s)", wire.SomeOf(found.classes[class]), class.keyType, class.blobKind)
-		switch _, homes := wire.ImportAt(devices, string(class.keyType), class.blobKind); {
+		_, homes := wire.ImportAt(devices, string(class.keyType), class.blobKind)
+		if most := found.copies[class]; homes != nil && most > len(homes) {
+			r.warn("keys of type %s wanted up to %d copies, and will want %d", class.keyType, most, len(homes))
+		}
+		switch {
 		case len(homes) == len(devices):
 		case homes == nil:
 			hint = "add a node whose device can, such as a temporary one with a software device, " +

@@ -144,7 +144,7 @@ func (dr *Drafter) draftSetup(
 	}
 	d.Steps = append(d.Steps, create)
 	if backup != nil {
-		if err := dr.addRebuild(ctx, backup, s, &d); err != nil {
+		if err := dr.addRebuild(ctx, backup, &s, &d); err != nil {
 			return d, err
 		}
 	}

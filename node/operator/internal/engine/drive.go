@@ -221,8 +221,7 @@ func (r *Run) awaitCeremony(ctx context.Context, begun begunStep) (c api.Ceremon
 		}
 		text := fmt.Sprintf("%s: %s", begun.Step, verbs.ProgressText(c))
 		if c.State == api.CeremonyOpen {
-			text += fmt.Sprintf("; approvers run nodectl plan approve %.16s; %s",
-				r.plan.ID, r.notApprovedBy(awaited(begun.Step, c)))
+			text += fmt.Sprintf("; approvers %s; %s", r.plan.howToApprove(), r.notApprovedBy(awaited(begun.Step, c)))
 		}
 		r.report(text)
 		return false, r.attendIfValid(ctx, begun.Step)

@@ -119,8 +119,8 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *Reviewed) error {
 	}
 	if err := e.reviewPlan(p, own, p.Reports); err != nil || p.Refusal != nil {
 		return cmp.Or(err, p.Refusal)
-	} else if p.Approved {
-		return nil
+	} else if err := p.checkOwnBackup(); err != nil || p.Approved {
+		return err
 	}
 	e.cancelInfeasible(ctx, p)
 	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})

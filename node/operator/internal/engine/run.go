@@ -137,6 +137,9 @@ func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*
 	case !p.Approved:
 		return nil, session.Invalid("you have not approved plan %.16s", p.ID)
 	}
+	if err := p.checkOwnBackup(); err != nil {
+		return nil, err
+	}
 	r.shared.reports = p.Posted().Reports
 	r.shared.progress.Signature = reportOf(p.Reports, own).Signature
 	for _, m := range p.Doc.Members {

@@ -32,6 +32,24 @@ type OwnBackup struct {
 	Warnings []string          // for the review: what does not come back as it was
 }
 
+// checkOwnBackup refuses a plan that imports a backup, unless the caller has drafted the same plan from their own copy.
+// Otherwise the digest of the keys would be the author's word, and nobody would see what is left out.
+func (p *Reviewed) checkOwnBackup() error {
+	if p.Backup != nil || plan.Find[*plan.Import](p.Steps) == nil {
+		return nil
+	}
+	return hints.With("give the same nodectl cluster setup --from as its author",
+		errors.New("this plan is a rebuild, which each operator must compare with their own copy of the backup"))
+}
+
+// howToApprove says what the other approvers of a plan do.
+func (p *Reviewed) howToApprove() string {
+	if p.Backup != nil {
+		return "give the same command"
+	}
+	return fmt.Sprintf("run nodectl plan approve %.16s", p.ID)
+}
+
 // FormerPath is where a rebuild keeps the cluster file that was at path.
 func FormerPath(path, cluster string) string { return fmt.Sprintf("%s.former-%.8s", path, cluster) }
 
@@ -73,9 +91,6 @@ func (*importRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, err
 
 func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	own := r.plan.Backup
-	if own == nil {
-		return none, hints.With("give nodectl cluster setup --from again", errors.New("this step needs the backup"))
-	}
 	st, err := r.Client.ClusterStatus(ctx)
 	if err != nil {
 		return none, err

@@ -143,7 +143,7 @@ func (s *joinRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, 
 }
 
 func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
-	request, err := r.enterRequest(step, fmt.Sprintf("run nodectl plan approve %.16s", r.plan.ID))
+	request, err := r.enterRequest(step, r.plan.howToApprove())
 	if err != nil {
 		return none, err
 	}

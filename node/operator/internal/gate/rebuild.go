@@ -36,16 +36,18 @@ func (g *Gate) guardRebuilding(ctx context.Context) error {
 	return err
 }
 
-// guardResume checks that a majority has exactly the planned keys, and no other clients than the planned ones.
+// guardResume checks that a majority has exactly the planned keys, all planned rules, and no unplanned client.
 func (g *Gate) guardResume(ctx context.Context, step *plan.Step) error {
 	var difference string
+	comparisons := []func(context.Context) (string, error){g.keyDifference, g.ruleDifference, g.clientDifference}
 	same, err := g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
-		found, err := g.keyDifference(ctx)
-		if found == "" && err == nil {
-			found, err = g.clientDifference(ctx)
+		for _, compare := range comparisons {
+			if found, err := compare(ctx); found != "" || err != nil {
+				difference = cmp.Or(found, difference)
+				return false, err
+			}
 		}
-		difference = cmp.Or(found, difference)
-		return found == "", err
+		return true, nil
 	})
 	if same || err != nil {
 		return err
@@ -77,6 +79,23 @@ func (g *Gate) keyDifference(ctx context.Context) (string, error) {
 			words.Count(present.Len(), "key version"), planned.Versions), nil
 	}
 	return "a key has another name, state, usage or list of clients than in the backup", nil
+}
+
+func (g *Gate) ruleDifference(ctx context.Context) (string, error) {
+	list, err := describe.AllRules(ctx, g.Session.Client.KeyRuleList)
+	if err != nil {
+		return "", err
+	}
+	present := map[string]fsm.KeyRule{}
+	for _, rule := range list.Rules {
+		present[rule.Key] = describe.RuleFromWire(rule)
+	}
+	for _, step := range g.Plan.Steps {
+		if c, ok := step.Terms.(*plan.RuleChange); ok && !present[c.Key].Equal(describe.RuleFromWire(c.After)) {
+			return "key " + c.Key + " has another rule than in the plan", nil
+		}
+	}
+	return "", nil
 }
 
 func (g *Gate) clientDifference(ctx context.Context) (string, error) {

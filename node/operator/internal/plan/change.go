@@ -74,8 +74,11 @@ func linkChanges(steps []*Step) {
 
 // ChangedMeanwhile is the error of a step that does not find the value which it is to replace.
 func (step *Step) ChangedMeanwhile(what string) error {
-	return hints.With(fmt.Sprintf("run nodectl plan cancel %.16s, and give the same command again", step.Plan.ID),
-		fmt.Errorf("%s has changed since the plan was made", what))
+	hint := fmt.Sprintf("run nodectl plan cancel %.16s, and give the same command again", step.Plan.ID)
+	if Find[*Import](step.Plan.Steps) != nil { // a new plan would have the same step
+		hint = "give the backup and the flags with which the rebuild began, or begin again on wiped nodes"
+	}
+	return hints.With(hint, fmt.Errorf("%s has changed since the plan was made", what))
 }
 
 // PolicyChange changes the policy, or how many operators must approve.

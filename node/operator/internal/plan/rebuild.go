@@ -27,9 +27,11 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 	headline := fmt.Sprintf("the backup is %s old (%s): newer keys are missing, and keys and clients "+
 		"that were revoked since then will work again", words.Duration(age), words.Time(s.Made))
 	return Facts{
-		Text:     "import " + words.Count(s.Versions, "key version") + " from the backup",
-		Details:  []string{"hash of the backup: " + s.Backup, "digest of the keys: " + s.Digest},
-		Headline: headline, Warnings: []string{headline}, Evidence: ByAuthor,
+		Text:    "import " + words.Count(s.Versions, "key version") + " from the backup",
+		Details: []string{"hash of the backup: " + s.Backup, "digest of the keys: " + s.Digest},
+		Warnings: []string{headline, "the keys will count as imported: until a key is rotated, " +
+			"one operator can import another wrapped key as its next version"},
+		Headline: headline, Evidence: ByAuthor,
 	}, nil
 }
 
