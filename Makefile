@@ -33,7 +33,7 @@ $(TESTING): export GOFLAGS := $(shell go env GOFLAGS) -trimpath -gcflags=all=-dw
 
 .PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire performance bench released
-.PHONY: vuln bench-peer bench-size rig rig-up rig-down rig-test rig-soak rig-speed
+.PHONY: vuln bench-peer bench-size rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
 
 help: ## lists what make can do here
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { \
@@ -242,6 +242,15 @@ rig-up: build-hardware ## five custodians in containers, set up as a cluster; DE
 			echo "$$node ended: $$(docker logs --tail 1 $$node 2>&1)" >&2; \
 		done; \
 		echo "the rig is not up: mend what is said above, and make rig-up again" >&2; exit 1; }; }
+	@ended=$$(docker wait custodian-setup); docker logs custodian-setup; exit $$ended
+
+rig-rebuild: FROM = operator
+rig-rebuild: ## removes their containers and volumes, and rebuilds the cluster from operator/rebuild.backup; DEVICE as for rig-up
+	bin/nodectl --cluster "$(FROM)/cluster.json" cluster backup inspect "$(FROM)/rebuild.backup" \
+		--escrow "$(FROM)/alice.escrow" --identity "$(FROM)/alice.key"
+	$(COMPOSE) down -v -t 0
+	tar -c -C "$(FROM)" . | $(COMPOSE) run --rm -T --no-deps --entrypoint tar setup -x -C /operator
+	$(COMPOSE) up -d --no-build
 	@ended=$$(docker wait custodian-setup); docker logs custodian-setup; exit $$ended
 
 rig-down: ## ends them, and removes all that rig-up made: their data, their images, the copy of the operator's folder

@@ -41,6 +41,11 @@ func (c *containers) operator(folder string) {
 	c.docker("cp", "custodian-setup:/operator/.", folder)
 }
 
+func (c *containers) rebuild(_ []*proctest.Node, folder, device string) {
+	c.t.Helper()
+	order(c.t, nil, "make", "-C", "../../../..", "rig-rebuild", "FROM="+folder, "DEVICE="+device)
+}
+
 func (c *containers) kill(n *proctest.Node)   { c.docker("kill", "-s", "KILL", container(n)) }
 func (c *containers) stop(n *proctest.Node)   { c.docker("stop", "-t", "30", container(n)) }
 func (c *containers) start(n *proctest.Node)  { c.docker("start", container(n)) }

@@ -264,6 +264,18 @@ func (m *namespaces) disk(n *proctest.Node, own bool) string {
 	return m.path(site(n), "data")
 }
 
+func (m *namespaces) rebuild(nodes []*proctest.Node, folder, _ string) {
+	m.t.Helper()
+	for _, n := range nodes {
+		m.kill(n)
+		order(m.t, nil, "find", m.path(site(n), "data"), m.path(site(n), "beside"), m.path("operator"), "-mindepth", "1", "-delete")
+	}
+	order(m.t, nil, "cp", "-a", folder+"/.", m.path("operator"))
+	for _, n := range nodes {
+		m.start(n)
+	}
+}
+
 // operator first makes the cluster with docker/setup.sh, once every node answers.
 func (m *namespaces) operator(folder string) {
 	m.t.Helper()

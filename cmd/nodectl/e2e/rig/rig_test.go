@@ -82,9 +82,14 @@ func TestRig(t *testing.T) {
 	r := startRig(t, proctest.Seed(t), docker)
 	defer r.logs()
 	t.Logf("on %v, with devices %s", r.machines, r.device)
+	r.rebuilt()
+	plan := r.plan()
+	if len(plan) > 0 {
+		r.buildPrograms()
+	}
 	began := time.Now()
 	stop, checked := r.busy(), r.scraped()
-	r.walk(began)
+	r.walk(plan, began)
 	checked()
 	r.rivals.AwaitEnough()
 	stop()
@@ -104,13 +109,12 @@ func TestRig(t *testing.T) {
 }
 
 // walk causes every fault once, or repeats them until its time is over.
-func (r *rig) walk(began time.Time) {
+func (r *rig) walk(plan []fault, began time.Time) {
 	r.T.Helper()
 	limit, err := time.ParseDuration(cmp.Or(os.Getenv(rigTime), "0s"))
 	if err != nil {
 		r.T.Fatalf("%s: %v", rigTime, err)
 	}
-	plan := r.plan()
 	for i := 0; limit == 0 && i < len(plan) || limit > 0 && time.Since(began) < limit; i++ {
 		if i > 0 && i%len(plan) == 0 {
 			r.rng.Shuffle(len(plan), func(i, j int) { plan[i], plan[j] = plan[j], plan[i] })
@@ -141,15 +145,20 @@ func (r *rig) befall(m fault, n *proctest.Node) {
 // need them.
 func (r *rig) plan() []fault {
 	r.T.Helper()
+	plan := slices.DeleteFunc(allFaults(), func(m fault) bool {
+		return m.card && r.device != "smartcard-hsm" || m.once && os.Getenv(rigTime) != "" || !r.selects(m.name)
+	})
+	r.rng.Shuffle(len(plan), func(i, j int) { plan[i], plan[j] = plan[j], plan[i] })
+	return plan
+}
+
+func (r *rig) selects(name string) bool {
+	r.T.Helper()
 	only, err := regexp.Compile(os.Getenv(rigOnly))
 	if err != nil {
 		r.T.Fatalf("%s: %v", rigOnly, err)
 	}
-	plan := slices.DeleteFunc(allFaults(), func(m fault) bool {
-		return m.card && r.device != "smartcard-hsm" || m.once && os.Getenv(rigTime) != "" || !only.MatchString(m.name)
-	})
-	r.rng.Shuffle(len(plan), func(i, j int) { plan[i], plan[j] = plan[j], plan[i] })
-	return plan
+	return only.MatchString(name)
 }
 
 func startRig(t *testing.T, seed uint64, docker bool) *rig {
@@ -200,12 +209,16 @@ func startRig(t *testing.T, seed uint64, docker bool) *rig {
 	r.rivals = proctest.NewRivals(p)
 	r.rivals.Folder = r.l.Folder + "-rival"
 	r.rivals.StaleFor(p, rigStale)
+	return r
+}
+
+// buildPrograms builds the programs that faults install.
+func (r *rig) buildPrograms() {
 	r.reads = r.version() + 1
 	r.patched = r.build("patched", r.reads, "faults")
 	if r.next = r.patched; os.Getenv(rigTime) == "" { // a timed run saves this build, which takes a minute
 		r.next = r.build("next", r.reads)
 	}
-	return r
 }
 
 // meet finds out which nodes are on the machines now, after earlier runs.
