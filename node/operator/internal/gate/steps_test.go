@@ -10,7 +10,7 @@ import (
 )
 
 func TestEveryStepWithACeremonyHasItsComparison(t *testing.T) {
-	withoutCeremony := []string{"init", "remove", "drop", "adopt", "backup"}
+	withoutCeremony := []string{"init", "remove", "drop", "adopt", "import", "backup"}
 	isCompared := func(terms plan.Terms) (compared bool) {
 		defer func() { compared = recover() != nil || compared }() // a comparison reads what an empty Open lacks
 		return !errors.Is(CheckStep(&plan.Step{Terms: terms}, &fsm.Open{}), errNoCeremony)

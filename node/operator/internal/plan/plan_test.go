@@ -44,7 +44,7 @@ func TestMalformedPlansAreRefused(t *testing.T) {
 		{`"format":1`, `"format":1,"more":1`, "unknown field"},
 		{`"terms":{}`, `"terms":{"more":1}`, "unknown field"},
 		{`"terms":{}`, `"terms":null`, "canonical"},
-		{`"backup"`, `"export"`, "unknown kind"},
+		{`"backup"`, `"other"`, "unknown kind"},
 		{`"intention":""`, `"intention":"\u001b[2J"`, "one line"},
 		{`"deadline":"0001`, `"deadline":"0002`, "must last"},
 		{`"approvals":1`, `"approvals":2`, "the operators"},
