@@ -7,6 +7,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"time"
 
@@ -27,6 +28,7 @@ type backup struct {
 	members []string
 	governs uint64
 	rules   map[string]*rule // nil just after a restore, when the log may lack some
+	policy  api.Policy       // valid unless rules is nil
 	thefts  []*theft         // that were reported
 	file    []byte
 	content *fsm.Backup // only to be read: a restore changes its backup
@@ -84,6 +86,13 @@ func (b *backup) openedBy(kcv string) (opened, closed []string) {
 	return opened, closed
 }
 
+// fits reports whether files are of the backup's DKEK, or of another one that opens some of its keys.
+func (b *backup) fits(files *dkekCopy) bool {
+	opened, _ := b.openedBy(files.kcv)
+	proven, _ := b.state().Proven()
+	return len(opened) > 0 || proven.KCV.String() == files.kcv
+}
+
 func (w *world) memberNames() (all []string) {
 	for _, m := range w.members {
 		all = append(all, m.Name)
@@ -103,9 +112,9 @@ func (w *world) keepBackup(file []byte) *backup {
 func (w *world) describeBackup(file []byte, number int) *backup {
 	b := &backup{
 		number: number, model: w.model.clone(), at: w.now(), members: w.memberNames(), governs: w.governs,
-		cluster: w.cluster, thefts: w.reportedThefts(), file: file, content: parseBackup(file),
+		cluster: w.cluster, thefts: w.reportedThefts(), file: file, content: parseBackup(file), policy: w.policy,
 	}
-	if w.settled || !w.restored {
+	if !w.outage || !w.restored {
 		b.rules = maps.Clone(w.rules)
 	}
 	return b
@@ -175,13 +184,28 @@ func (w *world) copyScheduled(present *fsm.View) {
 				continue // a newer one has just replaced it
 			}
 			b := w.describeBackup(file, len(w.scheduledBackups)+1)
-			b.path, b.rules, b.thefts = path, nil, nil
+			b.path, b.thefts = path, nil
+			if present == nil || !reflect.DeepEqual(serviceOf(b.state()), serviceOf(present)) {
+				b.rules = nil
+			}
 			if present == nil || !slices.Equal(keyRows(b.state()), keyRows(present)) {
 				b.model = model{}
 			}
 			w.scheduledBackups = append(w.scheduledBackups, b)
 		}
 	}
+}
+
+// service is what a state has about the use of its keys.
+type service struct {
+	clients []*fsm.Client
+	rules   []*fsm.RuleRecord
+	policy  fsm.Policy
+}
+
+func serviceOf(state *fsm.View) service {
+	cluster, _ := state.Cluster()
+	return service{slices.Collect(state.Clients()), slices.Collect(state.NewestRules()), cluster.Policy}
 }
 
 // keyRows prints what a state has about its keys, apart from their blobs.

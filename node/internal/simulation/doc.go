@@ -29,7 +29,8 @@
 //
 // Escrow and share files, backups, cluster files and stolen devices outlast the machines (kept_test.go).
 // Each settled status is compared with them. After the loss of all machines, the run goes on in a
-// cluster that is rebuilt from these files alone.
+// cluster that is rebuilt from these files alone: mostly by a plan (rebuild_plan_test.go), and otherwise by single
+// commands. Few seeds get that far, so the flag -rebuilds adds such a loss to each.
 //
 // About half of the approvals, of the calls of world.open and of the steps of a rekey go through package
 // operator, with each person's own cluster file. Its process is killed at a random event or write, and another

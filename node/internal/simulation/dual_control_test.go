@@ -39,5 +39,6 @@ func (w *world) setDualControl(on bool) {
 	policy.DualControl = &on
 	w.say("%v sets dual control to %v", c, on)
 	w.approve(w.openGovern(c, api.GovernRequest{Policy: &policy}).ID, w.enoughOperators())
+	w.policy = policy
 	w.governs++
 }

@@ -26,7 +26,8 @@ type dkekCopy struct {
 	number int
 	kcv    string
 	enter  enterFiles
-	files  int // how many are entered
+	files  int    // how many are entered
+	escrow []byte // one of the files; nil for an export
 
 	ceremony  string
 	cluster   *nodetest.Cluster       // only to be compared
@@ -188,6 +189,7 @@ func (w *world) keepEscrow(e escrowPeople, c api.Ceremony) {
 	operators := names(w.cluster.Operators)
 	kept := w.keepCopy(c, e.request.Threshold, enter)
 	kept.combined, kept.operators = e.combine(contents), those(operators, func(name string) bool { return contents[name] != nil })
+	kept.escrow = contents["notary"]
 	w.escrow, w.escrowOf = c.ID, kept.kcv
 }
 

@@ -48,6 +48,7 @@ type kept struct {
 	scheduledBackups []*backup
 	clusterFiles     []*clusterFile
 	thefts           []*theft
+	formerGoverns    uint64 // of all lost clusters, so that no new operator gets the name of an earlier one
 }
 
 // newestState returns the state of the running member that has come furthest, or nil.

@@ -30,6 +30,7 @@ type workstations struct {
 	before   map[string]string  // the backup from before a rekey, by the check value of the DKEK that it replaces
 	imported map[string]bool    // the backups in the folder that are among those that people keep
 
+	founders     []*person    // who are setting the cluster up, and so have no file of it yet
 	unfinished   *command     // whose plan was left alone or cancelled
 	stoppedPlan  *stoppedPlan // the last plan, or nil
 	lostJournal  bool         // an author has, and so cannot tell a spare from a member that held a share before
@@ -84,11 +85,15 @@ func (c watchedConn) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
-// ownClusterFile reads a person's cluster file. Whoever has none with a present member gets a copy.
+// ownClusterFile reads a person's cluster file. Whoever has none with a present member gets a copy, but a
+// founder's may be nil, or of the former cluster.
 func (w *world) ownClusterFile(p *person) (*client.ClusterFile, string) {
 	path := filepath.Join(w.folder, p.Name, "cluster.json")
 	file, err := client.ReadClusterFile(path)
 	allEnds.require(err == nil || errors.Is(err, fs.ErrNotExist), "the cluster file of %s: %v", p.Name, err)
+	if slices.Contains(w.founders, p) {
+		return file, path
+	}
 	if err != nil || !slices.ContainsFunc(file.Cluster.Members, w.isMember) {
 		need(len(w.running()) > 0)
 		byIndex := func(a, b *member) int { return cmp.Compare(a.View().Index(), b.View().Index()) }
@@ -114,7 +119,12 @@ func (w *world) operatorOf(ctx context.Context, p process, kill func()) *operato
 	}
 	notified, written := killAt(p.lastEvent), killAt(p.lastWrite)
 	file, path := w.ownClusterFile(p.person)
-	config := file.Config(p.Key)
+	var config client.Config
+	if file != nil {
+		config = file.Config(p.Key)
+	} else {
+		config = client.Config{Key: p.Key, Addresses: []string{p.at.Addr()}, Members: []string{p.at.Fingerprint().String()}}
+	}
 	if at := slices.Index(config.Addresses, p.at.Addr()); at > 0 {
 		config.Addresses = slices.Concat(config.Addresses[at:], config.Addresses[:at])
 	}

@@ -55,6 +55,7 @@ func peopleActions() []action {
 			policy.StaleForSeconds, policy.DeleteAfterSeconds = pick(w, []int64{0, 20, 3600}), pick(w, []int64{3600, 7 * 86400})
 			w.say("%v changes the policy to %+v", c, policy)
 			w.approve(w.openGovern(c, api.GovernRequest{Policy: &policy}).ID, w.enoughOperators())
+			w.policy = policy
 			w.governs++
 		}},
 	}
@@ -118,7 +119,7 @@ func (w *world) replaceOperator() {
 		w.settle()
 	}
 	others := those(w.cluster.Operators, func(p *person) bool { return p != gone })
-	c, added := w.somewhere(pick(w, others)), nodetest.NewOperator(fmt.Sprintf("operator-%d", firstOperators+w.governs))
+	c, added := w.somewhere(pick(w, others)), nodetest.NewOperator(fmt.Sprintf("operator-%d", firstOperators+w.formerGoverns+w.governs))
 	w.say("%v replaces %s by %s", c, gone.Name, added.Name)
 	opened := w.openGovern(c, api.GovernRequest{
 		Add: []api.OperatorKey{{Name: added.Name, Public: added.Public().Public}}, Remove: []string{gone.Public().Fingerprint().String()},

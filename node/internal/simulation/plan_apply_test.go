@@ -165,7 +165,7 @@ func (f *appliedFile) observe(w *world, done bool) {
 	allEnds.require(err == nil, "%v", err)
 	plansEnd.require(!done || f.changes(now) == nil, "the plan is done, and the cluster has %+v", now)
 	_, operators := c.at.Pins()
-	w.governs, w.governBegun = operators.Number-1, operators.Number
+	w.governs, w.governBegun, w.policy = operators.Number-1, operators.Number, now.policy
 	if !w.rules[f.key].is(now.rule) {
 		plansEnd.require(f.rule.is(now.rule), "%s has neither its former rule nor the new one: %+v", f.key, now.rule)
 		if delete(w.rules, f.key); f.rule != nil {

@@ -119,8 +119,11 @@ func (w *world) startSpare(spare *member, view *fsm.View) string {
 // setUpSpare does the last part of nodectl node setup, which a member refuses.
 func (w *world) setUpSpare(spare *member, view *fsm.View) {
 	spare.Node.Device(w.ctx())
-	cluster, _ := view.Cluster()
-	q := api.SetupPrepareRequest{Approvals: neededOperators, Cluster: cluster.ID.String()}
+	q := api.SetupPrepareRequest{Approvals: neededOperators}
+	if view != nil { // otherwise it is for a new cluster
+		cluster, _ := view.Cluster()
+		q.Cluster = cluster.ID.String()
+	}
 	for _, p := range w.cluster.Operators {
 		q.Operators = append(q.Operators, api.OperatorKey{Name: p.Name, Public: p.Public().Public})
 	}

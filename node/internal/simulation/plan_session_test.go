@@ -32,6 +32,9 @@ type session struct {
 	cancelled  bool
 	undoFault  func() // nil unless the fault of beginFault lasts
 
+	approverRuns func(planProgress) program
+	attend       func(planProgress) error // if set, what people do at the machines: at each progress, and each second
+
 	mu       sync.Mutex
 	progress planProgress
 }
@@ -53,7 +56,7 @@ var errLeft = errors.New("the plan is left unfinished")
 func (w *world) newSession(c *command, needed []*person) *session {
 	s := &session{
 		world: w, command: c, processes: map[*person]func(){}, exits: make(chan exit), advanced: make(chan struct{}, 1),
-		kills: w.rand.IntN(6), incidentAt: w.rand.Float64(),
+		kills: w.rand.IntN(6), incidentAt: w.rand.Float64(), approverRuns: approving,
 	}
 	for _, p := range shuffled(w, w.cluster.Operators) {
 		if p != c.author && (len(s.approvers) < neededOperators-1 || slices.Contains(needed, p) || w.oneIn(4)) {
@@ -118,7 +121,7 @@ func approving(plan planProgress) program {
 func (s *session) launch(who *person) {
 	p, run := process{caller: s.somewhere(who)}, s.drive
 	if who != s.author {
-		run = approving(s.shown())
+		run = s.approverRuns(s.shown())
 	}
 	if s.kills--; s.kills >= 0 {
 		p = s.doomed(p.caller, pick(s.world, []int64{10, 30, 100}))
@@ -158,7 +161,10 @@ func (s *session) run() (err error) {
 	s.settled = false
 	s.publish(planProgress{})
 	s.launch(s.author)
-	var repairDue <-chan time.Time
+	var repairDue, seconds <-chan time.Time
+	if s.attend != nil {
+		seconds = time.Tick(time.Second)
+	}
 	if s.undoFault != nil {
 		repairDue = time.After(faultLasts)
 	}
@@ -180,7 +186,11 @@ func (s *session) run() (err error) {
 				s.awaitsDrills = true
 				return s.leave()
 			}
-			err = s.causeIncident(now)
+			if err = s.causeIncident(now); err == nil && s.attend != nil {
+				err = s.attend(now)
+			}
+		case <-seconds:
+			err = s.attend(s.shown())
 		case <-repairDue:
 			s.endFault()
 		case e := <-s.exits:

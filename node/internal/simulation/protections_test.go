@@ -203,7 +203,7 @@ func TestFilesOfAnImportedDKEKCountUntilTheDrop(t *testing.T) {
 		w.ask(w.operator(), api.KeyCreate, api.KeyCreateRequest{Name: "ec-a", Type: string(typeOf("ec-a"))}, &key)
 		w.made(w.operator(), key)
 		w.makeEscrow()
-		w.rebuild(w.dkekCopies[0], w.storeBackup(w.operator()))
+		w.rebuildByCommands(w.dkekCopies[0], w.storeBackup(w.operator()))
 		rekeying = w.carryOut(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal}) == ""
 		w.settle()
 	}

@@ -5,9 +5,15 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"math/rand/v2"
 	"slices"
+	"strings"
+	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 )
@@ -21,31 +27,59 @@ func (w *world) loseAllMachines() {
 			from, b = pick(w, w.copiesOf(kcv)), named
 		}
 	}
+	if !w.faulty && w.reached(fsm.Since(fsm.KindPermitUsed)) && len(w.inState(api.VersionPending)) == 0 && w.oneIn(3) {
+		w.settle()
+		w.setDualControl(true) // most real clusters have it, but the other actions expect it off
+		b = w.storeBackup(w.operator())
+	}
 	w.say("all machines are lost")
 	w.rebuild(from, b)
 }
 
-// replaceCluster ends all nodes, and goes on with a blank cluster on new machines, at the same addresses.
-func (w *world) replaceCluster() {
+// forgetCluster ends all nodes, and leaves only what exists outside the machines.
+func (w *world) forgetCluster() {
 	w.end()
-	s, kept, people, random, story, ahead := w.setup, w.kept, w.people, w.rand, w.story, w.ahead.Load()
-	s.version, s.mixed = fsm.CommandVersion, false
+	time.Sleep(time.Duration(w.ahead.Load())) // people's clocks catch up, which is cheap without heartbeats
+	w.formerGoverns += w.governs
+	s, kept, people, random, story, issuer, session := w.setup, w.kept, w.people, w.rand, w.story, w.issuer, w.session
+	s.version = fsm.CommandVersion
 	*w = *newWorld(w.t, s)
-	w.kept, w.people, w.rand, w.story = kept, people, random, story
-	w.ahead.Store(ahead)
+	w.kept, w.people, w.rand, w.story, w.issuer, w.session = kept, people, random, story, issuer, session
 	for _, t := range w.thefts {
 		t.reported = false
 	}
-	w.startBlank()
+}
+
+// replaceCluster goes on with a blank cluster on new machines, at the same addresses.
+func (w *world) replaceCluster() {
+	w.forgetCluster()
+	w.mixed = false
+	story := w.story
+	w.startBlank(firstNodes)
 	for _, name := range clientNames {
 		w.addClient(w.operator(), name)
 	}
 	w.story = story
 }
 
-// rebuild follows repair-everything.md. Each version that the DKEK opens must come back, and the import must fail or
-// name each other one. The run goes on in the new cluster.
+// rebuild goes on in a new cluster with what a DKEK opens of a backup. The result of a plan can be checked only if the
+// rules of the backup are known.
 func (w *world) rebuild(from *dkekCopy, b *backup) {
+	if fitting := those(w.dkekCopies, b.fits); !b.fits(from) && len(fitting) > 0 && !w.oneIn(3) {
+		from = pick(w, fitting) // a plan tries the others first
+	}
+	if b.rules == nil || !b.fits(from) || !*rebuilds && w.oneIn(5) {
+		w.rebuildByCommands(from, b)
+	} else {
+		w.rebuildByPlan(from, b)
+	}
+	w.mayReportThefts()
+	w.resumeApplications()
+}
+
+// rebuildByCommands uses the released single commands. Each version that the DKEK opens must come back, and the import
+// must fail or name each other one.
+func (w *world) rebuildByCommands(from *dkekCopy, b *backup) {
 	opened, closed := b.openedBy(from.kcv)
 	w.say("  a new cluster gets %v, which opens %v of %v, and not %v", from, opened, b, closed)
 	w.replaceCluster()
@@ -67,7 +101,6 @@ func (w *world) rebuild(from *dkekCopy, b *backup) {
 	}
 	w.settle()
 	w.compareKeys(w.members[:1])
-	w.mayReportThefts()
 }
 
 // importKeys imports a backup, and gives those keys a rule for which the import asks.
@@ -124,4 +157,70 @@ func (w *world) takeImported(b *backup, leftOut []string) {
 	}
 	maps.DeleteFunc(w.settings, func(name string, _ keySettings) bool { return w.newest(name) == nil })
 	maps.DeleteFunc(w.labels, func(name, _ string) bool { return w.newest(name) == nil })
+}
+
+// withRebuild inserts files of the DKEK, a backup and the loss of all machines, if the flag asks for that.
+func (s script) withRebuild() script {
+	if !*rebuilds {
+		return s
+	}
+	r, drawn := rand.New(rand.NewPCG(s.seed, 4)), s.steps
+	named := func(names ...string) (steps []step) {
+		for _, name := range names {
+			steps = append(steps, step{actionNamed(name), r.Uint64()})
+		}
+		return steps
+	}
+	const rekey = "take one step of a rekey"
+	late := those(named("replace an operator", "remove a client", rekey, rekey, rekey, "create", "delete", "escrow"),
+		func(step) bool { return r.IntN(2) == 0 })
+	s.steps = slices.Concat(named("create", "set a rule", "limit a client", "export the DKEK"), drawn[:12], late,
+		named("back up"), drawn[12:14], named("lose all machines"), drawn[14:20])
+	return s
+}
+
+// No seed has a legacy key, and few have all the rest in one backup, or a second rebuild.
+func TestAServiceIsRebuiltTwice(t *testing.T) {
+	testtier.Long(t)
+	rebuilt := 0
+	rebuild := func(w *world) {
+		w.rebuildByPlan(w.dkekCopies[rebuilt], w.backups[len(w.backups)-1])
+		w.useAtPort(byToken, w.newest("transit/aes-a"))
+		w.ask(w.operator(), api.KeySign, api.SignRequest{Key: "legacy", Hash: api.SHA256, Inputs: [][]byte{make([]byte, 32)}}, nil)
+		rebuilt++
+	}
+	s := script{seed: 1, setup: setup{version: fsm.CommandVersion, transit: true}}
+	for i, do := range []func(*world){(*world).fillService, rebuild, rebuild} {
+		s.steps = append(s.steps, step{action{do: do}, uint64(i)})
+	}
+	if o := s.run(t); o.failure != nil || rebuilt != 2 {
+		t.Error(strings.Join(o.transcript(), "\n"))
+	}
+}
+
+// fillService makes a backup with something of each kind that a plan restores.
+func (w *world) fillService() {
+	c, key := w.operator(), api.Key{}
+	w.policy.Legacy, w.policy.DeleteAfterSeconds = []string{string(hsm.RSA1024)}, 3600
+	w.approve(w.openGovern(c, api.GovernRequest{Policy: &w.policy}).ID, w.enoughOperators())
+	w.governs++
+	w.ask(c, api.KeyCreate, api.KeyCreateRequest{Name: "legacy", Type: w.policy.Legacy[0], Legacy: true}, nil) // not in the model
+	w.ask(c, api.KeyCreate, api.KeyCreateRequest{Name: "transit/aes-a", Type: string(hsm.AES256)}, &key)
+	w.made(c, key)
+	w.setRule("transit/aes-a")
+	w.limitClient("app")
+	w.removeClient(c, "batch")
+	for _, p := range bearers {
+		for w.clients[p.Name] == nil || w.grants[p].ends != nil {
+			w.grantBearer(p, false)
+		}
+	}
+	var opened api.Ceremony
+	w.addApprover(c, w.people[approverName])
+	request := api.KeyRuleRequest{Key: "later", Approvals: 1, Approvers: []string{c.Name, approverName}, ExcludesAsker: true}
+	w.ask(c, api.KeyRuleSet, request, &opened)
+	w.approve(opened.ID, w.enoughOperators())
+	w.makeEscrow()
+	w.setDualControl(true)
+	w.storeBackup(c)
 }

@@ -24,6 +24,7 @@ var (
 	onlyPlans = flag.Bool("plans", false, "skip the seeds that draw no plans")
 	onlyPort  = flag.Bool("transit", false, "skip the seeds that draw no tokens and logins")
 	onlyMixed = flag.Bool("mixed", false, "skip the seeds whose nodes are all alike")
+	rebuilds  = flag.Bool("rebuilds", false, "shorten each run, and end it with the loss of all machines and a few more steps")
 	nodeLogs  = flag.Bool("logs", false, "print the logs of the nodes")
 )
 
@@ -92,7 +93,9 @@ func draw(seed uint64) script {
 }
 
 // drawAll is draw with the features that only some seeds have.
-func drawAll(seed uint64) script { return draw(seed).withTransit().withMixed().withPlans() }
+func drawAll(seed uint64) script {
+	return draw(seed).withTransit().withMixed().withPlans().withRebuild()
+}
 
 // urnOf has each action as often as its weight says.
 func urnOf(all []action) (urn []action) {
@@ -226,8 +229,8 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		first := len(o.taken)
 		o = s.shortened(t, o)
 		t.Errorf("seed %d fails at its step %d, after %d steps in all. Shortened to %d steps:\n%s\nThis does not hold: %s.\n%s\n"+
-			"Repeat it: %s ./node/internal/simulation -run Simulation -seed %[1]d",
-			seed, first, steps, len(o.taken), strings.Join(o.story, "\n"), o.failure.property, o.failure.detail, goTest)
+			"Repeat it: %s ./node/internal/simulation -run Simulation -seed %[1]d -rebuilds=%[9]v",
+			seed, first, steps, len(o.taken), strings.Join(o.story, "\n"), o.failure.property, o.failure.detail, goTest, *rebuilds)
 		if !*goOn {
 			return
 		}

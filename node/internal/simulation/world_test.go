@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -62,6 +63,8 @@ const (
 	neededOperators = 2
 )
 
+const firstNodes = 3
+
 type person = nodetest.Operator
 
 type member struct {
@@ -103,6 +106,7 @@ type world struct {
 	workstations
 	model
 	rules       map[string]*rule
+	policy      api.Policy
 	governs     uint64 // how often the operators or the policy were changed
 	governBegun uint64 // the number of the operator set whose change was asked for last
 	// approved has what approvers have permitted: how many more uses, by caller, route and version.
@@ -149,12 +153,13 @@ func newWorld(t *testing.T, s setup) *world {
 			settings: map[string]keySettings{}, grants: map[*person]grant{},
 		},
 		rules: map[string]*rule{}, approved: map[permit]int{}, aside: map[ref]*version{},
+		policy: apiform.Policy(fsm.Policy{}),
 	}
 }
 
 func (w *world) start() {
 	w.say("three nodes start: %+v", w.setup)
-	w.startBlank()
+	w.startBlank(firstNodes)
 	said := len(w.story)
 	w.cluster.CreateDKEK()
 	for _, name := range clientNames {
@@ -164,7 +169,7 @@ func (w *world) start() {
 	w.story = w.story[:said]
 }
 
-func (w *world) startBlank() {
+func (w *world) startBlank(nodes int) {
 	options := nodetest.Options{
 		Operators: firstOperators, Approvals: neededOperators, Hosted: w.hosted, Blank: true, Configure: w.configure, Slots: w.slots,
 		Now: func(int) time.Time { return w.now() }, Transit: w.transit || w.mixed,
@@ -175,9 +180,12 @@ func (w *world) startBlank() {
 	if *nodeLogs {
 		options.Logger = slog.New(slog.NewTextHandler(os.Stderr, nil))
 	}
-	w.cluster = nodetest.StartWith(reporter{w.t}, 3, options)
+	w.cluster = nodetest.StartWith(reporter{w.t}, nodes, options)
 	if options.Transit {
-		w.web, w.issuer = w.cluster.TransitClient("127.0.1.1"), testissuer.New("EdDSA")
+		w.web = w.cluster.TransitClient("127.0.1.1")
+	}
+	if options.Transit && w.issuer == nil { // it outlasts a cluster
+		w.issuer = testissuer.New("EdDSA")
 	}
 }
 
