@@ -12,9 +12,6 @@ const rebuildSince = 12
 // MaxRebuiltFrom is how many former IDs a cluster can have. A larger value needs a new command version.
 const MaxRebuiltFrom = 16
 
-// FormerIDs returns a copy of RebuiltFrom.
-func (c *Cluster) FormerIDs() []dkek.ClusterID { return slices.Clone(c.RebuiltFrom) }
-
 // Rebuilding tells whether the policy in force has that setting.
 func (v *View) Rebuilding() bool { return v.cluster != nil && v.cluster.Policy.Rebuilding }
 

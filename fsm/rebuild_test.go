@@ -27,7 +27,7 @@ func TestARebuildNamesItsFormerClusters(t *testing.T) {
 	}
 	l.refused(fsm.BadRequest, first, first, l.rebuildInit(false, many[0]))
 	l.self(first, l.rebuildInit(true, many[1:]...))
-	if c, _ := l.machine.State().Cluster(); c.Version != 12 || len(c.FormerIDs()) != fsm.MaxRebuiltFrom {
+	if c, _ := l.machine.State().Cluster(); c.Version != 12 || len(c.RebuiltFrom) != fsm.MaxRebuiltFrom {
 		t.Errorf("got %+v", c)
 	}
 }

@@ -180,7 +180,7 @@ func TestAPlanBeginsARebuildWithItsPolicy(t *testing.T) {
 		}
 		clustertest.Must(t, begin(former.ID))
 		got, _ := m.View().Cluster()
-		if p := got.Policy; !p.Rebuilding || !p.DualControl || p.Copies != 3 || p.Threshold != 3 || got.FormerIDs()[0].String() != former.ID {
+		if p := got.Policy; !p.Rebuilding || !p.DualControl || p.Copies != 3 || p.Threshold != 3 || got.RebuiltFrom[0].String() != former.ID {
 			t.Errorf("got %+v", got)
 		}
 		records, err := clustertest.Dial(c, c.Operators[0], m).AuditList(t.Context(), api.AuditQuery{})

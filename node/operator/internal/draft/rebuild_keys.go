@@ -170,7 +170,7 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 		losses = []string{"a rekey was under way, and only the other DKEK opens " + wire.SomeOf(found.otherDKEK)}
 	}
 	for _, class := range found.sortedClasses() {
-		keys := fmt.Sprintf("%s (%s, wrapped for %s)", wire.SomeOf(found.classes[class]), class.keyType, class.blobKind)
+		keys := fmt.Sprintf("%s (%s, format %s)", wire.SomeOf(found.classes[class]), class.keyType, class.blobKind)
 		_, homes := wire.ImportAt(devices, string(class.keyType), class.blobKind)
 		if most := found.copies[class]; homes != nil && most > len(homes) {
 			r.warn("keys of type %s wanted up to %d copies, and will want %d", class.keyType, most, len(homes))
