@@ -77,7 +77,8 @@ func (im *importer) policy(ctx context.Context, key *fsm.Key, here api.Key) erro
 	}
 	if len(lacking) > 0 {
 		im.note(key.Name, 0, "only the clients that it names can use it, and this cluster lacks %s: "+
-			"add them with the same public keys, or name others with nodectl key set", strings.Join(lacking, ", "))
+			"name others with nodectl key set, or add them with the same public keys unless they were revoked",
+			strings.Join(lacking, ", "))
 	}
 	return nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -154,6 +155,10 @@ func TestARoutineRekeyIsDoneOnceEachTime(t *testing.T) {
 		}
 		if r.change = rekey; !strings.Contains(r.wantPlan(rekeySteps).Steps[0].Final, former) {
 			t.Error("the same words begin no further rekey")
+		}
+		intention := r.wantPlan(rekeySteps).Intention
+		if slices.Reverse(rekey.Escrow); r.wantPlan(rekeySteps).Intention != intention {
+			t.Error("with the people in another order, the command would not find its plan")
 		}
 	})
 }

@@ -398,6 +398,14 @@ func TestKeysMoveOutDespiteInterruptions(t *testing.T) {
 		if file, err := keyfile.Read(content); err != nil || !bytes.Equal(file.Certificate, s.card.certificate) {
 			t.Errorf("the file lacks the certificate: %v", err)
 		}
+		files, _ := filepath.Glob(filepath.Join(folder, "*.wrapped"))
+		for _, path := range files {
+			must(t, os.WriteFile(path, content, 0o600))
+		}
+		for prefix, want := range map[string]string{"": "has another key of that name", "typo": "no key's name"} {
+			_, err = op.PlanExport(t.Context(), prefix, folder, "", 0)
+			wantText(t, err, want)
+		}
 		for name, alter := range map[string]func(*fsm.Open){
 			"key":       func(o *fsm.Open) { o.Export.Name += "x" },
 			"version":   func(o *fsm.Open) { o.Export.N++ },

@@ -218,6 +218,8 @@ func TestARebuildGoesOnAfterEveryInterruption(t *testing.T) {
 		s.both(s.once)
 		s.checkService()
 
+		s.setup.From.WithoutKeys = []string{"root"}
+		wantText(t, s.once(t.Context(), s.people[0]), "the rebuild has ended")
 		s.loseNodes()
 		wantText(t, s.once(t.Context(), s.people[0]), "your cluster file is of an earlier rebuild")
 	})

@@ -97,7 +97,11 @@ func (r *setupResult) addLosses(status api.Status) {
 		}
 	}
 	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a recovery")
-	add(status.CanLose.Operators, status.Operators, "operator key", "no ceremony can be approved")
+	blocked := "no ceremony can be approved"
+	if status.Operators > status.Approvals {
+		blocked = "a key's approval policy may lack an approver"
+	}
+	add(status.CanLose.Operators, status.Operators, "operator key", blocked)
 	if e := r.Escrow; e == nil {
 		r.Risks = append(r.Risks, "after the loss of all nodes, every key is lost: there is no escrow")
 	} else {

@@ -70,6 +70,7 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	} else if dr.Trust.File == nil {
 		return nil, session.Invalid("a change of the cluster needs a cluster file")
 	}
+	q.Escrow = sortedPeople(q.Escrow)
 	st, _, err := dr.Verbs.StatusWithout(ctx, api.Endpoint{})
 	if err != nil {
 		return nil, err

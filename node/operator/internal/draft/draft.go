@@ -40,6 +40,12 @@ func joiningMember(code nodecode.Code) plandoc.Member {
 	}
 }
 
+// sortedPeople returns a sorted copy, so that a command finds its plan again with the people in any order.
+func sortedPeople(people []api.EscrowPerson) []api.EscrowPerson {
+	byName := func(a, b api.EscrowPerson) int { return cmp.Compare(a.Name, b.Name) }
+	return slices.SortedFunc(slices.Values(people), byName)
+}
+
 // checkPrepared returns all that would keep these nodes from becoming working members. It changes nothing.
 func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) error {
 	var peers, problems []string

@@ -1,7 +1,9 @@
 package draft
 
 import (
+	"bytes"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -32,10 +34,12 @@ func (dr *Drafter) PlanExport(
 	if err != nil || p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine {
 		return p, err
 	}
+	found := false
 	for key, err := range dr.Client.Keys(ctx, api.KeyListQuery{Prefix: prefix}) {
 		if err != nil {
 			return nil, err
 		}
+		found = true
 		for _, v := range key.Versions {
 			step := &plan.Export{Key: key.Name, Version: v.Number}
 			if due, err := dr.isExportDue(key, v, filepath.Join(folder, step.FileName())); err != nil {
@@ -48,7 +52,9 @@ func (dr *Drafter) PlanExport(
 			return nil, session.Invalid("a card holds %d key versions at most: choose fewer with --prefix", maxExports)
 		}
 	}
-	if len(draft.Steps) == 0 {
+	if !found {
+		return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no key's name begins with %.128q", prefix)}
+	} else if len(draft.Steps) == 0 {
 		return nil, session.ErrUnchanged
 	}
 	return dr.NewPlan(ctx, draft)
@@ -61,12 +67,20 @@ func (dr *Drafter) isExportDue(key api.Key, v api.KeyVersion, path string) (bool
 	case v.BlobKind != hsm.BlobSmartCardHSM || !keyblob.TypeOf(hsm.KeyType(key.Type).Family()).OfVendor():
 		dr.Warn("%s@%d is left out: no card reads its type or format", key.Name, v.Number)
 	case !errors.Is(err, fs.ErrNotExist):
-		if file, err := keyfile.Read(content); err != nil || dkek.KCV(file.KCV).String() != v.KCV {
+		file, err := keyfile.Read(content)
+		if err != nil || dkek.KCV(file.KCV).String() != v.KCV {
 			return false, hints.With("name another folder", fmt.Errorf("%s is no key under the present DKEK", path))
+		} else if public, _ := x509.MarshalPKIXPublicKey(file.Public); !bytes.Equal(public, v.Public) {
+			return false, hints.With("name another folder", fmt.Errorf("%s has another key of that name", path))
+		} else if v.Public == nil {
+			dr.Note("%s exists, and is kept: nothing shows whether it has this cluster's key", path)
 		}
-	case v.State != api.VersionEnabled || key.Rule != nil || v.Weak != "":
-		dr.Warn("%s@%d is left out: it is not enabled, is weak or has an approval policy; use nodectl key export",
-			key.Name, v.Number)
+	case v.State != api.VersionEnabled:
+		dr.Warn("%s@%d is left out: it is not enabled", key.Name, v.Number)
+	case key.Rule != nil:
+		dr.Warn("%s@%d is left out: it has an approval policy; use nodectl key export", key.Name, v.Number)
+	case v.Weak != "":
+		dr.Warn("%s@%d is left out: it is weak; use nodectl key export", key.Name, v.Number)
 	default:
 		if v.Older {
 			dr.Warn("a former DKEK and an old backup give %s@%d, and its file does not say so", key.Name, v.Number)

@@ -3,6 +3,7 @@ package draft
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -153,6 +154,18 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	}
 	d.Backup = &r.own
 	d.Steps = slices.Concat(d.Steps, changes, []plan.Terms{keys.step, &plan.Resume{Policy: apiform.Policy(policy)}})
+	return nil
+}
+
+// checkNotEnded refuses to leave anything out of a rebuild that has ended, which is when its plan has no import.
+func (dr *Drafter) checkNotEnded(q *Rebuild, p *engine.Reviewed) error {
+	if q == nil || plan.Find[*plan.Import](p.Steps) != nil {
+		return nil
+	} else if len(q.WithoutKeys)+len(q.WithoutClients) > 0 {
+		return hints.With("use nodectl client remove or key disable; for the escrow and backup, repeat this command "+
+			"without those flags", errors.New("the rebuild has ended, so no key or client can be left out any more"))
+	}
+	dr.Warn("the rebuild has ended, and this plan takes nothing from %s", q.Backup)
 	return nil
 }
 

@@ -62,7 +62,7 @@ func (r *rebuilder) keepsClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	})
 	switch {
 	case slices.Contains(r.WithoutClients, c.Name):
-		r.warn("left out: client %s", c.Name)
+		r.warn("left out: client %s; keys that name only this client cannot be used until nodectl key set", c.Name)
 	case isOperator:
 		r.warn("left out: client %s, who is now an operator", c.Name)
 	case c.Ended(r.backup.Time):

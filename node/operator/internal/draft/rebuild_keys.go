@@ -75,6 +75,9 @@ func (r *rebuilder) scanKeys(
 		key := cmp.Or(byID[v.Key], &fsm.Key{})
 		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
 		unknown = slices.DeleteFunc(unknown, func(given string) bool { return given == key.Name || given == name })
+		if v.N > 1 && v.N == key.Newest && slices.Contains(r.WithoutKeys, name) {
+			r.warn("without %s, an older version becomes the default: rotate that key", name)
+		}
 		switch {
 		case !v.State.Live() || r.omits(key, v):
 		case v.BlobUnder(kcv) == nil:

@@ -84,12 +84,16 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 			p.Backup = draft.Backup
 			dr.Forecast(ctx, p)
 		}
-		if p != nil || err != nil {
+		if p == nil && err == nil && isAuthor {
+			p, err = dr.newSetup(ctx, draft)
+		}
+		if err != nil {
 			return p, err
-		} else if isAuthor {
-			return dr.newSetup(ctx, draft)
+		} else if p != nil {
+			return p, dr.checkNotEnded(s.From, p)
 		} else if firstTry {
-			dr.Say("waiting for %s, who is named first, to give the same command", author.Name)
+			dr.Say("waiting for %s, who is named first, to give the same command; if they are away, "+
+				"all name another person first", author.Name)
 		}
 		if err := retry.Pause(ctx, engine.PostEvery); err != nil {
 			return nil, err
@@ -149,8 +153,7 @@ func (dr *Drafter) draftSetup(
 		}
 	}
 	if !s.NoEscrow {
-		people := slices.Clone(s.Escrow)
-		slices.SortFunc(people, func(a, b api.EscrowPerson) int { return cmp.Compare(a.Name, b.Name) })
+		people := sortedPeople(s.Escrow)
 		threshold := cmp.Or(s.EscrowThreshold, len(people)/2+1)
 		d.Steps = append(d.Steps, &plan.Escrow{Threshold: threshold, People: people, Writer: first})
 	}
@@ -234,13 +237,14 @@ func setupDifference(p *engine.Reviewed, draft engine.Draft) string {
 	} else if s := plan.Find[*plan.Import](p.Steps); s != nil && draft.Backup != nil &&
 		s.Backup != draft.Backup.Options.Hash.String() {
 		return "the backup, which was made at " + words.Time(s.Made)
-	} else if len(steps) != len(p.Steps) {
-		return "the number of steps"
 	}
-	for i, s := range steps {
+	for i, s := range steps[:min(len(steps), len(p.Steps))] {
 		if encoded, _ := plan.EncodeStep(s); !reflect.DeepEqual(encoded, p.Doc.Steps[i]) {
 			return p.Steps[i].String()
 		}
+	}
+	if len(steps) != len(p.Steps) {
+		return "the number of steps"
 	}
 	return ""
 }
@@ -268,8 +272,11 @@ func (dr *Drafter) newSetup(ctx context.Context, draft engine.Draft) (*engine.Re
 		named := plan.EndpointsOf(draft.Members)
 		if len(clusterfile.Without(cluster.Members, named)) > 0 ||
 			sharing.KCV != "" && len(named) > len(cluster.Members) {
-			return nil, hints.With("nodectl cluster members lists them; nodectl cluster change --add adds one",
-				errors.New("the cluster exists already, with other members"))
+			hint := "nodectl cluster members lists them; nodectl cluster change --add adds one"
+			if sharing.KCV == "" {
+				hint = "it has no DKEK and no keys yet: wipe its nodes, move the cluster files away, and begin again"
+			}
+			return nil, hints.With(hint, errors.New("the cluster exists already, with other members"))
 		}
 		policy, err := dr.Client.PolicyShow(ctx)
 		if err != nil {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -191,6 +192,9 @@ func (r *Run) complete(ctx context.Context, begun begunStep) error {
 		_, err = r.verbsFor(begun.Step).WaitFor(ctx, c, api.CeremonyDone)
 	default:
 		_, err = r.verbsFor(begun.Step).Wait(ctx, c)
+	}
+	if plan.SourceOf(begun.Step) != nil && c.State == api.CeremonyFailed {
+		return hints.With("give the same command again, and enter the files and --with names that it prints", err)
 	}
 	return err
 }

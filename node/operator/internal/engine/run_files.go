@@ -209,6 +209,10 @@ func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
 			for _, line := range source.Commands(step) {
 				r.Say("%s", line)
 			}
+			if source.Sharing != "" {
+				r.Say("use the files with sharing %.16s: those of a later escrow are called NAME-ID.escrow",
+					source.Sharing)
+			}
 		}
 	}
 	return err

@@ -54,8 +54,9 @@ func (g *Gate) guardResume(ctx context.Context, step *plan.Step) error {
 	} else if due, err := g.State.IsDue(ctx, step); !due { // other approvers were faster, and keys have changed since
 		return cmp.Or(err, ErrNoLongerOpen)
 	}
-	return hints.With("nodectl audit shows who has changed what; undo that, and give the same command again "+
-		"(docs/repair/repair-everything.md)", errors.New("the rebuild is not ended: "+difference))
+	return hints.With("undo that, as with nodectl client remove, and give the same command again; "+
+		"nodectl audit shows who has changed what (docs/repair/repair-everything.md)",
+		errors.New("the rebuild is not ended: "+difference))
 }
 
 // keyDifference says how the keys of one member differ from the plan's, or returns "". Deleted versions do not count.

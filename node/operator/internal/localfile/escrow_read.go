@@ -111,8 +111,8 @@ func partials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.K
 			if kcv == (dkek.KCV{}) {
 				wanted = "any"
 			}
-			return shares, hints.With("open an import from an escrow with the --kcv of its files; "+
-				"after a rekey, give the newer escrow file",
+			return shares, hints.With("after a rekey, give the newer escrow file; "+
+				"without a plan, open an import from an escrow with the --kcv of its files",
 				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v",
 					name, file.Sharing.Plan.KCV, wanted))
 		}

@@ -137,10 +137,13 @@ func findAwaitingShares(ctx context.Context, s *session.Session, kind fsm.Ceremo
 	} else if kind != fsm.CeremonyCreate {
 		return nil, session.Invalid("a ceremony of kind %s takes no shares", kind)
 	}
+	const early = "with a plan, wait until that asks for the files"
 	c, err := findLocal(ctx, s, kind)
-	if c == nil {
+	if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.NoCluster {
+		return nil, hints.With(refusal.Hint+"; "+early, err)
+	} else if c == nil {
 		return nil, cmp.Or(err, hints.With("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; "+
-			"nodectl dkek status shows whether it is already done", fmt.Errorf("no %s is open", what)))
+			"nodectl dkek status shows whether it is already done; "+early, fmt.Errorf("no %s is open", what)))
 	}
 	i := slices.IndexFunc(c.terms.Plan.Dealers, func(d dkek.Holder) bool { return c.isLocal(d.Node) })
 	if err := c.checkReady(what, i >= 0, "the "+what+" that is open wants no share files at this node"); err != nil {

@@ -106,7 +106,7 @@ func (s *Retire) Describe(step *Step) (Facts, error) {
 	facts, err := s.facts(step,
 		"erase the shares of the former DKEK "+s.Former+", and replace those of the present one")
 	facts.Details = []string{"the author first checks that a new backup has every key version of " + s.BackupName()}
-	facts.Final = "no backup from before the DKEK was replaced can be restored afterwards, " +
+	facts.Final = "no backup from before the DKEK was replaced can be restored into this cluster afterwards, " +
 		"nor such a backup of a program that embeds the nodes; key versions that were destroyed since are lost"
 	facts.Fields = append(facts.Fields, "Retire")
 	facts.Answers = []session.Topic{session.TopicRetire}
