@@ -78,7 +78,9 @@ func (r KeyRule) validateClients(set OperatorSet) *Error {
 
 // since returns the first command version that allows the fields which are set.
 func (b *ClientAdd) since() uint64 {
-	if b.Auth != AuthKey || b.Login != nil || b.Ends != 0 || b.ValidFor != 0 {
+	if b.Login.HasOptions() {
+		return LoginOptionsSince
+	} else if b.Auth != AuthKey || b.Login != nil || b.Ends != 0 || b.ValidFor != 0 {
 		return ClientAuthSince
 	} else if len(b.Limits) > 0 {
 		return RightsWithLimitsSince

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -12,6 +13,10 @@ import (
 
 // ClientAuthSince is the first command version in which a client can be a token or a login, or have an end.
 const ClientAuthSince = 11
+
+// LoginOptionsSince is the first command version in which a login can have a discovery address, a session length or
+// claim patterns.
+const LoginOptionsSince = 12
 
 // ClientAuth is how a client proves who it is. It never changes.
 type ClientAuth string
@@ -27,6 +32,10 @@ const (
 	MaxLoginClaims = 16
 	MaxLoginKeys   = 8
 	MaxLoginKey    = 1 << 10 // bytes of one of them
+	MaxLoginValues = 32      // exact values and patterns of all claims
+
+	MinSessionSeconds = 60
+	MaxSessionSeconds = 32 * 24 * 60 * 60
 )
 
 // TokenFingerprint returns the fingerprint of a client's token. It is never that of a key, or of the same token in
@@ -45,9 +54,20 @@ type LoginBinding struct {
 	Audience string `cbor:"2,keyasint"`
 	// Claims must all have exactly these values. A name that begins with "/" is a JSON pointer.
 	Claims map[string]string `cbor:"3,keyasint"`
-	// Keys are the issuer's, each a DER SubjectPublicKeyInfo. Either they or JWKSURL are set.
+	// Keys are the issuer's, each a DER SubjectPublicKeyInfo. Exactly one of Keys, JWKSURL and DiscoveryURL is set.
 	Keys    [][]byte `cbor:"4,keyasint,omitempty"`
 	JWKSURL string   `cbor:"5,keyasint,omitempty"`
+	// DiscoveryURL leads to the issuer's OpenID configuration. Since version 12, as are the following.
+	DiscoveryURL string `cbor:"6,keyasint,omitempty"`
+	// SessionSeconds is how long a session lasts. Zero is 15 minutes.
+	SessionSeconds int64 `cbor:"7,keyasint,omitempty"`
+	// ClaimPatterns are further claims. Each, or an item of it if it is a list, must satisfy [MatchesClaim].
+	ClaimPatterns map[string][]string `cbor:"8,keyasint,omitempty"`
+}
+
+// HasOptions reports whether the binding needs [LoginOptionsSince]. l may be nil.
+func (l *LoginBinding) HasOptions() bool {
+	return l != nil && (l.DiscoveryURL != "" || l.SessionSeconds != 0 || len(l.ClaimPatterns) > 0)
 }
 
 // Fingerprint returns the fingerprint of the client that has this binding.
@@ -68,13 +88,19 @@ func (l *LoginBinding) Validate() error {
 }
 
 func (l *LoginBinding) validate() *Error {
-	switch {
-	case l.Issuer == "" || l.Audience == "" || len(l.Claims) == 0:
+	switch claims := len(l.Claims) + len(l.ClaimPatterns); {
+	case l.Issuer == "" || l.Audience == "" || claims == 0:
 		return refuse(BadRequest, "a login needs an issuer, an audience and a claim such as sub: "+
 			"an issuer may sign for others too")
-	case len(l.Claims) > MaxLoginClaims || len(l.Keys) > MaxLoginKeys:
+	case claims > MaxLoginClaims || len(l.Keys) > MaxLoginKeys:
 		return refuse(BadRequest, "a login has at most %d claims and %d keys", MaxLoginClaims, MaxLoginKeys)
-	case (len(l.Keys) == 0) == (l.JWKSURL == ""):
+	case l.DiscoveryURL != "" && (len(l.Keys) > 0 || l.JWKSURL != ""):
+		return refuse(BadRequest, "a login with a discovery address has neither keys nor a JWKS address")
+	case l.DiscoveryURL != "" && !strings.HasPrefix(l.DiscoveryURL, "https://"):
+		return refuse(BadRequest, "a discovery address begins with https://")
+	case l.SessionSeconds != 0 && (l.SessionSeconds < MinSessionSeconds || l.SessionSeconds > MaxSessionSeconds):
+		return refuse(BadRequest, "a session lasts from 1 minute to 32 days")
+	case l.DiscoveryURL == "" && (len(l.Keys) == 0) == (l.JWKSURL == ""):
 		return refuse(BadRequest, "a login needs either the issuer's keys or its JWKS address")
 	case l.JWKSURL != "" && !strings.HasPrefix(l.JWKSURL, "https://"):
 		return refuse(BadRequest, "a JWKS address begins with https://")
@@ -82,17 +108,24 @@ func (l *LoginBinding) validate() *Error {
 		return refuse(BadRequest, "an issuer's key has 1 to %d bytes", MaxLoginKey)
 	}
 	for _, name := range l.ClaimNames() {
-		value := l.Claims[name]
-		if err := cmp.Or(checkText("a claim's name", name, MaxName), checkText("a claim", value, MaxText)); err != nil {
+		if err := checkClaim(name, l.Claims[name]); err != nil {
 			return err
-		}
-		common := []string{"", "iss", "aud", "exp", "nbf", "iat"}
-		if value == "" || slices.Contains(common, strings.TrimPrefix(name, "/")) {
-			return refuse(BadRequest, "claim %.40q: want one that identifies the caller, such as sub, and a value", name)
 		}
 	}
 	return cmp.Or(checkText("issuer", l.Issuer, MaxText), checkText("audience", l.Audience, MaxText),
-		checkText("JWKS address", l.JWKSURL, MaxReason))
+		checkText("JWKS address", l.JWKSURL, MaxReason), checkText("discovery address", l.DiscoveryURL, MaxReason),
+		l.checkPatterns())
+}
+
+func checkClaim(name, value string) *Error {
+	if err := cmp.Or(checkText("a claim's name", name, MaxName), checkText("a claim", value, MaxText)); err != nil {
+		return err
+	}
+	common := []string{"", "iss", "aud", "exp", "nbf", "iat"}
+	if value == "" || slices.Contains(common, strings.TrimPrefix(name, "/")) {
+		return refuse(BadRequest, "claim %.40q: want one that identifies the caller, such as sub, and a value", name)
+	}
+	return nil
 }
 
 // checkAuth checks that a client's role, fingerprint and binding fit the way in which it proves who it is.
@@ -116,9 +149,16 @@ func (l *LoginBinding) facts() facts {
 	if l == nil {
 		return nil
 	}
-	f := fact("issuer", l.Issuer).and("audience", l.Audience).and("jwks_url", l.JWKSURL)
+	f := fact("issuer", l.Issuer).and("audience", l.Audience).and("jwks_url", l.JWKSURL).
+		and("discovery_url", l.DiscoveryURL).
+		and("session_seconds", when(l.SessionSeconds != 0, strconv.FormatInt(l.SessionSeconds, 10)))
 	for _, name := range l.ClaimNames() {
 		f = f.and("claim", name+"="+l.Claims[name])
+	}
+	for _, name := range l.PatternNames() {
+		for _, pattern := range l.ClaimPatterns[name] {
+			f = f.and("claim_pattern", name+"="+pattern)
+		}
 	}
 	for _, key := range l.Keys {
 		f = f.and("issuer_key", FingerprintOf(key).String())

@@ -27,6 +27,8 @@ func (r *ClientRights) hasAuthOrEnd() bool {
 	return r != nil && (r.Auth != AuthKey || r.Login != nil || r.Ends != 0 || r.ValidFor != 0)
 }
 
+func (r *ClientRights) hasLoginOptions() bool { return r != nil && r.Login.HasOptions() }
+
 func (r *ClientRights) client() *Client {
 	return &Client{
 		Fingerprint: r.Fingerprint, Name: r.Name, Role: r.Role, Prefixes: r.Prefixes, Verbs: r.Verbs, Limits: r.Limits,

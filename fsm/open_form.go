@@ -100,6 +100,7 @@ func (o *Open) since() uint64 {
 	need(RangesSince, o.Permit != nil && o.Permit.Delete != nil && o.Permit.Delete.Ranges != "")
 	need(AcceptLossSince, o.Permit != nil && o.Permit.Remove != nil)
 	need(ClientAuthSince, o.Permit != nil && (o.Permit.Client.hasAuthOrEnd() || o.Permit.Before.hasAuthOrEnd()))
+	need(LoginOptionsSince, o.Permit != nil && (o.Permit.Client.hasLoginOptions() || o.Permit.Before.hasLoginOptions()))
 	return version
 }
 

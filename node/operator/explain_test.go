@@ -136,7 +136,8 @@ func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
 			"only in a ceremony that needs no approval": `Cites Cites.Ceremony Cites.Hash Import.Alone`,
 			"cannot change, and is shown for Permit.Client": `Permit.Before.Auth Permit.Before.Login
 				Permit.Before.Login.Audience Permit.Before.Login.Claims Permit.Before.Login.Issuer
-				Permit.Before.Login.JWKSURL Permit.Before.Login.Keys`,
+				Permit.Before.Login.JWKSURL Permit.Before.Login.Keys Permit.Before.Login.DiscoveryURL
+				Permit.Before.Login.SessionSeconds Permit.Before.Login.ClaimPatterns`,
 		})
 	})
 }

@@ -31,11 +31,20 @@ func Login(l *api.LoginBinding) (rows [][2]string) {
 	for _, name := range (*fsm.LoginBinding)(l).ClaimNames() {
 		rows = append(rows, [2]string{"claim", fmt.Sprintf("%q = %q", name, l.Claims[name])})
 	}
+	for _, name := range (*fsm.LoginBinding)(l).PatternNames() {
+		rows = append(rows, [2]string{"claim", fmt.Sprintf("%q matches one of %q", name, l.ClaimPatterns[name])})
+	}
 	for _, key := range l.Keys {
 		rows = append(rows, [2]string{"issuer's key", fsm.FingerprintOf(key).String()})
 	}
 	if l.JWKSURL != "" {
 		rows = append(rows, [2]string{"issuer's keys from", l.JWKSURL})
+	}
+	if l.DiscoveryURL != "" {
+		rows = append(rows, [2]string{"issuer's keys discovered at", l.DiscoveryURL})
+	}
+	if l.SessionSeconds != 0 {
+		rows = append(rows, [2]string{"a session lasts", api.FormatSeconds(l.SessionSeconds)})
 	}
 	return rows
 }

@@ -122,6 +122,12 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	if body.Ends, body.ValidFor, err = endFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
 		return api.Client{}, err
 	}
+	if body.Login.HasOptions() {
+		const what = "logins with a discovery address, a session length or claim patterns"
+		if err := r.node.AwaitNumber(ctx, fsm.LoginOptionsSince, what); err != nil {
+			return api.Client{}, err
+		}
+	}
 	if body.Auth != fsm.AuthKey || body.Ends != 0 || body.ValidFor != 0 {
 		if err := r.node.AwaitNumber(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end"); err != nil {
 			return api.Client{}, err

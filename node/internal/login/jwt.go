@@ -107,21 +107,20 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 		return subject, refuse("the JWT is not valid yet (nbf, iat)" + clock)
 	}
 	for _, name := range binding.ClaimNames() {
-		switch value, ok := claim(payload, name); {
+		switch value, ok := scalar(claim(payload, name)); {
 		case !ok:
 			return subject, refuse(fmt.Sprintf("the JWT has no claim %q that is a string, number or boolean", name))
 		case value != binding.Claims[name]:
 			return subject, refuse(fmt.Sprintf("the role does not allow the value %.200q of the claim %q", value, name))
 		}
 	}
-	return subject, nil
+	return subject, checkPatterns(binding, payload)
 }
 
 var pointerEscapes = strings.NewReplacer("~1", "/", "~0", "~")
 
-// claim returns a string, or a number or boolean as it is written. A name that begins with a slash is a JSON pointer
-// through objects.
-func claim(value json.RawMessage, name string) (found string, ok bool) {
+// claim returns nil if there is none. A name that begins with a slash is a JSON pointer through objects.
+func claim(value json.RawMessage, name string) json.RawMessage {
 	path := []string{name}
 	if pointer, nested := strings.CutPrefix(name, "/"); nested {
 		path = strings.Split(pointer, "/")
@@ -132,9 +131,17 @@ func claim(value json.RawMessage, name string) (found string, ok bool) {
 	for _, step := range path {
 		var object map[string]json.RawMessage
 		if json.Unmarshal(value, &object) != nil || len(object[step]) == 0 {
-			return "", false
+			return nil
 		}
 		value = object[step]
+	}
+	return value
+}
+
+// scalar returns a string, or a number or boolean as it is written.
+func scalar(value json.RawMessage) (found string, ok bool) {
+	if len(value) == 0 {
+		return "", false
 	}
 	switch value[0] {
 	case '{', '[', 'n':

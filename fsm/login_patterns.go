@@ -1,0 +1,74 @@
+package fsm
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"unicode"
+)
+
+// PatternNames returns the names of the claims that have patterns, ascending.
+func (l *LoginBinding) PatternNames() []string { return slices.Sorted(maps.Keys(l.ClaimPatterns)) }
+
+// MatchesClaim reports whether the whole value matches one of the patterns. In a pattern, "*" stands for any text,
+// also none. No other character is special, and none in the value.
+func MatchesClaim(patterns []string, value string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool { return matchesPattern(pattern, value) })
+}
+
+// matchesPattern takes the first occurrence of each part between two stars, so it never backtracks.
+func matchesPattern(pattern, value string) bool {
+	part, pattern, star := strings.Cut(pattern, "*")
+	if !star {
+		return value == part
+	}
+	value, ok := strings.CutPrefix(value, part)
+	for ok {
+		if part, pattern, star = strings.Cut(pattern, "*"); !star {
+			return strings.HasSuffix(value, part)
+		}
+		_, value, ok = strings.Cut(value, part)
+	}
+	return false
+}
+
+// subjectForms are the subjects of GitHub, GitLab, Kubernetes and SPIFFE. A zero byte stands for each name, since
+// only a star can match it. A change needs a new command version.
+var subjectForms = []string{
+	"repo:\x00/\x00:ref:refs/heads/\x00", "repo:\x00/\x00:ref:refs/tags/\x00",
+	"repo:\x00/\x00:environment:\x00", "repo:\x00/\x00:pull_request",
+	"project_path:\x00/\x00:ref_type:branch:ref:\x00", "project_path:\x00/\x00:ref_type:tag:ref:\x00",
+	"system:serviceaccount:\x00:\x00", "spiffe://\x00/\x00",
+}
+
+// matchesAnybody reports whether a pattern has only stars and punctuation, or fits a known subject with any names.
+func matchesAnybody(claim string, patterns []string) bool {
+	inName := func(r rune) bool { return r > unicode.MaxASCII || unicode.IsLetter(r) || unicode.IsDigit(r) }
+	nameless := func(p string) bool { return strings.Contains(p, "*") && !strings.ContainsFunc(p, inName) }
+	return slices.ContainsFunc(patterns, nameless) || strings.TrimPrefix(claim, "/") == "sub" &&
+		slices.ContainsFunc(subjectForms, func(form string) bool { return MatchesClaim(patterns, form) })
+}
+
+func (l *LoginBinding) checkPatterns() *Error {
+	values, restricts := len(l.Claims), len(l.Claims) > 0
+	for _, name := range l.PatternNames() {
+		patterns := l.ClaimPatterns[name]
+		if _, exact := l.Claims[name]; exact || len(patterns) == 0 {
+			return refuse(BadRequest, "claim %.40q: want either an exact value or patterns", name)
+		}
+		if values += len(patterns); values > MaxLoginValues {
+			return refuse(BadRequest, "a login's claims have at most %d values and patterns in all", MaxLoginValues)
+		}
+		for _, pattern := range patterns {
+			if err := checkClaim(name, pattern); err != nil {
+				return err
+			}
+		}
+		restricts = restricts || !matchesAnybody(name, patterns)
+	}
+	if !restricts {
+		return refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
+			"name an owner, a namespace or a group, as in repo:acme/*")
+	}
+	return nil
+}

@@ -1,0 +1,35 @@
+package login
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/go-jose/go-jose/v4/json"
+
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// checkPatterns requires of each claim with patterns that it matches one, or is a list with an item that does.
+func checkPatterns(binding *fsm.LoginBinding, payload []byte) error {
+	for _, name := range binding.PatternNames() {
+		value := claim(payload, name)
+		if value == nil {
+			return refuse(fmt.Sprintf("the JWT has no claim %q", name))
+		}
+		var items []json.RawMessage
+		if json.Unmarshal(value, &items) != nil {
+			items = []json.RawMessage{value}
+		}
+		if !slices.ContainsFunc(items, func(item json.RawMessage) bool {
+			text, ok := scalar(item)
+			return ok && fsm.MatchesClaim(binding.ClaimPatterns[name], text)
+		}) {
+			shown, ok := scalar(value)
+			if !ok {
+				shown = string(value)
+			}
+			return refuse(fmt.Sprintf("the role does not allow the value %.200q of the claim %q", shown, name))
+		}
+	}
+	return nil
+}
