@@ -69,8 +69,8 @@ type ceremonyKindRow struct {
 	// ownLimitSince is the command version from which [MaxOpenCeremonies] does not count the kind; 0: never.
 	ownLimitSince uint64
 
-	// validate checks the kind's own fields, without the state.
-	validate func(*Open) *Error
+	// validate checks the kind's own fields at a command version, without the state.
+	validate func(o *Open, version uint64) *Error
 	// open checks an Open against the state, and completes the ceremony's new row.
 	open func(*txn, *Open, *Ceremony) *Error
 	// facts describe an Open in audit records.
@@ -158,7 +158,7 @@ func init() {
 		},
 		CeremonyKeyUse: {
 			name: "key-use", since: rulesSince, required: fieldUse, outlivesOpener: true, ownLimitSince: 1,
-			validate:  func(o *Open) *Error { return o.Use.checkForm() },
+			validate:  func(o *Open, _ uint64) *Error { return o.Use.checkForm() },
 			open:      (*txn).openKeyUse,
 			facts:     func(_ *txn, o *Open) facts { return o.Use.facts() },
 			succeeded: (*txn).closedByUse,
@@ -173,7 +173,7 @@ func init() {
 		},
 		CeremonyChange: {
 			name: "change", since: dualControlSince, required: fieldPermit, outlivesOpener: true, ownLimitSince: 1,
-			validate:  func(o *Open) *Error { return o.Permit.checkForm() },
+			validate:  func(o *Open, version uint64) *Error { return o.Permit.checkForm(version) },
 			open:      (*txn).openChange,
 			facts:     func(t *txn, o *Open) facts { return t.permitFacts(o.Permit) },
 			succeeded: (*txn).closedByUse,
@@ -189,7 +189,7 @@ func init() {
 		CeremonyKeyPolicy: {
 			name: "key-policy", since: KeyPolicySince, required: fieldKeyPolicy,
 			alwaysOperators: true, outlivesOpener: true,
-			validate: func(o *Open) *Error { return o.KeyPolicy.checkForm() },
+			validate: func(o *Open, version uint64) *Error { return o.KeyPolicy.checkForm(version) },
 			open:     (*txn).openKeyPolicy,
 			facts:    (*txn).keyPolicyChangeFacts,
 			enact:    (*txn).changeKeyPolicy,

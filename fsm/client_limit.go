@@ -47,16 +47,16 @@ type UseHours struct {
 	Zone string `cbor:"4,keyasint"`
 }
 
-// Covers tells whether the limit applies to a key.
+// Covers tells whether the limit applies to a key. It ignores case, so that no spelling escapes it.
 func (l *UseLimit) Covers(name string) bool {
 	if prefix, ok := strings.CutSuffix(l.Keys, "*"); ok {
-		return strings.HasPrefix(name, prefix)
+		return hasPrefixInAnyCase(name, prefix)
 	}
-	return name == l.Keys
+	return strings.EqualFold(name, l.Keys)
 }
 
-func (l *UseLimit) validate() *Error {
-	if prefix := strings.TrimSuffix(l.Keys, "*"); l.Keys != "*" && !matches(prefix, MaxName, "._/-") {
+func (l *UseLimit) validate(version uint64) *Error {
+	if prefix := strings.TrimSuffix(l.Keys, "*"); l.Keys != "*" && checkKeyName(version, prefix) != nil {
 		return refuse(BadRequest, "keys %.40q: want a key's name without a version, or the beginning of one and *", l.Keys)
 	}
 	longest := uint64(MaxUsePeriod / time.Second)
@@ -114,7 +114,7 @@ func (b *ClientLimit) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotFound, "no such client")
 	}
 	next, action := *client, "client limit"
-	if err := next.setLimits(b.Limit); err != nil {
+	if err := next.setLimits(t.version(), b.Limit); err != nil {
 		return Value{}, err
 	}
 	if len(next.Limits) < len(client.Limits) {
@@ -126,13 +126,13 @@ func (b *ClientLimit) apply(t *txn) (Value, *Error) {
 }
 
 // setLimits sets or removes each limit in turn, as [ClientLimit] describes. c must not be a row of the state yet.
-func (c *Client) setLimits(changes ...UseLimit) *Error {
+func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 	limits := slices.Clone(c.Limits)
 	if len(changes) > 2*MaxUseLimits { // enough to replace all
 		return refuse(TooMany, "%d changes of limits at most", 2*MaxUseLimits)
 	}
 	for _, l := range changes {
-		if err := l.validate(); err != nil {
+		if err := l.validate(version); err != nil {
 			return err
 		}
 		at, exists := slices.BinarySearchFunc(limits, l, func(a, b UseLimit) int { return cmp.Compare(a.Keys, b.Keys) })
@@ -160,6 +160,6 @@ func (c *Client) setLimits(changes ...UseLimit) *Error {
 // reaches tells whether the client may use a key that the limit covers, now or when it is made.
 func (c *Client) reaches(l *UseLimit) bool {
 	return c.Verbs&KeyVerbs != 0 && slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
-		return strings.HasPrefix(l.Keys, prefix) || l.Covers(prefix)
+		return hasPrefixInAnyCase(l.Keys, prefix) || l.Covers(prefix)
 	})
 }

@@ -48,7 +48,7 @@ func (v *View) rightsOf(f dkek.Fingerprint) *ClientRights {
 	}
 }
 
-func (r *ClientRights) checkForm() *Error {
+func (r *ClientRights) checkForm(version uint64) *Error {
 	if r == nil {
 		return nil
 	}
@@ -56,7 +56,7 @@ func (r *ClientRights) checkForm() *Error {
 		return refuse(BadRequest, "a client has known verbs, and up to %d prefixes and %d limits", MaxPrefixes, MaxUseLimits)
 	}
 	for _, l := range r.Limits {
-		if err := l.validate(); err != nil {
+		if err := l.validate(version); err != nil {
 			return err
 		}
 	}
@@ -65,7 +65,7 @@ func (r *ClientRights) checkForm() *Error {
 			return err
 		}
 	}
-	return cmp.Or(CheckName(r.Name), checkAuth(r.Auth, r.Role, r.Fingerprint, r.Login),
+	return cmp.Or(checkClientName(version, r.Role, r.Name), checkAuth(r.Auth, r.Role, r.Fingerprint, r.Login),
 		checkEndForm(r.Ends, r.ValidFor))
 }
 

@@ -108,10 +108,10 @@ func (b *ClientSet) change(v *View, now int64) (client, next *Client, err *Error
 	changed.Verbs = changed.Verbs&^b.RemoveVerbs | b.AddVerbs
 	as := ClientAdd{Name: client.Name, Fingerprint: client.Fingerprint, Role: client.Role, Prefixes: changed.Prefixes, Verbs: changed.Verbs}
 	as.Public, as.Ends, as.ValidFor = client.Public, b.Ends, b.ValidFor
-	if err := as.validate(); err != nil {
+	if err := as.validate(v.version()); err != nil {
 		return client, &changed, err
 	}
-	return client, &changed, changed.setLimits(b.Limits...)
+	return client, &changed, changed.setLimits(v.version(), b.Limits...)
 }
 
 // exceeds tells whether c has a verb or a key that former lacks, or ends later.

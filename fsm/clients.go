@@ -68,7 +68,7 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	if err := t.byOperator(); err != nil {
 		return Value{}, err
 	}
-	if err := b.validate(); err != nil {
+	if err := b.validate(t.version()); err != nil {
 		return Value{}, err
 	}
 	if c, ok := t.Client(b.Fingerprint); ok && c.Auth != AuthKey {
@@ -92,7 +92,7 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	if client.Ended(t.now) {
 		return Value{}, refuse(BadRequest, "the client's end, %s, has passed", instant(client.Ends))
 	}
-	if err := client.setLimits(b.Limits...); err != nil {
+	if err := client.setLimits(t.version(), b.Limits...); err != nil {
 		return Value{}, err
 	}
 	t.put(client)
@@ -100,8 +100,8 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-func (b *ClientAdd) validate() *Error {
-	if err := CheckName(b.Name); err != nil {
+func (b *ClientAdd) validate(version uint64) *Error {
+	if err := checkClientName(version, b.Role, b.Name); err != nil {
 		return err
 	}
 	if b.Fingerprint == (dkek.Fingerprint{}) {
@@ -127,7 +127,7 @@ func (b *ClientAdd) validate() *Error {
 		return refuse(BadRequest, "prefixes: want them distinct and in order")
 	}
 	for _, prefix := range b.Prefixes {
-		if prefix != "" && !matches(prefix, MaxName, "._/-") {
+		if prefix != "" && checkKeyName(version, prefix) != nil {
 			return refuse(BadRequest, "prefix %.40q: want the beginning of a key's name", prefix)
 		}
 	}

@@ -50,7 +50,7 @@ func (e *Escrow) Writes(id dkek.NodeID) bool {
 }
 
 // checkEscrow checks that the plan is for the people who are named, and for the source.
-func (o *Open) checkEscrow() *Error {
+func (o *Open) checkEscrow(uint64) *Error {
 	plan := &o.Escrow.Plan
 	if err := plan.Escrows(o.Ceremony, o.Escrow.Whose()); err != nil {
 		return refuse(BadRequest, "%v", err)

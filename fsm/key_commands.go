@@ -71,7 +71,10 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 }
 
 func (b *KeyCreate) validate(t *txn) *Error {
-	if err := CheckKeyName(b.Name); err != nil {
+	if err := checkKeyName(t.version(), b.Name); err != nil {
+		return err
+	}
+	if err := t.CheckSpelling(b.Name); err != nil {
 		return err
 	}
 	if !HasKeyType(&t.View, b.Type) {

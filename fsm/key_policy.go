@@ -69,8 +69,8 @@ func (e KeyPolicyEdit) Apply(p KeyPolicy) (KeyPolicy, error) {
 	return p, nil
 }
 
-func (c *KeyPolicyChange) checkForm() *Error {
-	if err := CheckKeyName(c.Name); err != nil {
+func (c *KeyPolicyChange) checkForm(version uint64) *Error {
+	if err := checkKeyName(version, c.Name); err != nil {
 		return err
 	}
 	if err := c.Before.validate(); err != nil {

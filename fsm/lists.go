@@ -28,6 +28,7 @@ const (
 	listLabelled = "l" // and a label's hash: keys
 	listNamed    = "c" // and a client's fingerprint: keys whose policy names it
 	listImported = "i" // and the hash of one of their identities: imported versions
+	listSpelled  = "s" // and a table, a name in lower case and 0: keys or rules that have this name with capitals
 )
 
 // entriesOf returns the keys of a row's entries in the lists.
@@ -62,7 +63,12 @@ func entriesOf(r row) (keys []string) {
 		for _, node := range r.Awaiting {
 			add(true, listAwaiting+string(node[:]))
 		}
+	case *RuleRecord:
+		add(r.Number == 1 && hasCapitals(r.Name), spellingList(TableRules, r.Name))
 	case *Key:
+		if hasCapitals(r.Name) {
+			add(true, spellingList(TableKeys, r.Name))
+		}
 		for _, label := range r.Labels {
 			add(true, labelList(label))
 		}

@@ -22,15 +22,7 @@ func (id RequestID) String() string  { return hex.EncodeToString(id[:]) }
 func (id KeyID) String() string      { return hex.EncodeToString(id[:]) }
 func (id CeremonyID) String() string { return hex.EncodeToString(id[:]) }
 
-// CheckKeyName checks the name of a key: [a-z0-9][a-z0-9._/-]{0,127}.
-func CheckKeyName(name string) *Error {
-	if !matches(name, MaxName, "._/-") {
-		return refuse(BadRequest, "key name %.40q: want %d characters at most of a-z 0-9 . _ / -, beginning with a letter or digit", name, MaxName)
-	}
-	return nil
-}
-
-// CheckName checks the name of a member, client, operator, token or cluster:
+// CheckName checks the name of a member, approver, operator, token or cluster:
 // [a-z0-9][a-z0-9-]{0,62}.
 func CheckName(name string) *Error {
 	if !matches(name, MaxMemberName, "-") {

@@ -258,7 +258,7 @@ func parseOpenAt(version uint64, open []byte) (*Open, *Error) {
 	if err := unmarshal(open, &o); err != nil || o.Format != OpenFormat || o.since() > version {
 		return nil, refuse(BadRequest, "Open is malformed, of an unknown format, or of a later version than the cluster is at")
 	}
-	if err := o.checkForm(); err != nil {
+	if err := o.checkForm(version); err != nil {
 		return nil, err
 	}
 	return &o, nil

@@ -11,7 +11,7 @@ import (
 // no state, so that every reader of an Open can call it: the state, a holder before
 // it releases, and the operator's program before it signs. A holder that left this
 // check to the state would have to trust the leader.
-func (o *Open) checkForm() *Error {
+func (o *Open) checkForm(version uint64) *Error {
 	if err := o.checkRekeyForm(); err != nil {
 		return err
 	}
@@ -32,7 +32,7 @@ func (o *Open) checkForm() *Error {
 	case kind.shares != toNewHolders && len(o.Files) > 0:
 		return refuse(BadRequest, "share files belong to create and reshare")
 	case kind.validate != nil:
-		return kind.validate(o)
+		return kind.validate(o, version)
 	}
 	return nil
 }
@@ -105,7 +105,7 @@ func (o *Open) since() uint64 {
 }
 
 // checkSharing checks the form of a create or a reshare.
-func (o *Open) checkSharing() *Error {
+func (o *Open) checkSharing(uint64) *Error {
 	if err := o.checkFiles(); err != nil {
 		return err
 	}

@@ -95,7 +95,7 @@ func (p *Permit) String() string {
 	return fmt.Sprintf("delete the object in slot %d of device %s", p.Device.Slot, p.Device.Serial)
 }
 
-func (p *Permit) checkForm() *Error {
+func (p *Permit) checkForm(version uint64) *Error {
 	changes := 0
 	for _, set := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil} {
 		if set {
@@ -106,10 +106,10 @@ func (p *Permit) checkForm() *Error {
 	case changes != 1 || p.Before != nil && p.Client == nil:
 		return refuse(BadRequest, "a ceremony permits one change")
 	case p.Client != nil:
-		if err := p.Before.checkForm(); err != nil {
+		if err := p.Before.checkForm(version); err != nil {
 			return err
 		}
-		return p.Client.checkForm()
+		return p.Client.checkForm(version)
 	case p.Token != nil:
 		if p.Token.Seconds < 0 || p.Token.Seconds > int64(MaxTokenTime/time.Second) {
 			return refuse(BadRequest, "a token lives %v at most", words.Duration(MaxTokenTime))
@@ -119,7 +119,7 @@ func (p *Permit) checkForm() *Error {
 		if p.Delete.Action != ActionDelete || p.Delete.By != p.By {
 			return refuse(BadRequest, "want a deletion by the caller who asks")
 		}
-		if err := CheckKeyName(p.Delete.Name); err != nil {
+		if err := checkKeyName(version, p.Delete.Name); err != nil {
 			return err
 		}
 		return p.Delete.checkForm()

@@ -55,7 +55,7 @@ func (v *View) ImportsLeft(terms *ImportTerms) []ImportedKey {
 	return slices.DeleteFunc(slices.Clone(terms.Keys), func(k ImportedKey) bool { return v.HasImported(terms.Name, k) })
 }
 
-func (o *Open) checkImport() *Error {
+func (o *Open) checkImport(version uint64) *Error {
 	i := o.Import
 	switch {
 	case i.Alone && o.Source != (SharingRef{}):
@@ -82,13 +82,16 @@ func (o *Open) checkImport() *Error {
 	if err := i.Policy.validate(); err != nil {
 		return err
 	}
-	return CheckKeyName(i.Name)
+	return checkKeyName(version, i.Name)
 }
 
 // openKeyImport checks who asks, and where shares come from. Each key is checked when it is committed.
 func (t *txn) openKeyImport(o *Open, row *Ceremony) *Error {
 	if _, ok := t.Operator(o.Import.By); !ok {
 		return refuse(NotAllowed, "only an operator imports keys")
+	}
+	if err := t.CheckSpelling(o.Import.Name); err != nil {
+		return err
 	}
 	if o.Import.Alone {
 		if !t.ImportsAlone(o.Import.Name) {

@@ -39,7 +39,7 @@ func (b *ClientLimit) protects(t *txn) bool {
 		return false
 	}
 	next := *client
-	return next.setLimits(b.Limit) == nil && limitsWithin(next.Limits, client.Limits)
+	return next.setLimits(t.version(), b.Limit) == nil && limitsWithin(next.Limits, client.Limits)
 }
 
 func (v *View) onlyRemovesOperators(open []byte) bool {

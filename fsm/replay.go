@@ -1,9 +1,11 @@
 package fsm
 
 import (
+	"bytes"
 	"fmt"
 	"hash/crc32"
 	"slices"
+	"strings"
 )
 
 // Tail describes the commands after a snapshot, for [Machine.RestoreFor]. Its zero value has none.
@@ -43,6 +45,9 @@ func (t *Tail) addStrings(data []byte) {
 		}
 		if data = data[head:]; (major == 2 || major == 3) && n <= uint64(len(data)) {
 			t.strings[crc32.ChecksumIEEE(data[:n])] = true
+			if major == 3 { // a name also reaches the key of another spelling
+				t.strings[crc32.ChecksumIEEE(bytes.ToLower(data[:n]))] = true
+			}
 			data = data[n:]
 		}
 	}
@@ -54,7 +59,7 @@ func (t *Tail) has(value []byte) bool { return t.strings[crc32.ChecksumIEEE(valu
 func (t *Tail) reaches(r row) bool {
 	switch r := r.(type) {
 	case *Key:
-		return t.has([]byte(r.Name)) || t.has(r.ID[:])
+		return t.has([]byte(strings.ToLower(r.Name))) || t.has(r.ID[:])
 	case *Version:
 		return r.Mark != "" || r.State.Deleted() && r.State != Destroyed || t.has(r.Request[:])
 	}

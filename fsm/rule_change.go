@@ -35,7 +35,7 @@ func (t *txn) underItsRule(o *Open) *Error {
 }
 
 func (t *txn) openKeyRule(o *Open, _ *Ceremony) *Error {
-	if err := CheckKeyName(o.Change.Name); err != nil {
+	if err := checkKeyName(t.version(), o.Change.Name); err != nil {
 		return err
 	}
 	if err := o.Change.Rule.validate(t.cluster().Operators); err != nil {
@@ -55,7 +55,7 @@ func (t *txn) openKeyRule(o *Open, _ *Ceremony) *Error {
 	if err := t.ruleQuota().check(); err != nil {
 		return err
 	}
-	return nil
+	return o.Change.checkSpelling(&t.View)
 }
 
 // mayApprove refuses an operator whose approval does not count for a ceremony.
@@ -89,6 +89,9 @@ func (r KeyRule) String() string {
 
 // changeRule puts an approved rule in force, and ends its ceremony.
 func (t *txn) changeRule(o *Open, c *Ceremony) *Error {
+	if err := o.Change.checkSpelling(&t.View); err != nil {
+		return err
+	}
 	t.closeCeremony(c, OutcomeSuccess, "")
 	return t.putRule(t.cluster().Operators, o.Change.Name, c.Open, c.Approvals)
 }

@@ -221,6 +221,9 @@ func (k *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
 	if old, ok := view.Key(body.Name); ok && old.ID != m.key.ID {
 		return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("there is a key %s already: names are not used again", body.Name)}
 	}
+	if err := view.CheckSpelling(body.Name); err != nil {
+		return err
+	}
 	return nil
 }
 
