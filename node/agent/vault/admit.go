@@ -31,7 +31,7 @@ var (
 
 	errEnded = refuse(http.StatusForbidden, "permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one").
 			because(reasonToken)
-	errWrongToken = refuse(http.StatusForbidden, "permission denied: X-Vault-Token is not the token of this agent").
+	errWrongToken = refuse(http.StatusForbidden, "permission denied: invalid token: X-Vault-Token is not the token of this agent").
 			because(reasonToken)
 )
 

@@ -33,6 +33,7 @@ type Host interface {
 type Identity struct {
 	Client    string    // its name
 	Subject   string    // of the JWT, if the token comes from a login
+	Issued    time.Time // when the token got its lifetime; zero is unknown
 	Ends      time.Time // of the token; zero is never
 	Prefixes  []string  // of the keys that it may use, from which its mounts follow; the prefix "" is all keys
 	Custodian Custodian // with the rights of this client alone
@@ -102,6 +103,7 @@ func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*answer, 
 		return s.run(w, q, e)
 	}
 	if err := s.authenticate(r, q.caller.presented); err != nil {
+		q.delayRefusedRenewal()
 		return nil, err
 	}
 	e, err := q.route(ofNode)
@@ -119,7 +121,7 @@ func (s *server) authenticate(r *http.Request, token string) error {
 	}
 	id, err := s.host.Authenticate(r, token)
 	if err != nil {
-		return translate(err).because(reasonToken)
+		return tokenRefusal(err)
 	}
 	if id.Custodian == nil {
 		return refuse(http.StatusInternalServerError, "the token has no custodian")

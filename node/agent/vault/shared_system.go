@@ -55,7 +55,7 @@ func loginAtNode(s *server, _ context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, translate(err).because(reasonLogin)
 		}
-		return &answer{auth: id.token().auth(text)}, nil
+		return id.lease(text), nil
 	case roleID != "" && secretID != "" && jwt == "":
 		err := s.authenticate(q.http, secretID)
 		if isDenied(err) || err == nil && s.identity.Client != roleID {
@@ -65,28 +65,9 @@ func loginAtNode(s *server, _ context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, err
 		}
-		return &answer{auth: s.identity.token().auth(secretID)}, nil
+		return s.identity.lease(secretID), nil
 	}
 	return nil, invalid("missing credentials: want either role and jwt, or role_id and secret_id")
-}
-
-// token describes an identity. It is not renewable, so clients log in again before its end. NoKeys only shows the
-// policy default in place of root.
-func (id Identity) token() token {
-	meta := map[string]string{"role": id.Client}
-	if id.Subject != "" {
-		meta["subject"] = id.Subject
-	}
-	return token{Name: id.Client, Orphan: true, NoKeys: true, Meta: meta, EndsAt: id.Ends.UTC()}
-}
-
-func lookupIdentity(s *server, _ context.Context, q *request) (*answer, error) {
-	return &answer{data: s.identity.token().describe(q.caller.presented)}, nil
-}
-
-// renewIdentity gives the time that is left, and does not extend it.
-func renewIdentity(s *server, _ context.Context, q *request) (*answer, error) {
-	return &answer{auth: s.identity.token().auth(q.caller.presented)}, nil
 }
 
 // mounts returns the paths that the client's prefixes name.

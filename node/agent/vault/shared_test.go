@@ -32,7 +32,7 @@ func (h *host) Authenticate(_ *http.Request, token string) (vault.Identity, erro
 	if token == "unconfirmed" {
 		return vault.Identity{}, &api.Error{Code: api.CodeNoQuorum, Message: "no majority"}
 	}
-	return vault.Identity{}, &api.Error{Code: api.CodeUnauthenticated, Message: "invalid token"}
+	return vault.Identity{}, &api.Error{Code: api.CodeUnauthenticated, Message: "unknown"}
 }
 
 func (h *host) Login(r *http.Request, role, jwt string) (string, vault.Identity, error) {
@@ -75,7 +75,9 @@ func pathOfRoute(route vault.Route) string {
 	).Replace(route.Path)
 }
 
-func TestSharedRoutesNeedAToken(t *testing.T) {
+func TestSharedRoutesNeedAToken(t *testing.T) { synctest.Test(t, testSharedRoutesNeedAToken) }
+
+func testSharedRoutesNeedAToken(t *testing.T) {
 	h := &host{}
 	var open []string
 	for _, route := range vault.SharedRoutes() {
@@ -169,7 +171,7 @@ func TestSharedLogin(t *testing.T) {
 		} {
 			_, said := c.who.ask("PUT auth/"+c.path, c.body)
 			auth, _ := said["auth"].(map[string]any)
-			if auth["client_token"] != c.token || auth["lease_duration"] != 3600.0 || auth["renewable"] != false {
+			if auth["client_token"] != c.token || auth["lease_duration"] != 3600.0 || auth["renewable"] != true {
 				t.Errorf("%s: %v", c.path, said)
 			}
 		}

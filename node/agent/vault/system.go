@@ -153,6 +153,7 @@ func (h Health) describe() map[string]any {
 		"type": "keycustodian", "initialized": true, "sealed": h.Sealed, "standby": false, "performance_standby": false,
 		"t": 1, "n": 1, "progress": 0, "nonce": "", "version": version, "build_date": "", "migration": false, "recovery_seal": false,
 		"cluster_name": "keycustodian", "cluster_id": "keycustodian", "storage_type": "raft", "server_time_utc": time.Now().Unix(),
+		"commit_date": "", "replication_dr_mode": "disabled", "replication_performance_mode": "disabled",
 	}
 }
 

@@ -145,7 +145,9 @@ func login(s *server, ctx context.Context, q *request) (*answer, error) {
 		return nil, errNoPath
 	}
 	q.warn("the agent has no auth methods: it has not checked the credentials, and the token has all rights of the agent, whatever the role")
-	return s.issue(ctx, q, token{Path: "auth/" + method + "/login", Name: method, CanRenew: true}, longestTTL)
+	// Without a period the program would stop at longestTTL: its next login has this token set, and so ends with it.
+	t := token{Path: "auth/" + method + "/login", Name: method, CanRenew: true, Period: wholeSeconds(longestTTL)}
+	return s.issue(ctx, q, t, longestTTL)
 }
 
 // issue makes a token below the caller's. With a ttl of 0 it ends only with its parent.

@@ -1,6 +1,9 @@
 package vault
 
-import "time"
+import (
+	"math"
+	"time"
+)
 
 // effective returns a valid token with the time at which it really ends, which may be that of
 // an ancestor.
@@ -18,12 +21,12 @@ func (t token) policies() []string {
 	return []string{"root"}
 }
 
-// secondsLeft is 0 only for a token that never ends.
+// secondsLeft is 0 only for a token that never ends. Some clients read it into 32 bits.
 func (t token) secondsLeft() int64 {
 	if t.EndsAt.IsZero() {
 		return 0
 	}
-	return max(1, int64(time.Until(t.EndsAt).Round(time.Second)/time.Second))
+	return min(max(1, wholeSeconds(time.Until(t.EndsAt).Round(time.Second))), math.MaxInt32)
 }
 
 // auth is the answer to a creation, a login or a renewal.
@@ -41,6 +44,7 @@ func (t token) describe(id string) map[string]any {
 		"id": id, "accessor": t.Accessor, "creation_time": 0, "creation_ttl": t.TTL, "ttl": t.secondsLeft(), "explicit_max_ttl": t.MaxTTL,
 		"expire_time": nil, "num_uses": t.Uses, "display_name": t.Name, "entity_id": "", "path": t.Path, "policies": t.policies(),
 		"meta": t.Meta, "orphan": t.Orphan, "renewable": t.CanRenew, "type": "service",
+		"issue_time": time.Unix(0, 0).UTC(),
 	}
 	if !t.CreatedAt.IsZero() {
 		data["creation_time"], data["issue_time"] = t.CreatedAt.Unix(), t.CreatedAt

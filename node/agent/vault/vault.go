@@ -95,6 +95,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (s *server) handle(w http.ResponseWriter, r *http.Request) (*answer, error) {
 	q := newRequest(r)
 	if err := s.admit(q); err != nil {
+		q.delayRefusedRenewal()
 		return nil, err
 	}
 	e, err := q.route(ofAgent)

@@ -168,9 +168,10 @@ func TestAMemberCanSignSessionsOnlyForLogins(t *testing.T) {
 			try(own, "session", who, nil).want(403, "client was removed")
 		}
 		late := time.Now().Add(61 * time.Minute).UnixMilli()
-		try(own, "session", app.Fingerprint, fields{7: late}).want(403, "an hour")
+		try(own, "session", app.Fingerprint, fields{7: late}).want(403, "longer than its login allows")
 		try(own, "session", app.Fingerprint, fields{1: dkek.ClusterID{1}}).want(403, "present member")
-		try(own, "session", app.Fingerprint, fields{8: 1}).want(403, "present member")
+		try(own, "session", app.Fingerprint, fields{7: late, 8: 3600}).want(403, "shortened")
+		try(own, "session", app.Fingerprint, fields{9: 1}).want(403, "present member")
 		try(own, fsm.DomainAddress, app.Fingerprint, nil).want(403, "present member")
 		try(f.Operators[0].Key, "session", app.Fingerprint, nil).want(403, "present member")
 		try(f.Operators[0].Key, "session", app.Fingerprint, fields{3: operator}).want(403, "present member")

@@ -15,10 +15,10 @@ import (
 )
 
 const (
-	lifetime    = 15 * time.Minute
-	maxLifetime = time.Hour // that is accepted from a member
-	maxSession  = 1 << 10   // bytes of a token
-	maxCached   = 10_000
+	defaultLifetime = 15 * time.Minute
+	maxSignerAhead  = 45 * time.Minute // by which a session from another clock may exceed its lifetime
+	maxSession      = 1 << 10          // bytes of a token
+	maxCached       = 10_000
 )
 
 var errNoSession = refuse("the session is not signed by a present member of this cluster: log in again")
@@ -28,6 +28,7 @@ type Session struct {
 	Token   string // a secret
 	Client  *fsm.Client
 	Subject string // the JWT's claim sub
+	Issued  time.Time
 	Ends    time.Time
 }
 
@@ -40,6 +41,16 @@ type statement struct {
 	Index       uint64           `cbor:"5,keyasint"` // of the client: one that is added again has another
 	Subject     string           `cbor:"6,keyasint"`
 	Ends        int64            `cbor:"7,keyasint"` // Unix milliseconds
+	// Seconds is the SessionSeconds at the login. It is 0 while members of 0.4.0, which would refuse it, can exist.
+	Seconds int64 `cbor:"8,keyasint,omitempty"`
+}
+
+// lifetime returns how long a session lasts whose login has this SessionSeconds.
+func lifetime(seconds int64) time.Duration {
+	if seconds == 0 {
+		return defaultLifetime
+	}
+	return time.Duration(seconds) * time.Second
 }
 
 func (s *statement) session(token string, client *fsm.Client) Session {
@@ -47,14 +58,16 @@ func (s *statement) session(token string, client *fsm.Client) Session {
 	if client.Ends != 0 {
 		ends = min(ends, client.Ends)
 	}
-	return Session{Token: token, Client: client, Subject: s.Subject, Ends: time.UnixMilli(ends)}
+	issued := time.UnixMilli(s.Ends).Add(-lifetime(s.Seconds))
+	return Session{Token: token, Client: client, Subject: s.Subject, Issued: issued, Ends: time.UnixMilli(ends)}
 }
 
 func (l *Logins) issue(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
 	key := l.node.OwnKey()
 	s := &statement{
 		Cluster: l.node.Cluster(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
-		Client: client.Fingerprint, Index: client.Index, Subject: subject, Ends: l.node.Now().Add(lifetime).UnixMilli(),
+		Client: client.Fingerprint, Index: client.Index, Subject: subject, Seconds: client.Login.SessionSeconds,
+		Ends: l.node.Now().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
 	}
 	signed, err := fsm.SignStatement(key.Signer, fsm.DomainSession, s)
 	if err != nil {
@@ -109,14 +122,16 @@ func (l *Logins) Check(view *fsm.View, token string) (Session, error) {
 		// No newer state can change this. Decide does not confirm this code, so it is a 403 without a majority too.
 		return Session{}, &api.Error{Code: api.CodeUnauthenticated,
 			Message: "the session ended at " + shownTime(time.UnixMilli(s.Ends)) + ": log in again"}
-	case s.Ends > now.Add(maxLifetime).UnixMilli():
-		return Session{}, refuse("the session would last longer than an hour: compare the clocks of the nodes")
 	case s.Incarnation != view.Incarnation():
 		return Session{}, refuse("the cluster was restored or recovered since the login: log in again")
 	case !exists || client.Auth != fsm.AuthLogin || client.Index != s.Index:
 		return Session{}, refuse("the session's client was removed")
 	case !cached && client.Login.Fingerprint() != s.Client: // a leader's snapshot can call any client a login
 		return Session{}, refuse("the session's client does not have the fingerprint of its binding")
+	case client.Login == nil || lifetime(s.Seconds) > lifetime(client.Login.SessionSeconds):
+		return Session{}, refuse("the login's sessions were shortened: log in again")
+	case s.Ends > now.Add(lifetime(s.Seconds)+maxSignerAhead).UnixMilli():
+		return Session{}, refuse("the session would last longer than its login allows: compare the clocks of the nodes")
 	}
 	if err := client.CheckEnd(view.Now(now)); err != nil {
 		return Session{}, err

@@ -14,7 +14,8 @@ import (
 )
 
 var errToken = &api.Error{
-	Code: api.CodeForbidden, Message: "invalid token", Hint: "an operator makes one with nodectl client add --token",
+	Code: api.CodeForbidden, Message: "no client has it",
+	Hint: "an operator makes one with nodectl client add --token",
 }
 
 var errRebuilding = &api.Error{Code: api.CodeUnavailable, Message: "the cluster is being rebuilt", Hint: hints.FinishRebuild}
@@ -49,9 +50,10 @@ func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, e
 
 func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 	client := s.Client
-	id := vault.Identity{Client: client.Name, Subject: s.Subject, Ends: s.Ends, Prefixes: client.Prefixes}
+	id := vault.Identity{Client: client.Name, Subject: s.Subject, Prefixes: client.Prefixes}
+	id.Issued, id.Ends = s.Issued, s.Ends
 	if id.Ends.IsZero() && client.Ends != 0 {
-		id.Ends = local.LogTime(client.Ends)
+		id.Issued, id.Ends = local.LogTime(client.EndSet), local.LogTime(client.Ends)
 	}
 	origin := local.Origin{Auth: string(client.Auth), Source: connectionOf(r).Source(), Subject: s.Subject}
 	id.Custodian = newCustodian(&httpapi.Direct{Server: p.API, Client: client, Origin: origin})
