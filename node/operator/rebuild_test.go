@@ -419,7 +419,9 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 			must(t, err)
 			wantText(t, bob.ApprovePlan(t.Context(), p), "their own copy of the backup")
 			if p.Approved {
-				wantText(t, bob.FollowPlan(t.Context(), p, operator.PlanOptions{}), "their own copy of the backup")
+				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+				defer cancel()
+				wantText(t, bob.FollowPlan(ctx, p, operator.PlanOptions{}), "their own copy of the backup")
 			}
 		}
 
