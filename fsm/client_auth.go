@@ -15,7 +15,7 @@ import (
 const ClientAuthSince = 11
 
 // LoginOptionsSince is the first command version in which a login can have a discovery address, a session length or
-// claim patterns.
+// claim patterns, or be changed.
 const LoginOptionsSince = 12
 
 // ClientAuth is how a client proves who it is. It never changes.
@@ -70,7 +70,7 @@ func (l *LoginBinding) HasOptions() bool {
 	return l != nil && (l.DiscoveryURL != "" || l.SessionSeconds != 0 || len(l.ClaimPatterns) > 0)
 }
 
-// Fingerprint returns the fingerprint of the client that has this binding.
+// Fingerprint returns the fingerprint of a client that is added with this binding.
 func (l *LoginBinding) Fingerprint() dkek.Fingerprint {
 	encoded, _ := marshal(l) // none of its fields can fail to encode
 	return sha256.Sum256(append([]byte("keycustodian v1 client login\x00"), encoded...))

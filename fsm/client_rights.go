@@ -27,7 +27,9 @@ func (r *ClientRights) hasAuthOrEnd() bool {
 	return r != nil && (r.Auth != AuthKey || r.Login != nil || r.Ends != 0 || r.ValidFor != 0)
 }
 
-func (r *ClientRights) hasLoginOptions() bool { return r != nil && r.Login.HasOptions() }
+func (r *ClientRights) hasLoginOptions() bool {
+	return r != nil && r.Login.HasOptions() || r.hasChangedLogin()
+}
 
 func (r *ClientRights) client() *Client {
 	return &Client{
@@ -48,7 +50,7 @@ func (v *View) rightsOf(f dkek.Fingerprint) *ClientRights {
 	}
 }
 
-func (r *ClientRights) checkForm(version uint64) *Error {
+func (r *ClientRights) checkForm(version uint64, isNew bool) *Error {
 	if r == nil {
 		return nil
 	}
@@ -65,7 +67,11 @@ func (r *ClientRights) checkForm(version uint64) *Error {
 			return err
 		}
 	}
-	return cmp.Or(checkClientName(version, r.Role, r.Name), checkAuth(r.Auth, r.Role, r.Fingerprint, r.Login),
+	hash := r.Fingerprint
+	if !isNew && r.Login != nil { // a login keeps its fingerprint when it is changed
+		hash = r.Login.Fingerprint()
+	}
+	return cmp.Or(checkClientName(version, r.Role, r.Name), checkAuth(r.Auth, r.Role, hash, r.Login),
 		checkEndForm(r.Ends, r.ValidFor))
 }
 

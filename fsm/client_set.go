@@ -26,6 +26,8 @@ type ClientSet struct {
 	Ends     int64 `cbor:"9,keyasint,omitempty"`
 	ValidFor int64 `cbor:"10,keyasint,omitempty"`
 	Forever  bool  `cbor:"11,keyasint,omitempty"`
+	// Login changes a login's binding. The client keeps its fingerprint. Since version 12.
+	Login *LoginChange `cbor:"12,keyasint,omitzero"`
 }
 
 // MovesEnd reports whether the command sets or removes the client's end.
@@ -37,7 +39,9 @@ func (b *ClientSet) onlyMovesEnd() bool {
 }
 
 func (b *ClientSet) since() uint64 {
-	if b.MovesEnd() {
+	if b.Login != nil {
+		return LoginOptionsSince
+	} else if b.MovesEnd() {
 		return ClientAuthSince
 	} else if len(b.Limits) > 0 {
 		return RightsWithLimitsSince
@@ -69,7 +73,11 @@ func (b *ClientSet) apply(t *txn) (Value, *Error) {
 		next.Acts.Granted = t.act()
 	}
 	t.put(next)
-	t.audit("client set", client.Name, string(next.Role)+" "+next.Verbs.String(), next.facts(), client.rights().former())
+	had := client.rights()
+	if b.Login != nil {
+		had = append(had, client.Login.facts()...)
+	}
+	t.audit("client set", client.Name, string(next.Role)+" "+next.Verbs.String(), next.facts(), had.former())
 	return Value{}, nil
 }
 
@@ -89,6 +97,9 @@ func (b *ClientSet) change(v *View, now int64) (client, next *Client, err *Error
 		return nil, nil, refuse(BadRequest, "want either an end or none")
 	}
 	changed := *client
+	if err := changed.setLogin(v, b.Login); err != nil {
+		return nil, nil, err
+	}
 	if b.MovesEnd() {
 		changed.setEnd(now, b.Ends, b.ValidFor)
 	}
@@ -114,8 +125,11 @@ func (b *ClientSet) change(v *View, now int64) (client, next *Client, err *Error
 	return client, &changed, changed.setLimits(v.version(), b.Limits...)
 }
 
-// exceeds tells whether c has a verb or a key that former lacks, or ends later.
+// exceeds tells whether c has a verb or a key that former lacks, ends later, or has another binding.
 func (c *Client) exceeds(former *Client) bool {
+	if !c.Login.Equal(former.Login) {
+		return true
+	}
 	if former.Ends != 0 && (c.Ends == 0 || c.Ends > former.Ends) {
 		return true
 	}

@@ -41,6 +41,9 @@ type Client struct {
 	// version 11.
 	Ends   int64 `cbor:"12,keyasint,omitempty"`
 	EndSet int64 `cbor:"13,keyasint,omitempty"`
+	// FirstLogin is set once Login was changed. It is the binding that Fingerprint is the hash of, and so shows that
+	// this is no key's or token's fingerprint. It admits no JWT. Since command version 12.
+	FirstLogin *LoginBinding `cbor:"14,keyasint,omitempty"`
 }
 
 func (*Client) table() Table  { return TableClients }
@@ -72,9 +75,10 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if c, ok := t.Client(b.Fingerprint); ok && c.Auth != AuthKey {
-		return Value{}, refuse(Exists, "client %s has the same %s", c.Name, c.Auth)
+		return Value{}, refuse(Exists, "client %s has the same %s%s", c.Name, c.Auth,
+			when(c.FirstLogin != nil, ", or was added with it"))
 	}
-	if err := t.identityFree(b.Fingerprint); err != nil {
+	if err := cmp.Or(t.identityFree(b.Fingerprint), t.loginFree(b.Fingerprint, b.Fingerprint)); err != nil {
 		return Value{}, err
 	}
 	for c := range t.Clients() {

@@ -79,6 +79,9 @@ func (p *Permit) String() string {
 	switch {
 	case p.Client != nil && p.Before == nil:
 		return "add client " + p.Client.Name
+	case p.Client != nil && (p.Client.hasChangedLogin() || p.Before.hasChangedLogin()) &&
+		!p.Client.Login.Equal(p.Before.Login):
+		return "change login " + p.Client.Name
 	case p.Client != nil:
 		return "give client " + p.Client.Name + " more rights"
 	case p.Token != nil:
@@ -106,10 +109,10 @@ func (p *Permit) checkForm(version uint64) *Error {
 	case changes != 1 || p.Before != nil && p.Client == nil:
 		return refuse(BadRequest, "a ceremony permits one change")
 	case p.Client != nil:
-		if err := p.Before.checkForm(version); err != nil {
+		if err := p.Before.checkForm(version, false); err != nil {
 			return err
 		}
-		return p.Client.checkForm(version)
+		return p.Client.checkForm(version, p.Before == nil)
 	case p.Token != nil:
 		if p.Token.Seconds < 0 || p.Token.Seconds > int64(MaxTokenTime/time.Second) {
 			return refuse(BadRequest, "a token lives %v at most", words.Duration(MaxTokenTime))

@@ -16,7 +16,7 @@ const (
 	SessionPrefix     = "kcs1." // the result of a login
 )
 
-// LoginBinding says which JWTs log in as a client. It cannot be changed, and no two clients have the same.
+// LoginBinding says which JWTs log in as a client. No two clients have the same.
 type LoginBinding struct {
 	// Issuer is the value of the claim iss.
 	Issuer string `json:"issuer"`

@@ -28,6 +28,22 @@ type ClientSetRequest struct {
 	ValidForSeconds int64 `json:"valid_for_seconds,omitempty"`
 	// Forever, in place of both, removes the end.
 	Forever bool `json:"forever,omitempty"`
+	// Login changes a login. It keeps its fingerprint, and the sessions that are no longer than new ones.
+	// This needs command version 12.
+	Login *LoginChange `json:"login,omitempty"`
+}
+
+// LoginChange has the terms of a LoginBinding that can be changed. At most one of the first three is set, and
+// replaces whichever of them the login has.
+type LoginChange struct {
+	// Keys are up to 8 keys of the issuer, each a DER SubjectPublicKeyInfo.
+	Keys [][]byte `json:"keys,omitempty"`
+	// JWKSURL is the https address of the issuer's keys.
+	JWKSURL string `json:"jwks_url,omitempty"`
+	// DiscoveryURL is the https address of the issuer's OpenID configuration.
+	DiscoveryURL string `json:"discovery_url,omitempty"`
+	// SessionSeconds is how long new sessions last. Zero is 15 minutes. If it is absent, the length stays.
+	SessionSeconds *int64 `json:"session_seconds,omitempty"`
 }
 
 // ClientChange is a client before and after a change of its rights.

@@ -68,7 +68,7 @@ type GovernRequest struct {
 type Client struct {
 	// Name for people, unique among clients.
 	Name string `json:"name"`
-	// Fingerprint of its key, token or login.
+	// Fingerprint of its key or token, or of the login that it was added with.
 	Fingerprint string `json:"fingerprint"`
 	// Role is "user", "auditor" or "approver".
 	Role Who `json:"role"`

@@ -45,7 +45,7 @@ func peopleRoutes() []Route {
 			Doc:   "Adds a user, an auditor or an approver. A user can have a token or a login in place of a key."},
 		{Name: ClientSet, Method: post, Path: "/v1/clients/set", Who: operators(), Request: ClientSetRequest{}, Response: ClientChange{}, Changes: true,
 			Doing: "changing the client's rights",
-			Doc:   "Changes the prefixes and verbs of a user, or the end of any client, and keeps its limits."},
+			Doc:   "Changes the prefixes, verbs or login of a user, or the end of any client, and keeps its limits."},
 		{Name: ClientRemove, Method: post, Path: "/v1/clients/remove", Who: operators(), Request: ClientRemoveRequest{}, Response: Ack{}, Changes: true,
 			Doing: "removing the client",
 			Doc:   "Removes a client and cuts its connections."},

@@ -259,8 +259,8 @@ func (c *Client) ClientAdd(ctx context.Context, request api.ClientAddRequest) (a
 	return do[api.Client](ctx, c, api.ClientAdd, request)
 }
 
-// ClientSet calls POST /v1/clients/set. Changes the prefixes and verbs of a user, or the end of any client, and keeps
-// its limits.
+// ClientSet calls POST /v1/clients/set. Changes the prefixes, verbs or login of a user, or the end of any client, and
+// keeps its limits.
 //
 // Allowed for: operator.
 func (c *Client) ClientSet(ctx context.Context, request api.ClientSetRequest) (api.ClientChange, error) {

@@ -265,6 +265,22 @@ func TestChangesPermitOnlyTheirKindBindingAndEnd(t *testing.T) {
 				}
 			}
 		}
+		for i, prefix := range []string{"a", "ab"} { // the second change has a step that only takes rights away
+			virtualtime.Sleep(time.Second)
+			next := *login.Login
+			next.Keys, next.SessionSeconds = [][]byte{c.Operators[1].Public().Public}, int64(60-60*i)
+			login.Before = &operator.Rights{Prefixes: rights.Prefixes, Verbs: rights.Verbs}
+			login.After = &operator.Rights{Prefixes: []string{prefix}, Verbs: rights.Verbs, Login: &next}
+			checkAlteredOpens(t, alice.Client(), followChanges(t, []operator.Change{login}, alice, bob), 1)
+			if got, _ := c.Members[0].View().Client(binding.Fingerprint()); !got.Login.Equal((*fsm.LoginBinding)(&next)) {
+				t.Errorf("the login is %+v", got.Login)
+			}
+			login.Login = new(next)
+		}
+		login.After.Login.Issuer = "j"
+		if _, err = alice.PlanChanges(ctx, "", "", 0, []operator.Change{login}); !errors.Is(err, operator.ErrInvalid) {
+			t.Errorf("another issuer: %v", err)
+		}
 	})
 }
 

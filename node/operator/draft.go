@@ -214,8 +214,8 @@ func (c *PolicyChange) internal() plan.Change {
 	}
 }
 
-// ClientChange adds, changes or removes a client. To give a client another name, role, key, token or login, remove it
-// and add it.
+// ClientChange adds, changes or removes a client. To give a client another name, role, key or token, or a login another
+// issuer, audience or claim, remove it and add it.
 type ClientChange struct {
 	sequence
 	Name        string  `json:"name"`
@@ -247,6 +247,9 @@ type Rights struct {
 	Verbs    []api.Verb  `json:"verbs,omitempty"`
 	Limits   []api.Limit `json:"limits,omitempty"`
 	EndsAt   *time.Time  `json:"ends_at,omitempty"` // in whole milliseconds; nil is never
+	// Login, only in After, gives an existing login other issuer's keys or another session length. Its other terms are
+	// those of [ClientChange.Login]. It needs command version 12.
+	Login *api.LoginBinding `json:"login,omitempty"`
 }
 
 // Equal reports whether both allow the same in the same words, or both are nil.

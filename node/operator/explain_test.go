@@ -133,11 +133,8 @@ func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
 			"signed by the recipient, whose key is shown": `Recipients Recipients.Signature Recipients.Statement To.Attempt
 				To.Ceremony To.Certificate To.Cluster To.Epoch To.Incarnation To.Key.Bytes To.Key.Suite.AEAD
 				To.Key.Suite.KDF To.Key.Suite.KEM To.Public`,
-			"only in a ceremony that needs no approval": `Cites Cites.Ceremony Cites.Hash Import.Alone`,
-			"cannot change, and is shown for Permit.Client": `Permit.Before.Auth Permit.Before.Login
-				Permit.Before.Login.Audience Permit.Before.Login.Claims Permit.Before.Login.Issuer
-				Permit.Before.Login.JWKSURL Permit.Before.Login.Keys Permit.Before.Login.DiscoveryURL
-				Permit.Before.Login.SessionSeconds Permit.Before.Login.ClaimPatterns`,
+			"only in a ceremony that needs no approval":     `Cites Cites.Ceremony Cites.Hash Import.Alone`,
+			"cannot change, and is shown for Permit.Client": `Permit.Before.Auth`,
 		})
 	})
 }
@@ -171,6 +168,7 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 			c := s.Interface().(*plan.ClientChange)
 			c.Auth, c.Role, c.Public, c.Before.Prefixes = api.AuthLogin, api.User, nil, []string{"y"}
 			c.Fingerprint = (*fsm.LoginBinding)(c.Login).Fingerprint().String()
+			c.Before.Login = nil
 		case "key":
 			c := s.Interface().(*plan.KeyChange)
 			c.After.Copies, c.After.RotateEverySeconds = 3, 1

@@ -31,14 +31,18 @@ func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err erro
 		}
 		return f, nil
 	case q.Auth == api.AuthLogin && len(q.Public) == 0 && q.Fingerprint == "" && q.Login != nil:
-		for i, key := range q.Login.Keys {
-			if _, err := parseClientKey(key); err != nil {
-				return f, local.Malformed("login: key %d is not a DER SubjectPublicKeyInfo of a known kind", i+1)
-			}
-		}
-		return (*fsm.LoginBinding)(q.Login).Fingerprint(), nil
+		return (*fsm.LoginBinding)(q.Login).Fingerprint(), checkIssuerKeys(q.Login.Keys)
 	}
 	return f, local.Malformed(`want only one of: public; auth "token" with fingerprint; auth "login" with login; fingerprint`)
+}
+
+func checkIssuerKeys(keys [][]byte) error {
+	for i, key := range keys {
+		if _, err := parseClientKey(key); err != nil {
+			return local.Malformed("login: key %d is not a DER SubjectPublicKeyInfo of a known kind", i+1)
+		}
+	}
+	return nil
 }
 
 // endFromWire returns a client's end and duration in milliseconds.

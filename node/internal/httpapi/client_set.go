@@ -29,6 +29,11 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 			return api.ClientChange{}, err
 		}
 	}
+	if body.Login != nil {
+		if err := r.node.AwaitNumber(ctx, fsm.LoginOptionsSince, "changes of a login"); err != nil {
+			return api.ClientChange{}, err
+		}
+	}
 	body.Fingerprint = before.Fingerprint
 	if err := r.change(ctx, body); err != nil {
 		return api.ClientChange{}, err
@@ -48,7 +53,11 @@ func clientSetFromWire(q *api.ClientSetRequest) (body *fsm.ClientSet, err error)
 	if body.Ends, body.ValidFor, err = endFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
 		return nil, err
 	}
-	if len(slices.Concat(q.Prefixes, q.AddPrefixes, q.RemovePrefixes))+
+	if body.Login = (*fsm.LoginChange)(q.Login); q.Login != nil {
+		if err := checkIssuerKeys(q.Login.Keys); err != nil {
+			return nil, err
+		}
+	} else if len(slices.Concat(q.Prefixes, q.AddPrefixes, q.RemovePrefixes))+
 		len(slices.Concat(q.Verbs, q.AddVerbs, q.RemoveVerbs))+len(q.Limits) == 0 && !body.MovesEnd() {
 		return nil, local.Malformed("want prefixes or verbs to replace, to add or to remove, or an end")
 	}

@@ -1,6 +1,7 @@
 package login
 
 import (
+	"cmp"
 	"crypto/ed25519"
 	"crypto/sha256"
 	"encoding/base64"
@@ -126,7 +127,8 @@ func (l *Logins) Check(view *fsm.View, token string) (Session, error) {
 		return Session{}, refuse("the cluster was restored or recovered since the login: log in again")
 	case !exists || client.Auth != fsm.AuthLogin || client.Index != s.Index:
 		return Session{}, refuse("the session's client was removed")
-	case !cached && client.Login.Fingerprint() != s.Client: // a leader's snapshot can call any client a login
+	case !cached && cmp.Or(client.FirstLogin, client.Login).Fingerprint() != s.Client:
+		// A leader's snapshot can call any client a login.
 		return Session{}, refuse("the session's client does not have the fingerprint of its binding")
 	case client.Login == nil || lifetime(s.Seconds) > lifetime(client.Login.SessionSeconds):
 		return Session{}, refuse("the login's sessions were shortened: log in again")

@@ -10,11 +10,19 @@ import (
 )
 
 // removedClients returns the clients of a state that this node knows to be removed, or a note that it cannot tell.
+// Further notes warn of the logins that were changed since.
 func removedClients(n *local.Node, view *fsm.View) (removed []*fsm.Client, notes []string) {
 	known, err := readClients(n)
 	if err != nil && view.Count(fsm.TableClients) > 0 {
 		notes = []string{fmt.Sprintf("WARNING: this node cannot tell which clients were removed since, "+
 			"so check nodectl client list afterwards: %v", err)}
+	}
+	for c := range view.Clients() {
+		last := known.Logins[c.Fingerprint.String()]
+		if last != "" && known.laterThan(view) && last != c.Login.Fingerprint().String() {
+			notes = append(notes, fmt.Sprintf("WARNING: login %s was changed since, and gets its former issuer's keys "+
+				"and session length back. To change it again afterwards: nodectl client set %[1]s", c.Name))
+		}
 	}
 	return known.removedSince(view), notes
 }

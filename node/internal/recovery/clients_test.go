@@ -135,3 +135,32 @@ func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
 		}
 	})
 }
+
+func TestARestoreWarnsOfAReplacedIssuersKey(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		empty := clustertest.Backup(t, c)
+		set := func(name, url string) {
+			clustertest.Ask(c, c.Leader(), api.ClientSet, api.ClientSetRequest{Client: name, Login: &api.LoginChange{JWKSURL: url}}, nil)
+		}
+		for _, name := range []string{"changed", "kept", "removed"} {
+			clustertest.Ask(c, c.Leader(), api.ClientAdd, api.ClientAddRequest{
+				Name: name, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs(), Auth: api.AuthLogin,
+				Login: &api.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": name}, JWKSURL: "https://a.invalid"},
+			}, nil)
+			set(name, "https://b.invalid")
+		}
+		file := clustertest.Backup(t, c)
+		set("changed", "https://c.invalid")
+		set("removed", "https://c.invalid")
+		removeClients(c, "removed")
+		wantRestoredClients(t, c, empty, "") // the wrong backup forgets no change
+		notes := wantRestoredClients(t, c, file, "changed kept")
+		wantNote(t, notes, "WARNING: login changed was changed since")
+		if strings.Count(strings.Join(notes, ""), "WARNING: login") != 1 {
+			t.Errorf("want one such warning: %q", notes)
+		}
+	})
+}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"slices"
 	"time"
 
@@ -25,6 +26,8 @@ type knownClients struct {
 	Index       uint64   `json:"index"`
 	Present     []string `json:"present"` // the fingerprints of its clients, ascending
 	Removed     []string `json:"removed"` // those that were seen to be removed, the oldest first
+	// Logins has the hash of each login's binding, by the client's fingerprint.
+	Logins map[string]string `json:"logins,omitempty"`
 }
 
 func (k *knownClients) laterThan(v *fsm.View) bool {
@@ -39,9 +42,13 @@ func (k *knownClients) has(fingerprint string) bool {
 // after returns what is known once a later state was seen. A client that only a restore has lost is not removed: the
 // restore of a newer backup brings it back.
 func (k *knownClients) after(v *fsm.View) *knownClients {
-	next := &knownClients{Incarnation: v.Incarnation(), Index: v.Index()}
+	next := &knownClients{Incarnation: v.Incarnation(), Index: v.Index(), Logins: map[string]string{}}
+	maps.Copy(next.Logins, k.Logins)
 	for c := range v.Clients() {
 		next.Present = append(next.Present, c.Fingerprint.String())
+		if c.Login != nil {
+			next.Logins[c.Fingerprint.String()] = c.Login.Fingerprint().String()
+		}
 	}
 	slices.Sort(next.Present)
 	removed := slices.Clone(k.Removed)
@@ -49,6 +56,9 @@ func (k *knownClients) after(v *fsm.View) *knownClients {
 		removed = append(removed, k.Present...)
 	}
 	removed = slices.DeleteFunc(removed, next.has)
+	for _, f := range removed {
+		delete(next.Logins, f)
+	}
 	next.Removed = removed[max(0, len(removed)-maxRemovedClients):]
 	return next
 }

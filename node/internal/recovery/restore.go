@@ -159,7 +159,8 @@ func tokenNotes(view *fsm.View, now int64) (notes []string) {
 	}
 	slices.Sort(notes)
 	return slices.Insert(notes, 0, "the following tokens and logins work afterwards, even if they were removed or "+
-		"given an earlier end since: repeat that with nodectl client remove or client set")
+		"given an earlier end since: repeat that with nodectl client remove or client set, "+
+		"and also any change of an issuer's keys")
 }
 
 // NotesOn returns what this node adds to the notes of a plan to restore, before it carries the

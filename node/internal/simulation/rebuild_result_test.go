@@ -121,7 +121,11 @@ func (r *rebuilding) compareRows(w *world) {
 		return fsm.Client{Name: c.Name, Role: c.Role, Prefixes: c.Prefixes, Verbs: c.Verbs, Auth: c.Auth, Login: c.Login, Ends: c.Ends}
 	}
 	for was := range former.Clients() {
-		if is, back := now.Client(was.Fingerprint); w.clients[was.Name] != nil || was.Role == fsm.RoleApprover {
+		f := was.Fingerprint
+		if was.Login != nil {
+			f = was.Login.Fingerprint() // another one if the login was changed
+		}
+		if is, back := now.Client(f); w.clients[was.Name] != nil || was.Role == fsm.RoleApprover {
 			serviceStays.require(back && reflect.DeepEqual(terms(is), terms(was)), "the client %+v is now %+v", was, is)
 		}
 	}

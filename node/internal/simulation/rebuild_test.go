@@ -215,6 +215,7 @@ func (w *world) fillService() {
 			w.grantBearer(p, false)
 		}
 	}
+	w.changeLogin()
 	var opened api.Ceremony
 	w.addApprover(c, w.people[approverName])
 	request := api.KeyRuleRequest{Key: "later", Approvals: 1, Approvers: []string{c.Name, approverName}, ExcludesAsker: true}

@@ -1,6 +1,7 @@
 package simulation_test
 
 import (
+	"cmp"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -24,6 +25,7 @@ type grant struct {
 	fingerprint string
 	added       time.Time
 	ends        *time.Time
+	issuer      *testissuer.Issuer // of a login whose key was changed
 }
 
 // A loginSession is the result of the last login, and what it depends on.
@@ -55,6 +57,7 @@ func transitActions() []action {
 			}
 			w.compareBearers()
 		}},
+		{"change the login's key", 2, (*world).changeLogin},
 		{"limit a bearer", 1, func(w *world) {
 			p, v := w.anyBearer(), pick(w, w.inState(api.VersionEnabled))
 			w.limitClient(p.Name)
@@ -143,12 +146,27 @@ func (w *world) grantBearer(p *person, dual bool) {
 	need(ask(w.unlessAt(fsm.ClientAuthSince)...) == nil)
 	rights.require(w.reached(fsm.ClientAuthSince), "older nodes would take %s for a client with a key", p.Name)
 	if g.fingerprint, g.ends = change.After.Fingerprint, change.After.EndsAt; isNew {
-		g.added, w.clients[p.Name] = w.now(), &limits{}
+		g.added, g.issuer, w.clients[p.Name] = w.now(), nil, &limits{}
 	}
 	w.grants[p] = g
 	keysStop.require(life == 0 && g.ends == nil || g.ends != nil && !g.ends.Before(began.Add(life)) &&
 		!g.ends.After(w.now().Add(life)), "%s ends at %v", p.Name, g.ends)
 	time.Sleep(time.Second)
+}
+
+// changeLogin pins another key. The former one logs in no more, and the sessions and limits stay.
+func (w *world) changeLogin() {
+	need(w.clients[byLogin.Name] != nil)
+	w.compareBearers() // for a session
+	c, g, next := w.operator(), w.grants[byLogin], testissuer.New("EdDSA")
+	w.say("%v changes the login's key", c)
+	set := api.ClientSetRequest{Client: byLogin.Name, Login: &api.LoginChange{Keys: [][]byte{next.SPKI()}}}
+	need(w.ask(c, api.ClientSet, set, nil, w.unlessAt(fsm.LoginOptionsSince)...) == nil)
+	former, claims := cmp.Or(g.issuer, w.issuer), testissuer.ClaimsOf(byLogin.Name)
+	g.issuer, claims["exp"] = next, w.now().Add(time.Hour).Unix()
+	w.grants[byLogin] = g
+	w.servedIf(false, w.somewhere(byLogin), loginRoute, former.Sign(claims), new(string))
+	w.compareBearers()
 }
 
 // passed reports whether a time has come. If it could come during the next requests, the clocks jump past it.
@@ -183,7 +201,7 @@ func (w *world) enter(c caller) bool {
 	claims["exp"] = w.now().Add(time.Hour).Unix()
 	s := loginSession{signer: c.at.Fingerprint(), incarnation: w.newestView().Incarnation(),
 		certain: c.at.View().Index() == w.newestView().Index() && !w.outage}
-	if !w.servedIf(valid, c, loginRoute, w.issuer.Sign(claims), &s.token) {
+	if !w.servedIf(valid, c, loginRoute, cmp.Or(w.grants[byLogin].issuer, w.issuer).Sign(claims), &s.token) {
 		return false
 	}
 	s.began = w.now()

@@ -37,6 +37,8 @@ func (d *diff) compareClients() error {
 	d.clients, d.roles = index(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
 	d.oldClients = index(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
 	maps.Copy(d.oldClients, d.clients)
+	maps.Copy(d.oldClients, index(d.cluster.Clients, fileFingerprint))
+	d.file = d.withKeptLogins()
 	d.findForeignTokens()
 	for _, c := range d.file.removedOf(d.cluster.Clients, d.prune) {
 		if slices.Contains(d.foreignTokens, c.Name) { // a client that works is not replaced with one that cannot
@@ -48,7 +50,7 @@ func (d *diff) compareClients() error {
 		})
 	}
 	for _, c := range d.clients {
-		d.roles[c.Fingerprint] = c.Role
+		d.roles[c.Fingerprint], d.roles[fileFingerprint(c)] = c.Role, c.Role
 	}
 	for _, o := range d.cluster.Operators {
 		d.roles[o.Fingerprint] = api.Operator
@@ -82,6 +84,9 @@ func (d *diff) compareClient(want Client) error {
 	c.After = &operator.Rights{Prefixes: want.Prefixes, Verbs: want.Verbs}
 	if old, stays := d.clients[want.Name]; stays {
 		c.Before, c.After.Limits = rightsOf(old), rightsOf(old).Limits
+		if c.Login = old.Login; !(*fsm.LoginBinding)(old.Login).Equal((*fsm.LoginBinding)(want.Login)) {
+			c.After.Login = want.Login
+		}
 	} else if err := d.checkNewClient(want); err != nil {
 		return err
 	} else {

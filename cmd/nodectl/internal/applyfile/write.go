@@ -138,7 +138,8 @@ func publicPEM(keys ...[]byte) (text string) {
 
 func newClientEntry(c api.Client, clusters []string) clientEntry {
 	e := clientEntry{
-		Role: c.Role, Fingerprint: c.Fingerprint, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: map[string]limitEntry{},
+		Role: c.Role, Fingerprint: fileFingerprint(c), Prefixes: c.Prefixes, Verbs: c.Verbs,
+		Limits: map[string]limitEntry{},
 	}
 	if len(c.Public) > 0 {
 		e.Public = publicPEM(c.Public)

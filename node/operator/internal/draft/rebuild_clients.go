@@ -78,6 +78,9 @@ func (r *rebuilder) keepsClient(c *fsm.Client, set fsm.OperatorSet) bool {
 // addition returns the change that adds a client. It omits limits that restrict nothing, which nodes refuse.
 func addition(c *fsm.Client) *plan.ClientChange {
 	client := apiform.Client(c)
+	if c.Login != nil { // a changed login is added with its present binding, and so gets another fingerprint
+		client.Fingerprint = c.Login.Fingerprint().String()
+	}
 	rights := &plan.Rights{Prefixes: client.Prefixes, Verbs: client.Verbs, EndsAt: client.EndsAt}
 	rights.Limits = slices.DeleteFunc(client.Limits, func(l api.Limit) bool { return !rights.Reaches(l) })
 	return &plan.ClientChange{

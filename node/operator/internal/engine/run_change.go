@@ -86,6 +86,7 @@ func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs) (err error) {
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
 	} else if limits := plan.ChangedLimits(c.Before, c.After); len(limits) == 0 || c.IsCombined() {
 		q := api.ClientSetRequest{Client: who, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs, Limits: limits}
+		q.Login = c.LoginChange()
 		if !c.Before.SameEnd(c.After) {
 			q.EndsAt, q.Forever = c.After.EndsAt, c.After.EndsAt == nil
 		}

@@ -43,7 +43,8 @@ func (c *ClientChange) Explain() review.Step {
 	prefix := func(text string) string { return cmp.Or(text, "EVERY KEY") }
 	s.Field(string(c.Role), c.Fingerprint, c.Fingerprint)
 	s.Field("auth", string(c.Auth), string(c.Auth))
-	for _, row := range describe.Login(c.Login) {
+	login := cmp.Or(next.Login, c.Login)
+	for _, row := range append(describe.Login(login), describe.LoginChange(c.Login, login)...) {
 		s.Field(row[0], row[1], row[1])
 	}
 	if c.HasAuthOrEnd() {
@@ -79,7 +80,21 @@ func (c *ClientChange) Check() error {
 	if c.Before.Equal(c.After) {
 		return errors.New("it changes nothing")
 	}
+	changesLogin := c.After != nil && c.After.Login != nil
+	if changesLogin && (c.Before == nil || c.LoginChange() == nil) || c.Before != nil && c.Before.Login != nil {
+		return errors.New("only the issuer's keys and the session length of an existing login can be changed")
+	}
 	return c.checkCredential()
+}
+
+// LoginChange returns what the step changes in a login, or nil.
+func (c *ClientChange) LoginChange() *api.LoginChange {
+	next := cmp.Or(c.After, &Rights{}).Login
+	return (*api.LoginChange)((*fsm.LoginBinding)(c.Login).ChangeTo((*fsm.LoginBinding)(next)))
+}
+
+func sameLogin(a, b *api.LoginBinding) bool {
+	return (*fsm.LoginBinding)(a).Equal((*fsm.LoginBinding)(b))
 }
 
 // checkCredential checks that the client is exactly one of a key, a token and a login, with that one's fingerprint.
@@ -87,7 +102,7 @@ func (c *ClientChange) checkCredential() error {
 	isLogin := c.Auth == api.AuthLogin
 	switch {
 	case isLogin != (c.Login != nil),
-		c.Login != nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
+		isLogin && c.Before == nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
 		return errors.New("a login is given with its own binding, and no other client has one")
 	case c.Auth == api.AuthKey:
 		needsKey := len(c.Public) > 0 || c.Role == api.Approver
@@ -135,13 +150,13 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 }
 
 // Matches reports whether a client is that of the change and has these rights, or whether both are nil.
-// A login's fingerprint covers its binding.
 func (c *ClientChange) Matches(client *api.Client, r *Rights) bool {
-	if client == nil {
-		return r == nil
+	if client == nil || r == nil {
+		return client == nil && r == nil
 	}
 	return client.Name == c.Name && client.Fingerprint == c.Fingerprint && client.Role == c.Role &&
-		client.Auth == c.Auth && r.Equal(&Rights{client.Prefixes, client.Verbs, client.Limits, client.EndsAt})
+		sameLogin(client.Login, cmp.Or(r.Login, c.Login)) &&
+		client.Auth == c.Auth && r.Equal(&Rights{client.Prefixes, client.Verbs, client.Limits, client.EndsAt, r.Login})
 }
 
 // Rights are what a client may do, and until when.
@@ -150,6 +165,8 @@ type Rights struct {
 	Verbs    []api.Verb  `json:"verbs,omitempty"`
 	Limits   []api.Limit `json:"limits,omitempty"`
 	EndsAt   *time.Time  `json:"ends_at,omitempty"` // in whole milliseconds; nil is never
+	// Login, only in After, replaces that of the change.
+	Login *api.LoginBinding `json:"login,omitempty"`
 }
 
 // Equal reports whether both allow the same in the same words, or both are nil.
@@ -169,7 +186,7 @@ func (r *Rights) Reaches(l api.Limit) bool {
 
 func (r *Rights) sameAccess(other *Rights) bool {
 	return wire.SameSet(r.Prefixes, other.Prefixes) && wire.VerbSet(r.Verbs) == wire.VerbSet(other.Verbs) &&
-		r.SameEnd(other)
+		r.SameEnd(other) && sameLogin(r.Login, other.Login)
 }
 
 func (r *Rights) SameEnd(other *Rights) bool {
@@ -184,9 +201,9 @@ func (r *Rights) Covers(name string) bool {
 	return slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
 }
 
-// Exceeds reports whether r has a verb or a key that other lacks, or ends later.
+// Exceeds reports whether r has a verb or a key that other lacks, ends later, or changes the login.
 func (r *Rights) Exceeds(other *Rights) bool {
-	return wire.VerbSet(r.Verbs)&^wire.VerbSet(other.Verbs) != 0 || r.outlasts(other) ||
+	return wire.VerbSet(r.Verbs)&^wire.VerbSet(other.Verbs) != 0 || r.outlasts(other) || r.Login != nil ||
 		slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return !other.Covers(prefix) })
 }
 

@@ -118,6 +118,11 @@ func (x *explainer) explainRights(after, before *fsm.ClientRights) {
 		x.detail("until now", permittedEnd(before))
 	}
 	x.explainAuth(after)
+	if before != nil {
+		for _, row := range describe.LoginChange((*api.LoginBinding)(before.Login), (*api.LoginBinding)(after.Login)) {
+			x.row(row[0], row[1])
+		}
+	}
 }
 
 func permittedEnd(r *fsm.ClientRights) string {

@@ -37,6 +37,7 @@ func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 			ends = 0
 		}
 		return hasEnd(p.Client, ends, q.EndsAt, q.ValidForSeconds) &&
+			p.Client.Login.Equal(p.Before.Login.With((*fsm.LoginChange)(q.Login))) &&
 			hasLimits(p.Client, p.Before.Limits, q.Limits...) &&
 			isEditedList(p.Client.Prefixes, p.Before.Prefixes, q.Prefixes, q.RemovePrefixes, q.AddPrefixes) &&
 			isEditedList(p.Client.Verbs.Names(), p.Before.Verbs.Names(), q.Verbs, q.RemoveVerbs, q.AddVerbs)
@@ -69,7 +70,7 @@ func isRequestedClient(c *fsm.ClientRights, q api.ClientAddRequest) bool {
 }
 
 // hasCredential reports whether a client has the key, token or login of a request. fsm.ParseOpen has checked that a
-// login's fingerprint is that of its binding.
+// new login's fingerprint is that of its binding.
 func hasCredential(c *fsm.ClientRights, q api.ClientAddRequest) bool {
 	switch {
 	case c.Auth != fsm.ClientAuth(q.Auth):
@@ -105,7 +106,7 @@ func isEditedList[T ~string](after, before []string, replace, remove, add []T) b
 	return wire.SameSet(after, append(want, add...))
 }
 
-// changesClient reports whether a permit changes only the rights and limits of the client of this name or fingerprint.
+// changesClient reports whether a permit keeps the identity and the role of the client of this name or fingerprint.
 func changesClient(p *fsm.Permit, client string) bool {
 	old, next := p.Before, p.Client
 	if old == nil || next == nil {

@@ -106,3 +106,17 @@ func TestOnlyAnExplicitRequestEndsARebuild(t *testing.T) {
 		}
 	}
 }
+
+func TestOwnApprovalIsOnlyForTheIssuersKeys(t *testing.T) {
+	p := &fsm.Permit{
+		Before: &fsm.ClientRights{Login: &fsm.LoginBinding{JWKSURL: "former"}},
+		Client: &fsm.ClientRights{Login: &fsm.LoginBinding{Keys: [][]byte{{1}}}},
+	}
+	for i, change := range []*api.LoginChange{
+		{Keys: [][]byte{{1}}}, nil, {Keys: [][]byte{{2}}}, {Keys: [][]byte{{1}}, SessionSeconds: new(int64(60))},
+	} {
+		if PermitsOnly(p, api.ClientSetRequest{Login: change}) != (i == 0) {
+			t.Errorf("wrong for %+v", change)
+		}
+	}
+}

@@ -117,7 +117,7 @@ func ClientOf(r *fsm.ClientRights) *api.Client {
 		return nil
 	}
 	return new(apiform.Client(&fsm.Client{
-		Name: r.Name, Fingerprint: r.Fingerprint, Role: r.Role, Auth: r.Auth,
+		Name: r.Name, Fingerprint: r.Fingerprint, Role: r.Role, Auth: r.Auth, Login: r.Login,
 		Prefixes: r.Prefixes, Verbs: r.Verbs, Limits: r.Limits, Ends: r.Ends,
 	}))
 }

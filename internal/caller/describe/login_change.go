@@ -1,0 +1,26 @@
+package describe
+
+import (
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// LoginChange returns the rows of [Login] that a change removes and adds, and what becomes of the sessions.
+func LoginChange(before, after *api.LoginBinding) (rows [][2]string) {
+	if (*fsm.LoginBinding)(before).Equal((*fsm.LoginBinding)(after)) {
+		return nil
+	}
+	add := func(label string, all, except [][2]string) {
+		for _, row := range all {
+			if !slices.Contains(except, row) {
+				rows = append(rows, [2]string{label, row[0] + " " + row[1]})
+			}
+		}
+	}
+	add("no longer", Login(before), Login(after))
+	add("new", Login(after), Login(before))
+	return append(rows, [2]string{"open sessions",
+		"go on, unless they are longer than new ones; if the issuer's key was stolen, remove the client to end them"})
+}
