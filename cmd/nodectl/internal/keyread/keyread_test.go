@@ -227,3 +227,23 @@ func FuzzRead(f *testing.F) {
 		}
 	})
 }
+
+func TestAnExportOfVaultWarnsOfWhatItCannotShow(t *testing.T) {
+	ec, _ := sec1(t)
+	encode, seed := base64.StdEncoding.EncodeToString, []byte(rand.Text() + rand.Text())[:32]
+	for _, row := range []struct {
+		kind, key string
+		derivable bool
+	}{
+		{"aes256-gcm96", encode(seed), true}, {"ed25519", encode(ed25519.NewKeyFromSeed(seed)), true},
+		{"hmac", encode(seed), false}, {"ecdsa-p256", ec, false},
+	} {
+		f, err := Read([]byte(vaultExport(row.kind, row.key)), with(""))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if said := fmt.Sprint(f.Warnings); strings.Contains(said, "derived") != row.derivable || !strings.Contains(said, "settings") {
+			t.Errorf("%s: %s", row.kind, said)
+		}
+	}
+}

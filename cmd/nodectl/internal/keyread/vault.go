@@ -63,6 +63,12 @@ func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 		f.Warnings = []string{"the export lacks " + missing + ". Vault exports none below min_decryption_version: " +
 			"before you delete the key there, lower that setting, export and import again, and raise it here"}
 	}
+	if family := f.Keys[0].Type.Family(); family == hsm.FamilyAES || family == hsm.FamilyEd25519 {
+		f.Warnings = append(f.Warnings, "an export does not show whether the key is derived or convergent. "+
+			"If vault read MOUNT/keys/NAME says derived true, do not use it here: "+
+			"its ciphertexts and signatures would fail, and a context would separate nothing")
+	}
+	f.Warnings = append(f.Warnings, "an export has no settings, such as auto_rotate_period: set them again")
 	return f, nil
 }
 
