@@ -4,16 +4,20 @@ package issuerkeys
 
 import (
 	"bytes"
+	"cmp"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/elliptic"
 	"crypto/rsa"
 	"crypto/x509"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"strings"
 
 	"github.com/go-jose/go-jose/v4"
 
@@ -24,6 +28,9 @@ import (
 // MaxSet is the most entries that a JWK set may have.
 const MaxSet = 100
 
+// ed25519Digits is the length of such a key in base64. The library pads or cuts one of another length.
+const ed25519Digits = 43
+
 const wanted = "want RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
 
 // Key is a key of an issuer.
@@ -33,51 +40,98 @@ type Key struct {
 }
 
 // Parse reads a file with keys to pin: a JWK set, or PEM with public keys or certificates. It returns each key once,
-// as DER SubjectPublicKeyInfo, in ascending order. It takes over content.
-func Parse(content []byte) ([][]byte, error) {
-	content = textfile.Plain(content)
-	parse := parsePEM
-	if bytes.HasPrefix(bytes.TrimSpace(content), []byte("{")) {
-		parse = ParseSet
+// as DER SubjectPublicKeyInfo, in ascending order, and what [ParseSet] has skipped. It takes over content.
+func Parse(content []byte) (all [][]byte, skipped []string, err error) {
+	var keys []Key
+	if content = textfile.Plain(content); bytes.HasPrefix(bytes.TrimSpace(content), []byte("{")) {
+		keys, skipped, err = ParseSet(content)
+	} else {
+		keys, err = parsePEM(content)
 	}
-	keys, err := parse(content)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	all := make([][]byte, len(keys))
+	all = make([][]byte, len(keys))
 	for i, key := range keys {
 		if all[i], err = x509.MarshalPKIXPublicKey(key.Public); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 	}
 	slices.SortFunc(all, bytes.Compare)
-	return slices.CompactFunc(all, bytes.Equal), nil
+	return slices.CompactFunc(all, bytes.Equal), skipped, nil
 }
 
-// ParseSet reads a JWK set. It skips the keys that cannot verify a JWT here, but one must be left.
-func ParseSet(content []byte) (keys []Key, err error) {
+// ParseSet reads a JWK set. skipped has a line for each key that cannot verify a JWT here. One key must be left.
+func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 	var set struct{ Keys []json.RawMessage }
 	err = json.Unmarshal(content, &set)
 	if syntax, ok := errors.AsType[*json.SyntaxError](err); ok { // its own text repeats a character
 		line := 1 + bytes.Count(content[:max(syntax.Offset-1, 0)], []byte("\n"))
-		return nil, fmt.Errorf("not a JWK set: JSON syntax error in line %d", line)
+		return nil, nil, fmt.Errorf("not a JWK set: JSON syntax error in line %d", line)
 	}
 	if err != nil || set.Keys == nil {
-		return nil, errors.New(`not a JWK set: want a JSON object with the list "keys"`)
+		return nil, nil, errors.New(`not a JWK set: want a JSON object with the list "keys"`)
 	}
 	if len(set.Keys) > MaxSet {
-		return nil, fmt.Errorf("the JWK set has more than %d keys", MaxSet)
+		return nil, nil, fmt.Errorf("the JWK set has more than %d keys", MaxSet)
 	}
-	for _, entry := range set.Keys {
-		var key jose.JSONWebKey
-		if key.UnmarshalJSON(entry) == nil && (key.Use == "" || key.Use == "sig") && Supported(key.Key) {
-			keys = append(keys, Key{key.KeyID, key.Key})
+	for i, entry := range set.Keys {
+		if key, err := parseJWK(entry); err != nil {
+			skipped = append(skipped, fmt.Sprintf("key %d (kid %.100q) is skipped: %v", i+1, key.ID, err))
+		} else {
+			keys = append(keys, key)
 		}
 	}
 	if len(keys) == 0 {
-		return nil, errors.New("the JWK set has no public key for signatures: " + wanted)
+		why := cmp.Or(strings.Join(skipped, "; "), wanted)
+		return nil, skipped, errors.New("the JWK set has no public key for signatures: " + why)
 	}
-	return keys, nil
+	return keys, skipped, nil
+}
+
+// parseJWK returns the ID with an error too. The library gets only the fields that make up the key, because it refuses
+// a key for a flaw in any other, such as x5c or x5t.
+func parseJWK(entry []byte) (Key, error) {
+	var k struct{ Kid, Use, Kty, Crv, N, E, X, Y, D string }
+	err := json.Unmarshal(entry, &k)
+	key, size := Key{ID: k.Kid}, map[string]int{"P-256": 32, "P-384": 48}[k.Crv]
+	switch {
+	case err != nil:
+		return key, errors.New("want an object whose kid, use, type and numbers are strings")
+	case k.D != "" || k.Kty == "oct":
+		return key, errors.New("it is a private or secret key")
+	case k.Use != "" && k.Use != "sig" && k.Use != "jwt-svid": // the last is SPIFFE's
+		return key, fmt.Errorf("its use is %.20q, not sig", k.Use)
+	case k.Kty != "RSA" && (k.Kty != "EC" || size == 0) && (k.Kty != "OKP" || k.Crv != "Ed25519"):
+		return key, fmt.Errorf("its type is %.20q: %s", strings.TrimSpace(k.Kty+" "+k.Crv), wanted)
+	}
+	fields := map[string]string{"kty": k.Kty, "crv": k.Crv,
+		"n": canonical(k.N, 0), "e": canonical(k.E, 0), "x": canonical(k.X, size), "y": canonical(k.Y, size)}
+	maps.DeleteFunc(fields, func(_, value string) bool { return value == "" })
+	entry, _ = json.Marshal(fields) // strings cannot fail
+	var parsed jose.JSONWebKey
+	if parsed.UnmarshalJSON(entry) != nil || k.Kty == "OKP" && len(fields["x"]) != ed25519Digits {
+		return key, errors.New("its numbers (n and e, or x and y) are missing or damaged")
+	}
+	if key.Public = parsed.Key; !Supported(key.Public) {
+		return key, errors.New("its size or exponent is not supported: " + wanted)
+	}
+	return key, nil
+}
+
+var toBase64URL = strings.NewReplacer("+", "-", "/", "_", "=", "")
+
+// canonical rewrites a number as RFC 7518 wants it, with size bytes unless that is 0, or returns "". Issuers also
+// publish padding, the other alphabet of base64, and coordinates with too few or too many leading zeros.
+func canonical(number string, size int) string {
+	raw, err := base64.RawURLEncoding.DecodeString(toBase64URL.Replace(number))
+	if err != nil {
+		return ""
+	}
+	if digits := bytes.TrimLeft(raw, "\x00"); len(digits) <= size {
+		raw = append(make([]byte, size-len(digits)), digits...)
+	}
+	return base64.RawURLEncoding.EncodeToString(raw)
 }
 
 func parsePEM(content []byte) (keys []Key, err error) {

@@ -7,12 +7,16 @@ import (
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/x509"
+	"encoding/base64"
+	"encoding/json"
 	"encoding/pem"
+	"fmt"
 	"math/big"
 	random "math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
+	"unicode"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
 )
@@ -39,7 +43,7 @@ func TestEveryFormAndOrderGivesTheSameKeys(t *testing.T) {
 		slices.SortFunc(want, bytes.Compare)
 		want = slices.CompactFunc(want, bytes.Equal)
 		for _, file := range []string{text, strings.ReplaceAll(text, "\n", "\r\n"), "\ufeff\n" + set(entries...)} {
-			if got, err := Parse([]byte(file)); err != nil || !slices.EqualFunc(got, want, bytes.Equal) {
+			if got, _, err := Parse([]byte(file)); err != nil || !slices.EqualFunc(got, want, bytes.Equal) {
 				t.Fatalf("%s: %x, %v", file, got, err)
 			}
 		}
@@ -70,7 +74,7 @@ func TestWhichFilesOfKeysAreRead(t *testing.T) {
 		{set(`{"kty":"oct","k":"AAAA"}`), "no public key"},
 		{set(slices.Repeat([]string{jwk}, MaxSet+1)...), "more than 100"},
 	} {
-		_, err := Parse([]byte(row.file))
+		_, _, err := Parse([]byte(row.file))
 		if (err == nil) != (row.refusal == "") || err != nil && !strings.Contains(err.Error(), row.refusal) {
 			t.Errorf("row %d: %v, want %q", i, err, row.refusal)
 		}
@@ -84,14 +88,72 @@ func FuzzParse(f *testing.F) {
 		f.Add(i.JWKS())
 	}
 	f.Fuzz(func(t *testing.T, content []byte) {
-		keys, err := Parse(bytes.Clone(content))
+		keys, _, err := Parse(bytes.Clone(content))
 		if (err == nil) != (len(keys) > 0) {
 			t.Fatalf("%d keys, %v", len(keys), err)
 		}
 		for _, key := range keys {
-			if again, err := Parse([]byte(block("PUBLIC KEY", key))); err != nil || !bytes.Equal(again[0], key) {
+			if again, _, err := Parse([]byte(block("PUBLIC KEY", key))); err != nil || !bytes.Equal(again[0], key) {
 				t.Fatalf("%x is read again as %x, %v", key, again, err)
 			}
+		}
+	})
+}
+
+func TestKeysAreReadAsIssuersPublishThem(t *testing.T) {
+	std := base64.StdEncoding.EncodeToString
+	modulus := bytes.Repeat([]byte{0xfb}, 256)
+	ofRSA := &rsa.PublicKey{N: new(big.Int).SetBytes(modulus), E: 65537}
+	plain := `"kty":"RSA","e":"AQAB","n":"` + base64.RawURLEncoding.EncodeToString(modulus) + `"`
+	// The x of this key begins with a zero byte.
+	ofEC, _ := ecdsa.ParseRawPrivateKey(elliptic.P256(), big.NewInt(379).FillBytes(make([]byte, 32)))
+	point, _ := ofEC.PublicKey.Bytes()
+	x, y := std(point[2:33]), std(append([]byte{0}, point[33:]...))
+	for fields, reason := range map[string]string{
+		plain + `,"x5t":"` + std(modulus[:20]) + `"`:                                  "",
+		plain + `,"x5t":"AB:CD","x5t#S256":"","x5c":["AAAA"],"x5u":":"`:               "",
+		plain + `,"use":"jwt-svid"`:                                                   "",
+		plain + `,"crv":null,"d":null,"x":""`:                                         "",
+		`"kty":"RSA","e":"AAEAAQ==","n":"` + std(append([]byte{0}, modulus...)) + `"`: "",
+		`"kty":"EC","crv":"P-256","x":"` + x + `","y":"` + y + `"`:                    "",
+
+		plain + `,"use":"enc"`:                                     `its use is "enc"`,
+		plain + `,"use":"x509-svid"`:                               `its use is "x509-svid"`,
+		plain + `,"use":["enc"]`:                                   "want an object",
+		plain + `,"d":"AQAB"`:                                      "it is a private",
+		`"kty":"oct","k":"AQAB"`:                                   "it is a private or secret",
+		`"kty":"EC","crv":"P-521"`:                                 `its type is "EC P-521"`,
+		`"kty":"RSA","x5c":["AAAA"]`:                               "its numbers",
+		`"kty":"OKP","crv":"Ed25519","x":"AQ"`:                     "its numbers",
+		`"kty":"EC","crv":"P-256","x":"` + x + `","y":"` + x + `"`: "its numbers",
+		`"kty":"RSA","e":"AQAB","n":"` + std(modulus[:128]) + `"`:  "its size",
+	} {
+		entry := `{"kid":"a\n",` + fields + `}`
+		keys, skipped, err := ParseSet([]byte(set(entry, "{"+plain+"}")))
+		if err != nil || len(keys)+len(skipped) != 2 || (reason == "") != (skipped == nil) {
+			t.Errorf("%s: skipped %q, %v", fields, skipped, err)
+		} else if !ofRSA.Equal(keys[0].Public) && !ofEC.PublicKey.Equal(keys[0].Public) {
+			t.Errorf("%s gives another key", fields)
+		}
+		_, _, err = ParseSet([]byte(set(entry)))
+		if want := `key 1 (kid "a\n") is skipped: ` + reason; reason != "" && strings.Count(fmt.Sprint(skipped, err), want) != 2 {
+			t.Errorf("%s: %q, and alone %v, want %s", fields, skipped, err, want)
+		}
+	}
+}
+
+func FuzzEveryEntryIsUsedOrNamed(f *testing.F) {
+	for _, algorithm := range []string{"RS256", "ES384", "EdDSA"} {
+		f.Add(testissuer.New(algorithm).JWK())
+	}
+	f.Add(`{"kid":"\u001b","use":"\n"}`)
+	f.Fuzz(func(t *testing.T, entry string) {
+		keys, skipped, _ := ParseSet([]byte(set(entry)))
+		if json.Valid([]byte(entry)) && json.Valid([]byte(set(entry))) && len(keys)+len(skipped) != 1 {
+			t.Fatalf("%d keys, skipped %q", len(keys), skipped)
+		}
+		if strings.ContainsFunc(strings.Join(skipped, ""), unicode.IsControl) {
+			t.Fatalf("control characters in %q", skipped)
 		}
 	})
 }

@@ -71,7 +71,7 @@ func TestOnlyTheIssuersSignatureCounts(t *testing.T) {
 func TestFewKeysOfALargeSetAreTried(t *testing.T) {
 	i := testissuer.New("EdDSA")
 	others := strings.Repeat(testissuer.New("EdDSA").JWK()+",", fsm.MaxLoginKeys)
-	keys, _ := issuerkeys.ParseSet([]byte(`{"keys":[` + others + i.JWK() + `]}`))
+	keys, _, _ := issuerkeys.ParseSet([]byte(`{"keys":[` + others + i.JWK() + `]}`))
 	for token, refusal := range map[string]string{i.Sign(nil): "", i.SignRaw(`{"alg":"EdDSA"}`, "{}"): "no key"} {
 		signed, _ := parseJWT(token)
 		_, err := New(nil, JWKS{}).verifyWith(t.Context(), keys, signed)

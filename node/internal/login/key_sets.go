@@ -34,6 +34,7 @@ type keySet struct {
 
 type setState struct {
 	keys    []issuerkeys.Key
+	skipped []string // have been logged
 	fetched time.Time
 	failure string // of the last fetch
 }
@@ -75,7 +76,7 @@ func (l *Logins) readSet(address string) *setState {
 	var file setFile
 	content, err := l.node.Files().Read(fileOf(address))
 	if err == nil && local.WireDecoder.Unmarshal(content, &file) == nil && file.Format == 1 {
-		if keys, err := issuerkeys.ParseSet(file.Content); err == nil {
+		if keys, _, err := issuerkeys.ParseSet(file.Content); err == nil {
 			return &setState{keys: keys, fetched: time.UnixMilli(file.Fetched)}
 		}
 	}
@@ -106,11 +107,17 @@ func (l *Logins) fetchInto(state *setState, address string) error {
 	if err != nil {
 		return err
 	}
-	keys, err := issuerkeys.ParseSet(content)
+	keys, skipped, err := issuerkeys.ParseSet(content)
+	for _, line := range skipped {
+		if !slices.Contains(state.skipped, line) {
+			l.node.Logger().Info("a key of an issuer is not used", "address", address, "reason", line)
+		}
+	}
+	state.skipped = skipped
 	if err != nil {
 		return err
 	}
-	*state = setState{keys: keys, fetched: l.node.Now()}
+	*state = setState{keys: keys, skipped: skipped, fetched: l.node.Now()}
 	if content, err = local.WireEncoder.Marshal(setFile{1, state.fetched.UnixMilli(), content}); err != nil {
 		return err
 	}

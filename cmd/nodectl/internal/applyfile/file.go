@@ -19,6 +19,8 @@ type File struct {
 	Clients []Client
 	Keys    []Key
 	Rules   []Rule
+
+	skipped []string // a warning for each key of an issuer that is left out
 }
 
 // Policy has the settings of nodectl operator policy.

@@ -51,6 +51,7 @@ type reader struct {
 	roles        map[string]Client
 	fingerprints map[string]string // of the clients, by name
 	names        map[string]string // of the clients, by fingerprint
+	skipped      []string          // for File
 }
 
 // Parse reads the content of a file. It calls readFile for each public key that is given by its path.
@@ -62,7 +63,7 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 	root := value{Place: Place{Line: tree.Line}, node: tree, err: &err}
 	checkEnd(root)
 	var f File
-	r := reader{readFile, map[string]Client{}, map[string]string{}, map[string]string{}}
+	r := reader{readFile, map[string]Client{}, map[string]string{}, map[string]string{}, nil}
 	var clients, keys value // read last: clients refer to roles, and keys to clients
 	root.object(readers{
 		"$schema": func(v value) { v.text() },
@@ -82,6 +83,7 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 	if err != nil {
 		return nil, explainSpaces(content, err)
 	}
+	f.skipped = r.skipped
 	return &f, nil
 }
 

@@ -60,13 +60,20 @@ func (r *reader) login(v value, fingerprint string) *api.LoginBinding {
 		l.Keys = append(l.Keys, block.Bytes)
 	}
 	if keys != nil && l.Fingerprint().String() != fingerprint {
-		var err error
-		l.Keys, err = issuerkeys.Parse(keys)
-		v.at("issuer-keys").check(err)
+		l.Keys = r.issuerKeys(v.at("issuer-keys"), keys)
 	}
 	refusal, _ := errors.AsType[*fsm.Error](l.Validate())
 	v.checkState(refusal)
 	return (*api.LoginBinding)(l)
+}
+
+func (r *reader) issuerKeys(v value, content []byte) [][]byte {
+	keys, skipped, err := issuerkeys.Parse(content)
+	v.check(err)
+	for _, line := range skipped {
+		r.skipped = append(r.skipped, v.Errorf("%s", line).Error())
+	}
+	return keys
 }
 
 // identify checks that a client has one of a key, a token and a login, and sets its fingerprint.

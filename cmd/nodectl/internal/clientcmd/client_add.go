@@ -163,8 +163,12 @@ func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	if err != nil {
 		return err
 	}
-	if l.Keys, err = issuerkeys.Parse(content); err != nil {
+	var skipped []string
+	if l.Keys, skipped, err = issuerkeys.Parse(content); err != nil {
 		return cli.Hint(hint, fmt.Errorf("%s: %w", x.issuerKeys, err))
+	}
+	for _, line := range skipped {
+		a.Say("warning: %s: %s", x.issuerKeys, line)
 	}
 	return nil
 }
