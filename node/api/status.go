@@ -58,6 +58,9 @@ type Status struct {
 	// Protections is the table of what the cluster protects. Nodes before release 0.5.0 send neither it nor the
 	// fields below.
 	Protections []Protection `json:"protections,omitempty"`
+	// RefusedLogins says which logins this node has refused in the last ten minutes, and why. They are no warnings,
+	// because anybody can cause them.
+	RefusedLogins []string `json:"refused_logins,omitempty"`
 	// KeyClasses says which devices can use which key versions.
 	KeyClasses []KeyClass `json:"key_classes,omitempty"`
 	// BackupGap describes the key versions that are in no backup; null if there are none.

@@ -38,8 +38,9 @@ func ClaimsOf(subject string) Claims {
 
 // Issuer has one key at a time. Its methods may be called concurrently.
 type Issuer struct {
-	Away    atomic.Bool  // it answers 503
-	Fetches atomic.Int64 // the requests so far
+	Away     atomic.Bool  // it answers 503
+	Unusable atomic.Bool  // its JWK set also has a key for encryption
+	Fetches  atomic.Int64 // the requests so far
 
 	algorithm string
 	key       atomic.Pointer[key]
@@ -125,13 +126,23 @@ func (i *Issuer) JWK() string {
 }
 
 // JWKS returns the JWK set.
-func (i *Issuer) JWKS() []byte { return []byte(`{"keys":[` + i.JWK() + `]}`) }
+func (i *Issuer) JWKS() []byte {
+	keys := i.JWK()
+	if i.Unusable.Load() {
+		keys += `,{"kid":"unusable","use":"enc"}`
+	}
+	return []byte(`{"keys":[` + keys + `]}`)
+}
 
-// ServeHTTP answers every path with the JWK set.
-func (i *Issuer) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
+// ServeHTTP answers with the discovery document at its path, and elsewhere with the JWK set.
+func (i *Issuer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	i.Fetches.Add(1)
 	if i.Away.Load() {
 		w.WriteHeader(http.StatusServiceUnavailable)
+		return
+	}
+	if r.URL.Path == "/.well-known/openid-configuration" {
+		fmt.Fprintf(w, `{"issuer":%q,"jwks_uri":"https://%s/keys"}`, Name, r.Host)
 		return
 	}
 	w.Write(i.JWKS())

@@ -71,6 +71,9 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	drills, due := s.parts.Drills.Status(view)
 	status.Drills = &drills
 	s.addProtections(view, &status)
+	if s.parts.Logins != nil {
+		status.RefusedLogins = s.parts.Logins.Refused()
+	}
 	w := s.warnings(view, &status, due)
 	status.Warnings, status.Topics, status.WarningCauses = w.texts, w.topics, w.causes
 	return status

@@ -235,8 +235,8 @@ func TestLoginsAreLimitedAndRecorded(t *testing.T) {
 		f.session(m, "app")
 		virtualtime.Sleep(20 * time.Millisecond)
 		f.session(m, "busy")
-		if lines := strings.Count(string(log.Bytes()), " role="); lines != 3 {
-			t.Errorf("%d lines in the log, want one for each role and one for refusals", lines)
+		if lines := strings.Count(string(log.Bytes()), " role="); lines != 4 {
+			t.Errorf("%d lines in the log, want one for each role and one for each kind of refusal", lines)
 		}
 
 		m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + path, Required: true}}

@@ -54,7 +54,7 @@ func TestFetchOverTLS(t *testing.T) {
 		{"/keys", ca + "x", "jwks-ca"}, {"/keys", os.DevNull, "in PEM"},
 		{"/moved", ca, "status 302"}, {"/large", ca, "longer than"}, {"/page", ca, "not a JWK set"},
 	} {
-		wantError(t, row[0], New(localtest.New(t), JWKS{CAFile: row[1]}).fetchInto(&state, server.URL+row[0]), row[2])
+		wantError(t, row[0], New(localtest.New(t), JWKS{CAFile: row[1]}).fetchInto(&state, keySource{address: server.URL + row[0]}), row[2])
 	}
 	if len(state.keys) != 1 || issuer.Fetches.Load() != 1 {
 		t.Errorf("%d keys after %d fetches", len(state.keys), issuer.Fetches.Load())

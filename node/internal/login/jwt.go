@@ -39,7 +39,7 @@ func parseJWT(token string) (*jose.JSONWebSignature, error) {
 
 // verify returns the payload if a key of the binding has signed it. Keys and addresses in the header are ignored.
 func (l *Logins) verify(ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature) ([]byte, error) {
-	set := l.setAt(binding.JWKSURL)
+	set := l.setAt(sourceOf(binding))
 	if set == nil {
 		return l.verifyWith(ctx, pinned(binding), signed)
 	}
@@ -65,6 +65,8 @@ func pinned(binding *fsm.LoginBinding) (keys []issuerkeys.Key) {
 	return keys
 }
 
+func fits(key issuerkeys.Key, kid string) bool { return kid == "" || key.ID == "" || key.ID == kid }
+
 // verifyWith tries a bounded number of keys. Callers wait in the order of their arrival.
 func (l *Logins) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *jose.JSONWebSignature) ([]byte, error) {
 	select {
@@ -75,7 +77,7 @@ func (l *Logins) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *
 	}
 	id, tries := signed.Signatures[0].Header.KeyID, 0
 	for _, key := range keys {
-		if tries < fsm.MaxLoginKeys && (id == "" || key.ID == "" || key.ID == id) {
+		if tries < fsm.MaxLoginKeys && fits(key, id) {
 			if payload, err := signed.Verify(key.Public); err == nil {
 				return payload, nil
 			}

@@ -2,7 +2,6 @@ package login
 
 import (
 	"context"
-	"crypto/sha256"
 	"fmt"
 	"maps"
 	"slices"
@@ -18,15 +17,15 @@ import (
 )
 
 const (
-	fetchPause = time.Minute     // between two requests for one address
+	fetchPause = time.Minute     // between two fetches from one source
 	refreshAge = 5 * time.Minute // at which a set is fetched again, so that withdrawn keys stop working
 	maxSetAge  = 24 * time.Hour
 	setsFolder = "jwks"
 )
 
-// keySet is the JWK set at one address. A login whose key is known does not wait for a fetch.
+// keySet is the JWK set of one source. A login whose key is known does not wait for a fetch.
 type keySet struct {
-	address  string
+	keySource
 	state    atomic.Pointer[setState]
 	fetching wait.Lock // guards asked
 	asked    time.Time
@@ -48,35 +47,33 @@ func (s *setState) keysAt(now time.Time) []issuerkeys.Key {
 
 // setFile is the last good answer from an address. docs/format.md describes it.
 type setFile struct {
-	Format  int    `cbor:"1,keyasint"`
-	Fetched int64  `cbor:"2,keyasint"`
-	Content []byte `cbor:"3,keyasint"`
+	Format     int    `cbor:"1,keyasint"`
+	Fetched    int64  `cbor:"2,keyasint"`
+	Content    []byte `cbor:"3,keyasint"`
+	Discovered string `cbor:"4,keyasint,omitempty"`
 }
 
-func fileOf(address string) string {
-	return fmt.Sprintf("%s/%x", setsFolder, sha256.Sum256([]byte(address)))
-}
-
-// setAt returns the set at an address, or nil if this node does not allow that.
-func (l *Logins) setAt(address string) *keySet {
-	if !l.jwks.allows(address) {
+// setAt returns the set of a source, or nil if this node does not allow that.
+func (l *Logins) setAt(source keySource) *keySet {
+	if !l.jwks.allows(source.address) {
 		return nil
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.sets[address] == nil {
-		l.sets[address] = &keySet{address: address, fetching: wait.NewLock()}
-		l.sets[address].state.Store(l.readSet(address))
+	if l.sets[source] == nil {
+		l.sets[source] = &keySet{keySource: source, fetching: wait.NewLock()}
+		l.sets[source].state.Store(l.readSet(source))
 	}
-	return l.sets[address]
+	return l.sets[source]
 }
 
 // readSet treats a damaged file as a missing one: the next fetch replaces it.
-func (l *Logins) readSet(address string) *setState {
+func (l *Logins) readSet(source keySource) *setState {
 	var file setFile
-	content, err := l.node.Files().Read(fileOf(address))
+	content, err := l.node.Files().Read(source.file())
 	if err == nil && local.WireDecoder.Unmarshal(content, &file) == nil && file.Format == 1 {
-		if keys, _, err := issuerkeys.ParseSet(file.Content); err == nil {
+		allowed := source.issuer == "" || l.jwks.allows(file.Discovered)
+		if keys, _, err := issuerkeys.ParseSet(file.Content); err == nil && allowed {
 			return &setState{keys: keys, fetched: time.UnixMilli(file.Fetched)}
 		}
 	}
@@ -95,22 +92,22 @@ func (l *Logins) refresh(ctx context.Context, set *keySet) {
 	}
 	set.asked = time.Now()
 	next := *set.state.Load()
-	if err := l.fetchInto(&next, set.address); err != nil && l.node.Context().Err() == nil {
+	if err := l.fetchInto(&next, set.keySource); err != nil && l.node.Context().Err() == nil {
 		next.failure = text.Clip(api.OneLine(err.Error()), 300)
 		l.node.Logger().Warn("an issuer's keys were not refreshed", "address", set.address, "error", next.failure)
 	}
 	set.state.Store(&next)
 }
 
-func (l *Logins) fetchInto(state *setState, address string) error {
-	content, err := l.jwks.fetch(l.node.Context(), address)
+func (l *Logins) fetchInto(state *setState, source keySource) error {
+	content, discovered, err := l.jwks.fetchSet(l.node.Context(), source)
 	if err != nil {
 		return err
 	}
 	keys, skipped, err := issuerkeys.ParseSet(content)
 	for _, line := range skipped {
 		if !slices.Contains(state.skipped, line) {
-			l.node.Logger().Info("a key of an issuer is not used", "address", address, "reason", line)
+			l.node.Logger().Info("a key of an issuer is not used", "address", source.address, "reason", line)
 		}
 	}
 	state.skipped = skipped
@@ -118,10 +115,11 @@ func (l *Logins) fetchInto(state *setState, address string) error {
 		return err
 	}
 	*state = setState{keys: keys, skipped: skipped, fetched: l.node.Now()}
-	if content, err = local.WireEncoder.Marshal(setFile{1, state.fetched.UnixMilli(), content}); err != nil {
+	file := setFile{1, state.fetched.UnixMilli(), content, discovered}
+	if content, err = local.WireEncoder.Marshal(file); err != nil {
 		return err
 	}
-	return l.node.Files().Write(fileOf(address), content)
+	return l.node.Files().Write(source.file(), content)
 }
 
 // roles returns the login clients that have not ended.
@@ -135,7 +133,7 @@ func (l *Logins) roles(view *fsm.View) []*fsm.Client {
 func (l *Logins) Start() {
 	l.node.RunOnChange(nil, 10*time.Second, func(ctx context.Context) {
 		for _, role := range l.roles(l.node.View()) {
-			if set := l.setAt(role.Login.JWKSURL); set != nil {
+			if set := l.setAt(sourceOf(role.Login)); set != nil {
 				if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetched).Abs() >= refreshAge {
 					l.refresh(ctx, set)
 				}
@@ -153,10 +151,10 @@ func (l *Logins) deleteUnusedSets() {
 	needed := map[string]bool{}
 	for client := range l.node.View().Clients() {
 		if client.Login != nil {
-			needed[fileOf(client.Login.JWKSURL)] = true
+			needed[sourceOf(client.Login).file()] = true
 		}
 	}
-	maps.DeleteFunc(l.sets, func(address string, _ *keySet) bool { return !needed[fileOf(address)] })
+	maps.DeleteFunc(l.sets, func(source keySource, _ *keySet) bool { return !needed[source.file()] })
 	names, _ := l.node.Files().List(setsFolder) // after an error, the next round tries again
 	for _, name := range names {
 		if !needed[name] {
@@ -171,7 +169,7 @@ func (l *Logins) Warnings(view *fsm.View) map[string]api.Cause {
 	for _, role := range l.roles(view) {
 		if problem := l.problem(role.Login); problem != "" {
 			affected[problem] = append(affected[problem], role.Name)
-			if endpoint(role.Login.JWKSURL) != "" {
+			if endpoint(sourceOf(role.Login).address) != "" {
 				cause[problem] = api.CauseJWKSFails
 			}
 		}
@@ -187,7 +185,8 @@ func (l *Logins) Warnings(view *fsm.View) map[string]api.Cause {
 }
 
 func (l *Logins) problem(binding *fsm.LoginBinding) string {
-	set, host := l.setAt(binding.JWKSURL), endpoint(binding.JWKSURL)
+	source := sourceOf(binding)
+	set, host := l.setAt(source), endpoint(source.address)
 	switch {
 	case len(pinned(binding)) > 0:
 		return ""

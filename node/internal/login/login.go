@@ -44,9 +44,10 @@ type Logins struct {
 	verifying chan struct{} // bounds the processors that verify JWTs
 	sessions  sessionCache
 	logged    throttle.Log
+	refusals  refusals
 
 	mu       sync.Mutex
-	sets     map[string]*keySet             // by address
+	sets     map[keySource]*keySet
 	refilled map[dkek.Fingerprint]time.Time // when a role has its whole burst again
 }
 
@@ -55,7 +56,8 @@ func New(node *local.Node, jwks JWKS) *Logins {
 	return &Logins{
 		node: node, jwks: jwks, verifying: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
 		sessions: sessionCache{verified: map[dkek.Hash]*statement{}}, logged: throttle.Log{Every: time.Minute},
-		sets: map[string]*keySet{}, refilled: map[dkek.Fingerprint]time.Time{},
+		refusals: refusals{newest: map[refused]refusal{}},
+		sets:     map[keySource]*keySet{}, refilled: map[dkek.Fingerprint]time.Time{},
 	}
 }
 
@@ -64,12 +66,14 @@ func New(node *local.Node, jwks JWKS) *Logins {
 func (l *Logins) Login(ctx context.Context, view *fsm.View, role, token, source string) (Session, error) {
 	signed, err := parseJWT(token)
 	if err != nil {
+		l.noteRefusal(attempt{role, "", source}, clientOfRole(view, role), Session{}, err)
 		return Session{}, err
 	}
 	var s Session // has a client only if its issuer has signed the JWT
+	var client *fsm.Client
 	err = l.node.Decide(ctx, view, func(deciding *fsm.View) error {
 		view, s = deciding, Session{}
-		client := clientOfRole(view, role)
+		client = clientOfRole(view, role)
 		if client == nil {
 			return errUnverified
 		}
@@ -83,6 +87,10 @@ func (l *Logins) Login(ctx context.Context, view *fsm.View, role, token, source 
 		}
 		return client.CheckEnd(view.Now(l.node.Now()))
 	})
+	sent := attempt{role, signed.Signatures[0].Header.KeyID, source}
+	if local.IsRefusal(err) {
+		l.noteRefusal(sent, client, s, err)
+	}
 	if s.Client == nil || err != nil && !local.IsRefusal(err) {
 		return Session{}, err
 	}
@@ -96,6 +104,7 @@ func (l *Logins) Login(ctx context.Context, view *fsm.View, role, token, source 
 		outcome = api.CodeLimited
 		err = &api.Error{Code: outcome, RetryAfterSeconds: 1,
 			Message: "this role logs in too often: use each session until it ends"}
+		l.noteRefusal(sent, client, s, err)
 	}
 	recordErr := l.record(ctx, s, source, outcome, err) // refusals are recorded too
 	if err := cmp.Or(err, recordErr); err != nil {
@@ -129,13 +138,12 @@ func (l *Logins) withinRate(role dkek.Fingerprint) bool {
 	return true
 }
 
-// record writes a login with a verified signature to the log and the sinks. Both only count repeated refusals.
+// record writes a login with a verified signature to the sinks, which only count repeated refusals. It logs a success.
 func (l *Logins) record(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
 	use := local.AuditedUse{Login: true, Outcome: outcome,
 		Caller: local.Caller{Kind: local.CallerClient, Fingerprint: s.Client.Fingerprint, Name: s.Client.Name}}
-	message, about := "login", s.Client.Name
 	if refusal != nil {
-		message, about, use.Reason = "login refused", "", api.Plain(refusal.Error())
+		use.Reason = api.Plain(refusal.Error())
 	}
 	if l.node.HasAuditSinks() {
 		origin := &local.Origin{Auth: string(fsm.AuthLogin), Source: source, Subject: s.Subject}
@@ -143,9 +151,11 @@ func (l *Logins) record(ctx context.Context, s Session, source string, outcome a
 			return err
 		}
 	}
-	if due, omitted := l.logged.Due(about); due {
-		l.node.Logger().Info(message, "role", s.Client.Name, "subject", s.Subject, "source", source,
-			"reason", use.Reason, "omitted", omitted)
+	if refusal != nil {
+		return nil
+	}
+	if due, omitted := l.logged.Due(s.Client.Name); due {
+		l.node.Logger().Info("login", "role", s.Client.Name, "subject", s.Subject, "source", source, "omitted", omitted)
 	}
 	return nil
 }

@@ -220,6 +220,9 @@ func (e *examination) findSaid() {
 				api.TopicRecord: localdevice.Broken, api.TopicAudit: localdevice.Broken, api.TopicCertificate: localdevice.Warned,
 				api.TopicLogin: localdevice.Warned,
 			})
+			for _, line := range p.self.status.RefusedLogins { // no warning: it is unknown whose they are
+				e.found(localdevice.Unchecked, p.Name, string(api.TopicLogin), line, "")
+			}
 		}
 	}
 }

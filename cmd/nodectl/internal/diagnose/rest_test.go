@@ -29,3 +29,14 @@ func TestDistanceIsNamedFirst(t *testing.T) {
 		t.Errorf("%+v", first)
 	}
 }
+
+func TestRefusedLoginsAreShownButAreNoWarning(t *testing.T) {
+	status := &api.Status{Node: api.NodeStatus{ID: "1", Name: "a"}, Cluster: api.Cluster{ID: "c"},
+		Members: []api.Member{{ID: "1", Name: "a", Suffrage: "voter"}}, RefusedLogins: []string{"logins as shop"}}
+	for _, c := range diagnose("c", []*Witness{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status}}) {
+		if c.What == "logins as shop" && c.Node == "a" && c.Verdict == "not checked" {
+			return
+		}
+	}
+	t.Error("the refusals are not shown")
+}
