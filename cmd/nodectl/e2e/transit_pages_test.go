@@ -59,11 +59,13 @@ func TestUseAKey(t *testing.T) {
 	save("jwks.json", issuer.JWKS())
 	for _, account := range []string{"web", "other"} {
 		claims := testissuer.ClaimsOf("system:serviceaccount:shop:" + account)
-		claims["iss"], claims["aud"] = "https://kubernetes.default.svc.cluster.local", []string{"keycustodian"}
+		claims["iss"], claims["aud"] = "https://issuer.example", []string{"keycustodian"}
 		save(account+".jwt", []byte(issuer.Sign(claims)))
 	}
+	move.next("vault list") // see TestCheckOfTheOldServer
 	second.run(move.next("--token"))
-	second.run(move.next("--issuer"))
+	// This issuer has no server, so its keys are pinned, as the page says for that case.
+	second.run(strings.Replace(move.next("--issuer"), "--discovery-url https://issuer.example", "--issuer-keys jwks.json", 1))
 	move.end()
 	save("hvac_logins.py", read("testdata/hvac_logins.py"))
 	second.run("python3 hvac_logins.py")
