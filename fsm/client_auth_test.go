@@ -60,6 +60,12 @@ func TestMalformedTokensAndLoginsAreRefused(t *testing.T) {
 		"plain HTTP":       func(b *fsm.ClientAdd) { b.Login.JWKSURL = "http://i" },
 		"no keys":          func(b *fsm.ClientAdd) { b.Login.JWKSURL = "" },
 		"keys and address": func(b *fsm.ClientAdd) { b.Login.Keys = [][]byte{{1}} },
+		"two addresses":    func(b *fsm.ClientAdd) { b.Login.DiscoveryURL = "https://i" },
+		"plain discovery":  func(b *fsm.ClientAdd) { b.Login.JWKSURL, b.Login.DiscoveryURL = "", "http://i" },
+		"short session":    func(b *fsm.ClientAdd) { b.Login.SessionSeconds = fsm.MinSessionSeconds - 1 },
+		"long session":     func(b *fsm.ClientAdd) { b.Login.SessionSeconds = fsm.MaxSessionSeconds + 1 },
+		"no pattern":       func(b *fsm.ClientAdd) { b.Login.ClaimPatterns = map[string][]string{"g": nil} },
+		"a claim twice":    func(b *fsm.ClientAdd) { b.Login.ClaimPatterns = map[string][]string{"sub": {"a"}} },
 		"two ends":         func(b *fsm.ClientAdd) { b.Ends, b.ValidFor = l.now+5000, 5000 },
 		"past end":         func(b *fsm.ClientAdd) { b.Ends = l.now },
 		"far end":          func(b *fsm.ClientAdd) { b.Ends = 1 << 62 },
@@ -88,6 +94,12 @@ func TestTheLargestLoginCanBeApproved(t *testing.T) {
 	}
 	for _, name := range b.Prefixes[fsm.MaxPrefixes-fsm.MaxLoginClaims:] {
 		b.Login.Claims[name], b.Limits = long, append(b.Limits, fsm.UseLimit{Keys: name, Count: 1, Seconds: 1})
+	}
+	last := b.Prefixes[fsm.MaxPrefixes-1]
+	delete(b.Login.Claims, last)
+	b.Login.ClaimPatterns, b.Login.SessionSeconds = map[string][]string{}, fsm.MaxSessionSeconds
+	for i := range fsm.MaxLoginValues - len(b.Login.Claims) {
+		b.Login.ClaimPatterns[last] = append(b.Login.ClaimPatterns[last], long[1:]+string(rune('a'+i)))
 	}
 	b.Fingerprint, b.ValidFor = b.Login.Fingerprint(), 5000
 	for _, body := range []fsm.Body{b, &fsm.ClientSet{Fingerprint: b.Fingerprint, Forever: true}} {

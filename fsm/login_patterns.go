@@ -32,21 +32,25 @@ func matchesPattern(pattern, value string) bool {
 	return false
 }
 
-// subjectForms are the subjects of GitHub, GitLab, Kubernetes and SPIFFE. A zero byte stands for each name, since
-// only a star can match it. A change needs a new command version.
-var subjectForms = []string{
-	"repo:\x00/\x00:ref:refs/heads/\x00", "repo:\x00/\x00:ref:refs/tags/\x00",
-	"repo:\x00/\x00:environment:\x00", "repo:\x00/\x00:pull_request",
-	"project_path:\x00/\x00:ref_type:branch:ref:\x00", "project_path:\x00/\x00:ref_type:tag:ref:\x00",
-	"system:serviceaccount:\x00:\x00", "spiffe://\x00/\x00",
+// knownClaims are the forms of claims of GitHub, GitLab, Kubernetes and SPIFFE. A zero byte stands for each name,
+// since only a star can match it. A change needs a new command version.
+var knownClaims = map[string][]string{
+	"ref": {"refs/heads/\x00", "refs/tags/\x00"},
+	"sub": {
+		"repo:\x00/\x00:ref:refs/heads/\x00", "repo:\x00/\x00:ref:refs/tags/\x00",
+		"repo:\x00/\x00:environment:\x00", "repo:\x00/\x00:pull_request",
+		"project_path:\x00/\x00:ref_type:branch:ref:\x00", "project_path:\x00/\x00:ref_type:tag:ref:\x00",
+		"system:serviceaccount:\x00:\x00", "spiffe://\x00/\x00",
+	},
 }
 
-// matchesAnybody reports whether a pattern has only stars and punctuation, or fits a known subject with any names.
+// matchesAnybody reports whether a pattern has only stars and punctuation, or fits a known claim with any names.
 func matchesAnybody(claim string, patterns []string) bool {
 	inName := func(r rune) bool { return r > unicode.MaxASCII || unicode.IsLetter(r) || unicode.IsDigit(r) }
 	nameless := func(p string) bool { return strings.Contains(p, "*") && !strings.ContainsFunc(p, inName) }
-	return slices.ContainsFunc(patterns, nameless) || strings.TrimPrefix(claim, "/") == "sub" &&
-		slices.ContainsFunc(subjectForms, func(form string) bool { return MatchesClaim(patterns, form) })
+	forms := knownClaims[strings.TrimPrefix(claim, "/")]
+	return slices.ContainsFunc(patterns, nameless) ||
+		slices.ContainsFunc(forms, func(form string) bool { return MatchesClaim(patterns, form) })
 }
 
 func (l *LoginBinding) checkPatterns() *Error {
@@ -59,9 +63,13 @@ func (l *LoginBinding) checkPatterns() *Error {
 		if values += len(patterns); values > MaxLoginValues {
 			return refuse(BadRequest, "a login's claims have at most %d values and patterns in all", MaxLoginValues)
 		}
-		for _, pattern := range patterns {
+		for i, pattern := range patterns {
 			if err := checkClaim(name, pattern); err != nil {
 				return err
+			} else if i > 0 && patterns[i-1] >= pattern {
+				return refuse(BadRequest, "claim %.40q: want its patterns distinct and in ascending order", name)
+			} else if strings.Contains(pattern, "**") {
+				return refuse(BadRequest, "claim %.40q: write * for **, since one star already matches / and :", name)
 			}
 		}
 		restricts = restricts || !matchesAnybody(name, patterns)

@@ -37,6 +37,7 @@ type LoginBinding struct {
 	// needs command version 12.
 	SessionSeconds int64 `json:"session_seconds,omitempty"`
 	// ClaimPatterns are further claims. Each must match one of its patterns, or be a list with an item that does. In
-	// a pattern, "*" stands for any text, including "/" and ":". They need command version 12.
+	// a pattern, "*" stands for any text, including "/" and ":". A claim's patterns are distinct and ascending. They
+	// need command version 12.
 	ClaimPatterns map[string][]string `json:"claim_patterns,omitempty"`
 }

@@ -99,7 +99,8 @@ func alterEachValue(v reflect.Value, path string, check func(path string)) {
 		alterEachValue(v.Index(v.Len()-1), path, check)
 		v.SetLen(v.Len() - 1)
 	case kind == reflect.Map:
-		v.Set(reflect.ValueOf(map[string]string{"other": "value"}))
+		v.Set(reflect.MakeMap(v.Type()))
+		v.SetMapIndex(reflect.ValueOf("other"), reflect.Zero(v.Type().Elem()))
 	case kind == reflect.String:
 		v.SetString(v.String() + "x")
 	case kind == reflect.Bool:

@@ -38,7 +38,10 @@ func fillValue(v reflect.Value) {
 	case kind == reflect.Array:
 		fillValue(v.Index(0))
 	case kind == reflect.Map:
-		v.Set(reflect.ValueOf(map[string]string{"x": "x"}))
+		item := reflect.New(v.Type().Elem()).Elem()
+		fillValue(item)
+		v.Set(reflect.MakeMap(v.Type()))
+		v.SetMapIndex(reflect.ValueOf("x"), item)
 	case v.Type() == reflect.TypeFor[api.Verb]():
 		v.SetString(string(api.VerbSign))
 	case kind == reflect.String:

@@ -31,9 +31,7 @@ func Login(l *api.LoginBinding) (rows [][2]string) {
 	for _, name := range (*fsm.LoginBinding)(l).ClaimNames() {
 		rows = append(rows, [2]string{"claim", fmt.Sprintf("%q = %q", name, l.Claims[name])})
 	}
-	for _, name := range (*fsm.LoginBinding)(l).PatternNames() {
-		rows = append(rows, [2]string{"claim", fmt.Sprintf("%q matches one of %q", name, l.ClaimPatterns[name])})
-	}
+	rows = append(rows, ClaimPatterns(l)...)
 	for _, key := range l.Keys {
 		rows = append(rows, [2]string{"issuer's key", fsm.FingerprintOf(key).String()})
 	}

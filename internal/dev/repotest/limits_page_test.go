@@ -122,6 +122,8 @@ var limits = []limit{
 	{"fsm.MaxUsePeriod", duration, "time of a rate", badRequest},
 	{"fsm.MaxValidFor", duration, "`--valid-for` of a client", badRequest},
 	{"fsm.MaxLoginClaims", count, "claims that a login demands", badRequest},
+	{"fsm.MaxLoginValues", count, "values and patterns of those claims together", badRequest},
+	{"fsm.MaxSessionSeconds", func(n int64) string { return duration(n * 1e9) }, "`--session-length` of a login (at least a minute)", badRequest},
 	{"fsm.MaxLoginKeys", count, "pinned keys of an issuer", badRequest},
 	{"fsm.MaxLoginKey", size, "one of those keys", badRequest},
 	{"fsm.MaxRebuiltFrom", count, "former clusters whose tokens can work after rebuilds", badRequest},

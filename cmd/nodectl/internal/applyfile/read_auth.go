@@ -53,7 +53,13 @@ func (r *reader) login(v value, fingerprint string) *api.LoginBinding {
 				l.Claims[claim.name] = claim.nonEmpty()
 			}
 		},
-	}, "issuer", "audience", "claims")
+		"claim-patterns": func(v value) { l.ClaimPatterns = readPatterns(v) },
+		"discovery-url":  func(v value) { l.DiscoveryURL = v.nonEmpty() },
+		"session-length": func(v value) {
+			l.SessionSeconds = v.seconds(fsm.MinSessionSeconds*time.Second, fsm.MaxSessionSeconds*time.Second)
+		},
+	}, "issuer", "audience")
+	v.require(len(l.Claims)+len(l.ClaimPatterns) > 0, "the field claims is missing or empty, and so is claim-patterns")
 	// An export has the keys as they are stored. A program may have added them in another order than Parse gives.
 	exported, _ := textfile.Blocks(bytes.Clone(keys)) // Parse reports the error
 	for _, block := range exported.Blocks {
@@ -74,6 +80,14 @@ func (r *reader) issuerKeys(v value, content []byte) [][]byte {
 		r.skipped = append(r.skipped, v.Errorf("%s", line).Error())
 	}
 	return keys
+}
+
+func readPatterns(v value) map[string][]string {
+	patterns := map[string][]string{}
+	for _, claim := range v.entries() {
+		patterns[claim.name] = claim.list(1, fsm.MaxLoginValues, value.nonEmpty)
+	}
+	return patterns
 }
 
 // identify checks that a client has one of a key, a token and a login, and sets its fingerprint.

@@ -50,11 +50,14 @@ type clientEntry struct {
 }
 
 type loginEntry struct {
-	Issuer   string            `json:"issuer"`
-	Audience string            `json:"audience"`
-	Claims   map[string]string `json:"claims"`
-	Keys     string            `json:"issuer-keys,omitempty"`
-	JWKSURL  string            `json:"jwks-url,omitempty"`
+	Issuer       string              `json:"issuer"`
+	Audience     string              `json:"audience"`
+	Claims       map[string]string   `json:"claims,omitempty"`
+	Patterns     map[string][]string `json:"claim-patterns,omitempty"`
+	Keys         string              `json:"issuer-keys,omitempty"`
+	JWKSURL      string              `json:"jwks-url,omitempty"`
+	DiscoveryURL string              `json:"discovery-url,omitempty"`
+	Session      string              `json:"session-length,omitempty"`
 }
 
 type limitEntry struct {
@@ -151,7 +154,13 @@ func newClientEntry(c api.Client, clusters []string) clientEntry {
 		e.Clusters = clusters
 	}
 	if l := c.Login; l != nil {
-		e.Login = &loginEntry{l.Issuer, l.Audience, l.Claims, publicPEM(l.Keys...), l.JWKSURL}
+		e.Login = &loginEntry{
+			Issuer: l.Issuer, Audience: l.Audience, Claims: l.Claims, Patterns: l.ClaimPatterns,
+			Keys: publicPEM(l.Keys...), JWKSURL: l.JWKSURL, DiscoveryURL: l.DiscoveryURL,
+		}
+		if l.SessionSeconds != 0 {
+			e.Login.Session = api.FormatSeconds(l.SessionSeconds)
+		}
 	}
 	for _, l := range c.Limits {
 		var limit limitEntry

@@ -71,6 +71,12 @@ func randomClient(r *rand.Rand, name string) (api.Client, Client) {
 			Claims: map[string]string{oddText(r, 1): oddText(r, 1)}, JWKSURL: "https://issuer.test/?a=b#c"}
 		if r.IntN(2) == 0 { // in any order
 			c.Login.JWKSURL, c.Login.Keys = "", [][]byte{keyOfPerson(name).Public, keyOfPerson("x").Public}
+		} else if l := c.Login; r.IntN(2) == 0 {
+			l.JWKSURL, l.DiscoveryURL, l.SessionSeconds = "", l.JWKSURL, 60+r.Int64N(fsm.MaxSessionSeconds-59)
+			l.ClaimPatterns = map[string][]string{"/a/groups": some(r, 1, []string{"*@a", "007", "a, b: *", "null"})}
+			if r.IntN(2) == 0 {
+				clear(l.Claims)
+			}
 		}
 		c.Fingerprint = (*fsm.LoginBinding)(c.Login).Fingerprint().String()
 	}

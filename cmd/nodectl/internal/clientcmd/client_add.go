@@ -1,6 +1,7 @@
 package clientcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -23,9 +25,10 @@ import (
 type addCommand struct {
 	request                  api.ClientAddRequest
 	login                    api.LoginBinding
+	session                  time.Duration
 	token                    bool
 	keyPath, out, issuerKeys string
-	verbs, claims            []string
+	verbs, claims, patterns  []string
 }
 
 func clientAdd(a *cli.App) *cobra.Command {
@@ -78,6 +81,11 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 		"`NAME=VALUE` of a claim that a JWT must have; /a/b is a nested claim; repeatable")
 	f.StringVar(&x.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
 	f.StringVar(&x.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
+	f.StringVar(&x.login.DiscoveryURL, "discovery-url", "",
+		"https `URL` of the issuer, whose OpenID configuration names the address of those keys")
+	f.StringArrayVar(&x.patterns, "claim-pattern", nil,
+		"`NAME=PATTERN` for a claim or an item of its list; * is any text; repeat a name for alternatives")
+	cli.SecondsVar(f, &x.session, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
 	return c
 }
 
@@ -108,7 +116,10 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 	if err := cli.CheckName(q.Name); err != nil {
 		return err
 	}
-	if slices.ContainsFunc([]string{"issuer", "audience", "claim", "issuer-keys", "jwks-url"}, given) {
+	ofLogin := []string{
+		"issuer", "audience", "claim", "claim-pattern", "issuer-keys", "jwks-url", "discovery-url", "session-length",
+	}
+	if slices.ContainsFunc(ofLogin, given) {
 		q.Auth, q.Login = api.AuthLogin, &x.login
 	} else if x.token {
 		q.Auth = api.AuthToken
@@ -141,10 +152,16 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 
 func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	l := &x.login
-	if l.Issuer == "" || l.Audience == "" || len(x.claims) == 0 || (x.issuerKeys == "") == (l.JWKSURL == "") {
-		return cli.Usage("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url")
+	sources := []string{x.issuerKeys, l.JWKSURL, l.DiscoveryURL}
+	sources = slices.DeleteFunc(sources, func(s string) bool { return s == "" })
+	if l.Issuer == "" || l.Audience == "" || len(x.claims)+len(x.patterns) == 0 || len(sources) != 1 {
+		return cli.Hint("--claim-pattern can replace --claim, and --discovery-url can replace --jwks-url",
+			cli.Usage("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
 	}
-	l.Claims = map[string]string{}
+	if err := x.readPatterns(a); err != nil {
+		return err
+	}
+	l.Claims, l.SessionSeconds = map[string]string{}, int64(x.session/time.Second)
 	for _, claim := range x.claims {
 		name, value, _ := strings.Cut(claim, "=")
 		if value == "" || l.Claims[name] != "" {
@@ -152,7 +169,7 @@ func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 		}
 		l.Claims[name] = value
 		if strings.Contains(value, "*") {
-			a.Say("warning: claim %.40q must match exactly: * is no wildcard, so add a login for each value", name)
+			a.Say("warning: claim %.40q must match exactly: * is no wildcard, except in --claim-pattern", name)
 		}
 	}
 	if x.issuerKeys == "" {
@@ -169,6 +186,22 @@ func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	}
 	for _, line := range skipped {
 		a.Say("warning: %s: %s", x.issuerKeys, line)
+	}
+	return nil
+}
+
+// readPatterns also says whom they admit, since there is no review without dual control.
+func (x *addCommand) readPatterns(a *cli.App) error {
+	x.login.ClaimPatterns = map[string][]string{}
+	for _, given := range slices.Compact(slices.Sorted(slices.Values(x.patterns))) {
+		name, pattern, _ := strings.Cut(given, "=")
+		if pattern == "" {
+			return cli.Usage("--claim-pattern wants NAME=PATTERN")
+		}
+		x.login.ClaimPatterns[name] = append(x.login.ClaimPatterns[name], pattern)
+	}
+	for _, row := range describe.ClaimPatterns(&x.login) {
+		a.Say("%s: %s", strings.ToLower(row[0]), row[1])
 	}
 	return nil
 }
@@ -198,7 +231,7 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 	if err != nil {
 		return err
 	}
-	if keys, err := url.Parse(x.login.JWKSURL); err == nil && keys.Host != "" {
+	if keys, err := url.Parse(cmp.Or(x.login.JWKSURL, x.login.DiscoveryURL)); err == nil && keys.Host != "" {
 		a.Say("each node with a Transit port needs %s in its setting jwks-hosts; "+
 			"nodectl cluster diagnose names those that cannot fetch the keys", keys.Host)
 	}

@@ -42,6 +42,10 @@ func (dr *Drafter) PlanChanges(
 			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the token, login or end of client %s needs command version %d",
 					c.Name, fsm.ClientAuthSince))
+		} else if ok && status.CommandVersion < fsm.LoginOptionsSince && (*fsm.LoginBinding)(c.Login).HasOptions() {
+			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+				fmt.Errorf("the discovery address, session length or claim pattern of %s needs command version %d",
+					c.Name, fsm.LoginOptionsSince))
 		}
 	}
 	return dr.NewPlan(ctx, engine.Draft{Intention: intention, Reason: reason, Lifetime: lifetime, Steps: steps})

@@ -143,7 +143,7 @@ func (x *explainer) explainAuth(r *fsm.ClientRights) {
 	case fsm.AuthLogin:
 		x.row("auth", "a login: whoever has a JWT that meets these terms has these rights, and so has the issuer")
 		for _, row := range describe.Login((*api.LoginBinding)(r.Login)) {
-			x.row(row[0], row[1])
+			x.add(Line{Label: row[0], Text: row[1], Warning: row[0] == describe.WarningLabel})
 		}
 	}
 }

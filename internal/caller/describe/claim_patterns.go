@@ -1,0 +1,58 @@
+package describe
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// WarningLabel is the label of a row that warns.
+const WarningLabel = "WARNING"
+
+// ClaimPatterns returns those rows of [Login] that say whom its patterns admit.
+func ClaimPatterns(l *api.LoginBinding) (rows [][2]string) {
+	for _, name := range (*fsm.LoginBinding)(l).PatternNames() {
+		var terms []string
+		var warnings [][2]string
+		note := ""
+		for _, pattern := range l.ClaimPatterns[name] {
+			terms = append(terms, patternText(pattern))
+			if strings.Contains(strings.TrimSuffix(pattern, "*"), "*") {
+				note = ", where * is any text, including / and :"
+			}
+			if leavesOwnerOpen(pattern) {
+				warnings = append(warnings, [2]string{WarningLabel, fmt.Sprintf(
+					"%q also matches %q: check who can get such a name from the issuer",
+					pattern, strings.ReplaceAll(pattern, "*", "OTHER"))})
+			}
+		}
+		text := fmt.Sprintf("%q, or any item if it is a list, %s%s", name, strings.Join(terms, " or "), note)
+		rows = append(append(rows, [2]string{"claim", text}), warnings...)
+	}
+	return rows
+}
+
+func patternText(pattern string) string {
+	switch head, rest, star := strings.Cut(pattern, "*"); {
+	case !star:
+		return fmt.Sprintf("is %q", pattern)
+	case pattern == "*":
+		return "has any value"
+	case rest == "":
+		return fmt.Sprintf("begins with %q", head)
+	}
+	return fmt.Sprintf("matches %q", pattern)
+}
+
+// leavesOwnerOpen reports whether a star comes before the end of the first name, which is usually that of an owner or
+// a namespace. In a mail address, the owner is the domain.
+func leavesOwnerOpen(pattern string) bool {
+	head, _, star := strings.Cut(pattern, "*")
+	for _, common := range []string{"repo:", "project_path:", "system:", "serviceaccount:", "spiffe://", "https://"} {
+		head = strings.TrimPrefix(head, common)
+	}
+	_, domain, isMail := strings.Cut(pattern, "@")
+	return star && !strings.ContainsAny(head, "/:") && (!isMail || strings.ContainsAny(domain, "*/"))
+}

@@ -1,0 +1,46 @@
+package operator_test
+
+import (
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+func loginWithOptions() api.ClientAddRequest {
+	return api.ClientAddRequest{
+		Name: "ci", Role: api.User, Auth: api.AuthLogin, Prefixes: []string{"app/"}, Verbs: []api.Verb{api.VerbSign},
+		Login: &api.LoginBinding{Issuer: "i", Audience: "a", DiscoveryURL: "https://127.0.0.1:1", SessionSeconds: 3600,
+			ClaimPatterns: map[string][]string{"sub": {"repo:acme/*", "web"}}},
+	}
+}
+
+func TestARebuildKeepsLoginOptions(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		_, err := s.as(0).Client().ClientAdd(t.Context(), loginWithOptions())
+		must(t, err)
+		s.former, s.setup.From.Backup = s.service(), s.backUp()
+		s.loseNodes()
+		s.rebuild(s.once)
+		s.checkService() // the fingerprint covers the whole binding
+	})
+}
+
+func TestLoginOptionsNeedAnUpgradedCluster(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.LoginOptionsSince - 1) }
+		op := operator.New(nodetest.StartWith(t, 1, nodetest.Options{Configure: older}).OperatorConfig(0))
+		q := loginWithOptions()
+		_, err := op.Client().ClientAdd(t.Context(), q)
+		wantText(t, err, "claim patterns")
+		_, err = op.PlanChanges(t.Context(), "add", "", 0, []operator.Change{&operator.ClientChange{
+			Name: q.Name, Fingerprint: (*fsm.LoginBinding)(q.Login).Fingerprint().String(), Role: q.Role, Auth: q.Auth,
+			Login: q.Login, After: &operator.Rights{Prefixes: q.Prefixes, Verbs: q.Verbs},
+		}})
+		wantText(t, err, "needs command version 12")
+	})
+}
