@@ -22,6 +22,7 @@ const theToken = api.ClientTokenPrefix + "of-the-simulation"
 
 // A grant is what operators were told about a bearer.
 type grant struct {
+	session     time.Duration // how long a login's sessions last
 	fingerprint string
 	added       time.Time
 	ends        *time.Time
@@ -129,6 +130,12 @@ func (w *world) grantBearer(p *person, dual bool) {
 			Claims: map[string]string{"sub": p.Name}, Keys: [][]byte{w.issuer.SPKI()}}
 	}
 	isNew := w.clients[p.Name] == nil
+	if l := add.Login; isNew && l != nil {
+		if g.session = 15 * time.Minute; life != day && w.reached(fsm.LoginOptionsSince) {
+			l.Claims, l.ClaimPatterns = nil, map[string][]string{"sub": {"another", p.Name[:3] + "*"}}
+			l.SessionSeconds, g.session = 7200, 2*time.Hour
+		}
+	}
 	ask := func(expected ...api.Code) *api.Error {
 		if isNew {
 			return w.ask(c, api.ClientAdd, add, &change.After, expected...)
@@ -215,7 +222,7 @@ func (w *world) compareBearers() {
 	c, s := w.somewhere(byLogin), w.session
 	if s.certain {
 		signed := slices.ContainsFunc(w.members, func(m *member) bool { return m.Fingerprint() == s.signer })
-		lasts := w.valid(byLogin) && !w.passed(s.began.Add(15*time.Minute)) && w.valid(byLogin) // each may jump
+		lasts := w.valid(byLogin) && !w.passed(s.began.Add(w.grants[byLogin].session)) && w.valid(byLogin) // each may jump
 		same := s.incarnation == w.newestView().Incarnation() && w.grants[byLogin].added.Before(s.began)
 		w.servedIf(signed && lasts && same, c, api.WhoAmI, nil, nil)
 	}
