@@ -18,10 +18,16 @@ func loginWithOptions() api.ClientAddRequest {
 	}
 }
 
+func addingLogin(q api.ClientAddRequest) []operator.Change {
+	return []operator.Change{&operator.ClientChange{
+		Name: q.Name, Fingerprint: (*fsm.LoginBinding)(q.Login).Fingerprint().String(), Role: q.Role, Auth: q.Auth,
+		Login: q.Login, After: &operator.Rights{Prefixes: q.Prefixes, Verbs: q.Verbs},
+	}}
+}
+
 func TestARebuildKeepsLoginOptions(t *testing.T) {
 	inLostSite(t, func(t *testing.T, s *lostSite) {
-		_, err := s.as(0).Client().ClientAdd(t.Context(), loginWithOptions())
-		must(t, err)
+		s.apply(addingLogin(loginWithOptions()))
 		s.former, s.setup.From.Backup = s.service(), s.backUp()
 		s.loseNodes()
 		s.rebuild(s.once)
@@ -37,10 +43,7 @@ func TestLoginOptionsNeedAnUpgradedCluster(t *testing.T) {
 		q := loginWithOptions()
 		_, err := op.Client().ClientAdd(t.Context(), q)
 		wantText(t, err, "claim patterns")
-		_, err = op.PlanChanges(t.Context(), "add", "", 0, []operator.Change{&operator.ClientChange{
-			Name: q.Name, Fingerprint: (*fsm.LoginBinding)(q.Login).Fingerprint().String(), Role: q.Role, Auth: q.Auth,
-			Login: q.Login, After: &operator.Rights{Prefixes: q.Prefixes, Verbs: q.Verbs},
-		}})
+		_, err = op.PlanChanges(t.Context(), "add", "", 0, addingLogin(q))
 		wantText(t, err, "needs command version 12")
 	})
 }

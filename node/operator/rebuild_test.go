@@ -108,11 +108,21 @@ func (s *lostSite) fill() {
 	key := func(name, keyType string, clients ...string) *operator.KeyChange {
 		return &operator.KeyChange{After: api.KeyCreateRequest{Name: name, Type: keyType, Clients: clients}}
 	}
-	p, err := alice.PlanChanges(ctx, "fill", "", 0, []operator.Change{
+	s.apply([]operator.Change{
 		&operator.PolicyChange{Before: before, After: after, ApprovalsBefore: 2, ApprovalsAfter: 2},
 		app, token, dave, &operator.RuleChange{Key: "root", After: rule},
 		key("app/data", "aes-256"), key("app/own", "ed25519", app.Fingerprint), key("root", "ecdsa-p256"),
 	})
+	_, err = alice.Client().KeyRotate(ctx, api.KeyRequest{Key: "app/data"})
+	must(t, err)
+	_, err = alice.Client().KeyDisable(ctx, api.KeyRequest{Key: "app/data@1"})
+	must(t, err)
+}
+
+// apply makes changes with the approvals of both operators.
+func (s *lostSite) apply(changes []operator.Change) {
+	t, ctx, alice := s.T, s.T.Context(), s.as(0)
+	p, err := alice.PlanChanges(ctx, "fill", "", 0, changes)
 	must(t, err)
 	must(t, alice.ApprovePlan(ctx, p))
 	file, err := p.Encode()
@@ -125,10 +135,6 @@ func (s *lostSite) fill() {
 		}
 		return errors.Join(op.ApprovePlan(ctx, p), op.FollowPlan(ctx, p, operator.PlanOptions{}))
 	})
-	_, err = alice.Client().KeyRotate(ctx, api.KeyRequest{Key: "app/data"})
-	must(t, err)
-	_, err = alice.Client().KeyDisable(ctx, api.KeyRequest{Key: "app/data@1"})
-	must(t, err)
 }
 
 func (s *lostSite) service() (has service) {
