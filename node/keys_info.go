@@ -11,7 +11,7 @@ import (
 
 // KeySpec describes the key to make.
 type KeySpec struct {
-	// Name is [a-z0-9][a-z0-9._/-]{0,127}, and was never used before.
+	// Name is [a-z0-9][A-Za-z0-9._/-]{0,127}, and was never used before.
 	Name string
 	Type hsm.KeyType
 	// Usage restricts the key. 0 allows everything that the type can do. For an ECDSA key

@@ -50,8 +50,8 @@ type Custodian interface {
 	Random(ctx context.Context, n int) ([]byte, error)
 }
 
-// IsKeyName reports whether a key of a cluster may have this name. It allows no @, because that separates a name from
-// a version.
+// IsKeyName reports whether a key of any cluster may have this name. It allows no @, because that separates a name from
+// a version. It allows no capitals, which command version 12 does, so names that were derived with it stay the same.
 func IsKeyName(name string) bool {
 	for i, c := range name {
 		if (c < 'a' || c > 'z') && (c < '0' || c > '9') && (i == 0 || !strings.ContainsRune("._/-", c)) {

@@ -4,7 +4,7 @@ import "time"
 
 // Key is a key with its versions.
 type Key struct {
-	// Name, [a-z0-9][a-z0-9._/-]{0,127}.
+	// Name, [a-z0-9][A-Za-z0-9._/-]{0,127}.
 	Name string `json:"name"`
 	// Type, as "ecdsa-p256".
 	Type string `json:"type"`
@@ -225,7 +225,7 @@ type KeyFile struct {
 
 // KeyCreateRequest makes a key.
 type KeyCreateRequest struct {
-	// Name, [a-z0-9][a-z0-9._/-]{0,127}; never used before.
+	// Name, [a-z0-9][A-Za-z0-9._/-]{0,127}; never used before.
 	Name string `json:"name"`
 	// Type, as "ecdsa-p256".
 	Type string `json:"type"`

@@ -105,7 +105,7 @@ type Clients struct {
 
 // ClientAddRequest adds a client. A token, a login and an end need command version 11.
 type ClientAddRequest struct {
-	// Name for people, [a-z0-9][a-z0-9-]{0,62}, unique among clients.
+	// Name for people, [a-z0-9][a-z0-9._-]{0,62}, unique among clients. That of an approver has no . or _.
 	Name string `json:"name"`
 	// Public is the key's DER SubjectPublicKeyInfo. It is empty for a token or a login.
 	Public []byte `json:"public"`

@@ -20,6 +20,11 @@ func TestApply(t *testing.T) {
 	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/apply")
 }
 
+func TestComputedNames(t *testing.T) {
+	testtier.Long(t)
+	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d"), "--nodes", "1"), "testdata/names")
+}
+
 // writeApplyFile writes a file in which each client has a limit and ten keys with schedules, one of them with a rule.
 func writeApplyFile(b *testing.B, p *proctest.Cluster, count int) string {
 	var clients, keys, rules strings.Builder

@@ -44,6 +44,7 @@ var settings = map[string]Setting{
 	"e2e/testdata/apply":        OwnTest,
 	"e2e/testdata/import_ca":    OwnTest,
 	"e2e/testdata/key_set":      OwnTest,
+	"e2e/testdata/names":        OwnTest,
 	"e2e/testdata/renew":        OwnTest,
 	"e2e/testdata/repeat":       OwnTest,
 	"e2e/testdata/tokens":       OwnTest,

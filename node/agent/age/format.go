@@ -5,7 +5,7 @@ import (
 
 	"filippo.io/age/plugin"
 
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 )
 
 // PluginName is the NAME in age-plugin-NAME, the program that age starts for our identities.
@@ -25,7 +25,7 @@ func ParseIdentity(data []byte) (key string, err error) {
 	if len(data) == 0 || data[0] != identityVersion {
 		return "", errors.New("age: this identity was made for another version of the plugin")
 	}
-	if key = string(data[1:]); !agent.IsKeyName(key) {
+	if key = string(data[1:]); !keyname.Valid(key) {
 		return "", errors.New("age: this identity does not contain a key's name")
 	}
 	return key, nil

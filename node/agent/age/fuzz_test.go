@@ -30,7 +30,7 @@ func FuzzParseIdentity(f *testing.F) {
 
 func TestIdentityOfAnyKey(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		key := rapid.StringMatching(`[a-z0-9][a-z0-9._/-]{0,127}`).Draw(t, "key")
+		key := rapid.StringMatching(`[a-z0-9][A-Za-z0-9._/-]{0,127}`).Draw(t, "key")
 		_, data, err := plugin.ParseIdentity(FormatIdentity(key))
 		if err != nil {
 			t.Fatal(err)

@@ -22,6 +22,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -103,7 +104,7 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 
 // Recipient returns the recipient of the key's newest version, for new files.
 func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
-	if !agent.IsKeyName(i.Key) {
+	if !keyname.Valid(i.Key) {
 		return nil, fmt.Errorf("age: %.140q is not a key's name: give the name without a version, since an identity opens the files of all versions", i.Key)
 	}
 	custodian, err := i.Connect(ctx)

@@ -53,7 +53,7 @@ func TestWhatIsNotMade(t *testing.T) {
 // For any ID and label that a program chooses, the cluster accepts the name. Different IDs
 // give different names, and the same ID gives the same name. Without an ID and a label, a name is drawn.
 func TestNamesFollowFromIDs(t *testing.T) {
-	valid := regexp.MustCompile(`^[a-z0-9][a-z0-9._/-]{0,127}$`)
+	valid := regexp.MustCompile(`^[a-z0-9][A-Za-z0-9._/-]{0,127}$`)
 	curve := p256(t)
 	config := Config{Prefix: "dns/"}
 	rapid.Check(t, func(t *rapid.T) {

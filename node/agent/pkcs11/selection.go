@@ -9,6 +9,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -64,7 +65,7 @@ func (t *token) lookUp(ctx context.Context, of selection) ([]api.Key, error) {
 	}
 	var named, chosen []api.Key
 	var unnamed, unchosen error
-	if name, _, err := agent.ParseRef(of.value); err == nil && agent.IsKeyName(name) && strings.HasPrefix(name, config.Prefix) {
+	if name, _, err := agent.ParseRef(of.value); err == nil && keyname.Valid(name) && strings.HasPrefix(name, config.Prefix) {
 		named, unnamed = t.collect(ctx, name, agent.Narrowing{Limit: 1}) // a name is the first of those that begin with it
 		named = slices.DeleteFunc(named, func(key api.Key) bool { return key.Name != name })
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -81,7 +82,7 @@ func readKey(s *server, ctx context.Context, q *request) (*answer, error) {
 func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
 	names := []string{}
 	var narrowing agent.Narrowing
-	if after := q.mount + "/" + q.fields.text("after"); agent.IsKeyName(after) {
+	if after := q.mount + "/" + q.fields.text("after"); keyname.Valid(after) {
 		narrowing.After = after
 	}
 	for key, err := range s.custodian.Keys(agent.WithNarrowing(ctx, narrowing), q.mount+"/") {

@@ -9,7 +9,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -44,7 +44,7 @@ func (s *server) resolve(q *request) error {
 		return refuse(http.StatusNotFound, "no handler for this path: %s/ was unmounted at this agent. %s", q.mount, m.kept(q.mount))
 	case q.key != "":
 		q.key = m.Prefix + strings.TrimPrefix(q.key, q.mount)
-		if !agent.IsKeyName(q.key) {
+		if !keyname.Valid(q.key) {
 			return invalid("key name %.160q: the cluster's names have 128 characters at most", q.key)
 		}
 	}
@@ -69,7 +69,7 @@ func (q *request) mountPath() (string, error) {
 
 // hasKeys reports whether the cluster has, or had, a key below a prefix.
 func (s *server) hasKeys(ctx context.Context, prefix string) (bool, error) {
-	if !agent.IsKeyName(prefix + "/k") {
+	if !keyname.Valid(prefix + "/k") {
 		return false, nil
 	}
 	for _, err := range s.custodian.Keys(ctx, prefix+"/") {
@@ -93,8 +93,8 @@ func enableMount(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !agent.IsKeyName(path + "/k") {
-		return nil, invalid("path %.140q: the cluster's names have 128 characters at most of a-z 0-9 . _ - and no capital letters", path)
+	if !keyname.Valid(path + "/k") {
+		return nil, invalid("path %.140q: %s", path, keyname.Rule)
 	}
 	settings, err := q.newMountSettings()
 	if err != nil {

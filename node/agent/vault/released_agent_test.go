@@ -42,6 +42,7 @@ func (released Released) Compare(t *testing.T, keyTypes []keytype.Type) {
 	c.pathsWithoutKey()
 	c.mountsNamedLikeOperations()
 	c.headersAndQueries()
+	c.keyWithCapitals(t)
 	t.Logf("compared %d calls", c.calls)
 }
 
@@ -73,6 +74,27 @@ func (c *comparison) pathsOfKey(t keytype.Type) {
 			c.withFields(e, usual, true)
 		case t.Family != keytype.RSA || creates(usual): // each of these calls needs a new key, which takes long for RSA
 			c.compare(topicOf(e), usual, "")
+		}
+	}
+}
+
+// An older agent lists a key with capitals, and refuses to use it. It never takes another key for it.
+func (c *comparison) keyWithCapitals(t *testing.T) {
+	for _, name := range []string{"x509-CA-A", "plain"} {
+		c.new.send(call{method: writes, path: "spire/keys/" + name})
+	}
+	for a, usable := range map[comparedAgent][]string{c.old: {"plain"}, c.new: {"plain", "x509-CA-A"}} {
+		if got := fmt.Sprint(a.send(call{method: lists, path: "spire/keys"}).result()["keys"]); got != "[plain x509-CA-A]" {
+			t.Errorf("%s lists %s", a.url, got)
+		}
+		if !a.send(call{method: writes, path: "spire/keys/x509-ca-a"}).refused() {
+			t.Errorf("%s creates another spelling", a.url)
+		}
+		for _, name := range []string{"plain", "Plain", "x509-CA-A", "x509-ca-a"} {
+			r := a.send(call{method: writes, path: "spire/encrypt/" + name, body: jsonObject{"plaintext": message}})
+			if r.refused() == slices.Contains(usable, name) {
+				t.Errorf("%s encrypts with %s: %v", a.url, name, r)
+			}
 		}
 	}
 }

@@ -5,7 +5,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 )
 
 // HTTP methods that mean the same to Vault have one name here.
@@ -97,9 +97,8 @@ var (
 func (q *request) setMount(mount string) error {
 	q.mount = mount
 	if name := q.part("{key}"); name != "" {
-		if q.key = mount + "/" + name; !agent.IsKeyName(q.key) {
-			return invalid("key name %.140q: the cluster's names have 128 characters at most of a-z 0-9 . _ - "+
-				"and no capital letters", q.key)
+		if q.key = mount + "/" + name; !keyname.Valid(q.key) {
+			return invalid("key name %.140q: %s", q.key, keyname.Rule)
 		}
 	}
 	return nil

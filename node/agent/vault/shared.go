@@ -21,6 +21,7 @@ type Host interface {
 	// before the body is read.
 	Authenticate(r *http.Request, token string) (Identity, error)
 	// Login checks a JWT for the client called role, and returns a token. The identity needs no Custodian.
+	// If the request has no role, that is the name of its mount, in lower case and with - for /.
 	// An AppRole login calls Authenticate with the secret ID instead.
 	Login(r *http.Request, role, jwt string) (token string, id Identity, err error)
 	// Health is called for requests without a token, so it must be cheap.

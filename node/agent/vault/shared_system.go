@@ -1,10 +1,13 @@
 package vault
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"slices"
 	"strings"
+
+	"github.com/keycustodian/keycustodian/node/internal/authmount"
 )
 
 // openAtNode has the paths that a node answers without a token.
@@ -50,8 +53,8 @@ func loginAtNode(s *server, _ context.Context, q *request) (*answer, error) {
 	role, jwt := q.fields.text("role"), strings.TrimSpace(q.fields.text("jwt")) // files often end with a line break
 	roleID, secretID := q.fields.text("role_id"), strings.TrimSpace(q.fields.text("secret_id"))
 	switch {
-	case role != "" && jwt != "" && secretID == "":
-		text, id, err := s.host.Login(q.http, role, jwt)
+	case jwt != "" && secretID == "":
+		text, id, err := s.host.Login(q.http, cmp.Or(role, authmount.Name(q.http.URL.Path)), jwt)
 		if err != nil {
 			return nil, translate(err).because(reasonLogin)
 		}

@@ -232,7 +232,7 @@ func TestRefusals(t *testing.T) {
 		{"PUT db/keys/new", object("convergent_encryption", "true"), 400, "convergent_encryption is not supported"},
 		{"PUT db/keys/new", object("exportable", true), 400, "exportable is not supported"},
 		{"PUT db/keys/new", object("type", "aes"), 400, "unknown key type"},
-		{"PUT db/keys/New", "", 400, "no capital letters"},
+		{"PUT Db/keys/new", "", 400, "no capital letters"},
 		{"PUT db/keys/app@1", "", 400, "key name"},
 		{"PUT db/encrypt/app@1", object("plaintext", ""), 400, "key name"},
 		{"PUT db/hmac/app", object("input", ""), 400, "HMAC"},

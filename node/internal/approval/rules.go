@@ -9,6 +9,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -79,6 +80,8 @@ type Rules struct {
 	byName map[string]*pinnedRule
 	byHash map[dkek.Hash]string // names of keys whose rules demand approvals
 	errs   map[string]error     // by name
+	// spellings has the names of byName, by their lower case.
+	spellings map[string][]string
 
 	counting sync.Mutex // the files of uses
 }
@@ -86,6 +89,7 @@ type Rules struct {
 // OpenRules reads the rules that this node has pinned.
 func OpenRules(pins *Pins) (*Rules, error) {
 	r := &Rules{pins: pins, node: pins.node, byName: map[string]*pinnedRule{}, byHash: map[dkek.Hash]string{}, errs: map[string]error{}}
+	r.spellings = map[string][]string{}
 	names, err := r.node.Files().List(rulesFolder)
 	if err != nil {
 		return nil, fmt.Errorf("node: rules: %w", err)
@@ -144,6 +148,9 @@ func (r *Rules) put(pinned *pinnedRule) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	rule := pinned.newest()
+	if lower := strings.ToLower(rule.Name); r.byName[rule.Name] == nil {
+		r.spellings[lower] = append(r.spellings[lower], rule.Name)
+	}
 	r.byName[rule.Name] = pinned
 	for _, hash := range pinned.Hashes {
 		if rule.Demands() {
@@ -216,7 +223,22 @@ func (r *Rules) Of(view *fsm.View, key *fsm.Key, version *fsm.Version) (*fsm.Rul
 			}
 		}
 	}
+	if err := r.checkSpelling(key.Name); err != nil {
+		return nil, err
+	}
 	return pinned.newest(), nil
+}
+
+// checkSpelling refuses a key while another spelling of its name needs approvals. The state has such a key only after
+// a restore, or from a lying leader. The caller holds r.mu.
+func (r *Rules) checkSpelling(name string) error {
+	for _, other := range r.spellings[strings.ToLower(name)] {
+		if other != name && r.byName[other].newest().Demands() {
+			return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("key %s differs only in case from %s, "+
+				"which needs approvals: this node does not use the key until that rule is removed", name, other)}
+		}
+	}
+	return nil
 }
 
 // follow pins the rules and the versions of a key that a state has and this node lacks.

@@ -34,7 +34,7 @@ func FilterOf(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 	}
 	if f.actor = strings.ToLower(q.Actor); f.actor != "" {
 		f.digits = len(f.actor) >= shortestFingerprint && len(f.actor) <= 64 && strings.Trim(f.actor, "0123456789abcdef") == ""
-		if !f.digits && fsm.CheckName(f.actor) != nil {
+		if !f.digits && fsm.CheckClientName(fsm.RoleUser, f.actor) != nil {
 			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint", q.Actor, shortestFingerprint)
 		}
 		f.bearers = bearersOf(view, f.actor)

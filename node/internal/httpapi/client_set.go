@@ -21,6 +21,9 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if err := r.node.AwaitVersion(ctx, fsm.KindClientSet, "changes of a client's rights"); err != nil {
 		return api.ClientChange{}, err
 	}
+	if err := r.node.AwaitKeyNames(ctx, slices.Concat(q.Prefixes, q.AddPrefixes)...); err != nil {
+		return api.ClientChange{}, err
+	}
 	if body.Limits, err = r.limitsWithRights(ctx, q.Limits); err != nil {
 		return api.ClientChange{}, err
 	}

@@ -36,6 +36,9 @@ func (r *request) limitsWithRights(ctx context.Context, wire []api.Limit) (limit
 	}
 	limits = make([]fsm.UseLimit, len(wire))
 	for i, l := range wire {
+		if err := r.node.AwaitKeyNames(ctx, l.Keys); err != nil {
+			return nil, err
+		}
 		if limits[i], err = limitFromWire(l); err != nil {
 			return nil, err
 		}
@@ -53,6 +56,9 @@ func (r *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (a
 		return api.Client{}, err
 	}
 	if err := r.node.AwaitVersion(ctx, fsm.KindClientLimit, "limits of clients"); err != nil {
+		return api.Client{}, err
+	}
+	if err := r.node.AwaitKeyNames(ctx, to.Keys); err != nil {
 		return api.Client{}, err
 	}
 	if err := r.change(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: to}); err != nil {

@@ -133,6 +133,9 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 			return api.Client{}, err
 		}
 	}
+	if err := r.node.AwaitClientNames(ctx, body); err != nil {
+		return api.Client{}, err
+	}
 	if body.Limits, err = r.limitsWithRights(ctx, q.Limits); err != nil {
 		return api.Client{}, err
 	}

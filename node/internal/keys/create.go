@@ -40,6 +40,9 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 			return operr.Wrap(err, "create key")
 		}
 	}
+	if err := k.node.AwaitKeyNames(ctx, spec.Name); err != nil {
+		return operr.Wrap(err, "create key")
+	}
 	if err := k.awaitType(ctx, spec.Type); err != nil {
 		return operr.Wrap(err, "create key")
 	}

@@ -97,6 +97,9 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 	if err := k.node.AwaitVersion(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
 		return nil, err
 	}
+	if err := k.node.AwaitKeyNames(ctx, spec.Name); err != nil {
+		return nil, err
+	}
 	if err := k.awaitType(ctx, spec.Type); err != nil {
 		return nil, err
 	}

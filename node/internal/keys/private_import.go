@@ -34,6 +34,9 @@ func (k *Keys) PlanPrivateImport(ctx context.Context, caller local.Caller, q Pri
 	if err := mayHandle(k.node.View(), caller, "imports"); err != nil {
 		return nil, nil, err
 	}
+	if err := k.node.AwaitKeyNames(ctx, q.Name); err != nil {
+		return nil, nil, err
+	}
 	if err := fsm.CheckKeyName(q.Name); err != nil {
 		return nil, nil, err
 	}

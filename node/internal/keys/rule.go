@@ -29,6 +29,9 @@ func (k *Keys) RuleTerms(ctx context.Context, q RuleRequest) (func(context.Conte
 	if err := k.node.AwaitVersion(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
 		return nil, err
 	}
+	if err := k.node.AwaitKeyNames(ctx, q.Key); err != nil {
+		return nil, err
+	}
 	if q.ExcludesAsker {
 		if err := k.node.AwaitNumber(ctx, fsm.ApproversSince, "rules that exclude the one who asks"); err != nil {
 			return nil, err

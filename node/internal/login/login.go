@@ -63,17 +63,18 @@ func New(node *local.Node, jwks JWKS) *Logins {
 
 // Login returns a session if the JWT meets the binding of the client that role names. It confirms a refusal with the
 // newest state. source is the caller's address, for the record.
-func (l *Logins) Login(ctx context.Context, view *fsm.View, role, token, source string) (Session, error) {
+func (l *Logins) Login(ctx context.Context, view *fsm.View, mount, role, token, source string) (Session, error) {
 	signed, err := parseJWT(token)
 	if err != nil {
-		l.noteRefusal(attempt{role, "", source}, clientOfRole(view, role), Session{}, err)
+		meant := cmp.Or(clientOfRole(view, mount+"-"+role), clientOfRole(view, role))
+		l.noteRefusal(attempt{role, "", source}, meant, Session{}, err)
 		return Session{}, err
 	}
 	var s Session // has a client only if its issuer has signed the JWT
 	var client *fsm.Client
 	err = l.node.Decide(ctx, view, func(deciding *fsm.View) error {
 		view, s = deciding, Session{}
-		client = clientOfRole(view, role)
+		client = l.clientAt(ctx, view, mount, role, signed)
 		if client == nil {
 			return errUnverified
 		}

@@ -38,10 +38,14 @@ func cloneValues[K comparable, V any](from map[K]*V) map[K]*V {
 
 // keyNames are the names that keys get. The beginning of a name, after any mount, says the type of its key.
 func (s setup) keyNames() []string {
-	if s.transit {
-		return []string{"transit/aes-a", "transit/aes-b", "transit/ec-a", "transit/ec-b", "transit/ec-c"}
+	last := "ec-c"
+	if s.capitals {
+		last = "ec-cA"
 	}
-	return []string{"aes-a", "aes-b", "ec-a", "ec-b", "ec-c", "hmac-a", "mldsa-a"}
+	if s.transit {
+		return []string{"transit/aes-a", "transit/aes-b", "transit/ec-a", "transit/ec-b", "transit/" + last}
+	}
+	return []string{"aes-a", "aes-b", "ec-a", "ec-b", last, "hmac-a", "mldsa-a"}
 }
 
 var keyTypes = map[string]hsm.KeyType{"aes": hsm.AES256, "ec": hsm.ECDSAP256, "hmac": hsm.HMAC384, "mldsa": hsm.MLDSA44}

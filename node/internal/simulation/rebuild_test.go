@@ -189,7 +189,7 @@ func TestAServiceIsRebuiltTwice(t *testing.T) {
 		w.ask(w.operator(), api.KeySign, api.SignRequest{Key: "legacy", Hash: api.SHA256, Inputs: [][]byte{make([]byte, 32)}}, nil)
 		rebuilt++
 	}
-	s := script{seed: 1, setup: setup{version: fsm.CommandVersion, transit: true}}
+	s := script{seed: 1, setup: setup{version: fsm.CommandVersion, transit: true, capitals: true}}
 	for i, do := range []func(*world){(*world).fillService, rebuild, rebuild} {
 		s.steps = append(s.steps, step{action{do: do}, uint64(i)})
 	}
@@ -208,6 +208,9 @@ func (w *world) fillService() {
 	w.ask(c, api.KeyCreate, api.KeyCreateRequest{Name: "transit/aes-a", Type: string(hsm.AES256)}, &key)
 	w.made(c, key)
 	w.setRule("transit/aes-a")
+	key = api.Key{}
+	w.ask(c, api.KeyCreate, api.KeyCreateRequest{Name: "transit/ec-cA", Type: string(hsm.ECDSAP256)}, &key)
+	w.made(c, key)
 	w.limitClient("app")
 	w.removeClient(c, "batch")
 	for _, p := range bearers {

@@ -35,6 +35,7 @@ type setup struct {
 	transit   bool   // the nodes have Transit ports
 	slots     int    // of each device; 0: enough for all keys
 	version   uint64 // the command version of the first build
+	capitals  bool   // the name of one key has a capital
 
 	mixed         bool // each node has its own equipment
 	equipmentSeed uint64
@@ -53,6 +54,7 @@ func drawSetup(r *rand.Rand) setup {
 	case 2:
 		s.slots = 4
 	}
+	s.capitals = s.version >= fsm.WideNamesSince
 	s.cards = !s.onDisk && r.IntN(2) == 0
 	return s
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/authmount"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/login"
@@ -108,7 +109,7 @@ func (p *Port) Login(r *http.Request, role, jwt string) (string, vault.Identity,
 	if err != nil {
 		return "", vault.Identity{}, err
 	}
-	s, err := p.Logins.Login(r.Context(), view, role, jwt, connectionOf(r).Source())
+	s, err := p.Logins.Login(r.Context(), view, authmount.Name(r.URL.Path), role, jwt, connectionOf(r).Source())
 	if err != nil {
 		return "", vault.Identity{}, p.API.Explain(err)
 	}

@@ -230,7 +230,10 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 			return nil, err
 		}
 	}
-	if err := d.compute(); err != nil {
+	if err = x.file.checkSpelling(cluster); err == nil {
+		err = d.compute()
+	}
+	if err != nil {
 		if len(d.foreignTokens) > 0 { // a key may name only these
 			s.App.Say("warning: %s: %s", x.path, foreignTokensText(d.foreignTokens))
 		}

@@ -178,7 +178,7 @@ func (r *reader) keyClients(v value) []string {
 		if fingerprint, ok := r.fingerprints[v.text()]; ok {
 			return fingerprint
 		}
-		v.require(fsm.CheckName(v.text()) != nil,
+		v.require(fsm.CheckClientName(fsm.RoleUser, v.text()) != nil,
 			"the file has no client %s: add it, or give its fingerprint", v.text())
 		return readFingerprint(v, v.text())
 	})

@@ -34,10 +34,13 @@ func (r *reader) role(v value) (role Client) {
 }
 
 func (r *reader) client(v value) Client {
-	v.checkState(fsm.CheckName(v.name))
+	v.checkState(fsm.CheckClientName(fsm.RoleUser, v.name))
 	c := Client{Name: v.name, Role: api.User}
 	fields := rights(&c)
-	fields["role"] = func(v value) { c.Role = api.Who(v.text()) }
+	fields["role"] = func(v value) {
+		c.Role = api.Who(v.text())
+		v.checkState(fsm.CheckClientName(fsm.Role(c.Role), c.Name))
+	}
 	fields["public"] = func(v value) { c.Public = r.public(v) }
 	fields["fingerprint"] = func(v value) { c.Fingerprint = readFingerprint(v, v.text()) }
 	fields["auth"] = func(v value) { c.Auth = readAuth(v) }

@@ -30,15 +30,15 @@ func (f *File) restricted() map[string]Place {
 func (f *File) unmatched(cluster *Cluster) map[string]Place {
 	var names []string
 	for _, key := range f.Keys {
-		names = append(names, key.Name)
+		names = append(names, strings.ToLower(key.Name))
 	}
 	for _, key := range cluster.Keys {
-		names = append(names, key.Name)
+		names = append(names, strings.ToLower(key.Name))
 	}
 	slices.Sort(names)
 	places := f.restricted()
 	maps.DeleteFunc(places, func(keys string, _ Place) bool {
-		i, _ := slices.BinarySearch(names, strings.TrimSuffix(keys, "*"))
+		i, _ := slices.BinarySearch(names, strings.ToLower(strings.TrimSuffix(keys, "*")))
 		return i < len(names) && (&fsm.UseLimit{Keys: keys}).Covers(names[i])
 	})
 	return places

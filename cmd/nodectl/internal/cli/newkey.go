@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -29,8 +30,12 @@ The key never leaves this machine: nodes see signatures only.`,
 			if name == "" {
 				name = NameOf(out)
 			}
-			if err := CheckName(name); err != nil {
-				return err
+			refusal := fsm.CheckName(name)
+			if noun == "client" {
+				refusal = fsm.CheckClientName(fsm.RoleUser, name)
+			}
+			if refusal != nil {
+				return &UsageError{Cause: refusal}
 			}
 			if prompt != "" && prompt != "prompt" {
 				return Hint("--passphrase prompt asks; --passphrase-file FILE reads", Usage("a passphrase is never given as a flag"))

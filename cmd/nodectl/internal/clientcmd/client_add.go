@@ -113,8 +113,8 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 	if q.Name == "" {
 		return cli.Usage("client add wants --name NAME")
 	}
-	if err := cli.CheckName(q.Name); err != nil {
-		return err
+	if err := fsm.CheckClientName(fsm.Role(q.Role), q.Name); err != nil {
+		return &cli.UsageError{Cause: err}
 	}
 	ofLogin := []string{
 		"issuer", "audience", "claim", "claim-pattern", "issuer-keys", "jwks-url", "discovery-url", "session-length",

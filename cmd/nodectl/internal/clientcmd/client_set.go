@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -103,8 +104,7 @@ func changesOf(before, after api.Client) (lines []string) {
 	}
 	for _, prefix := range gained {
 		if hasLimits(after) && !slices.ContainsFunc(after.Limits, func(l api.Limit) bool {
-			limited, isPrefix := strings.CutSuffix(l.Keys, "*")
-			return isPrefix && strings.HasPrefix(prefix, limited)
+			return strings.HasSuffix(l.Keys, "*") && (&fsm.UseLimit{Keys: l.Keys}).Covers(prefix)
 		}) {
 			lines = append(lines,
 				fmt.Sprintf("warning: none of its limits covers all of %s*: see nodectl client limit", prefix))

@@ -66,7 +66,7 @@ operations to another node's device then: one device does all that a request ask
 nodectl key set changes the clients and the number of replicas later, with approvals.
 
 Types: ` + typeList() + `.
-Names are [a-z0-9][a-z0-9._/-]{0,127} and never used again.`,
+Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 		Example: `  nodectl key create tables-2026 --type ecdsa-p256
   nodectl key create db/backup --type aes-256 --copies 2 --label owner=storage`,
 		Args: cobra.ExactArgs(1),

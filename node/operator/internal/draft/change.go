@@ -48,6 +48,9 @@ func (dr *Drafter) PlanChanges(
 					c.Name, fsm.LoginOptionsSince))
 		}
 	}
+	if err := checkNames(status.CommandVersion, steps); err != nil {
+		return nil, err
+	}
 	return dr.NewPlan(ctx, engine.Draft{Intention: intention, Reason: reason, Lifetime: lifetime, Steps: steps})
 }
 

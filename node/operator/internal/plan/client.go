@@ -180,7 +180,7 @@ func (r *Rights) Equal(other *Rights) bool {
 // Reaches reports whether a limit covers a key that these rights allow to use.
 func (r *Rights) Reaches(l api.Limit) bool {
 	return wire.VerbSet(r.Verbs)&fsm.KeyVerbs != 0 && slices.ContainsFunc(r.Prefixes, func(prefix string) bool {
-		return strings.HasPrefix(l.Keys, prefix) || LimitCovers(l, prefix)
+		return strings.HasPrefix(strings.ToLower(l.Keys), strings.ToLower(prefix)) || LimitCovers(l, prefix)
 	})
 }
 

@@ -1,0 +1,44 @@
+package draft
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// checkNames refuses steps with a name that the cluster's command version does not allow yet.
+func checkNames(version uint64, steps []plan.Terms) error {
+	for _, s := range steps {
+		if name := wideName(s); name != "" && version < fsm.WideNamesSince {
+			return hints.With("nothing was changed; first run nodectl cluster upgrade",
+				fmt.Errorf("the name %s needs command version %d", name, fsm.WideNamesSince))
+		}
+	}
+	return nil
+}
+
+// wideName returns a name in a step that needs [fsm.WideNamesSince], or "".
+func wideName(step plan.Terms) string {
+	var keys []string
+	switch c := step.(type) {
+	case *plan.KeyChange:
+		keys = []string{c.After.Name}
+	case *plan.RuleChange:
+		keys = []string{c.Key}
+	case *plan.ClientChange:
+		if strings.ContainsAny(c.Name, "_.") {
+			return c.Name
+		} else if c.After != nil {
+			keys = slices.Clone(c.After.Prefixes)
+			for _, l := range c.After.Limits {
+				keys = append(keys, l.Keys)
+			}
+		}
+	}
+	return cmp.Or(slices.DeleteFunc(keys, func(name string) bool { return name == strings.ToLower(name) })...)
+}

@@ -1,0 +1,22 @@
+package draft
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+func TestAPlanWithWideNamesNeedsTheirVersion(t *testing.T) {
+	for i, step := range []plan.Terms{
+		&plan.KeyChange{After: api.KeyCreateRequest{Name: "kA"}}, &plan.RuleChange{Key: "kA"},
+		&plan.ClientChange{Name: "a_b"}, &plan.ClientChange{After: &plan.Rights{Prefixes: []string{"", "kA"}}},
+		&plan.ClientChange{After: &plan.Rights{Limits: []api.Limit{{Keys: "kA*"}}}},
+	} {
+		steps := []plan.Terms{step}
+		if checkNames(fsm.WideNamesSince-1, steps) == nil || checkNames(fsm.WideNamesSince, steps) != nil {
+			t.Errorf("step %d", i)
+		}
+	}
+}
