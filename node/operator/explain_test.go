@@ -171,7 +171,7 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 			c := s.Interface().(*plan.ClientChange)
 			c.Auth, c.Role, c.Public, c.Before.Prefixes = api.AuthLogin, api.User, nil, []string{"y"}
 			c.Fingerprint = (*fsm.LoginBinding)(c.Login).Fingerprint().String()
-			c.Before.Login = nil
+			c.Before.Login, c.After.Login.JWKSURL = nil, "y"
 		case "key":
 			c := s.Interface().(*plan.KeyChange)
 			c.After.Copies, c.After.RotateEverySeconds = 3, 1

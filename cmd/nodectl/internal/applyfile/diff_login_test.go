@@ -29,7 +29,7 @@ func TestDiffChangesALoginInPlace(t *testing.T) {
 			Login: &api.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"}, JWKSURL: "https://first"}}
 		ci.Fingerprint = fileFingerprint(ci)
 		ci.Login.JWKSURL = "https://now"
-		file, err := parse("version: 1\nclients: {" + row.clients + "}")
+		file, err := parse("clients: {" + row.clients + "}\nversion: 1")
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -1,12 +1,10 @@
 package clientcmd
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -17,18 +15,16 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 type addCommand struct {
-	request                  api.ClientAddRequest
-	login                    api.LoginBinding
-	session                  time.Duration
-	token                    bool
-	keyPath, out, issuerKeys string
-	verbs, claims, patterns  []string
+	request api.ClientAddRequest
+	loginFlags
+	token                   bool
+	keyPath, out            string
+	verbs, claims, patterns []string
 }
 
 func clientAdd(a *cli.App) *cobra.Command {
@@ -79,13 +75,9 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 	f.StringVar(&x.login.Audience, "audience", "", "`AUDIENCE` that a JWT's aud claim must contain")
 	f.StringArrayVar(&x.claims, "claim", nil,
 		"`NAME=VALUE` of a claim that a JWT must have; /a/b is a nested claim; repeatable")
-	f.StringVar(&x.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
-	f.StringVar(&x.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
-	f.StringVar(&x.login.DiscoveryURL, "discovery-url", "",
-		"https `URL` of the issuer, whose OpenID configuration names the address of those keys")
 	f.StringArrayVar(&x.patterns, "claim-pattern", nil,
 		"`NAME=PATTERN` for a claim or an item of its list; * is any text; repeat a name for alternatives")
-	cli.SecondsVar(f, &x.session, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
+	x.addFlags(c)
 	return c
 }
 
@@ -152,16 +144,14 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 
 func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	l := &x.login
-	sources := []string{x.issuerKeys, l.JWKSURL, l.DiscoveryURL}
-	sources = slices.DeleteFunc(sources, func(s string) bool { return s == "" })
-	if l.Issuer == "" || l.Audience == "" || len(x.claims)+len(x.patterns) == 0 || len(sources) != 1 {
+	if l.Issuer == "" || l.Audience == "" || len(x.claims)+len(x.patterns) == 0 || x.sources() != 1 {
 		return cli.Hint("--claim-pattern can replace --claim, and --discovery-url can replace --jwks-url",
 			cli.Usage("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
 	}
 	if err := x.readPatterns(a); err != nil {
 		return err
 	}
-	l.Claims, l.SessionSeconds = map[string]string{}, int64(x.session/time.Second)
+	l.Claims = map[string]string{}
 	for _, claim := range x.claims {
 		name, value, _ := strings.Cut(claim, "=")
 		if value == "" || l.Claims[name] != "" {
@@ -172,22 +162,7 @@ func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 			a.Say("warning: claim %.40q must match exactly: * is no wildcard, except in --claim-pattern", name)
 		}
 	}
-	if x.issuerKeys == "" {
-		return nil
-	}
-	const hint = "give the issuer's public keys or certificates as PEM, or its JWK set"
-	content, err := a.ReadIn(ctx, x.issuerKeys, cli.MaxKeyFile, hint)
-	if err != nil {
-		return err
-	}
-	var skipped []string
-	if l.Keys, skipped, err = issuerkeys.Parse(content); err != nil {
-		return cli.Hint(hint, fmt.Errorf("%s: %w", x.issuerKeys, err))
-	}
-	for _, line := range skipped {
-		a.Say("warning: %s: %s", x.issuerKeys, line)
-	}
-	return nil
+	return x.read(ctx, a)
 }
 
 // readPatterns also says whom they admit, since there is no review without dual control.
@@ -231,10 +206,7 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 	if err != nil {
 		return err
 	}
-	if keys, err := url.Parse(cmp.Or(x.login.JWKSURL, x.login.DiscoveryURL)); err == nil && keys.Host != "" {
-		a.Say("each node with a Transit port needs %s in its setting jwks-hosts; "+
-			"nodectl cluster diagnose names those that cannot fetch the keys", keys.Host)
-	}
+	x.sayHost(a)
 	return a.Show(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
 }
 

@@ -18,29 +18,37 @@ import (
 
 func clientSet(a *cli.App) *cobra.Command {
 	var request api.ClientSetRequest
+	var login loginFlags
 	var verbs, add, remove []string
 	c := &cobra.Command{
 		Use:   "set CLIENT",
-		Short: "change a client's prefixes, permissions or expiry, and keep its limits",
+		Short: "change a client's prefixes, permissions, expiry or login, and keep its limits",
 		Long: `Changes the permissions of a user without interrupting it. Its limits stay, and so do
 the operations that they have counted. --prefix and --verbs replace all that it has;
 the other flags add or remove some. Every permission applies to every prefix.
 
 --valid-for changes the expiry of a client of any role, even one that has expired. It
-counts from when the change is made. A token stays the same.`,
+counts from when the change is made. A token stays the same.
+
+A login can get other keys of its issuer, or another session length. Its sessions go
+on, unless they are longer than that. If an issuer's key was stolen, remove the client.`,
 		Example: `  nodectl client set app --add-verbs decrypt --add-prefix mail/
   nodectl client set app --remove-verbs manage
   nodectl client set app --prefix db/ --verbs sign,list
-  nodectl client set app --valid-for 90d`,
+  nodectl client set app --valid-for 90d
+  nodectl client set shop --issuer-keys jwks.json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			request.Client = args[0]
 			changes := slices.Concat(request.Prefixes, request.AddPrefixes, request.RemovePrefixes, verbs, add, remove)
 			movesEnd := c.Flags().Changed("valid-for")
 			request.Forever = movesEnd && request.ValidForSeconds == 0
-			if len(changes) == 0 && !movesEnd {
+			changesLogin := login.sources() > 0 || c.Flags().Changed("session-length")
+			if login.sources() > 1 {
+				return cli.Usage("a login has only one of --issuer-keys, --jwks-url and --discovery-url")
+			} else if len(changes) == 0 && !movesEnd && !changesLogin {
 				return cli.Usage("client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
-					"or --valid-for")
+					"or --valid-for, or a login's keys or --session-length")
 			}
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
 				return err
@@ -55,6 +63,11 @@ counts from when the change is made. A token stays the same.`,
 				return err
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				if changesLogin {
+					if request.Login, err = login.change(ctx, a, c.Flags().Changed("session-length")); err != nil {
+						return err
+					}
+				}
 				var change api.ClientChange
 				if err := s.Call(ctx, api.ClientSet, request, &change); err != nil {
 					return hints.ForCode(api.CodeNotFound,
@@ -63,6 +76,7 @@ counts from when the change is made. A token stays the same.`,
 				for _, line := range changesOf(change.Before, change.After) {
 					a.Say("%s", line)
 				}
+				login.sayHost(a)
 				return a.Show(change, func(w io.Writer) { showClients(w, []api.Client{change.After}) })
 			})
 		},
@@ -76,6 +90,7 @@ counts from when the change is made. A token stays the same.`,
 	c.Flags().StringSliceVar(&add, "add-verbs", nil, "permissions (`VERBS`) to add, comma separated")
 	c.Flags().StringSliceVar(&remove, "remove-verbs", nil, "permissions (`VERBS`) to remove, comma separated")
 	validForFlag(c, &request.ValidForSeconds)
+	login.addFlags(c)
 	return c
 }
 
@@ -93,6 +108,9 @@ func changesOf(before, after api.Client) (lines []string) {
 	add("loses the verbs", describe.JoinVerbs(without(before.Verbs, after.Verbs)))
 	if endOf(before) != endOf(after) {
 		add("now ends", endOf(after))
+	}
+	for _, row := range describe.LoginChange(before.Login, after.Login) {
+		lines = append(lines, row[0]+": "+row[1])
 	}
 	if len(lines) == 0 {
 		return []string{after.Name + " has these rights already"}

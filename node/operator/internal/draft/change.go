@@ -42,10 +42,11 @@ func (dr *Drafter) PlanChanges(
 			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the token, login or end of client %s needs command version %d",
 					c.Name, fsm.ClientAuthSince))
-		} else if ok && status.CommandVersion < fsm.LoginOptionsSince && (*fsm.LoginBinding)(c.Login).HasOptions() {
+		} else if ok && status.CommandVersion < fsm.LoginOptionsSince &&
+			((*fsm.LoginBinding)(c.Login).HasOptions() || c.LoginChange() != nil) {
 			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
-				fmt.Errorf("the discovery address, session length or claim pattern of %s needs command version %d",
-					c.Name, fsm.LoginOptionsSince))
+				fmt.Errorf("the change of keys, discovery address, session length or claim pattern of %s "+
+					"needs command version %d", c.Name, fsm.LoginOptionsSince))
 		}
 	}
 	if err := checkNames(status.CommandVersion, steps); err != nil {

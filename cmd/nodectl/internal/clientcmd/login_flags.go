@@ -1,0 +1,74 @@
+package clientcmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/url"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// loginFlags are the flags for those terms of a login that can be changed.
+type loginFlags struct {
+	login      api.LoginBinding
+	session    time.Duration
+	issuerKeys string
+}
+
+func (x *loginFlags) addFlags(c *cobra.Command) {
+	f := c.Flags()
+	f.StringVar(&x.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
+	f.StringVar(&x.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
+	f.StringVar(&x.login.DiscoveryURL, "discovery-url", "",
+		"https `URL` of the issuer, whose OpenID configuration names the address of those keys")
+	cli.SecondsVar(f, &x.session, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
+}
+
+// sources returns how many sources of the issuer's keys are given.
+func (x *loginFlags) sources() int {
+	return len(without([]string{x.issuerKeys, x.login.JWKSURL, x.login.DiscoveryURL}, []string{""}))
+}
+
+// read sets the login's session length and keys.
+func (x *loginFlags) read(ctx context.Context, a *cli.App) error {
+	x.login.SessionSeconds = int64(x.session / time.Second)
+	if x.issuerKeys == "" {
+		return nil
+	}
+	const hint = "give the issuer's public keys or certificates as PEM, or its JWK set"
+	content, err := a.ReadIn(ctx, x.issuerKeys, cli.MaxKeyFile, hint)
+	if err != nil {
+		return err
+	}
+	var skipped []string
+	if x.login.Keys, skipped, err = issuerkeys.Parse(content); err != nil {
+		return cli.Hint(hint, fmt.Errorf("%s: %w", x.issuerKeys, err))
+	}
+	for _, line := range skipped {
+		a.Say("warning: %s: %s", x.issuerKeys, line)
+	}
+	return nil
+}
+
+func (x *loginFlags) change(ctx context.Context, a *cli.App, withLength bool) (*api.LoginChange, error) {
+	err := x.read(ctx, a)
+	c := &api.LoginChange{Keys: x.login.Keys, JWKSURL: x.login.JWKSURL, DiscoveryURL: x.login.DiscoveryURL}
+	if withLength {
+		c.SessionSeconds = &x.login.SessionSeconds
+	}
+	return c, err
+}
+
+// sayHost names the host that nodes must be allowed to fetch from, if any.
+func (x *loginFlags) sayHost(a *cli.App) {
+	if keys, err := url.Parse(cmp.Or(x.login.JWKSURL, x.login.DiscoveryURL)); err == nil && keys.Host != "" {
+		a.Say("each node with a Transit port needs %s in its setting jwks-hosts; "+
+			"nodectl cluster diagnose names those that cannot fetch the keys", keys.Host)
+	}
+}
