@@ -83,12 +83,12 @@ type attempt struct{ role, kid, source string }
 
 // noteRefusal keeps a refusal for operators. Nothing that an anonymous caller wrote gets into the status.
 func (l *Logins) noteRefusal(a attempt, client *fsm.Client, s Session, err error) {
-	who, reason := refused{signed: s.Client != nil}, "no login has this name; the node's log shows it"
+	who, reason := refused{signed: s.Client != nil}, text.Clip(api.OneLine(api.Plain(err.Error())), 400)
 	if client != nil {
-		who.client, reason = client.Name, text.Clip(api.OneLine(api.Plain(err.Error())), 400)
-		if err == errUnverified {
-			reason = l.whyUnverified(client.Login, a.kid)
-		}
+		who.client = client.Name
+	}
+	if err == errUnverified {
+		reason = l.whyUnverified(client, a.kid)
 	}
 	if due, count := l.refusals.add(who, reason); due {
 		l.node.Logger().Info("login refused", "role", cmp.Or(who.client, shownWord(a.role)), "subject", s.Subject,
@@ -96,9 +96,12 @@ func (l *Logins) noteRefusal(a attempt, client *fsm.Client, s Session, err error
 	}
 }
 
-func (l *Logins) whyUnverified(binding *fsm.LoginBinding, kid string) string {
-	set := l.setAt(sourceOf(binding))
-	switch problem := l.problem(binding); {
+func (l *Logins) whyUnverified(client *fsm.Client, kid string) string {
+	if client == nil {
+		return "no login has this name; the node's log shows it"
+	}
+	set := l.setAt(sourceOf(client.Login))
+	switch problem := l.problem(client.Login); {
 	case problem != "":
 		return "no key verifies the JWT, and logins " + problem
 	case set == nil:

@@ -39,6 +39,7 @@ func TestOperatorsLearnWhyALoginFails(t *testing.T) {
 			{"app", f.jwt("other"), "does not allow the value"},
 			{"app", f.issuer.Sign(testissuer.Claims{"iss": testissuer.Name}), "(aud)"},
 			{"far", f.jwt("far"), "jwks-hosts does not allow"},
+			{"nobody", "a.b.c", "not a JWT"},
 			{"nobody", f.jwt("app"), "no login has this name"},
 		} {
 			virtualtime.Sleep(time.Minute)
