@@ -70,3 +70,28 @@ func TestUseAKey(t *testing.T) {
 	save("hvac_logins.py", read("testdata/hvac_logins.py"))
 	second.run("python3 hvac_logins.py")
 }
+
+// testdata/old_keys.json stands in for the server. Its fields are those of OpenBao 2.6.2.
+func TestCheckOfTheOldServer(t *testing.T) {
+	testtier.Programs(t, "jq")
+	t.Parallel()
+	const vault = `vault() {
+		if [ $1 = list ]; then jq -s 'map(.data.name)'; else jq --arg n "${3##*/}" 'select(.data.name == $n)'; fi <testdata/old_keys.json
+	}
+	`
+	want := `chacha: STOP, type chacha20-poly1305
+convergent: STOP, convergent
+mac: ok
+mac-100: STOP, size
+Orders: rename, another name differs only in case
+orders: rename, another name differs only in case
+raised: lower min_decryption_version first
+trimmed: ok
+upserted: STOP, derived
+x509-CA-A: ok
+` + strings.Repeat("z", 121) + ": rename, too long or invalid\n"
+	check := readPage(t, "integration/move-from-vault.md").next("vault list")
+	if said, err := exec.Command("sh", "-c", vault+check).CombinedOutput(); err != nil || string(said) != want {
+		t.Errorf("%v\n%s", err, said)
+	}
+}
