@@ -1,7 +1,9 @@
 package e2e
 
 import (
+	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -24,8 +26,8 @@ func TestReleasedApproverSignsNoClaimPattern(t *testing.T) {
 		if !r.Has(t, "fsm/client_auth.go") || r.Has(t, "fsm/login_patterns.go") {
 			return
 		}
+		old := r.Nodectl(t)
 		p := withDualControl(proctest.StartCluster(t, 1))
-		old := planCluster{&proctest.Cluster{T: t, Dir: p.Dir, Nodes: p.Nodes, Program: r.Nodectl(t)}}
 		file := writeInput(p.Cluster, "ci.yaml", []byte(`clients: {ci: {prefixes: [t/], verbs: all, login: {
   issuer: i, audience: a, claims: {a: b}, claim-patterns: {sub: ["repo:acme*"]}, jwks-url: "https://127.0.0.1:1"}}}
 version: 1`))
@@ -35,8 +37,15 @@ version: 1`))
 		if err != nil || len(open.Ceremonies) != 1 {
 			t.Fatal(open, err)
 		}
-		old.start("plan", "approve", plan, "--yes")(1, "")
-		old.start("ceremony", "approve", open.Ceremonies[0].ID, "--yes")(1, "")
+		for noun, id := range map[string]string{"plan": plan, "ceremony": open.Ceremonies[0].ID} {
+			c := exec.CommandContext(t.Context(), old, noun, "approve", id, "--yes")
+			c.Env = []string{"HOME=" + t.TempDir(), "NODECTL_CLUSTER=" + p.Path("cluster.json"),
+				"NODECTL_KEY=" + p.Path("alice.pem"), "NODECTL_ADDR=" + p.Addresses}
+			said, err := c.CombinedOutput()
+			if t.Logf("%s", said); err == nil || !strings.Contains(string(said), "unknown field") {
+				t.Errorf("%s approve: %v", noun, err)
+			}
+		}
 		p.start("ceremony", "approve", open.Ceremonies[0].ID, "--yes")(0, "repo:acmeOTHER")
 		author(0, "repo:acmeOTHER")
 	})
