@@ -3,7 +3,7 @@ package e2e
 import (
 	"os/exec"
 	"path/filepath"
-	"strings"
+	"regexp"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -42,7 +42,7 @@ version: 1`))
 			c.Env = []string{"HOME=" + t.TempDir(), "NODECTL_CLUSTER=" + p.Path("cluster.json"),
 				"NODECTL_KEY=" + p.Path("alice.pem"), "NODECTL_ADDR=" + p.Addresses}
 			said, err := c.CombinedOutput()
-			if t.Logf("%s", said); err == nil || !strings.Contains(string(said), "unknown field") {
+			if t.Logf("%s", said); err == nil || !regexp.MustCompile("unknown (field|format)").Match(said) {
 				t.Errorf("%s approve: %v", noun, err)
 			}
 		}

@@ -28,7 +28,7 @@ func ClaimPatterns(l *api.LoginBinding) (rows [][2]string) {
 					pattern, strings.ReplaceAll(pattern, "*", "OTHER"))})
 			}
 		}
-		text := fmt.Sprintf("%q, or any item if it is a list, %s%s", name, strings.Join(terms, " or "), note)
+		text := fmt.Sprintf("%q, or one item if it is a list, %s%s", name, strings.Join(terms, " or "), note)
 		rows = append(append(rows, [2]string{"claim", text}), warnings...)
 	}
 	return rows
