@@ -66,8 +66,8 @@ func New(node *local.Node, jwks JWKS) *Logins {
 func (l *Logins) Login(ctx context.Context, view *fsm.View, mount, role, token, source string) (Session, error) {
 	signed, err := parseJWT(token)
 	if err != nil {
-		meant := cmp.Or(clientOfRole(view, mount+"-"+role), clientOfRole(view, role))
-		l.noteRefusal(attempt{role, "", source}, meant, Session{}, err)
+		plain, mounted := clientOfRole(view, role), clientOfRole(view, mount+"-"+role)
+		l.noteRefusal(attempt{role, "", source}, cmp.Or(mounted, plain), Session{}, err)
 		return Session{}, err
 	}
 	var s Session // has a client only if its issuer has signed the JWT

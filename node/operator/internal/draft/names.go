@@ -40,5 +40,6 @@ func wideName(step plan.Terms) string {
 			}
 		}
 	}
-	return cmp.Or(slices.DeleteFunc(keys, func(name string) bool { return name == strings.ToLower(name) })...)
+	keys = slices.DeleteFunc(keys, func(name string) bool { return name == strings.ToLower(name) })
+	return cmp.Or(keys...)
 }
