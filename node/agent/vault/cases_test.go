@@ -111,10 +111,11 @@ func fieldNames(request string) []string {
 type side struct {
 	handler http.Handler
 	saved   map[string]string
+	typed   bool // answers are shown by typesOf
 }
 
 func newSide(handler http.Handler) *side {
-	return &side{handler, map[string]string{
+	return &side{handler: handler, saved: map[string]string{
 		"long":      b64(strings.Repeat("x", 256<<10+1)),
 		"items1001": strings.Repeat(`{"plaintext":""},`, 1000) + `{"plaintext":""}`,
 	}}
@@ -149,6 +150,9 @@ func (s *side) answer(t *testing.T, request string) string {
 		}
 	}
 	summary := s.summary(w.Code, body, fieldNames(request))
+	if s.typed {
+		summary = typesOf(w.Code, body)
+	}
 	if what.saveAs != "" {
 		s.save(what.saveAs, body["data"])
 		s.save(what.saveAs, body["auth"])

@@ -35,6 +35,7 @@ func TestOpenBao(t *testing.T) {
 		testtier.Release(t)
 		t.Fatalf("set %s to the path of bao, version 2.6.2", openBaoSetting)
 	}
+	t.Run("system", recordSystem)
 	bao := startOpenBao(t)
 	var all []*exchange
 	for _, file := range caseFiles(t) {
