@@ -71,7 +71,7 @@ func TestUseAKey(t *testing.T) {
 	second.run("python3 hvac_logins.py")
 }
 
-// testdata/old_keys.json stands in for the server. Its fields are those of OpenBao 2.6.2.
+// testdata/old_keys.json stands in for the server. It has the answers of OpenBao 2.6.2, without the versions.
 func TestCheckOfTheOldServer(t *testing.T) {
 	testtier.Programs(t, "jq")
 	t.Parallel()
