@@ -24,10 +24,11 @@ const (
 // refusals tells operators why logins fail. Anybody can cause a refusal, so none is a warning, the clients bound
 // their number, and those without the issuer's signature never replace those with it.
 type refusals struct {
-	mu     sync.Mutex
-	newest map[refused]refusal
-	minute time.Time        // when logged began
-	logged map[refused]bool // in that minute
+	mu      sync.Mutex
+	newest  map[refused]refusal
+	minute  time.Time        // when logged began
+	logged  map[refused]bool // in that minute
+	omitted int              // refusals since the last line of the log
 }
 
 type refused struct {
@@ -41,8 +42,8 @@ type refusal struct {
 	count  int
 }
 
-// add reports whether the refusal is to be logged, and how many there were in a row.
-func (r *refusals) add(who refused, reason string) (due bool, count int) {
+// add reports whether the refusal is to be logged, and if so how many were omitted before it.
+func (r *refusals) add(who refused, reason string) (due bool, omitted int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now := time.Now()
@@ -51,10 +52,13 @@ func (r *refusals) add(who refused, reason string) (due bool, count int) {
 		r.expire()
 	}
 	r.newest[who] = refusal{reason, now, r.newest[who].count + 1}
-	if due = !r.logged[who] && len(r.logged) < refusalsShown; due {
-		r.logged[who] = true
+	if r.logged[who] || len(r.logged) >= refusalsShown {
+		r.omitted++
+		return false, 0
 	}
-	return due, r.newest[who].count
+	r.logged[who] = true
+	omitted, r.omitted = r.omitted, 0
+	return true, omitted
 }
 
 func (r *refusals) expire() {
@@ -90,9 +94,9 @@ func (l *Logins) noteRefusal(a attempt, client *fsm.Client, s Session, err error
 	if err == errUnverified {
 		reason = l.whyUnverified(client, a.kid)
 	}
-	if due, count := l.refusals.add(who, reason); due {
+	if due, omitted := l.refusals.add(who, reason); due {
 		l.node.Logger().Info("login refused", "role", cmp.Or(who.client, shownWord(a.role)), "subject", s.Subject,
-			"source", a.source, "reason", reason, "kid", shownWord(a.kid), "count", count)
+			"source", a.source, "reason", reason, "kid", shownWord(a.kid), "omitted", omitted)
 	}
 }
 

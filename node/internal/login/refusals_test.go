@@ -75,6 +75,9 @@ func TestStrangersLeaveFewLinesAndNoWarning(t *testing.T) {
 		if strings.Count(all, "login refused") != 20 || len(f.refused(m)) != 20 || strings.Contains(all, "call me") || strings.Contains(all, forged[:20]) {
 			t.Errorf("log and status: %s", all)
 		}
+		if !strings.Contains(all, "omitted=49") {
+			t.Errorf("the log does not count the refusals that it omits: %s", all)
+		}
 		f.wantWarning(m, "")
 		virtualtime.Sleep(10 * time.Minute)
 		if told := f.refused(m); told != nil {
