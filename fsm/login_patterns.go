@@ -32,29 +32,43 @@ func matchesPattern(pattern, value string) bool {
 	return false
 }
 
-// knownClaims are the forms of claims of GitHub, GitLab, Kubernetes and SPIFFE. A zero byte stands for each name,
-// since only a star can match it. A change needs a new command version.
-var knownClaims = map[string][]string{
-	"ref": {"refs/heads/\x00", "refs/tags/\x00"},
-	"sub": {
-		"repo:\x00/\x00:ref:refs/heads/\x00", "repo:\x00/\x00:ref:refs/tags/\x00",
-		"repo:\x00/\x00:environment:\x00", "repo:\x00/\x00:pull_request",
-		"project_path:\x00/\x00:ref_type:branch:ref:\x00", "project_path:\x00/\x00:ref_type:tag:ref:\x00",
-		"system:serviceaccount:\x00:\x00", "spiffe://\x00/\x00",
-	},
+// knownSubjects are the forms of sub at GitHub, GitLab, Kubernetes and SPIFFE. A zero byte stands for each name,
+// since only a star can match it. A change here, or in the functions below, needs a new command version.
+var knownSubjects = []string{
+	"repo:\x00/\x00:ref:refs/heads/\x00", "repo:\x00/\x00:ref:refs/tags/\x00",
+	"repo:\x00/\x00:environment:\x00", "repo:\x00/\x00:pull_request",
+	"project_path:\x00/\x00:ref_type:branch:ref:\x00", "project_path:\x00/\x00:ref_type:tag:ref:\x00",
+	"system:serviceaccount:\x00:\x00", "spiffe://\x00/\x00",
 }
 
-// matchesAnybody reports whether a pattern has only stars and punctuation, or fits a known claim with any names.
+// chosenByCaller reports whether the owner of any repository at GitHub or GitLab can choose a claim's value.
+func chosenByCaller(claim string) bool {
+	return slices.Contains([]string{"ref", "ref_type", "ref_protected", "event_name"}, strings.TrimPrefix(claim, "/"))
+}
+
+// matchesAnyOwner reports whether a pattern for the sub of a repository has a star in place of the owner.
+func matchesAnyOwner(pattern string) bool {
+	head, rest, star := strings.Cut(pattern, "*")
+	ofRepository := strings.Contains(rest, ":ref:") || strings.Contains(rest, ":environment:")
+	return star && (head == "repo:" || head == "project_path:" || head == "" && ofRepository)
+}
+
+// matchesAnybody reports whether a pattern has only stars and punctuation, or names no owner in a known claim.
 func matchesAnybody(claim string, patterns []string) bool {
 	inName := func(r rune) bool { return r > unicode.MaxASCII || unicode.IsLetter(r) || unicode.IsDigit(r) }
 	nameless := func(p string) bool { return strings.Contains(p, "*") && !strings.ContainsFunc(p, inName) }
-	forms := knownClaims[strings.TrimPrefix(claim, "/")]
-	return slices.ContainsFunc(patterns, nameless) ||
-		slices.ContainsFunc(forms, func(form string) bool { return MatchesClaim(patterns, form) })
+	if chosenByCaller(claim) || slices.ContainsFunc(patterns, nameless) {
+		return true
+	}
+	return strings.TrimPrefix(claim, "/") == "sub" && (slices.ContainsFunc(patterns, matchesAnyOwner) ||
+		slices.ContainsFunc(knownSubjects, func(form string) bool { return MatchesClaim(patterns, form) }))
 }
 
 func (l *LoginBinding) checkPatterns() *Error {
-	values, restricts := len(l.Claims), len(l.Claims) > 0
+	values, restricts := len(l.Claims), false
+	for _, name := range l.ClaimNames() { // version 11 has no patterns, and accepts any exact claim
+		restricts = restricts || len(l.ClaimPatterns) == 0 || !chosenByCaller(name)
+	}
 	for _, name := range l.PatternNames() {
 		patterns := l.ClaimPatterns[name]
 		if _, exact := l.Claims[name]; exact || len(patterns) == 0 {

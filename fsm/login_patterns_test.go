@@ -70,10 +70,19 @@ func TestWhichPatternsALoginCanHave(t *testing.T) {
 		"g=*", "g=*:*", "g=* g=a", "g=* email=*@*.*", "sub=repo:*", "/sub=r*", "sub=repo:*/*:ref:refs/tags/*",
 		"sub=system:serviceaccount:*", "sub=project_path:*", "sub=spiffe://*", "ref=refs/tags/*", "iss=i*", "/aud=a",
 		"g=", "g=b g=a", "g=a g=a", "g=a/**", "g=a\x00", many + "h=a",
+		"ref=refs/tags/v*", "sub=repo:*/*:ref:refs/heads/main", "sub=*:environment:prod", "sub=project_path:*/app:*",
 	} {
 		l.refused(fsm.BadRequest, l.alice, l.nodes[0], with(i, patterns))
 	}
+	anyTag := with(99, "sub=repo:*")
+	anyTag.Login.Claims = map[string]string{"ref_type": "tag"}
+	anyTag.Fingerprint = anyTag.Login.Fingerprint()
+	l.refused(fsm.BadRequest, l.alice, l.nodes[0], anyTag)
+	anyTag.Login.ClaimPatterns = nil // as in version 11
+	anyTag.Fingerprint = anyTag.Login.Fingerprint()
+	l.must(l.alice, l.nodes[0], anyTag)
 	for i, patterns := range []string{
+		"sub=*@acme.example", "sub=repo:acme/*:ref:refs/heads/main",
 		"sub=repo:acme/*", "sub=system:serviceaccount:shop:*", "g=r*", "g=開発*", "ref=refs/tags/* owner=acme", many,
 	} {
 		l.must(l.alice, l.nodes[0], with(i, patterns))
