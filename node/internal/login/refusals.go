@@ -102,7 +102,7 @@ func (l *Logins) noteRefusal(a attempt, client *fsm.Client, s Session, err error
 
 func (l *Logins) whyUnverified(client *fsm.Client, kid string) string {
 	if client == nil {
-		return "no login has this name; the node's log shows it"
+		return "no login has this name, which is the field role in the node's log"
 	}
 	set := l.setAt(sourceOf(client.Login))
 	switch problem := l.problem(client.Login); {

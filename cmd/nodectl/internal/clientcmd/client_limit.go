@@ -75,6 +75,8 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 	for _, l := range before {
 		if l.Keys == limit.Keys {
 			s.App.Say("this replaces its limit on %s, which was: %s", l.Keys, limitText(l))
+		} else if strings.EqualFold(l.Keys, limit.Keys) {
+			s.App.Say("warning: its limit on %s covers the same keys, and still applies: %s", l.Keys, limitText(l))
 		}
 	}
 	warnOfNoEffect(ctx, s, limit)
@@ -164,8 +166,8 @@ func warnOfNoEffect(ctx context.Context, s *cli.Session, limit api.Limit) {
 		a.Say("warning: key %s needs approvals, and a rate does not count approved uses", keys)
 	}
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-		a.Say("warning: there is no key %s: the limit restricts nothing until it is made; for all keys that begin so, "+
-			"use --prefix", keys)
+		a.Say("warning: there is no key %s: the limit restricts nothing until it is made, unless a key differs only "+
+			"in case; for all keys that begin so, use --prefix", keys)
 	}
 }
 
