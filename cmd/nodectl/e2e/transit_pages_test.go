@@ -95,7 +95,8 @@ x509-CA-A: ok
 		t.Errorf("%v\n%s", err, said)
 	}
 	check = strings.Replace(check, "mount=transit", "mount=Prod", 1)
-	if said, err := exec.Command("sh", "-c", vault+check).CombinedOutput(); err != nil || !strings.Contains(string(said), "mac: rename") {
+	said, err := exec.Command("sh", "-c", vault+check).CombinedOutput()
+	if err != nil || !strings.Contains(string(said), "mac: rename") {
 		t.Errorf("a mount that begins with a capital: %v\n%s", err, said)
 	}
 }
