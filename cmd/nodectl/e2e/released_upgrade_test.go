@@ -57,6 +57,7 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 		t.Log(l)
 		awaitVersion(p, r.Upgraded)
 		if rekeys { // earlier releases cannot read who has deleted a key
+			p.AwaitAgreement() // a restore sets aside for good what an interrupted creation has left in a device
 			restoreAll(p, backupBy(t, old, p))
 		}
 		p.Eventually("the status says whether features are not enabled", func(context.Context) error {
