@@ -87,6 +87,7 @@ func (r *replacing) cancelAfter(p *operator.Plan, steps int) {
 		r.t.Fatal(err)
 	}
 	must(r.t, r.as(0).CancelPlan(r.t.Context(), p, ""))
+	virtualtime.Sleep(time.Millisecond) // plans are ordered by time, and steps that were done before take no virtual time
 }
 
 // changing carries out a change whose first plan has these steps.
