@@ -16,7 +16,7 @@ import (
 )
 
 // deployment is a site that was set up by docs/getting-started/deploy.md. Its places are the machines a, b and c, the
-// operators alice and bob, carol of the escrow, and app with the key db/tables.
+// operators alice, bob and carol, of whom two approve, and app with the key db/tables.
 type deployment struct {
 	*site
 	guide  *page
@@ -55,7 +55,10 @@ func (s *site) deploy() *deployment {
 	if !strings.Contains(hers.output, sharing) || !strings.Contains(his.output, sharing) {
 		s.t.Errorf("not both operators see Carol's sharing %s", sharing)
 	}
-	d.status = alice.run(next("cluster status"))
+	status := next("cluster status")
+	d.status = alice.run(status)
+	alice.carry(carol, "cluster.json")
+	carol.run(renamed(status, "alice.pem", "carol.pem") + "rm cluster.json") // later checks of her escrow file need none
 
 	app.run(next("client new"))
 	app.carry(alice, "app.pem.pub")
@@ -88,7 +91,6 @@ func (s *site) withPeople() *deployment {
 		d.must(err)
 		p.encryptCheaply(key)
 	}
-	carol.run("rm carol.pem") // she is no operator
 	carol.carry(alice, "carol.person")
 	bob.carry(alice, "bob.person")
 	alice.carry(bob, "*.person")

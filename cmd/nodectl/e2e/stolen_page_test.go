@@ -13,11 +13,8 @@ func (r *repair) stolen() {
 	r.page = readPage(r.t, "repair/stolen.md")
 	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForStolenMachine)
 	alice := r.at("alice")
-	for name, command := range map[string]string{"carol": "operator", "dave": "client"} {
-		r.at(name).run("nodectl " + command + " new --out " + name + ".pem")
-		r.at(name).carry(alice, name+".pem.pub")
-	}
-	r.approved("nodectl operator add carol.pem.pub --reason joined --wait")
+	r.at("dave").run("nodectl client new --out dave.pem")
+	r.at("dave").carry(alice, "dave.pem.pub")
 	r.approved("nodectl client add --name dave --public dave.pem.pub --role approver")
 	r.approved("nodectl key rule set root-ca --approvals 2 --approvers alice,bob,dave --wait")
 
