@@ -192,7 +192,7 @@ func reveal(s *dkek.Secret) []byte {
 }
 
 // forge seals any bytes under the given claim. It implements the section "Sealed sub-shares and
-// releases" of docs/format.md a second time.
+// releases" of dkek/DESIGN.md a second time.
 func forge(t fataler, claimed dkek.Sealed, about dkek.Hash, to dkek.PublicKey, plaintext []byte) dkek.Sealed {
 	t.Helper()
 	kem, err := hpke.NewKEM(to.Suite.KEM)

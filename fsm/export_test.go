@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// For the test that docs/format.md names every field.
+// For the test that fsm/DESIGN.md names every field.
 type (
 	RequestRow = request
 	Message    = message

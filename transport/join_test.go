@@ -128,7 +128,7 @@ func TestLargestJoin(t *testing.T) {
 	})
 }
 
-// frame is a join request made by hand from docs/format.md.
+// frame is a join request made by hand from transport/DESIGN.md.
 func frame(key ed25519.PrivateKey, exporter []byte, joiner transport.Fingerprint, body []byte) []byte {
 	digest := sha256.Sum256(body)
 	message := append([]byte("keycustodian join proof v1\x00"), exporter...)

@@ -3,7 +3,7 @@ package transport
 import "time"
 
 // Every maximum of the package. The sizes are part of the wire format:
-// docs/format.md, "Between nodes".
+// transport/DESIGN.md, "Between nodes".
 const (
 	// MaxBody is the largest body of a peer request, a peer answer, a join
 	// request and a join answer, in bytes.

@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// This test reads the file only from the description in docs/format.md, "Software device
+// This test reads the file only from the description in hsm/soft/DESIGN.md, "Software device
 // file", without the product's reader.
 func TestFileIsAsDocumented(t *testing.T) {
 	ctx := t.Context()

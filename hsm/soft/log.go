@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// The layout of a device file; docs/format.md, "Software device file".
+// The layout of a device file; hsm/soft/DESIGN.md, "Software device file".
 const (
 	magic      = "KCSOFT\x00\x01" // the last two bytes are the format, 1
 	headerSize = len(magic) + 16  // magic, file ID

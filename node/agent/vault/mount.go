@@ -17,7 +17,7 @@ import (
 const maxMounts = 1000
 
 // mount is what the agent keeps of a path that was mounted, tuned or unmounted. Any other path
-// serves the keys whose names begin with it. docs/format.md describes the fields.
+// serves the keys whose names begin with it. node/agent/DESIGN.md describes the fields.
 type mount struct {
 	Prefix    string `json:"prefix"` // of the names of its keys, without the last slash
 	Unmounted bool   `json:"unmounted,omitempty"`

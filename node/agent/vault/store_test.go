@@ -125,7 +125,7 @@ func TestDamagedState(t *testing.T) {
 	includes(t, owner.must("GET sys/mounts/db", ""), `{"key_prefix":"db/mount-aaaaaaaa/"}`)
 }
 
-// stateFile wraps entries as docs/format.md says.
+// stateFile wraps entries as node/agent/DESIGN.md says.
 func stateFile(entries string) string {
 	return fmt.Sprintf(`{"format":1,"sha256":"%x","entries":%s}`, sha256.Sum256([]byte(entries)), entries)
 }

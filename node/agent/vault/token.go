@@ -18,7 +18,7 @@ const (
 	maxTokens = 1000
 )
 
-// token is what the agent keeps of a token that it made. docs/format.md describes the fields.
+// token is what the agent keeps of a token that it made. node/agent/DESIGN.md describes the fields.
 type token struct {
 	Accessor string `json:"accessor"`
 	Parent   string `json:"parent,omitempty"`  // hash of the token that made it; empty if the owner did

@@ -142,7 +142,7 @@ func TestAnEndedSessionIsRefusedWithoutAMajority(t *testing.T) {
 	})
 }
 
-// The sessions are made as docs/format.md says.
+// The sessions are made as node/DESIGN.md says.
 func TestAMemberCanSignSessionsOnlyForLogins(t *testing.T) {
 	inCluster(t, 1, func(t *testing.T, f *fixture) {
 		type fields = map[int]any

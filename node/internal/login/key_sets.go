@@ -45,7 +45,7 @@ func (s *setState) keysAt(now time.Time) []issuerkeys.Key {
 	return s.keys
 }
 
-// setFile is the last good answer from an address. docs/format.md describes it.
+// setFile is the last good answer from an address. node/DESIGN.md describes it.
 type setFile struct {
 	Format     int    `cbor:"1,keyasint"`
 	Fetched    int64  `cbor:"2,keyasint"`

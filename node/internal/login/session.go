@@ -33,7 +33,7 @@ type Session struct {
 	Ends    time.Time
 }
 
-// statement is what a member signs. docs/format.md describes it.
+// statement is what a member signs. node/DESIGN.md describes it.
 type statement struct {
 	Cluster     dkek.ClusterID   `cbor:"1,keyasint"`
 	Incarnation uint64           `cbor:"2,keyasint"`

@@ -11,7 +11,7 @@ import (
 )
 
 // addressStatement, signedAddress and addressList are the call member.addresses of
-// docs/format.md.
+// transport/DESIGN.md.
 type addressStatement struct {
 	Cluster dkek.ClusterID `cbor:"1,keyasint"`
 	Node    dkek.NodeID    `cbor:"2,keyasint"`

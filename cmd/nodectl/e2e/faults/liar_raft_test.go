@@ -238,7 +238,7 @@ func (u *lyingLeader) reign(do func(term uint64)) {
 }
 
 // forgedState is a state with changed or added rows, which no command has made: see "Snapshot
-// of the replicated state" in docs/format.md.
+// of the replicated state" in fsm/DESIGN.md.
 type forgedState struct {
 	machine    *fsm.Machine
 	ceremonies []*fsm.Ceremony     // added

@@ -275,7 +275,7 @@ func spki(t testing.TB, key ed25519.PrivateKey) []byte {
 // shareMethods are the calls that make a holder send a share.
 var shareMethods = []string{"share.release", "share.deal", "share.former"}
 
-// shareRequest and shareAnswer belong to shareMethods; see docs/format.md.
+// shareRequest and shareAnswer belong to shareMethods; see node/internal/ceremony/DESIGN.md.
 type shareRequest struct {
 	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
 	Index    uint64         `cbor:"2,keyasint"`

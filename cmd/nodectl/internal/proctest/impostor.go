@@ -105,7 +105,7 @@ func (p *Cluster) Impersonate(n *Node, listen string) *Impostor {
 }
 
 // Call sends a request to a node as a member. A request is a struct with the fields in
-// docs/format.md.
+// the DESIGN.md that docs/format.md names for the call.
 func (i *Impostor) Call(ctx context.Context, to *Node, method string, request, answer any) error {
 	mode, err := cbor.CoreDetEncOptions().EncMode()
 	if err != nil {

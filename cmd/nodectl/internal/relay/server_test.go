@@ -193,7 +193,7 @@ const (
 	done  = `{"done":true}`
 )
 
-// requestsOfVersion1 are as docs/format.md describes them, with the call that each stands for. Relays that send
+// requestsOfVersion1 are as node/agent/DESIGN.md describes them, with the call that each stands for. Relays that send
 // them outlive upgrades: never change a row.
 var requestsOfVersion1 = map[string]string{
 	`{"version":1,"method":"keys","key":"app/b","program":"nginx","pid":7}`:                         "list app/b",

@@ -6,7 +6,7 @@
 // between two calls.
 //
 // A relay lives as long as its program, and so outlives upgrades of the agent. Every later agent
-// must answer the requests of every released relay. docs/format.md has the protocol, and the rules
+// must answer the requests of every released relay. node/agent/DESIGN.md has the protocol, and the rules
 // for extending it.
 package relay
 
