@@ -97,9 +97,7 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	erase := "\nnodectl device init --pin-source file:etc/pin --so-pin-source file:so-pin --device smartcard-hsm:serial=" + serial
 	b.run(erase + "\n" + renamed(enrol, "DENK0100000", serial) + " --scratch; export CARD" + erase + " --yes " + serial)
 	b.run(strings.Replace(renamed(setUp, "a", "b"), "--adopt", "--so-pin-source file:so-pin", 1))
-	withoutCard, _, _ := strings.Cut(d.guide.find("node setup"), "--operator")
-	_, operators, _ := strings.Cut(setUp, "--operator") // all nodes need the same ones
-	c.run(renamed(withoutCard, "a", "c") + "--operator" + operators)
+	c.run(renamed(d.guide.find("node setup"), "a", "c"))
 
 	setUp, enter := page.next("cluster setup"), page.next("dkek import")
 	hers, his := alice.start(setUp), bob.start(renamed(setUp, "alice.pem", "bob.pem"))
