@@ -92,7 +92,8 @@ func (l *Logins) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *
 func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subject string, err error) {
 	var c jwt.Claims
 	if json.Unmarshal(payload, &c) != nil {
-		return "", refuse("the JWT's claims are malformed")
+		return "", refuse("the JWT's claims are malformed: want an object with each name once, " +
+			"strings as iss, sub and jti, and numbers as exp, nbf and iat")
 	}
 	subject = text.Clip(api.OneLine(c.Subject), maxSubject)
 	clock := ": this node's time is " + shownTime(now)

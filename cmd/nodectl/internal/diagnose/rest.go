@@ -252,7 +252,8 @@ func (e *examination) say(status *api.Status, node string, topics map[api.Topic]
 			fix = "write the new certificate and its key to the same files: the node takes them up within seconds"
 		}
 		if cause == api.CauseJWKSFails {
-			fix = "check that node's jwks-hosts and jwks-ca, which it reads at its start, and that it reaches the issuer"
+			fix = "check that node's jwks-hosts and jwks-ca, which it reads at its start, and that it reaches the issuer; " +
+				"if the login has the wrong address, correct it with nodectl client set"
 		}
 		e.found(v, node, string(topic), text, fix)
 	}
