@@ -12,6 +12,7 @@ import (
 	vaultapi "github.com/hashicorp/vault/api"
 
 	"github.com/keycustodian/keycustodian/node/agent/vault"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func goClient(ctx context.Context, s *site, through *counter) {
@@ -78,11 +79,7 @@ func TestSessionsOfAYear(t *testing.T) {
 	const day, year = 24 * time.Hour, 365 * 24 * time.Hour
 	synctest.Test(t, func(t *testing.T) {
 		observe := func(name string, h http.Handler, logins int64) {
-			counted := &counter{next: func(r *http.Request) (*http.Response, error) {
-				w := httptest.NewRecorder()
-				h.ServeHTTP(w, r)
-				return w.Result(), nil
-			}}
+			counted := countAt(h)
 			ctx, cancel := context.WithTimeout(t.Context(), year)
 			defer cancel()
 			watchAndUse(ctx, counted, "approle", map[string]any{"role_id": "app", "secret_id": "token"}, day)
@@ -92,4 +89,50 @@ func TestSessionsOfAYear(t *testing.T) {
 		observe("without an end", vault.NewShared(oneToken{}), 1)
 		observe("up to its last second", vault.NewShared(oneToken{ends: time.Now().Add(year)}), 20)
 	})
+}
+
+// longSessions issues sessions of 32 days. The first ends early, as if its node were removed.
+type longSessions struct {
+	oneToken
+	removal time.Time
+}
+
+const firstSession = api.SessionPrefix + "first"
+
+func (h longSessions) Authenticate(r *http.Request, token string) (vault.Identity, error) {
+	if token == firstSession && time.Now().After(h.removal) {
+		return vault.Identity{}, &api.Error{Code: api.CodeForbidden, Message: "its node was removed"}
+	}
+	return h.oneToken.Authenticate(r, token)
+}
+
+func (h longSessions) Login(*http.Request, string, string) (string, vault.Identity, error) {
+	token := firstSession
+	if time.Now().After(h.removal) {
+		token = api.SessionPrefix + "second"
+	}
+	return token, vault.Identity{Client: "app", Ends: h.ends}, nil
+}
+
+func (longSessions) Refused(*http.Request, vault.Refusal) {}
+
+func TestSessionsOfAMonthThatEndEarly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		host := longSessions{oneToken{ends: time.Now().AddDate(0, 0, 32)}, time.Now().Add(time.Hour)}
+		counted := countAt(vault.NewShared(host))
+		ctx, cancel := context.WithTimeout(t.Context(), 24*time.Hour)
+		defer cancel()
+		watchAndUse(ctx, counted, "jwt", map[string]any{"role": "app", "jwt": "jwt"}, time.Minute)
+		counted.atMost(t, "a request each minute", 2, 400, 15)
+	})
+}
+
+func countAt(h http.Handler) *counter {
+	return &counter{next: func(r *http.Request) (*http.Response, error) {
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, r)
+		response := w.Result()
+		response.Request = r
+		return response, nil
+	}}
 }

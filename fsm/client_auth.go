@@ -34,8 +34,9 @@ const (
 	MaxLoginKey    = 1 << 10 // bytes of one of them
 	MaxLoginValues = 32      // exact values and patterns of all claims
 
-	MinSessionSeconds = 60
-	MaxSessionSeconds = 32 * 24 * 60 * 60
+	DefaultSessionSeconds = 15 * 60
+	MinSessionSeconds     = 60
+	MaxSessionSeconds     = 32 * 24 * 60 * 60
 )
 
 // TokenFingerprint returns the fingerprint of a client's token. It is never that of a key, or of the same token in

@@ -44,6 +44,8 @@ type Client struct {
 	// FirstLogin is set once Login was changed. It is the binding that Fingerprint is the hash of, and so shows that
 	// this is no key's or token's fingerprint. It admits no JWT. Since command version 12.
 	FirstLogin *LoginBinding `cbor:"14,keyasint,omitempty"`
+	// Shortenings counts the changes to a shorter session length. Each ends all sessions. Since command version 12.
+	Shortenings uint64 `cbor:"15,keyasint,omitempty"`
 }
 
 func (*Client) table() Table  { return TableClients }

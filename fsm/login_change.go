@@ -51,7 +51,11 @@ func (c *Client) setLogin(v *View, change *LoginChange) *Error {
 	} else if c.Login == nil {
 		return refuse(BadRequest, "client %s is not a login, so it has no issuer's keys and no sessions", c.Name)
 	}
-	c.FirstLogin, c.Login = cmp.Or(c.FirstLogin, c.Login), c.Login.With(change)
+	next := c.Login.With(change)
+	if cmp.Or(next.SessionSeconds, DefaultSessionSeconds) < cmp.Or(c.Login.SessionSeconds, DefaultSessionSeconds) {
+		c.Shortenings++
+	}
+	c.FirstLogin, c.Login = cmp.Or(c.FirstLogin, c.Login), next
 	return cmp.Or(c.Login.validate(), v.loginFree(c.Login.Fingerprint(), c.Fingerprint))
 }
 

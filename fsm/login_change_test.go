@@ -19,7 +19,7 @@ func TestALoginIsChangedInPlaceWithApprovals(t *testing.T) {
 	l.must(l.alice, a, add)
 	added, _ := l.machine.State().Client(add.Fingerprint)
 	want := *added
-	want.Login, want.FirstLogin = new(*add.Login), add.Login
+	want.Login, want.FirstLogin, want.Shortenings = new(*add.Login), add.Login, 1
 	for _, step := range []struct {
 		change fsm.LoginChange
 		result func(*fsm.LoginBinding)

@@ -28,7 +28,7 @@ type ClientSetRequest struct {
 	ValidForSeconds int64 `json:"valid_for_seconds,omitempty"`
 	// Forever, in place of both, removes the end.
 	Forever bool `json:"forever,omitempty"`
-	// Login changes a login. It keeps its fingerprint, and the sessions that are no longer than new ones.
+	// Login changes a login. It keeps its fingerprint. A shorter session length ends all its sessions.
 	// This needs command version 12.
 	Login *LoginChange `json:"login,omitempty"`
 }

@@ -22,5 +22,5 @@ func LoginChange(before, after *api.LoginBinding) (rows [][2]string) {
 	add("no longer", Login(before), Login(after))
 	add("new", Login(after), Login(before))
 	return append(rows, [2]string{"open sessions",
-		"go on, unless they are longer than new ones; if the issuer's key was stolen, remove the client to end them"})
+		"go on, unless the session length is shortened; if the issuer's key was stolen, remove the client to end them"})
 }

@@ -43,11 +43,18 @@ func (id Identity) metadata() map[string]string {
 	return meta
 }
 
+// maxSessionLease is the longest lease that a login or a renewal shows for a session. Renewal loops keep a session that
+// has ended early, as after the removal of its node, until its lease is over. So this bounds their outage.
+const maxSessionLease = 15 * time.Minute
+
 // lease answers a login or a renewal with the time that is left, and extends nothing. A token without an end gets
 // longestTTL each time, because renewal loops take a lease of 0 for one that is over.
 func (id Identity) lease(text string) *answer {
 	if id.Ends.IsZero() {
 		id.Ends = time.Now().Add(longestTTL)
+	}
+	if strings.HasPrefix(text, api.SessionPrefix) && time.Until(id.Ends) > maxSessionLease {
+		id.Ends = time.Now().Add(maxSessionLease)
 	}
 	return &answer{auth: id.token(text).auth(text)}
 }

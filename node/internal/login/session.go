@@ -16,10 +16,9 @@ import (
 )
 
 const (
-	defaultLifetime = 15 * time.Minute
-	maxSignerAhead  = 45 * time.Minute // by which a session from another clock may exceed its lifetime
-	maxSession      = 1 << 10          // bytes of a token
-	maxCached       = 10_000
+	maxSignerAhead = 45 * time.Minute // by which a session from another clock may exceed its lifetime
+	maxSession     = 1 << 10          // bytes of a token
+	maxCached      = 10_000
 )
 
 var errNoSession = refuse("the session is not signed by a present member of this cluster: log in again")
@@ -42,16 +41,15 @@ type statement struct {
 	Index       uint64           `cbor:"5,keyasint"` // of the client: one that is added again has another
 	Subject     string           `cbor:"6,keyasint"`
 	Ends        int64            `cbor:"7,keyasint"` // Unix milliseconds
-	// Seconds is the SessionSeconds at the login. It is 0 while members of 0.4.0, which would refuse it, can exist.
-	Seconds int64 `cbor:"8,keyasint,omitempty"`
+	// The client's SessionSeconds and Shortenings at the login. Both are 0 while members of 0.4.0, which would refuse
+	// them, can exist.
+	Seconds     int64  `cbor:"8,keyasint,omitempty"`
+	Shortenings uint64 `cbor:"9,keyasint,omitempty"`
 }
 
 // lifetime returns how long a session lasts whose login has this SessionSeconds.
 func lifetime(seconds int64) time.Duration {
-	if seconds == 0 {
-		return defaultLifetime
-	}
-	return time.Duration(seconds) * time.Second
+	return time.Duration(cmp.Or(seconds, fsm.DefaultSessionSeconds)) * time.Second
 }
 
 func (s *statement) session(token string, client *fsm.Client) Session {
@@ -68,7 +66,7 @@ func (l *Logins) issue(view *fsm.View, client *fsm.Client, subject string) (Sess
 	s := &statement{
 		Cluster: l.node.Cluster(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
 		Client: client.Fingerprint, Index: client.Index, Subject: subject, Seconds: client.Login.SessionSeconds,
-		Ends: l.node.Now().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
+		Ends: l.node.Now().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(), Shortenings: client.Shortenings,
 	}
 	signed, err := fsm.SignStatement(key.Signer, fsm.DomainSession, s)
 	if err != nil {
@@ -130,7 +128,8 @@ func (l *Logins) Check(view *fsm.View, token string) (Session, error) {
 	case !cached && cmp.Or(client.FirstLogin, client.Login).Fingerprint() != s.Client:
 		// A leader's snapshot can call any client a login.
 		return Session{}, refuse("the session's client does not have the fingerprint of its binding")
-	case client.Login == nil || lifetime(s.Seconds) > lifetime(client.Login.SessionSeconds):
+	case s.Shortenings != client.Shortenings,
+		client.Login == nil || lifetime(s.Seconds) > lifetime(client.Login.SessionSeconds):
 		return Session{}, refuse("the login's sessions were shortened: log in again")
 	case s.Ends > now.Add(lifetime(s.Seconds)+maxSignerAhead).UnixMilli():
 		return Session{}, refuse("the session would last longer than its login allows: compare the clocks of the nodes")

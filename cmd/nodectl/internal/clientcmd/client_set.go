@@ -30,8 +30,8 @@ the other flags add or remove some. Every permission applies to every prefix.
 --valid-for changes the expiry of a client of any role, even one that has expired. It
 counts from when the change is made. A token stays the same.
 
-A login can get other keys of its issuer, or another session length. Its sessions go
-on, unless they are longer than that. If an issuer's key was stolen, remove the client.`,
+A login can get other keys of its issuer, or another session length. A shorter length
+ends all its sessions, and other changes end none. If an issuer's key was stolen, remove the client.`,
 		Example: `  nodectl client set app --add-verbs decrypt --add-prefix mail/
   nodectl client set app --remove-verbs manage
   nodectl client set app --prefix db/ --verbs sign,list
