@@ -126,14 +126,17 @@ func readsThePages(p *proctest.Cluster, b *proctest.Browser) {
 	p.Nodectl(nil, "client", "limit", "ci", "--prefix", "release", "--rate", "100/h")
 	add := []string{"client", "add", "--prefix", "transit/", "--verbs", "sign", "--name"}
 	p.Nodectl(nil, append(add, "web", "--token", "--valid-for", "1s", "--out", p.Path("web.token"))...)
-	p.Nodectl(nil, append(add, "pods", "--issuer", "https://issuer.test", "--audience", "custodian",
+	p.Nodectl(nil, append(add, "shop_pods.v2", "--issuer", "https://issuer.test", "--audience", "custodian",
 		"--claim", "sub=system:serviceaccount:shop:web", "--claim", "x="+markup,
-		"--issuer-keys", p.Path("ci.pem.pub"))...)
+		"--claim-pattern", "ref=refs/tags/*", "--session-length", "8h", "--issuer-keys", p.Path("ci.pem.pub"))...)
 	addClient(p, "audrey", "--role", "auditor")
 	b.Click("nav a", "Clients")
 	b.Sees("#client-list", "token")
 	b.Sees("#client-list", "ended")
 	b.Sees("#client-list", "system:serviceaccount:shop:web")
+	b.Sees("#client-list", "shop_pods.v2")
+	b.Sees("#client-list", "refs/tags/")
+	b.Sees("#client-list", "a session lasts 8h")
 	b.Sees("#client-list", "100 uses in 1 hour")
 	b.Sees("#client-list", "by alice")
 	b.Inspect("clients")

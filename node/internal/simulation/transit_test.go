@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -24,7 +25,7 @@ const theToken = api.ClientTokenPrefix + "of-the-simulation"
 type grant struct {
 	session     time.Duration // how long a login's sessions last
 	fingerprint string
-	added       time.Time
+	added       time.Time // or shortened: earlier sessions have ended
 	ends        *time.Time
 	issuer      *testissuer.Issuer // of a login whose key was changed
 }
@@ -59,6 +60,8 @@ func transitActions() []action {
 			w.compareBearers()
 		}},
 		{"change the login's key", 2, (*world).changeLogin},
+		{"shorten the sessions for a moment", 1, (*world).shortenSessions},
+		{"add a client with a computed name", 1, (*world).addComputedName},
 		{"limit a bearer", 1, func(w *world) {
 			p, v := w.anyBearer(), pick(w, w.inState(api.VersionEnabled))
 			w.limitClient(p.Name)
@@ -115,7 +118,7 @@ func (w *world) anyBearer() *person {
 	return pick(w, those(bearers, func(p *person) bool { return w.clients[p.Name] != nil }))
 }
 
-// grantBearer adds a bearer, or moves its end. clients.md: "Under dual control a later end needs approvals, and an
+// grantBearer adds a bearer, or moves its end. clients.md: "Under dual control a later expiry needs approvals, and an
 // earlier one does not."
 func (w *world) grantBearer(p *person, dual bool) {
 	c, life := w.operator(), pick(w, []time.Duration{0, time.Second, 10 * time.Minute, day, 90 * day})
@@ -134,6 +137,9 @@ func (w *world) grantBearer(p *person, dual bool) {
 		if g.session = 15 * time.Minute; life != day && w.reached(fsm.LoginOptionsSince) {
 			l.Claims, l.ClaimPatterns = nil, map[string][]string{"sub": {"another", p.Name[:3] + "*"}}
 			l.SessionSeconds, g.session = 7200, 2*time.Hour
+			if life != 0 {
+				l.Keys, l.DiscoveryURL = nil, testissuer.Name
+			}
 		}
 	}
 	ask := func(expected ...api.Code) *api.Error {
@@ -174,6 +180,34 @@ func (w *world) changeLogin() {
 	w.grants[byLogin] = g
 	w.servedIf(false, w.somewhere(byLogin), loginRoute, former.Sign(claims), new(string))
 	w.compareBearers()
+}
+
+// shortenSessions ends the sessions. The former length does not bring them back.
+func (w *world) shortenSessions() {
+	need(w.clients[byLogin.Name] != nil)
+	w.compareBearers() // for a session
+	need(w.reached(fsm.LoginOptionsSince))
+	c, g := w.operator(), w.grants[byLogin]
+	w.say("%v shortens the login's sessions, and sets the length back", c)
+	for _, seconds := range []int64{fsm.MinSessionSeconds, int64(g.session.Seconds())} {
+		w.ask(c, api.ClientSet, api.ClientSetRequest{Client: byLogin.Name, Login: &api.LoginChange{SessionSeconds: &seconds}}, nil)
+	}
+	g.added = w.now()
+	w.grants[byLogin] = g
+	virtualtime.Sleep(time.Second)
+	w.compareBearers()
+}
+
+// addComputedName tries a name that older nodes cannot store.
+func (w *world) addComputedName() {
+	w.settle()
+	c, name := w.operator(), "flux-system_controller.v2"
+	w.say("%v adds the client %s", c, name)
+	add := api.ClientAddRequest{Name: name, Auth: api.ClientAuth(byToken.Name), Role: api.User, Prefixes: []string{"transit/"},
+		Verbs: api.Verbs(), Fingerprint: fsm.TokenFingerprint(c.at.Cluster(), theToken+name).String()}
+	need(w.ask(c, api.ClientAdd, add, nil, w.unlessAt(fsm.LoginOptionsSince)...) == nil)
+	rights.require(w.reached(fsm.LoginOptionsSince), "older nodes would refuse the name %s", name)
+	w.removeClient(c, name)
 }
 
 // passed reports whether a time has come. If it could come during the next requests, the clocks jump past it.

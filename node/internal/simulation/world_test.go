@@ -182,12 +182,12 @@ func (w *world) startBlank(nodes int) {
 	if *nodeLogs {
 		options.Logger = slog.New(slog.NewTextHandler(os.Stderr, nil))
 	}
+	if options.Transit && w.issuer == nil { // it outlasts a cluster
+		w.issuer = testissuer.New("EdDSA")
+	}
 	w.cluster = nodetest.StartWith(reporter{w.t}, nodes, options)
 	if options.Transit {
 		w.web = w.cluster.TransitClient("127.0.1.1")
-	}
-	if options.Transit && w.issuer == nil { // it outlasts a cluster
-		w.issuer = testissuer.New("EdDSA")
 	}
 }
 
@@ -210,6 +210,9 @@ func (w *world) configure(inside *nodetest.Member) {
 	}
 	if w.scheduled {
 		m.Config.Backups = node.BackupSchedule{Dir: filepath.Join(m.folder, "backups"), Keep: 1}
+	}
+	if m.Config.TransitListen != "" {
+		m.Config.JWKS = node.JWKS{Hosts: []string{"issuer.test"}, Transport: w.issuer}
 	}
 	m.Config.RemoveAfter = -1
 	w.members = append(w.members, m)
