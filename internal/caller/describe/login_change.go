@@ -21,6 +21,16 @@ func LoginChange(before, after *api.LoginBinding) (rows [][2]string) {
 	}
 	add("no longer", Login(before), Login(after))
 	add("new", Login(after), Login(before))
-	return append(rows, [2]string{"open sessions",
-		"go on, unless the session length is shortened; if the issuer's key was stolen, remove the client to end them"})
+	sessions := "go on; if the issuer's key was stolen, remove the client to end them"
+	if next := sessionSeconds(after); next < sessionSeconds(before) {
+		sessions = "ALL END, because the session length is shortened to " + api.FormatSeconds(next)
+	}
+	return append(rows, [2]string{"open sessions", sessions})
+}
+
+func sessionSeconds(l *api.LoginBinding) int64 {
+	if l == nil || l.SessionSeconds == 0 {
+		return fsm.DefaultSessionSeconds
+	}
+	return l.SessionSeconds
 }

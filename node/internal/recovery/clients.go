@@ -21,7 +21,7 @@ func removedClients(n *local.Node, view *fsm.View) (removed []*fsm.Client, notes
 		last := known.Logins[c.Fingerprint.String()]
 		if last != "" && known.laterThan(view) && last != c.Login.Fingerprint().String() {
 			notes = append(notes, fmt.Sprintf("WARNING: login %s was changed since, and gets its former issuer's keys "+
-				"and session length back. To change it again afterwards: nodectl client set %[1]s", c.Name))
+				"and session length back. To change it again afterwards: nodectl client set %[1]s, with the flags of that change", c.Name))
 		}
 	}
 	return known.removedSince(view), notes

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
@@ -19,11 +20,25 @@ type loginFlags struct {
 	login      api.LoginBinding
 	session    time.Duration
 	issuerKeys string
+	keysFlag   countedFlag
+}
+
+// countedFlag counts how often a flag is given.
+type countedFlag struct {
+	pflag.Value
+	count int
+}
+
+func (f *countedFlag) Set(text string) error {
+	f.count++
+	return f.Value.Set(text)
 }
 
 func (x *loginFlags) addFlags(c *cobra.Command) {
 	f := c.Flags()
 	f.StringVar(&x.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
+	keys := f.Lookup("issuer-keys")
+	x.keysFlag.Value, keys.Value = keys.Value, &x.keysFlag
 	f.StringVar(&x.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
 	f.StringVar(&x.login.DiscoveryURL, "discovery-url", "",
 		"https `URL` of the issuer, whose OpenID configuration names the address of those keys")
@@ -40,6 +55,9 @@ func (x *loginFlags) read(ctx context.Context, a *cli.App) error {
 	x.login.SessionSeconds = int64(x.session / time.Second)
 	if x.issuerKeys == "" {
 		return nil
+	}
+	if x.keysFlag.count > 1 {
+		a.Say("warning: only the last --issuer-keys counts: to pin several keys, put them into one file")
 	}
 	const hint = "give the issuer's public keys or certificates as PEM, or its JWK set"
 	content, err := a.ReadIn(ctx, x.issuerKeys, cli.MaxKeyFile, hint)
