@@ -87,10 +87,11 @@ func (l *Logins) refresh(ctx context.Context, set *keySet) {
 		return
 	}
 	defer set.fetching.Give()
-	if time.Since(set.asked) < fetchPause {
+	now := l.node.Now().Round(0) // the clock by which keys expire, so that they are fetched at once after it jumps
+	if now.Sub(set.asked).Abs() < fetchPause {
 		return
 	}
-	set.asked = time.Now()
+	set.asked = now
 	next := *set.state.Load()
 	if err := l.fetchInto(&next, set.keySource); err != nil && l.node.Context().Err() == nil {
 		next.failure = text.Clip(api.OneLine(err.Error()), 300)

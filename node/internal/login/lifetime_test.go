@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
 )
 
 func TestALoginHasItsOwnSessionLength(t *testing.T) {
@@ -63,5 +64,17 @@ func TestAChangedLoginKeepsTheCountOfItsLimit(t *testing.T) {
 		f.sign(m, "transit", session).want(200, "")
 		f.commit(setLength(app, 60))
 		f.sign(m, "transit", f.session(m, "app")).want(429, "")
+	})
+}
+
+func TestKeysAreFetchedAgainAfterTheClockJumps(t *testing.T) {
+	inCluster(t, 1, func(t *testing.T, f *fixture) {
+		m, claims := f.Leader(), testissuer.ClaimsOf("app")
+		setAhead := f.withClock(m)
+		f.commit(f.role("app", testissuer.Name))
+		f.session(m, "app")
+		setAhead(48 * time.Hour)
+		claims["exp"] = time.Now().Add(49 * time.Hour).Unix()
+		f.login(m, "app", f.issuer.Sign(claims)).want(200, "")
 	})
 }
