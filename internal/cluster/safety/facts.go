@@ -132,12 +132,18 @@ func (f Facts) count(test func(Keys) bool) (count int) {
 // underFormer counts the key versions that the former DKEK would open in a new backup.
 func (f Facts) underFormer() int { return f.count(func(k Keys) bool { return k.Under(f.Former.KCV) }) }
 
-// Wrapping returns the DKEKs that would open keys in a new backup.
+// Wrapping returns the DKEKs that would open keys in a new backup. After the restore of a backup from an earlier
+// rekey, these include the one before the former DKEK, until the keys are rewrapped.
 func (f Facts) Wrapping() []dkek.KCV {
-	if f.Former.KCV != (dkek.KCV{}) && f.underFormer() > 0 {
-		return []dkek.KCV{f.Former.KCV, f.Present.KCV}
+	all := []dkek.KCV{f.Present.KCV}
+	for _, k := range f.Keys {
+		for _, kcv := range []dkek.KCV{k.KCV, k.FormerKCV} {
+			if kcv != (dkek.KCV{}) && !slices.Contains(all, kcv) {
+				all = append(all, kcv)
+			}
+		}
 	}
-	return []dkek.KCV{f.Present.KCV}
+	return all
 }
 
 // needsFormer reports whether some keys come back only with the former DKEK.

@@ -202,3 +202,12 @@ func TestWarnings(t *testing.T) {
 		}
 	}
 }
+
+// A backup from the refill of one rekey can be restored after the deal of the next.
+func TestThreeDKEKsCanWrapKeys(t *testing.T) {
+	f, retired := at(api.RekeyRewrap, "GGG", "GGG"), dkek.KCV{3}
+	f.Keys[0].FormerKCV = retired
+	if got := f.Wrapping(); len(got) != 3 || !slices.Contains(got, retired) {
+		t.Errorf("got %v", got)
+	}
+}

@@ -38,10 +38,13 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d.State, d.Proven, d.Epoch, d.Threshold = "proven", true, proven.Plan.Epoch, proven.Plan.Threshold
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
 	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyOf(view, facts, proven)
-	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, facts.Wrapping())
+	wrapping := facts.Wrapping()
+	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, wrapping)
 	d.FormerOperators = escrows.FormerOperators(view, 0)
-	if former, ok := view.Former(); ok && former.Plan.Origin == dkek.Imported && len(facts.Wrapping()) > 1 {
+	if former, ok := view.Former(); ok && former.Plan.Origin == dkek.Imported && len(wrapping) > 1 {
 		d.FilesIncomplete = true // the files from which it was imported still open keys
+	} else if len(wrapping) > 2 {
+		d.FilesIncomplete = true // members exchange only the records of the last two DKEKs
 	}
 	d.Recovery = &api.KeyRecovery{Way: facts.Way(), Advice: facts.Advice()}
 	if kcv, ok := facts.OpensBackup(); ok {
