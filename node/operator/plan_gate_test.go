@@ -158,6 +158,23 @@ func TestTheGateKeepsToThePlannedMembersAndDevices(t *testing.T) {
 	})
 }
 
+func TestTheGateKeepsTheDKEKFromTheHostOfAPlannedCard(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		op := l.as(theAuthor)
+		cluster, _ := l.Leader().Pins()
+		c, err := op.Reshare(l.ctx, api.ReshareRequest{})
+		must(t, err)
+		o, err := fsm.ParseOpen(c.Open)
+		must(t, err)
+		m := cluster.Members
+		p, err := op.DraftPlan(l.ctx, []plandoc.Member{{Endpoint: m[0], DeviceKind: "smartcard-hsm"}},
+			rawStep("reshare", `"holders":[%q,%q,%q],"threshold":2`, m[0].ID, m[1].ID, m[2].ID))
+		must(t, err)
+		o.Reason = p.TermsOfStep(1).Reason
+		l.refused(op.CheckAgainstPlan(p, o.Reason, o), "would combine the shares itself")
+	})
+}
+
 // freeFields are those that a node chooses, or takes from the state, in at least one kind of step. The replicated
 // state checks them, so the gate asks a majority.
 var freeFields = []string{

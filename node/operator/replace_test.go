@@ -408,9 +408,10 @@ func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		p, toSoftware := r.withACard()
 		toSoftware()
-		if err := r.run(p); !errors.Is(err, operator.ErrPlanDiffers) || len(p.Steps[2].SeesDKEK) != 3 {
+		if err := r.run(p); err == nil || len(p.Steps[2].SeesDKEK) != 3 {
 			t.Errorf("%v see the DKEK: %v", p.Steps[2].SeesDKEK, err)
 		}
+		r.wantInfeasible(p, "another kind of device", "remove provision reshare backup")
 	})
 }
 

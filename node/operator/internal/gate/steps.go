@@ -10,7 +10,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
@@ -85,7 +84,7 @@ func checkProvisionStep(s *plan.Provision, step *plan.Step, o *fsm.Open) error {
 func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.Open, change verify.DKEKChange) error {
 	recipients, err := trust.RecipientsOf(o)
 	for _, to := range recipients {
-		if m, _ := step.Plan.Member(to.Node.Node.String()); hostCombines(to.DeviceKind) && !hostCombines(m.DeviceKind) {
+		if m, _ := step.Plan.Member(to.Node.Node.String()); plan.MovesToHost(m.DeviceKind, to.DeviceKind) {
 			return errors.New("the host of " + m.Name + " would combine the shares itself, and not in a card")
 		}
 	}
@@ -93,12 +92,6 @@ func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.Open, change verify.
 	want := verify.ShareSet{Holders: plan.EndpointsOf(holders), Files: plan.SourceOf(step).Parts(), Change: change}
 	return cmp.Or(err, verify.Sharing(o, plan.EndpointsOf(step.Plan.Doc.Members), want),
 		verify.Equal("threshold", o.Plan.Threshold, s.Threshold))
-}
-
-// hostCombines reports whether an honest host has the whole DKEK when it fills a kind of device. "" is any kind.
-func hostCombines(kind string) bool {
-	traits := devicekind.Named(kind)
-	return kind == "" || traits.Software || traits.HostKeepsShares
 }
 
 func checkRewrapStep(s *plan.Rewrap, step *plan.Step, o *fsm.Open) error {

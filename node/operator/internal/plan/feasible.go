@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
@@ -25,16 +26,35 @@ func (step *Step) checkEpoch(st api.Status) error {
 	return nil
 }
 
-func (ShareTerms) CheckFeasible(st api.Status, step *Step) error { return step.checkEpoch(st) }
-func (*Rewrap) CheckFeasible(st api.Status, step *Step) error    { return step.checkEpoch(st) }
-func (*Escrow) CheckFeasible(st api.Status, step *Step) error    { return step.checkEpoch(st) }
+// MovesToHost reports whether a plan names a kind of device that combines shares itself, while the host does that for
+// the actual kind.
+func MovesToHost(planned, actual string) bool { return hostCombines(actual) && !hostCombines(planned) }
+
+// hostCombines reports whether an honest host has the whole DKEK when it fills a kind of device. "" is any kind.
+func hostCombines(kind string) bool {
+	traits := devicekind.Named(kind)
+	return kind == "" || traits.Software || traits.HostKeepsShares
+}
+
+func (s ShareTerms) CheckFeasible(st api.Status, step *Step) error {
+	for _, holder := range s.Holders {
+		m, _ := step.Plan.Member(holder)
+		if kind := wire.DeviceOf(st, holder).Kind; kind != "" && MovesToHost(m.DeviceKind, kind) {
+			return fmt.Errorf("%s has another kind of device than the plan names", m.Name)
+		}
+	}
+	return step.checkEpoch(st)
+}
+
+func (*Rewrap) CheckFeasible(st api.Status, step *Step) error { return step.checkEpoch(st) }
+func (*Escrow) CheckFeasible(st api.Status, step *Step) error { return step.checkEpoch(st) }
 
 func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
 	// A deal keeps the present holders and threshold, so even after a planned reshare they must be its own.
 	if st.DKEK.Epoch > step.Plan.Doc.Epoch && (!s.InForce(st.DKEK) || st.DKEK.KCV != s.Former) {
 		return errReshared
 	}
-	return step.checkEpoch(st)
+	return s.ShareTerms.CheckFeasible(st, step)
 }
 
 func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
