@@ -54,3 +54,31 @@ func TestASlowDeviceSignsRightAfterTheCreate(t *testing.T) {
 		clustertest.Must(t, err)
 	})
 }
+
+// A key import chooses among the devices that are reported with the DKEK.
+func TestASlowDeviceIsReportedWhenItsCeremonyEnds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true})
+		m, slow := c.Follower(), hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: 2 * time.Second, Times: -1}
+		finish := func(opened *node.CeremonyInfo, err error) {
+			t.Helper()
+			clustertest.Must(t, err)
+			m.Device.Plan(slow)
+			c.Approve(opened.ID, 1)
+			c.Done(opened.ID)
+			view := c.Leader().View()
+			proven, _ := view.Proven()
+			if row, _ := view.Member(m.ID()); row.Device.State != string(hsm.Ready) || row.Device.KCV != proven.KCV {
+				t.Errorf("the device is reported as %s", row.Device.State)
+			}
+		}
+		finish(m.OpenCreate(t.Context(), node.CeremonyOptions{}))
+		clustertest.BlankDevice(c, m)
+		c.Eventually("the blank device is known", func() bool {
+			row, ok := m.View().Member(m.ID())
+			return ok && row.Device != nil && row.Device.KCV == dkek.KCV{}
+		})
+		finish(m.OpenProvision(t.Context(), node.CeremonyOptions{}))
+	})
+}

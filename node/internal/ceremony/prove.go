@@ -66,6 +66,9 @@ func (r *runner) prove(ctx context.Context, view *fsm.View, row *fsm.Ceremony, o
 	if err != nil {
 		return err
 	}
+	if err := r.all.device.Report(ctx); err != nil { // and so that a key import can choose it
+		return err
+	}
 	return r.report(ctx, state, quorum, r.device.kcv, health.Info, false)
 }
 

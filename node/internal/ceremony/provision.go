@@ -73,10 +73,8 @@ func (r *runner) provisionOwn(ctx context.Context, view *fsm.View, a *approval.A
 	if err := r.all.device.Canary(ctx); err != nil {
 		return fmt.Errorf("node: the device gave the right check value and no key comes back in it: %w", err)
 	}
-	if _, replacing := view.Former(); replacing { // otherwise the rekey could go on by a report that the device is blank
-		if err := r.all.device.Report(ctx); err != nil {
-			return err
-		}
+	if err := r.all.device.Report(ctx); err != nil { // otherwise a key import or a rekey would take the device for blank
+		return err
 	}
 	return r.report(ctx, state, quorum, kcv, info, false)
 }

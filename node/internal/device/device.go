@@ -29,6 +29,8 @@ const (
 	// deviceAway is the interval after a check that failed. It doubles with each further failure,
 	// up to deviceEvery.
 	deviceAway = time.Second
+	// firstCheckTime is how long a request waits for the first check. Clients leave a node that is silent for longer.
+	firstCheckTime = 5 * time.Second
 )
 
 // Device owns the node's device: its login, the content of its slots, and what the rest of the
@@ -352,6 +354,16 @@ func (d *Device) HasBegun() bool {
 		return false
 	}
 	return d.slots.isListed() || d.Usable() != nil
+}
+
+// AwaitFirstCheck waits a few seconds for the first check of the device, and reports whether that has ended.
+func (d *Device) AwaitFirstCheck(ctx context.Context) bool {
+	for start := time.Now(); d.Health() == nil; {
+		if time.Since(start) >= firstCheckTime || !wait.Sleep(ctx, local.ProposeRetry) {
+			return false
+		}
+	}
+	return true
 }
 
 // Serial returns the serial number of the device, as last seen.

@@ -643,3 +643,16 @@ func TestReplaceOfADeviceThatIsGone(t *testing.T) {
 func fileOf(n *node.Node, name string) ([]byte, error) {
 	return clustertest.LocalOf(n).Files().Read(name)
 }
+
+func TestAUseWaitsForTheFirstCheckOfASlowDevice(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := nodetest.Start(t, 1).Members[0]
+		clustertest.MakeKey(t, m, "k")
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: 4 * time.Second, Times: -1})
+		m.Restart()
+		use := node.KeyUse{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
+		_, err := m.UseKey(t.Context(), m.Self(), use)
+		clustertest.Must(t, err)
+	})
+}

@@ -150,9 +150,20 @@ func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, use U
 	return k.route(ctx, caller, allowed, use, used)
 }
 
-// route does a use in this node's device. If that is a token which has more to do than another
-// node's, or if it fails, the other one does it, unless the use is for this device only.
+// route is routeNow. But right after a start or an unseal, a use that no device could do waits for the first check of
+// this node's device.
 func (k *Keys) route(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used) (Used, error) {
+	unchecked := k.device.Health() == nil
+	result, err := k.routeNow(ctx, caller, a, use, used)
+	if unchecked && errors.Is(err, hsm.ErrGone) && k.device.AwaitFirstCheck(ctx) {
+		return k.routeNow(ctx, caller, a, use, used)
+	}
+	return result, err
+}
+
+// routeNow does a use in this node's device. If that is a token which has more to do than another
+// node's, or if it fails, the other one does it, unless the use is for this device only.
+func (k *Keys) routeNow(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used) (Used, error) {
 	if !use.Here && k.device.IsHardware() && k.loadHere(a.work(use.Verb, use.Input, k.node.ID())).Cost() > hopGain {
 		return k.routeToFastest(ctx, caller, a, use, used, nil)
 	}
