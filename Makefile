@@ -28,10 +28,12 @@ SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
 # Without paths, checkouts in different folders share compiled packages. Without debug data, they compile sooner.
 # The programs that tests build get these flags too.
-TESTING := test plain-rest hardware faults modules etcdraft check race race-all hosted hosted-all compatibility rig
+TESTING := demo stalls test plain-rest hardware faults modules etcdraft check race race-all hosted hosted-all compatibility rig
 $(TESTING): export GOFLAGS := $(shell go env GOFLAGS) -trimpath -gcflags=all=-dwarf=false
+# The compiler and the linker are faster if they collect garbage less often.
+demo test stalls: export GOGC ?= 400
 
-.PHONY: help build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
+.PHONY: help demo stalls build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire performance bench released
 .PHONY: vuln bench-peer bench-size rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
 
@@ -43,6 +45,9 @@ help: ## lists what make can do here
 			line = line " " word[i] \
 		} \
 		print line }' $(MAKEFILE_LIST)
+
+demo: ## starts three nodes, destroys one and restores it; make test reuses what this compiles
+	go run ./cmd/nodectl demo
 
 build: ## bin/nodectl and bin/age-plugin-keycustodian, with secrets erased from the heap by the runtime
 	GOEXPERIMENT=runtimesecret go build $(NEWEST) -trimpath -o bin/ ./cmd/nodectl ./cmd/age-plugin-keycustodian
@@ -102,7 +107,7 @@ compatibility: deps ## the scripts and programs of every release against this bu
 	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -tags=pkcs11 -run '^TestReleased(PKCS11|PCSC)Scripts$$' ./cmd/nodectl
 
 release-check: ## everything in every mode, with mutants, model and clients: hours
-	for target in test-all check compatibility hosted-all race-all fuzz rig chaos simulate simulate-seeded model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
+	for target in test-all check compatibility hosted-all race-all fuzz rig chaos simulate simulate-seeded stalls model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
 
 # Programs of others that use a cluster by nodectl agent, and are in no package of Debian's.
 # OpenDNSSEC's is taken out of its package, which would set up a user for the services.
@@ -221,6 +226,11 @@ simulate: ## draws all features and faults at random, with new seeds, for TIME (
 simulate-seeded: TIME ?= 10m
 simulate-seeded: ## the same on one core, where the seed also fixes the order of goroutines, so that a failure repeats
 	go run ./internal/dev/seeded -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
+
+stalls: STALLED ?= ./node/... ./transport
+stalls: COUNT ?= 1
+stalls: ## the tests of the packages STALLED (./node/... ./transport), COUNT (1) times, while goroutines stall at random
+	go run ./internal/dev/seeded -stalls -count=$(COUNT) -p=4 -parallel=8 -timeout=0 $(STALLED)
 
 mutants: deps ## removes each guard of internal/dev/mutant/testdata, and checks that its test fails
 	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/dev/repotest

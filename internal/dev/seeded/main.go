@@ -6,6 +6,9 @@
 // Go has no way to seed the order of goroutines, select cases, simultaneous timers and maps, or math/rand/v2. This
 // command patches copies of the files that decide these, and passes them to go test as an overlay, with the build tag
 // seeded. The Go installation is not changed. A test then calls runtime.Seed, which is in testdata/seed.go.
+//
+// With -stalls as its first argument it patches the runtime to stall goroutines at random instead: see
+// testdata/stall.go. That shows races which otherwise need a busy machine.
 package main
 
 import (
@@ -16,6 +19,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 )
 
@@ -24,6 +28,9 @@ var seedFile []byte
 
 //go:embed testdata/hash.go
 var hashFile []byte
+
+//go:embed testdata/stall.go
+var stallFile []byte
 
 // A patch replaces every occurrence of a text in the files of the standard library that match a pattern.
 type patch struct{ pattern, old, new string }
@@ -52,6 +59,13 @@ var patches = []patch{
 	{"hash/maphash/*.go", "runtime_rand runtime.rand", "runtime_rand runtime.seededByTime"},
 }
 
+var stallPatches = []patch{
+	{"runtime/select.go", "\nretc:", "\nretc: Stall()"},
+	{"sync/mutex.go", "import (", `import ("runtime"`},
+	{"sync/mutex.go", "m.mu.Lock()", "runtime.Stall(); m.mu.Lock()"},
+	{"sync/mutex.go", "m.mu.Unlock()", "m.mu.Unlock(); runtime.Stall()"},
+}
+
 func main() {
 	if err := goTest(os.Args[1:]); err != nil {
 		fmt.Fprintln(os.Stderr, "seeded:", err)
@@ -60,7 +74,13 @@ func main() {
 }
 
 func goTest(args []string) error {
-	files, err := patched(patches)
+	chosen, flags := patches, []string{"test", "-vet=off"}
+	if len(args) > 0 && args[0] == "-stalls" {
+		chosen, args = stallPatches, args[1:]
+	} else {
+		flags = append(flags, "-tags=seeded")
+	}
+	files, err := patched(chosen)
 	if err != nil {
 		return err
 	}
@@ -73,7 +93,7 @@ func goTest(args []string) error {
 	if err != nil {
 		return err
 	}
-	cmd := exec.Command("go", append([]string{"test", "-vet=off", "-tags=seeded", "-overlay", overlay}, args...)...)
+	cmd := exec.Command("go", slices.Concat(flags, []string{"-overlay", overlay}, args)...)
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
 	return cmd.Run()
 }
@@ -87,6 +107,7 @@ func patched(patches []patch) (map[string][]byte, error) {
 	src := filepath.Join(strings.TrimSpace(string(goroot)), "src")
 	files := map[string][]byte{
 		filepath.Join(src, "runtime/seed.go"):               seedFile,
+		filepath.Join(src, "runtime/stall.go"):              stallFile,
 		filepath.Join(src, "internal/runtime/maps/hash.go"): hashFile,
 	}
 	for _, p := range patches {

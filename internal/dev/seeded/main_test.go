@@ -8,7 +8,7 @@ import (
 
 func TestPatchesFitThisVersionOfGo(t *testing.T) {
 	testtier.Programs(t, "go") // in the second tier, so that a newer Go does not fail the tests of those who only build
-	if _, err := patched(patches); err != nil {
+	if _, err := patched(append(stallPatches, patches...)); err != nil {
 		t.Error(err)
 	}
 }
