@@ -67,7 +67,10 @@ func (w *world) restore() {
 		}
 	}
 	time.Sleep(time.Millisecond) // repair-logs.md: "A node notes a removal just after it applies it"
-	present, incarnation := w.clients, w.members[0].View().Incarnation()
+	present, incarnation := maps.Clone(w.clients), w.members[0].View().Incarnation()
+	if w.grants[byLogin].fingerprint != b.grants[byLogin].fingerprint {
+		delete(present, byLogin.Name) // the login of that name is another one now
+	}
 	var exempt []string
 	var plan *node.RecoveryPlan
 	if w.hosted {
