@@ -5,12 +5,11 @@ import (
 	"log"
 	"os"
 
-	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Node c and its device are dead. Node d has joined with a blank device, and takes its place.
+// Node c and its device are dead. A machine on which nodectl node setup has run takes its place.
 func Example_replaceADeadNode() {
 	content, err := os.ReadFile("alice.pem")
 	if err != nil {
@@ -25,24 +24,22 @@ func Example_replaceADeadNode() {
 		log.Fatal(err)
 	}
 	defer op.Close()
-	if err := replaceNode(context.Background(), op, "c", "d", "the key that cluster join printed at d"); err != nil {
+	if err := replaceByPlan(context.Background(), op, "c", "the code that nodectl node setup printed"); err != nil {
 		log.Fatalf("%v\n%s", err, operator.Hint(err))
 	}
 }
 
-func replaceNode(ctx context.Context, op *operator.Operator, dead, spare, spareKey string) error {
-	if err := op.AcceptMembers(ctx, spareKey); err != nil {
-		return err
-	}
-	terms := api.CeremonyTerms{Reason: dead + " is dead"}
-	ceremony, err := op.ReplaceDevice(ctx, api.ReplaceRequest{Node: spare, Replaces: dead, CeremonyTerms: terms})
+func replaceByPlan(ctx context.Context, op *operator.Operator, dead, code string) error {
+	plan, err := op.PlanReplacement(ctx, operator.Replacement{Node: dead, With: code, Reason: dead + " is dead"})
 	if err != nil {
 		return err
 	}
-	// The others approve, the device gets the DKEK, and a reshare drops the dead node's share.
-	if _, err := op.Wait(ctx, ceremony); err != nil {
+	for _, step := range plan.Steps {
+		log.Print(step.Text)
+	}
+	if err := op.ApprovePlan(ctx, plan); err != nil {
 		return err
 	}
-	_, err = op.RemoveMember(ctx, api.MemberRemoveRequest{Node: dead})
-	return err
+	log.Print("the other operators run: nodectl approve ", plan.ID)
+	return op.FollowPlan(ctx, plan, operator.PlanOptions{})
 }

@@ -198,3 +198,21 @@ func TestMistakesOfAProgramDoNoHarm(t *testing.T) {
 		}
 	})
 }
+
+// replaceNode takes the single steps, without a plan.
+func replaceNode(ctx context.Context, op *operator.Operator, dead, spare, spareKey string) error {
+	if err := op.AcceptMembers(ctx, spareKey); err != nil {
+		return err
+	}
+	terms := api.CeremonyTerms{Reason: dead + " is dead"}
+	ceremony, err := op.ReplaceDevice(ctx, api.ReplaceRequest{Node: spare, Replaces: dead, CeremonyTerms: terms})
+	if err != nil {
+		return err
+	}
+	// The others approve, the device gets the DKEK, and a reshare drops the dead node's share.
+	if _, err := op.Wait(ctx, ceremony); err != nil {
+		return err
+	}
+	_, err = op.RemoveMember(ctx, api.MemberRemoveRequest{Node: dead})
+	return err
+}

@@ -219,13 +219,14 @@ func (e *Engine) SyncPlan(ctx context.Context, p *Reviewed) error {
 }
 
 // waitingForAuthor says what an approver waits for.
-func (r *Run) waitingForAuthor() string {
+func (r *Run) waitingForAuthor(signed time.Time) string {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if report.State == api.PlanStopped && isDated(report) {
 		return fmt.Sprintf("the command of %s has stopped, and must be given again (%s)", report.Name,
 			cmp.Or(report.Detail, "no reason is known"))
 	}
-	if report.Detail != "" && report.Done >= r.next { // otherwise it is about an earlier step
+	// An older report is about an earlier step, or still asks for the caller's last signature.
+	if report.Detail != "" && report.Done >= r.next && time.Since(signed) > 4*PostEvery {
 		return report.Detail
 	}
 	return fmt.Sprintf("waiting for %s to carry out %s", r.plan.Author, r.plan.Steps[r.next])

@@ -227,13 +227,14 @@ func (r *Run) acceptMembers() error {
 
 // approveSteps signs the ceremonies that the author opens, until all steps are done.
 func (r *Run) approveSteps(ctx context.Context) error {
-	handled := map[string]bool{}
+	handled, signed := map[string]bool{}, time.Now()
 	for r.next < len(r.plan.Steps) {
 		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
 			if err := r.CheckValid(ctx); err != nil {
 				return false, err
 			}
 			if found, err := r.approveOpen(ctx, handled); found || err != nil {
+				signed = time.Now()
 				return found, err
 			}
 			before := r.next
@@ -243,7 +244,7 @@ func (r *Run) approveSteps(ctx context.Context) error {
 			if err := r.advance(ctx, len(r.plan.Steps)); err != nil || r.next > before {
 				return true, err
 			}
-			r.report(r.waitingForAuthor())
+			r.report(r.waitingForAuthor(signed))
 			_, err := r.PreparePlans(ctx) // notices a restore, and other members or operators
 			return false, err
 		})
