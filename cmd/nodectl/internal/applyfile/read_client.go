@@ -106,10 +106,12 @@ func (r *reader) public(v value) []byte {
 	return public
 }
 
+// readPrefix takes db/* too, as a limit spells it.
 func readPrefix(v value) string {
-	v.require(v.text() == "" || fsm.CheckKeyName(v.text()) == nil,
+	prefix := strings.TrimSuffix(v.text(), "*")
+	v.require(v.text() == "" || fsm.CheckKeyName(prefix) == nil,
 		`%.40q is not the beginning of a key's name: want one such as db/, or "" for every key`, v.text())
-	return v.text()
+	return prefix
 }
 
 func readLimit(v value) (l Limit) {
