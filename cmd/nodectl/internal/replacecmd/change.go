@@ -103,9 +103,8 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 		return cli.Hint(repeatHint, err)
 	}
 	r := changeResult{Review: plancmd.ReviewOf(p), KCV: d.KCV, Next: o.advice(d)}
-	if o.Rekey && d.Escrow != nil {
-		ended, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: d.Escrow.Ceremony}) // old ceremonies are forgotten
-		r.Sharing = causes.SharingOf(ended)
+	if o.Rekey {
+		r.Sharing = escrowSharing(ctx, s, d)
 	}
 	return s.App.Show(r, func(w io.Writer) {
 		cli.Row(w, "KCV", r.KCV)
@@ -135,4 +134,13 @@ func (o *changeOptions) advice(d api.DKEK) (next []string) {
 		next = append(next, adviceToRetire("nodectl cluster change --retire")...)
 	}
 	return next
+}
+
+// escrowSharing returns the hash that people compare with their files of the newest escrow, or "".
+func escrowSharing(ctx context.Context, s *cli.Session, d api.DKEK) string {
+	if d.Escrow == nil {
+		return ""
+	}
+	ended, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: d.Escrow.Ceremony}) // old ceremonies are forgotten
+	return causes.SharingOf(ended)
 }

@@ -118,6 +118,7 @@ type result struct {
 	// Exposed are the first keys with a version that the thief has, and ExposedVersions counts all such versions.
 	Exposed         []string `json:"exposed_keys,omitempty"`
 	ExposedVersions int      `json:"exposed_versions"`
+	Sharing         string   `json:"escrow_sharing,omitempty"`
 	// Next is what people still have to do.
 	Next []string `json:"next,omitempty"`
 }
@@ -147,6 +148,9 @@ func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result)
 		}
 	}
 	r.ExposedVersions, r.Next = st.Keys.Older, t.advice()
+	if r.Sharing = escrowSharing(ctx, s, st.DKEK); r.Sharing != "" {
+		s.App.Say("nodectl dkek check must show the sharing %s for every new escrow file", r.Sharing)
+	}
 	return nil
 }
 
