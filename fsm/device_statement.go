@@ -7,8 +7,8 @@ type DeviceAct string
 
 const (
 	ActWipe   DeviceAct = "wipe"   // erase the device
-	ActAdopt  DeviceAct = "adopt"  // make an object that is kept aside a key
-	ActDelete DeviceAct = "delete" // delete an object that is kept aside
+	ActAdopt  DeviceAct = "adopt"  // make an object that is quarantined a key
+	ActDelete DeviceAct = "delete" // delete an object that is quarantined
 )
 
 // DeviceStatement is an operator's order to one node about its own device, signed
@@ -23,7 +23,7 @@ type DeviceStatement struct {
 	DeviceKind   string         `cbor:"6,keyasint"`
 	DeviceSerial string         `cbor:"7,keyasint"`
 	Act          DeviceAct      `cbor:"8,keyasint"`
-	Slot         uint32         `cbor:"9,keyasint,omitempty"`  // of the object that is kept aside
+	Slot         uint32         `cbor:"9,keyasint,omitempty"`  // of the object that is quarantined
 	Name         string         `cbor:"10,keyasint,omitempty"` // that it is adopted as: NAME or NAME@VERSION
 }
 
@@ -33,7 +33,7 @@ func (s *DeviceStatement) Encode() ([]byte, error) { return marshal(s) }
 // VerifyDevice checks that an operator of a set signed a statement, given in the exact bytes
 // that were signed, and returns the statement. A node calls this with its own pinned set. One
 // operator is enough, however many a ceremony takes: the order moves no share, and it erases
-// only this one device's content, which can be restored, except objects that were kept aside.
+// only this one device's content, which can be restored, except objects that were quarantined.
 // Under dual control the node also demands a ceremony: see [DeviceStatement.Permit].
 func VerifyDevice(set OperatorSet, statement []byte, by Approval) (*DeviceStatement, error) {
 	operator, ok := set.Find(by.Operator)

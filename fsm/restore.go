@@ -151,7 +151,7 @@ func (t *txn) restore(r *RestoreTerms, sharings []*SharingRow) {
 
 // waitAgain keeps a state from erasing what the entries that are given up may have saved. A deletion
 // may have been taken back, so it waits again: for wait, or for what was left of its own wait if that
-// is longer. An aborted request may have made a key later, so its object is kept aside.
+// is longer. An aborted request may have made a key later, so its object is quarantined.
 func (t *txn) waitAgain(wait int64) {
 	var pending []Version
 	for v := range t.PendingVersions() {

@@ -10,14 +10,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// DeleteAside deletes an object that was kept aside, or another program's object of an adopted
+// DeleteAside deletes an object that was quarantined, or another program's object of an adopted
 // key, for an operator or for the administrator of this machine. The object may be the last copy
 // of a key.
 func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) error {
 	return n.keys.DeleteAside(ctx, local.Caller(caller), slot)
 }
 
-// AdoptAside makes a key with this name from an object that was kept aside. The key is checked,
+// AdoptAside makes a key with this name from an object that was quarantined. The key is checked,
 // proven and committed like an imported one. It gets an object of its own. The object of another
 // program stays, as its owner finds it by its label and ID; DeleteAside deletes it.
 //

@@ -54,6 +54,20 @@ func TestHelpOfEveryCommand(t *testing.T) {
 	})
 }
 
+func TestTheOverviewIsShortAndHasEveryCommand(t *testing.T) {
+	var page strings.Builder
+	eachCommand(func(c *cobra.Command) {
+		if !c.HasParent() {
+			help.Print(&page, c)
+		} else if c.Parent() == c.Root() && !strings.Contains(page.String(), "\n  "+c.Name()+"  ") {
+			t.Errorf("%s is in no group", c.Name())
+		}
+	})
+	if lines := strings.Count(page.String(), "\n"); lines > 55 {
+		t.Errorf("nodectl --help has %d lines: want at most 55", lines)
+	}
+}
+
 // A mistyped letter in the name of a command or a flag brings the right one, also where flags of
 // the command follow.
 func TestMistypedCommandsAreNamed(t *testing.T) {
@@ -88,6 +102,7 @@ func TestMistypedCommandsAreNamed(t *testing.T) {
 	try("nodectl cluster status", "status")
 	try("--in?", "key", "sign", "k", "--input", "file")
 	try("--output json?", "key", "list", "--json")
+	try("nodectl cluster change --add?", "node", "add")
 	try("nodectl key list?", "key", "ls")
 	try("nodectl client remove?", "client", "delete")
 }

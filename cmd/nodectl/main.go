@@ -19,6 +19,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/agentcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/applyfile"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/auditcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -72,30 +73,26 @@ type program struct {
 }
 
 func (p program) commands(a *cli.App, root *cobra.Command) {
-	root.AddCommand(
-		clustercmd.Command(a),
-		nodecmd.Command(a),
-		personcmd.Command(a),
-		operatorcmd.Command(a),
-		clientcmd.Command(a),
-		dkekcmd.Command(a),
-		ceremonycmd.CeremonyCommand(a),
-		plancmd.Command(a),
-		devicecmd.Command(a, nil),
-		sealcmd.Command(a),
-		keycmd.KeyCommand(a),
-		keycmd.RandomCommand(a),
-		applyfile.ExportCommand(a),
-		applyfile.ApplyCommand(a),
-		auditcmd.Command(a),
-		agentcmd.AgentCommand(a, p.tuneAgent),
-		console.Command(a),
-		daemon.RunCommand(a, p.start),
-		demo.DevCommand(a),
-		demo.DemoCommand(a),
-		versioncmd.Command(a, releaseFile),
-		versioncmd.ManualCommand(releaseFile),
-	)
+	group := func(title string, commands ...*cobra.Command) {
+		root.AddGroup(&cobra.Group{ID: title, Title: title})
+		for _, c := range commands {
+			c.GroupID = title
+		}
+		root.AddCommand(commands...)
+	}
+	group("Try it", demo.DemoCommand(a), demo.DevCommand(a))
+	group("Set up, run and repair a cluster",
+		personcmd.Command(a), nodecmd.Command(a), clustercmd.Command(a), daemon.RunCommand(a, p.start),
+		devicecmd.Command(a, nil), dkekcmd.Command(a), sealcmd.Command(a))
+	group("Use keys", keycmd.KeyCommand(a), keycmd.RandomCommand(a), agentcmd.AgentCommand(a, p.tuneAgent))
+	group("Manage access",
+		clientcmd.Command(a), operatorcmd.Command(a), applyfile.ApplyCommand(a), applyfile.ExportCommand(a))
+	group("Approve and watch",
+		approvecmd.Command(a), ceremonycmd.CeremonyCommand(a), plancmd.Command(a), console.Command(a), auditcmd.Command(a))
+	const about = "About nodectl"
+	group(about, cli.ConventionsCommand(), versioncmd.Command(a, releaseFile), versioncmd.ManualCommand(releaseFile))
+	root.SetHelpCommandGroupID(about)
+	root.SetCompletionCommandGroupID(about)
 	root.Version = versioncmd.Version(releaseFile)
 	root.SetVersionTemplate("nodectl {{.Version}}\n")
 	completion.Register(a, root)

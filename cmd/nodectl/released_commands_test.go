@@ -93,9 +93,8 @@ func compareCommands(old, now []string) (broken []string) {
 // the settings of a node.
 func commandLines() []string {
 	var lines []string
-	var walk func(c *cobra.Command)
-	walk = func(c *cobra.Command) {
-		_, name, _ := strings.Cut(c.CommandPath(), " ")
+	var walk func(c *cobra.Command, name string)
+	walk = func(c *cobra.Command, name string) {
 		list := func(f *pflag.Flag) {
 			if f.Name == "help" {
 				return
@@ -117,10 +116,12 @@ func commandLines() []string {
 			}
 		}
 		for _, verb := range c.Commands() {
-			walk(verb)
+			for _, word := range append([]string{verb.Name()}, verb.Aliases...) {
+				walk(verb, strings.TrimSpace(name+" "+word))
+			}
 		}
 	}
-	walk((&cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}).Root())
+	walk((&cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}).Root(), "")
 	for _, s := range new(settings.Config).Settings() {
 		lines = append(lines, fmt.Sprintf("setting %s %s = %q", s.Name, s.Variable(), s.Otherwise))
 	}

@@ -40,7 +40,7 @@ Then:
   curl -L           http://127.0.0.1:7200/values/        list the names
   curl -L -X POST   http://127.0.0.1:7200/rewrap         after nodectl key rotate sealedkv
   curl -L -o FILE   http://127.0.0.1:7200/backup         back it up, with its custodians
-  curl -L -T FILE   http://127.0.0.1:7200/backup         restore it, then: nodectl cluster go-on
+  curl -L -T FILE   http://127.0.0.1:7200/backup         restore it, then: nodectl cluster resume
 
 It is an example. A database for others also needs what is left out here: access
 rights (everybody on this machine may read and write), TLS for the API and for

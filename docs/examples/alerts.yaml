@@ -9,7 +9,7 @@ groups:
         for: 2m
         annotations:
           # Without its seal secret a node has no key to answer with, nor figures for CustodianSealed.
-          summary: "{{ $labels.instance }} does not answer: it is down, or waits for its seal secret (nodectl device enter seal): see there systemctl status keycustodian"
+          summary: "{{ $labels.instance }} does not answer: it is down, or waits for its seal secret (nodectl seal enter): see there systemctl status keycustodian"
           manual: docs/repair/repair.md
       - alert: CustodiansNotWatched
         expr: absent(up{job="keycustodian"})

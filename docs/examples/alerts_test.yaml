@@ -40,7 +40,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: keycustodian, instance: b}
-            exp_annotations: {summary: "b does not answer: it is down, or waits for its seal secret (nodectl device enter seal): see there systemctl status keycustodian", manual: docs/repair/repair.md}
+            exp_annotations: {summary: "b does not answer: it is down, or waits for its seal secret (nodectl seal enter): see there systemctl status keycustodian", manual: docs/repair/repair.md}
       - alertname: CustodiansWithoutQuorum
         eval_time: 20m
         exp_alerts:

@@ -175,7 +175,7 @@ type WipeRequest struct {
 	OperatorWord
 }
 
-// AsideRequest decides about an object that was kept aside. Its statement names the object
+// AsideRequest decides about an object that was quarantined. Its statement names the object
 // and says whether to adopt or delete it.
 type AsideRequest struct {
 	// Node is a name, an ID or a unique prefix (of an ID, at least 4 characters).

@@ -334,7 +334,7 @@ func (c *Client) DeviceRetire(ctx context.Context, request api.RetireRequest) (a
 	return do[api.Ack](ctx, c, api.DeviceRetire, request)
 }
 
-// DeviceAside calls POST /v1/device/aside. Adopts or deletes an object that was kept aside, by an order that an
+// DeviceAside calls POST /v1/device/aside. Adopts or deletes an object that was quarantined, by an order that an
 // operator signed.
 //
 // Allowed for: operator.

@@ -112,7 +112,7 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	alice.run("nodectl key import four 4.key")
 	wants(alice.run("nodectl key import five 5.key"), "warning: the attestation")
 
-	alice.start(page.next("key export-all")).approvedBy(bob, page.next("plan approve"))
+	alice.start(page.next("key export-all")).approvedBy(bob, page.next("approve ID"))
 	wants(alice.run(page.find("key export-all")), "nothing to do")
 	alice.plugCard()
 	eachLine(alice, page.next("--unwrap-key"))

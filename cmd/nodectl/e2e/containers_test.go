@@ -65,7 +65,7 @@ func TestContainers(t *testing.T) {
 	const healthcheck = `docker exec $B $(docker inspect -f '{{join (slice .Config.Healthcheck.Test 1) " "}}' `
 	h.paste(". ./.env; " + healthcheck + "$IMAGE)")
 	h.poll(healthcheck+"$B) || echo exit $?", "exit 3")
-	h.paste(page.next("enter seal"))
+	h.paste(page.next("seal enter"))
 	signs()
 	page.end()
 

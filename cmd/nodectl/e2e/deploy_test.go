@@ -64,7 +64,7 @@ func (s *site) deploy() *deployment {
 	app.carry(alice, "app.pem.pub")
 	alice.carry(app, "cluster.json")
 	d.must(os.WriteFile(alice.path("app.yaml"), []byte(next("clients:")), 0o600))
-	alice.start(next("apply")).approvedBy(bob, next("plan approve"))
+	alice.start(next("apply")).approvedBy(bob, next("approve ID"))
 	app.run("echo some data > tables.txt\n" + next("key sign"))
 	d.each(next("export NODECTL_CLUSTER"), "alice", "bob", "app")
 	app.run(`nodectl key public db/tables > tables.pub

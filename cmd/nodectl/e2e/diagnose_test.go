@@ -83,7 +83,13 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	}
 	b.Start()
 	awaitCause(p, localdevice.Broken, b.Name, "node", []string{"nothing listens", "waits for its seal secret"})
-	awaitCause(p, localdevice.Broken, b.Name, "sealed", []string{"device enter seal"}, b)
+	awaitCause(p, localdevice.Broken, b.Name, "sealed", []string{"seal enter"}, b)
+	said := p.Nodectl(nil, "--addr", "unix:"+b.Socket(), "seal", "enter", "--source", "file:"+b.Seal+".away", "-o", "json")
+	if !strings.Contains(said, `"ready": true`) {
+		t.Errorf("a healthy node answers its unseal with %s", said)
+	}
+	b.Stop()
+	b.Start()
 
 	c.Kill()
 	awaitCause(p, localdevice.Broken, "", "quorum",

@@ -123,6 +123,30 @@ func TestPlanCommands(t *testing.T) {
 	p.Nodectl(nil, "--key", p.Path("app.pem"), "key", "sign", "app/main", "--in", p.Path("app.yaml"), "-o", "json")
 }
 
+func TestOneCommandApprovesPlansAndCeremonies(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := startPlanCluster(t)
+	author := p.start(p.applyCommand("app", "", "--plan-out", p.Path("app.plan"))...)
+	id, input := p.awaitPlan(), p.Path("app.yaml")
+	p.start("approve", "abcdef01")(1, "there is no ceremony or plan")
+	p.start("approve", input)(2, "this is not a plan")
+	p.start("approve", id[:8])(2, "add client app")
+	p.start("approve", id[:32], "--yes")(2, "needs the whole ID")
+	p.start("approve", id, "--yes", "--file", input)(2, "--file compares")
+	p.start("approve", id, "--yes", "--out", p.Path("sig"))(2, "--out is for")
+	p.start("approve", p.Path("app.plan"), "--yes", "--file", input)(2, "--file compares")
+	if code, _, said := p.Try(nil, "approve", p.Path("app.plan"), "--yes"); code != 0 || strings.Contains(said, "not yet approved") {
+		t.Fatalf("exit %d: %s", code, said)
+	}
+	author(0, "is done")
+
+	id = strings.TrimSpace(p.Nodectl(nil, "--key", p.Path("bob.pem"), "operator", "policy", "--stale-for", "2h", "--no-wait"))
+	p.start("approve", id[:8])(2, "stale for 2 hours")
+	p.start("approve", id[:8], "--yes")(2, "needs the whole ID")
+	p.start("approve", id, "--yes")(0, "approved: 2 of 2")
+}
+
 func TestConsolePlans(t *testing.T) {
 	testtier.Programs(t, "chromium", "ip")
 	t.Parallel()

@@ -142,11 +142,11 @@ func (r *repair) paste(block string) (output string) {
 				j.wait()
 			}
 			shown := strings.ReplaceAll(j.output, "note: new in the cluster file", "") // of a node that has just joined
-			if strings.Contains(j.commands, "ceremony approve") && strings.Contains(strings.ToLower(shown), "cluster file") {
+			if strings.Contains(shown, "approve ceremony") && strings.Contains(strings.ToLower(shown), "cluster file") {
 				r.t.Errorf("the second operator is warned although nothing is wrong: %v", j)
 			}
 			jobs = append(jobs, j)
-			if strings.Contains(j.commands, "ceremony approve") && strings.Contains(jobs[0].commands, "cluster token") {
+			if strings.Contains(j.commands, "nodectl approve") && strings.Contains(jobs[0].commands, "cluster token") {
 				jobs[0].wait() // the next command needs the token
 			}
 		}

@@ -24,7 +24,7 @@ func TestRootCA(t *testing.T) {
 					"cp $NODECTL_CLUSTER cluster.json\nexport NODECTL_KEY=$PWD/" + p.name + ".pem NODECTL_CLUSTER=$PWD/cluster.json")
 			}
 			alice.run("nodectl operator policy --approvals 2 --wait")
-			rule, approve := guide.next("key rule set"), guide.next("ceremony approve")
+			rule, approve := guide.next("key rule set"), guide.next("approve ID")
 			alice.start(rule).approvedBy(bob, approve)
 			approved := s.ceremony
 			// approveAll approves each ceremony that the job opens, and checks that Bob sees these words.

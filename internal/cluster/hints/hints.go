@@ -9,7 +9,7 @@ func Of(code api.Code) string { return byCode[code] }
 
 // LaterBackup says what to do if the program around the nodes was restored from a backup that was made before
 // they had a cluster.
-const LaterBackup = "restore the program from a backup that was made after cluster init; only then does nodectl cluster go-on work. " +
+const LaterBackup = "restore the program from a backup that was made after cluster init; only then does nodectl cluster resume work. " +
 	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted. " +
 	"If there is no such backup, the keys can be given up: stop all members, move those folders aside, and begin a new cluster with blank devices"
 
@@ -22,7 +22,8 @@ const OrImport = "keys from a backup or a card need their own DKEK instead: node
 // Emptied says how a member comes back whose data folder was emptied. nodectl is the command with the address of
 // that node's socket.
 func Emptied(name, nodectl string) string {
-	return "if its data folder was emptied and cannot be put back: nodectl cluster remove " + name +
+	return "if its data folder was emptied and cannot be put back: nodectl node replace (docs/repair/repair-node.md), " +
+		"or by hand: nodectl cluster remove " + name +
 		"; then nodectl cluster token, and with that token, on its node: " +
 		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name + " --reason TEXT"
 }

@@ -12,7 +12,7 @@
 // Each operation has a table of its fields. A field is read, or accepted only with values that
 // change nothing, or refused by its name. One that is in no table is named in a warning, and so
 // is a wrong value that the request does not need.
-// Encrypting with a key that does not exist never makes one, and no request enables a key.
+// Encrypting with a key that does not exist never makes one.
 package vault
 
 import (

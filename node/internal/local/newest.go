@@ -132,5 +132,5 @@ func Unconfirmed(refusal, why error) error {
 	if !errors.Is(why, replog.ErrNoLeader) {
 		why = replog.NoLeader(why)
 	}
-	return fmt.Errorf("node: this node cannot ask the others, and may have yet to catch up: as far as it knows, %s: %w", api.Plain(refusal.Error()), why)
+	return fmt.Errorf("node: this node's state may be stale; as far as it knows, %s: %w", api.Plain(refusal.Error()), why)
 }

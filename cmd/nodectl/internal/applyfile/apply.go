@@ -47,7 +47,7 @@ type applyResult struct {
 func ApplyCommand(a *cli.App) *cobra.Command {
 	var x applyCommand
 	c := &cobra.Command{
-		Use: "apply FILE", Short: "make the policy, clients, keys and approval policies match a file",
+		Use: "apply FILE", Short: "make the policy, clients, keys and rules match a file",
 		Args: cobra.ExactArgs(1),
 		Long: `Compares the cluster with a YAML or JSON file, or with stdin for -, and makes the
 changes as one plan, which each approver reviews once. After an interruption,

@@ -30,9 +30,9 @@ func ExportCommand(a *cli.App) *cobra.Command {
 	var out, prefix string
 	var wantsSchema bool
 	c := &cobra.Command{
-		Use: "export", Short: "write the policy, clients, keys and approval policies as a file", Args: cobra.NoArgs,
+		Use: "export", Short: "write the policy, clients, keys and rules as a file", Args: cobra.NoArgs,
 		Long: `Writes the cluster's policy, its clients with their limits, the settings of its keys,
-and its approval policies as YAML, or as JSON with -o json. Applying this file changes
+and its rules as YAML, or as JSON with -o json. Applying this file changes
 nothing. Operators and auditors may export.
 
 The file has no secrets and no key material, so it is not a backup. Deleted keys
@@ -73,7 +73,7 @@ are left out. docs/tasks/apply.md describes the fields.`,
 		})
 	}
 	c.Flags().StringVar(&out, "out", "-", "`FILE` to write, in JSON if its name ends with .json; - is stdout")
-	c.Flags().StringVar(&prefix, "prefix", "", "only the keys and approval policies whose names begin with `PREFIX`")
+	c.Flags().StringVar(&prefix, "prefix", "", "only the keys and rules whose names begin with `PREFIX`")
 	c.Flags().BoolVar(&wantsSchema, "schema", false, "write the file's JSON Schema for editors; needs no cluster")
 	cli.Replaces(c, "out")
 	return c

@@ -26,7 +26,7 @@ func BackupCommand(a *cli.App) *cobra.Command {
 		Use: "backup --out FILE", Short: "write a backup of the cluster's state (or inspect one)",
 		Long: `Writes the newest state of the whole cluster to a file (mode 0600), signed by the node
 that gave it. The file holds the members, operators, clients, policy, ceremonies, the
-public data of the share sets, the name, public key and wrapped form of every key, and
+public data of the sharings, the name, public key and wrapped form of every key, and
 the newest audit records. The command then reads the file again and verifies it. A
 backup needs a quorum.
 

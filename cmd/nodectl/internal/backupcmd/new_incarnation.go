@@ -13,11 +13,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// GoOnCommand returns nodectl cluster go-on.
+// GoOnCommand returns nodectl cluster resume.
 func GoOnCommand(a *cli.App) *cobra.Command {
 	var o offline
 	c := &cobra.Command{
-		Use: "go-on --plan FILE", Short: "resume embedded nodes after their host program was restored",
+		Use: "resume --plan FILE", Aliases: []string{"go-on"},
+		Short: "resume embedded nodes after their host program was restored",
 		Long: `Resumes embedded nodes, which run inside a host program and use its log. When the
 program is restored from a backup, they notice that the log has gone back in time, and
 refuse every change. Keys can be used meanwhile. Restore the program as you would
@@ -26,7 +27,7 @@ without embedded nodes, then:
 1. --plan names the file that is written. --addr names a node that refuses changes
    for this reason.
 2. as many operators as must approve sign the plan, wherever their keys are:
-   nodectl operator sign FILE --out SIGNATURE.
+   nodectl approve FILE --out SIGNATURE.
 3. run the command with --plan and a --signature for each of them: the node then
    carries out the plan.
 
@@ -34,13 +35,13 @@ Deletions that are pending in the backup get a new waiting period of at least a 
 The plan names those keys: nodectl key undelete keeps them.
 
 Keys made after the backup are gone from the cluster; devices quarantine their copies
-(nodectl device aside). Keys that were deleted since are back, and so are the clients,
+(nodectl device quarantine). Keys that were deleted since are back, and so are the clients,
 permissions and policies of that time: check them. To restore a cluster of nodectl
 run, use nodectl cluster restore.`,
-		Example: `  nodectl --addr unix:/srv/database/custodian/socket cluster go-on ` +
+		Example: `  nodectl --addr unix:/srv/database/custodian/socket cluster resume ` +
 			`--reason "restored from Sunday" --plan plan.json
-  nodectl operator sign plan.json --out alice.sig
-  nodectl --addr unix:/srv/database/custodian/socket cluster go-on --plan plan.json --signature alice.sig`,
+  nodectl approve plan.json --out alice.sig
+  nodectl --addr unix:/srv/database/custodian/socket cluster resume --plan plan.json --signature alice.sig`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -56,7 +57,7 @@ run, use nodectl cluster restore.`,
 	}
 	c.Flags().StringVar(&o.plan, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
 	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the audit log")
-	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl operator sign; repeatable")
+	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	c.MarkFlagRequired("plan")
 	return c
@@ -96,5 +97,5 @@ func goOn(ctx context.Context, a *cli.App, o *offline) error {
 		return err
 	}
 	return a.Done(plan, "incarnation %d has begun: check nodectl cluster status, "+
-		"and the objects kept aside with nodectl device aside", statement.Incarnation)
+		"and the objects quarantined with nodectl device quarantine", statement.Incarnation)
 }

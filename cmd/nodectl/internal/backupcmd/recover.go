@@ -34,7 +34,7 @@ func (o *offline) add(c *cobra.Command) {
 	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the audit log")
 	c.Flags().BoolVar(&o.acceptLoss, "accept-loss", false,
 		"continue even if data is lost; without this flag the error says what would be lost")
-	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl operator sign; repeatable")
+	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
 	c.MarkFlagRequired("plan")
 	o.config.Add(c)
 }
@@ -80,7 +80,7 @@ leave the other survivors running. Three steps:
    answer or has a newer log, or if enough voters are left. A member that is
    merely cut off or sealed does not answer either: make sure that it never comes back.
 2. as many operators as must approve sign the plan, wherever their keys are:
-   nodectl operator sign FILE --out SIGNATURE.
+   nodectl approve FILE --out SIGNATURE.
 3. run the command with --plan and a --signature for each of them, then start the node.
 
 Lost members are removed permanently, with their shares. The cluster begins a new
@@ -89,7 +89,7 @@ had acknowledged are lost; the survivor has all others. The former log stays nex
 the new one, as raft-before-INCARNATION in the data folder.`,
 		Example: `  nodectl cluster recover --config /etc/keycustodian/config.yaml ` +
 			`--lost b --lost c --reason "destroyed" --plan plan.json
-  nodectl operator sign plan.json --out alice.sig
+  nodectl approve plan.json --out alice.sig
   nodectl cluster recover --config /etc/keycustodian/config.yaml --plan plan.json --signature alice.sig`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -157,7 +157,7 @@ func wrotePlan(a *cli.App, path string, content []byte) error {
 		a.Say("%s", note)
 	}
 	return a.Done(plan, "wrote %s; nothing is changed yet. next: "+
-		"as many operators as must approve run nodectl operator sign, "+
+		"as many operators as must approve run nodectl approve PLAN --out SIGNATURE, "+
 		"then repeat this command with --plan and --signature", path)
 }
 

@@ -30,7 +30,7 @@ device again (nodectl dkek reshare --at). Stop all members. Three steps:
    The operators, the cluster's policy and the node keys stay the present ones.
    Clients that this node knows to be removed stay removed, unless --client-back
    names them.
-2. as many operators as must approve sign one plan (nodectl operator sign PLAN --out
+2. as many operators as must approve sign one plan (nodectl approve PLAN --out
    SIGNATURE), wherever their keys are: the plan that gives up most. They compare the
    hash that it shows with that of nodectl cluster backup inspect. A member that
    knows of more entries refuses it in step 3 and says what to give as --known; then
@@ -42,13 +42,13 @@ Deletions that are pending in the backup get a new waiting period of at least a 
 The plan names those keys: nodectl key undelete keeps them.
 
 Keys made after the backup are gone from the cluster; devices quarantine their copies
-(nodectl device aside). Keys that were deleted since are back, and so are the
+(nodectl device quarantine). Keys that were deleted since are back, and so are the
 permissions and policies of that time: check them. Join tokens and open ceremonies are
 void. If there was a reshare after the backup, the newer shares stay active. The
 former log stays next to the new one, as raft-before-INCARNATION in the data folder.`,
 		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
 			`--accept-loss --reason "all logs lost" --plan plan.json
-  nodectl operator sign plan.json --out alice.sig
+  nodectl approve plan.json --out alice.sig
   nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
 			`--plan plan.json --signature alice.sig`,
 		Args: cobra.ExactArgs(1),

@@ -153,7 +153,7 @@ shown decoded. A line marked ! grants unusual privileges, or could not be interp
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				return approve(ctx, s, args[0], file)
+				return Approve(ctx, s, args[0], file)
 			})
 		},
 	}
@@ -169,7 +169,7 @@ func ceremonyDeny(a *cli.App) *cobra.Command {
 		Long: `Shows a ceremony, and signs a denial. That ends the ceremony, with two exceptions.
 
 A change that removes an operator's key stays open while enough operators to approve
-it have not denied it. An approval policy that drops an approver stays open after that
+it have not denied it. A rule that drops an approver stays open after that
 approver's denial, while enough others can approve it. The operator who asked for such
 a ceremony can end it with their denial alone.`,
 		Example: `  nodectl ceremony deny 74415eeb --reason "not the file of the release"`,

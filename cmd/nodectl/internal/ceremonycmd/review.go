@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// approve shows a ceremony, asks, and signs it. file, if not empty, must be its input.
-func approve(ctx context.Context, s *cli.Session, id, file string) error {
+// Approve shows a ceremony, asks, and signs it. file, if not empty, must be its input.
+func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	a, op := s.App, s.Operator()
 	r, err := op.Review(ctx, id)
 	if err != nil {

@@ -20,6 +20,15 @@ var synonyms = map[string][]string{
 	"info": {"show", "status"}, "new": {"create", "add"}, "create": {"new", "add"}, "add": {"create"}, "generate": {"create", "new"},
 }
 
+// otherNames are commands that people guess, and those that do the job.
+var otherNames = map[string]string{
+	"nodectl unseal":           "nodectl seal enter",
+	"nodectl operator unseal":  "nodectl seal enter",
+	"nodectl node add":         "nodectl cluster change --add",
+	"nodectl node remove":      "nodectl cluster change --remove",
+	"nodectl device provision": "nodectl device replace",
+}
+
 // mistypedInHelp returns the error for a word that is no command in a call for help, or nil. Help for
 // the noun before it was shown.
 func mistypedInHelp(c *cobra.Command) error {
@@ -43,6 +52,9 @@ func unknownVerb(noun *cobra.Command, word string) error {
 		if slices.Contains(synonyms[word], name) {
 			like = append(like, path+" "+name)
 		}
+	}
+	if command := otherNames[path+" "+word]; command != "" {
+		like = []string{command}
 	}
 	if len(like) == 0 {
 		for _, name := range near(word, names) {

@@ -33,6 +33,14 @@ type Cell struct{ Pipe, Terminal string }
 
 func (c Cell) String() string { return c.Pipe }
 
+// For returns the form for the reader of a table.
+func (c Cell) For(w io.Writer) string {
+	if _, onScreen := w.(*screen); onScreen {
+		return c.Terminal
+	}
+	return c.Pipe
+}
+
 // Head begins a table, which ends at an empty line. A heading is a [Column], or only its name.
 func Head(w io.Writer, headings ...any) {
 	columns, names := make([]Column, len(headings)), make([]any, len(headings))
@@ -58,8 +66,8 @@ func Row(w io.Writer, cells ...any) {
 	s, onScreen := w.(*screen)
 	texts := make([]string, len(cells))
 	for i, cell := range cells {
-		if both, ok := cell.(Cell); ok && onScreen {
-			cell = both.Terminal
+		if both, ok := cell.(Cell); ok {
+			cell = both.For(w)
 		}
 		texts[i] = api.OneLine(fmt.Sprint(cell))
 	}

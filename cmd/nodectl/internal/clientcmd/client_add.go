@@ -35,7 +35,7 @@ func clientAdd(a *cli.App) *cobra.Command {
 		Long: `Registers a client's public key, which nodectl client new makes, with its permissions.
 A user may use its permissions (--verbs) on the keys under its prefixes. An auditor
 may only read. An approver may only approve and deny for the keys whose approval
-policies name it. An operator may also do what a user may.
+rules name it. An operator may also do what a user may.
 
 A user of the nodes' Transit port has a token or a login instead of a key.
 --token makes a token, and prints it once or writes it to --out. With --out you

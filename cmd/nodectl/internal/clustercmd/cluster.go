@@ -15,7 +15,7 @@ import (
 
 // Command returns nodectl cluster.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("cluster", "the cluster and its members",
+	return cli.Noun("cluster", "set up, diagnose, change, back up and restore the cluster",
 		clusterSetup(a),
 		replacecmd.ChangeCommand(a),
 		clusterInit(a),

@@ -30,7 +30,10 @@ func clusterInit(a *cli.App) *cobra.Command {
 		Use: "init --operator FILE.pub", Short: "make a cluster of one node, over that node's socket",
 		Long: `Makes a new cluster of the node whose socket --addr names, with its first
 operators. Writes the cluster file, which holds addresses, the node's fingerprint
-and the operator set, but no secret. Operators and clients need a copy of it.`,
+and the operator set, but no secret. Operators and clients need a copy of it.
+
+This is one step of a set-up by hand. nodectl cluster setup does all steps in one plan,
+with dual control, an escrow and a backup.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub
   nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub ` +
 			`--operator bob.pem.pub --operator carol.pem.pub --approvals 2`,

@@ -23,9 +23,11 @@ func clusterJoin(a *cli.App) *cobra.Command {
 secret until it is used, and other users of the machine can see arguments: prefer
 --token-file (- is stdin).
 
+nodectl cluster change --add needs no join token, and also gives the node keys and a share.
+
 It prints the fingerprint of the node's key. Give that to the operators, who compare
 it before they run nodectl cluster accept.`,
-		Example: `  nodectl cluster token > token
+		Example: `  nodectl cluster token --wait > token
   nodectl --addr unix:/run/keycustodian/socket cluster join --token-file token`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {

@@ -25,6 +25,8 @@ is worthless after the next reshare. Refused if fewer holders than the threshold
 remain. A member that answers is also not removed where the others that answer would
 be no majority of the voters.
 
+nodectl cluster change --remove and nodectl node replace also replace the shares, in one plan.
+
 No holder is removed, whether it runs or not, unless enough others answer with a
 readable share. --accept-loss overrides that, and then it may be impossible to
 provision any device again. Under dual control, other operators must approve it.

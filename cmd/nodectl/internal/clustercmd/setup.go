@@ -41,7 +41,7 @@ and your escrow file. The operator who is named first carries the plan out, and 
 gets the backup and the remaining escrow files. After an interruption, run it again.
 
 With --escrow or --at, the DKEK is imported: the plan says when and where to enter the
-files. With --from, the plan also restores the keys, approval policies, clients and
+files. With --from, the plan also restores the keys, rules, clients and
 policy of a backup. Your former cluster file verifies the backup, and is kept under
 another name. See docs/repair/repair-everything.md.`,
 		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person

@@ -99,7 +99,7 @@ func (r *setupResult) addLosses(status api.Status) {
 	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a recovery")
 	blocked := "no ceremony can be approved"
 	if status.Operators > status.Approvals {
-		blocked = "a key's approval policy may lack an approver"
+		blocked = "a key's rule may lack an approver"
 	}
 	add(status.CanLose.Operators, status.Operators, "operator key", blocked)
 	if e := r.Escrow; e == nil {

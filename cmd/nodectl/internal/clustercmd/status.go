@@ -101,8 +101,9 @@ func showStatus(w io.Writer, st api.Status) {
 			"nodectl cluster upgrade enables its features", st.UpgradeTo))
 	}
 	rowOfState("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
-	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d with no second home",
-		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome)
+	oneDevice := cli.Cell{Pipe: "with no second home", Terminal: "that only one device can hold"}.For(w)
+	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d %s",
+		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome, oneDevice)
 	if st.Keys.OnDemand > 0 {
 		keys += fmt.Sprintf(", %d loaded on demand", st.Keys.OnDemand)
 	}

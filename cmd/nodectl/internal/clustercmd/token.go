@@ -21,8 +21,10 @@ func clusterToken(a *cli.App) *cobra.Command {
 		Use: "token", Short: "make a join token for one node (or list, remove)",
 		Long: `Makes a random secret and prints it in a token. The cluster only gets a fingerprint of
 the key derived from it: no node sees the secret before it is used. The operator set
-in the token is the one that you have pinned.`,
-		Example: `  nodectl cluster token --expires 1h > token`,
+in the token is the one that you have pinned.
+
+nodectl cluster change --add needs no join token, and also gives the node keys and a share.`,
+		Example: `  nodectl cluster token --expires 1h --wait > token`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

@@ -14,8 +14,8 @@ func clusterUpgrade(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "upgrade", Short: "enable the features of the build that all nodes now run", Args: cobra.NoArgs,
 		Long: `After its nodes are upgraded, a cluster keeps writing only what the former release can
-read. This command raises the cluster feature version ("command version" in the
-output), which enables the features that need a new format. nodectl cluster status
+read. This command raises the cluster's command version,
+which enables the features that need a new format. nodectl cluster status
 says when that is possible.
 
 It cannot be undone. Nodes of older releases can no longer be members, and an

@@ -81,6 +81,7 @@ func argumentCompleters() map[string]completer {
 		"operator NAME|FINGERPRINT": operatorNames,
 		"operator FILE.pub":         publicFiles,
 		"ceremony ID":               ceremonyIDs,
+		"nodectl approve":           approvalIDs,
 		"plan ID|FILE":              planIDs,
 		"token FINGERPRINT":         tokenFingerprints,
 	}

@@ -129,6 +129,12 @@ func ceremonyIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	})
 }
 
+func approvalIDs(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
+	ceremonies, _ := ceremonyIDs(a, prefix)
+	plans, directive := planIDs(a, prefix)
+	return append(ceremonies, plans...), directive
+}
+
 // planIDs lets the shell offer files if no ID fits.
 func planIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	all, _ := fromCluster(a, api.PlanList, nil, func(list api.PostedPlans) (ids []string) {

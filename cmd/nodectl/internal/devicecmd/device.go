@@ -11,7 +11,7 @@ import (
 // Command returns nodectl device.
 func Command(a *cli.App, machine *localdevice.Surroundings) *cobra.Command {
 	here := localdevice.SurroundingsOf(a, machine)
-	return cli.Noun("device", "the nodes' HSMs",
+	return cli.Noun("device", "inspect, provision and wipe the nodes' HSMs",
 		deviceList(a, here),
 		deviceInfo(a),
 		deviceSpeed(a),

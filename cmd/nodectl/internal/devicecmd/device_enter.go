@@ -1,8 +1,6 @@
 package devicecmd
 
 import (
-	"io"
-
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -11,33 +9,10 @@ import (
 )
 
 func deviceEnter(a *cli.App) *cobra.Command {
-	secrets := []struct{ name, route, what, short string }{
-		{"seal", api.SecretSeal, "seal secret", "give a sealed node its seal secret"},
-		{"pin", api.SecretPIN, "PIN", "give the node its device's PIN; a wrong one costs one try"},
-		{"so-pin", api.SecretSOPIN, "SO-PIN", "give the node the SO-PIN for one device wipe or device replace"},
-	}
-	var verbs []*cobra.Command
-	for _, s := range secrets {
-		var source string
-		c := &cobra.Command{
-			Use: s.name, Short: s.short, Args: cobra.NoArgs,
-			Example: "  nodectl --addr unix:/run/keycustodian/socket device enter " + s.name,
-			RunE: func(c *cobra.Command, _ []string) error {
-				ctx, cancel := a.Context(c)
-				defer cancel()
-				var health api.Health
-				question := cli.Question{What: s.what, Source: source, Key: s.name == "seal"}
-				if err := a.Enter(ctx, s.route, &health, question); err != nil {
-					return err
-				}
-				a.Say("the node is %s", health.State)
-				return a.Show(health, func(w io.Writer) { cli.Row(w, health.State, health.Missing) })
-			},
-		}
-		c.Flags().StringVar(&source, "source", "prompt", cli.SourceHelp)
-		verbs = append(verbs, c)
-	}
-	return cli.Noun("enter", "give a node a secret that it waits for, over its socket", verbs...)
+	return cli.Noun("enter", "give a node a secret that it waits for, over its socket",
+		a.EnterCommand("device enter seal", api.SecretSeal, "seal secret", "give a sealed node its seal secret, as nodectl seal enter does"),
+		a.EnterCommand("device enter pin", api.SecretPIN, "PIN", "give the node its device's PIN; a wrong one costs one try"),
+		a.EnterCommand("device enter so-pin", api.SecretSOPIN, "SO-PIN", "give the node the SO-PIN for one device wipe or device replace"))
 }
 
 func deviceReseal(a *cli.App) *cobra.Command {

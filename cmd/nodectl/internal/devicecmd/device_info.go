@@ -88,7 +88,7 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 		cli.Row(w, "weakness", d.Weakness)
 	}
 	for _, o := range d.Aside {
-		cli.Row(w, "kept aside", fmt.Sprintf("slot %d %s %q: %s", o.Slot, o.Type, o.Label, o.Why))
+		cli.Row(w, cli.Cell{Pipe: "kept aside", Terminal: "quarantined"}, fmt.Sprintf("slot %d %s %q: %s", o.Slot, o.Type, o.Label, o.Why))
 	}
 	if d.UnknownObjects > 0 {
 		cli.Row(w, "objects", cli.UnknownObjects(d.UnknownObjects))

@@ -19,7 +19,7 @@ shares as the threshold says. Until then keys that no other device holds cannot 
 used; in a cluster of one node those are all keys.
 
 Refused if the device holds an object that belongs to no acknowledged key (see nodectl
-device aside). Also refused if too few holders answer with a readable share to
+device quarantine). Also refused if too few holders answer with a readable share to
 provision the device again, whatever other devices hold. Your key signs the request,
 and the node checks that; over the node's own socket no signature is needed.
 

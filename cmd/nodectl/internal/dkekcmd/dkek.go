@@ -32,7 +32,9 @@ func dkekCreate(a *cli.App) *cobra.Command {
 		Long: `Opens the ceremony that generates the DKEK, splits it among all members and loads it
 into every member's device. Signs your own approval, and waits for the end. No dealer
 knows the DKEK, and nothing prints it; a software device has it in the memory of its
-host. A cluster does this once.`,
+host. A cluster does this once.
+
+nodectl cluster setup includes this step.`,
 		Example: `  nodectl dkek create --reason "first deal"
   nodectl dkek create --threshold 3`,
 		Args: cobra.NoArgs,
@@ -60,7 +62,9 @@ func dkekReshare(a *cli.App) *cobra.Command {
 		Long: `Opens the ceremony that creates new shares of the same DKEK. Run it after a member has
 joined or left, when somebody may have read a share, and on schedule. Old shares are
 erased once the new ones are verified. The DKEK stays the same, so a reshare does not
-help against a stolen device: nodectl dkek rekey does.
+help against a stolen device: nodectl cluster change --rekey does.
+
+The plans of nodectl cluster change and nodectl node replace include this step.
 
 With --retire it is the last step of a rekey, and also erases the shares of the former
 DKEK. After that, no backup from before the rewrap can be restored, nor such a backup
@@ -168,7 +172,7 @@ that a restore would work.`,
 
 func dkekStatus(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "status", Short: "show the share set, its holders and whether it is verified", Args: cobra.NoArgs,
+		Use: "status", Short: "show the sharing, its holders and whether it is proven", Args: cobra.NoArgs,
 		Example: `  nodectl dkek status`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

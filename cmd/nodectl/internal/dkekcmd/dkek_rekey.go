@@ -29,6 +29,8 @@ func dkekRekey(a *cli.App) *cobra.Command {
 does the step that is due, then the next one. It can be stopped and run again at any
 time. Each ceremony needs its approvals.
 
+nodectl cluster change --rekey does the same after one review, and makes a new escrow.
+
   1. deal    the holders generate a new DKEK. This cannot be undone
   2. rewrap  two hosts wrap every key under it. They see both DKEKs and every key
   3. refill  each device gets it: software devices together, the others one by one

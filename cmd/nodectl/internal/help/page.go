@@ -26,24 +26,48 @@ func Print(w io.Writer, c *cobra.Command) {
 
 // Usage writes what follows the description in the help of a command.
 func Usage(w io.Writer, c *cobra.Command) {
+	if len(c.Groups()) > 0 {
+		overview(w, c)
+		return
+	}
 	fmt.Fprintf(w, "Usage:\n%s\n", join("  ", "      ", strings.Fields(c.UseLine()), ""))
+	if len(c.Aliases) > 0 {
+		fmt.Fprintf(w, "\nIts former name still works: %s\n", strings.Join(c.Aliases, ", "))
+	}
 	if c.HasExample() {
 		fmt.Fprintf(w, "\nExamples:\n%s\n", example(c.Example))
 	}
-	if verbs := listed(c); len(verbs) > 0 {
-		longest := 0
-		for _, verb := range verbs {
-			longest = max(longest, len(verb.Name()))
-		}
-		fmt.Fprint(w, "\nAvailable Commands:\n")
-		for _, verb := range verbs {
-			fmt.Fprintln(w, fill(fmt.Sprintf("  %-*s  ", longest, verb.Name()), verb.Short))
-		}
+	if len(listed(c)) > 0 {
+		commands(w, c, &cobra.Group{Title: "Available Commands"})
 	}
 	flags(w, "Flags", c.LocalFlags())
 	flags(w, "Global Flags", c.InheritedFlags())
 	if len(listed(c)) > 0 {
 		fmt.Fprintf(w, "\nFor more about a command: %s COMMAND --help\n", c.CommandPath())
+	}
+}
+
+// overview is the usage of the root. It leaves the flags to a help topic, so that it fits on a screen.
+func overview(w io.Writer, root *cobra.Command) {
+	fmt.Fprintf(w, "Start here:\n%s\n", example(root.Example))
+	for _, group := range root.Groups() {
+		commands(w, root, group)
+	}
+	fmt.Fprint(w, "\nExit codes: 0 done, 1 failed, 2 usage, 3 sealed or no quorum (try again).\n"+
+		"For more: nodectl COMMAND --help, and nodectl help conventions\n")
+}
+
+// commands lists one group of the commands below c.
+func commands(w io.Writer, c *cobra.Command, group *cobra.Group) {
+	longest := 0
+	for _, verb := range listed(c) {
+		longest = max(longest, len(verb.Name()))
+	}
+	fmt.Fprintf(w, "\n%s:\n", group.Title)
+	for _, verb := range listed(c) {
+		if verb.GroupID == group.ID {
+			fmt.Fprintln(w, fill(fmt.Sprintf("  %-*s  ", longest, verb.Name()), verb.Short))
+		}
 	}
 }
 

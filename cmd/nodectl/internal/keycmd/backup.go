@@ -23,21 +23,23 @@ func keyImportBackup(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "import-backup BACKUP [NAME...]",
 		Short: "import the keys from a backup of a cluster that had the same DKEK",
-		Long: `Use this when every machine is lost, but a backup and all share files of the DKEK are
-left. In a new cluster that has imported the DKEK (nodectl dkek import), this imports
+		Long: `If every machine is lost, use nodectl cluster setup --from, which also restores rules and
+clients. This command imports only keys.
+
+In a new cluster that has imported the DKEK (nodectl dkek import), this imports
 every key of the backup, or those that are named. Like key import, it unwraps and
 verifies each key, and commits it like a new one. Keys keep their name, type, usage,
-labels, clients and number of replicas, and the numbers of their versions. Disabled
+labels, clients and number of copies, and the numbers of their versions. Disabled
 versions stay disabled, and those that were pending deletion become disabled. The
 command lists everything that it leaves out, such as destroyed versions. After an
 interruption, run it again: it imports the rest. A key that is refused does not stop
-the others, and the command fails at the end. A key that requires more replicas than
+the others, and the command fails at the end. A key that requires more copies than
 there are devices gets fewer.
 
 Versions that were weak or older than the DKEK stay so, and devices that were lost
 stay in cluster status.
 
-A key that had an approval policy is refused until it has one here: nodectl key rule
+A key that had a rule is refused until it has one here: nodectl key rule
 set works before the key exists.
 
 Members, operators, clients and policy are those of the new cluster: add the
@@ -69,7 +71,7 @@ cluster. This command needs an operator's key.`,
 		},
 	}
 	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false,
-		"also import keys that had an approval policy and have none here: they then need no approvals")
+		"also import keys that had a rule and have none here: they then need no approvals")
 	return c
 }
 

@@ -119,8 +119,8 @@ func keyDecrypt(a *cli.App) *cobra.Command {
 also be in base64 or hexadecimal digits. With an RSA key, it may come from openssl,
 which uses OAEP with SHA-1, or by default PKCS #1 v1.5. FILE gets mode 0600.
 
-These schemes are tried in turn, and each try needs its own approval if the key has an
-approval policy. --scheme or --hash names the one to use.`,
+These schemes are tried in turn, and each try needs its own approval if the key has a
+rule. --scheme or --hash names the one to use.`,
 		Example: `  nodectl key decrypt db/backup@1 --in data.key.enc --out data.key`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)

@@ -38,7 +38,7 @@ keep their numbers. For export/hmac-key give --type: the file does not show what
 is. - is stdin. Certificates in the file are stored with the key.
 
 The key is encrypted here to one node, which wraps it under the DKEK. That is a
-ceremony. It needs approvals under dual control, if NAME has an approval policy, or if
+ceremony. It needs approvals under dual control, if NAME has a rule, or if
 that node has no software device: its host must then reconstruct the DKEK. Name that
 host with --node, or confirm the one that the cluster proposes.
 

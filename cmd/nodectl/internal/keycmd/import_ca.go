@@ -39,7 +39,7 @@ end it says whether issuing and revoking work: keep the key file until then.
 The cluster keeps no revocations. Publish the new CRL, and give it as --from to
 the next nodectl key certificate sign --crl.
 
-If NAME has an approval policy, the approvers are asked twice: for the import and for
+If NAME has a rule, the approvers are asked twice: for the import and for
 the CRL. After an interruption, or with --no-wait, the same command does what is left.`,
 		Example: `  nodectl key import-ca ca/root root.p12 --revocations old.crl --valid-for 180d --out root.crl
   nodectl key import-ca ca/vpn ca.key --certificate ca.crt --revocations index.txt --valid-for 30d --out vpn.crl`,

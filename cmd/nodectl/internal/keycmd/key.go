@@ -23,7 +23,7 @@ import (
 )
 
 func KeyCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("key", "keys: make, use, rotate, destroy",
+	return cli.Noun("key", "create, use, rotate and destroy keys",
 		a.Repeats(keyCreate(a)), a.Lasting(a.Repeats(keyImport(a))), keyImportBackup(a), keyExport(a), keyExportAll(a),
 		keyList(a), keyShow(a), keyPublic(a),
 		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
@@ -63,7 +63,7 @@ restore the key.
 
 With --client only the named clients may use the key. No node forwards their
 operations to another node's device then: one device does all that a request asks for.
-nodectl key set changes the clients and the number of replicas later, with approvals.
+nodectl key set changes the clients and the number of copies later, with approvals.
 
 Types: ` + typeList() + `.
 Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,

@@ -39,7 +39,8 @@ func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 		if key.Rule != nil {
 			cli.Row(w, "approvals", RuleText(key.Rule))
 		}
-		cli.Row(w, "copies", key.Copies)
+		cli.Row(w, "copies", cli.Cell{Pipe: fmt.Sprint(key.Copies),
+			Terminal: "at least " + words.Count(key.Copies, "device") + " must hold a new version"})
 		if text := scheduleText(key); text != "" {
 			cli.Row(w, "rotated", text)
 		}

@@ -22,30 +22,30 @@ import (
 )
 
 func keyRule(a *cli.App) *cobra.Command {
-	return cli.Noun("rule", "approval policies (M of N) of keys", ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
+	return cli.Noun("rule", "approval rules (M of N) of keys", ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
 }
 
 func ruleSet(a *cli.App) *cobra.Command {
 	var request api.KeyRuleRequest
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "set NAME --approvals NUMBER", Short: "set or change a key's approval policy", Args: cobra.ExactArgs(1),
-		Long: `Opens the ceremony that gives a key an M-of-N approval policy (a rule). From then on
+		Use: "set NAME --approvals NUMBER", Short: "set or change a key's rule", Args: cobra.ExactArgs(1),
+		Long: `Opens the ceremony that gives a key an M-of-N approval rule. From then on
 each signature, decryption, key agreement and MAC needs the approvals, and so do its
-export, its deletion, enabling it, and a change of the policy. The operators approve a
-key's first policy.
+export, its deletion, enabling it, and a change of the rule. The operators approve a
+key's first rule.
 
-Approvers are operators, or clients with the role approver. If the policy names such a
+Approvers are operators, or clients with the role approver. If the rule names such a
 client, everything except an operation with the key also needs the operators'
 approval. NAME=FINGERPRINT checks an approver's key.
 
 An approver may approve their own request, unless --exclude-asker is given. Requesters
 are identified by their key: the same person with a second key is not recognised.
 
-Set the policy before the key is created: it then never exists without one.
+Set the rule before the key is created: it then never exists without one.
 
 If fewer approvers than NUMBER still have their keys, nobody can use the key or change
-its policy any more. So name more approvers than must approve.`,
+its rule any more. So name more approvers than must approve.`,
 		Example: `  nodectl key rule set root-ca --approvals 2
   nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol
   nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker`,
@@ -70,8 +70,8 @@ its policy any more. So name more approvers than must approve.`,
 func ruleRemove(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
-		Use: "remove NAME", Short: "remove a key's approval policy", Args: cobra.ExactArgs(1),
-		Long:    "Opens the ceremony that removes a key's approval policy. It needs that policy's approvals.",
+		Use: "remove NAME", Short: "remove a key's rule", Args: cobra.ExactArgs(1),
+		Long:    "Opens the ceremony that removes a key's rule. It needs that rule's approvals.",
 		Example: `  nodectl key rule remove root-ca --reason "retired"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			return changeRule(a, c, api.KeyRuleRequest{Key: args[0]}, f)
@@ -146,11 +146,11 @@ func ruleList(a *cli.App) *cobra.Command {
 
 func ruleShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "show NAME", Short: "show a key's approval policy, and which nodes have pinned it",
+		Use: "show NAME", Short: "show a key's rule, and which nodes have pinned it",
 		Args: cobra.ExactArgs(1),
-		Long: `Shows the approval policy of a key, and asks each node whether it has pinned that
-policy with all versions of the key. Such a node enforces the policy whatever a leader
-writes into the log. Check this after a policy was set, a key was created or rotated,
+		Long: `Shows the rule of a key, and asks each node whether it has pinned that
+rule with all versions of the key. Such a node enforces the rule whatever a leader
+writes into the log. Check this after a rule was set, a key was created or rotated,
 or a node has joined.`,
 		Example: "  nodectl key rule show root-ca",
 		RunE: func(c *cobra.Command, args []string) error {

@@ -20,10 +20,10 @@ func keySet(a *cli.App) *cobra.Command {
 	var copies int
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "set NAME", Short: "change a key's named clients or its number of replicas", Args: cobra.ExactArgs(1),
+		Use: "set NAME", Short: "change a key's named clients or its number of copies", Args: cobra.ExactArgs(1),
 		Long: `Opens the ceremony that changes who may use a key, or how many devices must hold a new
-version. The operators approve it, also without dual control. If the key has an
-approval policy, its approvers must approve too. The last approval makes the change,
+version. The operators approve it, also without dual control. If the key has a
+rule, its approvers must approve too. The last approval makes the change,
 for all versions of the key.
 
 A client is given by its fingerprint or its name. A compromised node could give a

@@ -208,7 +208,7 @@ func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
 func (s *setup) sayPrepared() {
 	if s.cfg.SealSource == "prompt" {
 		s.app.Say("warning: no TPM keeps the seal secret. After each start the node waits for: "+
-			"nodectl --addr %s device enter seal", s.app.Addr)
+			"nodectl --addr %s seal enter", s.app.Addr)
 	} else if config, err := daemon.NodeConfig(&s.cfg, nil); !s.embedded && err == nil && config.SealWeakness != "" {
 		s.app.Say("warning: the seal secret is badly protected: %s", config.SealWeakness)
 	}

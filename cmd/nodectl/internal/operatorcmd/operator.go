@@ -23,7 +23,8 @@ func Command(a *cli.App) *cobra.Command {
 }
 
 func operatorNew(a *cli.App) *cobra.Command {
-	return a.NewKeyCommand("operator", "make a key for an operator", "nodectl cluster init or nodectl operator add",
+	return a.NewKeyCommand("operator", "make a key for an operator; nodectl person new also makes one for the escrow",
+		"nodectl cluster init or nodectl operator add",
 		`  nodectl operator new --out alice.pem
   nodectl operator new --out bob.pem --name bob --passphrase prompt
   nodectl operator new --out carol.pem --passphrase-file /run/secrets/carol`)
@@ -114,7 +115,7 @@ other operators can still approve it, so nobody can block their own removal alon
 unless all must approve.
 
 A removed operator no longer counts as an approver of a key. So first change the
-approval policies that name this operator (nodectl key rule list).
+rules that name this operator (nodectl key rule list).
 
 The operator's join tokens end with the removal. Clients, pending deletions and
 members stay: this command lists them, and so does nodectl operator made.`,

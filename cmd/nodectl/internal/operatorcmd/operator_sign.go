@@ -36,51 +36,54 @@ A plan to restore names its backup by a hash. Compare that with the hash that
 nodectl cluster backup inspect shows.`,
 		Example: `  nodectl operator sign plan.json --out alice.sig`,
 		Args:    cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
-			plan, statement, err := ReadPlan(ctx, a, args[0])
-			if err != nil {
-				return err
-			}
-			file, err := a.ClusterFile(ctx)
-			if err != nil && !errors.Is(err, fs.ErrNotExist) {
-				return err
-			}
-			op := (&cli.Session{App: a, File: file}).Operator() // without a client
-			review, err := op.ReviewRecovery(plan.Statement, nil)
-			if err != nil {
-				return err
-			}
-			for _, note := range plan.Notes {
-				a.Say("reported by the node, unverified: %s", note)
-			}
-			a.Say("reason: %s", statement.Reason)
-			if a.Yes { // otherwise it is in the question
-				a.Say("the plan: %s", review.Summary)
-			}
-			if err := a.Confirm(ctx, review.Summary); err != nil {
-				return err
-			}
-			approval, err := op.ApproveRecovery(ctx, review)
-			if err != nil {
-				return err
-			}
-			signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
-			content, err := json.MarshalIndent(signed, "", "  ")
-			if err != nil {
-				return err
-			}
-			if err := cli.WriteNew(out, append(content, '\n'), 0o644); err != nil {
-				return err
-			}
-			return a.Done(signed, "signed; wrote %s: take it to the node", out)
-		},
+		RunE:    func(c *cobra.Command, args []string) error { return SignPlan(a, c, args[0], out) },
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` for the signature; it must not exist yet")
 	c.MarkFlagRequired("out")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
+}
+
+// SignPlan shows a recovery plan, asks, and writes the signature to out.
+func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
+	ctx, cancel := a.Context(c)
+	defer cancel()
+	plan, statement, err := ReadPlan(ctx, a, path)
+	if err != nil {
+		return err
+	}
+	file, err := a.ClusterFile(ctx)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	op := (&cli.Session{App: a, File: file}).Operator() // without a client
+	review, err := op.ReviewRecovery(plan.Statement, nil)
+	if err != nil {
+		return err
+	}
+	for _, note := range plan.Notes {
+		a.Say("reported by the node, unverified: %s", note)
+	}
+	a.Say("reason: %s", statement.Reason)
+	if a.Yes { // otherwise it is in the question
+		a.Say("the plan: %s", review.Summary)
+	}
+	if err := a.Confirm(ctx, review.Summary); err != nil {
+		return err
+	}
+	approval, err := op.ApproveRecovery(ctx, review)
+	if err != nil {
+		return err
+	}
+	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
+	content, err := json.MarshalIndent(signed, "", "  ")
+	if err != nil {
+		return err
+	}
+	if err := cli.WriteNew(out, append(content, '\n'), 0o644); err != nil {
+		return err
+	}
+	return a.Done(signed, "signed; wrote %s: take it to the node", out)
 }
 
 // ReadSignatures reads files of operator sign. The node checks them.

@@ -22,7 +22,7 @@ func operatorPolicy(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "policy",
 		Short: "show the policy, or open a ceremony that changes it",
-		Long: `Without a change it shows the policy, which applies to keys and share sets that have
+		Long: `Without a change it shows the policy, which applies to keys and sharings that have
 no settings of their own. With a change it opens a govern ceremony; settings that are
 not named stay.
 
@@ -45,7 +45,7 @@ all join tokens, and gives pending deletions the policy's full waiting period.`,
 	cli.SecondsVar(flags, &wait, "delete-after", 0,
 		"`DURATION` after which a deleted key is destroyed, unless key delete names another; initially 7d")
 	flags.IntVar(&to.Threshold, "threshold", 0,
-		"at least how `MANY` holders it takes to reconstruct the DKEK, in later share sets; 0 is the majority")
+		"at least how `MANY` holders it takes to reconstruct the DKEK, in later sharings; 0 is the majority")
 	flags.StringSliceVar(&to.Legacy, "legacy", nil,
 		"legacy `TYPES` that are allowed: rsa-1024; \"\" is none; ecdsa-p192 may be listed, but its keys are refused")
 	flags.BoolVar(&dualControl, "dual-control", false,

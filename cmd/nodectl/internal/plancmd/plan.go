@@ -3,6 +3,7 @@ package plancmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -20,11 +21,12 @@ import (
 )
 
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("plan", "work of several steps that is approved once",
+	return cli.Noun("plan", "list, show and cancel plans: several steps with one review",
 		planList(a), planShow(a), planApprove(a), planCancel(a))
 }
 
-var isID = regexp.MustCompile(`^[0-9a-fA-F]{1,64}$`).MatchString
+// IsID reports whether an argument is an ID or the beginning of one, and not a file.
+var IsID = regexp.MustCompile(`^[0-9a-fA-F]{1,64}$`).MatchString
 
 // withPlan calls work with the plan that an argument names. Anything but hexadecimal digits is a file.
 func withPlan(
@@ -41,7 +43,7 @@ func withPlan(
 }
 
 func find(ctx context.Context, op *operator.Operator, name string) (*operator.Plan, error) {
-	if isID(name) {
+	if IsID(name) {
 		return op.ReviewPlan(ctx, name)
 	}
 	const hint = "give an ID from nodectl plan list, or a file that --plan-out has written"
@@ -49,7 +51,11 @@ func find(ctx context.Context, op *operator.Operator, name string) (*operator.Pl
 	if err != nil {
 		return nil, cli.Hint(hint, err)
 	}
-	return op.ReadPlan(ctx, content)
+	p, err := op.ReadPlan(ctx, content)
+	if errors.Is(err, operator.ErrInvalid) {
+		return nil, cli.Hint(hint+"; a recovery plan is signed with nodectl approve FILE --out SIGNATURE", err)
+	}
+	return p, err
 }
 
 func planList(a *cli.App) *cobra.Command {
@@ -122,23 +128,36 @@ A second ceremony for a step that you have signed needs your answer or --retries
 --yes does not cover it. With --yes, give the whole ID or a file.`,
 		Example: "  nodectl plan approve 5d1c09be\n  nodectl plan approve replace.plan",
 		RunE: func(c *cobra.Command, args []string) error {
-			return withPlan(a, c, args[0], func(ctx context.Context, op *operator.Operator, p *operator.Plan) error {
-				if p.Mine {
-					return cli.Hint("to resume it, give the command that made it again",
-						cli.Usage("you are the author of plan %.16s", p.ID))
-				}
-				// An author can make two plans whose IDs begin alike, and exchange them after one was read.
-				if a.Yes && !p.Approved && isID(args[0]) && len(args[0]) < len(p.ID) {
-					return cli.Hint("copy it from the review that you have read: nodectl plan show",
-						cli.Usage("--yes needs the whole ID of the plan"))
-				}
-				return f.Run(ctx, a, op, p)
-			})
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return f.Approve(ctx, s, args[0]) })
 		},
 	}
+	f.AddForApprover(a, c)
+	return c
+}
+
+// AddForApprover adds the flags that [Flags.Approve] reads.
+func (f *Flags) AddForApprover(a *cli.App, c *cobra.Command) {
 	addAnswerFlags(a, c)
 	f.AddFiles(c)
-	return c
+}
+
+// Approve reviews and follows somebody else's plan, which an ID or a file names.
+func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error {
+	op := s.Operator()
+	p, err := find(ctx, op, name)
+	if err != nil {
+		return err
+	}
+	if p.Mine {
+		return cli.Hint("to resume it, give the command that made it again",
+			cli.Usage("you are the author of plan %.16s", p.ID))
+	}
+	// An author can make two plans whose IDs begin alike, and exchange them after one was read.
+	if s.App.Yes && !p.Approved && IsID(name) && len(name) < len(p.ID) {
+		return cli.Hint("copy it from the review that you have read: nodectl plan show",
+			cli.Usage("--yes needs the whole ID of the plan"))
+	}
+	return f.Run(ctx, s.App, op, p)
 }
 
 func planCancel(a *cli.App) *cobra.Command {

@@ -35,13 +35,13 @@ func (f *Flags) Add(a *cli.App, c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the approvers and for the audit log")
 	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour, "no step of the plan is signed after `DURATION`")
 	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
-	c.Flags().StringVar(&f.out, "plan-out", "", "also write the signed plan to `FILE`, for nodectl plan approve")
+	c.Flags().StringVar(&f.out, "plan-out", "", "also write the signed plan to `FILE`, for nodectl approve")
 	cli.Replaces(c, "plan-out")
 	addAnswerFlags(a, c)
 }
 
 func addAnswerFlags(a *cli.App, c *cobra.Command) {
-	c.Flags().BoolVar(&a.Yes, "yes", false, "approve the plan without being asked")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "approve without being asked")
 	c.Flags().UintVar(&a.StepRetries, "retries", 0,
 		"sign up to `N` new ceremonies for steps that you have signed before, without being asked")
 }

@@ -17,7 +17,8 @@ import (
 
 // Command returns nodectl seal.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("seal", "make and check the copy of a node's seal secret that people keep",
+	return cli.Noun("seal", "unseal a node, and make or check a copy of its seal secret",
+		a.EnterCommand("seal enter", api.SecretSeal, "seal secret", "unseal a node with its seal secret, over its socket"),
 		sealNew(a), sealCopy(a), sealCheck(a))
 }
 

@@ -87,7 +87,7 @@ func (c *Config) Settings() []Setting {
 			"`DURATION` after the last successful drill at which this node opens the next one, for " +
 				"operators to approve; otherwise it opens none", &c.DrillEvery},
 		{"seal-source", "prompt",
-			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for device enter seal)", &c.SealSource},
+			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for seal enter)", &c.SealSource},
 		{"socket", "", "`PATH` of the unix socket; by default socket in the data folder", &c.Socket},
 		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed", &c.APICert},
 		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey},

@@ -29,7 +29,7 @@ func (dr *Drafter) adoptions(ctx context.Context, s *Setup, codes []nodecode.Cod
 		case err != nil && s.DKEK != nil: // otherwise checkPrepared reports it, if the node is still needed
 			return nil, err
 		case card == nil:
-		case s.From != nil: // its keys could get other names than their approval policies have
+		case s.From != nil: // its keys could get other names than their rules have
 			return nil, fmt.Errorf("a rebuild adopts no keys: set up %s with a blank device", code.Name)
 		case s.DKEK == nil:
 			return nil, hints.With("say with --at where its share files are entered: see docs/tasks/existing-card.md",

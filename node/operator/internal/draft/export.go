@@ -78,7 +78,7 @@ func (dr *Drafter) isExportDue(key api.Key, v api.KeyVersion, path string) (bool
 	case v.State != api.VersionEnabled:
 		dr.Warn("%s@%d is left out: it is not enabled", key.Name, v.Number)
 	case key.Rule != nil:
-		dr.Warn("%s@%d is left out: it has an approval policy; use nodectl key export", key.Name, v.Number)
+		dr.Warn("%s@%d is left out: it has a rule; use nodectl key export", key.Name, v.Number)
 	case v.Weak != "":
 		dr.Warn("%s@%d is left out: it is weak; use nodectl key export", key.Name, v.Number)
 	default:

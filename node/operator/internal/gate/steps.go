@@ -28,7 +28,7 @@ func CheckStep(step *plan.Step, o *fsm.Open) error {
 		return checkCreateStep(s, step, o)
 	case *plan.Escrow:
 		return verify.Escrow(o.Escrow, s.Request())
-	case *plan.Export: // the review shows no approval policy, so no signature may count for one
+	case *plan.Export: // the review shows no rule, so no signature may count for one
 		return cmp.Or(verify.KeyExport(o, s.Ref(), step.Plan.Doc.Author), checkPresentRule(o, api.KeyRule{}))
 	case *plan.Provision:
 		return checkProvisionStep(s, step, o)

@@ -21,7 +21,7 @@ const (
 	DualControlEnds = "it turns dual control off: " +
 		"one operator can then add clients and nodes, and destroy a key at once"
 	RebuildEnds = "it ends the rebuild, so keys can be used. Unless nodectl cluster setup --from does this, " +
-		"nobody has compared them with the backup: one may be missing, or have another name and no approval policy"
+		"nobody has compared them with the backup: one may be missing, or have another name and no rule"
 )
 
 // explainProposal shows how the operators and the policy would change.
@@ -82,8 +82,8 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		x.row("device",
 			fmt.Sprintf("%s %s of node %s", p.Device.Kind, p.Device.Serial, x.session.NodeName(p.Device.Node)))
 		if p.Device.Act == fsm.ActDelete {
-			x.row("what is lost", "whatever is kept aside in that slot, which may be the last copy of a key: "+
-				"see nodectl device aside")
+			x.row("what is lost", "whatever is quarantined in that slot, which may be the last copy of a key: "+
+				"see nodectl device quarantine")
 		}
 	}
 }

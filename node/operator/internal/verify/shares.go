@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ShareSet is the share set that a create or reshare is asked for.
+// ShareSet is the sharing that a create or reshare is asked for.
 type ShareSet struct {
 	Holders   []api.Endpoint   // nil is all members
 	Threshold int              // the lowest that is accepted; a majority is needed in any case

@@ -23,7 +23,7 @@ func deviceAside(a *cli.App) *cobra.Command {
 	decide := func(act fsm.DeviceAct, short, long, example string) *cobra.Command {
 		c := &cobra.Command{
 			Use: string(act) + " SLOT --node NODE", Short: short, Long: long, Args: cobra.ExactArgs(1),
-			Example: "  nodectl device aside " + string(act) + " 7 --node node-2" + example,
+			Example: "  nodectl device quarantine " + string(act) + " 7 --node node-2" + example,
 			RunE: func(c *cobra.Command, args []string) error {
 				slot, err := strconv.ParseUint(args[0], 10, 32)
 				if err != nil {
@@ -120,12 +120,12 @@ func adopt(ctx context.Context, s *cli.Session, node string, slot uint32, name s
 			adopted, slot, node)
 	}
 	if _, stays, err := custodiansObject(ctx, s, node, slot); stays || err != nil { // the node's deletion may fail
-		return a.Done(ack, "%s; nodectl device aside --node %s shows whether it is still kept aside", adopted, node)
+		return a.Done(ack, "%s; nodectl device quarantine --node %s shows whether it is still quarantined", adopted, node)
 	}
 	return a.Done(ack, "%s, and is no longer kept aside", adopted)
 }
 
-// custodiansObject returns the object that is kept aside in a slot, if a custodian made it.
+// custodiansObject returns the object that is quarantined in a slot, if a custodian made it.
 func custodiansObject(ctx context.Context, s *cli.Session, node string, slot uint32) (api.AsideObject, bool, error) {
 	var d api.DeviceDetails
 	if err := s.Call(ctx, api.DeviceInfo, api.DeviceQuery{Node: node}, &d); err != nil {
@@ -142,13 +142,13 @@ func custodiansObject(ctx context.Context, s *cli.Session, node string, slot uin
 func deviceAsideList(a *cli.App) *cobra.Command {
 	var query api.DeviceQuery
 	c := &cobra.Command{
-		Use: "aside", Short: "list a device's quarantined objects (or adopt, delete one)",
+		Use: "quarantine", Aliases: []string{"aside"}, Short: "list a device's quarantined objects (or adopt, delete one)",
 		Args: cobra.NoArgs,
 		Long: `Lists the quarantined objects in a node's device. They are not keys of the cluster:
 another program made them, or they are from before a restore. As no backup of them is
 known, the device is neither wiped nor provisioned again while it holds any. Adopt or
 delete them; that works even if the device cannot be used.`,
-		Example: "  nodectl device aside --node node-2",
+		Example: "  nodectl device quarantine --node node-2",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()

@@ -1,0 +1,119 @@
+// Package approvecmd is nodectl approve. It finds out what its argument names, and leaves the review and the signature
+// to the command for that kind.
+package approvecmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+const help = `Shows what you are asked to approve, and signs it with your key if you agree. Give the
+ID or the file that you were sent:
+
+  a ceremony's ID      one signature. For the use of a key, --file compares the input with your own copy.
+  a plan's ID or file  one review. Leave the command running: it checks and signs each step.
+  a recovery plan      is signed offline. Take the file of --out to the node.
+
+The beginning of an ID is enough, except with --yes. To see what waits, use nodectl
+ceremony list --mine and nodectl plan list. To refuse, use ceremony deny or plan cancel.
+
+nodectl ceremony approve, plan approve and operator sign each do the same for one kind,
+and their help has the details.`
+
+// ceremonyDigits is the length of a ceremony's ID. That of a plan is longer.
+const ceremonyDigits = 2 * len(fsm.CeremonyID{})
+
+// A flag that asks for a check or a file is never ignored.
+var (
+	errFile = cli.Usage("--file compares the input of a ceremony, and this is not the ID of one")
+	errOut  = cli.Usage("--out is for the signature of a recovery plan, and this is not the file of one")
+)
+
+type options struct {
+	plan      plancmd.Flags
+	file, out string
+}
+
+// Command returns nodectl approve.
+func Command(a *cli.App) *cobra.Command {
+	var o options
+	c := &cobra.Command{
+		Use: "approve ID|FILE", Short: "review and approve a ceremony, a plan or a recovery plan", Long: help,
+		Args: cobra.ExactArgs(1),
+		Example: `  nodectl approve 5d1c09be
+  nodectl approve 74415eeb --file release.tar
+  nodectl approve plan.json --out alice.sig`,
+		RunE: func(c *cobra.Command, args []string) error { return o.run(a, c, args[0]) },
+	}
+	c.Flags().StringVar(&o.file, "file", "", "approve only if this `FILE` is the input that the key is used for")
+	c.Flags().StringVar(&o.out, "out", "", "`FILE` for the signature of a recovery plan; it must not exist yet")
+	o.plan.AddForApprover(a, c)
+	return c
+}
+
+func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
+	switch isID := plancmd.IsID(name); {
+	case o.file != "" && !isID:
+		return errFile
+	case o.out != "" && isID:
+		return errOut
+	case o.out != "":
+		return operatorcmd.SignPlan(a, c, name, o.out)
+	case !isID && isRecoveryPlan(c.Context(), a, name):
+		return cli.Usage("this is a recovery plan, which is signed offline: add --out FILE for your signature")
+	case isID && a.Yes && len(name) < ceremonyDigits: // a node could offer something else that begins alike
+		return cli.Usage("--yes needs the whole ID")
+	}
+	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+		switch ceremony, err := isCeremony(ctx, s, name); {
+		case err != nil:
+			return err
+		case ceremony:
+			return ceremonycmd.Approve(ctx, s, name, o.file)
+		case o.file != "":
+			return errFile
+		}
+		return o.plan.Approve(ctx, s, name)
+	})
+}
+
+func isRecoveryPlan(ctx context.Context, a *cli.App, path string) bool {
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() { // a pipe can be read only once
+		return false
+	}
+	_, _, err := operatorcmd.ReadPlan(ctx, a, path)
+	return err == nil
+}
+
+// isCeremony reports whether an argument names a ceremony, and not a plan.
+func isCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) {
+	if !plancmd.IsID(name) || len(name) > ceremonyDigits {
+		return false, nil
+	}
+	notFound := &api.Error{Code: api.CodeNotFound}
+	_, err := ceremonycmd.FindCeremony(ctx, s, name)
+	found := err == nil
+	if found && len(name) == ceremonyDigits || !found && !errors.Is(err, notFound) {
+		return found, err
+	}
+	switch _, err := s.Operator().ReviewPlan(ctx, name); {
+	case found && err == nil:
+		return false, cli.Usage("the IDs of a ceremony and of a plan begin with %s: give more digits", name)
+	case !found && errors.Is(err, notFound):
+		return false, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no ceremony or plan %s", name),
+			Hint: "see nodectl ceremony list and nodectl plan list; nodes forget plans when they restart, " +
+				"until the author gives the command again"}
+	}
+	return found, nil
+}
