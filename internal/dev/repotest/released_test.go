@@ -82,6 +82,18 @@ func TestEachFormatHasAVersion(t *testing.T) {
 			t.Errorf("%q is not in the table: add its version, and the release that first writes it", title)
 		}
 	}
+	for _, name := range sourceFiles(t, func(name string) bool { return filepath.Base(name) == "DESIGN.md" }) {
+		design, err := os.ReadFile(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, formats, _ := strings.Cut(string(design), "\n## Formats\n")
+		for _, section := range strings.Split(formats, "\n### ")[1:] {
+			if title, _, _ := strings.Cut(section, "\n"); !strings.Contains(table, name+"#"+anchor(title)+")") {
+				t.Errorf("%q of %s is not in the table of docs/format.md", title, name)
+			}
+		}
+	}
 }
 
 // anchor returns the anchor that a link to a heading names.
