@@ -89,7 +89,7 @@ func (r *repair) logs() {
 		}
 	}
 	r.must(os.WriteFile(alice.path("plan.json"), chosen, 0o600))
-	r.follow("operator sign")
+	r.follow("approve plan.json")
 	r.follow("--signature")
 	r.follow("systemctl start")
 }
@@ -100,7 +100,7 @@ func (r *repair) quorum() {
 	r.at("a").node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
 	r.diagnose()
 	r.follow("--lost")
-	r.follow("operator sign")
+	r.follow("approve plan.json")
 	r.follow("--signature")
 	r.at("a").node.AwaitHealth(func(h api.Health) bool { return h.Ready })
 	r.appSigns()
