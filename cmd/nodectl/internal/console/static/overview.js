@@ -29,7 +29,7 @@ function keys({ keys: k, protections, backup_gap: gap }) {
   const unusable = protections?.find((p) => p.name === "key_devices")?.count;
   const troubles = [
     unusable && `${unusable} without a working device`,
-    k.short && `${k.short} on too few devices`, k.one_home && `${k.one_home} with no second home`, k.weak && `${k.weak} weak`,
+    k.short && `${k.short} on too few devices`, k.one_home && `${k.one_home} that only one device can hold`, k.weak && `${k.weak} weak`,
     k.expired && `${count(k.expired, "certificate")} expired`, k.expiring && `${count(k.expiring, "certificate")} about to expire`,
     k.overdue && `${k.overdue} overdue for rotation`,
   ].filter(Boolean);

@@ -8,7 +8,8 @@ const nameOf = (one) => [h("strong", {}, h("bdi", {}, one.name)), one.fingerprin
 
 const fingerprintOf = (one) => h("code", { class: "quiet fingerprint" }, one.fingerprint);
 
-const keysOf = (client) => (client.prefixes ?? []).map((prefix) => h("p", {}, prefix ? h("code", {}, `${prefix}*`) : h("strong", {}, "all keys")));
+// A prefix is shown exactly as files and --prefix take it.
+export const keysOf = (client) => (client.prefixes ?? []).map((prefix) => h("p", {}, prefix ? ["prefix ", h("code", { class: "prefix" }, prefix)] : h("strong", {}, "all keys")));
 
 const limitOf = (l) =>
   h("p", {}, h("code", {}, l.keys), ": ", [
