@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -22,6 +23,10 @@ type listed struct {
 	Who  string `json:"who"`
 	What string `json:"what"`
 	Mine bool   `json:"mine"` // it lacks an approval that the caller can give
+
+	// The beginning of a plan's ID, and a step from 1, as the reason claims them. Any requester can write that.
+	ClaimedPlan string `json:"claimed_plan,omitempty"`
+	ClaimedStep int    `json:"claimed_step,omitempty"`
 }
 
 func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, error) {
@@ -38,7 +43,8 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 	shown := []listed{}
 	mine := c.waitingForCaller(ctx, list.Ceremonies)
 	for _, one := range list.Ceremonies {
-		shown = append(shown, listed{one, ceremonycmd.AskerOf(one), operator.Purpose(one), mine[one.ID]})
+		plan, step, _ := marker.Step(one.Reason)
+		shown = append(shown, listed{one, ceremonycmd.AskerOf(one), operator.Purpose(one), mine[one.ID], plan, step})
 	}
 	return map[string]any{"ceremonies": shown}, nil
 }

@@ -54,7 +54,7 @@ export const lookAtCeremonies = watch({
     const text = filter.text.value.trim().toLowerCase();
     const found = ceremonies.filter((c) => (c.mine || filter.show.value !== "mine") && [c.id, c.who, c.what, c.reason].join(" ").toLowerCase().includes(text));
     show($("#ceremony-list"), found.length
-      ? table("Ceremonies", ["ID", "Asked by", "Request", "State", "Opened", "Expires"], found.map(row))
+      ? table("Ceremonies", ["ID", "Requester", "Request", "State", "Opened", "Expires"], found.map(row))
       : h("p", { class: "empty" }, text ? "No ceremony was found." : none[filter.show.value]));
   },
   fail: (error) => show($("#ceremony-list"), problem(error)),

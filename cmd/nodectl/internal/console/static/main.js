@@ -9,7 +9,7 @@ import { lookAtKeys } from "./keys.js";
 import { drawOverview, lookAtFindings } from "./overview.js";
 import { lookAtClients, lookAtOperators } from "./people.js";
 import { known } from "./picture.js";
-import { drawWaitingPlans, lookAtPlans } from "./plans.js";
+import { askWaitingPlans, drawWaitingPlans, lookAtPlans } from "./plans.js";
 import "./restore.js";
 import "./review.js";
 
@@ -40,14 +40,15 @@ const lookAtState = watch({
     return Promise.all([
       offered().includes("overview") && ask("state"),
       offered().includes("ceremonies") && ask("ceremonies", { open: true }).catch(() => undefined), // a sealed node has only its status
-      known.me?.decides && ask("plans/waiting").catch(() => undefined), // nodes up to 0.3.0 have no plans
+      known.me?.decides && askWaitingPlans(),
     ]);
   },
-  draw([status, open, plans]) {
+  draw([status, open]) {
     heardAt = Date.now();
     show($("#trouble"));
     document.body.classList.remove("stale");
-    const waiting = drawOpen(open?.ceremonies ?? []) + drawWaitingPlans(plans || []);
+    const { plans, others } = drawWaitingPlans(open?.ceremonies ?? []);
+    const waiting = plans + drawOpen(others);
     document.title = plain(`${waiting ? `(${waiting}) ` : ""}${cluster.name} – console`);
     if (!status) return;
     drawOverview(status);

@@ -44,14 +44,52 @@ export const lookAtPlans = watch({
   fail: (error) => show($("#plan-list"), problem(error)),
 });
 
-// drawWaitingPlans shows the plans that wait for the caller, and returns their number.
-export function drawWaitingPlans(ids) {
-  show($("#plan-attention"), ids.map((id) => h("div", { class: "notice attention", "data-key": id },
-    h("p", {}, h("strong", {}, `Plan ${id.slice(0, 8)} waits for you`), ": one review covers all its ceremonies"),
-    reviewButton(id, "Review", "primary"))));
-  show($("#plans-waiting"), ids.length, h("span", { class: "unseen" }, " waiting for you"));
-  $("#plans-waiting").hidden = ids.length === 0;
-  return ids.length;
+// waiting has the plans that wait for the caller by their IDs, each with its review once that has come.
+let waiting = new Map();
+
+// askWaitingPlans reviews each plan once. A review asks every node, so the overview waits only a second for it.
+export async function askWaitingPlans() {
+  const ids = await ask("plans/waiting").catch(() => []); // nodes up to 0.3.0 have no plans
+  waiting = new Map(ids.map((id) => [id, waiting.get(id) ?? { id }]));
+  const reviews = [...waiting.values()].map((w) =>
+    (w.asked ??= ask("plan/review", { id: w.id }).then((plan) => (w.plan = plan), () => delete w.asked)));
+  await Promise.race([Promise.all(reviews), new Promise((resolve) => setTimeout(resolve, 1000))]);
+}
+
+// stepsOf returns the ceremonies that are shown within a plan's notice. The claim in a reason is not enough: the author
+// must have requested the ceremony, the step must need one of its kind, and no second one may fit that step.
+// The terms are compared only before signing, so the notice still names each ceremony and leads to it.
+function stepsOf(p, open) {
+  if (!p || p.refused) return [];
+  const byAuthor = (c) => (c.asked_by ? c.asked_by.role === "operator" && c.asked_by.name === p.author : c.approvals?.some((a) => a.name === p.author));
+  const fit = open.filter((c) => c.claimed_plan === p.id.slice(0, 32) && c.claimed_step > p.done &&
+    p.steps[c.claimed_step - 1]?.ceremony === c.kind && byAuthor(c));
+  return fit.filter((c) => !fit.some((other) => other !== c && other.claimed_step === c.claimed_step));
+}
+
+const waitingPlan = ({ id, plan: p, steps }) =>
+  h("div", { class: "notice attention", "data-key": id },
+    h("div", {},
+      h("p", {}, h("strong", {}, p ? [h("bdi", {}, p.author), ` asks to run a plan with ${count(p.total, "step")}`] : `Plan ${id.slice(0, 8)} waits for you`),
+        p && [": ", h("bdi", {}, p.reason || p.intention)]),
+      h("p", { class: "quiet" }, "One review covers all its steps.", steps.map((c, i) =>
+        [i ? ", " : " Requested so far: ", button(h("bdi", {}, c.what), "review", c.id, { class: "link" })]))),
+    reviewButton(id, "Review plan", "primary"));
+
+// wholePlan leads from a ceremony to the waiting plan within which it is shown.
+export function wholePlan(c) {
+  const found = [...waiting.values()].find((w) => w.steps?.some((step) => step.id === c.id));
+  return found && h("p", {}, "Approving this ceremony does not approve its plan. ", reviewButton(found.id, "Review plan", "link"));
+}
+
+// drawWaitingPlans shows the plans that wait for the caller. It returns their number, and the ceremonies outside them.
+export function drawWaitingPlans(open) {
+  const plans = [...waiting.values()];
+  for (const w of plans) w.steps = stepsOf(w.plan, open);
+  show($("#plan-attention"), plans.map(waitingPlan));
+  show($("#plans-waiting"), plans.length, h("span", { class: "unseen" }, " waiting for you"));
+  $("#plans-waiting").hidden = plans.length === 0;
+  return { plans: plans.length, others: open.filter((c) => !plans.some((w) => w.steps.includes(c))) };
 }
 
 // Before the approval, no step is marked as done: that is the author's word, and the approval covers every step.
@@ -106,6 +144,7 @@ const lookAtPlan = watch({
 });
 
 actions.plan = (id) => {
+  $("#review").close();
   shownID = id;
   show($("#plan-title"), "Review plan");
   show($("#plan-body"), h("p", { class: "empty" }, "Checking the plan…"));

@@ -5,6 +5,7 @@ import { ended, stepOf } from "./ceremonies.js";
 import { mayApprove, offerComparison } from "./compare.js";
 import { $, actions, attempt, badge, button, h, notice, onSubmit, openDialog, problem, show, until } from "./dom.js";
 import { known } from "./picture.js";
+import { wholePlan } from "./plans.js";
 
 const dialog = $("#review");
 const denial = $("#denial");
@@ -46,6 +47,7 @@ function drawReview(r) {
   shown.offers = { deny: known.me?.decides && !ended(c), approve: known.me?.decides && c.state === "open" && !r.refusal && !shown.approved };
   show($("#review-state"), h("p", {}, stepOf(c), !ended(c) && [" Expires ", until(c.expires_at), "."], shown.approved && " You have approved it.",
     ended(c) && !c.denials && [" ", h("bdi", {}, c.detail)]),
+    wholePlan(c),
     (c.denials ?? []).map((d) => h("p", {}, "Denied by ", h("bdi", {}, d.name), d.reason && [": ", h("bdi", {}, d.reason)])));
   offerComparison(ended(c) ? undefined : r.input, drawButtons);
   drawButtons();
