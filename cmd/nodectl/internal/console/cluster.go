@@ -64,6 +64,7 @@ func (c *cluster) endpoints() map[string]endpoint {
 		"key/types":    takes(c.keyTypes),
 		"key/show":     takes(c.showKey),
 		"key/uses":     takes(c.lastUses),
+		"key/users":    takes(c.usersOfKey),
 		"key/create":   takes(c.createKey),
 		"key/rotate":   takes(c.changeKey(api.KeyRotate)),
 		"key/disable":  takes(c.changeKey(api.KeyDisable)),

@@ -4,6 +4,8 @@ import { ask, watch } from "./api.js";
 import {
   $, actions, badge, button, count, duration, fact, h, notice, onFilter, onSubmit, openDialog, Pages, problem, show, table, tell, when,
 } from "./dom.js";
+import { keysOf } from "./people.js";
+import { known } from "./picture.js";
 
 export const gone = (version) => version.state.startsWith("destroy");
 
@@ -29,7 +31,7 @@ export const lookAtKeys = watch({
   draw({ keys, next }) {
     show($("#found"), count(keys.length, "key"), Boolean(next || pages.after) && " on this page");
     show($("#key-list"),
-      keys.length ? table("Keys", ["Name", "Type", "Versions", "State", "Approvals", "Labels"], keys.map(row)) : h("p", { class: "empty" }, "No key was found."),
+      keys.length ? table("Keys", ["Name", "Type", "Versions", "State", "Rule", "Labels"], keys.map(row)) : h("p", { class: "empty" }, "No key was found."),
       pages.buttons(next));
   },
   fail(error) {
@@ -96,23 +98,41 @@ actions.copyPublic = () => navigator.clipboard.writeText(last.public_pem).then(
 
 const useLines = ({ lines }) => lines?.map((line) => h("div", {}, h("bdi", {}, line)));
 
+const userRow = (u) => [
+  u.fingerprint, [h("bdi", {}, u.name), " ", h("span", { class: "quiet" }, u.role, u.named && ", named")], keysOf(u),
+  u.verbs?.join(", ") ?? badge("idle", `none: ${u.obstacle}`), u.expiry ? when(u.expiry) : "never",
+];
+
+const whoMayUse = (k, { users, error }) =>
+  h("section", { id: "key-users", class: "stack" }, h("h3", {}, "Who may use it"),
+    !k.versions.some((v) => v.state === "enabled") && notice("warn", "No version is enabled, so these rights have no effect now."),
+    error ? problem(error) : !users ? h("p", {}, "Only operators and auditors can list them.")
+      : table("Who may use it", ["Who", "Rights on", "Verbs", "Expiry"], users.toSorted((a, b) => !a.verbs - !b.verbs).map(userRow)),
+    h("p", { class: "quiet" }, k.rule && ["Except to verify or encrypt, they need approval by ", h("bdi", {}, k.rule_text), ". "],
+      "Clients' limits apply too. A program that embeds a node may also use the key", k.clients?.length > 0 && ", if the key names that node", "."));
+
+const askUsers = (key) => (known.me?.pages.includes("clients") ? ask("key/users", { key }).catch((error) => ({ error })) : {});
+
+const namedClients = (k, { users }) =>
+  k.clients.map((c) => users?.find((u) => u.fingerprint === c)?.name ?? (k.absent_clients?.includes(c) ? `${c} (gone)` : c)).join(", ");
+
 const lookAtKey = watch({
   every: 3000,
   wanted: () => details.open,
-  look: () => Promise.all([ask("key/show", { key: opened }), ask("key/uses", { key: opened })]),
-  draw([k, uses]) {
+  look: () => Promise.all([ask("key/show", { key: opened }), ask("key/uses", { key: opened }), askUsers(opened)]),
+  draw([k, uses, access]) {
     last = k;
     const newest = k.versions.at(-1);
     show($("#key-body"),
       h("dl", { class: "lines" },
         fact("type", k.type), fact("usage", k.usage?.join(", ")), k.labels && fact("labels", labelsOf(k)),
-        fact("approvals", k.rule_text ?? "none are needed"),
+        fact("rule", k.rule_text ?? "none: no approvals are needed"),
         k.rotate_at && fact("next rotation", when(k.rotate_at)),
-        k.clients?.length > 0 && fact("clients", `only ${k.clients.map((c) => (k.absent_clients?.includes(c) ? `${c} (gone)` : c)).join(", ")}`),
+        k.clients?.length > 0 && fact("clients", `only ${namedClients(k, access)}`),
         fact("copies", k.copies), fact("created", when(k.created_at)), uses.lines && fact("last use", useLines(uses))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn", `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
-      publicKey(k),
+      whoMayUse(k, access), publicKey(k),
       table("Versions", ["Version", "State", "Actions"], k.versions.map((v, i) =>
         [v.number, v.number, h("bdi", {}, k.version_texts[i]), h("div", { class: "links" }, changeButtons(`${k.name}@${v.number}`, [v], "link"))]).reverse()));
     show($("#key-buttons"), button("Close", "close", "", { class: "first" }),

@@ -1,0 +1,68 @@
+package console
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// keyUser is somebody whom a role, a prefix or the key's list of clients connects with a key.
+type keyUser struct {
+	Name        string     `json:"name"`
+	Fingerprint string     `json:"fingerprint"`
+	Role        api.Who    `json:"role"`
+	Prefixes    []string   `json:"prefixes,omitempty"` // those that cover the key
+	Named       bool       `json:"named"`
+	Expiry      *time.Time `json:"expiry,omitempty"`
+	Verbs       []api.Verb `json:"verbs,omitempty"`
+	Obstacle    string     `json:"obstacle,omitempty"` // why there are no verbs
+}
+
+// keyUsers follows fsm.View.MayUse, which needs a node's state. Who has expired, and which named clients do not count,
+// is as the node has decided. TestConsoleAgreesOnWhoMayUseAKey compares the result with what a node enforces.
+func keyUsers(k api.Key, operators []api.OperatorKey, clients []api.Client) (users []keyUser) {
+	var all []api.Client
+	for _, o := range operators {
+		all = append(all, api.Client{Name: o.Name, Fingerprint: o.Fingerprint, Role: api.Operator, Prefixes: []string{""}, Verbs: k.Usage})
+	}
+	for _, c := range append(all, clients...) {
+		u := keyUser{Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Named: slices.Contains(k.Clients, c.Fingerprint), Expiry: c.EndsAt}
+		u.Prefixes = slices.DeleteFunc(slices.Clone(c.Prefixes), func(p string) bool { return !strings.HasPrefix(k.Name, p) })
+		verbs := slices.DeleteFunc(slices.Clone(k.Usage), func(v api.Verb) bool { return !slices.Contains(c.Verbs, v) })
+		switch {
+		case len(u.Prefixes) == 0 && !u.Named:
+			continue
+		case c.Ended:
+			u.Obstacle = "expired"
+		case len(u.Prefixes) == 0:
+			u.Obstacle = "no prefix covers the key"
+		case len(k.Clients) > 0 && !u.Named:
+			u.Obstacle = "not named by the key"
+		case slices.Contains(k.AbsentClients, c.Fingerprint):
+			u.Obstacle = "a login cannot be a named client"
+		case len(verbs) == 0:
+			u.Obstacle = "no verb fits the key's usage"
+		default:
+			u.Verbs = verbs
+		}
+		users = append(users, u)
+	}
+	return users
+}
+
+func (c *cluster) usersOfKey(ctx context.Context, q api.KeyRequest) (any, error) {
+	var k api.Key
+	if err := c.ask(ctx, api.KeyShow, api.KeyQuery(q), &k); err != nil {
+		return nil, err
+	}
+	var set api.OperatorSet
+	if err := c.ask(ctx, api.OperatorList, nil, &set); err != nil {
+		return nil, err
+	}
+	var list api.Clients
+	err := c.ask(ctx, api.ClientList, nil, &list)
+	return map[string][]keyUser{"users": keyUsers(k, set.Operators, list.Clients)}, err
+}
