@@ -52,6 +52,9 @@ func (c *cluster) endpoints() map[string]endpoint {
 		"ceremony/deny":    takes(c.decide(false)),
 		"device/replace":   takes(c.replace),
 
+		"client/revocation": takes(c.revocation),
+		"client/revoke":     takes(c.revoke),
+
 		"plans":         takes(c.plans),
 		"plans/waiting": takes(c.waitingPlans),
 		"plan/review":   takes(c.reviewPlan),

@@ -36,10 +36,11 @@ type caller struct {
 	Pages   []string `json:"pages"`
 	Manages bool     `json:"manages"` // keys
 	Decides bool     `json:"decides"` // ceremonies
+	Revokes bool     `json:"revokes"` // clients
 }
 
 func callerOf(me api.Identity) caller {
-	c := caller{Identity: me, Manages: may(me.Role, api.KeyCreate), Decides: may(me.Role, api.CeremonyApprove)}
+	c := caller{Identity: me, Manages: may(me.Role, api.KeyCreate), Decides: may(me.Role, api.CeremonyApprove), Revokes: may(me.Role, api.ClientRemove)}
 	for _, page := range pages {
 		if may(me.Role, page.routes...) {
 			c.Pages = append(c.Pages, page.name)

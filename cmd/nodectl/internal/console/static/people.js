@@ -1,7 +1,7 @@
 // The pages of clients and of operators.
 
 import { ask, watch } from "./api.js";
-import { $, badge, count, duration, h, onFilter, problem, show, table, when } from "./dom.js";
+import { $, actions, badge, button, count, duration, h, notice, onFilter, onSubmit, openDialog, problem, show, table, when } from "./dom.js";
 import { known } from "./picture.js";
 
 const nameOf = (one) => [h("strong", {}, h("bdi", {}, one.name)), one.fingerprint === known.me?.fingerprint && [" ", badge("idle", "you")]];
@@ -20,13 +20,16 @@ const limitOf = (l) =>
 const by = (words, who) => who && h("p", { class: "quiet" }, words, h("bdi", {}, who));
 
 const authOf = (c) => [
-  h("p", {}, c.auth ?? "key", c.ended && [" ", badge("bad", "ended")]),
+  h("p", {}, c.auth ?? "key", c.ended && [" ", badge("bad", "expired")]),
   (c.binding ?? []).map(([label, value]) => by(`${label} `, value)),
-  (c.ends_at || c.auth) && h("p", {}, c.ends_at ? `until ${when(c.ends_at)}` : "no end"),
+  (c.ends_at || c.auth) && h("p", {}, c.ends_at ? `until ${when(c.ends_at)}` : "no expiry"),
 ];
 
+const revokeButton = (c) =>
+  known.me?.revokes && button("Revoke", "revoke", c.fingerprint, { class: "link danger id", "data-name": c.name, "aria-label": `Revoke ${c.name}` });
+
 const clientRow = (c) => [
-  c.fingerprint, [h("p", {}, nameOf(c)), fingerprintOf(c)], c.role, authOf(c),
+  c.fingerprint, [h("p", { class: "pair" }, h("span", {}, nameOf(c)), revokeButton(c)), fingerprintOf(c)], c.role, authOf(c),
   [keysOf(c), h("p", { class: "quiet" }, c.verbs?.join(", "))],
   (c.limits ?? []).map(limitOf), [h("p", {}, when(c.added_at)), by("by ", c.added_by), by("rights from ", c.granted_by)],
 ];
@@ -52,6 +55,32 @@ export const lookAtClients = watch({
 });
 
 onFilter($("#client-filter"), lookAtClients);
+
+const revocation = $("#revoke");
+let revoked; // the client in the dialog
+
+actions.revoke = async (fingerprint, pressed) => {
+  const mine = (revoked = { name: pressed.dataset.name, fingerprint });
+  show($("#revoke-title"), "Revoke ", h("bdi", {}, mine.name), "?");
+  show($("#revoke-warnings"), h("p", { class: "quiet" }, "Checking which keys depend on it…"));
+  $("#revoke-go").disabled = true;
+  openDialog(revocation);
+  // A check that fails must not prevent a revocation.
+  const said = await ask("client/revocation", mine).then(({ warnings }) => warnings?.map((text) => notice("warn", text)), problem);
+  if (mine !== revoked) return;
+  show($("#revoke-warnings"), fingerprintOf(mine), said);
+  $("#revoke-go").disabled = false;
+};
+
+onSubmit(revocation, async () => {
+  const mine = revoked;
+  const { notes } = await ask("client/revoke", mine);
+  if (mine === revoked) revocation.close();
+  show($("#client-news"), notice(notes.length > 1 ? "warn" : "good",
+    h("strong", {}, "Revoked ", h("bdi", {}, mine.name)), notes.map((text) => h("p", {}, text))));
+  $("#clients-page h1").focus(); // the button goes
+  lookAtClients();
+});
 
 export const lookAtOperators = watch({
   every: 5000,

@@ -1,0 +1,68 @@
+package console
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// revokeRequest is a client as the page has shown it. The fingerprint decides: the name may be another client's by now.
+type revokeRequest struct {
+	Name        string `json:"name"`
+	Fingerprint string `json:"fingerprint"`
+}
+
+// revocation returns the warnings that are read before a client is revoked.
+func (c *cluster) revocation(ctx context.Context, q revokeRequest) (any, error) {
+	var warnings []string
+	_, err := c.inSession(ctx, func(s *cli.Session) error {
+		list, err := describe.AllRules(ctx, s.KeyRuleList)
+		if err != nil {
+			return err
+		}
+		warnings = append(rulesNaming(list.Rules, q.Fingerprint), describe.KeysNaming(ctx, s.Client, q.Name, q.Fingerprint)...)
+		var policy api.Policy
+		if err = s.Call(ctx, api.PolicyShow, nil, &policy); describe.HasDualControl(policy) {
+			warnings = append(warnings, "dual control is on: revoking needs no approval, but adding the client again does")
+		}
+		return err
+	})
+	return map[string][]string{"warnings": warnings}, err
+}
+
+// rulesNaming warns of the rules that would lose an approver. describe.StrandedWithout is right only after the removal.
+func rulesNaming(rules []api.KeyRule, fingerprint string) (warnings []string) {
+	for _, rule := range rules {
+		counts := func(o api.OperatorKey) bool {
+			return o.Fingerprint == fingerprint && !slices.Contains(rule.Former, o.Name)
+		}
+		if !slices.ContainsFunc(rule.Approvers, counts) {
+			continue
+		}
+		effect := "it loses this approver"
+		if len(rule.Approvers)-len(rule.Former) <= rule.Approvals {
+			effect = "without this approver, the key can neither be used nor get another rule"
+		}
+		warnings = append(warnings, fmt.Sprintf("the rule of key %s needs %s: %s", rule.Key, keycmd.RuleText(&rule), effect))
+	}
+	return warnings
+}
+
+// revoke runs nodectl client remove itself, and returns all that it says. The nodes refuse everybody but operators.
+func (c *cluster) revoke(ctx context.Context, q revokeRequest) (any, error) {
+	notes, err := c.inSession(ctx, func(s *cli.Session) error {
+		remove, _, err := clientcmd.Command(s.App).Find([]string{"remove"})
+		if err != nil {
+			return err
+		}
+		remove.SetContext(ctx)
+		return remove.RunE(remove, []string{q.Fingerprint})
+	})
+	return map[string][]string{"notes": notes}, err
+}
