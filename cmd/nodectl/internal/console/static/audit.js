@@ -1,7 +1,7 @@
 // The page of audit records, newest first.
 
 import { ask, watch } from "./api.js";
-import { $, h, notice, onFilter, Pages, plain, problem, show, table, when } from "./dom.js";
+import { $, fact, h, notice, onFilter, Pages, plain, problem, show, when } from "./dom.js";
 
 const filter = $("#audit-filter");
 
@@ -16,12 +16,55 @@ function brief(text = "") {
   return h("bdi", { title: short !== text && plain(text) }, short);
 }
 
-const factOf = (f) => h("span", {}, h("span", { class: "quiet" }, f.name.replaceAll("_", " ")), " ", brief(f.value));
+// phrases has the words for each action. $ stands for the target.
+const phrases = {
+  "ceremony.open": "requested $", "ceremony.approve": "approved $", "ceremony.deny": "denied $", "ceremony.close": "ended $",
+  "ceremony.follow": "caught up with $", "operator.add": "added operator $", "operator.remove": "removed operator $", "policy.change": "changed the policy",
+  "dual.control.on": "turned dual control on", "version.raise": "raised the command version", "cluster.init": "created cluster $",
+  "cluster.recover": "recovered cluster $", "cluster.restore": "restored cluster $", "client.add": "added client $",
+  "client.set": "changed the rights of client $", "client.accept": "accepted client $", "client.remove": "revoked client $",
+  "client.limit": "limited client $", "client.unlimit": "removed a limit of client $", "token.create": "made join token $",
+  "token.remove": "removed join token $", "member.add": "added node $", "member.promote": "made node $ a voter",
+  "member.address": "changed the address of node $", "member.rotate-key": "rotated the key of node $", "member.remove": "removed node $",
+  "key.create": "created key $", "key.import": "imported key $", "key.rotate": "rotated a key to $", "key.destroy": "destroyed key $",
+  "key.enable": "enabled key $", "key.disable": "disabled key $", "key.delete": "scheduled the deletion of key $",
+  "key.undelete": "called off the deletion of key $", "key.reserve": "reserved versions of key $", "key.accept.deletion": "accepted the deletion of key $",
+  "key.labels": "changed the labels of key $", "key.certificate": "stored a certificate for key $",
+  "key.certificate.remove": "removed the certificate of key $", "key.attestation": "stored an attestation for key $",
+  "key.schedule": "changed when key $ is rotated", "key.set": "set the copies and clients of key $", "key.rule": "changed the rule of key $",
+  "key.export": "exported key $", "key.sign": "used an approval to sign with key $", "key.decrypt": "used an approval to decrypt with key $",
+  "key.derive": "used an approval to derive with key $", "key.mac": "used an approval for a MAC with key $", "key.weak": "marked key $ as weak",
+  "key.abort": "gave up making a key", "key.destroy.except": "stopped waiting for a node to destroy key $", "dealing": "dealt shares in $",
+  "share.release": "released a share in $", "share.acknowledge": "confirmed its share in $", "share.erase": "erased an old share",
+  "sharing.proven": "recorded that the sharing is proven", "dkek.replace": "replaced the DKEK", "dkek.drop": "dropped the former DKEK",
+  "dkek.retire": "retired the former DKEK", "file.written": "wrote a file in $", "device.proof": "proved its device in $",
+  "device.change": "reported another device at $", "device.wiped": "wiped the device of $", "device.back": "reported a former device back at $",
+  "device.unlisted": "stopped listing a former device of $", "device.erased": "declared a device erased: $", "device.lost": "declared a device lost: $",
+  "audit.more": "(more fields of an earlier record)",
+};
 
-const row = (r) => [
-  r.seq, r.seq, when(r.at), h("bdi", {}, r.who), h("code", { class: "id" }, r.action), brief(r.target),
-  [h("p", {}, brief(r.text)), h("p", { class: "facts" }, (r.facts ?? []).filter((f) => f.name !== "actor_name").map(factOf))],
-];
+const valueOf = (r, name) => r.facts?.find((f) => f.name === name)?.value;
+
+// A node opens a ceremony for its requester, whom the record has as NAME:FINGERPRINT.
+const whoOf = (r) => (r.action === "ceremony.open" && valueOf(r, "asker")?.replace(/:[0-9a-f]+$/, "")) || r.who;
+
+function whatOf(r) {
+  const [kind, ceremony, key, change, result, reason] = ["ceremony_kind", "ceremony", "key", "change", "result", "reason"].map((name) => valueOf(r, name));
+  const target = kind && ceremony === r.target
+    ? [`${kind} ceremony ${ceremony.slice(0, 8)}`, change ? [" to ", brief(change)] : key && [" for key ", brief(key)]]
+    : h("strong", {}, brief(r.target));
+  const [before, after] = (phrases[r.action] ?? `${r.action} $`).split("$");
+  const ownReason = (!kind || r.action === "ceremony.open") ? reason : valueOf(r, "denial_reason");
+  return [before, after !== undefined && [target, after], result && `: ${result}`, ownReason && [" ", h("q", { class: "quiet" }, brief(ownReason))]];
+}
+
+const fieldsOf = (r) =>
+  [...["seq", "index", "at", "action", "target", "actor", "node", "text", "hash"].map((name) => ({ name, value: r[name] })), ...(r.facts ?? [])];
+
+const row = (r) =>
+  h("details", { class: "record", "data-key": r.seq },
+    h("summary", {}, h("time", { class: "quiet" }, when(r.at)), " ", h("bdi", { class: "who" }, whoOf(r)), " ", whatOf(r)),
+    h("dl", { class: "lines" }, fieldsOf(r).map((f) => f.value !== undefined && fact(f.name, h("bdi", {}, f.value)))));
 
 export const lookAtAudit = watch({
   every: 5000,
@@ -37,7 +80,7 @@ export const lookAtAudit = watch({
     show($("#audit-list"),
       (missing ?? []).map((gap) => notice("warn", `The node that answered lacks the records ${gap.first} to ${gap.last}.`)),
       records.length
-        ? table("Audit records", ["No.", "Time", "Who", "Kind", "Target", "Details"], records.map(row))
+        ? records.map(row)
         : h("p", { class: "empty" }, next ? "No record was found so far. Next searches older ones." : "No record was found."),
       pages.buttons(next ? String(next) : "")),
   fail: (error) => show($("#audit-list"), problem(error)),

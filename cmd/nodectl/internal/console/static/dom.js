@@ -51,6 +51,7 @@ function adopt(old, node) {
     if (old.data !== node.data) old.data = node.data;
     return old;
   }
+  if (old instanceof HTMLDetailsElement) node.open = old.open; // the reader has chosen that
   for (const name of old.getAttributeNames()) {
     if (!node.hasAttribute(name)) old.removeAttribute(name);
   }
