@@ -63,6 +63,7 @@ func TestConsoleInABrowser(t *testing.T) {
 	}
 	auditorOnlyReads(p, b)
 	approverReadsACertificate(p, b)
+	revokesClients(p, b)
 	showsARekey(p, b)
 	if len(b.Complaints) > 0 {
 		t.Errorf("the browser complains:\n%s", strings.Join(b.Complaints, "\n"))

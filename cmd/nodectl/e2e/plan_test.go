@@ -179,7 +179,7 @@ func cancelsAPlan(p planCluster, b *proctest.Browser) {
 
 	opensAs(p.Cluster, b, "alice", "operator")
 	b.Sees("#plans-waiting", "1")
-	b.Inspect("plan-waits")
+	showsAPlanOnce(p, b, id)
 	b.Click("#plan-attention button", "Review")
 	b.Sees("#plan .steps", "web/main")
 	b.Inspect("plan-review")
