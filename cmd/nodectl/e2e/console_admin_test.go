@@ -17,6 +17,7 @@ import (
 
 // opensARecord reads the fields of an audit record, which stay open when a newer record comes.
 func opensARecord(p *proctest.Cluster, b *proctest.Browser) {
+	b.Sees(".record summary", "to delete key release")
 	b.Click(".record summary", "added client shop_pods.v2")
 	p.CreateKey("db/logs")
 	b.Sees(".record summary", "created key db/logs")

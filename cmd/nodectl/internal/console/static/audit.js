@@ -50,8 +50,10 @@ const whoOf = (r) => (r.action === "ceremony.open" && valueOf(r, "asker")?.repla
 
 function whatOf(r) {
   const [kind, ceremony, key, change, result, reason] = ["ceremony_kind", "ceremony", "key", "change", "result", "reason"].map((name) => valueOf(r, name));
+  const use = valueOf(r, "use");
+  const about = !use ? " for key " : ["enable", "delete"].includes(use) ? ` to ${use} key ` : ` to ${use} with key `;
   const target = kind && ceremony === r.target
-    ? [`${kind} ceremony ${ceremony.slice(0, 8)}`, change ? [" to ", brief(change)] : key && [" for key ", brief(key)]]
+    ? [`${kind} ceremony ${ceremony.slice(0, 8)}`, change ? [" to ", brief(change)] : key && [about, brief(key)]]
     : h("strong", {}, brief(r.target));
   const [before, after] = (phrases[r.action] ?? `${r.action} $`).split("$");
   const ownReason = (!kind || r.action === "ceremony.open") ? reason : valueOf(r, "denial_reason");
