@@ -36,6 +36,7 @@ func revokesClients(p *proctest.Cluster, b *proctest.Browser) {
 	b.Sees("#key-users tbody tr:first-child", "ci user, named")
 	b.Sees("#key-users", "not named by the key")
 	b.Sees("#key-users", "approval by 1 of alice")
+	b.Await(`(document.querySelector("#key-users").scrollIntoView(), true)`)
 	b.Inspect("key-users")
 	b.Press("Escape")
 	b.Click("nav a", "Clients")

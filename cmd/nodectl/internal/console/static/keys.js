@@ -132,9 +132,10 @@ const lookAtKey = watch({
         fact("copies", k.copies), fact("created", when(k.created_at)), uses.lines && fact("last use", useLines(uses))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn", `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
-      whoMayUse(k, access), publicKey(k),
+      publicKey(k),
       table("Versions", ["Version", "State", "Actions"], k.versions.map((v, i) =>
-        [v.number, v.number, h("bdi", {}, k.version_texts[i]), h("div", { class: "links" }, changeButtons(`${k.name}@${v.number}`, [v], "link"))]).reverse()));
+        [v.number, v.number, h("bdi", {}, k.version_texts[i]), h("div", { class: "links" }, changeButtons(`${k.name}@${v.number}`, [v], "link"))]).reverse()),
+      whoMayUse(k, access));
     show($("#key-buttons"), button("Close", "close", "", { class: "first" }),
       !k.versions.every(gone) && changeButton("rotate", k.name), changeButtons(k.name, k.versions));
   },
