@@ -20,6 +20,8 @@ type revokeRequest struct {
 
 // revocation returns the warnings that are read before a client is revoked.
 func (c *cluster) revocation(ctx context.Context, q revokeRequest) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, lookTime)
+	defer cancel()
 	var warnings []string
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
 		list, err := describe.AllRules(ctx, s.KeyRuleList)
