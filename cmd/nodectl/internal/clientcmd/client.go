@@ -113,25 +113,28 @@ func clientRemove(a *cli.App) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 		Example: "  nodectl client remove app",
 		RunE: func(c *cobra.Command, args []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				removed := findClient(ctx, s, args[0])
-				var ack api.Ack
-				if err := s.Call(ctx, api.ClientRemove, api.ClientRemoveRequest{Client: args[0]}, &ack); err != nil {
-					return err
-				}
-				for _, l := range removed.Limits {
-					a.Say("dropped its limit on %s: %s", l.Keys, limitText(l))
-				}
-				if len(removed.Limits) > 0 {
-					a.Say("a client that is added again has no limits; " +
-						"nodectl client set changes rights and keeps them")
-				}
-				named := describe.KeysNaming(ctx, s.Client, removed.Name, removed.Fingerprint)
-				for _, warning := range append(describe.StrandedWithout(ctx, s.Client, args[0]), named...) {
-					a.Say("warning: %s", warning)
-				}
-				return a.Done(ack, "removed %s", args[0])
-			})
+			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return Remove(ctx, s, args[0]) })
 		},
 	}
+}
+
+// Remove removes a client by its name or fingerprint, and says what depended on it.
+func Remove(ctx context.Context, s *cli.Session, client string) error {
+	removed := findClient(ctx, s, client)
+	var ack api.Ack
+	if err := s.Call(ctx, api.ClientRemove, api.ClientRemoveRequest{Client: client}, &ack); err != nil {
+		return err
+	}
+	for _, l := range removed.Limits {
+		s.App.Say("dropped its limit on %s: %s", l.Keys, limitText(l))
+	}
+	if len(removed.Limits) > 0 {
+		s.App.Say("a client that is added again has no limits; " +
+			"nodectl client set changes rights and keeps them")
+	}
+	named := describe.KeysNaming(ctx, s.Client, removed.Name, removed.Fingerprint)
+	for _, warning := range append(describe.StrandedWithout(ctx, s.Client, client), named...) {
+		s.App.Say("warning: %s", warning)
+	}
+	return s.App.Done(ack, "removed %s", client)
 }

@@ -53,7 +53,7 @@ func keyUsers(k api.Key, operators []api.OperatorKey, clients []api.Client) (use
 	return users
 }
 
-func (c *cluster) usersOfKey(ctx context.Context, q api.KeyRequest) (any, error) {
+func (c *cluster) usersOfKey(ctx context.Context, q api.KeyRequest) (map[string][]keyUser, error) {
 	var k api.Key
 	if err := c.ask(ctx, api.KeyShow, api.KeyQuery(q), &k); err != nil {
 		return nil, err

@@ -27,7 +27,8 @@ func Command(a *cli.App) *cobra.Command {
 page shows nodes, devices and shares, which failures the cluster tolerates, and the
 findings of cluster diagnose, and also clients, operators, audit records and backups.
 In it you approve and deny ceremonies, approve and cancel plans, provision blank
-devices, and make, rotate, disable and delete keys. It acts with your key and your
+devices, revoke clients, and make, rotate, disable and delete keys.
+It acts with your key and your
 cluster file, as the other commands do, and offers what your role allows. The key
 never reaches the browser.
 

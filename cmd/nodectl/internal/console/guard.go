@@ -102,7 +102,7 @@ func same(given, secret string) bool {
 type endpoint func(ctx context.Context, body io.Reader) (any, error)
 
 // takes makes an endpoint of a function whose request is JSON.
-func takes[Request any](answer func(context.Context, Request) (any, error)) endpoint {
+func takes[Request, Answer any](answer func(context.Context, Request) (Answer, error)) endpoint {
 	return func(ctx context.Context, body io.Reader) (any, error) {
 		var request Request
 		decoder := json.NewDecoder(body)

@@ -19,7 +19,7 @@ type revokeRequest struct {
 }
 
 // revocation returns the warnings that are read before a client is revoked.
-func (c *cluster) revocation(ctx context.Context, q revokeRequest) (any, error) {
+func (c *cluster) revocation(ctx context.Context, q revokeRequest) (map[string][]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, lookTime)
 	defer cancel()
 	var warnings []string
@@ -56,15 +56,8 @@ func rulesNaming(rules []api.KeyRule, fingerprint string) (warnings []string) {
 	return warnings
 }
 
-// revoke runs nodectl client remove itself, and returns all that it says. The nodes refuse everybody but operators.
-func (c *cluster) revoke(ctx context.Context, q revokeRequest) (any, error) {
-	notes, err := c.inSession(ctx, func(s *cli.Session) error {
-		remove, _, err := clientcmd.Command(s.App).Find([]string{"remove"})
-		if err != nil {
-			return err
-		}
-		remove.SetContext(ctx)
-		return remove.RunE(remove, []string{q.Fingerprint})
-	})
+// revoke returns all that nodectl client remove would say. The nodes refuse everybody but operators.
+func (c *cluster) revoke(ctx context.Context, q revokeRequest) (map[string][]string, error) {
+	notes, err := c.inSession(ctx, func(s *cli.Session) error { return clientcmd.Remove(ctx, s, q.Fingerprint) })
 	return map[string][]string{"notes": notes}, err
 }

@@ -129,7 +129,8 @@ const lookAtKey = watch({
         fact("rule", k.rule_text ?? "none: no approvals are needed"),
         k.rotate_at && fact("next rotation", when(k.rotate_at)),
         k.clients?.length > 0 && fact("clients", `only ${namedClients(k, access)}`),
-        fact("copies", k.copies), fact("created", when(k.created_at)), uses.lines && fact("last use", useLines(uses))),
+        fact("copies", `at least ${count(k.copies, "device")} must hold a new version`),
+        fact("created", when(k.created_at)), uses.lines && fact("last use", useLines(uses))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn", `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
       publicKey(k),
