@@ -1,6 +1,7 @@
 package operator_test
 
 import (
+	"context"
 	"crypto"
 	"crypto/ed25519"
 	"crypto/rand"
