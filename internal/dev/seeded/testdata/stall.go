@@ -14,7 +14,7 @@ func Stall() {
 	var stack [3]uintptr
 	callers(1, stack[:])
 	site := &stallCounts[(stack[1]*31+stack[2])%uintptr(len(stallCounts))]
-	if period := uint32(nanotime() / 4e9); site.period != period {
+	if period := uint32(nanotime() / 30e9); site.period != period {
 		site.period, site.count = period, 0
 	}
 	if site.count++; cheaprandn(site.count) == 0 {
