@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
 // Asking says how approvals are asked for, if a key's rule demands them.
@@ -212,10 +213,13 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 			if confirmed {
 				return nil, nil, refusal
 			}
-			if _, err := k.node.Newest(ctx); err != nil {
+			_, err := k.node.Newest(ctx)
+			if confirmed = err == nil; errors.Is(err, replog.ErrPutBack) && remaining > 0 {
+				err = k.awaitChange(ctx, changed, remaining) // the restored state comes just before its incarnation
+			}
+			if err != nil {
 				return nil, nil, local.Unconfirmed(refusal, err)
 			}
-			confirmed = true
 			continue
 		}
 		opened, confirmed = true, false
