@@ -142,7 +142,7 @@ func TestOneCommandApprovesPlansAndCeremonies(t *testing.T) {
 	author(0, "is done")
 
 	id = strings.TrimSpace(p.Nodectl(nil, "--key", p.Path("bob.pem"), "operator", "policy", "--stale-for", "2h", "--no-wait"))
-	p.start("approve", id[:8])(2, "stale for 2 hours")
+	p.start("approve", strings.ToUpper(id[:8]))(2, "stale for 2 hours")
 	p.start("approve", id[:8], "--yes")(2, "needs the whole ID")
 	p.start("approve", id, "--yes")(0, "approved: 2 of 2")
 }

@@ -157,7 +157,14 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 		return cli.Hint("copy it from the review that you have read: nodectl plan show",
 			cli.Usage("--yes needs the whole ID of the plan"))
 	}
-	return f.Run(ctx, s.App, op, p)
+	late := p.State == api.PlanDone
+	if err := f.Run(ctx, s.App, op, p); err != nil || !late {
+		return err
+	}
+	if err := s.Trust().Refresh(ctx); errors.Is(err, operator.ErrMemberGone) { // only following a plan drops its pins
+		s.App.Say("warning: %s, but your cluster file still trusts it: if that is right, run nodectl cluster refresh", api.Plain(err.Error()))
+	}
+	return nil
 }
 
 func planCancel(a *cli.App) *cobra.Command {

@@ -84,6 +84,9 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 		return explainInterruption(ctx, p, err)
 	}
 	a.Say("plan %.16s is done: %s", p.ID, stepsDone(p))
+	if p.Mine && slices.ContainsFunc(p.Steps, func(s operator.PlanStep) bool { return s.Kind == "remove" }) {
+		a.Say("warning: operators who took no part still trust the removed node, until they run nodectl cluster refresh")
+	}
 	return nil
 }
 

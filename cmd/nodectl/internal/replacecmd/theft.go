@@ -44,6 +44,7 @@ func (t theft) advice() (next []string) {
 	if len(t.keys) == mostExposed {
 		next = append(next, "treat the further keys of nodectl key list --older as docs/repair/stolen.md says")
 	}
+	next = append(next, "give the new cluster file to every client with a key file, and have every operator run nodectl cluster refresh")
 	next = append(next, "read what the node did: nodectl audit")
 	if now := t.dkek.Rekey; now != nil && now.Step == api.RekeyRetire {
 		next = append(next, adviceToRetire("nodectl node replace "+t.node+" --stolen --retire")...)
@@ -53,6 +54,7 @@ func (t theft) advice() (next []string) {
 
 func adviceToRetire(command string) []string {
 	return []string{"take the new backup off site",
+		"keep the former escrow files, which older backups need: a new file may have the same name, so do not copy it over them",
 		"when all escrow files are checked, and no older backup is needed any more: " + command}
 }
 

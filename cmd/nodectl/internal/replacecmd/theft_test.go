@@ -31,7 +31,7 @@ func TestTheAdviceAfterATheftFitsWhatIsLeft(t *testing.T) {
 		`.*further keys.*\n`:           {"c", removed, nil, slices.Repeat(finished, mostExposed/2)},
 	} {
 		got := strings.Join(given.advice(), "\n")
-		if !regexp.MustCompile(`^.*api-cert-key.*\n` + want + `.*nodectl audit$`).MatchString(got) {
+		if !regexp.MustCompile(`^.*api-cert-key.*\n` + want + `.*cluster refresh\n.*nodectl audit$`).MatchString(got) {
 			t.Errorf("want %s:\n%s", want, got)
 		}
 	}
