@@ -43,6 +43,8 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 	if len(status.RebuiltFrom) > 0 {
 		r.Next = []string{
 			"repeat the revocations that are newer than the backup",
+			"check each node's audit sinks: a backup does not have the nodes' settings",
+			"if a rekey was under way, or an escrow file was lost or its owner has left: nodectl cluster change --rekey",
 			"give the new cluster file to clients with a key file; tokens and logins need only the address",
 			"delete the escrow files and escrow keys from the nodes",
 			"when every key works, wipe the former devices: they have the same DKEK",
@@ -84,7 +86,7 @@ func whoKeepsWhat(status api.Status, author string) []string {
 			strings.Join(e.People, ", ")+": their own escrow file and escrow key, in two different places",
 			author+": other people's escrow files only until they have checked them")
 	}
-	return keep
+	return append(keep, "each node's administrator: its config.yaml, since no backup has the audit sinks and other settings")
 }
 
 // addLosses says which losses the cluster survives, and which it does not.

@@ -156,6 +156,9 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 			fmt.Errorf("%s for the DKEK %v, and %s needs the DKEK %s", what, kcv, r.Backup, r.kcv()))
 	}
 	exposed := kcv != proven.KCV
+	if exposed && view.RekeyCounts().NotRewrapped == 0 {
+		r.warn("the newer DKEK %v opens every key too: if you have its escrow files, use those", proven.KCV)
+	}
 	for d := range view.FormerDevices() {
 		exposed = exposed || d.Lost != "" && d.Exposure(view).KCV == kcv
 	}

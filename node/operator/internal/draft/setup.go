@@ -219,7 +219,8 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *en
 				found = p
 			}
 		} else if p.State == api.PlanRunning && !p.Mine {
-			conflictErr = hints.With("compare the node codes, files and flags with "+p.Author,
+			conflictErr = hints.With("compare the node codes, files and flags with "+p.Author+
+				"; escrow files must have the same sharing, which nodectl dkek check shows",
 				fmt.Errorf("the plan of %s differs from your command in %s", p.Author, difference))
 		}
 	}
