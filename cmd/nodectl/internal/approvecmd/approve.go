@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -76,6 +77,9 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		return cli.Usage("--yes needs the whole ID")
 	}
 	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+		if plancmd.IsID(name) {
+			name = strings.ToLower(name)
+		}
 		switch ceremony, err := isCeremony(ctx, s, name); {
 		case err != nil:
 			return err

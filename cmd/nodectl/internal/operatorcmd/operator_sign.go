@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -76,6 +78,10 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 		return err
 	}
 	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
+	isSigner := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public) == approval.Operator }
+	if file != nil && file.Operators != nil && statement.LogKey == "" && !slices.ContainsFunc(file.Operators.Operators, isSigner) {
+		a.Say("warning: your cluster file has no operator with your key, so the node may refuse this signature")
+	}
 	content, err := json.MarshalIndent(signed, "", "  ")
 	if err != nil {
 		return err
