@@ -230,7 +230,7 @@ simulate-seeded: ## the same on one core, where the seed also fixes the order of
 stalls: STALLED ?= ./node/... ./transport
 stalls: COUNT ?= 1
 stalls: ## the tests of the packages STALLED (./node/... ./transport), COUNT (1) times, while goroutines stall at random
-	go run ./internal/dev/seeded -stalls -count=$(COUNT) -p=6 -parallel=8 -timeout=60m $(STALLED)
+	$(ALL) go run ./internal/dev/seeded -stalls -count=$(COUNT) -p=6 -parallel=8 -timeout=60m $(STALLED)
 
 mutants: deps ## removes each guard of internal/dev/mutant/testdata, and checks that its test fails
 	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/dev/repotest

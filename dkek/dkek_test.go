@@ -8,6 +8,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -29,6 +30,7 @@ func xor(secrets ...[]byte) []byte {
 // Any t holders give the XOR of what the dealers dealt, for all n and t. The result is the same as
 // with hashicorp's own Combine of every dealer's sub-shares.
 func TestAnyQuorumGivesTheXOROfAllDealersSecrets(t *testing.T) {
+	testtier.Long(t)
 	rapid.Check(t, func(r *rapid.T) {
 		n := rapid.IntRange(2, dkek.MaxHolders).Draw(r, "n")
 		threshold := rapid.IntRange(2, n).Draw(r, "t")
@@ -104,6 +106,7 @@ func TestProofQuorumsOfAFreshDealingAgree(t *testing.T) {
 // The DKEK stays the same in any chain of reshares, where n and t change each time and only t of
 // the old holders deal.
 func TestReshareChainKeepsTheDKEK(t *testing.T) {
+	testtier.Long(t)
 	rapid.Check(t, func(r *rapid.T) {
 		n := rapid.IntRange(1, 6).Draw(r, "n")
 		threshold := rapid.IntRange(1, n).Draw(r, "t")

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -305,6 +306,7 @@ func TestEveryFlippedBitOfAShareFile(t *testing.T) {
 }
 
 func TestEveryFlippedBitOfARelease(t *testing.T) {
+	testtier.Long(t)
 	s := deal(t, firstPlan(2, 2), nil)
 	for _, suite := range []dkek.Suite{dkek.Hybrid(), dkek.X25519(), dkek.P256()} {
 		key := newKey(t, suite)

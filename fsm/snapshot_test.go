@@ -8,6 +8,7 @@ import (
 	"testing/iotest"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func written(t testing.TB, m *fsm.Machine) []byte {
@@ -23,6 +24,7 @@ func written(t testing.TB, m *fsm.Machine) []byte {
 // A snapshot with any one byte changed, cut anywhere, or with anything after its end
 // is refused, and the state stays unchanged.
 func TestDamagedSnapshotIsRefused(t *testing.T) {
+	testtier.Long(t)
 	small := newLab(t)
 	small.init(fsm.Policy{})
 	good := written(t, small.machine)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -18,6 +19,7 @@ import (
 // A member starts with an empty data folder, and was not removed. The refusal of a reshare names this
 // cause, and the commands. The member works again with its folder, or after it was removed and has joined.
 func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := clustertest.Start(t, 3, nodetest.Options{Hosted: true})

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -14,6 +15,7 @@ import (
 // A joining node needs only the operator sets from the one in its token on. All sets
 // together can become too large for an answer, which would prevent every join.
 func TestJoinAfterManyGoverns(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -60,6 +61,7 @@ func TestAProgramWaitsForNoElectionBeforeItHasItsLog(t *testing.T) {
 
 // A node that does not know the key of the log has accepted a rule for it, or has disabled it.
 func TestApproversLetALogStartAgain(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, stop := range []string{"rule", "disable", "delete"} {
 		synctest.Test(t, func(t *testing.T) {

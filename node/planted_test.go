@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -50,6 +51,7 @@ func TestNoSecretLeaves(t *testing.T) {
 // The same for a DKEK that is imported and exported: for the shares in its files, what each dealer
 // deals of them, the keys and partials of the files that are written, and the DKEK itself.
 func TestNoImportedSecretLeaves(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	l := startLife(t, nodetest.Options{Blank: true})

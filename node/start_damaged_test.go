@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -16,6 +17,7 @@ import (
 // start: it would be another node, or trust nobody. The error names the file and what to
 // do. The node changes nothing, and starts once the file is back.
 func TestAMissingFileRefusesTheStart(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	c := nodetest.StartWith(t, 1, nodetest.Options{Dir: t.TempDir()})
 	m := c.Members[0]
@@ -79,6 +81,7 @@ func TestADamagedMemoryOfTheMembersIsLeftAside(t *testing.T) {
 // If a node's data folder is not mounted, the node has an empty one, and would be a new
 // node with an old device. It reports that before anybody lets it join.
 func TestAnEmptyFolderBesideAUsedDeviceIsTold(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	f := clustertest.Start(t, 1, nodetest.Options{})

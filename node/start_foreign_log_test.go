@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -14,6 +15,7 @@ import (
 
 // A node refuses the log or snapshot of another node, even if all of it is undamaged.
 func TestAForeignLogIsRefused(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	ours := nodetest.StartWith(t, 2, nodetest.Options{Dir: t.TempDir(), Blank: true})

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -124,6 +125,7 @@ func (g *gossips) close() {
 }
 
 func TestGossipFindsEverybody(t *testing.T) {
+	testtier.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1", "10.0.0.2", "10.0.0.3")
 		g := newGossips(r)

@@ -157,6 +157,7 @@ func TestAge(t *testing.T) {
 
 // age reports errors in words that help.
 func TestErrors(t *testing.T) {
+	testtier.Long(t)
 	folder := setUp(t)
 	if _, err := run(t, "", "age-plugin-keycustodian", "files/other"); err == nil || !strings.Contains(err.Error(), "files/other") {
 		t.Errorf("a missing key: %v", err)
@@ -175,6 +176,7 @@ func TestErrors(t *testing.T) {
 
 // If the client's key has a passphrase, age asks for it, or it comes from a file.
 func TestPassphrase(t *testing.T) {
+	testtier.Long(t)
 	folder := setUp(t)
 	identities, err := run(t, "", "age-plugin-keycustodian", "files/backup")
 	if err != nil {

@@ -14,10 +14,12 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // All examples in the help and in the code blocks of the manual are valid command lines.
 func TestExamplesAreUnderstood(t *testing.T) {
+	testtier.Long(t)
 	var pages []string
 	for _, pattern := range []string{"docs/*.md", "docs/*/*.md", "README.md", "docker/README.md"} {
 		matches, err := filepath.Glob("../../" + pattern)

@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 const inputsFile = "testdata/inputs.list"
@@ -62,6 +63,7 @@ var secretForms = map[string][]string{
 // Every flag, argument, setting and variable is classified in inputsFile. Each one that names a secret
 // gets secrets in place of their paths, and the output must not repeat them.
 func TestNoInputRepeatsASecret(t *testing.T) {
+	testtier.Long(t)
 	content, err := os.ReadFile(inputsFile)
 	if err != nil {
 		t.Fatal(err)

@@ -4,6 +4,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // The API has no access control, so only loopback addresses are accepted.
@@ -35,6 +37,7 @@ func TestAProcessWithoutItsSealSecretEnds(t *testing.T) {
 
 // A process ends and says why if its flags do not fit its data.
 func TestAProcessUnderOtherFlags(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	c := startCluster(t, "sealed", "a")
 	c.must(c.nodes[0], "GET", "/values/", nil) // waits until it leads

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm/helper"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // The requests that the tests' helpers know. Any other request is returned unchanged.
@@ -352,6 +353,7 @@ func TestCrash(t *testing.T) {
 
 // A helper that always crashes is soon not started again for a while, and calls fail at once.
 func TestCrashLoop(t *testing.T) {
+	testtier.Long(t)
 	for _, service := range []string{"broken", "test"} {
 		t.Run(service, func(t *testing.T) {
 			starts := filepath.Join(t.TempDir(), "starts")

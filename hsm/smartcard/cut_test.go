@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
@@ -31,6 +32,7 @@ func (e *emulated) pullAt(n int, after bool) {
 // If the card is removed at any command while a key is made or unwrapped, the card has either
 // no key or a complete one with its tag. The operation can then be repeated.
 func TestPulled(t *testing.T) {
+	testtier.Long(t)
 	describes := applet.Quirks{Describes: true}
 	for _, c := range []struct {
 		keyType hsm.KeyType

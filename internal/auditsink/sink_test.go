@@ -21,6 +21,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func must[T any](value T, err error) T {
@@ -183,6 +185,7 @@ const rfc5424 = `<86>1 \d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z a keycustodian-aud
 
 // A daemon that closes the connection may not have read the last batch, so it gets it again.
 func TestSyslogOverTCP(t *testing.T) {
+	testtier.Long(t)
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	s := open(t, "syslog+tcp://"+listener.Addr().String())
 	mustSend(t, s, "1", "2")

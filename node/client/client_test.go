@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -236,6 +237,7 @@ func standingStill(t *testing.T, route string, first func()) (f *fake, release f
 // The client gives up a node that stands still and asks the next one. It does not give up a
 // slow node.
 func TestSilence(t *testing.T) {
+	testtier.Long(t)
 	asked := make(chan struct{})
 	var once sync.Once
 	still, release := standingStill(t, api.KeyRotate, func() {})
@@ -452,6 +454,7 @@ func TestAKeyIsMadeWhereADeviceWorks(t *testing.T) {
 // A sign of life has a connection of its own. So it does not make the outcome of a change
 // unknown that was never connected.
 func TestASignOfLifeIsNoConnection(t *testing.T) {
+	testtier.Long(t)
 	held := make(chan net.Conn, 1)
 	f := start(t, map[string]answer{api.HealthAlive: func(http.ResponseWriter, *http.Request) {
 		(<-held).Close()

@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -26,6 +27,7 @@ import (
 // Whatever happens to the node that a client asks, another node signs soon, and later
 // requests go to that one at once.
 func TestNobodyWaitsForANodeInTrouble(t *testing.T) {
+	testtier.Long(t)
 	always := func(op hsmtest.Op, flavour hsmtest.Flavour, err error) hsmtest.Plan {
 		return hsmtest.Plan{Op: op, Times: -1, Flavour: flavour, Err: err}
 	}

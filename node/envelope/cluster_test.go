@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/envelope"
@@ -20,6 +21,7 @@ func init() { custodian = newFake("1") }
 // A sealer works the same with a node in the program and with a client of it. Each opens what
 // the other has sealed, before a rotation and after it.
 func TestACustodianIsANodeOrAClient(t *testing.T) {
+	testtier.Long(t)
 	cluster := nodetest.Start(t, 1)
 	member := cluster.Members[0]
 	remote, err := client.New(client.Config{

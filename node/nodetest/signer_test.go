@@ -23,6 +23,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -49,6 +50,7 @@ var signers = sync.OnceValue(func() map[string]crypto.Signer {
 
 // Code that accepts a private key of the standard library accepts a key of a cluster too.
 func TestKeysStandForPrivateOnes(t *testing.T) {
+	testtier.Long(t)
 	for name, key := range signers() {
 		t.Run(name, func(t *testing.T) {
 			for _, algorithm := range algorithms(key) {

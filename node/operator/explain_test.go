@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -84,6 +85,7 @@ func (s shownFields) check(t *testing.T, excused map[string]string) {
 }
 
 func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		op, shown := operator.New(nodetest.Start(t, 1).OperatorConfig(0)), shownFields{}

@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -26,6 +27,7 @@ func addingLogin(q api.ClientAddRequest) []operator.Change {
 }
 
 func TestARebuildKeepsLoginOptions(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.apply(addingLogin(loginWithOptions()))
 		s.former, s.setup.From.Backup = s.service(), s.backUp()

@@ -26,6 +26,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -221,6 +222,7 @@ func despiteInterruptions(ctx context.Context, command func(context.Context, fun
 }
 
 func TestACardMovesInDespiteInterruptions(t *testing.T) {
+	testtier.Long(t)
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		s.entering(s.card.shares, func(ctx context.Context, f *founder) error {
 			return despiteInterruptions(ctx, func(ctx context.Context, progress func(int, string)) error {
@@ -234,6 +236,7 @@ func TestACardMovesInDespiteInterruptions(t *testing.T) {
 
 // The card fails between a key and its certificate. Then its node is killed, and the plan expires.
 func TestAnAdoptionIsFinishedByANewPlan(t *testing.T) {
+	testtier.Long(t)
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		s.setup.Lifetime = 2 * time.Minute
 		s.card.unreadable.Store(true)
@@ -298,6 +301,7 @@ func TestTheInventoryOfASlowCardGoesOn(t *testing.T) {
 
 // A rekey asks MayRefill before it begins.
 func TestWhatStaysInACardBlocksItsErasure(t *testing.T) {
+	testtier.Long(t)
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		s.moveIn()
 		wantText(t, clustertest.DeviceOf(s.nodes[0].Node).MayRefill(t.Context()), "in slot 5 an object that is nowhere else")
@@ -305,6 +309,7 @@ func TestWhatStaysInACardBlocksItsErasure(t *testing.T) {
 }
 
 func TestNoMistakeErasesTheCard(t *testing.T) {
+	testtier.Long(t)
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		ctx, alice, wrong := t.Context(), s.people[0], s.setup
 		wrong.DKEK = nil
@@ -367,6 +372,7 @@ func TestKeptCardsProveNoWrongShare(t *testing.T) {
 }
 
 func TestKeysMoveOutDespiteInterruptions(t *testing.T) {
+	testtier.Long(t)
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		s.moveIn()
 		op, folder := s.connect(s.people[0]), t.TempDir()

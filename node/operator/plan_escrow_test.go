@@ -11,6 +11,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -34,6 +35,7 @@ func TestNobodyFollowsAPlanThatGivesTheirShareToAnotherKey(t *testing.T) {
 }
 
 func TestACancelledPlanStoresNoEscrowFile(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})

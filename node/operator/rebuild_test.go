@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -209,6 +210,7 @@ func (s *lostSite) checkService() {
 }
 
 func TestARebuildGoesOnAfterEveryInterruption(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		s.rebuild(s.runWithInterruptions)
@@ -232,6 +234,7 @@ func TestARebuildGoesOnAfterEveryInterruption(t *testing.T) {
 }
 
 func TestARebuildIsFinishedByNewPlans(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		s.setup.Lifetime = 2 * time.Minute
@@ -393,6 +396,7 @@ func TestARebuildDoesNotEndWithOtherKeys(t *testing.T) {
 }
 
 func TestARebuildSignsNoOtherTerms(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		s.both(s.until(dkekStep - 1))
@@ -437,6 +441,7 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 }
 
 func TestARebuildDoesNotEndWithoutARule(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		s.setup.From.WithoutClients = []string{"dave"} // so that the operators alone can remove the rule
@@ -465,6 +470,7 @@ func TestABackupOfAnUnfinishedRebuildDoesNotCount(t *testing.T) {
 }
 
 func TestARebuildTakesNoDKEKIntoAClusterThatUsesKeys(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t) // for cluster init with dual control
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
@@ -486,6 +492,7 @@ func TestARebuildTakesNoDKEKIntoAClusterThatUsesKeys(t *testing.T) {
 }
 
 func TestARehearsalSaysWhatComesBack(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		rehearse := func(file operator.EscrowFile) error {
 			lines, err := operator.New(operator.Config{}).RehearseRebuild(t.Context(), s.setup.From.Backup, file)

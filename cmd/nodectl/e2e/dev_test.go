@@ -318,6 +318,7 @@ func zombie(pid int) bool {
 // A node with the wrong seal secret starts sealed. It answers health on its socket, says what
 // is missing, and goes on once it gets the right secret.
 func TestRunStartsSealed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	program := realBinary(t)
 	dir := t.TempDir()

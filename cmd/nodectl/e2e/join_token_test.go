@@ -54,6 +54,7 @@ func TestATokenNamesAMemberThatAnswers(t *testing.T) {
 // An operator's cluster file follows a member whose former key proves its new one. So a token that is
 // made after rotations names the present key.
 func TestATokenFollowsRotatedKeys(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartNodes(t, 1)
 	first := p.Nodes[0]

@@ -13,10 +13,12 @@ import (
 	"github.com/google/pprof/profile"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func TestProfilesHaveOnlyCallStacks(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartCluster(t, 1)
 	n, out := p.Nodes[0], p.Path("node.pprof")
@@ -64,6 +66,7 @@ func readProfile(t *testing.T, path string) ([]byte, *profile.Profile) {
 }
 
 func TestProfilesOfASealedNodeAreBounded(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartNodes(t, 1)
 	n := p.Nodes[0]

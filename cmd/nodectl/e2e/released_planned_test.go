@@ -60,6 +60,7 @@ func TestReleasedExportApplies(t *testing.T) {
 
 // The tokens, logins and sessions of a release work until they end. Its nodes' copy of an issuer's keys is used.
 func TestReleasedTokensAndLoginsWork(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, age := range []time.Duration{0, 7001 * 24 * time.Hour} {
 		t.Run(age.String(), func(t *testing.T) { eachSample(t, "planned.tar.gz", func(s sample) { s.checkClients(age) }) })
@@ -94,6 +95,7 @@ func (s sample) checkClients(age time.Duration) {
 // With a release's node code and person files, the author finds the interrupted plan in the journal. Both operators
 // finish it without a second review.
 func TestReleasedPlanIsResumed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	eachSample(t, "planned.tar.gz", func(s sample) {
 		s.startPlanned(0)

@@ -11,6 +11,7 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/tag"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	keyage "github.com/keycustodian/keycustodian/node/agent/age"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -92,6 +93,7 @@ func TestVersions(t *testing.T) {
 // Files for other recipients are left to their identities. The cluster is asked only if a
 // stanza may be for one of its keys.
 func TestFilesOfOthers(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	identity, _ := newIdentity(t)
 	another, _ := newIdentity(t)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 )
 
@@ -45,6 +46,7 @@ func serve(q *Queue, width, callers int, takes, lasts time.Duration) float64 {
 
 // A queue finds out how many operations a device does at a time, also if that changes.
 func TestWidthIsFound(t *testing.T) {
+	testtier.Long(t)
 	for _, width := range []int{1, 2, 3, 5, 16} {
 		t.Run(fmt.Sprint(width), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -63,6 +64,7 @@ func (r *rekeying) rebuild(files []*dkek.Secret, backup []byte) {
 
 // Two of three nodes are lost at a step of a rekey. Everything gives the same advice, and following it brings the keys back.
 func TestTheAdviceBringsTheKeysBack(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	for _, row := range clustertest.AnyOf(t, []struct {

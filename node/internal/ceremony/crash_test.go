@@ -145,6 +145,7 @@ func TestTheReportAfterACrashNamesTheSharesThatWereCombined(t *testing.T) {
 // Rows 5, 6, 10, 11 and 12 for a provision. A holder that dies repeats the same release.
 // A recipient that dies has lost its key, unless its device already has the DKEK.
 func TestCrashInProvision(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
 		"release committed":  fsm.OutcomeSuccess,

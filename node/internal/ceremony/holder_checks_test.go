@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -17,6 +18,7 @@ import (
 // Each case fails exactly one of the checks that a holder makes of an approved ceremony.
 // The message shows which check refused.
 func TestHolderChecksWhatWasApproved(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	if clustertest.UnderRace {
 		t.Skip("forges the state of running nodes: see clustertest.UnderRace")

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
@@ -185,6 +186,7 @@ func TestImportOfAnotherDKEKThanApproved(t *testing.T) {
 // Rows 3 and 4 of the crash table for an import, and the rows of its recipients. Entered
 // shares are only in memory, so they are entered again, or the import is opened again.
 func TestCrashInImport(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for point, want := range clustertest.AnyCase(t, map[string]fsm.Outcome{
 		"dealt":             fsm.OutcomeLost, // it is a recipient too

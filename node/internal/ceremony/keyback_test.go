@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -269,6 +270,7 @@ func TestDrillOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 // The key that must come back is one that the scratch device supports. If it supports none,
 // nothing shows that the shares are the DKEK, and the ceremony says what is missing.
 func TestReshareFromFilesInADeviceThatDoesNotDoEveryKey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for name, want := range map[string]struct {

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -32,6 +33,7 @@ func (r *rekeying) warnsOfLostDevice(want bool) {
 
 // A lost device is a weakness while a live key was ever under its DKEK.
 func TestTheWarningOfALostDeviceEnds(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -40,6 +41,7 @@ func wantWeakness(t *testing.T, c *nodetest.Cluster, want string) {
 
 // The backup has the stolen device with the former DKEK, and it was refilled afterwards.
 func TestARestoreCallsNoStolenDKEKFormer(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	for _, during := range []bool{false, true} {
@@ -72,6 +74,7 @@ func TestARestoreCallsNoStolenDKEKFormer(t *testing.T) {
 
 // The node got the shares of the new DKEK, and was stolen before it could report its refilled device.
 func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	for _, version := range []uint64{fsm.ExposureSince - 1, fsm.ExposureSince} {
@@ -302,6 +305,7 @@ func TestARestoredHostNamesARemovedClient(t *testing.T) {
 
 // The refilled devices still hold the keys, which have no blob under their DKEK in that backup.
 func TestStatusAfterARestoreFromBeforeATheft(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

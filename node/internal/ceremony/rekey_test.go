@@ -146,6 +146,7 @@ func TestCrashInRekey(t *testing.T) {
 }
 
 func TestPowerCutAfterEachStepOfARekey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
@@ -164,6 +165,7 @@ func TestPowerCutAfterEachStepOfARekey(t *testing.T) {
 
 // While a rewrap is due, nothing that the keys depend on is given up.
 func TestWhatWaitsForTheRewrap(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
@@ -212,6 +214,7 @@ func TestWhatWaitsForTheRewrap(t *testing.T) {
 
 // A writer that commits wrong blobs is found out, and another one repairs them.
 func TestTheCheckerFindsWrongBlobs(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
@@ -344,6 +347,7 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 }
 
 func TestWhatBlocksARekey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for want, c := range clustertest.AnyCase(t, map[string]struct {
 		options nodetest.Options

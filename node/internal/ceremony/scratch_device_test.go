@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -296,6 +297,7 @@ func TestNoShareForAnotherScratchDevice(t *testing.T) {
 // If a token still has the DKEK, for example because it was removed before it was erased,
 // it is erased when it is back: by the same process or the next one.
 func TestScratchDeviceIsErasedLater(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for name, restart := range map[string]bool{"same process": false, "next process": true} {
 		t.Run(name, func(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -20,6 +21,7 @@ import (
 // Every node says so, of the ceremony and in its status, and none tells people to create a DKEK
 // while one is being created.
 func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
@@ -85,6 +87,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 // After a wrong SO-PIN was entered, everybody sees that the device has rejected it, until somebody
 // enters another one.
 func TestARejectedSOPINStaysVisible(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, m, _, _ := startGiven(t, false)

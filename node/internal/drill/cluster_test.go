@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -145,6 +146,7 @@ func (f *fixture) openGovern(expires time.Duration) *fsm.Ceremony {
 }
 
 func TestDrillsFollowTheSchedule(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, 3)
@@ -204,6 +206,7 @@ func TestDrillsFollowTheSchedule(t *testing.T) {
 }
 
 func TestNoDrillThatCannotSucceed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, 2) // both shares are needed
@@ -244,6 +247,7 @@ func TestNoDrillThatCannotSucceed(t *testing.T) {
 // The last successful drill stays known when its ceremony is forgotten: after a restart, and at a node
 // that joins later.
 func TestLastDrillOutlastsItsCeremony(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := start(t, 1)

@@ -93,6 +93,7 @@ func showsNone(c *nodetest.Cluster, m *nodetest.Member, want string) {
 }
 
 func TestOnlyAWrittenEscrowCounts(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -53,6 +54,7 @@ func TestABackupIsOfTheNewestState(t *testing.T) {
 }
 
 func TestABackupCountsWhenItIsConfirmed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, version := range []uint64{fsm.AutomaticVersion, fsm.CommandVersion} {
 		synctest.Test(t, func(t *testing.T) {

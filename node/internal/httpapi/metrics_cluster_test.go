@@ -73,6 +73,7 @@ func metricsAreDocumented(t *testing.T, scrape string) {
 
 // Gossip notices that a member is gone, and the metrics show it.
 func TestMetricsShowGossip(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -94,6 +95,7 @@ func TestMetricsShowGossip(t *testing.T) {
 // If only the connection between two members is cut, the metrics show it, although gossip
 // takes another way.
 func TestMetricsShowACutBetweenTwo(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

@@ -52,6 +52,7 @@ func TestAForwardedUseLeavesALateNode(t *testing.T) {
 
 // A use may take long in every device. Then not all devices are asked for each use.
 func TestASlowUseIsForwardedOnce(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})
@@ -77,6 +78,7 @@ func TestASlowUseIsForwardedOnce(t *testing.T) {
 
 // The same holds for a slow key among others that are fast and used far more often.
 func TestASlowUseAmongFastOnesIsForwardedOnce(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})

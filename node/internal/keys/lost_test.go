@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -204,6 +205,7 @@ func TestAdoptionReturnsVersionsToTheirKeys(t *testing.T) {
 }
 
 func TestAnAdoptedVersionKeepsItsRule(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		h.create("vault", hsm.AES256)
 		b := h.backup()
@@ -303,6 +305,7 @@ func TestLostNamesAndNumbersAreNotGivenAgain(t *testing.T) {
 }
 
 func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		h.create("k", hsm.AES256)
 		b := h.backup()
@@ -346,6 +349,7 @@ func TestARepeatedAdoptionWaitsForItsRecord(t *testing.T) {
 }
 
 func TestRotationsAtOnceLabelTheirObjects(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		h.create("k", hsm.AES256)
 		b := h.backup()
@@ -368,6 +372,7 @@ func TestRotationsAtOnceLabelTheirObjects(t *testing.T) {
 }
 
 func TestAnImportedBackupKeepsNumbers(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		ctx := t.Context()
 		empty := h.backup()

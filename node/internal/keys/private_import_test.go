@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -84,6 +85,7 @@ func TestAPrivateKeyIsImportedAgainAfterARestore(t *testing.T) {
 }
 
 func TestASecondImportOfABackupKeepsWhatWasEnded(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		ctx, empty := t.Context(), h.backup()
 		for _, name := range []string{"deleted", "ended", "later"} {

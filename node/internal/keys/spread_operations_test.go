@@ -154,6 +154,7 @@ func TestDevicesShareEveryOperation(t *testing.T) {
 // A request with a thousand digests is shared by the devices. The signatures come in the order of the
 // digests, and none is made twice. Nothing is added to the replicated log.
 func TestDevicesShareABatch(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 30 * time.Millisecond

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
@@ -59,6 +60,7 @@ func (r *rows) Get(_ context.Context, id [16]byte) ([]byte, error) {
 }
 
 func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f, ctx := start(t, nodetest.Options{}), waiting(t.Context())

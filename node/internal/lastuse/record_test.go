@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -15,6 +16,7 @@ func useOf(key int) Event {
 }
 
 func TestRecordIsBoundedAndSaysWhatItForgot(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	const keys = 2 * maxUsed
 	r := newRecord(0)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -38,6 +39,7 @@ func makeLeader(c *nodetest.Cluster, m *nodetest.Member) {
 }
 
 func TestAMemberCatchesUpThatMissedTheLeadersJoin(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for name, tc := range map[string]struct{ replace, rotate bool }{

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -18,6 +19,7 @@ import (
 // A member that leaves, or is removed while it runs, stops, reports why, and cannot start
 // again. The others continue, even if the member was their leader.
 func TestLeave(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for name, who := range map[string]func(c *nodetest.Cluster) *nodetest.Member{
 		"the leader": (*nodetest.Cluster).Leader, "a follower": (*nodetest.Cluster).Follower,

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -61,6 +62,7 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 }
 
 func TestARestoreReturnsToTheEnabledVersion(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for _, want := range []uint64{fsm.AutomaticVersion, fsm.CommandVersion} {

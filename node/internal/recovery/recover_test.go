@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -241,6 +242,7 @@ func TestRecoverLosesKnownEntriesOnlyIfAccepted(t *testing.T) {
 // After a crash between the last steps there is the former log or the new one, and the
 // same command finishes the recovery.
 func TestRecoverIsFinishedAfterACrash(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	dir := t.TempDir()

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -228,6 +229,7 @@ func TestRestoreOverALogThatDoesNotRead(t *testing.T) {
 // Whole machines are lost, including their devices. Copies of the small files of their
 // data folders and the seal secrets are enough: every device is filled again.
 func TestRestoreOnNewMachines(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	clustertest.NeedsOwnRaft(t)

@@ -19,6 +19,7 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -372,6 +373,7 @@ func TestRestoreRefusesAPlanThatKnowsLessOfTheShares(t *testing.T) {
 // A member that was not restored may still have its old log. It does not bring back the
 // former state, but follows the others.
 func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	clustertest.NeedsOwnRaft(t)
@@ -477,6 +479,7 @@ func TestRestoreOverForgedNumbers(t *testing.T) {
 
 // If the backup's own state refuses a restore at the very end, no file has changed.
 func TestARestoreThatTheStateRefusesChangesNothing(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	c := nodetest.StartWith(t, 3, nodetest.Options{Dir: t.TempDir()})

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -197,6 +198,7 @@ func (w *world) refutePlans(c claim) string {
 
 // Few seeds begin a rekey in a rebuilt cluster, whose keys the files of the former cluster still open.
 func TestFilesOfAnImportedDKEKCountUntilTheDrop(t *testing.T) {
+	testtier.Long(t)
 	rekeying := false
 	do := func(w *world) {
 		var key api.Key

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -36,6 +37,7 @@ func (h spoken) Write(p []byte) (int, error) { h <- string(p); return len(p), ni
 
 // Slow work without a node is reported too.
 func TestUnlockingAKeyFileSaysSo(t *testing.T) {
+	testtier.Long(t)
 	if testing.Short() {
 		t.Skip("takes long: a passphrase")
 	}

@@ -12,11 +12,13 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // A node ends with the exit code of each row of docs/repair/repair-start.md. When the file is as it was, the check passes,
 // and the same node starts again.
 func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
+	testtier.Long(t)
 	m := newMachine(t)
 	must := func(err error) {
 		t.Helper()

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -172,6 +173,7 @@ func TestDiagnoseBlamesNobodyByAnothersWord(t *testing.T) {
 // A caller with little time learns what was answered in time, and that the other nodes were not
 // heard.
 func TestDiagnoseTellsWhatItHeardInTime(t *testing.T) {
+	testtier.Long(t)
 	quick, slow := newTeller(t, "quick"), newTeller(t, "slow")
 	quick.tell(quick.says.Load().Node, quick.Endpoint, slow.Endpoint)
 	ended := make(chan struct{})

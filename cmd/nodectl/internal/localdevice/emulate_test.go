@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // overheard is the output of a command while it runs.
@@ -68,6 +69,7 @@ func inserted(t *testing.T, reader net.Listener) net.Conn {
 // A card connects to its reader again when the reader comes back. It ends when it is told to,
 // and is the same card the next time.
 func TestEmulate(t *testing.T) {
+	testtier.Long(t)
 	dir := t.TempDir() + "/card"
 	reader, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

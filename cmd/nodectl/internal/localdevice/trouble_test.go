@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // ward is where tests cause errors: it has a folder with PINs, and runs nodectl.
@@ -296,6 +297,7 @@ var tokenTroubles = []string{
 
 // Every row of the table has nodectl's own words, every error has a row, and the row's advice helps.
 func TestTroubleshooting(t *testing.T) {
+	testtier.Long(t)
 	if testing.Short() {
 		t.Skip("takes long: cards that are initialised")
 	}
