@@ -97,5 +97,5 @@ func goOn(ctx context.Context, a *cli.App, o *offline) error {
 		return err
 	}
 	return a.Done(plan, "incarnation %d has begun: check nodectl cluster status, "+
-		"and the objects quarantined with nodectl device quarantine", statement.Incarnation)
+		"and the quarantined objects with nodectl device quarantine", statement.Incarnation)
 }

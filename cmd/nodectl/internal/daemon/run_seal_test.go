@@ -17,7 +17,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -115,7 +114,6 @@ func (m *machine) nodectl(args ...string) ([]byte, int) {
 // A daemon without its seal secret starts sealed and waits on its socket. Once it has the
 // secret, it opens its device and goes on.
 func TestRunWaitsForItsSeal(t *testing.T) {
-	testtier.Long(t)
 	m := newMachine(t)
 	seal, other := m.newSeal("seal"), m.newSeal("other")
 	systemd, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: filepath.Join(m.dir, "notify"), Net: "unixgram"})
@@ -136,7 +134,7 @@ func TestRunWaitsForItsSeal(t *testing.T) {
 			t.Errorf("systemd is told %q, %v: want %q", buffer[:n], err, want)
 		}
 	}
-	if n := m.start("--seal-source", "prompt"); n.State != api.StateSealed || !strings.Contains(n.Missing, "seal enter") {
+	if n := m.start("--seal-source", "prompt"); n.State != api.StateSealed || !strings.Contains(n.Missing, "device enter seal") {
 		t.Fatalf("it starts %s: %s", n.State, n.Missing)
 	}
 	told("READY=1\nSTATUS=sealed: ")

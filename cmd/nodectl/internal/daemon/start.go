@@ -100,11 +100,11 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 }
 
 // sealSource returns the source of the node's seal secret. For prompt the node starts sealed
-// and waits for nodectl seal enter, since a daemon has no terminal.
+// and waits for nodectl device enter seal, since a daemon has no terminal.
 func sealSource(c *settings.Config) (secret.Source, error) {
 	if c.SealSource == "prompt" {
 		return func(context.Context) (*secret.Bytes, error) {
-			return nil, errors.New("the node waits for its seal secret: nodectl seal enter")
+			return nil, errors.New("the node waits for its seal secret: nodectl device enter seal")
 		}, nil
 	}
 	return secret.ParseSource(c.SealSource, "seal-source")

@@ -20,7 +20,7 @@ The operators need it for cluster setup, cluster change or node replace.
 The node enters a cluster only by a plan that these operators approve: those of
 --operator for a new cluster, or those in the file of --cluster. It forgets them if
 it restarts before that. Then run this command again.`,
-		Example: `  nodectl --addr unix:/srv/db/socket node prepare --operator alice.person --operator bob.person
+		Example: `  nodectl --addr unix:/srv/db/socket node prepare --operator alice.person --operator bob.person --operator carol.person
   nodectl --addr unix:/srv/db/socket node prepare --cluster cluster.json`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

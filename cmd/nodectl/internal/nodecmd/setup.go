@@ -56,7 +56,7 @@ file on another disk.
 Without systemd, or with another --config, the node is started by --start-command,
 or else as a background process.`,
 		Example: `  nodectl node setup --name a --listen 10.0.0.1:7400 --seal-copy /media/usb ` +
-			`--operator alice.person --operator bob.person
+			`--operator alice.person --operator bob.person --operator carol.person
   nodectl node setup --name d --listen 10.0.0.4:7400 --seal-copy /media/usb --cluster cluster.json`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

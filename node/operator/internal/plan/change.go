@@ -50,7 +50,7 @@ func (s *Sequence) facts(step *Step, shown review.Step) Facts {
 	group := fmt.Sprint("round ", s.Round)
 	if step.Index > 0 && step.Plan.Steps[step.Index-1].Group == group {
 		first := step.Plan.Steps[step.Index-1].First
-		shown.Details = append(shown.Details, fmt.Sprintf("may run before the steps from %d on have ended", first+1))
+		shown.Details = append(shown.Details, fmt.Sprintf("runs together with step %d, and may end before it", first+1))
 	}
 	return Facts{
 		Text: shown.Text, Details: shown.Details, Final: shown.Final, Warnings: shown.Warnings, Group: group,
