@@ -407,10 +407,11 @@ func TestAReplacementWaitsForDrills(t *testing.T) {
 func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		p, toSoftware := r.withACard()
-		toSoftware()
-		if err := r.run(p); err == nil || len(p.Steps[2].SeesDKEK) != 3 {
-			t.Errorf("%v see the DKEK: %v", p.Steps[2].SeesDKEK, err)
+		if len(p.Steps[2].SeesDKEK) != 3 {
+			t.Errorf("%v see the DKEK", p.Steps[2].SeesDKEK)
 		}
+		r.beginAlone(p)
+		toSoftware()
 		r.wantInfeasible(p, "another kind of device", "remove provision reshare backup")
 	})
 }
