@@ -92,7 +92,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 			m := f.Leader()
 			m.Node.Close(f.T.Context()) // its host goes on
 			return m
-		}, "nodectl seal enter"},
+		}, "nodectl device enter seal"},
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

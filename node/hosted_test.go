@@ -374,7 +374,7 @@ func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 
 // A host that is restored from a backup also puts back its custodians. They notice it and
 // change nothing. When operators approve it, they continue in a new incarnation. Keys
-// that were made after the backup are quarantined and never deleted.
+// that were made after the backup are kept aside and never deleted.
 func TestAHostThatIsPutBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -428,7 +428,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		b := clustertest.NewBrowser(t, f.Cluster, operator.Key)
 		refused := b.Post(f.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeWrongState)
-		if said := refused.Failure(); !strings.Contains(said.Hint, "nodectl cluster resume") {
+		if said := refused.Failure(); !strings.Contains(said.Hint, "nodectl cluster go-on") {
 			t.Errorf("the error does not say what to do: %+v", said)
 		}
 		file := clustertest.Read[api.IncarnationPlan](t,
@@ -447,7 +447,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		for _, m := range f.Members {
 			f.Create(m, "new-"+m.Name, hsm.Ed25519)
 			f.Signs(m, "before")
-			f.Eventually("what was made since is quarantined", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) > 0 })
+			f.Eventually("what was made since is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) > 0 })
 		}
 	})
 }

@@ -23,7 +23,7 @@ func (im *importer) devices(ctx context.Context) error {
 	wasReplaced := im.view.IsFormer(im.kcv)
 	if wasReplaced {
 		im.warn("this cluster has the DKEK %v, which the former cluster was replacing. If it was stolen, it gives every key here, "+
-			"also new ones: replace it with nodectl cluster change --rekey, and rotate the keys only then", im.kcv)
+			"also new ones: replace it with nodectl dkek rekey, and rotate the keys only then", im.kcv)
 	}
 	for d := range im.view.FormerDevices() {
 		e, name := d.Exposure(im.view), cmp.Or(d.Serial, "without a listed serial")

@@ -83,7 +83,7 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	}
 	b.Start()
 	awaitCause(p, localdevice.Broken, b.Name, "node", []string{"nothing listens", "waits for its seal secret"})
-	awaitCause(p, localdevice.Broken, b.Name, "sealed", []string{"seal enter"}, b)
+	awaitCause(p, localdevice.Broken, b.Name, "sealed", []string{"device enter seal"}, b)
 	said := p.Nodectl(nil, "--addr", b.Socket(), "seal", "enter", "--source", "file:"+b.Seal+".away", "-o", "json")
 	if !strings.Contains(said, `"ready": true`) {
 		t.Errorf("a healthy node answers its unseal with %s", said)

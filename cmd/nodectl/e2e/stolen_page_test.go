@@ -28,7 +28,7 @@ func (r *repair) stolen() {
 	r.replaceDevice()
 	r.says(r.follow("device replace"), "which b had, still has the DKEK")
 	r.allRetired()
-	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl cluster change --rekey")
+	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl dkek rekey")
 	r.page.end()
 }
 

@@ -9,7 +9,7 @@ func Of(code api.Code) string { return byCode[code] }
 
 // LaterBackup says what to do if the program around the nodes was restored from a backup that was made before
 // they had a cluster.
-const LaterBackup = "restore the program from a backup that was made after cluster init; only then does nodectl cluster resume work. " +
+const LaterBackup = "restore the program from a backup that was made after cluster init; only then does nodectl cluster go-on work. " +
 	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted. " +
 	"If there is no such backup, the keys can be given up: stop all members, move those folders aside, and begin a new cluster with blank devices"
 

@@ -45,8 +45,7 @@ const defaultSample = 10
 func (c *Ceremonies) OpenCreate(ctx context.Context, options Options) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
 		if _, ok := view.Proven(); ok {
-			return &fsm.Error{Code: fsm.WrongState,
-				Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl cluster change --rekey"}
+			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl dkek rekey"}
 		}
 		var err error
 		o.Plan, err = drawnPlan(view, options)

@@ -15,12 +15,12 @@ import (
 const whyForeign = "it was not made by a custodian"
 
 func nothingAside(slot hsm.Slot) error {
-	return local.NotFound("slot %d holds nothing that was quarantined", slot)
+	return local.NotFound("slot %d holds nothing that was kept aside", slot)
 }
 
 // onlyCopies returns the objects whose keys would be lost if the device were initialised. A
 // device without this cluster's DKEK has no table of slots. There, these are the objects that are
-// quarantined.
+// kept aside.
 func (d *Device) onlyCopies(ctx context.Context, view *fsm.View, objects []hsm.Object) (aside []AsideObject) {
 	known := d.originalsIn(ctx, view, objects)
 	for _, o := range objects {
@@ -59,7 +59,7 @@ func (d *Device) deleteUnlisted(ctx context.Context, slot hsm.Slot, unusable err
 	return nil
 }
 
-// claimAside takes the slot of an object that is quarantined, or that is a copy of a key, if copies
+// claimAside takes the slot of an object that is kept aside, or that is a copy of a key, if copies
 // is set. It refuses if the slot holds no such object any more, or if the state may still lack the
 // object's key.
 func (s *Slots) claimAside(slot hsm.Slot, copies bool) (aside SlotContent, err error) {
@@ -76,7 +76,7 @@ func (s *Slots) claimAside(slot hsm.Slot, copies bool) (aside SlotContent, err e
 	return *c, nil
 }
 
-// DeleteAside deletes an object that was quarantined, or another program's copy of a key. The caller
+// DeleteAside deletes an object that was kept aside, or another program's copy of a key. The caller
 // has checked that it may.
 func (d *Device) DeleteAside(ctx context.Context, slot hsm.Slot) error {
 	if err := d.slots.Open(ctx); err != nil {
@@ -93,7 +93,7 @@ func (d *Device) DeleteAside(ctx context.Context, slot hsm.Slot) error {
 	return d.Sync(ctx)
 }
 
-// WrapAside wraps an object that was quarantined. The object stays in the device.
+// WrapAside wraps an object that was kept aside. The object stays in the device.
 func (d *Device) WrapAside(ctx context.Context, slot hsm.Slot) (object hsm.Object, blob []byte, err error) {
 	if err := d.slots.Open(ctx); err != nil {
 		return object, nil, err

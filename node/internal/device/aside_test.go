@@ -73,7 +73,7 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 	}
 	f.Ready(m)
 	time.Sleep(500 * time.Millisecond) // time for a wrong sweep to delete something
-	f.Eventually("three keys are quarantined", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 3 })
+	f.Eventually("three keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 3 })
 	if n := len(f.Objects(m)); n != 4 {
 		t.Fatalf("%d objects in the device, want 4", n)
 	}
@@ -128,7 +128,7 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 		virtualtime.Sleep(2 * time.Minute)
 		aside := clustertest.CountedObjects(m.Node).Aside
 		if len(aside) != 4 {
-			t.Fatalf("quarantined: %+v", aside)
+			t.Fatalf("kept aside: %+v", aside)
 		}
 		if err := m.DeleteKey(ctx, "key-0", time.Millisecond); err != nil { // nor are they deleted together with a key
 			t.Fatal(err)

@@ -85,7 +85,7 @@ func (d *Device) MayInitialise(ctx context.Context) error {
 
 // wayToEmpty says what to do about objects that prevent an initialisation.
 func (d *Device) wayToEmpty(info hsm.Info, aside []AsideObject) string {
-	decide := "adopt or delete what nodectl device quarantine --node " + d.node.Name() + " lists"
+	decide := "adopt or delete what nodectl device aside --node " + d.node.Name() + " lists"
 	foreign := slices.ContainsFunc(aside, func(o AsideObject) bool { return o.Why == whyForeign })
 	if devicekind.Named(info.Kind).SharedWithOthers && hsm.NeedsSOPIN(d.bare) && foreign {
 		return "to keep what other programs have there, add initialised=yes to the device's URI and restart its node; otherwise " + decide

@@ -61,7 +61,7 @@ func (r slotRuns) clone() slotRuns {
 }
 
 // readRuns reads the runs of a device. A damaged file, or the file of another device, reserves no
-// slots. Then every object in the device that has no key in the state is quarantined, and none is
+// slots. Then every object in the device that has no key in the state is kept aside, and none is
 // deleted.
 func readRuns(f datadir.Files, serial string) (runs slotRuns, damage, err error) {
 	empty := slotRuns{Format: 1, Serial: serial}
@@ -92,8 +92,7 @@ func (s *Slots) foundDamaged(err error) {
 		return
 	}
 	s.damaged = fmt.Errorf("%w: the node does not know which slots of the device it has used, "+
-		"so every object in the device without a key in the state is quarantined (nodectl device quarantine); "+
-		"no key is lost, and the file is written again", err)
+		"so every object in the device without a key in the state is kept aside (nodectl device aside); no key is lost, and the file is written again", err)
 	s.device.node.Logger().Error("device: slots", "reason", s.damaged)
 }
 

@@ -172,7 +172,7 @@ func TestALateListFillsNoEmptySlot(t *testing.T) {
 	})
 }
 
-// An adoption applies only to the object that was quarantined. If another operator deletes the
+// An adoption applies only to the object that was kept aside. If another operator deletes the
 // object meanwhile and a key gets its slot, that key must not be adopted under a second name.
 func TestALateAdoptionTakesNoOtherKey(t *testing.T) {
 	t.Parallel()

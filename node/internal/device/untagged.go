@@ -79,7 +79,7 @@ func originalsAmong(versions iter.Seq[*fsm.Version], objects []untagged) map[hsm
 //   - this node's own object, if the cluster made the key and the slot is one that this node reserved;
 //   - otherwise another program's copy, if the original is live. An imported key is always a copy, even in a
 //     reserved slot, because its owner may have put it there;
-//   - otherwise an object that is quarantined.
+//   - otherwise an object that is kept aside.
 //
 // The caller holds mu.
 func (s *Slots) classifyUntagged(view *fsm.View, c SlotContent, original *fsm.Version) SlotContent {
@@ -111,7 +111,7 @@ func nameOf(view *fsm.View, version *fsm.Version) string {
 	return fmt.Sprintf("%v@%d", version.Key, version.N)
 }
 
-// isUntagged reports whether the slot has an object without a tag that is quarantined or is another program's copy.
+// isUntagged reports whether the slot has an object without a tag that is kept aside or is another program's copy.
 func (c *SlotContent) isUntagged() bool {
 	return (c.use == slotAside || c.use == slotCopy) && c.Tag == ObjectTag{}
 }
@@ -263,7 +263,7 @@ func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) (slots map[h
 	return slots, untagged
 }
 
-// Adopted is called when the key of an object that was quarantined has become a key of the cluster. Another program's
+// Adopted is called when the key of an object that was kept aside has become a key of the cluster. Another program's
 // object stays and counts as a copy, because that program finds it by its label and ID. An object that a node made is
 // deleted.
 func (d *Device) Adopted(ctx context.Context, object hsm.Object, version *fsm.Version) error {

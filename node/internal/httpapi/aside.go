@@ -27,7 +27,7 @@ func atDevice(ctx context.Context, r *request, id dkek.NodeID, order api.Operato
 		return api.Ack{}, &api.Error{
 			Code:    api.CodeBadRequest,
 			Message: "a device is changed by an order of an operator, who signs it",
-			Hint:    "nodectl signs by itself: device wipe, device quarantine",
+			Hint:    "nodectl signs by itself: device wipe, device aside",
 		}
 	}
 	q := orders.Request{Statement: order.Statement, By: fsm.Approval{Operator: operator, Signature: order.Signature}}

@@ -43,7 +43,7 @@ func TestAsideIsDecidedByAnOperator(t *testing.T) {
 			r := b.Get(c.Leader(), "/v1/device?node="+m.Name)
 			return clustertest.Read[api.DeviceDetails](t, r).Aside
 		}
-		c.Eventually("both are quarantined", func() bool { return b.Get(c.Leader(), "/v1/device?node="+m.Name).Status == 200 && len(aside()) == 2 })
+		c.Eventually("both are kept aside", func() bool { return b.Get(c.Leader(), "/v1/device?node="+m.Name).Status == 200 && len(aside()) == 2 })
 		virtualtime.Sleep(5 * time.Minute)
 		if len(aside()) != 2 {
 			t.Fatalf("aside: %+v", aside())
@@ -113,8 +113,7 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 			c.Approve(opened.ID, 1)
 			return clustertest.Ended(c, opened.ID)
 		}
-		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil ||
-			!strings.Contains(err.Error(), "nodectl device quarantine --node "+m.Name) {
+		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "nodectl device aside --node "+m.Name) {
 			t.Errorf("it is to be filled: %v", err)
 		}
 		aside := clustertest.Read[api.DeviceDetails](t, b.Get(c.Leader(), "/v1/device?node="+m.Name)).Aside
@@ -127,7 +126,7 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 			return b.Post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: clustertest.SignOrder(t, c.Operators[0], s)})
 		}
 		if said := decide(fsm.ActAdopt, 7, "found").Failure(); said.Node != m.Name ||
-			!strings.Contains(said.Message, "nodectl device quarantine delete 7 --node "+m.Name) {
+			!strings.Contains(said.Message, "nodectl device aside delete 7 --node "+m.Name) {
 			t.Errorf("adopt: %+v", said)
 		}
 		clustertest.WantCode(t, decide(fsm.ActDelete, 8, ""), api.CodeNotFound)
@@ -199,7 +198,7 @@ func TestWipeLosesNoKey(t *testing.T) {
 		if r := wipe(); r.Status == 200 {
 			t.Fatal("a device with a key that is nowhere else was wiped")
 		}
-		c.Eventually("what it held is quarantined", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 1 })
+		c.Eventually("what it held is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 1 })
 		if err := m.Device.Delete(t.Context(), 100000); err != nil {
 			t.Fatal(err)
 		}

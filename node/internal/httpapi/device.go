@@ -181,7 +181,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	return d, nil
 }
 
-// The numbers of objects that are quarantined which fit into the answer to a client, and to a member.
+// The numbers of objects that are kept aside which fit into the answer to a client, and to a member.
 const maxAside, maxAsideToMember = 50_000, 3000
 
 // detailsForMember is deviceDetails within the limit of an answer between nodes.

@@ -45,13 +45,12 @@ func meanings() []meaning {
 		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Of(api.CodeSealed)},
-		{local.ErrNoCluster, api.CodeWrongState,
-			"nodectl node setup prepares it for a plan; by hand, nodectl cluster init or cluster join, over the node's socket"},
+		{local.ErrNoCluster, api.CodeWrongState, "nodectl cluster init or cluster join, over the node's socket"},
 		{local.ErrHasCluster, api.CodeExists, hintEmptyFolder},
 		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
 		{local.ErrBackupTooOld, api.CodeWrongState, hints.LaterBackup},
-		{replog.ErrPutBack, api.CodeWrongState, "keys can be used meanwhile; to resume, at this node: nodectl cluster resume"},
+		{replog.ErrPutBack, api.CodeWrongState, "keys can be used meanwhile; to go on, at this node: nodectl cluster go-on"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
 		{local.ErrRebuilding, api.CodeUnavailable, hints.FinishRebuild},
@@ -178,7 +177,7 @@ func (s *Server) translate(said *api.Error, err error) {
 	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrPutBack) && s.node.BackupTooOld():
 		said.Hint = "the backup is from before the custodians had a cluster: " + hints.LaterBackup
 	case old && errors.Is(err, replog.ErrPutBack):
-		said.Hint = "to resume, at this node: nodectl cluster resume"
+		said.Hint = "to go on, at this node: nodectl cluster go-on"
 	case said.Hint == hints.Of(api.CodeNoQuorum) && s.node.IsCatchingUp():
 		said.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"
 	}

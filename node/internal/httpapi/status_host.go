@@ -87,7 +87,7 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	}
 	cluster, _ := view.Cluster()
 	w.add(api.TopicRestored, true,
-		"%v. Until then, changes are refused, and clients can use keys for %v at most. To resume, at this node: nodectl cluster resume",
+		"%v. Until then, changes are refused, and clients can use keys for %v at most. To go on, at this node: nodectl cluster go-on",
 		err, words.Duration(cluster.Policy.StaleTime()))
 }
 
@@ -97,5 +97,5 @@ func leadElsewhere(leaderErr *hostlog.HostLeaderError) string {
 	if leaderErr.Cause == nil {
 		return fmt.Sprintf("%s; then nodectl cluster token, and with that token, on %.63s, nodectl cluster join", lead, leaderErr.Leader)
 	}
-	return fmt.Sprintf("%s; or start the custodian of %.63s. If it waits for its seal secret: on that node, nodectl seal enter", lead, leaderErr.Leader)
+	return fmt.Sprintf("%s; or start the custodian of %.63s. If it waits for its seal secret: on that node, nodectl device enter seal", lead, leaderErr.Leader)
 }

@@ -191,7 +191,7 @@ func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status)
 	for _, m := range local.MembersByName(view) {
 		said := s.node.ReportOf(m.ID)
 		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.Reachable(m.ID),
-			"%s is %.300s: on that node, nodectl seal enter (or device enter pin)", m.Name, said.Missing)
+			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
 		unwritten := causes.CannotWrite(said.Missing)
 		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.Reachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Missing)
 		serves := m.Device != nil && view.IsFormer(m.Device.KCV)

@@ -21,7 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// DeleteAside deletes an object that was quarantined.
+// DeleteAside deletes an object that was kept aside.
 func (k *Keys) DeleteAside(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
 	if err := k.mayDecideAside(caller); err != nil {
 		return err
@@ -29,7 +29,7 @@ func (k *Keys) DeleteAside(ctx context.Context, caller local.Caller, slot hsm.Sl
 	return k.device.DeleteAside(ctx, slot)
 }
 
-// Adopt turns an object that was quarantined into a version of a key. ref is NAME or NAME@VERSION. An
+// Adopt turns an object that was kept aside into a version of a key. ref is NAME or NAME@VERSION. An
 // object that was a version before a restore or a recovery returns to its key under its number, and
 // for that ref may be empty. This is an import: with the same checks, and the same record in the state.
 func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, ref string) (*fsm.Key, error) {
@@ -50,7 +50,7 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 		return nil, operr.Wrap(err, "adopt the object in slot %d", slot)
 	}
 	if err := k.device.Adopted(ctx, object, version); err != nil {
-		k.node.Logger().Warn("device: the adopted object is still quarantined", "slot", slot, "reason", err)
+		k.node.Logger().Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
 	}
 	key, _ := k.node.View().KeyByID(version.Key)
 	return key, k.adoptCertificate(ctx, caller, slot)
@@ -248,7 +248,7 @@ func (k *Keys) staysThere(slot hsm.Slot, err error) error {
 	for _, never := range []error{hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrNoBackup, device.ErrForeignDKEK} {
 		if errors.Is(err, never) {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s: such a key does not leave its device: "+
-				"leave it to the program that made it, or delete it: nodectl device quarantine delete %d --node %s",
+				"leave it to the program that made it, or delete it: nodectl device aside delete %d --node %s",
 				api.Plain(err.Error()), slot, k.node.Name())}
 		}
 	}
@@ -267,5 +267,5 @@ func (k *Keys) mayDecideAside(caller local.Caller) error {
 	if caller.Kind == local.CallerSocket || caller.Kind == local.CallerSelf {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator or this machine's administrator decides about objects that were quarantined"}
+	return &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator or this machine's administrator decides about objects that were kept aside"}
 }

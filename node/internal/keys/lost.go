@@ -156,7 +156,7 @@ func (k *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public dk
 		return ctx.Err()
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, which the device of %s keeps aside: "+
-		"adopt it, or delete it at each node to free the name: nodectl device quarantine --node %[3]s", m.key.Name, other.N, other.node)}
+		"adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s", m.key.Name, other.N, other.node)}
 }
 
 // reserveLost keeps a rotation from taking the number of a lost version. It returns the number that
@@ -169,7 +169,7 @@ func (k *Keys) reserveLost(ctx context.Context, view *fsm.View, caller local.Cal
 	if highest < key.Next() {
 		return key.Next(), ctx.Err()
 	}
-	if err := k.node.AwaitVersion(ctx, fsm.KindKeyReserve, "a rotation past versions that are quarantined"); err != nil {
+	if err := k.node.AwaitVersion(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside"); err != nil {
 		return 0, err
 	}
 	ctx, cancel := local.WithProposeTime(ctx)

@@ -166,7 +166,7 @@ func TestAKeyThatWasReplacedComesBack(t *testing.T) {
 			t.Fatal(err)
 		}
 		f.Signs(m, "k")
-		f.Eventually("theirs is quarantined", func() bool {
+		f.Eventually("theirs is kept aside", func() bool {
 			aside := clustertest.CountedObjects(m.Node).Aside
 			return len(aside) == 1 && aside[0].Slot == slot
 		})

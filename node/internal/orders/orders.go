@@ -1,5 +1,5 @@
 // Package orders carries out what operators have signed for this node's device: to wipe it, or to
-// adopt or delete an object that was quarantined.
+// adopt or delete an object that was kept aside.
 package orders
 
 import (
@@ -190,7 +190,7 @@ func (o *Orders) load() ([]usedOrder, error) {
 	return record.Used, nil
 }
 
-// decideAside adopts or deletes an object that is quarantined, as an operator has signed.
+// decideAside adopts or deletes an object that is kept aside, as an operator has signed.
 func (o *Orders) decideAside(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
 	if s.Act == fsm.ActDelete {
 		return o.Keys.DeleteAside(ctx, caller, hsm.Slot(s.Slot))

@@ -39,7 +39,7 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 		Restore: &fsm.RestoreTerms{Loses: back.Had - min(back.Had, view.Index()), Epoch: shares.epoch},
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
-		"every key and every change in between is given up; what devices have of it is quarantined", view.Index(), back.Had)}
+		"every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
 	n.RefreshReports(ctx, n.View())
 	notes = append(notes, waitAgainOnHost(n, view, statement)...)
 	before, _ := n.View().Cluster()

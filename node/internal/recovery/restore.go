@@ -109,7 +109,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s", utc(b.Time), b.Incarnation, b.Index, had.words())}
 	if loses > 0 {
 		notes = append(notes, fmt.Sprintf("%s given up, "+
-			"and with them every key and every change that was acknowledged after the backup; what devices have of it is quarantined",
+			"and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside",
 			words.Count(loses, "entry of the log is", "entries of the log are")), revocationsNote)
 	}
 	if loses > 0 && had.incarnation > b.Incarnation {

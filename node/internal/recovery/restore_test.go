@@ -101,7 +101,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		clustertest.SignsAt(t, c.Leader(), "k-1")
 		clustertest.RestoredEverywhere(t, c, 2, 3)
 		for _, m := range all {
-			c.Eventually("the later keys are quarantined", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) >= 2 })
+			c.Eventually("the later keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) >= 2 })
 			for i := range 3 {
 				clustertest.SignsAt(t, m, fmt.Sprintf("k-%d", i))
 			}

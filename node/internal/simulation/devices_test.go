@@ -42,7 +42,7 @@ func (w *world) rewrapRequest() api.RekeyRequest {
 // one node, accept the outage in each run".
 func (w *world) hasOneCard() bool { return w.cards && len(w.members) == 1 || w.hasSingleDevice(nil) }
 
-// freeCards deletes what cards have quarantined since a restore. devices.md: "The device cannot be wiped or
+// freeCards deletes what cards have kept aside since a restore. devices.md: "The device cannot be wiped or
 // provisioned until an operator has adopted or deleted each".
 func (w *world) freeCards() {
 	if w.cards && w.restored {

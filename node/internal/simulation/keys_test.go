@@ -160,7 +160,7 @@ func (m model) lives(name string) bool {
 func (w *world) rotate(c caller, name string) {
 	w.say("%v rotates %s", c, name)
 	expected := append(w.unlessDevices(w.settings[name]), c.unlessMakes(name)...)
-	if w.restored { // it may have to skip the numbers of versions that are quarantined
+	if w.restored { // it may have to skip the numbers of versions that are kept aside
 		expected = append(expected, w.unlessAt(fsm.Since(fsm.KindKeyReserve))...)
 	}
 	// keys.md: "key rotate repairs that [...] as long as one version is enabled or disabled".

@@ -130,7 +130,7 @@ func versionUsedBy(request any) string {
 }
 
 // nodeFor returns the node at which a caller sends a request, and ends the step if none could serve it. rekey.md: a
-// node forwards operations, but "that is not possible for a key that has a rule or names its clients".
+// node forwards operations, but "that is not possible for a key that has an approval policy or names its clients".
 func (w *world) nodeFor(c caller, request any) *member {
 	version := versionUsedBy(request)
 	if !w.mixed || version == "" {

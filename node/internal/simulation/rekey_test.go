@@ -159,7 +159,7 @@ func (w *world) waitsForRekey(route string, err error) bool {
 	if !strings.Contains(err.Error(), "the DKEK is being replaced") {
 		return false
 	}
-	// rekey.md: "That is not possible for a key that has a rule or names its clients"
+	// rekey.md: "That is not possible for a key that has an approval policy or names its clients"
 	bound := len(w.rules) > 0 ||
 		slices.ContainsFunc(w.keyNames(), func(k string) bool { return w.settings[k].named != nil })
 	makes := route == api.KeyCreate || route == api.KeyRotate

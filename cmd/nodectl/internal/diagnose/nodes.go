@@ -194,7 +194,7 @@ func (e *examination) findSealed() {
 	for _, w := range e.heard {
 		if w.status != nil && w.status.Node.State == api.StateSealed && w.status.Node.ID == "" && first(e.heard, w) {
 			e.found(localdevice.Broken, w.Name, "sealed", cli.Standing(w.status.Node.State, w.status.Node.Missing),
-				"what it says; or, on that node: "+atSocket+"seal enter")
+				"what it says; or, on that node: "+atSocket+"device enter seal")
 		}
 	}
 }

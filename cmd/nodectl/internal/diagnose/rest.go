@@ -68,7 +68,7 @@ func (e *examination) findDevices() {
 		}
 		if len(d.Aside) > 0 {
 			e.found(localdevice.Warned, p.Name, "device", words.Count(len(d.Aside)+d.MoreAside, "object in it belongs", "objects in it belong")+" to no key",
-				"nodectl device quarantine --node "+p.Name)
+				"nodectl device aside --node "+p.Name)
 		}
 		if d.UnknownObjects > 0 {
 			e.found(localdevice.Unchecked, p.Name, "device", cli.UnknownObjects(d.UnknownObjects), "")

@@ -58,7 +58,7 @@ func (w *Witness) Silence() silence {
 		return silence{"this user may not open " + w.Address, "", cli.SocketHint}
 	case errors.Is(w.Err, syscall.ECONNREFUSED), errors.Is(w.Err, fs.ErrNotExist):
 		return silence{"nothing listens at " + w.Address, ": it does not run, or waits for its seal secret",
-			"on its machine: systemctl status keycustodian; if it waits, " + atSocket + "seal enter; if its address has changed, ask there with --addr"}
+			"on its machine: systemctl status keycustodian; if it waits, " + atSocket + "device enter seal; if its address has changed, ask there with --addr"}
 	case cli.IsPortForNodes(w.Err):
 		return silence{w.Address + " accepts connections, but answers no client", "", cli.PortForNodes}
 	case w.hurried:
