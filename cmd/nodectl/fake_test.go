@@ -294,7 +294,11 @@ func (f *fake) clusterHandlers() handlers {
 			if f.lie == "half an hour" {
 				now = now.Add(30 * time.Minute)
 			}
-			return api.Status{Cluster: f.wire(), Node: api.NodeStatus{ID: f.id.String(), Name: "node-1", State: "open", Version: "test", Time: now},
+			cluster := f.wire()
+			if f.lie == "restored" {
+				cluster.Incarnation = 2
+			}
+			return api.Status{Cluster: cluster, Node: api.NodeStatus{ID: f.id.String(), Name: "node-1", State: "open", Version: "test", Time: now},
 				LogTime: now, CommandVersion: 1,
 				Leader: f.id.String(), Quorum: true, Members: []api.Member{member}, DKEK: api.DKEK{State: "none", Holders: []api.ShareHolder{}},
 				Devices: []api.Device{}, Operators: len(f.set_.Operators), Approvals: f.set_.Approvals, Keys: api.KeyCounts{Keys: len(f.keys)},
@@ -324,7 +328,7 @@ func (f *fake) clusterHandlers() handlers {
 				id[0] ^= 1
 			}
 			var aside []api.AsideObject
-			if f.lie == "lost key" {
+			if f.lie == "lost key" || f.lie == "restored" {
 				aside = []api.AsideObject{{Slot: 7, Label: "lost@2", Incarnation: 1}}
 			}
 			return api.DeviceDetails{Aside: aside, Device: api.Device{Node: id.String(), Name: "node-1", Kind: "soft", Serial: "S1", State: "ready", Slots: 8},

@@ -138,6 +138,17 @@ func UnknownObjects(count int) string {
 		": the cluster's state has yet to reach its node"
 }
 
+// OnlyCopy warns of the first quarantined object that a custodian made before this incarnation. It is empty if there is none.
+func OnlyCopy(node string, aside []api.AsideObject, incarnation uint64) string {
+	for _, o := range aside {
+		if o.Incarnation > 0 && o.Incarnation < incarnation {
+			return fmt.Sprintf("a quarantined object such as %.64q may be the only copy of a key that was made after the backup, or lost in a recovery: "+
+				"keep it with nodectl device quarantine adopt %d --node %s", o.Label, o.Slot, node)
+		}
+	}
+	return ""
+}
+
 // ParseVerbs reads the names of verbs. The single name "all" stands for every verb.
 func ParseVerbs(names []string) ([]api.Verb, error) {
 	if len(names) == 1 && names[0] == "all" {

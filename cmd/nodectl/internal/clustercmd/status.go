@@ -1,6 +1,7 @@
 package clustercmd
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"math"
@@ -38,15 +39,22 @@ It does not wait for devices.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			s, err := a.Connect(ctx)
+			if err != nil {
+				return err
+			}
+			defer s.End(ctx)
 			var st api.Status
-			var err error
 			if wait {
-				st, err = awaitStatus(ctx, a)
+				st, err = awaitStatus(ctx, s)
 			} else {
-				err = a.Ask(ctx, api.ClusterStatus, nil, &st)
+				err = s.Call(ctx, api.ClusterStatus, nil, &st)
 			}
 			if err != nil {
 				return err
+			}
+			if a.Output != "json" && st.Cluster.Incarnation > 1 {
+				st.Warnings = append(onlyCopies(ctx, s, st), st.Warnings...)
 			}
 			return a.Show(st, func(w io.Writer) {
 				// The table of members has the keys that the leader sent.
@@ -62,6 +70,22 @@ It does not wait for devices.`,
 	}
 	c.Flags().BoolVar(&wait, "wait", false, "wait until the node has a quorum and has caught up")
 	return c
+}
+
+// onlyCopies warns of key versions that a restore has left only in devices. It omits devices that do not answer soon.
+func onlyCopies(ctx context.Context, s *cli.Session, st api.Status) (warnings []string) {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	for _, m := range st.Members {
+		if !m.Reachable || m.SilentSeconds != 0 || m.State == "sealed" {
+			continue
+		}
+		d, err := s.DeviceInfo(ctx, api.DeviceQuery{Node: m.ID})
+		if text := cli.OnlyCopy(m.Name, d.Aside, st.Cluster.Incarnation); err == nil && text != "" {
+			warnings = append(warnings, "on "+m.Name+": "+text)
+		}
+	}
+	return warnings
 }
 
 func showStatus(w io.Writer, st api.Status) {

@@ -15,13 +15,8 @@ import (
 const pollInterval = 250 * time.Millisecond
 
 // awaitStatus asks for the status until it comes from a state that a quorum has just confirmed.
-func awaitStatus(ctx context.Context, a *cli.App) (api.Status, error) {
-	s, err := a.Connect(ctx)
-	if err != nil {
-		return api.Status{}, err
-	}
-	defer s.End(ctx)
-	line := a.ProgressLine()
+func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
+	line := s.App.ProgressLine()
 	defer line.End()
 	reason := "no node has answered"
 	for {

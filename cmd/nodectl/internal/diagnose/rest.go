@@ -67,8 +67,11 @@ func (e *examination) findDevices() {
 				"the node tries again by itself, and its log says why: journalctl -u keycustodian")
 		}
 		if len(d.Aside) > 0 {
-			e.found(localdevice.Warned, p.Name, "device", words.Count(len(d.Aside)+d.MoreAside, "object in it belongs", "objects in it belong")+" to no key",
-				"nodectl device aside --node "+p.Name)
+			what := words.Count(len(d.Aside)+d.MoreAside, "object in it belongs", "objects in it belong") + " to no key"
+			if warning := cli.OnlyCopy(p.Name, d.Aside, e.best.Cluster.Incarnation); warning != "" {
+				what += "; " + warning
+			}
+			e.found(localdevice.Warned, p.Name, "device", what, "nodectl device aside --node "+p.Name)
 		}
 		if d.UnknownObjects > 0 {
 			e.found(localdevice.Unchecked, p.Name, "device", cli.UnknownObjects(d.UnknownObjects), "")
