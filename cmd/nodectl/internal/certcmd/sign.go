@@ -195,7 +195,7 @@ func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (ce
 			_, chain, err = chainFor(ctx, s, key.ref(), all)
 		}
 	case key.version.Certificate == nil:
-		hint := "make one with --self --ca, store one with nodectl key certificate set, or give --issuer FILE"
+		hint := "store one with nodectl key certificate set, or give --issuer FILE; for a new root, make one with --self --ca"
 		if others := key.otherCertified(); len(others) > 0 {
 			hint = fmt.Sprintf("sign with %s@%d, which has one, or repeat an unfinished rollover; otherwise %s",
 				key.key.Name, others[0].Number, hint)

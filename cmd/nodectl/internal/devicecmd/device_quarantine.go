@@ -78,7 +78,8 @@ custodian made is deleted in any case.
 An object from before a restore or a recovery needs no --name: it becomes the
 version in its label again, under the key's rule. A key with a rule gets no other
 name. If the whole key was lost, it gets every usage of its type, and no labels or
-clients. Adopting the same version at another node deletes the copy there.`, " --name found"),
+clients. Adopting the same version at another node deletes the copy there. The version
+returns without its certificate: store that again with nodectl key certificate set.`, " --name found"),
 		decide(fsm.ActDelete, "delete an object", "", ""))
 	return c
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -73,6 +74,10 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 		v.Warn("the cluster had no key %[1]s, and a device does not keep a key's settings: it has %[2]s, "+
 			"no labels and no list of clients, so only the rights of clients and a rule restrict its use; "+
 			"see nodectl key show %[1]s", key, usage)
+	}
+	if i >= 0 && !hsm.KeyType(d.Aside[i].Type).Symmetric() {
+		v.Warn("an adoption brings back no certificate: if this version had one and now lacks it, "+
+			"run nodectl key certificate set %s FILE", name)
 	}
 	return ack, nil
 }
