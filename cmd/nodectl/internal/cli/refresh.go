@@ -59,6 +59,15 @@ func (s *Session) End(ctx context.Context) {
 	}
 }
 
+// PinOperators follows the signed changes of the operators in the cluster file. A failure does not fail the command.
+func (s *Session) PinOperators(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	defer cancel()
+	if _, err := s.Trust().Operators(ctx); err != nil {
+		s.App.Say("warning: the cluster file may pin former operators: %s; an operator updates it with nodectl operator pin", api.Plain(err.Error()))
+	}
+}
+
 // KeepFresh refreshes the members and the cluster file until ctx ends: at once, and every [RefreshAfter]. It also does
 // so at a tick if the client has followed a change, or the file could not be written. Those tries log only the first failure.
 func (s *Session) KeepFresh(ctx context.Context, ticks <-chan time.Time, log *slog.Logger) {

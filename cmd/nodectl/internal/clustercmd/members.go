@@ -46,7 +46,8 @@ func clusterRefresh(a *cli.App) *cobra.Command {
 		Long: `Updates the members' addresses and keys in the cluster file from the cluster. It
 names the members that came and went: compare them with what you know. Other
 commands refresh the file too, but an operator's file loses a member only here, or
-by your own cluster remove and cluster leave.
+by your own cluster remove and cluster leave. For an operator it also follows the
+signed changes of the operators, as nodectl operator pin does.
 
 If only one node answers, this command trusts that answer. With --addr it asks only
 those addresses.`,
@@ -69,6 +70,9 @@ those addresses.`,
 				a.Say("gone from the cluster file: %s", describe.Member(m))
 			}
 			s.Trust().NoteNew(s.Trust().NewMembers())
+			if s.File.Operators != nil && !s.Trust().Follows { // most clients may not ask
+				s.PinOperators(ctx)
+			}
 			return a.Show(s.File.Cluster, func(w io.Writer) {
 				for _, m := range s.File.Cluster.Members {
 					cli.Row(w, m.Name, m.ID, m.Address, m.Fingerprint)

@@ -45,6 +45,9 @@ func govern(
 		if err == nil {
 			sayLeftBehind(ctx, s, set, ceremony)
 		}
+		if err == nil && ceremony.State == api.CeremonyDone && (change == nil || request.Approvals != 0) {
+			s.PinOperators(ctx) // node setup takes the operators from the file
+		}
 		return ceremonycmd.ShowOpened(a, ceremony, err)
 	})
 }
