@@ -103,6 +103,10 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		result.Warnings = append(result.Warnings, "these clients' tokens may be for another cluster, and then do "+
 			"not work here: "+firstNames(d.doubtfulTokens))
 	}
+	if names := d.removedEarlier(ctx, s); len(names) > 0 {
+		result.Warnings = append(result.Warnings, "the keys, tokens or logins of these clients were removed earlier, "+
+			"and this file makes them work again: "+firstNames(names))
+	}
 	if d.mayTakeNames {
 		result.Warnings = append(result.Warnings, "this cluster has only imported keys: finish the import first, "+
 			"because no key can be imported under the name of one that is created now")
@@ -157,6 +161,20 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		return err
 	}
 	return result.stillDiffers(a)
+}
+
+// removedEarlier names the new clients whose fingerprints are in the newest audit records of removals, if a node sends those.
+func (d *diff) removedEarlier(ctx context.Context, s *cli.Session) (names []string) {
+	page, _ := s.AuditList(ctx, api.AuditQuery{Kind: "client.remove", Newest: true, Limit: api.MaxPage})
+	for _, c := range d.file.Clients {
+		if d.oldClients[c.Fingerprint].Name == "" && slices.ContainsFunc(page.Records, func(r api.AuditRecord) bool {
+			_, facts := r.Subject()
+			return slices.Contains(facts, api.AuditFact{Name: "fingerprint", Value: c.Fingerprint})
+		}) {
+			names = append(names, c.Name)
+		}
+	}
+	return names
 }
 
 func (r applyResult) leftOut() int { return len(r.ToImport) + len(r.ForeignTokens) }

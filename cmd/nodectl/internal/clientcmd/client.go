@@ -136,5 +136,6 @@ func Remove(ctx context.Context, s *cli.Session, client string) error {
 	for _, warning := range append(describe.StrandedWithout(ctx, s.Client, client), named...) {
 		s.App.Say("warning: %s", warning)
 	}
+	s.App.Say("note: if a file for nodectl apply has this client, remove it there too, or the next apply adds it again")
 	return s.App.Done(ack, "removed %s", client)
 }
