@@ -43,6 +43,8 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 	if len(status.RebuiltFrom) > 0 {
 		r.Next = []string{
 			"repeat the revocations that are newer than the backup",
+			"repeat newer approval rules and limits too: compare nodectl key rule list with your audit sinks",
+			"if a newer backup may exist, run key import-backup with it before any key is rotated or created",
 			"check each node's audit sinks: a backup does not have the nodes' settings",
 			"if a rekey was under way, or an escrow file was lost or its owner has left: nodectl cluster change --rekey",
 			"give the new cluster file to clients with a key file; tokens and logins need only the address",
