@@ -16,6 +16,8 @@ var (
 	ErrNoLeader = replog.ErrNoLeader
 	// ErrRemoved: this node is no longer a member.
 	ErrRemoved = replog.ErrRemoved
+	// ErrRestoreAbandoned: this node has stopped, because it has carried out a restore and a majority runs without that.
+	ErrRestoreAbandoned = replog.ErrRestoreAbandoned
 	// ErrClosed: the node was closed.
 	ErrClosed = replog.ErrClosed
 	// ErrInitialised: a cluster was already created or joined in this data folder.

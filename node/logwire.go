@@ -48,9 +48,10 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	}
 	streams := members.MemberStreams{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
 	carrier := replog.NewTransport(streams, n.local.Stretch(10*time.Second), n.local.Logger())
+	peers := members.PeerLog{Node: n.local, Directory: n.members.Directory}
 	config := replog.RaftConfig{
 		ID: n.local.ID().String(), Cluster: m.ID.String(), Dir: n.logFolder(), Machine: m.State,
-		Peers: members.PeerLog{Node: n.local, Directory: n.members.Directory}, Logger: n.local.Logger(),
+		Peers: peers, LogEnd: peers.LogEnd, Logger: n.local.Logger(),
 		Transport: carrier, Departures: streams,
 		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stamp(m, command) },
 		Settled: func(last uint64) error {
@@ -59,6 +60,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 			}
 			return n.members.CheckRollback(ctx, last)
 		},
+		IsRestore:   func(index uint64) bool { return endsWithRestore(m.State.State(), index) },
 		CheckMember: n.members.CheckAgainst,
 		PeerHas:     n.members.PeerIndexes.Note,
 		Fatal:       n.local.Stop,
@@ -72,6 +74,17 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		return nil, errors.Join(err, carrier.Close())
 	}
 	return log, nil
+}
+
+// endsWithRestore reports whether the last change of a state was the restore of a backup, at this log index.
+func endsWithRestore(view *fsm.View, index uint64) bool {
+	newest, _ := view.AuditHead()
+	for record := range view.Audit(newest) {
+		if record.Action == fsm.ActionRestore && record.Index == index {
+			return true
+		}
+	}
+	return false
 }
 
 // stamp is the leader's part in a command. It adds the time, and checks whether the state

@@ -104,6 +104,15 @@ func (p PeerLog) AppliedIndex(ctx context.Context, peer replog.Peer) (uint64, er
 	return at.Index, err
 }
 
+// LogEnd asks a member where its log ends, at the address that Raft's streams use.
+func (p PeerLog) LogEnd(ctx context.Context, peer replog.Peer) (end replog.End, err error) {
+	if m, ok := p.Directory.named(raft.ServerID(peer.ID)); ok {
+		peer.Addr = m.Addr
+	}
+	err = p.ask(ctx, peer, MethodLogEnd, local.Empty{}, &end)
+	return end, err
+}
+
 // HostTerm asks a member for the Raft term of the program around it.
 func (p PeerLog) HostTerm(ctx context.Context, peer replog.Peer) (uint64, error) {
 	var at LogTerm

@@ -186,3 +186,33 @@ func TestAMemberThatJoinedAfterTheBackupJoinsAgain(t *testing.T) {
 		clustertest.ReplaceDevice(t, c, late, "k-0")
 	})
 }
+
+// One member has carried out a plan that the majority has not. It must not replace their logs, whether they have a leader or not.
+func TestARestoredMinorityDoesNotWin(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, file := clustertest.StartBackedUp(t)
+		restored := c.Follower()
+		others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == restored })
+		restored.Crash()
+		clustertest.MakeKeys(t, c.Leader(), "after", 1)
+		c.CrashAll()
+		clustertest.RestoreAll(t, c, []*nodetest.Member{restored}, file, node.RestoreOptions{AcceptLoss: true})
+
+		others[0].Start()
+		virtualtime.Sleep(10 * time.Second)
+		if err := restored.LabelKey(t.Context(), "k-0", nil); !errors.Is(err, node.ErrNoLeader) || !strings.Contains(err.Error(), "restore") {
+			t.Fatalf("a change with one restored member and one other: %v", err)
+		}
+		runs(t, restored, others[0])
+
+		others[1].Start()
+		virtualtime.Sleep(10 * time.Second)
+		if err := restored.Err(); !errors.Is(err, node.ErrRestoreAbandoned) || !node.Final(err) {
+			t.Errorf("the restored member goes on beside the former cluster: %v", err)
+		}
+		clustertest.MakeKeys(t, others[0], "again", 1)
+		clustertest.SignsAt(t, others[1], "after-0")
+	})
+}

@@ -187,4 +187,9 @@ func (l *Raft) IsLeader() bool {
 func (l *Raft) Leads() bool { return l.raft.State() == raft.Leader }
 
 // NoLeader implements Routed.
-func (l *Raft) NoLeader(cause error) error { return NoLeader(cause) }
+func (l *Raft) NoLeader(cause error) error {
+	if cause == nil && l.restore.pending() {
+		cause = errRestorePending
+	}
+	return NoLeader(cause)
+}

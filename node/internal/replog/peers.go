@@ -41,14 +41,17 @@ func (t *ackedTransport) noteRequest(rpc raft.RPC) {
 // Consumer implements raft.Transport. It returns the requests that forward passes on.
 func (t *ackedTransport) Consumer() <-chan raft.RPC { return t.requests }
 
-// forward notes and corrects requests, and passes them on to Raft. It ends when stop is closed or
-// mayEnter refuses a request.
-func (t *ackedTransport) forward(stop <-chan struct{}, mayEnter func(raft.RPC) bool, corrected func(raft.RPC) raft.RPC) {
+// forward notes and corrects requests, and passes them on to Raft unless refuse has answered them. It ends
+// when stop is closed or mayEnter returns false.
+func (t *ackedTransport) forward(stop <-chan struct{}, refuse, mayEnter func(raft.RPC) bool, corrected func(raft.RPC) raft.RPC) {
 	for {
 		select {
 		case <-stop:
 			return
 		case rpc := <-t.raftTransport.Consumer():
+			if refuse(rpc) {
+				continue
+			}
 			if !mayEnter(rpc) {
 				return
 			}

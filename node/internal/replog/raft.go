@@ -61,6 +61,10 @@ type RaftConfig struct {
 	// PeerHas, if set, is called when another member is known to have a committed entry on its
 	// disk. That is many times a second, so it must be quick.
 	PeerHas func(id raft.ServerID, index uint64)
+	// IsRestore, if set, reports whether the state ends with the restore of a backup at this index. It needs LogEnd,
+	// which asks another member where its log ends.
+	IsRestore func(index uint64) bool
+	LogEnd    func(context.Context, Peer) (End, error)
 	// Fatal is called once, on a goroutine of its own, with the reason why the log has stopped and
 	// the node must exit. Close does not cause a call.
 	Fatal func(error)
@@ -96,6 +100,7 @@ type Raft struct {
 	raft        *raft.Raft
 	stores      *raftStores
 	acks        *ackedTransport
+	restore     *restoreGuard
 	receiver    *snapshotReceiver
 	machine     *appliedMachine
 	appliedFile *AppliedIndex
@@ -166,8 +171,11 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 		return nil, err
 	}
 
-	l := &Raft{config: config, stores: stores, appliedFile: appliedFile, openedAt: last, acks: newAckedTransport(config.Transport, config.PeerHas),
-		failed: make(chan struct{}), stop: make(chan struct{})}
+	l := &Raft{config: config, stores: stores, appliedFile: appliedFile, openedAt: last, failed: make(chan struct{}), stop: make(chan struct{})}
+	if l.restore, err = newRestoreGuard(l); err != nil {
+		return nil, fmt.Errorf("node: open log: %w", err)
+	}
+	l.acks = newAckedTransport(l.restore, config.PeerHas)
 	l.batches.apply = l.apply
 	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.LeaderTimeout, config.Deadline)
 	l.acks.announce = l.announce
@@ -198,7 +206,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	l.loops.Go(func() {
-		l.acks.forward(l.stop, l.mayEnter(), func(rpc raft.RPC) raft.RPC {
+		l.acks.forward(l.stop, l.restore.refuse, l.mayEnter(), func(rpc raft.RPC) raft.RPC {
 			stores.snapshots.expect(rpc)
 			l.forgetLeader(rpc)
 			return seam.corrected(l.receiver.watch(rpc))

@@ -184,6 +184,16 @@ func (w *world) planner(members []*member) func(file []byte, lost []string, exem
 	}
 }
 
+// startTooEarly runs the only restored member beside one that has its former log, and stops both.
+func (w *world) startTooEarly(restored, other *member) {
+	w.say("  %v and %v start although only the first is restored", restored, other)
+	restored.Start()
+	other.Start()
+	time.Sleep(5 * time.Second)
+	keysStay.require(other.View().Incarnation() < restored.View().Incarnation(), "a minority has replaced the log of %v", other)
+	w.cluster.CrashAll()
+}
+
 // restoreOwnLog follows repair-logs.md. If the backup is rightly refused, the nodes keep their logs, and the step ends.
 func (w *world) restoreOwnLog(b *backup, exempt []string) *node.RecoveryPlan {
 	// repair-logs.md: "members that joined since" are "no longer members".
@@ -245,9 +255,12 @@ func (w *world) restoreOwnLog(b *backup, exempt []string) *node.RecoveryPlan {
 		w.say("  %v is away, and is restored when it is back", first[0])
 		first = first[1:]
 	}
-	for _, m := range first {
+	for i, m := range first {
 		m.owed()
 		m.owed = nil
+		if i == 0 && len(first) > 2 && !w.onDisk && len(gone) == 0 {
+			w.startTooEarly(m, first[1])
+		}
 	}
 	for _, m := range first {
 		m.Start()

@@ -165,6 +165,7 @@ func wrotePlan(a *cli.App, path string, content []byte) error {
 type carrying struct {
 	begins string // the beginning of the question, with a verb for the incarnation
 	then   string // what to do next
+	unless string // added to the hint after a refusal
 	out    func(*node.Stopped, *node.RecoveryPlan, []fsm.Approval) error
 }
 
@@ -198,7 +199,7 @@ func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, car
 	err = carry.out(s, plan, approvals)
 	done()
 	if err != nil {
-		return cli.Hint("the node's next start would see no change: fix the cause, and run this again", err)
+		return cli.Hint("the node's next start would see no change: fix the cause, and run this again"+carry.unless, err)
 	}
 	return a.Done(plan, "incarnation %d begins here: %s", statement.Incarnation, carry.then)
 }

@@ -76,6 +76,8 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 				begins: "this node begins incarnation %d with the backup instead of its log",
 				then: "do the same on every member that goes on, start them, " +
 					"then run nodectl cluster refresh and nodectl cluster status",
+				unless: "; if a majority has carried the plan out, keep this node stopped until then, " +
+					"or they will overwrite its log",
 				out: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					for _, note := range s.NotesOn(plan, b) {
 						a.Say("%s", note)

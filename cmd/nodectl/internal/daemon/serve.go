@@ -107,6 +107,9 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		return cli.Hint("start the build that the other members run, or a later one: docs/tasks/upgrade.md",
 			&cli.RefusedForGood{Cause: fmt.Errorf("the node stopped by itself: %w", stopped)})
 	}
+	if errors.Is(stopped, node.ErrRestoreAbandoned) { // its next start would succeed, and stop again
+		stopped = &cli.RefusedForGood{Cause: stopped}
+	}
 	if stopped != nil {
 		return cli.Hint("see the log above; nodectl cluster status on another node shows the state of the cluster",
 			fmt.Errorf("the node stopped by itself: %w", stopped))

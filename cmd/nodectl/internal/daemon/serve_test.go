@@ -75,6 +75,12 @@ func TestServeEnds(t *testing.T) {
 		!strings.Contains(a.HintFor(err), "make room") {
 		t.Errorf("%v, and the way out is %q", err, a.HintFor(err))
 	}
+	start = func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) {
+		return &stub{done, node.ErrRestoreAbandoned}, nil
+	}
+	if err := Serve(t.Context(), a, cfg, start); cli.ExitCode(err) != api.ExitFinal {
+		t.Errorf("systemd would start it again and again: %v", err)
+	}
 	for code, err := range map[int]error{
 		api.ExitFinal:  cli.Hint("a way", fmt.Errorf("node a: %w", &node.RolledBackError{})),
 		api.ExitFailed: &node.DamagedLogError{Cause: syscall.EIO}, // the disk may work again
