@@ -131,3 +131,11 @@ func TestTimes(t *testing.T) {
 		t.Error("an old measurement is believed")
 	}
 }
+
+func TestASlowAnswerLengthensTheTimeoutOnlyUpToALimit(t *testing.T) {
+	for took, want := range map[time.Duration]time.Duration{time.Second: 2 * time.Second, time.Minute: maxTimeout} {
+		if got := (Load{Took: took}).Timeout(); got != want {
+			t.Errorf("after %v: %v, want %v", took, got, want)
+		}
+	}
+}
