@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -512,5 +513,28 @@ func TestARehearsalSaysWhatComesBack(t *testing.T) {
 		file.Identities = other.people[0].keys
 		file.Content, _ = os.ReadFile(filepath.Join(other.people[0].folder, "alice.escrow"))
 		wantText(t, rehearse(file), "last.backup needs the DKEK")
+	})
+}
+
+func TestARebuildNamesAnOperatorWhoHadLeft(t *testing.T) {
+	testtier.Long(t)
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		path := filepath.Join(s.people[0].folder, "cluster.json")
+		file, err := client.ReadClusterFile(path)
+		must(t, err)
+		set := fsm.OperatorSet{Number: file.Operators.Number + 1, Approvals: 1}
+		cluster, _ := s.nodes[0].View().Cluster()
+		set.Cluster, set.Operators = cluster.ID, []fsm.Operator{{Name: "alice", Public: s.setup.People[0].Public}}
+		file.Operators = &api.OperatorSet{
+			Number: set.Number, Digest: set.Digest().String(), Approvals: 1, Operators: s.setup.People[:1],
+		}
+		must(t, file.Write(path))
+		s.loseNodes()
+		p, err := s.as(0).PlanSetup(t.Context(), s.setup)
+		must(t, err)
+		said := fmt.Sprint(p.Lines)
+		if !strings.Contains(said, "operator bob was removed") || strings.Contains(said, "alice was removed") {
+			t.Error(said)
+		}
 	})
 }

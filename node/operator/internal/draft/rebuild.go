@@ -1,6 +1,7 @@
 package draft
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -92,6 +93,9 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 			fmt.Errorf("%s: %w", r.Backup, err))
 	}
 	r.warnOfOrigin(checks, known)
+	if checks.Older {
+		r.warnOfLeavers(s, known.Operators)
+	}
 	if known != nil && known == dr.Trust.File {
 		if dr.Answers(ctx) {
 			r.warn("a node of the former cluster still runs, and this plan does not stop it; " +
@@ -100,6 +104,17 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		dr.Trust.File, dr.Replaces = nil, id
 	}
 	return r, nil
+}
+
+// warnOfLeavers names the people of a set-up whose keys were removed from the operators after the backup.
+func (r *rebuilder) warnOfLeavers(s Setup, pinned *api.OperatorSet) {
+	for _, p := range s.People {
+		was := func(o fsm.Operator) bool { return bytes.Equal(o.Public, p.Public) }
+		is := func(o api.OperatorKey) bool { return bytes.Equal(o.Public, p.Public) }
+		if slices.ContainsFunc(r.former.Operators.Operators, was) && !slices.ContainsFunc(pinned.Operators, is) {
+			r.warn("operator %s was removed after the backup, and becomes an operator again", p.Name)
+		}
+	}
 }
 
 func (r *rebuilder) warnOfOrigin(checks backupfile.Checks, known *client.ClusterFile) {
