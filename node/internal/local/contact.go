@@ -135,6 +135,13 @@ func (n *Node) Fresh(ctx context.Context) (*fsm.View, time.Duration, error) {
 	if err != nil {
 		return nil, 0, err
 	}
+	if n.restorePending() { // the others may have given it up, and revoked what it allows
+		n.AwaitQuorum(ctx)
+		if err := n.touch(ctx, contactRetry); err != nil {
+			return nil, 0, err
+		}
+		view = n.View()
+	}
 	cluster, _ := view.Cluster()
 	limit := cluster.Policy.StaleTime()
 	age := n.Age(view)
@@ -146,6 +153,14 @@ func (n *Node) Fresh(ctx context.Context) (*fsm.View, time.Duration, error) {
 		return nil, age, tooOld(age, limit, err)
 	}
 	return n.View(), 0, nil
+}
+
+func (n *Node) restorePending() bool {
+	if m := n.membership.Load(); m != nil && !n.Confirmed() {
+		own, ok := m.Log.(*replog.Raft)
+		return ok && own.RestorePending()
+	}
+	return false
 }
 
 // Known returns the local state. After a start the state may be empty, or a client or a key's

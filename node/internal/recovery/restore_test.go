@@ -2,6 +2,7 @@ package recovery_test
 
 import (
 	"context"
+	"crypto"
 	"errors"
 	"fmt"
 	"slices"
@@ -204,6 +205,10 @@ func TestARestoredMinorityDoesNotWin(t *testing.T) {
 		virtualtime.Sleep(10 * time.Second)
 		if err := restored.LabelKey(t.Context(), "k-0", nil); !errors.Is(err, node.ErrNoLeader) || !strings.Contains(err.Error(), "restore") {
 			t.Fatalf("a change with one restored member and one other: %v", err)
+		}
+		use := node.KeyUse{Key: "k-0", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+		if _, err := restored.UseKey(t.Context(), restored.Self(), use); !errors.Is(err, node.ErrNoLeader) {
+			t.Errorf("a use with the rights of the backup: %v", err)
 		}
 		runs(t, restored, others[0])
 

@@ -44,6 +44,9 @@ func (g *restoreGuard) pending() bool {
 	return max(last, g.log.machine.applied.Load()) <= g.begins().Index
 }
 
+// RestorePending reports whether the state is that of a restore which has not taken effect yet.
+func (l *Raft) RestorePending() bool { return l.restore.pending() }
+
 // checkVoter returns an error if a member's vote must not be requested.
 func (g *restoreGuard) checkVoter(id raft.ServerID, addr raft.ServerAddress) error {
 	if !g.pending() {
