@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
+	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
@@ -56,6 +57,9 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stamp(m, command) },
 		Settled: func(last uint64) error {
 			if err := n.members.CheckTwice(ctx); err != nil {
+				return err
+			}
+			if err := recovery.CheckFirstStart(ctx, n.local, last); err != nil {
 				return err
 			}
 			return n.members.CheckRollback(ctx, last)

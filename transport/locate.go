@@ -110,8 +110,9 @@ func both(first, second error) error {
 }
 
 // WhoAnswers returns the member's key that is shown at addr. It is for an address of which it is
-// not known whose it is. Any other key is an error that is [ErrNotMember]. The other side is told
-// nothing, and has not proven yet that it has the key: a call there to that key proves it.
+// not known whose it is. Any other key is an error that is [ErrNotMember], and has that key in a
+// [FingerprintError]. The other side is told nothing, and has not proven yet that it has the key: a
+// call there to that key proves it.
 func (s *Server) WhoAnswers(ctx context.Context, addr string) (Fingerprint, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.stretch(dialTimeout))
 	defer cancel()
@@ -132,7 +133,8 @@ func (s *Server) WhoAnswers(ctx context.Context, addr string) (Fingerprint, erro
 	case shown.IsZero():
 		return Fingerprint{}, fmt.Errorf("transport: dial %s: %w", addr, err)
 	case !s.config.Directory.IsMember(shown):
-		return Fingerprint{}, fmt.Errorf("transport: %s answers at %s: %w", shown, addr, ErrNotMember)
+		key := &FingerprintError{Got: shown} // wrapped without its text
+		return Fingerprint{}, fmt.Errorf("transport: %s answers at %s: %w%.0w", shown, addr, ErrNotMember, key)
 	}
 	return shown, nil
 }

@@ -188,7 +188,8 @@ func (ms *Members) keepAsking(ctx context.Context, m MemberIdentity, last uint64
 			ms.peerIndexAnswers.note(m.Node)
 			said.err = answer.against(last, m.Addr)
 		case errors.Is(err, transport.ErrRemoved):
-			said.err = fmt.Errorf("node: start refused: %w: %s says so", replog.ErrRemoved, m.Addr)
+			said.err = fmt.Errorf("node: start refused: %w: %s says so. If this node has run since that one was recovered, "+
+				"wipe nothing, and see docs/repair/repair-quorum.md", replog.ErrRemoved, m.Addr)
 		default:
 			said.refuses = errors.Is(err, syscall.ECONNREFUSED) && time.Since(began) >= refusedFor
 		}

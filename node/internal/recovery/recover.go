@@ -107,9 +107,13 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	if statement.Index <= found.highest.Index || statement.Term <= found.highest.Term {
 		return errors.New("node: recover: a survivor has written to its log since the plan was made: make a new plan")
 	}
+	before := r.state.State()
 	err = s.apply(r.state.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals})
 	if err == nil {
 		err = s.replaceLog(r.state.State(), statement)
+	}
+	if err == nil {
+		err = noteRecovered(s.Node, before, statement)
 	}
 	if err != nil {
 		return fmt.Errorf("node: recover: %w", err)
@@ -136,7 +140,7 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 		}
 		end, err := r.end, error(nil)
 		if m.ID != s.Node.ID() {
-			end, err = s.askEnd(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
+			end, err = askEnd(ctx, s.Node, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
 		}
 		switch isLost := slices.Contains(lost, m.ID); {
 		case isLost && (err == nil || lives(err)):
@@ -165,11 +169,11 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 	return found, nil
 }
 
-func (s *Stopped) askEnd(ctx context.Context, peer transport.Peer) (replog.End, error) {
-	ctx, cancel := context.WithTimeout(ctx, s.Node.Stretch(recoverTimeout))
+func askEnd(ctx context.Context, n *local.Node, peer transport.Peer) (replog.End, error) {
+	ctx, cancel := context.WithTimeout(ctx, n.Stretch(recoverTimeout))
 	defer cancel()
 	var end replog.End
-	err := s.Node.CallPeer(ctx, peer, members.MethodLogEnd, local.Empty{}, &end)
+	err := n.CallPeer(ctx, peer, members.MethodLogEnd, local.Empty{}, &end)
 	return end, err
 }
 

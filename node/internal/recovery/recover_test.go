@@ -388,3 +388,37 @@ func TestRecoverSaysThatTheLogIsGone(t *testing.T) {
 		}
 	}
 }
+
+// The lost members return before the recovered node starts. It must not split the cluster, nor tell them that they were removed.
+func TestARecoveredNodeDoesNotStartBesideTheFormerCluster(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 4)
+		recovered, survivor, lost := c.Members[0], c.Members[1], c.Members[2:]
+		virtualtime.Sleep(5 * time.Second)
+		c.CrashAll()
+		survivor.Start()
+		s := clustertest.OpenStopped(t, c, recovered)
+		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{"node-2", "node-3"}})
+		clustertest.Must(t, err)
+		clustertest.Must(t, errors.Join(s.Recover(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)), s.Close()))
+		refused := func(why string) {
+			t.Helper()
+			opened, err := node.Open(t.Context(), recovered.Config)
+			if err == nil {
+				opened.Close(t.Context())
+			}
+			if !node.Final(err) || !strings.Contains(err.Error(), why) {
+				t.Fatalf("want %q: %v", why, err)
+			}
+		}
+		lost[0].Start()
+		refused("named as lost answers")
+		lost[1].Start()
+		createKey(t, c, "later")
+		lost[0].Crash()
+		lost[1].Crash()
+		refused("has later entries")
+	})
+}

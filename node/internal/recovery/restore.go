@@ -402,7 +402,7 @@ func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64)
 	var asking sync.WaitGroup
 	for i, m := range others {
 		asking.Go(func() {
-			end, err := s.askEnd(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
+			end, err := askEnd(ctx, s.Node, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
 			if err == nil && (begun == 0 || end.Term < begun) || lives(err) {
 				answers[i] = fmt.Errorf("%s answers at %s: if a majority of the members runs, the cluster lives and needs no restore; "+
 					"else stop that node first", local.MemberName(view, m.Node), m.Addr)

@@ -126,6 +126,9 @@ type subject struct {
 func diagnose(cluster string, heard []*Witness) []Cause {
 	e := &examination{}
 	e.gather(cluster, heard)
+	if e.findSplit() { // any other advice would fit one of the clusters, and could destroy the other's keys
+		return e.causes
+	}
 	for _, look := range []func(){
 		e.findMoved, e.findUntold, e.findRestored, e.findHostLog, e.findFar, e.findQuorum, e.findLost, e.findAbsent, e.findSilent,
 		e.findStrange, e.findCuts, e.findSealed, e.findDisks, e.findDevices, e.findUnready,

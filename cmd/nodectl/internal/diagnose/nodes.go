@@ -23,7 +23,10 @@ const (
 func (e *examination) findUntold() {
 	onItsMachine := "on a node's own machine, " + atSocket + "cluster diagnose"
 	switch {
-	case e.best == nil && len(e.heard) == 0: // all are in other clusters, or in none
+	case e.best == nil && len(e.heard) == 0: // all are in other clusters, or in none, which findStrange reports
+		if !slices.ContainsFunc(e.outside, func(w *Witness) bool { return w.status.Cluster.ID == "" }) {
+			e.found(localdevice.Broken, "", "cluster", "no member of this cluster answers", "check the cluster file and the addresses")
+		}
 	case e.best == nil && slices.ContainsFunc(e.heard, func(w *Witness) bool { return w.health != nil }):
 		e.found(localdevice.Broken, "", "key", fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.heard)),
 			"give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)

@@ -1,0 +1,39 @@
+package diagnose
+
+import (
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// findSplit looks for nodes that have not taken part in another node's recovery or restore. It reports whether they
+// have a quorum of their own. On a host's log, a node that is an incarnation behind only lags.
+func (e *examination) findSplit() bool {
+	var newest, former *api.Status
+	var known []*api.Status
+	for _, w := range e.heard {
+		if st := w.status; st != nil && st.HostLog == nil && st.Cluster.Incarnation > 0 {
+			if known = append(known, st); newest == nil || st.Cluster.Incarnation > newest.Cluster.Incarnation {
+				newest = st
+			}
+		}
+	}
+	for _, st := range known {
+		if st.Cluster.Incarnation < newest.Cluster.Incarnation && (former == nil || st.Quorum) {
+			former = st
+		}
+	}
+	if former == nil {
+		return false
+	}
+	what := fmt.Sprintf("%s has the state of a recovery or restore, and %s has the former state", newest.Node.Name, former.Node.Name)
+	if former.Quorum {
+		e.found(localdevice.Broken, "", "cluster", what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
+			`wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`)
+	} else if !e.best.Quorum {
+		e.found(localdevice.Broken, "", "cluster", what,
+			"a restore must be carried out on a majority of the voters, or given up: see step 5 of docs/repair/repair-logs.md")
+	}
+	return former.Quorum
+}
