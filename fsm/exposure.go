@@ -16,7 +16,7 @@ var unknownDKEK = dkek.KCV{0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff}
 
 // Exposure is what a device that left the cluster gives to whoever has it. Where the state cannot tell, it is the worse case.
 type Exposure struct {
-	// KCV is that of the DKEK in force if the device may have that one, and otherwise the one that it last reported.
+	// KCV is that of the DKEK in force, or else of the former one, if the device may have it. Otherwise it is the one last reported.
 	KCV dkek.KCV
 	// Replaced says that its DKEK wraps no new key.
 	Replaced bool
@@ -37,6 +37,9 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 		return Exposure{KCV: proven.KCV, OpensKeys: true}
 	}
 	e := Exposure{KCV: d.KCV, Replaced: true}
+	if former := proven.Plan.Former; uncertain && former != nil && !v.leftBeforeDeal(d, former.KCV) {
+		e.KCV = former.KCV
+	}
 	for class := range v.Census() {
 		born := cmp.Or(class.Born, class.KCV)
 		// A DKEK from before the former one has wrapped nothing that was made under the former one.
@@ -84,6 +87,16 @@ func (v *View) isStaged(kcv dkek.KCV) bool {
 	for s := range v.Sharings() {
 		if s.KCV == kcv && s.Status == SharingStaged {
 			return true
+		}
+	}
+	return false
+}
+
+// leftBeforeDeal reports whether a device is known to have left before a rekey put this DKEK in force.
+func (v *View) leftBeforeDeal(d *FormerDevice, kcv dkek.KCV) bool {
+	for s := range v.Sharings() {
+		if s.KCV == kcv && s.Plan.Fresh() {
+			return d.Index < s.Proven
 		}
 	}
 	return false

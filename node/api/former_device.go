@@ -12,7 +12,7 @@ type FormerDevice struct {
 	Node string `json:"node,omitempty"`
 	// Name of that member.
 	Name string `json:"name,omitempty"`
-	// KCV is the check value of the DKEK that it has, or of the DKEK in force if it may have that one.
+	// KCV is the check value of the DKEK that it has, or of a newer one that it may have.
 	KCV string `json:"kcv"`
 	// ReportedKCV is set in the second case: the check value that the state last saw in it.
 	ReportedKCV string `json:"reported_kcv,omitempty"`

@@ -64,11 +64,29 @@ func TestARestoreCallsNoStolenDKEKFormer(t *testing.T) {
 			wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", stolen))
 
 			r.Create(m, "under-stolen", hsm.ECDSAP256)
+			clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+			wantAccess(r.Cluster, api.ProtectionBad)
+			wantWeakness(t, r.Cluster, fmt.Sprint("is lost with a former DKEK ", stolen))
 			clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+			wantAccess(r.Cluster, api.ProtectionGood)
 			wantWeakness(t, r.Cluster, "is lost with a former DKEK")
 			r.Destroy(m, "under-stolen")
 			r.warnsOfLostDevice(false)
+
+			r.Create(m, "safe", hsm.ECDSAP256)
+			clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+			wantAccess(r.Cluster, api.ProtectionGood)
 		})
+	}
+}
+
+func wantAccess(c *nodetest.Cluster, want api.ProtectionState) {
+	c.T.Helper()
+	status, _ := clustertest.StatusOn(c, c.Leader(), api.TopicWeakness)
+	for _, row := range status.Protections {
+		if row.Name == api.ProtectionDKEKAccess && row.State != want {
+			c.T.Errorf("%s is %s, want %s: %s", row.Name, row.State, want, row.Text)
+		}
 	}
 }
 

@@ -52,7 +52,7 @@ func formerWarnings(w *warnings, view *fsm.View) {
 	for d := range view.FormerDevices() {
 		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
 		e := d.Exposure(view)
-		if e.KCV != d.KCV {
+		if e.KCV != d.KCV && !e.Replaced {
 			heals = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
 				"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
 		} else if e.Replaced {
