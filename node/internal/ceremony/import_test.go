@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -71,6 +72,19 @@ func TestImportIntoOneNode(t *testing.T) {
 		if row, _ := c.Leader().View().Proven(); row.Plan.Origin != dkek.Single || row.KCV != e.KCV {
 			t.Errorf("origin %s, KCV %v, want %v", row.Plan.Origin, row.KCV, e.KCV)
 		}
+		wantAccess(c, api.ProtectionUnknown)
+		clustertest.Reshare(t, c, node.CeremonyOptions{})
+		wantAccess(c, api.ProtectionUnknown)
+	})
+}
+
+func TestTheGeneratedDKEKOfOneNodeHasNoUnknownFiles(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{})
+		wantAccess(c, api.ProtectionGood)
+		clustertest.Reshare(t, c, node.CeremonyOptions{})
+		wantAccess(c, api.ProtectionGood)
 	})
 }
 

@@ -41,8 +41,10 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	wrapping := facts.Wrapping()
 	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, wrapping)
 	d.FormerOperators = escrows.FormerOperators(view, 0)
-	if former, ok := view.Former(); ok && former.Plan.Origin == dkek.Imported && len(wrapping) > 1 {
+	if former, ok := view.Former(); ok && len(wrapping) > 1 && mayBeImported(view, former) {
 		d.FilesIncomplete = true // the files from which it was imported still open keys
+	} else if proven.Plan.Origin == dkek.Single && mayBeImported(view, proven) {
+		d.FilesIncomplete = true // Origin does not tell
 	} else if len(wrapping) > 2 {
 		d.FilesIncomplete = true // members exchange only the records of the last two DKEKs
 	}
@@ -65,6 +67,25 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	}
 	slices.SortFunc(d.Holders, func(x, y api.ShareHolder) int { return strings.Compare(x.Name, y.Name) })
 	return d
+}
+
+// mayBeImported reports whether the DKEK of a sharing may have come from files. The origin "single" replaces both
+// others, so then the first sharing or its ceremony must show that it was generated. A rekey always generates it.
+func mayBeImported(view *fsm.View, s *fsm.SharingRow) bool {
+	if s.Plan.Origin != dkek.Single || s.Plan.Former != nil {
+		return s.Plan.Origin == dkek.Imported
+	}
+	for first := range view.Sharings() {
+		if first.KCV != s.KCV || first.Plan.Previous != (dkek.Hash{}) {
+			continue
+		}
+		if c, ok := view.Ceremony(first.Ceremony); ok {
+			open, err := fsm.ParseOpen(c.Open)
+			return err != nil || len(open.Files) > 0
+		}
+		return first.Plan.Origin != dkek.Dealt
+	}
+	return true
 }
 
 // stagedAfter returns a sharing that all holders have, but not all have proven yet. There is
