@@ -372,3 +372,19 @@ func TestARecoveryEndsAPlanBeforeAnyRefresh(t *testing.T) {
 		}
 	})
 }
+
+// Before the rewrap, nodectl device replace gives a device the former DKEK, and the nodes refuse to change that.
+func TestAPlanGoesOnAfterASpareGotTheFormerDKEK(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		r.change = &clusterChange{Add: r.codes("d")}
+		r.cancelAfter(r.wantPlan("join provision reshare backup"), 1)
+		p := r.wantPlan("provision reshare backup")
+		opened, err := r.Members[3].OpenProvision(t.Context(), node.CeremonyOptions{})
+		must(t, err)
+		r.Approve(opened.ID, 2)
+		r.Done(opened.ID)
+		virtualtime.Sleep(5 * time.Second)
+		must(t, r.run(p))
+	})
+}

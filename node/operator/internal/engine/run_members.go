@@ -61,6 +61,9 @@ type provisionRunner struct{ *plan.Provision }
 
 func (s *provisionRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
+	if wire.DeviceOf(st, s.Node).State == api.DeviceFormer { // it is filled, and only a refill may erase it
+		return true, err
+	}
 	// After a later deal the device no longer has the DKEK in force, but this step must stay done.
 	refilledLater := !step.Rekeyed && step.Plan.Steps[len(step.Plan.Steps)-1].Rekeyed
 	return wire.IsFilled(st, s.Node) || refilledLater && wire.RekeyIsPast(st, step.Plan.Doc.KCV, api.RekeyDeal), err
