@@ -116,7 +116,8 @@ func (p *putBack) check(has, had, back replog.Position) error {
 		}
 		p.had = replog.Position{}
 	}
-	if p.had == (replog.Position{}) {
+	// A whole incarnation may have passed since the last check.
+	if p.had == (replog.Position{}) || p.had.Incarnation < max(had.Incarnation, back.Incarnation) {
 		if back == (replog.Position{}) && !has.Before(had) {
 			return nil
 		}
