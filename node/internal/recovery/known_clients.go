@@ -40,7 +40,7 @@ func (k *knownClients) has(fingerprint string) bool {
 }
 
 // after returns what is known once a later state was seen. A client that only a restore has lost is not removed: the
-// restore of a newer backup brings it back.
+// restore of a newer backup brings it back. Likewise, a removal that only a restore has undone stays noted.
 func (k *knownClients) after(v *fsm.View) *knownClients {
 	next := &knownClients{Incarnation: v.Incarnation(), Index: v.Index(), Logins: map[string]string{}}
 	maps.Copy(next.Logins, k.Logins)
@@ -53,11 +53,13 @@ func (k *knownClients) after(v *fsm.View) *knownClients {
 	slices.Sort(next.Present)
 	removed := slices.Clone(k.Removed)
 	if k.Incarnation == next.Incarnation {
-		removed = append(removed, k.Present...)
+		removed = slices.DeleteFunc(removed, func(f string) bool { return k.has(f) != next.has(f) })
+		removed = append(removed, slices.DeleteFunc(slices.Clone(k.Present), next.has)...)
 	}
-	removed = slices.DeleteFunc(removed, next.has)
 	for _, f := range removed {
-		delete(next.Logins, f)
+		if !next.has(f) {
+			delete(next.Logins, f)
+		}
 	}
 	next.Removed = removed[max(0, len(removed)-maxRemovedClients):]
 	return next
@@ -70,7 +72,7 @@ func (k *knownClients) removedSince(v *fsm.View) (removed []*fsm.Client) {
 		return nil
 	}
 	for c := range v.Clients() {
-		if f := c.Fingerprint.String(); k.Incarnation == v.Incarnation() && !k.has(f) || slices.Contains(k.Removed, f) {
+		if f := c.Fingerprint.String(); !k.has(f) && (k.Incarnation == v.Incarnation() || slices.Contains(k.Removed, f)) {
 			removed = append(removed, c)
 		}
 	}
@@ -139,7 +141,9 @@ func noteRestored(n *local.Node, view *fsm.View, plan *Plan) {
 			known.Removed = append(known.Removed, f)
 		}
 	}
-	if err := known.after(view).write(n); err != nil {
+	known = known.after(view)
+	known.Removed = slices.DeleteFunc(known.Removed, known.has) // operators have let these come back
+	if err := known.write(n); err != nil {
 		n.Logger().Warn("the list of clients that a further restore needs cannot be written", "reason", err)
 	}
 }
