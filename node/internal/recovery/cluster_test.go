@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
@@ -32,22 +34,31 @@ func createKey(t *testing.T, c *nodetest.Cluster, name string) {
 func startHosts(t *testing.T) (c *nodetest.Cluster, goOn func()) {
 	c = nodetest.StartWith(t, 3, nodetest.Options{Hosted: true})
 	createKey(t, c, "kept")
+	restore := backUpHost(t, c)
+	return c, func() { resume(t, c, restore) }
+}
+
+func backUpHost(t *testing.T, c *nodetest.Cluster) (restore func()) {
 	snapshot := c.Leader().Embedder.Raft.Snapshot()
 	clustertest.Must(t, snapshot.Error())
 	meta, content, err := snapshot.Open()
 	clustertest.Must(t, err)
 	backup, err := io.ReadAll(content)
 	clustertest.Must(t, err)
-	return c, func() {
+	return func() {
 		clustertest.Must(t, c.Leader().Embedder.Raft.Restore(meta, bytes.NewReader(backup), time.Minute))
 		time.Sleep(5 * time.Second)
-		plan, err := c.Leader().PlanNewIncarnation(t.Context(), "")
-		clustertest.Must(t, err)
-		signature, err := fsm.SignMessage(c.Operators[0].Key, fsm.DomainRecover, plan.Statement)
-		clustertest.Must(t, err)
-		clustertest.Must(t, c.Leader().BeginIncarnation(t.Context(), plan,
-			[]fsm.Approval{{Operator: c.Operators[0].Public().Fingerprint(), Signature: signature}}))
 	}
+}
+
+// resume restores the host, and begins a new incarnation.
+func resume(t *testing.T, c *nodetest.Cluster, restore func()) *node.RecoveryPlan {
+	t.Helper()
+	restore()
+	plan, err := c.Leader().PlanNewIncarnation(t.Context(), "")
+	clustertest.Must(t, err)
+	clustertest.Must(t, c.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)))
+	return plan
 }
 
 // Each time begins an incarnation above the one before, and not above that of the backup.
@@ -131,5 +142,74 @@ func TestANewKeyAtAMemberThatMissedTheNewIncarnation(t *testing.T) {
 			t.Fatalf("a key for the incarnation before: %v", err)
 		}
 		clustertest.Must(t, create("meanwhile"))
+	})
+}
+
+func TestAHostsPlanCountsOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		time.Sleep(time.Minute)
+		restore := backUpHost(t, c)
+		createKey(t, c, "lost")
+		plan := resume(t, c, restore)
+		restore()
+		if c.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)) == nil {
+			t.Error("incarnation 2 has begun twice")
+		}
+	})
+}
+
+func TestAHostRemembersTheRemovalOfAClientThatCameBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		addTokens(c, "gone")
+		with := backUpHost(t, c)
+		removeClients(c, "gone")
+		for _, restore := range []func(){with, backUpHost(t, c)} {
+			resume(t, c, restore)
+			time.Sleep(time.Minute)
+		}
+		wantNote(t, resume(t, c, with).Notes, "nodectl client remove gone")
+	})
+}
+
+func TestAHostKeepsAMemberRemoved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		restore, stolen := backUpHost(t, c), c.Follower()
+		id, added := stolen.ID(), c.Add()
+		stolen.Crash()
+		clustertest.Must(t, c.Leader().Embedder.Raft.RemoveServer(raft.ServerID(stolen.Name), 0, 0).Error())
+		time.Sleep(time.Minute)
+		clustertest.Ask(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name}, nil)
+		clustertest.Reshare(t, c, node.CeremonyOptions{})
+		later := backUpHost(t, c)
+		for _, want := range []string{added.Name + " joined after the backup", "2 holders of epoch 2 are left"} {
+			notes := resume(t, c, restore).Notes
+			wantNote(t, notes, stolen.Name+" was removed after the backup, and stays removed")
+			wantNote(t, notes, want)
+			if _, ok := c.Leader().View().Member(id); ok {
+				t.Fatal("the removed node is a member again")
+			}
+			time.Sleep(time.Minute)
+		}
+		wantNote(t, resume(t, c, later).Notes, added.Name+" is a member again")
+	})
+}
+
+func TestAHostsBackupFromBeforeAChangeOfPolicy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		m, restore := c.Leader(), backUpHost(t, c)
+		clustertest.Ask(c, m, api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, nil)
+		c.Approve(m.Ceremonies()[0].ID, 1)
+		time.Sleep(time.Second)
+		later := backUpHost(t, c)
+		createKey(t, c, "lost")
+		restore()
+		if _, err := m.PlanNewIncarnation(t.Context(), ""); err == nil || !errors.Is(m.Explain(err), &api.Error{Code: api.CodeWrongState}) {
+			t.Errorf("want a refusal, and no internal error: %v", err)
+		}
+		resume(t, c, later)
 	})
 }

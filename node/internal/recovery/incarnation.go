@@ -26,8 +26,9 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	}
 	cluster, _ := view.Cluster()
 	if pinned := pins.Set(); pinned.Number > cluster.Operators.Number {
-		return nil, operr.Wrap(fmt.Errorf("the host was put back to operator set %d, and set %d is in force here: "+
-			"those who were removed since would approve again: restore the host from a later backup", cluster.Operators.Number, pinned.Number), what)
+		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host was put back to operator set %d, and set %d is in force here: "+
+			"those who were removed since would approve again: restore the host from a later backup, "+
+			"made after the last change of operators or policy", cluster.Operators.Number, pinned.Number)}, what)
 	}
 	shares, err := sharesFor(n, view, nil)
 	if err != nil {
@@ -40,6 +41,13 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
 		"every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
+	if known := n.View().Index(); known < back.Had {
+		notes = append(notes, fmt.Sprintf("WARNING: this node cannot tell which members were removed after entry %d: "+
+			"check nodectl cluster members afterwards", known))
+	}
+	if about := carryMembers(view, n.View(), statement); about != nil {
+		notes = append(append(notes, about...), holdersNote(view, shares.inForce, statement.Lost))
+	}
 	n.RefreshReports(ctx, n.View())
 	notes = append(notes, waitAgainOnHost(n, view, statement)...)
 	before, _ := n.View().Cluster()
@@ -47,7 +55,7 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	notes = append(notes, revivedClients(n, view)...)
 	notes = append(notes, tokenNotes(view, statement.Time)...)
 	notes = append(append(notes, revocationsNote), forgottenDevices(n, view, statement)...)
-	sharing, about, err := shares.addTo(statement.Restore, view, nil, "since")
+	sharing, about, err := shares.addTo(statement.Restore, view, statement.Lost, "since")
 	if err != nil {
 		return nil, operr.Wrap(err, what)
 	}
@@ -59,6 +67,33 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	return plan, err
 }
 
+// carryMembers names the backup's members that were removed since as lost. It returns a note for each member that
+// differs in last, the state from before the host was put back.
+func carryMembers(backup, last *fsm.View, s *fsm.RecoverStatement) (notes []string) {
+	for _, m := range local.MembersByName(backup) {
+		now, stayed := last.Member(m.ID)
+		_, removed := last.Removed(m.ID)
+		switch {
+		case removed:
+			s.Lost = append(s.Lost, m.ID)
+			notes = append(notes, fmt.Sprintf("%s was removed after the backup, and stays removed, with its share (node %v)", m.Name, m.ID))
+		case !stayed: // an earlier restore has lost it, or its removal
+			notes = append(notes, fmt.Sprintf("WARNING: %s is a member again (node %v). If it was stolen or replaced, "+
+				"remove it before any reshare", m.Name, m.ID))
+		case now.Fingerprint != m.Fingerprint:
+			notes = append(notes, fmt.Sprintf("WARNING: the key of %s was rotated, and the backup's key counts again: "+
+				"take a later backup, or replace that node afterwards", m.Name))
+		}
+	}
+	for _, m := range local.MembersByName(last) {
+		if _, ok := backup.Member(m.ID); !ok {
+			notes = append(notes, fmt.Sprintf("WARNING: %s joined after the backup, and is no member any more (node %v): "+
+				"take a later backup, or set its data folder aside and add it again afterwards: nodectl cluster change --add CODE", m.Name, m.ID))
+		}
+	}
+	return notes
+}
+
 // BeginIncarnation carries out such a plan, if enough operators have signed it.
 func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, plan *Plan, approvals []fsm.Approval) error {
 	const what = "begin a new incarnation"
@@ -66,8 +101,12 @@ func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, p
 	if err != nil {
 		return operr.Wrap(err, what)
 	}
-	if _, _, err := wasPutBack(ctx, n); err != nil {
+	_, back, err := wasPutBack(ctx, n)
+	if err != nil {
 		return operr.Wrap(err, what)
+	}
+	if had := hostlog.IncarnationBefore(back); statement.Incarnation <= had {
+		return operr.Wrap(&fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("this node was in incarnation %d already: make a new plan", had)}, what)
 	}
 	if err := wantTimeLeft(n, statement); err != nil {
 		return operr.Wrap(err, what)
