@@ -44,6 +44,9 @@ func govern(
 		}
 		if err == nil {
 			sayLeftBehind(ctx, s, set, ceremony)
+			if status, err := s.Client.ClusterStatus(ctx); err == nil && status.HostLog != nil {
+				a.Say("note: back up the host program once this change is done: cluster resume refuses earlier backups")
+			}
 		}
 		if err == nil && ceremony.State == api.CeremonyDone && (change == nil || request.Approvals != 0) {
 			s.PinOperators(ctx) // node setup takes the operators from the file
