@@ -74,7 +74,8 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	if errors.Is(err, raft.ErrCantBootstrap) { // the log exists: check that its members are these
 		began := l.raft.GetConfiguration().Configuration().Servers
 		other := slices.ContainsFunc(began, func(s raft.Server) bool { return !slices.Contains(members.Servers, s) })
-		if err = nil; other || len(began) != len(members.Servers) {
+		// It has none yet if a peer's message came before the bootstrap. The leader sends them.
+		if err = nil; other || len(began) > 0 && len(began) != len(members.Servers) {
 			err = fmt.Errorf("--peers: %s was made with other peers, which can never change: %v", c.dir, began)
 		}
 	}
