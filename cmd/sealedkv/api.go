@@ -106,6 +106,8 @@ func statusOf(err error) int {
 	switch {
 	case errors.Is(err, errNoValue):
 		return http.StatusNotFound
+	case errors.Is(err, errOtherCluster):
+		return http.StatusConflict
 	case errors.As(err, &tooLong):
 		return http.StatusRequestEntityTooLarge
 	}

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"time"
@@ -13,6 +14,14 @@ import (
 
 // restoreTime is how long a restored backup may take to reach a majority.
 const restoreTime = time.Minute
+
+// backupHead is the first line of a backup.
+type backupHead struct {
+	raft.SnapshotMeta
+	Cluster [16]byte `json:",omitzero"` // of the custodians
+}
+
+var errOtherCluster = errors.New("the backup is of another cluster of custodians, and this one could not start with it")
 
 // backup writes a snapshot of the database, with what Raft knows about it in the first line. It
 // has the custodians' state too, and holds ciphertext, as the log does.
@@ -29,7 +38,7 @@ func (d *database) backup(w io.Writer) error {
 		return err
 	}
 	defer content.Close()
-	if err := json.NewEncoder(w).Encode(meta); err != nil {
+	if err := json.NewEncoder(w).Encode(backupHead{*meta, d.cluster()}); err != nil {
 		return err
 	}
 	_, err = io.Copy(w, content)
@@ -40,14 +49,17 @@ func (d *database) backup(w io.Writer) error {
 func (d *database) restore(ctx context.Context, backup io.Reader) error {
 	content := bufio.NewReader(backup)
 	first, err := content.ReadSlice('\n')
-	var meta raft.SnapshotMeta
+	var head backupHead
 	if err == nil {
-		err = json.Unmarshal(first, &meta)
+		err = json.Unmarshal(first, &head)
 	}
 	if err != nil {
 		return fmt.Errorf("this is no backup: %w", err)
 	}
-	if err := d.log.raft.Restore(&meta, content, restoreTime); err != nil {
+	if own, none := d.cluster(), [16]byte{}; own != none && head.Cluster != none && head.Cluster != own {
+		return errOtherCluster
+	}
+	if err := d.log.raft.Restore(&head.SnapshotMeta, content, restoreTime); err != nil {
 		return err
 	}
 	d.mu.Lock()

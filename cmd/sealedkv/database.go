@@ -22,6 +22,8 @@ type database struct {
 	log  *replicatedLog
 	rows *table
 	seal sealer
+	// cluster returns the ID of the custodians' cluster, or zero if none is known.
+	cluster func() [16]byte
 
 	mu       sync.Mutex
 	nameKey  []byte // nil until it is first needed

@@ -106,7 +106,7 @@ func run(ctx context.Context, c config, newSealer func(*node.Node, dataKeys) (se
 		return err
 	}
 	defer seal.Close()
-	return serve(ctx, c, &database{log: log, rows: rows, seal: seal}, custodian)
+	return serve(ctx, c, &database{log: log, rows: rows, seal: seal, cluster: func() [16]byte { return custodian.Cluster() }}, custodian)
 }
 
 func parse(args []string) (config, error) {

@@ -91,7 +91,7 @@ func startMembers(t *testing.T, names ...string) (members []*member) {
 			t.Fatal(err)
 		}
 		t.Cleanup(log.close)
-		m := &member{&database{log: log, rows: rows}, name}
+		m := &member{&database{log: log, rows: rows, cluster: func() [16]byte { return [16]byte{1} }}, name}
 		m.seal = m.newSealer(t)
 		members = append(members, m)
 	}
@@ -222,5 +222,20 @@ func TestWhatIsNoBackup(t *testing.T) {
 	var meta raft.SnapshotMeta
 	if err := json.NewDecoder(&backup).Decode(&meta); err != nil || meta.Size == 0 {
 		t.Errorf("%+v, %v", meta, err)
+	}
+}
+
+func TestABackupOfAnotherClusterIsRefused(t *testing.T) {
+	t.Parallel()
+	all := startMembers(t, "a")
+	a := all[0]
+	a.lead(t, all)
+	var backup bytes.Buffer
+	if err := a.backup(&backup); err != nil {
+		t.Fatal(err)
+	}
+	a.cluster = func() [16]byte { return [16]byte{2} }
+	if err := a.restore(t.Context(), &backup); statusOf(err) != 409 || a.rows.restores.Load() != 0 {
+		t.Errorf("after a rebuild: %v", err)
 	}
 }
