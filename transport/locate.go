@@ -133,7 +133,7 @@ func (s *Server) WhoAnswers(ctx context.Context, addr string) (Fingerprint, erro
 	case shown.IsZero():
 		return Fingerprint{}, fmt.Errorf("transport: dial %s: %w", addr, err)
 	case !s.config.Directory.IsMember(shown):
-		key := &FingerprintError{Got: shown} // wrapped without its text
+		key := &FingerprintError{Addr: addr, Got: shown} // wrapped without its text
 		return Fingerprint{}, fmt.Errorf("transport: %s answers at %s: %w%.0w", shown, addr, ErrNotMember, key)
 	}
 	return shown, nil
