@@ -68,14 +68,15 @@ func (w *world) restore() {
 	}
 	time.Sleep(time.Millisecond) // repair-logs.md: "A node notes a removal just after it applies it"
 	present, incarnation := maps.Clone(w.clients), w.members[0].View().Incarnation()
-	if w.grants[byLogin].fingerprint != b.grants[byLogin].fingerprint {
-		delete(present, byLogin.Name) // the login of that name is another one now
-	}
 	var exempt []string
 	var plan *node.RecoveryPlan
 	if w.hosted {
-		b, plan = w.restoreHost(b)
-	} else {
+		b, plan = w.restoreHost(b) // which may take a later backup
+	}
+	if w.grants[byLogin].fingerprint != b.grants[byLogin].fingerprint {
+		delete(present, byLogin.Name) // the login of that name is another one now
+	}
+	if !w.hosted {
 		exempt = those(slices.Sorted(maps.Keys(b.clients)), func(name string) bool { return present[name] == nil && w.oneIn(3) })
 		plan = w.restoreOwnLog(b, exempt)
 	}
