@@ -139,10 +139,10 @@ func (d *Device) IsHardware() bool { return d.hardware.Load() }
 // decides what the device should hold.
 func (d *Device) Start(m *local.Membership) {
 	changed := m.State.Watch(fsm.TableCluster, fsm.TableSharings, fsm.TableMembers)
-	d.node.Run(func(ctx context.Context) { d.watch(ctx, changed) })
+	d.node.Run(func(ctx context.Context) { d.watch(ctx, m, changed) })
 }
 
-func (d *Device) watch(ctx context.Context, changed <-chan struct{}) {
+func (d *Device) watch(ctx context.Context, m *local.Membership, changed <-chan struct{}) {
 	timer := time.NewTimer(deviceEvery)
 	defer timer.Stop()
 	away := deviceAway
@@ -157,7 +157,10 @@ func (d *Device) watch(ctx context.Context, changed <-chan struct{}) {
 				d.node.Logger().Warn("device: its keys are not listed yet", "reason", err)
 			}
 		}
-		if err := d.Report(ctx); err != nil && ctx.Err() == nil {
+		retry := m.Log.LeaderChanged()
+		if err := d.Report(ctx); err == nil {
+			retry = nil
+		} else if ctx.Err() == nil {
 			d.node.Logger().Info("device: its state is not reported yet", "reason", err)
 		}
 		timer.Reset(every)
@@ -166,6 +169,7 @@ func (d *Device) watch(ctx context.Context, changed <-chan struct{}) {
 			return
 		case <-timer.C:
 		case <-changed:
+		case <-retry:
 		case <-d.probeNow:
 		case <-d.token.Pulled:
 		}

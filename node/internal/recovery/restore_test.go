@@ -221,3 +221,25 @@ func TestARestoredMinorityDoesNotWin(t *testing.T) {
 		clustertest.SignsAt(t, others[1], "after-0")
 	})
 }
+
+// A backup has the devices of its time. The member that starts first cannot report its own until the others run.
+func TestADeviceIsReportedOnceARestoreHasALeader(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, file := clustertest.StartBackedUp(t)
+		virtualtime.Sleep(5 * time.Second) // until all members know of the same entries
+		clustertest.LoseLogs(c)
+		first := c.Members[0]
+		first.NewDevice()
+		plan := clustertest.RestoreAll(t, c, c.Members[:1], file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.Must(t, clustertest.Restore(t, c, c.Members[1], file, plan, clustertest.SignedBy(t, plan, c.Operators...)))
+		virtualtime.Sleep(10 * time.Second)
+		c.Members[1].Start()
+		c.Leader()
+		virtualtime.Sleep(2 * time.Second)
+		if row, _ := first.View().Member(first.ID()); row.Device.KCV != [8]byte{} {
+			t.Error("the blank device still counts as provisioned")
+		}
+	})
+}
