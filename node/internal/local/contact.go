@@ -136,8 +136,7 @@ func (n *Node) Fresh(ctx context.Context) (*fsm.View, time.Duration, error) {
 		return nil, 0, err
 	}
 	if n.restorePending() { // the others may have given it up, and revoked what it allows
-		n.AwaitQuorum(ctx)
-		if err := n.touch(ctx, contactRetry); err != nil {
+		if err := n.awaitRestore(ctx); err != nil {
 			return nil, 0, err
 		}
 		view = n.View()
@@ -153,6 +152,16 @@ func (n *Node) Fresh(ctx context.Context) (*fsm.View, time.Duration, error) {
 		return nil, age, tooOld(age, limit, err)
 	}
 	return n.View(), 0, nil
+}
+
+// awaitRestore waits a little for the first leader after a restore, however long there has been none: the other members
+// may just have started.
+func (n *Node) awaitRestore(ctx context.Context) error {
+	election, cancel := context.WithTimeout(ctx, n.Stretch(contactTime))
+	defer cancel()
+	for !n.isLed() && wait.Sleep(election, contactRetry/20) {
+	}
+	return n.touch(ctx, contactRetry)
 }
 
 func (n *Node) restorePending() bool {

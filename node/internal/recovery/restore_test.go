@@ -243,3 +243,19 @@ func TestADeviceIsReportedOnceARestoreHasALeader(t *testing.T) {
 		}
 	})
 }
+
+// The first member has long been without a leader when a majority starts. A use there waits for the election.
+func TestAUseWaitsForTheFirstElectionOfARestore(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, file := clustertest.StartBackedUp(t)
+		virtualtime.Sleep(5 * time.Second)
+		clustertest.LoseLogs(c)
+		plan := clustertest.RestoreAll(t, c, c.Members[:1], file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.Must(t, clustertest.Restore(t, c, c.Members[1], file, plan, clustertest.SignedBy(t, plan, c.Operators...)))
+		virtualtime.Sleep(10 * time.Second)
+		c.Members[1].Start()
+		clustertest.SignsAt(t, c.Members[0], "k-0")
+	})
+}
