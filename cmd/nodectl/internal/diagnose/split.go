@@ -20,7 +20,8 @@ func (e *examination) findSplit() bool {
 		}
 	}
 	for _, st := range known {
-		if st.Cluster.Incarnation < newest.Cluster.Incarnation && (former == nil || st.Quorum) {
+		follows := st.Leader != "" && st.Leader == newest.Leader // and has yet to get the snapshot
+		if st.Cluster.Incarnation < newest.Cluster.Incarnation && !follows && (former == nil || st.Quorum) {
 			former = st
 		}
 	}

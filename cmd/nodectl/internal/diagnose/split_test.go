@@ -24,6 +24,17 @@ func TestNodesOfTwoIncarnations(t *testing.T) {
 	}
 }
 
+func TestAFollowerThatAwaitsTheNewStateIsNoSecondCluster(t *testing.T) {
+	heard := ward3()
+	for _, w := range heard {
+		w.status.Cluster.Incarnation, w.status.Leader = 2, "0"
+	}
+	heard[1].status.Cluster.Incarnation = 1
+	if causes := diagnose("ours", heard); strings.Contains(causes[0].What, "two clusters") {
+		t.Errorf("%+v", causes)
+	}
+}
+
 func TestNodesOfAnotherClusterHaveNoQuorumOfOurs(t *testing.T) {
 	if causes := diagnose("another", ward3()); !strings.Contains(causes[0].What, "no member") {
 		t.Errorf("%+v", causes)
