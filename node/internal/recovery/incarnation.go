@@ -44,6 +44,8 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	if known := n.View().Index(); known < back.Had {
 		notes = append(notes, fmt.Sprintf("WARNING: this node cannot tell which members were removed after entry %d: "+
 			"check nodectl cluster members afterwards", known))
+	} else if known > back.Had && n.View().Digest() == view.Digest() { // a later entry has replaced the state from before
+		notes = append(notes, "WARNING: this node cannot tell which members were removed after the backup: check nodectl cluster members afterwards")
 	}
 	if about := carryMembers(view, n.View(), statement); about != nil {
 		notes = append(append(notes, about...), holdersNote(view, shares.inForce, statement.Lost))

@@ -109,11 +109,11 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	}
 	before := r.state.State()
 	err = s.apply(r.state.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals})
-	if err == nil {
-		err = s.replaceLog(r.state.State(), statement)
+	if err == nil { // first: once the log is replaced, a repeated call does nothing
+		err = noteRecovered(s.Node, before, statement)
 	}
 	if err == nil {
-		err = noteRecovered(s.Node, before, statement)
+		err = s.replaceLog(r.state.State(), statement)
 	}
 	if err != nil {
 		return fmt.Errorf("node: recover: %w", err)
