@@ -30,7 +30,15 @@ func lock(device string) (io.Closer, error) {
 		}
 		return nil, err
 	}
-	return file, nil
+	return lockedFile{file}, nil
+}
+
+type lockedFile struct{ file *os.File }
+
+// Close unlocks the file first, because a child process that is just starting has a copy of it.
+func (l lockedFile) Close() error {
+	syscall.Flock(int(l.file.Fd()), syscall.LOCK_UN)
+	return l.file.Close()
 }
 
 // keepOwner gives a file that root makes beside a device, or in its place, to the owner of the

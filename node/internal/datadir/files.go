@@ -54,7 +54,10 @@ func OpenFolder(dir string) (Folder, func(), error) {
 		return "", nil, fmt.Errorf("node: data folder %s: lock: %w", dir, err)
 	}
 	clearUnfinished(dir)
-	return Folder(dir), func() { lock.Close() }, nil
+	return Folder(dir), func() {
+		unix.Flock(int(lock.Fd()), unix.LOCK_UN) // a child process that is just starting has a copy of the file
+		lock.Close()
+	}, nil
 }
 
 // clearUnfinished removes the copies of writes that a crash interrupted. A copy that cannot be

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"syscall"
 
 	"go.etcd.io/bbolt"
 )
@@ -41,16 +42,19 @@ func checkPages(path string) (err error) {
 			err = &DamagedLogError{Path: path, Cause: fmt.Errorf("%v", cause)}
 		}
 	}()
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: storeLockTimeout})
-	if err != nil {
-		return err
-	}
-	defer db.Close()
 	file, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
+	opened := func(string, int, os.FileMode) (*os.File, error) { return file, nil }
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: storeLockTimeout, OpenFile: opened})
+	if err != nil {
+		return err
+	}
+	defer db.Close()
+	// bbolt only closes the file. A child process that is just starting has a copy, which would keep the lock.
+	defer syscall.Flock(int(file.Fd()), syscall.LOCK_UN)
 	return db.View(func(tx *bbolt.Tx) error {
 		size := int64(db.Info().PageSize)
 		reader := &pageReader{file: file, size: size, end: uint64(tx.Size() / size), seen: make(map[uint64]bool)}

@@ -1,0 +1,25 @@
+package datadir
+
+import (
+	"os/exec"
+	"testing"
+)
+
+// Between its fork and its exec, a child process has a copy of every open file. That must not keep the lock.
+func TestAChildProcessKeepsNoLock(t *testing.T) {
+	dir := t.TempDir()
+	ended := make(chan struct{}, 30)
+	go func() {
+		for range cap(ended) {
+			exec.Command("true").Run()
+			ended <- struct{}{}
+		}
+	}()
+	for len(ended) < cap(ended) {
+		_, release, err := OpenFolder(dir)
+		if err != nil {
+			t.Fatal(err)
+		}
+		release()
+	}
+}
