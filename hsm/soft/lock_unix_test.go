@@ -5,10 +5,13 @@ package soft
 import (
 	"os/exec"
 	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // Between its fork and its exec, a child process has a copy of every open file. That must not keep the lock.
 func TestAChildProcessKeepsNoLock(t *testing.T) {
+	testtier.Programs(t, "true")
 	device := t.TempDir() + "/device"
 	ended := make(chan struct{}, 30)
 	go func() {

@@ -4,10 +4,13 @@ import (
 	"os/exec"
 	"testing"
 	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // Between its fork and its exec, a child process has a copy of every open file. That must not keep the lock.
 func TestAChildProcessKeepsNoLock(t *testing.T) {
+	testtier.Programs(t, "true")
 	path := t.TempDir() + "/log.db"
 	ended := make(chan struct{}, 30)
 	go func() {
