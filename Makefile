@@ -216,8 +216,8 @@ chaos: deps ## five nodes under load, with every known fault: minutes; as root, 
 
 fire: chaos
 
-model: ## larger searches of the model of key sharing, and longer walks by it: minutes, and 4 GB
-	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 60m -run '^TestModel' -v ./internal/dev/model ./fsm
+model: ## larger searches of the model of key sharing, and longer walks by it: over an hour, and 4 GB
+	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 240m -run '^TestModel' -v ./internal/dev/model ./fsm
 
 simulate: TIME ?= 10m
 simulate: ## draws all features and faults at random, with new seeds, for TIME (10m)

@@ -37,7 +37,7 @@ func TestModelWalksMore(t *testing.T) {
 
 func TestModelWalksForMinutes(t *testing.T) {
 	testtier.Release(t)
-	walkAll(t, 2000/int(fsm.CommandVersion-1)) // for each model, over all versions
+	walkAll(t, 2000)
 }
 
 // walkAll does a number of walks for each model and command version.
