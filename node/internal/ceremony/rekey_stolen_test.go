@@ -84,10 +84,11 @@ func wantAccess(c *nodetest.Cluster, want api.ProtectionState) {
 	c.T.Helper()
 	status, _ := clustertest.StatusOn(c, c.Leader(), api.TopicWeakness)
 	for _, row := range status.Protections {
-		if row.Name == api.ProtectionDKEKAccess && row.State != want {
-			c.T.Errorf("%s is %s, want %s: %s", row.Name, row.State, want, row.Text)
+		if row.Name == api.ProtectionDKEKAccess && row.State == want {
+			return
 		}
 	}
+	c.T.Errorf("%s is not %s: %+v", api.ProtectionDKEKAccess, want, status.Protections)
 }
 
 // The node got the shares of the new DKEK, and was stolen before it could report its refilled device.

@@ -47,7 +47,7 @@ func backUpHost(t *testing.T, c *nodetest.Cluster) (restore func()) {
 	clustertest.Must(t, err)
 	return func() {
 		clustertest.Must(t, c.Leader().Embedder.Raft.Restore(meta, bytes.NewReader(backup), time.Minute))
-		time.Sleep(5 * time.Second)
+		virtualtime.Sleep(5 * time.Second)
 	}
 }
 
@@ -148,7 +148,7 @@ func TestANewKeyAtAMemberThatMissedTheNewIncarnation(t *testing.T) {
 func TestAHostsPlanCountsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startHosts(t)
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		restore := backUpHost(t, c)
 		createKey(t, c, "lost")
 		plan := resume(t, c, restore)
@@ -167,7 +167,7 @@ func TestAHostRemembersTheRemovalOfAClientThatCameBack(t *testing.T) {
 		removeClients(c, "gone")
 		for _, restore := range []func(){with, backUpHost(t, c)} {
 			resume(t, c, restore)
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 		}
 		wantNote(t, resume(t, c, with).Notes, "nodectl client remove gone")
 	})
@@ -180,7 +180,7 @@ func TestAHostKeepsAMemberRemoved(t *testing.T) {
 		id, added := stolen.ID(), c.Add()
 		stolen.Crash()
 		clustertest.Must(t, c.Leader().Embedder.Raft.RemoveServer(raft.ServerID(stolen.Name), 0, 0).Error())
-		time.Sleep(time.Minute)
+		virtualtime.Sleep(time.Minute)
 		clustertest.Ask(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name}, nil)
 		clustertest.Reshare(t, c, node.CeremonyOptions{})
 		later := backUpHost(t, c)
@@ -191,7 +191,7 @@ func TestAHostKeepsAMemberRemoved(t *testing.T) {
 			if _, ok := c.Leader().View().Member(id); ok {
 				t.Fatal("the removed node is a member again")
 			}
-			time.Sleep(time.Minute)
+			virtualtime.Sleep(time.Minute)
 		}
 		wantNote(t, resume(t, c, later).Notes, added.Name+" is a member again")
 	})
@@ -203,7 +203,7 @@ func TestAHostsBackupFromBeforeAChangeOfPolicy(t *testing.T) {
 		m, restore := c.Leader(), backUpHost(t, c)
 		clustertest.Ask(c, m, api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, nil)
 		c.Approve(m.Ceremonies()[0].ID, 1)
-		time.Sleep(time.Second)
+		virtualtime.Sleep(time.Second)
 		later := backUpHost(t, c)
 		createKey(t, c, "lost")
 		restore()
