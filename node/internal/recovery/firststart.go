@@ -17,29 +17,40 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// recoveredFile has a recovered, from a recovery until a start finds later entries in the log.
+// recoveredFile has a recovered, from a recovery or restore until a start finds later entries in the log.
 const recoveredFile = "recovered"
 
-// ErrSplit refuses the first start after a recovery, because the former cluster may have continued.
-var ErrSplit = errors.New("the cluster was recovered on this node, and its start would make a second cluster")
+// ErrSplit refuses the first start after a recovery or restore, because the former cluster may have continued.
+var ErrSplit = errors.New("the cluster was recovered or restored on this node, and its start would make a second cluster")
 
-// recovered is what a node needs to repeat the checks of its recovery.
+// recovered is what a node needs to repeat the checks of its recovery or restore.
 type recovered struct {
 	Index   uint64                   `cbor:"1,keyasint"` // at which the new log begins
 	Members []members.MemberIdentity `cbor:"2,keyasint"` // before the recovery
-	Lost    []dkek.NodeID            `cbor:"3,keyasint"`
+	Lost    []dkek.NodeID            `cbor:"3,keyasint"` // those that are no members after it
+	// RestoreTerm is the term at which the new log begins. It is 0 after a recovery.
+	RestoreTerm uint64 `cbor:"4,keyasint,omitempty"`
 }
 
-func noteRecovered(n *local.Node, before *fsm.View, statement *fsm.RecoverStatement) error {
-	content, err := local.WireEncoder.Marshal(recovered{statement.Index, members.MemberListOf(before).Members, statement.Lost})
+func noteRecovered(n *local.Node, before []members.MemberIdentity, after *fsm.View, statement *fsm.RecoverStatement) error {
+	r := recovered{Index: statement.Index, Members: before}
+	for _, m := range before {
+		if _, stays := after.Member(m.Node); !stays {
+			r.Lost = append(r.Lost, m.Node)
+		}
+	}
+	if statement.Restore != nil {
+		r.RestoreTerm = statement.Term
+	}
+	content, err := local.WireEncoder.Marshal(r)
 	if err != nil {
 		return err
 	}
 	return n.Files().Write(recoveredFile, content)
 }
 
-// CheckFirstStart returns an [ErrSplit] if a log that ends at last has nothing but a recovery, and a lost member answers
-// or a survivor has later entries. Days may lie between a recovery and that start.
+// CheckFirstStart returns an [ErrSplit] if a log that ends at last has nothing but a recovery or restore, and a lost member
+// answers or a survivor of a recovery has later entries. Days may pass before that start.
 func CheckFirstStart(ctx context.Context, n *local.Node, last uint64) error {
 	var r recovered
 	content, err := n.Files().Read(recoveredFile)
@@ -54,31 +65,38 @@ func CheckFirstStart(ctx context.Context, n *local.Node, last uint64) error {
 	case last != r.Index:
 		return n.Files().Remove(recoveredFile)
 	}
-	findings := make([]error, len(r.Members))
+	findings, inForce := make([]error, len(r.Members)), make([]bool, len(r.Members))
 	var asking sync.WaitGroup
 	for i, m := range r.Members {
 		if m.Node != n.ID() {
-			asking.Go(func() { findings[i] = r.check(ctx, n, m) })
+			asking.Go(func() { inForce[i], findings[i] = r.check(ctx, n, m) })
 		}
 	}
 	asking.Wait()
-	if found := cmp.Or(findings...); found != nil {
+	if found := cmp.Or(findings...); found != nil && !slices.Contains(inForce, true) {
 		return hints.With(`keep this node stopped, and see "If the lost nodes return" in docs/repair/repair-quorum.md`,
 			fmt.Errorf("node: start refused: %w: %w", ErrSplit, found))
 	}
 	return ctx.Err() // if ctx has ended, silence means nothing
 }
 
-// check returns an error if a former member shows that the former cluster may have continued.
-func (r recovered) check(ctx context.Context, n *local.Node, m members.MemberIdentity) error {
+// check asks a former member. It reports whether the restore has taken effect there, or returns an error if the former
+// cluster may have continued.
+func (r recovered) check(ctx context.Context, n *local.Node, m members.MemberIdentity) (inForce bool, finding error) {
 	peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.PlainAddress(m.Addr)}
 	if slices.Contains(r.Lost, m.Node) { // it is no member any more, so it cannot be called
 		_, err := n.Server().WhoAnswers(ctx, peer.Addr)
 		if shown, ok := errors.AsType[*transport.FingerprintError](err); ok && shown.Got == peer.Fingerprint {
-			return fmt.Errorf("a member that was named as lost answers at %s", peer.Addr)
+			return false, fmt.Errorf("a member that the plan has removed answers at %s", peer.Addr)
 		}
-	} else if end, err := askEnd(ctx, n, peer); err == nil && end.Index >= r.Index {
-		return fmt.Errorf("the member at %s has later entries", peer.Addr)
+		return false, nil
 	}
-	return nil
+	end, err := askEnd(ctx, n, peer)
+	switch {
+	case err != nil || end.Index < r.Index:
+		return false, nil
+	case r.RestoreTerm > 0:
+		return end.Index > r.Index && end.Term >= r.RestoreTerm, nil
+	}
+	return false, fmt.Errorf("the member at %s has later entries", peer.Addr)
 }

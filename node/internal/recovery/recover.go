@@ -107,10 +107,10 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	if statement.Index <= found.highest.Index || statement.Term <= found.highest.Term {
 		return errors.New("node: recover: a survivor has written to its log since the plan was made: make a new plan")
 	}
-	before := r.state.State()
+	before := members.MemberListOf(r.state.State()).Members
 	err = s.apply(r.state.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals})
 	if err == nil { // first: once the log is replaced, a repeated call does nothing
-		err = noteRecovered(s.Node, before, statement)
+		err = noteRecovered(s.Node, before, r.state.State(), statement)
 	}
 	if err == nil {
 		err = s.replaceLog(r.state.State(), statement)

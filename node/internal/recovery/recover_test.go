@@ -403,22 +403,23 @@ func TestARecoveredNodeDoesNotStartBesideTheFormerCluster(t *testing.T) {
 		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{"node-2", "node-3"}})
 		clustertest.Must(t, err)
 		clustertest.Must(t, errors.Join(s.Recover(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)), s.Close()))
-		refused := func(why string) {
-			t.Helper()
-			opened, err := node.Open(t.Context(), recovered.Config)
-			if err == nil {
-				opened.Close(t.Context())
-			}
-			if !node.Final(err) || !strings.Contains(err.Error(), why) {
-				t.Fatalf("want %q: %v", why, err)
-			}
-		}
 		lost[0].Start()
-		refused("named as lost answers")
+		startRefused(t, recovered, "the plan has removed answers")
 		lost[1].Start()
 		createKey(t, c, "later")
 		lost[0].Crash()
 		lost[1].Crash()
-		refused("has later entries")
+		startRefused(t, recovered, "has later entries")
 	})
+}
+
+func startRefused(t *testing.T, m *nodetest.Member, why string) {
+	t.Helper()
+	opened, err := node.Open(t.Context(), m.Config)
+	if err == nil {
+		opened.Close(t.Context())
+	}
+	if !node.Final(err) || !strings.Contains(err.Error(), why) {
+		t.Fatalf("want %q: %v", why, err)
+	}
 }

@@ -281,6 +281,9 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := s.forget(); err != nil { // before the new log is in place: a node that begins with it was not removed
 		return err
 	}
+	if err := noteRecovered(s.Node, s.others(view), b.Machine.State(), statement); err != nil {
+		return err
+	}
 	if err := s.replaceLog(b.Machine.State(), statement); err != nil {
 		return err
 	}
@@ -385,6 +388,17 @@ func (s *Stopped) finish(view *fsm.View, statement *fsm.RecoverStatement) error 
 	return s.writeBeside(view, statement)
 }
 
+// others returns the other members of a backup, and those that this node knew when it ran last.
+func (s *Stopped) others(view *fsm.View) []members.MemberIdentity {
+	others := s.Members.Directory.OthersBefore()
+	for _, m := range local.MembersByName(view) {
+		if one := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID() && !slices.Contains(others, one) {
+			others = append(others, one)
+		}
+	}
+	return others
+}
+
 // wantSilence asks all present and former members, and returns an error if one answers: it must
 // be stopped first. Members may answer if their log begins with this very restore, at term
 // begun or later; with begun 0 none may.
@@ -392,12 +406,7 @@ func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64)
 	if err := s.connect(state.New(s.Node.IdentityNow().Cluster)); err != nil {
 		return err
 	}
-	others := s.Members.Directory.OthersBefore()
-	for _, m := range local.MembersByName(view) {
-		if one := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID() && !slices.Contains(others, one) {
-			others = append(others, one)
-		}
-	}
+	others := s.others(view)
 	answers := make([]error, len(others))
 	var asking sync.WaitGroup
 	for i, m := range others {

@@ -259,3 +259,34 @@ func TestAUseWaitsForTheFirstElectionOfARestore(t *testing.T) {
 		clustertest.SignsAt(t, c.Members[0], "k-0")
 	})
 }
+
+// A member that a plan names as lost returns before the restored ones start. It may be part of a majority of the former cluster.
+func TestARestoredNodeDoesNotStartBesideALostOne(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 5)
+		file := clustertest.Backup(t, c)
+		settled(c)
+		kept, lost := c.Members[:3], c.Members[3:]
+		options := node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-3", "node-4"}, Known: clustertest.KnownTo(t, c, kept)}
+		plan, err := clustertest.PlanRestore(t, c, kept[0], file, options)
+		clustertest.Must(t, err)
+		for _, m := range kept {
+			clustertest.Must(t, clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators...)))
+		}
+		lost[0].Start()
+		startRefused(t, kept[0], "the plan has removed answers")
+
+		// Once the restore has taken effect, a lost node keeps no member from starting.
+		lost[0].Crash()
+		kept[0].Start()
+		kept[1].Start()
+		clustertest.MakeKeys(t, c.Leader(), "later", 1)
+		c.Network.Partition(lost[0].Host, kept[0].Host) // or it would learn that it is lost
+		c.Network.Partition(lost[0].Host, kept[1].Host)
+		lost[0].Start()
+		kept[2].Start()
+		clustertest.SignsAt(t, kept[2], "later-0")
+	})
+}
