@@ -211,7 +211,7 @@ func (w *world) configure(inside *nodetest.Member) {
 	if w.scheduled {
 		m.Config.Backups = node.BackupSchedule{Dir: filepath.Join(m.folder, "backups"), Keep: 1}
 	}
-	if m.Config.TransitListen != "" {
+	if w.issuer != nil { // also without a Transit port, which it may get later
 		m.Config.JWKS = node.JWKS{Hosts: []string{"issuer.test"}, Transport: w.issuer}
 	}
 	m.Config.RemoveAfter = -1
