@@ -73,6 +73,9 @@ func do(c Chip, message []byte) (answer []byte, speaks bool) {
 		return c.ATR(), true
 	case vpcdOff, vpcdOn, vpcdReset:
 		c.Reset()
+		if watching, ok := c.(interface{ Powered(on bool) }); ok { // pcsctest waits for this
+			watching.Powered(message[0] != vpcdOff)
+		}
 	}
 	return nil, false
 }

@@ -294,3 +294,30 @@ func TestTheOwnerIsToldOfAPulledCard(t *testing.T) {
 		t.Errorf("told %d and %d times", told[0].Load(), told[1].Load())
 	}
 }
+
+// slowToStart is a card that takes a while to change its power, as any card does on a busy machine.
+type slowToStart struct{ *chip }
+
+func (s slowToStart) Reset() {
+	<-time.After(300 * time.Millisecond)
+	s.chip.Reset()
+}
+
+// A program releases a pulled card late, so that pcscd switches the next card off before it switches it on.
+func TestPlugWaitsUntilTheCardIsOn(t *testing.T) {
+	if ranInChild(t) {
+		return
+	}
+	rig := newRig(t, 1)
+	yank := plug(t, rig, 0, newChip(t))
+	readers, err := pcsc.List(t.Context())
+	must(t, err)
+	_, release, err := pcsc.Shared(readers[0].Name)
+	must(t, err)
+	next := newChip(t)
+	yank()
+	empty(t, 0)
+	must(t, release())
+	plug(t, rig, 0, slowToStart{next})
+	open(t, next.Serial(), 0)
+}

@@ -47,6 +47,7 @@ func (r *Rig) Plug(ctx context.Context, n int, card applet.Chip) (pull func(), e
 			if ctx.Err() != nil {
 				return
 			}
+			watched.powered.Store(false)
 			conn, err = r.dial(ctx, port(n))
 		}
 	})
@@ -76,10 +77,12 @@ type watched struct {
 	up      chan struct{} // closed when pcscd has the card
 }
 
-func (w *watched) Reset() {
-	w.powered.Store(true)
+// Powered is called by applet.Serve. A new card may first get the command that was to switch the former card off.
+func (w *watched) Powered(on bool) {
+	if on {
+		w.powered.Store(true)
+	}
 	w.asked.Store(0)
-	w.Chip.Reset()
 }
 
 func (w *watched) ATR() []byte {
