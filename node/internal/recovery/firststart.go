@@ -32,9 +32,25 @@ type recovered struct {
 	RestoreTerm uint64 `cbor:"4,keyasint,omitempty"`
 }
 
-func noteRecovered(n *local.Node, before []members.MemberIdentity, after *fsm.View, statement *fsm.RecoverStatement) error {
+func readRecovered(n *local.Node) (r recovered, err error) {
+	content, err := n.Files().Read(recoveredFile)
+	if err == nil {
+		err = local.WireDecoder.Unmarshal(content, &r)
+	}
+	return r, err
+}
+
+func (s *Stopped) noteRecovered(before []members.MemberIdentity, after *fsm.View, statement *fsm.RecoverStatement) error {
 	r := recovered{Index: statement.Index, Members: before}
-	for _, m := range before {
+	// An earlier plan that never took effect has already removed members from the lists. Damaged files do not prevent this plan.
+	applied, _ := s.readAppliedIndex()
+	earlier, _ := readRecovered(s.Node)
+	for _, m := range earlier.Members {
+		if applied.Index <= earlier.Index && !slices.Contains(r.Members, m) {
+			r.Members = append(r.Members, m)
+		}
+	}
+	for _, m := range r.Members {
 		if _, stays := after.Member(m.Node); !stays {
 			r.Lost = append(r.Lost, m.Node)
 		}
@@ -46,17 +62,13 @@ func noteRecovered(n *local.Node, before []members.MemberIdentity, after *fsm.Vi
 	if err != nil {
 		return err
 	}
-	return n.Files().Write(recoveredFile, content)
+	return s.Node.Files().Write(recoveredFile, content)
 }
 
 // CheckFirstStart returns an [ErrSplit] if a log that ends at last has nothing but a recovery or restore, and a lost member
 // answers or a survivor of a recovery has later entries. Days may pass before that start.
 func CheckFirstStart(ctx context.Context, n *local.Node, last uint64) error {
-	var r recovered
-	content, err := n.Files().Read(recoveredFile)
-	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &r)
-	}
+	r, err := readRecovered(n)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
@@ -85,8 +97,11 @@ func CheckFirstStart(ctx context.Context, n *local.Node, last uint64) error {
 func (r recovered) check(ctx context.Context, n *local.Node, m members.MemberIdentity) (inForce bool, finding error) {
 	peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.PlainAddress(m.Addr)}
 	if slices.Contains(r.Lost, m.Node) { // it is no member any more, so it cannot be called
-		_, err := n.Server().WhoAnswers(ctx, peer.Addr)
-		if shown, ok := errors.AsType[*transport.FingerprintError](err); ok && shown.Got == peer.Fingerprint {
+		shown, err := n.Server().WhoAnswers(ctx, peer.Addr) // no error if a crash has left the former list of members
+		if other, ok := errors.AsType[*transport.FingerprintError](err); ok {
+			shown = other.Got
+		}
+		if !shown.IsZero() && shown == peer.Fingerprint {
 			return false, fmt.Errorf("a member that the plan has removed answers at %s", peer.Addr)
 		}
 		return false, nil

@@ -110,7 +110,7 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	before := members.MemberListOf(r.state.State()).Members
 	err = s.apply(r.state.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals})
 	if err == nil { // first: once the log is replaced, a repeated call does nothing
-		err = noteRecovered(s.Node, before, r.state.State(), statement)
+		err = s.noteRecovered(before, r.state.State(), statement)
 	}
 	if err == nil {
 		err = s.replaceLog(r.state.State(), statement)

@@ -281,7 +281,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := s.forget(); err != nil { // before the new log is in place: a node that begins with it was not removed
 		return err
 	}
-	if err := noteRecovered(s.Node, s.others(view), b.Machine.State(), statement); err != nil {
+	if err := s.noteRecovered(s.others(view), b.Machine.State(), statement); err != nil {
 		return err
 	}
 	if err := s.replaceLog(b.Machine.State(), statement); err != nil {

@@ -290,3 +290,29 @@ func TestARestoredNodeDoesNotStartBesideALostOne(t *testing.T) {
 		clustertest.SignsAt(t, kept[2], "later-0")
 	})
 }
+
+// A member that has joined after the backup is remembered until the first start, whatever happens to the list of members.
+func TestARestoredNodeRemembersALaterMember(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		file := clustertest.Backup(t, c)
+		restored, later := c.Members[0], c.Add()
+		settled(c)
+		s := clustertest.OpenStopped(t, c, restored)
+		former := *clustertest.StoppedOf(s).Members.Directory.Learned.Load()
+		clustertest.Must(t, s.Close())
+		for range 2 { // the second plan finds only the members of the first
+			plan, err := clustertest.PlanRestore(t, c, restored, file, node.RestoreOptions{AcceptLoss: true})
+			clustertest.Must(t, err)
+			clustertest.Must(t, clustertest.Restore(t, c, restored, file, plan, clustertest.SignedBy(t, plan, c.Operators...)))
+		}
+		later.Start()
+		startRefused(t, restored, "the plan has removed answers")
+
+		s = clustertest.OpenStopped(t, c, restored) // as after a crash before the new list was written
+		clustertest.Must(t, errors.Join(clustertest.StoppedOf(s).Members.Directory.Remember(former), s.Close()))
+		startRefused(t, restored, "the plan has removed answers")
+	})
+}
