@@ -133,7 +133,9 @@ func (r *Record) facts(view *fsm.View) safety.Backup {
 	if proven.Plan.Former == nil || rekeyed == proven.Plan.Former.Epoch {
 		return safety.Backup{Known: true, UnderPresent: true}
 	}
-	b := safety.Backup{Known: true, UnderPresent: !view.RewrapDue() && slices.Compare(r.order(), rewrapEnd(view, proven.KCV)) >= 0}
+	end := rewrapEnd(view, proven.KCV)
+	sameHistory := r.Incarnation == end[0] || r.Incarnation == view.Incarnation() // one in between may have begun with an older backup
+	b := safety.Backup{Known: true, UnderPresent: !view.RewrapDue() && sameHistory && slices.Compare(r.order(), end) >= 0}
 	if former, ok := view.Former(); ok { // an older backup may be under the DKEK before that one
 		cluster, _ := view.Cluster()
 		b.UnderFormer = former.Plan.Former == nil || rekeyed == former.Plan.Former.Epoch || r.Time >= cluster.Replaced

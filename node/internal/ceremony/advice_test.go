@@ -121,6 +121,29 @@ func TestTheAdviceBringsTheKeysBack(t *testing.T) {
 	}
 }
 
+// The newest backup was made after the rewrap, but of a state that a restore had taken back to before it.
+func TestABackupBetweenTwoRestoresNeedsTheFormerDKEK(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		r, kept := startRekeying(t, 1, nodetest.Options{}), keptFiles{}
+		r.export(kept)
+		restore := func(file []byte) {
+			r.Members[0].Close()
+			clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		}
+		before := clustertest.Backup(t, r.Cluster)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		r.export(kept)
+		rewrapped := clustertest.Backup(t, r.Cluster)
+		restore(before)
+		newest := clustertest.Backup(t, r.Cluster)
+		restore(rewrapped)
+		status, _ := clustertest.StatusOn(r.Cluster, r.Leader(), api.TopicEscrow)
+		r.rebuild(kept[status.DKEK.Recovery.RebuildKCV], newest)
+	})
+}
+
 func TestTheStatusNamesTheFilesThatOpenTheNewestBackup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
