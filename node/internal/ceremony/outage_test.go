@@ -2,6 +2,7 @@ package ceremony_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"testing"
@@ -191,5 +192,56 @@ func TestTheLastCardCanBeWipedInARekey(t *testing.T) {
 		r.Approve(id, 1)
 		r.Done(id)
 		r.Eventually("the keys are back", func() bool { return r.use(m.Node) == nil })
+	})
+}
+
+// After a restore, the state has the device that a member had at the time of the backup.
+func TestARekeyIsCheckedAgainstThePresentDevices(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		m := r.Members[2]
+		row, _ := m.View().Member(m.ID())
+		former := *row.Device
+		former.Kind = "pkcs11"
+		_, err := clustertest.LocalOf(m.Node).Do(t.Context(), &fsm.MemberReport{Node: m.ID(), ReadsTo: row.ReadsTo, Device: &former})
+		clustertest.Must(t, err)
+		if obstacles := r.check().Obstacles; obstacles != nil {
+			t.Error(obstacles)
+		}
+	})
+}
+
+type withoutAES struct{ hsm.Device }
+
+func (d withoutAES) Capabilities() hsm.Capabilities {
+	can := d.Device.Capabilities()
+	can.Types = []hsm.KeyType{hsm.ECDSAP256}
+	return can
+}
+
+// The only device that can hold a key has got the new DKEK before the rewrap.
+func TestAUseSaysThatItWaitsForTheRekey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 2, nodetest.Options{})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		for i, m := range r.Members {
+			m.Close()
+			if m.NewDevice(); i == 0 {
+				m.Config.Device.Device = withoutAES{m.Device}
+			}
+			m.Start()
+			r.Leader()
+			id := clustertest.OpenProvision(t, m, node.CeremonyOptions{NewDKEK: i == 1})
+			r.Approve(id, len(r.Operators))
+			r.Done(id)
+		}
+		virtualtime.Sleep(time.Minute)
+		key, err := r.Members[0].Key(t.Context(), "aes")
+		clustertest.Must(t, err)
+		if _, err := key.Encrypt(t.Context(), []byte("text"), nil); !errors.Is(err, node.ErrRekey) || !errors.Is(err, node.ErrNotHere) {
+			t.Error(err)
+		}
 	})
 }

@@ -154,7 +154,12 @@ func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstac
 			obstacles = append(obstacles, a.Member.Name+": "+a.Answer.Obstacle)
 		}
 		scratch[a.Answer.Scratch] = append(scratch[a.Answer.Scratch], a.Member)
-		if d := a.Member.Device; d != nil && !devicekind.Named(d.Kind).Software {
+	}
+	if reported, err := c.node.Consistent(ctx); err == nil { // each member has reported its device before its answer
+		view = reported
+	}
+	for m := range view.Members() {
+		if d := m.Device; d != nil && !devicekind.Named(d.Kind).Software {
 			hardware[d.Kind] = true
 		}
 	}
@@ -187,6 +192,7 @@ func (c *Ceremonies) askAboutRekey(ctx context.Context, m *fsm.Member, q rekeyQu
 
 func (c *Ceremonies) answerRekeyCheck(ctx context.Context, from *fsm.Member,
 	q rekeyQuestion) (answer rekeyAnswer, err error) {
+	_ = c.device.Report(ctx) // just after a restore, the state may have a former device; a failed report is repeated
 	if q.Trial {
 		answer.Untried, err = c.scratch.tryRewrap(ctx, c.node.View())
 		if cluster, ok := c.node.View().Cluster(); from.ID != c.node.ID() && (!ok || cluster.Version < untriedSince) {

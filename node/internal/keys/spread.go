@@ -149,7 +149,19 @@ func (s *spread) prepare(caller local.Caller, failure error) error {
 			go k.askLoad(m.ID, a.view.Index())
 		}
 	}
+	if s.places == nil && errors.Is(failure, hsm.ErrUnsupported) && a.waitsForRekey() {
+		return fmt.Errorf("%w: here: %w: %w, and the devices that can hold the key cannot load it yet", local.ErrNotHere, failure, device.ErrRekey)
+	}
 	return nil
+}
+
+// waitsForRekey reports whether a device can hold the version, and has the other one of a rekey's two DKEKs.
+func (a *allowed) waitsForRekey() bool {
+	proven, ok := a.view.Proven()
+	return ok && a.key != nil && slices.ContainsFunc(slices.Collect(a.view.Members()), func(m *fsm.Member) bool {
+		d := m.Device
+		return d.CanHold(a.key.Type, a.version.Material.BlobKind) && a.version.BlobUnder(d.KCV) == nil && (d.KCV == proven.KCV || a.view.IsFormer(d.KCV))
+	})
 }
 
 // next returns the call that asks the next device.
