@@ -79,6 +79,7 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 	if changes(route) {
 		w.settled = false
 	}
+	repeated := route == api.CeremonyApprove && w.hasApproved(request.(api.CeremonySignRequest)) // it has no new result
 	if route == api.CeremonyApprove && answer == nil && w.oneIn(2) {
 		var done bool
 		if done, mayBeDone = w.reviewAndApprove(c, id, request.(api.CeremonySignRequest).ID); done {
@@ -89,7 +90,7 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 		err := w.once(c, id, route, request, answer)
 		if err == nil {
 			// audit.md: "Points 2 and 3 do not hold [...] for a ceremony that only removes operators."
-			if !w.removesOperator || !w.faulty {
+			if !repeated && (!w.removesOperator || !w.faulty) {
 				c.at.sink.requireRecord(c, route, began)
 			}
 			return nil
@@ -192,4 +193,12 @@ func (w *world) ended(id string) (c api.Ceremony) {
 		return ""
 	})
 	return c
+}
+
+// hasApproved reports whether the log has an approval already. A node that is cut off may not show it.
+func (w *world) hasApproved(q api.CeremonySignRequest) bool {
+	view := w.newestState()
+	return view != nil && slices.ContainsFunc(slices.Collect(view.OpenCeremonies()), func(c *fsm.Ceremony) bool {
+		return c.ID.String() == q.ID && slices.ContainsFunc(c.Approvals, func(a fsm.Approval) bool { return a.Operator.String() == q.Operator })
+	})
 }

@@ -96,6 +96,12 @@ func (w *world) ownClusterFile(p *person) (*client.ClusterFile, string) {
 	}
 	if err != nil || !slices.ContainsFunc(file.Cluster.Members, w.isMember) {
 		need(len(w.running()) > 0)
+		allEnds.eventually(func() string { // a repair must not end early because all nodes have just started
+			if !w.faulty && w.newestView().Count(fsm.TableMembers) == 0 {
+				return "no node has read its log"
+			}
+			return ""
+		})
 		byIndex := func(a, b *member) int { return cmp.Compare(a.View().Index(), b.View().Index()) }
 		members, operators := slices.MaxFunc(w.running(), byIndex).Pins()
 		need(len(members.Members) > 0)

@@ -111,9 +111,11 @@ func (w *world) goOnWithRekey(r api.Rekey) {
 		if r.Step == api.RekeyRefill {
 			w.freeCards()
 		}
-		state, err := w.stepProcedure(operator.Rekey{
-			Hosts: w.rewrapRequest().RekeyHosts, WithoutEscrow: true, AcceptOutage: w.hasOneCard(),
-		})
+		hosts := w.rewrapRequest().RekeyHosts
+		if running := w.running(); hosts.Writer != "" && len(running) > 1 { // "cannot rewrap: name another member"
+			hosts.Writer, hosts.Checker = running[0].Name, running[1].Name
+		}
+		state, err := w.stepProcedure(operator.Rekey{Hosts: hosts, WithoutEscrow: true, AcceptOutage: w.hasOneCard()})
 		missing := fmt.Sprintf("%s: %s %v", r.Step, state.Waiting, err)
 		for _, c := range state.Ceremonies {
 			if err == nil {
