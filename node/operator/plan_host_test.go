@@ -2,6 +2,7 @@ package operator_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -169,6 +170,39 @@ func TestAHostedReplacementWaitsForTheHost(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The removal of the leader's custodian leaves the host's log without a leader that can change anything.
+func TestTheHostsLeaderIsStolen(t *testing.T) {
+	withReplacementOn(t, true, func(t *testing.T, r *replacing) {
+		if r.Leader() != r.old {
+			t.Fatal("another member leads")
+		}
+		r.request.Stolen = true
+		r.wantPlan("remove reshare deal rewrap refill refill drop backup")
+		if d := r.status().DKEK.FormerDevices; len(d) != 1 || d[0].Lost == "" {
+			t.Errorf("the device is not recorded as lost: %+v", d)
+		}
+	})
+}
+
+func TestAStolenLeaderOfTheHostKeepsTheLead(t *testing.T) {
+	withReplacementOn(t, true, func(t *testing.T, r *replacing) {
+		r.request.Stolen = true
+		r.stopHandingOn()
+		for range 2 {
+			_, err := r.plan()
+			if !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) || !strings.Contains(err.Error(), r.old.Name+" leads") ||
+				!strings.Contains(operator.Hint(err), "host's administrator") || len(r.status().Members) != 2 {
+				t.Fatalf("%v; %s", err, operator.Hint(err))
+			}
+		}
+		must(t, r.old.Embedder.RemoveServer(clustertest.ServerOf(r.old).ID, 0, 0).Error())
+		r.wantPlan("remove reshare deal rewrap refill refill drop backup")
+		if d := r.status().DKEK.FormerDevices; len(d) != 1 || d[0].Lost == "" {
+			t.Errorf("the device is not recorded as lost: %+v", d)
+		}
+	})
 }
 
 func TestAHostedClusterIsRebuilt(t *testing.T) {

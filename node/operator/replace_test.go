@@ -35,6 +35,8 @@ type replacing struct {
 	// interrupts says whether an operator's program is stopped at this point.
 	interrupts func(who, done int, detail string) bool
 	hostTasks  []string // what the plans have asked of the host's administrator
+	// stopHandingOn makes the hosts keep the lead, whatever becomes of their nodes.
+	stopHandingOn context.CancelFunc
 }
 
 func withReplacement(t *testing.T, test func(*testing.T, *replacing)) {
@@ -46,8 +48,10 @@ func withReplacementOn(t *testing.T, hosted bool, test func(*testing.T, *replaci
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := &replacing{Cluster: nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2, Hosted: hosted}), t: t}
+		handing, stop := context.WithCancel(t.Context())
+		r.stopHandingOn = stop
 		for _, m := range r.Members {
-			go m.HandOnLead(t.Context())
+			go m.HandOnLead(handing)
 		}
 		r.old, r.request.Node = r.Members[0], r.Members[0].Name
 		clustertest.MakeKey(t, r.Leader(), "k")

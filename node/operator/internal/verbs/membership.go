@@ -143,6 +143,11 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 		}
 	}
 	v.Trust.Unpin(ctx, m)
+	if st.HostLog != nil { // if the member led, nothing can be changed until its host has given up the lead
+		if _, _, err := v.StatusWithout(ctx, m); err != nil {
+			return fmt.Errorf("the device of %s could not be recorded as lost: %w", m.Name, err)
+		}
+	}
 	st.DKEK, err = v.Client.DKEKStatus(v.Traced(ctx))               // the removal has made its device a former one
 	if d := wire.LastDeviceOf(st, m.ID); err == nil && d.Open > 0 { // not retired yet
 		q := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
@@ -158,8 +163,10 @@ const electionTime = 10 * time.Second
 
 // StatusWithout returns the status at a member other than old that has a majority, and that member.
 func (v *Verbs) StatusWithout(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
+	const noMajority = "no majority of the members is working"
 	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
 		"and if their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
+	cause := noMajority
 	for began := time.Now(); ; {
 		answered := false
 		for _, m := range v.Trust.Members() {
@@ -169,8 +176,12 @@ func (v *Verbs) StatusWithout(ctx context.Context, old api.Endpoint) (st api.Sta
 			switch st, err := v.Client.ClusterStatus(client.WithMember(v.Traced(ctx), m)); {
 			case err == nil && st.Quorum && st.StateAgeSeconds == 0:
 				return st, m, nil
-			case err == nil:
+			case err == nil && st.HostLog != nil && slices.Contains(st.Topics, api.TopicLeader):
 				answered = true
+				cause = api.OneLine(st.HostLog.Leader) + " leads the host's log without a working custodian"
+				remedy = "have the host's administrator make another member lead, and give the same command again"
+			case err == nil:
+				answered, cause = true, noMajority
 				remedy = "bring other members back; if they are lost, recover the quorum at " + m.Name +
 					" with nodectl cluster recover (docs/repair/repair-quorum.md)"
 			case ctx.Err() != nil || errors.As(err, new(*api.Error)) && !retry.IsTransient(err):
@@ -185,6 +196,6 @@ func (v *Verbs) StatusWithout(ctx context.Context, old api.Endpoint) (st api.Sta
 		}
 	}
 	return st, at, hints.With(remedy+"; nodectl cluster diagnose says more", &api.Error{
-		Code: api.CodeNoQuorum, Message: "no majority of the members is working, so nothing was changed",
+		Code: api.CodeNoQuorum, Message: cause + ", so nothing was changed",
 	})
 }
