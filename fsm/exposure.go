@@ -26,6 +26,7 @@ type Exposure struct {
 
 // Exposure judges a former device of this state.
 func (d *FormerDevice) Exposure(v *View) Exposure {
+	d = v.withPresentDKEK(d)
 	proven, ok := v.Proven()
 	if !ok || d.KCV == proven.KCV || v.isStaged(d.KCV) {
 		return Exposure{KCV: d.KCV, OpensKeys: true}
@@ -48,6 +49,21 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 		e.OpensKeys = e.OpensKeys || class.State.Live() && born != proven.KCV && !madeLater
 	}
 	return e
+}
+
+// withPresentDKEK returns a lost device with the DKEK that it has now, if a member uses it. A rekey refills such a
+// device like any other, and its row changes only when it leaves again.
+func (v *View) withPresentDKEK(d *FormerDevice) *FormerDevice {
+	present := *d
+	for m := range v.Members() {
+		if d.Lost == "" || d.Serial == "" || m.Device == nil || m.Device.Serial != d.Serial {
+			continue
+		}
+		if kcv := v.newestSentTo(m.ID, d.Serial, m.Device.KCV, 0); v.recency(kcv) > v.recency(present.KCV) {
+			present.KCV = kcv
+		}
+	}
+	return &present
 }
 
 // newestSentTo returns the check value that a member reported for its device, or that of a newer DKEK whose shares

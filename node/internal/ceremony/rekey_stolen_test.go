@@ -117,6 +117,23 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 	}
 }
 
+// A restore can make a stolen machine a member again, and a rekey then refills its device like any other.
+func TestALostDeviceThatAMemberUsesHasTheNewDKEK(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		stolen := r.Members[2]
+		row, _ := r.Leader().View().Member(stolen.ID())
+		loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "stolen"}
+		clustertest.Ask(r.Cluster, r.Members[0], api.DeviceRetire, loss, nil)
+		wantWeakness(t, r.Cluster, stolen.Name+" still uses it")
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+		wantAccess(r.Cluster, api.ProtectionBad)
+		wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", clustertest.DeviceKCV(t, stolen)))
+	})
+}
+
 // The last report of the device says that it is blank. That counts only if it was wiped after it got the shares.
 func TestABlankDeviceThatGotSharesIsListed(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)

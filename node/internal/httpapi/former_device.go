@@ -60,6 +60,11 @@ func formerWarnings(w *warnings, view *fsm.View) {
 				"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)"+
 				"; this warning ends when those are destroyed, after the wait of their deletion"
 		}
+		for m := range view.Members() {
+			if d.Serial != "" && m.Device != nil && m.Device.Serial == d.Serial {
+				heals = m.Name + " still uses it, so a rekey gives it the new DKEK too: replace that device or node first; " + heals
+			}
+		}
 		what := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)
 		if d.Name == "" {
 			what = "device " + d.Serial
