@@ -152,6 +152,12 @@ func same(a, b keyblob.PrivateKey) bool {
 	case keyblob.AES:
 		b, ok := b.(keyblob.AES)
 		return ok && string(a.Key) == string(b.Key)
+	case keyblob.HMAC:
+		b, ok := b.(keyblob.HMAC)
+		return ok && string(a.Key) == string(b.Key)
+	case keyblob.MLDSA:
+		b, ok := b.(keyblob.MLDSA)
+		return ok && a.Parameters == b.Parameters && string(a.Seed) == string(b.Seed)
 	}
 	return false
 }

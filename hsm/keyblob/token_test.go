@@ -150,6 +150,7 @@ func FuzzTokenPlaintext(f *testing.F) {
 	} {
 		f.Add(byte(key.Type()), pkcs8(f, key))
 	}
+	f.Add(byte(keyblob.TypeHMAC), make([]byte, 48))
 	f.Fuzz(func(t *testing.T, kind byte, plaintext []byte) {
 		if len(plaintext) == 0 || len(plaintext) > 2048 {
 			return
