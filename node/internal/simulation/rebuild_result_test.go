@@ -70,6 +70,9 @@ func (r *rebuilding) takeClients(w *world) {
 	for p, g := range w.grants {
 		if _, back := listed[p.Name]; g.ends != nil && (g.ends.Before(r.began) || !back && g.ends.Before(w.now())) {
 			delete(w.clients, p.Name)
+		} else if back && p == byLogin { // a login that was changed comes back with another fingerprint
+			g.fingerprint = listed[p.Name].Fingerprint
+			w.grants[p] = g
 		}
 	}
 }
