@@ -114,7 +114,9 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 	isMember := func(m *member) bool { _, ok := m.rowIn(now); return ok }
 	isHost := func(name string) bool { return name == c.Hosts.Writer || name == c.Hosts.Checker }
 	losesDevices := func(v storedVersion) bool { // a blank spare will get what it can hold
-		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool { return c.stays(m) && (!isMember(m) || w.worksAt(m, v)) })
+		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
+			return c.stays(m) && (!isMember(m) || w.isKnownToWorkAt(m, v, c.before))
+		})
 	}
 	keepsOneDevice := func(v storedVersion) bool { return len(those(w.eligible(v), c.stays)) == 1 }
 	for named, holds := range map[string]bool{

@@ -152,7 +152,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
 		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
 			_, joined := m.rowIn(now)
-			return m != r.old && (!joined || w.worksAt(m, v))
+			return m != r.old && (!joined || w.isKnownToWorkAt(m, v, r.before))
 		})
 	}
 	for named, holds := range map[string]bool{

@@ -98,6 +98,17 @@ func (w *world) worksAt(m *member, v storedVersion) bool {
 	return err == nil
 }
 
+// isKnownToWorkAt is worksAt, unless a device holds a version that it could not load again and has yet to report it.
+// That happens just after the restore of a backup from before a rewrap.
+func (w *world) isKnownToWorkAt(m *member, v storedVersion, state *fsm.View) bool {
+	if !w.worksAt(m, v) {
+		return false
+	}
+	d, err := m.Node.Device(w.ctx())
+	loads := err == nil && slices.Contains(wrappings(state)[ref{v.key.Name, uint32(v.N)}], d.KCV.String())
+	return loads || slices.Contains(state.Coverage(v.key.ID, v.N), m.ID())
+}
+
 // combine returns what each person of an escrow gets from their file and that of the next person.
 func (e escrowPeople) combine(contents map[string][]byte) map[string]*dkek.Secret {
 	people, results := slices.Sorted(maps.Keys(contents)), map[string]*dkek.Secret{}
