@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -84,7 +85,11 @@ func (w *world) completeApprovals(c api.Ceremony) {
 // judgeStop checks that a procedure has stopped for a cause. view is the state at the time asked, when it began.
 func (w *world) judgeStop(c caller, p operator.Procedure, err error, view *fsm.View, asked time.Time) {
 	blocked, ok := errors.AsType[*operator.Blocked](err)
-	if !ok {
+	if strings.Contains(err.Error(), "wait for their proof") { // rekey.md: "Those without a scratch device need a drill"
+		w.say("  it waits for drills")
+		refusalsDue.require(w.lackedScratch, "%v", err)
+		return
+	} else if !ok {
 		w.say("  it fails")
 		w.requireNoFalseAlarm(c, err)
 		if refusal, ok := errors.AsType[*api.Error](err); ok && !w.meansTryAgain(refusal) {
