@@ -2,6 +2,7 @@ package agentcmd
 
 import (
 	"net"
+	"sync"
 	"testing"
 )
 
@@ -11,8 +12,10 @@ func TestEnvWaitsForAllSocketsOfAStartingAgent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	var agent sync.WaitGroup
+	defer agent.Wait() // a listener removes its file by name, which would hit the folder of the next test
 	defer first.Close()
-	go func() { // opens its last socket only after the first look at the folder
+	agent.Go(func() { // opens its last socket only after the first look at the folder
 		for i := 0; ; i++ {
 			conn, err := first.Accept()
 			if err != nil {
@@ -25,7 +28,7 @@ func TestEnvWaitsForAllSocketsOfAStartingAgent(t *testing.T) {
 			}
 			conn.Close()
 		}
-	}()
+	})
 	if open, err := allSocketsIn(t.Context(), ".", agentOptions{}); err != nil || len(open) != 2 {
 		t.Errorf("%v, %v", open, err)
 	}
