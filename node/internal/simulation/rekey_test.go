@@ -165,8 +165,21 @@ func (w *world) waitsForRekey(route string, err error) bool {
 	bound := len(w.rules) > 0 ||
 		slices.ContainsFunc(w.keyNames(), func(k string) bool { return w.settings[k].named != nil })
 	makes := route == api.KeyCreate || route == api.KeyRotate
-	rights.require(makes || w.restored || w.faulty || bound, "%s: %v", route, err)
+	rights.require(makes || w.restored || w.faulty || bound || w.lostNewDKEK(), "%s: %v", route, err)
 	return true
+}
+
+// lostNewDKEK reports whether a key was made under the new DKEK before the rewrap, and every device with that DKEK
+// that could hold it is gone since. Their replacements get the former DKEK.
+func (w *world) lostNewDKEK() bool {
+	view := w.newestView()
+	proven, _ := view.Proven()
+	return view.RewrapDue() && slices.ContainsFunc(liveVersions(view), func(v storedVersion) bool {
+		return bytes.HasPrefix(v.Material.Blob, proven.KCV[:]) && !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
+			row, ok := m.rowIn(view)
+			return ok && row.Device != nil && row.Device.KCV == proven.KCV
+		})
+	})
 }
 
 // restorable returns a test for the backups whose DKEK can still be put together. Call it in a settled cluster.
