@@ -144,9 +144,10 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 	}
 	v.Trust.Unpin(ctx, m)
 	if st.HostLog != nil { // if the member led, nothing can be changed until its host has given up the lead
-		if _, _, err := v.StatusWithout(ctx, m); err != nil {
+		if _, other, err = v.StatusWithout(ctx, m); err != nil {
 			return fmt.Errorf("the device of %s could not be recorded as lost: %w", m.Name, err)
 		}
+		ctx = client.WithMember(ctx, other) // the first one may not know the new leader yet
 	}
 	st.DKEK, err = v.Client.DKEKStatus(v.Traced(ctx))               // the removal has made its device a former one
 	if d := wire.LastDeviceOf(st, m.ID); err == nil && d.Open > 0 { // not retired yet
