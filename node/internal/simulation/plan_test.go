@@ -158,12 +158,17 @@ func (s *session) runToEnd() error {
 
 // requireNothingLeft gives the command once more after its end.
 func (s *session) requireNothingLeft() {
-	err := s.alone(s.author, func(ctx context.Context, op *operator.Operator) error {
+	repeat := func(ctx context.Context, op *operator.Operator) error {
 		p, err := s.plan(ctx, op)
 		if err == nil && p.Done < len(p.Steps) {
 			return errors.New("it would " + p.Steps[p.Done].Text)
 		}
 		return err
-	})
+	}
+	err := s.alone(s.author, repeat)
+	if s.disturbed && strings.HasPrefix(operator.Hint(err), "bring it back") { // a member has only just started again
+		s.awaitRest()
+		err = s.alone(s.author, repeat)
+	}
 	plansEnd.require(err == nil || errors.Is(err, operator.ErrUnchanged), "the command after its end: %v", err)
 }
