@@ -158,17 +158,15 @@ func (s *session) runToEnd() error {
 
 // requireNothingLeft gives the command once more after its end.
 func (s *session) requireNothingLeft() {
-	repeat := func(ctx context.Context, op *operator.Operator) error {
+	if s.disturbed { // while a holder is silent, the command cannot know that the results of its plan stand
+		s.awaitRest()
+	}
+	err := s.alone(s.author, func(ctx context.Context, op *operator.Operator) error {
 		p, err := s.plan(ctx, op)
 		if err == nil && p.Done < len(p.Steps) {
 			return errors.New("it would " + p.Steps[p.Done].Text)
 		}
 		return err
-	}
-	err := s.alone(s.author, repeat)
-	if s.disturbed && strings.HasPrefix(operator.Hint(err), "bring it back") { // a member has only just started again
-		s.awaitRest()
-		err = s.alone(s.author, repeat)
-	}
+	})
 	plansEnd.require(err == nil || errors.Is(err, operator.ErrUnchanged), "the command after its end: %v", err)
 }
