@@ -78,7 +78,7 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 		}
 		inPlace(func() { to.Material = material })
 
-		if err := clustertest.ForgeUse(t.Context(), r.Leader().Node, m.ID(), dkek.Fingerprint{}, "root", digest[:]); !errors.Is(err, node.ErrForbidden) {
+		if err := clustertest.ForgeUse(t.Context(), r.Leader().Node, m.ID(), dkek.Fingerprint{}, "root", digest[:]); !errors.Is(err, node.ErrNotHere) {
 			t.Errorf("a forwarded use: %v", err)
 		}
 	})

@@ -58,6 +58,9 @@ var useFaults = map[string]error{"input": hsm.ErrBadInput, faultSize: hsm.ErrToo
 
 const faultSize = "size"
 
+// errNotForOthers refuses a use of a key that must not be forwarded.
+var errNotForOthers = fmt.Errorf("%w: its callers must ask this node themselves", local.ErrForbidden)
+
 // isLimit reports whether an error is about the limits of a device: the device works, and another
 // kind of device may do more. An error about a wrong state is not about limits.
 func isLimit(err error) bool {
@@ -110,6 +113,9 @@ func (k *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) 
 	if _, err = k.Recorded(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), Used{Output: answer.Output}, err); err != nil {
 		answer = ForwardedAnswer{}
 	}
+	if errors.Is(err, errNotForOthers) { // the member's state may be outdated, and its caller may have the right
+		return answer, fmt.Errorf("%w: %v", local.ErrNotHere, err)
+	}
 	outcome := err
 	for name, fault := range useFaults {
 		if errors.Is(err, fault) {
@@ -155,10 +161,10 @@ func (k *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.
 	}
 	allowed, used, err := k.allow(ctx, caller, &use, q.Version, k.checkHours) // the node that got the request has counted it
 	if err == nil && allowed != nil && caller.Fingerprint != from.Fingerprint && namesClients(allowed.key) {
-		err = fmt.Errorf("%w: key %s names its clients: they must ask this node themselves", local.ErrForbidden, allowed.key.Name)
+		err = fmt.Errorf("key %s names its clients: %w", allowed.key.Name, errNotForOthers)
 	}
 	if err == nil && allowed != nil && allowed.rule != nil {
-		err = fmt.Errorf("%w: key %s needs approvals: its callers must ask this node themselves", local.ErrForbidden, allowed.key.Name)
+		err = fmt.Errorf("key %s needs approvals: %w", allowed.key.Name, errNotForOthers)
 	}
 	if err == nil && allowed != nil {
 		err = k.queueAndFinish(ctx, allowed, &use, &used)

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
@@ -243,4 +244,35 @@ func TestASlowUseLeavesNoNodeOut(t *testing.T) {
 		}
 		m.Device.Heal()
 	})
+}
+
+// A node that has not yet learned of a key's clients or rule forwards a use that the others refuse. That says
+// nothing about the caller's rights, so the caller must be sent to another node.
+func TestAUseThatAnOutdatedNodeForwardsIsNotForbidden(t *testing.T) {
+	t.Parallel()
+	for name, protect := range map[string]func(ruled, node.Caller){
+		"clients": func(r ruled, alice node.Caller) {
+			setPolicy(r.Cluster, node.KeyPolicyEdit{Clients: []dkek.Fingerprint{alice.Fingerprint}})
+		},
+		"rule": func(r ruled, _ node.Caller) { r.setRule("k") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := clustertest.Start(t, 3, nodetest.Options{Operators: 3})
+				f.Create(f.Leader(), "k", hsm.ECDSAP256)
+				alice, outdated := clustertest.AddUser(f, "alice", []string{"k"}, fsm.Sign), f.Follower()
+				virtualtime.Sleep(time.Second)
+				f.Network.Partition(outdated.Host, f.Leader().Host)
+				protect(ruled{f.Cluster, t}, alice)
+				virtualtime.Sleep(time.Second)
+				outdated.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+				use := node.KeyUse{Key: "k", Verb: node.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+				_, err := outdated.UseKey(t.Context(), alice, use)
+				if !errors.Is(err, node.ErrNotHere) || errors.Is(err, node.ErrForbidden) {
+					t.Errorf("want ErrNotHere alone: %v", err)
+				}
+				outdated.Device.Heal()
+			})
+		})
+	}
 }

@@ -80,7 +80,7 @@ func TestRights(t *testing.T) {
 			if other == m {
 				continue
 			}
-			if err := clustertest.ForgeUse(ctx, m.Node, other.ID(), alice.Fingerprint, "app/hers", clustertest.Digest[:]); !errors.Is(err, node.ErrForbidden) {
+			if err := clustertest.ForgeUse(ctx, m.Node, other.ID(), alice.Fingerprint, "app/hers", clustertest.Digest[:]); !errors.Is(err, node.ErrNotHere) {
 				t.Errorf("a member that says it asks for alice: %v", err)
 			}
 			if err := clustertest.ForgeUse(ctx, m.Node, other.ID(), alice.Fingerprint, "app/k", clustertest.Digest[:]); err != nil {
