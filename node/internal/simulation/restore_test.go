@@ -73,8 +73,10 @@ func (w *world) restore() {
 	if w.hosted {
 		b, plan = w.restoreHost(b) // which may take a later backup
 	}
-	if w.grants[byLogin].fingerprint != b.grants[byLogin].fingerprint {
-		delete(present, byLogin.Name) // the login of that name is another one now
+	for _, p := range bearers {
+		if w.grants[p].fingerprint != b.grants[p].fingerprint {
+			delete(present, p.Name) // the client of that name is another one now, as is a token added after a rebuild
+		}
 	}
 	if !w.hosted {
 		exempt = those(slices.Sorted(maps.Keys(b.clients)), func(name string) bool { return present[name] == nil && w.oneIn(3) })
