@@ -35,6 +35,7 @@ type rebuilding struct {
 	reached     int  // the most steps that were shown as done
 	wrongShares bool // are yet to be entered
 	pauses      bool // all processes are yet to be killed just before the rebuild ends
+	tooLate     bool // the command is now given without the flags that leave something out
 }
 
 // rebuildByPlan follows repair-everything.md. The operators stay, but one of them may have a new key.
@@ -129,7 +130,11 @@ func (r *rebuilding) restart(w *world, m *member) {
 }
 
 func (r *rebuilding) plan(ctx context.Context, op *operator.Operator) (*operator.Plan, error) {
-	return op.PlanSetup(ctx, r.Setup)
+	setup, from := r.Setup, *r.From
+	if r.tooLate {
+		from.WithoutKeys, from.WithoutClients, setup.From = nil, nil, &from
+	}
+	return op.PlanSetup(ctx, setup)
 }
 
 // follow is the program of the other operators, who give the same command as the author.
@@ -143,7 +148,21 @@ func (r *rebuilding) follow(ctx context.Context, op *operator.Operator) error {
 	return op.FollowPlan(ctx, p, operator.PlanOptions{})
 }
 
-func (*rebuilding) refuses(*world, error) bool { return false }
+// refuses knows one cause: a new plan after the end of the rebuild can leave nothing out. People follow its hint.
+func (r *rebuilding) refuses(w *world, err error) bool {
+	leavesOut := !r.tooLate && len(r.From.WithoutKeys)+len(r.From.WithoutClients) > 0
+	if !leavesOut || !w.rebuildHasEnded() || !strings.Contains(operator.Hint(err), "without those flags") {
+		return false
+	}
+	r.tooLate = true
+	return true
+}
+
+// rebuildHasEnded relies on the first govern, which ends the rebuild.
+func (w *world) rebuildHasEnded() bool {
+	cluster, ok := w.newestView().Cluster()
+	return ok && cluster.Operators.Number > 1
+}
 
 // wrongFiles returns the files that people have of DKEKs that open nothing in the backup.
 func (r *rebuilding) wrongFiles(w *world) []*dkekCopy {
@@ -236,7 +255,7 @@ func (r *rebuilding) enterFiles(s *session) {
 // tryKeysTooEarly needs that no process runs. repair-everything.md: "No key can be used until each operator's command
 // has compared all keys with its backup."
 func (r *rebuilding) tryKeysTooEarly(w *world) {
-	if cluster, ok := w.newestView().Cluster(); !ok || cluster.Operators.Number > 1 { // the first govern ends the rebuild
+	if _, ok := w.newestView().Cluster(); !ok || w.rebuildHasEnded() {
 		return
 	}
 	w.say("  people try to create, rotate and use keys")
