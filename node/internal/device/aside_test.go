@@ -160,3 +160,26 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 func tagFor(request fsm.RequestID, incarnation, index uint64) []byte {
 	return device.TagForTest(request, incarnation, index)
 }
+
+// An object that a creation with unknown outcome has left is soon aborted, and is never listed as kept aside. A
+// refusal that names it would send the operator to an empty list, or to a wipe by hand.
+func TestAFailedCreationDoesNotBlockAnInitialisation(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
+		f.Create(m, "first", hsm.ECDSAP256)
+		f.Network.Partition(m.Host, f.Leader().Host)
+		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
+		if o := clustertest.CountedObjects(m.Node); !errors.Is(err, node.ErrOutcomeUnknown) || o.Orphans != 1 {
+			t.Fatalf("%+v: %v", o, err)
+		}
+		f.Network.HealAll()
+		f.Eventually("the node has a leader again", func() bool {
+			err = clustertest.DeviceOf(m.Node).MayInitialise(t.Context())
+			return !errors.Is(err, node.ErrNoLeader)
+		})
+		clustertest.Must(t, err)
+	})
+}

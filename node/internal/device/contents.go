@@ -51,6 +51,7 @@ func (d *Device) contents(ctx context.Context, info hsm.Info) ([]hsm.Object, err
 // is committed, so that it comes back, or one that was destroyed or aborted. See also [Device.MayLoseDKEK].
 // It also refuses a device that could not be filled again.
 func (d *Device) MayInitialise(ctx context.Context) error {
+	d.awaitSweep(ctx)
 	info, err := d.token.Info(ctx)
 	if err != nil {
 		return err

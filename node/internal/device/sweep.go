@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // orphan is an object of this node that is no key, as far as the node knows.
@@ -43,6 +44,16 @@ func (r *Reconciler) sweep(ctx context.Context) (time.Duration, error) {
 	}
 	errs = append(errs, r.deleteDuplicates(ctx), r.deleteAborted(ctx))
 	return 0, errors.Join(errs...)
+}
+
+// awaitSweep gives the sweep a moment for the orphans that are left. Until their requests are aborted, they look like
+// the only copies of keys.
+func (d *Device) awaitSweep(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, 2*maxPause)
+	defer cancel()
+	for len(d.slots.leftOf(slotOrphan)) > 0 && wait.Sleep(ctx, minPause) {
+		d.Reconciler().WakeUp()
+	}
 }
 
 // boot makes one linearizable read after the start. Before that, nothing is deleted that the log
