@@ -113,9 +113,6 @@ func (k *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) 
 	if _, err = k.Recorded(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), Used{Output: answer.Output}, err); err != nil {
 		answer = ForwardedAnswer{}
 	}
-	if errors.Is(err, errNotForOthers) { // the member's state may be outdated, and its caller may have the right
-		return answer, fmt.Errorf("%w: %v", local.ErrNotHere, err)
-	}
 	outcome := err
 	for name, fault := range useFaults {
 		if errors.Is(err, fault) {
@@ -124,6 +121,9 @@ func (k *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) 
 	}
 	if settled(answer, err) {
 		k.Uses.Note(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), outcome)
+	}
+	if errors.Is(err, errNotForOthers) { // the member's state may be outdated, and its caller may have the right
+		return answer, fmt.Errorf("%w: %v", local.ErrNotHere, err)
 	}
 	return answer, err
 }

@@ -214,7 +214,7 @@ func (r useRow) attributes() []slog.Attr {
 }
 
 // settled reports whether the member that forwarded a use asks no other node after this answer.
-// Then the use ended here, and is logged here.
+// Then the use ended here, and is logged here. So is errNotForOthers, although the member then asks the next node.
 func settled(answer ForwardedAnswer, err error) bool {
 	var refused *fsm.Error
 	if answer.Fault == faultSize {

@@ -6,15 +6,20 @@ import (
 	"crypto/x509"
 	"fmt"
 	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -134,6 +139,38 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 			t.Errorf("no device was reached: %v", lines)
 		}
 		log.Want("client bob app/k@1 mac unavailable x1")
+	})
+}
+
+// A member that claims to ask for one of a key's clients is sent on to other nodes. It may be lying, so the log and
+// the sinks of the node that refused it must show the attempt.
+func TestARefusedForwardedUseIsLoggedAndRecorded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		log, folder := &clustertest.UseLines{T: t}, t.TempDir()
+		f := clustertest.Start(t, 3, nodetest.Options{Logger: log.Logger(slog.LevelInfo), Configure: func(m *nodetest.Member) {
+			m.Config.AuditSinks = []node.AuditSink{{URL: "file:" + filepath.Join(folder, m.Name), Required: true}}
+		}})
+		asking, refusing := f.Leader(), f.Follower()
+		f.Create(asking, "k", hsm.ECDSAP256)
+		alice := clustertest.AddUser(f, "alice", []string{"k"}, fsm.Sign)
+		setPolicy(f.Cluster, node.KeyPolicyEdit{Clients: []dkek.Fingerprint{alice.Fingerprint}})
+		if clustertest.ForgeUse(t.Context(), asking.Node, refusing.ID(), alice.Fingerprint, "k", clustertest.Digest[:]) == nil {
+			t.Fatal("the use was not refused")
+		}
+		content, err := os.ReadFile(filepath.Join(folder, refusing.Name))
+		clustertest.Must(t, err)
+		var recorded []string
+		for r := range auditlog.In(content) {
+			if r.Via != "" {
+				recorded = append(recorded, fmt.Sprint(r.Name, " ", r.Outcome, " via ", r.Via))
+			}
+		}
+		if want := []string{"alice forbidden via " + asking.Name}; !slices.Equal(recorded, want) {
+			t.Errorf("the sink has %q, want %q", recorded, want)
+		}
+		refusing.Close()
+		log.Want("client alice k sign forbidden via " + asking.Name + " x1")
 	})
 }
 
