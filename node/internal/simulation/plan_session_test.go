@@ -275,6 +275,7 @@ func (s *session) cancel(who *person) {
 		return op.CancelPlan(ctx, p, "simulated")
 	})
 	plansEnd.require(err == nil, "%s cannot cancel the plan: %v", who.Name, err)
+	s.cancelledPlans = append(s.cancelledPlans, s.shown().id)
 }
 
 // deny ends a ceremony that is in the way, unless it has ended by itself.

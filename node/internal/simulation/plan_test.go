@@ -70,6 +70,9 @@ type command struct {
 	author *person
 	folder string
 	ended  string // the ID of a plan whose cancellation the author has seen
+	// cancelledPlans has the IDs of all its cancelled plans. threats.md: if all nodes restart before the author has
+	// seen a cancellation, the command goes on with that plan.
+	cancelledPlans []string
 }
 
 // A stoppedPlan is one whose author saw some steps done and others not, and which nobody has cancelled.
@@ -113,7 +116,7 @@ func (w *world) give(c *command) (done bool) {
 	}
 	s.awaitRest()
 	w.stoppedPlan = nil
-	if now := s.shown(); err != nil && !s.cancelled && 0 < now.done && now.done < now.steps {
+	if now := s.shown(); err != nil && !slices.Contains(c.cancelledPlans, now.id) && 0 < now.done && now.done < now.steps {
 		w.stoppedPlan = &stoppedPlan{now.id, w.newestView().Incarnation(), time.Now()}
 	}
 	c.observe(w, err == nil)
