@@ -107,6 +107,7 @@ func TestTheStatusDoesNotCountAMemberThatCannotCatchUp(t *testing.T) {
 				}
 				c.Network.Partition(away.Host, joined.Host)
 				away.Start()
+				virtualtime.Sleep(time.Second) // the status reuses a recent report, which may be from before the start
 				want(false)
 				began := time.Now()
 				if clustertest.LocalOf(old.Node).RefreshReports(t.Context(), old.View()); time.Since(began) > 100*time.Millisecond {
