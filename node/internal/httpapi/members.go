@@ -63,6 +63,7 @@ func (s *Server) report() local.Report {
 			w.Removals = s.parts.Members.Removals()
 		}
 		w.LacksFormerShare = s.ceremonies.LacksFormerShare(n.View())
+		w.NoQuorum = local.TellsOfQuorum(n.View()) && !n.HasQuorum()
 		w.SinkFails = local.TellsOfSinks(n.View()) && n.AuditErr() != nil
 		if p := s.device.RestoreProgress(); !p.At.IsZero() {
 			w.Restored = &local.Restored{Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}

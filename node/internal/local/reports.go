@@ -45,6 +45,8 @@ type Report struct {
 	SinkFails bool `cbor:"13,keyasint,omitempty"`
 	// LacksFormerShare: the member cannot read its share of the former DKEK. There is none before command version 10.
 	LacksFormerShare bool `cbor:"14,keyasint,omitempty"`
+	// NoQuorum: the member has not heard from a leader for some time. See TellsOfQuorum.
+	NoQuorum bool `cbor:"15,keyasint,omitempty"`
 }
 
 // OfSharing reports whether a reported share belongs to this sharing.
@@ -59,6 +61,15 @@ const sinksSince = 7
 func TellsOfSinks(view *fsm.View) bool {
 	cluster, ok := view.Cluster()
 	return ok && cluster.Version >= sinksSince
+}
+
+// quorumSince is the command version with which Report.NoQuorum came.
+const quorumSince = 12
+
+// TellsOfQuorum reports whether answers to members may have Report.NoQuorum: see TellsMore.
+func TellsOfQuorum(view *fsm.View) bool {
+	cluster, ok := view.Cluster()
+	return ok && cluster.Version >= quorumSince
 }
 
 // CeremonyWait says why a member cannot do its part of a ceremony.
@@ -119,7 +130,8 @@ func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 			if err != nil && errors.Is(ctx.Err(), context.Canceled) {
 				return // the caller has gone, which says nothing about the member
 			}
-			lags := err == nil && w.Applied < joined && n.HasQuorum()
+			behind := w.Applied < joined || w.NoQuorum && w.Applied < view.Index()
+			lags := err == nil && behind && n.HasQuorum()
 			n.reports.note(id, w, clockAhead(w.Clock, asked, time.Since(began)), err == nil || answered(err), lags)
 			again = lags && !lagged && time.Now().Before(end) && wait.Sleep(ctx, reportTimeout/10)
 		}
@@ -199,8 +211,8 @@ func (n *Node) Refuses(id dkek.NodeID, ref fsm.VersionRef) bool {
 	return slices.Contains(n.ReportOf(id).Refused, ref)
 }
 
-// Lags reports whether a member's last answer showed no state, or one from before the newest member's join, although
-// there was a quorum. Such a member may not know the leader.
+// Lags reports whether a member's last answer showed that it cannot catch up, although there was a quorum: it has an
+// older state and no leader, or no state since the newest member's join, who may be the leader.
 func (n *Node) Lags(id dkek.NodeID) bool { return n.LastReport(id).lags }
 
 // TakesPart reports whether a member can take part in a commit: it answers, can write its log, and

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -122,4 +123,30 @@ func TestTheStatusDoesNotCountAMemberThatCannotCatchUp(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A member that does not reach the leader gets no new keys and has no vote, although it answers the other members.
+func TestTheStatusDoesNotCountAMemberWithoutALeader(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		leader, away := c.Leader(), c.Follower()
+		asked := c.Members[slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m != leader && m != away })]
+		want := func(counts bool) {
+			t.Helper()
+			virtualtime.Sleep(2 * local.QuorumSilence)
+			st, warnings := clustertest.StatusOn(c, asked, api.TopicUnready)
+			works := slices.Contains(st.KeyClasses[0].Nodes, away.ID().String())
+			if (st.CanLose.Voters == 1) != counts || works != counts || strings.Contains(warnings, away.Name) == counts {
+				t.Errorf("want counted=%v: can lose %+v, device works: %v, warnings %q", counts, st.CanLose, works, warnings)
+			}
+		}
+		c.Network.Partition(away.Host, leader.Host)
+		clustertest.MakeKeys(t, leader, "k", 1)
+		want(false)
+		c.Network.HealAll()
+		c.Eventually("it catches up", func() bool { return away.View().Index() >= leader.View().Index() })
+		want(true)
+	})
 }
