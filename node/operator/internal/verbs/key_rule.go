@@ -127,7 +127,8 @@ func (v *Verbs) wantedRule(ctx context.Context, set fsm.OperatorSet, request api
 
 // clientApprover returns the client with the role approver that has a name, as the node tells it.
 func (v *Verbs) clientApprover(ctx context.Context, name string) (fsm.Operator, error) {
-	list, err := v.Client.ClientList(v.Traced(ctx))
+	var list api.Clients
+	answer, err := v.Client.Do(v.Traced(ctx), api.ClientList, nil, &list)
 	if err != nil {
 		return fsm.Operator{}, err
 	}
@@ -135,6 +136,12 @@ func (v *Verbs) clientApprover(ctx context.Context, name string) (fsm.Operator, 
 		if c.Name == name && c.Role == api.Approver {
 			return fsm.Operator{Name: name, Public: c.Public}, nil
 		}
+	}
+	if answer.StateAge != 0 {
+		return fsm.Operator{}, hints.With("try again, or bring the other nodes back", &api.Error{
+			Code:    api.CodeNoQuorum,
+			Message: fmt.Sprintf("the node knows no approver %.80q, but no majority confirms its state", name),
+		})
 	}
 	return fsm.Operator{}, hints.With("see nodectl operator list and nodectl client list; "+
 		"nodectl client add --role approver adds an approver",
