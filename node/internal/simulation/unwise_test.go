@@ -114,6 +114,8 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"not rewrapped yet", view.RewrapDue() || moving},
 		// rekey.md: the check "warns of what will stop step 3, such as [...] a device that is gone."
 		{"does not answer|software device answer|no scratch device|is gone", w.outage || pulled},
+		// If the rewrap ends just before that check, those warnings are obstacles.
+		{"have the former DKEK in their devices do not answer", rekeying && w.outage},
 		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
 		{"has the DKEK already|no rewrap is due|is in force|the highest so far|is not the check value", moving},
 		{"a majority of the members is not in reach|consistent read", w.outage}, // of a member that checks its card
