@@ -190,6 +190,8 @@ func TestConsoleDeletesOnlyAsConfirmed(t *testing.T) {
 	if answer := c.Post("key/rotate", proctest.Object{"key": "absent"}); answer.Message == "" || answer.Hint == "" {
 		t.Errorf("a refusal of the node: %+v", answer)
 	}
+	c.f.set(func(f *fake) { f.age = "2.6" }) // an old policy may have a shorter wait
+	c.refuses("no majority confirms", "key/deletion", proctest.Object{"key": "k"})
 }
 
 func TestConsoleKeepsItsSecretOutOfArguments(t *testing.T) {

@@ -46,6 +46,19 @@ func Unconfirmed() error {
 	}
 }
 
+// ConfirmedPolicy returns the policy for a command that builds a change on it. A policy that may be old is an error,
+// because the change would undo newer settings, and could still reach a node with a majority.
+func ConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Policy, err error) {
+	answer, err := c.Do(ctx, api.PolicyShow, nil, &policy)
+	if err == nil && answer.StateAge != 0 {
+		return api.Policy{}, &api.Error{
+			Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
+			Message: "no majority confirms the policy of the node that answers, so nothing was changed",
+		}
+	}
+	return policy, err
+}
+
 // WatchReads returns a context for requests, and a function that returns [Unconfirmed] if one of them was answered
 // from a state that may be old. It replaces any trace of ctx.
 func WatchReads(ctx context.Context) (_ context.Context, unconfirmed func() error) {

@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"encoding/pem"
 	"errors"
@@ -12,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -126,7 +128,10 @@ func (c *cluster) createKey(ctx context.Context, q createRequest) (any, error) {
 // deletion tells the wait of the cluster's policy, and what is lost with it and without any.
 func (c *cluster) deletion(ctx context.Context, q api.KeyRequest) (any, error) {
 	var policy api.Policy
-	err := c.ask(ctx, api.PolicyShow, nil, &policy)
+	reading, unconfirmed := retry.WatchReads(ctx) // an old policy may have a shorter wait
+	if err := cmp.Or(c.ask(reading, api.PolicyShow, nil, &policy), unconfirmed()); err != nil {
+		return nil, err
+	}
 	effect := keycmd.EffectOnKey(ctx, c.ask, q.Key)
 	if effect != "" {
 		effect = ". " + effect
@@ -135,7 +140,7 @@ func (c *cluster) deletion(ctx context.Context, q api.KeyRequest) (any, error) {
 		"after_seconds": policy.DeleteAfterSeconds,
 		"loss":          keycmd.DeletionOf(q.Key, policy.DeleteAfterSeconds < 60) + effect,
 		"loss_at_once":  keycmd.DeletionOf(q.Key, true) + effect,
-	}, err
+	}, nil
 }
 
 type deleteRequest struct {

@@ -55,8 +55,8 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 					return err
 				}
 				if !c.Flags().Changed("after") {
-					var policy api.Policy
-					if err := s.Call(ctx, api.PolicyShow, nil, &policy); err != nil {
+					policy, err := retry.ConfirmedPolicy(ctx, s.Client)
+					if err != nil {
 						return err
 					}
 					seconds = policy.DeleteAfterSeconds

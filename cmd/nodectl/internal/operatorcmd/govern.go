@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -27,12 +28,13 @@ func govern(
 		}
 		request.Number = set.Number
 		if change != nil {
-			request.Policy = new(api.Policy)
-			if err := s.Call(ctx, api.PolicyShow, nil, request.Policy); err != nil {
+			policy, err := retry.ConfirmedPolicy(ctx, s.Client)
+			if err != nil {
 				return err
 			}
-			request.Policy.Rebuilding = nil // only change may end a rebuild
-			change(request.Policy)
+			policy.Rebuilding = nil // only change may end a rebuild
+			change(&policy)
+			request.Policy = &policy
 		}
 		op := f.Operator(s)
 		if request.IfChanged, err = f.SkipsUnchanged(ctx, op, ""); err != nil {

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -22,7 +23,7 @@ import (
 // Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
 func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
-		present, err := v.Client.PolicyShow(v.Traced(ctx))
+		present, err := retry.ConfirmedPolicy(v.Traced(ctx), v.Client)
 		if err != nil {
 			return intent{}, err
 		}
