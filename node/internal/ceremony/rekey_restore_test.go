@@ -187,6 +187,33 @@ func TestAFormerShareIsLost(t *testing.T) {
 	})
 }
 
+// Only the operators can know that a share was repaired after a backup, so the plan says which share it does not count.
+func TestARestoreNamesAFormerShareThatWasDamaged(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		holder, name := r.Members[2], clustertest.ShareFileName(1, 1)
+		startWith := func(share []byte) {
+			clustertest.WriteFile(holder.Config.Memory, name, share)
+			holder.Restart()
+			virtualtime.Sleep(time.Minute)
+		}
+		intact := clustertest.ReadFile(holder.Config.Memory, name)
+		startWith([]byte("damaged"))
+		file := clustertest.Backup(t, r.Cluster)
+		startWith(intact)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		r.CrashAll()
+		options := node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-1"}}
+		plan, err := clustertest.PlanRestore(t, r.Cluster, r.Members[0], file, options)
+		clustertest.Must(t, err)
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "The share of node-2 is recorded as damaged") {
+			t.Errorf("the plan says: %s", notes)
+		}
+	})
+}
+
 // A backup from the middle of a rekey goes into a new cluster with either DKEK. A key without a blob under that DKEK is named.
 func TestImportOfABackupFromARekey(t *testing.T) {
 	t.Parallel()

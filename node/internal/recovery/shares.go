@@ -126,9 +126,15 @@ const laterBackup = "Take a backup from after the rewrap"
 
 // formerNote warns if too few holders of the former DKEK go on for a rewrap.
 func formerNote(view *fsm.View, former *dkek.Plan, lost []dkek.NodeID, advice string) []string {
-	left := len(survey.Shares(view, former).Without(lost...).Holders(safety.Good))
+	staying := survey.Shares(view, former).Without(lost...)
+	left := len(staying.Holders(safety.Good))
 	if left >= former.Threshold {
 		return nil
+	}
+	for _, s := range staying.Shares {
+		if s.State == safety.Damaged {
+			advice += ". The share of " + s.Name + " is recorded as damaged, and is not counted even if it was repaired since"
+		}
 	}
 	return []string{fmt.Sprintf("WARNING: %s on with a share of the former DKEK, and a rewrap takes %d: the keys would live only in "+
 		"the devices that hold them. %s", words.Count(left, "holder goes", "holders go"), former.Threshold, advice)}

@@ -224,7 +224,11 @@ func (w *world) restoreOwnLog(b *backup, exempt []string) *node.RecoveryPlan {
 	if err != nil || endangersKeys(plan) {
 		// rekey.md, on the retire: "Afterwards no backup from before the end of step 2 can be restored".
 		// repair-everything.md: "only the members of a backup can restore it".
-		allEnds.require(!fits || err == nil && len(gone) > 0, "%v is refused, or its plan warns: %v", b, err)
+		// The plan counts no share that the backup records as damaged.
+		damaged := slices.ContainsFunc(slices.Collect(b.state().Members()), func(m *fsm.Member) bool {
+			return m.Share != nil && !m.Share.OK
+		})
+		allEnds.require(!fits || err == nil && (len(gone) > 0 || damaged), "%v is refused, or its plan warns: %v", b, err)
 		w.say("  it is refused, or the plan warns: all machines stay, and start again")
 		w.thefts = thefts
 		w.repair()
