@@ -388,3 +388,20 @@ func TestAPlanGoesOnAfterASpareGotTheFormerDKEK(t *testing.T) {
 		must(t, r.run(p))
 	})
 }
+
+// A plan gives a spare the new DKEK, with which it loads no key before the rewrap.
+func TestARemovalThatWaitsForARewrapSaysSo(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		r.leaveOneDevice()
+		r.change = &clusterChange{Add: r.codes("d"), Remove: []string{r.old.Name}}
+		p := r.wantPlan("join provision reshare remove backup")
+		if err := r.run(p); !strings.Contains(fmt.Sprint(err), "rewrap the keys first") {
+			t.Fatalf("%v (%s)", err, operator.Hint(err))
+		}
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
+		virtualtime.Sleep(5 * time.Second)
+		must(t, r.run(p))
+		clustertest.SignsAt(t, r.Members[3], "k")
+	})
+}

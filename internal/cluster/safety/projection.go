@@ -166,6 +166,11 @@ func (p *Projection) LostKeys() string {
 	return describeClasses(lost)
 }
 
+// AwaitsRewrap reports whether some keys are wrapped only under the former DKEK.
+func (p *Projection) AwaitsRewrap() bool {
+	return p.before.DKEK.Rekey != nil && p.before.DKEK.Rekey.NotRewrapped > 0
+}
+
 // Effect is a row as the steps would leave it.
 type Effect struct {
 	Name api.ProtectionName

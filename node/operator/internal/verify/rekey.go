@@ -112,8 +112,13 @@ func NoKeyLost(after *safety.Projection, member string) error {
 	if after == nil || after.LostKeys() == "" {
 		return nil
 	}
+	err := fmt.Errorf("%s has the last working device for %s", member, after.LostKeys())
+	if after.AwaitsRewrap() {
+		return session.Block(session.GuardDevices, "run nodectl dkek rekey, and then this command again",
+			fmt.Errorf("%w, and a device with the new DKEK cannot load keys yet: rewrap the keys first", err))
+	}
 	return session.Block(session.GuardDevices,
 		"take a new node whose device can hold those keys (docs/reference/devices.md), or bring "+
 			"back another member that has them; with --accept-loss, nobody can use them until such a device is added",
-		fmt.Errorf("%s has the last working device for %s", member, after.LostKeys()))
+		err)
 }
