@@ -24,6 +24,7 @@ type replacement struct {
 	oldRuns    bool    // the old machine is not dead, or the thief leaves it on the network
 	joined     bool    // the spare has been a member
 	theft      *theft
+	tooEarly   bool            // the old member was stolen at a command version that lists no devices that left
 	before     *fsm.View       // when the command was given last
 	served     []storedVersion // what worked in the old device then, if it runs and the cluster is mixed
 }
@@ -81,6 +82,8 @@ func (r *replacement) prepare(w *world) []*person {
 		if r.Stolen {
 			w.steal(r.old)
 			r.theft = w.thefts[len(w.thefts)-1]
+			cluster, _ := r.before.Cluster()
+			r.tooEarly = cluster.Version < fsm.Since(fsm.KindDeviceRetire)
 		}
 		if !r.oldRuns && len(w.members) > 1 {
 			r.old.Crash()
@@ -161,6 +164,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"the former DKEK could not be put together":          spare < 0,
 		"release 0.3.0 or older":                             !w.reached(versionOf040),
 		"no member is called":                                !wasMember && unrecorded,
+		"was not removed":                                    r.Retire && r.tooEarly && w.lostJournal,
 		"is not replaced yet":                                r.Retire && (w.restored || laterRekey),
 		"command version":                                    !w.reached(fsm.RekeySince),
 		"an earlier rekey has not ended":                     rekeying || awaitsProof(r.before),
@@ -238,7 +242,7 @@ func (r *replacement) requireResult(w *world, view *fsm.View, rekey api.Rekey) {
 	plansEnd.require(r.spare == nil || !r.spare.blank && holds(view, proven.Plan, r.spare),
 		"%v lacks the DKEK or a share", r.spare)
 	if r.theft != nil {
-		theftShows.require(r.theft.reported, "%v is not recorded as lost", r.theft)
+		theftShows.require(r.theft.reported || r.tooEarly, "%v is not recorded as lost", r.theft)
 		formerEnds.require(proven.KCV.String() != r.theft.kcv, "the stolen DKEK is in force")
 		for version, kcvs := range wrappings(view) {
 			formerEnds.require(!slices.Contains(kcvs, r.theft.kcv), "the stolen DKEK opens %v", version)

@@ -73,7 +73,8 @@ func (dr *Drafter) findReplaced(
 	case former.ID != "":
 		return former, st, nil
 	case q.Retire:
-		return former, st, session.Block(session.GuardOrder, "give the command without --retire first",
+		return former, st, session.Block(session.GuardOrder, "give the command without --retire first; "+
+			"if that was done, and its records are lost: nodectl cluster change --retire",
 			fmt.Errorf("%s was not removed", q.Node))
 	}
 	return former, st, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
@@ -134,6 +135,11 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
 		}
 		v.Say("removed %s: the other members no longer accept its key", m.Name)
+		if st.CommandVersion < fsm.Since(fsm.KindDeviceRetire) {
+			v.Warn("the device of %s is not recorded as lost, because the cluster is at command version %d. "+
+				"The status will not warn of the keys that the thief has: see docs/repair/stolen.md",
+				m.Name, st.CommandVersion)
+		}
 		if st.HostLog != nil { // a rekey does not wait for that
 			v.Warn("the host's administrator must shut the stolen server %s out of the host's Raft group: "+
 				"until then it gets the log, and may lead it", m.Name)
