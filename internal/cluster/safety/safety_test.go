@@ -96,6 +96,18 @@ func TestARebuildNamesWhatItLeavesOut(t *testing.T) {
 	}
 }
 
+// Before the rewrap, files of the new DKEK fill no device with all keys, but they save those that were made under it.
+func TestFilesOfTheNewDKEKSaveTheNewKeys(t *testing.T) {
+	f := at(api.RekeyRewrap, "GRR+", "GRR")
+	if says(f.Advice(), "files of the new DKEK") {
+		t.Errorf("without such keys: %s", f.Advice())
+	}
+	f.Keys = append(f.Keys, safety.Keys{VersionClass: fsm.VersionClass{State: fsm.Enabled, KCV: newKCV}, Count: 4})
+	if !says(f.Advice(), "brings back only the 4 key versions") {
+		t.Error(f.Advice())
+	}
+}
+
 func TestFilesAndBackupAreCheckedAsAPair(t *testing.T) {
 	before, between := safety.Backup{Known: true, UnderFormer: true}, safety.Backup{Known: true, UnderFormer: true, UnderPresent: true}
 	for _, row := range []struct {

@@ -88,6 +88,11 @@ func (f Facts) filesAdvice(formerLost bool) string {
 	if rebuild := f.rebuild(); rebuild != "" {
 		ways = append(ways, rebuild)
 	}
+	if saved := f.count(func(k Keys) bool { return k.Under(f.Present.KCV) }); saved > 0 && !f.reshareHelps(formerLost) {
+		ways = append(ways, fmt.Sprintf("rebuild the cluster from the files of the new DKEK %v and a backup made now "+
+			"(nodectl cluster setup --from), which brings back only the %s under that DKEK",
+			f.Present.KCV, words.Count(saved, "key version")))
+	}
 	return "if there are such files, " + strings.Join(ways, "; or ") +
 		". Without them, make a new cluster with new keys while the devices work, and move to it what these keys protect"
 }

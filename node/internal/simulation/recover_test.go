@@ -82,6 +82,8 @@ func (w *world) followAdvice() {
 		w.compareKeys(w.members[:1])
 	case len(former) > 0 && strings.Contains(advice, "files of the former DKEK "+r.FormerKCV):
 		w.rebuildAsAdvised(pick(w, former), advice)
+	case len(present) > 0 && strings.Contains(advice, "files of the new DKEK "+d.KCV):
+		w.rebuild(pick(w, present), w.storeBackup(w.operator()))
 	default:
 		b := w.storeBackup(w.operator())
 		for _, c := range slices.Concat(present, former) {
