@@ -353,3 +353,36 @@ func TestRightsWithLimitsNeedAnUpgradedCluster(t *testing.T) {
 		}
 	})
 }
+
+// Without its journal, the command makes a new plan, while a ceremony of the former one is still open.
+func TestAStepNamesTheDenialOfAnotherPlansCeremony(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
+		alice, bob := operator.New(c.OperatorConfig(0)), c.OperatorConfig(1)
+		present, err := alice.Client().PolicyShow(ctx)
+		must(t, err)
+		policy := &operator.PolicyChange{Before: present, After: present, ApprovalsBefore: 2, ApprovalsAfter: 2}
+		policy.After.DualControl = new(true)
+		followChanges(t, []operator.Change{policy}, alice, bob)
+
+		changes := []operator.Change{newClientChange(nodetest.NewOperator("audit"), api.Auditor, &operator.Rights{})}
+		for range 2 {
+			op := operator.New(c.OperatorConfig(0))
+			p, planErr := op.PlanChanges(ctx, "test", "", 0, changes)
+			must(t, planErr)
+			must(t, op.ApprovePlan(ctx, p))
+			briefly, stop := context.WithTimeout(ctx, 10*time.Second)
+			err = op.FollowPlan(briefly, p, operator.PlanOptions{})
+			stop()
+		}
+		open, listErr := alice.Client().CeremonyList(ctx, api.CeremonyListQuery{Open: true})
+		must(t, listErr)
+		if len(open.Ceremonies) != 1 {
+			t.Fatalf("%d ceremonies are open: %v", len(open.Ceremonies), err)
+		}
+		if hint := operator.Hint(err); !strings.Contains(hint, "nodectl ceremony deny "+open.Ceremonies[0].ID) {
+			t.Errorf("%v (%s)", err, hint)
+		}
+	})
+}

@@ -74,8 +74,11 @@ func (a stepApprover) SendGuarded(
 	}
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: apiErr.Pending.Ceremony})
 	if err == nil && c.Reason != a.step.CeremonyTerms().Reason {
-		err = hints.With("approve or deny it with nodectl ceremony, and give the same command again",
-			fmt.Errorf("ceremony %.32s already asks for the same change outside this plan", api.OneLine(c.ID)))
+		const hint = "run nodectl ceremony approve %.32[1]s or nodectl ceremony deny %.32[1]s, " +
+			"and give the same command again"
+		id := api.OneLine(c.ID)
+		err = hints.With(fmt.Sprintf(hint, id),
+			fmt.Errorf("ceremony %.32s already asks for the same change outside this plan", id))
 	} else if err == nil && !r.hasSigned(c) {
 		_, err = r.verbsFor(a.step).ApproveOwn(ctx, c)
 	}
