@@ -209,3 +209,17 @@ func TestATheftThatCannotBeRecordedIsNamed(t *testing.T) {
 		})
 	}
 }
+
+// Without a record of the removal, the author cannot tell a retire that comes too early from one whose journal is lost.
+func TestARetireWithoutARemovalNamesBothWays(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		op := operator.New(nodetest.Start(t, 1).OperatorConfig(0))
+		_, err := op.PlanReplacement(t.Context(), operator.Replacement{Node: "gone", Stolen: true, Retire: true})
+		for _, way := range []string{"without --retire first", "nodectl cluster change --retire"} {
+			if !strings.Contains(operator.Hint(err), way) {
+				t.Errorf("want %q: %v (%s)", way, err, operator.Hint(err))
+			}
+		}
+	})
+}
