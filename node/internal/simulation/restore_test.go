@@ -166,6 +166,14 @@ func endangersKeys(plan *node.RecoveryPlan) bool {
 	return strings.Contains(strings.Join(plan.Notes, "\n"), "the keys would live only in the devices")
 }
 
+// namesDamagedShare reports whether the plan warns because it does not count a share that the backup has as damaged.
+func namesDamagedShare(plan *node.RecoveryPlan, b *backup) bool {
+	notes := strings.Join(plan.Notes, "\n")
+	return slices.ContainsFunc(slices.Collect(b.state().Members()), func(m *fsm.Member) bool {
+		return m.Share != nil && !m.Share.OK && strings.Contains(notes, "The share of "+m.Name+" is recorded as damaged")
+	})
+}
+
 // planner returns how to make a plan that all members accept, once they have stopped. A member that
 // knows of later entries or shares than the plan refuses it, and says where and how to make another.
 func (w *world) planner(members []*member) func(file []byte, lost []string, exempt ...string) (*node.RecoveryPlan, error) {
@@ -224,11 +232,8 @@ func (w *world) restoreOwnLog(b *backup, exempt []string) *node.RecoveryPlan {
 	if err != nil || endangersKeys(plan) {
 		// rekey.md, on the retire: "Afterwards no backup from before the end of step 2 can be restored".
 		// repair-everything.md: "only the members of a backup can restore it".
-		// The plan counts no share that the backup records as damaged.
-		damaged := slices.ContainsFunc(slices.Collect(b.state().Members()), func(m *fsm.Member) bool {
-			return m.Share != nil && !m.Share.OK
-		})
-		allEnds.require(!fits || err == nil && (len(gone) > 0 || damaged), "%v is refused, or its plan warns: %v", b, err)
+		allEnds.require(!fits || err == nil && (len(gone) > 0 || namesDamagedShare(plan, b)),
+			"%v is refused, or its plan warns: %v", b, err)
 		w.say("  it is refused, or the plan warns: all machines stay, and start again")
 		w.thefts = thefts
 		w.repair()
