@@ -264,6 +264,21 @@ func (c *Ceremonies) healthy(ctx context.Context, sharing *fsm.SharingRow) []dke
 	return holders
 }
 
+// overtaken reports whether other shares have come into force since a view. Holders then erase the shares that the view
+// has in force, so their answers about those mean nothing.
+func (c *Ceremonies) overtaken(ctx context.Context, view *fsm.View) bool {
+	then, ok := view.Proven()
+	if !ok {
+		return false
+	}
+	current, err := c.node.Consistent(ctx)
+	if err != nil {
+		return false
+	}
+	now, ok := current.Proven()
+	return ok && now.Ref() != then.Ref()
+}
+
 // tooFewShares returns an error if fewer holders can give their share than it takes to fill a
 // device.
 func (c *Ceremonies) tooFewShares(ctx context.Context, sharing *fsm.SharingRow) *fsm.Error {

@@ -55,9 +55,23 @@ func (check *RekeyCheck) addOutages(facts safety.Facts, accepted bool) {
 }
 
 // CheckRekey is Node.CheckRekey.
-func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
-	view, err := c.node.Consistent(ctx)
-	if err != nil {
+func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (RekeyCheck, error) {
+	for {
+		view, err := c.node.Consistent(ctx)
+		if err != nil {
+			return RekeyCheck{}, err
+		}
+		check, err := c.checkRekey(ctx, view, writer, checker)
+		if err != nil || len(check.Obstacles) == 0 || !c.overtaken(ctx, view) {
+			return check, err
+		}
+	}
+}
+
+// checkRekey checks the step of a rekey that is next in a view.
+func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View,
+	writer, checker dkek.NodeID) (check RekeyCheck, err error) {
+	if err := c.node.Reach(ctx, "viewed"); err != nil {
 		return check, err
 	}
 	c.survey.Refresh(ctx, view)

@@ -58,7 +58,7 @@ func (w *world) requireWarning(topic api.Topic, of string) {
 
 var otherCeremony = regexp.MustCompile(`nodectl ceremony deny (\w+)`)
 
-// sharesReplaced ends the detail of a ceremony that a reshare has made void.
+// sharesReplaced ends the detail of a ceremony that a reshare has made void, or the refusal of one that it overtook.
 const sharesReplaced = "came into force: open it again"
 
 var voidCeremony = regexp.MustCompile(`ceremony (\w+) (?:is closed|ended): void`)
@@ -118,6 +118,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"have the former DKEK in their devices do not answer", rekeying && w.outage},
 		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
 		{"has the DKEK already|no rewrap is due|is in force|the highest so far|is not the check value", moving},
+		{sharesReplaced, moving && w.newestState() != nil && provenRef(w.newestState()) != provenRef(view)},
 		{"a majority of the members is not in reach|consistent read", w.outage}, // of a member that checks its card
 		{"in use for another proof", w.cards && moving},
 		{"still have the former DKEK", rekeying && moving},
@@ -128,6 +129,14 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	}
 	full := len(slices.Collect(view.OpenCeremonies())) >= fsm.MaxOpenCeremonies
 	refusalsDue.require(refusal.Code == api.CodeTooMany && (full || w.outage), "%v", refusal)
+}
+
+// provenRef names the sharing in force, or is zero.
+func provenRef(view *fsm.View) (ref fsm.SharingRef) {
+	if proven, ok := view.Proven(); ok {
+		ref = proven.Ref()
+	}
+	return ref
 }
 
 // newestView is newestState, but ends the step if no member runs.

@@ -1,0 +1,68 @@
+package ceremony_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// reshareAt returns a member at which a whole reshare happens when it first reaches a point.
+func reshareAt(t *testing.T, point string) *nodetest.Member {
+	c := nodetest.Start(t, 3)
+	var done atomic.Bool
+	m := c.Follower()
+	clustertest.OnCrashPoint(m.Node, func(_ context.Context, at string) error {
+		if at == point && !done.Swap(true) {
+			clustertest.Reshare(t, c, node.CeremonyOptions{})
+			virtualtime.Sleep(time.Second) // the holders erase their former shares
+		}
+		return nil
+	})
+	t.Cleanup(func() {
+		if !done.Load() {
+			t.Errorf("nobody gets to: %s", point)
+		}
+	})
+	return m
+}
+
+// Holders that have erased a replaced share must not be taken for holders without a share.
+func TestAReshareDuringARequestCausesNoFalseAlarm(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		check, err := reshareAt(t, "viewed").CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+		if err != nil || len(check.Obstacles) > 0 {
+			t.Errorf("the check of a rekey: %q, %v", check.Obstacles, err)
+		}
+	})
+	synctest.Test(t, func(t *testing.T) {
+		if _, err := reshareAt(t, "viewed").OpenReshare(t.Context(), node.CeremonyOptions{}); err != nil {
+			t.Errorf("another reshare: %v", err)
+		}
+	})
+}
+
+// The recipients have signed their entries for the former sharing, so only a new request can succeed.
+func TestARefusalNamesTheReshareThatOvertookIt(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := reshareAt(t, "prepared")
+		_, err := m.OpenDrill(t.Context(), node.CeremonyOptions{})
+		if !errors.Is(err, fsm.Conflict) || !strings.Contains(err.Error(), "came into force: open it again") {
+			t.Errorf("the first request: %v", err)
+		}
+		_, err = m.OpenDrill(t.Context(), node.CeremonyOptions{})
+		clustertest.Must(t, err)
+	})
+}
