@@ -22,11 +22,7 @@ func TestManyChangesGoToTheLeaderAndListTheirKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
 		alice := operator.New(c.OperatorConfig(0))
-		present, err := alice.Client().PolicyShow(ctx)
-		must(t, err)
-		policy := &operator.PolicyChange{Before: present, After: present, ApprovalsBefore: 2, ApprovalsAfter: 2}
-		policy.After.DualControl = new(true)
-		followChanges(t, []operator.Change{policy}, alice, c.OperatorConfig(1))
+		followChanges(t, []operator.Change{dualControl(t, alice)}, alice, c.OperatorConfig(1))
 		for c.Leader() == c.Members[0] { // which clients ask first
 			c.Leader().Restart()
 			virtualtime.Sleep(20 * time.Second)

@@ -167,10 +167,7 @@ func TestChangesSurviveInterruptionsAndPermitOnlyTheirTerms(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
 		alice, bob := operator.New(c.OperatorConfig(0)), c.OperatorConfig(1)
 		remote, carol := alice.Client(), nodetest.NewOperator("carol")
-		present, err := remote.PolicyShow(ctx)
-		must(t, err)
-		policy := &operator.PolicyChange{Before: present, After: present, ApprovalsBefore: 2, ApprovalsAfter: 2}
-		policy.After.DualControl = new(true)
+		policy := dualControl(t, alice)
 		hours := &api.Hours{Days: []string{"mon"}, From: "08:00", Until: "18:00", Zone: "UTC"}
 		app := newClientChange(nodetest.NewOperator("app"), api.User, &operator.Rights{
 			Prefixes: []string{"db/"}, Verbs: []api.Verb{api.VerbSign, api.VerbList},
@@ -224,15 +221,22 @@ func TestChangesSurviveInterruptionsAndPermitOnlyTheirTerms(t *testing.T) {
 	})
 }
 
+// dualControl returns the change that turns dual control on in a cluster that needs two approvals.
+func dualControl(t *testing.T, op *operator.Operator) *operator.PolicyChange {
+	t.Helper()
+	present, err := op.Client().PolicyShow(t.Context())
+	must(t, err)
+	policy := &operator.PolicyChange{Before: present, After: present, ApprovalsBefore: 2, ApprovalsAfter: 2}
+	policy.After.DualControl = new(true)
+	return policy
+}
+
 func TestChangesPermitOnlyTheirKindBindingAndEnd(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
 		alice, bob := operator.New(c.OperatorConfig(0)), c.OperatorConfig(1)
-		present, err := alice.Client().PolicyShow(ctx)
-		must(t, err)
-		policy := &operator.PolicyChange{Before: present, After: present, ApprovalsBefore: 2, ApprovalsAfter: 2}
-		policy.After.DualControl = new(true)
+		policy := dualControl(t, alice)
 		inDays := func(n int) *time.Time { return new(time.Now().AddDate(0, 0, n).Truncate(time.Second)) }
 		rights := operator.Rights{Prefixes: []string{"a"}, Verbs: []api.Verb{api.VerbSign}, EndsAt: inDays(5)}
 		binding := &fsm.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"},
@@ -245,7 +249,7 @@ func TestChangesPermitOnlyTheirKindBindingAndEnd(t *testing.T) {
 
 		disguised := *login // shows approvers another binding than the one that they would permit
 		disguised.Fingerprint = token.Fingerprint
-		_, err = alice.PlanChanges(ctx, "", "", 0, []operator.Change{&disguised})
+		_, err := alice.PlanChanges(ctx, "", "", 0, []operator.Change{&disguised})
 		if !errors.Is(err, operator.ErrInvalid) {
 			t.Errorf("a login with another fingerprint: %v", err)
 		}
@@ -355,18 +359,15 @@ func TestRightsWithLimitsNeedAnUpgradedCluster(t *testing.T) {
 }
 
 // Without its journal, the command makes a new plan, while a ceremony of the former one is still open.
-func TestAStepNamesTheDenialOfAnotherPlansCeremony(t *testing.T) {
+func TestAStepNamesTheCommandsForAnotherPlansCeremony(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
 		alice, bob := operator.New(c.OperatorConfig(0)), c.OperatorConfig(1)
-		present, err := alice.Client().PolicyShow(ctx)
-		must(t, err)
-		policy := &operator.PolicyChange{Before: present, After: present, ApprovalsBefore: 2, ApprovalsAfter: 2}
-		policy.After.DualControl = new(true)
-		followChanges(t, []operator.Change{policy}, alice, bob)
+		followChanges(t, []operator.Change{dualControl(t, alice)}, alice, bob)
 
 		changes := []operator.Change{newClientChange(nodetest.NewOperator("audit"), api.Auditor, &operator.Rights{})}
+		var err error
 		for range 2 {
 			op := operator.New(c.OperatorConfig(0))
 			p, planErr := op.PlanChanges(ctx, "test", "", 0, changes)
@@ -381,8 +382,10 @@ func TestAStepNamesTheDenialOfAnotherPlansCeremony(t *testing.T) {
 		if len(open.Ceremonies) != 1 {
 			t.Fatalf("%d ceremonies are open: %v", len(open.Ceremonies), err)
 		}
-		if hint := operator.Hint(err); !strings.Contains(hint, "nodectl ceremony deny "+open.Ceremonies[0].ID) {
-			t.Errorf("%v (%s)", err, hint)
+		for _, command := range []string{"nodectl ceremony approve ", "nodectl ceremony deny "} {
+			if hint := operator.Hint(err); !strings.Contains(hint, command+open.Ceremonies[0].ID) {
+				t.Errorf("%v (%s)", err, hint)
+			}
 		}
 	})
 }
