@@ -264,21 +264,6 @@ func (c *Ceremonies) healthy(ctx context.Context, sharing *fsm.SharingRow) []dke
 	return holders
 }
 
-// overtaken reports whether other shares have come into force since a view. Holders then erase the shares that the view
-// has in force, so their answers about those mean nothing.
-func (c *Ceremonies) overtaken(ctx context.Context, view *fsm.View) bool {
-	then, ok := view.Proven()
-	if !ok {
-		return false
-	}
-	current, err := c.node.Consistent(ctx)
-	if err != nil {
-		return false
-	}
-	now, ok := current.Proven()
-	return ok && now.Ref() != then.Ref()
-}
-
 // tooFewShares returns an error if fewer holders can give their share than it takes to fill a
 // device.
 func (c *Ceremonies) tooFewShares(ctx context.Context, sharing *fsm.SharingRow) *fsm.Error {
@@ -302,13 +287,16 @@ func (c *Ceremonies) advice(ctx context.Context) string {
 // it again. Other devices do not help: none gives out the DKEK, and a blob is useless without
 // it.
 func (c *Ceremonies) CanRefill(ctx context.Context) error {
-	proven, ok := c.node.View().Proven()
-	if !ok {
-		return nil
-	}
-	if refused := c.tooFewShares(ctx, proven); refused != nil {
+	var refused *fsm.Error
+	err := c.checkShares(ctx, c.node.View(), func(view *fsm.View) bool {
+		if proven, ok := view.Proven(); ok {
+			refused = c.tooFewShares(ctx, proven)
+		}
+		return refused == nil
+	})
+	if refused != nil {
 		refused.Message = "nothing was erased, as nobody could fill the device again: " + refused.Message
 		return refused
 	}
-	return nil
+	return err
 }

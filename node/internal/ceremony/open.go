@@ -233,8 +233,10 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 		return nil, err
 	}
 	ids, err := fill(ctx, view, o)
-	if err != nil && c.overtaken(ctx, view) {
-		return c.open(ctx, kind, options, fill)
+	if err != nil && kinds[kind].run != nil { // the other kinds ask no holder
+		if _, again := c.superseded(ctx, view); again {
+			return c.open(ctx, kind, options, fill)
+		}
 	}
 	if errors.Is(err, local.ErrTooFew) {
 		return nil, fmt.Errorf("%w: %s", err, c.advice(ctx))
@@ -256,12 +258,7 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 		return nil, err
 	}
 	if _, err := c.node.Do(ctx, body); err != nil {
-		// This is not repeated here, since a recipient signs only one entry for the ID of a ceremony.
-		if refused, ok := errors.AsType[*fsm.Error](err); ok && o.Source != (fsm.SharingRef{}) && c.overtaken(ctx, view) {
-			const advice = "; meanwhile other shares came into force: open it again"
-			return nil, &fsm.Error{Code: refused.Code, Message: refused.Message + advice}
-		}
-		return nil, err
+		return nil, c.explainConflict(ctx, view, o, err)
 	}
 	if err := c.node.Reach(ctx, "opened"); err != nil {
 		return nil, err

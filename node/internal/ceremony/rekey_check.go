@@ -1,6 +1,7 @@
 package ceremony
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -55,38 +56,33 @@ func (check *RekeyCheck) addOutages(facts safety.Facts, accepted bool) {
 }
 
 // CheckRekey is Node.CheckRekey.
-func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (RekeyCheck, error) {
-	for {
-		view, err := c.node.Consistent(ctx)
-		if err != nil {
-			return RekeyCheck{}, err
-		}
-		check, err := c.checkRekey(ctx, view, writer, checker)
-		if err != nil || len(check.Obstacles) == 0 || !c.overtaken(ctx, view) {
-			return check, err
-		}
+func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
+	view, err := c.node.Consistent(ctx)
+	if err != nil {
+		return check, err
 	}
+	err = c.checkShares(ctx, view, func(view *fsm.View) bool {
+		check = c.checkRekey(ctx, view, writer, checker)
+		return len(check.Obstacles) == 0
+	})
+	return check, cmp.Or(err, ctx.Err())
 }
 
 // checkRekey checks the step of a rekey that is next in a view.
-func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View,
-	writer, checker dkek.NodeID) (check RekeyCheck, err error) {
-	if err := c.node.Reach(ctx, "viewed"); err != nil {
-		return check, err
-	}
+func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View, writer, checker dkek.NodeID) (check RekeyCheck) {
 	c.survey.Refresh(ctx, view)
 	_, begun := view.Former()
 	switch cluster, ok := view.Cluster(); {
 	case ok && cluster.Version < fsm.RekeySince:
 		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, and a rekey takes %d: upgrade every member; "+
 			"nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
-		return check, nil
+		return check
 	case !begun, view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0: // only the retire is left of that one
 		if check = c.checkDeal(ctx, view, false); begun {
-			return check, ctx.Err()
+			return check
 		}
 	case !view.RewrapDue():
-		return c.checkRefills(ctx, view), ctx.Err()
+		return c.checkRefills(ctx, view)
 	default: // what is wrong with step 3 must not delay the rewrap
 		facts := c.survey.WithKeyNames(view)
 		check.Warnings = append(facts.Stops(), facts.Refills().Outages...)
@@ -100,7 +96,7 @@ func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View,
 	}
 	hosts = append(hosts, dkek.NodeID{}, dkek.NodeID{})
 	check.Writer, check.Checker = hosts[0], hosts[1]
-	return check, ctx.Err()
+	return check
 }
 
 // checkRefills returns what keeps the devices with the former DKEK from getting the new one, and the leader from dropping the former blobs.

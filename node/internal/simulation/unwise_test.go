@@ -58,7 +58,7 @@ func (w *world) requireWarning(topic api.Topic, of string) {
 
 var otherCeremony = regexp.MustCompile(`nodectl ceremony deny (\w+)`)
 
-// sharesReplaced ends the detail of a ceremony that a reshare has made void, or the refusal of one that it overtook.
+// sharesReplaced ends the detail of a ceremony that a reshare has made void, or the refusal of one whose source it superseded.
 const sharesReplaced = "came into force: open it again"
 
 var voidCeremony = regexp.MustCompile(`ceremony (\w+) (?:is closed|ended): void`)

@@ -13,12 +13,13 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// reshareAt returns a member at which a whole reshare happens when it first reaches a point.
-func reshareAt(t *testing.T, point string) *nodetest.Member {
+// reshareAt returns a cluster and a member at which a whole reshare happens when it first reaches a point.
+func reshareAt(t *testing.T, point string) (*nodetest.Cluster, *nodetest.Member) {
 	c := nodetest.Start(t, 3)
 	var done atomic.Bool
 	m := c.Follower()
@@ -34,35 +35,48 @@ func reshareAt(t *testing.T, point string) *nodetest.Member {
 			t.Errorf("nobody gets to: %s", point)
 		}
 	})
-	return m
+	return c, m
 }
 
 // Holders that have erased a replaced share must not be taken for holders without a share.
 func TestAReshareDuringARequestCausesNoFalseAlarm(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		check, err := reshareAt(t, "viewed").CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+		_, m := reshareAt(t, "viewed")
+		check, err := m.CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
 		if err != nil || len(check.Obstacles) > 0 {
 			t.Errorf("the check of a rekey: %q, %v", check.Obstacles, err)
 		}
 	})
 	synctest.Test(t, func(t *testing.T) {
-		if _, err := reshareAt(t, "viewed").OpenReshare(t.Context(), node.CeremonyOptions{}); err != nil {
+		_, m := reshareAt(t, "viewed")
+		if _, err := m.OpenReshare(t.Context(), node.CeremonyOptions{}); err != nil {
 			t.Errorf("another reshare: %v", err)
 		}
+	})
+	synctest.Test(t, func(t *testing.T) {
+		c, m := reshareAt(t, "viewed")
+		clustertest.Ask(c, m, api.DeviceWipe, clustertest.WipeRequest(t, c.Operators[0], m), nil)
 	})
 }
 
 // The recipients have signed their entries for the former sharing, so only a new request can succeed.
-func TestARefusalNamesTheReshareThatOvertookIt(t *testing.T) {
+func TestARefusalNamesTheReshareThatSupersededItsSource(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		m := reshareAt(t, "prepared")
+		_, m := reshareAt(t, "prepared")
 		_, err := m.OpenDrill(t.Context(), node.CeremonyOptions{})
 		if !errors.Is(err, fsm.Conflict) || !strings.Contains(err.Error(), "came into force: open it again") {
 			t.Errorf("the first request: %v", err)
 		}
 		_, err = m.OpenDrill(t.Context(), node.CeremonyOptions{})
 		clustertest.Must(t, err)
+	})
+	synctest.Test(t, func(t *testing.T) {
+		_, m := reshareAt(t, "prepared")
+		_, err := m.OpenDrill(t.Context(), node.CeremonyOptions{Expires: time.Millisecond})
+		if !errors.Is(err, fsm.Expired) || strings.Contains(err.Error(), "open it again") {
+			t.Errorf("a refusal with another cause: %v", err)
+		}
 	})
 }
