@@ -27,6 +27,7 @@ type replacement struct {
 	tooEarly   bool            // the old member was stolen at a command version that lists no devices that left
 	before     *fsm.View       // when the command was given last
 	served     []storedVersion // what worked in the old device then, if it runs and the cluster is mixed
+	complete   fsm.SharingRef  // a sharing without the old member that had all its shares when the command ended before
 }
 
 func (r *replacement) String() string {
@@ -221,6 +222,9 @@ func (r *replacement) observe(w *world, done bool) {
 	if done {
 		r.requireResult(w, view, rekey)
 	}
+	if _, complete := w.spareShares(view, r.old); complete {
+		r.complete = provenRef(view)
+	}
 }
 
 func (w *world) keepBackupsIn(folder string) {
@@ -238,7 +242,8 @@ func (r *replacement) requireResult(w *world, view *fsm.View, rekey api.Rekey) {
 		plansEnd.require(rekey.FormerKCV != r.theft.kcv || rekey.Step == api.RekeyDone, "the stolen DKEK is not retired")
 		return
 	}
-	plansEnd.require(len(w.goodHolders(view, proven.Plan)) == len(proven.Plan.Holders), "a share is missing")
+	lostSince := proven.Ref() == r.complete // by another step of the run, which the plan need not undo
+	plansEnd.require(len(w.goodHolders(view, proven.Plan)) == len(proven.Plan.Holders) || lostSince, "a share is missing")
 	plansEnd.require(r.spare == nil || !r.spare.blank && holds(view, proven.Plan, r.spare),
 		"%v lacks the DKEK or a share", r.spare)
 	if r.theft != nil {
