@@ -301,10 +301,8 @@ func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.He
 	if err := r.server.lifecycle.CheckSeal(seal); err != nil && !wasSealed {
 		return api.Health{}, err
 	}
-	if wasSealed && r.node.IsMember() { // a healthy node must not answer that it lacks a majority or a device
-		if r.node.AwaitQuorum(ctx) {
-			_, _ = r.node.Known(ctx) // the health shows its error
-		}
+	if r.node.IsMember() { // a healthy node must not answer that it lacks a majority or a device
+		r.node.AwaitCatchUp(ctx)
 		r.server.device.AwaitFirstCheck(ctx)
 	}
 	return r.server.Health(), nil

@@ -24,6 +24,9 @@ const (
 	// stale. It is also the pause between attempts until a quorum has confirmed the state for
 	// the first time.
 	contactRetry = time.Second
+	// catchUpTime is how long an unseal waits for the commands that the node has missed. A leader
+	// pauses for up to 10 seconds between its attempts to send them to a member that was away.
+	catchUpTime = 20 * time.Second
 )
 
 // contact remembers when a quorum last confirmed that the local state was complete. The state's
@@ -82,6 +85,14 @@ func (n *Node) KeepContact(ctx context.Context) {
 		if pause = contactRetry; n.touch(ctx, contactTime) == nil || n.Confirmed() {
 			pause = n.contactPause()
 		}
+	}
+}
+
+// AwaitCatchUp waits until a quorum has confirmed the state for the first time since the start. It returns early if
+// there is no quorum.
+func (n *Node) AwaitCatchUp(ctx context.Context) {
+	if !n.Confirmed() && n.AwaitQuorum(ctx) {
+		_ = n.touch(ctx, catchUpTime) // the node's health shows the error
 	}
 }
 
