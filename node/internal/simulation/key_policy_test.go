@@ -129,7 +129,7 @@ func (w *world) unlessDevices(s keySettings) []api.Code {
 	return nil
 }
 
-// lowerCopies does what the refusal of a rotation advises, if it is about copies. It reports whether it did.
+// lowerCopies does what the refusal of a new version advises, if it is about copies. It reports whether it did.
 func (w *world) lowerCopies(name string, refusal *api.Error) bool {
 	if !strings.Contains(refusal.Message, "copies are wanted") {
 		return false

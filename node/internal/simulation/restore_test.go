@@ -354,6 +354,10 @@ func (w *world) adopt() {
 					return ""
 				}
 				missing = fmt.Sprintf("%v: %v", m, err)
+				if w.unlessDevices(w.settings[v.name]) != nil { // an adoption needs its copies as a rotation does
+					need(w.lowerCopies(v.name, &api.Error{Message: err.Error()}))
+					return missing
+				}
 			}
 		}
 		return missing
