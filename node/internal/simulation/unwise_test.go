@@ -89,6 +89,9 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	moving := w.outage || slices.ContainsFunc(slices.Collect(view.CeremoniesButUses()), func(c *fsm.Ceremony) bool {
 		return c.Approved != 0 && (c.Outcome == fsm.OutcomeOpen || c.ClosedAt > asked.Add(-time.Second).UnixMilli())
 	})
+	stagedLacksHolder := func(s *fsm.SharingRow) bool {
+		return s.Status == fsm.SharingStaged && (w.outage || len(w.goodHolders(view, s.Plan)) < len(s.Plan.Holders))
+	}
 	for _, cause := range []struct {
 		named string
 		holds bool
@@ -110,6 +113,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"waits for its proof", w.lackedScratch && (moving || awaitsProof(view))},
 		// rekey.md, if "step 1 expired after the holders had stored their new shares".
 		{"waits for its proof", awaitsProof(view) && w.newestState() != nil && hasExpiredReshare(w.newestState())},
+		{"needs the shares of all its holders", slices.ContainsFunc(slices.Collect(view.Sharings()), stagedLacksHolder)},
 		// rekey.md: "No drill runs between steps 1 and 2."
 		{"not rewrapped yet", view.RewrapDue() || moving},
 		// rekey.md: the check "warns of what will stop step 3, such as [...] a device that is gone."
