@@ -63,8 +63,9 @@ func TestAReplacementExpiresAfterTheRemoval(t *testing.T) {
 		r.prepare("d")
 		r.lose(r.old)
 		r.request.Expires = 2 * time.Minute
-		r.runUntil(r.wantPlan("remove join provision reshare backup"), 1)
-		virtualtime.Sleep(r.request.Expires)
+		p := r.wantPlan("remove join provision reshare backup")
+		r.runUntil(p, 1)
+		virtualtime.Sleep(time.Until(p.Deadline)) // a plan has expired at its deadline
 		r.request.Expires = 0
 		r.finish("remove join provision reshare backup") // the approver still has the old member pinned
 	})

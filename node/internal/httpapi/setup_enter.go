@@ -81,7 +81,7 @@ func (p *preparation) approvedPlan(r *request, q *api.SetupEnterRequest) (*pland
 		return nil, notAllowed("only the author of the plan can carry it out")
 	case p.Cluster != "" && doc.Cluster != p.Cluster:
 		return nil, notAllowed("this node was prepared for cluster %s, and the plan is for another", p.Cluster)
-	case r.node.Now().After(doc.Deadline):
+	case !r.node.Now().Before(doc.Deadline):
 		return nil, notAllowed("the plan has expired by this node's clock")
 	default:
 		return doc, nil

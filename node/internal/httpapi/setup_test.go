@@ -98,7 +98,7 @@ func TestAPreparedNodeEntersOnlyByItsPlan(t *testing.T) {
 		refused("0 of the 2 approvals", func(e *entry) { e.domain = plandoc.DomainCancel })
 		refused("this node's key", func(e *entry) { e.Members[1].Fingerprint = e.Author })
 		refused("the plan is for another", func(e *entry) { e.Cluster = "" })
-		refused("has expired", func(e *entry) { e.Deadline = time.Now().Add(-time.Second) })
+		refused("has expired", func(e *entry) { e.Deadline = time.Now() })
 		refused("names other operators", func(e *entry) { e.token.Operators[0]++ })
 		refused("does not lead to a member", func(e *entry) { e.token.Fingerprint[0]++ })
 		refused("does not lead to a member", func(e *entry) { e.Members[0].Leaves, e.Members[0].Stolen = true, true })

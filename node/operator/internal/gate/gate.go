@@ -149,7 +149,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 		err = errors.New("the cluster was restored or recovered since the plan was made")
 	case !slices.ContainsFunc(p.Sets, func(s fsm.OperatorSet) bool { return s.Ref() == pinned }):
 		err = errors.New("the operators or the policy are not those for which the plan was made")
-	case time.Now().After(doc.Deadline):
+	case !time.Now().Before(doc.Deadline):
 		err = fmt.Errorf("the plan expired at %s", words.Time(doc.Deadline))
 	case time.Until(doc.Created) > s.ClockSkew:
 		err = fmt.Errorf("the plan is dated %s, in the future by this machine's clock", words.Time(doc.Created))
