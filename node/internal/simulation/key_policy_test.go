@@ -129,9 +129,12 @@ func (w *world) unlessDevices(s keySettings) []api.Code {
 	return nil
 }
 
+// lacksCopies is part of the refusal of a new version for which there are too few devices.
+const lacksCopies = "copies are wanted"
+
 // lowerCopies does what the refusal of a new version advises, if it is about copies. It reports whether it did.
 func (w *world) lowerCopies(name string, refusal *api.Error) bool {
-	if !strings.Contains(refusal.Message, "copies are wanted") {
+	if !strings.Contains(refusal.Message, lacksCopies) {
 		return false
 	}
 	s := w.settings[name]

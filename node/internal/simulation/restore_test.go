@@ -354,7 +354,8 @@ func (w *world) adopt() {
 					return ""
 				}
 				missing = fmt.Sprintf("%v: %v", m, err)
-				if w.unlessDevices(w.settings[v.name]) != nil { // an adoption needs its copies as a rotation does
+				// An adoption needs its copies as a rotation does.
+				if w.unlessDevices(w.settings[v.name]) != nil && strings.Contains(err.Error(), lacksCopies) {
 					need(w.lowerCopies(v.name, &api.Error{Message: err.Error()}))
 					return missing
 				}
