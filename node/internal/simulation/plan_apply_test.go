@@ -196,6 +196,8 @@ func (f *appliedFile) observeClient(w *world, now *operator.Rights) {
 		delete(w.clients, name)
 	case now.Equal(f.rights):
 		w.clients[name] = &limits{count: 2 * len(now.Limits)}
+	case before != nil && !before.any() && f.rights != nil && len(f.rights.Limits) > 0 && len(now.Limits) > 0:
+		w.clients[name] = &limits{count: 2} // a plan restricts a client before it gives it more
 	default:
 		limitsHold.require(before != nil && before.any() == (len(now.Limits) > 0), "%s has the rights %+v", name, now)
 	}
