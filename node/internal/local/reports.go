@@ -112,10 +112,14 @@ type lastReport struct {
 // RefreshReports asks all members that were not asked within reportLifetime. It waits for reportTimeout
 // at most. A member that begins to lag gets half of that time to catch up, since it may just have started.
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
+	n.refreshReports(ctx, view, reportLifetime)
+}
+
+func (n *Node) refreshReports(ctx context.Context, view *fsm.View, lifetime time.Duration) {
 	joined, due := uint64(0), false
 	for m := range view.Members() {
 		joined = max(joined, min(m.Added, view.Index()))
-		due = due || m.ID != n.ID() && n.reports.old(m.ID)
+		due = due || m.ID != n.ID() && n.reports.old(m.ID, lifetime)
 	}
 	if !due { // each read of a key comes here
 		return
@@ -123,7 +127,7 @@ func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 	end := time.Now().Add(n.Stretch(reportTimeout) / 2)
 	n.AskOthers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {
 		lagged := n.Lags(id)
-		for again := n.reports.old(id); again; {
+		for again := n.reports.old(id, lifetime); again; {
 			var w Report
 			asked, began := n.Now(), time.Now()
 			err := n.Call(ctx, id, "node.word", struct{}{}, &w)
@@ -145,11 +149,11 @@ func answered(err error) bool {
 	return errors.As(err, &said)
 }
 
-func (w *reports) old(id dkek.NodeID) bool {
+func (w *reports) old(id dkek.NodeID, lifetime time.Duration) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	last, ok := w.last[id]
-	return !ok || last.lags || time.Since(last.at) > reportLifetime
+	return !ok || last.lags || time.Since(last.at) >= lifetime
 }
 
 func (w *reports) note(id dkek.NodeID, said Report, ahead time.Duration, lives, lags bool) {

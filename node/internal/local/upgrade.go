@@ -25,7 +25,7 @@ func (n *Node) Upgrade(ctx context.Context, caller Caller) (uint64, error) {
 	if view.CommandVersion() >= target {
 		return view.CommandVersion(), nil
 	}
-	n.RefreshReports(ctx, view)
+	n.refreshReports(ctx, view, 0) // a member may just have started with another build
 	var older []string
 	for m := range view.Members() {
 		if now := n.canRead(m); m.ReadsTo < target || now != 0 && now < target {

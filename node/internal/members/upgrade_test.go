@@ -2,6 +2,7 @@ package members_test
 
 import (
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -57,6 +58,25 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 		for range 2 {
 			clustertest.Ask(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 			wantStatus(fsm.CommandVersion, 0)
+		}
+	})
+}
+
+func TestAnUpgradeAsksTheMembersAgain(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startAt(t, fsm.AutomaticVersion)
+		installThisBuild(c.Members...)
+		leader := c.Leader()
+		other := clustertest.LocalOf(c.Members[(slices.Index(c.Members, leader)+1)%3].Node)
+		clustertest.StatusOnSocket(t.Context(), leader.Node) // the leader keeps the members' answers for a moment
+		other.ActAsVersion(fsm.AutomaticVersion)
+		if _, err := leader.Upgrade(t.Context()); !errors.Is(err, fsm.WrongState) {
+			t.Fatalf("just after a member has returned to an older build: %v", err)
+		}
+		other.ActAsVersion(fsm.CommandVersion)
+		if _, err := leader.Upgrade(t.Context()); err != nil {
+			t.Errorf("just after its upgrade: %v", err)
 		}
 	})
 }
