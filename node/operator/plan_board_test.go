@@ -8,10 +8,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 )
 
 // wantWait follows a plan until the progress has a text, and interrupts it there.
@@ -70,6 +72,29 @@ func TestApproversWaitForTheLastBackup(t *testing.T) {
 			t.Fatal(err)
 		}
 		must(t, <-l.follow(theApprover, file))
+	})
+}
+
+func TestTheLastReportArrivesAfterASlowOne(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		op, p := l.approve(theAuthor, l.propose(nil, rawStep("backup", "")))
+		m, slowed := l.Members[0], false
+		delay := func(d time.Duration) { l.Network.Delay("127.0.2.1", m.Host, d) }
+		progress := func(done int, _ string) {
+			if done == 0 || slowed {
+				return
+			}
+			slowed = true
+			delay(engine.PostEvery)
+			virtualtime.Sleep(engine.PostEvery) // a report that the plan runs is now on its way
+			delay(0)
+		}
+		must(t, op.FollowPlan(l.ctx, p, operator.PlanOptions{Folder: l.folder, Progress: progress}))
+		virtualtime.Sleep(2 * engine.PostEvery)
+		posted, err := l.Socket(m).PlanShow(l.ctx, api.PlanQuery{ID: p.ID})
+		if must(t, err); posted.Reports[0].State != api.PlanDone {
+			t.Errorf("the node keeps the report %+v", posted.Reports[0])
+		}
 	})
 }
 

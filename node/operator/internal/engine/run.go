@@ -93,7 +93,7 @@ func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) e
 	var poster sync.WaitGroup
 	poster.Go(func() {
 		for cancellationIn(r.reports()).Signature == nil && retry.Pause(running, PostEvery) == nil {
-			r.post(running)
+			r.post(ctx) // if the end of the run interrupted it, it could arrive after the last report
 		}
 		stop() // a cancellation interrupts the steps
 	})
