@@ -152,8 +152,16 @@ func (f *appliedFile) plan(ctx context.Context, op *operator.Operator) (*operato
 func (f *appliedFile) refuses(w *world, err error) bool {
 	return strings.Contains(err.Error(), "command version") && !w.reached(versionOf040) ||
 		strings.Contains(err.Error(), "aside") && w.restored ||
+		strings.Contains(err.Error(), "cannot change together") && f.hasNoSafeOrder(w) ||
 		errors.Is(err, &api.Error{Code: api.CodeUnsupported}) &&
 			slices.ContainsFunc(w.members, func(m *member) bool { return !m.has.device.makes(f.key) })
+}
+
+// hasNoSafeOrder reports whether the file replaces both a rule, and a client's hours by a count.
+func (f *appliedFile) hasNoSafeOrder(w *world) bool {
+	before := w.clients[f.client.Name]
+	return w.rules[f.key] != nil && f.rule != nil &&
+		before != nil && !before.until.IsZero() && f.rights != nil && len(f.rights.Limits) > 0
 }
 
 func (f *appliedFile) observe(w *world, done bool) {
