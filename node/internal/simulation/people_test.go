@@ -179,6 +179,9 @@ func (w *world) reviveRule(name string) {
 	w.approve(w.openGovern(w.operator(), request).ID, w.enoughOperators())
 	w.cluster.Operators = slices.Concat(w.cluster.Operators, absent)
 	w.governs++
+	for _, p := range absent { // members may have changed while they were away
+		w.execute(process{caller: w.somewhere(p)}, refreshMembers)
+	}
 }
 
 // compareClients checks that removed clients are refused by a settled cluster.
