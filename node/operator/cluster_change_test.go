@@ -173,6 +173,19 @@ func TestMembersAndTheDKEKChangeInOnePlan(t *testing.T) {
 	})
 }
 
+func TestNoRekeyIsPlannedForALostDevice(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		row, _ := r.Leader().View().Member(r.old.ID())
+		loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "stolen"}
+		clustertest.Ask(r.Cluster, r.Leader(), api.DeviceRetire, loss, nil)
+		virtualtime.Sleep(time.Second)
+		r.change = r.rekeyFor("carol", "dave")
+		r.wantRefusal(r.change, r.old.Name+" uses device "+row.Device.Serial)
+		r.change.Add, r.change.Remove = r.codes("d"), []string{r.old.Name}
+		r.wantPlan("join provision reshare remove " + rekeySteps)
+	})
+}
+
 func TestARekeyForOtherPeopleIsNotTakenOver(t *testing.T) {
 	withChange(t, func(t *testing.T, r *replacing) {
 		first := r.rekeyFor("carol", "dave")

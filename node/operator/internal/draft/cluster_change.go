@@ -166,6 +166,8 @@ func (r *changer) draftChange(ctx context.Context) error {
 		return err
 	} else if err := r.chooseRekey(); err != nil {
 		return err
+	} else if err := r.checkLostDevices(); err != nil {
+		return err
 	}
 	return r.draftSteps(ctx, shares)
 }
@@ -279,6 +281,22 @@ func (r *changer) chooseRekey() error {
 			errors.New("an earlier rekey has not ended, and other people or devices may have its new DKEK"))
 	}
 	r.rekeyed = true
+	return nil
+}
+
+// checkLostDevices refuses to begin a rekey that would load the new DKEK into a device which is recorded as lost.
+func (r *changer) checkLostDevices() error {
+	if !r.Rekey || r.rekeyed {
+		return nil
+	}
+	for _, m := range r.st.Members {
+		serial := wire.DeviceOf(r.st, m.ID).Serial
+		isLost := func(f api.FormerDevice) bool { return f.Lost != "" && f.Serial == serial }
+		if serial != "" && !r.leaves(m.ID) && slices.ContainsFunc(r.st.DKEK.FormerDevices, isLost) {
+			return session.Block(session.GuardOrder, "replace that device first, or add --remove "+m.Name,
+				fmt.Errorf("%s uses device %s, which is recorded as lost and would get the new DKEK", m.Name, serial))
+		}
+	}
 	return nil
 }
 
