@@ -2,6 +2,7 @@ package ceremony_test
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -150,6 +151,31 @@ func TestNoKeyIsEvictedThatWouldNotComeBack(t *testing.T) {
 			r.Create(m, fmt.Sprint("new-", i), hsm.ECDSAP256)
 		}
 		clustertest.Must(t, r.use(m.Node))
+	})
+}
+
+// A node that starts from an old snapshot says that it lacks its share of what was then the former DKEK.
+func TestAnOldSnapshotDamagesNoFormerShare(t *testing.T) {
+	testtier.Long(t)
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 4, nodetest.Options{})
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+		late := r.Members[3]
+		clustertest.Must(t, clustertest.TakeSnapshot(late.Node))
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
+		for _, m := range r.Members[1:] {
+			m.Crash()
+		}
+		virtualtime.Sleep(time.Minute) // no leader is left that could bring it up to date
+		late.Start()
+		virtualtime.Sleep(time.Minute)
+		status := clustertest.StatusOnSocket(t.Context(), r.Members[0].Node)
+		if !slices.Contains(status.DKEK.Rekey.FormerHolders, late.Name) {
+			t.Errorf("%+v", status.DKEK.Rekey)
+		}
 	})
 }
 

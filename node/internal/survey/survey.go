@@ -106,6 +106,7 @@ func (s *Survey) verify(ctx context.Context, sharing *fsm.SharingRow, shares []s
 func Reported(n *local.Node, view *fsm.View) safety.Facts {
 	f := Stored(view)
 	proven, _ := view.Proven()
+	former, _ := view.Former()
 	for _, m := range local.MembersByName(view) {
 		said := n.ReportOf(m.ID)
 		if why := whyAway(n, m, said); why != "" {
@@ -114,7 +115,8 @@ func Reported(n *local.Node, view *fsm.View) safety.Facts {
 		} else if proven != nil && (m.Share == nil || !local.OfSharing(m.Share, proven)) {
 			lower(f.Present, m.ID, safety.Away, "has not reported its share")
 		}
-		if said.LacksFormerShare {
+		// A member that is further behind means the DKEK before that one.
+		if said.LacksFormerShare && former != nil && said.Applied >= min(former.Proven, view.Index()) {
 			lower(f.Former, m.ID, safety.Damaged, unreadable)
 		}
 		if m.Device == nil {
