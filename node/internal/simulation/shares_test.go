@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 // neededSharings returns the sharing in force, and that of the former DKEK until the keys are rewrapped.
@@ -72,8 +73,11 @@ func (w *world) withDamagedShares() []*member {
 // waitsForDamagedShare reports whether a ceremony says that it needs a share which was damaged after its opening. The
 // refusal of the next reshare then advises: "wait for its end, or end it".
 func (w *world) waitsForDamagedShare(c api.Ceremony) bool {
-	return c.State == api.CeremonyApproved && len(w.withDamagedShares()) > 0 &&
-		strings.Contains(fmt.Sprint(w.ceremony(c.ID).Waiting), "read share file")
+	if c.State != api.CeremonyApproved || len(w.withDamagedShares()) == 0 {
+		return false
+	}
+	untold := c.Kind == "reshare" && !local.TellsMore(w.newestView()) // members cannot say why they wait
+	return untold || strings.Contains(fmt.Sprint(w.ceremony(c.ID).Waiting), "read share file")
 }
 
 // bringSharesBack follows repair-shares.md: "If you can get a share back, from an old disk [...]".
