@@ -115,7 +115,7 @@ func Reported(n *local.Node, view *fsm.View) safety.Facts {
 		} else if proven != nil && (m.Share == nil || !local.OfSharing(m.Share, proven)) {
 			lower(f.Present, m.ID, safety.Away, "has not reported its share")
 		}
-		// A member that is further behind means the DKEK before that one.
+		// If the member is further behind, its report is about the former DKEK of an earlier rekey.
 		if said.LacksFormerShare && former != nil && said.Applied >= min(former.Proven, view.Index()) {
 			lower(f.Former, m.ID, safety.Damaged, unreadable)
 		}
