@@ -3,10 +3,14 @@ package members
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // Leave is Node.Leave.
@@ -25,6 +29,8 @@ func (ms *Members) Propose(ctx context.Context, command fsm.Command) (fsm.Result
 		view, err := ms.node.Consistent(ctx)
 		if err != nil {
 			view = ms.node.View() // with this view, canSpare says why nothing can be removed
+		} else if err := ms.awaitEarlierRemovals(ctx, view); err != nil {
+			return fsm.Result{}, err
 		}
 		if _, operator := view.Operator(command.Actor.Who); remove.AcceptLoss && !operator {
 			return fsm.Result{}, &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator may accept the loss of a share"}
@@ -38,6 +44,30 @@ func (ms *Members) Propose(ctx context.Context, command fsm.Command) (fsm.Result
 		}
 	}
 	return ms.node.Propose(ctx, command)
+}
+
+// followTime is how long a removal waits for Raft's configuration to follow the removal before it.
+const followTime = 5 * time.Second
+
+// awaitEarlierRemovals waits until Raft's configuration has no voter that the state has removed. Such a node stops, and
+// canSpare counts only the members of the state. So with a second one, Raft could lack its majority for good.
+func (ms *Members) awaitEarlierRemovals(ctx context.Context, view *fsm.View) error {
+	m, err := ms.node.Membership()
+	if err != nil {
+		return err
+	}
+	group, own := m.Log.(OwnGroup)
+	stillVotes := func(server replog.Member) bool {
+		_, removed := view.Removed(idOf(server))
+		return removed && server.Voter
+	}
+	end := time.Now().Add(ms.node.Stretch(followTime))
+	for own && slices.ContainsFunc(group.Stats().Members, stillVotes) {
+		if time.Now().After(end) || !wait.Sleep(ctx, followTime/500) {
+			return fmt.Errorf("node: %w: the log still counts the vote of a removed member", replog.ErrNotAppended)
+		}
+	}
+	return nil
 }
 
 // canSpare refuses a removal unless the other members that answer now are a majority, and can bring the keys back. The

@@ -6,10 +6,12 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -38,6 +40,50 @@ func TestLeave(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A removed node ends its process, so Raft must not need its vote for the next removal.
+func TestRemovalsInARowKeepTheMajority(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 4, nodetest.Options{Blank: true})
+		stays := c.Leader()
+		for _, m := range c.Members {
+			if m != stays {
+				clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: m.Name}, nil)
+				c.Network.Crash(m.Host)
+			}
+		}
+		virtualtime.Sleep(time.Minute)
+		if !clustertest.StatusOnSocket(t.Context(), stays.Node).Quorum {
+			t.Error("the last member has no majority")
+		}
+	})
+}
+
+func TestARemovalDoesNotWaitForANewMember(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true})
+		stays, leaves, late := c.Leader(), c.Follower(), c.NewMember()
+		late.Start()
+		c.Network.Delay(stays.Host, late.Host, 50*time.Millisecond)
+		clustertest.Must(t, late.Join(t.Context(), c.Token()))
+		id := late.ID()
+		late.Crash()
+		virtualtime.Sleep(3 * time.Second) // the leader now waits for it to catch up
+		if row, _ := stays.View().Member(id); row.Voter {
+			t.Fatal("the new member already votes")
+		}
+		clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, nil)
+		c.Network.Crash(leaves.Host)
+		virtualtime.Sleep(time.Minute)
+		if !clustertest.StatusOnSocket(t.Context(), stays.Node).Quorum {
+			t.Error("the last voter has no majority")
+		}
+	})
 }
 
 func leave(t *testing.T, who func(c *nodetest.Cluster) *nodetest.Member, how func(*nodetest.Cluster, *nodetest.Member) error) {

@@ -88,7 +88,8 @@ func (ms *Members) Start(m *local.Membership) {
 func (ms *Members) followTable(m *local.Membership) {
 	members := m.State.Watch(fsm.TableMembers, fsm.TableRemoved)
 	access := m.State.Watch(fsm.TableRemoved, fsm.TableChanges, fsm.TableClients, fsm.TableGoverns)
-	ms.node.RunOnChange(members, tendEvery, func(ctx context.Context) { ms.reconcileMembers(ctx, m.Log) })
+	removals := m.State.Watch(fsm.TableRemoved)
+	ms.node.RunOnChange(members, tendEvery, func(ctx context.Context) { ms.reconcileMembers(ctx, m.Log, removals) })
 	ms.node.Run(func(ctx context.Context) { ms.cutRemoved(ctx, access) })
 	remembered := m.State.Watch(fsm.TableMembers)
 	ms.node.Run(func(ctx context.Context) { ms.rememberMembers(ctx, remembered) })
@@ -98,7 +99,7 @@ func (ms *Members) followTable(m *local.Membership) {
 // reconcileMembers works while this node leads. It changes Raft's configuration to match the
 // table of members, or the table to match a host's log. What fails is tried again at the next
 // call.
-func (ms *Members) reconcileMembers(ctx context.Context, log replog.Log) {
+func (ms *Members) reconcileMembers(ctx context.Context, log replog.Log, removals <-chan struct{}) {
 	host, hosted := log.(*hostlog.Log)
 	if hosted && !host.Leads() {
 		ms.absences.forget()
@@ -108,7 +109,7 @@ func (ms *Members) reconcileMembers(ctx context.Context, log replog.Log) {
 		if hosted {
 			err = ms.followHost(ctx, host)
 		} else {
-			err = ms.reconcile(ctx, log.(OwnGroup))
+			err = ms.reconcile(ctx, log.(OwnGroup), removals)
 		}
 		if err != nil && ctx.Err() == nil {
 			ms.node.Logger().Info("members: the log's members and the table of members still differ", "reason", err)
@@ -116,16 +117,35 @@ func (ms *Members) reconcileMembers(ctx context.Context, log replog.Log) {
 	}
 }
 
-func (ms *Members) reconcile(ctx context.Context, group OwnGroup) error {
+// reconcile removes servers first: a removed node stops at once, and the leader may lack a majority until Raft has
+// followed. For the same reason, a further removal ends the wait for a new member.
+func (ms *Members) reconcile(ctx context.Context, group OwnGroup, removals <-chan struct{}) error {
+	select {
+	case <-removals: // the view has that removal
+	default:
+	}
 	view := ms.node.View()
+	var errs []error
 	inRaft, listed := map[string]replog.Member{}, map[string]string{}
 	for _, m := range group.Stats().Members {
 		inRaft[m.ID], listed[m.Addr] = m, m.ID
+		if _, member := view.Member(idOf(m)); !member {
+			errs = append(errs, group.RemoveMember(ctx, m.ID))
+		}
 	}
-	var errs []error
+	ctx, interrupt := context.WithCancel(ctx)
+	var watcher sync.WaitGroup
+	defer watcher.Wait()
+	defer interrupt()
+	watcher.Go(func() {
+		select {
+		case <-removals:
+			interrupt()
+		case <-ctx.Done():
+		}
+	})
 	for m := range view.Members() {
 		present, ok := inRaft[m.ID.String()]
-		delete(inRaft, m.ID.String())
 		peer := replog.Peer{ID: m.ID.String(), Addr: freeAddress(listed, m.ID.String(), m.Addr)}
 		switch {
 		case !ok:
@@ -139,10 +159,13 @@ func (ms *Members) reconcile(ctx context.Context, group OwnGroup) error {
 			errs = append(errs, err)
 		}
 	}
-	for id := range inRaft {
-		errs = append(errs, group.RemoveMember(ctx, id))
-	}
 	return errors.Join(errs...)
+}
+
+// idOf returns the node ID of a server in Raft's configuration.
+func idOf(server replog.Member) (id dkek.NodeID) {
+	local.DecodeID(id[:], server.ID)
+	return id
 }
 
 // farewell is how long connections to a removed member stay open, so that Raft can tell it of

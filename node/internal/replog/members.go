@@ -96,7 +96,10 @@ func (l *Raft) change(ctx context.Context, op string, start func(raft.Configurat
 	case err != nil:
 		return fmt.Errorf("node: %s: %w", op, l.appendError(err))
 	}
-	l.spread(ctx, configuration, future.Of.Index())
+	// A removal needs no wait, and the next one must follow before the leader misses that member's vote.
+	if len(l.raft.GetConfiguration().Configuration().Servers) >= len(configuration.Servers) {
+		l.spread(ctx, configuration, future.Of.Index())
+	}
 	return nil
 }
 
