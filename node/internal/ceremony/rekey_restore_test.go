@@ -172,6 +172,9 @@ func TestAnOldSnapshotDamagesNoFormerShare(t *testing.T) {
 		virtualtime.Sleep(time.Minute) // no leader is left that could bring it up to date
 		late.Start()
 		virtualtime.Sleep(time.Minute)
+		if former, _ := r.Members[0].View().Former(); late.View().Index() >= former.Proven {
+			t.Fatal("the node has caught up")
+		}
 		status := clustertest.StatusOnSocket(t.Context(), r.Members[0].Node)
 		if !slices.Contains(status.DKEK.Rekey.FormerHolders, late.Name) {
 			t.Errorf("%+v", status.DKEK.Rekey)

@@ -76,8 +76,16 @@ func (w *world) waitsForDamagedShare(c api.Ceremony) bool {
 	if c.State != api.CeremonyApproved || len(w.withDamagedShares()) == 0 {
 		return false
 	}
-	untold := c.Kind == "reshare" && !local.TellsMore(w.newestView()) // members cannot say why they wait
-	return untold || strings.Contains(fmt.Sprint(w.ceremony(c.ID).Waiting), "read share file")
+	view, shown := w.newestView(), w.ceremony(c.ID)
+	if local.TellsMore(view) {
+		return strings.Contains(fmt.Sprint(shown.Waiting), "read share file")
+	}
+	o, err := fsm.ParseOpen(shown.Open) // members cannot say why they wait
+	must(err)
+	return o.Kind == fsm.CeremonyReshare && slices.ContainsFunc(w.members, func(m *member) bool {
+		row, ok := m.rowIn(view)
+		return ok && o.Plan.DealerIndex(row.ID) >= 0 && m.damaged[clustertest.ShareFileName(o.Source.Epoch, o.Source.Attempt)] != nil
+	})
 }
 
 // bringSharesBack follows repair-shares.md: "If you can get a share back, from an old disk [...]".
