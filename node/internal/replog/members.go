@@ -16,7 +16,7 @@ import (
 // AddMember adds a node without a vote, so that it receives the log, or gives a member its new
 // address. Only the leader can do this. Repeating the call is harmless.
 func (l *Raft) AddMember(ctx context.Context, peer Peer) error {
-	return l.change(ctx, "add member", func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
+	return l.change(ctx, "add member", true, func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
 		for _, server := range configuration.Servers {
 			// Votes are remembered by address: a node must not take over another node's address.
 			if string(server.Address) == peer.Addr && string(server.ID) != peer.ID {
@@ -36,7 +36,7 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 	if l.config.Peers == nil {
 		return fmt.Errorf("node: promote %s: no way to ask it", id)
 	}
-	return l.change(ctx, "promote", func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
+	return l.change(ctx, "promote", true, func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
 		for _, server := range configuration.Servers {
 			if string(server.ID) != id {
 				continue
@@ -53,9 +53,10 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 	})
 }
 
-// RemoveMember removes a member from the log. The last voter cannot be removed.
+// RemoveMember removes a member from the log. The last voter cannot be removed. It does not wait until the others know of
+// the removal, because the next removal must follow before the leader misses that member's vote.
 func (l *Raft) RemoveMember(ctx context.Context, id string) error {
-	return l.change(ctx, "remove member", func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
+	return l.change(ctx, "remove member", false, func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
 		for _, server := range configuration.Servers {
 			if string(server.ID) == id {
 				return l.raft.RemoveServer(server.ID, index, timeout), nil
@@ -66,8 +67,8 @@ func (l *Raft) RemoveMember(ctx context.Context, id string) error {
 }
 
 // change makes one change to the committed configuration. If start returns no future, there is
-// nothing to change.
-func (l *Raft) change(ctx context.Context, op string, start func(raft.Configuration, uint64, time.Duration) (raft.IndexFuture, error)) error {
+// nothing to change. With spread, it then waits a little until the other members know of the change.
+func (l *Raft) change(ctx context.Context, op string, spread bool, start func(raft.Configuration, uint64, time.Duration) (raft.IndexFuture, error)) error {
 	ctx, cancel := l.bounded(ctx)
 	defer cancel()
 	if err := l.Err(); err != nil {
@@ -96,8 +97,7 @@ func (l *Raft) change(ctx context.Context, op string, start func(raft.Configurat
 	case err != nil:
 		return fmt.Errorf("node: %s: %w", op, l.appendError(err))
 	}
-	// A removal needs no wait, and the next one must follow before the leader misses that member's vote.
-	if len(l.raft.GetConfiguration().Configuration().Servers) >= len(configuration.Servers) {
+	if spread {
 		l.spread(ctx, configuration, future.Of.Index())
 	}
 	return nil
