@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -59,6 +60,25 @@ func TestRemovalsInARowKeepTheMajority(t *testing.T) {
 		if !clustertest.StatusOnSocket(t.Context(), stays.Node).Quorum {
 			t.Error("the last member has no majority")
 		}
+	})
+}
+
+func TestARemovalWaitsUntilRaftHasFollowedTheLastOne(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		stays := c.Leader()
+		others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == stays })
+		pause := clustertest.PauseAt(stays, "removal committed")
+		clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: others[0].Name}, nil)
+		second := &fsm.MemberRemove{Node: others[1].ID()}
+		pause.Pass(c, func() {
+			if err := others[1].Leave(t.Context(), ""); !errors.Is(err, replog.ErrNotAppended) {
+				t.Errorf("the second removal: %v", err)
+			}
+		})
+		clustertest.Must(t, stays.ProposeAs(t.Context(), c.Operators[0].Public().Fingerprint(), second))
 	})
 }
 

@@ -129,9 +129,12 @@ func (ms *Members) reconcile(ctx context.Context, group OwnGroup, removals <-cha
 	inRaft, listed := map[string]replog.Member{}, map[string]string{}
 	for _, m := range group.Stats().Members {
 		inRaft[m.ID], listed[m.Addr] = m, m.ID
-		if _, member := view.Member(idOf(m)); !member {
-			errs = append(errs, group.RemoveMember(ctx, m.ID))
+		if _, member := view.Member(idOf(m)); member {
+			continue
+		} else if err := ms.node.Reach(ctx, "removal committed"); err != nil {
+			return err
 		}
+		errs = append(errs, group.RemoveMember(ctx, m.ID))
 	}
 	ctx, interrupt := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
