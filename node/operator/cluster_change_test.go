@@ -173,16 +173,46 @@ func TestMembersAndTheDKEKChangeInOnePlan(t *testing.T) {
 	})
 }
 
+// recordAsLost returns the device of a member, which goes on using it.
+func (r *replacing) recordAsLost(m *nodetest.Member) *fsm.Device {
+	row, _ := r.Leader().View().Member(m.ID())
+	loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "stolen"}
+	clustertest.Ask(r.Cluster, r.Leader(), api.DeviceRetire, loss, nil)
+	virtualtime.Sleep(time.Second)
+	return row.Device
+}
+
 func TestNoRekeyIsPlannedForALostDevice(t *testing.T) {
 	withChange(t, func(t *testing.T, r *replacing) {
-		row, _ := r.Leader().View().Member(r.old.ID())
-		loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "stolen"}
-		clustertest.Ask(r.Cluster, r.Leader(), api.DeviceRetire, loss, nil)
-		virtualtime.Sleep(time.Second)
+		lost := r.recordAsLost(r.old)
 		r.change = r.rekeyFor("carol", "dave")
-		r.wantRefusal(r.change, r.old.Name+" uses device "+row.Device.Serial)
+		r.wantRefusal(r.change, r.old.Name+" uses device "+lost.Serial)
 		r.change.Add, r.change.Remove = r.codes("d"), []string{r.old.Name}
 		r.wantPlan("join provision reshare remove " + rekeySteps)
+	})
+}
+
+func TestAPlanOfATheftStopsForAnotherLostDevice(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.recordAsLost(r.Members[1])
+		r.steal()
+		p, err := r.plan()
+		must(t, err)
+		r.wantStoppedBeforeRekey(p, operator.GuardOrder)
+	})
+}
+
+func TestAPlanRefillsNoDeviceThatIsLostMeanwhile(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		r.change = r.rekeyFor("carol", "dave")
+		r.cancelAfter(r.wantPlan(rekeySteps), 1)
+		lost := r.recordAsLost(r.old)
+		p, err := r.plan()
+		must(t, err)
+		r.wantStopped(r.run(p), operator.GuardOrder)
+		if now := clustertest.DeviceKCV(t, r.old); now != lost.KCV {
+			t.Errorf("the lost device has the DKEK %v", now)
+		}
 	})
 }
 

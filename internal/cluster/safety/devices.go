@@ -23,6 +23,12 @@ type Device struct {
 	Refused []string // names of some of the key versions that it could not load
 	// Refill is the log index at which an open provision of the device was approved; 0 if there is none.
 	Refill uint64
+	Lost   bool // an operator has recorded it as lost
+}
+
+// UsesLostDevice returns the warning about a member whose device is recorded as lost.
+func UsesLostDevice(member, serial string) string {
+	return fmt.Sprintf("%s uses device %s, which is recorded as lost and would get the DKEK", member, serial)
 }
 
 func (d Device) works() bool {
@@ -152,6 +158,8 @@ type Refills struct {
 	Outages []string
 	// Failures and Loading say why it is unwise to erase a further device. Loading ends by itself.
 	Failures, Loading []string
+	// Lost warns of the devices with the former DKEK that are recorded as lost.
+	Lost []string
 }
 
 // Refills returns what is left of step 3 of a rekey.
@@ -168,6 +176,9 @@ func (f Facts) Refills() (r Refills) {
 			r.Hardware = append(r.Hardware, d)
 		default:
 			r.Software = append(r.Software, d)
+		}
+		if d.Lost && f.awaitsRefill(d) {
+			r.Lost = append(r.Lost, UsesLostDevice(d.Name, d.Serial))
 		}
 		if outage := f.RefillOutage(d.Node); outage != "" {
 			r.Outages = append(r.Outages, outage+": "+f.OutageRemedy())

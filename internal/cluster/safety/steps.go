@@ -61,7 +61,7 @@ func (f Facts) Stops() (stops []string) {
 	for _, text := range slices.Concat(refills.Unavailable, refills.Failures) {
 		stops = append(stops, "step 3 will stop: "+text)
 	}
-	return append(stops, refills.Failing()...)
+	return slices.Concat(stops, refills.Failing(), refills.Lost)
 }
 
 // Warnings returns what the approvers of a ceremony should know: what is unwise about it, and the loss that they would accept.
@@ -74,6 +74,10 @@ func (f Facts) Warnings(o *fsm.Open, recipients []dkek.NodeID) (warnings []strin
 	const noBackup = "no backup from before the rekey is known, and nothing else undoes a faulty rewrap: nodectl cluster backup"
 	const onlyFormerFiles = "people have files of the former DKEK only, and those open no backup that is made after the last refill: " +
 		"make a new escrow first (nodectl dkek escrow)"
+	for _, id := range recipients {
+		d := f.device(id)
+		add(d.Lost && o.Kind == fsm.CeremonyProvision, UsesLostDevice(d.Name, d.Serial))
+	}
 	switch {
 	case o.Plan != nil && o.Plan.Fresh():
 		add(!f.Backup.UnderPresent, noBackup)

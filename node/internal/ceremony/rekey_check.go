@@ -112,7 +112,7 @@ func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check Re
 	if facts.EscrowDue() && !view.MayDropFormer() {
 		check.Warnings = []string{safety.EscrowStop}
 	}
-	check.Warnings = append(check.Warnings, refills.Failing()...)
+	check.Warnings = slices.Concat(check.Warnings, refills.Failing(), refills.Lost)
 	for _, d := range slices.Concat(refills.Software, refills.Hardware) {
 		m, _ := view.Member(d.Node)
 		asking, cancel := context.WithTimeout(ctx, StepTimeout)

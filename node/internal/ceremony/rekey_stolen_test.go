@@ -3,6 +3,7 @@ package ceremony_test
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -11,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -117,7 +119,7 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 	}
 }
 
-// A restore can make a stolen machine a member again, and a rekey then refills its device like any other.
+// A restore can make a stolen machine a member again. The nodes only warn, since nobody can remove a false record of a loss.
 func TestALostDeviceThatAMemberUsesHasTheNewDKEK(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -128,6 +130,27 @@ func TestALostDeviceThatAMemberUsesHasTheNewDKEK(t *testing.T) {
 		loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "stolen"}
 		clustertest.Ask(r.Cluster, r.Members[0], api.DeviceRetire, loss, nil)
 		wantWeakness(t, r.Cluster, stolen.Name+" still uses it")
+		wantWarning := func(when string, warnings []string) {
+			if !slices.Contains(warnings, safety.UsesLostDevice(stolen.Name, row.Device.Serial)) {
+				t.Errorf("%s: %q", when, warnings)
+			}
+		}
+		wantInReview := func(when string, id fsm.CeremonyID) {
+			var c api.Ceremony
+			clustertest.Ask(r.Cluster, r.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &c)
+			wantWarning(when, c.Warnings)
+			clustertest.Deny(t, r.Cluster, id)
+		}
+		deal, err := r.Leader().OpenRekey(t.Context(), node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		wantInReview("review of the deal", deal.Ceremony.ID)
+		for _, next := range []string{api.RekeyRewrap, api.RekeyRefill, api.RekeyRefill} {
+			check, err := r.Leader().CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+			clustertest.Must(t, err)
+			wantWarning("check at "+clustertest.RekeyOf(r.Cluster).Step, check.Warnings)
+			clustertest.RekeyUpTo(r.Cluster, next)
+		}
+		wantInReview("review of the refill", clustertest.OpenProvision(t, stolen, node.CeremonyOptions{}))
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
 		wantAccess(r.Cluster, api.ProtectionBad)
 		wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", clustertest.DeviceKCV(t, stolen)))

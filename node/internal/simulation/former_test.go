@@ -59,3 +59,14 @@ func formerDevice(d api.DKEK, serial string) api.FormerDevice {
 	}
 	return api.FormerDevice{}
 }
+
+// withLostDevices returns the members whose devices are recorded as lost, as after a restore.
+func (w *world) withLostDevices() []*member {
+	now := w.newestView()
+	return those(w.members, func(m *member) bool {
+		row, ok := m.rowIn(now)
+		return ok && row.Device != nil && slices.ContainsFunc(slices.Collect(now.FormerDevices()), func(d *fsm.FormerDevice) bool {
+			return d.Lost != "" && d.Serial == row.Device.Serial
+		})
+	})
+}

@@ -119,13 +119,6 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		})
 	}
 	keepsOneDevice := func(v storedVersion) bool { return len(those(w.eligible(v), c.stays)) == 1 }
-	usesLostDevice := func(m *member) bool {
-		row, ok := m.rowIn(now)
-		return ok && row.Device != nil && c.stays(m) &&
-			slices.ContainsFunc(slices.Collect(now.FormerDevices()), func(d *fsm.FormerDevice) bool {
-				return d.Lost != "" && d.Serial == row.Device.Serial
-			})
-	}
 	for named, holds := range map[string]bool{
 		"members must stay|0 members would hold":   n == 0 || !slices.ContainsFunc(those(w.members, isMember), c.stays),
 		"--threshold must be":                      c.Threshold != 0 && (c.Threshold <= n/2 || c.Threshold > n),
@@ -139,7 +132,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		"rekey is under way|backup does not exist": c.Retire && (w.restored || otherRekey || awaitsProof(c.before)),
 		"needs an escrow":                          c.Rekey && c.Escrow == nil && len(w.dkekCopies) > 0,
 		"two different members that stay":          n < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
-		"is recorded as lost":                      c.Rekey && slices.ContainsFunc(w.members, usesLostDevice),
+		"is recorded as lost":                      c.Rekey && slices.ContainsFunc(w.withLostDevices(), c.stays),
 		"has the last working device":              slices.ContainsFunc(c.served, losesDevices),
 		"no other device could serve":              w.mixed && slices.ContainsFunc(liveVersions(now), keepsOneDevice),
 		"no (member has a )?scratch device":        len(w.withoutScratch()) > 0,

@@ -172,6 +172,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"needs an escrow":                                    r.Escrow == nil && len(w.dkekCopies) > 0,
 		"two different members that stay":                    len(those(w.memberNames(), isHost)) < 2 && w.cards,
 		"already holds a share":                              r.spare != nil && w.lostJournal && holds(now, neededSharings(now)[0], r.spare),
+		"is recorded as lost":                                r.Stolen && len(w.withLostDevices()) > 0,
 		"has the last working device":                        !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
 		"last working device .* rewrap the keys first":       !r.Stolen && !r.AcceptLoss && r.before.RewrapDue(),
 		"no other device could serve":                        w.hasSingleDevice(r.old) || w.hasSingleDevice(nil),

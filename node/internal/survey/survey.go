@@ -126,6 +126,9 @@ func Reported(n *local.Node, view *fsm.View) safety.Facts {
 		if said.State == api.StateSealed { // it could not report that its device is out of use
 			d.State = "locked"
 		}
+		for former := range view.FormerDevices() {
+			d.Lost = d.Lost || former.Lost != "" && former.Serial != "" && former.Serial == d.Serial
+		}
 		if said.Restored != nil {
 			d.Loaded = api.Restored(*said.Restored)
 		}
@@ -213,6 +216,9 @@ func Shares(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 func Concerns(view *fsm.View, o *fsm.Open) bool {
 	if o.Permit != nil {
 		return o.Permit.Remove != nil || o.Permit.Device != nil
+	}
+	if o.Kind == fsm.CeremonyProvision && view.Count(fsm.TableFormerDevices) > 0 { // its device may be recorded as lost
+		return true
 	}
 	proven, ok := view.Proven()
 	return ok && o.Source != fsm.SharingRef{} && (proven.Plan.Former != nil || o.Plan != nil && o.Plan.Fresh())

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
@@ -148,6 +149,7 @@ func (r *changer) findLeaving(ctx context.Context) error {
 }
 
 func (r *changer) draftChange(ctx context.Context) error {
+	getsNewDKEK := func(id string) bool { return r.Rekey && !r.rekeyed && !r.leaves(id) }
 	if err := r.checkMembers(); err != nil {
 		return err
 	} else if err := r.draftMembers(ctx, "--add"); err != nil {
@@ -166,7 +168,7 @@ func (r *changer) draftChange(ctx context.Context) error {
 		return err
 	} else if err := r.chooseRekey(); err != nil {
 		return err
-	} else if err := r.checkLostDevices(); err != nil {
+	} else if err := verify.NoLostDevice(r.st, getsNewDKEK); err != nil {
 		return err
 	}
 	return r.draftSteps(ctx, shares)
@@ -281,22 +283,6 @@ func (r *changer) chooseRekey() error {
 			errors.New("an earlier rekey has not ended, and other people or devices may have its new DKEK"))
 	}
 	r.rekeyed = true
-	return nil
-}
-
-// checkLostDevices refuses to begin a rekey that would load the new DKEK into a device which is recorded as lost.
-func (r *changer) checkLostDevices() error {
-	if !r.Rekey || r.rekeyed {
-		return nil
-	}
-	for _, m := range r.st.Members {
-		serial := wire.DeviceOf(r.st, m.ID).Serial
-		isLost := func(f api.FormerDevice) bool { return f.Lost != "" && f.Serial == serial }
-		if serial != "" && !r.leaves(m.ID) && slices.ContainsFunc(r.st.DKEK.FormerDevices, isLost) {
-			return session.Block(session.GuardOrder, "replace that device first, or add --remove "+m.Name,
-				fmt.Errorf("%s uses device %s, which is recorded as lost and would get the new DKEK", m.Name, serial))
-		}
-	}
 	return nil
 }
 

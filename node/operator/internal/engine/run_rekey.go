@@ -56,7 +56,9 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	if err != nil {
 		return none, err
 	}
-	if err := r.Gate.CheckAtMajority(ctx, s.checkRefills); err != nil {
+	if err := r.Gate.Guard(ctx, step, nil); err != nil {
+		return none, err
+	} else if err := r.Gate.CheckAtMajority(ctx, s.checkRefills); err != nil {
 		return none, err
 	}
 	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.EscrowsNewDKEK())

@@ -32,6 +32,10 @@ func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.Open) error {
 		return g.guardResume(ctx, step)
 	case *plan.Provision:
 		return g.guardProvision(ctx, s)
+	case *plan.Deal:
+		return g.CheckAtMajority(ctx, func(st api.Status) error {
+			return verify.NoLostDevice(st, func(string) bool { return true })
+		})
 	case *plan.Refill:
 		return g.CheckAtMajority(ctx, func(st api.Status) error { return checkRefillIsDue(s, st) })
 	case *plan.PolicyChange:
@@ -95,7 +99,8 @@ func (g *Gate) guardProvision(ctx context.Context, s *plan.Provision) error {
 
 // checkRefillIsDue applies the guards of a rekey to this device.
 func checkRefillIsDue(s *plan.Refill, st api.Status) error {
-	if err := verify.SharesNotLost(st); err != nil {
+	isTarget := func(id string) bool { return id == s.Node }
+	if err := cmp.Or(verify.SharesNotLost(st), verify.NoLostDevice(st, isTarget)); err != nil {
 		return err
 	} else if !wire.RekeyIsPast(st, s.Former, api.RekeyRewrap) {
 		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",

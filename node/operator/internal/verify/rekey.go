@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // SharesNotLost returns an error if too few shares are left for a rekey to go on.
@@ -21,6 +22,20 @@ func SharesNotLost(st api.Status) error {
 	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) { // one topic for each warning
 		return session.Block(session.GuardObstacle, "do what that says",
 			errors.New("the rekey is blocked: "+st.Warnings[at]))
+	}
+	return nil
+}
+
+// NoLostDevice returns an error if one of the members that get the DKEK uses a device which is recorded as lost. Only
+// plans refuse that: one operator can record any device as lost, for ever, and that must not prevent every rekey.
+func NoLostDevice(st api.Status, getsDKEK func(id string) bool) error {
+	for _, m := range st.Members {
+		serial := wire.DeviceOf(st, m.ID).Serial
+		isLost := func(f api.FormerDevice) bool { return f.Lost != "" && f.Serial == serial }
+		if serial != "" && getsDKEK(m.ID) && slices.ContainsFunc(st.DKEK.FormerDevices, isLost) {
+			return session.Block(session.GuardOrder, "replace that device or remove "+m.Name+" first; if the record "+
+				"is false, use nodectl dkek rekey", errors.New(safety.UsesLostDevice(m.Name, serial)))
+		}
 	}
 	return nil
 }
