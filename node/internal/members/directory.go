@@ -40,6 +40,8 @@ type directory struct {
 	written  atomic.Pointer[MemberList] // what the file has
 	unknown  chan struct{}              // signals that an unknown peer called
 	Book     *addressBook
+	// Leaving has the removed members that a recovery must ask. A node that runs never sets it.
+	Leaving atomic.Pointer[[]*fsm.Member]
 
 	oldLeaderTerm atomic.Uint64 // the last term whose leader did not know MethodReadInTerm
 }
@@ -64,7 +66,8 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 			return true
 		}
 	}
-	if d.knows(f) {
+	hasKey := func(m *fsm.Member) bool { return m.Fingerprint == dkek.Fingerprint(f) }
+	if leaving := d.Leaving.Load(); d.knows(f) || leaving != nil && slices.ContainsFunc(*leaving, hasKey) {
 		return true
 	}
 	if !d.IsClient(f) {

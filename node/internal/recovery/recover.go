@@ -134,7 +134,9 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 	}
 	found := &surroundings{highest: replog.End{Term: max(r.term, r.end.Term), Index: r.end.Index}}
 	voters, left := 0, 0
-	for _, m := range local.MembersByName(r.state.State()) {
+	removed := r.removedVoters()
+	s.Members.Directory.Leaving.Store(&removed)
+	for _, m := range slices.Concat(local.MembersByName(r.state.State()), removed) {
 		if r.isVoter(m) {
 			voters++
 		}
@@ -147,6 +149,10 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s answers at %s: it is not lost", m.Name, m.Addr)
 		case isLost:
 			found.notes = append(found.notes, m.Name+" is lost, and removed for ever, with its share")
+			continue
+		case err != nil && !lives(err) && slices.Contains(removed, m):
+			found.notes = append(found.notes, m.Name+" does not answer, and this node's log ends before its removal was complete; "+
+				"if it was still a member after that, start it and make a new plan")
 			continue
 		case err != nil:
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s: "+

@@ -106,3 +106,14 @@ func (r *replayed) configure(configuration raft.Configuration) {
 // isVoter reports whether a member is a voter in Raft's configuration or in the state. They
 // differ for a moment when a member is promoted.
 func (r *replayed) isVoter(m *fsm.Member) bool { return m.Voter || r.voters[m.ID.String()] }
+
+// removedVoters returns the members that the state has removed, and whose votes Raft still counts. If such a removal was
+// committed, the member has stopped and its vote is missing. Otherwise it may have entries that this node lacks.
+func (r *replayed) removedVoters() (members []*fsm.Member) {
+	for gone := range r.state.State().RemovedMembers() {
+		if r.voters[gone.ID.String()] {
+			members = append(members, &fsm.Member{ID: gone.ID, Name: gone.Name, Fingerprint: gone.Fingerprint, Addr: gone.Addr})
+		}
+	}
+	return members
+}

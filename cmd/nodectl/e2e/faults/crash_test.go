@@ -40,7 +40,7 @@ func TestCrashRowsAreTheTable(t *testing.T) {
 	for _, row := range regexp.MustCompile(`(?m)^\| (\d+[a-z]?) \|`).FindAllStringSubmatch(table, -1) {
 		want = append(want, row[1])
 	}
-	for _, row := range slices.Concat(beginningRows(), ceremonyRows(), keyRows(), smallDeviceRows(), secretRows(), restoreRows(), rekeyRows()) {
+	for _, row := range slices.Concat(beginningRows(), ceremonyRows(), keyRows(), smallDeviceRows(), secretRows(), restoreRows(), rekeyRows(), removalRows()) {
 		number, _, _ := strings.Cut(row.name, " ")
 		got = append(got, number)
 	}
