@@ -162,7 +162,11 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 				"%s has come further (term %d, index %d) than this node (term %d, index %d): recover there",
 				m.Name, end.Term, end.Index, r.end.Term, r.end.Index)
 		}
-		found.notes = append(found.notes, fmt.Sprintf("%s goes on; its log ends at term %d, index %d", m.Name, end.Term, end.Index))
+		fate := "goes on"
+		if slices.Contains(removed, m) {
+			fate = "is removed, as was requested earlier"
+		}
+		found.notes = append(found.notes, fmt.Sprintf("%s %s; its log ends at term %d, index %d", m.Name, fate, end.Term, end.Index))
 		found.highest = replog.End{Term: max(found.highest.Term, end.Term), Index: max(found.highest.Index, end.Index)}
 		if r.isVoter(m) {
 			left++
