@@ -200,6 +200,8 @@ func (w *world) settle() {
 				return fmt.Sprintf("%v has not heard from all members", m)
 			case m.View().Digest() != w.members[0].View().Digest():
 				return fmt.Sprintf("%v has another state than %v", m, w.members[0])
+			case w.reportedGone(m): // if all members have just started, plugDevices has seen only their snapshots
+				return fmt.Sprintf("%v has not reported that its device is back", m)
 			case status.CommandVersion > w.enabledVersion(), upgraded && status.CommandVersion != w.enabledVersion():
 				return fmt.Sprintf("the command version is %d", status.CommandVersion)
 			case !status.Restore.Possible && !w.recovered:
