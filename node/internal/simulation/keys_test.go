@@ -212,12 +212,18 @@ func (w *world) made(c caller, key api.Key) {
 	w.noteAttestation(v, shown)
 	if w.aside[v.ref] != nil {
 		keysStay.require(w.faulty, "%v is a new key now, although a device keeps the former %[1]v aside", v)
-		maps.DeleteFunc(w.aside, func(r ref, _ *version) bool { return r.name == v.name }) // the node could not know
+		w.freeName(v.name)
 	}
 	w.versions[v.ref] = v
 	if isAES(v.name) {
 		w.encrypt(c, v)
 	}
+}
+
+// freeName forgets the versions that devices keep aside under a name. devices.md: "The number may have been reused while
+// that node or its device was down."
+func (w *world) freeName(name string) {
+	maps.DeleteFunc(w.aside, func(r ref, _ *version) bool { return r.name == name })
 }
 
 // show checks that a node shows a version with its public key.

@@ -165,6 +165,7 @@ func (f *appliedFile) hasNoSafeOrder(w *world) bool {
 }
 
 func (f *appliedFile) observe(w *world, done bool) {
+	faulty := w.faulty
 	w.repair()
 	c := w.operator()
 	op := w.proceduresOf(c)
@@ -191,6 +192,9 @@ func (f *appliedFile) observe(w *world, done bool) {
 	if now.key.Name != "" && w.newest(f.key) == nil {
 		approvals.require(f.rule == nil || w.rules[f.key] != nil, "%s exists before its rule", f.key)
 		w.ask(c, api.KeyShow, api.KeyQuery{Key: f.key}, &now.key)
+		if faulty {
+			w.freeName(f.key)
+		}
 		w.made(c, now.key)
 	}
 }
