@@ -309,17 +309,21 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 		f := startHosted(t, 4, 0) // it takes 3 holders
 		away := f.Follower()
 		id := away.ID()
-		hostRemoves(f, away)
-		virtualtime.Sleep(10 * time.Second)
 		leader := f.Leader()
+		n := clustertest.LocalOf(leader.Node)
+		f.Eventually("it takes part", func() bool { return n.TakesPart(id) })
+		hostRemoves(f, away)
+		row, _ := leader.View().Member(id)
+		f.Eventually("it is absent", func() bool { return n.Absent(row) })
+		if n.Lags(id) || n.TakesPart(id) { // later it may lag too, which would hide the cause
+			t.Errorf("it could be chosen for a rewrap or an import, or it already lags (%t)", n.Lags(id))
+		}
+		virtualtime.Sleep(10 * time.Second)
 		status := clustertest.StatusOnSocket(t.Context(), leader.Node)
 		for _, m := range status.Members {
 			if voter := m.Suffrage == "voter"; !m.Reachable || voter != (m.Name != away.Name) {
 				t.Errorf("status says of %s: %s, reached: %v", m.Name, m.Suffrage, m.Reachable)
 			}
-		}
-		if clustertest.LocalOf(leader.Node).TakesPart(id) {
-			t.Error("it could be chosen for a rewrap or an import")
 		}
 		if holders := status.Restore.Holders; len(holders) != 3 || slices.Contains(holders, away.Name) || status.CanLose.Voters != 1 ||
 			status.CanLose.Shares != 0 {

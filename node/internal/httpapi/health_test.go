@@ -67,7 +67,7 @@ func TestReadyMeansCaughtUp(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		leader, back := c.Leader(), c.Follower()
 		back.Crash()
-		clustertest.MakeKeys(t, leader, "k", 5)
+		clustertest.MakeKeys(t, leader, "k", 70) // more than Raft sends at once
 		for _, m := range c.Members {
 			c.Network.Delay(back.Host, m.Host, 300*time.Millisecond)
 		}
@@ -75,7 +75,7 @@ func TestReadyMeansCaughtUp(t *testing.T) {
 		for !healthOf(back.Node).Ready {
 			virtualtime.Sleep(time.Millisecond)
 		}
-		if _, known := back.View().Key("k-4"); !known {
+		if _, known := back.View().Key("k-69"); !known {
 			t.Error("it is ready although it lacks a key")
 		}
 	})
