@@ -40,7 +40,7 @@ const (
 var (
 	// errNoScratch: a proof must not put the DKEK together in a host if no host has it
 	// otherwise.
-	errNoScratch = errors.New("this node's own device is hardware, and its host must not get the DKEK for a proof: " +
+	errNoScratch = errors.New("this node's own device is hardware or does not answer, so its host must not get the DKEK for a proof: " +
 		"configure a scratch device of the same kind here, or have it proven at a node that has one")
 	// errScratchBusy: one proof at a time.
 	errScratchBusy = errors.New("node: the scratch device is in use for another proof: try again when that has ended")
