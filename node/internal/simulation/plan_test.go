@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -94,6 +95,10 @@ func (w *world) give(c *command) (done bool) {
 	w.settle()
 	if !resumed {
 		w.denyLeftovers()
+	}
+	isDealt := func(c api.Ceremony) bool { return c.Kind == "reshare" && c.State == api.CeremonyApproved }
+	if slices.ContainsFunc(w.status(caller{w.cluster.Operators[0], w.members[0]}).Ceremonies, isDealt) {
+		time.Sleep(10 * time.Second) // a fault has delayed it, and its nodes try again after a pause
 	}
 	for _, p := range w.cluster.Operators { // they know of earlier joins and removals, but not of those in the plan
 		w.execute(process{caller: w.somewhere(p)}, refreshMembers)
