@@ -62,6 +62,9 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	reason = strings.TrimSuffix(fmt.Sprintf("%v: %.200s", ErrPlanCancelled, reason), ": ")
 	if _, err = e.SignDenial(ctx, c, reason); err == nil {
 		e.Say("denied ceremony %s of %s", c.ID, step)
+	} else if now, _ := e.Client.CeremonyShow(e.Traced(ctx), api.CeremonyQuery{ID: id}); wire.HasEnded(now) {
+		e.Note("the ceremony of %s has ended meanwhile: %s", step, now.State)
+		return nil
 	}
 	return err
 }
