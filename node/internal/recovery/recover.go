@@ -43,7 +43,14 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 	cluster, _ := view.Cluster() // replay has seen it
 	statement := &fsm.RecoverStatement{Cluster: cluster.ID, Incarnation: cluster.Incarnation + 1, Node: s.Node.ID(), Reason: options.Reason,
 		State: view.Digest(), Time: s.Node.Now().UnixMilli()}
+	removed := r.removedVoters()
+	var lostRemoved []dkek.NodeID // the statement cannot name them, since the state has removed them
 	for _, name := range options.Lost {
+		if i := slices.IndexFunc(removed, func(m *fsm.Member) bool { return m.Name == name || m.ID.String() == name }); i >= 0 {
+			lostRemoved = append(lostRemoved, removed[i].ID)
+			removed = slices.Delete(removed, i, i+1) // if the name is given again, it means a member that has it now
+			continue
+		}
 		m, err := local.MemberForGood(view, name)
 		if err != nil {
 			return nil, fmt.Errorf("node: recover: %w", err)
@@ -53,11 +60,15 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 		}
 		statement.Lost = append(statement.Lost, m.ID)
 	}
-	found, err := s.lookAround(ctx, r, statement.Lost)
+	found, err := s.lookAround(ctx, r, slices.Concat(statement.Lost, lostRemoved))
 	if err != nil {
 		return nil, err
 	}
-	ahead := s.rememberedAhead(view, r.end.Index)
+	if m := found.silent; m != nil {
+		return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s, and may have later entries, because this node's "+
+			"log ends before its removal was complete: start it if it can still run, or name it as lost", m.Name, m.Addr)
+	}
+	ahead := s.rememberedAhead(r)
 	if len(ahead) > 0 && !options.AcceptLoss {
 		return nil, fmt.Errorf("node: recover: nothing was changed: %s: bring one of those back, or go on and lose these entries: --accept-loss",
 			strings.Join(ahead, "; "))
@@ -125,6 +136,7 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 type surroundings struct {
 	highest replog.End // the highest term and the highest index, perhaps of two members
 	notes   []string
+	silent  *fsm.Member // a removed voter that does not answer, and is not among the lost ones
 }
 
 // lookAround asks every other member, and returns an error if a recovery would be wrong.
@@ -151,8 +163,7 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 			found.notes = append(found.notes, m.Name+" is lost, and removed for ever, with its share")
 			continue
 		case err != nil && !lives(err) && slices.Contains(removed, m):
-			found.notes = append(found.notes, m.Name+" does not answer, and this node's log ends before its removal was complete; "+
-				"if it was still a member after that, start it and make a new plan")
+			found.silent = m
 			continue
 		case err != nil:
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s: "+
@@ -196,11 +207,11 @@ func lives(err error) bool {
 
 // rememberedAhead names the members that are known to have had entries which this node lacks: a
 // recovery loses these entries.
-func (s *Stopped) rememberedAhead(view *fsm.View, end uint64) []string {
+func (s *Stopped) rememberedAhead(r *replayed) []string {
 	var ahead []string
-	for _, m := range local.MembersByName(view) {
-		if known := s.Members.PeerIndexes.Of(m.ID); known > end {
-			ahead = append(ahead, fmt.Sprintf("%s had entry %d, and this node's log ends at %d", m.Name, known, end))
+	for _, m := range slices.Concat(local.MembersByName(r.state.State()), r.removedVoters()) {
+		if known := s.Members.PeerIndexes.Of(m.ID); known > r.end.Index {
+			ahead = append(ahead, fmt.Sprintf("%s had entry %d, and this node's log ends at %d", m.Name, known, r.end.Index))
 		}
 	}
 	return ahead

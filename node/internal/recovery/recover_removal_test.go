@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -27,7 +29,10 @@ func TestALeaderThatFailsDuringARemovalIsRecovered(t *testing.T) {
 		clustertest.MakeKey(t, stays, "k")
 		leaves.Start()
 		clustertest.Must(t, leaves.Join(t.Context(), c.Token()))
-		virtualtime.Sleep(time.Minute) // it gets its vote
+		c.Eventually("it has its vote", func() bool {
+			members := clustertest.StatusOnSocket(t.Context(), stays.Node).Members
+			return len(members) == 2 && !slices.ContainsFunc(members, func(m api.Member) bool { return m.Suffrage != "voter" })
+		})
 		hold := clustertest.HoldAt(stays, "removal committed")
 		clustertest.Ask(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, nil)
 		leaves.Crash()
@@ -37,7 +42,7 @@ func TestALeaderThatFailsDuringARemovalIsRecovered(t *testing.T) {
 			t.Fatal("the manual names a limit that no longer holds")
 		}
 		stays.Crash()
-		clustertest.RecoverAt(t, c, stays)
+		clustertest.RecoverAt(t, c, stays, leaves.Name)
 		clustertest.HeldBy(t, c, stays, 1, "k")
 		clustertest.SignsAt(t, stays, "k")
 	})
@@ -55,19 +60,62 @@ func TestRecoverAsksAMemberWhoseRemovalIsNotCommitted(t *testing.T) {
 		for _, m := range others {
 			c.Network.Partition(cutOff.Host, m.Host)
 		}
-		n := clustertest.LocalOf(cutOff.Node)
-		operator := local.Caller{Kind: local.CallerOperator, Fingerprint: c.Operators[0].Public().Fingerprint()}
-		n.Propose(t.Context(), n.Command(operator, local.NewRequest(), &fsm.MemberRemove{Node: stays.ID()}))
-		cutOff.Crash()
-		virtualtime.Sleep(time.Minute)
+		clustertest.MembersOf(cutOff.Node).PeerIndexes.Note(raft.ServerID(stays.ID().String()), 1000)
+		proposeRemoval(t, c, cutOff, stays)
+		cutOff.Close()
+		c.Network.HealAll()
+		c.Leader()
 		clustertest.MakeKey(t, stays, "k")
 		lost.Crash()
-		c.Network.HealAll()
 		s := clustertest.OpenStopped(t, c, cutOff)
 		defer s.Close()
-		_, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{lost.Name}})
-		if !strings.Contains(fmt.Sprint(err), stays.Name+" has come further") {
-			t.Error(err)
+		wantRefusal := func(text string, lost ...string) {
+			t.Helper()
+			if _, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost}); !strings.Contains(fmt.Sprint(err), text) {
+				t.Errorf("want %q, got %v", text, err)
+			}
+		}
+		wantRefusal(stays.Name+" has come further", lost.Name)
+		wantRefusal(stays.Name+" answers at", lost.Name, stays.Name)
+		id := stays.ID().String()
+		stays.Crash()
+		wantRefusal(stays.Name+" does not answer", lost.Name)
+		wantRefusal(stays.Name+" had entry 1000", lost.Name, id)
+		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{lost.Name, stays.Name}, AcceptLoss: true})
+		clustertest.Must(t, err)
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, stays.Name+" is lost") {
+			t.Errorf("the plan does not tell its signers of the member:\n%s", notes)
 		}
 	})
+}
+
+// The member that is being removed still runs, and has nothing that the survivor lacks.
+func TestARecoveryPlanSaysThatARemovalIsCompleted(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 4)
+		leader := c.Leader()
+		others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == leader })
+		leaves := others[0]
+		c.Network.Partition(leader.Host, leaves.Host)
+		c.CrashAll(others[1:]...)
+		proposeRemoval(t, c, leader, leaves)
+		leader.Crash()
+		c.Network.HealAll()
+		s := clustertest.OpenStopped(t, c, leader)
+		defer s.Close()
+		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{others[1].Name, others[2].Name}})
+		clustertest.Must(t, err)
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, leaves.Name+" is removed, as was requested") {
+			t.Error(notes)
+		}
+	})
+}
+
+// proposeRemoval puts a removal into the log of a leader that has lost its majority, and does not know that yet.
+func proposeRemoval(t *testing.T, c *nodetest.Cluster, leader, of *nodetest.Member) {
+	n := clustertest.LocalOf(leader.Node)
+	operator := local.Caller{Kind: local.CallerOperator, Fingerprint: c.Operators[0].Public().Fingerprint()}
+	n.Propose(t.Context(), n.Command(operator, local.NewRequest(), &fsm.MemberRemove{Node: of.ID()}))
 }

@@ -17,7 +17,7 @@ func TestCrashInRemoval(t *testing.T) {
 
 func removalRows() []crashRow { return []crashRow{{"45", crashInRemovalOfTheOtherVoter}} }
 
-func crashInRemovalOfTheOtherVoter(_ *testing.T, c *crashes) {
+func crashInRemovalOfTheOtherVoter(t *testing.T, c *crashes) {
 	stays, leaves := c.Nodes[0], c.Add("second")
 	c.Nodes = append(c.Nodes[:1], leaves)
 	leaves.AwaitUnsealed()
@@ -30,9 +30,9 @@ func crashInRemovalOfTheOtherVoter(_ *testing.T, c *crashes) {
 	stays.Kill()
 	leaves.Destroy()
 	c.Nodes, c.plan = c.Nodes[:1], c.Path("plan.json")
-	c.Nodectl(nil, "cluster", "recover", "--config", stays.Config(), "--plan", c.plan, "--reason", "removal")
+	c.Nodectl(nil, "cluster", "recover", "--config", stays.Config(), "--plan", c.plan, "--lost", leaves.Name, "--reason", "removal")
 	c.Nodectl(nil, "approve", c.plan, "--out", c.Path("alice.sig"), "--yes")
 	c.recover(stays)
-	<-stays.Exited
+	stays.Ends(t, 0)
 	stays.Restart()
 }

@@ -79,6 +79,8 @@ leave the other survivors running. Three steps:
    written. Refused if a lost member answers, if another survivor does not
    answer or has a newer log, or if enough voters are left. A member that is
    merely cut off or sealed does not answer either: make sure that it never comes back.
+   If the leader failed during a removal, name the member that was being removed too,
+   unless it still runs.
 2. as many operators as must approve sign the plan, wherever their keys are:
    nodectl approve FILE --out SIGNATURE.
 3. run the command with --plan and a --signature for each of them, then start the node.
