@@ -75,6 +75,19 @@ func TestApproversWaitForTheLastBackup(t *testing.T) {
 	})
 }
 
+func TestAnApproverDoesNotWaitForAStepThatWasUndone(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		file := l.propose(nil, addingClient("a", 1), l.reshare(2))
+		op, p := l.approve(theLatecomer, file)
+		l.carryOut(file)
+		_, err := l.as(theAuthor).Client().ClientRemove(l.ctx, api.ClientRemoveRequest{Client: "a"})
+		must(t, err)
+		ctx, cancel := context.WithTimeout(l.ctx, time.Minute)
+		defer cancel()
+		l.refused(op.FollowPlan(ctx, p, operator.PlanOptions{}), "has finished the plan, but the cluster does not show the result of step 1")
+	})
+}
+
 func TestTheLastReportArrivesAfterASlowOne(t *testing.T) {
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		op, p := l.approve(theAuthor, l.propose(nil, rawStep("backup", "")))

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -230,6 +231,17 @@ func (r *Run) waitingForAuthor(signed time.Time) string {
 		return report.Detail
 	}
 	return fmt.Sprintf("waiting for %s to carry out %s", r.plan.Author, r.plan.Steps[r.next])
+}
+
+// checkAuthorGoesOn returns an error if the author finished some time ago: nobody will carry out the next step.
+func (r *Run) checkAuthorGoesOn() error {
+	report := reportOf(r.reports(), r.plan.Doc.Author)
+	if report.State != api.PlanDone || report.AgeSeconds <= int64(plandoc.ReportLasts/time.Second) {
+		return nil
+	}
+	return hints.With("there is nothing more to approve; if that result is wanted, the author gives the command again",
+		fmt.Errorf("%s has finished the plan, but the cluster does not show the result of %s: "+
+			"it may have been undone since", report.Name, r.plan.Steps[r.next]))
 }
 
 // authorHasFinished reports whether an approver can stop waiting for a last step that only the author can see.

@@ -246,7 +246,7 @@ func (r *Run) approveSteps(ctx context.Context) error {
 			}
 			r.report(r.waitingForAuthor(signed))
 			_, err := r.PreparePlans(ctx) // notices a restore, and other members or operators
-			return false, err
+			return false, cmp.Or(err, r.checkAuthorGoesOn())
 		})
 		if err != nil {
 			return err
