@@ -40,8 +40,9 @@ const (
 var (
 	// errNoScratch: a proof must not put the DKEK together in a host if no host has it
 	// otherwise.
-	errNoScratch = errors.New("this node's own device is hardware or does not answer, so its host must not get the DKEK for a proof: " +
-		"configure a scratch device of the same kind here, or have it proven at a node that has one")
+	errNoScratch = errors.New("this node's own device is hardware, and its host must not get the DKEK for a proof: " +
+		"configure a scratch device of the same kind here, or have it proven at a node that has one; " +
+		"a software device also counts as hardware while it does not answer")
 	// errScratchBusy: one proof at a time.
 	errScratchBusy = errors.New("node: the scratch device is in use for another proof: try again when that has ended")
 	// errWhose: no majority could be asked whether the token is a member's device.
