@@ -325,6 +325,9 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 				t.Errorf("status says of %s: %s, reached: %v", m.Name, m.Suffrage, m.Reachable)
 			}
 		}
+		if n.TakesPart(id) {
+			t.Error("it could be chosen again")
+		}
 		if holders := status.Restore.Holders; len(holders) != 3 || slices.Contains(holders, away.Name) || status.CanLose.Voters != 1 ||
 			status.CanLose.Shares != 0 {
 			t.Errorf("holders %v, what can be lost %+v", holders, status.CanLose)

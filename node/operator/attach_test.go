@@ -205,11 +205,16 @@ func TestNothingAttachesWithoutAMajority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
 		op := operator.New(c.OperatorConfig(0))
-		_, err := op.Reshare(t.Context(), api.ReshareRequest{}) // a change of the policy would ask a majority anyway
+		_, err := op.Govern(t.Context(), api.GovernRequest{Approvals: 1})
+		must(t, err)
+		_, err = op.Reshare(t.Context(), api.ReshareRequest{})
 		must(t, err)
 		c.CrashAll(c.Members[1:]...)
 		time.Sleep(10 * time.Second)
-		_, err = op.Reshare(t.Context(), api.ReshareRequest{})
+		if _, err = op.Govern(t.Context(), api.GovernRequest{Approvals: 1}); !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) {
+			t.Errorf("the others may have changed the policy: %v", err)
+		}
+		_, err = op.Reshare(t.Context(), api.ReshareRequest{}) // unlike Govern, it has no other cause to ask a majority
 		if !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) {
 			t.Errorf("the others may have ended the ceremony: %v", err)
 		}

@@ -157,6 +157,29 @@ func TestALostDeviceThatAMemberUsesHasTheNewDKEK(t *testing.T) {
 	})
 }
 
+// The member's device is recorded as lost, and then wiped. No rekey is under way.
+func TestTheReviewOfAProvisionNamesALostDevice(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		m := r.Members[2]
+		row, _ := r.Leader().View().Member(m.ID())
+		loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "stolen"}
+		clustertest.Ask(r.Cluster, r.Members[0], api.DeviceRetire, loss, nil)
+		clustertest.Ask(r.Cluster, m, api.DeviceWipe, clustertest.WipeRequest(t, r.Operators[0], m), nil)
+		r.Eventually("the device is reported as blank", func() bool {
+			now, _ := r.Leader().View().Member(m.ID())
+			return now.Device.KCV != row.Device.KCV
+		})
+		var c api.Ceremony
+		id := clustertest.OpenProvision(t, m, node.CeremonyOptions{})
+		clustertest.Ask(r.Cluster, r.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &c)
+		if !slices.Contains(c.Warnings, safety.UsesLostDevice(m.Name, row.Device.Serial)) {
+			t.Errorf("the warnings are %q", c.Warnings)
+		}
+	})
+}
+
 // The last report of the device says that it is blank. That counts only if it was wiped after it got the shares.
 func TestABlankDeviceThatGotSharesIsListed(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
