@@ -5,10 +5,8 @@ import (
 	"crypto"
 	"io"
 	"testing"
-	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 )
 
 // slowToDeny is a key that lets something happen before it signs a denial.
@@ -31,7 +29,7 @@ func TestAStepThatEndsMeanwhileDoesNotFailACancellation(t *testing.T) {
 		l.awaitAuthor()
 		l.configs[theLatecomer].Signer = slowToDeny{l.configs[theLatecomer].Signer, func() {
 			l.approveWithoutPlan(l.ceremonies()[0])
-			virtualtime.Sleep(5 * time.Second)
+			l.Eventually("the step ends", func() bool { return l.ceremonies()[0].Outcome != "" })
 		}}
 		op := l.as(theLatecomer)
 		p, err := op.ReadPlan(l.ctx, file)

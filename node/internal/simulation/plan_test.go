@@ -97,8 +97,11 @@ func (w *world) give(c *command) (done bool) {
 		w.denyLeftovers()
 	}
 	isDealt := func(c api.Ceremony) bool { return c.Kind == "reshare" && c.State == api.CeremonyApproved }
-	if slices.ContainsFunc(w.status(caller{w.cluster.Operators[0], w.members[0]}).Ceremonies, isDealt) {
-		time.Sleep(10 * time.Second) // a fault has delayed it, and its nodes try again after a pause
+	for range 20 { // if a fault has delayed it, its nodes try again after a pause; for a damaged share it waits for ever
+		if !slices.ContainsFunc(w.status(caller{w.cluster.Operators[0], w.members[0]}).Ceremonies, isDealt) {
+			break
+		}
+		time.Sleep(time.Second)
 	}
 	for _, p := range w.cluster.Operators { // they know of earlier joins and removals, but not of those in the plan
 		w.execute(process{caller: w.somewhere(p)}, refreshMembers)
