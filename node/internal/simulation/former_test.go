@@ -17,6 +17,12 @@ func (w *world) retireDevice() {
 	at := slices.IndexFunc(before.Devices, func(d api.Device) bool { return d.Name == m.Name && d.KCV != "" })
 	need(at >= 0 && !w.recovered) // repair could not fill the next one
 	serial, index := before.Devices[at].Serial, w.newestView().Index()
+	row, _ := m.rowIn(w.newestView())
+	// A refill that has not succeeded may still have sent it the shares of the new DKEK.
+	refilled := slices.ContainsFunc(slices.Collect(w.newestView().Ceremonies()), func(c *fsm.Ceremony) bool {
+		return c.Kind == fsm.CeremonyProvision && c.Approved != 0 && c.Outcome != fsm.OutcomeSuccess &&
+			slices.Contains(c.Recipients, row.ID)
+	})
 	w.fault("the device of %v is replaced, and the former one is retired (lost: %v)", m, lost)
 	w.loseDevice(m)
 	w.insisting = true
@@ -32,7 +38,8 @@ func (w *world) retireDevice() {
 			status := w.status(c)
 			entry = formerDevice(status.DKEK, serial)
 			if !want(slices.Contains(status.Topics, api.TopicFormerDevice)) {
-				return fmt.Sprintf("of device %s, status has %+v and warns of %v", serial, entry, status.Topics)
+				return fmt.Sprintf("of device %s, which had %s at index %d, status has %+v and warns of %v",
+					serial, before.Devices[at].KCV, index, entry, status.Topics)
 			}
 			return ""
 		})
@@ -40,7 +47,7 @@ func (w *world) retireDevice() {
 	listed(func(warned bool) bool {
 		// A node that has just started shows its last snapshot, in which a restore may have listed the device.
 		return warned && entry.Index > index && entry.Open == 1 &&
-			cmp.Or(entry.ReportedKCV, entry.KCV) == before.Devices[at].KCV
+			(cmp.Or(entry.ReportedKCV, entry.KCV) == before.Devices[at].KCV || refilled && entry.KCV == before.DKEK.KCV)
 	})
 	w.ask(c, api.DeviceRetire, api.RetireRequest{Serial: serial, Index: entry.Index, Lost: lost, Reason: "simulated"}, nil)
 	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == lost })
