@@ -243,6 +243,9 @@ func (w *world) approveWaiting() {
 	v, id := w.versions[waits.ref], *waits.ceremony.Load()
 	need(v != nil && v.state == api.VersionEnabled && w.clients["batch"] != nil)
 	w.reviveRule(v.name)
+	if w.restored && w.newestView().RewrapDue() { // all devices may have the new DKEK, and the key is under the former one
+		w.refillAll()
+	}
 	var open api.Ceremony
 	w.ask(w.operator(), api.CeremonyShow, api.CeremonyQuery{ID: id}, &open, api.CodeNotFound) // a restore may have taken it out
 	need(open.State == api.CeremonyOpen && open.ExpiresAt.After(w.now().Add(patience)))
