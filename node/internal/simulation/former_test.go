@@ -50,7 +50,8 @@ func (w *world) retireDevice() {
 			(cmp.Or(entry.ReportedKCV, entry.KCV) == before.Devices[at].KCV || refilled && entry.KCV == before.DKEK.KCV)
 	})
 	w.ask(c, api.DeviceRetire, api.RetireRequest{Serial: serial, Index: entry.Index, Lost: lost, Reason: "simulated"}, nil)
-	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == lost })
+	wasLost := formerDevice(before.DKEK, serial).Lost != "" // while the member still used it; such a record stays
+	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == (lost || wasLost) })
 	w.say("%v records that device as lost, whatever was said before", c)
 	again := api.RetireRequest{Serial: serial, KCV: before.Devices[at].KCV, Lost: true, Reason: "simulated"}
 	need(w.ask(c, api.DeviceRetire, again, nil, w.unlessAt(fsm.Since(fsm.KindDeviceLost))...) == nil)
