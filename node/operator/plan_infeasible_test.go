@@ -86,6 +86,22 @@ func TestThePlannedReshareOvertakesNoPlan(t *testing.T) {
 	})
 }
 
+// The plan has stopped before its last step. Somebody finishes its rekey by hand, and begins the next one.
+func TestALaterRekeyOvertakesAPlan(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		clustertest.RekeyUpTo(l.Cluster, api.RekeyRetire)
+		file := l.propose(nil, rawStep("drop", `"former":%q`, clustertest.RekeyOf(l.Cluster).FormerKCV))
+		clustertest.RekeyUpTo(l.Cluster, api.RekeyDone)
+		p, err := l.as(theApprover).ReadPlan(l.ctx, file)
+		must(t, err)
+		must(t, p.Refusal)
+		clustertest.RekeyUpTo(l.Cluster, api.RekeyRefill)
+		p, err = l.as(theApprover).ReadPlan(l.ctx, file)
+		must(t, err)
+		l.refused(p.Refusal, "a later rekey")
+	})
+}
+
 func TestAnotherDeviceOvertakesAPlan(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		spare := r.Add()

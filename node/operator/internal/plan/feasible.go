@@ -66,6 +66,9 @@ func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
 }
 
 func (s *Drop) CheckFeasible(st api.Status, step *Step) error {
+	if now := st.DKEK.Rekey; now != nil && now.FormerKCV != s.Former && st.DKEK.KCV != s.Former {
+		return errors.New("a later rekey has begun outside the plan")
+	}
 	for _, m := range step.Plan.Doc.Members {
 		if !m.Leaves && wire.DeviceOf(st, m.ID).KCV == s.Former && !step.Plan.refills(m.ID) {
 			return fmt.Errorf("the device of %s has the DKEK to be replaced, and the plan does not refill it", m.Name)
