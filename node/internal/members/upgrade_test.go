@@ -111,6 +111,8 @@ func TestARepeatedInitEnablesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.AutomaticVersion) }})
 		installThisBuild(c.Members...)
+		// This is the last step of Init, which the call below reaches only if the node has not read its log yet.
+		clustertest.Must(t, clustertest.LocalOf(c.Leader().Node).EnableOwnVersion(t.Context()))
 		first := c.Members[0]
 		first.Crash()
 		first.Start()
