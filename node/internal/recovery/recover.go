@@ -46,7 +46,7 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 	removed := r.removedVoters()
 	var lostRemoved []dkek.NodeID // the statement cannot name them, since the state has removed them
 	for _, name := range options.Lost {
-		if i := slices.IndexFunc(removed, func(m *fsm.Member) bool { return m.Name == name || m.ID.String() == name }); i >= 0 {
+		if i := slices.IndexFunc(removed, func(m *fsm.Member) bool { return m.Name == name || strings.EqualFold(m.ID.String(), name) }); i >= 0 {
 			lostRemoved = append(lostRemoved, removed[i].ID)
 			removed = slices.Delete(removed, i, i+1) // if the name is given again, it means a member that has it now
 			continue

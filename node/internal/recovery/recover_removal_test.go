@@ -77,7 +77,7 @@ func TestRecoverAsksAMemberWhoseRemovalIsNotCommitted(t *testing.T) {
 		}
 		wantRefusal(stays.Name+" has come further", lost.Name)
 		wantRefusal(stays.Name+" answers at", lost.Name, stays.Name)
-		id := stays.ID().String()
+		id := strings.ToUpper(stays.ID().String())
 		stays.Crash()
 		wantRefusal(stays.Name+" does not answer", lost.Name)
 		wantRefusal(stays.Name+" had entry 1000", lost.Name, id)
