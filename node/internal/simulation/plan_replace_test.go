@@ -153,7 +153,8 @@ func (r *replacement) refuses(w *world, err error) bool {
 	unrecorded := w.restored || w.version < fsm.Since(fsm.KindDeviceRetire) // no former device has its name
 	now := w.newestView()
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
-	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
+	ofNamesake := func(t *theft) bool { return t.from != r.old && t.from.Name == r.old.Name } // before a rebuild
+	worksOnlyAtOld := func(v storedVersion) bool {                                            // a blank spare will get what it can hold
 		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
 			_, joined := m.rowIn(now)
 			return m != r.old && (!joined || w.isKnownToWorkAt(m, v, r.before))
@@ -165,6 +166,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"the former DKEK could not be put together":          spare < 0,
 		"release 0.3.0 or older":                             !w.reached(versionOf040),
 		"no member is called":                                !wasMember && unrecorded,
+		"has taken over the name":                            r.Stolen && slices.ContainsFunc(w.thefts, ofNamesake),
 		"was not removed":                                    r.Retire && r.tooEarly && w.lostJournal,
 		"is not replaced yet":                                r.Retire && (w.restored || laterRekey),
 		"command version":                                    !w.reached(fsm.RekeySince),
