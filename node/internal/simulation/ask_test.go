@@ -172,7 +172,7 @@ func (w *world) approve(id string, by []*person) {
 		if !slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name }) {
 			refusal := w.ask(w.somewhere(p), api.CeremonyApprove, sign(p, fsm.DomainApproval, c), nil, api.CodeWrongState)
 			if refusal != nil && !slices.Contains(w.denied, id) {
-				rights.require(w.voidedByReshare(refusal), "%s cannot approve: %v", p.Name, refusal)
+				rights.require(w.voidedByReshare(refusal), "%s cannot approve: %v (%s)", p.Name, refusal, w.ceremony(id).Detail)
 			}
 			need(refusal == nil)
 		}
