@@ -40,6 +40,8 @@ func (k *Keys) ruleInLog(ctx context.Context, name string) error {
 	case k.rules.GuardedElsewhere(ctx, view, name, false):
 		return approval.NotBack(name)
 	}
+	// A rule that demands nothing need not be in the log, but its later return would void the key's ceremonies.
+	_ = k.rules.Complete(ctx, view, name)
 	return nil
 }
 

@@ -206,6 +206,33 @@ func TestAUseAsksForApprovalsRightAfterAPutBack(t *testing.T) {
 	})
 }
 
+// A rule that is put back voids the ceremonies about its key, even if it was removed again before the restore.
+func TestARemovedRuleIsPutBackBeforeACeremonyOpens(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3})
+		f.Create(f.Leader(), "k", hsm.ECDSAP256)
+		r, far := ruled{f.Cluster, t}, f.Follower()
+		f.RestoreHost(func() {
+			for _, name := range strings.Split("abcdefghijk", "") { // they are put back in this order
+				r.setRule(name)
+			}
+			removal, err := r.Leader().OpenKeyRule(t.Context(), "k", 0, nil, node.CeremonyOptions{})
+			clustertest.Must(t, err)
+			r.approve(removal.ID, 0, 1)
+			virtualtime.Sleep(5 * time.Second)
+		})
+		for _, m := range f.Members {
+			f.Network.Delay(f.Leader().Host, m.Host, 40*time.Millisecond)
+		}
+		f.GoOn(t)
+		opened, err := far.OpenKeyPolicy(t.Context(), "k", onlyMembers(far), node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		virtualtime.Sleep(10 * time.Second)
+		r.approve(opened.ID, 0)
+	})
+}
+
 // The backup is of a command version without rules. The cluster cannot go on to a later one while a member is away.
 func TestARuleReturnsWhenEveryMemberHasRunOrIsRemoved(t *testing.T) {
 	t.Parallel()
