@@ -72,6 +72,9 @@ func (w *world) once(c caller, id [16]byte, route string, request, answer any) e
 // the faults are repaired and the request is repeated, as the manual says. So the model is exact.
 func (w *world) ask(c caller, route string, request, answer any, expected ...api.Code) *api.Error {
 	c.at = w.nodeFor(c, request)
+	if answer == nil && protectsKey(route) { // it says whether the record is pending
+		answer = new(api.Key)
+	}
 	var id [16]byte
 	rand.Read(id[:])
 	time.Sleep(2 * time.Millisecond) // its records have another time than those of the request before
@@ -90,8 +93,8 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 		err := w.once(c, id, route, request, answer)
 		if err == nil {
 			// audit.md: "Points 2 and 3 do not hold [...] for a ceremony that only removes operators."
-			if !repeated && (!w.removesOperator || !w.faulty) {
-				c.at.sink.requireRecord(c, route, began)
+			if !repeated && (!w.removesOperator || !w.faulty && !c.at.sink.mayFail()) {
+				c.at.sink.requireRecord(c, route, answer, began)
 			}
 			return nil
 		}

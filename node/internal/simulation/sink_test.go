@@ -22,12 +22,18 @@ var recordOf = map[string]string{
 	loginRoute: "client.login",
 }
 
+// protectsKey reports whether a route changes a key even while a required sink fails.
+func protectsKey(route string) bool {
+	return recordOf[route] == "key.disable" || recordOf[route] == "key.undelete"
+}
+
 // A sink is the required audit sink of a node, a file. The zero value is none.
 type sink struct {
-	folder  string
-	broken  bool
-	read    int // bytes of the file
-	records []record
+	folder   string
+	broken   bool
+	repaired time.Time
+	read     int // bytes of the file
+	records  []record
 }
 
 type record struct {
@@ -49,17 +55,21 @@ func (s *sink) setBroken(broken bool) {
 		must(os.Rename(s.folder, s.folder+"-away"))
 	case !broken && s.broken:
 		must(os.Rename(s.folder+"-away", s.folder))
+		s.repaired = time.Now()
 	}
 	s.broken = broken
 }
 
+// mayFail reports whether the node may take the sink as failing. audit.md: it "is retried at least every 2 seconds".
+func (s *sink) mayFail() bool { return s.broken || time.Since(s.repaired) <= 2*time.Second }
+
 // requireRecord checks that the sink has the record of a result that a caller has just got.
-func (s *sink) requireRecord(c caller, route string, since time.Time) {
+func (s *sink) requireRecord(c caller, route string, answer any, since time.Time) {
 	action := recordOf[route]
 	if s.folder == "" || action == "" {
 		return
 	}
-	if (action == "key.disable" || action == "key.undelete") && s.broken { // it is done all the same, and the record follows
+	if key, ok := answer.(*api.Key); ok && key.AuditPending && protectsKey(route) && s.mayFail() { // the record follows
 		return
 	}
 	if content, err := os.ReadFile(s.path()); err == nil {
