@@ -167,9 +167,17 @@ type sample struct {
 // sampleSettles is how long the nodes of a sample get to elect a leader, by their own clock.
 const sampleSettles = 30 * time.Second
 
+// hasSample reports whether the release must have an archive, judging by the feature that the archive needs.
+func (r release) hasSample(archive string) bool {
+	if archive == "rebuilt.tar.gz" {
+		return r.offers("cluster change")
+	}
+	return r.offers("plan approve")
+}
+
 func eachSample(t *testing.T, archive string, test func(sample)) {
 	eachRelease(t, func(t *testing.T, r release) {
-		if !r.offers("plan approve") {
+		if !r.hasSample(archive) {
 			return
 		}
 		dir := r.unpack(archive)
@@ -204,10 +212,14 @@ func (s sample) open(config node.Config) {
 	})
 }
 
-// startPlanned starts the nodes of planned.tar.gz when that sample has this age. Their issuer of JWTs is gone.
+// startPlanned starts the nodes of planned.tar.gz or rebuilt.tar.gz when that sample has this age. Their issuer of JWTs
+// is gone.
 func (s sample) startPlanned(age time.Duration) {
 	time.Sleep(time.Until(s.made) + age + time.Minute)
-	for _, name := range []string{"node-1", "node-2", "node-4"} {
+	dirs, err := filepath.Glob(s.path("D/node-*"))
+	s.must(err)
+	for _, dir := range dirs {
+		name := filepath.Base(dir)
 		set, err := new(settings.Config).Parse(s.file("D/" + name + "/config.yaml"))
 		s.must(err)
 		source, err := secret.ParseSource(set["seal-source"], "seal secret")

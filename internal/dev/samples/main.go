@@ -69,6 +69,7 @@ func write(folder string) (err error) {
 		{"files/blob.json", (*maker).blob, "."},
 		{"files/plain.json", (*maker).plain, "."},
 		{"planned.tar.gz", (*maker).planned, plansSource},
+		{"rebuilt.tar.gz", (*maker).rebuilt, "node/operator/internal/draft/rebuild.go"},
 		{"attested.tar.gz", (*maker).attested, "hsm/applet/testroot.go"},
 	}
 	if lacks(plansSource) { // these take 5 MB, so later versions have planned.tar.gz in their place

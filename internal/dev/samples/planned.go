@@ -13,18 +13,31 @@ import (
 	"time"
 )
 
-//go:embed planned.sh
-var plannedScript string
+var (
+	//go:embed setup.sh
+	setupScript string
+	//go:embed planned.sh
+	plannedScript string
+	//go:embed rebuilt.sh
+	rebuiltScript string
+)
 
 // planned makes a small cluster by plans, with tokens and logins. Its last plan is interrupted during a rekey.
-func (m *maker) planned() {
-	c := &devCluster{maker: m, dir: filepath.Join(m.work, "planned")}
+func (m *maker) planned() { m.recordCluster("planned", plannedScript) }
+
+// rebuilt creates a cluster that was rebuilt from a backup, with the names and logins of command version 12. Its last
+// plan, a cluster change, is interrupted.
+func (m *maker) rebuilt() { m.recordCluster("rebuilt", rebuiltScript) }
+
+// recordCluster sets up a cluster, runs a script against it, and writes its directory to NAME.tar.gz.
+func (m *maker) recordCluster(name, script string) {
+	c := &devCluster{maker: m, dir: filepath.Join(m.work, name)}
 	check(os.MkdirAll(c.at("D"), 0o700))
 	issuer := c.startIssuer()
 	defer issuer.Close()
 	m.run("env", "-C", c.dir, "PATH="+m.work+":"+os.Getenv("PATH"),
-		"bash", "-euxo", "pipefail", "-c", plannedScript, "bash", issuer.URL)
-	c.packAll("planned.tar.gz")
+		"bash", "-euxo", "pipefail", "-c", setupScript+script, "bash", issuer.URL)
+	c.packAll(name + ".tar.gz")
 }
 
 // startIssuer serves the keys of a JWT issuer. It writes them, a JWT, and its certificate, which the nodes use too.
