@@ -151,21 +151,3 @@ func anchorsOf(page string) (anchors []string) {
 	}
 	return anchors
 }
-
-func TestTheManualStaysShort(t *testing.T) {
-	t.Chdir(root)
-	generated := []string{"all-limits.md", "commands.md", "errors.md", "http-api.md", "performance.md", "settings.md"}
-	words := 0
-	for _, name := range sourceFiles(t, func(name string) bool { return strings.HasSuffix(name, ".md") }) {
-		if strings.HasPrefix(name, "docs/") && !slices.Contains(generated, path.Base(name)) {
-			content, err := os.ReadFile(name)
-			if err != nil {
-				t.Fatal(err)
-			}
-			words += len(strings.Fields(string(content)))
-		}
-	}
-	if t.Logf("%d words", words); words == 0 || words > 75_000 {
-		t.Error("want at most 75,000: details of protocols belong in a DESIGN.md")
-	}
-}
