@@ -5,7 +5,7 @@ import "github.com/keycustodian/keycustodian/dkek"
 // CommandVersion is the newest command version that this build reads. Commands of a
 // later version may be written only after a [VersionRaise], for which every member
 // must be able to read it.
-const CommandVersion = 12
+const CommandVersion = 13
 
 // AutomaticVersion is the last command version to which a leader raises an upgraded cluster by itself. Operators
 // enable later ones, since programs of older releases cannot read the cluster's backups afterwards.
