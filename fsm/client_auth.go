@@ -82,10 +82,15 @@ func (l *LoginBinding) ClaimNames() []string { return slices.Sorted(maps.Keys(l.
 
 // Validate returns the [Error] with which the state would refuse the binding, or nil.
 func (l *LoginBinding) Validate() error {
-	if err := l.validate(); err != nil {
+	switch err := l.validate(); err {
+	case nil:
+		return nil
+	case errAdmitsAnybody:
+		return refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
+			"name an owner, a namespace or a group, such as repository_owner_id at GitHub or namespace_id at GitLab")
+	default:
 		return err
 	}
-	return nil
 }
 
 func (l *LoginBinding) validate() *Error {

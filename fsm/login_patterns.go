@@ -64,6 +64,11 @@ func matchesAnybody(claim string, patterns []string) bool {
 		slices.ContainsFunc(knownSubjects, func(form string) bool { return MatchesClaim(patterns, form) }))
 }
 
+// errAdmitsAnybody is stored by Apply, so its text cannot change, although its example does not match newer GitHub
+// repositories. Users get the refusal of [LoginBinding.Validate] instead.
+var errAdmitsAnybody = refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
+	"name an owner, a namespace or a group, as in repo:acme/*")
+
 func (l *LoginBinding) checkPatterns() *Error {
 	values, restricts := len(l.Claims), false
 	for _, name := range l.ClaimNames() { // version 11 has no patterns, and accepts any exact claim
@@ -89,8 +94,7 @@ func (l *LoginBinding) checkPatterns() *Error {
 		restricts = restricts || !matchesAnybody(name, patterns)
 	}
 	if !restricts {
-		return refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
-			"name an owner, a namespace or a group, as in repo:acme/*")
+		return errAdmitsAnybody
 	}
 	return nil
 }

@@ -18,6 +18,12 @@ func TestLoginOptions(t *testing.T) {
 	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/login_options")
 }
 
+func TestWarningsAboutLogins(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/login_warnings")
+}
+
 // A release that cannot show a login's patterns signs neither the plan nor its ceremony.
 func TestReleasedApproverSignsNoClaimPattern(t *testing.T) {
 	testtier.Programs(t, "git")

@@ -31,7 +31,11 @@ func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err erro
 		}
 		return f, nil
 	case q.Auth == api.AuthLogin && len(q.Public) == 0 && q.Fingerprint == "" && q.Login != nil:
-		return (*fsm.LoginBinding)(q.Login).Fingerprint(), checkIssuerKeys(q.Login.Keys)
+		login := (*fsm.LoginBinding)(q.Login)
+		if err := checkIssuerKeys(login.Keys); err != nil {
+			return f, err
+		}
+		return login.Fingerprint(), login.Validate() // its advice is more recent than that of the state
 	}
 	return f, local.Malformed(`want only one of: public; auth "token" with fingerprint; auth "login" with login; fingerprint`)
 }

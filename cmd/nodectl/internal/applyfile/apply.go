@@ -91,7 +91,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	}
 	noteUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
 	noteUnlisted(a, "keys stay", d.unlistedKeys)
-	result.Warnings = append(x.file.warnings(d.cluster), x.file.skipped...)
+	result.Warnings = slices.Concat(x.file.warnings(d.cluster), x.file.skipped, x.file.loginWarnings())
 	if len(d.toImport) > 0 {
 		result.Warnings = append(result.Warnings, "the DKEK was imported, as in a rebuild, so these keys are not "+
 			"created: "+firstNames(d.toImport))

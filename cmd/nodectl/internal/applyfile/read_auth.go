@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
@@ -71,6 +72,16 @@ func (r *reader) login(v value, fingerprint string) *api.LoginBinding {
 	refusal, _ := errors.AsType[*fsm.Error](l.Validate())
 	v.checkState(refusal)
 	return (*api.LoginBinding)(l)
+}
+
+// loginWarnings returns the warnings about all logins of the file, including those that the cluster has already.
+func (f *File) loginWarnings() (texts []string) {
+	for _, c := range f.Clients {
+		for _, warning := range describe.LoginWarnings(c.Login) {
+			texts = append(texts, c.Errorf("%s", warning).Error())
+		}
+	}
+	return texts
 }
 
 func (r *reader) issuerKeys(v value, content []byte) [][]byte {

@@ -158,10 +158,8 @@ func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 			return cli.Usage("--claim wants NAME=VALUE, and each name only once")
 		}
 		l.Claims[name] = value
-		if strings.Contains(value, "*") {
-			a.Say("warning: claim %.40q must match exactly: * is no wildcard, except in --claim-pattern", name)
-		}
 	}
+	warnAboutLogin(a, l)
 	return x.read(ctx, a)
 }
 

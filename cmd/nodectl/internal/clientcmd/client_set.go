@@ -76,6 +76,7 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 				for _, line := range changesOf(change.Before, change.After) {
 					a.Say("%s", line)
 				}
+				warnAboutLogin(a, change.After.Login)
 				login.sayHost(a)
 				return a.Show(change, func(w io.Writer) { showClients(w, []api.Client{change.After}) })
 			})

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -81,6 +82,13 @@ func (x *loginFlags) change(ctx context.Context, a *cli.App, withLength bool) (*
 		c.SessionSeconds = &x.login.SessionSeconds
 	}
 	return c, err
+}
+
+// warnAboutLogin prints the warnings about a login, which may be nil.
+func warnAboutLogin(a *cli.App, login *api.LoginBinding) {
+	for _, warning := range describe.LoginWarnings(login) {
+		a.Say("warning: %s", warning)
+	}
 }
 
 // sayHost names the host that nodes must be allowed to fetch from, if any.

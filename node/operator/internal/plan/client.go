@@ -47,6 +47,11 @@ func (c *ClientChange) Explain() review.Step {
 	for _, row := range append(describe.Login(login), describe.LoginChange(c.Login, login)...) {
 		s.Field(row[0], row[1], row[1])
 	}
+	if c.After != nil {
+		for _, warning := range describe.LoginWarnings(login) {
+			s.Warnings = append(s.Warnings, "client "+c.Name+": "+warning)
+		}
+	}
 	if c.HasAuthOrEnd() {
 		s.Field("ends", describe.ClientEnd(old.EndsAt), describe.ClientEnd(next.EndsAt))
 	}
@@ -144,7 +149,8 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 		return facts, err
 	}
 	if c.After.Exceeds(cmp.Or(c.Before, &Rights{})) && c.After.Exceeds(cmp.Or(last.After, &Rights{})) {
-		facts.Warnings = []string{"client " + c.Name + " first gets a prefix, verb or end that it does not keep"}
+		facts.Warnings = append(facts.Warnings,
+			"client "+c.Name+" first gets a prefix, verb or end that it does not keep")
 	}
 	return facts, nil
 }

@@ -145,5 +145,8 @@ func (x *explainer) explainAuth(r *fsm.ClientRights) {
 		for _, row := range describe.Login((*api.LoginBinding)(r.Login)) {
 			x.add(Line{Label: row[0], Text: row[1], Warning: row[0] == describe.WarningLabel})
 		}
+		for _, warning := range describe.LoginWarnings((*api.LoginBinding)(r.Login)) {
+			x.warn(warning)
+		}
 	}
 }

@@ -1,0 +1,99 @@
+package describe
+
+import (
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// gitHubIssuer is the issuer of GitHub Actions at github.com. An enterprise can append its name.
+const gitHubIssuer = "https://token.actions.githubusercontent.com"
+
+var (
+	// ciIssuer matches the issuers of GitHub, including its Enterprise Server, and those named after GitLab.
+	ciIssuer = regexp.MustCompile(`^https://token\.actions\.|/_services/token$|^https://[^/]*gitlab`)
+
+	// ciOwnerClaim matches the claims of GitHub and GitLab whose value begins with the owner of the job's repository,
+	// or is an ID of either. It excludes job_workflow_ref, because other owners can call a reusable workflow.
+	ciOwnerClaim = regexp.MustCompile(
+		`^(repo|repository(_owner)?(_id)?|workflow_ref|enterprise(_id)?|(job_|source_)?(namespace|project)_(id|path))$`)
+
+	// ciJobClaim matches common claims of GitHub and GitLab that a job in anybody's repository can get. It is for
+	// issuers that ciIssuer does not recognise, such as a self-managed GitLab.
+	ciJobClaim = regexp.MustCompile(`^(ref(_path|_type|_protected)?|(base|head|job_workflow)_ref|event_name|workflow|` +
+		`environment(_protected|_action)?|deployment_tier|pipeline_source|runner_environment|\w+_visibility)$`)
+)
+
+// LoginWarnings returns the ways in which a login may admit other callers than its author meant. They are not reasons
+// for a refusal, since nothing here knows which values an issuer gives to whom. l may be nil.
+func LoginWarnings(l *api.LoginBinding) (warnings []string) {
+	if l == nil {
+		return nil
+	}
+	patterns := map[string][]string{}
+	maps.Copy(patterns, l.ClaimPatterns)
+	for _, name := range (*fsm.LoginBinding)(l).ClaimNames() {
+		if strings.Contains(l.Claims[name], "*") {
+			warnings = append(warnings, fmt.Sprintf("claim %.40q must match exactly: * is no wildcard, "+
+				"except in --claim-pattern, or in claim-patterns in a file", name))
+		}
+		patterns[name] = []string{strings.ReplaceAll(l.Claims[name], "*", "_")} // a literal star matches nothing else
+	}
+	if !namesOwner(l.Issuer, patterns) {
+		warnings = append(warnings, "no claim of this login names an owner, so others who get JWTs from the issuer "+
+			"may be able to log in: require a claim such as repository_owner_id (GitHub), namespace_id (GitLab), "+
+			"or a sub with the owner's full name")
+	}
+	if strings.HasPrefix(l.Issuer, gitHubIssuer) && hasOnlySubjectsWithoutIDs(patterns["sub"]) {
+		warnings = append(warnings, "this sub does not match GitHub repositories that were created, renamed or "+
+			"transferred after 15 July 2026: their subjects begin with repo:OWNER@OWNER-ID/NAME@ID, "+
+			"so use that form, or the claim repository_owner_id")
+	}
+	return warnings
+}
+
+// namesOwner reports whether a login has a claim in which each of the patterns names an owner.
+func namesOwner(issuer string, patterns map[string][]string) bool {
+	for name, alternatives := range patterns {
+		name = strings.TrimPrefix(name, "/")
+		admitsOthers := func(pattern string) bool {
+			if ciIssuer.MatchString(issuer) {
+				return !namesRepositoryOwner(name, pattern)
+			}
+			return ciJobClaim.MatchString(name) || leavesOwnerOpen(pattern)
+		}
+		if !slices.ContainsFunc(alternatives, admitsOthers) {
+			return true
+		}
+	}
+	return false
+}
+
+// namesRepositoryOwner reports whether a pattern for a claim of GitHub or GitLab matches the jobs of only one owner.
+func namesRepositoryOwner(claim, pattern string) bool {
+	head, _, hasStar := strings.Cut(pattern, "*")
+	if claim != "sub" {
+		return ciOwnerClaim.MatchString(claim) && (!hasStar || strings.ContainsAny(head, "/@"))
+	}
+	// A subject has the form CLAIM:VALUE:CLAIM:VALUE, and a repository's owner can choose which claims it has.
+	for fields := strings.Split(head, ":"); len(fields) >= 2; fields = fields[2:] {
+		isComplete := !hasStar || len(fields) > 2 || strings.ContainsAny(fields[1], "/@")
+		if ciOwnerClaim.MatchString(fields[0]) && isComplete {
+			return true
+		}
+	}
+	return false
+}
+
+// hasOnlySubjectsWithoutIDs reports whether all patterns have GitHub's form repo:OWNER/, without the owner's ID.
+func hasOnlySubjectsWithoutIDs(patterns []string) bool {
+	return len(patterns) > 0 && !slices.ContainsFunc(patterns, func(pattern string) bool {
+		owner, _, hasSlash := strings.Cut(pattern, "/")
+		return !hasSlash || !strings.HasPrefix(owner, "repo:") || strings.ContainsAny(owner, "@*")
+	})
+}
