@@ -64,6 +64,7 @@ func (t *txn) audit(action, target, detail string, about ...facts) {
 	name, role := t.whoIs(t.command.Actor.Who)
 	first := fact(subject.ActorName, name)
 	rest := make(facts, 0, 8).and("actor_role", role).and(subject.NodeName, t.nodeName(t.command.Actor.Node))
+	rest = append(rest, t.command.Workload.facts("actor")...)
 	for _, list := range about {
 		for _, f := range list {
 			if f.Value = cleanText(f.Value); f.Name == subject.Key || f.Name == subject.Asker {

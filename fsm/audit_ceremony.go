@@ -24,6 +24,7 @@ func (t *txn) ceremonyFacts(open []byte) facts {
 		return nil
 	}
 	f := fact("ceremony", o.Ceremony.String()).and("ceremony_kind", o.Kind.String()).and(subject.Asker, t.askedBy(o)).and(subject.Key, o.KeyName())
+	f = append(f, o.workload().facts(subject.Asker)...)
 	if describe := o.Kind.row().facts; describe != nil {
 		f = append(f, describe(t, o)...)
 	}

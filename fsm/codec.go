@@ -27,6 +27,8 @@ type message struct {
 	Who     dkek.Fingerprint `cbor:"3,keyasint"`
 	Node    dkek.NodeID      `cbor:"4,keyasint"`
 	Body    cbor.RawMessage  `cbor:"5,keyasint"`
+
+	Workload Workload `cbor:"6,keyasint,omitzero"`
 }
 
 // modes are the two CBOR modes, built once.
@@ -88,7 +90,7 @@ func Encode(c Command) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("fsm: encode: %w", err)
 	}
-	return encodeMessage(c.Body.Kind(), message{c.Request, c.Time, c.Actor.Who, c.Actor.Node, body})
+	return encodeMessage(c.Body.Kind(), message{c.Request, c.Time, c.Actor.Who, c.Actor.Node, body, c.Workload})
 }
 
 func encodeMessage(kind Kind, m message) ([]byte, error) {
@@ -121,7 +123,7 @@ func decode(command []byte) (Command, []byte, error) {
 	if err := unmarshal(m.Body, body); err != nil {
 		return Command{}, nil, fmt.Errorf("fsm: decode kind %d: %w", command[1], err)
 	}
-	header := Header{Request: m.Request, Time: m.Time, Actor: Actor{Who: m.Who, Node: m.Node}}
+	header := Header{Request: m.Request, Time: m.Time, Actor: Actor{Who: m.Who, Node: m.Node}, Workload: m.Workload}
 	return Command{Header: header, Body: body}, m.Body, nil
 }
 

@@ -35,6 +35,8 @@ type Header struct {
 	// Time is the leader's, in Unix milliseconds; 0 until stamped.
 	Time  int64
 	Actor Actor
+	// Workload is set if the actor is a login. Since version 13.
+	Workload Workload
 }
 
 // Actor says who asked, as the proposing node found out.
@@ -57,6 +59,9 @@ type Command struct {
 	Header
 	Body Body
 }
+
+// since returns the first command version that allows the command.
+func (c *Command) since() uint64 { return max(sinceOf(c.Body), c.Workload.since()) }
 
 // Value is the answer of an accepted command.
 type Value struct {

@@ -63,7 +63,9 @@ func (t *txn) permitsNeeded() (needed []*Permit) {
 	}
 	if b, ok := body.(*KeyDelete); ok && b.After != 0 && b.After < t.cluster().Policy.DeleteTime().Milliseconds() {
 		key, _ := t.Key(b.Name)
-		needed = append(needed, &Permit{By: by, Delete: b.Use(key, by)})
+		use := b.Use(key, by)
+		use.Workload = t.command.Workload
+		needed = append(needed, &Permit{By: by, Delete: use})
 	}
 	if b, ok := body.(*MemberRemove); ok && b.AcceptLoss {
 		m, _ := t.before.Member(b.Node)
@@ -111,6 +113,9 @@ func (t *txn) openChange(o *Open, _ *Ceremony) *Error {
 	switch {
 	case p.Delete != nil:
 		if err := t.may(p.By, Manage, p.Delete.Name); err != nil {
+			return err
+		}
+		if err := t.requireWorkload(p.Delete); err != nil {
 			return err
 		}
 	case !operator:

@@ -51,7 +51,7 @@ var laterFields = []string{
 	"Rebuilding", "EndsRebuild", "RebuiltFrom",
 	"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped", "Former", "Retire", "Rewrap", "Open.Import", "RestoreTerms.KCV",
 	"KeyImport.Older", "KeyImport.Weak", "Open.KeyPolicy", "MemberRemove.AcceptLoss", "Ranges",
-	"ClientAdd.Limits", "ClientSet.Limits", "Auth", "Login", "ClientAdd.Ends", "ClientSet.Ends", "ValidFor", "Forever",
+	"ClientAdd.Limits", "ClientSet.Limits", "Auth", "Login", "Workload", "ClientAdd.Ends", "ClientSet.Ends", "ValidFor", "Forever",
 	"AcceptOutage", "AllowCollection",
 }
 

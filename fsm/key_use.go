@@ -60,6 +60,8 @@ type KeyUse struct {
 	Newest uint64 `cbor:"10,keyasint,omitempty"`
 	// Ranges, to delete, are those of [KeyDelete]. N and Newest are 0 then. Since version 11.
 	Ranges VersionRanges `cbor:"11,keyasint,omitempty"`
+	// Workload, if By is a login, is the only one of its workloads that may do it. Since version 13.
+	Workload Workload `cbor:"12,keyasint,omitzero"`
 }
 
 // UseInput identifies the input of one use of a key.
@@ -87,6 +89,9 @@ func (m *Material) Fingerprint() dkek.Fingerprint {
 
 // Covers reports whether an approval of u permits what is asked for.
 func (u *KeyUse) Covers(asked *KeyUse) bool {
+	if !u.Workload.covers(asked.Workload) {
+		return false
+	}
 	same := u.Key == asked.Key && u.Name == asked.Name && u.N == asked.N && u.Newest == asked.Newest && u.Material == asked.Material &&
 		u.Action == asked.Action && u.By == asked.By && u.After == asked.After && u.Ranges == asked.Ranges
 	if u.Input == nil || asked.Input == nil {
@@ -110,6 +115,9 @@ func (u *KeyUse) Uses() int { return max(u.Count, 1) }
 const maxDigest = 64
 
 func (u *KeyUse) checkForm() *Error {
+	if err := u.Workload.checkForm(); err != nil {
+		return err
+	}
 	if u.Ranges != "" {
 		if _, err := u.Ranges.parse(); err != nil || u.Action != ActionDelete || u.N != 0 || u.Newest != 0 {
 			return refuse(BadRequest, "ranges belong to a deletion, instead of a version")
@@ -143,6 +151,9 @@ func (t *txn) openKeyUse(o *Open, _ *Ceremony) *Error {
 		return refuse(NotFound, "no key %.128s as the Open names it", u.Name)
 	}
 	if err := t.may(u.By, u.Action.Verb(), u.Name); err != nil {
+		return err
+	}
+	if err := t.requireWorkload(u); err != nil {
 		return err
 	}
 	if !t.Rule(u.Name).Demands() {
@@ -196,7 +207,7 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(BadRequest, "ceremony %v permits no use of a key", c.ID)
 	}
 	asked := *o.Use
-	asked.By, asked.Count, asked.Input = t.who(), 0, &b.Input
+	asked.By, asked.Workload, asked.Count, asked.Input = t.who(), t.command.Workload, 0, &b.Input
 	if err := asked.checkForm(); err != nil {
 		return Value{}, err
 	}
@@ -234,6 +245,7 @@ func (t *txn) takeApproval(asked *KeyUse) *Error {
 	if !rule.Demands() {
 		return nil
 	}
+	asked.Workload = t.command.Workload
 	for _, c := range t.openCeremonies() {
 		if o, err := parseOpen(c.Open); err == nil && o.Use != nil && c.Live(t.now) && o.Use.Covers(asked) {
 			t.closeCeremony(c, OutcomeSuccess, "")

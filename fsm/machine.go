@@ -84,7 +84,7 @@ func (m *Machine) apply(index uint64, command []byte) (Result, error) {
 	if version > CommandVersion {
 		return Result{}, fmt.Errorf("fsm: index %d: %w (command version %d, this build reads %d)", index, ErrUnknownKind, version, CommandVersion)
 	}
-	if unreadable != nil || t.tooNewInit() || sinceOf(c.Body) > version {
+	if unreadable != nil || t.tooNewInit() || c.since() > version {
 		return m.passOver(t, unreadable), nil
 	}
 	result := Result{Index: index}

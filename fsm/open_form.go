@@ -101,6 +101,7 @@ func (o *Open) since() uint64 {
 	need(AcceptLossSince, o.Permit != nil && o.Permit.Remove != nil)
 	need(ClientAuthSince, o.Permit != nil && (o.Permit.Client.hasAuthOrEnd() || o.Permit.Before.hasAuthOrEnd()))
 	need(LoginOptionsSince, o.Permit != nil && (o.Permit.Client.hasLoginOptions() || o.Permit.Before.hasLoginOptions()))
+	need(WorkloadsSince, !o.workload().IsZero())
 	return version
 }
 

@@ -69,6 +69,11 @@ func (p *Permit) Covers(asked *Permit) bool {
 	if p.Token != nil && asked.Token != nil && (time.Duration(p.Token.Seconds-asked.Token.Seconds)*time.Second).Abs() <= tokenSlack {
 		same.Token = &TokenTerms{Name: asked.Token.Name, Seconds: p.Token.Seconds}
 	}
+	if p.Delete != nil && asked.Delete != nil && p.Delete.Workload.covers(asked.Delete.Workload) {
+		deletion := *asked.Delete
+		deletion.Workload = p.Delete.Workload
+		same.Delete = &deletion
+	}
 	x, _ := marshal(p) // none of its fields can fail to encode
 	y, _ := marshal(&same)
 	return bytes.Equal(x, y)

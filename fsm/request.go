@@ -59,11 +59,14 @@ func (t *txn) remember(content [8]byte, value Value, refusal *Error) {
 	t.trim(TableRequests, bySecond, MaxRequests, nil)
 }
 
-// content is the start of SHA-256(kind, who asked, CBOR of the body).
+// content is the start of SHA-256(kind, who asked, CBOR of the body, ID of the workload if there is one).
 func content(c Command, body []byte) [8]byte {
 	hash := sha256.New()
 	hash.Write([]byte{byte(c.Body.Kind())})
 	hash.Write(c.Actor.Who[:])
 	hash.Write(body)
+	if !c.Workload.IsZero() {
+		hash.Write(c.Workload.ID[:])
+	}
 	return [8]byte(hash.Sum(nil)[:8])
 }

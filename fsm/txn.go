@@ -57,8 +57,11 @@ func (t *txn) run() (Value, *Error) {
 			return Value{}, refuse(WrongState, "no cluster yet: init it first")
 		}
 	}
-	if needs := sinceOf(t.command.Body); needs > t.version() {
+	if needs := t.command.since(); needs > t.version() {
 		return Value{}, refuse(WrongState, "command kind %d needs command version %d, the cluster is at %d", t.command.Body.Kind(), needs, t.version())
+	}
+	if err := t.command.Workload.checkForm(); err != nil {
+		return Value{}, err
 	}
 	if err := t.notEnded(t.command.Actor.Who); err != nil {
 		return Value{}, err

@@ -25,5 +25,13 @@ type Caller struct {
 	Name        string
 }
 
+func (c Caller) toLocal() local.Caller {
+	return local.Caller{Kind: c.Kind, Fingerprint: c.Fingerprint, Name: c.Name}
+}
+
+func publicCaller(c local.Caller) Caller {
+	return Caller{Kind: c.Kind, Fingerprint: c.Fingerprint, Name: c.Name}
+}
+
 // ScratchLabel marks a token for [Config.OpenScratch]: such a token is erased.
 const ScratchLabel = ceremony.ScratchLabel

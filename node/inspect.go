@@ -33,7 +33,7 @@ func (n *Node) ProposeAs(ctx context.Context, who dkek.Fingerprint, body fsm.Bod
 }
 
 // Self returns the program that this node runs in, as a caller. It may do what a member may.
-func (n *Node) Self() Caller { return Caller(n.local.Self()) }
+func (n *Node) Self() Caller { return publicCaller(n.local.Self()) }
 
 // CallerOf finds the owner of a fingerprint in the current state. If that has none, it asks a majority
 // for the newest state. Without a majority the error is an [ErrNoLeader].
@@ -43,7 +43,7 @@ func (n *Node) CallerOf(f dkek.Fingerprint) (Caller, error) {
 		caller, err = local.CallerIn(view, f)
 		return err
 	})
-	return Caller(caller), err
+	return publicCaller(caller), err
 }
 
 // StateAge returns how long ago a quorum last confirmed that this node's state was complete.

@@ -7,14 +7,13 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/device"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 // DeleteAside deletes an object that was quarantined, or another program's object of an adopted
 // key, for an operator or for the administrator of this machine. The object may be the last copy
 // of a key.
 func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) error {
-	return n.keys.DeleteAside(ctx, local.Caller(caller), slot)
+	return n.keys.DeleteAside(ctx, caller.toLocal(), slot)
 }
 
 // AdoptAside makes a key with this name from an object that was quarantined. The key is checked,
@@ -25,7 +24,7 @@ func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) er
 // version again if name is empty, NAME or NAME@VERSION. A key that has a rule gets no other name. If the
 // state lacks the whole key, it gets every usage of its type, and no labels or clients.
 func (n *Node) AdoptAside(ctx context.Context, caller Caller, slot hsm.Slot, name string) (KeyInfo, error) {
-	key, err := n.keys.Adopt(ctx, local.Caller(caller), slot, name)
+	key, err := n.keys.Adopt(ctx, caller.toLocal(), slot, name)
 	if err != nil {
 		return KeyInfo{}, err
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
@@ -173,7 +172,7 @@ func (n *Node) showKey(caller Caller, ref string) (KeyInfo, error) {
 		return KeyInfo{}, err
 	}
 	view := n.local.View()
-	key, _, err := n.keys.Show(view, local.Caller(caller), ref)
+	key, _, err := n.keys.Show(view, caller.toLocal(), ref)
 	if err != nil {
 		return KeyInfo{}, operr.Wrap(err, "show key")
 	}
@@ -219,7 +218,7 @@ type KeyUsed struct {
 // UseKey does one operation for a caller, in this node's device. If that is a token which has
 // more to do than another node's, or if it fails, the other one does it.
 func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, error) {
-	used, err := n.keys.UseRef(ctx, local.Caller(caller), keys.Use(use))
+	used, err := n.keys.UseRef(ctx, caller.toLocal(), keys.Use(use))
 	return n.keepUsed(caller, use, used, err)
 }
 

@@ -22,7 +22,8 @@ type Caller struct {
 	Role        api.Who          // Operator, User, Auditor, Approver, Socket; Anyone for all others
 	Fingerprint dkek.Fingerprint // zero on the socket and for callers without a key
 	Name        string
-	client      *fsm.Client // of a user, auditor or approver
+	client      *fsm.Client  // of a user, auditor or approver
+	workload    fsm.Workload // of a login's session
 }
 
 // whoOnPort identifies the caller by the key that it proved in the TLS handshake. A member's

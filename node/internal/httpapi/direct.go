@@ -18,6 +18,8 @@ type Direct struct {
 	Server *Server
 	Client *fsm.Client
 	Origin local.Origin
+	// Workload is that of the request's session, if the client is a login.
+	Workload fsm.Workload
 
 	refused atomic.Bool // a call has failed, so KeyToUse is only asked for the explanation
 }
@@ -31,7 +33,8 @@ func (d *Direct) who(_ *http.Request, view *fsm.View) Caller {
 	if !ok || client.Auth != d.Client.Auth {
 		return Caller{Role: api.Anyone, Fingerprint: d.Client.Fingerprint}
 	}
-	return Caller{Role: api.User, Fingerprint: client.Fingerprint, Name: client.Name, client: client}
+	return Caller{Role: api.User, Fingerprint: client.Fingerprint, Name: client.Name,
+		client: client, workload: d.Workload}
 }
 
 // Call is Answer without HTTP and JSON. query has the route's type of request, and answer points to its type of
@@ -69,7 +72,8 @@ func (d *Direct) SeemsFree(name string) bool {
 }
 
 func (d *Direct) caller() local.Caller {
-	return local.Caller{Kind: local.CallerClient, Fingerprint: d.Client.Fingerprint, Name: d.Client.Name}
+	return local.Caller{Kind: local.CallerClient, Fingerprint: d.Client.Fingerprint, Name: d.Client.Name,
+		Workload: d.Workload}
 }
 
 // KeyToUse is keys.Keys.BeforeUse. The key has only the fields that a use depends on. A refusal is recorded as that

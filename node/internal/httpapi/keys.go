@@ -50,6 +50,7 @@ func keyEndpoints() map[string]endpoint {
 // asCaller is the caller as keys and ceremonies know it.
 func (r *request) asCaller() local.Caller {
 	c := local.Caller{Kind: local.CallerClient, Fingerprint: r.caller.Fingerprint, Name: r.caller.Name}
+	c.Workload = r.caller.workload
 	switch r.caller.Role {
 	case api.Operator:
 		c.Kind = local.CallerOperator

@@ -90,7 +90,10 @@ func (u *Use) input() *fsm.UseInput {
 
 // useOf returns the terms of a use by a caller, without its input or count.
 func (k *Keys) useOf(caller local.Caller, key *fsm.Key, version *fsm.Version, action fsm.KeyAction) *fsm.KeyUse {
-	return &fsm.KeyUse{Key: key.ID, Name: key.Name, N: version.N, Material: version.Material.Fingerprint(), Action: action, By: k.node.ActorOf(caller).Who}
+	return &fsm.KeyUse{
+		Key: key.ID, Name: key.Name, N: version.N, Material: version.Material.Fingerprint(), Action: action,
+		By: k.node.ActorOf(caller).Who, Workload: caller.Workload,
+	}
 }
 
 // takeApproval returns nil if a use of a key with a rule may be done now. This node has then checked

@@ -16,7 +16,6 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -286,5 +285,5 @@ func TestExportOverTheAPI(t *testing.T) {
 
 // exportAs fetches an export for a caller.
 func exportAs(ctx context.Context, n *node.Node, caller node.Caller, id fsm.CeremonyID) ([]byte, error) {
-	return clustertest.KeysOf(n).Export(ctx, local.Caller(caller), id)
+	return clustertest.KeysOf(n).Export(ctx, clustertest.LocalCaller(caller), id)
 }

@@ -24,7 +24,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -519,6 +518,6 @@ func TestWhoImports(t *testing.T) {
 
 // importAs imports a key for a caller.
 func importAs(ctx context.Context, n *node.Node, caller node.Caller, spec node.ImportSpec) error {
-	_, err := clustertest.KeysOf(n).ImportKey(ctx, local.Caller(caller), keys.ImportSpec{Spec: keys.Spec(spec.KeySpec), File: spec.File})
+	_, err := clustertest.KeysOf(n).ImportKey(ctx, clustertest.LocalCaller(caller), keys.ImportSpec{Spec: keys.Spec(spec.KeySpec), File: spec.File})
 	return err
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -29,14 +28,14 @@ func TestRights(t *testing.T) {
 			_, err := m.UseKey(ctx, caller, node.KeyUse{Key: key, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err
 		}
-		if err := k.Create(ctx, local.Caller(alice), keys.Spec{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
+		if err := k.Create(ctx, clustertest.LocalCaller(alice), keys.Spec{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("create outside the prefix: %v", err)
 		}
-		if err := k.Create(ctx, local.Caller(alice), keys.Spec{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
+		if err := k.Create(ctx, clustertest.LocalCaller(alice), keys.Spec{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
 			t.Fatal(err)
 		}
 		only := []dkek.Fingerprint{alice.Fingerprint}
-		if err := k.Create(ctx, local.Caller(alice), keys.Spec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
+		if err := k.Create(ctx, clustertest.LocalCaller(alice), keys.Spec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
 			t.Fatal(err)
 		}
 		f.Create(m, "theirs", hsm.ECDSAP256)
@@ -58,7 +57,7 @@ func TestRights(t *testing.T) {
 		if _, err := m.UseKey(ctx, alice, node.KeyUse{Key: "app/k", Verb: fsm.Derive}); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("a use that the key is not for: %v", err)
 		}
-		page, _, err := k.List(m.View(), nil, local.Caller(alice), keys.Filter{})
+		page, _, err := k.List(m.View(), nil, clustertest.LocalCaller(alice), keys.Filter{})
 		if err != nil || len(page) != 2 {
 			t.Errorf("alice sees %d keys, %v", len(page), err)
 		}

@@ -33,18 +33,19 @@ type Caller struct {
 	Kind        CallerKind
 	Fingerprint dkek.Fingerprint // zero for the socket
 	Name        string           // for people
+	Workload    fsm.Workload     // of a login's session; otherwise zero
 }
 
 // CallerIn returns the operator, client or member with this fingerprint, or an error that matches [ErrForbidden].
 func CallerIn(view *fsm.View, f dkek.Fingerprint) (Caller, error) {
 	if o, ok := view.Operator(f); ok {
-		return Caller{CallerOperator, f, o.Name}, nil
+		return Caller{Kind: CallerOperator, Fingerprint: f, Name: o.Name}, nil
 	}
 	if c, ok := view.Client(f); ok {
-		return Caller{CallerClient, f, c.Name}, nil
+		return Caller{Kind: CallerClient, Fingerprint: f, Name: c.Name}, nil
 	}
 	if m, ok := view.MemberByFingerprint(f); ok {
-		return Caller{CallerMember, f, m.Name}, nil
+		return Caller{Kind: CallerMember, Fingerprint: f, Name: m.Name}, nil
 	}
 	return Caller{}, fmt.Errorf("%w: no operator, client or member has the fingerprint %s", ErrForbidden, f)
 }
@@ -111,5 +112,6 @@ func (n *Node) Command(caller Caller, request fsm.RequestID, body fsm.Body) fsm.
 	if request == (fsm.RequestID{}) {
 		request = NewRequest()
 	}
-	return fsm.Command{Header: fsm.Header{Request: request, Actor: n.ActorOf(caller)}, Body: body}
+	header := fsm.Header{Request: request, Actor: n.ActorOf(caller), Workload: caller.Workload}
+	return fsm.Command{Header: header, Body: body}
 }

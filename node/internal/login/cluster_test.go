@@ -172,7 +172,7 @@ func TestAMemberCanSignSessionsOnlyForLogins(t *testing.T) {
 		try(own, "session", app.Fingerprint, fields{1: dkek.ClusterID{1}}).want(403, "present member")
 		try(own, "session", app.Fingerprint, fields{7: late, 8: 3600}).want(403, "shortened")
 		try(own, "session", app.Fingerprint, fields{9: 1}).want(403, "shortened")
-		try(own, "session", app.Fingerprint, fields{10: 1}).want(403, "present member")
+		try(own, "session", app.Fingerprint, fields{11: 1}).want(403, "present member")
 		try(own, fsm.DomainAddress, app.Fingerprint, nil).want(403, "present member")
 		try(f.Operators[0].Key, "session", app.Fingerprint, nil).want(403, "present member")
 		try(f.Operators[0].Key, "session", app.Fingerprint, fields{3: operator}).want(403, "present member")

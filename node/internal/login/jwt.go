@@ -13,8 +13,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
-	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
 const (
@@ -88,16 +86,19 @@ func (l *Logins) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *
 }
 
 // checkClaims compares a verified payload with a binding. A refusal names the claim but not the wanted value, because
-// a public issuer signs for anybody. The subject is returned with a refusal too.
+// a public issuer signs for anybody. The whole subject, which is untrusted text, is returned with a refusal too.
 func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subject string, err error) {
 	var c jwt.Claims
 	if json.Unmarshal(payload, &c) != nil {
 		return "", refuse("the JWT's claims are malformed: want an object with each name once, " +
 			"strings as iss, sub and jti, and numbers as exp, nbf and iat")
 	}
-	subject = text.Clip(api.OneLine(c.Subject), maxSubject)
+	subject = c.Subject
 	clock := ": this node's time is " + shownTime(now)
 	switch {
+	case c.Issuer == "":
+		return subject, refuse("the JWT has no issuer (iss), which every login requires: " +
+			"for SPIRE, set jwt_issuer in the server's configuration to the issuer of the role")
 	case c.Issuer != binding.Issuer:
 		return subject, refuse(fmt.Sprintf("the JWT's issuer (iss) %.200q is not that of the role", c.Issuer))
 	case !c.Audience.Contains(binding.Audience):

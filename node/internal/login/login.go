@@ -72,6 +72,7 @@ func (l *Logins) Login(ctx context.Context, view *fsm.View, mount, role, token, 
 	}
 	var s Session // has a client only if its issuer has signed the JWT
 	var client *fsm.Client
+	var wholeSubject string
 	err = l.node.Decide(ctx, view, func(deciding *fsm.View) error {
 		view, s = deciding, Session{}
 		client = l.clientAt(ctx, view, mount, role, signed)
@@ -82,8 +83,9 @@ func (l *Logins) Login(ctx context.Context, view *fsm.View, mount, role, token, 
 		if err != nil {
 			return err
 		}
-		s.Client = client
-		if s.Subject, err = checkClaims(client.Login, payload, l.node.Now()); err != nil {
+		wholeSubject, err = checkClaims(client.Login, payload, l.node.Now())
+		s.Client, s.Subject = client, displaySubject(wholeSubject)
+		if err != nil {
 			return err
 		}
 		return client.CheckEnd(view.Now(l.node.Now()))
@@ -111,7 +113,7 @@ func (l *Logins) Login(ctx context.Context, view *fsm.View, mount, role, token, 
 	if err := cmp.Or(err, recordErr); err != nil {
 		return Session{}, err
 	}
-	return l.issue(view, s.Client, s.Subject)
+	return l.issue(view, s.Client, wholeSubject)
 }
 
 func clientOfRole(view *fsm.View, role string) *fsm.Client {

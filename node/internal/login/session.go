@@ -27,9 +27,11 @@ var errNoSession = refuse("the session is not signed by a present member of this
 type Session struct {
 	Token   string // a secret
 	Client  *fsm.Client
-	Subject string // the JWT's claim sub
+	Subject string // the JWT's claim sub, for display
 	Issued  time.Time
 	Ends    time.Time
+	// Workload is what approvals are bound to. It is zero below [fsm.WorkloadsSince].
+	Workload fsm.Workload
 }
 
 // statement is what a member signs. node/DESIGN.md describes it.
@@ -45,6 +47,8 @@ type statement struct {
 	// them, can exist.
 	Seconds     int64  `cbor:"8,keyasint,omitempty"`
 	Shortenings uint64 `cbor:"9,keyasint,omitempty"`
+	// Workload is the result of newWorkloadID. It is zero below [fsm.WorkloadsSince], since older members refuse it.
+	Workload dkek.Hash `cbor:"10,keyasint,omitzero"`
 }
 
 // lifetime returns how long a session lasts whose login has this SessionSeconds.
@@ -52,27 +56,35 @@ func lifetime(seconds int64) time.Duration {
 	return time.Duration(cmp.Or(seconds, fsm.DefaultSessionSeconds)) * time.Second
 }
 
-func (s *statement) session(token string, client *fsm.Client) Session {
+func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Session {
 	ends := s.Ends
 	if client.Ends != 0 {
 		ends = min(ends, client.Ends)
 	}
 	issued := time.UnixMilli(s.Ends).Add(-lifetime(s.Seconds))
-	return Session{Token: token, Client: client, Subject: s.Subject, Issued: issued, Ends: time.UnixMilli(ends)}
+	return Session{
+		Token: token, Client: client, Subject: s.Subject, Issued: issued, Ends: time.UnixMilli(ends),
+		Workload: s.workload(view, token),
+	}
 }
 
+// issue signs a new session for a JWT with this whole subject.
 func (l *Logins) issue(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
 	key := l.node.OwnKey()
 	s := &statement{
 		Cluster: l.node.Cluster(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
-		Client: client.Fingerprint, Index: client.Index, Subject: subject, Seconds: client.Login.SessionSeconds,
-		Ends: l.node.Now().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(), Shortenings: client.Shortenings,
+		Client: client.Fingerprint, Index: client.Index, Subject: displaySubject(subject),
+		Seconds: client.Login.SessionSeconds, Shortenings: client.Shortenings,
+		Ends: l.node.Now().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
+	}
+	if view.CommandVersion() >= fsm.WorkloadsSince {
+		s.Workload = newWorkloadID(subject)
 	}
 	signed, err := fsm.SignStatement(key.Signer, fsm.DomainSession, s)
 	if err != nil {
 		return Session{}, err
 	}
-	return s.session(encodeSession(signed), client), nil
+	return s.session(view, encodeSession(signed), client), nil
 }
 
 func encodeSession(s fsm.Signed) string {
@@ -140,7 +152,7 @@ func (l *Logins) Check(view *fsm.View, token string) (Session, error) {
 	if !cached {
 		l.sessions.put(hash, s)
 	}
-	return s.session(token, client), nil
+	return s.session(view, token, client), nil
 }
 
 // sessionCache has the statements whose signatures were verified, by the hash of their token.

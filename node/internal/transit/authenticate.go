@@ -57,7 +57,7 @@ func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 		id.Issued, id.Ends = local.LogTime(client.EndSet), local.LogTime(client.Ends)
 	}
 	origin := local.Origin{Auth: string(client.Auth), Source: connectionOf(r).Source(), Subject: s.Subject}
-	id.Custodian = newCustodian(&httpapi.Direct{Server: p.API, Client: client, Origin: origin})
+	id.Custodian = newCustodian(&httpapi.Direct{Server: p.API, Client: client, Workload: s.Workload, Origin: origin})
 	return id
 }
 

@@ -31,6 +31,9 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 	}
 	x.coded(code, "asked for by", by.String())
 	x.mark(UnknownKey, by.Role == "")
+	if !u.Workload.IsZero() {
+		x.row("only for workload", workloadText(u.Workload))
+	}
 	switch {
 	case u.Action == fsm.ActionEnable:
 		x.row("permits", "to enable it")
@@ -52,6 +55,18 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 			x.row("sha256 of the additional data", fmt.Sprintf("%x", u.Input.Additional))
 		}
 	}
+}
+
+// workloadText describes the workload of a login. The requester may have chosen parts of the subject, such as the name
+// of a branch, so the subject comes last and is quoted in ASCII.
+func workloadText(w fsm.Workload) string {
+	switch {
+	case w.ID == fsm.SubjectID(w.Subject):
+		return fmt.Sprintf("with the JWT subject %+q", w.Subject)
+	case w.Subject == "":
+		return fmt.Sprintf("%v, one session of a JWT without a subject", w.ID)
+	}
+	return fmt.Sprintf("%v, whose JWT subject may be TRUNCATED OR ALTERED here: %+q", w.ID, w.Subject)
 }
 
 func afterWait(milliseconds int64) string {

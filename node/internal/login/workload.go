@@ -1,0 +1,54 @@
+package login
+
+import (
+	"crypto/rand"
+	"crypto/sha256"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/text"
+)
+
+// displaySubject returns a JWT's subject as sessions, logs and records show it. Different subjects can have the same
+// result, so it must not be used to identify a workload.
+func displaySubject(subject string) string { return text.Clip(api.OneLine(subject), maxSubject) }
+
+// identifiesWorkload reports whether a decoded subject stands for exactly one value of the claim. The JSON decoder
+// replaces every invalid sequence with U+FFFD, so a subject with that character does not.
+func identifiesWorkload(subject string) bool {
+	return subject != "" && !strings.ContainsRune(subject, utf8.RuneError)
+}
+
+// newWorkloadID returns the workload ID for a new session, from the JWT's whole subject. Without a usable subject the
+// ID is random, since two logins in the same millisecond would otherwise get the same session.
+func newWorkloadID(subject string) (id dkek.Hash) {
+	if identifiesWorkload(subject) {
+		return fsm.SubjectID(subject)
+	}
+	rand.Read(id[:])
+	return id
+}
+
+// workload returns the workload of the session with this token. It is zero below [fsm.WorkloadsSince].
+//
+// A session that was issued below that version has only the result of displaySubject. If that may differ from the
+// JWT's subject, because it is near the limit or has a space, the session is a workload of its own.
+func (s *statement) workload(view *fsm.View, token string) fsm.Workload {
+	if view.CommandVersion() < fsm.WorkloadsSince {
+		return fsm.Workload{}
+	}
+	w := fsm.Workload{ID: s.Workload, Subject: s.Subject}
+	if w.ID != (dkek.Hash{}) {
+		return w
+	}
+	mayBeAltered := len(s.Subject) > maxSubject-utf8.UTFMax || strings.Contains(s.Subject, " ")
+	if identifiesWorkload(s.Subject) && !mayBeAltered {
+		w.ID = fsm.SubjectID(s.Subject)
+	} else {
+		w.ID = sha256.Sum256([]byte("keycustodian v1 workload session\x00" + token))
+	}
+	return w
+}
