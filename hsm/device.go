@@ -315,6 +315,15 @@ type Object struct {
 	Attributes
 	// Attestation is set only by Generate, and only if the device has signed a statement about the new key.
 	Attestation *Attestation
+	// Certificate is set only by List and Peek, and only if the device stores a certificate as a part of the key.
+	// Devices whose certificates are separate objects list them as such.
+	Certificate *StoredCertificate
+}
+
+// StoredCertificate is an X.509 certificate that another program has stored with a key. It is deleted with the key.
+type StoredCertificate struct {
+	Slot Slot   // Delete with this slot removes only the certificate
+	DER  []byte // not verified
 }
 
 // Scheme is a signature or encryption scheme.

@@ -196,7 +196,9 @@ func (c *Card) enumerate(cmd command) ([]byte, error) {
 		out = append(out, prefixKey, byte(object.Slot))
 	}
 	for _, id := range c.files.sorted() {
-		out = append(out, byte(id>>8), byte(id))
+		if !c.quirks.hides(id) {
+			out = append(out, byte(id>>8), byte(id))
+		}
 	}
 	return out, nil
 }

@@ -49,9 +49,12 @@ type Quirks struct {
 	// ClearsDKEK: after a login, 80 52 04 clears the DKEK and leaves the keys. The card then takes
 	// other shares, and wraps the keys under them. Without this quirk it answers 6A86.
 	ClearsDKEK bool `json:"clears_dkek,omitempty"`
+	// HidesContents: ENUMERATE lists keys and descriptions, but not the files with certificates and
+	// data (CAxx, CDxx, CExx, CFxx). These can still be read and deleted.
+	HidesContents bool `json:"hides_contents,omitempty"`
 }
 
-// AllQuirks returns quirks of each kind, of which a card can have all at once.
+// AllQuirks returns quirks of each kind except HidesContents. A card can have all of them at once.
 func AllQuirks() Quirks {
 	return Quirks{
 		Firmware: "4.0", FreesLate: true, Describes: true, WholeBytes: true, LongHolder: true, RequestFirst: true,
@@ -99,6 +102,15 @@ func (q Quirks) version() (high, low byte, err error) {
 		return 0, 0, fmt.Errorf("firmware %q: a version like 3.5 is needed", q.Firmware)
 	}
 	return byte(major), byte(minor), nil
+}
+
+// hides reports whether ENUMERATE omits a file.
+func (q Quirks) hides(id uint16) bool {
+	switch id >> 8 {
+	case 0xCA, prefixSecretData, prefixPublic, prefixData:
+		return q.HidesContents
+	}
+	return false
 }
 
 // cutCommand returns what the reader passes on of a command.

@@ -81,7 +81,9 @@ func (d *Device) peek(ctx context.Context, op string, slot hsm.Slot, all invento
 	object := hsm.Object{Slot: slot, Type: keyType(described.family, described.bits), Attributes: described.attributes(slot)}
 	object.Public = publicIn(contents[prefixPublic])
 	object.Type = typeIn(object, contents[prefixPublic])
-	return object, nil
+	var err error
+	object.Certificate, err = d.certificateOf(ctx, op, object, all, contents[prefixPublic])
+	return object, err
 }
 
 // typeIn returns the type of a key with these files. A description has the size of a curve and
@@ -147,7 +149,9 @@ func (d *Device) read(ctx context.Context, op string, slot hsm.Slot, all invento
 		}
 	}
 	object.Type = typeIn(object, content)
-	return object, nil
+	var err error
+	object.Certificate, err = d.certificateOf(ctx, op, object, all, content)
+	return object, err
 }
 
 // missing computes the public half of a key pair if no file has it completely. It completes the

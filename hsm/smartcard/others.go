@@ -29,7 +29,17 @@ var otherFiles = map[int]struct {
 // others lists the certificates and data of other programs. A certificate that belongs to a key in the
 // card is part of that key.
 func (d *Device) others(ctx context.Context, op string, all inventory) (objects []hsm.Object, err error) {
-	for _, id := range slices.Sorted(maps.Keys(all.files)) {
+	files := maps.Clone(all.files)
+	for about := range all.files {
+		described, err := d.describedFiles(ctx, op, about, all)
+		if err != nil {
+			return nil, err
+		}
+		for _, id := range described {
+			files[id] = true
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(files)) {
 		kind, known := otherFiles[id>>8]
 		if !known || id>>8 == prefixPublic && all.has(hsm.Slot(id&0xFF)) {
 			continue
@@ -56,6 +66,59 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 	return objects, nil
 }
 
+// describedFiles returns the existing files to which the description in the file about may belong, apart from the
+// certificate of a key. Some firmware enumerates only the descriptions, so files that are not listed are probed.
+func (d *Device) describedFiles(ctx context.Context, op string, about int, all inventory) (found []int, _ error) {
+	slot := hsm.Slot(about & 0xFF)
+	for _, prefix := range []int{prefixIssuer, prefixPublic, prefixData, prefixSecretData} {
+		id := fileOf(prefix, slot)
+		if otherFiles[prefix].about != about>>8 || (prefix == prefixPublic && all.has(slot)) {
+			continue
+		}
+		if all.files[id] {
+			found = append(found, id)
+			continue
+		}
+		probe := apdu{instruction: 0xB1, p1: byte(prefix), p2: byte(slot), data: []byte{0x54, 2, 0, 0}, expected: 1}
+		_, word, err := d.ask(ctx, op, probe)
+		if err != nil {
+			return nil, err
+		}
+		// Without a login, a card may refuse to read private data whether or not it exists. It is then assumed
+		// to exist, unless the description is already accounted for.
+		missing := word == statusNoFile || word == statusNotFound || (word == statusLogin && len(found) > 0)
+		if !missing {
+			found = append(found, id)
+		}
+	}
+	return found, nil
+}
+
+// certificateOf returns the X.509 certificate that is stored with a key, or nil. content is that of the key's
+// certificate file if the card lists the file. Otherwise the file is read here, because some firmware hides it.
+func (d *Device) certificateOf(
+	ctx context.Context, op string, key hsm.Object, all inventory, content []byte,
+) (_ *hsm.StoredCertificate, err error) {
+	id := fileOf(prefixPublic, key.Slot)
+	if !all.files[id] && !key.Type.Symmetric() {
+		if content, err = d.readFile(ctx, op, id); err != nil && !isNoFile(err) {
+			return nil, err
+		}
+	}
+	if der := x509In(content); der != nil {
+		return &hsm.StoredCertificate{Slot: hsm.Slot(id), DER: der}, nil
+	}
+	return nil, nil
+}
+
+// x509In returns the X.509 certificate with which a file begins, or nil.
+func x509In(content []byte) []byte {
+	if first, _, err := cvc.Take(content); err == nil && first.Tag == keyblob.CertificateX509 {
+		return first.Whole
+	}
+	return nil
+}
+
 // InspectKey reads a key's certificate, and its control information. That has a use counter as the data object 90
 // in A5, where the vendor's scripts read it. A card that refuses to select the key shows no counter.
 func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.KeyDetails, _ error) {
@@ -69,9 +132,7 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.Key
 	if err != nil && !isNoFile(err) {
 		return details, err
 	}
-	if first, _, err := cvc.Take(content); err == nil && first.Tag == keyblob.CertificateX509 {
-		details.Certificate = first.Whole
-	}
+	details.Certificate = x509In(content)
 	value, _, err := d.ask(ctx, op, apdu{instruction: 0xA4, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: 256})
 	for _, tag := range []uint32{0x62, 0xA5, 0x90} {
 		fields, _ := cvc.Split(value)
@@ -99,12 +160,27 @@ func labelIn(description []byte) string {
 	return string(label)
 }
 
-// removeOther deletes a file that others lists, and then its description.
+// removeOther deletes a file that others lists, or the X.509 certificate of a key. It then deletes the file's
+// description, unless another file shares it: some firmware would no longer reveal that file.
 func (d *Device) removeOther(ctx context.Context, op string, slot hsm.Slot) error {
 	id := int(slot)
 	kind, known := otherFiles[id>>8]
-	if !known || id>>8 == prefixPublic && d.holdsKey(ctx, op, hsm.Slot(id&0xFF)) {
+	if !known {
 		return d.fail(op, hsm.ErrNoKey, "")
+	}
+	all, err := d.enumerate(ctx, op)
+	if err != nil {
+		return err
+	}
+	if key := hsm.Slot(id & 0xFF); id>>8 == prefixPublic && all.has(key) {
+		content, err := d.readFile(ctx, op, id)
+		if err != nil && !isNoFile(err) {
+			return err
+		}
+		if x509In(content) == nil {
+			return d.fail(op, hsm.ErrNoKey, "")
+		}
+		delete(d.known, key)
 	}
 	found, err := d.remove(ctx, op, id)
 	if err == nil && !found {
@@ -113,15 +189,14 @@ func (d *Device) removeOther(ctx context.Context, op string, slot hsm.Slot) erro
 	if err != nil {
 		return err
 	}
-	_, err = d.remove(ctx, op, kind.about<<8|id&0xFF)
+	delete(all.files, id)
+	about := kind.about<<8 | id&0xFF
+	if left, err := d.describedFiles(ctx, op, about, all); err != nil || len(left) > 0 {
+		return err
+	}
+	_, err = d.remove(ctx, op, about)
 	if isCause(err, hsm.ErrUnsupported) { // the object is gone, even if the card keeps its description
 		return nil
 	}
 	return err
-}
-
-// holdsKey reports whether a slot may hold a key.
-func (d *Device) holdsKey(ctx context.Context, op string, slot hsm.Slot) bool {
-	all, err := d.enumerate(ctx, op)
-	return err != nil || all.has(slot)
 }
