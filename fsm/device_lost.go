@@ -32,10 +32,16 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 
 // addFormer lists a device that is known from outside the state. It never makes a listed device look less dangerous.
 func (t *txn) addFormer(d FormerDevice) *Error {
-	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost} {
+	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost, d.Kept} {
 		if err := checkText("device", text, MaxText); err != nil {
 			return err
 		}
+	}
+	if err := checkText("list of objects", d.OnlyCopies, MaxOnlyCopies); err != nil {
+		return err
+	}
+	if t.version() < onlyCopiesSince { // the restored backup is from before the upgrade
+		d.Kept, d.OnlyCopies = "", ""
 	}
 	if d.KCV == (dkek.KCV{}) {
 		return refuse(BadRequest, "a former device needs the check value of its DKEK")
@@ -48,6 +54,7 @@ func (t *txn) addFormer(d FormerDevice) *Error {
 	if known, ok := t.formerDevice(d.Serial); ok {
 		next = *known
 		next.Lost, next.Index, next.Time = cmp.Or(known.Lost, d.Lost), max(known.Index, d.Index), max(known.Time, d.Time)
+		next.Kept, next.OnlyCopies = d.Kept, cmp.Or(d.OnlyCopies, known.OnlyCopies)
 		if t.recency(d.KCV) > t.recency(known.KCV) {
 			next.KCV = d.KCV
 		}
@@ -57,6 +64,9 @@ func (t *txn) addFormer(d FormerDevice) *Error {
 	}
 	if d.Lost == "" {
 		next.Open++
+	}
+	if next.Lost != "" {
+		next.Kept = ""
 	}
 	t.put(&next)
 	return nil

@@ -32,7 +32,8 @@ var (
 		advice: "ask those who approved it, and change it back",
 	}
 	removedMember = &effect{name: "removed member", actions: []string{"member remove"}, advice: "add a node, see docs/tasks/members.md#add-a-node"}
-	retiredDevice = &effect{name: "retired device", actions: []string{"device erased", "device lost"}, advice: "check yourself what became of it"}
+	retiredDevice = &effect{name: "retired device", actions: []string{"device erased", "device lost", "device kept"},
+		advice: "check yourself what became of it"}
 
 	removedClient = &effect{name: "removed client", actions: []string{"client remove"}, advice: "nodectl client add", lasts: lacksClient, replaced: true}
 	clientRights  = &effect{name: "rights", actions: []string{"client set"}, advice: "nodectl client set", lasts: hasClient}

@@ -24,6 +24,10 @@ type FormerDevice struct {
 	Open uint64 `cbor:"8,keyasint,omitempty"`
 	// Lost is the reason with which an operator recorded it as lost. Such a row stays.
 	Lost string `cbor:"9,keyasint,omitempty"`
+	// Kept is the reason of a [DeviceKeep]. A kept device still has its DKEK, so Open is 1. Since command version 13.
+	Kept string `cbor:"10,keyasint,omitempty"`
+	// OnlyCopies is the [Device.OnlyCopies] that its member last reported. Since command version 13.
+	OnlyCopies string `cbor:"11,keyasint,omitempty"`
 }
 
 func (*FormerDevice) table() Table  { return TableFormerDevices }
@@ -57,7 +61,7 @@ func (t *txn) deviceLeft(m *Member) {
 			return // it was moved to that member
 		}
 	}
-	next := FormerDevice{Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, Open: 1}
+	next := FormerDevice{Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, Open: 1, OnlyCopies: d.OnlyCopies}
 	if known, ok := t.formerDevice(d.Serial); ok {
 		next.Lost = known.Lost
 	} else if !t.roomForFormer(m.ID) {
@@ -112,6 +116,7 @@ func (t *txn) deviceSeen(m *Member) {
 }
 
 func (t *txn) closeFormer(d FormerDevice) {
+	d.Kept = ""
 	if d.Open = 0; d.Lost == "" {
 		t.remove(&d)
 	} else {

@@ -50,6 +50,7 @@ func TestGoldenCommands(t *testing.T) {
 var laterFields = []string{
 	"Rebuilding", "EndsRebuild", "RebuiltFrom",
 	"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped", "Former", "Retire", "Rewrap", "Open.Import", "RestoreTerms.KCV",
+	"Device.OnlyCopies",
 	"KeyImport.Older", "KeyImport.Weak", "Open.KeyPolicy", "MemberRemove.AcceptLoss", "Ranges",
 	"ClientAdd.Limits", "ClientSet.Limits", "Auth", "Login", "Workload", "ClientAdd.Ends", "ClientSet.Ends", "ValidFor", "Forever",
 	"AcceptOutage", "AllowCollection",

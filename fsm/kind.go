@@ -19,6 +19,7 @@ const (
 	KindMemberReport    Kind = 17
 	KindDeviceRetire    Kind = 74
 	KindDeviceLost      Kind = 84
+	KindDeviceKeep      Kind = 88
 
 	KindClientAdd    Kind = 20
 	KindClientRemove Kind = 21
@@ -88,6 +89,7 @@ var kinds = map[Kind]kindRow{
 	KindMemberReport:    kindOf[MemberReport](1, upkeep, noRule, nothingLasts),
 	KindDeviceRetire:    kindOf[DeviceRetire](formerSince, mayProtect, noRule, retiredDevice),
 	KindDeviceLost:      kindOf[DeviceLost](ExposureSince, protective, noRule, retiredDevice),
+	KindDeviceKeep:      kindOf[DeviceKeep](onlyCopiesSince, audited, noRule, retiredDevice),
 
 	KindClientAdd:    kindOf[ClientAdd](1, audited, noRule, rowHasAuthor),
 	KindClientRemove: kindOf[ClientRemove](1, protective, noRule, removedClient),

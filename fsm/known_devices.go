@@ -50,7 +50,9 @@ func (k *KnownDevices) After(v *View) *KnownDevices {
 	}
 	for m := range v.Members() {
 		if d := m.Device; d != nil && v.isDKEK(d.KCV) {
-			next.Devices = append(next.Devices, FormerDevice{Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, KCV: d.KCV})
+			next.Devices = append(next.Devices, FormerDevice{
+				Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, KCV: d.KCV, OnlyCopies: d.OnlyCopies,
+			})
 		}
 	}
 	return next

@@ -33,6 +33,8 @@ const (
 	MaxFormerDevices    = 256 // that left with the DKEK and are listed; further ones are counted
 	MaxOwnFormerDevices = 16  // of those, from one member
 
+	MaxOnlyCopies = 4 << 10 // bytes of [Device.OnlyCopies]
+
 	MaxKeys       = 1_000_000   // not destroyed ones, since version 9
 	MaxVersions   = 1000        // of one key; not destroyed ones, since version 9
 	MaxNumber     = 999_999_999 // of a version, since version 9

@@ -227,6 +227,13 @@ type MemberReport struct {
 
 func (*MemberReport) Kind() Kind { return KindMemberReport }
 
+func (b *MemberReport) since() uint64 {
+	if b.Device != nil && b.Device.OnlyCopies != "" {
+		return onlyCopiesSince
+	}
+	return 1
+}
+
 func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	if err := t.bySelf(b.Node); err != nil {
 		return Value{}, err
@@ -282,6 +289,9 @@ func (b *MemberReport) validate(v *View) *Error {
 			if err := checkText("device", text, MaxText); err != nil {
 				return err
 			}
+		}
+		if err := checkText("list of objects", d.OnlyCopies, MaxOnlyCopies); err != nil {
+			return err
 		}
 		if len(d.BlobKinds) > MaxBlobKinds {
 			return refuse(BadRequest, "device with %d kinds of blob: %d at most", len(d.BlobKinds), MaxBlobKinds)

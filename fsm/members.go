@@ -49,6 +49,9 @@ type Device struct {
 	Slots     uint32        `cbor:"8,keyasint,omitempty"`
 	Combines  bool          `cbor:"9,keyasint,omitempty"` // shares, by itself
 	Weakness  string        `cbor:"10,keyasint,omitempty"`
+	// OnlyCopies is a text for people that names, by type and quoted label, the objects in the device of which the
+	// cluster has no copy. Since command version 13.
+	OnlyCopies string `cbor:"11,keyasint,omitempty"`
 }
 
 // CanHold tells whether the device can hold a key of this type that was wrapped as

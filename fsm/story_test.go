@@ -120,6 +120,7 @@ func (l *lab) provisionAndReshare() {
 	l.self(b, &fsm.OldShareErased{Node: b.id, Epoch: source.Plan.Epoch, Attempt: source.Plan.Attempt})
 	l.filled(b, "node-b-device")
 	l.must(l.alice, a, &fsm.MemberRemove{Node: b.id, Reason: "replaced"})
+	l.must(l.alice, a, l.keep("node-b-device"))
 	l.must(l.alice, a, l.retire("node-b-device", true))
 	l.must(l.alice, a, &fsm.DeviceLost{Serial: "elsewhere", KCV: labKCV, Reason: "stolen"})
 	l.self(a, l.attest(l.createKey("attested").Name, "statement"))

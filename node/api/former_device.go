@@ -24,6 +24,11 @@ type FormerDevice struct {
 	Open uint64 `json:"open"`
 	// Lost is the reason with which an operator recorded it as lost; empty where none did.
 	Lost string `json:"lost,omitempty"`
+	// Kept is the reason with which an operator recorded that its owner keeps it. It still has the DKEK, so Open is 1.
+	Kept string `json:"kept,omitempty"`
+	// OnlyCopies names the objects that existed only in this device, as its node last reported. It is a text for
+	// people, and is recorded from command version 13.
+	OnlyCopies string `json:"only_copies,omitempty"`
 }
 
 // RetireRequest says what has become of a device that left with the DKEK.
@@ -34,6 +39,8 @@ type RetireRequest struct {
 	Index uint64 `json:"index"`
 	// Lost is true if somebody else may have the device, and false if it was wiped or destroyed.
 	Lost bool `json:"lost,omitempty"`
+	// Kept records instead that its owner keeps it without wiping it. This requires command version 13.
+	Kept bool `json:"kept,omitempty"`
 	// Reason goes into the audit record.
 	Reason string `json:"reason"`
 	// KCV, with Lost, records a device that need not have an entry: the check value of the newest DKEK that it may have.

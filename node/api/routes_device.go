@@ -30,7 +30,7 @@ func deviceRoutes() []Route {
 				"Refused where the device holds a key not proven elsewhere."},
 		{Name: DeviceRetire, Method: post, Path: "/v1/device/retire", Who: operators(), Request: RetireRequest{}, Response: Ack{}, Changes: true,
 			Doing: "retiring the device",
-			Doc:   "Records that a device which left with the DKEK was wiped or destroyed, or that it is lost."},
+			Doc:   "Records that a device which left with the DKEK was wiped or destroyed, or that it is lost or kept."},
 		{Name: DeviceAside, Method: post, Path: "/v1/device/aside", Who: operators(), Request: AsideRequest{}, Response: Ack{}, Changes: true,
 			Doing: "dealing with the object that is quarantined",
 			Doc:   "Adopts or deletes an object that was quarantined, by an order that an operator signed."},

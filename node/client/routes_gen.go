@@ -327,7 +327,7 @@ func (c *Client) DeviceWipe(ctx context.Context, request api.WipeRequest) (api.A
 }
 
 // DeviceRetire calls POST /v1/device/retire. Records that a device which left with the DKEK was wiped or destroyed, or
-// that it is lost.
+// that it is lost or kept.
 //
 // Allowed for: operator.
 func (c *Client) DeviceRetire(ctx context.Context, request api.RetireRequest) (api.Ack, error) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -34,9 +35,12 @@ func (im *importer) devices(ctx context.Context) error {
 			e.KCV = im.kcv
 		}
 		switch {
+		case d.Kept != "":
+			im.warn("device %s left the former cluster with the DKEK %v, and is kept (%s)", name, e.KCV, d.Kept)
+			continue
 		case d.Lost == "":
 			im.warn("device %s left the former cluster with the DKEK %v, and nobody recorded what became of it: "+
-				"wipe it, or see docs/repair/stolen.md", name, e.KCV)
+				"%swipe it, or see docs/repair/stolen.md", name, e.KCV, hints.BeforeWiping(d.Kind, d.OnlyCopies))
 			continue
 		case e.KCV == im.kcv:
 			im.warn("device %s is lost with the DKEK of this cluster (%s): replace the DKEK and rotate the keys, see docs/repair/stolen.md", name, d.Lost)

@@ -37,7 +37,7 @@ const (
 	TopicNewMembers Topic = session.TopicNewMembers
 	// TopicWipeDevice asks whether to erase the device that a member has reported.
 	TopicWipeDevice Topic = session.TopicWipeDevice
-	// TopicRetireDevice asks whether to record a former device as wiped or lost.
+	// TopicRetireDevice asks whether to record a former device as wiped, lost or kept.
 	TopicRetireDevice Topic = session.TopicRetireDevice
 	// TopicRemoveStolen asks whether to remove a stolen member, and to record its device as lost.
 	TopicRemoveStolen Topic = session.TopicRemoveStolen

@@ -68,7 +68,7 @@ func (op *Operator) DeleteObject(ctx context.Context, node string, slot uint32) 
 	return op.verbs.DeleteObject(ctx, node, slot)
 }
 
-// RetireDevice records that a device which left with the DKEK is wiped or lost, after asking [TopicRetireDevice].
+// RetireDevice records that a device which left with the DKEK is wiped, lost or kept, after [TopicRetireDevice].
 // It returns that device. Without a KCV, Serial may also be the name of the node that had it, and Index may be 0.
 func (op *Operator) RetireDevice(ctx context.Context, q api.RetireRequest) (api.FormerDevice, api.Ack, error) {
 	return op.verbs.RetireDevice(ctx, q)

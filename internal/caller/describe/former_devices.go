@@ -10,13 +10,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// FormerDevices names the devices that have left a member with the DKEK, and are not retired.
+// FormerDevices names the devices that have left a member with the DKEK, and are neither retired nor kept.
 func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts []string) {
 	status, _ := c.DKEKStatus(ctx) // the cluster's status has the same warning
 	for _, d := range status.FormerDevices {
-		if d.Open != 0 && d.Node == m.ID {
+		if d.Open != 0 && d.Kept == "" && d.Node == m.ID {
 			texts = append(texts, fmt.Sprintf("device %s %s, which %s had, still has the DKEK: %s",
-				d.Kind, d.Serial, d.Name, hints.Retire(d.Serial)))
+				d.Kind, d.Serial, d.Name, hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)))
 		}
 	}
 	return texts
@@ -28,13 +28,17 @@ func DevicesOfRemoved(ctx context.Context, c *client.Client, m api.Endpoint) []s
 	if texts := FormerDevices(ctx, c, m); texts != nil {
 		return texts
 	}
-	return []string{"unless the device of " + m.Name + " is blank, it still has the DKEK: wipe or destroy it"}
+	return []string{"unless the device of " + m.Name + " is blank, it still has the DKEK: wipe or destroy it; " +
+		"from a card or token, first save the keys, certificates and data that you need (nodectl device objects)"}
 }
 
 // Retired says what is recorded of a device that left with the DKEK.
-func Retired(d api.FormerDevice, lost bool) string {
+func Retired(d api.FormerDevice, q api.RetireRequest) string {
 	device := "device " + cmp.Or(d.Serial, hints.Unlisted)
-	if lost {
+	if q.Kept {
+		return device + " is recorded as kept, and still has its DKEK"
+	}
+	if q.Lost {
 		return device + " is recorded as lost with the DKEK, for ever"
 	}
 	return device + " is recorded as wiped or destroyed"

@@ -1,9 +1,61 @@
 package hints
 
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
 // Unlisted is how nodectl device retire names the former devices that are only counted.
 const Unlisted = "unlisted"
 
 // Retire says what to do about a device that left with the DKEK. device is its serial, or its node's name.
 func Retire(device string) string {
 	return "wipe or destroy it, then run nodectl device retire " + device + " --wiped --reason TEXT; if somebody else may have it, use --lost"
+}
+
+// RetireOrKeep is [Retire] for a listed device. It first names what would be lost with the device, and then also
+// offers to keep it.
+func RetireOrKeep(kind, serial, onlyCopies string) string {
+	caution := BeforeWiping(kind, onlyCopies)
+	if caution == "" {
+		return Retire(serial)
+	}
+	return caution + Retire(serial) + "; to keep it instead, use --kept"
+}
+
+// BeforeWiping returns the text that must precede any advice to wipe or destroy a device. It is empty for a software
+// device with nothing to lose. Hardware always needs a check: its owner may have stored objects after the last report,
+// and nothing is reported below command version 13.
+func BeforeWiping(kind, onlyCopies string) (caution string) {
+	if onlyCopies != "" {
+		caution = "it has the only known copy of " + onlyCopies + "; "
+	}
+	if !devicekind.Named(kind).Software {
+		return caution + "save the keys, certificates and data that you need from it (nodectl device objects), " +
+			"and only then "
+	}
+	if caution != "" {
+		caution += "if you do not need that, "
+	}
+	return caution
+}
+
+// NameObjects lists objects by type and label. Labels are untrusted, so they are quoted. Objects that do not fit into
+// limit bytes are only counted.
+func NameObjects(objects []api.AsideObject, limit int) string {
+	const reserved = len(", and 9999999999 more")
+	var names []string
+	for i, o := range objects {
+		name := fmt.Sprintf("%.64s %q", cmp.Or(o.Type, "object of unknown type"), o.Label)
+		if limit -= len(name) + len(", "); limit < reserved {
+			names = append(names, fmt.Sprintf("and %d more", len(objects)-i))
+			break
+		}
+		names = append(names, name)
+	}
+	return strings.Join(names, ", ")
 }

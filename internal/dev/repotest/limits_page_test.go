@@ -107,6 +107,7 @@ var limits = []limit{
 	{"fsm.MaxRemoved", count, "removed members that are remembered", forgotten},
 	{"fsm.MaxFormerDevices", count, "listed devices that left with the DKEK", "further ones are counted and audited"},
 	{"fsm.MaxOwnFormerDevices", count, "of those, from one member", "further ones are counted and audited"},
+	{"fsm.MaxOnlyCopies", size, "the names of the objects that exist only in one device", "further ones are counted"},
 	{"fsm.MaxStaleFor", duration, "`stale-for` of the [policy](../tasks/operators.md#change-the-policy)", badRequest},
 
 	{what: "Operators and clients"},

@@ -18,12 +18,19 @@ func nothingAside(slot hsm.Slot) error {
 	return local.NotFound("slot %d holds nothing that was kept aside", slot)
 }
 
-// onlyCopies returns the objects whose keys would be lost if the device were initialised. A
+// onlyCopies returns the objects and certificates that would be lost if the device were initialised. A
 // device without this cluster's DKEK has no table of slots. There, these are the objects that are
 // kept aside.
 func (d *Device) onlyCopies(ctx context.Context, view *fsm.View, objects []hsm.Object) (aside []AsideObject) {
 	known := d.originalsIn(ctx, view, objects)
 	for _, o := range objects {
+		version := known[o.Slot]
+		if tag, ours := parseTag(o.Tag); ours && o.Certificate != nil {
+			version, _ = view.VersionByRequest(tag.request)
+		}
+		if certificate, ok := unsavedCertificate(view, o, version); ok {
+			aside = append(aside, certificate)
+		}
 		if comesBack(view, o, known[o.Slot]) {
 			continue
 		}
@@ -82,6 +89,13 @@ func (d *Device) DeleteAside(ctx context.Context, slot hsm.Slot) error {
 	if err := d.slots.Open(ctx); err != nil {
 		return d.deleteUnlisted(ctx, slot, err)
 	}
+	defer d.reconciler.WakeUp()      // to report that the object is gone
+	if d.slots.isCertificate(slot) { // it has no entry in the table of slots
+		return d.deleteUnlisted(ctx, slot, fmt.Errorf("node: the objects in device %s cannot be listed", d.Serial()))
+	}
+	if err := d.slots.checkCertificateSaved(slot); err != nil {
+		return err
+	}
 	if _, err := d.slots.claimAside(slot, true); err != nil {
 		return err
 	}
@@ -97,6 +111,9 @@ func (d *Device) DeleteAside(ctx context.Context, slot hsm.Slot) error {
 func (d *Device) WrapAside(ctx context.Context, slot hsm.Slot) (object hsm.Object, blob []byte, err error) {
 	if err := d.slots.Open(ctx); err != nil {
 		return object, nil, err
+	}
+	if d.slots.isCertificate(slot) {
+		return object, nil, local.BadRequest("slot %d holds a certificate: save it with nodectl key certificate set", slot)
 	}
 	objects, err := d.list(ctx)
 	if err != nil {

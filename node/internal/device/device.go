@@ -65,6 +65,8 @@ type Device struct {
 
 	attestations *Attestations
 	unfinished   atomic.Pointer[api.CardInventory] // where the next TakeInventory goes on
+
+	onlyCopiesList atomic.Pointer[onlyCopiesList] // set by reportOnlyCopies
 }
 
 // DeviceHealth is what a look at the device found.

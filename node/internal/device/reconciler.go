@@ -69,6 +69,7 @@ func (r *Reconciler) Start(m *local.Membership, rules *approval.Rules, s *survey
 	r.part("weak keys", r.markWeak, make(chan struct{}, 1), fsm.TableKeys, fsm.TableVersions, fsm.TableMembers, fsm.TableCluster)
 	r.part("former blobs", r.dropFormer, make(chan struct{}, 1), fsm.TableMembers, fsm.TableCluster, fsm.TableCeremonies)
 	r.part("attestations", r.device.attestations.commitDue, r.device.attestations.wakes, fsm.TableMembers, fsm.TableCluster)
+	r.part("only copies", r.reportOnlyCopies, make(chan struct{}, 1), fsm.TableCertificates, fsm.TableCluster)
 	r.node.Run(r.cover)
 }
 

@@ -65,6 +65,7 @@ func (h *DeviceHealth) row(d *Device, view *fsm.View, last *fsm.Device) *fsm.Dev
 	if unknown && last != nil && last.Serial == row.Serial {
 		row.KCV, row.Weakness = last.KCV, cmp.Or(last.Weakness, row.Weakness)
 	}
+	row.OnlyCopies = d.onlyCopiesFor(view, row, last)
 	return row
 }
 
@@ -76,7 +77,8 @@ func sameDevice(a, b *fsm.Device) bool {
 	x.Types, y.Types = nil, nil
 	return slices.Equal(a.Types, b.Types) && slices.Equal(a.BlobKinds, b.BlobKinds) &&
 		x.Kind == y.Kind && x.Serial == y.Serial && x.Label == y.Label && x.State == y.State &&
-		x.KCV == y.KCV && x.Slots == y.Slots && x.Combines == y.Combines && x.Weakness == y.Weakness
+		x.KCV == y.KCV && x.Slots == y.Slots && x.Combines == y.Combines && x.Weakness == y.Weakness &&
+		x.OnlyCopies == y.OnlyCopies
 }
 
 // Report tells the cluster about the device if something has changed. The cluster refuses keys

@@ -76,6 +76,8 @@ type Slots struct {
 	free      []hsm.Slot    // reserved slots without content, each listed once
 	freed     chan struct{} // closed when a slot may have become free
 	evicted   int           // keys evicted for their memory since a key last fitted
+
+	certified map[hsm.Slot]hsm.Object // keys that were listed with a certificate; protected by mu
 }
 
 // provenKey is the part of a residence that never changes.

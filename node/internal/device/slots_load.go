@@ -255,6 +255,7 @@ func (d *Device) erase(ctx context.Context, slot hsm.Slot) error {
 		_, err = withLogin(ctx, d, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Delete(ctx, slot) })
 		var known *hsm.Error
 		if err == nil || errors.Is(err, hsm.ErrNoKey) {
+			d.slots.forgetCertificate(slot)
 			return nil
 		}
 		if errors.As(err, &known) {

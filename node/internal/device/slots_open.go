@@ -58,6 +58,7 @@ func (s *Slots) Open(ctx context.Context) error {
 		s.isOpen, s.runs, s.count = true, runs, health.Info.Slots
 	}
 	s.enter(view, listed, keys, known, began)
+	s.recordCertificatesLocked(listed)
 	s.wake()
 	s.device.reconciler.WakeUp()
 	return nil
@@ -289,6 +290,7 @@ func samePublic(object hsm.Object, version *fsm.Version) bool {
 // Objects counts the slots by what they hold. It returns the zero value while the slots are not open.
 func (s *Slots) Objects() Objects {
 	awaits := s.device.node.AwaitsState()
+	view := s.device.node.View()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	o := Objects{Slots: s.count, Resident: s.held.count(), Found: s.keys.Len() - s.held.count()}
@@ -309,6 +311,11 @@ func (s *Slots) Objects() Objects {
 			o.Aside = append(o.Aside, c.describe(slot))
 		case slotCopy:
 			o.Copies = append(o.Copies, c.describe(slot))
+		}
+	}
+	for slot := range s.certified {
+		if certificate, ok := s.unsavedCertificateLocked(view, slot); ok && !awaits {
+			o.Aside = append(o.Aside, certificate)
 		}
 	}
 	for _, list := range [][]AsideObject{o.Aside, o.Copies} {

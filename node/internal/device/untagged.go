@@ -279,6 +279,7 @@ func (d *Device) Adopted(ctx context.Context, object hsm.Object, version *fsm.Ve
 		c.importMAC = version.Imported.Mark
 	}
 	d.slots.record(object.Slot, c)
+	d.reconciler.WakeUp() // to report that the object is no longer an only copy
 	return nil
 }
 

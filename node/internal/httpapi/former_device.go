@@ -15,6 +15,12 @@ import (
 func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ack, error) {
 	var body fsm.Body = &fsm.DeviceRetire{Serial: q.Serial, Index: q.Index, Lost: q.Lost, Reason: q.Reason}
 	what := "retiring a device"
+	if q.Kept {
+		if q.Lost || q.KCV != "" {
+			return api.Ack{}, local.Malformed("kept cannot be combined with lost or kcv")
+		}
+		body, what = &fsm.DeviceKeep{Serial: q.Serial, Index: q.Index, Reason: q.Reason}, "recording a device as kept"
+	}
 	if q.KCV != "" {
 		kcv, err := dkek.ParseKCV(q.KCV)
 		if err != nil || !q.Lost {
@@ -35,6 +41,7 @@ func formerDevices(view *fsm.View) (all []api.FormerDevice) {
 	for d := range view.FormerDevices() {
 		wire := api.FormerDevice{
 			Serial: d.Serial, Kind: d.Kind, Name: d.Name, KCV: d.KCV.String(), Left: local.LogTime(d.Time), Index: d.Index, Open: d.Open, Lost: d.Lost,
+			Kept: d.Kept, OnlyCopies: d.OnlyCopies,
 		}
 		if kcv := d.Exposure(view).KCV; kcv != d.KCV {
 			wire.KCV, wire.ReportedKCV = kcv.String(), wire.KCV
@@ -74,8 +81,13 @@ func formerWarnings(w *warnings, view *fsm.View) {
 			what = "a device that the list had no room for"
 			w.add(api.TopicFormerDevice, d.Open > 0, "%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), hints.Retire(hints.Unlisted))
+		} else if d.Kept != "" {
+			wrapsKeys := !e.Replaced || (view.IsFormer(e.KCV) && view.RewrapDue())
+			w.add(api.TopicFormerDevice, wrapsKeys, "%s is kept (%s) and still has %s: store it as safely as the "+
+				"share files until a rekey has replaced that DKEK (docs/tasks/rekey.md)", what, d.Kept, which)
 		} else if !lost { // a lost device leaves once more with the restore of a backup in which a member has it
-			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", what, which, hints.Retire(d.Serial))
+			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", what, which,
+				hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies))
 		}
 		w.add(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s", what, which, e.KCV, d.Lost, heals)
 	}

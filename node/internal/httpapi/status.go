@@ -173,7 +173,7 @@ func deviceToWire(m *fsm.Member, keys int) api.Device {
 	wire := api.Device{
 		Node: m.ID.String(), Name: m.Name, Kind: d.Kind, Serial: d.Serial, State: d.State,
 		Slots: int(d.Slots), Keys: keys, Weakness: d.Weakness, Combines: d.Combines,
-		BlobKinds: slices.Clone(d.BlobKinds),
+		BlobKinds: slices.Clone(d.BlobKinds), OnlyCopies: d.OnlyCopies,
 	}
 	if d.KCV != (dkek.KCV{}) {
 		wire.KCV = d.KCV.String()

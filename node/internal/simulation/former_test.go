@@ -49,6 +49,14 @@ func (w *world) retireDevice() {
 		return warned && entry.Index > index && entry.Open == 1 &&
 			(cmp.Or(entry.ReportedKCV, entry.KCV) == before.Devices[at].KCV || refilled && entry.KCV == before.DKEK.KCV)
 	})
+	if entry.Lost == "" { // keeping a device does not end the warning of its DKEK, and it can still be retired
+		keep := api.RetireRequest{Serial: serial, Index: entry.Index, Kept: true, Reason: "simulated"}
+		if w.ask(c, api.DeviceRetire, keep, nil, w.unlessAt(fsm.Since(fsm.KindDeviceKeep))...) == nil {
+			listed(func(warned bool) bool {
+				return entry.Open == 1 && entry.Kept != "" && (warned || entry.KCV != w.status(c).DKEK.KCV)
+			})
+		}
+	}
 	w.ask(c, api.DeviceRetire, api.RetireRequest{Serial: serial, Index: entry.Index, Lost: lost, Reason: "simulated"}, nil)
 	wasLost := formerDevice(before.DKEK, serial).Lost != "" // while the member still used it; such a record stays
 	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == (lost || wasLost) })

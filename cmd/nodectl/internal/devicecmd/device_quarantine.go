@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -39,18 +40,8 @@ func deviceAside(a *cli.App) *cobra.Command {
 						return adopt(ctx, s, node, uint32(slot), name, deletes)
 					})
 				}
-				ctx, cancel := a.Context(c)
-				defer cancel()
-				object := fmt.Sprintf("the object in slot %d of node %s", slot, node)
-				if err := a.Confirm(ctx, object+" is deleted"); err != nil {
-					return err
-				}
 				return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-					ack, err := s.Operator().DeleteObject(ctx, node, uint32(slot))
-					if err != nil {
-						return err
-					}
-					return a.Done(ack, "deleted %s", object)
+					return deleteObject(ctx, s, node, uint32(slot))
 				})
 			},
 		}
@@ -82,6 +73,23 @@ clients. Adopting the same version at another node deletes the copy there. The v
 returns without its certificate: store that again with nodectl key certificate set.`, " --name found"),
 		decide(fsm.ActDelete, "delete an object", "", ""))
 	return c
+}
+
+// deleteObject deletes an object after a confirmation that names it.
+func deleteObject(ctx context.Context, s *cli.Session, node string, slot uint32) error {
+	d, err := s.DeviceInfo(ctx, api.DeviceQuery{Node: node})
+	if err != nil {
+		return err
+	}
+	object, name := fmt.Sprintf("the object in slot %d of node %s", slot, node), describe.ObjectInSlot(d, slot)
+	if err := s.App.Confirm(ctx, object+" is deleted: "+name); err != nil {
+		return err
+	}
+	ack, err := s.Operator().DeleteObject(ctx, node, slot)
+	if err != nil {
+		return err
+	}
+	return s.App.Done(ack, "deleted %s: %s", object, name)
 }
 
 // adopt makes an object a key, and says what became of both. name may be empty.

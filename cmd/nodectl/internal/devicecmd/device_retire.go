@@ -15,7 +15,7 @@ func deviceRetire(a *cli.App) *cobra.Command {
 	var request api.RetireRequest
 	var wiped bool
 	c := &cobra.Command{
-		Use: "retire DEVICE --reason TEXT", Short: "record that a former device was wiped or lost",
+		Use: "retire DEVICE --reason TEXT", Short: "record that a former device was wiped, lost or kept",
 		Args: cobra.ExactArgs(1),
 		Long: `A device that is replaced, or whose node is removed, still has the DKEK, and
 cluster status warns of it. This command records what became of it, and does
@@ -24,7 +24,10 @@ nothing to the device. DEVICE is its serial, or the name of the node that had it
 --wiped says that it was wiped or destroyed, with all copies of a software device's
 file, and ends the warning. --lost says that somebody else may have it. That cannot be
 undone, and the status shows it as a weakness until the DKEK and the keys are
-replaced: see docs/repair/stolen.md. Both are audited with the reason.
+replaced: see docs/repair/stolen.md. --kept records that you keep it unwiped, such as
+a card with keys that the cluster does not have. That ends the advice to wipe it, but
+the status still reports its DKEK until a rekey. --wiped or --lost can follow later.
+All three are audited with the reason.
 
 With --kcv, --lost also records a device that the cluster does not list: one of a
 former cluster with the same DKEK, or one that was wrongly retired as wiped. DEVICE
@@ -32,10 +35,13 @@ is then its serial.`,
 		Example: `  nodectl device retire node-2 --wiped --reason "shredded, ticket 4711"
   nodectl device retire DENK0100000 --lost --reason "stolen from the rack"`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if wiped == request.Lost || request.Reason == "" {
-				return cli.Usage("device retire wants either --wiped or --lost, and --reason TEXT")
+			if request.Kept && (wiped || request.Lost) {
+				return cli.Usage("--kept cannot be combined with --wiped or --lost")
 			}
-			if _, err := dkek.ParseKCV(request.KCV); request.KCV != "" && (err != nil || wiped) {
+			if (wiped == request.Lost && !request.Kept) || request.Reason == "" {
+				return cli.Usage("device retire wants either --wiped or --lost or --kept, and --reason TEXT")
+			}
+			if _, err := dkek.ParseKCV(request.KCV); request.KCV != "" && (err != nil || !request.Lost) {
 				return cli.Usage("--kcv goes with --lost, and wants 16 hexadecimal digits, " +
 					"as nodectl dkek status shows them")
 			}
@@ -45,12 +51,13 @@ is then its serial.`,
 				if err != nil {
 					return err
 				}
-				return a.Done(ack, "%s", describe.Retired(d, request.Lost))
+				return a.Done(ack, "%s", describe.Retired(d, request))
 			})
 		},
 	}
 	c.Flags().BoolVar(&wiped, "wiped", false, "it was wiped or destroyed")
 	c.Flags().BoolVar(&request.Lost, "lost", false, "it was stolen, or nobody knows where it is")
+	c.Flags().BoolVar(&request.Kept, "kept", false, "you keep it without wiping it")
 	c.Flags().StringVar(&request.Reason, "reason", "", "`TEXT` for the audit record")
 	c.Flags().StringVar(&request.KCV, "kcv", "",
 		"for a lost device that is not listed, the check `VALUE` of the newest DKEK that it may have")

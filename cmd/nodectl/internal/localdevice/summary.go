@@ -44,6 +44,8 @@ type seenKey struct {
 	Label       string `json:"label"`
 	Fingerprint string `json:"fingerprint"` // SHA-256 of the public key, hexadecimal
 	Tag         string `json:"tag"`         // hexadecimal
+	// Certificate is true if another program has stored an X.509 certificate with the key.
+	Certificate bool `json:"certificate,omitempty"`
 }
 
 // unseen is the state of a device that shows it only to its user.
@@ -101,6 +103,7 @@ func SeenKeys(objects []hsm.Object) []seenKey {
 	for _, o := range objects {
 		keys = append(keys, seenKey{
 			Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Fingerprint: publicFingerprint(o.Public), Tag: hex.EncodeToString(o.Tag),
+			Certificate: o.Certificate != nil,
 		})
 	}
 	return keys
@@ -145,6 +148,9 @@ func (s DeviceSummary) Rows(w io.Writer) {
 	cli.Row(w, "keys", len(s.Objects))
 	for _, o := range s.Objects {
 		cli.Row(w, "", fmt.Sprintf("slot %d %s %q", o.Slot, o.Type, o.Label))
+		if o.Certificate {
+			cli.Row(w, "", fmt.Sprintf("slot %d certificate %q, stored with that key", o.Slot, o.Label))
+		}
 	}
 }
 

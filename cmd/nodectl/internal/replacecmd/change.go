@@ -3,12 +3,14 @@ package replacecmd
 import (
 	"context"
 	"io"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -118,17 +120,31 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 }
 
 func (o *changeOptions) advice(d api.DKEK) (next []string) {
+	var onlyCopies []string
 	for _, f := range d.FormerDevices {
-		if f.Open > 0 && f.Name != "" {
-			next = append(next, "wipe or destroy the former device of "+f.Name+", which still has the keys, and "+
-				"record that: nodectl device retire "+f.Serial+" --wiped --reason TEXT")
+		if f.OnlyCopies != "" {
+			onlyCopies = append(onlyCopies, f.OnlyCopies+" in device "+f.Serial)
 		}
+		if f.Open == 0 || f.Name == "" || f.Kept != "" {
+			continue
+		}
+		if hints.BeforeWiping(f.Kind, f.OnlyCopies) != "" {
+			next = append(next, "the former device of "+f.Name+" still has the keys: "+
+				hints.RetireOrKeep(f.Kind, f.Serial, f.OnlyCopies))
+			continue
+		}
+		next = append(next, "wipe or destroy the former device of "+f.Name+", which still has the keys, and "+
+			"record that: nodectl device retire "+f.Serial+" --wiped --reason TEXT")
 	}
 	if len(o.Remove) > 0 {
 		next = append(next, "operators and approvers who took no part run nodectl cluster refresh")
 	}
 	if d.Rekey != nil && o.Retire {
-		next = append(next, "take the new backup off site",
+		caution := "keys that were wrapped outside the cluster, as with sc-hsm-tool, may need the old files"
+		if onlyCopies != nil {
+			caution += ", and the cluster has no copy of " + strings.Join(onlyCopies, "; ")
+		}
+		next = append(next, "take the new backup off site", caution+": keep the files if you need such a key",
 			"then destroy the escrow and share files of the DKEK "+d.Rekey.FormerKCV+", which still open old backups")
 	} else if d.Rekey != nil && o.Rekey && d.Rekey.Step == api.RekeyRetire {
 		next = append(next, adviceToRetire("nodectl cluster change --retire")...)

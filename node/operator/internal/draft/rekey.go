@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -58,6 +59,9 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 			hasFormer := wire.DeviceOf(r.st, m.ID).KCV == rekey.Former || (m.Joins || r.fills(m)) && !r.rekeyed
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
+				if text := describe.ErasedByRekey(ctx, r.Client, wire.DeviceOf(r.st, m.ID)); text != "" {
+					r.Warn("%s", text)
+				}
 			}
 		}
 	}

@@ -85,6 +85,22 @@ func (x *explainer) explainPermit(ctx context.Context) {
 			x.row("what is lost", "whatever is quarantined in that slot, which may be the last copy of a key: "+
 				"see nodectl device quarantine")
 		}
+		x.explainErasedObjects(ctx)
+	}
+}
+
+// explainErasedObjects names the objects that a permitted deletion or wipe erases. The permit contains only a slot,
+// so the names come from the device's node.
+func (x *explainer) explainErasedObjects(ctx context.Context) {
+	p := x.open.Permit.Device
+	d, err := x.session.Client.DeviceInfo(ctx, api.DeviceQuery{Node: p.Node.String()})
+	switch {
+	case err != nil || d.Serial != p.Serial:
+		x.unverified("objects", "unknown: the node does not report the content of this device now")
+	case p.Act == fsm.ActDelete:
+		x.unverified("object", describe.ObjectInSlot(d, p.Slot)+" (as the node reports)")
+	case len(d.Copies) > 0:
+		x.unverified("objects of other programs", describe.OthersCopies(d)+" (as the node reports)")
 	}
 }
 

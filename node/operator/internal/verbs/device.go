@@ -65,7 +65,10 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		c, err = v.resumeReplacement(ctx, target, replaced, err)
 	}
 	if err == nil {
-		v.Say("the device of %s still has the DKEK, which no reshare changes: wipe or destroy it", replaced.Name)
+		st, _ := v.Client.ClusterStatus(v.Traced(ctx)) // without it, the caution is the general one
+		old := wire.DeviceOf(st, replaced.ID)
+		v.Say("the device of %s still has the DKEK, which no reshare changes: %swipe or destroy it",
+			replaced.Name, hints.BeforeWiping(old.Kind, old.OnlyCopies))
 	}
 	return c, err
 }
@@ -171,13 +174,13 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 	})
 }
 
-// RetireDevice records that a device which left with the DKEK is wiped or lost, after asking the approver.
+// RetireDevice records that a device which left with the DKEK is wiped, lost or kept, after asking the approver.
 func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.FormerDevice, api.Ack, error) {
 	d, err := v.deviceToRetire(ctx, q)
 	if err != nil {
 		return d, api.Ack{}, err
 	}
-	if err := v.Approver.Confirm(ctx, session.TopicRetireDevice, describe.Retired(d, q.Lost)); err != nil {
+	if err := v.Approver.Confirm(ctx, session.TopicRetireDevice, describe.Retired(d, q)); err != nil {
 		return d, api.Ack{}, err
 	}
 	q.Serial, q.Index = d.Serial, d.Index
@@ -187,6 +190,15 @@ func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.Form
 
 // deviceToRetire returns the entry of a device. With a check value the device needs none.
 func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.FormerDevice, err error) {
+	if q.Kept { // an older node would only report an unknown field
+		st, err := v.Client.ClusterStatus(v.Traced(ctx))
+		if need := fsm.Since(fsm.KindDeviceKeep); err == nil && st.CommandVersion < need {
+			return d, hints.With("upgrade every member, and run nodectl cluster upgrade", &api.Error{
+				Code:    api.CodeWrongState,
+				Message: fmt.Sprintf("recording a device as kept requires command version %d", need),
+			})
+		}
+	}
 	status, err := v.Client.DKEKStatus(v.Traced(ctx))
 	if err != nil {
 		return d, err

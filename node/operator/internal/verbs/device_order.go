@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -34,7 +35,7 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 		d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
 	if n := len(d.Copies); n > 0 {
 		what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
-			"objects that other programs made are erased too, and do not come back")
+			"objects that other programs made are erased too, and do not come back") + ": " + describe.OthersCopies(d)
 	}
 	v.warnOfLowered(ctx, (*safety.Projection).Wipe, d.Node)
 	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, what); err != nil {

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -51,6 +52,11 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 		return none, err
 	}
 	r.ShowWarnings(found.Warnings, found.WarningCauses)
+	for _, device := range st.Devices {
+		if text := describe.ErasedByRekey(r.Traced(ctx), r.Client, device); text != "" {
+			r.Warn("%s", text)
+		}
+	}
 	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
 		"no key can be made until devices have the new one; %s", st.DKEK.KCV, review.Exposure(found.RekeyHosts))
 	if err := r.Approver.Confirm(ctx, session.TopicRekey, what); err != nil {

@@ -1,0 +1,44 @@
+package describe
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// ObjectInSlot names the object that a deletion in a slot would erase, and explains whether a copy of it exists.
+func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
+	inSlot := func(o api.AsideObject) bool { return o.Slot == slot }
+	name := func(o api.AsideObject) string { return hints.NameObjects([]api.AsideObject{o}, fsm.MaxOnlyCopies) }
+	if i := slices.IndexFunc(d.Aside, inSlot); i >= 0 {
+		return name(d.Aside[i]) + ", of which the cluster has no copy"
+	}
+	if i := slices.IndexFunc(d.Copies, inSlot); i >= 0 {
+		return name(d.Copies[i]) + ", another program's copy of a key of the cluster"
+	}
+	return "an object that the node does not list now"
+}
+
+// OthersCopies names the copies of the cluster's keys that other programs have in a device. It returns "" if there
+// are none. An erasure loses no key with them, but it loses the labels and IDs by which those programs find the keys.
+func OthersCopies(d api.DeviceDetails) string { return hints.NameObjects(d.Copies, fsm.MaxOnlyCopies) }
+
+// ErasedByRekey returns a warning that names the [OthersCopies] in a card or token, or "" if there are none. It also
+// returns "" if the node does not respond, which the check before the rekey reports.
+func ErasedByRekey(ctx context.Context, c *client.Client, device api.Device) string {
+	if device.Node == "" || device.Silent || devicekind.Named(device.Kind).Software {
+		return ""
+	}
+	d, err := c.DeviceInfo(ctx, api.DeviceQuery{Node: device.Node})
+	if err != nil || len(d.Copies) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("the rekey erases another program's objects in the device of %s, and their keys return under "+
+		"other labels and IDs, without certificates: %s", device.Name, OthersCopies(d))
+}

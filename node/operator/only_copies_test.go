@@ -1,0 +1,213 @@
+package operator_test
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+func wantMatch(t *testing.T, text, pattern string) {
+	t.Helper()
+	if !regexp.MustCompile(pattern).MatchString(text) {
+		t.Errorf("no match for %s in: %s", pattern, text)
+	}
+}
+
+// removedDeviceWarnings returns the status's warnings about removed devices.
+func removedDeviceWarnings(t *testing.T, op *operator.Operator) string {
+	t.Helper()
+	virtualtime.Sleep(5 * time.Second)
+	st, err := op.Client().ClusterStatus(t.Context())
+	must(t, err)
+	return strings.Join(slices.DeleteFunc(st.Warnings, func(w string) bool { return !strings.Contains(w, " had, ") }), "\n")
+}
+
+// renewCertificate stores a new certificate with the key in slot 1 while the card's node is stopped.
+func (s cardSite) renewCertificate(t *testing.T) {
+	old, err := x509.ParseCertificate(s.card.certificate)
+	must(t, err)
+	template := &x509.Certificate{NotAfter: old.NotAfter.AddDate(1, 0, 0)}
+	renewed, err := x509.CreateCertificate(rand.Reader, template, template, old.PublicKey, s.people[0].Key)
+	must(t, err)
+	s.nodes[0].Close()
+	s.card.guarded = false
+	d, err := s.card.open(t.Context())
+	must(t, err)
+	must(t, d.Login(t.Context(), clustertest.SecretOf(nodetest.PIN)))
+	s.card.store(1, renewed)
+	must(t, d.Close())
+	s.nodes[0].Start()
+	virtualtime.Sleep(time.Minute)
+}
+
+func TestARenewedCertificateBlocksTheErasure(t *testing.T) {
+	testtier.Long(t)
+	withOwnCard(t, func(t *testing.T, s cardSite) {
+		s.moveIn()
+		s.renewCertificate(t)
+		ctx, m, op := t.Context(), s.nodes[0], s.connect(s.people[0])
+		defer op.Close()
+		device := clustertest.DeviceOf(m.Node)
+		for slot := range ownKeys[5:] {
+			must(t, device.DeleteAside(ctx, hsm.Slot(5+slot)))
+		}
+		want := func(onlyCopies string) {
+			t.Helper()
+			if err := device.MayRefill(ctx); onlyCopies == "" {
+				must(t, err)
+			} else {
+				wantText(t, err, onlyCopies)
+			}
+			virtualtime.Sleep(5 * time.Second)
+			details, err := op.Client().DeviceInfo(ctx, api.DeviceQuery{Node: m.Name})
+			must(t, err)
+			row, _ := m.View().Member(m.ID())
+			if row.Device.OnlyCopies != onlyCopies || (len(details.Aside) == 0) != (onlyCopies == "") {
+				t.Fatalf("reported %q, quarantined %+v, want %q", row.Device.OnlyCopies, details.Aside, onlyCopies)
+			}
+		}
+		const name = `certificate "Root CA"`
+		want(name)
+		wantText(t, device.DeleteAside(ctx, 1), name) // the certificate would be deleted with its key
+		_, _, err := device.WrapAside(ctx, 0xCE01)
+		wantText(t, err, "key certificate set")
+
+		stored, err := device.InspectKey(ctx, 1)
+		must(t, err)
+		must(t, m.SetCertificate(ctx, "root-ca", [][]byte{stored.Certificate}))
+		want("")
+		must(t, m.SetCertificate(ctx, "root-ca", [][]byte{s.card.certificate}))
+		want(name)
+		must(t, device.DeleteAside(ctx, 0xCE01))
+		want("")
+
+		st, err := op.Client().ClusterStatus(ctx)
+		must(t, err)
+		card := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Name == m.Name })
+		wantMatch(t, describe.ErasedByRekey(ctx, op.Client(), st.Devices[card]), `ecdsa-p256 "Root CA"`)
+	})
+}
+
+func TestTheApproverOfADeletionSeesTheObject(t *testing.T) {
+	testtier.Long(t)
+	withOwnCard(t, func(t *testing.T, s cardSite) {
+		s.moveIn()
+		alice, bob := s.connect(s.people[0]), s.connect(s.people[1])
+		defer alice.Close()
+		defer bob.Close()
+		_, err := alice.DeleteObject(t.Context(), s.nodes[0].Name, 5)
+		refusal, ok := errors.AsType[*api.Error](err)
+		if !ok || refusal.Pending == nil {
+			t.Fatalf("under dual control: %v", err)
+		}
+		review, err := bob.Review(t.Context(), refusal.Pending.Ceremony)
+		must(t, err)
+		wantMatch(t, fmt.Sprint(review.Lines), `rsa-1024 "weak", of which the cluster has no copy`)
+	})
+}
+
+func TestTheAdviceAboutARemovedCardNamesItsObjects(t *testing.T) {
+	testtier.Long(t)
+	withOwnCard(t, func(t *testing.T, s cardSite) {
+		s.moveIn()
+		virtualtime.Sleep(5 * time.Second)
+		ctx, m, op := t.Context(), s.nodes[0], s.connect(s.people[0])
+		defer op.Close()
+		member := api.Endpoint{ID: m.ID().String(), Name: m.Name}
+		m.Close()
+		m.NewDevice()
+		m.Start()
+		virtualtime.Sleep(time.Minute)
+		m.Close()
+
+		const advice = `only known copy of rsa-1024 "weak", ecdsa-p256 "does not wrap", .*"Brainpool";.*wipe or destroy.*--kept`
+		wantMatch(t, removedDeviceWarnings(t, op), advice)
+		wantMatch(t, fmt.Sprint(describe.FormerDevices(ctx, op.Client(), member)), advice)
+
+		_, _, err := op.RetireDevice(ctx, api.RetireRequest{Serial: m.Name, Kept: true, Lost: true, Reason: "both"})
+		wantText(t, err, "cannot be combined")
+		_, _, err = op.RetireDevice(ctx, api.RetireRequest{Serial: m.Name, Kept: true, Reason: "in the safe"})
+		must(t, err)
+		if texts := describe.FormerDevices(ctx, op.Client(), member); texts != nil {
+			t.Errorf("advice about a kept card: %q", texts)
+		}
+	})
+}
+
+func TestAKeptDeviceIsReportedUntilARekey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), nodetest.Start(t, 3)
+		config := c.OperatorConfig(0)
+		config.Confirm = func(context.Context, operator.Question) error { return nil }
+		op, m := operator.New(config), c.Follower()
+		m.Close()
+		m.NewDevice()
+		m.Start()
+		wantMatch(t, removedDeviceWarnings(t, op), "wipe or destroy")
+		opened, err := op.ReplaceDevice(ctx, api.ReplaceRequest{Node: m.Name})
+		must(t, err)
+		_, err = op.Wait(ctx, opened)
+		must(t, err)
+
+		_, _, err = op.RetireDevice(ctx, api.RetireRequest{Serial: m.Name, Kept: true, Reason: "in the safe"})
+		must(t, err)
+		warning := removedDeviceWarnings(t, op)
+		wantMatch(t, warning, `is kept \(in the safe\) and still has the DKEK`)
+		if strings.Contains(warning, "wipe") {
+			t.Errorf("about a kept device: %s", warning)
+		}
+
+		_, err = op.Run(ctx, operator.Rekey{Before: filepath.Join(t.TempDir(), "before"), WithoutEscrow: true})
+		must(t, err)
+		if warning := removedDeviceWarnings(t, op); warning != "" || m.View().Count(fsm.TableFormerDevices) != 1 {
+			t.Errorf("after the rekey, the device must be listed without a warning: %q", warning)
+		}
+	})
+}
+
+// Below command version 13, a node reports no names, and nothing can be recorded as kept.
+func TestOnlyCopiesAreReportedAfterTheUpgrade(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(12) }
+		ctx, c := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Configure: older})
+		op, m := operator.New(c.OperatorConfig(0)), c.Leader()
+		_, err := m.Device.Generate(ctx, 7, hsm.AES256, hsm.Attributes{Label: "Old VPN"})
+		must(t, err)
+		m.Config.Memory.ReadUpTo(0)
+		m.Restart()
+		want := func(onlyCopies string) {
+			t.Helper()
+			virtualtime.Sleep(10 * time.Second)
+			if row, _ := m.View().Member(m.ID()); row.ReadsTo != fsm.CommandVersion || row.Device.OnlyCopies != onlyCopies {
+				t.Fatalf("the node reads up to %d and reports %q, want %q", row.ReadsTo, row.Device.OnlyCopies, onlyCopies)
+			}
+		}
+		want("")
+		_, _, err = op.RetireDevice(ctx, api.RetireRequest{Serial: "card", Kept: true, Reason: "in the safe"})
+		wantText(t, err, "requires command version 13")
+		_, err = m.Upgrade(ctx)
+		must(t, err)
+		want(`aes-256 "Old VPN"`)
+	})
+}
