@@ -113,6 +113,23 @@ func (p *Peers) CallAt(ctx context.Context, peer Peer, method string, body []byt
 	return p.call(ctx, alone, peer, method, body)
 }
 
+// CallRemoved is like CallAt for a peer that this node no longer regards as a member. The connection carries only this
+// request and its response, so the peer gains no access to this node. [ErrNotAdmitted] means that the peer runs and has
+// proved its key, but does not regard this node as a member.
+func (p *Peers) CallRemoved(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
+	dialCtx, cancel := context.WithTimeout(ctx, p.server.stretch(dialTimeout))
+	defer cancel()
+	conn, err := p.server.dialAdmitted(dialCtx, p.server.keys.Load().current, peer, protocolPeer)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	single := p.caller(func(context.Context, string, string) (net.Conn, error) {
+		return &peerConn{conn, peer.Fingerprint}, nil
+	})
+	return roundTrip(ctx, single, peer, method, body)
+}
+
 func (p *Peers) call(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
 	answer, err := p.ask(ctx, over, peer, method, body)
 	if err != nil {
@@ -139,6 +156,11 @@ func (p *Peers) ask(ctx context.Context, over *http.Transport, peer Peer, method
 	if over == p.transport && !p.remember(peer) {
 		return nil, ErrClosed
 	}
+	return roundTrip(ctx, over, peer, method, body)
+}
+
+// roundTrip sends one request and reads its response.
+func roundTrip(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, callTimeout)

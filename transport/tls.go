@@ -115,7 +115,9 @@ func (s *Server) dial(ctx context.Context, peer Peer, protocol string) (*tls.Con
 	return conn, err
 }
 
-func (s *Server) dialAs(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
+// dialAdmitted connects to the holder of peer's key, and returns when that peer has admitted this node. It does not
+// check whether the peer is a member. The NetConn of the result is a *tracked.
+func (s *Server) dialAdmitted(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
 	raw, err := s.config.Network.Dial(ctx, peer.Addr)
 	if err != nil {
 		return nil, fmt.Errorf("transport: dial %s: %w", peer.Addr, err)
@@ -133,6 +135,15 @@ func (s *Server) dialAs(ctx context.Context, identity *Identity, peer Peer, prot
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s: %w", peer.Addr, err)
 	}
+	return secured, nil
+}
+
+func (s *Server) dialAs(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
+	secured, err := s.dialAdmitted(ctx, identity, peer, protocol)
+	if err != nil {
+		return nil, err
+	}
+	conn := secured.NetConn().(*tracked)
 	if !s.tracker.own(conn, peer.Fingerprint, member) {
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s: too many connections to this peer", peer.Addr)
@@ -142,7 +153,7 @@ func (s *Server) dialAs(ctx context.Context, identity *Identity, peer Peer, prot
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
 	}
-	s.budget.hosts.add(hostOf(raw.RemoteAddr()))
+	s.budget.hosts.add(hostOf(conn.RemoteAddr()))
 	return secured, nil
 }
 

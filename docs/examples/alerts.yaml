@@ -133,7 +133,7 @@ groups:
           summary: "the protection {{ $labels.name }} is bad: nodectl cluster diagnose says why, and what to do"
           manual: docs/tasks/monitoring.md
       - alert: CustodiansWarn # of what no other alarm is for
-        expr: max by (topic) (keycustodian_warnings{topic=~"audit|distance|shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|former_device|weak_keys|deleted_in_use|former_operator|escrow|backup|rule|key_clients|login|certificate|key_certificate|rotation|limit|rekey"}) > 0
+        expr: max by (topic) (keycustodian_warnings{topic=~"audit|distance|shared|lost|restore|restored|reshare|drill|ceremony|removal|replaced|former_device|weak_keys|deleted_in_use|former_operator|escrow|backup|rule|key_clients|login|certificate|key_certificate|rotation|limit|rekey|second_cluster"}) > 0
         for: 30m
         annotations:
           summary: "the custodians warn of \"{{ $labels.topic }}\": nodectl cluster diagnose says what it is and what mends it"

@@ -19,6 +19,9 @@ const (
 	CauseStarting      Cause = "starting"       // the node is sealed only because it has not read its identity yet
 	CauseDeviceInUse   Cause = "device_in_use"  // another program has the device
 	CauseDeviceStorage Cause = "device_storage" // the device cannot read or write its storage
+	// CauseFenced means that a recovery declared the node lost, and that it refuses key operations and changes.
+	// It is also the cause of those errors, and of the node's warning about it.
+	CauseFenced Cause = "fenced"
 )
 
 // Causes of warnings.
@@ -27,4 +30,5 @@ const (
 	CauseBackupFails Cause = "backup_fails" // a member writes no scheduled backups
 	CauseSinkFails   Cause = "sink_fails"   // an audit sink lacks records that it can still get
 	CauseJWKSFails   Cause = "jwks_fails"   // the node cannot fetch the keys of a login's issuer
+	CauseNotFenced   Cause = "not_fenced"   // a member that was declared lost runs, and may still serve keys
 )

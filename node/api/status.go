@@ -165,6 +165,8 @@ const (
 
 	TopicFormerDevice Topic = "former_device" // a device that left with the DKEK, and that no operator has retired
 
+	TopicSecondCluster Topic = "second_cluster" // members that a recovery declared lost still run
+
 	TopicDeletedInUse    Topic = "deleted_in_use"    // keys that were asked for while their deletion is pending
 	TopicDeletedByClient Topic = "deleted_by_client" // pending deletions that clients have asked for
 
@@ -188,7 +190,7 @@ type NodeStatus struct {
 	State string `json:"state"`
 	// Missing says what a sealed or unready node waits for.
 	Missing string `json:"missing,omitempty"`
-	// Cause is Missing for programs: "starting", or empty.
+	// Cause is Missing for programs: "starting", "fenced", or empty.
 	Cause Cause `json:"cause,omitempty"`
 	// Version is the program's version.
 	Version string `json:"version"`

@@ -33,6 +33,9 @@ func (b *Backups) follow(ctx context.Context) {
 	if !b.node.Confirmed() {
 		return
 	}
+	if b.node.Fenced() != nil { // new files would displace older ones, and pass for backups of the recovered cluster
+		return
+	}
 	lastError := ""
 	if err := b.writeIfDue(ctx); err != nil && ctx.Err() == nil {
 		lastError = err.Error()

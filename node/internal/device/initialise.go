@@ -14,6 +14,9 @@ import (
 // that no key is lost by it. The SO-PIN is fetched for this call and not kept. An SO-PIN that the
 // device rejected before is not sent. begins is called just before the device is initialised.
 func (d *Device) Initialise(ctx context.Context, label string, shares int, begins func()) error {
+	if err := d.node.Fenced(); err != nil {
+		return err
+	}
 	info, err := d.token.Info(ctx)
 	if err == nil && info.State == hsm.Ready {
 		err = d.attestations.rescue(ctx, info.Serial)

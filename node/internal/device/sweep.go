@@ -57,8 +57,12 @@ func (d *Device) awaitSweep(ctx context.Context) {
 }
 
 // boot makes one linearizable read after the start. Before that, nothing is deleted that the log
-// has to decide on. Nor is it after the host was put back, until operators have signed a plan.
+// has to decide on. Nor is it after the host was put back, until operators have signed a plan,
+// or on a fenced node.
 func (r *Reconciler) boot(ctx context.Context) error {
+	if err := r.node.Fenced(); err != nil {
+		return err
+	}
 	if err := r.node.PutBack(); err != nil {
 		return err
 	}

@@ -43,6 +43,7 @@ func meanings() []meaning {
 		{replog.ErrOutcomeUnknown, api.CodeTimeout,
 			"repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
 		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
+		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hintSecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Of(api.CodeSealed)},
 		{local.ErrNoCluster, api.CodeWrongState, "nodectl cluster init or cluster join, over the node's socket"},
@@ -149,6 +150,8 @@ func (s *Server) Explain(err error) *api.Error {
 	said.Message = api.Plain(said.Message)
 	if errors.Is(err, local.ErrRebuilding) || errors.Is(err, local.ErrDKEKNotImported) {
 		said.Cause = api.CauseRebuilding
+	} else if errors.Is(err, local.ErrFenced) {
+		said.Cause = api.CauseFenced
 	} else if refused != nil || far != nil { // neither the state nor a member can send a cause
 		said.Cause = causes.OfError(said)
 	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.BeingCreated)) {

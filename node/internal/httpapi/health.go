@@ -25,6 +25,8 @@ func (s *Server) Health() api.Health {
 		if errors.Is(err, local.ErrStarting) {
 			h.Cause = api.CauseStarting
 		}
+	case errors.Is(err, local.ErrFenced):
+		h.State, h.Missing, h.Cause = api.StateUnready, api.Plain(err.Error()), api.CauseFenced
 	default:
 		h.State, h.Missing = api.StateUnready, api.Plain(err.Error())
 	}
@@ -38,6 +40,9 @@ func (s *Server) Standing(view *fsm.View) error {
 		return err
 	}
 	if err := n.Err(); err != nil {
+		return err
+	}
+	if err := n.Fenced(); err != nil {
 		return err
 	}
 	m, err := n.Membership()

@@ -305,6 +305,7 @@ var topics = []api.Topic{
 	api.TopicRestore, api.TopicMargin, api.TopicShared, api.TopicReach, api.TopicAddress, api.TopicRemoval, api.TopicReplaced, api.TopicSealed,
 	api.TopicDevice, api.TopicUnready, api.TopicDisk, api.TopicClock, api.TopicCeremony, api.TopicDrill, api.TopicReshare, api.TopicDrillDue,
 	api.TopicWeakKeys, api.TopicCopies, api.TopicEscrow, api.TopicBackup, api.TopicRule, api.TopicWeakness, api.TopicCertificate, api.TopicFormerDevice,
+	api.TopicSecondCluster,
 	api.TopicFormerOperator, api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey, api.TopicKeyClients, api.TopicSnapshot,
 	api.TopicDeletedInUse, api.TopicDeletedByClient, api.TopicClientEnd, api.TopicLogin, api.TopicProtection, api.TopicRebuild,
 }

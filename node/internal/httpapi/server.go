@@ -30,6 +30,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/login"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
+	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
@@ -84,6 +85,7 @@ type Parts struct {
 	Backups *backup.Backups
 	Survey  *survey.Survey
 	Peers   *survey.Peers
+	Fencer  *recovery.Fencer
 	Sinks   *audit.Sinks     // nil: none
 	Logins  *login.Logins    // nil: none
 	Replica *hostlog.Replica // nil: the node has its own log

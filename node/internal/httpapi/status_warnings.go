@@ -50,6 +50,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	if err := s.node.Err(); err != nil {
 		w.add(api.TopicStopped, true, "this node has stopped: %s", api.Plain(err.Error()))
 	}
+	s.secondClusterWarnings(&w)
 	for _, err := range s.lifecycle.Distrust() {
 		w.add(api.TopicRecord, true, "on this node: %s", strings.TrimPrefix(err.Error(), "node: "))
 	}

@@ -257,6 +257,9 @@ func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 	if err := k.node.AuditErr(); err != nil {
 		return nil, replog.NotAppended(err)
 	}
+	if err := k.node.Fenced(); err != nil { // before the device has an object that it could not erase again
+		return nil, replog.NotAppended(err)
+	}
 	m.resumes = k.device.Creations().Begun(m.request, m.from != nil)
 	made, err := k.generate(ctx, m)
 	if err != nil {

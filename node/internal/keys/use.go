@@ -440,6 +440,9 @@ func (k *Keys) isEarly(caller local.Caller) bool {
 // freshFor returns the state by which a caller may use keys: the program that embeds this node may
 // need them for its log.
 func (k *Keys) freshFor(ctx context.Context, caller local.Caller) (*fsm.View, time.Duration, error) {
+	if err := k.node.Fenced(); err != nil { // the host program is exempt from some checks of Fresh, but not from this
+		return nil, 0, err
+	}
 	switch {
 	case caller.Kind != local.CallerSelf:
 		return k.node.Fresh(ctx)

@@ -140,8 +140,11 @@ func tooOld(age, limit time.Duration, why error) error {
 }
 
 // Fresh returns a state that may be acted on, and how old it may be, or
-// [ErrStale].
+// [ErrStale] or [ErrFenced].
 func (n *Node) Fresh(ctx context.Context) (*fsm.View, time.Duration, error) {
+	if err := n.Fenced(); err != nil {
+		return nil, 0, err
+	}
 	view, err := n.Known(ctx)
 	if err != nil {
 		return nil, 0, err

@@ -47,6 +47,7 @@ type Node struct {
 	cancel    context.CancelFunc
 	loops     sync.WaitGroup
 	fatal     atomic.Pointer[error]
+	fenced    atomic.Bool                  // see Fenced
 	stopped   chan struct{}                // closed once, when the node cannot go on
 	whySealed atomic.Pointer[error]        // nil: the node is not sealed
 	seal      atomic.Pointer[secret.Bytes] // changed by FinishReseal

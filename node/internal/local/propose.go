@@ -46,6 +46,9 @@ func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 	if m == nil {
 		return fsm.Result{}, ErrNoCluster
 	}
+	if err := n.Fenced(); err != nil {
+		return fsm.Result{}, replog.NotAppended(err)
+	}
 	encoded, err := fsm.Encode(command)
 	if err != nil {
 		return fsm.Result{}, operr.Wrap(err, "propose")

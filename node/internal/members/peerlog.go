@@ -144,6 +144,9 @@ func (ms *Members) HandleLog(log replog.Log) {
 		if command.Actor.Node != from.ID {
 			return Proposed{}, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node)}
 		}
+		if err := ms.node.Fenced(); err != nil {
+			return Proposed{}, replog.NotAppended(err)
+		}
 		applied, err := log.ProposeHere(ctx, q.Command)
 		if err != nil {
 			return Proposed{}, err

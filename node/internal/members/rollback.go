@@ -187,7 +187,7 @@ func (ms *Members) keepAsking(ctx context.Context, m MemberIdentity, last uint64
 		case err == nil:
 			ms.peerIndexAnswers.note(m.Node)
 			said.err = answer.against(last, m.Addr)
-		case errors.Is(err, transport.ErrRemoved):
+		case errors.Is(err, transport.ErrRemoved) && ms.node.Fenced() == nil: // a fenced node must provide a backup
 			said.err = fmt.Errorf("node: start refused: %w: %s says so. If this node has run since that one was recovered, "+
 				"wipe nothing, and see docs/repair/repair-quorum.md", replog.ErrRemoved, m.Addr)
 		default:

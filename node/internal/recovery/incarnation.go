@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
@@ -41,13 +42,9 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
 		"every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
-	if known := n.View().Index(); known < back.Had {
-		notes = append(notes, fmt.Sprintf("WARNING: this node cannot tell which members were removed after entry %d: "+
-			"check nodectl cluster members afterwards", known))
-	} else if known > back.Had && n.View().Digest() == view.Digest() { // a later entry has replaced the state from before
-		notes = append(notes, "WARNING: this node cannot tell which members were removed after the backup: check nodectl cluster members afterwards")
-	}
-	if about := carryMembers(view, n.View(), statement); about != nil {
+	removedBy, incomplete := collectRemovals(ctx, n)
+	notes = append(notes, incomplete...)
+	if about := carryMembers(view, n.View(), removedBy, statement); about != nil {
 		notes = append(append(notes, about...), holdersNote(view, shares.inForce, statement.Lost))
 	}
 	n.RefreshReports(ctx, n.View())
@@ -70,15 +67,20 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 }
 
 // carryMembers names the backup's members that were removed since as lost. It returns a note for each member that
-// differs in last, the state from before the host was put back.
-func carryMembers(backup, last *fsm.View, s *fsm.RecoverStatement) (notes []string) {
+// differs in last, the state from before the host was put back. removedBy is the result of collectRemovals.
+func carryMembers(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
+	s *fsm.RecoverStatement) (notes []string) {
 	for _, m := range local.MembersByName(backup) {
 		now, stayed := last.Member(m.ID)
-		_, removed := last.Removed(m.ID)
-		switch {
+		witnesses := strings.Join(removedBy[m.ID], ", ")
+		switch removed := witnesses != ""; {
+		case removed && m.ID == s.Node: // a statement cannot declare its own node lost
+			notes = append(notes, fmt.Sprintf("WARNING: %s made this plan, but was removed according to %s: "+
+				"make the plan at another member", m.Name, witnesses))
 		case removed:
 			s.Lost = append(s.Lost, m.ID)
-			notes = append(notes, fmt.Sprintf("%s was removed after the backup, and stays removed, with its share (node %v)", m.Name, m.ID))
+			notes = append(notes, fmt.Sprintf("%s was removed after the backup, and stays removed, with its share "+
+				"(node %v), according to %s", m.Name, m.ID, witnesses))
 		case !stayed: // an earlier restore has lost it, or its removal
 			notes = append(notes, fmt.Sprintf("WARNING: %s is a member again (node %v). If it was stolen or replaced, "+
 				"remove it before any reshare", m.Name, m.ID))

@@ -124,6 +124,9 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 		err = s.noteRecovered(before, r.state.State(), statement)
 	}
 	if err == nil {
+		err = s.prepareFencing(notice{plan.Statement, approvals})
+	}
+	if err == nil {
 		err = s.replaceLog(r.state.State(), statement)
 	}
 	if err != nil {

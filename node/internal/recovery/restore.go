@@ -284,6 +284,9 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := s.noteRecovered(s.others(view), b.Machine.State(), statement); err != nil {
 		return err
 	}
+	if err := s.prepareFencing(notice{plan.Statement, approvals}); err != nil {
+		return err
+	}
 	if err := s.replaceLog(b.Machine.State(), statement); err != nil {
 		return err
 	}

@@ -1,6 +1,6 @@
 // Package recovery changes the log of a node that does not run: after a lost quorum, or to
 // begin again from a backup. It also begins a new incarnation on a host's log that was put
-// back.
+// back, and fences the members that a recovery has declared lost: see [Fencer].
 package recovery
 
 import (

@@ -67,6 +67,9 @@ func (p *Port) usableState(r *http.Request) (*fsm.View, error) {
 	if p.Node.Sealed() != nil {
 		return nil, &api.Error{Code: api.CodeSealed, Message: "this node is sealed or starting", Hint: errBusy.Hint}
 	}
+	if err := p.Node.Fenced(); err != nil {
+		return nil, &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error()), Hint: errBusy.Hint}
+	}
 	if p.Node.IsMember() && p.Node.Err() == nil {
 		if view, _, err := p.Node.Fresh(r.Context()); err == nil {
 			if view.Rebuilding() && p.Node.Decide(r.Context(), view, local.NotRebuilding) != nil {

@@ -126,7 +126,8 @@ type subject struct {
 func diagnose(cluster string, heard []*Witness) []Cause {
 	e := &examination{}
 	e.gather(cluster, heard)
-	if e.findSplit() { // any other advice would fit one of the clusters, and could destroy the other's keys
+	fenced := e.findSecondCluster()
+	if e.findSplit() || fenced { // any other advice would fit one of the clusters, and could destroy the other's keys
 		return e.causes
 	}
 	for _, look := range []func(){
