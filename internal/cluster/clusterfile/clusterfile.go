@@ -14,15 +14,14 @@ import (
 // format is the format number of the files.
 const format = 1
 
-// Write atomically replaces the file at clusterPath+suffix with a value in JSON. The file gets the mode
-// and, if possible, the owner of the cluster file, or 0600 if there is none yet.
+// Write atomically replaces the file at clusterPath+suffix with a value in JSON. The file gets the mode,
+// the ACL and, if possible, the owner of the cluster file, or 0600 if there is none yet.
 func Write[T any](clusterPath, suffix string, value T) error {
 	content, err := json.MarshalIndent(value, "", "  ")
 	if err != nil {
 		return err
 	}
-	cluster, _ := os.Stat(clusterPath) // nil if there is none
-	file, err := atomicfile.Create(beside(clusterPath, suffix), atomicfile.Options{Mode: 0o600, Like: cluster})
+	file, err := atomicfile.Create(beside(clusterPath, suffix), atomicfile.Options{Mode: 0o600, Like: clusterPath})
 	if err != nil {
 		return err
 	}
@@ -46,6 +45,11 @@ func beside(clusterPath, suffix string) string {
 // Has reports whether a list has a member with the ID and the key of m.
 func Has(list []api.Endpoint, m api.Endpoint) bool {
 	return slices.ContainsFunc(list, func(o api.Endpoint) bool { return o.ID == m.ID && o.Fingerprint == m.Fingerprint })
+}
+
+// HasID reports whether a list has a member with the given ID, whatever its key.
+func HasID(list []api.Endpoint, id string) bool {
+	return slices.ContainsFunc(list, func(m api.Endpoint) bool { return m.ID == id })
 }
 
 // Without returns the members of a list that others does not have.

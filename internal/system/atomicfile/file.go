@@ -11,12 +11,16 @@ import (
 	"syscall"
 )
 
+// maxNameInTemporary keeps the name of a temporary file within the 255 bytes that file systems allow.
+const maxNameInTemporary = 220
+
 // Options say how a file is replaced.
 type Options struct {
 	// Mode is that of a new file, before the umask. With 0600 the content is private, and never gets a wider mode.
 	Mode fs.FileMode
-	// Like, if set, gives the owner and the mode, in place of Mode and of the file that is replaced.
-	Like fs.FileInfo
+	// Like is the path of a file whose owner, mode and ACL are used instead of Mode and those of the replaced file.
+	// It is ignored if that file does not exist.
+	Like string
 	// Temporary is a fixed name for the unfinished file, where only one process writes. By default it is random.
 	Temporary string
 }
@@ -27,7 +31,8 @@ type Owner struct{ User, Group int }
 // File is the next content of a file. It lies beside that file until Commit.
 type File struct {
 	*handle
-	target string
+	path   string // as the caller passed it
+	target string // path with its symbolic links resolved
 }
 
 // Create begins to replace the file that path leads to: see [Resolve]. The caller defers Discard.
@@ -41,25 +46,26 @@ func Create(path string, o Options) (*File, error) {
 		return nil, &fs.PathError{Op: "replace", Path: path, Err: errors.New("not a regular file")}
 	}
 	folder, name := filepath.Split(target)
+	name = strings.ToValidUTF8(name[:min(len(name), maxNameInTemporary)], "")
 	beside := folder + cmp.Or(o.Temporary, "."+name+"."+rand.Text()+".new")
 	if o.Temporary != "" {
 		syscall.Unlink(beside) // left by a crash
 	}
 	file, err := openFile(beside, os.O_RDWR|os.O_CREATE|os.O_EXCL, o.Mode)
 	if err != nil {
-		return nil, err
+		return nil, explainCreate(path, target, err)
 	}
-	f := &File{file, target}
-	if o.Like != nil {
-		f.giveTo(OwnerOf(o.Like))
-		f.Chmod(o.Like.Mode().Perm()) // fails only on disks without modes
+	f := &File{file, path, target}
+	if like, err := os.Stat(o.Like); err == nil {
+		f.giveTo(OwnerOf(like))
+		f.setAccess(o.Like, like.Mode().Perm())
 	} else if old != nil {
 		f.inherit(old, o.Mode&0o077 == 0)
 	}
 	return f, nil
 }
 
-// inherit takes over the owner and the mode of the old file, where that is possible and safe.
+// inherit takes over the owner, the mode and the ACL of the old file, where that is possible and safe.
 func (f *File) inherit(old fs.FileInfo, private bool) {
 	owner, mode := OwnerOf(old), old.Mode().Perm()
 	shared := fs.ModeSticky // the bits of a folder in which another user may have made the file in order to get ours
@@ -75,8 +81,20 @@ func (f *File) inherit(old fs.FileInfo, private bool) {
 	fromMktemp := old.Size() == 0 && mode == 0o600 // nobody has chosen that mode
 	// Under another owner, a narrow mode would lock the file's readers out.
 	if kept := f.giveTo(owner); (kept || mode&0o004 != 0) && !fromMktemp {
-		f.Chmod(mode)
+		f.setAccess(f.target, mode)
 	}
+}
+
+// setAccess sets the mode, and copies the ACL of the file at source.
+//
+// If a file has an ACL, the group bits of its mode are the ACL's mask, which limits all named users and groups.
+// Without the ACL, the same bits would grant access to the file's group, so they are cleared if the copy fails. A mode
+// without group and other bits disables an ACL, which is therefore never copied to a private file.
+func (f *File) setAccess(source string, mode fs.FileMode) {
+	if mode&0o077 != 0 && f.copyACL(source) != nil {
+		mode &^= 0o070
+	}
+	f.Chmod(mode) // fails only on file systems without modes
 }
 
 // giveTo sets the group separately, since its members may do that. It reports whether both are set.
@@ -92,7 +110,7 @@ func (f *File) Commit() error {
 	if err := errors.Join(f.Sync(), f.Close()); err != nil {
 		return err
 	}
-	return renameFile(f.Name(), f.target)
+	return explainRename(f.path, f.target, renameFile(f.Name(), f.target))
 }
 
 // Discard removes the file, unless it was committed.

@@ -1,5 +1,6 @@
-// Package atomicfile replaces files so that they keep their symbolic link, owner and mode, and a crash leaves either
-// the old content or the new one. Programs outside this module cannot import it.
+// Package atomicfile replaces files so that they keep their symbolic link, owner, mode and (on Linux) ACL, and a crash
+// leaves either the old content or the new one. It never overwrites a regular file in place: if a temporary file cannot
+// be renamed over it, the error is a [BlockedError]. Programs outside this module cannot import it.
 package atomicfile
 
 import (

@@ -98,6 +98,7 @@ func (a *App) HintFor(err error) string {
 	var pin *client.PinError
 	var doubtful *client.OutcomeUnknownError
 	var unsigned *client.SSHAgentError
+	var blocked *atomicfile.BlockedError
 	switch {
 	case errors.As(err, &doubtful) && a.repeatable:
 		return "repeat the command with --request-id " + doubtful.Request + ": the change is made once, even if this try has succeeded"
@@ -105,6 +106,8 @@ func (a *App) HintFor(err error) string {
 		return "look at what became of it before repeating it"
 	case errors.As(err, &known):
 		return known.Hint
+	case errors.As(err, &blocked):
+		return blocked.Hint
 	case errors.As(err, &unsigned):
 		return unsigned.Hint
 	case errors.As(err, &wrong):

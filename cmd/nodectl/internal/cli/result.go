@@ -6,7 +6,6 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"syscall"
 
 	"golang.org/x/term"
 
@@ -62,7 +61,7 @@ func (a *App) Give(out string, r Result) error {
 	return nil
 }
 
-// warnOfLostAccess warns if a replaced file could not keep its owner or its mode.
+// warnOfLostAccess warns if a replaced file could not keep its owner, its mode or its hard links.
 func (a *App) warnOfLostAccess(path string, old fs.FileInfo) {
 	now, err := os.Stat(path)
 	if old == nil || err != nil {
@@ -72,6 +71,9 @@ func (a *App) warnOfLostAccess(path string, old fs.FileInfo) {
 		a.Say("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it",
 			path, was.User, was.Group, old.Mode().Perm(), is.User, is.Group, now.Mode().Perm())
 	}
+	if !os.SameFile(old, now) && atomicfile.HardLinks(old) > 1 {
+		a.Say("warning: %s had other hard links, which still have the old content: use symbolic links instead", path)
+	}
 }
 
 // WriteOut is [atomicfile.WriteOutput] with hints.
@@ -80,7 +82,7 @@ func WriteOut(path string, content []byte, mode fs.FileMode) error {
 	var at *fs.PathError // names the temporary file
 	if errors.As(err, &at) {
 		err = fmt.Errorf("write %s: %w", path, at.Err)
-		if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS) {
+		if errors.Is(err, fs.ErrNotExist) {
 			err = Hint("its folder must be there, and be yours to write to", err)
 		}
 	}
