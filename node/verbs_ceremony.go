@@ -122,7 +122,7 @@ func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) (
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return n.ceremonies.EscrowFile(ctx, id, name)
+	return n.ceremonies.EscrowFile(ctx, n.local.Self(), id, name)
 }
 
 // EscrowWritten records that a person's file is on this node's machine: written, synced
@@ -154,7 +154,7 @@ func (n *Node) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID
 	if _, err := n.local.Membership(); err != nil {
 		return fsm.CeremonyID{}, nil, err
 	}
-	return n.ceremonies.ExportShare(ctx, key)
+	return n.ceremonies.ExportShare(ctx, n.local.Self(), key)
 }
 
 // ShareWritten records that the file which this node released in a ceremony is on its

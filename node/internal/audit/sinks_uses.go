@@ -68,6 +68,11 @@ func (s *Sinks) addUse(use local.AuditedUse, origin string) bool {
 	if use.Login {
 		r.Action, r.Target = "client.login", use.Caller.Name
 	}
+	if f := use.Fetch; f != nil {
+		r.Action, r.Target = f.Action, f.Owner
+		detail := subject.Append(nil, subject.Fact{Name: "ceremony", Value: f.Ceremony.String()})
+		r.Detail = string(subject.Append(detail, subject.Fact{Name: "file", Value: dkek.Hash(f.SHA256).String()}))
+	}
 	if use.Caller.Fingerprint != (dkek.Fingerprint{}) {
 		r.Actor = use.Caller.Fingerprint.String()
 	}

@@ -228,7 +228,9 @@ func (c *Ceremonies) hasDealtTo(a *approval.Approved, sharing *dkek.Sharing) (*d
 }
 
 // EscrowFile is Node.EscrowFile.
-func (c *Ceremonies) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) ([]byte, error) {
+func (c *Ceremonies) EscrowFile(
+	ctx context.Context, caller local.Caller, id fsm.CeremonyID, name string,
+) ([]byte, error) {
 	view, err := c.node.Consistent(ctx)
 	if err != nil {
 		return nil, err
@@ -254,7 +256,11 @@ func (c *Ceremonies) EscrowFile(ctx context.Context, id fsm.CeremonyID, name str
 			return nil, err
 		}
 	}
-	return file.Encode()
+	content, err := file.Encode()
+	if err != nil {
+		return nil, err
+	}
+	return c.auditFetch(ctx, caller, "escrow.fetch", name, id, content)
 }
 
 // askForPart asks one dealer for what it encrypts to a person.

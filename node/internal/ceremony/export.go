@@ -46,7 +46,9 @@ func (c *Ceremonies) OpenExport(ctx context.Context, options Options) (*Info, er
 }
 
 // ExportShare is Node.ExportShare.
-func (c *Ceremonies) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID, []byte, error) {
+func (c *Ceremonies) ExportShare(
+	ctx context.Context, caller local.Caller, key *hsm.Secret,
+) (fsm.CeremonyID, []byte, error) {
 	if key.Len() != keyblob.ShareKeySize {
 		return fsm.CeremonyID{}, nil, &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("a share key has %d bytes", keyblob.ShareKeySize)}
 	}
@@ -77,9 +79,11 @@ func (c *Ceremonies) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.Cere
 	}
 	defer partial.Wipe()
 	file, err := keyblob.SealShareWith(key, partial)
-	if err == nil {
-		c.node.Logger().Info("ceremony: share released into a file", "ceremony", id)
+	if err != nil {
+		return id, nil, err
 	}
+	c.node.Logger().Info("ceremony: share released into a file", "ceremony", id)
+	file, err = c.auditFetch(ctx, caller, "share.fetch", c.node.Name(), id, file)
 	return id, file, err
 }
 

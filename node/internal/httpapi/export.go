@@ -29,7 +29,7 @@ func openExport(ctx context.Context, r *request, q *api.ExportDKEKRequest) (api.
 }
 
 func exportShare(ctx context.Context, r *request, secrets []*secret.Bytes) (api.ShareFile, error) {
-	id, file, err := r.server.ceremonies.ExportShare(ctx, secrets[0])
+	id, file, err := r.server.ceremonies.ExportShare(ctx, r.asCaller(), secrets[0])
 	if err != nil {
 		return api.ShareFile{}, err
 	}

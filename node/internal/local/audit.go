@@ -36,6 +36,16 @@ type AuditedUse struct {
 	Login   bool     // it is a login, which has no key and no verb
 	Reason  string   // as the caller gave it
 	Outcome api.Code // empty: done
+
+	Fetch *FetchedFile // set if the record is about a file instead of a key
+}
+
+// FetchedFile describes an escrow file or a share file that a node returns to a caller.
+type FetchedFile struct {
+	Action   string // "escrow.fetch" or "share.fetch"
+	Owner    string // the person or the node whose share is in the file
+	Ceremony fsm.CeremonyID
+	SHA256   [32]byte
 }
 
 // Origin is what the record of a use says about a request to the Transit port.
