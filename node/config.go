@@ -95,6 +95,9 @@ type Config struct {
 	// start. Without a copy elsewhere, the loss of the machine is the loss of everything
 	// that the node has sealed.
 	SealCopyWanted bool
+	// SettingDigests is reported unchanged in the status on the socket. nodectl uses it to detect that a node was
+	// started with other settings than those in its configuration file. Other programs can leave it nil.
+	SettingDigests map[string]string
 	// Replica lets the node use the log of the program that embeds it, instead of
 	// its own Raft group.
 	Replica *Replica

@@ -216,6 +216,9 @@ type NodeStatus struct {
 	// SealCopyChecked is when the node last found that a copy of its seal secret was right;
 	// null if never.
 	SealCopyChecked *time.Time `json:"seal_copy_checked,omitempty"`
+	// SettingDigests maps the name of each setting with which nodectl started the node to a short digest of its value.
+	// It is only reported on the node's socket, and not by releases up to 0.5.0.
+	SettingDigests map[string]string `json:"setting_digests,omitempty"`
 }
 
 // Disk says how much room a disk has, in bytes.

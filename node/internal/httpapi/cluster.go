@@ -65,7 +65,11 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 	if r.refreshAnyView(ctx) != nil {
 		r.view = r.node.View()
 	}
-	return r.server.Status(ctx, r.view, r.fresh), nil
+	status := r.server.Status(ctx, r.view, r.fresh)
+	if r.caller.Role == api.Socket {
+		status.Node.SettingDigests = r.server.settings.Digests
+	}
+	return status, nil
 }
 
 func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitResponse, error) {

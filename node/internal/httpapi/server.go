@@ -109,6 +109,8 @@ type Lifecycle interface {
 type Settings struct {
 	Dir    string // the data folder; empty in memory
 	Socket string // the path of the socket for local administration; empty for none
+
+	Digests map[string]string // see [api.NodeStatus.SettingDigests]
 }
 
 func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Parts) *Server {

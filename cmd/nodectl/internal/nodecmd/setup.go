@@ -47,7 +47,8 @@ node replace.
 The node enters a cluster only by a plan that these operators approve: those of
 --operator for a new cluster, or those in the file of --cluster. It forgets them if
 it restarts before that. Then, or after an interruption, run this command again. It
-overwrites no configuration, seal secret or device.
+overwrites no configuration, seal secret or device. If the waiting node runs with
+other settings than those configured, the command fails: stop the node first.
 
 Each setting of nodectl run is a flag here. Under systemd, a TPM keeps the seal
 secret. Without one it is entered after each start, unless --seal-source names a
@@ -77,7 +78,7 @@ or else as a background process.`,
 	f.StringVar(&s.configPath, "config", serviceConfig, "YAML `FILE` to write, or to use if it exists")
 	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service, and returns")
 	f.StringVar(&s.settingsFrom, "settings-from", "",
-		"another node's configuration `FILE`, whose settings for audit, Transit, JWTs and round-trip are the defaults")
+		"another node's configuration `FILE`, whose settings are the defaults, except those specific to its machine")
 	s.cfg.Add(c)
 	f.Lookup("seal-source").Usage = "where the node gets its seal secret: `SOURCE` is credential:seal (the TPM), " +
 		"file:PATH or prompt; by default the TPM if there is one, else prompt"

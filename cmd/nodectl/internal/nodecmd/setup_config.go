@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"net"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -28,59 +27,41 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 	if s.service, err = findService(s.configPath, s.startCommand); err != nil {
 		return err
 	}
-	shared, err := s.sharedSettings(ctx)
+	other, err := s.readOtherSettings(ctx)
 	if err != nil {
 		return fmt.Errorf("--settings-from: %w", err)
 	}
 	if s.newConfig = cli.Unwritten(s.configPath); s.newConfig {
 		defaults := s.defaults()
-		maps.Copy(defaults, shared)
-		return s.cfg.Load(ctx, c, func(name string) string { return cmp.Or(s.app.Getenv(name), defaults[name]) }, "")
+		maps.Copy(defaults, s.copiedSettings(other))
+		err = s.cfg.Load(ctx, c, func(name string) string { return cmp.Or(s.app.Getenv(name), defaults[name]) }, "")
+	} else {
+		err = s.loadExistingConfig(ctx, c, other)
 	}
+	if err == nil {
+		s.warnOfUncopiedSettings(c, other)
+	}
+	return err
+}
+
+// loadExistingConfig reads the configuration file. It returns an error if the file contradicts a flag, or is missing
+// a required setting that is among other, the settings of --settings-from.
+func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, other map[string]string) error {
 	var present settings.Config
 	if err := present.Load(ctx, &cobra.Command{}, s.app.Getenv, s.configPath); err != nil {
 		return err
 	}
 	for _, setting := range present.Settings() {
 		if flag := c.Flags().Lookup(setting.Name); flag.Changed && flag.Value.String() != setting.Value() {
-			return cli.Hint("leave out --"+flag.Name+", or edit the file: it is never overwritten",
+			return cli.Hint("leave out --"+flag.Name+", or edit the file and restart the node: it is never overwritten",
 				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, present.Shown()[flag.Name]))
-		} else if shared[setting.Variable()] != "" && setting.Value() == "" {
+		} else if setting.Scope == settings.Required && other[setting.Name] != "" && setting.Value() == "" {
 			return cli.Hint("edit the file, and restart the node if it runs: the file is never overwritten",
 				fmt.Errorf("%s exists without %s, which --settings-from has", s.configPath, setting.Name))
 		}
 	}
 	s.cfg = present
 	return nil
-}
-
-// sharedSettings returns the settings of --settings-from that all nodes should have, by the names of their variables.
-func (s *setup) sharedSettings(ctx context.Context) (map[string]string, error) {
-	if s.settingsFrom == "" {
-		return nil, nil
-	}
-	content, err := cli.ReadFile(ctx, s.settingsFrom, settings.MaxFile, "give a copy of another node's config.yaml")
-	if err != nil {
-		return nil, err
-	}
-	other, err := s.cfg.Parse(content)
-	if err != nil {
-		return nil, err
-	}
-	// Where the other node serves Transit at its own address, this one does so too.
-	host, port, _ := net.SplitHostPort(other["transit-listen"])
-	otherHost, _, _ := net.SplitHostPort(other["listen"])
-	if own, _, _ := net.SplitHostPort(s.cfg.Listen); own != "" && host != "" && host == otherHost {
-		other["transit-listen"] = net.JoinHostPort(own, port)
-	}
-	shared := map[string]string{}
-	for _, name := range []string{
-		"audit-required", "audit-best-effort", "audit-keep", "round-trip",
-		"transit-listen", "api-cert", "api-cert-key", "jwks-hosts", "jwks-ca",
-	} {
-		shared[settings.Setting{Name: name}.Variable()] = other[name]
-	}
-	return shared, nil
 }
 
 // defaults returns those that differ from the defaults of nodectl run, by the names of their variables.

@@ -7,8 +7,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/spf13/cobra"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func TestTheDropInHasWhatTheNodeNeeds(t *testing.T) {
@@ -51,8 +54,51 @@ func TestTransitIsCarriedOverToTheNewAddress(t *testing.T) {
 		if err := os.WriteFile(s.settingsFrom, fmt.Appendf(nil, "listen: a:1\ntransit-listen: %q", theirs), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if got, err := s.sharedSettings(t.Context()); got["KEYCUSTODIAN_TRANSIT_LISTEN"] != want {
+		if got, err := s.readOtherSettings(t.Context()); got["transit-listen"] != want {
 			t.Errorf("%s: %v, %v", theirs, got, err)
+		}
+	}
+}
+
+func TestEverySettingIsCopiedOrListed(t *testing.T) {
+	const value = "127.0.0.1:0"
+	for i, setting := range new(settings.Config).Settings() {
+		if setting.Scope == 0 {
+			t.Errorf("%s has no scope", setting.Name)
+		}
+		var messages strings.Builder
+		s, command := setup{app: &cli.App{Streams: cli.Streams{Err: &messages}}}, &cobra.Command{}
+		s.cfg.Add(command)
+		other := map[string]string{setting.Name: value}
+		// Value.Set does not mark the flag as changed.
+		if err := command.Flags().Lookup(setting.Name).Value.Set(s.copiedSettings(other)[setting.Variable()]); err != nil {
+			t.Fatal(err)
+		}
+		s.warnOfUncopiedSettings(command, other)
+		copied, listed := s.cfg.Settings()[i].Value() == value, strings.Contains(messages.String(), setting.Name)
+		if copied == listed || listed != (setting.Scope == settings.PerNode) {
+			t.Errorf("%s: copied: %v, listed: %v", setting.Name, copied, listed)
+		}
+	}
+}
+
+func TestEverySettingIsComparedWithTheRunningNode(t *testing.T) {
+	started := settings.Config{Name: "a"}
+	for _, setting := range started.Settings() {
+		var messages strings.Builder
+		s, command := setup{app: &cli.App{Streams: cli.Streams{Err: &messages}}}, &cobra.Command{}
+		s.cfg.Add(command)
+		s.cfg.Name = started.Name
+		if err := command.Flags().Set(setting.Name, "edited"); err != nil {
+			t.Fatal(err)
+		}
+		status := api.Status{Node: api.NodeStatus{SettingDigests: started.Digests()}}
+		if err := s.checkRunningSettings(status); err == nil || !strings.HasSuffix(err.Error(), ": "+setting.Name) {
+			t.Errorf("%s, at a waiting node: %v", setting.Name, err)
+		}
+		status.Cluster.ID = "c"
+		if err := s.checkRunningSettings(status); err != nil || !strings.Contains(messages.String(), setting.Name) {
+			t.Errorf("%s, at a member: %v, and the messages are %q", setting.Name, err, &messages)
 		}
 	}
 }

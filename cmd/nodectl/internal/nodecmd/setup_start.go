@@ -156,7 +156,10 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 			s.app.Say("warning: %s is on the disk that holds the node's data, which it decrypts", path)
 		}
 	}
-	return s.unsealed(ctx)
+	if status, err = s.unsealed(ctx); err != nil {
+		return status, err
+	}
+	return status, s.checkRunningSettings(status) // a sealed node does not know whether it is a member
 }
 
 // prepare lets a node that is in no cluster follow a plan of the operators.

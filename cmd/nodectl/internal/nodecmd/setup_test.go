@@ -37,6 +37,8 @@ func TestMain(m *testing.M) {
 
 func TestNodeSetup(t *testing.T) { runScripts(t, "refusals", "again", "prompt", "replacement") }
 
+func TestNodeSetupDropsNoSetting(t *testing.T) { runScripts(t, "edited", "copied") }
+
 func TestNodeSetupAsksTheNodeAboutItsSink(t *testing.T) {
 	testtier.Programs(t, "unshare")
 	testtier.Root(t)

@@ -4,6 +4,8 @@ package settings
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -62,59 +64,76 @@ type Config struct {
 type Setting struct {
 	Name, Otherwise, help string
 	value                 *string
+	Scope                 Scope
 }
+
+// Scope determines whether node setup --settings-from copies a setting from another node.
+type Scope int
+
+const (
+	// PerNode settings identify one machine or name its resources, and are never copied.
+	PerNode Scope = iota + 1
+	// Preferred settings are copied if possible. A node without them gets a warning.
+	Preferred
+	// Required settings are those on which the cluster or its clients rely. A node without them is refused.
+	Required
+)
 
 // Settings lists all settings with their defaults and help, each bound to its field of c.
 func (c *Config) Settings() []Setting {
 	return []Setting{
-		{"name", "", "`NAME` of the node, unique in the cluster; by default the host's name", &c.Name},
-		{"dir", "/var/lib/keycustodian", "data `FOLDER`, mode 0700", &c.Dir},
-		{"listen", ":7400", "`ADDRESS` to listen on, for nodes and the API", &c.Listen},
+		{"name", "", "`NAME` of the node, unique in the cluster; by default the host's name", &c.Name, PerNode},
+		{"dir", "/var/lib/keycustodian", "data `FOLDER`, mode 0700", &c.Dir, PerNode},
+		{"listen", ":7400", "`ADDRESS` to listen on, for nodes and the API", &c.Listen, PerNode},
 		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; by default taken from listen",
-			&c.Advertise},
+			&c.Advertise, PerNode},
 		{"peers", "", "`ADDRESSES` at which other members may be now, HOST:PORT with commas between them: " +
-			"the node asks there if it does not find all members by itself", &c.Peers},
+			"the node asks there if it does not find all members by itself", &c.Peers, PerNode},
 		{"round-trip", "", "greatest round trip between two members, a `DURATION` of 200ms to 1s from which the timeouts follow; " +
-			"the same at all members; by default 200ms", &c.RoundTrip},
+			"the same at all members; by default 200ms", &c.RoundTrip, Required},
 		{"api-listen", "",
-			"`ADDRESS` of a separate listener for the API; otherwise the API uses the address of listen", &c.APIListen},
+			"`ADDRESS` of a separate listener for the API; otherwise the API uses the address of listen",
+			&c.APIListen, PerNode},
 		{"device", "", "device `URI`; by default soft: in the data folder, under the seal secret of the node",
-			&c.Device},
+			&c.Device, PerNode},
 		{"scratch", "",
 			"device `URI` of a token that is erased each time shares are verified; needed where device is hardware, " +
-				"see docs/tasks/backups.md#run-a-drill", &c.Scratch},
+				"see docs/tasks/backups.md#run-a-drill", &c.Scratch, PerNode},
 		{"drill-every", "",
 			"`DURATION` after the last successful drill at which this node opens the next one, for " +
-				"operators to approve; otherwise it opens none", &c.DrillEvery},
+				"operators to approve; otherwise it opens none", &c.DrillEvery, Preferred},
 		{"seal-source", "prompt",
-			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for seal enter)", &c.SealSource},
-		{"socket", "", "`PATH` of the unix socket; by default socket in the data folder", &c.Socket},
-		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed", &c.APICert},
-		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey},
+			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for seal enter)",
+			&c.SealSource, PerNode},
+		{"socket", "", "`PATH` of the unix socket; by default socket in the data folder", &c.Socket, PerNode},
+		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed",
+			&c.APICert, Required},
+		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey, Required},
 		{"transit-listen", "", "`ADDRESS` at which the node serves Vault's Transit API to clients with a token; " +
-			"needs api-cert, see docs/integration/transit.md", &c.TransitListen},
+			"needs api-cert, see docs/integration/transit.md", &c.TransitListen, Required},
 		{"jwks-hosts", "", "`HOSTS` from which the node may fetch the keys of JWT issuers, " +
-			"HOST or HOST:PORT with commas between them; by default none", &c.JWKSHosts},
+			"HOST or HOST:PORT with commas between them; by default none", &c.JWKSHosts, Required},
 		{"jwks-ca", "", "PEM `FILE` of the authorities that certify jwks-hosts; by default those of the system",
-			&c.JWKSCA},
+			&c.JWKSCA, Required},
 		{"health-listen", "", "`ADDRESS` for liveness and readiness probes in plain HTTP, " +
-			"which answers even while the node is sealed", &c.HealthListen},
+			"which answers even while the node is sealed", &c.HealthListen, Preferred},
 		{"backup-dir", "",
 			"`FOLDER` into which the node writes backups of the cluster, best on another disk; otherwise it " +
-				"writes none", &c.Backups.Dir},
-		{"backup-every", "", "`DURATION` between two backups; by default 1d", &c.Backups.Every},
-		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; by default 30", &c.Backups.Keep},
+				"writes none", &c.Backups.Dir, PerNode},
+		{"backup-every", "", "`DURATION` between two backups; by default 1d", &c.Backups.Every, Preferred},
+		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; by default 30", &c.Backups.Keep, Preferred},
 		{auditRequired, "",
 			"`URLS` of audit sinks, comma separated, that must record each key operation and " +
 				"change before it succeeds: " +
-				"file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/tasks/audit.md", &c.AuditRequired},
-		{auditBestEffort, "", "`URLS` of audit sinks that never delay an operation", &c.AuditBestEffort},
+				"file:/PATH, syslog:, syslog+tls://HOST, https://HOST/PATH and others, see docs/tasks/audit.md",
+			&c.AuditRequired, Required},
+		{auditBestEffort, "", "`URLS` of audit sinks that never delay an operation", &c.AuditBestEffort, Required},
 		{"audit-keep", "",
 			"`DURATION` for which records of changes stay in the data folder, 1d at least; by default for ever",
-			&c.AuditKeep},
-		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile},
-		{"log-level", "info", "`LEVEL`: debug, info, warn or error", &c.LogLevel},
-		{"log-format", "text", "`FORMAT`: text or json", &c.LogFormat},
+			&c.AuditKeep, Required},
+		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile, PerNode},
+		{"log-level", "info", "`LEVEL`: debug, info, warn or error", &c.LogLevel, Preferred},
+		{"log-format", "text", "`FORMAT`: text or json", &c.LogFormat, Preferred},
 	}
 }
 
@@ -136,6 +155,19 @@ func (s Setting) Variable() string {
 
 // Value is what the setting is set to.
 func (s Setting) Value() string { return *s.value }
+
+// Digests returns a digest of each setting that has a value, by name. Values can contain secrets, such as the path of a
+// webhook. A digest of 32 bits is enough to detect a change, and too short to identify a secret.
+func (c *Config) Digests() map[string]string {
+	digests := map[string]string{}
+	for _, s := range c.Settings() {
+		if s.Value() != "" {
+			sum := sha256.Sum256([]byte(s.Name + "=" + s.Value()))
+			digests[s.Name] = hex.EncodeToString(sum[:4])
+		}
+	}
+	return digests
+}
 
 // YAML returns a configuration file with all settings that have a value.
 func (c *Config) YAML() (content []byte, err error) {

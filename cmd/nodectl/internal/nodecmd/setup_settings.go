@@ -1,0 +1,117 @@
+package nodecmd
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// readOtherSettings returns the settings in the file of --settings-from by name, or nil without that flag. Where the
+// other node has a further port at its own address, the result has that port at this node's address.
+func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error) {
+	if s.settingsFrom == "" {
+		return nil, nil
+	}
+	content, err := cli.ReadFile(ctx, s.settingsFrom, settings.MaxFile, "give a copy of another node's config.yaml")
+	if err != nil {
+		return nil, err
+	}
+	other, err := s.cfg.Parse(content)
+	if err != nil {
+		return nil, err
+	}
+	ownHost, _, _ := net.SplitHostPort(s.cfg.Listen)
+	otherHost, _, _ := net.SplitHostPort(other["listen"])
+	for name, value := range other {
+		host, port, _ := net.SplitHostPort(value)
+		atOwnAddress := isFurtherPort(name) && host != "" && host == otherHost
+		if atOwnAddress && ownHost != "" {
+			other[name] = net.JoinHostPort(ownHost, port)
+		}
+	}
+	return other, nil
+}
+
+// isFurtherPort reports whether a setting is an address that the node listens on in addition to that of listen.
+func isFurtherPort(name string) bool { return strings.HasSuffix(name, "-listen") }
+
+// copiedSettings returns the settings of another node that a new configuration copies, by the names of their variables.
+func (s *setup) copiedSettings(other map[string]string) map[string]string {
+	copied := map[string]string{}
+	for _, setting := range s.cfg.Settings() {
+		value := other[setting.Name]
+		if value == "" || setting.Scope == settings.PerNode {
+			continue
+		}
+		if setting.Scope == settings.Preferred && isFurtherPort(setting.Name) && !canListen(value) {
+			continue // the address belongs to the other machine, or both nodes run on this one
+		}
+		copied[setting.Variable()] = value
+	}
+	return copied
+}
+
+func canListen(address string) bool {
+	listener, err := net.Listen("tcp", address)
+	if err == nil {
+		listener.Close()
+	}
+	return err == nil
+}
+
+// warnOfUncopiedSettings lists the settings in which this node differs from other, unless a flag has set them.
+func (s *setup) warnOfUncopiedSettings(c *cobra.Command, other map[string]string) {
+	var names []string
+	for _, setting := range s.cfg.Settings() {
+		value := strings.TrimSpace(other[setting.Name])
+		if value != "" && value != setting.Value() && !c.Flags().Changed(setting.Name) {
+			names = append(names, setting.Name)
+		}
+	}
+	if len(names) > 0 {
+		s.app.Say("warning: these settings were not copied from %s: %s. If this node needs them, set them in %s",
+			s.settingsFrom, strings.Join(names, ", "), s.configPath)
+	}
+}
+
+// checkRunningSettings compares the configuration with the settings that the running node was started with.
+//
+// It returns an error if a node that is not a member yet runs without a configured value, because the node would enter
+// the cluster without it. Other differences are warnings: a member's restart has to be planned, and a service manager
+// may add settings of its own.
+func (s *setup) checkRunningSettings(status api.Status) error {
+	running, configured := status.Node.SettingDigests, s.cfg.Digests()
+	if running == nil {
+		s.app.Say("warning: the running node does not report its settings: restart it if you have changed them")
+		return nil
+	}
+	var names []string
+	var valueIgnored bool
+	for _, setting := range s.cfg.Settings() {
+		if running[setting.Name] != configured[setting.Name] {
+			names = append(names, setting.Name)
+			valueIgnored = valueIgnored || setting.Value() != setting.Otherwise
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	err := fmt.Errorf("the node runs with other settings than those configured: %s", strings.Join(names, ", "))
+	if !valueIgnored || status.Cluster.ID != "" {
+		s.app.Say("warning: %v. Restart the node to apply %s", err, s.configPath)
+		return nil
+	}
+	stop := "stop the node"
+	if s.service.systemd {
+		stop = "run systemctl stop " + serviceName
+	}
+	return cli.Hint(stop+", and repeat this command; if the difference remains, check the service's flags and "+
+		"KEYCUSTODIAN_ variables, which override the file", err)
+}
