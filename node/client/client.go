@@ -229,7 +229,7 @@ func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLa
 // is refreshing [Config].File, Close first waits for that, which gives up after five seconds.
 func (c *Client) Close() {
 	if c.inProcess == nil {
-		c.refresher.wait(c.writesFile)
+		c.refresher.wait(c.file != "")
 		c.closeIdle()
 	}
 }

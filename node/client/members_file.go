@@ -81,7 +81,7 @@ func (c *Client) loadNewerFile() {
 // saveFile stores the client's members after a refresh, in which they were confirmed or not. An operator
 // may use the same file, so it first records what that operator still has to check.
 func (c *Client) saveFile(confirmed bool) error {
-	if !c.writesFile {
+	if c.file == "" || (!c.writesFile && !confirmed) {
 		return nil
 	}
 	defer clusterfile.Lock(c.file)()
@@ -93,6 +93,9 @@ func (c *Client) saveFile(confirmed bool) error {
 	pending, err := clusterfile.ReadPending(c.file, file.Cluster)
 	if err != nil {
 		return err
+	}
+	if !c.writesFile {
+		return c.dropRemoved(file, pending, own.Cluster)
 	}
 	if !confirmed && !file.Cluster.OlderThan(own.Cluster) { // keep what other programs have stored
 		own = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}.add(own.Unconfirmed)
@@ -117,5 +120,31 @@ func (c *Client) saveFile(confirmed bool) error {
 		return nil
 	}
 	file.Cluster = own.Cluster
+	return file.Write(c.file)
+}
+
+// dropRemoved removes the members that are missing from a confirmed list from an operator's cluster file, so that no
+// later command trusts their keys. It adds no member, and records the removed ones as dropped: the operator must
+// acknowledge their removal before signing anything that depends on the members. The caller holds the file's lock.
+func (c *Client) dropRemoved(file *ClusterFile, pending clusterfile.Pending, confirmed api.Cluster) error {
+	isRemoved := func(m api.Endpoint) bool { return !clusterfile.HasID(confirmed.Members, m.ID) }
+	previous, next := file.Cluster, confirmed
+	next.Members = slices.DeleteFunc(slices.Clone(previous.Members), isRemoved)
+	removed := clusterfile.Without(previous.Members, next.Members)
+	if len(removed) == 0 || len(next.Members) == 0 { // a file without members could not be read
+		return nil
+	}
+	if err := clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.Accepted(c.file, previous)); err != nil {
+		return err
+	}
+	pending.Dropped = append(clusterfile.Without(pending.Dropped, removed), removed...)
+	pending.Unconfirmed = slices.DeleteFunc(clusterfile.Without(pending.Unconfirmed, confirmed.Members), isRemoved)
+	// The file gets the version of the confirmed list without its new members. The previous version makes the next
+	// program refresh, and learn of them.
+	pending.Announced = previous.Version()
+	if err := pending.Write(c.file, next); err != nil {
+		return err
+	}
+	file.Cluster = next
 	return file.Write(c.file)
 }

@@ -16,12 +16,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Members returns the members in the cluster file.
+// Members returns the members in the cluster file. For a file with operators, it includes the members that were dropped
+// automatically, until the operator acknowledges their removal. A malicious leader can really remove honest members,
+// so plans and ceremonies must still be compared with those.
 func (s *Store) Members() []api.Endpoint {
 	if s.File == nil {
 		return nil
 	}
-	return s.File.Cluster.Members
+	members := slices.Clip(s.File.Cluster.Members)
+	if s.File.Operators == nil {
+		return members
+	}
+	pending, _ := s.pending(s.File.Cluster) // Save reports the error before anything is signed
+	for _, dropped := range pending.Dropped {
+		if !clusterfile.HasID(members, dropped.ID) {
+			members = append(members, dropped)
+		}
+	}
+	return members
 }
 
 // Member refreshes the members, and finds one by [FindMember]. Without a cluster file it believes the node's list.
@@ -140,7 +152,7 @@ func (s *Store) readAccepted(cluster api.Cluster) []api.Endpoint {
 
 func (s *Store) writeAccepted(members []api.Endpoint) error {
 	if s.Path != "" {
-		return clusterfile.WriteAccepted(s.Path, s.File.Cluster.ID, members)
+		return s.persist(func() error { return clusterfile.WriteAccepted(s.Path, s.File.Cluster.ID, members) })
 	}
 	s.accepted = append([]api.Endpoint{}, members...)
 	return nil

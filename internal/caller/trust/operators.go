@@ -58,7 +58,7 @@ func (s *Store) saveOperators() error {
 		return nil
 	}
 	stored.Operators = s.File.Operators
-	return stored.Write(s.Path)
+	return s.persist(func() error { return stored.Write(s.Path) })
 }
 
 // whatChanged says what is new in a set. A change of policy makes a new set too, with the same

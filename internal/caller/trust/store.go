@@ -7,15 +7,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"reflect"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -87,9 +90,10 @@ func (s *Store) CurrentMembers(ctx context.Context) ([]api.Endpoint, error) {
 // that, and Save returns its warning.
 //
 // The list may come from one node alone. Save names new members, and they stay among [Store.NewMembers]
-// until they are accepted. An operator's file drops a member, or takes another key for it, only in
-// commands that have to do so (Trusting): a node that could hide members could have all shares dealt
-// to itself. A key that the member's former key has signed is taken in any command.
+// until they are accepted. If a member of an operator's file is gone or has another key, Save returns
+// [ErrMemberGone], except in commands that acknowledge this (Trusting): a node that could hide members could
+// have all shares dealt to itself. That includes members that the client has already dropped from the file.
+// A key that the member's former key has signed is taken in any command.
 func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	if s.Follows {
 		return s.Client.Pins().Warning
@@ -117,12 +121,13 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 			return err
 		}
 	}
-	if err := s.write(ctx, stored, cluster); err != nil {
+	known := s.Members() // the write clears the dropped members
+	if err := s.persist(func() error { return s.write(ctx, stored, cluster) }); err != nil {
 		return err
 	}
 	s.noteAdded(cluster)
 	if s.Trusting {
-		_, gone := memberChanges(clusterfile.Without(pending.Dropped, s.File.Cluster.Members), cluster.Members)
+		_, gone := memberChanges(clusterfile.Without(pending.Dropped, known), cluster.Members)
 		for _, text := range gone {
 			s.Say("gone from the cluster file since a client refreshed it: %s", text)
 		}
@@ -146,6 +151,24 @@ func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster ap
 	}
 	stored.Cluster = cluster
 	return stored.Write(s.Path)
+}
+
+// persist calls write, which changes the cluster file or a file next to it. If the cluster file is a symbolic link to a
+// place where the caller cannot write, persist replaces the link with a private copy and calls write again. An operator
+// could otherwise sign nothing after a change of members or operators.
+func (s *Store) persist(write func() error) error {
+	err := write()
+	// Removing the file of pending members fails with the plain system error.
+	removalDenied := errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS)
+	if !removalDenied && !errors.As(err, new(*atomicfile.BlockedError)) {
+		return err
+	}
+	target, detachErr := clusterfile.Detach(s.Path)
+	if detachErr != nil {
+		return err
+	}
+	s.Say("warning: %s was a symbolic link to %s, which you cannot replace: it is now a private copy", s.Path, target)
+	return write()
 }
 
 func (s *Store) lock() (unlock func()) {

@@ -18,8 +18,8 @@ type Pending struct {
 	// Unconfirmed are members that too few others have named. A client asks them, but their lists of
 	// members confirm nothing. An operator's command may have put them into the cluster file too.
 	Unconfirmed []api.Endpoint `json:"unconfirmed,omitempty"`
-	// Dropped are members that a client has taken out of a file with operators. For an operator they
-	// stay members until nodectl cluster refresh.
+	// Dropped are members that were taken out of a file with operators because other members confirmed their
+	// removal. Nobody connects to them, but an operator signs nothing without them until nodectl cluster refresh.
 	Dropped []api.Endpoint `json:"dropped,omitempty"`
 	// Announced is the value of api.HeaderMembers for which the members were last asked.
 	Announced string `json:"announced,omitempty"`

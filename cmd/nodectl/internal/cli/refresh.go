@@ -24,14 +24,7 @@ const (
 // fail the command, which is done.
 func (s *Session) End(ctx context.Context) {
 	if s.Trust().Follows {
-		closed := make(chan struct{})
-		go func() {
-			defer close(closed)
-			s.Close() // waits for the client's own refresh
-		}()
-		select {
-		case <-closed:
-		case <-ctx.Done(): // a signal, or --timeout
+		if !s.closeUnlessInterrupted(ctx) {
 			return
 		}
 		pins := s.Pins()
@@ -41,7 +34,7 @@ func (s *Session) End(ctx context.Context) {
 		}
 		return
 	}
-	defer s.Close()
+	defer s.closeUnlessInterrupted(ctx)
 	info, err := os.Stat(s.App.ClusterPath())
 	if s.File == nil || err != nil || time.Since(info.ModTime()) < RefreshAfter {
 		return
@@ -56,6 +49,22 @@ func (s *Session) End(ctx context.Context) {
 			}
 			s.App.Say("note: the cluster file was not refreshed: %s%s", api.Plain(err.Error()), hint)
 		}
+	}
+}
+
+// closeUnlessInterrupted closes the session, which waits for the client's own refresh. It returns false if a signal or
+// --timeout ends the wait.
+func (s *Session) closeUnlessInterrupted(ctx context.Context) bool {
+	closed := make(chan struct{})
+	go func() {
+		defer close(closed)
+		s.Close()
+	}()
+	select {
+	case <-closed:
+		return true
+	case <-ctx.Done():
+		return false
 	}
 }
 

@@ -72,7 +72,6 @@ func (f *sharedFile) command(who, want string) {
 func TestAClientFollowsAndTheOperatorKeepsTheGuard(t *testing.T) {
 	f := newSharedFile(t)
 	memberstest.Agree(5, f.b, f.c, f.x)
-	f.command("operator", "a b c")
 	f.command("client", "b c x")
 
 	memberstest.Agree(7, f.c, f.x, f.y)

@@ -45,9 +45,9 @@ func clusterRefresh(a *cli.App) *cobra.Command {
 		Example: `  nodectl --cluster cluster.json cluster refresh`,
 		Long: `Updates the members' addresses and keys in the cluster file from the cluster. It
 names the members that came and went: compare them with what you know. Other
-commands refresh the file too, but an operator's file loses a member only here, or
-by your own cluster remove and cluster leave. For an operator it also follows the
-signed changes of the operators, as nodectl operator pin does.
+commands refresh the file too, but an operator must acknowledge here that somebody
+else has removed a member. For an operator it also follows the signed changes of the
+operators, as nodectl operator pin does.
 
 If only one node answers, this command trusts that answer. With --addr it asks only
 those addresses.`,

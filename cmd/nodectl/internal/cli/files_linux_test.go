@@ -1,0 +1,100 @@
+package cli
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
+)
+
+// linkIntoUnwritableDirectory makes f.path a symbolic link to the cluster file, whose directory the calling goroutine
+// cannot write to for the rest of the test.
+func (f *sharedFile) linkIntoUnwritableDirectory() {
+	etc, home := filepath.Dir(f.path), f.t.TempDir()
+	entries, err := os.ReadDir(etc)
+	f.must(err)
+	for _, entry := range entries {
+		f.must(os.Chmod(filepath.Join(etc, entry.Name()), 0o644))
+	}
+	link := filepath.Join(home, "cluster.json")
+	f.must(os.Symlink(f.path, link))
+	f.must(errors.Join(os.Chmod(etc, 0o555), os.Chmod(home, 0o777), os.Chmod(filepath.Dir(home), 0o755)))
+	f.t.Cleanup(func() { os.Chmod(etc, 0o700) })
+	f.path = link
+	if os.Geteuid() == 0 { // root ignores modes, so this thread accesses files as nobody
+		runtime.LockOSThread()
+		syscall.Setfsuid(65534)
+		f.t.Cleanup(func() {
+			syscall.Setfsuid(0)
+			runtime.UnlockOSThread()
+		})
+	}
+}
+
+func TestAnOperatorWithALinkedClusterFileGetsAPrivateCopy(t *testing.T) {
+	f := newSharedFile(t)
+	memberstest.Agree(4, f.a, f.b, f.c, f.x)
+	f.command("operator", "a b c x")
+	f.linkIntoUnwritableDirectory()
+	f.must(f.session("operator").Trust().Refresh(t.Context()))
+	if _, err := os.Readlink(f.path); err != nil {
+		t.Fatalf("the link was replaced although nothing has changed: %v", err)
+	}
+
+	memberstest.Agree(5, f.a, f.b, f.c, f.x, f.y)
+	var messages strings.Builder
+	s := f.session("operator")
+	s.App.Err = &messages
+	f.must(s.Trust().Refresh(t.Context()))
+	if !strings.Contains(messages.String(), "was a symbolic link") {
+		t.Errorf("no warning in %q", &messages)
+	}
+	if got := memberstest.Names(f.session("operator").Trust().NewMembers()); got != "x y" {
+		t.Errorf("the members that are not accepted are %q", got)
+	}
+}
+
+func TestAPrivateCopyKeepsTheDroppedMembers(t *testing.T) {
+	f := newSharedFile(t)
+	memberstest.Stop(f.a)
+	memberstest.Agree(5, f.b, f.c, f.x)
+	f.command("client", "b c x")
+	f.linkIntoUnwritableDirectory()
+	s := f.session("operator")
+	f.must(s.Trust().Accept(s.Trust().NewMembers()))
+	if err := f.session("operator").Trust().Refresh(t.Context()); !errors.Is(err, trust.ErrMemberGone) {
+		t.Errorf("the operator could sign: %v", err)
+	}
+}
+
+func TestTheErrorOfAnOutputNamesTheLink(t *testing.T) {
+	f := newSharedFile(t)
+	f.linkIntoUnwritableDirectory()
+	err := WriteOut(f.path, nil, 0o644)
+	if err == nil || !strings.Contains(err.Error(), "symbolic link") {
+		t.Fatal(err)
+	}
+	if hint := new(App).HintFor(err); !strings.Contains(hint, "a directory that you can write to") {
+		t.Errorf("the hint is %q", hint)
+	}
+}
+
+func TestReplacingAHardLinkWarns(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := errors.Join(os.WriteFile("crl", []byte("old"), 0o644), os.Link("crl", "published")); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []bool{true, false} {
+		var messages strings.Builder
+		err := (&App{Streams: Streams{Err: &messages}}).Give("crl", Result{Bytes: []byte("new")})
+		if err != nil || strings.Contains(messages.String(), "hard links") != want {
+			t.Errorf("%v, and the messages are %q", err, &messages)
+		}
+	}
+}
