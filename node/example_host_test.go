@@ -4,7 +4,9 @@ import (
 	"bufio"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
+	"log"
 	"strings"
 
 	"github.com/hashicorp/raft"
@@ -54,4 +56,23 @@ func ExampleOnRaft() {
 			return "node-" + strings.NewReplacer(".", "-", ":", "-").Replace(string(id))
 		},
 	}))
+}
+
+// A program that runs hashicorp/raft wraps its transport before it starts Raft.
+func ExampleGuardHeartbeats() {
+	_, own := raft.NewInmemTransport("node-a") // usually a raft.NetworkTransport
+	transport := node.GuardHeartbeats(own)
+	defer transport.Close()
+
+	config := raft.DefaultConfig()
+	config.LocalID, config.LogLevel = "node-a", "OFF"
+	store := raft.NewInmemStore()
+	group, err := raft.NewRaft(config, &raft.MockFSM{}, store, store, raft.NewInmemSnapshotStore(), transport)
+	if err != nil {
+		log.Fatal(err)
+	}
+	transport.Attach(group)
+
+	fmt.Println(group.State(), group.Shutdown().Error())
+	// Output: Follower <nil>
 }

@@ -39,6 +39,7 @@ type program struct {
 
 	raft     *raft.Raft // nil while it is not running
 	streams  *streams
+	carrier  node.RaftTransport
 	replica  *node.Replica // nil in an old build
 	node     *node.Node    // likewise
 	attached atomic.Bool
@@ -144,7 +145,9 @@ func (p *program) begin(logs raft.LogStore) error {
 	config.TrailingLogs = 1 // so that who was away for some entries gets a snapshot
 	carrier := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{Stream: p.streams, MaxPool: 3, Timeout: 2 * time.Second,
 		MaxRPCsInFlight: 1, Logger: hclog.NewNullLogger()})
-	group, err := raft.NewRaft(config, p, logs, p.log, p.snapshots, carrier)
+	p.carrier = node.GuardHeartbeats(carrier)
+	group, err := raft.NewRaft(config, p, logs, p.log, p.snapshots, p.carrier)
+	p.carrier.Attach(group)
 	p.setRaft(group)
 	return err
 }
@@ -185,6 +188,7 @@ func (g *programs) kill(members ...*program) {
 		}
 		p.raft.Shutdown().Error()
 		p.streams.Close()
+		p.carrier.Close()
 		p.setRaft(nil)
 		if p.sealed != nil {
 			p.sealed.sealer.Close()

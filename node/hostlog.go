@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/host"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
 // What a program provides so that its custodians use its log. Package host describes the fields and
@@ -24,6 +25,8 @@ type (
 	HostMember = host.HostMember
 	// RaftOptions say how the node uses a host's hashicorp/raft.
 	RaftOptions = host.RaftOptions
+	// RaftTransport is a host's hashicorp/raft transport, as wrapped by [GuardHeartbeats].
+	RaftTransport = host.RaftTransport
 )
 
 // Errors about a host's log, found with errors.As.
@@ -42,6 +45,24 @@ type (
 // host's state machine must return the result of [Replica.Apply]. Idle custodians add no
 // entries. After an election and during changes, reads can cost entries without data.
 //
+// Wrap the host's transport with [GuardHeartbeats], or the states of its servers can diverge.
+//
 // Give the host's network transport a MaxRPCsInFlight of 1. With more, hashicorp/raft can deadlock
 // after a follower has refused an entry: it sends that follower no more entries, and never shuts down.
 func OnRaft(r *raft.Raft, options RaftOptions) HostLog { return hostlog.OnRaft(r, options) }
+
+// GuardHeartbeats wraps the transport of a host's hashicorp/raft. Pass the result to raft.NewRaft,
+// and then call its Attach method.
+//
+// hashicorp/raft, up to at least version 1.8.0, handles heartbeats outside its main loop, where they
+// can change the term and the role. A deposed leader can then apply a command that was never
+// committed, and a follower can confirm a stale read. The wrapper sends every heartbeat that could
+// change either through the loop. Heartbeats from a follower's current leader still do not wait
+// while the follower writes entries or a snapshot. The messages between servers are unchanged, so
+// servers can adopt the wrapper one at a time.
+//
+// The result implements raft.WithPreVote and raft.WithPeers if transport does. To connect
+// raft.InmemTransports to each other, pass the unwrapped ones to Connect.
+func GuardHeartbeats(transport raft.Transport) RaftTransport {
+	return replog.GuardHeartbeats(transport)
+}

@@ -13,7 +13,9 @@ import (
 //	replica := node.NewReplica()
 //	// The host's FSM passes on: Apply of its entries that came from HostLog.Append, a
 //	// section of its snapshots, and that section of what it restores.
-//	r, err := raft.NewRaft(config, &fsm{custody: replica}, ...)
+//	guarded := node.GuardHeartbeats(transport)
+//	r, err := raft.NewRaft(config, &fsm{custody: replica}, ..., guarded)
+//	guarded.Attach(r)
 //	replica.Attach(node.OnRaft(r, node.RaftOptions{...}))
 //	n, err := node.Open(ctx, node.Config{Replica: replica, ...})
 //

@@ -30,7 +30,7 @@ type Host struct {
 	network    transport.Network
 	log        *raft.InmemStore
 	snapshots  *raft.InmemSnapshotStore
-	carrier    *raft.NetworkTransport
+	carrier    node.RaftTransport
 	count      uint64 // written by Raft's goroutine
 }
 
@@ -53,10 +53,10 @@ func (h *Host) start() error {
 	if err != nil {
 		return err
 	}
-	h.carrier = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+	h.carrier = node.GuardHeartbeats(raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Stream: &hostStream{Listener: listener, network: h.network, addr: h.addr}, MaxPool: 3, Timeout: 2 * time.Second, Logger: hclog.NewNullLogger(),
 		MaxRPCsInFlight: 1, // see node.OnRaft
-	})
+	}))
 	config := raft.DefaultConfig()
 	config.LocalID = raft.ServerID(h.name)
 	config.Logger = hclog.NewNullLogger()
@@ -65,6 +65,7 @@ func (h *Host) start() error {
 	if h.Raft, err = raft.NewRaft(config, h, h.log, h.log, h.snapshots, h.carrier); err != nil {
 		return err
 	}
+	h.carrier.Attach(h.Raft)
 	log := node.OnRaft(h.Raft, node.RaftOptions{Tag: Tag})
 	if h.Meddle != nil {
 		log = h.Meddle(log)

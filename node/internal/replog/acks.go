@@ -3,6 +3,7 @@ package replog
 import (
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -25,6 +26,7 @@ type ackedTransport struct {
 	repeats  repeats
 	announce func(*notedPipeline) // if set, it runs beside each pipeline
 	acked    wait.Signal          // acks has changed
+	deposed  atomic.Pointer[deposition]
 
 	mu    sync.Mutex
 	round uint64
@@ -57,6 +59,9 @@ func (t *ackedTransport) AppendEntries(id raft.ServerID, target raft.ServerAddre
 	answered := t.repeats.expect(id)
 	err := t.raftTransport.AppendEntries(id, target, request, response)
 	answered(err == nil && response.Success)
+	if err == nil && response.Term > request.Term {
+		t.recordDeposition(request.Term)
+	}
 	if err != nil || !response.Success || response.Term != request.Term {
 		return err
 	}

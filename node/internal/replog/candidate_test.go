@@ -1,8 +1,8 @@
 package replog
 
 import (
-	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/hashicorp/raft"
 )
@@ -42,22 +42,21 @@ func TestGuard11AVoteBelongsToAMember(t *testing.T) {
 	})
 }
 
-// A heartbeat that takes long, as on a slow disk, can name its leader to a member that has become a
-// candidate meanwhile. If that leader is gone, the other two members must still elect one.
+// A candidate that was told to stand records the sender of a heartbeat as its leader. If that leader
+// is gone, the other two members must still elect one.
 func TestACandidateForgetsALeaderThatIsGone(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
-		slow := &slowHeartbeat{}
-		cluster, a, b, c := threeNodes(t, func(config *RaftConfig) {
-			if config.ID == "c" {
-				slow.raftTransport, config.Transport = config.Transport, slow
-			}
-		})
+		cluster, a, b, c := threeNodes(t, withFastPath())
 		cluster.isolate(c)
 		_, err := a.propose("c lacks this, and so cannot be elected")
 		cluster.must(err)
 		cluster.isolate(a)
-		slow.deliver(a, c)
+		cluster.until(func() bool { return c.raft.State() == raft.Candidate })
+		c.stand(t.Context())
+		synctest.Wait()
+		heartbeat := &raft.AppendEntriesRequest{RPCHeader: headerOf(a), Term: c.raft.CurrentTerm()}
+		<-c.config.Transport.(*fastPath).receive(heartbeat)
 		if leader, known := c.Leader(); !known || c.raft.State() != raft.Candidate {
 			t.Fatalf("c is %v with the leader %q: the test needs a candidate with a leader", c.raft.State(), leader.ID)
 		}
@@ -65,29 +64,4 @@ func TestACandidateForgetsALeaderThatIsGone(t *testing.T) {
 		cluster.isolate(a)
 		cluster.leader(b)
 	})
-}
-
-// slowHeartbeat passes one heartbeat to Raft beside Raft's loop, as the transport of the network does.
-type slowHeartbeat struct {
-	raftTransport
-	handle func(raft.RPC)
-	delay  atomic.Pointer[func()]
-}
-
-func (s *slowHeartbeat) SetHeartbeatHandler(handle func(raft.RPC)) { s.handle = handle }
-
-// DecodePeer is Raft's last call before it takes the sender of a heartbeat for its leader.
-func (s *slowHeartbeat) DecodePeer(peer []byte) raft.ServerAddress {
-	if delay := s.delay.Swap(nil); delay != nil {
-		(*delay)()
-	}
-	return s.raftTransport.DecodePeer(peer)
-}
-
-// deliver returns when the heartbeat has ended, which is after its receiver became a candidate.
-func (s *slowHeartbeat) deliver(from, to *testNode) {
-	delay := func() { to.cluster.until(func() bool { return to.raft.State() == raft.Candidate }) }
-	s.delay.Store(&delay)
-	header := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(from.id), Addr: []byte(from.peer().Addr)}
-	s.handle(raft.RPC{Command: &raft.AppendEntriesRequest{RPCHeader: header, Term: to.raft.CurrentTerm()}, RespChan: make(chan raft.RPCResponse, 1)})
 }

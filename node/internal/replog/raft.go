@@ -191,9 +191,10 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	notify := make(chan bool, 64)
 	// NewRaft may have to write the term. If that fails, orStop ends the goroutine that called it.
 	started := make(chan struct{})
+	guarded := GuardHeartbeats(l.acks) // Raft's shutdown closes it
 	go func() {
 		defer close(started)
-		l.raft, err = raft.NewRaft(config.raft(logger, notify), l.machine, log, stores.stable, stores.snapshots, l.acks)
+		l.raft, err = raft.NewRaft(config.raft(logger, notify), l.machine, log, stores.stable, stores.snapshots, guarded)
 	}()
 	<-started
 	if l.raft == nil && err == nil {
@@ -205,6 +206,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 		}
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
+	guarded.Attach(l.raft)
 	l.loops.Go(func() {
 		l.acks.forward(l.stop, l.restore.refuse, l.mayEnter(), func(rpc raft.RPC) raft.RPC {
 			stores.snapshots.expect(rpc)

@@ -75,8 +75,8 @@ func (l *Raft) standIfVacant(ctx context.Context, term uint64, ended transport.F
 	return true
 }
 
-// forgetLeader runs before Raft gets a request. Raft handles heartbeats beside its loop, so a
-// heartbeat can name its leader to a member that has just become a candidate. A candidate never
+// forgetLeader runs before Raft gets a request. A candidate that was told to stand for election
+// stays a candidate when it receives a heartbeat, but records the sender as its leader. It never
 // forgets that leader, and refuses every pre-vote because of it. If that leader is gone and the
 // candidate's log is too short to win, no member is ever elected. A new candidacy clears the leader.
 func (l *Raft) forgetLeader(rpc raft.RPC) {
