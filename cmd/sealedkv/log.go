@@ -14,6 +14,8 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"go.etcd.io/bbolt"
 	bbolterrors "go.etcd.io/bbolt/errors"
+
+	"github.com/keycustodian/keycustodian/node"
 )
 
 // raftTimeout is how long an entry waits for a place in Raft's queue, and a peer for an answer.
@@ -23,13 +25,18 @@ const raftTimeout = 5 * time.Second
 type replicatedLog struct {
 	raft      *raft.Raft
 	store     *raftboltdb.BoltStore
-	transport *raft.NetworkTransport
+	transport node.RaftTransport
 	settled   atomic.Uint64 // the newest term in which a barrier has passed here
 }
 
-// listen returns a transport that sends one request at a time: see [node.OnRaft].
-func listen(address string) (*raft.NetworkTransport, error) {
-	return raft.NewTCPTransportWithConfig(address, nil, &raft.NetworkTransportConfig{MaxPool: 3, MaxRPCsInFlight: 1, Timeout: raftTimeout})
+// listen returns a transport that guards heartbeats and sends one request at a time: see [node.OnRaft].
+func listen(address string) (node.RaftTransport, error) {
+	settings := &raft.NetworkTransportConfig{MaxPool: 3, MaxRPCsInFlight: 1, Timeout: raftTimeout}
+	transport, err := raft.NewTCPTransportWithConfig(address, nil, settings)
+	if err != nil {
+		return nil, err
+	}
+	return node.GuardHeartbeats(transport), nil
 }
 
 func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
@@ -63,9 +70,11 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	settings.LocalID = raft.ServerID(c.name) // also the custodian's name, see node.RaftOptions
 	settings.LogLevel = "WARN"
 	settings.CommitTimeout = 10 * time.Millisecond // how soon followers learn of a commit
-	if l.raft, err = raft.NewRaft(settings, machine, l.store, l.store, snapshots, l.transport); err != nil {
+	votes := &voteStore{StableStore: l.store}
+	if l.raft, err = raft.NewRaft(settings, machine, l.store, votes, snapshots, l.transport); err != nil {
 		return nil, err
 	}
+	l.transport.Attach(l.raft)
 	var members raft.Configuration
 	for name, address := range c.peers {
 		members.Servers = append(members.Servers, raft.Server{ID: raft.ServerID(name), Address: raft.ServerAddress(net.JoinHostPort(address, raftPort))})
