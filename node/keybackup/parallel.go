@@ -43,8 +43,12 @@ func (im *importer) part(ctx context.Context, ruled map[string]bool) {
 func (im *importer) start(ctx context.Context, key *fsm.Key, versions []*fsm.Version) chan outcome {
 	own, done := *im, make(chan outcome, 1)
 	own.outcome = outcome{versions: len(versions)}
+	importKey := own.key
+	if im.options.As != "" {
+		importKey = own.renamedKey
+	}
 	run := func() {
-		if err := own.key(ctx, key, versions); errors.Is(err, ErrNeedsRule) {
+		if err := importKey(ctx, key, versions); errors.Is(err, ErrNeedsRule) {
 			own.needsRule = err
 		} else if err != nil {
 			own.fail(key.Name, 0, err)

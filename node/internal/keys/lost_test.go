@@ -405,6 +405,10 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 			!strings.Contains(fmt.Sprint(report.Notes), "k@3:") {
 			t.Fatalf("%+v, %v", report, err)
 		}
+		renamed := keybackup.Options{Names: []string{"ruled"}, As: "unruled"}
+		if _, err := keybackup.Import(ctx, operator, full, renamed); !errors.Is(err, keybackup.ErrNeedsRule) {
+			t.Errorf("under a name without a rule: %v", err)
+		}
 		h.numbers("ruled")
 		h.opens("k@2", sealed)
 		if _, err := h.operator().Encrypt(ctx, "k@3", []byte("a"), nil); err == nil {

@@ -47,9 +47,13 @@ clients again that keys name. The backup itself proves only that it is complete:
 nodectl cluster backup inspect compares it with the cluster file of the former
 cluster. This command needs an operator's key.`,
 		Example: `  nodectl key import-backup custodians.backup
-  nodectl key import-backup custodians.backup signing/2019`,
+  nodectl key import-backup custodians.backup signing/2019
+  nodectl key import-backup diverged.backup tables --as tables-diverged`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
+			if options.As != "" && len(args) != 2 {
+				return cli.Usage("--as requires the name of exactly one key of the backup")
+			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			progress := &importProgress{line: a.ProgressLine(), shown: time.Now(), every: cmp.Or(a.Slow, time.Second)}
@@ -72,6 +76,8 @@ cluster. This command needs an operator's key.`,
 	}
 	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false,
 		"also import keys that had a rule and have none here: they then need no approvals")
+	c.Flags().StringVar(&options.As, "as", "",
+		"import the one named key under this NAME, without the versions that the cluster has under its original name")
 	return c
 }
 

@@ -1,0 +1,48 @@
+package keybackup
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// renamedKey imports versions of a key under the name in [Options.As]. It skips the versions that
+// the cluster has under the original name: a second copy of a symmetric key would not be subject to
+// the original's rule, nor be destroyed with it.
+func (im *importer) renamedKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
+	var original api.Key
+	err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &original)
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return err
+	}
+	missing := slices.DeleteFunc(slices.Clone(versions), func(v *fsm.Version) bool {
+		_, found := im.find(original, v)
+		return found
+	})
+	im.report.Here += len(versions) - len(missing)
+	if len(missing) == 0 {
+		return nil
+	}
+	renamed := *key
+	renamed.Name = im.options.As
+	return im.key(ctx, &renamed, missing)
+}
+
+// nameInBackup returns the name that an imported key has in the backup.
+func (o Options) nameInBackup(name string) string {
+	if o.As != "" {
+		return o.Names[0]
+	}
+	return name
+}
+
+// checkAs requires exactly one key for a new name.
+func (o Options) checkAs() error {
+	if o.As != "" && len(o.Names) != 1 {
+		return errors.New("an import under another name requires the name of exactly one key of the backup")
+	}
+	return nil
+}
