@@ -1,6 +1,7 @@
 package members
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"time"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/state"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -19,6 +21,8 @@ const (
 	MethodDigest = "state.digest"
 	// digestEvery is how often a node compares its state with the others'.
 	digestEvery = 30 * time.Second
+	// divergedFile is the backup that a node writes before it stops because its state differs.
+	divergedFile = "diverged.backup"
 )
 
 type digestAnswer struct {
@@ -68,7 +72,26 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 		}
 	}
 	if differ > members/2 {
-		ms.node.Stop(fmt.Errorf("node: the state at log index %d differs from that of %d of %d members: this node must not go on; "+
-			"remove it, keep its data folder for a report, and join again with an empty one", index, differ, members))
+		saved := "its keys are saved in the file " + divergedFile + " in its data folder"
+		if err := ms.saveDivergedState(state.State()); err != nil {
+			saved = fmt.Sprintf("keep its data folder, because %s could not be written (%v)", divergedFile, err)
+		}
+		ms.node.Stop(fmt.Errorf("node: the state at log index %d differs from that of %d of %d members, so this node "+
+			"must be replaced; %s: see docs/repair/repair-diverged.md", index, differ, members, saved))
 	}
+}
+
+// saveDivergedState writes a backup of this node's state into its data folder. The state may contain
+// a key that no other node has, and a node that has stopped cannot be asked for a backup.
+func (ms *Members) saveDivergedState(view *fsm.View) error {
+	var backup bytes.Buffer
+	if err := view.WriteBackup(&backup, ms.node.ID(), ms.node.OwnKey().Signer, ms.node.Now().UnixMilli()); err != nil {
+		return err
+	}
+	if dir, onDisk := ms.node.Files().(datadir.Folder); onDisk {
+		if err := datadir.CheckSpace(datadir.DiskOf(string(dir)), "a backup", int64(backup.Len())); err != nil {
+			return err
+		}
+	}
+	return ms.node.Files().Write(divergedFile, backup.Bytes())
 }

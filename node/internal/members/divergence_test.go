@@ -3,6 +3,8 @@ package members_test
 import (
 	"bytes"
 	"errors"
+	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -13,8 +15,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -46,6 +50,108 @@ func TestANodeThatDiffersStops(t *testing.T) {
 			t.Errorf("the others: %v", err)
 		}
 	})
+}
+
+// One node has applied commands where the others have entries without a command. It alone has two
+// keys, and a version of a third. The steps of docs/repair/repair-diverged.md bring all of them
+// back, including the key whose name the majority has used again.
+func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		ctx, must := t.Context(), func(err error) { t.Helper(); clustertest.Must(t, err) }
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		diverged := f.Leader()
+		others := clustertest.Others(f.Cluster, diverged)
+		f.Create(diverged, "unchanged", hsm.AES256)
+		f.Create(diverged, "rotated", hsm.AES256)
+		virtualtime.Sleep(time.Minute)
+		agreed := diverged.View().Index()
+
+		signer := f.Create(diverged, "signer", hsm.Ed25519)
+		contested := f.Create(diverged, "contested", hsm.AES256)
+		rotated, err := diverged.RotateKey(ctx, "rotated", node.RequestID{1})
+		must(err)
+		ciphertexts := map[string][]byte{} // by the name that the version has after the repair
+		for ref, key := range map[string]*node.Key{"contested-diverged@1": contested, "rotated-diverged@2": rotated} {
+			ciphertexts[ref], err = key.Encrypt(ctx, []byte("plaintext"), nil)
+			must(err)
+		}
+		virtualtime.Sleep(time.Second)
+		f.CrashAll(f.Members...)
+		for _, m := range others {
+			dropCommandsAfter(t, m.Config.Memory, agreed)
+			m.Start()
+		}
+		f.Eventually("the majority creates a key", func() bool {
+			_, err := others[0].CreateKey(ctx, node.KeySpec{Name: "contested", Type: hsm.AES256})
+			return err == nil
+		})
+		diverged.Start()
+		virtualtime.Sleep(2 * time.Minute)
+		if err := diverged.Err(); err == nil || !strings.Contains(err.Error(), "diverged.backup") {
+			t.Fatalf("the node does not stop and name its backup: %v", err)
+		}
+		diverged.Close()
+		if _, err := others[0].Key(ctx, "signer"); !errors.Is(err, node.ErrNotFound) {
+			t.Fatalf("the test needs a key that the majority does not have: %v", err)
+		}
+
+		backup := clustertest.ReadBackup(t, clustertest.ReadFile(diverged.Config.Memory, "diverged.backup"))
+		call := keybackup.Through(clustertest.Dial(f.Cluster, f.Operators[0], others[0]))
+		report, err := keybackup.Import(ctx, call, backup, keybackup.Options{})
+		var leftOut []string
+		for _, item := range report.LeftOut {
+			leftOut = append(leftOut, item.Key)
+		}
+		if err == nil || report.Imported != 1 || !slices.Equal(leftOut, []string{"contested", "rotated"}) {
+			t.Fatalf("want one imported key and two conflicts: %+v, %v", report, err)
+		}
+		for _, name := range leftOut {
+			options := keybackup.Options{Names: []string{name}, As: name + "-diverged"}
+			for _, want := range []int{1, 0} { // the second import changes nothing
+				if report, err := keybackup.Import(ctx, call, backup, options); err != nil || report.Imported != want {
+					t.Fatalf("%s: want %d imported versions: %+v, %v", name, want, report, err)
+				}
+			}
+		}
+
+		remove := api.MemberRemoveRequest{Node: diverged.Name}
+		clustertest.Ask(f.Cluster, others[0], api.MemberRemove, remove, new(api.Ack))
+		clustertest.Empty(diverged)
+		clustertest.JoinAgain(t, f.Cluster, diverged)
+		f.Provision(diverged)
+		virtualtime.Sleep(2 * time.Minute)
+		for _, m := range f.Members {
+			must(m.Err())
+			for ref, ciphertext := range ciphertexts {
+				key, err := m.Key(ctx, ref)
+				must(err)
+				if plaintext, err := key.DecryptContext(ctx, ciphertext, nil); string(plaintext) != "plaintext" {
+					t.Errorf("%s decrypts %q with %s: %v", m.Name, plaintext, ref, err)
+				}
+			}
+			f.Signs(m, "signer")
+			if key, err := m.Key(ctx, "signer"); err != nil || !reflect.DeepEqual(key.Public(), signer.Public()) {
+				t.Errorf("%s has another signing key: %v", m.Name, err)
+			}
+		}
+	})
+}
+
+// dropCommandsAfter replaces the commands after an index by empty entries of the same term.
+func dropCommandsAfter(t *testing.T, m *node.Memory, index uint64) {
+	t.Helper()
+	log := &replog.CheckedLog{LogStore: clustertest.LogOf(m).Open().Log}
+	for index++; ; index++ {
+		var entry raft.Log
+		if err := log.GetLog(index, &entry); errors.Is(err, raft.ErrLogNotFound) {
+			return
+		} else if err != nil {
+			t.Fatal(err)
+		}
+		clustertest.Must(t, log.StoreLog(&raft.Log{Index: index, Term: entry.Term, Type: raft.LogNoop}))
+	}
 }
 
 // alterLog replaces a text in every entry of a log in memory that contains it. The new

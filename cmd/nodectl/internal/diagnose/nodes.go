@@ -277,7 +277,8 @@ func (e *examination) findDiffering() {
 		for _, name := range rest {
 			if most != nil {
 				e.found(localdevice.Broken, name, "state", fmt.Sprintf("its state after entry %d is not that of %s", index, strings.Join(most, ", ")),
-					"keep its data folder to find out why; nodectl cluster remove "+name+", and join again with an empty one")
+					"it may have keys that no other node has: import them before you replace it, "+
+						"see docs/repair/repair-diverged.md")
 			}
 		}
 	}
