@@ -77,7 +77,7 @@ cluster. This command needs an operator's key.`,
 	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false,
 		"also import keys that had a rule and have none here: they then need no approvals")
 	c.Flags().StringVar(&options.As, "as", "",
-		"import the one named key under this NAME, without the versions that the cluster has under its original name")
+		"import the one named key under this `NAME`, without the versions that the cluster has under its original name")
 	return c
 }
 
