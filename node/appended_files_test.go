@@ -30,7 +30,7 @@ func TestOnlyReleasesAreAppendedTo(t *testing.T) {
 					continue
 				}
 				found = true
-				if !strings.Contains(line, "ppend(releaseFile, ") {
+				if !strings.Contains(line, "ppend(journalFile, ") {
 					t.Errorf("%s: %s", name, strings.TrimSpace(line))
 				}
 			}
