@@ -3,6 +3,7 @@ package fsm
 import (
 	"encoding/hex"
 	"slices"
+	"strconv"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
@@ -138,6 +139,10 @@ func (t *txn) proposalFacts(o *Open) (added, removed []Operator, settings facts)
 	}
 	if next.EndsRebuild {
 		settings = settings.and("rebuilding", "false").and("former_rebuilding", "true")
+	}
+	if is := next.Policy.RequireAudit; is != former.Policy.RequireAudit {
+		settings = settings.and("require_audit", strconv.FormatBool(is)).
+			and("former_require_audit", strconv.FormatBool(!is))
 	}
 	return without(next.Operators, former.Set.Operators), without(former.Set.Operators, next.Operators), settings
 }

@@ -209,7 +209,8 @@ func (t *txn) clusterFacts() facts {
 	for _, id := range c.RebuiltFrom {
 		f = f.and("rebuilt_from", id.String())
 	}
-	return append(f, c.Policy.facts()...).and("rebuilding", when(c.Policy.Rebuilding, "true"))
+	return append(f, c.Policy.facts()...).and("rebuilding", when(c.Policy.Rebuilding, "true")).
+		and("require_audit", when(c.Policy.RequireAudit, "true"))
 }
 
 func (t *txn) recoveryFacts(s *RecoverStatement, approvals []Approval) facts {

@@ -127,8 +127,9 @@ func TestRecordsOfACeremonySayWhatItIsAbout(t *testing.T) {
 
 // A setting without a fact could be changed unnoticed. Rebuilding has one only in a rebuild, since the records
 // of other clusters must stay as released: see TestARebuildOnlyImports.
+// The same holds for RequireAudit: see TestRequiredAuditingEndsOnlyExplicitly.
 func TestEverySettingOfThePolicyIsRecorded(t *testing.T) {
-	if facts, fields := fsm.PolicyFacts(), reflect.TypeFor[fsm.Policy]().NumField(); facts+1 != fields {
+	if facts, fields := fsm.PolicyFacts(), reflect.TypeFor[fsm.Policy]().NumField(); facts+2 != fields {
 		t.Errorf("%d facts for %d settings", facts, fields)
 	}
 }

@@ -314,6 +314,9 @@ func (t *txn) openGovern(o *Open, _ *Ceremony) *Error {
 	if err := t.checkDualControl(o.Proposal); err != nil {
 		return err
 	}
+	if err := t.checkRequireAudit(o.Proposal); err != nil {
+		return err
+	}
 	if err := t.operatorsFree(set.Operators); err != nil {
 		return err
 	}

@@ -62,6 +62,9 @@ type Policy struct {
 	// Rebuilding keeps every key from being used, generated, privately imported or exported, and a DKEK from being
 	// generated. Only an [Init] turns it on, and only [Proposal.EndsRebuild] off. Since version 12.
 	Rebuilding bool `cbor:"7,keyasint,omitempty"`
+	// RequireAudit makes a node without a required audit sink refuse key operations and audited changes, like a node
+	// whose required sink fails. Only a proposal with [Proposal.EndsRequireAudit] turns it off. Since version 13.
+	RequireAudit bool `cbor:"8,keyasint,omitempty"`
 }
 
 // CopiesOrDefault returns Copies with its default.
@@ -130,6 +133,8 @@ func (*Init) Kind() Kind { return KindInit }
 // firstVersion is the command version of the new cluster. No older build can read this command, so none is left behind.
 func (b *Init) firstVersion() uint64 {
 	switch {
+	case b.Policy.RequireAudit:
+		return RequireAuditSince
 	case b.Policy.Rebuilding || len(b.RebuiltFrom) > 0:
 		return rebuildSince
 	case b.Policy.DualControl:

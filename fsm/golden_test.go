@@ -48,6 +48,7 @@ func TestGoldenCommands(t *testing.T) {
 
 // laterFields are left out by fill. Without these, the commands are as released.
 var laterFields = []string{
+	"RequireAudit", "EndsRequireAudit",
 	"Rebuilding", "EndsRebuild", "RebuiltFrom",
 	"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped", "Former", "Retire", "Rewrap", "Open.Import", "RestoreTerms.KCV",
 	"Device.OnlyCopies",

@@ -231,6 +231,8 @@ type Proposal struct {
 	EndsDualControl bool `cbor:"4,keyasint,omitempty"`
 	// EndsRebuild must be set if Policy turns Rebuilding off, and only then. Since version 12.
 	EndsRebuild bool `cbor:"5,keyasint,omitempty"`
+	// EndsRequireAudit must be set if Policy turns RequireAudit off, and only then. Since version 13.
+	EndsRequireAudit bool `cbor:"6,keyasint,omitempty"`
 }
 
 // EncodeOpen returns the bytes to be signed.

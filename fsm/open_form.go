@@ -93,6 +93,7 @@ func (o *Open) since() uint64 {
 	need(rulesSince, o.Rule != nil)
 	need(dualControlSince, o.Proposal != nil && (o.Proposal.Policy.DualControl || o.Proposal.EndsDualControl))
 	need(rebuildSince, o.Proposal != nil && (o.Proposal.Policy.Rebuilding || o.Proposal.EndsRebuild))
+	need(RequireAuditSince, o.Proposal.mentionsAudit())
 	need(ApproversSince, o.Change != nil && o.Change.Rule.since() == ApproversSince)
 	need(RekeySince, o.Plan != nil && o.Plan.Former != nil || o.Escrow != nil && o.Escrow.Plan.Former != nil)
 	need(RekeySince, o.Retire != dkek.KCV{})

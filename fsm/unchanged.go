@@ -13,7 +13,8 @@ func (p *Proposal) Changes(set OperatorSet, policy Policy) bool {
 func (p Policy) equal(other Policy) bool {
 	return p.CopiesOrDefault() == other.CopiesOrDefault() && p.StaleTime() == other.StaleTime() &&
 		p.DeleteTime() == other.DeleteTime() && p.Threshold == other.Threshold &&
-		slices.Equal(p.Legacy, other.Legacy) && p.DualControl == other.DualControl && p.Rebuilding == other.Rebuilding
+		slices.Equal(p.Legacy, other.Legacy) && p.DualControl == other.DualControl && p.Rebuilding == other.Rebuilding &&
+		p.RequireAudit == other.RequireAudit
 }
 
 // Equal reports whether two rules demand the same approvals. It compares the approvers' keys, not their names.

@@ -7,7 +7,8 @@ import (
 )
 
 // ErrAuditSink means that a required audit sink of this node does not take records. The node refuses
-// uses of keys and changes until it does again. Other nodes may work.
+// uses of keys and changes until it does again. Other nodes may work. The error of a node that has no required sink,
+// although [Policy] has RequireAudit, also matches it.
 var ErrAuditSink = local.ErrAuditSink
 
 // AuditSink is a place to which a node sends the record of each change in the cluster, and of each use

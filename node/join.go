@@ -25,6 +25,9 @@ type joinRequest struct {
 	// Govern is the number of the operator set that the token names. The joining node
 	// does not need earlier sets, and all of them together could be too large.
 	Govern uint64 `cbor:"4,keyasint"`
+	// HasRequiredSink declares that the joining node has a required audit sink. Members of older releases reject
+	// unknown fields, so it is sent only after a member has refused the request without it.
+	HasRequiredSink bool `cbor:"5,keyasint,omitempty"`
 }
 
 // joinAnswer is the answer of the member.
@@ -51,7 +54,10 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	}
 	n.handOn(ctx) // nobody can be admitted while a program leads whose node is in no cluster
 	cluster := dkek.ClusterID(token.Cluster)
-	answer, err := n.askToJoin(ctx, cluster, token)
+	answer, err := n.askToJoin(ctx, cluster, token, false)
+	if errors.Is(err, local.ErrJoinerSinkMissing) && n.config.shared().RequiredSink {
+		answer, err = n.askToJoin(ctx, cluster, token, true)
+	}
 	if err != nil {
 		return err
 	}
@@ -69,7 +75,9 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	return n.enter(ctx, cluster)
 }
 
-func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken) (joinAnswer, error) {
+func (n *Node) askToJoin(
+	ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken, declareSink bool,
+) (joinAnswer, error) {
 	member := n.newMember()
 	signed, err := fsm.SignStatement(n.local.OwnKey().Signer, fsm.DomainJoin, &fsm.JoinStatement{
 		Cluster: cluster, Token: tokenFingerprint(token), Member: member,
@@ -77,7 +85,9 @@ func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api
 	if err != nil {
 		return joinAnswer{}, err
 	}
-	body, err := local.WireEncoder.Marshal(joinRequest{Cluster: cluster, Member: member, Signed: signed, Govern: token.Govern})
+	body, err := local.WireEncoder.Marshal(joinRequest{
+		Cluster: cluster, Member: member, Signed: signed, Govern: token.Govern, HasRequiredSink: declareSink,
+	})
 	if err != nil {
 		return joinAnswer{}, err
 	}
@@ -133,6 +143,11 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 	if member, ok := n.local.View().Member(asked.Member.ID); !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
 		if err := n.tokenIsKnown(ctx, dkek.Fingerprint(request.Token)); err != nil {
 			return joinAnswer{}, err
+		}
+		// A node of an older release cannot declare a sink. The state refuses it, and names the real reason.
+		canDeclare := asked.Member.ReadsTo >= fsm.RequireAuditSince
+		if n.local.View().RequiresAudit() && canDeclare && !asked.HasRequiredSink {
+			return joinAnswer{}, local.ErrJoinerSinkMissing
 		}
 		if err := n.members.Replaces(asked.Member); err != nil {
 			return joinAnswer{}, err
@@ -210,7 +225,7 @@ type InitOptions struct {
 	// belong on any node.
 	Operators []Operator
 	Approvals int    // how many operators must approve a ceremony; 0 is 1
-	Policy    Policy // the zero value suits most clusters; with [Config].Replica, DualControl is refused: turn it on later
+	Policy    Policy // the zero value suits most clusters; with [Config].Replica, turn DualControl and RequireAudit on later
 	// RebuiltFrom has the IDs of the clusters that this one replaces, newest first, so that their tokens can be added.
 	// It turns Policy.Rebuilding on: see [ErrRebuilding]. With [Config].Replica it is refused.
 	RebuiltFrom []dkek.ClusterID
@@ -296,6 +311,13 @@ func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.I
 			Code:    fsm.BadRequest,
 			Message: "a cluster on a host's log begins without dual control: turn it on afterwards, with nodectl operator policy --dual-control",
 		})
+	}
+	if options.Policy.RequireAudit && !n.config.shared().RequiredSink {
+		return nil, local.BadRequest("a cluster can start with required auditing only on a node with a required audit sink")
+	}
+	if options.Policy.RequireAudit && n.config.Replica != nil && !hostChecked {
+		return nil, local.BadRequest("a cluster on a host's log must start without required auditing: " +
+			"turn it on afterwards, with nodectl operator policy --require-audit")
 	}
 	command := &fsm.Init{
 		Name: options.Name, Member: n.newMember(), Operators: approval.Standard(options.Operators),

@@ -24,6 +24,10 @@ const (
 	CauseFenced Cause = "fenced"
 )
 
+// CauseSinkMissing is the cause of an error, of a node's state and of a warning when the policy requires auditing and
+// the node has no required audit sink.
+const CauseSinkMissing Cause = "sink_missing"
+
 // Causes of warnings.
 const (
 	CauseEscrowDue   Cause = "escrow_due"   // a rekey will stop until the new DKEK has an escrow

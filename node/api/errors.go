@@ -153,7 +153,7 @@ type Error struct {
 	// NoCluster says that the node is in no cluster, for example because it is still joining. Ask another node.
 	NoCluster bool `json:"no_cluster,omitempty"`
 	// Cause tells apart some errors of one code: "unknown_route", "unknown_parameter", "dkek_not_created", "rebuilding",
-	// "fenced", "key_forbids" or "key_unchanged".
+	// "fenced", "sink_missing", "key_forbids" or "key_unchanged".
 	Cause Cause `json:"cause,omitempty"`
 }
 

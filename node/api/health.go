@@ -21,7 +21,7 @@ type Health struct {
 	Quorum bool `json:"quorum"`
 	// Missing says what a sealed or unready node waits for.
 	Missing string `json:"missing,omitempty"`
-	// Cause is Missing for programs: "starting", "fenced", or empty.
+	// Cause is Missing for programs: "starting", "fenced", "sink_missing", or empty.
 	Cause Cause `json:"cause,omitempty"`
 	// Version is the program's version.
 	Version string `json:"version"`

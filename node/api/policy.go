@@ -21,4 +21,8 @@ type Policy struct {
 	// or generated until then. An answer leaves it out if it is off. A request that leaves it out keeps it as it is,
 	// and false ends the rebuild. It cannot be turned on.
 	Rebuilding *bool `json:"rebuilding,omitempty"`
+	// RequireAudit makes a node without a required audit sink refuse key operations and audited changes. A response
+	// omits it if it is off. A request that omits it leaves it unchanged. It requires command version 13, and can be
+	// turned on only while every member reports a required sink.
+	RequireAudit *bool `json:"require_audit,omitempty"`
 }

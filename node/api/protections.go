@@ -13,6 +13,8 @@ type Protection struct {
 	Text string `json:"text"`
 	// Remedy says what to do about a row that is bad.
 	Remedy string `json:"remedy,omitempty"`
+	// Recommendation describes how a row that is good could be strengthened.
+	Recommendation string `json:"recommendation,omitempty"`
 }
 
 // ProtectionName names a row. Later releases may add rows.
@@ -23,7 +25,7 @@ const (
 	ProtectionPlans          ProtectionName = "plans"           // the plans that stopped half way, by ID
 	ProtectionKeyDevices     ProtectionName = "key_devices"     // the key versions without a working device
 	ProtectionFailures       ProtectionName = "failures"        // how many more nodes can be lost
-	ProtectionRequiredSinks  ProtectionName = "required_sinks"  // the members without a required sink, if others have one
+	ProtectionRequiredSinks  ProtectionName = "required_sinks"  // the members without a required sink, if others have one or the policy requires it
 	ProtectionTransitPort    ProtectionName = "transit_port"    // the members without a Transit port, if others have one
 	ProtectionScratchDevices ProtectionName = "scratch_devices" // the holders with hardware and no scratch device
 	ProtectionDKEKAccess     ProtectionName = "dkek_access"     // all people with an escrow share

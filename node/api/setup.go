@@ -33,6 +33,8 @@ type SetupState struct {
 	Problems []string `json:"problems,omitempty"`
 	// Settings are those on which the cluster relies; null from nodes before release 0.5.0.
 	Settings *NodeSettings `json:"settings,omitempty"`
+	// ReadsTo is the highest command version that the node supports. Release 0.5.0 and older ones omit it.
+	ReadsTo uint64 `json:"reads_to,omitempty"`
 	// Types are the types of key that its device can hold.
 	Types []string `json:"types,omitempty"`
 	// BlobKinds are the formats of wrapped keys that its device reads.

@@ -53,7 +53,8 @@ type Status struct {
 	// Topics say in a word for programs what each of Warnings is about, in the same order:
 	// "quorum", "device", "clock".
 	Topics []Topic `json:"topics,omitempty"`
-	// WarningCauses maps some of Warnings to a code for programs: "backup_fails", "sink_fails" or "jwks_fails".
+	// WarningCauses maps some of Warnings to a code for programs: "backup_fails", "sink_fails", "sink_missing" or
+	// "jwks_fails".
 	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
 	// Protections is the table of what the cluster protects. Nodes before release 0.5.0 send neither it nor the
 	// fields below.
@@ -69,6 +70,8 @@ type Status struct {
 	StoppedPlans []StoppedPlan `json:"stopped_plans,omitempty"`
 	// RebuiltFrom are the IDs of the clusters that this one replaces, newest first. Their clients' tokens can work here.
 	RebuiltFrom []string `json:"rebuilt_from,omitempty"`
+	// RequireAudit is true if the policy requires every node to have a required audit sink.
+	RequireAudit bool `json:"require_audit,omitempty"`
 }
 
 // Backup is a backup that a member wrote on its schedule and verified, or sent completely to a
@@ -190,7 +193,7 @@ type NodeStatus struct {
 	State string `json:"state"`
 	// Missing says what a sealed or unready node waits for.
 	Missing string `json:"missing,omitempty"`
-	// Cause is Missing for programs: "starting", "fenced", or empty.
+	// Cause is Missing for programs: "starting", "fenced", "sink_missing", or empty.
 	Cause Cause `json:"cause,omitempty"`
 	// Version is the program's version.
 	Version string `json:"version"`

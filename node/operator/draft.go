@@ -33,6 +33,12 @@ type Setup struct {
 	// From, if set, also restores the keys, rules, clients and policy of a backup. It needs DKEK. By default the
 	// cluster then has the backup's name, and dual control only if the backup has it.
 	From *Rebuild
+	// RequireAudit specifies whether the policy requires auditing. Every node must then have a required audit sink.
+	// If it is nil, a rebuild retains the backup's setting, and a plan that adds required auditing also matches.
+	RequireAudit *bool
+	// OfferAudit, if set, is called to decide on required auditing when RequireAudit is nil, the caller is about to
+	// create the plan for a new cluster, and every node has a required audit sink.
+	OfferAudit func(context.Context) (bool, error)
 }
 
 // Rebuild names the backup from which a [Setup] restores a cluster. If [Config].Cluster is that of the backup's
@@ -76,6 +82,7 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 		Name: s.Name, Nodes: s.Nodes, People: s.People, Escrow: s.Escrow, Threshold: s.Threshold,
 		EscrowThreshold: s.EscrowThreshold, NoEscrow: s.NoEscrow, NoDualControl: s.NoDualControl, Reason: s.Reason,
 		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK), From: (*draft.Rebuild)(s.From),
+		RequireAudit: s.RequireAudit, OfferAudit: s.OfferAudit,
 	}))
 }
 

@@ -188,7 +188,7 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 		"verified details of a rule that is in force": `key.Rule.Approvers.Public key.Rule.Clients key.Rule.Number
 			rule.Before.Clients rule.Before.Number`,
 		"part of a type of the API, and without effect": `client.After.Limits.Used client.Before.Limits.Used
-			init.Policy.DualControl init.Policy.Rebuilding policy.Before.Rebuilding
+			init.Policy.DualControl init.Policy.Rebuilding init.Policy.RequireAudit policy.Before.Rebuilding
 			escrow.People.Node key.Rule.Approvers.Fingerprint key.Rule.Ended key.Rule.Former key.Rule.Key
 			key.Rule.NotPinned key.Rule.Pinned rule.After.Approvers.Fingerprint rule.After.Ended rule.After.Former
 			rule.After.Key rule.After.NotPinned rule.After.Number rule.After.Pinned rule.Before.Approvers.Fingerprint

@@ -78,7 +78,8 @@ func (op *Operator) RetireDevice(ctx context.Context, q api.RetireRequest) (api.
 // Remove takes names too. A Number of 0 is the pinned set. With IfChanged, operators to add may be there already,
 // and a request that changes nothing returns [ErrUnchanged].
 //
-// A Policy replaces every setting but a nil DualControl or Rebuilding, so start from the client's PolicyShow.
+// A Policy replaces every setting but a nil DualControl, Rebuilding or RequireAudit, so start from the client's
+// PolicyShow.
 // Without one, the policy is as a node reports it. Nothing verifies that, so an event shows the whole policy that
 // is signed.
 func (op *Operator) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {

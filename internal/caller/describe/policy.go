@@ -21,6 +21,9 @@ func Policy(p api.Policy) string {
 	if HasDualControl(p) {
 		text += ", dual control"
 	}
+	if RequiresAudit(p) {
+		text += ", auditing required"
+	}
 	if IsRebuilding(p) {
 		text += ", rebuild unfinished"
 	}
@@ -33,6 +36,12 @@ func IsRebuilding(p api.Policy) bool { return p.Rebuilding != nil && *p.Rebuildi
 
 // EndsRebuild reports whether the policy of a request asks for the end of a rebuild.
 func EndsRebuild(p api.Policy) bool { return p.Rebuilding != nil && !*p.Rebuilding }
+
+// RequiresAudit reports whether a policy has required auditing turned on.
+func RequiresAudit(p api.Policy) bool { return p.RequireAudit != nil && *p.RequireAudit }
+
+// EndsRequireAudit reports whether the policy of a request explicitly turns required auditing off.
+func EndsRequireAudit(p api.Policy) bool { return p.RequireAudit != nil && !*p.RequireAudit }
 
 func Seconds(count int64) string { return words.Duration(time.Duration(count) * time.Second) }
 

@@ -21,6 +21,9 @@ func Policy(p fsm.Policy) api.Policy {
 	if p.Rebuilding {
 		wire.Rebuilding = new(true)
 	}
+	if p.RequireAudit {
+		wire.RequireAudit = new(true)
+	}
 	for _, keyType := range p.Legacy {
 		wire.Legacy = append(wire.Legacy, string(keyType))
 	}

@@ -66,7 +66,7 @@ var fields = map[string]string{
 	"retry_after_seconds": "with `limited`: the time before which the request would be refused again",
 	"holder":              "the name of the node whose share was bad",
 	"cause": "tells apart some errors of one code: `unknown_route`, `unknown_parameter`, `dkek_not_created`, `rebuilding`, " +
-		"`fenced`, `key_forbids` (for example by its usage or named clients) or `key_unchanged`",
+		"`fenced`, `sink_missing`, `key_forbids` (for example by its usage or named clients) or `key_unchanged`",
 	"no_cluster": "with `wrong_state`: the node is in no cluster yet, so ask another node",
 	"pending":    "with `unapproved`: the ID of the `ceremony`, its `approvals` so far, how many are `needed`, and its `seconds_left`",
 }

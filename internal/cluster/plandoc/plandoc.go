@@ -100,8 +100,10 @@ type Init struct {
 	DualControl bool   `json:"dual_control"`
 	// RebuiltFrom makes the cluster begin as a rebuild of those with these IDs, newest first.
 	RebuiltFrom []string `json:"rebuilt_from,omitempty"`
-	// Policy is the first policy; nil is the default. Its DualControl and Rebuilding are ignored.
+	// Policy is the first policy; nil is the default. Its DualControl, Rebuilding and RequireAudit are ignored.
 	Policy *api.Policy `json:"policy,omitempty"`
+	// RequireAudit makes the cluster start with required auditing.
+	RequireAudit bool `json:"require_audit,omitempty"`
 }
 
 // Init returns the terms of the first step, if that begins a cluster.

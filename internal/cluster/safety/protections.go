@@ -33,6 +33,7 @@ var protections = []struct {
 type finding struct {
 	text    string
 	remedy  string // set if the row is bad
+	advice  string // how a good row could be strengthened
 	unknown string // which facts are missing
 	caveat  string // what the text does not cover, although the row may be good
 	count   int
@@ -55,6 +56,8 @@ func Protections(st *api.Status) (rows []api.Protection) {
 			row.State, row.Remedy = api.ProtectionBad, f.remedy
 		} else if f.unknown != "" {
 			row.State = api.ProtectionUnknown
+		} else {
+			row.Recommendation = f.advice
 		}
 		rows = append(rows, row)
 	}
@@ -136,11 +139,6 @@ func failures(st *api.Status) finding {
 		f.caveat = describeClasses(scarce) + " would be unusable after the loss of " + list(distinct(needed))
 	}
 	return f
-}
-
-func requiredSinks(st *api.Status) finding {
-	return onEveryMember(st, "required audit sink", "audit-required",
-		func(s *api.NodeSettings) bool { return s.RequiredSink })
 }
 
 func transitPort(st *api.Status) finding {

@@ -16,7 +16,7 @@ func (c *Ceremonies) auditFetch(
 	if err := c.node.AuditErr(); err != nil {
 		return nil, err
 	}
-	if c.node.HasAuditSinks() {
+	if c.node.AuditsUses() {
 		fetch := &local.FetchedFile{Action: action, Owner: owner, Ceremony: id, SHA256: sha256.Sum256(file)}
 		if err := c.node.RecordUse(ctx, local.AuditedUse{Caller: caller, Fetch: fetch}); err != nil {
 			return nil, err

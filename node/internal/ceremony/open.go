@@ -178,7 +178,17 @@ func (c *Ceremonies) OpenGovern(ctx context.Context, proposal fsm.Proposal, opti
 			return nil, err
 		}
 	}
-	return c.Open(ctx, fsm.CeremonyGovern, options, func(_ context.Context, _ *fsm.View, o *fsm.Open) error {
+	if proposal.Policy.RequireAudit {
+		if err := c.node.AwaitNumber(ctx, fsm.RequireAuditSince, "required auditing"); err != nil {
+			return nil, err
+		}
+	}
+	return c.Open(ctx, fsm.CeremonyGovern, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
+		if proposal.Policy.RequireAudit && !view.RequiresAudit() {
+			if err := c.survey.Peers.CheckRequiredSinks(ctx, view); err != nil {
+				return err
+			}
+		}
 		proposal.Operators = approval.Standard(proposal.Operators)
 		o.Proposal = &proposal
 		return nil

@@ -42,6 +42,8 @@ func meanings() []meaning {
 	return []meaning{
 		{replog.ErrOutcomeUnknown, api.CodeTimeout,
 			"repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
+		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
+		{local.ErrJoinerSinkMissing, api.CodeWrongState, hints.AddSink},
 		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hintSecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
@@ -152,6 +154,8 @@ func (s *Server) Explain(err error) *api.Error {
 		said.Cause = api.CauseRebuilding
 	} else if errors.Is(err, local.ErrFenced) {
 		said.Cause = api.CauseFenced
+	} else if errors.Is(err, local.ErrSinkMissing) || errors.Is(err, local.ErrJoinerSinkMissing) {
+		said.Cause = api.CauseSinkMissing
 	} else if refused != nil || far != nil { // neither the state nor a member can send a cause
 		said.Cause = causes.OfError(said)
 	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.BeingCreated)) {

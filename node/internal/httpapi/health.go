@@ -29,6 +29,9 @@ func (s *Server) Health() api.Health {
 		h.State, h.Missing, h.Cause = api.StateUnready, api.Plain(err.Error()), api.CauseFenced
 	default:
 		h.State, h.Missing = api.StateUnready, api.Plain(err.Error())
+		if errors.Is(err, local.ErrSinkMissing) {
+			h.Cause = api.CauseSinkMissing
+		}
 	}
 	return h
 }

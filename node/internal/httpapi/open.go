@@ -188,6 +188,8 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 		proposal.EndsDualControl = cluster.Policy.DualControl && !proposal.Policy.DualControl
 		proposal.Policy.Rebuilding = *cmp.Or(q.Policy.Rebuilding, &cluster.Policy.Rebuilding)
 		proposal.EndsRebuild = cluster.Policy.Rebuilding && !proposal.Policy.Rebuilding
+		proposal.Policy.RequireAudit = *cmp.Or(q.Policy.RequireAudit, &cluster.Policy.RequireAudit)
+		proposal.EndsRequireAudit = cluster.Policy.RequireAudit && !proposal.Policy.RequireAudit
 	}
 	for _, text := range q.Remove {
 		f, err := parseFingerprint(text)

@@ -147,6 +147,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 // describeEquipment adds the node's settings, and what its device can hold.
 func (s *Server) describeEquipment(state *api.SetupState) {
 	capabilities := s.device.Capabilities()
+	state.ReadsTo = s.node.ReadsTo()
 	state.Settings, state.BlobKinds = s.parts.Peers.Settings(s.node.ID()), capabilities.BlobKinds
 	for _, keyType := range capabilities.Types {
 		state.Types = append(state.Types, string(keyType))

@@ -44,6 +44,7 @@ func (p *preparation) begin(ctx context.Context, r *request, terms plandoc.Init,
 			return err
 		}
 	}
+	first.Policy.RequireAudit = terms.RequireAudit
 	for _, text := range terms.RebuiltFrom {
 		id, err := hex.DecodeString(text)
 		if err != nil || len(id) != len(dkek.ClusterID{}) {

@@ -61,6 +61,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	if cluster, ok := view.Cluster(); ok {
 		status.CommandVersion, status.UpgradeTo = cluster.Version, s.node.UpgradeTo(view)
 		status.Operators, status.Approvals = len(cluster.Operators.Operators), cluster.Operators.Approvals
+		status.RequireAudit = cluster.Policy.RequireAudit
 		for _, id := range cluster.RebuiltFrom {
 			status.RebuiltFrom = append(status.RebuiltFrom, id.String())
 		}

@@ -3,6 +3,7 @@ package httpapi
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
@@ -10,6 +11,10 @@ import (
 
 // sinkWarnings warns of this node's audit sinks.
 func (s *Server) sinkWarnings(w *warnings) {
+	if s.node.CheckRequiredSink() != nil {
+		w.addCause(api.TopicAudit, api.CauseSinkMissing, "on this node: key operations and changes are refused, "+
+			"because the policy requires auditing and the node has no required audit sink: %s", hints.AddSink)
+	}
 	for _, sink := range s.parts.Sinks.States() {
 		switch {
 		case sink.LastError != "" && sink.Required:

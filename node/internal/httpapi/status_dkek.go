@@ -231,6 +231,9 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 		r.Possible, r.Why = false, "the program around the nodes was restored, and changes are refused"
 	case !s.anyRecords(view):
 		r.Possible, r.Why = false, "a required audit sink fails at every member that answers, so none opens a ceremony"
+		if view.RequiresAudit() {
+			r.Why = "the policy requires auditing, but no member that responds has a working required audit sink"
+		}
 	}
 	return r
 }

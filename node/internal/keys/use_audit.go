@@ -23,7 +23,7 @@ func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Membe
 // record makes one record for each result, and waits for the sinks once. If that fails, it wipes the outputs.
 func (k *Keys) record(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
 	number uint64, verb fsm.Verbs, results []Result) error {
-	if !k.node.HasAuditSinks() {
+	if !k.node.AuditsUses() {
 		return nil
 	}
 	records := make([]local.AuditedUse, len(results))

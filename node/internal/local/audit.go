@@ -14,6 +14,21 @@ import (
 // sink or why, because every caller may read it.
 var ErrAuditSink = errors.New("node: a required audit sink does not take records" + hints.SeeDiagnosis)
 
+// ErrSinkMissing means that the policy requires auditing and this node has no required sink. It matches [ErrAuditSink],
+// because the node refuses the same operations as with a failing sink.
+var ErrSinkMissing error = sinkMissingError{}
+
+type sinkMissingError struct{}
+
+func (sinkMissingError) Error() string {
+	return "node: the cluster's policy requires auditing, but this node has no required audit sink" + hints.SeeDiagnosis
+}
+func (sinkMissingError) Is(target error) bool { return target == ErrAuditSink }
+
+// ErrJoinerSinkMissing means that a node was not admitted because it did not declare a required sink.
+var ErrJoinerSinkMissing = errors.New(
+	"node: the cluster's policy requires auditing, but the joining node has no required audit sink")
+
 // AuditSinks are a node's audit sinks, as the parts see them whose operations are recorded. Each error
 // is an [ErrAuditSink], or that of the context.
 type AuditSinks interface {
@@ -74,18 +89,30 @@ func OriginOf(ctx context.Context) Origin {
 // because they are built on the node.
 func (n *Node) AuditTo(sinks AuditSinks) { n.audit = sinks }
 
-// HasAuditSinks reports whether uses are recorded.
-func (n *Node) HasAuditSinks() bool { return n.audit != nil }
+// CheckRequiredSink returns [ErrSinkMissing] if the policy requires auditing and this node has no required sink.
+func (n *Node) CheckRequiredSink() error {
+	if !n.config.HasRequiredSink && n.View().RequiresAudit() {
+		return ErrSinkMissing
+	}
+	return nil
+}
 
-// RecordUse is that of [AuditSinks], for a node that has some.
+// AuditsUses reports whether the result of a key operation must pass [Node.RecordUse] before it is returned.
+func (n *Node) AuditsUses() bool { return n.audit != nil || n.View().RequiresAudit() }
+
+// RecordUse calls [AuditSinks.RecordUse] if the node has sinks. It also checks the policy again: a node that was
+// catching up when the operation started may have learned only since then that auditing is required.
 func (n *Node) RecordUse(ctx context.Context, uses ...AuditedUse) error {
+	if err := n.CheckRequiredSink(); err != nil || n.audit == nil {
+		return err
+	}
 	return n.audit.RecordUse(ctx, uses...)
 }
 
 // AuditErr returns an error while this node must refuse operations that are recorded.
 func (n *Node) AuditErr() error {
-	if n.audit == nil {
-		return nil
+	if err := n.CheckRequiredSink(); err != nil || n.audit == nil {
+		return err
 	}
 	return n.audit.Err()
 }
@@ -93,10 +120,11 @@ func (n *Node) AuditErr() error {
 // AwaitAudit is called after a change is committed and applied here, and before it is acknowledged. It
 // returns when each required sink has the change's record. Its error is an [replog.ErrOutcomeUnknown].
 func (n *Node) AwaitAudit(ctx context.Context) error {
-	if n.audit == nil {
-		return nil
+	err := n.CheckRequiredSink()
+	if err == nil && n.audit != nil {
+		err = n.audit.AwaitChanges(ctx)
 	}
-	if err := n.audit.AwaitChanges(ctx); err != nil {
+	if err != nil {
 		return replog.UnknownOutcome(err)
 	}
 	return nil
@@ -110,17 +138,19 @@ func WithLateRecord(ctx context.Context, late *bool) context.Context {
 	return context.WithValue(ctx, lateRecordKey{}, late)
 }
 
-// proposeAudited refuses a command while a required sink fails, and succeeds only when each of them
-// has its record. [WithLateRecord] makes an exception.
+// proposeAudited refuses a command while a required sink fails or is missing, and succeeds only when each required
+// sink has its record. See [Node.mayRecordLate] for the exceptions.
 func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	stamped := command
-	stamped.Time = n.Now().UnixMilli()
-	if late, _ := ctx.Value(lateRecordKey{}).(*bool); late != nil && fsm.Protects(n.View(), stamped) {
+	late, _ := ctx.Value(lateRecordKey{}).(*bool)
+	if n.AuditsUses() && n.mayRecordLate(command, late != nil) {
 		result, err := n.propose(ctx, command)
-		*late = err == nil && n.AwaitAudit(ctx) != nil
+		pending := err == nil && n.AwaitAudit(ctx) != nil
+		if late != nil {
+			*late = pending
+		}
 		return result, err
 	}
-	if err := n.audit.Err(); err != nil {
+	if err := n.AuditErr(); err != nil {
 		return fsm.Result{}, replog.NotAppended(err)
 	}
 	result, err := n.propose(ctx, command)
@@ -128,4 +158,12 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 		return result, err
 	}
 	return result, n.AwaitAudit(ctx)
+}
+
+// mayRecordLate reports whether a command may succeed before the required sinks have its record. A protective command
+// may if the caller can report that (see [WithLateRecord]). Turning required auditing off always may.
+func (n *Node) mayRecordLate(command fsm.Command, canReport bool) bool {
+	view := n.View()
+	command.Time = n.Now().UnixMilli()
+	return fsm.OnlyEndsRequireAudit(view, command.Body) || (canReport && fsm.Protects(view, command))
 }

@@ -34,6 +34,8 @@ type Config struct {
 	Files      datadir.Files
 	RoundTrip  time.Duration // the greatest to a member: see Stretch
 	Clock      func() time.Time
+	// HasRequiredSink is true if the sinks that are passed to [Node.AuditTo] include a required one.
+	HasRequiredSink bool
 }
 
 // Node is what all parts of this node share. It begins sealed, and gets in this order its seal secret

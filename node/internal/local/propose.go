@@ -35,7 +35,7 @@ func (n *Node) Do(ctx context.Context, body fsm.Body) (fsm.Result, error) {
 // command: nil, a *fsm.Error that every node agrees on, or an error that wraps
 // [ErrOutcomeUnknown] or [ErrNotAppended].
 func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	if n.audit != nil && !fsm.IsUpkeep(command.Body) {
+	if !fsm.IsUpkeep(command.Body) {
 		return n.proposeAudited(ctx, command)
 	}
 	return n.propose(ctx, command)

@@ -49,6 +49,7 @@ var wireCodes = []struct {
 	{"stale", ErrStale},
 	{"no-dkek", ErrNoDKEK},
 	{"rebuilding", ErrRebuilding},
+	{"joiner-sink-missing", ErrJoinerSinkMissing},
 	{"not-here", ErrNotHere},
 	{"forbidden", ErrForbidden},
 	{"put-back", replog.ErrPutBack},

@@ -148,7 +148,7 @@ func (l *Logins) record(ctx context.Context, s Session, source string, outcome a
 	if refusal != nil {
 		use.Reason = api.Plain(refusal.Error())
 	}
-	if l.node.HasAuditSinks() {
+	if l.node.AuditsUses() {
 		origin := &local.Origin{Auth: string(fsm.AuthLogin), Source: source, Subject: s.Subject}
 		if err := l.node.RecordUse(local.WithOrigin(ctx, origin), use); err != nil {
 			return err

@@ -3,6 +3,7 @@ package survey
 import (
 	"context"
 	"errors"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -83,4 +84,22 @@ func (p *Peers) Settings(id dkek.NodeID) *api.NodeSettings {
 		return &s
 	}
 	return nil
+}
+
+// CheckRequiredSinks queries the members, and returns an error unless each of them reports a required audit sink.
+func (p *Peers) CheckRequiredSinks(ctx context.Context, view *fsm.View) error {
+	p.Refresh(ctx, view)
+	var problems []string
+	for _, m := range local.MembersByName(view) {
+		if s := p.Settings(m.ID); s == nil {
+			problems = append(problems, m.Name+" does not respond")
+		} else if !s.RequiredSink {
+			problems = append(problems, m.Name+" has none")
+		}
+	}
+	if problems == nil {
+		return nil
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: "auditing can be required only while every member reports a " +
+		"required audit sink (the setting audit-required), but " + strings.Join(problems, ", ")}
 }

@@ -28,6 +28,7 @@ type Survey struct {
 	Node    *local.Node
 	Escrows *escrows.Escrows
 	Backups *backup.Backups
+	Peers   *Peers
 	// Readable asks a holder to read its share. It is called only while this node is a member.
 	Readable func(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error)
 }

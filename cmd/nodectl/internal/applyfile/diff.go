@@ -78,6 +78,9 @@ func (d *diff) comparePolicy() error {
 	if given(want.DualControl, describe.HasDualControl(old)) {
 		d.policy.DualControl = new(true)
 	}
+	if on := given(want.RequireAudit, describe.RequiresAudit(old)); on || describe.RequiresAudit(old) {
+		d.policy.RequireAudit = &on
+	}
 	if describe.IsRebuilding(old) {
 		d.policy.Rebuilding = new(true)
 	}

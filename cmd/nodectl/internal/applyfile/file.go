@@ -29,7 +29,7 @@ type Policy struct {
 	Approvals, Copies, Threshold        *int
 	StaleForSeconds, DeleteAfterSeconds *int64
 	Legacy                              []string // sorted
-	DualControl                         *bool
+	DualControl, RequireAudit           *bool
 }
 
 // Client is a user, auditor or approver. A role that the file defines is replaced by its rights.

@@ -107,13 +107,14 @@ func readPolicy(v value) (p Policy) {
 		return v.text()
 	}
 	v.object(readers{
-		"approvals":    func(v value) { p.Approvals = new(v.number(1, fsm.MaxOperators)) },
-		"copies":       func(v value) { p.Copies = new(v.number(1, fsm.MaxVoters)) },
-		"threshold":    func(v value) { p.Threshold = new(v.number(0, dkek.MaxHolders)) },
-		"stale-for":    func(v value) { p.StaleForSeconds = new(v.seconds(0, fsm.MaxStaleFor)) },
-		"delete-after": func(v value) { p.DeleteAfterSeconds = new(v.seconds(time.Second, fsm.MaxDeleteWait)) },
-		"legacy":       func(v value) { p.Legacy = v.list(0, len(hsm.KeyTypes()), legacyType) },
-		"dual-control": func(v value) { p.DualControl = new(v.boolean()) },
+		"approvals":     func(v value) { p.Approvals = new(v.number(1, fsm.MaxOperators)) },
+		"copies":        func(v value) { p.Copies = new(v.number(1, fsm.MaxVoters)) },
+		"threshold":     func(v value) { p.Threshold = new(v.number(0, dkek.MaxHolders)) },
+		"stale-for":     func(v value) { p.StaleForSeconds = new(v.seconds(0, fsm.MaxStaleFor)) },
+		"delete-after":  func(v value) { p.DeleteAfterSeconds = new(v.seconds(time.Second, fsm.MaxDeleteWait)) },
+		"legacy":        func(v value) { p.Legacy = v.list(0, len(hsm.KeyTypes()), legacyType) },
+		"dual-control":  func(v value) { p.DualControl = new(v.boolean()) },
+		"require-audit": func(v value) { p.RequireAudit = new(v.boolean()) },
 	})
 	p.Place = v.Place
 	return p

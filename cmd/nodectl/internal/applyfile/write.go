@@ -34,6 +34,8 @@ type policyEntry struct {
 	StaleFor    string   `json:"stale-for"`
 	DeleteAfter string   `json:"delete-after,omitempty"`
 	Legacy      []string `json:"legacy"`
+	// RequireAudit is omitted if it is off, so that older releases can read the file.
+	RequireAudit bool `json:"require-audit,omitempty"`
 }
 
 type clientEntry struct {
@@ -125,6 +127,7 @@ func (c *Cluster) policyEntry() policyEntry {
 	e := policyEntry{
 		Approvals: c.Approvals, DualControl: describe.HasDualControl(p), Copies: p.Copies, Threshold: p.Threshold,
 		StaleFor: api.FormatSeconds(p.StaleForSeconds), Legacy: append([]string{}, p.Legacy...),
+		RequireAudit: describe.RequiresAudit(p),
 	}
 	if p.DeleteAfterSeconds > 0 { // a program that embeds a node can set less than a second
 		e.DeleteAfter = api.FormatSeconds(p.DeleteAfterSeconds)

@@ -23,10 +23,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+const auditOffer = "Every node has a required audit sink. If the policy requires auditing, " +
+	"a replaced or rebuilt node cannot use keys without one.\nRequire auditing?"
+
 func clusterSetup(a *cli.App) *cobra.Command {
 	var setup operator.Setup
 	var rebuild operator.Rebuild
 	var source plancmd.SourceFlags
+	var requireAudit bool
 	flags := plancmd.Flags{Others: "the other operators give the same command, with their own keys"}
 	c := &cobra.Command{
 		Use: "setup CODE... FILE.person...", Short: "make a cluster of prepared nodes, with an escrow and a backup",
@@ -39,6 +43,9 @@ Each operator gives the same command with their own key, and reviews the plan on
 Get each code and person file from its owner. The command writes your cluster file
 and your escrow file. The operator who is named first carries the plan out, and also
 gets the backup and the remaining escrow files. After an interruption, run it again.
+
+If every node has a required audit sink, that operator is prompted on a terminal to make
+auditing part of the policy. --require-audit does so without a prompt.
 
 With --escrow or --at, the DKEK is imported: the plan says when and where to enter the
 files. With --from, the plan also restores the keys, rules, clients and
@@ -61,6 +68,11 @@ another name. See docs/repair/repair-everything.md.`,
 			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() {
 				return cli.Usage("a rebuild needs the file of a backup: --from FILE")
 			}
+			if c.Flags().Changed("require-audit") {
+				setup.RequireAudit = &requireAudit
+			} else if a.Asked() && !a.Yes && !flags.DryRun {
+				setup.OfferAudit = func(ctx context.Context) (bool, error) { return a.Offer(ctx, auditOffer) }
+			}
 			if setup.DKEK, err = source.Read(ctx, a, &flags); err != nil {
 				return err
 			}
@@ -75,6 +87,8 @@ another name. See docs/repair/repair-everything.md.`,
 	f.BoolVar(&setup.NoEscrow, "no-escrow", false, "make no escrow, so that the keys depend on the nodes' shares alone")
 	f.BoolVar(&setup.NoDualControl, "no-dual-control", false,
 		"let one operator add clients and nodes, and destroy keys")
+	f.BoolVar(&requireAudit, "require-audit", false,
+		"require every node to have a required audit sink; a rebuild defaults to the backup's policy")
 	f.StringVar(&rebuild.Backup, "from", "", "rebuild the cluster of the backup in `FILE`")
 	f.StringSliceVar(&rebuild.WithoutKeys, "without-key", nil, "leave out the keys or versions with these `NAMES`")
 	f.StringSliceVar(&rebuild.WithoutClients, "without-client", nil, "leave out the clients with these `NAMES`")

@@ -56,6 +56,11 @@ It does not wait for devices.`,
 			if a.Output != "json" && st.Cluster.Incarnation > 1 {
 				st.Warnings = append(onlyCopies(ctx, s, st), st.Warnings...)
 			}
+			for _, row := range st.Protections {
+				if row.Recommendation != "" && a.Output != "json" { // on stderr, because scripts parse the table
+					a.Say("warning: %s", row.Recommendation)
+				}
+			}
 			return a.Show(st, func(w io.Writer) {
 				// The table of members has the keys that the leader sent.
 				if a.Output == "wide" && st.Node.Fingerprint != "" {

@@ -33,6 +33,9 @@ func govern(
 				return err
 			}
 			policy.Rebuilding = nil // only change may end a rebuild
+			if !describe.RequiresAudit(policy) {
+				policy.RequireAudit = nil // only change may turn it off
+			}
 			change(&policy)
 			request.Policy = &policy
 		}

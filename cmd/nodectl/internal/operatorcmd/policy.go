@@ -15,7 +15,7 @@ import (
 
 func operatorPolicy(a *cli.App) *cobra.Command {
 	var approvals int
-	var dualControl, endRebuild bool
+	var dualControl, endRebuild, requireAudit bool
 	var to api.Policy
 	var stale, wait time.Duration
 	var f ceremonycmd.CeremonyFlags
@@ -29,12 +29,17 @@ not named stay.
 With --dual-control, as many operators as a ceremony needs must approve a new client
 or more permissions for one, a join token, a deletion sooner than the policy's wait, a
 looser limit, a wipe, and the deletion of a quarantined object. Turning it on revokes
-all join tokens, and gives pending deletions the policy's full waiting period.`,
+all join tokens, and gives pending deletions the policy's full waiting period.
+
+With --require-audit, a node without a required audit sink refuses key operations and
+changes. Every member must have such a sink when you turn it on. Turning it off needs no
+working sink, provided that the ceremony changes nothing else.`,
 		Example: `  nodectl operator policy
   nodectl operator policy --copies 2 --reason "two devices before a key counts"
   nodectl operator policy --legacy rsa-1024 --delete-after 30d
   nodectl operator policy --approvals 2
-  nodectl operator policy --dual-control`,
+  nodectl operator policy --dual-control
+  nodectl operator policy --require-audit`,
 		Args: cobra.NoArgs,
 	}
 	flags := c.Flags()
@@ -50,6 +55,8 @@ all join tokens, and gives pending deletions the policy's full waiting period.`,
 		"legacy `TYPES` that are allowed: rsa-1024; \"\" is none; ecdsa-p192 may be listed, but its keys are refused")
 	flags.BoolVar(&dualControl, "dual-control", false,
 		"require operators' approvals to grant access or destroy data; --dual-control=false turns it off")
+	flags.BoolVar(&requireAudit, "require-audit", false,
+		"require every node to have a required audit sink; --require-audit=false turns it off")
 	flags.BoolVar(&endRebuild, "end-rebuild", false,
 		"end an unfinished cluster setup --from, without comparing the keys with the backup")
 	f.Add(c)
@@ -63,6 +70,11 @@ all join tokens, and gives pending deletions the policy's full waiting period.`,
 			"dual-control": func(p *api.Policy) {
 				if dualControl || describe.HasDualControl(*p) { // a node of an earlier version refuses the field
 					p.DualControl = &dualControl
+				}
+			},
+			"require-audit": func(p *api.Policy) {
+				if requireAudit || describe.RequiresAudit(*p) { // a node of an older release rejects the field
+					p.RequireAudit = &requireAudit
 				}
 			},
 			"end-rebuild": func(p *api.Policy) {
@@ -108,6 +120,9 @@ func showPolicy(a *cli.App, c *cobra.Command) error {
 		cli.Row(w, "threshold", describe.Threshold(p))
 		cli.Row(w, "legacy types", describe.Legacy(p))
 		cli.Row(w, "dual control", cli.YesNo(describe.HasDualControl(p)))
+		if describe.RequiresAudit(p) {
+			cli.Row(w, "auditing", "required")
+		}
 		if describe.IsRebuilding(p) {
 			cli.Row(w, "rebuild", "unfinished")
 		}

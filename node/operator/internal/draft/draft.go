@@ -47,7 +47,8 @@ func sortedPeople(people []api.EscrowPerson) []api.EscrowPerson {
 }
 
 // checkPrepared returns all that would keep these nodes from becoming working members. It changes nothing.
-func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) error {
+// With requireAudit, or if the cluster's policy requires auditing, each node must also have a required audit sink.
+func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes ...nodecode.Code) error {
 	var peers, problems []string
 	ahead := map[string]time.Duration{} // of this machine's clock, by node
 	states, hosted := map[string]api.SetupState{}, false
@@ -59,6 +60,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) er
 		peers = strings.Fields(status.Node.Address) // one address, or none if it is empty
 		ahead[status.Node.Name] = time.Until(status.Node.Time)
 		hosted = status.HostLog != nil
+		requireAudit = requireAudit || status.RequireAudit
 	}
 	for _, code := range codes {
 		others := slices.Clone(peers)
@@ -75,6 +77,9 @@ func (dr *Drafter) checkPrepared(ctx context.Context, codes ...nodecode.Code) er
 		ahead[code.Name], states[code.Name] = time.Until(state.Time), state
 		for _, text := range dr.problemsOf(code, state) {
 			problems = append(problems, "node "+code.Name+": "+api.OneLine(text))
+		}
+		if text := sinkProblem(state); requireAudit && text != "" {
+			problems = append(problems, "node "+code.Name+": "+text)
 		}
 	}
 	problems = slices.Concat(problems, dr.clockProblems(ahead), dr.hostProblems(hosted, codes, states))

@@ -78,6 +78,9 @@ func (r *changer) cannotFill() error {
 
 // draftMembers lists the members with their devices, and finds the spares, which the command takes with this flag.
 func (r *changer) draftMembers(ctx context.Context, flag string) error {
+	if err := r.checkMemberSinks(); err != nil {
+		return err
+	}
 	for _, old := range r.leaving {
 		if !wire.IsMember(r.st, old.ID) {
 			r.Trust.Unpin(ctx, old)
@@ -132,7 +135,7 @@ func (r *changer) draftSpares(ctx context.Context, flag string) error {
 	if codes == nil {
 		return nil
 	}
-	return r.checkPrepared(ctx, codes...)
+	return r.checkPrepared(ctx, r.st.RequireAudit, codes...)
 }
 
 // newShares returns the holders that stay and answer, and the spares. It never lowers the threshold.

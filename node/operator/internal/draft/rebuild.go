@@ -13,6 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
@@ -168,8 +170,23 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 		s.EscrowThreshold = r.threshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))
 	}
 	d.Backup = &r.own
-	d.Steps = slices.Concat(d.Steps, changes, []plan.Terms{keys.step, &plan.Resume{Policy: apiform.Policy(policy)}})
+	resume := &plan.Resume{Policy: apiform.Policy(policy)}
+	if r.former.Policy.RequireAudit {
+		resume.Policy.RequireAudit = s.RequireAudit // false is explicit, so that the review warns of it
+	}
+	d.Steps = slices.Concat(d.Steps, changes, []plan.Terms{keys.step, resume})
 	return nil
+}
+
+// isOvertaken reports whether the policy was changed outside the plan of an unfinished rebuild, for example to turn
+// required auditing off. The new operator set has the number that the plan expects after its own last change, so the
+// plan still matches the pins, although none of its remaining ceremonies can be signed.
+func (dr *Drafter) isOvertaken(ctx context.Context, p *engine.Reviewed) bool {
+	if plan.Find[*plan.Resume](p.Steps) == nil || dr.Trust.File.Operators.Number <= p.Sets[0].Number {
+		return false
+	}
+	policy, err := retry.ConfirmedPolicy(ctx, dr.Client)
+	return err == nil && describe.IsRebuilding(policy)
 }
 
 // checkNotEnded refuses to leave anything out of a rebuild that has ended, which is when its plan has no import.
@@ -216,6 +233,7 @@ func (dr *Drafter) newDevices(
 func (r *rebuilder) policyFor(s *Setup, nodes int) fsm.Policy {
 	policy := r.former.Policy
 	policy.Rebuilding = false
+	policy.RequireAudit = false // withRequiredAudit adds it to all steps that specify it
 	if policy.Copies > nodes {
 		r.warn("the policy wanted %d copies of each key, and will want %d", policy.Copies, nodes)
 		policy.Copies = nodes

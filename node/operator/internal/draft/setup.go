@@ -38,6 +38,8 @@ type Setup struct {
 	NoWait                     bool
 	DKEK                       *DKEKSource
 	From                       *Rebuild
+	RequireAudit               *bool
+	OfferAudit                 func(context.Context) (bool, error)
 }
 
 // PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
@@ -50,6 +52,10 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	if err != nil {
 		return nil, err
 	}
+	if s.RequireAudit == nil && backup != nil && backup.former.Policy.RequireAudit {
+		s.RequireAudit = new(true)
+	}
+	requireAudit := s.RequireAudit != nil && *s.RequireAudit
 	if file := dr.Trust.File; file == nil || file.Cluster.ID == "" {
 		err = dr.pinPrepared(ctx, codes[0], s.People)
 	} else if !clusterfile.Has(file.Cluster.Members, joiningMember(codes[0]).Endpoint) {
@@ -67,14 +73,17 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	if err != nil {
 		return nil, err
 	}
+	if requireAudit {
+		draft = withRequiredAudit(draft)
+	}
 	author := dr.firstOperator(s.People)
 	isAuthor := s.NoWait || author.Fingerprint().String() == own
 	// All operators give the same command. One drafts the plan, and the others wait here until they find it.
 	for firstTry := true; ; firstTry = false {
-		p, err := dr.findSetup(ctx, draft)
+		p, err := dr.findSetup(ctx, draft, s.RequireAudit == nil)
 		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
 		if err == nil && firstTry && notBegun {
-			err = dr.checkPrepared(ctx, codes...)
+			err = dr.checkPrepared(ctx, requireAudit, codes...)
 			unpinned := err != nil && dr.Trust.File.Cluster.ID == ""
 			if unpinned && dr.pinPrepared(ctx, codes[0], s.People) == nil && dr.Trust.File.Cluster.ID != "" {
 				return dr.PlanSetup(ctx, s) // the author has begun the cluster meanwhile
@@ -85,7 +94,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 			dr.Forecast(ctx, p)
 		}
 		if p == nil && err == nil && isAuthor {
-			p, err = dr.newSetup(ctx, draft)
+			p, err = dr.newSetup(ctx, s, draft)
 		}
 		if err != nil {
 			return p, err
@@ -198,7 +207,8 @@ func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
 }
 
 // findSetup returns a plan that does what the draft says, or nil. Of several, it takes the oldest with most approvals.
-func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *engine.Reviewed, _ error) {
+// With anyAudit, a plan also matches if it adds required auditing, which its author may have chosen at a prompt.
+func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit bool) (found *engine.Reviewed, _ error) {
 	plans, err := dr.Plans(ctx)
 	var conflictErr error
 	for _, p := range plans {
@@ -211,10 +221,14 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft) (found *en
 		notJoined := clusterfile.Without(plan.EndpointsOf(draft.Members), dr.Trust.Members())
 		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0 // a plan that begins with a DKEK has no Join
 		refused := p.Refusal != nil && p.State != api.PlanDone
-		if p.Doc.Intention != draft.Intention || skipsJoins || refused {
+		if p.Doc.Intention != draft.Intention || skipsJoins || refused || dr.isOvertaken(ctx, p) {
 			continue
 		}
-		if difference := setupDifference(p, draft); difference == "" {
+		expected := draft
+		if anyAudit && planRequiresAudit(p) {
+			expected = withRequiredAudit(draft)
+		}
+		if difference := setupDifference(p, expected); difference == "" {
 			if found == nil || len(p.Reports) >= len(found.Reports) { // the plans come newest first
 				found = p
 			}
@@ -264,7 +278,11 @@ func stepsLeft(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.
 	return draft.Steps[len(draft.Members)+1:] // also without each Join and the Create
 }
 
-func (dr *Drafter) newSetup(ctx context.Context, draft engine.Draft) (*engine.Reviewed, error) {
+func (dr *Drafter) newSetup(ctx context.Context, s Setup, draft engine.Draft) (*engine.Reviewed, error) {
+	draft, err := dr.chooseAudit(ctx, s, draft)
+	if err != nil {
+		return nil, err
+	}
 	if cluster := dr.Trust.File.Cluster; cluster.ID != "" {
 		sharing, err := dr.Client.DKEKStatus(ctx)
 		if err != nil {

@@ -27,6 +27,9 @@ func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.Open) error {
 		if err := g.guardRebuilding(ctx); err != nil {
 			return err
 		}
+		if err := g.guardRequireAudit(ctx, s); err != nil {
+			return err
+		}
 		return g.guardCreate(ctx, s)
 	case *plan.Resume:
 		return g.guardResume(ctx, step)
@@ -84,6 +87,23 @@ func (g *Gate) guardCreate(ctx context.Context, s *plan.Create) error {
 			fmt.Errorf("%w: the cluster was begun without dual control", ErrPlanDiffers))
 	}
 	return err
+}
+
+// guardRequireAudit checks that a majority requires auditing if the plan specifies it. Until this step, the approvers
+// have only the first node's word for the policy.
+func (g *Gate) guardRequireAudit(ctx context.Context, s *plan.Create) error {
+	if !s.RequireAudit {
+		return nil
+	}
+	on, err := g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
+		policy, err := g.Session.Client.PolicyShow(ctx)
+		return describe.RequiresAudit(policy), err
+	})
+	if err != nil || on {
+		return err
+	}
+	return hints.With("run nodectl operator policy --require-audit, and then this command again",
+		fmt.Errorf("%w: the cluster's policy does not require auditing", ErrPlanDiffers))
 }
 
 // guardProvision keeps this step from erasing a device, which only a plan.Refill announces and checks.

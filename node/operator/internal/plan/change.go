@@ -98,6 +98,9 @@ func (c *PolicyChange) Explain() review.Step {
 	old, next := c.Before, c.After
 	s.Field("approvals", fmt.Sprint(c.ApprovalsBefore), fmt.Sprint(c.ApprovalsAfter))
 	s.Field("dual-control", fmt.Sprint(describe.HasDualControl(old)), fmt.Sprint(describe.HasDualControl(next)))
+	if old.RequireAudit != nil || next.RequireAudit != nil {
+		s.Field("require-audit", fmt.Sprint(describe.RequiresAudit(old)), fmt.Sprint(describe.RequiresAudit(next)))
+	}
 	s.Field("copies", fmt.Sprint(old.Copies), fmt.Sprint(next.Copies))
 	s.Field("threshold", describe.Threshold(old), describe.Threshold(next))
 	s.Field("stale-for", describe.Seconds(old.StaleForSeconds), describe.Seconds(next.StaleForSeconds))
@@ -106,6 +109,9 @@ func (c *PolicyChange) Explain() review.Step {
 	s.Warnings = []string{"a change of the policy ends all other open ceremonies and plans"}
 	if describe.EndsRebuild(next) {
 		s.Warnings = append(s.Warnings, review.RebuildEnds)
+	}
+	if describe.EndsRequireAudit(next) {
+		s.Warnings = append(s.Warnings, review.RequireAuditEnds)
 	}
 	if c.EndsDualControl() {
 		s.Warnings = append(s.Warnings, review.DualControlEnds)
@@ -133,6 +139,9 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	}
 	if describe.IsRebuilding(c.Before) && c.After.Rebuilding == nil {
 		return facts, errors.New("the cluster is being rebuilt, and the new policy does not say whether that goes on")
+	}
+	if describe.RequiresAudit(c.Before) && c.After.RequireAudit == nil {
+		return facts, errors.New("auditing is required, and the new policy must specify whether that continues")
 	}
 	return facts, cmp.Or(c.OperatorsAfter(step.Operators).Validate(),
 		verify.Equal("present number of approvals", c.ApprovalsBefore, step.Operators.Approvals))

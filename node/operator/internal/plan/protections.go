@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -28,7 +29,6 @@ type projecting struct {
 	join func(id string)
 }
 
-func (s *Init) project(p projecting)      { p.join(s.Node) }
 func (s *Join) project(p projecting)      { p.join(s.Node) }
 func (s *Remove) project(p projecting)    { p.Remove(s.Node) }
 func (s *Provision) project(p projecting) { p.Fill(s.Node) }
@@ -38,13 +38,18 @@ func (s *Drop) project(p projecting)      { p.Rekey(s.Former) }
 func (s *Escrow) project(p projecting)    { p.Escrow(s.People, s.Threshold) }
 func (*Backup) project(p projecting)      { p.Backup() }
 func (*Import) project(projecting)        {}
-func (*Resume) project(projecting)        {}
+func (s *Resume) project(p projecting)    { p.SetRequireAudit(describe.RequiresAudit(s.Policy)) }
 func (*Adopt) project(p projecting)       { p.AddKey() }
 func (*Export) project(projecting)        {}
 func (*Rewrap) project(projecting)        {}
 func (*Refill) project(projecting)        {}
 func (*ClientChange) project(projecting)  {}
 func (*RuleChange) project(projecting)    {}
+
+func (s *Init) project(p projecting) {
+	p.join(s.Node)
+	p.SetRequireAudit(s.RequireAudit)
+}
 
 func (s *Deal) project(p projecting) {
 	p.Deal(s.Holders, s.Threshold)
@@ -61,6 +66,7 @@ func (s *Create) project(p projecting) {
 
 func (c *PolicyChange) project(p projecting) {
 	p.Govern(len(p.step.Operators.Operators) - c.ApprovalsAfter)
+	p.SetRequireAudit(describe.RequiresAudit(c.After))
 }
 
 func (c *KeyChange) project(p projecting) {

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
 // Import imports the keys of a backup that the author has. Approvers check the result before they sign the [Resume].
@@ -57,6 +58,9 @@ func (s *Resume) Describe(step *Step) (Facts, error) {
 		},
 		Pauses:   "no key can be used or created until the rebuild ends",
 		Ceremony: fsm.CeremonyGovern, Fields: []string{"Proposal"},
+	}
+	if describe.EndsRequireAudit(s.Policy) {
+		facts.Warnings = []string{review.RequireAuditEnds}
 	}
 	if Find[*Import](step.Plan.Steps[:step.Index]) == nil || s.Policy.Rebuilding != nil {
 		return facts, errors.New("the import of a backup must come first, and the policy must end the rebuild")

@@ -31,9 +31,12 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 		control += ", and dual control is on"
 	}
 	facts.Details = append(facts.Details, control)
+	if s.RequireAudit {
+		facts.Details = append(facts.Details, "auditing is required: a node without a required audit sink uses no key")
+	}
 	if s.Policy != nil {
 		policy := *s.Policy
-		policy.DualControl, policy.Rebuilding = nil, nil
+		policy.DualControl, policy.Rebuilding, policy.RequireAudit = nil, nil, nil
 		facts.Details = append(facts.Details, "policy: "+describe.Policy(policy))
 	}
 	if len(s.RebuiltFrom) > 0 {
@@ -48,6 +51,8 @@ type Create struct {
 	Threshold   int     `json:"threshold"`
 	DualControl bool    `json:"dual_control"`   // the policy must have it
 	From        *Source `json:"from,omitempty"` // nil generates the DKEK
+	// RequireAudit makes each approver check that the policy requires auditing.
+	RequireAudit bool `json:"require_audit,omitempty"`
 }
 
 func (s *Create) Describe(step *Step) (_ Facts, err error) {
@@ -62,6 +67,9 @@ func (s *Create) Describe(step *Step) (_ Facts, err error) {
 	}
 	if slices.ContainsFunc(step.Plan.Doc.Steps, func(s plandoc.Step) bool { return s.Kind == "adopt" }) {
 		facts.Final += ", except for cards that have this DKEK and keys"
+	}
+	if s.RequireAudit {
+		facts.Details = []string{"each approver first checks that the policy requires auditing"}
 	}
 	facts.SeesDKEK = exposedHosts(step.Plan.Doc.Members)
 	if s.Threshold == n {

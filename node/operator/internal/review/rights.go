@@ -20,6 +20,8 @@ const (
 		"no ceremony and no restore can ever be approved again"
 	DualControlEnds = "it turns dual control off: " +
 		"one operator can then add clients and nodes, and destroy a key at once"
+	RequireAuditEnds = "it turns required auditing off: " +
+		"a node without a required audit sink can then use keys without a record"
 	RebuildEnds = "it ends the rebuild, so keys can be used. Unless nodectl cluster setup --from does this, " +
 		"nobody has compared them with the backup: one may be missing, or have another name and no rule"
 )
@@ -45,6 +47,9 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	x.row("policy from then on", describe.Policy(apiform.Policy(p.Policy)))
 	if p.EndsRebuild {
 		x.warn(RebuildEnds)
+	}
+	if p.EndsRequireAudit {
+		x.warn(RequireAuditEnds)
 	}
 	if p.EndsDualControl {
 		x.warn(DualControlEnds)

@@ -30,11 +30,15 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 		if !describe.IsRebuilding(present) {
 			present.Rebuilding = nil // a node's false must not become a request to end a rebuild
 		}
+		if !describe.RequiresAudit(present) {
+			present.RequireAudit = nil // likewise, it must not become a request to turn required auditing off
+		}
 		policy := present
 		if q.Policy != nil {
 			policy = *q.Policy
 			policy.DualControl = cmp.Or(policy.DualControl, present.DualControl)
 			policy.Rebuilding = cmp.Or(policy.Rebuilding, present.Rebuilding)
+			policy.RequireAudit = cmp.Or(policy.RequireAudit, present.RequireAudit)
 		}
 		next, err := proposed(set, &q) // also completes q
 		if err != nil {
@@ -87,6 +91,9 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 	}
 	if describe.HasDualControl(policy) && next.Approvals == 1 {
 		v.Warn(describe.OneApproval)
+	}
+	if describe.EndsRequireAudit(policy) {
+		v.Warn(review.RequireAuditEnds)
 	}
 	v.Say("policy from then on: %s", describe.Policy(policy))
 }

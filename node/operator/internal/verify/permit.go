@@ -148,6 +148,9 @@ func Policy(want api.Policy, proposal *fsm.Proposal) error {
 	if proposal.EndsRebuild && !describe.EndsRebuild(want) {
 		return errors.New("the node proposes to end the rebuild, which you did not ask for")
 	}
+	if proposal.EndsRequireAudit && !describe.EndsRequireAudit(want) {
+		return errors.New("the node proposes to turn required auditing off, which you did not request")
+	}
 	if got := apiform.Policy(proposal.Policy); !wire.SamePolicy(want, got) {
 		return fmt.Errorf("the node proposes another policy than you asked for: %s", describe.Policy(got))
 	}

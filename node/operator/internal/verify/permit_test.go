@@ -120,3 +120,14 @@ func TestOwnApprovalIsOnlyForTheIssuersKeys(t *testing.T) {
 		}
 	}
 }
+
+func TestTheEndOfRequiredAuditingMustBeRequested(t *testing.T) {
+	want, proposal := apiform.Policy(fsm.Policy{}), &fsm.Proposal{EndsRequireAudit: true}
+	if Policy(want, proposal) == nil {
+		t.Error("a request that omits the setting turns it off")
+	}
+	want.RequireAudit = new(false)
+	if err := Policy(want, proposal); err != nil {
+		t.Error(err)
+	}
+}

@@ -152,6 +152,9 @@ func SamePolicy(want, got api.Policy) bool {
 	if !describe.IsRebuilding(want) {
 		want.Rebuilding = nil
 	}
+	if !describe.RequiresAudit(want) {
+		want.RequireAudit = nil
+	}
 	want.Legacy = append([]string{}, slices.Compact(slices.Sorted(slices.Values(want.Legacy)))...) // sorted, never nil
 	return reflect.DeepEqual(got, want)
 }

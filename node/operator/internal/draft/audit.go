@@ -1,0 +1,112 @@
+package draft
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// withRequiredAudit returns a copy of the draft of a set-up in which the cluster requires auditing from its start.
+func withRequiredAudit(d engine.Draft) engine.Draft {
+	d.Steps = slices.Clone(d.Steps)
+	for i, step := range d.Steps {
+		switch s := step.(type) {
+		case *plan.Init:
+			first := *s
+			first.RequireAudit = true
+			d.Steps[i] = &first
+		case *plan.Create:
+			create := *s
+			create.RequireAudit = true
+			d.Steps[i] = &create
+		case *plan.Resume:
+			resume := *s
+			resume.Policy.RequireAudit = new(true)
+			d.Steps[i] = &resume
+		}
+	}
+	return d
+}
+
+// planRequiresAudit reports whether the remaining steps of a set-up specify required auditing.
+func planRequiresAudit(p *engine.Reviewed) bool {
+	create, resume := plan.Find[*plan.Create](p.Steps), plan.Find[*plan.Resume](p.Steps)
+	return (create != nil && create.RequireAudit) || (resume != nil && describe.RequiresAudit(resume.Policy))
+}
+
+// sinkProblem describes why a prepared node cannot be a member of a cluster that requires auditing, or returns "".
+func sinkProblem(state api.SetupState) string {
+	switch {
+	case state.ReadsTo < fsm.RequireAuditSince || state.Settings == nil:
+		return "its release does not support required auditing: upgrade it"
+	case !state.Settings.RequiredSink:
+		return "auditing is required, but it has no required audit sink: set audit-required there, restart it, " +
+			"and run nodectl node setup again unless it has joined (docs/tasks/audit.md)"
+	}
+	return ""
+}
+
+// chooseAudit completes the draft of a set-up that is about to become a new plan. If the caller has not decided on
+// required auditing, an existing cluster retains its policy, and for a new one the caller may be prompted.
+func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (engine.Draft, error) {
+	if dr.Trust.File.Cluster.ID != "" {
+		policy, err := dr.Client.PolicyShow(ctx)
+		on := describe.RequiresAudit(policy)
+		canTurnOn := !on && describe.IsRebuilding(policy) // the last step of a rebuild sets the policy
+		switch {
+		case err != nil:
+			return d, err
+		case s.RequireAudit == nil && on:
+			return withRequiredAudit(d), nil
+		case s.RequireAudit != nil && *s.RequireAudit != on && !canTurnOn:
+			return d, hints.With(fmt.Sprintf("first run nodectl operator policy --require-audit=%t", *s.RequireAudit),
+				session.Invalid("the cluster already exists, and its policy has require-audit=%t", on))
+		}
+		return d, nil
+	}
+	if s.RequireAudit != nil || (s.OfferAudit == nil && s.From == nil) {
+		return d, nil
+	}
+	for _, m := range d.Members {
+		state, err := dr.AskPrepared(ctx, m.Endpoint, nil)
+		if err != nil {
+			return d, err
+		}
+		if s.From != nil && state.Settings != nil && !state.Settings.RequiredSink {
+			dr.Warn("node %s has no required audit sink, and the backup does not show whether the previous nodes "+
+				"had one: nodectl node setup --settings-from copies their settings", m.Name)
+		}
+		if sinkProblem(state) != "" {
+			return d, nil
+		}
+	}
+	if s.OfferAudit == nil {
+		return d, nil
+	}
+	accepted, err := s.OfferAudit(ctx)
+	if accepted {
+		d = withRequiredAudit(d)
+	}
+	return d, err
+}
+
+// checkMemberSinks refuses a plan while the policy requires auditing and a member that stays has no required sink.
+// That member would refuse its part in the plan's ceremonies.
+func (r *changer) checkMemberSinks() error {
+	for _, m := range r.st.Members {
+		noSink := m.Settings != nil && !m.Settings.RequiredSink
+		if r.st.RequireAudit && noSink && !r.leaves(m.ID) {
+			return session.Block(session.GuardObstacle, hints.AddSink,
+				fmt.Errorf("the policy requires auditing, but member %s has no required audit sink", m.Name))
+		}
+	}
+	return nil
+}
