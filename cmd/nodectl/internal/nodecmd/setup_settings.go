@@ -108,10 +108,6 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 		s.app.Say("warning: %v. Restart the node to apply %s", err, s.configPath)
 		return nil
 	}
-	stop := "stop the node"
-	if s.service.systemd {
-		stop = "run systemctl stop " + serviceName
-	}
-	return cli.Hint(stop+", and repeat this command; if the difference remains, check the service's flags and "+
-		"KEYCUSTODIAN_ variables, which override the file", err)
+	return cli.Hint("stop the node (under systemd: systemctl stop "+serviceName+"), and repeat this command; if the "+
+		"difference remains, check the service's flags and KEYCUSTODIAN_ variables, which override the file", err)
 }

@@ -71,7 +71,8 @@ func TestEverySettingIsCopiedOrListed(t *testing.T) {
 		s.cfg.Add(command)
 		other := map[string]string{setting.Name: value}
 		// Value.Set does not mark the flag as changed.
-		if err := command.Flags().Lookup(setting.Name).Value.Set(s.copiedSettings(other)[setting.Variable()]); err != nil {
+		flag := command.Flags().Lookup(setting.Name)
+		if err := flag.Value.Set(s.copiedSettings(other)[setting.Variable()]); err != nil {
 			t.Fatal(err)
 		}
 		s.warnOfUncopiedSettings(command, other)

@@ -103,11 +103,11 @@ func (c *Config) Settings() []Setting {
 			"`DURATION` after the last successful drill at which this node opens the next one, for " +
 				"operators to approve; otherwise it opens none", &c.DrillEvery, Preferred},
 		{"seal-source", "prompt",
-			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt (wait for seal enter)",
-			&c.SealSource, PerNode},
+			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt " +
+				"(wait for seal enter)", &c.SealSource, PerNode},
 		{"socket", "", "`PATH` of the unix socket; by default socket in the data folder", &c.Socket, PerNode},
-		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; the node notices when it is renewed",
-			&c.APICert, Required},
+		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; " +
+			"the node notices when it is renewed", &c.APICert, Required},
 		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey, Required},
 		{"transit-listen", "", "`ADDRESS` at which the node serves Vault's Transit API to clients with a token; " +
 			"needs api-cert, see docs/integration/transit.md", &c.TransitListen, Required},
