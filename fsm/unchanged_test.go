@@ -19,7 +19,7 @@ func TestProposalChanges(t *testing.T) {
 	}
 	policies := []fsm.Policy{
 		{Copies: 2}, {StaleFor: -1}, {DeleteWait: 1}, {Threshold: 2},
-		{Legacy: []hsm.KeyType{hsm.RSA1024}}, {DualControl: true}, {Rebuilding: true},
+		{Legacy: []hsm.KeyType{hsm.RSA1024}}, {DualControl: true}, {Rebuilding: true}, {RequireAudit: true},
 	}
 	if len(policies) != reflect.TypeFor[fsm.Policy]().NumField() {
 		t.Error("a field of the policy has no case")

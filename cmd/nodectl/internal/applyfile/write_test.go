@@ -121,12 +121,15 @@ func randomCluster(r *rand.Rand) (*Cluster, *File) {
 		DeleteAfterSeconds: 1 + r.Int64N(1e8), DualControl: new(r.IntN(2) == 0),
 		Legacy: some(r, 0, []string{"ecdsa-p192", "rsa-1024"}),
 	}
+	if r.IntN(2) == 0 {
+		p.RequireAudit = new(true)
+	}
 	deleted := api.Key{Name: "gone",
 		Versions: []api.KeyVersion{{State: api.VersionDestroyed}, {State: api.VersionPending}}}
 	c := &Cluster{Approvals: 1 + r.IntN(32), Policy: p, Keys: []api.Key{deleted}}
 	f := &File{Clients: []Client{}, Keys: []Key{}, Rules: []Rule{}, Policy: Policy{
 		Place{}, &c.Approvals, &p.Copies, &p.Threshold, &p.StaleForSeconds, &p.DeleteAfterSeconds,
-		p.Legacy, p.DualControl,
+		p.Legacy, p.DualControl, p.RequireAudit,
 	}}
 	for _, name := range some(r, 0, oddNames) {
 		client, want := randomClient(r, name)
