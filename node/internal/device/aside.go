@@ -113,7 +113,7 @@ func (d *Device) WrapAside(ctx context.Context, slot hsm.Slot) (object hsm.Objec
 		return object, nil, err
 	}
 	if d.slots.isCertificate(slot) {
-		return object, nil, local.BadRequest("slot %d holds a certificate: save it with nodectl key certificate set", slot)
+		return object, nil, local.BadRequest("slot %d is a certificate: use nodectl key certificate set", slot)
 	}
 	objects, err := d.list(ctx)
 	if err != nil {
