@@ -167,8 +167,7 @@ func (t *txn) operatorsFree(operators []Operator) *Error {
 func (t *txn) operatorsNoClients(operators []Operator) {
 	for _, o := range operators {
 		if c, ok := t.Client(o.Fingerprint()); ok {
-			t.remove(c)
-			t.audit("client remove", c.Name, "its key is operator "+o.Name+"'s", c.facts())
+			t.removeClient(c, "its key is operator "+o.Name+"'s")
 		}
 	}
 }

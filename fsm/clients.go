@@ -102,7 +102,8 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	t.put(client)
-	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.facts())
+	revived := t.clearRemovedClient(b.Fingerprint)
+	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.facts(), revived)
 	return Value{}, nil
 }
 
@@ -155,8 +156,7 @@ func (b *ClientRemove) apply(t *txn) (Value, *Error) {
 	if !ok {
 		return Value{}, refuse(NotFound, "no such client")
 	}
-	t.remove(client)
-	t.audit("client remove", client.Name, "", client.facts())
+	t.removeClient(client, "")
 	t.approverRemoved(client)
 	return Value{}, nil
 }

@@ -208,6 +208,7 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 	}
 	t.changeCluster(func(c *Cluster) { c.Version = b.Version })
 	t.audit("version raise", t.cluster().Name, "", t.clusterFacts())
+	t.importRemovedClients()
 	t.endWithoutMembers()
 	return Value{}, nil
 }

@@ -156,14 +156,16 @@ func (t *txn) putGovern(open []byte, approvals []Approval) *Error {
 	return nil
 }
 
-// WithoutClients returns the backup without clients that were removed after it was made. It skips those that the backup
-// lacks, and does not change the backup itself. by is the node that restores, for the audit.
+// WithoutClients returns the backup without clients that were removed after it was made. It does not change the
+// backup itself. From command version 13, it also records the removal of the clients that were added after the backup.
+// by is the node that restores, for the audit.
 func (b *Backup) WithoutClients(removed []dkek.Fingerprint, by dkek.NodeID) *Backup {
 	t := b.txnBy(by)
 	for _, f := range removed {
 		if c, ok := t.Client(f); ok {
-			t.remove(c)
-			t.audit("client remove", c.Name, "it was removed after the backup", c.facts())
+			t.removeClient(c, "it was removed after the backup")
+		} else if _, recorded := get[*RemovedClient](&t.View, TableRemovedClients, string(f[:])); !recorded {
+			t.recordRemovedClient(&RemovedClient{Fingerprint: f, Index: t.index})
 		}
 	}
 	return b.after(t)

@@ -36,12 +36,14 @@ const (
 
 	TableAttestations Table = 22 // since version 11
 
-	lastTable = TableAttestations
+	TableRemovedClients Table = 23 // since version 13
+
+	lastTable = TableRemovedClients
 )
 
 var tableNames = [lastTable + 1]string{"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
 	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules", "former devices",
-	"certificates", "issuers", "schedules", "attestations"}
+	"certificates", "issuers", "schedules", "attestations", "removed clients"}
 
 func (t Table) String() string {
 	if t > lastTable {
@@ -97,6 +99,8 @@ func newRow(table Table) row {
 		return new(Schedule)
 	case TableAttestations:
 		return new(Attestation)
+	case TableRemovedClients:
+		return new(RemovedClient)
 	}
 	return nil
 }

@@ -45,7 +45,8 @@ type RestoreOptions struct {
 	// Known is a log entry that another member knows. That member names it when it
 	// refuses a plan that accepts a smaller loss.
 	Known uint64
-	// ClientsBack names clients of the backup whose later removal is undone. All others that this node knows to be
+	// ClientsBack names clients of the backup whose later removal or narrowing is undone. Of the others, none gets
+	// permissions or issuer's keys back that this node knows to be revoked, and those that it knows to be
 	// removed stay removed.
 	ClientsBack []string
 }
@@ -117,9 +118,12 @@ type RecoveryPlan struct {
 	// Devices, in a plan to restore, has the devices that got the DKEK or were lost after the backup, as encoded by
 	// fsm.KnownDevices.Encode. The statement has the digest of the state with these devices.
 	Devices []byte `json:"devices,omitempty"`
-	// RemovedClients, in a plan to restore, has the fingerprints of the backup's clients that were removed since, and
+	// RemovedClients, in a plan to restore, has the fingerprints of the clients that were removed after the backup, and
 	// stay removed. The statement has the digest of the state without them.
 	RemovedClients []string `json:"removed_clients,omitempty"`
+	// NarrowedClients, in a plan to restore, has the last known rows of the clients that lost permissions or got other
+	// issuer's keys after the backup, each from fsm.Client.Encode. The statement has the digest of the narrowed state.
+	NarrowedClients [][]byte `json:"narrowed_clients,omitempty"`
 }
 
 // Kinds of plans.

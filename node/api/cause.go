@@ -12,6 +12,7 @@ const (
 	CauseKeyForbids       Cause = "key_forbids"       // because of the key, such as its usage or its named clients
 	CauseKeyUnchanged     Cause = "key_unchanged"     // the key already has these clients and copies
 	CauseRebuilding       Cause = "rebuilding"        // no key is used or generated until the rebuild is finished
+	CauseTokenRemoved     Cause = "token_removed"     // the token was removed: see ClientAddRequest.Revive
 )
 
 // Causes of the state of a node or a device.

@@ -103,6 +103,20 @@ type Clients struct {
 	Clients []Client `json:"clients"`
 }
 
+// RemovedClients lists the last 10,000 removed clients. Below command version 13, it has only the removals that are
+// among the last 10,000 audit records.
+type RemovedClients struct {
+	Clients []RemovedClient `json:"clients"`
+}
+
+// RemovedClient is a client that was removed, and has not been added again.
+type RemovedClient struct {
+	// Name is the name that the client had. It is absent if a restore has lost it.
+	Name string `json:"name,omitempty"`
+	// Fingerprint of its key, token or login.
+	Fingerprint string `json:"fingerprint"`
+}
+
 // ClientAddRequest adds a client. A token, a login and an end need command version 11.
 type ClientAddRequest struct {
 	// Name for people, [a-z0-9][a-z0-9._-]{0,62}, unique among clients. That of an approver has no . or _.
@@ -129,6 +143,9 @@ type ClientAddRequest struct {
 	EndsAt *time.Time `json:"ends_at,omitempty"`
 	// ValidForSeconds, in place of EndsAt, counts from when the change is made, which is after any approvals.
 	ValidForSeconds int64 `json:"valid_for_seconds,omitempty"`
+	// Revive allows a token that was removed. Without it, such a token is refused under any name, with the cause
+	// "token_removed".
+	Revive bool `json:"revive,omitempty"`
 }
 
 // ClientRemoveRequest removes a client and cuts its connections.

@@ -9,6 +9,7 @@ const (
 	OperatorAccept = "operator.accept"
 	PolicyShow     = "policy.show"
 	ClientList     = "client.list"
+	ClientRemoved  = "client.removed"
 	ClientAdd      = "client.add"
 	ClientSet      = "client.set"
 	ClientRemove   = "client.remove"
@@ -40,6 +41,9 @@ func peopleRoutes() []Route {
 		{Name: ClientList, Method: get, Path: "/v1/clients", Who: readers(), Response: Clients{},
 			Doing: "listing clients",
 			Doc:   "The users, auditors and approvers."},
+		{Name: ClientRemoved, Method: get, Path: "/v1/clients/removed", Who: readers(), Response: RemovedClients{},
+			Doing: "listing removed clients",
+			Doc:   "The keys, tokens and logins of the clients that were removed, and have not been added again."},
 		{Name: ClientAdd, Method: post, Path: "/v1/clients", Who: operators(), Request: ClientAddRequest{}, Response: Client{}, Changes: true,
 			Doing: "adding the client",
 			Doc:   "Adds a user, an auditor or an approver. A user can have a token or a login in place of a key."},

@@ -285,7 +285,8 @@ func (c *call) uses() bool {
 // looksUp reports whether the call asks what there is. A node without a majority may know only a part.
 func (c *call) looksUp() bool {
 	switch c.route.Name {
-	case api.ClientList, api.TokenList, api.CeremonyList, api.KeyRuleList, api.OperatorChain, api.PolicyShow:
+	case api.ClientList, api.ClientRemoved, api.TokenList, api.CeremonyList, api.KeyRuleList, api.OperatorChain,
+		api.PolicyShow:
 		return true
 	}
 	return c.route.Verb == api.VerbList

@@ -251,6 +251,14 @@ func (c *Client) ClientList(ctx context.Context) (api.Clients, error) {
 	return do[api.Clients](ctx, c, api.ClientList, nil)
 }
 
+// ClientRemoved calls GET /v1/clients/removed. The keys, tokens and logins of the clients that were removed, and have
+// not been added again.
+//
+// Allowed for: operator, auditor, socket.
+func (c *Client) ClientRemoved(ctx context.Context) (api.RemovedClients, error) {
+	return do[api.RemovedClients](ctx, c, api.ClientRemoved, nil)
+}
+
 // ClientAdd calls POST /v1/clients. Adds a user, an auditor or an approver. A user can have a token or a login in place
 // of a key.
 //

@@ -88,7 +88,11 @@ func (c *Client) url(address string, call *call) string {
 	return at
 }
 
+// userAgent lets nodes distinguish this client from those of release 0.5.0 and earlier, which send Go's default.
+const userAgent = "keycustodian/0.6"
+
 func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error, w watcher) (Answer, []byte, error) {
+	req.Header.Set("User-Agent", userAgent)
 	if call.id != "" {
 		req.Header.Set(api.HeaderRequest, call.id)
 	}

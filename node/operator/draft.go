@@ -236,6 +236,9 @@ type ClientChange struct {
 	// Before is nil if the client is added, and After if it is removed.
 	Before *Rights `json:"before,omitempty"`
 	After  *Rights `json:"after,omitempty"`
+	// Revives allows adding a token that was removed before the plan, which nodes otherwise refuse. The review warns
+	// of it, and release 0.5.0 cannot read such a plan.
+	Revives bool `json:"revives,omitempty"`
 }
 
 // Explain implements [Change].
@@ -244,7 +247,7 @@ func (c *ClientChange) Explain() PlanStep { return PlanStep(c.internal().Explain
 func (c *ClientChange) internal() plan.Change {
 	return &plan.ClientChange{
 		Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public, Auth: c.Auth, Login: c.Login,
-		Before: (*plan.Rights)(c.Before), After: (*plan.Rights)(c.After),
+		Before: (*plan.Rights)(c.Before), After: (*plan.Rights)(c.After), Revives: c.Revives,
 	}
 }
 

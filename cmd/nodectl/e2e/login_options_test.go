@@ -24,6 +24,12 @@ func TestWarningsAboutLogins(t *testing.T) {
 	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/login_warnings")
 }
 
+func TestApplyRevivesNoRemovedToken(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/revival")
+}
+
 // A release that cannot show a login's patterns signs neither the plan nor its ceremony.
 func TestReleasedApproverSignsNoClaimPattern(t *testing.T) {
 	testtier.Programs(t, "git")

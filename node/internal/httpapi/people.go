@@ -20,6 +20,7 @@ func peopleEndpoints() map[string]endpoint {
 		api.OperatorAccept: withBody(acceptMade),
 		api.PolicyShow:     withoutBody(showPolicy),
 		api.ClientList:     withoutBody(listClients),
+		api.ClientRemoved:  withoutBody(listRemovedClients),
 		api.ClientAdd:      withBody(addClient),
 		api.ClientSet:      withBody(setClient),
 		api.ClientRemove:   withBody(removeClient),
@@ -97,6 +98,7 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 
 func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
 	wire := apiform.Client(c)
+	wire.Fingerprint = r.listedFingerprint(c).String()
 	wire.Added, wire.Granted = actToWire(r.view, c.Acts.Added), actToWire(r.view, c.Acts.Granted)
 	wire.AddedAt, wire.Ended = at.of(c.Index), c.Ended(r.view.Now(r.node.Now()))
 	for i := range c.Limits {
@@ -142,6 +144,11 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	if q.Role == api.Approver {
 		body.Public = q.Public
 		if err := r.node.AwaitNumber(ctx, fsm.ApproversSince, "the role approver"); err != nil {
+			return api.Client{}, err
+		}
+	}
+	if body.Auth == fsm.AuthToken && !q.Revive {
+		if err := r.checkTokenNotRemoved(ctx, body); err != nil {
 			return api.Client{}, err
 		}
 	}

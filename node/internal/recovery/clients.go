@@ -1,6 +1,7 @@
 package recovery
 
 import (
+	"encoding/hex"
 	"fmt"
 	"slices"
 
@@ -9,48 +10,80 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// removedClients returns the clients of a state that this node knows to be removed, or a note that it cannot tell.
-// Further notes warn of the logins that were changed since.
-func removedClients(n *local.Node, view *fsm.View) (removed []*fsm.Client, notes []string) {
-	known, err := readClients(n)
-	if err != nil && view.Count(fsm.TableClients) > 0 {
-		notes = []string{fmt.Sprintf("WARNING: this node cannot tell which clients were removed since, "+
-			"so check nodectl client list afterwards: %v", err)}
-	}
-	for c := range view.Clients() {
-		last := known.Logins[c.Fingerprint.String()]
-		if last != "" && known.laterThan(view) && last != c.Login.Fingerprint().String() {
-			notes = append(notes, fmt.Sprintf("WARNING: login %s was changed since, and gets its former issuer's keys "+
-				"and session length back. To change it again afterwards: nodectl client set %[1]s, with the flags of that change", c.Name))
-		}
-	}
-	return known.removedSince(view), notes
+// clientChanges are the changes to the clients of a state that this node has seen since.
+type clientChanges struct {
+	removed []*fsm.Client
+	rows    [][]byte // the newer rows of the other clients
+	// addedAndRemoved has the fingerprints of removed clients of which the state has no record.
+	addedAndRemoved []string
+	warnings        []string // about what this node cannot tell or cannot keep
 }
 
-// carryRemovals returns Plan.RemovedClients and notes. back has the names of the clients that are exempt.
-func carryRemovals(n *local.Node, view *fsm.View, back []string) (fingerprints, notes []string, err error) {
+func readClientChanges(n *local.Node, view *fsm.View) (changes clientChanges) {
+	known, err := readClients(n)
+	if err != nil && view.Count(fsm.TableClients) > 0 {
+		changes.warnings = []string{fmt.Sprintf("WARNING: this node cannot tell which clients were removed since, "+
+			"so check nodectl client list afterwards: %v", err)}
+	}
+	if !known.laterThan(view) {
+		return changes
+	}
+	changes.removed = known.removedSince(view)
+	recorded := map[string]bool{}
+	for _, c := range view.RemovedClients() {
+		recorded[c.Fingerprint.String()] = true
+	}
+	for c := range view.Clients() {
+		recorded[c.Fingerprint.String()] = true
+		lastLogin := known.Logins[c.Fingerprint.String()]
+		if row := known.newerRow(view, c); row != nil {
+			changes.rows = append(changes.rows, row)
+		} else if lastLogin != "" && lastLogin != c.Login.Fingerprint().String() {
+			changes.warnings = append(changes.warnings, fmt.Sprintf("WARNING: login %s was changed since, and gets "+
+				"its former issuer's keys and session length back. To change it again afterwards: "+
+				"nodectl client set %[1]s, with the flags of that change", c.Name))
+		}
+	}
+	changes.addedAndRemoved = slices.DeleteFunc(known.Removed, func(f string) bool { return recorded[f] })
+	return changes
+}
+
+// carryClients returns a plan that has only RemovedClients and NarrowedClients, and the notes about them. back has the
+// names of the clients that are restored as they are in the backup.
+func carryClients(n *local.Node, b *fsm.Backup, back []string) (plan *Plan, notes []string, err error) {
+	view := b.Machine.State()
 	for _, name := range back {
 		if !slices.ContainsFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool { return c.Name == name }) {
 			return nil, nil, fmt.Errorf("the backup has no client %.64q", name)
 		}
 	}
-	removed, notes := removedClients(n, view)
-	for _, c := range removed {
+	changes := readClientChanges(n, view)
+	plan, notes = &Plan{}, changes.warnings
+	for _, c := range changes.removed {
 		if slices.Contains(back, c.Name) {
 			notes = append(notes, revivedNote(c))
 		} else {
-			fingerprints, notes = append(fingerprints, c.Fingerprint.String()), append(notes, staysRemovedNote(c))
+			plan.RemovedClients = append(plan.RemovedClients, c.Fingerprint.String())
 		}
 	}
-	if fingerprints != nil {
+	if plan.RemovedClients != nil {
 		notes = append(notes, "to undo the removal of a client, make the plan with --client-back NAME; "+
 			"release 0.4.0 and earlier ones refuse a plan that keeps clients removed: carry it out with this build")
 	}
-	return fingerprints, notes, nil
-}
-
-func staysRemovedNote(c *fsm.Client) string {
-	return fmt.Sprintf("client %s was removed after the backup, and stays removed", c.Name)
+	plan.RemovedClients = append(plan.RemovedClients, changes.addedAndRemoved...)
+	for _, c := range view.NarrowedClients(changes.rows) {
+		if slices.Contains(back, c.Name) {
+			notes = append(notes, widenedNote(c))
+		} else {
+			plan.NarrowedClients = append(plan.NarrowedClients, c.Later)
+		}
+	}
+	if plan.NarrowedClients != nil {
+		notes = append(notes, "to restore a changed client as it is in the backup, make the plan with --client-back "+
+			"NAME; release 0.5.0 and earlier ones refuse a plan that keeps such a change: carry it out with this build")
+	}
+	_, kept := plan.withClients(b, n.ID())
+	return plan, append(kept, notes...), nil
 }
 
 func revivedNote(c *fsm.Client) string {
@@ -58,22 +91,43 @@ func revivedNote(c *fsm.Client) string {
 		"To remove it again afterwards: nodectl client remove %[1]s", c.Name)
 }
 
-// withoutClients returns a backup without the clients of Plan.RemovedClients, and a note for each.
-func withoutClients(b *fsm.Backup, fingerprints []string, by dkek.NodeID) (_ *fsm.Backup, notes []string) {
-	var removed []dkek.Fingerprint
-	for c := range b.Machine.State().Clients() {
-		if slices.Contains(fingerprints, c.Fingerprint.String()) {
-			removed, notes = append(removed, c.Fingerprint), append(notes, staysRemovedNote(c))
-		}
-	}
-	return b.WithoutClients(removed, by), notes
+func widenedNote(c fsm.NarrowedClient) string {
+	return fmt.Sprintf("WARNING: client %s was changed, and gets its previous permissions or issuer's keys back with "+
+		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s", c.Name, c.Change)
 }
 
-// revivedClients warns of the removed clients that come back if the cluster goes on with a state.
+// withClients returns a backup with the plan's RemovedClients and NarrowedClients applied, and a note for each client
+// that changes. by is the node that made the plan.
+func (p *Plan) withClients(b *fsm.Backup, by dkek.NodeID) (_ *fsm.Backup, notes []string) {
+	var removed []dkek.Fingerprint
+	for _, text := range slices.Sorted(slices.Values(p.RemovedClients)) { // the order of the table of clients
+		raw, _ := hex.DecodeString(text)
+		if len(raw) != len(dkek.Fingerprint{}) {
+			continue
+		}
+		removed = append(removed, dkek.Fingerprint(raw))
+		if c, ok := b.Machine.State().Client(dkek.Fingerprint(raw)); ok {
+			notes = append(notes, fmt.Sprintf("client %s was removed after the backup, and stays removed", c.Name))
+		}
+	}
+	b, narrowed := b.WithoutClients(removed, by).WithNarrowedClients(p.NarrowedClients, by)
+	for _, c := range narrowed {
+		notes = append(notes, fmt.Sprintf("client %s was changed after the backup, and does not get its previous "+
+			"permissions or issuer's keys back: %s", c.Name, c.Change))
+	}
+	return b, notes
+}
+
+// revivedClients warns of the removed clients, permissions and issuer's keys that come back if the cluster goes on with
+// a state.
 func revivedClients(n *local.Node, view *fsm.View) []string {
-	removed, notes := removedClients(n, view)
-	for _, c := range removed {
+	changes := readClientChanges(n, view)
+	notes := changes.warnings
+	for _, c := range changes.removed {
 		notes = append(notes, revivedNote(c))
+	}
+	for _, c := range view.NarrowedClients(changes.rows) {
+		notes = append(notes, widenedNote(c))
 	}
 	return notes
 }

@@ -20,7 +20,7 @@ func addTokens(c *nodetest.Cluster, names ...string) {
 	for _, name := range names {
 		clustertest.Ask(c, c.Leader(), api.ClientAdd, api.ClientAddRequest{
 			Name: name, Role: api.User, Prefixes: []string{""}, Verbs: []api.Verb{api.VerbSign},
-			Auth: api.AuthToken, Fingerprint: fsm.TokenFingerprint(c.Leader().Cluster(), name).String(),
+			Auth: api.AuthToken, Fingerprint: fsm.TokenFingerprint(c.Leader().Cluster(), name).String(), Revive: true,
 		}, nil)
 	}
 }
@@ -132,35 +132,6 @@ func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
 		options.ClientsBack = []string{"misspelt"}
 		if _, err := clustertest.PlanRestore(t, c, knowing, file, options); err == nil {
 			t.Error("a client that the backup lacks was exempted")
-		}
-	})
-}
-
-func TestARestoreWarnsOfAReplacedIssuersKey(t *testing.T) {
-	t.Parallel()
-	clustertest.NeedsOwnRaft(t)
-	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.Start(t, 1)
-		empty := clustertest.Backup(t, c)
-		set := func(name, url string) {
-			clustertest.Ask(c, c.Leader(), api.ClientSet, api.ClientSetRequest{Client: name, Login: &api.LoginChange{JWKSURL: url}}, nil)
-		}
-		for _, name := range []string{"changed", "kept", "removed"} {
-			clustertest.Ask(c, c.Leader(), api.ClientAdd, api.ClientAddRequest{
-				Name: name, Role: api.User, Prefixes: []string{""}, Verbs: api.Verbs(), Auth: api.AuthLogin,
-				Login: &api.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": name}, JWKSURL: "https://a.invalid"},
-			}, nil)
-			set(name, "https://b.invalid")
-		}
-		file := clustertest.Backup(t, c)
-		set("changed", "https://c.invalid")
-		set("removed", "https://c.invalid")
-		removeClients(c, "removed")
-		wantRestoredClients(t, c, empty, "") // the wrong backup forgets no change
-		notes := wantRestoredClients(t, c, file, "changed kept")
-		wantNote(t, notes, "WARNING: login changed was changed since")
-		if strings.Count(strings.Join(notes, ""), "WARNING: login") != 1 {
-			t.Errorf("want one such warning: %q", notes)
 		}
 	})
 }

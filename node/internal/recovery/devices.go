@@ -120,5 +120,5 @@ func forgottenDevices(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) []
 }
 
 // revocationsNote says what else a restore takes back of the steps after a theft.
-const revocationsNote = "clients have the rights of that time, " +
+const revocationsNote = "clients have the rights of that time unless this plan keeps a later change, " +
 	"and keys that were disabled, deleted or rotated since are in use again: repeat those changes, above all after a theft"

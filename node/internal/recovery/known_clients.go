@@ -1,6 +1,7 @@
 package recovery
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -14,13 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// knownClientsFile has a knownClients. It is neither sealed nor signed: it can only take clients out of a plan.
+// knownClientsFile has a knownClients. It is neither sealed nor signed. It can only take clients and permissions out of
+// a plan, and replace an issuer's keys, which the plan shows to its signers.
 const knownClientsFile = "known-clients"
 
 // maxRemovedClients is how many removals are noted for the backups of earlier incarnations.
 const maxRemovedClients = 10 * fsm.MaxClients
 
-// knownClients is what a node notes outside its log, so that a restore brings back no removed client.
+// knownClients is what a node notes outside its log, so that a restore brings back no removed client and no
+// revoked permission.
 type knownClients struct {
 	Incarnation uint64   `json:"incarnation"` // of the newest state that was noted
 	Index       uint64   `json:"index"`
@@ -28,6 +31,41 @@ type knownClients struct {
 	Removed     []string `json:"removed"` // those that were seen to be removed, the oldest first
 	// Logins has the hash of each login's binding, by the client's fingerprint.
 	Logins map[string]string `json:"logins,omitempty"`
+	// Rows has the last row of each client, by its fingerprint. Release 0.5.0 drops it when it writes the file.
+	Rows map[string]knownRow `json:"rows,omitempty"`
+}
+
+// knownRow is the last known row of a client.
+type knownRow struct {
+	Row []byte `json:"row"` // from fsm.Client.Encode
+	// Changed is a log index before which no state has a newer row. It may be lower than that of the last change.
+	Changed uint64 `json:"changed"`
+}
+
+// rowAfter returns what is known of a client once a later state was seen.
+func (k *knownClients) rowAfter(v *fsm.View, c *fsm.Client) knownRow {
+	last, ok := k.Rows[c.Fingerprint.String()]
+	row := knownRow{Row: c.Encode(), Changed: c.Index}
+	switch {
+	case !ok:
+	case bytes.Equal(last.Row, row.Row):
+		return last
+	case k.Incarnation == v.Incarnation():
+		row.Changed = v.Index()
+	case v.NarrowedClients([][]byte{last.Row}) == nil: // a restore has kept the last change
+		row.Changed = last.Changed
+	}
+	return row
+}
+
+// newerRow returns a client's row if it is known to be newer than a state, and otherwise nil. A row of a later
+// incarnation need not be newer: a restore may have taken it from an older backup, with issuer's keys that were stolen.
+func (k *knownClients) newerRow(v *fsm.View, c *fsm.Client) []byte {
+	row := k.Rows[c.Fingerprint.String()]
+	if k.laterThan(v) && (k.Incarnation == v.Incarnation() || row.Changed > v.Index()) {
+		return row.Row
+	}
+	return nil
 }
 
 func (k *knownClients) laterThan(v *fsm.View) bool {
@@ -44,7 +82,9 @@ func (k *knownClients) has(fingerprint string) bool {
 func (k *knownClients) after(v *fsm.View) *knownClients {
 	next := &knownClients{Incarnation: v.Incarnation(), Index: v.Index(), Logins: map[string]string{}}
 	maps.Copy(next.Logins, k.Logins)
+	next.Rows = maps.Collect(maps.All(k.Rows))
 	for c := range v.Clients() {
+		next.Rows[c.Fingerprint.String()] = k.rowAfter(v, c)
 		next.Present = append(next.Present, c.Fingerprint.String())
 		if c.Login != nil {
 			next.Logins[c.Fingerprint.String()] = c.Login.Fingerprint().String()
@@ -59,6 +99,7 @@ func (k *knownClients) after(v *fsm.View) *knownClients {
 	for _, f := range removed {
 		if !next.has(f) {
 			delete(next.Logins, f)
+			delete(next.Rows, f)
 		}
 	}
 	next.Removed = removed[max(0, len(removed)-maxRemovedClients):]

@@ -32,7 +32,7 @@ type RestoreOptions struct {
 	Reason      string   // for the audit record
 	AcceptLoss  bool     // also if this node knows of log entries that the backup does not have
 	Known       uint64   // a log entry that another member knows of
-	ClientsBack []string // clients of the backup, by name, whose removal is undone
+	ClientsBack []string // clients of the backup, by name, whose removal or narrowing is undone
 }
 
 // PlanRestore makes a plan, for operators to sign, to make a backup the cluster's state. It
@@ -59,11 +59,11 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if err != nil {
 		return nil, err
 	}
-	removed, aboutClients, err := carryRemovals(s.Node, b.Machine.State(), options.ClientsBack)
+	clients, aboutClients, err := carryClients(s.Node, b, options.ClientsBack)
 	if err != nil {
 		return nil, err
 	}
-	b, _ = withoutClients(b, removed, s.Node.ID())
+	b, _ = clients.withClients(b, s.Node.ID())
 	view := b.Machine.State()
 	if err := s.fits(b); err != nil {
 		return nil, err
@@ -139,7 +139,8 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if err != nil {
 		return nil, err
 	}
-	plan.Sharing, plan.Devices, plan.RemovedClients = sharing, devices, removed
+	plan.Sharing, plan.Devices = sharing, devices
+	plan.RemovedClients, plan.NarrowedClients = clients.RemovedClients, clients.NarrowedClients
 	return plan, plan.setChanges(changes)
 }
 
@@ -158,9 +159,9 @@ func tokenNotes(view *fsm.View, now int64) (notes []string) {
 		return nil
 	}
 	slices.Sort(notes)
-	return slices.Insert(notes, 0, "the following tokens and logins work afterwards, even if they were removed or "+
-		"given an earlier end since: repeat that with nodectl client remove or client set, "+
-		"and also any change of an issuer's keys")
+	return slices.Insert(notes, 0, "the following tokens and logins work afterwards: if one was removed, given an "+
+		"earlier end or given other issuer's keys since, and this plan does not keep that, repeat it with "+
+		"nodectl client remove or client set")
 }
 
 // NotesOn returns what this node adds to the notes of a plan to restore, before it carries the
@@ -182,7 +183,7 @@ func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	if b, _, err = s.follow(b, changes, &statement); err != nil {
 		return nil
 	}
-	b, notes := withoutClients(b, plan.RemovedClients, statement.Node)
+	b, notes := plan.withClients(b, statement.Node)
 	if b, err = plan.withDevices(b, &statement); err != nil {
 		return nil
 	}
@@ -268,7 +269,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := wantTimeLeft(s.Node, statement); err != nil && s.wantSilence(ctx, view, 0) == nil { // a member may follow those that run
 		return err
 	}
-	b, _ = withoutClients(b, plan.RemovedClients, statement.Node)
+	b, _ = plan.withClients(b, statement.Node)
 	if b, err = plan.withDevices(b, statement); err != nil {
 		return err
 	}

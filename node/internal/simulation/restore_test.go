@@ -188,7 +188,18 @@ func (w *world) planner(members []*member) func(file []byte, lost []string, exem
 	}
 	return func(file []byte, lost []string, exempt ...string) (plan *node.RecoveryPlan, err error) {
 		err = w.stopped(at, func(s *node.Stopped) (err error) {
-			plan, err = s.PlanRestore(w.ctx(), parseBackup(file), node.RestoreOptions{AcceptLoss: true, Lost: lost, Known: known, ClientsBack: exempt})
+			options := node.RestoreOptions{AcceptLoss: true, Lost: lost, Known: known, ClientsBack: slices.Clone(exempt)}
+			plan, err = s.PlanRestore(w.ctx(), parseBackup(file), options)
+			if err != nil || plan.NarrowedClients == nil {
+				return err
+			}
+			// The model has the permissions of the backup, so people undo the narrowings that the plan names.
+			for c := range parseBackup(file).Machine.State().Clients() {
+				if strings.Contains(strings.Join(plan.Notes, "\n"), "client "+c.Name+" was changed") {
+					options.ClientsBack = append(options.ClientsBack, c.Name)
+				}
+			}
+			plan, err = s.PlanRestore(w.ctx(), parseBackup(file), options)
 			return err
 		})
 		return plan, err

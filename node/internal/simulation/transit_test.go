@@ -127,7 +127,7 @@ func (w *world) grantBearer(p *person, dual bool) {
 	add := api.ClientAddRequest{Name: p.Name, Auth: api.ClientAuth(p.Name), Role: api.User,
 		Prefixes: []string{"transit/"}, Verbs: api.Verbs(), ValidForSeconds: int64(life.Seconds())}
 	if p == byToken {
-		add.Fingerprint = fsm.TokenFingerprint(c.at.Cluster(), theToken).String()
+		add.Fingerprint, add.Revive = fsm.TokenFingerprint(c.at.Cluster(), theToken).String(), true // it is used again
 	} else {
 		add.Login = &api.LoginBinding{Issuer: testissuer.Name, Audience: testissuer.Audience,
 			Claims: map[string]string{"sub": p.Name}, Keys: [][]byte{w.issuer.SPKI()}}
@@ -204,7 +204,7 @@ func (w *world) addComputedName() {
 	c, name := w.operator(), "flux-system_controller.v2"
 	w.say("%v adds the client %s", c, name)
 	add := api.ClientAddRequest{Name: name, Auth: api.ClientAuth(byToken.Name), Role: api.User, Prefixes: []string{"transit/"},
-		Verbs: api.Verbs(), Fingerprint: fsm.TokenFingerprint(c.at.Cluster(), theToken+name).String()}
+		Verbs: api.Verbs(), Fingerprint: fsm.TokenFingerprint(c.at.Cluster(), theToken+name).String(), Revive: true}
 	need(w.ask(c, api.ClientAdd, add, nil, w.unlessAt(fsm.LoginOptionsSince)...) == nil)
 	rights.require(w.reached(fsm.LoginOptionsSince), "older nodes would refuse the name %s", name)
 	w.removeClient(c, name)

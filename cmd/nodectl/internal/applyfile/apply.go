@@ -28,6 +28,8 @@ type applyCommand struct {
 	plan            plancmd.Flags
 	onlyDiff, prune bool
 	createKeys      bool
+	skipNewKeys     bool
+	reviveTokens    []string // names of clients
 	path            string
 	file            *File
 }
@@ -55,7 +57,8 @@ give the same command again. docs/tasks/apply.md describes the file.
 
 What the file leaves out stays as it is, except that --prune removes clients.
 No file can delete, disable or replace a key. In a rebuild, apply leaves out the
-keys that are still to be imported, and exits with 7.`,
+keys that are still to be imported, and exits with 7. A file with a token that
+was removed is refused, unless --revive-token names its client.`,
 		Example: `  nodectl apply custodian.yaml --diff
   nodectl apply custodian.yaml --reason "new billing service"
   nodectl apply custodian.yaml --prune`,
@@ -63,6 +66,9 @@ keys that are still to be imported, and exits with 7.`,
 	c.RunE = func(c *cobra.Command, args []string) (err error) {
 		if x.onlyDiff && (x.plan.DryRun || c.Flags().Changed("plan-out")) {
 			return cli.Usage("--diff makes no plan, so it cannot be combined with --dry-run or --plan-out")
+		}
+		if x.createKeys && x.skipNewKeys {
+			return cli.Usage("--create-keys cannot be combined with --skip-new-keys")
 		}
 		x.path = args[0]
 		if x.file, err = Load(c.Context(), a, x.path); err != nil {
@@ -75,6 +81,9 @@ keys that are still to be imported, and exits with 7.`,
 	c.Flags().BoolVar(&x.onlyDiff, "diff", false, "only show the differences, and exit with 7 if there are any")
 	c.Flags().BoolVar(&x.prune, "prune", false, "also remove the clients that the file lacks")
 	c.Flags().BoolVar(&x.createKeys, "create-keys", false, "also create keys that seem to await their import")
+	c.Flags().BoolVar(&x.skipNewKeys, "skip-new-keys", false, "create no key, so that all can still be imported")
+	c.Flags().StringSliceVar(&x.reviveTokens, "revive-token", nil,
+		"`NAME` of a client whose token was removed, and is to work again; repeatable")
 	x.plan.Add(a, c)
 	return c
 }
@@ -85,6 +94,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		return err
 	}
 	a, result := s.App, applyResult{Changes: []operator.PlanStep{}, ToImport: d.toImport}
+	revived := d.markRevivals(removedFingerprints(ctx, s))
 	result.ForeignTokens, result.rebuilding = d.foreignTokens, describe.IsRebuilding(d.policy)
 	for _, change := range d.changes {
 		result.Changes = append(result.Changes, change.Explain())
@@ -92,7 +102,9 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	noteUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
 	noteUnlisted(a, "keys stay", d.unlistedKeys)
 	result.Warnings = slices.Concat(x.file.warnings(d.cluster), x.file.skipped, x.file.loginWarnings())
-	if len(d.toImport) > 0 {
+	if len(d.toImport) > 0 && x.skipNewKeys {
+		result.Warnings = append(result.Warnings, "these keys are not created: "+firstNames(d.toImport))
+	} else if len(d.toImport) > 0 {
 		result.Warnings = append(result.Warnings, "the DKEK was imported, as in a rebuild, so these keys are not "+
 			"created: "+firstNames(d.toImport))
 	}
@@ -103,13 +115,14 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		result.Warnings = append(result.Warnings, "these clients' tokens may be for another cluster, and then do "+
 			"not work here: "+firstNames(d.doubtfulTokens))
 	}
-	if names := d.removedEarlier(ctx, s); len(names) > 0 {
+	if len(revived) > 0 {
 		result.Warnings = append(result.Warnings, "the keys, tokens or logins of these clients were removed earlier, "+
-			"and this file makes them work again: "+firstNames(names))
+			"and this file makes them work again: "+firstNames(revived))
 	}
 	if d.mayTakeNames {
-		result.Warnings = append(result.Warnings, "this cluster has only imported keys: finish the import first, "+
-			"because no key can be imported under the name of one that is created now")
+		result.Warnings = append(result.Warnings, "the DKEK was imported, and the cluster has generated no key yet. "+
+			"No key can be imported under the name of one that is created now: if a backup has these keys, "+
+			"add --skip-new-keys and finish the import first")
 	}
 	if x.onlyDiff {
 		if err := operator.CheckOrder(d.changes); err != nil {
@@ -133,6 +146,9 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if len(d.toImport) > 0 { // an unfinished plan that creates them must not be resumed
 		intention += " before an import"
 	}
+	if len(x.reviveTokens) > 0 { // an unfinished plan that was made without the flag cannot add these tokens
+		intention += " --revive-token"
+	}
 	p, err := op.PlanChanges(ctx, intention, x.plan.Reason, x.plan.Expires, d.changes)
 	if errors.Is(err, operator.ErrUnchanged) {
 		return result.showDiff(a)
@@ -142,6 +158,11 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		return err
 	}
 	resumed := p.Approved
+	if !resumed { // an interrupted plan may itself have removed a token, to add it under a new name
+		if err := x.checkRevivals(d); err != nil {
+			return err
+		}
+	}
 	if err := x.plan.Follow(ctx, a, op, p); err != nil || x.plan.DryRun {
 		return err
 	}
@@ -161,20 +182,6 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		return err
 	}
 	return result.stillDiffers(a)
-}
-
-// removedEarlier names the new clients whose fingerprints are in the newest audit records of removals, if a node sends those.
-func (d *diff) removedEarlier(ctx context.Context, s *cli.Session) (names []string) {
-	page, _ := s.AuditList(ctx, api.AuditQuery{Kind: "client.remove", Newest: true, Limit: api.MaxPage})
-	for _, c := range d.file.Clients {
-		if d.oldClients[c.Fingerprint].Name == "" && slices.ContainsFunc(page.Records, func(r api.AuditRecord) bool {
-			_, facts := r.Subject()
-			return slices.Contains(facts, api.AuditFact{Name: "fingerprint", Value: c.Fingerprint})
-		}) {
-			names = append(names, c.Name)
-		}
-	}
-	return names
 }
 
 func (r applyResult) leftOut() int { return len(r.ToImport) + len(r.ForeignTokens) }
@@ -257,8 +264,8 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 		}
 		return nil, cli.Hint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
 	}
-	if describe.IsRebuilding(d.policy) {
-		d.leaveToImport()
+	if describe.IsRebuilding(d.policy) || x.skipNewKeys {
+		d.leaveOutNewKeys(func(api.KeyCreateRequest) bool { return true })
 	} else if !x.createKeys && slices.ContainsFunc(d.changes, createsKey) {
 		if imported, err := hasImportedDKEK(ctx, s.Client, dkek.Origin(d.status.DKEK.Origin)); err != nil {
 			return nil, err

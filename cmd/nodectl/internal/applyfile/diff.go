@@ -29,7 +29,7 @@ type diff struct {
 	changes                       []operator.Change
 	unlistedClients, unlistedKeys []string
 	toImport                      []string // the keys that the cluster lacks, and that are not created
-	mayTakeNames                  bool     // keys are created in a cluster that has only imported ones
+	mayTakeNames                  bool     // keys are created in a cluster with an imported DKEK that has generated none
 	foreignTokens                 []string // the clients that are left out, because their tokens cannot work here
 	doubtfulTokens                []string // those that are added, although their tokens may not work
 

@@ -116,8 +116,12 @@ func (c *Client) identify(v value) {
 		actual, what = (*fsm.LoginBinding)(c.Login).Fingerprint().String(), "login"
 	}
 	c.Fingerprint = cmp.Or(c.Fingerprint, actual)
+	caveat := ""
+	if c.Login != nil {
+		caveat = ". If nodectl 0.4.0 has exported the file, export it again instead: that release omits claim patterns"
+	}
 	v.at("fingerprint").require(c.Fingerprint == actual,
-		"the %s has another fingerprint, %s: if you have changed the %s, delete this line", what, actual, what)
+		"the %s has another fingerprint, %s: if you have changed the %s, delete this line%s", what, actual, what, caveat)
 	v.require(actual != "" || c.Auth != api.AuthToken, "a token needs the fingerprint from nodectl client new --token")
 	v.require(actual != "", "the field public or fingerprint is missing")
 }

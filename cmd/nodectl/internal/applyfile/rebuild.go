@@ -6,14 +6,14 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // A name is never used again, so a key that apply creates in a rebuild prevents the import of the real one. A cluster
-// that is rebuilt by hand does not know that. The signs are an imported DKEK, and no generated keys.
+// that is rebuilt by hand does not know that. The signs are an imported DKEK, no generated keys, and a file that
+// export wrote.
 
 // hasImportedDKEK reports whether the DKEK came from an escrow or from share files.
 func hasImportedDKEK(ctx context.Context, remote *client.Client, origin dkek.Origin) (imported bool, _ error) {
@@ -52,19 +52,29 @@ func (d *diff) leaveToImport() {
 			generated = true
 		}
 	}
-	rules := index(d.file.Rules, func(r Rule) string { return r.Key })
+	// Entries that export wrote show that the keys have existed in another cluster. Without any, the cluster may just
+	// as well be new.
+	awaitsImport := slices.ContainsFunc(d.changes, func(change operator.Change) bool {
+		return createsKey(change) && entries[change.(*operator.KeyChange).After.Name].isExported()
+	})
+	if awaitsImport {
+		rules := index(d.file.Rules, func(r Rule) string { return r.Key })
+		d.leaveOutNewKeys(func(key api.KeyCreateRequest) bool {
+			importRefuses := rules[key.Name].Approvals > 0 || key.Legacy // until the file is applied
+			// If an empty cluster got the other keys, the next run would conclude that the file describes it.
+			return len(d.cluster.Keys) == 0 || entries[key.Name].isExported() || (!generated && importRefuses)
+		})
+	}
+	d.mayTakeNames = !generated && slices.ContainsFunc(d.changes, createsKey)
+}
+
+// leaveOutNewKeys moves the new keys that satisfy a condition from the changes to toImport.
+func (d *diff) leaveOutNewKeys(leavesOut func(api.KeyCreateRequest) bool) {
 	d.changes = slices.DeleteFunc(d.changes, func(change operator.Change) bool {
-		if !createsKey(change) {
+		if !createsKey(change) || !leavesOut(change.(*operator.KeyChange).After) {
 			return false
 		}
-		key := change.(*operator.KeyChange).After
-		importRefuses := rules[key.Name].Approvals > 0 || key.Legacy // until the file is applied
-		all := len(d.cluster.Keys) == 0 || describe.IsRebuilding(d.policy)
-		if all || entries[key.Name].isExported() || !generated && importRefuses {
-			d.toImport = append(d.toImport, key.Name)
-			return true
-		}
-		d.mayTakeNames = !generated
-		return false
+		d.toImport = append(d.toImport, change.(*operator.KeyChange).After.Name)
+		return true
 	})
 }

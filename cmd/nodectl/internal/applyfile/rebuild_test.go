@@ -51,6 +51,28 @@ version: 1`)
 	}
 }
 
+func TestHandWrittenKeysAreCreatedUnderAnImportedDKEK(t *testing.T) {
+	f, err := parse(`keys: {plain: {type: aes-256}, ruled: {type: aes-256}}
+rules: {ruled: {approvals: 1, approvers: [bob]}}
+version: 1`)
+	if err != nil {
+		t.Fatal(err)
+	}
+	imported := api.Key{Name: "other", Versions: []api.KeyVersion{{State: api.VersionEnabled, Imported: "a backup"}}}
+	for _, present := range [][]api.Key{nil, {imported}} {
+		d := diff{file: f, cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
+		d.cluster.Keys = present
+		if err := d.compute(); err != nil {
+			t.Fatal(err)
+		}
+		d.leaveToImport()
+		if len(d.toImport) != 0 || len(d.changes) != 3 || !d.mayTakeNames {
+			t.Errorf("with %d keys: left out %q, %d changes, warning %t",
+				len(present), d.toImport, len(d.changes), d.mayTakeNames)
+		}
+	}
+}
+
 func TestAnImportIsRecognisedAtAThresholdOfOne(t *testing.T) {
 	t.Parallel()
 	for _, imports := range []bool{false, true} {
@@ -76,7 +98,7 @@ func TestARebuildGoesOnAfterApply(t *testing.T) {
 	if d.cluster.Policy.Rebuilding = new(true); err != nil || d.compute() != nil {
 		t.Fatal("the file is refused", err)
 	}
-	d.leaveToImport()
+	d.leaveOutNewKeys(func(api.KeyCreateRequest) bool { return true })
 	if len(d.changes) != 1 || len(d.toImport) != 1 || !describe.IsRebuilding(d.policy) {
 		t.Errorf("%+v", d)
 	}

@@ -28,8 +28,8 @@ device again (nodectl dkek reshare --at). Stop all members. Three steps:
    or if any member answers. Also refused if this node knows of log entries
    that the backup lacks, unless --accept-loss gives them up: the plan says how many.
    The operators, the cluster's policy and the node keys stay the present ones.
-   Clients that this node knows to be removed stay removed, unless --client-back
-   names them.
+   Clients that this node knows to be removed stay removed, and others do not get
+   revoked permissions or replaced issuer keys back, unless --client-back names them.
 2. as many operators as must approve sign one plan (nodectl approve PLAN --out
    SIGNATURE), wherever their keys are: the plan that gives up most. They compare the
    hash that it shows with that of nodectl cluster backup inspect. A member that
@@ -43,7 +43,7 @@ The plan names those keys: nodectl key undelete keeps them.
 
 Keys made after the backup are gone from the cluster; devices quarantine their copies
 (nodectl device quarantine). Keys that were deleted since are back, and so are the
-permissions and policies of that time: check them. Join tokens and open ceremonies are
+settings that keys had at that time: check them. Join tokens and open ceremonies are
 void. If there was a reshare after the backup, the newer shares stay active. The
 former log stays next to the new one, as raft-before-INCARNATION in the data folder.`,
 		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
@@ -91,7 +91,7 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 	c.Flags().StringSliceVar(&back, "back", nil,
 		"`MEMBER` that was removed after the backup, and becomes a member again; repeatable")
 	c.Flags().StringSliceVar(&clientsBack, "client-back", nil,
-		"`NAME` of a client that was removed after the backup, and gets its rights back; repeatable")
+		"`NAME` of a client that was removed or restricted after the backup, and gets its rights back; repeatable")
 	c.Flags().Uint64Var(&known, "known", 0, "newest log `ENTRY` that another member knows of, from its refusal")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c

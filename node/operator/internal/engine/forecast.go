@@ -25,6 +25,7 @@ func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
 	defer func() { p.Lines = e.explainPlan(p) }()
 	st, err := e.statusBefore(ctx, p)
 	p.effects = e.forecastSOPINs(ctx, p, st) // also without a status, since it asks each node
+	p.effects = append(p.effects, e.forecastRevivals(ctx, p)...)
 	if err != nil {
 		text := "the effect on the cluster's protections is not known: " + api.Plain(err.Error())
 		p.effects = append(p.effects, review.Line{Label: "afterwards", Text: text, Unverified: true})

@@ -68,10 +68,10 @@ func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	case !c.Matches(client, c.Before):
 		return none, step.ChangedMeanwhile("client " + c.Name)
 	}
-	return none, c.send(ctx, r.verbsFor(step))
+	return none, c.send(ctx, r.verbsFor(step), step)
 }
 
-func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs) (err error) {
+func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs, step *plan.Step) (err error) {
 	who := c.Fingerprint
 	if c.After == nil {
 		_, err = v.Client.ClientRemove(ctx, api.ClientRemoveRequest{Client: who})
@@ -84,6 +84,11 @@ func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs) (err error) {
 			q.Fingerprint = who
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
+		// Revive is set only after a refusal, because nodes of release 0.5.0 reject the field.
+		if isRemovedToken(err) && (c.Revives || c.isRename(step)) {
+			q.Revive = true
+			_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
+		}
 	} else if limits := plan.ChangedLimits(c.Before, c.After); len(limits) == 0 || c.IsCombined() {
 		q := api.ClientSetRequest{Client: who, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs, Limits: limits}
 		q.Login = c.LoginChange()

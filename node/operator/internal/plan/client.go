@@ -26,6 +26,7 @@ type ClientChange struct {
 	Login       *api.LoginBinding `json:"login,omitempty"`
 	Before      *Rights           `json:"before,omitempty"` // nil if the client is added
 	After       *Rights           `json:"after,omitempty"`  // nil if it is removed
+	Revives     bool              `json:"revives,omitempty"`
 }
 
 func (c *ClientChange) Subject() string { return "client " + c.Fingerprint }
@@ -37,6 +38,9 @@ func (c *ClientChange) Explain() review.Step {
 		s.Text = "add client " + c.Name
 	} else if c.After == nil {
 		s.Text = "remove client " + c.Name
+	}
+	if c.Revives {
+		s.Warnings = []string{review.Revival(c.Name, c.Auth)}
 	}
 	// Field shows equal values once, so a client that is added or removed gets the same rights on both sides.
 	old, next := cmp.Or(c.Before, c.After, &Rights{}), cmp.Or(c.After, c.Before, &Rights{})

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -75,6 +76,9 @@ func (x *explainer) explainPermit(ctx context.Context) {
 	switch {
 	case p.Client != nil:
 		x.explainRights(p.Client, p.Before)
+		if p.Before == nil && describe.RemovedClients(ctx, x.session.Client)[p.Client.Fingerprint.String()] {
+			x.warnUnverified(Revival(p.Client.Name, api.ClientAuth(p.Client.Auth)))
+		}
 	case p.Token != nil:
 		lifetime := (time.Duration(p.Token.Seconds) * time.Second).Round(time.Minute)
 		x.row("token", cmp.Or(p.Token.Name, "without a name")+", works for "+words.Duration(lifetime))
@@ -107,6 +111,12 @@ func (x *explainer) explainErasedObjects(ctx context.Context) {
 	case len(d.Copies) > 0:
 		x.unverified("objects of other programs", describe.OthersCopies(d)+" (as the node reports)")
 	}
+}
+
+// Revival returns the warning about a new client whose key, token or login was removed earlier.
+func Revival(name string, auth api.ClientAuth) string {
+	return fmt.Sprintf("client %s REVIVES A REMOVED %s: whoever has that %s gets access again",
+		name, strings.ToUpper(string(cmp.Or(auth, "key"))), cmp.Or(auth, "key"))
 }
 
 // explainRights shows a client's rights, each with what it was if it changes. before is nil for a new client.

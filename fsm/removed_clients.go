@@ -1,0 +1,94 @@
+package fsm
+
+import (
+	"encoding/hex"
+	"maps"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
+)
+
+// removedClientsSince is the first command version that has [TableRemovedClients].
+const removedClientsSince = 13
+
+// maxRemovedClients is how many of the newest removals the table retains.
+const maxRemovedClients = 10 * MaxClients
+
+// RemovedClient records the key, token or login of a client that was removed and has not been added again. Its change
+// key is the fingerprint, 32 bytes. Since command version 13.
+type RemovedClient struct {
+	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
+	Name        string           `cbor:"2,keyasint,omitempty"` // empty if a restore knew only the fingerprint
+	Index       uint64           `cbor:"3,keyasint"`           // of the removal in the log
+}
+
+func (*RemovedClient) table() Table     { return TableRemovedClients }
+func (r *RemovedClient) key() string    { return string(r.Fingerprint[:]) }
+func (r *RemovedClient) second() string { return number(r.Index) + r.key() }
+
+// RemovedClients returns the clients that were removed and have not been added again, in the order of their
+// fingerprints. Below command version 13, it finds only the removals whose audit records are still in the state.
+func (v *View) RemovedClients() (removed []*RemovedClient) {
+	if v.version() >= removedClientsSince {
+		return slices.Collect(each[*RemovedClient](v, TableRemovedClients, byKey, ""))
+	}
+	newest := map[string]*RemovedClient{}
+	for record := range v.Audit(0) {
+		if record.Action != "client remove" {
+			continue
+		}
+		raw, _ := hex.DecodeString(subject.Value(record.Detail, "fingerprint"))
+		if len(raw) != len(dkek.Fingerprint{}) {
+			continue // records from before command version 8 have no facts
+		}
+		r := &RemovedClient{Fingerprint: dkek.Fingerprint(raw), Name: record.Target, Index: record.Index}
+		if _, addedAgain := v.Client(r.Fingerprint); !addedAgain {
+			newest[r.key()] = r
+		}
+	}
+	for _, key := range slices.Sorted(maps.Keys(newest)) {
+		removed = append(removed, newest[key])
+	}
+	return removed
+}
+
+// removeClient removes a client and records the removal. A changed login is also recorded under the hash of its last
+// binding, because adding that binding again gives it that fingerprint.
+func (t *txn) removeClient(c *Client, detail string) {
+	t.remove(c)
+	t.audit("client remove", c.Name, detail, c.facts())
+	t.recordRemovedClient(&RemovedClient{Fingerprint: c.Fingerprint, Name: c.Name, Index: t.index})
+	if c.FirstLogin != nil {
+		t.recordRemovedClient(&RemovedClient{Fingerprint: c.Login.Fingerprint(), Name: c.Name, Index: t.index})
+	}
+}
+
+// recordRemovedClient writes a row, if the command version has the table. It evicts the oldest rows and never fails,
+// because nothing may prevent the removal of a client.
+func (t *txn) recordRemovedClient(r *RemovedClient) {
+	if t.version() >= removedClientsSince {
+		t.put(r)
+		t.trim(TableRemovedClients, bySecond, maxRemovedClients, nil)
+	}
+}
+
+// clearRemovedClient deletes the row of a client that is added again, and returns the fact for its audit record.
+func (t *txn) clearRemovedClient(f dkek.Fingerprint) facts {
+	r, ok := get[*RemovedClient](&t.View, TableRemovedClients, string(f[:]))
+	if !ok {
+		return nil
+	}
+	t.remove(r)
+	return fact("revived", "true")
+}
+
+// importRemovedClients fills the table from the audit records when a command raises the version to the first that
+// has it.
+func (t *txn) importRemovedClients() {
+	if t.version() == removedClientsSince {
+		for _, r := range t.before.RemovedClients() {
+			t.recordRemovedClient(r)
+		}
+	}
+}

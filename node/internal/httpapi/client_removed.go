@@ -1,0 +1,41 @@
+package httpapi
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func listRemovedClients(ctx context.Context, r *request) (api.RemovedClients, error) {
+	list := api.RemovedClients{Clients: []api.RemovedClient{}}
+	if err := r.refreshView(ctx); err != nil {
+		return list, err
+	}
+	for _, c := range r.view.RemovedClients() {
+		list.Clients = append(list.Clients, api.RemovedClient{Name: c.Name, Fingerprint: c.Fingerprint.String()})
+	}
+	return list, r.listed(len(list.Clients), "removed clients")
+}
+
+// checkTokenNotRemoved refuses to add a token that was removed, since it may have been stolen. The check is here and
+// not in the state machine, so that it also protects a cluster below command version 13.
+func (r *request) checkTokenNotRemoved(ctx context.Context, add *fsm.ClientAdd) error {
+	view, err := r.node.Newest(ctx) // a follower may not have applied the removal yet
+	if err != nil {
+		return err
+	}
+	removed := view.RemovedClients()
+	i := slices.IndexFunc(removed, func(c *fsm.RemovedClient) bool { return c.Fingerprint == add.Fingerprint })
+	if i < 0 || r.mayBeRenameByOldProgram(view, removed[i], add) {
+		return nil
+	}
+	return &api.Error{
+		Code: api.CodeNotAllowed, Cause: api.CauseTokenRemoved,
+		Message: fmt.Sprintf("the token of client %s was removed, and may have been stolen", add.Name),
+		Hint: "give the client a new token. To make the removed one work again, use a nodectl newer than 0.5.0: " +
+			"nodectl apply FILE --revive-token " + add.Name,
+	}
+}

@@ -1,0 +1,48 @@
+package httpapi
+
+import (
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// renameTimeout is how long an old program has to finish renaming a token. It is the default lifetime of a plan.
+const renameTimeout = 24 * time.Hour
+
+// isFromOldProgram reports whether the request may be from nodectl or the Go client of release 0.5.0 or earlier, which
+// send Go's default user agent. Releases 0.4.0 and 0.5.0 send the same requests, so a node cannot tell them apart.
+func (r *request) isFromOldProgram() bool {
+	return strings.HasPrefix(r.http.UserAgent(), "Go-http-client/")
+}
+
+// listedFingerprint returns the fingerprint that a response has for a client.
+//
+// A login keeps its fingerprint when its terms change. Release 0.4.0 takes the fingerprint for the hash of the present
+// terms, so its apply --diff would miss the change, and its export would be invalid. An auditor's old program therefore
+// gets that hash, with which both commands of 0.5.0 work too. An operator's cannot get it: the plans of 0.5.0 require
+// that a login has the same fingerprint before and after a step, and in the step's ceremony.
+func (r *request) listedFingerprint(c *fsm.Client) dkek.Fingerprint {
+	if c.FirstLogin != nil && r.caller.Role == api.Auditor && r.isFromOldProgram() {
+		return c.Login.Fingerprint()
+	}
+	return c.Fingerprint
+}
+
+// mayBeRenameByOldProgram reports whether adding a removed token looks like the second step of a rename by
+// apply --prune of an old program: the same operator has recently removed it under another name. Such a program cannot
+// set Revive, and a refusal would leave the client removed.
+func (r *request) mayBeRenameByOldProgram(view *fsm.View, removed *fsm.RemovedClient, add *fsm.ClientAdd) bool {
+	if !r.isFromOldProgram() || removed.Name == add.Name {
+		return false
+	}
+	for record := range view.Audit(0) {
+		if record.Index == removed.Index {
+			isRecent := view.Now(r.node.Now())-record.Time < renameTimeout.Milliseconds()
+			return isRecent && record.Actor.Who == r.caller.Fingerprint
+		}
+	}
+	return false
+}
