@@ -11,6 +11,7 @@ const (
 	CauseDKEKNotCreated   Cause = "dkek_not_created"  // the cluster has no DKEK, and is not known to be creating one
 	CauseKeyForbids       Cause = "key_forbids"       // because of the key, such as its usage or its named clients
 	CauseKeyUnchanged     Cause = "key_unchanged"     // the key already has these clients and copies
+	CauseLastCopy         Cause = "last_copy"         // the member may have the last copy of a quarantined key
 	CauseRebuilding       Cause = "rebuilding"        // no key is used or generated until the rebuild is finished
 	CauseTokenRemoved     Cause = "token_removed"     // the token was removed: see ClientAddRequest.Revive
 )

@@ -162,6 +162,9 @@ type MemberRemoveRequest struct {
 	Node string `json:"node"`
 	// AcceptLoss removes it even if too few other holders answer with a readable share. Under dual control that needs approvals.
 	AcceptLoss bool `json:"accept_loss,omitempty"`
+	// AcceptLastCopy removes it even if its device may have the last copy of a quarantined key. AcceptLoss implies
+	// this. Nodes before release 0.6.0 refuse the field, so set it after a refusal with the cause "last_copy".
+	AcceptLastCopy bool `json:"accept_last_copy,omitempty"`
 }
 
 // RotateNodeKeyRequest gives the node that is asked a new key.

@@ -66,6 +66,17 @@ type KeyClass struct {
 	Nodes []string `json:"nodes,omitempty"`
 }
 
+// QuarantinedKeys are key versions that the cluster's state does not have, and that the devices of the same members
+// hold in quarantine. A restore leaves the versions that were created after its backup there.
+type QuarantinedKeys struct {
+	// Labels are the labels of up to ten of them, such as "payroll@1".
+	Labels []string `json:"labels,omitempty"`
+	// More is true if there are further ones.
+	More bool `json:"more,omitempty"`
+	// Nodes are the IDs of the members whose devices hold them, as each member last reported.
+	Nodes []string `json:"nodes"`
+}
+
 // DKEKFiles are the files of one escrow or export. Only a rekey makes them useless for new keys and backups.
 type DKEKFiles struct {
 	// Ceremony is the ID of the ceremony that made them.

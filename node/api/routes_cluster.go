@@ -71,7 +71,9 @@ func clusterRoutes() []Route {
 		{Name: MemberRemove, Method: post, Path: "/v1/members/remove", Who: operators(), Request: MemberRemoveRequest{}, Response: Ack{}, Changes: true,
 			Doing: "removing the member",
 			Doc: "Removes a member and cuts its connections. Refused where fewer holders than the threshold would remain, where those that answer would " +
-				"be no majority, or, without accept_loss, where too few of the others answer with a readable share."},
+				"be no majority, or, without accept_loss, where too few of the others answer with a readable share. " +
+				"Without accept_loss or accept_last_copy, it is also refused if the member may have the last copy " +
+				"of a quarantined key."},
 		{Name: MemberLeave, Method: post, Path: "/v1/members/leave", Who: operators(), Request: MemberLeaveRequest{}, Response: Ack{}, Changes: true,
 			Doing: "waiting for the node to leave",
 			Doc:   "Makes the node that is asked leave the cluster, by the same rules as a removal."},

@@ -64,6 +64,9 @@ type Status struct {
 	RefusedLogins []string `json:"refused_logins,omitempty"`
 	// KeyClasses says which devices can use which key versions.
 	KeyClasses []KeyClass `json:"key_classes,omitempty"`
+	// Quarantine lists the key versions that exist only in the quarantine of devices. It omits the devices of nodes
+	// before release 0.6.0.
+	Quarantine []QuarantinedKeys `json:"quarantine,omitempty"`
 	// BackupGap describes the key versions that are in no backup; null if there are none.
 	BackupGap *BackupGap `json:"backup_gap,omitempty"`
 	// StoppedPlans are the plans that stopped half way.

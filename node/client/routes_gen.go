@@ -138,7 +138,8 @@ func (c *Client) MemberList(ctx context.Context) (api.Members, error) {
 
 // MemberRemove calls POST /v1/members/remove. Removes a member and cuts its connections. Refused where fewer holders
 // than the threshold would remain, where those that answer would be no majority, or, without accept_loss, where too few
-// of the others answer with a readable share.
+// of the others answer with a readable share. Without accept_loss or accept_last_copy, it is also refused if the member
+// may have the last copy of a quarantined key.
 //
 // Allowed for: operator.
 func (c *Client) MemberRemove(ctx context.Context, request api.MemberRemoveRequest) (api.Ack, error) {

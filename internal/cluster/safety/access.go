@@ -1,7 +1,9 @@
 package safety
 
 import (
+	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -19,21 +21,34 @@ func dkekAccess(st *api.Status) (f finding) {
 	if d.Threshold == 0 {
 		return finding{text: "there is no DKEK yet"}
 	}
-	var holders, lost []string
+	var holders, lost, removed []string
 	for _, h := range d.Holders {
 		holders = append(holders, h.Name)
 	}
 	ways := []string{fmt.Sprintf("any %d of the nodes %s", d.Threshold, list(holders))}
+	escrowThreshold := math.MaxInt
 	for _, files := range d.Files {
+		if len(files.People) > 0 {
+			escrowThreshold = min(escrowThreshold, files.Threshold)
+		}
 		if way := DescribeFiles(files, d.KCV); !slices.Contains(ways, way) {
 			ways = append(ways, way)
 		}
 		f.names = distinct(append(f.names, files.People...))
 	}
 	for _, device := range d.FormerDevices {
-		if device.Lost != "" && wrapsKeys(d, device.KCV) {
-			lost = append(lost, device.Name)
+		if !wrapsKeys(d, device.KCV) {
+			continue
 		}
+		name := cmp.Or(device.Name, device.Serial, "an unlisted node")
+		if device.Lost != "" {
+			lost = append(lost, name)
+		} else {
+			removed = append(removed, name)
+		}
+	}
+	if removed != nil {
+		ways = append(ways, "whoever can read the removed device of "+list(distinct(removed)))
 	}
 	if lost != nil {
 		ways = append(ways, "whoever can read the lost device of "+list(distinct(lost)))
@@ -51,8 +66,22 @@ func dkekAccess(st *api.Status) (f finding) {
 			list(gone), f.text)
 		f.remedy = RevokeShare
 	}
-	f.count, f.margins = len(f.names), [2]int{-len(f.names), -len(gone)}
+	f.count = len(f.names)
+	f.margins = margins{-len(f.names), -len(gone), d.Threshold, escrowThreshold, -len(lost) - len(removed)}
 	return f
+}
+
+const noSpareShare = "the escrow has no spare share, so the loss of one share makes it useless"
+
+// spareEscrowShares returns how many shares of the newest finished escrow of the current DKEK can be lost. The share
+// of a removed operator is not counted. It returns false if there is no such escrow.
+func spareEscrowShares(d api.DKEK) (int, bool) {
+	for _, files := range slices.Backward(d.Files) {
+		if files.KCV == d.KCV && len(files.People) > 0 && !files.Unfinished {
+			return max(0, len(files.People)-len(files.FormerOperators)-files.Threshold), true
+		}
+	}
+	return 0, false
 }
 
 // DescribeFiles says who can assemble a DKEK from some files. present is the check value of the DKEK in force.

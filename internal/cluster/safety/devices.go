@@ -24,11 +24,8 @@ type Device struct {
 	// Refill is the log index at which an open provision of the device was approved; 0 if there is none.
 	Refill uint64
 	Lost   bool // an operator has recorded it as lost
-}
-
-// UsesLostDevice returns the warning about a member whose device is recorded as lost.
-func UsesLostDevice(member, serial string) string {
-	return fmt.Sprintf("%s uses device %s, which is recorded as lost and would get the DKEK", member, serial)
+	// Quarantine is what the member last reported. It is empty if this node has received no report.
+	Quarantine Quarantine
 }
 
 func (d Device) works() bool {

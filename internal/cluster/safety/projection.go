@@ -74,7 +74,17 @@ func (p *Projection) Remove(id string) {
 	if !p.dealt && slices.Contains(st.Restore.Holders, p.member(id).Name) {
 		st.CanLose.Shares = max(0, st.CanLose.Shares-1)
 	}
+	if d := deviceOf(st, id); d.KCV != "" && p.member(id).ID != "" {
+		st.DKEK.FormerDevices = append(slices.Clip(st.DKEK.FormerDevices), api.FormerDevice{Name: d.Name, KCV: d.KCV})
+	}
 	st.Members = slices.DeleteFunc(st.Members, func(m api.Member) bool { return m.ID == id })
+	st.Quarantine = nil
+	for _, g := range p.before.Quarantine {
+		g.Nodes = slices.DeleteFunc(slices.Clone(g.Nodes), func(n string) bool { return p.member(n).ID == "" })
+		if len(g.Nodes) > 0 {
+			st.Quarantine = append(st.Quarantine, g)
+		}
+	}
 	p.Wipe(id)
 	p.recount()
 }
@@ -186,9 +196,13 @@ func (p *Projection) Effects() (effects []Effect) {
 			effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
 		}
 	}
+	if copies := p.LastCopies(); copies != "" {
+		text := "the cluster may no longer have " + copies + ": " + AdoptRemedy + ", and wipe no device until then"
+		effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
+	}
 	for _, row := range protections {
 		before, after := row.assess(&p.before), row.assess(&p.after)
-		lower := after.margins[0] < before.margins[0] || after.margins[1] < before.margins[1]
+		lower := after.margins.anyBelow(before.margins)
 		prepared := slices.DeleteFunc(slices.Clone(p.joined), func(n string) bool { return !slices.Contains(after.names, n) })
 		if after.restart && len(prepared) > 0 { // a node forgets its preparation when it restarts
 			after.remedy += "; then run nodectl node setup again at " + list(prepared) + ", unless it has joined by then"

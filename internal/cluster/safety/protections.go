@@ -38,8 +38,20 @@ type finding struct {
 	caveat  string // what the text does not cover, although the row may be good
 	count   int
 	names   []string
-	restart bool   // the remedy restarts the nodes in names
-	margins [2]int // the row gets worse if one of them falls
+	restart bool // the remedy restarts the nodes in names
+	margins margins
+}
+
+// margins are the numbers that measure a row. The row gets worse if one of them falls.
+type margins [5]int
+
+func (m margins) anyBelow(other margins) bool {
+	for i := range m {
+		if m[i] < other[i] {
+			return true
+		}
+	}
+	return false
 }
 
 // Protections returns the table for a status.
@@ -102,7 +114,8 @@ func keyDevices(st *api.Status) finding {
 			unserved = append(unserved, class)
 		}
 	}
-	f := finding{count: versionsIn(unserved), margins: [2]int{least, -versionsIn(unserved)}}
+	f := finding{count: versionsIn(unserved), margins: margins{least, -versionsIn(unserved)}}
+	f.caveat = quarantineCaveat(st)
 	switch {
 	case unserved != nil:
 		f.text = "no working device can use " + describeClasses(unserved)
@@ -118,7 +131,7 @@ func keyDevices(st *api.Status) finding {
 
 func failures(st *api.Status) finding {
 	can := st.CanLose
-	f := finding{count: can.Nodes, margins: [2]int{can.Nodes, can.Operators}}
+	f := finding{count: can.Nodes, margins: margins{can.Nodes, can.Operators}}
 	f.text = fmt.Sprintf("the cluster tolerates the loss of %s and of %s",
 		words.Count(can.Nodes, "node"), words.Count(can.Operators, "operator key"))
 	if can.Nodes == 0 {
@@ -135,9 +148,17 @@ func failures(st *api.Status) finding {
 			needed = append(needed, deviceOf(st, id).Name)
 		}
 	}
+	var caveats []string
 	if scarce != nil {
-		f.caveat = describeClasses(scarce) + " would be unusable after the loss of " + list(distinct(needed))
+		caveats = append(caveats, describeClasses(scarce)+" would be unusable after the loss of "+list(distinct(needed)))
 	}
+	if spare, ok := spareEscrowShares(st.DKEK); ok && spare > 0 {
+		f.margins[2] = spare
+		f.text += ", and of " + words.Count(spare, "escrow share")
+	} else if ok {
+		caveats = append(caveats, noSpareShare)
+	}
+	f.caveat = strings.Join(caveats, ", and ")
 	return f
 }
 
@@ -148,7 +169,7 @@ func transitPort(st *api.Status) finding {
 // onEveryMember assesses a setting that all members should have if one has it.
 func onEveryMember(st *api.Status, what, setting string, has func(*api.NodeSettings) bool) finding {
 	with, without, unknown := bySetting(st.Members, has)
-	f := finding{unknown: unknown, restart: true, margins: [2]int{min(len(with), 1)}}
+	f := finding{unknown: unknown, restart: true, margins: margins{min(len(with), 1)}}
 	switch {
 	case with == nil:
 		f.text = "no member reports a " + what
@@ -169,7 +190,7 @@ func scratchDevices(st *api.Status) finding {
 		return !holds || devicekind.Named(deviceOf(st, m.ID).Kind).Software
 	})
 	_, without, unknown := bySetting(needing, func(s *api.NodeSettings) bool { return s.Scratch })
-	f := finding{count: len(without), names: without, unknown: unknown, restart: true, margins: [2]int{-len(without)}}
+	f := finding{count: len(without), names: without, unknown: unknown, restart: true, margins: margins{-len(without)}}
 	if f.text = "no holder is known to lack the setting for a scratch device"; without != nil {
 		f.text = "no scratch device is configured at " + list(without) +
 			", so a reshare or the replacement of a node cannot finish"
@@ -211,7 +232,7 @@ func bySetting(members []api.Member, has func(*api.NodeSettings) bool) (with, wi
 
 func backups(st *api.Status) finding {
 	gap := cmp.Or(st.BackupGap, &api.BackupGap{})
-	f := finding{count: gap.Versions, margins: [2]int{-gap.Versions}}
+	f := finding{count: gap.Versions, margins: margins{-gap.Versions}}
 	f.text = words.Count(gap.Versions, "key version is", "key versions are") + " in no backup file"
 	if st.Backup != nil && st.Backup.Unconfirmed {
 		f.unknown = "the newest backup was sent but not confirmed, so its file may not exist"

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -121,16 +123,20 @@ func TestProjection(t *testing.T) {
 		want  string // the effects; ! marks a bad one
 		steps func(*safety.Projection)
 	}{
-		"alike":        {"", replace(func(*api.SetupState) {})},
-		"other format": {"key_devices! key_devices scratch_devices", replace(func(s *api.SetupState) { s.BlobKinds = []string{"other"} })},
-		"no settings":  {"required_sinks! transit_port! scratch_devices!", replace(func(s *api.SetupState) { *s.Settings = api.NodeSettings{} })},
-		"old release":  {"required_sinks transit_port scratch_devices", replace(func(s *api.SetupState) { *s = api.SetupState{} })},
-		"removal":      {"key_devices failures!", func(p *safety.Projection) { p.Remove("a") }},
-		"approvals":    {"failures", func(p *safety.Projection) { p.Govern(0) }},
-		"key":          {"backups", func(p *safety.Projection) { p.AddKey() }},
-		"key, backup":  {"", func(p *safety.Projection) { p.AddKey(); p.Backup() }},
-		"escrow":       {"dkek_access!", func(p *safety.Projection) { p.Escrow([]api.EscrowPerson{{Name: "alice"}, {Name: "bob"}}, 2) }},
-		"rekey": {"", func(p *safety.Projection) {
+		"alike": {"dkek_access", replace(func(*api.SetupState) {})},
+		"other format": {"key_devices! key_devices scratch_devices dkek_access",
+			replace(func(s *api.SetupState) { s.BlobKinds = []string{"other"} })},
+		"no settings": {"required_sinks! transit_port! scratch_devices! dkek_access",
+			replace(func(s *api.SetupState) { *s.Settings = api.NodeSettings{} })},
+		"old release": {"required_sinks transit_port scratch_devices dkek_access",
+			replace(func(s *api.SetupState) { *s = api.SetupState{} })},
+		"removal":     {"key_devices failures! dkek_access", func(p *safety.Projection) { p.Remove("a") }},
+		"approvals":   {"failures", func(p *safety.Projection) { p.Govern(0) }},
+		"key":         {"backups", func(p *safety.Projection) { p.AddKey() }},
+		"key, backup": {"", func(p *safety.Projection) { p.AddKey(); p.Backup() }},
+		"escrow": {"failures dkek_access!",
+			func(p *safety.Projection) { p.Escrow([]api.EscrowPerson{{Name: "alice"}, {Name: "bob"}}, 2) }},
+		"rekey": {"failures", func(p *safety.Projection) {
 			p.Rekey("1")
 			p.Escrow([]api.EscrowPerson{{Name: "alice"}, {Name: "bob"}}, 2)
 		}},
@@ -193,5 +199,86 @@ func TestAReviewAdvisesOnTheNewNode(t *testing.T) {
 	d.Settings = &api.NodeSettings{}
 	if said := replacing(st, d); strings.Count(said, setup) != 3 {
 		t.Errorf("the new node lacks three settings: %s", said)
+	}
+}
+
+func TestReviewsShowWhatGetsWorse(t *testing.T) {
+	people := func(names string) (all []api.EscrowPerson) {
+		for name := range strings.FieldsSeq(names) {
+			all = append(all, api.EscrowPerson{Name: name})
+		}
+		return all
+	}
+	rekey := func(names string, threshold int) func(*safety.Projection) {
+		return func(p *safety.Projection) { p.Rekey("1"); p.Escrow(people(names), threshold) }
+	}
+	unchanged := func(*api.Status) {}
+	for name, test := range map[string]struct {
+		before func(*api.Status)
+		steps  func(*safety.Projection)
+		want   string // empty if nothing gets worse
+	}{
+		"same escrow":    {unchanged, rekey("alice bob carol", 2), ""},
+		"no spare share": {unchanged, rekey("alice bob", 2), "the escrow has no spare share"},
+		"first escrow":   {func(st *api.Status) { st.DKEK.Files = nil }, rekey("alice bob", 2), "no spare share"},
+		"fewer spare shares": {func(st *api.Status) { st.DKEK.Files[0] = escrowOf("alice bob carol dave") },
+			rekey("alice bob carol", 2), "and of 2 escrow shares)"},
+		"lower escrow threshold": {func(st *api.Status) { st.DKEK.Files[0].Threshold = 3 },
+			rekey("alice bob carol", 2), "any 3 of alice, bob, carol (escrow))"},
+		"lower threshold": {func(st *api.Status) { st.DKEK.Threshold = 3 },
+			func(p *safety.Projection) { p.Deal([]string{"a", "b", "c"}, 2) }, "(now: the DKEK can be assembled by any 3 "},
+		"removed device": {unchanged, func(p *safety.Projection) { p.Remove("a") }, "the removed device of a (now"},
+	} {
+		st := healthy()
+		test.before(st)
+		p := safety.Project(*st)
+		test.steps(p)
+		effects := p.Effects()
+		if !strings.Contains(fmt.Sprint(effects), test.want) || test.want == "" && effects != nil {
+			t.Errorf("%s: got %v, want %q", name, effects, test.want)
+		}
+	}
+	p := safety.Project(*healthy())
+	p.Remove("a")
+	p.Rekey("1")
+	if effects := fmt.Sprint(p.Effects()); strings.Contains(effects, "removed device") {
+		t.Errorf("after a rekey, the removed device opens no current key: %s", effects)
+	}
+}
+
+// Alerts depend on the states of the rows, so these facts appear only in the texts.
+func TestRowsNameFactsWithoutTurningBad(t *testing.T) {
+	st := healthy()
+	st.Quarantine = []api.QuarantinedKeys{{Labels: []string{"payroll@1"}, Nodes: []string{"a", "b"}}}
+	st.DKEK.Files[0].Threshold = 3
+	st.DKEK.FormerDevices = []api.FormerDevice{
+		{Name: "far", KCV: "1", Open: 1},
+		{Name: "kept", KCV: "1", Open: 1, Kept: "it is in the safe"},
+		{Name: "old", KCV: "0", Open: 1},
+	}
+	want := map[api.ProtectionName]string{
+		api.ProtectionKeyDevices: "only in quarantine at a, b (payroll@1)",
+		api.ProtectionFailures:   "the escrow has no spare share, so the loss of one share makes it useless",
+		api.ProtectionDKEKAccess: "the removed device of far, kept",
+	}
+	for _, row := range safety.Protections(st) {
+		if row.State != api.ProtectionGood || !strings.HasSuffix(row.Text, want[row.Name]) {
+			t.Errorf("got %+v, want a good row that ends with %q", row, want[row.Name])
+		}
+	}
+}
+
+func TestWeakerEscrow(t *testing.T) {
+	previous := &api.Escrow{Threshold: 3, People: strings.Fields("alice bob carol dave erin")}
+	for threshold, want := range map[int]string{
+		2: "the threshold of the escrow falls from 3 to 2",
+		3: "",
+		4: "the spare shares of the escrow fall from 2 to 1",
+		5: "the escrow has no spare share, so the loss of one share makes it useless",
+	} {
+		next := &fsm.Escrow{Plan: dkek.Plan{Threshold: threshold}, People: make([]fsm.EscrowPerson, 5)}
+		if got := strings.Join(safety.WeakerEscrow(next, previous), "; "); got != want {
+			t.Errorf("%d of 5: got %q, want %q", threshold, got, want)
+		}
 	}
 }

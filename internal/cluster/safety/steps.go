@@ -1,6 +1,7 @@
 package safety
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -100,9 +101,46 @@ func (f Facts) Warnings(o *fsm.Open, recipients []dkek.NodeID) (warnings []strin
 	case o.Permit != nil && o.Permit.Device != nil && o.Permit.Device.Act == fsm.ActWipe:
 		add(true, f.Outage(o.Permit.Device.Node))
 	case o.Permit != nil && o.Permit.Remove != nil:
+		if copies := f.LastCopies(o.Permit.Remove.Node); copies != "" {
+			add(true, "this member may have "+copies)
+		}
 		if id := o.Permit.Remove.Node; f.Removal(id) != nil {
 			add(true, "without this member "+f.Removal(id).What, "after the removal, "+f.Without(id).Advice())
 		}
 	}
 	return slices.DeleteFunc(warnings, func(text string) bool { return text == "" })
+}
+
+// LoweredThreshold warns if a ceremony deals the nodes' shares with less than the current threshold.
+func LoweredThreshold(o *fsm.Open, threshold int) []string {
+	next := threshold
+	if o.Plan != nil {
+		next = o.Plan.Threshold
+	} else if o.Successor != nil {
+		next = o.Successor.Threshold
+	}
+	if next >= threshold {
+		return nil
+	}
+	return []string{fmt.Sprintf("the threshold of the nodes falls from %d to %d", threshold, next)}
+}
+
+// WeakerEscrow warns if a new escrow has no spare share, or has fewer spare shares or a lower threshold than the
+// previous escrow, which may be nil.
+func WeakerEscrow(e *fsm.Escrow, previous *api.Escrow) (warnings []string) {
+	spare := len(e.People) - e.Plan.Threshold
+	if spare == 0 {
+		warnings = append(warnings, noSpareShare)
+	}
+	if previous == nil {
+		return warnings
+	}
+	if before := len(previous.People) - previous.Threshold; spare > 0 && spare < before {
+		warnings = append(warnings, fmt.Sprintf("the spare shares of the escrow fall from %d to %d", before, spare))
+	}
+	if e.Plan.Threshold < previous.Threshold {
+		warnings = append(warnings,
+			fmt.Sprintf("the threshold of the escrow falls from %d to %d", previous.Threshold, e.Plan.Threshold))
+	}
+	return warnings
 }

@@ -1,5 +1,6 @@
-// Package marker writes and reads the three texts that have a meaning in the reason or purpose of a ceremony.
-// Released programs depend on them, so they never change. Add no further one: a new permission is a field of fsm.Open.
+// Package marker writes and reads the texts that have a meaning in the reason or purpose of a ceremony.
+// Released programs depend on them, so they never change. A new permission is a field of fsm.Open, unless it overrides
+// a guard that applies at every command version, as [NotLost] does.
 package marker
 
 import (
@@ -39,6 +40,20 @@ func WithOutage(reason string) string { return strings.TrimSpace(outage + " " + 
 
 // HasOutage reports whether a reason accepts an outage. People type this marker too, so anything may follow it.
 func HasOutage(reason string) bool { return strings.HasPrefix(reason, outage) }
+
+// NotLost returns the text with which a reason declares that a device is falsely recorded as lost.
+func NotLost(serial string) string { return "[device " + serial + " is not lost]" }
+
+var notLost = regexp.MustCompile(`\[device ([^\]]+) is not lost\]`)
+
+// NotLostSerials returns the serial of each [NotLost] in a reason. The marker may appear anywhere, so that it can be
+// combined with the markers that begin a reason.
+func NotLostSerials(reason string) (serials []string) {
+	for _, match := range notLost.FindAllStringSubmatch(reason, -1) {
+		serials = append(serials, match[1])
+	}
+	return serials
+}
 
 // AskedForBy returns the purpose that names a requester.
 func AskedForBy(name string) string { return askedForBy + name }

@@ -260,6 +260,9 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	if o.Recipients, err = c.recipients(ctx, options, o, ids); err != nil {
 		return nil, err
 	}
+	if err := refuseLostDevices(view, o); err != nil {
+		return nil, err
+	}
 	body, err := fsm.SignOpen(own.Signer, o)
 	if err != nil {
 		return nil, err

@@ -3,7 +3,6 @@ package ceremony_test
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -12,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -117,67 +115,6 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 			}
 		})
 	}
-}
-
-// A restore can make a stolen machine a member again. The nodes only warn, since nobody can remove a false record of a loss.
-func TestALostDeviceThatAMemberUsesHasTheNewDKEK(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		r := startRekeying(t, 3, nodetest.Options{})
-		stolen := r.Members[2]
-		row, _ := r.Leader().View().Member(stolen.ID())
-		loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "stolen"}
-		clustertest.Ask(r.Cluster, r.Members[0], api.DeviceRetire, loss, nil)
-		wantWeakness(t, r.Cluster, stolen.Name+" still uses it")
-		wantWarning := func(when string, warnings []string) {
-			if !slices.Contains(warnings, safety.UsesLostDevice(stolen.Name, row.Device.Serial)) {
-				t.Errorf("%s: %q", when, warnings)
-			}
-		}
-		wantInReview := func(when string, id fsm.CeremonyID) {
-			var c api.Ceremony
-			clustertest.Ask(r.Cluster, r.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &c)
-			wantWarning(when, c.Warnings)
-			clustertest.Deny(t, r.Cluster, id)
-		}
-		deal, err := r.Leader().OpenRekey(t.Context(), node.CeremonyOptions{})
-		clustertest.Must(t, err)
-		wantInReview("review of the deal", deal.Ceremony.ID)
-		for _, next := range []string{api.RekeyRewrap, api.RekeyRefill, api.RekeyRefill} {
-			check, err := r.Leader().CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
-			clustertest.Must(t, err)
-			wantWarning("check at "+clustertest.RekeyOf(r.Cluster).Step, check.Warnings)
-			clustertest.RekeyUpTo(r.Cluster, next)
-		}
-		wantInReview("review of the refill", clustertest.OpenProvision(t, stolen, node.CeremonyOptions{}))
-		clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
-		wantAccess(r.Cluster, api.ProtectionBad)
-		wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", clustertest.DeviceKCV(t, stolen)))
-	})
-}
-
-// The member's device is recorded as lost, and then wiped. No rekey is under way.
-func TestTheReviewOfAProvisionNamesALostDevice(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		r := startRekeying(t, 3, nodetest.Options{})
-		m := r.Members[2]
-		row, _ := r.Leader().View().Member(m.ID())
-		loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "stolen"}
-		clustertest.Ask(r.Cluster, r.Members[0], api.DeviceRetire, loss, nil)
-		clustertest.Ask(r.Cluster, m, api.DeviceWipe, clustertest.WipeRequest(t, r.Operators[0], m), nil)
-		r.Eventually("the device is reported as blank", func() bool {
-			now, _ := r.Leader().View().Member(m.ID())
-			return now.Device.KCV != row.Device.KCV
-		})
-		var c api.Ceremony
-		id := clustertest.OpenProvision(t, m, node.CeremonyOptions{})
-		clustertest.Ask(r.Cluster, r.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &c)
-		if !slices.Contains(c.Warnings, safety.UsesLostDevice(m.Name, row.Device.Serial)) {
-			t.Errorf("the warnings are %q", c.Warnings)
-		}
-	})
 }
 
 // The last report of the device says that it is blank. That counts only if it was wiped after it got the shares.

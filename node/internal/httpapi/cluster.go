@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -189,6 +190,9 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 	removal := &fsm.MemberRemove{Node: m.ID, Reason: "removed by " + r.caller.Name, AcceptLoss: q.AcceptLoss}
 	if q.AcceptLoss {
 		removal.Reason += ", who accepted that too few good shares may remain"
+	} else if q.AcceptLastCopy {
+		removal.Reason += ", who accepted that it may have the last copy of quarantined keys"
+		ctx = members.WithLastCopyAccepted(ctx)
 	}
 	if err := r.change(ctx, removal); err != nil {
 		return api.Ack{}, err

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -156,6 +157,8 @@ func (s *Server) Explain(err error) *api.Error {
 		said.Cause = api.CauseFenced
 	} else if errors.Is(err, local.ErrSinkMissing) || errors.Is(err, local.ErrJoinerSinkMissing) {
 		said.Cause = api.CauseSinkMissing
+	} else if errors.As(err, new(members.LastCopyError)) {
+		said.Cause = api.CauseLastCopy
 	} else if refused != nil || far != nil { // neither the state nor a member can send a cause
 		said.Cause = causes.OfError(said)
 	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.BeingCreated)) {

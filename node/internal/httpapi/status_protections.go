@@ -9,12 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
 // addProtections completes a status with the table of protections, and with the facts that only this table needs.
 func (s *Server) addProtections(view *fsm.View, status *api.Status) {
-	status.KeyClasses = survey.Reported(s.node, view).KeyClasses()
+	facts := s.parts.Survey.Facts(view)
+	status.KeyClasses, status.Quarantine = facts.KeyClasses(), facts.Quarantined()
 	status.StoppedPlans = s.parts.Peers.StoppedPlans(view)
 	status.BackupGap = backupGap(view, status.Backup, status.Keys.Versions)
 	status.Protections = safety.Protections(status)

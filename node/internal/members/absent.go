@@ -115,5 +115,8 @@ func (ms *Members) Keeps(view *fsm.View, facts safety.Facts, m *fsm.Member) stri
 	if loss := facts.Removal(m.ID); loss != nil {
 		return "it may be needed: without it " + loss.What
 	}
+	if copies := facts.LastCopies(m.ID); copies != "" {
+		return "it may have " + copies
+	}
 	return ""
 }

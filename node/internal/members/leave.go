@@ -77,16 +77,20 @@ func (ms *Members) canSpare(ctx context.Context, view *fsm.View, remove *fsm.Mem
 	if !ok {
 		return nil // the state refuses it, or repeats its answer
 	}
-	loss := ms.survey.Verified(ctx, view).Removal(gone.ID)
+	facts := ms.survey.Verified(ctx, view)
+	loss := facts.Removal(gone.ID)
 	if ms.node.Votes(gone) {
 		if err := ms.canSpareVoter(view, gone); err != nil {
 			return err
 		}
 	}
 	if loss == nil {
-		return nil
+		return checkLastCopies(ctx, facts, gone, remove)
 	}
 	refusal := fmt.Sprintf("without %s %s; %s", gone.Name, loss.What, loss.Remedy)
+	if copies := facts.LastCopies(gone.ID); copies != "" { // --accept-loss would accept this too
+		refusal += ". It may also have " + copies
+	}
 	switch {
 	case !loss.Acceptable:
 	case view.DualControl() && view.CommandVersion() < fsm.AcceptLossSince:

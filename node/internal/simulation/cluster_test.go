@@ -52,7 +52,8 @@ func (w *world) fill(m *member) {
 		if spare, _ := w.spareShares(w.newestView(), nil); spare < 0 {
 			w.repairShares()
 		}
-		return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: m.Name})
+		terms := api.CeremonyTerms{Reason: w.notLost()}
+		return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: m.Name, CeremonyTerms: terms})
 	})
 	m.blank = false
 }

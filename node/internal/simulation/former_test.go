@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -75,6 +76,19 @@ func formerDevice(d api.DKEK, serial string) api.FormerDevice {
 	}
 	return api.FormerDevice{}
 }
+
+// notLost returns a reason with which the operators let the members' devices get the DKEK, although some are recorded
+// as lost. stolen.md: the nodes refuse that otherwise.
+func (w *world) notLost() (reason string) {
+	for _, m := range w.withLostDevices() {
+		row, _ := m.rowIn(w.newestView())
+		reason += marker.NotLost(row.Device.Serial)
+	}
+	return reason
+}
+
+// mayHaveQuarantine reports whether a device can hold a key that the state does not have.
+func (w *world) mayHaveQuarantine() bool { return w.newestView().Incarnation() > 1 }
 
 // withLostDevices returns the members whose devices are recorded as lost, as after a restore.
 func (w *world) withLostDevices() []*member {

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
 func (w *world) join() {
@@ -45,7 +46,9 @@ func (w *world) removeMember() {
 	} else if refusal := w.askRemoval(c, m, acceptLoss); refusal != nil {
 		w.say("  refused: %s", refusal.Code)
 		after, _ := w.spareShares(w.newestView(), m)
-		refusalsDue.require(refusal.Code == api.CodeWrongState && (min(spare, after) < 0 || outage), "%v", refusal)
+		lastCopy := refusal.Cause == api.CauseLastCopy && w.mayHaveQuarantine() && !acceptLoss
+		due := min(spare, after) < 0 || outage || lastCopy
+		refusalsDue.require(refusal.Code == api.CodeWrongState && due, "%v", refusal)
 		return
 	}
 	if m.runs() {
@@ -105,7 +108,7 @@ func (w *world) removeServer(c caller, m *member) {
 	refusalsDue.eventually(func() string {
 		view := c.at.View()
 		spare, _ := w.spareShares(view, m)
-		if _, stays = m.rowIn(view); !stays || spare < 0 && time.Since(began) > 40*time.Second {
+		if _, stays = m.rowIn(view); !stays || (time.Since(began) > 40*time.Second && (spare < 0 || w.hasQuarantine(m))) {
 			return ""
 		}
 		return fmt.Sprintf("%v is still a member", m)
@@ -127,4 +130,13 @@ func (m *member) rowIn(view *fsm.View) (*fsm.Member, bool) {
 		}
 	}
 	return nil, false
+}
+
+// hasQuarantine reports whether the leader knows of quarantined keys in the device of a member.
+func (w *world) hasQuarantine(m *member) bool {
+	groups := clustertest.StatusOnSocket(w.ctx(), w.cluster.Leader().Node).Quarantine
+	row, _ := m.rowIn(w.newestView())
+	return row != nil && w.mayHaveQuarantine() && slices.ContainsFunc(groups, func(g api.QuarantinedKeys) bool {
+		return slices.Contains(g.Nodes, row.ID.String())
+	})
 }

@@ -133,6 +133,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		"needs an escrow":                          c.Rekey && c.Escrow == nil && len(w.dkekCopies) > 0,
 		"two different members that stay":          n < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
 		"is recorded as lost":                      c.Rekey && slices.ContainsFunc(w.withLostDevices(), c.stays),
+		"last copy of quarantined keys":            w.mayHaveQuarantine() && c.leaving != nil && !c.AcceptLoss,
 		"has the last working device":              slices.ContainsFunc(c.served, losesDevices),
 		"no other device could serve":              w.mixed && slices.ContainsFunc(liveVersions(now), keepsOneDevice),
 		"no (member has a )?scratch device":        len(w.withoutScratch()) > 0,

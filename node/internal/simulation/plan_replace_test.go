@@ -175,6 +175,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"two different members that stay":                    len(those(w.memberNames(), isHost)) < 2 && w.cards,
 		"already holds a share":                              r.spare != nil && w.lostJournal && holds(now, neededSharings(now)[0], r.spare),
 		"is recorded as lost":                                r.Stolen && len(w.withLostDevices()) > 0,
+		"last copy of quarantined keys":                      w.mayHaveQuarantine() && !r.Stolen && !r.AcceptLoss,
 		"has the last working device":                        !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
 		"last working device .* rewrap the keys first":       !r.Stolen && !r.AcceptLoss && r.before.RewrapDue(),
 		"no other device could serve":                        w.hasSingleDevice(r.old) || w.hasSingleDevice(nil),

@@ -48,7 +48,8 @@ func (w *world) dueProcedure(withoutEscrow bool) operator.Procedure {
 		w.before[d.KCV] = before
 	}
 	hosts := w.rewrapRequest().RekeyHosts
-	return operator.Rekey{Before: before, Resume: true, Hosts: hosts, WithoutEscrow: withoutEscrow}
+	terms := api.CeremonyTerms{Reason: w.notLost()}
+	return operator.Rekey{Before: before, Resume: true, Hosts: hosts, WithoutEscrow: withoutEscrow, Terms: terms}
 }
 
 // stepProcedure does one step, and approves its ceremonies. If the process is killed, any operator resumes.

@@ -115,7 +115,9 @@ func (w *world) goOnWithRekey(r api.Rekey) {
 		if running := w.running(); hosts.Writer != "" && len(running) > 1 { // "cannot rewrap: name another member"
 			hosts.Writer, hosts.Checker = running[0].Name, running[1].Name
 		}
-		state, err := w.stepProcedure(operator.Rekey{Hosts: hosts, WithoutEscrow: true, AcceptOutage: w.hasOneCard()})
+		state, err := w.stepProcedure(operator.Rekey{
+			Hosts: hosts, WithoutEscrow: true, AcceptOutage: w.hasOneCard(), Terms: api.CeremonyTerms{Reason: w.notLost()},
+		})
 		missing := fmt.Sprintf("%s: %s %v", r.Step, state.Waiting, err)
 		for _, c := range state.Ceremonies {
 			if err == nil {
@@ -142,6 +144,7 @@ func (w *world) refillAfterRestore(m *member) {
 			} else if w.hasOneCard() {
 				request.Reason = api.OutageAccepted
 			}
+			request.Reason += w.notLost()
 			return w.carryOut(api.DeviceReplace, request)
 		})
 	}

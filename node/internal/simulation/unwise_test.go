@@ -108,6 +108,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"command version", w.unlessAt(fsm.RekeySince) != nil},
 		{"no other device could serve", w.cards && (w.outage || pulled || moving || w.hasOneCard() || w.restored)},
 		{"aside", w.cards && w.restored},
+		{"is recorded as lost", len(w.withLostDevices()) > 0},
 		{"is not retired yet|has yet to erase its share|keeps its DKEK until the keys are rewrapped", moving},
 		// rekey.md: "Holders without a scratch device need a drill". One whose software device is pulled has none.
 		{"waits for its proof", w.lackedScratch && (moving || awaitsProof(view))},

@@ -31,6 +31,10 @@ type Survey struct {
 	Peers   *Peers
 	// Readable asks a holder to read its share. It is called only while this node is a member.
 	Readable func(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error)
+	// OwnQuarantine returns the quarantined keys in this node's device. See [QuarantineRequest] for inspect.
+	OwnQuarantine func(ctx context.Context, inspect bool) (safety.Quarantine, error)
+
+	quarantines sync.Map // the last safety.Quarantine of each dkek.NodeID
 }
 
 // Refresh asks the members for their reports and records.
@@ -38,6 +42,7 @@ func (s *Survey) Refresh(ctx context.Context, view *fsm.View) {
 	var asking sync.WaitGroup
 	asking.Go(func() { s.Backups.Refresh(ctx, view) })
 	asking.Go(func() { s.Escrows.Refresh(ctx, view) })
+	asking.Go(func() { s.refreshQuarantines(ctx, view, false) })
 	s.Node.RefreshReports(ctx, view)
 	asking.Wait()
 }
@@ -47,6 +52,9 @@ func (s *Survey) Facts(view *fsm.View) safety.Facts {
 	f := Reported(s.Node, view)
 	f.Present.Files, f.Former.Files = s.Escrows.HasFiles(view, f.Present.KCV), s.Escrows.HasFiles(view, f.Former.KCV)
 	f.Backup = s.Backups.Facts(view)
+	for i, d := range f.Devices {
+		f.Devices[i].Quarantine = s.quarantineOf(view, d.Node)
+	}
 	return f
 }
 
@@ -69,6 +77,7 @@ func (s *Survey) WithKeyNames(view *fsm.View) safety.Facts {
 // by itself, which is not enough for a step that cannot be undone.
 func (s *Survey) Verified(ctx context.Context, view *fsm.View) safety.Facts {
 	s.Refresh(ctx, view)
+	s.refreshQuarantines(ctx, view, true)
 	f := s.Facts(view)
 	if _, err := s.Node.Membership(); err != nil {
 		return f
@@ -108,6 +117,7 @@ func Reported(n *local.Node, view *fsm.View) safety.Facts {
 	f := Stored(view)
 	proven, _ := view.Proven()
 	former, _ := view.Former()
+	lost := safety.LostDevicesIn(view)
 	for _, m := range local.MembersByName(view) {
 		said := n.ReportOf(m.ID)
 		if why := whyAway(n, m, said); why != "" {
@@ -127,9 +137,7 @@ func Reported(n *local.Node, view *fsm.View) safety.Facts {
 		if said.State == api.StateSealed { // it could not report that its device is out of use
 			d.State = "locked"
 		}
-		for former := range view.FormerDevices() {
-			d.Lost = d.Lost || former.Lost != "" && former.Serial != "" && former.Serial == d.Serial
-		}
+		d.Lost = slices.Contains(lost, d.Serial)
 		if said.Restored != nil {
 			d.Loaded = api.Restored(*said.Restored)
 		}
@@ -232,10 +240,18 @@ func (s *Survey) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) []str
 		return nil
 	case ChangesNothing(view, open):
 		return []string{"this is already in force: approving it only voids the requests that are open under it"}
-	case !Concerns(view, open):
-		return nil
 	}
-	return s.Facts(view).Warnings(open, c.Recipients)
+	var warnings []string
+	if Concerns(view, open) {
+		warnings = s.Facts(view).Warnings(open, c.Recipients)
+	}
+	if open.Escrow != nil {
+		warnings = append(warnings, safety.WeakerEscrow(open.Escrow, s.Escrows.Newest(view))...)
+	}
+	if proven, ok := view.Proven(); ok {
+		warnings = append(warnings, safety.LoweredThreshold(open, proven.Plan.Threshold)...)
+	}
+	return warnings
 }
 
 // ChangesNothing reports whether an Open sets the operators and the policy, or a key's rule, to what is in force.

@@ -30,6 +30,7 @@ nodectl cluster change --remove and nodectl node replace also replace the shares
 No holder is removed, whether it runs or not, unless enough others answer with a
 readable share. --accept-loss overrides that, and then it may be impossible to
 provision any device again. Under dual control, other operators must approve it.
+The same flag is needed if the member may have the last copy of a quarantined key.
 
 Its device still has the DKEK, and no reshare changes that. The status warns of it
 until nodectl device retire says that it was wiped, or is lost.
@@ -69,7 +70,8 @@ node-1 a second time must not remove node-10.`,
 		},
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
-	c.Flags().BoolVar(&acceptLoss, "accept-loss", false, "remove it even if too few good shares remain")
+	c.Flags().BoolVar(&acceptLoss, "accept-loss", false,
+		"remove it even if too few good shares remain, or it has the last copy of a quarantined key")
 	return a.Guarded(c)
 }
 

@@ -61,7 +61,8 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 	f.StringArrayVar(&o.Remove, "remove", nil, "the whole name or ID of a `NODE` that leaves; repeatable")
 	f.IntVar(&o.Threshold, "threshold", 0,
 		"any `N` of the nodes can rebuild the DKEK; by default a majority, unless it was raised")
-	f.BoolVar(&o.AcceptLoss, "accept-loss", false, "remove a member even if it has the last working device for a key")
+	f.BoolVar(&o.AcceptLoss, "accept-loss", false,
+		"remove a member even if it has the last working device or the last copy of a key")
 	f.BoolVar(&o.Rekey, "rekey", false, "replace the DKEK, with a new escrow for the named people")
 	f.BoolVar(&o.Retire, "retire", false, "erase the shares of the former DKEK")
 	o.rekey.add(c)

@@ -62,7 +62,8 @@ func Command(a *cli.App) *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&o.With, "with", "", "the new `NODE`: its code, or its name if it has already joined")
 	f.BoolVar(&o.Stolen, "stolen", false, "remove the member at once, and replace the DKEK too")
-	f.BoolVar(&o.AcceptLoss, "accept-loss", false, "go on even if the member has the last working device for a key")
+	f.BoolVar(&o.AcceptLoss, "accept-loss", false,
+		"go on even if the member has the last working device or the last copy of a key")
 	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
 	o.rekey.add(c)
 	o.plan.Add(a, c)

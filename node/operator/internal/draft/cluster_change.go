@@ -18,7 +18,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
-	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
@@ -95,7 +94,10 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	if err != nil {
 		return p, err
 	} else if err := r.checkDevices(p); err != nil {
-		return nil, fmt.Errorf("%w: %s", err, r.namesIn(ctx, p.After.LostClasses()))
+		if classes := p.After.LostClasses(); classes != nil {
+			err = fmt.Errorf("%w: %s", err, r.namesIn(ctx, classes))
+		}
+		return nil, err
 	}
 	return p, nil
 }
@@ -149,7 +151,6 @@ func (r *changer) findLeaving(ctx context.Context) error {
 }
 
 func (r *changer) draftChange(ctx context.Context) error {
-	getsNewDKEK := func(id string) bool { return r.Rekey && !r.rekeyed && !r.leaves(id) }
 	if err := r.checkMembers(); err != nil {
 		return err
 	} else if err := r.draftMembers(ctx, "--add"); err != nil {
@@ -168,7 +169,7 @@ func (r *changer) draftChange(ctx context.Context) error {
 		return err
 	} else if err := r.chooseRekey(); err != nil {
 		return err
-	} else if err := verify.NoLostDevice(r.st, getsNewDKEK); err != nil {
+	} else if err := r.checkLostDevices(); err != nil {
 		return err
 	}
 	return r.draftSteps(ctx, shares)

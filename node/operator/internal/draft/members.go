@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -200,7 +201,26 @@ func (r *changer) goesFirst(old api.Endpoint) bool {
 	return !stays || r.stolen || slices.ContainsFunc(r.spares, succeeds)
 }
 
-// checkDevices returns an error if a key would lose its last working device.
+// checkLostDevices returns an error if the plan would provision a lost device, or begin a rekey while a member uses
+// one. After a theft, the removal and the reshare must not wait for that, so only the later steps are refused.
+func (r *changer) checkLostDevices() error {
+	if r.stolen {
+		return nil
+	}
+	beginsRekey := r.Rekey && !r.rekeyed
+	for _, m := range r.Members {
+		getsDKEK := beginsRekey || r.fills(m)
+		if m.Leaves || !getsDKEK {
+			continue
+		}
+		if err := verify.NotLost(safety.LostDevicesOf(r.st), m.Name, m.DeviceSerial, r.Draft.Reason); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkDevices returns an error if a key would lose its last working device, or its last copy in quarantine.
 func (r *changer) checkDevices(p *engine.Reviewed) error {
 	if r.stolen || r.AcceptLoss {
 		return nil

@@ -136,6 +136,9 @@ func (r *replacer) draft(ctx context.Context) error {
 		return session.Block(session.GuardObstacle, "bring the other holders back, or name a new machine with --with",
 			fmt.Errorf("%d holders are needed, and only %d would remain", shares.Threshold, len(shares.Holders)))
 	case !r.Retire:
+		if err := r.checkLostDevices(); err != nil {
+			return err
+		}
 		return r.draftSteps(ctx, shares)
 	case r.removesMember() || wire.LastDeviceOf(r.st, r.old.ID).KCV == now.KCV || now.Rekey.FormerKCV == "" ||
 		!wire.RekeyIsPast(r.st, now.Rekey.FormerKCV, api.RekeyDrop):

@@ -17,12 +17,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
 // Setup describes a new cluster, for PlanSetup. Package operator explains the fields.
@@ -157,6 +159,12 @@ func (dr *Drafter) draftSetup(
 	}
 	d.Steps = append(d.Steps, create)
 	if backup != nil {
+		lost := safety.LostDevicesIn(backup.backup.State) // the new nodes get these records only after the DKEK
+		for _, m := range d.Members {
+			if err := verify.NotLost(lost, m.Name, m.DeviceSerial, s.Reason); err != nil {
+				return d, err
+			}
+		}
 		if err := dr.addRebuild(ctx, backup, &s, &d); err != nil {
 			return d, err
 		}

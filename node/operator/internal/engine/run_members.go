@@ -5,6 +5,7 @@ import (
 	"context"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
@@ -43,6 +44,9 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		return none, err
 	}
 	_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID})
+	if s.AcceptLoss && causes.OfError(err) == api.CauseLastCopy {
+		_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
+	}
 	return none, err
 }
 

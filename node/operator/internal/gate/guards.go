@@ -34,13 +34,15 @@ func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.Open) error {
 	case *plan.Resume:
 		return g.guardResume(ctx, step)
 	case *plan.Provision:
-		return g.guardProvision(ctx, s)
+		return g.guardProvision(ctx, s, step.Plan.Doc.Reason)
 	case *plan.Deal:
 		return g.CheckAtMajority(ctx, func(st api.Status) error {
-			return verify.NoLostDevice(st, func(string) bool { return true })
+			return verify.NoLostDevice(st, step.Plan.Doc.Reason, func(string) bool { return true })
 		})
 	case *plan.Refill:
-		return g.CheckAtMajority(ctx, func(st api.Status) error { return checkRefillIsDue(s, st) })
+		return g.CheckAtMajority(ctx, func(st api.Status) error {
+			return checkRefillIsDue(s, st, step.Plan.Doc.Reason)
+		})
 	case *plan.PolicyChange:
 		return g.checkFormerPolicy(ctx, step, s)
 	case *plan.KeyChange:
@@ -106,21 +108,22 @@ func (g *Gate) guardRequireAudit(ctx context.Context, s *plan.Create) error {
 		fmt.Errorf("%w: the cluster's policy does not require auditing", ErrPlanDiffers))
 }
 
-// guardProvision keeps this step from erasing a device, which only a plan.Refill announces and checks.
-func (g *Gate) guardProvision(ctx context.Context, s *plan.Provision) error {
+// guardProvision keeps this step from erasing a device, which only a plan.Refill announces and checks, and from
+// giving the DKEK to a lost device.
+func (g *Gate) guardProvision(ctx context.Context, s *plan.Provision, reason string) error {
 	return g.CheckAtMajority(ctx, func(st api.Status) error {
 		if d := wire.DeviceOf(st, s.Node); st.DKEK.Rekey != nil && slices.Contains(st.DKEK.Rekey.NotRefilled, d.Name) {
 			return session.Block(session.GuardOrder, "nodectl dkek rekey refills it",
 				fmt.Errorf("the device of %s has the former DKEK", d.Name))
 		}
-		return nil
+		return verify.NoLostDevice(st, reason, func(id string) bool { return id == s.Node })
 	})
 }
 
 // checkRefillIsDue applies the guards of a rekey to this device.
-func checkRefillIsDue(s *plan.Refill, st api.Status) error {
+func checkRefillIsDue(s *plan.Refill, st api.Status, reason string) error {
 	isTarget := func(id string) bool { return id == s.Node }
-	if err := cmp.Or(verify.SharesNotLost(st), verify.NoLostDevice(st, isTarget)); err != nil {
+	if err := cmp.Or(verify.SharesNotLost(st), verify.NoLostDevice(st, reason, isTarget)); err != nil {
 		return err
 	} else if !wire.RekeyIsPast(st, s.Former, api.RekeyRewrap) {
 		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",

@@ -38,7 +38,8 @@ func (s *Join) TokenRequest(step *Step) api.TokenCreateRequest {
 // Remove removes a member. It never accepts the loss of a share that is needed.
 type Remove struct {
 	Node string `json:"node"`
-	// AcceptLoss permits the removal of the last working device that can hold a key.
+	// AcceptLoss permits the removal of the last working device that can hold a key, and of the last copy of a
+	// quarantined key.
 	AcceptLoss bool `json:"accept_loss,omitempty"`
 }
 

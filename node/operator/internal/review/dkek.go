@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -82,6 +83,14 @@ func isRefill(ctx context.Context, s *session.Session, o *fsm.Open, node dkek.No
 	return slices.ContainsFunc(s.Trust.Members(), func(m api.Endpoint) bool {
 		return m.ID == node.String() && slices.Contains(d.Rekey.NotRefilled, m.Name)
 	})
+}
+
+// warnOfLostDevices warns of each record of a loss that a signed reason declares false.
+func (x *explainer) warnOfLostDevices(reason string) {
+	for _, serial := range marker.NotLostSerials(reason) {
+		x.warn("this lets device " + serial + " get the DKEK even if it is recorded as lost: " +
+			"approve only if you know that nobody else has that device")
+	}
 }
 
 // explainEscrow shows who would get a share.

@@ -53,6 +53,7 @@ func Plan(s *session.Session, p PlanSummary) []Line {
 	if p.Doc.Reason != "" {
 		x.row("reason", p.Doc.Reason)
 	}
+	x.warnOfLostDevices(p.Doc.Reason)
 	x.row("valid until", words.Time(p.Doc.Deadline))
 	if pinned := s.Trust.File.Cluster; p.Doc.Cluster == "" && pinned.ID != "" && !p.Approved {
 		x.warn("the plan says that it creates a cluster, but its steps apply to your existing cluster " + pinned.Name)

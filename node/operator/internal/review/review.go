@@ -119,6 +119,7 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	if o.AcceptsOutage() {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
 	}
+	x.warnOfLostDevices(o.Reason)
 	if o.AllowsCollection() {
 		x.warn("each operator who opens or approves this can fetch everybody's encrypted file over the port")
 	}

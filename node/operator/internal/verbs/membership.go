@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -130,7 +131,14 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 	}
 	ctx = client.WithMember(ctx, other)
 	if wire.IsMember(st, m.ID) {
-		if _, err := v.Client.MemberRemove(v.Traced(ctx), api.MemberRemoveRequest{Node: m.ID}); err != nil {
+		_, err := v.Client.MemberRemove(v.Traced(ctx), api.MemberRemoveRequest{Node: m.ID})
+		if causes.OfError(err) == api.CauseLastCopy { // the removal protects the cluster, so it only warns
+			after := safety.Project(st)
+			after.Remove(m.ID)
+			v.Warn("%s may have %s", m.Name, cmp.Or(after.LastCopies(), "the last copy of quarantined keys"))
+			_, err = v.Client.MemberRemove(v.Traced(ctx), api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
+		}
+		if err != nil {
 			return hints.ForCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
 				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
 		}

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // Rekey is the [Procedure] that replaces the DKEK: deal, rewrap, refill and drop. Package operator explains the fields.
@@ -60,7 +61,25 @@ func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error)
 	if err != nil {
 		return api.RekeyCheck{}, err
 	}
-	return r.check(ctx, st.DKEK.Rekey)
+	found, err := r.check(ctx, st.DKEK.Rekey)
+	if lostErr := r.checkLostDevices(st); lostErr != nil {
+		found.Obstacles = append(found.Obstacles, lostErr.Error()+": "+session.Hint(lostErr))
+	}
+	return found, err
+}
+
+// checkLostDevices returns an error if the nodes would refuse the next deal or refill because of a lost device. Their
+// own check reports that only as a warning, since it does not receive the reason that can override the refusal.
+func (r *rekeyer) checkLostDevices(st api.Status) error {
+	return verify.NoLostDevice(st, r.Terms.Reason, func(id string) bool {
+		switch now := st.DKEK.Rekey; now.Step {
+		case api.RekeyDone, api.RekeyDeal:
+			return true
+		case api.RekeyRefill:
+			return slices.Contains(now.NotRefilled, wire.DeviceOf(st, id).Name)
+		}
+		return false
+	})
 }
 
 // check asks a node what stands in the way, and sorts that into obstacles and warnings by the caller's options.

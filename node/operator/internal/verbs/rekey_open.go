@@ -44,6 +44,9 @@ func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck,
 
 // deal writes the backup, and opens the reshare that generates a new DKEK for the present holders.
 func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
+	if err := r.checkLostDevices(st); err != nil { // before the confirmation and the backup
+		return none, err
+	}
 	found, err := r.preflight(ctx, st)
 	if err == nil && r.lacksEscrow {
 		err = verify.NoEscrowStop(found, "former")

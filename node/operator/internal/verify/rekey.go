@@ -14,7 +14,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
-	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // SharesNotLost returns an error if too few shares are left for a rekey to go on.
@@ -26,16 +25,24 @@ func SharesNotLost(st api.Status) error {
 	return nil
 }
 
-// NoLostDevice returns an error if one of the members that get the DKEK uses a device which is recorded as lost. Only
-// plans refuse that: one operator can record any device as lost, for ever, and that must not prevent every rekey.
-func NoLostDevice(st api.Status, getsDKEK func(id string) bool) error {
-	for _, m := range st.Members {
-		serial := wire.DeviceOf(st, m.ID).Serial
-		isLost := func(f api.FormerDevice) bool { return f.Lost != "" && f.Serial == serial }
-		if serial != "" && getsDKEK(m.ID) && slices.ContainsFunc(st.DKEK.FormerDevices, isLost) {
-			return session.Block(session.GuardOrder, "replace that device or remove "+m.Name+" first; if the record "+
-				"is false, use nodectl dkek rekey", errors.New(safety.UsesLostDevice(m.Name, serial)))
+// NoLostDevice returns an error if one of the members that get the DKEK uses a device which is recorded as lost,
+// unless the reason of the step declares that record false.
+func NoLostDevice(st api.Status, reason string, getsDKEK func(id string) bool) error {
+	for _, d := range st.Devices {
+		if !getsDKEK(d.Node) {
+			continue
 		}
+		if err := NotLost(safety.LostDevicesOf(st), d.Name, d.Serial, reason); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// NotLost is [safety.LostDevices.Check], with the guard and the remedy in its error.
+func NotLost(lost safety.LostDevices, member, serial, reason string) error {
+	if err := lost.Check(member, serial, reason); err != nil {
+		return session.Block(session.GuardOrder, safety.LostDeviceRemedy(member, serial), err)
 	}
 	return nil
 }
@@ -122,10 +129,11 @@ func NeedsEscrow(people, which string) error {
 		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the %s one", people, which))
 }
 
-// NoKeyLost returns an error if a projection, which may be nil, leaves a key without its last working device.
+// NoKeyLost returns an error if a projection, which may be nil, leaves a key without its last working device,
+// or fails [NoLastCopy].
 func NoKeyLost(after *safety.Projection, member string) error {
 	if after == nil || after.LostKeys() == "" {
-		return nil
+		return NoLastCopy(after)
 	}
 	err := fmt.Errorf("%s has the last working device for %s", member, after.LostKeys())
 	if after.AwaitsRewrap() {
@@ -136,4 +144,13 @@ func NoKeyLost(after *safety.Projection, member string) error {
 		"take a new node whose device can hold those keys (docs/reference/devices.md), or bring "+
 			"back another member that has them; with --accept-loss, nobody can use them until such a device is added",
 		err)
+}
+
+// NoLastCopy returns an error if a projection, which may be nil, removes the last copy of a quarantined key.
+func NoLastCopy(after *safety.Projection) error {
+	if after == nil || after.LastCopies() == "" {
+		return nil
+	}
+	return session.Block(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
+		errors.New("the plan removes members that may have "+after.LastCopies()))
 }

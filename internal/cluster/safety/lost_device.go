@@ -1,0 +1,57 @@
+package safety
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// LostDevices are the serials of the devices that are recorded as lost.
+type LostDevices []string
+
+// LostDevicesIn returns the devices that a state records as lost.
+func LostDevicesIn(view *fsm.View) (lost LostDevices) {
+	for d := range view.FormerDevices() {
+		if d.Lost != "" && d.Serial != "" {
+			lost = append(lost, d.Serial)
+		}
+	}
+	return lost
+}
+
+// LostDevicesOf returns the devices that a status reports as lost.
+func LostDevicesOf(st api.Status) (lost LostDevices) {
+	for _, d := range st.DKEK.FormerDevices {
+		if d.Lost != "" && d.Serial != "" {
+			lost = append(lost, d.Serial)
+		}
+	}
+	return lost
+}
+
+// Check returns an error if a step with the given reason must not give the DKEK to a member's device.
+//
+// One operator can record any device as lost, and the record is permanent. So that a stolen operator key cannot
+// prevent every rekey, a reason can declare the record false. That is the decision of the operators who approve the
+// step, because their signatures cover the reason.
+func (lost LostDevices) Check(member, serial, reason string) error {
+	if !slices.Contains(lost, serial) || slices.Contains(marker.NotLostSerials(reason), serial) {
+		return nil
+	}
+	return errors.New(UsesLostDevice(member, serial))
+}
+
+// UsesLostDevice returns the warning about a member whose device is recorded as lost.
+func UsesLostDevice(member, serial string) string {
+	return fmt.Sprintf("%s uses device %s, which is recorded as lost and would get the DKEK", member, serial)
+}
+
+// LostDeviceRemedy returns the advice for an error of [LostDevices.Check].
+func LostDeviceRemedy(member, serial string) string {
+	return fmt.Sprintf("replace that device or remove %s first; if the record is false, end any open ceremony or "+
+		"plan for this step, and repeat the command with --reason %q", member, marker.NotLost(serial))
+}

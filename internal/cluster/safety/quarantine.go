@@ -1,0 +1,159 @@
+package safety
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// maxLabels is how many quarantined keys a text or an [api.QuarantinedKeys] names.
+const maxLabels = 10
+
+// AdoptRemedy is the advice for a step that would remove the last copy of a quarantined key.
+const AdoptRemedy = "adopt or delete those keys first (nodectl device quarantine --node NODE)"
+
+// Quarantine lists the key versions in one device that a custodian created and that the state does not have.
+// Members send it to each other.
+type Quarantine struct {
+	Keys []QuarantinedKey `cbor:"1,keyasint,omitempty"`
+	// Truncated reports that the device has further ones. No other device is assumed to have those.
+	Truncated bool `cbor:"2,keyasint,omitempty"`
+}
+
+// QuarantinedKey is one key version in a [Quarantine].
+type QuarantinedKey struct {
+	Request fsm.RequestID `cbor:"1,keyasint"` // created the version, so all of its copies have the same one
+	Label   string        `cbor:"2,keyasint"` // NAME@VERSION; of a long name, only the end
+	// Public is the fingerprint of the public key. It is zero if the device shows none, as for a symmetric key.
+	Public dkek.Fingerprint `cbor:"3,keyasint,omitzero"`
+}
+
+// AdoptedIn reports whether a state has the key under the name and version in its label. An adoption is a new
+// request, and leaves the copies in other devices in quarantine, although they are no longer needed.
+func (k QuarantinedKey) AdoptedIn(view *fsm.View) bool {
+	name, number, _ := strings.Cut(k.Label, "@")
+	n, err := strconv.ParseUint(number, 10, 64)
+	key, ok := view.Key(name)
+	if err != nil || !ok || len(k.Label) >= hsm.MaxLabel {
+		return false
+	}
+	version, ok := view.Version(key.ID, n)
+	switch {
+	case !ok:
+		return false
+	case key.Type.Symmetric(): // only a device could compare the two keys
+		return version.Adopted && k.Public == dkek.Fingerprint{}
+	}
+	return k.Public == fsm.FingerprintOf(version.Material.Public)
+}
+
+// Quarantined groups the quarantined key versions by the members that hold them.
+func (f Facts) Quarantined() (groups []api.QuarantinedKeys) {
+	var keys []QuarantinedKey
+	holders := map[fsm.RequestID][]string{}
+	group := func(nodes []string) *api.QuarantinedKeys {
+		i := slices.IndexFunc(groups, func(g api.QuarantinedKeys) bool { return slices.Equal(g.Nodes, nodes) })
+		if i < 0 {
+			i, groups = len(groups), append(groups, api.QuarantinedKeys{Nodes: nodes})
+		}
+		return &groups[i]
+	}
+	for _, d := range f.Devices {
+		for _, key := range d.Quarantine.Keys {
+			if holders[key.Request] == nil {
+				keys = append(keys, key)
+			}
+			holders[key.Request] = distinct(append(holders[key.Request], d.Node.String()))
+		}
+		if d.Quarantine.Truncated {
+			group([]string{d.Node.String()}).More = true
+		}
+	}
+	slices.SortStableFunc(keys, func(a, b QuarantinedKey) int { return cmp.Compare(a.Label, b.Label) })
+	for _, key := range keys {
+		if g := group(holders[key.Request]); len(g.Labels) < maxLabels {
+			g.Labels = append(g.Labels, api.OneLine(key.Label))
+		} else {
+			g.More = true
+		}
+	}
+	return groups
+}
+
+// LastCopies describes the quarantined keys of which the removal of a member may take the last copy.
+// It returns "" if there are none.
+func (f Facts) LastCopies(id dkek.NodeID) string {
+	var leaving, working []string
+	for _, d := range f.Devices {
+		if d.Node == id {
+			leaving = append(leaving, id.String())
+		} else if d.works() {
+			working = append(working, d.Node.String())
+		}
+	}
+	return lastCopies(f.Quarantined(), leaving, working)
+}
+
+// LastCopies is [Facts.LastCopies] for all members that the steps remove.
+func (p *Projection) LastCopies() string {
+	var leaving, working []string
+	for _, d := range p.before.Devices {
+		if p.member(d.Node).ID == "" {
+			leaving = append(leaving, d.Node)
+		} else if !d.Silent && (d.State == string(hsm.Ready) || d.State == api.DeviceFormer) {
+			working = append(working, d.Node)
+		}
+	}
+	return lastCopies(p.before.Quarantine, leaving, working)
+}
+
+// lastCopies describes the keys that a leaving member holds and no working member does. A copy in a device that does
+// not work is not counted, because it cannot be adopted and may no longer exist.
+func lastCopies(groups []api.QuarantinedKeys, leaving, working []string) string {
+	heldBy := func(g api.QuarantinedKeys, members []string) bool {
+		return slices.ContainsFunc(g.Nodes, func(id string) bool { return slices.Contains(members, id) })
+	}
+	var lost []api.QuarantinedKeys
+	for _, g := range groups {
+		if heldBy(g, leaving) && !heldBy(g, working) {
+			lost = append(lost, g)
+		}
+	}
+	if lost == nil {
+		return ""
+	}
+	return "the last copy of quarantined keys (" + listLabels(lost) + ")"
+}
+
+// quarantineCaveat names the keys that exist only in quarantine, and the members that hold them.
+func quarantineCaveat(st *api.Status) string {
+	var names []string
+	for _, g := range st.Quarantine {
+		for _, id := range g.Nodes {
+			names = append(names, deviceOf(st, id).Name)
+		}
+	}
+	if names == nil {
+		return ""
+	}
+	return "some keys exist only in quarantine at " + list(distinct(names)) + " (" + listLabels(st.Quarantine) + ")"
+}
+
+func listLabels(groups []api.QuarantinedKeys) string {
+	var labels []string
+	more := false
+	for _, g := range groups {
+		labels, more = append(labels, g.Labels...), more || g.More
+	}
+	slices.Sort(labels)
+	if more || len(labels) > maxLabels {
+		labels = append(labels[:min(len(labels), maxLabels)], "...")
+	}
+	return strings.Join(labels, ", ")
+}

@@ -1,0 +1,73 @@
+package device
+
+import (
+	"context"
+	"errors"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/internal/text"
+)
+
+// maxQuarantined bounds the size of a [safety.Quarantine] and the time to collect it.
+const maxQuarantined = 1000
+
+var errContentUnknown = errors.New("node: the content of the device is not known")
+
+// Quarantine returns the keys in the device that a custodian created and that the state does not have. It reads the
+// table of slots, which is cheap. With inspect, it lists the device if that table is closed, as it is for a device
+// whose DKEK the state does not have. It returns an error if it cannot determine the content.
+func (d *Device) Quarantine(ctx context.Context, inspect bool) (q safety.Quarantine, err error) {
+	if d.node.AwaitsState() {
+		return q, errContentUnknown // every key would appear to be missing from the state
+	}
+	view := d.node.View()
+	if h := d.Health(); h != nil && errors.Is(h.Err, ErrDeviceBlank) {
+		return q, nil
+	}
+	if inspect && errors.Is(d.slots.Open(ctx), ErrForeignDKEK) {
+		objects, err := d.list(ctx)
+		for _, object := range objects {
+			if tag, ours := parseTag(object.Tag); ours {
+				addQuarantined(&q, view, tag, object)
+			}
+		}
+		return q, err
+	}
+	return d.slots.quarantine(view)
+}
+
+func (s *Slots) quarantine(view *fsm.View) (q safety.Quarantine, _ error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.isOpen {
+		return q, errContentUnknown
+	}
+	for _, c := range s.content { // this map does not have the cluster's keys
+		if c.use == slotAside && c.Tag != (ObjectTag{}) {
+			addQuarantined(&q, view, c.Tag, c.Object)
+		}
+		if q.Truncated {
+			break
+		}
+	}
+	return q, nil
+}
+
+// addQuarantined adds a custodian's object to q, unless the state has its version or has aborted its request.
+func addQuarantined(q *safety.Quarantine, view *fsm.View, tag ObjectTag, object hsm.Object) {
+	_, committed := view.VersionByRequest(tag.request)
+	_, aborted := view.Aborted(tag.request)
+	switch {
+	case committed || aborted:
+	case len(q.Keys) == maxQuarantined:
+		q.Truncated = true
+	default:
+		key := safety.QuarantinedKey{Request: tag.request, Label: text.Printable(object.Label)}
+		if public := publicOf(object); public != nil {
+			key.Public = fsm.FingerprintOf(public)
+		}
+		q.Keys = append(q.Keys, key)
+	}
+}

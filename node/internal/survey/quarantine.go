@@ -1,0 +1,73 @@
+package survey
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/internal/exchange"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// MethodQuarantine requests the keys that a member's device holds in quarantine.
+const MethodQuarantine = "node.quarantine"
+
+const (
+	quarantineTimeout = time.Second
+	inspectionTimeout = 5 * time.Second
+)
+
+// QuarantineRequest is the request of [MethodQuarantine]. The response is a [safety.Quarantine].
+type QuarantineRequest struct {
+	// Inspect lets the member list its device if it does not have the content in memory.
+	Inspect bool `cbor:"1,keyasint,omitempty"`
+}
+
+// Start serves [MethodQuarantine], and polls the members until the node stops. The polling lets this node know what a
+// member had in quarantine after that member has failed.
+func (s *Survey) Start() {
+	local.Handle(s.Node, MethodQuarantine,
+		func(ctx context.Context, _ *fsm.Member, q QuarantineRequest) (safety.Quarantine, error) {
+			return s.OwnQuarantine(ctx, q.Inspect)
+		})
+	s.Node.RunOnChange(nil, exchange.Interval, func(ctx context.Context) {
+		s.refreshQuarantines(ctx, s.Node.View(), false)
+	})
+}
+
+// refreshQuarantines caches the quarantine of each member. If a member cannot report it, its previous report is
+// retained, since the keys are most likely still in the device.
+func (s *Survey) refreshQuarantines(ctx context.Context, view *fsm.View, inspect bool) {
+	timeout := quarantineTimeout
+	if inspect {
+		timeout = inspectionTimeout
+	}
+	local.AskMembers(ctx, s.Node, view, timeout, func(ctx context.Context, m *fsm.Member) (err error) {
+		var report safety.Quarantine
+		switch {
+		case m.ID == s.Node.ID():
+			report, err = s.OwnQuarantine(ctx, inspect)
+		case inspect && !s.Node.Reachable(m.ID):
+			return nil // the removal of a failed member must not wait for the longer timeout
+		default:
+			err = s.Node.Call(ctx, m.ID, MethodQuarantine, QuarantineRequest{Inspect: inspect}, &report)
+		}
+		if err == nil {
+			s.quarantines.Store(m.ID, report)
+		}
+		return err
+	})
+}
+
+// quarantineOf returns the last report of a member, without the keys that have been adopted.
+func (s *Survey) quarantineOf(view *fsm.View, id dkek.NodeID) safety.Quarantine {
+	cached, _ := s.quarantines.Load(id)
+	report, _ := cached.(safety.Quarantine)
+	report.Keys = slices.DeleteFunc(slices.Clone(report.Keys), func(key safety.QuarantinedKey) bool {
+		return key.AdoptedIn(view)
+	})
+	return report
+}
