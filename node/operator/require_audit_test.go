@@ -193,6 +193,7 @@ func TestAPlanShowsTheEndOfRequiredAuditing(t *testing.T) {
 
 func TestSetupStopsIfRequiredAuditingIsOff(t *testing.T) {
 	t.Parallel()
+	clustertest.NeedsOwnRaft(t) // on a host's log, only a plan can start a cluster with dual control
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
 		s.addSinks(s.nodes...)
