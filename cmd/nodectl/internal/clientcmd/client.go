@@ -136,6 +136,10 @@ func Remove(ctx context.Context, s *cli.Session, client string) error {
 	for _, warning := range append(describe.StrandedWithout(ctx, s.Client, client), named...) {
 		s.App.Say("warning: %s", warning)
 	}
-	s.App.Say("note: if a file for nodectl apply has this client, remove it there too, or the next apply adds it again")
+	consequence := "the next apply adds it again"
+	if removed.Auth == api.AuthToken {
+		consequence = "apply refuses the file"
+	}
+	s.App.Say("note: if a file for nodectl apply has this client, remove it there too, or %s", consequence)
 	return s.App.Done(ack, "removed %s", client)
 }
