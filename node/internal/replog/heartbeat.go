@@ -55,6 +55,7 @@ type heartbeatGuard struct {
 	handle     func(raft.RPC)            // Raft's heartbeat handler
 	loop       chan raft.RPC             // unbuffered: once a send completes, the loop is handling the request
 	heartbeats chan raft.RPC
+	startOnce  sync.Once
 	closeOnce  sync.Once
 	closed     chan struct{}
 }
@@ -65,8 +66,8 @@ func (g *heartbeatGuard) Attach(r *raft.Raft) { g.raft.Store(r) }
 // Consumer implements raft.Transport.
 func (g *heartbeatGuard) Consumer() <-chan raft.RPC { return g.loop }
 
-// SetHeartbeatHandler implements raft.Transport, and starts the guard. raft.NewRaft calls it once,
-// after its last step that can fail.
+// SetHeartbeatHandler implements raft.Transport, and starts the guard. raft.NewRaft calls it after its
+// last step that can fail. raft.GetConfiguration also calls it, for a Raft that never runs.
 func (g *heartbeatGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 	g.handle = handle
 	g.Transport.SetHeartbeatHandler(func(heartbeat raft.RPC) {
@@ -75,7 +76,8 @@ func (g *heartbeatGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 		case <-g.closed:
 		}
 	})
-	go g.run(g.Transport.Consumer())
+	// A second goroutine would take the heartbeats that the first must handle while the loop is busy.
+	g.startOnce.Do(func() { go g.run(g.Transport.Consumer()) })
 }
 
 // Close stops the guard, and closes the wrapped transport if that implements raft.WithClose.

@@ -134,8 +134,9 @@ type voter struct {
 	peer  *raft.InmemTransport
 }
 
-// startVoter returns a voter that follows the server "leader" in term 2.
-func startVoter(t *testing.T) *voter {
+// startVoter returns a voter that follows the server "leader" in term 2. The functions in prepare get its
+// transport before Raft does.
+func startVoter(t *testing.T, prepare ...func(raft.Transport)) *voter {
 	t.Helper()
 	_, inmem := raft.NewInmemTransport("voter")
 	_, peer := raft.NewInmemTransportWithTimeout("peer", time.Minute)
@@ -145,6 +146,9 @@ func startVoter(t *testing.T) *voter {
 	config := raft.DefaultConfig()
 	config.LocalID, config.Logger = "voter", RaftLogger(discard())
 	transport := GuardHeartbeats(v.path)
+	for _, f := range prepare {
+		f(transport)
+	}
 	var err error
 	v.Raft, err = raft.NewRaft(config, &raft.MockFSM{}, store, store, raft.NewInmemSnapshotStore(), transport)
 	if err != nil {
@@ -241,6 +245,27 @@ func TestOnlyHarmlessHeartbeatsPassABusyLoop(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A program may pass its transport to raft.GetConfiguration before it starts Raft. Both set a heartbeat handler.
+func TestHeartbeatsPassABusyLoopAfterGetConfiguration(t *testing.T) {
+	t.Parallel()
+	onVirtualTime(t, func(t *testing.T) {
+		v := startVoter(t, func(transport raft.Transport) {
+			config, store := raft.DefaultConfig(), raft.NewInmemStore()
+			config.LocalID, config.Logger = "voter", RaftLogger(discard())
+			_, err := raft.GetConfiguration(config, &raft.MockFSM{}, store, store, raft.NewInmemSnapshotStore(), transport)
+			if err != nil {
+				t.Fatal(err)
+			}
+		})
+		v.startSlowAppend()
+		began := time.Now()
+		<-v.heartbeat("leader", 2)
+		if waited := time.Since(began); waited > 0 {
+			t.Errorf("the heartbeat waited for %v", waited)
+		}
+	})
 }
 
 // The loop changes the term while it handles a request for a vote, so no heartbeat may run meanwhile.
