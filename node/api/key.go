@@ -94,6 +94,9 @@ type KeyVersion struct {
 	LaterHomes []string `json:"later_homes,omitempty"`
 	// KCV of the DKEK that wraps its blob.
 	KCV string `json:"kcv"`
+	// BlobHash is the SHA-256 of a symmetric version's blob, in hexadecimal. It identifies the version in a backup.
+	// A rekey changes it. It is empty once the version is destroyed, and at nodes of release 0.5.0 or earlier.
+	BlobHash string `json:"blob_hash,omitempty"`
 	// Imported is set for a version that was made outside the cluster: the SHA-256 of the
 	// blob that was handed in, or the source of a private key, in hexadecimal. The cluster does
 	// not know who used such a version before, and there may be backups of it elsewhere.

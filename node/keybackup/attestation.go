@@ -12,7 +12,7 @@ import (
 // a statement that the cluster has changes nothing. A refusal is only a note.
 func (im *importer) attestations(ctx context.Context, name string, versions []*fsm.Version, here api.Key) error {
 	for _, v := range versions {
-		h, ok := im.find(here, v)
+		h, ok := find(here, v)
 		if !ok || h.Gone() || h.Imported == "" || asInBackup(v, h) != nil {
 			continue
 		}

@@ -282,7 +282,7 @@ func (im *importer) key(ctx context.Context, key *fsm.Key, versions []*fsm.Versi
 	if err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &here); err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return err
 	}
-	isHere := func(v *fsm.Version) bool { _, ok := im.find(here, v); return ok }
+	isHere := func(v *fsm.Version) bool { _, ok := find(here, v); return ok }
 	if len(here.Versions) > 0 && !slices.ContainsFunc(versions, isHere) {
 		return &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"}
 	}
@@ -338,7 +338,7 @@ func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Ve
 	}
 	for _, v := range versions {
 		chain := im.keys.Chain(key.ID, v.N)
-		if h, _ := im.find(here, v); chain == nil || h.Certificate != nil || h.Gone() {
+		if h, _ := find(here, v); chain == nil || h.Certificate != nil || h.Gone() {
 			continue
 		}
 		q := api.KeyCertificateRequest{Key: fmt.Sprintf("%s@%d", key.Name, v.N), Chain: chain}
@@ -376,7 +376,7 @@ func (im *importer) rule(ctx context.Context, name string, lacking bool) error {
 }
 
 // find returns the version of a key in the cluster that is a version of the backup.
-func (im *importer) find(here api.Key, v *fsm.Version) (api.KeyVersion, bool) {
+func find(here api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 	sources := []string{dkek.Hash(sha256.Sum256(v.Material.Blob)).String()}
 	if v.Former != nil {
 		sources = append(sources, dkek.Hash(sha256.Sum256(v.Former.Blob)).String())
@@ -385,28 +385,17 @@ func (im *importer) find(here api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 		if slices.Contains(sources, h.Imported) || len(h.Public) > 0 && bytes.Equal(h.Public, v.Material.Public) {
 			return h, true
 		}
-		if im.isOriginal(h, v) {
+		if slices.Contains(sources, h.BlobHash) { // the backup is from this cluster
 			return h, true
 		}
 	}
 	return api.KeyVersion{}, false
 }
 
-// isOriginal reports whether h is the symmetric version that v was backed up from. That is possible
-// only if the backup is from this cluster. The API shows no fingerprint of a symmetric key, so the
-// number and the time of creation identify the version.
-func (im *importer) isOriginal(h api.KeyVersion, v *fsm.Version) bool {
-	if len(v.Material.Public) > 0 || uint64(h.Number) != v.N || h.CreatedAt.UnixMilli() != v.Created {
-		return false
-	}
-	cluster, ok := im.view.Cluster()
-	return ok && cluster.ID.String() == im.status.Cluster.ID
-}
-
 // version imports a version unless it is here, and updates here. A key without gaps is imported in the
 // way that clusters of every command version know.
 func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, here *api.Key) error {
-	if h, ok := im.find(*here, v); ok {
+	if h, ok := find(*here, v); ok {
 		im.report.Here++
 		im.noteExposure(key.Name, v, h)
 		return asInBackup(v, h)
@@ -436,7 +425,7 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if len(v.WrappedHash()) > 0 {
 		im.note(key.Name, v.N, "it was first imported in the clear, so an operator may know it, and this cluster does not record that")
 	}
-	h, ok := im.find(now, v)
+	h, ok := find(now, v)
 	if !ok {
 		return errors.New("the node does not show what it has imported")
 	}

@@ -19,7 +19,7 @@ func (im *importer) renamedKey(ctx context.Context, key *fsm.Key, versions []*fs
 		return err
 	}
 	missing := slices.DeleteFunc(slices.Clone(versions), func(v *fsm.Version) bool {
-		_, found := im.find(original, v)
+		_, found := find(original, v)
 		return found
 	})
 	im.report.Here += len(versions) - len(missing)

@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"crypto/sha256"
 	"fmt"
 	"math"
 	"slices"
@@ -116,6 +117,9 @@ func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
 		if row, ok := r.view.Version(key.ID, v.Number); ok {
 			version.Deleted = actToWire(r.view, row.Deleted)
 			version.HasAttestation = len(r.view.Attestations(row.Ref())) > 0
+			if key.Type.Symmetric() && row.State.Live() {
+				version.BlobHash = dkek.Hash(sha256.Sum256(row.Material.Blob)).String()
+			}
 		}
 		version.Certificate = certificateToWire(r.view, key, v.Number)
 		wire.Versions = append(wire.Versions, version)

@@ -6,6 +6,7 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -60,10 +61,15 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		ctx, must := t.Context(), func(err error) { t.Helper(); clustertest.Must(t, err) }
-		f := clustertest.Start(t, 3, nodetest.Options{})
+		var ahead atomic.Int64
+		clock := func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
+		f := clustertest.Start(t, 3, nodetest.Options{Now: clock})
 		diverged := f.Leader()
 		others := clustertest.Others(f.Cluster, diverged)
+		// A clock that was ahead stops the log's time, so all later versions have the same time of creation.
+		ahead.Store(int64(time.Hour))
 		f.Create(diverged, "unchanged", hsm.AES256)
+		ahead.Store(0)
 		f.Create(diverged, "rotated", hsm.AES256)
 		virtualtime.Sleep(time.Minute)
 		agreed := diverged.View().Index()
