@@ -124,7 +124,9 @@ func (l *Raft) turn(leader string) int {
 
 // stand makes this node's Raft a candidate, by the request that a leader sends when it hands over.
 func (l *Raft) stand(ctx context.Context) {
-	// Raft obeys this request in any state that it may have by then, so the request must not wait.
+	// Raft obeys this request in any state that it may have by then, so the request must not wait long.
+	// The timeout covers the wait for other requests. Once heartbeatGuard has taken the request, it waits for as
+	// long as Raft writes its own term or vote. A late request costs one more election.
 	ctx, cancel := context.WithTimeout(ctx, l.config.Heartbeat/4)
 	defer cancel()
 	self := raft.ServerID(l.config.ID)
