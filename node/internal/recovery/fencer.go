@@ -88,7 +88,7 @@ func (f *Fencer) Start(m *local.Membership, pins *approval.Pins) {
 func (f *Fencer) Running() []RunningMember { return *f.running.Load() }
 
 // deliverAll delivers each stored notice once, and returns the lost members that run.
-func (f *Fencer) deliverAll(ctx context.Context) (running []RunningMember) {
+func (f *Fencer) deliverAll(ctx context.Context) []RunningMember {
 	var notices []notice
 	if err := readRecord(f.node, noticesFile, &notices); err != nil || len(notices) == 0 {
 		return nil
@@ -100,10 +100,14 @@ func (f *Fencer) deliverAll(ctx context.Context) (running []RunningMember) {
 	if err != nil {
 		return nil
 	}
-	for _, q := range notices {
-		running = append(running, f.deliver(ctx, view, q)...)
+	// Concurrently, because the members that an old recovery declared lost can use up the whole timeout.
+	running := make([][]RunningMember, len(notices))
+	var deliveries sync.WaitGroup
+	for i, q := range notices {
+		deliveries.Go(func() { running[i] = f.deliver(ctx, view, q) })
 	}
-	return running
+	deliveries.Wait()
+	return slices.Concat(running...)
 }
 
 // deliver sends a notice to the members that it removed, and returns those that run. It also shares the notice with
