@@ -6,8 +6,7 @@ import (
 	"io/fs"
 )
 
-// FencedFile exists on a node that is fenced. Its content is the evidence, for people to inspect. Only its presence
-// counts, so damage to the file does not lift the fence.
+// FencedFile is an empty file that exists on a node that is fenced.
 const FencedFile = "fenced"
 
 // ErrFenced is returned for key operations, changes and erasures on a node that a recovery has declared lost.
@@ -26,16 +25,16 @@ func (n *Node) Fenced() error {
 	return nil
 }
 
-// Fence fences this node and persists that, together with the evidence that the caller has verified. If the file
-// cannot be written, the node is fenced only until it restarts, and the caller should retry.
-func (n *Node) Fence(evidence []byte) error {
+// Fence fences this node and persists that. If the file cannot be written, the node is fenced only until it restarts,
+// and the caller should retry.
+func (n *Node) Fence() error {
 	if !n.fenced.Swap(true) {
 		n.Logger().Error("key operations and changes are refused from now on", "reason", ErrFenced)
 	}
 	if _, err := n.Files().Read(FencedFile); err == nil {
 		return nil
 	}
-	return n.Files().Write(FencedFile, evidence)
+	return n.Files().Write(FencedFile, nil)
 }
 
 // LoadFence restores the fence after a restart. It must be called before the node enters its cluster.

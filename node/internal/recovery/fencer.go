@@ -47,10 +47,8 @@ type Fencer struct {
 	running atomic.Pointer[[]RunningMember]
 	shared  sync.Map // has a key of type delivery for each notice that a survivor has stored
 
-	mu        sync.Mutex // guards noticesFile and the fields below
-	witnessed map[delivery]bool
-	evidence  []byte // the notice that fenced this node, if that happened since it started
-	contacts  contacts
+	mu        sync.Mutex        // guards noticesFile and witnessed
+	witnessed map[delivery]bool // the verified notices that declare this node lost, by sender
 }
 
 // delivery identifies a statement, and the member that sent or received it.
@@ -69,16 +67,12 @@ func NewFencer(n *local.Node) *Fencer {
 // Start accepts and delivers notices until the node closes.
 func (f *Fencer) Start(m *local.Membership, pins *approval.Pins) {
 	f.pins = pins
-	f.contacts.load(f.node)
 	// A fenced node must respond even while it has no state, as after a restart without a majority.
-	handler := func(_ context.Context, from dkek.Fingerprint, q notice) (local.Empty, error) {
-		return local.Empty{}, f.receive(from, q)
+	handler := func(ctx context.Context, from dkek.Fingerprint, q notice) (local.Empty, error) {
+		return local.Empty{}, f.receive(ctx, from, q)
 	}
 	local.HandleEarly(f.node, MethodNotice, handler)
 	f.node.RunOnChange(m.State.Watch(fsm.TableRemoved), noticeInterval, func(ctx context.Context) {
-		f.mu.Lock()
-		f.contacts.update(f.node)
-		f.mu.Unlock()
 		running := f.deliverAll(ctx)
 		f.running.Store(&running)
 	})

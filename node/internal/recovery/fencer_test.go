@@ -292,26 +292,19 @@ func TestAnAbandonedPlanFencesNobody(t *testing.T) {
 	})
 }
 
-// The member rejoins, goes silent, and sends the plan after the others have restarted.
-func TestAnAbandonedPlanIsRememberedAcrossRestarts(t *testing.T) {
+// The notice arrives before the periodic query has found the recovering node again. A recovered copy of that node's
+// data directory has the same effect on a member that has just started.
+func TestAMemberQueriesTheRecoveringNodeBeforeItIsFenced(t *testing.T) {
 	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
-		malicious, others := c.Members[0], c.Members[1:]
+		returned, victim := c.Members[0], c.Members[1]
 		lost := isolateSurvivors(c, 1)
-		stopped := clustertest.OpenStopped(t, c, malicious)
+		stopped := clustertest.OpenStopped(t, c, returned)
 		plan, err := stopped.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost})
 		clustertest.Must(t, errors.Join(err, stopped.Close()))
-		malicious.Start()
-		heal(c)
-		for _, m := range others {
-			c.Network.Partition(m.Host, malicious.Host)
-		}
-		virtualtime.Sleep(11 * time.Minute)
-		for _, m := range others {
-			m.Restart()
-		}
-		virtualtime.Sleep(15 * time.Second)
+		returned.Start()
 		c.Network.HealAll()
-		err = sendNotice(t, malicious, others[0], plan.Statement, clustertest.SignedBy(t, plan, c.Operators...))
+		virtualtime.Sleep(1500 * time.Millisecond)
+		err = sendNotice(t, returned, victim, plan.Statement, clustertest.SignedBy(t, plan, c.Operators...))
 		if err == nil || !strings.Contains(err.Error(), "took part") {
 			t.Errorf("want a refusal, got %v", err)
 		}
@@ -350,7 +343,7 @@ func TestAFencedLeaderRefusesItsHostAndItsFollowers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startHosts(t)
 		leader, follower := c.Leader(), c.Follower()
-		clustertest.Must(t, clustertest.LocalOf(leader.Node).Fence(nil))
+		clustertest.Must(t, clustertest.LocalOf(leader.Node).Fence())
 		if _, err := leader.Encrypt(t.Context(), "kept", []byte("data"), nil); !errors.Is(err, local.ErrFenced) {
 			t.Errorf("an operation of the host program: %v", err)
 		}

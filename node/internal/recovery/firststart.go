@@ -58,11 +58,7 @@ func (s *Stopped) noteRecovered(before []members.MemberIdentity, after *fsm.View
 	if statement.Restore != nil {
 		r.RestoreTerm = statement.Term
 	}
-	content, err := local.WireEncoder.Marshal(r)
-	if err != nil {
-		return err
-	}
-	return s.Node.Files().Write(recoveredFile, content)
+	return writeRecord(s.Node, recoveredFile, r)
 }
 
 // CheckFirstStart returns an [ErrSplit] if a log that ends at last has nothing but a recovery or restore, and a lost member
