@@ -81,6 +81,10 @@ func carryMembers(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
 			s.Lost = append(s.Lost, m.ID)
 			notes = append(notes, fmt.Sprintf("%s was removed after the backup, and stays removed, with its share "+
 				"(node %v), according to %s", m.Name, m.ID, witnesses))
+			if len(removedBy[m.ID]) == 1 && witnesses != local.MemberName(last, s.Node) {
+				notes = append(notes, fmt.Sprintf("WARNING: only %[1]s reports that %[2]s was removed. If that is "+
+					"false, do not sign: stop %[1]s or block its address, and make a new plan", witnesses, m.Name))
+			}
 		case !stayed: // an earlier restore has lost it, or its removal
 			notes = append(notes, fmt.Sprintf("WARNING: %s is a member again (node %v). If it was stolen or replaced, "+
 				"remove it before any reshare", m.Name, m.ID))

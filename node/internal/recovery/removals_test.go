@@ -1,6 +1,7 @@
 package recovery_test
 
 import (
+	"context"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -14,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -79,5 +81,25 @@ func TestAResumeWarnsIfNoMajorityReportsRemovals(t *testing.T) {
 		refuseMethod(t, others[1], recovery.MethodRemovals)
 		wantNote(t, resume(t, c, restore).Notes, "WARNING: "+others[0].Name+", "+others[1].Name+" did not report")
 		createKey(t, c, "after")
+	})
+}
+
+func TestAResumeWarnsOfARemovalThatOnlyAnotherMemberReports(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		restore := backUpHost(t, c)
+		createKey(t, c, "lost")
+		others := clustertest.Others(c, c.Leader())
+		liar, honest := others[0], others[1]
+		lie := func(context.Context, *fsm.Member, local.Empty) ([]dkek.NodeID, error) {
+			return []dkek.NodeID{honest.ID()}, nil
+		}
+		local.Handle(clustertest.LocalOf(liar.Node), recovery.MethodRemovals, lie)
+		planner := c.Leader()
+		restore()
+		plan, err := planner.PlanNewIncarnation(t.Context(), "")
+		clustertest.Must(t, err)
+		wantNote(t, plan.Notes, "WARNING: only "+liar.Name+" reports that "+honest.Name+" was removed")
 	})
 }
