@@ -231,6 +231,9 @@ func (c *Ceremonies) hasDealtTo(a *approval.Approved, sharing *dkek.Sharing) (*d
 func (c *Ceremonies) EscrowFile(
 	ctx context.Context, caller local.Caller, id fsm.CeremonyID, name string,
 ) ([]byte, error) {
+	if err := c.node.Fenced(); err != nil { // a writer that is not a dealer proposes nothing that would be refused
+		return nil, err
+	}
 	view, err := c.node.Consistent(ctx)
 	if err != nil {
 		return nil, err
