@@ -2,6 +2,7 @@ package node
 
 import (
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -27,6 +28,16 @@ type Caller struct {
 
 func (c Caller) toLocal() local.Caller {
 	return local.Caller{Kind: c.Kind, Fingerprint: c.Fingerprint, Name: c.Name}
+}
+
+// keyUser converts the caller of a key operation. The embedding program has no session, so if it calls as a login, it
+// is the workload with the empty subject, which no session has. Without a workload it could request no approval.
+func (n *Node) keyUser(c Caller) local.Caller {
+	caller, view := c.toLocal(), n.local.View()
+	if view.CommandVersion() >= fsm.WorkloadsSince && view.AuthOf(c.Fingerprint) == fsm.AuthLogin {
+		caller.Workload.ID = fsm.SubjectID("")
+	}
+	return caller
 }
 
 func publicCaller(c local.Caller) Caller {

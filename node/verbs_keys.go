@@ -218,7 +218,7 @@ type KeyUsed struct {
 // UseKey does one operation for a caller, in this node's device. If that is a token which has
 // more to do than another node's, or if it fails, the other one does it.
 func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, error) {
-	used, err := n.keys.UseRef(ctx, caller.toLocal(), keys.Use(use))
+	used, err := n.keys.UseRef(ctx, n.keyUser(caller), keys.Use(use))
 	return n.keepUsed(caller, use, used, err)
 }
 

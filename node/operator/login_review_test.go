@@ -30,6 +30,7 @@ func TestTheReviewShowsWhomALoginAdmits(t *testing.T) {
 		for text, workload := range map[string]fsm.Workload{
 			`subject "repo:\u0430cme/app\" approved"`: {ID: fsm.SubjectID(lookalike), Subject: lookalike},
 			`TRUNCATED OR ALTERED here: "repo:"`:      {ID: fsm.SubjectID(lookalike), Subject: "repo:"},
+			"embeds a node":                           {ID: fsm.SubjectID("")},
 			"one session":                             {ID: [32]byte{1}},
 		} {
 			use := &fsm.KeyUse{Name: "k", Action: fsm.ActionDelete, Workload: workload}

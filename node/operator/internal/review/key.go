@@ -61,6 +61,8 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 // of a branch, so the subject comes last and is quoted in ASCII.
 func workloadText(w fsm.Workload) string {
 	switch {
+	case w.ID == fsm.SubjectID(""):
+		return "any program that embeds a node and calls as this login, without a JWT"
 	case w.ID == fsm.SubjectID(w.Subject):
 		return fmt.Sprintf("with the JWT subject %+q", w.Subject)
 	case w.Subject == "":
