@@ -1,28 +1,42 @@
 package atomicfile
 
-import "golang.org/x/sys/unix"
+import (
+	"io/fs"
+
+	"golang.org/x/sys/unix"
+)
 
 const (
 	aclAttribute     = "system.posix_acl_access"
 	maxAttributeSize = 64 << 10
+
+	// The attribute is a header followed by entries. An entry begins with its tag and its permissions, which have two
+	// bytes each, little endian.
+	aclHeaderSize, aclEntrySize = 4, 8
+	aclTagOwningGroup           = 4
 )
 
-// copyACL sets the POSIX ACL of f to that of the file at source. If source has none, copyACL removes the ACL that f may
-// have inherited from its directory.
-func (f *File) copyACL(source string) error {
+// copyACL sets the POSIX ACL of f to that of the file at source, with the permissions of the owning group limited to
+// groupLimit (0 to 7). If source has none, copyACL removes the ACL that f may have inherited from its directory.
+func (f *File) copyACL(source string, groupLimit fs.FileMode) (copied bool, err error) {
 	acl := make([]byte, maxAttributeSize)
 	size, err := unix.Getxattr(source, aclAttribute, acl)
 	if err == nil {
-		return unix.Fsetxattr(int(f.Fd()), aclAttribute, acl[:size], 0)
+		for entry := aclHeaderSize; entry+aclEntrySize <= size; entry += aclEntrySize {
+			if acl[entry] == aclTagOwningGroup {
+				acl[entry+2] &= byte(groupLimit)
+			}
+		}
+		return true, unix.Fsetxattr(int(f.Fd()), aclAttribute, acl[:size], 0)
 	}
 	if err == unix.ENODATA {
 		// Some sandboxes forbid the removal, so it is only attempted if there is an ACL.
 		if _, err = unix.Fgetxattr(int(f.Fd()), aclAttribute, nil); err == nil {
-			return unix.Fremovexattr(int(f.Fd()), aclAttribute)
+			return false, unix.Fremovexattr(int(f.Fd()), aclAttribute)
 		}
 	}
 	if err == unix.ENODATA || err == unix.ENOTSUP {
-		return nil
+		return false, nil
 	}
-	return err
+	return false, err
 }

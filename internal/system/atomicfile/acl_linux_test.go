@@ -6,9 +6,11 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"runtime"
 	"syscall"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
@@ -68,4 +70,31 @@ func TestAReplacedFileGainsNoACLFromItsDirectory(t *testing.T) {
 	must(t, atomicfile.Write("file", []byte("new"), 0o644), atomicfile.Write("created", nil, 0o644))
 	checkAccess(t, "file", 0o640, nil)
 	checkAccess(t, "created", 0o640, readerACL())
+}
+
+func TestAnotherGroupDoesNotGetThePermissionsOfTheOldGroup(t *testing.T) {
+	testtier.Root(t)
+	t.Chdir(t.TempDir())
+	must(t, os.Chmod(".", 0o777))
+	for name, mode := range map[string]fs.FileMode{"shared": 0o660, "public": 0o664, "acl": 0o600} {
+		must(t, os.WriteFile(name, []byte("old"), 0o600), os.Chmod(name, mode), os.Chown(name, 65534, 5678))
+	}
+	setReaderACL(t, "acl", accessACL)
+	groupReads := readerACL()
+	groupReads[4+2*8+2] = 4 // group::r--
+	must(t, syscall.Setxattr("acl", accessACL, groupReads, 0))
+	runtime.LockOSThread() // root may set any group, so this thread accesses files as nobody
+	defer runtime.UnlockOSThread()
+	syscall.Setfsuid(65534)
+	defer syscall.Setfsuid(0)
+
+	for _, name := range []string{"shared", "acl"} {
+		f, err := atomicfile.Create(name, atomicfile.Options{Mode: 0o600, Like: name})
+		must(t, err)
+		must(t, f.Commit())
+	}
+	must(t, atomicfile.Write("public", []byte("new"), 0o644))
+	checkAccess(t, "shared", 0o600, nil)
+	checkAccess(t, "acl", 0o640, readerACL())
+	checkAccess(t, "public", 0o644, nil)
 }

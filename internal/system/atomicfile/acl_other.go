@@ -2,5 +2,7 @@
 
 package atomicfile
 
+import "io/fs"
+
 // copyACL does nothing: ACLs are only copied on Linux.
-func (*File) copyACL(string) error { return nil }
+func (*File) copyACL(string, fs.FileMode) (copied bool, err error) { return false, nil }

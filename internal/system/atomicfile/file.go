@@ -58,7 +58,7 @@ func Create(path string, o Options) (*File, error) {
 	f := &File{file, path, target}
 	if like, err := os.Stat(o.Like); err == nil {
 		f.giveTo(OwnerOf(like))
-		f.setAccess(o.Like, like.Mode().Perm())
+		f.setAccess(o.Like, OwnerOf(like).Group, like.Mode().Perm())
 	} else if old != nil {
 		f.inherit(old, o.Mode&0o077 == 0)
 	}
@@ -81,18 +81,27 @@ func (f *File) inherit(old fs.FileInfo, private bool) {
 	fromMktemp := old.Size() == 0 && mode == 0o600 // nobody has chosen that mode
 	// Under another owner, a narrow mode would lock the file's readers out.
 	if kept := f.giveTo(owner); (kept || mode&0o004 != 0) && !fromMktemp {
-		f.setAccess(f.target, mode)
+		f.setAccess(f.target, owner.Group, mode)
 	}
 }
 
-// setAccess sets the mode, and copies the ACL of the file at source.
+// setAccess sets the mode, and copies the ACL of the file at source, which belongs to sourceGroup. If f belongs to
+// another group, that group gets no more permissions than everybody has.
 //
 // If a file has an ACL, the group bits of its mode are the ACL's mask, which limits all named users and groups.
 // Without the ACL, the same bits would grant access to the file's group, so they are cleared if the copy fails. A mode
 // without group and other bits disables an ACL, which is therefore never copied to a private file.
-func (f *File) setAccess(source string, mode fs.FileMode) {
-	if mode&0o077 != 0 && f.copyACL(source) != nil {
-		mode &^= 0o070
+func (f *File) setAccess(source string, sourceGroup int, mode fs.FileMode) {
+	groupLimit := mode & 0o007
+	if info, err := f.Stat(); err == nil && OwnerOf(info).Group == sourceGroup {
+		groupLimit = 0o007
+	}
+	if mode&0o077 != 0 {
+		if copied, err := f.copyACL(source, groupLimit); err != nil {
+			mode &^= 0o070
+		} else if !copied {
+			mode &= 0o707 | groupLimit<<3
+		}
 	}
 	f.Chmod(mode) // fails only on file systems without modes
 }
