@@ -46,7 +46,7 @@ are left out. docs/tasks/apply.md describes the fields.`,
 			if json.Valid(cli.FormerContent(out)) && !json.Valid(content) {
 				a.Say("warning: %s was JSON, and is replaced with YAML: to keep its format, add -o json", out)
 			}
-			return cli.WriteOut(out, content, 0o644)
+			return a.WriteOut(out, content, 0o644)
 		}
 		_, err := a.Out.Write(content)
 		return err

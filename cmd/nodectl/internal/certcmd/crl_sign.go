@@ -71,7 +71,7 @@ func (r *Revocations) offer(a *cli.App, der []byte) error {
 		return nil
 	}
 	path := unsignedPath(r.out)
-	if err := cli.WriteOut(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o644); err != nil {
+	if err := a.WriteOut(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o644); err != nil {
 		return err
 	}
 	a.Say("note: the CRL is too long for a ceremony: send the approvers %s, for ceremony approve ID --file FILE", path)

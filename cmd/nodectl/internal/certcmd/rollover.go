@@ -191,7 +191,7 @@ func (f *rolling) ensure(
 	}
 	if holder == issuer && holder.Raw != nil {
 		a.Say("note: %s keeps the root that it has: %s", key.ref(), certs.Identify(holder))
-		return holder, cli.WriteOut(path, certs.PEM([][]byte{holder.Raw}), 0o644)
+		return holder, a.WriteOut(path, certs.PEM([][]byte{holder.Raw}), 0o644)
 	}
 	r, err := newReissue(former, holder, issuer, holder == former && namedBySerial(former))
 	if err != nil {
@@ -203,6 +203,6 @@ func (f *rolling) ensure(
 	}
 	a.Say("making %s with %s", path, key.ref())
 	return key.certify(ctx, a, path, chain, r.maker(a, f.validFor), func(der []byte) error {
-		return cli.WriteOut(path, certs.PEM([][]byte{der}), 0o644)
+		return a.WriteOut(path, certs.PEM([][]byte{der}), 0o644)
 	})
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // linkIntoUnwritableDirectory makes f.path a symbolic link to the cluster file, whose directory the calling goroutine
@@ -96,5 +97,22 @@ func TestReplacingAHardLinkWarns(t *testing.T) {
 		if err != nil || strings.Contains(messages.String(), "hard links") != want {
 			t.Errorf("%v, and the messages are %q", err, &messages)
 		}
+	}
+}
+
+func TestAnOutputWhoseAccessWidensWarns(t *testing.T) {
+	testtier.Root(t)
+	t.Chdir(t.TempDir())
+	if err := errors.Join(os.Chmod(".", 0o777), os.WriteFile("export", []byte("old"), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	runtime.LockOSThread() // root may set any owner, so this thread accesses files as nobody
+	defer runtime.UnlockOSThread()
+	syscall.Setfsuid(65534)
+	defer syscall.Setfsuid(0)
+	var messages strings.Builder
+	err := (&App{Streams: Streams{Err: &messages}}).WriteOut("export", []byte("new"), 0o644)
+	if err != nil || !strings.Contains(messages.String(), "and mode 600, and now has 65534:") {
+		t.Errorf("%v, and the messages are %q", err, &messages)
 	}
 }

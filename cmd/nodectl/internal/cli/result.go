@@ -34,11 +34,9 @@ func (a *App) Give(out string, r Result) error {
 		if r.Secret {
 			mode = 0o600
 		}
-		old, _ := os.Stat(out) // nil if there is none
-		if err := WriteOut(out, r.Bytes, mode); err != nil {
+		if err := a.WriteOut(out, r.Bytes, mode); err != nil {
 			return err
 		}
-		a.warnOfLostAccess(out, old)
 		shown["out"] = out
 	case a.Output == "json" && r.Text:
 		shown[r.Field] = string(r.Bytes)
@@ -61,8 +59,19 @@ func (a *App) Give(out string, r Result) error {
 	return nil
 }
 
-// warnOfLostAccess warns if a replaced file could not keep its owner, its mode or its hard links.
-func (a *App) warnOfLostAccess(path string, old fs.FileInfo) {
+// WriteOut calls the function [WriteOut], and warns if that has changed who can access the file.
+func (a *App) WriteOut(path string, content []byte, mode fs.FileMode) error {
+	old, _ := os.Stat(path) // nil if there is none
+	if err := WriteOut(path, content, mode); err != nil {
+		return err
+	}
+	a.WarnOfChangedAccess(path, old)
+	return nil
+}
+
+// WarnOfChangedAccess warns if the file at path did not preserve the owner, the mode or the hard links of old, the
+// file that it replaced. old is nil if there was none.
+func (a *App) WarnOfChangedAccess(path string, old fs.FileInfo) {
 	now, err := os.Stat(path)
 	if old == nil || err != nil {
 		return
@@ -76,7 +85,8 @@ func (a *App) warnOfLostAccess(path string, old fs.FileInfo) {
 	}
 }
 
-// WriteOut is [atomicfile.WriteOutput] with hints.
+// WriteOut is [atomicfile.WriteOutput] with hints. Unless mode is 0600, use [App.WriteOut]: a file whose owner cannot
+// be preserved gets this mode, which may be wider than its old one.
 func WriteOut(path string, content []byte, mode fs.FileMode) error {
 	err := atomicfile.WriteOutput(path, content, mode)
 	var at *fs.PathError // names the temporary file

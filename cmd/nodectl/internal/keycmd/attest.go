@@ -94,7 +94,7 @@ func (f attestFlags) attest(ctx context.Context, a *cli.App, args []string) erro
 		return err
 	}
 	if f.out != "" && result.Result == resultVerified {
-		if err := writeBundle(f.out, check.claim); err != nil {
+		if err := writeBundle(a, f.out, check.claim); err != nil {
 			return err
 		}
 		result.Out = f.out

@@ -32,12 +32,12 @@ type bundle struct {
 	api.Attestation
 }
 
-func writeBundle(path string, claim api.Attestation) error {
+func writeBundle(a *cli.App, path string, claim api.Attestation) error {
 	content, err := json.MarshalIndent(bundle{bundleFormat, claim}, "", "  ")
 	if err != nil {
 		return err
 	}
-	return cli.WriteOut(path, append(content, '\n'), 0o644)
+	return a.WriteOut(path, append(content, '\n'), 0o644)
 }
 
 func readBundle(ctx context.Context, a *cli.App, path string) (api.Attestation, error) {

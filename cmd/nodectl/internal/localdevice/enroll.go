@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"path/filepath"
 	"strings"
 	"time"
@@ -137,9 +138,11 @@ func (e *enrolling) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 // save writes the record and shows it.
 func (e *enrolling) save(record enrol.Record) error {
 	e.report.Stage = "writing the enrolment"
+	old, _ := os.Stat(e.out) // nil if there is none
 	if err := record.Write(e.out); err != nil {
 		return err
 	}
+	e.App.WarnOfChangedAccess(e.out, old)
 	path, err := filepath.Abs(e.out) // a node runs in another folder
 	if err != nil {
 		path = e.out

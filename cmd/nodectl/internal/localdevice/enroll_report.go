@@ -9,7 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
-	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // enrolWithReport enrols the device, and writes the report even if that fails.
@@ -30,7 +29,7 @@ func (e *enrolling) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 			"empty it first with nodectl device init --device URI, or with its vendor's tool", failure)
 	}
 	e.report.Failure = failure
-	if err := atomicfile.WriteOutput(e.reportFile, e.report.Text(), 0o644); err != nil {
+	if err := e.App.WriteOut(e.reportFile, e.report.Text(), 0o644); err != nil {
 		return errors.Join(failure, err)
 	}
 	e.App.Say("the report is in %s: unlike this output, it has no serial number, label or path", e.reportFile)

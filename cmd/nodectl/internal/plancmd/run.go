@@ -76,7 +76,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	if err := approve(ctx, a, op, p); err != nil {
 		return err
 	}
-	if err := f.writeFile(p); err != nil {
+	if err := f.writeFile(a, p); err != nil {
 		return err
 	}
 	f.sayWhatFollows(a, p)
@@ -115,7 +115,7 @@ func approve(ctx context.Context, a *cli.App, op *operator.Operator, p *operator
 	return op.ApprovePlan(ctx, p)
 }
 
-func (f *Flags) writeFile(p *operator.Plan) error {
+func (f *Flags) writeFile(a *cli.App, p *operator.Plan) error {
 	if f.out == "" {
 		return nil
 	}
@@ -123,7 +123,7 @@ func (f *Flags) writeFile(p *operator.Plan) error {
 	if err != nil {
 		return err
 	}
-	return cli.WriteOut(f.out, content, 0o644)
+	return a.WriteOut(f.out, content, 0o644)
 }
 
 // abandonSetup is the advice for the time without a cluster file, which nodectl plan cancel needs.
