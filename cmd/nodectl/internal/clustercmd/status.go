@@ -53,6 +53,7 @@ It does not wait for devices.`,
 			if err != nil {
 				return err
 			}
+			st.Node.SettingDigests = nil // this output gets shared, and a digest can confirm a guessed secret
 			if a.Output != "json" && st.Cluster.Incarnation > 1 {
 				st.Warnings = append(onlyCopies(ctx, s, st), st.Warnings...)
 			}

@@ -157,7 +157,8 @@ func (s Setting) Variable() string {
 func (s Setting) Value() string { return *s.value }
 
 // Digests returns a digest of each setting that has a value, by name. Values can contain secrets, such as the path of a
-// webhook. A digest of 32 bits is enough to detect a change, and too short to identify a secret.
+// webhook, and a digest can confirm a guess of a short one. Digests must therefore never be printed or logged. The node
+// reports them only on its socket, whose users can read its configuration anyway.
 func (c *Config) Digests() map[string]string {
 	digests := map[string]string{}
 	for _, s := range c.Settings() {
