@@ -33,6 +33,8 @@ type setup struct {
 	service   service
 	socket    *client.Client
 	changed   bool
+
+	defaulted map[string]bool // without a configuration file, the names of the settings that the user did not give
 }
 
 func nodeSetup(a *cli.App) *cobra.Command {

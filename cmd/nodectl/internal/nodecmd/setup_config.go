@@ -32,8 +32,13 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 		return fmt.Errorf("--settings-from: %w", err)
 	}
 	if s.newConfig = cli.Unwritten(s.configPath); s.newConfig {
-		defaults := s.defaults()
-		maps.Copy(defaults, s.copiedSettings(other))
+		defaults, copied := s.defaults(), s.copiedSettings(other)
+		maps.Copy(defaults, copied)
+		s.defaulted = map[string]bool{}
+		for _, setting := range s.cfg.Settings() { // only the flags have set values so far
+			given := cmp.Or(setting.Value(), s.app.Getenv(setting.Variable()), copied[setting.Variable()])
+			s.defaulted[setting.Name] = given == ""
+		}
 		err = s.cfg.Load(ctx, c, func(name string) string { return cmp.Or(s.app.Getenv(name), defaults[name]) }, "")
 	} else {
 		err = s.loadExistingConfig(ctx, c, other)

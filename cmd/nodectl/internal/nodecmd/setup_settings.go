@@ -85,7 +85,8 @@ func (s *setup) warnOfUncopiedSettings(c *cobra.Command, other map[string]string
 //
 // It returns an error if a node that is not a member yet runs without a configured value, because the node would enter
 // the cluster without it. Other differences are warnings: a member's restart has to be planned, and a service manager
-// may add settings of its own.
+// may add settings of its own. Without a configuration file, as in a container, only the settings that the user gave
+// are compared, because the defaults of node setup are not those of the running node.
 func (s *setup) checkRunningSettings(status api.Status) error {
 	running, configured := status.Node.SettingDigests, s.cfg.Digests()
 	if running == nil {
@@ -95,10 +96,12 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 	var names []string
 	var valueIgnored bool
 	for _, setting := range s.cfg.Settings() {
-		if running[setting.Name] != configured[setting.Name] {
-			names = append(names, setting.Name)
-			valueIgnored = valueIgnored || setting.Value() != setting.Otherwise
+		if running[setting.Name] == configured[setting.Name] || s.defaulted[setting.Name] {
+			continue
 		}
+		names = append(names, setting.Name)
+		isDefault := setting.Value() == setting.Otherwise || setting.Value() == s.cfg.DefaultDevice()
+		valueIgnored = valueIgnored || !isDefault
 	}
 	if len(names) == 0 {
 		return nil

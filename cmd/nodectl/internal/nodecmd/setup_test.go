@@ -37,7 +37,7 @@ func TestMain(m *testing.M) {
 
 func TestNodeSetup(t *testing.T) { runScripts(t, "refusals", "again", "prompt", "replacement") }
 
-func TestNodeSetupDropsNoSetting(t *testing.T) { runScripts(t, "edited", "copied") }
+func TestNodeSetupDropsNoSetting(t *testing.T) { runScripts(t, "edited", "copied", "running") }
 
 func TestNodeSetupAsksTheNodeAboutItsSink(t *testing.T) {
 	testtier.Programs(t, "unshare")

@@ -319,7 +319,7 @@ func (c *Config) validate() error {
 		c.Socket = filepath.Join(c.Dir, "socket")
 	}
 	if c.Device == "" {
-		c.Device = "soft:" + (&url.URL{Path: filepath.Join(c.Dir, "device")}).EscapedPath()
+		c.Device = c.DefaultDevice()
 	}
 	if c.Scratch == c.Device {
 		return cli.Usage("scratch is the node's own device: name another one, as it is erased for every proof")
@@ -413,6 +413,11 @@ func samePort(a, b string) bool {
 	}
 	every := func(at *net.TCPAddr) bool { return at.IP == nil || at.IP.IsUnspecified() }
 	return every(atA) || every(atB) || atA.IP.Equal(atB.IP) && atA.Zone == atB.Zone
+}
+
+// DefaultDevice returns the URI of the device that a node uses if the setting device is not given.
+func (c *Config) DefaultDevice() string {
+	return "soft:" + (&url.URL{Path: filepath.Join(c.Dir, "device")}).EscapedPath()
 }
 
 // PeerList returns the addresses in Peers.
