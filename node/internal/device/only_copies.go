@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"maps"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -49,15 +50,16 @@ func (s *Slots) recordCertificatesLocked(listed []hsm.Object) {
 	}
 }
 
+// occupies reports whether a slot is that of an object, or of the certificate that is stored with it.
+func occupies(o hsm.Object, slot hsm.Slot) bool {
+	return o.Slot == slot || (o.Certificate != nil && o.Certificate.Slot == slot)
+}
+
 // forgetCertificate is called after the deletion of a slot, which may be that of a key or of its certificate.
 func (s *Slots) forgetCertificate(deleted hsm.Slot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for slot, key := range s.certified {
-		if slot == deleted || key.Certificate.Slot == deleted {
-			delete(s.certified, slot)
-		}
-	}
+	maps.DeleteFunc(s.certified, func(_ hsm.Slot, key hsm.Object) bool { return occupies(key, deleted) })
 }
 
 // isCertificate reports whether a slot is that of a certificate which is stored with a key.

@@ -5,6 +5,7 @@ import (
 	"crypto"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -268,11 +269,8 @@ func (d *Device) erase(ctx context.Context, slot hsm.Slot) error {
 		if listErr != nil {
 			return fmt.Errorf("%w: %w", errDoubtful, err)
 		}
-		gone := true
-		for _, object := range objects {
-			gone = gone && object.Slot != slot
-		}
-		if gone {
+		if !slices.ContainsFunc(objects, func(o hsm.Object) bool { return occupies(o, slot) }) {
+			d.slots.forgetCertificate(slot)
 			return nil
 		}
 	}
