@@ -19,14 +19,17 @@ func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
 	if i := slices.IndexFunc(d.Aside, inSlot); i >= 0 {
 		return name(d.Aside[i]) + ", of which the cluster has no copy"
 	}
-	if i := slices.IndexFunc(d.Copies, inSlot); i >= 0 {
+	if i := slices.IndexFunc(d.Copies, inSlot); i >= 0 && d.Copies[i].Type == "certificate" {
+		return name(d.Copies[i]) + ", of which the cluster has only a renewal"
+	} else if i >= 0 {
 		return name(d.Copies[i]) + ", another program's copy of a key of the cluster"
 	}
 	return "an object that the node does not list now"
 }
 
-// OthersCopies names the copies of the cluster's keys that other programs have in a device. It returns "" if there
-// are none. An erasure loses no key with them, but it loses the labels and IDs by which those programs find the keys.
+// OthersCopies names the copies of the cluster's keys that other programs have in a device, and their certificates if
+// the cluster has renewed them. It returns "" if there are none. An erasure loses no key with them, but it loses the
+// labels and IDs by which those programs find the keys.
 func OthersCopies(d api.DeviceDetails) string { return hints.NameObjects(d.Copies, fsm.MaxOnlyCopies) }
 
 // ErasedByRekey returns a warning that names the [OthersCopies] in a card or token, or "" if there are none. It also

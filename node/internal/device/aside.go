@@ -28,7 +28,7 @@ func (d *Device) onlyCopies(ctx context.Context, view *fsm.View, objects []hsm.O
 		if tag, ours := parseTag(o.Tag); ours && o.Certificate != nil {
 			version, _ = view.VersionByRequest(tag.request)
 		}
-		if certificate, ok := unsavedCertificate(view, o, version); ok {
+		if certificate, use := classifyCertificate(view, o, version); use == slotAside {
 			aside = append(aside, certificate)
 		}
 		if comesBack(view, o, known[o.Slot]) {
@@ -89,12 +89,16 @@ func (d *Device) DeleteAside(ctx context.Context, slot hsm.Slot) error {
 	if err := d.slots.Open(ctx); err != nil {
 		return d.deleteUnlisted(ctx, slot, err)
 	}
-	defer d.reconciler.WakeUp()      // to report that the object is gone
-	if d.slots.isCertificate(slot) { // it has no entry in the table of slots
-		return d.deleteUnlisted(ctx, slot, fmt.Errorf("node: the objects in device %s cannot be listed", d.Serial()))
-	}
-	if err := d.slots.checkCertificateSaved(slot); err != nil {
-		return err
+	defer d.reconciler.WakeUp() // to report that the object is gone
+	if c, use := d.slots.certificateAt(slot); use != 0 && c.Slot == slot {
+		// A key's certificate has no entry in the table of slots, so there is nothing to claim.
+		if err := d.erase(ctx, slot); err != nil {
+			return operr.Wrap(err, "delete the certificate in slot %d", slot)
+		}
+		return nil
+	} else if use == slotAside {
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+			"deleting slot %d would also delete the certificate %q in slot %d: %s", slot, c.Label, c.Slot, c.Why)}
 	}
 	if _, err := d.slots.claimAside(slot, true); err != nil {
 		return err
@@ -112,7 +116,7 @@ func (d *Device) WrapAside(ctx context.Context, slot hsm.Slot) (object hsm.Objec
 	if err := d.slots.Open(ctx); err != nil {
 		return object, nil, err
 	}
-	if d.slots.isCertificate(slot) {
+	if c, use := d.slots.certificateAt(slot); use != 0 && c.Slot == slot {
 		return object, nil, local.BadRequest("slot %d is a certificate: use nodectl key certificate set", slot)
 	}
 	objects, err := d.list(ctx)

@@ -11,33 +11,65 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// unsavedCertificate returns the certificate that is stored with a key object, if the cluster does not have that
-// certificate. It counts as a quarantined object. version is the object's key in the cluster, or nil. If version is not
-// live, the key object itself is quarantined or about to be deleted, and its certificate is not reported separately.
-func unsavedCertificate(view *fsm.View, key hsm.Object, version *fsm.Version) (_ AsideObject, ok bool) {
+// classifyCertificate describes the certificate that is stored with a key object. version is the object's key in the
+// cluster, or nil. The use is slotAside if the certificate is quarantined, and slotCopy if the cluster has its renewal:
+// it is then named before an erasure, but does not block it. The use is 0 if there is no certificate, if the cluster
+// has the same one, or if version is not live, in which case the key object itself is quarantined or will be deleted.
+func classifyCertificate(view *fsm.View, key hsm.Object, version *fsm.Version) (AsideObject, slotUse) {
 	if key.Certificate == nil || version == nil || !version.State.Live() {
-		return AsideObject{}, false
+		return AsideObject{}, 0
 	}
-	if saved, ok := view.Certificate(version.Key, version.N); ok && bytes.Equal(saved.Leaf, key.Certificate.DER) {
-		return AsideObject{}, false
+	saved, ok := view.Certificate(version.Key, version.N)
+	if ok && bytes.Equal(saved.Leaf, key.Certificate.DER) {
+		return AsideObject{}, 0
 	}
-	why := fmt.Sprintf("it is stored with %s, for which the cluster has another certificate or none: "+
+	o := AsideObject{Slot: key.Certificate.Slot, Type: "certificate", Label: text.Printable(key.Label)}
+	if ok && renews(saved.Leaf, key.Certificate.DER) {
+		o.Why = "it is a previous certificate of " + nameOf(view, version)
+		return o, slotCopy
+	}
+	o.Why = fmt.Sprintf("it is stored with %s, for which the cluster has another certificate or none: "+
 		"save it with nodectl key certificate set, or delete it", nameOf(view, version))
-	return AsideObject{Slot: key.Certificate.Slot, Type: "certificate", Label: text.Printable(key.Label), Why: why}, true
+	return o, slotAside
 }
 
-// unsavedCertificateLocked is unsavedCertificate for the key in a slot, as last listed. The caller must hold s.mu.
-func (s *Slots) unsavedCertificateLocked(view *fsm.View, slot hsm.Slot) (_ AsideObject, ok bool) {
-	c := s.at(slot)
-	if c == nil {
-		return AsideObject{}, false
+// renews reports whether next has the subject, key and issuer of previous, starts no earlier and expires later.
+func renews(nextDER, previousDER []byte) bool {
+	next, nextErr := certs.ParseCertificate(nextDER)
+	previous, previousErr := certs.ParseCertificate(previousDER)
+	if nextErr != nil || previousErr != nil {
+		return false
 	}
-	version, _ := view.Version(c.ref.Key, c.ref.N)
-	return unsavedCertificate(view, s.certified[slot], version)
+	isLater := !next.NotBefore.Before(previous.NotBefore) && next.NotAfter.After(previous.NotAfter)
+	return isLater && certs.SameHolder(next, previous) && bytes.Equal(next.RawIssuer, previous.RawIssuer)
+}
+
+// certificateLocked is classifyCertificate for the key in a slot, as last listed. The caller must hold s.mu.
+func (s *Slots) certificateLocked(slot hsm.Slot) (AsideObject, slotUse) {
+	key, ok := s.certified[slot]
+	if !ok || s.isEmpty(slot) {
+		return AsideObject{}, 0
+	}
+	view, ref := s.device.node.View(), s.at(slot).ref
+	version, _ := view.Version(ref.Key, ref.N)
+	return classifyCertificate(view, key, version)
+}
+
+// certificateAt is certificateLocked for a slot that may be that of a key or of its certificate.
+func (s *Slots) certificateAt(slot hsm.Slot) (AsideObject, slotUse) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, key := range s.certified {
+		if occupies(key, slot) {
+			return s.certificateLocked(key.Slot)
+		}
+	}
+	return AsideObject{}, 0
 }
 
 // recordCertificatesLocked records which of the listed keys have a certificate. The caller must hold s.mu.
@@ -60,30 +92,6 @@ func (s *Slots) forgetCertificate(deleted hsm.Slot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	maps.DeleteFunc(s.certified, func(_ hsm.Slot, key hsm.Object) bool { return occupies(key, deleted) })
-}
-
-// isCertificate reports whether a slot is that of a certificate which is stored with a key.
-func (s *Slots) isCertificate(slot hsm.Slot) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, key := range s.certified {
-		if key.Certificate.Slot == slot {
-			return true
-		}
-	}
-	return false
-}
-
-// checkCertificateSaved refuses the deletion of a key object if its unsaved certificate would be deleted with it.
-func (s *Slots) checkCertificateSaved(slot hsm.Slot) error {
-	view := s.device.node.View()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if o, ok := s.unsavedCertificateLocked(view, slot); ok {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"deleting slot %d would also delete the certificate %q in slot %d: %s", slot, o.Label, o.Slot, o.Why)}
-	}
-	return nil
 }
 
 // onlyCopiesList is the value of [fsm.Device.OnlyCopies] for a device with a certain serial and DKEK.

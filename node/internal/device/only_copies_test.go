@@ -85,3 +85,25 @@ func TestAFailedDeletionOfACertificateIsReported(t *testing.T) {
 		}
 	})
 }
+
+func TestASupersededCertificateDoesNotBlockTheErasure(t *testing.T) {
+	withOwnersCard(t, func(t *testing.T, c ownersCard) {
+		public, der := c.certifiedKey(t)
+		ctx, device := t.Context(), clustertest.DeviceOf(c.member.Node)
+		for _, saved := range []struct {
+			name       string
+			years      int
+			supersedes bool
+		}{{"web", 1, false}, {"mail", 3, false}, {"web", 3, true}} {
+			chain := [][]byte{issueCertificate(t, public, saved.name, saved.years)}
+			clustertest.Must(t, c.member.SetCertificate(ctx, "web", chain))
+			err, objects := device.MayRefill(ctx), device.Slots().Objects()
+			if (err == nil) != saved.supersedes || (len(objects.Copies) == 1) != saved.supersedes {
+				t.Errorf("%+v: %v, %+v", saved, err, objects)
+			}
+		}
+		if err := device.DeleteAside(ctx, 0xCE01); err != nil || c.hasCertificate(der) {
+			t.Errorf("the superseded certificate was not deleted: %v", err)
+		}
+	})
+}

@@ -290,7 +290,6 @@ func samePublic(object hsm.Object, version *fsm.Version) bool {
 // Objects counts the slots by what they hold. It returns the zero value while the slots are not open.
 func (s *Slots) Objects() Objects {
 	awaits := s.device.node.AwaitsState()
-	view := s.device.node.View()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	o := Objects{Slots: s.count, Resident: s.held.count(), Found: s.keys.Len() - s.held.count()}
@@ -314,8 +313,10 @@ func (s *Slots) Objects() Objects {
 		}
 	}
 	for slot := range s.certified {
-		if certificate, ok := s.unsavedCertificateLocked(view, slot); ok && !awaits {
+		if certificate, use := s.certificateLocked(slot); use == slotAside && !awaits {
 			o.Aside = append(o.Aside, certificate)
+		} else if use == slotCopy {
+			o.Copies = append(o.Copies, certificate)
 		}
 	}
 	for _, list := range [][]AsideObject{o.Aside, o.Copies} {
@@ -335,7 +336,7 @@ type Objects struct {
 	Found    int // keys that are not proven yet
 	Orphans  int // their request made no key, or another object is its key; to be deleted
 	Aside    []AsideObject
-	Copies   []AsideObject // another program's objects, whose keys are keys of the cluster too
+	Copies   []AsideObject // another program's copies of the cluster's keys, and certificates that the cluster has renewed
 	Unknown  int           // of which this state knows no key; the cluster's state has yet to arrive, and may know one
 }
 
