@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"errors"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -104,6 +105,24 @@ func TestASupersededCertificateDoesNotBlockTheErasure(t *testing.T) {
 		}
 		if err := device.DeleteAside(ctx, 0xCE01); err != nil || c.hasCertificate(der) {
 			t.Errorf("the superseded certificate was not deleted: %v", err)
+		}
+	})
+}
+
+func TestAKeyWithAnUnsavedCertificateIsNotEvicted(t *testing.T) {
+	withOwnersCard(t, func(t *testing.T, c ownersCard) {
+		_, der := c.certifiedKey(t)
+		c.Create(c.member, "other", hsm.ECDSAP256)
+		slots := clustertest.DeviceOf(c.member.Node).Slots()
+		var err error
+		for taken := 0; err == nil; taken++ {
+			_, err = slots.Take(t.Context(), true, taken)
+		}
+		if !strings.Contains(err.Error(), `certificate "web@1"`) || !c.hasCertificate(der) {
+			t.Errorf("%v; the card has the certificate: %v", err, c.hasCertificate(der))
+		}
+		if n := slots.Objects().Resident; n != 1 {
+			t.Errorf("%d keys are left, want only the one with the certificate", n)
 		}
 	})
 }

@@ -16,19 +16,16 @@ import (
 func (s *Slots) evict(ctx context.Context) (hsm.Slot, error) {
 	s.mu.Lock()
 	var victim *residence
-	var kept bool
+	var refusal error
 	for {
-		victim, kept = s.oldest()
+		victim, refusal = s.oldest()
 		if victim == nil || s.withdrawLocked(victim) {
 			break
 		}
 	}
 	s.mu.Unlock()
-	if victim == nil && kept {
-		return 0, fmt.Errorf("%w, and device %s is full of keys that it could not load again before their rewrap", ErrRekey, s.device.Serial())
-	}
 	if victim == nil {
-		return 0, nil
+		return 0, refusal
 	}
 	if err := s.drop(ctx, victim); err != nil {
 		return 0, err
@@ -93,15 +90,21 @@ func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
 }
 
 // oldest returns the least recently used key of a sample of those that are not in use, or nil.
-// kept says that it has passed over a key that would not come back. With mu held.
-func (s *Slots) oldest() (oldest *residence, kept bool) {
-	sampled := 0
+// In the latter case, it returns an error if it has skipped a key whose eviction would lose that key or a
+// certificate. The caller must hold s.mu.
+func (s *Slots) oldest() (oldest *residence, refusal error) {
+	sampled, kept := 0, false
 	for r := range s.held.all {
 		if r.pins.Load() != 0 {
 			continue
 		}
 		if !s.device.loadsAgain(r.ref) {
 			kept = true
+			continue
+		}
+		if c, use := s.certificateLocked(r.Slot); use == slotAside {
+			refusal = fmt.Errorf("%w, and an eviction would delete the certificate %q in slot %d: %s",
+				errDeviceFull, c.Label, c.Slot, c.Why)
 			continue
 		}
 		if oldest == nil || r.used.Load() < oldest.used.Load() {
@@ -111,7 +114,14 @@ func (s *Slots) oldest() (oldest *residence, kept bool) {
 			break
 		}
 	}
-	return oldest, kept
+	if oldest != nil {
+		return oldest, nil
+	}
+	if kept {
+		return nil, fmt.Errorf("%w, and device %s is full of keys that it could not load again before their rewrap",
+			ErrRekey, s.device.Serial())
+	}
+	return nil, refusal
 }
 
 // proveFound proves one of the keys that were in the device at the start, so that it can be evicted. It reports whether one is proven.
