@@ -105,13 +105,19 @@ type onlyCopiesList struct {
 // device needs them when neither the device nor its node can be queried any more.
 func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error) {
 	d := r.device
+	if r.node.AwaitsState() || d.slots.hasUncomparedKey() {
+		return time.Second, nil // copies of the cluster's keys would look like only copies
+	}
+	if d.onlyCopiesList.Load() == nil { // the device may have been listed before the log was replayed
+		d.slots.recognise(r.node.View())
+	}
 	if err := d.probing.Take(ctx); err != nil { // otherwise the objects could be those of the previous device
 		return 0, err
 	}
 	health, objects := d.health.Load(), d.slots.Objects()
 	isComplete := objects.Slots > 0 && objects.Unknown == 0 && d.slots.areClean()
 	d.probing.Give()
-	if !isComplete || r.node.AwaitsState() {
+	if !isComplete {
 		return 0, nil // listing the slots wakes the reconciler
 	}
 	var list []api.AsideObject
@@ -126,6 +132,18 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 		return 0, nil
 	}
 	return 0, d.Report(ctx)
+}
+
+// hasUncomparedKey reports whether compareSymmetric has yet to examine a key.
+func (s *Slots) hasUncomparedKey() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.content {
+		if c.isUntagged() && c.Object.Type.Symmetric() && c.importMAC == nil {
+			return true
+		}
+	}
+	return false
 }
 
 // onlyCopiesFor returns the value of OnlyCopies for a new report of the device. last is the previous report, or nil.

@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -123,6 +124,39 @@ func TestAKeyWithAnUnsavedCertificateIsNotEvicted(t *testing.T) {
 		}
 		if n := slots.Objects().Resident; n != 1 {
 			t.Errorf("%d keys are left, want only the one with the certificate", n)
+		}
+	})
+}
+
+func TestARestartDoesNotReportAdoptedAESKeys(t *testing.T) {
+	withOwnersCard(t, func(t *testing.T, c ownersCard) {
+		ctx, m, slots := t.Context(), c.member, []hsm.Slot{200, 201, 202, 203, 204, 205, 206, 207}
+		for _, slot := range slots {
+			_, err := m.Device.Generate(ctx, slot, hsm.AES256, hsm.Attributes{Label: "VPN"})
+			clustertest.Must(t, err)
+		}
+		m.Restart()
+		c.Leader()
+		virtualtime.Sleep(10 * time.Second)
+		for _, slot := range slots {
+			_, err := m.AdoptAside(ctx, m.Self(), slot, fmt.Sprint("vpn-", slot))
+			clustertest.Must(t, err)
+		}
+		virtualtime.Sleep(10 * time.Second)
+
+		c.card.watch(func(command []byte) ([]byte, error) {
+			if command[1] == 0x78 { // the MAC that identifies a key
+				time.Sleep(time.Second)
+			}
+			return nil, nil
+		})
+		m.Restart()
+		c.Leader()
+		for range 60 {
+			virtualtime.Sleep(time.Second)
+			if row, _ := m.View().Member(m.ID()); row.Device.OnlyCopies != "" {
+				t.Fatalf("the node reports %s", row.Device.OnlyCopies)
+			}
 		}
 	})
 }
