@@ -318,6 +318,9 @@ type Object struct {
 	// Certificate is set only by List and Peek, and only if the device stores a certificate as a part of the key.
 	// Devices whose certificates are separate objects list them as such.
 	Certificate *StoredCertificate
+	// KeySlot is set for a certificate that remains from a deleted key. It is the empty slot of that key. Generate and
+	// Unwrap overwrite the certificate if they are called with this slot.
+	KeySlot Slot
 }
 
 // StoredCertificate is an X.509 certificate that another program has stored with a key. It is deleted with the key.

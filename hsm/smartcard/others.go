@@ -54,6 +54,9 @@ func (d *Device) others(ctx context.Context, op string, all inventory) (objects 
 			}
 		}
 		object := hsm.Object{Slot: hsm.Slot(id), Type: kind.name}
+		if id>>8 == prefixPublic {
+			object.KeySlot = hsm.Slot(id & 0xFF)
+		}
 		if about := kind.about<<8 | id&0xFF; all.files[about] {
 			content, err := d.readFile(ctx, op, about)
 			if err != nil && !isNoFile(err) {

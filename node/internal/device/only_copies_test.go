@@ -160,3 +160,14 @@ func TestARestartDoesNotReportAdoptedAESKeys(t *testing.T) {
 		}
 	})
 }
+
+func TestANewKeyDoesNotOverwriteACertificate(t *testing.T) {
+	withOwnersCard(t, func(t *testing.T, c ownersCard) {
+		der := issueCertificate(t, nodetest.NewOperator("deleted").Key.Public(), "old", 2)
+		c.storeCertificate(der)
+		c.Create(c.member, "new", hsm.ECDSAP256)
+		if !c.hasCertificate(der) {
+			t.Error("the certificate was erased")
+		}
+	})
+}

@@ -120,6 +120,7 @@ const (
 	slotAside                        // only an operator's command may touch it
 	slotCopy                         // another program's object, whose key is a key of the cluster too
 	slotDoubtful                     // an operation failed, and the content is unknown
+	slotBlocked                      // empty, but a key in it would overwrite a quarantined certificate
 )
 
 // SlotContent is what the node knows about the object in one slot.

@@ -169,6 +169,11 @@ func (s *Slots) enter(view *fsm.View, listed []hsm.Object, keys []listedKey, kno
 			s.vanished(slot, c)
 		}
 	}
+	for _, object := range listed {
+		if object.KeySlot != 0 && s.isEmpty(object.KeySlot) {
+			s.set(object.KeySlot, SlotContent{use: slotBlocked})
+		}
+	}
 	s.free = s.free[:0]
 	for _, run := range slices.Backward(s.runs.Runs) {
 		for slot := min(run[1], hsm.Slot(s.count)); slot >= run[0]; slot-- {
