@@ -34,6 +34,11 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 			if err != nil {
 				return l.WithHint(err)
 			}
+			for _, o := range objects {
+				if o.Certificate != nil { // not a row, because scripts count those
+					a.Say("slot %d also has a certificate %q, stored with that key", o.Slot, o.Label)
+				}
+			}
 			return a.Show(localdevice.SeenKeys(objects), func(w io.Writer) {
 				cli.Head(w, "SLOT", "TYPE", "LABEL", cli.Column{Name: "FINGERPRINT", ID: true},
 					cli.Column{Name: "TAG", Optional: 1})
