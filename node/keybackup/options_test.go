@@ -28,6 +28,7 @@ type rebuild struct {
 	*nodetest.Cluster
 	backup []byte
 	call   keybackup.Call
+	source *nodetest.Cluster // of the backup
 }
 
 func withRebuild(t *testing.T, policy node.Policy, test func(*testing.T, rebuild)) {
@@ -50,7 +51,8 @@ func withRebuild(t *testing.T, policy node.Policy, test func(*testing.T, rebuild
 			_, err = first.Leader().RotateKey(t.Context(), name, node.RequestID{})
 			clustertest.Must(t, err)
 		}
-		test(t, rebuild{next, clustertest.Backup(t, first), keybackup.Through(clustertest.Dial(next, next.Operators[0], next.Leader()))})
+		call := keybackup.Through(clustertest.Dial(next, next.Operators[0], next.Leader()))
+		test(t, rebuild{next, clustertest.Backup(t, first), call, first})
 	})
 }
 

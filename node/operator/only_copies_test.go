@@ -107,21 +107,28 @@ func TestARenewedCertificateBlocksTheErasure(t *testing.T) {
 	})
 }
 
-func TestTheApproverOfADeletionSeesTheObject(t *testing.T) {
+func TestTheApproverOfAnErasureSeesTheObjects(t *testing.T) {
 	testtier.Long(t)
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		s.moveIn()
 		alice, bob := s.connect(s.people[0]), s.connect(s.people[1])
 		defer alice.Close()
 		defer bob.Close()
-		_, err := alice.DeleteObject(t.Context(), s.nodes[0].Name, 5)
-		refusal, ok := errors.AsType[*api.Error](err)
-		if !ok || refusal.Pending == nil {
-			t.Fatalf("under dual control: %v", err)
+		wantReview := func(err error, pattern string) {
+			t.Helper()
+			refusal, ok := errors.AsType[*api.Error](err)
+			if !ok || refusal.Pending == nil {
+				t.Fatalf("under dual control: %v", err)
+			}
+			review, err := bob.Review(t.Context(), refusal.Pending.Ceremony)
+			must(t, err)
+			wantMatch(t, fmt.Sprint(review.Lines), pattern)
 		}
-		review, err := bob.Review(t.Context(), refusal.Pending.Ceremony)
-		must(t, err)
-		wantMatch(t, fmt.Sprint(review.Lines), `rsa-1024 "weak", of which the cluster has no copy`)
+		_, err := alice.DeleteObject(t.Context(), s.nodes[0].Name, 5)
+		wantReview(err, `rsa-1024 "weak", of which the cluster has no copy`)
+
+		_, _, err = alice.WipeDevice(t.Context(), s.nodes[0].Name)
+		wantReview(err, `objects of other programs.*ecdsa-p256 "Root CA", ecdsa-p256 "tls"`)
 	})
 }
 
