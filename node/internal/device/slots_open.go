@@ -341,7 +341,7 @@ type Objects struct {
 	Found    int // keys that are not proven yet
 	Orphans  int // their request made no key, or another object is its key; to be deleted
 	Aside    []AsideObject
-	Copies   []AsideObject // another program's copies of the cluster's keys, and certificates that the cluster has renewed
+	Copies   []AsideObject // another program's copies of the cluster's keys, and superseded certificates
 	Unknown  int           // of which this state knows no key; the cluster's state has yet to arrive, and may know one
 }
 
