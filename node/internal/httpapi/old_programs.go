@@ -39,7 +39,8 @@ func (r *request) mayBeRenameByOldProgram(view *fsm.View, removed *fsm.RemovedCl
 		return false
 	}
 	for record := range view.Audit(0) {
-		if record.Index == removed.Index {
+		// A restore records its removals in a node's name, at the index of the backup's last command.
+		if record.Index == removed.Index && record.Action == "client remove" && record.Target == removed.Name {
 			isRecent := view.Now(r.node.Now())-record.Time < renameTimeout.Milliseconds()
 			return isRecent && record.Actor.Who == r.caller.Fingerprint
 		}

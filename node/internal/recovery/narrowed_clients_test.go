@@ -216,3 +216,25 @@ func TestARestoreRemembersATokenThatTheBackupNeverHad(t *testing.T) {
 		}
 	})
 }
+
+// A restore records its removals at the backup's index, where an operator's unrelated change has an audit record too.
+func TestAnOldProgramCannotRenameATokenThatARestoreKeptRemoved(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		addTokens(c, "stolen")
+		file := clustertest.Backup(t, c)
+		removeClients(c, "stolen")
+		wantRestoredClients(t, c, file, "")
+		body, _ := json.Marshal(api.ClientAddRequest{
+			Name: "other", Role: api.User, Prefixes: []string{""}, Verbs: []api.Verb{api.VerbSign},
+			Auth: api.AuthToken, Fingerprint: fsm.TokenFingerprint(c.Leader().Cluster(), "stolen").String(),
+		})
+		reply := clustertest.NewBrowser(t, c, c.Operators[0].Key).Send(c.Leader(), "POST", "/v1/clients",
+			clustertest.NewRequestID(), body, "User-Agent", "Go-http-client/1.1")
+		if failure := reply.Failure(); failure.Cause != api.CauseTokenRemoved {
+			t.Errorf("the token was not refused as removed: %+v", failure)
+		}
+	})
+}
