@@ -57,3 +57,20 @@ func TestAPlanRevivesATokenOnlyIfItStatesThat(t *testing.T) {
 		}
 	})
 }
+
+func TestASavedRenameRevivesNoTokenThatWasRemovedMeanwhile(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		step := func(round int, name, side string) plandoc.Step {
+			return rawStep("client", `"round":%d,"name":%q,"fingerprint":"%s","role":"user","auth":"token",`+
+				`%q:{"prefixes":["a/"],"verbs":["sign"]}`, round, name, dkek.Fingerprint{1}, side)
+		}
+		l.carryOut(l.propose(nil, step(1, "web", "after")))
+		rename := l.propose(nil, step(1, "web", "before"), step(2, "shop", "after"))
+		_, err := l.configs[theAuthor].Client.ClientRemove(l.ctx, api.ClientRemoveRequest{Client: "web"})
+		must(t, err)
+		err = <-l.follow(theAuthor, rename)
+		if refusal, ok := errors.AsType[*api.Error](err); !ok || refusal.Cause != api.CauseTokenRemoved {
+			t.Errorf("the plan was not refused because of the removed token: %v", err)
+		}
+	})
+}

@@ -3,11 +3,11 @@ package engine
 import (
 	"context"
 	"errors"
-	"slices"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
@@ -17,12 +17,23 @@ func isRemovedToken(err error) bool {
 	return ok && refusal.Cause == api.CauseTokenRemoved
 }
 
-// isRename reports whether an earlier step of the plan has removed the client that this step adds.
-func (c *clientRunner) isRename(step *plan.Step) bool {
-	return slices.ContainsFunc(step.Plan.Steps[:step.Index], func(earlier *plan.Step) bool {
-		removal, ok := earlier.Terms.(*plan.ClientChange)
-		return ok && removal.After == nil && removal.Fingerprint == c.Fingerprint
-	})
+// recordRemoval records that this step has removed a token, if a later step adds the token under another name.
+func (c *clientRunner) recordRemoval(r *Run, step *plan.Step) error {
+	for _, later := range step.Plan.Steps[step.Index+1:] {
+		add, ok := later.Terms.(*plan.ClientChange)
+		if ok && add.Auth == api.AuthToken && add.Fingerprint == c.Fingerprint {
+			return journal.Write(r.journal, journal.RecordOfRenamedToken(later.Index), true)
+		}
+	}
+	return nil
+}
+
+// mayRevive reports whether the step may add a removed token: the plan states the revival, or has itself removed the
+// token to rename it. An earlier step that removes the token is no proof of that, because the step also counts as done
+// if somebody else has removed the token, for example after a theft.
+func (c *clientRunner) mayRevive(r *Run, step *plan.Step) bool {
+	removedByPlan, _ := journal.Read[bool](r.journal, journal.RecordOfRenamedToken(step.Index)) // false if unreadable
+	return c.Revives || removedByPlan
 }
 
 // forecastRevivals warns of the steps that add a removed key, token or login without stating that.

@@ -68,13 +68,16 @@ func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	case !c.Matches(client, c.Before):
 		return none, step.ChangedMeanwhile("client " + c.Name)
 	}
-	return none, c.send(ctx, r.verbsFor(step), step)
+	return none, c.send(ctx, r, step)
 }
 
-func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs, step *plan.Step) (err error) {
-	who := c.Fingerprint
+func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err error) {
+	v, who := r.verbsFor(step), c.Fingerprint
 	if c.After == nil {
 		_, err = v.Client.ClientRemove(ctx, api.ClientRemoveRequest{Client: who})
+		if err == nil {
+			err = c.recordRemoval(r, step)
+		}
 	} else if c.Before == nil {
 		q := api.ClientAddRequest{
 			Name: c.Name, Public: c.Public, Role: c.Role, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs,
@@ -85,7 +88,7 @@ func (c *clientRunner) send(ctx context.Context, v *verbs.Verbs, step *plan.Step
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
 		// Revive is set only after a refusal, because nodes of release 0.5.0 reject the field.
-		if isRemovedToken(err) && (c.Revives || c.isRename(step)) {
+		if isRemovedToken(err) && c.mayRevive(r, step) {
 			q.Revive = true
 			_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
 		}

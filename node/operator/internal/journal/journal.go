@@ -99,6 +99,10 @@ type SignedStep struct {
 // RecordOfStep returns the name of the SignedStep of the step with this index.
 func RecordOfStep(index int) string { return fmt.Sprintf("step-%d", index+1) }
 
+// RecordOfRenamedToken returns the name of the record that is true once the plan has removed the token which the step
+// with this index adds under another name.
+func RecordOfRenamedToken(index int) string { return fmt.Sprintf("rename-%d", index+1) }
+
 // Read returns the zero value if there is no such record.
 func Read[T any](j Journal, name string) (value T, err error) {
 	path := filepath.Join(j.folder, name)
