@@ -20,6 +20,9 @@ type NarrowedClient struct {
 	Name   string
 	Change string // for people: the new and the previous values, or why the client is removed
 	Later  []byte // the later row
+	// Widens is set if the client may be able to do something that it cannot do in the backup, because it gets other
+	// issuer's keys, or a limit replaces one that is not comparable. Later must then come from a trusted source.
+	Widens bool
 }
 
 // NarrowedClients reports what [Backup.WithNarrowedClients] would change in this state.
@@ -27,8 +30,8 @@ func (v *View) NarrowedClients(later [][]byte) []NarrowedClient {
 	return newTxn(v, v.Index(), Command{}).narrowClients(later)
 }
 
-// WithNarrowedClients returns a copy of the backup in which no client is allowed more than by its row in later, which
-// are results of [Client.Encode]. A login also gets the issuer's keys of that row. A client is removed if it has no
+// WithNarrowedClients returns a copy of the backup in which no client is allowed more than by its row in later. The
+// rows are from [Client.Encode]. A login also gets the issuer's keys of that row. A client is removed if it has no
 // permission left, or if the backup's command version cannot express the result. Rows that are malformed, or whose
 // client is not in the backup, are skipped. by is the node that restores, for the audit.
 func (b *Backup) WithNarrowedClients(later [][]byte, by dkek.NodeID) (*Backup, []NarrowedClient) {
@@ -50,20 +53,25 @@ func (t *txn) narrowClients(rows [][]byte) (narrowed []NarrowedClient) {
 		next, err := c.narrowedTo(&t.View, &later)
 		if err != nil {
 			t.removeClient(c, "it was changed after the backup")
-			narrowed = append(narrowed, NarrowedClient{c.Name, "it is removed, because " + err.Message, encoded})
+			narrowed = append(narrowed, NarrowedClient{
+				Name: c.Name, Change: "it is removed, because " + err.Message, Later: encoded,
+			})
 		} else if next != c {
 			t.put(next)
 			previous := append(c.rights(), c.Login.facts()...).former()
 			t.audit("client set", c.Name, "it was changed after the backup", next.facts(), previous)
-			narrowed = append(narrowed, NarrowedClient{c.Name, describeFactChanges(c.facts(), next.facts()), encoded})
+			narrowed = append(narrowed, NarrowedClient{
+				Name: c.Name, Change: describeFactChanges(c.facts(), next.facts()), Later: encoded,
+				Widens: !c.Login.hasKeysOf(next.Login) || !limitsWithin(next.Limits, c.Limits),
+			})
 		}
 	}
 	return narrowed
 }
 
 // narrowedTo returns a copy of c with the permissions that both c and later have, and with the issuer's keys of later.
-// It returns c itself if that changes nothing. later comes from an unsigned file, so it can give no permission, and the
-// result is validated like a command's.
+// It returns c itself if that changes nothing. The result is validated like a command's, because later comes from an
+// unsigned file.
 func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	next := *c
 	next.Verbs &= later.Verbs
@@ -149,6 +157,11 @@ func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 		return nil
 	}
 	return change
+}
+
+// hasKeysOf reports whether two bindings of one client differ at most in their session length. Both may be nil.
+func (l *LoginBinding) hasKeysOf(other *LoginBinding) bool {
+	return l == nil || l.With(&LoginChange{SessionSeconds: &other.SessionSeconds}).Equal(other)
 }
 
 // describeFactChanges lists the facts that are only in after, and those that are only in before.

@@ -1,6 +1,7 @@
 package recovery
 
 import (
+	"bytes"
 	"encoding/hex"
 	"fmt"
 	"slices"
@@ -96,9 +97,9 @@ func widenedNote(c fsm.NarrowedClient) string {
 		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s", c.Name, c.Change)
 }
 
-// withClients returns a backup with the plan's RemovedClients and NarrowedClients applied, and a note for each client
-// that changes. by is the node that made the plan.
-func (p *Plan) withClients(b *fsm.Backup, by dkek.NodeID) (_ *fsm.Backup, notes []string) {
+// withoutClients returns a backup without the plan's RemovedClients, and a note for each. by is the node that made the
+// plan.
+func (p *Plan) withoutClients(b *fsm.Backup, by dkek.NodeID) (_ *fsm.Backup, notes []string) {
 	var removed []dkek.Fingerprint
 	for _, text := range slices.Sorted(slices.Values(p.RemovedClients)) { // the order of the table of clients
 		raw, _ := hex.DecodeString(text)
@@ -110,12 +111,36 @@ func (p *Plan) withClients(b *fsm.Backup, by dkek.NodeID) (_ *fsm.Backup, notes 
 			notes = append(notes, fmt.Sprintf("client %s was removed after the backup, and stays removed", c.Name))
 		}
 	}
-	b, narrowed := b.WithoutClients(removed, by).WithNarrowedClients(p.NarrowedClients, by)
+	return b.WithoutClients(removed, by), notes
+}
+
+// withClients returns a backup with the plan's RemovedClients and NarrowedClients applied, and a note for each client
+// that changes. by is the node that made the plan.
+func (p *Plan) withClients(b *fsm.Backup, by dkek.NodeID) (*fsm.Backup, []string) {
+	b, notes := p.withoutClients(b, by)
+	b, narrowed := b.WithNarrowedClients(p.NarrowedClients, by)
 	for _, c := range narrowed {
 		notes = append(notes, fmt.Sprintf("client %s was changed after the backup, and does not get its previous "+
 			"permissions or issuer's keys back: %s", c.Name, c.Change))
 	}
 	return b, notes
+}
+
+// checkWidenedClients refuses a plan that gives a client issuer's keys or limits which are neither within those of the
+// backup nor recorded by this node. The signers see only unverified notes about the plan's rows, so without this check
+// the node that made the plan could add an issuer's key of its own.
+func (p *Plan) checkWidenedClients(n *local.Node, b *fsm.Backup, by dkek.NodeID) error {
+	recorded := readClientChanges(n, b.Machine.State()).rows
+	b, _ = p.withoutClients(b, by)
+	for _, c := range b.Machine.State().NarrowedClients(p.NarrowedClients) {
+		if c.Widens && !slices.ContainsFunc(recorded, func(row []byte) bool { return bytes.Equal(row, c.Later) }) {
+			return fmt.Errorf("the plan gives client %s issuer's keys or limits that this node has not recorded (%s). "+
+				"If the operators made that change, copy the file %s from the data directory of the node that made "+
+				"the plan to this node's. Otherwise make a new plan at another node",
+				c.Name, c.Change, knownClientsFile)
+		}
+	}
+	return nil
 }
 
 // revivedClients warns of the removed clients, permissions and issuer's keys that come back if the cluster goes on with

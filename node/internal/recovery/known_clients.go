@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// knownClientsFile has a knownClients. It is neither sealed nor signed. It can only take clients and permissions out of
-// a plan, and replace an issuer's keys, which the plan shows to its signers.
+// knownClientsFile has a knownClients. It is neither sealed nor signed. One node's file can only take clients and
+// permissions out of a plan: each member compares anything else with its own file (see checkWidenedClients).
 const knownClientsFile = "known-clients"
 
 // maxRemovedClients is how many removals are noted for the backups of earlier incarnations.

@@ -3,6 +3,7 @@ package recovery_test
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -178,8 +179,59 @@ func TestMembersCompareAPlanWithTheNarrowingsThatTheyKnow(t *testing.T) {
 		if clustertest.Restore(t, c, behind, file, &changed, approvals) == nil {
 			t.Error("a narrowing was taken out of the signed plan")
 		}
+		if clustertest.Restore(t, c, behind, file, plan, approvals) == nil {
+			t.Error("a member has accepted issuer keys that it has not recorded")
+		}
+		known := clustertest.ReadFile(knowing.Config.Memory, "known-clients")
+		clustertest.WriteFile(behind.Config.Memory, "known-clients", known)
 		clustertest.Must(t, clustertest.Restore(t, c, behind, file, plan, approvals))
 	})
+}
+
+// Signers cannot verify the rows of a plan, so one node's file must not be able to grant anything.
+func TestMembersAcceptOnlyRestrictionsThatTheyHaveNotRecorded(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	for name, row := range map[string]struct {
+		edit    func(*fsm.Client)
+		refused bool
+	}{
+		"issuer keys": {func(c *fsm.Client) {
+			c.Login = c.Login.With(&fsm.LoginChange{JWKSURL: "https://other.invalid"})
+		}, true},
+		"limit": {func(c *fsm.Client) { c.Limits = []fsm.UseLimit{{Keys: "a/*", Count: 1000, Seconds: 1}} }, true},
+		"session": {func(c *fsm.Client) {
+			c.Login = c.Login.With(&fsm.LoginChange{SessionSeconds: new(int64(60))})
+		}, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c := nodetest.Start(t, 3)
+			planner, other := c.Members[0], c.Members[1]
+			addLogins(c, "ci")
+			file := clustertest.Backup(t, c)
+			client := *slices.Collect(c.Leader().View().Clients())[0]
+			addTokens(c, "later")
+			virtualtime.Sleep(time.Second)
+			clustertest.LoseLogs(c)
+
+			row.edit(&client)
+			var known map[string]any
+			clustertest.Must(t, json.Unmarshal(clustertest.ReadFile(planner.Config.Memory, "known-clients"), &known))
+			known["rows"] = map[string]any{client.Fingerprint.String(): map[string]any{"row": client.Encode()}}
+			content, _ := json.Marshal(known)
+			clustertest.WriteFile(planner.Config.Memory, "known-clients", content)
+
+			options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+			plan, err := clustertest.PlanRestore(t, c, planner, file, options)
+			if err != nil || len(plan.NarrowedClients) != 1 {
+				t.Fatalf("%s: the plan does not have the row: %v", name, err)
+			}
+			err = clustertest.Restore(t, c, other, file, plan, clustertest.SignedBy(t, plan, c.Operators...))
+			if (err != nil) != row.refused || (err != nil && !strings.Contains(err.Error(), "has not recorded")) {
+				t.Errorf("%s: got %v, want a refusal: %t", name, err, row.refused)
+			}
+		})
+	}
 }
 
 func TestARestoreRemovesAClientWhoseChangeTheBackupCannotExpress(t *testing.T) {

@@ -269,6 +269,9 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := wantTimeLeft(s.Node, statement); err != nil && s.wantSilence(ctx, view, 0) == nil { // a member may follow those that run
 		return err
 	}
+	if err := plan.checkWidenedClients(s.Node, b, statement.Node); err != nil {
+		return err
+	}
 	b, _ = plan.withClients(b, statement.Node)
 	if b, err = plan.withDevices(b, statement); err != nil {
 		return err
