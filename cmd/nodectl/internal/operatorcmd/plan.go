@@ -25,5 +25,5 @@ func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan,
 	return plan, statement, nil
 }
 
-// maxPlan is the longest plan file, in bytes.
-const maxPlan = 1 << 20
+// maxPlan is the longest plan file, in bytes. A plan to restore can have a row with issuer keys for every client.
+const maxPlan = 64 << 20
