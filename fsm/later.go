@@ -119,10 +119,11 @@ func (t *txn) followGovern(open []byte, approvals []Approval) (*OperatorSet, *Er
 	if err := t.putGovern(open, approvals); err != nil {
 		return nil, err
 	}
-	if o.Proposal.mentionsAudit() {
-		// The backup may be from before the upgrade. At its command version, the state would refuse the proposal
-		// that turns the setting off.
-		t.changeCluster(func(c *Cluster) { c.Version = max(c.Version, RequireAuditSince) })
+	if o.Proposal.mentionsAudit() && t.version() < RequireAuditSince {
+		// The backup is from before the upgrade. At its command version, the state would refuse the proposal that
+		// turns required auditing off.
+		t.changeCluster(func(c *Cluster) { c.Version = RequireAuditSince })
+		t.importRemovedClients()
 	}
 	set := t.cluster().Operators
 	t.audit("ceremony follow", o.Ceremony.String(), fmt.Sprintf("operator set %d, which came after the backup", set.Number),

@@ -77,3 +77,25 @@ func TestRequiredAuditingImpliesItsCommandVersion(t *testing.T) {
 	}
 	check("a restore of a backup from before the upgrade", restored.Machine)
 }
+
+// From command version 13, the removed clients are read from a table, which every upgrade has to fill.
+func TestARestoreThatRaisesTheVersionRetainsRemovedClients(t *testing.T) {
+	l := readyAt(t, fsm.RequireAuditSince-1, 1)
+	a, stolen := l.nodes[0], addToken("stolen")
+	l.must(l.alice, a, stolen)
+	l.must(l.alice, a, &fsm.ClientRemove{Fingerprint: stolen.Fingerprint})
+	backup, err := fsm.ReadBackup(bytes.NewReader(l.backedUp(a)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	l.self(a, &fsm.VersionRaise{Version: fsm.RequireAuditSince})
+	l.openApproved(l.auditChange(true, false))
+
+	restored, _, err := backup.Follow(fsm.LaterOf(l.machine.State()), a.id)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if removed := restored.Machine.State().RemovedClients(); len(removed) != 1 || removed[0].Name != "stolen" {
+		t.Errorf("the removed clients are %v", removed)
+	}
+}
