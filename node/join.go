@@ -25,9 +25,6 @@ type joinRequest struct {
 	// Govern is the number of the operator set that the token names. The joining node
 	// does not need earlier sets, and all of them together could be too large.
 	Govern uint64 `cbor:"4,keyasint"`
-	// HasRequiredSink declares that the joining node has a required audit sink. Members of older releases reject
-	// unknown fields, so it is sent only after a member has refused the request without it.
-	HasRequiredSink bool `cbor:"5,keyasint,omitempty"`
 }
 
 // joinAnswer is the answer of the member.
@@ -54,10 +51,7 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	}
 	n.handOn(ctx) // nobody can be admitted while a program leads whose node is in no cluster
 	cluster := dkek.ClusterID(token.Cluster)
-	answer, err := n.askToJoin(ctx, cluster, token, false)
-	if errors.Is(err, local.ErrJoinerSinkMissing) && n.config.shared().RequiredSink {
-		answer, err = n.askToJoin(ctx, cluster, token, true)
-	}
+	answer, err := n.askToJoin(ctx, cluster, token)
 	if err != nil {
 		return err
 	}
@@ -75,9 +69,7 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	return n.enter(ctx, cluster)
 }
 
-func (n *Node) askToJoin(
-	ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken, declareSink bool,
-) (joinAnswer, error) {
+func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken) (joinAnswer, error) {
 	member := n.newMember()
 	signed, err := fsm.SignStatement(n.local.OwnKey().Signer, fsm.DomainJoin, &fsm.JoinStatement{
 		Cluster: cluster, Token: tokenFingerprint(token), Member: member,
@@ -85,9 +77,7 @@ func (n *Node) askToJoin(
 	if err != nil {
 		return joinAnswer{}, err
 	}
-	body, err := local.WireEncoder.Marshal(joinRequest{
-		Cluster: cluster, Member: member, Signed: signed, Govern: token.Govern, HasRequiredSink: declareSink,
-	})
+	body, err := local.WireEncoder.Marshal(joinRequest{Cluster: cluster, Member: member, Signed: signed, Govern: token.Govern})
 	if err != nil {
 		return joinAnswer{}, err
 	}
@@ -143,11 +133,6 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 	if member, ok := n.local.View().Member(asked.Member.ID); !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
 		if err := n.tokenIsKnown(ctx, dkek.Fingerprint(request.Token)); err != nil {
 			return joinAnswer{}, err
-		}
-		// A node of an older release cannot declare a sink. The state refuses it, and names the real reason.
-		canDeclare := asked.Member.ReadsTo >= fsm.RequireAuditSince
-		if n.local.View().RequiresAudit() && canDeclare && !asked.HasRequiredSink {
-			return joinAnswer{}, local.ErrJoinerSinkMissing
 		}
 		if err := n.members.Replaces(asked.Member); err != nil {
 			return joinAnswer{}, err

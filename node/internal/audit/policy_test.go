@@ -174,7 +174,7 @@ func TestRequiredAuditingNeedsTheUpgrade(t *testing.T) {
 	})
 }
 
-func TestOnlyANodeWithARequiredSinkJoinsUnderThePolicy(t *testing.T) {
+func TestANewNodeWithoutARequiredSinkUsesNoKey(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -183,18 +183,22 @@ func TestOnlyANodeWithARequiredSinkJoinsUnderThePolicy(t *testing.T) {
 		clustertest.Must(t, proposeAudit(f, true))
 		m, token := f.NewMember(), f.Token()
 		m.Start()
-		_, initErr := m.Init(t.Context(), node.InitOptions{
+		_, err := m.Init(t.Context(), node.InitOptions{
 			Operators: []node.Operator{f.Operators[0].Public()}, Policy: node.Policy{RequireAudit: true},
 		})
-		for _, err := range []error{initErr, m.Join(t.Context(), token)} {
-			if err == nil || !strings.Contains(err.Error(), "required audit sink") {
-				t.Fatalf("entering a cluster without a sink: %v", err)
-			}
+		if err == nil || !strings.Contains(err.Error(), "required audit sink") {
+			t.Fatalf("starting a cluster without a sink: %v", err)
+		}
+		clustertest.Must(t, m.Join(t.Context(), token))
+		virtualtime.Sleep(10 * time.Second)
+		if _, err := m.Random(t.Context(), 1); !errors.Is(err, node.ErrAuditSink) {
+			t.Errorf("after the join: %v", err)
 		}
 		path := t.TempDir() + "/audit.jsonl"
 		t.Cleanup(m.Crash) // before the directory is removed
 		restartWith(m, node.AuditSink{URL: "file:" + path, Required: true})
-		clustertest.Must(t, m.Join(t.Context(), token))
+		_, err = m.Random(t.Context(), 1)
+		clustertest.Must(t, err)
 	})
 }
 

@@ -44,7 +44,6 @@ func meanings() []meaning {
 		{replog.ErrOutcomeUnknown, api.CodeTimeout,
 			"repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
 		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
-		{local.ErrJoinerSinkMissing, api.CodeWrongState, hints.AddSink},
 		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hintSecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
@@ -155,7 +154,7 @@ func (s *Server) Explain(err error) *api.Error {
 		said.Cause = api.CauseRebuilding
 	} else if errors.Is(err, local.ErrFenced) {
 		said.Cause = api.CauseFenced
-	} else if errors.Is(err, local.ErrSinkMissing) || errors.Is(err, local.ErrJoinerSinkMissing) {
+	} else if errors.Is(err, local.ErrSinkMissing) {
 		said.Cause = api.CauseSinkMissing
 	} else if errors.As(err, new(members.LastCopyError)) {
 		said.Cause = api.CauseLastCopy

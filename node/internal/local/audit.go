@@ -25,10 +25,6 @@ func (sinkMissingError) Error() string {
 }
 func (sinkMissingError) Is(target error) bool { return target == ErrAuditSink }
 
-// ErrJoinerSinkMissing means that a node was not admitted because it did not declare a required sink.
-var ErrJoinerSinkMissing = errors.New(
-	"node: the cluster's policy requires auditing, but the joining node has no required audit sink")
-
 // AuditSinks are a node's audit sinks, as the parts see them whose operations are recorded. Each error
 // is an [ErrAuditSink], or that of the context.
 type AuditSinks interface {

@@ -49,7 +49,6 @@ var wireCodes = []struct {
 	{"stale", ErrStale},
 	{"no-dkek", ErrNoDKEK},
 	{"rebuilding", ErrRebuilding},
-	{"joiner-sink-missing", ErrJoinerSinkMissing},
 	{"not-here", ErrNotHere},
 	{"forbidden", ErrForbidden},
 	{"put-back", replog.ErrPutBack},
