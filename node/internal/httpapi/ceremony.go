@@ -73,6 +73,9 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	if err != nil {
 		return api.Ceremony{}, err
 	}
+	if err := r.checkCanDecodeOpen(row.Open); err != nil {
+		return api.Ceremony{}, err
+	}
 	if open, err := fsm.ParseOpen(row.Open); err == nil && row.Approved == 0 && survey.Concerns(r.view, open) {
 		r.server.parts.Survey.Refresh(ctx, r.view)
 	} else {

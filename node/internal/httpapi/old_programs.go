@@ -18,6 +18,28 @@ func (r *request) isFromOldProgram() bool {
 	return strings.HasPrefix(r.http.UserAgent(), "Go-http-client/")
 }
 
+// checkCanDecodeProposal returns an error if the request is from an old program and the proposal sets, retains or
+// ends required auditing. The program would report such a proposal as malformed or forged. p may be nil.
+func (r *request) checkCanDecodeProposal(p *fsm.Proposal) error {
+	mentionsAudit := p != nil && (p.Policy.RequireAudit || p.EndsRequireAudit)
+	if !mentionsAudit || !r.isFromOldProgram() {
+		return nil
+	}
+	return &api.Error{
+		Code:    api.CodeUnsupported,
+		Message: "release 0.5.0 and older ones cannot read a change of the policy that involves required auditing",
+		Hint:    "upgrade nodectl to the release of the nodes; other HTTP clients must set their own User-Agent",
+	}
+}
+
+// checkCanDecodeOpen is [request.checkCanDecodeProposal] for an encoded [fsm.Open].
+func (r *request) checkCanDecodeOpen(encoded []byte) error {
+	if open, err := fsm.ParseOpen(encoded); err == nil {
+		return r.checkCanDecodeProposal(open.Proposal)
+	}
+	return nil
+}
+
 // listedFingerprint returns the fingerprint that a response has for a client.
 //
 // A login keeps its fingerprint when its terms change. Release 0.4.0 takes the fingerprint for the hash of the present

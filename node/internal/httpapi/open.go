@@ -191,6 +191,9 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 		proposal.Policy.RequireAudit = *cmp.Or(q.Policy.RequireAudit, &cluster.Policy.RequireAudit)
 		proposal.EndsRequireAudit = cluster.Policy.RequireAudit && !proposal.Policy.RequireAudit
 	}
+	if err := r.checkCanDecodeProposal(&proposal); err != nil {
+		return api.Ceremony{}, err
+	}
 	for _, text := range q.Remove {
 		f, err := parseFingerprint(text)
 		if err != nil {

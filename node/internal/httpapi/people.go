@@ -72,6 +72,9 @@ func governChain(ctx context.Context, r *request, q *api.ChainQuery) (api.Govern
 		return chain, nil
 	}
 	for record := range r.view.Governs(max(q.After+1, 2)) {
+		if err := r.checkCanDecodeOpen(record.Open); err != nil {
+			return api.GovernChain{}, err
+		}
 		wire := api.GovernRecord{Number: record.Number, Open: record.Open}
 		for _, approval := range record.Approvals {
 			wire.Approvals = append(wire.Approvals, api.Approval{Operator: approval.Operator.String(), Signature: approval.Signature})
