@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -208,6 +209,9 @@ func (w *world) settle() {
 				return fmt.Sprintf("%v says that no device can be filled: %s", m, status.Restore.Why)
 			case rekeyRuns(status) && !w.recovered:
 				return fmt.Sprintf("%v shows a rekey that goes on: %+v, %+v", m, status.DKEK.Rekey, status.Ceremonies)
+			case status.RequireAudit != describe.RequiresAudit(w.policy):
+				// audit.md: "The policy is retained through a replacement, a recovery and a restore".
+				return fmt.Sprintf("%v reports that auditing is required: %t", m, status.RequireAudit)
 			case !w.showsEscrow(status):
 				return fmt.Sprintf("%v shows the escrow %+v, and the last one was %q: %q", m, status.DKEK.Escrow, w.escrow, status.Topics)
 			}

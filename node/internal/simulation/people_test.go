@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -53,8 +54,14 @@ func peopleActions() []action {
 			c, policy := w.operator(), api.Policy{}
 			w.ask(c, api.PolicyShow, nil, &policy)
 			policy.StaleForSeconds, policy.DeleteAfterSeconds = pick(w, []int64{0, 20, 3600}), pick(w, []int64{3600, 7 * 86400})
-			w.say("%v changes the policy to %+v", c, policy)
+			if w.canRequireAudit() {
+				policy.RequireAudit = new(!describe.RequiresAudit(policy))
+			}
+			w.say("%v changes the policy to: %s", c, describe.Policy(policy))
 			w.approve(w.openGovern(c, api.GovernRequest{Policy: &policy}).ID, w.enoughOperators())
+			if !describe.RequiresAudit(policy) {
+				policy.RequireAudit = nil // as responses show it
+			}
 			w.policy = policy
 			w.governs++
 		}},

@@ -106,6 +106,12 @@ func (w *world) protectWithoutSinks(c caller) {
 	}
 }
 
+// canRequireAudit reports whether the policy can require auditing: every member must respond and have a required sink.
+func (w *world) canRequireAudit() bool {
+	return w.sinks && w.version >= fsm.RequireAuditSince && !w.faulty &&
+		w.newestView().Count(fsm.TableMembers) == len(w.running())
+}
+
 // must is for errors of the simulation itself.
 func must(err error) {
 	if err != nil {
