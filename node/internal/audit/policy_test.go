@@ -143,6 +143,37 @@ func TestRequiredAuditingCanAlwaysBeTurnedOff(t *testing.T) {
 	}
 }
 
+func TestAnOpenChangeIsDeniedBeforeRequiredAuditingIsTurnedOff(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f, ctx := clustertest.Start(t, 1, nodetest.Options{}), t.Context()
+		withSink(f, f.Members[0])
+		clustertest.Must(t, proposeAudit(f, true))
+		op := operator.New(f.OperatorConfig(0))
+		change := api.GovernRequest{Number: 2, Policy: &api.Policy{Copies: 1, DeleteAfterSeconds: 99}}
+		other, err := op.Client().OperatorGovern(ctx, change)
+		clustertest.Must(t, err)
+		restartWith(f.Members[0])
+
+		policy, err := op.Client().PolicyShow(ctx)
+		clustertest.Must(t, err)
+		policy.RequireAudit = new(false)
+		_, err = op.Govern(ctx, api.GovernRequest{Policy: &policy})
+		if err == nil || !strings.Contains(err.Error(), "nodectl ceremony deny "+other.ID) {
+			t.Fatalf("while another change is open: %v", err)
+		}
+		review, err := op.Explain(ctx, other)
+		clustertest.Must(t, err)
+		_, err = op.Deny(ctx, review, "it blocks the next change")
+		clustertest.Must(t, err)
+		_, err = op.Govern(ctx, api.GovernRequest{Policy: &policy})
+		clustertest.Must(t, err)
+		if f.Members[0].View().RequiresAudit() {
+			t.Error("auditing is still required")
+		}
+	})
+}
+
 func TestARequestWithoutTheFieldRetainsRequiredAuditing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -56,6 +56,7 @@ func sinkProblem(state api.SetupState) string {
 
 // chooseAudit completes the draft of a set-up that is about to become a new plan. If the caller has not decided on
 // required auditing, an existing cluster retains its policy, and for a new one the caller may be prompted.
+// A rebuild without the policy warns of the first node that has no required sink.
 func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (engine.Draft, error) {
 	if dr.Trust.File.Cluster.ID != "" {
 		policy, err := dr.Client.PolicyShow(ctx)
