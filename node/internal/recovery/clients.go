@@ -49,10 +49,9 @@ func readClientChanges(n *local.Node, view *fsm.View) (changes clientChanges) {
 	return changes
 }
 
-// carryClients returns a plan that has only RemovedClients and NarrowedClients, and the notes about them. back has the
-// names of the clients that are restored as they are in the backup.
-func carryClients(n *local.Node, b *fsm.Backup, back []string) (plan *Plan, notes []string, err error) {
-	view := b.Machine.State()
+// carryClients returns a plan that has only RemovedClients and NarrowedClients, with warnings and hints about them.
+// back has the names of the clients that are restored as they are in the backup.
+func carryClients(n *local.Node, view *fsm.View, back []string) (plan *Plan, notes []string, err error) {
 	for _, name := range back {
 		if !slices.ContainsFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool { return c.Name == name }) {
 			return nil, nil, fmt.Errorf("the backup has no client %.64q", name)
@@ -83,8 +82,7 @@ func carryClients(n *local.Node, b *fsm.Backup, back []string) (plan *Plan, note
 		notes = append(notes, "to restore a changed client as it is in the backup, make the plan with --client-back "+
 			"NAME; release 0.5.0 and earlier ones refuse a plan that keeps such a change: carry it out with this build")
 	}
-	_, kept := plan.withClients(b, n.ID())
-	return plan, append(kept, notes...), nil
+	return plan, notes, nil
 }
 
 func revivedNote(c *fsm.Client) string {

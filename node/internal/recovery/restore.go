@@ -59,11 +59,11 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	if err != nil {
 		return nil, err
 	}
-	clients, aboutClients, err := carryClients(s.Node, b, options.ClientsBack)
+	clients, aboutClients, err := carryClients(s.Node, b.Machine.State(), options.ClientsBack)
 	if err != nil {
 		return nil, err
 	}
-	b, _ = clients.withClients(b, s.Node.ID())
+	b, keptChanges := clients.withClients(b, s.Node.ID())
 	view := b.Machine.State()
 	if err := s.fits(b); err != nil {
 		return nil, err
@@ -116,7 +116,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
 			"that count has the numbers that were skipped then", had.incarnation))
 	}
-	notes = slices.Concat(notes, aboutClients, tokenNotes(view, now))
+	notes = slices.Concat(notes, keptChanges, aboutClients, tokenNotes(view, now))
 	notes = append(notes, waitAgain(view, statement)...)
 	notes = append(notes, destroyedNotes(view, had.incarnation > b.Incarnation)...)
 	notes = append(notes, s.memberNotes(b, lost, back)...)
