@@ -7,11 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
-
-// maxQuarantined bounds the size of a [safety.Quarantine] and the time to collect it.
-const maxQuarantined = 1000
 
 var errContentUnknown = errors.New("node: the content of the device is not known")
 
@@ -61,7 +59,7 @@ func addQuarantined(q *safety.Quarantine, view *fsm.View, tag ObjectTag, object 
 	_, aborted := view.Aborted(tag.request)
 	switch {
 	case committed || aborted:
-	case len(q.Keys) == maxQuarantined:
+	case len(q.Keys) == survey.MaxQuarantined:
 		q.Truncated = true
 	default:
 		key := safety.QuarantinedKey{Request: tag.request, Label: text.Printable(object.Label)}

@@ -32,6 +32,7 @@ func checkLastCopies(ctx context.Context, facts safety.Facts, gone *fsm.Member, 
 		return nil
 	}
 	return LastCopyError{&fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"%s may have %s: %s. To remove it without them: nodectl cluster remove %[1]s --accept-loss",
+		"%s may have %s: %s. To remove it without them: nodectl cluster remove %[1]s --accept-loss. "+
+			"If it is stolen: nodectl node replace %[1]s --stolen",
 		gone.Name, copies, safety.AdoptRemedy)}}
 }

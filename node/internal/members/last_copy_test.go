@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -112,6 +113,39 @@ func TestAKeyInADeviceWithAForeignDKEKCountsAsALastCopy(t *testing.T) {
 		holder.Start()
 		virtualtime.Sleep(15 * time.Second)
 		wantLastCopy(t, removeAt(c, c.Members[1], api.MemberRemoveRequest{Node: holder.Name}))
+	})
+}
+
+// A stolen member chooses its report. The status and the refusal repeat it, and its removal depends on both.
+func TestAFalseReportOfAQuarantineIsBoundedAndCanBeOverridden(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		clustertest.DevicesReady(c)
+		stolen, other := c.Members[0], c.Members[1]
+		report := safety.Quarantine{Keys: make([]safety.QuarantinedKey, 2000)}
+		report.Keys[0] = safety.QuarantinedKey{Request: fsm.RequestID{1}, Label: strings.Repeat("<", 900<<10)}
+		local.Handle(clustertest.LocalOf(stolen.Node), survey.MethodQuarantine,
+			func(ctx context.Context, _ *fsm.Member, q survey.QuarantineRequest) (safety.Quarantine, error) {
+				if q.Inspect {
+					<-ctx.Done()
+				}
+				return report, nil
+			})
+		st := clustertest.StatusOnSocket(t.Context(), other.Node)
+		if len(st.Quarantine) != 1 {
+			t.Fatalf("the status has %d groups of quarantined keys", len(st.Quarantine))
+		}
+		if g := st.Quarantine[0]; len(strings.Join(g.Labels, "")) > hsm.MaxLabel || !g.More {
+			t.Errorf("the report is not truncated: %.100q, and more is %v", g.Labels, g.More)
+		}
+		err := removeAt(c, other, api.MemberRemoveRequest{Node: stolen.Name})
+		refusal, ok := errors.AsType[*api.Error](err)
+		if !ok || refusal.Cause != api.CauseLastCopy || !strings.Contains(refusal.Message, "--stolen") {
+			t.Errorf("want a refusal that names the command for a stolen member, got %.300v", err)
+		}
+		clustertest.Must(t, removeAt(c, other, api.MemberRemoveRequest{Node: stolen.Name, AcceptLastCopy: true}))
 	})
 }
 

@@ -10,10 +10,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/exchange"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
 // MethodQuarantine requests the keys that a member's device holds in quarantine.
 const MethodQuarantine = "node.quarantine"
+
+// MaxQuarantined is the largest number of keys in a [safety.Quarantine].
+const MaxQuarantined = 1000
 
 const (
 	quarantineTimeout = time.Second
@@ -56,10 +60,22 @@ func (s *Survey) refreshQuarantines(ctx context.Context, view *fsm.View, inspect
 			err = s.Node.Call(ctx, m.ID, MethodQuarantine, QuarantineRequest{Inspect: inspect}, &report)
 		}
 		if err == nil {
-			s.quarantines.Store(m.ID, report)
+			s.quarantines.Store(m.ID, truncateReport(report))
 		}
 		return err
 	})
+}
+
+// truncateReport limits the number of keys in a report and the length of their labels. Otherwise a stolen member could
+// inflate the status and the refusal of its removal, both of which nodectl must read to remove that member.
+func truncateReport(report safety.Quarantine) safety.Quarantine {
+	if len(report.Keys) > MaxQuarantined {
+		report.Keys, report.Truncated = report.Keys[:MaxQuarantined], true
+	}
+	for i, key := range report.Keys {
+		report.Keys[i].Label = text.Printable(key.Label)
+	}
+	return report
 }
 
 // quarantineOf returns the last report of a member, without the keys that have been adopted.
