@@ -47,21 +47,6 @@ func TestAPlanStopsIfItsMemberHasComeToHaveTheLastCopy(t *testing.T) {
 		r.quarantinePayroll()
 		r.prepare("d")
 		p := r.wantPlan("join provision reshare remove backup")
-		must(t, r.as(0).ApprovePlan(t.Context(), p))
-		file, err := p.Encode()
-		must(t, err)
-		approve := func() error {
-			reviewed, err := r.as(1).ReadPlan(t.Context(), file)
-			must(t, err)
-			return r.as(1).ApprovePlan(t.Context(), reviewed)
-		}
-		r.Members[1].Crash()
-		virtualtime.Sleep(15 * time.Second)
-		r.wantStopped(approve(), operator.GuardDevices)
-		r.Members[1].Start()
-		virtualtime.Sleep(15 * time.Second)
-		must(t, approve())
-
 		r.dropSecondCopy()
 		r.wantStopped(r.run(p), operator.GuardDevices)
 		if _, stays := r.Leader().View().Member(r.old.ID()); !stays {

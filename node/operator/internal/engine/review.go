@@ -16,7 +16,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
-	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
@@ -122,12 +121,6 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *Reviewed) error {
 		return cmp.Or(err, p.Refusal)
 	} else if err := p.checkOwnBackup(); err != nil || p.Approved {
 		return err
-	}
-	isStolen := func(m plandoc.Member) bool { return m.Stolen }
-	if !p.AcceptsLoss() && !slices.ContainsFunc(p.Doc.Members, isStolen) {
-		if err := verify.NoLastCopy(p.After); err != nil {
-			return err
-		}
 	}
 	e.cancelInfeasible(ctx, p)
 	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})

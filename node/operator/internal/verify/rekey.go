@@ -130,10 +130,17 @@ func NeedsEscrow(people, which string) error {
 }
 
 // NoKeyLost returns an error if a projection, which may be nil, leaves a key without its last working device,
-// or fails [NoLastCopy].
+// or removes the last copy of a quarantined key.
 func NoKeyLost(after *safety.Projection, member string) error {
-	if after == nil || after.LostKeys() == "" {
-		return NoLastCopy(after)
+	if after == nil {
+		return nil
+	}
+	if after.LostKeys() == "" {
+		if copies := after.LastCopies(); copies != "" {
+			return session.Block(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
+				errors.New("the plan removes members that may have "+copies))
+		}
+		return nil
 	}
 	err := fmt.Errorf("%s has the last working device for %s", member, after.LostKeys())
 	if after.AwaitsRewrap() {
@@ -144,13 +151,4 @@ func NoKeyLost(after *safety.Projection, member string) error {
 		"take a new node whose device can hold those keys (docs/reference/devices.md), or bring "+
 			"back another member that has them; with --accept-loss, nobody can use them until such a device is added",
 		err)
-}
-
-// NoLastCopy returns an error if a projection, which may be nil, removes the last copy of a quarantined key.
-func NoLastCopy(after *safety.Projection) error {
-	if after == nil || after.LastCopies() == "" {
-		return nil
-	}
-	return session.Block(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
-		errors.New("the plan removes members that may have "+after.LastCopies()))
 }
