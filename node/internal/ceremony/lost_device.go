@@ -9,7 +9,8 @@ import (
 
 // refuseLostDevices returns an error if a ceremony would give a DKEK to a device that is recorded as lost, unless its
 // reason declares that record false. The opener calls it, and each holder calls it again before it releases a share:
-// the loss may be recorded after the opening, and the opener may be the stolen node.
+// the loss may be recorded after the opening, and the opener may run a release without this check. A recipient reports
+// its own serial, so this prevents mistakes, but does not stop a compromised member that reports another serial.
 func refuseLostDevices(view *fsm.View, o *fsm.Open) error {
 	lost, reason := safety.LostDevicesIn(view), o.Reason
 	if lost == nil || o.Import != nil && o.Source == (fsm.SharingRef{}) { // such an import releases no shares
