@@ -21,7 +21,7 @@ type NarrowedClient struct {
 	Change string // for people: the new and the previous values, or why the client is removed
 	Later  []byte // the later row
 	// Widens is set if the client may be able to do something that it cannot do in the backup, because it gets other
-	// issuer's keys, or a limit replaces one that is not comparable. Later must then come from a trusted source.
+	// issuer keys, or a limit replaces one that is not comparable. Later must then come from a trusted source.
 	Widens bool
 }
 
@@ -31,7 +31,7 @@ func (v *View) NarrowedClients(later [][]byte) []NarrowedClient {
 }
 
 // WithNarrowedClients returns a copy of the backup in which no client is allowed more than by its row in later. The
-// rows are from [Client.Encode]. A login also gets the issuer's keys of that row. A client is removed if it has no
+// rows are from [Client.Encode]. A login also gets the issuer keys of that row. A client is removed if it has no
 // permission left, or if the backup's command version cannot express the result. Rows that are malformed, or whose
 // client is not in the backup, are skipped. by is the node that restores, for the audit.
 func (b *Backup) WithNarrowedClients(later [][]byte, by dkek.NodeID) (*Backup, []NarrowedClient) {
@@ -69,7 +69,7 @@ func (t *txn) narrowClients(rows [][]byte) (narrowed []NarrowedClient) {
 	return narrowed
 }
 
-// narrowedTo returns a copy of c with the permissions that both c and later have, and with the issuer's keys of later.
+// narrowedTo returns a copy of c with the permissions that both c and later have, and with the issuer keys of later.
 // It returns c itself if that changes nothing. The result is validated like a command's, because later comes from an
 // unsigned file.
 func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
@@ -143,7 +143,7 @@ func stricterLimits(old, later []UseLimit) []UseLimit {
 	return limits
 }
 
-// narrowingChange returns the change that gives l the issuer's keys of later, and the shorter of the two session
+// narrowingChange returns the change that gives l the issuer keys of later, and the shorter of the two session
 // lengths. It returns nil if that changes nothing, or if either binding is nil.
 func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 	if l == nil || later == nil {

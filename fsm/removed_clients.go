@@ -83,10 +83,10 @@ func (t *txn) clearRemovedClient(f dkek.Fingerprint) facts {
 	return fact("revived", "true")
 }
 
-// importRemovedClients fills the table from the audit records when a command raises the version to the first that
-// has it.
+// importRemovedClients fills the table from the audit records when a command raises the version from one that does
+// not have the table.
 func (t *txn) importRemovedClients() {
-	if t.version() == removedClientsSince {
+	if t.before.version() < removedClientsSince {
 		for _, r := range t.before.RemovedClients() {
 			t.recordRemovedClient(r)
 		}

@@ -46,7 +46,7 @@ type RestoreOptions struct {
 	// refuses a plan that accepts a smaller loss.
 	Known uint64
 	// ClientsBack names clients of the backup whose later removal or narrowing is undone. Of the others, none gets
-	// permissions or issuer's keys back that this node knows to be revoked, and those that it knows to be
+	// permissions or issuer keys back that this node knows to be revoked, and those that it knows to be
 	// removed stay removed.
 	ClientsBack []string
 }
@@ -122,7 +122,7 @@ type RecoveryPlan struct {
 	// stay removed. The statement has the digest of the state without them.
 	RemovedClients []string `json:"removed_clients,omitempty"`
 	// NarrowedClients, in a plan to restore, has the last known rows of the clients that lost permissions or got other
-	// issuer's keys after the backup, each from fsm.Client.Encode. The statement has the digest of the narrowed state.
+	// issuer keys after the backup, each from fsm.Client.Encode. The statement has the digest of the narrowed state.
 	NarrowedClients [][]byte `json:"narrowed_clients,omitempty"`
 }
 

@@ -13,7 +13,7 @@ import (
 // its own serial, so this prevents mistakes, but does not stop a compromised member that reports another serial.
 func refuseLostDevices(view *fsm.View, o *fsm.Open) error {
 	lost, reason := safety.LostDevicesIn(view), o.Reason
-	if lost == nil || o.Import != nil && o.Source == (fsm.SharingRef{}) { // such an import releases no shares
+	if lost == nil || (o.Import != nil && o.Source == (fsm.SharingRef{})) { // such an import releases no shares
 		return nil
 	}
 	if o.Cites != nil {

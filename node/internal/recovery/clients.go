@@ -41,7 +41,7 @@ func readClientChanges(n *local.Node, view *fsm.View) (changes clientChanges) {
 			changes.rows = append(changes.rows, row)
 		} else if lastLogin != "" && lastLogin != c.Login.Fingerprint().String() {
 			changes.warnings = append(changes.warnings, fmt.Sprintf("WARNING: login %s was changed since, and gets "+
-				"its former issuer's keys and session length back. To change it again afterwards: "+
+				"its former issuer keys and session length back. To change it again afterwards: "+
 				"nodectl client set %[1]s, with the flags of that change", c.Name))
 		}
 	}
@@ -91,7 +91,7 @@ func revivedNote(c *fsm.Client) string {
 }
 
 func widenedNote(c fsm.NarrowedClient) string {
-	return fmt.Sprintf("WARNING: client %s was changed, and gets its previous permissions or issuer's keys back with "+
+	return fmt.Sprintf("WARNING: client %s was changed, and gets its previous permissions or issuer keys back with "+
 		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s", c.Name, c.Change)
 }
 
@@ -119,20 +119,20 @@ func (p *Plan) withClients(b *fsm.Backup, by dkek.NodeID) (*fsm.Backup, []string
 	b, narrowed := b.WithNarrowedClients(p.NarrowedClients, by)
 	for _, c := range narrowed {
 		notes = append(notes, fmt.Sprintf("client %s was changed after the backup, and does not get its previous "+
-			"permissions or issuer's keys back: %s", c.Name, c.Change))
+			"permissions or issuer keys back: %s", c.Name, c.Change))
 	}
 	return b, notes
 }
 
-// checkWidenedClients refuses a plan that gives a client issuer's keys or limits which are neither within those of the
+// checkWidenedClients refuses a plan that gives a client issuer keys or limits which are neither within those of the
 // backup nor recorded by this node. The signers see only unverified notes about the plan's rows, so without this check
-// the node that made the plan could add an issuer's key of its own.
+// the node that made the plan could add an issuer key of its own.
 func (p *Plan) checkWidenedClients(n *local.Node, b *fsm.Backup, by dkek.NodeID) error {
 	recorded := readClientChanges(n, b.Machine.State()).rows
 	b, _ = p.withoutClients(b, by)
 	for _, c := range b.Machine.State().NarrowedClients(p.NarrowedClients) {
 		if c.Widens && !slices.ContainsFunc(recorded, func(row []byte) bool { return bytes.Equal(row, c.Later) }) {
-			return fmt.Errorf("the plan gives client %s issuer's keys or limits that this node has not recorded (%s). "+
+			return fmt.Errorf("the plan gives client %s issuer keys or limits that this node has not recorded (%s). "+
 				"If the operators made that change, copy the file %s from the data directory of the node that made "+
 				"the plan to this node's. Otherwise make a new plan at another node",
 				c.Name, c.Change, knownClientsFile)
@@ -141,8 +141,8 @@ func (p *Plan) checkWidenedClients(n *local.Node, b *fsm.Backup, by dkek.NodeID)
 	return nil
 }
 
-// revivedClients warns of the removed clients, permissions and issuer's keys that come back if the cluster goes on with
-// a state.
+// revivedClients warns of the removed clients, permissions and issuer keys that come back if the cluster continues
+// with a state.
 func revivedClients(n *local.Node, view *fsm.View) []string {
 	changes := readClientChanges(n, view)
 	notes := changes.warnings

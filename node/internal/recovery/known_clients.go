@@ -59,7 +59,7 @@ func (k *knownClients) rowAfter(v *fsm.View, c *fsm.Client) knownRow {
 }
 
 // newerRow returns a client's row if it is known to be newer than a state, and otherwise nil. A row of a later
-// incarnation need not be newer: a restore may have taken it from an older backup, with issuer's keys that were stolen.
+// incarnation need not be newer: a restore may have taken it from an older backup, with issuer keys that were stolen.
 func (k *knownClients) newerRow(v *fsm.View, c *fsm.Client) []byte {
 	row := k.Rows[c.Fingerprint.String()]
 	if k.laterThan(v) && (k.Incarnation == v.Incarnation() || row.Changed > v.Index()) {

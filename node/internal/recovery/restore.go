@@ -160,7 +160,7 @@ func tokenNotes(view *fsm.View, now int64) (notes []string) {
 	}
 	slices.Sort(notes)
 	return slices.Insert(notes, 0, "the following tokens and logins work afterwards: if one was removed, given an "+
-		"earlier end or given other issuer's keys since, and this plan does not keep that, repeat it with "+
+		"earlier end or given other issuer keys since, and this plan does not keep that, repeat it with "+
 		"nodectl client remove or client set")
 }
 
