@@ -6,6 +6,20 @@ import (
 	"time"
 )
 
+func TestAFencedNodeDeletesNoOldFiles(t *testing.T) {
+	state := plainRecords(6000, 4500)
+	files := filed(t, state)
+	files.Keep = time.Hour
+	before, _ := files.Node.Files().List(auditFolder)
+	if err := files.Node.Fence(); err != nil {
+		t.Fatal(err)
+	}
+	err := files.expire(state, time.UnixMilli(state.records[5999].Time).Add(2*files.Keep))
+	if after, _ := files.Node.Files().List(auditFolder); err != nil || len(after) == 0 || !slices.Equal(after, before) {
+		t.Errorf("of %v, %v are left: %v", before, after, err)
+	}
+}
+
 func TestOldFilesAreDeleted(t *testing.T) {
 	state := plainRecords(6000, 4500)
 	at := func(seq int) time.Time { return time.UnixMilli(state.records[seq-1].Time) }
