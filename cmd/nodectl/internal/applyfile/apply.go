@@ -119,6 +119,10 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		result.Warnings = append(result.Warnings, "the keys, tokens or logins of these clients were removed earlier, "+
 			"and this file makes them work again: "+firstNames(revived))
 	}
+	if names := d.inheritedTokens(); len(names) > 0 {
+		result.Warnings = append(result.Warnings, "the rebuild did not restore the tokens of these clients, and this "+
+			"file makes them work again; check that they were not revoked in the previous cluster: "+firstNames(names))
+	}
 	if d.mayTakeNames {
 		result.Warnings = append(result.Warnings, "the DKEK was imported, and the cluster has generated no key yet. "+
 			"No key can be imported under the name of one that is created now: if a backup has these keys, "+

@@ -106,8 +106,9 @@ func TestARebuildGoesOnAfterApply(t *testing.T) {
 
 func TestTokensOfOtherClustersAreNamed(t *testing.T) {
 	id := func(b byte) string { return dkek.ClusterID{b}.String() }
-	for want, ids := range map[string][]string{ // changes, foreign and doubtful tokens
-		"2 [] []": {id(1), id(2)}, "0 [web] []": {id(3)}, "2 [] [web]": {id(3), id(2)},
+	for want, ids := range map[string][]string{ // changes; foreign, doubtful and inherited tokens
+		"2 [] [] []": {id(1), id(2)}, "0 [web] [] []": {id(3)}, "2 [] [web] [web]": {id(3), id(2)},
+		"2 [] [] [web]": {id(2)},
 	} {
 		web := api.Client{Name: "web", Fingerprint: fingerprintOf("old"), Role: api.User, Auth: api.AuthToken,
 			Prefixes: []string{"k"}, Verbs: api.Verbs()}
@@ -120,7 +121,7 @@ func TestTokensOfOtherClustersAreNamed(t *testing.T) {
 		if err == nil {
 			err = d.compute()
 		}
-		if got := fmt.Sprint(len(d.changes), d.foreignTokens, d.doubtfulTokens); got != want || err != nil {
+		if got := fmt.Sprint(len(d.changes), d.foreignTokens, d.doubtfulTokens, d.inheritedTokens()); got != want || err != nil {
 			t.Errorf("got %s, want %s: %v", got, want, err)
 		}
 	}

@@ -41,6 +41,20 @@ func (d *diff) markRevivals(removed map[string]bool) (names []string) {
 	return names
 }
 
+// inheritedTokens returns the names of the new clients whose tokens were exported before a rebuild of this cluster. The
+// rebuild would have restored such a token unless it was removed, left out, or newer than the backup.
+func (d *diff) inheritedTokens() (names []string) {
+	isRebuiltFrom := func(id string) bool { return slices.Contains(d.status.RebuiltFrom, id) }
+	for _, c := range d.file.Clients {
+		predatesRebuild := slices.ContainsFunc(c.Clusters, isRebuiltFrom) &&
+			!slices.Contains(c.Clusters, d.status.Cluster.ID)
+		if predatesRebuild && d.oldClients[c.Fingerprint].Name == "" {
+			names = append(names, c.Name)
+		}
+	}
+	return names
+}
+
 // checkRevivals refuses the changes if they revive a token whose client --revive-token does not name.
 func (x *applyCommand) checkRevivals(d *diff) error {
 	var names []string
