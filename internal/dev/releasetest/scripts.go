@@ -41,14 +41,16 @@ var settings = map[string]Setting{
 	"testdata/pkcs11":         SoftHSM,
 	"testdata/pcsc":           PCSC,
 
-	"e2e/testdata/apply":        OwnTest,
-	"e2e/testdata/import_ca":    OwnTest,
-	"e2e/testdata/key_set":      OwnTest,
-	"e2e/testdata/names":        OwnTest,
-	"e2e/testdata/renew":        OwnTest,
-	"e2e/testdata/repeat":       OwnTest,
-	"e2e/testdata/tokens":       OwnTest,
-	"internal/nodecmd/testdata": OwnTest,
+	"e2e/testdata/apply":         OwnTest,
+	"e2e/testdata/import_ca":     OwnTest,
+	"e2e/testdata/key_set":       OwnTest,
+	"e2e/testdata/login_change":  OwnTest,
+	"e2e/testdata/login_options": OwnTest,
+	"e2e/testdata/names":         OwnTest,
+	"e2e/testdata/renew":         OwnTest,
+	"e2e/testdata/repeat":        OwnTest,
+	"e2e/testdata/tokens":        OwnTest,
+	"internal/nodecmd/testdata":  OwnTest,
 }
 
 const (
