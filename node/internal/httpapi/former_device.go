@@ -3,6 +3,7 @@ package httpapi
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -10,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/recovery"
 )
 
 func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ack, error) {
@@ -55,7 +57,7 @@ func formerDevices(view *fsm.View) (all []api.FormerDevice) {
 }
 
 // formerWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
-func formerWarnings(w *warnings, view *fsm.View) {
+func (s *Server) formerWarnings(w *warnings, view *fsm.View) {
 	for d := range view.FormerDevices() {
 		which, heals := "the DKEK", "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
 		e := d.Exposure(view)
@@ -80,15 +82,28 @@ func formerWarnings(w *warnings, view *fsm.View) {
 		if d.Serial == "" {
 			what = "a device that the list had no room for"
 			w.add(api.TopicFormerDevice, d.Open > 0, "%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
-				words.Count(int(d.Open), "more device"), hints.Retire(hints.Unlisted))
+				words.Count(int(d.Open), "more device"), s.wipeAdvice(d))
 		} else if d.Kept != "" {
 			wrapsKeys := !e.Replaced || (view.IsFormer(e.KCV) && view.RewrapDue())
 			w.add(api.TopicFormerDevice, wrapsKeys, "%s is kept (%s) and still has %s: store it as safely as the "+
 				"share files until a rekey has replaced that DKEK (docs/tasks/rekey.md)", what, d.Kept, which)
 		} else if !lost { // a lost device leaves once more with the restore of a backup in which a member has it
-			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", what, which,
-				hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies))
+			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", what, which, s.wipeAdvice(d))
 		}
 		w.add(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s", what, which, e.KCV, d.Lost, heals)
 	}
+}
+
+// wipeAdvice returns what to do about a former device. It does not advise a wipe if the device may belong to a second
+// cluster that runs, because the device may then have the only copy of an acknowledged key.
+func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
+	unlisted := d.Serial == "" // the row counts devices of any member
+	mayHaveDevice := func(m recovery.RunningMember) bool { return unlisted || m.ID == d.Node }
+	if s.node.Fenced() != nil || slices.ContainsFunc(s.parts.Fencer.Running(), mayHaveDevice) {
+		return "first rescue the keys that only one of the two clusters has; until then, " + hintSecondCluster
+	}
+	if unlisted {
+		return hints.Retire(hints.Unlisted)
+	}
+	return hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
 }

@@ -131,7 +131,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	files := facts.FilesWarning()
 	w.add(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
-	formerWarnings(&w, view)
+	s.formerWarnings(&w, view)
 	ruleWarnings(&w, view, cluster.Operators, view.Now(s.node.Now()))
 	clientEndWarnings(&w, view, s.node.Now())
 	absentClientWarnings(&w, view)

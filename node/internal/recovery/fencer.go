@@ -34,6 +34,7 @@ type notice struct {
 
 // RunningMember is a member that was declared lost, but has proved its key at its last address.
 type RunningMember struct {
+	ID         dkek.NodeID
 	Name, Addr string
 	Err        error // why the member has not confirmed that it is fenced; nil if it has
 }
@@ -132,7 +133,7 @@ func (f *Fencer) deliver(ctx context.Context, view *fsm.View, q notice) []Runnin
 		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.PlainAddress(m.Addr)}
 		calls.Go(func() {
 			err := local.CallBy(ctx, f.node.Server().Peers().CallRemoved, peer, MethodNotice, q, &local.Empty{})
-			results[i] = RunningMember{Name: m.Name, Addr: peer.Addr, Err: err}
+			results[i] = RunningMember{ID: m.ID, Name: m.Name, Addr: peer.Addr, Err: err}
 		})
 	}
 	calls.Wait()

@@ -165,6 +165,31 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 	})
 }
 
+func TestNeitherClusterAdvisesWipingWhileBothRun(t *testing.T) {
+	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
+		recovered, lost := c.Members[0], c.Members[1:]
+		wantAdvice := func(m *nodetest.Member, wipe, rescue int) {
+			t.Helper()
+			_, warnings := clustertest.StatusOn(c, m, api.TopicFormerDevice)
+			if strings.Count(warnings, "wipe or destroy") != wipe || strings.Count(warnings, "rescue") != rescue {
+				t.Errorf("%s: want %d devices to wipe and %d to rescue, got: %s", m.Name, wipe, rescue, warnings)
+			}
+		}
+		split(t, c, 1)
+		clustertest.Ask(c, lost[0], api.MemberRemove, api.MemberRemoveRequest{Node: recovered.Name}, nil)
+		virtualtime.Sleep(15 * time.Second)
+		wantAdvice(lost[0], 1, 0)
+		clustertest.Must(t, clustertest.LocalOf(lost[0].Node).Fence())
+		wantAdvice(lost[0], 0, 1)
+
+		heal(c)
+		wantAdvice(recovered, 0, 2)
+		lost[1].Crash()
+		virtualtime.Sleep(30 * time.Second)
+		wantAdvice(recovered, 1, 1)
+	})
+}
+
 // The other lost members do not know the call, like members of 0.5.0, and go on with their majority.
 func TestAFencedMemberErasesAndServesNothingForTheOthers(t *testing.T) {
 	runWithKey(t, 5, func(t *testing.T, c *nodetest.Cluster) {
