@@ -32,7 +32,7 @@ type Device struct {
 	Restored *Restored `json:"restored,omitempty"`
 	// Weakness says why it protects less than it could; empty where it does not.
 	Weakness string `json:"weakness,omitempty"`
-	// OnlyCopies names the objects that exist only in this device, as its node last reported. It is a text for
+	// OnlyCopies names the objects of which the cluster had no copy when the node last reported. It is a text for
 	// people, and is recorded from command version 13.
 	OnlyCopies string `json:"only_copies,omitempty" cbor:"-"` // members refuse unknown fields
 	// Combines is true where the device itself puts the DKEK together; otherwise its host

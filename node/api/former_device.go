@@ -26,7 +26,7 @@ type FormerDevice struct {
 	Lost string `json:"lost,omitempty"`
 	// Kept is the reason with which an operator recorded that its owner keeps it. It still has the DKEK, so Open is 1.
 	Kept string `json:"kept,omitempty"`
-	// OnlyCopies names the objects that existed only in this device, as its node last reported. It is a text for
+	// OnlyCopies names the objects of which the cluster had no copy when the node last reported. It is a text for
 	// people, and is recorded from command version 13.
 	OnlyCopies string `json:"only_copies,omitempty"`
 }

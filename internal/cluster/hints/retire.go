@@ -32,14 +32,14 @@ func RetireOrKeep(kind, serial, onlyCopies string) string {
 // and nothing is reported below command version 13.
 func BeforeWiping(kind, onlyCopies string) (caution string) {
 	if onlyCopies != "" {
-		caution = "it has the only known copy of " + onlyCopies + "; "
+		caution = "when its node last reported, it held " + onlyCopies + ", of which the cluster had no copy; "
 	}
 	if !devicekind.Named(kind).Software {
 		return caution + "save the keys, certificates and data that you need from it (nodectl device objects), " +
 			"and only then "
 	}
 	if caution != "" {
-		caution += "if you do not need that, "
+		caution += "check that each is saved or not needed, and only then "
 	}
 	return caution
 }

@@ -143,7 +143,8 @@ func (o *changeOptions) advice(d api.DKEK) (next []string) {
 	if d.Rekey != nil && o.Retire {
 		caution := "keys that were wrapped outside the cluster, as with sc-hsm-tool, may need the old files"
 		if onlyCopies != nil {
-			caution += ", and the cluster has no copy of " + strings.Join(onlyCopies, "; ")
+			caution += ", and when the nodes last reported, the cluster had no copy of " +
+				strings.Join(onlyCopies, "; ")
 		}
 		next = append(next, "take the new backup off site", caution+": keep the files if you need such a key",
 			"then destroy the escrow and share files of the DKEK "+d.Rekey.FormerKCV+", which still open old backups")
