@@ -128,6 +128,7 @@ func TestTheApproverOfAnErasureSeesTheObjects(t *testing.T) {
 		wantReview(err, `rsa-1024 "weak", of which the cluster has no copy`)
 
 		_, _, err = alice.WipeDevice(t.Context(), s.nodes[0].Name)
+		wantReview(err, `quarantined objects.*rsa-1024 "weak"`)
 		wantReview(err, `objects of other programs.*ecdsa-p256 "Root CA", ecdsa-p256 "tls"`)
 	})
 }

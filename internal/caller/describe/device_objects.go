@@ -27,6 +27,15 @@ func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
 	return "an object that the node does not list now"
 }
 
+// Quarantined names the quarantined objects in a device, or returns "" if there are none.
+func Quarantined(d api.DeviceDetails) string {
+	names := hints.NameObjects(d.Aside, fsm.MaxOnlyCopies)
+	if d.MoreAside > 0 {
+		names += fmt.Sprintf(" (%d in all)", len(d.Aside)+d.MoreAside)
+	}
+	return names
+}
+
 // OthersCopies names the copies of the cluster's keys that other programs have in a device, and their certificates if
 // the cluster has renewed them. It returns "" if there are none. An erasure loses no key with them, but it loses the
 // labels and IDs by which those programs find the keys.

@@ -108,8 +108,14 @@ func (x *explainer) explainErasedObjects(ctx context.Context) {
 		x.unverified("objects", "unknown: the node does not report the content of this device now")
 	case p.Act == fsm.ActDelete:
 		x.unverified("object", describe.ObjectInSlot(d, p.Slot)+" (as the node reports)")
-	case len(d.Copies) > 0:
-		x.unverified("objects of other programs", describe.OthersCopies(d)+" (as the node reports)")
+	default:
+		if len(d.Aside) > 0 {
+			x.unverified("quarantined objects", describe.Quarantined(d)+" (as the node reports); "+
+				"the node refuses the wipe while the cluster has no copy of them")
+		}
+		if len(d.Copies) > 0 {
+			x.unverified("objects of other programs", describe.OthersCopies(d)+" (as the node reports)")
+		}
 	}
 }
 

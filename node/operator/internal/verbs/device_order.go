@@ -37,6 +37,10 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 		what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
 			"objects that other programs made are erased too, and do not come back") + ": " + describe.OthersCopies(d)
 	}
+	if len(d.Aside) > 0 {
+		what += "; the node refuses the wipe while the cluster has no copy of these quarantined objects: " +
+			describe.Quarantined(d) + " (see nodectl device quarantine --node " + d.Name + ")"
+	}
 	v.warnOfLowered(ctx, (*safety.Projection).Wipe, d.Node)
 	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, what); err != nil {
 		return d, ack, err
