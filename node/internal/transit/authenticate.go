@@ -68,7 +68,8 @@ func (p *Port) usableState(r *http.Request) (*fsm.View, error) {
 		return nil, &api.Error{Code: api.CodeSealed, Message: "this node is sealed or starting", Hint: errBusy.Hint}
 	}
 	if err := p.Node.Fenced(); err != nil {
-		return nil, &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error()), Hint: errBusy.Hint}
+		return nil, &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error()),
+			Hint: "use the nodes of the recovered cluster"}
 	}
 	if p.Node.IsMember() && p.Node.Err() == nil {
 		if view, _, err := p.Node.Fresh(r.Context()); err == nil {
