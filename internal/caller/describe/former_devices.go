@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -15,11 +16,22 @@ func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts
 	status, _ := c.DKEKStatus(ctx) // the cluster's status has the same warning
 	for _, d := range status.FormerDevices {
 		if d.Open != 0 && d.Kept == "" && d.Node == m.ID {
+			advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
+			if SecondClusterRuns(ctx, c) {
+				advice = hints.RescueFirst
+			}
 			texts = append(texts, fmt.Sprintf("device %s %s, which %s had, still has the DKEK: %s",
-				d.Kind, d.Serial, d.Name, hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)))
+				d.Kind, d.Serial, d.Name, advice))
 		}
 	}
 	return texts
+}
+
+// SecondClusterRuns reports whether the status warns that members which a recovery declared lost still run. Their
+// devices may then have the only copy of a key. It returns false if the status cannot be read.
+func SecondClusterRuns(ctx context.Context, c *client.Client) bool {
+	status, _ := c.ClusterStatus(ctx)
+	return slices.Contains(status.Topics, api.TopicSecondCluster)
 }
 
 // DevicesOfRemoved is FormerDevices for a removed member. The cluster lists no device below command version 8, or

@@ -12,6 +12,12 @@ import (
 // Unlisted is how nodectl device retire names the former devices that are only counted.
 const Unlisted = "unlisted"
 
+// SecondCluster is the advice while members that a recovery declared lost still run.
+const SecondCluster = `wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`
+
+// RescueFirst replaces the advice to wipe a device that may belong to such a second cluster.
+const RescueFirst = "first rescue the keys that only one of the two clusters has; until then, " + SecondCluster
+
 // Retire says what to do about a device that left with the DKEK. device is its serial, or its node's name.
 func Retire(device string) string {
 	return "wipe or destroy it, then run nodectl device retire " + device + " --wiped --reason TEXT; if somebody else may have it, use --lost"

@@ -45,7 +45,7 @@ func meanings() []meaning {
 			"repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
 		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
 		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
-		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hintSecondCluster},
+		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Of(api.CodeSealed)},
 		{local.ErrNoCluster, api.CodeWrongState, "nodectl cluster init or cluster join, over the node's socket"},

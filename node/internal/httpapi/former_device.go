@@ -100,7 +100,7 @@ func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 	unlisted := d.Serial == "" // the row counts devices of any member
 	mayHaveDevice := func(m recovery.RunningMember) bool { return unlisted || m.ID == d.Node }
 	if s.node.Fenced() != nil || slices.ContainsFunc(s.parts.Fencer.Running(), mayHaveDevice) {
-		return "first rescue the keys that only one of the two clusters has; until then, " + hintSecondCluster
+		return hints.RescueFirst
 	}
 	if unlisted {
 		return hints.Retire(hints.Unlisted)

@@ -1,27 +1,26 @@
 package httpapi
 
 import (
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
-
-const hintSecondCluster = `wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`
 
 // secondClusterWarnings warns if this node is fenced, and of each member that was declared lost but still runs.
 func (s *Server) secondClusterWarnings(w *warnings) {
 	const topic = api.TopicSecondCluster
 	if s.node.Fenced() != nil {
 		w.addCause(topic, api.CauseFenced, "%s. It may have keys that are missing there: %s",
-			api.Plain(local.ErrFenced.Error()), hintSecondCluster)
+			api.Plain(local.ErrFenced.Error()), hints.SecondCluster)
 	}
 	for _, lost := range s.parts.Fencer.Running() {
 		if lost.Err != nil {
 			w.addCause(topic, api.CauseNotFenced, "%s was declared lost, but runs at %s and has not confirmed "+
 				"that it is fenced (%.300s). It may serve keys to revoked clients: %s",
-				lost.Name, lost.Addr, api.Plain(lost.Err.Error()), hintSecondCluster)
+				lost.Name, lost.Addr, api.Plain(lost.Err.Error()), hints.SecondCluster)
 			continue
 		}
 		w.addCause(topic, "", "%s was declared lost, but runs at %s. It reports that it is fenced, "+
-			"and may have keys that are missing here: %s", lost.Name, lost.Addr, hintSecondCluster)
+			"and may have keys that are missing here: %s", lost.Name, lost.Addr, hints.SecondCluster)
 	}
 }

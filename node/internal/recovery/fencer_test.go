@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -184,6 +185,12 @@ func TestNeitherClusterAdvisesWipingWhileBothRun(t *testing.T) {
 
 		heal(c)
 		wantAdvice(recovered, 0, 2)
+		operator := clustertest.Dial(c, c.Operators[0], recovered)
+		defer operator.Close()
+		texts := describe.FormerDevices(t.Context(), operator, api.Endpoint{ID: lost[0].ID().String()})
+		if len(texts) != 1 || !strings.Contains(texts[0], "rescue") || strings.Contains(texts[0], "wipe or destroy") {
+			t.Errorf("the advice after a replacement: %q", texts)
+		}
 		lost[1].Crash()
 		virtualtime.Sleep(30 * time.Second)
 		wantAdvice(recovered, 1, 1)

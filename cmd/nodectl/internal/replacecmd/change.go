@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -105,7 +106,8 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	if err != nil {
 		return cli.Hint(repeatHint, err)
 	}
-	r := changeResult{Review: plancmd.ReviewOf(p), KCV: d.KCV, Next: o.advice(d)}
+	secondCluster := describe.SecondClusterRuns(ctx, s.Client)
+	r := changeResult{Review: plancmd.ReviewOf(p), KCV: d.KCV, Next: o.advice(d, secondCluster)}
 	if o.Rekey {
 		r.Sharing = escrowSharing(ctx, s, d)
 	}
@@ -120,13 +122,17 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	})
 }
 
-func (o *changeOptions) advice(d api.DKEK) (next []string) {
+func (o *changeOptions) advice(d api.DKEK, secondCluster bool) (next []string) {
 	var onlyCopies []string
 	for _, f := range d.FormerDevices {
 		if f.OnlyCopies != "" {
 			onlyCopies = append(onlyCopies, f.OnlyCopies+" in device "+f.Serial)
 		}
 		if f.Open == 0 || f.Name == "" || f.Kept != "" {
+			continue
+		}
+		if secondCluster {
+			next = append(next, "the former device of "+f.Name+" still has the keys: "+hints.RescueFirst)
 			continue
 		}
 		if hints.BeforeWiping(f.Kind, f.OnlyCopies) != "" {

@@ -11,12 +11,17 @@ import (
 func TestTheAdviceNamesOnlyCopies(t *testing.T) {
 	card := api.FormerDevice{Kind: "smartcard-hsm", Serial: "S", Name: "node-a", Open: 1, OnlyCopies: `rsa-1024 "Old VPN"`}
 	var o changeOptions
+	var secondCluster bool
 	advice := func() string {
 		d := api.DKEK{FormerDevices: []api.FormerDevice{card}, Rekey: &api.Rekey{FormerKCV: "01"}}
-		return strings.Join(o.advice(d), "\n")
+		return strings.Join(o.advice(d, secondCluster), "\n")
 	}
 	if got := advice(); !regexp.MustCompile(`rsa-1024 "Old VPN".*wipe or destroy.*--kept`).MatchString(got) {
 		t.Errorf("about a removed card: %s", got)
+	}
+	secondCluster = true
+	if got := advice(); !strings.Contains(got, "rescue") || strings.Contains(got, "wipe or destroy") {
+		t.Errorf("while a second cluster runs: %s", got)
 	}
 	card.Kept = "in the safe"
 	if got := advice(); got != "" {
