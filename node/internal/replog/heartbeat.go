@@ -155,8 +155,10 @@ func (g *heartbeatGuard) follows(term uint64) bool {
 func impliedHeartbeat(rpc raft.RPC) *raft.AppendEntriesRequest {
 	switch request := rpc.Command.(type) {
 	case *raft.AppendEntriesRequest:
+		//lint:ignore SA1019 Raft reads Leader if the sender is too old to set RPCHeader.Addr
 		return &raft.AppendEntriesRequest{RPCHeader: request.RPCHeader, Term: request.Term, Leader: request.Leader}
 	case *raft.InstallSnapshotRequest:
+		//lint:ignore SA1019 Raft reads Leader if the sender is too old to set RPCHeader.Addr
 		return &raft.AppendEntriesRequest{RPCHeader: request.RPCHeader, Term: request.Term, Leader: request.Leader}
 	}
 	return nil
