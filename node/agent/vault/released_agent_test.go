@@ -23,6 +23,8 @@ type Released struct {
 	Sockets   string
 	Create    func(name string, of keytype.Type)
 	Differs   func(topic, change, example string)
+	// AcceptsCapitals is set for a release whose key names may have capitals.
+	AcceptsCapitals bool
 }
 
 func (released Released) Compare(t *testing.T, keyTypes []keytype.Type) {
@@ -78,12 +80,16 @@ func (c *comparison) pathsOfKey(t keytype.Type) {
 	}
 }
 
-// An older agent lists a key with capitals, and refuses to use it. It never takes another key for it.
+// An agent before 0.5.0 lists a key with capitals, and refuses to use it. No agent takes another key for it.
 func (c *comparison) keyWithCapitals(t *testing.T) {
 	for _, name := range []string{"x509-CA-A", "plain"} {
 		c.new.send(call{method: writes, path: "spire/keys/" + name})
 	}
-	for a, usable := range map[comparedAgent][]string{c.old: {"plain"}, c.new: {"plain", "x509-CA-A"}} {
+	usableByOld := []string{"plain"}
+	if c.AcceptsCapitals {
+		usableByOld = append(usableByOld, "x509-CA-A")
+	}
+	for a, usable := range map[comparedAgent][]string{c.old: usableByOld, c.new: {"plain", "x509-CA-A"}} {
 		if got := fmt.Sprint(a.send(call{method: lists, path: "spire/keys"}).result()["keys"]); got != "[plain x509-CA-A]" {
 			t.Errorf("%s lists %s", a.url, got)
 		}

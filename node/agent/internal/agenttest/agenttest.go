@@ -25,6 +25,7 @@ import (
 
 // Released is a running agent of a release, with its cluster.
 type Released struct {
+	Release   releasetest.Release
 	Sockets   string          // the folder with the agent's sockets
 	Cluster   string          // the cluster's ID
 	Custodian agent.Custodian // the agent's client in this build, with all rights
@@ -39,7 +40,7 @@ func Each(t *testing.T, subject string, test func(*testing.T, *Released, Tally))
 			return
 		}
 		tally := Tally{}
-		test(t, start(t, release.Nodectl(t)), tally)
+		test(t, start(t, release), tally)
 		tally.check(release.Differences(t, subject))
 	})
 }
@@ -74,11 +75,12 @@ func Must(t testing.TB, err error) {
 	}
 }
 
-func start(t *testing.T, nodectl string) *Released {
+func start(t *testing.T, release releasetest.Release) *Released {
+	nodectl := release.Nodectl(t)
 	home, err := os.MkdirTemp("", "agent") // the path of t.TempDir can be too long for a socket
 	Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(home) })
-	r := &Released{Sockets: filepath.Join(home, "sockets"), t: t}
+	r := &Released{Release: release, Sockets: filepath.Join(home, "sockets"), t: t}
 	r.startCluster(home)
 
 	process := exec.CommandContext(t.Context(), nodectl, "--cluster", "cluster.json", "--key", "app.pem", "agent", "--dir", r.Sockets)
