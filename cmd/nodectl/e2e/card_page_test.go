@@ -112,6 +112,9 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	alice.run("nodectl key import four 4.key")
 	wants(alice.run("nodectl key import five 5.key"), "warning: the attestation")
 
+	wants(alice.run(page.next("device quarantine")), "rsa-1024.*old")
+	saveOldKey := renamed(page.next("--wrap-key"), "8", "3")
+
 	alice.start(page.next("key export-all")).approvedBy(bob, page.next("approve ID"))
 	wants(alice.run(page.find("key export-all")), "nothing to do")
 	alice.plugCard()
@@ -120,4 +123,5 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	wants(alice.run(cardTool+"--list-objects"), "CN=owner-01", "CN=owner-04", "web/tls@1", "five@1")
 	alice.run(signInCard + "$(openssl pkey -pubin -in 01.pub -outform DER | sha256sum | cut -c 1-40)" + verifyAsOwner)
 	a.run("systemctl stop keycustodian\n" + signInCard + "01" + verifyAsOwner)
+	a.run(saveOldKey + "\ntest -s old-vpn.wrapped")
 }
