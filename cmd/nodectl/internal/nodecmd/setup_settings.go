@@ -96,6 +96,9 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 	var names []string
 	var valueIgnored bool
 	for _, setting := range s.cfg.Settings() {
+		if setting.Name == "socket" {
+			continue // the node has responded on it, although its own container may use another path
+		}
 		if running[setting.Name] == configured[setting.Name] || s.defaulted[setting.Name] {
 			continue
 		}
