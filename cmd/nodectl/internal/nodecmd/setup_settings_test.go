@@ -94,6 +94,12 @@ func TestEverySettingIsComparedWithTheRunningNode(t *testing.T) {
 			t.Fatal(err)
 		}
 		status := api.Status{Node: api.NodeStatus{SettingDigests: started.Digests()}}
+		if setting.Name == "socket" { // another container reaches the same socket by another path
+			if err := s.checkRunningSettings(status); err != nil || messages.Len() > 0 {
+				t.Errorf("another path of the socket: %v, and the messages are %q", err, &messages)
+			}
+			continue
+		}
 		if err := s.checkRunningSettings(status); err == nil || !strings.HasSuffix(err.Error(), ": "+setting.Name) {
 			t.Errorf("%s, at a waiting node: %v", setting.Name, err)
 		}
