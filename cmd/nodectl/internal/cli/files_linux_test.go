@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
@@ -57,6 +58,18 @@ func TestAnOperatorWithALinkedClusterFileGetsAPrivateCopy(t *testing.T) {
 		t.Errorf("no warning in %q", &messages)
 	}
 	if got := memberstest.Names(f.session("operator").Trust().NewMembers()); got != "x y" {
+		t.Errorf("the members that are not accepted are %q", got)
+	}
+}
+
+func TestAPrivateCopyAcceptsNoFurtherMembers(t *testing.T) {
+	f := newSharedFile(t)
+	memberstest.Agree(4, f.a, f.b, f.c, f.x)
+	f.command("operator", "a b c x")
+	f.linkIntoUnwritableDirectory()
+	_, err := clusterfile.Detach(f.path)
+	f.must(err)
+	if got := memberstest.Names(f.session("operator").Trust().NewMembers()); got != "x" {
 		t.Errorf("the members that are not accepted are %q", got)
 	}
 }
