@@ -22,9 +22,9 @@ func TestTheManualListsRolesPermissionsAndKeyTypes(t *testing.T) {
 			t.Errorf("%s has no table row for %s", page, name)
 		}
 	}
-	roles := regexp.MustCompile(`(?m)^\tRole\w+ +Role = "(.+?)"`).FindAllStringSubmatch(read("fsm/clients.go"), -1)
+	roles := regexp.MustCompile(`(?m)^\tRole\w+ +Role = "(.+?)"`).FindAllStringSubmatch(read("fsm/client.go"), -1)
 	if len(roles) == 0 {
-		t.Fatal("fsm/clients.go declares no roles")
+		t.Fatal("fsm/client.go declares no roles")
 	}
 	for _, role := range roles {
 		wantRow("docs/tasks/clients.md", role[1])

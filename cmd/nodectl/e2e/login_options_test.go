@@ -35,7 +35,7 @@ func TestReleasedApproverSignsNoClaimPattern(t *testing.T) {
 	testtier.Programs(t, "git")
 	t.Parallel()
 	releasetest.Each(t, func(t *testing.T, r releasetest.Release) {
-		if !r.Has(t, "fsm/client_auth.go") || r.Has(t, "fsm/login_patterns.go") {
+		if !r.Has(t, "fsm/client_auth.go") || r.Has(t, "fsm/login_patterns.go", "fsm/client_login_patterns.go") {
 			return
 		}
 		old := r.Nodectl(t)

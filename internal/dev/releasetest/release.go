@@ -76,11 +76,16 @@ func checkout(t testing.TB) string {
 	return strings.TrimSpace(run(t, ".", "git", "rev-parse", "--show-toplevel"))
 }
 
-// Has reports whether the source of the release has a file or folder, such as node/agent.
-func (r Release) Has(t testing.TB, path string) bool {
+// Has reports whether the release's source contains one of the files. A test uses it to find out
+// whether the release has a feature, and passes every path that the feature's file has had.
+func (r Release) Has(t testing.TB, paths ...string) bool {
 	t.Helper()
-	_, err := os.Stat(filepath.Join(r.Source(t), path))
-	return err == nil
+	for _, path := range paths {
+		if _, err := os.Stat(filepath.Join(r.Source(t), path)); err == nil {
+			return true
+		}
+	}
+	return false
 }
 
 // Nodectl returns the path of the release's nodectl, which is built once on a machine.

@@ -16,7 +16,7 @@ func TestReleasedAgentAnswersAlike(t *testing.T) {
 	agenttest.Each(t, releasetest.Transit, func(t *testing.T, released *agenttest.Released, tally agenttest.Tally) {
 		vault.Released{
 			Custodian: released.Custodian, Sockets: released.Sockets, Differs: tally.Add,
-			AcceptsCapitals: released.Release.Has(t, "fsm/spelling.go"),
+			AcceptsCapitals: released.Release.Has(t, "fsm/spelling.go", "fsm/key_names.go"),
 			Create:          func(name string, of keytype.Type) { released.Create(name, of) },
 		}.Compare(t, agenttest.KeyTypes())
 	})
