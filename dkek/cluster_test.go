@@ -63,7 +63,7 @@ func firstPlan(n, t int) *dkek.Plan {
 // sharing is a dealt sharing together with the bundles of all its holders.
 type sharing struct {
 	*dkek.Sharing
-	bundles map[dkek.NodeID]*dkek.Bundle
+	bundles map[dkek.NodeID]*dkek.Share
 }
 
 // deal runs one dealing through the public functions: deal, seal, open, join. secrets has what
@@ -71,9 +71,9 @@ type sharing struct {
 func deal(t fataler, plan *dkek.Plan, secrets map[dkek.NodeID]*dkek.Secret) sharing {
 	t.Helper()
 	joined, subs := subShares(t, plan, secrets)
-	s := sharing{joined, make(map[dkek.NodeID]*dkek.Bundle)}
+	s := sharing{joined, make(map[dkek.NodeID]*dkek.Share)}
 	for _, holder := range plan.Holders {
-		bundle, err := dkek.NewBundle(joined, holder.Node, subs[holder.Node])
+		bundle, err := dkek.NewShare(joined, holder.Node, subs[holder.Node])
 		check(t, err)
 		s.bundles[holder.Node] = bundle
 	}
@@ -85,13 +85,13 @@ func subShares(t fataler, plan *dkek.Plan, secrets map[dkek.NodeID]*dkek.Secret)
 	t.Helper()
 	// All holders use one key, since claim and commitment bind a sub-share to its holder. X25519
 	// alone is quicker than the hybrid.
-	key := newKey(t, dkek.X25519())
+	key := newKey(t, dkek.X25519Suite())
 	var dealings []dkek.Dealing
 	subs := make(map[dkek.NodeID][]*dkek.SubShare)
 	for _, dealer := range plan.Dealers {
 		dealt, err := dkek.Deal(plan, dealer.Node, secrets[dealer.Node])
 		check(t, err)
-		public := dealt.Public()
+		public := dealt.Dealing()
 		dealings = append(dealings, public)
 		for _, holder := range plan.Holders {
 			sealed, err := dealt.SealFor(holder.Node, key.Public(), transcript)
@@ -114,14 +114,14 @@ func (s sharing) combine(t fataler, quorum []dkek.NodeID) *dkek.Secret {
 	for _, holder := range quorum {
 		partials = append(partials, s.partial(t, quorum, holder))
 	}
-	whole, err := dkek.Combine(&s.Plan, partials, dkek.KCV{})
+	whole, err := dkek.CombinePartials(&s.Plan, partials, dkek.KCV{})
 	check(t, err)
 	return whole
 }
 
 func (s sharing) partial(t fataler, quorum []dkek.NodeID, holder dkek.NodeID) *dkek.Secret {
 	t.Helper()
-	partial, err := dkek.Partial(s.Sharing, quorum, s.bundles[holder])
+	partial, err := dkek.ComputePartial(s.Sharing, quorum, s.bundles[holder])
 	check(t, err)
 	return partial
 }
@@ -193,7 +193,7 @@ func reveal(s *dkek.Secret) []byte {
 
 // forge seals any bytes under the given claim. It implements the section "Sealed sub-shares and
 // releases" of dkek/DESIGN.md a second time.
-func forge(t fataler, claimed dkek.Sealed, about dkek.Hash, to dkek.PublicKey, plaintext []byte) dkek.Sealed {
+func forge(t fataler, claimed dkek.SealedShare, about dkek.Hash, to dkek.PublicKey, plaintext []byte) dkek.SealedShare {
 	t.Helper()
 	kem, err := hpke.NewKEM(to.Suite.KEM)
 	check(t, err)
@@ -205,7 +205,7 @@ func forge(t fataler, claimed dkek.Sealed, about dkek.Hash, to dkek.PublicKey, p
 	return claimed
 }
 
-func hpkeInfo(claimed dkek.Sealed, about dkek.Hash) []byte {
+func hpkeInfo(claimed dkek.SealedShare, about dkek.Hash) []byte {
 	info := []byte("keycustodian dkek seal v1\x00")
 	info = append(info, byte(claimed.Kind))
 	info = append(info, claimed.Cluster[:]...)
@@ -219,8 +219,8 @@ func hpkeInfo(claimed dkek.Sealed, about dkek.Hash) []byte {
 }
 
 // release returns the claim of a holder's release, without ciphertext.
-func release(s sharing, holder dkek.NodeID) dkek.Sealed {
-	return dkek.Sealed{Kind: dkek.KindBundle, Cluster: s.Plan.Cluster, Epoch: s.Plan.Epoch, Attempt: s.Plan.Attempt, Holder: holder}
+func release(s sharing, holder dkek.NodeID) dkek.SealedShare {
+	return dkek.SealedShare{Kind: dkek.KindRelease, Cluster: s.Plan.Cluster, Epoch: s.Plan.Epoch, Attempt: s.Plan.Attempt, Holder: holder}
 }
 
 // open releases a holder's share to a key of the test, and returns its bytes: 49 for every dealer.
@@ -228,7 +228,7 @@ func (s sharing) open(t fataler, holder dkek.NodeID) []byte {
 	t.Helper()
 	private, err := hpke.DHKEM(ecdh.X25519()).GenerateKey()
 	check(t, err)
-	sealed, err := s.bundles[holder].SealRelease(s.Sharing, dkek.PublicKey{Suite: dkek.X25519(), Bytes: private.PublicKey().Bytes()}, transcript)
+	sealed, err := s.bundles[holder].SealRelease(s.Sharing, dkek.PublicKey{Suite: dkek.X25519Suite(), Bytes: private.PublicKey().Bytes()}, transcript)
 	check(t, err)
 	data, err := hpke.Open(private, hpke.HKDFSHA256(), hpke.AES256GCM(), hpkeInfo(sealed, s.Hash()), sealed.Ciphertext)
 	check(t, err)

@@ -14,15 +14,15 @@ import (
 // SubShares holds what one dealer has dealt, until the holders have it. Wipe it when every holder
 // has acknowledged, or the attempt has ended.
 type SubShares struct {
-	hidden
-	plan   Plan
-	public Dealing
-	subs   []*SubShare // in the order of plan.Holders
+	redacted
+	plan      Plan
+	dealing   Dealing
+	subShares []*SubShare // in the order of plan.Holders
 }
 
 // SubShare is the part that one dealer gave one holder: y (32) || x (1) || salt (16).
 type SubShare struct {
-	hidden
+	redacted
 	dealer, holder NodeID
 	data           *Secret
 }
@@ -31,7 +31,7 @@ type SubShare struct {
 //
 //   - At the first dealing of a DKEK of origin dealt or single, s is nil. Deal draws the secret itself and
 //     forgets it.
-//   - At a reshare, s is the dealer's [Partial] of the previous sharing.
+//   - At a reshare, s is the dealer's [ComputePartial] of the previous sharing.
 //   - At an import, s is what was typed in.
 //
 // The caller wipes s.
@@ -41,7 +41,7 @@ func Deal(plan *Plan, dealer NodeID, s *Secret) (*SubShares, error) {
 		return nil, err
 	}
 	if plan.DealerIndex(dealer) < 0 {
-		return nil, &ShareError{Op: op, Dealer: dealer, Reason: NotHolder}
+		return nil, &ShareError{Op: op, Dealer: dealer, Reason: NotParticipant}
 	}
 	first := plan.Previous == Hash{}
 	switch {
@@ -56,33 +56,33 @@ func Deal(plan *Plan, dealer NodeID, s *Secret) (*SubShares, error) {
 	if s.Len() != Size {
 		return nil, &ShareError{Op: op, Dealer: dealer, Reason: BadLength}
 	}
-	points, err := split(s, len(plan.Holders), plan.Threshold)
+	points, err := shamirSplit(s, len(plan.Holders), plan.Threshold)
 	if err != nil {
 		return nil, err
 	}
 	defer wipeAll(points)
-	d := &SubShares{plan: plan.clone(), public: Dealing{Dealer: dealer}}
+	d := &SubShares{plan: plan.clone(), dealing: Dealing{Dealer: dealer}}
 	for i, holder := range plan.Holders {
 		sub := &SubShare{dealer: dealer, holder: holder.Node, data: secret.New(subShareSize)}
-		d.subs = append(d.subs, sub)
+		d.subShares = append(d.subShares, sub)
 		sub.data.With(func(q []byte) {
 			points[i].With(func(p []byte) { copy(q, p) })
 			rand.Read(q[Size+1:])
-			d.public.X = append(d.public.X, q[Size])
-			d.public.Commitments = append(d.public.Commitments, commitment(plan, dealer, holder.Node, q))
+			d.dealing.X = append(d.dealing.X, q[Size])
+			d.dealing.Commitments = append(d.dealing.Commitments, computeCommitment(plan, dealer, holder.Node, q))
 		})
 	}
-	if err := d.public.Validate(plan); err != nil {
+	if err := d.dealing.Validate(plan); err != nil {
 		d.Wipe()
 		return nil, err
 	}
 	return d, nil
 }
 
-// split returns n points of random polynomials of degree t-1 through s, each y (32) || x (1).
+// shamirSplit returns n points of random polynomials of degree t-1 through s, each y (32) || x (1).
 // Their x are distinct and not 0. shamir draws them from math/rand, which is good enough because
 // they are public.
-func split(s *Secret, n, t int) ([]*Secret, error) {
+func shamirSplit(s *Secret, n, t int) ([]*Secret, error) {
 	points := make([]*Secret, n)
 	for i := range points {
 		points[i] = secret.New(Size + 1)
@@ -127,9 +127,9 @@ func (p *Plan) clone() Plan {
 	return c
 }
 
-// commitment binds a sub-share to its place. It hides y: the salt's 128 random bits are as secret
+// computeCommitment binds a sub-share to its place. It hides y: the salt's 128 random bits are as secret
 // as y, so nobody can check a guess of y against it.
-func commitment(plan *Plan, dealer, holder NodeID, sub []byte) Hash {
+func computeCommitment(plan *Plan, dealer, holder NodeID, sub []byte) Hash {
 	b := make([]byte, 0, len(commitmentDomain)+16+8+8+16+16+subShareSize)
 	b = append(b, commitmentDomain...)
 	b = append(b, plan.Cluster[:]...)
@@ -145,48 +145,48 @@ func commitment(plan *Plan, dealer, holder NodeID, sub []byte) Hash {
 	return hash
 }
 
-// checkSub says what is wrong with a sub-share of the i-th holder, or "".
-func checkSub(plan *Plan, dealing *Dealing, i int, sub []byte) Reason {
+// verifySubShare says what is wrong with a sub-share of the i-th holder, or "".
+func verifySubShare(plan *Plan, dealing *Dealing, i int, sub []byte) Reason {
 	switch {
 	case len(sub) != subShareSize:
 		return BadLength
 	case sub[Size] == 0:
 		return ZeroX
-	case sub[Size] != dealing.X[i] || commitment(plan, dealing.Dealer, plan.Holders[i].Node, sub) != dealing.Commitments[i]:
+	case sub[Size] != dealing.X[i] || computeCommitment(plan, dealing.Dealer, plan.Holders[i].Node, sub) != dealing.Commitments[i]:
 		return Forged
 	}
 	return ""
 }
 
-// Public returns the public half, which is recorded in the sharing.
-func (d *SubShares) Public() Dealing {
+// Dealing returns the public half, which is recorded in the sharing.
+func (d *SubShares) Dealing() Dealing {
 	return Dealing{
-		Dealer:      d.public.Dealer,
-		X:           append([]byte(nil), d.public.X...),
-		Commitments: append([]Hash(nil), d.public.Commitments...),
+		Dealer:      d.dealing.Dealer,
+		X:           append([]byte(nil), d.dealing.X...),
+		Commitments: append([]Hash(nil), d.dealing.Commitments...),
 	}
 }
 
 // SealFor seals the holder's sub-share to the key that the holder made for this attempt. info is
 // the whole transcript of the ceremony.
-func (d *SubShares) SealFor(holder NodeID, to PublicKey, info []byte) (Sealed, error) {
+func (d *SubShares) SealFor(holder NodeID, to PublicKey, info []byte) (SealedShare, error) {
 	i := d.plan.HolderIndex(holder)
 	if i < 0 {
-		return Sealed{}, &ShareError{Op: "seal sub-share", Holder: holder, Reason: NotHolder}
+		return SealedShare{}, &ShareError{Op: "seal sub-share", Holder: holder, Reason: NotParticipant}
 	}
-	return claim(KindSubShare, &d.plan, d.public.Dealer, holder).seal(to, d.plan.Hash(), info, d.subs[i].data)
+	return newSealedHeader(KindSubShare, &d.plan, d.dealing.Dealer, holder).seal(to, d.plan.Hash(), info, d.subShares[i].data)
 }
 
 // Wipe forgets every sub-share.
 func (d *SubShares) Wipe() {
-	for _, sub := range d.subs {
+	for _, sub := range d.subShares {
 		sub.Wipe()
 	}
 }
 
 // OpenSubShare opens what a dealer sealed to this holder, and checks it against the dealer's
 // commitment. info must be the same as in the dealer's call of SealFor.
-func OpenSubShare(key *RecipientKey, sealed Sealed, info []byte, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
+func OpenSubShare(key *RecipientKey, sealed SealedShare, info []byte, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
 	const op = "open sub-share"
 	if err := plan.Validate(); err != nil {
 		return nil, err
@@ -196,14 +196,14 @@ func OpenSubShare(key *RecipientKey, sealed Sealed, info []byte, plan *Plan, dea
 	}
 	i := plan.HolderIndex(holder)
 	if i < 0 {
-		return nil, &ShareError{Op: op, Holder: holder, Reason: NotHolder}
+		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
-	data, err := sealed.open(op, claim(KindSubShare, plan, dealing.Dealer, holder), key, plan.Hash(), info)
+	data, err := sealed.open(op, newSealedHeader(KindSubShare, plan, dealing.Dealer, holder), key, plan.Hash(), info)
 	if err != nil {
 		return nil, err
 	}
 	var reason Reason
-	data.With(func(p []byte) { reason = checkSub(plan, dealing, i, p) })
+	data.With(func(p []byte) { reason = verifySubShare(plan, dealing, i, p) })
 	if reason != "" {
 		data.Wipe()
 		return nil, &ShareError{Op: op, Holder: holder, Dealer: dealing.Dealer, Reason: reason}

@@ -153,8 +153,8 @@ func TestFewerThanThresholdDoNotCombine(t *testing.T) {
 		if bytes.Equal(xor(sum...), want) {
 			r.Fatalf("%d of %d partials are the DKEK", threshold-1, threshold)
 		}
-		_, err := dkek.Partial(s.Sharing, quorum[1:], s.bundles[quorum[1]])
-		refused(r, err, dkek.TooFew, dkek.NodeID{}, dkek.NodeID{})
+		_, err := dkek.ComputePartial(s.Sharing, quorum[1:], s.bundles[quorum[1]])
+		refused(r, err, dkek.TooFewShares, dkek.NodeID{}, dkek.NodeID{})
 	})
 }
 
@@ -171,7 +171,7 @@ func TestBadDealerInReshareShowsAsWrongKCV(t *testing.T) {
 		for _, holder := range quorum {
 			partials = append(partials, bad.partial(t, quorum, holder))
 		}
-		_, err := dkek.Combine(plan, partials, plan.KCV)
+		_, err := dkek.CombinePartials(plan, partials, plan.KCV)
 		refused(t, err, dkek.WrongKCV, dkek.NodeID{}, dkek.NodeID{})
 	}
 	good := s.reshare(t, nodes(1, 3, 4), nodes(1, 2, 3, 4, 6), 3)
@@ -195,8 +195,8 @@ func TestInconsistentDealerIsFoundByProofQuorums(t *testing.T) {
 		sub = b.open(t, id(4))[:49]
 	}
 	mixed.Dealings[0].X[3], mixed.Dealings[0].Commitments[3] = b.Dealings[0].X[3], b.Dealings[0].Commitments[3]
-	key := newKey(t, dkek.X25519())
-	bundles := make(map[dkek.NodeID]*dkek.Bundle)
+	key := newKey(t, dkek.X25519Suite())
+	bundles := make(map[dkek.NodeID]*dkek.Share)
 	for i := 1; i <= 4; i++ {
 		data := a.open(t, id(i))
 		if i == 4 {

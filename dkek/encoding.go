@@ -15,8 +15,8 @@ const (
 	commitmentDomain = "keycustodian dkek commitment v1\x00"
 )
 
-// encode returns the canonical form: CBOR, core deterministic (RFC 8949, 4.2.1).
-func encode(v any) ([]byte, error) {
+// encodeCanonical returns the canonical form: CBOR, core deterministic (RFC 8949, 4.2.1).
+func encodeCanonical(v any) ([]byte, error) {
 	mode, err := cbor.CoreDetEncOptions().EncMode()
 	if err != nil {
 		return nil, err
@@ -24,10 +24,10 @@ func encode(v any) ([]byte, error) {
 	return mode.Marshal(v)
 }
 
-// decode accepts only the canonical form. Data that would not be encoded to the same bytes again
+// decodeCanonical accepts only the canonical form. Data that would not be encoded to the same bytes again
 // is refused with [BadFormat]: unknown or repeated fields, integers that are longer than needed,
 // identifiers of a wrong length, trailing bytes.
-func decode(op string, data []byte, limit int, v any) error {
+func decodeCanonical(op string, data []byte, limit int, v any) error {
 	fail := func(reason Reason, detail string) error {
 		return &ShareError{Op: op, Reason: reason, Detail: detail}
 	}
@@ -47,7 +47,7 @@ func decode(op string, data []byte, limit int, v any) error {
 	if err := mode.Unmarshal(data, v); err != nil {
 		return fail(BadFormat, err.Error())
 	}
-	again, err := encode(v)
+	again, err := encodeCanonical(v)
 	if err != nil {
 		return err
 	}
@@ -57,10 +57,10 @@ func decode(op string, data []byte, limit int, v any) error {
 	return nil
 }
 
-// hashOf is SHA-256(domain || canonical bytes). The types that are hashed
+// hashWithDomain is SHA-256(domain || canonical bytes). The types that are hashed
 // consist of numbers, arrays and byte strings, which always encode.
-func hashOf(domain string, v any) Hash {
-	data, err := encode(v)
+func hashWithDomain(domain string, v any) Hash {
+	data, err := encodeCanonical(v)
 	if err != nil {
 		panic("dkek: a plan or sharing that does not encode: " + err.Error())
 	}
@@ -68,18 +68,18 @@ func hashOf(domain string, v any) Hash {
 }
 
 // Hash identifies the plan: SHA-256 of a domain and its canonical bytes.
-func (p *Plan) Hash() Hash { return hashOf(planDomain, p) }
+func (p *Plan) Hash() Hash { return hashWithDomain(planDomain, p) }
 
 // Hash identifies the sharing: SHA-256 of a domain and [Sharing.Encode].
-func (s *Sharing) Hash() Hash { return hashOf(sharingDomain, s) }
+func (s *Sharing) Hash() Hash { return hashWithDomain(sharingDomain, s) }
 
 // Encode returns the canonical bytes, at most 16 KiB.
-func (s *Sharing) Encode() ([]byte, error) { return encode(s) }
+func (s *Sharing) Encode() ([]byte, error) { return encodeCanonical(s) }
 
 // ParseSharing reads the canonical bytes and validates what it read.
 func ParseSharing(data []byte) (*Sharing, error) {
 	var s Sharing
-	if err := decode("parse sharing", data, maxSharing, &s); err != nil {
+	if err := decodeCanonical("parse sharing", data, maxSharingSize, &s); err != nil {
 		return nil, err
 	}
 	if err := s.Validate(); err != nil {
@@ -89,24 +89,24 @@ func ParseSharing(data []byte) (*Sharing, error) {
 }
 
 // Encode returns the canonical bytes, at most 4.5 KiB. The sender signs them.
-func (s *Sealed) Encode() ([]byte, error) { return encode(s) }
+func (s *SealedShare) Encode() ([]byte, error) { return encodeCanonical(s) }
 
-// ParseSealed reads the canonical bytes of a sealed sub-share or release.
-func ParseSealed(data []byte) (*Sealed, error) {
+// ParseSealedShare reads the canonical bytes of a sealed sub-share or release.
+func ParseSealedShare(data []byte) (*SealedShare, error) {
 	const op = "parse sealed share"
-	var s Sealed
-	if err := decode(op, data, maxSealed, &s); err != nil {
+	var s SealedShare
+	if err := decodeCanonical(op, data, maxSealedShareSize, &s); err != nil {
 		return nil, err
 	}
-	fail := func(reason Reason) (*Sealed, error) {
+	fail := func(reason Reason) (*SealedShare, error) {
 		return nil, &ShareError{Op: op, Holder: s.Holder, Dealer: s.Dealer, Reason: reason}
 	}
 	switch {
-	case s.Kind != KindSubShare && s.Kind != KindBundle:
+	case s.Kind != KindSubShare && s.Kind != KindRelease:
 		return fail(WrongKind)
 	case s.Suite.Validate() != nil:
 		return fail(WrongSuite)
-	case len(s.Ciphertext) == 0 || len(s.Ciphertext) > maxCiphertext:
+	case len(s.Ciphertext) == 0 || len(s.Ciphertext) > maxCiphertextSize:
 		return fail(BadLength)
 	}
 	return &s, nil

@@ -12,34 +12,34 @@ type Reason string
 
 // The reasons, with what each means.
 const (
-	TooFew       Reason = "too-few"       // fewer than the threshold
-	Duplicate    Reason = "duplicate"     // the same share twice
-	ZeroX        Reason = "zero-x"        // x = 0: such a share would dictate the result
-	BadLength    Reason = "bad-length"    // not the length that a share has
-	WrongCluster Reason = "wrong-cluster" // of another cluster
-	WrongEpoch   Reason = "wrong-epoch"   // of another epoch
-	WrongAttempt Reason = "wrong-attempt" // of another attempt of this epoch
-	WrongHolder  Reason = "wrong-holder"  // another holder's
-	WrongDealer  Reason = "wrong-dealer"  // another dealer's
-	WrongSharing Reason = "wrong-sharing" // its numbers are right, but it belongs to another sharing or set
-	NotHolder    Reason = "not-holder"    // a node that has no part in this sharing
-	Forged       Reason = "forged"        // does not match its commitment
-	Unopened     Reason = "unopened"      // sealed for another key or transcript, or a bit was changed
-	WrongSuite   Reason = "wrong-suite"   // unknown suite, or not the key's
-	WrongKind    Reason = "wrong-kind"    // a sub-share for a release, a cluster's share for a plain one, or the like
-	Damaged      Reason = "damaged"       // checksum is wrong: a bit was changed
-	Truncated    Reason = "truncated"     // ends too early
-	BadFormat    Reason = "bad-format"    // another kind of file, or not in canonical form
-	WrongSeal    Reason = "wrong-seal"    // intact, but it does not open under this seal secret
-	WrongKCV     Reason = "wrong-kcv"     // combined to another key
-	AllZero      Reason = "all-zero"      // combined to a DKEK of zeros
-	Wiped        Reason = "wiped"         // used after Wipe
+	TooFewShares     Reason = "too-few"       // fewer than the threshold
+	Duplicate        Reason = "duplicate"     // the same share twice
+	ZeroX            Reason = "zero-x"        // x = 0: such a share would dictate the result
+	BadLength        Reason = "bad-length"    // not the length that a share has
+	WrongCluster     Reason = "wrong-cluster" // of another cluster
+	WrongEpoch       Reason = "wrong-epoch"   // of another epoch
+	WrongAttempt     Reason = "wrong-attempt" // of another attempt of this epoch
+	WrongHolder      Reason = "wrong-holder"  // another holder's
+	WrongDealer      Reason = "wrong-dealer"  // another dealer's
+	WrongSharing     Reason = "wrong-sharing" // its numbers are right, but it belongs to another sharing or set
+	NotParticipant   Reason = "not-holder"    // a node that has no part in this sharing
+	Forged           Reason = "forged"        // does not match its commitment
+	DecryptionFailed Reason = "unopened"      // sealed for another key or transcript, or a bit was changed
+	WrongSuite       Reason = "wrong-suite"   // unknown suite, or not the key's
+	WrongKind        Reason = "wrong-kind"    // a sub-share for a release, a cluster's share for a plain one, or the like
+	Damaged          Reason = "damaged"       // checksum is wrong: a bit was changed
+	Truncated        Reason = "truncated"     // ends too early
+	BadFormat        Reason = "bad-format"    // another kind of file, or not in canonical form
+	WrongSealSecret  Reason = "wrong-seal"    // intact, but it does not open under this seal secret
+	WrongKCV         Reason = "wrong-kcv"     // combined to another key
+	AllZero          Reason = "all-zero"      // combined to a DKEK of zeros
+	Wiped            Reason = "wiped"         // used after Wipe
 )
 
-// explained returns what the reason means, and what to do.
-func (r Reason) explained() (meaning, wayOut string) {
+// describe returns what the reason means, and what to do.
+func (r Reason) describe() (meaning, wayOut string) {
 	switch r {
-	case TooFew:
+	case TooFewShares:
 		return "too few shares", "bring more holders back"
 	case Duplicate:
 		return "the same share twice", "take another holder's"
@@ -59,11 +59,11 @@ func (r Reason) explained() (meaning, wayOut string) {
 		return "comes from another dealer", "ask that dealer itself"
 	case WrongSharing:
 		return "belongs to another sharing", "use shares of one sharing only"
-	case NotHolder:
+	case NotParticipant:
 		return "is not part of this sharing", "ask a node that is"
 	case Forged:
 		return "does not match its commitment", "take another holder's share and reshare"
-	case Unopened:
+	case DecryptionFailed:
 		return "does not open: sealed for another key or transcript, or changed on the way", "ask its holder again"
 	case WrongSuite:
 		return "sealed with another suite", "use the suite of the recipient's key"
@@ -75,7 +75,7 @@ func (r Reason) explained() (meaning, wayOut string) {
 		return "ends too early", "take an intact copy, or go on without this share"
 	case BadFormat:
 		return "is not in this format", "check that it is the right file"
-	case WrongSeal:
+	case WrongSealSecret:
 		return "does not open under this seal secret", "give the seal secret that it was written with"
 	case WrongKCV:
 		return "key check value differs", "try another quorum: one of these shares was dealt wrongly"
@@ -89,7 +89,7 @@ func (r Reason) explained() (meaning, wayOut string) {
 
 // Error implements error. A [*ShareError] unwraps to its Reason.
 func (r Reason) Error() string {
-	meaning, _ := r.explained()
+	meaning, _ := r.describe()
 	return meaning
 }
 
@@ -111,7 +111,7 @@ func (e *ShareError) Error() string {
 	if e.Dealer != (NodeID{}) {
 		b.WriteString("sub-share of dealer " + e.Dealer.String() + ": ")
 	}
-	meaning, wayOut := e.Reason.explained()
+	meaning, wayOut := e.Reason.describe()
 	b.WriteString(meaning)
 	if e.Detail != "" {
 		b.WriteString(" (" + e.Detail + ")")
@@ -123,8 +123,8 @@ func (e *ShareError) Error() string {
 // Unwrap gives the [Reason].
 func (e *ShareError) Unwrap() error { return e.Reason }
 
-// ErrPlan means that a plan or sharing contradicts itself or the sharing before it.
-var ErrPlan = errors.New("invalid plan")
+// ErrInvalidPlan means that a plan or sharing contradicts itself or the sharing before it.
+var ErrInvalidPlan = errors.New("invalid plan")
 
 // reasonOf finds the reason in an error of this package.
 func reasonOf(err error) Reason {
@@ -132,5 +132,5 @@ func reasonOf(err error) Reason {
 	if errors.As(err, &reason) {
 		return reason
 	}
-	return Unopened
+	return DecryptionFailed
 }

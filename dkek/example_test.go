@@ -20,14 +20,14 @@ func Example() {
 	// Each node makes a key for this attempt, deals, and sends each holder its sub-share.
 	keys := make(map[dkek.NodeID]*dkek.RecipientKey)
 	for _, h := range holders {
-		keys[h.Node], _ = dkek.NewRecipientKey(dkek.Hybrid())
+		keys[h.Node], _ = dkek.NewRecipientKey(dkek.HybridSuite())
 		defer keys[h.Node].Wipe()
 	}
 	var dealings []dkek.Dealing
 	subs := make(map[dkek.NodeID][]*dkek.SubShare)
 	for _, dealer := range holders {
 		dealt, _ := dkek.Deal(plan, dealer.Node, nil)
-		dealing := dealt.Public()
+		dealing := dealt.Dealing()
 		dealings = append(dealings, dealing)
 		for _, h := range holders {
 			sealed, _ := dealt.SealFor(h.Node, keys[h.Node].Public(), []byte("create 1"))
@@ -37,15 +37,15 @@ func Example() {
 		dealt.Wipe()
 	}
 	sharing, _ := dkek.NewSharing(plan, dealings)
-	bundles := make(map[dkek.NodeID]*dkek.Bundle)
+	bundles := make(map[dkek.NodeID]*dkek.Share)
 	for _, h := range holders {
-		bundles[h.Node], _ = dkek.NewBundle(sharing, h.Node, subs[h.Node])
+		bundles[h.Node], _ = dkek.NewShare(sharing, h.Node, subs[h.Node])
 	}
 
 	// Node 3 has a blank device. Nodes 1 and 2 release their shares to it.
-	key, _ := dkek.NewRecipientKey(dkek.Hybrid())
+	key, _ := dkek.NewRecipientKey(dkek.HybridSuite())
 	defer key.Wipe()
-	gather, _ := dkek.NewGather(sharing, key)
+	gather, _ := dkek.NewReleaseCollector(sharing, key)
 	for n := 1; n <= 2; n++ {
 		release, _ := bundles[self[n]].SealRelease(sharing, key.Public(), []byte("provision 2"))
 		if err := gather.Add(self[n], release, []byte("provision 2")); err != nil {
@@ -54,7 +54,7 @@ func Example() {
 	}
 	quorum, _ := gather.Quorum()
 	for _, holder := range quorum {
-		partial, _ := gather.Partial(quorum, holder)
+		partial, _ := gather.ComputePartial(quorum, holder)
 		fmt.Println("import", partial.Len(), "bytes of holder", holder) // the device XORs them
 		partial.Wipe()
 	}

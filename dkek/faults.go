@@ -2,12 +2,12 @@
 
 package dkek
 
-// Bend moves a holder's point off the dealer's polynomial, and commits to the new point. Tests use
+// CorruptSubShare moves a holder's point off the dealer's polynomial, and commits to the new point. Tests use
 // it to make a dealer lie.
-func (d *SubShares) Bend(holder NodeID) {
+func (d *SubShares) CorruptSubShare(holder NodeID) {
 	i := d.plan.HolderIndex(holder)
-	d.subs[i].data.With(func(q []byte) {
+	d.subShares[i].data.With(func(q []byte) {
 		q[0] ^= 1
-		d.public.Commitments[i] = commitment(&d.plan, d.public.Dealer, holder, q)
+		d.dealing.Commitments[i] = computeCommitment(&d.plan, d.dealing.Dealer, holder, q)
 	})
 }

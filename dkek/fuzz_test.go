@@ -44,22 +44,22 @@ func FuzzParseShareFile(f *testing.F) {
 			return
 		}
 		if bundle, err := file.Open(box); err == nil {
-			check(t, bundle.Check(file.Sharing))
-			check(t, file.Is(file.Sharing, bundle.Holder()))
+			check(t, bundle.Verify(file.Sharing))
+			check(t, file.CheckMatches(file.Sharing, bundle.Holder()))
 		}
 	})
 }
 
 func FuzzOpenRelease(f *testing.F) {
 	s := deal(f, firstPlan(2, 2), nil)
-	key := newKey(f, dkek.X25519())
+	key := newKey(f, dkek.X25519Suite())
 	sealed, err := s.bundles[id(1)].SealRelease(s.Sharing, key.Public(), transcript)
 	check(f, err)
 	wire, err := sealed.Encode()
 	check(f, err)
 	f.Add(wire)
 	f.Fuzz(func(t *testing.T, data []byte) {
-		parsed, err := dkek.ParseSealed(data)
+		parsed, err := dkek.ParseSealedShare(data)
 		if err != nil {
 			return
 		}
@@ -77,7 +77,7 @@ func FuzzOpenRelease(f *testing.F) {
 // FuzzReleasePlaintext does what a lying holder can do: it seals any content correctly.
 func FuzzReleasePlaintext(f *testing.F) {
 	s := deal(f, firstPlan(2, 2), nil)
-	key := newKey(f, dkek.X25519())
+	key := newKey(f, dkek.X25519Suite())
 	truth := s.open(f, id(1))
 	f.Add(truth)
 	f.Add(truth[:49])
@@ -96,13 +96,13 @@ func FuzzReleasePlaintext(f *testing.F) {
 // the bits that differ from the true sub-share.
 func FuzzSubShare(f *testing.F) {
 	s := deal(f, firstPlan(3, 2), nil)
-	key := newKey(f, dkek.X25519())
+	key := newKey(f, dkek.X25519Suite())
 	dealer := s.Plan.Dealers[0].Node
 	truth := s.open(f, id(1))[:49]
 	f.Add(make([]byte, 49))
 	f.Add(make([]byte, 48))
 	f.Add(append(make([]byte, 48), 1))
-	claimed := dkek.Sealed{
+	claimed := dkek.SealedShare{
 		Kind: dkek.KindSubShare, Cluster: s.Plan.Cluster, Epoch: s.Plan.Epoch, Attempt: s.Plan.Attempt, Dealer: dealer, Holder: id(1),
 	}
 	f.Fuzz(func(t *testing.T, lie []byte) {
@@ -126,11 +126,11 @@ func FuzzSubShare(f *testing.F) {
 }
 
 func FuzzParsePlainShare(f *testing.F) {
-	shares, err := dkek.Split(secret.Random(dkek.Size), 3, 2)
+	shares, err := dkek.SplitPlain(secret.Random(dkek.Size), 3, 2)
 	check(f, err)
-	binary, err := shares[0].Binary()
+	binary, err := shares[0].EncodeBinary()
 	check(f, err)
-	text, err := shares[0].Text()
+	text, err := shares[0].EncodeText()
 	check(f, err)
 	f.Add(reveal(binary))
 	f.Add(reveal(text))
@@ -139,11 +139,11 @@ func FuzzParsePlainShare(f *testing.F) {
 		if err != nil {
 			return
 		}
-		again, err := share.Binary()
+		again, err := share.EncodeBinary()
 		check(t, err)
 		back, err := dkek.ParsePlainShare(again)
 		check(t, err)
-		if back.X() != share.X() || back.Set() != share.Set() || back.KCV() != share.KCV() {
+		if back.X() != share.X() || back.ShareSetID() != share.ShareSetID() || back.KCV() != share.KCV() {
 			t.Fatalf("%x is read differently the second time", data)
 		}
 	})

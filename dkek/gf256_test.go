@@ -22,7 +22,7 @@ func reference(a, b byte) byte {
 func TestMultiplyAllPairs(t *testing.T) {
 	for a := range 256 {
 		for b := range 256 {
-			if got, want := multiply(byte(a), byte(b)), reference(byte(a), byte(b)); got != want {
+			if got, want := gfMultiply(byte(a), byte(b)), reference(byte(a), byte(b)); got != want {
 				t.Fatalf("%#x * %#x = %#x, want %#x", a, b, got, want)
 			}
 		}
@@ -31,11 +31,11 @@ func TestMultiplyAllPairs(t *testing.T) {
 
 func TestInvertAll(t *testing.T) {
 	for a := 1; a < 256; a++ {
-		if got := reference(byte(a), invert(byte(a))); got != 1 {
+		if got := reference(byte(a), gfInvert(byte(a))); got != 1 {
 			t.Fatalf("%#x * 1/%#x = %#x", a, a, got)
 		}
 	}
-	if invert(0) != 0 {
+	if gfInvert(0) != 0 {
 		t.Fatal("invert(0) must be 0")
 	}
 }
@@ -44,7 +44,7 @@ func TestInvertAll(t *testing.T) {
 // shares are combined.
 func TestCoefficientOfOnePoint(t *testing.T) {
 	for x := 1; x < 256; x++ {
-		if c := coefficient([]byte{byte(x)}, 0); c != 1 {
+		if c := lagrangeCoefficient([]byte{byte(x)}, 0); c != 1 {
 			t.Fatalf("x=%d: %d", x, c)
 		}
 	}
@@ -57,7 +57,7 @@ func TestCoefficientsAddUpToOne(t *testing.T) {
 	for n := 1; n <= len(x); n++ {
 		var sum byte
 		for i := range n {
-			sum ^= coefficient(x[:n], i)
+			sum ^= lagrangeCoefficient(x[:n], i)
 		}
 		if sum != 1 {
 			t.Fatalf("%d points: %d", n, sum)

@@ -5,8 +5,8 @@ import (
 	"fmt"
 )
 
-// importInfo differs from the info of every share, so that neither is opened as the other.
-func importInfo(open Hash) []byte {
+// keyImportInfo differs from the info of every share, so that neither is opened as the other.
+func keyImportInfo(open Hash) []byte {
 	return append([]byte("keycustodian v1 key import\x00"), open[:]...)
 }
 
@@ -16,11 +16,11 @@ func (k PublicKey) SealImport(open Hash, keys *Secret) (sealed []byte, err error
 	if err != nil {
 		return nil, err
 	}
-	_, kdf, aead, err := k.Suite.parts()
+	_, kdf, aead, err := k.Suite.hpkeAlgorithms()
 	if err != nil {
 		return nil, err
 	}
-	keys.With(func(p []byte) { sealed, err = hpke.Seal(public, kdf, aead, importInfo(open), p) })
+	keys.With(func(p []byte) { sealed, err = hpke.Seal(public, kdf, aead, keyImportInfo(open), p) })
 	if err != nil {
 		return nil, fmt.Errorf("dkek: seal: %w", err)
 	}
@@ -29,5 +29,5 @@ func (k PublicKey) SealImport(open Hash, keys *Secret) (sealed []byte, err error
 
 // OpenImport reverses [PublicKey.SealImport]. The caller wipes the result.
 func (k *RecipientKey) OpenImport(open Hash, sealed []byte) (*Secret, error) {
-	return k.open(importInfo(open), sealed)
+	return k.decrypt(keyImportInfo(open), sealed)
 }

@@ -8,16 +8,16 @@ const (
 	saltSize     = 16
 	subShareSize = Size + 1 + saltSize // y || x || salt
 
-	maxSharing    = 16 << 10
-	maxCiphertext = 4 << 10 // hybrid encapsulation (1120) + MaxHolders sub-shares + tag (16), and room
-	maxSealed     = maxCiphertext + 512
-	maxShareFile  = maxSharing + 4<<10
-	maxPublicKey  = 4 << 10
+	maxSharingSize     = 16 << 10
+	maxCiphertextSize  = 4 << 10 // hybrid encapsulation (1120) + MaxHolders sub-shares + tag (16), and room
+	maxSealedShareSize = maxCiphertextSize + 512
+	maxShareFileSize   = maxSharingSize + 4<<10
+	maxPublicKeySize   = 4 << 10
 )
 
-// Plain shares for people: see [Split].
+// Plain shares for people: see [SplitPlain].
 const (
-	DefaultShares    = 5
-	DefaultThreshold = 3
-	maxPlainShares   = 255 // nonzero points of GF(2^8)
+	DefaultPlainShares    = 5
+	DefaultPlainThreshold = 3
+	maxPlainShares        = 255 // nonzero points of GF(2^8)
 )

@@ -7,13 +7,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Partial scales the bundle for one quorum. For every dealer it multiplies y by the Lagrange
+// ComputePartial scales the bundle for one quorum. For every dealer it multiplies y by the Lagrange
 // coefficient at 0, and it XORs these products. The XOR of the partials of the whole quorum is the
 // DKEK; a device computes that itself. quorum has exactly t distinct holders in any order, the
 // bundle's holder included. The caller wipes the result.
-func Partial(sharing *Sharing, quorum []NodeID, bundle *Bundle) (*Secret, error) {
+func ComputePartial(sharing *Sharing, quorum []NodeID, bundle *Share) (*Secret, error) {
 	const op = "partial"
-	if err := bundle.Check(sharing); err != nil {
+	if err := bundle.Verify(sharing); err != nil {
 		return nil, err
 	}
 	if err := validateQuorum(op, &sharing.Plan, quorum); err != nil {
@@ -26,7 +26,7 @@ func Partial(sharing *Sharing, quorum []NodeID, bundle *Bundle) (*Secret, error)
 		}
 	}
 	if own < 0 {
-		return nil, &ShareError{Op: op, Holder: bundle.holder, Reason: NotHolder, Detail: "not in this quorum"}
+		return nil, &ShareError{Op: op, Holder: bundle.holder, Reason: NotParticipant, Detail: "not in this quorum"}
 	}
 	partial, wiped := secret.New(Size), false
 	x := make([]byte, len(quorum))
@@ -39,7 +39,7 @@ func Partial(sharing *Sharing, quorum []NodeID, bundle *Bundle) (*Secret, error)
 				x[i] = sharing.Dealings[d].X[sharing.Plan.HolderIndex(id)]
 			}
 			y := p[d*subShareSize : d*subShareSize+Size]
-			partial.With(func(sum []byte) { addScaled(sum, y, coefficient(x, own)) })
+			partial.With(func(sum []byte) { addScaled(sum, y, lagrangeCoefficient(x, own)) })
 		}
 	})
 	if wiped {
@@ -53,7 +53,7 @@ func validateQuorum(op string, plan *Plan, quorum []NodeID) error {
 	seen := make(map[NodeID]bool)
 	for _, id := range quorum {
 		if plan.HolderIndex(id) < 0 {
-			return &ShareError{Op: op, Holder: id, Reason: NotHolder}
+			return &ShareError{Op: op, Holder: id, Reason: NotParticipant}
 		}
 		if seen[id] {
 			return &ShareError{Op: op, Holder: id, Reason: Duplicate}
@@ -61,7 +61,7 @@ func validateQuorum(op string, plan *Plan, quorum []NodeID) error {
 		seen[id] = true
 	}
 	if len(quorum) < plan.Threshold {
-		return tooFew(op, len(quorum), plan.Threshold)
+		return tooFewSharesError(op, len(quorum), plan.Threshold)
 	}
 	if len(quorum) > plan.Threshold {
 		return &ShareError{Op: op, Reason: BadLength, Detail: fmt.Sprintf("a quorum of %d where the threshold is %d", len(quorum), plan.Threshold)}
@@ -69,18 +69,18 @@ func validateQuorum(op string, plan *Plan, quorum []NodeID) error {
 	return nil
 }
 
-func tooFew(op string, have, want int) error {
-	return &ShareError{Op: op, Reason: TooFew, Detail: fmt.Sprintf("%d of %d", have, want)}
+func tooFewSharesError(op string, have, want int) error {
+	return &ShareError{Op: op, Reason: TooFewShares, Detail: fmt.Sprintf("%d of %d", have, want)}
 }
 
-// Combine XORs the t partials of one quorum, for devices that cannot do that. The result is the
+// CombinePartials XORs the t partials of one quorum, for devices that cannot do that. The result is the
 // whole DKEK in this process's memory: use it, wipe it, and report that it was there. want is the
 // DKEK's check value, or zero only if it is not known yet. A DKEK of zeros is refused as
 // [AllZero].
-func Combine(plan *Plan, partials []*Secret, want KCV) (*Secret, error) {
+func CombinePartials(plan *Plan, partials []*Secret, want KCV) (*Secret, error) {
 	const op = "combine"
 	if len(partials) < plan.Threshold {
-		return nil, tooFew(op, len(partials), plan.Threshold)
+		return nil, tooFewSharesError(op, len(partials), plan.Threshold)
 	}
 	if len(partials) > plan.Threshold {
 		return nil, &ShareError{Op: op, Reason: BadLength, Detail: fmt.Sprintf("%d partials where the threshold is %d", len(partials), plan.Threshold)}

@@ -13,33 +13,33 @@ import (
 // Person is someone who keeps a share of an escrow. An escrow deals the DKEK again, to people
 // instead of nodes. Each share is encrypted to its person's own age key.
 type Person struct {
-	Name string `cbor:"1,keyasint"` // 1 to MaxPersonName of a-z, 0-9, '.', '_' and '-', the first a letter or digit
+	Name string `cbor:"1,keyasint"` // 1 to MaxPersonNameLen of a-z, 0-9, '.', '_' and '-', the first a letter or digit
 	// Recipient is the person's public key: an age X25519 recipient, 62 characters that begin with
 	// age1. Only its form is checked here. Its checksum, and whether it is a point, are checked
 	// when something is encrypted to it.
 	Recipient string `cbor:"2,keyasint"`
 }
 
-// MaxPersonName is the longest name of a person in bytes.
-const MaxPersonName = 63
+// MaxPersonNameLen is the longest name of a person in bytes.
+const MaxPersonNameLen = 63
 
 const (
-	personDomain   = "keycustodian dkek person v1\x00"
-	recipientStart = "age1"
-	recipientSize  = 62
-	bech32         = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
+	personDomain       = "keycustodian dkek person v1\x00"
+	ageRecipientPrefix = "age1"
+	ageRecipientLen    = 62
+	bech32Alphabet     = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 )
 
-// Validate refuses, with [ErrPlan], a name or a recipient of the wrong form. The error does not
+// Validate refuses, with [ErrInvalidPlan], a name or a recipient of the wrong form. The error does not
 // repeat the wrong text, which may be the person's secret key.
 func (p Person) Validate() error {
 	const letters = "abcdefghijklmnopqrstuvwxyz0123456789"
-	if len(p.Name) < 1 || len(p.Name) > MaxPersonName || strings.Trim(p.Name, letters+"._-") != "" || !strings.Contains(letters, p.Name[:1]) {
-		return fmt.Errorf("dkek: person: %w: a name has 1 to %d of a-z, 0-9, '.', '_' and '-', and begins with a letter or digit", ErrPlan, MaxPersonName)
+	if len(p.Name) < 1 || len(p.Name) > MaxPersonNameLen || strings.Trim(p.Name, letters+"._-") != "" || !strings.Contains(letters, p.Name[:1]) {
+		return fmt.Errorf("dkek: person: %w: a name has 1 to %d of a-z, 0-9, '.', '_' and '-', and begins with a letter or digit", ErrInvalidPlan, MaxPersonNameLen)
 	}
-	if len(p.Recipient) != recipientSize || !strings.HasPrefix(p.Recipient, recipientStart) || strings.Trim(p.Recipient[len(recipientStart):], bech32) != "" {
+	if len(p.Recipient) != ageRecipientLen || !strings.HasPrefix(p.Recipient, ageRecipientPrefix) || strings.Trim(p.Recipient[len(ageRecipientPrefix):], bech32Alphabet) != "" {
 		return fmt.Errorf("dkek: person %s: %w: the given text is no age recipient: that is age1 and 58 more characters, the public line of an age key",
-			p.Name, ErrPlan)
+			p.Name, ErrInvalidPlan)
 	}
 	return nil
 }
@@ -64,12 +64,12 @@ func SortPeople(ceremony [16]byte, people []Person) {
 	})
 }
 
-// Escrows refuses, with [ErrPlan], a plan that is not an escrow to these people, in the plan's
+// Escrows refuses, with [ErrInvalidPlan], a plan that is not an escrow to these people, in the plan's
 // order. The plan must name the sharing that it was dealt from, and have a threshold of at least
 // two. [Plan.EscrowOf] compares it with that sharing.
 func (p *Plan) Escrows(ceremony [16]byte, people []Person) error {
 	fail := func(format string, args ...any) error {
-		return fmt.Errorf("dkek: escrow plan: %w: %s", ErrPlan, fmt.Sprintf(format, args...))
+		return fmt.Errorf("dkek: escrow plan: %w: %s", ErrInvalidPlan, fmt.Sprintf(format, args...))
 	}
 	if err := validatePeople(people); err != nil { // first, since the plan has no names
 		return err
@@ -102,38 +102,38 @@ func validatePeople(people []Person) error {
 		for _, other := range people[:i] {
 			switch {
 			case person.Name == other.Name:
-				return fmt.Errorf("dkek: escrow plan: %w: two are called %s", ErrPlan, person.Name)
+				return fmt.Errorf("dkek: escrow plan: %w: two are called %s", ErrInvalidPlan, person.Name)
 			case person.Recipient == other.Recipient:
 				return fmt.Errorf("dkek: escrow plan: %w: %s and %s have one recipient, and each needs an age key of their own",
-					ErrPlan, other.Name, person.Name)
+					ErrInvalidPlan, other.Name, person.Name)
 			}
 		}
 	}
 	return nil
 }
 
-// EscrowOf refuses, with [ErrPlan], the plan of an escrow that was not dealt from this sharing,
+// EscrowOf refuses, with [ErrInvalidPlan], the plan of an escrow that was not dealt from this sharing,
 // whose check value is kcv. It checks what [Plan.Follows] checks, except that epoch and attempt
 // stay the same.
 func (p *Plan) EscrowOf(previous *Sharing, kcv KCV) error {
 	if p.Epoch != previous.Plan.Epoch || p.Attempt != previous.Plan.Attempt {
-		return notFollowing("escrow", "epoch and attempt are %d.%d, and the sharing has %d.%d", p.Epoch, p.Attempt, previous.Plan.Epoch, previous.Plan.Attempt)
+		return invalidPlanError("escrow", "epoch and attempt are %d.%d, and the sharing has %d.%d", p.Epoch, p.Attempt, previous.Plan.Epoch, previous.Plan.Attempt)
 	}
-	if err := p.continues("escrow", previous, kcv, previous.Plan.Origin); err != nil {
+	if err := p.checkSameDKEKAndOrigin("escrow", previous, kcv, previous.Plan.Origin); err != nil {
 		return err
 	}
-	return p.dealtByHolders("escrow", previous)
+	return p.checkDealersAreQuorum("escrow", previous)
 }
 
-// Give calls f with a holder's sub-share, y (32) || x (1) || salt (16), so that the caller can
+// WithSubShare calls f with a holder's sub-share, y (32) || x (1) || salt (16), so that the caller can
 // seal it to another kind of key than a node's. f must keep nothing of it.
-func (d *SubShares) Give(holder NodeID, f func(sub []byte)) error {
+func (d *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
 	i := d.plan.HolderIndex(holder)
 	if i < 0 {
-		return &ShareError{Op: "give sub-share", Holder: holder, Reason: NotHolder}
+		return &ShareError{Op: "give sub-share", Holder: holder, Reason: NotParticipant}
 	}
 	given := false
-	d.subs[i].data.With(func(p []byte) {
+	d.subShares[i].data.With(func(p []byte) {
 		if given = len(p) == subShareSize; given {
 			f(p)
 		}
@@ -144,20 +144,20 @@ func (d *SubShares) Give(holder NodeID, f func(sub []byte)) error {
 	return nil
 }
 
-// TakeSubShare checks a sub-share from [SubShares.Give] against its commitment, and copies it. The
+// NewSubShare checks a sub-share from [SubShares.WithSubShare] against its commitment, and copies it. The
 // caller wipes sub.
-func TakeSubShare(sub *Secret, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
+func NewSubShare(sub *Secret, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
 	const op = "take sub-share"
 	i := plan.HolderIndex(holder)
 	if i < 0 {
-		return nil, &ShareError{Op: op, Holder: holder, Reason: NotHolder}
+		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
 	if err := dealing.Validate(plan); err != nil {
 		return nil, err
 	}
 	data, reason := secret.New(subShareSize), Reason("")
 	sub.With(func(p []byte) {
-		if reason = checkSub(plan, dealing, i, p); reason == "" {
+		if reason = verifySubShare(plan, dealing, i, p); reason == "" {
 			data.With(func(q []byte) { copy(q, p) })
 		}
 	})

@@ -71,14 +71,14 @@ func TestEscrowPlans(t *testing.T) {
 	} {
 		plan := *good
 		p, l := change(&plan, slices.Clone(list))
-		if err := errors.Join(p.Escrows(escrowed, l), p.EscrowOf(s.Sharing, kcv)); !errors.Is(err, dkek.ErrPlan) {
+		if err := errors.Join(p.Escrows(escrowed, l), p.EscrowOf(s.Sharing, kcv)); !errors.Is(err, dkek.ErrInvalidPlan) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	two := people("alice", "bob")
 	two[1].Recipient = two[0].Recipient
 	dkek.SortPeople(escrowed, two)
-	if err := escrowPlan(s, 2, kcv, two).Escrows(escrowed, two); !errors.Is(err, dkek.ErrPlan) ||
+	if err := escrowPlan(s, 2, kcv, two).Escrows(escrowed, two); !errors.Is(err, dkek.ErrInvalidPlan) ||
 		!strings.Contains(err.Error(), two[0].Name+" and "+two[1].Name+" have one recipient") {
 		t.Errorf("two names have one key: %v", err)
 	}
@@ -101,20 +101,20 @@ func TestGivenSubShares(t *testing.T) {
 	plan := escrowPlan(s, 2, dkek.KCV{1}, list)
 	dealt, err := dkek.Deal(plan, id(1), secret.Random(dkek.Size))
 	check(t, err)
-	public := dealt.Public()
+	public := dealt.Dealing()
 	own, other := plan.Holders[0].Node, plan.Holders[1].Node
 	given := secret.New(49)
-	check(t, dealt.Give(own, func(p []byte) { given.With(func(q []byte) { copy(q, p) }) }))
-	sub, err := dkek.TakeSubShare(given, plan, &public, own)
+	check(t, dealt.WithSubShare(own, func(p []byte) { given.With(func(q []byte) { copy(q, p) }) }))
+	sub, err := dkek.NewSubShare(given, plan, &public, own)
 	check(t, err)
 	sub.Wipe()
-	_, err = dkek.TakeSubShare(given, plan, &public, other)
+	_, err = dkek.NewSubShare(given, plan, &public, other)
 	refused(t, err, dkek.Forged, other, id(1))
-	_, err = dkek.TakeSubShare(given, plan, &public, id(1))
-	refused(t, err, dkek.NotHolder, id(1), dkek.NodeID{})
-	_, err = dkek.TakeSubShare(secret.New(48), plan, &public, own)
+	_, err = dkek.NewSubShare(given, plan, &public, id(1))
+	refused(t, err, dkek.NotParticipant, id(1), dkek.NodeID{})
+	_, err = dkek.NewSubShare(secret.New(48), plan, &public, own)
 	refused(t, err, dkek.BadLength, own, id(1))
-	refused(t, dealt.Give(id(1), func([]byte) { t.Error("given to a node") }), dkek.NotHolder, id(1), dkek.NodeID{})
+	refused(t, dealt.WithSubShare(id(1), func([]byte) { t.Error("given to a node") }), dkek.NotParticipant, id(1), dkek.NodeID{})
 	dealt.Wipe()
-	refused(t, dealt.Give(own, func([]byte) { t.Error("given after Wipe") }), dkek.Wiped, own, dkek.NodeID{})
+	refused(t, dealt.WithSubShare(own, func([]byte) { t.Error("given after Wipe") }), dkek.Wiped, own, dkek.NodeID{})
 }

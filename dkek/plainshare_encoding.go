@@ -10,27 +10,27 @@ import (
 
 // The binary form: magic (8) || set (8) || threshold (1) || KCV (8) || x (1) ||
 // y (32) || first 8 bytes of SHA-256 of all before them. The text form is
-// plainPrefix and its base32 without padding, in groups of five.
+// plainTextPrefix and its base32 without padding, in groups of five.
 const (
-	plainMagic   = "KCPLAIN1"
-	plainSumSize = 8
-	plainBody    = len(plainMagic) + len(SetID{}) + 1 + len(KCV{}) + 1 + Size
-	plainSize    = plainBody + plainSumSize
-	plainPrefix  = "KCPLAIN-"
-	plainMaxText = 512
-	plainGroup   = 5
-	plainXAt     = plainBody - Size - 1
+	plainMagic        = "KCPLAIN1"
+	plainChecksumSize = 8
+	plainBodySize     = len(plainMagic) + len(SetID{}) + 1 + len(KCV{}) + 1 + Size
+	plainSize         = plainBodySize + plainChecksumSize
+	plainTextPrefix   = "KCPLAIN-"
+	maxPlainTextSize  = 512
+	plainGroupSize    = 5
+	plainXOffset      = plainBodySize - Size - 1
 )
 
-// Binary returns the share's 66 bytes for a file.
-func (s *PlainShare) Binary() (*Secret, error) {
+// EncodeBinary returns the share's 66 bytes for a file.
+func (s *PlainShare) EncodeBinary() (*Secret, error) {
 	if s.point.Len() != Size+1 {
 		return nil, &ShareError{Op: "write plain share", Reason: Wiped}
 	}
 	out := secret.New(plainSize)
 	out.With(func(q []byte) {
 		b := append(q[:0], plainMagic...)
-		b = append(b, s.set[:]...)
+		b = append(b, s.setID[:]...)
 		b = append(b, byte(s.threshold))
 		b = append(b, s.kcv[:]...)
 		s.point.With(func(p []byte) {
@@ -38,14 +38,14 @@ func (s *PlainShare) Binary() (*Secret, error) {
 			b = append(b, p[:Size]...)
 		})
 		sum := sha256.Sum256(b)
-		copy(q[plainBody:], sum[:])
+		copy(q[plainBodySize:], sum[:])
 	})
 	return out, nil
 }
 
-// Text returns the share as letters, digits and dashes, for paper.
-func (s *PlainShare) Text() (*Secret, error) {
-	binary, err := s.Binary()
+// EncodeText returns the share as letters, digits and dashes, for paper.
+func (s *PlainShare) EncodeText() (*Secret, error) {
+	binary, err := s.EncodeBinary()
 	if err != nil {
 		return nil, err
 	}
@@ -55,9 +55,9 @@ func (s *PlainShare) Text() (*Secret, error) {
 		letters := make([]byte, base32.StdEncoding.WithPadding(base32.NoPadding).EncodedLen(plainSize))
 		base32.StdEncoding.WithPadding(base32.NoPadding).Encode(letters, p)
 		out := make([]byte, 0, 2*len(letters))
-		out = append(out, plainPrefix...)
+		out = append(out, plainTextPrefix...)
 		for i, letter := range letters {
-			if i > 0 && i%plainGroup == 0 {
+			if i > 0 && i%plainGroupSize == 0 {
 				out = append(out, '-')
 			}
 			out = append(out, letter)
@@ -76,17 +76,17 @@ func ParsePlainShare(data *Secret) (*PlainShare, error) {
 	data.With(func(p []byte) {
 		binary := p
 		switch {
-		case bytes.HasPrefix(p, []byte(fileMagic)):
+		case bytes.HasPrefix(p, []byte(shareFileMagic)):
 			reason = WrongKind
 			return
 		case !bytes.HasPrefix(p, []byte(plainMagic)):
 			binary = make([]byte, plainSize)
 			defer secret.Wipe(binary)
-			if reason = plainText(binary, p); reason != "" {
+			if reason = decodePlainShareText(binary, p); reason != "" {
 				return
 			}
 		}
-		share, reason = parsePlain(binary)
+		share, reason = parsePlainShareBinary(binary)
 	})
 	if reason != "" {
 		return nil, &ShareError{Op: "read plain share", Reason: reason}
@@ -94,23 +94,23 @@ func ParsePlainShare(data *Secret) (*PlainShare, error) {
 	return share, nil
 }
 
-// plainText decodes the text form into plainSize bytes.
-func plainText(binary, text []byte) Reason {
-	if len(text) > plainMaxText {
+// decodePlainShareText decodes the text form into plainSize bytes.
+func decodePlainShareText(binary, text []byte) Reason {
+	if len(text) > maxPlainTextSize {
 		return BadLength
 	}
 	text = bytes.TrimSpace(text)
-	name := len(plainPrefix) - 1
-	if len(text) <= name || !bytes.EqualFold(text[:name], []byte(plainPrefix[:name])) || !isGap(text[name]) {
+	name := len(plainTextPrefix) - 1
+	if len(text) <= name || !bytes.EqualFold(text[:name], []byte(plainTextPrefix[:name])) || !isSeparator(text[name]) {
 		return BadFormat
 	}
-	letters := make([]byte, 0, plainMaxText)
-	defer secret.Wipe(letters[:plainMaxText])
+	letters := make([]byte, 0, maxPlainTextSize)
+	defer secret.Wipe(letters[:maxPlainTextSize])
 	for _, c := range text[name:] {
 		switch {
 		case 'a' <= c && c <= 'z':
 			letters = append(letters, c-'a'+'A')
-		case !isGap(c):
+		case !isSeparator(c):
 			letters = append(letters, c)
 		}
 	}
@@ -133,18 +133,18 @@ func plainText(binary, text []byte) Reason {
 	return ""
 }
 
-// isGap reports whether c may stand between two letters.
-func isGap(c byte) bool { return c == '-' || c == ' ' || c == '\n' || c == '\r' || c == '\t' }
+// isSeparator reports whether c may stand between two letters.
+func isSeparator(c byte) bool { return c == '-' || c == ' ' || c == '\n' || c == '\r' || c == '\t' }
 
-// parsePlain reads the binary form.
-func parsePlain(binary []byte) (*PlainShare, Reason) {
+// parsePlainShareBinary reads the binary form.
+func parsePlainShareBinary(binary []byte) (*PlainShare, Reason) {
 	switch {
 	case len(binary) < plainSize:
 		return nil, Truncated
 	case len(binary) > plainSize:
 		return nil, BadLength
 	}
-	if sum := sha256.Sum256(binary[:plainBody]); !bytes.Equal(sum[:plainSumSize], binary[plainBody:]) {
+	if sum := sha256.Sum256(binary[:plainBodySize]); !bytes.Equal(sum[:plainChecksumSize], binary[plainBodySize:]) {
 		return nil, Damaged
 	}
 	body, found := bytes.CutPrefix(binary, []byte(plainMagic))
@@ -152,18 +152,18 @@ func parsePlain(binary []byte) (*PlainShare, Reason) {
 		return nil, BadFormat
 	}
 	share := &PlainShare{threshold: int(body[len(SetID{})])}
-	copy(share.set[:], body)
+	copy(share.setID[:], body)
 	copy(share.kcv[:], body[len(SetID{})+1:])
 	if share.threshold < 2 {
 		return nil, BadFormat
 	}
-	if binary[plainXAt] == 0 {
+	if binary[plainXOffset] == 0 {
 		return nil, ZeroX
 	}
 	share.point = secret.New(Size + 1)
 	share.point.With(func(q []byte) {
-		copy(q, binary[plainXAt+1:plainBody])
-		q[Size] = binary[plainXAt]
+		copy(q, binary[plainXOffset+1:plainBodySize])
+		q[Size] = binary[plainXOffset]
 	})
 	return share, ""
 }

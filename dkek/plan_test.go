@@ -39,7 +39,7 @@ func TestPlanRefusals(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			plan := firstPlan(3, 2)
 			c.change(plan)
-			if err := plan.Validate(); !errors.Is(err, dkek.ErrPlan) {
+			if err := plan.Validate(); !errors.Is(err, dkek.ErrInvalidPlan) {
 				t.Fatalf("accepted: %v", err)
 			}
 			if _, err := dkek.Deal(plan, id(1), nil); err == nil {
@@ -70,7 +70,7 @@ func TestReshareMustFollow(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			plan, _ := s.resharePlan(t, nodes(1, 2), nodes(1, 2, 3, 5), 2)
 			c.change(plan)
-			if err := plan.Follows(s.Sharing, kcv); !errors.Is(err, dkek.ErrPlan) {
+			if err := plan.Follows(s.Sharing, kcv); !errors.Is(err, dkek.ErrInvalidPlan) {
 				t.Fatalf("accepted: %v", err)
 			}
 		})
@@ -100,7 +100,7 @@ func TestReshareFromOutsideMustFollow(t *testing.T) {
 		plan, _ := s.resharePlan(t, nodes(1, 2), nodes(1, 2, 3, 5), 2)
 		plan.Origin = dkek.Imported
 		c.change(plan)
-		if err := plan.FollowsTyped(s.Sharing, kcv); (err == nil) != c.good || err != nil && !errors.Is(err, dkek.ErrPlan) {
+		if err := plan.FollowsTyped(s.Sharing, kcv); (err == nil) != c.good || err != nil && !errors.Is(err, dkek.ErrInvalidPlan) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -128,7 +128,7 @@ func TestDealRefusesTheWrongSecret(t *testing.T) {
 		t.Error("origin dealt, yet the secret was given")
 	}
 	_, err := dkek.Deal(plan, id(9), nil)
-	refused(t, err, dkek.NotHolder, nobody, id(9))
+	refused(t, err, dkek.NotParticipant, nobody, id(9))
 	plan.Origin = dkek.Imported
 	if _, err := dkek.Deal(plan, id(1), nil); err == nil {
 		t.Error("an import of nothing")
@@ -191,7 +191,7 @@ func TestParseSharing(t *testing.T) {
 	bad := changed(s, func(p *dkek.Plan) { p.Epoch = 0 })
 	data, err = bad.Encode()
 	check(t, err)
-	if _, err := dkek.ParseSharing(data); !errors.Is(err, dkek.ErrPlan) {
+	if _, err := dkek.ParseSharing(data); !errors.Is(err, dkek.ErrInvalidPlan) {
 		t.Errorf("epoch 0: %v", err)
 	}
 }

@@ -9,20 +9,22 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// hidden is embedded by every type that holds secrets: fmt and slog print a
-// placeholder for it, and every encoder is refused with [secret.ErrRefused].
-type hidden struct{}
+// redacted is embedded by every type that holds secrets: fmt and slog print a
+// placeholder for it, and every encoder is refused with [secret.ErrEncodingRefused].
+type redacted struct{}
 
-const shown = "[secret]"
+const secretPlaceholder = "[secret]"
 
-func (hidden) Format(f fmt.State, _ rune)                          { io.WriteString(f, shown) }
-func (hidden) String() string                                      { return shown }
-func (hidden) GoString() string                                    { return shown }
-func (hidden) LogValue() slog.Value                                { return slog.StringValue(shown) }
-func (hidden) MarshalJSON() ([]byte, error)                        { return nil, secret.ErrRefused }
-func (hidden) MarshalText() ([]byte, error)                        { return nil, secret.ErrRefused }
-func (hidden) MarshalBinary() ([]byte, error)                      { return nil, secret.ErrRefused }
-func (hidden) MarshalCBOR() ([]byte, error)                        { return nil, secret.ErrRefused }
-func (hidden) MarshalYAML() (any, error)                           { return nil, secret.ErrRefused }
-func (hidden) MarshalXML(_ *xml.Encoder, _ xml.StartElement) error { return secret.ErrRefused }
-func (hidden) GobEncode() ([]byte, error)                          { return nil, secret.ErrRefused }
+func (redacted) Format(f fmt.State, _ rune)     { io.WriteString(f, secretPlaceholder) }
+func (redacted) String() string                 { return secretPlaceholder }
+func (redacted) GoString() string               { return secretPlaceholder }
+func (redacted) LogValue() slog.Value           { return slog.StringValue(secretPlaceholder) }
+func (redacted) MarshalJSON() ([]byte, error)   { return nil, secret.ErrEncodingRefused }
+func (redacted) MarshalText() ([]byte, error)   { return nil, secret.ErrEncodingRefused }
+func (redacted) MarshalBinary() ([]byte, error) { return nil, secret.ErrEncodingRefused }
+func (redacted) MarshalCBOR() ([]byte, error)   { return nil, secret.ErrEncodingRefused }
+func (redacted) MarshalYAML() (any, error)      { return nil, secret.ErrEncodingRefused }
+func (redacted) MarshalXML(_ *xml.Encoder, _ xml.StartElement) error {
+	return secret.ErrEncodingRefused
+}
+func (redacted) GobEncode() ([]byte, error) { return nil, secret.ErrEncodingRefused }

@@ -22,22 +22,22 @@ import (
 func TestSecretsCannotBePrintedOrEncoded(t *testing.T) {
 	plan := firstPlan(2, 2)
 	s := deal(t, plan, nil)
-	key := newKey(t, dkek.X25519())
+	key := newKey(t, dkek.X25519Suite())
 	dealt, err := dkek.Deal(plan, id(1), nil)
 	check(t, err)
-	public := dealt.Public()
+	public := dealt.Dealing()
 	sealed, err := dealt.SealFor(id(1), key.Public(), transcript)
 	check(t, err)
 	sub, err := dkek.OpenSubShare(key, sealed, transcript, plan, &public, id(1))
 	check(t, err)
-	gather, err := dkek.NewGather(s.Sharing, key)
+	gather, err := dkek.NewReleaseCollector(s.Sharing, key)
 	check(t, err)
 	check(t, gather.AddOwn(s.bundles[id(1)]))
-	shares, err := dkek.Split(secret.Random(dkek.Size), 3, 2)
+	shares, err := dkek.SplitPlain(secret.Random(dkek.Size), 3, 2)
 	check(t, err)
 	bundle := s.bundles[id(1)]
 	for _, v := range []any{dealt, sub, bundle, key, gather, shares[0], shares,
-		*dealt, *sub, *bundle, *key, *shares[0], struct{ B *dkek.Bundle }{bundle}} {
+		*dealt, *sub, *bundle, *key, *shares[0], struct{ B *dkek.Share }{bundle}} {
 		t.Run(fmt.Sprintf("%T", v), func(t *testing.T) {
 			var out strings.Builder
 			for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%x", "%X", "%q", "%d"} {
@@ -70,9 +70,9 @@ func TestSecretsCannotBePrintedOrEncoded(t *testing.T) {
 
 // The error text of a refused share has no byte of the share, and says what to do.
 func TestEveryReasonSaysWhatToDo(t *testing.T) {
-	for _, reason := range []dkek.Reason{dkek.TooFew, dkek.Duplicate, dkek.ZeroX, dkek.BadLength, dkek.WrongCluster,
-		dkek.WrongEpoch, dkek.WrongAttempt, dkek.WrongHolder, dkek.WrongDealer, dkek.WrongSharing, dkek.NotHolder, dkek.Forged,
-		dkek.Unopened, dkek.WrongSuite, dkek.WrongKind, dkek.Damaged, dkek.Truncated, dkek.BadFormat, dkek.WrongSeal,
+	for _, reason := range []dkek.Reason{dkek.TooFewShares, dkek.Duplicate, dkek.ZeroX, dkek.BadLength, dkek.WrongCluster,
+		dkek.WrongEpoch, dkek.WrongAttempt, dkek.WrongHolder, dkek.WrongDealer, dkek.WrongSharing, dkek.NotParticipant, dkek.Forged,
+		dkek.DecryptionFailed, dkek.WrongSuite, dkek.WrongKind, dkek.Damaged, dkek.Truncated, dkek.BadFormat, dkek.WrongSealSecret,
 		dkek.WrongKCV, dkek.AllZero, dkek.Wiped} {
 		err := &dkek.ShareError{Op: "open release", Holder: id(1), Dealer: id(2), Reason: reason, Detail: "more"}
 		text := err.Error()

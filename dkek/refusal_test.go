@@ -25,38 +25,38 @@ func changed(s sharing, change func(*dkek.Plan)) *dkek.Sharing {
 func TestReleaseRefusals(t *testing.T) {
 	s := deal(t, firstPlan(3, 2), nil)
 	stranger := deal(t, firstPlan(3, 2), nil) // same numbers, other dealings
-	key := newKey(t, dkek.Hybrid())
+	key := newKey(t, dkek.HybridSuite())
 	good, err := s.bundles[id(2)].SealRelease(s.Sharing, key.Public(), transcript)
 	check(t, err)
 	data := s.open(t, id(2))
-	with := func(change func(*dkek.Sealed)) dkek.Sealed {
+	with := func(change func(*dkek.SealedShare)) dkek.SealedShare {
 		c := good
 		c.Ciphertext = bytes.Clone(good.Ciphertext)
 		change(&c)
 		return c
 	}
-	forged := func(change func([]byte) []byte) dkek.Sealed {
+	forged := func(change func([]byte) []byte) dkek.SealedShare {
 		return forge(t, release(s, id(2)), s.Hash(), key.Public(), change(bytes.Clone(data)))
 	}
 	for _, c := range []struct {
 		name   string
-		sealed dkek.Sealed
+		sealed dkek.SealedShare
 		info   string
 		reason dkek.Reason
 		dealer dkek.NodeID
 	}{
-		{name: "other cluster", sealed: with(func(s *dkek.Sealed) { s.Cluster[0]++ }), reason: dkek.WrongCluster},
-		{name: "other epoch", sealed: with(func(s *dkek.Sealed) { s.Epoch++ }), reason: dkek.WrongEpoch},
-		{name: "other attempt", sealed: with(func(s *dkek.Sealed) { s.Attempt++ }), reason: dkek.WrongAttempt},
-		{name: "other holder", sealed: with(func(s *dkek.Sealed) { s.Holder = id(1) }), reason: dkek.WrongHolder},
-		{name: "a dealer where none belongs", sealed: with(func(s *dkek.Sealed) { s.Dealer = id(1) }), reason: dkek.WrongDealer},
-		{name: "a sub-share for a release", sealed: with(func(s *dkek.Sealed) { s.Kind = dkek.KindSubShare }), reason: dkek.WrongKind},
-		{name: "other suite", sealed: with(func(s *dkek.Sealed) { s.Suite = dkek.X25519() }), reason: dkek.WrongSuite},
-		{name: "oversized", sealed: with(func(s *dkek.Sealed) { s.Ciphertext = make([]byte, 1<<20) }), reason: dkek.BadLength},
-		{name: "cut short", sealed: with(func(s *dkek.Sealed) { s.Ciphertext = s.Ciphertext[:100] }), reason: dkek.Unopened},
-		{name: "empty", sealed: with(func(s *dkek.Sealed) { s.Ciphertext = nil }), reason: dkek.Unopened},
-		{name: "other transcript", sealed: good, info: "another ceremony", reason: dkek.Unopened},
-		{name: "other sharing of the same numbers", sealed: forge(t, release(s, id(2)), stranger.Hash(), key.Public(), data), reason: dkek.Unopened},
+		{name: "other cluster", sealed: with(func(s *dkek.SealedShare) { s.Cluster[0]++ }), reason: dkek.WrongCluster},
+		{name: "other epoch", sealed: with(func(s *dkek.SealedShare) { s.Epoch++ }), reason: dkek.WrongEpoch},
+		{name: "other attempt", sealed: with(func(s *dkek.SealedShare) { s.Attempt++ }), reason: dkek.WrongAttempt},
+		{name: "other holder", sealed: with(func(s *dkek.SealedShare) { s.Holder = id(1) }), reason: dkek.WrongHolder},
+		{name: "a dealer where none belongs", sealed: with(func(s *dkek.SealedShare) { s.Dealer = id(1) }), reason: dkek.WrongDealer},
+		{name: "a sub-share for a release", sealed: with(func(s *dkek.SealedShare) { s.Kind = dkek.KindSubShare }), reason: dkek.WrongKind},
+		{name: "other suite", sealed: with(func(s *dkek.SealedShare) { s.Suite = dkek.X25519Suite() }), reason: dkek.WrongSuite},
+		{name: "oversized", sealed: with(func(s *dkek.SealedShare) { s.Ciphertext = make([]byte, 1<<20) }), reason: dkek.BadLength},
+		{name: "cut short", sealed: with(func(s *dkek.SealedShare) { s.Ciphertext = s.Ciphertext[:100] }), reason: dkek.DecryptionFailed},
+		{name: "empty", sealed: with(func(s *dkek.SealedShare) { s.Ciphertext = nil }), reason: dkek.DecryptionFailed},
+		{name: "other transcript", sealed: good, info: "another ceremony", reason: dkek.DecryptionFailed},
+		{name: "other sharing of the same numbers", sealed: forge(t, release(s, id(2)), stranger.Hash(), key.Public(), data), reason: dkek.DecryptionFailed},
 		{name: "no plaintext", sealed: forged(func([]byte) []byte { return nil }), reason: dkek.BadLength},
 		{name: "one byte short", sealed: forged(func(b []byte) []byte { return b[1:] }), reason: dkek.BadLength},
 		{name: "one sub-share more", sealed: forged(func(b []byte) []byte { return append(b, b[:49]...) }), reason: dkek.BadLength},
@@ -83,43 +83,43 @@ func TestReleaseRefusals(t *testing.T) {
 			}
 		})
 	}
-	_, err = dkek.OpenRelease(newKey(t, dkek.Hybrid()), good, transcript, s.Sharing, id(2))
-	refused(t, err, dkek.Unopened, id(2), nobody)
+	_, err = dkek.OpenRelease(newKey(t, dkek.HybridSuite()), good, transcript, s.Sharing, id(2))
+	refused(t, err, dkek.DecryptionFailed, id(2), nobody)
 	_, err = dkek.OpenRelease(key, good, transcript, s.Sharing, id(9))
-	refused(t, err, dkek.NotHolder, id(9), nobody)
+	refused(t, err, dkek.NotParticipant, id(9), nobody)
 	bundle, err := dkek.OpenRelease(key, good, transcript, s.Sharing, id(2))
 	check(t, err) // and the good one is good
 	key.Wipe()
 	_, err = dkek.OpenRelease(key, good, transcript, s.Sharing, id(2))
 	refused(t, err, dkek.Wiped, id(2), nobody)
-	refused(t, bundle.Check(stranger.Sharing), dkek.WrongSharing, id(2), nobody)
+	refused(t, bundle.Verify(stranger.Sharing), dkek.WrongSharing, id(2), nobody)
 	bundle.Wipe()
-	refused(t, bundle.Check(s.Sharing), dkek.Wiped, id(2), nobody)
-	_, err = bundle.SealRelease(s.Sharing, newKey(t, dkek.X25519()).Public(), transcript)
+	refused(t, bundle.Verify(s.Sharing), dkek.Wiped, id(2), nobody)
+	_, err = bundle.SealRelease(s.Sharing, newKey(t, dkek.X25519Suite()).Public(), transcript)
 	refused(t, err, dkek.Wiped, id(2), nobody)
 }
 
 func TestSubShareRefusals(t *testing.T) {
 	plan := firstPlan(3, 2)
-	key := newKey(t, dkek.X25519())
+	key := newKey(t, dkek.X25519Suite())
 	dealt, err := dkek.Deal(plan, id(1), nil)
 	check(t, err)
-	public := dealt.Public()
+	public := dealt.Dealing()
 	good, err := dealt.SealFor(id(2), key.Public(), transcript)
 	check(t, err)
 	claimed := good
 	claimed.Ciphertext = nil
 
-	open := func(s dkek.Sealed, d dkek.Dealing, holder dkek.NodeID) error {
+	open := func(s dkek.SealedShare, d dkek.Dealing, holder dkek.NodeID) error {
 		_, err := dkek.OpenSubShare(key, s, transcript, plan, &d, holder)
 		return err
 	}
 	check(t, open(good, public, id(2)))
 	refused(t, open(good, public, id(3)), dkek.WrongHolder, id(3), id(1))
-	refused(t, open(good, public, id(7)), dkek.NotHolder, id(7), nobody)
+	refused(t, open(good, public, id(7)), dkek.NotParticipant, id(7), nobody)
 	other, err := dkek.Deal(plan, id(2), nil)
 	check(t, err)
-	refused(t, open(good, other.Public(), id(2)), dkek.WrongDealer, id(2), id(2))
+	refused(t, open(good, other.Dealing(), id(2)), dkek.WrongDealer, id(2), id(2))
 	refused(t, open(forge(t, claimed, plan.Hash(), key.Public(), make([]byte, 48)), public, id(2)), dkek.BadLength, id(2), id(1))
 	refused(t, open(forge(t, claimed, plan.Hash(), key.Public(), make([]byte, 49)), public, id(2)), dkek.ZeroX, id(2), id(1))
 	refused(t, open(forge(t, claimed, plan.Hash(), key.Public(), bytes.Repeat([]byte{1}, 49)), public, id(2)), dkek.Forged, id(2), id(1))
@@ -129,7 +129,7 @@ func TestSubShareRefusals(t *testing.T) {
 	_, err = dkek.OpenSubShare(key, good, transcript, &next, &public, id(2))
 	refused(t, err, dkek.WrongAttempt, id(2), id(1))
 	_, err = dealt.SealFor(id(9), key.Public(), transcript)
-	refused(t, err, dkek.NotHolder, id(9), nobody)
+	refused(t, err, dkek.NotParticipant, id(9), nobody)
 	dealt.Wipe()
 	_, err = dealt.SealFor(id(2), key.Public(), transcript)
 	refused(t, err, dkek.Wiped, id(2), nobody)
@@ -158,7 +158,7 @@ func TestDealingRefusals(t *testing.T) {
 		})
 	}
 	_, err := dkek.NewSharing(&s.Plan, s.Dealings[:2])
-	if !errors.Is(err, dkek.ErrPlan) {
+	if !errors.Is(err, dkek.ErrInvalidPlan) {
 		t.Fatalf("a dealing short: %v", err)
 	}
 	_, err = dkek.NewSharing(&s.Plan, []dkek.Dealing{s.Dealings[0], s.Dealings[0], s.Dealings[2]})
@@ -170,16 +170,16 @@ func TestBundleRefusals(t *testing.T) {
 	s, subs := subShares(t, plan, nil)
 	one, two := subs[id(1)], subs[id(2)]
 	join := func(holder dkek.NodeID, subs ...*dkek.SubShare) error {
-		_, err := dkek.NewBundle(s, holder, subs)
+		_, err := dkek.NewShare(s, holder, subs)
 		return err
 	}
 	check(t, join(id(1), one[1], one[0]))
-	refused(t, join(id(1), one[0]), dkek.TooFew, id(1), id(2))
+	refused(t, join(id(1), one[0]), dkek.TooFewShares, id(1), id(2))
 	refused(t, join(id(1), one[0], one[0]), dkek.Duplicate, id(1), id(1))
 	refused(t, join(id(1), one[0], two[1]), dkek.WrongHolder, id(1), id(2))
 	refused(t, join(id(5), one...), dkek.WrongHolder, id(5), id(1))
 	other := deal(t, plan, nil)
-	_, err := dkek.NewBundle(other.Sharing, id(1), one)
+	_, err := dkek.NewShare(other.Sharing, id(1), one)
 	refused(t, err, dkek.Forged, id(1), id(1))
 	one[1].Wipe()
 	refused(t, join(id(1), one...), dkek.Wiped, id(1), id(2))
@@ -209,7 +209,7 @@ func TestShareFileRefusals(t *testing.T) {
 	refused(t, open(bytes.Repeat([]byte("no share"), 100), s.Sharing, id(2)), dkek.BadFormat, id(2), nobody)
 	refused(t, open(make([]byte, 1<<20), s.Sharing, id(2)), dkek.BadLength, id(2), nobody)
 	_, err = dkek.OpenAtRest(newBox(t, 2), content, s.Sharing, id(2))
-	refused(t, err, dkek.WrongSeal, id(2), nobody)
+	refused(t, err, dkek.WrongSealSecret, id(2), nobody)
 
 	// Without a seal secret, the file still says whose share it has, and of which sharing.
 	file, err := dkek.ParseShareFile(content)
@@ -222,10 +222,10 @@ func TestShareFileRefusals(t *testing.T) {
 func TestGather(t *testing.T) {
 	s := deal(t, firstPlan(4, 3), nil)
 	want := dkek.KCVOf(s.combine(t, ids(nodes(1, 2, 4))))
-	key := newKey(t, dkek.Hybrid())
-	g, err := dkek.NewGather(s.Sharing, key)
+	key := newKey(t, dkek.HybridSuite())
+	g, err := dkek.NewReleaseCollector(s.Sharing, key)
 	check(t, err)
-	send := func(n int) dkek.Sealed {
+	send := func(n int) dkek.SealedShare {
 		sealed, err := s.bundles[id(n)].SealRelease(s.Sharing, key.Public(), transcript)
 		check(t, err)
 		return sealed
@@ -235,7 +235,7 @@ func TestGather(t *testing.T) {
 	check(t, g.Add(id(2), send(2), transcript))
 	refused(t, g.Add(id(2), send(2), transcript), dkek.Duplicate, id(2), nobody)
 	_, err = g.Quorum()
-	refused(t, err, dkek.TooFew, nobody, nobody)
+	refused(t, err, dkek.TooFewShares, nobody, nobody)
 	if !strings.Contains(err.Error(), "2 of 3") {
 		t.Fatalf("%q does not count", err)
 	}
@@ -245,8 +245,8 @@ func TestGather(t *testing.T) {
 	lie[0] ^= 1
 	refused(t, g.Add(id(1), forge(t, release(s, id(1)), s.Hash(), key.Public(), lie), transcript), dkek.Forged, id(1), id(1))
 	refused(t, g.Add(id(1), send(2), transcript), dkek.WrongHolder, id(1), nobody)
-	_, err = g.Partial(ids(nodes(1, 2, 4)), id(1))
-	refused(t, err, dkek.NotHolder, id(1), nobody)
+	_, err = g.ComputePartial(ids(nodes(1, 2, 4)), id(1))
+	refused(t, err, dkek.NotParticipant, id(1), nobody)
 	check(t, g.Add(id(1), send(1), transcript))
 	quorum, err := g.Quorum()
 	check(t, err)
@@ -258,29 +258,29 @@ func TestGather(t *testing.T) {
 	}
 	var all []*dkek.Secret
 	for _, holder := range quorum {
-		partial, err := g.Partial(quorum, holder)
+		partial, err := g.ComputePartial(quorum, holder)
 		check(t, err)
 		all = append(all, partial)
 	}
-	whole, err := dkek.Combine(&s.Plan, all, want)
+	whole, err := dkek.CombinePartials(&s.Plan, all, want)
 	check(t, err)
 	whole.Wipe()
 
-	_, err = g.Partial([]dkek.NodeID{id(1), id(1), id(2)}, id(1))
+	_, err = g.ComputePartial([]dkek.NodeID{id(1), id(1), id(2)}, id(1))
 	refused(t, err, dkek.Duplicate, id(1), nobody)
-	_, err = g.Partial([]dkek.NodeID{id(1), id(2), id(9)}, id(1))
-	refused(t, err, dkek.NotHolder, id(9), nobody)
-	_, err = g.Partial(ids(nodes(1, 2, 3, 4)), id(1))
+	_, err = g.ComputePartial([]dkek.NodeID{id(1), id(2), id(9)}, id(1))
+	refused(t, err, dkek.NotParticipant, id(9), nobody)
+	_, err = g.ComputePartial(ids(nodes(1, 2, 3, 4)), id(1))
 	refused(t, err, dkek.BadLength, nobody, nobody)
-	_, err = g.Partial(ids(nodes(1, 2, 3)), id(4))
-	refused(t, err, dkek.NotHolder, id(4), nobody)
-	_, err = dkek.Combine(&s.Plan, all[:2], want)
-	refused(t, err, dkek.TooFew, nobody, nobody)
-	_, err = dkek.Combine(&s.Plan, []*dkek.Secret{all[0], all[1], secret.New(31)}, want)
+	_, err = g.ComputePartial(ids(nodes(1, 2, 3)), id(4))
+	refused(t, err, dkek.NotParticipant, id(4), nobody)
+	_, err = dkek.CombinePartials(&s.Plan, all[:2], want)
+	refused(t, err, dkek.TooFewShares, nobody, nobody)
+	_, err = dkek.CombinePartials(&s.Plan, []*dkek.Secret{all[0], all[1], secret.New(31)}, want)
 	refused(t, err, dkek.BadLength, nobody, nobody)
-	_, err = dkek.Combine(&s.Plan, []*dkek.Secret{all[0], all[1], all[1]}, want)
+	_, err = dkek.CombinePartials(&s.Plan, []*dkek.Secret{all[0], all[1], all[1]}, want)
 	refused(t, err, dkek.WrongKCV, nobody, nobody)
-	_, err = dkek.Combine(&s.Plan, []*dkek.Secret{all[0], all[0], secret.New(dkek.Size)}, dkek.KCV{})
+	_, err = dkek.CombinePartials(&s.Plan, []*dkek.Secret{all[0], all[0], secret.New(dkek.Size)}, dkek.KCV{})
 	refused(t, err, dkek.AllZero, nobody, nobody)
 }
 
@@ -308,18 +308,18 @@ func TestEveryFlippedBitOfAShareFile(t *testing.T) {
 func TestEveryFlippedBitOfARelease(t *testing.T) {
 	testtier.Long(t)
 	s := deal(t, firstPlan(2, 2), nil)
-	for _, suite := range []dkek.Suite{dkek.Hybrid(), dkek.X25519(), dkek.P256()} {
+	for _, suite := range []dkek.Suite{dkek.HybridSuite(), dkek.X25519Suite(), dkek.P256Suite()} {
 		key := newKey(t, suite)
 		sealed, err := s.bundles[id(1)].SealRelease(s.Sharing, key.Public(), transcript)
 		check(t, err)
 		wire, err := sealed.Encode()
 		check(t, err)
 		for bit := range len(wire) * 8 {
-			if suite == dkek.Hybrid() && bit/8 > 200 && bit/8 < len(wire)-150 && bit%8 != bit/8%8 {
+			if suite == dkek.HybridSuite() && bit/8 > 200 && bit/8 < len(wire)-150 && bit%8 != bit/8%8 {
 				continue // in the middle of ML-KEM's ciphertext, try one bit in eight
 			}
 			wire[bit/8] ^= 1 << (bit % 8)
-			parsed, err := dkek.ParseSealed(wire)
+			parsed, err := dkek.ParseSealedShare(wire)
 			wire[bit/8] ^= 1 << (bit % 8)
 			if err == nil {
 				_, err = dkek.OpenRelease(key, *parsed, transcript, s.Sharing, id(1))

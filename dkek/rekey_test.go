@@ -19,7 +19,7 @@ func TestPlansOfARekey(t *testing.T) {
 	check(t, fresh().Replaces(first.Sharing, former))
 	refuses := func(what string, err error) {
 		t.Helper()
-		if !errors.Is(err, dkek.ErrPlan) {
+		if !errors.Is(err, dkek.ErrInvalidPlan) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}

@@ -4,98 +4,98 @@ import (
 	"sync"
 )
 
-// Gather collects releases for one requester until t are good. It keeps them sealed, and opens
+// ReleaseCollector collects releases for one requester until t are good. It keeps them sealed, and opens
 // only one at a time. Safe for concurrent use.
-type Gather struct {
-	hidden
+type ReleaseCollector struct {
+	redacted
 	sharing *Sharing
 	key     *RecipientKey
 
-	mu       sync.Mutex
-	releases map[NodeID]release
-	order    []NodeID // the holders of good releases, as they came
+	mu              sync.Mutex
+	releases        map[NodeID]verifiedRelease
+	verifiedHolders []NodeID // the holders of good releases, as they came
 }
 
-// release is one good release: sealed, or the requester's own bundle.
-type release struct {
-	sealed Sealed
-	info   []byte
-	own    *Bundle
+// verifiedRelease is one good release: sealed, or the requester's own bundle.
+type verifiedRelease struct {
+	sealed     SealedShare
+	transcript []byte
+	ownShare   *Share
 }
 
-// NewGather starts to collect releases that are sealed to key. The caller wipes the key. The
+// NewReleaseCollector starts to collect releases that are sealed to key. The caller wipes the key. The
 // sharing must not change meanwhile.
-func NewGather(sharing *Sharing, key *RecipientKey) (*Gather, error) {
+func NewReleaseCollector(sharing *Sharing, key *RecipientKey) (*ReleaseCollector, error) {
 	if err := sharing.Validate(); err != nil {
 		return nil, err
 	}
-	return &Gather{sharing: sharing, key: key, releases: make(map[NodeID]release)}, nil
+	return &ReleaseCollector{sharing: sharing, key: key, releases: make(map[NodeID]verifiedRelease)}, nil
 }
 
 // Add opens a release, checks all of it, wipes what it opened and keeps the ciphertext. A refused
 // release changes nothing. The error names who lies, and the holder may send a better release.
-func (g *Gather) Add(holder NodeID, sealed Sealed, info []byte) error {
+func (g *ReleaseCollector) Add(holder NodeID, sealed SealedShare, info []byte) error {
 	bundle, err := OpenRelease(g.key, sealed, info, g.sharing, holder)
 	if err != nil {
 		return err
 	}
 	bundle.Wipe()
-	return g.keep(holder, release{sealed: sealed, info: append([]byte(nil), info...)})
+	return g.addVerified(holder, verifiedRelease{sealed: sealed, transcript: append([]byte(nil), info...)})
 }
 
 // AddOwn makes the requester's own share one of the t. The caller wipes the bundle, but not while
 // this Gather is in use.
-func (g *Gather) AddOwn(bundle *Bundle) error {
-	if err := bundle.Check(g.sharing); err != nil {
+func (g *ReleaseCollector) AddOwn(bundle *Share) error {
+	if err := bundle.Verify(g.sharing); err != nil {
 		return err
 	}
-	return g.keep(bundle.holder, release{own: bundle})
+	return g.addVerified(bundle.holder, verifiedRelease{ownShare: bundle})
 }
 
-func (g *Gather) keep(holder NodeID, r release) error {
+func (g *ReleaseCollector) addVerified(holder NodeID, r verifiedRelease) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if _, twice := g.releases[holder]; twice {
 		return &ShareError{Op: "gather", Holder: holder, Reason: Duplicate}
 	}
 	g.releases[holder] = r
-	g.order = append(g.order, holder)
+	g.verifiedHolders = append(g.verifiedHolders, holder)
 	return nil
 }
 
-// Good returns the holders whose releases are good, in the order they came.
-func (g *Gather) Good() []NodeID {
+// VerifiedHolders returns the holders whose releases are good, in the order they came.
+func (g *ReleaseCollector) VerifiedHolders() []NodeID {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return append([]NodeID(nil), g.order...)
+	return append([]NodeID(nil), g.verifiedHolders...)
 }
 
 // Quorum returns the first t good holders, the same at every call, or an error
-// that is [TooFew].
-func (g *Gather) Quorum() ([]NodeID, error) {
-	good, t := g.Good(), g.sharing.Plan.Threshold
+// that is [TooFewShares].
+func (g *ReleaseCollector) Quorum() ([]NodeID, error) {
+	good, t := g.VerifiedHolders(), g.sharing.Plan.Threshold
 	if len(good) < t {
-		return nil, tooFew("gather", len(good), t)
+		return nil, tooFewSharesError("gather", len(good), t)
 	}
 	return good[:t], nil
 }
 
-// Partial opens the holder's release again and scales it for the quorum: that of [Gather.Quorum],
+// ComputePartial opens the holder's release again and scales it for the quorum: that of [ReleaseCollector.Quorum],
 // or any other t good holders. Take one partial at a time, import it, wipe it.
-func (g *Gather) Partial(quorum []NodeID, holder NodeID) (*Secret, error) {
+func (g *ReleaseCollector) ComputePartial(quorum []NodeID, holder NodeID) (*Secret, error) {
 	g.mu.Lock()
 	r, good := g.releases[holder]
 	g.mu.Unlock()
 	if !good {
-		return nil, &ShareError{Op: "gather", Holder: holder, Reason: NotHolder, Detail: "nothing good came from it"}
+		return nil, &ShareError{Op: "gather", Holder: holder, Reason: NotParticipant, Detail: "nothing good came from it"}
 	}
-	if r.own != nil {
-		return Partial(g.sharing, quorum, r.own)
+	if r.ownShare != nil {
+		return ComputePartial(g.sharing, quorum, r.ownShare)
 	}
-	bundle, err := OpenRelease(g.key, r.sealed, r.info, g.sharing, holder)
+	bundle, err := OpenRelease(g.key, r.sealed, r.transcript, g.sharing, holder)
 	if err != nil {
 		return nil, err
 	}
 	defer bundle.Wipe()
-	return Partial(g.sharing, quorum, bundle)
+	return ComputePartial(g.sharing, quorum, bundle)
 }

@@ -4,23 +4,23 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Bundle is a holder's share: one sub-share per dealer, in locked memory, with
+// Share is a holder's share: one sub-share per dealer, in locked memory, with
 // every commitment checked. Its methods may be called concurrently.
-type Bundle struct {
-	hidden
-	holder  NodeID
-	sharing Hash
-	data    *Secret // subShareSize bytes per dealer, in the order of Plan.Dealers
+type Share struct {
+	redacted
+	holder      NodeID
+	sharingHash Hash
+	data        *Secret // subShareSize bytes per dealer, in the order of Plan.Dealers
 }
 
-// NewBundle joins the holder's sub-shares, one from every dealer, in any order, and checks each.
+// NewShare joins the holder's sub-shares, one from every dealer, in any order, and checks each.
 // It copies them: the caller wipes subs.
-func NewBundle(sharing *Sharing, holder NodeID, subs []*SubShare) (*Bundle, error) {
+func NewShare(sharing *Sharing, holder NodeID, subs []*SubShare) (*Share, error) {
 	const op = "new bundle"
 	if err := sharing.Validate(); err != nil {
 		return nil, err
 	}
-	fail := func(dealer NodeID, reason Reason) (*Bundle, error) {
+	fail := func(dealer NodeID, reason Reason) (*Share, error) {
 		return nil, &ShareError{Op: op, Holder: holder, Dealer: dealer, Reason: reason}
 	}
 	data := secret.New(len(sharing.Dealings) * subShareSize)
@@ -30,7 +30,7 @@ func NewBundle(sharing *Sharing, holder NodeID, subs []*SubShare) (*Bundle, erro
 		reason := Reason("")
 		switch {
 		case place < 0:
-			reason = NotHolder
+			reason = NotParticipant
 		case seen[sub.dealer]:
 			reason = Duplicate
 		case sub.holder != holder:
@@ -50,44 +50,44 @@ func NewBundle(sharing *Sharing, holder NodeID, subs []*SubShare) (*Bundle, erro
 	for _, dealer := range sharing.Plan.Dealers {
 		if !seen[dealer.Node] {
 			data.Wipe()
-			return fail(dealer.Node, TooFew)
+			return fail(dealer.Node, TooFewShares)
 		}
 	}
-	return newBundle(op, sharing, holder, data)
+	return newVerifiedShare(op, sharing, holder, data)
 }
 
-// newBundle takes ownership of data, and wipes it unless the bundle is good.
-func newBundle(op string, sharing *Sharing, holder NodeID, data *Secret) (*Bundle, error) {
-	b := &Bundle{holder: holder, sharing: sharing.Hash(), data: data}
+// newVerifiedShare takes ownership of data, and wipes it unless the bundle is good.
+func newVerifiedShare(op string, sharing *Sharing, holder NodeID, data *Secret) (*Share, error) {
+	b := &Share{holder: holder, sharingHash: sharing.Hash(), data: data}
 	if data.Len() != len(sharing.Dealings)*subShareSize {
 		data.Wipe()
 		return nil, &ShareError{Op: op, Holder: holder, Reason: BadLength}
 	}
-	if err := b.check(op, sharing); err != nil {
+	if err := b.verifyCommitments(op, sharing); err != nil {
 		data.Wipe()
 		return nil, err
 	}
 	return b, nil
 }
 
-// Check compares every sub-share with its commitment, and names the dealer of the first one that
+// Verify compares every sub-share with its commitment, and names the dealer of the first one that
 // differs.
-func (b *Bundle) Check(sharing *Sharing) error {
+func (b *Share) Verify(sharing *Sharing) error {
 	if err := sharing.Validate(); err != nil {
 		return err
 	}
-	return b.check("check share", sharing)
+	return b.verifyCommitments("check share", sharing)
 }
 
-func (b *Bundle) check(op string, sharing *Sharing) error {
+func (b *Share) verifyCommitments(op string, sharing *Sharing) error {
 	fail := func(dealer NodeID, reason Reason) error {
 		return &ShareError{Op: op, Holder: b.holder, Dealer: dealer, Reason: reason}
 	}
 	i := sharing.Plan.HolderIndex(b.holder)
 	if i < 0 {
-		return fail(NodeID{}, NotHolder)
+		return fail(NodeID{}, NotParticipant)
 	}
-	if b.sharing != sharing.Hash() {
+	if b.sharingHash != sharing.Hash() {
 		return fail(NodeID{}, WrongSharing)
 	}
 	var err error
@@ -98,7 +98,7 @@ func (b *Bundle) check(op string, sharing *Sharing) error {
 		}
 		for d := range sharing.Dealings {
 			sub := p[d*subShareSize : (d+1)*subShareSize]
-			if reason := checkSub(&sharing.Plan, &sharing.Dealings[d], i, sub); reason != "" {
+			if reason := verifySubShare(&sharing.Plan, &sharing.Dealings[d], i, sub); reason != "" {
 				err = fail(sharing.Dealings[d].Dealer, reason)
 				return
 			}
@@ -108,37 +108,37 @@ func (b *Bundle) check(op string, sharing *Sharing) error {
 }
 
 // Holder returns the node whose share this is.
-func (b *Bundle) Holder() NodeID { return b.holder }
+func (b *Share) Holder() NodeID { return b.holder }
 
 // SharingHash returns the hash of the sharing that this share belongs to.
-func (b *Bundle) SharingHash() Hash { return b.sharing }
+func (b *Share) SharingHash() Hash { return b.sharingHash }
 
 // Wipe forgets the share in memory.
-func (b *Bundle) Wipe() { b.data.Wipe() }
+func (b *Share) Wipe() { b.data.Wipe() }
 
 // SealRelease seals the whole share, unscaled, to a recipient. It is the only way in which a share
 // leaves its holder. info is the whole transcript of the ceremony. Before the call, the caller
 // must make sure that the ceremony is approved and recorded.
-func (b *Bundle) SealRelease(sharing *Sharing, to PublicKey, info []byte) (Sealed, error) {
-	if err := b.Check(sharing); err != nil {
-		return Sealed{}, err
+func (b *Share) SealRelease(sharing *Sharing, to PublicKey, info []byte) (SealedShare, error) {
+	if err := b.Verify(sharing); err != nil {
+		return SealedShare{}, err
 	}
-	return claim(KindBundle, &sharing.Plan, NodeID{}, b.holder).seal(to, b.sharing, info, b.data)
+	return newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, b.holder).seal(to, b.sharingHash, info, b.data)
 }
 
 // OpenRelease opens a holder's release and checks every sub-share in it. The error names the
 // holder, and the dealer whose sub-share does not match its commitment.
-func OpenRelease(key *RecipientKey, sealed Sealed, info []byte, sharing *Sharing, holder NodeID) (*Bundle, error) {
+func OpenRelease(key *RecipientKey, sealed SealedShare, info []byte, sharing *Sharing, holder NodeID) (*Share, error) {
 	const op = "open release"
 	if err := sharing.Validate(); err != nil {
 		return nil, err
 	}
 	if sharing.Plan.HolderIndex(holder) < 0 {
-		return nil, &ShareError{Op: op, Holder: holder, Reason: NotHolder}
+		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
-	data, err := sealed.open(op, claim(KindBundle, &sharing.Plan, NodeID{}, holder), key, sharing.Hash(), info)
+	data, err := sealed.open(op, newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, holder), key, sharing.Hash(), info)
 	if err != nil {
 		return nil, err
 	}
-	return newBundle(op, sharing, holder, data)
+	return newVerifiedShare(op, sharing, holder, data)
 }

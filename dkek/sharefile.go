@@ -18,10 +18,10 @@ const SealPurpose = "share"
 // share, sealed by the box with everything before it as context. The checksum tells a damaged file
 // from a wrong seal secret. It reveals nothing about the share.
 const (
-	fileMagic    = "KCSHARE\n"
-	fileVersion  = 1
-	fileHeader   = len(fileMagic) + 2 + 4 + 16 + 4
-	checksumSize = sha256.Size
+	shareFileMagic      = "KCSHARE\n"
+	shareFileVersion    = 1
+	shareFileHeaderSize = len(shareFileMagic) + 2 + 4 + 16 + 4
+	checksumSize        = sha256.Size
 )
 
 // ShareFile is a share at rest. Its holder and its sharing can be read without the seal secret.
@@ -30,13 +30,13 @@ type ShareFile struct {
 	Holder  NodeID
 	Sharing *Sharing
 
-	context []byte // everything before sealed
-	sealed  []byte
+	additionalData []byte // everything before sealed
+	sealed         []byte
 }
 
 // SealAtRest returns the content of a share file. box is the node's own, for [SealPurpose].
-func (b *Bundle) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
-	if err := b.Check(sharing); err != nil {
+func (b *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
+	if err := b.Verify(sharing); err != nil {
 		return nil, err
 	}
 	public, err := sharing.Encode()
@@ -44,10 +44,10 @@ func (b *Bundle) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 		return nil, err
 	}
 	sealedSize := len(sharing.Dealings)*subShareSize + secret.BoxOverhead
-	total := fileHeader + len(public) + sealedSize + checksumSize
+	total := shareFileHeaderSize + len(public) + sealedSize + checksumSize
 	out := make([]byte, 0, total)
-	out = append(out, fileMagic...)
-	out = binary.BigEndian.AppendUint16(out, fileVersion)
+	out = append(out, shareFileMagic...)
+	out = binary.BigEndian.AppendUint16(out, shareFileVersion)
 	out = binary.BigEndian.AppendUint32(out, uint32(total))
 	out = append(out, b.holder[:]...)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(public)))
@@ -66,39 +66,39 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	fail := func(reason Reason, detail string) (*ShareFile, error) {
 		return nil, &ShareError{Op: "read share file", Reason: reason, Detail: detail}
 	}
-	if len(content) > maxShareFile {
-		return fail(BadLength, fmt.Sprintf("longer than %d bytes", maxShareFile))
+	if len(content) > maxShareFileSize {
+		return fail(BadLength, fmt.Sprintf("longer than %d bytes", maxShareFileSize))
 	}
-	if len(content) < fileHeader+checksumSize {
+	if len(content) < shareFileHeaderSize+checksumSize {
 		return fail(Truncated, fmt.Sprintf("%d bytes", len(content)))
 	}
 	body, sum := content[:len(content)-checksumSize], content[len(content)-checksumSize:]
 	total := binary.BigEndian.Uint32(content[10:])
 	if actual := sha256.Sum256(body); !bytes.Equal(actual[:], sum) {
 		switch {
-		case !bytes.HasPrefix(content, []byte(fileMagic)):
+		case !bytes.HasPrefix(content, []byte(shareFileMagic)):
 			return fail(BadFormat, "not a share file")
-		case total > uint32(len(content)) && total <= maxShareFile:
+		case total > uint32(len(content)) && total <= maxShareFileSize:
 			return fail(Truncated, fmt.Sprintf("%d of %d bytes", len(content), total))
 		}
 		return fail(Damaged, "")
 	}
 	switch version := binary.BigEndian.Uint16(content[8:]); {
-	case !bytes.HasPrefix(content, []byte(fileMagic)):
+	case !bytes.HasPrefix(content, []byte(shareFileMagic)):
 		return fail(BadFormat, "not a share file")
-	case version != fileVersion:
-		return fail(BadFormat, fmt.Sprintf("version %d, this program reads %d", version, fileVersion))
+	case version != shareFileVersion:
+		return fail(BadFormat, fmt.Sprintf("version %d, this program reads %d", version, shareFileVersion))
 	case total != uint32(len(content)):
 		return fail(BadFormat, "its length differs from the one written in it")
 	}
 	size := binary.BigEndian.Uint32(body[30:])
-	if uint64(size) > uint64(len(body)-fileHeader) {
+	if uint64(size) > uint64(len(body)-shareFileHeaderSize) {
 		return fail(BadFormat, "its sharing is longer than the file")
 	}
 	body = bytes.Clone(body)
-	file := &ShareFile{context: body[:fileHeader+int(size)], sealed: body[fileHeader+int(size):]}
+	file := &ShareFile{additionalData: body[:shareFileHeaderSize+int(size)], sealed: body[shareFileHeaderSize+int(size):]}
 	copy(file.Holder[:], body[14:])
-	sharing, err := ParseSharing(body[fileHeader : fileHeader+int(size)])
+	sharing, err := ParseSharing(body[shareFileHeaderSize : shareFileHeaderSize+int(size)])
 	if err != nil {
 		return nil, err
 	}
@@ -109,9 +109,9 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	return file, nil
 }
 
-// Is refuses a file that is not this holder's share of this sharing. It compares cluster, epoch,
+// CheckMatches refuses a file that is not this holder's share of this sharing. It compares cluster, epoch,
 // attempt, holder, and then the sharing itself.
-func (f *ShareFile) Is(sharing *Sharing, holder NodeID) error {
+func (f *ShareFile) CheckMatches(sharing *Sharing, holder NodeID) error {
 	reason := Reason("")
 	have, want := &f.Sharing.Plan, &sharing.Plan
 	switch {
@@ -133,23 +133,23 @@ func (f *ShareFile) Is(sharing *Sharing, holder NodeID) error {
 }
 
 // Open unseals the share and checks every commitment.
-func (f *ShareFile) Open(box *secret.Box) (*Bundle, error) {
+func (f *ShareFile) Open(box *secret.Box) (*Share, error) {
 	const op = "open share file"
 	var data *Secret
 	secret.Do(func() {
-		if opened, err := box.Open(f.sealed, f.context); err == nil {
+		if opened, err := box.Open(f.sealed, f.additionalData); err == nil {
 			data = secret.Take(opened)
 		}
 	})
 	if data == nil {
-		return nil, &ShareError{Op: op, Holder: f.Holder, Reason: WrongSeal}
+		return nil, &ShareError{Op: op, Holder: f.Holder, Reason: WrongSealSecret}
 	}
-	return newBundle(op, f.Sharing, f.Holder, data)
+	return newVerifiedShare(op, f.Sharing, f.Holder, data)
 }
 
 // OpenAtRest reads a share file that must be this holder's share of this
 // sharing.
-func OpenAtRest(box *secret.Box, content []byte, sharing *Sharing, holder NodeID) (*Bundle, error) {
+func OpenAtRest(box *secret.Box, content []byte, sharing *Sharing, holder NodeID) (*Share, error) {
 	file, err := ParseShareFile(content)
 	if err != nil {
 		var refused *ShareError
@@ -158,7 +158,7 @@ func OpenAtRest(box *secret.Box, content []byte, sharing *Sharing, holder NodeID
 		}
 		return nil, err
 	}
-	if err := file.Is(sharing, holder); err != nil {
+	if err := file.CheckMatches(sharing, holder); err != nil {
 		return nil, err
 	}
 	return file.Open(box)

@@ -52,10 +52,10 @@ func TestForgedShareFiles(t *testing.T) {
 		{name: "sharing longer than the file", content: refile(with(30, 0xff, 0xff, 0xff, 0xff), public, sealed), reason: dkek.BadFormat},
 		{name: "sharing cut", content: refile(with(30, binary.BigEndian.AppendUint32(nil, uint32(len(public)-1))...), public, sealed), reason: dkek.BadFormat},
 		{name: "other holder", content: refile(with(14, bytes.Repeat([]byte{9}, 16)...), public, sealed),
-			reason: dkek.WrongSeal, holder: dkek.NodeID(bytes.Repeat([]byte{9}, 16))},
-		{name: "changed seal", content: refile(header, public, append(bytes.Clone(sealed[1:]), 0)), reason: dkek.WrongSeal, holder: id(1)},
+			reason: dkek.WrongSealSecret, holder: dkek.NodeID(bytes.Repeat([]byte{9}, 16))},
+		{name: "changed seal", content: refile(header, public, append(bytes.Clone(sealed[1:]), 0)), reason: dkek.WrongSealSecret, holder: id(1)},
 		{name: "a lie, well sealed", content: refile(header, public, box.Seal(lie, context)), reason: dkek.Forged, holder: id(1), dealer: id(2)},
-		{name: "the truth, for another context", content: refile(header, public, box.Seal(truth, context[1:])), reason: dkek.WrongSeal, holder: id(1)},
+		{name: "the truth, for another context", content: refile(header, public, box.Seal(truth, context[1:])), reason: dkek.WrongSealSecret, holder: id(1)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			file, err := dkek.ParseShareFile(c.content)

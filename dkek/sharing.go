@@ -3,11 +3,11 @@
 //
 // Every dealer calls [Deal] for an agreed [Plan], hands out the public [Dealing] and seals one
 // sub-share to every holder ([SubShares.SealFor]). Each holder opens its sub-shares
-// ([OpenSubShare]). When [NewSharing] has joined the dealings, [NewBundle] makes the holder's
-// share, which is kept in a file ([Bundle.SealAtRest]). To put the DKEK into a device, t holders
-// release their bundles ([Bundle.SealRelease]) to one requester. The requester collects them in a
-// [Gather] and imports one [Gather.Partial] at a time: their XOR is the DKEK. A reshare deals
-// partials instead of fresh secrets. [Split] and [Reconstruct] are a simpler way for people, with
+// ([OpenSubShare]). When [NewSharing] has joined the dealings, [NewShare] makes the holder's
+// share, which is kept in a file ([Share.SealAtRest]). To put the DKEK into a device, t holders
+// release their bundles ([Share.SealRelease]) to one requester. The requester collects them in a
+// [ReleaseCollector] and imports one [ReleaseCollector.ComputePartial] at a time: their XOR is the DKEK. A reshare deals
+// partials instead of fresh secrets. [SplitPlain] and [ReconstructPlain] are a simpler way for people, with
 // a type of its own.
 //
 // Guaranteed: a share that differs from its dealer's commitment is refused with a [*ShareError]
@@ -15,7 +15,7 @@
 // and are scaled in constant time.
 //
 // Not guaranteed: that a dealer dealt the right secret (a wrong one shows as a wrong [KCV]), who
-// sent a [Sealed] (its sender signs it), and that a release was approved (its caller checks).
+// sent a [SealedShare] (its sender signs it), and that a release was approved (its caller checks).
 // There is no I/O, clock, logger or context here.
 //
 //	dealt, err := dkek.Deal(plan, self, nil)
@@ -63,12 +63,12 @@ func (f Fingerprint) String() string { return hex.EncodeToString(f[:]) }
 func (h Hash) String() string        { return hex.EncodeToString(h[:]) }
 func (k KCV) String() string         { return fmt.Sprintf("%X", k[:]) }
 
-// ofZeros is the check value of a DKEK of zeros.
-var ofZeros = KCV{0x66, 0x68, 0x7A, 0xAD, 0xF8, 0x62, 0xBD, 0x77}
+// zeroDKEKCheckValue is the check value of a DKEK of zeros.
+var zeroDKEKCheckValue = KCV{0x66, 0x68, 0x7A, 0xAD, 0xF8, 0x62, 0xBD, 0x77}
 
 // OfZeros reports whether this is the check value of a DKEK of zeros. Shares that cancel each
 // other out give that DKEK, which everybody has.
-func (k KCV) OfZeros() bool { return k == ofZeros }
+func (k KCV) OfZeros() bool { return k == zeroDKEKCheckValue }
 
 // ParseKCV reads a check value, 16 hexadecimal digits in either case. It refuses the two that no
 // DKEK may have: zero, which in a Plan means that the check value is not known, and that of a DKEK

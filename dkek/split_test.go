@@ -18,7 +18,7 @@ func TestFewerThanThresholdDoNotInterpolate(t *testing.T) {
 	}
 	for threshold := 2; threshold <= holders; threshold++ {
 		s := secret.Random(Size)
-		points, err := split(s, holders, threshold)
+		points, err := shamirSplit(s, holders, threshold)
 		if err != nil {
 			t.Fatal(err)
 		}

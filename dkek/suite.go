@@ -15,27 +15,27 @@ type Suite struct {
 	AEAD uint16 `cbor:"3,keyasint"`
 }
 
-// Hybrid is the default. It protects a secret as long as either ML-KEM-768 or X25519 does.
-func Hybrid() Suite { return Suite{KEM: 0x647a, KDF: 0x0001, AEAD: 0x0002} }
+// HybridSuite is the default. It protects a secret as long as either ML-KEM-768 or X25519 does.
+func HybridSuite() Suite { return Suite{KEM: 0x647a, KDF: 0x0001, AEAD: 0x0002} }
 
-// X25519 is DHKEM(X25519, HKDF-SHA256) with HKDF-SHA256 and AES-256-GCM.
-func X25519() Suite { return Suite{KEM: 0x0020, KDF: 0x0001, AEAD: 0x0002} }
+// X25519Suite is DHKEM(X25519, HKDF-SHA256) with HKDF-SHA256 and AES-256-GCM.
+func X25519Suite() Suite { return Suite{KEM: 0x0020, KDF: 0x0001, AEAD: 0x0002} }
 
-// P256 is DHKEM(P-256, HKDF-SHA256) with HKDF-SHA256 and AES-256-GCM, for keys in a token.
-func P256() Suite { return Suite{KEM: 0x0010, KDF: 0x0001, AEAD: 0x0002} }
+// P256Suite is DHKEM(P-256, HKDF-SHA256) with HKDF-SHA256 and AES-256-GCM, for keys in a token.
+func P256Suite() Suite { return Suite{KEM: 0x0010, KDF: 0x0001, AEAD: 0x0002} }
 
 func (s Suite) String() string { return fmt.Sprintf("%04x/%04x/%04x", s.KEM, s.KDF, s.AEAD) }
 
 // Validate refuses every suite but the three above with [WrongSuite].
 func (s Suite) Validate() error {
-	if s != Hybrid() && s != X25519() && s != P256() {
+	if s != HybridSuite() && s != X25519Suite() && s != P256Suite() {
 		return &ShareError{Op: "suite", Reason: WrongSuite, Detail: "unknown suite " + s.String()}
 	}
 	return nil
 }
 
-// parts returns crypto/hpke's view of a valid suite.
-func (s Suite) parts() (kem hpke.KEM, kdf hpke.KDF, aead hpke.AEAD, err error) {
+// hpkeAlgorithms returns crypto/hpke's view of a valid suite.
+func (s Suite) hpkeAlgorithms() (kem hpke.KEM, kdf hpke.KDF, aead hpke.AEAD, err error) {
 	if err = s.Validate(); err != nil {
 		return
 	}
@@ -63,12 +63,12 @@ func (k PublicKey) Validate() error {
 }
 
 func (k PublicKey) parse() (hpke.PublicKey, error) {
-	kem, _, _, err := k.Suite.parts()
+	kem, _, _, err := k.Suite.hpkeAlgorithms()
 	if err != nil {
 		return nil, err
 	}
-	if len(k.Bytes) > maxPublicKey {
-		return nil, fmt.Errorf("dkek: public key: longer than %d bytes", maxPublicKey)
+	if len(k.Bytes) > maxPublicKeySize {
+		return nil, fmt.Errorf("dkek: public key: longer than %d bytes", maxPublicKeySize)
 	}
 	public, err := kem.NewPublicKey(k.Bytes)
 	if err != nil {
@@ -81,19 +81,19 @@ func (k PublicKey) parse() (hpke.PublicKey, error) {
 // or in a token, and is never written to a file: a restart of the recipient loses it. Safe for
 // concurrent use.
 type RecipientKey struct {
-	hidden
-	suite  Suite
-	public []byte
-	seed   *Secret         // HPKE's serialised private key; nil for a key in a token
-	token  hpke.PrivateKey // nil unless the private half is in a token
+	redacted
+	suite    Suite
+	public   []byte
+	seed     *Secret         // HPKE's serialised private key; nil for a key in a token
+	tokenKey hpke.PrivateKey // nil unless the private half is in a token
 }
 
-// NewRecipientKey makes a key pair; the zero Suite means [Hybrid].
+// NewRecipientKey makes a key pair; the zero Suite means [HybridSuite].
 func NewRecipientKey(suite Suite) (*RecipientKey, error) {
 	if suite == (Suite{}) {
-		suite = Hybrid()
+		suite = HybridSuite()
 	}
-	kem, _, _, err := suite.parts()
+	kem, _, _, err := suite.hpkeAlgorithms()
 	if err != nil {
 		return nil, err
 	}
@@ -115,17 +115,17 @@ func NewRecipientKey(suite Suite) (*RecipientKey, error) {
 	return key, nil
 }
 
-// TokenRecipientKey wraps a key whose private half is in a token, on P-256 or X25519.
-func TokenRecipientKey(exchanger ecdh.KeyExchanger) (*RecipientKey, error) {
+// NewTokenRecipientKey wraps a key whose private half is in a token, on P-256 or X25519.
+func NewTokenRecipientKey(exchanger ecdh.KeyExchanger) (*RecipientKey, error) {
 	private, err := hpke.NewDHKEMPrivateKey(exchanger)
 	if err != nil {
 		return nil, fmt.Errorf("dkek: token recipient key: %w", err)
 	}
-	suite := Suite{KEM: private.KEM().ID(), KDF: Hybrid().KDF, AEAD: Hybrid().AEAD}
+	suite := Suite{KEM: private.KEM().ID(), KDF: HybridSuite().KDF, AEAD: HybridSuite().AEAD}
 	if err := suite.Validate(); err != nil {
 		return nil, err
 	}
-	return &RecipientKey{suite: suite, public: private.PublicKey().Bytes(), token: private}, nil
+	return &RecipientKey{suite: suite, public: private.PublicKey().Bytes(), tokenKey: private}, nil
 }
 
 // Public returns the public half.
@@ -139,19 +139,19 @@ func (k *RecipientKey) Wipe() {
 	k.seed.Wipe()
 }
 
-// open decrypts into locked memory. Any failure is [Unopened]: HPKE does not distinguish a wrong
+// decrypt decrypts into locked memory. Any failure is [DecryptionFailed]: HPKE does not distinguish a wrong
 // key, a wrong transcript and a changed bit.
-func (k *RecipientKey) open(info, ciphertext []byte) (*Secret, error) {
-	kem, kdf, aead, err := k.suite.parts()
+func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
+	kem, kdf, aead, err := k.suite.hpkeAlgorithms()
 	if err != nil {
 		return nil, err
 	}
-	if k.token == nil && k.seed.Len() == 0 {
+	if k.tokenKey == nil && k.seed.Len() == 0 {
 		return nil, Wiped
 	}
 	var plaintext *Secret
 	k.seed.With(func(seed []byte) {
-		private := k.token
+		private := k.tokenKey
 		if private == nil {
 			if private, err = kem.NewPrivateKey(seed); err != nil {
 				return
@@ -163,7 +163,7 @@ func (k *RecipientKey) open(info, ciphertext []byte) (*Secret, error) {
 		}
 	})
 	if err != nil {
-		return nil, Unopened
+		return nil, DecryptionFailed
 	}
 	return plaintext, nil
 }

@@ -13,7 +13,7 @@ func TestSuites(t *testing.T) {
 	s := deal(t, firstPlan(2, 2), nil)
 	private, err := ecdh.P256().GenerateKey(rand.Reader)
 	check(t, err)
-	token, err := dkek.TokenRecipientKey(private)
+	token, err := dkek.NewTokenRecipientKey(private)
 	check(t, err)
 	for _, c := range []struct {
 		name  string
@@ -21,10 +21,10 @@ func TestSuites(t *testing.T) {
 		suite dkek.Suite
 		size  int // of the public key
 	}{
-		{"default", newKey(t, dkek.Suite{}), dkek.Hybrid(), 1216},
-		{"X25519", newKey(t, dkek.X25519()), dkek.X25519(), 32},
-		{"P-256", newKey(t, dkek.P256()), dkek.P256(), 65},
-		{"P-256 in a token", token, dkek.P256(), 65},
+		{"default", newKey(t, dkek.Suite{}), dkek.HybridSuite(), 1216},
+		{"X25519", newKey(t, dkek.X25519Suite()), dkek.X25519Suite(), 32},
+		{"P-256", newKey(t, dkek.P256Suite()), dkek.P256Suite(), 65},
+		{"P-256 in a token", token, dkek.P256Suite(), 65},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			public := c.key.Public()
@@ -39,7 +39,7 @@ func TestSuites(t *testing.T) {
 			}
 			bundle, err := dkek.OpenRelease(c.key, sealed, transcript, s.Sharing, id(1))
 			check(t, err)
-			check(t, bundle.Check(s.Sharing))
+			check(t, bundle.Verify(s.Sharing))
 		})
 	}
 }
@@ -52,17 +52,17 @@ func TestUnknownSuitesAndKeysAreRefused(t *testing.T) {
 		if _, err := dkek.NewRecipientKey(suite); !errors.Is(err, dkek.WrongSuite) {
 			t.Errorf("%v: %v", suite, err)
 		}
-		key := newKey(t, dkek.X25519()).Public()
+		key := newKey(t, dkek.X25519Suite()).Public()
 		key.Suite = suite
 		if _, err := s.bundles[id(1)].SealRelease(s.Sharing, key, transcript); !errors.Is(err, dkek.WrongSuite) {
 			t.Errorf("%v: %v", suite, err)
 		}
 	}
 	for _, key := range []dkek.PublicKey{
-		{Suite: dkek.Hybrid()},
-		{Suite: dkek.Hybrid(), Bytes: make([]byte, 1<<20)},
-		{Suite: dkek.Hybrid(), Bytes: newKey(t, dkek.X25519()).Public().Bytes},
-		{Suite: dkek.P256(), Bytes: make([]byte, 65)},
+		{Suite: dkek.HybridSuite()},
+		{Suite: dkek.HybridSuite(), Bytes: make([]byte, 1<<20)},
+		{Suite: dkek.HybridSuite(), Bytes: newKey(t, dkek.X25519Suite()).Public().Bytes},
+		{Suite: dkek.P256Suite(), Bytes: make([]byte, 65)},
 	} {
 		if key.Validate() == nil {
 			t.Errorf("a key of %d bytes is taken for %v", len(key.Bytes), key.Suite)

@@ -7,12 +7,12 @@ import (
 )
 
 // HolderIndex returns the holder's place in the plan, or -1.
-func (p *Plan) HolderIndex(id NodeID) int { return place(p.Holders, id) }
+func (p *Plan) HolderIndex(id NodeID) int { return indexOfNode(p.Holders, id) }
 
 // DealerIndex returns the dealer's place in the plan, or -1.
-func (p *Plan) DealerIndex(id NodeID) int { return place(p.Dealers, id) }
+func (p *Plan) DealerIndex(id NodeID) int { return indexOfNode(p.Dealers, id) }
 
-func place(list []Holder, id NodeID) int {
+func indexOfNode(list []Holder, id NodeID) int {
 	for i := range list {
 		if list[i].Node == id {
 			return i
@@ -21,11 +21,11 @@ func place(list []Holder, id NodeID) int {
 	return -1
 }
 
-// Validate refuses, with [ErrPlan], a plan that contradicts itself. [Plan.Follows] compares it
+// Validate refuses, with [ErrInvalidPlan], a plan that contradicts itself. [Plan.Follows] compares it
 // with the sharing before it.
 func (p *Plan) Validate() error {
 	fail := func(format string, args ...any) error {
-		return fmt.Errorf("dkek: plan: %w: %s", ErrPlan, fmt.Sprintf(format, args...))
+		return fmt.Errorf("dkek: plan: %w: %s", ErrInvalidPlan, fmt.Sprintf(format, args...))
 	}
 	first := p.Previous == Hash{}
 	switch {
@@ -87,28 +87,28 @@ func validateNodes(list []Holder) error {
 	return nil
 }
 
-// Follows refuses, with [ErrPlan], a plan that is not a reshare of previous, whose check value is
+// Follows refuses, with [ErrInvalidPlan], a plan that is not a reshare of previous, whose check value is
 // kcv. Reasons are another DKEK, an epoch that is not later, dealers that are not t of the
 // previous holders' nodes, an origin that claims more, or another former DKEK.
 func (p *Plan) Follows(previous *Sharing, kcv KCV) error {
-	return p.follows(previous, kcv, previous.Plan.Former)
+	return p.checkReshare(previous, kcv, previous.Plan.Former)
 }
 
-func (p *Plan) follows(previous *Sharing, kcv KCV, former *Former) error {
-	if err := p.continues("reshare", previous, kcv, previous.Plan.Origin); err != nil {
+func (p *Plan) checkReshare(previous *Sharing, kcv KCV, former *Former) error {
+	if err := p.checkSameDKEKAndOrigin("reshare", previous, kcv, previous.Plan.Origin); err != nil {
 		return err
 	}
-	if err := p.after(previous, former); err != nil {
+	if err := p.checkEpochAndFormer(previous, former); err != nil {
 		return err
 	}
-	return p.dealtByHolders("reshare", previous)
+	return p.checkDealersAreQuorum("reshare", previous)
 }
 
-// dealtByHolders refuses dealers that are not t of the holders of previous.
-func (p *Plan) dealtByHolders(what string, previous *Sharing) error {
+// checkDealersAreQuorum refuses dealers that are not t of the holders of previous.
+func (p *Plan) checkDealersAreQuorum(what string, previous *Sharing) error {
 	old := &previous.Plan
 	if len(p.Dealers) != old.Threshold {
-		return notFollowing(what, "%d dealers, wants %d", len(p.Dealers), old.Threshold)
+		return invalidPlanError(what, "%d dealers, wants %d", len(p.Dealers), old.Threshold)
 	}
 	// Dealers are compared by node and not by key: a node's key may have been rotated since it got
 	// its share, but its ID never changes. The plan, which operators approve, says which key a
@@ -117,7 +117,7 @@ func (p *Plan) dealtByHolders(what string, previous *Sharing) error {
 	// gives another check value.
 	for _, dealer := range p.Dealers {
 		if old.HolderIndex(dealer.Node) < 0 {
-			return notFollowing(what, "dealer %v is not a holder of the sharing before it", dealer.Node)
+			return invalidPlanError(what, "dealer %v is not a holder of the sharing before it", dealer.Node)
 		}
 	}
 	return nil
@@ -127,10 +127,10 @@ func (p *Plan) dealtByHolders(what string, previous *Sharing) error {
 // previous. They must give the same DKEK, which kcv shows. Any node may deal them. The origin
 // becomes imported, or stays single.
 func (p *Plan) FollowsTyped(previous *Sharing, kcv KCV) error {
-	if err := p.continues("reshare", previous, kcv, previous.Plan.Origin.Typed()); err != nil {
+	if err := p.checkSameDKEKAndOrigin("reshare", previous, kcv, previous.Plan.Origin.Typed()); err != nil {
 		return err
 	}
-	return p.after(previous, previous.Plan.Former)
+	return p.checkEpochAndFormer(previous, previous.Plan.Former)
 }
 
 // Typed returns what this origin becomes once shares of the DKEK were typed in.
@@ -141,9 +141,9 @@ func (o Origin) Typed() Origin {
 	return Imported
 }
 
-// continues refuses a plan that has another DKEK than previous, or another origin than the one
+// checkSameDKEKAndOrigin refuses a plan that has another DKEK than previous, or another origin than the one
 // given.
-func (p *Plan) continues(what string, previous *Sharing, kcv KCV, origin Origin) error {
+func (p *Plan) checkSameDKEKAndOrigin(what string, previous *Sharing, kcv KCV, origin Origin) error {
 	if err := p.Validate(); err != nil {
 		return err
 	}
@@ -153,30 +153,30 @@ func (p *Plan) continues(what string, previous *Sharing, kcv KCV, origin Origin)
 	}
 	switch {
 	case p.Cluster != old.Cluster:
-		return notFollowing(what, "of another cluster")
+		return invalidPlanError(what, "of another cluster")
 	case p.Previous != previous.Hash():
-		return notFollowing(what, "does not name the sharing before it")
+		return invalidPlanError(what, "does not name the sharing before it")
 	case p.KCV != kcv || old.KCV != KCV{} && old.KCV != kcv:
-		return notFollowing(what, "key check value changes")
+		return invalidPlanError(what, "key check value changes")
 	case p.Origin != origin:
-		return notFollowing(what, "origin %q, wants %q", p.Origin, origin)
+		return invalidPlanError(what, "origin %q, wants %q", p.Origin, origin)
 	}
 	return nil
 }
 
-// after refuses an epoch that is not later than that of previous, and any other former DKEK than this one.
-func (p *Plan) after(previous *Sharing, former *Former) error {
+// checkEpochAndFormer refuses an epoch that is not later than that of previous, and any other former DKEK than this one.
+func (p *Plan) checkEpochAndFormer(previous *Sharing, former *Former) error {
 	if !p.Former.Equal(former) {
-		return notFollowing("reshare", "it names another former DKEK, or keeps its shares differently")
+		return invalidPlanError("reshare", "it names another former DKEK, or keeps its shares differently")
 	}
 	if p.Epoch <= previous.Plan.Epoch {
-		return notFollowing("reshare", "epoch %d is not after %d", p.Epoch, previous.Plan.Epoch)
+		return invalidPlanError("reshare", "epoch %d is not after %d", p.Epoch, previous.Plan.Epoch)
 	}
 	return nil
 }
 
-func notFollowing(what, format string, args ...any) error {
-	return fmt.Errorf("dkek: %s plan: %w: %s", what, ErrPlan, fmt.Sprintf(format, args...))
+func invalidPlanError(what, format string, args ...any) error {
+	return fmt.Errorf("dkek: %s plan: %w: %s", what, ErrInvalidPlan, fmt.Sprintf(format, args...))
 }
 
 // Validate checks the plan, and that there is one complete dealing for every
@@ -186,7 +186,7 @@ func (s *Sharing) Validate() error {
 		return err
 	}
 	if len(s.Dealings) != len(s.Plan.Dealers) {
-		return fmt.Errorf("dkek: sharing: %w: %d dealings of %d dealers", ErrPlan, len(s.Dealings), len(s.Plan.Dealers))
+		return fmt.Errorf("dkek: sharing: %w: %d dealings of %d dealers", ErrInvalidPlan, len(s.Dealings), len(s.Plan.Dealers))
 	}
 	for i := range s.Dealings {
 		if s.Dealings[i].Dealer != s.Plan.Dealers[i].Node {
@@ -206,7 +206,7 @@ func (d *Dealing) Validate(plan *Plan) error {
 		return &ShareError{Op: "dealing", Holder: holder, Dealer: d.Dealer, Reason: reason}
 	}
 	if plan.DealerIndex(d.Dealer) < 0 {
-		return fail(NodeID{}, NotHolder)
+		return fail(NodeID{}, NotParticipant)
 	}
 	if len(d.X) != len(plan.Holders) || len(d.Commitments) != len(plan.Holders) {
 		return fail(NodeID{}, BadLength)

@@ -49,8 +49,8 @@ func TestVectorsOfAnotherProgram(t *testing.T) {
 		t.Errorf("plan hash %s, want %s", got, v.PlanHash)
 	}
 	// The bundles open only if all nine commitments are computed in the same way.
-	s := sharing{parsed, make(map[dkek.NodeID]*dkek.Bundle)}
-	key := newKey(t, dkek.X25519())
+	s := sharing{parsed, make(map[dkek.NodeID]*dkek.Share)}
+	key := newKey(t, dkek.X25519Suite())
 	for i, holder := range parsed.Plan.Holders {
 		sealed := forge(t, release(s, holder.Node), parsed.Hash(), key.Public(), unhex(t, v.Bundles[i]))
 		s.bundles[holder.Node], err = dkek.OpenRelease(key, sealed, transcript, parsed, holder.Node)

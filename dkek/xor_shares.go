@@ -6,16 +6,16 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Import joins shares of an existing DKEK by XOR. Each has Size bytes, and all of them are needed.
+// CombineXORShares joins shares of an existing DKEK by XOR. Each has Size bytes, and all of them are needed.
 // One dealer deals the result ([Deal]). If no share is missing, the result is the DKEK. A share
 // that is given twice would cancel itself out, and is refused as [Duplicate]. A result of zeros is
 // refused as [AllZero]. The caller wipes shares and result.
-func Import(shares []*Secret) (*Secret, error) {
+func CombineXORShares(shares []*Secret) (*Secret, error) {
 	fail := func(i int, reason Reason) (*Secret, error) {
 		return nil, &ShareError{Op: "import", Reason: reason, Detail: fmt.Sprintf("share %d of %d", i+1, len(shares))}
 	}
 	if len(shares) == 0 {
-		return nil, &ShareError{Op: "import", Reason: TooFew, Detail: "none"}
+		return nil, &ShareError{Op: "import", Reason: TooFewShares, Detail: "none"}
 	}
 	for i, share := range shares {
 		if share.Len() != Size {

@@ -16,7 +16,7 @@ func TestImportIsTheXOROfAll(t *testing.T) {
 		s := secret.Random(dkek.Size)
 		shares = append(shares, s)
 		s.With(func(p []byte) { plain = append(plain, bytes.Clone(p)) })
-		whole, err := dkek.Import(shares)
+		whole, err := dkek.CombineXORShares(shares)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -28,7 +28,7 @@ func TestImportIsTheXOROfAll(t *testing.T) {
 
 func TestImportRefuses(t *testing.T) {
 	one, other := secret.Random(dkek.Size), secret.Random(dkek.Size)
-	both, err := dkek.Import([]*dkek.Secret{one, other})
+	both, err := dkek.CombineXORShares([]*dkek.Secret{one, other})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,14 +38,14 @@ func TestImportRefuses(t *testing.T) {
 		shares []*dkek.Secret
 		want   dkek.Reason
 	}{
-		"none":      {nil, dkek.TooFew},
+		"none":      {nil, dkek.TooFewShares},
 		"short":     {[]*dkek.Secret{one, secret.Random(31)}, dkek.BadLength},
 		"wiped":     {[]*dkek.Secret{one, wiped}, dkek.BadLength},
 		"one twice": {[]*dkek.Secret{one, other, one.Clone()}, dkek.Duplicate},
 		"zeros":     {[]*dkek.Secret{secret.New(dkek.Size)}, dkek.AllZero},
 		"cancelled": {[]*dkek.Secret{one, other, both}, dkek.AllZero},
 	} {
-		if got, err := dkek.Import(c.shares); !errors.Is(err, c.want) || got != nil {
+		if got, err := dkek.CombineXORShares(c.shares); !errors.Is(err, c.want) || got != nil {
 			t.Errorf("%s: %v, want %s", name, err, c.want)
 		}
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// AuditRecord is one accepted change. Records are chained by hash. The newest [MaxAudit] are
+// AuditRecord is one accepted change. Records are chained by hash. The newest [MaxAuditRecords] are
 // in the state; each node keeps older ones itself. Its change key is Seq, 8 bytes big endian.
 type AuditRecord struct {
 	Seq    uint64 `cbor:"1,keyasint"` // from 1, without gaps
@@ -28,13 +28,13 @@ type AuditRecord struct {
 	Hash dkek.Hash `cbor:"9,keyasint"`
 }
 
-func (*AuditRecord) table() Table  { return TableAudit }
-func (r *AuditRecord) key() string { return number(r.Seq) }
+func (*AuditRecord) table() Table         { return TableAudit }
+func (r *AuditRecord) primaryKey() string { return uint64Key(r.Seq) }
 
 // Digest computes what Hash must be.
 func (r AuditRecord) Digest() dkek.Hash {
 	r.Hash = dkek.Hash{}
-	enc, _ := modes()
+	enc, _ := cborModes()
 	buffer := bytes.NewBuffer(make([]byte, 0, 512))
 	buffer.WriteString("keycustodian v1 audit\x00")
 	if err := enc.MarshalToBuffer(&r, buffer); err != nil {
@@ -43,10 +43,10 @@ func (r AuditRecord) Digest() dkek.Hash {
 	return sha256.Sum256(buffer.Bytes())
 }
 
-// factsSince is the first command version whose audit records have facts.
-const factsSince = 8
+// auditAttrsSince is the first command version whose audit records have facts.
+const auditAttrsSince = 8
 
-// audit appends an audit record. detail is a text for people, of at most about MaxReason bytes; a released one
+// audit appends an audit record. detail is a text for people, of at most about MaxReasonLen bytes; a released one
 // stays as it is. about is the subject, with which the record can be understood by itself. The names of actor and
 // node are added to it:
 //
@@ -54,40 +54,40 @@ const factsSince = 8
 //
 // Give users' text as it is. Facts for which the record has no room follow in further records. For a
 // record about a ceremony, call auditCeremony. A new action needs a row in docs/reference/audit-records.md.
-func (t *txn) audit(action, target, detail string, about ...facts) {
-	detail = cleanText(detail)
-	if t.version() < factsSince {
-		t.putAudit(action, target, detail)
+func (t *txn) audit(action, target, detail string, about ...auditAttrs) {
+	detail = sanitiseText(detail)
+	if t.clusterVersion() < auditAttrsSince {
+		t.appendAuditRecord(action, target, detail)
 		return
 	}
 	// The first facts are in every part, so that a search for an actor or a key finds all of them.
-	name, role := t.whoIs(t.command.Actor.Who)
-	first := fact(subject.ActorName, name)
-	rest := make(facts, 0, 8).and("actor_role", role).and(subject.NodeName, t.nodeName(t.command.Actor.Node))
-	rest = append(rest, t.command.Workload.facts("actor")...)
+	name, role := t.identify(t.command.Actor.Who)
+	first := newAttrs(subject.ActorName, name)
+	rest := make(auditAttrs, 0, 8).with("actor_role", role).with(subject.NodeName, t.nodeName(t.command.Actor.Node))
+	rest = append(rest, t.command.Workload.auditAttrs("actor")...)
 	for _, list := range about {
 		for _, f := range list {
-			if f.Value = cleanText(f.Value); f.Name == subject.Key || f.Name == subject.Asker {
+			if f.Value = sanitiseText(f.Value); f.Name == subject.Key || f.Name == subject.Asker {
 				first = append(first, f)
 			} else {
 				rest = append(rest, f)
 			}
 		}
 	}
-	part, rest := fill(detail, first, rest, 0)
-	t.putAudit(action, target, part)
+	part, rest := packAuditDetail(detail, first, rest, 0)
+	t.appendAuditRecord(action, target, part)
 	if len(rest) > 0 {
-		first = first.and(subject.Continues, decimal(t.state.AuditSeq)).and(subject.Action, strings.ReplaceAll(action, " ", "."))
+		first = first.with(subject.Continues, formatInt(t.nextMeta.AuditSeq)).with(subject.Action, strings.ReplaceAll(action, " ", "."))
 	}
 	for len(rest) > 0 {
-		part, rest = fill("", first, rest, 1)
-		t.putAudit("audit more", target, part)
+		part, rest = packAuditDetail("", first, rest, 1)
+		t.appendAuditRecord("audit more", target, part)
 	}
 }
 
-// fill returns a detail with the first facts and as many of the others as fit, but no fewer than least. It
+// packAuditDetail returns a detail with the first facts and as many of the others as fit, but no fewer than least. It
 // also returns those that are left. If there are any, the detail ends with their number.
-func fill(text string, first, others facts, least int) (string, facts) {
+func packAuditDetail(text string, first, others auditAttrs, least int) (string, auditAttrs) {
 	const spare = len("\t\tmore=100000")
 	detail := append(make([]byte, 0, 256), text...)
 	for _, f := range first {
@@ -97,29 +97,29 @@ func fill(text string, first, others facts, least int) (string, facts) {
 	for i, f := range others {
 		longer := subject.Append(detail, f)
 		size += subject.Size(longer[len(detail):])
-		if i >= least && (len(longer)+spare > MaxAuditDetail || size+spare > MaxAuditJSON) {
-			return string(subject.Append(detail, subject.Fact{Name: "more", Value: decimal(len(others) - i)})), others[i:]
+		if i >= least && (len(longer)+spare > MaxAuditDetailLen || size+spare > MaxAuditDetailJSONLen) {
+			return string(subject.Append(detail, subject.Fact{Name: "more", Value: formatInt(len(others) - i)})), others[i:]
 		}
 		detail = longer
 	}
 	return string(detail), nil
 }
 
-func (t *txn) putAudit(action, target, detail string) {
+func (t *txn) appendAuditRecord(action, target, detail string) {
 	r := &AuditRecord{
-		Seq: t.state.AuditSeq + 1, Index: t.index, Time: t.now, Actor: t.command.Actor,
-		Action: action, Target: target, Detail: detail, Previous: t.state.AuditHead,
+		Seq: t.nextMeta.AuditSeq + 1, Index: t.logIndex, Time: t.now, Actor: t.command.Actor,
+		Action: action, Target: target, Detail: detail, Previous: t.nextMeta.AuditHead,
 	}
 	r.Hash = r.Digest()
-	t.state.AuditSeq, t.state.AuditHead = r.Seq, r.Hash
-	t.put(r)
-	t.trim(TableAudit, byKey, MaxAudit, nil)
+	t.nextMeta.AuditSeq, t.nextMeta.AuditHead = r.Seq, r.Hash
+	t.putRow(r)
+	t.trimTable(TableAudit, byPrimaryKey, MaxAuditRecords, nil)
 }
 
-// VerifyAudit checks a run of consecutive records. previous is the hash of the record
+// VerifyAuditChain checks a run of consecutive records. previous is the hash of the record
 // before the first one. It returns the hash of the last record. Where the chain is
 // broken, the error names the record.
-func VerifyAudit(previous dkek.Hash, records iter.Seq[*AuditRecord]) (dkek.Hash, error) {
+func VerifyAuditChain(previous dkek.Hash, records iter.Seq[*AuditRecord]) (dkek.Hash, error) {
 	var seq uint64
 	for r := range records {
 		switch {

@@ -4,16 +4,16 @@ package fsm
 const RequireAuditSince = 13
 
 // RequiresAudit reports whether the current policy has [Policy.RequireAudit].
-func (v *View) RequiresAudit() bool { return v.cluster != nil && v.cluster.Policy.RequireAudit }
+func (v *View) RequiresAudit() bool { return v.clusterRow != nil && v.clusterRow.Policy.RequireAudit }
 
-// mentionsAudit reports whether a proposal has a field that requires [RequireAuditSince]. p may be nil.
-func (p *Proposal) mentionsAudit() bool {
+// hasRequireAuditField reports whether a proposal has a field that requires [RequireAuditSince]. p may be nil.
+func (p *Proposal) hasRequireAuditField() bool {
 	return p != nil && (p.Policy.RequireAudit || p.EndsRequireAudit)
 }
 
-// checkRequireAudit refuses a proposal that turns required auditing off without declaring it. Such a proposal could
+// checkEndsRequireAudit refuses a proposal that turns required auditing off without declaring it. Such a proposal could
 // come from a program that does not know the setting, and an approver's older program would not show the change.
-func (t *txn) checkRequireAudit(p *Proposal) *Error {
+func (t *txn) checkEndsRequireAudit(p *Proposal) *Error {
 	if ends := t.RequiresAudit() && !p.Policy.RequireAudit; ends != p.EndsRequireAudit {
 		return refuse(BadRequest, "a proposal must set EndsRequireAudit if it turns required auditing off, and only then")
 	}
@@ -36,11 +36,11 @@ func OnlyEndsRequireAudit(v *View, body Body) bool {
 			open = c.Open
 		}
 	}
-	o, err := parseOpen(open)
+	o, err := parseCeremonyRequest(open)
 	if err != nil || o.Proposal == nil {
 		return false
 	}
-	policy := v.cluster.Policy
+	policy := v.clusterRow.Policy
 	policy.RequireAudit = false
-	return !o.Proposal.Changes(v.cluster.Operators, policy)
+	return !o.Proposal.Changes(v.clusterRow.Operators, policy)
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-func (l *lab) auditChange(required, ends bool) *fsm.Open {
+func (l *lab) auditChange(required, ends bool) *fsm.CeremonyRequest {
 	o := l.policyChange(fsm.Policy{RequireAudit: required}, false)
 	o.Proposal.Approvals, o.Proposal.EndsRequireAudit = 1, ends
 	return o
@@ -71,7 +71,7 @@ func TestRequiredAuditingImpliesItsCommandVersion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	restored, _, err := backup.Follow(fsm.LaterOf(l.machine.State()), l.nodes[0].id)
+	restored, _, err := backup.WithSignedChanges(fsm.SignedChangesOf(l.machine.State()), l.nodes[0].id)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -91,7 +91,7 @@ func TestARestoreThatRaisesTheVersionRetainsRemovedClients(t *testing.T) {
 	l.self(a, &fsm.VersionRaise{Version: fsm.RequireAuditSince})
 	l.openApproved(l.auditChange(true, false))
 
-	restored, _, err := backup.Follow(fsm.LaterOf(l.machine.State()), a.id)
+	restored, _, err := backup.WithSignedChanges(fsm.SignedChangesOf(l.machine.State()), a.id)
 	if err != nil {
 		t.Fatal(err)
 	}

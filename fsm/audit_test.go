@@ -85,8 +85,8 @@ func TestRecordsOfACeremonySayWhatItIsAbout(t *testing.T) {
 	l.signedBy(l.ruleChange("release", 1, l.bob), l.alice)
 	use := l.useOf("release", fsm.ActionSign, 0, digestOf(1))
 	use.Reason = "REL-812"
-	govern := l.open(fsm.CeremonyGovern, a)
-	govern.Purpose, govern.Reason = fsm.AskedForBy("alice"), "STAFF"
+	govern := l.open(fsm.CeremonyOperatorChange, a)
+	govern.Purpose, govern.Reason = fsm.RequesterPurpose("alice"), "STAFF"
 	govern.Proposal = &fsm.Proposal{Operators: operators(l.bob, carol), Approvals: 2, Policy: fsm.Policy{DeleteWait: 5}}
 	records := l.recordsOf(func() {
 		l.signedBy(use)
@@ -144,13 +144,13 @@ func TestLongSubjectsAreWholeAndBounded(t *testing.T) {
 		client := &fsm.ClientAdd{Name: fmt.Sprint("c", i), Fingerprint: newPerson(sign).fingerprint(), Role: fsm.RoleUser, Verbs: fsm.Sign}
 		labels := &fsm.KeyLabels{Name: "k"}
 		var prefixes, pairs []string
-		for n := range fsm.MaxPrefixes {
-			client.Prefixes = append(client.Prefixes, fmt.Sprintf("%0*d", fsm.MaxName, n))
-			labels.Labels = append(labels.Labels, fsm.Label{Key: fmt.Sprintf("k%02d", n), Value: long(fsm.MaxLabelValue)})
+		for n := range fsm.MaxClientPrefixes {
+			client.Prefixes = append(client.Prefixes, fmt.Sprintf("%0*d", fsm.MaxKeyNameLen, n))
+			labels.Labels = append(labels.Labels, fsm.Label{Key: fmt.Sprintf("k%02d", n), Value: long(fsm.MaxLabelValueLen)})
 			prefixes, pairs = append(prefixes, client.Prefixes[n]+"*"), append(pairs, labels.Labels[n].Key+"="+labels.Labels[n].Value)
 		}
 		use := l.useOf("k", fsm.ActionSign, 0, digestOf(1))
-		use.Purpose, use.Reason = long(fsm.MaxText), long(fsm.MaxReason)
+		use.Purpose, use.Reason = long(fsm.MaxShortTextLen), long(fsm.MaxReasonLen)
 		records := l.recordsOf(func() {
 			l.must(l.alice, a, client)
 			l.must(l.alice, a, labels)
@@ -164,7 +164,7 @@ func TestLongSubjectsAreWholeAndBounded(t *testing.T) {
 		}
 		for n, r := range records {
 			record := auditlog.OfChange(cluster, r)
-			if line := record.Line(); len(line) > 8<<10-256 || len(r.Detail) > fsm.MaxAuditDetail {
+			if line := record.Line(); len(line) > 8<<10-256 || len(r.Detail) > fsm.MaxAuditDetailLen {
 				t.Errorf("%s: %s has %d bytes, and its detail %d", sign, r.Action, len(line), len(r.Detail))
 			}
 			if goesOn := n+1 < len(records) && records[n+1].Action == "audit more"; goesOn != (subject.Value(r.Detail, "more") != "") {

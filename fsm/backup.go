@@ -42,7 +42,7 @@ func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, 
 	if !ok {
 		return errors.New("fsm: backup: there is no cluster yet")
 	}
-	v = v.forBackup()
+	v = v.downgradeForBackup()
 	hash := sha256.New()
 	size, err := v.Snapshot().WriteTo(hash)
 	if err != nil {
@@ -55,7 +55,7 @@ func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, 
 	if err != nil {
 		return err
 	}
-	encoded, err := marshal(&signed)
+	encoded, err := marshalCanonical(&signed)
 	if err != nil {
 		return fmt.Errorf("fsm: backup: %w", err)
 	}
@@ -113,11 +113,11 @@ func ScanBackup(r io.Reader, key func(*Key), version func(*Version)) (*BackupSum
 		switch r := r.(type) {
 		case *Version:
 			versions[r.State]++
-			classes[ownClassOf(r)]++
-			version(r.unshared())
+			classes[baseVersionClass(r)]++
+			version(r.cloneUnpacked())
 		case *Key:
 			key(new(*r)) // r is overwritten by the next row
-		case *Coverage, *Tombstone, *Certificate, *Issuers, *Schedule, *Attestation, *request, *AuditRecord:
+		case *Coverage, *Tombstone, *Certificate, *IssuerChain, *Schedule, *Attestation, *requestRow, *AuditRecord:
 		default:
 			return false
 		}
@@ -126,7 +126,7 @@ func ScanBackup(r io.Reader, key func(*Key), version func(*Version)) (*BackupSum
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
-	b.Machine.State().census.classes = classes
+	b.Machine.State().versionCounts.byClass = classes
 	return &BackupSummary{b.BackupStatement, b.Sets, b.Machine.State(), versions}, nil
 }
 
@@ -136,11 +136,11 @@ func (s *BackupSummary) HasSet(known OperatorSet) bool { return (&Backup{Sets: s
 // PeekBackup reads the statement at the beginning of a backup file, and verifies nothing. Errors wrap
 // [ErrBackup].
 func PeekBackup(r io.Reader) (s BackupStatement, err error) {
-	signed, err := readBackupHead(r)
+	signed, err := readBackupHeader(r)
 	if err != nil {
 		return s, fmt.Errorf("fsm: read backup: %w", err)
 	}
-	if err := signed.Peek(&s); err != nil {
+	if err := signed.DecodeUnverified(&s); err != nil {
 		return s, fmt.Errorf("fsm: read backup: %w: %w", ErrBackup, err)
 	}
 	return s, nil
@@ -149,12 +149,12 @@ func PeekBackup(r io.Reader) (s BackupStatement, err error) {
 // readBackup leaves out rows as readSnapshot does.
 func readBackup(file io.Reader, skips func(row) bool) (*Backup, error) {
 	r := bufio.NewReaderSize(file, 64<<10)
-	signed, err := readBackupHead(r)
+	signed, err := readBackupHeader(r)
 	if err != nil {
 		return nil, err
 	}
 	b := &Backup{Machine: New()}
-	if err := signed.Peek(&b.BackupStatement); err != nil {
+	if err := signed.DecodeUnverified(&b.BackupStatement); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrBackup, err)
 	}
 	if b.Format != backupFormat {
@@ -173,17 +173,17 @@ func readBackup(file io.Reader, skips func(row) bool) (*Backup, error) {
 	if _, err := r.ReadByte(); err != io.EOF {
 		return nil, fmt.Errorf("%w: it goes on after its end", ErrBackup)
 	}
-	b.Machine.view.Store(view.fromBackup())
+	b.Machine.view.Store(view.undoBackupDowngrade())
 	return b, b.verify(signed)
 }
 
-func readBackupHead(r io.Reader) (*Signed, error) {
+func readBackupHeader(r io.Reader) (*Signed, error) {
 	head := make([]byte, len(backupMagic)+4)
 	if _, err := io.ReadFull(r, head); err != nil || string(head[:len(backupMagic)]) != backupMagic {
 		return nil, fmt.Errorf("%w: it does not begin like a backup file", ErrBackup)
 	}
 	size := binary.BigEndian.Uint32(head[len(backupMagic):])
-	if size > maxHeader {
+	if size > maxSnapshotHeaderBytes {
 		return nil, fmt.Errorf("%w: a statement of %d bytes", ErrBackup, size)
 	}
 	encoded := make([]byte, size)
@@ -191,7 +191,7 @@ func readBackupHead(r io.Reader) (*Signed, error) {
 		return nil, fmt.Errorf("%w: %v", ErrBackup, err)
 	}
 	var signed Signed
-	if err := unmarshal(encoded, &signed); err != nil {
+	if err := unmarshalCanonical(encoded, &signed); err != nil {
 		return nil, fmt.Errorf("%w: statement: %v", ErrBackup, err)
 	}
 	return &signed, nil
@@ -208,13 +208,13 @@ func (b *Backup) verify(signed *Signed) error {
 	if !ok {
 		return fmt.Errorf("%w: node %v, which signed it, is no member in it", ErrBackup, b.Node)
 	}
-	if err := verify(member.Public, DomainBackup, signed.Statement, signed.Signature); err != nil {
+	if err := verifyMessage(member.Public, DomainBackup, signed.Statement, signed.Signature); err != nil {
 		return fmt.Errorf("%w: %w", ErrBackup, err)
 	}
-	for record := range view.Governs(0) {
+	for record := range view.OperatorChanges(0) {
 		set := record.Set
 		if len(b.Sets) > 0 {
-			next, err := VerifyGovern(b.Sets[len(b.Sets)-1], record)
+			next, err := VerifyOperatorChange(b.Sets[len(b.Sets)-1], record)
 			if err != nil {
 				return fmt.Errorf("%w: operator set %d: %w", ErrBackup, record.Number, err)
 			}

@@ -23,21 +23,21 @@ func TestABackupFollowsLaterChanges(t *testing.T) {
 	l := ready(t, 2)
 	a, b := l.nodes[0], l.nodes[1]
 	before := l.parsed()
-	o := l.open(fsm.CeremonyGovern, a)
+	o := l.open(fsm.CeremonyOperatorChange, a)
 	o.Proposal = &fsm.Proposal{Operators: operators(l.alice, l.bob), Approvals: 2, Policy: fsm.Policy{Copies: 2}}
 	l.openApproved(o)
 	l.rotateKey(b, "second")
 	l.rotateKey(l.nodes[1], "third")
-	encoded, err := fsm.LaterOf(l.machine.State()).Encode()
+	encoded, err := fsm.SignedChangesOf(l.machine.State()).Encode()
 	if err != nil {
 		t.Fatal(err)
 	}
-	later, err := fsm.ParseLater(encoded)
+	later, err := fsm.ParseSignedChanges(encoded)
 	if err != nil {
 		t.Fatal(err)
 	}
 	digest := before.Machine.Digest()
-	now, added, err := before.Follow(later, a.id)
+	now, added, err := before.WithSignedChanges(later, a.id)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -50,11 +50,11 @@ func TestABackupFollowsLaterChanges(t *testing.T) {
 	if before.Machine.Digest() != digest || len(before.Sets) != 1 {
 		t.Error("the backup itself was changed")
 	}
-	twin, _, err := before.Follow(added, a.id)
+	twin, _, err := before.WithSignedChanges(added, a.id)
 	if err != nil || twin.Machine.Digest() != now.Machine.Digest() {
 		t.Errorf("another node gets another state: %v", err)
 	}
-	if _, again, err := now.Follow(later, a.id); err != nil || len(again.Governs)+len(again.Rotations) != 0 {
+	if _, again, err := now.WithSignedChanges(later, a.id); err != nil || len(again.Governs)+len(again.Rotations) != 0 {
 		t.Errorf("what it has already is added again: %+v, %v", again, err)
 	}
 	var snapshot bytes.Buffer
@@ -72,32 +72,32 @@ func TestABackupFollowsNoForgedChange(t *testing.T) {
 	a, b := l.nodes[0], l.nodes[1]
 	before := l.parsed()
 	l.govern(2, l.alice, l.bob)
-	good := fsm.LaterOf(l.machine.State())
-	follow := func(change func(*fsm.GovernRecord)) error {
+	good := fsm.SignedChangesOf(l.machine.State())
+	follow := func(change func(*fsm.OperatorSetRecord)) error {
 		record := good.Governs[0]
 		change(&record)
-		_, _, err := before.Follow(&fsm.Later{Governs: []fsm.GovernRecord{record}}, a.id)
+		_, _, err := before.WithSignedChanges(&fsm.SignedChanges{Governs: []fsm.OperatorSetRecord{record}}, a.id)
 		return err
 	}
-	if err := follow(func(*fsm.GovernRecord) {}); err != nil {
+	if err := follow(func(*fsm.OperatorSetRecord) {}); err != nil {
 		t.Fatal(err)
 	}
 	var refused *fsm.Error
-	if err := follow(func(r *fsm.GovernRecord) { r.Approvals = nil }); !errors.As(err, &refused) {
+	if err := follow(func(r *fsm.OperatorSetRecord) { r.Approvals = nil }); !errors.As(err, &refused) {
 		t.Errorf("without approvals: %v", err)
 	}
-	other := l.open(fsm.CeremonyGovern, a)
+	other := l.open(fsm.CeremonyOperatorChange, a)
 	other.Govern, other.Proposal = before.Sets[0].Ref(), &fsm.Proposal{Operators: operators(l.alice), Approvals: 1}
-	fork, err := fsm.EncodeOpen(other)
+	fork, err := fsm.EncodeCeremonyRequest(other)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := follow(func(r *fsm.GovernRecord) { r.Open = fork }); !errors.As(err, &refused) {
+	if err := follow(func(r *fsm.OperatorSetRecord) { r.Open = fork }); !errors.As(err, &refused) {
 		t.Errorf("another set under the same approvals: %v", err)
 	}
 	// A later backup knows which set followed, and takes no other one in its place.
-	fork2 := fsm.GovernRecord{Open: fork, Approvals: []fsm.Approval{l.approval(other, l.alice, fsm.DomainApproval)}}
-	if _, _, err := l.parsed().Follow(&fsm.Later{Governs: []fsm.GovernRecord{fork2}}, a.id); !errors.As(err, &refused) || refused.Code != fsm.Conflict {
+	fork2 := fsm.OperatorSetRecord{Open: fork, Approvals: []fsm.Approval{l.approval(other, l.alice, fsm.DomainApproval)}}
+	if _, _, err := l.parsed().WithSignedChanges(&fsm.SignedChanges{Governs: []fsm.OperatorSetRecord{fork2}}, a.id); !errors.As(err, &refused) || refused.Code != fsm.Conflict {
 		t.Errorf("a fork of the chain: %v", err)
 	}
 	next := newPerson("next")
@@ -109,7 +109,7 @@ func TestABackupFollowsNoForgedChange(t *testing.T) {
 		"to an operator's key": l.sign(b, fsm.DomainRotate,
 			&fsm.RotateStatement{Cluster: cluster, Node: b.id, Old: b.fingerprint(), Public: l.alice.public}),
 	} {
-		now, added, err := before.Follow(&fsm.Later{Rotations: []fsm.Signed{signed}}, a.id)
+		now, added, err := before.WithSignedChanges(&fsm.SignedChanges{Rotations: []fsm.Signed{signed}}, a.id)
 		if err != nil || len(added.Rotations) != 0 || now.Machine.Digest() != before.Machine.Digest() {
 			t.Errorf("a rotation %s: %+v, %v", name, added, err)
 		}

@@ -19,7 +19,7 @@ func TestARestoreLeavesKeysInTheFile(t *testing.T) {
 	l.must(l.alice, a, &fsm.KeyDelete{Name: "pending"})
 	l.must(l.alice, a, &fsm.KeyMarkedState{Change: fsm.KeyState{Name: "marked", Disable: true}, Mark: "m"})
 	file := l.backedUp(a)
-	partial, err := fsm.OpenBackup(bytes.NewReader(file))
+	partial, err := fsm.ReadBackupPartial(bytes.NewReader(file))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -13,14 +13,14 @@ func TestABackupHasVersion6WhileThatHoldsItsContent(t *testing.T) {
 		want   uint64
 	}{
 		"nothing new":           {&fsm.KeyLabels{Name: "k"}, 6},
-		"a schedule":            {&fsm.KeySchedule{Name: "k", Every: fsm.MinRotateEvery.Milliseconds()}, 10},
+		"a schedule":            {&fsm.KeySchedule{Name: "k", Every: fsm.MinRotationInterval.Milliseconds()}, 10},
 		"reserved numbers":      {&fsm.KeyReserve{Name: "k", Through: 3}, 10},
 		"a deletion's author":   {&fsm.KeyDelete{Name: "k"}, 10},
 		"a member of 0.3.0":     {&fsm.MemberReport{ReadsTo: 10}, 10},
 		"version 11 is enabled": {&fsm.VersionRaise{Version: 11}, 11},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l, a := labAtVersion(t, fsm.AutomaticVersion)
+			l, a := labAtVersion(t, fsm.MaxAutoUpgradeVersion)
 			l.createDKEK(1)
 			l.createKey("k")
 			if report, ok := row.change.(*fsm.MemberReport); ok {
@@ -35,7 +35,7 @@ func TestABackupHasVersion6WhileThatHoldsItsContent(t *testing.T) {
 			if err != nil || header.Version != row.want {
 				t.Errorf("the file has version %d, want %d: %v", header.Version, row.want, err)
 			}
-			backup, err := fsm.OpenBackup(bytes.NewReader(file.Bytes()))
+			backup, err := fsm.ReadBackupPartial(bytes.NewReader(file.Bytes()))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -26,8 +26,8 @@ const (
 type Ceremony struct {
 	ID        CeremonyID   `cbor:"1,keyasint"`
 	Kind      CeremonyKind `cbor:"2,keyasint"`
-	Open      []byte       `cbor:"3,keyasint"` // exact bytes, see ParseOpen
-	Hash      dkek.Hash    `cbor:"4,keyasint"` // OpenHash of Open
+	Open      []byte       `cbor:"3,keyasint"` // exact bytes, see ParseCeremonyRequest
+	Hash      dkek.Hash    `cbor:"4,keyasint"` // HashCeremonyRequest of Open
 	Signature []byte       `cbor:"5,keyasint"` // the opener's
 	Opener    dkek.NodeID  `cbor:"6,keyasint"`
 	Opened    uint64       `cbor:"7,keyasint"` // log index
@@ -55,12 +55,12 @@ type Ceremony struct {
 	Objections []string `cbor:"26,keyasint,omitempty"`
 }
 
-func (*Ceremony) table() Table     { return TableCeremonies }
-func (c *Ceremony) key() string    { return string(c.ID[:]) }
-func (c *Ceremony) second() string { return number(c.Opened) }
+func (*Ceremony) table() Table           { return TableCeremonies }
+func (c *Ceremony) primaryKey() string   { return string(c.ID[:]) }
+func (c *Ceremony) secondaryKey() string { return uint64Key(c.Opened) }
 
-func (c *Ceremony) involves(id dkek.NodeID) bool {
-	return c.Opener == id && !c.Kind.row().outlivesOpener ||
+func (c *Ceremony) dependsOnNode(id dkek.NodeID) bool {
+	return c.Opener == id && !c.Kind.spec().outlivesOpener ||
 		slices.Contains(c.Recipients, id) || slices.Contains(c.Holders, id)
 }
 
@@ -69,15 +69,15 @@ func (c *Ceremony) Live(now int64) bool {
 	return c.Outcome == OutcomeOpen && c.Approved != 0 && now <= c.Expires
 }
 
-// forgettable tells whether the row may be removed. A ceremony that an operator signed,
+// isEvictable tells whether the row may be removed. A ceremony that an operator signed,
 // or that cites a provision, stays until it has expired, so that it is not opened again
 // or cited twice. Others may go earlier, since any member can open any number.
-func (c *Ceremony) forgettable(now int64) bool {
+func (c *Ceremony) isEvictable(now int64) bool {
 	signed := c.Cited || len(c.Approvals) > 0 || len(c.Denials) > 0
 	return c.Outcome != OutcomeOpen && (!signed || c.Expires < now)
 }
 
-func (t *txn) openCeremonies() []*Ceremony { return slices.Collect(t.OpenCeremonies()) }
+func (t *txn) listOpenCeremonies() []*Ceremony { return slices.Collect(t.OpenCeremonies()) }
 
 // CeremonyOpen opens a ceremony: the exact bytes of an [Open] and the opener's
 // signature, domain [DomainOpen].
@@ -97,7 +97,7 @@ type CeremonyApprove struct {
 func (*CeremonyApprove) Kind() Kind { return KindCeremonyApprove }
 
 func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
-	c, err := t.openCeremony(b.Ceremony)
+	c, err := t.requireOpenCeremony(b.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
@@ -105,55 +105,55 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(Expired, "ceremony %v has expired", c.ID)
 	}
 	set := t.cluster().Operators
-	operator, err := t.signer(c, b.Approval.Operator)
+	operator, err := t.requireSigner(c, b.Approval.Operator)
 	if err != nil {
 		return Value{}, err
 	}
-	if signedBy(c.Approvals, b.Approval.Operator) {
+	if hasSigner(c.Approvals, b.Approval.Operator) {
 		return Value{}, nil
 	}
 	if c.deniedBy(b.Approval.Operator) {
 		return Value{}, refuse(WrongState, "%s has denied ceremony %v: to approve the same, open it again", operator.Name, c.ID)
 	}
-	if err := verify(operator.Public, DomainApproval, c.Open, t.signatureOf(b.Approval)); err != nil {
+	if err := verifyMessage(operator.Public, DomainApproval, c.Open, t.supportedSignature(b.Approval)); err != nil {
 		return Value{}, err
 	}
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.mayApprove(o, operator); err != nil {
+	if err := t.checkApproverEligible(o, operator); err != nil {
 		return Value{}, err
 	}
 	next := *c
 	next.Approvals = append(slices.Clone(c.Approvals), b.Approval)
-	if next.Approved == 0 && o.missing(set, t.RuleOf(o), next.Approvals) == 0 {
-		next.Approved = t.index
+	if next.Approved == 0 && o.countMissingApprovals(set, t.RuleOf(o), next.Approvals) == 0 {
+		next.Approved = t.logIndex
 	}
-	t.put(&next)
+	t.putRow(&next)
 	t.auditCeremony("ceremony approve", c, operator.Name,
-		fact("approved_by", t.signers(next.Approvals)...).and("approved", strconv.FormatBool(next.Approved != 0)))
-	if enact := c.Kind.row().enact; next.Approved != 0 && enact != nil {
+		newAttrs("approved_by", t.formatSigners(next.Approvals)...).with("approved", strconv.FormatBool(next.Approved != 0)))
+	if enact := c.Kind.spec().enact; next.Approved != 0 && enact != nil {
 		return Value{}, enact(t, o, &next)
 	}
 	return Value{}, nil
 }
 
-// govern puts an approved proposal in force. It voids ceremonies that were opened
+// enactOperatorChange puts an approved proposal in force. It voids ceremonies that were opened
 // under the former operators.
-func (t *txn) govern(_ *Open, c *Ceremony) *Error {
-	if err := t.putGovern(c.Open, c.Approvals); err != nil {
+func (t *txn) enactOperatorChange(_ *CeremonyRequest, c *Ceremony) *Error {
+	if err := t.applyOperatorChange(c.Open, c.Approvals); err != nil {
 		return err
 	}
 	t.closeCeremony(c, OutcomeSuccess, "")
-	for _, other := range t.openCeremonies() {
+	for _, other := range t.listOpenCeremonies() {
 		t.closeCeremony(other, OutcomeVoid, "the operators were changed")
 	}
 	return nil
 }
 
-// operatorsFree refuses operators whose key is a member's key.
-func (t *txn) operatorsFree(operators []Operator) *Error {
+// checkOperatorsNotMembers refuses operators whose key is a member's key.
+func (t *txn) checkOperatorsNotMembers(operators []Operator) *Error {
 	for _, o := range operators {
 		if m, ok := t.MemberByFingerprint(o.Fingerprint()); ok {
 			return refuse(Exists, "member %s has operator %s's key", m.Name, o.Name)
@@ -162,9 +162,9 @@ func (t *txn) operatorsFree(operators []Operator) *Error {
 	return nil
 }
 
-// operatorsNoClients removes clients that have an operator's key. What operators
+// removeOperatorKeyClients removes clients that have an operator's key. What operators
 // signed takes precedence over a client's row, for which one member's word is enough.
-func (t *txn) operatorsNoClients(operators []Operator) {
+func (t *txn) removeOperatorKeyClients(operators []Operator) {
 	for _, o := range operators {
 		if c, ok := t.Client(o.Fingerprint()); ok {
 			t.removeClient(c, "its key is operator "+o.Name+"'s")
@@ -172,10 +172,10 @@ func (t *txn) operatorsNoClients(operators []Operator) {
 	}
 }
 
-// openCeremony returns a ceremony, which must exist and be open. The proposing node
+// requireOpenCeremony returns a ceremony, which must exist and be open. The proposing node
 // must be a member.
-func (t *txn) openCeremony(id CeremonyID) (*Ceremony, *Error) {
-	if _, err := t.proposed(); err != nil {
+func (t *txn) requireOpenCeremony(id CeremonyID) (*Ceremony, *Error) {
+	if _, err := t.requireProposer(); err != nil {
 		return nil, err
 	}
 	c, ok := t.Ceremony(id)
@@ -188,9 +188,9 @@ func (t *txn) openCeremony(id CeremonyID) (*Ceremony, *Error) {
 	return c, nil
 }
 
-// liveCeremony returns a ceremony in which shares may move now.
-func (t *txn) liveCeremony(id CeremonyID) (*Ceremony, *Error) {
-	c, err := t.openCeremony(id)
+// requireLiveCeremony returns a ceremony in which shares may move now.
+func (t *txn) requireLiveCeremony(id CeremonyID) (*Ceremony, *Error) {
+	c, err := t.requireOpenCeremony(id)
 	if err != nil {
 		return nil, err
 	}

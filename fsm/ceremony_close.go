@@ -31,48 +31,48 @@ func (*CeremonyClose) Kind() Kind { return KindCeremonyClose }
 
 func (b *CeremonyClose) apply(t *txn) (Value, *Error) {
 	var s CloseStatement
-	if err := b.Signed.peek(&s); err != nil {
+	if err := b.Signed.decodeUnverified(&s); err != nil {
 		return Value{}, err
 	}
-	c, err := t.closable(&s)
+	c, err := t.requireClosableCeremony(&s)
 	if err != nil {
 		return Value{}, err
 	}
-	m, err := t.member(s.Node)
+	m, err := t.lookupMember(s.Node)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := verify(m.Public, DomainClose, b.Signed.Statement, b.Signed.Signature); err != nil {
+	if err := verifyMessage(m.Public, DomainClose, b.Signed.Statement, b.Signed.Signature); err != nil {
 		return Value{}, err
 	}
 	if s.Cluster != t.cluster().ID {
 		return Value{}, refuse(Conflict, "statement of another cluster")
 	}
-	if err := checkText("detail", s.Detail, MaxReason); err != nil {
+	if err := validateText("detail", s.Detail, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	if err := t.mayClose(c, &s); err != nil {
+	if err := t.checkCloseOutcome(c, &s); err != nil {
 		return Value{}, err
 	}
 	if c.Outcome != OutcomeOpen {
-		if err := t.bySelf(s.Node); err != nil {
+		if err := t.requireNode(s.Node); err != nil {
 			return Value{}, err // else one signed statement would do for any number of fetches
 		}
-		t.handedOut(c, s.Detail)
+		t.auditKeyExport(c, s.Detail)
 		return Value{}, nil
 	}
 	detail := s.Detail
 	if s.Outcome == OutcomeFailed {
-		detail += t.spoiledBy(c, m)
+		detail += t.kcvFailureDetail(c, m)
 	}
 	t.closeCeremony(c, s.Outcome, detail)
 	return Value{}, nil
 }
 
-// closable returns a ceremony that is open, or a key export that succeeded before and
+// requireClosableCeremony returns a ceremony that is open, or a key export that succeeded before and
 // hands its key out again.
-func (t *txn) closable(s *CloseStatement) (*Ceremony, *Error) {
-	c, err := t.openCeremony(s.Ceremony)
+func (t *txn) requireClosableCeremony(s *CloseStatement) (*Ceremony, *Error) {
+	c, err := t.requireOpenCeremony(s.Ceremony)
 	if err != nil && err.Code == WrongState && s.Outcome == OutcomeSuccess {
 		if c, _ := t.Ceremony(s.Ceremony); c.Kind == CeremonyKeyExport && c.Outcome == OutcomeSuccess {
 			return c, nil
@@ -81,22 +81,22 @@ func (t *txn) closable(s *CloseStatement) (*Ceremony, *Error) {
 	return c, err
 }
 
-// spoiledBy says who gave up a failed create and who reported its check value first.
+// kcvFailureDetail says who gave up a failed create and who reported its check value first.
 // One of the two may have lied: the first report fixed the check value.
-func (t *txn) spoiledBy(c *Ceremony, by *Member) string {
-	sharing, err := t.sharingOf(c)
-	if err != nil || c.Kind != CeremonyCreate && !sharing.Plan.Fresh() || len(c.Reports) == 0 {
+func (t *txn) kcvFailureDetail(c *Ceremony, by *Member) string {
+	sharing, err := t.sharingDealtBy(c)
+	if err != nil || c.Kind != CeremonyCreate && !sharing.Plan.IsRekey() || len(c.Reports) == 0 {
 		return ""
 	}
-	return fmt.Sprintf(" (given up by %s; check value %v %s)", by.Name, sharing.KCV, t.knownBy(sharing))
+	return fmt.Sprintf(" (given up by %s; check value %v %s)", by.Name, sharing.KCV, t.describeKCVSource(sharing))
 }
 
-func (t *txn) mayClose(c *Ceremony, s *CloseStatement) *Error {
+func (t *txn) checkCloseOutcome(c *Ceremony, s *CloseStatement) *Error {
 	switch s.Outcome {
 	case OutcomeSuccess:
-		return t.succeeded(c)
+		return t.checkSuccessOutcome(c)
 	case OutcomeUnproven:
-		return t.unproven(c)
+		return t.checkUnprovenOutcome(c)
 	case OutcomeExpired:
 		if t.now <= c.Expires {
 			return refuse(WrongState, "ceremony %v has not expired yet", c.ID)
@@ -106,12 +106,12 @@ func (t *txn) mayClose(c *Ceremony, s *CloseStatement) *Error {
 		if !c.MayGiveUp(s.Node) {
 			return refuse(NotAllowed, "only the opener, a recipient or a dealer gives a ceremony up")
 		}
-		if mayFail := c.Kind.row().mayFail; mayFail != nil {
+		if mayFail := c.Kind.spec().checkFailure; mayFail != nil {
 			if err := mayFail(t, c); err != nil {
 				return err
 			}
 		}
-		sharing, err := t.sharingOf(c)
+		sharing, err := t.sharingDealtBy(c)
 		if err == nil && sharing.Status == SharingStaged && !slices.Contains(c.Recipients, s.Node) {
 			return refuse(WrongState, "every holder of ceremony %v has its share: only they say that it failed or is lost", c.ID)
 		}
@@ -124,17 +124,17 @@ func (t *txn) mayClose(c *Ceremony, s *CloseStatement) *Error {
 // opener may, and so may members that have a part of it only in memory: a recipient
 // its key, a dealer what it dealt. At an escrow, the nodes that write files may too.
 func (c *Ceremony) MayGiveUp(id dkek.NodeID) bool {
-	deals := c.Kind.row().holdersGiveUp
+	deals := c.Kind.spec().holdersMayGiveUp
 	return id == c.Opener || slices.Contains(c.Recipients, id) || deals && slices.Contains(c.Holders, id)
 }
 
-// unproven checks that a reshare cannot be proven while it is open: at least one
+// checkUnprovenOutcome checks that a reshare cannot be proven while it is open: at least one
 // holder has no device for it, and every holder that has one has reported.
-func (t *txn) unproven(c *Ceremony) *Error {
-	if sharing, err := t.sharingOf(c); err != nil || c.Kind != CeremonyReshare || sharing.Status != SharingStaged {
+func (t *txn) checkUnprovenOutcome(c *Ceremony) *Error {
+	if sharing, err := t.sharingDealtBy(c); err != nil || c.Kind != CeremonyReshare || sharing.Status != SharingStaged {
 		return refuse(WrongState, "ceremony %v has no staged reshare", c.ID)
 	}
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
@@ -156,20 +156,20 @@ func (t *txn) unproven(c *Ceremony) *Error {
 	return nil
 }
 
-// succeeded checks that the recorded rows show that a ceremony reached its end.
-func (t *txn) succeeded(c *Ceremony) *Error {
+// checkSuccessOutcome checks that the recorded rows show that a ceremony reached its end.
+func (t *txn) checkSuccessOutcome(c *Ceremony) *Error {
 	if t.now > c.Expires {
 		return refuse(Expired, "ceremony %v has expired", c.ID)
 	}
-	if check := c.Kind.row().succeeded; check != nil {
+	if check := c.Kind.spec().checkSuccess; check != nil {
 		return check(t, c)
 	}
 	return refuse(WrongState, "a %s is closed by its approval", c.Kind)
 }
 
-// sharingVerified checks that every holder of a new sharing has its share, and that devices have verified them.
-func (t *txn) sharingVerified(c *Ceremony) *Error {
-	sharing, err := t.sharingOf(c)
+// checkSharingComplete checks that every holder of a new sharing has its share, and that devices have verified them.
+func (t *txn) checkSharingComplete(c *Ceremony) *Error {
+	sharing, err := t.sharingDealtBy(c)
 	if err != nil {
 		return err
 	}
@@ -177,7 +177,7 @@ func (t *txn) sharingVerified(c *Ceremony) *Error {
 		return refuse(WrongState, "sharing %d.%d is %s: dealings or acknowledgements are missing",
 			sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 	}
-	if !sharing.proven() {
+	if !sharing.hasProvingReports() {
 		return refuse(WrongState, "sharing %d.%d is not proven: devices have not reported quorums with every holder",
 			sharing.Plan.Epoch, sharing.Plan.Attempt)
 	}
@@ -189,32 +189,32 @@ func (t *txn) sharingVerified(c *Ceremony) *Error {
 			return refuse(WrongState, "node %v has not reported", id)
 		}
 	}
-	return t.mayComeIntoForce(sharing)
+	return t.checkRekeyActivation(sharing)
 }
 
-func (*txn) recipientReported(c *Ceremony) *Error {
+func (*txn) checkRecipientReported(c *Ceremony) *Error {
 	if !c.reporters()[c.Recipients[0]] {
 		return refuse(WrongState, "the device has not reported the check value")
 	}
 	return nil
 }
 
-func (*txn) closedByUse(c *Ceremony) *Error {
+func (*txn) rejectExplicitSuccess(c *Ceremony) *Error {
 	return refuse(WrongState, "a %s is closed by its last use", c.Kind)
 }
 
 // closeCeremony ends a ceremony and does everything that follows from it. The caller
 // has checked that the outcome is legal. more is for the audit record.
-func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, more ...facts) {
+func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, more ...auditAttrs) {
 	next := *c
-	next.Outcome, next.Detail, next.Closed, next.ClosedAt = outcome, cleanText(detail), t.index, t.now
-	t.put(&next)
+	next.Outcome, next.Detail, next.Closed, next.ClosedAt = outcome, sanitiseText(detail), t.logIndex, t.now
+	t.putRow(&next)
 	t.auditCeremony("ceremony close", c, string(outcome)+" "+detail,
-		slices.Concat(more...).and("result", string(outcome)).and("approved_by", t.signers(c.Approvals)...))
-	if onSuccess := c.Kind.row().onSuccess; outcome == OutcomeSuccess && onSuccess != nil {
+		slices.Concat(more...).with("result", string(outcome)).with("approved_by", t.formatSigners(c.Approvals)...))
+	if onSuccess := c.Kind.spec().onSuccess; outcome == OutcomeSuccess && onSuccess != nil {
 		onSuccess(t, c, detail)
 	}
-	sharing, err := t.reportedOn(&next)
+	sharing, err := t.subjectSharing(&next)
 	if err != nil {
 		return
 	}
@@ -222,56 +222,56 @@ func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, more ..
 	switch {
 	case deals && sharing.Status == SharingProven:
 		// A drill has brought it into force.
-	case outcome == OutcomeSuccess && (deals || sharing.Status == SharingStaged && sharing.proven() && sharing.seenByAll() &&
-		t.mayComeIntoForce(sharing) == nil):
-		t.prove(sharing)
+	case outcome == OutcomeSuccess && (deals || sharing.Status == SharingStaged && sharing.hasProvingReports() && sharing.allHoldersReported() &&
+		t.checkRekeyActivation(sharing) == nil):
+		t.activateSharing(sharing)
 	case deals && outcome == OutcomeUnproven, deals && outcome == OutcomeExpired && c.Kind == CeremonyReshare && sharing.Status == SharingStaged:
 		// It stays staged: a drill may prove it.
 	case deals:
 		t.dropSharing(sharing)
 	}
-	if next.cameToNothing() && len(c.Releases) > 0 && c.Kind != CeremonyCreate && !(deals && sharing.Plan.Fresh()) && sharing.Status != SharingFormer {
-		t.changeCluster(func(cluster *Cluster) { cluster.ReshareDue = next.releasedInVain() })
+	if next.endedUnsuccessfully() && len(c.Releases) > 0 && c.Kind != CeremonyCreate && !(deals && sharing.Plan.IsRekey()) && sharing.Status != SharingFormer {
+		t.updateCluster(func(cluster *Cluster) { cluster.ReshareDue = next.reshareDueReason() })
 	}
 }
 
-// cameToNothing tells whether a ceremony ended without reaching its purpose.
-func (c *Ceremony) cameToNothing() bool {
+// endedUnsuccessfully tells whether a ceremony ended without reaching its purpose.
+func (c *Ceremony) endedUnsuccessfully() bool {
 	return c.Outcome != OutcomeOpen && c.Outcome != OutcomeSuccess && c.Outcome != OutcomeUnproven
 }
 
-func (c *Ceremony) releasedInVain() string {
+func (c *Ceremony) reshareDueReason() string {
 	return "ceremony " + c.ID.String() + " ended as " + string(c.Outcome) + " after shares had been released"
 }
 
-// dueOutlastsProof is the first command version that uses releasedForNothing.
-const dueOutlastsProof = 3
+// carryReshareDueSince is the first command version that uses findReshareDueReason.
+const carryReshareDueSince = 3
 
-// releasedForNothing looks for a ceremony that came to nothing, and in which shares of
+// findReshareDueReason looks for a ceremony that came to nothing, and in which shares of
 // this sharing went to a node that never reported on them. It returns a description of
 // that ceremony, or "". Once the sharing comes into force, those shares are in force too.
-func (t *txn) releasedForNothing(s *SharingRow) string {
-	if t.version() < dueOutlastsProof {
+func (t *txn) findReshareDueReason(s *SharingRow) string {
+	if t.clusterVersion() < carryReshareDueSince {
 		return ""
 	}
 	for c := range t.Ceremonies() {
-		if of, err := t.reportedOn(c); err != nil || of.Hash != s.Hash || !c.cameToNothing() {
+		if of, err := t.subjectSharing(c); err != nil || of.Hash != s.Hash || !c.endedUnsuccessfully() {
 			continue
 		}
 		reporters := c.reporters()
 		if slices.ContainsFunc(c.Releases, func(r ReleaseRecord) bool { return r.Purpose == ReleaseGather && !reporters[r.Recipient] }) {
-			return c.releasedInVain()
+			return c.reshareDueReason()
 		}
 	}
 	return ""
 }
 
-// endOvertaken ends the ceremonies that take shares of a sharing other than s, which
+// closeSupersededCeremonies ends the ceremonies that take shares of a sharing other than s, which
 // has just come into force. Holders do not release those shares any more, and erase
 // them. A ceremony that already has all that it needs may go on to its end.
-func (t *txn) endOvertaken(s *SharingRow) {
-	for _, c := range t.openCeremonies() {
-		o, err := parseOpen(c.Open)
+func (t *txn) closeSupersededCeremonies(s *SharingRow) {
+	for _, c := range t.listOpenCeremonies() {
+		o, err := parseCeremonyRequest(c.Open)
 		if err != nil || o.Source == (SharingRef{}) || o.Source.Hash == s.Hash {
 			continue
 		}
@@ -280,7 +280,7 @@ func (t *txn) endOvertaken(s *SharingRow) {
 			continue
 		}
 		source, ok := t.Sharing(o.Source.Epoch, o.Source.Attempt)
-		if ok && (source.Status == SharingSuperseded || source.Status == SharingFormer) && t.succeeded(c) == nil {
+		if ok && (source.Status == SharingSuperseded || source.Status == SharingFormer) && t.checkSuccessOutcome(c) == nil {
 			continue
 		}
 		t.closeCeremony(c, OutcomeVoid,

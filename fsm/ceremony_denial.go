@@ -7,24 +7,24 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 )
 
-// approvalsWin is the first command version in which fewer than k operators cannot keep k others
+// vetoOverrideSince is the first command version in which fewer than k operators cannot keep k others
 // from removing them, neither by denials nor by ceremonies that they leave open.
-const approvalsWin = 7
+const vetoOverrideSince = 7
 
-// AskedForBy returns the purpose of a ceremony that a node opens for the caller of this name. Each
+// RequesterPurpose returns the purpose of a ceremony that a node opens for the caller of this name. Each
 // operator who is named so can have a change of operators open, and can withdraw it.
-func AskedForBy(name string) string { return marker.AskedForBy(name) }
+func RequesterPurpose(name string) string { return marker.AskedForBy(name) }
 
-// asker returns the name of the operator who asked for a ceremony according to its opener, or "".
-func (t *txn) asker(o *Open) string {
-	operator, _ := t.cluster().Operators.namedBy(o.Purpose)
+// requestingOperatorName returns the name of the operator who asked for a ceremony according to its opener, or "".
+func (t *txn) requestingOperatorName(o *CeremonyRequest) string {
+	operator, _ := t.cluster().Operators.findByPurpose(o.Purpose)
 	return operator.Name
 }
 
-// namedBy returns the operator whom a purpose names. One with a remark names nobody: released commands apply that way.
-func (s OperatorSet) namedBy(purpose string) (Operator, bool) {
+// findByPurpose returns the operator whom a purpose names. One with a remark names nobody: released commands apply that way.
+func (s OperatorSet) findByPurpose(purpose string) (Operator, bool) {
 	for _, operator := range s.Operators {
-		if purpose == AskedForBy(operator.Name) {
+		if purpose == RequesterPurpose(operator.Name) {
 			return operator, true
 		}
 	}
@@ -45,18 +45,18 @@ type CeremonyDeny struct {
 func (*CeremonyDeny) Kind() Kind { return KindCeremonyDeny }
 
 func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
-	c, err := t.openCeremony(b.Ceremony)
+	c, err := t.requireOpenCeremony(b.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := checkText("reason", b.Reason, MaxReason); err != nil {
+	if err := validateText("reason", b.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	operator, err := t.signer(c, b.Denial.Operator)
+	operator, err := t.requireSigner(c, b.Denial.Operator)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := verify(operator.Public, DomainDeny, c.Open, t.signatureOf(b.Denial)); err != nil {
+	if err := verifyMessage(operator.Public, DomainDeny, c.Open, t.supportedSignature(b.Denial)); err != nil {
 		return Value{}, err
 	}
 	if c.deniedBy(b.Denial.Operator) {
@@ -64,7 +64,7 @@ func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
 	}
 	next := *c
 	next.Denials = append(slices.Clone(c.Denials), b.Denial)
-	if b.Reason != "" && t.version() >= ApproversSince {
+	if b.Reason != "" && t.clusterVersion() >= ApproversSince {
 		next.Objections = make([]string, len(next.Denials))
 		copy(next.Objections, c.Objections)
 		next.Objections[len(c.Denials)] = b.Reason
@@ -73,8 +73,8 @@ func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
 	if b.Reason != "" {
 		detail += ": " + b.Reason
 	}
-	denial := fact("denied_by", t.person(b.Denial.Operator)).and("denial_reason", b.Reason)
-	if !t.outlastsDenial(&next, operator) {
+	denial := newAttrs("denied_by", t.formatIdentity(b.Denial.Operator)).with("denial_reason", b.Reason)
+	if !t.staysOpenAfterDenial(&next, operator) {
 		t.closeCeremony(&next, OutcomeDenied, detail, denial)
 		return Value{}, nil
 	}
@@ -84,29 +84,29 @@ func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
 			next.Approvals = append(next.Approvals, a)
 		}
 	}
-	t.put(&next)
+	t.putRow(&next)
 	t.auditCeremony("ceremony deny", c, detail, denial)
 	return Value{}, nil
 }
 
-func (c *Ceremony) deniedBy(operator dkek.Fingerprint) bool { return signedBy(c.Denials, operator) }
+func (c *Ceremony) deniedBy(operator dkek.Fingerprint) bool { return hasSigner(c.Denials, operator) }
 
-// outlastsDenial tells whether a ceremony stays open after an operator's denial, which is in its row.
-func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
-	if t.version() < approvalsWin {
+// staysOpenAfterDenial tells whether a ceremony stays open after an operator's denial, which is in its row.
+func (t *txn) staysOpenAfterDenial(c *Ceremony, by Operator) bool {
+	if t.clusterVersion() < vetoOverrideSince {
 		return false
 	}
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	set := t.cluster().Operators
-	if err != nil || t.asker(o) == by.Name && by.in(set.Operators) {
+	if err != nil || t.requestingOperatorName(o) == by.Name && by.keyIsIn(set.Operators) {
 		return false
 	}
 	rule := t.RuleOf(o)
 	signers := set.Operators
-	if rule.Demands() {
+	if rule.RequiresApproval() {
 		signers = slices.Concat(signers, t.ApproversAt(rule.Rule, set, t.now))
 	}
-	if barsVeto := o.Kind.row().barsVeto; barsVeto == nil || !barsVeto(t, o, by) {
+	if barsVeto := o.Kind.spec().overridesVeto; barsVeto == nil || !barsVeto(t, o, by) {
 		return false
 	}
 	var possible []Approval
@@ -115,20 +115,20 @@ func (t *txn) outlastsDenial(c *Ceremony, by Operator) bool {
 			possible = append(possible, Approval{Operator: f})
 		}
 	}
-	return o.missing(set, rule, possible) == 0
+	return o.countMissingApprovals(set, rule, possible) == 0
 }
 
 // removesOperator reports whether a proposal leaves out the key of any present operator.
-func (t *txn) removesOperator(o *Open, _ Operator) bool {
+func (t *txn) removesOperator(o *CeremonyRequest, _ Operator) bool {
 	present := t.cluster().Operators.Operators
-	return slices.ContainsFunc(present, func(x Operator) bool { return !x.in(o.Proposal.Operators) })
+	return slices.ContainsFunc(present, func(x Operator) bool { return !x.keyIsIn(o.Proposal.Operators) })
 }
 
 // removesApprover reports whether a key's new rule still demands approvals, but no longer this approver's.
-func (t *txn) removesApprover(o *Open, by Operator) bool {
+func (t *txn) removesApprover(o *CeremonyRequest, by Operator) bool {
 	rule := t.RuleOf(o)
-	return rule.Demands() && o.Change.Rule.Approvals > 0 && by.in(rule.Rule.Named()) && !by.in(o.Change.Rule.Named())
+	return rule.RequiresApproval() && o.Change.Rule.Approvals > 0 && by.keyIsIn(rule.Rule.Named()) && !by.keyIsIn(o.Change.Rule.Named())
 }
 
-// in tells whether a list has the operator's key.
-func (o Operator) in(list []Operator) bool { return listed(list, o.Fingerprint()) }
+// keyIsIn tells whether a list has the operator's key.
+func (o Operator) keyIsIn(list []Operator) bool { return containsFingerprint(list, o.Fingerprint()) }

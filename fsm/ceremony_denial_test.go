@@ -13,17 +13,17 @@ func among(t *testing.T, k int, others ...person) *lab {
 	return l
 }
 
-func (l *lab) proposal(by person, k int, people ...person) *fsm.Open {
-	o := l.open(fsm.CeremonyGovern, l.nodes[0])
+func (l *lab) proposal(by person, k int, people ...person) *fsm.CeremonyRequest {
+	o := l.open(fsm.CeremonyOperatorChange, l.nodes[0])
 	o.Purpose, o.Proposal = "asked for by "+by.name, &fsm.Proposal{Operators: operators(people...), Approvals: k}
 	return o
 }
 
-func (l *lab) denial(o *fsm.Open, by person) *fsm.CeremonyDeny {
+func (l *lab) denial(o *fsm.CeremonyRequest, by person) *fsm.CeremonyDeny {
 	return &fsm.CeremonyDeny{Ceremony: o.Ceremony, Denial: l.approval(o, by, fsm.DomainDeny)}
 }
 
-func (l *lab) wantOutcome(o *fsm.Open, want fsm.Outcome) {
+func (l *lab) wantOutcome(o *fsm.CeremonyRequest, want fsm.Outcome) {
 	l.t.Helper()
 	if got := l.outcome(o); got != want {
 		l.t.Fatalf("outcome %q, want %q", got, want)

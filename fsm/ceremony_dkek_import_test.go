@@ -31,7 +31,7 @@ func TestImportStepByStep(t *testing.T) {
 	l.refused(fsm.Conflict, a, a, l.proof(o, s, a, dkek.ProofQuorums(o.Plan)[0], other))
 	l.prove(o)
 	l.self(a, l.close(o, a, fsm.OutcomeSuccess))
-	proven, ok := l.machine.State().Proven()
+	proven, ok := l.machine.State().ProvenSharing()
 	if !ok || proven.Plan.Origin != dkek.Imported || proven.KCV != labKCV {
 		t.Fatalf("proven: %v, %+v", ok, proven)
 	}

@@ -49,8 +49,8 @@ func (e *Escrow) Writes(id dkek.NodeID) bool {
 	return slices.ContainsFunc(e.People, func(p EscrowPerson) bool { return p.Writer == id })
 }
 
-// checkEscrow checks that the plan is for the people who are named, and for the source.
-func (o *Open) checkEscrow(uint64) *Error {
+// validateEscrow checks that the plan is for the people who are named, and for the source.
+func (o *CeremonyRequest) validateEscrow(uint64) *Error {
 	plan := &o.Escrow.Plan
 	if err := plan.Escrows(o.Ceremony, o.Escrow.Whose()); err != nil {
 		return refuse(BadRequest, "%v", err)
@@ -62,10 +62,10 @@ func (o *Open) checkEscrow(uint64) *Error {
 	return nil
 }
 
-// openEscrow checks an escrow: it is of the sharing in force, t holders deal, holders
+// prepareEscrow checks an escrow: it is of the sharing in force, t holders deal, holders
 // write the files, and no other escrow is open.
-func (t *txn) openEscrow(o *Open, row *Ceremony) *Error {
-	proven, ok := t.Proven()
+func (t *txn) prepareEscrow(o *CeremonyRequest, row *Ceremony) *Error {
+	proven, ok := t.ProvenSharing()
 	if !ok || proven.Ref() != o.Source {
 		return refuse(Conflict, "the Open's source is not the sharing in force")
 	}
@@ -80,7 +80,7 @@ func (t *txn) openEscrow(o *Open, row *Ceremony) *Error {
 		row.Holders = append(row.Holders, d.Node)
 	}
 	for _, p := range o.Escrow.People {
-		if _, ok := t.Member(p.Writer); !ok || !proven.holds(p.Writer) {
+		if _, ok := t.Member(p.Writer); !ok || !proven.hasHolder(p.Writer) {
 			return refuse(NotAllowed, "node %v is to write the file of %s, but is not a member that holds a share", p.Writer, p.Name)
 		}
 		if !slices.Contains(row.Holders, p.Writer) {
@@ -88,35 +88,35 @@ func (t *txn) openEscrow(o *Open, row *Ceremony) *Error {
 		}
 	}
 	slices.SortFunc(row.Holders, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
-	for _, c := range t.openCeremonies() {
+	for _, c := range t.listOpenCeremonies() {
 		if c.Kind == CeremonyEscrow {
-			return underWay(c, "shares are dealt to people")
+			return ceremonyInProgressError(c, "shares are dealt to people")
 		}
 	}
 	return nil
 }
 
-// dealtToPeople records the dealing of an escrow's dealer.
-func (t *txn) dealtToPeople(signed Signed, s *DealingStatement) *Error {
-	c, err := t.liveCeremony(s.Ceremony)
+// recordEscrowDealing records the dealing of an escrow's dealer.
+func (t *txn) recordEscrowDealing(signed Signed, s *DealingStatement) *Error {
+	c, err := t.requireLiveCeremony(s.Ceremony)
 	if err != nil {
 		return err
 	}
 	if s.Cluster != t.cluster().ID {
 		return refuse(Conflict, "statement of another cluster")
 	}
-	m, err := t.member(s.Dealing.Dealer)
+	m, err := t.lookupMember(s.Dealing.Dealer)
 	if err != nil {
 		return err
 	}
-	if err := verify(m.Public, DomainDealing, signed.Statement, signed.Signature); err != nil {
+	if err := verifyMessage(m.Public, DomainDealing, signed.Statement, signed.Signature); err != nil {
 		return err
 	}
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
-	if s.Plan != o.Escrow.Plan.Hash() {
+	if s.PlanHash != o.Escrow.Plan.Hash() {
 		return refuse(Conflict, "dealing for another plan")
 	}
 	if err := s.Dealing.Validate(&o.Escrow.Plan); err != nil {
@@ -124,7 +124,7 @@ func (t *txn) dealtToPeople(signed Signed, s *DealingStatement) *Error {
 	}
 	for _, other := range c.Dealings {
 		var had DealingStatement
-		if other.peek(&had) != nil || had.Dealing.Dealer != m.ID {
+		if other.decodeUnverified(&had) != nil || had.Dealing.Dealer != m.ID {
 			continue
 		}
 		if bytes.Equal(other.Statement, signed.Statement) {
@@ -134,8 +134,8 @@ func (t *txn) dealtToPeople(signed Signed, s *DealingStatement) *Error {
 	}
 	next := *c
 	next.Dealings = append(slices.Clone(c.Dealings), signed)
-	t.put(&next)
-	t.auditCeremony("dealing", c, m.ID.String(), fact("dealer", t.node(m.ID)))
+	t.putRow(&next)
+	t.auditCeremony("dealing", c, m.ID.String(), newAttrs("dealer", t.formatNode(m.ID)))
 	return nil
 }
 
@@ -143,7 +143,7 @@ func (t *txn) dealtToPeople(signed Signed, s *DealingStatement) *Error {
 func (c *Ceremony) DealtBy(id dkek.NodeID) (dkek.Dealing, bool) {
 	for _, signed := range c.Dealings {
 		var s DealingStatement
-		if signed.peek(&s) == nil && s.Dealing.Dealer == id {
+		if signed.decodeUnverified(&s) == nil && s.Dealing.Dealer == id {
 			return s.Dealing, true
 		}
 	}
@@ -152,7 +152,7 @@ func (c *Ceremony) DealtBy(id dkek.NodeID) (dkek.Dealing, bool) {
 
 // Escrowed returns the public half of what an escrow has dealt; nil until all dealers
 // have dealt.
-func (c *Ceremony) Escrowed(o *Open) *dkek.Sharing {
+func (c *Ceremony) Escrowed(o *CeremonyRequest) *dkek.Sharing {
 	if o.Escrow == nil || len(c.Dealings) != len(o.Escrow.Plan.Dealers) {
 		return nil
 	}
@@ -173,14 +173,14 @@ func (c *Ceremony) Escrowed(o *Open) *dkek.Sharing {
 
 // checkEscrowRelease checks a release of an escrow: it comes from a dealer, goes to a
 // node that writes a file, and comes after all dealers have dealt.
-func (t *txn) checkEscrowRelease(b *Release, c *Ceremony, o *Open) *Error {
-	proven, ok := t.Proven()
+func (t *txn) checkEscrowRelease(b *Release, c *Ceremony, o *CeremonyRequest) *Error {
+	proven, ok := t.ProvenSharing()
 	switch {
 	case c.Kind != CeremonyEscrow || o.Escrow.Plan.DealerIndex(b.Holder) < 0:
 		return refuse(NotAllowed, "node %v is not a dealer to people in ceremony %v", b.Holder, c.ID)
 	case !o.Escrow.Writes(b.Recipient):
 		return refuse(NotAllowed, "node %v writes no file in ceremony %v", b.Recipient, c.ID)
-	case b.Key != dkek.Hash{}:
+	case b.KeyHash != dkek.Hash{}:
 		return refuse(BadRequest, "a release to people names no key: the Open names their keys")
 	case !ok || proven.Ref() != o.Source:
 		return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
@@ -190,9 +190,9 @@ func (t *txn) checkEscrowRelease(b *Release, c *Ceremony, o *Open) *Error {
 	return nil
 }
 
-// escrowed checks that every person's file is written.
-func (t *txn) escrowed(c *Ceremony) *Error {
-	o, err := parseOpen(c.Open)
+// checkEscrowComplete checks that every person's file is written.
+func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
@@ -204,9 +204,9 @@ func (t *txn) escrowed(c *Ceremony) *Error {
 	return nil
 }
 
-// escrowIncomplete refuses to give up an escrow whose files are all written.
-func (t *txn) escrowIncomplete(c *Ceremony) *Error {
-	if t.escrowed(c) == nil {
+// checkEscrowIncomplete refuses to give up an escrow whose files are all written.
+func (t *txn) checkEscrowIncomplete(c *Ceremony) *Error {
+	if t.checkEscrowComplete(c) == nil {
 		return refuse(WrongState, "all files of ceremony %v are written: nothing is lost", c.ID)
 	}
 	return nil

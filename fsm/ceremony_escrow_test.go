@@ -12,10 +12,10 @@ import (
 // escrow returns an Open by which the first t holders deal to three people, of whom
 // any two are enough. One dealer writes the files of alice and bob; a holder that
 // does not deal writes carol's.
-func (l *lab) escrow() *fsm.Open {
+func (l *lab) escrow() *fsm.CeremonyRequest {
 	l.t.Helper()
 	o := l.open(fsm.CeremonyEscrow, l.nodes[0])
-	proven, _ := l.machine.State().Proven()
+	proven, _ := l.machine.State().ProvenSharing()
 	holders := proven.Plan.Holders
 	o.Source = proven.Ref()
 	var people []dkek.Person
@@ -39,19 +39,19 @@ func (l *lab) escrow() *fsm.Open {
 	return o
 }
 
-func (l *lab) dealsTo(o *fsm.Open, p person) *fsm.DealingRecord {
+func (l *lab) dealsTo(o *fsm.CeremonyRequest, p person) *fsm.DealingRecord {
 	return &fsm.DealingRecord{Signed: l.sign(p, fsm.DomainDealing, &fsm.DealingStatement{
-		Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Escrow.Plan.Hash(), Dealing: dealing(&o.Escrow.Plan, p.id),
+		Cluster: cluster, Ceremony: o.Ceremony, PlanHash: o.Escrow.Plan.Hash(), Dealing: dealing(&o.Escrow.Plan, p.id),
 	})}
 }
 
-func sends(o *fsm.Open, dealer, writer person) *fsm.Release {
+func sends(o *fsm.CeremonyRequest, dealer, writer person) *fsm.Release {
 	return &fsm.Release{Ceremony: o.Ceremony, Holder: dealer.id, Recipient: writer.id, Purpose: fsm.ReleaseEscrow}
 }
 
-func (l *lab) writtenFor(o *fsm.Open, p person, name string, file byte) *fsm.FileWritten {
+func (l *lab) writtenFor(o *fsm.CeremonyRequest, p person, name string, file byte) *fsm.FileWritten {
 	return &fsm.FileWritten{Signed: l.sign(p, fsm.DomainFile, &fsm.FileStatement{
-		Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, File: dkek.Hash{file}, Person: name,
+		Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, FileHash: dkek.Hash{file}, Person: name,
 	})}
 }
 
@@ -74,7 +74,7 @@ func TestEscrowStepByStep(t *testing.T) {
 	l.approve(o, l.alice)
 	forged := func(change func(s *fsm.DealingStatement)) func() fsm.Body {
 		return func() fsm.Body {
-			s := &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Escrow.Plan.Hash(), Dealing: dealing(&o.Escrow.Plan, p.id)}
+			s := &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, PlanHash: o.Escrow.Plan.Hash(), Dealing: dealing(&o.Escrow.Plan, p.id)}
 			change(s)
 			return &fsm.DealingRecord{Signed: l.sign(p, fsm.DomainDealing, s)}
 		}
@@ -82,7 +82,7 @@ func TestEscrowStepByStep(t *testing.T) {
 	l.refusals([]refusal{
 		{"dealt by a holder that is no dealer", fsm.BadRequest, outside, outside, func() fsm.Body { return l.dealsTo(o, outside) }},
 		{"dealt in another's name", fsm.NotAllowed, p, p, forged(func(s *fsm.DealingStatement) { s.Dealing.Dealer = q.id })},
-		{"dealt for another plan", fsm.Conflict, p, p, forged(func(s *fsm.DealingStatement) { s.Plan[0]++ })},
+		{"dealt for another plan", fsm.Conflict, p, p, forged(func(s *fsm.DealingStatement) { s.PlanHash[0]++ })},
 		{"dealt for another cluster", fsm.Conflict, p, p, forged(func(s *fsm.DealingStatement) { s.Cluster[0]++ })},
 		{"an x twice", fsm.BadRequest, p, p, forged(func(s *fsm.DealingStatement) { s.Dealing.X[1] = s.Dealing.X[0] })},
 		{"closed before anything was dealt", fsm.WrongState, a, a, func() fsm.Body { return l.close(o, a, fsm.OutcomeSuccess) }},
@@ -95,7 +95,7 @@ func TestEscrowStepByStep(t *testing.T) {
 			d := dealing(&o.Escrow.Plan, q.id)
 			slices.Reverse(d.X)
 			return &fsm.DealingRecord{
-				Signed: l.sign(q, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Escrow.Plan.Hash(), Dealing: d}),
+				Signed: l.sign(q, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, PlanHash: o.Escrow.Plan.Hash(), Dealing: d}),
 			}
 		}},
 	})
@@ -110,7 +110,7 @@ func TestEscrowStepByStep(t *testing.T) {
 		{"released by no dealer", fsm.NotAllowed, outside, outside, func() fsm.Body { return sends(o, outside, p) }},
 		{"released in another's name", fsm.NotAllowed, q, q, func() fsm.Body { return sends(o, p, p) }},
 		{"released to a node that writes nothing", fsm.NotAllowed, p, p, func() fsm.Body { return sends(o, p, q) }},
-		{"released to a key", fsm.BadRequest, p, p, func() fsm.Body { r := sends(o, p, p); r.Key[0] = 1; return r }},
+		{"released to a key", fsm.BadRequest, p, p, func() fsm.Body { r := sends(o, p, p); r.KeyHash[0] = 1; return r }},
 		{"released for a device", fsm.NotAllowed, p, p, func() fsm.Body { r := sends(o, p, p); r.Purpose = fsm.ReleaseGather; return r }},
 		{"released into a file under a password", fsm.NotAllowed, p, p, func() fsm.Body { r := sends(o, p, p); r.Purpose = fsm.ReleaseExport; return r }},
 	})
@@ -145,36 +145,36 @@ func TestEscrowStepByStep(t *testing.T) {
 func TestEscrowIsCheckedWhole(t *testing.T) {
 	l := ready(t, 3)
 	a := l.nodes[0]
-	with := func(change func(*fsm.Open)) func() fsm.Body {
+	with := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body { o := l.escrow(); change(o); return l.openCommand(o, a) }
 	}
 	stranger := newPerson("stranger")
 	l.refusals([]refusal{
-		{"no people", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow = nil })},
-		{"one person left out", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow.People = o.Escrow.People[1:] })},
-		{"one person is enough", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow.Plan.Threshold, o.Escrow.Plan.Origin = 1, dkek.Single })},
-		{"another recipient than the plan's", fsm.BadRequest, a, a, with(func(o *fsm.Open) {
+		{"no people", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Escrow = nil })},
+		{"one person left out", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Escrow.People = o.Escrow.People[1:] })},
+		{"one person is enough", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Escrow.Plan.Threshold, o.Escrow.Plan.Origin = 1, dkek.Single })},
+		{"another recipient than the plan's", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) {
 			o.Escrow.People[0].Recipient = "age1" + strings.Repeat("m", 58)
 		})},
-		{"no recipient", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow.People[0].Recipient = "alice@example.org" })},
-		{"another ceremony's people", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Ceremony[0]++ })},
-		{"a writer that is no member", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { o.Escrow.People[0].Writer = stranger.id })},
-		{"a dealer that is no holder", fsm.BadRequest, a, a, with(func(o *fsm.Open) {
+		{"no recipient", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Escrow.People[0].Recipient = "alice@example.org" })},
+		{"another ceremony's people", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Ceremony[0]++ })},
+		{"a writer that is no member", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) { o.Escrow.People[0].Writer = stranger.id })},
+		{"a dealer that is no holder", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) {
 			o.Escrow.Plan.Dealers = slices.Clone(o.Escrow.Plan.Dealers)
 			o.Escrow.Plan.Dealers[1] = dkek.Holder{Node: dkek.NodeID{0xff, 0xff}, Fingerprint: dkek.Fingerprint{1}}
 		})},
-		{"a dealer with another key", fsm.NotAllowed, a, a, with(func(o *fsm.Open) {
+		{"a dealer with another key", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) {
 			o.Escrow.Plan.Dealers = slices.Clone(o.Escrow.Plan.Dealers)
 			o.Escrow.Plan.Dealers[1].Fingerprint[0]++
 		})},
-		{"one dealer", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Escrow.Plan.Dealers = o.Escrow.Plan.Dealers[:1] })},
-		{"a recipient", fsm.BadRequest, a, a, with(func(o *fsm.Open) { l.addRecipients(o, a) })},
-		{"a plan", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan = l.plan(nil, 2, l.nodes...) })},
-		{"a quorum", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Quorum = l.export().Quorum })},
-		{"share files", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Files = []int{1} })},
-		{"another source than the plan's", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Source.Hash[0]++ })},
-		{"another sharing", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Source.Hash[0]++; o.Escrow.Plan.Previous[0]++ })},
-		{"another check value", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Source.KCV[0]++; o.Escrow.Plan.KCV[0]++ })},
+		{"one dealer", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Escrow.Plan.Dealers = o.Escrow.Plan.Dealers[:1] })},
+		{"a recipient", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { l.addRecipients(o, a) })},
+		{"a plan", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan = l.plan(nil, 2, l.nodes...) })},
+		{"a quorum", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Quorum = l.export().Quorum })},
+		{"share files", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Files = []int{1} })},
+		{"another source than the plan's", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Source.Hash[0]++ })},
+		{"another sharing", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Source.Hash[0]++; o.Escrow.Plan.Previous[0]++ })},
+		{"another check value", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Source.KCV[0]++; o.Escrow.Plan.KCV[0]++ })},
 		{"people in an export", fsm.BadRequest, a, a, func() fsm.Body { o := l.export(); o.Escrow = l.escrow().Escrow; return l.openCommand(o, a) }},
 		{"a file for a person in an export", fsm.BadRequest, a, a, func() fsm.Body {
 			o := l.export()

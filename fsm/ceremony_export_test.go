@@ -9,23 +9,23 @@ import (
 )
 
 // export returns an Open by which the first t holders of the sharing in force write files.
-func (l *lab) export() *fsm.Open {
+func (l *lab) export() *fsm.CeremonyRequest {
 	l.t.Helper()
 	o := l.open(fsm.CeremonyExport, l.nodes[0])
-	proven, _ := l.machine.State().Proven()
+	proven, _ := l.machine.State().ProvenSharing()
 	for _, h := range proven.Plan.Holders[:proven.Plan.Threshold] {
 		o.Quorum = append(o.Quorum, h.Node)
 	}
 	return o
 }
 
-func exports(o *fsm.Open, p person) *fsm.Release {
+func exports(o *fsm.CeremonyRequest, p person) *fsm.Release {
 	return &fsm.Release{Ceremony: o.Ceremony, Holder: p.id, Recipient: p.id, Purpose: fsm.ReleaseExport}
 }
 
-func (l *lab) written(o *fsm.Open, p person) *fsm.FileWritten {
+func (l *lab) written(o *fsm.CeremonyRequest, p person) *fsm.FileWritten {
 	return &fsm.FileWritten{Signed: l.sign(p, fsm.DomainFile, &fsm.FileStatement{
-		Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, File: dkek.Hash{1, p.id[0]},
+		Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, FileHash: dkek.Hash{1, p.id[0]},
 	})}
 }
 
@@ -48,7 +48,7 @@ func TestExportStepByStep(t *testing.T) {
 		{"a holder outside of the quorum", fsm.NotAllowed, outside, outside, func() fsm.Body { return exports(o, outside) }},
 		{"in another's name", fsm.NotAllowed, q, q, func() fsm.Body { return exports(o, p) }},
 		{"to another node", fsm.BadRequest, p, p, func() fsm.Body { r := exports(o, p); r.Recipient = q.id; return r }},
-		{"to a key", fsm.BadRequest, p, p, func() fsm.Body { r := exports(o, p); r.Key[0] = 1; return r }},
+		{"to a key", fsm.BadRequest, p, p, func() fsm.Body { r := exports(o, p); r.KeyHash[0] = 1; return r }},
 		{"for a device", fsm.NotAllowed, p, p, func() fsm.Body { r := exports(o, p); r.Purpose = fsm.ReleaseGather; return r }},
 		{"written before it was released", fsm.WrongState, p, p, func() fsm.Body { return l.written(o, p) }},
 		{"closed before anything was written", fsm.WrongState, a, a, func() fsm.Body { return l.close(o, a, fsm.OutcomeSuccess) }},
@@ -58,20 +58,20 @@ func TestExportStepByStep(t *testing.T) {
 	l.refusals([]refusal{
 		{"signed by another", fsm.NotAllowed, p, p, func() fsm.Body {
 			return &fsm.FileWritten{
-				Signed: l.sign(q, fsm.DomainFile, &fsm.FileStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, File: dkek.Hash{1}}),
+				Signed: l.sign(q, fsm.DomainFile, &fsm.FileStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, FileHash: dkek.Hash{1}}),
 			}
 		}},
 		{"a file without a hash", fsm.BadRequest, p, p, func() fsm.Body {
 			return &fsm.FileWritten{Signed: l.sign(p, fsm.DomainFile, &fsm.FileStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: p.id})}
 		}},
 		{"of another cluster", fsm.Conflict, p, p, func() fsm.Body {
-			return &fsm.FileWritten{Signed: l.sign(p, fsm.DomainFile, &fsm.FileStatement{Ceremony: o.Ceremony, Node: p.id, File: dkek.Hash{1}})}
+			return &fsm.FileWritten{Signed: l.sign(p, fsm.DomainFile, &fsm.FileStatement{Ceremony: o.Ceremony, Node: p.id, FileHash: dkek.Hash{1}})}
 		}},
 	})
 	l.self(p, l.written(o, p))
 	l.self(p, l.written(o, p))
 	l.refused(fsm.Exists, p, p, &fsm.FileWritten{Signed: l.sign(p, fsm.DomainFile, &fsm.FileStatement{
-		Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, File: dkek.Hash{2},
+		Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, FileHash: dkek.Hash{2},
 	})})
 	l.refused(fsm.WrongState, a, a, l.close(o, a, fsm.OutcomeSuccess))
 	l.self(q, exports(o, q))
@@ -90,17 +90,17 @@ func TestExportStepByStep(t *testing.T) {
 func TestExportIsCheckedWhole(t *testing.T) {
 	l := ready(t, 3)
 	a := l.nodes[0]
-	with := func(change func(*fsm.Open)) func() fsm.Body {
+	with := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body { o := l.export(); change(o); return l.openCommand(o, a) }
 	}
 	l.refusals([]refusal{
-		{"no quorum", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Quorum = nil })},
-		{"one holder", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Quorum = o.Quorum[:1] })},
-		{"one holder twice", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Quorum[1] = o.Quorum[0] })},
-		{"a stranger", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Quorum[1] = newPerson("stranger").id })},
-		{"a recipient", fsm.BadRequest, a, a, with(func(o *fsm.Open) { l.addRecipients(o, a) })},
-		{"a plan", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan = l.plan(nil, 2, l.nodes...) })},
-		{"another sharing", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Source.Hash[0]++ })},
+		{"no quorum", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Quorum = nil })},
+		{"one holder", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Quorum = o.Quorum[:1] })},
+		{"one holder twice", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Quorum[1] = o.Quorum[0] })},
+		{"a stranger", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Quorum[1] = newPerson("stranger").id })},
+		{"a recipient", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { l.addRecipients(o, a) })},
+		{"a plan", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan = l.plan(nil, 2, l.nodes...) })},
+		{"another sharing", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Source.Hash[0]++ })},
 		{"a quorum in a drill", fsm.BadRequest, a, a, func() fsm.Body { o := l.drill(); o.Quorum = l.export().Quorum; return l.openCommand(o, a) }},
 	})
 }

@@ -28,7 +28,7 @@ func TestRecipientUnderAnotherKeyIsForged(t *testing.T) {
 func TestApprovalsHoldForOneSetOnly(t *testing.T) {
 	l := ready(t, 1)
 	o := l.drillFor(l.nodes[0])
-	encoded, err := fsm.EncodeOpen(o)
+	encoded, err := fsm.EncodeCeremonyRequest(o)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -68,7 +68,7 @@ func TestCreateWantsEveryDevice(t *testing.T) {
 	l.refused(fsm.WrongState, a, a, l.close(o, a, fsm.OutcomeSuccess))
 	l.self(c, l.proof(o, s, c, quorums[0], labKCV))
 	l.self(a, l.close(o, a, fsm.OutcomeSuccess))
-	proven, _ := l.machine.State().Proven()
+	proven, _ := l.machine.State().ProvenSharing()
 	whole := proven.Sharing()
 	public := func(id dkek.NodeID) [][]byte { return [][]byte{l.person(id).public} }
 	if fsm.VerifyReports(&whole, dkek.KCV{9}, proven.Reports, public) == nil {
@@ -79,7 +79,7 @@ func TestCreateWantsEveryDevice(t *testing.T) {
 func TestSuccessorWithAnotherThreshold(t *testing.T) {
 	l := ready(t, 3)
 	a := l.nodes[0]
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	provision := l.open(fsm.CeremonyProvision, a)
 	provision.Successor = &fsm.Successor{Holders: l.plan(source, 2, l.nodes...).Holders, Threshold: 3}
 	l.addRecipients(provision, a)

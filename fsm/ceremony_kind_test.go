@@ -21,13 +21,13 @@ func TestEveryCeremonyKindHasItsRow(t *testing.T) {
 	names := map[string]bool{"": true}
 	for _, constant := range constants {
 		number, _ := strconv.Atoi(constant[2])
-		row := CeremonyKind(number).row()
+		row := CeremonyKind(number).spec()
 		switch {
 		case row == unknownCeremonyKind:
 			t.Errorf("%s has no row", constant[1])
-		case names[row.name] || row.since < 1 || row.since > CommandVersion:
+		case names[row.name] || row.minVersion < 1 || row.minVersion > CommandVersion:
 			t.Errorf("%s needs a name of its own, and a version that this build reads", constant[1])
-		case row.open == nil || (row.enact == nil) == (row.succeeded == nil):
+		case row.prepare == nil || (row.enact == nil) == (row.checkSuccess == nil):
 			t.Errorf("%s needs open, and either enact or succeeded", constant[1])
 		}
 		names[row.name] = true
@@ -40,11 +40,11 @@ func TestEveryFieldOfOpenHasItsRow(t *testing.T) {
 		"Format", "Cluster", "Incarnation", "Ceremony", "Kind", "Purpose", "Reason", "Opener", "Expires", "Govern",
 		"Source", "Recipients", "Files", "Rule", "Retire",
 	}
-	for i, field := range reflect.VisibleFields(reflect.TypeFor[Open]()) {
+	for i, field := range reflect.VisibleFields(reflect.TypeFor[CeremonyRequest]()) {
 		if slices.Contains(checkedElsewhere, field.Name) {
 			continue
 		}
-		var o Open
+		var o CeremonyRequest
 		switch value := reflect.ValueOf(&o).Elem().Field(i); value.Kind() {
 		case reflect.Pointer:
 			value.Set(reflect.New(field.Type.Elem()))
@@ -55,7 +55,7 @@ func TestEveryFieldOfOpenHasItsRow(t *testing.T) {
 		case reflect.Bool:
 			value.SetBool(true)
 		}
-		if o.checkFields(&ceremonyKindRow{}) == nil {
+		if o.validateFields(&ceremonyKindSpec{}) == nil {
 			t.Errorf("a kind that does not list %s may have it", field.Name)
 		}
 	}

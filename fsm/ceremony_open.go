@@ -9,20 +9,20 @@ import (
 )
 
 func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
-	o, err := parseOpenAt(t.version(), b.Open)
+	o, err := parseCeremonyRequestAt(t.clusterVersion(), b.Open)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.checkOpen(o, b); err != nil {
+	if err := t.checkCeremonyRequest(o, b); err != nil {
 		return Value{}, err
 	}
-	recipients, err := o.recipients()
+	recipients, err := o.verifyRecipients()
 	if err != nil {
 		return Value{}, err
 	}
 	next := &Ceremony{
-		ID: o.Ceremony, Kind: o.Kind, Open: b.Open, Hash: OpenHash(b.Open), Signature: b.Signature,
-		Opener: o.Opener.Node, Opened: t.index, Time: t.now, Expires: o.Expires,
+		ID: o.Ceremony, Kind: o.Kind, Open: b.Open, Hash: HashCeremonyRequest(b.Open), Signature: b.Signature,
+		Opener: o.Opener.Node, Opened: t.logIndex, Time: t.now, Expires: o.Expires,
 	}
 	for _, r := range recipients {
 		if m, ok := t.Member(r.Node.Node); !ok || m.Holder() != r.Node {
@@ -30,19 +30,19 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 		}
 		next.Recipients = append(next.Recipients, r.Node.Node)
 	}
-	if err := o.Kind.row().open(t, o, next); err != nil {
+	if err := o.Kind.spec().prepare(t, o, next); err != nil {
 		return Value{}, err
 	}
-	t.put(next)
-	t.forgetCeremonies()
-	t.auditCeremony("ceremony open", next, o.Kind.String()+": "+o.Purpose, t.openingFacts(next, o))
-	epoch, _ := o.attempt()
+	t.putRow(next)
+	t.evictOldCeremonies()
+	t.auditCeremony("ceremony open", next, o.Kind.String()+": "+o.Purpose, t.ceremonyOpenAttrs(next, o))
+	epoch, _ := o.epochAndAttempt()
 	return Value{Number: epoch}, nil
 }
 
-// checkOpen checks what all kinds of ceremony have in common.
-func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
-	opener, err := t.proposed()
+// checkCeremonyRequest checks what all kinds of ceremony have in common.
+func (t *txn) checkCeremonyRequest(o *CeremonyRequest, b *CeremonyOpen) *Error {
+	opener, err := t.requireProposer()
 	if err != nil {
 		return err
 	}
@@ -50,13 +50,13 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 	if opener.Holder() != o.Opener {
 		return refuse(NotAllowed, "the Open names another opener")
 	}
-	if err := verify(opener.Public, DomainOpen, b.Open, b.Signature); err != nil {
+	if err := verifyMessage(opener.Public, DomainOpen, b.Open, b.Signature); err != nil {
 		return err
 	}
-	if err := checkText("purpose", o.Purpose, MaxText); err != nil {
+	if err := validateText("purpose", o.Purpose, MaxShortTextLen); err != nil {
 		return err
 	}
-	if err := checkText("reason", o.Reason, MaxReason); err != nil {
+	if err := validateText("reason", o.Reason, MaxReasonLen); err != nil {
 		return err
 	}
 	switch {
@@ -70,32 +70,32 @@ func (t *txn) checkOpen(o *Open, b *CeremonyOpen) *Error {
 		return refuse(Conflict, "Open names operator set %d, %d is in force", o.Govern.Number, cluster.Operators.Number)
 	case o.Expires <= t.now:
 		return refuse(Expired, "the Open has expired")
-	case o.Expires-t.now > MaxCeremonyTime.Milliseconds():
-		return refuse(BadRequest, "a ceremony is open for %v at most", words.Duration(MaxCeremonyTime))
+	case o.Expires-t.now > MaxCeremonyTTL.Milliseconds():
+		return refuse(BadRequest, "a ceremony is open for %v at most", words.Duration(MaxCeremonyTTL))
 	}
 	if _, ok := t.Ceremony(o.Ceremony); ok {
 		return refuse(Exists, "there is a ceremony %v", o.Ceremony)
 	}
-	if err := t.ceremonyQuota().check(); err != nil && !t.hasOwnLimit(o.Kind) {
+	if err := t.openCeremonyQuota().checkCapacity(); err != nil && !t.hasSeparateQuota(o.Kind) {
 		return err
 	}
-	if err := t.checkRebuild(o); err != nil {
+	if err := t.checkRebuildRestrictions(o); err != nil {
 		return err
 	}
-	return t.underItsRule(o)
+	return t.checkRequestAgainstRule(o)
 }
 
-// hasOwnLimit tells whether [MaxOpenCeremonies] leaves out a kind.
-func (v *View) hasOwnLimit(kind CeremonyKind) bool {
-	since := kind.row().ownLimitSince
-	return since != 0 && v.version() >= since
+// hasSeparateQuota tells whether [MaxOpenCeremonies] leaves out a kind.
+func (v *View) hasSeparateQuota(kind CeremonyKind) bool {
+	since := kind.spec().separateQuotaSince
+	return since != 0 && v.clusterVersion() >= since
 }
 
-func (t *txn) openCreate(o *Open, row *Ceremony) *Error {
-	if _, ok := t.Proven(); ok {
+func (t *txn) prepareCreate(o *CeremonyRequest, row *Ceremony) *Error {
+	if _, ok := t.ProvenSharing(); ok {
 		return refuse(WrongState, "there is a DKEK already: reshare it")
 	}
-	if t.count(TableKeys) > 0 {
+	if t.rowCount(TableKeys) > 0 {
 		return refuse(WrongState, "there are keys already, under another DKEK")
 	}
 	if o.Source != (SharingRef{}) || o.Plan.Previous != (dkek.Hash{}) {
@@ -107,11 +107,11 @@ func (t *txn) openCreate(o *Open, row *Ceremony) *Error {
 	if !slices.Equal(o.Plan.Dealers, o.Plan.Holders) && len(o.Files) == 0 {
 		return refuse(BadRequest, "the first sharing is dealt by all holders")
 	}
-	return t.openSharing(o, row)
+	return t.startSharing(o, row)
 }
 
-func (t *txn) openReshare(o *Open, row *Ceremony) *Error {
-	proven, ok := t.Proven()
+func (t *txn) prepareReshare(o *CeremonyRequest, row *Ceremony) *Error {
+	proven, ok := t.ProvenSharing()
 	if !ok {
 		return refuse(WrongState, "no sharing is proven: there is nothing to reshare")
 	}
@@ -119,7 +119,7 @@ func (t *txn) openReshare(o *Open, row *Ceremony) *Error {
 		return refuse(Conflict, "Open names sharing %d.%d, %d.%d is in force", o.Source.Epoch, o.Source.Attempt, proven.Plan.Epoch, proven.Plan.Attempt)
 	}
 	previous := proven.Sharing()
-	if o.Plan.Fresh() {
+	if o.Plan.IsRekey() {
 		if obstacles := t.RekeyObstacles(); obstacles != nil {
 			return obstacles[0]
 		}
@@ -128,32 +128,32 @@ func (t *txn) openReshare(o *Open, row *Ceremony) *Error {
 		return refuse(BadRequest, "%v", err)
 	}
 	if o.Retire != (dkek.KCV{}) {
-		if err := t.mayRetire(o.Plan); err != nil {
+		if err := t.checkCanRetireDKEK(o.Plan); err != nil {
 			return err
 		}
 	}
 	if o.Cites != nil {
-		if err := t.checkCite(o); err != nil {
+		if err := t.checkParentProvision(o); err != nil {
 			return err
 		}
-		row.Cited, row.Approved = true, t.index
+		row.Cited, row.Approved = true, t.logIndex
 	}
-	return t.openSharing(o, row)
+	return t.startSharing(o, row)
 }
 
-// citesWhatSucceeded is the first command version in which a provision must have
+// parentMustSucceedSince is the first command version in which a provision must have
 // succeeded before its successor is opened. Otherwise the successor would end the
 // provision as void, and nodes do not accept the approvals of a void ceremony.
-const citesWhatSucceeded = 3
+const parentMustSucceedSince = 3
 
-// checkCite lets a reshare use the approvals of a provision. The reshare must be the successor
+// checkParentProvision lets a reshare use the approvals of a provision. The reshare must be the successor
 // that the provision names. It may do so once, and must expire no later than the provision.
-func (t *txn) checkCite(o *Open) *Error {
+func (t *txn) checkParentProvision(o *CeremonyRequest) *Error {
 	c, ok := t.Ceremony(o.Cites.Ceremony)
 	if !ok || c.Kind != CeremonyProvision || c.Hash != o.Cites.Hash {
 		return refuse(NotFound, "there is no provision as the reshare cites it")
 	}
-	provision, err := parseOpen(c.Open)
+	provision, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
@@ -168,17 +168,17 @@ func (t *txn) checkCite(o *Open) *Error {
 	case s == nil || !slices.Equal(s.Holders, o.Plan.Holders) || s.Threshold != o.Plan.Threshold || o.Source != provision.Source:
 		return refuse(NotAllowed, "the cited provision does not name this successor")
 	}
-	if t.hadSuccessor(c.ID) {
+	if t.hasSuccessor(c.ID) {
 		return refuse(NotAllowed, "the cited provision has had its successor")
 	}
-	if c.Outcome != OutcomeSuccess && t.version() >= citesWhatSucceeded {
+	if c.Outcome != OutcomeSuccess && t.clusterVersion() >= parentMustSucceedSince {
 		return refuse(WrongState, "the cited provision has yet to end")
 	}
 	return nil
 }
 
-// hadSuccessor tells whether a reshare has already used a provision's approvals.
-func (t *txn) hadSuccessor(provision CeremonyID) bool { return t.Successor(provision) != nil }
+// hasSuccessor tells whether a reshare has already used a provision's approvals.
+func (t *txn) hasSuccessor(provision CeremonyID) bool { return t.Successor(provision) != nil }
 
 // Successor returns the reshare that has used a provision's approvals, or nil.
 func (v *View) Successor(provision CeremonyID) *Ceremony {
@@ -186,31 +186,31 @@ func (v *View) Successor(provision CeremonyID) *Ceremony {
 		if !other.Cited {
 			continue
 		}
-		if cited, err := parseOpen(other.Open); err == nil && cited.Cites != nil && cited.Cites.Ceremony == provision {
+		if cited, err := parseCeremonyRequest(other.Open); err == nil && cited.Cites != nil && cited.Cites.Ceremony == provision {
 			return other
 		}
 	}
 	return nil
 }
 
-// successorNames tells whether a provision still waits for its successor, and that
+// pendingSuccessorIncludes tells whether a provision still waits for its successor, and that
 // reshare has this node as a holder, under the key that was approved. Before
-// [citesWhatSucceeded], only a provision that had succeeded counted.
-func (t *txn) successorNames(c *Ceremony, id dkek.NodeID) bool {
-	counts := c.Outcome == OutcomeSuccess || c.Outcome == OutcomeOpen && t.version() >= citesWhatSucceeded
+// [parentMustSucceedSince], only a provision that had succeeded counted.
+func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
+	counts := c.Outcome == OutcomeSuccess || c.Outcome == OutcomeOpen && t.clusterVersion() >= parentMustSucceedSince
 	if c.Kind != CeremonyProvision || !counts || t.now > c.Expires {
 		return false
 	}
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil || o.Successor == nil || !slices.ContainsFunc(o.Successor.Holders, func(h dkek.Holder) bool { return h.Node == id }) {
 		return false
 	}
-	proven, ok := t.Proven()
-	return ok && proven.Ref() == o.Source && !t.hadSuccessor(c.ID)
+	proven, ok := t.ProvenSharing()
+	return ok && proven.Ref() == o.Source && !t.hasSuccessor(c.ID)
 }
 
-// openSharing checks a plan against the members and uses up its epoch and attempt.
-func (t *txn) openSharing(o *Open, row *Ceremony) *Error {
+// startSharing checks a plan against the members and uses up its epoch and attempt.
+func (t *txn) startSharing(o *CeremonyRequest, row *Ceremony) *Error {
 	cluster, plan := t.cluster(), o.Plan
 	if plan.Cluster != cluster.ID {
 		return refuse(Conflict, "plan of another cluster")
@@ -232,9 +232,9 @@ func (t *txn) openSharing(o *Open, row *Ceremony) *Error {
 		}
 		holders = append(holders, h.Node)
 	}
-	for _, c := range t.openCeremonies() {
+	for _, c := range t.listOpenCeremonies() {
 		if c.Kind.dealsSharing() {
-			return underWay(c, "a sharing is dealt")
+			return ceremonyInProgressError(c, "a sharing is dealt")
 		}
 	}
 	for _, d := range plan.Dealers {
@@ -247,15 +247,15 @@ func (t *txn) openSharing(o *Open, row *Ceremony) *Error {
 	}
 	slices.SortFunc(holders, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
 	row.Holders = holders
-	t.put(&SharingRow{Plan: *plan, Ceremony: o.Ceremony, Status: SharingDealing})
-	t.changeCluster(func(c *Cluster) { c.Epoch, c.Attempt = plan.Epoch, plan.Attempt })
+	t.putRow(&SharingRow{Plan: *plan, Ceremony: o.Ceremony, Status: SharingDealing})
+	t.updateCluster(func(c *Cluster) { c.Epoch, c.Attempt = plan.Epoch, plan.Attempt })
 	return nil
 }
 
-// openProvision checks a provision or a drill. It has one target, and takes shares of
+// prepareProvisionOrDrill checks a provision or a drill. It has one target, and takes shares of
 // the sharing in force. A drill may also take shares of a staged sharing, to prove it. While a
 // rewrap is due, a provision may take those of the former DKEK.
-func (t *txn) openProvision(o *Open, row *Ceremony) *Error {
+func (t *txn) prepareProvisionOrDrill(o *CeremonyRequest, row *Ceremony) *Error {
 	source, ok := t.Sharing(o.Source.Epoch, o.Source.Attempt)
 	if !ok || source.Ref() != o.Source && (source.Status != SharingStaged || source.Hash != o.Source.Hash) {
 		return refuse(Conflict, "the Open's source is not a sharing of this cluster")
@@ -264,9 +264,9 @@ func (t *txn) openProvision(o *Open, row *Ceremony) *Error {
 	if source.Status != SharingProven && (source.Status != SharingStaged || o.Kind != CeremonyDrill) && !ofFormer {
 		return refuse(Conflict, "sharing %d.%d is %s", o.Source.Epoch, o.Source.Attempt, source.Status)
 	}
-	for _, c := range t.openCeremonies() {
+	for _, c := range t.listOpenCeremonies() {
 		if c.Kind == o.Kind && slices.Contains(c.Recipients, row.Recipients[0]) {
-			return underWay(c, "shares go to this node")
+			return ceremonyInProgressError(c, "shares go to this node")
 		}
 	}
 	for _, h := range source.Plan.Holders {
@@ -291,19 +291,19 @@ func (t *txn) checkSuccessor(s *Successor, source *SharingRow) *Error {
 			return refuse(BadRequest, "successor: want holders distinct and ascending by node")
 		}
 	}
-	if !zero(s.Replaced) && !source.holds(s.Replaced) {
+	if !isZeroNodeID(s.Replaced) && !source.hasHolder(s.Replaced) {
 		return refuse(BadRequest, "successor: %v, which is replaced, holds nothing", s.Replaced)
 	}
 	return nil
 }
 
-// underWay refuses a ceremony because another one, c, does what can only be done once
+// ceremonyInProgressError refuses a ceremony because another one, c, does what can only be done once
 // at a time.
-func underWay(c *Ceremony, what string) *Error {
+func ceremonyInProgressError(c *Ceremony, what string) *Error {
 	return refuse(WrongState, "%s in ceremony %v: wait for its end, or end it (nodectl ceremony deny %v)", what, c.ID, c.ID)
 }
 
-func (t *txn) openGovern(o *Open, _ *Ceremony) *Error {
+func (t *txn) checkOperatorChangeRequest(o *CeremonyRequest, _ *Ceremony) *Error {
 	set := OperatorSet{Cluster: o.Cluster, Number: o.Govern.Number + 1, Approvals: o.Proposal.Approvals, Operators: o.Proposal.Operators}
 	if err := set.validate(); err != nil {
 		return err
@@ -311,25 +311,25 @@ func (t *txn) openGovern(o *Open, _ *Ceremony) *Error {
 	if err := o.Proposal.Policy.validate(); err != nil {
 		return err
 	}
-	if err := t.checkDualControl(o.Proposal); err != nil {
+	if err := t.checkEndsDualControl(o.Proposal); err != nil {
 		return err
 	}
-	if err := t.checkRequireAudit(o.Proposal); err != nil {
+	if err := t.checkEndsRequireAudit(o.Proposal); err != nil {
 		return err
 	}
-	if err := t.operatorsFree(set.Operators); err != nil {
+	if err := t.checkOperatorsNotMembers(set.Operators); err != nil {
 		return err
 	}
-	if err := t.governQuota().check(); err != nil {
+	if err := t.operatorChangeQuota().checkCapacity(); err != nil {
 		return err
 	}
-	for _, c := range t.openCeremonies() {
-		if c.Kind != CeremonyGovern {
+	for _, c := range t.listOpenCeremonies() {
+		if c.Kind != CeremonyOperatorChange {
 			continue
 		}
 		// Each operator has a place of their own. The first change that is approved voids the others.
-		if other, err := parseOpen(c.Open); err != nil || t.version() < approvalsWin || t.asker(other) == t.asker(o) {
-			return underWay(c, "the operators are changed")
+		if other, err := parseCeremonyRequest(c.Open); err != nil || t.clusterVersion() < vetoOverrideSince || t.requestingOperatorName(other) == t.requestingOperatorName(o) {
+			return ceremonyInProgressError(c, "the operators are changed")
 		}
 	}
 	return nil

@@ -8,13 +8,13 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// OpenFormat is the first field of every [Open].
-const OpenFormat = 1
+// CeremonyRequestFormat is the first field of every [Open].
+const CeremonyRequestFormat = 1
 
-// Open is what a ceremony is about: everything that operators approve. Its
+// CeremonyRequest is what a ceremony is about: everything that operators approve. Its
 // exact bytes are signed, stored and hashed; never a re-encoding.
-type Open struct {
-	Format      int            `cbor:"1,keyasint"` // OpenFormat
+type CeremonyRequest struct {
+	Format      int            `cbor:"1,keyasint"` // CeremonyRequestFormat
 	Cluster     dkek.ClusterID `cbor:"2,keyasint"`
 	Incarnation uint64         `cbor:"3,keyasint"`
 	Ceremony    CeremonyID     `cbor:"4,keyasint"`
@@ -26,7 +26,7 @@ type Open struct {
 	// the opening.
 	Expires int64 `cbor:"9,keyasint"`
 	// Govern names the operator set that approves.
-	Govern GovernRef `cbor:"10,keyasint"`
+	Govern OperatorSetRef `cbor:"10,keyasint"`
 	// Source is the sharing whose shares move; zero at create, govern and key export, and at
 	// a key import whose recipient needs no shares.
 	Source SharingRef `cbor:"11,keyasint"`
@@ -80,21 +80,21 @@ type Open struct {
 	AllowCollection bool `cbor:"31,keyasint,omitempty"`
 }
 
-// openField is a set of the fields of an [Open] that only some kinds of ceremony have.
-type openField uint32
+// requestFieldSet is a set of the fields of an [Open] that only some kinds of ceremony have.
+type requestFieldSet uint32
 
 const (
-	fieldPlan openField = 1 << iota
+	fieldPlan requestFieldSet = 1 << iota
 	fieldSuccessor
 	fieldCites
 	fieldProposal
 	fieldSample
 	fieldQuorum
 	fieldEscrow
-	fieldExport
-	fieldImport
-	fieldUse
-	fieldChange
+	fieldKeyExport
+	fieldKeyImport
+	fieldKeyUse
+	fieldRuleChange
 	fieldRewrap
 	fieldPermit
 	fieldKeyPolicy
@@ -102,63 +102,63 @@ const (
 	fieldAllowCollection
 )
 
-// openFields has a row for each such field. Refusals are replicated state, so the texts and the order of
+// kindSpecificFields has a row for each such field. Refusals are replicated state, so the texts and the order of
 // the rows never change.
-var openFields = []struct {
-	field     openField
-	since     uint64 // the command version that introduced it
-	isSet     func(*Open) bool
-	keyName   func(*Open) string            // the key whose rule applies, or noKey
-	requester func(*Open) *dkek.Fingerprint // the only caller who may use the approval, or noRequester
-	refusal   string                        // if it is missing, or set in a kind that does not have it
-	then      func(*Open) *Error            // a check of every Open that takes precedence over the rows below, or nil
+var kindSpecificFields = []struct {
+	field      requestFieldSet
+	minVersion uint64 // the command version that introduced it
+	isSet      func(*CeremonyRequest) bool
+	keyName    func(*CeremonyRequest) string            // the key whose rule applies, or noKeyName
+	requester  func(*CeremonyRequest) *dkek.Fingerprint // the only caller who may use the approval, or noRequester
+	message    string                                   // if it is missing, or set in a kind that does not have it
+	validate   func(*CeremonyRequest) *Error            // a check of every Open that takes precedence over the rows below, or nil
 }{
-	{fieldPlan, 1, func(o *Open) bool { return o.Plan != nil }, noKey, noRequester,
+	{fieldPlan, 1, func(o *CeremonyRequest) bool { return o.Plan != nil }, noKeyName, noRequester,
 		"a plan belongs to create and reshare, and only there", nil},
-	{fieldSuccessor, 1, func(o *Open) bool { return o.Successor != nil }, noKey, noRequester,
+	{fieldSuccessor, 1, func(o *CeremonyRequest) bool { return o.Successor != nil }, noKeyName, noRequester,
 		"only a provision names a successor", nil},
-	{fieldCites, 1, func(o *Open) bool { return o.Cites != nil }, noKey, noRequester,
+	{fieldCites, 1, func(o *CeremonyRequest) bool { return o.Cites != nil }, noKeyName, noRequester,
 		"only a reshare cites a provision", nil},
-	{fieldProposal, 1, func(o *Open) bool { return o.Proposal != nil }, noKey, noRequester,
+	{fieldProposal, 1, func(o *CeremonyRequest) bool { return o.Proposal != nil }, noKeyName, noRequester,
 		"a proposal belongs to govern, and only there", nil},
-	{fieldSample, 1, func(o *Open) bool { return o.Sample != 0 }, noKey, noRequester,
-		badSample, (*Open).checkSample},
-	{fieldQuorum, 2, func(o *Open) bool { return len(o.Quorum) > 0 }, noKey, noRequester,
-		"a quorum belongs to export, and only there", (*Open).checkNoRecipients},
-	{fieldEscrow, 2, func(o *Open) bool { return o.Escrow != nil }, noKey, noRequester,
+	{fieldSample, 1, func(o *CeremonyRequest) bool { return o.Sample != 0 }, noKeyName, noRequester,
+		msgInvalidSample, (*CeremonyRequest).validateSample},
+	{fieldQuorum, 2, func(o *CeremonyRequest) bool { return len(o.Quorum) > 0 }, noKeyName, noRequester,
+		"a quorum belongs to export, and only there", (*CeremonyRequest).validateNoFileRecipients},
+	{fieldEscrow, 2, func(o *CeremonyRequest) bool { return o.Escrow != nil }, noKeyName, noRequester,
 		"people belong to escrow, and only there", nil},
-	{fieldExport, 2, func(o *Open) bool { return o.Export != nil },
-		func(o *Open) string { return o.Export.Name }, func(o *Open) *dkek.Fingerprint { return &o.Export.To },
+	{fieldKeyExport, 2, func(o *CeremonyRequest) bool { return o.Export != nil },
+		func(o *CeremonyRequest) string { return o.Export.Name }, func(o *CeremonyRequest) *dkek.Fingerprint { return &o.Export.To },
 		"a key belongs to its export, and only there", nil},
-	{fieldImport, PrivateImportSince, func(o *Open) bool { return o.Import != nil },
-		func(o *Open) string { return o.Import.Name }, func(o *Open) *dkek.Fingerprint { return &o.Import.By },
+	{fieldKeyImport, PrivateImportSince, func(o *CeremonyRequest) bool { return o.Import != nil },
+		func(o *CeremonyRequest) string { return o.Import.Name }, func(o *CeremonyRequest) *dkek.Fingerprint { return &o.Import.By },
 		"keys from outside belong to their import, and only there", nil},
-	{fieldUse, rulesSince, func(o *Open) bool { return o.Use != nil },
-		func(o *Open) string { return o.Use.Name }, func(o *Open) *dkek.Fingerprint { return &o.Use.By },
+	{fieldKeyUse, rulesSince, func(o *CeremonyRequest) bool { return o.Use != nil },
+		func(o *CeremonyRequest) string { return o.Use.Name }, func(o *CeremonyRequest) *dkek.Fingerprint { return &o.Use.By },
 		"a use belongs to key use and a rule to key rule, and only there", nil},
-	{fieldChange, rulesSince, func(o *Open) bool { return o.Change != nil },
-		func(o *Open) string { return o.Change.Name }, noRequester,
+	{fieldRuleChange, rulesSince, func(o *CeremonyRequest) bool { return o.Change != nil },
+		func(o *CeremonyRequest) string { return o.Change.Name }, noRequester,
 		"a use belongs to key use and a rule to key rule, and only there", nil},
-	{fieldRewrap, RekeySince, func(o *Open) bool { return o.Rewrap != nil }, noKey, noRequester,
-		badRewrap, (*Open).checkRewrapRecipients},
-	{fieldPermit, dualControlSince, func(o *Open) bool { return o.Permit != nil },
-		noKey, func(o *Open) *dkek.Fingerprint { return &o.Permit.By },
+	{fieldRewrap, RekeySince, func(o *CeremonyRequest) bool { return o.Rewrap != nil }, noKeyName, noRequester,
+		msgInvalidRewrap, (*CeremonyRequest).validateRewrapRecipients},
+	{fieldPermit, dualControlSince, func(o *CeremonyRequest) bool { return o.Permit != nil },
+		noKeyName, func(o *CeremonyRequest) *dkek.Fingerprint { return &o.Permit.By },
 		"a permit belongs to change, and only there", nil},
-	{fieldKeyPolicy, KeyPolicySince, func(o *Open) bool { return o.KeyPolicy != nil },
-		func(o *Open) string { return o.KeyPolicy.Name }, noRequester,
+	{fieldKeyPolicy, KeyPolicyChangeSince, func(o *CeremonyRequest) bool { return o.KeyPolicy != nil },
+		func(o *CeremonyRequest) string { return o.KeyPolicy.Name }, noRequester,
 		"a key's clients and copies belong to key policy, and only there", nil},
-	{fieldAcceptOutage, PermissionsSince, func(o *Open) bool { return o.AcceptOutage }, noKey, noRequester,
-		badOutage, (*Open).checkOutage},
-	{fieldAllowCollection, PermissionsSince, func(o *Open) bool { return o.AllowCollection }, noKey, noRequester,
+	{fieldAcceptOutage, RequestFlagsSince, func(o *CeremonyRequest) bool { return o.AcceptOutage }, noKeyName, noRequester,
+		msgInvalidOutage, (*CeremonyRequest).validateAcceptOutage},
+	{fieldAllowCollection, RequestFlagsSince, func(o *CeremonyRequest) bool { return o.AllowCollection }, noKeyName, noRequester,
 		"only an escrow has files to collect", nil},
 }
 
-func noKey(*Open) string                  { return "" }
-func noRequester(*Open) *dkek.Fingerprint { return nil }
+func noKeyName(*CeremonyRequest) string              { return "" }
+func noRequester(*CeremonyRequest) *dkek.Fingerprint { return nil }
 
 // KeyName is the name of the key that a ceremony is about. It is empty if there is none.
-func (o *Open) KeyName() string {
-	for _, f := range openFields {
+func (o *CeremonyRequest) KeyName() string {
+	for _, f := range kindSpecificFields {
 		if f.isSet(o) && f.keyName(o) != "" {
 			return f.keyName(o)
 		}
@@ -166,9 +166,9 @@ func (o *Open) KeyName() string {
 	return ""
 }
 
-// requester returns the only caller who may do what a ceremony permits, if the Open names one.
-func (o *Open) requester() (dkek.Fingerprint, bool) {
-	for _, f := range openFields {
+// boundRequester returns the only caller who may do what a ceremony permits, if the Open names one.
+func (o *CeremonyRequest) boundRequester() (dkek.Fingerprint, bool) {
+	for _, f := range kindSpecificFields {
 		if f.isSet(o) && f.requester(o) != nil {
 			return *f.requester(o), true
 		}
@@ -235,45 +235,47 @@ type Proposal struct {
 	EndsRequireAudit bool `cbor:"6,keyasint,omitempty"`
 }
 
-// EncodeOpen returns the bytes to be signed.
-func EncodeOpen(o *Open) ([]byte, error) { return marshal(o) }
+// EncodeCeremonyRequest returns the bytes to be signed.
+func EncodeCeremonyRequest(o *CeremonyRequest) ([]byte, error) { return marshalCanonical(o) }
 
-// ParseOpen reads an Open strictly. It refuses an Open that contains what does not belong
+// ParseCeremonyRequest reads an Open strictly. It refuses an Open that contains what does not belong
 // to its kind: recipients that are not the new holders, or shares in a govern ceremony.
-func ParseOpen(open []byte) (*Open, error) {
-	o, err := parseOpen(open)
+func ParseCeremonyRequest(open []byte) (*CeremonyRequest, error) {
+	o, err := parseCeremonyRequest(open)
 	if err != nil {
 		return nil, err
 	}
 	return o, nil
 }
 
-func parseOpen(open []byte) (*Open, *Error) { return parseOpenAt(CommandVersion, open) }
+func parseCeremonyRequest(open []byte) (*CeremonyRequest, *Error) {
+	return parseCeremonyRequestAt(CommandVersion, open)
+}
 
-// parseOpenAt reads an Open as a cluster at this command version does. Anything that a later
+// parseCeremonyRequestAt reads an Open as a cluster at this command version does. Anything that a later
 // version introduced is malformed, as it is for a build that does not know that version.
-func parseOpenAt(version uint64, open []byte) (*Open, *Error) {
-	if len(open) > MaxOpen {
-		return nil, refuse(BadRequest, "Open of %d bytes: %d at most", len(open), MaxOpen)
+func parseCeremonyRequestAt(version uint64, open []byte) (*CeremonyRequest, *Error) {
+	if len(open) > MaxCeremonyRequestBytes {
+		return nil, refuse(BadRequest, "Open of %d bytes: %d at most", len(open), MaxCeremonyRequestBytes)
 	}
-	var o Open
-	if err := unmarshal(open, &o); err != nil || o.Format != OpenFormat || o.since() > version {
+	var o CeremonyRequest
+	if err := unmarshalCanonical(open, &o); err != nil || o.Format != CeremonyRequestFormat || o.minVersion() > version {
 		return nil, refuse(BadRequest, "Open is malformed, of an unknown format, or of a later version than the cluster is at")
 	}
-	if err := o.checkForm(version); err != nil {
+	if err := o.validate(version); err != nil {
 		return nil, err
 	}
 	return &o, nil
 }
 
-// OpenHash is SHA-256 over "keycustodian v1 open", 0 and the Open's exact bytes.
-func OpenHash(open []byte) dkek.Hash {
+// HashCeremonyRequest is SHA-256 over "keycustodian v1 open", 0 and the Open's exact bytes.
+func HashCeremonyRequest(open []byte) dkek.Hash {
 	return sha256.Sum256(append([]byte("keycustodian v1 open\x00"), open...))
 }
 
-// SignOpen encodes and signs an Open as its opener.
-func SignOpen(signer crypto.Signer, o *Open) (*CeremonyOpen, error) {
-	encoded, err := EncodeOpen(o)
+// SignCeremonyRequest encodes and signs an Open as its opener.
+func SignCeremonyRequest(signer crypto.Signer, o *CeremonyRequest) (*CeremonyOpen, error) {
+	encoded, err := EncodeCeremonyRequest(o)
 	if err != nil {
 		return nil, err
 	}
@@ -284,9 +286,9 @@ func SignOpen(signer crypto.Signer, o *Open) (*CeremonyOpen, error) {
 // Recipient returns a node's verified entry. It checks the signature under the key in
 // the entry, and that key against the fingerprint in the entry. The caller must check
 // with its own table that the fingerprint is the node's.
-func (o *Open) Recipient(node dkek.NodeID) (*RecipientStatement, error) {
+func (o *CeremonyRequest) Recipient(node dkek.NodeID) (*RecipientStatement, error) {
 	for _, entry := range o.Recipients {
-		r, err := o.recipient(entry)
+		r, err := o.verifyRecipient(entry)
 		if err != nil {
 			return nil, err
 		}
@@ -297,23 +299,23 @@ func (o *Open) Recipient(node dkek.NodeID) (*RecipientStatement, error) {
 	return nil, refuse(NotFound, "node %v is no recipient of ceremony %v", node, o.Ceremony)
 }
 
-// attempt returns the epoch and attempt that recipients sign.
-func (o *Open) attempt() (epoch, attempt uint64) {
+// epochAndAttempt returns the epoch and attempt that recipients sign.
+func (o *CeremonyRequest) epochAndAttempt() (epoch, attempt uint64) {
 	if o.Plan != nil {
 		return o.Plan.Epoch, o.Plan.Attempt
 	}
 	return o.Source.Epoch, o.Source.Attempt
 }
 
-func (o *Open) recipient(entry Signed) (*RecipientStatement, *Error) {
+func (o *CeremonyRequest) verifyRecipient(entry Signed) (*RecipientStatement, *Error) {
 	var r RecipientStatement
-	if err := entry.peek(&r); err != nil {
+	if err := entry.decodeUnverified(&r); err != nil {
 		return nil, err
 	}
-	if err := entry.open(DomainRecipient, r.Public, &r); err != nil {
+	if err := entry.verifyAndDecode(DomainRecipient, r.Public, &r); err != nil {
 		return nil, err
 	}
-	epoch, attempt := o.attempt()
+	epoch, attempt := o.epochAndAttempt()
 	switch {
 	case r.Node.Fingerprint != FingerprintOf(r.Public):
 		return nil, refuse(NotAllowed, "recipient %v: key and fingerprint differ", r.Node.Node)
@@ -321,11 +323,11 @@ func (o *Open) recipient(entry Signed) (*RecipientStatement, *Error) {
 		return nil, refuse(NotAllowed, "recipient %v: entry was signed for another cluster, ceremony or attempt", r.Node.Node)
 	case r.Key.Suite.Validate() != nil || len(r.Key.Bytes) != hpkeKeySize(r.Key.Suite):
 		return nil, refuse(BadRequest, "recipient %v: no HPKE key of a known suite", r.Node.Node)
-	case len(r.Certificate) > MaxCertificate:
-		return nil, refuse(BadRequest, "recipient %v: certificate over %d bytes", r.Node.Node, MaxCertificate)
+	case len(r.Certificate) > MaxDeviceCertBytes:
+		return nil, refuse(BadRequest, "recipient %v: certificate over %d bytes", r.Node.Node, MaxDeviceCertBytes)
 	}
 	for _, text := range []string{r.DeviceKind, r.DeviceSerial} {
-		if err := checkText("device", text, MaxText); err != nil {
+		if err := validateText("device", text, MaxShortTextLen); err != nil {
 			return nil, err
 		}
 	}
@@ -334,25 +336,25 @@ func (o *Open) recipient(entry Signed) (*RecipientStatement, *Error) {
 
 func hpkeKeySize(s dkek.Suite) int {
 	switch s {
-	case dkek.Hybrid():
+	case dkek.HybridSuite():
 		return 1216
-	case dkek.X25519():
+	case dkek.X25519Suite():
 		return 32
-	case dkek.P256():
+	case dkek.P256Suite():
 		return 65
 	}
 	return -1
 }
 
-// recipients checks all entries: each valid, ascending by node, no key twice.
-func (o *Open) recipients() ([]*RecipientStatement, *Error) {
+// verifyRecipients checks all entries: each valid, ascending by node, no key twice.
+func (o *CeremonyRequest) verifyRecipients() ([]*RecipientStatement, *Error) {
 	if len(o.Recipients) > MaxRecipients {
 		return nil, refuse(BadRequest, "%d recipients: %d at most", len(o.Recipients), MaxRecipients)
 	}
 	list := make([]*RecipientStatement, 0, len(o.Recipients))
 	keys := make(map[dkek.Hash]bool)
 	for i, entry := range o.Recipients {
-		r, err := o.recipient(entry)
+		r, err := o.verifyRecipient(entry)
 		if err != nil {
 			return nil, err
 		}

@@ -10,19 +10,19 @@ func TestPermissionsNeedTheirKindAndVersion(t *testing.T) {
 	for _, version := range []uint64{11, 12} {
 		l := readyAt(t, version, 3)
 		a := l.nodes[0]
-		toOneNode := func(kind fsm.CeremonyKind) *fsm.Open {
+		toOneNode := func(kind fsm.CeremonyKind) *fsm.CeremonyRequest {
 			o := l.open(kind, a)
 			l.addRecipients(o, a)
 			return o
 		}
 		for name, row := range map[string]struct {
-			open               *fsm.Open
+			open               *fsm.CeremonyRequest
 			outage, collection bool
 		}{
 			"provision": {toOneNode(fsm.CeremonyProvision), true, false},
 			"drill":     {toOneNode(fsm.CeremonyDrill), false, false},
 			"deal":      {l.changedReshare(fresh), true, false},
-			"reshare":   {l.changedReshare(func(*fsm.Open, *fsm.SharingRow) {}), false, false},
+			"reshare":   {l.changedReshare(func(*fsm.CeremonyRequest, *fsm.SharingRow) {}), false, false},
 			"escrow":    {l.escrow(), false, true},
 		} {
 			check := func(outage, collection, valid bool) {

@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-func (l *lab) remembers(o *fsm.Open) bool { return l.row(o) != nil }
+func (l *lab) remembers(o *fsm.CeremonyRequest) bool { return l.row(o) != nil }
 
 func TestUsesPushOutNoOtherCeremony(t *testing.T) {
 	l := ruled(t)
@@ -15,14 +15,14 @@ func TestUsesPushOutNoOtherCeremony(t *testing.T) {
 	denied := l.signedBy(l.drill())
 	l.must(l.alice, a, l.denial(denied, l.alice))
 	l.now += 2 * time.Hour.Milliseconds()
-	for range fsm.MaxCeremonies + 1 {
+	for range fsm.MaxRetainedCeremonies + 1 {
 		l.self(a, l.close(l.signedBy(l.useOf("k", fsm.ActionSign, 1, nil)), a, fsm.OutcomeFailed))
 	}
 	count := 0
 	for range l.machine.State().Ceremonies() {
 		count++
 	}
-	if !l.remembers(denied) || count > fsm.MaxCeremonies {
+	if !l.remembers(denied) || count > fsm.MaxRetainedCeremonies {
 		t.Errorf("%d ceremonies, the drill among them: %v", count, l.remembers(denied))
 	}
 }
@@ -31,15 +31,15 @@ func TestTheCeremonyOfTheSharingInForceStays(t *testing.T) {
 	l := ready(t, 2)
 	a := l.nodes[0]
 	l.now += 2 * time.Hour.Milliseconds()
-	var first *fsm.Open
-	for i := range fsm.MaxCeremonies + 1 {
+	var first *fsm.CeremonyRequest
+	for i := range fsm.MaxRetainedCeremonies + 1 {
 		o := l.signedBy(l.drill(), l.alice)
 		l.self(a, l.close(o, a, fsm.OutcomeFailed))
 		if l.now += 2 * time.Hour.Milliseconds(); i == 0 {
 			first = o
 		}
 	}
-	proven, _ := l.machine.State().Proven()
+	proven, _ := l.machine.State().ProvenSharing()
 	if _, ok := l.machine.State().Ceremony(proven.Ceremony); !ok || l.remembers(first) {
 		t.Errorf("the create is remembered: %v; the first drill: %v", ok, l.remembers(first))
 	}
@@ -48,8 +48,8 @@ func TestTheCeremonyOfTheSharingInForceStays(t *testing.T) {
 func TestASharingStaysUntilItsSharesAreErased(t *testing.T) {
 	l := ready(t, 2)
 	a := l.nodes[0]
-	reshare := func() *fsm.Open {
-		proven, _ := l.machine.State().Proven()
+	reshare := func() *fsm.CeremonyRequest {
+		proven, _ := l.machine.State().ProvenSharing()
 		o := l.open(fsm.CeremonyReshare, a)
 		o.Plan = l.plan(proven, 2, l.nodes...)
 		l.addRecipients(o, l.nodes...)
@@ -60,7 +60,7 @@ func TestASharingStaysUntilItsSharesAreErased(t *testing.T) {
 	l.deal(o)
 	l.prove(o)
 	l.self(a, l.close(o, a, fsm.OutcomeSuccess))
-	for range fsm.MaxSharings {
+	for range fsm.MaxRetainedSharings {
 		l.self(a, l.close(reshare(), a, fsm.OutcomeFailed))
 	}
 	if _, ok := l.machine.State().Sharing(1, 1); !ok {

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-func (l *lab) outcome(o *fsm.Open) fsm.Outcome {
+func (l *lab) outcome(o *fsm.CeremonyRequest) fsm.Outcome {
 	c, ok := l.machine.State().Ceremony(o.Ceremony)
 	if !ok {
 		l.t.Fatalf("no ceremony %v", o.Ceremony)
@@ -19,7 +19,7 @@ func (l *lab) outcome(o *fsm.Open) fsm.Outcome {
 	return c.Outcome
 }
 
-func (l *lab) drill() *fsm.Open {
+func (l *lab) drill() *fsm.CeremonyRequest {
 	o := l.open(fsm.CeremonyDrill, l.nodes[0])
 	l.addRecipients(o, l.nodes[1])
 	return o
@@ -28,11 +28,11 @@ func (l *lab) drill() *fsm.Open {
 func TestOpenIsCheckedWhole(t *testing.T) {
 	l := ready(t, 3)
 	a, b := l.nodes[0], l.nodes[1]
-	with := func(change func(*fsm.Open)) func() fsm.Body {
+	with := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body { o := l.drill(); change(o); return l.openCommand(o, a) }
 	}
 	resigned := func(change func(*fsm.RecipientStatement)) func() fsm.Body {
-		return with(func(o *fsm.Open) {
+		return with(func(o *fsm.CeremonyRequest) {
 			r := l.recipient(o, b)
 			change(r)
 			o.Recipients = []fsm.Signed{l.sign(b, fsm.DomainRecipient, r)}
@@ -40,12 +40,12 @@ func TestOpenIsCheckedWhole(t *testing.T) {
 	}
 	l.refusals([]refusal{
 		{"garbage", fsm.BadRequest, a, a, func() fsm.Body { return &fsm.CeremonyOpen{Open: []byte{0xff}} }},
-		{"another format", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Format = 2 })},
-		{"another cluster", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Cluster[0]++ })},
-		{"another incarnation", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Incarnation++; l.addRecipients(o, b) })},
-		{"no ID", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Ceremony = fsm.CeremonyID{}; l.addRecipients(o, b) })},
-		{"unknown kind", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Kind = 6 })},
-		{"another opener", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { o.Opener = b.holder() })},
+		{"another format", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Format = 2 })},
+		{"another cluster", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Cluster[0]++ })},
+		{"another incarnation", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Incarnation++; l.addRecipients(o, b) })},
+		{"no ID", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Ceremony = fsm.CeremonyID{}; l.addRecipients(o, b) })},
+		{"unknown kind", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Kind = 6 })},
+		{"another opener", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) { o.Opener = b.holder() })},
 		{"signed by another", fsm.NotAllowed, a, a, func() fsm.Body { return l.openCommand(l.drill(), b) }},
 		{"another domain", fsm.NotAllowed, a, a, func() fsm.Body {
 			o := l.drill()
@@ -53,19 +53,19 @@ func TestOpenIsCheckedWhole(t *testing.T) {
 			c.Signature = l.approval(o, a, fsm.DomainApproval).Signature
 			return c
 		}},
-		{"expired", fsm.Expired, a, a, with(func(o *fsm.Open) { o.Expires = start })},
-		{"open too long", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Expires = l.now + 25*time.Hour.Milliseconds() })},
-		{"another operator set", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Govern.Number++ })},
-		{"another sharing", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Source.Hash[0]++ })},
-		{"another check value", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Source.KCV[0]++ })},
-		{"control characters", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Reason = "\x1b[2J" })},
-		{"no recipient", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Recipients = nil })},
-		{"two recipients", fsm.BadRequest, a, a, with(func(o *fsm.Open) { l.addRecipients(o, a, b) })},
-		{"recipient who is no member", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { l.addRecipients(o, newPerson("stranger")) })},
-		{"recipient signed by another", fsm.NotAllowed, a, a, with(func(o *fsm.Open) {
+		{"expired", fsm.Expired, a, a, with(func(o *fsm.CeremonyRequest) { o.Expires = start })},
+		{"open too long", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Expires = l.now + 25*time.Hour.Milliseconds() })},
+		{"another operator set", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Govern.Number++ })},
+		{"another sharing", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Source.Hash[0]++ })},
+		{"another check value", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Source.KCV[0]++ })},
+		{"control characters", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Reason = "\x1b[2J" })},
+		{"no recipient", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Recipients = nil })},
+		{"two recipients", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { l.addRecipients(o, a, b) })},
+		{"recipient who is no member", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) { l.addRecipients(o, newPerson("stranger")) })},
+		{"recipient signed by another", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) {
 			o.Recipients = []fsm.Signed{l.sign(a, fsm.DomainRecipient, l.recipient(o, b))}
 		})},
-		{"recipient with a stranger's key", fsm.NotAllowed, a, a, with(func(o *fsm.Open) {
+		{"recipient with a stranger's key", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) {
 			evil := newPerson("evil")
 			evil.id = b.id
 			l.addRecipients(o, evil)
@@ -75,17 +75,17 @@ func TestOpenIsCheckedWhole(t *testing.T) {
 		{"recipient of another incarnation", fsm.NotAllowed, a, a, resigned(func(r *fsm.RecipientStatement) { r.Incarnation++ })},
 		{"recipient with a short key", fsm.BadRequest, a, a, resigned(func(r *fsm.RecipientStatement) { r.Key.Bytes = r.Key.Bytes[1:] })},
 		{"recipient with an unknown suite", fsm.BadRequest, a, a, resigned(func(r *fsm.RecipientStatement) { r.Key.Suite.KEM = 1 })},
-		{"plan in a drill", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan = l.plan(nil, 2, l.nodes...); l.addRecipients(o, b) })},
-		{"successor in a drill", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Successor = &fsm.Successor{} })},
-		{"citation in a drill", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Cites = &fsm.Cite{} })},
-		{"proposal in a drill", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Proposal = &fsm.Proposal{} })},
-		{"large sample", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Sample = fsm.MaxSample + 1 })},
-		{"share files in a drill", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Files = []int{1} })},
+		{"plan in a drill", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan = l.plan(nil, 2, l.nodes...); l.addRecipients(o, b) })},
+		{"successor in a drill", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Successor = &fsm.Successor{} })},
+		{"citation in a drill", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} })},
+		{"proposal in a drill", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Proposal = &fsm.Proposal{} })},
+		{"large sample", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Sample = fsm.MaxDrillSample + 1 })},
+		{"share files in a drill", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Files = []int{1} })},
 	})
 	o := l.drill()
 	l.self(a, l.openCommand(o, a))
 	l.refused(fsm.Exists, a, a, l.openCommand(o, a))
-	l.refused(fsm.WrongState, a, a, with(func(*fsm.Open) {})()) // one at a time for a node
+	l.refused(fsm.WrongState, a, a, with(func(*fsm.CeremonyRequest) {})()) // one at a time for a node
 }
 
 func TestCreateIsCheckedWhole(t *testing.T) {
@@ -95,7 +95,7 @@ func TestCreateIsCheckedWhole(t *testing.T) {
 		l.join(name)
 	}
 	a := l.nodes[0]
-	with := func(change func(*fsm.Open)) func() fsm.Body {
+	with := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body {
 			o := l.open(fsm.CeremonyCreate, a)
 			o.Plan = l.plan(nil, 2, l.nodes...)
@@ -106,37 +106,37 @@ func TestCreateIsCheckedWhole(t *testing.T) {
 			return l.openCommand(o, a)
 		}
 	}
-	imported := func(change func(*fsm.Open)) func() fsm.Body {
-		return with(func(o *fsm.Open) {
+	imported := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
+		return with(func(o *fsm.CeremonyRequest) {
 			o.Plan.Origin, o.Plan.Dealers, o.Files = dkek.Imported, o.Plan.Holders[:2], []int{1, 2}
 			change(o)
 		})
 	}
 	l.refusals([]refusal{
 		{"no plan", fsm.BadRequest, a, a, func() fsm.Body { return l.openCommand(l.open(fsm.CeremonyCreate, a), a) }},
-		{"threshold under a majority", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { o.Plan.Threshold, o.Plan.Origin = 1, dkek.Single })},
-		{"threshold over the holders", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan.Threshold = 4 })},
-		{"another cluster", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Plan.Cluster[0]++ })},
-		{"a dealer missing", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan.Dealers = o.Plan.Dealers[1:] })},
-		{"a holder who is no member", fsm.NotAllowed, a, a, with(func(o *fsm.Open) {
+		{"threshold under a majority", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Threshold, o.Plan.Origin = 1, dkek.Single })},
+		{"threshold over the holders", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Threshold = 4 })},
+		{"another cluster", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Cluster[0]++ })},
+		{"a dealer missing", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Dealers = o.Plan.Dealers[1:] })},
+		{"a holder who is no member", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) {
 			holders := []person{a, l.nodes[1], newPerson("stranger")}
 			*o.Plan = *l.plan(nil, 2, holders...)
 			l.addRecipients(o, holders...)
 		})},
-		{"a recipient too many", fsm.BadRequest, a, a, with(func(o *fsm.Open) { l.addRecipients(o, append(l.nodes[:3:3], newPerson("stranger"))...) })},
-		{"a recipient under another key", fsm.BadRequest, a, a, with(func(o *fsm.Open) {
+		{"a recipient too many", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { l.addRecipients(o, append(l.nodes[:3:3], newPerson("stranger"))...) })},
+		{"a recipient under another key", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) {
 			double := newPerson("double")
 			double.id = l.nodes[2].id
 			l.addRecipients(o, a, l.nodes[1], double)
 		})},
-		{"a recipient missing", fsm.BadRequest, a, a, with(func(o *fsm.Open) { l.addRecipients(o, l.nodes[:2]...) })},
-		{"a source", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Source.Epoch = 1 })},
-		{"share files for a DKEK that is dealt", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Files = []int{1, 1, 1} })},
-		{"an import without share files", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan.Origin = dkek.Imported })},
-		{"an import with share files for one dealer", fsm.BadRequest, a, a, imported(func(o *fsm.Open) { o.Files = o.Files[:1] })},
-		{"an import with no file for a dealer", fsm.BadRequest, a, a, imported(func(o *fsm.Open) { o.Files[1] = 0 })},
-		{"an import with more files than one dealer takes", fsm.BadRequest, a, a, imported(func(o *fsm.Open) { o.Files[1] = fsm.MaxShareFiles + 1 })},
-		{"an import by a stranger", fsm.NotAllowed, a, a, imported(func(o *fsm.Open) {
+		{"a recipient missing", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { l.addRecipients(o, l.nodes[:2]...) })},
+		{"a source", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Source.Epoch = 1 })},
+		{"share files for a DKEK that is dealt", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Files = []int{1, 1, 1} })},
+		{"an import without share files", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Origin = dkek.Imported })},
+		{"an import with share files for one dealer", fsm.BadRequest, a, a, imported(func(o *fsm.CeremonyRequest) { o.Files = o.Files[:1] })},
+		{"an import with no file for a dealer", fsm.BadRequest, a, a, imported(func(o *fsm.CeremonyRequest) { o.Files[1] = 0 })},
+		{"an import with more files than one dealer takes", fsm.BadRequest, a, a, imported(func(o *fsm.CeremonyRequest) { o.Files[1] = fsm.MaxShareFiles + 1 })},
+		{"an import by a stranger", fsm.NotAllowed, a, a, imported(func(o *fsm.CeremonyRequest) {
 			o.Plan.Dealers, o.Files = []dkek.Holder{newPerson("stranger").holder()}, []int{2}
 		})},
 		{"provision of nothing", fsm.Conflict, a, a, func() fsm.Body {
@@ -144,24 +144,24 @@ func TestCreateIsCheckedWhole(t *testing.T) {
 			l.addRecipients(o, a)
 			return l.openCommand(o, a)
 		}},
-		{"reshare of nothing", fsm.WrongState, a, a, with(func(o *fsm.Open) { o.Kind = fsm.CeremonyReshare })},
+		{"reshare of nothing", fsm.WrongState, a, a, with(func(o *fsm.CeremonyRequest) { o.Kind = fsm.CeremonyReshare })},
 	})
 	// Opening takes no approval: one Open must not use up all numbers.
 	l.refusals([]refusal{
-		{"the last epoch", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Plan.Epoch = math.MaxUint64 })},
-		{"the last attempt", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Plan.Attempt = math.MaxUint64 })},
-		{"an epoch left out", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Plan.Epoch = 2 })},
-		{"an attempt left out", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Plan.Attempt = 2 })},
+		{"the last epoch", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Epoch = math.MaxUint64 })},
+		{"the last attempt", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Attempt = math.MaxUint64 })},
+		{"an epoch left out", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Epoch = 2 })},
+		{"an attempt left out", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Attempt = 2 })},
 	})
 	// An attempt that fails uses its numbers up.
 	first := l.open(fsm.CeremonyCreate, a)
 	first.Plan = l.plan(nil, 2, l.nodes...)
 	l.addRecipients(first, l.nodes...)
 	l.self(a, l.openCommand(first, a))
-	l.refused(fsm.WrongState, a, a, with(func(*fsm.Open) {})()) // one at a time
+	l.refused(fsm.WrongState, a, a, with(func(*fsm.CeremonyRequest) {})()) // one at a time
 	l.self(a, l.close(first, a, fsm.OutcomeFailed))
-	l.refused(fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Plan.Epoch = 1 })())
-	l.self(a, with(func(o *fsm.Open) { o.Plan.Epoch, o.Plan.Attempt = 1, 2 })())
+	l.refused(fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Epoch = 1 })())
+	l.self(a, with(func(o *fsm.CeremonyRequest) { o.Plan.Epoch, o.Plan.Attempt = 1, 2 })())
 	if s, _ := l.machine.State().Sharing(1, 1); s.Status != fsm.SharingDropped {
 		t.Errorf("the failed attempt is %s", s.Status)
 	}
@@ -176,7 +176,7 @@ func TestCreateStepByStep(t *testing.T) {
 	l.addRecipients(o, l.nodes...)
 	l.self(a, l.openCommand(o, a))
 	key := l.recipient(o, b).KeyHash()
-	deal := &fsm.Release{Ceremony: o.Ceremony, Holder: a.id, Recipient: b.id, Purpose: fsm.ReleaseDeal, Key: key}
+	deal := &fsm.Release{Ceremony: o.Ceremony, Holder: a.id, Recipient: b.id, Purpose: fsm.ReleaseDeal, KeyHash: key}
 	l.refused(fsm.WrongState, a, a, deal) // not approved
 	l.refused(fsm.WrongState, a, a, l.dealingRecord(o, a))
 	l.approve(o, l.bob)
@@ -189,15 +189,15 @@ func TestCreateStepByStep(t *testing.T) {
 	other := dealing(o.Plan, a.id)
 	other.Commitments[0][0]++
 	l.refused(fsm.Conflict, a, a, &fsm.DealingRecord{
-		Signed: l.sign(a, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: other}),
+		Signed: l.sign(a, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, PlanHash: o.Plan.Hash(), Dealing: other}),
 	})
 	other = dealing(o.Plan, b.id)
 	other.X[0] = 0
 	l.refused(fsm.BadRequest, b, b, &fsm.DealingRecord{
-		Signed: l.sign(b, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: other}),
+		Signed: l.sign(b, fsm.DomainDealing, &fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, PlanHash: o.Plan.Hash(), Dealing: other}),
 	})
 	l.refused(fsm.NotAllowed, a, a, &fsm.DealingRecord{Signed: l.sign(a, fsm.DomainDealing,
-		&fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: dealing(o.Plan, b.id)})})
+		&fsm.DealingStatement{Cluster: cluster, Ceremony: o.Ceremony, PlanHash: o.Plan.Hash(), Dealing: dealing(o.Plan, b.id)})})
 	l.self(c, l.dealingRecord(o, c))
 	l.refused(fsm.Conflict, a, a, l.ack(o, a)) // not all have dealt
 	l.self(b, l.dealingRecord(o, b))
@@ -223,7 +223,7 @@ func TestCreateStepByStep(t *testing.T) {
 	l.self(c, l.proof(o, s, c, quorums[1], labKCV))
 	l.self(b, l.close(o, b, fsm.OutcomeSuccess)) // any member may say it
 	row, _ := l.machine.State().Cluster()
-	proven, ok := l.machine.State().Proven()
+	proven, ok := l.machine.State().ProvenSharing()
 	if !ok || proven.KCV != labKCV || row.Proven != proven.Ref() || row.ReshareDue != "" {
 		t.Errorf("proven %v %+v, cluster %+v", ok, proven, row)
 	}
@@ -247,7 +247,7 @@ func TestReleaseIsLegalOnlyWhileApproved(t *testing.T) {
 	o := l.drill() // recipient b
 	release := func(change func(*fsm.Release)) func() fsm.Body {
 		return func() fsm.Body {
-			r := &fsm.Release{Ceremony: o.Ceremony, Holder: c.id, Recipient: b.id, Purpose: fsm.ReleaseGather, Key: l.recipient(o, b).KeyHash()}
+			r := &fsm.Release{Ceremony: o.Ceremony, Holder: c.id, Recipient: b.id, Purpose: fsm.ReleaseGather, KeyHash: l.recipient(o, b).KeyHash()}
 			change(r)
 			return r
 		}
@@ -269,7 +269,7 @@ func TestReleaseIsLegalOnlyWhileApproved(t *testing.T) {
 		{"for another holder", fsm.NotAllowed, a, a, good},
 		{"by an operator", fsm.NotAllowed, l.alice, c, good},
 		{"to another node", fsm.NotAllowed, c, c, release(func(r *fsm.Release) { r.Recipient = a.id })},
-		{"to another key", fsm.NotAllowed, c, c, release(func(r *fsm.Release) { r.Key[0]++ })},
+		{"to another key", fsm.NotAllowed, c, c, release(func(r *fsm.Release) { r.KeyHash[0]++ })},
 		{"to deal", fsm.NotAllowed, c, c, release(func(r *fsm.Release) { r.Purpose = fsm.ReleaseDeal })},
 		{"for nothing", fsm.BadRequest, c, c, release(func(r *fsm.Release) { r.Purpose = "" })},
 	})
@@ -309,7 +309,7 @@ func TestWhoMayCloseAndHow(t *testing.T) {
 			}
 		}},
 	})
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	l.refused(fsm.NotAllowed, c, c, l.proof(o, source, c, dkek.ProofQuorums(&source.Plan)[0], labKCV)) // no recipient
 	l.self(b, l.proof(o, source, b, dkek.ProofQuorums(&source.Plan)[0], labKCV))
 	l.self(b, l.close(o, b, fsm.OutcomeSuccess))
@@ -326,8 +326,8 @@ func TestWhoMayCloseAndHow(t *testing.T) {
 }
 
 // reshareOpen is a reshare to the lab's nodes, without recipients.
-func (l *lab) reshareOpen(t int) *fsm.Open {
-	source, _ := l.machine.State().Proven()
+func (l *lab) reshareOpen(t int) *fsm.CeremonyRequest {
+	source, _ := l.machine.State().ProvenSharing()
 	o := l.open(fsm.CeremonyReshare, l.nodes[0])
 	o.Plan = l.plan(source, t, l.nodes...)
 	return o
@@ -339,7 +339,7 @@ func (l *lab) reshareOpen(t int) *fsm.Open {
 func TestReshareStaysStagedUntilAllHaveProvenIt(t *testing.T) {
 	l := ready(t, 3)
 	a, b, c := l.nodes[0], l.nodes[1], l.nodes[2]
-	before, _ := l.machine.State().Proven()
+	before, _ := l.machine.State().ProvenSharing()
 	o := l.reshareOpen(2)
 	l.addWithoutDevice(o, a, b, c)
 	l.openApproved(o)
@@ -352,7 +352,7 @@ func TestReshareStaysStagedUntilAllHaveProvenIt(t *testing.T) {
 	l.refused(fsm.WrongState, a, a, l.close(o, a, fsm.OutcomeSuccess))
 	l.self(a, l.close(o, a, fsm.OutcomeUnproven))
 	for _, p := range []person{b, c} {
-		if now, _ := l.machine.State().Proven(); now.Ref() != before.Ref() {
+		if now, _ := l.machine.State().ProvenSharing(); now.Ref() != before.Ref() {
 			t.Fatalf("a sharing that %s has not proven is in force", p.name)
 		}
 		drill := l.open(fsm.CeremonyDrill, a)
@@ -364,7 +364,7 @@ func TestReshareStaysStagedUntilAllHaveProvenIt(t *testing.T) {
 		}
 		l.self(p, l.close(drill, p, fsm.OutcomeSuccess))
 	}
-	now, _ := l.machine.State().Proven()
+	now, _ := l.machine.State().ProvenSharing()
 	if now.Plan.Epoch != o.Plan.Epoch {
 		t.Fatalf("epoch %d is in force", now.Plan.Epoch)
 	}
@@ -394,7 +394,7 @@ func TestAReshareThatCanBeProvenIsNotUnproven(t *testing.T) {
 // A holder that has rotated its key deals under its present key only.
 func TestDealerWithARotatedKey(t *testing.T) {
 	l := ready(t, 4)
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	dealer := source.Plan.Holders[0].Node
 	l.rotateKey(l.person(dealer), "rotated")
 	stay := slices.DeleteFunc(slices.Clone(l.nodes), func(p person) bool { return p.id == dealer })
@@ -411,18 +411,18 @@ func TestDealerWithARotatedKey(t *testing.T) {
 func TestBadDealerLeavesTheOldEpoch(t *testing.T) {
 	l := ready(t, 3)
 	a := l.nodes[0]
-	before, _ := l.machine.State().Proven()
+	before, _ := l.machine.State().ProvenSharing()
 	o := l.reshareOpen(2)
 	l.addRecipients(o, l.nodes...)
 	l.openApproved(o)
 	dealer := l.person(o.Plan.Dealers[0].Node)
-	l.self(dealer, &fsm.Release{Ceremony: o.Ceremony, Holder: dealer.id, Recipient: a.id, Purpose: fsm.ReleaseDeal, Key: l.recipient(o, a).KeyHash()})
+	l.self(dealer, &fsm.Release{Ceremony: o.Ceremony, Holder: dealer.id, Recipient: a.id, Purpose: fsm.ReleaseDeal, KeyHash: l.recipient(o, a).KeyHash()})
 	l.deal(o)
 	s, _ := l.machine.State().Sharing(o.Plan.Epoch, 1)
 	l.refused(fsm.Conflict, a, a, l.proof(o, s, a, dkek.ProofQuorums(o.Plan)[0], dkek.KCV{0xbd}))
 	l.refused(fsm.WrongState, a, a, l.close(o, a, fsm.OutcomeSuccess))
 	l.self(a, l.close(o, a, fsm.OutcomeFailed))
-	if now, _ := l.machine.State().Proven(); now.Ref() != before.Ref() {
+	if now, _ := l.machine.State().ProvenSharing(); now.Ref() != before.Ref() {
 		t.Error("a failed reshare changed the sharing in force")
 	}
 	if s, _ = l.machine.State().Sharing(o.Plan.Epoch, 1); s.Status != fsm.SharingDropped {
@@ -433,7 +433,7 @@ func TestBadDealerLeavesTheOldEpoch(t *testing.T) {
 func TestReshareIsCheckedWhole(t *testing.T) {
 	l := ready(t, 3)
 	a := l.nodes[0]
-	with := func(change func(*fsm.Open)) func() fsm.Body {
+	with := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body {
 			o := l.reshareOpen(2)
 			change(o)
@@ -442,18 +442,18 @@ func TestReshareIsCheckedWhole(t *testing.T) {
 		}
 	}
 	l.refusals([]refusal{
-		{"another check value", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan.KCV[0]++ })},
-		{"another sharing before", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan.Previous[0]++ })},
-		{"too few dealers", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan.Dealers = o.Plan.Dealers[:1] })},
-		{"claims more than was", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan.Origin = dkek.Imported })},
-		{"the same epoch", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Plan.Epoch = 1 })},
+		{"another check value", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.KCV[0]++ })},
+		{"another sharing before", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Previous[0]++ })},
+		{"too few dealers", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Dealers = o.Plan.Dealers[:1] })},
+		{"claims more than was", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Origin = dkek.Imported })},
+		{"the same epoch", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Epoch = 1 })},
 		{"a create", fsm.WrongState, a, a, func() fsm.Body {
 			o := l.open(fsm.CeremonyCreate, a)
 			o.Plan = l.plan(nil, 2, l.nodes...)
 			l.addRecipients(o, l.nodes...)
 			return l.openCommand(o, a)
 		}},
-		{"cites nothing", fsm.NotFound, a, a, with(func(o *fsm.Open) { o.Cites = &fsm.Cite{} })},
+		{"cites nothing", fsm.NotFound, a, a, with(func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} })},
 	})
 }
 
@@ -462,10 +462,10 @@ func TestReshareIsCheckedWhole(t *testing.T) {
 func TestReshareFromFilesIsCheckedWhole(t *testing.T) {
 	l := ready(t, 3)
 	a := l.nodes[0]
-	typed := func(change func(*fsm.Open)) func() fsm.Body {
+	typed := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body {
 			o := l.reshareOpen(2)
-			proven, _ := l.machine.State().Proven()
+			proven, _ := l.machine.State().ProvenSharing()
 			o.Source = proven.Ref()
 			o.Plan.Origin, o.Plan.Dealers, o.Files = dkek.Imported, o.Plan.Holders[2:], []int{2}
 			change(o)
@@ -474,38 +474,38 @@ func TestReshareFromFilesIsCheckedWhole(t *testing.T) {
 		}
 	}
 	l.refusals([]refusal{
-		{"as if it had been dealt", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Plan.Origin = dkek.Dealt })},
-		{"as if one host had known it", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Plan.Origin = dkek.Single })},
-		{"another check value", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Plan.KCV[0]++ })},
-		{"another check value, also of the source", fsm.Conflict, a, a, typed(func(o *fsm.Open) { o.Plan.KCV[0]++; o.Source.KCV[0]++ })},
-		{"another sharing before", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Plan.Previous[0]++ })},
-		{"the same epoch", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Plan.Epoch = 1 })},
-		{"files for more dealers than there are", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Files = []int{1, 1} })},
-		{"no file for a dealer", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Files = []int{0} })},
-		{"a stranger who types", fsm.NotAllowed, a, a, typed(func(o *fsm.Open) { o.Plan.Dealers = []dkek.Holder{newPerson("stranger").holder()} })},
-		{"on the approvals of a provision", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Cites = &fsm.Cite{} })},
-		{"without saying that it is typed", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Files = nil })},
-		{"as a create", fsm.BadRequest, a, a, typed(func(o *fsm.Open) { o.Kind = fsm.CeremonyCreate })},
+		{"as if it had been dealt", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Plan.Origin = dkek.Dealt })},
+		{"as if one host had known it", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Plan.Origin = dkek.Single })},
+		{"another check value", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Plan.KCV[0]++ })},
+		{"another check value, also of the source", fsm.Conflict, a, a, typed(func(o *fsm.CeremonyRequest) { o.Plan.KCV[0]++; o.Source.KCV[0]++ })},
+		{"another sharing before", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Plan.Previous[0]++ })},
+		{"the same epoch", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Plan.Epoch = 1 })},
+		{"files for more dealers than there are", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Files = []int{1, 1} })},
+		{"no file for a dealer", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Files = []int{0} })},
+		{"a stranger who types", fsm.NotAllowed, a, a, typed(func(o *fsm.CeremonyRequest) { o.Plan.Dealers = []dkek.Holder{newPerson("stranger").holder()} })},
+		{"on the approvals of a provision", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} })},
+		{"without saying that it is typed", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Files = nil })},
+		{"as a create", fsm.BadRequest, a, a, typed(func(o *fsm.CeremonyRequest) { o.Kind = fsm.CeremonyCreate })},
 	})
-	for name, change := range map[string]func(*fsm.Open){ // a reader needs no state to see this
-		"another check value":    func(o *fsm.Open) { o.Plan.KCV[0]++ },
-		"another sharing before": func(o *fsm.Open) { o.Plan.Previous[0]++ },
+	for name, change := range map[string]func(*fsm.CeremonyRequest){ // a reader needs no state to see this
+		"another check value":    func(o *fsm.CeremonyRequest) { o.Plan.KCV[0]++ },
+		"another sharing before": func(o *fsm.CeremonyRequest) { o.Plan.Previous[0]++ },
 	} {
-		if _, err := fsm.ParseOpen(typed(change)().(*fsm.CeremonyOpen).Open); err == nil {
+		if _, err := fsm.ParseCeremonyRequest(typed(change)().(*fsm.CeremonyOpen).Open); err == nil {
 			t.Errorf("%s than the source's: read", name)
 		}
 	}
-	before, _ := l.machine.State().Proven()
-	good := typed(func(*fsm.Open) {})().(*fsm.CeremonyOpen)
+	before, _ := l.machine.State().ProvenSharing()
+	good := typed(func(*fsm.CeremonyRequest) {})().(*fsm.CeremonyOpen)
 	l.self(a, good)
-	o, _ := fsm.ParseOpen(good.Open)
+	o, _ := fsm.ParseCeremonyRequest(good.Open)
 	l.approve(o, l.alice)
 	l.deal(o)
 	s, _ := l.machine.State().Sharing(o.Plan.Epoch, 1)
 	l.refused(fsm.Conflict, a, a, l.proof(o, s, a, dkek.ProofQuorums(o.Plan)[0], dkek.KCV{0xbd}))
 	l.prove(o)
 	l.self(a, l.close(o, a, fsm.OutcomeSuccess))
-	now, _ := l.machine.State().Proven()
+	now, _ := l.machine.State().ProvenSharing()
 	if now.Plan.Origin != dkek.Imported || now.KCV != before.KCV || len(now.Plan.Dealers) != 1 {
 		t.Errorf("in force: %+v, KCV %v", now.Plan, now.KCV)
 	}
@@ -517,14 +517,14 @@ func TestReshareFromFilesIsCheckedWhole(t *testing.T) {
 func TestWhoDealsMayLoseIt(t *testing.T) {
 	l := ready(t, 5)
 	a := l.nodes[0]
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	deals := source.Plan.Holders[:source.Plan.Threshold]
 	but := func(id dkek.NodeID, from []dkek.Holder) person {
 		return l.person(from[slices.IndexFunc(from, func(h dkek.Holder) bool { return h.Node != id })].Node)
 	}
 	dealer, other := but(a.id, deals), but(a.id, source.Plan.Holders[source.Plan.Threshold:])
 	holders := slices.DeleteFunc(slices.Clone(l.nodes), func(p person) bool { return p.id == dealer.id || p.id == other.id })
-	reshare := func() *fsm.Open {
+	reshare := func() *fsm.CeremonyRequest {
 		o := l.open(fsm.CeremonyReshare, a)
 		o.Plan = l.plan(source, 2, holders...)
 		l.addRecipients(o, holders...)
@@ -552,14 +552,14 @@ func TestWhoDealsMayLoseIt(t *testing.T) {
 func TestSuccessorMatchesExactly(t *testing.T) {
 	l := ready(t, 3)
 	a, b, c := l.nodes[0], l.nodes[1], l.nodes[2]
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	next := l.plan(source, 2, a, c)
 	provision := l.open(fsm.CeremonyProvision, a)
 	provision.Successor = &fsm.Successor{Holders: next.Holders, Threshold: 2, Replaced: b.id}
 	l.addRecipients(provision, c)
 	l.self(a, l.openCommand(provision, a))
 	row, _ := l.machine.State().Ceremony(provision.Ceremony)
-	reshare := func(change func(*fsm.Open), people ...person) func() fsm.Body {
+	reshare := func(change func(*fsm.CeremonyRequest), people ...person) func() fsm.Body {
 		return func() fsm.Body {
 			o := l.open(fsm.CeremonyReshare, a)
 			o.Plan, o.Expires = l.plan(source, 2, people...), provision.Expires
@@ -569,19 +569,19 @@ func TestSuccessorMatchesExactly(t *testing.T) {
 			return l.openCommand(o, a)
 		}
 	}
-	same := func(*fsm.Open) {}
+	same := func(*fsm.CeremonyRequest) {}
 	l.refused(fsm.NotAllowed, a, a, reshare(same, a, c)()) // not approved yet
 	l.approve(provision, l.alice)
 	l.refusals([]refusal{
 		{"other holders", fsm.NotAllowed, a, a, reshare(same, a, b, c)},
-		{"another hash", fsm.NotFound, a, a, reshare(func(o *fsm.Open) { o.Cites.Hash[0]++ }, a, c)},
-		{"later expiry", fsm.Expired, a, a, reshare(func(o *fsm.Open) { o.Expires++ }, a, c)},
+		{"another hash", fsm.NotFound, a, a, reshare(func(o *fsm.CeremonyRequest) { o.Cites.Hash[0]++ }, a, c)},
+		{"later expiry", fsm.Expired, a, a, reshare(func(o *fsm.CeremonyRequest) { o.Expires++ }, a, c)},
 	})
 	good := reshare(same, a, c)().(*fsm.CeremonyOpen)
 	l.refused(fsm.WrongState, a, a, good) // the provision has yet to end
 	l.provisioned(provision, c)
 	l.self(a, good)
-	opened, _ := fsm.ParseOpen(good.Open)
+	opened, _ := fsm.ParseCeremonyRequest(good.Open)
 	if c, _ := l.machine.State().Ceremony(opened.Ceremony); !c.Cited || c.Approved == 0 {
 		t.Errorf("the successor is not approved: %+v", c)
 	}
@@ -590,9 +590,9 @@ func TestSuccessorMatchesExactly(t *testing.T) {
 }
 
 // provisioned ends a provision as a success.
-func (l *lab) provisioned(o *fsm.Open, p person) {
+func (l *lab) provisioned(o *fsm.CeremonyRequest, p person) {
 	l.t.Helper()
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	l.self(p, l.proof(o, source, p, dkek.ProofQuorums(&source.Plan)[0], labKCV))
 	l.self(p, l.close(o, p, fsm.OutcomeSuccess))
 }
@@ -624,7 +624,7 @@ func TestProves(t *testing.T) {
 		{"everyone in one, without a core", [][]dkek.NodeID{q(0, 1, 2), q(2, 3, 4)}, false},
 		{"with one that is not needed", [][]dkek.NodeID{q(0, 1, 2), q(0, 1, 3), q(2, 3, 4), q(0, 1, 4)}, true},
 	} {
-		if got := fsm.Proves(plan, test.quorums); got != test.want {
+		if got := fsm.QuorumsProveSharing(plan, test.quorums); got != test.want {
 			t.Errorf("%s: %v", test.name, got)
 		}
 	}
@@ -672,16 +672,16 @@ func TestSpoiledCreateNamesBothReporters(t *testing.T) {
 func TestAReshareEndsWhatGathersFromTheSharingBefore(t *testing.T) {
 	l := ready(t, 3)
 	a, b, c := l.nodes[0], l.nodes[1], l.nodes[2]
-	before, _ := l.machine.State().Proven()
+	before, _ := l.machine.State().ProvenSharing()
 	quorum := dkek.ProofQuorums(&before.Plan)[0]
-	provision := func(p person) *fsm.Open {
+	provision := func(p person) *fsm.CeremonyRequest {
 		o := l.open(fsm.CeremonyProvision, a)
 		l.addRecipients(o, p)
 		l.openApproved(o)
 		return o
 	}
 	overtaken, reported, drill := provision(b), provision(c), l.drill()
-	l.self(a, &fsm.Release{Ceremony: overtaken.Ceremony, Holder: a.id, Recipient: b.id, Purpose: fsm.ReleaseGather, Key: l.recipient(overtaken, b).KeyHash()})
+	l.self(a, &fsm.Release{Ceremony: overtaken.Ceremony, Holder: a.id, Recipient: b.id, Purpose: fsm.ReleaseGather, KeyHash: l.recipient(overtaken, b).KeyHash()})
 	l.self(c, l.proof(reported, before, c, quorum, labKCV))
 	l.self(a, l.openCommand(drill, a)) // nobody has approved it
 	export := l.open(fsm.CeremonyExport, a)
@@ -693,13 +693,13 @@ func TestAReshareEndsWhatGathersFromTheSharingBefore(t *testing.T) {
 	l.openApproved(o)
 	l.deal(o)
 	l.prove(o)
-	for _, waiting := range []*fsm.Open{overtaken, reported, drill, export} {
+	for _, waiting := range []*fsm.CeremonyRequest{overtaken, reported, drill, export} {
 		if outcome := l.outcome(waiting); outcome != fsm.OutcomeOpen {
 			t.Fatalf("a %s ended as %q while its sharing is in force", waiting.Kind, outcome)
 		}
 	}
 	l.self(a, l.close(o, a, fsm.OutcomeSuccess))
-	for _, ended := range []*fsm.Open{overtaken, drill, export} {
+	for _, ended := range []*fsm.CeremonyRequest{overtaken, drill, export} {
 		row, _ := l.machine.State().Ceremony(ended.Ceremony)
 		if row.Outcome != fsm.OutcomeVoid || !strings.Contains(row.Detail, "epoch 2") {
 			t.Errorf("a %s that was overtaken: %q %q", ended.Kind, row.Outcome, row.Detail)
@@ -736,7 +736,7 @@ func TestADrillThatProvesASharingEndsItsReshare(t *testing.T) {
 		t.Errorf("the reshare ended as %q", outcome)
 		l.must(l.bob, a, &fsm.CeremonyDeny{Ceremony: o.Ceremony, Denial: l.approval(o, l.bob, fsm.DomainDeny)})
 	}
-	if now, _ := l.machine.State().Proven(); now.Plan.Epoch != o.Plan.Epoch || now.Status != fsm.SharingProven {
+	if now, _ := l.machine.State().ProvenSharing(); now.Plan.Epoch != o.Plan.Epoch || now.Status != fsm.SharingProven {
 		t.Errorf("sharing %d.%d, to be in force, is %s", now.Plan.Epoch, now.Plan.Attempt, now.Status)
 	}
 }

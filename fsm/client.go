@@ -48,8 +48,8 @@ type Client struct {
 	Shortenings uint64 `cbor:"15,keyasint,omitempty"`
 }
 
-func (*Client) table() Table  { return TableClients }
-func (c *Client) key() string { return string(c.Fingerprint[:]) }
+func (*Client) table() Table         { return TableClients }
+func (c *Client) primaryKey() string { return string(c.Fingerprint[:]) }
 
 // ClientAdd adds a client, at an operator's request. A name that is taken is refused:
 // [ClientSet] changes that client.
@@ -70,17 +70,17 @@ type ClientAdd struct {
 func (*ClientAdd) Kind() Kind { return KindClientAdd }
 
 func (b *ClientAdd) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
-	if err := b.validate(t.version()); err != nil {
+	if err := b.validate(t.clusterVersion()); err != nil {
 		return Value{}, err
 	}
 	if c, ok := t.Client(b.Fingerprint); ok && c.Auth != AuthKey {
 		return Value{}, refuse(Exists, "client %s has the same %s%s", c.Name, c.Auth,
-			when(c.FirstLogin != nil, ", or was added with it"))
+			valueIf(c.FirstLogin != nil, ", or was added with it"))
 	}
-	if err := cmp.Or(t.identityFree(b.Fingerprint), t.loginFree(b.Fingerprint, b.Fingerprint)); err != nil {
+	if err := cmp.Or(t.checkIdentityUnused(b.Fingerprint), t.checkLoginUnique(b.Fingerprint, b.Fingerprint)); err != nil {
 		return Value{}, err
 	}
 	for c := range t.Clients() {
@@ -88,33 +88,33 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 			return Value{}, refuse(Exists, "there is a client %s: remove it first", b.Name)
 		}
 	}
-	if err := t.clientQuota().check(); err != nil {
+	if err := t.clientQuota().checkCapacity(); err != nil {
 		return Value{}, err
 	}
-	acts := ClientActs{Added: t.act(), Granted: t.act()}
-	client := &Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs, Index: t.index, Acts: acts}
+	acts := ClientActs{Added: t.callerAttribution(), Granted: t.callerAttribution()}
+	client := &Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs, Index: t.logIndex, Acts: acts}
 	client.Public, client.Auth, client.Login = b.Public, b.Auth, b.Login
-	client.setEnd(t.now, b.Ends, b.ValidFor)
-	if client.Ended(t.now) {
-		return Value{}, refuse(BadRequest, "the client's end, %s, has passed", instant(client.Ends))
+	client.setExpiry(t.now, b.Ends, b.ValidFor)
+	if client.Expired(t.now) {
+		return Value{}, refuse(BadRequest, "the client's end, %s, has passed", formatUnixMilli(client.Ends))
 	}
-	if err := client.setLimits(t.version(), b.Limits...); err != nil {
+	if err := client.setLimits(t.clusterVersion(), b.Limits...); err != nil {
 		return Value{}, err
 	}
-	t.put(client)
+	t.putRow(client)
 	revived := t.clearRemovedClient(b.Fingerprint)
-	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.facts(), revived)
+	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.auditAttrs(), revived)
 	return Value{}, nil
 }
 
 func (b *ClientAdd) validate(version uint64) *Error {
-	if err := checkClientName(version, b.Role, b.Name); err != nil {
+	if err := validateClientName(version, b.Role, b.Name); err != nil {
 		return err
 	}
 	if b.Fingerprint == (dkek.Fingerprint{}) {
 		return refuse(BadRequest, "client without a fingerprint")
 	}
-	if err := cmp.Or(checkAuth(b.Auth, b.Role, b.Fingerprint, b.Login), checkEndForm(b.Ends, b.ValidFor)); err != nil {
+	if err := cmp.Or(validateClientAuth(b.Auth, b.Role, b.Fingerprint, b.Login), validateExpiry(b.Ends, b.ValidFor)); err != nil {
 		return err
 	}
 	switch {
@@ -126,15 +126,15 @@ func (b *ClientAdd) validate(version uint64) *Error {
 		return refuse(BadRequest, "a user needs a prefix and a verb")
 	case b.Role != RoleAuditor && b.Role != RoleUser:
 		return refuse(BadRequest, "unknown role %.40q: %s or %s", b.Role, RoleUser, RoleAuditor)
-	case !b.Verbs.valid(AllVerbs):
+	case !b.Verbs.isSubsetOf(AllVerbs):
 		return refuse(BadRequest, "unknown verb")
-	case len(b.Prefixes) > MaxPrefixes:
-		return refuse(TooMany, "%d prefixes at most", MaxPrefixes)
+	case len(b.Prefixes) > MaxClientPrefixes:
+		return refuse(TooMany, "%d prefixes at most", MaxClientPrefixes)
 	case !slices.IsSorted(b.Prefixes) || len(slices.Compact(slices.Clone(b.Prefixes))) != len(b.Prefixes):
 		return refuse(BadRequest, "prefixes: want them distinct and in order")
 	}
 	for _, prefix := range b.Prefixes {
-		if prefix != "" && checkKeyName(version, prefix) != nil {
+		if prefix != "" && validateKeyName(version, prefix) != nil {
 			return refuse(BadRequest, "prefix %.40q: want the beginning of a key's name", prefix)
 		}
 	}
@@ -149,7 +149,7 @@ type ClientRemove struct {
 func (*ClientRemove) Kind() Kind { return KindClientRemove }
 
 func (b *ClientRemove) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
 	client, ok := t.Client(b.Fingerprint)
@@ -157,6 +157,6 @@ func (b *ClientRemove) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotFound, "no such client")
 	}
 	t.removeClient(client, "")
-	t.approverRemoved(client)
+	t.voidApproverCeremonies(client)
 	return Value{}, nil
 }

@@ -29,10 +29,10 @@ const (
 
 // Bounds of a [LoginBinding]. A larger value needs a new command version.
 const (
-	MaxLoginClaims = 16
-	MaxLoginKeys   = 8
-	MaxLoginKey    = 1 << 10 // bytes of one of them
-	MaxLoginValues = 32      // exact values and patterns of all claims
+	MaxLoginClaims  = 16
+	MaxLoginKeys    = 8
+	MaxLoginKeySize = 1 << 10 // bytes of one of them
+	MaxLoginValues  = 32      // exact values and patterns of all claims
 
 	DefaultSessionSeconds = 15 * 60
 	MinSessionSeconds     = 60
@@ -73,7 +73,7 @@ func (l *LoginBinding) HasOptions() bool {
 
 // Fingerprint returns the fingerprint of a client that is added with this binding.
 func (l *LoginBinding) Fingerprint() dkek.Fingerprint {
-	encoded, _ := marshal(l) // none of its fields can fail to encode
+	encoded, _ := marshalCanonical(l) // none of its fields can fail to encode
 	return sha256.Sum256(append([]byte("keycustodian v1 client login\x00"), encoded...))
 }
 
@@ -85,7 +85,7 @@ func (l *LoginBinding) Validate() error {
 	switch err := l.validate(); err {
 	case nil:
 		return nil
-	case errAdmitsAnybody:
+	case errPatternsTooBroad:
 		return refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
 			"name an owner, a namespace or a group, such as repository_owner_id at GitHub or namespace_id at GitLab")
 	default:
@@ -110,21 +110,21 @@ func (l *LoginBinding) validate() *Error {
 		return refuse(BadRequest, "a login needs either the issuer's keys or its JWKS address")
 	case l.JWKSURL != "" && !strings.HasPrefix(l.JWKSURL, "https://"):
 		return refuse(BadRequest, "a JWKS address begins with https://")
-	case slices.ContainsFunc(l.Keys, func(key []byte) bool { return len(key) == 0 || len(key) > MaxLoginKey }):
-		return refuse(BadRequest, "an issuer's key has 1 to %d bytes", MaxLoginKey)
+	case slices.ContainsFunc(l.Keys, func(key []byte) bool { return len(key) == 0 || len(key) > MaxLoginKeySize }):
+		return refuse(BadRequest, "an issuer's key has 1 to %d bytes", MaxLoginKeySize)
 	}
 	for _, name := range l.ClaimNames() {
-		if err := checkClaim(name, l.Claims[name]); err != nil {
+		if err := validateClaim(name, l.Claims[name]); err != nil {
 			return err
 		}
 	}
-	return cmp.Or(checkText("issuer", l.Issuer, MaxText), checkText("audience", l.Audience, MaxText),
-		checkText("JWKS address", l.JWKSURL, MaxReason), checkText("discovery address", l.DiscoveryURL, MaxReason),
-		l.checkPatterns())
+	return cmp.Or(validateText("issuer", l.Issuer, MaxShortTextLen), validateText("audience", l.Audience, MaxShortTextLen),
+		validateText("JWKS address", l.JWKSURL, MaxReasonLen), validateText("discovery address", l.DiscoveryURL, MaxReasonLen),
+		l.validatePatterns())
 }
 
-func checkClaim(name, value string) *Error {
-	if err := cmp.Or(checkText("a claim's name", name, MaxName), checkText("a claim", value, MaxText)); err != nil {
+func validateClaim(name, value string) *Error {
+	if err := cmp.Or(validateText("a claim's name", name, MaxKeyNameLen), validateText("a claim", value, MaxShortTextLen)); err != nil {
 		return err
 	}
 	common := []string{"", "iss", "aud", "exp", "nbf", "iat"}
@@ -134,8 +134,8 @@ func checkClaim(name, value string) *Error {
 	return nil
 }
 
-// checkAuth checks that a client's role, fingerprint and binding fit the way in which it proves who it is.
-func checkAuth(auth ClientAuth, role Role, f dkek.Fingerprint, login *LoginBinding) *Error {
+// validateClientAuth checks that a client's role, fingerprint and binding fit the way in which it proves who it is.
+func validateClientAuth(auth ClientAuth, role Role, f dkek.Fingerprint, login *LoginBinding) *Error {
 	switch {
 	case auth != AuthKey && auth != AuthToken && auth != AuthLogin:
 		return refuse(BadRequest, "unknown kind of client %.40q: %s, %s, or none for a key", auth, AuthToken, AuthLogin)
@@ -151,23 +151,23 @@ func checkAuth(auth ClientAuth, role Role, f dkek.Fingerprint, login *LoginBindi
 	return login.validate()
 }
 
-func (l *LoginBinding) facts() facts {
+func (l *LoginBinding) auditAttrs() auditAttrs {
 	if l == nil {
 		return nil
 	}
-	f := fact("issuer", l.Issuer).and("audience", l.Audience).and("jwks_url", l.JWKSURL).
-		and("discovery_url", l.DiscoveryURL).
-		and("session_seconds", when(l.SessionSeconds != 0, strconv.FormatInt(l.SessionSeconds, 10)))
+	f := newAttrs("issuer", l.Issuer).with("audience", l.Audience).with("jwks_url", l.JWKSURL).
+		with("discovery_url", l.DiscoveryURL).
+		with("session_seconds", valueIf(l.SessionSeconds != 0, strconv.FormatInt(l.SessionSeconds, 10)))
 	for _, name := range l.ClaimNames() {
-		f = f.and("claim", name+"="+l.Claims[name])
+		f = f.with("claim", name+"="+l.Claims[name])
 	}
 	for _, name := range l.PatternNames() {
 		for _, pattern := range l.ClaimPatterns[name] {
-			f = f.and("claim_pattern", name+"="+pattern)
+			f = f.with("claim_pattern", name+"="+pattern)
 		}
 	}
 	for _, key := range l.Keys {
-		f = f.and("issuer_key", FingerprintOf(key).String())
+		f = f.with("issuer_key", FingerprintOf(key).String())
 	}
 	return f
 }

@@ -69,7 +69,7 @@ func TestMalformedTokensAndLoginsAreRefused(t *testing.T) {
 		"two ends":         func(b *fsm.ClientAdd) { b.Ends, b.ValidFor = l.now+5000, 5000 },
 		"past end":         func(b *fsm.ClientAdd) { b.Ends = l.now },
 		"far end":          func(b *fsm.ClientAdd) { b.Ends = 1 << 62 },
-		"long time":        func(b *fsm.ClientAdd) { b.ValidFor = fsm.MaxValidFor.Milliseconds() + 1 },
+		"long time":        func(b *fsm.ClientAdd) { b.ValidFor = fsm.MaxClientTTL.Milliseconds() + 1 },
 	} {
 		b := addLogin("ci")
 		if spoil(b); b.Login != nil {
@@ -86,16 +86,16 @@ func TestMalformedTokensAndLoginsAreRefused(t *testing.T) {
 
 func TestTheLargestLoginCanBeApproved(t *testing.T) {
 	l := underDualControl(t)
-	b, long := addLogin("ci"), strings.Repeat("x", fsm.MaxText)
+	b, long := addLogin("ci"), strings.Repeat("x", fsm.MaxShortTextLen)
 	b.Login = &fsm.LoginBinding{Issuer: long, Audience: long, Claims: map[string]string{}}
-	b.Login.Keys, b.Prefixes = slices.Repeat([][]byte{make([]byte, fsm.MaxLoginKey)}, fsm.MaxLoginKeys), nil
-	for i := range fsm.MaxPrefixes {
-		b.Prefixes = append(b.Prefixes, long[:fsm.MaxName-fsm.MaxPrefixes+i+1])
+	b.Login.Keys, b.Prefixes = slices.Repeat([][]byte{make([]byte, fsm.MaxLoginKeySize)}, fsm.MaxLoginKeys), nil
+	for i := range fsm.MaxClientPrefixes {
+		b.Prefixes = append(b.Prefixes, long[:fsm.MaxKeyNameLen-fsm.MaxClientPrefixes+i+1])
 	}
-	for _, name := range b.Prefixes[fsm.MaxPrefixes-fsm.MaxLoginClaims:] {
+	for _, name := range b.Prefixes[fsm.MaxClientPrefixes-fsm.MaxLoginClaims:] {
 		b.Login.Claims[name], b.Limits = long, append(b.Limits, fsm.UseLimit{Keys: name, Count: 1, Seconds: 1})
 	}
-	last := b.Prefixes[fsm.MaxPrefixes-1]
+	last := b.Prefixes[fsm.MaxClientPrefixes-1]
 	delete(b.Login.Claims, last)
 	b.Login.ClaimPatterns, b.Login.SessionSeconds = map[string][]string{}, fsm.MaxSessionSeconds
 	for i := range fsm.MaxLoginValues - len(b.Login.Claims) {
@@ -180,8 +180,8 @@ func TestDualControlCoversKindBindingAndEnd(t *testing.T) {
 	earlier := &fsm.ClientSet{Fingerprint: add.Fingerprint, Ends: l.now + hour/2}
 	for _, later := range []*fsm.ClientSet{{Ends: earlier.Ends + 1}, {ValidFor: hour}, {Forever: true}} {
 		later.Fingerprint = add.Fingerprint
-		gives := earlier.Gives(l.machine.State())
-		if l.must(l.bob, a, earlier); gives || !later.Gives(l.machine.State()) {
+		gives := earlier.WidensAccess(l.machine.State())
+		if l.must(l.bob, a, earlier); gives || !later.WidensAccess(l.machine.State()) {
 			t.Errorf("%+v: want that only the later end is a grant", later)
 		}
 		l.refused(fsm.Unapproved, l.alice, a, later)
@@ -201,7 +201,7 @@ func TestNoTokenLoginOrEndBeforeTheirCommandVersion(t *testing.T) {
 	app, ending := newPerson("app").fingerprint(), addUser("guest")
 	ending.ValidFor = 1000
 	permit := &fsm.Permit{
-		By: l.alice.fingerprint(), Client: &fsm.ClientRights{Name: "t", Role: fsm.RoleUser, Auth: fsm.AuthToken},
+		By: l.alice.fingerprint(), Client: &fsm.ClientPermissions{Name: "t", Role: fsm.RoleUser, Auth: fsm.AuthToken},
 	}
 	commands := []fsm.Command{l.as(a, a, l.openCommand(l.change(permit), a))}
 	for _, b := range []fsm.Body{addToken("t"), addLogin("l"), ending, &fsm.ClientSet{Fingerprint: app, Ends: 1}} {

@@ -12,16 +12,16 @@ import (
 
 // Bounds of a client's limits. A larger value needs a new command version.
 const (
-	MaxUseLimits  = 16 // of one client
-	MaxUseCount   = 1_000_000_000
-	MaxUsePeriod  = 366 * 24 * time.Hour
-	maxZoneName   = 64 // bytes
-	minutesPerDay = 24 * 60
-	everyDay      = 1<<7 - 1
+	MaxUseLimits   = 16 // of one client
+	MaxUseCount    = 1_000_000_000
+	MaxUsePeriod   = 366 * 24 * time.Hour
+	maxZoneNameLen = 64 // bytes
+	minutesPerDay  = 24 * 60
+	allDaysMask    = 1<<7 - 1
 )
 
-// RightsWithLimitsSince is the first command version in which [ClientAdd] and [ClientSet] have limits.
-const RightsWithLimitsSince = 11
+// InlineLimitsSince is the first command version in which [ClientAdd] and [ClientSet] have limits.
+const InlineLimitsSince = 11
 
 // UseLimit restricts how often and when a client uses some keys. The state only stores it: the nodes
 // count the uses, and know the time zones.
@@ -50,13 +50,13 @@ type UseHours struct {
 // Covers tells whether the limit applies to a key. It ignores case, so that no spelling escapes it.
 func (l *UseLimit) Covers(name string) bool {
 	if prefix, ok := strings.CutSuffix(l.Keys, "*"); ok {
-		return hasPrefixInAnyCase(name, prefix)
+		return hasPrefixFold(name, prefix)
 	}
 	return strings.EqualFold(name, l.Keys)
 }
 
 func (l *UseLimit) validate(version uint64) *Error {
-	if prefix := strings.TrimSuffix(l.Keys, "*"); l.Keys != "*" && checkKeyName(version, prefix) != nil {
+	if prefix := strings.TrimSuffix(l.Keys, "*"); l.Keys != "*" && validateKeyName(version, prefix) != nil {
 		return refuse(BadRequest, "keys %.40q: want a key's name without a version, or the beginning of one and *", l.Keys)
 	}
 	longest := uint64(MaxUsePeriod / time.Second)
@@ -65,17 +65,17 @@ func (l *UseLimit) validate(version uint64) *Error {
 	}
 	switch h := l.Hours; {
 	case h == nil:
-	case h.Days == 0 || h.Days > everyDay:
+	case h.Days == 0 || h.Days > allDaysMask:
 		return refuse(BadRequest, "hours: want one to seven days of the week")
 	case h.From >= minutesPerDay || h.Until == 0 || h.Until > minutesPerDay || h.From == h.Until:
 		return refuse(BadRequest, "hours: want a beginning from 00:00 to 23:59, and another time from 00:01 to 24:00 as the end")
-	case !matches(strings.ToLower(h.Zone), maxZoneName, "/_+-") || !plainASCII(h.Zone):
+	case !isValidName(strings.ToLower(h.Zone), maxZoneNameLen, "/_+-") || !isASCII(h.Zone):
 		return refuse(BadRequest, "time zone %.40q: want a name such as Europe/Berlin or UTC", h.Zone)
 	}
 	return nil
 }
 
-func plainASCII(text string) bool {
+func isASCII(text string) bool {
 	return !strings.ContainsFunc(text, func(r rune) bool { return r > '~' })
 }
 
@@ -106,7 +106,7 @@ type ClientLimit struct {
 func (*ClientLimit) Kind() Kind { return KindClientLimit }
 
 func (b *ClientLimit) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
 	client, ok := t.Client(b.Fingerprint)
@@ -114,14 +114,14 @@ func (b *ClientLimit) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotFound, "no such client")
 	}
 	next, action := *client, "client limit"
-	if err := next.setLimits(t.version(), b.Limit); err != nil {
+	if err := next.setLimits(t.clusterVersion(), b.Limit); err != nil {
 		return Value{}, err
 	}
 	if len(next.Limits) < len(client.Limits) {
 		action = "client unlimit"
 	}
-	t.put(&next)
-	t.audit(action, client.Name, b.Limit.summary(), next.facts())
+	t.putRow(&next)
+	t.audit(action, client.Name, b.Limit.summary(), next.auditAttrs())
 	return Value{}, nil
 }
 
@@ -143,7 +143,7 @@ func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 			limits = slices.Delete(limits, at, at+1)
 		case exists:
 			limits[at] = l
-		case !c.reaches(&l):
+		case !c.isAffectedBy(&l):
 			return refuse(BadRequest, "client %s may use no key %s, so the limit would restrict nothing",
 				c.Name, l.Keys)
 		default:
@@ -157,9 +157,9 @@ func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 	return nil
 }
 
-// reaches tells whether the client may use a key that the limit covers, now or when it is made.
-func (c *Client) reaches(l *UseLimit) bool {
+// isAffectedBy tells whether the client may use a key that the limit covers, now or when it is made.
+func (c *Client) isAffectedBy(l *UseLimit) bool {
 	return c.Verbs&KeyVerbs != 0 && slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
-		return hasPrefixInAnyCase(l.Keys, prefix) || l.Covers(prefix)
+		return hasPrefixFold(l.Keys, prefix) || l.Covers(prefix)
 	})
 }

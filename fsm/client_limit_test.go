@@ -109,7 +109,7 @@ func TestRightsAndLimitsChangeTogether(t *testing.T) {
 	l.refused(fsm.BadRequest, l.alice, a, set("c", lift, onB))
 	l.refused(fsm.TooMany, l.alice, a, set("c", make([]fsm.UseLimit, 2*fsm.MaxUseLimits+1)...))
 	has("a", onA)
-	if v := l.machine.State(); !set("a/", lift).Gives(v) || set("a/", onA).Gives(v) {
+	if v := l.machine.State(); !set("a/", lift).WidensAccess(v) || set("a/", onA).WidensAccess(v) {
 		t.Error("a narrower prefix gives something if a limit is removed with it, and only then")
 	}
 	l.must(l.alice, a, set("b", lift, onB))

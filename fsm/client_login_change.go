@@ -44,8 +44,8 @@ func (l *LoginBinding) Equal(other *LoginBinding) bool {
 	return l == other || l.Fingerprint() == other.Fingerprint()
 }
 
-// setLogin applies a change, if there is one. c must not be a row of the state yet.
-func (c *Client) setLogin(v *View, change *LoginChange) *Error {
+// applyLoginChange applies a change, if there is one. c must not be a row of the state yet.
+func (c *Client) applyLoginChange(v *View, change *LoginChange) *Error {
 	if change == nil {
 		return nil
 	} else if c.Login == nil {
@@ -56,12 +56,12 @@ func (c *Client) setLogin(v *View, change *LoginChange) *Error {
 		c.Shortenings++
 	}
 	c.FirstLogin, c.Login = cmp.Or(c.FirstLogin, c.Login), next
-	return cmp.Or(c.Login.validate(), v.loginFree(c.Login.Fingerprint(), c.Fingerprint))
+	return cmp.Or(c.Login.validate(), v.checkLoginUnique(c.Login.Fingerprint(), c.Fingerprint))
 }
 
-// loginFree refuses the hash of a binding that a client other than self has, or was added with. Otherwise a rebuild
+// checkLoginUnique refuses the hash of a binding that a client other than self has, or was added with. Otherwise a rebuild
 // would give two clients one fingerprint.
-func (v *View) loginFree(hash, self dkek.Fingerprint) *Error {
+func (v *View) checkLoginUnique(hash, self dkek.Fingerprint) *Error {
 	for c := range v.Clients() {
 		if c.Fingerprint != self && (c.Fingerprint == hash || c.FirstLogin != nil && c.Login.Fingerprint() == hash) {
 			return refuse(Exists, "client %s has the same login, or was added with it", c.Name)
@@ -71,6 +71,6 @@ func (v *View) loginFree(hash, self dkek.Fingerprint) *Error {
 }
 
 // hasChangedLogin reports whether the binding is not the one that the client was added with. r may be nil.
-func (r *ClientRights) hasChangedLogin() bool {
+func (r *ClientPermissions) hasChangedLogin() bool {
 	return r != nil && r.Login != nil && r.Login.Fingerprint() != r.Fingerprint
 }

@@ -68,8 +68,8 @@ func TestNoLoginIsChangedBeforeItsCommandVersion(t *testing.T) {
 		l.self(a, &fsm.VersionRaise{Version: version})
 	}
 	l.must(l.alice, a, add)
-	changed := &fsm.ClientRights{Name: "ci", Role: fsm.RoleUser, Auth: fsm.AuthLogin, Login: add.Login}
-	open := func(before *fsm.ClientRights) fsm.Command {
+	changed := &fsm.ClientPermissions{Name: "ci", Role: fsm.RoleUser, Auth: fsm.AuthLogin, Login: add.Login}
+	open := func(before *fsm.ClientPermissions) fsm.Command {
 		return l.as(a, a, l.openCommand(l.change(&fsm.Permit{By: l.alice.fingerprint(), Client: changed, Before: before}), a))
 	}
 	older := l.machine.State()

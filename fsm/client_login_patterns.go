@@ -32,17 +32,17 @@ func matchesPattern(pattern, value string) bool {
 	return false
 }
 
-// knownSubjects are the forms of sub at GitHub, GitLab, Kubernetes and SPIFFE. A zero byte stands for each name,
+// subjectTemplates are the forms of sub at GitHub, GitLab, Kubernetes and SPIFFE. A zero byte stands for each name,
 // since only a star can match it. A change here, or in the functions below, needs a new command version.
-var knownSubjects = []string{
+var subjectTemplates = []string{
 	"repo:\x00/\x00:ref:refs/heads/\x00", "repo:\x00/\x00:ref:refs/tags/\x00",
 	"repo:\x00/\x00:environment:\x00", "repo:\x00/\x00:pull_request",
 	"project_path:\x00/\x00:ref_type:branch:ref:\x00", "project_path:\x00/\x00:ref_type:tag:ref:\x00",
 	"system:serviceaccount:\x00:\x00", "spiffe://\x00/\x00",
 }
 
-// chosenByCaller reports whether the owner of any repository at GitHub or GitLab can choose a claim's value.
-func chosenByCaller(claim string) bool {
+// isCallerControlledClaim reports whether the owner of any repository at GitHub or GitLab can choose a claim's value.
+func isCallerControlledClaim(claim string) bool {
 	return slices.Contains([]string{"ref", "ref_type", "ref_protected", "event_name"}, strings.TrimPrefix(claim, "/"))
 }
 
@@ -57,22 +57,22 @@ func matchesAnyOwner(pattern string) bool {
 func matchesAnybody(claim string, patterns []string) bool {
 	inName := func(r rune) bool { return r > unicode.MaxASCII || unicode.IsLetter(r) || unicode.IsDigit(r) }
 	nameless := func(p string) bool { return strings.Contains(p, "*") && !strings.ContainsFunc(p, inName) }
-	if chosenByCaller(claim) || slices.ContainsFunc(patterns, nameless) {
+	if isCallerControlledClaim(claim) || slices.ContainsFunc(patterns, nameless) {
 		return true
 	}
 	return strings.TrimPrefix(claim, "/") == "sub" && (slices.ContainsFunc(patterns, matchesAnyOwner) ||
-		slices.ContainsFunc(knownSubjects, func(form string) bool { return MatchesClaim(patterns, form) }))
+		slices.ContainsFunc(subjectTemplates, func(form string) bool { return MatchesClaim(patterns, form) }))
 }
 
-// errAdmitsAnybody is stored by Apply, so its text cannot change, although its example does not match newer GitHub
+// errPatternsTooBroad is stored by Apply, so its text cannot change, although its example does not match newer GitHub
 // repositories. Users get the refusal of [LoginBinding.Validate] instead.
-var errAdmitsAnybody = refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
+var errPatternsTooBroad = refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
 	"name an owner, a namespace or a group, as in repo:acme/*")
 
-func (l *LoginBinding) checkPatterns() *Error {
+func (l *LoginBinding) validatePatterns() *Error {
 	values, restricts := len(l.Claims), false
 	for _, name := range l.ClaimNames() { // version 11 has no patterns, and accepts any exact claim
-		restricts = restricts || len(l.ClaimPatterns) == 0 || !chosenByCaller(name)
+		restricts = restricts || len(l.ClaimPatterns) == 0 || !isCallerControlledClaim(name)
 	}
 	for _, name := range l.PatternNames() {
 		patterns := l.ClaimPatterns[name]
@@ -83,7 +83,7 @@ func (l *LoginBinding) checkPatterns() *Error {
 			return refuse(BadRequest, "a login's claims have at most %d values and patterns in all", MaxLoginValues)
 		}
 		for i, pattern := range patterns {
-			if err := checkClaim(name, pattern); err != nil {
+			if err := validateClaim(name, pattern); err != nil {
 				return err
 			} else if i > 0 && patterns[i-1] >= pattern {
 				return refuse(BadRequest, "claim %.40q: want its patterns distinct and in ascending order", name)
@@ -94,7 +94,7 @@ func (l *LoginBinding) checkPatterns() *Error {
 		restricts = restricts || !matchesAnybody(name, patterns)
 	}
 	if !restricts {
-		return errAdmitsAnybody
+		return errPatternsTooBroad
 	}
 	return nil
 }

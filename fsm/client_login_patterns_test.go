@@ -38,7 +38,7 @@ func FuzzMatchesClaim(f *testing.F) {
 	f.Add(`[a]?\*é`, `[a]?\é`)
 	f.Add(strings.Repeat("*a", 100)+"*b*", strings.Repeat("a", 400)) // backtracking would not end
 	f.Fuzz(func(t *testing.T, pattern, value string) {
-		if len(pattern) > fsm.MaxText || !utf8.ValidString(pattern) || !utf8.ValidString(value) {
+		if len(pattern) > fsm.MaxShortTextLen || !utf8.ValidString(pattern) || !utf8.ValidString(value) {
 			return
 		}
 		if got := fsm.MatchesClaim([]string{pattern}, value); got != asRegexp(pattern).MatchString(value) {
@@ -97,8 +97,8 @@ func TestNoLoginOptionBeforeItsCommandVersion(t *testing.T) {
 	}
 	older := l.machine.State()
 	l.self(a, &fsm.VersionRaise{Version: fsm.LoginOptionsSince})
-	rights := func(b *fsm.ClientAdd) *fsm.ClientRights {
-		return &fsm.ClientRights{Name: b.Name, Fingerprint: b.Fingerprint, Role: b.Role, Auth: b.Auth, Login: b.Login}
+	rights := func(b *fsm.ClientAdd) *fsm.ClientPermissions {
+		return &fsm.ClientPermissions{Name: b.Name, Fingerprint: b.Fingerprint, Role: b.Role, Auth: b.Auth, Login: b.Login}
 	}
 	for name, set := range map[string]func(*fsm.LoginBinding){
 		"discovery": func(b *fsm.LoginBinding) { b.JWKSURL, b.DiscoveryURL = "", "https://i" },

@@ -7,8 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ClientRights are those fields of a [Client] that say who it is and what it may do.
-type ClientRights struct {
+// ClientPermissions are those fields of a [Client] that say who it is and what it may do.
+type ClientPermissions struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 	Name        string           `cbor:"2,keyasint"`
 	Role        Role             `cbor:"3,keyasint"`
@@ -22,40 +22,40 @@ type ClientRights struct {
 	ValidFor int64 `cbor:"10,keyasint,omitempty"`
 }
 
-// hasAuthOrEnd reports whether the rights need [ClientAuthSince]. r may be nil.
-func (r *ClientRights) hasAuthOrEnd() bool {
+// hasAuthOrExpiry reports whether the rights need [ClientAuthSince]. r may be nil.
+func (r *ClientPermissions) hasAuthOrExpiry() bool {
 	return r != nil && (r.Auth != AuthKey || r.Login != nil || r.Ends != 0 || r.ValidFor != 0)
 }
 
-func (r *ClientRights) hasLoginOptions() bool {
+func (r *ClientPermissions) hasLoginOptions() bool {
 	return r != nil && r.Login.HasOptions() || r.hasChangedLogin()
 }
 
-func (r *ClientRights) client() *Client {
+func (r *ClientPermissions) toClient() *Client {
 	return &Client{
 		Fingerprint: r.Fingerprint, Name: r.Name, Role: r.Role, Prefixes: r.Prefixes, Verbs: r.Verbs, Limits: r.Limits,
 		Auth: r.Auth, Login: r.Login, Ends: r.Ends,
 	}
 }
 
-// rightsOf returns nil if there is no such client.
-func (v *View) rightsOf(f dkek.Fingerprint) *ClientRights {
+// clientPermissions returns nil if there is no such client.
+func (v *View) clientPermissions(f dkek.Fingerprint) *ClientPermissions {
 	c, ok := v.Client(f)
 	if !ok {
 		return nil
 	}
-	return &ClientRights{
+	return &ClientPermissions{
 		Fingerprint: f, Name: c.Name, Role: c.Role, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: c.Limits,
 		Auth: c.Auth, Login: c.Login, Ends: c.Ends,
 	}
 }
 
-func (r *ClientRights) checkForm(version uint64, isNew bool) *Error {
+func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 	if r == nil {
 		return nil
 	}
-	if len(r.Prefixes) > MaxPrefixes || len(r.Limits) > MaxUseLimits || !r.Verbs.valid(AllVerbs) {
-		return refuse(BadRequest, "a client has known verbs, and up to %d prefixes and %d limits", MaxPrefixes, MaxUseLimits)
+	if len(r.Prefixes) > MaxClientPrefixes || len(r.Limits) > MaxUseLimits || !r.Verbs.isSubsetOf(AllVerbs) {
+		return refuse(BadRequest, "a client has known verbs, and up to %d prefixes and %d limits", MaxClientPrefixes, MaxUseLimits)
 	}
 	for _, l := range r.Limits {
 		if err := l.validate(version); err != nil {
@@ -63,7 +63,7 @@ func (r *ClientRights) checkForm(version uint64, isNew bool) *Error {
 		}
 	}
 	for _, text := range append([]string{string(r.Role)}, r.Prefixes...) {
-		if err := checkText("role or prefix", text, MaxName); err != nil {
+		if err := validateText("role or prefix", text, MaxKeyNameLen); err != nil {
 			return err
 		}
 	}
@@ -71,40 +71,40 @@ func (r *ClientRights) checkForm(version uint64, isNew bool) *Error {
 	if !isNew && r.Login != nil { // a login keeps its fingerprint when it is changed
 		hash = r.Login.Fingerprint()
 	}
-	return cmp.Or(checkClientName(version, r.Role, r.Name), checkAuth(r.Auth, r.Role, hash, r.Login),
-		checkEndForm(r.Ends, r.ValidFor))
+	return cmp.Or(validateClientName(version, r.Role, r.Name), validateClientAuth(r.Auth, r.Role, hash, r.Login),
+		validateExpiry(r.Ends, r.ValidFor))
 }
 
-// within tells whether a client may do nothing that it could not do before. before is nil for a new one.
-func (r *ClientRights) within(before *ClientRights) bool {
+// isSubsetOf tells whether a client may do nothing that it could not do before. before is nil for a new one.
+func (r *ClientPermissions) isSubsetOf(before *ClientPermissions) bool {
 	if before == nil || r.Name != before.Name || r.Role != before.Role || r.Auth != before.Auth {
 		return false
 	}
-	if r.client().exceeds(before.client()) {
+	if r.toClient().hasAccessBeyond(before.toClient()) {
 		return false
 	}
-	return limitsWithin(r.Limits, before.Limits)
+	return limitsAtLeastAsStrict(r.Limits, before.Limits)
 }
 
-// limitsWithin reports whether each former limit is kept or made stricter.
-func limitsWithin(limits, former []UseLimit) bool {
+// limitsAtLeastAsStrict reports whether each former limit is kept or made stricter.
+func limitsAtLeastAsStrict(limits, former []UseLimit) bool {
 	for _, had := range former {
-		if !slices.ContainsFunc(limits, func(l UseLimit) bool { return l.within(had) }) {
+		if !slices.ContainsFunc(limits, func(l UseLimit) bool { return l.isAtLeastAsStrict(had) }) {
 			return false
 		}
 	}
 	return true
 }
 
-// within tells whether a limit is on the same keys as another, and allows no use that the other refuses.
+// isAtLeastAsStrict tells whether a limit is on the same keys as another, and allows no use that the other refuses.
 // The period must stay, since nodes begin to count anew for another one.
-func (l UseLimit) within(other UseLimit) bool {
+func (l UseLimit) isAtLeastAsStrict(other UseLimit) bool {
 	counts := other.Count == 0 || l.Count != 0 && l.Count <= other.Count && l.Seconds == other.Seconds
-	return l.Keys == other.Keys && counts && l.Hours.within(other.Hours)
+	return l.Keys == other.Keys && counts && l.Hours.isSubsetOf(other.Hours)
 }
 
-// within compares hours of one zone only, since the state does not know the zones. nil is always.
-func (h *UseHours) within(other *UseHours) bool {
+// isSubsetOf compares hours of one zone only, since the state does not know the zones. nil is always.
+func (h *UseHours) isSubsetOf(other *UseHours) bool {
 	if other == nil {
 		return true
 	}
@@ -113,7 +113,7 @@ func (h *UseHours) within(other *UseHours) bool {
 	}
 	for day := range 7 {
 		for minute := range uint16(minutesPerDay) {
-			if h.includes(day, minute) && !other.includes(day, minute) {
+			if h.contains(day, minute) && !other.contains(day, minute) {
 				return false
 			}
 		}
@@ -121,7 +121,7 @@ func (h *UseHours) within(other *UseHours) bool {
 	return true
 }
 
-func (h *UseHours) includes(day int, minute uint16) bool {
+func (h *UseHours) contains(day int, minute uint16) bool {
 	today, yesterday := h.Days&(1<<day) != 0, h.Days&(1<<((day+6)%7)) != 0
 	if h.From < h.Until {
 		return today && h.From <= minute && minute < h.Until

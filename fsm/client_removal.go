@@ -23,15 +23,15 @@ type RemovedClient struct {
 	Index       uint64           `cbor:"3,keyasint"`           // of the removal in the log
 }
 
-func (*RemovedClient) table() Table     { return TableRemovedClients }
-func (r *RemovedClient) key() string    { return string(r.Fingerprint[:]) }
-func (r *RemovedClient) second() string { return number(r.Index) + r.key() }
+func (*RemovedClient) table() Table           { return TableRemovedClients }
+func (r *RemovedClient) primaryKey() string   { return string(r.Fingerprint[:]) }
+func (r *RemovedClient) secondaryKey() string { return uint64Key(r.Index) + r.primaryKey() }
 
 // RemovedClients returns the clients that were removed and have not been added again, in the order of their
 // fingerprints. Below command version 13, it finds only the removals whose audit records are still in the state.
 func (v *View) RemovedClients() (removed []*RemovedClient) {
-	if v.version() >= removedClientsSince {
-		return slices.Collect(each[*RemovedClient](v, TableRemovedClients, byKey, ""))
+	if v.clusterVersion() >= removedClientsSince {
+		return slices.Collect(scanRows[*RemovedClient](v, TableRemovedClients, byPrimaryKey, ""))
 	}
 	newest := map[string]*RemovedClient{}
 	for record := range v.Audit(0) {
@@ -44,7 +44,7 @@ func (v *View) RemovedClients() (removed []*RemovedClient) {
 		}
 		r := &RemovedClient{Fingerprint: dkek.Fingerprint(raw), Name: record.Target, Index: record.Index}
 		if _, addedAgain := v.Client(r.Fingerprint); !addedAgain {
-			newest[r.key()] = r
+			newest[r.primaryKey()] = r
 		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(newest)) {
@@ -56,37 +56,37 @@ func (v *View) RemovedClients() (removed []*RemovedClient) {
 // removeClient removes a client and records the removal. A changed login is also recorded under the hash of its last
 // binding, because adding that binding again gives it that fingerprint.
 func (t *txn) removeClient(c *Client, detail string) {
-	t.remove(c)
-	t.audit("client remove", c.Name, detail, c.facts())
-	t.recordRemovedClient(&RemovedClient{Fingerprint: c.Fingerprint, Name: c.Name, Index: t.index})
+	t.removeRow(c)
+	t.audit("client remove", c.Name, detail, c.auditAttrs())
+	t.recordRemovedClient(&RemovedClient{Fingerprint: c.Fingerprint, Name: c.Name, Index: t.logIndex})
 	if c.FirstLogin != nil {
-		t.recordRemovedClient(&RemovedClient{Fingerprint: c.Login.Fingerprint(), Name: c.Name, Index: t.index})
+		t.recordRemovedClient(&RemovedClient{Fingerprint: c.Login.Fingerprint(), Name: c.Name, Index: t.logIndex})
 	}
 }
 
 // recordRemovedClient writes a row, if the command version has the table. It evicts the oldest rows and never fails,
 // because nothing may prevent the removal of a client.
 func (t *txn) recordRemovedClient(r *RemovedClient) {
-	if t.version() >= removedClientsSince {
-		t.put(r)
-		t.trim(TableRemovedClients, bySecond, maxRemovedClients, nil)
+	if t.clusterVersion() >= removedClientsSince {
+		t.putRow(r)
+		t.trimTable(TableRemovedClients, bySecondaryKey, maxRemovedClients, nil)
 	}
 }
 
 // clearRemovedClient deletes the row of a client that is added again, and returns the fact for its audit record.
-func (t *txn) clearRemovedClient(f dkek.Fingerprint) facts {
-	r, ok := get[*RemovedClient](&t.View, TableRemovedClients, string(f[:]))
+func (t *txn) clearRemovedClient(f dkek.Fingerprint) auditAttrs {
+	r, ok := getRow[*RemovedClient](&t.View, TableRemovedClients, string(f[:]))
 	if !ok {
 		return nil
 	}
-	t.remove(r)
-	return fact("revived", "true")
+	t.removeRow(r)
+	return newAttrs("revived", "true")
 }
 
-// importRemovedClients fills the table from the audit records when a command raises the version from one that does
+// backfillRemovedClients fills the table from the audit records when a command raises the version from one that does
 // not have the table.
-func (t *txn) importRemovedClients() {
-	if t.before.version() < removedClientsSince {
+func (t *txn) backfillRemovedClients() {
+	if t.before.clusterVersion() < removedClientsSince {
 		for _, r := range t.before.RemovedClients() {
 			t.recordRemovedClient(r)
 		}

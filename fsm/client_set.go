@@ -30,78 +30,78 @@ type ClientSet struct {
 	Login *LoginChange `cbor:"12,keyasint,omitzero"`
 }
 
-// MovesEnd reports whether the command sets or removes the client's end.
-func (b *ClientSet) MovesEnd() bool { return b.Ends != 0 || b.ValidFor != 0 || b.Forever }
+// ChangesExpiry reports whether the command sets or removes the client's end.
+func (b *ClientSet) ChangesExpiry() bool { return b.Ends != 0 || b.ValidFor != 0 || b.Forever }
 
-func (b *ClientSet) onlyMovesEnd() bool {
-	return b.MovesEnd() && b.Verbs|b.AddVerbs|b.RemoveVerbs == 0 &&
+func (b *ClientSet) changesOnlyExpiry() bool {
+	return b.ChangesExpiry() && b.Verbs|b.AddVerbs|b.RemoveVerbs == 0 &&
 		len(b.Prefixes)+len(b.AddPrefixes)+len(b.RemovePrefixes)+len(b.Limits) == 0
 }
 
-func (b *ClientSet) since() uint64 {
+func (b *ClientSet) minVersion() uint64 {
 	if b.Login != nil {
 		return LoginOptionsSince
-	} else if b.MovesEnd() {
+	} else if b.ChangesExpiry() {
 		return ClientAuthSince
 	} else if len(b.Limits) > 0 {
-		return RightsWithLimitsSince
+		return InlineLimitsSince
 	}
 	return 1
 }
 
 func (*ClientSet) Kind() Kind { return KindClientSet }
 
-// Gives tells whether the client could do anything after the command that it cannot do in this state.
+// WidensAccess tells whether the client could do anything after the command that it cannot do in this state.
 // A command that would be refused gives nothing. ValidFor counts as later than any end, since the command
 // has no time yet.
-func (b *ClientSet) Gives(v *View) bool { return b.givesAt(v, lastEnd) }
+func (b *ClientSet) WidensAccess(v *View) bool { return b.widensAccessAt(v, expiryUpperBound) }
 
-func (b *ClientSet) givesAt(v *View, now int64) bool {
-	client, next, err := b.change(v, now)
-	return err == nil && (next.exceeds(client) || !limitsWithin(next.Limits, client.Limits))
+func (b *ClientSet) widensAccessAt(v *View, now int64) bool {
+	client, next, err := b.computeUpdate(v, now)
+	return err == nil && (next.hasAccessBeyond(client) || !limitsAtLeastAsStrict(next.Limits, client.Limits))
 }
 
 func (b *ClientSet) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
-	client, next, err := b.change(&t.View, t.now)
+	client, next, err := b.computeUpdate(&t.View, t.now)
 	if err != nil {
 		return Value{}, err
 	}
-	if next.exceeds(client) {
-		next.Acts.Granted = t.act()
+	if next.hasAccessBeyond(client) {
+		next.Acts.Granted = t.callerAttribution()
 	}
-	t.put(next)
-	had := client.rights()
+	t.putRow(next)
+	had := client.permissionAttrs()
 	if b.Login != nil {
-		had = append(had, client.Login.facts()...)
+		had = append(had, client.Login.auditAttrs()...)
 	}
-	t.audit("client set", client.Name, string(next.Role)+" "+next.Verbs.String(), next.facts(), had.former())
+	t.audit("client set", client.Name, string(next.Role)+" "+next.Verbs.String(), next.auditAttrs(), had.withFormerPrefix())
 	return Value{}, nil
 }
 
-// change returns the client as it is, and as the command leaves it.
-func (b *ClientSet) change(v *View, now int64) (client, next *Client, err *Error) {
+// computeUpdate returns the client as it is, and as the command leaves it.
+func (b *ClientSet) computeUpdate(v *View, now int64) (client, next *Client, err *Error) {
 	client, ok := v.Client(b.Fingerprint)
 	switch {
 	case !ok:
 		return nil, nil, refuse(NotFound, "no such client")
-	case client.Role != RoleUser && !b.onlyMovesEnd():
+	case client.Role != RoleUser && !b.changesOnlyExpiry():
 		return nil, nil, refuse(BadRequest, "client %s is an %s: only a user has prefixes and verbs", client.Name, client.Role)
-	case max(len(b.Prefixes), len(b.AddPrefixes), len(b.RemovePrefixes)) > MaxPrefixes:
-		return nil, nil, refuse(TooMany, "%d prefixes at most", MaxPrefixes)
-	case !b.RemoveVerbs.valid(AllVerbs):
+	case max(len(b.Prefixes), len(b.AddPrefixes), len(b.RemovePrefixes)) > MaxClientPrefixes:
+		return nil, nil, refuse(TooMany, "%d prefixes at most", MaxClientPrefixes)
+	case !b.RemoveVerbs.isSubsetOf(AllVerbs):
 		return nil, nil, refuse(BadRequest, "unknown verb")
 	case b.Forever && (b.Ends != 0 || b.ValidFor != 0):
 		return nil, nil, refuse(BadRequest, "want either an end or none")
 	}
 	changed := *client
-	if err := changed.setLogin(v, b.Login); err != nil {
+	if err := changed.applyLoginChange(v, b.Login); err != nil {
 		return nil, nil, err
 	}
-	if b.MovesEnd() {
-		changed.setEnd(now, b.Ends, b.ValidFor)
+	if b.ChangesExpiry() {
+		changed.setExpiry(now, b.Ends, b.ValidFor)
 	}
 	if len(b.Prefixes) > 0 {
 		changed.Prefixes = b.Prefixes
@@ -119,14 +119,14 @@ func (b *ClientSet) change(v *View, now int64) (client, next *Client, err *Error
 	changed.Verbs = changed.Verbs&^b.RemoveVerbs | b.AddVerbs
 	as := ClientAdd{Name: client.Name, Fingerprint: client.Fingerprint, Role: client.Role, Prefixes: changed.Prefixes, Verbs: changed.Verbs}
 	as.Public, as.Ends, as.ValidFor = client.Public, b.Ends, b.ValidFor
-	if err := as.validate(v.version()); err != nil {
+	if err := as.validate(v.clusterVersion()); err != nil {
 		return client, &changed, err
 	}
-	return client, &changed, changed.setLimits(v.version(), b.Limits...)
+	return client, &changed, changed.setLimits(v.clusterVersion(), b.Limits...)
 }
 
-// exceeds tells whether c has a verb or a key that former lacks, ends later, or has another binding.
-func (c *Client) exceeds(former *Client) bool {
+// hasAccessBeyond tells whether c has a verb or a key that former lacks, ends later, or has another binding.
+func (c *Client) hasAccessBeyond(former *Client) bool {
 	if !c.Login.Equal(former.Login) {
 		return true
 	}

@@ -27,7 +27,7 @@ func TestClientSetChangesRightsAndKeepsLimits(t *testing.T) {
 		{fsm.ClientSet{Prefixes: []string{"z", "a"}}, false, `mac ["a" "z"] bob`},
 	} {
 		step.set.Fingerprint = id
-		gives := step.set.Gives(l.machine.State())
+		gives := step.set.WidensAccess(l.machine.State())
 		l.must(l.bob, a, &step.set)
 		c, _ := l.machine.State().Client(id)
 		if got := fmt.Sprintf("%s %q %s", c.Verbs, c.Prefixes, c.Acts.Granted.By.Name); got != step.want || gives != step.gives || len(c.Limits) != 1 {

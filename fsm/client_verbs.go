@@ -59,4 +59,4 @@ next:
 	return verbs, nil
 }
 
-func (v Verbs) valid(within Verbs) bool { return v&^within == 0 }
+func (v Verbs) isSubsetOf(within Verbs) bool { return v&^within == 0 }

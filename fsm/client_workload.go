@@ -32,30 +32,30 @@ func (w Workload) IsZero() bool { return w == Workload{} }
 // [WorkloadsSince] names no workload, and remains valid for every workload of its login.
 func (w Workload) covers(caller Workload) bool { return w.IsZero() || w.ID == caller.ID }
 
-func (w Workload) since() uint64 {
+func (w Workload) minVersion() uint64 {
 	if w.IsZero() {
 		return 1
 	}
 	return WorkloadsSince
 }
 
-func (w Workload) checkForm() *Error {
+func (w Workload) validate() *Error {
 	if !w.IsZero() && w.ID == (dkek.Hash{}) {
 		return refuse(BadRequest, "a workload must have an ID")
 	}
-	return checkText("a workload's subject", w.Subject, MaxText)
+	return validateText("a workload's subject", w.Subject, MaxShortTextLen)
 }
 
-// facts returns the audit facts ROLE_subject and ROLE_workload, or none for the zero value.
-func (w Workload) facts(role string) facts {
+// auditAttrs returns the audit facts ROLE_subject and ROLE_workload, or none for the zero value.
+func (w Workload) auditAttrs(role string) auditAttrs {
 	if w.IsZero() {
 		return nil
 	}
-	return fact(role+"_subject", w.Subject).and(role+"_workload", w.ID.String())
+	return newAttrs(role+"_subject", w.Subject).with(role+"_workload", w.ID.String())
 }
 
 // workload returns the workload that requested a ceremony, or the zero value.
-func (o *Open) workload() Workload {
+func (o *CeremonyRequest) workload() Workload {
 	switch {
 	case o.Use != nil:
 		return o.Use.Workload
@@ -68,7 +68,7 @@ func (o *Open) workload() Workload {
 // requireWorkload refuses a login's request for approval that names no workload, because every workload of the login
 // could use that approval. A member proposes one if it checked the session just before the cluster was upgraded.
 func (t *txn) requireWorkload(u *KeyUse) *Error {
-	if t.version() >= WorkloadsSince && u.Workload.IsZero() && t.AuthOf(u.By) == AuthLogin {
+	if t.clusterVersion() >= WorkloadsSince && u.Workload.IsZero() && t.AuthOf(u.By) == AuthLogin {
 		return refuse(WrongState, "a login's request for approval must name its workload: "+
 			"send the request again, with a session, to the Transit port")
 	}

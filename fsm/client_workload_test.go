@@ -41,14 +41,14 @@ func (l loginLab) want(code fsm.Code, w fsm.Workload, body fsm.Body) {
 }
 
 // ruleRequest returns a workload's request under the rule of k.
-func (l loginLab) ruleRequest(w fsm.Workload, action fsm.KeyAction, input *fsm.UseInput) *fsm.Open {
+func (l loginLab) ruleRequest(w fsm.Workload, action fsm.KeyAction, input *fsm.UseInput) *fsm.CeremonyRequest {
 	o := l.useOf("k", action, 0, input)
 	o.Use.By, o.Use.Workload = l.login.Fingerprint, w
 	return o
 }
 
 // earlyDeletion returns a workload's request, under dual control, to delete k after a millisecond.
-func (l loginLab) earlyDeletion(w fsm.Workload) *fsm.Open {
+func (l loginLab) earlyDeletion(w fsm.Workload) *fsm.CeremonyRequest {
 	key, _ := l.machine.State().Key("k")
 	use := key.Change(fsm.ActionDelete, 0, 1, l.login.Fingerprint)
 	use.Workload = w
@@ -134,7 +134,7 @@ func TestMalformedWorkloadsAreRefused(t *testing.T) {
 	for _, w := range []fsm.Workload{
 		{Subject: "without an ID"},
 		{ID: requester.ID, Subject: "a\tactor_name=alice"},
-		{ID: requester.ID, Subject: strings.Repeat("s", fsm.MaxText+1)},
+		{ID: requester.ID, Subject: strings.Repeat("s", fsm.MaxShortTextLen+1)},
 	} {
 		l.want(fsm.BadRequest, w, &fsm.KeyLabels{Name: "k"})
 		l.refused(fsm.BadRequest, a, a, l.openCommand(l.ruleRequest(w, fsm.ActionSign, digestOf(1)), a))

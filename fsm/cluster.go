@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-const clusterKey = "\x01"
+const clusterRowKey = "\x01"
 
 // Cluster is the only row about the cluster as a whole. Its change key is one byte 1.
 type Cluster struct {
@@ -40,8 +40,8 @@ type Cluster struct {
 	RebuiltFrom []dkek.ClusterID `cbor:"15,keyasint,omitempty"`
 }
 
-func (*Cluster) table() Table { return TableCluster }
-func (*Cluster) key() string  { return clusterKey }
+func (*Cluster) table() Table       { return TableCluster }
+func (*Cluster) primaryKey() string { return clusterRowKey }
 
 // Policy is what the operators agreed on, apart from who the operators are.
 type Policy struct {
@@ -130,8 +130,8 @@ type Init struct {
 
 func (*Init) Kind() Kind { return KindInit }
 
-// firstVersion is the command version of the new cluster. No older build can read this command, so none is left behind.
-func (b *Init) firstVersion() uint64 {
+// initialCommandVersion is the command version of the new cluster. No older build can read this command, so none is left behind.
+func (b *Init) initialCommandVersion() uint64 {
 	switch {
 	case b.Policy.RequireAudit:
 		return RequireAuditSince
@@ -150,17 +150,17 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 	if b.Cluster == (dkek.ClusterID{}) {
 		return Value{}, refuse(BadRequest, "cluster without an ID")
 	}
-	if err := CheckName(b.Name); err != nil {
+	if err := ValidateName(b.Name); err != nil {
 		return Value{}, err
 	}
-	if err := cmp.Or(b.Policy.validate(), b.checkRebuild()); err != nil {
+	if err := cmp.Or(b.Policy.validate(), b.validateRebuild()); err != nil {
 		return Value{}, err
 	}
 	set := OperatorSet{Cluster: b.Cluster, Number: 1, Approvals: b.Approvals, Operators: b.Operators}
 	if err := set.validate(); err != nil {
 		return Value{}, err
 	}
-	member, err := b.Member.row(t)
+	member, err := b.Member.checkAndBuildRow(t)
 	if err != nil {
 		return Value{}, err
 	}
@@ -171,14 +171,14 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotAllowed, "a node's key cannot be an operator's")
 	}
 	member.Voter = true
-	t.put(&Cluster{
-		ID: b.Cluster, Name: b.Name, Incarnation: 1, Version: b.firstVersion(), Policy: b.Policy, Operators: set,
+	t.putRow(&Cluster{
+		ID: b.Cluster, Name: b.Name, Incarnation: 1, Version: b.initialCommandVersion(), Policy: b.Policy, Operators: set,
 		Hosted: b.Hosted, RebuiltFrom: b.RebuiltFrom,
 	})
-	t.put(&GovernRecord{Number: 1, Digest: set.Digest(), Set: set, Policy: b.Policy})
-	t.put(member)
-	t.changeMember(MemberChange{Action: ChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public})
-	t.audit("cluster init", b.Name, "", t.clusterFacts())
+	t.putRow(&OperatorSetRecord{Number: 1, Digest: set.Digest(), Set: set, Policy: b.Policy})
+	t.putRow(member)
+	t.appendMemberChange(MemberChange{Action: MemberChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public})
+	t.audit("cluster init", b.Name, "", t.clusterAttrs())
 	return Value{}, nil
 }
 
@@ -191,7 +191,7 @@ type VersionRaise struct {
 func (*VersionRaise) Kind() Kind { return KindVersionRaise }
 
 func (b *VersionRaise) apply(t *txn) (Value, *Error) {
-	if err := t.byMemberOrOperator(); err != nil {
+	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
 	if b.Version <= t.cluster().Version {
@@ -206,9 +206,9 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 			return Value{}, refuse(WrongState, "member %s reads command versions up to %d only: upgrade it first", m.Name, m.ReadsTo)
 		}
 	}
-	t.changeCluster(func(c *Cluster) { c.Version = b.Version })
-	t.audit("version raise", t.cluster().Name, "", t.clusterFacts())
-	t.importRemovedClients()
-	t.endWithoutMembers()
+	t.updateCluster(func(c *Cluster) { c.Version = b.Version })
+	t.audit("version raise", t.cluster().Name, "", t.clusterAttrs())
+	t.backfillRemovedClients()
+	t.voidOrphanedCeremonies()
 	return Value{}, nil
 }

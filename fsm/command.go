@@ -7,9 +7,9 @@ import "github.com/keycustodian/keycustodian/dkek"
 // must be able to read it.
 const CommandVersion = 13
 
-// AutomaticVersion is the last command version to which a leader raises an upgraded cluster by itself. Operators
+// MaxAutoUpgradeVersion is the last command version to which a leader raises an upgraded cluster by itself. Operators
 // enable later ones, since programs of older releases cannot read the cluster's backups afterwards.
-const AutomaticVersion = 10
+const MaxAutoUpgradeVersion = 10
 
 // CommandVersion returns the command version in force, or 0 if there is no cluster.
 func (v *View) CommandVersion() uint64 {
@@ -60,8 +60,8 @@ type Command struct {
 	Body Body
 }
 
-// since returns the first command version that allows the command.
-func (c *Command) since() uint64 { return max(sinceOf(c.Body), c.Workload.since()) }
+// minVersion returns the first command version that allows the command.
+func (c *Command) minVersion() uint64 { return max(bodyMinVersion(c.Body), c.Workload.minVersion()) }
 
 // Value is the answer of an accepted command.
 type Value struct {

@@ -12,7 +12,7 @@ import (
 // them) and operators may do everything that the key's policy allows. A client's end counts
 // by the log's time: see [View.Now].
 func (v *View) May(who dkek.Fingerprint, verb Verbs, name string) error {
-	if err := v.may(who, verb, name); err != nil {
+	if err := v.authorise(who, verb, name); err != nil {
 		return err
 	}
 	return nil
@@ -20,9 +20,9 @@ func (v *View) May(who dkek.Fingerprint, verb Verbs, name string) error {
 
 // MayUse is May for a key that was already looked up.
 func (v *View) MayUse(who dkek.Fingerprint, verb Verbs, key *Key) error {
-	err := v.mayByTable(who, verb, key.Name)
+	err := v.authoriseByRole(who, verb, key.Name)
 	if err == nil {
-		err = v.mayWith(who, verb, key)
+		err = v.authoriseByKey(who, verb, key)
 	}
 	if err != nil {
 		return err
@@ -30,19 +30,19 @@ func (v *View) MayUse(who dkek.Fingerprint, verb Verbs, key *Key) error {
 	return nil
 }
 
-func (v *View) may(who dkek.Fingerprint, verb Verbs, name string) *Error {
-	if err := v.mayByTable(who, verb, name); err != nil {
+func (v *View) authorise(who dkek.Fingerprint, verb Verbs, name string) *Error {
+	if err := v.authoriseByRole(who, verb, name); err != nil {
 		return err
 	}
 	key, ok := v.Key(name)
 	if !ok {
 		return nil
 	}
-	return v.mayWith(who, verb, key)
+	return v.authoriseByKey(who, verb, key)
 }
 
-// mayWith checks the key's own usage and policy.
-func (v *View) mayWith(who dkek.Fingerprint, verb Verbs, key *Key) *Error {
+// authoriseByKey checks the key's own usage and policy.
+func (v *View) authoriseByKey(who dkek.Fingerprint, verb Verbs, key *Key) *Error {
 	if use := verb & KeyVerbs; use&^key.Usage != 0 {
 		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, use)
 	}
@@ -50,14 +50,14 @@ func (v *View) mayWith(who dkek.Fingerprint, verb Verbs, key *Key) *Error {
 		if v.AuthOf(who) == AuthLogin {
 			return refuse(NotAllowed, "key %s names its clients, so no login can use it", key.Name)
 		}
-		return refuse(NotAllowed, "key %s"+notNamed, key.Name)
+		return refuse(NotAllowed, "key %s"+clientNotListedSuffix, key.Name)
 	}
 	return nil
 }
 
-// named tells whether a key's list of clients contains the caller. A member also counts
+// inClientList tells whether a key's list of clients contains the caller. A member also counts
 // under its former keys: otherwise a rotation would cost it the keys that only it may use.
-func (v *View) named(clients []dkek.Fingerprint, who dkek.Fingerprint) bool {
+func (v *View) inClientList(clients []dkek.Fingerprint, who dkek.Fingerprint) bool {
 	if slices.Contains(clients, who) {
 		return true
 	}
@@ -73,20 +73,20 @@ func (v *View) named(clients []dkek.Fingerprint, who dkek.Fingerprint) bool {
 	return false
 }
 
-func (v *View) mayByTable(who dkek.Fingerprint, verb Verbs, name string) *Error {
+func (v *View) authoriseByRole(who dkek.Fingerprint, verb Verbs, name string) *Error {
 	if _, ok := v.Operator(who); ok {
 		return nil
 	}
 	client, known := v.Client(who)
 	var err *Error
 	if known {
-		if err := client.checkEnd(v.Time()); err != nil {
+		if err := client.checkNotExpired(v.Time()); err != nil {
 			return err
 		}
 		if client.Role == RoleApprover && verb == List && v.Rule(name).Names(who) {
 			return nil
 		}
-		if err = client.may(verb, name); err == nil {
+		if err = client.checkPermission(verb, name); err == nil {
 			return nil
 		}
 	}
@@ -99,7 +99,7 @@ func (v *View) mayByTable(who dkek.Fingerprint, verb Verbs, name string) *Error 
 	return err
 }
 
-func (c *Client) may(verb Verbs, name string) *Error {
+func (c *Client) checkPermission(verb Verbs, name string) *Error {
 	switch {
 	case c.Role == RoleAuditor && verb == List:
 		return nil
@@ -111,23 +111,23 @@ func (c *Client) may(verb Verbs, name string) *Error {
 	return refuse(NotAllowed, "client %s may not act on key %.128s", c.Name, name)
 }
 
-// self returns the proposing node's row. Call byMember first.
-func (t *txn) self() *Member {
+// proposer returns the proposing node's row. Call requireMember first.
+func (t *txn) proposer() *Member {
 	m, _ := t.Member(t.command.Actor.Node)
 	return m
 }
 
-// proposed checks that the proposing node is a member, since it vouches for who asked.
-func (t *txn) proposed() (*Member, *Error) {
+// requireProposer checks that the proposing node is a member, since it vouches for who asked.
+func (t *txn) requireProposer() (*Member, *Error) {
 	if m, ok := t.Member(t.command.Actor.Node); ok {
 		return m, nil
 	}
 	return nil, refuse(NotAllowed, "node %v is not a member", t.command.Actor.Node)
 }
 
-// who returns the fingerprint of the caller, for which the proposing node vouches.
+// caller returns the fingerprint of the caller, for which the proposing node vouches.
 // What a node asked for under its former key still counts as its own request.
-func (t *txn) who() dkek.Fingerprint {
+func (t *txn) caller() dkek.Fingerprint {
 	actor := t.command.Actor
 	if m, ok := t.Member(actor.Node); ok && actor.Who == m.Former && m.Former != (dkek.Fingerprint{}) {
 		return m.Fingerprint
@@ -135,21 +135,21 @@ func (t *txn) who() dkek.Fingerprint {
 	return actor.Who
 }
 
-// byMember requires that a member asks for itself.
-func (t *txn) byMember() *Error {
-	m, err := t.proposed()
+// requireMember requires that a member asks for itself.
+func (t *txn) requireMember() *Error {
+	m, err := t.requireProposer()
 	if err != nil {
 		return err
 	}
-	if m.Fingerprint != t.who() {
+	if m.Fingerprint != t.caller() {
 		return refuse(NotAllowed, "only a node itself may do this")
 	}
 	return nil
 }
 
-// bySelf requires that this member asks for itself.
-func (t *txn) bySelf(id dkek.NodeID) *Error {
-	if err := t.byMember(); err != nil {
+// requireNode requires that this member asks for itself.
+func (t *txn) requireNode(id dkek.NodeID) *Error {
+	if err := t.requireMember(); err != nil {
 		return err
 	}
 	if t.command.Actor.Node != id {
@@ -158,8 +158,8 @@ func (t *txn) bySelf(id dkek.NodeID) *Error {
 	return nil
 }
 
-func (t *txn) byOperator() *Error {
-	if _, err := t.proposed(); err != nil {
+func (t *txn) requireOperator() *Error {
+	if _, err := t.requireProposer(); err != nil {
 		return err
 	}
 	if _, ok := t.Operator(t.command.Actor.Who); !ok {
@@ -168,17 +168,17 @@ func (t *txn) byOperator() *Error {
 	return nil
 }
 
-func (t *txn) byMemberOrOperator() *Error {
-	if t.byMember() == nil {
+func (t *txn) requireMemberOrOperator() *Error {
+	if t.requireMember() == nil {
 		return nil
 	}
-	return t.byOperator()
+	return t.requireOperator()
 }
 
-// byUser requires that the caller may do this with keys of this name.
-func (t *txn) byUser(verb Verbs, name string) *Error {
-	if _, err := t.proposed(); err != nil {
+// authoriseCaller requires that the caller may do this with keys of this name.
+func (t *txn) authoriseCaller(verb Verbs, name string) *Error {
+	if _, err := t.requireProposer(); err != nil {
 		return err
 	}
-	return t.may(t.who(), verb, name)
+	return t.authorise(t.caller(), verb, name)
 }

@@ -20,8 +20,8 @@ const EnvelopeFormat = 1
 // latter stops the node: if it skipped what others apply, their states would diverge.
 var ErrUnknownKind = errors.New("fsm: command of an unknown format or kind: this build is too old for the log")
 
-// message is the CBOR that follows the envelope of a command.
-type message struct {
+// commandMessage is the CBOR that follows the envelope of a command.
+type commandMessage struct {
 	Request RequestID        `cbor:"1,keyasint"`
 	Time    int64            `cbor:"2,keyasint"`
 	Who     dkek.Fingerprint `cbor:"3,keyasint"`
@@ -31,8 +31,8 @@ type message struct {
 	Workload Workload `cbor:"6,keyasint,omitzero"`
 }
 
-// modes are the two CBOR modes, built once.
-var modes = sync.OnceValues(func() (cbor.UserBufferEncMode, cbor.DecMode) {
+// cborModes are the two CBOR modes, built once.
+var cborModes = sync.OnceValues(func() (cbor.UserBufferEncMode, cbor.DecMode) {
 	options := cbor.CoreDetEncOptions()
 	options.NilContainers = cbor.NilContainerAsEmpty // else nil and empty would have different encodings
 	enc, err := options.UserBufferEncMode()
@@ -45,7 +45,7 @@ var modes = sync.OnceValues(func() (cbor.UserBufferEncMode, cbor.DecMode) {
 		TagsMd:            cbor.TagsForbidden,
 		ExtraReturnErrors: cbor.ExtraDecErrorUnknownField,
 		MaxNestedLevels:   16,
-		MaxArrayElements:  MaxCommand,
+		MaxArrayElements:  MaxCommandBytes,
 		MaxMapPairs:       1024,
 	}.DecMode()
 	if err != nil {
@@ -54,9 +54,9 @@ var modes = sync.OnceValues(func() (cbor.UserBufferEncMode, cbor.DecMode) {
 	return enc, dec
 })
 
-// marshal encodes in core deterministic form.
-func marshal(v any) ([]byte, error) {
-	enc, _ := modes()
+// marshalCanonical encodes in core deterministic form.
+func marshalCanonical(v any) ([]byte, error) {
+	enc, _ := cborModes()
 	var buffer bytes.Buffer
 	if err := enc.MarshalToBuffer(v, &buffer); err != nil {
 		return nil, err
@@ -64,10 +64,10 @@ func marshal(v any) ([]byte, error) {
 	return buffer.Bytes(), nil
 }
 
-// unmarshal accepts only the bytes that marshal makes of the same value, so that each
+// unmarshalCanonical accepts only the bytes that marshal makes of the same value, so that each
 // value has one encoding.
-func unmarshal(data []byte, v any) error {
-	enc, dec := modes()
+func unmarshalCanonical(data []byte, v any) error {
+	enc, dec := cborModes()
 	if err := dec.Unmarshal(data, v); err != nil {
 		return err
 	}
@@ -86,51 +86,51 @@ func Encode(c Command) ([]byte, error) {
 	if c.Body == nil {
 		return nil, errors.New("fsm: encode: no body")
 	}
-	body, err := marshal(c.Body)
+	body, err := marshalCanonical(c.Body)
 	if err != nil {
 		return nil, fmt.Errorf("fsm: encode: %w", err)
 	}
-	return encodeMessage(c.Body.Kind(), message{c.Request, c.Time, c.Actor.Who, c.Actor.Node, body, c.Workload})
+	return encodeMessage(c.Body.Kind(), commandMessage{c.Request, c.Time, c.Actor.Who, c.Actor.Node, body, c.Workload})
 }
 
-func encodeMessage(kind Kind, m message) ([]byte, error) {
-	enc, _ := modes()
+func encodeMessage(kind Kind, m commandMessage) ([]byte, error) {
+	enc, _ := cborModes()
 	buffer := bytes.NewBuffer(make([]byte, 0, len(m.Body)+128))
 	buffer.Write([]byte{EnvelopeFormat, byte(kind)})
 	if err := enc.MarshalToBuffer(m, buffer); err != nil {
 		return nil, fmt.Errorf("fsm: encode: %w", err)
 	}
-	if buffer.Len() > MaxCommand {
-		return nil, refuse(BadRequest, "command of %d bytes: %d at most", buffer.Len(), MaxCommand)
+	if buffer.Len() > MaxCommandBytes {
+		return nil, refuse(BadRequest, "command of %d bytes: %d at most", buffer.Len(), MaxCommandBytes)
 	}
 	return buffer.Bytes(), nil
 }
 
 // Decode reverses Encode. It refuses every other encoding of the same command,
 // unknown fields, duplicate keys, indefinite lengths, tags, floats and more than
-// [MaxCommand] bytes. An unknown format or kind is [ErrUnknownKind].
+// [MaxCommandBytes] bytes. An unknown format or kind is [ErrUnknownKind].
 func Decode(command []byte) (Command, error) {
-	c, _, err := decode(command)
+	c, _, err := decodeCommand(command)
 	return c, err
 }
 
-// decode also returns the body's bytes, which are exactly what the body encodes to.
-func decode(command []byte) (Command, []byte, error) {
+// decodeCommand also returns the body's bytes, which are exactly what the body encodes to.
+func decodeCommand(command []byte) (Command, []byte, error) {
 	m, body, err := decodeMessage(command)
 	if err != nil {
 		return Command{}, nil, err
 	}
-	if err := unmarshal(m.Body, body); err != nil {
+	if err := unmarshalCanonical(m.Body, body); err != nil {
 		return Command{}, nil, fmt.Errorf("fsm: decode kind %d: %w", command[1], err)
 	}
 	header := Header{Request: m.Request, Time: m.Time, Actor: Actor{Who: m.Who, Node: m.Node}, Workload: m.Workload}
 	return Command{Header: header, Body: body}, m.Body, nil
 }
 
-func decodeMessage(command []byte) (message, Body, error) {
-	var m message
-	if len(command) > MaxCommand {
-		return m, nil, fmt.Errorf("fsm: decode: %d bytes: %d at most", len(command), MaxCommand)
+func decodeMessage(command []byte) (commandMessage, Body, error) {
+	var m commandMessage
+	if len(command) > MaxCommandBytes {
+		return m, nil, fmt.Errorf("fsm: decode: %d bytes: %d at most", len(command), MaxCommandBytes)
 	}
 	if len(command) < 2 {
 		return m, nil, errors.New("fsm: decode: truncated")
@@ -139,7 +139,7 @@ func decodeMessage(command []byte) (message, Body, error) {
 	if command[0] != EnvelopeFormat || body == nil {
 		return m, nil, fmt.Errorf("%w (format %d, kind %d)", ErrUnknownKind, command[0], command[1])
 	}
-	if err := unmarshal(command[2:], &m); err != nil {
+	if err := unmarshalCanonical(command[2:], &m); err != nil {
 		return m, nil, fmt.Errorf("fsm: decode: %w", err)
 	}
 	return m, body, nil

@@ -48,7 +48,7 @@ func TestDecodeIsStrict(t *testing.T) {
 		"unknown kind":      append([]byte{1, 200}, good[2:]...),
 		"kind zero":         append([]byte{1, 0}, good[2:]...),
 		"another kind":      append([]byte{1, byte(fsm.KindKeyDelete)}, good[2:]...),
-		"too large":         append(slices.Clone(good), make([]byte, fsm.MaxCommand)...),
+		"too large":         append(slices.Clone(good), make([]byte, fsm.MaxCommandBytes)...),
 		"time as a float":   replace("\x02\x07", "\x02\xf9\x47\x00"),
 		"long integer":      replace("\x02\x07", "\x02\x18\x07"),
 		"tagged time":       replace("\x02\x07", "\x02\xc1\x07"),
@@ -90,7 +90,7 @@ func TestStampReplacesOnlyTheTime(t *testing.T) {
 }
 
 func TestEncodeRefusesOversize(t *testing.T) {
-	body := &fsm.KeyLabels{Name: strings.Repeat("k", fsm.MaxCommand)}
+	body := &fsm.KeyLabels{Name: strings.Repeat("k", fsm.MaxCommandBytes)}
 	if _, err := fsm.Encode(fsm.Command{Body: body}); !errors.Is(err, fsm.BadRequest) {
 		t.Fatalf("got %v", err)
 	}
@@ -101,7 +101,7 @@ func TestEncodeRefusesOversize(t *testing.T) {
 func TestUnreadableEntryIsPassedOver(t *testing.T) {
 	for name, bad := range map[string][]byte{
 		"unknown kind": {1, 99, 0xa0}, "unknown format": {9, 9}, "damaged": {1, byte(fsm.KindCover), 0xff},
-		"empty": {}, "too large": make([]byte, fsm.MaxCommand+1),
+		"empty": {}, "too large": make([]byte, fsm.MaxCommandBytes+1),
 	} {
 		l := ready(t, 1)
 		before := l.machine.Digest()

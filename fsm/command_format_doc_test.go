@@ -10,11 +10,11 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// fsm/DESIGN.md must have one line for each encoded type, with the field numbers,
+// fsm/FORMAT.md must have one line for each encoded type, with the field numbers,
 // names and wire types of the code. A "?" marks a field that is left out when it is
 // zero, empty or absent.
 func TestFormatIsWrittenDown(t *testing.T) {
-	text, err := os.ReadFile("DESIGN.md")
+	text, err := os.ReadFile("FORMAT.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,7 +35,7 @@ func TestFormatIsWrittenDown(t *testing.T) {
 	}
 	for _, typ := range order {
 		if line := describe(typ); !strings.Contains(string(text), line+"\n") {
-			t.Errorf("not in fsm/DESIGN.md:\n%s", line)
+			t.Errorf("not in fsm/FORMAT.md:\n%s", line)
 		}
 	}
 }

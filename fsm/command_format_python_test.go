@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// Another program, written from fsm/DESIGN.md alone, reads what this one wrote.
+// Another program, written from fsm/FORMAT.md alone, reads what this one wrote.
 func TestAnotherProgramReadsOurFormats(t *testing.T) {
 	testtier.Programs(t, "python3")
 	l := story(t)

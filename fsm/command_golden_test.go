@@ -50,9 +50,9 @@ func TestGoldenCommands(t *testing.T) {
 var laterFields = []string{
 	"RequireAudit", "EndsRequireAudit",
 	"Rebuilding", "EndsRebuild", "RebuiltFrom",
-	"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped", "Former", "Retire", "Rewrap", "Open.Import", "RestoreTerms.KCV",
+	"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped", "Former", "Retire", "Rewrap", "CeremonyRequest.Import", "RestoreTerms.KCV",
 	"Device.OnlyCopies",
-	"KeyImport.Older", "KeyImport.Weak", "Open.KeyPolicy", "MemberRemove.AcceptLoss", "Ranges",
+	"KeyImport.Older", "KeyImport.Weak", "CeremonyRequest.KeyPolicy", "MemberRemove.AcceptLoss", "Ranges",
 	"ClientAdd.Limits", "ClientSet.Limits", "Auth", "Login", "Workload", "ClientAdd.Ends", "ClientSet.Ends", "ValidFor", "Forever",
 	"AcceptOutage", "AllowCollection",
 }
@@ -133,19 +133,19 @@ func TestGoldenStatements(t *testing.T) {
 		v := reflect.New(reflect.TypeOf(statement))
 		n := byte(0)
 		fill(v.Elem(), "", &n)
-		if o, ok := v.Interface().(*fsm.Open); ok {
-			if whole, err := fsm.EncodeOpen(o); err != nil || !bytes.HasSuffix(whole, golden["Fields of an Open since command version 6"]) {
+		if o, ok := v.Interface().(*fsm.CeremonyRequest); ok {
+			if whole, err := fsm.EncodeCeremonyRequest(o); err != nil || !bytes.HasSuffix(whole, golden["Fields of a CeremonyRequest since command version 6"]) {
 				t.Errorf("an Open with all fields encodes to\n%x, %v", whole, err)
 			}
 			o.Rule, o.Use, o.Change = nil, nil, nil // the others are as released
-			whole, err := fsm.EncodeOpen(&fsm.Open{AcceptOutage: true, AllowCollection: true})
-			want := golden["Fields of an Open since command version 12"]
+			whole, err := fsm.EncodeCeremonyRequest(&fsm.CeremonyRequest{AcceptOutage: true, AllowCollection: true})
+			want := golden["Fields of a CeremonyRequest since command version 12"]
 			if want == nil || !bytes.HasSuffix(whole, want) {
 				t.Errorf("an Open with both permissions encodes to\n%x, %v", whole, err)
 			}
 		}
 		if s, ok := v.Interface().(*fsm.RecoverStatement); ok {
-			if whole, err := fsm.EncodeRecover(s); err != nil || !bytes.HasSuffix(whole, golden["Fields of a RecoverStatement since command version 7"]) {
+			if whole, err := fsm.EncodeRecoverStatement(s); err != nil || !bytes.HasSuffix(whole, golden["Fields of a RecoverStatement since command version 7"]) {
 				t.Errorf("a RecoverStatement with all fields encodes to\n%x, %v", whole, err)
 			}
 			s.Wait, s.LogKey = 0, "" // the others are as released

@@ -72,135 +72,137 @@ const (
 	KindDropFormer Kind = 79
 )
 
-// kinds has a row for each kind: its body, the command version that introduced it, whether it depends on the audit
+// kindSpecs has a row for each kind: its body, the command version that introduced it, whether it depends on the audit
 // sinks, whether a key's rule applies, and what it leaves behind when the operator who asked for it is removed.
-var kinds = map[Kind]kindRow{
-	KindInit:         kindOf[Init](1, upkeep, noRule, nothingLasts),
-	KindVersionRaise: kindOf[VersionRaise](1, upkeep, noRule, nothingLasts),
-	KindRecover:      kindOf[Recover](1, upkeep, noRule, nothingLasts),
+var kindSpecs = map[Kind]kindSpec{
+	KindInit:         newKindSpec[Init](1, exemptMaintenance, noKeyRule, effectNone),
+	KindVersionRaise: newKindSpec[VersionRaise](1, exemptMaintenance, noKeyRule, effectNone),
+	KindRecover:      newKindSpec[Recover](1, exemptMaintenance, noKeyRule, effectNone),
 
-	KindTokenCreate:     kindOf[TokenCreate](1, audited, noRule, rowHasAuthor),
-	KindTokenRemove:     kindOf[TokenRemove](1, protective, noRule, nothingLasts),
-	KindMemberAdd:       kindOf[MemberAdd](1, audited, noRule, rowHasAuthor),
-	KindMemberPromote:   kindOf[MemberPromote](1, upkeep, noRule, nothingLasts),
-	KindMemberRemove:    kindOf[MemberRemove](1, mayProtect, noRule, removedMember),
-	KindMemberAddress:   kindOf[MemberAddress](1, upkeep, noRule, nothingLasts),
-	KindMemberRotateKey: kindOf[MemberRotateKey](1, upkeep, noRule, nothingLasts), // it must use the key at once, and awaits the sinks afterwards
-	KindMemberReport:    kindOf[MemberReport](1, upkeep, noRule, nothingLasts),
-	KindDeviceRetire:    kindOf[DeviceRetire](formerSince, mayProtect, noRule, retiredDevice),
-	KindDeviceLost:      kindOf[DeviceLost](ExposureSince, protective, noRule, retiredDevice),
-	KindDeviceKeep:      kindOf[DeviceKeep](onlyCopiesSince, audited, noRule, retiredDevice),
+	KindTokenCreate:     newKindSpec[TokenCreate](1, auditRequired, noKeyRule, effectAttributedInRow),
+	KindTokenRemove:     newKindSpec[TokenRemove](1, exemptProtective, noKeyRule, effectNone),
+	KindMemberAdd:       newKindSpec[MemberAdd](1, auditRequired, noKeyRule, effectAttributedInRow),
+	KindMemberPromote:   newKindSpec[MemberPromote](1, exemptMaintenance, noKeyRule, effectNone),
+	KindMemberRemove:    newKindSpec[MemberRemove](1, exemptIfProtective, noKeyRule, effectMemberRemoved),
+	KindMemberAddress:   newKindSpec[MemberAddress](1, exemptMaintenance, noKeyRule, effectNone),
+	KindMemberRotateKey: newKindSpec[MemberRotateKey](1, exemptMaintenance, noKeyRule, effectNone), // it must use the key at once, and awaits the sinks afterwards
+	KindMemberReport:    newKindSpec[MemberReport](1, exemptMaintenance, noKeyRule, effectNone),
+	KindDeviceRetire:    newKindSpec[DeviceRetire](formerDevicesSince, exemptIfProtective, noKeyRule, effectDeviceRetired),
+	KindDeviceLost:      newKindSpec[DeviceLost](ExposureSince, exemptProtective, noKeyRule, effectDeviceRetired),
+	KindDeviceKeep:      newKindSpec[DeviceKeep](onlyCopiesSince, auditRequired, noKeyRule, effectDeviceRetired),
 
-	KindClientAdd:    kindOf[ClientAdd](1, audited, noRule, rowHasAuthor),
-	KindClientRemove: kindOf[ClientRemove](1, protective, noRule, removedClient),
-	KindClientLimit:  kindOf[ClientLimit](6, mayProtect, noRule, clientLimit),
-	KindClientSet:    kindOf[ClientSet](8, mayProtect, noRule, rowHasAuthor, clientRights),
-	KindAccept:       kindOf[Accept](authorsSince, audited, noRule, rowHasAuthor),
+	KindClientAdd:    newKindSpec[ClientAdd](1, auditRequired, noKeyRule, effectAttributedInRow),
+	KindClientRemove: newKindSpec[ClientRemove](1, exemptProtective, noKeyRule, effectClientRemoved),
+	KindClientLimit:  newKindSpec[ClientLimit](6, exemptIfProtective, noKeyRule, effectClientLimit),
+	KindClientSet:    newKindSpec[ClientSet](8, exemptIfProtective, noKeyRule, effectAttributedInRow, effectClientPermissions),
+	KindAccept:       newKindSpec[Accept](authorsSince, auditRequired, noKeyRule, effectAttributedInRow),
 
-	KindCeremonyOpen:    kindOf[CeremonyOpen](1, mayProtect, noRule, nothingLasts),
-	KindCeremonyApprove: kindOf[CeremonyApprove](1, mayProtect, noRule, approvedChange),
-	KindCeremonyDeny:    kindOf[CeremonyDeny](1, mayProtect, noRule, nothingLasts),
-	KindRelease:         kindOf[Release](1, audited, noRule, nothingLasts),
-	KindDealingRecord:   kindOf[DealingRecord](1, audited, noRule, nothingLasts),
-	KindShareAck:        kindOf[ShareAck](1, audited, noRule, nothingLasts),
-	KindDeviceProof:     kindOf[DeviceProof](1, audited, noRule, nothingLasts),
-	KindCeremonyClose:   kindOf[CeremonyClose](1, audited, noRule, exportedVersion),
-	KindOldShareErased:  kindOf[OldShareErased](1, upkeep, noRule, nothingLasts),
-	KindFileWritten:     kindOf[FileWritten](2, audited, noRule, nothingLasts),
+	KindCeremonyOpen:    newKindSpec[CeremonyOpen](1, exemptIfProtective, noKeyRule, effectNone),
+	KindCeremonyApprove: newKindSpec[CeremonyApprove](1, exemptIfProtective, noKeyRule, effectApprovedChange),
+	KindCeremonyDeny:    newKindSpec[CeremonyDeny](1, exemptIfProtective, noKeyRule, effectNone),
+	KindRelease:         newKindSpec[Release](1, auditRequired, noKeyRule, effectNone),
+	KindDealingRecord:   newKindSpec[DealingRecord](1, auditRequired, noKeyRule, effectNone),
+	KindShareAck:        newKindSpec[ShareAck](1, auditRequired, noKeyRule, effectNone),
+	KindDeviceProof:     newKindSpec[DeviceProof](1, auditRequired, noKeyRule, effectNone),
+	KindCeremonyClose:   newKindSpec[CeremonyClose](1, auditRequired, noKeyRule, effectVersionExported),
+	KindOldShareErased:  newKindSpec[OldShareErased](1, exemptMaintenance, noKeyRule, effectNone),
+	KindFileWritten:     newKindSpec[FileWritten](2, auditRequired, noKeyRule, effectNone),
 
-	KindKeyCreate:      kindOf[KeyCreate](1, audited, noRule, newVersion, keySchedule),
-	KindKeyRotate:      kindOf[KeyRotate](1, audited, noRule, newVersion),
-	KindKeyState:       kindOf[KeyState](1, mayProtect, ruled, disabledVersion, enabledVersion),
-	KindKeyDelete:      kindOf[KeyDelete](1, audited, ruled, rowHasAuthor, clientsDeletion),
-	KindKeyUndelete:    kindOf[KeyUndelete](1, mayProtect, noRule, undeletedVersion),
-	KindKeyLabels:      kindOf[KeyLabels](1, audited, noRule, keyLabels),
-	KindDestroy:        kindOf[Destroy](1, audited, noRule, nothingLasts),
-	KindDestroyConfirm: kindOf[DestroyConfirm](1, upkeep, noRule, nothingLasts),
-	KindDestroyExcept:  kindOf[DestroyExcept](1, audited, noRule, waivedDevice),
-	KindKeyImport:      kindOf[KeyImport](2, audited, noRule, importedVersion),
+	KindKeyCreate:      newKindSpec[KeyCreate](1, auditRequired, noKeyRule, effectVersionCreated, effectKeySchedule),
+	KindKeyRotate:      newKindSpec[KeyRotate](1, auditRequired, noKeyRule, effectVersionCreated),
+	KindKeyState:       newKindSpec[KeyState](1, exemptIfProtective, keyRuleApplies, effectVersionDisabled, effectVersionEnabled),
+	KindKeyDelete:      newKindSpec[KeyDelete](1, auditRequired, keyRuleApplies, effectAttributedInRow, effectDeletedByClient),
+	KindKeyUndelete:    newKindSpec[KeyUndelete](1, exemptIfProtective, noKeyRule, effectVersionUndeleted),
+	KindKeyLabels:      newKindSpec[KeyLabels](1, auditRequired, noKeyRule, effectKeyLabels),
+	KindDestroy:        newKindSpec[Destroy](1, auditRequired, noKeyRule, effectNone),
+	KindDestroyConfirm: newKindSpec[DestroyConfirm](1, exemptMaintenance, noKeyRule, effectNone),
+	KindDestroyExcept:  newKindSpec[DestroyExcept](1, auditRequired, noKeyRule, effectDestroyWaived),
+	KindKeyImport:      newKindSpec[KeyImport](2, auditRequired, noKeyRule, effectVersionImported),
 
-	KindCover:        kindOf[Cover](1, upkeep, noRule, nothingLasts),
-	KindCoverReset:   kindOf[CoverReset](1, upkeep, noRule, nothingLasts),
-	KindAbort:        kindOf[Abort](1, upkeep, noRule, nothingLasts),
-	KindAbortConfirm: kindOf[AbortConfirm](1, upkeep, noRule, nothingLasts),
-	KindKeyWeak:      kindOf[KeyWeak](4, upkeep, noRule, nothingLasts),
-	KindRuleRestore:  kindOf[RuleRestore](rulesSince, audited, noRule, approvedChange),
-	KindKeyUsed:      kindOf[KeyUsed](rulesSince, audited, noRule, nothingLasts),
-	KindKeyImportAt:  kindOf[KeyImportAt](numbersSince, audited, noRule, importedVersion),
-	KindKeyReserve:   kindOf[KeyReserve](numbersSince, audited, noRule, nothingLasts),
+	KindCover:        newKindSpec[Cover](1, exemptMaintenance, noKeyRule, effectNone),
+	KindCoverReset:   newKindSpec[CoverReset](1, exemptMaintenance, noKeyRule, effectNone),
+	KindAbort:        newKindSpec[Abort](1, exemptMaintenance, noKeyRule, effectNone),
+	KindAbortConfirm: newKindSpec[AbortConfirm](1, exemptMaintenance, noKeyRule, effectNone),
+	KindKeyWeak:      newKindSpec[KeyWeak](4, exemptMaintenance, noKeyRule, effectNone),
+	KindRuleRestore:  newKindSpec[RuleRestore](rulesSince, auditRequired, noKeyRule, effectApprovedChange),
+	KindKeyUsed:      newKindSpec[KeyUsed](rulesSince, auditRequired, noKeyRule, effectNone),
+	KindKeyImportAt:  newKindSpec[KeyImportAt](versionGapsSince, auditRequired, noKeyRule, effectVersionImported),
+	KindKeyReserve:   newKindSpec[KeyReserve](versionGapsSince, auditRequired, noKeyRule, effectNone),
 
-	KindKeyMarkedState: kindOf[KeyMarkedState](8, mayProtect, ruled, disabledVersion, enabledVersion),
-	KindPermitUsed:     kindOf[PermitUsed](dualControlSince, audited, noRule, nothingLasts),
-	KindKeyReasoned:    kindOf[KeyReasoned](factsSince, mayProtect, ruled, disabledVersion, enabledVersion, rowHasAuthor, clientsDeletion),
+	KindKeyMarkedState: newKindSpec[KeyMarkedState](8, exemptIfProtective, keyRuleApplies, effectVersionDisabled, effectVersionEnabled),
+	KindPermitUsed:     newKindSpec[PermitUsed](dualControlSince, auditRequired, noKeyRule, effectNone),
+	KindKeyReasoned:    newKindSpec[KeyReasoned](auditAttrsSince, exemptIfProtective, keyRuleApplies, effectVersionDisabled, effectVersionEnabled, effectAttributedInRow, effectDeletedByClient),
 
-	KindKeyCertificate: kindOf[KeyCertificate](9, audited, noRule, keyCertificate),
-	KindKeySchedule:    kindOf[KeySchedule](schedulesSince, audited, noRule, keySchedule),
-	KindKeyRotateDue:   kindOf[KeyRotateDue](schedulesSince, audited, noRule, nothingLasts),
-	KindKeyAttest:      kindOf[KeyAttest](11, audited, noRule, keyAttestation),
+	KindKeyCertificate: newKindSpec[KeyCertificate](9, auditRequired, noKeyRule, effectKeyCertificate),
+	KindKeySchedule:    newKindSpec[KeySchedule](schedulesSince, auditRequired, noKeyRule, effectKeySchedule),
+	KindKeyRotateDue:   newKindSpec[KeyRotateDue](schedulesSince, auditRequired, noKeyRule, effectNone),
+	KindKeyAttest:      newKindSpec[KeyAttest](11, auditRequired, noKeyRule, effectKeyAttestation),
 
-	KindRewrapped:  kindOf[Rewrapped](RekeySince, audited, noRule, nothingLasts),
-	KindDropFormer: kindOf[DropFormer](RekeySince, upkeep, noRule, nothingLasts),
+	KindRewrapped:  newKindSpec[Rewrapped](RekeySince, auditRequired, noKeyRule, effectNone),
+	KindDropFormer: newKindSpec[DropFormer](RekeySince, exemptMaintenance, noKeyRule, effectNone),
 }
 
-type kindRow struct {
-	newBody func() Body
-	since   uint64
-	class   kindClass
-	rule    ruleClass
-	effects []*effect
+type kindSpec struct {
+	newBody    func() Body
+	minVersion uint64
+	auditClass auditClass
+	ruleClass  ruleClass
+	effects    []*lastingEffect
 }
 
-// kindClass says whether a node proposes a command while a required audit sink fails.
-type kindClass int
+// auditClass says whether a node proposes a command while a required audit sink fails.
+type auditClass int
 
 const (
-	audited    kindClass = iota // no
-	upkeep                      // yes: see IsUpkeep
-	protective                  // yes: see Protects
-	mayProtect                  // if the body, a protector, says so
+	auditRequired      auditClass = iota // no
+	exemptMaintenance                    // yes: see IsMaintenance
+	exemptProtective                     // yes: see Protects
+	exemptIfProtective                   // if the body, a protector, says so
 )
 
-// ruleClass says whether the rule of a key can demand approvals for a command. For ceremonies, see openFields.
+// ruleClass says whether the rule of a key can demand approvals for a command. For ceremonies, see kindSpecificFields.
 type ruleClass bool
 
 const (
-	noRule ruleClass = false
-	ruled  ruleClass = true // the body is a ruledBody, and its apply calls takeApproval
+	noKeyRule      ruleClass = false
+	keyRuleApplies ruleClass = true // the body is a ruleGuardedBody, and its apply calls consumeRuleApproval
 )
 
-// kindOf returns the row of a kind whose body is a *B. A row must name an effect, or nothingLasts.
-func kindOf[B any, P interface {
+// newKindSpec returns the row of a kind whose body is a *B. A row must name an effect, or effectNone.
+func newKindSpec[B any, P interface {
 	*B
 	Body
-}](since uint64, class kindClass, rule ruleClass, leaves *effect, more ...*effect) kindRow {
-	return kindRow{func() Body { return P(new(B)) }, since, class, rule, append(more, leaves)}
+}](since uint64, class auditClass, rule ruleClass, leaves *lastingEffect, more ...*lastingEffect) kindSpec {
+	return kindSpec{func() Body { return P(new(B)) }, since, class, rule, append(more, leaves)}
 }
 
 // newBody returns an empty body of a kind, and nil for an unknown one.
 func newBody(kind Kind) Body {
-	if row, ok := kinds[kind]; ok {
+	if row, ok := kindSpecs[kind]; ok {
 		return row.newBody()
 	}
 	return nil
 }
 
-// Since returns the command version that introduced a kind. For an unknown kind it returns a
+// MinCommandVersion returns the command version that introduced a kind. For an unknown kind it returns a
 // version that this build does not read.
-func Since(kind Kind) uint64 {
-	if row, ok := kinds[kind]; ok {
-		return row.since
+func MinCommandVersion(kind Kind) uint64 {
+	if row, ok := kindSpecs[kind]; ok {
+		return row.minVersion
 	}
 	return CommandVersion + 1
 }
 
-// sinceOf returns the first command version that allows a body: that of its kind, or of a later field that it has.
-func sinceOf(body Body) uint64 {
-	if later, ok := body.(interface{ since() uint64 }); ok {
-		return max(Since(body.Kind()), later.since())
+// bodyMinVersion returns the first command version that allows a body: that of its kind, or of a later field that it has.
+func bodyMinVersion(body Body) uint64 {
+	if later, ok := body.(interface{ minVersion() uint64 }); ok {
+		return max(MinCommandVersion(body.Kind()), later.minVersion())
 	}
-	return Since(body.Kind())
+	return MinCommandVersion(body.Kind())
 }
 
-// IsUpkeep reports whether a command does not depend on the audit sinks. With these a node begins a cluster,
+// IsMaintenance reports whether a command does not depend on the audit sinks. With these a node begins a cluster,
 // stays a member, and reports what has happened to it. None of them lets anybody use or get a key.
-func IsUpkeep(body Body) bool { return body != nil && kinds[body.Kind()].class == upkeep }
+func IsMaintenance(body Body) bool {
+	return body != nil && kindSpecs[body.Kind()].auditClass == exemptMaintenance
+}

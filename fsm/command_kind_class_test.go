@@ -18,12 +18,12 @@ func TestKindsThatAFailingSinkBlocks(t *testing.T) {
 		KindDeviceKeep,
 	}
 	always := []Kind{KindTokenRemove, KindClientRemove, KindDeviceLost}
-	for kind, row := range kinds {
+	for kind, row := range kindSpecs {
 		body := row.newBody()
-		if _, decides := body.(protector); decides != (row.class == mayProtect) {
+		if _, decides := body.(maybeProtective); decides != (row.auditClass == exemptIfProtective) {
 			t.Fatalf("%T: want both mayProtect and the method protects, or neither", body)
 		}
-		if (row.class == audited) != slices.Contains(blocked, kind) || (row.class == protective) != slices.Contains(always, kind) {
+		if (row.auditClass == auditRequired) != slices.Contains(blocked, kind) || (row.auditClass == exemptProtective) != slices.Contains(always, kind) {
 			t.Errorf("%T: its row and the lists in this test differ", body)
 		}
 	}
@@ -36,8 +36,8 @@ func TestKindsThatNoRuleAppliesTo(t *testing.T) {
 		50, 51, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 70, 74, 75, 76, 77, 78, 79, 84, 85,
 		88,
 	}
-	for kind, row := range kinds {
-		if _, names := row.newBody().(ruledBody); names != (row.rule == ruled) || names == slices.Contains(free, kind) {
+	for kind, row := range kindSpecs {
+		if _, names := row.newBody().(ruleGuardedBody); names != (row.ruleClass == keyRuleApplies) || names == slices.Contains(free, kind) {
 			t.Errorf("%T: want ruled and the method ruledKey, or noRule and an entry in this test", row.newBody())
 		}
 	}
@@ -47,8 +47,8 @@ func TestDisablingProtectsAndEnablingIsRuled(t *testing.T) {
 	for disable, name := range map[bool]string{true: "", false: "k"} {
 		change := KeyState{Name: "k", Disable: disable}
 		for _, body := range []Body{&change, &KeyMarkedState{Change: change, Mark: "m"}, &KeyReasoned{State: &change}} {
-			if got := Protects(New().State(), Command{Body: body}); got != disable || RuledKey(body) != name {
-				t.Errorf("%T with Disable %v: protects: %v, ruled key: %q", body, disable, got, RuledKey(body))
+			if got := IsProtective(New().State(), Command{Body: body}); got != disable || RuleKeyName(body) != name {
+				t.Errorf("%T with Disable %v: protects: %v, ruled key: %q", body, disable, got, RuleKeyName(body))
 			}
 		}
 	}
@@ -56,11 +56,11 @@ func TestDisablingProtectsAndEnablingIsRuled(t *testing.T) {
 
 // Terms with a text name a key, and terms with a fingerprint name a requester. Exceptions would be listed here.
 func TestTermsNameTheirKeyAndRequester(t *testing.T) {
-	for i, field := range reflect.VisibleFields(reflect.TypeFor[Open]()) {
+	for i, field := range reflect.VisibleFields(reflect.TypeFor[CeremonyRequest]()) {
 		if field.Type.Kind() != reflect.Pointer {
 			continue
 		}
-		var o Open
+		var o CeremonyRequest
 		terms := reflect.New(field.Type.Elem())
 		reflect.ValueOf(&o).Elem().Field(i).Set(terms)
 		name, by := "", dkek.Fingerprint{}
@@ -74,7 +74,7 @@ func TestTermsNameTheirKeyAndRequester(t *testing.T) {
 				value.Set(reflect.ValueOf(by))
 			}
 		}
-		if got, _ := o.requester(); got != by || o.KeyName() != name {
+		if got, _ := o.boundRequester(); got != by || o.KeyName() != name {
 			t.Errorf("the row of %s gives the key %q and the requester %v, want %q and %v", field.Name, o.KeyName(), got, name, by)
 		}
 	}

@@ -60,8 +60,8 @@ func TestEveryKindHasItsRow(t *testing.T) {
 		name, body := constants[kind], fsm.NewBody(kind)
 		switch {
 		case name == "" && body == nil:
-			if fsm.Since(kind) <= fsm.CommandVersion {
-				t.Errorf("the unknown kind %d counts as one of command version %d", kind, fsm.Since(kind))
+			if fsm.MinCommandVersion(kind) <= fsm.CommandVersion {
+				t.Errorf("the unknown kind %d counts as one of command version %d", kind, fsm.MinCommandVersion(kind))
 			}
 		case body == nil:
 			t.Errorf("%s has no row in the table of kinds", name)
@@ -87,7 +87,7 @@ func TestCommandVersionsOfKinds(t *testing.T) {
 		13: {88},
 	}
 	for kind, name := range kindConstants(t) {
-		if since := fsm.Since(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {
+		if since := fsm.MinCommandVersion(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {
 			t.Errorf("%s has command version %d of %d, and is not listed here under it: a new kind needs a version that is not released",
 				name, since, fsm.CommandVersion)
 		}
@@ -110,12 +110,12 @@ func TestNewKindsAreLaterThanReleasedOnes(t *testing.T) {
 		newest := uint64(0) // stays 0 for a list that has no kinds
 		for kind, name := range constants {
 			if has(name) {
-				newest = max(newest, fsm.Since(kind))
+				newest = max(newest, fsm.MinCommandVersion(kind))
 			}
 		}
 		for kind, name := range constants {
-			if !has(name) && fsm.Since(kind) <= newest {
-				t.Errorf("%s has command version %d, which is released without it (%s)", name, fsm.Since(kind), list)
+			if !has(name) && fsm.MinCommandVersion(kind) <= newest {
+				t.Errorf("%s has command version %d, which is released without it (%s)", name, fsm.MinCommandVersion(kind), list)
 			}
 		}
 	}
@@ -129,7 +129,7 @@ func TestKindsOfUpkeep(t *testing.T) {
 		fsm.KindDropFormer,
 	}
 	for kind, name := range kindConstants(t) {
-		if got := fsm.IsUpkeep(fsm.NewBody(kind)); got != slices.Contains(want, kind) {
+		if got := fsm.IsMaintenance(fsm.NewBody(kind)); got != slices.Contains(want, kind) {
 			t.Errorf("%s is upkeep: %v", name, got)
 		}
 	}

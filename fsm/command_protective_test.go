@@ -13,12 +13,12 @@ func TestOnlyAnOperatorsStepIsProtective(t *testing.T) {
 		Name: "app", Fingerprint: app.fingerprint(), Role: fsm.RoleUser, Prefixes: []string{""}, Verbs: fsm.Manage,
 	})
 	for _, body := range []fsm.Body{&fsm.KeyUndelete{}, &fsm.MemberRemove{}, &fsm.CeremonyDeny{}} {
-		by := func(who person) bool { return fsm.Protects(l.machine.State(), l.as(who, a, body)) }
+		by := func(who person) bool { return fsm.IsProtective(l.machine.State(), l.as(who, a, body)) }
 		if !by(l.alice) || by(a) || by(app) {
 			t.Errorf("%T of an operator: %v, of a member: %v, of a client: %v", body, by(l.alice), by(a), by(app))
 		}
 	}
-	if fsm.Protects(l.machine.State(), l.as(l.alice, a, &fsm.MemberRemove{AcceptLoss: true})) {
+	if fsm.IsProtective(l.machine.State(), l.as(l.alice, a, &fsm.MemberRemove{AcceptLoss: true})) {
 		t.Error("a removal that accepts a loss is protective")
 	}
 }

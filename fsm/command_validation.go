@@ -22,16 +22,16 @@ func (id RequestID) String() string  { return hex.EncodeToString(id[:]) }
 func (id KeyID) String() string      { return hex.EncodeToString(id[:]) }
 func (id CeremonyID) String() string { return hex.EncodeToString(id[:]) }
 
-// CheckName checks the name of a member, approver, operator, token or cluster:
+// ValidateName checks the name of a member, approver, operator, token or cluster:
 // [a-z0-9][a-z0-9-]{0,62}.
-func CheckName(name string) *Error {
-	if !matches(name, MaxMemberName, "-") {
-		return refuse(BadRequest, "name %.40q: want %d characters at most of a-z 0-9 -, beginning with a letter or digit", name, MaxMemberName)
+func ValidateName(name string) *Error {
+	if !isValidName(name, MaxShortNameLen, "-") {
+		return refuse(BadRequest, "name %.40q: want %d characters at most of a-z 0-9 -, beginning with a letter or digit", name, MaxShortNameLen)
 	}
 	return nil
 }
 
-func matches(name string, most int, also string) bool {
+func isValidName(name string, most int, also string) bool {
 	if name == "" || len(name) > most {
 		return false
 	}
@@ -45,37 +45,37 @@ func matches(name string, most int, also string) bool {
 	return true
 }
 
-// CheckAddress checks the address of a member: host:port, as other nodes will dial
+// ValidateAddress checks the address of a member: host:port, as other nodes will dial
 // it. It does not resolve the host.
-func CheckAddress(address string) error {
-	if err := checkAddress(address); err != nil {
+func ValidateAddress(address string) error {
+	if err := validateAddress(address); err != nil {
 		return err
 	}
 	return nil
 }
 
-func checkAddress(address string) *Error {
+func validateAddress(address string) *Error {
 	host, port, err := net.SplitHostPort(address)
 	number, portErr := strconv.ParseUint(port, 10, 16)
-	if err != nil || portErr != nil || host == "" || number == 0 || len(address) > MaxAddress || !plain(address) || strings.Contains(address, " ") {
+	if err != nil || portErr != nil || host == "" || number == 0 || len(address) > MaxAddressLen || !isPlainText(address) || strings.Contains(address, " ") {
 		return refuse(BadRequest, "address %.60q: want host:port", address)
 	}
 	return nil
 }
 
-// checkText limits text that people will see in a terminal: at most so many bytes of
+// validateText limits text that people will see in a terminal: at most so many bytes of
 // valid UTF-8 without control characters.
-func checkText(what, text string, most int) *Error {
+func validateText(what, text string, most int) *Error {
 	if len(text) > most {
 		return refuse(BadRequest, "%s is longer than %d bytes", what, most)
 	}
-	if !plain(text) {
+	if !isPlainText(text) {
 		return refuse(BadRequest, "%s holds control characters or is not UTF-8", what)
 	}
 	return nil
 }
 
-func plain(text string) bool {
+func isPlainText(text string) bool {
 	if !utf8.ValidString(text) {
 		return false
 	}
@@ -87,9 +87,9 @@ func plain(text string) bool {
 	return true
 }
 
-// cleanText replaces control characters and invalid UTF-8 with question marks.
-func cleanText(text string) string {
-	if plain(text) {
+// sanitiseText replaces control characters and invalid UTF-8 with question marks.
+func sanitiseText(text string) string {
+	if isPlainText(text) {
 		return text
 	}
 	return strings.Map(func(r rune) rune {

@@ -7,8 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// formerSince is the first command version in which devices that leave are remembered.
-const formerSince = 8
+// formerDevicesSince is the first command version in which devices that leave are remembered.
+const formerDevicesSince = 8
 
 // FormerDevice is a device that left the cluster with the DKEK in it. No row is dropped to make room:
 // devices beyond the limits are counted in the one row without a serial. Its change key is Serial, 00.
@@ -30,30 +30,30 @@ type FormerDevice struct {
 	OnlyCopies string `cbor:"11,keyasint,omitempty"`
 }
 
-func (*FormerDevice) table() Table  { return TableFormerDevices }
-func (d *FormerDevice) key() string { return d.Serial + "\x00" }
+func (*FormerDevice) table() Table         { return TableFormerDevices }
+func (d *FormerDevice) primaryKey() string { return d.Serial + "\x00" }
 
 // FormerDevices yields the devices that left with the DKEK, by serial.
 func (v *View) FormerDevices() iter.Seq[*FormerDevice] {
-	return each[*FormerDevice](v, TableFormerDevices, byKey, "")
+	return scanRows[*FormerDevice](v, TableFormerDevices, byPrimaryKey, "")
 }
 
 func (v *View) formerDevice(serial string) (*FormerDevice, bool) {
-	return get[*FormerDevice](v, TableFormerDevices, serial+"\x00")
+	return getRow[*FormerDevice](v, TableFormerDevices, serial+"\x00")
 }
 
-// deviceLeft remembers the device that a member had, if it has the DKEK. The member's row must
+// recordFormerDevice remembers the device that a member had, if it has the DKEK. The member's row must
 // already be removed or changed.
-func (t *txn) deviceLeft(m *Member) {
+func (t *txn) recordFormerDevice(m *Member) {
 	d := m.Device
-	if t.version() < formerSince || d == nil {
+	if t.clusterVersion() < formerDevicesSince || d == nil {
 		return
 	}
-	if t.version() >= ExposureSince && !t.isDKEK(d.KCV) { // it may have been filled since its last report
+	if t.clusterVersion() >= ExposureSince && !t.isClusterDKEK(d.KCV) { // it may have been filled since its last report
 		filled := *d
-		filled.KCV, d = t.newestSentTo(m.ID, d.Serial, d.KCV, m.Emptied), &filled
+		filled.KCV, d = t.newestPossibleKCV(m.ID, d.Serial, d.KCV, m.Emptied), &filled
 	}
-	if !t.isDKEK(d.KCV) {
+	if !t.isClusterDKEK(d.KCV) {
 		return
 	}
 	for other := range t.Members() {
@@ -64,26 +64,26 @@ func (t *txn) deviceLeft(m *Member) {
 	next := FormerDevice{Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, Open: 1, OnlyCopies: d.OnlyCopies}
 	if known, ok := t.formerDevice(d.Serial); ok {
 		next.Lost = known.Lost
-	} else if !t.roomForFormer(m.ID) {
+	} else if !t.canListFormerDevice(m.ID) {
 		next = FormerDevice{}
 		if unlisted, ok := t.formerDevice(""); ok {
 			next = *unlisted
 		}
 		next.Open++
-		t.audit("device unlisted", m.Name, d.Serial, d.facts())
+		t.audit("device unlisted", m.Name, d.Serial, d.auditAttrs())
 	}
-	next.KCV, next.Index, next.Time = d.KCV, t.index, t.now
-	if t.version() >= ExposureSince { // the row outlasts the ceremony
-		next.KCV = t.newestSentTo(m.ID, d.Serial, d.KCV, 0)
+	next.KCV, next.Index, next.Time = d.KCV, t.logIndex, t.now
+	if t.clusterVersion() >= ExposureSince { // the row outlasts the ceremony
+		next.KCV = t.newestPossibleKCV(m.ID, d.Serial, d.KCV, 0)
 	}
-	if known, ok := t.formerDevice(next.Serial); ok && t.version() >= ExposureSince && known.KCV == t.cluster().Proven.KCV && !t.isStaged(d.KCV) {
+	if known, ok := t.formerDevice(next.Serial); ok && t.clusterVersion() >= ExposureSince && known.KCV == t.cluster().Proven.KCV && !t.isStagedDKEK(d.KCV) {
 		next.KCV = known.KCV // a member's report of an earlier DKEK does not take back that it had this one
 	}
-	t.put(&next)
+	t.putRow(&next)
 }
 
-// isDKEK tells whether a check value is that of the cluster's DKEK, or of one that is being made.
-func (v *View) isDKEK(kcv dkek.KCV) bool {
+// isClusterDKEK tells whether a check value is that of the cluster's DKEK, or of one that is being made.
+func (v *View) isClusterDKEK(kcv dkek.KCV) bool {
 	for s := range v.Sharings() {
 		if s.KCV == kcv && s.Status != SharingDropped {
 			return kcv != dkek.KCV{}
@@ -92,35 +92,35 @@ func (v *View) isDKEK(kcv dkek.KCV) bool {
 	return false
 }
 
-// roomForFormer keeps one member from filling the table with serials that it makes up.
-func (t *txn) roomForFormer(node dkek.NodeID) bool {
+// canListFormerDevice keeps one member from filling the table with serials that it makes up.
+func (t *txn) canListFormerDevice(node dkek.NodeID) bool {
 	own := 0
 	for d := range t.FormerDevices() {
 		if d.Node == node {
 			own++
 		}
 	}
-	return own < MaxOwnFormerDevices && t.count(TableFormerDevices) < MaxFormerDevices
+	return own < MaxFormerDevicesPerMember && t.rowCount(TableFormerDevices) < MaxFormerDevices
 }
 
-// deviceSeen closes the row of a device that a member has again, with the DKEK or without. A device
+// recordDeviceReturn closes the row of a device that a member has again, with the DKEK or without. A device
 // that is locked or does not answer shows neither, and could leave again unnoticed.
-func (t *txn) deviceSeen(m *Member) {
+func (t *txn) recordDeviceReturn(m *Member) {
 	d := m.Device
 	known, ok := t.formerDevice(d.Serial)
 	empty := d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing)
 	if ok && known.Open > 0 && (empty || d.KCV != dkek.KCV{}) {
-		t.closeFormer(*known)
-		t.audit("device back", m.Name, d.Serial, d.facts())
+		t.resolveFormerDevice(*known)
+		t.audit("device back", m.Name, d.Serial, d.auditAttrs())
 	}
 }
 
-func (t *txn) closeFormer(d FormerDevice) {
+func (t *txn) resolveFormerDevice(d FormerDevice) {
 	d.Kept = ""
 	if d.Open = 0; d.Lost == "" {
-		t.remove(&d)
+		t.removeRow(&d)
 	} else {
-		t.put(&d)
+		t.putRow(&d)
 	}
 }
 
@@ -135,13 +135,13 @@ type DeviceRetire struct {
 func (*DeviceRetire) Kind() Kind { return KindDeviceRetire }
 
 func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
 	if b.Reason == "" {
 		return Value{}, refuse(BadRequest, "a reason is needed: say what happened to the device")
 	}
-	if err := checkText("reason", b.Reason, MaxText); err != nil {
+	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
 		return Value{}, err
 	}
 	known, ok := t.formerDevice(b.Serial)
@@ -157,11 +157,11 @@ func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
 	if b.Lost {
 		next.Lost, action = b.Reason, "device lost"
 	}
-	t.closeFormer(next)
+	t.resolveFormerDevice(next)
 	target := "unlisted devices"
 	if b.Serial != "" {
 		target = known.Serial + " of " + known.Name
 	}
-	t.audit(action, target, b.Reason, fact("serial", b.Serial).and("device_kind", known.Kind).and("reason", b.Reason))
+	t.audit(action, target, b.Reason, newAttrs("serial", b.Serial).with("device_kind", known.Kind).with("reason", b.Reason))
 	return Value{}, nil
 }

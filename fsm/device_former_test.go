@@ -82,7 +82,7 @@ func TestADeviceThatLeavesIsRemembered(t *testing.T) {
 func TestOneMemberPushesNoFormerDeviceOut(t *testing.T) {
 	l := ready(t, 3)
 	a, b, c := l.nodes[0], l.nodes[1], l.nodes[2]
-	for i := range fsm.MaxOwnFormerDevices + 3 {
+	for i := range fsm.MaxFormerDevicesPerMember + 3 {
 		l.filled(b, fmt.Sprint("made up ", i))
 	}
 	seen := l.retire("", false)
@@ -91,7 +91,7 @@ func TestOneMemberPushesNoFormerDeviceOut(t *testing.T) {
 	l.filled(c, "stolen")
 	l.must(l.alice, a, &fsm.MemberRemove{Node: c.id})
 	all := slices.Collect(l.machine.State().FormerDevices())
-	if len(all) != fsm.MaxOwnFormerDevices+2 || all[0].Serial != "" || all[0].Open != 3 || all[len(all)-1].Serial != "stolen" {
+	if len(all) != fsm.MaxFormerDevicesPerMember+2 || all[0].Serial != "" || all[0].Open != 3 || all[len(all)-1].Serial != "stolen" {
 		t.Fatalf("%d rows, from %+v to %+v", len(all), all[0], all[len(all)-1])
 	}
 	l.must(l.alice, a, l.retire("", false))

@@ -15,13 +15,13 @@ type DeviceKeep struct {
 func (*DeviceKeep) Kind() Kind { return KindDeviceKeep }
 
 func (b *DeviceKeep) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
 	if b.Serial == "" || b.Reason == "" {
 		return Value{}, refuse(BadRequest, "recording a device as kept requires its serial and a reason")
 	}
-	if err := checkText("reason", b.Reason, MaxText); err != nil {
+	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
 		return Value{}, err
 	}
 	known, ok := t.formerDevice(b.Serial)
@@ -35,8 +35,8 @@ func (b *DeviceKeep) apply(t *txn) (Value, *Error) {
 	}
 	next := *known
 	next.Kept = b.Reason
-	t.put(&next)
+	t.putRow(&next)
 	t.audit("device kept", known.Serial+" of "+known.Name, b.Reason,
-		fact("serial", b.Serial).and("device_kind", known.Kind).and("reason", b.Reason))
+		newAttrs("serial", b.Serial).with("device_kind", known.Kind).with("reason", b.Reason))
 	return Value{}, nil
 }

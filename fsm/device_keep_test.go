@@ -30,7 +30,7 @@ func TestAKeptDeviceStaysListed(t *testing.T) {
 		}
 	}
 	l.refused(fsm.BadRequest, b, b, reportOfCard(b, "\x1b[2J"))
-	l.refused(fsm.BadRequest, b, b, reportOfCard(b, strings.Repeat("x", fsm.MaxOnlyCopies+1)))
+	l.refused(fsm.BadRequest, b, b, reportOfCard(b, strings.Repeat("x", fsm.MaxOnlyCopiesLen+1)))
 	l.self(b, reportOfCard(b, oldVPN))
 	l.refused(fsm.NotFound, l.alice, a, l.keep("card"))
 	l.reportAs(b, "new", "blank", [8]byte{})

@@ -19,22 +19,22 @@ type KnownDevices struct {
 // ParseKnownDevices reads what [KnownDevices.Encode] wrote.
 func ParseKnownDevices(content []byte) (*KnownDevices, error) {
 	var known KnownDevices
-	if err := unmarshal(content, &known); err != nil {
+	if err := unmarshalCanonical(content, &known); err != nil {
 		return nil, fmt.Errorf("fsm: known devices: %w", err)
 	}
 	return &known, nil
 }
 
 // Encode returns the deterministic CBOR of the devices.
-func (k *KnownDevices) Encode() ([]byte, error) { return marshal(k) }
+func (k *KnownDevices) Encode() ([]byte, error) { return marshalCanonical(k) }
 
-func (k *KnownDevices) laterThan(v *View) bool {
+func (k *KnownDevices) newerThan(v *View) bool {
 	return k.Incarnation > v.Incarnation() || k.Incarnation == v.Incarnation() && k.Index > v.Index()
 }
 
-// After returns what is known after a state was seen. An earlier state changes nothing, and no state takes back a loss.
-func (k *KnownDevices) After(v *View) *KnownDevices {
-	if v.version() < formerSince || k.laterThan(v) {
+// UpdatedFrom returns what is known after a state was seen. An earlier state changes nothing, and no state takes back a loss.
+func (k *KnownDevices) UpdatedFrom(v *View) *KnownDevices {
+	if v.clusterVersion() < formerDevicesSince || k.newerThan(v) {
 		return k
 	}
 	next := &KnownDevices{Incarnation: v.Incarnation(), Index: v.Index()}
@@ -49,7 +49,7 @@ func (k *KnownDevices) After(v *View) *KnownDevices {
 		}
 	}
 	for m := range v.Members() {
-		if d := m.Device; d != nil && v.isDKEK(d.KCV) {
+		if d := m.Device; d != nil && v.isClusterDKEK(d.KCV) {
 			next.Devices = append(next.Devices, FormerDevice{
 				Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, KCV: d.KCV, OnlyCopies: d.OnlyCopies,
 			})
@@ -58,18 +58,18 @@ func (k *KnownDevices) After(v *View) *KnownDevices {
 	return next
 }
 
-// MissingIn returns the devices of which a state would know too little after its restore without the lost members.
-func (k *KnownDevices) MissingIn(v *View, lost []dkek.NodeID) (missing []FormerDevice) {
+// MissingAfterRestore returns the devices of which a state would know too little after its restore without the lost members.
+func (k *KnownDevices) MissingAfterRestore(v *View, lost []dkek.NodeID) (missing []FormerDevice) {
 	followed := map[string]bool{} // the state lists these devices by itself when they leave
 	for m := range v.Members() {
-		if m.Device != nil && v.isDKEK(m.Device.KCV) && (v.version() >= formerSince || !slices.Contains(lost, m.ID)) {
+		if m.Device != nil && v.isClusterDKEK(m.Device.KCV) && (v.clusterVersion() >= formerDevicesSince || !slices.Contains(lost, m.ID)) {
 			followed[m.Device.Serial] = true
 		}
 	}
 	for _, d := range k.Devices {
 		row, listed := v.formerDevice(d.Serial)
 		lacksLoss := d.Lost != "" && (!listed || row.Lost == "")
-		lacksDevice := k.laterThan(v) && !followed[d.Serial] && (!listed || d.Index != row.Index)
+		lacksDevice := k.newerThan(v) && !followed[d.Serial] && (!listed || d.Index != row.Index)
 		if listed && d.KCV != row.KCV { // it was refilled since, so it counts like a member's device
 			d.Index, d.Time = 0, 0
 		}
@@ -89,9 +89,9 @@ func (b *Backup) WithDevices(devices []FormerDevice, s *RecoverStatement) (*Back
 		if d.Index == 0 || d.Index > s.Index {
 			d.Index, d.Time = s.Index, s.Time
 		}
-		if err := t.addFormer(d); err != nil {
+		if err := t.mergeFormerDevice(d); err != nil {
 			return nil, fmt.Errorf("fsm: known devices: %w", err)
 		}
 	}
-	return b.after(t), nil
+	return b.withCommitted(t), nil
 }

@@ -17,36 +17,36 @@ type DeviceLost struct {
 func (*DeviceLost) Kind() Kind { return KindDeviceLost }
 
 func (b *DeviceLost) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
 	if b.Reason == "" {
 		return Value{}, refuse(BadRequest, "a reason is needed: say what happened to the device")
 	}
-	if err := t.addFormer(FormerDevice{Serial: b.Serial, KCV: b.KCV, Index: t.index, Time: t.now, Lost: b.Reason}); err != nil {
+	if err := t.mergeFormerDevice(FormerDevice{Serial: b.Serial, KCV: b.KCV, Index: t.logIndex, Time: t.now, Lost: b.Reason}); err != nil {
 		return Value{}, err
 	}
-	t.audit("device lost", cmp.Or(b.Serial, "unlisted devices"), b.Reason, fact("serial", b.Serial).and("kcv", b.KCV.String()).and("reason", b.Reason))
+	t.audit("device lost", cmp.Or(b.Serial, "unlisted devices"), b.Reason, newAttrs("serial", b.Serial).with("kcv", b.KCV.String()).with("reason", b.Reason))
 	return Value{}, nil
 }
 
-// addFormer lists a device that is known from outside the state. It never makes a listed device look less dangerous.
-func (t *txn) addFormer(d FormerDevice) *Error {
+// mergeFormerDevice lists a device that is known from outside the state. It never makes a listed device look less dangerous.
+func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost, d.Kept} {
-		if err := checkText("device", text, MaxText); err != nil {
+		if err := validateText("device", text, MaxShortTextLen); err != nil {
 			return err
 		}
 	}
-	if err := checkText("list of objects", d.OnlyCopies, MaxOnlyCopies); err != nil {
+	if err := validateText("list of objects", d.OnlyCopies, MaxOnlyCopiesLen); err != nil {
 		return err
 	}
-	if t.version() < onlyCopiesSince { // the restored backup is from before the upgrade
+	if t.clusterVersion() < onlyCopiesSince { // the restored backup is from before the upgrade
 		d.Kept, d.OnlyCopies = "", ""
 	}
 	if d.KCV == (dkek.KCV{}) {
 		return refuse(BadRequest, "a former device needs the check value of its DKEK")
 	}
-	if _, listed := t.formerDevice(d.Serial); !listed && !t.roomForFormer(d.Node) {
+	if _, listed := t.formerDevice(d.Serial); !listed && !t.canListFormerDevice(d.Node) {
 		d = FormerDevice{KCV: d.KCV, Index: d.Index, Time: d.Time, Lost: d.Lost}
 	}
 	next := d
@@ -55,7 +55,7 @@ func (t *txn) addFormer(d FormerDevice) *Error {
 		next = *known
 		next.Lost, next.Index, next.Time = cmp.Or(known.Lost, d.Lost), max(known.Index, d.Index), max(known.Time, d.Time)
 		next.Kept, next.OnlyCopies = d.Kept, cmp.Or(d.OnlyCopies, known.OnlyCopies)
-		if t.recency(d.KCV) > t.recency(known.KCV) {
+		if t.dkekRank(d.KCV) > t.dkekRank(known.KCV) {
 			next.KCV = d.KCV
 		}
 	}
@@ -68,6 +68,6 @@ func (t *txn) addFormer(d FormerDevice) *Error {
 	if next.Lost != "" {
 		next.Kept = ""
 	}
-	t.put(&next)
+	t.putRow(&next)
 	return nil
 }

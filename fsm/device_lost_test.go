@@ -37,7 +37,7 @@ func TestAReportTakesNoDKEKFromALostDevice(t *testing.T) {
 	l := ready(t, 3)
 	l.createKey("k")
 	l.rekeyToDrop()
-	proven, _ := l.machine.State().Proven()
+	proven, _ := l.machine.State().ProvenSharing()
 	l.must(l.alice, l.nodes[0], &fsm.DeviceLost{Serial: "card", KCV: proven.KCV, Reason: "stolen"})
 	l.filled(l.nodes[1], "card") // with the former DKEK
 	l.filled(l.nodes[1], "next")
@@ -61,8 +61,8 @@ func TestKnownDevicesOutlastAnEarlierState(t *testing.T) {
 	l := ready(t, 1)
 	earlier := l.machine.State()
 	l.filled(l.join("later"), "card")
-	known := new(fsm.KnownDevices).After(l.machine.State()).After(earlier)
-	if missing := known.MissingIn(earlier, nil); len(missing) != 1 || missing[0].Serial != "card" {
+	known := new(fsm.KnownDevices).UpdatedFrom(l.machine.State()).UpdatedFrom(earlier)
+	if missing := known.MissingAfterRestore(earlier, nil); len(missing) != 1 || missing[0].Serial != "card" {
 		t.Errorf("missing: %+v", missing)
 	}
 }

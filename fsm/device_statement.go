@@ -18,7 +18,7 @@ type DeviceStatement struct {
 	Cluster      dkek.ClusterID `cbor:"1,keyasint"`
 	Incarnation  uint64         `cbor:"2,keyasint"`
 	Request      RequestID      `cbor:"3,keyasint"` // drawn by the operator: a used one is refused
-	Expires      int64          `cbor:"4,keyasint"` // Unix milliseconds, at most MaxDeviceWord ahead
+	Expires      int64          `cbor:"4,keyasint"` // Unix milliseconds, at most MaxDeviceCommandTTL ahead
 	Node         dkek.NodeID    `cbor:"5,keyasint"`
 	DeviceKind   string         `cbor:"6,keyasint"`
 	DeviceSerial string         `cbor:"7,keyasint"`
@@ -28,20 +28,20 @@ type DeviceStatement struct {
 }
 
 // Encode returns the bytes that the operator signs.
-func (s *DeviceStatement) Encode() ([]byte, error) { return marshal(s) }
+func (s *DeviceStatement) Encode() ([]byte, error) { return marshalCanonical(s) }
 
-// VerifyDevice checks that an operator of a set signed a statement, given in the exact bytes
+// VerifyDeviceStatement checks that an operator of a set signed a statement, given in the exact bytes
 // that were signed, and returns the statement. A node calls this with its own pinned set. One
 // operator is enough, however many a ceremony takes: the order moves no share, and it erases
 // only this one device's content, which can be restored, except objects that were quarantined.
 // Under dual control the node also demands a ceremony: see [DeviceStatement.Permit].
-func VerifyDevice(set OperatorSet, statement []byte, by Approval) (*DeviceStatement, error) {
+func VerifyDeviceStatement(set OperatorSet, statement []byte, by Approval) (*DeviceStatement, error) {
 	operator, ok := set.Find(by.Operator)
 	if !ok {
 		return nil, refuse(NotAllowed, "only an operator may order this, and %v is not an operator", by.Operator)
 	}
 	var s DeviceStatement
-	if err := (Signed{Statement: statement, Signature: by.Signature}).open(DomainDevice, operator.Public, &s); err != nil {
+	if err := (Signed{Statement: statement, Signature: by.Signature}).verifyAndDecode(DomainDevice, operator.Public, &s); err != nil {
 		return nil, err
 	}
 	switch {

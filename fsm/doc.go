@@ -23,7 +23,7 @@
 // Not guaranteed: that a member told the truth. The proposing member says who asked.
 // What makes shares move is therefore signed end to end by the node or operator
 // concerned, and every node that gives a share checks those signatures against its
-// own pins ([VerifyGovern], [VerifyApprovals]).
+// own pins ([VerifyOperatorChange], [VerifyApprovals]).
 //
 // Compatibility: later versions keep what testdata/api.txt lists of this package, which is
 // what programs reach through the API of a node. The rest is for the parts of a node, and may

@@ -43,8 +43,8 @@ func (e *Error) Unwrap() error { return e.Code }
 // refuse makes a refusal. It cuts the text to the length that a request row may keep.
 func refuse(code Code, format string, args ...any) *Error {
 	message := fmt.Sprintf(format, args...)
-	if len(message) > MaxMessage {
-		message = message[:MaxMessage]
+	if len(message) > MaxErrorMessageLen {
+		message = message[:MaxErrorMessageLen]
 	}
-	return &Error{Code: code, Message: cleanText(message)}
+	return &Error{Code: code, Message: sanitiseText(message)}
 }

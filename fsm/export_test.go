@@ -11,10 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// For the test that fsm/DESIGN.md names every field.
+// For the test that fsm/FORMAT.md names every field.
 type (
-	RequestRow = request
-	Message    = message
+	RequestRow = requestRow
+	Message    = commandMessage
 )
 
 // NewBody lets tests find every kind.
@@ -25,57 +25,57 @@ func HashRow(r *RequestRow) dkek.Hash { return hashRow(r, new(bytes.Buffer)) }
 
 // KeyTypeRow returns what the state knows of a key type; the version is 0 if it knows nothing.
 func KeyTypeRow(keyType hsm.KeyType) (since uint64, curveOID string) {
-	return keyTypes[keyType].since, keyTypes[keyType].oid
+	return keyTypes[keyType].minVersion, keyTypes[keyType].oid
 }
 
 // PostponeKeyType lets a key type come with another command version, until the end of a test that is not parallel.
 func PostponeKeyType(t *testing.T, keyType hsm.KeyType, since uint64) {
 	row := keyTypes[keyType]
 	t.Cleanup(func() { keyTypes[keyType] = row })
-	keyTypes[keyType] = keyTypeRow{since, row.oid}
+	keyTypes[keyType] = keyTypeInfo{since, row.oid}
 }
 
 // PolicyFacts is how many facts an audit record has about a policy.
-func PolicyFacts() int { return len(Policy{}.facts()) }
+func PolicyFacts() int { return len(Policy{}.auditAttrs()) }
 
 // CheckDerived compares the lists and the census of a state with those that its rows give when they are read anew.
 func CheckDerived(v *View) error {
-	listed, counter := map[string]string{}, newCensusBuilder()
+	listed, counter := map[string]string{}, newVersionCountsBuilder()
 	for table := Table(1); table <= lastTable; table++ {
 		if table != TableRequests && table != TableAudit {
-			for r := range each[row](v, table, byKey, "") {
-				counter.read(r)
-				for _, entry := range entriesOf(r) {
-					listed[entry] = r.key()
+			for r := range scanRows[row](v, table, byPrimaryKey, "") {
+				counter.addRow(r)
+				for _, entry := range indexKeysOf(r) {
+					listed[entry] = r.primaryKey()
 				}
 			}
 		}
 	}
 	got := map[string]string{}
-	for entry, x := range v.tables.from(tableLists, byKey, "") {
+	for entry, x := range v.tables.scanFrom(tableIndexes, byPrimaryKey, "") {
 		got[string(entry)] = string(x.packed)
 	}
 	if !maps.Equal(got, listed) {
 		return fmt.Errorf("the lists have %q, want %q", got, listed)
 	}
-	if got, want := v.census, counter.finish(); got.keys != want.keys || !maps.Equal(got.classes, want.classes) || !maps.Equal(got.many, want.many) {
+	if got, want := v.versionCounts, counter.finish(); got.liveKeys != want.liveKeys || !maps.Equal(got.byClass, want.byClass) || !maps.Equal(got.nearLimit, want.nearLimit) {
 		return fmt.Errorf("the census is %+v, want %+v", got, want)
 	}
 	return nil
 }
 
 // AddLiveKeys lets a state believe that it has more keys.
-func AddLiveKeys(v *View, more int) { v.census.keys += more }
+func AddLiveKeys(v *View, more int) { v.versionCounts.liveKeys += more }
 
 // HasEffect reports whether the row of a kind has an effect with this audit action.
 func HasEffect(kind Kind, action string) bool {
-	return slices.ContainsFunc(kinds[kind].effects, func(e *effect) bool { return slices.Contains(e.actions, action) })
+	return slices.ContainsFunc(kindSpecs[kind].effects, func(e *lastingEffect) bool { return slices.Contains(e.auditActions, action) })
 }
 
 // VersionsToSearch counts the versions that the next search for generated ones reads.
-func VersionsToSearch(v *View) int { return v.tables[TableVersions][byKey].toSearch() }
+func VersionsToSearch(v *View) int { return v.tables[TableVersions][byPrimaryKey].toSearch() }
 
-func (n *tree) toSearch() (count int) {
+func (n *btreeNode) toSearch() (count int) {
 	if n.allImported.Load() {
 		return 0
 	} else if n.children == nil {

@@ -24,9 +24,9 @@ type Key struct {
 	Reserved uint64 `cbor:"10,keyasint,omitempty"`
 }
 
-func (*Key) table() Table     { return TableKeys }
-func (k *Key) key() string    { return k.Name }
-func (k *Key) second() string { return string(k.ID[:]) }
+func (*Key) table() Table           { return TableKeys }
+func (k *Key) primaryKey() string   { return k.Name }
+func (k *Key) secondaryKey() string { return string(k.ID[:]) }
 
 // Label is a key's annotation. Labels are ascending by key.
 type Label struct {
@@ -89,16 +89,16 @@ type Version struct {
 	// Mark is that of the [KeyMarkedState] that disabled it, while nothing else has. Since version 8.
 	Mark string `cbor:"12,keyasint,omitempty"`
 	// Deleted says who asked for its deletion, unless that was taken back. Since version 8.
-	Deleted *Act `cbor:"13,keyasint,omitempty"`
+	Deleted *Attribution `cbor:"13,keyasint,omitempty"`
 	// Former is the blob from before a rewrap, until it is dropped. Since version 10.
 	Former *FormerBlob `cbor:"14,keyasint,omitempty"`
 	// Born is the check value of the first DKEK that wrapped it, if that is not the one of Material. Since version 10.
 	Born dkek.KCV `cbor:"15,keyasint,omitzero"`
 }
 
-func (*Version) table() Table     { return TableVersions }
-func (v *Version) key() string    { return versionKey(v.Key, v.N) }
-func (v *Version) second() string { return string(v.Request[:]) }
+func (*Version) table() Table           { return TableVersions }
+func (v *Version) primaryKey() string   { return versionRowKey(v.Key, v.N) }
+func (v *Version) secondaryKey() string { return string(v.Request[:]) }
 
 // Ref names the version.
 func (v *Version) Ref() VersionRef { return VersionRef{Key: v.Key, N: v.N} }
@@ -109,7 +109,7 @@ type VersionRef struct {
 	N   uint64 `cbor:"2,keyasint"`
 }
 
-func versionKey(id KeyID, n uint64) string {
+func versionRowKey(id KeyID, n uint64) string {
 	return string(binary.BigEndian.AppendUint64(append(make([]byte, 0, 24), id[:]...), n))
 }
 
@@ -118,7 +118,7 @@ type Material struct {
 	Public   []byte `cbor:"1,keyasint,omitempty"` // DER SubjectPublicKeyInfo; none for AES
 	Blob     []byte `cbor:"2,keyasint,omitempty"` // wrapped
 	BlobKind string `cbor:"3,keyasint"`
-	// Check, for AES only, is the 16-byte CMAC of [CheckMessage].
+	// Check, for AES only, is the 16-byte CMAC of [KeyCheckMessage].
 	Check       []byte      `cbor:"4,keyasint,omitempty"`
 	KCV         dkek.KCV    `cbor:"5,keyasint"` // of the DKEK that it is wrapped under
 	Maker       dkek.NodeID `cbor:"6,keyasint"`
@@ -126,28 +126,28 @@ type Material struct {
 	Incarnation uint64      `cbor:"8,keyasint"` // in which it was made
 }
 
-// CheckMessage is the message over which an AES key computes a CMAC when it is made.
+// KeyCheckMessage is the message over which an AES key computes a CMAC when it is made.
 // The CMAC shows later whether a restored key is the same one.
-func CheckMessage(id RequestID) []byte {
+func KeyCheckMessage(id RequestID) []byte {
 	return append([]byte("keycustodian v1 key check\x00"), id[:]...)
 }
 
 func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
-	proven, ok := t.Proven()
+	proven, ok := t.ProvenSharing()
 	if !ok {
 		return refuse(WrongState, "there is no proven DKEK yet: create it first")
 	}
-	if t.adoptsFormer {
-		if err := t.mayAdoptFormer(m); err != nil {
+	if t.importsFormerBlob {
+		if err := t.checkAdoptUnderFormer(m); err != nil {
 			return err
 		}
 	}
 	switch {
-	case m.KCV != proven.KCV && !t.adoptsFormer:
-		t.keepsNoAnswer = t.IsFormer(m.KCV)
+	case m.KCV != proven.KCV && !t.importsFormerBlob:
+		t.skipResultRecord = t.IsFormer(m.KCV)
 		return refuse(Conflict, "key is wrapped under a DKEK with check value %v, the cluster's is %v", m.KCV, proven.KCV)
-	case len(m.Blob) == 0 || len(m.Blob) > MaxBlob:
-		return refuse(BadRequest, "blob of %d bytes: want 1 to %d", len(m.Blob), MaxBlob)
+	case len(m.Blob) == 0 || len(m.Blob) > MaxBlobBytes:
+		return refuse(BadRequest, "blob of %d bytes: want 1 to %d", len(m.Blob), MaxBlobBytes)
 	case m.Incarnation != t.cluster().Incarnation:
 		return refuse(Conflict, "key was made in incarnation %d, this is %d", m.Incarnation, t.cluster().Incarnation)
 	case m.Maker != t.command.Actor.Node:
@@ -155,10 +155,10 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	case m.BlobKind == "":
 		return refuse(BadRequest, "blob without a kind")
 	}
-	if err := checkText("blob kind", m.BlobKind, MaxMemberName); err != nil {
+	if err := validateText("blob kind", m.BlobKind, MaxShortNameLen); err != nil {
 		return err
 	}
-	if err := t.checkDevice(m.Maker, m.Serial); err != nil {
+	if err := t.checkReportedDevice(m.Maker, m.Serial); err != nil {
 		return err
 	}
 	if keyType.Symmetric() {
@@ -170,12 +170,12 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	if len(m.Check) != 0 {
 		return refuse(BadRequest, "only a symmetric key has a check")
 	}
-	return checkPublic(m.Public, keyType)
+	return validatePublicKey(m.Public, keyType)
 }
 
-// checkDevice checks that a device is the one that the node last reported.
-func (t *txn) checkDevice(node dkek.NodeID, serial string) *Error {
-	m, err := t.member(node)
+// checkReportedDevice checks that a device is the one that the node last reported.
+func (t *txn) checkReportedDevice(node dkek.NodeID, serial string) *Error {
+	m, err := t.lookupMember(node)
 	if err != nil {
 		return err
 	}
@@ -185,7 +185,7 @@ func (t *txn) checkDevice(node dkek.NodeID, serial string) *Error {
 	return nil
 }
 
-func checkLabels(labels []Label) *Error {
+func validateLabels(labels []Label) *Error {
 	if len(labels) > MaxLabels {
 		return refuse(TooMany, "%d labels at most", MaxLabels)
 	}
@@ -193,10 +193,10 @@ func checkLabels(labels []Label) *Error {
 		if l.Key == "" || i > 0 && labels[i-1].Key >= l.Key {
 			return refuse(BadRequest, "labels: want distinct keys in order")
 		}
-		if err := checkText("label key", l.Key, MaxLabelKey); err != nil {
+		if err := validateText("label key", l.Key, MaxLabelKeyLen); err != nil {
 			return err
 		}
-		if err := checkText("label value", l.Value, MaxLabelValue); err != nil {
+		if err := validateText("label value", l.Value, MaxLabelValueLen); err != nil {
 			return err
 		}
 	}
@@ -221,15 +221,15 @@ func (p KeyPolicy) validate() *Error {
 // DefaultUsage returns what a key is for if the caller does not say it: all that its type can do,
 // except that a key that can sign is not for key agreement too.
 func DefaultUsage(keyType hsm.KeyType) Verbs {
-	usable := Usable(keyType)
+	usable := SupportedVerbs(keyType)
 	if usable&Sign != 0 {
 		return usable &^ Derive
 	}
 	return usable
 }
 
-// Usable returns all verbs that a type of key supports.
-func Usable(keyType hsm.KeyType) Verbs {
+// SupportedVerbs returns all verbs that a type of key supports.
+func SupportedVerbs(keyType hsm.KeyType) Verbs {
 	switch keyType.Family() {
 	case hsm.FamilyRSA:
 		return Sign | Verify | Encrypt | Decrypt

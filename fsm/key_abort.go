@@ -10,8 +10,8 @@ type Aborted struct {
 	Index   uint64      `cbor:"3,keyasint"` // of the Abort, in the log
 }
 
-func (*Aborted) table() Table  { return TableAborts }
-func (a *Aborted) key() string { return string(a.Request[:]) }
+func (*Aborted) table() Table         { return TableAborts }
+func (a *Aborted) primaryKey() string { return string(a.Request[:]) }
 
 // Abort gives up a request. The key or its abort wins, whichever is committed first.
 // An abort is legal only in the incarnation in which the object was made, and only
@@ -27,7 +27,7 @@ type Abort struct {
 func (*Abort) Kind() Kind { return KindAbort }
 
 func (b *Abort) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
 	if b.Request == (RequestID{}) || b.Request == t.command.Request {
@@ -36,8 +36,8 @@ func (b *Abort) apply(t *txn) (Value, *Error) {
 	if b.Incarnation != t.cluster().Incarnation {
 		return Value{}, refuse(Conflict, "the object was made in incarnation %d, this is %d: keep it aside", b.Incarnation, t.cluster().Incarnation)
 	}
-	if b.Index > t.state.Index {
-		return Value{}, refuse(Conflict, "the object was made at index %d, this state is at %d: keep it aside", b.Index, t.state.Index)
+	if b.Index > t.nextMeta.Index {
+		return Value{}, refuse(Conflict, "the object was made at index %d, this state is at %d: keep it aside", b.Index, t.nextMeta.Index)
 	}
 	if _, ok := t.VersionByRequest(b.Request); ok {
 		return Value{}, refuse(Exists, "request %v made a key", b.Request)
@@ -48,16 +48,16 @@ func (b *Abort) apply(t *txn) (Value, *Error) {
 		}
 		return Value{}, nil
 	}
-	if t.count(TableAborts) >= MaxAborts {
+	if t.rowCount(TableAborts) >= MaxAborts {
 		return Value{}, refuse(TooMany, "%d aborts at most", MaxAborts)
 	}
-	t.put(&Aborted{Request: b.Request, Node: b.Node, Index: t.index})
+	t.putRow(&Aborted{Request: b.Request, Node: b.Node, Index: t.logIndex})
 	// AbortConfirm removes the row. A proposal of the request that is still under way
 	// then must not make a key, since its object is deleted.
-	if _, answered := get[*request](&t.View, TableRequests, string(b.Request[:])); !answered {
-		t.put(&request{ID: b.Request, Index: t.index, Code: Conflict, Message: "the request was aborted and made no key: ask again under a new ID"})
+	if _, answered := getRow[*requestRow](&t.View, TableRequests, string(b.Request[:])); !answered {
+		t.putRow(&requestRow{ID: b.Request, Index: t.logIndex, Code: Conflict, Message: "the request was aborted and made no key: ask again under a new ID"})
 	}
-	t.audit("key abort", b.Request.String(), "", fact("member", t.node(b.Node)))
+	t.audit("key abort", b.Request.String(), "", newAttrs("member", t.formatNode(b.Node)))
 	return Value{}, nil
 }
 
@@ -71,7 +71,7 @@ type AbortConfirm struct {
 func (*AbortConfirm) Kind() Kind { return KindAbortConfirm }
 
 func (b *AbortConfirm) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
 	a, ok := t.Aborted(b.Request)
@@ -81,6 +81,6 @@ func (b *AbortConfirm) apply(t *txn) (Value, *Error) {
 	if a.Node != b.Node {
 		return Value{}, refuse(NotAllowed, "request %v was aborted by node %v", b.Request, a.Node)
 	}
-	t.remove(a)
+	t.removeRow(a)
 	return Value{}, nil
 }

@@ -22,11 +22,11 @@ type Attestation struct {
 	Issuers []byte `cbor:"7,keyasint"`
 }
 
-func (*Attestation) table() Table  { return TableAttestations }
-func (a *Attestation) key() string { return versionKey(a.Key, a.N) + number(a.Position) }
+func (*Attestation) table() Table         { return TableAttestations }
+func (a *Attestation) primaryKey() string { return versionRowKey(a.Key, a.N) + uint64Key(a.Position) }
 
 func (v *View) attestationRows(ref VersionRef) (rows []*Attestation) {
-	for a := range each[*Attestation](v, TableAttestations, byKey, versionKey(ref.Key, ref.N)) {
+	for a := range scanRows[*Attestation](v, TableAttestations, byPrimaryKey, versionRowKey(ref.Key, ref.N)) {
 		if a.Key != ref.Key || a.N != ref.N {
 			break
 		}
@@ -43,7 +43,7 @@ func (v *View) Attestations(ref VersionRef) (all []hsm.Attestation) {
 	}
 	for _, row := range v.attestationRows(ref) {
 		a := hsm.Attestation{Format: row.Format, Statement: row.Statement}
-		if issuers, ok := get[*Issuers](v, TableIssuers, string(row.Issuers)); ok && len(issuers.Certificates) > 0 {
+		if issuers, ok := getRow[*IssuerChain](v, TableIssuers, string(row.Issuers)); ok && len(issuers.Certificates) > 0 {
 			a.Chain = issuers.Certificates[0]
 		}
 		all = append(all, a)
@@ -53,10 +53,10 @@ func (v *View) Attestations(ref VersionRef) (all []hsm.Attestation) {
 
 // TakesAttestation reports whether a node may add a statement to a version now.
 func (v *View) TakesAttestation(version *Version, node dkek.NodeID) bool {
-	return v.version() >= Since(KindKeyAttest) && v.takesAttestation(version, node) == nil
+	return v.clusterVersion() >= MinCommandVersion(KindKeyAttest) && v.checkCanAttest(version, node) == nil
 }
 
-func (v *View) takesAttestation(version *Version, node dkek.NodeID) *Error {
+func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 	rows := v.attestationRows(version.Ref())
 	isFull := len(rows) >= MaxAttestations && node != version.Material.Maker
 	own := len(slices.DeleteFunc(rows, func(a *Attestation) bool { return a.Node != node }))
@@ -65,16 +65,16 @@ func (v *View) takesAttestation(version *Version, node dkek.NodeID) *Error {
 		return refuse(WrongState, "the version is %s", version.State)
 	case len(version.Material.Public) == 0:
 		return refuse(BadRequest, "only a key pair has an attestation")
-	case !v.mayHaveDeviceOf(version, node):
+	case !v.couldOwnMakerDevice(version, node):
 		return refuse(NotAllowed, "the version was made in the device of another member")
-	case isFull || own >= MaxOwnAttestations || own > 0 && !version.Foreign():
+	case isFull || own >= MaxAttestationsPerMember || own > 0 && !version.Foreign():
 		return refuse(TooMany, "the version takes no further attestation from this member")
 	}
 	return nil
 }
 
-// mayHaveDeviceOf reports whether the device that made a version can be, or can have been, that of a node.
-func (v *View) mayHaveDeviceOf(version *Version, node dkek.NodeID) bool {
+// couldOwnMakerDevice reports whether the device that made a version can be, or can have been, that of a node.
+func (v *View) couldOwnMakerDevice(version *Version, node dkek.NodeID) bool {
 	maker, ok := v.Member(version.Material.Maker)
 	stillThere := ok && maker.Device != nil && maker.Device.Serial == version.Material.Serial
 	return node == version.Material.Maker || version.Imported != nil || !stillThere
@@ -100,57 +100,57 @@ func NewKeyAttest(v *Version, a hsm.Attestation) *KeyAttest {
 
 func (*KeyAttest) Kind() Kind { return KindKeyAttest }
 
-// IsIn reports whether a state already has this statement with this chain.
-func (b *KeyAttest) IsIn(v *View) bool {
+// IsStoredIn reports whether a state already has this statement with this chain.
+func (b *KeyAttest) IsStoredIn(v *View) bool {
 	return slices.ContainsFunc(v.Attestations(b.Version), func(a hsm.Attestation) bool {
 		return a.Format == b.Format && bytes.Equal(a.Statement, b.Statement) && bytes.Equal(a.Chain, b.Chain)
 	})
 }
 
-// Check does the checks that need no state.
-func (b *KeyAttest) Check() *Error {
+// Validate does the checks that need no state.
+func (b *KeyAttest) Validate() *Error {
 	if b.Format == "" || len(b.Statement) == 0 || len(b.Chain) == 0 {
 		return refuse(BadRequest, "an attestation needs a format, a statement and a chain")
 	}
 	if max(len(b.Statement), len(b.Chain)) > MaxAttestationBytes {
 		return refuse(BadRequest, "statement and chain of an attestation have %d bytes each at most", MaxAttestationBytes)
 	}
-	return checkText("format", b.Format, MaxMemberName)
+	return validateText("format", b.Format, MaxShortNameLen)
 }
 
 func (b *KeyAttest) apply(t *txn) (Value, *Error) {
-	if err := t.byMemberOrOperator(); err != nil {
+	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
-	if err := b.Check(); err != nil {
+	if err := b.Validate(); err != nil {
 		return Value{}, err
 	}
-	node, byOperator := t.command.Actor.Node, t.byMember() != nil
+	node, byOperator := t.command.Actor.Node, t.requireMember() != nil
 	v, ok := t.Version(b.Version.Key, b.Version.N)
 	switch {
 	case !ok || v.Material.Fingerprint() != b.Public:
-		return Value{}, refuse(NotFound, "no version %s with this public key", t.nameOf(b.Version))
+		return Value{}, refuse(NotFound, "no version %s with this public key", t.versionNameOf(b.Version))
 	case byOperator && !v.Foreign():
-		return Value{}, refuse(NotAllowed, "%s is not imported: only a node stores its attestation", t.nameOf(b.Version))
-	case b.IsIn(&t.View):
+		return Value{}, refuse(NotAllowed, "%s is not imported: only a node stores its attestation", t.versionNameOf(b.Version))
+	case b.IsStoredIn(&t.View):
 		return Value{}, nil
 	}
-	if err := t.takesAttestation(v, node); err != nil {
+	if err := t.checkCanAttest(v, node); err != nil {
 		return Value{}, err
 	}
-	t.put(&Attestation{
+	t.putRow(&Attestation{
 		Key: v.Key, N: v.N, Position: uint64(len(t.attestationRows(b.Version))), Node: node,
-		Format: b.Format, Statement: b.Statement, Issuers: t.addIssuers([][]byte{b.Chain}),
+		Format: b.Format, Statement: b.Statement, Issuers: t.retainIssuerChain([][]byte{b.Chain}),
 	})
 	if byOperator { // otherwise it is a part of the key's creation, which has its record
-		t.audit("key attestation", t.nameOf(b.Version), "", v.Material.facts())
+		t.audit("key attestation", t.versionNameOf(b.Version), "", v.Material.auditAttrs())
 	}
 	return Value{}, nil
 }
 
 func (t *txn) removeAttestations(ref VersionRef) {
 	for _, a := range t.attestationRows(ref) {
-		t.remove(a)
-		t.releaseIssuers(a.Issuers)
+		t.removeRow(a)
+		t.releaseIssuerChain(a.Issuers)
 	}
 }

@@ -73,9 +73,9 @@ func TestAttestationsAreBounded(t *testing.T) {
 	other := l.attest("k", "s")
 	other.Public[0]++
 	l.refused(fsm.NotFound, a, a, other)
-	for i := range fsm.MaxAttestations / fsm.MaxOwnAttestations {
+	for i := range fsm.MaxAttestations / fsm.MaxAttestationsPerMember {
 		member := l.join(fmt.Sprint("member-", i))
-		for j := range fsm.MaxOwnAttestations {
+		for j := range fsm.MaxAttestationsPerMember {
 			l.must(l.alice, member, l.attest("k", fmt.Sprint(i, j)))
 		}
 		l.refused(fsm.TooMany, l.alice, member, l.attest("k", "more"))

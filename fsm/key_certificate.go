@@ -19,24 +19,24 @@ type Certificate struct {
 	Notice  int64  `cbor:"6,keyasint"` // from when that is a warning
 }
 
-func (*Certificate) table() Table     { return TableCertificates }
-func (c *Certificate) key() string    { return versionKey(c.Key, c.N) }
-func (c *Certificate) second() string { return number(uint64(c.Notice)) + c.key() }
+func (*Certificate) table() Table           { return TableCertificates }
+func (c *Certificate) primaryKey() string   { return versionRowKey(c.Key, c.N) }
+func (c *Certificate) secondaryKey() string { return uint64Key(uint64(c.Notice)) + c.primaryKey() }
 
 // Digest differs between any two chains.
-func (c *Certificate) Digest() dkek.Hash { return hashOfAll(c.Leaf, c.Issuers) }
+func (c *Certificate) Digest() dkek.Hash { return hashOfHashes(c.Leaf, c.Issuers) }
 
-// Issuers is a chain without its leaf. All versions that have the same issuers share one row. Since version 9.
-type Issuers struct {
+// IssuerChain is a chain without its leaf. All versions that have the same issuers share one row. Since version 9.
+type IssuerChain struct {
 	Hash         dkek.Hash `cbor:"1,keyasint"` // SHA-256 of the SHA-256 of each certificate
 	Certificates [][]byte  `cbor:"2,keyasint"`
-	Users        uint64    `cbor:"3,keyasint"` // rows of Certificate and Attestation that name it
+	RefCount     uint64    `cbor:"3,keyasint"` // rows of Certificate and Attestation that name it
 }
 
-func (*Issuers) table() Table  { return TableIssuers }
-func (i *Issuers) key() string { return string(i.Hash[:]) }
+func (*IssuerChain) table() Table         { return TableIssuers }
+func (i *IssuerChain) primaryKey() string { return string(i.Hash[:]) }
 
-func hashOfAll(parts ...[]byte) dkek.Hash {
+func hashOfHashes(parts ...[]byte) dkek.Hash {
 	var sums []byte
 	for _, part := range parts {
 		sum := sha256.Sum256(part)
@@ -47,7 +47,7 @@ func hashOfAll(parts ...[]byte) dkek.Hash {
 
 // Certificate returns the certificate of a version.
 func (v *View) Certificate(id KeyID, n uint64) (*Certificate, bool) {
-	return get[*Certificate](v, TableCertificates, versionKey(id, n))
+	return getRow[*Certificate](v, TableCertificates, versionRowKey(id, n))
 }
 
 // Chain returns the certificates of a version in DER, its own first, or nil.
@@ -57,7 +57,7 @@ func (v *View) Chain(id KeyID, n uint64) [][]byte {
 		return nil
 	}
 	chain := [][]byte{c.Leaf}
-	if issuers, ok := get[*Issuers](v, TableIssuers, string(c.Issuers)); ok {
+	if issuers, ok := getRow[*IssuerChain](v, TableIssuers, string(c.Issuers)); ok {
 		chain = append(chain, issuers.Certificates...)
 	}
 	return chain
@@ -67,22 +67,22 @@ func (v *View) Chain(id KeyID, n uint64) [][]byte {
 // versions that are not enabled, or that a later enabled version with a certificate has replaced.
 func (v *View) Expiring(now int64) iter.Seq[*Certificate] {
 	return func(yield func(*Certificate) bool) {
-		for c := range each[*Certificate](v, TableCertificates, bySecond, "") {
-			if c.Notice > now || v.isEnabled(c) && !v.isReplaced(c) && !yield(c) {
+		for c := range scanRows[*Certificate](v, TableCertificates, bySecondaryKey, "") {
+			if c.Notice > now || v.isCertVersionEnabled(c) && !v.isCertSuperseded(c) && !yield(c) {
 				return
 			}
 		}
 	}
 }
 
-func (v *View) isEnabled(c *Certificate) bool {
+func (v *View) isCertVersionEnabled(c *Certificate) bool {
 	version, ok := v.Version(c.Key, c.N)
 	return ok && version.State == Enabled
 }
 
-func (v *View) isReplaced(c *Certificate) bool {
-	for later := range each[*Certificate](v, TableCertificates, byKey, versionKey(c.Key, c.N+1)) {
-		if later.Key != c.Key || v.isEnabled(later) {
+func (v *View) isCertSuperseded(c *Certificate) bool {
+	for later := range scanRows[*Certificate](v, TableCertificates, byPrimaryKey, versionRowKey(c.Key, c.N+1)) {
+		if later.Key != c.Key || v.isCertVersionEnabled(later) {
 			return later.Key == c.Key
 		}
 	}
@@ -106,7 +106,7 @@ type KeyCertificate struct {
 func (*KeyCertificate) Kind() Kind { return KindKeyCertificate }
 
 func (b *KeyCertificate) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Manage, b.Name)
+	key, err := t.authoriseAndGetKey(Manage, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
@@ -126,13 +126,13 @@ func (b *KeyCertificate) apply(t *txn) (Value, *Error) {
 	former := t.removeCertificate(v.Ref())
 	if len(b.Chain) == 0 {
 		if former != nil {
-			t.audit("key certificate remove", name, "", former.facts())
+			t.audit("key certificate remove", name, "", former.auditAttrs())
 		}
 		return Value{}, nil
 	}
-	next := &Certificate{Key: key.ID, N: v.N, Leaf: b.Chain[0], Issuers: t.addIssuers(b.Chain[1:]), Expires: b.Expires, Notice: b.Notice}
-	t.put(next)
-	t.audit("key certificate", name, "", next.facts().and("subject", b.Subject), former.facts().former())
+	next := &Certificate{Key: key.ID, N: v.N, Leaf: b.Chain[0], Issuers: t.retainIssuerChain(b.Chain[1:]), Expires: b.Expires, Notice: b.Notice}
+	t.putRow(next)
+	t.audit("key certificate", name, "", next.auditAttrs().with("subject", b.Subject), former.auditAttrs().withFormerPrefix())
 	return Value{}, nil
 }
 
@@ -142,34 +142,34 @@ func (b *KeyCertificate) validate() *Error {
 		size += len(certificate)
 	}
 	switch {
-	case len(b.Chain) > MaxChain || size > MaxChainBytes:
-		return refuse(TooMany, "a chain has %d certificates and %d bytes at most", MaxChain, MaxChainBytes)
+	case len(b.Chain) > MaxChainCertificates || size > MaxChainBytes:
+		return refuse(TooMany, "a chain has %d certificates and %d bytes at most", MaxChainCertificates, MaxChainBytes)
 	case slices.ContainsFunc(b.Chain, func(c []byte) bool { return len(c) == 0 }):
 		return refuse(BadRequest, "an empty certificate")
 	case b.Notice < 0 || b.Notice > b.Expires:
 		return refuse(BadRequest, "the notice of an expiry comes before it")
 	}
-	return checkText("subject", b.Subject, MaxReason)
+	return validateText("subject", b.Subject, MaxReasonLen)
 }
 
-func (c *Certificate) facts() facts {
+func (c *Certificate) auditAttrs() auditAttrs {
 	if c == nil {
 		return nil
 	}
-	return fact("certificate", dkek.Hash(sha256.Sum256(c.Leaf)).String()).and("expires", instant(c.Expires))
+	return newAttrs("certificate", dkek.Hash(sha256.Sum256(c.Leaf)).String()).with("expires", formatUnixMilli(c.Expires))
 }
 
-// addIssuers counts another user of these certificates, and returns the key of their row.
-func (t *txn) addIssuers(certificates [][]byte) []byte {
+// retainIssuerChain counts another user of these certificates, and returns the key of their row.
+func (t *txn) retainIssuerChain(certificates [][]byte) []byte {
 	if len(certificates) == 0 {
 		return nil
 	}
-	next := Issuers{Hash: hashOfAll(certificates...), Certificates: certificates}
-	if known, ok := get[*Issuers](&t.View, TableIssuers, next.key()); ok {
+	next := IssuerChain{Hash: hashOfHashes(certificates...), Certificates: certificates}
+	if known, ok := getRow[*IssuerChain](&t.View, TableIssuers, next.primaryKey()); ok {
 		next = *known
 	}
-	next.Users++
-	t.put(&next)
+	next.RefCount++
+	t.putRow(&next)
 	return slices.Clone(next.Hash[:])
 }
 
@@ -179,18 +179,18 @@ func (t *txn) removeCertificate(ref VersionRef) *Certificate {
 	if !ok {
 		return nil
 	}
-	t.remove(c)
-	t.releaseIssuers(c.Issuers)
+	t.removeRow(c)
+	t.releaseIssuerChain(c.Issuers)
 	return c
 }
 
-// releaseIssuers undoes addIssuers.
-func (t *txn) releaseIssuers(hash []byte) {
-	if issuers, ok := get[*Issuers](&t.View, TableIssuers, string(hash)); ok && issuers.Users == 1 {
-		t.remove(issuers)
+// releaseIssuerChain undoes retainIssuerChain.
+func (t *txn) releaseIssuerChain(hash []byte) {
+	if issuers, ok := getRow[*IssuerChain](&t.View, TableIssuers, string(hash)); ok && issuers.RefCount == 1 {
+		t.removeRow(issuers)
 	} else if ok {
 		next := *issuers
-		next.Users--
-		t.put(&next)
+		next.RefCount--
+		t.putRow(&next)
 	}
 }

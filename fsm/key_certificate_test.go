@@ -58,7 +58,7 @@ func TestCertificatesThatAreRefused(t *testing.T) {
 	l.must(l.alice, a, &fsm.ClientAdd{Name: "signer", Fingerprint: signer.fingerprint(), Role: fsm.RoleUser, Prefixes: []string{""}, Verbs: fsm.Sign})
 	l.refused(fsm.NotAllowed, signer, a, l.certify("k", 1, "leaf"))
 	l.refused(fsm.Conflict, a, a, l.certify("aes", 1, "leaf"))
-	l.refused(fsm.TooMany, a, a, l.certify("k", 1, slices.Repeat([]string{"c"}, fsm.MaxChain+1)...))
+	l.refused(fsm.TooMany, a, a, l.certify("k", 1, slices.Repeat([]string{"c"}, fsm.MaxChainCertificates+1)...))
 	l.refused(fsm.TooMany, a, a, l.certify("k", 1, "c", strings.Repeat("c", fsm.MaxChainBytes)))
 	l.refused(fsm.BadRequest, a, a, l.certify("k", 1, "leaf", ""))
 	other := l.certify("k", 1, "leaf")

@@ -20,8 +20,8 @@ type KeyCreate struct {
 
 func (*KeyCreate) Kind() Kind { return KindKeyCreate }
 
-// since returns the first command version that allows the fields which are set.
-func (b *KeyCreate) since() uint64 {
+// minVersion returns the first command version that allows the fields which are set.
+func (b *KeyCreate) minVersion() uint64 {
 	if b.RotateEvery != 0 {
 		return schedulesSince
 	}
@@ -34,10 +34,10 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 			return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
 		}
 	}
-	if err := t.notRebuilding(); err != nil {
+	if err := t.checkNotRebuilding(); err != nil {
 		return Value{}, err
 	}
-	if err := t.byUser(Create, b.Name); err != nil {
+	if err := t.authoriseCaller(Create, b.Name); err != nil {
 		return Value{}, err
 	}
 	if err := b.validate(t); err != nil {
@@ -46,22 +46,22 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	if old, ok := t.Key(b.Name); ok {
 		return Value{}, refuse(Exists, "there is a key %s since request %v: names are not used again", b.Name, old.ID)
 	}
-	if err := t.keyQuota().check(); err != nil {
+	if err := t.keyQuota().checkCapacity(); err != nil {
 		return Value{}, err
 	}
-	if err := t.notAborted(); err != nil {
+	if err := t.checkRequestUnused(); err != nil {
 		return Value{}, err
 	}
-	if t.trial && t.command.Body == b && b.RotateEvery == 0 { // an import or a schedule goes on with these rows
+	if t.validateOnly && t.command.Body == b && b.RotateEvery == 0 { // an import or a schedule goes on with these rows
 		return Value{Number: 1}, nil
 	}
 	key := &Key{
 		ID: KeyID(t.command.Request), Name: b.Name, Type: b.Type, Usage: b.Usage, Labels: b.Labels,
 		Policy: b.Policy, Legacy: b.Legacy, Created: t.now, Newest: 1,
 	}
-	t.put(key)
-	t.putVersion(key, b.Material)
-	t.audit("key create", b.Name, string(b.Type), b.Material.facts(), t.keyFacts(key))
+	t.putRow(key)
+	t.addNewestVersion(key, b.Material)
+	t.audit("key create", b.Name, string(b.Type), b.Material.auditAttrs(), t.keyAttrs(key))
 	if b.RotateEvery != 0 {
 		if _, err := (&KeySchedule{Name: b.Name, Every: b.RotateEvery}).apply(t); err != nil {
 			return Value{}, err
@@ -71,17 +71,17 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 }
 
 func (b *KeyCreate) validate(t *txn) *Error {
-	if err := checkKeyName(t.version(), b.Name); err != nil {
+	if err := validateKeyName(t.clusterVersion(), b.Name); err != nil {
 		return err
 	}
 	if err := t.CheckSpelling(b.Name); err != nil {
 		return err
 	}
-	if !HasKeyType(&t.View, b.Type) {
+	if !SupportsKeyType(&t.View, b.Type) {
 		return refuse(BadRequest, "unknown key type %.40q", b.Type)
 	}
-	if b.Usage == 0 || !b.Usage.valid(Usable(b.Type)) {
-		return refuse(BadRequest, "usage of a key of type %s: one or more of %s", b.Type, Usable(b.Type))
+	if b.Usage == 0 || !b.Usage.isSubsetOf(SupportedVerbs(b.Type)) {
+		return refuse(BadRequest, "usage of a key of type %s: one or more of %s", b.Type, SupportedVerbs(b.Type))
 	}
 	if b.Type.Legacy() {
 		if !b.Legacy {
@@ -95,7 +95,7 @@ func (b *KeyCreate) validate(t *txn) *Error {
 			return refuse(NotAllowed, "the cluster's policy does not allow keys of type %s: a govern ceremony can", b.Type)
 		}
 	}
-	if err := checkLabels(b.Labels); err != nil {
+	if err := validateLabels(b.Labels); err != nil {
 		return err
 	}
 	if err := b.Policy.validate(); err != nil {
@@ -104,9 +104,9 @@ func (b *KeyCreate) validate(t *txn) *Error {
 	return b.Material.validate(t, b.Type)
 }
 
-// notAborted refuses a request that was aborted, since its object is being deleted,
+// checkRequestUnused refuses a request that was aborted, since its object is being deleted,
 // and a request that made another key.
-func (t *txn) notAborted() *Error {
+func (t *txn) checkRequestUnused() *Error {
 	if _, ok := t.Aborted(t.command.Request); ok {
 		return refuse(Conflict, "request %v was aborted", t.command.Request)
 	}
@@ -116,10 +116,10 @@ func (t *txn) notAborted() *Error {
 	return nil
 }
 
-// putVersion adds the key's newest version, which its maker's device holds.
-func (t *txn) putVersion(key *Key, m Material) {
-	t.put(&Version{Key: key.ID, N: key.Newest, State: Enabled, Request: t.command.Request, Created: t.now, Material: m})
-	t.cover(VersionRef{Key: key.ID, N: key.Newest}, m.Maker)
+// addNewestVersion adds the key's newest version, which its maker's device holds.
+func (t *txn) addNewestVersion(key *Key, m Material) {
+	t.putRow(&Version{Key: key.ID, N: key.Newest, State: Enabled, Request: t.command.Request, Created: t.now, Material: m})
+	t.addCoverage(VersionRef{Key: key.ID, N: key.Newest}, m.Maker)
 	t.restartSchedule(key.ID)
 }
 
@@ -132,39 +132,39 @@ type KeyRotate struct {
 func (*KeyRotate) Kind() Kind { return KindKeyRotate }
 
 func (b *KeyRotate) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Rotate, b.Name)
+	key, err := t.authoriseAndGetKey(Rotate, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
 	if made, ok := t.VersionByRequest(t.command.Request); ok && made.Key == key.ID && made.N > 1 {
 		return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
 	}
-	if err := t.notRebuilding(); err != nil {
+	if err := t.checkNotRebuilding(); err != nil {
 		return Value{}, err
 	}
 	if !t.TakesVersions(key) {
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	}
-	if err := t.roomForVersion(key, key.Next()); err != nil {
+	if err := t.checkVersionLimits(key, key.Next()); err != nil {
 		return Value{}, err
 	}
 	if err := b.Material.validate(t, key.Type); err != nil {
 		return Value{}, err
 	}
-	if err := t.notAborted(); err != nil {
+	if err := t.checkRequestUnused(); err != nil {
 		return Value{}, err
 	}
 	next := *key
 	next.Newest = key.Next()
-	t.put(&next)
-	t.putVersion(&next, b.Material)
-	t.audit("key rotate", versionName(b.Name, next.Newest), "", b.Material.facts().and("reason", t.reason))
+	t.putRow(&next)
+	t.addNewestVersion(&next, b.Material)
+	t.audit("key rotate", versionName(b.Name, next.Newest), "", b.Material.auditAttrs().with("reason", t.auditReason))
 	return Value{Number: next.Newest}, nil
 }
 
-// userKey returns a key, after checking that the caller may do this with it.
-func (t *txn) userKey(verb Verbs, name string) (*Key, *Error) {
-	if err := t.byUser(verb, name); err != nil {
+// authoriseAndGetKey returns a key, after checking that the caller may do this with it.
+func (t *txn) authoriseAndGetKey(verb Verbs, name string) (*Key, *Error) {
+	if err := t.authoriseCaller(verb, name); err != nil {
 		return nil, err
 	}
 	key, ok := t.Key(name)
@@ -185,7 +185,7 @@ type KeyState struct {
 func (*KeyState) Kind() Kind { return KindKeyState }
 
 func (b *KeyState) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Manage, b.Name)
+	key, err := t.authoriseAndGetKey(Manage, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
@@ -193,7 +193,7 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 	if b.Disable {
 		want, action = Disabled, "key disable"
 	}
-	changed, err := t.changeVersions(key, b.Version, func(v *Version) bool {
+	changed, err := t.updateVersions(key, b.Version, func(v *Version) bool {
 		if v.State != Enabled && v.State != Disabled {
 			return false
 		}
@@ -204,12 +204,12 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !b.Disable {
-		if err := t.takeApproval(key.Change(ActionEnable, b.Version, 0, t.who())); err != nil {
+		if err := t.consumeRuleApproval(key.Change(ActionEnable, b.Version, 0, t.caller())); err != nil {
 			return Value{}, err
 		}
 	}
 	if changed > 0 {
-		t.audit(action, versionName(b.Name, b.Version), "", t.changedVersions(key).and("reason", t.reason))
+		t.audit(action, versionName(b.Name, b.Version), "", t.changedVersionAttrs(key).with("reason", t.auditReason))
 	}
 	return Value{}, nil
 }
@@ -223,16 +223,16 @@ type KeyLabels struct {
 func (*KeyLabels) Kind() Kind { return KindKeyLabels }
 
 func (b *KeyLabels) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Manage, b.Name)
+	key, err := t.authoriseAndGetKey(Manage, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := checkLabels(b.Labels); err != nil {
+	if err := validateLabels(b.Labels); err != nil {
 		return Value{}, err
 	}
 	next := *key
 	next.Labels = b.Labels
-	t.put(&next)
-	t.audit("key labels", b.Name, "", labelFacts(b.Labels), labelFacts(key.Labels).former())
+	t.putRow(&next)
+	t.audit("key labels", b.Name, "", labelAttrs(b.Labels), labelAttrs(key.Labels).withFormerPrefix())
 	return Value{}, nil
 }

@@ -9,9 +9,9 @@ import (
 
 // Coverage lists the nodes whose devices hold a version. Its change key is a [Version]'s.
 type Coverage struct {
-	Key   KeyID     `cbor:"1,keyasint"`
-	N     uint64    `cbor:"2,keyasint"`
-	Holds []Holding `cbor:"3,keyasint"` // ascending by node, at least one
+	Key      KeyID     `cbor:"1,keyasint"`
+	N        uint64    `cbor:"2,keyasint"`
+	Holdings []Holding `cbor:"3,keyasint"` // ascending by node, at least one
 }
 
 // Holding says that a node's device held a version at a place in the log. It counts
@@ -23,28 +23,28 @@ type Holding struct {
 	Index uint64      `cbor:"2,keyasint"`
 }
 
-func (*Coverage) table() Table  { return TableCoverage }
-func (c *Coverage) key() string { return versionKey(c.Key, c.N) }
+func (*Coverage) table() Table         { return TableCoverage }
+func (c *Coverage) primaryKey() string { return versionRowKey(c.Key, c.N) }
 
-func compareNodes(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) }
+func compareNodeIDs(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) }
 
-// holdsSince is the place in the log after which a member's holdings count.
-func (m *Member) holdsSince() uint64 { return max(m.Added, m.Emptied) }
+// holdingsValidAfter is the place in the log after which a member's holdings count.
+func (m *Member) holdingsValidAfter() uint64 { return max(m.Added, m.Emptied) }
 
-// holdings returns all holdings in a version's row.
-func (v *View) holdings(ref VersionRef) []Holding {
-	if c, ok := get[*Coverage](v, TableCoverage, versionKey(ref.Key, ref.N)); ok {
-		return c.Holds
+// recordedHoldings returns all holdings in a version's row.
+func (v *View) recordedHoldings(ref VersionRef) []Holding {
+	if c, ok := getRow[*Coverage](v, TableCoverage, versionRowKey(ref.Key, ref.N)); ok {
+		return c.Holdings
 	}
 	return nil
 }
 
-// counting returns the holdings of a version that count.
-func (v *View) counting(id KeyID, n uint64) []Holding {
-	all := v.holdings(VersionRef{Key: id, N: n})
+// validHoldings returns the holdings of a version that count.
+func (v *View) validHoldings(id KeyID, n uint64) []Holding {
+	all := v.recordedHoldings(VersionRef{Key: id, N: n})
 	holds := make([]Holding, 0, len(all)+1) // room for the one that cover adds
 	for _, h := range all {
-		if m, ok := v.Member(h.Node); ok && h.Index > m.holdsSince() {
+		if m, ok := v.Member(h.Node); ok && h.Index > m.holdingsValidAfter() {
 			holds = append(holds, h)
 		}
 	}
@@ -52,40 +52,40 @@ func (v *View) counting(id KeyID, n uint64) []Holding {
 }
 
 func findHolding(holds []Holding, node dkek.NodeID) (int, bool) {
-	return slices.BinarySearchFunc(holds, node, func(h Holding, node dkek.NodeID) int { return compareNodes(h.Node, node) })
+	return slices.BinarySearchFunc(holds, node, func(h Holding, node dkek.NodeID) int { return compareNodeIDs(h.Node, node) })
 }
 
-// cover records that a node's device holds a version.
-func (t *txn) cover(ref VersionRef, node dkek.NodeID) {
-	holds := t.counting(ref.Key, ref.N)
+// addCoverage records that a node's device holds a version.
+func (t *txn) addCoverage(ref VersionRef, node dkek.NodeID) {
+	holds := t.validHoldings(ref.Key, ref.N)
 	if at, found := findHolding(holds, node); !found {
-		t.put(&Coverage{Key: ref.Key, N: ref.N, Holds: slices.Insert(holds, at, Holding{Node: node, Index: t.index})})
+		t.putRow(&Coverage{Key: ref.Key, N: ref.N, Holdings: slices.Insert(holds, at, Holding{Node: node, Index: t.logIndex})})
 	}
 }
 
-// uncover records that a node's device does not hold a version.
-func (t *txn) uncover(ref VersionRef, node dkek.NodeID) {
-	holds := t.counting(ref.Key, ref.N)
+// removeCoverage records that a node's device does not hold a version.
+func (t *txn) removeCoverage(ref VersionRef, node dkek.NodeID) {
+	holds := t.validHoldings(ref.Key, ref.N)
 	at, found := findHolding(holds, node)
 	switch {
 	case found && len(holds) == 1:
-		t.remove(&Coverage{Key: ref.Key, N: ref.N})
+		t.removeRow(&Coverage{Key: ref.Key, N: ref.N})
 	case found:
-		t.put(&Coverage{Key: ref.Key, N: ref.N, Holds: slices.Delete(holds, at, at+1)})
+		t.putRow(&Coverage{Key: ref.Key, N: ref.N, Holdings: slices.Delete(holds, at, at+1)})
 	}
 }
 
 // Coverage returns the nodes whose devices hold a version, ascending.
 func (v *View) Coverage(id KeyID, n uint64) []dkek.NodeID {
 	var nodes []dkek.NodeID
-	for _, h := range v.counting(id, n) {
+	for _, h := range v.validHoldings(id, n) {
 		nodes = append(nodes, h.Node)
 	}
 	return nodes
 }
 
-// Covered counts the versions that each node's device holds.
-func (v *View) Covered() map[dkek.NodeID]int {
+// VersionsPerNode counts the versions that each node's device holds.
+func (v *View) VersionsPerNode() map[dkek.NodeID]int {
 	counts := make(map[dkek.NodeID]int)
 	for class, count := range v.Census() {
 		for id := range class.Holders() {
@@ -107,19 +107,19 @@ type Cover struct {
 func (*Cover) Kind() Kind { return KindCover }
 
 func (b *Cover) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
 	refs := slices.Concat(b.Add, b.Drop)
-	if err := checkItems(refs); err != nil {
+	if err := validateVersionRefs(refs); err != nil {
 		return Value{}, err
 	}
-	if err := t.checkDevice(b.Node, b.Serial); err != nil {
+	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
 	live, spare := make([]VersionRef, 0, len(b.Add)), new(Version)
 	for i, ref := range refs {
-		version := t.peekVersion(ref, spare)
+		version := t.borrowVersion(ref, spare)
 		if version == nil {
 			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
@@ -127,14 +127,14 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 			live = append(live, ref)
 		}
 	}
-	if t.trial {
+	if t.validateOnly {
 		return Value{}, nil
 	}
 	for _, ref := range live {
-		t.cover(ref, b.Node)
+		t.addCoverage(ref, b.Node)
 	}
 	for _, ref := range b.Drop {
-		t.uncover(ref, b.Node)
+		t.removeCoverage(ref, b.Node)
 	}
 	return Value{}, nil
 }
@@ -148,15 +148,15 @@ type CoverReset struct {
 func (*CoverReset) Kind() Kind { return KindCoverReset }
 
 func (b *CoverReset) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
-	if err := t.checkDevice(b.Node, b.Serial); err != nil {
+	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
-	next := *t.self()
-	next.Emptied = t.index
-	t.put(&next)
-	t.audit("device wiped", next.Name, b.Serial, fact("serial", b.Serial))
+	next := *t.proposer()
+	next.Emptied = t.logIndex
+	t.putRow(&next)
+	t.audit("device wiped", next.Name, b.Serial, newAttrs("serial", b.Serial))
 	return Value{}, nil
 }

@@ -20,7 +20,7 @@ func TestEmptiedDeviceCostsOneRow(t *testing.T) {
 	for i := range keys {
 		refs = append(refs, fsm.VersionRef{Key: l.createKey(fmt.Sprintf("key-%d", i)).ID, N: 1})
 	}
-	covered := func() int { return l.machine.State().Covered()[b.id] }
+	covered := func() int { return l.machine.State().VersionsPerNode()[b.id] }
 	cover := func(serial string) {
 		t.Helper()
 		l.self(b, &fsm.Cover{Node: b.id, Serial: serial, Add: refs})
@@ -70,8 +70,8 @@ func TestEmptiedHoldingsDoNotComeBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, m := range []*fsm.Machine{l.machine, restored} {
-		if got := m.State().Coverage(ref.Key, 1); !slices.Equal(got, []dkek.NodeID{b.id}) || len(m.State().Covered()) != 1 {
-			t.Errorf("covered by %v, %v", got, m.State().Covered())
+		if got := m.State().Coverage(ref.Key, 1); !slices.Equal(got, []dkek.NodeID{b.id}) || len(m.State().VersionsPerNode()) != 1 {
+			t.Errorf("covered by %v, %v", got, m.State().VersionsPerNode())
 		}
 	}
 	l.self(b, &fsm.Cover{Node: b.id, Serial: "second", Drop: []fsm.VersionRef{ref}})

@@ -1,15 +1,15 @@
 package fsm
 
-// OutlivesNewestSince is the first command version in which a key can get another version after its
+// RotateAfterDeleteSince is the first command version in which a key can get another version after its
 // newest one was deleted, and keeps its schedule.
-const OutlivesNewestSince = 11
+const RotateAfterDeleteSince = 11
 
 // Deleted reports whether a version is destroyed, or waits for that.
 func (s VersionState) Deleted() bool { return s != Enabled && s != Disabled }
 
 // KeyDeleted reports whether every version of a key is deleted.
 func (v *View) KeyDeleted(key *Key) bool {
-	if !v.newestState(key).Deleted() {
+	if !v.newestVersionState(key).Deleted() {
 		return false
 	}
 	for version := range v.Versions(key.ID) {
@@ -22,25 +22,25 @@ func (v *View) KeyDeleted(key *Key) bool {
 
 // TakesVersions reports whether the states of a key's versions allow it a new one.
 func (v *View) TakesVersions(key *Key) bool {
-	if v.version() < OutlivesNewestSince {
-		return !v.newestState(key).Deleted()
+	if v.clusterVersion() < RotateAfterDeleteSince {
+		return !v.newestVersionState(key).Deleted()
 	}
 	return !v.KeyDeleted(key)
 }
 
-// mayHaveSchedule reports whether a key takes versions, or would after a deletion is called off.
-func (v *View) mayHaveSchedule(key *Key) bool {
-	return v.newestState(key).Live() || v.version() >= OutlivesNewestSince && v.LiveVersions(key.ID) > 0
+// canHaveSchedule reports whether a key takes versions, or would after a deletion is called off.
+func (v *View) canHaveSchedule(key *Key) bool {
+	return v.newestVersionState(key).Live() || v.clusterVersion() >= RotateAfterDeleteSince && v.LiveVersions(key.ID) > 0
 }
 
 // StalledSchedules returns the keys that are not rotated at this time because their newest version is
 // deleted, although other versions remain.
 func (v *View) StalledSchedules(now int64) (stalled []*Key) {
-	for s := range each[*Schedule](v, TableSchedules, bySecond, "") {
+	for s := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {
 		if s.Due > now {
 			break
 		}
-		if key, ok := v.KeyByID(s.Key); ok && v.newestState(key).Deleted() && !v.KeyDeleted(key) {
+		if key, ok := v.KeyByID(s.Key); ok && v.newestVersionState(key).Deleted() && !v.KeyDeleted(key) {
 			stalled = append(stalled, key)
 		}
 	}

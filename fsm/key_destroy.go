@@ -20,8 +20,8 @@ type Tombstone struct {
 	Except []dkek.NodeID `cbor:"6,keyasint,omitempty"`
 }
 
-func (*Tombstone) table() Table  { return TableTombstones }
-func (x *Tombstone) key() string { return versionKey(x.Key, x.N) }
+func (*Tombstone) table() Table         { return TableTombstones }
+func (x *Tombstone) primaryKey() string { return versionRowKey(x.Key, x.N) }
 
 func versionName(name string, n uint64) string {
 	if n == 0 {
@@ -30,9 +30,9 @@ func versionName(name string, n uint64) string {
 	return fmt.Sprintf("%s@%d", name, n)
 }
 
-// changeVersions changes one version, or with n = 0 every version to which the change
+// updateVersions changes one version, or with n = 0 every version to which the change
 // applies. It refuses if the change applies to none.
-func (t *txn) changeVersions(key *Key, n uint64, change func(*Version) bool) (int, *Error) {
+func (t *txn) updateVersions(key *Key, n uint64, change func(*Version) bool) (int, *Error) {
 	versions := slices.Collect(t.Versions(key.ID))
 	if n != 0 {
 		v, ok := t.Version(key.ID, n)
@@ -48,7 +48,7 @@ func (t *txn) changeVersions(key *Key, n uint64, change func(*Version) bool) (in
 			continue
 		}
 		applies++
-		t.put(&next)
+		t.putRow(&next)
 	}
 	if applies == 0 {
 		return 0, refuse(WrongState, "%s is %s", versionName(key.Name, n), versions[len(versions)-1].State)
@@ -68,10 +68,10 @@ type KeyDelete struct {
 	Ranges VersionRanges `cbor:"4,keyasint,omitempty"`
 }
 
-func (b *KeyDelete) since() uint64 { return b.Ranges.since() }
+func (b *KeyDelete) minVersion() uint64 { return b.Ranges.minVersion() }
 
-// Use returns what a caller must be permitted for this deletion.
-func (b *KeyDelete) Use(key *Key, by dkek.Fingerprint) *KeyUse {
+// Operation returns what a caller must be permitted for this deletion.
+func (b *KeyDelete) Operation(key *Key, by dkek.Fingerprint) *KeyUse {
 	u := key.Change(ActionDelete, b.Version, b.After, by)
 	if b.Ranges != "" {
 		u.Ranges, u.Newest = b.Ranges, 0
@@ -82,7 +82,7 @@ func (b *KeyDelete) Use(key *Key, by dkek.Fingerprint) *KeyUse {
 func (*KeyDelete) Kind() Kind { return KindKeyDelete }
 
 func (b *KeyDelete) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Manage, b.Name)
+	key, err := t.authoriseAndGetKey(Manage, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
@@ -93,11 +93,11 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	if wait == 0 {
 		wait = t.cluster().Policy.DeleteTime().Milliseconds()
 	}
-	if err := t.checkDeletable(key, b.Ranges); err != nil {
+	if err := t.checkRangesDeletable(key, b.Ranges); err != nil {
 		return Value{}, err
 	}
-	act := t.act()
-	err = t.changeRanges(key, b.Version, b.Ranges, "left to delete", func(v *Version) bool {
+	act := t.callerAttribution()
+	err = t.updateVersionRanges(key, b.Version, b.Ranges, "left to delete", func(v *Version) bool {
 		if v.State != Enabled && v.State != Disabled {
 			return false
 		}
@@ -108,11 +108,11 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.takeApproval(b.Use(key, t.who())); err != nil {
+	if err := t.consumeRuleApproval(b.Operation(key, t.caller())); err != nil {
 		return Value{}, err
 	}
-	t.audit("key delete", b.Ranges.of(b.Name, b.Version), fmt.Sprintf("after %d ms", wait),
-		t.changedVersions(key).and("wait_ms", decimal(wait)).and("due", instant(t.now+wait)).and("reason", t.reason))
+	t.audit("key delete", b.Ranges.formatRef(b.Name, b.Version), fmt.Sprintf("after %d ms", wait),
+		t.changedVersionAttrs(key).with("wait_ms", formatInt(wait)).with("due", formatUnixMilli(t.now+wait)).with("reason", t.auditReason))
 	return Value{}, nil
 }
 
@@ -123,16 +123,16 @@ type KeyUndelete struct {
 	Ranges  VersionRanges `cbor:"3,keyasint,omitempty"` // instead of Version; since version 11
 }
 
-func (b *KeyUndelete) since() uint64 { return b.Ranges.since() }
+func (b *KeyUndelete) minVersion() uint64 { return b.Ranges.minVersion() }
 
 func (*KeyUndelete) Kind() Kind { return KindKeyUndelete }
 
 func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Manage, b.Name)
+	key, err := t.authoriseAndGetKey(Manage, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
-	err = t.changeRanges(key, b.Version, b.Ranges, "pending deletion", func(v *Version) bool {
+	err = t.updateVersionRanges(key, b.Version, b.Ranges, "pending deletion", func(v *Version) bool {
 		if v.State != Pending {
 			return false
 		}
@@ -142,7 +142,7 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	t.audit("key undelete", b.Ranges.of(b.Name, b.Version), "", t.changedVersions(key))
+	t.audit("key undelete", b.Ranges.formatRef(b.Name, b.Version), "", t.changedVersionAttrs(key))
 	return Value{}, nil
 }
 
@@ -155,10 +155,10 @@ type Destroy struct {
 func (*Destroy) Kind() Kind { return KindDestroy }
 
 func (b *Destroy) apply(t *txn) (Value, *Error) {
-	if err := t.byMember(); err != nil {
+	if err := t.requireMember(); err != nil {
 		return Value{}, err
 	}
-	if err := checkItems(b.Items); err != nil {
+	if err := validateVersionRefs(b.Items); err != nil {
 		return Value{}, err
 	}
 	var awaiting []dkek.NodeID
@@ -177,22 +177,22 @@ func (b *Destroy) apply(t *txn) (Value, *Error) {
 		}
 		next := *v
 		next.State, next.Material.Blob, next.Former = Destroying, nil, nil
-		t.put(&next)
-		stone := &Tombstone{Key: item.Key, N: item.N, Index: t.index, Time: t.now, Awaiting: awaiting}
-		t.put(stone)
-		t.settle(stone)
-		t.remove(&Coverage{Key: item.Key, N: item.N})
+		t.putRow(&next)
+		stone := &Tombstone{Key: item.Key, N: item.N, Index: t.logIndex, Time: t.now, Awaiting: awaiting}
+		t.putRow(stone)
+		t.markDestroyedIfConfirmed(stone)
+		t.removeRow(&Coverage{Key: item.Key, N: item.N})
 		t.removeCertificate(item)
 		t.removeAttestations(item)
-		t.endSchedule(item)
-		t.audit("key destroy", t.nameOf(item), "", v.Material.facts().and("due", instant(v.DeleteAfter)))
+		t.removeScheduleIfObsolete(item)
+		t.audit("key destroy", t.versionNameOf(item), "", v.Material.auditAttrs().with("due", formatUnixMilli(v.DeleteAfter)))
 	}
 	return Value{}, nil
 }
 
-func checkItems(items []VersionRef) *Error {
-	if len(items) == 0 || len(items) > MaxItems {
-		return refuse(BadRequest, "%d versions: want 1 to %d", len(items), MaxItems)
+func validateVersionRefs(items []VersionRef) *Error {
+	if len(items) == 0 || len(items) > MaxBatchItems {
+		return refuse(BadRequest, "%d versions: want 1 to %d", len(items), MaxBatchItems)
 	}
 	seen := make(map[VersionRef]bool, len(items))
 	for _, item := range items {
@@ -204,23 +204,23 @@ func checkItems(items []VersionRef) *Error {
 	return nil
 }
 
-func (t *txn) nameOf(ref VersionRef) string {
+func (t *txn) versionNameOf(ref VersionRef) string {
 	if key, ok := t.KeyByID(ref.Key); ok {
 		return versionName(key.Name, ref.N)
 	}
 	return versionName(ref.Key.String(), ref.N)
 }
 
-// confirm removes a node from those whose confirmation is awaited.
-func (t *txn) confirm(stone *Tombstone, node dkek.NodeID) {
+// confirmDestruction removes a node from those whose confirmation is awaited.
+func (t *txn) confirmDestruction(stone *Tombstone, node dkek.NodeID) {
 	next := *stone
 	next.Awaiting = slices.DeleteFunc(slices.Clone(stone.Awaiting), func(id dkek.NodeID) bool { return id == node })
-	t.put(&next)
-	t.settle(&next)
+	t.putRow(&next)
+	t.markDestroyedIfConfirmed(&next)
 }
 
-// settle marks a version as destroyed once no confirmation is awaited.
-func (t *txn) settle(stone *Tombstone) {
+// markDestroyedIfConfirmed marks a version as destroyed once no confirmation is awaited.
+func (t *txn) markDestroyedIfConfirmed(stone *Tombstone) {
 	v, ok := t.Version(stone.Key, stone.N)
 	if !ok || len(stone.Awaiting) > 0 || v.State != Destroying {
 		return
@@ -230,7 +230,7 @@ func (t *txn) settle(stone *Tombstone) {
 	if len(stone.Except) > 0 {
 		next.State = DestroyedExcept
 	}
-	t.put(&next)
+	t.putRow(&next)
 }
 
 // DestroyConfirm says that a node's device does not hold versions. The node has
@@ -244,13 +244,13 @@ type DestroyConfirm struct {
 func (*DestroyConfirm) Kind() Kind { return KindDestroyConfirm }
 
 func (b *DestroyConfirm) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
-	if err := checkItems(b.Items); err != nil {
+	if err := validateVersionRefs(b.Items); err != nil {
 		return Value{}, err
 	}
-	if err := t.checkDevice(b.Node, b.Serial); err != nil {
+	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
 	for _, item := range b.Items {
@@ -259,7 +259,7 @@ func (b *DestroyConfirm) apply(t *txn) (Value, *Error) {
 			return Value{}, refuse(NotFound, "version %d of key %v is not destroyed", item.N, item.Key)
 		}
 		if slices.Contains(stone.Awaiting, b.Node) {
-			t.confirm(stone, b.Node)
+			t.confirmDestruction(stone, b.Node)
 		}
 	}
 	return Value{}, nil
@@ -276,13 +276,13 @@ type DestroyExcept struct {
 func (*DestroyExcept) Kind() Kind { return KindDestroyExcept }
 
 func (b *DestroyExcept) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
-	if err := checkItems(b.Items); err != nil {
+	if err := validateVersionRefs(b.Items); err != nil {
 		return Value{}, err
 	}
-	if err := checkText("reason", b.Reason, MaxReason); err != nil {
+	if err := validateText("reason", b.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
 	for _, item := range b.Items {
@@ -300,12 +300,12 @@ func (b *DestroyExcept) apply(t *txn) (Value, *Error) {
 			}
 		}
 		if len(next.Except) == len(stone.Except) {
-			return Value{}, refuse(WrongState, "%s awaits none of these nodes", t.nameOf(item))
+			return Value{}, refuse(WrongState, "%s awaits none of these nodes", t.versionNameOf(item))
 		}
-		t.put(&next)
-		t.settle(&next)
-		t.audit("key destroy except", t.nameOf(item), b.Reason,
-			fact("member", t.nodes(next.Except[len(stone.Except):]...)...).and("reason", b.Reason))
+		t.putRow(&next)
+		t.markDestroyedIfConfirmed(&next)
+		t.audit("key destroy except", t.versionNameOf(item), b.Reason,
+			newAttrs("member", t.formatNodes(next.Except[len(stone.Except):]...)...).with("reason", b.Reason))
 	}
 	return Value{}, nil
 }

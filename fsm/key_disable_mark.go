@@ -13,14 +13,14 @@ type KeyMarkedState struct {
 func (*KeyMarkedState) Kind() Kind { return KindKeyMarkedState }
 
 func (b *KeyMarkedState) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Manage, b.Change.Name)
+	key, err := t.authoriseAndGetKey(Manage, b.Change.Name)
 	if err != nil {
 		return Value{}, err
 	}
 	if b.Mark == "" {
-		return Value{}, refuse(BadRequest, "mark: want 1 to %d bytes", MaxMark)
+		return Value{}, refuse(BadRequest, "mark: want 1 to %d bytes", MaxMarkLen)
 	}
-	if err := checkText("mark", b.Mark, MaxMark); err != nil {
+	if err := validateText("mark", b.Mark, MaxMarkLen); err != nil {
 		return Value{}, err
 	}
 	if b.Change.Disable {
@@ -30,7 +30,7 @@ func (b *KeyMarkedState) apply(t *txn) (Value, *Error) {
 }
 
 func (b *KeyMarkedState) disable(t *txn, key *Key) *Error {
-	_, err := t.changeVersions(key, b.Change.Version, func(v *Version) bool {
+	_, err := t.updateVersions(key, b.Change.Version, func(v *Version) bool {
 		if v.State == Enabled {
 			v.State, v.Mark = Disabled, b.Mark
 		} else if v.Mark != b.Mark {
@@ -41,12 +41,12 @@ func (b *KeyMarkedState) disable(t *txn, key *Key) *Error {
 	if err != nil {
 		return err
 	}
-	t.audit("key disable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark, t.changedVersions(key).and("mark", b.Mark))
+	t.audit("key disable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark, t.changedVersionAttrs(key).with("mark", b.Mark))
 	return nil
 }
 
 func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
-	_, err := t.changeVersions(key, b.Change.Version, func(v *Version) bool {
+	_, err := t.updateVersions(key, b.Change.Version, func(v *Version) bool {
 		if v.Mark != b.Mark {
 			return false
 		}
@@ -59,15 +59,15 @@ func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
 	if err != nil {
 		return err
 	}
-	if err := t.takeApproval(key.Change(ActionEnable, b.Change.Version, 0, t.who())); err != nil {
+	if err := t.consumeRuleApproval(key.Change(ActionEnable, b.Change.Version, 0, t.caller())); err != nil {
 		return err
 	}
-	t.audit("key enable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark, t.changedVersions(key).and("mark", b.Mark))
+	t.audit("key enable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark, t.changedVersionAttrs(key).with("mark", b.Mark))
 	return nil
 }
 
-// clearMarks takes the mark from every version, since an entry that is given up may have done so.
-func (t *txn) clearMarks() {
+// clearDisableMarks takes the mark from every version, since an entry that is given up may have done so.
+func (t *txn) clearDisableMarks() {
 	var marked []Version
 	for v := range t.AllVersions(VersionRef{}) {
 		if v.Mark != "" {
@@ -76,6 +76,6 @@ func (t *txn) clearMarks() {
 	}
 	for _, v := range marked {
 		v.Mark = ""
-		t.put(&v)
+		t.putRow(&v)
 	}
 }

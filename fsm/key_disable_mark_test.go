@@ -52,7 +52,7 @@ func TestAMarkEnablesOnlyWhatItDisabled(t *testing.T) {
 			t.Fatalf("after step %d, %+v: %s, want %s", i, step.body, l.marks(), step.want)
 		}
 	}
-	for _, mark := range []string{"", "x\n", strings.Repeat("x", fsm.MaxMark+1)} {
+	for _, mark := range []string{"", "x\n", strings.Repeat("x", fsm.MaxMarkLen+1)} {
 		l.refused(fsm.BadRequest, l.alice, a, marked(mark, 1, false))
 	}
 	l.refused(fsm.NotFound, l.alice, a, marked("x", 3, false))

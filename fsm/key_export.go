@@ -25,14 +25,14 @@ type KeyExport struct {
 // state does not have the version that was approved: the version was destroyed, or
 // this is another cluster's state.
 func (v *View) Exported(e *KeyExport) (*Version, error) {
-	version, err := v.exported(e)
+	version, err := v.findExportVersion(e)
 	if err != nil {
 		return nil, err
 	}
 	return version, nil
 }
 
-func (v *View) exported(e *KeyExport) (*Version, *Error) {
+func (v *View) findExportVersion(e *KeyExport) (*Version, *Error) {
 	key, ok := v.Key(e.Name)
 	if !ok || key.ID != e.Key || key.Type != e.Type {
 		return nil, refuse(NotFound, "no key %.128s of type %.40s as the export names it", e.Name, e.Type)
@@ -51,35 +51,35 @@ func (v *View) exported(e *KeyExport) (*Version, *Error) {
 	return version, nil
 }
 
-// openKeyExport checks that the version exists as the export names it, and that the
+// checkKeyExportRequest checks that the version exists as the export names it, and that the
 // receiver may have it.
-func (t *txn) openKeyExport(o *Open, _ *Ceremony) *Error {
+func (t *txn) checkKeyExportRequest(o *CeremonyRequest, _ *Ceremony) *Error {
 	if _, ok := t.Operator(o.Export.To); !ok && o.Export.To != o.Opener.Fingerprint {
 		return refuse(NotAllowed, "a wrapped key goes to an operator, or to the node that opens its export")
 	}
-	_, err := t.exported(o.Export)
+	_, err := t.findExportVersion(o.Export)
 	return err
 }
 
-// mayHandOut checks that a key export is approved, and that the state still has its version.
-func (t *txn) mayHandOut(c *Ceremony) *Error {
+// checkKeyExportReady checks that a key export is approved, and that the state still has its version.
+func (t *txn) checkKeyExportReady(c *Ceremony) *Error {
 	if c.Approved == 0 {
 		return refuse(WrongState, "ceremony %v is not approved", c.ID)
 	}
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
-	if _, err := t.exported(o.Export); err != nil {
+	if _, err := t.findExportVersion(o.Export); err != nil {
 		return err
 	}
 	return nil
 }
 
-// handedOut adds an audit record. It is called each time that a wrapped key is handed out.
-func (t *txn) handedOut(c *Ceremony, detail string) {
-	if o, err := parseOpen(c.Open); err == nil {
+// auditKeyExport adds an audit record. It is called each time that a wrapped key is handed out.
+func (t *txn) auditKeyExport(c *Ceremony, detail string) {
+	if o, err := parseCeremonyRequest(c.Open); err == nil {
 		t.audit("key export", versionName(o.Export.Name, o.Export.N), detail,
-			t.ceremonyFacts(c.Open).and("approved_by", t.signers(c.Approvals)...))
+			t.ceremonyAttrs(c.Open).with("approved_by", t.formatSigners(c.Approvals)...))
 	}
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // exportOf returns an Open that hands out a version of a key.
-func (l *lab) exportOf(name string, n uint64) *fsm.Open {
+func (l *lab) exportOf(name string, n uint64) *fsm.CeremonyRequest {
 	l.t.Helper()
 	key, ok := l.machine.State().Key(name)
 	if !ok {
@@ -28,7 +28,7 @@ func TestKeyExport(t *testing.T) {
 	l := ready(t, 2)
 	a := l.nodes[0]
 	l.createKey("k")
-	with := func(change func(*fsm.Open)) func() fsm.Body {
+	with := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body {
 			o := l.exportOf("k", 1)
 			change(o)
@@ -37,17 +37,17 @@ func TestKeyExport(t *testing.T) {
 	}
 	source := l.open(fsm.CeremonyDrill, a).Source
 	l.refusals([]refusal{
-		{"of nothing", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Export = nil })},
-		{"in a drill", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Kind = fsm.CeremonyDrill; o.Source = source; l.addRecipients(o, a) })},
-		{"with a recipient of shares", fsm.BadRequest, a, a, with(func(o *fsm.Open) { l.addRecipients(o, a) })},
-		{"with a sharing", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.Source = source })},
-		{"another key's ID", fsm.NotFound, a, a, with(func(o *fsm.Open) { o.Export.Key[0]++ })},
-		{"another name", fsm.NotFound, a, a, with(func(o *fsm.Open) { o.Export.Name = "other" })},
-		{"another type", fsm.NotFound, a, a, with(func(o *fsm.Open) { o.Export.Type = hsm.AES256 })},
-		{"no such version", fsm.NotFound, a, a, with(func(o *fsm.Open) { o.Export.N = 2 })},
-		{"to nobody", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { o.Export.To = dkek.Fingerprint{} })},
-		{"to another node", fsm.NotAllowed, a, a, with(func(o *fsm.Open) { o.Export.To = l.nodes[1].fingerprint() })},
-		{"another blob", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Export.Blob[0]++ })},
+		{"of nothing", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Export = nil })},
+		{"in a drill", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Kind = fsm.CeremonyDrill; o.Source = source; l.addRecipients(o, a) })},
+		{"with a recipient of shares", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { l.addRecipients(o, a) })},
+		{"with a sharing", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Source = source })},
+		{"another key's ID", fsm.NotFound, a, a, with(func(o *fsm.CeremonyRequest) { o.Export.Key[0]++ })},
+		{"another name", fsm.NotFound, a, a, with(func(o *fsm.CeremonyRequest) { o.Export.Name = "other" })},
+		{"another type", fsm.NotFound, a, a, with(func(o *fsm.CeremonyRequest) { o.Export.Type = hsm.AES256 })},
+		{"no such version", fsm.NotFound, a, a, with(func(o *fsm.CeremonyRequest) { o.Export.N = 2 })},
+		{"to nobody", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) { o.Export.To = dkek.Fingerprint{} })},
+		{"to another node", fsm.NotAllowed, a, a, with(func(o *fsm.CeremonyRequest) { o.Export.To = l.nodes[1].fingerprint() })},
+		{"another blob", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Export.Blob[0]++ })},
 	})
 	o := l.exportOf("k", 1)
 	l.self(a, l.openCommand(o, a))
@@ -154,15 +154,15 @@ func TestAnExportsOpenSaysWhatLeaves(t *testing.T) {
 	l := ready(t, 1)
 	l.createKey("k")
 	o := l.exportOf("k", 1)
-	encoded, err := fsm.EncodeOpen(o)
+	encoded, err := fsm.EncodeCeremonyRequest(o)
 	if err != nil {
 		t.Fatal(err)
 	}
-	read, err := fsm.ParseOpen(encoded)
+	read, err := fsm.ParseCeremonyRequest(encoded)
 	if err != nil || *read.Export != *o.Export || read.Kind.String() != "key-export" || read.Export.Blob == (dkek.Hash{}) {
 		t.Errorf("%+v, %v", read, err)
 	}
-	if again, err := fsm.EncodeOpen(read); err != nil || !bytes.Equal(again, encoded) {
+	if again, err := fsm.EncodeCeremonyRequest(read); err != nil || !bytes.Equal(again, encoded) {
 		t.Errorf("%x, %v", again, err)
 	}
 }

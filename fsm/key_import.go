@@ -44,7 +44,7 @@ type KeyImport struct {
 type Imported struct {
 	// Source is SHA-256 of the blob that was handed in, or [ImportedKey.Source] of a key that was not wrapped.
 	Source dkek.Hash `cbor:"1,keyasint"`
-	// Mark, for symmetric keys only, is the 16-byte MAC of [ImportMessage]. Such a key has no
+	// Mark, for symmetric keys only, is the 16-byte MAC of [ImportCheckMessage]. Such a key has no
 	// public half, so this shows whether the same key is imported again.
 	Mark []byte `cbor:"2,keyasint,omitempty"`
 	// Wrapped is SHA-256 of the wrapped key in a token's blob, for a short key that came in the clear. The type in such a
@@ -52,13 +52,13 @@ type Imported struct {
 	Wrapped []byte `cbor:"3,keyasint,omitempty"`
 }
 
-// ImportMessage is the message over which an imported AES key computes its [Imported.Mark].
-func ImportMessage() []byte { return []byte("keycustodian v1 imported key\x00") }
+// ImportCheckMessage is the message over which an imported AES key computes its [Imported.Mark].
+func ImportCheckMessage() []byte { return []byte("keycustodian v1 imported key\x00") }
 
 func (*KeyImport) Kind() Kind { return KindKeyImport }
 
-// since returns the first command version that allows the fields which are set.
-func (b *KeyImport) since() uint64 {
+// minVersion returns the first command version that allows the fields which are set.
+func (b *KeyImport) minVersion() uint64 {
 	if b.Older || b.Weak != "" {
 		return ExposureSince
 	}
@@ -71,19 +71,19 @@ func (b *KeyImport) since() uint64 {
 	return 1
 }
 
-func (b *KeyImport) apply(t *txn) (Value, *Error) { return b.commit(t, b.target, false) }
+func (b *KeyImport) apply(t *txn) (Value, *Error) { return b.importVersion(t, b.prepareKeyRow, false) }
 
-// commit adds the version to the key that target returns.
-func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted bool) (Value, *Error) {
+// importVersion adds the version to the key that target returns.
+func (b *KeyImport) importVersion(t *txn, target func(*txn) (*Key, *Error), adopted bool) (Value, *Error) {
 	if made, ok := t.VersionByRequest(t.command.Request); ok && made.N == b.Version {
 		if key, ok := t.KeyByID(made.Key); ok && key.Name == b.Name {
 			return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
 		}
 	}
-	if err := t.byMemberOrOperator(); err != nil {
+	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
-	t.adoptsFormer = b.Former
+	t.importsFormerBlob = b.Former
 	key, err := target(t)
 	if err != nil {
 		return Value{}, err
@@ -91,17 +91,17 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 	if err := b.Import.validate(b.Type); err != nil {
 		return Value{}, err
 	}
-	if err := checkText("weakness", b.Weak, MaxText); err != nil {
+	if err := validateText("weakness", b.Weak, MaxShortTextLen); err != nil {
 		return Value{}, err
 	}
-	if known, name := t.knownKey(&b.Material, &b.Import); known != nil {
+	if known, name := t.findSameKey(&b.Material, &b.Import); known != nil {
 		return Value{}, refuse(Exists, "this key is %s, which is %s: a key is imported once, and one that was destroyed stays destroyed",
 			versionName(name, known.N), known.State)
 	}
-	if err := t.notAborted(); err != nil {
+	if err := t.checkRequestUnused(); err != nil {
 		return Value{}, err
 	}
-	t.put(key)
+	t.putRow(key)
 	state, detail := Enabled, string(b.Type)
 	if b.Disabled {
 		state, detail = Disabled, detail+", disabled"
@@ -113,43 +113,43 @@ func (b *KeyImport) commit(t *txn, target func(*txn) (*Key, *Error), adopted boo
 		Key: key.ID, N: b.Version, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import, Adopted: adopted,
 		Weak: b.Weak,
 	}
-	if proven, _ := t.Proven(); b.Former {
-		t.changeCluster(func(c *Cluster) { c.RewrapDue = true })
+	if proven, _ := t.ProvenSharing(); b.Former {
+		t.updateCluster(func(c *Cluster) { c.RewrapDue = true })
 	} else if adopted && proven.Plan.Former != nil {
 		version.Born = proven.Plan.Former.KCV // it may have been made before the DKEK
 	}
 	if b.Older {
-		version.Born = unknownDKEK
+		version.Born = unknownOlderKCV
 	}
-	t.put(version)
-	t.cover(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the maker's device holds it
+	t.putRow(version)
+	t.addCoverage(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the maker's device holds it
 	if b.Version == key.Newest {
 		t.restartSchedule(key.ID)
 	}
 	t.audit("key import", versionName(b.Name, b.Version), detail,
-		b.Material.facts().and("source", b.Import.Source.String()).and("older", when(b.Older, "true")).and("weak", b.Weak), t.keyFacts(key))
+		b.Material.auditAttrs().with("source", b.Import.Source.String()).with("older", valueIf(b.Older, "true")).with("weak", b.Weak), t.keyAttrs(key))
 	return Value{Number: b.Version}, nil
 }
 
-// target returns the key's row as it will be after the import.
-func (b *KeyImport) target(t *txn) (*Key, *Error) {
+// prepareKeyRow returns the key's row as it will be after the import.
+func (b *KeyImport) prepareKeyRow(t *txn) (*Key, *Error) {
 	if b.Version == 1 {
-		return b.newKey(t)
+		return b.prepareNewKeyRow(t)
 	}
 	key, ok := t.Key(b.Name)
 	if !ok {
 		return nil, refuse(NotFound, "no key %.128s: its first version is imported first", b.Name)
 	}
-	if err := b.fits(key); err != nil {
+	if err := b.checkMatchesKey(key); err != nil {
 		return nil, err
 	}
 	if b.Version != key.Next() {
 		return nil, refuse(WrongState, "the next version of key %s is %d", b.Name, key.Next())
 	}
-	if err := t.roomForVersion(key, b.Version); err != nil {
+	if err := t.checkVersionLimits(key, b.Version); err != nil {
 		return nil, err
 	}
-	if err := t.mayFollow(key); err != nil {
+	if err := t.checkImportAsNewest(key); err != nil {
 		return nil, err
 	}
 	if err := b.Material.validate(t, key.Type); err != nil {
@@ -160,8 +160,8 @@ func (b *KeyImport) target(t *txn) (*Key, *Error) {
 	return &next, nil
 }
 
-// fits refuses a further version that is of another type, or that has the settings of a key.
-func (b *KeyImport) fits(key *Key) *Error {
+// checkMatchesKey refuses a further version that is of another type, or that has the settings of a key.
+func (b *KeyImport) checkMatchesKey(key *Key) *Error {
 	switch {
 	case b.Usage != 0 || len(b.Labels) > 0 || b.Policy.Copies != 0 || len(b.Policy.Clients) > 0 || b.Legacy:
 		return refuse(BadRequest, "usage, labels and policy are a key's and not a version's")
@@ -171,8 +171,8 @@ func (b *KeyImport) fits(key *Key) *Error {
 	return nil
 }
 
-// mayFollow refuses a version from outside as the newest one of a key.
-func (v *View) mayFollow(key *Key) *Error {
+// checkImportAsNewest refuses a version from outside as the newest one of a key.
+func (v *View) checkImportAsNewest(key *Key) *Error {
 	newest, ok := v.Version(key.ID, key.Newest)
 	switch {
 	case !ok || !v.TakesVersions(key):
@@ -184,7 +184,7 @@ func (v *View) mayFollow(key *Key) *Error {
 	return nil
 }
 
-func (b *KeyImport) newKey(t *txn) (*Key, *Error) {
+func (b *KeyImport) prepareNewKeyRow(t *txn) (*Key, *Error) {
 	create := KeyCreate{Name: b.Name, Type: b.Type, Usage: b.Usage, Labels: b.Labels, Policy: b.Policy, Legacy: b.Legacy, Material: b.Material}
 	if err := create.validate(t); err != nil {
 		return nil, err
@@ -192,7 +192,7 @@ func (b *KeyImport) newKey(t *txn) (*Key, *Error) {
 	if old, ok := t.Key(b.Name); ok {
 		return nil, refuse(Exists, "there is a key %s since request %v: names are not used again", b.Name, old.ID)
 	}
-	if err := t.keyQuota().check(); err != nil {
+	if err := t.keyQuota().checkCapacity(); err != nil {
 		return nil, err
 	}
 	return &Key{
@@ -213,8 +213,8 @@ func (i *Imported) validate(keyType hsm.KeyType) *Error {
 	return nil
 }
 
-// knownKey finds the version that is the same key, even if it is destroyed.
-func (v *View) knownKey(m *Material, i *Imported) (known *Version, name string) {
+// findSameKey finds the version that is the same key, even if it is destroyed.
+func (v *View) findSameKey(m *Material, i *Imported) (known *Version, name string) {
 	known, _ = v.FindVersion(func(known *Version) bool {
 		same := len(m.Public) > 0 && bytes.Equal(known.Material.Public, m.Public)
 		if known.Imported != nil {
@@ -235,6 +235,6 @@ func (v *View) knownKey(m *Material, i *Imported) (known *Version, name string) 
 // KnownKey finds the version that has this public half (DER SubjectPublicKeyInfo),
 // even if it is destroyed.
 func (v *View) KnownKey(public []byte) (*Version, bool) {
-	known, _ := v.knownKey(&Material{Public: public}, new(Imported))
+	known, _ := v.findSameKey(&Material{Public: public}, new(Imported))
 	return known, known != nil
 }

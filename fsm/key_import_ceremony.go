@@ -38,7 +38,9 @@ type ImportedKey struct {
 
 // ImportsAlone reports whether one operator may import private keys under a name without approvals, if no shares
 // move. Whoever imports a key knows it, so dual control and the key's rule both demand approvals.
-func (v *View) ImportsAlone(name string) bool { return !v.DualControl() && !v.Rule(name).Demands() }
+func (v *View) ImportsAlone(name string) bool {
+	return !v.DualControl() && !v.Rule(name).RequiresApproval()
+}
 
 // HasImported reports whether a key of an import is in the state, under its name and number.
 func (v *View) HasImported(name string, k ImportedKey) bool {
@@ -55,7 +57,7 @@ func (v *View) ImportsLeft(terms *ImportTerms) []ImportedKey {
 	return slices.DeleteFunc(slices.Clone(terms.Keys), func(k ImportedKey) bool { return v.HasImported(terms.Name, k) })
 }
 
-func (o *Open) checkImport(version uint64) *Error {
+func (o *CeremonyRequest) validateKeyImport(version uint64) *Error {
 	i := o.Import
 	switch {
 	case i.Alone && o.Source != (SharingRef{}):
@@ -65,28 +67,28 @@ func (o *Open) checkImport(version uint64) *Error {
 	}
 	var last uint64
 	for at, k := range i.Keys {
-		if k.Version <= last || k.Version > MaxNumber {
-			return refuse(BadRequest, "versions: want them ascending, from 1 to %d", MaxNumber)
+		if k.Version <= last || k.Version > MaxKeyVersionNumber {
+			return refuse(BadRequest, "versions: want them ascending, from 1 to %d", MaxKeyVersionNumber)
 		}
 		if k.Source == (dkek.Hash{}) || slices.ContainsFunc(i.Keys[:at], func(x ImportedKey) bool { return x.Source == k.Source }) {
 			return refuse(BadRequest, "version %d is no key, or the same key as an earlier one", k.Version)
 		}
 		last = k.Version
 	}
-	if err := checkText("key type", string(i.Type), MaxMemberName); err != nil {
+	if err := validateText("key type", string(i.Type), MaxShortNameLen); err != nil {
 		return err
 	}
-	if err := checkLabels(i.Labels); err != nil {
+	if err := validateLabels(i.Labels); err != nil {
 		return err
 	}
 	if err := i.Policy.validate(); err != nil {
 		return err
 	}
-	return checkKeyName(version, i.Name)
+	return validateKeyName(version, i.Name)
 }
 
-// openKeyImport checks who asks, and where shares come from. Each key is checked when it is committed.
-func (t *txn) openKeyImport(o *Open, row *Ceremony) *Error {
+// prepareKeyImport checks who asks, and where shares come from. Each key is checked when it is committed.
+func (t *txn) prepareKeyImport(o *CeremonyRequest, row *Ceremony) *Error {
 	if _, ok := t.Operator(o.Import.By); !ok {
 		return refuse(NotAllowed, "only an operator imports keys")
 	}
@@ -97,17 +99,17 @@ func (t *txn) openKeyImport(o *Open, row *Ceremony) *Error {
 		if !t.ImportsAlone(o.Import.Name) {
 			return refuse(Conflict, "an import of key %s needs approvals", o.Import.Name)
 		}
-		row.Approved = t.index
+		row.Approved = t.logIndex
 	}
 	if o.Source == (SharingRef{}) {
 		return nil
 	}
-	return t.openProvision(o, row)
+	return t.prepareProvisionOrDrill(o, row)
 }
 
-// allImported checks that a key import has reached its end.
-func (t *txn) allImported(c *Ceremony) *Error {
-	o, err := parseOpen(c.Open)
+// checkAllImported checks that a key import has reached its end.
+func (t *txn) checkAllImported(c *Ceremony) *Error {
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
@@ -117,8 +119,8 @@ func (t *txn) allImported(c *Ceremony) *Error {
 	return nil
 }
 
-func (o *Open) importFacts() facts {
+func (o *CeremonyRequest) keyImportAttrs() auditAttrs {
 	keys := o.Import.Keys
-	return fact("key_type", string(o.Import.Type)).and("versions", decimal(keys[0].Version)+"-"+decimal(keys[len(keys)-1].Version)).
-		and("host_has_dkek", when(o.Source != SharingRef{}, "true"))
+	return newAttrs("key_type", string(o.Import.Type)).with("versions", formatInt(keys[0].Version)+"-"+formatInt(keys[len(keys)-1].Version)).
+		with("host_has_dkek", valueIf(o.Source != SharingRef{}, "true"))
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // importing returns the import of the key that keyImport gives for the mark 7.
-func (l *lab) importing(name string, alone bool) *fsm.Open {
+func (l *lab) importing(name string, alone bool) *fsm.CeremonyRequest {
 	o := l.aboutKey(fsm.CeremonyKeyImport, name)
 	o.Import = &fsm.ImportTerms{
 		Name: name, Type: hsm.AES256, Keys: []fsm.ImportedKey{{Version: 1, Source: dkek.Hash{7}}}, By: l.alice.fingerprint(), Alone: alone,
@@ -19,15 +19,15 @@ func (l *lab) importing(name string, alone bool) *fsm.Open {
 }
 
 // withShares makes an import take the shares in force.
-func (l *lab) withShares(o *fsm.Open) *fsm.Open {
+func (l *lab) withShares(o *fsm.CeremonyRequest) *fsm.CeremonyRequest {
 	row, _ := l.machine.State().Cluster()
 	o.Source = row.Proven
 	l.addRecipients(o, l.nodes[0])
 	return o
 }
 
-func gathers(l *lab, o *fsm.Open, from person) *fsm.Release {
-	return &fsm.Release{Ceremony: o.Ceremony, Holder: from.id, Recipient: l.nodes[0].id, Purpose: fsm.ReleaseGather, Key: l.recipient(o, l.nodes[0]).KeyHash()}
+func gathers(l *lab, o *fsm.CeremonyRequest, from person) *fsm.Release {
+	return &fsm.Release{Ceremony: o.Ceremony, Holder: from.id, Recipient: l.nodes[0].id, Purpose: fsm.ReleaseGather, KeyHash: l.recipient(o, l.nodes[0]).KeyHash()}
 }
 
 func TestAnImportWithoutApprovalsGetsNoShare(t *testing.T) {
@@ -92,7 +92,7 @@ func TestImportsThatAreMalformed(t *testing.T) {
 		{},
 		{{Version: 0, Source: dkek.Hash{1}}},
 		{{Version: 1}},
-		{{Version: fsm.MaxNumber + 1, Source: dkek.Hash{1}}},
+		{{Version: fsm.MaxKeyVersionNumber + 1, Source: dkek.Hash{1}}},
 		{{Version: 2, Source: dkek.Hash{1}}, {Version: 1, Source: dkek.Hash{2}}},
 		{{Version: 1, Source: dkek.Hash{1}}, {Version: 2, Source: dkek.Hash{1}}},
 	} {

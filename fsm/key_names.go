@@ -2,37 +2,37 @@ package fsm
 
 import "strings"
 
-// WideNamesSince is the first command version in which the names of keys may have capitals, and those of clients
+// ExtendedNamesSince is the first command version in which the names of keys may have capitals, and those of clients
 // "_" and ".". Below it the checks keep their texts, because a refusal is part of the state.
-const WideNamesSince = 12
+const ExtendedNamesSince = 12
 
-// CheckKeyName checks the name of a key: [a-z0-9][A-Za-z0-9._/-]{0,127}. Capitals need [WideNamesSince].
-func CheckKeyName(name string) *Error { return checkKeyName(CommandVersion, name) }
+// ValidateKeyName checks the name of a key: [a-z0-9][A-Za-z0-9._/-]{0,127}. Capitals need [ExtendedNamesSince].
+func ValidateKeyName(name string) *Error { return validateKeyName(CommandVersion, name) }
 
-func checkKeyName(version uint64, name string) *Error {
+func validateKeyName(version uint64, name string) *Error {
 	also, rule := "._/-", "a-z 0-9 . _ / -, beginning with a letter or digit"
-	if version >= WideNamesSince {
+	if version >= ExtendedNamesSince {
 		also, rule = "._/-ABCDEFGHIJKLMNOPQRSTUVWXYZ", "a-z A-Z 0-9 . _ / -, beginning with a-z or a digit"
 	}
-	if !matches(name, MaxName, also) {
-		return refuse(BadRequest, "key name %.40q: want %d characters at most of %s", name, MaxName, rule)
+	if !isValidName(name, MaxKeyNameLen, also) {
+		return refuse(BadRequest, "key name %.40q: want %d characters at most of %s", name, MaxKeyNameLen, rule)
 	}
 	return nil
 }
 
-// CheckClientName checks the name of a client: [a-z0-9][a-z0-9._-]{0,62}. "_" and "." need [WideNamesSince]. An
-// approver is named as by [CheckName], since rules list it beside operators.
-func CheckClientName(role Role, name string) *Error {
-	return checkClientName(CommandVersion, role, name)
+// ValidateClientName checks the name of a client: [a-z0-9][a-z0-9._-]{0,62}. "_" and "." need [ExtendedNamesSince]. An
+// approver is named as by [ValidateName], since rules list it beside operators.
+func ValidateClientName(role Role, name string) *Error {
+	return validateClientName(CommandVersion, role, name)
 }
 
-func checkClientName(version uint64, role Role, name string) *Error {
-	if version < WideNamesSince || role == RoleApprover {
-		return CheckName(name)
+func validateClientName(version uint64, role Role, name string) *Error {
+	if version < ExtendedNamesSince || role == RoleApprover {
+		return ValidateName(name)
 	}
-	if !matches(name, MaxMemberName, "._-") {
+	if !isValidName(name, MaxShortNameLen, "._-") {
 		return refuse(BadRequest, "name %.40q: want %d characters at most of a-z 0-9 . _ -, "+
-			"beginning with a letter or digit", name, MaxMemberName)
+			"beginning with a letter or digit", name, MaxShortNameLen)
 	}
 	return nil
 }
@@ -40,14 +40,14 @@ func checkClientName(version uint64, role Role, name string) *Error {
 // CheckSpelling refuses a name that differs only in case from that of a key, even a destroyed one, or from that of a
 // rule which demands approvals.
 func (v *View) CheckSpelling(name string) *Error {
-	if v.version() < WideNamesSince {
+	if v.clusterVersion() < ExtendedNamesSince {
 		return nil
 	}
 	others := []string{strings.ToLower(name)}
-	for key := range inList[*Key](v, TableKeys, spellingList(TableKeys, name), "") {
+	for key := range scanIndex[*Key](v, TableKeys, caseVariantIndexPrefix(TableKeys, name), "") {
 		others = append(others, key.Name)
 	}
-	for rule := range inList[*RuleRecord](v, TableRules, spellingList(TableRules, name), "") {
+	for rule := range scanIndex[*RuleRecord](v, TableRules, caseVariantIndexPrefix(TableRules, name), "") {
 		others = append(others, rule.Name)
 	}
 	for _, other := range others {
@@ -57,27 +57,27 @@ func (v *View) CheckSpelling(name string) *Error {
 		if _, ok := v.Key(other); ok {
 			return refuse(BadRequest, "%s differs only in case from key %s: choose another name", name, other)
 		}
-		if v.Rule(other).Demands() {
+		if v.Rule(other).RequiresApproval() {
 			return refuse(BadRequest, "%s differs only in case from %s, which has a rule: use that name", name, other)
 		}
 	}
 	return nil
 }
 
-// checkSpelling lets a rule be removed in any case: a restore can put one back beside a key of another spelling.
-func (c *RuleChange) checkSpelling(v *View) *Error {
+// checkCaseConflict lets a rule be removed in any case: a restore can put one back beside a key of another spelling.
+func (c *RuleChange) checkCaseConflict(v *View) *Error {
 	if c.Rule.Approvals == 0 {
 		return nil
 	}
 	return v.CheckSpelling(c.Name)
 }
 
-func spellingList(table Table, name string) string {
-	return listSpelled + string(rune(table)) + strings.ToLower(name) + "\x00"
+func caseVariantIndexPrefix(table Table, name string) string {
+	return indexMixedCaseNames + string(rune(table)) + strings.ToLower(name) + "\x00"
 }
 
-func hasCapitals(name string) bool { return name != strings.ToLower(name) }
+func hasUpperCase(name string) bool { return name != strings.ToLower(name) }
 
-func hasPrefixInAnyCase(name, prefix string) bool {
+func hasPrefixFold(name, prefix string) bool {
 	return len(name) >= len(prefix) && strings.EqualFold(name[:len(prefix)], prefix)
 }

@@ -18,7 +18,7 @@ func TestWideNamesAreRefusedAsReleasedBeforeTheirVersion(t *testing.T) {
 	)
 	l := newLab(t)
 	a := l.initFirst(fsm.Policy{})
-	for version := uint64(2); version < fsm.WideNamesSince; version++ {
+	for version := uint64(2); version < fsm.ExtendedNamesSince; version++ {
 		l.self(a, &fsm.VersionRaise{Version: version})
 	}
 	l.must(l.alice, a, addUser("app"))
@@ -31,9 +31,9 @@ func TestWideNamesAreRefusedAsReleasedBeforeTheirVersion(t *testing.T) {
 	private.Import = &fsm.ImportTerms{Name: "kA", Keys: []fsm.ImportedKey{{Version: 1, Source: dkek.Hash{1}}}}
 	l.addRecipients(private, a)
 	asked := func(b fsm.Body) fsm.Command { return l.as(l.alice, a, b) }
-	opened := func(o *fsm.Open) fsm.Command { return l.as(a, a, l.openCommand(o, a)) }
+	opened := func(o *fsm.CeremonyRequest) fsm.Command { return l.as(a, a, l.openCommand(o, a)) }
 	permit := func(p fsm.Permit) fsm.Command { p.By = by; return opened(l.change(&p)) }
-	imported, wide := fsm.KeyImport{Name: "kA", Version: 1}, &fsm.ClientRights{Name: "a_b.c"}
+	imported, wide := fsm.KeyImport{Name: "kA", Version: 1}, &fsm.ClientPermissions{Name: "a_b.c"}
 	commands := map[string][]fsm.Command{
 		key: {
 			asked(&fsm.KeyCreate{Name: "kA"}), asked(&imported), asked(&fsm.KeyImportAt{Import: imported}),
@@ -42,17 +42,17 @@ func TestWideNamesAreRefusedAsReleasedBeforeTheirVersion(t *testing.T) {
 		},
 		client: {
 			asked(addUser("a_b.c")), permit(fsm.Permit{Client: wide}),
-			permit(fsm.Permit{Client: &fsm.ClientRights{Name: "a"}, Before: wide}),
+			permit(fsm.Permit{Client: &fsm.ClientPermissions{Name: "a"}, Before: wide}),
 		},
 		prefix: {asked(prefixed), asked(&fsm.ClientSet{Fingerprint: app, AddPrefixes: names})},
 		limit: {
 			asked(limited), asked(&fsm.ClientSet{Fingerprint: app, Limits: limits}),
 			asked(&fsm.ClientLimit{Fingerprint: app, Limit: limits[0]}),
-			permit(fsm.Permit{Client: &fsm.ClientRights{Name: "a", Limits: limits}}),
+			permit(fsm.Permit{Client: &fsm.ClientPermissions{Name: "a", Limits: limits}}),
 		},
 	}
 	older := l.machine.State()
-	l.self(a, &fsm.VersionRaise{Version: fsm.WideNamesSince})
+	l.self(a, &fsm.VersionRaise{Version: fsm.ExtendedNamesSince})
 	for want, list := range commands {
 		subject, _, _ := strings.Cut(want, ":")
 		for i, c := range list {
@@ -102,7 +102,7 @@ func TestALimitCoversEverySpellingAndAPrefixOne(t *testing.T) {
 	l.must(l.alice, l.nodes[0], user)
 	l.must(newPerson("a_b.c"), l.nodes[0], l.keyCreate("db/Pay1"))
 	l.refused(fsm.NotAllowed, newPerson("a_b.c"), l.nodes[0], l.keyCreate("db/pay2"))
-	if fsm.CheckClientName(fsm.RoleApprover, "a.b") == nil || fsm.CheckClientName(fsm.RoleUser, "aB") == nil {
+	if fsm.ValidateClientName(fsm.RoleApprover, "a.b") == nil || fsm.ValidateClientName(fsm.RoleUser, "aB") == nil {
 		t.Error("an approver has a dot, or a client a capital")
 	}
 }

@@ -7,8 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// KeyPolicySince is the first command version in which the policy of a key can be changed.
-const KeyPolicySince = 11
+// KeyPolicyChangeSince is the first command version in which the policy of a key can be changed.
+const KeyPolicyChangeSince = 11
 
 // KeyPolicyChange is what a ceremony of kind [CeremonyKeyPolicy] puts in force with its last approval.
 // No command changes a key's policy: a member could propose that in any operator's name.
@@ -69,8 +69,8 @@ func (e KeyPolicyEdit) Apply(p KeyPolicy) (KeyPolicy, error) {
 	return p, nil
 }
 
-func (c *KeyPolicyChange) checkForm(version uint64) *Error {
-	if err := checkKeyName(version, c.Name); err != nil {
+func (c *KeyPolicyChange) validate(version uint64) *Error {
+	if err := validateKeyName(version, c.Name); err != nil {
 		return err
 	}
 	if err := c.Before.validate(); err != nil {
@@ -79,13 +79,13 @@ func (c *KeyPolicyChange) checkForm(version uint64) *Error {
 	return c.After.validate()
 }
 
-func (t *txn) openKeyPolicy(o *Open, _ *Ceremony) *Error {
-	_, err := t.keyToChange(o.KeyPolicy)
+func (t *txn) checkKeyPolicyRequest(o *CeremonyRequest, _ *Ceremony) *Error {
+	_, err := t.keyForPolicyChange(o.KeyPolicy)
 	return err
 }
 
-// keyToChange returns the key of a change, if it still has the policy that the approvers were shown.
-func (t *txn) keyToChange(c *KeyPolicyChange) (*Key, *Error) {
+// keyForPolicyChange returns the key of a change, if it still has the policy that the approvers were shown.
+func (t *txn) keyForPolicyChange(c *KeyPolicyChange) (*Key, *Error) {
 	key, ok := t.Key(c.Name)
 	switch {
 	case !ok || key.ID != c.Key:
@@ -98,39 +98,39 @@ func (t *txn) keyToChange(c *KeyPolicyChange) (*Key, *Error) {
 	return key, nil
 }
 
-// changeKeyPolicy puts an approved policy in force, and ends its ceremony. It voids other changes of
+// enactKeyPolicyChange puts an approved policy in force, and ends its ceremony. It voids other changes of
 // that policy, and the requests of callers who may no longer use the key.
-func (t *txn) changeKeyPolicy(approved *Open, c *Ceremony) *Error {
+func (t *txn) enactKeyPolicyChange(approved *CeremonyRequest, c *Ceremony) *Error {
 	change := approved.KeyPolicy
-	key, err := t.keyToChange(change)
+	key, err := t.keyForPolicyChange(change)
 	if err != nil {
 		return err
 	}
 	t.closeCeremony(c, OutcomeSuccess, "")
 	next := *key
 	next.Policy = change.After
-	t.put(&next)
-	t.audit("key set", key.Name, "", t.ceremonyFacts(c.Open).and("approved_by", t.signers(c.Approvals)...))
-	for _, other := range t.openCeremonies() {
-		o, err := parseOpen(other.Open)
+	t.putRow(&next)
+	t.audit("key set", key.Name, "", t.ceremonyAttrs(c.Open).with("approved_by", t.formatSigners(c.Approvals)...))
+	for _, other := range t.listOpenCeremonies() {
+		o, err := parseCeremonyRequest(other.Open)
 		if err != nil || o.KeyName() != key.Name {
 			continue
 		}
-		if o.KeyPolicy != nil || o.Use != nil && t.mayWith(o.Use.By, o.Use.Action.Verb(), &next) != nil {
+		if o.KeyPolicy != nil || o.Use != nil && t.authoriseByKey(o.Use.By, o.Use.Action.Verb(), &next) != nil {
 			t.closeCeremony(other, OutcomeVoid, "the clients or copies of the key were changed")
 		}
 	}
 	return nil
 }
 
-func (t *txn) keyPolicyFacts(p KeyPolicy) facts {
-	f := fact("copies", decimal(p.Copies))
+func (t *txn) keyPolicyAttrs(p KeyPolicy) auditAttrs {
+	f := newAttrs("copies", formatInt(p.Copies))
 	for _, client := range p.Clients {
-		f = f.and("only_for", t.person(client))
+		f = f.with("only_for", t.formatIdentity(client))
 	}
 	return f
 }
 
-func (t *txn) keyPolicyChangeFacts(o *Open) facts {
-	return append(t.keyPolicyFacts(o.KeyPolicy.After), t.keyPolicyFacts(o.KeyPolicy.Before).former()...)
+func (t *txn) keyPolicyChangeAttrs(o *CeremonyRequest) auditAttrs {
+	return append(t.keyPolicyAttrs(o.KeyPolicy.After), t.keyPolicyAttrs(o.KeyPolicy.Before).withFormerPrefix()...)
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-func (l *lab) keyPolicyChange(name string, after fsm.KeyPolicy) *fsm.Open {
+func (l *lab) keyPolicyChange(name string, after fsm.KeyPolicy) *fsm.CeremonyRequest {
 	key, _ := l.machine.State().Key(name)
 	o := l.aboutKey(fsm.CeremonyKeyPolicy, name)
 	o.KeyPolicy = &fsm.KeyPolicyChange{Key: key.ID, Name: name, Before: key.Policy, After: after}
@@ -51,7 +51,7 @@ func TestAKeyPolicyNeedsOperatorsAndApprovers(t *testing.T) {
 func TestKeyPolicyChangesThatAreRefused(t *testing.T) {
 	l := ruled(t)
 	a := l.nodes[0]
-	with := func(change func(*fsm.Open)) func() fsm.Body {
+	with := func(change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body {
 			o := l.keyPolicyChange("k", onlyFor(l.bob))
 			change(o)
@@ -59,16 +59,16 @@ func TestKeyPolicyChangesThatAreRefused(t *testing.T) {
 		}
 	}
 	l.refusals([]refusal{
-		{"as if the key had no rule", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.Rule = nil })},
-		{"from another policy", fsm.Conflict, a, a, with(func(o *fsm.Open) { o.KeyPolicy.Before.Copies = 2 })},
-		{"of another key", fsm.NotFound, a, a, with(func(o *fsm.Open) { o.KeyPolicy.Key[0]++ })},
-		{"that changes nothing", fsm.Exists, a, a, with(func(o *fsm.Open) { o.KeyPolicy.After = fsm.KeyPolicy{} })},
-		{"too many copies", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.KeyPolicy.After.Copies = fsm.MaxVoters + 1 })},
-		{"without terms", fsm.BadRequest, a, a, with(func(o *fsm.Open) { o.KeyPolicy, o.Rule = nil, nil })},
+		{"as if the key had no rule", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Rule = nil })},
+		{"from another policy", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.KeyPolicy.Before.Copies = 2 })},
+		{"of another key", fsm.NotFound, a, a, with(func(o *fsm.CeremonyRequest) { o.KeyPolicy.Key[0]++ })},
+		{"that changes nothing", fsm.Exists, a, a, with(func(o *fsm.CeremonyRequest) { o.KeyPolicy.After = fsm.KeyPolicy{} })},
+		{"too many copies", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.KeyPolicy.After.Copies = fsm.MaxVoters + 1 })},
+		{"without terms", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.KeyPolicy, o.Rule = nil, nil })},
 	})
-	l = readyAt(t, fsm.KeyPolicySince-1, 1)
+	l = readyAt(t, fsm.KeyPolicyChangeSince-1, 1)
 	l.createKey("k")
-	l.refused(fsm.BadRequest, a, a, with(func(*fsm.Open) {})())
+	l.refused(fsm.BadRequest, a, a, with(func(*fsm.CeremonyRequest) {})())
 }
 
 func TestAKeyPolicyChangeCountsOnce(t *testing.T) {

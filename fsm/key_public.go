@@ -15,16 +15,16 @@ import (
 // bytes and not by crypto/x509: what that package accepts may change between Go
 // releases, and two builds must accept the same commands.
 var (
-	ed25519Head = []byte{0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00}
+	ed25519SPKIPrefix = []byte{0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00}
 	// AlgorithmIdentifier of rsaEncryption, and the OID of id-ecPublicKey, each with
 	// its tag and length. The OIDs of the curves are in keyTypes.
-	rsaAlgorithm = []byte{0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00}
-	ecOID        = []byte{0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01}
+	rsaAlgorithmID = []byte{0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00}
+	ecPublicKeyOID = []byte{0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01}
 )
 
-// der reads one element with a definite, minimal length and returns its content
+// readDERElement reads one element with a definite, minimal length and returns its content
 // and what follows it.
-func der(in []byte, tag byte) (content, rest []byte, ok bool) {
+func readDERElement(in []byte, tag byte) (content, rest []byte, ok bool) {
 	if len(in) < 2 || in[0] != tag {
 		return nil, nil, false
 	}
@@ -48,32 +48,32 @@ func der(in []byte, tag byte) (content, rest []byte, ok bool) {
 	return in[:length], in[length:], true
 }
 
-// checkPublic checks that public is the DER SubjectPublicKeyInfo of a key of this
+// validatePublicKey checks that public is the DER SubjectPublicKeyInfo of a key of this
 // type. The maker of the key has proven that the key works.
-func checkPublic(public []byte, keyType hsm.KeyType) *Error {
+func validatePublicKey(public []byte, keyType hsm.KeyType) *Error {
 	bad := refuse(BadRequest, "public key is not the SubjectPublicKeyInfo of a key of type %s", keyType)
-	if len(public) > MaxPublic && keyType.Family() != hsm.FamilyMLDSA { // whose keys have one length
-		return refuse(BadRequest, "public key longer than %d bytes", MaxPublic)
+	if len(public) > MaxPublicKeyBytes && keyType.Family() != hsm.FamilyMLDSA { // whose keys have one length
+		return refuse(BadRequest, "public key longer than %d bytes", MaxPublicKeyBytes)
 	}
 	if keyType.Family() == hsm.FamilyEd25519 {
-		if len(public) != len(ed25519Head)+ed25519.PublicKeySize || !bytes.HasPrefix(public, ed25519Head) {
+		if len(public) != len(ed25519SPKIPrefix)+ed25519.PublicKeySize || !bytes.HasPrefix(public, ed25519SPKIPrefix) {
 			return bad
 		}
 		return nil
 	}
-	whole, rest, ok := der(public, 0x30)
+	whole, rest, ok := readDERElement(public, 0x30)
 	if !ok || len(rest) > 0 {
 		return bad
 	}
-	head := rsaAlgorithm
+	head := rsaAlgorithmID
 	switch oid := keyTypes[keyType].oid; keyType.Family() {
 	case hsm.FamilyEC:
-		head = append([]byte{0x30, byte(len(ecOID) + len(oid))}, append(bytes.Clone(ecOID), oid...)...)
+		head = append([]byte{0x30, byte(len(ecPublicKeyOID) + len(oid))}, append(bytes.Clone(ecPublicKeyOID), oid...)...)
 	case hsm.FamilyMLDSA:
 		head = append([]byte{0x30, byte(len(oid))}, oid...)
 	}
 	body, found := bytes.CutPrefix(whole, head)
-	bits, rest, ok := der(body, 0x03)
+	bits, rest, ok := readDERElement(body, 0x03)
 	if !found || !ok || len(rest) > 0 || len(bits) < 2 || bits[0] != 0 {
 		return bad
 	}
@@ -83,7 +83,7 @@ func checkPublic(public []byte, keyType hsm.KeyType) *Error {
 			return bad
 		}
 	case hsm.FamilyRSA:
-		if !rsaBits(bits, keyType.Bits()) {
+		if !isValidRSAPublicKey(bits, keyType.Bits()) {
 			return bad
 		}
 	case hsm.FamilyMLDSA:
@@ -96,27 +96,27 @@ func checkPublic(public []byte, keyType hsm.KeyType) *Error {
 	return nil
 }
 
-// rsaBits checks an RSAPublicKey: a modulus of so many bits and an odd exponent
+// isValidRSAPublicKey checks an RSAPublicKey: a modulus of so many bits and an odd exponent
 // of at most 8 bytes.
-func rsaBits(in []byte, bits int) bool {
-	key, rest, ok := der(in, 0x30)
+func isValidRSAPublicKey(in []byte, bits int) bool {
+	key, rest, ok := readDERElement(in, 0x30)
 	if !ok || len(rest) > 0 {
 		return false
 	}
-	modulus, rest, ok := der(key, 0x02)
+	modulus, rest, ok := readDERElement(key, 0x02)
 	if !ok || len(modulus) != bits/8+1 || modulus[0] != 0 || modulus[1] < 0x80 || modulus[len(modulus)-1]&1 == 0 {
 		return false
 	}
-	exponent, rest, ok := der(rest, 0x02)
+	exponent, rest, ok := readDERElement(rest, 0x02)
 	return ok && len(rest) == 0 && len(exponent) > 0 && len(exponent) <= 8 && exponent[0] < 0x80 && exponent[len(exponent)-1]&1 == 1
 }
 
-// parseIdentity reads the key of a node or an operator: Ed25519 or ECDSA P-256.
-func parseIdentity(public []byte) (crypto.PublicKey, *Error) {
-	if checkPublic(public, hsm.Ed25519) == nil {
-		return ed25519.PublicKey(public[len(ed25519Head):]), nil
+// parseIdentityKey reads the key of a node or an operator: Ed25519 or ECDSA P-256.
+func parseIdentityKey(public []byte) (crypto.PublicKey, *Error) {
+	if validatePublicKey(public, hsm.Ed25519) == nil {
+		return ed25519.PublicKey(public[len(ed25519SPKIPrefix):]), nil
 	}
-	if checkPublic(public, hsm.ECDSAP256) == nil {
+	if validatePublicKey(public, hsm.ECDSAP256) == nil {
 		if key, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), public[len(public)-65:]); err == nil {
 			return key, nil
 		}
@@ -124,8 +124,8 @@ func parseIdentity(public []byte) (crypto.PublicKey, *Error) {
 	return nil, refuse(BadRequest, "a node's or operator's key is Ed25519 or ECDSA P-256, as DER SubjectPublicKeyInfo")
 }
 
-func checkIdentity(public []byte) (dkek.Fingerprint, *Error) {
-	if _, err := parseIdentity(public); err != nil {
+func validateIdentityKey(public []byte) (dkek.Fingerprint, *Error) {
+	if _, err := parseIdentityKey(public); err != nil {
 		return dkek.Fingerprint{}, err
 	}
 	return FingerprintOf(public), nil

@@ -9,15 +9,15 @@ type KeyReasoned struct {
 
 func (*KeyReasoned) Kind() Kind { return KindKeyReasoned }
 
-func (b *KeyReasoned) since() uint64 {
+func (b *KeyReasoned) minVersion() uint64 {
 	if b.Delete != nil {
-		return b.Delete.since()
+		return b.Delete.minVersion()
 	}
 	return 1
 }
 
-// Change returns the command that has the reason. It is nil unless there is exactly one.
-func (b *KeyReasoned) Change() Body {
+// Inner returns the command that has the reason. It is nil unless there is exactly one.
+func (b *KeyReasoned) Inner() Body {
 	switch {
 	case b.State != nil && b.Delete == nil:
 		return b.State
@@ -28,12 +28,12 @@ func (b *KeyReasoned) Change() Body {
 }
 
 func (b *KeyReasoned) apply(t *txn) (Value, *Error) {
-	if err := checkText("reason", b.Reason, MaxReason); err != nil {
+	if err := validateText("reason", b.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	if b.Change() == nil {
+	if b.Inner() == nil {
 		return Value{}, refuse(BadRequest, "want one change of a key")
 	}
-	t.reason = b.Reason
-	return b.Change().apply(t)
+	t.auditReason = b.Reason
+	return b.Inner().apply(t)
 }

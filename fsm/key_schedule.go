@@ -11,9 +11,9 @@ import (
 // schedulesSince is the first command version in which keys are rotated on a schedule.
 const schedulesSince = 9
 
-// schedulePause is how long schedules wait after a recovery or a restore, unless their period is shorter.
+// postRecoveryRotationDelay is how long schedules wait after a recovery or a restore, unless their period is shorter.
 // Devices may keep versions that the state lacks, whose numbers a rotation skips only if their nodes answer.
-const schedulePause = 24 * time.Hour
+const postRecoveryRotationDelay = 24 * time.Hour
 
 // Schedule says when a key is rotated. Its change key is the key's ID. Since version 9.
 type Schedule struct {
@@ -22,31 +22,31 @@ type Schedule struct {
 	Due   int64 `cbor:"3,keyasint"` // in the log's time
 }
 
-func (*Schedule) table() Table     { return TableSchedules }
-func (s *Schedule) key() string    { return string(s.Key[:]) }
-func (s *Schedule) second() string { return number(uint64(s.Due)) + s.key() }
+func (*Schedule) table() Table           { return TableSchedules }
+func (s *Schedule) primaryKey() string   { return string(s.Key[:]) }
+func (s *Schedule) secondaryKey() string { return uint64Key(uint64(s.Due)) + s.primaryKey() }
 
 // Schedule returns the schedule of a key.
 func (v *View) Schedule(id KeyID) (*Schedule, bool) {
-	return get[*Schedule](v, TableSchedules, string(id[:]))
+	return getRow[*Schedule](v, TableSchedules, string(id[:]))
 }
 
-// Due yields the keys that are to be rotated at this time, the most overdue first. A key whose newest
+// DueRotations yields the keys that are to be rotated at this time, the most overdue first. A key whose newest
 // version is not enabled is not rotated: that would make it usable again.
-func (v *View) Due(now int64) iter.Seq2[*Key, *Schedule] {
+func (v *View) DueRotations(now int64) iter.Seq2[*Key, *Schedule] {
 	return func(yield func(*Key, *Schedule) bool) {
-		for s := range each[*Schedule](v, TableSchedules, bySecond, "") {
+		for s := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {
 			if s.Due > now {
 				return
 			}
-			if key, ok := v.KeyByID(s.Key); ok && v.newestState(key) == Enabled && !yield(key, s) {
+			if key, ok := v.KeyByID(s.Key); ok && v.newestVersionState(key) == Enabled && !yield(key, s) {
 				return
 			}
 		}
 	}
 }
 
-func (v *View) newestState(key *Key) VersionState {
+func (v *View) newestVersionState(key *Key) VersionState {
 	if newest, ok := v.Version(key.ID, key.Newest); ok {
 		return newest.State
 	}
@@ -62,11 +62,11 @@ type KeySchedule struct {
 func (*KeySchedule) Kind() Kind { return KindKeySchedule }
 
 func (b *KeySchedule) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Rotate, b.Name)
+	key, err := t.authoriseAndGetKey(Rotate, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := CheckRotateEvery(b.Every); err != nil {
+	if err := ValidateRotationInterval(b.Every); err != nil {
 		return Value{}, err
 	}
 	var before int64
@@ -78,20 +78,20 @@ func (b *KeySchedule) apply(t *txn) (Value, *Error) {
 	case b.Every == before:
 		return Value{}, nil
 	case b.Every == 0:
-		t.remove(&Schedule{Key: key.ID})
-	case !ok || !t.mayHaveSchedule(key):
+		t.removeRow(&Schedule{Key: key.ID})
+	case !ok || !t.canHaveSchedule(key):
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	default:
-		t.put(&Schedule{Key: key.ID, Every: b.Every, Due: min(newest.Created, t.now) + b.Every}) // a recovery may have set the time back
+		t.putRow(&Schedule{Key: key.ID, Every: b.Every, Due: min(newest.Created, t.now) + b.Every}) // a recovery may have set the time back
 	}
-	t.audit("key schedule", b.Name, "", fact("every_ms", decimal(b.Every)).and("former_every_ms", decimal(before)))
+	t.audit("key schedule", b.Name, "", newAttrs("every_ms", formatInt(b.Every)).with("former_every_ms", formatInt(before)))
 	return Value{}, nil
 }
 
-// CheckRotateEvery refuses a period of a schedule, in milliseconds, that the state would refuse.
-func CheckRotateEvery(every int64) *Error {
-	if every != 0 && (every < MinRotateEvery.Milliseconds() || every > MaxRotateEvery.Milliseconds()) {
-		return refuse(BadRequest, "a key is rotated every %s to %s", words.Duration(MinRotateEvery), words.Duration(MaxRotateEvery))
+// ValidateRotationInterval refuses a period of a schedule, in milliseconds, that the state would refuse.
+func ValidateRotationInterval(every int64) *Error {
+	if every != 0 && (every < MinRotationInterval.Milliseconds() || every > MaxRotationInterval.Milliseconds()) {
+		return refuse(BadRequest, "a key is rotated every %s to %s", words.Duration(MinRotationInterval), words.Duration(MaxRotationInterval))
 	}
 	return nil
 }
@@ -105,42 +105,42 @@ type KeyRotateDue struct {
 func (*KeyRotateDue) Kind() Kind { return KindKeyRotateDue }
 
 func (b *KeyRotateDue) apply(t *txn) (Value, *Error) {
-	if err := t.byMember(); err != nil {
+	if err := t.requireMember(); err != nil {
 		return Value{}, err
 	}
-	key, err := t.userKey(Rotate, b.Rotate.Name)
+	key, err := t.authoriseAndGetKey(Rotate, b.Rotate.Name)
 	if err != nil {
 		return Value{}, err
 	}
-	if s, ok := t.Schedule(key.ID); !ok || s.Due > t.now || t.newestState(key) != Enabled {
+	if s, ok := t.Schedule(key.ID); !ok || s.Due > t.now || t.newestVersionState(key) != Enabled {
 		return Value{}, refuse(WrongState, "no rotation of key %s is due", key.Name)
 	}
-	t.reason = "its schedule"
+	t.auditReason = "its schedule"
 	return b.Rotate.apply(t)
 }
 
 // restartSchedule follows a new newest version of a key.
 func (t *txn) restartSchedule(id KeyID) {
 	if s, ok := t.Schedule(id); ok {
-		t.put(&Schedule{Key: id, Every: s.Every, Due: t.now + s.Every})
+		t.putRow(&Schedule{Key: id, Every: s.Every, Due: t.now + s.Every})
 	}
 }
 
-// endSchedule follows the destruction of a version. It ends the schedule of a key that cannot be rotated any more.
-func (t *txn) endSchedule(destroyed VersionRef) {
+// removeScheduleIfObsolete follows the destruction of a version. It ends the schedule of a key that cannot be rotated any more.
+func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 	if _, ok := t.Schedule(destroyed.Key); !ok {
 		return
 	}
-	if key, ok := t.KeyByID(destroyed.Key); ok && !t.mayHaveSchedule(key) {
-		t.remove(&Schedule{Key: key.ID})
+	if key, ok := t.KeyByID(destroyed.Key); ok && !t.canHaveSchedule(key) {
+		t.removeRow(&Schedule{Key: key.ID})
 	}
 }
 
-// pauseSchedules follows a recovery or a restore, which may also have set the log's time back.
-func (t *txn) pauseSchedules() {
-	for _, s := range slices.Collect(each[*Schedule](&t.View, TableSchedules, byKey, "")) {
-		if due := min(max(s.Due, t.now+schedulePause.Milliseconds()), t.now+s.Every); due != s.Due {
-			t.put(&Schedule{Key: s.Key, Every: s.Every, Due: due})
+// rescheduleAfterRecovery follows a recovery or a restore, which may also have set the log's time back.
+func (t *txn) rescheduleAfterRecovery() {
+	for _, s := range slices.Collect(scanRows[*Schedule](&t.View, TableSchedules, byPrimaryKey, "")) {
+		if due := min(max(s.Due, t.now+postRecoveryRotationDelay.Milliseconds()), t.now+s.Every); due != s.Due {
+			t.putRow(&Schedule{Key: s.Key, Every: s.Every, Due: due})
 		}
 	}
 }

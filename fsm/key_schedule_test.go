@@ -15,7 +15,7 @@ func (l *lab) rotateDue(name string) *fsm.KeyRotateDue {
 func (l *lab) wantDue(want int) {
 	l.t.Helper()
 	got := 0
-	for range l.machine.State().Due(l.now) {
+	for range l.machine.State().DueRotations(l.now) {
 		got++
 	}
 	if got != want {
@@ -74,7 +74,7 @@ func TestSchedulesThatAreRefused(t *testing.T) {
 	create.RotateEvery = hour
 	l.refused(fsm.NotAllowed, maker, a, create)
 	l.createKey("k")
-	for _, every := range []int64{-hour, hour - 1, fsm.MaxRotateEvery.Milliseconds() + 1} {
+	for _, every := range []int64{-hour, hour - 1, fsm.MaxRotationInterval.Milliseconds() + 1} {
 		l.refused(fsm.BadRequest, a, a, &fsm.KeySchedule{Name: "k", Every: every})
 	}
 }

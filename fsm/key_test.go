@@ -27,7 +27,7 @@ func TestKeyCreate(t *testing.T) {
 	}
 	l.refusals([]refusal{
 		{"empty name", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Name = "" })},
-		{"long name", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Name = strings.Repeat("k", fsm.MaxName+1) })},
+		{"long name", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Name = strings.Repeat("k", fsm.MaxKeyNameLen+1) })},
 		{"control character", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Name = "a\n" })},
 		{"upper case", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Name = "K" })},
 		{"begins with a dot", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Name = ".k" })},
@@ -37,7 +37,7 @@ func TestKeyCreate(t *testing.T) {
 		{"another type's public key", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Type = hsm.ECDSAP256 })},
 		{"no public key", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Material.Public = nil })},
 		{"no blob", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Material.Blob = nil })},
-		{"large blob", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Material.Blob = make([]byte, fsm.MaxBlob+1) })},
+		{"large blob", fsm.BadRequest, a, a, with(func(c *fsm.KeyCreate) { c.Material.Blob = make([]byte, fsm.MaxBlobBytes+1) })},
 		{"another DKEK", fsm.Conflict, a, a, with(func(c *fsm.KeyCreate) { c.Material.KCV[0]++ })},
 		{"another's device", fsm.Conflict, a, a, with(func(c *fsm.KeyCreate) { c.Material.Serial = "other" })},
 		{"proposed by another", fsm.NotAllowed, b, b, with(func(c *fsm.KeyCreate) {})},

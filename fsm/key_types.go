@@ -4,7 +4,7 @@ import "github.com/keycustodian/keycustodian/hsm"
 
 // keyTypes are the key types that commands may name. The state has this list of its own because two
 // builds must accept the same commands: a row never changes, and a new one needs a new command version.
-var keyTypes = map[hsm.KeyType]keyTypeRow{
+var keyTypes = map[hsm.KeyType]keyTypeInfo{
 	hsm.RSA1024:   {1, ""},
 	hsm.RSA2048:   {1, ""},
 	hsm.RSA3072:   {1, ""},
@@ -26,25 +26,25 @@ var keyTypes = map[hsm.KeyType]keyTypeRow{
 	hsm.MLDSA87:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x13"},
 }
 
-type keyTypeRow struct {
-	since uint64 // the command version that introduced the type
-	oid   string // of an ECDSA key's curve or of ML-DSA's parameter set, with its tag and length
+type keyTypeInfo struct {
+	minVersion uint64 // the command version that introduced the type
+	oid        string // of an ECDSA key's curve or of ML-DSA's parameter set, with its tag and length
 }
 
-// HasKeyType reports whether commands may name a key type at the cluster's command version.
-func HasKeyType(v *View, keyType hsm.KeyType) bool {
+// SupportsKeyType reports whether commands may name a key type at the cluster's command version.
+func SupportsKeyType(v *View, keyType hsm.KeyType) bool {
 	row, ok := keyTypes[keyType]
-	return ok && row.since <= v.version()
+	return ok && row.minVersion <= v.clusterVersion()
 }
 
 // KeyTypeSince returns the command version that introduced a key type, or 0 for an unknown type.
-func KeyTypeSince(keyType hsm.KeyType) uint64 { return keyTypes[keyType].since }
+func KeyTypeSince(keyType hsm.KeyType) uint64 { return keyTypes[keyType].minVersion }
 
 // countKeyTypes returns how many key types there are at the cluster's command version.
 func countKeyTypes(v *View) int {
 	count := 0
 	for keyType := range keyTypes {
-		if HasKeyType(v, keyType) {
+		if SupportsKeyType(v, keyType) {
 			count++
 		}
 	}

@@ -6,8 +6,8 @@ import (
 	"slices"
 )
 
-// identities returns the values by which an import recognises an imported version. Some may be empty.
-func (v *Version) identities() [6][]byte {
+// importIdentifiers returns the values by which an import recognises an imported version. Some may be empty.
+func (v *Version) importIdentifiers() [6][]byte {
 	values := [6][]byte{v.Imported.Source[:], v.Imported.Mark, v.Imported.Wrapped, v.Material.Public, v.Material.Blob}
 	if v.Former != nil {
 		values[5] = v.Former.Blob
@@ -15,13 +15,13 @@ func (v *Version) identities() [6][]byte {
 	return values
 }
 
-// importedList is the same for a value and for its SHA-256. It has only a short hash, so it may have other versions too.
-func importedList(value []byte) string {
+// importedIndexPrefix is the same for a value and for its SHA-256. It has only a short hash, so it may have other versions too.
+func importedIndexPrefix(value []byte) string {
 	if len(value) != sha256.Size {
 		sum := sha256.Sum256(value)
 		value = sum[:]
 	}
-	return listImported + string(value[:4])
+	return indexImportedVersions + string(value[:4])
 }
 
 // ImportedWith yields the imported versions that have one of these values as their public key, its fingerprint, a blob
@@ -29,7 +29,7 @@ func importedList(value []byte) string {
 func (v *View) ImportedWith(values ...[]byte) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
 		for _, value := range values {
-			for version := range inList[*Version](v, TableVersions, importedList(value), "") {
+			for version := range scanIndex[*Version](v, TableVersions, importedIndexPrefix(value), "") {
 				if !yield(version) {
 					return
 				}
@@ -41,8 +41,8 @@ func (v *View) ImportedWith(values ...[]byte) iter.Seq[*Version] {
 // GeneratedVersions yields the versions that were not imported or adopted, in a time that grows only with their number.
 func (v *View) GeneratedVersions() iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
-		v.tables[TableVersions][byKey].generated(new(Version), func(x record) bool {
-			version := x.of(TableVersions).(*Version)
+		v.tables[TableVersions][byPrimaryKey].walkGeneratedVersions(new(Version), func(x storedRow) bool {
+			version := x.load(TableVersions).(*Version)
 			return version.Imported != nil || yield(version)
 		})
 	}
@@ -56,9 +56,9 @@ func (v *View) FindVersion(same func(*Version) bool, values ...[]byte) (found *V
 			return version, true
 		}
 	}
-	v.tables[TableVersions][byKey].generated(new(Version), func(x record) bool {
-		if slices.ContainsFunc(values, x.mayHave) {
-			if version := x.of(TableVersions).(*Version); same(version) {
+	v.tables[TableVersions][byPrimaryKey].walkGeneratedVersions(new(Version), func(x storedRow) bool {
+		if slices.ContainsFunc(values, x.mayContain) {
+			if version := x.load(TableVersions).(*Version); same(version) {
 				found = version
 			}
 		}
@@ -67,20 +67,20 @@ func (v *View) FindVersion(same func(*Version) bool, values ...[]byte) (found *V
 	return found, found != nil
 }
 
-// generated yields the records of all versions that were not imported, and some others of the same leaves. It
+// walkGeneratedVersions yields the records of all versions that were not imported, and some others of the same leaves. It
 // notes the nodes that have none, and passes over them from then on. It returns false if yield did.
-func (n *tree) generated(spare *Version, yield func(record) bool) bool {
+func (n *btreeNode) walkGeneratedVersions(spare *Version, yield func(storedRow) bool) bool {
 	if n.allImported.Load() {
 		return true
 	}
 	all := true
 	for i := range n.page.count() {
 		if n.children != nil {
-			if !n.children[i].generated(spare, yield) {
+			if !n.children[i].walkGeneratedVersions(spare, yield) {
 				return false
 			}
 			all = all && n.children[i].allImported.Load()
-		} else if all = all && n.record(i).peek(spare).(*Version).Imported != nil; !all && !yield(n.record(i)) {
+		} else if all = all && n.storedRowAt(i).borrow(spare).(*Version).Imported != nil; !all && !yield(n.storedRowAt(i)) {
 			return false
 		}
 	}

@@ -2,8 +2,8 @@ package fsm
 
 import "fmt"
 
-// numbersSince is the command version from which the numbers of a key's versions can have gaps.
-const numbersSince = 7
+// versionGapsSince is the command version from which the numbers of a key's versions can have gaps.
+const versionGapsSince = 7
 
 // Next returns the number that a rotation gives to the new version.
 func (k *Key) Next() uint64 { return max(k.Newest, k.Reserved) + 1 }
@@ -21,11 +21,11 @@ type KeyReserve struct {
 func (*KeyReserve) Kind() Kind { return KindKeyReserve }
 
 func (b *KeyReserve) apply(t *txn) (Value, *Error) {
-	key, err := t.userKey(Rotate, b.Name)
+	key, err := t.authoriseAndGetKey(Rotate, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.roomForNumber(b.Through); err != nil {
+	if err := t.checkVersionNumberLimit(b.Through); err != nil {
 		return Value{}, err
 	}
 	if b.Through < key.Next() {
@@ -33,9 +33,9 @@ func (b *KeyReserve) apply(t *txn) (Value, *Error) {
 	}
 	next := *key
 	next.Reserved = b.Through
-	t.put(&next)
+	t.putRow(&next)
 	t.audit("key reserve", b.Name, fmt.Sprintf("versions %d to %d", key.Next(), b.Through),
-		fact("versions", decimal(key.Next())+"-"+decimal(b.Through)))
+		newAttrs("versions", formatInt(key.Next())+"-"+formatInt(b.Through)))
 	return Value{}, nil
 }
 
@@ -52,17 +52,19 @@ type KeyImportAt struct {
 
 func (*KeyImportAt) Kind() Kind { return KindKeyImportAt }
 
-func (b *KeyImportAt) since() uint64 { return b.Import.since() }
+func (b *KeyImportAt) minVersion() uint64 { return b.Import.minVersion() }
 
-func (b *KeyImportAt) apply(t *txn) (Value, *Error) { return b.Import.commit(t, b.target, b.Adopted) }
+func (b *KeyImportAt) apply(t *txn) (Value, *Error) {
+	return b.Import.importVersion(t, b.prepareKeyRow, b.Adopted)
+}
 
-// target returns the key's row as it will be after the import.
-func (b *KeyImportAt) target(t *txn) (*Key, *Error) {
+// prepareKeyRow returns the key's row as it will be after the import.
+func (b *KeyImportAt) prepareKeyRow(t *txn) (*Key, *Error) {
 	i := &b.Import
 	if b.Adopted && t.cluster().Incarnation == 1 {
 		return nil, refuse(NotAllowed, "the cluster has no earlier incarnation")
 	}
-	if err := t.freeNumber(b); err != nil {
+	if err := t.checkImportNumber(b); err != nil {
 		return nil, err
 	}
 	key, ok := t.Key(i.Name)
@@ -70,7 +72,7 @@ func (b *KeyImportAt) target(t *txn) (*Key, *Error) {
 	if ok {
 		err = i.Material.validate(t, key.Type)
 	} else {
-		key, err = i.newKey(t)
+		key, err = i.prepareNewKeyRow(t)
 	}
 	if err != nil {
 		return nil, err
@@ -83,13 +85,13 @@ func (b *KeyImportAt) target(t *txn) (*Key, *Error) {
 
 // FreeNumber refuses an import whose version cannot have its number. It does not look at the material.
 func (v *View) FreeNumber(b *KeyImportAt) error {
-	if err := v.freeNumber(b); err != nil {
+	if err := v.checkImportNumber(b); err != nil {
 		return err
 	}
 	return nil
 }
 
-func (v *View) freeNumber(b *KeyImportAt) *Error {
+func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 	i := &b.Import
 	if i.Version == 0 || max(i.Version, b.Reserved) > v.MaxNumber() {
 		return refuse(BadRequest, "the number of a version is 1 to %d", v.MaxNumber())
@@ -98,13 +100,13 @@ func (v *View) freeNumber(b *KeyImportAt) *Error {
 	if !ok {
 		return nil
 	}
-	if err := i.fits(key); err != nil {
+	if err := i.checkMatchesKey(key); err != nil {
 		return err
 	}
 	if taken, ok := v.Version(key.ID, i.Version); ok {
 		return refuse(Exists, "there is a version %s, which is %s: numbers are not used again", versionName(i.Name, i.Version), taken.State)
 	}
-	if err := v.roomForVersion(key, i.Version); err != nil || b.Adopted {
+	if err := v.checkVersionLimits(key, i.Version); err != nil || b.Adopted {
 		return err
 	}
 	for oldest := range v.Versions(key.ID) {
@@ -116,5 +118,5 @@ func (v *View) freeNumber(b *KeyImportAt) *Error {
 	if i.Version < key.Newest {
 		return nil
 	}
-	return v.mayFollow(key)
+	return v.checkImportAsNewest(key)
 }

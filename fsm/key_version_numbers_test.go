@@ -41,7 +41,7 @@ func TestVersionsKeepTheirNumbers(t *testing.T) {
 		n    uint64
 		want error
 	}{
-		{"k", 2, fsm.Exists}, {"k", 0, fsm.BadRequest}, {"k", fsm.MaxNumber + 1, fsm.BadRequest},
+		{"k", 2, fsm.Exists}, {"k", 0, fsm.BadRequest}, {"k", fsm.MaxKeyVersionNumber + 1, fsm.BadRequest},
 		{"k", 10, fsm.WrongState}, {"own", 2, fsm.WrongState}, {"k", 3, nil},
 	} {
 		if err := l.machine.State().FreeNumber(l.importAt(c.name, c.n, false)); !errors.Is(err, c.want) {

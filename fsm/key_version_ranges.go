@@ -7,29 +7,29 @@ import (
 )
 
 const (
-	// RangesSince is the first command version that has [VersionRanges].
-	RangesSince = 11
-	maxRanges   = 256 // bytes
+	// VersionRangesSince is the first command version that has [VersionRanges].
+	VersionRangesSince  = 11
+	maxVersionRangesLen = 256 // bytes
 )
 
 // VersionRanges names several versions of a key, in ascending order: "1-40", or "1-3,5,8-40".
 type VersionRanges string
 
-// CutRanges splits NAME@RANGES. It returns NAME and NAME@VERSION unchanged, with empty ranges.
-func CutRanges(ref string) (string, VersionRanges) {
+// CutVersionRanges splits NAME@RANGES. It returns NAME and NAME@VERSION unchanged, with empty ranges.
+func CutVersionRanges(ref string) (string, VersionRanges) {
 	if name, ranges, _ := strings.Cut(ref, "@"); strings.ContainsAny(ranges, "-,") {
 		return name, VersionRanges(ranges)
 	}
 	return ref, ""
 }
 
-// RangesOf returns the ranges of ascending numbers.
-func RangesOf(numbers []uint64) VersionRanges {
+// FormatVersionRanges returns the ranges of ascending numbers.
+func FormatVersionRanges(numbers []uint64) VersionRanges {
 	var runs []string
 	first := 0
 	for i, n := range numbers {
 		if i+1 == len(numbers) || numbers[i+1] != n+1 {
-			runs, first = append(runs, when(first < i, decimal(numbers[first])+"-")+decimal(n)), i+1
+			runs, first = append(runs, valueIf(first < i, formatInt(numbers[first])+"-")+formatInt(n)), i+1
 		}
 	}
 	return VersionRanges(strings.Join(runs, ","))
@@ -37,8 +37,8 @@ func RangesOf(numbers []uint64) VersionRanges {
 
 // parse returns the first and the last number of each range.
 func (r VersionRanges) parse() (runs [][2]uint64, _ *Error) {
-	if len(r) > maxRanges {
-		return nil, refuse(BadRequest, "the list of versions has over %d characters: name fewer at once", maxRanges)
+	if len(r) > maxVersionRangesLen {
+		return nil, refuse(BadRequest, "the list of versions has over %d characters: name fewer at once", maxVersionRangesLen)
 	}
 	var before uint64
 	for run := range strings.SplitSeq(string(r), ",") {
@@ -69,21 +69,21 @@ func (r VersionRanges) CheckBelow(newest uint64) *Error {
 	return err
 }
 
-func (r VersionRanges) since() uint64 {
+func (r VersionRanges) minVersion() uint64 {
 	if r != "" {
-		return RangesSince
+		return VersionRangesSince
 	}
 	return 1
 }
 
-// of returns NAME@RANGES, or without ranges what versionName does.
-func (r VersionRanges) of(name string, n uint64) string {
-	return versionName(name, n) + when(r != "", "@"+string(r))
+// formatRef returns NAME@RANGES, or without ranges what versionName does.
+func (r VersionRanges) formatRef(name string, n uint64) string {
+	return versionName(name, n) + valueIf(r != "", "@"+string(r))
 }
 
-// checkDeletable refuses ranges with the newest version, or with a number that a rotation or an import
+// checkRangesDeletable refuses ranges with the newest version, or with a number that a rotation or an import
 // could still give to a version that no approver has seen.
-func (t *txn) checkDeletable(key *Key, r VersionRanges) *Error {
+func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 	if r == "" {
 		return nil
 	}
@@ -101,14 +101,14 @@ func (t *txn) checkDeletable(key *Key, r VersionRanges) *Error {
 	return nil
 }
 
-// changeRanges is changeVersions for a command that may have ranges instead of n.
-func (t *txn) changeRanges(key *Key, n uint64, r VersionRanges, want string, change func(*Version) bool) *Error {
+// updateVersionRanges is updateVersions for a command that may have ranges instead of n.
+func (t *txn) updateVersionRanges(key *Key, n uint64, r VersionRanges, want string, change func(*Version) bool) *Error {
 	if r != "" && n != 0 {
 		return refuse(BadRequest, "want a version or ranges, not both")
 	}
-	_, err := t.changeVersions(key, n, func(v *Version) bool { return (r == "" || r.Has(v.N)) && change(v) })
+	_, err := t.updateVersions(key, n, func(v *Version) bool { return (r == "" || r.Has(v.N)) && change(v) })
 	if err != nil && r != "" {
-		return refuse(WrongState, "no version of %s is %s", r.of(key.Name, 0), want)
+		return refuse(WrongState, "no version of %s is %s", r.formatRef(key.Name, 0), want)
 	}
 	return err
 }

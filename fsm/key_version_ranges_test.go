@@ -24,7 +24,7 @@ func (l *lab) wantVersions(state fsm.VersionState, want fsm.VersionRanges) {
 			numbers = append(numbers, v.N)
 		}
 	}
-	if got := fsm.RangesOf(numbers); got != want {
+	if got := fsm.FormatVersionRanges(numbers); got != want {
 		l.t.Errorf("%s: %q, want %q", state, got, want)
 	}
 }
@@ -68,7 +68,7 @@ func TestAnApprovalIsForOneRange(t *testing.T) {
 		a, key := l.nodes[0], l.rotateTo(4)
 		l.refused(fsm.Unapproved, l.alice, a, deletion)
 		o := l.aboutKey(fsm.CeremonyKeyUse, "k")
-		if o.Use = deletion.Use(key, l.alice.fingerprint()); l.machine.State().DualControl() {
+		if o.Use = deletion.Operation(key, l.alice.fingerprint()); l.machine.State().DualControl() {
 			o = l.change(l.lacks(l.alice, deletion))
 		}
 		l.signedBy(o, l.alice, l.bob)
@@ -84,7 +84,7 @@ func TestAnApprovalIsForOneRange(t *testing.T) {
 }
 
 func TestRangesNeedTheirCommandVersion(t *testing.T) {
-	l := readyAt(t, fsm.RangesSince-1, 1)
+	l := readyAt(t, fsm.VersionRangesSince-1, 1)
 	a, key := l.nodes[0], l.createKey("k")
 	l.rotateTo(3)
 	deletion := &fsm.KeyDelete{Name: "k", Ranges: "1-2"}
@@ -93,7 +93,7 @@ func TestRangesNeedTheirCommandVersion(t *testing.T) {
 	l.refused(fsm.UnknownKind, a, a, &fsm.KeyUndelete{Name: "k", Ranges: "1-2"})
 	l.signedBy(l.ruleChange("k", 1, l.alice), l.alice)
 	o := l.aboutKey(fsm.CeremonyKeyUse, "k")
-	o.Use = deletion.Use(key, l.alice.fingerprint())
+	o.Use = deletion.Operation(key, l.alice.fingerprint())
 	l.refused(fsm.BadRequest, a, a, l.openCommand(o, a))
 	l.refused(fsm.BadRequest, a, a, l.openCommand(l.change(&fsm.Permit{By: o.Use.By, Delete: o.Use}), a))
 }

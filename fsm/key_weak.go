@@ -15,19 +15,19 @@ type KeyWeak struct {
 func (*KeyWeak) Kind() Kind { return KindKeyWeak }
 
 func (b *KeyWeak) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
-	if err := checkItems(b.Items); err != nil {
+	if err := validateVersionRefs(b.Items); err != nil {
 		return Value{}, err
 	}
 	if b.Reason == "" {
 		return Value{}, refuse(BadRequest, "a weak key needs a reason")
 	}
-	if err := checkText("reason", b.Reason, MaxText); err != nil {
+	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
 		return Value{}, err
 	}
-	if err := t.checkDevice(b.Node, b.Serial); err != nil {
+	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
 	for _, ref := range b.Items {
@@ -36,15 +36,15 @@ func (b *KeyWeak) apply(t *txn) (Value, *Error) {
 			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
 		if v.Material.Serial != b.Serial {
-			return Value{}, refuse(NotAllowed, "%s was made in device %.64s, not in %.64s", t.nameOf(ref), v.Material.Serial, b.Serial)
+			return Value{}, refuse(NotAllowed, "%s was made in device %.64s, not in %.64s", t.versionNameOf(ref), v.Material.Serial, b.Serial)
 		}
 		if v.Weak != "" || v.Imported != nil || !v.State.Live() {
 			continue
 		}
 		next := *v
 		next.Weak = b.Reason
-		t.put(&next)
-		t.audit("key weak", t.nameOf(ref), b.Reason, fact("serial", b.Serial).and("reason", b.Reason))
+		t.putRow(&next)
+		t.audit("key weak", t.versionNameOf(ref), b.Reason, newAttrs("serial", b.Serial).with("reason", b.Reason))
 	}
 	return Value{}, nil
 }

@@ -84,7 +84,7 @@ func TestOldRequestsAreForgotten(t *testing.T) {
 	l.apply(create)
 	token := l.as(l.alice, a, &fsm.TokenRemove{}) // refused
 	l.apply(token)
-	for range fsm.MaxRequests {
+	for range fsm.MaxRetainedRequests {
 		c := l.as(a, a, &fsm.MemberPromote{Node: a.id})
 		encoded, err := fsm.Encode(c)
 		if err != nil {
@@ -95,7 +95,7 @@ func TestOldRequestsAreForgotten(t *testing.T) {
 			t.Fatalf("%+v", r)
 		}
 	}
-	if n := l.machine.State().Count(fsm.TableRequests); n != fsm.MaxRequests {
+	if n := l.machine.State().Count(fsm.TableRequests); n != fsm.MaxRetainedRequests {
 		t.Errorf("%d requests are remembered", n)
 	}
 	if r := l.apply(token); r.Repeated {
@@ -116,7 +116,7 @@ func TestAuditKeepsTheNewestAndTheChain(t *testing.T) {
 	l := ready(t, 1)
 	a := l.nodes[0]
 	l.createKey("k")
-	for range fsm.MaxAudit {
+	for range fsm.MaxAuditRecords {
 		encoded, err := fsm.Encode(l.as(a, a, &fsm.KeyState{Name: "k"}))
 		if err != nil {
 			t.Fatal(err)
@@ -126,7 +126,7 @@ func TestAuditKeepsTheNewestAndTheChain(t *testing.T) {
 	}
 	v := l.machine.State()
 	seq, head := v.AuditHead()
-	if n := v.Count(fsm.TableAudit); n != fsm.MaxAudit || seq <= fsm.MaxAudit {
+	if n := v.Count(fsm.TableAudit); n != fsm.MaxAuditRecords || seq <= fsm.MaxAuditRecords {
 		t.Fatalf("%d records, the newest is %d", n, seq)
 	}
 	var before dkek.Hash
@@ -134,7 +134,7 @@ func TestAuditKeepsTheNewestAndTheChain(t *testing.T) {
 		before = r.Previous
 		break
 	}
-	if got, err := fsm.VerifyAudit(before, v.Audit(0)); err != nil || got != head {
+	if got, err := fsm.VerifyAuditChain(before, v.Audit(0)); err != nil || got != head {
 		t.Errorf("chain: %v", err)
 	}
 }
@@ -154,21 +154,21 @@ func TestTablesHaveAMaximum(t *testing.T) {
 		l.refused(fsm.WrongState, a, a, l.openCommand(l.drillFor(a), a))
 		l.self(a, l.close(o, a, fsm.OutcomeFailed))
 	}
-	many := &fsm.Cover{Node: a.id, Serial: "node-a-device", Add: make([]fsm.VersionRef, fsm.MaxItems+1)}
+	many := &fsm.Cover{Node: a.id, Serial: "node-a-device", Add: make([]fsm.VersionRef, fsm.MaxBatchItems+1)}
 	for i := range many.Add {
 		many.Add[i].N = uint64(i)
 	}
 	l.refused(fsm.BadRequest, a, a, many)
 	l.refused(fsm.BadRequest, a, a, &fsm.Cover{Node: a.id, Serial: "node-a-device"})
-	l.refused(fsm.BadRequest, l.alice, a, &fsm.MemberRemove{Node: l.nodes[1].id, Reason: strings.Repeat("r", fsm.MaxReason+1)})
+	l.refused(fsm.BadRequest, l.alice, a, &fsm.MemberRemove{Node: l.nodes[1].id, Reason: strings.Repeat("r", fsm.MaxReasonLen+1)})
 	l.refused(fsm.BadRequest, l.alice, a,
-		&fsm.ClientAdd{Name: strings.Repeat("n", fsm.MaxMemberName+1), Fingerprint: dkek.Fingerprint{1}, Role: fsm.RoleAuditor})
+		&fsm.ClientAdd{Name: strings.Repeat("n", fsm.MaxShortNameLen+1), Fingerprint: dkek.Fingerprint{1}, Role: fsm.RoleAuditor})
 	l.refused(fsm.TooMany, l.alice, a,
-		&fsm.ClientAdd{Name: "many", Fingerprint: dkek.Fingerprint{1}, Role: fsm.RoleUser, Verbs: 1, Prefixes: make([]string, fsm.MaxPrefixes+1)})
-	l.refused(fsm.BadRequest, a, a, &fsm.MemberAddress{Node: a.id, Addr: strings.Repeat("h", fsm.MaxAddress) + ":1"})
+		&fsm.ClientAdd{Name: "many", Fingerprint: dkek.Fingerprint{1}, Role: fsm.RoleUser, Verbs: 1, Prefixes: make([]string, fsm.MaxClientPrefixes+1)})
+	l.refused(fsm.BadRequest, a, a, &fsm.MemberAddress{Node: a.id, Addr: strings.Repeat("h", fsm.MaxAddressLen) + ":1"})
 }
 
-func (l *lab) drillFor(p person) *fsm.Open {
+func (l *lab) drillFor(p person) *fsm.CeremonyRequest {
 	o := l.open(fsm.CeremonyDrill, l.nodes[0])
 	l.addRecipients(o, p)
 	return o
@@ -214,18 +214,18 @@ func TestClosedCeremoniesAreForgottenOnceExpired(t *testing.T) {
 	}
 	l := ready(t, 1)
 	a := l.nodes[0]
-	for range fsm.MaxCeremonies + 5 {
+	for range fsm.MaxRetainedCeremonies + 5 {
 		o := l.drillFor(a)
 		l.openApproved(o)
 		l.self(a, l.close(o, a, fsm.OutcomeFailed))
 	}
-	if n := l.machine.State().Count(fsm.TableCeremonies); n <= fsm.MaxCeremonies {
+	if n := l.machine.State().Count(fsm.TableCeremonies); n <= fsm.MaxRetainedCeremonies {
 		t.Fatalf("%d ceremonies: one was forgotten before its expiry", n)
 	}
 	l.now += time.Hour.Milliseconds()
 	o := l.drillFor(a)
 	l.self(a, l.openCommand(o, a))
-	if n := l.machine.State().Count(fsm.TableCeremonies); n != fsm.MaxCeremonies {
+	if n := l.machine.State().Count(fsm.TableCeremonies); n != fsm.MaxRetainedCeremonies {
 		t.Errorf("%d ceremonies are remembered", n)
 	}
 }
@@ -242,12 +242,12 @@ func TestCeremoniesThatNobodyApprovedAreForgotten(t *testing.T) {
 	denied := l.drillFor(a)
 	l.self(a, l.openCommand(denied, a))
 	l.must(l.alice, a, &fsm.CeremonyDeny{Ceremony: denied.Ceremony, Denial: l.approval(denied, l.alice, fsm.DomainDeny)})
-	for range fsm.MaxCeremonies + 5 {
+	for range fsm.MaxRetainedCeremonies + 5 {
 		o := l.drillFor(a)
 		l.self(a, l.openCommand(o, a))
 		l.self(a, l.close(o, a, fsm.OutcomeFailed))
 	}
-	if n := l.machine.State().Count(fsm.TableCeremonies); n != fsm.MaxCeremonies {
+	if n := l.machine.State().Count(fsm.TableCeremonies); n != fsm.MaxRetainedCeremonies {
 		t.Errorf("%d ceremonies are remembered", n)
 	}
 	l.refused(fsm.Exists, a, a, l.openCommand(denied, a))
@@ -275,7 +275,7 @@ func TestVersionsHaveAMaximum(t *testing.T) {
 	}
 	l.createDKEK(1)
 	key, rotation := l.createKey("k"), func() fsm.Body { return &fsm.KeyRotate{Name: "k", Material: l.material(a)} }
-	for n := 2; n <= fsm.MaxVersions; n++ {
+	for n := 2; n <= fsm.MaxVersionsPerKey; n++ {
 		l.self(a, rotation())
 		if many := maps.Collect(l.machine.State().ManyVersions())[key.ID]; many != n && n >= 800 || many != 0 && n < 800 {
 			t.Fatalf("with %d versions it counts as having %d", n, many)
@@ -283,10 +283,10 @@ func TestVersionsHaveAMaximum(t *testing.T) {
 	}
 	l.destroy(key, 1)
 	l.refused(fsm.TooMany, a, a, rotation())
-	l.refused(fsm.TooMany, a, a, &fsm.KeyReserve{Name: "k", Through: fsm.MaxVersions + 1})
+	l.refused(fsm.TooMany, a, a, &fsm.KeyReserve{Name: "k", Through: fsm.MaxVersionsPerKey + 1})
 
 	l.self(a, &fsm.VersionRaise{Version: 9})
-	if made := l.self(a, rotation()); made.Value.Number != fsm.MaxVersions+1 {
+	if made := l.self(a, rotation()); made.Value.Number != fsm.MaxVersionsPerKey+1 {
 		t.Errorf("the next version is %d", made.Value.Number)
 	}
 	l.refused(fsm.TooMany, a, a, rotation())
@@ -294,7 +294,7 @@ func TestVersionsHaveAMaximum(t *testing.T) {
 	l.refused(fsm.TooMany, a, a, rotation()) // the deletion can be taken back
 	l.self(a, &fsm.KeyUndelete{Name: "k", Version: 2})
 	l.destroy(key, 2)
-	l.self(a, &fsm.KeyReserve{Name: "k", Through: fsm.MaxNumber - 1})
+	l.self(a, &fsm.KeyReserve{Name: "k", Through: fsm.MaxKeyVersionNumber - 1})
 	l.self(a, rotation())
 	l.destroy(key, 3)
 	l.refused(fsm.TooMany, a, a, rotation())

@@ -12,13 +12,13 @@ import (
 // Machine is one node's copy of the replicated state. Apply and Restore are for
 // one caller at a time; everything else may be called concurrently with them.
 type Machine struct {
-	mu      sync.Mutex // one writer
-	fatal   error
-	history history
-	view    atomic.Pointer[View] // stored with mu
+	mu       sync.Mutex // one writer
+	fatalErr error
+	digests  digestHistory
+	view     atomic.Pointer[View] // stored with mu
 
-	watch   sync.Mutex
-	changed chan struct{}
+	changedMu sync.Mutex
+	changed   chan struct{}
 }
 
 // Result is the outcome of one command.
@@ -61,69 +61,69 @@ func New() *Machine {
 func (m *Machine) Apply(index uint64, command []byte) Result {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.fatal != nil {
-		return Result{Index: index, Fatal: m.fatal}
+	if m.fatalErr != nil {
+		return Result{Index: index, Fatal: m.fatalErr}
 	}
-	result, err := m.apply(index, command)
+	result, err := m.applyLocked(index, command)
 	if err != nil {
-		m.fatal = err
+		m.fatalErr = err
 		return Result{Index: index, Fatal: err}
 	}
-	m.wake()
+	m.notifyChanged()
 	return result
 }
 
-func (m *Machine) apply(index uint64, command []byte) (Result, error) {
-	c, body, unreadable := decode(command)
+func (m *Machine) applyLocked(index uint64, command []byte) (Result, error) {
+	c, body, unreadable := decodeCommand(command)
 	before := m.State()
 	t := newTxn(before, index, c)
-	if t.state.Index >= index {
-		return Result{}, fmt.Errorf("fsm: index %d is not above %d, which is applied", index, t.state.Index)
+	if t.nextMeta.Index >= index {
+		return Result{}, fmt.Errorf("fsm: index %d is not above %d, which is applied", index, t.nextMeta.Index)
 	}
-	version := t.version()
+	version := t.clusterVersion()
 	if version > CommandVersion {
 		return Result{}, fmt.Errorf("fsm: index %d: %w (command version %d, this build reads %d)", index, ErrUnknownKind, version, CommandVersion)
 	}
-	if unreadable != nil || t.tooNewInit() || c.since() > version {
-		return m.passOver(t, unreadable), nil
+	if unreadable != nil || t.isInitTooNew() || c.minVersion() > version {
+		return m.skipEntryLocked(t, unreadable), nil
 	}
 	result := Result{Index: index}
-	if first, ok := t.repeated(); ok {
+	if first, ok := t.previousResult(); ok {
 		result.Err, result.Value, result.Repeated = first.refusal(), first.Value, true
 	} else {
-		result.Value, result.Err = t.run()
-		remembers := !t.keepsNoAnswer
+		result.Value, result.Err = t.checkAndApply()
+		remembers := !t.skipResultRecord
 		if result.Err != nil { // drop all that was written before the refusal
 			t = newTxn(before, index, c)
 		}
-		t.state.Time = t.now
+		t.nextMeta.Time = t.now
 		if remembers {
-			t.remember(content(c, body), result.Value, result.Err)
+			t.recordResult(commandContentHash(c, body), result.Value, result.Err)
 		}
 	}
 	result.Changes = t.changes
-	m.commit(t)
+	m.commitLocked(t)
 	return result, nil
 }
 
-// passOver skips an entry that no build may write at the cluster's command version.
+// skipEntryLocked skips an entry that no build may write at the cluster's command version.
 // Every build skips it, whether or not it knows what the entry means at a later
 // version. No honest leader appends such an entry, and a lying leader must not be
 // able to stop all nodes permanently with one.
-func (m *Machine) passOver(t *txn, unreadable error) Result {
-	refusal := refuse(BadRequest, "entry %d is not a command that this cluster may use: it is skipped", t.index)
+func (m *Machine) skipEntryLocked(t *txn, unreadable error) Result {
+	refusal := refuse(BadRequest, "entry %d is not a command that this cluster may use: it is skipped", t.logIndex)
 	if unreadable == nil || errors.Is(unreadable, ErrUnknownKind) {
 		refusal.Code = UnknownKind
 	}
-	m.commit(t)
-	return Result{Index: t.index, Err: refusal}
+	m.commitLocked(t)
+	return Result{Index: t.logIndex, Err: refusal}
 }
 
-// commit publishes the state that a transaction made. m.mu must be held.
-func (m *Machine) commit(t *txn) {
-	t.state.Index = t.index
+// commitLocked publishes the state that a transaction made. m.mu must be held.
+func (m *Machine) commitLocked(t *txn) {
+	t.nextMeta.Index = t.logIndex
 	m.view.Store(t.commit())
-	m.history.add(t.index, t.state.digest())
+	m.digests.add(t.logIndex, t.nextMeta.digest())
 }
 
 // State returns a consistent view of the present state: the same one until
@@ -139,17 +139,17 @@ func (m *Machine) AppliedIndex() uint64 { return m.State().Index() }
 // Changed returns a channel that is closed at the next Apply or Restore. Call it
 // before reading the state.
 func (m *Machine) Changed() <-chan struct{} {
-	m.watch.Lock()
-	defer m.watch.Unlock()
+	m.changedMu.Lock()
+	defer m.changedMu.Unlock()
 	if m.changed == nil {
 		m.changed = make(chan struct{})
 	}
 	return m.changed
 }
 
-func (m *Machine) wake() {
-	m.watch.Lock()
-	defer m.watch.Unlock()
+func (m *Machine) notifyChanged() {
+	m.changedMu.Lock()
+	defer m.changedMu.Unlock()
 	if m.changed != nil {
 		close(m.changed)
 		m.changed = nil
@@ -164,11 +164,11 @@ func Validate(v *View, c Command) error {
 		return refuse(BadRequest, "command without a body")
 	}
 	t := newTxn(v, v.Index()+1, c)
-	t.trial = !v.DualControl() // which checks what a command has written
-	if _, repeated := t.repeated(); repeated {
+	t.validateOnly = !v.DualControl() // which checks what a command has written
+	if _, repeated := t.previousResult(); repeated {
 		return nil // the log will answer it again
 	}
-	if _, err := t.run(); err != nil {
+	if _, err := t.checkAndApply(); err != nil {
 		return err
 	}
 	return nil

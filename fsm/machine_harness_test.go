@@ -216,11 +216,11 @@ func (l *lab) sign(p person, domain fsm.Domain, statement any) fsm.Signed {
 }
 
 // open prepares an Open of a kind. Change it, then call addRecipients.
-func (l *lab) open(kind fsm.CeremonyKind, opener person) *fsm.Open {
+func (l *lab) open(kind fsm.CeremonyKind, opener person) *fsm.CeremonyRequest {
 	row, _ := l.machine.State().Cluster()
 	id := fsm.CeremonyID(l.requestID())
-	o := &fsm.Open{
-		Format: fsm.OpenFormat, Cluster: cluster, Incarnation: row.Incarnation, Ceremony: id, Kind: kind, Purpose: "test",
+	o := &fsm.CeremonyRequest{
+		Format: fsm.CeremonyRequestFormat, Cluster: cluster, Incarnation: row.Incarnation, Ceremony: id, Kind: kind, Purpose: "test",
 		Opener: opener.holder(), Expires: l.now + time.Hour.Milliseconds(), Govern: row.Operators.Ref(),
 	}
 	if kind == fsm.CeremonyProvision || kind == fsm.CeremonyReshare || kind == fsm.CeremonyDrill || kind == fsm.CeremonyExport {
@@ -229,7 +229,7 @@ func (l *lab) open(kind fsm.CeremonyKind, opener person) *fsm.Open {
 	return o
 }
 
-func (l *lab) addRecipients(o *fsm.Open, people ...person) {
+func (l *lab) addRecipients(o *fsm.CeremonyRequest, people ...person) {
 	o.Recipients = nil
 	for _, p := range byID(people) {
 		o.Recipients = append(o.Recipients, l.sign(p, fsm.DomainRecipient, l.recipient(o, p)))
@@ -237,7 +237,7 @@ func (l *lab) addRecipients(o *fsm.Open, people ...person) {
 }
 
 // addWithoutDevice is addRecipients where only one node has a device for a proof.
-func (l *lab) addWithoutDevice(o *fsm.Open, with person, without ...person) {
+func (l *lab) addWithoutDevice(o *fsm.CeremonyRequest, with person, without ...person) {
 	o.Recipients = nil
 	for _, p := range byID(append(without, with)) {
 		statement := l.recipient(o, p)
@@ -248,7 +248,7 @@ func (l *lab) addWithoutDevice(o *fsm.Open, with person, without ...person) {
 	}
 }
 
-func (l *lab) recipient(o *fsm.Open, p person) *fsm.RecipientStatement {
+func (l *lab) recipient(o *fsm.CeremonyRequest, p person) *fsm.RecipientStatement {
 	epoch, attempt := o.Source.Epoch, o.Source.Attempt
 	if o.Plan != nil {
 		epoch, attempt = o.Plan.Epoch, o.Plan.Attempt
@@ -257,22 +257,22 @@ func (l *lab) recipient(o *fsm.Open, p person) *fsm.RecipientStatement {
 	return &fsm.RecipientStatement{
 		Cluster: o.Cluster, Incarnation: o.Incarnation, Ceremony: o.Ceremony, Epoch: epoch, Attempt: attempt,
 		Node: p.holder(), Public: p.public, DeviceKind: "soft", DeviceSerial: p.name + "-device",
-		Key: dkek.PublicKey{Suite: dkek.X25519(), Bytes: key[:]},
+		Key: dkek.PublicKey{Suite: dkek.X25519Suite(), Bytes: key[:]},
 	}
 }
 
-func (l *lab) openCommand(o *fsm.Open, opener person) *fsm.CeremonyOpen {
+func (l *lab) openCommand(o *fsm.CeremonyRequest, opener person) *fsm.CeremonyOpen {
 	l.t.Helper()
-	command, err := fsm.SignOpen(opener.key, o)
+	command, err := fsm.SignCeremonyRequest(opener.key, o)
 	if err != nil {
 		l.t.Fatal(err)
 	}
 	return command
 }
 
-func (l *lab) approval(o *fsm.Open, operator person, domain fsm.Domain) fsm.Approval {
+func (l *lab) approval(o *fsm.CeremonyRequest, operator person, domain fsm.Domain) fsm.Approval {
 	l.t.Helper()
-	encoded, err := fsm.EncodeOpen(o)
+	encoded, err := fsm.EncodeCeremonyRequest(o)
 	if err != nil {
 		l.t.Fatal(err)
 	}
@@ -283,19 +283,19 @@ func (l *lab) approval(o *fsm.Open, operator person, domain fsm.Domain) fsm.Appr
 	return fsm.Approval{Operator: operator.fingerprint(), Signature: signature}
 }
 
-func (l *lab) approve(o *fsm.Open, operator person) {
+func (l *lab) approve(o *fsm.CeremonyRequest, operator person) {
 	l.t.Helper()
 	l.must(operator, l.nodes[0], &fsm.CeremonyApprove{Ceremony: o.Ceremony, Approval: l.approval(o, operator, fsm.DomainApproval)})
 }
 
 // openApproved opens a ceremony from the first node and approves it.
-func (l *lab) openApproved(o *fsm.Open) {
+func (l *lab) openApproved(o *fsm.CeremonyRequest) {
 	l.t.Helper()
 	l.self(l.nodes[0], l.openCommand(o, l.nodes[0]))
 	l.approve(o, l.alice)
 }
 
-func (l *lab) close(o *fsm.Open, p person, outcome fsm.Outcome) *fsm.CeremonyClose {
+func (l *lab) close(o *fsm.CeremonyRequest, p person, outcome fsm.Outcome) *fsm.CeremonyClose {
 	return &fsm.CeremonyClose{Signed: l.sign(p, fsm.DomainClose, &fsm.CloseStatement{Cluster: cluster, Ceremony: o.Ceremony, Node: p.id, Outcome: outcome})}
 }
 
@@ -344,7 +344,7 @@ func dealing(plan *dkek.Plan, dealer dkek.NodeID) dkek.Dealing {
 }
 
 // deal records all dealings and acknowledgements, after which the sharing is staged.
-func (l *lab) deal(o *fsm.Open) {
+func (l *lab) deal(o *fsm.CeremonyRequest) {
 	l.t.Helper()
 	for _, dealer := range slices.Backward(o.Plan.Dealers) { // any order will do
 		p := l.person(dealer.Node)
@@ -356,29 +356,29 @@ func (l *lab) deal(o *fsm.Open) {
 	}
 }
 
-func (l *lab) dealingRecord(o *fsm.Open, p person) *fsm.DealingRecord {
+func (l *lab) dealingRecord(o *fsm.CeremonyRequest, p person) *fsm.DealingRecord {
 	return &fsm.DealingRecord{Signed: l.sign(p, fsm.DomainDealing, &fsm.DealingStatement{
-		Cluster: cluster, Ceremony: o.Ceremony, Plan: o.Plan.Hash(), Dealing: dealing(o.Plan, p.id),
+		Cluster: cluster, Ceremony: o.Ceremony, PlanHash: o.Plan.Hash(), Dealing: dealing(o.Plan, p.id),
 	})}
 }
 
-func (l *lab) ack(o *fsm.Open, p person) *fsm.ShareAck {
+func (l *lab) ack(o *fsm.CeremonyRequest, p person) *fsm.ShareAck {
 	s, _ := l.machine.State().Sharing(o.Plan.Epoch, o.Plan.Attempt)
-	return &fsm.ShareAck{Signed: l.sign(p, fsm.DomainAck, &fsm.AckStatement{Cluster: cluster, Ceremony: o.Ceremony, Sharing: s.Hash, Holder: p.id})}
+	return &fsm.ShareAck{Signed: l.sign(p, fsm.DomainAck, &fsm.AckStatement{Cluster: cluster, Ceremony: o.Ceremony, SharingHash: s.Hash, Holder: p.id})}
 }
 
-func (l *lab) proof(o *fsm.Open, s *fsm.SharingRow, p person, quorum []dkek.NodeID, kcv dkek.KCV) *fsm.DeviceProof {
+func (l *lab) proof(o *fsm.CeremonyRequest, s *fsm.SharingRow, p person, quorum []dkek.NodeID, kcv dkek.KCV) *fsm.DeviceProof {
 	return &fsm.DeviceProof{Signed: l.sign(p, fsm.DomainReport, &fsm.ReportStatement{
-		Cluster: cluster, Ceremony: o.Ceremony, Sharing: s.Hash, Node: p.id, Quorum: quorum, KCV: kcv,
+		Cluster: cluster, Ceremony: o.Ceremony, SharingHash: s.Hash, Node: p.id, Quorum: quorum, KCV: kcv,
 		DeviceKind: "soft", DeviceSerial: p.name + "-device",
 	})}
 }
 
 // prove makes every recipient report a quorum. Together, the quorums contain every holder.
-func (l *lab) prove(o *fsm.Open) {
+func (l *lab) prove(o *fsm.CeremonyRequest) {
 	l.t.Helper()
 	kcv := cmp.Or(o.Plan.KCV, labKCV)
-	if o.Plan.Fresh() {
+	if o.Plan.IsRekey() {
 		kcv = newKCV
 	}
 	s, _ := l.machine.State().Sharing(o.Plan.Epoch, o.Plan.Attempt)
@@ -390,7 +390,7 @@ func (l *lab) prove(o *fsm.Open) {
 }
 
 // createDKEK deals the first DKEK to all nodes.
-func (l *lab) createDKEK(t int) *fsm.Open {
+func (l *lab) createDKEK(t int) *fsm.CeremonyRequest {
 	l.t.Helper()
 	o := l.open(fsm.CeremonyCreate, l.nodes[0])
 	o.Plan = l.plan(nil, t, l.nodes...)

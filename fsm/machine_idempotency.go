@@ -5,9 +5,9 @@ import (
 	"encoding/binary"
 )
 
-// request remembers how a request was answered. The newest [MaxRequests] are kept, by
+// requestRow remembers how a request was answered. The newest [MaxRetainedRequests] are kept, by
 // their place in the log and not by time.
-type request struct {
+type requestRow struct {
 	ID    RequestID `cbor:"1,keyasint"`
 	Index uint64    `cbor:"2,keyasint"`
 	// Content is the start of a hash over the kind, the body and who asked: another
@@ -18,49 +18,49 @@ type request struct {
 	Value   Value   `cbor:"6,keyasint"`
 }
 
-func (*request) table() Table     { return TableRequests }
-func (r *request) key() string    { return string(r.ID[:]) }
-func (r *request) second() string { return number(r.Index) + string(r.ID[:]) }
+func (*requestRow) table() Table           { return TableRequests }
+func (r *requestRow) primaryKey() string   { return string(r.ID[:]) }
+func (r *requestRow) secondaryKey() string { return uint64Key(r.Index) + string(r.ID[:]) }
 
-func (r *request) refusal() *Error {
+func (r *requestRow) refusal() *Error {
 	if r.Code == "" {
 		return nil
 	}
 	return &Error{Code: r.Code, Message: r.Message}
 }
 
-// number encodes an integer as part of a key: big endian, so that keys sort by the number.
-func number(n uint64) string { return string(binary.BigEndian.AppendUint64(nil, n)) }
+// uint64Key encodes an integer as part of a key: big endian, so that keys sort by the number.
+func uint64Key(n uint64) string { return string(binary.BigEndian.AppendUint64(nil, n)) }
 
-// repeated returns the first answer to this request. Another command under the same
+// previousResult returns the first answer to this request. Another command under the same
 // ID gets a conflict, which is not remembered.
-func (t *txn) repeated() (*request, bool) {
-	first, ok := get[*request](&t.View, TableRequests, string(t.command.Request[:]))
+func (t *txn) previousResult() (*requestRow, bool) {
+	first, ok := getRow[*requestRow](&t.View, TableRequests, string(t.command.Request[:]))
 	if !ok {
 		return nil, false
 	}
 	if first.Content == ([8]byte{}) { // left by an abort: every command under this ID is refused
 		return first, true
 	}
-	body, err := marshal(t.command.Body)
-	if err != nil || first.Content != content(t.command, body) {
-		return &request{Code: Conflict, Message: "request ID was used for another command"}, true
+	body, err := marshalCanonical(t.command.Body)
+	if err != nil || first.Content != commandContentHash(t.command, body) {
+		return &requestRow{Code: Conflict, Message: "request ID was used for another command"}, true
 	}
 	return first, true
 }
 
-// remember keeps the answer, and removes the oldest ones above the limit.
-func (t *txn) remember(content [8]byte, value Value, refusal *Error) {
-	r := &request{ID: t.command.Request, Index: t.index, Content: content, Value: value}
+// recordResult keeps the answer, and removes the oldest ones above the limit.
+func (t *txn) recordResult(content [8]byte, value Value, refusal *Error) {
+	r := &requestRow{ID: t.command.Request, Index: t.logIndex, Content: content, Value: value}
 	if refusal != nil {
 		r.Code, r.Message = refusal.Code, refusal.Message
 	}
-	t.put(r)
-	t.trim(TableRequests, bySecond, MaxRequests, nil)
+	t.putRow(r)
+	t.trimTable(TableRequests, bySecondaryKey, MaxRetainedRequests, nil)
 }
 
-// content is the start of SHA-256(kind, who asked, CBOR of the body, ID of the workload if there is one).
-func content(c Command, body []byte) [8]byte {
+// commandContentHash is the start of SHA-256(kind, who asked, CBOR of the body, ID of the workload if there is one).
+func commandContentHash(c Command, body []byte) [8]byte {
 	hash := sha256.New()
 	hash.Write([]byte{byte(c.Body.Kind())})
 	hash.Write(c.Actor.Who[:])

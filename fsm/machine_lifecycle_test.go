@@ -93,7 +93,7 @@ func (l *lab) provisionAndReshare() {
 	l.t.Helper()
 	a, b, c := l.nodes[0], l.nodes[1], l.nodes[2]
 	d := l.join("node-d")
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	provision := l.open(fsm.CeremonyProvision, a)
 	next := l.plan(source, 2, a, c, d)
 	provision.Successor = &fsm.Successor{Holders: next.Holders, Threshold: 2, Replaced: b.id}
@@ -101,7 +101,7 @@ func (l *lab) provisionAndReshare() {
 	l.openApproved(provision)
 	keyHash := l.recipient(provision, d).KeyHash()
 	for _, p := range []person{a, c} {
-		l.self(p, &fsm.Release{Ceremony: provision.Ceremony, Holder: p.id, Recipient: d.id, Purpose: fsm.ReleaseGather, Key: keyHash})
+		l.self(p, &fsm.Release{Ceremony: provision.Ceremony, Holder: p.id, Recipient: d.id, Purpose: fsm.ReleaseGather, KeyHash: keyHash})
 	}
 	quorum := []dkek.NodeID{a.id, c.id}
 	slices.SortFunc(quorum, func(x, y dkek.NodeID) int { return bytes.Compare(x[:], y[:]) })
@@ -140,9 +140,9 @@ func (l *lab) exportAll() {
 	l.self(l.nodes[0], l.close(o, l.nodes[0], fsm.OutcomeSuccess))
 }
 
-func (l *lab) govern(k int, people ...person) *fsm.Open {
+func (l *lab) govern(k int, people ...person) *fsm.CeremonyRequest {
 	l.t.Helper()
-	o := l.open(fsm.CeremonyGovern, l.nodes[0])
+	o := l.open(fsm.CeremonyOperatorChange, l.nodes[0])
 	o.Proposal = &fsm.Proposal{Operators: operators(people...), Approvals: k}
 	l.openApproved(o)
 	return o
@@ -245,7 +245,7 @@ func TestStoryUsesEveryKind(t *testing.T) {
 func TestAuditChainOfTheStory(t *testing.T) {
 	v := story(t).machine.State()
 	seq, head := v.AuditHead()
-	got, err := fsm.VerifyAudit(dkek.Hash{}, v.Audit(0))
+	got, err := fsm.VerifyAuditChain(dkek.Hash{}, v.Audit(0))
 	if err != nil || got != head || seq == 0 {
 		t.Fatalf("chain of %d ends in %v, %v: head is %v", seq, got, err, head)
 	}
@@ -253,10 +253,10 @@ func TestAuditChainOfTheStory(t *testing.T) {
 	changed := *records[3]
 	changed.Target = "something else"
 	records[3] = &changed
-	if _, err := fsm.VerifyAudit(dkek.Hash{}, slices.Values(records)); err == nil {
+	if _, err := fsm.VerifyAuditChain(dkek.Hash{}, slices.Values(records)); err == nil {
 		t.Error("a changed record passed")
 	}
-	if _, err := fsm.VerifyAudit(dkek.Hash{}, slices.Values(slices.Delete(slices.Collect(v.Audit(0)), 3, 4))); err == nil {
+	if _, err := fsm.VerifyAuditChain(dkek.Hash{}, slices.Values(slices.Delete(slices.Collect(v.Audit(0)), 3, 4))); err == nil {
 		t.Error("a missing record passed")
 	}
 }

@@ -125,11 +125,11 @@ type follower struct {
 	model *model.Ceremonies
 	state model.State
 	order []person // A, B, C, ...: quorums go by the order of IDs
-	opens map[model.CeremonyKind]*fsm.Open
+	opens map[model.CeremonyKind]*fsm.CeremonyRequest
 	saved []byte // the backup
 
-	cited     *fsm.Open   // the last provision that named a reshare
-	successor model.Nodes // the holders of that reshare
+	cited     *fsm.CeremonyRequest // the last provision that named a reshare
+	successor model.Nodes          // the holders of that reshare
 }
 
 func newFollower(t *testing.T, m *model.Ceremonies, version uint64) *follower {
@@ -141,7 +141,7 @@ func newFollower(t *testing.T, m *model.Ceremonies, version uint64) *follower {
 	for _, name := range []string{"node-b", "node-c", "node-d", "node-e"}[:m.Nodes-1] {
 		l.join(name)
 	}
-	f := &follower{lab: l, model: m, state: m.Start(), order: byID(l.nodes), opens: map[model.CeremonyKind]*fsm.Open{}}
+	f := &follower{lab: l, model: m, state: m.Start(), order: byID(l.nodes), opens: map[model.CeremonyKind]*fsm.CeremonyRequest{}}
 	if m.Holders > 0 {
 		holders := f.order[:m.Holders]
 		o := l.open(fsm.CeremonyCreate, l.nodes[0])
@@ -249,11 +249,11 @@ func (f *follower) rotate(n model.Node) {
 	f.order[n] = f.person(f.order[n].id)
 }
 
-func (f *follower) newOpen(a model.Action, opener person) *fsm.Open {
+func (f *follower) newOpen(a model.Action, opener person) *fsm.CeremonyRequest {
 	row := f.state.Sharings[a.Sharing]
 	recipients := f.people(a.Holders)
-	var o *fsm.Open
-	switch proven, _ := f.machine.State().Proven(); a.Ceremony {
+	var o *fsm.CeremonyRequest
+	switch proven, _ := f.machine.State().ProvenSharing(); a.Ceremony {
 	case model.Drill:
 		o = f.open(fsm.CeremonyDrill, opener)
 		source, _ := f.machine.State().Sharing(uint64(row.Epoch), uint64(row.Attempt))
@@ -298,16 +298,16 @@ func (f *follower) newOpen(a model.Action, opener person) *fsm.Open {
 	return o
 }
 
-func (f *follower) release(o *fsm.Open, to person, purpose fsm.ReleasePurpose, from model.Nodes) {
+func (f *follower) release(o *fsm.CeremonyRequest, to person, purpose fsm.ReleasePurpose, from model.Nodes) {
 	for _, holder := range f.people(from) {
 		if holder.id != to.id {
-			f.self(holder, &fsm.Release{Ceremony: o.Ceremony, Holder: holder.id, Recipient: to.id, Purpose: purpose, Key: f.recipient(o, to).KeyHash()})
+			f.self(holder, &fsm.Release{Ceremony: o.Ceremony, Holder: holder.id, Recipient: to.id, Purpose: purpose, KeyHash: f.recipient(o, to).KeyHash()})
 		}
 	}
 }
 
 // report reports one quorum, or, in a drill of a staged sharing, all quorums that prove it.
-func (f *follower) report(before *model.State, a model.Action, o *fsm.Open, p person) {
+func (f *follower) report(before *model.State, a model.Action, o *fsm.CeremonyRequest, p person) {
 	sharing := before.Sharings[a.Sharing]
 	row, _ := f.machine.State().Sharing(uint64(sharing.Epoch), uint64(sharing.Attempt))
 	quorums := [][]dkek.NodeID{f.ids(model.Quorum(sharing.Holders, a.Node))}
@@ -322,7 +322,7 @@ func (f *follower) report(before *model.State, a model.Action, o *fsm.Open, p pe
 	}
 }
 
-func (f *follower) end(a model.Action, o *fsm.Open, p person) {
+func (f *follower) end(a model.Action, o *fsm.CeremonyRequest, p person) {
 	by := f.member(0)
 	switch {
 	case a.Outcome == model.LostKey:
@@ -381,7 +381,7 @@ func (f *follower) compare() string {
 			return fmt.Sprintf("sharing %d is %s, in the model %s", i, row.Status, statuses[sharing.Status])
 		}
 	}
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if inForce := s.Sharings[s.InForce]; ok != s.HasDKEK() ||
 		ok && (proven.Plan.Epoch != uint64(inForce.Epoch) || proven.Plan.Attempt != uint64(inForce.Attempt)) {
 		return "another sharing is in force in the model"

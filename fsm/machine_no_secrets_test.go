@@ -10,12 +10,12 @@ import (
 )
 
 // rows are all types in the state; commands are found by their kinds.
-var rows = []any{fsm.Cluster{}, fsm.Member{}, fsm.Removed{}, fsm.MemberChange{}, fsm.Token{}, fsm.Client{}, fsm.GovernRecord{}, fsm.SharingRow{},
+var rows = []any{fsm.Cluster{}, fsm.Member{}, fsm.Removed{}, fsm.MemberChange{}, fsm.Token{}, fsm.Client{}, fsm.OperatorSetRecord{}, fsm.SharingRow{},
 	fsm.Ceremony{}, fsm.Key{}, fsm.Version{}, fsm.Tombstone{}, fsm.Coverage{}, fsm.Aborted{},
-	fsm.AuditRecord{}, fsm.RuleRecord{}, fsm.FormerDevice{}, fsm.Certificate{}, fsm.Issuers{}, fsm.Schedule{},
+	fsm.AuditRecord{}, fsm.RuleRecord{}, fsm.FormerDevice{}, fsm.Certificate{}, fsm.IssuerChain{}, fsm.Schedule{},
 	fsm.Attestation{}, fsm.Result{}, fsm.SnapshotHeader{}}
 
-var statements = []any{fsm.Open{}, fsm.RecipientStatement{}, fsm.JoinStatement{}, fsm.RotateStatement{}, fsm.DealingStatement{}, fsm.AckStatement{},
+var statements = []any{fsm.CeremonyRequest{}, fsm.RecipientStatement{}, fsm.JoinStatement{}, fsm.RotateStatement{}, fsm.DealingStatement{}, fsm.AckStatement{},
 	fsm.ReportStatement{}, fsm.CloseStatement{}, fsm.RecoverStatement{}, fsm.DeviceStatement{}, fsm.BackupStatement{}, fsm.FileStatement{}}
 
 // No command, row, statement or answer can hold a secret: none has a secret's type,

@@ -18,7 +18,7 @@ type Member struct {
 	ReadsTo     uint64           `cbor:"7,keyasint"` // command version
 	Added       uint64           `cbor:"8,keyasint"` // log index
 	// Invited says who made the token by which it joined. Since command version 8.
-	Invited *Act `cbor:"20,keyasint,omitempty"`
+	Invited *Attribution `cbor:"20,keyasint,omitempty"`
 	// What the member last reported about itself.
 	Device   *Device      `cbor:"9,keyasint,omitempty"`
 	Share    *ShareHealth `cbor:"10,keyasint,omitempty"`
@@ -31,8 +31,8 @@ type Member struct {
 	Former dkek.Fingerprint `cbor:"13,keyasint,omitzero"`
 }
 
-func (*Member) table() Table  { return TableMembers }
-func (m *Member) key() string { return string(m.ID[:]) }
+func (*Member) table() Table         { return TableMembers }
+func (m *Member) primaryKey() string { return string(m.ID[:]) }
 
 // Holder returns the member in the form that sharings use.
 func (m *Member) Holder() dkek.Holder { return dkek.Holder{Node: m.ID, Fingerprint: m.Fingerprint} }
@@ -87,15 +87,15 @@ type Removed struct {
 	Reason      string           `cbor:"7,keyasint,omitempty"`
 }
 
-func (*Removed) table() Table     { return TableRemoved }
-func (r *Removed) key() string    { return string(r.ID[:]) }
-func (r *Removed) second() string { return number(r.Index) + string(r.ID[:]) }
+func (*Removed) table() Table           { return TableRemoved }
+func (r *Removed) primaryKey() string   { return string(r.ID[:]) }
+func (r *Removed) secondaryKey() string { return uint64Key(r.Index) + string(r.ID[:]) }
 
 // What a [MemberChange] did.
 const (
-	ChangeAdd    = "add"
-	ChangeRotate = "rotate"
-	ChangeRemove = "remove"
+	MemberChangeAdd    = "add"
+	MemberChangeRotate = "rotate"
+	MemberChangeRemove = "remove"
 )
 
 // MemberChange is one link in the chain of membership changes. With this chain, a
@@ -113,8 +113,8 @@ type MemberChange struct {
 	Signed *Signed `cbor:"7,keyasint,omitempty"`
 }
 
-func (*MemberChange) table() Table  { return TableChanges }
-func (c *MemberChange) key() string { return number(c.Number) }
+func (*MemberChange) table() Table         { return TableChanges }
+func (c *MemberChange) primaryKey() string { return uint64Key(c.Number) }
 
 // NewMember describes a node that joins.
 type NewMember struct {
@@ -125,25 +125,25 @@ type NewMember struct {
 	ReadsTo uint64      `cbor:"5,keyasint"`
 }
 
-// row makes the new member's row, after the checks that Init and MemberAdd share.
-func (n NewMember) row(t *txn) (*Member, *Error) {
-	fingerprint, err := checkIdentity(n.Public)
+// checkAndBuildRow makes the new member's row, after the checks that Init and MemberAdd share.
+func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
+	fingerprint, err := validateIdentityKey(n.Public)
 	if err != nil {
 		return nil, err
 	}
-	if zero(n.ID) {
+	if isZeroNodeID(n.ID) {
 		return nil, refuse(BadRequest, "member without an ID")
 	}
-	if err := CheckName(n.Name); err != nil {
+	if err := ValidateName(n.Name); err != nil {
 		return nil, err
 	}
-	if err := checkAddress(n.Addr); err != nil {
+	if err := validateAddress(n.Addr); err != nil {
 		return nil, err
 	}
 	if _, ok := t.Removed(n.ID); ok {
 		return nil, refuse(Conflict, "node %v was removed: it cannot come back under its old ID", n.ID)
 	}
-	if err := t.identityFree(fingerprint); err != nil {
+	if err := t.checkIdentityUnused(fingerprint); err != nil {
 		return nil, err
 	}
 	for m := range t.Members() {
@@ -151,19 +151,19 @@ func (n NewMember) row(t *txn) (*Member, *Error) {
 			return nil, refuse(Exists, "there is a member %s with ID %v", m.Name, m.ID)
 		}
 	}
-	if err := t.addressFree(n.Addr, n.ID); err != nil {
+	if err := t.checkAddressUnused(n.Addr, n.ID); err != nil {
 		return nil, err
 	}
 	if cluster, ok := t.Cluster(); ok && n.ReadsTo < cluster.Version || n.ReadsTo == 0 {
 		return nil, refuse(WrongState, "node reads command versions up to %d only: upgrade it first", n.ReadsTo)
 	}
-	return &Member{ID: n.ID, Name: n.Name, Public: n.Public, Fingerprint: fingerprint, Addr: n.Addr, ReadsTo: n.ReadsTo, Added: t.index}, nil
+	return &Member{ID: n.ID, Name: n.Name, Public: n.Public, Fingerprint: fingerprint, Addr: n.Addr, ReadsTo: n.ReadsTo, Added: t.logIndex}, nil
 }
 
-// identityFree refuses a key that belongs to somebody else, or that a member ever
+// checkIdentityUnused refuses a key that belongs to somebody else, or that a member ever
 // had. Otherwise the signed step from key A to key B could be submitted again once
 // the member had returned to A.
-func (t *txn) identityFree(f dkek.Fingerprint) *Error {
+func (t *txn) checkIdentityUnused(f dkek.Fingerprint) *Error {
 	if m, ok := t.MemberByFingerprint(f); ok {
 		return refuse(Exists, "member %s has this key", m.Name)
 	}
@@ -186,11 +186,11 @@ func (t *txn) identityFree(f dkek.Fingerprint) *Error {
 	return nil
 }
 
-func (t *txn) changeMember(c MemberChange) {
-	t.changeCluster(func(cluster *Cluster) { cluster.Changes++ })
-	c.Number, c.Index = t.cluster().Changes, t.index
-	t.put(&c)
-	t.trim(TableChanges, byKey, MaxChanges, nil)
+func (t *txn) appendMemberChange(c MemberChange) {
+	t.updateCluster(func(cluster *Cluster) { cluster.Changes++ })
+	c.Number, c.Index = t.cluster().Changes, t.logIndex
+	t.putRow(&c)
+	t.trimTable(TableChanges, byPrimaryKey, MaxMemberChanges, nil)
 }
 
 // MemberAdd adds a node as a non-voter. It uses up a join token. Signed is the
@@ -211,7 +211,7 @@ type JoinStatement struct {
 }
 
 func (b *MemberAdd) apply(t *txn) (Value, *Error) {
-	if err := t.byMember(); err != nil {
+	if err := t.requireMember(); err != nil {
 		return Value{}, err
 	}
 	token, ok := t.Token(b.Token)
@@ -221,25 +221,25 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 	if t.now > token.Expires {
 		return Value{}, refuse(Expired, "join token %s has expired", token.Name)
 	}
-	member, err := b.Member.row(t)
+	member, err := b.Member.checkAndBuildRow(t)
 	if err != nil {
 		return Value{}, err
 	}
 	var statement JoinStatement
-	if err := b.Signed.open(DomainJoin, b.Member.Public, &statement); err != nil {
+	if err := b.Signed.verifyAndDecode(DomainJoin, b.Member.Public, &statement); err != nil {
 		return Value{}, err
 	}
 	if statement.Cluster != t.cluster().ID || statement.Token != b.Token || !statement.Member.equal(b.Member) {
 		return Value{}, refuse(NotAllowed, "the join statement is for another cluster, token or member")
 	}
-	if _, nonvoters := t.voters(); nonvoters >= MaxNonvoters {
+	if _, nonvoters := t.countVoters(); nonvoters >= MaxNonvoters {
 		return Value{}, refuse(TooMany, "%d non-voters at most", MaxNonvoters)
 	}
 	member.Invited = token.Made
-	t.put(member)
-	t.remove(token)
-	t.changeMember(MemberChange{Action: ChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public, Signed: &b.Signed})
-	t.audit("member add", member.Name, member.Fingerprint.String(), member.facts().and("token", token.Name+":"+token.Fingerprint.String()))
+	t.putRow(member)
+	t.removeRow(token)
+	t.appendMemberChange(MemberChange{Action: MemberChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public, Signed: &b.Signed})
+	t.audit("member add", member.Name, member.Fingerprint.String(), member.auditAttrs().with("token", token.Name+":"+token.Fingerprint.String()))
 	return Value{}, nil
 }
 
@@ -247,7 +247,7 @@ func (n NewMember) equal(o NewMember) bool {
 	return n.ID == o.ID && n.Name == o.Name && string(n.Public) == string(o.Public) && n.Addr == o.Addr && n.ReadsTo == o.ReadsTo
 }
 
-func (v *View) voters() (voters, nonvoters int) {
+func (v *View) countVoters() (voters, nonvoters int) {
 	for m := range v.Members() {
 		if m.Voter {
 			voters++
@@ -266,28 +266,28 @@ type MemberPromote struct {
 func (*MemberPromote) Kind() Kind { return KindMemberPromote }
 
 func (b *MemberPromote) apply(t *txn) (Value, *Error) {
-	if err := t.byMemberOrOperator(); err != nil {
+	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
-	m, err := t.member(b.Node)
+	m, err := t.lookupMember(b.Node)
 	if err != nil {
 		return Value{}, err
 	}
 	if m.Voter {
 		return Value{}, nil
 	}
-	if voters, _ := t.voters(); voters >= MaxVoters {
+	if voters, _ := t.countVoters(); voters >= MaxVoters {
 		return Value{}, refuse(TooMany, "%d voters at most", MaxVoters)
 	}
 	next := *m
 	next.Voter = true
-	t.put(&next)
-	t.audit("member promote", m.Name, "", m.facts())
+	t.putRow(&next)
+	t.audit("member promote", m.Name, "", m.auditAttrs())
 	return Value{}, nil
 }
 
-// member returns a member that must exist.
-func (t *txn) member(id dkek.NodeID) (*Member, *Error) {
+// lookupMember returns a member that must exist.
+func (t *txn) lookupMember(id dkek.NodeID) (*Member, *Error) {
 	if m, ok := t.Member(id); ok {
 		return m, nil
 	}

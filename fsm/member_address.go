@@ -2,20 +2,20 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/dkek"
 
-// AddressesReturn is the first command version in which the address of a removed member
+// AddressReuseSince is the first command version in which the address of a removed member
 // can be another member's. Every build that reads this version keeps Raft's votes by node
 // ID, and not by address alone.
-const AddressesReturn = 5
+const AddressReuseSince = 5
 
-// addressFree refuses an address that belongs to another node or, in older command
+// checkAddressUnused refuses an address that belongs to another node or, in older command
 // versions, belonged to a removed one.
-func (t *txn) addressFree(addr string, id dkek.NodeID) *Error {
+func (t *txn) checkAddressUnused(addr string, id dkek.NodeID) *Error {
 	for m := range t.Members() {
 		if m.Addr == addr && m.ID != id {
 			return refuse(Exists, "address %s is member %s's", addr, m.Name)
 		}
 	}
-	if t.version() >= AddressesReturn {
+	if t.clusterVersion() >= AddressReuseSince {
 		return nil
 	}
 	for r := range t.RemovedMembers() {

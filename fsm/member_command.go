@@ -24,7 +24,7 @@ const AcceptLossSince = 11
 
 func (*MemberRemove) Kind() Kind { return KindMemberRemove }
 
-func (b *MemberRemove) since() uint64 {
+func (b *MemberRemove) minVersion() uint64 {
 	if b.AcceptLoss {
 		return AcceptLossSince
 	}
@@ -32,58 +32,58 @@ func (b *MemberRemove) since() uint64 {
 }
 
 func (b *MemberRemove) apply(t *txn) (Value, *Error) {
-	if allowed := t.bySelf(b.Node) == nil || t.cluster().Hosted && t.byMember() == nil; !allowed || b.AcceptLoss {
-		if err := t.byOperator(); err != nil {
+	if allowed := t.requireNode(b.Node) == nil || t.cluster().Hosted && t.requireMember() == nil; !allowed || b.AcceptLoss {
+		if err := t.requireOperator(); err != nil {
 			return Value{}, err
 		}
 	}
-	if err := checkText("reason", b.Reason, MaxReason); err != nil {
+	if err := validateText("reason", b.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	m, err := t.member(b.Node)
+	m, err := t.lookupMember(b.Node)
 	if err != nil {
 		return Value{}, err
 	}
-	if voters, _ := t.voters(); m.Voter && voters == 1 {
+	if voters, _ := t.countVoters(); m.Voter && voters == 1 {
 		return Value{}, refuse(WrongState, "member %s is the last voter", m.Name)
 	}
-	if err := t.enoughHoldersWithout(m); err != nil {
+	if err := t.checkRemainingHolders(m); err != nil {
 		return Value{}, err
 	}
-	if err := t.enoughSharesWithout(m); err != nil && !b.AcceptLoss {
+	if err := t.checkRemainingShares(m); err != nil && !b.AcceptLoss {
 		return Value{}, err
 	}
-	t.dropMember(m, b.Reason)
-	t.audit("member remove", m.Name, b.Reason, m.facts().and("reason", b.Reason), m.Device.facts())
+	t.removeMember(m, b.Reason)
+	t.audit("member remove", m.Name, b.Reason, m.auditAttrs().with("reason", b.Reason), m.Device.auditAttrs())
 	return Value{}, nil
 }
 
-// enoughHoldersWithout refuses to remove a holder that the proven epoch needs, or a rewrap that is due.
-func (t *txn) enoughHoldersWithout(m *Member) *Error {
-	if former, ok := t.Former(); ok && t.RewrapDue() && former.holds(m.ID) && t.holdersLeft(former, m.ID) < former.Plan.Threshold {
+// checkRemainingHolders refuses to remove a holder that the proven epoch needs, or a rewrap that is due.
+func (t *txn) checkRemainingHolders(m *Member) *Error {
+	if former, ok := t.FormerSharing(); ok && t.RewrapDue() && former.hasHolder(m.ID) && t.countRemainingHolders(former, m.ID) < former.Plan.Threshold {
 		return refuse(WrongState, "without %s too few shares of the former DKEK would remain: rewrap the keys first (nodectl dkek rekey)", m.Name)
 	}
-	proven, ok := t.Proven()
-	if !ok || !proven.holds(m.ID) {
+	proven, ok := t.ProvenSharing()
+	if !ok || !proven.hasHolder(m.ID) {
 		return nil
 	}
-	if remain := t.holdersLeft(proven, m.ID); remain < proven.Plan.Threshold {
+	if remain := t.countRemainingHolders(proven, m.ID); remain < proven.Plan.Threshold {
 		return refuse(WrongState, "without %s only %s of epoch %d would remain and %d are needed: reshare to the others first",
 			m.Name, words.Count(remain, "holder"), proven.Plan.Epoch, proven.Plan.Threshold)
 	}
 	return nil
 }
 
-// enoughSharesWithout does not count the holders that have reported their share as lost. The node that got the request
+// checkRemainingShares does not count the holders that have reported their share as lost. The node that got the request
 // has checked more than that, but it cannot see a removal that another node proposes at the same time.
-func (t *txn) enoughSharesWithout(m *Member) *Error {
-	proven, ok := t.Proven()
-	if !ok || !proven.holds(m.ID) || t.version() < AcceptLossSince {
+func (t *txn) checkRemainingShares(m *Member) *Error {
+	proven, ok := t.ProvenSharing()
+	if !ok || !proven.hasHolder(m.ID) || t.clusterVersion() < AcceptLossSince {
 		return nil
 	}
 	remain := 0
 	for other := range t.Members() {
-		if other.ID != m.ID && proven.holds(other.ID) && !other.LostShareOf(&proven.Plan) {
+		if other.ID != m.ID && proven.hasHolder(other.ID) && !other.LostShareOf(&proven.Plan) {
 			remain++
 		}
 	}
@@ -99,22 +99,22 @@ func (m *Member) LostShareOf(plan *dkek.Plan) bool {
 	return m.Share != nil && m.Share.Epoch == plan.Epoch && m.Share.Attempt == plan.Attempt && !m.Share.OK
 }
 
-// dropMember removes a member, and everything that waits for it stops waiting.
-func (t *txn) dropMember(m *Member, reason string) {
-	t.remove(m)
-	t.deviceLeft(m)
-	t.put(&Removed{ID: m.ID, Name: m.Name, Fingerprint: m.Fingerprint, Addr: m.Addr, Index: t.index, Time: t.now, Reason: reason})
-	t.trim(TableRemoved, bySecond, MaxRemoved, nil)
-	t.changeMember(MemberChange{Action: ChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
+// removeMember removes a member, and everything that waits for it stops waiting.
+func (t *txn) removeMember(m *Member, reason string) {
+	t.removeRow(m)
+	t.recordFormerDevice(m)
+	t.putRow(&Removed{ID: m.ID, Name: m.Name, Fingerprint: m.Fingerprint, Addr: m.Addr, Index: t.logIndex, Time: t.now, Reason: reason})
+	t.trimTable(TableRemoved, bySecondaryKey, MaxRemovedMembers, nil)
+	t.appendMemberChange(MemberChange{Action: MemberChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
 	for _, stone := range slices.Collect(t.TombstonesAwaiting(m.ID)) {
-		t.confirm(stone, m.ID)
+		t.confirmDestruction(stone, m.ID)
 	}
 	for _, a := range slices.Collect(t.Aborts()) {
 		if a.Node == m.ID {
-			t.remove(a)
+			t.removeRow(a)
 		}
 	}
-	t.endWithoutMembers()
+	t.voidOrphanedCeremonies()
 }
 
 // MemberAddress changes the address at which a member is reached. Only the member
@@ -127,19 +127,19 @@ type MemberAddress struct {
 func (*MemberAddress) Kind() Kind { return KindMemberAddress }
 
 func (b *MemberAddress) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
-	if err := checkAddress(b.Addr); err != nil {
+	if err := validateAddress(b.Addr); err != nil {
 		return Value{}, err
 	}
-	if err := t.addressFree(b.Addr, b.Node); err != nil {
+	if err := t.checkAddressUnused(b.Addr, b.Node); err != nil {
 		return Value{}, err
 	}
-	next := *t.self()
+	next := *t.proposer()
 	next.Addr = b.Addr
-	t.put(&next)
-	t.audit("member address", next.Name, b.Addr, next.facts())
+	t.putRow(&next)
+	t.audit("member address", next.Name, b.Addr, next.auditAttrs())
 	return Value{}, nil
 }
 
@@ -174,7 +174,7 @@ func VerifyRotation(oldPublic []byte, signed Signed) (*RotateStatement, error) {
 
 func verifyRotation(oldPublic []byte, signed Signed) (*RotateStatement, *Error) {
 	var s RotateStatement
-	if err := signed.open(DomainRotate, oldPublic, &s); err != nil {
+	if err := signed.verifyAndDecode(DomainRotate, oldPublic, &s); err != nil {
 		return nil, err
 	}
 	if s.Old != FingerprintOf(oldPublic) {
@@ -184,10 +184,10 @@ func verifyRotation(oldPublic []byte, signed Signed) (*RotateStatement, *Error) 
 }
 
 func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
-	if err := t.byMember(); err != nil {
+	if err := t.requireMember(); err != nil {
 		return Value{}, err
 	}
-	m := t.self()
+	m := t.proposer()
 	s, err := verifyRotation(m.Public, b.Signed)
 	if err != nil {
 		return Value{}, err
@@ -195,22 +195,22 @@ func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
 	if s.Cluster != t.cluster().ID || s.Node != m.ID {
 		return Value{}, refuse(NotAllowed, "rotation of another member's key")
 	}
-	fingerprint, err := checkIdentity(s.Public)
+	fingerprint, err := validateIdentityKey(s.Public)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.identityFree(fingerprint); err != nil {
+	if err := t.checkIdentityUnused(fingerprint); err != nil {
 		return Value{}, err
 	}
-	if err := verify(s.Public, DomainRotate, b.Signed.Statement, b.Possession); err != nil {
+	if err := verifyMessage(s.Public, DomainRotate, b.Signed.Statement, b.Possession); err != nil {
 		return Value{}, err
 	}
 	for c := range t.Ceremonies() {
-		if c.Outcome == OutcomeOpen && c.involves(m.ID) || t.successorNames(c, m.ID) {
+		if c.Outcome == OutcomeOpen && c.dependsOnNode(m.ID) || t.pendingSuccessorIncludes(c, m.ID) {
 			return Value{}, refuse(WrongState, "member %s takes part in ceremony %v: rotate its key when that is over", m.Name, c.ID)
 		}
 	}
-	t.rotate(m, fingerprint, s.Public, b.Signed)
+	t.rotateMemberKey(m, fingerprint, s.Public, b.Signed)
 	return Value{}, nil
 }
 
@@ -227,7 +227,7 @@ type MemberReport struct {
 
 func (*MemberReport) Kind() Kind { return KindMemberReport }
 
-func (b *MemberReport) since() uint64 {
+func (b *MemberReport) minVersion() uint64 {
 	if b.Device != nil && b.Device.OnlyCopies != "" {
 		return onlyCopiesSince
 	}
@@ -235,7 +235,7 @@ func (b *MemberReport) since() uint64 {
 }
 
 func (b *MemberReport) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
 	if err := b.validate(&t.View); err != nil {
@@ -244,7 +244,7 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	if b.ReadsTo < t.cluster().Version {
 		return Value{}, refuse(WrongState, "the cluster is at command version %d already", t.cluster().Version)
 	}
-	old := t.self()
+	old := t.proposer()
 	next := *old
 	next.ReadsTo = b.ReadsTo
 	if b.SealKept != nil {
@@ -256,15 +256,15 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	if b.Device != nil {
 		next.Device = b.Device
 		if old.Device != nil && old.Device.Serial != b.Device.Serial {
-			next.Emptied = t.index
-			t.audit("device change", next.Name, old.Device.Serial+" to "+b.Device.Serial, b.Device.facts().and("former_serial", old.Device.Serial))
+			next.Emptied = t.logIndex
+			t.audit("device change", next.Name, old.Device.Serial+" to "+b.Device.Serial, b.Device.auditAttrs().with("former_serial", old.Device.Serial))
 		}
 	}
-	t.put(&next)
+	t.putRow(&next)
 	if b.Device != nil {
-		t.deviceSeen(&next)
+		t.recordDeviceReturn(&next)
 		if old.Device != nil && old.Device.Serial != b.Device.Serial {
-			t.deviceLeft(old)
+			t.recordFormerDevice(old)
 		}
 	}
 	return Value{}, nil
@@ -272,12 +272,12 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 
 func (b *MemberReport) validate(v *View) *Error {
 	if b.SealKept != nil {
-		if err := checkText("seal weakness", *b.SealKept, MaxText); err != nil {
+		if err := validateText("seal weakness", *b.SealKept, MaxShortTextLen); err != nil {
 			return err
 		}
 	}
 	if b.Share != nil {
-		if err := checkText("share health", b.Share.Text, MaxText); err != nil {
+		if err := validateText("share health", b.Share.Text, MaxShortTextLen); err != nil {
 			return err
 		}
 	}
@@ -286,18 +286,18 @@ func (b *MemberReport) validate(v *View) *Error {
 			return refuse(BadRequest, "device without a kind or serial")
 		}
 		for _, text := range []string{d.Kind, d.Serial, d.Label, d.State, d.Weakness} {
-			if err := checkText("device", text, MaxText); err != nil {
+			if err := validateText("device", text, MaxShortTextLen); err != nil {
 				return err
 			}
 		}
-		if err := checkText("list of objects", d.OnlyCopies, MaxOnlyCopies); err != nil {
+		if err := validateText("list of objects", d.OnlyCopies, MaxOnlyCopiesLen); err != nil {
 			return err
 		}
 		if len(d.BlobKinds) > MaxBlobKinds {
 			return refuse(BadRequest, "device with %d kinds of blob: %d at most", len(d.BlobKinds), MaxBlobKinds)
 		}
 		for _, kind := range d.BlobKinds {
-			if err := checkText("kind of blob", kind, MaxMemberName); err != nil {
+			if err := validateText("kind of blob", kind, MaxShortNameLen); err != nil {
 				return err
 			}
 		}
@@ -305,7 +305,7 @@ func (b *MemberReport) validate(v *View) *Error {
 			return refuse(BadRequest, "device with %d key types", len(d.Types))
 		}
 		for _, keyType := range d.Types {
-			if !HasKeyType(v, keyType) {
+			if !SupportsKeyType(v, keyType) {
 				return refuse(BadRequest, "device with unknown key type %.40q", keyType)
 			}
 		}

@@ -14,11 +14,11 @@ type Token struct {
 	Expires     int64            `cbor:"3,keyasint"` // the log's time, Unix milliseconds
 	Index       uint64           `cbor:"4,keyasint"`
 	// Made says who made it. It ends with that operator's removal. Since command version 8.
-	Made *Act `cbor:"5,keyasint,omitempty"`
+	Made *Attribution `cbor:"5,keyasint,omitempty"`
 }
 
-func (*Token) table() Table  { return TableTokens }
-func (x *Token) key() string { return string(x.Fingerprint[:]) }
+func (*Token) table() Table         { return TableTokens }
+func (x *Token) primaryKey() string { return string(x.Fingerprint[:]) }
 
 // TokenCreate registers a join token at an operator's request.
 type TokenCreate struct {
@@ -30,10 +30,10 @@ type TokenCreate struct {
 func (*TokenCreate) Kind() Kind { return KindTokenCreate }
 
 func (b *TokenCreate) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
-	if err := CheckName(b.Name); err != nil {
+	if err := ValidateName(b.Name); err != nil {
 		return Value{}, err
 	}
 	if b.Fingerprint == (dkek.Fingerprint{}) {
@@ -42,8 +42,8 @@ func (b *TokenCreate) apply(t *txn) (Value, *Error) {
 	if b.Expires <= t.now {
 		return Value{}, refuse(Expired, "token %s would have expired already", b.Name)
 	}
-	if b.Expires-t.now > MaxTokenTime.Milliseconds() {
-		return Value{}, refuse(BadRequest, "token %s: a token lives %v at most", b.Name, words.Duration(MaxTokenTime))
+	if b.Expires-t.now > MaxJoinTokenTTL.Milliseconds() {
+		return Value{}, refuse(BadRequest, "token %s: a token lives %v at most", b.Name, words.Duration(MaxJoinTokenTTL))
 	}
 	if _, ok := t.Token(b.Fingerprint); ok {
 		return Value{}, refuse(Exists, "this token exists")
@@ -54,15 +54,15 @@ func (b *TokenCreate) apply(t *txn) (Value, *Error) {
 			expired = append(expired, x)
 		}
 	}
-	if err := t.tokenQuota(t.now).check(); err != nil {
+	if err := t.joinTokenQuota(t.now).checkCapacity(); err != nil {
 		return Value{}, err
 	}
 	for _, x := range expired {
-		t.remove(x)
+		t.removeRow(x)
 	}
-	token := &Token{Fingerprint: b.Fingerprint, Name: b.Name, Expires: b.Expires, Index: t.index, Made: t.act()}
-	t.put(token)
-	t.audit("token create", b.Name, b.Fingerprint.String(), token.facts())
+	token := &Token{Fingerprint: b.Fingerprint, Name: b.Name, Expires: b.Expires, Index: t.logIndex, Made: t.callerAttribution()}
+	t.putRow(token)
+	t.audit("token create", b.Name, b.Fingerprint.String(), token.auditAttrs())
 	return Value{}, nil
 }
 
@@ -74,14 +74,14 @@ type TokenRemove struct {
 func (*TokenRemove) Kind() Kind { return KindTokenRemove }
 
 func (b *TokenRemove) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
 	token, ok := t.Token(b.Fingerprint)
 	if !ok {
 		return Value{}, refuse(NotFound, "no such token")
 	}
-	t.remove(token)
-	t.audit("token remove", token.Name, "", token.facts())
+	t.removeRow(token)
+	t.audit("token remove", token.Name, "", token.auditAttrs())
 	return Value{}, nil
 }

@@ -25,9 +25,9 @@ func readyAt(t testing.TB, version uint64, n int) *lab {
 }
 
 // reshareTo opens a reshare to these nodes and approves it.
-func (l *lab) reshareTo(t int, people ...person) *fsm.Open {
+func (l *lab) reshareTo(t int, people ...person) *fsm.CeremonyRequest {
 	l.t.Helper()
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	o := l.open(fsm.CeremonyReshare, people[0])
 	o.Plan = l.plan(source, t, people...)
 	l.addRecipients(o, people...)
@@ -35,7 +35,7 @@ func (l *lab) reshareTo(t int, people ...person) *fsm.Open {
 	return o
 }
 
-func (l *lab) detail(o *fsm.Open) string {
+func (l *lab) detail(o *fsm.CeremonyRequest) string {
 	c, _ := l.machine.State().Ceremony(o.Ceremony)
 	return c.Detail
 }
@@ -46,7 +46,7 @@ func TestReshareEndsWithItsHolders(t *testing.T) {
 	l := ready(t, 3)
 	d := l.join("node-d")
 	a, b := l.nodes[0], l.nodes[1]
-	before, _ := l.machine.State().Proven()
+	before, _ := l.machine.State().ProvenSharing()
 	o := l.reshareTo(2, a, b, d)
 	l.deal(o)
 	l.prove(o)
@@ -55,7 +55,7 @@ func TestReshareEndsWithItsHolders(t *testing.T) {
 		t.Errorf("it ended as %q: %s", l.outcome(o), l.detail(o))
 	}
 	s, _ := l.machine.State().Sharing(o.Plan.Epoch, o.Plan.Attempt)
-	if now, _ := l.machine.State().Proven(); s.Status != fsm.SharingDropped || now.Ref() != before.Ref() {
+	if now, _ := l.machine.State().ProvenSharing(); s.Status != fsm.SharingDropped || now.Ref() != before.Ref() {
 		t.Errorf("the new sharing is %s, epoch %d is in force", s.Status, now.Plan.Epoch)
 	}
 }
@@ -97,7 +97,7 @@ func TestRemovalEndsWhatNeedsTheMember(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			l := ready(t, 5)
 			opener, recipient, holder, stays := l.nodes[0], l.nodes[1], l.nodes[2], l.nodes[3]
-			source, _ := l.machine.State().Proven()
+			source, _ := l.machine.State().ProvenSharing()
 			o := l.open(fsm.CeremonyProvision, opener)
 			o.Source = source.Ref()
 			l.addRecipients(o, recipient)
@@ -114,10 +114,10 @@ func TestRemovalEndsWhatNeedsTheMember(t *testing.T) {
 // operators needs no node.
 func TestRemovalOfWhoIsNotNeededAnyMore(t *testing.T) {
 	l := ready(t, 4)
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	dealer := l.person(source.Plan.Dealers[0].Node)
 	stay := slices.DeleteFunc(slices.Clone(l.nodes), func(p person) bool { return p.id == dealer.id })
-	govern := l.open(fsm.CeremonyGovern, dealer)
+	govern := l.open(fsm.CeremonyOperatorChange, dealer)
 	govern.Proposal = &fsm.Proposal{Operators: operators(l.alice, l.bob), Approvals: 2}
 	l.self(dealer, l.openCommand(govern, dealer))
 	o := l.reshareTo(2, stay...)
@@ -161,7 +161,7 @@ func TestReshareStaysDueForSharesInForce(t *testing.T) {
 		quorums := dkek.ProofQuorums(o.Plan)
 		l.self(a, l.proof(o, staged, a, quorums[0], labKCV))
 		l.self(a, l.close(o, a, fsm.OutcomeUnproven))
-		drill := func(p person) *fsm.Open {
+		drill := func(p person) *fsm.CeremonyRequest {
 			d := l.open(fsm.CeremonyDrill, a)
 			d.Source = staged.Ref()
 			l.addRecipients(d, p)
@@ -170,7 +170,7 @@ func TestReshareStaysDueForSharesInForce(t *testing.T) {
 		}
 		lost := drill(b)
 		for _, h := range []person{a, c} {
-			l.self(h, &fsm.Release{Ceremony: lost.Ceremony, Holder: h.id, Recipient: b.id, Purpose: fsm.ReleaseGather, Key: l.recipient(lost, b).KeyHash()})
+			l.self(h, &fsm.Release{Ceremony: lost.Ceremony, Holder: h.id, Recipient: b.id, Purpose: fsm.ReleaseGather, KeyHash: l.recipient(lost, b).KeyHash()})
 		}
 		l.self(b, l.close(lost, b, fsm.OutcomeLost))
 		for _, p := range []person{b, c} {

@@ -117,11 +117,11 @@ func TestTokenRules(t *testing.T) {
 	l.refusals([]refusal{
 		{"by a node", fsm.NotAllowed, a, a, func() fsm.Body { return token("t", soon) }},
 		{"expired", fsm.Expired, l.alice, a, func() fsm.Body { return token("t", start) }},
-		{"for too long", fsm.BadRequest, l.alice, a, func() fsm.Body { return token("t", l.now+2*fsm.MaxTokenTime.Milliseconds()) }},
+		{"for too long", fsm.BadRequest, l.alice, a, func() fsm.Body { return token("t", l.now+2*fsm.MaxJoinTokenTTL.Milliseconds()) }},
 		{"unknown", fsm.NotFound, l.alice, a, func() fsm.Body { return &fsm.TokenRemove{} }},
 		{"no fingerprint", fsm.BadRequest, l.alice, a, func() fsm.Body { return &fsm.TokenCreate{Name: "token", Expires: soon} }},
 	})
-	for i := range fsm.MaxTokens {
+	for i := range fsm.MaxJoinTokens {
 		l.must(l.alice, a, token(string(rune(i)), soon))
 	}
 	l.refused(fsm.TooMany, l.alice, a, token("one more", soon))
@@ -204,11 +204,11 @@ func TestReportsKeepAndReplace(t *testing.T) {
 	if m, _ := l.machine.State().Member(b.id); m.SealKept != strong {
 		t.Errorf("a seal secret that is kept well now: %q", m.SealKept)
 	}
-	if n := l.machine.State().Covered()[b.id]; n != 1 {
+	if n := l.machine.State().VersionsPerNode()[b.id]; n != 1 {
 		t.Fatalf("covers %d", n)
 	}
 	l.report(b, "replacement")
-	if n := l.machine.State().Covered()[b.id]; n != 0 {
+	if n := l.machine.State().VersionsPerNode()[b.id]; n != 0 {
 		t.Errorf("a new device covers %d", n)
 	}
 	l.refused(fsm.Conflict, b, b, &fsm.Cover{Node: b.id, Serial: "node-b-device", Add: []fsm.VersionRef{{Key: key.ID, N: 1}}})
@@ -265,7 +265,7 @@ func TestRotateKey(t *testing.T) {
 		last = c
 	}
 	s, err := fsm.VerifyRotation(b.public, *last.Signed)
-	if err != nil || fsm.FingerprintOf(s.Public) != next.fingerprint() || last.Action != fsm.ChangeRotate {
+	if err != nil || fsm.FingerprintOf(s.Public) != next.fingerprint() || last.Action != fsm.MemberChangeRotate {
 		t.Errorf("chain ends in %+v: %v", last, err)
 	}
 	if _, err := fsm.VerifyRotation(a.public, *last.Signed); err == nil {
@@ -310,7 +310,7 @@ func TestRotationKeepsWhatPoliciesName(t *testing.T) {
 func TestRotationWaitsForTheSuccessor(t *testing.T) {
 	l := ready(t, 3)
 	a, b := l.nodes[0], l.nodes[1]
-	source, _ := l.machine.State().Proven()
+	source, _ := l.machine.State().ProvenSharing()
 	provision := l.open(fsm.CeremonyProvision, a)
 	provision.Successor = &fsm.Successor{Holders: l.plan(source, 2, l.nodes...).Holders, Threshold: 2}
 	l.addRecipients(provision, a)
@@ -360,7 +360,7 @@ func TestRotationWaitsForAnOpenProvision(t *testing.T) {
 	for version, keeps := range map[uint64]bool{2: false, 3: true} {
 		l := readyAt(t, version, 3)
 		a, later := l.nodes[0], l.join("later")
-		source, _ := l.machine.State().Proven()
+		source, _ := l.machine.State().ProvenSharing()
 		provision := l.open(fsm.CeremonyProvision, a)
 		provision.Successor = &fsm.Successor{Holders: l.plan(source, 2, a, l.nodes[1], later).Holders, Threshold: 2}
 		l.addRecipients(provision, a)

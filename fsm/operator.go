@@ -29,7 +29,7 @@ type OperatorSet struct {
 // Digest is SHA-256 over "keycustodian v1 operators", 0 and the set's core
 // deterministic CBOR.
 func (s OperatorSet) Digest() dkek.Hash {
-	encoded, err := marshal(&s)
+	encoded, err := marshalCanonical(&s)
 	if err != nil {
 		return dkek.Hash{} // none of its fields can fail to encode
 	}
@@ -65,10 +65,10 @@ func (s OperatorSet) validate() *Error {
 	names := make(map[string]bool)
 	var last dkek.Fingerprint
 	for i, o := range s.Operators {
-		if err := CheckName(o.Name); err != nil {
+		if err := ValidateName(o.Name); err != nil {
 			return err
 		}
-		f, err := checkIdentity(o.Public)
+		f, err := validateIdentityKey(o.Public)
 		if err != nil {
 			return err
 		}
@@ -98,25 +98,25 @@ func VerifyApprovals(set OperatorSet, open []byte, approvals []Approval) error {
 }
 
 func verifyApprovals(set OperatorSet, open []byte, approvals []Approval) *Error {
-	o, err := parseOpen(open)
+	o, err := parseCeremonyRequest(open)
 	if err != nil {
 		return err
 	}
 	if o.Cluster != set.Cluster || o.Govern != set.Ref() {
 		return refuse(NotAllowed, "ceremony %v was opened under another operator set", o.Ceremony)
 	}
-	return set.approved(DomainApproval, open, approvals)
+	return set.verifySignatures(DomainApproval, open, approvals)
 }
 
-// approved checks that k distinct operators signed a message.
-func (s OperatorSet) approved(domain Domain, message []byte, approvals []Approval) *Error {
+// verifySignatures checks that k distinct operators signed a message.
+func (s OperatorSet) verifySignatures(domain Domain, message []byte, approvals []Approval) *Error {
 	seen := make(map[dkek.Fingerprint]bool)
 	for _, a := range approvals {
 		operator, ok := s.Find(a.Operator)
 		if !ok {
 			return refuse(NotAllowed, "approval by %v, who is no operator", a.Operator)
 		}
-		if err := verify(operator.Public, domain, message, a.Signature); err != nil {
+		if err := verifyMessage(operator.Public, domain, message, a.Signature); err != nil {
 			return err
 		}
 		seen[a.Operator] = true
@@ -127,18 +127,20 @@ func (s OperatorSet) approved(domain Domain, message []byte, approvals []Approva
 	return nil
 }
 
-// GovernRef names an operator set.
-type GovernRef struct {
+// OperatorSetRef names an operator set.
+type OperatorSetRef struct {
 	Number uint64    `cbor:"1,keyasint"`
 	Digest dkek.Hash `cbor:"2,keyasint"`
 }
 
 // Ref names the set.
-func (s OperatorSet) Ref() GovernRef { return GovernRef{Number: s.Number, Digest: s.Digest()} }
+func (s OperatorSet) Ref() OperatorSetRef {
+	return OperatorSetRef{Number: s.Number, Digest: s.Digest()}
+}
 
-// GovernRecord is one link in the chain of operator sets. Number 1 comes with the cluster; each
+// OperatorSetRecord is one link in the chain of operator sets. Number 1 comes with the cluster; each
 // later set is approved by the set before it. Its change key is Number, 8 bytes big endian.
-type GovernRecord struct {
+type OperatorSetRecord struct {
 	Number    uint64      `cbor:"1,keyasint"`
 	Previous  dkek.Hash   `cbor:"2,keyasint"` // digest of the set before; zero in the first
 	Digest    dkek.Hash   `cbor:"3,keyasint"` // of Set
@@ -148,29 +150,29 @@ type GovernRecord struct {
 	Approvals []Approval  `cbor:"7,keyasint,omitempty"`
 }
 
-func (*GovernRecord) table() Table  { return TableGoverns }
-func (r *GovernRecord) key() string { return number(r.Number) }
+func (*OperatorSetRecord) table() Table         { return TableGoverns }
+func (r *OperatorSetRecord) primaryKey() string { return uint64Key(r.Number) }
 
-// VerifyGovern follows one link of the chain, from the pinned set to the set that the
+// VerifyOperatorChange follows one link of the chain, from the pinned set to the set that the
 // record's Open proposes. Enough operators of the pinned set must have signed that
 // Open. It trusts nothing else in the record.
-func VerifyGovern(pinned OperatorSet, record *GovernRecord) (OperatorSet, error) {
-	next, _, err := verifyGovern(pinned, record.Open, record.Approvals)
+func VerifyOperatorChange(pinned OperatorSet, record *OperatorSetRecord) (OperatorSet, error) {
+	next, _, err := verifyOperatorChange(pinned, record.Open, record.Approvals)
 	if err != nil {
 		return pinned, err
 	}
 	return next, nil
 }
 
-func verifyGovern(pinned OperatorSet, open []byte, approvals []Approval) (OperatorSet, *Proposal, *Error) {
+func verifyOperatorChange(pinned OperatorSet, open []byte, approvals []Approval) (OperatorSet, *Proposal, *Error) {
 	if err := verifyApprovals(pinned, open, approvals); err != nil {
 		return pinned, nil, err
 	}
-	o, err := parseOpen(open)
+	o, err := parseCeremonyRequest(open)
 	if err != nil {
 		return pinned, nil, err
 	}
-	if o.Kind != CeremonyGovern || o.Proposal == nil {
+	if o.Kind != CeremonyOperatorChange || o.Proposal == nil {
 		return pinned, nil, refuse(NotAllowed, "ceremony %v does not change the operators", o.Ceremony)
 	}
 	next := OperatorSet{Cluster: pinned.Cluster, Number: pinned.Number + 1, Approvals: o.Proposal.Approvals, Operators: o.Proposal.Operators}

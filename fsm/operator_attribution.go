@@ -11,9 +11,9 @@ const authorsSince = 8
 
 // The roles of authors.
 const (
-	AuthorOperator = "operator"
-	AuthorClient   = "client"
-	AuthorMember   = "member" // for the program that embeds it
+	AuthorRoleOperator = "operator"
+	AuthorRoleClient   = "client"
+	AuthorRoleMember   = "member" // for the program that embeds it
 )
 
 // Author is who asked for a command, by the proposing member's word, with the name and role of that time.
@@ -23,8 +23,8 @@ type Author struct {
 	Role        string           `cbor:"3,keyasint"`
 }
 
-// Act says who did something that lasts. Rows from before version 8 have none.
-type Act struct {
+// Attribution says who did something that lasts. Rows from before version 8 have none.
+type Attribution struct {
 	By Author `cbor:"1,keyasint"`
 	// AcceptedBy is the operator who let it stand after its author was removed. See [Accept].
 	AcceptedBy *Author `cbor:"2,keyasint,omitempty"`
@@ -32,27 +32,27 @@ type Act struct {
 
 // ClientActs says who added a client, and who last gave it rights.
 type ClientActs struct {
-	Added   *Act `cbor:"1,keyasint,omitempty"`
-	Granted *Act `cbor:"2,keyasint,omitempty"`
+	Added   *Attribution `cbor:"1,keyasint,omitempty"`
+	Granted *Attribution `cbor:"2,keyasint,omitempty"`
 }
 
 // Operator returns the operator who is responsible for the act: who accepted it, or else who did it.
 // It returns false for a nil act, and for that of a client or a member.
-func (a *Act) Operator() (Author, bool) {
+func (a *Attribution) Operator() (Author, bool) {
 	switch {
 	case a == nil:
 		return Author{}, false
 	case a.AcceptedBy != nil:
 		return *a.AcceptedBy, true
 	}
-	return a.By, a.By.Role == AuthorOperator
+	return a.By, a.By.Role == AuthorRoleOperator
 }
 
 // ByClient tells whether a client did the act. It returns false for a nil act.
-func (a *Act) ByClient() bool { return a != nil && a.By.Role == AuthorClient }
+func (a *Attribution) ByClient() bool { return a != nil && a.By.Role == AuthorRoleClient }
 
 // ByFormerOperator tells whether the operator who is responsible for an act has been removed.
-func (v *View) ByFormerOperator(a *Act) bool {
+func (v *View) ByFormerOperator(a *Attribution) bool {
 	author, ok := a.Operator()
 	if !ok {
 		return false
@@ -61,28 +61,28 @@ func (v *View) ByFormerOperator(a *Act) bool {
 	return !still
 }
 
-// act returns the caller's act, and nil below the version that records it.
-func (t *txn) act() *Act {
-	if t.version() < authorsSince {
+// callerAttribution returns the caller's act, and nil below the version that records it.
+func (t *txn) callerAttribution() *Attribution {
+	if t.clusterVersion() < authorsSince {
 		return nil
 	}
-	by := Author{Fingerprint: t.who()}
+	by := Author{Fingerprint: t.caller()}
 	if o, ok := t.Operator(by.Fingerprint); ok {
-		by.Name, by.Role = o.Name, AuthorOperator
+		by.Name, by.Role = o.Name, AuthorRoleOperator
 	} else if c, ok := t.Client(by.Fingerprint); ok {
-		by.Name, by.Role = c.Name, AuthorClient
+		by.Name, by.Role = c.Name, AuthorRoleClient
 	} else if m, ok := t.MemberByFingerprint(by.Fingerprint); ok {
-		by.Name, by.Role = m.Name, AuthorMember
+		by.Name, by.Role = m.Name, AuthorRoleMember
 	}
-	return &Act{By: by}
+	return &Attribution{By: by}
 }
 
-// endFormerTokens removes the join tokens of operators who are removed.
-func (t *txn) endFormerTokens() {
+// revokeOrphanedTokens removes the join tokens of operators who are removed.
+func (t *txn) revokeOrphanedTokens() {
 	for _, token := range slices.Collect(t.Tokens()) {
 		if t.ByFormerOperator(token.Made) {
-			t.remove(token)
-			t.audit("token remove", token.Name, "it was made by "+token.Made.By.Name+", who is no longer an operator", token.facts())
+			t.removeRow(token)
+			t.audit("token remove", token.Name, "it was made by "+token.Made.By.Name+", who is no longer an operator", token.auditAttrs())
 		}
 	}
 }
@@ -100,45 +100,45 @@ type Accept struct {
 func (*Accept) Kind() Kind { return KindAccept }
 
 func (b *Accept) apply(t *txn) (Value, *Error) {
-	if err := t.byOperator(); err != nil {
+	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
 	switch {
 	case b.Key == "" && b.Version == 0:
-		return Value{}, b.client(t)
+		return Value{}, b.acceptClient(t)
 	case b.Client == dkek.Fingerprint{}:
-		return Value{}, b.deletion(t)
+		return Value{}, b.acceptDeletion(t)
 	}
 	return Value{}, refuse(BadRequest, "want a client or a key, not both")
 }
 
-func (b *Accept) client(t *txn) *Error {
+func (b *Accept) acceptClient(t *txn) *Error {
 	client, ok := t.Client(b.Client)
 	if !ok {
 		return refuse(NotFound, "no such client")
 	}
 	next := *client
-	next.Acts = ClientActs{Added: t.accepted(client.Acts.Added), Granted: t.accepted(client.Acts.Granted)}
+	next.Acts = ClientActs{Added: t.acceptedAttribution(client.Acts.Added), Granted: t.acceptedAttribution(client.Acts.Granted)}
 	if next.Acts == client.Acts {
 		return refuse(WrongState, "client %s is not from a former operator, or is accepted already", client.Name)
 	}
-	t.put(&next)
-	t.audit("client accept", client.Name, "", client.facts())
+	t.putRow(&next)
+	t.audit("client accept", client.Name, "", client.auditAttrs())
 	return nil
 }
 
-func (b *Accept) deletion(t *txn) *Error {
-	key, err := t.userKey(Manage, b.Key)
+func (b *Accept) acceptDeletion(t *txn) *Error {
+	key, err := t.authoriseAndGetKey(Manage, b.Key)
 	if err != nil {
 		return err
 	}
 	var formers []string
-	_, err = t.changeVersions(key, b.Version, func(v *Version) bool {
+	_, err = t.updateVersions(key, b.Version, func(v *Version) bool {
 		left := v.State == Pending && t.ByFormerOperator(v.Deleted)
 		if left {
 			formers = append(formers, v.Deleted.By.Name+":"+v.Deleted.By.Fingerprint.String())
 		}
-		v.Deleted = t.accepted(v.Deleted)
+		v.Deleted = t.acceptedAttribution(v.Deleted)
 		return left
 	})
 	if err != nil && err.Code == WrongState {
@@ -147,14 +147,14 @@ func (b *Accept) deletion(t *txn) *Error {
 	if err != nil {
 		return err
 	}
-	t.audit("key accept deletion", versionName(b.Key, b.Version), "", fact("deleted_by", slices.Compact(formers)...))
+	t.audit("key accept deletion", versionName(b.Key, b.Version), "", newAttrs("deleted_by", slices.Compact(formers)...))
 	return nil
 }
 
-// accepted returns a former operator's act as accepted by the caller, and any other act as it is.
-func (t *txn) accepted(a *Act) *Act {
+// acceptedAttribution returns a former operator's act as accepted by the caller, and any other act as it is.
+func (t *txn) acceptedAttribution(a *Attribution) *Attribution {
 	if !t.ByFormerOperator(a) {
 		return a
 	}
-	return &Act{By: a.By, AcceptedBy: &t.act().By}
+	return &Attribution{By: a.By, AcceptedBy: &t.callerAttribution().By}
 }

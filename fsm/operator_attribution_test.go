@@ -26,7 +26,7 @@ func TestARemovalEndsTheOperatorsTokens(t *testing.T) {
 	l := newLab(t)
 	a := l.initFirst(fsm.Policy{})
 	for version := uint64(2); version <= fsm.CommandVersion; version++ {
-		if version == fsm.Since(fsm.KindAccept) {
+		if version == fsm.MinCommandVersion(fsm.KindAccept) {
 			l.tokenBy(l.bob, "older")
 		}
 		l.self(a, &fsm.VersionRaise{Version: version})

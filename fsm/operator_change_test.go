@@ -20,7 +20,7 @@ func TestGovernChain(t *testing.T) {
 	if l.outcome(waiting) != fsm.OutcomeVoid {
 		t.Errorf("a ceremony under the former operators is %q", l.outcome(waiting))
 	}
-	second := l.open(fsm.CeremonyGovern, a)
+	second := l.open(fsm.CeremonyOperatorChange, a)
 	second.Proposal = &fsm.Proposal{Operators: operators(carol), Approvals: 1, Policy: fsm.Policy{Copies: 2}}
 	l.openApproved(second)
 	if pinned().Number != 2 {
@@ -38,22 +38,22 @@ func TestGovernChain(t *testing.T) {
 	l.refused(fsm.NotAllowed, l.alice, a, &fsm.TokenRemove{}) // no operator any more
 
 	set := first
-	for record := range l.machine.State().Governs(2) {
-		next, err := fsm.VerifyGovern(set, record)
+	for record := range l.machine.State().OperatorChanges(2) {
+		next, err := fsm.VerifyOperatorChange(set, record)
 		if err != nil || next.Digest() != record.Digest {
 			t.Fatalf("record %d: %v", record.Number, err)
 		}
 		forged := *record
 		forged.Approvals = forged.Approvals[:len(forged.Approvals)-1]
-		if _, err := fsm.VerifyGovern(set, &forged); err == nil {
+		if _, err := fsm.VerifyOperatorChange(set, &forged); err == nil {
 			t.Errorf("record %d verifies with an approval too few", record.Number)
 		}
 		forged = *record
 		forged.Approvals = slices.Repeat(record.Approvals[:1], len(record.Approvals))
-		if _, err := fsm.VerifyGovern(set, &forged); err == nil && len(record.Approvals) > 1 {
+		if _, err := fsm.VerifyOperatorChange(set, &forged); err == nil && len(record.Approvals) > 1 {
 			t.Errorf("record %d verifies with one approval twice", record.Number)
 		}
-		if _, err := fsm.VerifyGovern(next, record); err == nil {
+		if _, err := fsm.VerifyOperatorChange(next, record); err == nil {
 			t.Errorf("record %d verifies under the set that it makes", record.Number)
 		}
 		set = next
@@ -70,7 +70,7 @@ func TestGovernWinsOverAClient(t *testing.T) {
 	a, carol := l.nodes[0], newPerson("carol")
 	block := &fsm.ClientAdd{Name: "block", Fingerprint: carol.fingerprint(), Role: fsm.RoleAuditor}
 	l.must(l.alice, a, block) // before it is opened
-	o := l.open(fsm.CeremonyGovern, a)
+	o := l.open(fsm.CeremonyOperatorChange, a)
 	o.Proposal = &fsm.Proposal{Operators: operators(l.alice, carol), Approvals: 1}
 	l.self(a, l.openCommand(o, a))
 	if _, ok := l.machine.State().Client(carol.fingerprint()); !ok {
@@ -95,7 +95,7 @@ func TestGovernWinsOverAClient(t *testing.T) {
 	}
 	// A member's key never becomes an operator's: its row stays.
 	b := l.nodes[1]
-	bad := l.open(fsm.CeremonyGovern, a)
+	bad := l.open(fsm.CeremonyOperatorChange, a)
 	bad.Proposal = &fsm.Proposal{Operators: operators(l.alice, b), Approvals: 1}
 	l.refused(fsm.Exists, a, a, l.openCommand(bad, a))
 }

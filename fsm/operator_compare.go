@@ -5,7 +5,7 @@ import "slices"
 // Changes reports whether a proposal differs from an operator set and a policy. A setting of 0 equals its
 // default. An operator with another key is a change, and so is one with another name.
 func (p *Proposal) Changes(set OperatorSet, policy Policy) bool {
-	sameOperator := func(a, b Operator) bool { return sameKey(a, b) && a.Name == b.Name }
+	sameOperator := func(a, b Operator) bool { return sameOperatorKey(a, b) && a.Name == b.Name }
 	return p.Approvals != set.Approvals || !slices.EqualFunc(p.Operators, set.Operators, sameOperator) ||
 		!p.Policy.equal(policy)
 }
@@ -20,7 +20,7 @@ func (p Policy) equal(other Policy) bool {
 // Equal reports whether two rules demand the same approvals. It compares the approvers' keys, not their names.
 func (r KeyRule) Equal(other KeyRule) bool {
 	return r.Approvals == other.Approvals && r.ExcludesAsker == other.ExcludesAsker &&
-		slices.EqualFunc(r.Approvers, other.Approvers, sameKey) && slices.EqualFunc(r.Clients, other.Clients, sameKey)
+		slices.EqualFunc(r.Approvers, other.Approvers, sameOperatorKey) && slices.EqualFunc(r.Clients, other.Clients, sameOperatorKey)
 }
 
-func sameKey(a, b Operator) bool { return a.Fingerprint() == b.Fingerprint() }
+func sameOperatorKey(a, b Operator) bool { return a.Fingerprint() == b.Fingerprint() }

@@ -9,20 +9,20 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-func (l *lab) policyChange(policy fsm.Policy, ends bool) *fsm.Open {
-	o := l.open(fsm.CeremonyGovern, l.nodes[0])
+func (l *lab) policyChange(policy fsm.Policy, ends bool) *fsm.CeremonyRequest {
+	o := l.open(fsm.CeremonyOperatorChange, l.nodes[0])
 	o.Proposal = &fsm.Proposal{Operators: operators(l.alice, l.bob), Approvals: 2, Policy: policy, EndsDualControl: ends}
 	return o
 }
 
-func (l *lab) change(p *fsm.Permit) *fsm.Open {
-	o := l.open(fsm.CeremonyChange, l.nodes[0])
+func (l *lab) change(p *fsm.Permit) *fsm.CeremonyRequest {
+	o := l.open(fsm.CeremonyPermit, l.nodes[0])
 	o.Permit = p
 	return o
 }
 
 func (l *lab) lacks(who person, body fsm.Body) *fsm.Permit {
-	return fsm.Lacks(l.machine.State(), l.as(who, l.nodes[0], body))
+	return fsm.MissingPermit(l.machine.State(), l.as(who, l.nodes[0], body))
 }
 
 func appLimit(count, seconds uint64, hours *fsm.UseHours) *fsm.ClientLimit {
@@ -137,10 +137,10 @@ func TestDualControlBeginsAndEnds(t *testing.T) {
 func TestChangesHaveRoomOfTheirOwn(t *testing.T) {
 	l := underDualControl(t)
 	a := l.nodes[0]
-	token := func(by person, n int) *fsm.Open {
+	token := func(by person, n int) *fsm.CeremonyRequest {
 		return l.change(&fsm.Permit{By: by.fingerprint(), Token: &fsm.TokenTerms{Name: fmt.Sprint("t", n), Seconds: 60}})
 	}
-	for n := range fsm.MaxOwnOpenChanges {
+	for n := range fsm.MaxOpenPermitsPerCaller {
 		l.signedBy(token(l.bob, n))
 	}
 	l.refused(fsm.Exists, a, a, l.openCommand(token(l.bob, 0), a))

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// Left is a change that outlasts the removal of the operator who is responsible for it.
-type Left struct {
+// LastingChange is a change that outlasts the removal of the operator who is responsible for it.
+type LastingChange struct {
 	Effect string // such as "schedule"
 	Target string
 	Advice string       // what to do if the change is not wanted
@@ -17,19 +17,19 @@ type Left struct {
 	By     Author       // the operator, or a client of the operator
 }
 
-// LeftBy yields the lasting changes by the operators whose acts theirs accepts, and by their clients, the newest first.
+// LastingChanges yields the lasting changes by the operators whose acts theirs accepts, and by their clients, the newest first.
 // It leaves out what has an operator's [Act] in its row.
 //
 // It reads the audit records of the state, so it misses what was done before the oldest one. A schedule goes on acting
 // by itself, and must not be hidden by many later changes: those without a record come last, whoever set them.
-func LeftBy(v *View, theirs func(*Act) bool) iter.Seq[Left] {
-	return func(yield func(Left) bool) {
-		authors, effects := v.authorsFor(theirs), effectsByAction()
+func LastingChanges(v *View, theirs func(*Attribution) bool) iter.Seq[LastingChange] {
+	return func(yield func(LastingChange) bool) {
+		authors, effects := v.matchingAuthors(theirs), effectsByAction()
 		if len(authors) == 0 {
 			return
 		}
 		type change struct {
-			effect *effect
+			effect *lastingEffect
 			target string
 		}
 		seen := map[change]bool{}
@@ -38,51 +38,51 @@ func LeftBy(v *View, theirs func(*Act) bool) iter.Seq[Left] {
 			if e == nil || e.name == "" || seen[change{e, r.Target}] {
 				continue
 			}
-			by, ok := authors[r.asker()]
-			listed := ok && (e.lasts == nil || e.lasts(v, r))
-			seen[change{e, r.Target}] = listed || e.replaced
-			if listed && !yield(Left{Effect: e.name, Target: r.Target, Advice: e.advice, Record: r, By: by}) {
+			by, ok := authors[r.requesterFingerprint()]
+			listed := ok && (e.stillApplies == nil || e.stillApplies(v, r))
+			seen[change{e, r.Target}] = listed || e.newestOnly
+			if listed && !yield(LastingChange{Effect: e.name, Target: r.Target, Advice: e.advice, Record: r, By: by}) {
 				return
 			}
 		}
-		for s := range each[*Schedule](v, TableSchedules, byKey, "") {
+		for s := range scanRows[*Schedule](v, TableSchedules, byPrimaryKey, "") {
 			key, ok := v.KeyByID(s.Key)
-			if ok && !seen[change{keySchedule, key.Name}] && !yield(Left{Effect: keySchedule.name, Target: key.Name, Advice: keySchedule.advice}) {
+			if ok && !seen[change{effectKeySchedule, key.Name}] && !yield(LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Advice: effectKeySchedule.advice}) {
 				return
 			}
 		}
 	}
 }
 
-// asker returns the fingerprint of whoever asked for a change. The actor of a ceremony's record only did its last step.
-func (r *AuditRecord) asker() string {
+// requesterFingerprint returns the fingerprint of whoever asked for a change. The actor of a ceremony's record only did its last step.
+func (r *AuditRecord) requesterFingerprint() string {
 	if _, fingerprint, ok := strings.Cut(subject.Value(r.Detail, subject.Asker), ":"); ok {
 		return fingerprint
 	}
 	return r.Actor.Who.String()
 }
 
-// authorsFor returns, by fingerprint, the operators whose acts theirs accepts, and the clients that have or had rights from them.
-func (v *View) authorsFor(theirs func(*Act) bool) map[string]Author {
+// matchingAuthors returns, by fingerprint, the operators whose acts theirs accepts, and the clients that have or had rights from them.
+func (v *View) matchingAuthors(theirs func(*Attribution) bool) map[string]Author {
 	authors := map[string]Author{}
-	for record := range v.Governs(1) {
+	for record := range v.OperatorChanges(1) {
 		for _, o := range record.Set.Operators {
-			if by := (Author{Fingerprint: o.Fingerprint(), Name: o.Name, Role: AuthorOperator}); theirs(&Act{By: by}) {
+			if by := (Author{Fingerprint: o.Fingerprint(), Name: o.Name, Role: AuthorRoleOperator}); theirs(&Attribution{By: by}) {
 				authors[by.Fingerprint.String()] = by
 			}
 		}
 	}
 	for c := range v.Clients() {
 		if theirs(c.Acts.Added) || theirs(c.Acts.Granted) {
-			authors[c.Fingerprint.String()] = Author{Fingerprint: c.Fingerprint, Name: c.Name, Role: AuthorClient}
+			authors[c.Fingerprint.String()] = Author{Fingerprint: c.Fingerprint, Name: c.Name, Role: AuthorRoleClient}
 		}
 	}
 	added := map[string]string{} // names by fingerprint: the removal of a client must not hide what it did
 	for r := range v.Audit(0) {
 		actor := r.Actor.Who.String()
-		if name, ok := added[actor]; ok && subject.Value(r.Detail, "actor_role") != AuthorOperator {
+		if name, ok := added[actor]; ok && subject.Value(r.Detail, "actor_role") != AuthorRoleOperator {
 			if _, stays := v.Client(r.Actor.Who); !stays {
-				authors[actor] = Author{Fingerprint: r.Actor.Who, Name: name, Role: AuthorClient}
+				authors[actor] = Author{Fingerprint: r.Actor.Who, Name: name, Role: AuthorRoleClient}
 			}
 		}
 		if _, ok := authors[actor]; ok && (r.Action == "client add" || r.Action == "client set") {

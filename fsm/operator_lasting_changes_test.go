@@ -24,7 +24,7 @@ func TestEveryChangeByAnOperatorHasItsEffect(t *testing.T) {
 	}
 	checked := 0
 	for r := range l.machine.State().Audit(0) {
-		if role := subject.Value(r.Detail, "actor_role"); role == "" || role == fsm.AuthorMember || slices.Contains(notListed, r.Action) {
+		if role := subject.Value(r.Detail, "actor_role"); role == "" || role == fsm.AuthorRoleMember || slices.Contains(notListed, r.Action) {
 			continue
 		}
 		if checked++; !fsm.HasEffect(kinds[r.Index], r.Action) {
@@ -40,7 +40,7 @@ func (l *lab) wantLeft(want ...string) {
 	l.t.Helper()
 	var got []string
 	view := l.machine.State()
-	for left := range fsm.LeftBy(view, view.ByFormerOperator) {
+	for left := range fsm.LastingChanges(view, view.ByFormerOperator) {
 		got = append(got, left.Effect+" "+left.Target+" by "+left.By.Name)
 	}
 	if slices.Reverse(got); !slices.Equal(got, want) {
@@ -80,7 +80,7 @@ func TestManyChangesHideNoSchedule(t *testing.T) {
 	l := ready(t, 1)
 	l.createKey("k")
 	l.must(l.bob, l.nodes[0], &fsm.KeySchedule{Name: "k", Every: hour})
-	for range fsm.MaxAudit {
+	for range fsm.MaxAuditRecords {
 		l.must(l.bob, l.nodes[0], &fsm.KeyLabels{Name: "k"})
 	}
 	l.govern(1, l.alice)

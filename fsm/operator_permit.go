@@ -9,15 +9,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Permit is the one change that a ceremony of kind [CeremonyChange] permits, once, until the
+// Permit is the one change that a ceremony of kind [CeremonyPermit] permits, once, until the
 // ceremony expires. Exactly one of Client, Token, Delete, Device and Remove is set.
 type Permit struct {
 	// By is the fingerprint of the only caller who may make the change: the one who asked.
 	By dkek.Fingerprint `cbor:"1,keyasint"`
 	// Client is a client as it is after the change. Before is what it has now, and nil if it is new.
-	Client *ClientRights `cbor:"2,keyasint,omitempty"`
-	Before *ClientRights `cbor:"3,keyasint,omitempty"`
-	Token  *TokenTerms   `cbor:"4,keyasint,omitempty"`
+	Client *ClientPermissions `cbor:"2,keyasint,omitempty"`
+	Before *ClientPermissions `cbor:"3,keyasint,omitempty"`
+	Token  *TokenTerms        `cbor:"4,keyasint,omitempty"`
 	// Delete is a deletion sooner than the policy's wait, as [Key.Change] returns it.
 	Delete *KeyUse      `cbor:"5,keyasint,omitempty"`
 	Device *DeviceTerms `cbor:"6,keyasint,omitempty"`
@@ -33,15 +33,15 @@ type RemoveTerms struct {
 // TokenTerms describe a join token. They leave out its fingerprint, so that the caller need not keep a
 // secret while the operators decide.
 type TokenTerms struct {
-	Name    string `cbor:"1,keyasint,omitempty"` // empty: [TokenName] of its fingerprint
-	Seconds int64  `cbor:"2,keyasint"`           // for which it works, give or take tokenSlack
+	Name    string `cbor:"1,keyasint,omitempty"` // empty: [DefaultTokenName] of its fingerprint
+	Seconds int64  `cbor:"2,keyasint"`           // for which it works, give or take tokenTTLTolerance
 }
 
-// tokenSlack allows for the time between a request and its stamp.
-const tokenSlack = time.Minute
+// tokenTTLTolerance allows for the time between a request and its stamp.
+const tokenTTLTolerance = time.Minute
 
-// TokenName is the name of a token that was given none.
-func TokenName(f dkek.Fingerprint) string { return "token-" + f.String()[:8] }
+// DefaultTokenName is the name of a token that was given none.
+func DefaultTokenName(f dkek.Fingerprint) string { return "token-" + f.String()[:8] }
 
 // DeviceTerms are those fields of a [DeviceStatement] that say what is destroyed.
 type DeviceTerms struct {
@@ -66,7 +66,7 @@ func (p *Permit) Covers(asked *Permit) bool {
 		return false
 	}
 	same := *asked
-	if p.Token != nil && asked.Token != nil && (time.Duration(p.Token.Seconds-asked.Token.Seconds)*time.Second).Abs() <= tokenSlack {
+	if p.Token != nil && asked.Token != nil && (time.Duration(p.Token.Seconds-asked.Token.Seconds)*time.Second).Abs() <= tokenTTLTolerance {
 		same.Token = &TokenTerms{Name: asked.Token.Name, Seconds: p.Token.Seconds}
 	}
 	if p.Delete != nil && asked.Delete != nil && p.Delete.Workload.covers(asked.Delete.Workload) {
@@ -74,8 +74,8 @@ func (p *Permit) Covers(asked *Permit) bool {
 		deletion.Workload = p.Delete.Workload
 		same.Delete = &deletion
 	}
-	x, _ := marshal(p) // none of its fields can fail to encode
-	y, _ := marshal(&same)
+	x, _ := marshalCanonical(p) // none of its fields can fail to encode
+	y, _ := marshalCanonical(&same)
 	return bytes.Equal(x, y)
 }
 
@@ -103,7 +103,7 @@ func (p *Permit) String() string {
 	return fmt.Sprintf("delete the object in slot %d of device %s", p.Device.Slot, p.Device.Serial)
 }
 
-func (p *Permit) checkForm(version uint64) *Error {
+func (p *Permit) validate(version uint64) *Error {
 	changes := 0
 	for _, set := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil} {
 		if set {
@@ -114,27 +114,27 @@ func (p *Permit) checkForm(version uint64) *Error {
 	case changes != 1 || p.Before != nil && p.Client == nil:
 		return refuse(BadRequest, "a ceremony permits one change")
 	case p.Client != nil:
-		if err := p.Before.checkForm(version, false); err != nil {
+		if err := p.Before.validate(version, false); err != nil {
 			return err
 		}
-		return p.Client.checkForm(version, p.Before == nil)
+		return p.Client.validate(version, p.Before == nil)
 	case p.Token != nil:
-		if p.Token.Seconds < 0 || p.Token.Seconds > int64(MaxTokenTime/time.Second) {
-			return refuse(BadRequest, "a token lives %v at most", words.Duration(MaxTokenTime))
+		if p.Token.Seconds < 0 || p.Token.Seconds > int64(MaxJoinTokenTTL/time.Second) {
+			return refuse(BadRequest, "a token lives %v at most", words.Duration(MaxJoinTokenTTL))
 		}
-		return checkText("token", p.Token.Name, MaxMemberName)
+		return validateText("token", p.Token.Name, MaxShortNameLen)
 	case p.Delete != nil:
 		if p.Delete.Action != ActionDelete || p.Delete.By != p.By {
 			return refuse(BadRequest, "want a deletion by the caller who asks")
 		}
-		if err := checkKeyName(version, p.Delete.Name); err != nil {
+		if err := validateKeyName(version, p.Delete.Name); err != nil {
 			return err
 		}
-		return p.Delete.checkForm()
+		return p.Delete.validate()
 	case p.Remove != nil:
-		return checkText("member", p.Remove.Name, MaxMemberName)
+		return validateText("member", p.Remove.Name, MaxShortNameLen)
 	case p.Device.Act != ActWipe && p.Device.Act != ActDelete:
 		return refuse(BadRequest, "device: want %s or %s", ActWipe, ActDelete)
 	}
-	return checkText("device", p.Device.Kind+p.Device.Serial, 2*MaxText)
+	return validateText("device", p.Device.Kind+p.Device.Serial, 2*MaxShortTextLen)
 }

@@ -56,11 +56,11 @@ type RecoverStatement struct {
 	LogKey string `cbor:"12,keyasint,omitempty"`
 }
 
-// ActionRecover and ActionRestore are the actions of the audit record that begins
+// AuditActionRecover and AuditActionRestore are the actions of the audit record that begins
 // an incarnation.
 const (
-	ActionRecover = "cluster recover"
-	ActionRestore = "cluster restore"
+	AuditActionRecover = "cluster recover"
+	AuditActionRestore = "cluster restore"
 )
 
 // MaxIncarnation limits a statement's incarnation, so that there is always a next one.
@@ -68,45 +68,45 @@ const MaxIncarnation = 1 << 32
 
 func (*Recover) Kind() Kind { return KindRecover }
 
-// EncodeRecover returns a statement's bytes, for operators to sign by
+// EncodeRecoverStatement returns a statement's bytes, for operators to sign by
 // [SignMessage].
-func EncodeRecover(s *RecoverStatement) ([]byte, error) {
-	if err := checkText("reason", s.Reason, MaxReason); err != nil {
+func EncodeRecoverStatement(s *RecoverStatement) ([]byte, error) {
+	if err := validateText("reason", s.Reason, MaxReasonLen); err != nil {
 		return nil, err
 	}
-	return marshal(s)
+	return marshalCanonical(s)
 }
 
-// VerifyRecover checks that k distinct operators of a set approved a statement, given
+// VerifyRecoverStatement checks that k distinct operators of a set approved a statement, given
 // in the exact bytes that were signed, and returns the statement. A node calls this
 // with its own pinned set before it recovers.
-func VerifyRecover(set OperatorSet, statement []byte, approvals []Approval) (*RecoverStatement, error) {
-	s, err := verifyRecover(set, statement, approvals)
+func VerifyRecoverStatement(set OperatorSet, statement []byte, approvals []Approval) (*RecoverStatement, error) {
+	s, err := verifyRecoverStatement(set, statement, approvals)
 	if err != nil {
 		return nil, err
 	}
 	return s, nil
 }
 
-func verifyRecover(set OperatorSet, statement []byte, approvals []Approval) (*RecoverStatement, *Error) {
+func verifyRecoverStatement(set OperatorSet, statement []byte, approvals []Approval) (*RecoverStatement, *Error) {
 	var s RecoverStatement
-	if err := (Signed{Statement: statement}).peek(&s); err != nil {
+	if err := (Signed{Statement: statement}).decodeUnverified(&s); err != nil {
 		return nil, err
 	}
 	if s.Cluster != set.Cluster {
 		return nil, refuse(Conflict, "recovery of another cluster")
 	}
-	if err := set.approved(DomainRecover, statement, approvals); err != nil {
+	if err := set.verifySignatures(DomainRecover, statement, approvals); err != nil {
 		return nil, err
 	}
 	return &s, nil
 }
 
 func (b *Recover) apply(t *txn) (Value, *Error) {
-	if err := t.byMemberOrOperator(); err != nil {
+	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
-	s, err := verifyRecover(t.cluster().Operators, b.Statement, b.Approvals)
+	s, err := verifyRecoverStatement(t.cluster().Operators, b.Statement, b.Approvals)
 	if err != nil {
 		return Value{}, err
 	}
@@ -116,20 +116,20 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if s.Node != t.command.Actor.Node {
 		return Value{}, refuse(NotAllowed, "operators approved that node %v recovers", s.Node)
 	}
-	sharings, err := b.adopted(t, s)
+	sharings, err := b.sharingsToRestore(t, s)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := checkText("reason", s.Reason, MaxReason); err != nil {
+	if err := validateText("reason", s.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
 	if present := t.cluster().Incarnation; s.Incarnation <= present || s.Incarnation > MaxIncarnation {
 		return Value{}, refuse(Conflict, "incarnation %d does not follow incarnation %d", s.Incarnation, present)
 	}
-	if s.State != t.state.digest() || s.Time != t.command.Time {
+	if s.State != t.nextMeta.digest() || s.Time != t.command.Time {
 		return Value{}, refuse(Conflict, "operators approved the recovery of another state, or for another time")
 	}
-	lost, err := t.lost(s)
+	lost, err := t.resolveLostMembers(s)
 	if err != nil {
 		return Value{}, err
 	}
@@ -137,35 +137,35 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(BadRequest, "wait: want up to %v", words.Duration(MaxDeleteWait))
 	}
 	t.now = t.command.Time // a leader's wrong clock may have moved it years ahead
-	t.changeCluster(func(c *Cluster) {
+	t.updateCluster(func(c *Cluster) {
 		c.Incarnation = s.Incarnation
 		c.Hosted = c.Hosted && s.Restore != nil && s.Restore.Backup == dkek.Hash{} // otherwise the cluster has its own log from here on
 	})
-	for _, c := range t.openCeremonies() {
+	for _, c := range t.listOpenCeremonies() {
 		t.closeCeremony(c, OutcomeVoid, "a recovery began a new incarnation")
 	}
 	for _, m := range lost {
-		t.dropMember(m, s.Reason)
+		t.removeMember(m, s.Reason)
 	}
 	if s.Wait > 0 {
-		t.waitAgain(s.Wait)
+		t.deferErasures(s.Wait)
 	}
-	t.clearMarks()
-	t.pauseSchedules()
-	action := ActionRecover
+	t.clearDisableMarks()
+	t.rescheduleAfterRecovery()
+	action := AuditActionRecover
 	if s.Restore != nil {
-		action = ActionRestore
-		t.restore(s.Restore, sharings)
+		action = AuditActionRestore
+		t.applyRestoreTerms(s.Restore, sharings)
 	}
-	t.audit(action, t.cluster().Name, s.Reason, t.recoveryFacts(s, b.Approvals))
+	t.audit(action, t.cluster().Name, s.Reason, t.recoveryAttrs(s, b.Approvals))
 	return Value{Number: s.Incarnation}, nil
 }
 
-// lost returns the members that a recovery goes on without.
-func (t *txn) lost(s *RecoverStatement) ([]*Member, *Error) {
+// resolveLostMembers returns the members that a recovery goes on without.
+func (t *txn) resolveLostMembers(s *RecoverStatement) ([]*Member, *Error) {
 	var lost []*Member
 	for i, id := range s.Lost {
-		m, err := t.member(id)
+		m, err := t.lookupMember(id)
 		if err != nil {
 			return nil, err
 		}

@@ -11,7 +11,7 @@ import (
 
 // Encode returns the deterministic CBOR of the client's row.
 func (c *Client) Encode() []byte {
-	encoded, _ := marshal(c) // none of its fields can fail to encode
+	encoded, _ := marshalCanonical(c) // none of its fields can fail to encode
 	return encoded
 }
 
@@ -35,15 +35,15 @@ func (v *View) NarrowedClients(later [][]byte) []NarrowedClient {
 // permission left, or if the backup's command version cannot express the result. Rows that are malformed, or whose
 // client is not in the backup, are skipped. by is the node that restores, for the audit.
 func (b *Backup) WithNarrowedClients(later [][]byte, by dkek.NodeID) (*Backup, []NarrowedClient) {
-	t := b.txnBy(by)
+	t := b.newTxnAs(by)
 	narrowed := t.narrowClients(later)
-	return b.after(t), narrowed
+	return b.withCommitted(t), narrowed
 }
 
 func (t *txn) narrowClients(rows [][]byte) (narrowed []NarrowedClient) {
 	for _, encoded := range rows {
 		var later Client
-		if unmarshal(encoded, &later) != nil {
+		if unmarshalCanonical(encoded, &later) != nil {
 			continue
 		}
 		c, ok := t.Client(later.Fingerprint)
@@ -57,12 +57,12 @@ func (t *txn) narrowClients(rows [][]byte) (narrowed []NarrowedClient) {
 				Name: c.Name, Change: "it is removed, because " + err.Message, Later: encoded,
 			})
 		} else if next != c {
-			t.put(next)
-			previous := append(c.rights(), c.Login.facts()...).former()
-			t.audit("client set", c.Name, "it was changed after the backup", next.facts(), previous)
+			t.putRow(next)
+			previous := append(c.permissionAttrs(), c.Login.auditAttrs()...).withFormerPrefix()
+			t.audit("client set", c.Name, "it was changed after the backup", next.auditAttrs(), previous)
 			narrowed = append(narrowed, NarrowedClient{
-				Name: c.Name, Change: describeFactChanges(c.facts(), next.facts()), Later: encoded,
-				Widens: !c.Login.hasKeysOf(next.Login) || !limitsWithin(next.Limits, c.Limits),
+				Name: c.Name, Change: describeAttrChanges(c.auditAttrs(), next.auditAttrs()), Later: encoded,
+				Widens: !c.Login.hasSameIssuerKeys(next.Login) || !limitsAtLeastAsStrict(next.Limits, c.Limits),
 			})
 		}
 	}
@@ -75,17 +75,17 @@ func (t *txn) narrowClients(rows [][]byte) (narrowed []NarrowedClient) {
 func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	next := *c
 	next.Verbs &= later.Verbs
-	if (&Client{Prefixes: c.Prefixes}).exceeds(&Client{Prefixes: later.Prefixes}) {
-		next.Prefixes = commonPrefixes(c.Prefixes, later.Prefixes)
+	if (&Client{Prefixes: c.Prefixes}).hasAccessBeyond(&Client{Prefixes: later.Prefixes}) {
+		next.Prefixes = intersectPrefixes(c.Prefixes, later.Prefixes)
 	}
 	if later.Ends != 0 && (c.Ends == 0 || later.Ends < c.Ends) {
 		next.Ends, next.EndSet = later.Ends, later.EndSet
 	}
-	if !limitsWithin(c.Limits, later.Limits) {
+	if !limitsAtLeastAsStrict(c.Limits, later.Limits) {
 		next.Limits = stricterLimits(c.Limits, later.Limits)
 	}
 	if change := c.Login.narrowingChange(later.Login); change != nil {
-		if err := next.setLogin(v, change); err != nil {
+		if err := next.applyLoginChange(v, change); err != nil {
 			return nil, err
 		}
 	}
@@ -94,35 +94,35 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 		return nil, refuse(Conflict, "it has lost all permissions that it has in the backup")
 	case slices.Equal(next.Encode(), c.Encode()):
 		return c, nil
-	case next.since() > v.version():
+	case next.minVersion() > v.clusterVersion():
 		return nil, refuse(WrongState, "its change needs a newer command version than the backup has")
 	}
 	add := ClientAdd{
 		Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public,
 		Prefixes: next.Prefixes, Verbs: next.Verbs, Ends: next.Ends,
 	}
-	err := add.validate(v.version())
+	err := add.validate(v.clusterVersion())
 	for _, l := range next.Limits {
-		err = cmp.Or(err, l.validate(v.version()))
+		err = cmp.Or(err, l.validate(v.clusterVersion()))
 	}
 	return &next, err
 }
 
-// since returns the first command version that has all the fields which a narrowing can set.
-func (c *Client) since() uint64 {
+// minVersion returns the first command version that has all the fields which a narrowing can set.
+func (c *Client) minVersion() uint64 {
 	switch {
 	case c.FirstLogin != nil:
 		return LoginOptionsSince
 	case c.Ends != 0:
 		return ClientAuthSince
 	case len(c.Limits) > 0:
-		return Since(KindClientLimit)
+		return MinCommandVersion(KindClientLimit)
 	}
 	return 1
 }
 
-// commonPrefixes returns the prefixes that match exactly the key names which both lists match.
-func commonPrefixes(a, b []string) []string {
+// intersectPrefixes returns the prefixes that match exactly the key names which both lists match.
+func intersectPrefixes(a, b []string) []string {
 	covers := func(list []string, prefix string) bool {
 		return slices.ContainsFunc(list, func(p string) bool { return strings.HasPrefix(prefix, p) })
 	}
@@ -133,7 +133,7 @@ func commonPrefixes(a, b []string) []string {
 // stricterLimits returns the limits of both lists. Of two limits on the same keys, the later one wins unless the old
 // one is at least as strict. If there are too many, only the later limits remain.
 func stricterLimits(old, later []UseLimit) []UseLimit {
-	limits := slices.DeleteFunc(slices.Clone(later), func(l UseLimit) bool { return limitsWithin(old, []UseLimit{l}) })
+	limits := slices.DeleteFunc(slices.Clone(later), func(l UseLimit) bool { return limitsAtLeastAsStrict(old, []UseLimit{l}) })
 	limits = append(limits, old...)
 	slices.SortStableFunc(limits, func(a, b UseLimit) int { return cmp.Compare(a.Keys, b.Keys) })
 	limits = slices.CompactFunc(limits, func(a, b UseLimit) bool { return a.Keys == b.Keys })
@@ -159,14 +159,14 @@ func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 	return change
 }
 
-// hasKeysOf reports whether two bindings of one client differ at most in their session length. Both may be nil.
-func (l *LoginBinding) hasKeysOf(other *LoginBinding) bool {
+// hasSameIssuerKeys reports whether two bindings of one client differ at most in their session length. Both may be nil.
+func (l *LoginBinding) hasSameIssuerKeys(other *LoginBinding) bool {
 	return l == nil || l.With(&LoginChange{SessionSeconds: &other.SessionSeconds}).Equal(other)
 }
 
-// describeFactChanges lists the facts that are only in after, and those that are only in before.
-func describeFactChanges(before, after facts) string {
-	onlyIn := func(list, other facts) string {
+// describeAttrChanges lists the facts that are only in after, and those that are only in before.
+func describeAttrChanges(before, after auditAttrs) string {
+	onlyIn := func(list, other auditAttrs) string {
 		var texts []string
 		for _, f := range list {
 			if !slices.Contains(other, f) {

@@ -13,9 +13,9 @@ const rebuildSince = 12
 const MaxRebuiltFrom = 16
 
 // Rebuilding tells whether the policy in force has that setting.
-func (v *View) Rebuilding() bool { return v.cluster != nil && v.cluster.Policy.Rebuilding }
+func (v *View) Rebuilding() bool { return v.clusterRow != nil && v.clusterRow.Policy.Rebuilding }
 
-func (b *Init) checkRebuild() *Error {
+func (b *Init) validateRebuild() *Error {
 	if len(b.RebuiltFrom) > MaxRebuiltFrom || b.Policy.Rebuilding != (len(b.RebuiltFrom) > 0) {
 		return refuse(BadRequest, "a rebuild, and only a rebuild, names 1 to %d former clusters", MaxRebuiltFrom)
 	}
@@ -27,20 +27,20 @@ func (b *Init) checkRebuild() *Error {
 	return nil
 }
 
-// notRebuilding refuses what has to wait for the end of a rebuild.
-func (v *View) notRebuilding() *Error {
+// checkNotRebuilding refuses what has to wait for the end of a rebuild.
+func (v *View) checkNotRebuilding() *Error {
 	if !v.Rebuilding() {
 		return nil
 	}
 	return refuse(WrongState, "the cluster is being rebuilt: to finish, the operators repeat nodectl cluster setup --from")
 }
 
-// checkRebuild refuses a ceremony that begins a rebuild, ends one without saying so, or has to wait for its end.
-func (t *txn) checkRebuild(o *Open) *Error {
+// checkRebuildRestrictions refuses a ceremony that begins a rebuild, ends one without saying so, or has to wait for its end.
+func (t *txn) checkRebuildRestrictions(o *CeremonyRequest) *Error {
 	generatesDKEK := o.Plan != nil && o.Plan.Previous == dkek.Hash{} && len(o.Files) == 0
 	switch p := o.Proposal; {
 	case generatesDKEK || o.Import != nil || o.Export != nil:
-		return t.notRebuilding()
+		return t.checkNotRebuilding()
 	case p == nil:
 	case p.Policy.Rebuilding && !t.Rebuilding():
 		return refuse(WrongState, "the cluster is not being rebuilt, and only a new cluster can begin a rebuild")

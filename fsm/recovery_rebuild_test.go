@@ -66,7 +66,7 @@ func TestARebuildOnlyImports(t *testing.T) {
 	l.addRecipients(o, first)
 	waits(l.openCommand(o, first))
 
-	govern := func(stays, ends bool) *fsm.Open {
+	govern := func(stays, ends bool) *fsm.CeremonyRequest {
 		o := l.policyChange(fsm.Policy{Rebuilding: stays}, false)
 		o.Proposal.Approvals, o.Proposal.EndsRebuild = 1, ends
 		return o

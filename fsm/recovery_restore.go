@@ -61,24 +61,24 @@ func ParseSharings(encoded []byte) (inForce, former *dkek.Sharing, err error) {
 
 // GoesOnWith returns an error if the keys of a backup's state could not be had with a later sharing, whose check value is kcv.
 func (v *View) GoesOnWith(later *dkek.Plan, kcv dkek.KCV) error {
-	if err := v.goesOnWith(later, kcv); err != nil {
+	if err := v.checkSharingCoversKeys(later, kcv); err != nil {
 		return err
 	}
 	return nil
 }
 
-func (v *View) goesOnWith(later *dkek.Plan, kcv dkek.KCV) *Error {
-	before, ok := v.Proven()
+func (v *View) checkSharingCoversKeys(later *dkek.Plan, kcv dkek.KCV) *Error {
+	before, ok := v.ProvenSharing()
 	if !ok || later.Cluster != before.Plan.Cluster {
 		return refuse(Conflict, "the sharing is not of the DKEK in force")
 	}
 	needed := before.KCV
-	if former, ok := v.Former(); ok && v.RewrapDue() {
+	if former, ok := v.FormerSharing(); ok && v.RewrapDue() {
 		needed = former.KCV
 	}
 	sameFormer := later.Former.Equal(before.Plan.Former) || later.Former.Equal(before.Plan.Former.AsRetired())
 	switch {
-	case kcv == needed && sameFormer, later.Former.Kept() && later.Former.KCV == needed && (kcv != before.KCV || sameFormer):
+	case kcv == needed && sameFormer, later.Former.RetainsShares() && later.Former.KCV == needed && (kcv != before.KCV || sameFormer):
 		return nil
 	case later.Former == nil || kcv == needed:
 		return refuse(Conflict, "the sharing is not of the DKEK in force")
@@ -87,9 +87,9 @@ func (v *View) goesOnWith(later *dkek.Plan, kcv dkek.KCV) *Error {
 		"or with share files of that DKEK, import this one into a new cluster (nodectl key import-backup)", needed)
 }
 
-// adopted returns the sharings that a restore puts in force, one after the other. The operators who signed the hash
+// sharingsToRestore returns the sharings that a restore puts in force, one after the other. The operators who signed the hash
 // of the last one vouch that it was proven. The state checks that it is a later one, with which the keys can be had.
-func (b *Recover) adopted(t *txn, s *RecoverStatement) ([]*SharingRow, *Error) {
+func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow, *Error) {
 	if s.Restore != nil && s.Restore.Epoch > MaxIncarnation {
 		return nil, refuse(BadRequest, "epoch %d is too high: there must always be a next one", s.Restore.Epoch)
 	}
@@ -103,28 +103,28 @@ func (b *Recover) adopted(t *txn, s *RecoverStatement) ([]*SharingRow, *Error) {
 	if err != nil {
 		return nil, refuse(BadRequest, "the sharing is malformed")
 	}
-	if sharing.Hash() != *s.Restore.Sharing || sharing.Plan.Fresh() != (s.Restore.KCV != dkek.KCV{}) {
+	if sharing.Hash() != *s.Restore.Sharing || sharing.Plan.IsRekey() != (s.Restore.KCV != dkek.KCV{}) {
 		return nil, refuse(Conflict, "operators approved another sharing")
 	}
-	next := t.rowOf(sharing, cmp.Or(sharing.Plan.KCV, s.Restore.KCV))
-	if err := t.goesOnWith(&next.Plan, next.KCV); err != nil {
+	next := t.sharingRowFor(sharing, cmp.Or(sharing.Plan.KCV, s.Restore.KCV))
+	if err := t.checkSharingCoversKeys(&next.Plan, next.KCV); err != nil {
 		return nil, err
 	}
-	before, _ := t.Proven()
+	before, _ := t.ProvenSharing()
 	if sharing.Plan.Epoch <= before.Plan.Epoch || sharing.Plan.Epoch > s.Restore.Epoch {
 		return nil, refuse(Conflict, "sharing %d.%d does not follow %d.%d", sharing.Plan.Epoch, sharing.Plan.Attempt, before.Plan.Epoch, before.Plan.Attempt)
 	}
 	switch {
-	case next.KCV == before.KCV || refOf(next.Plan.Former) == before.Ref():
+	case next.KCV == before.KCV || formerSharingRef(next.Plan.Former) == before.Ref():
 		return []*SharingRow{next}, nil
 	case former == nil || former.Plan.Epoch <= before.Plan.Epoch || former.Plan.KCV != before.KCV:
 		return nil, refuse(Conflict, "the last sharing of the backup's DKEK is missing")
 	}
-	return []*SharingRow{t.rowOf(former, before.KCV), next}, nil
+	return []*SharingRow{t.sharingRowFor(former, before.KCV), next}, nil
 }
 
-// rowOf returns the row of a sharing that the state may not know, or know only from before its proof.
-func (v *View) rowOf(sharing *dkek.Sharing, kcv dkek.KCV) *SharingRow {
+// sharingRowFor returns the row of a sharing that the state may not know, or know only from before its proof.
+func (v *View) sharingRowFor(sharing *dkek.Sharing, kcv dkek.KCV) *SharingRow {
 	row := SharingRow{Plan: sharing.Plan, Dealings: sharing.Dealings, Hash: sharing.Hash()}
 	if known, ok := v.Sharing(row.Plan.Epoch, row.Plan.Attempt); ok && known.Hash == row.Hash {
 		row = *known
@@ -133,35 +133,35 @@ func (v *View) rowOf(sharing *dkek.Sharing, kcv dkek.KCV) *SharingRow {
 	return &row
 }
 
-// restore makes a restored state safe to go on from: what counted once must not count again.
-func (t *txn) restore(r *RestoreTerms, sharings []*SharingRow) {
+// applyRestoreTerms makes a restored state safe to go on from: what counted once must not count again.
+func (t *txn) applyRestoreTerms(r *RestoreTerms, sharings []*SharingRow) {
 	for _, token := range slices.Collect(t.Tokens()) { // it may have been used since
-		t.remove(token)
+		t.removeRow(token)
 	}
 	for _, s := range sharings {
 		if s.Plan.Former != nil { // every member has read that version since the backup
-			t.changeCluster(func(c *Cluster) { c.Version = max(c.Version, RekeySince) })
+			t.updateCluster(func(c *Cluster) { c.Version = max(c.Version, RekeySince) })
 		}
-		t.prove(s)
+		t.activateSharing(s)
 	}
-	t.changeCluster(func(c *Cluster) {
+	t.updateCluster(func(c *Cluster) {
 		c.Epoch, c.Attempt = max(c.Epoch, r.Epoch)+1, 0
 	})
 }
 
-// waitAgain keeps a state from erasing what the entries that are given up may have saved. A deletion
+// deferErasures keeps a state from erasing what the entries that are given up may have saved. A deletion
 // may have been taken back, so it waits again: for wait, or for what was left of its own wait if that
 // is longer. An aborted request may have made a key later, so its object is quarantined.
-func (t *txn) waitAgain(wait int64) {
+func (t *txn) deferErasures(wait int64) {
 	var pending []Version
 	for v := range t.PendingVersions() {
 		pending = append(pending, *v)
 	}
 	for _, v := range pending {
-		v.DeleteAfter = t.now + max(wait, v.DeleteAfter-t.state.Time)
-		t.put(&v)
+		v.DeleteAfter = t.now + max(wait, v.DeleteAfter-t.nextMeta.Time)
+		t.putRow(&v)
 	}
 	for _, aborted := range slices.Collect(t.Aborts()) {
-		t.remove(aborted)
+		t.removeRow(aborted)
 	}
 }

@@ -18,7 +18,7 @@ func (l *lab) reshared() *fsm.SharingRow {
 	l.deal(o)
 	l.prove(o)
 	l.self(l.nodes[0], l.close(o, l.nodes[0], fsm.OutcomeSuccess))
-	now, _ := l.machine.State().Proven()
+	now, _ := l.machine.State().ProvenSharing()
 	if now.Plan.Hash() != o.Plan.Hash() {
 		l.t.Fatalf("sharing %+v is in force", now.Plan)
 	}
@@ -42,7 +42,7 @@ func TestRestoreUsesNothingTwice(t *testing.T) {
 	token := &fsm.TokenCreate{Fingerprint: dkek.Fingerprint{7}, Name: "t", Expires: l.now + time.Hour.Milliseconds()}
 	l.must(l.alice, a, token)
 	file := l.backedUp(a)
-	proven, _ := l.machine.State().Proven()
+	proven, _ := l.machine.State().ProvenSharing()
 	l.reshared()
 	l.back(file)
 	s := fsm.RecoverStatement{Cluster: cluster, Incarnation: 2, Node: a.id, Restore: &fsm.RestoreTerms{Loses: 1, Epoch: 5}}
@@ -70,7 +70,7 @@ func TestRestoreGoesOnWithTheLaterSharing(t *testing.T) {
 	l := ready(t, 3)
 	a := l.nodes[0]
 	file := l.backedUp(a)
-	before, _ := l.machine.State().Proven()
+	before, _ := l.machine.State().ProvenSharing()
 	row := l.reshared()
 	later := row.Sharing()
 	other := later
@@ -101,7 +101,7 @@ func TestRestoreGoesOnWithTheLaterSharing(t *testing.T) {
 	})
 	l.self(a, build(&later, later.Hash(), 2))
 	view := l.machine.State()
-	if now, _ := view.Proven(); now.Hash != row.Hash || now.Status != fsm.SharingProven || now.KCV != before.KCV {
+	if now, _ := view.ProvenSharing(); now.Hash != row.Hash || now.Status != fsm.SharingProven || now.KCV != before.KCV {
 		t.Errorf("in force is %+v", now)
 	}
 	if gone, _ := view.Sharing(before.Plan.Epoch, before.Plan.Attempt); gone.Status != fsm.SharingSuperseded {

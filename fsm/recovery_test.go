@@ -17,7 +17,7 @@ func (l *lab) recoverBy(s fsm.RecoverStatement, operators ...person) *fsm.Recove
 	if s.Time == 0 {
 		s.Time = l.now + 1
 	}
-	statement, err := fsm.EncodeRecover(&s)
+	statement, err := fsm.EncodeRecoverStatement(&s)
 	if err != nil {
 		l.t.Fatal(err)
 	}
@@ -107,7 +107,7 @@ func TestRecoverWantsApprovalsOfItsExactBytes(t *testing.T) {
 	})
 	good := l.recoverBy(s, l.alice, l.bob)
 	row, _ := l.machine.State().Cluster()
-	if got, err := fsm.VerifyRecover(row.Operators, good.Statement, good.Approvals); err != nil || got.Node != a.id {
+	if got, err := fsm.VerifyRecoverStatement(row.Operators, good.Statement, good.Approvals); err != nil || got.Node != a.id {
 		t.Errorf("the good one: %+v, %v", got, err)
 	}
 	l.must(l.alice, a, good)

@@ -23,8 +23,8 @@ type FormerBlob struct {
 	Blob []byte   `cbor:"2,keyasint"`
 }
 
-// Rewrappable reports whether a host with the DKEK can read a kind of blob.
-func Rewrappable(kind string) bool { return kind == hsm.BlobSmartCardHSM || kind == hsm.BlobPKCS11 }
+// IsRewrappable reports whether a host with the DKEK can read a kind of blob.
+func IsRewrappable(kind string) bool { return kind == hsm.BlobSmartCardHSM || kind == hsm.BlobPKCS11 }
 
 // BlobUnder returns the version as it is wrapped under the DKEK with this check value, or nil.
 func (v *Version) BlobUnder(kcv dkek.KCV) []byte {
@@ -42,8 +42,8 @@ func (c VersionClass) Under(kcv dkek.KCV) bool {
 	return c.State.Live() && kcv != dkek.KCV{} && (c.KCV == kcv || c.FormerKCV == kcv)
 }
 
-func (t *txn) openRewrap(o *Open, row *Ceremony) *Error {
-	former, ok := t.Former()
+func (t *txn) prepareRewrap(o *CeremonyRequest, row *Ceremony) *Error {
+	former, ok := t.FormerSharing()
 	switch {
 	case !ok || !t.RewrapDue():
 		return refuse(WrongState, "no rewrap is due")
@@ -51,26 +51,26 @@ func (t *txn) openRewrap(o *Open, row *Ceremony) *Error {
 		return refuse(Conflict, "the Open does not name the sharing in force and the former one")
 	case !slices.Contains(row.Recipients, o.Rewrap.Writer):
 		return refuse(BadRequest, "the writer is no recipient")
-	case len(row.Recipients) != min(2, t.count(TableMembers)):
+	case len(row.Recipients) != min(2, t.rowCount(TableMembers)):
 		return refuse(NotAllowed, "a rewrap takes a writer and another member as its checker")
 	}
-	for _, c := range t.openCeremonies() {
+	for _, c := range t.listOpenCeremonies() {
 		if c.Kind == CeremonyRewrap {
-			return underWay(c, "the keys are rewrapped")
+			return ceremonyInProgressError(c, "the keys are rewrapped")
 		}
 	}
-	proven, _ := t.Proven()
+	proven, _ := t.ProvenSharing()
 	for _, h := range slices.Concat(proven.Plan.Holders, former.Plan.Holders) {
 		row.Holders = append(row.Holders, h.Node)
 	}
-	slices.SortFunc(row.Holders, compareNodes)
+	slices.SortFunc(row.Holders, compareNodeIDs)
 	row.Holders = slices.Compact(row.Holders)
 	return nil
 }
 
-// rewrapOf returns the terms of a ceremony that must be a rewrap.
-func rewrapOf(c *Ceremony) (*RewrapTerms, *Error) {
-	o, err := parseOpen(c.Open)
+// parseRewrapTerms returns the terms of a ceremony that must be a rewrap.
+func parseRewrapTerms(c *Ceremony) (*RewrapTerms, *Error) {
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
@@ -80,29 +80,29 @@ func rewrapOf(c *Ceremony) (*RewrapTerms, *Error) {
 	return o.Rewrap, nil
 }
 
-// checkFormerRelease checks the holder of a share of the former DKEK that goes to a recipient of a rewrap.
-func (t *txn) checkFormerRelease(b *Release, c *Ceremony) *Error {
-	terms, err := rewrapOf(c)
+// checkFormerShareRelease checks the holder of a share of the former DKEK that goes to a recipient of a rewrap.
+func (t *txn) checkFormerShareRelease(b *Release, c *Ceremony) *Error {
+	terms, err := parseRewrapTerms(c)
 	if err != nil {
 		return err
 	}
-	if former, ok := t.Former(); !ok || former.Ref() != terms.Former || !former.holds(b.Holder) {
+	if former, ok := t.FormerSharing(); !ok || former.Ref() != terms.Former || !former.hasHolder(b.Holder) {
 		return refuse(NotAllowed, "node %v has no share of the former DKEK to give", b.Holder)
 	}
 	return nil
 }
 
-// checkRewrapReport refuses the checker's report before the writer's: after that one, no blob changes.
-func checkRewrapReport(c *Ceremony, by dkek.NodeID) *Error {
-	terms, err := rewrapOf(c)
+// checkRewrapReportOrder refuses the checker's report before the writer's: after that one, no blob changes.
+func checkRewrapReportOrder(c *Ceremony, by dkek.NodeID) *Error {
+	terms, err := parseRewrapTerms(c)
 	if err == nil && by != terms.Writer && !c.reporters()[terms.Writer] {
 		return refuse(WrongState, "the writer has not reported yet")
 	}
 	return err
 }
 
-// allRewrapped checks that a rewrap has reached its end.
-func (t *txn) allRewrapped(c *Ceremony) *Error {
+// checkRewrapComplete checks that a rewrap has reached its end.
+func (t *txn) checkRewrapComplete(c *Ceremony) *Error {
 	if len(c.reporters()) < len(c.Recipients) {
 		return refuse(WrongState, "the writer or the checker has not reported")
 	}
@@ -112,11 +112,11 @@ func (t *txn) allRewrapped(c *Ceremony) *Error {
 	return nil
 }
 
-// endRewrap follows the success of a rewrap. From then on no device gets the former DKEK.
-func (t *txn) endRewrap() {
-	t.changeCluster(func(c *Cluster) { c.RewrapDue = false })
-	for _, c := range t.openCeremonies() {
-		if s, err := t.reportedOn(c); err == nil && s.Status == SharingFormer && t.succeeded(c) != nil {
+// completeRewrap follows the success of a rewrap. From then on no device gets the former DKEK.
+func (t *txn) completeRewrap() {
+	t.updateCluster(func(c *Cluster) { c.RewrapDue = false })
+	for _, c := range t.listOpenCeremonies() {
+		if s, err := t.subjectSharing(c); err == nil && s.Status == SharingFormer && t.checkSuccessOutcome(c) != nil {
 			t.closeCeremony(c, OutcomeVoid, "it takes shares of the former DKEK, and the keys are rewrapped: open it again")
 		}
 	}
@@ -125,12 +125,12 @@ func (t *txn) endRewrap() {
 // Rewrapped gives versions a blob under the DKEK in force, and keeps the one under the former DKEK. It may replace the new
 // blob of a rewrap that failed. Only the writer of a rewrap sends it, before its report. Destroyed versions are skipped.
 type Rewrapped struct {
-	Ceremony CeremonyID `cbor:"1,keyasint"`
-	Items    []NewBlob  `cbor:"2,keyasint"`
+	Ceremony CeremonyID      `cbor:"1,keyasint"`
+	Items    []RewrappedBlob `cbor:"2,keyasint"`
 }
 
-// NewBlob is one version in [Rewrapped].
-type NewBlob struct {
+// RewrappedBlob is one version in [Rewrapped].
+type RewrappedBlob struct {
 	Version VersionRef `cbor:"1,keyasint"`
 	Blob    []byte     `cbor:"2,keyasint"`
 	Wrapped []byte     `cbor:"3,keyasint,omitempty"` // replaces [Imported.Wrapped], if the version has that
@@ -139,15 +139,15 @@ type NewBlob struct {
 func (*Rewrapped) Kind() Kind { return KindRewrapped }
 
 func (b *Rewrapped) apply(t *txn) (Value, *Error) {
-	c, err := t.liveCeremony(b.Ceremony)
+	c, err := t.requireLiveCeremony(b.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	terms, err := rewrapOf(c)
+	terms, err := parseRewrapTerms(c)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.bySelf(terms.Writer); err != nil {
+	if err := t.requireNode(terms.Writer); err != nil {
 		return Value{}, err
 	}
 	if c.reporters()[terms.Writer] {
@@ -157,18 +157,18 @@ func (b *Rewrapped) apply(t *txn) (Value, *Error) {
 	for i, item := range b.Items {
 		refs[i] = item.Version
 	}
-	if err := checkItems(refs); err != nil {
+	if err := validateVersionRefs(refs); err != nil {
 		return Value{}, err
 	}
 	for _, item := range b.Items {
-		if err := t.rewrap(item, terms.Former.KCV, t.cluster().Proven.KCV); err != nil {
+		if err := t.storeRewrappedBlob(item, terms.Former.KCV, t.cluster().Proven.KCV); err != nil {
 			return Value{}, err
 		}
 	}
 	return Value{}, nil
 }
 
-func (t *txn) rewrap(item NewBlob, from, to dkek.KCV) *Error {
+func (t *txn) storeRewrappedBlob(item RewrappedBlob, from, to dkek.KCV) *Error {
 	v, ok := t.Version(item.Version.Key, item.Version.N)
 	if !ok {
 		return refuse(NotFound, "no version %d of key %v", item.Version.N, item.Version.Key)
@@ -179,11 +179,11 @@ func (t *txn) rewrap(item NewBlob, from, to dkek.KCV) *Error {
 	old := v.BlobUnder(from)
 	switch {
 	case old == nil:
-		return refuse(WrongState, "%s has no blob under the former DKEK", t.nameOf(item.Version))
+		return refuse(WrongState, "%s has no blob under the former DKEK", t.versionNameOf(item.Version))
 	case len(item.Blob) != len(old) || !bytes.HasPrefix(item.Blob, to[:]):
-		return refuse(BadRequest, "the new blob of %s has another length, or not the check value of the DKEK", t.nameOf(item.Version))
+		return refuse(BadRequest, "the new blob of %s has another length, or not the check value of the DKEK", t.versionNameOf(item.Version))
 	case len(item.Wrapped) != len(v.WrappedHash()):
-		return refuse(BadRequest, "%s keeps the hash of its wrapped key, and no other version gets one", t.nameOf(item.Version))
+		return refuse(BadRequest, "%s keeps the hash of its wrapped key, and no other version gets one", t.versionNameOf(item.Version))
 	}
 	next := *v
 	next.Former, next.Material.Blob, next.Material.KCV = &FormerBlob{KCV: from, Blob: old}, item.Blob, to
@@ -193,7 +193,7 @@ func (t *txn) rewrap(item NewBlob, from, to dkek.KCV) *Error {
 	if len(item.Wrapped) > 0 {
 		next.Imported = &Imported{Source: v.Imported.Source, Mark: v.Imported.Mark, Wrapped: item.Wrapped}
 	}
-	t.put(&next)
+	t.putRow(&next)
 	return nil
 }
 
@@ -206,7 +206,7 @@ func (v *Version) WrappedHash() []byte {
 }
 
 // MayDropFormer reports whether no key and no device needs a blob under the former DKEK.
-func (v *View) MayDropFormer() bool { return !v.RewrapDue() && len(v.NotRefilled()) == 0 }
+func (v *View) MayDropFormer() bool { return !v.RewrapDue() && len(v.MembersWithFormerDKEK()) == 0 }
 
 // DropFormer removes the former blobs of versions, if [View.MayDropFormer]. Versions without one are skipped.
 type DropFormer struct {
@@ -216,10 +216,10 @@ type DropFormer struct {
 func (*DropFormer) Kind() Kind { return KindDropFormer }
 
 func (b *DropFormer) apply(t *txn) (Value, *Error) {
-	if err := t.byMember(); err != nil {
+	if err := t.requireMember(); err != nil {
 		return Value{}, err
 	}
-	if err := checkItems(b.Items); err != nil {
+	if err := validateVersionRefs(b.Items); err != nil {
 		return Value{}, err
 	}
 	if !t.MayDropFormer() {
@@ -233,9 +233,9 @@ func (b *DropFormer) apply(t *txn) (Value, *Error) {
 		}
 		next := *v
 		next.Former = nil
-		t.put(&next)
+		t.putRow(&next)
 		if left--; left == 0 {
-			t.audit("dkek drop", v.Former.KCV.String(), "", fact("former_kcv", v.Former.KCV.String()))
+			t.audit("dkek drop", v.Former.KCV.String(), "", newAttrs("former_kcv", v.Former.KCV.String()))
 		}
 	}
 	return Value{}, nil

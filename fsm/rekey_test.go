@@ -12,7 +12,7 @@ import (
 var newKCV = dkek.KCV{9, 9, 9, 9, 9, 9, 9, 9}
 
 // approvedByAll opens a ceremony, and lets as many operators approve it as it needs.
-func (l *lab) approvedByAll(o *fsm.Open) {
+func (l *lab) approvedByAll(o *fsm.CeremonyRequest) {
 	l.t.Helper()
 	l.openApproved(o)
 	if row, _ := l.machine.State().Ceremony(o.Ceremony); row.Approved == 0 {
@@ -21,8 +21,8 @@ func (l *lab) approvedByAll(o *fsm.Open) {
 }
 
 // changedReshare returns the Open of a reshare among all nodes.
-func (l *lab) changedReshare(change func(o *fsm.Open, source *fsm.SharingRow)) *fsm.Open {
-	source, _ := l.machine.State().Proven()
+func (l *lab) changedReshare(change func(o *fsm.CeremonyRequest, source *fsm.SharingRow)) *fsm.CeremonyRequest {
+	source, _ := l.machine.State().ProvenSharing()
 	o := l.open(fsm.CeremonyReshare, l.nodes[0])
 	o.Plan = l.plan(source, source.Plan.Threshold, l.nodes...)
 	change(o, source)
@@ -30,16 +30,16 @@ func (l *lab) changedReshare(change func(o *fsm.Open, source *fsm.SharingRow)) *
 	return o
 }
 
-func fresh(o *fsm.Open, source *fsm.SharingRow) {
+func fresh(o *fsm.CeremonyRequest, source *fsm.SharingRow) {
 	previous := source.Sharing()
 	o.Plan.Previous, o.Plan.KCV, o.Plan.Dealers, o.Plan.Former = dkek.Hash{}, dkek.KCV{}, o.Plan.Holders, previous.AsFormer(source.KCV)
 }
 
-func retiring(o *fsm.Open, _ *fsm.SharingRow) {
+func retiring(o *fsm.CeremonyRequest, _ *fsm.SharingRow) {
 	o.Plan.Former, o.Retire = o.Plan.Former.AsRetired(), labKCV
 }
 
-func (l *lab) reshareWith(change func(*fsm.Open, *fsm.SharingRow)) {
+func (l *lab) reshareWith(change func(*fsm.CeremonyRequest, *fsm.SharingRow)) {
 	l.t.Helper()
 	o := l.changedReshare(change)
 	l.approvedByAll(o)
@@ -49,10 +49,10 @@ func (l *lab) reshareWith(change func(*fsm.Open, *fsm.SharingRow)) {
 }
 
 // rewrapOpen returns the Open of a rewrap by the first two nodes, and the writer's command for all live versions.
-func (l *lab) rewrapOpen() (*fsm.Open, *fsm.Rewrapped) {
+func (l *lab) rewrapOpen() (*fsm.CeremonyRequest, *fsm.Rewrapped) {
 	view := l.machine.State()
-	former, _ := view.Former()
-	proven, _ := view.Proven()
+	former, _ := view.FormerSharing()
+	proven, _ := view.ProvenSharing()
 	o := l.open(fsm.CeremonyRewrap, l.nodes[0])
 	o.Source, o.Rewrap = proven.Ref(), &fsm.RewrapTerms{Former: former.Ref(), Writer: l.nodes[0].id}
 	l.addRecipients(o, l.nodes[:2]...)
@@ -60,20 +60,20 @@ func (l *lab) rewrapOpen() (*fsm.Open, *fsm.Rewrapped) {
 	for v := range view.AllVersions(fsm.VersionRef{}) {
 		if v.State.Live() {
 			blob := append(newKCV[:], v.Material.Blob[len(newKCV):]...)
-			blobs.Items = append(blobs.Items, fsm.NewBlob{Version: v.Ref(), Blob: blob, Wrapped: v.WrappedHash()})
+			blobs.Items = append(blobs.Items, fsm.RewrappedBlob{Version: v.Ref(), Blob: blob, Wrapped: v.WrappedHash()})
 		}
 	}
 	return o, blobs
 }
 
 // rewrapReport returns a node's report, after the releases that it needs.
-func (l *lab) rewrapReport(o *fsm.Open, p person) *fsm.DeviceProof {
-	proven, _ := l.machine.State().Proven()
+func (l *lab) rewrapReport(o *fsm.CeremonyRequest, p person) *fsm.DeviceProof {
+	proven, _ := l.machine.State().ProvenSharing()
 	quorum := dkek.ProofQuorums(&proven.Plan)[0]
 	for _, id := range quorum {
 		for _, purpose := range []fsm.ReleasePurpose{fsm.ReleaseFormer, fsm.ReleaseGather} {
 			if id != p.id {
-				l.self(l.person(id), &fsm.Release{Ceremony: o.Ceremony, Holder: id, Recipient: p.id, Purpose: purpose, Key: l.recipient(o, p).KeyHash()})
+				l.self(l.person(id), &fsm.Release{Ceremony: o.Ceremony, Holder: id, Recipient: p.id, Purpose: purpose, KeyHash: l.recipient(o, p).KeyHash()})
 			}
 		}
 	}
@@ -119,25 +119,25 @@ func TestOrderOfARekey(t *testing.T) {
 	l.createKey("one")
 	l.createKey("two")
 	l.deviceHas(c, labKCV)
-	notOpened := func(code fsm.Code, change func(*fsm.Open, *fsm.SharingRow)) {
+	notOpened := func(code fsm.Code, change func(*fsm.CeremonyRequest, *fsm.SharingRow)) {
 		t.Helper()
 		l.refused(code, a, a, l.openCommand(l.changedReshare(change), a))
 	}
-	notOpened(fsm.BadRequest, func(o *fsm.Open, s *fsm.SharingRow) { fresh(o, s); o.Plan.Threshold = 3 })
-	notOpened(fsm.BadRequest, func(o *fsm.Open, s *fsm.SharingRow) { fresh(o, s); o.Plan.Former.Hash[0]++ })
+	notOpened(fsm.BadRequest, func(o *fsm.CeremonyRequest, s *fsm.SharingRow) { fresh(o, s); o.Plan.Threshold = 3 })
+	notOpened(fsm.BadRequest, func(o *fsm.CeremonyRequest, s *fsm.SharingRow) { fresh(o, s); o.Plan.Former.Hash[0]++ })
 	l.reshareWith(fresh)
 	late := l.keyCreate("late")
 	late.Material.KCV = labKCV
 	l.refused(fsm.Conflict, a, a, late)
 	notOpened(fsm.WrongState, fresh)
 	notOpened(fsm.WrongState, retiring)
-	notOpened(fsm.BadRequest, func(o *fsm.Open, _ *fsm.SharingRow) { o.Plan.Former = nil })
-	notOpened(fsm.BadRequest, func(o *fsm.Open, _ *fsm.SharingRow) { o.Plan.Former = o.Plan.Former.AsRetired() })
+	notOpened(fsm.BadRequest, func(o *fsm.CeremonyRequest, _ *fsm.SharingRow) { o.Plan.Former = nil })
+	notOpened(fsm.BadRequest, func(o *fsm.CeremonyRequest, _ *fsm.SharingRow) { o.Plan.Former = o.Plan.Former.AsRetired() })
 
 	o, blobs := l.rewrapOpen()
 	l.approvedByAll(o)
 	l.refused(fsm.NotAllowed, b, b, blobs)
-	l.refused(fsm.BadRequest, a, a, &fsm.Rewrapped{Ceremony: o.Ceremony, Items: []fsm.NewBlob{{Version: blobs.Items[0].Version, Blob: newKCV[:]}}})
+	l.refused(fsm.BadRequest, a, a, &fsm.Rewrapped{Ceremony: o.Ceremony, Items: []fsm.RewrappedBlob{{Version: blobs.Items[0].Version, Blob: newKCV[:]}}})
 	l.self(a, &fsm.Rewrapped{Ceremony: o.Ceremony, Items: blobs.Items[:1]})
 	checked := l.rewrapReport(o, b)
 	l.refused(fsm.WrongState, b, b, checked)
@@ -166,7 +166,7 @@ func TestOrderOfARekey(t *testing.T) {
 		t.Errorf("%+v", counts)
 	}
 	l.reshareWith(retiring)
-	if _, kept := l.machine.State().Former(); kept {
+	if _, kept := l.machine.State().FormerSharing(); kept {
 		t.Error("the former sharing is kept")
 	}
 }
@@ -179,7 +179,7 @@ func TestFormerHoldersStayUntilTheRewrap(t *testing.T) {
 	l.join("node-d")
 	l.must(l.alice, a, &fsm.MemberRemove{Node: c.id})
 	l.nodes = slices.Delete(l.nodes, 2, 3)
-	l.reshareWith(func(o *fsm.Open, s *fsm.SharingRow) {
+	l.reshareWith(func(o *fsm.CeremonyRequest, s *fsm.SharingRow) {
 		o.Plan.Dealers = slices.DeleteFunc(slices.Clone(s.Plan.Holders), func(h dkek.Holder) bool { return h.Node == c.id })
 	})
 	l.refused(fsm.WrongState, l.alice, a, &fsm.MemberRemove{Node: b.id})

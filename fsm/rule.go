@@ -23,7 +23,7 @@ type KeyRule struct {
 	// Clients are further approvers, of [RoleApprover], ascending by fingerprint. If there are any, all
 	// but a use of the key also needs k operators. Since version 8.
 	Clients []Operator `cbor:"3,keyasint,omitempty"`
-	// ExcludesAsker says that the approval of [Open.Asker] is not one of Approvals. Since version 8.
+	// ExcludesAsker says that the approval of [Open.Requester] is not one of Approvals. Since version 8.
 	ExcludesAsker bool `cbor:"4,keyasint,omitempty"`
 }
 
@@ -70,7 +70,7 @@ type RuleChange struct {
 // RuleRef names a rule.
 type RuleRef struct {
 	Number    uint64    `cbor:"1,keyasint"`
-	Hash      dkek.Hash `cbor:"2,keyasint"` // [OpenHash] of the ceremony that put it in force
+	Hash      dkek.Hash `cbor:"2,keyasint"` // [HashCeremonyRequest] of the ceremony that put it in force
 	Approvals int       `cbor:"3,keyasint,omitempty"`
 }
 
@@ -85,26 +85,26 @@ type RuleRecord struct {
 	Approvals []Approval `cbor:"5,keyasint"`
 }
 
-func (*RuleRecord) table() Table  { return TableRules }
-func (r *RuleRecord) key() string { return ruleKey(r.Name, r.Number) }
+func (*RuleRecord) table() Table         { return TableRules }
+func (r *RuleRecord) primaryKey() string { return ruleRowKey(r.Name, r.Number) }
 
-func ruleKey(name string, n uint64) string { return name + "\x00" + number(n) }
+func ruleRowKey(name string, n uint64) string { return name + "\x00" + uint64Key(n) }
 
-// Demands reports whether a rule demands approvals. r may be nil.
-func (r *RuleRecord) Demands() bool { return r != nil && r.Rule.Approvals > 0 }
+// RequiresApproval reports whether a rule demands approvals. r may be nil.
+func (r *RuleRecord) RequiresApproval() bool { return r != nil && r.Rule.Approvals > 0 }
 
 // Ref names the rule. It is nil if r is.
 func (r *RuleRecord) Ref() *RuleRef {
 	if r == nil {
 		return nil
 	}
-	return &RuleRef{Number: r.Number, Hash: OpenHash(r.Open), Approvals: r.Rule.Approvals}
+	return &RuleRef{Number: r.Number, Hash: HashCeremonyRequest(r.Open), Approvals: r.Rule.Approvals}
 }
 
 // Rules yields the chain of a key's rules from a number on.
 func (v *View) Rules(name string, from uint64) iter.Seq[*RuleRecord] {
 	return func(yield func(*RuleRecord) bool) {
-		for r := range each[*RuleRecord](v, TableRules, byKey, ruleKey(name, from)) {
+		for r := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, ruleRowKey(name, from)) {
 			if r.Name != name || !yield(r) {
 				return
 			}
@@ -127,7 +127,7 @@ func (v *View) Rule(name string) (newest *RuleRecord) {
 func (v *View) NewestRules() iter.Seq[*RuleRecord] {
 	return func(yield func(*RuleRecord) bool) {
 		var last *RuleRecord
-		for r := range each[*RuleRecord](v, TableRules, byKey, "") {
+		for r := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, "") {
 			if last != nil && last.Name != r.Name && !yield(last) {
 				return
 			}
@@ -139,8 +139,8 @@ func (v *View) NewestRules() iter.Seq[*RuleRecord] {
 	}
 }
 
-// names reports whether an Open names this rule, or no rule if it is nil.
-func (o *Open) names(rule *RuleRecord) bool {
+// refersToRule reports whether an Open names this rule, or no rule if it is nil.
+func (o *CeremonyRequest) refersToRule(rule *RuleRecord) bool {
 	if rule == nil || o.Rule == nil {
 		return rule == nil && o.Rule == nil
 	}
@@ -148,59 +148,59 @@ func (o *Open) names(rule *RuleRecord) bool {
 }
 
 // RuleOf returns the rule that an Open names, or nil.
-func (v *View) RuleOf(o *Open) *RuleRecord {
+func (v *View) RuleOf(o *CeremonyRequest) *RuleRecord {
 	if o.Rule == nil {
 		return nil
 	}
-	rule, _ := get[*RuleRecord](v, TableRules, ruleKey(o.KeyName(), o.Rule.Number))
+	rule, _ := getRow[*RuleRecord](v, TableRules, ruleRowKey(o.KeyName(), o.Rule.Number))
 	return rule
 }
 
-// VerifyUnderRule checks that an Open about a key, given in the exact bytes that were signed, is
+// VerifyRuleApprovals checks that an Open about a key, given in the exact bytes that were signed, is
 // approved under an operator set and the key's newest rule, which is nil if it never had one. A
 // node calls this with what it has pinned itself.
-func VerifyUnderRule(set OperatorSet, rule *RuleRecord, open []byte, approvals []Approval) (*Open, error) {
-	o, err := verifyUnderRule(set, rule, open, approvals)
+func VerifyRuleApprovals(set OperatorSet, rule *RuleRecord, open []byte, approvals []Approval) (*CeremonyRequest, error) {
+	o, err := verifyRuleApprovals(set, rule, open, approvals)
 	if err != nil {
 		return nil, err
 	}
 	return o, nil
 }
 
-func verifyUnderRule(set OperatorSet, rule *RuleRecord, open []byte, approvals []Approval) (*Open, *Error) {
-	o, err := parseOpen(open)
+func verifyRuleApprovals(set OperatorSet, rule *RuleRecord, open []byte, approvals []Approval) (*CeremonyRequest, *Error) {
+	o, err := parseCeremonyRequest(open)
 	if err != nil {
 		return nil, err
 	}
 	if o.Cluster != set.Cluster || o.Govern != set.Ref() {
 		return nil, refuse(NotAllowed, "ceremony %v was opened under another operator set", o.Ceremony)
 	}
-	if !o.names(rule) {
+	if !o.refersToRule(rule) {
 		return nil, refuse(NotAllowed, "ceremony %v was opened under another rule of key %.128s", o.Ceremony, o.KeyName())
 	}
-	signers := withClients(set, rule)
+	signers := withRuleClients(set, rule)
 	signers.Approvals = 0 // only their signatures are checked here
-	if err := signers.approved(DomainApproval, open, approvals); err != nil {
+	if err := signers.verifySignatures(DomainApproval, open, approvals); err != nil {
 		return nil, err
 	}
-	if missing := o.missing(set, rule, approvals); missing > 0 {
+	if missing := o.countMissingApprovals(set, rule, approvals); missing > 0 {
 		return nil, refuse(NotAllowed, "ceremony %v lacks %s", o.Ceremony, words.Count(missing, "approval"))
 	}
 	return o, nil
 }
 
-// VerifyRule follows one link of the chain of a key's rules: from before, which is nil for the
+// VerifyRuleChange follows one link of the chain of a key's rules: from before, which is nil for the
 // first link, to the rule that an approved Open puts in force.
-func VerifyRule(set OperatorSet, before *RuleRecord, open []byte, approvals []Approval) (*RuleRecord, error) {
-	next, err := verifyRule(set, before, open, approvals)
+func VerifyRuleChange(set OperatorSet, before *RuleRecord, open []byte, approvals []Approval) (*RuleRecord, error) {
+	next, err := verifyRuleChange(set, before, open, approvals)
 	if err != nil {
 		return nil, err
 	}
 	return next, nil
 }
 
-func verifyRule(set OperatorSet, before *RuleRecord, open []byte, approvals []Approval) (*RuleRecord, *Error) {
-	o, err := verifyUnderRule(set, before, open, approvals)
+func verifyRuleChange(set OperatorSet, before *RuleRecord, open []byte, approvals []Approval) (*RuleRecord, *Error) {
+	o, err := verifyRuleApprovals(set, before, open, approvals)
 	if err != nil {
 		return nil, err
 	}

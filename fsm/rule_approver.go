@@ -11,8 +11,8 @@ import (
 // exclude the one who asks.
 const ApproversSince = 8
 
-// since returns the first command version that allows a rule.
-func (r KeyRule) since() uint64 {
+// minVersion returns the first command version that allows a rule.
+func (r KeyRule) minVersion() uint64 {
 	if len(r.Clients) > 0 || r.ExcludesAsker {
 		return ApproversSince
 	}
@@ -24,10 +24,10 @@ func (r KeyRule) Named() []Operator { return slices.Concat(r.Approvers, r.Client
 
 // Names reports whether a rule names a client's key. r may be nil.
 func (r *RuleRecord) Names(client dkek.Fingerprint) bool {
-	return r != nil && listed(r.Rule.Clients, client)
+	return r != nil && containsFingerprint(r.Rule.Clients, client)
 }
 
-func listed(list []Operator, f dkek.Fingerprint) bool {
+func containsFingerprint(list []Operator, f dkek.Fingerprint) bool {
 	return slices.ContainsFunc(list, func(o Operator) bool { return o.Fingerprint() == f })
 }
 
@@ -41,23 +41,23 @@ func (v *View) Approvers(rule KeyRule, set OperatorSet) []Operator {
 func (v *View) ApproversAt(rule KeyRule, set OperatorSet, now int64) []Operator {
 	present := rule.Among(set)
 	for _, approver := range rule.Clients {
-		if v.isApprover(approver.Fingerprint(), now) || approver.in(set.Operators) {
+		if v.isActiveApprover(approver.Fingerprint(), now) || approver.keyIsIn(set.Operators) {
 			present = append(present, approver)
 		}
 	}
 	return present
 }
 
-func (v *View) isApprover(f dkek.Fingerprint, now int64) bool {
+func (v *View) isActiveApprover(f dkek.Fingerprint, now int64) bool {
 	c, ok := v.Client(f)
-	return ok && c.Role == RoleApprover && !c.Ended(now)
+	return ok && c.Role == RoleApprover && !c.Expired(now)
 }
 
 // Spare returns how many of its present approvers a rule can lose so that some operator can still get
 // its approvals, as for a change of the rule. It is negative if no operator can now.
 func (r KeyRule) Spare(present []Operator, set OperatorSet) int {
 	spare := len(present) - r.Approvals
-	if r.ExcludesAsker && !slices.ContainsFunc(set.Operators, func(o Operator) bool { return !o.in(present) }) {
+	if r.ExcludesAsker && !slices.ContainsFunc(set.Operators, func(o Operator) bool { return !o.keyIsIn(present) }) {
 		spare-- // whichever operator asks is one of them
 	}
 	return spare
@@ -69,21 +69,21 @@ func (r KeyRule) validateClients(set OperatorSet) *Error {
 		return refuse(BadRequest, "%d approvers at most", MaxOperators)
 	}
 	for _, client := range r.Clients {
-		if client.in(set.Operators) || slices.ContainsFunc(r.Approvers, func(o Operator) bool { return o.Name == client.Name }) {
+		if client.keyIsIn(set.Operators) || slices.ContainsFunc(r.Approvers, func(o Operator) bool { return o.Name == client.Name }) {
 			return refuse(BadRequest, "approver %.63q has the key or the name of an operator", client.Name)
 		}
 	}
 	return OperatorSet{Approvals: 1, Operators: r.Clients}.validate()
 }
 
-// since returns the first command version that allows the fields which are set.
-func (b *ClientAdd) since() uint64 {
+// minVersion returns the first command version that allows the fields which are set.
+func (b *ClientAdd) minVersion() uint64 {
 	if b.Login.HasOptions() {
 		return LoginOptionsSince
 	} else if b.Auth != AuthKey || b.Login != nil || b.Ends != 0 || b.ValidFor != 0 {
 		return ClientAuthSince
 	} else if len(b.Limits) > 0 {
-		return RightsWithLimitsSince
+		return InlineLimitsSince
 	} else if len(b.Public) > 0 {
 		return ApproversSince
 	}
@@ -95,21 +95,21 @@ func (b *ClientAdd) validateApprover() *Error {
 	if b.Role != RoleApprover || len(b.Prefixes) > 0 || b.Verbs != 0 {
 		return refuse(BadRequest, "only an approver has a public key, and it has no prefixes and no verbs")
 	}
-	f, err := checkIdentity(b.Public)
+	f, err := validateIdentityKey(b.Public)
 	if err == nil && f != b.Fingerprint {
 		return refuse(BadRequest, "the approver's key and fingerprint differ")
 	}
 	return err
 }
 
-// approverRemoved voids the open ceremonies that a removed approver has approved, or would be named by.
-func (t *txn) approverRemoved(approver *Client) {
+// voidApproverCeremonies voids the open ceremonies that a removed approver has approved, or would be named by.
+func (t *txn) voidApproverCeremonies(approver *Client) {
 	if approver.Role != RoleApprover {
 		return
 	}
-	for _, c := range t.openCeremonies() {
-		o, err := parseOpen(c.Open)
-		if signedBy(c.Approvals, approver.Fingerprint) || err == nil && o.Change != nil && listed(o.Change.Rule.Clients, approver.Fingerprint) {
+	for _, c := range t.listOpenCeremonies() {
+		o, err := parseCeremonyRequest(c.Open)
+		if hasSigner(c.Approvals, approver.Fingerprint) || err == nil && o.Change != nil && containsFingerprint(o.Change.Rule.Clients, approver.Fingerprint) {
 			t.closeCeremony(c, OutcomeVoid, "approver "+approver.Name+" was removed")
 		}
 	}
@@ -117,28 +117,28 @@ func (t *txn) approverRemoved(approver *Client) {
 
 // Signer returns whom a key belongs to in a ceremony: an operator of the set that it names, or a
 // client that its rule names. That client may have been removed since.
-func (v *View) Signer(o *Open, set OperatorSet, f dkek.Fingerprint) (Operator, bool) {
-	return withClients(set, v.RuleOf(o)).Find(f)
+func (v *View) Signer(o *CeremonyRequest, set OperatorSet, f dkek.Fingerprint) (Operator, bool) {
+	return withRuleClients(set, v.RuleOf(o)).Find(f)
 }
 
-// withClients returns all whose signatures may be in a ceremony under a rule.
-func withClients(set OperatorSet, rule *RuleRecord) OperatorSet {
+// withRuleClients returns all whose signatures may be in a ceremony under a rule.
+func withRuleClients(set OperatorSet, rule *RuleRecord) OperatorSet {
 	if rule != nil {
 		set.Operators = slices.Concat(set.Operators, rule.Rule.Clients)
 	}
 	return set
 }
 
-// signer returns the operator or approver who signs for or against an open ceremony.
-func (t *txn) signer(c *Ceremony, f dkek.Fingerprint) (Operator, *Error) {
+// requireSigner returns the operator or approver who signs for or against an open ceremony.
+func (t *txn) requireSigner(c *Ceremony, f dkek.Fingerprint) (Operator, *Error) {
 	set := t.cluster().Operators
 	if operator, ok := set.Find(f); ok {
 		return operator, nil
 	}
-	if o, err := parseOpen(c.Open); err == nil && t.isApprover(f, t.now) {
+	if o, err := parseCeremonyRequest(c.Open); err == nil && t.isActiveApprover(f, t.now) {
 		if approver, ok := t.Signer(o, set, f); ok {
 			return approver, nil
 		}
 	}
-	return Operator{}, cmp.Or(t.notEnded(f), refuse(NotAllowed, "%v is no operator", f))
+	return Operator{}, cmp.Or(t.checkClientNotExpired(f), refuse(NotAllowed, "%v is no operator", f))
 }

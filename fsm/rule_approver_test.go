@@ -11,7 +11,7 @@ func addApprover(p person) *fsm.ClientAdd {
 	return &fsm.ClientAdd{Name: p.name, Fingerprint: p.fingerprint(), Role: fsm.RoleApprover, Public: p.public}
 }
 
-func (l *lab) clientRule(name string, approvals int, clients ...person) *fsm.Open {
+func (l *lab) clientRule(name string, approvals int, clients ...person) *fsm.CeremonyRequest {
 	o := l.ruleChange(name, approvals)
 	o.Change.Rule.Clients = operators(clients...)
 	return o
@@ -27,18 +27,18 @@ func withApprovers(t *testing.T) (l *lab, dana, erin person) {
 	return l, dana, erin
 }
 
-func (l *lab) approving(o *fsm.Open, p person) *fsm.CeremonyApprove {
+func (l *lab) approving(o *fsm.CeremonyRequest, p person) *fsm.CeremonyApprove {
 	return &fsm.CeremonyApprove{Ceremony: o.Ceremony, Approval: l.approval(o, p, fsm.DomainApproval)}
 }
 
 // pinAccepts reports whether a node that believes only its pins accepts these people's approvals.
-func (l *lab) pinAccepts(o *fsm.Open, people ...person) bool {
+func (l *lab) pinAccepts(o *fsm.CeremonyRequest, people ...person) bool {
 	var approvals []fsm.Approval
 	for _, p := range people {
 		approvals = append(approvals, l.approval(o, p, fsm.DomainApproval))
 	}
 	cluster, _ := l.machine.State().Cluster()
-	_, err := fsm.VerifyUnderRule(cluster.Operators, l.machine.State().Rule("k"), l.row(o).Open, approvals)
+	_, err := fsm.VerifyRuleApprovals(cluster.Operators, l.machine.State().Rule("k"), l.row(o).Open, approvals)
 	return err == nil
 }
 
@@ -49,7 +49,7 @@ func TestApproversAloneDecideOnlyAboutUses(t *testing.T) {
 	if l.approve(use, dana); l.row(use).Approved == 0 || !l.pinAccepts(use, dana) || l.pinAccepts(use, l.bob) {
 		t.Error("an approver does not decide about a use")
 	}
-	for _, o := range []*fsm.Open{l.useOf("k", fsm.ActionDelete, 0, nil), l.useOf("k", fsm.ActionEnable, 0, nil), l.ruleChange("k", 0)} {
+	for _, o := range []*fsm.CeremonyRequest{l.useOf("k", fsm.ActionDelete, 0, nil), l.useOf("k", fsm.ActionEnable, 0, nil), l.ruleChange("k", 0)} {
 		l.signedBy(o)
 		cluster, _ := l.machine.State().Cluster()
 		if needed := l.machine.State().Needed(l.row(o), o, cluster.Operators); needed != 2 {
@@ -111,7 +111,7 @@ func TestAnApproverCannotDenyTheRuleThatDropsIt(t *testing.T) {
 func TestARuleExcludesTheOneWhoAsks(t *testing.T) {
 	l := ready(t, 2)
 	a := l.nodes[0]
-	excluding := func(approvals int) *fsm.Open {
+	excluding := func(approvals int) *fsm.CeremonyRequest {
 		o := l.ruleChange("k", approvals, l.alice, l.bob)
 		o.Change.Rule.ExcludesAsker = true
 		return o
@@ -120,8 +120,8 @@ func TestARuleExcludesTheOneWhoAsks(t *testing.T) {
 	l.signedBy(excluding(1), l.alice)
 	l.createKey("k")
 	removal := l.ruleChange("k", 0)
-	removal.Purpose = fsm.AskedForBy(l.alice.name)
-	for _, o := range []*fsm.Open{
+	removal.Purpose = fsm.RequesterPurpose(l.alice.name)
+	for _, o := range []*fsm.CeremonyRequest{
 		l.useOf("k", fsm.ActionSign, 0, digestOf(1)), l.useOf("k", fsm.ActionSign, 2, nil),
 		l.useOf("k", fsm.ActionEnable, 0, nil), l.useOf("k", fsm.ActionDelete, 0, nil), removal,
 	} {
@@ -142,7 +142,7 @@ func TestARemarkHidesTheAskerOnlyFromCommands(t *testing.T) {
 	l.signedBy(rule, l.alice)
 	removal := l.ruleChange("k", 0)
 	removal.Purpose = "asked for by " + l.alice.name + " (a remark)"
-	if row, _ := l.machine.State().Cluster(); removal.Asker(row.Operators) != l.alice.fingerprint() {
+	if row, _ := l.machine.State().Cluster(); removal.Requester(row.Operators) != l.alice.fingerprint() {
 		t.Error("the Open names nobody")
 	}
 	if l.signedBy(removal, l.alice); l.row(removal).Approved == 0 {

@@ -6,18 +6,18 @@ import (
 	"strings"
 )
 
-// underItsRule refuses an Open about a key that does not name the key's newest rule, or that
+// checkRequestAgainstRule refuses an Open about a key that does not name the key's newest rule, or that
 // cannot get the approvals which that rule demands.
-func (t *txn) underItsRule(o *Open) *Error {
+func (t *txn) checkRequestAgainstRule(o *CeremonyRequest) *Error {
 	name := o.KeyName()
 	if name == "" {
 		return nil
 	}
 	rule := t.Rule(name)
-	if !o.names(rule) {
+	if !o.refersToRule(rule) {
 		return refuse(Conflict, "key %.128s has another rule than the Open names", name)
 	}
-	if !rule.Demands() {
+	if !rule.RequiresApproval() {
 		return nil
 	}
 	set, r := t.cluster().Operators, rule.Rule
@@ -28,14 +28,14 @@ func (t *txn) underItsRule(o *Open) *Error {
 		return refuse(WrongState, "too few approvers of the key are left (nodectl client add or operator add takes them back): it needs %s", r)
 	case len(present) < r.Approvals:
 		return refuse(WrongState, "too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", r)
-	case len(o.withoutAsker(set, r, present)) < r.Approvals:
+	case len(o.filterExcludedRequester(set, r, present)) < r.Approvals:
 		return refuse(WrongState, "too few others can approve, so somebody who is no approver of the key has to ask: it needs %s", r)
 	}
 	return nil
 }
 
-func (t *txn) openKeyRule(o *Open, _ *Ceremony) *Error {
-	if err := checkKeyName(t.version(), o.Change.Name); err != nil {
+func (t *txn) checkKeyRuleRequest(o *CeremonyRequest, _ *Ceremony) *Error {
+	if err := validateKeyName(t.clusterVersion(), o.Change.Name); err != nil {
 		return err
 	}
 	if err := o.Change.Rule.validate(t.cluster().Operators); err != nil {
@@ -45,26 +45,26 @@ func (t *txn) openKeyRule(o *Open, _ *Ceremony) *Error {
 		if c, ok := t.Client(approver.Fingerprint()); !ok || c.Role != RoleApprover || c.Name != approver.Name {
 			return refuse(NotAllowed, "%s is no client with the role %s", approver.Name, RoleApprover)
 		}
-		if err := t.notEnded(approver.Fingerprint()); err != nil {
+		if err := t.checkClientNotExpired(approver.Fingerprint()); err != nil {
 			return err
 		}
 	}
-	if o.Change.Rule.Approvals == 0 && !t.Rule(o.Change.Name).Demands() {
+	if o.Change.Rule.Approvals == 0 && !t.Rule(o.Change.Name).RequiresApproval() {
 		return refuse(NotFound, "key %s has no rule", o.Change.Name)
 	}
-	if err := t.ruleQuota().check(); err != nil {
+	if err := t.ruleChangeQuota().checkCapacity(); err != nil {
 		return err
 	}
-	return o.Change.checkSpelling(&t.View)
+	return o.Change.checkCaseConflict(&t.View)
 }
 
-// mayApprove refuses an operator whose approval does not count for a ceremony.
-func (t *txn) mayApprove(o *Open, operator Operator) *Error {
+// checkApproverEligible refuses an operator whose approval does not count for a ceremony.
+func (t *txn) checkApproverEligible(o *CeremonyRequest, operator Operator) *Error {
 	switch rule := t.RuleOf(o); {
 	case o.NeedsOperators(rule):
-	case !operator.in(rule.Rule.Named()):
+	case !operator.keyIsIn(rule.Rule.Named()):
 		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", operator.Name, rule.Name, rule.Rule)
-	case rule.Rule.ExcludesAsker && o.excludedAsker(t.cluster().Operators) == operator.Fingerprint():
+	case rule.Rule.ExcludesAsker && o.strictRequester(t.cluster().Operators) == operator.Fingerprint():
 		return refuse(NotAllowed, "%s cannot approve their own request: key %s needs %s", operator.Name, rule.Name, rule.Rule)
 	}
 	return nil
@@ -87,25 +87,25 @@ func (r KeyRule) String() string {
 	return text
 }
 
-// changeRule puts an approved rule in force, and ends its ceremony.
-func (t *txn) changeRule(o *Open, c *Ceremony) *Error {
-	if err := o.Change.checkSpelling(&t.View); err != nil {
+// applyRuleChange puts an approved rule in force, and ends its ceremony.
+func (t *txn) applyRuleChange(o *CeremonyRequest, c *Ceremony) *Error {
+	if err := o.Change.checkCaseConflict(&t.View); err != nil {
 		return err
 	}
 	t.closeCeremony(c, OutcomeSuccess, "")
-	return t.putRule(t.cluster().Operators, o.Change.Name, c.Open, c.Approvals)
+	return t.verifyAndAppendRule(t.cluster().Operators, o.Change.Name, c.Open, c.Approvals)
 }
 
-// putRule adds a link to the chain of a key's rules. It voids the ceremonies about that key.
-func (t *txn) putRule(set OperatorSet, name string, open []byte, approvals []Approval) *Error {
-	next, err := verifyRule(set, t.Rule(name), open, approvals)
+// verifyAndAppendRule adds a link to the chain of a key's rules. It voids the ceremonies about that key.
+func (t *txn) verifyAndAppendRule(set OperatorSet, name string, open []byte, approvals []Approval) *Error {
+	next, err := verifyRuleChange(set, t.Rule(name), open, approvals)
 	if err != nil {
 		return err
 	}
-	t.put(next)
-	t.audit("key rule", name, next.Rule.String(), t.ceremonyFacts(open).and("approved_by", t.signers(approvals)...))
-	for _, c := range t.openCeremonies() {
-		if o, err := parseOpen(c.Open); err == nil && o.KeyName() == name {
+	t.putRow(next)
+	t.audit("key rule", name, next.Rule.String(), t.ceremonyAttrs(open).with("approved_by", t.formatSigners(approvals)...))
+	for _, c := range t.listOpenCeremonies() {
+		if o, err := parseCeremonyRequest(c.Open); err == nil && o.KeyName() == name {
 			t.closeCeremony(c, OutcomeVoid, "the rule of the key was changed")
 		}
 	}
@@ -122,20 +122,20 @@ type RuleRestore struct {
 func (*RuleRestore) Kind() Kind { return KindRuleRestore }
 
 func (b *RuleRestore) apply(t *txn) (Value, *Error) {
-	if err := t.byMember(); err != nil {
+	if err := t.requireMember(); err != nil {
 		return Value{}, err
 	}
-	o, err := parseOpenAt(t.version(), b.Open)
+	o, err := parseCeremonyRequestAt(t.clusterVersion(), b.Open)
 	if err != nil {
 		return Value{}, err
 	}
 	if o.Incarnation == 0 || o.Incarnation >= t.cluster().Incarnation {
 		return Value{}, refuse(NotAllowed, "only a rule of an earlier incarnation is put back: others come into force by their ceremony")
 	}
-	if err := t.ruleQuota().check(); err != nil {
+	if err := t.ruleChangeQuota().checkCapacity(); err != nil {
 		return Value{}, err
 	}
-	govern, ok := get[*GovernRecord](&t.View, TableGoverns, number(o.Govern.Number))
+	govern, ok := getRow[*OperatorSetRecord](&t.View, TableGoverns, uint64Key(o.Govern.Number))
 	if !ok {
 		return Value{}, refuse(NotFound, "there is no operator set %d", o.Govern.Number)
 	}
@@ -146,5 +146,5 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if len(b.Approvals) > most {
 		return Value{}, refuse(BadRequest, "%d approvals at most", most)
 	}
-	return Value{}, t.putRule(govern.Set, o.KeyName(), b.Open, t.signaturesOf(b.Approvals))
+	return Value{}, t.verifyAndAppendRule(govern.Set, o.KeyName(), b.Open, t.stripUnsupportedSignatures(b.Approvals))
 }

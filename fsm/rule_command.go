@@ -1,32 +1,32 @@
 package fsm
 
-// RuledKey returns the name of the key whose rule, if it has one, demands approvals for a command. It is empty if no
+// RuleKeyName returns the name of the key whose rule, if it has one, demands approvals for a command. It is empty if no
 // rule applies.
-func RuledKey(body Body) string {
-	if body == nil || kinds[body.Kind()].rule == noRule {
+func RuleKeyName(body Body) string {
+	if body == nil || kindSpecs[body.Kind()].ruleClass == noKeyRule {
 		return ""
 	}
-	return body.(ruledBody).ruledKey()
+	return body.(ruleGuardedBody).ruleKeyName()
 }
 
-// ruledBody is the body of a kind to which a key's rule can apply.
-type ruledBody interface{ ruledKey() string }
+// ruleGuardedBody is the body of a kind to which a key's rule can apply.
+type ruleGuardedBody interface{ ruleKeyName() string }
 
-func (b *KeyDelete) ruledKey() string      { return b.Name }
-func (b *KeyMarkedState) ruledKey() string { return b.Change.ruledKey() }
-func (b *KeyReasoned) ruledKey() string    { return RuledKey(b.Change()) }
+func (b *KeyDelete) ruleKeyName() string      { return b.Name }
+func (b *KeyMarkedState) ruleKeyName() string { return b.Change.ruleKeyName() }
+func (b *KeyReasoned) ruleKeyName() string    { return RuleKeyName(b.Inner()) }
 
-func (b *KeyState) ruledKey() string {
+func (b *KeyState) ruleKeyName() string {
 	if b.Disable {
 		return ""
 	}
 	return b.Name
 }
 
-// LacksUse is [Lacks] for the rule of a key: it returns what the key's approvers must approve first, or nil.
-func LacksUse(v *View, c Command) *KeyUse {
-	if name := RuledKey(c.Body); name == "" || !v.Rule(name).Demands() {
+// MissingRuleApproval is [MissingPermit] for the rule of a key: it returns what the key's approvers must approve first, or nil.
+func MissingRuleApproval(v *View, c Command) *KeyUse {
+	if name := RuleKeyName(c.Body); name == "" || !v.Rule(name).RequiresApproval() {
 		return nil
 	}
-	return dryRun(v, c).lacksUse
+	return dryRun(v, c).unapprovedKeyUse
 }

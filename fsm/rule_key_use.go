@@ -78,7 +78,7 @@ type UseInput struct {
 
 // Sum is SHA-256 over "keycustodian v1 use", 0 and the input's CBOR.
 func (i *UseInput) Sum() dkek.Hash {
-	encoded, _ := marshal(i) // none of its fields can fail to encode
+	encoded, _ := marshalCanonical(i) // none of its fields can fail to encode
 	return sha256.Sum256(append([]byte("keycustodian v1 use\x00"), encoded...))
 }
 
@@ -106,16 +106,16 @@ func (u *KeyUse) Equal(other *KeyUse) bool {
 }
 
 // Ref returns NAME, NAME@VERSION or NAME@RANGES.
-func (u *KeyUse) Ref() string { return u.Ranges.of(u.Name, u.N) }
+func (u *KeyUse) Ref() string { return u.Ranges.formatRef(u.Name, u.N) }
 
 // Uses is how many different inputs an approval permits.
 func (u *KeyUse) Uses() int { return max(u.Count, 1) }
 
-// maxDigest is the length of the longest digest, that of SHA-512.
-const maxDigest = 64
+// maxDigestSize is the length of the longest digest, that of SHA-512.
+const maxDigestSize = 64
 
-func (u *KeyUse) checkForm() *Error {
-	if err := u.Workload.checkForm(); err != nil {
+func (u *KeyUse) validate() *Error {
+	if err := u.Workload.validate(); err != nil {
 		return err
 	}
 	if u.Ranges != "" {
@@ -132,39 +132,39 @@ func (u *KeyUse) checkForm() *Error {
 		return refuse(BadRequest, "to %s takes no input and no count", u.Action)
 	case verb == Manage:
 		return nil
-	case u.Count < 0 || u.Count > MaxUses || (u.Count > 0) == (u.Input != nil):
-		return refuse(BadRequest, "a use names its input, or a count of 1 to %d", MaxUses)
+	case u.Count < 0 || u.Count > MaxKeyUsesPerApproval || (u.Count > 0) == (u.Input != nil):
+		return refuse(BadRequest, "a use names its input, or a count of 1 to %d", MaxKeyUsesPerApproval)
 	case u.Input == nil:
 		return nil
-	case len(u.Input.Digest) == 0 || len(u.Input.Digest) > maxDigest || len(u.Input.Additional) != 0 && len(u.Input.Additional) != sha256.Size:
+	case len(u.Input.Digest) == 0 || len(u.Input.Digest) > maxDigestSize || len(u.Input.Additional) != 0 && len(u.Input.Additional) != sha256.Size:
 		return refuse(BadRequest, "the input of a use is named by digests")
 	}
-	return checkText("hash and scheme", u.Input.Hash+u.Input.Scheme, MaxMemberName)
+	return validateText("hash and scheme", u.Input.Hash+u.Input.Scheme, MaxShortNameLen)
 }
 
-// openKeyUse checks that the caller may do this but for the approvals. These ceremonies have
+// checkKeyUseRequest checks that the caller may do this but for the approvals. These ceremonies have
 // limits of their own, so that a client cannot keep operators from opening others.
-func (t *txn) openKeyUse(o *Open, _ *Ceremony) *Error {
+func (t *txn) checkKeyUseRequest(o *CeremonyRequest, _ *Ceremony) *Error {
 	u := o.Use
 	key, ok := t.Key(u.Name)
 	if !ok || key.ID != u.Key {
 		return refuse(NotFound, "no key %.128s as the Open names it", u.Name)
 	}
-	if err := t.may(u.By, u.Action.Verb(), u.Name); err != nil {
+	if err := t.authorise(u.By, u.Action.Verb(), u.Name); err != nil {
 		return err
 	}
 	if err := t.requireWorkload(u); err != nil {
 		return err
 	}
-	if !t.Rule(u.Name).Demands() {
+	if !t.Rule(u.Name).RequiresApproval() {
 		return refuse(WrongState, "key %s needs no approvals", u.Name)
 	}
 	if version, ok := t.Version(key.ID, u.N); u.Action.Verb() != Manage && (!ok || version.Material.Fingerprint() != u.Material) {
 		return refuse(NotFound, "no version %s as the Open names it", versionName(u.Name, u.N))
 	}
 	all, own := 0, 0
-	for _, c := range t.openCeremonies() {
-		other, err := parseOpen(c.Open)
+	for _, c := range t.listOpenCeremonies() {
+		other, err := parseCeremonyRequest(c.Open)
 		if err != nil || other.Use == nil || t.now > c.Expires {
 			continue
 		}
@@ -175,8 +175,8 @@ func (t *txn) openKeyUse(o *Open, _ *Ceremony) *Error {
 			own++
 		}
 	}
-	if all >= MaxOpenUses || own >= MaxOwnOpenUses {
-		return refuse(TooMany, "%d requests for approval can be open for one caller, and %d for all: use or deny some", MaxOwnOpenUses, MaxOpenUses)
+	if all >= MaxOpenKeyUses || own >= MaxOpenKeyUsesPerCaller {
+		return refuse(TooMany, "%d requests for approval can be open for one caller, and %d for all: use or deny some", MaxOpenKeyUsesPerCaller, MaxOpenKeyUses)
 	}
 	return nil
 }
@@ -195,11 +195,11 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 	if c, ok := t.Ceremony(b.Ceremony); ok && c.Outcome == OutcomeSuccess && slices.Contains(c.Used, sum) {
 		return Value{}, nil
 	}
-	c, err := t.liveCeremony(b.Ceremony)
+	c, err := t.requireLiveCeremony(b.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return Value{}, err
 	}
@@ -207,8 +207,8 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(BadRequest, "ceremony %v permits no use of a key", c.ID)
 	}
 	asked := *o.Use
-	asked.By, asked.Workload, asked.Count, asked.Input = t.who(), t.command.Workload, 0, &b.Input
-	if err := asked.checkForm(); err != nil {
+	asked.By, asked.Workload, asked.Count, asked.Input = t.caller(), t.command.Workload, 0, &b.Input
+	if err := asked.validate(); err != nil {
 		return Value{}, err
 	}
 	if !o.Use.Covers(&asked) {
@@ -219,9 +219,9 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 	}
 	next := *c
 	next.Used = append(slices.Clone(c.Used), sum)
-	t.put(&next)
+	t.putRow(&next)
 	t.audit("key "+string(asked.Action), versionName(asked.Name, asked.N), fmt.Sprintf("%x, approved in ceremony %v", b.Input.Digest, c.ID),
-		t.ceremonyFacts(c.Open).and("approved_by", t.signers(c.Approvals)...).and("used_digest", fmt.Sprintf("%x", b.Input.Digest)))
+		t.ceremonyAttrs(c.Open).with("approved_by", t.formatSigners(c.Approvals)...).with("used_digest", fmt.Sprintf("%x", b.Input.Digest)))
 	if len(next.Used) == o.Use.Uses() {
 		t.closeCeremony(&next, OutcomeSuccess, "")
 	}
@@ -238,20 +238,20 @@ func (k *Key) Change(action KeyAction, n uint64, after int64, by dkek.Fingerprin
 	return u
 }
 
-// takeApproval refuses to enable or delete a key whose rule demands approvals, unless a ceremony
+// consumeRuleApproval refuses to enable or delete a key whose rule demands approvals, unless a ceremony
 // permits the caller just that. It ends that ceremony.
-func (t *txn) takeApproval(asked *KeyUse) *Error {
+func (t *txn) consumeRuleApproval(asked *KeyUse) *Error {
 	rule := t.Rule(asked.Name)
-	if !rule.Demands() {
+	if !rule.RequiresApproval() {
 		return nil
 	}
 	asked.Workload = t.command.Workload
-	for _, c := range t.openCeremonies() {
-		if o, err := parseOpen(c.Open); err == nil && o.Use != nil && c.Live(t.now) && o.Use.Covers(asked) {
+	for _, c := range t.listOpenCeremonies() {
+		if o, err := parseCeremonyRequest(c.Open); err == nil && o.Use != nil && c.Live(t.now) && o.Use.Covers(asked) {
 			t.closeCeremony(c, OutcomeSuccess, "")
 			return nil
 		}
 	}
-	t.lacksUse = asked
+	t.unapprovedKeyUse = asked
 	return refuse(Unapproved, "to %s key %s needs the approval of %s", asked.Action, asked.Name, rule.Rule)
 }

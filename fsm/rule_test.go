@@ -9,13 +9,13 @@ import (
 )
 
 // aboutKey returns an Open of a kind that names a key's newest rule.
-func (l *lab) aboutKey(kind fsm.CeremonyKind, name string) *fsm.Open {
+func (l *lab) aboutKey(kind fsm.CeremonyKind, name string) *fsm.CeremonyRequest {
 	o := l.open(kind, l.nodes[0])
 	o.Source, o.Rule = fsm.SharingRef{}, l.machine.State().Rule(name).Ref()
 	return o
 }
 
-func (l *lab) ruleChange(name string, approvals int, approvers ...person) *fsm.Open {
+func (l *lab) ruleChange(name string, approvals int, approvers ...person) *fsm.CeremonyRequest {
 	o := l.aboutKey(fsm.CeremonyKeyRule, name)
 	o.Change = &fsm.RuleChange{Name: name, Rule: fsm.KeyRule{Approvals: approvals}}
 	if len(approvers) > 0 {
@@ -24,8 +24,8 @@ func (l *lab) ruleChange(name string, approvals int, approvers ...person) *fsm.O
 	return o
 }
 
-// signedBy opens a ceremony, and lets these operators approve it.
-func (l *lab) signedBy(o *fsm.Open, approvers ...person) *fsm.Open {
+// hasSigner opens a ceremony, and lets these operators approve it.
+func (l *lab) signedBy(o *fsm.CeremonyRequest, approvers ...person) *fsm.CeremonyRequest {
 	l.t.Helper()
 	l.self(l.nodes[0], l.openCommand(o, l.nodes[0]))
 	for _, p := range approvers {
@@ -35,7 +35,7 @@ func (l *lab) signedBy(o *fsm.Open, approvers ...person) *fsm.Open {
 }
 
 // useOf returns an Open in which alice asks for something with a key.
-func (l *lab) useOf(name string, action fsm.KeyAction, count int, input *fsm.UseInput) *fsm.Open {
+func (l *lab) useOf(name string, action fsm.KeyAction, count int, input *fsm.UseInput) *fsm.CeremonyRequest {
 	key, _ := l.machine.State().Key(name)
 	o := l.aboutKey(fsm.CeremonyKeyUse, name)
 	o.Use = &fsm.KeyUse{Key: key.ID, Name: name, Action: action, By: l.alice.fingerprint(), Count: count, Input: input}
@@ -48,7 +48,7 @@ func (l *lab) useOf(name string, action fsm.KeyAction, count int, input *fsm.Use
 	return o
 }
 
-func (l *lab) row(o *fsm.Open) *fsm.Ceremony {
+func (l *lab) row(o *fsm.CeremonyRequest) *fsm.Ceremony {
 	row, _ := l.machine.State().Ceremony(o.Ceremony)
 	return row
 }
@@ -68,13 +68,13 @@ func ruled(t *testing.T) *lab {
 func TestARuleChangesOnlyAsItDemands(t *testing.T) {
 	l := ruled(t)
 	a := l.nodes[0]
-	with := func(o *fsm.Open, change func(*fsm.Open)) func() fsm.Body {
+	with := func(o *fsm.CeremonyRequest, change func(*fsm.CeremonyRequest)) func() fsm.Body {
 		return func() fsm.Body { change(o); return l.openCommand(o, a) }
 	}
-	same := func(*fsm.Open) {}
+	same := func(*fsm.CeremonyRequest) {}
 	l.refusals([]refusal{
-		{"as if it were the first", fsm.Conflict, a, a, with(l.ruleChange("k", 1, l.alice), func(o *fsm.Open) { o.Rule = nil })},
-		{"under a lower number of approvals", fsm.Conflict, a, a, with(l.ruleChange("k", 1, l.alice), func(o *fsm.Open) { o.Rule.Approvals = 1 })},
+		{"as if it were the first", fsm.Conflict, a, a, with(l.ruleChange("k", 1, l.alice), func(o *fsm.CeremonyRequest) { o.Rule = nil })},
+		{"under a lower number of approvals", fsm.Conflict, a, a, with(l.ruleChange("k", 1, l.alice), func(o *fsm.CeremonyRequest) { o.Rule.Approvals = 1 })},
 		{"that nobody can meet", fsm.BadRequest, a, a, with(l.ruleChange("k", 2, l.alice), same)},
 		{"with a stranger", fsm.NotAllowed, a, a, with(l.ruleChange("k", 1, newPerson("eve")), same)},
 		{"with one approver twice", fsm.BadRequest, a, a, with(l.ruleChange("k", 2, l.alice, l.alice), same)},
@@ -98,7 +98,9 @@ func TestARuleChangesOnlyAsItDemands(t *testing.T) {
 func TestAnApprovalPermitsWhatItNames(t *testing.T) {
 	l := ruled(t)
 	a := l.nodes[0]
-	used := func(o *fsm.Open, b byte) *fsm.KeyUsed { return &fsm.KeyUsed{Ceremony: o.Ceremony, Input: *digestOf(b)} }
+	used := func(o *fsm.CeremonyRequest, b byte) *fsm.KeyUsed {
+		return &fsm.KeyUsed{Ceremony: o.Ceremony, Input: *digestOf(b)}
+	}
 	one := l.signedBy(l.useOf("k", fsm.ActionSign, 0, digestOf(1)), l.alice)
 	l.refused(fsm.Exists, a, a, l.openCommand(l.useOf("k", fsm.ActionSign, 0, digestOf(1)), a))
 	l.refused(fsm.WrongState, l.alice, a, used(one, 1))
@@ -161,7 +163,7 @@ func TestARuleGuardsDeletionEnablingAndExport(t *testing.T) {
 func TestRequestsForApprovalHaveTheirOwnLimit(t *testing.T) {
 	l := ruled(t)
 	a := l.nodes[0]
-	for i := range fsm.MaxOwnOpenUses {
+	for i := range fsm.MaxOpenKeyUsesPerCaller {
 		l.signedBy(l.useOf("k", fsm.ActionSign, 0, digestOf(byte(i))))
 	}
 	more := l.useOf("k", fsm.ActionSign, 0, digestOf(200))
@@ -179,12 +181,12 @@ func TestVerifyUnderRule(t *testing.T) {
 	cluster, _ := l.machine.State().Cluster()
 	rule := l.machine.State().Rule("k")
 	row := l.row(l.signedBy(l.useOf("k", fsm.ActionSign, 1, nil), l.alice, l.bob))
-	if _, err := fsm.VerifyUnderRule(cluster.Operators, rule, row.Open, row.Approvals); err != nil {
+	if _, err := fsm.VerifyRuleApprovals(cluster.Operators, rule, row.Open, row.Approvals); err != nil {
 		t.Fatal(err)
 	}
 	forged := []fsm.Approval{row.Approvals[0], {Operator: row.Approvals[1].Operator, Signature: row.Approvals[0].Signature}}
 	for name, approvals := range map[string][]fsm.Approval{"one": row.Approvals[:1], "one twice": {row.Approvals[0], row.Approvals[0]}, "forged": forged} {
-		if _, err := fsm.VerifyUnderRule(cluster.Operators, rule, row.Open, approvals); err == nil {
+		if _, err := fsm.VerifyRuleApprovals(cluster.Operators, rule, row.Open, approvals); err == nil {
 			t.Errorf("%s is enough", name)
 		}
 	}
@@ -193,10 +195,10 @@ func TestVerifyUnderRule(t *testing.T) {
 	later := cluster.Operators
 	later.Number++
 	for name, err := range map[string]error{
-		"another rule":    second(fsm.VerifyUnderRule(cluster.Operators, &other, row.Open, row.Approvals)),
-		"no rule":         second(fsm.VerifyUnderRule(cluster.Operators, nil, row.Open, row.Approvals)),
-		"other operators": second(fsm.VerifyUnderRule(later, rule, row.Open, row.Approvals)),
-		"a use as a rule": second(fsm.VerifyRule(cluster.Operators, rule, row.Open, row.Approvals)),
+		"another rule":    second(fsm.VerifyRuleApprovals(cluster.Operators, &other, row.Open, row.Approvals)),
+		"no rule":         second(fsm.VerifyRuleApprovals(cluster.Operators, nil, row.Open, row.Approvals)),
+		"other operators": second(fsm.VerifyRuleApprovals(later, rule, row.Open, row.Approvals)),
+		"a use as a rule": second(fsm.VerifyRuleChange(cluster.Operators, rule, row.Open, row.Approvals)),
 	} {
 		if err == nil {
 			t.Errorf("%s is accepted", name)
@@ -236,7 +238,7 @@ func TestRulesInSnapshots(t *testing.T) {
 		t.Fatal(err)
 	}
 	read := fsm.New()
-	if err := read.Restore(&file); err != nil || !read.State().Rule("k").Demands() || read.Digest() != l.machine.Digest() || read.Digest() == (dkek.Hash{}) {
+	if err := read.Restore(&file); err != nil || !read.State().Rule("k").RequiresApproval() || read.Digest() != l.machine.Digest() || read.Digest() == (dkek.Hash{}) {
 		t.Errorf("%v, %+v", err, read.State().Rule("k"))
 	}
 }
@@ -244,7 +246,7 @@ func TestRulesInSnapshots(t *testing.T) {
 func TestNoRulesBeforeTheirCommandVersion(t *testing.T) {
 	l := newLab(t)
 	a := l.initFirst(fsm.Policy{})
-	for version := uint64(2); version < fsm.Since(fsm.KindKeyUsed); version++ {
+	for version := uint64(2); version < fsm.MinCommandVersion(fsm.KindKeyUsed); version++ {
 		l.self(a, &fsm.VersionRaise{Version: version})
 	}
 	l.refused(fsm.BadRequest, a, a, l.openCommand(l.ruleChange("k", 1, l.alice), a))

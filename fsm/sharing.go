@@ -43,11 +43,11 @@ type SharingRow struct {
 	Proven uint64 `cbor:"12,keyasint,omitempty"`
 }
 
-func (*SharingRow) table() Table  { return TableSharings }
-func (s *SharingRow) key() string { return sharingKey(s.Plan.Epoch, s.Plan.Attempt) }
+func (*SharingRow) table() Table         { return TableSharings }
+func (s *SharingRow) primaryKey() string { return sharingKey(s.Plan.Epoch, s.Plan.Attempt) }
 
 func sharingKey(epoch, attempt uint64) string {
-	return number(epoch) + number(attempt)
+	return uint64Key(epoch) + uint64Key(attempt)
 }
 
 // Sharing returns the sharing, which is complete once Hash is not zero.
@@ -63,11 +63,11 @@ func (s *SharingRow) Ref() SharingRef {
 // Dealt tells whether all dealings are recorded.
 func (s *SharingRow) Dealt() bool { return s.Hash != dkek.Hash{} }
 
-func (s *SharingRow) holds(id dkek.NodeID) bool { return s.Plan.HolderIndex(id) >= 0 }
+func (s *SharingRow) hasHolder(id dkek.NodeID) bool { return s.Plan.HolderIndex(id) >= 0 }
 
-// sharingOf is the sharing that a create or reshare deals.
-func (t *txn) sharingOf(c *Ceremony) (*SharingRow, *Error) {
-	o, err := parseOpen(c.Open)
+// sharingDealtBy is the sharing that a create or reshare deals.
+func (t *txn) sharingDealtBy(c *Ceremony) (*SharingRow, *Error) {
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
@@ -91,7 +91,7 @@ type DealingRecord struct {
 type DealingStatement struct {
 	Cluster  dkek.ClusterID `cbor:"1,keyasint"`
 	Ceremony CeremonyID     `cbor:"2,keyasint"`
-	Plan     dkek.Hash      `cbor:"3,keyasint"` // [dkek.Plan.Hash]
+	PlanHash dkek.Hash      `cbor:"3,keyasint"` // [dkek.Plan.Hash]
 	Dealing  dkek.Dealing   `cbor:"4,keyasint"`
 }
 
@@ -99,17 +99,17 @@ func (*DealingRecord) Kind() Kind { return KindDealingRecord }
 
 func (b *DealingRecord) apply(t *txn) (Value, *Error) {
 	var s DealingStatement
-	if err := b.Signed.peek(&s); err != nil {
+	if err := b.Signed.decodeUnverified(&s); err != nil {
 		return Value{}, err
 	}
 	if c, ok := t.Ceremony(s.Ceremony); ok && c.Kind == CeremonyEscrow {
-		return Value{}, t.dealtToPeople(b.Signed, &s)
+		return Value{}, t.recordEscrowDealing(b.Signed, &s)
 	}
-	c, sharing, err := t.stated(b.Signed, DomainDealing, s.Cluster, s.Ceremony, s.Dealing.Dealer)
+	c, sharing, err := t.verifySharingStatement(b.Signed, DomainDealing, s.Cluster, s.Ceremony, s.Dealing.Dealer)
 	if err != nil {
 		return Value{}, err
 	}
-	if s.Plan != sharing.Plan.Hash() {
+	if s.PlanHash != sharing.Plan.Hash() {
 		return Value{}, refuse(Conflict, "dealing for another plan")
 	}
 	if err := s.Dealing.Validate(&sharing.Plan); err != nil {
@@ -135,29 +135,29 @@ func (b *DealingRecord) apply(t *txn) (Value, *Error) {
 		}
 		next.Hash, next.KCV = whole.Hash(), next.Plan.KCV
 	}
-	t.put(&next)
-	t.auditCeremony("dealing", c, s.Dealing.Dealer.String(), fact("dealer", t.node(s.Dealing.Dealer)))
+	t.putRow(&next)
+	t.auditCeremony("dealing", c, s.Dealing.Dealer.String(), newAttrs("dealer", t.formatNode(s.Dealing.Dealer)))
 	return Value{}, nil
 }
 
-// stated checks that a member signed a statement about a live ceremony, and returns
+// verifySharingStatement checks that a member signed a statement about a live ceremony, and returns
 // the ceremony and its sharing. Another member may submit the statement.
-func (t *txn) stated(signed Signed, domain Domain, cluster dkek.ClusterID, id CeremonyID, by dkek.NodeID) (*Ceremony, *SharingRow, *Error) {
-	c, err := t.liveCeremony(id)
+func (t *txn) verifySharingStatement(signed Signed, domain Domain, cluster dkek.ClusterID, id CeremonyID, by dkek.NodeID) (*Ceremony, *SharingRow, *Error) {
+	c, err := t.requireLiveCeremony(id)
 	if err != nil {
 		return nil, nil, err
 	}
 	if cluster != t.cluster().ID {
 		return nil, nil, refuse(Conflict, "statement of another cluster")
 	}
-	m, err := t.member(by)
+	m, err := t.lookupMember(by)
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := verify(m.Public, domain, signed.Statement, signed.Signature); err != nil {
+	if err := verifyMessage(m.Public, domain, signed.Statement, signed.Signature); err != nil {
 		return nil, nil, err
 	}
-	sharing, err := t.sharingOf(c)
+	sharing, err := t.sharingDealtBy(c)
 	return c, sharing, err
 }
 
@@ -170,27 +170,27 @@ type ShareAck struct {
 
 // AckStatement is a holder's statement that it has its share of a sharing.
 type AckStatement struct {
-	Cluster  dkek.ClusterID `cbor:"1,keyasint"`
-	Ceremony CeremonyID     `cbor:"2,keyasint"`
-	Sharing  dkek.Hash      `cbor:"3,keyasint"`
-	Holder   dkek.NodeID    `cbor:"4,keyasint"`
+	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
+	Ceremony    CeremonyID     `cbor:"2,keyasint"`
+	SharingHash dkek.Hash      `cbor:"3,keyasint"`
+	Holder      dkek.NodeID    `cbor:"4,keyasint"`
 }
 
 func (*ShareAck) Kind() Kind { return KindShareAck }
 
 func (b *ShareAck) apply(t *txn) (Value, *Error) {
 	var s AckStatement
-	if err := b.Signed.peek(&s); err != nil {
+	if err := b.Signed.decodeUnverified(&s); err != nil {
 		return Value{}, err
 	}
-	c, sharing, err := t.stated(b.Signed, DomainAck, s.Cluster, s.Ceremony, s.Holder)
+	c, sharing, err := t.verifySharingStatement(b.Signed, DomainAck, s.Cluster, s.Ceremony, s.Holder)
 	if err != nil {
 		return Value{}, err
 	}
-	if !sharing.Dealt() || s.Sharing != sharing.Hash {
+	if !sharing.Dealt() || s.SharingHash != sharing.Hash {
 		return Value{}, refuse(Conflict, "acknowledgement of another sharing than ceremony %v dealt", c.ID)
 	}
-	if !sharing.holds(s.Holder) {
+	if !sharing.hasHolder(s.Holder) {
 		return Value{}, refuse(NotAllowed, "node %v is no holder", s.Holder)
 	}
 	if slices.Contains(sharing.Acked, s.Holder) {
@@ -202,8 +202,8 @@ func (b *ShareAck) apply(t *txn) (Value, *Error) {
 	if len(next.Acked) == len(next.Plan.Holders) {
 		next.Status = SharingStaged
 	}
-	t.put(&next)
-	t.auditCeremony("share acknowledge", c, s.Holder.String(), fact("holder", t.node(s.Holder)))
+	t.putRow(&next)
+	t.auditCeremony("share acknowledge", c, s.Holder.String(), newAttrs("holder", t.formatNode(s.Holder)))
 	return Value{}, nil
 }
 
@@ -218,11 +218,11 @@ type OldShareErased struct {
 func (*OldShareErased) Kind() Kind { return KindOldShareErased }
 
 func (b *OldShareErased) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Node); err != nil {
+	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
 	s, ok := t.Sharing(b.Epoch, b.Attempt)
-	if !ok || !s.holds(b.Node) {
+	if !ok || !s.hasHolder(b.Node) {
 		return Value{}, refuse(NotFound, "no share of sharing %d.%d at this node", b.Epoch, b.Attempt)
 	}
 	if s.Status != SharingSuperseded && s.Status != SharingDropped {
@@ -233,20 +233,20 @@ func (b *OldShareErased) apply(t *txn) (Value, *Error) {
 	}
 	next := *s
 	next.Erased = append(slices.Clone(s.Erased), b.Node)
-	t.put(&next)
-	t.audit("share erase", b.Node.String(), "", fact("holder", t.node(b.Node)).and("epoch", decimal(b.Epoch)))
+	t.putRow(&next)
+	t.audit("share erase", b.Node.String(), "", newAttrs("holder", t.formatNode(b.Node)).with("epoch", formatInt(b.Epoch)))
 	return Value{}, nil
 }
 
-// prove puts a sharing in force.
-func (t *txn) prove(s *SharingRow) {
-	before, _ := t.Proven()
+// activateSharing puts a sharing in force.
+func (t *txn) activateSharing(s *SharingRow) {
+	before, _ := t.ProvenSharing()
 	for _, other := range slices.Collect(t.Sharings()) {
 		changed := *other
 		switch {
 		case other.Plan.Epoch == s.Plan.Epoch && other.Plan.Attempt == s.Plan.Attempt:
 			continue
-		case s.Plan.Former.Kept() && other.Ref() == refOf(s.Plan.Former):
+		case s.Plan.Former.RetainsShares() && other.Ref() == formerSharingRef(s.Plan.Former):
 			changed.Status = SharingFormer
 		case other.Status == SharingProven, other.Status == SharingFormer:
 			changed.Status = SharingSuperseded
@@ -255,25 +255,25 @@ func (t *txn) prove(s *SharingRow) {
 		default:
 			continue
 		}
-		t.put(&changed)
+		t.putRow(&changed)
 	}
 	next := *s
-	next.Status, next.Proven = SharingProven, t.index
-	t.put(&next)
-	t.endOvertaken(&next)
+	next.Status, next.Proven = SharingProven, t.logIndex
+	t.putRow(&next)
+	t.closeSupersededCeremonies(&next)
 	// Released shares of the former sharing are useless with those now in force: only
 	// releases of the new sharing can make a reshare due.
-	due := t.releasedForNothing(&next)
-	t.changeCluster(func(c *Cluster) { c.Proven, c.ReshareDue = next.Ref(), due })
+	due := t.findReshareDueReason(&next)
+	t.updateCluster(func(c *Cluster) { c.Proven, c.ReshareDue = next.Ref(), due })
 	t.audit("sharing proven", next.Hash.String(), next.KCV.String(),
-		fact("epoch", decimal(next.Plan.Epoch)).and("threshold", decimal(next.Plan.Threshold)).and("holder", t.holders(next.Plan.Holders)...))
-	t.replaceDKEK(before, &next)
+		newAttrs("epoch", formatInt(next.Plan.Epoch)).with("threshold", formatInt(next.Plan.Threshold)).with("holder", t.formatHolders(next.Plan.Holders)...))
+	t.recordDKEKChange(before, &next)
 }
 
 // dropSharing marks a sharing that never came into force as dropped.
 func (t *txn) dropSharing(s *SharingRow) {
 	next := *s
 	next.Status = SharingDropped
-	t.put(&next)
-	t.forgetSharings()
+	t.putRow(&next)
+	t.evictOldSharings()
 }

@@ -15,10 +15,10 @@ type DeviceProof struct {
 
 // ReportStatement is a node's statement of what its device found.
 type ReportStatement struct {
-	Cluster  dkek.ClusterID `cbor:"1,keyasint"`
-	Ceremony CeremonyID     `cbor:"2,keyasint"`
-	Sharing  dkek.Hash      `cbor:"3,keyasint"`
-	Node     dkek.NodeID    `cbor:"4,keyasint"`
+	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
+	Ceremony    CeremonyID     `cbor:"2,keyasint"`
+	SharingHash dkek.Hash      `cbor:"3,keyasint"`
+	Node        dkek.NodeID    `cbor:"4,keyasint"`
 	// Quorum is the t holders whose shares were combined, ascending.
 	Quorum       []dkek.NodeID `cbor:"5,keyasint"`
 	KCV          dkek.KCV      `cbor:"6,keyasint"` // as the device gave it
@@ -31,93 +31,93 @@ func (*DeviceProof) Kind() Kind { return KindDeviceProof }
 
 func (b *DeviceProof) apply(t *txn) (Value, *Error) {
 	var s ReportStatement
-	if err := b.Signed.peek(&s); err != nil {
+	if err := b.Signed.decodeUnverified(&s); err != nil {
 		return Value{}, err
 	}
-	c, err := t.liveCeremony(s.Ceremony)
+	c, err := t.requireLiveCeremony(s.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	sharing, err := t.checkReport(b.Signed, &s, c)
+	sharing, err := t.verifyReport(b.Signed, &s, c)
 	if err != nil {
 		return Value{}, err
 	}
-	if reported(c.Reports, &s) {
+	if isDuplicateReport(c.Reports, &s) {
 		return Value{}, nil
 	}
-	if tooManyReports(c.Reports, s.Node) {
-		return Value{}, refuse(TooMany, "node %v has made %d reports in this ceremony: more prove nothing", s.Node, MaxReports)
+	if reportLimitReached(c.Reports, s.Node) {
+		return Value{}, refuse(TooMany, "node %v has made %d reports in this ceremony: more prove nothing", s.Node, MaxDeviceReportsPerNode)
 	}
 	changed := *c
 	changed.Reports = append(slices.Clone(c.Reports), b.Signed)
-	t.put(&changed)
-	if sharing.Status == SharingStaged && !reported(sharing.Reports, &s) && !tooManyReports(sharing.Reports, s.Node) {
+	t.putRow(&changed)
+	if sharing.Status == SharingStaged && !isDuplicateReport(sharing.Reports, &s) && !reportLimitReached(sharing.Reports, s.Node) {
 		next := *sharing
 		next.KCV = s.KCV
 		next.Reports = append(slices.Clone(sharing.Reports), b.Signed)
-		t.put(&next)
+		t.putRow(&next)
 	}
 	t.auditCeremony("device proof", c, s.DeviceKind+" "+s.DeviceSerial,
-		fact("member", t.node(s.Node)).and("serial", s.DeviceSerial).and("kcv", s.KCV.String()))
+		newAttrs("member", t.formatNode(s.Node)).with("serial", s.DeviceSerial).with("kcv", s.KCV.String()))
 	return Value{}, nil
 }
 
-// reported tells whether the node has already reported on this quorum. A second
+// isDuplicateReport tells whether the node has already reported on this quorum. A second
 // report may name another device, but proves nothing more.
-func reported(reports []Signed, s *ReportStatement) bool {
+func isDuplicateReport(reports []Signed, s *ReportStatement) bool {
 	return slices.ContainsFunc(reports, func(signed Signed) bool {
 		var other ReportStatement
-		return signed.peek(&other) == nil && other.Node == s.Node && slices.Equal(other.Quorum, s.Quorum)
+		return signed.decodeUnverified(&other) == nil && other.Node == s.Node && slices.Equal(other.Quorum, s.Quorum)
 	})
 }
 
-// tooManyReports limits the reports of one node, so that they leave room for those of
+// reportLimitReached limits the reports of one node, so that they leave room for those of
 // the others.
-func tooManyReports(reports []Signed, id dkek.NodeID) bool {
+func reportLimitReached(reports []Signed, id dkek.NodeID) bool {
 	count := 0
 	for _, signed := range reports {
 		var s ReportStatement
-		if signed.peek(&s) == nil && s.Node == id {
+		if signed.decodeUnverified(&s) == nil && s.Node == id {
 			count++
 		}
 	}
-	return count >= MaxReports || len(reports) >= MaxProofs
+	return count >= MaxDeviceReportsPerNode || len(reports) >= MaxDeviceReports
 }
 
-func (t *txn) checkReport(signed Signed, s *ReportStatement, c *Ceremony) (*SharingRow, *Error) {
+func (t *txn) verifyReport(signed Signed, s *ReportStatement, c *Ceremony) (*SharingRow, *Error) {
 	if s.Cluster != t.cluster().ID {
 		return nil, refuse(Conflict, "report of another cluster")
 	}
-	m, err := t.member(s.Node)
+	m, err := t.lookupMember(s.Node)
 	if err != nil {
 		return nil, err
 	}
-	if err := verify(m.Public, DomainReport, signed.Statement, signed.Signature); err != nil {
+	if err := verifyMessage(m.Public, DomainReport, signed.Statement, signed.Signature); err != nil {
 		return nil, err
 	}
 	if !slices.Contains(c.Recipients, s.Node) {
 		return nil, refuse(NotAllowed, "node %v is no recipient of ceremony %v", s.Node, c.ID)
 	}
-	sharing, err := t.reportedOn(c)
+	sharing, err := t.subjectSharing(c)
 	if err != nil {
 		return nil, err
 	}
 	switch {
-	case !t.gives(sharing):
+	case !t.canReleaseShares(sharing):
 		return nil, refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
-	case s.Sharing != sharing.Hash:
+	case s.SharingHash != sharing.Hash:
 		return nil, refuse(Conflict, "report about another sharing")
 	case s.KCV == dkek.KCV{}, s.DeviceSerial == "":
 		return nil, refuse(BadRequest, "report without a check value or a device")
 	case sharing.KCV != dkek.KCV{} && s.KCV != sharing.KCV:
 		return nil, refuse(Conflict, "check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong",
-			s.KCV, m.Name, sharing.KCV, t.knownBy(sharing))
+			s.KCV, m.Name, sharing.KCV, t.describeKCVSource(sharing))
 	}
 	if sharing.Plan.Former != nil && s.KCV == sharing.Plan.Former.KCV {
 		return nil, refuse(Conflict, "%s's device has the former DKEK, not a new one", m.Name)
 	}
 	if c.Kind == CeremonyRewrap {
-		if err := checkRewrapReport(c, s.Node); err != nil {
+		if err := checkRewrapReportOrder(c, s.Node); err != nil {
 			return nil, err
 		}
 	}
@@ -125,41 +125,41 @@ func (t *txn) checkReport(signed Signed, s *ReportStatement, c *Ceremony) (*Shar
 		return nil, refuse(Conflict, "%s's device has a DKEK of zeros: the shares cancel each other out", m.Name)
 	}
 	for _, text := range []string{s.DeviceKind, s.DeviceSerial} {
-		if err := checkText("device", text, MaxText); err != nil {
+		if err := validateText("device", text, MaxShortTextLen); err != nil {
 			return nil, err
 		}
 	}
-	return sharing, checkQuorum(s.Quorum, &sharing.Plan)
+	return sharing, validateHolderQuorum(s.Quorum, &sharing.Plan)
 }
 
-// knownBy says where a sharing's check value comes from: at a create, from the first report.
-func (t *txn) knownBy(s *SharingRow) string {
+// describeKCVSource says where a sharing's check value comes from: at a create, from the first report.
+func (t *txn) describeKCVSource(s *SharingRow) string {
 	if s.Plan.KCV != (dkek.KCV{}) {
 		return "is the sharing's"
 	}
 	for _, signed := range s.Reports {
 		var r ReportStatement
-		if signed.peek(&r) == nil {
-			return "was reported first, by " + t.memberName(r.Node)
+		if signed.decodeUnverified(&r) == nil {
+			return "was reported first, by " + t.memberNameOrID(r.Node)
 		}
 	}
 	return "is known"
 }
 
-// memberName returns a member's name, or the ID of a node that is not a member.
-func (t *txn) memberName(id dkek.NodeID) string {
+// memberNameOrID returns a member's name, or the ID of a node that is not a member.
+func (t *txn) memberNameOrID(id dkek.NodeID) string {
 	if m, ok := t.Member(id); ok {
 		return m.Name
 	}
 	return id.String()
 }
 
-// reportedOn is the sharing that a ceremony's reports are about.
-func (t *txn) reportedOn(c *Ceremony) (*SharingRow, *Error) {
+// subjectSharing is the sharing that a ceremony's reports are about.
+func (t *txn) subjectSharing(c *Ceremony) (*SharingRow, *Error) {
 	if c.Kind.dealsSharing() {
-		return t.sharingOf(c)
+		return t.sharingDealtBy(c)
 	}
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
@@ -169,7 +169,7 @@ func (t *txn) reportedOn(c *Ceremony) (*SharingRow, *Error) {
 	return nil, refuse(WrongState, "a %s proves no device", c.Kind)
 }
 
-func checkQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
+func validateHolderQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 	if len(quorum) != plan.Threshold {
 		return refuse(BadRequest, "quorum of %d holders: want %d", len(quorum), plan.Threshold)
 	}
@@ -181,14 +181,14 @@ func checkQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 	return nil
 }
 
-// Proves tells whether quorums that all gave the same check value prove a sharing.
+// QuorumsProveSharing tells whether quorums that all gave the same check value prove a sharing.
 // For that, some t-1 holders must be in n-t+1 of the quorums, which together contain
 // every holder. Any t shares then give that value.
-func Proves(plan *dkek.Plan, quorums [][]dkek.NodeID) bool {
+func QuorumsProveSharing(plan *dkek.Plan, quorums [][]dkek.NodeID) bool {
 	for _, quorum := range quorums {
 		for leave := range quorum {
 			core := slices.Delete(slices.Clone(quorum), leave, leave+1)
-			if covers(plan, quorums, core) {
+			if quorumsCoverHolders(plan, quorums, core) {
 				return true
 			}
 		}
@@ -196,7 +196,7 @@ func Proves(plan *dkek.Plan, quorums [][]dkek.NodeID) bool {
 	return false
 }
 
-func covers(plan *dkek.Plan, quorums [][]dkek.NodeID, core []dkek.NodeID) bool {
+func quorumsCoverHolders(plan *dkek.Plan, quorums [][]dkek.NodeID, core []dkek.NodeID) bool {
 	seen := make(map[dkek.NodeID]bool, len(plan.Holders))
 	for _, quorum := range quorums {
 		rest := 0
@@ -230,23 +230,23 @@ func VerifyReports(sharing *dkek.Sharing, kcv dkek.KCV, reports []Signed, public
 	hash := sharing.Hash()
 	for _, signed := range reports {
 		var s ReportStatement
-		if err := signed.peek(&s); err != nil {
+		if err := signed.decodeUnverified(&s); err != nil {
 			return err
 		}
 		if !slices.ContainsFunc(publics(s.Node), func(public []byte) bool {
-			return verify(public, DomainReport, signed.Statement, signed.Signature) == nil
+			return verifyMessage(public, DomainReport, signed.Statement, signed.Signature) == nil
 		}) {
 			return refuse(NotAllowed, "report by node %v: signature does not verify under a key of its own", s.Node)
 		}
-		if s.Cluster != sharing.Plan.Cluster || s.Sharing != hash || s.KCV != kcv {
+		if s.Cluster != sharing.Plan.Cluster || s.SharingHash != hash || s.KCV != kcv {
 			return refuse(Conflict, "report by node %v is about another cluster, sharing or check value", s.Node)
 		}
-		if err := checkQuorum(s.Quorum, &sharing.Plan); err != nil {
+		if err := validateHolderQuorum(s.Quorum, &sharing.Plan); err != nil {
 			return err
 		}
 		quorums, by[s.Node] = append(quorums, s.Quorum), true
 	}
-	if !Proves(&sharing.Plan, quorums) {
+	if !QuorumsProveSharing(&sharing.Plan, quorums) {
 		return refuse(WrongState, "the reports do not cover every holder")
 	}
 	for _, h := range sharing.Plan.Holders {
@@ -265,12 +265,12 @@ func VerifyAcks(sharing *dkek.Sharing, acks []Signed, publics func(dkek.NodeID) 
 	hash := sharing.Hash()
 	for _, signed := range acks {
 		var s AckStatement
-		if err := signed.peek(&s); err != nil {
+		if err := signed.decodeUnverified(&s); err != nil {
 			return err
 		}
-		has[s.Holder] = has[s.Holder] || s.Cluster == sharing.Plan.Cluster && s.Sharing == hash &&
+		has[s.Holder] = has[s.Holder] || s.Cluster == sharing.Plan.Cluster && s.SharingHash == hash &&
 			slices.ContainsFunc(publics(s.Holder), func(public []byte) bool {
-				return verify(public, DomainAck, signed.Statement, signed.Signature) == nil
+				return verifyMessage(public, DomainAck, signed.Statement, signed.Signature) == nil
 			})
 	}
 	for _, h := range sharing.Plan.Holders {
@@ -281,25 +281,25 @@ func VerifyAcks(sharing *dkek.Sharing, acks []Signed, publics func(dkek.NodeID) 
 	return nil
 }
 
-// proven tells whether a staged sharing's recorded reports prove it.
-func (s *SharingRow) proven() bool {
+// hasProvingReports tells whether a staged sharing's recorded reports prove it.
+func (s *SharingRow) hasProvingReports() bool {
 	var quorums [][]dkek.NodeID
 	for _, signed := range s.Reports {
 		var r ReportStatement
-		if signed.peek(&r) == nil {
+		if signed.decodeUnverified(&r) == nil {
 			quorums = append(quorums, r.Quorum)
 		}
 	}
-	return Proves(&s.Plan, quorums)
+	return QuorumsProveSharing(&s.Plan, quorums)
 }
 
-// seenByAll tells whether every holder has reported. Otherwise one member could deal
+// allHoldersReported tells whether every holder has reported. Otherwise one member could deal
 // shares and bring them into force alone, with reports that it made up.
-func (s *SharingRow) seenByAll() bool {
+func (s *SharingRow) allHoldersReported() bool {
 	reported := func(h dkek.Holder) bool {
 		return slices.ContainsFunc(s.Reports, func(signed Signed) bool {
 			var r ReportStatement
-			return signed.peek(&r) == nil && r.Node == h.Node
+			return signed.decodeUnverified(&r) == nil && r.Node == h.Node
 		})
 	}
 	return !slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool { return !reported(h) })
@@ -313,7 +313,7 @@ func (c *Ceremony) reporters() map[dkek.NodeID]bool {
 	nodes := make(map[dkek.NodeID]bool)
 	for _, signed := range c.Reports {
 		var r ReportStatement
-		if signed.peek(&r) == nil {
+		if signed.decodeUnverified(&r) == nil {
 			nodes[r.Node] = true
 		}
 	}

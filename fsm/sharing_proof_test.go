@@ -20,11 +20,11 @@ func TestOneNodeCannotFillTheReports(t *testing.T) {
 	s, _ := l.machine.State().Sharing(o.Plan.Epoch, o.Plan.Attempt)
 	quorums := dkek.ProofQuorums(o.Plan)
 	report := func(quorum []dkek.NodeID, serial string) {
-		signed := l.sign(liar, fsm.DomainReport, &fsm.ReportStatement{Cluster: cluster, Ceremony: o.Ceremony, Sharing: s.Hash, Node: liar.id,
+		signed := l.sign(liar, fsm.DomainReport, &fsm.ReportStatement{Cluster: cluster, Ceremony: o.Ceremony, SharingHash: s.Hash, Node: liar.id,
 			Quorum: quorum, KCV: labKCV, DeviceKind: "soft", DeviceSerial: serial})
 		l.apply(l.as(liar, liar, &fsm.DeviceProof{Signed: signed}))
 	}
-	for i := range fsm.MaxProofs + 1 {
+	for i := range fsm.MaxDeviceReports + 1 {
 		report(quorums[0], fmt.Sprint(i))
 	}
 	var all []dkek.NodeID
@@ -40,7 +40,7 @@ func TestOneNodeCannotFillTheReports(t *testing.T) {
 			}
 		}
 	}
-	if c, _ := l.machine.State().Ceremony(o.Ceremony); len(c.Reports) > fsm.MaxReports {
+	if c, _ := l.machine.State().Ceremony(o.Ceremony); len(c.Reports) > fsm.MaxDeviceReportsPerNode {
 		t.Errorf("one node has %d reports", len(c.Reports))
 	}
 	for _, p := range l.nodes {
@@ -51,7 +51,7 @@ func TestOneNodeCannotFillTheReports(t *testing.T) {
 		}
 	}
 	l.self(a, l.close(o, a, fsm.OutcomeSuccess))
-	now, _ := l.machine.State().Proven()
+	now, _ := l.machine.State().ProvenSharing()
 	p := l.open(fsm.CeremonyProvision, a)
 	l.addRecipients(p, b)
 	l.openApproved(p)

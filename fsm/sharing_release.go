@@ -36,16 +36,16 @@ type Release struct {
 	Holder    dkek.NodeID    `cbor:"2,keyasint"`
 	Recipient dkek.NodeID    `cbor:"3,keyasint"`
 	Purpose   ReleasePurpose `cbor:"4,keyasint"`
-	Key       dkek.Hash      `cbor:"5,keyasint"` // of the HPKE key in the approved Open
+	KeyHash   dkek.Hash      `cbor:"5,keyasint"` // of the HPKE key in the approved Open
 }
 
 func (*Release) Kind() Kind { return KindRelease }
 
 func (b *Release) apply(t *txn) (Value, *Error) {
-	if err := t.bySelf(b.Holder); err != nil {
+	if err := t.requireNode(b.Holder); err != nil {
 		return Value{}, err
 	}
-	c, err := t.liveCeremony(b.Ceremony)
+	c, err := t.requireLiveCeremony(b.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
@@ -59,38 +59,38 @@ func (b *Release) apply(t *txn) (Value, *Error) {
 	}
 	next := *c
 	next.Releases = append(slices.Clone(c.Releases), ReleaseRecord{
-		Holder: b.Holder, Recipient: b.Recipient, Purpose: b.Purpose, Key: b.Key, Index: t.index, Time: t.now,
+		Holder: b.Holder, Recipient: b.Recipient, Purpose: b.Purpose, Key: b.KeyHash, Index: t.logIndex, Time: t.now,
 	})
-	t.put(&next)
+	t.putRow(&next)
 	t.auditCeremony("share release", c, string(b.Purpose)+" "+b.Holder.String()+" to "+b.Recipient.String(),
-		fact("holder", t.node(b.Holder)).and("recipient", t.node(b.Recipient)))
-	return Value{Number: t.index}, nil
+		newAttrs("holder", t.formatNode(b.Holder)).with("recipient", t.formatNode(b.Recipient)))
+	return Value{Number: t.logIndex}, nil
 }
 
 // checkRelease checks the holder, the recipient and the purpose of a release.
 func (t *txn) checkRelease(b *Release, c *Ceremony) *Error {
-	o, err := parseOpen(c.Open)
+	o, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
 	if b.Purpose == ReleaseExport {
-		return t.checkExport(b, c, o)
+		return t.checkExportRelease(b, c, o)
 	}
 	if b.Purpose == ReleaseEscrow {
 		return t.checkEscrowRelease(b, c, o)
 	}
-	recipients, err := o.recipients()
+	recipients, err := o.verifyRecipients()
 	if err != nil {
 		return err
 	}
 	at := slices.IndexFunc(recipients, func(r *RecipientStatement) bool { return r.Node.Node == b.Recipient })
-	if at < 0 || recipients[at].KeyHash() != b.Key {
+	if at < 0 || recipients[at].KeyHash() != b.KeyHash {
 		return refuse(NotAllowed, "node %v with this key is no recipient of ceremony %v", b.Recipient, c.ID)
 	}
 	if m, ok := t.Member(b.Recipient); !ok || m.Holder() != recipients[at].Node {
 		return refuse(NotAllowed, "recipient %v is not a member with its key any more", b.Recipient)
 	}
-	sharing, err := t.reportedOn(c)
+	sharing, err := t.subjectSharing(c)
 	if err != nil {
 		return err
 	}
@@ -99,19 +99,19 @@ func (t *txn) checkRelease(b *Release, c *Ceremony) *Error {
 		if o.Plan == nil || o.Plan.DealerIndex(b.Holder) < 0 {
 			return refuse(NotAllowed, "node %v is no dealer in ceremony %v", b.Holder, c.ID)
 		}
-		if proven, ok := t.Proven(); ok != (o.Source != SharingRef{}) || ok && proven.Ref() != o.Source {
+		if proven, ok := t.ProvenSharing(); ok != (o.Source != SharingRef{}) || ok && proven.Ref() != o.Source {
 			return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
 		}
 	case ReleaseGather:
-		if !sharing.holds(b.Holder) {
+		if !sharing.hasHolder(b.Holder) {
 			return refuse(NotAllowed, "node %v is no holder of sharing %d.%d", b.Holder, sharing.Plan.Epoch, sharing.Plan.Attempt)
 		}
-		if !t.gives(sharing) {
+		if !t.canReleaseShares(sharing) {
 			return refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 		}
 	default:
-		if b.Purpose == ReleaseFormer && t.version() >= RekeySince {
-			return t.checkFormerRelease(b, c)
+		if b.Purpose == ReleaseFormer && t.clusterVersion() >= RekeySince {
+			return t.checkFormerShareRelease(b, c)
 		}
 		return refuse(BadRequest, "unknown purpose %.40q", b.Purpose)
 	}

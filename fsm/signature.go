@@ -36,7 +36,7 @@ const (
 	DomainSession   Domain = "session"   // a session from a login, by the node that checked it; never in the log
 )
 
-func signed(domain Domain, message []byte) []byte {
+func signingInput(domain Domain, message []byte) []byte {
 	out := make([]byte, 0, 32+len(message))
 	out = append(out, "keycustodian v1 "...)
 	out = append(out, domain...)
@@ -47,7 +47,7 @@ func signed(domain Domain, message []byte) []byte {
 // SignMessage signs a message under a domain with an Ed25519 key (64 bytes) or
 // an ECDSA P-256 key (ASN.1 DER over SHA-256). A crypto.MessageSigner gets the message, not its digest.
 func SignMessage(signer crypto.Signer, domain Domain, message []byte) ([]byte, error) {
-	input := signed(domain, message)
+	input := signingInput(domain, message)
 	var options crypto.SignerOpts = crypto.Hash(0)
 	switch signer.Public().(type) {
 	case ed25519.PublicKey:
@@ -66,25 +66,25 @@ func SignMessage(signer crypto.Signer, domain Domain, message []byte) ([]byte, e
 // VerifyMessage checks a signature under a public key, given as DER
 // SubjectPublicKeyInfo.
 func VerifyMessage(public []byte, domain Domain, message, signature []byte) error {
-	if err := verify(public, domain, message, signature); err != nil {
+	if err := verifyMessage(public, domain, message, signature); err != nil {
 		return err
 	}
 	return nil
 }
 
-func verify(public []byte, domain Domain, message, signature []byte) *Error {
-	key, err := parseIdentity(public)
+func verifyMessage(public []byte, domain Domain, message, signature []byte) *Error {
+	key, err := parseIdentityKey(public)
 	if err != nil {
 		return err
 	}
-	if len(signature) > MaxSignature {
-		return refuse(BadRequest, "%s: signature longer than %d bytes", domain, MaxSignature)
+	if len(signature) > MaxSignatureBytes {
+		return refuse(BadRequest, "%s: signature longer than %d bytes", domain, MaxSignatureBytes)
 	}
-	input, good := signed(domain, message), false
+	input, good := signingInput(domain, message), false
 	switch key := key.(type) {
 	case ed25519.PublicKey:
-		if domain.isForPeople() && isPrehashed(signature) {
-			input, signature = prehashed(domain, message), signature[1:]
+		if domain.isSignedByPeople() && isPrehashed(signature) {
+			input, signature = prehashedSigningInput(domain, message), signature[1:]
 		}
 		good = ed25519.Verify(key, input, signature)
 	case *ecdsa.PublicKey:
@@ -109,7 +109,7 @@ type Signed struct {
 // SignStatement encodes a statement (a pointer to a *Statement type of this
 // package) and signs it.
 func SignStatement(signer crypto.Signer, domain Domain, statement any) (Signed, error) {
-	encoded, err := marshal(statement)
+	encoded, err := marshalCanonical(statement)
 	if err != nil {
 		return Signed{}, fmt.Errorf("fsm: sign %s: %w", domain, err)
 	}
@@ -117,25 +117,25 @@ func SignStatement(signer crypto.Signer, domain Domain, statement any) (Signed, 
 	return Signed{Statement: encoded, Signature: signature}, err
 }
 
-// Open checks the signature and decodes the statement into a pointer.
-func (s Signed) Open(domain Domain, public []byte, into any) error {
-	if err := s.open(domain, public, into); err != nil {
+// VerifyAndDecode checks the signature and decodes the statement into a pointer.
+func (s Signed) VerifyAndDecode(domain Domain, public []byte, into any) error {
+	if err := s.verifyAndDecode(domain, public, into); err != nil {
 		return err
 	}
 	return nil
 }
 
-// Peek decodes the statement without checking the signature, to find out whose key to
+// DecodeUnverified decodes the statement without checking the signature, to find out whose key to
 // check it with.
-func (s Signed) Peek(into any) error {
-	if err := s.peek(into); err != nil {
+func (s Signed) DecodeUnverified(into any) error {
+	if err := s.decodeUnverified(into); err != nil {
 		return err
 	}
 	return nil
 }
 
-func (s Signed) peek(into any) *Error {
-	if err := unmarshal(s.Statement, into); err != nil {
+func (s Signed) decodeUnverified(into any) *Error {
+	if err := unmarshalCanonical(s.Statement, into); err != nil {
 		// The decoder's text is left out: it may differ between versions of the
 		// decoder, and refusals are replicated.
 		return refuse(BadRequest, "a signed statement is malformed")
@@ -143,9 +143,9 @@ func (s Signed) peek(into any) *Error {
 	return nil
 }
 
-func (s Signed) open(domain Domain, public []byte, into any) *Error {
-	if err := verify(public, domain, s.Statement, s.Signature); err != nil {
+func (s Signed) verifyAndDecode(domain Domain, public []byte, into any) *Error {
+	if err := verifyMessage(public, domain, s.Statement, s.Signature); err != nil {
 		return err
 	}
-	return s.peek(into)
+	return s.decodeUnverified(into)
 }

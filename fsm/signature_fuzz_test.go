@@ -16,23 +16,23 @@ func FuzzParseOpen(f *testing.F) {
 	for _, kind := range []fsm.CeremonyKind{fsm.CeremonyCreate, fsm.CeremonyProvision, fsm.CeremonyDrill} {
 		o := l.open(kind, l.nodes[0])
 		l.addRecipients(o, l.nodes...)
-		encoded, err := fsm.EncodeOpen(o)
+		encoded, err := fsm.EncodeCeremonyRequest(o)
 		if err != nil {
 			f.Fatal(err)
 		}
 		f.Add(encoded)
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		o, err := fsm.ParseOpen(data)
+		o, err := fsm.ParseCeremonyRequest(data)
 		if err != nil {
 			return
 		}
-		again, err := fsm.EncodeOpen(o)
+		again, err := fsm.EncodeCeremonyRequest(o)
 		if err != nil || !bytes.Equal(again, data) {
 			t.Fatalf("read %x, would write %x: %v", data, again, err)
 		}
 		for i := range o.Recipients {
-			o.Recipients[i].Open(fsm.DomainRecipient, nil, new(fsm.RecipientStatement))
+			o.Recipients[i].VerifyAndDecode(fsm.DomainRecipient, nil, new(fsm.RecipientStatement))
 		}
 	})
 }
@@ -94,7 +94,7 @@ func FuzzStatements(f *testing.F) {
 			return
 		}
 		s := reflect.New(reflect.TypeOf(statements[kind]).Elem()).Interface()
-		if (fsm.Signed{Statement: data}).Peek(s) != nil {
+		if (fsm.Signed{Statement: data}).DecodeUnverified(s) != nil {
 			return
 		}
 		again, err := fsm.SignStatement(signer, fsm.DomainClose, s)
@@ -102,7 +102,7 @@ func FuzzStatements(f *testing.F) {
 			t.Fatalf("%T: read %x, would write %x: %v", s, data, again.Statement, err)
 		}
 		by := fsm.Approval{Operator: set.Operators.Operators[0].Fingerprint(), Signature: again.Signature}
-		if _, err := fsm.VerifyDevice(set.Operators, data, by); err == nil {
+		if _, err := fsm.VerifyDeviceStatement(set.Operators, data, by); err == nil {
 			t.Fatalf("%T: accepted an order that no operator signed: %x", s, data)
 		}
 	})

@@ -15,27 +15,27 @@ import (
 // SnapshotSource calls read with a snapshot, each time from its beginning.
 type SnapshotSource func(read func(io.Reader) error) error
 
-// backupFile is the snapshot that has the rows which a view lacks.
-type backupFile struct {
-	source  SnapshotSource
-	hash    dkek.Hash      // zero until it was read
-	lacks   func(row) bool // whether the view lacks a row of the snapshot
-	damaged error          // ErrBackup or ErrSnapshot
+// backingSnapshot is the snapshot that has the rows which a view lacks.
+type backingSnapshot struct {
+	source     SnapshotSource
+	hash       dkek.Hash      // zero until it was read
+	isOmitted  func(row) bool // whether the view lacks a row of the snapshot
+	corruptErr error          // ErrBackup or ErrCorruptSnapshot
 }
 
-// ownerOf returns the key of a row, if the row is of a table that a view may have in part.
-func ownerOf(r row) (KeyID, bool) {
+// owningKeyID returns the key of a row, if the row is of a table that a view may have in part.
+func owningKeyID(r row) (KeyID, bool) {
 	switch r := r.(type) {
 	case *Key:
 		return r.ID, true
 	case *Version, *Coverage, *Tombstone, *Certificate, *Attestation:
-		return KeyID([]byte(r.key())), true
+		return KeyID([]byte(r.primaryKey())), true
 	}
 	return KeyID{}, false
 }
 
-// read is readSnapshot that fails if the snapshot is not the one that was read before.
-func (f *backupFile) read(skips func(row) bool) (v *View, err error) {
+// readAndCheckHash is readSnapshot that fails if the snapshot is not the one that was read before.
+func (f *backingSnapshot) readAndCheckHash(skips func(row) bool) (v *View, err error) {
 	hash := sha256.New()
 	err = f.source(func(r io.Reader) (err error) {
 		v, err = readSnapshot(io.TeeReader(r, hash), skips)
@@ -44,18 +44,18 @@ func (f *backupFile) read(skips func(row) bool) (v *View, err error) {
 	if f.hash == (dkek.Hash{}) {
 		f.hash = dkek.Hash(hash.Sum(nil))
 	} else if err != nil {
-		return nil, fmt.Errorf("%w: it cannot be read again: %w", f.damaged, err)
+		return nil, fmt.Errorf("%w: it cannot be read again: %w", f.corruptErr, err)
 	} else if dkek.Hash(hash.Sum(nil)) != f.hash {
-		return nil, fmt.Errorf("%w: it has changed since it was verified", f.damaged)
+		return nil, fmt.Errorf("%w: it has changed since it was verified", f.corruptErr)
 	}
 	return v, err
 }
 
-// writeRows merges the rows of a view with those that it lacks.
-func (f *backupFile) writeRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) (failed error) {
+// writeMergedRows merges the rows of a view with those that it lacks.
+func (f *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) (failed error) {
 	next, stop := iter.Pull(func(yield func(row) bool) {
 		for table := Table(1); table <= lastTable; table++ {
-			for r := range each[row](v, table, byKey, "") {
+			for r := range scanRows[row](v, table, byPrimaryKey, "") {
 				if !yield(r) {
 					return
 				}
@@ -69,9 +69,11 @@ func (f *backupFile) writeRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) (
 		}
 	}
 	own, more := next()
-	compare := func(r row) int { return cmp.Or(cmp.Compare(own.table(), r.table()), cmp.Compare(own.key(), r.key())) }
-	_, err := f.read(func(r row) bool {
-		if !f.lacks(r) {
+	compare := func(r row) int {
+		return cmp.Or(cmp.Compare(own.table(), r.table()), cmp.Compare(own.primaryKey(), r.primaryKey()))
+	}
+	_, err := f.readAndCheckHash(func(r row) bool {
+		if !f.isOmitted(r) {
 			return true
 		}
 		for ; more && compare(r) < 0; own, more = next() {

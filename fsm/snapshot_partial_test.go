@@ -78,7 +78,7 @@ func TestAPartialReplayLeavesKeysInTheSnapshot(t *testing.T) {
 		t.Error("a command that was not in the tail has replaced the key")
 	}
 	snapshot = written(t, l.machine)
-	if _, err := restored.Snapshot().WriteTo(io.Discard); !errors.Is(err, fsm.ErrSnapshot) {
+	if _, err := restored.Snapshot().WriteTo(io.Discard); !errors.Is(err, fsm.ErrCorruptSnapshot) {
 		t.Errorf("with another snapshot: %v", err)
 	}
 }

@@ -68,7 +68,7 @@ func newRow(table Table) row {
 	case TableClients:
 		return new(Client)
 	case TableGoverns:
-		return new(GovernRecord)
+		return new(OperatorSetRecord)
 	case TableSharings:
 		return new(SharingRow)
 	case TableCeremonies:
@@ -84,7 +84,7 @@ func newRow(table Table) row {
 	case TableAborts:
 		return new(Aborted)
 	case TableRequests:
-		return new(request)
+		return new(requestRow)
 	case TableAudit:
 		return new(AuditRecord)
 	case TableRules:
@@ -94,7 +94,7 @@ func newRow(table Table) row {
 	case TableCertificates:
 		return new(Certificate)
 	case TableIssuers:
-		return new(Issuers)
+		return new(IssuerChain)
 	case TableSchedules:
 		return new(Schedule)
 	case TableAttestations:
@@ -108,31 +108,31 @@ func newRow(table Table) row {
 // row is one row of a table. Rows are immutable once put: a change puts a copy.
 type row interface {
 	table() Table
-	key() string // raw bytes
+	primaryKey() string // raw bytes
 }
 
-// indexed is a row that can be found by a second unique key as well.
-type indexed interface {
+// secondaryKeyRow is a row that can be found by a second unique key as well.
+type secondaryKeyRow interface {
 	row
-	second() string // raw bytes
+	secondaryKey() string // raw bytes
 }
 
-// root is the part of the state that is in no table: the applied index, the log's
+// stateMeta is the part of the state that is in no table: the applied index, the log's
 // time, the count and sum of each table, and the newest audit record's place.
-type root struct {
+type stateMeta struct {
 	Index  uint64 // applied
 	Time   int64  // the log's, Unix milliseconds
 	Counts [lastTable + 1]uint64
-	Sums   [lastTable + 1]sum
+	Sums   [lastTable + 1]tableSum
 	// AuditSeq and AuditHead are the newest audit record's. They stay when that
 	// record is removed.
 	AuditSeq  uint64
 	AuditHead dkek.Hash
 }
 
-// tables is the number of tables in snapshots and digests. Empty tables at the end, after that of the
+// numEncodedTables is the number of tables in snapshots and digests. Empty tables at the end, after that of the
 // audit records, are left out: a state without their rows is the same as in builds that do not know them.
-func (r *root) tables() int {
+func (r *stateMeta) numEncodedTables() int {
 	last := lastTable
 	for last > TableAudit && r.Counts[last] == 0 {
 		last--

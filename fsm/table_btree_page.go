@@ -7,25 +7,27 @@ import "encoding/binary"
 //
 // A slice of a page keeps the whole page in memory, with rows that may have been destroyed since. So
 // nothing that outlasts a look-up may refer to one.
-type page []byte
+type btreePage []byte
 
 const (
-	offsetSize = 4
-	slotSize   = 2 * offsetSize // the offsets of one entry
+	pageOffsetSize = 4
+	pageSlotSize   = 2 * pageOffsetSize // the offsets of one entry
 )
 
-func (p page) offset(i int) int { return int(binary.LittleEndian.Uint32(p[i*offsetSize:])) }
+func (p btreePage) offset(i int) int { return int(binary.LittleEndian.Uint32(p[i*pageOffsetSize:])) }
 
-func (p page) setOffset(i, to int) { binary.LittleEndian.PutUint32(p[i*offsetSize:], uint32(to)) }
+func (p btreePage) setOffset(i, to int) {
+	binary.LittleEndian.PutUint32(p[i*pageOffsetSize:], uint32(to))
+}
 
-func (p page) count() int { return p.offset(0) / slotSize }
+func (p btreePage) count() int { return p.offset(0) / pageSlotSize }
 
-func (p page) key(i int) []byte { return p[p.offset(2*i):p.offset(2*i+1)] }
+func (p btreePage) key(i int) []byte { return p[p.offset(2*i):p.offset(2*i+1)] }
 
-func (p page) value(i int) []byte { return p[p.offset(2*i+1):p.offset(2*i+2)] }
+func (p btreePage) value(i int) []byte { return p[p.offset(2*i+1):p.offset(2*i+2)] }
 
-// above returns the first position from low on whose key is above this one, or the count.
-func (p page) above(low int, key string) int {
+// upperBound returns the first position from low on whose key is above this one, or the count.
+func (p btreePage) upperBound(low int, key string) int {
 	for high := p.count(); low < high; {
 		if middle := (low + high) / 2; string(p.key(middle)) <= key {
 			low = middle + 1
@@ -37,8 +39,8 @@ func (p page) above(low int, key string) int {
 }
 
 // locate returns the range of the entry with a key. If there is none, the range is empty, and is where it belongs.
-func (p page) locate(key string) (from, to int) {
-	to = p.above(0, key)
+func (p btreePage) locate(key string) (from, to int) {
+	to = p.upperBound(0, key)
 	if to > 0 && string(p.key(to-1)) == key {
 		return to - 1, to
 	}
@@ -46,14 +48,14 @@ func (p page) locate(key string) (from, to int) {
 }
 
 // splice returns a page in which other entries replace a range.
-func (p page) splice(from, to int, with []entry) page {
+func (p btreePage) splice(from, to int, with []btreeEntry) btreePage {
 	front, back := p[p.offset(0):p.offset(2*from)], p[p.offset(2*to):]
-	head := p.offset(0) + (len(with)-(to-from))*slotSize
+	head := p.offset(0) + (len(with)-(to-from))*pageSlotSize
 	size := head + len(front) + len(back)
 	for i := range with {
 		size += len(with[i].key) + len(with[i].packed)
 	}
-	next := append(make(page, head, size), front...)
+	next := append(make(btreePage, head, size), front...)
 	for i, shift := 0, head-p.offset(0); i < 2*from; i++ {
 		next.setOffset(i, p.offset(i)+shift)
 	}

@@ -15,12 +15,12 @@ import (
 
 // treeModel is a tree, and a map that has had the same writes.
 type treeModel struct {
-	tree *tree
-	want map[string]record
+	tree *btreeNode
+	want map[string]storedRow
 }
 
-func sameRecord(a, b record) bool {
-	return a.exists() == b.exists() && a.row == b.row && bytes.Equal(a.packed, b.packed)
+func sameRecord(a, b storedRow) bool {
+	return a.exists() == b.exists() && a.decoded == b.decoded && bytes.Equal(a.packed, b.packed)
 }
 
 func modelKey(n int) string {
@@ -30,7 +30,7 @@ func modelKey(n int) string {
 	return fmt.Sprintf("%09d", n) + strings.Repeat("\xff", n%3*n%40)
 }
 
-func randomRecord(random *rand.Rand) record {
+func randomRecord(random *rand.Rand) storedRow {
 	size := random.IntN(300)
 	switch n := random.IntN(400); {
 	case n == 0:
@@ -38,20 +38,20 @@ func randomRecord(random *rand.Rand) record {
 	case n < 5:
 		size = random.IntN(2 * maxLeafBytes)
 	case n < 25:
-		return record{row: &request{}}
+		return storedRow{decoded: &requestRow{}}
 	}
-	return record{packed: bytes.Repeat(fmt.Appendf(nil, "%08x", random.Uint32()), size/8)}
+	return storedRow{packed: bytes.Repeat(fmt.Appendf(nil, "%08x", random.Uint32()), size/8)}
 }
 
 // write removes the key if the record is zero.
-func (m *treeModel) write(t *testing.T, key string, x record) {
-	var old record
+func (m *treeModel) write(t *testing.T, key string, x storedRow) {
+	var old storedRow
 	want := m.want[key]
 	if x.exists() {
-		m.tree, old = m.tree.with(key, x)
+		m.tree, old = m.tree.withEntry(key, x)
 		m.want[key] = x
 	} else {
-		m.tree, old = m.tree.without(key)
+		m.tree, old = m.tree.withoutEntry(key)
 		delete(m.want, key)
 	}
 	if !sameRecord(old, want) {
@@ -69,7 +69,7 @@ func (m *treeModel) check(t *testing.T, from string) {
 	}
 	for from, most := range map[string]int{from: 100, "": len(keys) + 1} {
 		var got []string
-		m.tree.ascend(from, func(key []byte, x record) bool {
+		m.tree.ascend(from, func(key []byte, x storedRow) bool {
 			got = append(got, string(key))
 			return sameRecord(x, m.want[string(key)]) && len(got) < most
 		})
@@ -85,7 +85,7 @@ func TestTreeAgreesWithAMap(t *testing.T) {
 	const keys = 2500
 	for seed := range uint64(2) {
 		random := rand.New(rand.NewPCG(seed, 0))
-		m := treeModel{emptyTree, map[string]record{}}
+		m := treeModel{emptyTree, map[string]storedRow{}}
 		var earlier []treeModel
 		var others sync.WaitGroup
 		anywhere, up := func(int) int { return random.IntN(keys) }, func(i int) int { return i }
@@ -98,7 +98,7 @@ func TestTreeAgreesWithAMap(t *testing.T) {
 			{anywhere, 3 * keys, 0}, {anywhere, keys, 7}, {up, keys, 0},
 		} {
 			for i := range phase.steps {
-				var x record
+				var x storedRow
 				if random.IntN(10) < phase.puts {
 					x = randomRecord(random)
 				}
@@ -118,7 +118,7 @@ func TestTreeAgreesWithAMap(t *testing.T) {
 				})
 			}
 			if seed%2 == 1 {
-				var sorter treeSorter
+				var sorter sortingBtreeBuilder
 				for key, x := range m.want {
 					sorter.add(key, x)
 				}
@@ -138,9 +138,9 @@ func TestTreeAgreesWithAMap(t *testing.T) {
 	}
 }
 
-func leafOf(n *tree, key string) (leaf *tree, depth int) {
+func leafOf(n *btreeNode, key string) (leaf *btreeNode, depth int) {
 	for depth = 1; n.children != nil; depth++ {
-		n = n.children[n.childFor(key)]
+		n = n.children[n.childIndex(key)]
 	}
 	return n, depth
 }
@@ -148,12 +148,12 @@ func leafOf(n *tree, key string) (leaf *tree, depth int) {
 // The blob of a destroyed version is in such a page.
 func TestAReplacedPageIsFreed(t *testing.T) {
 	var replaced []weak.Pointer[byte]
-	n, _ := emptyTree.with("", record{packed: make([]byte, 500)})
+	n, _ := emptyTree.withEntry("", storedRow{packed: make([]byte, 500)})
 	for i := range 400 {
 		key := modelKey(i % 200)
 		leaf, _ := leafOf(n, key)
 		replaced = append(replaced, weak.Make(&leaf.page[0]))
-		n, _ = n.with(key, record{packed: make([]byte, 500)})
+		n, _ = n.withEntry(key, storedRow{packed: make([]byte, 500)})
 	}
 	runtime.GC()
 	if i := slices.IndexFunc(replaced, func(p weak.Pointer[byte]) bool { return p.Value() != nil }); i >= 0 {

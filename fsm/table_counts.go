@@ -39,14 +39,14 @@ func (c VersionClass) Holders() iter.Seq[dkek.NodeID] {
 }
 
 // Census yields how many versions there are of each class, in no order. That does not go through the versions.
-func (v *View) Census() iter.Seq2[VersionClass, int] { return maps.All(v.census.classes) }
+func (v *View) Census() iter.Seq2[VersionClass, int] { return maps.All(v.versionCounts.byClass) }
 
 // LiveKeys counts the keys that have a version which is not destroyed.
-func (v *View) LiveKeys() int { return v.census.keys }
+func (v *View) LiveKeys() int { return v.versionCounts.liveKeys }
 
-// ManyVersions yields the keys whose versions are near [MaxVersions], in no order, with the number of
+// ManyVersions yields the keys whose versions are near [MaxVersionsPerKey], in no order, with the number of
 // those that are not destroyed.
-func (v *View) ManyVersions() iter.Seq2[KeyID, int] { return maps.All(v.census.many) }
+func (v *View) ManyVersions() iter.Seq2[KeyID, int] { return maps.All(v.versionCounts.nearLimit) }
 
 // NearLimit reports whether a count has reached 80 % of its limit.
 func NearLimit(count, limit int) bool { return 5*count >= 4*limit }
@@ -61,22 +61,22 @@ func (v *View) LiveVersions(id KeyID) (count int) {
 	return count
 }
 
-// census counts keys and versions. It follows from the rows, and is in no snapshot or digest. Its maps are
+// versionCounts counts keys and versions. It follows from the rows, and is in no snapshot or digest. Its maps are
 // shared between views: a change writes to a copy.
-type census struct {
-	classes map[VersionClass]int
-	keys    int
-	many    map[KeyID]int
+type versionCounts struct {
+	byClass   map[VersionClass]int
+	liveKeys  int
+	nearLimit map[KeyID]int
 }
 
-// after returns the census of the state that these changes have made. c is that of the state before.
-func (c census) after(changes []Change, before, after *View) census {
+// withChanges returns the census of the state that these changes have made. c is that of the state before.
+func (c versionCounts) withChanges(changes []Change, before, after *View) versionCounts {
 	refs, members := map[VersionRef]bool{}, false
 	for _, change := range changes {
 		if ref, ok := change.Version(); ok {
 			refs[ref] = true
 		}
-		if id, ok := copiesChanged(change, before, after); ok {
+		if id, ok := keyWithChangedCopies(change, before, after); ok {
 			for version := range after.Versions(id) {
 				refs[version.Ref()] = true
 			}
@@ -86,43 +86,43 @@ func (c census) after(changes []Change, before, after *View) census {
 	if len(refs) == 0 && !members {
 		return c
 	}
-	classes := make(map[VersionClass]int, len(c.classes)+1)
-	maps.Copy(classes, c.classes)
-	c.classes = classes
-	sinceBefore, sinceAfter := before.holdingsSince(), after.holdingsSince()
+	classes := make(map[VersionClass]int, len(c.byClass)+1)
+	maps.Copy(classes, c.byClass)
+	c.byClass = classes
+	sinceBefore, sinceAfter := before.holdingsValidAfter(), after.holdingsValidAfter()
 	gained, spare := map[KeyID]int{}, new(Version) // live versions
 	if !maps.Equal(sinceBefore, sinceAfter) {      // the holdings of a member whose device was emptied no longer count
 		maps.DeleteFunc(sinceBefore, func(id dkek.NodeID, was uint64) bool {
 			is, ok := sinceAfter[id]
 			return !ok || is != was
 		})
-		c.keepHolders(func(id dkek.NodeID) bool { _, ok := sinceBefore[id]; return ok })
+		c.retainHolders(func(id dkek.NodeID) bool { _, ok := sinceBefore[id]; return ok })
 	}
 	onlyHolders := before.tables[TableKeys] == after.tables[TableKeys] &&
 		before.tables[TableVersions] == after.tables[TableVersions]
 	for ref := range refs {
-		class, ok := before.classAt(ref, spare)
+		class, ok := before.lookUpVersionClass(ref, spare)
 		if ok {
-			gained[ref.Key] += c.add(class.heldBy(before.holdings(ref), sinceBefore), -1)
+			gained[ref.Key] += c.addToClass(class.withHolders(before.recordedHoldings(ref), sinceBefore), -1)
 		}
 		if !onlyHolders {
-			class, ok = after.classAt(ref, spare)
+			class, ok = after.lookUpVersionClass(ref, spare)
 		}
 		if ok {
-			gained[ref.Key] += c.add(class.heldBy(after.holdings(ref), sinceAfter), 1)
+			gained[ref.Key] += c.addToClass(class.withHolders(after.recordedHoldings(ref), sinceAfter), 1)
 		}
 	}
 	for id, more := range gained {
 		if more != 0 {
 			live := after.LiveVersions(id)
-			c.recount(id, live-more, live)
+			c.updateLiveCount(id, live-more, live)
 		}
 	}
 	return c
 }
 
-// copiesChanged returns the key to which a change has given another number of copies.
-func copiesChanged(change Change, before, after *View) (KeyID, bool) {
+// keyWithChangedCopies returns the key to which a change has given another number of copies.
+func keyWithChangedCopies(change Change, before, after *View) (KeyID, bool) {
 	if change.Table != TableKeys {
 		return KeyID{}, false
 	}
@@ -134,10 +134,10 @@ func copiesChanged(change Change, before, after *View) (KeyID, bool) {
 	return former.ID, exists && key.Policy.Copies != former.Policy.Copies
 }
 
-// add adds n to a class. It returns n if its versions are live, else 0.
-func (c *census) add(class VersionClass, n int) int {
-	if c.classes[class] += n; c.classes[class] == 0 {
-		delete(c.classes, class)
+// addToClass adds n to a class. It returns n if its versions are live, else 0.
+func (c *versionCounts) addToClass(class VersionClass, n int) int {
+	if c.byClass[class] += n; c.byClass[class] == 0 {
+		delete(c.byClass, class)
 	}
 	if !class.State.Live() {
 		return 0
@@ -145,10 +145,10 @@ func (c *census) add(class VersionClass, n int) int {
 	return n
 }
 
-// keepHolders takes the other nodes out of all classes.
-func (c *census) keepHolders(keep func(dkek.NodeID) bool) {
-	classes := make(map[VersionClass]int, len(c.classes))
-	for class, count := range c.classes {
+// retainHolders takes the other nodes out of all classes.
+func (c *versionCounts) retainHolders(keep func(dkek.NodeID) bool) {
+	classes := make(map[VersionClass]int, len(c.byClass))
+	for class, count := range c.byClass {
 		var kept []byte
 		for id := range class.Holders() {
 			if keep(id) {
@@ -158,34 +158,34 @@ func (c *census) keepHolders(keep func(dkek.NodeID) bool) {
 		class.holders = string(kept)
 		classes[class] += count
 	}
-	c.classes = classes
+	c.byClass = classes
 }
 
-// recount follows a change of the number of a key's live versions.
-func (c *census) recount(id KeyID, before, after int) {
-	c.keys += min(after, 1) - min(before, 1)
-	if !NearLimit(max(before, after), MaxVersions) {
+// updateLiveCount follows a change of the number of a key's live versions.
+func (c *versionCounts) updateLiveCount(id KeyID, before, after int) {
+	c.liveKeys += min(after, 1) - min(before, 1)
+	if !NearLimit(max(before, after), MaxVersionsPerKey) {
 		return
 	}
-	many := make(map[KeyID]int, len(c.many)+1)
-	maps.Copy(many, c.many)
-	if many[id] = after; !NearLimit(after, MaxVersions) {
+	many := make(map[KeyID]int, len(c.nearLimit)+1)
+	maps.Copy(many, c.nearLimit)
+	if many[id] = after; !NearLimit(after, MaxVersionsPerKey) {
 		delete(many, id)
 	}
-	c.many = many
+	c.nearLimit = many
 }
 
-// holdingsSince returns [Member.holdsSince] of each member.
-func (v *View) holdingsSince() map[dkek.NodeID]uint64 {
+// holdingsValidAfter returns [Member.holdingsValidAfter] of each member.
+func (v *View) holdingsValidAfter() map[dkek.NodeID]uint64 {
 	since := make(map[dkek.NodeID]uint64)
 	for m := range v.Members() {
-		since[m.ID] = m.holdsSince()
+		since[m.ID] = m.holdingsValidAfter()
 	}
 	return since
 }
 
-// ownClassOf returns the part of a class that follows from the version's own row.
-func ownClassOf(v *Version) VersionClass {
+// baseVersionClass returns the part of a class that follows from the version's own row.
+func baseVersionClass(v *Version) VersionClass {
 	class := VersionClass{State: v.State, BlobKind: v.Material.BlobKind, KCV: v.Material.KCV, Born: v.Born, Adopted: v.Adopted}
 	if v.Former != nil {
 		class.FormerKCV = v.Former.KCV
@@ -193,26 +193,26 @@ func ownClassOf(v *Version) VersionClass {
 	return class
 }
 
-// classAt returns the class of a version without its holders, if the version exists.
-func (v *View) classAt(ref VersionRef, spare *Version) (VersionClass, bool) {
-	version := v.peekVersion(ref, spare)
+// lookUpVersionClass returns the class of a version without its holders, if the version exists.
+func (v *View) lookUpVersionClass(ref VersionRef, spare *Version) (VersionClass, bool) {
+	version := v.borrowVersion(ref, spare)
 	if version == nil {
 		return VersionClass{}, false
 	}
 	if key, ok := v.KeyByID(ref.Key); ok {
-		return classOf(version, keyClass{key.Type, key.Policy.Copies}), true
+		return versionClassOf(version, keyClassFields{key.Type, key.Policy.Copies}), true
 	}
-	return classOf(version, keyClass{}), true // only a forged snapshot has a version without a key
+	return versionClassOf(version, keyClassFields{}), true // only a forged snapshot has a version without a key
 }
 
-// keyClass is the part of a class that follows from the key's row.
-type keyClass struct {
+// keyClassFields is the part of a class that follows from the key's row.
+type keyClassFields struct {
 	keyType hsm.KeyType
 	copies  int
 }
 
-func classOf(version *Version, key keyClass) VersionClass {
-	class := ownClassOf(version)
+func versionClassOf(version *Version, key keyClassFields) VersionClass {
+	class := baseVersionClass(version)
 	class.Type, class.Copies = key.keyType, key.copies
 	class.DeletedByClient = version.State == Pending && version.Deleted.ByClient()
 	if deleter, ok := version.Deleted.Operator(); ok && version.State == Pending {
@@ -221,8 +221,8 @@ func classOf(version *Version, key keyClass) VersionClass {
 	return class
 }
 
-// heldBy returns the class with the nodes of those holdings that count.
-func (c VersionClass) heldBy(holds []Holding, since map[dkek.NodeID]uint64) VersionClass {
+// withHolders returns the class with the nodes of those holdings that count.
+func (c VersionClass) withHolders(holds []Holding, since map[dkek.NodeID]uint64) VersionClass {
 	holders := make([]byte, 0, 5*len(dkek.NodeID{}))
 	for _, h := range holds {
 		if from, ok := since[h.Node]; ok && h.Index > from {

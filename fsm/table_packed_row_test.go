@@ -18,16 +18,16 @@ func usualRows() []row {
 		&Key{Name: "all", Labels: []Label{{"a", ""}, {"b", "c"}}, Policy: KeyPolicy{2, []dkek.Fingerprint{{3}}}, Newest: 256, Reserved: 1 << 16},
 		&Version{Key: KeyID{1}, N: 1, State: Enabled, Request: RequestID{4}, Created: 1 << 32, Material: material},
 		&Version{N: 255, State: Disabled, Material: Material{Check: []byte{5}}, Imported: &Imported{dkek.Hash{6}, []byte{7}, []byte{8}}},
-		&Coverage{Key: KeyID{1}, N: 23, Holds: []Holding{{dkek.NodeID{1}, 1<<32 - 1}, {dkek.NodeID{2}, 1<<64 - 1}}},
-		&Coverage{Holds: []Holding{{}}},
+		&Coverage{Key: KeyID{1}, N: 23, Holdings: []Holding{{dkek.NodeID{1}, 1<<32 - 1}, {dkek.NodeID{2}, 1<<64 - 1}}},
+		&Coverage{Holdings: []Holding{{}}},
 		&Version{Former: &FormerBlob{KCV: dkek.KCV{1}, Blob: []byte{2}}, Born: dkek.KCV{3}},
-		&request{ID: RequestID{1}, Index: 300, Content: [8]byte{2}, Value: Value{Number: 1}},
-		&request{},
+		&requestRow{ID: RequestID{1}, Index: 300, Content: [8]byte{2}, Value: Value{Number: 1}},
+		&requestRow{},
 	}
 }
 
 func encodedRow(t testing.TB, r row) []byte {
-	encoded, err := marshal(r)
+	encoded, err := marshalCanonical(r)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,11 +38,11 @@ func encodedRow(t testing.TB, r row) []byte {
 func agree(t *testing.T, table Table, encoded []byte) (read bool) {
 	t.Helper()
 	got := newRow(table)
-	if !unpack(encoded, got, copyBytes) {
+	if !unpackRow(encoded, got, copyBytes) {
 		return false
 	}
-	if want := newRow(table); unmarshal(encoded, want) != nil || !reflect.DeepEqual(got, want) {
-		t.Fatalf("%x: unpack gives %+v, and unmarshal %+v, %v", encoded, got, want, unmarshal(encoded, want))
+	if want := newRow(table); unmarshalCanonical(encoded, want) != nil || !reflect.DeepEqual(got, want) {
+		t.Fatalf("%x: unpack gives %+v, and unmarshal %+v, %v", encoded, got, want, unmarshalCanonical(encoded, want))
 	}
 	return true
 }
@@ -77,7 +77,7 @@ func TestUnpackLeavesNothingOfTheRowBefore(t *testing.T) {
 			if spare.table() != want.table() {
 				continue
 			}
-			if !unpack(encodedRow(t, want), spare, shareBytes) || !reflect.DeepEqual(spare, want) {
+			if !unpackRow(encodedRow(t, want), spare, aliasBytes) || !reflect.DeepEqual(spare, want) {
 				t.Errorf("got %+v, want %+v", spare, want)
 			}
 		}
@@ -87,8 +87,8 @@ func TestUnpackLeavesNothingOfTheRowBefore(t *testing.T) {
 // A row that a caller keeps would otherwise keep a page in memory, with the blobs of other keys.
 func TestARowSharesNoMemoryWithItsPage(t *testing.T) {
 	for _, want := range usualRows() {
-		x := record{packed: encodedRow(t, want)}
-		got := x.of(want.table())
+		x := storedRow{packed: encodedRow(t, want)}
+		got := x.load(want.table())
 		if clear(x.packed); !reflect.DeepEqual(got, want) {
 			t.Errorf("got %+v, want %+v", got, want)
 		}

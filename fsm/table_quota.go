@@ -9,11 +9,11 @@ type Quota struct {
 
 // Quotas returns the limits that a cluster can reach bit by bit. [View.ManyVersions] has those of single keys.
 func (v *View) Quotas() []Quota {
-	return []Quota{v.keyQuota(), v.clientQuota(), v.tokenQuota(v.Time()), v.ceremonyQuota(), v.governQuota(), v.ruleQuota()}
+	return []Quota{v.keyQuota(), v.clientQuota(), v.joinTokenQuota(v.Time()), v.openCeremonyQuota(), v.operatorChangeQuota(), v.ruleChangeQuota()}
 }
 
-// check refuses one more.
-func (q Quota) check() *Error {
+// checkCapacity refuses one more.
+func (q Quota) checkCapacity() *Error {
 	if q.Count < q.Limit {
 		return nil
 	}
@@ -21,7 +21,7 @@ func (q Quota) check() *Error {
 }
 
 func (v *View) keyQuota() Quota {
-	if v.version() < liveLimitsSince {
+	if v.clusterVersion() < liveOnlyLimitsSince {
 		return Quota{"keys", v.Count(TableKeys), MaxKeys, "destroyed ones count too, until all members are upgraded"}
 	}
 	return Quota{"keys", v.LiveKeys(), MaxKeys, "delete some (nodectl key delete); a key counts until the wait of its deletion is over (--after)"}
@@ -31,8 +31,8 @@ func (v *View) clientQuota() Quota {
 	return Quota{"clients", v.Count(TableClients), MaxClients, "remove some (nodectl client remove), or let programs share one"}
 }
 
-func (v *View) tokenQuota(now int64) Quota {
-	q := Quota{"tokens", 0, MaxTokens, "remove one (nodectl cluster token remove)"}
+func (v *View) joinTokenQuota(now int64) Quota {
+	q := Quota{"tokens", 0, MaxJoinTokens, "remove one (nodectl cluster token remove)"}
 	for token := range v.Tokens() {
 		if token.Expires >= now {
 			q.Count++
@@ -41,22 +41,22 @@ func (v *View) tokenQuota(now int64) Quota {
 	return q
 }
 
-func (v *View) ceremonyQuota() Quota {
+func (v *View) openCeremonyQuota() Quota {
 	q := Quota{"open ceremonies", 0, MaxOpenCeremonies, "close or deny one (nodectl ceremony deny)"}
 	for c := range v.OpenCeremonies() {
-		if !v.hasOwnLimit(c.Kind) {
+		if !v.hasSeparateQuota(c.Kind) {
 			q.Count++
 		}
 	}
 	return q
 }
 
-const countsForEver = "the count never goes down; a new cluster can take over the keys (nodectl key import-backup)"
+const lifetimeQuotaRemedy = "the count never goes down; a new cluster can take over the keys (nodectl key import-backup)"
 
-func (v *View) governQuota() Quota {
-	return Quota{"changes of operators", v.Count(TableGoverns), MaxGoverns, countsForEver}
+func (v *View) operatorChangeQuota() Quota {
+	return Quota{"changes of operators", v.Count(TableGoverns), MaxOperatorChanges, lifetimeQuotaRemedy}
 }
 
-func (v *View) ruleQuota() Quota {
-	return Quota{"changes of rules", v.Count(TableRules), MaxRules, countsForEver}
+func (v *View) ruleChangeQuota() Quota {
+	return Quota{"changes of rules", v.Count(TableRules), MaxRuleChanges, lifetimeQuotaRemedy}
 }

@@ -25,24 +25,24 @@ func restored(v *View) (*View, error) {
 func TestTablesKeepWhatACopyShows(t *testing.T) {
 	type kept struct {
 		shown *View
-		want  map[RequestID]*request
+		want  map[RequestID]*requestRow
 	}
 	random := rand.New(rand.NewPCG(1, 2))
-	now := kept{emptyView(), map[RequestID]*request{}}
+	now := kept{emptyView(), map[RequestID]*requestRow{}}
 	var all []kept
 	for step := range 2000 {
 		writes, want := newTxn(now.shown, 0, Command{}), maps.Clone(now.want)
 		for range 1 + random.IntN(9) {
 			// There are few IDs, so that rows are replaced by rows with another second key.
-			r := &request{ID: RequestID{byte(random.IntN(4)), byte(random.IntN(256))}, Index: random.Uint64N(50)}
+			r := &requestRow{ID: RequestID{byte(random.IntN(4)), byte(random.IntN(256))}, Index: random.Uint64N(50)}
 			if random.IntN(5) == 0 {
 				r.Code, r.Message = Conflict, "this row is not packed"
 			}
 			if random.IntN(10) < 3+4*(step/400%2) {
-				writes.remove(r)
+				writes.removeRow(r)
 				delete(want, r.ID)
 			} else {
-				writes.put(r)
+				writes.putRow(r)
 				want[r.ID] = r
 			}
 		}
@@ -60,9 +60,9 @@ func TestTablesKeepWhatACopyShows(t *testing.T) {
 		}
 	}
 	for i, k := range all {
-		for by, key := range []func(r *request) string{byKey: (*request).key, bySecond: (*request).second} {
-			want := slices.SortedFunc(maps.Values(k.want), func(a, b *request) int { return strings.Compare(key(a), key(b)) })
-			got := slices.Collect(each[*request](k.shown, TableRequests, order(by), ""))
+		for by, key := range []func(r *requestRow) string{byPrimaryKey: (*requestRow).primaryKey, bySecondaryKey: (*requestRow).secondaryKey} {
+			want := slices.SortedFunc(maps.Values(k.want), func(a, b *requestRow) int { return strings.Compare(key(a), key(b)) })
+			got := slices.Collect(scanRows[*requestRow](k.shown, TableRequests, keyOrder(by), ""))
 			if !reflect.DeepEqual(got, want) {
 				t.Fatalf("view %d, order %d: its %d rows are not the %d that it had", i, by, len(got), len(want))
 			}
@@ -74,12 +74,12 @@ func TestTablesKeepWhatACopyShows(t *testing.T) {
 func TestRestoreChecksBothOrders(t *testing.T) {
 	twice, swapped := newTxn(emptyView(), 0, Command{}), newTxn(emptyView(), 0, Command{})
 	for i := range 100 {
-		twice.put(&Key{ID: KeyID{byte(i % 99)}, Name: fmt.Sprint(i)})
-		swapped.put(&Key{ID: KeyID{byte(i)}, Name: fmt.Sprint(i)})
+		twice.putRow(&Key{ID: KeyID{byte(i % 99)}, Name: fmt.Sprint(i)})
+		swapped.putRow(&Key{ID: KeyID{byte(i)}, Name: fmt.Sprint(i)})
 	}
-	swapped.tables.put(TableKeys, byKey, "last", swapped.tables.remove(TableKeys, byKey, "0"))
+	swapped.tables.put(TableKeys, byPrimaryKey, "last", swapped.tables.remove(TableKeys, byPrimaryKey, "0"))
 	for want, state := range map[string]*txn{"second key is there twice": twice, "out of order": swapped} {
-		if _, err := restored(state.commit()); !errors.Is(err, ErrSnapshot) || !strings.Contains(err.Error(), want) {
+		if _, err := restored(state.commit()); !errors.Is(err, ErrCorruptSnapshot) || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}
 	}
@@ -88,16 +88,16 @@ func TestRestoreChecksBothOrders(t *testing.T) {
 func TestRestoreBuildsListsAndCensus(t *testing.T) {
 	writes := newTxn(emptyView(), 0, Command{})
 	member := &Member{Added: 100}
-	writes.put(member)
+	writes.putRow(member)
 	for i := range 250 {
 		id, labels := KeyID{byte(i)}, []Label{{"a", "b=c"}, {"a=b", "c"}, {"n", fmt.Sprint(i % 3)}} // two share a list
 		if i%11 > 0 {
-			writes.put(&Key{ID: id, Name: fmt.Sprint(i), Labels: labels[i%4:], Policy: KeyPolicy{Copies: i % 3}})
+			writes.putRow(&Key{ID: id, Name: fmt.Sprint(i), Labels: labels[i%4:], Policy: KeyPolicy{Copies: i % 3}})
 		}
 		for n := range uint64(i % 4) {
-			writes.put(&Version{Key: id, N: n, Request: RequestID{byte(n), byte(i)}, State: VersionState(1 + i%5)})
+			writes.putRow(&Version{Key: id, N: n, Request: RequestID{byte(n), byte(i)}, State: VersionState(1 + i%5)})
 		}
-		writes.put(&Coverage{Key: id, N: uint64(i % 3), Holds: []Holding{{member.ID, uint64(i)}}})
+		writes.putRow(&Coverage{Key: id, N: uint64(i % 3), Holdings: []Holding{{member.ID, uint64(i)}}})
 	}
 	before := writes.commit()
 	after, err := restored(before)

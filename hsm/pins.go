@@ -19,7 +19,7 @@ const soPINSize = 8
 // SOPINBytes returns the 8 bytes of an SO-PIN that is given as 8 bytes or as 16 hexadecimal
 // digits, or nil for anything else. The caller wipes the result.
 func SOPINBytes(soPIN *Secret) *Secret {
-	for _, form := range append([]*Secret{soPIN}, secret.Others(soPIN)...) {
+	for _, form := range append([]*Secret{soPIN}, secret.Alternatives(soPIN)...) {
 		if raw := soPINBytes(form); raw != nil {
 			return raw
 		}
@@ -89,7 +89,7 @@ func NeedsSOPIN(device Device) bool { return CheckSOPIN(device, nil) != nil }
 // leaves one try.
 func sendInBothForms(pin *Secret, send func(*Secret) error) error {
 	err := send(pin)
-	others := secret.Others(pin)
+	others := secret.Alternatives(pin)
 	if err == nil || len(others) == 0 {
 		return err
 	}

@@ -36,6 +36,6 @@ func (c *Config) sinks() (sinks []*auditsink.Sink, err error) {
 func (n *Node) makeSinks() {
 	sinks, _ := n.config.sinks() // validate has read them
 	if n.sinks = audit.NewSinks(n.local, sinks); n.sinks != nil {
-		n.local.AuditTo(n.sinks)
+		n.local.SetAuditSinks(n.sinks)
 	}
 }

@@ -194,7 +194,7 @@ func rate(b *testing.B, writes, writers int, one func() error) float64 {
 // covered reports whether every member's device holds every version.
 func covered(n *node.Node) bool {
 	view := n.View()
-	counts := view.Covered()
+	counts := view.VersionsPerNode()
 	for m := range view.Members() {
 		if counts[m.ID] != view.Count(fsm.TableVersions) {
 			return false

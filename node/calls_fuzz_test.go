@@ -65,7 +65,7 @@ func FuzzPeerCalls(f *testing.F) {
 		} else {
 			answer, err = from.CallWith(ctx, to.Node, methods[i], body)
 		}
-		if len(answer) > transport.MaxBody {
+		if len(answer) > transport.MaxBodySize {
 			t.Fatalf("an answer of %d bytes", len(answer))
 		}
 		var remote *transport.RemoteError

@@ -33,12 +33,12 @@ func (n *Node) renewCertificate() {
 		return
 	}
 	told := ""
-	n.local.RunOnChange(nil, certificateEvery, func(context.Context) {
+	n.local.StartChangeLoop(nil, certificateEvery, func(context.Context) {
 		if n.certificate.Look() {
 			c := n.certificate.Current()
 			n.local.Logger().Info("the API shows another certificate", "file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
 		}
-		if n.local.Sealed() == nil { // a sealed node has only the Transit port, which asks at each handshake
+		if n.local.SealedErr() == nil { // a sealed node has only the Transit port, which asks at each handshake
 			n.local.Server().SetAPICertificate(n.certificate.Current())
 		}
 		if warning := n.certificate.Warning(n.local.Now()); warning != told {

@@ -184,7 +184,7 @@ func (c *Config) validate() error {
 		return badConfig("set one of Device and OpenDevice: open one with drivers.Open, or drivers.OpenWith")
 	}
 	for _, name := range c.LogKeys {
-		if c.Replica == nil || fsm.CheckKeyName(name) != nil {
+		if c.Replica == nil || fsm.ValidateKeyName(name) != nil {
 			return badConfig("LogKeys %.80q: want names of keys without a version, and only with Replica", name)
 		}
 	}
@@ -214,7 +214,7 @@ func (c *Config) validate() error {
 		return badConfig("Advertise %q: others cannot dial that: give this node's own address", c.Advertise)
 	}
 	for _, addr := range c.Peers {
-		if err := fsm.CheckAddress(addr); err != nil {
+		if err := fsm.ValidateAddress(addr); err != nil {
 			return badConfig("Peers: %w", err)
 		}
 	}

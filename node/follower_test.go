@@ -82,7 +82,7 @@ func TestAFollowerReadsFromANewAndAnOldLeader(t *testing.T) {
 		}
 		virtualtime.Sleep(5500 * time.Millisecond)
 		began := time.Now()
-		if _, err := follower.Consistent(t.Context()); err != nil || time.Since(began) != 2*hop {
+		if _, err := follower.LatestView(t.Context()); err != nil || time.Since(began) != 2*hop {
 			t.Errorf("after %v, want one round trip: %v", time.Since(began), err)
 		}
 		var refused atomic.Int64
@@ -95,7 +95,7 @@ func TestAFollowerReadsFromANewAndAnOldLeader(t *testing.T) {
 			})
 		for _, name := range []string{"a", "b", "c"} {
 			f.Create(leader, name, hsm.Ed25519)
-			view, err := follower.Consistent(t.Context())
+			view, err := follower.LatestView(t.Context())
 			clustertest.Must(t, err)
 			if _, ok := view.Key(name); !ok || refused.Load() != 1 {
 				t.Errorf("key %s is known: %t, after %d refused calls", name, ok, refused.Load())

@@ -114,8 +114,8 @@ func (n *Node) abilities(ctx context.Context, view *fsm.View, own ability) map[s
 			if n.listens(ctx, m) {
 				able[m.Name] = decides
 			}
-		case !n.local.Reachable(m.ID):
-		case n.local.ReportOf(m.ID).State == api.StateOpen:
+		case !n.local.IsReachable(m.ID):
+		case n.local.MemberStatus(m.ID).State == api.StateOpen:
 			able[m.Name] = ready
 		default:
 			able[m.Name] = decides
@@ -126,9 +126,9 @@ func (n *Node) abilities(ctx context.Context, view *fsm.View, own ability) map[s
 
 // listens reports whether a member's node accepts connections.
 func (n *Node) listens(ctx context.Context, m *fsm.Member) bool {
-	ctx, cancel := context.WithTimeout(ctx, n.local.Stretch(handOnEvery))
+	ctx, cancel := context.WithTimeout(ctx, n.local.ScaleTimeout(handOnEvery))
 	defer cancel()
-	conn, err := n.config.Network.Dial(ctx, local.PlainAddress(m.Addr))
+	conn, err := n.config.Network.Dial(ctx, local.NormaliseAddress(m.Addr))
 	if err != nil {
 		return false
 	}

@@ -53,16 +53,16 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 		return nil, err
 	}
 	n.recallState()
-	n.local.Run(n.keepStates)
+	n.local.Go(n.keepStates)
 	changed := m.State.Watch(fsm.TableCluster)
-	n.local.Run(func(ctx context.Context) { n.followIncarnation(ctx, m.State, changed) })
+	n.local.Go(func(ctx context.Context) { n.followIncarnation(ctx, m.State, changed) })
 	peers := members.PeerLog{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
 		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile,
 		Files: n.local.Files(), Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger(),
 		Stamp: func(command []byte) ([]byte, error) { return n.stamp(m, command) },
 		Member: func(name string) (replog.Peer, bool) {
-			member, ok := local.MemberNamed(m.State.State(), name)
+			member, ok := local.MemberByName(m.State.State(), name)
 			if !ok {
 				return replog.Peer{}, false
 			}
@@ -74,7 +74,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 			}
 			return ""
 		},
-		Fatal: n.local.Stop, Heartbeat: n.heartbeat(),
+		Fatal: n.local.StopWithError, Heartbeat: n.heartbeat(),
 	})
 }
 
@@ -124,7 +124,7 @@ func (n *Node) hostLeads(ctx context.Context) error {
 			}
 		case log == nil && (time.Since(start) > hostlog.AttachTime || !wait.Sleep(ctx, members.AskEvery)):
 			return hostlog.ErrDetached
-		case log != nil && (time.Since(start) > local.ProposeTime || !wait.Sleep(ctx, members.AskEvery)):
+		case log != nil && (time.Since(start) > local.ProposeTimeout || !wait.Sleep(ctx, members.AskEvery)):
 			return replog.ErrNoLeader
 		}
 	}

@@ -76,7 +76,7 @@ func startPrograms(t *testing.T) *programs {
 			return func(context.Context) (*hsm.Secret, error) { return hsm.NewSecret([]byte(text)), nil }
 		}
 		p.config = node.Config{
-			Name: p.name, Listen: p.host + ":7400", Network: p.network, Memory: &node.Memory{}, Seal: secret.Fixed(secret.Random(secret.KeySize)),
+			Name: p.name, Listen: p.host + ":7400", Network: p.network, Memory: &node.Memory{}, Seal: secret.StaticSource(secret.Random(secret.KeySize)),
 			Now:    func() time.Time { return time.Now().Add(time.Duration(g.ahead.Load())) },
 			Device: hsm.Token{Device: staysOpen{soft.NewMemory(soft.Options{})}, PIN: pins(nodetest.PIN), SOPIN: pins(nodetest.SOPIN)},
 		}

@@ -390,7 +390,7 @@ func TestAPrehashedPlanNeedsNewBuildsButNoNewVersion(t *testing.T) {
 				Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.PrehashedSince - 1) }})
 			f.RestoreHost(func() { f.Create(f.Leader(), "lost", hsm.AES256) })
 			for _, m := range f.Members[:upgraded] {
-				clustertest.LocalOf(m.Node).ActAsVersion(fsm.PrehashedSince)
+				clustertest.LocalOf(m.Node).SetMaxVersionForTest(fsm.PrehashedSince)
 			}
 			virtualtime.Sleep(time.Minute)
 			m := f.Members[0]

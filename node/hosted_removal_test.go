@@ -311,12 +311,12 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 		id := away.ID()
 		leader := f.Leader()
 		n := clustertest.LocalOf(leader.Node)
-		f.Eventually("it takes part", func() bool { return n.TakesPart(id) })
+		f.Eventually("it takes part", func() bool { return n.CanParticipate(id) })
 		hostRemoves(f, away)
 		row, _ := leader.View().Member(id)
-		f.Eventually("it is absent", func() bool { return n.Absent(row) })
-		if n.Lags(id) || n.TakesPart(id) { // later it may lag too, which would hide the cause
-			t.Errorf("it could be chosen for a rewrap or an import, or it already lags (%t)", n.Lags(id))
+		f.Eventually("it is absent", func() bool { return n.IsAbsentFromHostLog(row) })
+		if n.IsLagging(id) || n.CanParticipate(id) { // later it may lag too, which would hide the cause
+			t.Errorf("it could be chosen for a rewrap or an import, or it already lags (%t)", n.IsLagging(id))
 		}
 		virtualtime.Sleep(10 * time.Second)
 		status := clustertest.StatusOnSocket(t.Context(), leader.Node)
@@ -325,7 +325,7 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 				t.Errorf("status says of %s: %s, reached: %v", m.Name, m.Suffrage, m.Reachable)
 			}
 		}
-		if n.TakesPart(id) {
+		if n.CanParticipate(id) {
 			t.Error("it could be chosen again")
 		}
 		if holders := status.Restore.Holders; len(holders) != 3 || slices.Contains(holders, away.Name) || status.CanLose.Voters != 1 ||

@@ -17,7 +17,7 @@ func (n *Node) View() *fsm.View { return n.local.View() }
 func (n *Node) Now() time.Time { return n.local.Now() }
 
 // Leads reports whether this node leads its cluster and has finished taking over.
-func (n *Node) Leads() bool { return n.local.Leads() }
+func (n *Node) Leads() bool { return n.local.IsLeader() }
 
 // ProposeAs commits a command that an operator or client asked of this node. The state
 // checks what the operator or client may do. This node vouches that the request really
@@ -28,19 +28,19 @@ func (n *Node) ProposeAs(ctx context.Context, who dkek.Fingerprint, body fsm.Bod
 	if err := n.keys.CheckChange(ctx, body); err != nil {
 		return err
 	}
-	_, err := n.members.Propose(ctx, fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: fsm.Actor{Who: who, Node: n.local.ID()}}, Body: body})
+	_, err := n.members.Propose(ctx, fsm.Command{Header: fsm.Header{Request: local.NewRequestID(), Actor: fsm.Actor{Who: who, Node: n.local.ID()}}, Body: body})
 	return err
 }
 
 // Self returns the program that this node runs in, as a caller. It may do what a member may.
-func (n *Node) Self() Caller { return publicCaller(n.local.Self()) }
+func (n *Node) Self() Caller { return publicCaller(n.local.SelfCaller()) }
 
 // CallerOf finds the owner of a fingerprint in the current state. If that has none, it asks a majority
 // for the newest state. Without a majority the error is an [ErrNoLeader].
 func (n *Node) CallerOf(f dkek.Fingerprint) (Caller, error) {
 	var caller local.Caller
-	err := n.local.Decide(n.local.Context(), n.local.View(), func(view *fsm.View) (err error) {
-		caller, err = local.CallerIn(view, f)
+	err := n.local.DecideWithRecheck(n.local.Context(), n.local.View(), func(view *fsm.View) (err error) {
+		caller, err = local.LookupCaller(view, f)
 		return err
 	})
 	return publicCaller(caller), err
@@ -51,5 +51,5 @@ func (n *Node) StateAge() time.Duration {
 	if n.keys.Ready() != nil {
 		return 0
 	}
-	return n.local.Age(n.local.View())
+	return n.local.ViewAge(n.local.View())
 }

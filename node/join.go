@@ -29,8 +29,8 @@ type joinRequest struct {
 
 // joinAnswer is the answer of the member.
 type joinAnswer struct {
-	Sponsors []members.Sponsor  `cbor:"1,keyasint"`
-	Chain    []fsm.GovernRecord `cbor:"2,keyasint"` // from number Govern to the newest
+	Sponsors []members.Sponsor       `cbor:"1,keyasint"`
+	Chain    []fsm.OperatorSetRecord `cbor:"2,keyasint"` // from number Govern to the newest
 }
 
 // Join makes this node a member of the cluster that the token names. It returns when the
@@ -71,7 +71,7 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 
 func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api.JoinToken) (joinAnswer, error) {
 	member := n.newMember()
-	signed, err := fsm.SignStatement(n.local.OwnKey().Signer, fsm.DomainJoin, &fsm.JoinStatement{
+	signed, err := fsm.SignStatement(n.local.CurrentKey().Signer, fsm.DomainJoin, &fsm.JoinStatement{
 		Cluster: cluster, Token: tokenFingerprint(token), Member: member,
 	})
 	if err != nil {
@@ -82,11 +82,11 @@ func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api
 		return joinAnswer{}, err
 	}
 	body, err = transport.Join(ctx, transport.JoinAttempt{
-		Network: n.config.Network, Identity: n.local.OwnKey().TLS, Secret: token.Secret[:], Body: body,
-		Server: transport.Peer{Fingerprint: transport.Fingerprint(token.Fingerprint), Addr: token.Address},
+		Network: n.config.Network, Identity: n.local.CurrentKey().TLS, TokenSecret: token.Secret[:], Body: body,
+		Seed: transport.Peer{Fingerprint: transport.Fingerprint(token.Fingerprint), Addr: token.Address},
 	})
 	if err != nil {
-		return joinAnswer{}, fmt.Errorf("node: join: %w", local.FromWire(err))
+		return joinAnswer{}, fmt.Errorf("node: join: %w", local.FromWireError(err))
 	}
 	var answer joinAnswer
 	if err := local.WireDecoder.Unmarshal(body, &answer); err != nil {
@@ -96,7 +96,7 @@ func (n *Node) askToJoin(ctx context.Context, cluster dkek.ClusterID, token *api
 }
 
 func tokenFingerprint(token *api.JoinToken) dkek.Fingerprint {
-	f, err := transport.TokenFingerprint(token.Secret[:])
+	f, err := transport.JoinTokenFingerprint(token.Secret[:])
 	if err != nil {
 		return dkek.Fingerprint{} // impossible: the secret has the right length
 	}
@@ -107,7 +107,7 @@ func tokenFingerprint(token *api.JoinToken) dkek.Fingerprint {
 func (n *Node) answerJoin(ctx context.Context, request transport.JoinRequest) ([]byte, error) {
 	answer, err := n.letIn(ctx, request)
 	if err != nil {
-		return nil, local.ToWire(err)
+		return nil, local.ToWireError(err)
 	}
 	return local.WireEncoder.Marshal(answer)
 }
@@ -131,13 +131,13 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 	}
 	// A node that did not get the answer asks again: it is already a member then.
 	if member, ok := n.local.View().Member(asked.Member.ID); !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
-		if err := n.tokenIsKnown(ctx, dkek.Fingerprint(request.Token)); err != nil {
+		if err := n.tokenIsKnown(ctx, dkek.Fingerprint(request.TokenFingerprint)); err != nil {
 			return joinAnswer{}, err
 		}
 		if err := n.members.Replaces(asked.Member); err != nil {
 			return joinAnswer{}, err
 		}
-		if _, err := n.local.Do(ctx, &fsm.MemberAdd{Member: asked.Member, Token: dkek.Fingerprint(request.Token), Signed: asked.Signed}); err != nil {
+		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{Member: asked.Member, Token: dkek.Fingerprint(request.TokenFingerprint), Signed: asked.Signed}); err != nil {
 			return joinAnswer{}, err
 		}
 	} else if err := n.local.AwaitAudit(ctx); err != nil {
@@ -150,7 +150,7 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 			answer.Sponsors = append(answer.Sponsors, members.Sponsor{Node: m.ID.String(), Fingerprint: m.Fingerprint.String(), Addr: m.Addr})
 		}
 	}
-	for record := range view.Governs(asked.Govern) {
+	for record := range view.OperatorChanges(asked.Govern) {
 		answer.Chain = append(answer.Chain, *record)
 	}
 	return answer, nil
@@ -162,7 +162,7 @@ func (n *Node) tokenIsKnown(ctx context.Context, token dkek.Fingerprint) error {
 	if _, ok := n.local.View().Token(token); ok {
 		return nil
 	}
-	view, err := n.local.Consistent(ctx) // it may be newer than this node's state
+	view, err := n.local.LatestView(ctx) // it may be newer than this node's state
 	if err != nil {
 		return err
 	}
@@ -174,7 +174,7 @@ func (n *Node) tokenIsKnown(ctx context.Context, token dkek.Fingerprint) error {
 
 // newMember returns how this node introduces itself.
 func (n *Node) newMember() fsm.NewMember {
-	return fsm.NewMember{ID: n.local.ID(), Name: n.local.Name(), Public: n.local.OwnKey().SPKI, Addr: n.local.Advertise(), ReadsTo: n.local.ReadsTo()}
+	return fsm.NewMember{ID: n.local.ID(), Name: n.local.Name(), Public: n.local.CurrentKey().SPKI, Addr: n.local.AdvertiseAddress(), ReadsTo: n.local.MaxCommandVersion()}
 }
 
 // ready returns an error if this node cannot enter a cluster.
@@ -196,7 +196,7 @@ func (n *Node) ready() error {
 
 // belongTo stores the cluster of this node.
 func (n *Node) belongTo(cluster dkek.ClusterID) error {
-	return n.local.ChangeIdentity(func(who *local.Identity) bool {
+	return n.local.UpdateIdentity(func(who *local.Identity) bool {
 		who.Cluster = cluster
 		return true
 	})
@@ -263,11 +263,11 @@ func (n *Node) begin(ctx context.Context, hostChecked bool, options InitOptions)
 			return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 		}
 	}
-	if _, err := n.local.Do(ctx, command); err != nil && !errors.Is(err, fsm.Exists) {
+	if _, err := n.local.ProposeAsSelf(ctx, command); err != nil && !errors.Is(err, fsm.Exists) {
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 	}
 	// The cluster exists, so Init does not fail any more: the status says if an upgrade is left to do.
-	if err := n.local.EnableOwnVersion(ctx); err != nil {
+	if err := n.local.UpgradeNewCluster(ctx); err != nil {
 		n.local.Logger().Info("the new cluster does not have the newest command version yet", "reason", err)
 	}
 	return command.Cluster, nil
@@ -322,7 +322,7 @@ func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.I
 	if again {
 		command.Cluster = n.Cluster()
 	}
-	trial := fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Time: n.local.Now().UnixMilli(), Actor: n.local.Actor()}, Body: command}
+	trial := fsm.Command{Header: fsm.Header{Request: local.NewRequestID(), Time: n.local.Now().UnixMilli(), Actor: n.local.Actor()}, Body: command}
 	if err := fsm.Validate(fsm.New().State(), trial); err != nil {
 		return nil, fmt.Errorf("node: init: %w", err)
 	}

@@ -22,18 +22,18 @@ func TestJoinAfterManyGoverns(t *testing.T) {
 		m := c.Members[0]
 		operators := []fsm.Operator{c.Operators[0].Public()}
 		for i := range fsm.MaxOperators - 1 {
-			name := fmt.Sprintf("operator-%d-", i) + strings.Repeat("x", fsm.MaxMemberName)
-			operators = append(operators, nodetest.NewOperator(name[:fsm.MaxMemberName]).Public())
+			name := fmt.Sprintf("operator-%d-", i) + strings.Repeat("x", fsm.MaxShortNameLen)
+			operators = append(operators, nodetest.NewOperator(name[:fsm.MaxShortNameLen]).Public())
 		}
 		records := func() (size int) {
-			for r := range m.View().Governs(1) {
+			for r := range m.View().OperatorChanges(1) {
 				size += len(r.Open) + len(r.Set.Operators)*100
 			}
 			return size
 		}
 		for i := 0; records() < 1<<20; i++ {
 			opened, err := m.OpenGovern(t.Context(), fsm.Proposal{Operators: operators, Approvals: 1},
-				node.CeremonyOptions{Reason: strings.Repeat("r", fsm.MaxReason)})
+				node.CeremonyOptions{Reason: strings.Repeat("r", fsm.MaxReasonLen)})
 			if err != nil {
 				t.Fatal(err)
 			}

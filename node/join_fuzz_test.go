@@ -30,7 +30,7 @@ func FuzzJoinAnswers(f *testing.F) {
 		if err := p.Adopt(cluster, join.Chain, 1, dkek.Hash{1}); err == nil || p.Set().Number != 0 {
 			t.Fatalf("%+v is accepted", join.Chain)
 		}
-	}, joinAnswer{[]members.Sponsor{{Node: "n"}}, []fsm.GovernRecord{{Number: 1, Set: set}}},
-		local.Report{State: api.StateSealed, Restored: &local.Restored{Total: 1, Done: 2, Failed: 3, Unable: 1, Full: true}}, api.DeviceDetails{Label: "l"},
+	}, joinAnswer{[]members.Sponsor{{Node: "n"}}, []fsm.OperatorSetRecord{{Number: 1, Set: set}}},
+		local.StatusReport{State: api.StateSealed, RestoreProgress: &local.RestoreProgress{Total: 1, Done: 2, Failed: 3, Unable: 1, Full: true}}, api.DeviceDetails{Label: "l"},
 		api.Ack{Index: 1})
 }

@@ -196,7 +196,7 @@ func (n *Node) startWithPresentState() error {
 // forgetFormerBlobs replaces the snapshot or the copy of the state when the last blob under a former DKEK is dropped.
 func (n *Node) forgetFormerBlobs(m *local.Membership) {
 	had := false
-	n.local.RunOnChange(m.State.Watch(fsm.TableVersions), keepEvery, func(context.Context) {
+	n.local.StartChangeLoop(m.State.Watch(fsm.TableVersions), keepEvery, func(context.Context) {
 		counts := m.State.State().RekeyCounts()
 		if counts.NotRewrapped+counts.FormerBlobs > 0 {
 			had = true

@@ -14,7 +14,7 @@ import (
 // in DER: the key's own certificate, and then the issuer of each. An empty one removes the chain. This takes
 // command version 9.
 func (n *Node) SetCertificate(ctx context.Context, ref string, chain [][]byte) error {
-	return n.keys.SetCertificate(ctx, n.local.Self(), fsm.RequestID{}, ref, chain)
+	return n.keys.SetCertificate(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, chain)
 }
 
 // Certificate returns the chain that [Node.SetCertificate] has stored. It is as current as the result of
@@ -23,8 +23,8 @@ func (n *Node) Certificate(ctx context.Context, ref string) (chain [][]byte, err
 	if err := n.keys.Ready(); err != nil {
 		return nil, err
 	}
-	view, _ := n.local.Look(ctx)
-	err = n.local.Decide(ctx, view, func(view *fsm.View) error {
+	view, _ := n.local.BestEffortView(ctx)
+	err = n.local.DecideWithRecheck(ctx, view, func(view *fsm.View) error {
 		key, version, err := keys.FindVersion(view, ref)
 		if err == nil {
 			chain, err = keys.ChainOf(view, key, version.N)

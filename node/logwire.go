@@ -36,7 +36,7 @@ type Timing struct {
 }
 
 func (n *Node) heartbeat() time.Duration {
-	return cmp.Or(n.config.Timing.Heartbeat, n.local.Stretch(replog.DefaultHeartbeat))
+	return cmp.Or(n.config.Timing.Heartbeat, n.local.ScaleTimeout(replog.DefaultHeartbeat))
 }
 
 // openLog starts this node's own Raft group.
@@ -48,7 +48,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	streams := members.MemberStreams{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
-	carrier := replog.NewTransport(streams, n.local.Stretch(10*time.Second), n.local.Logger())
+	carrier := replog.NewTransport(streams, n.local.ScaleTimeout(10*time.Second), n.local.Logger())
 	peers := members.PeerLog{Node: n.local, Directory: n.members.Directory}
 	config := replog.RaftConfig{
 		ID: n.local.ID().String(), Cluster: m.ID.String(), Dir: n.logFolder(), Machine: m.State,
@@ -67,7 +67,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		IsRestore:   func(index uint64) bool { return endsWithRestore(m.State.State(), index) },
 		CheckMember: n.members.CheckAgainst,
 		PeerHas:     n.members.PeerIndexes.Note,
-		Fatal:       n.local.Stop,
+		Fatal:       n.local.StopWithError,
 		Heartbeat:   n.heartbeat(), SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
 	}
 	if n.config.Memory != nil {
@@ -84,7 +84,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 func endsWithRestore(view *fsm.View, index uint64) bool {
 	newest, _ := view.AuditHead()
 	for record := range view.Audit(newest) {
-		if record.Action == fsm.ActionRestore && record.Index == index {
+		if record.Action == fsm.AuditActionRestore && record.Index == index {
 			return true
 		}
 	}

@@ -70,12 +70,12 @@ func (l *life) heard(what string, r clustertest.Reply) clustertest.Reply {
 func (l *life) makesKeys() {
 	for _, m := range l.Members {
 		l.Eventually(m.Name+" knows of the DKEK", func() bool {
-			_, ok := m.View().Proven()
+			_, ok := m.View().ProvenSharing()
 			return ok
 		})
 	}
 	for i, kind := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.Ed25519, hsm.AES256, hsm.MLDSA44} {
-		key, err := l.Members[i%3].CreateKey(l.t.Context(), node.KeySpec{Name: string(kind), Type: kind, Usage: fsm.Usable(kind)})
+		key, err := l.Members[i%3].CreateKey(l.t.Context(), node.KeySpec{Name: string(kind), Type: kind, Usage: fsm.SupportedVerbs(kind)})
 		if err != nil {
 			l.t.Fatal(err)
 		}
@@ -228,7 +228,7 @@ func (l *life) imports() {
 	for i, s := range append(e.Shares[:3:3], foreign) {
 		l.planted.Plant(fmt.Sprintf("share %d", i), s)
 	}
-	whole, err := dkek.Import(e.Shares[:2])
+	whole, err := dkek.CombineXORShares(e.Shares[:2])
 	if err != nil {
 		l.t.Fatal(err)
 	}
@@ -256,7 +256,7 @@ func (l *life) imports() {
 	l.Done(id)
 	for _, m := range l.Members {
 		l.Eventually(m.Name+" knows of the DKEK", func() bool {
-			row, ok := m.View().Proven()
+			row, ok := m.View().ProvenSharing()
 			return ok && row.KCV == e.KCV
 		})
 	}

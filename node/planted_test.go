@@ -82,13 +82,13 @@ func (l *life) findNothing(secrets, places int) {
 // dealt, the partials, and the DKEK, which it returns.
 func (l *life) plantShares() []byte {
 	l.t.Helper()
-	row, ok := l.Leader().View().Proven()
+	row, ok := l.Leader().View().ProvenSharing()
 	if !ok {
 		l.t.Fatal("no sharing is proven")
 	}
 	sharing := row.Sharing()
 	dealt := make([][][]byte, len(sharing.Dealings)) // the points of each dealer
-	bundles := map[dkek.NodeID]*dkek.Bundle{}
+	bundles := map[dkek.NodeID]*dkek.Share{}
 	for _, m := range l.Members {
 		var plain []byte
 		bundles[m.ID()], plain = openShare(l.t, m, &sharing)
@@ -110,7 +110,7 @@ func (l *life) plantShares() []byte {
 	for q, quorum := range dkek.ProofQuorums(&row.Plan) {
 		var partials []*dkek.Secret
 		for _, id := range quorum {
-			partial, err := dkek.Partial(&sharing, quorum, bundles[id])
+			partial, err := dkek.ComputePartial(&sharing, quorum, bundles[id])
 			if err != nil {
 				l.t.Fatal(err)
 			}
@@ -118,7 +118,7 @@ func (l *life) plantShares() []byte {
 			partials = append(partials, partial)
 		}
 		var err error
-		if whole, err = dkek.Combine(&row.Plan, partials, row.KCV); err != nil {
+		if whole, err = dkek.CombinePartials(&row.Plan, partials, row.KCV); err != nil {
 			l.t.Fatal(err)
 		}
 	}
@@ -130,7 +130,7 @@ func (l *life) plantShares() []byte {
 const subShare = 49
 
 // openShare reads a member's share from its disk, as docs/format.md describes it.
-func openShare(t *testing.T, m *nodetest.Member, sharing *dkek.Sharing) (*dkek.Bundle, []byte) {
+func openShare(t *testing.T, m *nodetest.Member, sharing *dkek.Sharing) (*dkek.Share, []byte) {
 	t.Helper()
 	content, err := os.ReadFile(filepath.Join(m.Config.Dir, "shares", fmt.Sprintf("%d-%d", sharing.Plan.Epoch, sharing.Plan.Attempt)))
 	if err != nil {

@@ -68,7 +68,7 @@ func TestReleasedRemovalIsRead(t *testing.T) {
 	}
 	for _, folder := range folders {
 		n := local.New(local.Config{Files: datadir.Folder(folder)})
-		if err := n.WasRemoved(); !errors.Is(err, replog.ErrRemoved) {
+		if err := n.CheckNotRemoved(); !errors.Is(err, replog.ErrRemoved) {
 			t.Errorf("%s: of a removed node: %v", folder, err)
 		}
 	}

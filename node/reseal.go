@@ -77,10 +77,10 @@ func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 		return nil, err
 	}
 	switch {
-	case former != nil && !former.Equal(present), former == nil && !n.local.SealIs(next) && !n.local.SealIs(present):
+	case former != nil && !former.Equal(present), former == nil && !n.local.SealSecretEquals(next) && !n.local.SealSecretEquals(present):
 		former.Wipe()
 		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the present seal secret is another one: nothing was changed"}
-	case former != nil || n.local.SealIs(next):
+	case former != nil || n.local.SealSecretEquals(next):
 		return former, nil
 	}
 	box, err := secret.NewBox(next, resealPurpose)
@@ -122,11 +122,11 @@ func formerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) {
 
 // reseal reseals a running node. Each part replaces its file and its box together, so
 // every part still works after a failure in between.
-func (n *Node) reseal(ctx context.Context, r *local.Resealing) error {
+func (n *Node) reseal(ctx context.Context, r *local.Resealer) error {
 	if err := n.resealDevice(ctx, r); err != nil {
 		return err
 	}
-	for _, part := range []func(*local.Resealing) error{n.pins.Reseal, n.shares.Releases.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal} {
+	for _, part := range []func(*local.Resealer) error{n.pins.Reseal, n.shares.Releases.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal} {
 		if err := part(r); err != nil {
 			return err
 		}
@@ -137,11 +137,11 @@ func (n *Node) reseal(ctx context.Context, r *local.Resealing) error {
 	return n.local.Files().Remove(resealFile)
 }
 
-func (n *Node) resealDevice(ctx context.Context, r *local.Resealing) error {
+func (n *Node) resealDevice(ctx context.Context, r *local.Resealer) error {
 	if n.config.Device.Reseal == nil {
 		return nil
 	}
-	if err := n.config.Device.Reseal(ctx, r.Former, r.Next); err != nil {
+	if err := n.config.Device.Reseal(ctx, r.OldSecret, r.NewSecret); err != nil {
 		return fmt.Errorf("device: %w", err)
 	}
 	return nil
@@ -159,12 +159,12 @@ func (n *Node) openBetween(ctx context.Context, former, seal *secret.Bytes) (loc
 		}
 	}
 	r := n.resealing(former, seal)
-	r.ID = who.Node
+	r.NodeID = who.Node
 	if err := n.resealDevice(ctx, r); err != nil {
 		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
 	}
-	for _, step := range []func(*local.Resealing) error{
-		approval.ResealPins, share.ResealReleases, share.ResealShares, device.ResealRejected, (*local.Resealing).Identity,
+	for _, step := range []func(*local.Resealer) error{
+		approval.ResealPins, share.ResealReleases, share.ResealShares, device.ResealRejected, (*local.Resealer).ResealIdentity,
 	} {
 		if err := step(r); err != nil {
 			return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
@@ -181,7 +181,7 @@ func identityBetween(f datadir.Files, former, seal *secret.Bytes) (local.Identit
 	var who local.Identity
 	var err error
 	for _, s := range []*secret.Bytes{seal, former} {
-		box, boxErr := secret.NewBox(s, local.NodeKeyBox)
+		box, boxErr := secret.NewBox(s, local.NodeKeyPurpose)
 		if boxErr != nil {
 			return local.Identity{}, boxErr
 		}
@@ -192,6 +192,6 @@ func identityBetween(f datadir.Files, former, seal *secret.Bytes) (local.Identit
 	return who, err
 }
 
-func (n *Node) resealing(former, next *secret.Bytes) *local.Resealing {
-	return &local.Resealing{Files: n.local.Files(), Logger: n.local.Logger(), ID: n.local.ID(), Former: former, Next: next}
+func (n *Node) resealing(former, next *secret.Bytes) *local.Resealer {
+	return &local.Resealer{Files: n.local.Files(), Logger: n.local.Logger(), NodeID: n.local.ID(), OldSecret: former, NewSecret: next}
 }

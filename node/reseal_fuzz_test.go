@@ -12,7 +12,7 @@ import (
 func FuzzResealNote(f *testing.F) {
 	n := &Node{local: localtest.New(f)}
 	present, next := secret.Random(secret.KeySize), secret.Random(secret.KeySize)
-	n.local.UseSeal(present)
+	n.local.SetSealSecret(present)
 	former, err := n.beginReseal(present, next)
 	if err != nil || !former.Equal(present) {
 		f.Fatal(err)

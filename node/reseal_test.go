@@ -145,7 +145,7 @@ func (r *resealed) opensNothing(seal *hsm.Secret) {
 
 // change makes next the secret with which the node starts.
 func (r *resealed) change(next *hsm.Secret) {
-	r.Seal, r.Config.Seal = next, secret.Fixed(next)
+	r.Seal, r.Config.Seal = next, secret.StaticSource(next)
 }
 
 func TestReseal(t *testing.T) {

@@ -29,7 +29,7 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 		return replog.ErrClosed
 	case n.Sealed() != nil:
 		return n.Sealed()
-	case !n.local.SealIs(copied):
+	case !n.local.SealSecretEquals(copied):
 		return &api.Error{Code: api.CodeWrongState, Message: "the node is not sealed, and runs under another seal secret than this one: nothing was changed",
 			Hint: "to seal it under a new one: nodectl device reseal"}
 	}
@@ -92,6 +92,6 @@ func (n *Node) sealKept() string {
 	if n.config.SealWeakness != "" {
 		parts = append(parts, n.config.SealWeakness)
 	}
-	kept := strings.Join(parts, local.SealPart)
-	return strings.ToValidUTF8(kept[:min(len(kept), fsm.MaxText)], "") // a longer text is refused
+	kept := strings.Join(parts, local.SealWeaknessSeparator)
+	return strings.ToValidUTF8(kept[:min(len(kept), fsm.MaxShortTextLen)], "") // a longer text is refused
 }

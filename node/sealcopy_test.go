@@ -65,7 +65,7 @@ func TestAMissingCopyOfTheSealSecretIsWarnedOf(t *testing.T) {
 		if err := m.Reseal(t.Context(), m.Seal, next); err != nil {
 			t.Fatal(err)
 		}
-		m.Seal, m.Config.Seal = next, secret.Fixed(next)
+		m.Seal, m.Config.Seal = next, secret.StaticSource(next)
 		want("under a new secret", "no copy of it was ever checked")
 		if err := m.CheckSeal(next); err != nil {
 			t.Fatal(err)

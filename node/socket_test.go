@@ -70,7 +70,7 @@ func TestSocketIsItsOwners(t *testing.T) {
 		t.Fatal(err)
 	}
 	left.(*net.UnixListener).SetUnlinkOnClose(false)
-	config := socketConfig(path, secret.Fixed(secret.Random(32)))
+	config := socketConfig(path, secret.StaticSource(secret.Random(32)))
 	if _, err := Open(t.Context(), config); err == nil || !strings.Contains(err.Error(), "another process answers") {
 		t.Errorf("two on one socket: %v", err)
 	}
@@ -154,7 +154,7 @@ func TestSealedNodeWaitsOnItsSocket(t *testing.T) {
 func TestAStartingNodeAsksForPatience(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
-	config := socketConfig(path, secret.Fixed(secret.Random(32)))
+	config := socketConfig(path, secret.StaticSource(secret.Random(32)))
 	device := config.Device
 	opening, open := make(chan struct{}), make(chan struct{})
 	config.Device, config.OpenDevice = hsm.Token{}, func(context.Context, *hsm.Secret) (hsm.Token, error) {
@@ -178,7 +178,7 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 	t.Parallel()
 	seal := secret.Random(secret.KeySize)
 	network, path := transport.NewMemory(), filepath.Join(t.TempDir(), "socket")
-	member, joiner := socketConfig("", secret.Fixed(seal)), socketConfig(path, secret.Fixed(seal))
+	member, joiner := socketConfig("", secret.StaticSource(seal)), socketConfig(path, secret.StaticSource(seal))
 	member.Network, joiner.Network, joiner.Listen = network.Host("127.0.0.1"), network.Host("127.0.0.2"), "127.0.0.2:7400"
 	openOnSocket(t, member)
 	openOnSocket(t, joiner)
@@ -209,7 +209,7 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 func TestARemovedNodeRefusesToJoin(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
-	n := openOnSocket(t, socketConfig(path, secret.Fixed(secret.Random(secret.KeySize))))
+	n := openOnSocket(t, socketConfig(path, secret.StaticSource(secret.Random(secret.KeySize))))
 	public, err := x509.MarshalPKIXPublicKey(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)).Public())
 	if err != nil {
 		t.Fatal(err)
@@ -222,7 +222,7 @@ func TestARemovedNodeRefusesToJoin(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n.local.Stop(ErrRemoved)
+	n.local.StopWithError(ErrRemoved)
 	_, answer := askSocket(t, path, http.MethodPost, "/v1/cluster/join", api.TypeJSON, `{"token":"`+text+`"}`)
 	var said api.Error
 	if err := json.Unmarshal(answer, &said); err != nil {
@@ -237,7 +237,7 @@ func TestARemovedNodeRefusesToJoin(t *testing.T) {
 func TestARepeatedInitSaysSo(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
-	openOnSocket(t, socketConfig(path, secret.Fixed(secret.Random(secret.KeySize))))
+	openOnSocket(t, socketConfig(path, secret.StaticSource(secret.Random(secret.KeySize))))
 	public, err := x509.MarshalPKIXPublicKey(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)).Public())
 	if err != nil {
 		t.Fatal(err)

@@ -58,11 +58,11 @@ var errResealInterrupted = errors.New("node: a reseal was interrupted: start the
 
 // openIdentity opens those files that a stopped node needs.
 func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
-	seal, err := secret.Key(ctx, n.config.Seal, "seal secret")
+	seal, err := secret.ReadKey(ctx, n.config.Seal, "seal secret")
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", local.ErrSealed, err)
 	}
-	n.local.UseSeal(seal)
+	n.local.SetSealSecret(seal)
 	former, err := formerSeal(n.local.Files(), seal)
 	if err != nil {
 		return nil, err
@@ -71,7 +71,7 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 		former.Wipe()
 		return nil, errResealInterrupted
 	}
-	box, err := n.local.Box(local.NodeKeyBox)
+	box, err := n.local.DeriveBox(local.NodeKeyPurpose)
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +82,7 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 	if who.Cluster == (dkek.ClusterID{}) {
 		return nil, local.ErrNoCluster
 	}
-	n.local.UseIdentity(who)
+	n.local.InitIdentity(who)
 	pins, err := approval.Open(n.local, approval.Records{})
 	if err != nil {
 		return nil, err

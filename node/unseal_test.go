@@ -122,7 +122,7 @@ func TestSealedByItsDevice(t *testing.T) {
 	}
 	n.Close(t.Context())
 
-	l.config.Seal = secret.Fixed(l.seal)
+	l.config.Seal = secret.StaticSource(l.seal)
 	l.fail = hsm.ErrNoSecret
 	if n = l.open(t); !errors.Is(n.Sealed(), hsm.ErrNoSecret) {
 		t.Errorf("sealed: %v", n.Sealed())
@@ -144,7 +144,7 @@ func TestAskedWhileItOpens(t *testing.T) {
 	t.Parallel()
 	for range 20 {
 		l := newLate(t)
-		l.config.Seal = secret.Fixed(l.seal)
+		l.config.Seal = secret.StaticSource(l.seal)
 		open := l.config.OpenDevice
 		l.config.OpenDevice = func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
 			if code := askStatus(l.config.Socket); code != http.StatusOK {

@@ -56,8 +56,8 @@ type CeremonyOptions struct {
 // row, has the exact bytes that operators sign.
 type CeremonyInfo struct {
 	fsm.Ceremony
-	Terms  *fsm.Open // Open, parsed
-	Needed int       // the number of approvals that are necessary; 0 for a reshare that cites others
+	Terms  *fsm.CeremonyRequest // Open, parsed
+	Needed int                  // the number of approvals that are necessary; 0 for a reshare that cites others
 	Steps  []CeremonyStep
 	// Doing is what this node is doing, and Trouble why its last try failed.
 	Doing   string
@@ -122,7 +122,7 @@ func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) (
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return n.ceremonies.EscrowFile(ctx, n.local.Self(), id, name)
+	return n.ceremonies.EscrowFile(ctx, n.local.SelfCaller(), id, name)
 }
 
 // EscrowWritten records that a person's file is on this node's machine: written, synced
@@ -154,7 +154,7 @@ func (n *Node) ExportShare(ctx context.Context, key *hsm.Secret) (fsm.CeremonyID
 	if _, err := n.local.Membership(); err != nil {
 		return fsm.CeremonyID{}, nil, err
 	}
-	return n.ceremonies.ExportShare(ctx, n.local.Self(), key)
+	return n.ceremonies.ExportShare(ctx, n.local.SelfCaller(), key)
 }
 
 // ShareWritten records that the file which this node released in a ceremony is on its
@@ -206,10 +206,10 @@ func (n *Node) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.Cere
 // Ceremony returns a ceremony by its ID, from this node's state.
 func (n *Node) Ceremony(ctx context.Context, id fsm.CeremonyID) (*CeremonyInfo, error) {
 	if !n.local.IsMember() {
-		if n.local.AwaitsState() {
+		if n.local.StateMayBeIncomplete() {
 			return nil, n.local.NotJoinedError()
 		}
-		return nil, local.NoCeremony(id)
+		return nil, local.CeremonyNotFound(id)
 	}
 	return publicInfo(n.ceremonies.Get(ctx, id))
 }
@@ -232,7 +232,7 @@ func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Appr
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.Approve(ctx, n.local.Self(), fsm.RequestID{}, id, approval)
+	return n.ceremonies.Approve(ctx, n.local.SelfCaller(), fsm.RequestID{}, id, approval)
 }
 
 // Deny ends a ceremony for an operator. The operator signs the exact bytes of its Open,
@@ -242,7 +242,7 @@ func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval,
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.Deny(ctx, n.local.Self(), fsm.RequestID{}, id, denial, reason)
+	return n.ceremonies.Deny(ctx, n.local.SelfCaller(), fsm.RequestID{}, id, denial, reason)
 }
 
 // OpenCreate opens the ceremony that deals the DKEK and provisions the device of every

@@ -45,7 +45,7 @@ type ImportSpec struct {
 // the call with the request ID that the [OutcomeUnknownError] names. After every other error
 // there is no new key. If the name is taken, the error is an [ErrExists].
 func (n *Node) CreateKey(ctx context.Context, spec KeySpec) (*Key, error) {
-	if err := n.keys.Create(ctx, n.local.Self(), keys.Spec(spec)); err != nil {
+	if err := n.keys.Create(ctx, n.local.SelfCaller(), keys.Spec(spec)); err != nil {
 		return nil, err
 	}
 	return n.Key(ctx, spec.Name+"@1")
@@ -55,7 +55,7 @@ func (n *Node) CreateKey(ctx context.Context, spec KeySpec) (*Key, error) {
 // the same guarantees as a key from CreateKey. A request ID makes a repetition harmless;
 // zero draws a new one.
 func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*Key, error) {
-	version, err := n.keys.Rotate(ctx, n.local.Self(), name, request)
+	version, err := n.keys.Rotate(ctx, n.local.SelfCaller(), name, request)
 	if err != nil {
 		return nil, err
 	}
@@ -66,7 +66,7 @@ func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*
 // that. One member does it for the cluster, and only while the newest version is enabled. This takes command
 // version 9.
 func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Duration) error {
-	return n.keys.Schedule(ctx, n.local.Self(), fsm.RequestID{}, name, every)
+	return n.keys.Schedule(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, every)
 }
 
 // ImportKey imports a key that was made elsewhere and wrapped under the cluster's DKEK.
@@ -75,7 +75,7 @@ func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Dur
 // There may be other copies of the file, and of the key. If the cluster has the key, or
 // had it and destroyed it, the error is an [ErrExists].
 func (n *Node) ImportKey(ctx context.Context, spec ImportSpec) (*Key, error) {
-	version, err := n.keys.ImportKey(ctx, n.local.Self(), spec.inside())
+	version, err := n.keys.ImportKey(ctx, n.local.SelfCaller(), spec.inside())
 	if err != nil {
 		return nil, err
 	}
@@ -90,7 +90,7 @@ func (s *ImportSpec) inside() keys.ImportSpec {
 // NAME for the newest version, or NAME@VERSION. It waits for the approvals of operators. Then
 // [Node.ExportKey] returns the file, on this node, until the ceremony expires.
 func (n *Node) OpenKeyExport(ctx context.Context, ref string, options CeremonyOptions) (*CeremonyInfo, error) {
-	terms, err := n.keys.ExportTerms(ctx, n.local.Self(), ref)
+	terms, err := n.keys.ExportTerms(ctx, n.local.SelfCaller(), ref)
 	if err != nil {
 		return nil, err
 	}
@@ -103,30 +103,30 @@ func (n *Node) OpenKeyExport(ctx context.Context, ref string, options CeremonyOp
 // is handed out. Until the ceremony expires, the caller that the operators approved can
 // get the file again.
 func (n *Node) ExportKey(ctx context.Context, id fsm.CeremonyID) ([]byte, error) {
-	return n.keys.Export(ctx, n.local.Self(), id)
+	return n.keys.Export(ctx, n.local.SelfCaller(), id)
 }
 
 // EnableKey allows the use of a version again, or with NAME of all versions.
 func (n *Node) EnableKey(ctx context.Context, ref string) error {
-	return n.keys.SetState(ctx, n.local.Self(), fsm.RequestID{}, ref, false)
+	return n.keys.SetState(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, false)
 }
 
 // DisableKey forbids the use of a version, or with NAME of all versions, until it
 // is enabled again.
 func (n *Node) DisableKey(ctx context.Context, ref string) error {
-	return n.keys.SetState(ctx, n.local.Self(), fsm.RequestID{}, ref, true)
+	return n.keys.SetState(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, true)
 }
 
 // DisableMarked is [Node.DisableKey] with a mark of 1 to 64 bytes, which the versions get that were
 // enabled. Any other disabling clears it, as do enabling, a deletion, a restore and a recovery.
 // This takes command version 8.
 func (n *Node) DisableMarked(ctx context.Context, ref, mark string) error {
-	return n.keys.SetMarkedState(ctx, n.local.Self(), fsm.RequestID{}, ref, mark, true)
+	return n.keys.SetMarkedState(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, true)
 }
 
 // EnableMarked is [Node.EnableKey] for the versions that have this mark. It is no error if none has.
 func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
-	return n.keys.SetMarkedState(ctx, n.local.Self(), fsm.RequestID{}, ref, mark, false)
+	return n.keys.SetMarkedState(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, false)
 }
 
 // DeleteKey destroys a version, or with NAME all versions, after a waiting time; 0 is
@@ -134,17 +134,17 @@ func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
 // UndeleteKey cancels the deletion. A destroyed key comes back only if the cluster is
 // restored from an older backup. Both also take NAME@1-40: see Ranges in [fsm.KeyDelete].
 func (n *Node) DeleteKey(ctx context.Context, ref string, after time.Duration) error {
-	return n.keys.Remove(ctx, n.local.Self(), fsm.RequestID{}, ref, after)
+	return n.keys.Remove(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, after)
 }
 
 // UndeleteKey cancels a deletion that is still waiting.
 func (n *Node) UndeleteKey(ctx context.Context, ref string) error {
-	return n.keys.Undelete(ctx, n.local.Self(), fsm.RequestID{}, ref)
+	return n.keys.Undelete(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref)
 }
 
 // LabelKey replaces a key's labels.
 func (n *Node) LabelKey(ctx context.Context, name string, labels map[string]string) error {
-	return n.keys.Label(ctx, n.local.Self(), fsm.RequestID{}, name, labels)
+	return n.keys.Label(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, labels)
 }
 
 // ListKeys returns a page of keys, including destroyed ones. It is as current as the result of
@@ -154,12 +154,12 @@ func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) 
 	if err := n.keys.Ready(); err != nil {
 		return KeyPage{}, err
 	}
-	view, unconfirmed := n.local.Look(ctx)
-	found, next, err := n.keys.List(view, unconfirmed, n.local.Self(), keys.Filter(filter))
+	view, unconfirmed := n.local.BestEffortView(ctx)
+	found, next, err := n.keys.List(view, unconfirmed, n.local.SelfCaller(), keys.Filter(filter))
 	if err != nil {
 		return KeyPage{}, err
 	}
-	page := KeyPage{Next: next, Age: n.local.Age(view)}
+	page := KeyPage{Next: next, Age: n.local.ViewAge(view)}
 	for _, key := range found {
 		page.Keys = append(page.Keys, n.keyInfo(view, key))
 	}
@@ -225,7 +225,7 @@ func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, 
 // Random returns up to 64 KiB of random bytes from this node's device or, if that cannot
 // provide them, from another node's.
 func (n *Node) Random(ctx context.Context, count int) ([]byte, error) {
-	return n.keys.Random(ctx, n.local.Self(), count)
+	return n.keys.Random(ctx, n.local.SelfCaller(), count)
 }
 
 // ShowKey returns a key by NAME or NAME@VERSION, in the form of the HTTP API. If a

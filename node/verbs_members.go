@@ -33,7 +33,7 @@ func (n *Node) Upgrade(ctx context.Context) (uint64, error) {
 	if _, err := n.local.Membership(); err != nil {
 		return 0, err
 	}
-	return n.local.Upgrade(ctx, n.local.Self())
+	return n.local.UpgradeCommandVersion(ctx, n.local.SelfCaller())
 }
 
 // Leave removes this node permanently from its cluster. The node stops soon after: see

@@ -112,7 +112,7 @@ type RecoveryPlan struct {
 	// that of the backup, as encoded by fsm.EncodeSharings. The statement has its hash.
 	Sharing []byte `json:"sharing,omitempty"`
 	// Later, in a plan to restore, has the signed changes of operators, policy and members' keys
-	// that were made after the backup, as encoded by fsm.Later.Encode. They stay in force. The
+	// that were made after the backup, as encoded by fsm.SignedChanges.Encode. They stay in force. The
 	// statement has the digest of the state with these changes.
 	Later []byte `json:"later,omitempty"`
 	// Devices, in a plan to restore, has the devices that got the DKEK or were lost after the backup, as encoded by

@@ -60,7 +60,7 @@ func TestManyHonestConnectionsAtOnce(t *testing.T) {
 			r := newRig(t, "10.0.0.1")
 			r.network.Delay("10.9.9.9", "10.0.0.1", at.way)
 			server := &http.Server{ConnState: r.nodes[0].ConnState, Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { time.Sleep(at.took) })}
-			go server.Serve(r.nodes[0].API())
+			go server.Serve(r.nodes[0].APIListener())
 			identity := newIdentity(t)
 			r.members.clients[identity.Fingerprint()] = true
 			if failed, err := atOnce(600, func() error { return r.asksOnce("10.9.9.9", identity) }); failed > 0 {
@@ -79,7 +79,7 @@ func TestIdleConnectionsOfAClientMakeRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
 		server := &http.Server{ConnState: r.nodes[0].ConnState, Handler: whoami}
-		go server.Serve(r.nodes[0].API())
+		go server.Serve(r.nodes[0].APIListener())
 		identity := newIdentity(t)
 		r.members.clients[identity.Fingerprint()] = true
 		for i := range 600 {
@@ -102,7 +102,7 @@ func TestHandshakesThatStop(t *testing.T) {
 	testtier.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
-		go http.Serve(r.nodes[0].API(), whoami)
+		go http.Serve(r.nodes[0].APIListener(), whoami)
 		ctx, end := context.WithCancel(t.Context())
 		var attack sync.WaitGroup
 		attack.Go(func() {
@@ -180,8 +180,8 @@ func TestAPeerIsDialledAgainAndAgain(t *testing.T) {
 		}
 		for i, end := range []func(){
 			func() { r.network.Drop("10.0.0.1", "10.0.0.2") },
-			func() { r.nodes[0].Cut(r.nodes[1].Fingerprint()) },
-			func() { r.nodes[1].Cut(r.nodes[0].Fingerprint()) },
+			func() { r.nodes[0].Disconnect(r.nodes[1].Fingerprint()) },
+			func() { r.nodes[1].Disconnect(r.nodes[0].Fingerprint()) },
 			func() { r.network.Partition("10.0.0.1", "10.0.0.2"); time.Sleep(10 * time.Second); r.network.HealAll() },
 			func() { r.network.Partition("10.0.0.1", "10.0.0.2"); atOnce(5, call); r.network.HealAll() },
 			func() { time.Sleep(10 * time.Minute) },
@@ -208,7 +208,7 @@ func TestManyNodesJoinAtOnce(t *testing.T) {
 		})
 		if failed, err := atOnce(14, func() error {
 			_, err := transport.Join(t.Context(), transport.JoinAttempt{
-				Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Server: r.peer(0), Secret: make([]byte, transport.TokenSecretSize),
+				Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Seed: r.peer(0), TokenSecret: make([]byte, transport.JoinTokenSecretSize),
 			})
 			return err
 		}); failed > 0 {

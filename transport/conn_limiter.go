@@ -10,197 +10,197 @@ import (
 	"time"
 )
 
-// errNoPlace ends a wait for a place in a pool.
-var errNoPlace = errors.New("transport: too many connections, and none ended in time")
+// errNoSlot ends a wait for a place in a pool.
+var errNoSlot = errors.New("transport: too many connections, and none ended in time")
 
-// bounds are the limits of a pool. A source is a host, or a key if the key is known.
-type bounds struct {
-	limit, perSource          int           // connections inside at a time
-	waiting, waitingPerSource int           // newcomers that may wait until one of them leaves
-	grace                     time.Duration // for how long a connection is safe from newcomers
+// connLimits are the limits of a pool. A source is a host, or a key if the key is known.
+type connLimits struct {
+	maxAdmitted, maxAdmittedPerSource int           // connections inside at a time
+	maxWaiting, maxWaitingPerSource   int           // newcomers that may wait until one of them leaves
+	gracePeriod                       time.Duration // for how long a connection is safe from newcomers
 }
 
-// pool lets in a limited number of connections. If it is full, a newcomer waits until one leaves,
+// connLimiter lets in a limited number of connections. If it is full, a newcomer waits until one leaves,
 // or closes the one that has been inside longest, if that is longer than grace. If the
 // newcomer's source has as many inside as it may, this must be one of the same source. The more
 // newcomers wait, the shorter grace gets, down to a quarter. It is zero if as many wait as
 // may, or if none may wait. Sources take turns.
-type pool struct {
-	bounds
-	// requests is set if connections are safe from newcomers while they have a request.
-	requests bool
-	made     time.Time
+type connLimiter struct {
+	connLimits
+	// evictOnlyIdle is set if connections are safe from newcomers while they have a request.
+	evictOnlyIdle bool
+	createdAt     time.Time
 
-	mu        sync.Mutex
-	inside    *list.List // of *place, longest first
-	newcomers int
-	sources   map[string]*source
-	turns     *list.List // of *source: those with newcomers, and fewer inside than they may have
-	closing   []net.Conn // closed after the lock is released, because Close calls leave
+	mu           sync.Mutex
+	admitted     *list.List // of *place, longest first
+	numWaiting   int
+	sources      map[string]*connSource
+	readySources *list.List // of *source: those with newcomers, and fewer inside than they may have
+	evicted      []net.Conn // closed after the lock is released, because Close calls leave
 }
 
-type source struct {
+type connSource struct {
 	name              string
-	inside, newcomers *list.List // of *place, longest first
-	turn              *list.Element
+	admitted, waiting *list.List // of *place, longest first
+	readyElem         *list.Element
 }
 
-// place is the place of one connection, inside or among the newcomers.
-type place struct {
-	pool   *pool
-	source *source
-	conn   net.Conn
-	in     chan struct{} // closed once the connection is inside
-	gone   bool
-	// idle is the moment from which grace counts for this connection, as the time since
-	// pool.made. If it is busy, newcomers may not close the connection.
-	idle atomic.Int64
+// connSlot is the place of one connection, inside or among the newcomers.
+type connSlot struct {
+	limiter  *connLimiter
+	source   *connSource
+	conn     net.Conn
+	granted  chan struct{} // closed once the connection is inside
+	released bool
+	// idleSince is the moment from which grace counts for this connection, as the time since
+	// pool.createdAt. If it is busy, newcomers may not close the connection.
+	idleSince atomic.Int64
 
-	inPool, inSource *list.Element
+	limiterElem, sourceElem *list.Element
 }
 
-const busy = -1
+const notIdle = -1
 
-func newPool(b bounds) *pool {
-	return &pool{bounds: b, made: time.Now(), inside: list.New(), sources: map[string]*source{}, turns: list.New()}
+func newConnLimiter(b connLimits) *connLimiter {
+	return &connLimiter{connLimits: b, createdAt: time.Now(), admitted: list.New(), sources: map[string]*connSource{}, readySources: list.New()}
 }
 
-// enter returns when a connection is inside. The caller must call leave. After an error the
-// connection is not inside, and did not get there within waitTimeout.
-func (p *pool) enter(ctx context.Context, conn net.Conn, name string) (*place, error) {
+// acquire returns when a connection is inside. The caller must call leave. After an error the
+// connection is not inside, and did not get there within slotWaitTimeout.
+func (p *connLimiter) acquire(ctx context.Context, conn net.Conn, name string) (*connSlot, error) {
 	p.mu.Lock()
 	s := p.sources[name]
 	if s == nil {
-		s = &source{name: name, inside: list.New(), newcomers: list.New()}
+		s = &connSource{name: name, admitted: list.New(), waiting: list.New()}
 		p.sources[name] = s
 	}
-	c := &place{pool: p, source: s, conn: conn, in: make(chan struct{})}
-	c.inSource = s.newcomers.PushBack(c)
-	p.newcomers++
-	p.changed(s)
-	p.settle(s)
-	p.unlock()
+	c := &connSlot{limiter: p, source: s, conn: conn, granted: make(chan struct{})}
+	c.sourceElem = s.waiting.PushBack(c)
+	p.numWaiting++
+	p.updateSourceLocked(s)
+	p.admitWaitersLocked(s)
+	p.unlockAndCloseEvicted()
 	select {
-	case <-c.in:
+	case <-c.granted:
 		return c, nil
 	default:
 	}
-	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
+	ctx, cancel := context.WithTimeout(ctx, slotWaitTimeout)
 	defer cancel()
 	for {
 		select {
-		case <-c.in:
+		case <-c.granted:
 			return c, nil
 		case <-ctx.Done():
-			c.leave()
-			return nil, errNoPlace
-		case <-time.After(p.grace): // by then, those inside may have become older than grace
+			c.release()
+			return nil, errNoSlot
+		case <-time.After(p.gracePeriod): // by then, those inside may have become older than grace
 			p.mu.Lock()
-			p.settle(s)
-			p.unlock()
+			p.admitWaitersLocked(s)
+			p.unlockAndCloseEvicted()
 		}
 	}
 }
 
-// leave releases a place. More than one call does no harm.
-func (c *place) leave() {
-	c.pool.mu.Lock()
-	defer c.pool.unlock()
-	if !c.gone {
-		c.pool.remove(c)
-		c.pool.settle(c.source)
+// release releases a place. More than one call does no harm.
+func (c *connSlot) release() {
+	c.limiter.mu.Lock()
+	defer c.limiter.unlockAndCloseEvicted()
+	if !c.released {
+		c.limiter.removeLocked(c)
+		c.limiter.admitWaitersLocked(c.source)
 	}
 }
 
-// rest says whether a connection is without a request.
-func (c *place) rest(yes bool) {
+// setIdle says whether a connection is without a request.
+func (c *connSlot) setIdle(yes bool) {
 	if yes {
-		c.idle.Store(int64(time.Since(c.pool.made)))
+		c.idleSince.Store(int64(time.Since(c.limiter.createdAt)))
 	} else {
-		c.idle.Store(busy)
+		c.idleSince.Store(notIdle)
 	}
 }
 
-// unlock also closes the connections that had to make room.
-func (p *pool) unlock() {
-	closing := p.closing
-	p.closing = nil
+// unlockAndCloseEvicted also closes the connections that had to make room.
+func (p *connLimiter) unlockAndCloseEvicted() {
+	closing := p.evicted
+	p.evicted = nil
 	p.mu.Unlock()
 	for _, conn := range closing {
 		conn.Close()
 	}
 }
 
-// settle lets in all newcomers that it can, after a change to a source.
-func (p *pool) settle(s *source) {
+// admitWaitersLocked lets in all newcomers that it can, after a change to a source.
+func (p *connLimiter) admitWaitersLocked(s *connSource) {
 	for {
-		if s.newcomers.Len() > 0 && s.inside.Len() >= p.perSource {
-			p.closeOldest(s.inside, s.newcomers.Len(), p.waitingPerSource)
+		if s.waiting.Len() > 0 && s.admitted.Len() >= p.maxAdmittedPerSource {
+			p.evictOldestLocked(s.admitted, s.waiting.Len(), p.maxWaitingPerSource)
 		}
-		if p.turns.Len() == 0 || p.inside.Len() >= p.limit && !p.closeOldest(p.inside, p.newcomers, p.waiting) {
+		if p.readySources.Len() == 0 || p.admitted.Len() >= p.maxAdmitted && !p.evictOldestLocked(p.admitted, p.numWaiting, p.maxWaiting) {
 			return
 		}
-		p.admit(p.turns.Front().Value.(*source))
+		p.admitNextLocked(p.readySources.Front().Value.(*connSource))
 	}
 }
 
-// closeOldest closes the oldest connection that newcomers may close. It returns false if there is
+// evictOldestLocked closes the oldest connection that newcomers may close. It returns false if there is
 // none.
-func (p *pool) closeOldest(inside *list.List, newcomers, most int) bool {
+func (p *connLimiter) evictOldestLocked(inside *list.List, newcomers, most int) bool {
 	grace := time.Duration(0)
 	if newcomers < most {
-		grace = max(p.grace*time.Duration(most-newcomers)/time.Duration(most), p.grace/4)
+		grace = max(p.gracePeriod*time.Duration(most-newcomers)/time.Duration(most), p.gracePeriod/4)
 	}
-	now := time.Since(p.made)
+	now := time.Since(p.createdAt)
 	for e := inside.Front(); e != nil; e = e.Next() {
-		c := e.Value.(*place)
-		if idle := c.idle.Load(); idle != busy && now-time.Duration(idle) >= grace {
-			p.closing = append(p.closing, c.conn)
-			p.remove(c)
+		c := e.Value.(*connSlot)
+		if idle := c.idleSince.Load(); idle != notIdle && now-time.Duration(idle) >= grace {
+			p.evicted = append(p.evicted, c.conn)
+			p.removeLocked(c)
 			return true
 		}
-		if !p.requests {
+		if !p.evictOnlyIdle {
 			break // all others came later
 		}
 	}
 	return false
 }
 
-// admit lets in the first newcomer of a source, which then has its turn after all others.
-func (p *pool) admit(s *source) {
-	c := s.newcomers.Remove(s.newcomers.Front()).(*place)
-	p.newcomers--
-	c.rest(!p.requests)
-	c.inPool, c.inSource = p.inside.PushBack(c), s.inside.PushBack(c)
-	p.turns.Remove(s.turn)
-	s.turn = nil
-	p.changed(s)
-	close(c.in)
+// admitNextLocked lets in the first newcomer of a source, which then has its turn after all others.
+func (p *connLimiter) admitNextLocked(s *connSource) {
+	c := s.waiting.Remove(s.waiting.Front()).(*connSlot)
+	p.numWaiting--
+	c.setIdle(!p.evictOnlyIdle)
+	c.limiterElem, c.sourceElem = p.admitted.PushBack(c), s.admitted.PushBack(c)
+	p.readySources.Remove(s.readyElem)
+	s.readyElem = nil
+	p.updateSourceLocked(s)
+	close(c.granted)
 }
 
-func (p *pool) remove(c *place) {
-	c.gone = true
-	if c.inPool == nil {
-		c.source.newcomers.Remove(c.inSource)
-		p.newcomers--
+func (p *connLimiter) removeLocked(c *connSlot) {
+	c.released = true
+	if c.limiterElem == nil {
+		c.source.waiting.Remove(c.sourceElem)
+		p.numWaiting--
 	} else {
-		c.source.inside.Remove(c.inSource)
-		p.inside.Remove(c.inPool)
+		c.source.admitted.Remove(c.sourceElem)
+		p.admitted.Remove(c.limiterElem)
 	}
-	p.changed(c.source)
+	p.updateSourceLocked(c.source)
 }
 
-// changed updates whether a source takes part in the turns.
-func (p *pool) changed(s *source) {
-	takes := s.newcomers.Len() > 0 && s.inside.Len() < p.perSource
+// updateSourceLocked updates whether a source takes part in the turns.
+func (p *connLimiter) updateSourceLocked(s *connSource) {
+	takes := s.waiting.Len() > 0 && s.admitted.Len() < p.maxAdmittedPerSource
 	switch {
-	case takes && s.turn == nil:
-		s.turn = p.turns.PushBack(s)
-	case !takes && s.turn != nil:
-		p.turns.Remove(s.turn)
-		s.turn = nil
+	case takes && s.readyElem == nil:
+		s.readyElem = p.readySources.PushBack(s)
+	case !takes && s.readyElem != nil:
+		p.readySources.Remove(s.readyElem)
+		s.readyElem = nil
 	}
-	if s.inside.Len() == 0 && s.newcomers.Len() == 0 {
+	if s.admitted.Len() == 0 && s.waiting.Len() == 0 {
 		delete(p.sources, s.name)
 	}
 }

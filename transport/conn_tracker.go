@@ -9,49 +9,49 @@ import (
 	"sync/atomic"
 )
 
-// tracker knows every open connection of a server, in both directions, and its owner once the
+// connTracker knows every open connection of a server, in both directions, and its owner once the
 // handshake is done, so that Cut and Close find them all.
-type tracker struct {
-	mu     sync.Mutex
-	closed bool
-	conns  map[*tracked]struct{}
-	owned  map[Fingerprint]map[*tracked]struct{}
+type connTracker struct {
+	mu      sync.Mutex
+	closed  bool
+	conns   map[*trackedConn]struct{}
+	byOwner map[Fingerprint]map[*trackedConn]struct{}
 }
 
-// class says which limit a connection counts for.
-type class int
+// connClass says which limit a connection counts for.
+type connClass int
 
 const (
-	unknown  class = iota // handshake not done: limited by the budget
-	stranger              // the API, with an unregistered key or none: limited by a pool
-	joiner                // join, by anybody: limited by a pool
-	client                // the API, by a registered key: limited by a pool
-	member
+	classUnknown  connClass = iota // handshake not done: limited by the budget
+	classStranger                  // the API, with an unregistered key or none: limited by a pool
+	classJoiner                    // join, by anybody: limited by a pool
+	classClient                    // the API, by a registered key: limited by a pool
+	classMember
 )
 
-func newTracker() *tracker {
-	return &tracker{
-		conns: map[*tracked]struct{}{},
-		owned: map[Fingerprint]map[*tracked]struct{}{},
+func newConnTracker() *connTracker {
+	return &connTracker{
+		conns:   map[*trackedConn]struct{}{},
+		byOwner: map[Fingerprint]map[*trackedConn]struct{}{},
 	}
 }
 
-// tracked is the connection below TLS. Closing it is immediate. Closing the TLS connection above
+// trackedConn is the connection below TLS. Closing it is immediate. Closing the TLS connection above
 // it first tells the other side, and then closes this one too.
-type tracked struct {
+type trackedConn struct {
 	net.Conn
-	tracker *tracker
-	owner   Fingerprint // valid where class is not unknown
-	class   class
-	begun   func(api bool) error  // called by the handshake, once the client has begun it
-	place   atomic.Pointer[place] // in the pool that it is in, or nil
-	once    sync.Once
-	err     error
+	tracker       *connTracker
+	owner         Fingerprint // valid where class is not unknown
+	class         connClass
+	onClientHello func(api bool) error     // called by the handshake, once the client has begun it
+	slot          atomic.Pointer[connSlot] // in the pool that it is in, or nil
+	closeOnce     sync.Once
+	closeErr      error
 }
 
 // add starts to track a new connection. After closeAll, it closes conn and returns false.
-func (t *tracker) add(conn net.Conn) (*tracked, bool) {
-	c := &tracked{Conn: conn, tracker: t}
+func (t *connTracker) add(conn net.Conn) (*trackedConn, bool) {
+	c := &trackedConn{Conn: conn, tracker: t}
 	t.mu.Lock()
 	closed := t.closed
 	if !closed {
@@ -65,56 +65,56 @@ func (t *tracker) add(conn net.Conn) (*tracked, bool) {
 	return c, true
 }
 
-// own records the owner of c. It returns false if c is closed already, or if its owner has too
+// setOwner records the owner of c. It returns false if c is closed already, or if its owner has too
 // many connections.
-func (t *tracker) own(c *tracked, owner Fingerprint, kind class) bool {
+func (t *connTracker) setOwner(c *trackedConn, owner Fingerprint, kind connClass) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, open := t.conns[c]; !open {
 		return false
 	}
-	if kind == member && len(t.owned[owner]) >= maxConnectionsPerPeer {
+	if kind == classMember && len(t.byOwner[owner]) >= maxConnsPerMember {
 		return false
 	}
 	c.owner, c.class = owner, kind
-	if t.owned[owner] == nil {
-		t.owned[owner] = map[*tracked]struct{}{}
+	if t.byOwner[owner] == nil {
+		t.byOwner[owner] = map[*trackedConn]struct{}{}
 	}
-	t.owned[owner][c] = struct{}{}
+	t.byOwner[owner][c] = struct{}{}
 	return true
 }
 
-// enter puts c into a pool, which c leaves when it is closed.
-func (t *tracker) enter(ctx context.Context, c *tracked, p *pool, source string) error {
-	place, err := p.enter(ctx, c, source)
+// acquireSlot puts c into a pool, which c leaves when it is closed.
+func (t *connTracker) acquireSlot(ctx context.Context, c *trackedConn, p *connLimiter, source string) error {
+	place, err := p.acquire(ctx, c, source)
 	if err != nil {
 		return err
 	}
-	c.place.Store(place)
+	c.slot.Store(place)
 	t.mu.Lock()
 	_, open := t.conns[c]
 	t.mu.Unlock()
 	if !open {
-		place.leave()
+		place.release()
 		return net.ErrClosed
 	}
 	return nil
 }
 
-func (t *tracker) remove(c *tracked) {
+func (t *connTracker) remove(c *trackedConn) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.conns, c)
-	delete(t.owned[c.owner], c)
-	if len(t.owned[c.owner]) == 0 {
-		delete(t.owned, c.owner)
+	delete(t.byOwner[c.owner], c)
+	if len(t.byOwner[c.owner]) == 0 {
+		delete(t.byOwner, c.owner)
 	}
 }
 
-// cut closes every connection of one owner.
-func (t *tracker) cut(owner Fingerprint) int {
+// closeOwnedBy closes every connection of one owner.
+func (t *connTracker) closeOwnedBy(owner Fingerprint) int {
 	t.mu.Lock()
-	cut := slices.Collect(maps.Keys(t.owned[owner]))
+	cut := slices.Collect(maps.Keys(t.byOwner[owner]))
 	t.mu.Unlock()
 	for _, c := range cut {
 		c.Close()
@@ -122,14 +122,14 @@ func (t *tracker) cut(owner Fingerprint) int {
 	return len(cut)
 }
 
-// members returns the owners of members' connections.
-func (t *tracker) members() []Fingerprint {
+// connectedMembers returns the owners of members' connections.
+func (t *connTracker) connectedMembers() []Fingerprint {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var owners []Fingerprint
-	for owner, conns := range t.owned {
+	for owner, conns := range t.byOwner {
 		for c := range conns {
-			if c.class == member {
+			if c.class == classMember {
 				owners = append(owners, owner)
 				break
 			}
@@ -139,7 +139,7 @@ func (t *tracker) members() []Fingerprint {
 }
 
 // closeAll closes all connections, and makes add close later ones.
-func (t *tracker) closeAll() {
+func (t *connTracker) closeAll() {
 	t.mu.Lock()
 	t.closed = true
 	all := slices.Collect(maps.Keys(t.conns))
@@ -149,13 +149,13 @@ func (t *tracker) closeAll() {
 	}
 }
 
-func (c *tracked) Close() error {
-	c.once.Do(func() {
-		c.err = c.Conn.Close()
+func (c *trackedConn) Close() error {
+	c.closeOnce.Do(func() {
+		c.closeErr = c.Conn.Close()
 		c.tracker.remove(c)
-		if place := c.place.Load(); place != nil {
-			place.leave()
+		if place := c.slot.Load(); place != nil {
+			place.release()
 		}
 	})
-	return c.err
+	return c.closeErr
 }

@@ -5,7 +5,7 @@
 //
 // Start with [NewIdentity] and [Listen]; then hand [Server.Raft] to
 // hashicorp/raft, register peer methods with [Peers.Handle], serve
-// [Server.API] with net/http, and start [Server.Gossip].
+// [Server.APIListener] with net/http, and start [Server.StartGossip].
 //
 //	identity, err := transport.NewIdentity(key)
 //	server, err := transport.Listen(transport.Config{
@@ -20,7 +20,7 @@
 //
 //   - Each peer that speaks Raft, peer RPC or gossip has the private key of a fingerprint that
 //     the [Directory] called a member, at the handshake and, for peer RPC, at every request.
-//   - After [Server.Cut], no connection of that fingerprint is open.
+//   - After [Server.Disconnect], no connection of that fingerprint is open.
 //   - A dial ends at the fingerprint that was asked for, or fails.
 //   - A flood of handshakes does not keep members out.
 //

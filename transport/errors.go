@@ -11,7 +11,7 @@ var (
 	// ErrNotMember is returned where the other side, or this node itself, is
 	// not a member.
 	ErrNotMember = errors.New("transport: not a member")
-	// ErrTooLarge is returned for a body over MaxBody, before it is sent.
+	// ErrTooLarge is returned for a body over MaxBodySize, before it is sent.
 	ErrTooLarge = errors.New("transport: body larger than 1 MiB")
 	// ErrClosed is returned by calls on a closed server.
 	ErrClosed = errors.New("transport: closed")
@@ -27,7 +27,7 @@ const (
 	CodeMalformed     = "malformed"
 	CodeBusy          = "busy"
 	CodeBadProof      = "bad-proof"   // join: the token's signature does not verify
-	CodeNoJoin        = "no-join"     // join: this node takes no joiners now
+	CodeJoinDisabled  = "no-join"     // join: this node takes no joiners now
 	CodeUnavailable   = "unavailable" // the node is closing
 )
 
@@ -49,8 +49,8 @@ func (e *RemoteError) Error() string {
 // ErrorCode returns the code.
 func (e *RemoteError) ErrorCode() string { return e.Code }
 
-// remoteError turns the error of a handler into one that can be sent.
-func remoteError(err error) *RemoteError {
+// toRemoteError turns the error of a handler into one that can be sent.
+func toRemoteError(err error) *RemoteError {
 	out := &RemoteError{Code: CodeInternal, Message: err.Error()}
 	var own *RemoteError
 	var coded interface{ ErrorCode() string }
@@ -60,12 +60,12 @@ func remoteError(err error) *RemoteError {
 	case errors.As(err, &coded):
 		out.Code = coded.ErrorCode()
 	}
-	if !validName(out.Code, maxErrorCode) {
+	if !isValidName(out.Code, maxErrorCodeLen) {
 		out.Code = CodeInternal
 	}
 	out.Message = strings.ToValidUTF8(out.Message, "?")
-	if len(out.Message) > maxErrorMessage {
-		cut := maxErrorMessage
+	if len(out.Message) > maxErrorMessageLen {
+		cut := maxErrorMessageLen
 		for !utf8.RuneStart(out.Message[cut]) {
 			cut--
 		}
@@ -74,8 +74,8 @@ func remoteError(err error) *RemoteError {
 	return out
 }
 
-// validName reports whether a name may be that of a method, or an error code.
-func validName(name string, limit int) bool {
+// isValidName reports whether a name may be that of a method, or an error code.
+func isValidName(name string, limit int) bool {
 	if name == "" || len(name) > limit {
 		return false
 	}

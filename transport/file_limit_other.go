@@ -2,4 +2,4 @@
 
 package transport
 
-func descriptors() int { return 1 << 20 }
+func openFileLimit() int { return 1 << 20 }

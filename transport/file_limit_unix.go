@@ -4,8 +4,8 @@ package transport
 
 import "syscall"
 
-// descriptors is how many files and connections this process may have open.
-func descriptors() int {
+// openFileLimit is how many files and connections this process may have open.
+func openFileLimit() int {
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
 		return 1024

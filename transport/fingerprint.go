@@ -43,9 +43,9 @@ func ParseFingerprint(text string) (Fingerprint, error) {
 // String returns 64 lower-case hex digits.
 func (f Fingerprint) String() string { return hex.EncodeToString(f[:]) }
 
-// name is the server name that a dial sends. It says which key the caller expects, so that a node
+// serverName is the server name that a dial sends. It says which key the caller expects, so that a node
 // whose key changes can be reached under either key.
-func (f Fingerprint) name() string { return f.String()[:32] }
+func (f Fingerprint) serverName() string { return f.String()[:32] }
 
 // IsZero reports whether f is no key's fingerprint.
 func (f Fingerprint) IsZero() bool { return f == Fingerprint{} }

@@ -46,17 +46,17 @@ func FuzzReadPacket(f *testing.F) {
 func FuzzGossipMessage(f *testing.F) {
 	f.Add([]byte("\x06\x81\xa5Nodes\x01\x81\xa3Vsn\xa6\x01\x05\x02\x00\x00\x00"))
 	f.Add([]byte("\x00\x82\xa5SeqNo\xce\x00\x00\x00\x07\xa4Node\xd9\x01a"))
-	f.Add([]byte{gossipState, 0xdf, 0xff, 0xff, 0xff, 0xff, 0xdd})
+	f.Add([]byte{gossipMsgPushPull, 0xdf, 0xff, 0xff, 0xff, 0xff, 0xdd})
 	f.Fuzz(func(t *testing.T, data []byte) {
 		message, err := readStreamMessage(bytes.NewReader(data))
 		if err == nil && (len(message) == 0 || !bytes.HasPrefix(data, message)) {
 			t.Fatalf("%x became %x", data, message)
 		}
-		if len(message) > maxGossipMessage {
+		if len(message) > maxGossipMessageSize {
 			t.Fatalf("%d bytes", len(message))
 		}
 		if len(data) > 0 {
-			checkPacket(data)
+			validatePacket(data)
 		}
 	})
 }
@@ -75,7 +75,7 @@ func FuzzDecodeError(f *testing.F) {
 			return
 		}
 		again, err := encodeError(remote)
-		if err != nil || len(again) > maxErrorFrame {
+		if err != nil || len(again) > maxErrorFrameSize {
 			t.Fatalf("%+v: %d bytes, %v", remote, len(again), err)
 		}
 		if back, err := decodeError(again); err != nil || *back != *remote {
@@ -85,16 +85,16 @@ func FuzzDecodeError(f *testing.F) {
 }
 
 func FuzzJoinAnswer(f *testing.F) {
-	for _, answer := range []joinAnswer{{Body: []byte("welcome")}, {Code: CodeBadProof, Message: "no"}} {
-		data, err := encode(answer)
+	for _, answer := range []wireJoinResponse{{Body: []byte("welcome")}, {Code: CodeBadProof, Message: "no"}} {
+		data, err := encodeCBOR(answer)
 		if err != nil {
 			f.Fatal(err)
 		}
 		f.Add(data)
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		body, err := parseJoinAnswer(data)
-		if len(body) > MaxBody || err != nil && body != nil {
+		body, err := parseJoinResponse(data)
+		if len(body) > MaxBodySize || err != nil && body != nil {
 			t.Fatalf("%d bytes and %v", len(body), err)
 		}
 	})
@@ -106,23 +106,23 @@ func FuzzJoinRequest(f *testing.F) {
 		f.Fatal(err)
 	}
 	exported, joiner := make([]byte, 32), Fingerprint{7}
-	data, err := encode(joinRequest{
-		Token: key.Public().(ed25519.PublicKey), Signature: ed25519.Sign(key, joinProof(exported, joiner, []byte("x"))), Body: []byte("x"),
+	data, err := encodeCBOR(wireJoinRequest{
+		TokenPublicKey: key.Public().(ed25519.PublicKey), Signature: ed25519.Sign(key, joinProofMessage(exported, joiner, []byte("x"))), Body: []byte("x"),
 	})
 	if err != nil {
 		f.Fatal(err)
 	}
-	if _, err := parseJoinRequest(data, exported, joiner); err != nil {
+	if _, err := verifyJoinRequest(data, exported, joiner); err != nil {
 		f.Fatal(err)
 	}
 	f.Add(data)
 	f.Add([]byte{0xa3, 1, 0x40, 2, 0x40, 3, 0x40})
 	f.Fuzz(func(t *testing.T, data []byte) {
-		request, err := parseJoinRequest(data, exported, joiner)
-		if err == nil && (request.Peer != joiner || request.Token.IsZero() || len(request.Body) > MaxBody) {
+		request, err := verifyJoinRequest(data, exported, joiner)
+		if err == nil && (request.Peer != joiner || request.TokenFingerprint.IsZero() || len(request.Body) > MaxBodySize) {
 			t.Fatalf("accepted %+v", request)
 		}
-		if err != nil && remoteError(err).Code == CodeInternal {
+		if err != nil && toRemoteError(err).Code == CodeInternal {
 			t.Fatalf("a fault of the joiner is reported as an internal one: %v", err)
 		}
 	})

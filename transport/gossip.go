@@ -17,15 +17,15 @@ import (
 type GossipConfig struct {
 	// Name is this node's ID in hex; it never changes.
 	Name string
-	// Meta is what peers learn about this node, its address: at most MaxMeta
+	// Meta is what peers learn about this node, its address: at most MaxGossipMetaSize
 	// bytes.
 	Meta []byte
-	// Members names the members, this node included or not. Those that do
+	// MemberNames names the members, this node included or not. Those that do
 	// not answer are tried again every few seconds.
-	Members func() []string
-	// Peer returns the member of that name and where to dial it, or false if there is none. It
+	MemberNames func() []string
+	// LookUpPeer returns the member of that name and where to dial it, or false if there is none. It
 	// answers from memory and calls no method of the Gossip.
-	Peer func(name string) (Peer, bool)
+	LookUpPeer func(name string) (Peer, bool)
 	// Notify is called with what gossip believes, one event after the other. It may take its
 	// time: events wait for it, and the oldest are lost first.
 	Notify func(GossipEvent)
@@ -37,9 +37,9 @@ func (c *GossipConfig) validate() error {
 	switch {
 	case c.Name == "" || len(c.Name) > 128:
 		return fmt.Errorf("transport: gossip: a name of %d bytes", len(c.Name))
-	case len(c.Meta) > MaxMeta:
-		return fmt.Errorf("transport: gossip: meta of %d bytes, at most %d", len(c.Meta), MaxMeta)
-	case c.Members == nil || c.Peer == nil || c.Notify == nil:
+	case len(c.Meta) > MaxGossipMetaSize:
+		return fmt.Errorf("transport: gossip: meta of %d bytes, at most %d", len(c.Meta), MaxGossipMetaSize)
+	case c.MemberNames == nil || c.LookUpPeer == nil || c.Notify == nil:
 		return errors.New("transport: gossip: config lacks a function")
 	}
 	if c.Logger == nil {
@@ -48,22 +48,22 @@ func (c *GossipConfig) validate() error {
 	return nil
 }
 
-// GossipKind says what has happened to a peer, as far as gossip can tell.
-type GossipKind int
+// GossipEventKind says what has happened to a peer, as far as gossip can tell.
+type GossipEventKind int
 
 const (
-	PeerAlive GossipKind = iota + 1 // it answers, or answers again
-	PeerDead                        // no member reaches it, or it has left
-	PeerMeta                        // it says that its meta has changed
+	PeerAlive       GossipEventKind = iota + 1 // it answers, or answers again
+	PeerDead                                   // no member reaches it, or it has left
+	PeerMetaChanged                            // it says that its meta has changed
 )
 
-func (k GossipKind) String() string {
+func (k GossipEventKind) String() string {
 	switch k {
 	case PeerAlive:
 		return "alive"
 	case PeerDead:
 		return "dead"
-	case PeerMeta:
+	case PeerMetaChanged:
 		return "meta"
 	}
 	return fmt.Sprintf("GossipKind(%d)", int(k))
@@ -72,7 +72,7 @@ func (k GossipKind) String() string {
 // GossipEvent is a hint. Any member can make gossip say anything about any other member: check it
 // before you act on it.
 type GossipEvent struct {
-	Kind GossipKind
+	Kind GossipEventKind
 	Name string
 	Meta []byte // the receiver's to keep
 }
@@ -85,23 +85,23 @@ type Gossip struct {
 	transport *gossipTransport
 	events    chan GossipEvent
 	cancel    context.CancelFunc
-	running   sync.WaitGroup
+	wg        sync.WaitGroup
 
 	mu    sync.Mutex
 	meta  []byte
 	alive map[string]bool // by name; the dead are not in it
 }
 
-// Gossip starts gossip over the server's streams, one at a time. Close it
+// StartGossip starts gossip over the server's streams, one at a time. Close it
 // before the server.
-func (s *Server) Gossip(config GossipConfig) (*Gossip, error) {
+func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 	if err := config.validate(); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(s.ctx)
 	g := &Gossip{
 		config: config,
-		events: make(chan GossipEvent, maxGossipEvents),
+		events: make(chan GossipEvent, maxQueuedGossipEvents),
 		cancel: cancel,
 		meta:   bytes.Clone(config.Meta),
 		alive:  map[string]bool{},
@@ -110,18 +110,18 @@ func (s *Server) Gossip(config GossipConfig) (*Gossip, error) {
 	settings := memberlist.DefaultLANConfig()
 	settings.Name = config.Name
 	settings.Transport = g.transport
-	settings.ProbeInterval = s.stretch(settings.ProbeInterval)
-	settings.ProbeTimeout = s.stretch(settings.ProbeTimeout)
-	settings.TCPTimeout = s.stretch(settings.TCPTimeout)
+	settings.ProbeInterval = s.scaleTimeout(settings.ProbeInterval)
+	settings.ProbeTimeout = s.scaleTimeout(settings.ProbeTimeout)
+	settings.TCPTimeout = s.scaleTimeout(settings.TCPTimeout)
 	settings.RequireNodeNames = true
-	settings.DeadNodeReclaimTime = gossipReclaim
+	settings.DeadNodeReclaimTime = gossipReclaimDelay
 	// The messages are small, and a decompressor would be one more parser.
 	settings.EnableCompression = false
 	settings.Delegate = gossipDelegate{g}
 	settings.Events = gossipDelegate{g}
 	settings.Alive = gossipDelegate{g}
 	settings.LogOutput = nil
-	settings.Logger = log.New(logWriter{config.Logger}, "", 0)
+	settings.Logger = log.New(debugLogWriter{config.Logger}, "", 0)
 	list, err := memberlist.Create(settings)
 	if err != nil {
 		cancel()
@@ -129,15 +129,15 @@ func (s *Server) Gossip(config GossipConfig) (*Gossip, error) {
 		return nil, fmt.Errorf("transport: gossip: %w", err)
 	}
 	g.list = list
-	g.running.Go(func() { g.deliver(ctx) })
-	g.running.Go(func() { every(ctx, gossipContact, func() { g.contact(ctx) }) })
+	g.wg.Go(func() { g.deliverEvents(ctx) })
+	g.wg.Go(func() { runPeriodically(ctx, gossipRejoinInterval, func() { g.rejoinAbsentMembers(ctx) }) })
 	return g, nil
 }
 
 // UpdateMeta changes what peers learn about this node.
 func (g *Gossip) UpdateMeta(meta []byte) error {
-	if len(meta) > MaxMeta {
-		return fmt.Errorf("transport: gossip: meta of %d bytes, at most %d", len(meta), MaxMeta)
+	if len(meta) > MaxGossipMetaSize {
+		return fmt.Errorf("transport: gossip: meta of %d bytes, at most %d", len(meta), MaxGossipMetaSize)
 	}
 	g.mu.Lock()
 	g.meta = bytes.Clone(meta)
@@ -148,9 +148,9 @@ func (g *Gossip) UpdateMeta(meta []byte) error {
 	return nil
 }
 
-// Score returns this node's own estimate of how badly it takes part. 0 is good. The score rises
+// HealthScore returns this node's own estimate of how badly it takes part. 0 is good. The score rises
 // if its probes are not answered, or if others suspect it of being dead.
-func (g *Gossip) Score() int { return g.list.GetHealthScore() }
+func (g *Gossip) HealthScore() int { return g.list.GetHealthScore() }
 
 // Leave tells the others that this node leaves, so that they need not suspect it. It waits until
 // one of them has received this, at most for timeout.
@@ -165,12 +165,12 @@ func (g *Gossip) Leave(timeout time.Duration) error {
 func (g *Gossip) Close() error {
 	g.cancel()
 	err := g.list.Shutdown()
-	g.running.Wait()
+	g.wg.Wait()
 	return err
 }
 
-// emit queues an event without waiting. If the queue is full, the oldest event is dropped.
-func (g *Gossip) emit(kind GossipKind, name string, meta []byte) {
+// enqueueEvent queues an event without waiting. If the queue is full, the oldest event is dropped.
+func (g *Gossip) enqueueEvent(kind GossipEventKind, name string, meta []byte) {
 	event := GossipEvent{Kind: kind, Name: name, Meta: bytes.Clone(meta)}
 	for {
 		select {
@@ -185,7 +185,7 @@ func (g *Gossip) emit(kind GossipKind, name string, meta []byte) {
 	}
 }
 
-func (g *Gossip) deliver(ctx context.Context) {
+func (g *Gossip) deliverEvents(ctx context.Context) {
 	for {
 		select {
 		case event := <-g.events:
@@ -196,8 +196,8 @@ func (g *Gossip) deliver(ctx context.Context) {
 	}
 }
 
-// every runs f now and once per period.
-func every(ctx context.Context, period time.Duration, f func()) {
+// runPeriodically runs f now and once per period.
+func runPeriodically(ctx context.Context, period time.Duration, f func()) {
 	ticker := time.NewTicker(period)
 	defer ticker.Stop()
 	for {
@@ -210,28 +210,28 @@ func every(ctx context.Context, period time.Duration, f func()) {
 	}
 }
 
-// contact exchanges state with the members that gossip does not believe to be alive.
-func (g *Gossip) contact(ctx context.Context) {
-	for _, name := range g.config.Members() {
+// rejoinAbsentMembers exchanges state with the members that gossip does not believe to be alive.
+func (g *Gossip) rejoinAbsentMembers(ctx context.Context) {
+	for _, name := range g.config.MemberNames() {
 		g.mu.Lock()
 		alive := g.alive[name]
 		g.mu.Unlock()
-		if _, ok := g.config.Peer(name); !ok || alive || name == g.config.Name {
+		if _, ok := g.config.LookUpPeer(name); !ok || alive || name == g.config.Name {
 			continue
 		}
 		if ctx.Err() != nil {
 			return
 		}
-		if _, err := g.list.Join([]string{name + "/" + standIn(name).address()}); err != nil {
+		if _, err := g.list.Join([]string{name + "/" + placeholderFor(name).hostPort()}); err != nil {
 			g.config.Logger.Debug("gossip: no contact", "peer", name, "error", err)
 		}
 	}
 }
 
-// logWriter passes memberlist's lines to slog.
-type logWriter struct{ logger *slog.Logger }
+// debugLogWriter passes memberlist's lines to slog.
+type debugLogWriter struct{ logger *slog.Logger }
 
-func (w logWriter) Write(line []byte) (int, error) {
+func (w debugLogWriter) Write(line []byte) (int, error) {
 	w.logger.Debug(string(bytes.TrimSpace(line)))
 	return len(line), nil
 }

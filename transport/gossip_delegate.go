@@ -15,16 +15,16 @@ type gossipDelegate struct{ gossip *Gossip }
 // NotifyAlive filters what any member says about the existence of another.
 func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 	g := d.gossip
-	if len(node.Meta) > MaxMeta {
+	if len(node.Meta) > MaxGossipMetaSize {
 		return errors.New("transport: gossip: meta too large")
 	}
 	if node.Name != g.config.Name {
-		if _, ok := g.config.Peer(node.Name); !ok {
+		if _, ok := g.config.LookUpPeer(node.Name); !ok {
 			return fmt.Errorf("transport: gossip: %q: %w", node.Name, ErrNotMember)
 		}
 	}
-	want := standIn(node.Name)
-	if !node.Addr.Equal(want.ip()) || node.Port != gossipPort {
+	want := placeholderFor(node.Name)
+	if !node.Addr.Equal(want.ip()) || node.Port != placeholderPort {
 		return fmt.Errorf("transport: gossip: %q: not its address", node.Name)
 	}
 	return nil
@@ -39,7 +39,7 @@ func (d gossipDelegate) NotifyJoin(node *memberlist.Node) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.alive[node.Name] = true
-	g.emit(PeerAlive, node.Name, node.Meta)
+	g.enqueueEvent(PeerAlive, node.Name, node.Meta)
 }
 
 // NotifyLeave is called for a node that is dead or has left; memberlist does
@@ -52,13 +52,13 @@ func (d gossipDelegate) NotifyLeave(node *memberlist.Node) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	delete(g.alive, node.Name)
-	g.emit(PeerDead, node.Name, node.Meta)
+	g.enqueueEvent(PeerDead, node.Name, node.Meta)
 }
 
 // NotifyUpdate is called for a node with a new meta.
 func (d gossipDelegate) NotifyUpdate(node *memberlist.Node) {
 	if node.Name != d.gossip.config.Name {
-		d.gossip.emit(PeerMeta, node.Name, node.Meta)
+		d.gossip.enqueueEvent(PeerMetaChanged, node.Name, node.Meta)
 	}
 }
 

@@ -8,78 +8,78 @@ import (
 )
 
 // gossipReader reads one message of memberlist's, which consists of MessagePack, and keeps its
-// bytes. It reads at most maxGossipMessage, whatever lengths the message announces.
+// bytes. It reads at most maxGossipMessageSize, whatever lengths the message announces.
 type gossipReader struct {
-	from io.Reader
-	read []byte
+	src      io.Reader
+	consumed []byte
 }
 
-func (r *gossipReader) take(size int) ([]byte, error) {
-	begin := len(r.read)
-	if size < 0 || size > maxGossipMessage-begin {
-		return nil, fmt.Errorf("transport: gossip: a message of more than %d bytes", maxGossipMessage)
+func (r *gossipReader) readBytes(size int) ([]byte, error) {
+	begin := len(r.consumed)
+	if size < 0 || size > maxGossipMessageSize-begin {
+		return nil, fmt.Errorf("transport: gossip: a message of more than %d bytes", maxGossipMessageSize)
 	}
-	r.read = append(r.read, make([]byte, size)...)
-	_, err := io.ReadFull(r.from, r.read[begin:])
-	return r.read[begin:], err
+	r.consumed = append(r.consumed, make([]byte, size)...)
+	_, err := io.ReadFull(r.src, r.consumed[begin:])
+	return r.consumed[begin:], err
 }
 
-// state reads an exchange of state.
-func (r *gossipReader) state() error {
+// readPushPull reads an exchange of state.
+func (r *gossipReader) readPushPull() error {
 	var header struct{ Nodes, UserStateLen int }
-	if err := r.decode(&header); err != nil {
+	if err := r.decodeStruct(&header); err != nil {
 		return err
 	}
 	if header.Nodes < 0 || header.UserStateLen != 0 {
-		return errGossipMessage
+		return errInvalidGossipMessage
 	}
 	for range header.Nodes {
 		var row struct{ Vsn []uint8 }
-		if err := r.decode(&row); err != nil {
+		if err := r.decodeStruct(&row); err != nil {
 			return err
 		}
-		if len(row.Vsn) != gossipVersions {
-			return errGossipMessage
+		if len(row.Vsn) != gossipVersionCount {
+			return errInvalidGossipMessage
 		}
 	}
 	return nil
 }
 
-// decode reads a struct, with the decoder that memberlist uses.
-func (r *gossipReader) decode(into any) error {
-	begin := len(r.read)
-	if err := r.fields(); err != nil {
+// decodeStruct reads a struct, with the decoder that memberlist uses.
+func (r *gossipReader) decodeStruct(into any) error {
+	begin := len(r.consumed)
+	if err := r.readMap(); err != nil {
 		return err
 	}
-	if err := codec.NewDecoderBytes(r.read[begin:], &codec.MsgpackHandle{}).Decode(into); err != nil {
+	if err := codec.NewDecoderBytes(r.consumed[begin:], &codec.MsgpackHandle{}).Decode(into); err != nil {
 		return fmt.Errorf("transport: gossip: %w", err)
 	}
 	return nil
 }
 
-// fields reads a map, which is how memberlist writes a struct.
-func (r *gossipReader) fields() error {
-	begin := len(r.read)
-	if err := r.value(0); err != nil {
+// readMap reads a map, which is how memberlist writes a struct.
+func (r *gossipReader) readMap() error {
+	begin := len(r.consumed)
+	if err := r.readValue(0); err != nil {
 		return err
 	}
-	if _, _, perItem := valueHead(r.read[begin]); perItem != 2 {
-		return errGossipMessage
+	if _, _, perItem := parseMsgpackPrefix(r.consumed[begin]); perItem != 2 {
+		return errInvalidGossipMessage
 	}
 	return nil
 }
 
-func (r *gossipReader) value(depth int) error {
-	head, err := r.take(1)
+func (r *gossipReader) readValue(depth int) error {
+	head, err := r.readBytes(1)
 	if err != nil {
 		return err
 	}
-	lengthBytes, length, perItem := valueHead(head[0])
+	lengthBytes, length, perItem := parseMsgpackPrefix(head[0])
 	if lengthBytes < 0 || depth > maxGossipDepth {
-		return errGossipMessage
+		return errInvalidGossipMessage
 	}
 	if lengthBytes > 0 {
-		digits, err := r.take(lengthBytes)
+		digits, err := r.readBytes(lengthBytes)
 		if err != nil {
 			return err
 		}
@@ -88,12 +88,12 @@ func (r *gossipReader) value(depth int) error {
 		}
 	}
 	if perItem == 0 {
-		_, err := r.take(length)
+		_, err := r.readBytes(length)
 		return err
 	}
 	for range length {
 		for range perItem {
-			if err := r.value(depth + 1); err != nil {
+			if err := r.readValue(depth + 1); err != nil {
 				return err
 			}
 		}
@@ -101,10 +101,10 @@ func (r *gossipReader) value(depth int) error {
 	return nil
 }
 
-// valueHead says what follows the first byte of a value: how many bytes of a length, or else the
+// parseMsgpackPrefix says what follows the first byte of a value: how many bytes of a length, or else the
 // length. It counts bytes where perItem is 0, else items of so many values: 1 in an array, 2 in a
 // map. lengthBytes is -1 for what memberlist does not write.
-func valueHead(head byte) (lengthBytes, length, perItem int) {
+func parseMsgpackPrefix(head byte) (lengthBytes, length, perItem int) {
 	switch {
 	case head <= 0x7f, head >= 0xe0, head == 0xc0, head == 0xc2, head == 0xc3: // small numbers, nil, false, true
 		return 0, 0, 0

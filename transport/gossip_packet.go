@@ -12,8 +12,8 @@ import (
 
 // The first byte of a kc-gossip/1 connection.
 const (
-	gossipPackets = 'P'
-	gossipStream  = 'S'
+	gossipModePackets = 'P'
+	gossipModeStream  = 'S'
 )
 
 // writePacket writes a two-byte big-endian length and the packet in one Write.
@@ -43,19 +43,19 @@ func readPacket(r io.Reader) ([]byte, error) {
 // gossipSender writes the packets for one peer on one connection.
 type gossipSender struct {
 	transport *gossipTransport
-	name      string
+	peerName  string
 	queue     chan []byte
 	conn      net.Conn
-	retryAt   time.Time
+	redialAt  time.Time
 }
 
 func (s *gossipSender) run() {
-	defer s.drop()
+	defer s.closeConn()
 	for {
 		select {
 		case packet := <-s.queue:
-			if _, ok := s.transport.config.Peer(s.name); !ok {
-				s.transport.forget(s)
+			if _, ok := s.transport.config.LookUpPeer(s.peerName); !ok {
+				s.transport.removeSender(s)
 				return
 			}
 			s.send(packet)
@@ -68,15 +68,15 @@ func (s *gossipSender) run() {
 // send dials if it must. After a failure it drops the packets for this peer for a moment: they
 // would be out of date when the peer is back.
 func (s *gossipSender) send(packet []byte) {
-	ctx, cancel := context.WithTimeout(s.transport.ctx, s.transport.server.stretch(handshakeTimeout))
+	ctx, cancel := context.WithTimeout(s.transport.ctx, s.transport.server.scaleTimeout(handshakeTimeout))
 	defer cancel()
 	if s.conn == nil {
-		if time.Now().Before(s.retryAt) {
+		if time.Now().Before(s.redialAt) {
 			return
 		}
-		conn, err := s.transport.dial(ctx, s.name, gossipPackets)
+		conn, err := s.transport.dial(ctx, s.peerName, gossipModePackets)
 		if err != nil {
-			s.retryAt = time.Now().Add(gossipRedial)
+			s.redialAt = time.Now().Add(gossipRedialDelay)
 			return
 		}
 		s.conn = conn
@@ -87,22 +87,22 @@ func (s *gossipSender) send(packet []byte) {
 	stop := context.AfterFunc(ctx, func() { conn.SetWriteDeadline(time.Unix(1, 0)) })
 	defer stop()
 	if err := writePacket(s.conn, packet); err != nil {
-		s.drop()
+		s.closeConn()
 	}
 }
 
-func (s *gossipSender) drop() {
+func (s *gossipSender) closeConn() {
 	if s.conn != nil {
 		s.conn.Close()
 		s.conn = nil
 	}
 }
 
-// forget removes the sender of a peer that is not a member any more.
-func (t *gossipTransport) forget(s *gossipSender) {
+// removeSender removes the sender of a peer that is not a member any more.
+func (t *gossipTransport) removeSender(s *gossipSender) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.senders[s.name] == s {
-		delete(t.senders, s.name)
+	if t.senders[s.peerName] == s {
+		delete(t.senders, s.peerName)
 	}
 }

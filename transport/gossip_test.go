@@ -23,7 +23,7 @@ type gossips struct {
 	mu     sync.Mutex
 	events []string // "node-0: dead node-1"
 	metas  map[string]string
-	kinds  map[string]transport.GossipKind // by "observer subject"
+	kinds  map[string]transport.GossipEventKind // by "observer subject"
 	hung   chan struct{}
 }
 
@@ -51,7 +51,7 @@ func newGossips(r *rig) *gossips {
 	// Go 1.26's race detector can crash if two threads run timers of one synctest bubble at the same time.
 	runtime.GOMAXPROCS(1)
 	r.t.Cleanup(runtime.SetDefaultGOMAXPROCS)
-	g := &gossips{rig: r, metas: map[string]string{}, kinds: map[string]transport.GossipKind{}}
+	g := &gossips{rig: r, metas: map[string]string{}, kinds: map[string]transport.GossipEventKind{}}
 	for i := range r.nodes {
 		g.nodes = append(g.nodes, g.start(i))
 	}
@@ -62,17 +62,17 @@ func (g *gossips) start(i int) *transport.Gossip { return g.startAs(i, nodeName(
 
 func (g *gossips) startAs(i int, name string) *transport.Gossip {
 	r := g.rig
-	gossip, err := r.nodes[i].Gossip(transport.GossipConfig{
+	gossip, err := r.nodes[i].StartGossip(transport.GossipConfig{
 		Name: name,
 		Meta: []byte(r.addrs[i]),
-		Members: func() []string {
+		MemberNames: func() []string {
 			var names []string
 			for i := range r.nodes {
 				names = append(names, nodeName(i))
 			}
 			return names
 		},
-		Peer: func(name string) (transport.Peer, bool) {
+		LookUpPeer: func(name string) (transport.Peer, bool) {
 			for i := range r.nodes {
 				if name == nodeName(i) && r.members.IsMember(r.nodes[i].Fingerprint()) {
 					return r.peer(i), true
@@ -98,7 +98,7 @@ func (g *gossips) startAs(i int, name string) *transport.Gossip {
 	return gossip
 }
 
-func (g *gossips) believes(observer, subject int) transport.GossipKind {
+func (g *gossips) believes(observer, subject int) transport.GossipEventKind {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.kinds[nodeName(observer)+" "+nodeName(subject)]
@@ -186,7 +186,7 @@ func TestGossipForgetsTheRemoved(t *testing.T) {
 		out := r.nodes[2].Fingerprint()
 		r.members.remove(out)
 		for _, node := range r.nodes[:2] {
-			node.Cut(out)
+			node.Disconnect(out)
 		}
 		virtualtime.Sleep(30 * time.Second)
 		synctest.Wait() // the removed node tries to connect every 5 s and is refused
@@ -205,7 +205,7 @@ func TestGossipForgetsTheRemoved(t *testing.T) {
 func TestGossipRefusesInventedNames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1", "10.0.0.2", "10.0.0.3")
-		g := &gossips{rig: r, metas: map[string]string{}, kinds: map[string]transport.GossipKind{}}
+		g := &gossips{rig: r, metas: map[string]string{}, kinds: map[string]transport.GossipEventKind{}}
 		g.nodes = append(g.nodes, g.start(0), g.start(1), g.startAs(2, "ghost"))
 		defer g.close()
 		virtualtime.Sleep(time.Minute)
@@ -246,26 +246,26 @@ func TestGossipConfigIsChecked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
 		good := transport.GossipConfig{
-			Name: "a", Members: func() []string { return nil }, Notify: func(transport.GossipEvent) {},
-			Peer: func(string) (transport.Peer, bool) { return transport.Peer{}, false },
+			Name: "a", MemberNames: func() []string { return nil }, Notify: func(transport.GossipEvent) {},
+			LookUpPeer: func(string) (transport.Peer, bool) { return transport.Peer{}, false },
 		}
 		for name, change := range map[string]func(*transport.GossipConfig){
 			"no name":   func(c *transport.GossipConfig) { c.Name = "" },
-			"big meta":  func(c *transport.GossipConfig) { c.Meta = make([]byte, transport.MaxMeta+1) },
+			"big meta":  func(c *transport.GossipConfig) { c.Meta = make([]byte, transport.MaxGossipMetaSize+1) },
 			"no notify": func(c *transport.GossipConfig) { c.Notify = nil },
 		} {
 			config := good
 			change(&config)
-			if _, err := r.nodes[0].Gossip(config); err == nil {
+			if _, err := r.nodes[0].StartGossip(config); err == nil {
 				t.Errorf("%s: accepted", name)
 			}
 		}
-		good.Meta = make([]byte, transport.MaxMeta)
-		gossip, err := r.nodes[0].Gossip(good)
+		good.Meta = make([]byte, transport.MaxGossipMetaSize)
+		gossip, err := r.nodes[0].StartGossip(good)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := gossip.UpdateMeta(make([]byte, transport.MaxMeta+1)); err == nil {
+		if err := gossip.UpdateMeta(make([]byte, transport.MaxGossipMetaSize+1)); err == nil {
 			t.Error("big new meta: accepted")
 		}
 		gossip.Close()

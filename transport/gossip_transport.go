@@ -25,7 +25,7 @@ type gossipTransport struct {
 
 	packets chan *memberlist.Packet
 	streams chan net.Conn
-	running sync.WaitGroup
+	wg      sync.WaitGroup
 
 	mu      sync.Mutex
 	closed  bool
@@ -43,33 +43,33 @@ func newGossipTransport(ctx context.Context, s *Server, config GossipConfig) *go
 		senders: map[string]*gossipSender{},
 	}
 	t.ctx, t.cancel = context.WithCancel(ctx)
-	t.running.Go(t.accept)
+	t.wg.Go(t.acceptLoop)
 	return t
 }
 
-// standInAddr is the address of a node inside memberlist, made from its name. memberlist wants an
+// placeholderAddr is the address of a node inside memberlist, made from its name. memberlist wants an
 // IP address, and takes a changed one for another node's. The real addresses come from the
 // members table, may be DNS names and may change. So memberlist gets an address that stands for
 // the name and is never dialled.
-type standInAddr [16]byte
+type placeholderAddr [16]byte
 
-const gossipPort = 7400
+const placeholderPort = 7400
 
-func standIn(name string) standInAddr {
+func placeholderFor(name string) placeholderAddr {
 	digest := sha256.Sum256([]byte("keycustodian gossip address v1\x00" + name))
-	addr := standInAddr{0xfd} // RFC 4193: local, so memberlist does not warn
+	addr := placeholderAddr{0xfd} // RFC 4193: local, so memberlist does not warn
 	copy(addr[1:], digest[:])
 	return addr
 }
 
-func (a standInAddr) ip() net.IP { return net.IP(a[:]) }
-func (a standInAddr) address() string {
-	return net.JoinHostPort(a.ip().String(), strconv.Itoa(gossipPort))
+func (a placeholderAddr) ip() net.IP { return net.IP(a[:]) }
+func (a placeholderAddr) hostPort() string {
+	return net.JoinHostPort(a.ip().String(), strconv.Itoa(placeholderPort))
 }
 
 // FinalAdvertiseAddr returns this node's stand-in.
 func (t *gossipTransport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
-	return standIn(t.config.Name).ip(), gossipPort, nil
+	return placeholderFor(t.config.Name).ip(), placeholderPort, nil
 }
 
 // WriteTo always fails, because an address alone does not identify a peer. memberlist calls
@@ -87,12 +87,12 @@ func (t *gossipTransport) DialTimeout(addr string, _ time.Duration) (net.Conn, e
 // WriteToAddress queues a packet. Like UDP it promises nothing: a full queue
 // or a peer that cannot be reached loses it.
 func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address) (time.Time, error) {
-	if len(packet) > maxGossipPacket {
+	if len(packet) > maxGossipPacketSize {
 		return time.Time{}, fmt.Errorf("transport: gossip: packet of %d bytes", len(packet))
 	}
 	// For a node that was removed, return no error: memberlist would take it for a fault of this
 	// node, and believe that the other one is alive for ever.
-	if _, ok := t.config.Peer(addr.Name); !ok {
+	if _, ok := t.config.LookUpPeer(addr.Name); !ok {
 		return time.Now(), nil
 	}
 	t.mu.Lock()
@@ -102,9 +102,9 @@ func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address)
 	}
 	sender := t.senders[addr.Name]
 	if sender == nil {
-		sender = &gossipSender{transport: t, name: addr.Name, queue: make(chan []byte, maxGossipQueue)}
+		sender = &gossipSender{transport: t, peerName: addr.Name, queue: make(chan []byte, maxQueuedGossipPackets)}
 		t.senders[addr.Name] = sender
-		t.running.Go(sender.run)
+		t.wg.Go(sender.run)
 	}
 	select {
 	case sender.queue <- bytes.Clone(packet):
@@ -117,34 +117,34 @@ func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address)
 func (t *gossipTransport) DialAddressTimeout(addr memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(t.ctx, timeout)
 	defer cancel()
-	conn, err := t.dial(ctx, addr.Name, gossipStream)
+	conn, err := t.dial(ctx, addr.Name, gossipModeStream)
 	if err != nil {
 		return nil, err
 	}
-	return &checkedStream{Conn: t.untilShutdown(conn)}, nil
+	return &validatingStream{Conn: t.closeOnShutdown(conn)}, nil
 }
 
-// untilShutdown closes a stream when gossip ends, even if somebody waits on it.
-func (t *gossipTransport) untilShutdown(conn net.Conn) net.Conn {
+// closeOnShutdown closes a stream when gossip ends, even if somebody waits on it.
+func (t *gossipTransport) closeOnShutdown(conn net.Conn) net.Conn {
 	return &gossipConn{conn, context.AfterFunc(t.ctx, func() { conn.Close() })}
 }
 
 type gossipConn struct {
 	net.Conn
-	stop func() bool
+	stopAutoClose func() bool
 }
 
 func (c *gossipConn) Close() error {
-	c.stop()
+	c.stopAutoClose()
 	return c.Conn.Close()
 }
 
 func (t *gossipTransport) dial(ctx context.Context, name string, kind byte) (net.Conn, error) {
-	peer, ok := t.config.Peer(name)
+	peer, ok := t.config.LookUpPeer(name)
 	if !ok {
 		return nil, fmt.Errorf("transport: gossip: %q: %w", name, ErrNotMember)
 	}
-	conn, err := t.server.reach(ctx, peer, protocolGossip)
+	conn, err := t.server.dialAnyAddr(ctx, peer, protocolGossip)
 	if err != nil {
 		return nil, err
 	}
@@ -171,24 +171,24 @@ func (t *gossipTransport) Shutdown() error {
 	t.closed = true
 	t.mu.Unlock()
 	t.cancel()
-	t.running.Wait()
+	t.wg.Wait()
 	return nil
 }
 
-func (t *gossipTransport) accept() {
+func (t *gossipTransport) acceptLoop() {
 	for {
-		conn, err := t.server.gossips.acceptContext(t.ctx)
+		conn, err := t.server.gossipListener.acceptContext(t.ctx)
 		if err != nil {
 			return
 		}
-		t.running.Go(func() { t.receive(conn.(*peerConn)) })
+		t.wg.Go(func() { t.serveConn(conn.(*peerConn)) })
 	}
 }
 
-// receive reads one connection's kind and serves it.
-func (t *gossipTransport) receive(from *peerConn) {
-	conn := t.untilShutdown(from)
-	conn.SetReadDeadline(time.Now().Add(gossipKindWait))
+// serveConn reads one connection's kind and serves it.
+func (t *gossipTransport) serveConn(from *peerConn) {
+	conn := t.closeOnShutdown(from)
+	conn.SetReadDeadline(time.Now().Add(gossipModeTimeout))
 	var kind [1]byte
 	if _, err := io.ReadFull(conn, kind[:]); err != nil {
 		conn.Close()
@@ -196,13 +196,13 @@ func (t *gossipTransport) receive(from *peerConn) {
 	}
 	conn.SetReadDeadline(time.Time{})
 	switch kind[0] {
-	case gossipStream:
+	case gossipModeStream:
 		select {
-		case t.streams <- &checkedStream{Conn: conn}:
+		case t.streams <- &validatingStream{Conn: conn}:
 			return // memberlist closes it
 		case <-t.ctx.Done():
 		}
-	case gossipPackets:
+	case gossipModePackets:
 		t.receivePackets(conn)
 	}
 	conn.Close()
@@ -214,7 +214,7 @@ func (t *gossipTransport) receivePackets(conn net.Conn) {
 		if err != nil {
 			return
 		}
-		if err := checkPacket(data); err != nil {
+		if err := validatePacket(data); err != nil {
 			t.config.Logger.Debug("gossip: packet refused", "error", err)
 			continue
 		}

@@ -16,42 +16,42 @@ import (
 // The kinds of messages, which are their first bytes. Members send no others: gossip has no user
 // messages, no compression, no encryption and no label.
 const (
-	gossipPing         = 0
-	gossipIndirectPing = 1
-	gossipAck          = 2
-	gossipSuspect      = 3
-	gossipAlive        = 4
-	gossipDead         = 5
-	gossipState        = 6 // a header, and a row for each node
-	gossipCompound     = 7 // a count, 2-byte lengths, and as many messages
-	gossipNack         = 11
-	gossipChecked      = 12 // 4 bytes of a checksum, and a message
-	gossipError        = 13
+	gossipMsgPing         = 0
+	gossipMsgIndirectPing = 1
+	gossipMsgAck          = 2
+	gossipMsgSuspect      = 3
+	gossipMsgAlive        = 4
+	gossipMsgDead         = 5
+	gossipMsgPushPull     = 6 // a header, and a row for each node
+	gossipMsgCompound     = 7 // a count, 2-byte lengths, and as many messages
+	gossipMsgNack         = 11
+	gossipMsgHasCRC       = 12 // 4 bytes of a checksum, and a message
+	gossipMsgError        = 13
 )
 
-// gossipVersions is how many protocol versions a node's row must have.
-const gossipVersions = 6
+// gossipVersionCount is how many protocol versions a node's row must have.
+const gossipVersionCount = 6
 
-var errGossipMessage = errors.New("transport: gossip: a message that no member sends")
+var errInvalidGossipMessage = errors.New("transport: gossip: a message that no member sends")
 
-// checkPacket refuses a packet that memberlist must not see.
-func checkPacket(packet []byte) error {
-	if packet[0] == gossipChecked && len(packet) > 5 {
+// validatePacket refuses a packet that memberlist must not see.
+func validatePacket(packet []byte) error {
+	if packet[0] == gossipMsgHasCRC && len(packet) > 5 {
 		packet = packet[5:]
 	}
-	if packet[0] != gossipCompound {
-		return checkPacketMessage(packet)
+	if packet[0] != gossipMsgCompound {
+		return validatePacketMessage(packet)
 	}
 	if len(packet) < 2 || len(packet) < 2+2*int(packet[1]) {
-		return errGossipMessage
+		return errInvalidGossipMessage
 	}
 	lengths, rest := packet[2:2+2*int(packet[1])], packet[2+2*int(packet[1]):]
 	for ; len(lengths) > 0; lengths = lengths[2:] {
 		size := int(lengths[0])<<8 | int(lengths[1])
 		if size == 0 || size > len(rest) {
-			return errGossipMessage
+			return errInvalidGossipMessage
 		}
-		if err := checkPacketMessage(rest[:size]); err != nil {
+		if err := validatePacketMessage(rest[:size]); err != nil {
 			return err
 		}
 		rest = rest[size:]
@@ -59,22 +59,22 @@ func checkPacket(packet []byte) error {
 	return nil
 }
 
-func checkPacketMessage(message []byte) error {
+func validatePacketMessage(message []byte) error {
 	switch message[0] {
-	case gossipPing, gossipIndirectPing, gossipAck, gossipSuspect, gossipAlive, gossipDead, gossipNack:
-		return (&gossipReader{from: bytes.NewReader(message[1:])}).fields()
+	case gossipMsgPing, gossipMsgIndirectPing, gossipMsgAck, gossipMsgSuspect, gossipMsgAlive, gossipMsgDead, gossipMsgNack:
+		return (&gossipReader{src: bytes.NewReader(message[1:])}).readMap()
 	}
-	return errGossipMessage
+	return errInvalidGossipMessage
 }
 
-// checkedStream is a stream for memberlist. A peer sends one message on it.
-type checkedStream struct {
+// validatingStream is a stream for memberlist. A peer sends one message on it.
+type validatingStream struct {
 	net.Conn
 	message io.Reader // set by the first Read, which has memberlist's deadline
 	err     error
 }
 
-func (s *checkedStream) Read(p []byte) (int, error) {
+func (s *validatingStream) Read(p []byte) (int, error) {
 	if s.message == nil && s.err == nil {
 		var message []byte
 		if message, s.err = readStreamMessage(s.Conn); s.err == nil {
@@ -88,18 +88,18 @@ func (s *checkedStream) Read(p []byte) (int, error) {
 }
 
 func readStreamMessage(from io.Reader) ([]byte, error) {
-	r := &gossipReader{from: bufio.NewReader(from)}
-	kind, err := r.take(1)
+	r := &gossipReader{src: bufio.NewReader(from)}
+	kind, err := r.readBytes(1)
 	if err != nil {
 		return nil, err
 	}
 	switch kind[0] {
-	case gossipPing, gossipAck, gossipError:
-		err = r.fields()
-	case gossipState:
-		err = r.state()
+	case gossipMsgPing, gossipMsgAck, gossipMsgError:
+		err = r.readMap()
+	case gossipMsgPushPull:
+		err = r.readPushPull()
 	default:
-		err = errGossipMessage
+		err = errInvalidGossipMessage
 	}
-	return r.read, err
+	return r.consumed, err
 }

@@ -7,84 +7,86 @@ import (
 	"sync"
 )
 
-// budget decides which handshakes may be under way. Before a handshake is done, it is not known
+// handshakeLimiter decides which handshakes may be under way. Before a handshake is done, it is not known
 // who the caller is, so budget goes by the source address. Hosts at which a member was seen have
 // their own pools.
-type budget struct {
-	strangers, members stages
-	hosts              *recent
+type handshakeLimiter struct {
+	strangers, members handshakePools
+	memberHosts        *hostLRU
 }
 
-// stages are the two pools that a handshake goes through. A silent connection costs little, and
+// handshakePools are the two pools that a handshake goes through. A silent connection costs little, and
 // must not keep out clients that speak. So there may be many silent connections, and a newcomer
 // closes the oldest.
-type stages struct{ silent, begun *pool }
+type handshakePools struct{ preHello, postHello *connLimiter }
 
-func newBudget() *budget {
-	one := func() stages { return stages{newPool(boundsSilent), newPool(boundsHandshakes)} }
-	return &budget{strangers: one(), members: one(), hosts: newRecent(maxMemberHosts)}
+func newHandshakeLimiter() *handshakeLimiter {
+	one := func() handshakePools {
+		return handshakePools{newConnLimiter(preHelloLimits), newConnLimiter(postHelloLimits)}
+	}
+	return &handshakeLimiter{strangers: one(), members: one(), memberHosts: newHostLRU(maxMemberHosts)}
 }
 
-// handshake is a connection that is in one of the stages.
-type handshake struct {
-	stages
+// pendingHandshake is a connection that is in one of the stages.
+type pendingHandshake struct {
+	handshakePools
 	conn   net.Conn
 	source string
-	at     *place
+	slot   *connSlot
 }
 
-// enter lets a connection begin its handshake at once. The caller must call leave when the
+// admit lets a connection begin its handshake at once. The caller must call leave when the
 // handshake has ended, with or without success.
-func (b *budget) enter(ctx context.Context, conn net.Conn) (*handshake, error) {
-	h := &handshake{stages: b.strangers, conn: conn, source: hostOf(conn.RemoteAddr())}
-	if b.hosts.has(h.source) {
-		h.stages = b.members
+func (b *handshakeLimiter) admit(ctx context.Context, conn net.Conn) (*pendingHandshake, error) {
+	h := &pendingHandshake{handshakePools: b.strangers, conn: conn, source: hostOf(conn.RemoteAddr())}
+	if b.memberHosts.contains(h.source) {
+		h.handshakePools = b.members
 	}
 	var err error
-	h.at, err = h.silent.enter(ctx, conn, h.source)
+	h.slot, err = h.preHello.acquire(ctx, conn, h.source)
 	return h, err
 }
 
-// begin is called when the client has begun the handshake. It may wait.
-func (h *handshake) begin(ctx context.Context) error {
-	h.at.leave()
-	at, err := h.begun.enter(ctx, h.conn, h.source)
+// moveToPostHello is called when the client has begun the handshake. It may wait.
+func (h *pendingHandshake) moveToPostHello(ctx context.Context) error {
+	h.slot.release()
+	at, err := h.postHello.acquire(ctx, h.conn, h.source)
 	if err == nil {
-		h.at = at
+		h.slot = at
 	}
 	return err
 }
 
-func (h *handshake) leave() { h.at.leave() }
+func (h *pendingHandshake) release() { h.slot.release() }
 
-// recent is a small set of hosts that forgets the one seen longest ago.
-type recent struct {
+// hostLRU is a small set of hosts that forgets the one seen longest ago.
+type hostLRU struct {
 	limit int
 
-	mu    sync.Mutex
-	order *list.List
-	at    map[string]*list.Element
+	mu       sync.Mutex
+	order    *list.List
+	elements map[string]*list.Element
 }
 
-func newRecent(limit int) *recent {
-	return &recent{limit: limit, order: list.New(), at: map[string]*list.Element{}}
+func newHostLRU(limit int) *hostLRU {
+	return &hostLRU{limit: limit, order: list.New(), elements: map[string]*list.Element{}}
 }
 
-func (r *recent) add(host string) {
+func (r *hostLRU) add(host string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if e := r.at[host]; e != nil {
+	if e := r.elements[host]; e != nil {
 		r.order.MoveToBack(e)
 		return
 	}
 	if r.order.Len() >= r.limit {
-		delete(r.at, r.order.Remove(r.order.Front()).(string))
+		delete(r.elements, r.order.Remove(r.order.Front()).(string))
 	}
-	r.at[host] = r.order.PushBack(host)
+	r.elements[host] = r.order.PushBack(host)
 }
 
-func (r *recent) has(host string) bool {
+func (r *hostLRU) contains(host string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.at[host] != nil
+	return r.elements[host] != nil
 }

@@ -64,16 +64,16 @@ func NewIdentity(key crypto.Signer) (*Identity, error) {
 	}, nil
 }
 
-// identities are a server's keys: one, or two while its node's key changes.
-type identities struct {
-	current *Identity
-	other   *Identity // nil outside a change
+// identityPair are a server's keys: one, or two while its node's key changes.
+type identityPair struct {
+	current   *Identity
+	alternate *Identity // nil outside a change
 }
 
-// called returns the identity that a caller expects, by the server name that it sent.
-func (i *identities) called(name string) *Identity {
-	if i.other != nil && name == i.other.fingerprint.name() {
-		return i.other
+// forServerName returns the identity that a caller expects, by the server name that it sent.
+func (i *identityPair) forServerName(name string) *Identity {
+	if i.alternate != nil && name == i.alternate.fingerprint.serverName() {
+		return i.alternate
 	}
 	return i.current
 }

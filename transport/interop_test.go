@@ -35,7 +35,7 @@ func loopback(t *testing.T) *transport.Server {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { server.Close() })
-	go http.Serve(server.API(), whoami)
+	go http.Serve(server.APIListener(), whoami)
 	return server
 }
 

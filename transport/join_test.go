@@ -27,7 +27,7 @@ type admission struct {
 }
 
 func newAdmission() *admission {
-	secret := make([]byte, transport.TokenSecretSize)
+	secret := make([]byte, transport.JoinTokenSecretSize)
 	rand.Read(secret)
 	return &admission{secret: secret}
 }
@@ -36,11 +36,11 @@ func (a *admission) handle(_ context.Context, request transport.JoinRequest) ([]
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.seen = append(a.seen, request)
-	known, err := transport.TokenFingerprint(a.secret)
+	known, err := transport.JoinTokenFingerprint(a.secret)
 	if err != nil {
 		return nil, err
 	}
-	if request.Token != known || a.used {
+	if request.TokenFingerprint != known || a.used {
 		return nil, &transport.RemoteError{Code: "no-token", Message: "no such token"}
 	}
 	a.used = true
@@ -67,32 +67,32 @@ func TestJoin(t *testing.T) {
 		a := newAdmission()
 		joiner := newIdentity(t)
 		attempt := transport.JoinAttempt{
-			Network: r.network.Host("10.0.0.9"), Identity: joiner, Server: r.peer(0), Secret: a.secret, Body: []byte("node-9"),
+			Network: r.network.Host("10.0.0.9"), Identity: joiner, Seed: r.peer(0), TokenSecret: a.secret, Body: []byte("node-9"),
 		}
-		if _, err := transport.Join(t.Context(), attempt); code(err) != transport.CodeNoJoin {
+		if _, err := transport.Join(t.Context(), attempt); code(err) != transport.CodeJoinDisabled {
 			t.Errorf("without a handler: %v", err)
 		}
 		r.nodes[0].HandleJoin(a.handle)
 
 		wrong := attempt
-		wrong.Secret = bytes.Repeat([]byte{1}, 32)
+		wrong.TokenSecret = bytes.Repeat([]byte{1}, 32)
 		if _, err := transport.Join(t.Context(), wrong); code(err) != "no-token" {
 			t.Errorf("wrong token: %v", err)
 		}
 		wrong = attempt
-		wrong.Secret = a.secret[:31]
+		wrong.TokenSecret = a.secret[:31]
 		if _, err := transport.Join(t.Context(), wrong); err == nil {
 			t.Error("short token: accepted")
 		}
 		wrong = attempt
-		wrong.Server.Fingerprint = r.nodes[1].Fingerprint()
+		wrong.Seed.Fingerprint = r.nodes[1].Fingerprint()
 		var mismatch *transport.FingerprintError
 		before := a.calls()
 		if _, err := transport.Join(t.Context(), wrong); !errors.As(err, &mismatch) || a.calls() != before {
 			t.Errorf("wrong server: %v", err)
 		}
 		wrong = attempt
-		wrong.Body = make([]byte, transport.MaxBody+1)
+		wrong.Body = make([]byte, transport.MaxBodySize+1)
 		if _, err := transport.Join(t.Context(), wrong); !errors.Is(err, transport.ErrTooLarge) {
 			t.Errorf("oversize: %v", err)
 		}
@@ -115,14 +115,14 @@ func TestLargestJoin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
 		r.nodes[0].HandleJoin(func(_ context.Context, request transport.JoinRequest) ([]byte, error) {
-			return append(request.Body, make([]byte, cap(request.Body)-len(request.Body))...)[:transport.MaxBody], nil
+			return append(request.Body, make([]byte, cap(request.Body)-len(request.Body))...)[:transport.MaxBodySize], nil
 		})
 		a := newAdmission()
 		answer, err := transport.Join(t.Context(), transport.JoinAttempt{
-			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Server: r.peer(0), Secret: a.secret,
-			Body: make([]byte, transport.MaxBody),
+			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Seed: r.peer(0), TokenSecret: a.secret,
+			Body: make([]byte, transport.MaxBodySize),
 		})
-		if err != nil || len(answer) != transport.MaxBody {
+		if err != nil || len(answer) != transport.MaxBodySize {
 			t.Errorf("%d bytes, %v", len(answer), err)
 		}
 	})
@@ -146,7 +146,7 @@ func TestJoinProofIsBoundToItsConnection(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
 		a := newAdmission()
 		r.nodes[0].HandleJoin(a.handle)
-		key, err := transport.TokenKey(a.secret)
+		key, err := transport.DeriveJoinTokenKey(a.secret)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -212,18 +212,18 @@ func TestJoinNeverSendsTheSecret(t *testing.T) {
 		a := newAdmission()
 		r.nodes[0].HandleJoin(a.handle)
 		if _, err := transport.Join(t.Context(), transport.JoinAttempt{
-			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Server: r.peer(0), Secret: a.secret,
+			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Seed: r.peer(0), TokenSecret: a.secret,
 		}); err != nil {
 			t.Fatal(err)
 		}
-		key, _ := transport.TokenKey(a.secret)
+		key, _ := transport.DeriveJoinTokenKey(a.secret)
 		shown := fmt.Appendf(nil, "%x", a.seen[0])
 		for _, secret := range [][]byte{a.secret, key.Seed()} {
 			if bytes.Contains(shown, fmt.Appendf(nil, "%x", secret)) {
 				t.Error("the handler was shown the secret")
 			}
 		}
-		if token, _ := transport.FingerprintOf(key.Public()); a.seen[0].Token != token {
+		if token, _ := transport.FingerprintOf(key.Public()); a.seen[0].TokenFingerprint != token {
 			t.Error("the handler was not shown the token's fingerprint")
 		}
 	})
@@ -251,7 +251,7 @@ func TestIdleJoinersMakeRoom(t *testing.T) {
 		}
 		start := time.Now()
 		if _, err := transport.Join(t.Context(), transport.JoinAttempt{
-			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Server: r.peer(0), Secret: a.secret,
+			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Seed: r.peer(0), TokenSecret: a.secret,
 		}); err != nil || time.Since(start) > time.Second {
 			t.Errorf("after %v: %v", time.Since(start), err)
 		}
@@ -269,7 +269,7 @@ func TestJoinEndsWithItsContext(t *testing.T) {
 		defer cancel()
 		a := newAdmission()
 		if _, err := transport.Join(ctx, transport.JoinAttempt{
-			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Server: r.peer(0), Secret: a.secret,
+			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Seed: r.peer(0), TokenSecret: a.secret,
 		}); !errors.Is(err, context.DeadlineExceeded) {
 			t.Error(err)
 		}

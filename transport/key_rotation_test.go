@@ -19,7 +19,7 @@ func TestTwoKeysWhileOneChanges(t *testing.T) {
 			back = tryRaft(r, 1, r.addrs[0])
 			return there, back
 		}
-		r.nodes[1].Identify(old, next)
+		r.nodes[1].SetIdentities(old, next)
 		if there, back := meet(); there != nil || back != nil {
 			t.Errorf("before the peers know the new key: %v, %v", there, back)
 		}
@@ -28,11 +28,11 @@ func TestTwoKeysWhileOneChanges(t *testing.T) {
 		if there, back := meet(); there != nil || back != nil {
 			t.Errorf("peers know the new key first: %v, %v", there, back)
 		}
-		r.nodes[1].Identify(next, nil)
+		r.nodes[1].SetIdentities(next, nil)
 		if there, back := meet(); there != nil || back != nil {
 			t.Errorf("after the change: %v, %v", there, back)
 		}
-		r.nodes[1].Identify(old, nil)
+		r.nodes[1].SetIdentities(old, nil)
 		if there, back := meet(); there == nil || back == nil {
 			t.Error("the old key still works")
 		}

@@ -16,12 +16,12 @@ type Locator interface {
 	// Locate returns where to look for f, the likeliest address first. The address of a
 	// [Peer] is tried after these.
 	Locate(f Fingerprint) []string
-	// Found notes that f has answered at addr.
-	Found(f Fingerprint, addr string)
+	// RecordAddr notes that f has answered at addr.
+	RecordAddr(f Fingerprint, addr string)
 }
 
-// candidates returns the addresses at which a member is tried.
-func (s *Server) candidates(peer Peer) []string {
+// candidateAddrs returns the addresses at which a member is tried.
+func (s *Server) candidateAddrs(peer Peer) []string {
 	var addrs []string
 	if locator, ok := s.config.Directory.(Locator); ok {
 		addrs = slices.Clone(locator.Locate(peer.Fingerprint))
@@ -29,71 +29,71 @@ func (s *Server) candidates(peer Peer) []string {
 	if peer.Addr != "" && !slices.Contains(addrs, peer.Addr) {
 		addrs = append(addrs, peer.Addr)
 	}
-	return addrs[:min(len(addrs), maxCandidates)]
+	return addrs[:min(len(addrs), maxDialAddrs)]
 }
 
-// dialled is the outcome of a dial to one address.
-type dialled struct {
+// dialResult is the outcome of a dial to one address.
+type dialResult struct {
 	addr string
 	conn *tls.Conn
 	err  error
 }
 
-// reach dials a member at its known addresses, one after the other. The next dial begins when one
-// has failed, or has not answered for nextCandidate. reach returns the first connection on which
+// dialAnyAddr dials a member at its known addresses, one after the other. The next dial begins when one
+// has failed, or has not answered for dialFallbackDelay. reach returns the first connection on which
 // the member's key answers.
-func (s *Server) reach(ctx context.Context, peer Peer, protocol string) (*tls.Conn, error) {
-	addrs := s.candidates(peer)
+func (s *Server) dialAnyAddr(ctx context.Context, peer Peer, protocol string) (*tls.Conn, error) {
+	addrs := s.candidateAddrs(peer)
 	if len(addrs) == 0 {
 		return nil, fmt.Errorf("transport: dial %s: no address of this member is known", peer.Fingerprint)
 	}
-	ctx, cancel := context.WithTimeout(ctx, s.stretch(dialTimeout))
+	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
 	defer cancel()
-	outcomes := make(chan dialled, len(addrs))
+	outcomes := make(chan dialResult, len(addrs))
 	var failed error
 	for begun, ended := 0, 0; ended < len(addrs); {
 		if begun < len(addrs) {
 			addr := addrs[begun]
 			begun++
 			go func() {
-				conn, err := s.dial(ctx, Peer{peer.Fingerprint, addr}, protocol)
-				outcomes <- dialled{addr, conn, err}
+				conn, err := s.dialMember(ctx, Peer{peer.Fingerprint, addr}, protocol)
+				outcomes <- dialResult{addr, conn, err}
 			}()
 		}
-		outcome, ok := await(outcomes, begun < len(addrs))
+		outcome, ok := awaitDialResult(outcomes, begun < len(addrs))
 		if !ok {
 			continue
 		}
 		ended++
 		if outcome.err == nil {
-			go closeLate(outcomes, begun-ended)
+			go closeLateConns(outcomes, begun-ended)
 			if locator, ok := s.config.Directory.(Locator); ok {
-				locator.Found(peer.Fingerprint, outcome.addr)
+				locator.RecordAddr(peer.Fingerprint, outcome.addr)
 			}
 			return outcome.conn, nil
 		}
-		failed = both(failed, outcome.err)
+		failed = appendError(failed, outcome.err)
 	}
 	return nil, failed
 }
 
-// await returns the next outcome, or false if another address should be tried first.
-func await(outcomes <-chan dialled, another bool) (dialled, bool) {
+// awaitDialResult returns the next outcome, or false if another address should be tried first.
+func awaitDialResult(outcomes <-chan dialResult, another bool) (dialResult, bool) {
 	if !another {
 		return <-outcomes, true
 	}
-	timer := time.NewTimer(nextCandidate)
+	timer := time.NewTimer(dialFallbackDelay)
 	defer timer.Stop()
 	select {
 	case outcome := <-outcomes:
 		return outcome, true
 	case <-timer.C:
-		return dialled{}, false
+		return dialResult{}, false
 	}
 }
 
-// closeLate closes the connections that came after the one that was taken.
-func closeLate(outcomes <-chan dialled, count int) {
+// closeLateConns closes the connections that came after the one that was taken.
+func closeLateConns(outcomes <-chan dialResult, count int) {
 	for range count {
 		if late := <-outcomes; late.err == nil {
 			late.conn.Close()
@@ -101,20 +101,20 @@ func closeLate(outcomes <-chan dialled, count int) {
 	}
 }
 
-// both joins two errors on one line, so that callers find what they look for in either.
-func both(first, second error) error {
+// appendError joins two errors on one line, so that callers find what they look for in either.
+func appendError(first, second error) error {
 	if first == nil {
 		return second
 	}
 	return fmt.Errorf("%w; %w", first, second)
 }
 
-// WhoAnswers returns the member's key that is shown at addr. It is for an address of which it is
+// ProbeMemberKey returns the member's key that is shown at addr. It is for an address of which it is
 // not known whose it is. Any other key is an error that is [ErrNotMember], and has that key in a
 // [FingerprintError]. The other side is told nothing, and has not proven yet that it has the key: a
 // call there to that key proves it.
-func (s *Server) WhoAnswers(ctx context.Context, addr string) (Fingerprint, error) {
-	ctx, cancel := context.WithTimeout(ctx, s.stretch(dialTimeout))
+func (s *Server) ProbeMemberKey(ctx context.Context, addr string) (Fingerprint, error) {
+	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
 	raw, err := s.config.Network.Dial(ctx, addr)
@@ -123,10 +123,10 @@ func (s *Server) WhoAnswers(ctx context.Context, addr string) (Fingerprint, erro
 	}
 	defer raw.Close()
 	var shown Fingerprint
-	settings := clientTLS(s.keys.Load().current, Peer{Addr: addr}, protocolPeer)
+	settings := clientTLSConfig(s.identities.Load().current, Peer{Addr: addr}, protocolPeer)
 	settings.VerifyConnection = func(state tls.ConnectionState) error {
 		shown, _ = PeerFingerprint(state)
-		return errSeen
+		return errProbeDone
 	}
 	err = tls.Client(raw, settings).HandshakeContext(ctx)
 	switch {
@@ -139,5 +139,5 @@ func (s *Server) WhoAnswers(ctx context.Context, addr string) (Fingerprint, erro
 	return shown, nil
 }
 
-// errSeen ends a handshake that was made to see the other side's key.
-var errSeen = errors.New("transport: the key was seen")
+// errProbeDone ends a handshake that was made to see the other side's key.
+var errProbeDone = errors.New("transport: the key was seen")

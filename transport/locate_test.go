@@ -25,7 +25,7 @@ func (a *atlas) Locate(transport.Fingerprint) []string {
 	return a.where
 }
 
-func (a *atlas) Found(_ transport.Fingerprint, addr string) {
+func (a *atlas) RecordAddr(_ transport.Fingerprint, addr string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.found = append(a.found, addr)
@@ -72,18 +72,18 @@ func TestAMemberIsFoundWhereItIs(t *testing.T) {
 	})
 }
 
-// WhoAnswers tells by the key which member answers at an address.
+// ProbeMemberKey tells by the key which member answers at an address.
 func TestWhoAnswers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "a", "b", "c")
 		r.members.remove(r.nodes[2].Fingerprint())
-		if f, err := r.nodes[0].WhoAnswers(t.Context(), r.addrs[1]); err != nil || f != r.nodes[1].Fingerprint() {
+		if f, err := r.nodes[0].ProbeMemberKey(t.Context(), r.addrs[1]); err != nil || f != r.nodes[1].Fingerprint() {
 			t.Errorf("at b answers %s, %v", f, err)
 		}
-		if f, err := r.nodes[0].WhoAnswers(t.Context(), r.addrs[2]); !errors.Is(err, transport.ErrNotMember) {
+		if f, err := r.nodes[0].ProbeMemberKey(t.Context(), r.addrs[2]); !errors.Is(err, transport.ErrNotMember) {
 			t.Errorf("a stranger: %s, %v", f, err)
 		}
-		if f, err := r.nodes[0].WhoAnswers(t.Context(), "nobody:7400"); err == nil {
+		if f, err := r.nodes[0].ProbeMemberKey(t.Context(), "nobody:7400"); err == nil {
 			t.Errorf("nobody: %s", f)
 		}
 	})

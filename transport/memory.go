@@ -18,31 +18,31 @@ import (
 // Heal, dials wait, and neither side is told.
 type Memory struct {
 	mu        sync.Mutex
-	dialing   *sync.Cond
+	dialCond  *sync.Cond
 	listeners map[string]*memoryListener
 	conns     map[*memoryConn]struct{}
-	blocked   map[link]bool
-	delays    map[link]time.Duration
+	blocked   map[hostLink]bool
+	delays    map[hostLink]time.Duration
 	hung      map[string]bool
 	unplugged map[string]bool
-	nextPort  int
+	lastPort  int
 }
 
-// link is one direction between two hosts.
-type link struct{ from, to string }
+// hostLink is one direction between two hosts.
+type hostLink struct{ from, to string }
 
 // NewMemory returns a network on which every host reaches every other.
 func NewMemory() *Memory {
 	m := &Memory{
 		listeners: map[string]*memoryListener{},
 		conns:     map[*memoryConn]struct{}{},
-		blocked:   map[link]bool{},
-		delays:    map[link]time.Duration{},
+		blocked:   map[hostLink]bool{},
+		delays:    map[hostLink]time.Duration{},
 		hung:      map[string]bool{},
 		unplugged: map[string]bool{},
-		nextPort:  40000,
+		lastPort:  40000,
 	}
-	m.dialing = sync.NewCond(&m.mu)
+	m.dialCond = sync.NewCond(&m.mu)
 	return m
 }
 
@@ -52,28 +52,28 @@ func (m *Memory) Host(name string) Network { return memoryHost{m, name} }
 
 // Partition cuts both directions between two hosts.
 func (m *Memory) Partition(a, b string) {
-	m.change(func() { m.blocked[link{a, b}], m.blocked[link{b, a}] = true, true })
+	m.updateAndWake(func() { m.blocked[hostLink{a, b}], m.blocked[hostLink{b, a}] = true, true })
 }
 
 // PartitionOneWay holds back what one host sends to the other. Dials between them wait in either
 // direction, since a handshake needs both.
 func (m *Memory) PartitionOneWay(from, to string) {
-	m.change(func() { m.blocked[link{from, to}] = true })
+	m.updateAndWake(func() { m.blocked[hostLink{from, to}] = true })
 }
 
 // Heal repairs both directions between two hosts.
 func (m *Memory) Heal(a, b string) {
-	m.change(func() { delete(m.blocked, link{a, b}); delete(m.blocked, link{b, a}) })
+	m.updateAndWake(func() { delete(m.blocked, hostLink{a, b}); delete(m.blocked, hostLink{b, a}) })
 }
 
 // HealAll repairs every cut link and resumes every hung host. Delays stay.
 func (m *Memory) HealAll() {
-	m.change(func() { clear(m.blocked); clear(m.hung) })
+	m.updateAndWake(func() { clear(m.blocked); clear(m.hung) })
 }
 
 // Isolate cuts a host off from every host that listens or is connected now.
 func (m *Memory) Isolate(host string) {
-	m.change(func() {
+	m.updateAndWake(func() {
 		others := map[string]bool{}
 		for _, l := range m.listeners {
 			others[l.host] = true
@@ -82,7 +82,7 @@ func (m *Memory) Isolate(host string) {
 			others[c.host] = true
 		}
 		for other := range others {
-			m.blocked[link{host, other}], m.blocked[link{other, host}] = true, true
+			m.blocked[hostLink{host, other}], m.blocked[hostLink{other, host}] = true, true
 		}
 	})
 }
@@ -90,13 +90,13 @@ func (m *Memory) Isolate(host string) {
 // Delay makes every byte between two hosts take d in each direction; bytes
 // already under way keep their time.
 func (m *Memory) Delay(a, b string, d time.Duration) {
-	m.change(func() { m.delays[link{a, b}], m.delays[link{b, a}] = d, d })
+	m.updateAndWake(func() { m.delays[hostLink{a, b}], m.delays[hostLink{b, a}] = d, d })
 }
 
 // Drop resets the connections that are open between two hosts. New ones can be
 // made at once.
 func (m *Memory) Drop(a, b string) {
-	m.change(func() {
+	m.updateAndWake(func() {
 		for c := range m.conns {
 			if c.host == a && c.peer.host == b || c.host == b && c.peer.host == a {
 				c.reset = true
@@ -108,18 +108,18 @@ func (m *Memory) Drop(a, b string) {
 // Hang makes a host silent: what it sends and what is sent to it is held back,
 // its connections stay open, and dials to it wait. It is a stopped process or
 // a dead switch port.
-func (m *Memory) Hang(host string) { m.change(func() { m.hung[host] = true }) }
+func (m *Memory) Hang(host string) { m.updateAndWake(func() { m.hung[host] = true }) }
 
 // Resume ends Hang.
-func (m *Memory) Resume(host string) { m.change(func() { delete(m.hung, host) }) }
+func (m *Memory) Resume(host string) { m.updateAndWake(func() { delete(m.hung, host) }) }
 
 // Crash closes a host's listeners and resets its connections, as the kernel
 // does for a killed process. The host may listen again.
 func (m *Memory) Crash(host string) {
-	m.change(func() {
+	m.updateAndWake(func() {
 		for addr, l := range m.listeners {
 			if l.host == host {
-				l.close(addr)
+				l.closeLocked(addr)
 			}
 		}
 		for c := range m.conns {
@@ -133,7 +133,7 @@ func (m *Memory) Crash(host string) {
 // Unplug resets a host's connections, and fails every dial from it and to it. Unlike after Crash,
 // a dial is not told that the host refuses.
 func (m *Memory) Unplug(host string) {
-	m.change(func() {
+	m.updateAndWake(func() {
 		m.unplugged[host] = true
 		for c := range m.conns {
 			if c.host == host || c.peer.host == host {
@@ -144,21 +144,21 @@ func (m *Memory) Unplug(host string) {
 }
 
 // Plug ends Unplug.
-func (m *Memory) Plug(host string) { m.change(func() { delete(m.unplugged, host) }) }
+func (m *Memory) Plug(host string) { m.updateAndWake(func() { delete(m.unplugged, host) }) }
 
-// change runs f under the lock and wakes everything that may have waited for it.
-func (m *Memory) change(f func()) {
+// updateAndWake runs f under the lock and wakes everything that may have waited for it.
+func (m *Memory) updateAndWake(f func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	f()
-	m.dialing.Broadcast()
+	m.dialCond.Broadcast()
 	for c := range m.conns {
 		c.cond.Broadcast()
 	}
 }
 
-func (m *Memory) open(from, to string) bool {
-	return from == to || !m.hung[from] && !m.hung[to] && !m.blocked[link{from, to}]
+func (m *Memory) canDeliverLocked(from, to string) bool {
+	return from == to || !m.hung[from] && !m.hung[to] && !m.blocked[hostLink{from, to}]
 }
 
 type memoryHost struct {
@@ -181,7 +181,7 @@ func (h memoryHost) Listen(addr string) (net.Listener, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if port == "0" {
-		port = m.port()
+		port = m.allocatePortLocked()
 	}
 	full := net.JoinHostPort(host, port)
 	if m.listeners[full] != nil {
@@ -189,7 +189,7 @@ func (h memoryHost) Listen(addr string) (net.Listener, error) {
 	}
 	l := &memoryListener{memory: m, host: h.name, addr: memoryAddr(full), cond: sync.NewCond(&m.mu)}
 	m.listeners[full] = l
-	m.dialing.Broadcast()
+	m.dialCond.Broadcast()
 	return l, nil
 }
 
@@ -199,10 +199,10 @@ func (h memoryHost) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("transport: memory: dial: %w", err)
 	}
-	if err := m.roundTrip(ctx, h.name, host); err != nil {
+	if err := m.sleepRoundTrip(ctx, h.name, host); err != nil {
 		return nil, fmt.Errorf("transport: memory: dial %s: %w", addr, err)
 	}
-	defer context.AfterFunc(ctx, func() { m.change(func() {}) })()
+	defer context.AfterFunc(ctx, func() { m.updateAndWake(func() {}) })()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for {
@@ -212,26 +212,26 @@ func (h memoryHost) Dial(ctx context.Context, addr string) (net.Conn, error) {
 		if m.unplugged[h.name] || m.unplugged[host] {
 			return nil, fmt.Errorf("transport: memory: dial %s: %w", addr, syscall.ENETUNREACH)
 		}
-		if m.open(h.name, host) && m.open(host, h.name) {
+		if m.canDeliverLocked(h.name, host) && m.canDeliverLocked(host, h.name) {
 			l := m.listeners[addr]
 			if l == nil {
 				return nil, fmt.Errorf("transport: memory: dial %s: %w", addr, syscall.ECONNREFUSED)
 			}
 			if len(l.queue) < memoryBacklog {
-				near, far := m.pair(h.name, memoryAddr(net.JoinHostPort(h.name, m.port())), l.host, l.addr)
+				near, far := m.newConnPairLocked(h.name, memoryAddr(net.JoinHostPort(h.name, m.allocatePortLocked())), l.host, l.addr)
 				l.queue = append(l.queue, far)
 				l.cond.Signal()
 				return near, nil
 			}
 		}
-		m.dialing.Wait()
+		m.dialCond.Wait()
 	}
 }
 
-// roundTrip waits for the time that it takes to set up a connection.
-func (m *Memory) roundTrip(ctx context.Context, from, to string) error {
+// sleepRoundTrip waits for the time that it takes to set up a connection.
+func (m *Memory) sleepRoundTrip(ctx context.Context, from, to string) error {
 	m.mu.Lock()
-	d := m.delays[link{from, to}] + m.delays[link{to, from}]
+	d := m.delays[hostLink{from, to}] + m.delays[hostLink{to, from}]
 	m.mu.Unlock()
 	if d == 0 {
 		return nil
@@ -246,9 +246,9 @@ func (m *Memory) roundTrip(ctx context.Context, from, to string) error {
 	}
 }
 
-func (m *Memory) port() string {
-	m.nextPort++
-	return strconv.Itoa(m.nextPort)
+func (m *Memory) allocatePortLocked() string {
+	m.lastPort++
+	return strconv.Itoa(m.lastPort)
 }
 
 // memoryBacklog is how many connections wait for Accept before dials wait too.
@@ -274,7 +274,7 @@ func (l *memoryListener) Accept() (net.Conn, error) {
 	}
 	c := l.queue[0]
 	l.queue = l.queue[1:]
-	l.memory.dialing.Broadcast()
+	l.memory.dialCond.Broadcast()
 	return c, nil
 }
 
@@ -284,12 +284,12 @@ func (l *memoryListener) Close() error {
 	if l.closed {
 		return fmt.Errorf("transport: memory: close listener: %w", net.ErrClosed)
 	}
-	l.close(string(l.addr))
+	l.closeLocked(string(l.addr))
 	return nil
 }
 
-// close is called under the lock. Connections nobody accepted are reset.
-func (l *memoryListener) close(addr string) {
+// closeLocked is called under the lock. Connections nobody accepted are reset.
+func (l *memoryListener) closeLocked(addr string) {
 	l.closed = true
 	delete(l.memory.listeners, addr)
 	for _, c := range l.queue {
@@ -298,7 +298,7 @@ func (l *memoryListener) close(addr string) {
 	}
 	l.queue = nil
 	l.cond.Broadcast()
-	l.memory.dialing.Broadcast()
+	l.memory.dialCond.Broadcast()
 }
 
 func (l *memoryListener) Addr() net.Addr { return l.addr }

@@ -21,31 +21,31 @@ type memoryConn struct {
 	peer          *memoryConn
 	cond          *sync.Cond
 
-	inbox  []parcel
-	size   int
-	finAt  time.Time // when the peer's close arrives; zero while it is open
-	closed bool
-	reset  bool
+	inbox      []memorySegment
+	inboxBytes int
+	finAt      time.Time // when the peer's close arrives; zero while it is open
+	closed     bool
+	reset      bool
 
-	read, write deadline
-	arrival     *time.Timer
-	arrivalAt   time.Time
+	readDeadline, writeDeadline memoryDeadline
+	arrivalTimer                *time.Timer
+	arrivalAt                   time.Time
 }
 
-// parcel is what one Write sent, readable from at on.
-type parcel struct {
-	at   time.Time
-	data []byte
+// memorySegment is what one Write sent, readable from at on.
+type memorySegment struct {
+	arrivesAt time.Time
+	data      []byte
 }
 
-type deadline struct {
+type memoryDeadline struct {
 	at    time.Time
 	timer *time.Timer
 }
 
-func (d deadline) passed() bool { return !d.at.IsZero() && !time.Now().Before(d.at) }
+func (d memoryDeadline) expired() bool { return !d.at.IsZero() && !time.Now().Before(d.at) }
 
-func (m *Memory) pair(nearHost string, near memoryAddr, farHost string, far memoryAddr) (*memoryConn, *memoryConn) {
+func (m *Memory) newConnPairLocked(nearHost string, near memoryAddr, farHost string, far memoryAddr) (*memoryConn, *memoryConn) {
 	a := &memoryConn{memory: m, host: nearHost, local: near, remote: far, cond: sync.NewCond(&m.mu)}
 	b := &memoryConn{memory: m, host: farHost, local: far, remote: near, cond: sync.NewCond(&m.mu)}
 	a.peer, b.peer = b, a
@@ -59,40 +59,40 @@ func (c *memoryConn) Read(p []byte) (int, error) {
 	for {
 		switch {
 		case c.closed:
-			return 0, c.fail("read", net.ErrClosed)
-		case c.read.passed():
-			return 0, c.fail("read", os.ErrDeadlineExceeded)
+			return 0, c.opError("read", net.ErrClosed)
+		case c.readDeadline.expired():
+			return 0, c.opError("read", os.ErrDeadlineExceeded)
 		case c.reset:
-			return 0, c.fail("read", syscall.ECONNRESET)
+			return 0, c.opError("read", syscall.ECONNRESET)
 		case len(p) == 0:
 			return 0, nil
 		}
-		if c.memory.open(c.peer.host, c.host) {
+		if c.memory.canDeliverLocked(c.peer.host, c.host) {
 			now := time.Now()
 			if len(c.inbox) > 0 {
-				if !c.inbox[0].at.After(now) {
-					return c.take(p), nil
+				if !c.inbox[0].arrivesAt.After(now) {
+					return c.readInboxLocked(p), nil
 				}
-				c.wakeAt(c.inbox[0].at)
+				c.wakeAtLocked(c.inbox[0].arrivesAt)
 			} else if !c.finAt.IsZero() {
 				if !c.finAt.After(now) {
 					return 0, io.EOF
 				}
-				c.wakeAt(c.finAt)
+				c.wakeAtLocked(c.finAt)
 			}
 		}
 		c.cond.Wait()
 	}
 }
 
-func (c *memoryConn) take(p []byte) int {
+func (c *memoryConn) readInboxLocked(p []byte) int {
 	head := &c.inbox[0]
 	n := copy(p, head.data)
 	head.data = head.data[n:]
 	if len(head.data) == 0 {
 		c.inbox = c.inbox[1:]
 	}
-	c.size -= n
+	c.inboxBytes -= n
 	c.peer.cond.Broadcast()
 	return n
 }
@@ -104,19 +104,19 @@ func (c *memoryConn) Write(p []byte) (int, error) {
 	for {
 		switch {
 		case c.closed:
-			return written, c.fail("write", net.ErrClosed)
-		case c.write.passed():
-			return written, c.fail("write", os.ErrDeadlineExceeded)
+			return written, c.opError("write", net.ErrClosed)
+		case c.writeDeadline.expired():
+			return written, c.opError("write", os.ErrDeadlineExceeded)
 		case c.reset:
-			return written, c.fail("write", syscall.ECONNRESET)
-		case c.peer.closed && c.memory.open(c.host, c.peer.host) && c.memory.open(c.peer.host, c.host):
-			return written, c.fail("write", syscall.EPIPE)
+			return written, c.opError("write", syscall.ECONNRESET)
+		case c.peer.closed && c.memory.canDeliverLocked(c.host, c.peer.host) && c.memory.canDeliverLocked(c.peer.host, c.host):
+			return written, c.opError("write", syscall.EPIPE)
 		case len(p) == 0:
 			return written, nil
 		}
-		if space := memoryWindow - c.peer.size; space > 0 {
+		if space := memoryWindow - c.peer.inboxBytes; space > 0 {
 			n := min(space, len(p))
-			c.send(p[:n])
+			c.sendLocked(p[:n])
 			p, written = p[n:], written+n
 			continue
 		}
@@ -124,19 +124,19 @@ func (c *memoryConn) Write(p []byte) (int, error) {
 	}
 }
 
-func (c *memoryConn) send(p []byte) {
+func (c *memoryConn) sendLocked(p []byte) {
 	far := c.peer
-	far.inbox = append(far.inbox, parcel{c.arrives(), append([]byte(nil), p...)})
-	far.size += len(p)
+	far.inbox = append(far.inbox, memorySegment{c.arrivalTimeLocked(), append([]byte(nil), p...)})
+	far.inboxBytes += len(p)
 	far.cond.Broadcast()
 }
 
-// arrives returns when something sent now reaches the peer: never before what
+// arrivalTimeLocked returns when something sent now reaches the peer: never before what
 // was sent earlier.
-func (c *memoryConn) arrives() time.Time {
-	at := time.Now().Add(c.memory.delays[link{c.host, c.peer.host}])
-	if n := len(c.peer.inbox); n > 0 && c.peer.inbox[n-1].at.After(at) {
-		at = c.peer.inbox[n-1].at
+func (c *memoryConn) arrivalTimeLocked() time.Time {
+	at := time.Now().Add(c.memory.delays[hostLink{c.host, c.peer.host}])
+	if n := len(c.peer.inbox); n > 0 && c.peer.inbox[n-1].arrivesAt.After(at) {
+		at = c.peer.inbox[n-1].arrivesAt
 	}
 	return at
 }
@@ -145,11 +145,11 @@ func (c *memoryConn) Close() error {
 	c.memory.mu.Lock()
 	defer c.memory.mu.Unlock()
 	if c.closed {
-		return c.fail("close", net.ErrClosed)
+		return c.opError("close", net.ErrClosed)
 	}
 	c.closed = true
-	c.peer.finAt = c.arrives()
-	for _, timer := range []*time.Timer{c.arrival, c.read.timer, c.write.timer} {
+	c.peer.finAt = c.arrivalTimeLocked()
+	for _, timer := range []*time.Timer{c.arrivalTimer, c.readDeadline.timer, c.writeDeadline.timer} {
 		if timer != nil {
 			timer.Stop()
 		}
@@ -161,18 +161,18 @@ func (c *memoryConn) Close() error {
 	return nil
 }
 
-// wakeAt makes the reader look again when the next parcel arrives.
-func (c *memoryConn) wakeAt(at time.Time) {
-	if c.arrival != nil && c.arrivalAt.Equal(at) {
+// wakeAtLocked makes the reader look again when the next parcel arrives.
+func (c *memoryConn) wakeAtLocked(at time.Time) {
+	if c.arrivalTimer != nil && c.arrivalAt.Equal(at) {
 		return
 	}
-	if c.arrival != nil {
-		c.arrival.Stop()
+	if c.arrivalTimer != nil {
+		c.arrivalTimer.Stop()
 	}
-	c.arrivalAt, c.arrival = at, c.wakeIn(time.Until(at))
+	c.arrivalAt, c.arrivalTimer = at, c.wakeAfter(time.Until(at))
 }
 
-func (c *memoryConn) wakeIn(d time.Duration) *time.Timer {
+func (c *memoryConn) wakeAfter(d time.Duration) *time.Timer {
 	return time.AfterFunc(d, func() {
 		c.memory.mu.Lock()
 		defer c.memory.mu.Unlock()
@@ -187,14 +187,14 @@ func (c *memoryConn) SetDeadline(t time.Time) error {
 	return c.SetWriteDeadline(t)
 }
 
-func (c *memoryConn) SetReadDeadline(t time.Time) error  { return c.setDeadline(&c.read, t) }
-func (c *memoryConn) SetWriteDeadline(t time.Time) error { return c.setDeadline(&c.write, t) }
+func (c *memoryConn) SetReadDeadline(t time.Time) error  { return c.setDeadline(&c.readDeadline, t) }
+func (c *memoryConn) SetWriteDeadline(t time.Time) error { return c.setDeadline(&c.writeDeadline, t) }
 
-func (c *memoryConn) setDeadline(d *deadline, t time.Time) error {
+func (c *memoryConn) setDeadline(d *memoryDeadline, t time.Time) error {
 	c.memory.mu.Lock()
 	defer c.memory.mu.Unlock()
 	if c.closed {
-		return c.fail("set deadline", net.ErrClosed)
+		return c.opError("set deadline", net.ErrClosed)
 	}
 	if d.timer != nil {
 		d.timer.Stop()
@@ -202,7 +202,7 @@ func (c *memoryConn) setDeadline(d *deadline, t time.Time) error {
 	}
 	d.at = t
 	if !t.IsZero() && time.Until(t) > 0 {
-		d.timer = c.wakeIn(time.Until(t))
+		d.timer = c.wakeAfter(time.Until(t))
 	}
 	c.cond.Broadcast()
 	return nil
@@ -211,6 +211,6 @@ func (c *memoryConn) setDeadline(d *deadline, t time.Time) error {
 func (c *memoryConn) LocalAddr() net.Addr  { return c.local }
 func (c *memoryConn) RemoteAddr() net.Addr { return c.remote }
 
-func (c *memoryConn) fail(op string, err error) error {
+func (c *memoryConn) opError(op string, err error) error {
 	return &net.OpError{Op: op, Net: "memory", Source: c.local, Addr: c.remote, Err: err}
 }

@@ -17,29 +17,29 @@ type Network interface {
 }
 
 // TCP is the real network.
-func TCP() Network { return tcp{} }
+func TCP() Network { return tcpNetwork{} }
 
-type tcp struct{}
+type tcpNetwork struct{}
 
-// deadAfter ends a connection to a member whose host acknowledges nothing. Gossip expects no answer
+// deadConnTimeout ends a connection to a member whose host acknowledges nothing. Gossip expects no answer
 // to its packets, and would not notice by itself.
-const deadAfter = 10 * time.Second
+const deadConnTimeout = 10 * time.Second
 
-// keepAlive makes the kernel give up a silent connection that was accepted, after about half a
+// keepAliveConfig makes the kernel give up a silent connection that was accepted, after about half a
 // minute. An idle API or Raft stream would otherwise stay for hours.
-func keepAlive() net.KeepAliveConfig {
+func keepAliveConfig() net.KeepAliveConfig {
 	return net.KeepAliveConfig{Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}
 }
 
-func (tcp) Listen(addr string) (net.Listener, error) {
-	config := net.ListenConfig{KeepAliveConfig: keepAlive()}
+func (tcpNetwork) Listen(addr string) (net.Listener, error) {
+	config := net.ListenConfig{KeepAliveConfig: keepAliveConfig()}
 	return config.Listen(context.Background(), "tcp", addr)
 }
 
-func (tcp) Dial(ctx context.Context, addr string) (net.Conn, error) {
+func (tcpNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
 	if err == nil {
-		deadconn.After(conn, deadAfter)
+		deadconn.After(conn, deadConnTimeout)
 	}
 	return conn, err
 }

@@ -15,29 +15,29 @@ import (
 )
 
 // Handler answers one method for a member. from is the caller's proven fingerprint. body has at
-// most MaxBody bytes, and the handler may keep it. ctx ends when the caller gives up, is removed,
+// most MaxBodySize bytes, and the handler may keep it. ctx ends when the caller gives up, is removed,
 // or the server closes.
 type Handler func(ctx context.Context, from Fingerprint, body []byte) ([]byte, error)
 
 // Peers sends and answers requests between members: HTTP/2 inside kc-peer/1 streams, many
-// requests at a time on up to maxPeerConnections connections to each peer.
+// requests at a time on up to maxRPCConnsPerPeer connections to each peer.
 type Peers struct {
-	server    *Server
-	queue     *queue
-	http      *http.Server
-	transport *http.Transport
+	server          *Server
+	listener        *queueListener
+	httpServer      *http.Server
+	pooledTransport *http.Transport
 
-	mu       sync.Mutex
-	closed   bool
-	handlers map[string]Handler
-	addrs    map[Fingerprint]string // where to dial, as last named by a caller
-	running  sync.WaitGroup         // handlers
+	mu             sync.Mutex
+	closed         bool
+	handlers       map[string]Handler
+	addrs          map[Fingerprint]string // where to dial, as last named by a caller
+	activeHandlers sync.WaitGroup         // handlers
 }
 
 func newPeers(s *Server) *Peers {
 	p := &Peers{
 		server:   s,
-		queue:    newQueue(advertiseAddr(s.advertise)),
+		listener: newQueueListener(advertiseAddr(s.advertise)),
 		handlers: map[string]Handler{},
 		addrs:    map[Fingerprint]string{},
 	}
@@ -45,37 +45,37 @@ func newPeers(s *Server) *Peers {
 	var protocols http.Protocols
 	protocols.SetUnencryptedHTTP2(true)
 	settings := &http.HTTP2Config{
-		MaxConcurrentStreams: maxPeerRequests,
-		SendPingTimeout:      s.stretch(pingAfter),
-		PingTimeout:          s.stretch(pingTimeout),
-		WriteByteTimeout:     s.stretch(pingAfter + pingTimeout),
+		MaxConcurrentStreams: maxRequestsPerConn,
+		SendPingTimeout:      s.scaleTimeout(pingInterval),
+		PingTimeout:          s.scaleTimeout(pingTimeout),
+		WriteByteTimeout:     s.scaleTimeout(pingInterval + pingTimeout),
 	}
-	p.http = &http.Server{
-		Handler:        http.HandlerFunc(p.serve),
+	p.httpServer = &http.Server{
+		Handler:        http.HandlerFunc(p.serveHTTP),
 		Protocols:      &protocols,
 		HTTP2:          settings,
 		MaxHeaderBytes: 8 << 10,
 		BaseContext:    func(net.Listener) context.Context { return s.ctx },
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
-			return context.WithValue(ctx, callerKey{}, conn.(*peerConn).peer)
+			return context.WithValue(ctx, callerContextKey{}, conn.(*peerConn).peer)
 		},
 		ErrorLog: slog.NewLogLogger(s.config.Logger.Handler(), slog.LevelDebug),
 	}
-	p.transport = p.caller(p.dial)
-	s.running.Go(func() { p.http.Serve(p.queue) })
+	p.pooledTransport = p.newHTTPTransport(p.dialPooled)
+	s.wg.Go(func() { p.httpServer.Serve(p.listener) })
 	return p
 }
 
-type callerKey struct{}
+type callerContextKey struct{}
 
-// caller returns the client side, with the same protocol settings as the server side.
-func (p *Peers) caller(dial func(ctx context.Context, network, addr string) (net.Conn, error)) *http.Transport {
+// newHTTPTransport returns the client side, with the same protocol settings as the server side.
+func (p *Peers) newHTTPTransport(dial func(ctx context.Context, network, addr string) (net.Conn, error)) *http.Transport {
 	return &http.Transport{
-		Protocols:              p.http.Protocols,
-		HTTP2:                  p.http.HTTP2,
+		Protocols:              p.httpServer.Protocols,
+		HTTP2:                  p.httpServer.HTTP2,
 		DisableCompression:     true,
-		IdleConnTimeout:        idleTimeout,
-		MaxConnsPerHost:        maxPeerConnections,
+		IdleConnTimeout:        peerIdleTimeout,
+		MaxConnsPerHost:        maxRPCConnsPerPeer,
 		MaxResponseHeaderBytes: 8 << 10,
 		DialContext:            dial,
 	}
@@ -84,7 +84,7 @@ func (p *Peers) caller(dial func(ctx context.Context, network, addr string) (net
 // Handle registers the handler of a method: 1 to 64 of a-z, 0-9, "-", "_" and
 // ".". Registering a method again replaces its handler.
 func (p *Peers) Handle(method string, handler Handler) error {
-	if !validName(method, MaxMethod) {
+	if !isValidName(method, MaxMethodLen) {
 		return fmt.Errorf("transport: handle: %q is no method name", method)
 	}
 	p.mu.Lock()
@@ -94,44 +94,46 @@ func (p *Peers) Handle(method string, handler Handler) error {
 }
 
 // Call sends body to a peer's method and returns its answer, each at most
-// MaxBody bytes. It dials where no connection is open. A context without a
+// MaxBodySize bytes. It dials where no connection is open. A context without a
 // deadline gets 30 seconds.
 //
 // A *RemoteError is the peer's own answer. ErrNotMember, ErrTooLarge and a
 // *FingerprintError mean that nothing was sent. After any other error the peer
 // may or may not have acted: callers repeat with the same request ID.
 func (p *Peers) Call(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
-	return p.call(ctx, p.transport, peer, method, body)
+	return p.callVia(ctx, p.pooledTransport, peer, method, body)
 }
 
 // CallAt is Call over a new connection to the peer's address, which is closed afterwards. So the
 // peer that answers is at this address at that time, wherever other connections to it lead. The
 // peer may be this server itself.
 func (p *Peers) CallAt(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
-	alone := p.caller(func(ctx context.Context, _, _ string) (net.Conn, error) { return p.connect(ctx, peer, p.server.dial) })
+	alone := p.newHTTPTransport(func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return p.dialWith(ctx, peer, p.server.dialMember)
+	})
 	defer alone.CloseIdleConnections()
-	return p.call(ctx, alone, peer, method, body)
+	return p.callVia(ctx, alone, peer, method, body)
 }
 
 // CallRemoved is like CallAt for a peer that this node no longer regards as a member. The connection carries only this
 // request and its response, so the peer gains no access to this node. [ErrNotAdmitted] means that the peer runs and has
 // proved its key, but does not regard this node as a member.
 func (p *Peers) CallRemoved(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
-	dialCtx, cancel := context.WithTimeout(ctx, p.server.stretch(dialTimeout))
+	dialCtx, cancel := context.WithTimeout(ctx, p.server.scaleTimeout(dialTimeout))
 	defer cancel()
-	conn, err := p.server.dialAdmitted(dialCtx, p.server.keys.Load().current, peer, protocolPeer)
+	conn, err := p.server.dialAndAwaitWelcome(dialCtx, p.server.identities.Load().current, peer, protocolPeer)
 	if err != nil {
 		return nil, err
 	}
 	defer conn.Close()
-	single := p.caller(func(context.Context, string, string) (net.Conn, error) {
+	single := p.newHTTPTransport(func(context.Context, string, string) (net.Conn, error) {
 		return &peerConn{conn, peer.Fingerprint}, nil
 	})
 	return roundTrip(ctx, single, peer, method, body)
 }
 
-func (p *Peers) call(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
-	answer, err := p.ask(ctx, over, peer, method, body)
+func (p *Peers) callVia(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
+	answer, err := p.checkAndSend(ctx, over, peer, method, body)
 	if err != nil {
 		var remote *RemoteError
 		if errors.As(err, &remote) {
@@ -142,18 +144,18 @@ func (p *Peers) call(ctx context.Context, over *http.Transport, peer Peer, metho
 	return answer, nil
 }
 
-func (p *Peers) ask(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
-	if !validName(method, MaxMethod) {
+func (p *Peers) checkAndSend(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
+	if !isValidName(method, MaxMethodLen) {
 		return nil, fmt.Errorf("%q is no method name", method)
 	}
-	if len(body) > MaxBody {
+	if len(body) > MaxBodySize {
 		return nil, ErrTooLarge
 	}
 	// A pooled connection may stay for a moment after its peer was removed.
 	if !p.server.config.Directory.IsMember(peer.Fingerprint) {
 		return nil, ErrNotMember
 	}
-	if over == p.transport && !p.remember(peer) {
+	if over == p.pooledTransport && !p.recordAddr(peer) {
 		return nil, ErrClosed
 	}
 	return roundTrip(ctx, over, peer, method, body)
@@ -163,7 +165,7 @@ func (p *Peers) ask(ctx context.Context, over *http.Transport, peer Peer, method
 func roundTrip(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, callTimeout)
+		ctx, cancel = context.WithTimeout(ctx, defaultCallTimeout)
 		defer cancel()
 	}
 	// The host is the fingerprint: net/http pools by host, and a connection belongs to a key,
@@ -183,23 +185,23 @@ func roundTrip(ctx context.Context, over *http.Transport, peer Peer, method stri
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return nil, readError(response)
+		return nil, readErrorResponse(response)
 	}
-	answer, err := io.ReadAll(io.LimitReader(response.Body, MaxBody+1))
+	answer, err := io.ReadAll(io.LimitReader(response.Body, MaxBodySize+1))
 	if err != nil {
 		return nil, err
 	}
-	if len(answer) > MaxBody {
-		return nil, fmt.Errorf("answer: %w", errOversizedAnswer)
+	if len(answer) > MaxBodySize {
+		return nil, fmt.Errorf("answer: %w", errResponseTooLarge)
 	}
 	return answer, nil
 }
 
-// errOversizedAnswer is not ErrTooLarge, which promises that nothing was sent.
-var errOversizedAnswer = errors.New("larger than 1 MiB")
+// errResponseTooLarge is not ErrTooLarge, which promises that nothing was sent.
+var errResponseTooLarge = errors.New("larger than 1 MiB")
 
-func readError(response *http.Response) error {
-	data, err := io.ReadAll(io.LimitReader(response.Body, maxErrorFrame))
+func readErrorResponse(response *http.Response) error {
+	data, err := io.ReadAll(io.LimitReader(response.Body, maxErrorFrameSize))
 	if err != nil {
 		return err
 	}
@@ -210,15 +212,15 @@ func readError(response *http.Response) error {
 	return remote
 }
 
-func (p *Peers) remember(peer Peer) bool {
+func (p *Peers) recordAddr(peer Peer) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.addrs[peer.Fingerprint] = peer.Addr
 	return !p.closed
 }
 
-// dial makes a new connection for net/http; addr is a fingerprint with a port.
-func (p *Peers) dial(ctx context.Context, _, addr string) (net.Conn, error) {
+// dialPooled makes a new connection for net/http; addr is a fingerprint with a port.
+func (p *Peers) dialPooled(ctx context.Context, _, addr string) (net.Conn, error) {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
 		return nil, err
@@ -230,10 +232,10 @@ func (p *Peers) dial(ctx context.Context, _, addr string) (net.Conn, error) {
 	p.mu.Lock()
 	target := p.addrs[fingerprint]
 	p.mu.Unlock()
-	return p.connect(ctx, Peer{fingerprint, target}, p.server.reach)
+	return p.dialWith(ctx, Peer{fingerprint, target}, p.server.dialAnyAddr)
 }
 
-func (p *Peers) connect(ctx context.Context, peer Peer, dial func(context.Context, Peer, string) (*tls.Conn, error)) (net.Conn, error) {
+func (p *Peers) dialWith(ctx context.Context, peer Peer, dial func(context.Context, Peer, string) (*tls.Conn, error)) (net.Conn, error) {
 	conn, err := dial(ctx, peer, protocolPeer)
 	if err != nil {
 		return nil, err
@@ -246,8 +248,8 @@ func (p *Peers) close() {
 	p.mu.Lock()
 	p.closed = true
 	p.mu.Unlock()
-	p.queue.Close()
-	p.http.Close()
-	p.transport.CloseIdleConnections()
-	p.running.Wait()
+	p.listener.Close()
+	p.httpServer.Close()
+	p.pooledTransport.CloseIdleConnections()
+	p.activeHandlers.Wait()
 }

@@ -8,11 +8,11 @@ import (
 	"strings"
 )
 
-// serve answers one request of a member.
-func (p *Peers) serve(w http.ResponseWriter, r *http.Request) {
-	from, _ := r.Context().Value(callerKey{}).(Fingerprint)
-	answer, err := p.answer(r, from)
-	if err == nil && len(answer) > MaxBody {
+// serveHTTP answers one request of a member.
+func (p *Peers) serveHTTP(w http.ResponseWriter, r *http.Request) {
+	from, _ := r.Context().Value(callerContextKey{}).(Fingerprint)
+	answer, err := p.dispatch(r, from)
+	if err == nil && len(answer) > MaxBodySize {
 		err = &RemoteError{CodeTooLarge, "the answer is larger than 1 MiB"}
 	}
 	w.Header().Set("Content-Type", "application/octet-stream")
@@ -20,7 +20,7 @@ func (p *Peers) serve(w http.ResponseWriter, r *http.Request) {
 		w.Write(answer)
 		return
 	}
-	body, encodingErr := encodeError(remoteError(err))
+	body, encodingErr := encodeError(toRemoteError(err))
 	if encodingErr != nil {
 		body = nil
 	}
@@ -28,21 +28,21 @@ func (p *Peers) serve(w http.ResponseWriter, r *http.Request) {
 	w.Write(body)
 }
 
-func (p *Peers) answer(r *http.Request, from Fingerprint) ([]byte, error) {
+func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
 	// The caller may have been removed since the handshake.
 	if !p.server.config.Directory.IsMember(from) {
 		return nil, &RemoteError{CodeNotMember, "the caller is not a member"}
 	}
 	method := strings.TrimPrefix(r.URL.Path, "/")
-	handler, err := p.begin(method)
+	handler, err := p.acquireHandler(method)
 	if err != nil {
 		return nil, err
 	}
-	defer p.running.Done()
+	defer p.activeHandlers.Done()
 	if r.Method != http.MethodPost || r.URL.RawQuery != "" {
 		return nil, &RemoteError{CodeMalformed, "a request is a POST without a query"}
 	}
-	body, err := io.ReadAll(http.MaxBytesReader(nil, r.Body, MaxBody))
+	body, err := io.ReadAll(http.MaxBytesReader(nil, r.Body, MaxBodySize))
 	var tooLarge *http.MaxBytesError
 	if errors.As(err, &tooLarge) {
 		return nil, &RemoteError{CodeTooLarge, "the request is larger than 1 MiB"}
@@ -55,8 +55,8 @@ func (p *Peers) answer(r *http.Request, from Fingerprint) ([]byte, error) {
 	return handler(ctx, from, body)
 }
 
-// begin finds the handler and counts it as running; the caller calls Done.
-func (p *Peers) begin(method string) (Handler, error) {
+// acquireHandler finds the handler and counts it as running; the caller calls Done.
+func (p *Peers) acquireHandler(method string) (Handler, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
@@ -66,6 +66,6 @@ func (p *Peers) begin(method string) (Handler, error) {
 	if handler == nil {
 		return nil, &RemoteError{CodeUnknownMethod, "this node does not know the method: it has just started, or its version is older"}
 	}
-	p.running.Add(1)
+	p.activeHandlers.Add(1)
 	return handler, nil
 }

@@ -126,19 +126,19 @@ func TestSizesAreBounded(t *testing.T) {
 			return fmt.Append(nil, len(body)), nil
 		})
 		r.nodes[1].Peers().Handle("big", func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
-			return make([]byte, transport.MaxBody+1), nil
+			return make([]byte, transport.MaxBodySize+1), nil
 		})
 		r.nodes[1].Peers().Handle("largest", func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
-			return make([]byte, transport.MaxBody), nil
+			return make([]byte, transport.MaxBodySize), nil
 		})
 		call := r.nodes[0].Peers().Call
-		if answer, err := call(t.Context(), r.peer(1), "size", make([]byte, transport.MaxBody)); err != nil || string(answer) != "1048576" {
+		if answer, err := call(t.Context(), r.peer(1), "size", make([]byte, transport.MaxBodySize)); err != nil || string(answer) != "1048576" {
 			t.Errorf("1 MiB: %q, %v", answer, err)
 		}
-		if answer, err := call(t.Context(), r.peer(1), "largest", nil); err != nil || len(answer) != transport.MaxBody {
+		if answer, err := call(t.Context(), r.peer(1), "largest", nil); err != nil || len(answer) != transport.MaxBodySize {
 			t.Errorf("1 MiB answer: %d bytes, %v", len(answer), err)
 		}
-		if _, err := call(t.Context(), r.peer(1), "size", make([]byte, transport.MaxBody+1)); !errors.Is(err, transport.ErrTooLarge) {
+		if _, err := call(t.Context(), r.peer(1), "size", make([]byte, transport.MaxBodySize+1)); !errors.Is(err, transport.ErrTooLarge) {
 			t.Errorf("over 1 MiB: %v", err)
 		}
 		var remote *transport.RemoteError

@@ -7,20 +7,20 @@ import (
 	"sync"
 )
 
-// queue is a net.Listener for connections whose handshake is done.
-type queue struct {
-	addr   net.Addr
-	conns  chan net.Conn
-	once   sync.Once
-	closed chan struct{}
+// queueListener is a net.Listener for connections whose handshake is done.
+type queueListener struct {
+	addr      net.Addr
+	conns     chan net.Conn
+	closeOnce sync.Once
+	closed    chan struct{}
 }
 
-func newQueue(addr net.Addr) *queue {
-	return &queue{addr: addr, conns: make(chan net.Conn, maxPending), closed: make(chan struct{})}
+func newQueueListener(addr net.Addr) *queueListener {
+	return &queueListener{addr: addr, conns: make(chan net.Conn, acceptBacklog), closed: make(chan struct{})}
 }
 
-// put never waits: it refuses the connection if too many wait for Accept already.
-func (q *queue) put(conn net.Conn) error {
+// enqueue never waits: it refuses the connection if too many wait for Accept already.
+func (q *queueListener) enqueue(conn net.Conn) error {
 	select {
 	case <-q.closed:
 		return net.ErrClosed
@@ -35,9 +35,9 @@ func (q *queue) put(conn net.Conn) error {
 }
 
 // Accept returns the next connection.
-func (q *queue) Accept() (net.Conn, error) { return q.acceptContext(context.Background()) }
+func (q *queueListener) Accept() (net.Conn, error) { return q.acceptContext(context.Background()) }
 
-func (q *queue) acceptContext(ctx context.Context) (net.Conn, error) {
+func (q *queueListener) acceptContext(ctx context.Context) (net.Conn, error) {
 	select {
 	case <-q.closed:
 		return nil, net.ErrClosed
@@ -55,12 +55,12 @@ func (q *queue) acceptContext(ctx context.Context) (net.Conn, error) {
 
 // Close stops Accept. Connections still waiting are closed by the server's
 // tracker or by their other side.
-func (q *queue) Close() error {
-	q.once.Do(func() { close(q.closed) })
+func (q *queueListener) Close() error {
+	q.closeOnce.Do(func() { close(q.closed) })
 	return nil
 }
 
-func (q *queue) isClosed() bool {
+func (q *queueListener) isClosed() bool {
 	select {
 	case <-q.closed:
 		return true
@@ -70,7 +70,7 @@ func (q *queue) isClosed() bool {
 }
 
 // Addr returns where peers reach this listener.
-func (q *queue) Addr() net.Addr { return q.addr }
+func (q *queueListener) Addr() net.Addr { return q.addr }
 
 // advertiseAddr is the address that peers are told; it may hold a DNS name.
 type advertiseAddr string

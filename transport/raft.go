@@ -15,27 +15,27 @@ import (
 
 // RaftLayer is a raft.StreamLayer over the server's port.
 type RaftLayer struct {
-	server *Server
-	queue  *queue
-	ended  chan Fingerprint
-	ctx    context.Context // ends with Close
-	cancel context.CancelFunc
+	server      *Server
+	listener    *queueListener
+	disconnects chan Fingerprint
+	ctx         context.Context // ends with Close
+	cancel      context.CancelFunc
 }
 
 func newRaftLayer(s *Server) *RaftLayer {
-	l := &RaftLayer{server: s, queue: newQueue(advertiseAddr(s.advertise)), ended: make(chan Fingerprint, maxEnded)}
+	l := &RaftLayer{server: s, listener: newQueueListener(advertiseAddr(s.advertise)), disconnects: make(chan Fingerprint, maxQueuedDisconnects)}
 	l.ctx, l.cancel = context.WithCancel(s.ctx)
 	return l
 }
 
-// maxEnded is how many entries of Ended may wait to be read. A member has few streams.
-const maxEnded = 64
+// maxQueuedDisconnects is how many entries of Ended may wait to be read. A member has few streams.
+const maxQueuedDisconnects = 64
 
 var _ raft.StreamLayer = (*RaftLayer)(nil)
 
 // Accept returns the next Raft stream of a member.
 func (l *RaftLayer) Accept() (net.Conn, error) {
-	conn, err := l.queue.Accept()
+	conn, err := l.listener.Accept()
 	if err != nil {
 		return nil, err // compared by Raft
 	}
@@ -43,15 +43,15 @@ func (l *RaftLayer) Accept() (net.Conn, error) {
 	if secured, ok := conn.(*tls.Conn); ok {
 		member, _ = PeerFingerprint(secured.ConnectionState())
 	}
-	return &acceptedStream{conn, l, member}, nil
+	return &inboundRaftConn{conn, l, member}, nil
 }
 
 // Ended returns a channel with the member of each accepted stream that its other side has ended.
 // If a process dies, its kernel ends them at once. Entries are lost if nobody reads the channel.
-func (l *RaftLayer) Ended() <-chan Fingerprint { return l.ended }
+func (l *RaftLayer) Ended() <-chan Fingerprint { return l.disconnects }
 
-// Member returns the member that has this address, according to the Directory.
-func (l *RaftLayer) Member(addr raft.ServerAddress) (Fingerprint, bool) {
+// MemberAt returns the member that has this address, according to the Directory.
+func (l *RaftLayer) MemberAt(addr raft.ServerAddress) (Fingerprint, bool) {
 	return l.server.config.Directory.MemberAt(string(addr))
 }
 
@@ -66,18 +66,18 @@ func (l *RaftLayer) Refused(ctx context.Context, addr raft.ServerAddress) bool {
 	return false
 }
 
-// acceptedStream is a stream that a member opened.
-type acceptedStream struct {
+// inboundRaftConn is a stream that a member opened.
+type inboundRaftConn struct {
 	net.Conn
 	layer  *RaftLayer
 	member Fingerprint
 }
 
-func (s *acceptedStream) Read(p []byte) (int, error) {
+func (s *inboundRaftConn) Read(p []byte) (int, error) {
 	n, err := s.Conn.Read(p)
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, syscall.ECONNRESET) {
 		select {
-		case s.layer.ended <- s.member:
+		case s.layer.disconnects <- s.member:
 		default: // nobody reads the channel
 		}
 	}
@@ -89,7 +89,7 @@ func (s *acceptedStream) Read(p []byte) (int, error) {
 // not end before it has that answer.
 func (l *RaftLayer) Close() error {
 	l.cancel()
-	return l.queue.Close()
+	return l.listener.Close()
 }
 
 // Addr returns the advertised address.
@@ -100,7 +100,7 @@ func (l *RaftLayer) Addr() net.Addr { return advertiseAddr(l.server.advertise) }
 // address is refused like a stranger's, since Raft would take its answers for those of the first
 // member.
 func (l *RaftLayer) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	fingerprint, ok := l.Member(addr)
+	fingerprint, ok := l.MemberAt(addr)
 	if !ok {
 		return nil, fmt.Errorf("transport: raft: no member has the address %s: %w", addr, ErrNotMember)
 	}
@@ -117,21 +117,21 @@ func (l *RaftLayer) DialMember(peer Peer, timeout time.Duration) (net.Conn, erro
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
 	}
-	conn, err := l.server.reach(ctx, peer, protocolRaft)
+	conn, err := l.server.dialAnyAddr(ctx, peer, protocolRaft)
 	if err != nil {
 		return nil, err
 	}
 	below := conn.NetConn() // closing the TLS connection would first tell the other side, which may not read
-	return &dialledStream{conn, context.AfterFunc(l.ctx, func() { below.Close() })}, nil
+	return &outboundRaftConn{conn, context.AfterFunc(l.ctx, func() { below.Close() })}, nil
 }
 
-// dialledStream is a stream to a member, which ends with the layer.
-type dialledStream struct {
+// outboundRaftConn is a stream to a member, which ends with the layer.
+type outboundRaftConn struct {
 	net.Conn
-	forget func() bool
+	stopAutoClose func() bool
 }
 
-func (s *dialledStream) Close() error {
-	s.forget()
+func (s *outboundRaftConn) Close() error {
+	s.stopAutoClose()
 	return s.Conn.Close()
 }

@@ -140,7 +140,7 @@ func TestRaftGoesOnWithoutTheRemoved(t *testing.T) {
 		r.members.remove(out)
 		for i, node := range r.nodes {
 			if i != first {
-				node.Cut(out)
+				node.Disconnect(out)
 			}
 		}
 		second := c.leader(first)

@@ -9,12 +9,12 @@ const (
 	MaxRoundTrip = time.Second
 )
 
-// Stretch returns what a timeout that is made for [DefaultRoundTrip] must be for another greatest round
+// ScaleTimeout returns what a timeout that is made for [DefaultRoundTrip] must be for another greatest round
 // trip. It never shortens the timeout, which also has to cover slow disks and busy machines.
-func Stretch(timeout, roundTrip time.Duration) time.Duration {
+func ScaleTimeout(timeout, roundTrip time.Duration) time.Duration {
 	return time.Duration(float64(timeout) * max(1, float64(roundTrip)/float64(DefaultRoundTrip)))
 }
 
-func (s *Server) stretch(timeout time.Duration) time.Duration {
-	return Stretch(timeout, s.config.RoundTrip)
+func (s *Server) scaleTimeout(timeout time.Duration) time.Duration {
+	return ScaleTimeout(timeout, s.config.RoundTrip)
 }

@@ -19,7 +19,7 @@ import (
 // required.
 type Config struct {
 	// Identity is this node's key pair.
-	Identity *Identity // see also Server.Identify
+	Identity *Identity // see also Server.SetIdentities
 	// Network is how connections are made; nil means TCP().
 	Network Network
 	// Listen is the address of the one port, host:port.
@@ -37,7 +37,7 @@ type Config struct {
 	APICertificate *tls.Certificate
 	// Directory tells who is a member.
 	Directory Directory
-	// RoundTrip is the greatest round trip to a member: see [Stretch]. 0 is DefaultRoundTrip.
+	// RoundTrip is the greatest round trip to a member: see [ScaleTimeout]. 0 is DefaultRoundTrip.
 	RoundTrip time.Duration
 	// Logger receives refusals at Debug and failures at Warn; nil discards.
 	Logger *slog.Logger
@@ -64,27 +64,27 @@ func (c *Config) validate() error {
 // Server is one node's side of all connections: it listens, dials and keeps track of every
 // connection. Its methods may be called from any goroutine.
 type Server struct {
-	config    Config
-	advertise string
-	ctx       context.Context
-	cancel    context.CancelFunc
-	listeners []net.Listener
-	budget    *budget
-	tracker   *tracker
-	keys      atomic.Pointer[identities]
-	ordinary  atomic.Pointer[tls.Certificate] // Config.APICertificate, as it is now
-	running   sync.WaitGroup
+	config     Config
+	advertise  string
+	ctx        context.Context
+	cancel     context.CancelFunc
+	listeners  []net.Listener
+	handshakes *handshakeLimiter
+	tracker    *connTracker
+	identities atomic.Pointer[identityPair]
+	apiCert    atomic.Pointer[tls.Certificate] // Config.APICertificate, as it is now
+	wg         sync.WaitGroup
 
-	raft      *RaftLayer
-	peers     *Peers
-	gossips   *queue
-	apis      *queue
-	clients   *pool // API connections of registered keys
-	strangers *pool // and of all others
-	joins     *pool // join requests that are not proven yet
-	joining   chan struct{}
-	proven    chan struct{} // one for each join that runs or waits for its turn
-	join      atomic.Pointer[JoinHandler]
+	raft            *RaftLayer
+	peers           *Peers
+	gossipListener  *queueListener
+	apiListener     *queueListener
+	clientConns     *connLimiter // API connections of registered keys
+	strangerConns   *connLimiter // and of all others
+	unverifiedJoins *connLimiter // join requests that are not proven yet
+	runningJoins    chan struct{}
+	verifiedJoins   chan struct{} // one for each join that runs or waits for its turn
+	joinHandler     atomic.Pointer[JoinHandler]
 }
 
 // Listen starts a server. Close ends it.
@@ -100,28 +100,28 @@ func Listen(config Config) (*Server, error) {
 	if advertise == "" {
 		advertise = listener.Addr().String()
 	}
-	if err := dialable(advertise); err != nil {
+	if err := validateAdvertiseAddr(advertise); err != nil {
 		listener.Close()
 		return nil, err
 	}
 	s := &Server{
-		config:    config,
-		advertise: advertise,
-		listeners: []net.Listener{listener},
-		budget:    newBudget(),
-		tracker:   newTracker(),
-		clients:   newPool(boundsClients),
-		strangers: newPool(boundsStrangers),
-		joins:     newPool(boundsJoins),
-		joining:   make(chan struct{}, maxJoins),
-		proven:    make(chan struct{}, maxJoins+maxWaitingJoins),
+		config:          config,
+		advertise:       advertise,
+		listeners:       []net.Listener{listener},
+		handshakes:      newHandshakeLimiter(),
+		tracker:         newConnTracker(),
+		clientConns:     newConnLimiter(clientLimits),
+		strangerConns:   newConnLimiter(strangerLimits),
+		unverifiedJoins: newConnLimiter(unverifiedJoinLimits),
+		runningJoins:    make(chan struct{}, maxConcurrentJoins),
+		verifiedJoins:   make(chan struct{}, maxConcurrentJoins+maxWaitingJoins),
 	}
-	s.clients.requests = true
-	s.keys.Store(&identities{current: config.Identity})
-	s.ordinary.Store(config.APICertificate)
+	s.clientConns.evictOnlyIdle = true
+	s.identities.Store(&identityPair{current: config.Identity})
+	s.apiCert.Store(config.APICertificate)
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	addr := advertiseAddr(advertise)
-	s.gossips, s.apis = newQueue(addr), newQueue(addr)
+	s.gossipListener, s.apiListener = newQueueListener(addr), newQueueListener(addr)
 	s.raft = newRaftLayer(s)
 	if config.APIListen != "" {
 		separate, err := config.Network.Listen(config.APIListen)
@@ -130,19 +130,19 @@ func Listen(config Config) (*Server, error) {
 			return nil, fmt.Errorf("transport: listen for the API on %s: %w", config.APIListen, err)
 		}
 		s.listeners = append(s.listeners, separate)
-		s.apis.addr = separate.Addr()
+		s.apiListener.addr = separate.Addr()
 	}
 	s.peers = newPeers(s)
 	for i, l := range s.listeners {
 		separate := len(s.listeners) > 1
-		settings := s.serverTLS(i == 0, i == 1 || !separate)
-		s.running.Go(func() { s.accept(l, settings) })
+		settings := s.serverTLSConfig(i == 0, i == 1 || !separate)
+		s.wg.Go(func() { s.acceptLoop(l, settings) })
 	}
 	return s, nil
 }
 
-// dialable refuses an address that no peer can dial.
-func dialable(addr string) error {
+// validateAdvertiseAddr refuses an address that no peer can dial.
+func validateAdvertiseAddr(addr string) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return fmt.Errorf("transport: advertise %q: %w", addr, err)
@@ -157,12 +157,14 @@ func dialable(addr string) error {
 func (s *Server) Addr() string { return s.advertise }
 
 // Fingerprint returns the fingerprint of this node's key.
-func (s *Server) Fingerprint() Fingerprint { return s.keys.Load().current.fingerprint }
+func (s *Server) Fingerprint() Fingerprint { return s.identities.Load().current.fingerprint }
 
-// Identify changes this node's key. Other, which may be nil, is for peers that do not know
+// SetIdentities changes this node's key. Other, which may be nil, is for peers that do not know
 // current: it is shown to those that ask for it, and tried where current is not admitted. Open
 // connections stay as they are. Each peer cuts those whose key it does not believe any more.
-func (s *Server) Identify(current, other *Identity) { s.keys.Store(&identities{current, other}) }
+func (s *Server) SetIdentities(current, other *Identity) {
+	s.identities.Store(&identityPair{current, other})
+}
 
 // Raft returns the stream layer for raft.NewNetworkTransport.
 func (s *Server) Raft() *RaftLayer { return s.raft }
@@ -170,10 +172,10 @@ func (s *Server) Raft() *RaftLayer { return s.raft }
 // Peers returns the caller and the methods of peer RPC.
 func (s *Server) Peers() *Peers { return s.peers }
 
-// API returns a listener of TLS connections, handshake done, for http.Server.Serve, which finds
+// APIListener returns a listener of TLS connections, handshake done, for http.Server.Serve, which finds
 // h2 or http/1.1 by itself. Callers may be anybody; PeerFingerprint(*r.TLS) tells who. Closing
 // the listener stops only the API.
-func (s *Server) API() net.Listener { return s.apis }
+func (s *Server) APIListener() net.Listener { return s.apiListener }
 
 // ConnState is the ConnState function for the http.Server that answers on API. It tells this
 // server which connections have no request. If a client has many connections, these make room for
@@ -183,27 +185,27 @@ func (s *Server) ConnState(conn net.Conn, state http.ConnState) {
 	if !ok || state != http.StateIdle && state != http.StateActive {
 		return
 	}
-	if c, ok := secured.NetConn().(*tracked); ok && c.class == client {
-		c.place.Load().rest(state == http.StateIdle)
+	if c, ok := secured.NetConn().(*trackedConn); ok && c.class == classClient {
+		c.slot.Load().setIdle(state == http.StateIdle)
 	}
 }
 
-// Cut closes every connection with a fingerprint at once, in both directions: Raft, peer RPC,
+// Disconnect closes every connection with a fingerprint at once, in both directions: Raft, peer RPC,
 // gossip, join and API. Call it after the Directory has forgotten the fingerprint. Otherwise the
 // peer may be connected again before Cut returns.
-func (s *Server) Cut(f Fingerprint) {
-	if n := s.tracker.cut(f); n > 0 {
+func (s *Server) Disconnect(f Fingerprint) {
+	if n := s.tracker.closeOwnedBy(f); n > 0 {
 		s.config.Logger.Info("cut connections", "peer", f.String(), "connections", n)
 	}
 }
 
-// CutFormer cuts every peer that has a member's connection, but that the Directory does not call
+// DisconnectRemoved cuts every peer that has a member's connection, but that the Directory does not call
 // a member any more. It is for a Directory whose state was old: that may have called a peer a
 // member that had been removed long before.
-func (s *Server) CutFormer() {
-	for _, f := range s.tracker.members() {
+func (s *Server) DisconnectRemoved() {
+	for _, f := range s.tracker.connectedMembers() {
 		if !s.config.Directory.IsMember(f) {
-			s.Cut(f)
+			s.Disconnect(f)
 		}
 	}
 }
@@ -218,22 +220,22 @@ func (s *Server) Close() error {
 			errs = append(errs, err)
 		}
 	}
-	for _, q := range []*queue{s.raft.queue, s.gossips, s.apis} {
+	for _, q := range []*queueListener{s.raft.listener, s.gossipListener, s.apiListener} {
 		q.Close()
 	}
 	s.tracker.closeAll()
 	s.peers.close()
-	s.running.Wait()
+	s.wg.Wait()
 	return errors.Join(errs...)
 }
 
-// untilClosed says net.ErrClosed once the server is closed: a program's listener may have its own error for that.
-type untilClosed struct {
+// serverListener says net.ErrClosed once the server is closed: a program's listener may have its own error for that.
+type serverListener struct {
 	net.Listener
 	server *Server
 }
 
-func (l untilClosed) Accept() (net.Conn, error) {
+func (l serverListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err != nil && l.server.ctx.Err() != nil {
 		return nil, net.ErrClosed
@@ -241,9 +243,9 @@ func (l untilClosed) Accept() (net.Conn, error) {
 	return conn, err
 }
 
-// accept never waits for a caller: each handshake has its own goroutine.
-func (s *Server) accept(l net.Listener, settings *tls.Config) {
-	l = accept.Retrying(untilClosed{l, s}, s.config.Logger)
+// acceptLoop never waits for a caller: each handshake has its own goroutine.
+func (s *Server) acceptLoop(l net.Listener, settings *tls.Config) {
+	l = accept.Retrying(serverListener{l, s}, s.config.Logger)
 	for {
 		raw, err := l.Accept()
 		if err != nil {
@@ -256,34 +258,34 @@ func (s *Server) accept(l net.Listener, settings *tls.Config) {
 		if !ok {
 			return
 		}
-		h, err := s.budget.enter(s.ctx, conn)
+		h, err := s.handshakes.admit(s.ctx, conn)
 		if err != nil {
 			conn.Close()
 			continue
 		}
-		s.running.Go(func() { s.handshake(conn, settings, h) })
+		s.wg.Go(func() { s.serveConn(conn, settings, h) })
 	}
 }
 
-func (s *Server) handshake(conn *tracked, settings *tls.Config, h *handshake) {
+func (s *Server) serveConn(conn *trackedConn, settings *tls.Config, h *pendingHandshake) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	timeout := time.AfterFunc(s.stretch(handshakeTimeout), cancel)
+	timeout := time.AfterFunc(s.scaleTimeout(handshakeTimeout), cancel)
 	defer timeout.Stop()
-	conn.begun = func(api bool) error {
+	conn.onClientHello = func(api bool) error {
 		timeout.Stop()
-		limit := s.stretch(handshakeTimeout)
+		limit := s.scaleTimeout(handshakeTimeout)
 		if api {
 			limit = apiHandshakeTimeout
 		}
 		defer timeout.Reset(limit)
-		return h.begin(ctx)
+		return h.moveToPostHello(ctx)
 	}
 	secured := tls.Server(conn, settings)
 	err := secured.HandshakeContext(ctx)
-	h.leave()
+	h.release()
 	if err == nil {
-		err = s.admit(conn, secured)
+		err = s.admitAndDispatch(conn, secured)
 	}
 	if err != nil {
 		conn.Close()
@@ -291,69 +293,69 @@ func (s *Server) handshake(conn *tracked, settings *tls.Config, h *handshake) {
 	}
 }
 
-// admit checks who the caller has proven to be, and hands the connection to the protocol that the
+// admitAndDispatch checks who the caller has proven to be, and hands the connection to the protocol that the
 // caller asked for.
-func (s *Server) admit(conn *tracked, secured *tls.Conn) error {
+func (s *Server) admitAndDispatch(conn *trackedConn, secured *tls.Conn) error {
 	state := secured.ConnectionState()
 	caller, _ := PeerFingerprint(state)
 	protocol := state.NegotiatedProtocol
-	kind := s.classify(protocol, caller)
-	if !s.tracker.own(conn, caller, kind) {
+	kind := s.classifyConn(protocol, caller)
+	if !s.tracker.setOwner(conn, caller, kind) {
 		return fmt.Errorf("transport: %s from %s: too many connections", protocol, caller)
 	}
-	if kind == member {
+	if kind == classMember {
 		// Asked after own, so that a removal either is seen here or cuts this connection.
 		if !s.config.Directory.IsMember(caller) {
-			return s.turnAway(secured, caller)
+			return s.rejectNonMember(secured, caller)
 		}
-		s.budget.hosts.add(hostOf(conn.RemoteAddr()))
-		if err := greet(secured, welcomeByte); err != nil {
+		s.handshakes.memberHosts.add(hostOf(conn.RemoteAddr()))
+		if err := writeAdmissionByte(secured, welcomeByte); err != nil {
 			return err
 		}
 	}
 	switch kind {
-	case client:
-		if err := s.tracker.enter(s.ctx, conn, s.clients, caller.String()); err != nil {
+	case classClient:
+		if err := s.tracker.acquireSlot(s.ctx, conn, s.clientConns, caller.String()); err != nil {
 			return err
 		}
-	case stranger:
-		if err := s.tracker.enter(s.ctx, conn, s.strangers, hostOf(conn.RemoteAddr())); err != nil {
+	case classStranger:
+		if err := s.tracker.acquireSlot(s.ctx, conn, s.strangerConns, hostOf(conn.RemoteAddr())); err != nil {
 			return err
 		}
 	}
 	switch protocol {
 	case protocolRaft:
-		return s.raft.queue.put(secured)
+		return s.raft.listener.enqueue(secured)
 	case protocolPeer:
-		return s.peers.queue.put(&peerConn{secured, caller})
+		return s.peers.listener.enqueue(&peerConn{secured, caller})
 	case protocolGossip:
-		return s.gossips.put(&peerConn{secured, caller})
+		return s.gossipListener.enqueue(&peerConn{secured, caller})
 	case protocolJoin:
 		s.serveJoin(conn, secured, caller)
 		return nil
 	case protocolHTTP2, protocolHTTP1, "":
-		return s.apis.put(secured)
+		return s.apiListener.enqueue(secured)
 	}
 	return fmt.Errorf("transport: unknown protocol %q", protocol)
 }
 
-// turnAway refuses a caller that is no member. If it was one, it is told that it was removed.
-func (s *Server) turnAway(secured *tls.Conn, caller Fingerprint) error {
+// rejectNonMember refuses a caller that is no member. If it was one, it is told that it was removed.
+func (s *Server) rejectNonMember(secured *tls.Conn, caller Fingerprint) error {
 	if !s.config.Directory.WasMember(caller) {
 		return ErrNotMember
 	}
-	return errors.Join(ErrNotMember, greet(secured, farewellByte))
+	return errors.Join(ErrNotMember, writeAdmissionByte(secured, removedByte))
 }
 
-func (s *Server) classify(protocol string, caller Fingerprint) class {
+func (s *Server) classifyConn(protocol string, caller Fingerprint) connClass {
 	switch protocol {
 	case protocolRaft, protocolPeer, protocolGossip:
-		return member
+		return classMember
 	case protocolJoin:
-		return joiner
+		return classJoiner
 	}
 	if s.config.Directory.IsMember(caller) || s.config.Directory.IsClient(caller) {
-		return client
+		return classClient
 	}
-	return stranger
+	return classStranger
 }

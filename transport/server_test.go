@@ -177,13 +177,13 @@ func TestCutClosesLiveConnections(t *testing.T) {
 		}
 		start := time.Now()
 		r.members.remove(out.Fingerprint())
-		r.nodes[0].Cut(out.Fingerprint())
+		r.nodes[0].Disconnect(out.Fingerprint())
 		for i, conn := range conns[:4] {
 			if !gone(conn) {
 				t.Errorf("connection %d outlived its owner's membership", i)
 			}
 		}
-		r.nodes[0].Cut(client.Fingerprint())
+		r.nodes[0].Disconnect(client.Fingerprint())
 		if !gone(fromClient) {
 			t.Error("a removed client kept its connection")
 		}
@@ -282,7 +282,7 @@ func TestStrangersCannotUseUpTheAPI(t *testing.T) {
 	testtier.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
-		go http.Serve(r.nodes[0].API(), whoami)
+		go http.Serve(r.nodes[0].APIListener(), whoami)
 		client := newIdentity(t)
 		r.members.clients[client.Fingerprint()] = true
 		var opened []*tls.Conn
@@ -310,7 +310,7 @@ func TestStrangersCannotUseUpTheAPI(t *testing.T) {
 		a := newAdmission()
 		r.nodes[0].HandleJoin(a.handle)
 		if _, err := transport.Join(t.Context(), transport.JoinAttempt{
-			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Server: r.peer(0), Secret: a.secret,
+			Network: r.network.Host("10.0.0.9"), Identity: newIdentity(t), Seed: r.peer(0), TokenSecret: a.secret,
 		}); err != nil {
 			t.Errorf("a joiner was kept out: %v", err)
 		}
@@ -358,7 +358,7 @@ func get(r *rig, protocol string, identity *transport.Identity) (string, *tls.Co
 func TestAPISpeaksHTTP(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, "10.0.0.1")
-		go http.Serve(r.nodes[0].API(), whoami)
+		go http.Serve(r.nodes[0].APIListener(), whoami)
 		client := newIdentity(t)
 		for protocol, want := range map[string]string{"h2": "HTTP/2.0 ", "http/1.1": "HTTP/1.1 ", "": "HTTP/1.1 "} {
 			if got, _, err := get(r, protocol, client); err != nil || got != want+client.Fingerprint().String() {
@@ -386,7 +386,7 @@ func TestSeparateAPIListener(t *testing.T) {
 		if _, err := r.dialTLS("10.0.0.1", "10.0.0.2:443", "kc-raft/1", r.identities[0]); err == nil {
 			t.Error("the API's port speaks Raft")
 		}
-		if got := r.nodes[1].API().Addr().String(); got != "10.0.0.2:443" {
+		if got := r.nodes[1].APIListener().Addr().String(); got != "10.0.0.2:443" {
 			t.Errorf("API at %s", got)
 		}
 	})

@@ -24,8 +24,8 @@ type Shared struct {
 	addr advertiseAddr
 	dial func(ctx context.Context, addr string) (net.Conn, error)
 
-	mu    sync.Mutex
-	queue *queue // of the node that listened last; nil: none has
+	mu       sync.Mutex
+	listener *queueListener // of the node that listened last; nil: none has
 }
 
 // NewShared returns the network of a host that others reach at addr, host:port. Dial must return
@@ -39,11 +39,11 @@ func NewShared(addr string, dial func(ctx context.Context, addr string) (net.Con
 // node does not keep up, it closes the connection and returns an error.
 func (s *Shared) Deliver(conn net.Conn) error {
 	s.mu.Lock()
-	queue := s.queue
+	queue := s.listener
 	s.mu.Unlock()
 	err := net.ErrClosed
 	if queue != nil {
-		err = queue.put(conn)
+		err = queue.enqueue(conn)
 	}
 	if err != nil {
 		conn.Close()
@@ -59,11 +59,11 @@ func (s *Shared) Listen(addr string) (net.Listener, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.queue != nil && !s.queue.isClosed() {
+	if s.listener != nil && !s.listener.isClosed() {
 		return nil, fmt.Errorf("transport: another node listens on the shared port %s", addr)
 	}
-	s.queue = newQueue(s.addr)
-	return s.queue, nil
+	s.listener = newQueueListener(s.addr)
+	return s.listener, nil
 }
 
 // Addr returns the shared address.

@@ -86,7 +86,7 @@ func TestASharedPort(t *testing.T) {
 	}
 
 	directory.remove(servers[0].Fingerprint())
-	servers[1].Cut(servers[0].Fingerprint())
+	servers[1].Disconnect(servers[0].Fingerprint())
 	if _, err := servers[0].Peers().Call(ctx, other, "echo", []byte("hello")); err == nil {
 		t.Error("a stranger is answered on a host's port")
 	}

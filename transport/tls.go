@@ -20,28 +20,28 @@ const (
 	protocolHTTP1  = "http/1.1"
 )
 
-// serverTLS returns the TLS configuration of a listener. It asks for certificates, but crypto/tls
+// serverTLSConfig returns the TLS configuration of a listener. It asks for certificates, but crypto/tls
 // does not verify them: x509 would check names, dates and authorities, and none of them matters
 // here. The handshake itself proves that the caller has the key.
-func (s *Server) serverTLS(peers, api bool) *tls.Config {
+func (s *Server) serverTLSConfig(peers, api bool) *tls.Config {
 	base := tls.Config{
 		MinVersion: tls.VersionTLS13,
 		// A resumed session would skip the checks of a handshake.
 		SessionTicketsDisabled: true,
 	}
 	forPeers := base.Clone()
-	forPeers.GetCertificate = s.peerCertificate
+	forPeers.GetCertificate = s.selectNodeCertificate
 	forPeers.NextProtos = []string{protocolRaft, protocolPeer, protocolGossip, protocolJoin}
 	forPeers.ClientAuth = tls.RequireAnyClientCert
-	forPeers.VerifyConnection = s.verifyCaller
+	forPeers.VerifyConnection = s.precheckCaller
 	forAPI := base.Clone()
 	forAPI.NextProtos = []string{protocolHTTP2, protocolHTTP1}
 	forAPI.ClientAuth = tls.RequestClientCert
-	forAPI.GetCertificate = s.apiCertificate
+	forAPI.GetCertificate = s.selectAPICertificate
 
 	base.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		wantsPeer := slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return strings.HasPrefix(p, "kc-") })
-		if err := hello.Conn.(*tracked).begun(!wantsPeer); err != nil {
+		if err := hello.Conn.(*trackedConn).onClientHello(!wantsPeer); err != nil {
 			return nil, err
 		}
 		switch {
@@ -55,10 +55,10 @@ func (s *Server) serverTLS(peers, api bool) *tls.Config {
 	return &base
 }
 
-// verifyCaller refuses strangers during the handshake, so that an alert tells them. Callers that
+// precheckCaller refuses strangers during the handshake, so that an alert tells them. Callers that
 // were members pass here, and admit tells them. This check is not final: the caller's signature
 // is checked after it, and admit asks the Directory again once the connection is tracked.
-func (s *Server) verifyCaller(state tls.ConnectionState) error {
+func (s *Server) precheckCaller(state tls.ConnectionState) error {
 	if state.NegotiatedProtocol == protocolJoin {
 		return nil
 	}
@@ -69,18 +69,18 @@ func (s *Server) verifyCaller(state tls.ConnectionState) error {
 	return nil
 }
 
-// peerCertificate returns the certificate of the key that the caller expects.
-func (s *Server) peerCertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-	return &s.keys.Load().called(hello.ServerName).certificate, nil
+// selectNodeCertificate returns the certificate of the key that the caller expects.
+func (s *Server) selectNodeCertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+	return &s.identities.Load().forServerName(hello.ServerName).certificate, nil
 }
 
-// clientTLS returns the TLS configuration for a dial that must end at peer.
-func clientTLS(identity *Identity, peer Peer, protocol string) *tls.Config {
+// clientTLSConfig returns the TLS configuration for a dial that must end at peer.
+func clientTLSConfig(identity *Identity, peer Peer, protocol string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		Certificates:           []tls.Certificate{identity.certificate},
 		NextProtos:             []string{protocol},
-		ServerName:             peer.Fingerprint.name(),
+		ServerName:             peer.Fingerprint.serverName(),
 		SessionTicketsDisabled: true,
 		// VerifyConnection replaces the usual verification: it compares the key, at every
 		// handshake.
@@ -98,26 +98,26 @@ func clientTLS(identity *Identity, peer Peer, protocol string) *tls.Config {
 	}
 }
 
-// dial connects to a member as a member, and returns when that member has admitted this node.
+// dialMember connects to a member as a member, and returns when that member has admitted this node.
 // While this node's key changes, some peers know only one of its two keys, so dial tries both.
-func (s *Server) dial(ctx context.Context, peer Peer, protocol string) (*tls.Conn, error) {
+func (s *Server) dialMember(ctx context.Context, peer Peer, protocol string) (*tls.Conn, error) {
 	if !s.config.Directory.IsMember(peer.Fingerprint) {
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
 	}
-	ctx, cancel := context.WithTimeout(ctx, s.stretch(dialTimeout))
+	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
-	keys := s.keys.Load()
-	conn, err := s.dialAs(ctx, keys.current, peer, protocol)
-	if keys.other != nil && errors.Is(err, ErrNotAdmitted) && ctx.Err() == nil {
-		conn, err = s.dialAs(ctx, keys.other, peer, protocol)
+	keys := s.identities.Load()
+	conn, err := s.dialMemberAs(ctx, keys.current, peer, protocol)
+	if keys.alternate != nil && errors.Is(err, ErrNotAdmitted) && ctx.Err() == nil {
+		conn, err = s.dialMemberAs(ctx, keys.alternate, peer, protocol)
 	}
 	return conn, err
 }
 
-// dialAdmitted connects to the holder of peer's key, and returns when that peer has admitted this node. It does not
+// dialAndAwaitWelcome connects to the holder of peer's key, and returns when that peer has admitted this node. It does not
 // check whether the peer is a member. The NetConn of the result is a *tracked.
-func (s *Server) dialAdmitted(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
+func (s *Server) dialAndAwaitWelcome(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
 	raw, err := s.config.Network.Dial(ctx, peer.Addr)
 	if err != nil {
 		return nil, fmt.Errorf("transport: dial %s: %w", peer.Addr, err)
@@ -126,7 +126,7 @@ func (s *Server) dialAdmitted(ctx context.Context, identity *Identity, peer Peer
 	if !ok {
 		return nil, fmt.Errorf("transport: dial %s: %w", peer.Addr, ErrClosed)
 	}
-	secured := tls.Client(conn, clientTLS(identity, peer, protocol))
+	secured := tls.Client(conn, clientTLSConfig(identity, peer, protocol))
 	err = secured.HandshakeContext(ctx)
 	if err == nil {
 		err = awaitWelcome(ctx, secured)
@@ -138,13 +138,13 @@ func (s *Server) dialAdmitted(ctx context.Context, identity *Identity, peer Peer
 	return secured, nil
 }
 
-func (s *Server) dialAs(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
-	secured, err := s.dialAdmitted(ctx, identity, peer, protocol)
+func (s *Server) dialMemberAs(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
+	secured, err := s.dialAndAwaitWelcome(ctx, identity, peer, protocol)
 	if err != nil {
 		return nil, err
 	}
-	conn := secured.NetConn().(*tracked)
-	if !s.tracker.own(conn, peer.Fingerprint, member) {
+	conn := secured.NetConn().(*trackedConn)
+	if !s.tracker.setOwner(conn, peer.Fingerprint, classMember) {
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s: too many connections to this peer", peer.Addr)
 	}
@@ -153,7 +153,7 @@ func (s *Server) dialAs(ctx context.Context, identity *Identity, peer Peer, prot
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
 	}
-	s.budget.hosts.add(hostOf(conn.RemoteAddr()))
+	s.handshakes.memberHosts.add(hostOf(conn.RemoteAddr()))
 	return secured, nil
 }
 

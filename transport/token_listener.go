@@ -11,13 +11,13 @@ import (
 // valid token it is in a second pool, which only such requests can fill.
 type TokenListener struct {
 	net.Listener
-	unauthenticated, authenticated *pool
+	unauthenticated, authenticated *connLimiter
 }
 
 // NewTokenListener returns a listener whose connections are of type *[TokenConn].
 func NewTokenListener(l net.Listener) *TokenListener {
-	t := &TokenListener{l, newPool(boundsWithoutToken), newPool(boundsWithToken)}
-	t.authenticated.requests = true
+	t := &TokenListener{l, newConnLimiter(unauthenticatedLimits), newConnLimiter(authenticatedLimits)}
+	t.authenticated.evictOnlyIdle = true
 	return t
 }
 
@@ -28,37 +28,37 @@ func (l *TokenListener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 	c := &TokenConn{Conn: conn, listener: l}
-	c.open, c.cancel = context.WithCancel(context.Background())
-	c.admitted = sync.OnceValue(func() error { return c.enter(l.unauthenticated, c.Source()) })
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.admitOnce = sync.OnceValue(func() error { return c.moveTo(l.unauthenticated, c.RemoteHost()) })
 	return c, nil
 }
 
 // TokenConn is a connection of a [TokenListener]. It carries one request at a time.
 type TokenConn struct {
 	net.Conn
-	listener *TokenListener
-	open     context.Context // ends with Close
-	cancel   context.CancelFunc
-	admitted func() error
-	place    *place // used only by the goroutine that serves the connection
+	listener  *TokenListener
+	ctx       context.Context // ends with Close
+	cancel    context.CancelFunc
+	admitOnce func() error
+	slot      *connSlot // used only by the goroutine that serves the connection
 }
 
-// enter moves the connection to a pool. It keeps its former place while it waits.
-func (c *TokenConn) enter(p *pool, source string) error {
-	place, err := p.enter(c.open, c, source)
+// moveTo moves the connection to a pool. It keeps its former place while it waits.
+func (c *TokenConn) moveTo(p *connLimiter, source string) error {
+	place, err := p.acquire(c.ctx, c, source)
 	if err != nil {
 		return err
 	}
-	if c.place != nil {
-		c.place.leave()
+	if c.slot != nil {
+		c.slot.release()
 	}
-	c.place = place
-	context.AfterFunc(c.open, place.leave)
+	c.slot = place
+	context.AfterFunc(c.ctx, place.release)
 	return nil
 }
 
 func (c *TokenConn) Read(b []byte) (int, error) {
-	if err := c.admitted(); err != nil {
+	if err := c.admitOnce(); err != nil {
 		return 0, err
 	}
 	return c.Conn.Read(b)
@@ -70,22 +70,22 @@ func (c *TokenConn) Close() error {
 	return c.Conn.Close()
 }
 
-// Source returns the host of the caller.
-func (c *TokenConn) Source() string { return hostOf(c.RemoteAddr()) }
+// RemoteHost returns the host of the caller.
+func (c *TokenConn) RemoteHost() string { return hostOf(c.RemoteAddr()) }
 
-// Authenticated is called for a request with a valid token. No newcomer closes the connection until Idle is called.
+// MarkAuthenticated is called for a request with a valid token. No newcomer closes the connection until Idle is called.
 // It fails if all connections that the client may have stay busy.
-func (c *TokenConn) Authenticated(client string) error {
-	if c.place.pool != c.listener.authenticated {
-		return c.enter(c.listener.authenticated, client)
+func (c *TokenConn) MarkAuthenticated(client string) error {
+	if c.slot.limiter != c.listener.authenticated {
+		return c.moveTo(c.listener.authenticated, client)
 	}
-	c.place.rest(false)
+	c.slot.setIdle(false)
 	return nil
 }
 
-// Idle is called when a request has been answered.
-func (c *TokenConn) Idle() {
-	if c.place.pool == c.listener.authenticated {
-		c.place.rest(true)
+// MarkIdle is called when a request has been answered.
+func (c *TokenConn) MarkIdle() {
+	if c.slot.limiter == c.listener.authenticated {
+		c.slot.setIdle(true)
 	}
 }

@@ -18,25 +18,25 @@ func (pipes) Accept() (net.Conn, error) {
 func TestAClientsConnectionsAreLimitedAndSafeWhileBusy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := NewTokenListener(pipes{})
-		l.authenticated.bounds = tokenBounds(2, 0)
+		l.authenticated.connLimits = tokenListenerLimits(2, 0)
 		request := func(client string, admitted bool) *TokenConn {
 			t.Helper()
 			conn, _ := l.Accept()
 			conn.Read(make([]byte, 1))
 			c := conn.(*TokenConn)
-			if err := c.Authenticated(client); (err == nil) != admitted {
+			if err := c.MarkAuthenticated(client); (err == nil) != admitted {
 				t.Fatalf("client %s: %v, want admitted: %v", client, err, admitted)
 			}
 			return c
 		}
 		first := request("a", true)
-		first.Idle()
-		first.Authenticated("a")
+		first.MarkIdle()
+		first.MarkAuthenticated("a")
 		request("a", false)
 		second := request("b", true)
 		request("c", false)
-		first.Idle()
-		if request("c", true); first.open.Err() == nil || second.open.Err() != nil {
+		first.MarkIdle()
+		if request("c", true); first.ctx.Err() == nil || second.ctx.Err() != nil {
 			t.Error("the idle connection was not the one to be closed")
 		}
 		second.Close()

@@ -15,9 +15,9 @@ import (
 // refusal for a broken connection.
 const welcomeByte = 1
 
-// farewellByte is sent instead of welcomeByte to a member that was removed. Otherwise that member
+// removedByte is sent instead of welcomeByte to a member that was removed. Otherwise that member
 // would try again for ever.
-const farewellByte = 2
+const removedByte = 2
 
 // ErrNotAdmitted: the peer runs, under the key that was asked for, and closed the
 // connection without a welcome.
@@ -26,7 +26,7 @@ var ErrNotAdmitted = errors.New("the peer did not let this node in")
 // ErrRemoved: the peer says that this node was removed. Only this one peer says so.
 var ErrRemoved = fmt.Errorf("%w: it says that this node was removed", ErrNotAdmitted)
 
-func greet(conn *tls.Conn, first byte) error {
+func writeAdmissionByte(conn *tls.Conn, first byte) error {
 	conn.SetWriteDeadline(time.Now().Add(handshakeTimeout))
 	_, err := conn.Write([]byte{first})
 	if err != nil {
@@ -47,7 +47,7 @@ func awaitWelcome(ctx context.Context, conn *tls.Conn) error {
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrNotAdmitted, err)
 	}
-	if first[0] == farewellByte {
+	if first[0] == removedByte {
 		return ErrRemoved
 	}
 	if first[0] != welcomeByte {

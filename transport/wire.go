@@ -9,9 +9,9 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// strict refuses every encoding that has an alternative: indefinite lengths, duplicate or unknown
+// strictDecMode refuses every encoding that has an alternative: indefinite lengths, duplicate or unknown
 // fields, tags, and text that is not UTF-8.
-func strict() cbor.DecMode {
+func strictDecMode() cbor.DecMode {
 	mode, err := cbor.DecOptions{
 		DupMapKey:         cbor.DupMapKeyEnforcedAPF,
 		IndefLength:       cbor.IndefLengthForbidden,
@@ -27,7 +27,7 @@ func strict() cbor.DecMode {
 	return mode
 }
 
-func encode(value any) ([]byte, error) {
+func encodeCBOR(value any) ([]byte, error) {
 	mode, err := cbor.CoreDetEncOptions().EncMode()
 	if err != nil {
 		return nil, err
@@ -42,15 +42,15 @@ type wireError struct {
 }
 
 func encodeError(e *RemoteError) ([]byte, error) {
-	return encode(wireError{e.Code, e.Message})
+	return encodeCBOR(wireError{e.Code, e.Message})
 }
 
 func decodeError(data []byte) (*RemoteError, error) {
 	var w wireError
-	if err := strict().Unmarshal(data, &w); err != nil {
+	if err := strictDecMode().Unmarshal(data, &w); err != nil {
 		return nil, fmt.Errorf("transport: decode remote error: %w", err)
 	}
-	if !validName(w.Code, maxErrorCode) || len(w.Message) > maxErrorMessage {
+	if !isValidName(w.Code, maxErrorCodeLen) || len(w.Message) > maxErrorMessageLen {
 		return nil, fmt.Errorf("transport: decode remote error: code or message out of bounds")
 	}
 	return &RemoteError{w.Code, w.Message}, nil
@@ -64,8 +64,8 @@ func writeFrame(w io.Writer, payload []byte) error {
 	return err
 }
 
-// errFrameSize is not ErrTooLarge, which promises that nothing was sent.
-var errFrameSize = errors.New("frame too large")
+// errFrameTooLarge is not ErrTooLarge, which promises that nothing was sent.
+var errFrameTooLarge = errors.New("frame too large")
 
 // readFrame reads what writeFrame wrote. It allocates memory for the bytes that arrive, not for
 // the length that was announced.
@@ -76,7 +76,7 @@ func readFrame(r io.Reader, limit int) ([]byte, error) {
 	}
 	size := binary.BigEndian.Uint32(head[:])
 	if int64(size) > int64(limit) {
-		return nil, fmt.Errorf("transport: read frame: %d bytes, at most %d: %w", size, limit, errFrameSize)
+		return nil, fmt.Errorf("transport: read frame: %d bytes, at most %d: %w", size, limit, errFrameTooLarge)
 	}
 	payload, err := io.ReadAll(io.LimitReader(r, int64(size)))
 	if err == nil && len(payload) < int(size) {

@@ -70,7 +70,7 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 	}
 	file, err := os.Open(path)
 	if err != nil {
-		return nil, secret.WithShownPath(err, secret.ShownKeyPath)
+		return nil, secret.RedactPathError(err, secret.RedactKeyPath)
 	}
 	defer file.Close()
 	content, err := io.ReadAll(io.LimitReader(file, callerkey.MaxSize))

@@ -75,7 +75,7 @@ func (f *fake) ceremonyHandlers() handlers {
 			if f.lie != "approved" {
 				c.State, c.Outcome = api.CeremonyDone, "success"
 			}
-			if o, err := fsm.ParseOpen(c.Open); err == nil && o.Export != nil && o.Export.To != f.asker {
+			if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Export != nil && o.Export.To != f.asker {
 				return nil, refuse(api.CodeNotAllowed, "it is somebody else's")
 			}
 			blob := fakeBlob()
@@ -85,7 +85,7 @@ func (f *fake) ceremonyHandlers() handlers {
 			file, err := keyfile.Write(keyfile.Key{Blob: blob, Type: hsm.AES128, Label: "k@1"}, nil)
 			return api.KeyFile{File: file}, err
 		},
-		api.OperatorGovern: open(fsm.CeremonyGovern, func(r any) api.CeremonyTerms { return r.(*api.GovernRequest).CeremonyTerms }),
+		api.OperatorGovern: open(fsm.CeremonyOperatorChange, func(r any) api.CeremonyTerms { return r.(*api.GovernRequest).CeremonyTerms }),
 		api.CeremonyList: func(_ api.Who, query, _ any) (any, error) {
 			list := api.Ceremonies{Ceremonies: []api.Ceremony{}}
 			for _, c := range slices.Backward(f.ceremonies) {
@@ -131,11 +131,11 @@ func (f *fake) shown(c *api.Ceremony) *api.Ceremony {
 	case "approved":
 		shown.State = api.CeremonyApproved
 	case "swap": // names the blob that this node gives
-		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Export != nil {
+		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Export != nil {
 			blob := fakeBlob()
 			blob[len(blob)-20] ^= 1
 			o.Export.Blob = sha256.Sum256(blob)
-			shown.Open, _ = fsm.EncodeOpen(o)
+			shown.Open, _ = fsm.EncodeCeremonyRequest(o)
 		}
 	case "waits": // no lie
 		shown.Waiting = []api.CeremonyWait{{Node: "node-1", Why: "its SO-PIN is needed"}}
@@ -147,14 +147,14 @@ func (f *fake) shown(c *api.Ceremony) *api.Ceremony {
 
 // open makes the Open that a node would make, or a liar.
 func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any) (any, error) {
-	o := &fsm.Open{Format: fsm.OpenFormat, Cluster: f.cluster, Incarnation: 1, Kind: kind, Reason: terms.Reason, Opener: f.holder(),
+	o := &fsm.CeremonyRequest{Format: fsm.CeremonyRequestFormat, Cluster: f.cluster, Incarnation: 1, Kind: kind, Reason: terms.Reason, Opener: f.holder(),
 		Expires: time.Now().Add(time.Duration(terms.ExpiresSeconds) * time.Second).UnixMilli(), Govern: f.set_.Ref()}
 	hex.Decode(o.Ceremony[:], []byte(f.request))
 	switch f.lie {
 	case "another":
 		return f.ceremonies[len(f.ceremonies)-1], nil
 	case "kind":
-		kind = fsm.CeremonyGovern
+		kind = fsm.CeremonyOperatorChange
 		o.Kind = kind
 		request = &api.GovernRequest{Approvals: 1}
 	case "reason":
@@ -177,7 +177,7 @@ func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any)
 		}
 	}
 	f.imports(o, request)
-	if kind == fsm.CeremonyGovern {
+	if kind == fsm.CeremonyOperatorChange {
 		o.Proposal = f.proposal(request.(*api.GovernRequest))
 	}
 	if kind == fsm.CeremonyExport {
@@ -199,7 +199,7 @@ func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any)
 			o.Export.To[0] ^= 1
 		}
 	}
-	if kind != fsm.CeremonyGovern && kind != fsm.CeremonyExport && kind != fsm.CeremonyEscrow && kind != fsm.CeremonyKeyExport {
+	if kind != fsm.CeremonyOperatorChange && kind != fsm.CeremonyExport && kind != fsm.CeremonyEscrow && kind != fsm.CeremonyKeyExport {
 		entry, err := f.recipient(o, target, key)
 		if err != nil {
 			return nil, err
@@ -209,7 +209,7 @@ func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any)
 	if kind == fsm.CeremonyProvision && f.lie == "successor" {
 		o.Successor = &fsm.Successor{Holders: []dkek.Holder{f.holder()}, Threshold: 1}
 	}
-	encoded, err := fsm.EncodeOpen(o)
+	encoded, err := fsm.EncodeCeremonyRequest(o)
 	if err != nil {
 		return nil, err
 	}
@@ -221,7 +221,7 @@ func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any)
 }
 
 // imports makes a create or reshare ask for share files, if that was requested, or as a lie. Other lies change its DKEK.
-func (f *fake) imports(o *fsm.Open, request any) {
+func (f *fake) imports(o *fsm.CeremonyRequest, request any) {
 	q, ok := request.(*api.ImportDKEKRequest)
 	switch {
 	case ok:
@@ -284,7 +284,7 @@ func (f *fake) export(key []byte) (any, error) {
 // typed takes the content of share files. There must be as many as were approved.
 func (f *fake) typed(shares []byte) (any, error) {
 	for _, c := range f.ceremonies {
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		if err != nil || len(o.Files) == 0 || c.State != api.CeremonyApproved {
 			continue
 		}
@@ -353,13 +353,13 @@ func (f *fake) target() (dkek.Holder, ed25519.PrivateKey) {
 }
 
 // recipient returns the entry of a node that receives shares.
-func (f *fake) recipient(o *fsm.Open, node dkek.Holder, key ed25519.PrivateKey) (fsm.Signed, error) {
+func (f *fake) recipient(o *fsm.CeremonyRequest, node dkek.Holder, key ed25519.PrivateKey) (fsm.Signed, error) {
 	spki, err := x509.MarshalPKIXPublicKey(key.Public())
 	if err != nil {
 		return fsm.Signed{}, err
 	}
 	statement := &fsm.RecipientStatement{Cluster: o.Cluster, Incarnation: 1, Ceremony: o.Ceremony, Node: node, Public: spki,
-		DeviceKind: "soft", DeviceSerial: "S1", Key: dkek.PublicKey{Suite: dkek.X25519(), Bytes: make([]byte, 32)}}
+		DeviceKind: "soft", DeviceSerial: "S1", Key: dkek.PublicKey{Suite: dkek.X25519Suite(), Bytes: make([]byte, 32)}}
 	if o.Plan != nil {
 		statement.Epoch, statement.Attempt = o.Plan.Epoch, o.Plan.Attempt
 	}
@@ -396,7 +396,7 @@ func (f *fake) decide(r *api.CeremonySignRequest, domain fsm.Domain) (any, error
 			if f.lie == "unproven" {
 				c.Outcome, c.Detail = "unproven", "no scratch device at node-1"
 			}
-			if o, err := fsm.ParseOpen(c.Open); err == nil && (len(o.Files) > 0 || o.Kind == fsm.CeremonyExport || o.Escrow != nil) {
+			if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && (len(o.Files) > 0 || o.Kind == fsm.CeremonyExport || o.Escrow != nil) {
 				c.State, c.Outcome = api.CeremonyApproved, ""
 			}
 			f.govern(c)
@@ -408,17 +408,17 @@ func (f *fake) decide(r *api.CeremonySignRequest, domain fsm.Domain) (any, error
 
 // govern puts an approved proposal into force.
 func (f *fake) govern(c *api.Ceremony) {
-	o, err := fsm.ParseOpen(c.Open)
-	if err != nil || o.Kind != fsm.CeremonyGovern {
+	o, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil || o.Kind != fsm.CeremonyOperatorChange {
 		return
 	}
-	record := &fsm.GovernRecord{Open: c.Open}
+	record := &fsm.OperatorSetRecord{Open: c.Open}
 	for _, a := range c.Approvals {
 		var fingerprint dkek.Fingerprint
 		hex.Decode(fingerprint[:], []byte(a.Operator))
 		record.Approvals = append(record.Approvals, fsm.Approval{Operator: fingerprint, Signature: a.Signature})
 	}
-	if next, err := fsm.VerifyGovern(f.set_, record); err == nil {
+	if next, err := fsm.VerifyOperatorChange(f.set_, record); err == nil {
 		f.set_, f.policy = next, o.Proposal.Policy
 		f.chain = append(f.chain, api.GovernRecord{Number: next.Number, Open: c.Open, Approvals: c.Approvals})
 	}

@@ -14,7 +14,7 @@ import (
 
 // escrowTo adds the people of an escrow to an Open, or what a liar would add. This member is
 // the only dealer, and has drawn the DKEK itself.
-func (f *fake) escrowTo(o *fsm.Open, q *api.EscrowRequest) {
+func (f *fake) escrowTo(o *fsm.CeremonyRequest, q *api.EscrowRequest) {
 	o.Source = fsm.SharingRef{Epoch: 1, Attempt: 1, Hash: dkek.Hash{1}, KCV: dkek.KCV{1}}
 	var people []fsm.EscrowPerson
 	for _, p := range q.People {
@@ -57,7 +57,7 @@ func (f *fake) escrowFile(q *api.EscrowFileRequest) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func (f *fake) escrowFile(q *api.EscrowFileRequest) (any, error) {
 			return nil, err
 		}
 	}
-	sharing, err := dkek.NewSharing(&o.Escrow.Plan, []dkek.Dealing{f.dealt.Public()})
+	sharing, err := dkek.NewSharing(&o.Escrow.Plan, []dkek.Dealing{f.dealt.Dealing()})
 	if err != nil {
 		return nil, err
 	}
@@ -89,7 +89,7 @@ func (f *fake) escrowFile(q *api.EscrowFileRequest) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	file := escrow.File{Cluster: "vault", Ceremony: o.Ceremony, People: o.Escrow.Whose(), Name: name, Sharing: sharing, Ciphertexts: [][]byte{sealed}}
+	file := escrow.File{ClusterName: "vault", Ceremony: o.Ceremony, People: o.Escrow.Whose(), PersonName: name, Sharing: sharing, Ciphertexts: [][]byte{sealed}}
 	content, err := file.Encode()
 	hash := sha256.Sum256(content)
 	f.file = hash[:]
@@ -102,7 +102,7 @@ func (f *fake) escrowed(c *api.Ceremony, person string) (any, error) {
 		f.recorded = map[string]bool{}
 	}
 	f.recorded[person] = true
-	if o, err := fsm.ParseOpen(c.Open); err == nil && len(f.recorded) == len(o.Escrow.People) {
+	if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && len(f.recorded) == len(o.Escrow.People) {
 		now := time.Now()
 		c.State, c.Outcome, c.EndedAt = api.CeremonyDone, "success", &now
 	}

@@ -280,7 +280,7 @@ func (f *fake) clusterHandlers() handlers {
 			if err != nil {
 				return nil, err
 			}
-			_, err = fsm.VerifyRecover(f.set_, plan.Statement, approvals)
+			_, err = fsm.VerifyRecoverStatement(f.set_, plan.Statement, approvals)
 			return api.Ack{Index: 1}, err
 		},
 		api.ClusterShow: func(api.Who, any, any) (any, error) { return f.wire(), nil },
@@ -391,11 +391,11 @@ func (f *fake) verifyOrder(order api.OperatorWord, want fsm.DeviceStatement) err
 	if err != nil {
 		return refuse(api.CodeBadRequest, err.Error())
 	}
-	s, err := fsm.VerifyDevice(f.set_, order.Statement, fsm.Approval{Operator: dkek.Fingerprint(fingerprint), Signature: order.Signature})
+	s, err := fsm.VerifyDeviceStatement(f.set_, order.Statement, fsm.Approval{Operator: dkek.Fingerprint(fingerprint), Signature: order.Signature})
 	if err != nil {
 		return refuse(api.CodeForbidden, err.Error())
 	}
-	if ahead := time.Until(time.UnixMilli(s.Expires)); ahead < time.Minute || ahead > fsm.MaxDeviceWord || s.Request == (fsm.RequestID{}) {
+	if ahead := time.Until(time.UnixMilli(s.Expires)); ahead < time.Minute || ahead > fsm.MaxDeviceCommandTTL || s.Request == (fsm.RequestID{}) {
 		return refuse(api.CodeBadRequest, "an order that lasts too long, or has no ID")
 	}
 	if f.lie == "half an hour" && time.Until(time.UnixMilli(s.Expires)) < 40*time.Minute {
@@ -424,7 +424,7 @@ func (f *fake) chainAfter(_ api.Who, query, _ any) (any, error) {
 
 // putBack returns the plan of a node whose host program was restored from a backup.
 func (f *fake) putBack(reason string) ([]byte, error) {
-	statement, err := fsm.EncodeRecover(&fsm.RecoverStatement{
+	statement, err := fsm.EncodeRecoverStatement(&fsm.RecoverStatement{
 		Cluster: f.cluster, Incarnation: 2, Node: f.id, Reason: reason, Time: 1, Restore: &fsm.RestoreTerms{Loses: 7},
 	})
 	if err != nil {

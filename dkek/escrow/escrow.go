@@ -3,7 +3,7 @@
 // person's age key.
 //
 // A dealer encrypts with [Seal], and a node writes [File.Encode]. The person reads the file with
-// [Parse] and opens it with [File.Open]. When t named people come together, [File.Partial] gives
+// [Parse] and opens it with [File.Open]. When t named people come together, [File.ComputePartial] gives
 // what each share contributes: the XOR of their t partials is the DKEK.
 //
 // Guaranteed: a file that opens contains what its dealers committed to, all from one dealing. It
@@ -35,21 +35,21 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// ErrIdentity means that a file is for another age key than was given.
-var ErrIdentity = errors.New("escrow: the file is for another age key")
+// ErrWrongIdentity means that a file is for another age key than was given.
+var ErrWrongIdentity = errors.New("escrow: the file is for another age key")
 
 const (
-	subSize       = dkek.Size + 1 + 16 // y || x || salt
-	maxCiphertext = 1 << 10            // age's header for one recipient, nonce, tag and room
+	subShareSize      = dkek.Size + 1 + 16 // y || x || salt
+	maxCiphertextSize = 1 << 10            // age's header for one recipient, nonce, tag and room
 )
 
 // CheckRecipient refuses everything that is not an age X25519 recipient with the right checksum.
 func CheckRecipient(person dkek.Person) error {
-	_, err := recipient(person)
+	_, err := parseRecipient(person)
 	return err
 }
 
-func recipient(person dkek.Person) (*age.X25519Recipient, error) {
+func parseRecipient(person dkek.Person) (*age.X25519Recipient, error) {
 	if err := person.Validate(); err != nil {
 		return nil, err
 	}
@@ -63,12 +63,12 @@ func recipient(person dkek.Person) (*age.X25519Recipient, error) {
 // Seal encrypts to a person what a dealer has dealt to that person. The result is a complete age
 // file.
 func Seal(person dkek.Person, ceremony [16]byte, dealt *dkek.SubShares) ([]byte, error) {
-	to, err := recipient(person)
+	to, err := parseRecipient(person)
 	if err != nil {
 		return nil, err
 	}
 	var out bytes.Buffer
-	gave := dealt.Give(person.Holder(ceremony).Node, func(sub []byte) {
+	gave := dealt.WithSubShare(person.Holder(ceremony).Node, func(sub []byte) {
 		secret.Do(func() {
 			var w io.WriteCloser
 			if w, err = age.Encrypt(&out, to); err != nil {
@@ -85,13 +85,13 @@ func Seal(person dkek.Person, ceremony [16]byte, dealt *dkek.SubShares) ([]byte,
 	return out.Bytes(), nil
 }
 
-// place returns the index in People of the person whose file this is, or -1.
-func (f *File) place() int {
-	return slices.IndexFunc(f.People, func(p dkek.Person) bool { return p.Name == f.Name })
+// personIndex returns the index in People of the person whose file this is, or -1.
+func (f *File) personIndex() int {
+	return slices.IndexFunc(f.People, func(p dkek.Person) bool { return p.Name == f.PersonName })
 }
 
 // Person returns the person whose file this is.
-func (f *File) Person() dkek.Person { return f.People[f.place()] }
+func (f *File) Person() dkek.Person { return f.People[f.personIndex()] }
 
 // SharingHash identifies the dealing. It is the same in all files of one escrow, and in what the
 // cluster has recorded.
@@ -99,8 +99,8 @@ func (f *File) SharingHash() dkek.Hash { return f.Sharing.Hash() }
 
 // Open decrypts what each dealer has dealt to the person, and checks it against the dealer's
 // commitment. The error names the dealer. If none of the identities is the person's, the error is
-// [ErrIdentity]. The caller wipes the share.
-func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Bundle, error) {
+// [ErrWrongIdentity]. The caller wipes the share.
+func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Share, error) {
 	person := f.Person()
 	at := slices.IndexFunc(identities, func(i *age.X25519Identity) bool { return i.Recipient().String() == person.Recipient })
 	if at < 0 {
@@ -108,9 +108,9 @@ func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Bundle, error) {
 		for _, i := range identities {
 			have = append(have, i.Recipient().String())
 		}
-		return nil, fmt.Errorf("%w: of %s, %s, and the identity given is of %s", ErrIdentity, person.Name, person.Recipient, strings.Join(have, ", "))
+		return nil, fmt.Errorf("%w: of %s, %s, and the identity given is of %s", ErrWrongIdentity, person.Name, person.Recipient, strings.Join(have, ", "))
 	}
-	holder := f.Sharing.Plan.Holders[f.place()].Node
+	holder := f.Sharing.Plan.Holders[f.personIndex()].Node
 	var subs []*dkek.SubShare
 	defer func() {
 		for _, sub := range subs {
@@ -119,29 +119,29 @@ func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Bundle, error) {
 	}()
 	for i := range f.Sharing.Dealings {
 		dealing := &f.Sharing.Dealings[i]
-		data := unseal(f.Ciphertexts[i], identities[at])
+		data := decryptSubShare(f.Ciphertexts[i], identities[at])
 		if data == nil {
-			return nil, &dkek.ShareError{Op: "open escrow", Holder: holder, Dealer: dealing.Dealer, Reason: dkek.Unopened, Detail: f.Name + "'s part"}
+			return nil, &dkek.ShareError{Op: "open escrow", Holder: holder, Dealer: dealing.Dealer, Reason: dkek.DecryptionFailed, Detail: f.PersonName + "'s part"}
 		}
-		sub, err := dkek.TakeSubShare(data, &f.Sharing.Plan, dealing, holder)
+		sub, err := dkek.NewSubShare(data, &f.Sharing.Plan, dealing, holder)
 		data.Wipe()
 		if err != nil {
 			return nil, err
 		}
 		subs = append(subs, sub)
 	}
-	return dkek.NewBundle(f.Sharing, holder, subs)
+	return dkek.NewShare(f.Sharing, holder, subs)
 }
 
-// unseal decrypts into locked memory. It returns nil if the ciphertext does not open.
-func unseal(ciphertext []byte, identity age.Identity) *dkek.Secret {
+// decryptSubShare decrypts into locked memory. It returns nil if the ciphertext does not open.
+func decryptSubShare(ciphertext []byte, identity age.Identity) *dkek.Secret {
 	var data *dkek.Secret
 	secret.Do(func() {
 		r, err := age.Decrypt(bytes.NewReader(ciphertext), identity)
 		if err != nil {
 			return
 		}
-		plain := make([]byte, subSize+1)
+		plain := make([]byte, subShareSize+1)
 		n, err := io.ReadFull(r, plain)
 		if err != io.ErrUnexpectedEOF { // this error means that all of it was read and is authentic
 			secret.Wipe(plain)
@@ -153,10 +153,10 @@ func unseal(ciphertext []byte, identity age.Identity) *dkek.Secret {
 	return data
 }
 
-// Partial returns what an opened share contributes when exactly these people come together:
+// ComputePartial returns what an opened share contributes when exactly these people come together:
 // dkek.Size bytes. with has their names, the file's own person included, and as many as the
 // threshold. The XOR of their partials is the DKEK. The caller wipes the result.
-func (f *File) Partial(share *dkek.Bundle, with []string) (*dkek.Secret, error) {
+func (f *File) ComputePartial(share *dkek.Share, with []string) (*dkek.Secret, error) {
 	var quorum []dkek.NodeID
 	for _, name := range with {
 		i := slices.IndexFunc(f.People, func(p dkek.Person) bool { return p.Name == name })
@@ -169,12 +169,12 @@ func (f *File) Partial(share *dkek.Bundle, with []string) (*dkek.Secret, error) 
 		quorum = append(quorum, f.Sharing.Plan.Holders[i].Node)
 	}
 	switch t := f.Sharing.Plan.Threshold; {
-	case !slices.Contains(with, f.Name):
-		return nil, fmt.Errorf("escrow: the file is %s's, who is not among those named", f.Name)
+	case !slices.Contains(with, f.PersonName):
+		return nil, fmt.Errorf("escrow: the file is %s's, who is not among those named", f.PersonName)
 	case len(with) != t:
 		return nil, fmt.Errorf("escrow: %d people are named, and it takes %d: name exactly that many", len(with), t)
 	}
-	return dkek.Partial(f.Sharing, quorum, share)
+	return dkek.ComputePartial(f.Sharing, quorum, share)
 }
 
 // Names returns the sorted names of all who have a share.

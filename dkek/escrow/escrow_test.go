@@ -55,7 +55,7 @@ func newEstate(t testing.TB, n, threshold int) *estate {
 	source.KCV = e.kcv
 	dealt, err := dkek.Deal(&source, node(1).Node, whole)
 	check(t, err)
-	public := dealt.Public()
+	public := dealt.Dealing()
 	sharing, err := dkek.NewSharing(&source, []dkek.Dealing{public})
 	check(t, err)
 	quorum := []dkek.NodeID{node(1).Node, node(3).Node}
@@ -77,24 +77,24 @@ func newEstate(t testing.TB, n, threshold int) *estate {
 	var dealings []dkek.Dealing
 	for _, id := range quorum {
 		var sub *dkek.SubShare
-		check(t, dealt.Give(id, func(p []byte) {
+		check(t, dealt.WithSubShare(id, func(p []byte) {
 			data := secret.Take(bytes.Clone(p))
-			sub, err = dkek.TakeSubShare(data, &source, &public, id)
+			sub, err = dkek.NewSubShare(data, &source, &public, id)
 		}))
 		check(t, err)
-		bundle, err := dkek.NewBundle(sharing, id, []*dkek.SubShare{sub})
+		bundle, err := dkek.NewShare(sharing, id, []*dkek.SubShare{sub})
 		check(t, err)
-		partial, err := dkek.Partial(sharing, quorum, bundle)
+		partial, err := dkek.ComputePartial(sharing, quorum, bundle)
 		check(t, err)
 		d, err := dkek.Deal(&e.plan, id, partial)
 		check(t, err)
 		e.dealt = append(e.dealt, d)
-		dealings = append(dealings, d.Public())
+		dealings = append(dealings, d.Dealing())
 	}
 	joined, err := dkek.NewSharing(&e.plan, dealings)
 	check(t, err)
 	for _, p := range e.people {
-		f := &escrow.File{Cluster: "vault", Ceremony: ceremony, Time: 1_700_000_000_000, People: e.people, Name: p.Name, Sharing: joined}
+		f := &escrow.File{ClusterName: "vault", Ceremony: ceremony, Time: 1_700_000_000_000, People: e.people, PersonName: p.Name, Sharing: joined}
 		for _, d := range e.dealt {
 			ciphertext, err := escrow.Seal(p, ceremony, d)
 			check(t, err)
@@ -106,7 +106,7 @@ func newEstate(t testing.TB, n, threshold int) *estate {
 }
 
 // open encodes and parses a person's file, and opens it.
-func (e *estate) open(t testing.TB, name string) (*escrow.File, *dkek.Bundle) {
+func (e *estate) open(t testing.TB, name string) (*escrow.File, *dkek.Share) {
 	t.Helper()
 	content, err := e.files[name].Encode()
 	check(t, err)
@@ -130,14 +130,14 @@ func TestAnyThresholdOfPeopleHaveTheDKEK(t *testing.T) {
 			var partials []*dkek.Secret
 			for _, name := range with {
 				f, share := e.open(t, name)
-				partial, err := f.Partial(share, with)
+				partial, err := f.ComputePartial(share, with)
 				check(t, err)
 				partials = append(partials, partial)
 			}
-			whole, err := dkek.Combine(&e.plan, partials, e.kcv)
+			whole, err := dkek.CombinePartials(&e.plan, partials, e.kcv)
 			check(t, err)
 			whole.Wipe()
-			if fewer, err := dkek.Import(partials[1:]); err == nil && dkek.KCVOf(fewer) == e.kcv {
+			if fewer, err := dkek.CombineXORShares(partials[1:]); err == nil && dkek.KCVOf(fewer) == e.kcv {
 				t.Errorf("%v without the first have the DKEK", with)
 			}
 		}
@@ -147,7 +147,7 @@ func TestAnyThresholdOfPeopleHaveTheDKEK(t *testing.T) {
 func TestFileSaysWhatItIs(t *testing.T) {
 	e := newEstate(t, 3, 2)
 	f, _ := e.open(t, "person-1")
-	if f.Cluster != "vault" || f.Name != "person-1" || f.Ceremony != ceremony || f.Time != 1_700_000_000_000 ||
+	if f.ClusterName != "vault" || f.PersonName != "person-1" || f.Ceremony != ceremony || f.Time != 1_700_000_000_000 ||
 		f.Person().Recipient != e.identities["person-1"].Recipient().String() || !slices.Equal(f.Names(), []string{"person-0", "person-1", "person-2"}) ||
 		f.Sharing.Plan.KCV != e.kcv || f.Sharing.Plan.Threshold != 2 {
 		t.Errorf("%+v", f)
@@ -168,16 +168,16 @@ func TestPartialsThatAreRefused(t *testing.T) {
 		`"mallory" has no share`:                     {"person-1", "mallory"},
 		"those who have one are person-0, person-1,": {"", "person-1"},
 	} {
-		if partial, err := f.Partial(share, with); err == nil || !strings.Contains(err.Error(), says) || partial != nil {
+		if partial, err := f.ComputePartial(share, with); err == nil || !strings.Contains(err.Error(), says) || partial != nil {
 			t.Errorf("%v: %v, want %q", with, err, says)
 		}
 	}
 	_, other := e.open(t, "person-2")
-	if _, err := f.Partial(other, []string{"person-1", "person-0"}); err == nil {
+	if _, err := f.ComputePartial(other, []string{"person-1", "person-0"}); err == nil {
 		t.Error("another person's share is taken")
 	}
 	share.Wipe()
-	if _, err := f.Partial(share, []string{"person-1", "person-0"}); !errors.Is(err, dkek.Wiped) {
+	if _, err := f.ComputePartial(share, []string{"person-1", "person-0"}); !errors.Is(err, dkek.Wiped) {
 		t.Errorf("a wiped share: %v", err)
 	}
 }
@@ -208,13 +208,13 @@ func TestLyingDealersAreNamed(t *testing.T) {
 	}{
 		"another dealing":     {seal(own, again), dkek.Forged},
 		"the other dealer's":  {e.files["person-0"].Ciphertexts[0], dkek.Forged},
-		"for another person":  {e.files["person-1"].Ciphertexts[1], dkek.Unopened},
-		"no age file":         {[]byte("hello"), dkek.Unopened},
-		"nothing in it":       {raw(nil), dkek.Unopened},
+		"for another person":  {e.files["person-1"].Ciphertexts[1], dkek.DecryptionFailed},
+		"no age file":         {[]byte("hello"), dkek.DecryptionFailed},
+		"nothing in it":       {raw(nil), dkek.DecryptionFailed},
 		"too short":           {raw(make([]byte, 48)), dkek.BadLength},
-		"too long":            {raw(make([]byte, 60)), dkek.Unopened},
+		"too long":            {raw(make([]byte, 60)), dkek.DecryptionFailed},
 		"zeros":               {raw(make([]byte, 49)), dkek.ZeroX},
-		"a bit of it changed": {append(bytes.Clone(e.files["person-0"].Ciphertexts[1][:250]), 0), dkek.Unopened},
+		"a bit of it changed": {append(bytes.Clone(e.files["person-0"].Ciphertexts[1][:250]), 0), dkek.DecryptionFailed},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := *e.files["person-0"]
@@ -236,11 +236,11 @@ func TestForeignIdentity(t *testing.T) {
 	e := newEstate(t, 3, 2)
 	f := e.files["person-0"]
 	_, err := f.Open(e.identities["person-1"], e.identities["person-2"])
-	if !errors.Is(err, escrow.ErrIdentity) || !strings.Contains(err.Error(), f.Person().Recipient) ||
+	if !errors.Is(err, escrow.ErrWrongIdentity) || !strings.Contains(err.Error(), f.Person().Recipient) ||
 		!strings.Contains(err.Error(), e.identities["person-1"].Recipient().String()) {
 		t.Errorf("%v", err)
 	}
-	if _, err := f.Open(); !errors.Is(err, escrow.ErrIdentity) {
+	if _, err := f.Open(); !errors.Is(err, escrow.ErrWrongIdentity) {
 		t.Errorf("no identity: %v", err)
 	}
 	share, err := f.Open(e.identities["person-1"], e.identities["person-0"])
@@ -275,7 +275,7 @@ func TestDamage(t *testing.T) {
 	refused(append(bytes.Clone(content), 0), dkek.Damaged, "")
 	refused(bytes.Repeat([]byte("KCSHARE\n"), 40), dkek.BadFormat, "not an escrow file")
 	refused(nil, dkek.BadFormat, "not an escrow file")
-	refused(make([]byte, escrow.MaxFile+1), dkek.BadLength, "")
+	refused(make([]byte, escrow.MaxFileSize+1), dkek.BadLength, "")
 	damaged := bytes.Clone(content)
 	damaged[len(damaged)/2] ^= 1
 	refused(damaged, dkek.Damaged, "a bit was changed")
@@ -303,7 +303,7 @@ func TestFilesThatContradictThemselves(t *testing.T) {
 	e := newEstate(t, 3, 2)
 	for name, change := range map[string]func(f *escrow.File){
 		"another ceremony":       func(f *escrow.File) { f.Ceremony[0]++ },
-		"a stranger's":           func(f *escrow.File) { f.Name = "mallory" },
+		"a stranger's":           func(f *escrow.File) { f.PersonName = "mallory" },
 		"a person renamed":       func(f *escrow.File) { f.People[0].Name = "mallory" },
 		"another recipient":      func(f *escrow.File) { f.People[0].Recipient = f.People[1].Recipient },
 		"a person left out":      func(f *escrow.File) { f.People = f.People[1:] },
@@ -368,7 +368,7 @@ func TestAgeOpensACiphertext(t *testing.T) {
 	}
 	data := secret.Take(plain)
 	holder := f.Person().Holder(ceremony).Node
-	if _, err := dkek.TakeSubShare(data, &f.Sharing.Plan, &f.Sharing.Dealings[1], holder); err != nil {
+	if _, err := dkek.NewSubShare(data, &f.Sharing.Plan, &f.Sharing.Dealings[1], holder); err != nil {
 		t.Errorf("%d bytes: %v", data.Len(), err)
 	}
 }
@@ -395,11 +395,11 @@ func TestVector(t *testing.T) {
 		}
 		share, err := f.Open(identities[name])
 		check(t, err)
-		partial, err := f.Partial(share, []string{"alice", "bob"})
+		partial, err := f.ComputePartial(share, []string{"alice", "bob"})
 		check(t, err)
 		partials = append(partials, partial)
 	}
-	whole, err := dkek.Import(partials)
+	whole, err := dkek.CombineXORShares(partials)
 	check(t, err)
 	if kcv := dkek.KCVOf(whole).String(); kcv != vectorKCV {
 		t.Errorf("check value %s", kcv)
@@ -425,7 +425,7 @@ func FuzzParse(f *testing.F) {
 		}
 		identity, err := age.GenerateX25519Identity()
 		check(t, err)
-		if _, err := file.Open(identity); !errors.Is(err, escrow.ErrIdentity) {
+		if _, err := file.Open(identity); !errors.Is(err, escrow.ErrWrongIdentity) {
 			t.Fatalf("a stranger opens it: %v", err)
 		}
 	})

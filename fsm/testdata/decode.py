@@ -1,4 +1,4 @@
-"""Reads a command and a snapshot as fsm/DESIGN.md describes them.
+"""Reads a command and a snapshot as fsm/FORMAT.md describes them.
 
     decode.py command FILE     prints what a command says, as JSON
     decode.py snapshot FILE    checks a snapshot whole, and prints what is in it

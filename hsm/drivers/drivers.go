@@ -135,7 +135,7 @@ func parse(rest string, known ...string) (path string, values map[string]string,
 		case !slices.Contains(known, name) && query.Get(name) == "": // it may be a PIN, or the part of one after an &
 			return "", nil, fmt.Errorf("unknown parameter without a value: one of %s", strings.Join(known, ", "))
 		case !slices.Contains(known, name):
-			return "", nil, fmt.Errorf("unknown parameter %.40q: one of %s", secret.ShownName(name), strings.Join(known, ", "))
+			return "", nil, fmt.Errorf("unknown parameter %.40q: one of %s", secret.RedactName(name), strings.Join(known, ", "))
 		case len(query[name]) > 1:
 			return "", nil, fmt.Errorf("parameter %s is given twice", name)
 		}

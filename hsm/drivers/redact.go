@@ -90,7 +90,7 @@ func redactPart(part string, isPath bool) string {
 	case found && name == "timeout" && isDuration(value):
 		return part
 	case found:
-		return secret.ShownName(name) + "=" + secret.Redacted
+		return secret.RedactName(name) + "=" + secret.Redacted
 	}
 	return secret.Redacted
 }
@@ -100,7 +100,7 @@ func redactSource(escaped string) string {
 	if err != nil {
 		return secret.Redacted
 	}
-	if shown := secret.ShownSource(source); shown != source {
+	if shown := secret.RedactSource(source); shown != source {
 		return shown
 	}
 	return escaped

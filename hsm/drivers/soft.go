@@ -130,7 +130,7 @@ func sealOf(ctx context.Context, path, from string) (*secret.Bytes, error) {
 		if err != nil {
 			return nil, err
 		}
-		return secret.Key(ctx, source, what)
+		return secret.ReadKey(ctx, source, what)
 	}
 	beside := defaultSealPath(path)
 	_, err := os.Stat(beside)
@@ -148,7 +148,7 @@ func sealOf(ctx context.Context, path, from string) (*secret.Bytes, error) {
 	if err != nil {
 		return nil, err
 	}
-	return secret.Key(ctx, source, what)
+	return secret.ReadKey(ctx, source, what)
 }
 
 // makeSeal writes a new seal secret, completely or not at all. It never overwrites a secret

@@ -139,7 +139,7 @@ func attributes(text, separator string, known ...string) (map[string]string, err
 		case !found:
 			return nil, fmt.Errorf("a part is no name=value: one of %s, joined by %s", strings.Join(known, ", "), separator)
 		case !slices.Contains(known, name):
-			return nil, fmt.Errorf("unknown attribute %.40q: use one of %s", secret.ShownName(name), strings.Join(known, ", "))
+			return nil, fmt.Errorf("unknown attribute %.40q: use one of %s", secret.RedactName(name), strings.Join(known, ", "))
 		}
 		if _, twice := values[name]; twice {
 			return nil, fmt.Errorf("%s is given twice", name)

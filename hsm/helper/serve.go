@@ -14,7 +14,7 @@ import (
 func serve(service func() Handler) int {
 	closeOthers()
 	syscall.CloseOnExec(socket)
-	if err := secret.Harden(); err != nil {
+	if err := secret.HardenProcess(); err != nil {
 		fmt.Fprintln(os.Stderr, "helper:", err)
 		return 2
 	}

@@ -79,7 +79,7 @@ func (d *Device) spendTry(op string, s state, pin *secret.Bytes) (state, error) 
 
 // formsOf returns a PIN, and the PIN that the first release read in its file: it may have set that.
 func formsOf(pin *secret.Bytes) []*secret.Bytes {
-	return append([]*secret.Bytes{pin}, secret.Others(pin)...)
+	return append([]*secret.Bytes{pin}, secret.Alternatives(pin)...)
 }
 
 // spendTryOf is spendTry with another comparison, which it calls once.

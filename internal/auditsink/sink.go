@@ -165,7 +165,7 @@ func (t trust) config() (*tls.Config, error) {
 	if t.cert != "" {
 		cert, errCert := os.ReadFile(t.cert)
 		key, errKey := os.ReadFile(t.key)
-		if err := errors.Join(secret.WithShownPath(errCert, secret.ShownKeyPath), secret.WithShownPath(errKey, secret.ShownKeyPath)); err != nil {
+		if err := errors.Join(secret.RedactPathError(errCert, secret.RedactKeyPath), secret.RedactPathError(errKey, secret.RedactKeyPath)); err != nil {
 			return nil, fmt.Errorf("cert and key: %w", err)
 		}
 		pair, err := certfile.Parse(textfile.Plain(cert), textfile.Plain(key))

@@ -17,9 +17,9 @@ const KeySize = 32
 // and a 16-byte tag after it.
 const BoxOverhead = chacha20poly1305.NonceSizeX + chacha20poly1305.Overhead
 
-// ErrOpen means that a sealed box was not sealed under this secret, for this
+// ErrUnsealFailed means that a sealed box was not sealed under this secret, for this
 // purpose and this context, or was changed since.
-var ErrOpen = errors.New("secret: sealed data does not open: wrong seal secret, or changed data")
+var ErrUnsealFailed = errors.New("secret: sealed data does not open: wrong seal secret, or changed data")
 
 // Box seals data at rest with XChaCha20-Poly1305 under a key derived from a
 // seal secret. Safe for concurrent use. The derived key stays in memory, on the
@@ -60,18 +60,18 @@ func (b *Box) Seal(plaintext, context []byte) []byte {
 	return b.aead.Seal(out, out, plaintext, context)
 }
 
-// Open returns the plaintext, which the caller wipes, or [ErrOpen].
+// Open returns the plaintext, which the caller wipes, or [ErrUnsealFailed].
 func (b *Box) Open(sealed, context []byte) ([]byte, error) { return b.OpenInto(nil, sealed, context) }
 
 // OpenInto is Open with a buffer, which takes the plaintext if it is large enough.
 func (b *Box) OpenInto(buffer, sealed, context []byte) ([]byte, error) {
 	if len(sealed) < BoxOverhead {
-		return nil, ErrOpen
+		return nil, ErrUnsealFailed
 	}
 	nonce, ciphertext := sealed[:chacha20poly1305.NonceSizeX], sealed[chacha20poly1305.NonceSizeX:]
 	plaintext, err := b.aead.Open(buffer[:0], nonce, ciphertext, context)
 	if err != nil {
-		return nil, ErrOpen
+		return nil, ErrUnsealFailed
 	}
 	return plaintext, nil
 }

@@ -61,22 +61,22 @@ func TestBoxRefuses(t *testing.T) {
 	for bit := range 8 * len(sealed) {
 		changed := bytes.Clone(sealed)
 		changed[bit/8] ^= 1 << (bit % 8)
-		if _, err := box.Open(changed, []byte("node 1")); !errors.Is(err, secret.ErrOpen) {
+		if _, err := box.Open(changed, []byte("node 1")); !errors.Is(err, secret.ErrUnsealFailed) {
 			t.Fatalf("bit %d: %v", bit, err)
 		}
 	}
 	for n := range sealed {
-		if _, err := box.Open(sealed[:n], []byte("node 1")); !errors.Is(err, secret.ErrOpen) {
+		if _, err := box.Open(sealed[:n], []byte("node 1")); !errors.Is(err, secret.ErrUnsealFailed) {
 			t.Fatalf("cut to %d bytes: %v", n, err)
 		}
 	}
-	if _, err := box.Open(sealed, []byte("node 2")); !errors.Is(err, secret.ErrOpen) {
+	if _, err := box.Open(sealed, []byte("node 2")); !errors.Is(err, secret.ErrUnsealFailed) {
 		t.Errorf("another context: %v", err)
 	}
-	if _, err := newBox(t, seal, "node key").Open(sealed, []byte("node 1")); !errors.Is(err, secret.ErrOpen) {
+	if _, err := newBox(t, seal, "node key").Open(sealed, []byte("node 1")); !errors.Is(err, secret.ErrUnsealFailed) {
 		t.Errorf("another purpose: %v", err)
 	}
-	if _, err := newBox(t, bytes.Repeat([]byte{8}, 32), "share").Open(sealed, []byte("node 1")); !errors.Is(err, secret.ErrOpen) {
+	if _, err := newBox(t, bytes.Repeat([]byte{8}, 32), "share").Open(sealed, []byte("node 1")); !errors.Is(err, secret.ErrUnsealFailed) {
 		t.Errorf("another seal secret: %v", err)
 	}
 	if bytes.Equal(box.Seal(nil, nil), box.Seal(nil, nil)) {

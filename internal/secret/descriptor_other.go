@@ -7,9 +7,9 @@ import (
 	"os"
 )
 
-// checksMode says whether a file's permission bits mean something on this system.
-const checksMode = false
+// hasUnixPermissions says whether a file's permission bits mean something on this system.
+const hasUnixPermissions = false
 
-func duplicate(int) (*os.File, error) {
+func dupDescriptor(int) (*os.File, error) {
 	return nil, errors.New("descriptors are not inherited on this system: use file: or prompt")
 }

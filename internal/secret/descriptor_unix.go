@@ -9,12 +9,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// checksMode says whether a file's permission bits mean something on this system.
-const checksMode = true
+// hasUnixPermissions says whether a file's permission bits mean something on this system.
+const hasUnixPermissions = true
 
-// duplicate opens an inherited descriptor a second time. Programs that this one
+// dupDescriptor opens an inherited descriptor a second time. Programs that this one
 // starts inherit neither of the two.
-func duplicate(number int) (*os.File, error) {
+func dupDescriptor(number int) (*os.File, error) {
 	twin, err := unix.FcntlInt(uintptr(number), unix.F_DUPFD_CLOEXEC, 3)
 	if err != nil {
 		return nil, err

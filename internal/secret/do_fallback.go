@@ -6,5 +6,5 @@ package secret
 // when it is done. Built without GOEXPERIMENT=runtimesecret, it only calls f.
 func Do(f func()) { f() }
 
-// Erases reports whether Do wipes.
-func Erases() bool { return false }
+// WipesTemporaries reports whether Do wipes.
+func WipesTemporaries() bool { return false }

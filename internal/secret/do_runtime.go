@@ -8,8 +8,8 @@ import "runtime/secret"
 // when it is done. Built without GOEXPERIMENT=runtimesecret, it only calls f.
 func Do(f func()) { secret.Do(f) }
 
-// Erases reports whether Do wipes.
-func Erases() (wipes bool) {
+// WipesTemporaries reports whether Do wipes.
+func WipesTemporaries() (wipes bool) {
 	Do(func() { wipes = secret.Enabled() }) // which is true only inside of Do, and where the runtime supports it
 	return wipes
 }

@@ -5,7 +5,7 @@ package secret
 import "testing"
 
 func TestErasesAlsoWhenAskedOutsideOfDo(t *testing.T) {
-	if !Erases() {
+	if !WipesTemporaries() {
 		t.Error("this build wipes, and says that it does not")
 	}
 }

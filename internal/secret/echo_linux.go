@@ -2,8 +2,8 @@ package secret
 
 import "golang.org/x/sys/unix"
 
-// withoutEcho makes a terminal show nothing of what is typed until restore is called.
-func withoutEcho(fd int) (restore func()) {
+// disableEcho makes a terminal show nothing of what is typed until restore is called.
+func disableEcho(fd int) (restore func()) {
 	before, err := unix.IoctlGetTermios(fd, unix.TCGETS)
 	if err != nil {
 		return func() {}

@@ -109,7 +109,7 @@ func TestEncodersRefuse(t *testing.T) {
 			// gob itself panics on a pointer to a pointer to any GobEncoder.
 			defer func() {
 				if recover() != nil {
-					err = secret.ErrRefused
+					err = secret.ErrEncodingRefused
 				}
 			}()
 			var out bytes.Buffer
@@ -123,18 +123,18 @@ func TestEncodersRefuse(t *testing.T) {
 				t.Errorf("%s of %s: %q, %v", how, name, text, err)
 			}
 		}
-		if _, err := encode(secret.New(4)); !errors.Is(err, secret.ErrRefused) {
+		if _, err := encode(secret.New(4)); !errors.Is(err, secret.ErrEncodingRefused) {
 			t.Errorf("%s: another error: %v", how, err)
 		}
 	}
 	b := secret.Take([]byte(planted))
-	if _, err := b.MarshalText(); !errors.Is(err, secret.ErrRefused) {
+	if _, err := b.MarshalText(); !errors.Is(err, secret.ErrEncodingRefused) {
 		t.Errorf("text: %v", err)
 	}
-	if _, err := b.MarshalBinary(); !errors.Is(err, secret.ErrRefused) {
+	if _, err := b.MarshalBinary(); !errors.Is(err, secret.ErrEncodingRefused) {
 		t.Errorf("binary: %v", err)
 	}
-	if err := b.GobDecode(nil); !errors.Is(err, secret.ErrRefused) {
+	if err := b.GobDecode(nil); !errors.Is(err, secret.ErrEncodingRefused) {
 		t.Errorf("gob decodes: %v", err)
 	}
 }

@@ -11,9 +11,9 @@ import (
 // WriteFile is [atomicfile.Write] for a file that only its owner may read.
 func WriteFile(path string, content []byte) error { return atomicfile.Write(path, content, 0o600) }
 
-// WriteNew writes a new file, and fails if it exists. The file is on disk when WriteNew
+// WriteNewFile writes a new file, and fails if it exists. The file is on disk when WriteNewFile
 // returns, since a stick may be pulled out next.
-func WriteNew(path string, content []byte, mode os.FileMode) error {
+func WriteNewFile(path string, content []byte, mode os.FileMode) error {
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 	if err != nil {
 		return err

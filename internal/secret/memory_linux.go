@@ -7,11 +7,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-var unlocked atomic.Bool
+var mlockFailed atomic.Bool
 
-// allocate maps at least n zero bytes outside the heap, locked and left out of core
+// allocatePages maps at least n zero bytes outside the heap, locked and left out of core
 // dumps. If locking is not permitted, the memory is used unlocked, and Unlocked says so.
-func allocate(n int) []byte {
+func allocatePages(n int) []byte {
 	page := os.Getpagesize()
 	size := (n + page - 1) / page * page
 	if size == 0 {
@@ -19,11 +19,11 @@ func allocate(n int) []byte {
 	}
 	data, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil { // out of address space: only the heap is left
-		unlocked.Store(true)
+		mlockFailed.Store(true)
 		return make([]byte, size)
 	}
 	if unix.Mlock(data) != nil {
-		unlocked.Store(true)
+		mlockFailed.Store(true)
 	}
 	unix.Madvise(data, unix.MADV_DONTDUMP)
 	return data
@@ -38,14 +38,14 @@ func (m *mapping) free() {
 	m.data = nil
 }
 
-// Unlocked reports whether some secret of this process could not be locked in
+// HasUnlockedMemory reports whether some secret of this process could not be locked in
 // memory (no CAP_IPC_LOCK and RLIMIT_MEMLOCK used up) and may reach swap.
-func Unlocked() bool { return unlocked.Load() }
+func HasUnlockedMemory() bool { return mlockFailed.Load() }
 
-// Harden keeps this process's memory from core dumps and from other processes of the
+// HardenProcess keeps this process's memory from core dumps and from other processes of the
 // same user, by RLIMIT_CORE 0 and PR_SET_DUMPABLE 0. It also lets the process lock as
 // much memory as it may. Call it once, before anything else.
-func Harden() error {
+func HardenProcess() error {
 	var lockable unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &lockable); err == nil && lockable.Cur < lockable.Max {
 		lockable.Cur = lockable.Max
@@ -54,9 +54,9 @@ func Harden() error {
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
 		return err
 	}
-	return HideMemory()
+	return SetNonDumpable()
 }
 
-// HideMemory is the part of [Harden] that a program which this process starts does not inherit:
+// SetNonDumpable is the part of [HardenProcess] that a program which this process starts does not inherit:
 // PR_SET_DUMPABLE 0.
-func HideMemory() error { return unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0) }
+func SetNonDumpable() error { return unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0) }

@@ -2,19 +2,19 @@
 
 package secret
 
-func allocate(n int) []byte { return make([]byte, n) }
+func allocatePages(n int) []byte { return make([]byte, n) }
 
 func (m *mapping) free() {
 	Wipe(m.data)
 	m.data = nil
 }
 
-// Unlocked reports whether some secret of this process could not be locked in
+// HasUnlockedMemory reports whether some secret of this process could not be locked in
 // memory. Locking is implemented on Linux only.
-func Unlocked() bool { return true }
+func HasUnlockedMemory() bool { return true }
 
-// Harden does nothing on this system.
-func Harden() error { return nil }
+// HardenProcess does nothing on this system.
+func HardenProcess() error { return nil }
 
-// HideMemory does nothing on this system.
-func HideMemory() error { return nil }
+// SetNonDumpable does nothing on this system.
+func SetNonDumpable() error { return nil }

@@ -36,7 +36,7 @@ func TestMapping(t *testing.T) {
 	if !strings.Contains(flags, " dd") {
 		t.Errorf("not left out of core dumps: %s", flags)
 	}
-	if !Unlocked() && !strings.Contains(flags, " lo") {
+	if !HasUnlockedMemory() && !strings.Contains(flags, " lo") {
 		t.Errorf("not locked: %s", flags)
 	}
 	if address%uintptr(os.Getpagesize()) != 0 {

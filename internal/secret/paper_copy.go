@@ -12,20 +12,20 @@ import (
 // again: four lines of 20 hexadecimal digits, each for 8 bytes of the secret and 2 check bytes.
 // Spaces, hyphens and line ends are ignored, and a line that begins with # is a comment.
 const (
-	copyLines = 4
-	linePart  = KeySize / copyLines
-	lineSize  = linePart + 2
-	copySize  = copyLines * lineSize
+	paperCopyLines   = 4
+	paperLineKeySize = KeySize / paperCopyLines
+	paperLineSize    = paperLineKeySize + 2
+	paperCopySize    = paperCopyLines * paperLineSize
 )
 
-// CopyText writes a 256-bit secret as text that [Key] reads. about becomes the first
+// FormatPaperCopy writes a 256-bit secret as text that [ReadKey] reads. about becomes the first
 // line, a comment that says whose secret it is. The caller wipes the result.
-func CopyText(key *Bytes, about string) (*Bytes, error) {
+func FormatPaperCopy(key *Bytes, about string) (*Bytes, error) {
 	if strings.ContainsFunc(about, func(r rune) bool { return r < ' ' }) {
 		return nil, errors.New("secret: the comment of a copy is one line")
 	}
 	head := "# " + about + "\n"
-	text := New(len(head) + copySize/2*5) // two bytes are four digits, and a space or newline
+	text := New(len(head) + paperCopySize/2*5) // two bytes are four digits, and a space or newline
 	fits := false
 	text.With(func(out []byte) {
 		out = out[copy(out, head):]
@@ -33,16 +33,16 @@ func CopyText(key *Bytes, about string) (*Bytes, error) {
 			if fits = len(p) == KeySize; !fits {
 				return
 			}
-			for line := range copyLines {
-				var whole [lineSize]byte
+			for line := range paperCopyLines {
+				var whole [paperLineSize]byte
 				defer Wipe(whole[:])
-				copy(whole[:], p[line*linePart:][:linePart])
-				sum := lineSum(line, whole[:linePart])
-				whole[linePart], whole[linePart+1] = byte(sum>>8), byte(sum)
-				for i := 0; i < lineSize; i += 2 {
+				copy(whole[:], p[line*paperLineKeySize:][:paperLineKeySize])
+				sum := paperLineChecksum(line, whole[:paperLineKeySize])
+				whole[paperLineKeySize], whole[paperLineKeySize+1] = byte(sum>>8), byte(sum)
+				for i := 0; i < paperLineSize; i += 2 {
 					hex.Encode(out, whole[i:i+2])
 					out[4] = ' '
-					if i+2 == lineSize {
+					if i+2 == paperLineSize {
 						out[4] = '\n'
 					}
 					out = out[5:]
@@ -56,36 +56,36 @@ func CopyText(key *Bytes, about string) (*Bytes, error) {
 	return text, nil
 }
 
-// lineSum is the low 16 bits of the CRC-32 of a line's number and its part of the secret. One
+// paperLineChecksum is the low 16 bits of the CRC-32 of a line's number and its part of the secret. One
 // wrong digit changes it, and so do two exchanged neighbours and a line in the wrong place.
-func lineSum(line int, part []byte) uint16 {
+func paperLineChecksum(line int, part []byte) uint16 {
 	return uint16(crc32.Update(crc32.ChecksumIEEE([]byte{byte(line + 1)}), crc32.IEEETable, part))
 }
 
-// readCopy reads what [CopyText] wrote. Its errors name lines, but do not repeat their content.
-func readCopy(text []byte) (*Bytes, error) {
-	digits := copyDigits(text)
+// parsePaperCopy reads what [FormatPaperCopy] wrote. Its errors name lines, but do not repeat their content.
+func parsePaperCopy(text []byte) (*Bytes, error) {
+	digits := extractPaperDigits(text)
 	defer Wipe(digits)
-	if len(digits) != 2*copySize {
-		return nil, fmt.Errorf("found %d characters, but a copy of a seal secret has %d digits", len(digits), 2*copySize)
+	if len(digits) != 2*paperCopySize {
+		return nil, fmt.Errorf("found %d characters, but a copy of a seal secret has %d digits", len(digits), 2*paperCopySize)
 	}
 	key, wrong := New(KeySize), []string(nil)
 	key.With(func(k []byte) {
-		for line := range copyLines {
-			if !readCopyLine(line, digits[line*2*lineSize:][:2*lineSize], k[line*linePart:][:linePart]) {
+		for line := range paperCopyLines {
+			if !decodePaperLine(line, digits[line*2*paperLineSize:][:2*paperLineSize], k[line*paperLineKeySize:][:paperLineKeySize]) {
 				wrong = append(wrong, fmt.Sprint(line+1))
 			}
 		}
 	})
 	if wrong != nil {
 		key.Wipe()
-		return nil, fmt.Errorf("a digit is wrong in line %s of %d", strings.Join(wrong, " and "), copyLines)
+		return nil, fmt.Errorf("a digit is wrong in line %s of %d", strings.Join(wrong, " and "), paperCopyLines)
 	}
 	return key, nil
 }
 
-// copyDigits returns text without comments, spaces, hyphens and line ends.
-func copyDigits(text []byte) []byte {
+// extractPaperDigits returns text without comments, spaces, hyphens and line ends.
+func extractPaperDigits(text []byte) []byte {
 	digits := make([]byte, 0, len(text))
 	comment, begins := false, true
 	for _, c := range text {
@@ -98,15 +98,15 @@ func copyDigits(text []byte) []byte {
 	return digits
 }
 
-// readCopyLine reads the digits of one line, counted from 0, into its part of the secret. It
+// decodePaperLine reads the digits of one line, counted from 0, into its part of the secret. It
 // reports whether they agree with their check bytes.
-func readCopyLine(line int, digits, part []byte) bool {
-	if len(digits) != 2*lineSize {
+func decodePaperLine(line int, digits, part []byte) bool {
+	if len(digits) != 2*paperLineSize {
 		return false
 	}
-	var whole [lineSize]byte
+	var whole [paperLineSize]byte
 	defer Wipe(whole[:])
 	_, err := hex.Decode(whole[:], digits)
-	copy(part, whole[:linePart])
-	return err == nil && lineSum(line, whole[:linePart]) == uint16(whole[linePart])<<8|uint16(whole[linePart+1])
+	copy(part, whole[:paperLineKeySize])
+	return err == nil && paperLineChecksum(line, whole[:paperLineKeySize]) == uint16(whole[paperLineKeySize])<<8|uint16(whole[paperLineKeySize+1])
 }

@@ -13,7 +13,7 @@ import (
 func copyOf(t *testing.T) (string, *secret.Bytes) {
 	t.Helper()
 	key := secret.Take([]byte("0123456789abcdefghijklmnopqrstuv"))
-	text, err := secret.CopyText(key, "seal secret of a")
+	text, err := secret.FormatPaperCopy(key, "seal secret of a")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -25,7 +25,7 @@ func copyOf(t *testing.T) (string, *secret.Bytes) {
 
 func readKey(t *testing.T, text string) (*secret.Bytes, error) {
 	t.Helper()
-	return secret.Key(t.Context(), func(context.Context) (*secret.Bytes, error) { return secret.Take([]byte(text)), nil }, "seal secret")
+	return secret.ReadKey(t.Context(), func(context.Context) (*secret.Bytes, error) { return secret.Take([]byte(text)), nil }, "seal secret")
 }
 
 // A copy is read as it was written, and as a person may type it from paper.
@@ -100,10 +100,10 @@ func TestAMistypedCopyIsRefused(t *testing.T) {
 }
 
 func TestCopyTextRefuses(t *testing.T) {
-	if _, err := secret.CopyText(secret.New(31), "short"); err == nil {
+	if _, err := secret.FormatPaperCopy(secret.New(31), "short"); err == nil {
 		t.Error("31 bytes are no seal secret")
 	}
-	if _, err := secret.CopyText(secret.New(32), "a\n3031"); err == nil {
+	if _, err := secret.FormatPaperCopy(secret.New(32), "a\n3031"); err == nil {
 		t.Error("the comment went on in the secret's own lines")
 	}
 }

@@ -31,7 +31,7 @@ func TestEchoIsOffBeforeTheQuestion(t *testing.T) {
 	must(unix.IoctlSetInt(fd, unix.TCXONC, unix.TCOOFF))
 	answered := make(chan error, 1)
 	go func() {
-		_, err := askLine(terminal, "PIN")
+		_, err := promptLine(terminal, "PIN")
 		answered <- err
 	}()
 	for deadline := time.Now().Add(20 * time.Second); ; runtime.Gosched() {

@@ -21,7 +21,7 @@ func TestASourceIsShownOnlyIfItIsNoSecret(t *testing.T) {
 		"credential:a537363231383830": "credential:[redacted]",
 		"credential:node-1.seal":      "credential:node-1.seal",
 	} {
-		if got := ShownSource(source); got != want {
+		if got := RedactSource(source); got != want {
 			t.Errorf("%s is shown as %s", source, got)
 		}
 		fetch, err := ParseSource(source, "PIN")
@@ -32,7 +32,7 @@ func TestASourceIsShownOnlyIfItIsNoSecret(t *testing.T) {
 			t.Errorf("%s: %v", source, err)
 		}
 	}
-	if got := ShownPath(folder); got != folder {
+	if got := RedactPath(folder); got != folder {
 		t.Errorf("a path that exists is shown as %s", got)
 	}
 }

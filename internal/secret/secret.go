@@ -8,7 +8,7 @@
 // Guaranteed: fmt, log/slog, encoding/json, encoding/gob, encoding/xml, CBOR and text
 // encoders print a placeholder or fail. Not guaranteed: the caller has to wipe what a
 // callback of With copies elsewhere ([Wipe]), and memory that could not be locked may
-// reach swap ([Unlocked] says whether there is any).
+// reach swap ([HasUnlockedMemory] says whether there is any).
 //
 //	pin := secret.Take([]byte("648219")) // the argument is wiped
 //	defer pin.Wipe()
@@ -23,18 +23,18 @@ import (
 	"sync"
 )
 
-// ErrRefused is returned by every encoder that is asked to encode a secret.
-var ErrRefused = errors.New("secret: refused to encode a secret")
+// ErrEncodingRefused is returned by every encoder that is asked to encode a secret.
+var ErrEncodingRefused = errors.New("secret: refused to encode a secret")
 
 // Bytes is a secret of fixed length. The zero value and nil are empty secrets.
 // Its methods may be called concurrently.
 type Bytes struct {
-	mu     sync.Mutex
-	idle   sync.Cond // signalled when users falls to 0; its L is set by New
-	users  int       // running With calls
-	memory *mapping  // nil once Wipe has begun
-	length int
-	others []*Bytes // see [Others]
+	mu           sync.Mutex
+	idle         sync.Cond // signalled when users falls to 0; its L is set by New
+	activeCalls  int       // running With calls
+	memory       *mapping  // nil once Wipe has begun
+	length       int
+	alternatives []*Bytes // see [Alternatives]
 }
 
 // mapping is the memory of one secret. It is separate from Bytes, so that a cleanup
@@ -46,9 +46,9 @@ type mapping struct {
 // New returns a secret of n zero bytes. Each secret has pages of its own, so that
 // code which keeps a slice too long cannot reach another secret. This costs about
 // four system calls and 4 KiB of lockable memory each. Thousands are fine where
-// RLIMIT_MEMLOCK allows 4 KiB for each; above that, [Unlocked] says so.
+// RLIMIT_MEMLOCK allows 4 KiB for each; above that, [HasUnlockedMemory] says so.
 func New(n int) *Bytes {
-	m := &mapping{data: allocate(n)}
+	m := &mapping{data: allocatePages(n)}
 	b := &Bytes{memory: m, length: n}
 	b.idle.L = &b.mu
 	runtime.AddCleanup(b, func(m *mapping) { m.free() }, m)
@@ -90,33 +90,33 @@ func (b *Bytes) Len() int {
 // started by f leave behind. f may use this and other secrets. It must not wipe this
 // one, since Wipe would wait for f.
 func (b *Bytes) With(f func(p []byte)) {
-	memory := b.enter()
+	memory := b.acquire()
 	if memory == nil {
 		f(nil)
 		return
 	}
-	defer b.leave()
+	defer b.release()
 	Do(func() { f(memory.data[:b.length:b.length]) })
 }
 
-// enter registers a user of the secret, or returns nil for an empty secret. No lock is
+// acquire registers a user of the secret, or returns nil for an empty secret. No lock is
 // held while f runs: otherwise a With inside a With could wait for ever behind a Wipe.
-func (b *Bytes) enter() *mapping {
+func (b *Bytes) acquire() *mapping {
 	if b == nil {
 		return nil
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.memory != nil {
-		b.users++
+		b.activeCalls++
 	}
 	return b.memory
 }
 
-func (b *Bytes) leave() {
+func (b *Bytes) release() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.users--; b.users == 0 {
+	if b.activeCalls--; b.activeCalls == 0 {
 		b.idle.Broadcast()
 	}
 }
@@ -128,9 +128,9 @@ func (b *Bytes) Clone() *Bytes {
 		c = New(len(p))
 		copy(c.memory.data, p)
 	})
-	for _, other := range Others(b) {
+	for _, other := range Alternatives(b) {
 		if same := other.Clone(); same.Len() > 0 {
-			c.others = append(c.others, same)
+			c.alternatives = append(c.alternatives, same)
 		}
 	}
 	return c
@@ -155,7 +155,7 @@ func (b *Bytes) Wipe() {
 	if b == nil {
 		return
 	}
-	for _, other := range b.others {
+	for _, other := range b.alternatives {
 		other.Wipe()
 	}
 	b.mu.Lock()
@@ -165,7 +165,7 @@ func (b *Bytes) Wipe() {
 		return
 	}
 	b.memory = nil
-	for b.users > 0 {
+	for b.activeCalls > 0 {
 		b.idle.Wait()
 	}
 	memory.free()

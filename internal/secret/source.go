@@ -30,20 +30,20 @@ const maxSourceSize = 4096
 //	prompt               the terminal, without echo
 //
 // A secret that is text is the same however it was saved: a byte-order mark, UTF-16, and blanks and
-// line ends around it are no part of it. [Others] has what earlier builds read. An empty secret is
-// refused. what names the secret in prompts and errors, which show the source as [ShownSource] does.
+// line ends around it are no part of it. [Alternatives] has what earlier builds read. An empty secret is
+// refused. what names the secret in prompts and errors, which show the source as [RedactSource] does.
 func ParseSource(source, what string) (Source, error) {
 	kind, rest, _ := strings.Cut(source, ":")
 	switch {
 	case kind == "file" && rest != "":
-		return fileSource(rest, what, ShownPath), nil
+		return fileSource(rest, what, RedactPath), nil
 	case kind == "credential" && isFileName(rest):
 		return func(ctx context.Context) (*Bytes, error) {
 			folder := os.Getenv("CREDENTIALS_DIRECTORY")
 			if folder == "" {
-				return nil, fmt.Errorf("%s: systemd credential %s: %w", what, ShownName(rest), ErrNoCredentials)
+				return nil, fmt.Errorf("%s: systemd credential %s: %w", what, RedactName(rest), ErrNoCredentials)
 			}
-			return fileSource(filepath.Join(folder, rest), what, func(string) string { return filepath.Join(folder, ShownName(rest)) })(ctx)
+			return fileSource(filepath.Join(folder, rest), what, func(string) string { return filepath.Join(folder, RedactName(rest)) })(ctx)
 		}, nil
 	case kind == "fd":
 		number, err := strconv.ParseUint(rest, 10, 16)
@@ -64,7 +64,7 @@ func isFileName(name string) bool {
 
 func fileSource(path, what string, show func(path string) string) Source {
 	return func(ctx context.Context) (*Bytes, error) {
-		content, err := Await(ctx, func() (*Bytes, error) { return readFile(path, show) })
+		content, err := Await(ctx, func() (*Bytes, error) { return readSecretFile(path, show) })
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", what, err)
 		}
@@ -72,10 +72,10 @@ func fileSource(path, what string, show func(path string) string) Source {
 	}
 }
 
-func readFile(path string, show func(path string) string) (*Bytes, error) {
+func readSecretFile(path string, show func(path string) string) (*Bytes, error) {
 	file, err := os.Open(path)
 	if err != nil {
-		return nil, WithShownPath(err, show)
+		return nil, RedactPathError(err, show)
 	}
 	defer file.Close()
 	info, err := file.Stat()
@@ -83,11 +83,11 @@ func readFile(path string, show func(path string) string) (*Bytes, error) {
 		return nil, err
 	}
 	// Access by the group is allowed: a daemon may share a secret with its operators.
-	if mode := info.Mode(); checksMode && mode.IsRegular() && mode.Perm()&0o007 != 0 {
+	if mode := info.Mode(); hasUnixPermissions && mode.IsRegular() && mode.Perm()&0o007 != 0 {
 		return nil, fmt.Errorf("%s has mode %04o, open to every user: "+
 			"run chmod o= on it, or if that changes nothing, mount its disk with -o umask=077; assume that others have read it", path, mode.Perm())
 	}
-	return read(file, file.Name())
+	return readSecret(file, file.Name())
 }
 
 // descriptorSource reads an inherited descriptor once, when it is first asked. It reads a
@@ -106,13 +106,13 @@ func descriptorSource(number int, what string) Source {
 			return nil, fmt.Errorf("%s: descriptor %d was read before", what, number)
 		}
 		used = true
-		file, err := duplicate(number)
+		file, err := dupDescriptor(number)
 		if err != nil {
 			return nil, fmt.Errorf("%s: descriptor %d: %w", what, number, err)
 		}
 		content, err := Await(ctx, func() (*Bytes, error) {
 			defer file.Close()
-			return read(file, fmt.Sprintf("descriptor %d", number))
+			return readSecret(file, fmt.Sprintf("descriptor %d", number))
 		})
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", what, err)
@@ -121,7 +121,7 @@ func descriptorSource(number int, what string) Source {
 	}
 }
 
-func read(from io.Reader, name string) (*Bytes, error) {
+func readSecret(from io.Reader, name string) (*Bytes, error) {
 	buffer := make([]byte, maxSourceSize+1)
 	defer Wipe(buffer)
 	n, err := io.ReadFull(from, buffer)
@@ -131,16 +131,16 @@ func read(from io.Reader, name string) (*Bytes, error) {
 	if n > maxSourceSize {
 		return nil, fmt.Errorf("%s: longer than %d bytes", name, maxSourceSize)
 	}
-	content := fromText(buffer[:n])
+	content := parseSecretText(buffer[:n])
 	if content.Len() == 0 {
 		return nil, fmt.Errorf("%s is empty", name)
 	}
 	return content, nil
 }
 
-// withoutNewline removes one newline from the end. One in 256 raw keys of 32 bytes
+// trimFinalNewline removes one newline from the end. One in 256 raw keys of 32 bytes
 // ends in that byte, and keeps it.
-func withoutNewline(b []byte) []byte {
+func trimFinalNewline(b []byte) []byte {
 	if len(b) == KeySize && !isText(b[:len(b)-1]) {
 		return b
 	}
@@ -152,29 +152,29 @@ func isText(b []byte) bool {
 	return utf8.Valid(b) && !bytes.ContainsFunc(b, control)
 }
 
-// Fixed returns a source that returns a copy of the same secret each time.
-func Fixed(b *Bytes) Source {
+// StaticSource returns a source that returns a copy of the same secret each time.
+func StaticSource(b *Bytes) Source {
 	return func(context.Context) (*Bytes, error) { return b.Clone(), nil }
 }
 
-// Key fetches a 256-bit secret: 64 hexadecimal digits, 32 raw bytes, or a copy as
-// [CopyText] writes it. 32 hexadecimal digits are refused: they are a key of half the
+// ReadKey fetches a 256-bit secret: 64 hexadecimal digits, 32 raw bytes, or a copy as
+// [FormatPaperCopy] writes it. 32 hexadecimal digits are refused: they are a key of half the
 // strength.
-func Key(ctx context.Context, source Source, what string) (*Bytes, error) {
-	text, err := source(context.WithValue(ctx, questionKey{}, question(askKey)))
+func ReadKey(ctx context.Context, source Source, what string) (*Bytes, error) {
+	text, err := source(context.WithValue(ctx, promptContextKey{}, promptFunc(promptKey)))
 	if err != nil {
 		return nil, err
 	}
-	if raw := rawKey(text); raw != nil {
+	if raw := cloneRawKeyAlternative(text); raw != nil {
 		text.Wipe()
 		return raw, nil
 	}
 	switch text.Len() {
 	case KeySize:
-		if onlyDigits(text) {
+		if isHexAndSeparators(text) {
 			text.Wipe()
 			return nil, fmt.Errorf("%s: 32 characters of hexadecimal digits and blanks are only a part of a secret: give 64 digits, or the %d digits of a copy",
-				what, 2*copySize)
+				what, 2*paperCopySize)
 		}
 		return text, nil
 	case 2 * KeySize:
@@ -190,31 +190,31 @@ func Key(ctx context.Context, source Source, what string) (*Bytes, error) {
 		return key, nil
 	}
 	defer text.Wipe()
-	if text.Len() < 2*copySize {
-		return nil, fmt.Errorf("%s: wants 64 hexadecimal digits, 32 raw bytes, or the %d digits of a copy", what, 2*copySize)
+	if text.Len() < 2*paperCopySize {
+		return nil, fmt.Errorf("%s: wants 64 hexadecimal digits, 32 raw bytes, or the %d digits of a copy", what, 2*paperCopySize)
 	}
 	var key *Bytes
-	text.With(func(p []byte) { key, err = readCopy(p) })
+	text.With(func(p []byte) { key, err = parsePaperCopy(p) })
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", what, err)
 	}
 	return key, nil
 }
 
-// rawKey returns a copy of the 32 raw bytes that a text may also stand for, or nil: some look like
+// cloneRawKeyAlternative returns a copy of the 32 raw bytes that a text may also stand for, or nil: some look like
 // UTF-16.
-func rawKey(text *Bytes) *Bytes {
-	for _, other := range Others(text) {
+func cloneRawKeyAlternative(text *Bytes) *Bytes {
+	for _, other := range Alternatives(text) {
 		raw := false
 		other.With(func(p []byte) { raw = len(p) == KeySize && !isText(p) })
-		if raw && !onlyDigits(text) {
+		if raw && !isHexAndSeparators(text) {
 			return other.Clone()
 		}
 	}
 	return nil
 }
 
-func onlyDigits(text *Bytes) (only bool) {
+func isHexAndSeparators(text *Bytes) (only bool) {
 	text.With(func(p []byte) {
 		only = !bytes.ContainsFunc(p, func(r rune) bool { return !strings.ContainsRune("0123456789abcdefABCDEF -\r\n", r) })
 	})

@@ -181,7 +181,7 @@ func TestSourcesHonourContext(t *testing.T) {
 
 func TestFixed(t *testing.T) {
 	b := secret.Take([]byte("648219"))
-	source := secret.Fixed(b)
+	source := secret.StaticSource(b)
 	for range 2 {
 		got, err := source(t.Context())
 		if err != nil || !got.Equal(b) {
@@ -207,7 +207,7 @@ func TestKey(t *testing.T) {
 		"31 bytes":             {string(raw[1:]), false},
 		"33 bytes":             {string(raw) + "\x01", false},
 	} {
-		key, err := secret.Key(t.Context(), secret.Fixed(secret.Take([]byte(strings.TrimSuffix(test.content, "\n")))), "seal secret")
+		key, err := secret.ReadKey(t.Context(), secret.StaticSource(secret.Take([]byte(strings.TrimSuffix(test.content, "\n")))), "seal secret")
 		if test.good {
 			if err != nil || !key.Equal(secret.Take(bytes.Clone(raw))) {
 				t.Errorf("%s: %v", name, err)
@@ -221,7 +221,7 @@ func TestKey(t *testing.T) {
 		}
 	}
 	failed := errors.New("failed")
-	if _, err := secret.Key(t.Context(), func(context.Context) (*secret.Bytes, error) { return nil, failed }, "k"); !errors.Is(err, failed) {
+	if _, err := secret.ReadKey(t.Context(), func(context.Context) (*secret.Bytes, error) { return nil, failed }, "k"); !errors.Is(err, failed) {
 		t.Errorf("a failing source: %v", err)
 	}
 }
@@ -242,7 +242,7 @@ func TestOthers(t *testing.T) {
 			t.Fatal(err)
 		}
 		copied := b.Clone()
-		for _, others := range [][]*secret.Bytes{secret.Others(b), secret.Others(copied)} {
+		for _, others := range [][]*secret.Bytes{secret.Alternatives(b), secret.Alternatives(copied)} {
 			if len(others) != len(want) {
 				t.Fatalf("%q: %d others", content, len(others))
 			}
@@ -255,12 +255,12 @@ func TestOthers(t *testing.T) {
 			}
 		}
 		b.Wipe()
-		for _, other := range secret.Others(b) {
+		for _, other := range secret.Alternatives(b) {
 			if other.Len() > 0 {
 				t.Errorf("%q: not wiped", content)
 			}
 		}
-		if others := secret.Others(copied); len(others) > 0 && others[0].Len() == 0 {
+		if others := secret.Alternatives(copied); len(others) > 0 && others[0].Len() == 0 {
 			t.Errorf("%q: the copy was wiped too", content)
 		}
 	}
@@ -283,7 +283,7 @@ func TestKeyFiles(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		key, err := secret.Key(t.Context(), source, "seal secret")
+		key, err := secret.ReadKey(t.Context(), source, "seal secret")
 		if err != nil || !key.Equal(secret.Take(bytes.Clone(raw))) {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -8,37 +8,37 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// rawPassword is the length of the passwords that sc-hsm-tool makes for several custodians. They
+// rawPasswordSize is the length of the passwords that sc-hsm-tool makes for several custodians. They
 // are any bytes, so a line end may be one of them.
-const rawPassword = 8
+const rawPasswordSize = 8
 
-// fromText returns the secret in a text that was saved or typed. A byte-order mark, UTF-16, and
+// parseSecretText returns the secret in a text that was saved or typed. A byte-order mark, UTF-16, and
 // blanks and line ends around the text are no part of it. If the text is more than one line end
-// longer than the secret, [Others] returns what else it may stand for.
-func fromText(text []byte) *Bytes {
-	verbatim := withoutNewline(text)
-	plain := fromLatin1(textfile.Plain(bytes.Clone(text)))
+// longer than the secret, [Alternatives] returns what else it may stand for.
+func parseSecretText(text []byte) *Bytes {
+	verbatim := trimFinalNewline(text)
+	plain := decodeIfLatin1(textfile.Plain(bytes.Clone(text)))
 	defer Wipe(plain)
-	meant := bytes.TrimFunc(plain, isBlank)
+	meant := bytes.TrimFunc(plain, isBlankRune)
 	if !utf8.Valid(meant) || bytes.ContainsRune(meant, utf8.RuneError) || len(meant) == 0 {
 		meant = verbatim // these are bytes, and no text
 	}
 	others := [][]byte{verbatim}
-	if len(text) == rawPassword && !isText(verbatim) {
+	if len(text) == rawPasswordSize && !isText(verbatim) {
 		others = append(others, text)
 	}
 	b := Take(bytes.Clone(meant))
 	for _, other := range others {
 		if len(other) > 0 && !bytes.Equal(other, meant) {
-			b.others = append(b.others, Take(bytes.Clone(other)))
+			b.alternatives = append(b.alternatives, Take(bytes.Clone(other)))
 		}
 	}
 	return b
 }
 
-// fromLatin1 converts what editors save as ANSI in western Europe: text that is mostly ASCII, and not
+// decodeIfLatin1 converts what editors save as ANSI in western Europe: text that is mostly ASCII, and not
 // UTF-8. It takes over text, and returns anything else as it is.
-func fromLatin1(text []byte) []byte {
+func decodeIfLatin1(text []byte) []byte {
 	high := 0
 	for _, c := range text {
 		if c >= 0xA0 {
@@ -58,9 +58,9 @@ func fromLatin1(text []byte) []byte {
 	return plain
 }
 
-// isBlank also recognises blanks without a width, which come with text that is copied from a page, and
+// isBlankRune also recognises blanks without a width, which come with text that is copied from a page, and
 // the Ctrl-Z with which Windows' copy ends a file.
-func isBlank(r rune) bool {
+func isBlankRune(r rune) bool {
 	return unicode.IsSpace(r) || r == '\uFEFF' || r == '\u200B' || r == 0x1A
 }
 
@@ -69,16 +69,16 @@ func isBlank(r rune) bool {
 func IsBlank(text []byte) bool {
 	plain := textfile.Plain(bytes.Clone(text))
 	defer Wipe(plain)
-	return len(bytes.TrimFunc(plain, func(r rune) bool { return isBlank(r) || r == 0 })) == 0
+	return len(bytes.TrimFunc(plain, func(r rune) bool { return isBlankRune(r) || r == 0 })) == 0
 }
 
-// Others returns what the text of a secret from a [Source] may stand for, other than the secret
+// Alternatives returns what the text of a secret from a [Source] may stand for, other than the secret
 // itself: the likely one first. The first release took a text as it was, except for one line end.
 // So a PIN or passphrase that it has set may have the blanks and marks of its file. Others are
 // wiped with b.
-func Others(b *Bytes) []*Bytes {
+func Alternatives(b *Bytes) []*Bytes {
 	if b == nil {
 		return nil
 	}
-	return b.others
+	return b.alternatives
 }

@@ -74,7 +74,7 @@ func crowd(t *testing.T, nodes int, took time.Duration, listen func(i int) (tran
 			t.Fatal(err)
 		}
 		server := &http.Server{Handler: answers, ConnState: node.ConnState}
-		go server.Serve(node.API())
+		go server.Serve(node.APIListener())
 		ends = append(ends, func() { server.Close(); node.Close() })
 		config.Addresses = append(config.Addresses, node.Addr())
 		config.Members = append(config.Members, node.Fingerprint().String())

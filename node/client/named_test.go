@@ -67,7 +67,7 @@ func TestAnOrdinaryCertificateForTheNodesName(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer server.Close()
-		go http.Serve(server.API(), (&fake{}).handler(map[string]answer{api.HealthAlive: say(api.Health{})}))
+		go http.Serve(server.APIListener(), (&fake{}).handler(map[string]answer{api.HealthAlive: say(api.Health{})}))
 		if err := asks(t, server.Addr(), server.Fingerprint().String()); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}

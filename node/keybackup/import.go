@@ -186,7 +186,7 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 		}
 	}
 	for rule := range im.view.NewestRules() {
-		if !ruled[rule.Name] && rule.Demands() && len(f.options.Names) == 0 {
+		if !ruled[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
 			im.leaveOut(rule.Name, 0, "the backup has its rule (%s), but no such key", rule.Rule)
 		}
 	}
@@ -355,7 +355,7 @@ func (im *importer) extras(ctx context.Context, key *fsm.Key, versions []*fsm.Ve
 // rule compares a key's rule with that in the cluster. lacking says whether there are versions to import.
 func (im *importer) rule(ctx context.Context, name string, lacking bool) error {
 	had := im.view.Rule(im.options.nameInBackup(name))
-	if !had.Demands() {
+	if !had.RequiresApproval() {
 		return nil
 	}
 	var has api.KeyRules

@@ -16,7 +16,7 @@ func (im *importer) part(ctx context.Context, ruled map[string]bool) {
 		if len(im.options.Names) > 0 && !slices.Contains(im.options.Names, key.Name) {
 			continue
 		}
-		if im.view.Rule(key.Name).Demands() {
+		if im.view.Rule(key.Name).RequiresApproval() {
 			ruled[key.Name] = true
 		}
 		versions := live(im.keys, key)

@@ -175,7 +175,7 @@ func (c *Cluster) Token() *api.JoinToken {
 		Govern: cluster.Operators.Number, Operators: cluster.Operators.Digest(),
 	}
 	rand.Read(token.Secret[:])
-	fingerprint, err := transport.TokenFingerprint(token.Secret[:])
+	fingerprint, err := transport.JoinTokenFingerprint(token.Secret[:])
 	if err != nil {
 		c.T.Fatal(err)
 	}

@@ -58,7 +58,7 @@ func (c *Cluster) NewMember() *Member {
 	m := &Member{Name: fmt.Sprintf("node-%d", i), Host: fmt.Sprintf("127.0.0.%d", i+1), cluster: c, Seal: secret.Random(secret.KeySize)}
 	m.Config = node.Config{
 		Name: m.Name, Listen: m.Host + ":7400",
-		Network: c.Network.Host(m.Host), Seal: secret.Fixed(m.Seal),
+		Network: c.Network.Host(m.Host), Seal: secret.StaticSource(m.Seal),
 	}
 	if c.options.Logger != nil {
 		m.Config.Logger = c.options.Logger.With("member", m.Name)

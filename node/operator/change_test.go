@@ -126,7 +126,7 @@ func checkAlteredOpens(t *testing.T, remote *client.Client, p *operator.Plan, ce
 		ceremonies--
 		c, err = remote.CeremonyShow(t.Context(), api.CeremonyQuery{ID: c.ID})
 		must(t, err)
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		must(t, err)
 		must(t, p.CheckTermsOfStep(o))
 		byState := map[string]bool{ // the state refuses wrong ones, and the gate waits for that
@@ -141,8 +141,8 @@ func checkAlteredOpens(t *testing.T, remote *client.Client, p *operator.Plan, ce
 		}
 		for _, field := range []string{"Permit", "Proposal", "Change", "KeyPolicy", "Rule"} {
 			alterEachValue(reflect.ValueOf(o).Elem().FieldByName(field), field, func(path string) {
-				encoded, _ := fsm.EncodeOpen(o)
-				altered, err := fsm.ParseOpen(encoded)
+				encoded, _ := fsm.EncodeCeremonyRequest(o)
+				altered, err := fsm.ParseCeremonyRequest(encoded)
 				if err == nil && !byState[path] && p.CheckTermsOfStep(altered) == nil {
 					t.Errorf("%s of %s %s can be altered", path, c.Kind, c.Reason)
 				}
@@ -327,7 +327,7 @@ func TestAStepStopsIfItsFormerValueHasChanged(t *testing.T) {
 func TestRightsWithLimitsNeedAnUpgradedCluster(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.RightsWithLimitsSince - 1) }
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.InlineLimitsSince - 1) }
 		op := operator.New(nodetest.StartWith(t, 1, nodetest.Options{Configure: older}).OperatorConfig(0))
 		plain := operator.Rights{Prefixes: []string{"a"}, Verbs: []api.Verb{api.VerbSign}}
 		limited := plain

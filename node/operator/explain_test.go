@@ -89,31 +89,31 @@ func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		op, shown := operator.New(nodetest.Start(t, 1).OperatorConfig(0)), shownFields{}
-		try := func(kind fsm.CeremonyKind, adjust func(*fsm.Open)) {
+		try := func(kind fsm.CeremonyKind, adjust func(*fsm.CeremonyRequest)) {
 			var signed struct {
-				fsm.Open
+				fsm.CeremonyRequest
 				To fsm.RecipientStatement
 			}
 			fillValue(reflect.ValueOf(&signed).Elem())
 			signed.Kind = kind
-			adjust(&signed.Open)
-			review := func() string { return op.ShownOfOpen(t.Context(), &signed.Open, &signed.To) }
-			for field, value := range reflect.ValueOf(&signed.Open).Elem().Fields() {
+			adjust(&signed.CeremonyRequest)
+			review := func() string { return op.ShownOfOpen(t.Context(), &signed.CeremonyRequest, &signed.To) }
+			for field, value := range reflect.ValueOf(&signed.CeremonyRequest).Elem().Fields() {
 				shown.try(value, field.Name, review)
 			}
 			shown.try(reflect.ValueOf(&signed.To).Elem(), "To", review)
 		}
 		for _, kind := range fsm.CeremonyKinds() {
-			try(kind, func(*fsm.Open) {})
+			try(kind, func(*fsm.CeremonyRequest) {})
 		}
-		try(fsm.CeremonyDrill, func(o *fsm.Open) { o.Rewrap, o.Plan, o.Files = nil, nil, nil })
-		try(fsm.CeremonyReshare, func(o *fsm.Open) { o.Plan.Previous = dkek.Hash{} })
+		try(fsm.CeremonyDrill, func(o *fsm.CeremonyRequest) { o.Rewrap, o.Plan, o.Files = nil, nil, nil })
+		try(fsm.CeremonyReshare, func(o *fsm.CeremonyRequest) { o.Plan.Previous = dkek.Hash{} })
 		for _, adjust := range []func(*fsm.KeyUse){
 			func(u *fsm.KeyUse) { u.Action, u.Ranges = fsm.ActionSign, "" },
 			func(u *fsm.KeyUse) { u.Action, u.Ranges, u.Input, u.N = fsm.ActionSign, "", nil, 0 },
 		} {
-			try(fsm.CeremonyKeyUse, func(o *fsm.Open) { adjust(o.Use) })
-			try(fsm.CeremonyChange, func(o *fsm.Open) { adjust(o.Permit.Delete) })
+			try(fsm.CeremonyKeyUse, func(o *fsm.CeremonyRequest) { adjust(o.Use) })
+			try(fsm.CeremonyPermit, func(o *fsm.CeremonyRequest) { adjust(o.Permit.Delete) })
 		}
 		for _, adjust := range []func(*fsm.Permit){
 			func(p *fsm.Permit) { p.Client.Auth = fsm.AuthLogin },
@@ -122,7 +122,7 @@ func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
 			func(p *fsm.Permit) { p.Client, p.Token = nil, nil },
 			func(p *fsm.Permit) { p.Client, p.Token, p.Remove, p.Device.Act = nil, nil, nil, fsm.ActDelete },
 		} {
-			try(fsm.CeremonyChange, func(o *fsm.Open) { o.Permit.Delete = nil; adjust(o.Permit) })
+			try(fsm.CeremonyPermit, func(o *fsm.CeremonyRequest) { o.Permit.Delete = nil; adjust(o.Permit) })
 		}
 		shown.check(t, map[string]string{
 			"compared with the cluster file": `Format Cluster Incarnation Govern.Digest Govern.Number Opener.Fingerprint`,
@@ -257,8 +257,8 @@ func TestTheLinesOfAReviewHaveCodes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		op := operator.New(nodetest.Start(t, 1).OperatorConfig(0))
-		check := func(kind fsm.CeremonyKind, label string, want operator.LineCode, adjust func(*fsm.Open)) {
-			var o fsm.Open
+		check := func(kind fsm.CeremonyKind, label string, want operator.LineCode, adjust func(*fsm.CeremonyRequest)) {
+			var o fsm.CeremonyRequest
 			fillValue(reflect.ValueOf(&o).Elem())
 			o.Kind, o.Use.Action, o.Use.Ranges = kind, fsm.ActionSign, ""
 			adjust(&o)
@@ -273,15 +273,15 @@ func TestTheLinesOfAReviewHaveCodes(t *testing.T) {
 			}
 		}
 		for _, kind := range fsm.CeremonyKinds() {
-			check(kind, "reason", operator.LineQuote, func(*fsm.Open) {})
+			check(kind, "reason", operator.LineQuote, func(*fsm.CeremonyRequest) {})
 		}
 		check(fsm.CeremonyKeyPolicy, "removed", operator.LineUnknownKey,
-			func(o *fsm.Open) { o.KeyPolicy.After.Clients = []dkek.Fingerprint{{99}} })
-		check(fsm.CeremonyKeyUse, "permits", operator.LineRoutine, func(*fsm.Open) {})
-		check(fsm.CeremonyKeyUse, "permits", "", func(o *fsm.Open) { o.Use.Input = nil })
-		check(fsm.CeremonyChange, "key", "", func(o *fsm.Open) { o.Use = nil })
-		check(fsm.CeremonyChange, "its fingerprint", "", func(o *fsm.Open) { o.Use, o.Permit.Delete = nil, nil })
-		check(fsm.CeremonyCreate, "kind", "", func(*fsm.Open) {})
-		check(fsm.CeremonyCreate, "kind", operator.LineRoutine, func(o *fsm.Open) { o.Files = nil })
+			func(o *fsm.CeremonyRequest) { o.KeyPolicy.After.Clients = []dkek.Fingerprint{{99}} })
+		check(fsm.CeremonyKeyUse, "permits", operator.LineRoutine, func(*fsm.CeremonyRequest) {})
+		check(fsm.CeremonyKeyUse, "permits", "", func(o *fsm.CeremonyRequest) { o.Use.Input = nil })
+		check(fsm.CeremonyPermit, "key", "", func(o *fsm.CeremonyRequest) { o.Use = nil })
+		check(fsm.CeremonyPermit, "its fingerprint", "", func(o *fsm.CeremonyRequest) { o.Use, o.Permit.Delete = nil, nil })
+		check(fsm.CeremonyCreate, "kind", "", func(*fsm.CeremonyRequest) {})
+		check(fsm.CeremonyCreate, "kind", operator.LineRoutine, func(o *fsm.CeremonyRequest) { o.Files = nil })
 	})
 }

@@ -17,7 +17,7 @@ import (
 )
 
 // CheckTermsOfStep runs those checks of the gate that compare an Open with the terms of its step.
-func (p *Plan) CheckTermsOfStep(o *fsm.Open) error {
+func (p *Plan) CheckTermsOfStep(o *fsm.CeremonyRequest) error {
 	step := p.inner.StepNamedBy(o.Reason)
 	if err := gate.CheckTerms(step, o, 0); err != nil {
 		return err
@@ -26,13 +26,13 @@ func (p *Plan) CheckTermsOfStep(o *fsm.Open) error {
 }
 
 // ShownOfOpen returns the review of an Open that need not be well formed.
-func (op *Operator) ShownOfOpen(ctx context.Context, o *fsm.Open, to *fsm.RecipientStatement) string {
+func (op *Operator) ShownOfOpen(ctx context.Context, o *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
 	x, err := review.Ceremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{to})
 	return fmt.Sprint(x.Lines, err)
 }
 
 // LinesOfOpen returns the lines of the review of an Open that need not be well formed.
-func (op *Operator) LinesOfOpen(ctx context.Context, o *fsm.Open) ([]Line, error) {
+func (op *Operator) LinesOfOpen(ctx context.Context, o *fsm.CeremonyRequest) ([]Line, error) {
 	x, err := review.Ceremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{{}})
 	return publicLines(x.Lines), err
 }
@@ -90,7 +90,7 @@ func (op *Operator) Admit(ctx context.Context, p *Plan, c api.Ceremony) error {
 }
 
 // CheckAgainstPlan runs those checks of the gate that ask no node.
-func (op *Operator) CheckAgainstPlan(p *Plan, reason string, o *fsm.Open) error {
+func (op *Operator) CheckAgainstPlan(p *Plan, reason string, o *fsm.CeremonyRequest) error {
 	step := p.inner.StepNamedBy(reason)
 	if err := gate.CheckTerms(step, o, 0); err != nil {
 		return err
@@ -110,7 +110,7 @@ func (op *Operator) CheckAhead(ctx context.Context, p *Plan, all []api.Ceremony)
 
 // CheckAgainstStep returns the kind of the step that an Open names, and how it differs from the terms of that step.
 // Unlike the whole gate it asks no member, so it shows what holds if all members lie.
-func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.Open) (kind string, _ error) {
+func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.CeremonyRequest) (kind string, _ error) {
 	step := p.inner.StepNamedBy(o.Reason)
 	if step == nil {
 		return "", nil

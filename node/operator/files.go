@@ -62,7 +62,7 @@ func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
 	}
 	plan := &f.Sharing.Plan
 	return EscrowInfo{
-		Cluster: plan.Cluster.String(), ClusterName: f.Cluster, Person: f.Name, Recipient: f.Person().Recipient,
+		Cluster: plan.Cluster.String(), ClusterName: f.ClusterName, Person: f.PersonName, Recipient: f.Person().Recipient,
 		Threshold: plan.Threshold, People: f.Names(), KCV: plan.KCV.String(), Epoch: plan.Epoch,
 		Made: time.UnixMilli(f.Time).UTC(), Ceremony: hex.EncodeToString(f.Ceremony[:]),
 		Sharing: f.SharingHash().String(),
@@ -102,7 +102,7 @@ func (op *Operator) WriteShareFile(
 func (op *Operator) EnterShares(
 	ctx context.Context, kind fsm.CeremonyKind, count int, decrypt func(context.Context) ([]*dkek.Secret, error),
 ) (api.Ceremony, error) {
-	shares := func(*fsm.Open) ([]*dkek.Secret, error) { return decrypt(ctx) }
+	shares := func(*fsm.CeremonyRequest) ([]*dkek.Secret, error) { return decrypt(ctx) }
 	return localfile.EnterShares(ctx, op.session, kind, count, shares)
 }
 

@@ -16,7 +16,7 @@ func TestTheReviewShowsWhomALoginAdmits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		op := operator.New(nodetest.Start(t, 1).OperatorConfig(0))
 		// The console folds lines that have a code, so the line must have none.
-		wantLine := func(o *fsm.Open, text string) {
+		wantLine := func(o *fsm.CeremonyRequest, text string) {
 			t.Helper()
 			lines, err := op.LinesOfOpen(t.Context(), o)
 			must(t, err)
@@ -34,12 +34,12 @@ func TestTheReviewShowsWhomALoginAdmits(t *testing.T) {
 			"one session":                             {ID: [32]byte{1}},
 		} {
 			use := &fsm.KeyUse{Name: "k", Action: fsm.ActionDelete, Workload: workload}
-			wantLine(&fsm.Open{Kind: fsm.CeremonyKeyUse, Use: use}, text)
-			wantLine(&fsm.Open{Kind: fsm.CeremonyChange, Permit: &fsm.Permit{Delete: use}}, text)
+			wantLine(&fsm.CeremonyRequest{Kind: fsm.CeremonyKeyUse, Use: use}, text)
+			wantLine(&fsm.CeremonyRequest{Kind: fsm.CeremonyPermit, Permit: &fsm.Permit{Delete: use}}, text)
 		}
 
 		login := &fsm.LoginBinding{Issuer: "https://gitlab.com", Claims: map[string]string{"ref": "main"}}
-		add := &fsm.Permit{Client: &fsm.ClientRights{Name: "ci", Auth: fsm.AuthLogin, Login: login}}
-		wantLine(&fsm.Open{Kind: fsm.CeremonyChange, Permit: add}, "names an owner")
+		add := &fsm.Permit{Client: &fsm.ClientPermissions{Name: "ci", Auth: fsm.AuthLogin, Login: login}}
+		wantLine(&fsm.CeremonyRequest{Kind: fsm.CeremonyPermit, Permit: add}, "names an owner")
 	})
 }

@@ -36,10 +36,10 @@ func TestACheckAheadCountsBrieflyAndOnlyForItsBytes(t *testing.T) {
 		}
 
 		altered := open[0]
-		o, err := fsm.ParseOpen(altered.Open)
+		o, err := fsm.ParseCeremonyRequest(altered.Open)
 		must(t, err)
 		o.Permit.Client.Prefixes = []string{"other/"}
-		altered.Open, err = fsm.EncodeOpen(o)
+		altered.Open, err = fsm.EncodeCeremonyRequest(o)
 		must(t, err)
 		l.refused(admit(altered), "other terms")
 

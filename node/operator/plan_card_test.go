@@ -352,7 +352,7 @@ func TestKeptCardsProveNoWrongShare(t *testing.T) {
 		first := newOwnCard(t)
 		cards := []*ownCard{first, newOwnCard(t, first.shares...)}
 		c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true, Plug: func(i int) nodetest.Opener { return cards[i].open }})
-		whole, err := dkek.Import(first.shares)
+		whole, err := dkek.CombineXORShares(first.shares)
 		must(t, err)
 		op, at := operator.New(c.OperatorConfig(0)), []api.ImportPart{{Node: "node-0", Files: 1}, {Node: "node-1", Files: 1}}
 		enter := func(shares ...*dkek.Secret) error {
@@ -412,14 +412,14 @@ func TestKeysMoveOutDespiteInterruptions(t *testing.T) {
 			_, err = op.PlanExport(t.Context(), prefix, folder, "", 0)
 			wantText(t, err, want)
 		}
-		for name, alter := range map[string]func(*fsm.Open){
-			"key":       func(o *fsm.Open) { o.Export.Name += "x" },
-			"version":   func(o *fsm.Open) { o.Export.N++ },
-			"recipient": func(o *fsm.Open) { o.Export.To[0]++ },
-			"rule":      func(o *fsm.Open) { o.Rule = &fsm.RuleRef{Approvals: 1} },
+		for name, alter := range map[string]func(*fsm.CeremonyRequest){
+			"key":       func(o *fsm.CeremonyRequest) { o.Export.Name += "x" },
+			"version":   func(o *fsm.CeremonyRequest) { o.Export.N++ },
+			"recipient": func(o *fsm.CeremonyRequest) { o.Export.To[0]++ },
+			"rule":      func(o *fsm.CeremonyRequest) { o.Rule = &fsm.RuleRef{Approvals: 1} },
 		} {
 			for c := range s.nodes[0].View().Ceremonies() {
-				if o, _ := fsm.ParseOpen(c.Open); o.Export != nil {
+				if o, _ := fsm.ParseCeremonyRequest(c.Open); o.Export != nil {
 					alter(o)
 					if _, err := op.CheckAgainstStep(p, o); err == nil {
 						t.Errorf("another %s is permitted", name)

@@ -37,11 +37,11 @@ func (l *planLab) deny(c api.Ceremony) {
 }
 
 // altered returns a ceremony with another Open, which the author has signed too.
-func (l *planLab) altered(c api.Ceremony, change func(*fsm.Open)) api.Ceremony {
-	o, err := fsm.ParseOpen(c.Open)
+func (l *planLab) altered(c api.Ceremony, change func(*fsm.CeremonyRequest)) api.Ceremony {
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	must(l.t, err)
 	change(o)
-	c.Open, err = fsm.EncodeOpen(o)
+	c.Open, err = fsm.EncodeCeremonyRequest(o)
 	must(l.t, err)
 	signature, err := fsm.SignMessage(l.Operators[theAuthor].Key, fsm.DomainApproval, c.Open)
 	must(l.t, err)
@@ -85,20 +85,20 @@ func TestTheGateRefusesWhatOneNodeMakesUp(t *testing.T) {
 		_, err := op.Wait(l.ctx, c)
 		must(t, err)
 		c = l.openAsStep(p, 2, 3)
-		for want, change := range map[string]func(*fsm.Open){
-			"no majority":     func(o *fsm.Open) { o.Expires-- },
-			"made it expire":  func(o *fsm.Open) { o.Expires += 2 * 3600_000 },
-			"field Cites":     func(o *fsm.Open) { o.Cites = &fsm.Cite{} },
-			"reason":          func(o *fsm.Open) { o.Reason = api.OutageAccepted + " " + o.Reason },
-			"not in force":    func(o *fsm.Open) { o.Source.Epoch-- },
-			"step 3]":         func(o *fsm.Open) { o.Reason = strings.Replace(o.Reason, "2]", "3]", 1) },
-			"not the plan's":  func(o *fsm.Open) { o.Opener.Fingerprint[0]++ },
-			"not the one for": func(o *fsm.Open) { o.Source.KCV[0]++; o.Plan.KCV[0]++ },
+		for want, change := range map[string]func(*fsm.CeremonyRequest){
+			"no majority":     func(o *fsm.CeremonyRequest) { o.Expires-- },
+			"made it expire":  func(o *fsm.CeremonyRequest) { o.Expires += 2 * 3600_000 },
+			"field Cites":     func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} },
+			"reason":          func(o *fsm.CeremonyRequest) { o.Reason = api.OutageAccepted + " " + o.Reason },
+			"not in force":    func(o *fsm.CeremonyRequest) { o.Source.Epoch-- },
+			"step 3]":         func(o *fsm.CeremonyRequest) { o.Reason = strings.Replace(o.Reason, "2]", "3]", 1) },
+			"not the plan's":  func(o *fsm.CeremonyRequest) { o.Opener.Fingerprint[0]++ },
+			"not the one for": func(o *fsm.CeremonyRequest) { o.Source.KCV[0]++; o.Plan.KCV[0]++ },
 		} {
 			l.refused(op.Admit(l.ctx, p, l.altered(c, change)), want)
 		}
 		withoutAuthor := c
-		withoutAuthor.Approvals = l.altered(c, func(o *fsm.Open) { o.Expires-- }).Approvals
+		withoutAuthor.Approvals = l.altered(c, func(o *fsm.CeremonyRequest) { o.Expires-- }).Approvals
 		l.refused(op.Admit(l.ctx, p, withoutAuthor), "has not approved")
 		must(t, op.Admit(l.ctx, p, c))
 		l.deny(c)
@@ -140,7 +140,7 @@ func TestTheGateKeepsToThePlannedMembersAndDevices(t *testing.T) {
 		cluster, _ := l.Leader().Pins()
 		c, err := op.ReplaceDevice(l.ctx, api.ReplaceRequest{Node: spare.Name})
 		must(t, err)
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		must(t, err)
 		o.Opener.Node, o.Opener.Fingerprint = l.Members[0].ID(), l.Members[0].Fingerprint()
 		check := func(name string, m plandoc.Member) error {
@@ -164,7 +164,7 @@ func TestTheGateKeepsTheDKEKFromTheHostOfAPlannedCard(t *testing.T) {
 		cluster, _ := l.Leader().Pins()
 		c, err := op.Reshare(l.ctx, api.ReshareRequest{})
 		must(t, err)
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		must(t, err)
 		m := cluster.Members
 		p, err := op.DraftPlan(l.ctx, []plandoc.Member{{Endpoint: m[0], DeviceKind: "smartcard-hsm"}},
@@ -260,12 +260,12 @@ func TestAPlanFixesEveryFieldThatIsNotFree(t *testing.T) {
 		op, p := l.approve(theApprover, file)
 		var passed []string
 		for _, c := range l.ceremonies() {
-			o, err := fsm.ParseOpen(c.Open)
+			o, err := fsm.ParseCeremonyRequest(c.Open)
 			must(t, err)
 			must(t, op.CheckAgainstPlan(p, c.Reason, o))
 			alterEach(reflect.ValueOf(o).Elem(), "", func(path string) {
-				encoded, _ := fsm.EncodeOpen(o)
-				parsed, err := fsm.ParseOpen(encoded)
+				encoded, _ := fsm.EncodeCeremonyRequest(o)
+				parsed, err := fsm.ParseCeremonyRequest(encoded)
 				if err == nil && op.CheckAgainstPlan(p, c.Reason, parsed) == nil {
 					passed = append(passed, path)
 				}

@@ -90,11 +90,11 @@ func (m *modelLab) apply(verb, name string) {
 		c, err = m.open(name)
 		allowed = m.try(member, name, opens)
 	case "invent": // no log has it
-		c = m.altered(m.ceremonies()[0], func(o *fsm.Open) { o.Expires-- })
+		c = m.altered(m.ceremonies()[0], func(o *fsm.CeremonyRequest) { o.Expires-- })
 	case "sign":
 		allowed = m.try("the author", name, "admits", "records", "signs")
 	case "finish":
-		o, _ := fsm.ParseOpen(c.Open)
+		o, _ := fsm.ParseCeremonyRequest(c.Open)
 		m.Approve(o.Ceremony, 2)
 		m.Done(o.Ceremony)
 		allowed = m.try(member, name, succeeds) && m.try(model.Node(1).String(), name, opens, succeeds)
@@ -111,7 +111,7 @@ func (m *modelLab) apply(verb, name string) {
 		m.t.Fatalf("%s %s: %v; possible in the model: %t", verb, name, err, allowed)
 	}
 	if verb == "sign" || m.model.AuthorLies {
-		c = m.altered(c, func(*fsm.Open) {}) // adds the author's signature
+		c = m.altered(c, func(*fsm.CeremonyRequest) {}) // adds the author's signature
 	}
 	m.offered[name] = c
 }

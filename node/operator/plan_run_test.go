@@ -201,7 +201,7 @@ func TestALatecomerFinishesAPlanWhileAMemberIsDown(t *testing.T) {
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		l.startDualControl()
 		steps := []plandoc.Step{l.reshare(2)}
-		for i := range fsm.MaxOwnOpenChanges + 1 {
+		for i := range fsm.MaxOpenPermitsPerCaller + 1 {
 			steps = append(steps, addingClient(fmt.Sprint("app", i), 1))
 		}
 		file := l.propose(nil, steps...)

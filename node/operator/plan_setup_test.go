@@ -159,7 +159,7 @@ func (s *site) checkResult(keepers ...int) {
 	}
 	c, err := socket.CeremonyShow(t.Context(), api.CeremonyQuery{ID: status.DKEK.Escrow.Ceremony})
 	must(t, err)
-	if o, err := fsm.ParseOpen(c.Open); err != nil || o.AllowCollection {
+	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || o.AllowCollection {
 		t.Errorf("approvers of release 0.4.0 cannot read the escrow: %v", err)
 	}
 	for i, f := range s.people {

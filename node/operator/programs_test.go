@@ -47,7 +47,7 @@ func TestTheExampleReplacesADeadNode(t *testing.T) {
 			t.Error("the new node signs with another key")
 		}
 		view := c.Leader().View()
-		sharing, _ := view.Proven()
+		sharing, _ := view.ProvenSharing()
 		if _, member := view.Member(deadID); member || sharing.Plan.HolderIndex(deadID) >= 0 {
 			t.Error("the dead node is still a member or a holder")
 		}

@@ -27,7 +27,7 @@ type RecoveryReview struct {
 // request, so [Config].Client may be nil.
 func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*RecoveryReview, error) {
 	terms := new(fsm.RecoverStatement)
-	if err := (fsm.Signed{Statement: statement}).Peek(terms); err != nil {
+	if err := (fsm.Signed{Statement: statement}).DecodeUnverified(terms); err != nil {
 		return nil, err
 	}
 	if file := op.session.Trust.File; file != nil && file.Cluster.ID != terms.Cluster.String() {

@@ -21,7 +21,7 @@ func TestRecoveryIsReviewedAndSignedOffline(t *testing.T) {
 	}
 	backup := &fsm.Backup{BackupStatement: fsm.BackupStatement{Hash: dkek.Hash{2}}}
 	terms := &fsm.RecoverStatement{Cluster: dkek.ClusterID{1}, Restore: &fsm.RestoreTerms{Backup: backup.Hash}}
-	statement, _ := fsm.EncodeRecover(terms)
+	statement, _ := fsm.EncodeRecoverStatement(terms)
 	op := pinning(terms.Cluster)
 	defer op.Close()
 	if _, err := op.ReviewRecovery(statement, new(fsm.Backup)); err == nil {
@@ -40,7 +40,7 @@ func TestRecoveryIsReviewedAndSignedOffline(t *testing.T) {
 	if err != nil || approval.Operator != fsm.FingerprintOf(spki) {
 		t.Fatalf("signed as %s: %v", approval.Operator, err)
 	}
-	statement, _ = fsm.EncodeRecover(terms)
+	statement, _ = fsm.EncodeRecoverStatement(terms)
 	if err := fsm.VerifyMessage(spki, fsm.DomainRecover, statement, approval.Signature); err != nil {
 		t.Error(err)
 	}

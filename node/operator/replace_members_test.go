@@ -195,7 +195,7 @@ func TestATheftAsksBeforeTheRemoval(t *testing.T) {
 // A cluster at an early command version lists no devices that have left, so its status will not warn of the theft.
 func TestATheftThatCannotBeRecordedIsNamed(t *testing.T) {
 	t.Parallel()
-	since := fsm.Since(fsm.KindDeviceRetire)
+	since := fsm.MinCommandVersion(fsm.KindDeviceRetire)
 	for version, want := range map[uint64]bool{since - 1: true, since: false} {
 		synctest.Test(t, func(t *testing.T) {
 			reads := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }

@@ -445,27 +445,27 @@ func TestAlteredStepsOfAReplacementAreRefused(t *testing.T) {
 		const dealing, all = "reshare deal retire", "provision reshare deal rewrap refill retire"
 		for name, row := range map[string]struct {
 			kinds string
-			alter func(*fsm.Open)
+			alter func(*fsm.CeremonyRequest)
 		}{
-			"the stolen node opens": {all, func(o *fsm.Open) { o.Opener = stolen.Holder() }},
-			"the stolen node deals": {dealing, func(o *fsm.Open) { o.Plan.Dealers[0] = stolen.Holder() }},
-			"the stolen node holds": {dealing, func(o *fsm.Open) { o.Plan.Holders[0] = stolen.Holder() }},
-			"fewer holders":         {dealing, func(o *fsm.Open) { o.Plan.Holders = o.Plan.Holders[1:] }},
-			"a lower threshold":     {dealing, func(o *fsm.Open) { o.Plan.Threshold-- }},
-			"a higher threshold":    {dealing, func(o *fsm.Open) { o.Plan.Threshold++ }},
-			"share files":           {dealing, func(o *fsm.Open) { o.Files = []int{1, 1} }},
-			"another retire":        {dealing, func(o *fsm.Open) { o.Retire[0]++ }},
-			"no new DKEK":           {"deal", func(o *fsm.Open) { o.Plan.Previous[0]++ }},
-			"a new DKEK":            {"reshare retire", func(o *fsm.Open) { clear(o.Plan.Previous[:]) }},
-			"a successor":           {"provision refill", func(o *fsm.Open) { o.Successor = &fsm.Successor{} }},
-			"an outage":             {all, func(o *fsm.Open) { o.Reason = api.OutageAccepted + " " + o.Reason }},
-			"an outage by field":    {all, func(o *fsm.Open) { o.AcceptOutage = true }},
-			"collection":            {all, func(o *fsm.Open) { o.AllowCollection = true }},
-			"the stolen DKEK":       {"refill", func(o *fsm.Open) { o.Source.KCV = opens["deal"]().Source.KCV }},
-			"another former DKEK":   {"rewrap", func(o *fsm.Open) { o.Rewrap.Former.KCV[0]++ }},
-			"another writer":        {"rewrap", func(o *fsm.Open) { o.Rewrap.Writer[0]++ }},
-			"no checker":            {"rewrap", func(o *fsm.Open) { o.Recipients = o.Recipients[:1] }},
-			"another device": {"refill", func(o *fsm.Open) {
+			"the stolen node opens": {all, func(o *fsm.CeremonyRequest) { o.Opener = stolen.Holder() }},
+			"the stolen node deals": {dealing, func(o *fsm.CeremonyRequest) { o.Plan.Dealers[0] = stolen.Holder() }},
+			"the stolen node holds": {dealing, func(o *fsm.CeremonyRequest) { o.Plan.Holders[0] = stolen.Holder() }},
+			"fewer holders":         {dealing, func(o *fsm.CeremonyRequest) { o.Plan.Holders = o.Plan.Holders[1:] }},
+			"a lower threshold":     {dealing, func(o *fsm.CeremonyRequest) { o.Plan.Threshold-- }},
+			"a higher threshold":    {dealing, func(o *fsm.CeremonyRequest) { o.Plan.Threshold++ }},
+			"share files":           {dealing, func(o *fsm.CeremonyRequest) { o.Files = []int{1, 1} }},
+			"another retire":        {dealing, func(o *fsm.CeremonyRequest) { o.Retire[0]++ }},
+			"no new DKEK":           {"deal", func(o *fsm.CeremonyRequest) { o.Plan.Previous[0]++ }},
+			"a new DKEK":            {"reshare retire", func(o *fsm.CeremonyRequest) { clear(o.Plan.Previous[:]) }},
+			"a successor":           {"provision refill", func(o *fsm.CeremonyRequest) { o.Successor = &fsm.Successor{} }},
+			"an outage":             {all, func(o *fsm.CeremonyRequest) { o.Reason = api.OutageAccepted + " " + o.Reason }},
+			"an outage by field":    {all, func(o *fsm.CeremonyRequest) { o.AcceptOutage = true }},
+			"collection":            {all, func(o *fsm.CeremonyRequest) { o.AllowCollection = true }},
+			"the stolen DKEK":       {"refill", func(o *fsm.CeremonyRequest) { o.Source.KCV = opens["deal"]().Source.KCV }},
+			"another former DKEK":   {"rewrap", func(o *fsm.CeremonyRequest) { o.Rewrap.Former.KCV[0]++ }},
+			"another writer":        {"rewrap", func(o *fsm.CeremonyRequest) { o.Rewrap.Writer[0]++ }},
+			"no checker":            {"rewrap", func(o *fsm.CeremonyRequest) { o.Recipients = o.Recipients[:1] }},
+			"another device": {"refill", func(o *fsm.CeremonyRequest) {
 				o.Reason = strings.NewReplacer(" 6]", " 7]", " 7]", " 8]", " 8]", " 6]").Replace(o.Reason)
 			}},
 		} {
@@ -483,11 +483,11 @@ func TestAlteredStepsOfAReplacementAreRefused(t *testing.T) {
 }
 
 // opensOf returns, for each kind of step, a function that gives a copy of an Open which the step permits.
-func (r *replacing) opensOf(plans []*operator.Plan) map[string]func() *fsm.Open {
-	opens := map[string]func() *fsm.Open{}
+func (r *replacing) opensOf(plans []*operator.Plan) map[string]func() *fsm.CeremonyRequest {
+	opens := map[string]func() *fsm.CeremonyRequest{}
 	for c := range r.Leader().View().Ceremonies() {
-		parse := func() *fsm.Open {
-			o, err := fsm.ParseOpen(c.Open)
+		parse := func() *fsm.CeremonyRequest {
+			o, err := fsm.ParseCeremonyRequest(c.Open)
 			must(r.t, err)
 			return o
 		}

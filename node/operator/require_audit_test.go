@@ -124,7 +124,7 @@ func TestRequiredAuditingIsTurnedOffDuringARebuild(t *testing.T) {
 		policy.RequireAudit = new(false)
 		opened, err := s.as(0).Govern(t.Context(), api.GovernRequest{Policy: &policy})
 		must(t, err)
-		o, err := fsm.ParseOpen(opened.Open)
+		o, err := fsm.ParseCeremonyRequest(opened.Open)
 		must(t, err)
 		virtualtime.Sleep(time.Second)
 		must(t, s.people[1].Approve(t.Context(), s.nodes[1].Node, o.Ceremony))

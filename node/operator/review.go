@@ -28,7 +28,7 @@ type Review struct {
 	// Ceremony is the node's answer, which is not verified.
 	Ceremony api.Ceremony
 	// Terms are the parsed bytes: the kind, the reason, the expiry, and all that an approval permits.
-	Terms *fsm.Open
+	Terms *fsm.CeremonyRequest
 	// Digest is the SHA-256 of the bytes, in hexadecimal.
 	Digest string
 	// Recipients are sent shares or keys, and Holders hold a share afterwards. One that is not pinned has no name.
@@ -115,7 +115,7 @@ func (op *Operator) reviewAnswer(ctx context.Context, id string, c api.Ceremony)
 // Explain is [Operator.Review] for showing or denying a ceremony. It leaves out the checks against the pins, which
 // ask all members. So Refusal is set only if the node gives a wrong input.
 func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error) {
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
@@ -199,7 +199,7 @@ type Input struct {
 // inputFor returns the input of a ceremony, or nil if it has none. It returns an error too if the node
 // gives bytes that are not the input.
 func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error) {
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || o.Use == nil || o.Use.Input == nil {
 		return nil, err
 	}

@@ -105,14 +105,14 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		partial, err := f.Partial(share, []string{"carol", "bob"})
+		partial, err := f.ComputePartial(share, []string{"carol", "bob"})
 		if err != nil {
 			t.Fatal(err)
 		}
 		addSecret(p, "partial of "+name, partial)
 		partials = append(partials, partial)
 	}
-	whole, err := dkek.Import(partials)
+	whole, err := dkek.CombineXORShares(partials)
 	if err != nil || dkek.KCVOf(whole).String() != kcv {
 		t.Fatalf("two people's files are not the DKEK: %v", err)
 	}

@@ -24,7 +24,7 @@ func TestDKEKOfExistingCardsIsImportedAndExported(t *testing.T) {
 	}
 	p.AwaitVoters()
 	shares := []*dkek.Secret{secret.Random(dkek.Size), secret.Random(dkek.Size)}
-	whole, err := dkek.Import(shares)
+	whole, err := dkek.CombineXORShares(shares)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -64,7 +64,7 @@ func TestDKEKOfExistingCardsIsImportedAndExported(t *testing.T) {
 		addSecret(p, "partial in "+f.name, share)
 		partials = append(partials, share)
 	}
-	if again, err := dkek.Import(partials); err != nil || !again.Equal(whole) {
+	if again, err := dkek.CombineXORShares(partials); err != nil || !again.Equal(whole) {
 		t.Errorf("another DKEK went out than came in: %v", err)
 	}
 	for _, n := range p.Nodes {

@@ -178,7 +178,7 @@ func keysOfFiles(p *proctest.Cluster, files []typedFile) *keyblob.Keys {
 		}
 		shares = append(shares, share)
 	}
-	whole, err := dkek.Import(shares)
+	whole, err := dkek.CombineXORShares(shares)
 	if err != nil {
 		t.Fatal(err)
 	}

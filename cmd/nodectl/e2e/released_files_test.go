@@ -73,13 +73,13 @@ func ofEscrow(t *testing.T, r release, dir string) *dkek.Secret {
 		if err != nil {
 			t.Fatal(err)
 		}
-		partial, err := file.Partial(share, names)
+		partial, err := file.ComputePartial(share, names)
 		if err != nil {
 			t.Fatal(err)
 		}
 		partials = append(partials, partial)
 	}
-	whole, err := dkek.Import(partials)
+	whole, err := dkek.CombineXORShares(partials)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -229,7 +229,7 @@ func (r release) plans(t *testing.T, dir string) {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
-		statement, err := fsm.VerifyRecover(operators, plan.Statement, []fsm.Approval{approval})
+		statement, err := fsm.VerifyRecoverStatement(operators, plan.Statement, []fsm.Approval{approval})
 		if err != nil || plan.Kind != name || statement.Reason != "sample" || len(statement.Lost) != lost || (statement.Restore != nil) != (name == "restore") {
 			t.Errorf("%s: %+v, %v", name, statement, err)
 		}
@@ -290,7 +290,7 @@ func (r release) plainShares(t *testing.T, _ string) {
 		}
 		shares = append(shares, share)
 	}
-	whole, err := dkek.Reconstruct(shares)
+	whole, err := dkek.ReconstructPlain(shares)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -142,8 +142,8 @@ func TestReleasedAttestationVerifies(t *testing.T) {
 			s.folder, program)
 		time.Sleep(time.Until(s.made))
 		s.open(node.Config{
-			Name: "node-0", Dir: s.path("node-0"), Listen: "127.0.0.1:27400", Seal: secret.Fixed(hsm.NewSecret(s.file("seal"))),
-			Device: hsm.Token{Device: soft.NewMemory(soft.Options{}), PIN: secret.Fixed(hsm.NewSecret([]byte("135792468")))},
+			Name: "node-0", Dir: s.path("node-0"), Listen: "127.0.0.1:27400", Seal: secret.StaticSource(hsm.NewSecret(s.file("seal"))),
+			Device: hsm.Token{Device: soft.NewMemory(soft.Options{}), PIN: secret.StaticSource(hsm.NewSecret([]byte("135792468")))},
 		})
 		time.Sleep(sampleSettles)
 		var want api.Attestation

@@ -143,12 +143,12 @@ func (l lostCluster) access(backup string) string {
 		c := apiform.Client(record)
 		c.AddedAt, c.Added, c.Granted = time.Time{}, nil, nil
 		line, err := json.Marshal(c)
-		if must(l.t, err); !record.Ended(time.Now().UnixMilli()) {
+		if must(l.t, err); !record.Expired(time.Now().UnixMilli()) {
 			lines = append(lines, string(line))
 		}
 	}
 	for record := range b.State.NewestRules() {
-		if record.Demands() {
+		if record.RequiresApproval() {
 			lines = append(lines, fmt.Sprint(record.Name, record.Rule, record.Rule.Named()))
 		}
 	}

@@ -170,7 +170,7 @@ func writeToken(t *testing.T, token *api.JoinToken) (path string) {
 
 func tokenFingerprint(t *testing.T, token *api.JoinToken) transport.Fingerprint {
 	t.Helper()
-	f, err := transport.TokenFingerprint(token.Secret[:])
+	f, err := transport.JoinTokenFingerprint(token.Secret[:])
 	if err != nil {
 		t.Fatal(err)
 	}

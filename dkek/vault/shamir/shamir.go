@@ -75,7 +75,7 @@ func Combine(parts [][]byte) ([]byte, error) {
 	}
 	secret := make([]byte, size)
 	for i, share := range parts {
-		weight := weightOf(i, parts)
+		weight := lagrangeWeight(i, parts)
 		for j := range secret {
 			secret[j] ^= multiply(weight, share[j])
 		}
@@ -83,9 +83,9 @@ func Combine(parts [][]byte) ([]byte, error) {
 	return secret, nil
 }
 
-// weightOf returns what the value of share i is multiplied by in Lagrange's formula for the value
+// lagrangeWeight returns what the value of share i is multiplied by in Lagrange's formula for the value
 // at 0.
-func weightOf(i int, parts [][]byte) byte {
+func lagrangeWeight(i int, parts [][]byte) byte {
 	last := len(parts[i]) - 1
 	own := parts[i][last]
 	above, below := byte(1), byte(1)

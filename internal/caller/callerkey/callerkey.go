@@ -76,7 +76,7 @@ func decrypt(content []byte, passphrase string) ([]byte, error) {
 	return io.ReadAll(io.LimitReader(r, MaxSize))
 }
 
-// Passphrases fetches a passphrase, and what else its file may stand for: see [secret.Others]. Age
+// Passphrases fetches a passphrase, and what else its file may stand for: see [secret.Alternatives]. Age
 // needs them as strings, which cannot be wiped.
 func Passphrases(ctx context.Context, source secret.Source) ([]string, error) {
 	passphrase, err := source(ctx)
@@ -88,7 +88,7 @@ func Passphrases(ctx context.Context, source secret.Source) ([]string, error) {
 		return nil, errors.New("the passphrase is empty")
 	}
 	var all []string
-	for _, form := range append([]*secret.Bytes{passphrase}, secret.Others(passphrase)...) {
+	for _, form := range append([]*secret.Bytes{passphrase}, secret.Alternatives(passphrase)...) {
 		form.With(func(p []byte) { all = append(all, string(p)) })
 	}
 	return all, nil

@@ -15,7 +15,7 @@ import (
 // ObjectInSlot names the object that a deletion in a slot would erase, and explains whether a copy of it exists.
 func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
 	inSlot := func(o api.AsideObject) bool { return o.Slot == slot }
-	name := func(o api.AsideObject) string { return hints.NameObjects([]api.AsideObject{o}, fsm.MaxOnlyCopies) }
+	name := func(o api.AsideObject) string { return hints.NameObjects([]api.AsideObject{o}, fsm.MaxOnlyCopiesLen) }
 	if i := slices.IndexFunc(d.Aside, inSlot); i >= 0 {
 		return name(d.Aside[i]) + ", of which the cluster has no copy"
 	}
@@ -29,7 +29,7 @@ func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
 
 // Quarantined names the quarantined objects in a device, or returns "" if there are none.
 func Quarantined(d api.DeviceDetails) string {
-	names := hints.NameObjects(d.Aside, fsm.MaxOnlyCopies)
+	names := hints.NameObjects(d.Aside, fsm.MaxOnlyCopiesLen)
 	if d.MoreAside > 0 {
 		names += fmt.Sprintf(" (%d in all)", len(d.Aside)+d.MoreAside)
 	}
@@ -39,7 +39,9 @@ func Quarantined(d api.DeviceDetails) string {
 // OthersCopies names the copies of the cluster's keys that other programs have in a device, and their certificates if
 // the cluster has renewed them. It returns "" if there are none. An erasure loses no key with them, but it loses the
 // labels and IDs by which those programs find the keys.
-func OthersCopies(d api.DeviceDetails) string { return hints.NameObjects(d.Copies, fsm.MaxOnlyCopies) }
+func OthersCopies(d api.DeviceDetails) string {
+	return hints.NameObjects(d.Copies, fsm.MaxOnlyCopiesLen)
+}
 
 // ErasedByRekey returns a warning that names the [OthersCopies] in a card or token, or "" if there are none. It also
 // returns "" if the node does not respond, which the check before the rekey reports.

@@ -84,7 +84,7 @@ func MadeGaps(made api.Made) (notes []string) {
 
 // RemovedBy returns the fingerprints of the operators whom a govern ceremony removes from set. It returns
 // none for a ceremony under another set.
-func RemovedBy(set fsm.OperatorSet, open *fsm.Open) (removed []string) {
+func RemovedBy(set fsm.OperatorSet, open *fsm.CeremonyRequest) (removed []string) {
 	if open.Govern != set.Ref() {
 		return nil
 	}

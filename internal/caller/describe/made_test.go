@@ -12,7 +12,7 @@ import (
 func TestOnlyACeremonyUnderThePinnedSetRemovesFromIt(t *testing.T) {
 	alice, carol := fsm.Operator{Name: "alice", Public: []byte{1}}, fsm.Operator{Name: "carol", Public: []byte{2}}
 	set := fsm.OperatorSet{Number: 1, Operators: []fsm.Operator{alice, carol}}
-	open := &fsm.Open{Govern: set.Ref(), Proposal: &fsm.Proposal{Operators: []fsm.Operator{alice}}}
+	open := &fsm.CeremonyRequest{Govern: set.Ref(), Proposal: &fsm.Proposal{Operators: []fsm.Operator{alice}}}
 	if got := RemovedBy(set, open); !slices.Equal(got, []string{carol.Fingerprint().String()}) {
 		t.Errorf("removes %q, want carol", got)
 	}

@@ -59,7 +59,7 @@ func Parse(content []byte) (Person, error) {
 	if len(recipients) != 1 {
 		return Person{}, fmt.Errorf("has %d lines that begin with %q, and needs one", len(recipients), recipientLabel)
 	}
-	if fsm.CheckName(name) != nil {
+	if fsm.ValidateName(name) != nil {
 		return Person{}, errors.New(`the first line is not "# NAME", with a name of a-z, 0-9 and -`)
 	}
 	p := Person{Name: name, Public: public, Recipient: recipients[0]}

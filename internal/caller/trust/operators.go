@@ -81,8 +81,8 @@ func followChain(pinned fsm.OperatorSet, chain api.GovernChain) (fsm.OperatorSet
 		if err != nil {
 			return pinned, err
 		}
-		record := &fsm.GovernRecord{Open: link.Open, Approvals: approvals}
-		next, err := fsm.VerifyGovern(pinned, record)
+		record := &fsm.OperatorSetRecord{Open: link.Open, Approvals: approvals}
+		next, err := fsm.VerifyOperatorChange(pinned, record)
 		if err != nil {
 			return pinned, fmt.Errorf("the change to operator set %d does not verify: %w", pinned.Number+1, err)
 		}

@@ -55,8 +55,8 @@ func governed(
 ) (api.GovernRecord, fsm.OperatorSet) {
 	f.Helper()
 	next := fsm.OperatorSet{Cluster: from.Cluster, Number: from.Number + 1, Approvals: 1, Operators: []fsm.Operator{to}}
-	open, err := fsm.EncodeOpen(&fsm.Open{
-		Format: fsm.OpenFormat, Cluster: from.Cluster, Kind: fsm.CeremonyGovern, Govern: from.Ref(),
+	open, err := fsm.EncodeCeremonyRequest(&fsm.CeremonyRequest{
+		Format: fsm.CeremonyRequestFormat, Cluster: from.Cluster, Kind: fsm.CeremonyOperatorChange, Govern: from.Ref(),
 		Proposal: &fsm.Proposal{Operators: next.Operators, Approvals: next.Approvals},
 	})
 	if err != nil {

@@ -64,12 +64,12 @@ func SignerFingerprint(signer crypto.Signer) (string, error) {
 	return fingerprint.String(), err
 }
 
-// RecipientsOf returns the recipients' statements of an opened ceremony, each checked by [fsm.Open.Recipient].
-func RecipientsOf(o *fsm.Open) ([]*fsm.RecipientStatement, error) {
+// RecipientsOf returns the recipients' statements of an opened ceremony, each checked by [fsm.CeremonyRequest.Recipient].
+func RecipientsOf(o *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, error) {
 	var list []*fsm.RecipientStatement
 	for _, entry := range o.Recipients {
 		r := &fsm.RecipientStatement{}
-		if err := entry.Peek(r); err != nil {
+		if err := entry.DecodeUnverified(r); err != nil {
 			return nil, err
 		}
 		checked, err := o.Recipient(r.Node.Node)

@@ -17,7 +17,7 @@ func Read[T any](ctx context.Context, path string, read func(*os.File) (T, error
 	return Await(ctx, path, func() (none T, err error) {
 		file, err := os.Open(path)
 		if err != nil && strings.Contains(path, "\n") { // the content of a file, in place of its name
-			return none, secret.WithShownPath(err, secret.ShownPath)
+			return none, secret.RedactPathError(err, secret.RedactPath)
 		}
 		if err != nil {
 			return none, err

@@ -43,7 +43,7 @@ func linkOf(found *Found, at place) (link, bool) {
 	l := link{seq: found.Seq, index: found.Index, place: at}
 	if found.Kind == KindChange {
 		switch found.Action {
-		case dotted(fsm.ActionRestore), dotted(fsm.ActionRecover):
+		case dotted(fsm.AuditActionRestore), dotted(fsm.AuditActionRecover):
 			when, _ := found.milliseconds() // a malformed time was reported
 			l.restored = max(when, 1)
 		case "member.rotate-key", "ceremony.follow", "client.remove":

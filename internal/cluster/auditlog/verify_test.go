@@ -89,7 +89,7 @@ func head(r Record) Wanted {
 func TestProblemsAreNamed(t *testing.T) {
 	c := changes(nil, "", creates(9)...)
 	forged := changes(c[:4], "forged", creates(5)...)
-	restored := changes(c[:4], "", "ceremony follow", "ceremony close", fsm.ActionRestore, "key create")
+	restored := changes(c[:4], "", "ceremony follow", "ceremony close", fsm.AuditActionRestore, "key create")
 	first := run(nil, 3, true)
 	second := run(first, 2, false)
 	third := run(second, 1, false)
@@ -117,7 +117,7 @@ func TestProblemsAreNamed(t *testing.T) {
 		"later beginning":     {file: text(c[2:]), note: "the files begin with record 3"},
 		"beginning wanted":    {file: text(c[2:]), wanted: Wanted{FromStart: true}, problem: "records 1 to 2 are missing before a:1"},
 		"restore":             {file: text(c, restored), note: "undid 5 records, from record 5 at a:5 on"},
-		"restore comes late":  {file: text(c, changes(c[:4], "forged", "key create", fsm.ActionRestore)), problem: "two different records 5"},
+		"restore comes late":  {file: text(c, changes(c[:4], "forged", "key create", fsm.AuditActionRestore)), problem: "two different records 5"},
 		"crash":               {file: text(first, second, third), note: "nothing proves that record 3 was the last"},
 		"end of a run":        {file: text(first[:3], second), problem: "its end is missing"},
 		"start of a run":      {file: text(first, second[1:]), problem: "record 1 is missing"},
@@ -138,7 +138,7 @@ func TestProblemsAreNamed(t *testing.T) {
 // A head proves the records before it, and none that a restore has put in their place.
 func TestAnchors(t *testing.T) {
 	c := changes(nil, "", creates(9)...)
-	restored := changes(c[:4], "", fsm.ActionRestore, "key create")
+	restored := changes(c[:4], "", fsm.AuditActionRestore, "key create")
 	for _, try := range []struct {
 		file           string
 		head           Record
@@ -220,7 +220,7 @@ func TestHashOfAUse(t *testing.T) {
 // No file makes the check fail, and a record that counts as unchanged can be written and read again.
 func FuzzVerify(f *testing.F) {
 	c := changes(nil, "ü", creates(3)...)
-	f.Add([]byte(text(c, changes(c[:1], "", fsm.ActionRestore), run(run(nil, 1, true), 1, false))))
+	f.Add([]byte(text(c, changes(c[:1], "", fsm.AuditActionRestore), run(run(nil, 1, true), 1, false))))
 	f.Add([]byte("\xff\xfe{\x00"))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		var v Verifier

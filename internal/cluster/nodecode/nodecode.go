@@ -87,13 +87,13 @@ func Parse(text string) (Code, error) {
 }
 
 func (c Code) check() error {
-	if err := fsm.CheckName(c.Name); err != nil {
+	if err := fsm.ValidateName(c.Name); err != nil {
 		return err
 	}
-	if err := fsm.CheckAddress(c.Address); err != nil {
+	if err := fsm.ValidateAddress(c.Address); err != nil {
 		return err
 	}
-	if err := fsm.CheckAddress(c.APIAddress); err != nil && c.APIAddress != "" {
+	if err := fsm.ValidateAddress(c.APIAddress); err != nil && c.APIAddress != "" {
 		return err
 	}
 	unprintable := func(r rune) bool { return !unicode.IsPrint(r) }

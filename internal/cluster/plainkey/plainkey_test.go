@@ -13,7 +13,7 @@ import (
 )
 
 func TestKeysOpenOnlyForTheirCeremonyAndType(t *testing.T) {
-	to, err := dkek.NewRecipientKey(dkek.Hybrid())
+	to, err := dkek.NewRecipientKey(dkek.HybridSuite())
 	first, firstErr := New(bytes.Repeat([]byte{1}, 32))
 	second, secondErr := New(bytes.Repeat([]byte{2}, 32))
 	sealed, sealErr := Seal(to.Public(), dkek.Hash{1}, []Key{first, second})

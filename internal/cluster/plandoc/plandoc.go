@@ -146,7 +146,7 @@ func Parse(content []byte) (*Document, error) {
 }
 
 // maxText leaves room for the plan and the step in the reason of a ceremony.
-const maxText = fsm.MaxReason - 128
+const maxText = fsm.MaxReasonLen - 128
 
 func isLine(text string) bool { return len(text) <= maxText && api.OneLine(text) == text }
 
@@ -155,7 +155,7 @@ func checkMembers(members []Member) error {
 		return fmt.Errorf("a plan must have from 1 to %d members", most)
 	}
 	for i, m := range members {
-		if fsm.CheckName(m.Name) != nil || len(m.ID) != 32 || len(m.Fingerprint) != 64 ||
+		if fsm.ValidateName(m.Name) != nil || len(m.ID) != 32 || len(m.Fingerprint) != 64 ||
 			m.Stolen && !m.Leaves || m.Joins && m.Leaves {
 			return fmt.Errorf("member %d of the plan is malformed", i+1)
 		}

@@ -194,20 +194,20 @@ func TestWarnings(t *testing.T) {
 	blank.Devices[1].State, blank.Devices[1].KCV = string(hsm.Blank), dkek.KCV{}
 	backedUp := at(api.RekeyRefill, "GGG+", "GGG+")
 	backedUp.Backup = safety.Backup{Known: true, UnderPresent: true}
-	refill := fsm.Open{Kind: fsm.CeremonyProvision}
+	refill := fsm.CeremonyRequest{Kind: fsm.CeremonyProvision}
 	for want, row := range map[string]struct {
 		facts safety.Facts
-		open  fsm.Open
+		open  fsm.CeremonyRequest
 	}{
 		"":                          {backedUp, refill},
 		"make a backup now":         {at(api.RekeyRefill, "GGG+", "GGG+"), refill},
 		"make a new escrow first":   {at(api.RekeyRefill, "GGG", "GGG+"), refill},
 		"device of b has no DKEK":   {blank, refill},
-		"open no known backup":      {at(api.RekeyRefill, "GGG", "GGG+"), fsm.Open{Kind: fsm.CeremonyEscrow}},
-		"this reshare refuses":      {at(api.RekeyRefill, "GRR", "GRR+"), fsm.Open{Kind: fsm.CeremonyReshare, Files: []int{2}}},
-		"no device could be filled": {at(api.RekeyDeal, "GDA", ""), fsm.Open{Permit: &fsm.Permit{Remove: &fsm.RemoveTerms{Node: c}}}},
+		"open no known backup":      {at(api.RekeyRefill, "GGG", "GGG+"), fsm.CeremonyRequest{Kind: fsm.CeremonyEscrow}},
+		"this reshare refuses":      {at(api.RekeyRefill, "GRR", "GRR+"), fsm.CeremonyRequest{Kind: fsm.CeremonyReshare, Files: []int{2}}},
+		"no device could be filled": {at(api.RekeyDeal, "GDA", ""), fsm.CeremonyRequest{Permit: &fsm.Permit{Remove: &fsm.RemoveTerms{Node: c}}}},
 		"no other device could serve": {at(api.RekeyDeal, "GGG", "").Without(b, c),
-			fsm.Open{Permit: &fsm.Permit{Device: &fsm.DeviceTerms{Node: a, Act: fsm.ActWipe}}}},
+			fsm.CeremonyRequest{Permit: &fsm.Permit{Device: &fsm.DeviceTerms{Node: a, Act: fsm.ActWipe}}}},
 	} {
 		if got := strings.Join(row.facts.Warnings(&row.open, []dkek.NodeID{a}), "\n"); !says(got, want) {
 			t.Errorf("%q, want %q", got, want)

@@ -66,7 +66,7 @@ func (f Facts) Stops() (stops []string) {
 }
 
 // Warnings returns what the approvers of a ceremony should know: what is unwise about it, and the loss that they would accept.
-func (f Facts) Warnings(o *fsm.Open, recipients []dkek.NodeID) (warnings []string) {
+func (f Facts) Warnings(o *fsm.CeremonyRequest, recipients []dkek.NodeID) (warnings []string) {
 	add := func(when bool, texts ...string) {
 		if when {
 			warnings = append(warnings, texts...)
@@ -80,7 +80,7 @@ func (f Facts) Warnings(o *fsm.Open, recipients []dkek.NodeID) (warnings []strin
 		add(d.Lost && o.Kind == fsm.CeremonyProvision, UsesLostDevice(d.Name, d.Serial))
 	}
 	switch {
-	case o.Plan != nil && o.Plan.Fresh():
+	case o.Plan != nil && o.Plan.IsRekey():
 		add(!f.Backup.UnderPresent, noBackup)
 		add(true, slices.Concat(f.Dealt().Refills().Outages, f.Dealt().Stops())...)
 	case o.Kind == fsm.CeremonyRewrap:
@@ -112,7 +112,7 @@ func (f Facts) Warnings(o *fsm.Open, recipients []dkek.NodeID) (warnings []strin
 }
 
 // LoweredThreshold warns if a ceremony deals the nodes' shares with less than the current threshold.
-func LoweredThreshold(o *fsm.Open, threshold int) []string {
+func LoweredThreshold(o *fsm.CeremonyRequest, threshold int) []string {
 	next := threshold
 	if o.Plan != nil {
 		next = o.Plan.Threshold

@@ -94,6 +94,11 @@ func TestEachFormatHasAVersion(t *testing.T) {
 			}
 		}
 	}
+	for _, section := range strings.Split(read(t, "fsm/FORMAT.md"), "\n## ")[1:] {
+		if title, _, _ := strings.Cut(section, "\n"); !strings.Contains(table, "fsm/FORMAT.md#"+anchor(title)+")") {
+			t.Errorf("%q of fsm/FORMAT.md is not in the table of docs/format.md", title)
+		}
+	}
 }
 
 // anchor returns the anchor that a link to a heading names.

@@ -77,11 +77,11 @@ func (m *maker) yubiHSM() {
 // plain splits a DKEK for paper: any two of three shares are enough.
 func (m *maker) plain() {
 	whole := secret.Random(dkek.Size)
-	shares, err := dkek.Split(whole, 3, 2)
+	shares, err := dkek.SplitPlain(whole, 3, 2)
 	check(err)
 	var texts []string
 	for _, share := range shares {
-		text, err := share.Text()
+		text, err := share.EncodeText()
 		check(err)
 		texts = append(texts, string(reveal(text)))
 	}

@@ -64,7 +64,7 @@ func (p *Pair) Look() bool {
 func (p *Pair) stat() (infos [2]os.FileInfo, err error) {
 	for i, path := range []string{p.cert, p.key} {
 		if infos[i], err = os.Stat(path); err != nil {
-			return infos, secret.WithShownPath(err, secret.ShownKeyPath)
+			return infos, secret.RedactPathError(err, secret.RedactKeyPath)
 		}
 		if !infos[i].Mode().IsRegular() { // a pipe, for example, may never end
 			return infos, fmt.Errorf("%s is not a regular file", path)
@@ -93,7 +93,7 @@ func (p *Pair) Warning(now time.Time) string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.current == nil { // the certificate's file may have the key too
-		return fmt.Sprintf("%s and its key %s cannot be used: %v", secret.ShownKeyPath(p.cert), secret.ShownKeyPath(p.key), p.err)
+		return fmt.Sprintf("%s and its key %s cannot be used: %v", secret.RedactKeyPath(p.cert), secret.RedactKeyPath(p.key), p.err)
 	}
 	end := p.current.Leaf.NotAfter
 	until := end.UTC().Format(time.RFC3339)

@@ -1,5 +1,5 @@
 // Package marker writes and reads the texts that have a meaning in the reason or purpose of a ceremony.
-// Released programs depend on them, so they never change. A new permission is a field of fsm.Open, unless it overrides
+// Released programs depend on them, so they never change. A new permission is a field of fsm.CeremonyRequest, unless it overrides
 // a guard that applies at every command version, as [NotLost] does.
 package marker
 

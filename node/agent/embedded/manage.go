@@ -92,7 +92,7 @@ func (c custodian) EnableMarked(ctx context.Context, key, mark string) (api.Key,
 }
 
 func (c custodian) DeleteKey(ctx context.Context, ref string) (api.Key, error) {
-	shown, _ := fsm.CutRanges(ref)
+	shown, _ := fsm.CutVersionRanges(ref)
 	return c.change(ctx, shown, func(ctx context.Context) error { return c.node.DeleteKey(ctx, ref, 0) })
 }
 

@@ -13,7 +13,7 @@ import (
 // its own pins, over the exact bytes. Nothing else in the log is believed.
 type Approved struct {
 	Row  *fsm.Ceremony
-	Open *fsm.Open
+	Open *fsm.CeremonyRequest
 	Hash dkek.Hash
 	by   dkek.Hash // digest of the approvals on which it rests
 }
@@ -48,14 +48,14 @@ func (p *Pins) WasApproved(view *fsm.View, id fsm.CeremonyID) (*Approved, error)
 	if !ok {
 		return nil, fmt.Errorf("node: ceremony %v is not known here", id)
 	}
-	open, err := fsm.ParseOpen(row.Open)
+	open, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
 	}
-	if open.Ceremony != id || open.Cluster != p.node.Cluster() {
+	if open.Ceremony != id || open.Cluster != p.node.ClusterID() {
 		return nil, fmt.Errorf("node: ceremony %v: its Open is of ceremony %v, cluster %v", id, open.Ceremony, open.Cluster)
 	}
-	a := &Approved{Row: row, Open: open, Hash: fsm.OpenHash(row.Open)}
+	a := &Approved{Row: row, Open: open, Hash: fsm.HashCeremonyRequest(row.Open)}
 	if open.Cites != nil {
 		return a, p.checkCited(view, a)
 	}
@@ -79,7 +79,7 @@ func (p *Pins) WasApproved(view *fsm.View, id fsm.CeremonyID) (*Approved, error)
 
 // checkOpener checks the opener's own signature, under the key that the Open
 // names.
-func (p *Pins) checkOpener(view *fsm.View, open *fsm.Open, row *fsm.Ceremony) error {
+func (p *Pins) checkOpener(view *fsm.View, open *fsm.CeremonyRequest, row *fsm.Ceremony) error {
 	member, ok := view.Member(open.Opener.Node)
 	if !ok || fsm.FingerprintOf(member.Public) != open.Opener.Fingerprint {
 		return fmt.Errorf("node: ceremony %v: its opener %v is not a member with this key", open.Ceremony, open.Opener.Node)
@@ -141,7 +141,7 @@ func (a *Approved) EscrowTranscript(dealer, writer dkek.NodeID, sharing *dkek.Sh
 func (a *Approved) Plan() *dkek.Plan { return PlanOf(a.Open) }
 
 // PlanOf returns the plan by which secrets are dealt in the ceremony of an Open, or nil.
-func PlanOf(open *fsm.Open) *dkek.Plan {
+func PlanOf(open *fsm.CeremonyRequest) *dkek.Plan {
 	if open.Escrow != nil {
 		return &open.Escrow.Plan
 	}

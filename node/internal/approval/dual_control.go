@@ -15,11 +15,11 @@ func (p *Pins) DualControl() bool {
 }
 
 // Permits checks that the pinned operators have approved a ceremony of this incarnation, and returns its Open.
-func (p *Pins) Permits(view *fsm.View, row *fsm.Ceremony) (*fsm.Open, error) {
+func (p *Pins) Permits(view *fsm.View, row *fsm.Ceremony) (*fsm.CeremonyRequest, error) {
 	if err := fsm.VerifyApprovals(p.Set(), row.Open, row.Approvals); err != nil {
 		return nil, err
 	}
-	o, err := fsm.ParseOpen(row.Open)
+	o, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
 	}

@@ -15,7 +15,7 @@ func (f *Failure) Error() string { return "node: ceremony: " + f.Detail }
 
 // Rotated reports whether a node's key changed from one to the other by rotations that were each
 // signed with the key before. It relies on these signatures, not on the state. For changes that
-// were trimmed (fsm.MaxChanges) it returns false.
+// were trimmed (fsm.MaxMemberChanges) it returns false.
 func Rotated(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
 	publics := map[dkek.Fingerprint][]byte{}
 	for c := range view.MemberChanges(0) {
@@ -25,7 +25,7 @@ func Rotated(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
 		if c.Node != id {
 			continue
 		}
-		if c.Action == fsm.ChangeRotate && c.Signed != nil {
+		if c.Action == fsm.MemberChangeRotate && c.Signed != nil {
 			s, err := fsm.VerifyRotation(publics[from], *c.Signed)
 			if err == nil && s.Old == from && s.Node == id && bytes.Equal(s.Public, c.Public) {
 				from = fsm.FingerprintOf(s.Public)

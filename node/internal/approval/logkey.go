@@ -18,7 +18,7 @@ import (
 func (r *Rules) logKeyTerms(view *fsm.View, name string) (signers fsm.OperatorSet, state dkek.Hash, err error) {
 	key, ok := view.Key(name)
 	if !ok {
-		return signers, state, local.NotFound("this node's copy of the state has no key %s", local.Quoted(name))
+		return signers, state, local.NotFound("this node's copy of the state has no key %s", local.QuoteInput(name))
 	}
 	version, _ := view.Version(key.ID, key.Newest)
 	rule, err := r.Of(view, key, version)
@@ -27,7 +27,7 @@ func (r *Rules) logKeyTerms(view *fsm.View, name string) (signers fsm.OperatorSe
 	}
 	signers = r.pins.Set()
 	operators, ruled := signers.Digest(), dkek.Hash{}
-	if rule.Demands() {
+	if rule.RequiresApproval() {
 		present := view.ApproversAt(rule.Rule, signers, view.Now(r.node.Now()))
 		signers.Approvals, signers.Operators, ruled = rule.Rule.Approvals, present, rule.Ref().Hash
 	}
@@ -57,9 +57,9 @@ func (r *Rules) Permits(view *fsm.View, statement *fsm.RecoverStatement) (fsm.Op
 	if state != statement.State {
 		return signers, errors.New("the key, its rule or the operators are not those of the plan: make a new plan")
 	}
-	if age := r.node.Now().Sub(time.UnixMilli(statement.Time)); age.Abs() > fsm.MaxCeremonyTime {
+	if age := r.node.Now().Sub(time.UnixMilli(statement.Time)); age.Abs() > fsm.MaxCeremonyTTL {
 		return signers, fmt.Errorf("the plan counts for %v, and is %v old: make a new plan",
-			words.Duration(fsm.MaxCeremonyTime), words.Duration(age.Round(time.Minute)))
+			words.Duration(fsm.MaxCeremonyTTL), words.Duration(age.Round(time.Minute)))
 	}
 	return signers, nil
 }

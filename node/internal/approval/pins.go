@@ -56,7 +56,7 @@ type Pins struct {
 
 // Open reads the pins; there are none before init or join.
 func Open(n *local.Node, records Records) (*Pins, error) {
-	box, err := n.Box(pinPurpose)
+	box, err := n.DeriveBox(pinPurpose)
 	if err != nil {
 		return nil, err
 	}
@@ -153,12 +153,12 @@ func (p *Pins) Begin(set fsm.OperatorSet) error {
 // Adopt pins the operators that an operator's join token names. The chain comes from a member,
 // which is not believed. One of its links must have the token's number and digest, which
 // determine the whole set. Each later set must be signed by the operators of the one before.
-func (p *Pins) Adopt(cluster dkek.ClusterID, chain []fsm.GovernRecord, govern uint64, digest dkek.Hash) error {
+func (p *Pins) Adopt(cluster dkek.ClusterID, chain []fsm.OperatorSetRecord, govern uint64, digest dkek.Hash) error {
 	var sets []fsm.OperatorSet
 	for i := range chain {
 		record := &chain[i]
 		if len(sets) > 0 {
-			next, err := fsm.VerifyGovern(sets[len(sets)-1], record)
+			next, err := fsm.VerifyOperatorChange(sets[len(sets)-1], record)
 			if err != nil {
 				return fmt.Errorf("node: pins: operator set %d is not what set %d signed: %w", record.Number, record.Number-1, err)
 			}
@@ -201,7 +201,7 @@ func (p *Pins) first() uint64 {
 }
 
 // At returns the set with this reference, if this node has verified it.
-func (p *Pins) At(ref fsm.GovernRef) (fsm.OperatorSet, bool) {
+func (p *Pins) At(ref fsm.OperatorSetRef) (fsm.OperatorSet, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, set := range p.sets {
@@ -223,14 +223,14 @@ func (p *Pins) Err() error {
 // Start follows the govern records that were committed.
 func (p *Pins) Start(m *local.Membership) {
 	changed := m.State.Watch(fsm.TableGoverns)
-	p.node.Run(func(ctx context.Context) {
+	p.node.Go(func(ctx context.Context) {
 		for {
 			select {
 			case <-ctx.Done():
 				return
 			case <-changed:
 			}
-			if p.node.Reach(ctx, "govern committed") != nil {
+			if p.node.Failpoint(ctx, "govern committed") != nil {
 				return
 			}
 			if err := p.follow(p.node.View()); err != nil {
@@ -253,13 +253,13 @@ func (p *Pins) follow(view *fsm.View) (err error) {
 		return nil
 	}
 	sets, dualControl := p.sets, p.dualControl
-	for record := range view.Governs(sets[len(sets)-1].Number + 1) {
-		next, err := fsm.VerifyGovern(sets[len(sets)-1], record)
+	for record := range view.OperatorChanges(sets[len(sets)-1].Number + 1) {
+		next, err := fsm.VerifyOperatorChange(sets[len(sets)-1], record)
 		if err != nil {
 			return fmt.Errorf("node: pins: operator set %d: %w", record.Number, err)
 		}
 		sets = append(sets[:len(sets):len(sets)], next)
-		o, _ := fsm.ParseOpen(record.Open) // VerifyGovern has parsed it
+		o, _ := fsm.ParseCeremonyRequest(record.Open) // VerifyOperatorChange has parsed it
 		dualControl = o.Proposal.Policy.DualControl
 	}
 	if cluster, ok := view.Cluster(); ok && cluster.Policy.DualControl && cluster.Operators.Number == sets[len(sets)-1].Number {
@@ -275,13 +275,13 @@ func (p *Pins) follow(view *fsm.View) (err error) {
 }
 
 // ResealPins seals the file of pins again, under the next secret.
-func ResealPins(r *local.Resealing) error {
-	return r.File(PinsFile, pinPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
+func ResealPins(r *local.Resealer) error {
+	return r.ResealFile(PinsFile, pinPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
 		if len(content) < len(pinMagic) {
-			return nil, local.ErrNeither
+			return nil, local.ErrNeitherSecretOpens
 		}
 		magic := content[:len(pinMagic):len(pinMagic)]
-		sealed, err := local.SealAgain(content[len(pinMagic):], append(magic, r.ID[:]...), former, next)
+		sealed, err := local.ResealData(content[len(pinMagic):], append(magic, r.NodeID[:]...), former, next)
 		if sealed == nil {
 			return nil, err
 		}
@@ -290,8 +290,8 @@ func ResealPins(r *local.Resealing) error {
 }
 
 // Reseal seals the pins under the next secret.
-func (p *Pins) Reseal(with *local.Resealing) error {
+func (p *Pins) Reseal(with *local.Resealer) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return with.Change(pinPurpose, &p.box, ResealPins)
+	return with.ResealAndSwapBox(pinPurpose, &p.box, ResealPins)
 }

@@ -28,10 +28,10 @@ func operatorSet(t testing.TB, cluster dkek.ClusterID) (fsm.OperatorSet, ed25519
 }
 
 // govern is the record by which the key's owner puts the next set in force.
-func govern(t testing.TB, from fsm.OperatorSet, key ed25519.PrivateKey, next fsm.OperatorSet) fsm.GovernRecord {
+func govern(t testing.TB, from fsm.OperatorSet, key ed25519.PrivateKey, next fsm.OperatorSet) fsm.OperatorSetRecord {
 	t.Helper()
-	open, err := fsm.EncodeOpen(&fsm.Open{
-		Format: fsm.OpenFormat, Cluster: from.Cluster, Kind: fsm.CeremonyGovern, Govern: from.Ref(),
+	open, err := fsm.EncodeCeremonyRequest(&fsm.CeremonyRequest{
+		Format: fsm.CeremonyRequestFormat, Cluster: from.Cluster, Kind: fsm.CeremonyOperatorChange, Govern: from.Ref(),
 		Proposal: &fsm.Proposal{Operators: next.Operators, Approvals: next.Approvals},
 	})
 	if err != nil {
@@ -43,7 +43,7 @@ func govern(t testing.TB, from fsm.OperatorSet, key ed25519.PrivateKey, next fsm
 	}
 	next.Number = from.Number + 1
 	approver := fsm.FingerprintOf(from.Operators[0].Public)
-	return fsm.GovernRecord{Number: next.Number, Set: next, Open: open, Approvals: []fsm.Approval{{Operator: approver, Signature: signature}}}
+	return fsm.OperatorSetRecord{Number: next.Number, Set: next, Open: open, Approvals: []fsm.Approval{{Operator: approver, Signature: signature}}}
 }
 
 // A joiner follows the chain from the set that its token names, by signatures
@@ -54,23 +54,23 @@ func TestAdoptChain(t *testing.T) {
 	first, firstKey := operatorSet(t, cluster)
 	second, secondKey := operatorSet(t, cluster)
 	third, _ := operatorSet(t, cluster)
-	link1 := fsm.GovernRecord{Number: 1, Set: first}
+	link1 := fsm.OperatorSetRecord{Number: 1, Set: first}
 	link2 := govern(t, first, firstKey, second)
 	second.Number = 2
 	link3 := govern(t, second, secondKey, third)
 	forged := govern(t, second, firstKey, third) // signed by a former operator
 	for name, c := range map[string]struct {
-		chain  []fsm.GovernRecord
+		chain  []fsm.OperatorSetRecord
 		number uint64
 		digest dkek.Hash
 		want   uint64 // pinned number; 0: refused
 	}{
-		"the whole chain":            {[]fsm.GovernRecord{link1, link2, link3}, 1, first.Digest(), 3},
-		"from the token's link":      {[]fsm.GovernRecord{link1, link2, link3}, 2, second.Digest(), 3},
-		"another digest":             {[]fsm.GovernRecord{link1, link2, link3}, 1, second.Digest(), 0},
-		"no such number":             {[]fsm.GovernRecord{link1}, 2, second.Digest(), 0},
-		"a link signed by the wrong": {[]fsm.GovernRecord{link1, link2, forged}, 1, first.Digest(), 0},
-		"a missing link":             {[]fsm.GovernRecord{link1, link3}, 1, first.Digest(), 0},
+		"the whole chain":            {[]fsm.OperatorSetRecord{link1, link2, link3}, 1, first.Digest(), 3},
+		"from the token's link":      {[]fsm.OperatorSetRecord{link1, link2, link3}, 2, second.Digest(), 3},
+		"another digest":             {[]fsm.OperatorSetRecord{link1, link2, link3}, 1, second.Digest(), 0},
+		"no such number":             {[]fsm.OperatorSetRecord{link1}, 2, second.Digest(), 0},
+		"a link signed by the wrong": {[]fsm.OperatorSetRecord{link1, link2, forged}, 1, first.Digest(), 0},
+		"a missing link":             {[]fsm.OperatorSetRecord{link1, link3}, 1, first.Digest(), 0},
 		"nothing":                    {nil, 1, first.Digest(), 0},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -111,7 +111,7 @@ func TestDamagedPins(t *testing.T) {
 		}
 	}
 	n.Files().Write(PinsFile, content)
-	n.UseSeal(secret.Random(secret.KeySize))
+	n.SetSealSecret(secret.Random(secret.KeySize))
 	if _, err := Open(n, Records{}); err == nil {
 		t.Error("pins under another seal secret are believed")
 	}

@@ -21,7 +21,7 @@ func TestReleasedUsesOfAnApprovalCount(t *testing.T) {
 		t.Fatalf("no released version has any: %v", err)
 	}
 	for _, file := range files {
-		r, open := &Rules{node: localtest.New(t)}, &fsm.Open{Use: &fsm.KeyUse{Count: 2}}
+		r, open := &Rules{node: localtest.New(t)}, &fsm.CeremonyRequest{Use: &fsm.KeyUse{Count: 2}}
 		var hash []byte
 		_, named := fmt.Sscanf(filepath.Base(file), "%d-%x", &open.Expires, &hash)
 		content, read := os.ReadFile(file)

@@ -153,7 +153,7 @@ func (r *Rules) put(pinned *pinnedRule) {
 	}
 	r.byName[rule.Name] = pinned
 	for _, hash := range pinned.Hashes {
-		if rule.Demands() {
+		if rule.RequiresApproval() {
 			r.byHash[hash] = rule.Name
 		} else if r.byHash[hash] == rule.Name {
 			delete(r.byHash, hash)
@@ -233,7 +233,7 @@ func (r *Rules) Of(view *fsm.View, key *fsm.Key, version *fsm.Version) (*fsm.Rul
 // a restore, or from a lying leader. The caller holds r.mu.
 func (r *Rules) checkSpelling(name string) error {
 	for _, other := range r.spellings[strings.ToLower(name)] {
-		if other != name && r.byName[other].newest().Demands() {
+		if other != name && r.byName[other].newest().RequiresApproval() {
 			return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("key %s differs only in case from %s, "+
 				"which needs approvals: this node does not use the key until that rule is removed", name, other)}
 		}
@@ -282,7 +282,7 @@ func behind(pinned *pinnedRule, view *fsm.View, name string) bool {
 	if pinned.compared != view.Incarnation() {
 		return true
 	}
-	proven, _ := view.Proven()
+	proven, _ := view.ProvenSharing()
 	if rekeyed := proven != nil && proven.Plan.Former != nil; key.Reserved > 0 || rekeyed {
 		rewraps := rekeyed && (view.RewrapDue() || view.RekeyCounts().FormerBlobs > 0)
 		for v := range view.Versions(key.ID) {
@@ -322,7 +322,7 @@ func (r *Rules) advance(pinned *pinnedRule, view *fsm.View, name string) (*pinne
 		if err != nil {
 			return nil, err
 		}
-		verified, err := fsm.VerifyRule(set, next.newest(), record.Open, record.Approvals)
+		verified, err := fsm.VerifyRuleChange(set, next.newest(), record.Open, record.Approvals)
 		if err != nil {
 			return nil, err
 		}
@@ -357,16 +357,16 @@ func keyHashes(view *fsm.View, name string) (hashes []dkek.Hash) {
 // setOf returns the operator set that an Open names. This node has pinned none from before its
 // join: for those it believes the state.
 func (r *Rules) setOf(view *fsm.View, open []byte) (fsm.OperatorSet, error) {
-	o, err := fsm.ParseOpen(open)
+	o, err := fsm.ParseCeremonyRequest(open)
 	if err != nil {
 		return fsm.OperatorSet{}, err
 	}
 	if set, ok := r.pins.At(o.Govern); ok {
 		return set, nil
 	}
-	if o.Govern.Number < r.pins.first() && o.Cluster == r.node.Cluster() {
-		for record := range view.Governs(o.Govern.Number) {
-			return record.Set, nil // VerifyRule compares it with the Open
+	if o.Govern.Number < r.pins.first() && o.Cluster == r.node.ClusterID() {
+		for record := range view.OperatorChanges(o.Govern.Number) {
+			return record.Set, nil // VerifyRuleChange compares it with the Open
 		}
 	}
 	return fsm.OperatorSet{}, fmt.Errorf("this node does not believe operator set %d, which approved it", o.Govern.Number)
@@ -376,8 +376,8 @@ func (r *Rules) setOf(view *fsm.View, open []byte) (fsm.OperatorSet, error) {
 func (r *Rules) Start(m *local.Membership) {
 	local.Handle(r.node, MethodPinned, r.answerPinned)
 	local.Handle(r.node, MethodLacks, r.answerLacks)
-	r.node.RunOnChange(m.State.Watch(fsm.TableRules, fsm.TableVersions), followEvery, func(ctx context.Context) {
-		met, view := r.node.Confirmed(), r.node.View()
+	r.node.StartChangeLoop(m.State.Watch(fsm.TableRules, fsm.TableVersions), followEvery, func(ctx context.Context) {
+		met, view := r.node.ConfirmedSinceStart(), r.node.View()
 		if view.Count(fsm.TableRules) == 0 && !r.some.Load() {
 			return
 		}
@@ -425,13 +425,13 @@ func (r *Rules) putBack(ctx context.Context, pinned *pinnedRule) error {
 	if from == want.Number {
 		return differs
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(followEvery))
+	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(followEvery))
 	defer cancel()
 	if err := r.callOffDeletion(ctx, want); err != nil {
 		return fmt.Errorf("%w: %w", differs, err)
 	}
 	for _, record := range pinned.Chain[from:] {
-		if _, err := r.node.Do(ctx, &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}); err != nil {
+		if _, err := r.node.ProposeAsSelf(ctx, &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}); err != nil {
 			return fmt.Errorf("%w: %w", differs, err)
 		}
 	}

@@ -44,14 +44,14 @@ func (r *Rules) lacking(view *fsm.View, name string) *pinnedRule {
 // Guards reports whether this node has pinned a rule for a key that demands approvals, and that a
 // state lacks. That state cannot judge what may be done with the key.
 func (r *Rules) Guards(view *fsm.View, name string) bool {
-	return r.lacking(view, name).newest().Demands()
+	return r.lacking(view, name).newest().RequiresApproval()
 }
 
 // isRestorable reports whether a rule is of an earlier incarnation than a state, which lacks it
 // because of a restore. Other rules are missing only if a leader lied.
 func isRestorable(view *fsm.View, rule *fsm.RuleRecord) bool {
 	cluster, ok := view.Cluster()
-	o, err := fsm.ParseOpen(rule.Open)
+	o, err := fsm.ParseCeremonyRequest(rule.Open)
 	return ok && err == nil && o.Incarnation < cluster.Incarnation
 }
 
@@ -75,7 +75,7 @@ func (r *Rules) Complete(ctx context.Context, view *fsm.View, name string) error
 		}
 	}
 	if r.putBack(ctx, pinned) != nil {
-		_, _ = r.node.Consistent(ctx) // another member may have been faster
+		_, _ = r.node.LatestView(ctx) // another member may have been faster
 	}
 	if r.lacking(r.node.View(), name) != nil {
 		return NotBack(name)
@@ -91,15 +91,15 @@ func (r *Rules) GuardedElsewhere(ctx context.Context, view *fsm.View, name strin
 		return false
 	}
 	q := LacksQuestion{name, view.Index(), end}
-	answers := local.AskMembers(ctx, r.node, view, pinnedTimeout, func(ctx context.Context, m *fsm.Member) bool {
+	answers := local.QueryMembers(ctx, r.node, view, pinnedTimeout, func(ctx context.Context, m *fsm.Member) bool {
 		var guards bool
-		return m.ID != r.node.ID() && r.node.Call(ctx, m.ID, MethodLacks, q, &guards) == nil && guards
+		return m.ID != r.node.ID() && r.node.CallMember(ctx, m.ID, MethodLacks, q, &guards) == nil && guards
 	})
-	return slices.ContainsFunc(answers, func(a local.MemberAnswer[bool]) bool { return a.Answer })
+	return slices.ContainsFunc(answers, func(a local.MemberResult[bool]) bool { return a.Result })
 }
 
 func (r *Rules) answerLacks(ctx context.Context, _ *fsm.Member, q LacksQuestion) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
+	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(pinnedTimeout))
 	defer cancel()
 	if err := r.node.WaitApplied(ctx, q.Index); err != nil {
 		return false, err
@@ -123,7 +123,7 @@ func (r *Rules) callOffDeletion(ctx context.Context, rule *fsm.RuleRecord) error
 		if v.State != fsm.Pending {
 			continue
 		}
-		if _, err := r.node.Do(ctx, &fsm.KeyUndelete{Name: key.Name, Version: v.N}); err != nil && !errors.Is(err, fsm.WrongState) {
+		if _, err := r.node.ProposeAsSelf(ctx, &fsm.KeyUndelete{Name: key.Name, Version: v.N}); err != nil && !errors.Is(err, fsm.WrongState) {
 			return err
 		}
 	}

@@ -24,7 +24,7 @@ func (r *Rules) Demanding(view *fsm.View) (names []string) {
 		r.mu.RLock()
 		pinned := r.byName[name].newest()
 		r.mu.RUnlock()
-		if pinned.Demands() || view.Rule(name).Demands() {
+		if pinned.RequiresApproval() || view.Rule(name).RequiresApproval() {
 			names = append(names, name)
 		}
 	}

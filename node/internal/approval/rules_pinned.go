@@ -28,15 +28,15 @@ type PinnedQuestion struct {
 // It returns the names of those that say so, and of the others.
 func (r *Rules) PinnedAt(ctx context.Context, view *fsm.View, rule *fsm.RuleRecord) (yes, no []string) {
 	q := PinnedQuestion{Name: rule.Name, Rule: *rule.Ref(), Hashes: keyHashes(view, rule.Name), Index: view.Index()}
-	answers := local.AskMembers(ctx, r.node, view, pinnedTimeout, func(ctx context.Context, m *fsm.Member) bool {
+	answers := local.QueryMembers(ctx, r.node, view, pinnedTimeout, func(ctx context.Context, m *fsm.Member) bool {
 		if m.ID == r.node.ID() {
 			return r.hasPinned(q)
 		}
 		var pinned bool
-		return r.node.Call(ctx, m.ID, MethodPinned, q, &pinned) == nil && pinned
+		return r.node.CallMember(ctx, m.ID, MethodPinned, q, &pinned) == nil && pinned
 	})
 	for _, a := range answers {
-		if a.Answer {
+		if a.Result {
 			yes = append(yes, a.Member.Name)
 		} else {
 			no = append(no, a.Member.Name)
@@ -46,7 +46,7 @@ func (r *Rules) PinnedAt(ctx context.Context, view *fsm.View, rule *fsm.RuleReco
 }
 
 func (r *Rules) answerPinned(ctx context.Context, _ *fsm.Member, q PinnedQuestion) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(pinnedTimeout))
+	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(pinnedTimeout))
 	defer cancel()
 	if err := r.node.WaitApplied(ctx, q.Index); err != nil {
 		return false, err

@@ -19,7 +19,7 @@ func TestTranscriptNamesAllOfIt(t *testing.T) {
 		about             dkek.Hash
 	}
 	transcript := func(change func(r *release)) []byte {
-		r := &release{Approved: Approved{Open: &fsm.Open{}}, purpose: fsm.ReleaseGather}
+		r := &release{Approved: Approved{Open: &fsm.CeremonyRequest{}}, purpose: fsm.ReleaseGather}
 		change(r)
 		b, err := r.Transcript(r.purpose, r.holder, r.recipient, r.about)
 		if err != nil {

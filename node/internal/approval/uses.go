@@ -17,9 +17,9 @@ const usesFolder = "approved"
 
 // Approved checks that a ceremony about a key is approved as the key's rule demands, by operators
 // that this node has pinned, and has not expired by this node's own clock. rule is that of [Rules.Of].
-func (r *Rules) Approved(view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony) (*fsm.Open, error) {
+func (r *Rules) Approved(view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony) (*fsm.CeremonyRequest, error) {
 	_ = r.pins.follow(view) // operators that cannot be pinned approve nothing
-	o, err := fsm.VerifyUnderRule(r.pins.Set(), rule, row.Open, row.Approvals)
+	o, err := fsm.VerifyRuleApprovals(r.pins.Set(), rule, row.Open, row.Approvals)
 	if err != nil {
 		return nil, err
 	}
@@ -27,14 +27,14 @@ func (r *Rules) Approved(view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony
 		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v is from before a recovery", o.Ceremony)}
 	}
 	if max(view.Time(), r.node.Now().UnixMilli()) > o.Expires {
-		return nil, r.node.Expired(view, "ceremony "+o.Ceremony.String(), o.Expires)
+		return nil, r.node.ExpiredError(view, "ceremony "+o.Ceremony.String(), o.Expires)
 	}
 	return o, nil
 }
 
 // Count records on this node's disk that an approval is used for an input. It refuses more inputs
 // than the approval permits, whatever the log has counted.
-func (r *Rules) Count(o *fsm.Open, hash dkek.Hash, input *fsm.UseInput) error {
+func (r *Rules) Count(o *fsm.CeremonyRequest, hash dkek.Hash, input *fsm.UseInput) error {
 	if o.Use.Input != nil {
 		return nil // it permits one input only
 	}
@@ -65,7 +65,7 @@ func (r *Rules) forgetUses() error {
 	if err != nil {
 		return err
 	}
-	old, _ := slices.BinarySearch(names, fmt.Sprintf("%s/%016d", usesFolder, r.node.Now().Add(-fsm.MaxCeremonyTime).UnixMilli()))
+	old, _ := slices.BinarySearch(names, fmt.Sprintf("%s/%016d", usesFolder, r.node.Now().Add(-fsm.MaxCeremonyTTL).UnixMilli()))
 	for _, name := range names[:old] {
 		if err := r.node.Files().Remove(name); err != nil {
 			return err

@@ -19,7 +19,7 @@ import (
 )
 
 // auditSegment is how many audit records one file holds. It is small compared with
-// fsm.MaxAudit, so that a running node writes a record long before the state forgets it.
+// fsm.MaxAuditRecords, so that a running node writes a record long before the state forgets it.
 const auditSegment = 1000
 
 const auditFolder = "audit"
@@ -44,7 +44,7 @@ type Files struct {
 func (a *Files) Start() {
 	n := a.Node
 	local.Handle(n, MethodRecords, a.answerRecords)
-	n.Run(func(ctx context.Context) {
+	n.Go(func(ctx context.Context) {
 		written := map[string]bool{}
 		if names, err := n.Files().List(auditFolder); err == nil {
 			for _, name := range names {
@@ -63,7 +63,7 @@ func (a *Files) Start() {
 			if err := a.write(n.View(), written); err != nil {
 				n.Logger().Error("audit: records are not written out yet", "reason", err)
 			}
-			if a.Keep > 0 && n.Confirmed() && time.Since(expired) >= expireEvery {
+			if a.Keep > 0 && n.ConfirmedSinceStart() && time.Since(expired) >= expireEvery {
 				expired = time.Now()
 				now := min(n.Now().UnixMilli(), n.View().Time()) // a jump of this node's clock alone deletes nothing
 				if err := a.expire(n.View(), time.UnixMilli(now)); err != nil {
@@ -114,7 +114,7 @@ type auditLine struct {
 // RecordOf converts an audit record of the state to its form in the API.
 func RecordOf(r *fsm.AuditRecord) api.AuditRecord {
 	return api.AuditRecord{
-		Seq: r.Seq, Index: r.Index, At: local.LogTime(r.Time), Actor: r.Actor.Who.String(), Node: r.Actor.Node.String(),
+		Seq: r.Seq, Index: r.Index, At: local.FromLogTime(r.Time), Actor: r.Actor.Who.String(), Node: r.Actor.Node.String(),
 		Action: strings.ReplaceAll(r.Action, " ", "."), Target: r.Target, Detail: r.Detail, Hash: r.Hash.String(),
 	}
 }

@@ -14,7 +14,7 @@ const expireEvery = time.Hour
 // expire deletes the files whose records are all older than Keep, are forgotten by the state, and have reached
 // every sink. It goes from the oldest file to the first that stays, so that what is left has no gap.
 func (a *Files) expire(state history, now time.Time) error {
-	if a.Node.Fenced() != nil {
+	if a.Node.FencedErr() != nil {
 		return nil // the files may be the only record of what the second cluster did
 	}
 	needed := uint64(1)

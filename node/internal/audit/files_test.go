@@ -52,7 +52,7 @@ func TestAuditOutlivesTheState(t *testing.T) {
 			last = r.Hash
 			break
 		}
-		head, err := fsm.VerifyAudit(dkek.Hash{}, fromWire(t, writtenAudit(m.Node, 1501, 0, 5000)))
+		head, err := fsm.VerifyAuditChain(dkek.Hash{}, fromWire(t, writtenAudit(m.Node, 1501, 0, 5000)))
 		if err != nil || head != last {
 			t.Errorf("the chain ends in %s, want %s: %v", head, last, err)
 		}

@@ -34,19 +34,19 @@ func FilterOf(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 	}
 	if f.actor = strings.ToLower(q.Actor); f.actor != "" {
 		f.digits = len(f.actor) >= shortestFingerprint && len(f.actor) <= 64 && strings.Trim(f.actor, "0123456789abcdef") == ""
-		if !f.digits && fsm.CheckClientName(fsm.RoleUser, f.actor) != nil {
+		if !f.digits && fsm.ValidateClientName(fsm.RoleUser, f.actor) != nil {
 			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint", q.Actor, shortestFingerprint)
 		}
 		f.bearers = bearersOf(view, f.actor)
 	}
-	if f.key = q.Key; f.key != "" && fsm.CheckKeyName(f.key) != nil {
+	if f.key = q.Key; f.key != "" && fsm.ValidateKeyName(f.key) != nil {
 		return f, local.Malformed("key %.80q: want the name of a key, without a version", q.Key)
 	}
 	if q.Kind != "" {
 		f.kinds = strings.Split(q.Kind, ",")
 	}
 	malformed := func(kind string) bool { return kind == "" || strings.Trim(kind, "abcdefghijklmnopqrstuvwxyz.-") != "" }
-	if len(q.Kind) > fsm.MaxText || slices.ContainsFunc(f.kinds, malformed) {
+	if len(q.Kind) > fsm.MaxShortTextLen || slices.ContainsFunc(f.kinds, malformed) {
 		return f, local.Malformed("kind %.80q: want actions such as key.create or their first words, with commas between them", q.Kind)
 	}
 	return f, nil
@@ -62,7 +62,7 @@ func parseTime(name, text string) (time.Time, error) {
 
 // bearersOf returns the fingerprints of the clients and members that have a name, and of all operators who ever had it.
 func bearersOf(view *fsm.View, name string) (found []string) {
-	for set := range view.Governs(0) {
+	for set := range view.OperatorChanges(0) {
 		for _, o := range set.Set.Operators {
 			if o.Name == name {
 				found = append(found, o.Fingerprint().String())

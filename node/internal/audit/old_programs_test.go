@@ -46,7 +46,7 @@ func TestOldProgramsAreToldToUpgradeForRequiredAuditing(t *testing.T) {
 		clustertest.Must(t, proposeAudit(f, false))
 		check(oldProgram, "/v1/operators/chain?after=2", "", true)
 		for c := range m.View().Ceremonies() {
-			check(oldProgram, fmt.Sprint("/v1/ceremony?id=", c.ID), "", c.Kind == fsm.CeremonyGovern)
+			check(oldProgram, fmt.Sprint("/v1/ceremony?id=", c.ID), "", c.Kind == fsm.CeremonyOperatorChange)
 		}
 		check(oldProgram, "/v1/operators/govern", `{"number":3}`, false)
 	})

@@ -80,7 +80,7 @@ func (s *Sinks) Start(m *local.Membership) {
 		return
 	}
 	s.start(source{
-		cluster: m.ID, state: func() history { return m.State.State() }, changed: m.State.Changed, members: s.otherMembers, behind: s.node.AwaitsState,
+		cluster: m.ID, state: func() history { return m.State.State() }, changed: m.State.Changed, members: s.otherMembers, behind: s.node.StateMayBeIncomplete,
 	})
 }
 
@@ -99,7 +99,7 @@ func (s *Sinks) start(from source) {
 		s.running.Go(func() { s.deliver(ctx, o) })
 		s.running.Go(func() { s.fillGaps(ctx, o) })
 	}
-	s.node.Run(s.keepSaved)
+	s.node.Go(s.keepSaved)
 }
 
 // Close records the node's stop, delivers what it can within closeTime, and keeps the rest for the
@@ -135,8 +135,8 @@ func (s *Sinks) Err() error {
 	return nil
 }
 
-// AwaitChanges implements local.AuditSinks.
-func (s *Sinks) AwaitChanges(ctx context.Context) error {
+// AwaitChangeRecords implements local.AuditSinks.
+func (s *Sinks) AwaitChangeRecords(ctx context.Context) error {
 	return s.awaitRequired(ctx, s.hasChanges())
 }
 
@@ -146,7 +146,7 @@ func (s *Sinks) hasChanges() func(*outlet) bool {
 	head, _ := state.AuditHead()
 	cluster, ok := state.Cluster()
 	// An older gap delays nothing. A later one may have the record for which the caller waits.
-	recent := func(g gap) bool { return g.Last+fsm.MaxAudit/2 > head }
+	recent := func(g gap) bool { return g.Last+fsm.MaxAuditRecords/2 > head }
 	return func(o *outlet) bool {
 		return !ok || o.Incarnation == cluster.Incarnation && o.Sent >= head && !slices.ContainsFunc(o.Gaps, recent)
 	}

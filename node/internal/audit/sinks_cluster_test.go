@@ -200,7 +200,7 @@ func TestASinkIsFilledFromAnotherMember(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{})
 		first := f.Members[0]
 		f.Create(first, "k", hsm.AES256)
-		for i := range fsm.MaxAudit + 100 {
+		for i := range fsm.MaxAuditRecords + 100 {
 			if err := first.ProposeAs(t.Context(), f.Operators[0].Public().Fingerprint(), &fsm.KeyLabels{Name: "k"}); err != nil {
 				t.Fatal(err)
 			}

@@ -43,10 +43,10 @@ type member struct {
 }
 
 func (s *Sinks) otherMembers() (members []member) {
-	for _, m := range local.MembersByName(s.node.View()) {
+	for _, m := range local.SortedMembers(s.node.View()) {
 		if m.ID != s.node.ID() {
 			members = append(members, member{m.Name, func(ctx context.Context, q Range) (a Records, err error) {
-				err = s.node.Call(ctx, m.ID, MethodRecords, q, &a)
+				err = s.node.CallMember(ctx, m.ID, MethodRecords, q, &a)
 				return a, err
 			}})
 		}
@@ -59,7 +59,7 @@ func (a *Files) answerRecords(_ context.Context, _ *fsm.Member, q Range) (Record
 	if q.First == 0 || q.Last < q.First || q.Last-q.First >= maxRange {
 		return Records{}, local.BadRequest("want 1 to %d audit records", maxRange)
 	}
-	if a.Node.AwaitsState() {
+	if a.Node.StateMayBeIncomplete() {
 		return Records{}, local.ErrCatchingUp // it may have them in a moment
 	}
 	return Records{a.inRange(a.Node.View(), q)}, nil
@@ -191,7 +191,7 @@ func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.Audi
 	}
 	var silent []string
 	for _, m := range s.source.members() {
-		asking, cancel := context.WithTimeout(ctx, s.node.Stretch(askTime))
+		asking, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(askTime))
 		answer, err := m.ask(asking, q)
 		cancel()
 		if err != nil {

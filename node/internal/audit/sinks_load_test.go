@@ -33,7 +33,7 @@ func TestRepeatedRefusalsAreCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, true)
 		fail := func(key string, outcome api.Code) {
-			if err := f.RecordUse(t.Context(), local.AuditedUse{Key: key, Verb: fsm.Sign, Outcome: outcome}); err != nil {
+			if err := f.RecordOperations(t.Context(), local.AuditedOperation{Key: key, Verb: fsm.Sign, Outcome: outcome}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -74,7 +74,7 @@ func TestTheRecordsOfABatchAreSentTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, true)
 		formerLines, formerSends := f.store.count()
-		err := f.RecordUse(t.Context(), slices.Repeat([]local.AuditedUse{{Key: "k@1", Verb: fsm.Sign}}, 100)...)
+		err := f.RecordOperations(t.Context(), slices.Repeat([]local.AuditedOperation{{Key: "k@1", Verb: fsm.Sign}}, 100)...)
 		if lines, sends := f.store.count(); err != nil || lines-formerLines != 100 || sends-formerSends != 1 {
 			t.Errorf("%d lines in %d sends, %v", lines-formerLines, sends-formerSends, err)
 		}

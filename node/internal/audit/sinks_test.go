@@ -47,7 +47,7 @@ func (c chain) Audit(from uint64) iter.Seq[*fsm.AuditRecord] {
 	return slices.Values(c.records[min(max(from, c.forgotten+1)-1, uint64(len(c.records))):])
 }
 
-// with returns the chain with more records. As a real state, it keeps the last fsm.MaxAudit.
+// with returns the chain with more records. As a real state, it keeps the last fsm.MaxAuditRecords.
 func (c chain) with(count int, action string) chain {
 	c.records = slices.Clip(c.records)
 	for range count {
@@ -56,7 +56,7 @@ func (c chain) with(count int, action string) chain {
 		r.Hash = r.Digest()
 		c.records = append(c.records, r)
 	}
-	c.forgotten = uint64(max(0, len(c.records)-fsm.MaxAudit))
+	c.forgotten = uint64(max(0, len(c.records)-fsm.MaxAuditRecords))
 	return c
 }
 
@@ -123,7 +123,7 @@ func newFixture(t *testing.T, required bool) *fixture {
 func (f *fixture) open() {
 	n := local.New(local.Config{Name: "a", Logger: slog.New(slog.DiscardHandler), Files: &f.files, Clock: time.Now})
 	f.Sinks = NewSinks(n, []*auditsink.Sink{{Destination: &f.store, Name: "store", ID: f.id, Required: f.required}})
-	n.AuditTo(f.Sinks)
+	n.SetAuditSinks(f.Sinks)
 	f.start(source{changed: f.changed.Next, members: func() []member { return f.others }, behind: func() bool { return false }, state: func() history {
 		f.stateMu.Lock()
 		defer f.stateMu.Unlock()
@@ -145,7 +145,7 @@ func (f *fixture) apply(state chain) {
 }
 
 func (f *fixture) use() error {
-	return f.RecordUse(f.t.Context(), local.AuditedUse{Key: "k@1", Verb: fsm.Sign})
+	return f.RecordOperations(f.t.Context(), local.AuditedOperation{Key: "k@1", Verb: fsm.Sign})
 }
 
 // verify checks what the sink has, which must include the head of the state. It returns the problems.
@@ -209,7 +209,7 @@ func TestARequiredSinkThatFails(t *testing.T) {
 			}
 			f.store.set(false, 0)
 			virtualtime.Sleep(takes + lastRetry + time.Second)
-			if err := errors.Join(f.Err(), f.use(), f.AwaitChanges(t.Context())); err != nil {
+			if err := errors.Join(f.Err(), f.use(), f.AwaitChangeRecords(t.Context())); err != nil {
 				t.Errorf("%s: afterwards: %v", name, err)
 			}
 			f.complete(1)
@@ -226,7 +226,7 @@ func TestABestEffortSinkCatchesUp(t *testing.T) {
 		f.store.set(true, 0)
 		for range 2 {
 			f.apply(f.state.with(600, "key create"))
-			if err := errors.Join(f.use(), f.AwaitChanges(t.Context()), f.Err()); err != nil {
+			if err := errors.Join(f.use(), f.AwaitChangeRecords(t.Context()), f.Err()); err != nil {
 				t.Fatal(err)
 			}
 			f.close()
@@ -314,7 +314,7 @@ func TestAGapIsFilled(t *testing.T) {
 		f := newFixture(t, true)
 		f.apply(f.state.with(10, "key create"))
 		synctest.Wait()
-		later, answers := f.state.with(fsm.MaxAudit+1300, "key create"), false
+		later, answers := f.state.with(fsm.MaxAuditRecords+1300, "key create"), false
 		f.keep(later)
 		forged := later
 		forged.records = slices.Clone(later.records)
@@ -326,7 +326,7 @@ func TestAGapIsFilled(t *testing.T) {
 		f.others = []member{holder("b", f.state.with(1300, "key other"), nil), holder("c", forged, nil),
 			holder("d", chain{records: slices.Concat(make([]*fsm.AuditRecord, auditSegment), later.records[auditSegment:])}, &answers)}
 		f.apply(later)
-		if err := f.AwaitChanges(t.Context()); err != nil {
+		if err := f.AwaitChangeRecords(t.Context()); err != nil {
 			t.Errorf("a change waits for the gap: %v", err)
 		}
 		synctest.Wait()
@@ -381,12 +381,12 @@ func TestARestoreUsesNumbersAgain(t *testing.T) {
 		f.complete(0)
 
 		f.close()
-		f.state = backup.with(1, fsm.ActionRestore)
+		f.state = backup.with(1, fsm.AuditActionRestore)
 		f.state.incarnation++
 		f.store.set(false, time.Second)
 		f.open()
 		f.apply(f.state.with(2, "key rotate"))
-		if err := f.AwaitChanges(t.Context()); err != nil {
+		if err := f.AwaitChangeRecords(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		f.complete(40)

@@ -38,9 +38,9 @@ func (u *uses) dropBefore(position uint64) {
 	u.backlog, u.dropped = u.backlog[count:], position
 }
 
-// RecordUse implements local.AuditSinks.
-func (s *Sinks) RecordUse(ctx context.Context, uses ...local.AuditedUse) error {
-	origin := originFacts(local.OriginOf(ctx))
+// RecordOperations implements local.AuditSinks.
+func (s *Sinks) RecordOperations(ctx context.Context, uses ...local.AuditedOperation) error {
+	origin := originFacts(local.OriginFromContext(ctx))
 	s.mu.Lock()
 	begin, made := s.uses.end(), true
 	for _, use := range uses {
@@ -60,15 +60,15 @@ func (s *Sinks) RecordUse(ctx context.Context, uses ...local.AuditedUse) error {
 }
 
 // addUse makes the record of a use, or counts a refusal that repeats an earlier one. It returns false if it cannot.
-func (s *Sinks) addUse(use local.AuditedUse, origin string) bool {
+func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 	r := auditlog.Record{
 		Action: "key." + use.Verb.String(), Target: use.Key, Caller: use.Caller.Kind.String(), Name: use.Caller.Name,
-		Via: use.Via, Device: use.Device, Outcome: cmp.Or(string(use.Outcome), "ok"),
+		Via: use.ForwardedBy, Device: use.ForwardedTo, Outcome: cmp.Or(string(use.Outcome), "ok"),
 	}
-	if use.Login {
+	if use.IsLogin {
 		r.Action, r.Target = "client.login", use.Caller.Name
 	}
-	if f := use.Fetch; f != nil {
+	if f := use.FetchedFile; f != nil {
 		r.Action, r.Target = f.Action, f.Owner
 		detail := subject.Append(nil, subject.Fact{Name: "ceremony", Value: f.Ceremony.String()})
 		r.Detail = string(subject.Append(detail, subject.Fact{Name: "file", Value: dkek.Hash(f.SHA256).String()}))
@@ -80,7 +80,7 @@ func (s *Sinks) addUse(use local.AuditedUse, origin string) bool {
 		return true
 	}
 	if use.Reason != "" { // only now, or each other reason would make a refusal a new one
-		r.Detail = string(subject.Append(nil, subject.Fact{Name: "reason", Value: text.Clip(api.OneLine(use.Reason), fsm.MaxReason)}))
+		r.Detail = string(subject.Append(nil, subject.Fact{Name: "reason", Value: text.Clip(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
 	}
 	r.Detail += origin
 	made := !s.uses.ended && s.freeSpace()
@@ -96,7 +96,7 @@ func originFacts(o local.Origin) string {
 		{Name: "auth", Value: o.Auth}, {Name: "source", Value: o.Source}, {Name: "subject", Value: o.Subject},
 	} {
 		if f.Value != "" {
-			f.Value = text.Clip(api.OneLine(f.Value), fsm.MaxReason)
+			f.Value = text.Clip(api.OneLine(f.Value), fsm.MaxReasonLen)
 			detail = subject.Append(detail, f)
 		}
 	}

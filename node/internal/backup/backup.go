@@ -59,9 +59,9 @@ func New(n *local.Node, schedule Schedule) *Backups {
 func (b *Backups) Start(m *local.Membership) {
 	n := b.node
 	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
-	n.RunOnChange(nil, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
+	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
-		n.RunOnChange(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(exchange.Interval, b.schedule.Every), b.follow)
+		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(exchange.Interval, b.schedule.Every), b.follow)
 	}
 }
 
@@ -101,7 +101,7 @@ func (b *Backups) Confirm(index uint64, at time.Time) bool {
 }
 
 func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
-	n, own := b.node, b.node.OwnKey()
+	n, own := b.node, b.node.CurrentKey()
 	if self, ok := view.Member(n.ID()); !ok || self.Fingerprint != own.Fingerprint {
 		return nil, ErrRotating
 	}

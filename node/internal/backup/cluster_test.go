@@ -91,7 +91,7 @@ func TestABackupFollowsWhatARestoreNeeds(t *testing.T) {
 		f.CreateDKEK()
 		time.Sleep(2 * time.Second)
 		for _, m := range f.Members {
-			if _, ok := f.newest(m).Proven(); !ok {
+			if _, ok := f.newest(m).ProvenSharing(); !ok {
 				f.t.Errorf("the newest backup of %s has no DKEK", m.Name)
 			}
 		}

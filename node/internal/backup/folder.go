@@ -31,7 +31,7 @@ type file struct {
 func (b *Backups) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
 
 func (b *Backups) prefix(member string) string {
-	return fmt.Sprintf("%s-%.8s-", member, b.node.Cluster().String())
+	return fmt.Sprintf("%s-%.8s-", member, b.node.ClusterID().String())
 }
 
 func (b *Backups) nameFor(member string, made time.Time) string {
@@ -69,7 +69,7 @@ func (b *Backups) isOwn(name string) (incarnation uint64, own bool) {
 	}
 	defer in.Close()
 	statement, err := fsm.PeekBackup(in)
-	return statement.Incarnation, err == nil && statement.Node == b.node.ID() && statement.Cluster == b.node.Cluster()
+	return statement.Incarnation, err == nil && statement.Node == b.node.ID() && statement.Cluster == b.node.ClusterID()
 }
 
 // list returns this node's scheduled backups, the oldest first. Those with a time after now were

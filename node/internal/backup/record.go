@@ -48,7 +48,7 @@ func contentsOf(view *fsm.View) Contents {
 	if cluster, ok := view.Cluster(); ok {
 		c.Version = cluster.Version
 	}
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if counts := view.RekeyCounts(); ok && proven.Plan.Former != nil && counts.NotRewrapped+counts.FormerBlobs == 0 {
 		c.Rekeyed = proven.Plan.Former.Epoch
 	}
@@ -85,7 +85,7 @@ func (r *Record) order() []uint64 { return []uint64{r.Incarnation, r.Index, uint
 
 // lacks names the members that joined after the backup.
 func (r *Record) lacks(view *fsm.View) (names []string) {
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if !slices.Contains(r.Members, m.ID) {
 			names = append(names, m.Name)
 		}
@@ -125,7 +125,7 @@ func (r *Record) before(view *fsm.View) (changes []string) {
 
 // facts says which DKEKs of a state open the backup. r may be nil.
 func (r *Record) facts(view *fsm.View) safety.Backup {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if r == nil || !ok || r.Contents != nil && !r.Contents.DKEK {
 		return safety.Backup{}
 	}
@@ -136,7 +136,7 @@ func (r *Record) facts(view *fsm.View) safety.Backup {
 	end := rewrapEnd(view, proven.KCV)
 	sameHistory := r.Incarnation == end[0] || r.Incarnation == view.Incarnation() // one in between may have begun with an older backup
 	b := safety.Backup{Known: true, UnderPresent: !view.RewrapDue() && sameHistory && slices.Compare(r.order(), end) >= 0}
-	if former, ok := view.Former(); ok { // an older backup may be under the DKEK before that one
+	if former, ok := view.FormerSharing(); ok { // an older backup may be under the DKEK before that one
 		cluster, _ := view.Cluster()
 		b.UnderFormer = former.Plan.Former == nil || rekeyed == former.Plan.Former.Epoch || r.Time >= cluster.Replaced
 	}
@@ -152,7 +152,7 @@ func rewrapEnd(view *fsm.View, kcv dkek.KCV) []uint64 {
 		if last = max(last, c.Closed); c.Kind != fsm.CeremonyRewrap || c.Outcome != fsm.OutcomeSuccess {
 			continue
 		}
-		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Source.KCV == kcv && (end == nil || c.Closed > end[1]) {
+		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Source.KCV == kcv && (end == nil || c.Closed > end[1]) {
 			end = []uint64{o.Incarnation, c.Closed}
 		}
 	}

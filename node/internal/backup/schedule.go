@@ -30,10 +30,10 @@ type lastFile struct {
 
 // follow writes a backup if one is due, and deletes those that are no longer kept.
 func (b *Backups) follow(ctx context.Context) {
-	if !b.node.Confirmed() {
+	if !b.node.ConfirmedSinceStart() {
 		return
 	}
-	if b.node.Fenced() != nil { // new files would displace older ones, and pass for backups of the recovered cluster
+	if b.node.FencedErr() != nil { // new files would displace older ones, and pass for backups of the recovered cluster
 		return
 	}
 	lastError := ""
@@ -110,9 +110,9 @@ func (b *Backups) recordIn(name string) *Record {
 // writeFile writes a backup of the newest state. The file gets its name after it was read again
 // and verified.
 func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) error {
-	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
+	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	view, err := b.node.Consistent(ctx)
+	view, err := b.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}

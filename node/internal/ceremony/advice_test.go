@@ -181,7 +181,7 @@ func TestApproversAreToldWhatIsUnwise(t *testing.T) {
 			clustertest.Ask(r.Cluster, m, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID}, &shown)
 			wantText(t, fmt.Sprint(opened.Warnings), warnings...)
 			wantText(t, fmt.Sprint(shown.Warnings), warnings...)
-			o, err := fsm.ParseOpen(opened.Open)
+			o, err := fsm.ParseCeremonyRequest(opened.Open)
 			clustertest.Must(t, err)
 			r.Approve(o.Ceremony, 1)
 			r.Done(o.Ceremony)

@@ -113,7 +113,7 @@ func replaceALostNode(t *testing.T, c *nodetest.Cluster) (id fsm.CeremonyID, los
 	c.Approve(id, 1)
 	c.Done(id)
 	c.Eventually("the successor is in force", func() bool {
-		proven, _ := c.Leader().View().Proven()
+		proven, _ := c.Leader().View().ProvenSharing()
 		return proven.Plan.Epoch == 2
 	})
 	return id, lost, target
@@ -159,7 +159,7 @@ func TestReshareAddsAndRemoves(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{})
-		first, _ := c.Leader().View().Proven()
+		first, _ := c.Leader().View().ProvenSharing()
 		c.Add()
 		c.Add()
 		defer traced(t, c).follow()
@@ -202,7 +202,7 @@ func TestReshareAfterAKeyWasRotated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		proven, _ := c.Leader().View().Proven()
+		proven, _ := c.Leader().View().ProvenSharing()
 		m := c.Members[slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m.ID() == proven.Plan.Holders[0].Node })]
 		next := nodetest.NewOperator("next")
 		signed, err := fsm.SignStatement(clustertest.NodeSigner(m.Node), fsm.DomainRotate, &fsm.RotateStatement{
@@ -344,7 +344,7 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 			c.Approve(opened.ID, 1)
 			c.Done(opened.ID)
 			row := clustertest.Ended(c, opened.ID)
-			open, err := fsm.ParseOpen(row.Open)
+			open, err := fsm.ParseCeremonyRequest(row.Open)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -359,7 +359,7 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 				if files := clustertest.FileNames(m.Config.Memory, "shares/"); len(files) != 2 {
 					t.Errorf("%s has %v, and not every holder has reported", m.Name, files)
 				}
-				if row, _ := m.View().Proven(); row.Plan.Epoch != 1 {
+				if row, _ := m.View().ProvenSharing(); row.Plan.Epoch != 1 {
 					t.Errorf("at %s epoch %d is in force, and not every holder has reported", m.Name, row.Plan.Epoch)
 				}
 			}
@@ -419,7 +419,7 @@ func TestCrashOfADealer(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.StartWith(t, 4, nodetest.Options{})
 				defer traced(t, c).follow()
-				proven, _ := c.Leader().View().Proven()
+				proven, _ := c.Leader().View().ProvenSharing()
 				// The dealers are the first t holders in order of their IDs.
 				at := slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m.ID() == proven.Plan.Holders[0].Node })
 				victim := c.Members[at]

@@ -46,7 +46,7 @@ func makeToken(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, seconds i
 	token := &api.JoinToken{Cluster: at.Cluster(), Address: at.Addr(), Fingerprint: at.Fingerprint(),
 		Govern: cluster.Operators.Number, Operators: cluster.Operators.Digest()}
 	rand.Read(token.Secret[:])
-	fingerprint, err := transport.TokenFingerprint(token.Secret[:])
+	fingerprint, err := transport.JoinTokenFingerprint(token.Secret[:])
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,7 +120,7 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 				id := clustertest.OpenProvision(t, honest, node.CeremonyOptions{Node: target.ID()})
 				c.Approve(id, 1)
 				c.Done(id)
-				if opened, err = honest.OpenDrill(t.Context(), node.CeremonyOptions{Expires: fsm.MaxCeremonyTime}); err != nil {
+				if opened, err = honest.OpenDrill(t.Context(), node.CeremonyOptions{Expires: fsm.MaxCeremonyTTL}); err != nil {
 					t.Fatal(err)
 				}
 				c.Approve(opened.ID, 1)

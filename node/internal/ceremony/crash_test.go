@@ -70,7 +70,7 @@ func crashInCreate(t *testing.T, point string, want fsm.Outcome, leads bool) {
 	if want == fsm.OutcomeLost {
 		c.CreateDKEK()
 	}
-	row, _ := c.Leader().View().Proven()
+	row, _ := c.Leader().View().ProvenSharing()
 	clustertest.ProvenEverywhere(t, c, row.Plan.Epoch)
 	clustertest.OnlyShares(c, row)
 }
@@ -115,7 +115,7 @@ func TestTheReportAfterACrashNamesTheSharesThatWereCombined(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		proven, _ := c.Leader().View().Proven()
+		proven, _ := c.Leader().View().ProvenSharing()
 		target := c.Members[0]
 		for _, m := range c.Members {
 			if m.ID() == proven.Plan.Holders[2].Node { // a wrong guess would name the first two
@@ -133,7 +133,7 @@ func TestTheReportAfterACrashNamesTheSharesThatWereCombined(t *testing.T) {
 			t.Fatalf("%s (%s), %d reports, %d releases", row.Outcome, row.Detail, len(row.Reports), len(row.Releases))
 		}
 		var report fsm.ReportStatement
-		if err := row.Reports[0].Peek(&report); err != nil {
+		if err := row.Reports[0].DecodeUnverified(&report); err != nil {
 			t.Fatal(err)
 		}
 		if !slices.Contains(report.Quorum, target.ID()) || !slices.Contains(report.Quorum, row.Releases[0].Holder) {
@@ -207,7 +207,7 @@ func TestCrashInProvision(t *testing.T) {
 					c.Approve(id, 1)
 					c.Done(id)
 				}
-				proven, _ := c.Leader().View().Proven()
+				proven, _ := c.Leader().View().ProvenSharing()
 				if kcv := clustertest.DeviceKCV(t, target); kcv != proven.KCV {
 					t.Errorf("KCV %v, want %v", kcv, proven.KCV)
 				}

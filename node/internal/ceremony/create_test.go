@@ -68,7 +68,7 @@ func TestASlowDeviceIsReportedWhenItsCeremonyEnds(t *testing.T) {
 			c.Approve(opened.ID, 1)
 			c.Done(opened.ID)
 			view := c.Leader().View()
-			proven, _ := view.Proven()
+			proven, _ := view.ProvenSharing()
 			if row, _ := view.Member(m.ID()); row.Device.State != string(hsm.Ready) || row.Device.KCV != proven.KCV {
 				t.Errorf("the device is reported as %s", row.Device.State)
 			}

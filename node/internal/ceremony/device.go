@@ -15,7 +15,7 @@ import (
 
 // fill initialises this node's device and imports the partials of the gathered quorum, one at a
 // time. If anything fails, all of it is done again.
-func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID) (dkek.KCV, error) {
+func (r *runner) fill(ctx context.Context, open *fsm.CeremonyRequest, quorum []dkek.NodeID) (dkek.KCV, error) {
 	r.say("initialising the device")
 	if err := r.isTarget(ctx, open); err != nil {
 		return dkek.KCV{}, err
@@ -59,7 +59,7 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 	if err := r.noteFilling(quorum); err != nil {
 		return dkek.KCV{}, err
 	}
-	if err := r.node.Reach(ctx, "device initialised"); err != nil {
+	if err := r.node.Failpoint(ctx, "device initialised"); err != nil {
 		return dkek.KCV{}, err
 	}
 	var status hsm.DKEKStatus
@@ -86,7 +86,7 @@ func (r *runner) fill(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID)
 }
 
 // refillFollows reports whether a plan loads a DKEK that is recorded as lost. After a theft, it goes on to replace that.
-func refillFollows(view *fsm.View, open *fsm.Open) bool {
+func refillFollows(view *fsm.View, open *fsm.CeremonyRequest) bool {
 	for d := range view.FormerDevices() {
 		if d.Lost != "" && d.Exposure(view).KCV == open.Source.KCV {
 			return marker.HasStep(open.Reason)
@@ -96,7 +96,7 @@ func refillFollows(view *fsm.View, open *fsm.Open) bool {
 }
 
 // changeDKEK is fill for a device that keeps its keys.
-func (r *runner) changeDKEK(ctx context.Context, open *fsm.Open, quorum []dkek.NodeID) error {
+func (r *runner) changeDKEK(ctx context.Context, open *fsm.CeremonyRequest, quorum []dkek.NodeID) error {
 	d := r.all.device
 	if err := d.MayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: d.Serial()}); err != nil {
 		return err
@@ -133,7 +133,7 @@ func importQuorum(g *gathering, quorum []dkek.NodeID, combine bool, want dkek.KC
 		}
 	}()
 	for _, holder := range quorum {
-		partial, err := g.Partial(quorum, holder)
+		partial, err := g.ComputePartial(quorum, holder)
 		if err != nil {
 			return err
 		}
@@ -150,7 +150,7 @@ func importQuorum(g *gathering, quorum []dkek.NodeID, combine bool, want dkek.KC
 	if !combine || len(quorum) == 1 {
 		return nil
 	}
-	whole, err := dkek.Combine(&g.sharing.Plan, partials, want)
+	whole, err := dkek.CombinePartials(&g.sharing.Plan, partials, want)
 	if errors.Is(err, dkek.AllZero) {
 		return cancelled()
 	}

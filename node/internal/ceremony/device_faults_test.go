@@ -74,7 +74,7 @@ func (d deviceFault) check(t *testing.T, c *nodetest.Cluster, m *nodetest.Member
 	if times := m.Device.Calls(hsmtest.OpInitialise); times < d.least {
 		t.Errorf("the device was initialised %d times, want at least %d", times, d.least)
 	}
-	row, ok := c.Leader().View().Proven()
+	row, ok := c.Leader().View().ProvenSharing()
 	if kcv := clustertest.DeviceKCV(t, m); !ok || kcv != row.KCV {
 		t.Errorf("the device has the DKEK %v, want %v", kcv, row.KCV)
 	}
@@ -220,7 +220,7 @@ func TestTheDeviceCombines(t *testing.T) {
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID()})
 		c.Approve(id, 1)
 		c.Done(id)
-		row, _ := c.Leader().View().Proven()
+		row, _ := c.Leader().View().ProvenSharing()
 		for _, m := range c.Members {
 			status, err := m.Device.DKEK(t.Context())
 			imported := m.Device.Calls(hsmtest.OpImportShare) // one of them may have been before it was logged in

@@ -13,9 +13,9 @@ import (
 
 // EnoughShares returns an error if too few holders can give their share of the sharing in force now.
 func (c *Ceremonies) EnoughShares(ctx context.Context, view *fsm.View) error {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
-		return local.NoDKEKIn(view)
+		return local.NoDKEKError(view)
 	}
 	if refused := c.tooFewShares(ctx, proven); refused != nil {
 		return fmt.Errorf("node: %s", refused.Message)

@@ -27,16 +27,16 @@ func (c *Ceremonies) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, 
 	}
 	for _, p := range people {
 		if err := escrow.CheckRecipient(p.Who()); err != nil {
-			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxMessage)}
+			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
 		}
 	}
-	if err := c.node.AwaitVersion(ctx, fsm.KindFileWritten, "an escrow of the DKEK"); err != nil {
+	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an escrow of the DKEK"); err != nil {
 		return nil, err
 	}
-	return c.Open(ctx, fsm.CeremonyEscrow, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
-		source, ok := view.Proven()
+	return c.Open(ctx, fsm.CeremonyEscrow, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+		source, ok := view.ProvenSharing()
 		if !ok {
-			return local.NoDKEKIn(view)
+			return local.NoDKEKError(view)
 		}
 		o.Source = source.Ref()
 		plan := dkek.Plan{
@@ -66,7 +66,7 @@ func (c *Ceremonies) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, 
 		}
 		o.Escrow = &fsm.Escrow{Plan: plan, People: people}
 		if err := plan.Escrows(o.Ceremony, o.Escrow.Whose()); err != nil {
-			return &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxMessage)}
+			return &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
 		}
 		return nil
 	})
@@ -74,7 +74,7 @@ func (c *Ceremonies) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, 
 
 // escrow deals to the people, and waits for their files. The leader closes when all are
 // written.
-func (r *runner) escrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
+func (r *runner) escrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 	me := r.node.ID()
 	var here, missing []string
 	for _, p := range open.Escrow.People {
@@ -98,7 +98,7 @@ func (r *runner) escrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, 
 		r.say("waiting for the files of " + strings.Join(here, ", ") + ": on this node, nodectl dkek escrow FOLDER")
 	case len(missing) > 0:
 		r.say("waiting for the other nodes' files")
-	case r.node.Leads():
+	case r.node.IsLeader():
 		return r.close(ctx, fsm.OutcomeSuccess,
 			fmt.Sprintf("sharing %v, any %d of %d people", sharing.Hash(), sharing.Plan.Threshold, len(sharing.Plan.Holders)))
 	}
@@ -111,7 +111,7 @@ func (r *runner) dealToPeople(ctx context.Context, view *fsm.View, row *fsm.Cere
 	recorded, ok := row.DealtBy(r.node.ID())
 	dealt := r.all.dealtBy(r.id)
 	switch {
-	case ok && (dealt == nil || !sameDealing(recorded, dealt.Public())):
+	case ok && (dealt == nil || !sameDealing(recorded, dealt.Dealing())):
 		return ErrLost
 	case ok:
 		return nil
@@ -169,7 +169,7 @@ func (c *Ceremonies) AnswerEscrow(ctx context.Context, from *fsm.Member, q Escro
 	if err != nil {
 		return ShareAnswer{}, err
 	}
-	signature, err := fsm.SignMessage(c.node.OwnKey().Signer, fsm.DomainRelease, SignedRelease(transcript, ciphertext))
+	signature, err := fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, SignedRelease(transcript, ciphertext))
 	c.node.Logger().Info("ceremony: share released for a person", "ceremony", q.Ceremony, "to", from.Name, "person", person.Name)
 	return ShareAnswer{Sealed: ciphertext, Signature: signature}, err
 }
@@ -202,7 +202,7 @@ func (c *Ceremonies) MayWrite(view *fsm.View, writer dkek.NodeID, id fsm.Ceremon
 		return refuse(fsm.NotAllowed, "the operators approved no file for %.80q at node %s", name, c.nameOf(view, writer))
 	}
 	if max(view.Time(), c.node.Now().UnixMilli()) > a.Open.Expires {
-		return nil, nil, person, c.node.Expired(view, "ceremony "+id.String(), a.Open.Expires)
+		return nil, nil, person, c.node.ExpiredError(view, "ceremony "+id.String(), a.Open.Expires)
 	}
 	if had := a.Row.FileFor(name); had != (dkek.Hash{}) {
 		return refuse(fsm.Exists, "the file of %s is recorded already, with SHA-256 %v: keep that one", name, had)
@@ -221,7 +221,7 @@ func (c *Ceremonies) hasDealtTo(a *approval.Approved, sharing *dkek.Sharing) (*d
 		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "this node deals nothing in this escrow"}
 	}
 	dealt := c.dealtBy(a.Open.Ceremony)
-	if dealt == nil || !sameDealing(sharing.Dealings[i], dealt.Public()) {
+	if dealt == nil || !sameDealing(sharing.Dealings[i], dealt.Dealing()) {
 		return nil, ErrLost
 	}
 	return dealt, nil
@@ -231,10 +231,10 @@ func (c *Ceremonies) hasDealtTo(a *approval.Approved, sharing *dkek.Sharing) (*d
 func (c *Ceremonies) EscrowFile(
 	ctx context.Context, caller local.Caller, id fsm.CeremonyID, name string,
 ) ([]byte, error) {
-	if err := c.node.Fenced(); err != nil { // a writer that is not a dealer proposes nothing that would be refused
+	if err := c.node.FencedErr(); err != nil { // a writer that is not a dealer proposes nothing that would be refused
 		return nil, err
 	}
-	view, err := c.node.Consistent(ctx)
+	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -247,7 +247,7 @@ func (c *Ceremonies) EscrowFile(
 		return nil, local.ErrNoCluster
 	}
 	file := &escrow.File{
-		Cluster: cluster.Name, Ceremony: id, Time: a.Row.Time, People: a.Open.Escrow.Whose(), Name: name, Sharing: sharing,
+		ClusterName: cluster.Name, Ceremony: id, Time: a.Row.Time, People: a.Open.Escrow.Whose(), PersonName: name, Sharing: sharing,
 	}
 	for _, dealer := range sharing.Plan.Dealers {
 		ciphertext, err := c.askForPart(ctx, view, a, sharing, person, dealer)
@@ -255,7 +255,7 @@ func (c *Ceremonies) EscrowFile(
 			return nil, fmt.Errorf("node: escrow: what %s deals to %s: %w", c.nameOf(view, dealer.Node), name, err)
 		}
 		file.Ciphertexts = append(file.Ciphertexts, ciphertext)
-		if err := c.node.Reach(ctx, "part fetched"); err != nil {
+		if err := c.node.Failpoint(ctx, "part fetched"); err != nil {
 			return nil, err
 		}
 	}

@@ -119,13 +119,13 @@ func (k keepers) together(t *testing.T, files map[string][]byte, with ...string)
 		if err != nil {
 			t.Fatal(err)
 		}
-		partial, err := f.Partial(share, with)
+		partial, err := f.ComputePartial(share, with)
 		if err != nil {
 			t.Fatal(err)
 		}
 		partials = append(partials, partial)
 	}
-	whole, err := dkek.Import(partials)
+	whole, err := dkek.CombineXORShares(partials)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,7 +138,7 @@ func TestEscrow(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 5, nodetest.Options{Operators: 2, Approvals: 2})
-		proven, _ := c.Leader().View().Proven()
+		proven, _ := c.Leader().View().ProvenSharing()
 		k := newKeepers(t, []string{"alice", "bob", "carol"}, c.Members[4], c.Members[0])
 		id := openEscrow(t, c.Leader(), k, node.CeremonyOptions{Reason: "for the vault", Threshold: 2})
 		c.Approve(id, 2)
@@ -169,7 +169,7 @@ func TestEscrow(t *testing.T) {
 		row := clustertest.Ended(c, id)
 		f, err := escrow.Parse(files["bob"])
 		cluster, _ := c.Leader().View().Cluster()
-		if err != nil || f.Cluster != cluster.Name || f.Sharing.Plan.Cluster != cluster.ID || f.Name != "bob" || f.Ceremony != [16]byte(id) ||
+		if err != nil || f.ClusterName != cluster.Name || f.Sharing.Plan.Cluster != cluster.ID || f.PersonName != "bob" || f.Ceremony != [16]byte(id) ||
 			f.Time != row.Time ||
 			f.Person().Recipient != k.identities["bob"].Recipient().String() || f.Sharing.Plan.KCV != proven.KCV {
 			t.Errorf("%+v: %v", f, err)
@@ -345,7 +345,7 @@ func TestDealerLiesToAPerson(t *testing.T) {
 		id = openEscrow(t, c.Leader(), k, node.CeremonyOptions{Threshold: 2})
 		c.Approve(id, 1)
 		files := map[string][]byte{"alice": keep(c, id, "alice"), "bob": keep(c, id, "bob")}
-		if proven, _ := c.Leader().View().Proven(); k.together(t, files, "alice", "bob") != proven.KCV {
+		if proven, _ := c.Leader().View().ProvenSharing(); k.together(t, files, "alice", "bob") != proven.KCV {
 			t.Error("the escrow without that dealer is not of the DKEK")
 		}
 	})
@@ -357,7 +357,7 @@ func TestDealerDealsPeopleAnotherSecret(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		proven, _ := c.Leader().View().Proven()
+		proven, _ := c.Leader().View().ProvenSharing()
 		k := newKeepers(t, []string{"alice", "bob"})
 		id := openEscrow(t, c.Leader(), k, node.CeremonyOptions{Threshold: 2})
 		liar := dealersOf(c, id)[0]
@@ -397,7 +397,7 @@ func TestCrashInEscrow(t *testing.T) {
 		t.Run(row.point, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.Start(t, 3)
-				proven, _ := c.Leader().View().Proven()
+				proven, _ := c.Leader().View().ProvenSharing()
 				writes := memberOf(c, proven.Plan.Holders[2].Node) // the first two holders deal
 				k := newKeepers(t, []string{"alice", "bob"}, writes)
 				id := openEscrow(t, c.Leader(), k, node.CeremonyOptions{Threshold: 2})
@@ -490,7 +490,7 @@ func lieToPeople(n *node.Node, change func(q fsm.EscrowPerson, ciphertext []byte
 				return answer, err
 			}
 			answer.Sealed = change(person, answer.Sealed)
-			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).OwnKey().Signer, fsm.DomainRelease,
+			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).CurrentKey().Signer, fsm.DomainRelease,
 				ceremony.SignedRelease(transcript, answer.Sealed))
 			return answer, err
 		})
@@ -499,6 +499,6 @@ func lieToPeople(n *node.Node, change func(q fsm.EscrowPerson, ciphertext []byte
 // askEscrow requests from a dealer what it encrypts to a person.
 func askEscrow(ctx context.Context, n *node.Node, dealer dkek.NodeID, id fsm.CeremonyID, person string) (ciphertext []byte, err error) {
 	var answer ceremony.ShareAnswer
-	err = clustertest.LocalOf(n).Call(ctx, dealer, ceremony.MethodEscrow, ceremony.EscrowRequest{Ceremony: id, Person: person}, &answer)
+	err = clustertest.LocalOf(n).CallMember(ctx, dealer, ceremony.MethodEscrow, ceremony.EscrowRequest{Ceremony: id, Person: person}, &answer)
 	return answer.Sealed, err
 }

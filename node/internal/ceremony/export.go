@@ -17,13 +17,13 @@ import (
 
 // OpenExport is Node.OpenExport.
 func (c *Ceremonies) OpenExport(ctx context.Context, options Options) (*Info, error) {
-	if err := c.node.AwaitVersion(ctx, fsm.KindFileWritten, "an export of the DKEK"); err != nil {
+	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an export of the DKEK"); err != nil {
 		return nil, err
 	}
-	return c.Open(ctx, fsm.CeremonyExport, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
-		source, ok := view.Proven()
+	return c.Open(ctx, fsm.CeremonyExport, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+		source, ok := view.ProvenSharing()
 		if !ok {
-			return local.NoDKEKIn(view)
+			return local.NoDKEKError(view)
 		}
 		t := source.Plan.Threshold
 		o.Source, o.Quorum = source.Ref(), sorted(options.Holders)
@@ -34,7 +34,7 @@ func (c *Ceremonies) OpenExport(ctx context.Context, options Options) (*Info, er
 				}
 			}
 			if len(o.Quorum) < t {
-				return local.TooFew(len(o.Quorum), t)
+				return local.TooFewSharesError(len(o.Quorum), t)
 			}
 		}
 		if len(o.Quorum) != t {
@@ -52,7 +52,7 @@ func (c *Ceremonies) ExportShare(
 	if key.Len() != keyblob.ShareKeySize {
 		return fsm.CeremonyID{}, nil, &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("a share key has %d bytes", keyblob.ShareKeySize)}
 	}
-	view, err := c.node.Consistent(ctx)
+	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return fsm.CeremonyID{}, nil, err
 	}
@@ -67,13 +67,13 @@ func (c *Ceremonies) ExportShare(
 	}
 	defer bundle.Wipe()
 	note := share.Release{
-		Ceremony: id, Open: a.Hash, Recipient: c.node.OwnKey().Holder(c.node.ID()), Purpose: fsm.ReleaseExport,
+		Ceremony: id, Open: a.Hash, Recipient: c.node.CurrentKey().Holder(c.node.ID()), Purpose: fsm.ReleaseExport,
 		Epoch: a.Open.Source.Epoch, Attempt: a.Open.Source.Attempt, Time: c.node.Now().UnixMilli(),
 	}
 	if err := c.recordRelease(ctx, a, note); err != nil {
 		return id, nil, err
 	}
-	partial, err := dkek.Partial(sharing, a.Open.Quorum, bundle)
+	partial, err := dkek.ComputePartial(sharing, a.Open.Quorum, bundle)
 	if err != nil {
 		return id, nil, err
 	}
@@ -106,7 +106,7 @@ func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 		case a.Open.Kind != fsm.CeremonyExport || !slices.Contains(a.Open.Quorum, n.ID()):
 			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the operators approved no file of this node's"}
 		case max(view.Time(), own) > a.Open.Expires:
-			return nil, n.Expired(view, "ceremony "+row.ID.String(), a.Open.Expires)
+			return nil, n.ExpiredError(view, "ceremony "+row.ID.String(), a.Open.Expires)
 		case row.Written()[n.ID()]:
 			return nil, &fsm.Error{
 				Code:    fsm.Exists,
@@ -120,35 +120,35 @@ func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 
 // FileWritten records a file of an export, or a person's of an escrow.
 func (c *Ceremonies) FileWritten(ctx context.Context, id fsm.CeremonyID, person string, file dkek.Hash) error {
-	view, err := c.node.Consistent(ctx)
+	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
 	if row, ok := view.Ceremony(id); ok && row.FileBy(c.node.ID(), person) == file && file != (dkek.Hash{}) {
 		return c.node.AwaitAudit(ctx)
 	}
-	signed, err := fsm.SignStatement(c.node.OwnKey().Signer, fsm.DomainFile, &fsm.FileStatement{
-		Cluster: c.node.Cluster(), Ceremony: id, Node: c.node.ID(), File: file, Person: person,
+	signed, err := fsm.SignStatement(c.node.CurrentKey().Signer, fsm.DomainFile, &fsm.FileStatement{
+		Cluster: c.node.ClusterID(), Ceremony: id, Node: c.node.ID(), FileHash: file, Person: person,
 	})
 	if err != nil {
 		return err
 	}
-	if err := c.node.Reach(ctx, "file written"); err != nil {
+	if err := c.node.Failpoint(ctx, "file written"); err != nil {
 		return err
 	}
-	_, err = c.node.Do(ctx, &fsm.FileWritten{Signed: signed})
+	_, err = c.node.ProposeAsSelf(ctx, &fsm.FileWritten{Signed: signed})
 	return err
 }
 
 // export waits for the holders' files. The leader closes when all are written.
-func (r *runner) export(ctx context.Context, _ *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
+func (r *runner) export(ctx context.Context, _ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 	written := row.Written()
 	switch {
 	case slices.Contains(open.Quorum, r.node.ID()) && !written[r.node.ID()]:
 		r.say("waiting for its file: on this node, nodectl dkek export FILE")
 	case len(written) < len(open.Quorum):
 		r.say("waiting for the other holders' files")
-	case r.node.Leads():
+	case r.node.IsLeader():
 		return r.close(ctx, fsm.OutcomeSuccess, "")
 	}
 	return nil

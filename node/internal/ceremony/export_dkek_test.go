@@ -41,7 +41,7 @@ func TestExport(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 5, nodetest.Options{Operators: 2, Approvals: 2})
-		proven, _ := c.Leader().View().Proven()
+		proven, _ := c.Leader().View().ProvenSharing()
 		id := clustertest.OpenExport(t, c.Leader(), node.CeremonyOptions{Reason: "to cards", Holders: nodesOf(proven.Plan.Holders[2:])})
 		c.Approve(id, 2)
 		var shares []*dkek.Secret
@@ -58,11 +58,11 @@ func TestExport(t *testing.T) {
 		if err := exporters(c, id)[0].ShareWritten(t.Context(), id, dkek.Hash{2}); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("another file after the end: %v", err)
 		}
-		whole, err := dkek.Import(shares)
+		whole, err := dkek.CombineXORShares(shares)
 		if err != nil || len(shares) != 3 || dkek.KCVOf(whole) != proven.KCV {
 			t.Fatalf("%d files, check value %v, want %v: %v", len(shares), dkek.KCVOf(whole), proven.KCV, err)
 		}
-		if fewer, err := dkek.Import(shares[1:]); err != nil || dkek.KCVOf(fewer) == proven.KCV {
+		if fewer, err := dkek.CombineXORShares(shares[1:]); err != nil || dkek.KCVOf(fewer) == proven.KCV {
 			t.Errorf("two of three files have the check value: %v", err)
 		}
 		row, _ := c.Leader().View().Ceremony(id)
@@ -211,7 +211,7 @@ func TestCrashInExport(t *testing.T) {
 		t.Run(point, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.Start(t, 3)
-				proven, _ := c.Leader().View().Proven()
+				proven, _ := c.Leader().View().ProvenSharing()
 				id := clustertest.OpenExport(t, c.Leader(), node.CeremonyOptions{})
 				c.Approve(id, 1)
 				members := exporters(c, id)
@@ -240,7 +240,7 @@ func TestCrashInExport(t *testing.T) {
 					clustertest.ConfirmWritten(c, m, id)
 				}
 				c.Done(id)
-				if whole, err := dkek.Import(shares); err != nil || dkek.KCVOf(whole) != proven.KCV {
+				if whole, err := dkek.CombineXORShares(shares); err != nil || dkek.KCVOf(whole) != proven.KCV {
 					t.Errorf("the files are not the DKEK: %v", err)
 				}
 				if row, _ := c.Leader().View().Ceremony(id); len(row.Releases) != 2 {

@@ -14,8 +14,8 @@ func DealForTest(c *Ceremonies, id fsm.CeremonyID, dealt *dkek.SubShares) {
 
 // DealersForTest returns the dealers that a reshare would have if all holders answered.
 func DealersForTest(view *fsm.View) ([]dkek.Holder, error) {
-	source, _ := view.Proven()
-	return dealers(view, new(fsm.Open), source, source.Plan.Holders)
+	source, _ := view.ProvenSharing()
+	return dealers(view, new(fsm.CeremonyRequest), source, source.Plan.Holders)
 }
 
 // FromMemoryForTest puts the DKEK together from what this node has in memory of a ceremony, as
@@ -25,16 +25,16 @@ func FromMemoryForTest(c *Ceremonies, id fsm.CeremonyID) (dkek.KCV, error) {
 	if r == nil || r.gathered == nil || c.key(id) == nil {
 		return dkek.KCV{}, ErrLost
 	}
-	quorum := r.gathered.Good()
+	quorum := r.gathered.VerifiedHolders()
 	var partials []*dkek.Secret
 	for _, holder := range quorum {
-		partial, err := r.gathered.Partial(quorum, holder)
+		partial, err := r.gathered.ComputePartial(quorum, holder)
 		if err != nil {
 			return dkek.KCV{}, err
 		}
 		partials = append(partials, partial)
 	}
-	whole, err := dkek.Combine(&r.gathered.sharing.Plan, partials, dkek.KCV{})
+	whole, err := dkek.CombinePartials(&r.gathered.sharing.Plan, partials, dkek.KCV{})
 	if err != nil {
 		return dkek.KCV{}, err
 	}

@@ -16,9 +16,9 @@ func (c *Ceremonies) auditFetch(
 	if err := c.node.AuditErr(); err != nil {
 		return nil, err
 	}
-	if c.node.AuditsUses() {
+	if c.node.IsAuditing() {
 		fetch := &local.FetchedFile{Action: action, Owner: owner, Ceremony: id, SHA256: sha256.Sum256(file)}
-		if err := c.node.RecordUse(ctx, local.AuditedUse{Caller: caller, Fetch: fetch}); err != nil {
+		if err := c.node.RecordOperations(ctx, local.AuditedOperation{Caller: caller, FetchedFile: fetch}); err != nil {
 			return nil, err
 		}
 	}

@@ -30,7 +30,7 @@ func (c *Ceremonies) missing(ctx context.Context, view *fsm.View, next *fsm.Shar
 	if len(able) == len(next.Plan.Holders) {
 		return nil
 	}
-	if present, ok := view.Proven(); ok {
+	if present, ok := view.ProvenSharing(); ok {
 		spare := len(able) - next.Plan.Threshold
 		if spare >= 0 && spare >= len(c.healthy(ctx, present))-present.Plan.Threshold {
 			return nil

@@ -74,7 +74,7 @@ func (s *slowProof) expires() {
 }
 
 func (s *slowProof) inForce() uint64 {
-	proven, _ := s.opener.View().Proven()
+	proven, _ := s.opener.View().ProvenSharing()
 	return proven.Plan.Epoch
 }
 
@@ -218,7 +218,7 @@ func TestNothingIsKeptAfterTheExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 4)
 		defer s.follow()
-		proven, _ := s.opener.View().Proven()
+		proven, _ := s.opener.View().ProvenSharing()
 		if kcv, err := fromMemory(s.slow.Node, s.id); err != nil || kcv != proven.KCV {
 			t.Fatalf("before: %v, %v", kcv, err)
 		}
@@ -262,16 +262,16 @@ func TestNoSuccessorBeforeTheEnd(t *testing.T) {
 		for _, m := range c.Members {
 			provision, _ := m.View().Ceremony(id)
 			row, _ := m.View().Ceremony(early)
-			o, err := fsm.ParseOpen(row.Open)
+			o, err := fsm.ParseCeremonyRequest(row.Open)
 			if err != nil {
 				t.Fatal(err)
 			}
 			o.Cites, o.Expires = &fsm.Cite{Ceremony: id, Hash: provision.Hash}, provision.Expires
-			forged, err := fsm.SignOpen(clustertest.NodeSigner(target.Node), o)
+			forged, err := fsm.SignCeremonyRequest(clustertest.NodeSigner(target.Node), o)
 			if err != nil {
 				t.Fatal(err)
 			}
-			row.Open, row.Signature, row.Hash, row.Expires = forged.Open, forged.Signature, fsm.OpenHash(forged.Open), o.Expires
+			row.Open, row.Signature, row.Hash, row.Expires = forged.Open, forged.Signature, fsm.HashCeremonyRequest(forged.Open), o.Expires
 			row.Cited, row.Approved = true, row.Opened
 		}
 		holder := c.Members[0]
@@ -322,7 +322,7 @@ func TestDrillBesideStagedShares(t *testing.T) {
 // openCited opens the successor that a provision names. A member may do that at any time.
 func openCited(ctx context.Context, n *node.Node, id fsm.CeremonyID) (*ceremony.Info, error) {
 	row, _ := clustertest.LocalOf(n).View().Ceremony(id)
-	open, err := fsm.ParseOpen(row.Open)
+	open, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
 	}

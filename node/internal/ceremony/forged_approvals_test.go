@@ -83,18 +83,18 @@ func (f *forgery) approval(o *nodetest.Operator, open []byte) fsm.Approval {
 }
 
 // forgeOpen changes the Open in the holder's state, and signs it again as its opener.
-func (f *forgery) forgeOpen(change func(o *fsm.Open)) {
+func (f *forgery) forgeOpen(change func(o *fsm.CeremonyRequest)) {
 	f.t.Helper()
-	o, err := fsm.ParseOpen(f.row.Open)
+	o, err := fsm.ParseCeremonyRequest(f.row.Open)
 	if err != nil {
 		f.t.Fatal(err)
 	}
 	change(o)
-	forged, err := fsm.SignOpen(clustertest.NodeSigner(f.thief.Node), o)
+	forged, err := fsm.SignCeremonyRequest(clustertest.NodeSigner(f.thief.Node), o)
 	if err != nil {
 		f.t.Fatal(err)
 	}
-	f.row.Open, f.row.Signature, f.row.Hash = forged.Open, forged.Signature, fsm.OpenHash(forged.Open)
+	f.row.Open, f.row.Signature, f.row.Hash = forged.Open, forged.Signature, fsm.HashCeremonyRequest(forged.Open)
 	f.row.Expires = o.Expires
 }
 
@@ -124,12 +124,12 @@ func TestFabricatedApprovals(t *testing.T) {
 		"operators of its own": func(f *forgery) {
 			f.cluster.Operators.Operators = []fsm.Operator{stranger.Public()}
 			f.cluster.Operators.Approvals = 1
-			f.forgeOpen(func(o *fsm.Open) { o.Govern = f.cluster.Operators.Ref() })
+			f.forgeOpen(func(o *fsm.CeremonyRequest) { o.Govern = f.cluster.Operators.Ref() })
 			f.row.Approvals = []fsm.Approval{f.approval(stranger, f.row.Open)}
 		},
 		"a policy of one approval": func(f *forgery) {
 			f.cluster.Operators.Approvals = 1
-			f.forgeOpen(func(o *fsm.Open) { o.Govern = f.cluster.Operators.Ref() })
+			f.forgeOpen(func(o *fsm.CeremonyRequest) { o.Govern = f.cluster.Operators.Ref() })
 			f.row.Approvals = []fsm.Approval{f.approval(f.Operators[0], f.row.Open)}
 		},
 		"a denial for an approval": func(f *forgery) {
@@ -139,12 +139,12 @@ func TestFabricatedApprovals(t *testing.T) {
 		},
 		"approvals of another Open": func(f *forgery) {
 			before := f.row.Open
-			f.forgeOpen(func(o *fsm.Open) { o.Reason = "something else" })
+			f.forgeOpen(func(o *fsm.CeremonyRequest) { o.Reason = "something else" })
 			f.row.Approvals = []fsm.Approval{f.approval(f.Operators[0], before), f.approval(f.Operators[1], before)}
 		},
 		"a cite of an unapproved provision": func(f *forgery) {
-			f.forgeOpen(func(o *fsm.Open) {
-				proven, _ := f.holder.View().Proven()
+			f.forgeOpen(func(o *fsm.CeremonyRequest) {
+				proven, _ := f.holder.View().ProvenSharing()
 				plan := proven.Plan
 				plan.Epoch, plan.Dealers, plan.Previous, plan.KCV = 2, plan.Holders[:2], proven.Hash, proven.KCV
 				o.Kind, o.Plan, o.Cites = fsm.CeremonyReshare, &plan, &fsm.Cite{Ceremony: f.id, Hash: f.row.Hash}
@@ -208,7 +208,7 @@ func TestApprovedForAnother(t *testing.T) {
 	for name, forge := range map[string]func(f *forgery) *nodetest.Member{
 		"another member asks": func(f *forgery) *nodetest.Member { return f.other },
 		"another recipient": func(f *forgery) *nodetest.Member {
-			f.forgeOpen(func(o *fsm.Open) {
+			f.forgeOpen(func(o *fsm.CeremonyRequest) {
 				entry, err := recipientEntry(f.other.Node, o)
 				if err != nil {
 					f.t.Fatal(err)
@@ -218,7 +218,7 @@ func TestApprovedForAnother(t *testing.T) {
 			return f.other
 		},
 		"another key of the same recipient": func(f *forgery) *nodetest.Member {
-			f.forgeOpen(func(o *fsm.Open) {
+			f.forgeOpen(func(o *fsm.CeremonyRequest) {
 				entry, err := recipientEntry(f.thief.Node, o)
 				if err != nil {
 					f.t.Fatal(err)
@@ -228,7 +228,7 @@ func TestApprovedForAnother(t *testing.T) {
 			return f.thief
 		},
 		"a later expiry": func(f *forgery) *nodetest.Member {
-			f.forgeOpen(func(o *fsm.Open) { o.Expires += 1000 })
+			f.forgeOpen(func(o *fsm.CeremonyRequest) { o.Expires += 1000 })
 			return f.thief
 		},
 		"not signed by its opener": func(f *forgery) *nodetest.Member {
@@ -237,7 +237,7 @@ func TestApprovedForAnother(t *testing.T) {
 			return f.thief
 		},
 		"another sharing": func(f *forgery) *nodetest.Member {
-			f.forgeOpen(func(o *fsm.Open) { o.Source.Hash[0] ^= 1 })
+			f.forgeOpen(func(o *fsm.CeremonyRequest) { o.Source.Hash[0] ^= 1 })
 			return f.thief
 		},
 		"after its expiry": func(f *forgery) *nodetest.Member {
@@ -328,14 +328,14 @@ func TestClocksAnHourApart(t *testing.T) {
 }
 
 // recipientEntry returns an entry for an Open with a new key, signed by this node.
-func recipientEntry(n *node.Node, o *fsm.Open) (fsm.Signed, error) {
-	key, err := dkek.NewRecipientKey(dkek.Hybrid())
+func recipientEntry(n *node.Node, o *fsm.CeremonyRequest) (fsm.Signed, error) {
+	key, err := dkek.NewRecipientKey(dkek.HybridSuite())
 	if err != nil {
 		return fsm.Signed{}, err
 	}
-	return fsm.SignStatement(clustertest.LocalOf(n).OwnKey().Signer, fsm.DomainRecipient, &fsm.RecipientStatement{
+	return fsm.SignStatement(clustertest.LocalOf(n).CurrentKey().Signer, fsm.DomainRecipient, &fsm.RecipientStatement{
 		Cluster: o.Cluster, Incarnation: o.Incarnation, Ceremony: o.Ceremony, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt,
-		Node: clustertest.LocalOf(n).OwnKey().Holder(clustertest.LocalOf(n).ID()), Public: clustertest.LocalOf(n).OwnKey().SPKI, DeviceKind: "soft",
+		Node: clustertest.LocalOf(n).CurrentKey().Holder(clustertest.LocalOf(n).ID()), Public: clustertest.LocalOf(n).CurrentKey().SPKI, DeviceKind: "soft",
 		DeviceSerial: "forged", Key: key.Public(),
 	})
 }

@@ -138,29 +138,29 @@ func TestHolderChecksASuccessor(t *testing.T) {
 			}
 			return true
 		})
-		for says, forge := range map[string]func(o *fsm.Open){
-			"another reshare has already followed it": func(*fsm.Open) {},
-			"it names another successor, or none":     func(o *fsm.Open) { o.Plan.Threshold++ },
-			"it names another successor, or none ":    func(o *fsm.Open) { o.Plan.Holders, o.Recipients = o.Plan.Holders[:2], o.Recipients[:2] },
-			"it names another successor, or none  ":   func(o *fsm.Open) { o.Source.Hash[0] ^= 1 },
-			"until its own expiry only":               func(o *fsm.Open) { o.Expires += 1 + provision.Expires - o.Expires },
-			"by other operators":                      func(o *fsm.Open) { o.Govern.Number++ },
-			"it is another one":                       func(o *fsm.Open) { o.Cites.Hash[0] ^= 1 },
+		for says, forge := range map[string]func(o *fsm.CeremonyRequest){
+			"another reshare has already followed it": func(*fsm.CeremonyRequest) {},
+			"it names another successor, or none":     func(o *fsm.CeremonyRequest) { o.Plan.Threshold++ },
+			"it names another successor, or none ":    func(o *fsm.CeremonyRequest) { o.Plan.Holders, o.Recipients = o.Plan.Holders[:2], o.Recipients[:2] },
+			"it names another successor, or none  ":   func(o *fsm.CeremonyRequest) { o.Source.Hash[0] ^= 1 },
+			"until its own expiry only":               func(o *fsm.CeremonyRequest) { o.Expires += 1 + provision.Expires - o.Expires },
+			"by other operators":                      func(o *fsm.CeremonyRequest) { o.Govern.Number++ },
+			"it is another one":                       func(o *fsm.CeremonyRequest) { o.Cites.Hash[0] ^= 1 },
 		} {
-			o, err := fsm.ParseOpen(successor.Open)
+			o, err := fsm.ParseCeremonyRequest(successor.Open)
 			if err != nil {
 				t.Fatal(err)
 			}
 			o.Ceremony, o.Opener = again, dkek.Holder{Node: target.ID(), Fingerprint: target.Fingerprint()}
 			forge(o)
-			forged, err := fsm.SignOpen(clustertest.NodeSigner(target.Node), o)
+			forged, err := fsm.SignCeremonyRequest(clustertest.NodeSigner(target.Node), o)
 			if err != nil {
 				t.Fatal(err)
 			}
 			for _, m := range c.Members {
 				if m.Node != nil {
 					row, _ := m.View().Ceremony(again)
-					row.Open, row.Signature, row.Hash, row.Expires = forged.Open, forged.Signature, fsm.OpenHash(forged.Open), o.Expires
+					row.Open, row.Signature, row.Hash, row.Expires = forged.Open, forged.Signature, fsm.HashCeremonyRequest(forged.Open), o.Expires
 					row.Cited, row.Approved = true, row.Opened
 				}
 			}

@@ -25,11 +25,11 @@ func (c *Ceremonies) OpenImport(ctx context.Context, parts []ImportPart, kcv dke
 	if err := checkParts(c.node.View(), parts); err != nil {
 		return nil, err
 	}
-	if err := c.node.AwaitVersion(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil { // it brought share files
+	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil { // it brought share files
 		return nil, err
 	}
-	return c.Open(ctx, fsm.CeremonyCreate, options, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
-		if _, ok := view.Proven(); ok {
+	return c.Open(ctx, fsm.CeremonyCreate, options, func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+		if _, ok := view.ProvenSharing(); ok {
 			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already: another one is imported into a new cluster"}
 		}
 		plan, err := newPlan(view, options)
@@ -49,7 +49,7 @@ func (c *Ceremonies) OpenImport(ctx context.Context, parts []ImportPart, kcv dke
 const keptDevicesSince = 12
 
 // importedKCV returns the check value that the import of a DKEK names, and zero for any other ceremony.
-func importedKCV(o *fsm.Open) dkek.KCV {
+func importedKCV(o *fsm.CeremonyRequest) dkek.KCV {
 	if o.Kind != fsm.CeremonyCreate || len(o.Files) == 0 {
 		return dkek.KCV{}
 	}
@@ -61,13 +61,13 @@ func (c *Ceremonies) OpenReshareFrom(ctx context.Context, parts []ImportPart, op
 	if err := checkParts(c.node.View(), parts); err != nil {
 		return nil, err
 	}
-	if err := c.node.AwaitVersion(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil { // it brought share files
+	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil { // it brought share files
 		return nil, err
 	}
-	return c.Open(ctx, fsm.CeremonyReshare, options, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
-		source, ok := view.Proven()
+	return c.Open(ctx, fsm.CeremonyReshare, options, func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+		source, ok := view.ProvenSharing()
 		if !ok {
-			return local.NoDKEKIn(view)
+			return local.NoDKEKError(view)
 		}
 		plan, err := followingPlan(view, source, source.Plan.Origin.Typed(), options)
 		if err != nil {
@@ -95,7 +95,7 @@ func checkParts(view *fsm.View, parts []ImportPart) error {
 }
 
 // typedAt sets the plan's dealers: the nodes at which shares are typed in.
-func typedAt(view *fsm.View, o *fsm.Open, parts []ImportPart) error {
+func typedAt(view *fsm.View, o *fsm.CeremonyRequest, parts []ImportPart) error {
 	parts = slices.SortedFunc(slices.Values(parts), func(a, b ImportPart) int { return bytes.Compare(a.Node[:], b.Node[:]) })
 	for _, part := range parts {
 		m, ok := view.Member(part.Node)
@@ -109,7 +109,7 @@ func typedAt(view *fsm.View, o *fsm.Open, parts []ImportPart) error {
 
 // EnterShares is Node.EnterShares.
 func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
-	view, err := c.node.Consistent(ctx)
+	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}
@@ -128,13 +128,13 @@ func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fs
 		return row.ID, err
 	}
 	if own := c.node.Now().UnixMilli(); max(view.Time(), own) > open.Expires {
-		return row.ID, c.node.Expired(view, "ceremony "+row.ID.String(), open.Expires)
+		return row.ID, c.node.ExpiredError(view, "ceremony "+row.ID.String(), open.Expires)
 	}
 	if want := open.Files[open.Plan.DealerIndex(c.node.ID())]; len(shares) != want {
 		return refuse(fsm.BadRequest, "%s for %s, and %s approved: give all of this node's at once",
 			words.Count(len(shares), "share"), c.node.Name(), words.Count(want, "was", "were"))
 	}
-	whole, err := dkek.Import(shares)
+	whole, err := dkek.CombineXORShares(shares)
 	if errors.Is(err, dkek.Duplicate) {
 		return refuse(fsm.BadRequest, "the same share twice: give each share file once")
 	}
@@ -157,15 +157,15 @@ func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fs
 
 // awaitingShares finds the open import, or reshare from share files, that takes shares at this
 // node.
-func (c *Ceremonies) awaitingShares(view *fsm.View) (*fsm.Ceremony, *fsm.Open, error) {
+func (c *Ceremonies) awaitingShares(view *fsm.View) (*fsm.Ceremony, *fsm.CeremonyRequest, error) {
 	for row := range view.OpenCeremonies() {
-		open, err := fsm.ParseOpen(row.Open)
+		open, err := fsm.ParseCeremonyRequest(row.Open)
 		if err == nil && len(open.Files) > 0 && open.Plan.DealerIndex(c.node.ID()) >= 0 {
 			return row, open, nil
 		}
 	}
 	what, command := "import", "import"
-	if _, ok := view.Proven(); ok {
+	if _, ok := view.ProvenSharing(); ok {
 		what, command = "reshare from share files", "reshare"
 	}
 	return nil, nil, &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(
@@ -189,7 +189,7 @@ func (c *Ceremonies) dealTyped(view *fsm.View, a *approval.Approved, s *dkek.Sec
 }
 
 // awaitsShares reports whether this node is a dealer that waits for shares to be typed in.
-func (r *runner) awaitsShares(open *fsm.Open, sharing *fsm.SharingRow) bool {
+func (r *runner) awaitsShares(open *fsm.CeremonyRequest, sharing *fsm.SharingRow) bool {
 	return len(open.Files) > 0 && !recordedBy(sharing, r.node.ID()) && r.all.dealtBy(r.id) == nil
 }
 

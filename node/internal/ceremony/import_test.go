@@ -69,7 +69,7 @@ func TestImportIntoOneNode(t *testing.T) {
 		}
 		clustertest.EnterShares(c, c.Members[0], e.Shares...)
 		c.Done(id)
-		if row, _ := c.Leader().View().Proven(); row.Plan.Origin != dkek.Single || row.KCV != e.KCV {
+		if row, _ := c.Leader().View().ProvenSharing(); row.Plan.Origin != dkek.Single || row.KCV != e.KCV {
 			t.Errorf("origin %s, KCV %v, want %v", row.Plan.Origin, row.KCV, e.KCV)
 		}
 		wantAccess(c, api.ProtectionUnknown)
@@ -177,7 +177,7 @@ func TestImportOfAnotherDKEKThanApproved(t *testing.T) {
 			if row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "share file") || !strings.Contains(row.Detail, e.KCV.String()) {
 				t.Fatalf("%s: %s", row.Outcome, row.Detail)
 			}
-			if _, ok := c.Leader().View().Proven(); ok {
+			if _, ok := c.Leader().View().ProvenSharing(); ok {
 				t.Fatal("a sharing is in force")
 			}
 			c.Eventually("no share is left", func() bool {
@@ -231,7 +231,7 @@ func TestCrashInImport(t *testing.T) {
 					clustertest.EnterShares(c, other, e.Shares[1])
 					c.Done(id)
 				}
-				if row, _ := c.Leader().View().Proven(); row.KCV != e.KCV {
+				if row, _ := c.Leader().View().ProvenSharing(); row.KCV != e.KCV {
 					t.Errorf("KCV %v, want %v", row.KCV, e.KCV)
 				}
 			})
@@ -261,7 +261,7 @@ func TestCrashOfAnImportingNodeThatHoldsNothing(t *testing.T) {
 		s.Kill(c, victim)
 		clustertest.EnterShares(c, victim, e.Shares...)
 		c.Done(opened.ID)
-		if row, _ := c.Leader().View().Proven(); row.KCV != e.KCV || row.Plan.HolderIndex(victim.ID()) >= 0 {
+		if row, _ := c.Leader().View().ProvenSharing(); row.KCV != e.KCV || row.Plan.HolderIndex(victim.ID()) >= 0 {
 			t.Errorf("KCV %v, want %v", row.KCV, e.KCV)
 		}
 	})
@@ -290,7 +290,7 @@ func TestSharesThatCancelEachOtherOut(t *testing.T) {
 			if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed || !strings.HasPrefix(row.Detail, "the share files cancel each other out") {
 				t.Errorf("combines %v: %s: %s", combines, row.Outcome, row.Detail)
 			}
-			if _, ok := c.Leader().View().Proven(); ok {
+			if _, ok := c.Leader().View().ProvenSharing(); ok {
 				t.Errorf("combines %v: a DKEK of zeros is proven", combines)
 			}
 			id = clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Members[0], 1))

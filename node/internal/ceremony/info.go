@@ -14,10 +14,10 @@ import (
 
 // Get is Node.Ceremony.
 func (c *Ceremonies) Get(ctx context.Context, id fsm.CeremonyID) (info *Info, err error) {
-	err = c.node.Decide(ctx, c.node.View(), func(view *fsm.View) (err error) {
+	err = c.node.DecideWithRecheck(ctx, c.node.View(), func(view *fsm.View) (err error) {
 		row, ok := view.Ceremony(id)
 		if !ok {
-			return local.NoCeremony(id)
+			return local.CeremonyNotFound(id)
 		}
 		info, err = c.info(view, row)
 		return err
@@ -41,18 +41,18 @@ func (c *Ceremonies) All() []*Info {
 // Approve hands in an operator's approval in a caller's name. The state verifies the signature, so the
 // caller need not be that operator. A zero request ID is replaced by a new one.
 func (c *Ceremonies) Approve(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, approval fsm.Approval) error {
-	_, err := c.node.Propose(ctx, c.node.Command(caller, request, &fsm.CeremonyApprove{Ceremony: id, Approval: approval}))
+	_, err := c.node.Propose(ctx, c.node.NewCommand(caller, request, &fsm.CeremonyApprove{Ceremony: id, Approval: approval}))
 	return err
 }
 
 // Deny is [Ceremonies.Approve] for a denial.
 func (c *Ceremonies) Deny(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
-	_, err := c.node.Propose(ctx, c.node.Command(caller, request, &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason}))
+	_, err := c.node.Propose(ctx, c.node.NewCommand(caller, request, &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason}))
 	return err
 }
 
 func (c *Ceremonies) info(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
-	open, err := fsm.ParseOpen(row.Open)
+	open, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
 	}
@@ -104,7 +104,7 @@ func (c *Ceremonies) running(id fsm.CeremonyID) *runner {
 }
 
 // unfinished says what an expired ceremony was waiting for.
-func (c *Ceremonies) unfinished(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) string {
+func (c *Ceremonies) unfinished(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) string {
 	if row.Approved == 0 {
 		return "it was not approved"
 	}
@@ -123,8 +123,8 @@ func (c *Ceremonies) unfinished(view *fsm.View, row *fsm.Ceremony, open *fsm.Ope
 // Info is a ceremony as this node sees it.
 type Info struct {
 	fsm.Ceremony
-	Terms     *fsm.Open // Open, parsed
-	Needed    int       // approvals that it takes; 0 for a cited reshare
+	Terms     *fsm.CeremonyRequest // Open, parsed
+	Needed    int                  // approvals that it takes; 0 for a cited reshare
 	Steps     []Step
 	Doing     string         // what this node is doing
 	Trouble   string         // why its last attempt failed

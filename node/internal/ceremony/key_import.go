@@ -52,15 +52,15 @@ type wrappedKey struct {
 // OpenKeyImport opens the import of private keys by a member. It takes shares unless that member's device can wrap them.
 func (c *Ceremonies) OpenKeyImport(ctx context.Context, to *fsm.Member, terms *fsm.ImportTerms, options Options) (*Info, error) {
 	options.Node = to.ID
-	return c.Open(ctx, fsm.CeremonyKeyImport, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
+	return c.Open(ctx, fsm.CeremonyKeyImport, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		o.Import, o.Rule = terms, view.Rule(terms.Name).Ref()
 		if devicekind.Named(to.Device.Kind).Software {
 			terms.Alone = view.ImportsAlone(terms.Name)
 			return nil
 		}
-		source, ok := view.Proven()
+		source, ok := view.ProvenSharing()
 		if !ok {
-			return local.NoDKEKIn(view)
+			return local.NoDKEKError(view)
 		}
 		if refused := c.tooFewShares(ctx, source); refused != nil {
 			return refused
@@ -73,7 +73,7 @@ func (c *Ceremonies) OpenKeyImport(ctx context.Context, to *fsm.Member, terms *f
 // SendKeys hands the encrypted keys of an import to its recipient, which keeps them in memory until the ceremony
 // is approved. It does not matter who sends them: the Open says which keys they are.
 func (c *Ceremonies) SendKeys(ctx context.Context, id fsm.CeremonyID, sealed []byte) error {
-	view, err := c.node.Consistent(ctx)
+	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
@@ -84,21 +84,21 @@ func (c *Ceremonies) SendKeys(ctx context.Context, id fsm.CeremonyID, sealed []b
 	q, to := importKeysRequest{Ceremony: id, Index: view.Index(), Sealed: sealed}, row.Recipients[0]
 	if to == c.node.ID() {
 		_, err = c.answerKeys(ctx, nil, q)
-	} else if err = c.ask(ctx, to, MethodImportKeys, q, new(local.Empty)); err != nil && ctx.Err() == nil && !local.IsAnswer(err) {
-		err = local.Unanswered(view, to, false, err)
+	} else if err = c.ask(ctx, to, MethodImportKeys, q, new(local.Empty)); err != nil && ctx.Err() == nil && !local.IsPeerResponse(err) {
+		err = local.NoResponseError(view, to, false, err)
 	}
 	return err
 }
 
-func keyImportOf(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.Open, error) {
+func keyImportOf(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.CeremonyRequest, error) {
 	row, ok := view.Ceremony(id)
 	if !ok {
-		return nil, nil, local.NoCeremony(id)
+		return nil, nil, local.CeremonyNotFound(id)
 	}
 	if row.Kind != fsm.CeremonyKeyImport {
 		return nil, nil, local.BadRequest("ceremony %v is a %s and imports no key", id, row.Kind)
 	}
-	open, err := fsm.ParseOpen(row.Open)
+	open, err := fsm.ParseCeremonyRequest(row.Open)
 	return row, open, err
 }
 
@@ -129,12 +129,12 @@ func (c *Ceremonies) answerKeys(ctx context.Context, _ *fsm.Member, q importKeys
 }
 
 // openKeys decrypts the keys of an import, and checks that they are those of its Open. The caller wipes them.
-func (c *Ceremonies) openKeys(row *fsm.Ceremony, open *fsm.Open, sealed []byte) ([]plainkey.Key, error) {
+func (c *Ceremonies) openKeys(row *fsm.Ceremony, open *fsm.CeremonyRequest, sealed []byte) ([]plainkey.Key, error) {
 	with := c.key(row.ID)
 	if with == nil {
 		return nil, ErrLost
 	}
-	keys, err := plainkey.Open(with, fsm.OpenHash(row.Open), sealed, open.Import.Type)
+	keys, err := plainkey.Open(with, fsm.HashCeremonyRequest(row.Open), sealed, open.Import.Type)
 	if err != nil {
 		return nil, local.BadRequest("%v", err)
 	}
@@ -156,13 +156,13 @@ func (c *Ceremonies) sealedKeys(id fsm.CeremonyID) []byte {
 }
 
 // importKeys does the recipient's part of a key import: it wraps all keys, commits one after the other, and closes.
-func (r *runner) importKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) (err error) {
+func (r *runner) importKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) (err error) {
 	terms, step := open.Import, &r.imports
 	if !slices.Contains(row.Recipients, r.node.ID()) {
 		return nil
 	}
 	if step.wrapped == nil && r.all.key(r.id) == nil { // after a start
-		if view, err = r.node.Consistent(ctx); err != nil {
+		if view, err = r.node.LatestView(ctx); err != nil {
 			return err
 		}
 		if len(view.ImportsLeft(terms)) > 0 {
@@ -200,7 +200,7 @@ func finalIfRefused(err error) error {
 
 // wrapKeys returns the keys of an import wrapped under the DKEK, or nil while they or the approvals are missing.
 // From then on this node has no key and no share in the clear.
-func (r *runner) wrapKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) (wrapped []wrappedKey, err error) {
+func (r *runner) wrapKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) (wrapped []wrappedKey, err error) {
 	sealed := r.all.sealedKeys(r.id)
 	if row.Approved == 0 || sealed == nil {
 		r.say("waiting for approvals, and for the keys")
@@ -243,5 +243,5 @@ func (r *runner) wrapKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony
 		return nil, err
 	}
 	r.forget()
-	return wrapped, r.node.Reach(ctx, "keys wrapped")
+	return wrapped, r.node.Failpoint(ctx, "keys wrapped")
 }

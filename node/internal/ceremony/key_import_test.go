@@ -40,7 +40,7 @@ func withCards(t *testing.T) *nodetest.Cluster {
 		for _, at := range c.Members {
 			for _, m := range c.Members {
 				row, ok := at.View().Member(m.ID())
-				if !ok || row.Device.Kind == "soft" || row.Device.State != string(hsm.Ready) || !clustertest.LocalOf(at.Node).TakesPart(m.ID()) {
+				if !ok || row.Device.Kind == "soft" || row.Device.State != string(hsm.Ready) || !clustertest.LocalOf(at.Node).CanParticipate(m.ID()) {
 					return false
 				}
 			}

@@ -145,12 +145,12 @@ func TestMadeUpKeysOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 			t.Fatal(err)
 		}
 		makeUp(t, c.Follower(), 20, func(m *fsm.Material) { m.Blob, m.Public = blob, public })
-		before, _ := c.Leader().View().Proven()
+		before, _ := c.Leader().View().ProvenSharing()
 		plugScratch(c, func(card *scratchCard) hsm.Device { return sameValue{card, before.KCV} })
 		if row := typeTwo(t, c, a, b); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key comes back") {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
 		}
-		if now, _ := c.Leader().View().Proven(); now.Ref() != before.Ref() {
+		if now, _ := c.Leader().View().ProvenSharing(); now.Ref() != before.Ref() {
 			t.Error("another DKEK is in force")
 		}
 	})
@@ -190,7 +190,7 @@ func TestAMadeUpKeyInDrills(t *testing.T) {
 		for _, m := range c.Members {
 			drill(m, staged.Ref(), fsm.OutcomeSuccess)
 		}
-		if now, _ := c.Leader().View().Proven(); now.Plan.Epoch != 2 {
+		if now, _ := c.Leader().View().ProvenSharing(); now.Plan.Epoch != 2 {
 			t.Errorf("in force is %d", now.Plan.Epoch)
 		}
 	})
@@ -222,12 +222,12 @@ func TestReshareFromFilesOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKey(t, c.Leader(), "k")
-		before, _ := c.Leader().View().Proven()
+		before, _ := c.Leader().View().ProvenSharing()
 		plugScratch(c, func(card *scratchCard) hsm.Device { return sameValue{card, before.KCV} })
 		if row := typeAnything(t, c); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key comes back") {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
 		}
-		if now, _ := c.Leader().View().Proven(); now.Ref() != before.Ref() {
+		if now, _ := c.Leader().View().ProvenSharing(); now.Ref() != before.Ref() {
 			t.Error("another DKEK is in force")
 		}
 	})
@@ -242,7 +242,7 @@ func TestDrillOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKey(t, c.Leader(), "k")
-		before, _ := c.Leader().View().Proven()
+		before, _ := c.Leader().View().ProvenSharing()
 		for _, m := range c.Members {
 			clustertest.MakeHardware(m)
 		}
@@ -291,7 +291,7 @@ func TestReshareFromFilesInADeviceThatDoesNotDoEveryKey(t *testing.T) {
 					}
 				}
 				shares := exported(t, c)
-				before, _ := c.Leader().View().Proven()
+				before, _ := c.Leader().View().ProvenSharing()
 				plugScratch(c, func(card *scratchCard) hsm.Device { card.types = want.types; return card })
 				id := openReshareFrom(t, c.Leader(), clustertest.ImportPart(c.Members[0], 2))
 				c.Approve(id, 1)
@@ -299,7 +299,7 @@ func TestReshareFromFilesInADeviceThatDoesNotDoEveryKey(t *testing.T) {
 				if row := clustertest.Ended(c, id); row.Outcome != want.outcome || !strings.Contains(row.Detail, want.detail) {
 					t.Errorf("it ended as %s: %s", row.Outcome, row.Detail)
 				}
-				if now, _ := c.Leader().View().Proven(); (now.Ref() == before.Ref()) != (want.outcome == fsm.OutcomeFailed) {
+				if now, _ := c.Leader().View().ProvenSharing(); (now.Ref() == before.Ref()) != (want.outcome == fsm.OutcomeFailed) {
 					t.Errorf("in force is %d.%d", now.Plan.Epoch, now.Plan.Attempt)
 				}
 				if want.outcome == fsm.OutcomeFailed { // until there is a key of a type that it holds

@@ -16,16 +16,16 @@ type kindRow struct {
 	// targeted says that the one recipient is Options.Node.
 	targeted bool
 	// steps lists what each node has to do, and whether it has done it.
-	steps func(view *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep)
+	steps func(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep)
 	// progress says how far an approved ceremony is, by what is recorded.
-	progress func(*fsm.View, *fsm.Ceremony, *fsm.Open) *api.Progress
+	progress func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress
 	// command is the nodectl command that opens the ceremony, for a recipient's messages. NODE stands for its name.
 	command string
 	// endsDrill and clientRequest: see [MayEndDrill] and [IsClientRequest].
 	endsDrill, clientRequest bool
 }
 
-type stepFunc func(*runner, context.Context, *fsm.View, *fsm.Ceremony, *fsm.Open) error
+type stepFunc func(*runner, context.Context, *fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) error
 
 // receiver is the part of a node that takes shares or keys in a ceremony.
 type receiver int
@@ -55,7 +55,7 @@ func init() {
 			run: onceApproved((*runner).deal), receiver: intoScratch, endsDrill: true,
 			steps: sharingSteps, progress: sharingProgress, command: "dkek reshare",
 		},
-		fsm.CeremonyGovern: {endsDrill: true},
+		fsm.CeremonyOperatorChange: {endsDrill: true},
 		fsm.CeremonyDrill: {
 			run: onceApproved((*runner).provision), receiver: intoScratch, targeted: true,
 			steps: provisionSteps, progress: provisionProgress, command: "dkek drill --node NODE",
@@ -69,7 +69,7 @@ func init() {
 		fsm.CeremonyKeyExport: {progress: fixedProgress("waiting to be fetched")},
 		fsm.CeremonyKeyUse:    {progress: useProgress, clientRequest: true},
 		fsm.CeremonyKeyRule:   {},
-		fsm.CeremonyChange:    {progress: fixedProgress("waiting for the request to be repeated"), clientRequest: true},
+		fsm.CeremonyPermit:    {progress: fixedProgress("waiting for the request to be repeated"), clientRequest: true},
 		fsm.CeremonyRewrap: {
 			run: onceApproved((*runner).rewrap), receiver: intoHost,
 			steps: rewrapSteps, progress: rewrapProgress, command: "dkek rekey",

@@ -61,10 +61,10 @@ func (c *Ceremonies) patch() {
 		if lie != "another sub-share" {
 			answer, err = c.answerDeal(ctx, from, q)
 		} else {
-			answer, err = c.release(ctx, from, q, fsm.ReleaseDeal, func(a *approval.Approved, key dkek.PublicKey, info []byte) (dkek.Sealed, error) {
+			answer, err = c.release(ctx, from, q, fsm.ReleaseDeal, func(a *approval.Approved, key dkek.PublicKey, info []byte) (dkek.SealedShare, error) {
 				other, err := dkek.Deal(a.Open.Plan, c.node.ID(), nil)
 				if err != nil {
-					return dkek.Sealed{}, err
+					return dkek.SealedShare{}, err
 				}
 				defer other.Wipe()
 				return other.SealFor(from.ID, key, info)
@@ -104,7 +104,7 @@ func (c *Ceremonies) patch() {
 		}
 		return nil
 	}
-	c.node.OnReach(reached)
+	c.node.SetFailpointHook(reached)
 }
 
 // errCombinesNothing stops a lying node before its device shows it the true check value.
@@ -153,11 +153,11 @@ func (c *Ceremonies) spoil(lie string, purpose fsm.ReleasePurpose, from *fsm.Mem
 			*answer = before
 			return nil
 		}
-		s, err := dkek.ParseSealed(before.Sealed)
+		s, err := dkek.ParseSealedShare(before.Sealed)
 		if err != nil {
 			return err
 		}
-		now, err := dkek.ParseSealed(answer.Sealed)
+		now, err := dkek.ParseSealedShare(answer.Sealed)
 		if err != nil {
 			return err
 		}
@@ -168,7 +168,7 @@ func (c *Ceremonies) spoil(lie string, purpose fsm.ReleasePurpose, from *fsm.Mem
 	case "a changed bit":
 		answer.Sealed[len(answer.Sealed)-1] ^= 1
 	case "another epoch":
-		s, err := dkek.ParseSealed(answer.Sealed)
+		s, err := dkek.ParseSealedShare(answer.Sealed)
 		if err != nil {
 			return err
 		}
@@ -196,7 +196,7 @@ func (c *Ceremonies) spoil(lie string, purpose fsm.ReleasePurpose, from *fsm.Mem
 	if err != nil {
 		return err
 	}
-	answer.Signature, err = fsm.SignMessage(c.node.OwnKey().Signer, fsm.DomainRelease, SignedRelease(info, answer.Sealed))
+	answer.Signature, err = fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, SignedRelease(info, answer.Sealed))
 	return err
 }
 
@@ -218,15 +218,15 @@ func (c *Ceremonies) otherPart(from *fsm.Member, q EscrowRequest) (answer ShareA
 	if err != nil {
 		return answer, err
 	}
-	answer.Signature, err = fsm.SignMessage(c.node.OwnKey().Signer, fsm.DomainRelease, SignedRelease(transcript, answer.Sealed))
+	answer.Signature, err = fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, SignedRelease(transcript, answer.Sealed))
 	return answer, err
 }
 
 // deals calls do for each open ceremony of a kind in which this node deals.
-func (c *Ceremonies) deals(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, open *fsm.Open) error) error {
+func (c *Ceremonies) deals(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error) error {
 	var errs []error
 	for row := range c.node.View().OpenCeremonies() {
-		open, err := fsm.ParseOpen(row.Open)
+		open, err := fsm.ParseCeremonyRequest(row.Open)
 		if err == nil && row.Kind == kind && open.Plan.DealerIndex(c.node.ID()) >= 0 {
 			errs = append(errs, do(row, open))
 		}
@@ -236,7 +236,7 @@ func (c *Ceremonies) deals(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, ope
 
 // dealWrongly deals a random secret instead of what was dealt.
 func (c *Ceremonies) dealWrongly() error {
-	return c.deals(fsm.CeremonyReshare, func(row *fsm.Ceremony, open *fsm.Open) error {
+	return c.deals(fsm.CeremonyReshare, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		wrong, err := dkek.Deal(open.Plan, c.node.ID(), secret.Random(dkek.Size))
 		return c.dealInstead(row, wrong, err)
 	})
@@ -244,13 +244,13 @@ func (c *Ceremonies) dealWrongly() error {
 
 // dealBent deals points that lie on a polynomial, except for the point of one other holder.
 func (c *Ceremonies) dealBent() error {
-	return c.deals(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.Open) error {
+	return c.deals(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		bent, err := dkek.Deal(open.Plan, c.node.ID(), nil)
 		if err != nil {
 			return err
 		}
 		others := slices.DeleteFunc(slices.Clone(open.Plan.Holders), func(h dkek.Holder) bool { return h.Node == c.node.ID() })
-		bent.Bend(others[len(others)-1].Node)
+		bent.CorruptSubShare(others[len(others)-1].Node)
 		return c.dealInstead(row, bent, nil)
 	})
 }
@@ -267,7 +267,7 @@ func (c *Ceremonies) dealInstead(row *fsm.Ceremony, wrong *dkek.SubShares, err e
 // reportUnseen reports a check value that no device of this node has found: the known one, or
 // one that another node has found.
 func (c *Ceremonies) reportUnseen(ctx context.Context) error {
-	report := func(row *fsm.Ceremony, open *fsm.Open) error {
+	report := func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		sharing, ok := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
 		if !ok || sharing.KCV == (dkek.KCV{}) || reported(row.Reports, c.node.ID()) {
 			return errCombinesNothing
@@ -279,7 +279,7 @@ func (c *Ceremonies) reportUnseen(ctx context.Context) error {
 
 // reportFirst reports an invented check value as soon as it can.
 func (c *Ceremonies) reportFirst(ctx context.Context) error {
-	return c.deals(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.Open) error {
+	return c.deals(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		for {
 			sharing, ok := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
 			if ok && sharing.Status == fsm.SharingStaged {
@@ -297,15 +297,15 @@ func (c *Ceremonies) reportFirst(ctx context.Context) error {
 	})
 }
 
-func (c *Ceremonies) reportValue(ctx context.Context, row *fsm.Ceremony, open *fsm.Open, kcv dkek.KCV) error {
+func (c *Ceremonies) reportValue(ctx context.Context, row *fsm.Ceremony, open *fsm.CeremonyRequest, kcv dkek.KCV) error {
 	sharing, _ := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
-	signed, err := fsm.SignStatement(c.node.OwnKey().Signer, fsm.DomainReport, &fsm.ReportStatement{
-		Cluster: c.node.Cluster(), Ceremony: row.ID, Sharing: sharing.Hash, Node: c.node.ID(), Quorum: sorted(assigned(open.Plan, c.node.ID())), KCV: kcv,
+	signed, err := fsm.SignStatement(c.node.CurrentKey().Signer, fsm.DomainReport, &fsm.ReportStatement{
+		Cluster: c.node.ClusterID(), Ceremony: row.ID, SharingHash: sharing.Hash, Node: c.node.ID(), Quorum: sorted(assigned(open.Plan, c.node.ID())), KCV: kcv,
 		DeviceKind: "soft", DeviceSerial: "none", Scratch: true,
 	})
 	if err != nil {
 		return err
 	}
-	_, err = c.node.Do(ctx, &fsm.DeviceProof{Signed: signed})
+	_, err = c.node.ProposeAsSelf(ctx, &fsm.DeviceProof{Signed: signed})
 	return err
 }

@@ -11,7 +11,7 @@ import (
 // reason declares that record false. The opener calls it, and each holder calls it again before it releases a share:
 // the loss may be recorded after the opening, and the opener may run a release without this check. A recipient reports
 // its own serial, so this prevents mistakes, but does not stop a compromised member that reports another serial.
-func refuseLostDevices(view *fsm.View, o *fsm.Open) error {
+func refuseLostDevices(view *fsm.View, o *fsm.CeremonyRequest) error {
 	lost, reason := safety.LostDevicesIn(view), o.Reason
 	if lost == nil || (o.Import != nil && o.Source == (fsm.SharingRef{})) { // such an import releases no shares
 		return nil
@@ -31,18 +31,18 @@ func refuseLostDevices(view *fsm.View, o *fsm.Open) error {
 	}
 	for _, signed := range o.Recipients { // each names the node's own device or its scratch device
 		var entry fsm.RecipientStatement
-		if err := signed.Peek(&entry); err != nil {
+		if err := signed.DecodeUnverified(&entry); err != nil {
 			return err
 		}
 		if err := check(entry.Node.Node, entry.DeviceSerial); err != nil {
 			return err
 		}
 	}
-	if o.Plan == nil || !o.Plan.Fresh() {
+	if o.Plan == nil || !o.Plan.IsRekey() {
 		return nil
 	}
 	// A rekey cannot be undone after this step, and it cannot finish until every member's device has the new DKEK.
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil {
 			continue
 		}

@@ -22,7 +22,7 @@ import (
 )
 
 func recordLoss(c *nodetest.Cluster, serial string) {
-	proven, _ := c.Leader().View().Proven()
+	proven, _ := c.Leader().View().ProvenSharing()
 	loss := api.RetireRequest{Serial: serial, KCV: proven.KCV.String(), Lost: true, Reason: "stolen"}
 	clustertest.Ask(c, c.Leader(), api.DeviceRetire, loss, nil)
 }

@@ -27,7 +27,7 @@ func TestLyingHolder(t *testing.T) {
 			return sealed
 		},
 		"another epoch": func(sealed []byte) []byte {
-			s, err := dkek.ParseSealed(sealed)
+			s, err := dkek.ParseSealedShare(sealed)
 			if err != nil {
 				return nil
 			}
@@ -43,7 +43,7 @@ func TestLyingHolder(t *testing.T) {
 				target := clustertest.BlankDevice(c, c.Members[2])
 				// The target's own share is lost too, so it needs both others, and
 				// one of them lies.
-				proven, _ := c.Leader().View().Proven()
+				proven, _ := c.Leader().View().ProvenSharing()
 				order := slices.DeleteFunc(nodesOf(proven.Plan.Holders), func(id dkek.NodeID) bool { return id == target.ID() })
 				liar := c.Members[slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m.ID() == order[0] })]
 				lieInRelease(liar.Node, change)
@@ -113,7 +113,7 @@ func TestWrongDealer(t *testing.T) {
 			}
 			return nil
 		})
-		before, _ := c.Leader().View().Proven()
+		before, _ := c.Leader().View().ProvenSharing()
 		var outcomes []fsm.Outcome
 		for range 3 {
 			id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
@@ -131,12 +131,12 @@ func TestWrongDealer(t *testing.T) {
 			if row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, liar.Name) {
 				t.Fatalf("wrong dealer: %s: %s", row.Outcome, row.Detail)
 			}
-			if now, _ := c.Leader().View().Proven(); now.Ref() != before.Ref() {
+			if now, _ := c.Leader().View().ProvenSharing(); now.Ref() != before.Ref() {
 				t.Fatal("the old sharing is not in force any more")
 			}
 			clustertest.OnlyShares(c, before)
 		}
-		row, _ := c.Leader().View().Proven()
+		row, _ := c.Leader().View().ProvenSharing()
 		if row.Ref() == before.Ref() || row.KCV != before.KCV {
 			t.Errorf("no quorum healed it: %v", outcomes)
 		}
@@ -161,7 +161,7 @@ func TestWrongDealerWithoutSpare(t *testing.T) {
 		if row := clustertest.Ended(c, id); row.Outcome != fsm.OutcomeFailed {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
-		opened, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{Purpose: strings.Repeat("x", fsm.MaxText)})
+		opened, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{Purpose: strings.Repeat("x", fsm.MaxShortTextLen)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -221,7 +221,7 @@ func TestForgedProofErasesNothing(t *testing.T) {
 		forger := nodetest.NewOperator("forger")
 		for i, quorum := range dkek.ProofQuorums(&staged.Plan) {
 			signed, err := fsm.SignStatement(forger.Key, fsm.DomainReport, &fsm.ReportStatement{
-				Cluster: cluster.ID, Ceremony: id, Sharing: staged.Hash, Node: staged.Plan.Holders[i].Node, Quorum: quorum,
+				Cluster: cluster.ID, Ceremony: id, SharingHash: staged.Hash, Node: staged.Plan.Holders[i].Node, Quorum: quorum,
 				KCV: staged.KCV, DeviceKind: "soft", DeviceSerial: "forged",
 			})
 			if err != nil {
@@ -288,7 +288,7 @@ func lieInRelease(n *node.Node, change func(sealed []byte) []byte) {
 				return answer, err
 			}
 			answer.Sealed = change(answer.Sealed)
-			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).OwnKey().Signer, fsm.DomainRelease, ceremony.SignedRelease(info, answer.Sealed))
+			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).CurrentKey().Signer, fsm.DomainRelease, ceremony.SignedRelease(info, answer.Sealed))
 			return answer, err
 		})
 }

@@ -25,7 +25,7 @@ func TestTheReviewOfACeremonyWarnsOfLowerMargins(t *testing.T) {
 			if got := strings.Join(opened.Warnings, "; "); got != want {
 				t.Errorf("%+v: got the warnings %q, want %q", request, got, want)
 			}
-			open, err := fsm.ParseOpen(opened.Open)
+			open, err := fsm.ParseCeremonyRequest(opened.Open)
 			clustertest.Must(t, err)
 			clustertest.Deny(t, c, open.Ceremony)
 		}

@@ -36,15 +36,15 @@ type Options struct {
 	NewDKEK   bool           // at provision: the DKEK in force, also while keys are wrapped only under the former one
 	IfChanged bool           // at govern and key rule: local.ErrUnchanged instead of a ceremony that changes nothing
 
-	AcceptOutage, AllowCollection bool // the fields of fsm.Open
+	AcceptOutage, AllowCollection bool // the fields of fsm.CeremonyRequest
 }
 
 const defaultSample = 10
 
 // OpenCreate is Node.OpenCreate.
 func (c *Ceremonies) OpenCreate(ctx context.Context, options Options) (*Info, error) {
-	return c.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
-		if _, ok := view.Proven(); ok {
+	return c.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+		if _, ok := view.ProvenSharing(); ok {
 			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl dkek rekey"}
 		}
 		var err error
@@ -74,7 +74,7 @@ func (c *Ceremonies) OpenReshare(ctx context.Context, options Options) (*Info, e
 // OpenSuccessor opens a reshare. If cites is not nil, the reshare relies on the approvals of
 // that provision, and expires with it.
 func (c *Ceremonies) OpenSuccessor(ctx context.Context, options Options, cites *fsm.Cite) (*Info, error) {
-	return c.Open(ctx, fsm.CeremonyReshare, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
+	return c.Open(ctx, fsm.CeremonyReshare, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		if err := c.planReshare(ctx, view, o, options); err != nil {
 			return err
 		}
@@ -89,10 +89,10 @@ func (c *Ceremonies) OpenSuccessor(ctx context.Context, options Options, cites *
 }
 
 // planReshare gives an Open the plan and the source of a reshare by the holders.
-func (c *Ceremonies) planReshare(ctx context.Context, view *fsm.View, o *fsm.Open, options Options) (err error) {
-	source, ok := view.Proven()
+func (c *Ceremonies) planReshare(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest, options Options) (err error) {
+	source, ok := view.ProvenSharing()
 	if !ok {
-		return local.NoDKEKIn(view)
+		return local.NoDKEKError(view)
 	}
 	if o.Plan, err = followingPlan(view, source, source.Plan.Origin, options); err != nil {
 		return err
@@ -104,13 +104,13 @@ func (c *Ceremonies) planReshare(ctx context.Context, view *fsm.View, o *fsm.Ope
 
 // OpenProvision is Node.OpenProvision.
 func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info, error) {
-	return c.Open(ctx, fsm.CeremonyProvision, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
-		source, ok := view.Proven()
+	return c.Open(ctx, fsm.CeremonyProvision, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+		source, ok := view.ProvenSharing()
 		if !ok {
-			return local.NoDKEKIn(view)
+			return local.NoDKEKError(view)
 		}
 		alone := !options.Successor && options.Replaces == dkek.NodeID{}
-		if former, ok := view.Former(); ok && alone && !options.NewDKEK && view.NeedsFormer() {
+		if former, ok := view.FormerSharing(); ok && alone && !options.NewDKEK && view.NeedsFormer() {
 			if source = former; c.tooFewShares(ctx, former) != nil { // the keys come back only under that one
 				return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
 					"bring them back; or give the device the new DKEK, with which it loads those keys only after their rewrap: " +
@@ -138,18 +138,18 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 
 // OpenDrill is Node.OpenDrill.
 func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, error) {
-	if options.Sample < 0 || options.Sample > fsm.MaxSample {
-		return nil, local.BadRequest("sample: want 1 to %d, or 0 for %d", fsm.MaxSample, defaultSample)
+	if options.Sample < 0 || options.Sample > fsm.MaxDrillSample {
+		return nil, local.BadRequest("sample: want 1 to %d, or 0 for %d", fsm.MaxDrillSample, defaultSample)
 	}
-	return c.Open(ctx, fsm.CeremonyDrill, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
+	return c.Open(ctx, fsm.CeremonyDrill, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		if err := c.noWaitingDrill(view, options.Node); err != nil {
 			return err
 		}
 		o.Source = options.Sharing
 		if o.Source == (fsm.SharingRef{}) {
-			proven, ok := view.Proven()
+			proven, ok := view.ProvenSharing()
 			if !ok {
-				return local.NoDKEKIn(view)
+				return local.NoDKEKError(view)
 			}
 			o.Source = proven.Ref()
 		}
@@ -174,16 +174,16 @@ func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, err
 // OpenGovern is Node.OpenGovern.
 func (c *Ceremonies) OpenGovern(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
 	if proposal.Policy.DualControl {
-		if err := c.node.AwaitVersion(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
+		if err := c.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
 			return nil, err
 		}
 	}
 	if proposal.Policy.RequireAudit {
-		if err := c.node.AwaitNumber(ctx, fsm.RequireAuditSince, "required auditing"); err != nil {
+		if err := c.node.AwaitCommandVersion(ctx, fsm.RequireAuditSince, "required auditing"); err != nil {
 			return nil, err
 		}
 	}
-	return c.Open(ctx, fsm.CeremonyGovern, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) error {
+	return c.Open(ctx, fsm.CeremonyOperatorChange, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		if proposal.Policy.RequireAudit && !view.RequiresAudit() {
 			if err := c.survey.Peers.CheckRequiredSinks(ctx, view); err != nil {
 				return err
@@ -197,21 +197,21 @@ func (c *Ceremonies) OpenGovern(ctx context.Context, proposal fsm.Proposal, opti
 
 // Open builds an Open from the newest state, collects the recipients'
 // entries, signs and commits it.
-func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Options, fill func(context.Context, *fsm.View, *fsm.Open) error) (*Info, error) {
-	return c.open(ctx, kind, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) ([]dkek.NodeID, error) {
+func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Options, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*Info, error) {
+	return c.open(ctx, kind, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
 		return nil, fill(ctx, view, o)
 	})
 }
 
 // open is Open with a fill that may return the recipients, if they do not follow from the Open and the options.
 func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Options,
-	fill func(context.Context, *fsm.View, *fsm.Open) ([]dkek.NodeID, error)) (*Info, error) {
+	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) ([]dkek.NodeID, error)) (*Info, error) {
 	if options.AcceptOutage || options.AllowCollection {
-		if err := c.node.AwaitNumber(ctx, fsm.PermissionsSince, "a permission as a signed field"); err != nil {
+		if err := c.node.AwaitCommandVersion(ctx, fsm.RequestFlagsSince, "a permission as a signed field"); err != nil {
 			return nil, err
 		}
 	}
-	view, err := c.node.Consistent(ctx)
+	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -228,18 +228,18 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	if options.Expires == 0 {
 		options.Expires = defaultOpenFor
 	}
-	own := c.node.OwnKey()
-	o := &fsm.Open{
-		Format: fsm.OpenFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Kind: kind,
+	own := c.node.CurrentKey()
+	o := &fsm.CeremonyRequest{
+		Format: fsm.CeremonyRequestFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Kind: kind,
 		Purpose: options.Purpose, Reason: options.Reason, Opener: own.Holder(c.node.ID()),
-		Expires: c.node.ExpiryOf(view, options.Expires, fsm.MaxCeremonyTime), Govern: cluster.Operators.Ref(),
+		Expires: c.node.ComputeExpiry(view, options.Expires, fsm.MaxCeremonyTTL), Govern: cluster.Operators.Ref(),
 		// A marker never sets these: the older programs that send only a marker cannot read them.
 		AcceptOutage: options.AcceptOutage, AllowCollection: options.AllowCollection,
 	}
 	if o.Ceremony = options.ID; o.Ceremony == (fsm.CeremonyID{}) {
 		rand.Read(o.Ceremony[:])
 	}
-	if err := c.node.Reach(ctx, "viewed"); err != nil {
+	if err := c.node.Failpoint(ctx, "viewed"); err != nil {
 		return nil, err
 	}
 	ids, err := fill(ctx, view, o)
@@ -248,7 +248,7 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 			return c.open(ctx, kind, options, fill)
 		}
 	}
-	if errors.Is(err, local.ErrTooFew) {
+	if errors.Is(err, local.ErrTooFewShares) {
 		return nil, fmt.Errorf("%w: %s", err, c.advice(ctx))
 	}
 	if err != nil {
@@ -263,17 +263,17 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	if err := refuseLostDevices(view, o); err != nil {
 		return nil, err
 	}
-	body, err := fsm.SignOpen(own.Signer, o)
+	body, err := fsm.SignCeremonyRequest(own.Signer, o)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.node.Reach(ctx, "prepared"); err != nil {
+	if err := c.node.Failpoint(ctx, "prepared"); err != nil {
 		return nil, err
 	}
-	if _, err := c.node.Do(ctx, body); err != nil {
+	if _, err := c.node.ProposeAsSelf(ctx, body); err != nil {
 		return nil, c.explainConflict(ctx, view, o, err)
 	}
-	if err := c.node.Reach(ctx, "opened"); err != nil {
+	if err := c.node.Failpoint(ctx, "opened"); err != nil {
 		return nil, err
 	}
 	if survey.Concerns(view, o) {
@@ -283,7 +283,7 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 }
 
 // recipients returns the entries of the nodes that will receive shares.
-func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Open, ids []dkek.NodeID) ([]fsm.Signed, error) {
+func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.CeremonyRequest, ids []dkek.NodeID) ([]fsm.Signed, error) {
 	kind := kinds[o.Kind]
 	q := PrepareRequest{
 		Ceremony: o.Ceremony, Incarnation: o.Incarnation, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt,
@@ -311,7 +311,7 @@ func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Ope
 		return entries, err
 	}
 	var entry fsm.RecipientStatement
-	if err := entries[0].Peek(&entry); err != nil {
+	if err := entries[0].DecodeUnverified(&entry); err != nil {
 		return nil, err
 	}
 	if entry.DeviceKind == fsm.NoDevice {
@@ -385,7 +385,7 @@ var suspectDealers = marker.Remark("these dealers gave a wrong check value befor
 // dealings gave a wrong check value before. If there are no others, it takes those that did so
 // least often, since one member may have made the wrong value up, and says so in the Open.
 // Dealers are named with their current keys.
-func dealers(view *fsm.View, o *fsm.Open, source *fsm.SharingRow, holders []dkek.Holder) ([]dkek.Holder, error) {
+func dealers(view *fsm.View, o *fsm.CeremonyRequest, source *fsm.SharingRow, holders []dkek.Holder) ([]dkek.Holder, error) {
 	t := source.Plan.Threshold
 	var able []dkek.Holder
 	for _, h := range holders {
@@ -394,7 +394,7 @@ func dealers(view *fsm.View, o *fsm.Open, source *fsm.SharingRow, holders []dkek
 		}
 	}
 	if len(able) < t {
-		return nil, local.TooFew(len(able), t)
+		return nil, local.TooFewSharesError(len(able), t)
 	}
 	var pick []dkek.Holder
 	wrong, least := wrongDealers(view, source), 0
@@ -411,7 +411,7 @@ func dealers(view *fsm.View, o *fsm.Open, source *fsm.SharingRow, holders []dkek
 		return least == 0
 	})
 	if least > 0 {
-		o.Purpose = text.Clip(o.Purpose, fsm.MaxText-len(suspectDealers)) + suspectDealers
+		o.Purpose = text.Clip(o.Purpose, fsm.MaxShortTextLen-len(suspectDealers)) + suspectDealers
 	}
 	return pick, nil
 }
@@ -427,7 +427,7 @@ func wrongDealers(view *fsm.View, source *fsm.SharingRow) (wrong [][]dkek.Holder
 		if c.Approved == 0 || len(c.Releases) == 0 {
 			continue
 		}
-		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Plan != nil && len(o.Files) == 0 && !o.Plan.Fresh() && o.Source == source.Ref() {
+		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Plan != nil && len(o.Files) == 0 && !o.Plan.IsRekey() && o.Source == source.Ref() {
 			wrong = append(wrong, o.Plan.Dealers)
 		}
 	}

@@ -10,8 +10,8 @@ import (
 )
 
 // refuseOutage refuses to open the refill of the last device that serves a key, unless the Open accepts that.
-func (c *Ceremonies) refuseOutage(ctx context.Context, view *fsm.View, target dkek.NodeID, open *fsm.Open) error {
-	if _, replacing := view.Former(); !replacing || view.RewrapDue() { // no device is erased before the rewrap
+func (c *Ceremonies) refuseOutage(ctx context.Context, view *fsm.View, target dkek.NodeID, open *fsm.CeremonyRequest) error {
+	if _, replacing := view.FormerSharing(); !replacing || view.RewrapDue() { // no device is erased before the rewrap
 		return nil
 	}
 	c.node.RefreshReports(ctx, view)
@@ -21,13 +21,13 @@ func (c *Ceremonies) refuseOutage(ctx context.Context, view *fsm.View, target dk
 
 // awaitOtherDevices returns an error while this node's device has the former DKEK and is the last one that serves a key,
 // unless the operators have signed that outage. The ceremony stays open, and goes on when another device serves.
-func (r *runner) awaitOtherDevices(ctx context.Context, open *fsm.Open) error {
-	former, replacing := r.node.View().Former()
+func (r *runner) awaitOtherDevices(ctx context.Context, open *fsm.CeremonyRequest) error {
+	former, replacing := r.node.View().FormerSharing()
 	seen := r.all.device.IsFormerIn(r.node.View()) && !r.device.begun // a device that fails to answer once must not pass
 	if !replacing || !seen && !r.all.device.HasDKEK(ctx, former.KCV) {
 		return nil
 	}
-	view, err := r.node.Consistent(ctx)
+	view, err := r.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
@@ -40,7 +40,7 @@ func (r *runner) awaitOtherDevices(ctx context.Context, open *fsm.Open) error {
 	return err
 }
 
-func unlessAccepted(facts safety.Facts, outage string, open *fsm.Open) error {
+func unlessAccepted(facts safety.Facts, outage string, open *fsm.CeremonyRequest) error {
 	if outage == "" || facts.OutageAcceptable() && open.AcceptsOutage() {
 		return nil
 	}

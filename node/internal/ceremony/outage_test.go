@@ -86,7 +86,7 @@ func TestASignedFieldAcceptsAnOutage(t *testing.T) {
 		finish := func(opened api.Ceremony, err error) {
 			t.Helper()
 			clustertest.Must(t, err)
-			open, err := fsm.ParseOpen(opened.Open)
+			open, err := fsm.ParseCeremonyRequest(opened.Open)
 			clustertest.Must(t, err)
 			r.Approve(open.Ceremony, 1)
 			r.Done(open.Ceremony)
@@ -103,7 +103,7 @@ func TestASignedFieldAcceptsAnOutage(t *testing.T) {
 func TestASignedPermissionNamesTheUpgrade(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.PermissionsSince - 1) }
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.RequestFlagsSince - 1) }
 		c := nodetest.StartWith(t, 1, nodetest.Options{Configure: older})
 		_, err := c.Leader().OpenRekey(t.Context(), node.CeremonyOptions{AcceptOutage: true})
 		wantText(t, fmt.Sprint(err), "nodectl cluster upgrade")
@@ -204,7 +204,7 @@ func TestARekeyIsCheckedAgainstThePresentDevices(t *testing.T) {
 		row, _ := m.View().Member(m.ID())
 		former := *row.Device
 		former.Kind = "pkcs11"
-		_, err := clustertest.LocalOf(m.Node).Do(t.Context(), &fsm.MemberReport{Node: m.ID(), ReadsTo: row.ReadsTo, Device: &former})
+		_, err := clustertest.LocalOf(m.Node).ProposeAsSelf(t.Context(), &fsm.MemberReport{Node: m.ID(), ReadsTo: row.ReadsTo, Device: &former})
 		clustertest.Must(t, err)
 		if obstacles := r.check().Obstacles; obstacles != nil {
 			t.Error(obstacles)

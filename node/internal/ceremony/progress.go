@@ -12,7 +12,7 @@ import (
 type addStep func(id dkek.NodeID, what string, done bool)
 
 // steps lists what each node has to do, and whether it has done it.
-func (c *Ceremonies) steps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) (steps []Step) {
+func (c *Ceremonies) steps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) (steps []Step) {
 	if list := kinds[open.Kind].steps; list != nil {
 		list(view, row, open, func(id dkek.NodeID, what string, done bool) {
 			steps = append(steps, Step{Node: id, Name: c.nameOf(view, id), What: what, Done: done})
@@ -25,19 +25,19 @@ func (c *Ceremonies) steps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) (s
 const underWay = "under way"
 
 // Progress says how far an approved ceremony is, by what is recorded.
-func Progress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+func Progress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	if progress := kinds[open.Kind].progress; progress != nil {
 		return progress(view, row, open)
 	}
 	return &api.Progress{Step: underWay}
 }
 
-func fixedProgress(step string) func(*fsm.View, *fsm.Ceremony, *fsm.Open) *api.Progress {
-	return func(*fsm.View, *fsm.Ceremony, *fsm.Open) *api.Progress { return &api.Progress{Step: step} }
+func fixedProgress(step string) func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress {
+	return func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress { return &api.Progress{Step: step} }
 }
 
 // SharingDealt returns the sharing that a create or reshare deals, or nil.
-func SharingDealt(view *fsm.View, open *fsm.Open) *fsm.SharingRow {
+func SharingDealt(view *fsm.View, open *fsm.CeremonyRequest) *fsm.SharingRow {
 	if open.Plan == nil {
 		return nil
 	}
@@ -45,7 +45,7 @@ func SharingDealt(view *fsm.View, open *fsm.Open) *fsm.SharingRow {
 	return s
 }
 
-func sharingSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+func sharingSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
 	sharing := SharingDealt(view, open)
 	if sharing == nil {
 		return
@@ -64,7 +64,7 @@ func sharingSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep
 	}
 }
 
-func sharingProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+func sharingProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	switch s := SharingDealt(view, open); {
 	case s == nil:
 		return &api.Progress{Step: underWay}
@@ -76,13 +76,13 @@ func sharingProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Pro
 	return &api.Progress{Step: "proving in devices", Done: len(row.Reports), Total: len(open.Recipients)}
 }
 
-func provisionSteps(_ *fsm.View, row *fsm.Ceremony, _ *fsm.Open, add addStep) {
+func provisionSteps(_ *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest, add addStep) {
 	for _, id := range row.Recipients {
 		add(id, "prove", reported(row.Reports, id))
 	}
 }
 
-func provisionProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+func provisionProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	source, ok := view.Sharing(open.Source.Epoch, open.Source.Attempt)
 	if !ok {
 		return &api.Progress{Step: underWay}
@@ -97,7 +97,7 @@ func provisionProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.P
 	return &api.Progress{Step: "proving in the device", Done: len(row.Reports), Total: total}
 }
 
-func escrowSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+func escrowSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
 	for _, d := range open.Escrow.Plan.Dealers {
 		_, dealt := row.DealtBy(d.Node)
 		add(d.Node, "deal", dealt)
@@ -107,37 +107,37 @@ func escrowSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
 	}
 }
 
-func escrowProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+func escrowProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	if dealers := len(open.Escrow.Plan.Dealers); len(row.Dealings) < dealers {
 		return &api.Progress{Step: "dealing", Done: len(row.Dealings), Total: dealers}
 	}
 	return &api.Progress{Step: "writing people's files", Done: len(row.Files), Total: len(open.Escrow.People)}
 }
 
-func exportSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+func exportSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
 	for _, id := range open.Quorum {
 		add(id, "write", row.Written()[id])
 	}
 }
 
-func exportProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+func exportProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	return &api.Progress{Step: "writing share files", Done: len(row.Files), Total: len(open.Quorum)}
 }
 
-func importSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+func importSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
 	add(row.Recipients[0], "import", len(view.ImportsLeft(open.Import)) == 0)
 }
 
-func importProgress(view *fsm.View, _ *fsm.Ceremony, open *fsm.Open) *api.Progress {
+func importProgress(view *fsm.View, _ *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	total := len(open.Import.Keys)
 	return &api.Progress{Step: "importing keys", Done: total - len(view.ImportsLeft(open.Import)), Total: total}
 }
 
-func useProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open) *api.Progress {
+func useProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	return &api.Progress{Step: "waiting to be used", Done: len(row.Used), Total: open.Use.Uses()}
 }
 
-func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
+func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
 	add(open.Rewrap.Writer, "rewrap", reported(row.Reports, open.Rewrap.Writer))
 	for _, id := range row.Recipients {
 		if id != open.Rewrap.Writer {
@@ -146,7 +146,7 @@ func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.Open, add addStep) {
 	}
 }
 
-func rewrapProgress(view *fsm.View, row *fsm.Ceremony, _ *fsm.Open) *api.Progress {
+func rewrapProgress(view *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest) *api.Progress {
 	counts := view.RekeyCounts()
 	switch {
 	case len(row.Reports) > 0:

@@ -63,7 +63,7 @@ func TestOldShareGoesForAWholeProofOnly(t *testing.T) {
 					}
 					quorum := quorums[i%len(quorums)]
 					signed, err := fsm.SignStatement(clustertest.NodeSigner(by.Node), fsm.DomainReport, &fsm.ReportStatement{
-						Cluster: cluster.ID, Ceremony: id, Sharing: staged.Hash, Node: by.ID(), Quorum: quorum,
+						Cluster: cluster.ID, Ceremony: id, SharingHash: staged.Hash, Node: by.ID(), Quorum: quorum,
 						KCV: staged.KCV, DeviceKind: "soft", DeviceSerial: "forged",
 					})
 					if err != nil {

@@ -16,7 +16,7 @@ import (
 
 // provision runs a provision or a drill: the one recipient gathers t shares, combines them in a
 // device, and closes.
-func (r *runner) provision(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
+func (r *runner) provision(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 	if !slices.Contains(row.Recipients, r.node.ID()) {
 		r.say("waiting for the recipient")
 		return nil
@@ -58,7 +58,7 @@ func (r *runner) provisionOwn(ctx context.Context, view *fsm.View, a *approval.A
 	} else if err = r.mayFill(ctx, a.Open); err != nil {
 		return err
 	} else if quorum, err = r.gather(ctx, view, a, &sharing, nil); err == nil {
-		if err = r.node.Reach(ctx, "gathered"); err == nil {
+		if err = r.node.Failpoint(ctx, "gathered"); err == nil {
 			kcv, err = r.fill(ctx, a.Open, quorum)
 		}
 	}
@@ -146,7 +146,7 @@ func (r *runner) drill(ctx context.Context, view *fsm.View, a *approval.Approved
 		if err != nil {
 			return err
 		}
-		if err := r.node.Reach(ctx, "gathered"); err != nil {
+		if err := r.node.Failpoint(ctx, "gathered"); err != nil {
 			return err
 		}
 		var trials []keyTrial
@@ -179,10 +179,10 @@ func (r *runner) after(ctx context.Context, view *fsm.View, row *fsm.Ceremony) (
 	if !r.all.successorDue(view, row) {
 		return true, nil
 	}
-	if !r.node.Leads() {
+	if !r.node.IsLeader() {
 		return false, nil
 	}
-	open, err := fsm.ParseOpen(row.Open)
+	open, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return true, nil
 	}
@@ -202,11 +202,11 @@ func (c *Ceremonies) successorDue(view *fsm.View, row *fsm.Ceremony) bool {
 	if row.Kind != fsm.CeremonyProvision || row.Outcome != fsm.OutcomeSuccess || max(view.Time(), c.node.Now().UnixMilli()) >= row.Expires {
 		return false
 	}
-	open, err := fsm.ParseOpen(row.Open)
-	if err != nil || open.Successor == nil || !local.AllMembers(view, open.Successor.Holders) {
+	open, err := fsm.ParseCeremonyRequest(row.Open)
+	if err != nil || open.Successor == nil || !local.AllHoldersAreMembers(view, open.Successor.Holders) {
 		return false
 	}
-	if proven, ok := view.Proven(); !ok || proven.Ref() != open.Source {
+	if proven, ok := view.ProvenSharing(); !ok || proven.Ref() != open.Source {
 		return false
 	}
 	return view.Successor(row.ID) == nil

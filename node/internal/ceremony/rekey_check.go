@@ -57,7 +57,7 @@ func (check *RekeyCheck) addOutages(facts safety.Facts, accepted bool) {
 
 // CheckRekey is Node.CheckRekey.
 func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
-	view, err := c.node.Consistent(ctx)
+	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return check, err
 	}
@@ -71,7 +71,7 @@ func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID
 // checkRekey checks the step of a rekey that is next in a view.
 func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View, writer, checker dkek.NodeID) (check RekeyCheck) {
 	c.survey.Refresh(ctx, view)
-	_, begun := view.Former()
+	_, begun := view.FormerSharing()
 	switch cluster, ok := view.Cluster(); {
 	case ok && cluster.Version < fsm.RekeySince:
 		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, and a rekey takes %d: upgrade every member; "+
@@ -101,7 +101,7 @@ func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View, writer, che
 
 // checkRefills returns what keeps the devices with the former DKEK from getting the new one, and the leader from dropping the former blobs.
 func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check RekeyCheck) {
-	proven, _ := view.Proven()
+	proven, _ := view.ProvenSharing()
 	if refused := c.tooFewShares(ctx, proven); refused != nil {
 		return RekeyCheck{Obstacles: []string{refused.Message}}
 	}
@@ -128,7 +128,7 @@ func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check Re
 func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, accepted bool) RekeyCheck {
 	var check RekeyCheck
 	check.Obstacles, check.MissingShares, check.Warnings = c.rekeyObstacles(ctx, view)
-	if _, begun := view.Former(); !begun {
+	if _, begun := view.FormerSharing(); !begun {
 		facts := c.survey.WithKeyNames(view).Dealt()
 		check.addOutages(facts, accepted)
 		check.Warnings = append(check.Warnings, facts.Stops()...)
@@ -144,8 +144,8 @@ func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstac
 	for _, refused := range view.RekeyObstacles() {
 		obstacles = append(obstacles, refused.Message)
 	}
-	proven, ok := view.Proven()
-	if !ok || proven.Plan.Former.Kept() {
+	proven, ok := view.ProvenSharing()
+	if !ok || proven.Plan.Former.RetainsShares() {
 		return obstacles, nil, nil
 	}
 	able, remedy := c.healthy(ctx, proven), "bring it back, or reshare without it"
@@ -157,15 +157,15 @@ func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstac
 	}
 	obstacles = append(obstacles, shares...)
 	scratch, hardware := map[string][]*fsm.Member{}, map[string]bool{}
-	for _, a := range local.AskMembers(ctx, c.node, view, StepTimeout, func(ctx context.Context, m *fsm.Member) rekeyAnswer {
+	for _, a := range local.QueryMembers(ctx, c.node, view, StepTimeout, func(ctx context.Context, m *fsm.Member) rekeyAnswer {
 		return c.askAboutRekey(ctx, m, rekeyQuestion{})
 	}) {
-		if a.Answer.Obstacle != "" {
-			obstacles = append(obstacles, a.Member.Name+": "+a.Answer.Obstacle)
+		if a.Result.Obstacle != "" {
+			obstacles = append(obstacles, a.Member.Name+": "+a.Result.Obstacle)
 		}
-		scratch[a.Answer.Scratch] = append(scratch[a.Answer.Scratch], a.Member)
+		scratch[a.Result.Scratch] = append(scratch[a.Result.Scratch], a.Member)
 	}
-	if reported, err := c.node.Consistent(ctx); err == nil { // each member has reported its device before its answer
+	if reported, err := c.node.LatestView(ctx); err == nil { // each member has reported its device before its answer
 		view = reported
 	}
 	for m := range view.Members() {
@@ -191,12 +191,12 @@ func (c *Ceremonies) askAboutRekey(ctx context.Context, m *fsm.Member, q rekeyQu
 	if m.ID == c.node.ID() {
 		answer, err = c.answerRekeyCheck(ctx, m, q)
 	} else {
-		err = c.node.Call(ctx, m.ID, MethodRekeyCheck, q, &answer)
+		err = c.node.CallMember(ctx, m.ID, MethodRekeyCheck, q, &answer)
 	}
 	if err != nil && (q.Trial || m.Device != nil && !devicekind.Named(m.Device.Kind).Software) {
 		answer.Obstacle = "it does not answer about its device: " + api.Plain(err.Error())
 	}
-	answer.Obstacle = api.OneLine(text.Clip(answer.Obstacle, fsm.MaxReason))
+	answer.Obstacle = api.OneLine(text.Clip(answer.Obstacle, fsm.MaxReasonLen))
 	return answer
 }
 

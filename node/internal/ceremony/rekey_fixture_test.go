@@ -100,7 +100,7 @@ func (r *rekeying) keysWork() {
 func (r *rekeying) finish() {
 	r.t.Helper()
 	clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
-	proven, _ := r.Leader().View().Proven()
+	proven, _ := r.Leader().View().ProvenSharing()
 	clustertest.OnlyShares(r.Cluster, proven)
 	for v := range clustertest.ReadBackup(r.t, clustertest.Backup(r.t, r.Cluster)).Machine.State().AllVersions(fsm.VersionRef{}) {
 		if v.BlobUnder(r.first) != nil || v.State.Live() && keyblob.KCVOf(v.Material.Blob) != proven.KCV {

@@ -60,14 +60,14 @@ func TestNoRetireThatOperatorsDidNotSee(t *testing.T) {
 		id := clustertest.OpenReshare(t, liar, node.CeremonyOptions{})
 		virtualtime.Sleep(time.Second)
 		genuine, _ := liar.View().Ceremony(id)
-		o, err := fsm.ParseOpen(genuine.Open)
+		o, err := fsm.ParseCeremonyRequest(genuine.Open)
 		clustertest.Must(t, err)
 		o.Plan.Former.Retired = true
-		forged, err := fsm.SignOpen(clustertest.NodeSigner(liar.Node), o)
+		forged, err := fsm.SignCeremonyRequest(clustertest.NodeSigner(liar.Node), o)
 		clustertest.Must(t, err)
 		for _, m := range r.Members {
 			row, _ := m.View().Ceremony(id)
-			row.Open, row.Signature, row.Hash = forged.Open, forged.Signature, fsm.OpenHash(forged.Open)
+			row.Open, row.Signature, row.Hash = forged.Open, forged.Signature, fsm.HashCeremonyRequest(forged.Open)
 			sharing, _ := m.View().Sharing(o.Plan.Epoch, o.Plan.Attempt)
 			sharing.Plan.Former = o.Plan.Former
 		}

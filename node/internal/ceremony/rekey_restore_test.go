@@ -50,7 +50,7 @@ func TestRestoreDuringARekey(t *testing.T) {
 					}
 				}
 				virtualtime.Sleep(5 * time.Second)
-				second, _ := r.Leader().View().Proven()
+				second, _ := r.Leader().View().ProvenSharing()
 				clustertest.LoseLogs(r.Cluster)
 				options := node.RestoreOptions{AcceptLoss: true}
 				if restored == retired && made < rewrapped {
@@ -63,7 +63,7 @@ func TestRestoreDuringARekey(t *testing.T) {
 				clustertest.RestoredEverywhere(t, r.Cluster, 2, 3)
 				r.keysWork()
 				virtualtime.Sleep(5 * time.Second)
-				if now, _ := r.Leader().View().Proven(); now.KCV != second.KCV || r.Leader().View().RewrapDue() != (made < rewrapped) {
+				if now, _ := r.Leader().View().ProvenSharing(); now.KCV != second.KCV || r.Leader().View().RewrapDue() != (made < rewrapped) {
 					t.Errorf("the DKEK is %v, and was %v: %+v", now.KCV, second.KCV, clustertest.RekeyOf(r.Cluster))
 				}
 				r.finish()
@@ -172,7 +172,7 @@ func TestAnOldSnapshotDamagesNoFormerShare(t *testing.T) {
 		virtualtime.Sleep(time.Minute) // no leader is left that could bring it up to date
 		late.Start()
 		virtualtime.Sleep(time.Minute)
-		if former, _ := r.Members[0].View().Former(); late.View().Index() >= former.Proven {
+		if former, _ := r.Members[0].View().FormerSharing(); late.View().Index() >= former.Proven {
 			t.Fatal("the node has caught up")
 		}
 		status := clustertest.StatusOnSocket(t.Context(), r.Members[0].Node)

@@ -106,7 +106,7 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 			pause.Pass(r.Cluster, stolen.Crash)
 			clustertest.Must(t, r.Leader().ProposeAs(t.Context(), r.Operators[0].Public().Fingerprint(), removal))
 			r.retireAll(true)
-			proven, _ := r.Leader().View().Proven()
+			proven, _ := r.Leader().View().ProvenSharing()
 			wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", proven.KCV))
 			for d := range r.Leader().View().FormerDevices() {
 				if stored := d.KCV == proven.KCV; stored != (version >= fsm.ExposureSince) {

@@ -61,7 +61,7 @@ func TestRekeyUnderLoad(t *testing.T) {
 				if err != nil || len(older.Keys) < 7 || older.Keys[0].Name != "aes" || !older.Keys[0].Versions[0].Older {
 					t.Errorf("older than the DKEK: %+v, %v", older.Keys, err)
 				}
-				if proven, _ := r.Leader().View().Proven(); c.options.Slots == 0 {
+				if proven, _ := r.Leader().View().ProvenSharing(); c.options.Slots == 0 {
 					r.first = proven.KCV
 					r.finish() // a second rekey
 				}
@@ -158,7 +158,7 @@ func TestPowerCutAfterEachStepOfARekey(t *testing.T) {
 			}
 			r.keysWork()
 		}
-		proven, _ := r.Leader().View().Proven()
+		proven, _ := r.Leader().View().ProvenSharing()
 		clustertest.OnlyShares(r.Cluster, proven)
 	})
 }
@@ -226,7 +226,7 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 			v := clustertest.FirstVersion(writer, "ec")
 			wrong := slices.Clone(v.Material.Blob)
 			wrong[len(wrong)-1]++
-			_, err := clustertest.LocalOf(writer.Node).Do(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: []fsm.NewBlob{{Version: v.Ref(), Blob: wrong}}})
+			_, err := clustertest.LocalOf(writer.Node).ProposeAsSelf(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: []fsm.RewrappedBlob{{Version: v.Ref(), Blob: wrong}}})
 			clustertest.Must(t, err)
 		})
 		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "ec@1") {
@@ -256,8 +256,8 @@ func TestSwappedBlobsAreNotPinned(t *testing.T) {
 		id := clustertest.OpenRekeyStep(r.Cluster)
 		pause.Pass(r.Cluster, func() {
 			a, b := clustertest.FirstVersion(writer, "ruled"), clustertest.FirstVersion(writer, "ec")
-			swapped := []fsm.NewBlob{{Version: a.Ref(), Blob: b.Material.Blob}, {Version: b.Ref(), Blob: a.Material.Blob}}
-			_, err := clustertest.LocalOf(writer.Node).Do(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: swapped})
+			swapped := []fsm.RewrappedBlob{{Version: a.Ref(), Blob: b.Material.Blob}, {Version: b.Ref(), Blob: a.Material.Blob}}
+			_, err := clustertest.LocalOf(writer.Node).ProposeAsSelf(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: swapped})
 			clustertest.Must(t, err)
 		})
 		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed {

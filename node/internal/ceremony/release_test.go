@@ -138,7 +138,7 @@ func TestSecondSuccessor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		target := clustertest.BlankDevice(c, c.Follower())
-		proven, _ := c.Leader().View().Proven()
+		proven, _ := c.Leader().View().ProvenSharing()
 		holder := c.Members[indexOf(c, proven.Plan.Holders[0].Node)]
 		victim := c.Members[indexOf(c, proven.Plan.Holders[1].Node)]
 		s := clustertest.HoldAt(victim, "some sub-shares")
@@ -166,8 +166,8 @@ func TestSecondSuccessor(t *testing.T) {
 		f.sync()
 		provision, _ := holder.View().Ceremony(id)
 		was, _ := holder.View().Ceremony(first)
-		f.forgeOpen(func(o *fsm.Open) {
-			real, err := fsm.ParseOpen(was.Open)
+		f.forgeOpen(func(o *fsm.CeremonyRequest) {
+			real, err := fsm.ParseCeremonyRequest(was.Open)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -74,7 +74,7 @@ func TestReshareFromFiles(t *testing.T) {
 		clustertest.DevicesReady(c)
 		clustertest.MakeKey(t, c.Leader(), "k")
 		shares := exported(t, c)
-		before, _ := c.Leader().View().Proven()
+		before, _ := c.Leader().View().ProvenSharing()
 		a, b, target := c.Members[0], c.Members[1], c.Members[2]
 		clustertest.BlankDevice(c, target)
 		stuck := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID()})
@@ -125,7 +125,7 @@ func TestReshareFromOtherFiles(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKey(t, c.Leader(), "k")
 		shares := exported(t, c)
-		before, _ := c.Leader().View().Proven()
+		before, _ := c.Leader().View().ProvenSharing()
 		a, b := c.Members[0], c.Members[1]
 		loseShares(c, a, b)
 
@@ -146,7 +146,7 @@ func TestReshareFromOtherFiles(t *testing.T) {
 			clustertest.EnterShares(c, a, first)
 			clustertest.EnterShares(c, b, second)
 			row := clustertest.Ended(c, id)
-			if now, _ := c.Leader().View().Proven(); what != "" &&
+			if now, _ := c.Leader().View().ProvenSharing(); what != "" &&
 				(row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "share file") || now.Ref() != before.Ref()) {
 				t.Fatalf("%s: %s (%s), in force is %d.%d", what, row.Outcome, row.Detail, now.Plan.Epoch, now.Plan.Attempt)
 			}
@@ -169,7 +169,7 @@ func TestReshareFromOtherFiles(t *testing.T) {
 		if row := try("", shares[0], shares[1]); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("the right files: %s: %s", row.Outcome, row.Detail)
 		}
-		now, _ := c.Leader().View().Proven()
+		now, _ := c.Leader().View().ProvenSharing()
 		clustertest.OnlyShares(c, now)
 	})
 }
@@ -211,7 +211,7 @@ func TestCrashInReshareFromFiles(t *testing.T) {
 				c := nodetest.Start(t, 3)
 				clustertest.MakeKey(t, c.Leader(), "k")
 				shares := exported(t, c)
-				before, _ := c.Leader().View().Proven()
+				before, _ := c.Leader().View().ProvenSharing()
 				victim, other := c.Follower(), c.Leader()
 				for _, m := range c.Members {
 					if m != victim && m != other {
@@ -234,7 +234,7 @@ func TestCrashInReshareFromFiles(t *testing.T) {
 				if want == fsm.OutcomeLost {
 					c.Done(run())
 				}
-				row := clustertest.ProvenEverywhere(t, c, func() uint64 { now, _ := c.Leader().View().Proven(); return now.Plan.Epoch }())
+				row := clustertest.ProvenEverywhere(t, c, func() uint64 { now, _ := c.Leader().View().ProvenSharing(); return now.Plan.Epoch }())
 				if row.KCV != before.KCV || row.Plan.Epoch == before.Plan.Epoch {
 					t.Errorf("epoch %d, KCV %v, want %v", row.Plan.Epoch, row.KCV, before.KCV)
 				}
@@ -322,7 +322,7 @@ func typedAtTwo(t *testing.T, c *nodetest.Cluster, shares []*dkek.Secret, a, b *
 	clustertest.EnterShares(c, a, shares[0])
 	clustertest.EnterShares(c, b, shares[1])
 	c.Done(id)
-	row, _ := c.Leader().View().Proven()
+	row, _ := c.Leader().View().ProvenSharing()
 	return row
 }
 
@@ -347,7 +347,7 @@ func TestReshareFromFilesAfterARecovery(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKey(t, c.Leader(), "k")
 		shares := exported(t, c)
-		before, _ := c.Leader().View().Proven()
+		before, _ := c.Leader().View().ProvenSharing()
 		last := c.Members[2]
 		clustertest.Covers(c, last, 1)
 		c.CrashAll()
@@ -379,7 +379,7 @@ func TestWrongFilesDoNotSpeakAgainstHolders(t *testing.T) {
 		}
 		c.Approve(id, 1)
 		c.Done(id)
-		if row, _ := c.Leader().View().Proven(); row.Plan.Origin != dkek.Dealt {
+		if row, _ := c.Leader().View().ProvenSharing(); row.Plan.Origin != dkek.Dealt {
 			t.Errorf("origin %s", row.Plan.Origin)
 		}
 	})
@@ -395,7 +395,7 @@ func TestRestoreWithoutAShareAndReshareFromFiles(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.MakeKey(t, c.Leader(), "k")
 		shares := exported(t, c)
-		before, _ := c.Leader().View().Proven()
+		before, _ := c.Leader().View().ProvenSharing()
 		file := clustertest.Backup(t, c)
 		clustertest.LoseLogs(c)
 		for _, m := range c.Members {

@@ -31,8 +31,8 @@ var inHost = hsm.Info{Kind: "host", Serial: scratchSerial}
 
 // OpenRewrap is Node.OpenRewrap.
 func (c *Ceremonies) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, options Options) (*Info, error) {
-	return c.open(ctx, fsm.CeremonyRewrap, options, func(ctx context.Context, view *fsm.View, o *fsm.Open) ([]dkek.NodeID, error) {
-		former, ok := view.Former()
+	return c.open(ctx, fsm.CeremonyRewrap, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
+		former, ok := view.FormerSharing()
 		if !ok || !view.RewrapDue() {
 			return nil, &fsm.Error{Code: fsm.WrongState, Message: "no rewrap is due"}
 		}
@@ -43,7 +43,7 @@ func (c *Ceremonies) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID
 		if refused != nil {
 			return nil, refused
 		}
-		proven, _ := view.Proven()
+		proven, _ := view.ProvenSharing()
 		o.Source, o.Rewrap = proven.Ref(), &fsm.RewrapTerms{Former: former.Ref(), Writer: hosts[0]}
 		return sorted(hosts), nil
 	})
@@ -51,8 +51,8 @@ func (c *Ceremonies) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID
 
 // tooFewForRewrap returns an error if one of the two DKEKs cannot be put together now.
 func (c *Ceremonies) tooFewForRewrap(ctx context.Context, view *fsm.View) *fsm.Error {
-	proven, _ := view.Proven()
-	former, _ := view.Former()
+	proven, _ := view.ProvenSharing()
+	former, _ := view.FormerSharing()
 	if able := len(c.healthy(ctx, former)); able < former.Plan.Threshold {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s reached that can give a share of the former DKEK, and it takes %d: %s",
 			words.Count(able, "holder was", "holders were"), former.Plan.Threshold, c.advice(ctx))}
@@ -71,13 +71,13 @@ func (c *Ceremonies) rewrapHosts(view *fsm.View, writer, checker dkek.NodeID) ([
 		return nil, &fsm.Error{Code: fsm.BadRequest, Message: "the checker must be another member than the writer"}
 	}
 	for _, id := range hosts {
-		if id != (dkek.NodeID{}) && !c.node.TakesPart(id) {
+		if id != (dkek.NodeID{}) && !c.node.CanParticipate(id) {
 			return nil, &fsm.Error{Code: fsm.WrongState, Message: local.MemberName(view, id) + " does not answer, and cannot rewrap: name another member"}
 		}
 	}
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		free := slices.Index(hosts, dkek.NodeID{})
-		if free >= 0 && m.Device != nil && devicekind.Named(m.Device.Kind).Software && c.node.TakesPart(m.ID) && !slices.Contains(hosts, m.ID) {
+		if free >= 0 && m.Device != nil && devicekind.Named(m.Device.Kind).Software && c.node.CanParticipate(m.ID) && !slices.Contains(hosts, m.ID) {
 			hosts[free] = m.ID
 		}
 	}
@@ -93,7 +93,7 @@ func (c *Ceremonies) rewrapHosts(view *fsm.View, writer, checker dkek.NodeID) ([
 
 // rewrap does a recipient's part. The writer commits the new blobs and reports. Then the checker compares them, reports
 // and closes. A writer that is alone does both.
-func (r *runner) rewrap(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
+func (r *runner) rewrap(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 	me, writer := r.node.ID(), open.Rewrap.Writer
 	checks := me != writer || len(row.Recipients) == 1
 	switch {
@@ -122,7 +122,7 @@ func (r *runner) rewrap(ctx context.Context, view *fsm.View, row *fsm.Ceremony, 
 	err = r.withDKEK(ctx, view, a, fsm.ReleaseFormer, func(from *keyblob.Keys, _ []dkek.NodeID) error {
 		return r.withDKEK(ctx, view, a, fsm.ReleaseGather, func(to *keyblob.Keys, used []dkek.NodeID) (err error) {
 			quorum = used
-			if err = r.node.Reach(ctx, "gathered"); err == nil && me == writer {
+			if err = r.node.Failpoint(ctx, "gathered"); err == nil && me == writer {
 				err = r.writeBlobs(ctx, from, to)
 			}
 			if err == nil && checks {
@@ -163,7 +163,7 @@ func (w *wrongVersions) failure(what string) error {
 
 // newBlob returns what a version must have after the rewrap, and whether it has that. A version without a blob
 // under the former DKEK needs nothing.
-func newBlob(v *fsm.Version, from, to *keyblob.Keys) (item fsm.NewBlob, has bool, err error) {
+func newBlob(v *fsm.Version, from, to *keyblob.Keys) (item fsm.RewrappedBlob, has bool, err error) {
 	old := v.BlobUnder(from.KCV())
 	if old == nil {
 		return item, true, nil
@@ -190,7 +190,7 @@ func (r *runner) writeBlobs(ctx context.Context, from, to *keyblob.Keys) error {
 		batch, first := &fsm.Rewrapped{Ceremony: r.id}, seen
 		ended = true
 		for v := range view.AllVersions(after) {
-			if size += len(v.Material.Blob) + itemBytes; size > batchBytes || seen-first == fsm.MaxItems {
+			if size += len(v.Material.Blob) + itemBytes; size > batchBytes || seen-first == fsm.MaxBatchItems {
 				ended = false
 				break
 			}
@@ -212,12 +212,12 @@ func (r *runner) commitBlobs(ctx context.Context, batch *fsm.Rewrapped) error {
 	if len(batch.Items) == 0 {
 		return nil
 	}
-	bounded, cancel := local.WithProposeTime(ctx) // the DKEKs do not stay in a node that is cut off
+	bounded, cancel := local.WithProposeTimeout(ctx) // the DKEKs do not stay in a node that is cut off
 	defer cancel()
-	if _, err := r.node.Do(bounded, batch); err != nil {
+	if _, err := r.node.ProposeAsSelf(bounded, batch); err != nil {
 		return err
 	}
-	return r.node.Reach(ctx, "some blobs")
+	return r.node.Failpoint(ctx, "some blobs")
 }
 
 // checkBlobs computes every new blob again, and compares it with the state's.
@@ -225,7 +225,7 @@ func (r *runner) checkBlobs(ctx context.Context, from, to *keyblob.Keys) error {
 	var wrong wrongVersions
 	view, seen := r.node.View(), 0
 	for v := range view.AllVersions(fsm.VersionRef{}) {
-		if seen%fsm.MaxItems == 0 {
+		if seen%fsm.MaxBatchItems == 0 {
 			if err := r.goesOn(ctx, r.node.View()); err != nil {
 				return err
 			}

@@ -62,7 +62,7 @@ func (r *runner) run(ctx context.Context) {
 		if time.Now().Before(notBefore) {
 			continue
 		}
-		old := r.node.AwaitsState() // asked before the step, so that a false is true for its state
+		old := r.node.StateMayBeIncomplete() // asked before the step, so that a false is true for its state
 		over, err := r.step(ctx)
 		if over || ctx.Err() != nil {
 			return
@@ -118,20 +118,20 @@ func (r *runner) step(ctx context.Context) (over bool, err error) {
 	if row.Outcome != fsm.OutcomeOpen {
 		return r.after(ctx, view, row)
 	}
-	open, err := fsm.ParseOpen(row.Open)
+	open, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return false, err
 	}
 	if late := r.node.Now().UnixMilli() - row.Expires; late > 0 {
 		// The leader closes it. The others do so later, in case the leader hangs.
-		if !r.node.Leads() && late < expiryGrace.Milliseconds() {
+		if !r.node.IsLeader() && late < expiryGrace.Milliseconds() {
 			return false, nil
 		}
 		// A node that is cut off cannot close the ceremony, so forget first. Then ask for the
 		// clocks: one may have been set a moment ago.
 		r.forget()
 		r.node.RefreshReports(ctx, view)
-		return false, r.close(ctx, fsm.OutcomeExpired, cmp.Or(r.node.WrongClocks(), r.all.unfinished(view, row, open)))
+		return false, r.close(ctx, fsm.OutcomeExpired, cmp.Or(r.node.ClockWarnings(), r.all.unfinished(view, row, open)))
 	}
 	if run := kinds[open.Kind].run; run != nil { // the Open is signed, and the kind in the row is not
 		err = run(r, ctx, view, row, open)
@@ -151,7 +151,7 @@ func (r *runner) step(ctx context.Context) (over bool, err error) {
 
 // onceApproved returns a step that waits for the approvals, and ends the ceremony if this node's recipient key is gone.
 func onceApproved(next stepFunc) stepFunc {
-	return func(r *runner, ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
+	return func(r *runner, ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		keyGone := slices.Contains(row.Recipients, r.node.ID()) && r.all.key(r.id) == nil
 		switch {
 		case keyGone && !r.done(row) && !r.ready(ctx, row, open):
@@ -167,7 +167,7 @@ func onceApproved(next stepFunc) stepFunc {
 // lost ends the ceremony because this node's recipient key is gone, unless this node has done
 // its part: after a start the state may lag behind.
 func (r *runner) lost(ctx context.Context) error {
-	view, err := r.node.Consistent(ctx)
+	view, err := r.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
@@ -182,25 +182,25 @@ func (r *runner) done(row *fsm.Ceremony) bool { return reported(row.Reports, r.n
 
 // ready reports whether the device to be provisioned has the DKEK already: an earlier process
 // stopped after it had imported the last share.
-func (r *runner) ready(ctx context.Context, row *fsm.Ceremony, open *fsm.Open) bool {
+func (r *runner) ready(ctx context.Context, row *fsm.Ceremony, open *fsm.CeremonyRequest) bool {
 	return row.Kind == fsm.CeremonyProvision && r.all.device.HasDKEK(ctx, open.Source.KCV)
 }
 
 // close commits how the ceremony ended, under this node's own signature.
 func (r *runner) close(ctx context.Context, outcome fsm.Outcome, detail string) error {
-	detail = text.Clip(detail, fsm.MaxReason)
-	signed, err := fsm.SignStatement(r.node.OwnKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
-		Cluster: r.node.Cluster(), Ceremony: r.id, Node: r.node.ID(), Outcome: outcome, Detail: detail,
+	detail = text.Clip(detail, fsm.MaxReasonLen)
+	signed, err := fsm.SignStatement(r.node.CurrentKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
+		Cluster: r.node.ClusterID(), Ceremony: r.id, Node: r.node.ID(), Outcome: outcome, Detail: detail,
 	})
 	if err != nil {
 		return err
 	}
-	_, err = r.node.Do(ctx, &fsm.CeremonyClose{Signed: signed})
+	_, err = r.node.ProposeAsSelf(ctx, &fsm.CeremonyClose{Signed: signed})
 	return err
 }
 
 // deal is a create or a reshare: deal, collect, acknowledge, prove.
-func (r *runner) deal(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.Open) error {
+func (r *runner) deal(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 	sharing, ok := view.Sharing(open.Plan.Epoch, open.Plan.Attempt)
 	if !ok {
 		return &approval.Failure{Detail: "its sharing is forgotten"}
@@ -239,7 +239,7 @@ func (r *runner) deal(ctx context.Context, view *fsm.View, row *fsm.Ceremony, op
 		r.say("waiting for the other devices")
 		return nil
 	}
-	if !r.node.Leads() {
+	if !r.node.IsLeader() {
 		r.say("waiting for the leader to end it")
 		return nil
 	}
@@ -265,7 +265,7 @@ func (r *runner) fits(ctx context.Context, view *fsm.View, row *fsm.Ceremony) er
 }
 
 // allReported reports whether all nodes that prove a new sharing have done so.
-func allReported(row *fsm.Ceremony, open *fsm.Open) bool {
+func allReported(row *fsm.Ceremony, open *fsm.CeremonyRequest) bool {
 	for _, h := range open.Plan.Holders {
 		if assigned(open.Plan, h.Node) != nil && !reported(row.Reports, h.Node) && proves(open, h.Node) { // proves checks signatures
 			return false
@@ -275,13 +275,13 @@ func allReported(row *fsm.Ceremony, open *fsm.Open) bool {
 }
 
 // proves tells whether a recipient has a device to prove its quorum in.
-func proves(open *fsm.Open, id dkek.NodeID) bool {
+func proves(open *fsm.CeremonyRequest, id dkek.NodeID) bool {
 	entry, err := open.Recipient(id)
 	return err == nil && entry.DeviceKind != fsm.NoDevice
 }
 
 // provingNothing names the holders that have no such device.
-func (c *Ceremonies) provingNothing(view *fsm.View, open *fsm.Open) (names []string) {
+func (c *Ceremonies) provingNothing(view *fsm.View, open *fsm.CeremonyRequest) (names []string) {
 	for _, h := range open.Plan.Holders {
 		if !proves(open, h.Node) {
 			names = append(names, c.nameOf(view, h.Node))
@@ -316,6 +316,6 @@ func assigned(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 func reported(reports []fsm.Signed, id dkek.NodeID) bool {
 	return slices.ContainsFunc(reports, func(s fsm.Signed) bool {
 		var report fsm.ReportStatement
-		return s.Peek(&report) == nil && report.Node == id
+		return s.DecodeUnverified(&report) == nil && report.Node == id
 	})
 }

@@ -25,7 +25,7 @@ func (s *scratchDevice) name() string { return s.info.Kind + " " + s.info.Serial
 
 // mayFill checks the scratch token before shares are asked for, and refuses one that could not
 // be filled. A device in memory is made only when the shares are here.
-func (s *Scratch) mayFill(ctx context.Context, open *fsm.Open) error {
+func (s *Scratch) mayFill(ctx context.Context, open *fsm.CeremonyRequest) error {
 	if s.configured == nil {
 		return nil
 	}
@@ -37,7 +37,7 @@ func (s *Scratch) mayFill(ctx context.Context, open *fsm.Open) error {
 }
 
 // approved opens this node's scratch device, if it is the one in the approved entry.
-func (s *Scratch) approved(ctx context.Context, open *fsm.Open) (*scratchDevice, error) {
+func (s *Scratch) approved(ctx context.Context, open *fsm.CeremonyRequest) (*scratchDevice, error) {
 	d, err := s.open(ctx)
 	if err != nil {
 		return nil, err
@@ -53,7 +53,7 @@ func (s *Scratch) approved(ctx context.Context, open *fsm.Open) (*scratchDevice,
 }
 
 // filled combines a quorum in this node's scratch device.
-func (s *Scratch) filled(ctx context.Context, open *fsm.Open, g *gathering, quorum []dkek.NodeID) (*scratchDevice, error) {
+func (s *Scratch) filled(ctx context.Context, open *fsm.CeremonyRequest, g *gathering, quorum []dkek.NodeID) (*scratchDevice, error) {
 	d, err := s.approved(ctx, open)
 	if err != nil {
 		return nil, err

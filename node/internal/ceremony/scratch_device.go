@@ -76,7 +76,7 @@ func (s *Scratch) Start() {
 	if s.configured == nil {
 		return
 	}
-	s.node.Run(func(ctx context.Context) {
+	s.node.Go(func(ctx context.Context) {
 		again := time.NewTicker(scratchEvery)
 		defer again.Stop()
 		for {
@@ -142,7 +142,7 @@ func (s *Scratch) leave(serial string, holds bool) error {
 
 // open opens the device, for one proof at a time. Its close lets the next proof begin.
 func (s *Scratch) open(ctx context.Context) (*scratchDevice, error) {
-	waiting, cancel := context.WithTimeout(ctx, s.node.Stretch(scratchWait))
+	waiting, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(scratchWait))
 	defer cancel()
 	if s.turn.Take(waiting) != nil {
 		return nil, errScratchBusy
@@ -265,7 +265,7 @@ func (s *Scratch) members(ctx context.Context, serial string) (*fsm.View, error)
 	if left, err := s.left(); err == nil && slices.Contains(left, serial) {
 		return s.node.View(), nil
 	}
-	return s.node.Consistent(ctx)
+	return s.node.LatestView(ctx)
 }
 
 // named identifies the device in which this node proves shares, as its entry in an Open names

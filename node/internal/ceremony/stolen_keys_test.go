@@ -23,12 +23,12 @@ func TestGovernMovesNoShares(t *testing.T) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		f := startForgery(t)
-		f.forgeOpen(func(o *fsm.Open) {
-			o.Kind = fsm.CeremonyGovern
+		f.forgeOpen(func(o *fsm.CeremonyRequest) {
+			o.Kind = fsm.CeremonyOperatorChange
 			set := f.cluster.Operators
 			o.Proposal = &fsm.Proposal{Operators: set.Operators, Approvals: set.Approvals, Policy: f.cluster.Policy}
 		})
-		f.row.Kind = fsm.CeremonyGovern
+		f.row.Kind = fsm.CeremonyOperatorChange
 		f.row.Approvals = []fsm.Approval{f.approval(f.Operators[0], f.row.Open), f.approval(f.Operators[1], f.row.Open)}
 		f.row.Approved = f.row.Opened
 		f.nothingLeaves(f.thief)
@@ -57,7 +57,7 @@ func TestSuccessorWithAnotherRecipient(t *testing.T) {
 		c.Approve(id, 2)
 		c.Done(id)
 		c.Eventually("successor in force", func() bool {
-			p, _ := c.Leader().View().Proven()
+			p, _ := c.Leader().View().ProvenSharing()
 			return p.Plan.Epoch == 2
 		})
 		row := clustertest.ProvenEverywhere(t, c, 2)
@@ -70,7 +70,7 @@ func TestSuccessorWithAnotherRecipient(t *testing.T) {
 				cited = r
 			}
 		}
-		o, err := fsm.ParseOpen(cited.Open)
+		o, err := fsm.ParseCeremonyRequest(cited.Open)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -78,7 +78,7 @@ func TestSuccessorWithAnotherRecipient(t *testing.T) {
 		// one more recipient.
 		self, _ := thief.View().Member(thief.ID())
 		o.Opener = self.Holder()
-		key, _ := dkek.NewRecipientKey(dkek.Hybrid())
+		key, _ := dkek.NewRecipientKey(dkek.HybridSuite())
 		entry, err := fsm.SignStatement(clustertest.NodeSigner(thief.Node), fsm.DomainRecipient, &fsm.RecipientStatement{
 			Cluster: o.Cluster, Incarnation: o.Incarnation, Ceremony: o.Ceremony, Epoch: o.Plan.Epoch, Attempt: o.Plan.Attempt,
 			Node: self.Holder(), Public: self.Public, DeviceKind: "soft", DeviceSerial: "scratch", Key: key.Public(),
@@ -87,20 +87,24 @@ func TestSuccessorWithAnotherRecipient(t *testing.T) {
 			t.Fatal(err)
 		}
 		o.Recipients = append(slices.Clone(o.Recipients), entry)
-		ids := func(s fsm.Signed) string { var r fsm.RecipientStatement; s.Peek(&r); return string(r.Node.Node[:]) }
+		ids := func(s fsm.Signed) string {
+			var r fsm.RecipientStatement
+			s.DecodeUnverified(&r)
+			return string(r.Node.Node[:])
+		}
 		slices.SortFunc(o.Recipients, func(a, b fsm.Signed) int {
 			if ids(a) < ids(b) {
 				return -1
 			}
 			return 1
 		})
-		forged, err := fsm.SignOpen(clustertest.NodeSigner(thief.Node), o)
+		forged, err := fsm.SignCeremonyRequest(clustertest.NodeSigner(thief.Node), o)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, m := range c.Members {
 			r, _ := m.View().Ceremony(cited.ID)
-			r.Open, r.Signature, r.Hash, r.Opener = forged.Open, forged.Signature, fsm.OpenHash(forged.Open), thief.ID()
+			r.Open, r.Signature, r.Hash, r.Opener = forged.Open, forged.Signature, fsm.HashCeremonyRequest(forged.Open), thief.ID()
 			r.Outcome = fsm.OutcomeOpen
 		}
 		got := 0
@@ -159,14 +163,14 @@ func TestOneReporterErasesNothing(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				dealings = append(dealings, made.Public())
+				dealings = append(dealings, made.Dealing())
 			}
 			row.Dealings = dealings
 			whole := row.Sharing()
 			row.Hash, row.KCV = whole.Hash(), row.Plan.KCV
 			for _, quorum := range dkek.ProofQuorums(&row.Plan) {
 				signed, err := fsm.SignStatement(clustertest.NodeSigner(liar.Node), fsm.DomainReport, &fsm.ReportStatement{
-					Cluster: cluster.ID, Ceremony: id, Sharing: row.Hash, Node: liar.ID(), Quorum: quorum,
+					Cluster: cluster.ID, Ceremony: id, SharingHash: row.Hash, Node: liar.ID(), Quorum: quorum,
 					KCV: row.KCV, DeviceKind: "soft", DeviceSerial: "forged",
 				})
 				if err != nil {

@@ -11,7 +11,7 @@ import (
 // repeated with the new state. The error is that of a crash point.
 func (c *Ceremonies) checkShares(ctx context.Context, view *fsm.View, passes func(*fsm.View) bool) error {
 	for again := true; again; view, again = c.superseded(ctx, view) {
-		if err := c.node.Reach(ctx, "viewed"); err != nil || passes(view) {
+		if err := c.node.Failpoint(ctx, "viewed"); err != nil || passes(view) {
 			return err
 		}
 	}
@@ -21,21 +21,21 @@ func (c *Ceremonies) checkShares(ctx context.Context, view *fsm.View, passes fun
 // superseded returns the newest state if other shares have come into force since a view. Holders then erase the shares
 // that the view has in force, so their answers about those mean nothing.
 func (c *Ceremonies) superseded(ctx context.Context, view *fsm.View) (*fsm.View, bool) {
-	then, ok := view.Proven()
+	then, ok := view.ProvenSharing()
 	if !ok {
 		return nil, false
 	}
-	current, err := c.node.Consistent(ctx)
+	current, err := c.node.LatestView(ctx)
 	if err != nil {
 		return nil, false
 	}
-	now, ok := current.Proven()
+	now, ok := current.ProvenSharing()
 	return current, ok && now.Ref() != then.Ref()
 }
 
 // explainConflict adds advice to the refusal of an Open whose source was superseded after the view. Such an Open cannot
 // be repeated here, since a recipient signs only one entry for the ID of a ceremony.
-func (c *Ceremonies) explainConflict(ctx context.Context, view *fsm.View, o *fsm.Open, err error) error {
+func (c *Ceremonies) explainConflict(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest, err error) error {
 	refused, ok := errors.AsType[*fsm.Error](err)
 	if !ok || refused.Code != fsm.Conflict || o.Source == (fsm.SharingRef{}) {
 		return err

@@ -17,7 +17,7 @@ import (
 // isApproved refuses a device that is not the one in this node's entry of an approved Open: it
 // was plugged in since. The error names the device by what. Certificates are compared if both
 // have one.
-func isApproved(n *local.Node, open *fsm.Open, what string, info hsm.Info) error {
+func isApproved(n *local.Node, open *fsm.CeremonyRequest, what string, info hsm.Info) error {
 	entry, err := open.Recipient(n.ID())
 	if err != nil {
 		return err
@@ -36,9 +36,9 @@ func isApproved(n *local.Node, open *fsm.Open, what string, info hsm.Info) error
 }
 
 // commandOf returns the nodectl command that opens such a ceremony for a node.
-func commandOf(open *fsm.Open, name string) string {
+func commandOf(open *fsm.CeremonyRequest, name string) string {
 	switch {
-	case open.Plan != nil && open.Plan.Fresh():
+	case open.Plan != nil && open.Plan.IsRekey():
 		return "dkek rekey"
 	case open.Kind == fsm.CeremonyCreate && len(open.Files) > 0:
 		return "dkek import"
@@ -48,7 +48,7 @@ func commandOf(open *fsm.Open, name string) string {
 
 // isTarget refuses to fill this node's own device if it is not the approved one, or if it has
 // also become another member's.
-func (r *runner) isTarget(ctx context.Context, open *fsm.Open) error {
+func (r *runner) isTarget(ctx context.Context, open *fsm.CeremonyRequest) error {
 	info, err := r.all.device.Info(ctx)
 	if err != nil {
 		return err
@@ -68,7 +68,7 @@ func (r *runner) isTarget(ctx context.Context, open *fsm.Open) error {
 // mayFill checks this node's device before shares are asked for, and refuses one that could not
 // be filled: each share that is sent is a risk. Once shares are here only the device itself is
 // compared, since a PIN can still be corrected.
-func (r *runner) mayFill(ctx context.Context, open *fsm.Open) error {
+func (r *runner) mayFill(ctx context.Context, open *fsm.CeremonyRequest) error {
 	if err := r.isTarget(ctx, open); err != nil || r.gathered != nil {
 		return err
 	}

@@ -205,19 +205,19 @@ func hasReported(view *fsm.View, id fsm.CeremonyID, by dkek.NodeID) bool {
 	row, _ := view.Ceremony(id)
 	return slices.ContainsFunc(row.Reports, func(r fsm.Signed) bool {
 		var s fsm.ReportStatement
-		return r.Peek(&s) == nil && s.Node == by
+		return r.DecodeUnverified(&s) == nil && s.Node == by
 	})
 }
 
 func (l *logReader) peek(signed fsm.Signed, statement any) {
-	if err := signed.Peek(statement); err != nil {
+	if err := signed.DecodeUnverified(statement); err != nil {
 		l.t.Fatal(err)
 	}
 }
 
 // opened remembers a ceremony that the model has.
 func (l *logReader) opened(b *fsm.CeremonyOpen) (a model.Action, ok bool) {
-	o, err := fsm.ParseOpen(b.Open)
+	o, err := fsm.ParseCeremonyRequest(b.Open)
 	if err != nil {
 		l.t.Fatal(err)
 	}
@@ -437,7 +437,7 @@ func TestTraceOfProvisions(t *testing.T) {
 				}
 				if want == fsm.OutcomeSuccess {
 					c.Eventually("the successor is in force", func() bool {
-						proven, _ := c.Leader().View().Proven()
+						proven, _ := c.Leader().View().ProvenSharing()
 						return proven.Plan.Epoch == 2
 					})
 					clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, 2))

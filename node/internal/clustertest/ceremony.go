@@ -82,7 +82,7 @@ func OpenReshare(t *testing.T, m *nodetest.Member, options node.CeremonyOptions)
 func Covers(c *nodetest.Cluster, m *nodetest.Member, keys int) {
 	c.T.Helper()
 	c.Eventually(fmt.Sprintf("%s holds %d keys", m.Name, keys), func() bool {
-		return c.Leader().View().Covered()[m.ID()] == keys
+		return c.Leader().View().VersionsPerNode()[m.ID()] == keys
 	})
 }
 
@@ -91,7 +91,7 @@ func Covers(c *nodetest.Cluster, m *nodetest.Member, keys int) {
 func ProvenEverywhere(t *testing.T, c *nodetest.Cluster, epoch uint64) *fsm.SharingRow {
 	t.Helper()
 	leader := c.Leader()
-	row, ok := leader.View().Proven()
+	row, ok := leader.View().ProvenSharing()
 	if !ok || row.Plan.Epoch != epoch {
 		t.Fatalf("epoch %d is not in force: %v %+v", epoch, ok, row)
 	}

@@ -62,7 +62,7 @@ func NewExistingCards(t *testing.T, n int) *ExistingCards {
 	for range n {
 		e.Shares = append(e.Shares, secret.Random(dkek.Size))
 	}
-	whole, err := dkek.Import(e.Shares)
+	whole, err := dkek.CombineXORShares(e.Shares)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -103,5 +103,5 @@ func (f *Fixture) CrashDuring(m *nodetest.Member, at hsmtest.Plan, do func(ctx c
 
 // OnCrashPoint sets the function that is called at each point of the crash table.
 func OnCrashPoint(n *node.Node, f func(ctx context.Context, point string) error) {
-	LocalOf(n).OnReach(f)
+	LocalOf(n).SetFailpointHook(f)
 }

@@ -27,7 +27,7 @@ func DevicesReady(c *nodetest.Cluster) {
 	c.T.Helper()
 	leader := c.Leader()
 	c.Eventually("every device is ready", func() bool {
-		proven, ok := leader.View().Proven()
+		proven, ok := leader.View().ProvenSharing()
 		for m := range leader.View().Members() {
 			ok = ok && m.Device != nil && m.Device.KCV == proven.KCV
 		}

@@ -48,7 +48,7 @@ func (f *Fixture) Ready(m *nodetest.Member) {
 // Create makes a key at a member.
 func (f *Fixture) Create(m *nodetest.Member, name string, keyType hsm.KeyType) *node.Key {
 	f.T.Helper()
-	key, err := m.CreateKey(f.T.Context(), node.KeySpec{Name: name, Type: keyType, Usage: fsm.Usable(keyType)})
+	key, err := m.CreateKey(f.T.Context(), node.KeySpec{Name: name, Type: keyType, Usage: fsm.SupportedVerbs(keyType)})
 	if err != nil {
 		f.T.Fatalf("create %s: %v", name, err)
 	}

@@ -21,7 +21,7 @@ import (
 func Pinned(n *node.Node) fsm.OperatorSet { return PinsOf(n).Set() }
 
 // NodeSigner returns the node's own key.
-func NodeSigner(n *node.Node) crypto.Signer { return LocalOf(n).OwnKey().Signer }
+func NodeSigner(n *node.Node) crypto.Signer { return LocalOf(n).CurrentKey().Signer }
 
 // StatusOnSocket returns the status that the node reports on its socket.
 func StatusOnSocket(ctx context.Context, n *node.Node) api.Status {
@@ -44,7 +44,7 @@ func CountedObjects(n *node.Node) device.Objects { return DeviceOf(n).Slots().Ob
 func ForgeUse(ctx context.Context, n *node.Node, to dkek.NodeID, who dkek.Fingerprint, key string, digest []byte) error {
 	var answer keys.ForwardedAnswer
 	q := keys.ForwardedUse{Who: who, Key: key, Verb: uint32(fsm.Sign), Input: digest, Hash: uint64(crypto.SHA256), Index: LocalOf(n).View().Index()}
-	return LocalOf(n).Call(ctx, to, keys.MethodUse, q, &answer)
+	return LocalOf(n).CallMember(ctx, to, keys.MethodUse, q, &answer)
 }
 
 // LastLogIndex returns the last index of the node's log.
@@ -64,7 +64,7 @@ func TakeSnapshot(n *node.Node) error {
 
 // NodeKeys returns how many of its own keys the node has on its disk.
 func NodeKeys(n *node.Node) int {
-	box, err := LocalOf(n).Box(local.NodeKeyBox)
+	box, err := LocalOf(n).DeriveBox(local.NodeKeyPurpose)
 	if err != nil {
 		return 0
 	}
@@ -72,7 +72,7 @@ func NodeKeys(n *node.Node) int {
 	if err != nil {
 		return 0
 	}
-	return len(slices.DeleteFunc([]*local.Key{who.Key, who.Next, who.Former}, func(k *local.Key) bool { return k == nil }))
+	return len(slices.DeleteFunc([]*local.NodeKey{who.Key, who.NextKey, who.PreviousKey}, func(k *local.NodeKey) bool { return k == nil }))
 }
 
 // FirstVersion returns version 1 of a key, as a member's state has it.

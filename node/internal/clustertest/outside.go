@@ -79,11 +79,11 @@ func PrivateImport(name string, keys ...plainkey.Key) api.PrivateImportRequest {
 // SealedFor encrypts keys to the recipient of an import.
 func SealedFor(t testing.TB, c api.Ceremony, keys ...plainkey.Key) api.PrivateKeysRequest {
 	t.Helper()
-	open, err := fsm.ParseOpen(c.Open)
+	open, err := fsm.ParseCeremonyRequest(c.Open)
 	Must(t, err)
 	var to fsm.RecipientStatement
-	Must(t, open.Recipients[0].Peek(&to))
-	sealed, err := plainkey.Seal(to.Key, fsm.OpenHash(c.Open), keys)
+	Must(t, open.Recipients[0].DecodeUnverified(&to))
+	sealed, err := plainkey.Seal(to.Key, fsm.HashCeremonyRequest(c.Open), keys)
 	Must(t, err)
 	return api.PrivateKeysRequest{Ceremony: c.ID, Sealed: sealed}
 }

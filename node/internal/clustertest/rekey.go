@@ -44,10 +44,10 @@ func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
 		case api.RekeyRewrap:
 			opened, refused = leader.OpenRewrap(ctx, c.Members[0].ID(), c.Members[min(1, len(c.Members)-1)].ID(), options)
 		case api.RekeyRefill:
-			options.Node = slices.MinFunc(view.NotRefilled(), func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }).ID
+			options.Node = slices.MinFunc(view.MembersWithFormerDKEK(), func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }).ID
 			opened, refused = leader.OpenProvision(ctx, options)
 		case api.RekeyRetire:
-			former, _ := view.Former()
+			former, _ := view.FormerSharing()
 			opened, refused = leader.OpenRetire(ctx, former.KCV, options)
 		default:
 			refused = nil
@@ -136,7 +136,7 @@ func operatorStep(c *nodetest.Cluster) {
 		return refused == nil && state.Waiting == ""
 	})
 	for _, opened := range state.Ceremonies {
-		o, _ := fsm.ParseOpen(opened.Open)
+		o, _ := fsm.ParseCeremonyRequest(opened.Open)
 		if opened.State == api.CeremonyOpen {
 			c.Approve(o.Ceremony, opened.Needed)
 		}

@@ -239,7 +239,7 @@ func RestoredEverywhere(t *testing.T, c *nodetest.Cluster, incarnation uint64, m
 // openBackup reads a backup as nodectl does for a restore.
 func openBackup(t *testing.T, file []byte) *fsm.Backup {
 	t.Helper()
-	b, err := fsm.OpenBackup(bytes.NewReader(file))
+	b, err := fsm.ReadBackupPartial(bytes.NewReader(file))
 	if err != nil {
 		t.Fatal(err)
 	}

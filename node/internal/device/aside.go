@@ -53,7 +53,7 @@ func (d *Device) deleteUnlisted(ctx context.Context, slot hsm.Slot, unusable err
 	if err != nil {
 		return unusable
 	}
-	view, err := d.node.Consistent(ctx)
+	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
@@ -76,8 +76,8 @@ func (s *Slots) claimAside(slot hsm.Slot, copies bool) (aside SlotContent, err e
 	if c == nil || c.use != slotAside && !(copies && c.use == slotCopy) {
 		return SlotContent{}, nothingAside(slot)
 	}
-	if c.early && s.device.node.AwaitsState() {
-		return SlotContent{}, fmt.Errorf("node: it is not known yet whether the object in slot %d belongs to a key: %w", slot, s.device.node.Behind())
+	if c.early && s.device.node.StateMayBeIncomplete() {
+		return SlotContent{}, fmt.Errorf("node: it is not known yet whether the object in slot %d belongs to a key: %w", slot, s.device.node.NotCaughtUpError())
 	}
 	s.set(slot, SlotContent{use: slotTaken})
 	return *c, nil

@@ -37,7 +37,7 @@ func (a *Attestations) touch(t touched) {
 
 // attestationBasis returns what decides for many versions at once whether a state takes their statements.
 func attestationBasis(view *fsm.View) string {
-	basis := fmt.Sprint(view.Incarnation(), view.CommandVersion() >= fsm.Since(fsm.KindKeyAttest))
+	basis := fmt.Sprint(view.Incarnation(), view.CommandVersion() >= fsm.MinCommandVersion(fsm.KindKeyAttest))
 	for m := range view.Members() {
 		if m.Device != nil {
 			basis += fmt.Sprint(" ", m.ID, m.Device.Serial)
@@ -110,7 +110,7 @@ func (a *Attestations) settle(ctx context.Context, v *fsm.Version) error {
 		}
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
+	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
 	if err := a.committing.Take(ctx); err != nil {
 		return err
@@ -125,10 +125,10 @@ func (a *Attestations) settle(ctx context.Context, v *fsm.Version) error {
 		return err
 	}
 	body := fsm.NewKeyAttest(v, *statement)
-	if refusal := body.Check(); refusal != nil {
+	if refusal := body.Validate(); refusal != nil {
 		a.warn(statementName(public), refusal)
-	} else if !body.IsIn(view) {
-		_, err = a.node.Do(ctx, body)
+	} else if !body.IsStoredIn(view) {
+		_, err = a.node.ProposeAsSelf(ctx, body)
 	}
 	return err
 }

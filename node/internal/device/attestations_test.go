@@ -186,7 +186,7 @@ func TestAttestationsWaitForTheUpgrade(t *testing.T) {
 		}
 		f := clustertest.Start(t, 1, nodetest.Options{
 			Plug:      func(int) nodetest.Opener { return open },
-			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.AutomaticVersion) },
+			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MaxAutoUpgradeVersion) },
 		})
 		m := f.Members[0]
 		asOlderBuild := func() { // which saved nothing at a creation
@@ -268,7 +268,7 @@ func TestLiarCannotRemoveASavedAttestation(t *testing.T) {
 		copied := clustertest.FirstVersion(m, "k").Material
 		copied.Maker, copied.Serial = liar.ID(), clustertest.DeviceOf(liar.Node).Serial()
 		twin := &fsm.KeyCreate{Name: "twin", Type: hsm.ECDSAP256, Usage: fsm.Sign, Material: copied}
-		_, err := clustertest.LocalOf(liar.Node).Do(t.Context(), twin)
+		_, err := clustertest.LocalOf(liar.Node).ProposeAsSelf(t.Context(), twin)
 		clustertest.Must(t, err)
 		f.Destroy(liar, "twin")
 		virtualtime.Sleep(time.Minute)

@@ -241,7 +241,7 @@ func (l *loader) compare(view *fsm.View, v *fsm.Version, late bool) {
 // holdsUpRekey reports whether a rekey may wait until this device has loaded all keys. If new keys were then left for
 // later, it would wait for as long as keys are made.
 func (l *loader) holdsUpRekey(view *fsm.View) bool {
-	_, replacing := view.Former()
+	_, replacing := view.FormerSharing()
 	return replacing && l.device.IsHardware()
 }
 

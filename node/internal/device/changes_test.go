@@ -63,9 +63,9 @@ func TestAChangeOfOneKeyLooksAtNoOther(t *testing.T) {
 				t.Errorf("%s has compared all versions", m.Name)
 			}
 			key, _ := m.View().Key("new")
-			if v, _ := m.View().Version(key.ID, 1); v.State != fsm.Destroyed || len(f.Objects(m)) != 4 || m.View().Covered()[m.ID()] != 4 {
+			if v, _ := m.View().Version(key.ID, 1); v.State != fsm.Destroyed || len(f.Objects(m)) != 4 || m.View().VersionsPerNode()[m.ID()] != 4 {
 				t.Errorf("%s: the version is %s, with %d objects, of which the cluster knows %d",
-					m.Name, v.State, len(f.Objects(m)), m.View().Covered()[m.ID()])
+					m.Name, v.State, len(f.Objects(m)), m.View().VersionsPerNode()[m.ID()])
 			}
 		}
 	})
@@ -78,7 +78,7 @@ func TestARestartLeavesTheCoverageAlone(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})
 		leader, m := f.Leader(), f.Follower()
 		clustertest.MakeKeys(t, leader, "k", 5)
-		f.Eventually("it holds all", func() bool { return leader.View().Covered()[m.ID()] == 5 })
+		f.Eventually("it holds all", func() bool { return leader.View().VersionsPerNode()[m.ID()] == 5 })
 		clustertest.Must(t, clustertest.TakeSnapshot(m.Node))
 		m.Close()
 		m.Device.Hook(func(call hsmtest.Call) {
@@ -88,7 +88,7 @@ func TestARestartLeavesTheCoverageAlone(t *testing.T) {
 		}, nil)
 		m.Start()
 		f.Eventually("all are proven", func() bool {
-			if covered := leader.View().Covered()[m.ID()]; covered != 5 {
+			if covered := leader.View().VersionsPerNode()[m.ID()]; covered != 5 {
 				t.Fatalf("the cluster believes that it holds %d", covered)
 			}
 			return m.RestoreProgress().Done == 5

@@ -72,7 +72,7 @@ func (d *Device) MayInitialise(ctx context.Context) error {
 	if err := d.MayLoseDKEK(ctx, info); err != nil || len(objects) == 0 {
 		return err
 	}
-	view, err := d.node.Consistent(ctx)
+	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}

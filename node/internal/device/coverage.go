@@ -91,7 +91,7 @@ func (r *Reconciler) cover(ctx context.Context) {
 			}
 		}
 		for {
-			add, drop := r.holding.next(r.node.View(), r.node.ID(), fsm.MaxItems)
+			add, drop := r.holding.next(r.node.View(), r.node.ID(), fsm.MaxBatchItems)
 			if len(add)+len(drop) == 0 {
 				break
 			}
@@ -102,7 +102,7 @@ func (r *Reconciler) cover(ctx context.Context) {
 				r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds", "reason", err)
 				r.retry(add, drop)
 			}
-			if len(add)+len(drop) < fsm.MaxItems && r.holding.late.Load() {
+			if len(add)+len(drop) < fsm.MaxBatchItems && r.holding.late.Load() {
 				break // what was noted meanwhile has woken the outer loop
 			}
 		}
@@ -119,9 +119,9 @@ func (r *Reconciler) sayCover(ctx context.Context, add, drop []fsm.VersionRef) e
 			return ErrNotReported
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
+	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	_, err := r.node.Do(ctx, &fsm.Cover{Node: r.node.ID(), Serial: d.Serial(), Add: add, Drop: drop})
+	_, err := r.node.ProposeAsSelf(ctx, &fsm.Cover{Node: r.node.ID(), Serial: d.Serial(), Add: add, Drop: drop})
 	return err
 }
 
@@ -143,12 +143,12 @@ func (r *Reconciler) forgetCoverage(ctx context.Context) {
 	if h == nil || !errors.Is(h.Err, ErrDeviceBlank) || h.Info.State == hsm.Ready || !d.Reported() {
 		return
 	}
-	if r.node.View().Covered()[r.node.ID()] == 0 {
+	if r.node.View().VersionsPerNode()[r.node.ID()] == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
+	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	if _, err := r.node.Do(ctx, &fsm.CoverReset{Node: r.node.ID(), Serial: h.Info.Serial}); err != nil && ctx.Err() == nil {
+	if _, err := r.node.ProposeAsSelf(ctx, &fsm.CoverReset{Node: r.node.ID(), Serial: h.Info.Serial}); err != nil && ctx.Err() == nil {
 		r.node.Logger().Info("upkeep: the cluster could not be told yet that the device is blank", "reason", err)
 	}
 }

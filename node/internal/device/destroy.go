@@ -31,11 +31,11 @@ func (r *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
 		}
 		due = append(due, v.Ref())
 	}
-	for batch := range slices.Chunk(due, fsm.MaxItems/2) {
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := r.node.Consistent(proposing) // which fails if the host was put back
+	for batch := range slices.Chunk(due, fsm.MaxBatchItems/2) {
+		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.LatestView(proposing) // which fails if the host was put back
 		if err == nil {
-			_, err = r.node.Do(proposing, &fsm.Destroy{Items: batch})
+			_, err = r.node.ProposeAsSelf(proposing, &fsm.Destroy{Items: batch})
 		}
 		cancel()
 		if err != nil {
@@ -133,9 +133,9 @@ func (s *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
 }
 
 func (r *Reconciler) confirm(ctx context.Context, refs []fsm.VersionRef) error {
-	for batch := range slices.Chunk(refs, fsm.MaxItems) {
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := r.node.Do(proposing, &fsm.DestroyConfirm{Node: r.node.ID(), Serial: r.device.Serial(), Items: batch})
+	for batch := range slices.Chunk(refs, fsm.MaxBatchItems) {
+		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.ProposeAsSelf(proposing, &fsm.DestroyConfirm{Node: r.node.ID(), Serial: r.device.Serial(), Items: batch})
 		cancel()
 		if err != nil {
 			return err

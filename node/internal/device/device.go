@@ -141,7 +141,7 @@ func (d *Device) IsHardware() bool { return d.hardware.Load() }
 // decides what the device should hold.
 func (d *Device) Start(m *local.Membership) {
 	changed := m.State.Watch(fsm.TableCluster, fsm.TableSharings, fsm.TableMembers)
-	d.node.Run(func(ctx context.Context) { d.watch(ctx, m, changed) })
+	d.node.Go(func(ctx context.Context) { d.watch(ctx, m, changed) })
 }
 
 func (d *Device) watch(ctx context.Context, m *local.Membership, changed <-chan struct{}) {
@@ -290,7 +290,7 @@ func (d *Device) missing() hsm.Info {
 		return info
 	}
 	info := hsm.Info{FreeSlots: -1, FreeBytes: -1}
-	if d.node.AwaitsState() {
+	if d.node.StateMayBeIncomplete() {
 		return info
 	}
 	if self, ok := d.node.View().Member(d.node.ID()); ok && self.Device != nil {
@@ -335,9 +335,9 @@ func (d *Device) Usable() error { return d.UsableIn(d.node.View()) }
 // UsableIn returns nil if the device was working at its last probe and has the DKEK that is in force in view,
 // or the former one. Otherwise it returns the reason.
 func (d *Device) UsableIn(view *fsm.View) error {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
-		return d.node.NoDKEK()
+		return d.node.ExplainNoDKEK()
 	}
 	h := d.health.Load()
 	switch {
@@ -365,7 +365,7 @@ func (d *Device) HasBegun() bool {
 // AwaitFirstCheck waits a few seconds for the first check of the device, and reports whether that has ended.
 func (d *Device) AwaitFirstCheck(ctx context.Context) bool {
 	for start := time.Now(); d.Health() == nil; {
-		if time.Since(start) >= firstCheckTime || !wait.Sleep(ctx, local.ProposeRetry) {
+		if time.Since(start) >= firstCheckTime || !wait.Sleep(ctx, local.ProposeRetryDelay) {
 			return false
 		}
 	}

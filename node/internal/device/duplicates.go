@@ -63,7 +63,7 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 	if err := r.boot(ctx); err != nil {
 		return err
 	}
-	view, err := r.node.Consistent(ctx)
+	view, err := r.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}

@@ -24,7 +24,7 @@ func TestExistingCards(t *testing.T) {
 				file, _ := f.KeyOfExistingCard(keyType) // in the first member's device, the card
 				name := m.Name + "/" + string(keyType)
 				spec := clustertest.ImportOf(name, file)
-				spec.Usage = fsm.Usable(keyType)
+				spec.Usage = fsm.SupportedVerbs(keyType)
 				key, err := m.ImportKey(t.Context(), spec)
 				if err != nil {
 					t.Fatalf("%s: %v", name, err)

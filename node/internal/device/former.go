@@ -62,7 +62,7 @@ func (d *Device) loadsAgain(ref fsm.VersionRef) bool {
 // KeepsKeys reports whether the device has the former DKEK, and takes the new one without being erased.
 func (d *Device) KeepsKeys(ctx context.Context) bool {
 	_, changes := d.bare.(hsm.DKEKChanger)
-	former, ok := d.node.View().Former()
+	former, ok := d.node.View().FormerSharing()
 	return ok && changes && d.InSoftware(ctx) && d.HasDKEK(ctx, former.KCV)
 }
 
@@ -103,11 +103,11 @@ func (d *Device) MayLoseDKEK(ctx context.Context, info hsm.Info) error {
 	if info.State != hsm.Ready {
 		return nil
 	}
-	view, err := d.node.Consistent(ctx)
+	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	former, replaced := view.Former()
+	former, replaced := view.FormerSharing()
 	if !replaced {
 		return nil
 	}
@@ -115,7 +115,7 @@ func (d *Device) MayLoseDKEK(ctx context.Context, info hsm.Info) error {
 	if err != nil {
 		return err
 	}
-	proven, _ := view.Proven()
+	proven, _ := view.ProvenSharing()
 	switch kcv := dkek.KCV(status.KCV); {
 	case view.RewrapDue() && (kcv == former.KCV || kcv == proven.KCV):
 		return &approval.Failure{Detail: fmt.Sprintf("device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}

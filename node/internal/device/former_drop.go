@@ -36,7 +36,7 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 		var batch []fsm.VersionRef
 		for v := range view.AllVersions(after) {
 			if after = v.Ref(); v.Former != nil {
-				if batch = append(batch, after); len(batch) == fsm.MaxItems {
+				if batch = append(batch, after); len(batch) == fsm.MaxBatchItems {
 					break
 				}
 			}
@@ -44,8 +44,8 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 		if len(batch) == 0 {
 			return reconcileRetry, nil
 		}
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := r.node.Do(proposing, &fsm.DropFormer{Items: batch})
+		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.ProposeAsSelf(proposing, &fsm.DropFormer{Items: batch})
 		cancel()
 		if err != nil {
 			return time.Second, err

@@ -14,7 +14,7 @@ import (
 // HomesOf returns the members whose devices can hold such a key, in the order of their names.
 func HomesOf(view *fsm.View, keyType hsm.KeyType, kind string) []dkek.NodeID {
 	var homes []dkek.NodeID
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.Device.CanHold(keyType, kind) {
 			homes = append(homes, m.ID)
 		}
@@ -70,7 +70,7 @@ func makersOf(view *fsm.View, keyType hsm.KeyType) []string { return MakersFor(v
 // devices can hold.
 func MakersFor(view *fsm.View, keyType hsm.KeyType, copies int) []string {
 	var names []string
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil || !slices.Contains(m.Device.Types, keyType) {
 			continue
 		}
@@ -85,7 +85,7 @@ func MakersFor(view *fsm.View, keyType hsm.KeyType, copies int) []string {
 // reason why theirs cannot.
 func WhoCanHold(view *fsm.View, keyType hsm.KeyType, kind string) string {
 	able, unable := "of "+strings.Join(NamesOf(view, HomesOf(view, keyType, kind)), ", "), []string(nil)
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		switch {
 		case m.Device == nil:
 			unable = append(unable, m.Name+" (has reported none)")

@@ -14,7 +14,7 @@ import (
 // that no key is lost by it. The SO-PIN is fetched for this call and not kept. An SO-PIN that the
 // device rejected before is not sent. begins is called just before the device is initialised.
 func (d *Device) Initialise(ctx context.Context, label string, shares int, begins func()) error {
-	if err := d.node.Fenced(); err != nil {
+	if err := d.node.FencedErr(); err != nil {
 		return err
 	}
 	info, err := d.token.Info(ctx)
@@ -75,7 +75,7 @@ var errFilling = errors.New("is being filled")
 
 // BeingFilled returns an [ErrRekey] if a provision of the device is approved during a rekey, and otherwise nil.
 func (d *Device) BeingFilled(view *fsm.View) error {
-	if _, replaced := view.Former(); !replaced || survey.RefillOf(view, d.node.ID()) == 0 {
+	if _, replaced := view.FormerSharing(); !replaced || survey.RefillOf(view, d.node.ID()) == 0 {
 		return nil
 	}
 	return fmt.Errorf("%w, and device %s %w", ErrRekey, d.Serial(), errFilling)

@@ -105,7 +105,7 @@ func (d *Device) tryObject(ctx context.Context, o hsm.Object, entry *api.CardObj
 	}
 	identity := publicOf(o)
 	if o.Type.Symmetric() {
-		identity, err = d.CheckValue(ctx, o.Slot, o.Type, fsm.ImportMessage())
+		identity, err = d.CheckValue(ctx, o.Slot, o.Type, fsm.ImportCheckMessage())
 	} else {
 		err = d.proveSignature(ctx, o.Slot, o.Public)
 	}

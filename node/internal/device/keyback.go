@@ -34,7 +34,7 @@ func comesBack(view *fsm.View, object hsm.Object, original *fsm.Version) bool {
 
 // hasBackup reports whether a version can be loaded from the log.
 func hasBackup(view *fsm.View, version *fsm.Version) bool {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	return ok && len(version.Material.Blob) > 0 && (version.Material.KCV == proven.KCV || view.IsFormer(version.Material.KCV))
 }
 

@@ -56,7 +56,7 @@ func TestKeysTravelBetweenKinds(t *testing.T) {
 func (f *mixedFixture) makes(m *nodetest.Member, keyType hsm.KeyType) *node.Key {
 	f.T.Helper()
 	name := m.Name + "/" + string(keyType)
-	key, err := m.CreateKey(f.T.Context(), node.KeySpec{Name: name, Type: keyType, Usage: fsm.Usable(keyType), Legacy: keyType.Legacy()})
+	key, err := m.CreateKey(f.T.Context(), node.KeySpec{Name: name, Type: keyType, Usage: fsm.SupportedVerbs(keyType), Legacy: keyType.Legacy()})
 	if err != nil {
 		f.T.Fatalf("create %s: %v", name, err)
 	}

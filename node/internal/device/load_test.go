@@ -50,7 +50,7 @@ func TestOtherDevicesLoadKeysWhenNoMoreAreMade(t *testing.T) {
 			t.Errorf("progress while keys are made: %+v", p)
 		}
 		virtualtime.Sleep(5 * time.Second)
-		if p, covered := other.RestoreProgress(), maker.View().Covered()[other.ID()]; p.Total != count || p.Done != count || covered != count {
+		if p, covered := other.RestoreProgress(), maker.View().VersionsPerNode()[other.ID()]; p.Total != count || p.Done != count || covered != count {
 			t.Errorf("after a pause: %+v, %d covered, want %d", p, covered, count)
 		}
 	})
@@ -159,7 +159,7 @@ func TestARestoreGoesOnWhereItWasCutOff(t *testing.T) { // 16
 		m.Start()
 		f.AwaitTidy(m)
 		f.Eventually("all keys are covered", func() bool {
-			return m.RestoreProgress().Done == count && m.View().Covered()[m.ID()] == count
+			return m.RestoreProgress().Done == count && m.View().VersionsPerNode()[m.ID()] == count
 		})
 		if unwraps := m.Device.Calls(hsmtest.OpUnwrap) - before; unwraps != count-back {
 			t.Fatalf("%d keys were unwrapped after the restart, but %d were there already and only had to be proven", unwraps, back)

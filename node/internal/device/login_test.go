@@ -415,7 +415,7 @@ func TestDeviceStates(t *testing.T) {
 			t.Fatal(err)
 		}
 		expect("shares missing", node.ErrDeviceBlank)
-		f.Eventually("the cluster knows that the device holds nothing", func() bool { return m.View().Covered()[m.ID()] == 0 })
+		f.Eventually("the cluster knows that the device holds nothing", func() bool { return m.View().VersionsPerNode()[m.ID()] == 0 })
 		if _, err := inside.ImportShare(t.Context(), clustertest.SecretOf("another DKEK, of thirty-two byte")); err != nil {
 			t.Fatal(err)
 		}

@@ -30,7 +30,7 @@ func LostAs(view *fsm.View, object hsm.Object) (Lost, bool) {
 	}
 	_, number, _ := strings.Cut(object.Label, "@")
 	n, err := strconv.ParseUint(number, 10, 64)
-	if err != nil || n == 0 || n > fsm.MaxNumber {
+	if err != nil || n == 0 || n > fsm.MaxKeyVersionNumber {
 		return Lost{}, false
 	}
 	return Lost{Request: tag.request, Label: object.Label, N: n, Public: publicOf(object)}, true

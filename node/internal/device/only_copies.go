@@ -105,7 +105,7 @@ type onlyCopiesList struct {
 // device needs them when neither the device nor its node can be queried any more.
 func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error) {
 	d := r.device
-	if r.node.AwaitsState() || d.slots.hasUncomparedKey() {
+	if r.node.StateMayBeIncomplete() || d.slots.hasUncomparedKey() {
 		return time.Second, nil // copies of the cluster's keys would look like only copies
 	}
 	if d.onlyCopiesList.Load() == nil { // the device may have been listed before the log was replayed
@@ -124,7 +124,7 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 	for _, o := range objects.Aside {
 		list = append(list, api.AsideObject{Type: string(o.Type), Label: o.Label})
 	}
-	names := hints.NameObjects(list, fsm.MaxOnlyCopies)
+	names := hints.NameObjects(list, fsm.MaxOnlyCopiesLen)
 	d.onlyCopiesList.Store(&onlyCopiesList{health.Info.Serial, dkek.KCV(health.DKEK.KCV), names})
 	view := r.node.View()
 	if m, ok := view.Member(r.node.ID()); !ok || m.Device == nil ||
@@ -149,7 +149,7 @@ func (s *Slots) hasUncomparedKey() bool {
 // onlyCopiesFor returns the value of OnlyCopies for a new report of the device. last is the previous report, or nil.
 // Its value is retained until the objects have been listed, since the device may be missing or locked.
 func (d *Device) onlyCopiesFor(view *fsm.View, row, last *fsm.Device) string {
-	if view.CommandVersion() < fsm.Since(fsm.KindDeviceKeep) {
+	if view.CommandVersion() < fsm.MinCommandVersion(fsm.KindDeviceKeep) {
 		return ""
 	}
 	if list := d.onlyCopiesList.Load(); list != nil && list.serial == row.Serial && list.kcv == row.KCV {

@@ -234,7 +234,7 @@ func TestAWipeNamesTheSOPIN(t *testing.T) {
 
 // sendOrder sends an operator's order about a device to the node of that device.
 func sendOrder(ctx context.Context, n *node.Node, to dkek.NodeID, statement []byte, by fsm.Approval) error {
-	return clustertest.LocalOf(n).Call(ctx, to, orders.Method, orders.Request{Statement: statement, By: by}, &struct{}{})
+	return clustertest.LocalOf(n).CallMember(ctx, to, orders.Method, orders.Request{Statement: statement, By: by}, &struct{}{})
 }
 
 // A plan skips the provision of a device that is reported as ready.

@@ -80,7 +80,7 @@ func (d *Device) ProveBlob(ctx context.Context, blob []byte, keyType hsm.KeyType
 }
 
 func (d *Device) proveCheck(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, request fsm.RequestID, want []byte) error {
-	mac, err := d.CheckValue(ctx, slot, keyType, fsm.CheckMessage(request))
+	mac, err := d.CheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(request))
 	if err != nil {
 		return err
 	}

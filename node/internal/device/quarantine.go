@@ -17,7 +17,7 @@ var errContentUnknown = errors.New("node: the content of the device is not known
 // table of slots, which is cheap. With inspect, it lists the device if that table is closed, as it is for a device
 // whose DKEK the state does not have. It returns an error if it cannot determine the content.
 func (d *Device) Quarantine(ctx context.Context, inspect bool) (q safety.Quarantine, err error) {
-	if d.node.AwaitsState() {
+	if d.node.StateMayBeIncomplete() {
 		return q, errContentUnknown // every key would appear to be missing from the state
 	}
 	view := d.node.View()

@@ -70,7 +70,7 @@ func (r *Reconciler) Start(m *local.Membership, rules *approval.Rules, s *survey
 	r.part("former blobs", r.dropFormer, make(chan struct{}, 1), fsm.TableMembers, fsm.TableCluster, fsm.TableCeremonies)
 	r.part("attestations", r.device.attestations.commitDue, r.device.attestations.wakes, fsm.TableMembers, fsm.TableCluster)
 	r.part("only copies", r.reportOnlyCopies, make(chan struct{}, 1), fsm.TableCertificates, fsm.TableCluster)
-	r.node.Run(r.cover)
+	r.node.Go(r.cover)
 }
 
 // part calls look whenever something may have changed, or wakes gets a value.
@@ -80,7 +80,7 @@ func (r *Reconciler) part(name string, look func(context.Context) (time.Duration
 	r.waking.Lock()
 	r.wakes = append(r.wakes, wakes)
 	r.waking.Unlock()
-	r.node.Run(func(ctx context.Context) {
+	r.node.Go(func(ctx context.Context) {
 		timer := time.NewTimer(wait.AtOnce)
 		defer timer.Stop()
 		var notBefore time.Time // the end of the pause, which needs a timer only if there is work before it

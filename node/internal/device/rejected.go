@@ -102,7 +102,7 @@ func (r *RejectedPINs) draw() error {
 	if r.key != nil {
 		return nil
 	}
-	box, err := r.node.Box(rejectedPurpose)
+	box, err := r.node.DeriveBox(rejectedPurpose)
 	if err != nil {
 		return err
 	}
@@ -287,7 +287,7 @@ func (r *RejectedPINs) load() error {
 	}
 	var box *secret.Box
 	if err == nil {
-		box, err = r.node.Box(rejectedPurpose)
+		box, err = r.node.DeriveBox(rejectedPurpose)
 	}
 	var key []byte
 	if err == nil {
@@ -303,7 +303,7 @@ func (r *RejectedPINs) load() error {
 
 // Reseal seals the key under the next secret. If there is no key yet, it draws one, so that none
 // is sealed under the former secret meanwhile.
-func (r *RejectedPINs) Reseal(with *local.Resealing) error {
+func (r *RejectedPINs) Reseal(with *local.Resealer) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.load(); err != nil {
@@ -316,7 +316,7 @@ func (r *RejectedPINs) Reseal(with *local.Resealing) error {
 	if err := ResealRejected(with); err != nil {
 		return err
 	}
-	box, err := secret.NewBox(with.Next, rejectedPurpose)
+	box, err := secret.NewBox(with.NewSecret, rejectedPurpose)
 	if err != nil {
 		return err
 	}
@@ -346,13 +346,13 @@ func parseRejected(content []byte) (rejectedRecord, error) {
 }
 
 // ResealRejected seals the key of the rejected PINs again, under the next secret.
-func ResealRejected(r *local.Resealing) error {
-	return r.File(rejectedFile, rejectedPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
+func ResealRejected(r *local.Resealer) error {
+	return r.ResealFile(rejectedFile, rejectedPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
 		record, err := parseRejected(content)
 		if err != nil {
-			return nil, local.ErrNeither
+			return nil, local.ErrNeitherSecretOpens
 		}
-		sealed, err := local.SealAgain(record.SealedKey, r.ID[:], former, next)
+		sealed, err := local.ResealData(record.SealedKey, r.NodeID[:], former, next)
 		if sealed == nil {
 			return nil, err
 		}

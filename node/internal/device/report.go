@@ -24,7 +24,7 @@ const (
 
 // standing returns the state of the device as status shows it.
 func (h *DeviceHealth) standing(view *fsm.View) string {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	switch {
 	case h.Info.State == "" || h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Shares == 0 && !h.Info.LoggedIn && IsPINError(h.Err):
 		if h.Info.State == "" {
@@ -48,18 +48,18 @@ func (h *DeviceHealth) row(d *Device, view *fsm.View, last *fsm.Device) *fsm.Dev
 	switch {
 	case h.Info.State == "" && last != nil: // it was not seen since the start
 		gone := *last
-		gone.State, gone.Weakness = DeviceGone, cmp.Or(last.Weakness, text.Clip(h.Weakness, fsm.MaxText))
+		gone.State, gone.Weakness = DeviceGone, cmp.Or(last.Weakness, text.Clip(h.Weakness, fsm.MaxShortTextLen))
 		return &gone
 	case h.Info.Serial == "":
 		return last
 	}
 	capabilities := d.token.Capabilities()
 	// Members with an older build refuse a key type that came with a later command version.
-	types := slices.DeleteFunc(slices.Clone(capabilities.Types), func(t hsm.KeyType) bool { return !fsm.HasKeyType(view, t) })
+	types := slices.DeleteFunc(slices.Clone(capabilities.Types), func(t hsm.KeyType) bool { return !fsm.SupportsKeyType(view, t) })
 	row := &fsm.Device{
 		Kind: h.Info.Kind, Serial: h.Info.Serial, Label: text.Printable(h.Info.Label), State: h.standing(view),
 		KCV: dkek.KCV(h.DKEK.KCV), BlobKinds: capabilities.BlobKinds, Types: types,
-		Slots: uint32(max(h.Info.Slots, 0)), Combines: capabilities.Combines, Weakness: text.Clip(h.Weakness, fsm.MaxText),
+		Slots: uint32(max(h.Info.Slots, 0)), Combines: capabilities.Combines, Weakness: text.Clip(h.Weakness, fsm.MaxShortTextLen),
 	}
 	unknown := row.State == DeviceGone || row.State == DeviceLocked
 	if unknown && last != nil && last.Serial == row.Serial {
@@ -96,12 +96,12 @@ func (d *Device) Report(ctx context.Context) error {
 	// read may have an older value.
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
-	view, err := d.node.Consistent(ctx)
+	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
 	if report := d.unreported(h, view); report != nil {
-		_, err = d.node.Do(ctx, report)
+		_, err = d.node.ProposeAsSelf(ctx, report)
 	}
 	return err
 }
@@ -113,10 +113,10 @@ func (d *Device) unreported(h *DeviceHealth, view *fsm.View) *fsm.MemberReport {
 		return nil
 	}
 	row, kept := h.row(d, view, member.Device), d.sealKept()
-	if sameDevice(row, member.Device) && member.ReadsTo == d.node.ReadsTo() && member.SealKept == kept {
+	if sameDevice(row, member.Device) && member.ReadsTo == d.node.MaxCommandVersion() && member.SealKept == kept {
 		return nil
 	}
-	return &fsm.MemberReport{Node: d.node.ID(), ReadsTo: d.node.ReadsTo(), Device: row, SealKept: &kept}
+	return &fsm.MemberReport{Node: d.node.ID(), ReadsTo: d.node.MaxCommandVersion(), Device: row, SealKept: &kept}
 }
 
 // Status looks at the device and returns its state.
@@ -128,7 +128,7 @@ func (d *Device) Status(ctx context.Context) (Status, error) {
 	if err != nil {
 		d.Suspect() // so that the other members are told at once
 	}
-	awaits := d.node.AwaitsState()
+	awaits := d.node.StateMayBeIncomplete()
 	view := d.node.View() // read after awaits: if that is false, this view is complete
 	d.slots.recognise(view)
 	capabilities := d.token.Capabilities()

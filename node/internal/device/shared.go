@@ -18,7 +18,7 @@ func havers(view *fsm.View, kind, serial string) (members []*fsm.Member) {
 	if strings.Trim(serial, "0") == "" {
 		return nil // some modules give this serial number to every token
 	}
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil && m.Device.State != DeviceGone && m.Device.Kind == kind && m.Device.Serial == serial {
 			members = append(members, m)
 		}
@@ -35,7 +35,7 @@ func OnlyOf(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.
 			continue
 		}
 		name, hint := local.MemberName(view, id), "nodectl cluster remove "+m.Name
-		if _, ok := view.Proven(); ok {
+		if _, ok := view.ProvenSharing(); ok {
 			hint = fmt.Sprintf("nodectl device replace --node %s --replaces %s --reason TEXT, or %s", name, m.Name, hint)
 		}
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
@@ -47,7 +47,7 @@ func OnlyOf(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.
 }
 
 // DevicesApart returns an error if another member has the device of one of the recipients too.
-func DevicesApart(view *fsm.View, recipients []dkek.NodeID, open *fsm.Open) error {
+func DevicesApart(view *fsm.View, recipients []dkek.NodeID, open *fsm.CeremonyRequest) error {
 	for _, id := range recipients {
 		m, ok := view.Member(id)
 		if !ok || m.Device == nil || m.Device.State == DeviceGone {
@@ -61,7 +61,7 @@ func DevicesApart(view *fsm.View, recipients []dkek.NodeID, open *fsm.Open) erro
 }
 
 // ReplacedBy returns the member that the recipient of a provision replaces; zero: none.
-func ReplacedBy(open *fsm.Open) dkek.NodeID {
+func ReplacedBy(open *fsm.CeremonyRequest) dkek.NodeID {
 	if open.Successor == nil {
 		return dkek.NodeID{}
 	}
@@ -70,7 +70,7 @@ func ReplacedBy(open *fsm.Open) dkek.NodeID {
 
 // SharedWarnings names each device that more than one member has.
 func SharedWarnings(view *fsm.View) (w []string) {
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil {
 			continue
 		}

@@ -247,7 +247,7 @@ func (s *Slots) Discard(ctx context.Context, slot hsm.Slot) {
 // erase empties a slot. An error that is not errDoubtful means that the object
 // is still there.
 func (d *Device) erase(ctx context.Context, slot hsm.Slot) error {
-	if err := d.node.Fenced(); err != nil {
+	if err := d.node.FencedErr(); err != nil {
 		return err
 	}
 	// A failing disk must not keep a destroyed key in the device. What was read is saved later.

@@ -294,7 +294,7 @@ func samePublic(object hsm.Object, version *fsm.Version) bool {
 
 // Objects counts the slots by what they hold. It returns the zero value while the slots are not open.
 func (s *Slots) Objects() Objects {
-	awaits := s.device.node.AwaitsState()
+	awaits := s.device.node.StateMayBeIncomplete()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	o := Objects{Slots: s.count, Resident: s.held.count(), Found: s.keys.Len() - s.held.count()}

@@ -34,7 +34,7 @@ func (r *Reconciler) sweep(ctx context.Context) (time.Duration, error) {
 		if err := r.boot(ctx); err != nil {
 			return 0, err
 		}
-		view, err := r.node.Consistent(ctx)
+		view, err := r.node.LatestView(ctx)
 		if err != nil {
 			return 0, err
 		}
@@ -60,16 +60,16 @@ func (d *Device) awaitSweep(ctx context.Context) {
 // has to decide on. Nor is it after the host was put back, until operators have signed a plan,
 // or on a fenced node.
 func (r *Reconciler) boot(ctx context.Context) error {
-	if err := r.node.Fenced(); err != nil {
+	if err := r.node.FencedErr(); err != nil {
 		return err
 	}
-	if err := r.node.PutBack(); err != nil {
+	if err := r.node.HostRestoredErr(); err != nil {
 		return err
 	}
 	if r.booted.Load() {
 		return nil
 	}
-	if _, err := r.node.Consistent(ctx); err != nil {
+	if _, err := r.node.LatestView(ctx); err != nil {
 		return err
 	}
 	r.booted.Store(true)
@@ -101,9 +101,9 @@ func (r *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error 
 		slots.asideOrphan(o, whyYounger)
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
+	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	_, err := r.node.Do(ctx, &fsm.Abort{Request: o.tag.request, Incarnation: o.tag.Incarnation, Index: o.tag.index, Node: r.node.ID()})
+	_, err := r.node.ProposeAsSelf(ctx, &fsm.Abort{Request: o.tag.request, Incarnation: o.tag.Incarnation, Index: o.tag.index, Node: r.node.ID()})
 	var refused *fsm.Error
 	switch {
 	case errors.Is(err, fsm.Exists):
@@ -148,8 +148,8 @@ func (r *Reconciler) deleteAborted(ctx context.Context) error {
 		if left[a.Request] {
 			continue
 		}
-		confirming, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := r.node.Do(confirming, &fsm.AbortConfirm{Request: a.Request, Node: r.node.ID()})
+		confirming, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.ProposeAsSelf(confirming, &fsm.AbortConfirm{Request: a.Request, Node: r.node.ID()})
 		cancel()
 		errs = append(errs, err)
 	}

@@ -173,7 +173,7 @@ func (s *Slots) compareSymmetric(ctx context.Context) (later bool) {
 		if !keyType.Symmetric() {
 			continue
 		}
-		if s.device.node.AwaitsState() {
+		if s.device.node.StateMayBeIncomplete() {
 			return true
 		}
 		view := s.device.node.View()
@@ -198,7 +198,7 @@ func (s *Slots) compareSymmetric(ctx context.Context) (later bool) {
 // versions only. With thorough, the versions that the cluster made are compared too, at the cost of one MAC each.
 func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType,
 	thorough bool) (importMAC []byte, original *fsm.Version, err error) {
-	if importMAC, err = d.CheckValue(ctx, slot, keyType, fsm.ImportMessage()); err != nil {
+	if importMAC, err = d.CheckValue(ctx, slot, keyType, fsm.ImportCheckMessage()); err != nil {
 		return nil, nil, err
 	}
 	if original = originals(view, []untagged{{slot: slot, importMAC: importMAC}})[slot]; original != nil || !thorough {
@@ -208,7 +208,7 @@ func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, 
 		if len(version.Material.Check) == 0 {
 			continue
 		}
-		check, err := d.CheckValue(ctx, slot, keyType, fsm.CheckMessage(version.Request))
+		check, err := d.CheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(version.Request))
 		if err != nil {
 			return nil, nil, err
 		}

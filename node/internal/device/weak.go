@@ -21,7 +21,7 @@ type weakSearch struct {
 func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
 	d, view := r.device, r.node.View()
 	cluster, ok := view.Cluster()
-	if h := d.health.Load(); !ok || cluster.Version < fsm.Since(fsm.KindKeyWeak) || h == nil || !d.Reported() {
+	if h := d.health.Load(); !ok || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyWeak) || h == nil || !d.Reported() {
 		return 0, nil
 	}
 	capabilities, info := d.token.Capabilities(), d.health.Load().Info
@@ -29,7 +29,7 @@ func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
 	if len(capabilities.HeldOnly) == 0 || search == r.noWeak {
 		return 0, nil
 	}
-	complete := !r.node.AwaitsState()
+	complete := !r.node.StateMayBeIncomplete()
 	view = r.node.View()
 	var weak []fsm.VersionRef
 	for version := range view.AllVersions(fsm.VersionRef{}) {
@@ -44,9 +44,9 @@ func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
 		r.noWeak = search // this build makes none
 	}
 	reason := fmt.Sprintf("it was made in %s %.64s with firmware %.32s, whose keys of this type can be guessed", info.Kind, info.Serial, info.Firmware)
-	for batch := range slices.Chunk(weak, fsm.MaxItems) {
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTime)
-		_, err := r.node.Do(proposing, &fsm.KeyWeak{Node: r.node.ID(), Serial: info.Serial, Items: batch, Reason: reason})
+	for batch := range slices.Chunk(weak, fsm.MaxBatchItems) {
+		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.ProposeAsSelf(proposing, &fsm.KeyWeak{Node: r.node.ID(), Serial: info.Serial, Items: batch, Reason: reason})
 		cancel()
 		if err != nil {
 			return time.Second, err

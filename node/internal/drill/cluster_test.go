@@ -253,9 +253,9 @@ func TestLastDrillOutlastsItsCeremony(t *testing.T) {
 		f := start(t, 1)
 		first := f.Members[0]
 		id := f.byHand(first)
-		for i := range fsm.MaxCeremonies {
+		for i := range fsm.MaxRetainedCeremonies {
 			f.ahead.Add(int64(10 * time.Second))
-			if opened := f.openGovern(5 * time.Second); i <= fsm.MaxCeremonies/3 { // only approved ones push it out
+			if opened := f.openGovern(5 * time.Second); i <= fsm.MaxRetainedCeremonies/3 { // only approved ones push it out
 				f.Approve(opened.ID, 1)
 			} else {
 				f.deny(opened)

@@ -104,10 +104,10 @@ func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Ceremonies) {
 		return Report{h, uint32(d.every / time.Second), d.schedules[n.ID()].lastError}
 	})
 	d.setSchedule(n.ID(), schedule{every: d.every})
-	n.RunOnChange(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) { d.read(n.View()) })
-	n.RunOnChange(nil, exchange.Interval, func(ctx context.Context) {
+	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) { d.read(n.View()) })
+	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) {
 		d.Refresh(ctx, n.View())
-		if d.every > 0 && n.Confirmed() {
+		if d.every > 0 && n.ConfirmedSinceStart() {
 			d.follow(ctx)
 		}
 	})
@@ -135,7 +135,7 @@ func (d *Drills) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
-	open, err := fsm.ParseOpen(c.Open)
+	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil // the state accepts no such Open
 	}

@@ -18,7 +18,7 @@ const (
 	// purpose is in the Open of a scheduled drill, and of no other.
 	purpose = "scheduled drill"
 	// openFor is how long operators have to approve: nearly the longest time that the state allows.
-	openFor = fsm.MaxCeremonyTime - time.Hour
+	openFor = fsm.MaxCeremonyTTL - time.Hour
 	// longPause follows a drill that was denied, expired or failed. shortPause follows one that a
 	// restart or another ceremony ended, and an attempt with a scratch device that was of no use.
 	longPause, shortPause = 24 * time.Hour, 10 * time.Minute
@@ -70,7 +70,7 @@ func openDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
 		if c.Kind != fsm.CeremonyDrill {
 			continue
 		}
-		if open, err := fsm.ParseOpen(c.Open); err == nil && open.Purpose == purpose {
+		if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil && open.Purpose == purpose {
 			return c, true
 		}
 		row = c
@@ -83,7 +83,7 @@ func (d *Drills) follow(ctx context.Context) {
 	if time.Since(d.tried) < min(shortPause, d.every) && d.wanted(d.node.View()) {
 		return
 	}
-	step, cancel := context.WithTimeout(ctx, local.ProposeTime)
+	step, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
 	d.withdrawIfNeedless(step)
 	now := schedule{every: d.every}
@@ -105,7 +105,7 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 	if !d.wanted(d.node.View()) {
 		return nil
 	}
-	view, err := d.node.Consistent(ctx)
+	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
@@ -120,7 +120,7 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 	}
 	reason := "no drill is known to have succeeded"
 	if last := history.Succeeded; last != nil {
-		reason = "the last successful drill was at " + when(local.LogTime(last.Time))
+		reason = "the last successful drill was at " + when(local.FromLogTime(last.Time))
 	}
 	info, err := d.ceremonies.OpenDrill(ctx, ceremony.Options{ID: history.nextID(cluster), Purpose: purpose, Reason: reason, Expires: openFor})
 	switch {
@@ -130,7 +130,7 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 		d.tried = time.Now() // each attempt opens the scratch token
 	case err == nil && info.Opener == d.node.ID():
 		d.node.Logger().Warn("drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
-			"reason", reason, "approvals", info.Needed, "expires", local.LogTime(info.Expires))
+			"reason", reason, "approvals", info.Needed, "expires", local.FromLogTime(info.Expires))
 	}
 	return err
 }

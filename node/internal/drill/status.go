@@ -16,13 +16,13 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 	history := d.history.Value()
 	if r := history.Succeeded; r != nil {
 		shown.Last = &api.Drill{
-			Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Node: local.MemberName(view, r.Node), Epoch: r.Epoch, Detail: r.Detail,
+			Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), Node: local.MemberName(view, r.Node), Epoch: r.Epoch, Detail: r.Detail,
 		}
 	}
 	every, nodes, failures := d.scheduled(view)
 	shown.EverySeconds, shown.Nodes = int64(every/time.Second), nodes
 	row, scheduled := openDrill(view)
-	if scheduled && !d.node.Reachable(row.Recipients[0]) {
+	if scheduled && !d.node.IsReachable(row.Recipients[0]) {
 		return shown, fmt.Sprintf("the scheduled drill waits for %s, which does not answer: "+
 			"start it, or end the drill (nodectl ceremony deny %s) and run one at another node: nodectl dkek drill --node NODE",
 			local.MemberName(view, row.Recipients[0]), row.ID)
@@ -31,7 +31,7 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 		cluster, _ := view.Cluster()
 		shown.Waiting = row.ID.String()
 		return shown, fmt.Sprintf("a scheduled drill at %s has %d of %d approvals, and expires at %s: nodectl ceremony approve %s",
-			local.MemberName(view, row.Recipients[0]), len(row.Approvals), cluster.Operators.Approvals, when(local.LogTime(row.Expires)), row.ID)
+			local.MemberName(view, row.Recipients[0]), len(row.Approvals), cluster.Operators.Approvals, when(local.FromLogTime(row.Expires)), row.ID)
 	}
 	now := d.node.Now()
 	if every == 0 || row != nil || !hasKeys(view) || now.Before(history.due(every)) {
@@ -57,7 +57,7 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 // scheduled returns the shortest time between drills that a member has, the members that have one, and
 // why they cannot open a drill.
 func (d *Drills) scheduled(view *fsm.View) (every time.Duration, nodes, failures []string) {
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		d.mu.Lock()
 		s := d.schedules[m.ID]
 		d.mu.Unlock()
@@ -67,7 +67,7 @@ func (d *Drills) scheduled(view *fsm.View) (every time.Duration, nodes, failures
 		if nodes = append(nodes, m.Name); every == 0 || s.every < every {
 			every = s.every
 		}
-		if !d.node.Reachable(m.ID) {
+		if !d.node.IsReachable(m.ID) {
 			s.lastError = "it does not answer"
 		}
 		if s.lastError != "" {

@@ -157,7 +157,7 @@ func TestEscrowOutlastsARestore(t *testing.T) {
 		c.Add()
 		shows(c, id)
 
-		proven, _ := c.Leader().View().Proven()
+		proven, _ := c.Leader().View().ProvenSharing()
 		for _, lie := range []escrows.Record{
 			{Incarnation: 2, Index: 1, KCV: proven.KCV},
 			{Incarnation: 1, Index: 1 << 40, KCV: dkek.KCV{1}},
@@ -178,7 +178,7 @@ func TestEscrowOutlastsItsCeremony(t *testing.T) {
 		var ahead atomic.Int64
 		c := nodetest.StartWith(t, 1, nodetest.Options{Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
 		id, first := escrow(c), c.Members[0]
-		for range fsm.MaxCeremonies {
+		for range fsm.MaxRetainedCeremonies {
 			ahead.Add(int64(10 * time.Second))
 			cluster, _ := first.View().Cluster()
 			proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 1, Policy: cluster.Policy}

@@ -46,7 +46,7 @@ func (r *Record) has(kcv dkek.KCV) bool { return r != nil && r.KCV == kcv }
 
 // of reports whether r, which may be nil, is about the DKEK of a state, or the one that it has replaced.
 func (r *Record) of(view *fsm.View) bool {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	return ok && (r.has(proven.KCV) || proven.Plan.Former != nil && r.has(proven.Plan.Former.KCV))
 }
 
@@ -88,8 +88,8 @@ func (e *Escrows) Start(m *local.Membership) {
 	e.history.Start(func(h History) History { return h })
 	e.list.Start(func(l List) List { return l })
 	e.started.Store(true)
-	n.RunOnChange(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) {
-		caughtUp, view := n.Confirmed(), n.View()
+	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) {
+		caughtUp, view := n.ConfirmedSinceStart(), n.View()
 		news := e.readList(view)
 		if !caughtUp { // this node may never see the states between this one and the newest
 			news.Complete = nil
@@ -97,7 +97,7 @@ func (e *Escrows) Start(m *local.Membership) {
 		e.noteList(view, news)
 		e.note(e.read(view))
 	})
-	n.RunOnChange(nil, exchange.Interval, func(ctx context.Context) { e.Refresh(ctx, n.View()) })
+	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { e.Refresh(ctx, n.View()) })
 }
 
 // Refresh asks the other members for their records, if a state can lack an escrow.
@@ -120,7 +120,7 @@ func (e *Escrows) believed(view *fsm.View, r *Record) *Record {
 	}
 	r.People = r.People[:min(len(r.People), dkek.MaxHolders)]
 	for i, name := range r.People {
-		r.People[i] = text.Clip(api.OneLine(name), dkek.MaxPersonName)
+		r.People[i] = text.Clip(api.OneLine(name), dkek.MaxPersonNameLen)
 	}
 	return r
 }
@@ -145,7 +145,7 @@ func (e *Escrows) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
-	open, err := fsm.ParseOpen(c.Open)
+	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil // the state accepts no such Open
 	}
@@ -168,10 +168,10 @@ func (e *Escrows) Newest(view *fsm.View) *api.Escrow {
 	h := e.history.Value()
 	h.add(e.read(view))
 	r := h.Escrow
-	if proven, ok := view.Proven(); !ok || !r.has(proven.KCV) {
+	if proven, ok := view.ProvenSharing(); !ok || !r.has(proven.KCV) {
 		return nil
 	}
-	return &api.Escrow{Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), Threshold: r.Threshold, People: slices.Clone(r.People)}
+	return &api.Escrow{Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), Threshold: r.Threshold, People: slices.Clone(r.People)}
 }
 
 // HasFiles reports whether people are known to have files of a DKEK: of an escrow, of an export, or those from which it was imported.

@@ -105,7 +105,7 @@ func (e *Escrows) readList(view *fsm.View) (l List) {
 		if c.Kind != fsm.CeremonyEscrow && c.Kind != fsm.CeremonyExport || len(c.Dealings)+len(c.Releases)+len(c.Files) == 0 {
 			continue
 		}
-		if open, err := fsm.ParseOpen(c.Open); err == nil {
+		if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
 			entry := Entry{*e.recordOf(c), open.Govern.Number, c.Outcome != fsm.OutcomeSuccess, map[string]string{}}
 			for _, p := range cmp.Or(open.Escrow, &fsm.Escrow{}).People {
 				entry.Recipients[p.Name] = p.Recipient
@@ -119,7 +119,7 @@ func (e *Escrows) readList(view *fsm.View) (l List) {
 			l.Entries = append(l.Entries, Entry{Record: *r})
 		}
 	}
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
 		return l
 	}
@@ -142,7 +142,7 @@ func (e *Escrows) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 			incomplete = incomplete || len(entry.Recipients) < len(r.People)
 			hasNoShare := func(name string) bool { return !slices.Contains(r.People, name) }
 			all = append(all, api.DKEKFiles{
-				Ceremony: r.Ceremony.String(), At: local.LogTime(r.Time), KCV: r.KCV.String(), Threshold: r.Threshold,
+				Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), KCV: r.KCV.String(), Threshold: r.Threshold,
 				People: slices.Clone(r.People), Recipients: maps.Clone(entry.Recipients), Unfinished: entry.Unfinished,
 				FormerOperators: slices.DeleteFunc(FormerOperators(view, entry.Operators), hasNoShare),
 			})
@@ -155,7 +155,7 @@ func (e *Escrows) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 // FormerOperators returns the sorted names of the keys that an operator set from this number on had, and the present
 // one lacks. The name may be in use again, with another key.
 func FormerOperators(view *fsm.View, from uint64) (names []string) {
-	sets := slices.Collect(view.Governs(from))
+	sets := slices.Collect(view.OperatorChanges(from))
 	for _, g := range sets {
 		for _, o := range g.Set.Operators {
 			same := func(p fsm.Operator) bool { return slices.Equal(p.Public, o.Public) }

@@ -102,9 +102,9 @@ func (r *Record[V, R]) Update(change func(*V) bool) {
 // Ask asks the other members of a state for their reports, and waits for askTimeout at most. It calls
 // heard for each of them, concurrently. With an error the report is the zero value.
 func (r *Record[V, R]) Ask(ctx context.Context, view *fsm.View, heard func(from dkek.NodeID, report R, err error)) {
-	r.node.AskOthers(ctx, view, askTimeout, func(ctx context.Context, id dkek.NodeID) {
+	r.node.QueryOtherMembers(ctx, view, askTimeout, func(ctx context.Context, id dkek.NodeID) {
 		var report, none R
-		if err := r.node.Call(ctx, id, r.names.Method, local.Empty{}, &report); err != nil {
+		if err := r.node.CallMember(ctx, id, r.names.Method, local.Empty{}, &report); err != nil {
 			heard(id, none, err)
 			return
 		}
@@ -124,7 +124,7 @@ type Extent struct {
 
 // ExtentOf returns the extent of a state. A state without a cluster lacks nothing.
 func ExtentOf(view *fsm.View) Extent {
-	e := Extent{index: view.Index(), complete: view.Count(fsm.TableCeremonies) < fsm.MaxCeremonies}
+	e := Extent{index: view.Index(), complete: view.Count(fsm.TableCeremonies) < fsm.MaxRetainedCeremonies}
 	if cluster, ok := view.Cluster(); ok {
 		e.incarnation = cluster.Incarnation
 	}

@@ -17,12 +17,12 @@ import (
 // formerNamed is how many clients, and how many deletions, a warning names.
 const formerNamed = 5
 
-func actToWire(view *fsm.View, act *fsm.Act) *api.Act {
+func actToWire(view *fsm.View, act *fsm.Attribution) *api.Act {
 	if act == nil {
 		return nil
 	}
 	author := func(a fsm.Author) api.Author {
-		return api.Author{Name: a.Name, Fingerprint: a.Fingerprint.String(), Role: a.Role, Former: view.ByFormerOperator(&fsm.Act{By: a})}
+		return api.Author{Name: a.Name, Fingerprint: a.Fingerprint.String(), Role: a.Role, Former: view.ByFormerOperator(&fsm.Attribution{By: a})}
 	}
 	wire := &api.Act{By: author(act.By)}
 	if act.AcceptedBy != nil {
@@ -38,19 +38,19 @@ func nameOfVersion(view *fsm.View, v *fsm.Version) string {
 }
 
 // actsOf returns the test for the acts of an operator, by name or fingerprint. The empty text is every former operator.
-func actsOf(view *fsm.View, operator string) (func(*fsm.Act) bool, error) {
+func actsOf(view *fsm.View, operator string) (func(*fsm.Attribution) bool, error) {
 	if operator == "" {
 		return view.ByFormerOperator, nil
 	}
-	for record := range view.Governs(1) {
+	for record := range view.OperatorChanges(1) {
 		if slices.ContainsFunc(record.Set.Operators, func(o fsm.Operator) bool { return o.Name == operator || o.Fingerprint().String() == operator }) {
-			return func(act *fsm.Act) bool {
+			return func(act *fsm.Attribution) bool {
 				author, ok := act.Operator()
 				return ok && (author.Name == operator || author.Fingerprint.String() == operator)
 			}, nil
 		}
 	}
-	return nil, &api.Error{Code: api.CodeNotFound, Message: "no operator is or was called " + local.Quoted(operator), Hint: "see nodectl operator list"}
+	return nil, &api.Error{Code: api.CodeNotFound, Message: "no operator is or was called " + local.QuoteInput(operator), Hint: "see nodectl operator list"}
 }
 
 func listMade(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, error) {
@@ -62,7 +62,7 @@ func listMade(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, erro
 		return api.Made{}, err
 	}
 	made := api.Made{Clients: []api.Client{}, Tokens: []api.Token{}, Deletions: []api.Deletion{}, Members: []api.Invited{}}
-	counted := func(act *fsm.Act) bool {
+	counted := func(act *fsm.Attribution) bool {
 		if act == nil {
 			made.NotKnown++
 		}
@@ -85,11 +85,11 @@ func listMade(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, erro
 		case len(made.Deletions) == api.MaxPage:
 			made.MoreDeletions++
 		default:
-			deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.LogTime(v.DeleteAfter), Deleted: actToWire(r.view, v.Deleted)}
+			deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.FromLogTime(v.DeleteAfter), Deleted: actToWire(r.view, v.Deleted)}
 			made.Deletions = append(made.Deletions, deletion)
 		}
 	}
-	for _, m := range local.MembersByName(r.view) {
+	for _, m := range local.SortedMembers(r.view) {
 		if theirs(m.Invited) {
 			made.Members = append(made.Members, api.Invited{Name: m.Name, Token: actToWire(r.view, m.Invited)})
 		}
@@ -101,10 +101,10 @@ func listMade(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, erro
 }
 
 // addChanges adds what only the audit records attribute to an operator.
-func addChanges(made *api.Made, view *fsm.View, theirs func(*fsm.Act) bool) {
+func addChanges(made *api.Made, view *fsm.View, theirs func(*fsm.Attribution) bool) {
 	listed := map[string]int{}
 	made.MoreChanges = map[string]int{}
-	for left := range fsm.LeftBy(view, theirs) {
+	for left := range fsm.LastingChanges(view, theirs) {
 		if listed[left.Effect]++; listed[left.Effect] > api.MaxPage {
 			made.MoreChanges[left.Effect]++
 			continue
@@ -112,13 +112,13 @@ func addChanges(made *api.Made, view *fsm.View, theirs func(*fsm.Act) bool) {
 		change := api.LastingChange{Kind: left.Effect, Target: left.Target, Advice: left.Advice}
 		if left.Record != nil {
 			record := audit.RecordOf(left.Record)
-			change.Made, change.Action, change.At = actToWire(view, &fsm.Act{By: left.By}), record.Action, &record.At
+			change.Made, change.Action, change.At = actToWire(view, &fsm.Attribution{By: left.By}), record.Action, &record.At
 		}
 		made.Changes = append(made.Changes, change)
 	}
 	for oldest := range view.Audit(0) {
 		if oldest.Seq > 1 {
-			made.ChangesSince = new(local.LogTime(oldest.Time))
+			made.ChangesSince = new(local.FromLogTime(oldest.Time))
 		}
 		break
 	}
@@ -140,7 +140,7 @@ func acceptMade(ctx context.Context, r *request, q *api.AcceptRequest) (ack api.
 			return ack, err
 		}
 	}
-	if err := r.node.AwaitVersion(ctx, fsm.KindAccept, "the authors of clients and deletions"); err != nil {
+	if err := r.node.AwaitKindSupport(ctx, fsm.KindAccept, "the authors of clients and deletions"); err != nil {
 		return ack, err
 	}
 	if err := r.change(ctx, body); err != nil {

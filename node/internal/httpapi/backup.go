@@ -24,7 +24,7 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	if err := r.noQuery(); err != nil {
 		return err
 	}
-	view, err := r.node.Consistent(ctx)
+	view, err := r.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
@@ -63,7 +63,7 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 		w.add(api.TopicBackup, true, "make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		failure := s.parts.Backups.LastError(m.ID)
 		if failure != "" {
 			w.addCause(api.TopicBackup, api.CauseBackupFails,

@@ -58,12 +58,12 @@ func whoOnSocket(*http.Request, *fsm.View) Caller {
 // admit refuses callers whose role may not use this route. While the node is sealed it admits
 // only requests for health, status, profiles and the API's description, and the entry of the seal secret.
 func (r *request) admit(ctx context.Context) error {
-	if r.node.Sealed() != nil {
+	if r.node.SealedErr() != nil {
 		switch r.route.Name {
 		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal,
 			api.NodeProfile:
 		default:
-			return r.node.Sealed()
+			return r.node.SealedErr()
 		}
 	}
 	refusal := r.mayAsk()
@@ -80,9 +80,9 @@ func (r *request) admit(ctx context.Context) error {
 		if r.caller.Role == api.Anyone {
 			return fmt.Errorf("%w: this node has yet to catch up, and does not know the caller's key %s", replog.ErrNoLeader, r.caller.Fingerprint)
 		}
-		return local.Unconfirmed(refusal, replog.ErrNoLeader)
+		return local.UnconfirmedError(refusal, replog.ErrNoLeader)
 	}
-	return r.node.Decide(ctx, r.view, func(view *fsm.View) error {
+	return r.node.DecideWithRecheck(ctx, r.view, func(view *fsm.View) error {
 		r.view, r.caller = view, r.who(r.http, view)
 		return r.mayAsk()
 	})

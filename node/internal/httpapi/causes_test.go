@@ -26,11 +26,11 @@ func TestRefusalsHaveCauses(t *testing.T) {
 		queryErr := api.DecodeQuery(url.Values{"later": {"1"}}, &api.KeyQuery{})
 		usageErr := &fsm.Error{Code: fsm.NotAllowed, Message: "key a is for sign, not for derive"}
 		for err, want := range map[error]api.Cause{
-			local.ErrNoDKEK:      api.CauseDKEKNotCreated,
-			local.BeingCreated{}: "",
-			hsm.ErrSharesMissing: "",
-			queryErr:             api.CauseUnknownParameter,
-			usageErr:             api.CauseKeyForbids,
+			local.ErrNoDKEK:               api.CauseDKEKNotCreated,
+			local.DKEKBeingCreatedError{}: "",
+			hsm.ErrSharesMissing:          "",
+			queryErr:                      api.CauseUnknownParameter,
+			usageErr:                      api.CauseKeyForbids,
 		} {
 			if got := clustertest.APIOf(c.Leader().Node).Explain(err).Cause; got != want {
 				t.Errorf("%v: got %q, want %q", err, got, want)

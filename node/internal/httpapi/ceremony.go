@@ -76,7 +76,7 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	if err := r.checkCanDecodeOpen(row.Open); err != nil {
 		return api.Ceremony{}, err
 	}
-	if open, err := fsm.ParseOpen(row.Open); err == nil && row.Approved == 0 && survey.Concerns(r.view, open) {
+	if open, err := fsm.ParseCeremonyRequest(row.Open); err == nil && row.Approved == 0 && survey.Concerns(r.view, open) {
 		r.server.parts.Survey.Refresh(ctx, r.view)
 	} else {
 		r.node.RefreshReports(ctx, r.view)
@@ -126,22 +126,22 @@ func (r *request) ceremonyCalled(text string) (*fsm.Ceremony, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return nil, &api.Error{Code: api.CodeNotFound, Message: "no ceremony is called " + local.Quoted(text), Hint: "see nodectl ceremony list"}
+		return nil, &api.Error{Code: api.CodeNotFound, Message: "no ceremony is called " + local.QuoteInput(text), Hint: "see nodectl ceremony list"}
 	}
-	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.Quoted(text) + " fits several ceremonies", Hint: "give the whole ID"}
+	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " fits several ceremonies", Hint: "give the whole ID"}
 }
 
 func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.Ceremony {
 	wire := api.Ceremony{
 		ID: c.ID.String(), Kind: c.Kind.String(), State: ceremonyState(c), Outcome: string(c.Outcome), Detail: c.Detail,
-		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.LogTime(c.Time), ExpiresAt: local.LogTime(c.Expires), Open: c.Open,
+		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.FromLogTime(c.Time), ExpiresAt: local.FromLogTime(c.Expires), Open: c.Open,
 		Approvals: []api.Approval{}, Revision: revision(view, c), TakesPrehashed: view.CommandVersion() >= fsm.PrehashedSince,
 	}
 	if c.Outcome != fsm.OutcomeOpen {
-		ended := local.LogTime(c.ClosedAt)
+		ended := local.FromLogTime(c.ClosedAt)
 		wire.EndedAt = &ended
 	}
-	open, err := fsm.ParseOpen(c.Open)
+	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return wire // the state took it, so it parses
 	}
@@ -152,7 +152,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 		wire.Action = string(open.Use.Action)
 	case open.Permit != nil:
 		wire.Action = open.Permit.String()
-	case open.Plan != nil && open.Plan.Fresh():
+	case open.Plan != nil && open.Plan.IsRekey():
 		wire.Action, wire.ReplacesDKEK = "replace the DKEK", true
 	case open.Retire != dkek.KCV{}:
 		wire.Action = "erase the shares of the former DKEK"
@@ -181,13 +181,13 @@ func (s *Server) waiting(view *fsm.View, c *fsm.Ceremony) (list []api.CeremonyWa
 	if ceremony.ProvisionsDevices(c.Kind) && len(c.Reports) >= len(c.Recipients) {
 		return nil // every device has its DKEK, so what a member said is out of date
 	}
-	for _, m := range local.MembersByName(view) {
-		if slices.Contains(c.Recipients, m.ID) && !s.node.Reachable(m.ID) && !c.HasReported(m.ID) {
+	for _, m := range local.SortedMembers(view) {
+		if slices.Contains(c.Recipients, m.ID) && !s.node.IsReachable(m.ID) && !c.HasReported(m.ID) {
 			list = append(list, api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony"})
 		}
-		for _, w := range s.node.ReportOf(m.ID).Waits {
-			if w.Ceremony == c.ID && s.node.Reachable(m.ID) {
-				list = append(list, api.CeremonyWait{Node: m.Name, Why: w.Why})
+		for _, w := range s.node.MemberStatus(m.ID).BlockedCeremonies {
+			if w.Ceremony == c.ID && s.node.IsReachable(m.ID) {
+				list = append(list, api.CeremonyWait{Node: m.Name, Why: w.Reason})
 			}
 		}
 	}
@@ -208,7 +208,7 @@ func ceremonyState(c *fsm.Ceremony) string {
 
 // setNumbered returns the operator set with this number.
 func setNumbered(view *fsm.View, number uint64) fsm.OperatorSet {
-	for record := range view.Governs(number) {
+	for record := range view.OperatorChanges(number) {
 		if record.Number == number {
 			return record.Set
 		}
@@ -222,7 +222,7 @@ func approvedAt(at *times, c *fsm.Ceremony, operator string) time.Time {
 	id := c.ID.String()
 	for r := range at.view.Audit(at.after(c.Opened)) {
 		if r.Action == "ceremony approve" && r.Target == id && subject.Text(r.Detail) == operator {
-			return local.LogTime(r.Time)
+			return local.FromLogTime(r.Time)
 		}
 	}
 	return time.Time{}
@@ -244,7 +244,7 @@ func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
 		}
 		return uint64(n*101 + progress)
 	}
-	if open, err := fsm.ParseOpen(c.Open); err == nil {
+	if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
 		if s := ceremony.SharingDealt(view, open); s != nil {
 			n += len(s.Dealings) + len(s.Acked)
 		}

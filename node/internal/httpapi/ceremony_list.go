@@ -16,7 +16,7 @@ import (
 const lookEvery = 500 * time.Millisecond
 
 func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (api.Ceremonies, error) {
-	limit, err := local.PageLimit(q.Limit)
+	limit, err := local.ResolvePageLimit(q.Limit)
 	if err != nil {
 		return api.Ceremonies{}, err
 	}
@@ -29,7 +29,7 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 		return api.Ceremonies{}, err
 	}
 	if wait > 0 && !r.fresh { // another node may know of new ones
-		return api.Ceremonies{}, local.Unconfirmed(local.NotFound("there is no newer ceremony"), r.unconfirmed)
+		return api.Ceremonies{}, local.UnconfirmedError(local.NotFound("there is no newer ceremony"), r.unconfirmed)
 	}
 	rows := r.selected(q, 0)
 	list, at := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newTimes(r.view)
@@ -92,7 +92,7 @@ func (r *request) sees(c *fsm.Ceremony) bool {
 	if r.caller.Role != api.Approver {
 		return true
 	}
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	return err == nil && r.seesRule(r.view.RuleOf(o))
 }
 
@@ -101,8 +101,8 @@ func (r *request) seesRule(rule *fsm.RuleRecord) bool {
 }
 
 // askerToWire names the one who asked for a ceremony. set is the operator set that it names.
-func askerToWire(view *fsm.View, o *fsm.Open, set fsm.OperatorSet) *api.Asker {
-	f := o.Asker(set)
+func askerToWire(view *fsm.View, o *fsm.CeremonyRequest, set fsm.OperatorSet) *api.Asker {
+	f := o.Requester(set)
 	if f == (dkek.Fingerprint{}) {
 		return nil
 	}
@@ -117,7 +117,7 @@ func askerToWire(view *fsm.View, o *fsm.Open, set fsm.OperatorSet) *api.Asker {
 	return asker
 }
 
-func denialsToWire(view *fsm.View, c *fsm.Ceremony, o *fsm.Open, set fsm.OperatorSet) (denials []api.Denial) {
+func denialsToWire(view *fsm.View, c *fsm.Ceremony, o *fsm.CeremonyRequest, set fsm.OperatorSet) (denials []api.Denial) {
 	for i, denial := range c.Denials {
 		by, _ := view.Signer(o, set, denial.Operator)
 		denials = append(denials, api.Denial{Name: by.Name, Fingerprint: denial.Operator.String()})

@@ -36,7 +36,7 @@ func certificateToWire(view *fsm.View, key *fsm.Key, number uint64) *api.Certifi
 	if !ok {
 		return nil
 	}
-	return &api.CertificateSummary{Digest: c.Digest().String(), ExpiresAt: local.LogTime(c.Expires)}
+	return &api.CertificateSummary{Digest: c.Digest().String(), ExpiresAt: local.FromLogTime(c.Expires)}
 }
 
 // certificateWarnings counts and names the certificates of keys that have expired, or will soon.
@@ -49,7 +49,7 @@ func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api
 		}
 		which.add(func() string {
 			key, _ := view.KeyByID(c.Key)
-			return keys.VersionRef(key.Name, uint32(c.N)) + " (" + local.LogTime(c.Expires).Format(time.RFC3339) + ")"
+			return keys.VersionRef(key.Name, uint32(c.N)) + " (" + local.FromLogTime(c.Expires).Format(time.RFC3339) + ")"
 		})
 	}
 	counts.Expired, counts.Expiring = expired.count, expiring.count

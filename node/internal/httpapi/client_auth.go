@@ -15,8 +15,8 @@ import (
 func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err error) {
 	switch {
 	case q.Auth == api.AuthKey && q.Fingerprint == "" && q.Login == nil:
-		if q.Public = publickey.Standard(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublic {
-			return f, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes", fsm.MaxPublic)
+		if q.Public = publickey.Standard(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublicKeyBytes {
+			return f, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes", fsm.MaxPublicKeyBytes)
 		}
 		_, err = parseClientKey(q.Public)
 		return fsm.FingerprintOf(q.Public), err
@@ -51,7 +51,7 @@ func checkIssuerKeys(keys [][]byte) error {
 
 // endFromWire returns a client's end and duration in milliseconds.
 func endFromWire(at *time.Time, seconds int64) (ends, validFor int64, err error) {
-	if most := int64(fsm.MaxValidFor / time.Second); seconds < 0 || seconds > most {
+	if most := int64(fsm.MaxClientTTL / time.Second); seconds < 0 || seconds > most {
 		return 0, 0, local.Malformed("valid_for_seconds: want 1 second to %s", api.FormatSeconds(most))
 	}
 	if at != nil {

@@ -21,7 +21,7 @@ func clientsNearEnd(view *fsm.View, clock time.Time) (ending, ended []*fsm.Clien
 	for c := range view.Clients() {
 		switch notice := min((c.Ends-c.EndSet)/6, longestEndNotice.Milliseconds()); {
 		case c.Ends == 0 || now < c.Ends-notice || clock.UnixMilli() >= c.Ends+notice:
-		case c.Ended(now):
+		case c.Expired(now):
 			ended = append(ended, c)
 		default:
 			ending = append(ending, c)
@@ -42,7 +42,7 @@ func clientEndWarnings(w *warnings, view *fsm.View, clock time.Time) {
 			}
 			w.add(api.TopicClientEnd, true, "client %s %s at %s%s. If it is still needed: "+
 				"nodectl client set %[1]s --valid-for DURATION. If not: nodectl client remove %[1]s",
-				c.Name, verb, local.LogTime(c.Ends).UTC().Format(time.RFC3339), others)
+				c.Name, verb, local.FromLogTime(c.Ends).UTC().Format(time.RFC3339), others)
 		}
 	}
 	ending, ended := clientsNearEnd(view, clock)

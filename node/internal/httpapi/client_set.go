@@ -18,22 +18,22 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if err != nil {
 		return api.ClientChange{}, err
 	}
-	if err := r.node.AwaitVersion(ctx, fsm.KindClientSet, "changes of a client's rights"); err != nil {
+	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientSet, "changes of a client's rights"); err != nil {
 		return api.ClientChange{}, err
 	}
-	if err := r.node.AwaitKeyNames(ctx, slices.Concat(q.Prefixes, q.AddPrefixes)...); err != nil {
+	if err := r.node.AwaitKeyNameSupport(ctx, slices.Concat(q.Prefixes, q.AddPrefixes)...); err != nil {
 		return api.ClientChange{}, err
 	}
 	if body.Limits, err = r.limitsWithRights(ctx, q.Limits); err != nil {
 		return api.ClientChange{}, err
 	}
-	if body.MovesEnd() {
-		if err := r.node.AwaitNumber(ctx, fsm.ClientAuthSince, "clients with an end"); err != nil {
+	if body.ChangesExpiry() {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "clients with an end"); err != nil {
 			return api.ClientChange{}, err
 		}
 	}
 	if body.Login != nil {
-		if err := r.node.AwaitNumber(ctx, fsm.LoginOptionsSince, "changes of a login"); err != nil {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, "changes of a login"); err != nil {
 			return api.ClientChange{}, err
 		}
 	}
@@ -61,7 +61,7 @@ func clientSetFromWire(q *api.ClientSetRequest) (body *fsm.ClientSet, err error)
 			return nil, err
 		}
 	} else if len(slices.Concat(q.Prefixes, q.AddPrefixes, q.RemovePrefixes))+
-		len(slices.Concat(q.Verbs, q.AddVerbs, q.RemoveVerbs))+len(q.Limits) == 0 && !body.MovesEnd() {
+		len(slices.Concat(q.Verbs, q.AddVerbs, q.RemoveVerbs))+len(q.Limits) == 0 && !body.ChangesExpiry() {
 		return nil, local.Malformed("want prefixes or verbs to replace, to add or to remove, or an end")
 	}
 	if body.Verbs, err = verbsFromWire(q.Verbs); err != nil {

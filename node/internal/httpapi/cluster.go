@@ -116,7 +116,7 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	}
 	defer clear(token.Secret[:])
 	err = r.server.lifecycle.Join(ctx, token)
-	before := errors.Is(err, local.ErrHasCluster) && r.node.Cluster() == token.Cluster
+	before := errors.Is(err, local.ErrHasCluster) && r.node.ClusterID() == token.Cluster
 	var other *transport.FingerprintError
 	if errors.As(err, &other) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired, Message: "the token is stale: " + err.Error(),
@@ -135,13 +135,13 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	}
 	r.catchUp(ctx)
 	answer := api.JoinResponse{Cluster: r.server.cluster(r.view), Node: r.node.ID().String(), Before: before}
-	answer.Cluster.ID = r.node.Cluster().String()
+	answer.Cluster.ID = r.node.ClusterID().String()
 	return answer, nil
 }
 
 // catchUp waits until the cluster's state has arrived, but not longer than catchUpTime.
 func (r *request) catchUp(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, r.node.Stretch(catchUpTime))
+	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(catchUpTime))
 	defer cancel()
 	m, err := r.node.Membership()
 	if err != nil {
@@ -183,7 +183,7 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 			return api.Ack{Index: gone.Index, AuditPending: err != nil}, nil
 		}
 	}
-	m, err := local.MemberForGood(r.view, q.Node)
+	m, err := local.FindMemberExact(r.view, q.Node)
 	if err != nil {
 		return api.Ack{}, err
 	}
@@ -236,7 +236,7 @@ func listTokens(ctx context.Context, r *request) (api.Tokens, error) {
 }
 
 func tokenToWire(view *fsm.View, t *fsm.Token) api.Token {
-	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.LogTime(t.Expires), Made: actToWire(view, t.Made)}
+	return api.Token{Fingerprint: t.Fingerprint.String(), Name: t.Name, ExpiresAt: local.FromLogTime(t.Expires), Made: actToWire(view, t.Made)}
 }
 
 func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (api.Token, error) {
@@ -248,11 +248,11 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	switch {
 	case q.ExpiresSeconds == 0:
 		wait = defaultTokenTime
-	case q.ExpiresSeconds < 60 || q.ExpiresSeconds > int64(fsm.MaxTokenTime/time.Second):
-		return api.Token{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxTokenTime/time.Second))
+	case q.ExpiresSeconds < 60 || q.ExpiresSeconds > int64(fsm.MaxJoinTokenTTL/time.Second):
+		return api.Token{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxJoinTokenTTL/time.Second))
 	}
 	if q.Name == "" {
-		q.Name = fsm.TokenName(fingerprint)
+		q.Name = fsm.DefaultTokenName(fingerprint)
 	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Token{}, err
@@ -261,7 +261,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	// that is there already is returned.
 	token, ok := r.view.Token(fingerprint)
 	if !ok || token.Name != q.Name {
-		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name, Expires: r.node.ExpiryOf(r.view, wait, fsm.MaxTokenTime)}
+		body := &fsm.TokenCreate{Fingerprint: fingerprint, Name: q.Name, Expires: r.node.ComputeExpiry(r.view, wait, fsm.MaxJoinTokenTTL)}
 		if err := r.change(ctx, body); err != nil {
 			return api.Token{}, err
 		}
@@ -297,12 +297,12 @@ func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (ap
 }
 
 func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Health, error) {
-	seal, err := secret.Key(ctx, secret.Fixed(secrets[0]), "seal secret")
+	seal, err := secret.ReadKey(ctx, secret.StaticSource(secrets[0]), "seal secret")
 	if err != nil {
 		return api.Health{}, local.Malformed("%v", err)
 	}
 	defer seal.Wipe()
-	wasSealed := r.node.Sealed() != nil
+	wasSealed := r.node.SealedErr() != nil
 	if err := r.server.lifecycle.Unseal(ctx, seal); err != nil {
 		return api.Health{}, err
 	}
@@ -332,9 +332,9 @@ func memberCalled(view *fsm.View, text string) (*fsm.Member, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return nil, &api.Error{Code: api.CodeNotFound, Message: "no member is called " + local.Quoted(text), Hint: "see nodectl cluster members"}
+		return nil, &api.Error{Code: api.CodeNotFound, Message: "no member is called " + local.QuoteInput(text), Hint: "see nodectl cluster members"}
 	}
-	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.Quoted(text) + " fits several members", Hint: "give the whole name or ID"}
+	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " fits several members", Hint: "give the whole name or ID"}
 }
 
 func parseNodeID(text string) (dkek.NodeID, error) {

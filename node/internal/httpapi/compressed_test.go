@@ -52,7 +52,7 @@ func TestKeysWithCompressedPointsAreRead(t *testing.T) {
 		}
 
 		change := api.GovernRequest{Number: 1, Add: []api.OperatorKey{{Name: "bob", Public: compressed}}}
-		open, err := fsm.ParseOpen(clustertest.Read[api.Ceremony](t, operator.Post(m, "/v1/operators/govern", change)).Open)
+		open, err := fsm.ParseCeremonyRequest(clustertest.Read[api.Ceremony](t, operator.Post(m, "/v1/operators/govern", change)).Open)
 		check(err)
 		if !slices.ContainsFunc(open.Proposal.Operators, func(o fsm.Operator) bool { return bytes.Equal(o.Public, usual) }) {
 			t.Errorf("proposed: %+v", open.Proposal.Operators)

@@ -75,7 +75,7 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 func resealNode(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
 	var keys [2]*secret.Bytes
 	for i, what := range []string{"present seal secret", "new seal secret"} {
-		key, err := secret.Key(ctx, secret.Fixed(secrets[i]), what)
+		key, err := secret.ReadKey(ctx, secret.StaticSource(secrets[i]), what)
 		if err != nil {
 			return api.Ack{}, local.Malformed("%v", err)
 		}
@@ -108,21 +108,21 @@ func onMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, method 
 		return here(ctx, q)
 	}
 	var answer A
-	err := r.node.Call(ctx, id, method, q, &answer)
+	err := r.node.CallMember(ctx, id, method, q, &answer)
 	switch name := local.MemberName(r.view, id); {
 	case err == nil || ctx.Err() != nil:
 		return answer, err
-	case local.IsAnswer(err):
+	case local.IsPeerResponse(err):
 		said := r.server.Explain(err)
 		said.Node = name // whose device it is
 		return answer, said
 	default:
-		return answer, local.Unanswered(r.view, id, method == orders.Method, err)
+		return answer, local.NoResponseError(r.view, id, method == orders.Method, err)
 	}
 }
 
 func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.DeviceDetails, error) {
-	if r.node.Cluster() == (dkek.ClusterID{}) && q.Node == "" {
+	if r.node.ClusterID() == (dkek.ClusterID{}) && q.Node == "" {
 		return r.server.deviceDetails(ctx, struct{}{})
 	}
 	if err := r.refreshAnyView(ctx); err != nil {
@@ -158,7 +158,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 		Slots: uint32(max(status.Info.Slots, 0)), Combines: status.Combines, Weakness: status.Weakness,
 	}}
 	d := api.DeviceDetails{
-		Device: deviceToWire(row, view.Covered()[n.ID()]), Label: text.Printable(status.Info.Label), Model: text.Printable(status.Info.Model),
+		Device: deviceToWire(row, view.VersionsPerNode()[n.ID()]), Label: text.Printable(status.Info.Label), Model: text.Printable(status.Info.Model),
 		Firmware: text.Printable(status.Info.Firmware), LoggedIn: status.Info.LoggedIn, FreeSlots: status.Info.FreeSlots,
 		UserTries: status.Tries.User, SOTries: status.Tries.SO,
 	}
@@ -171,11 +171,11 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	} else if errors.Is(status.Err, hsm.ErrInUse) {
 		d.Cause = api.CauseDeviceInUse
 	}
-	d.Restored = (*api.Restored)(s.report().Restored)
+	d.Restored = (*api.Restored)(s.report().RestoreProgress)
 	d.UnknownObjects = status.Objects.Unknown
 	d.Aside = asideToWire(status.Objects.Aside)
 	cutAside(&d, maxAside)
-	if local.TellsMore(view) {
+	if local.CanSendV4Fields(view) {
 		d.Copies = asideToWire(status.Objects.Copies)
 	}
 	return d, nil
@@ -187,7 +187,7 @@ const maxAside, maxAsideToMember = 50_000, 3000
 // detailsForMember is deviceDetails within the limit of an answer between nodes.
 func (s *Server) detailsForMember(ctx context.Context, q struct{}) (api.DeviceDetails, error) {
 	d, err := s.deviceDetails(ctx, q)
-	if encoded, _ := local.WireEncoder.Marshal(d); len(encoded) > transport.MaxBody-1024 {
+	if encoded, _ := local.WireEncoder.Marshal(d); len(encoded) > transport.MaxBodySize-1024 {
 		cutAside(&d, maxAsideToMember)
 	}
 	return d, err

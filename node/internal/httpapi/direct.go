@@ -47,7 +47,7 @@ func (d *Direct) Call(ctx context.Context, route string, query, answer any) (age
 	r := &request{server: s, node: s.node, route: e.route, http: &withoutHeaders, who: d.who, view: s.node.View()}
 	r.caller = d.who(nil, r.view)
 	if e.route.Changes {
-		r.id = local.NewRequest()
+		r.id = local.NewRequestID()
 	}
 	if err = r.admit(limited); err != nil {
 		r.noteRefusal(limited, err)

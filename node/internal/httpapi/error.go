@@ -60,7 +60,7 @@ func meanings() []meaning {
 		{local.ErrDKEKNotImported, api.CodeNoDKEK, hints.FinishRebuild},
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Of(api.CodeNoDKEK)},
 		{local.ErrUnchanged, api.CodeUnchanged, hints.Of(api.CodeUnchanged)},
-		{local.ErrTooFew, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
+		{local.ErrTooFewShares, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
 		{device.ErrRekey, api.CodeUnavailable, "nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintFill},
 		{device.ErrForeignDKEK, api.CodeNoDKEK,
@@ -120,12 +120,12 @@ func (s *Server) Explain(err error) *api.Error {
 		if causes.IsNoCommand(refused.Message) { // also from another node
 			said.Hint = hintProgram
 		}
-		if fsm.IsNotNamed(refused) {
+		if fsm.IsClientNotListed(refused) {
 			said.Hint = hintNotNamed
 		}
-	case errors.As(err, &far) && far.Base == nil && api.Code(far.Code).Known() && !errors.Is(err, local.ErrNotHere):
+	case errors.As(err, &far) && far.Sentinel == nil && api.Code(far.Code).Known() && !errors.Is(err, local.ErrNotHere):
 		// ErrNotHere is left out, because it has the errors of several nodes.
-		said.Code, said.Message, said.Hint = api.Code(far.Code), far.Text, ""
+		said.Code, said.Message, said.Hint = api.Code(far.Code), far.Message, ""
 	case errors.As(err, &far) && far.Code == transport.CodeNotMember && !errors.Is(err, replog.ErrOutcomeUnknown):
 		said.Code, said.Hint = api.CodeUnavailable, "the other node has yet to catch up, or this one was removed: try again, or ask another node"
 	case errors.As(err, &over):
@@ -160,7 +160,7 @@ func (s *Server) Explain(err error) *api.Error {
 		said.Cause = api.CauseLastCopy
 	} else if refused != nil || far != nil { // neither the state nor a member can send a cause
 		said.Cause = causes.OfError(said)
-	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.BeingCreated)) {
+	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.DKEKBeingCreatedError)) {
 		said.Cause = api.CauseDKEKNotCreated
 	}
 	return said
@@ -183,7 +183,7 @@ func (s *Server) translate(said *api.Error, err error) {
 	switch old := said.Code == api.CodeStale; {
 	case (old || said.Code == api.CodeNoQuorum) && errors.As(err, &led):
 		said.Hint = leadElsewhere(led)
-	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrPutBack) && s.node.BackupTooOld():
+	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrPutBack) && s.node.IsHostBackupTooOld():
 		said.Hint = "the backup is from before the custodians had a cluster: " + hints.LaterBackup
 	case old && errors.Is(err, replog.ErrPutBack):
 		said.Hint = "to go on, at this node: nodectl cluster go-on"

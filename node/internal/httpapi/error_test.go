@@ -23,7 +23,7 @@ func TestExplain(t *testing.T) {
 		if !errors.Is(err, node.ErrNotFound) || !errors.As(n.Explain(err), &said) || said.Code != api.CodeNotFound {
 			t.Errorf("%v is explained as %+v", err, said)
 		}
-		starting := fmt.Errorf("open: %w", local.FromWire(&transport.RemoteError{Code: transport.CodeNotMember}))
+		starting := fmt.Errorf("open: %w", local.FromWireError(&transport.RemoteError{Code: transport.CodeNotMember}))
 		if !errors.As(n.Explain(starting), &said) || said.Code != api.CodeUnavailable {
 			t.Errorf("a member that does not know this one yet: %+v", said)
 		}

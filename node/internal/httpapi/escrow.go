@@ -52,7 +52,7 @@ func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequ
 	if err != nil {
 		return none, err
 	}
-	open, err := fsm.ParseOpen(c.Open)
+	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return none, err
 	}

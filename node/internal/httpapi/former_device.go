@@ -30,7 +30,7 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 		}
 		body, what = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason}, "recording the loss of a device that is not listed"
 	}
-	if err := r.node.AwaitVersion(ctx, body.Kind(), what); err != nil {
+	if err := r.node.AwaitKindSupport(ctx, body.Kind(), what); err != nil {
 		return api.Ack{}, err
 	}
 	if err := r.change(ctx, body); err != nil {
@@ -42,7 +42,7 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 func formerDevices(view *fsm.View) (all []api.FormerDevice) {
 	for d := range view.FormerDevices() {
 		wire := api.FormerDevice{
-			Serial: d.Serial, Kind: d.Kind, Name: d.Name, KCV: d.KCV.String(), Left: local.LogTime(d.Time), Index: d.Index, Open: d.Open, Lost: d.Lost,
+			Serial: d.Serial, Kind: d.Kind, Name: d.Name, KCV: d.KCV.String(), Left: local.FromLogTime(d.Time), Index: d.Index, Open: d.Open, Lost: d.Lost,
 			Kept: d.Kept, OnlyCopies: d.OnlyCopies,
 		}
 		if kcv := d.Exposure(view).KCV; kcv != d.KCV {
@@ -99,7 +99,7 @@ func (s *Server) formerWarnings(w *warnings, view *fsm.View) {
 func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 	unlisted := d.Serial == "" // the row counts devices of any member
 	mayHaveDevice := func(m recovery.RunningMember) bool { return unlisted || m.ID == d.Node }
-	if s.node.Fenced() != nil || slices.ContainsFunc(s.parts.Fencer.Running(), mayHaveDevice) {
+	if s.node.FencedErr() != nil || slices.ContainsFunc(s.parts.Fencer.Running(), mayHaveDevice) {
 		return hints.RescueFirst
 	}
 	if unlisted {

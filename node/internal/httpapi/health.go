@@ -39,13 +39,13 @@ func (s *Server) Health() api.Health {
 // Standing says what keeps this node from using keys, or nil.
 func (s *Server) Standing(view *fsm.View) error {
 	n := s.node
-	if err := n.Sealed(); err != nil {
+	if err := n.SealedErr(); err != nil {
 		return err
 	}
 	if err := n.Err(); err != nil {
 		return err
 	}
-	if err := n.Fenced(); err != nil {
+	if err := n.FencedErr(); err != nil {
 		return err
 	}
 	m, err := n.Membership()
@@ -60,10 +60,10 @@ func (s *Server) Standing(view *fsm.View) error {
 	}
 	cluster, ok := view.Cluster()
 	if !ok {
-		return n.Behind()
+		return n.NotCaughtUpError()
 	}
-	if _, ok := view.Proven(); !ok {
-		return n.NoDKEK()
+	if _, ok := view.ProvenSharing(); !ok {
+		return n.ExplainNoDKEK()
 	}
 	if err := s.deviceStanding(view); err != nil {
 		return err
@@ -71,14 +71,14 @@ func (s *Server) Standing(view *fsm.View) error {
 	if err := n.AuditErr(); err != nil {
 		return err
 	}
-	if age, ok := n.StateAge(); !ok || age > cluster.Policy.StaleTime() && age > n.Stretch(local.QuorumSilence) {
+	if age, ok := n.ReplicationAge(); !ok || age > cluster.Policy.StaleTime() && age > n.ScaleTimeout(local.QuorumTimeout) {
 		return local.ErrStale
 	}
 	// No quorum confirms the state after the host was restored, and keys are used all the same.
-	if n.Confirmed() || n.PutBack() != nil {
-		return n.Overdue(view)
+	if n.ConfirmedSinceStart() || n.HostRestoredErr() != nil {
+		return n.StaleErr(view)
 	}
-	if err := n.Behind(); err != local.ErrNothingYet {
+	if err := n.NotCaughtUpError(); err != local.ErrStateNotLoaded {
 		return err
 	}
 	return local.ErrStale

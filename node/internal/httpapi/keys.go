@@ -93,15 +93,15 @@ func keyFilterOf(q api.KeyListQuery) (filter keys.Filter, err error) {
 
 // keyToWire describes a key, with version asked among its versions.
 func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
-	info := keys.DetailsOf(r.view, key, asked, r.node.Refuses)
+	info := keys.DetailsOf(r.view, key, asked, r.node.DeviceRefusesVersion)
 	wire := api.Key{
 		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels, Copies: info.Copies,
-		Legacy: info.Legacy, CreatedAt: local.LogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
+		Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
 		Omitted: info.Omitted,
 	}
 	wire.Rule = r.ruleToWire(r.view.Rule(key.Name))
 	if s, ok := r.view.Schedule(key.ID); ok {
-		wire.RotateEverySeconds, wire.RotateAt = s.Every/1000, new(local.LogTime(s.Due))
+		wire.RotateEverySeconds, wire.RotateAt = s.Every/1000, new(local.FromLogTime(s.Due))
 	}
 	for _, client := range info.Clients {
 		wire.Clients = append(wire.Clients, client.String())
@@ -259,7 +259,7 @@ func (r *request) changed(ref string, err error) (api.Key, error) {
 		return api.Key{}, err
 	}
 	r.view, r.fresh = r.node.View(), true
-	ref, _ = fsm.CutRanges(ref)
+	ref, _ = fsm.CutVersionRanges(ref)
 	name, number, _ := keys.SplitVersion(ref) // the change has read it
 	key, ok := r.view.Key(name)
 	if !ok {
@@ -311,7 +311,7 @@ func destroyExcept(ctx context.Context, r *request, q *api.DestroyExceptRequest)
 	}
 	var nodes []dkek.NodeID
 	for _, text := range q.Nodes {
-		m, err := local.MemberForGood(r.view, text)
+		m, err := local.FindMemberExact(r.view, text)
 		if err != nil {
 			return api.Key{}, err
 		}

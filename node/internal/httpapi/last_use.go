@@ -27,20 +27,20 @@ func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUse
 
 // refreshWanted asks the members which deleted keys are still asked for.
 func (s *Server) refreshWanted(ctx context.Context, view *fsm.View) {
-	if s.node.Sealed() == nil && s.keys.Ready() == nil {
+	if s.node.SealedErr() == nil && s.keys.Ready() == nil {
 		s.keys.LastUses.Refresh(ctx, view)
 	}
 }
 
 // wantedWarning names the versions that were asked for while their deletion is pending.
 func (s *Server) wantedWarning(w *warnings, view *fsm.View) {
-	if s.node.Sealed() != nil || s.keys.Ready() != nil {
+	if s.node.SealedErr() != nil || s.keys.Ready() != nil {
 		return
 	}
 	var wanted examples
 	for _, e := range s.keys.LastUses.Wanted(view) {
 		wanted.add(func() string {
-			return fmt.Sprintf("%s@%d (by %s %.64s at %s)", e.Key, e.Version, e.Kind, api.OneLine(e.Caller), local.LogTime(e.At).Format(time.RFC3339))
+			return fmt.Sprintf("%s@%d (by %s %.64s at %s)", e.Key, e.Version, e.Kind, api.OneLine(e.Caller), local.FromLogTime(e.At).Format(time.RFC3339))
 		})
 	}
 	w.add(api.TopicDeletedInUse, wanted.count > 0, "deleted, but still asked for: %s. To keep a key, run nodectl key undelete KEY before its wait ends", wanted)

@@ -36,14 +36,14 @@ func (r *request) limitsWithRights(ctx context.Context, wire []api.Limit) (limit
 	}
 	limits = make([]fsm.UseLimit, len(wire))
 	for i, l := range wire {
-		if err := r.node.AwaitKeyNames(ctx, l.Keys); err != nil {
+		if err := r.node.AwaitKeyNameSupport(ctx, l.Keys); err != nil {
 			return nil, err
 		}
 		if limits[i], err = limitFromWire(l); err != nil {
 			return nil, err
 		}
 	}
-	return limits, r.node.AwaitNumber(ctx, fsm.RightsWithLimitsSince, "rights and limits in one request")
+	return limits, r.node.AwaitCommandVersion(ctx, fsm.InlineLimitsSince, "rights and limits in one request")
 }
 
 func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest) (api.Client, error) {
@@ -55,10 +55,10 @@ func (r *request) setLimit(ctx context.Context, name string, to fsm.UseLimit) (a
 	if err != nil {
 		return api.Client{}, err
 	}
-	if err := r.node.AwaitVersion(ctx, fsm.KindClientLimit, "limits of clients"); err != nil {
+	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientLimit, "limits of clients"); err != nil {
 		return api.Client{}, err
 	}
-	if err := r.node.AwaitKeyNames(ctx, to.Keys); err != nil {
+	if err := r.node.AwaitKeyNameSupport(ctx, to.Keys); err != nil {
 		return api.Client{}, err
 	}
 	if err := r.change(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: to}); err != nil {

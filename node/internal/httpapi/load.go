@@ -40,10 +40,10 @@ func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.Devi
 		load  *api.DeviceLoad
 		given bool
 	}
-	answers := local.AskMembers(ctx, s.node, view, loadTimeout, func(ctx context.Context, m *fsm.Member) answer {
+	answers := local.QueryMembers(ctx, s.node, view, loadTimeout, func(ctx context.Context, m *fsm.Member) answer {
 		l, err := s.loadOf(ctx, m.ID)
 		if err != nil {
-			return answer{nil, local.IsAnswer(err)}
+			return answer{nil, local.IsPeerResponse(err)}
 		}
 		return answer{&api.DeviceLoad{
 			Rate: float64(l.Rate) / 1000, Waiting: int(l.Waiting), UnderWay: int(l.UnderWay), AtOnce: int(l.AtOnce), Capacity: float64(l.Capacity) / 1000,
@@ -51,8 +51,8 @@ func (s *Server) loads(ctx context.Context, view *fsm.View) map[string]*api.Devi
 	})
 	all := map[string]*api.DeviceLoad{}
 	for _, a := range answers {
-		if a.Answer.given {
-			all[a.Member.ID.String()] = a.Answer.load
+		if a.Result.given {
+			all[a.Member.ID.String()] = a.Result.load
 		}
 	}
 	return all
@@ -62,5 +62,5 @@ func (s *Server) loadOf(ctx context.Context, id dkek.NodeID) (l DeviceLoad, err 
 	if id == s.node.ID() {
 		return s.answerLoad(ctx, nil, local.Empty{})
 	}
-	return l, s.node.Call(ctx, id, MethodLoad, local.Empty{}, &l)
+	return l, s.node.CallMember(ctx, id, MethodLoad, local.Empty{}, &l)
 }

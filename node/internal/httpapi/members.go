@@ -19,7 +19,7 @@ import (
 func (s *Server) listenToMembers() {
 	// This also answers members that this node's state does not have yet: a node that cannot
 	// catch up must be able to say why.
-	local.HandleEarly(s.node, "node.word", func(context.Context, dkek.Fingerprint, struct{}) (local.Report, error) { return s.report(), nil })
+	local.HandleAnyPeer(s.node, "node.word", func(context.Context, dkek.Fingerprint, struct{}) (local.StatusReport, error) { return s.report(), nil })
 	answerMembers(s, MethodDevice, s.detailsForMember)
 	answerMembers(s, orders.Method, s.acts.Do)
 	local.Handle(s.node, MethodLoad, s.answerLoad)
@@ -36,51 +36,51 @@ func answerMembers[Q, A any](s *Server, method string, answer func(ctx context.C
 			if said.Hint != "" && said.Hint != hints.Of(said.Code) { // the member that asks knows only the general hint
 				text += ": " + said.Hint
 			}
-			err = &local.PeerError{Code: string(said.Code), Text: text}
+			err = &local.PeerError{Code: string(said.Code), Message: text}
 		}
 		return a, err
 	})
 }
 
-func (s *Server) report() local.Report {
+func (s *Server) report() local.StatusReport {
 	n, health := s.node, s.Health()
-	w := local.Report{Stuck: n.DiskErr() != nil, State: health.State, Missing: health.Missing, Version: buildVersion(), API: n.APIAddress(),
-		Clock: n.Now().UnixMilli(), ReadsTo: n.ReadsTo()}
-	if err := s.lifecycle.SpaceErr(); err != nil && w.State == api.StateOpen && w.Missing == "" {
-		w.Missing = api.Plain(err.Error())
+	w := local.StatusReport{LogUnwritable: n.DiskErr() != nil, State: health.State, Problem: health.Missing, BuildVersion: buildVersion(), APIAddress: n.APIAddress(),
+		ClockMillis: n.Now().UnixMilli(), MaxCommandVersion: n.MaxCommandVersion()}
+	if err := s.lifecycle.SpaceErr(); err != nil && w.State == api.StateOpen && w.Problem == "" {
+		w.Problem = api.Plain(err.Error())
 	}
-	if progress := s.snapshotProgress(n.ID()); progress != "" && w.State != api.StateSealed && !w.Stuck {
-		w.Missing = progress
+	if progress := s.snapshotProgress(n.ID()); progress != "" && w.State != api.StateSealed && !w.LogUnwritable {
+		w.Problem = progress
 	}
 	if m, err := n.Membership(); err == nil {
-		w.Applied = m.Log.AppliedIndex()
+		w.AppliedIndex = m.Log.AppliedIndex()
 	}
-	if n.Sealed() == nil {
-		if local.TellsMore(n.View()) {
-			w.Waits, w.Refused = s.waits(), s.device.Reconciler().Refused()
+	if n.SealedErr() == nil {
+		if local.CanSendV4Fields(n.View()) {
+			w.BlockedCeremonies, w.RefusedVersions = s.waits(), s.device.Reconciler().Refused()
 		}
-		if local.TellsRemovals(n.View()) {
-			w.Removals = s.parts.Members.Removals()
+		if local.CanReportRemovals(n.View()) {
+			w.ScheduledRemovals = s.parts.Members.Removals()
 		}
-		w.LacksFormerShare = s.ceremonies.LacksFormerShare(n.View())
-		w.NoQuorum = local.TellsOfQuorum(n.View()) && !n.HasQuorum()
-		w.SinkFails = local.TellsOfSinks(n.View()) && n.AuditErr() != nil
+		w.FormerShareMissing = s.ceremonies.LacksFormerShare(n.View())
+		w.NoQuorum = local.CanReportNoQuorum(n.View()) && !n.HasQuorum()
+		w.AuditSinkFailing = local.CanReportSinkFailure(n.View()) && n.AuditErr() != nil
 		if p := s.device.RestoreProgress(); !p.At.IsZero() {
-			w.Restored = &local.Restored{Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}
+			w.RestoreProgress = &local.RestoreProgress{Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}
 		}
 	}
 	return w
 }
 
 // waits says in which ceremonies this node cannot do its part, and why.
-func (s *Server) waits() (list []local.CeremonyWait) {
+func (s *Server) waits() (list []local.BlockedCeremony) {
 	for id, err := range s.ceremonies.Errs() {
 		said := s.Explain(device.WithoutPath(err))
 		why := api.Plain(said.Message)
 		if said.Hint != "" {
 			why += ": " + said.Hint
 		}
-		list = append(list, local.CeremonyWait{Ceremony: id, Why: text.Clip(api.OneLine(why), fsm.MaxReason)})
+		list = append(list, local.BlockedCeremony{Ceremony: id, Reason: text.Clip(api.OneLine(why), fsm.MaxReasonLen)})
 	}
 	return list
 }
@@ -95,7 +95,7 @@ var buildVersion = sync.OnceValue(func() string {
 
 // refusedHere returns the key versions that this node's device refuses.
 func (s *Server) refusedHere() []fsm.VersionRef {
-	if s.node.Sealed() != nil {
+	if s.node.SealedErr() != nil {
 		return nil
 	}
 	return s.device.Reconciler().Refused()

@@ -123,7 +123,7 @@ type gaugeInput struct {
 	back       device.Progress
 	aside      int
 	load       device.Load
-	clocks     local.Clocks
+	clocks     local.ClockComparison
 	device     *device.DeviceHealth // nil before the first look
 	disk       *api.Disk            // nil where it cannot be asked
 	usable     bool
@@ -159,9 +159,9 @@ func gaugeTable() []gauge {
 		}},
 		{"keycustodian_raft_store_bytes", "Size of the log's file.", func(g *gaugeInput) float64 { return float64(g.log.StoreBytes) }},
 		{"keycustodian_clock_ahead_seconds", "How far this node's clock is ahead of the median of the members' clocks; negative behind.",
-			func(g *gaugeInput) float64 { return -g.clocks.Median.Seconds() }},
+			func(g *gaugeInput) float64 { return -g.clocks.MedianOffset.Seconds() }},
 		{"keycustodian_log_time_ahead_seconds", "How far the log's time is ahead of the median of the members' clocks.", func(g *gaugeInput) float64 {
-			return max(0, g.clocks.Log.Seconds())
+			return max(0, g.clocks.LogTimeSkew.Seconds())
 		}},
 		{"keycustodian_command_version", "The newest version of commands that may be written.", func(g *gaugeInput) float64 {
 			cluster, ok := g.view.Cluster()
@@ -265,7 +265,7 @@ func gaugeTable() []gauge {
 		}},
 		{"keycustodian_device_aside", "Objects in the device that belong to no key.", func(g *gaugeInput) float64 { return float64(g.aside) }},
 		{"keycustodian_dkek_epoch", "Epoch of the sharing that is in force; 0 without a DKEK.", func(g *gaugeInput) float64 {
-			proven, ok := g.view.Proven()
+			proven, ok := g.view.ProvenSharing()
 			if !ok {
 				return 0
 			}
@@ -273,11 +273,11 @@ func gaugeTable() []gauge {
 		}},
 		{"keycustodian_share_healthy", "1 where this node's share of the proven epoch was unsealed and checked; -1 where the epoch has none for it.",
 			func(g *gaugeInput) float64 {
-				proven, ok := g.view.Proven()
+				proven, ok := g.view.ProvenSharing()
 				if ok && g.self != nil && !slices.ContainsFunc(proven.Plan.Holders, func(h dkek.Holder) bool { return h.Node == g.self.ID }) {
 					return -1
 				}
-				return one(ok && g.self != nil && g.self.Share != nil && local.OfSharing(g.self.Share, proven) && g.self.Share.OK)
+				return one(ok && g.self != nil && g.self.Share != nil && local.ShareBelongsTo(g.self.Share, proven) && g.self.Share.OK)
 			}},
 	}
 }
@@ -323,7 +323,7 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	f, n := g.server, g.server.node
 	in := &gaugeInput{view: n.View(), health: f.Health(), age: f.stateAge(false), disk: datadir.DiskOf(f.settings.Dir), gossip: n.GossipScore()}
 	in.status, in.farthest = f.statusAsHeard(in.view, false), f.farthest()
-	in.clocks, in.backupAge = n.Clocks(in.view), -1
+	in.clocks, in.backupAge = n.ClockComparison(in.view), -1
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
 		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())
 	}
@@ -340,12 +340,12 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	}
 	believed := map[string]int{"alive": 0, "dead": 0}
 	for m := range in.view.Members() {
-		if n.Reachable(m.ID) {
+		if n.IsReachable(m.ID) {
 			in.near++
 		}
 		switch {
 		case m.ID == n.ID():
-		case n.GossipSaysAlive(m.ID):
+		case n.IsAliveInGossip(m.ID):
 			believed["alive"]++
 		default:
 			believed["dead"]++
@@ -365,7 +365,7 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 		out <- prometheus.MustNewConstMetric(warningsDesc(), prometheus.GaugeValue, float64(warned[topic]), string(topic))
 	}
 	collectProtections(out, in.status.Protections)
-	covered := in.view.Covered()
+	covered := in.view.VersionsPerNode()
 	for m := range in.view.Members() {
 		out <- prometheus.MustNewConstMetric(coverageDesc(), prometheus.GaugeValue, float64(covered[m.ID]), m.Name)
 	}

@@ -32,9 +32,9 @@ func (r *request) checkCanDecodeProposal(p *fsm.Proposal) error {
 	}
 }
 
-// checkCanDecodeOpen is [request.checkCanDecodeProposal] for an encoded [fsm.Open].
+// checkCanDecodeOpen is [request.checkCanDecodeProposal] for an encoded [fsm.CeremonyRequest].
 func (r *request) checkCanDecodeOpen(encoded []byte) error {
-	if open, err := fsm.ParseOpen(encoded); err == nil {
+	if open, err := fsm.ParseCeremonyRequest(encoded); err == nil {
 		return r.checkCanDecodeProposal(open.Proposal)
 	}
 	return nil

@@ -17,14 +17,14 @@ import (
 // terms are the options of a ceremony that is opened for the caller. The request
 // ID becomes the ceremony's, so that the same request opens no second one.
 func (r *request) terms(t api.CeremonyTerms) (ceremony.Options, error) {
-	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < 60 || t.ExpiresSeconds > int64(fsm.MaxCeremonyTime/time.Second)) {
-		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxCeremonyTime/time.Second))
+	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < 60 || t.ExpiresSeconds > int64(fsm.MaxCeremonyTTL/time.Second)) {
+		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxCeremonyTTL/time.Second))
 	}
 	if _, err := r.node.Membership(); err != nil {
 		return ceremony.Options{}, err
 	}
 	return ceremony.Options{
-		ID: fsm.CeremonyID(r.id), Reason: t.Reason, Purpose: fsm.AskedForBy(r.caller.Name),
+		ID: fsm.CeremonyID(r.id), Reason: t.Reason, Purpose: fsm.RequesterPurpose(r.caller.Name),
 		Expires: time.Duration(t.ExpiresSeconds) * time.Second,
 	}, nil
 }
@@ -41,7 +41,7 @@ func (r *request) ceremonyNow(id fsm.CeremonyID) (api.Ceremony, error) {
 	r.view, r.fresh = r.node.View(), true
 	row, ok := r.view.Ceremony(id)
 	if !ok {
-		return api.Ceremony{}, local.NoCeremony(id)
+		return api.Ceremony{}, local.CeremonyNotFound(id)
 	}
 	return r.server.ceremonyToWire(r.view, row, newTimes(r.view)), nil
 }
@@ -106,7 +106,7 @@ func openDrill(ctx context.Context, r *request, q *api.DrillRequest) (api.Ceremo
 		}
 		options.Node = m.ID
 	}
-	if proven, ok := r.view.Proven(); ok && !q.InForce {
+	if proven, ok := r.view.ProvenSharing(); ok && !q.InForce {
 		if staged, ok := stagedAfter(r.view, proven); ok {
 			options.Sharing = staged.Ref()
 		}
@@ -138,9 +138,9 @@ func openReplace(ctx context.Context, r *request, q *api.ReplaceRequest) (api.Ce
 // holderCalled finds a holder of the sharing in force by its name, its ID or a unique prefix of
 // either. The holder may have been removed from the cluster.
 func (r *request) holderCalled(text string) (dkek.NodeID, error) {
-	proven, ok := r.view.Proven()
+	proven, ok := r.view.ProvenSharing()
 	if !ok {
-		return dkek.NodeID{}, r.node.NoDKEK()
+		return dkek.NodeID{}, r.node.ExplainNoDKEK()
 	}
 	var found []dkek.NodeID
 	for _, h := range proven.Plan.Holders {
@@ -155,7 +155,7 @@ func (r *request) holderCalled(text string) (dkek.NodeID, error) {
 	if len(found) == 1 {
 		return found[0], nil
 	}
-	return dkek.NodeID{}, &api.Error{Code: api.CodeNotFound, Message: local.Quoted(text) + " is not one holder",
+	return dkek.NodeID{}, &api.Error{Code: api.CodeNotFound, Message: local.QuoteInput(text) + " is not one holder",
 		Hint: "see nodectl dkek status; a dead member that has no share any more only needs nodectl cluster remove"}
 }
 

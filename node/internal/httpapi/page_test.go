@@ -20,7 +20,7 @@ func TestAPageEndsAtItsBytes(t *testing.T) {
 		c := nodetest.Start(t, 1)
 		client, labels := clustertest.Dial(c, c.Operators[0], c.Members[0]), map[string]string{}
 		for i := range fsm.MaxLabels {
-			labels[fmt.Sprint(i)] = strings.Repeat("&", fsm.MaxLabelValue)
+			labels[fmt.Sprint(i)] = strings.Repeat("&", fsm.MaxLabelValueLen)
 		}
 		const keys = 100
 		for i := range keys {

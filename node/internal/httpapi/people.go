@@ -50,7 +50,7 @@ func (s *Server) Pins() (api.Cluster, api.OperatorSet) { return s.cluster(s.node
 // pinned is the operator set that this node believes, whatever the log says.
 func (s *Server) pinned() api.OperatorSet {
 	wire := api.OperatorSet{Operators: []api.OperatorKey{}}
-	if s.node.Sealed() != nil {
+	if s.node.SealedErr() != nil {
 		return wire
 	}
 	set := s.pins.Set()
@@ -71,7 +71,7 @@ func governChain(ctx context.Context, r *request, q *api.ChainQuery) (api.Govern
 	if q.After == ^uint64(0) {
 		return chain, nil
 	}
-	for record := range r.view.Governs(max(q.After+1, 2)) {
+	for record := range r.view.OperatorChanges(max(q.After+1, 2)) {
 		if err := r.checkCanDecodeOpen(record.Open); err != nil {
 			return api.GovernChain{}, err
 		}
@@ -103,7 +103,7 @@ func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
 	wire := apiform.Client(c)
 	wire.Fingerprint = r.listedFingerprint(c).String()
 	wire.Added, wire.Granted = actToWire(r.view, c.Acts.Added), actToWire(r.view, c.Acts.Granted)
-	wire.AddedAt, wire.Ended = at.of(c.Index), c.Ended(r.view.Now(r.node.Now()))
+	wire.AddedAt, wire.Ended = at.of(c.Index), c.Expired(r.view.Now(r.node.Now()))
 	for i := range c.Limits {
 		wire.Limits[i].Used = int64(r.server.keys.Limits.Used(c, &c.Limits[i]))
 	}
@@ -129,16 +129,16 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	}
 	if body.Login.HasOptions() {
 		const what = "logins with a discovery address, a session length or claim patterns"
-		if err := r.node.AwaitNumber(ctx, fsm.LoginOptionsSince, what); err != nil {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, what); err != nil {
 			return api.Client{}, err
 		}
 	}
 	if body.Auth != fsm.AuthKey || body.Ends != 0 || body.ValidFor != 0 {
-		if err := r.node.AwaitNumber(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end"); err != nil {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end"); err != nil {
 			return api.Client{}, err
 		}
 	}
-	if err := r.node.AwaitClientNames(ctx, body); err != nil {
+	if err := r.node.AwaitClientNameSupport(ctx, body); err != nil {
 		return api.Client{}, err
 	}
 	if body.Limits, err = r.limitsWithRights(ctx, q.Limits); err != nil {
@@ -146,7 +146,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	}
 	if q.Role == api.Approver {
 		body.Public = q.Public
-		if err := r.node.AwaitNumber(ctx, fsm.ApproversSince, "the role approver"); err != nil {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "the role approver"); err != nil {
 			return api.Client{}, err
 		}
 	}
@@ -186,13 +186,13 @@ func (r *request) clientCalled(ctx context.Context, name string) (*fsm.Client, e
 			return c, nil
 		}
 	}
-	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client is called " + local.Quoted(name), Hint: "see nodectl client list"}
+	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client is called " + local.QuoteInput(name), Hint: "see nodectl client list"}
 }
 
 // listAudit returns a page of records. Those that the state has forgotten come from this node's
 // files, the others from the state.
 func listAudit(ctx context.Context, r *request, q *api.AuditQuery) (api.Audit, error) {
-	limit, err := local.PageLimit(q.Limit)
+	limit, err := local.ResolvePageLimit(q.Limit)
 	if err != nil {
 		return api.Audit{}, err
 	}

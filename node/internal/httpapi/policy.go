@@ -15,7 +15,7 @@ import (
 func (r *request) policy() (api.Policy, error) {
 	cluster, ok := r.view.Cluster()
 	if !ok {
-		return api.Policy{}, local.ErrNothingYet
+		return api.Policy{}, local.ErrStateNotLoaded
 	}
 	return apiform.Policy(cluster.Policy), nil
 }

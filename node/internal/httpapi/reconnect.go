@@ -15,7 +15,7 @@ func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.Re
 		return api.ReconnectResponse{}, local.Malformed("addresses: want 1 to %d", fsm.MaxVoters+fsm.MaxNonvoters)
 	}
 	for _, addr := range q.Addresses {
-		if err := fsm.CheckAddress(addr); err != nil {
+		if err := fsm.ValidateAddress(addr); err != nil {
 			return api.ReconnectResponse{}, local.Malformed("%v", err)
 		}
 	}

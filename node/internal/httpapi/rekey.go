@@ -85,7 +85,7 @@ func rekeyOf(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *api.Re
 	staged, unproven := stagedAfter(view, proven)
 	switch dealing := openOfStep(view, api.RekeyDeal); {
 	case dealing != nil:
-	case unproven && staged.Plan.Fresh():
+	case unproven && staged.Plan.IsRekey():
 		r.Todo = "a new DKEK is dealt, and comes into force when each holder has proven it: nodectl dkek drill --node NODE"
 	case proven.Plan.Former == nil:
 		return nil
@@ -101,15 +101,15 @@ func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Reke
 	cluster, _ := view.Cluster()
 	counts := view.RekeyCounts()
 	r := &api.Rekey{
-		FormerKCV: former.KCV.String(), ReplacedAt: new(local.LogTime(cluster.Replaced)), NotRewrapped: counts.NotRewrapped, FormerBlobs: counts.FormerBlobs,
+		FormerKCV: former.KCV.String(), ReplacedAt: new(local.FromLogTime(cluster.Replaced)), NotRewrapped: counts.NotRewrapped, FormerBlobs: counts.FormerBlobs,
 		EscrowDue: facts.EscrowDue(), FormerHolders: facts.Former.Holders(safety.Away), FormerThreshold: facts.Former.Threshold,
 	}
-	for _, m := range view.NotRefilled() {
+	for _, m := range view.MembersWithFormerDKEK() {
 		r.NotRefilled = append(r.NotRefilled, m.Name)
 	}
 	slices.Sort(r.NotRefilled)
 	switch {
-	case !former.Kept():
+	case !former.RetainsShares():
 		r.Step, r.Todo = api.RekeyDone, "the former DKEK may still be in devices that left, in share and escrow files, and in copies of data folders"
 	case view.RewrapDue():
 		r.Step, r.Todo = api.RekeyRewrap, "the keys still depend on the former DKEK, and devices that have it make no keys: nodectl dkek rekey"
@@ -125,7 +125,7 @@ func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Reke
 			"or after a rekey without a plan nodectl dkek reshare --retire --before FILE --backup FILE",
 			r.ReplacedAt.UTC().Format(time.DateOnly))
 	}
-	if lost := facts.Lost(); lost != "" && former.Kept() {
+	if lost := facts.Lost(); lost != "" && former.RetainsShares() {
 		r.Todo = lost + ": " + facts.Advice()
 	}
 	return r
@@ -154,8 +154,8 @@ func openOfStep(view *fsm.View, step string) (ids []string) {
 	for c := range view.OpenCeremonies() {
 		belongs := step == api.RekeyRewrap && c.Kind == fsm.CeremonyRewrap || step == api.RekeyRefill && c.Kind == fsm.CeremonyProvision
 		if c.Kind == fsm.CeremonyReshare {
-			o, err := fsm.ParseOpen(c.Open)
-			belongs = err == nil && (step == api.RekeyDeal && o.Plan.Fresh() || step == api.RekeyRetire && o.Retire != dkek.KCV{})
+			o, err := fsm.ParseCeremonyRequest(c.Open)
+			belongs = err == nil && (step == api.RekeyDeal && o.Plan.IsRekey() || step == api.RekeyRetire && o.Retire != dkek.KCV{})
 		}
 		if belongs {
 			ids = append(ids, c.ID.String())

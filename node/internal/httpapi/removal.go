@@ -10,7 +10,7 @@ import (
 
 // removal says what becomes of an absent member; nil for any other.
 func (s *Server) removal(view *fsm.View, m *fsm.Member) *api.Removal {
-	if !s.node.Absent(m) {
+	if !s.node.IsAbsentFromHostLog(m) {
 		return nil
 	}
 	r := &api.Removal{Prevented: s.parts.Members.Keeps(view, s.parts.Survey.Facts(view), m)}

@@ -174,17 +174,19 @@ func (r *request) requestID() error {
 // refreshView brings the view up to date if a majority answers soon. Otherwise the answer comes from
 // what this node has, and says how old that is. A node that has no state yet refuses.
 func (r *request) refreshView(ctx context.Context) error {
-	if err := r.refreshBy(ctx, r.node.Look); err != nil {
+	if err := r.refreshBy(ctx, r.node.BestEffortView); err != nil {
 		return err
 	}
 	if _, known := r.view.Cluster(); !known {
-		return r.node.Behind()
+		return r.node.NotCaughtUpError()
 	}
 	return nil
 }
 
 // refreshAnyView is refreshView for the answers that a node can give without a state.
-func (r *request) refreshAnyView(ctx context.Context) error { return r.refreshBy(ctx, r.node.LookNow) }
+func (r *request) refreshAnyView(ctx context.Context) error {
+	return r.refreshBy(ctx, r.node.BestEffortViewNoWait)
+}
 
 func (r *request) refreshBy(ctx context.Context, look func(context.Context) (*fsm.View, error)) error {
 	if _, err := r.node.Membership(); err != nil {
@@ -203,8 +205,8 @@ func (r *request) refreshBy(ctx context.Context, look func(context.Context) (*fs
 // confirmed returns an error of an endpoint, unless it is a refusal that follows a refresh without a
 // majority: then the caller is told to try again.
 func (r *request) confirmed(err error) error {
-	if r.unconfirmed != nil && !r.fresh && local.IsRefusal(err) {
-		return local.Unconfirmed(err, r.unconfirmed)
+	if r.unconfirmed != nil && !r.fresh && local.IsStateRefusal(err) {
+		return local.UnconfirmedError(err, r.unconfirmed)
 	}
 	return err
 }
@@ -220,13 +222,13 @@ func (r *request) listed(count int, what string) error {
 
 // withLateRecord returns the context for a change whose answer can say that its audit record is pending.
 func (r *request) withLateRecord(ctx context.Context) context.Context {
-	return local.WithLateRecord(ctx, &r.auditPending)
+	return local.WithLateAudit(ctx, &r.auditPending)
 }
 
 // change proposes in the caller's name, under the caller's request ID, and
 // brings the view up to date.
 func (r *request) change(ctx context.Context, body fsm.Body) error {
-	command := r.node.Command(r.asCaller(), r.id, body)
+	command := r.node.NewCommand(r.asCaller(), r.id, body)
 	err := r.server.keys.Permitted(ctx, command, func() error {
 		_, err := r.server.parts.Members.Propose(r.withLateRecord(ctx), command)
 		return err
@@ -234,7 +236,7 @@ func (r *request) change(ctx context.Context, body fsm.Body) error {
 	r.view = r.node.View()
 	if err == nil {
 		r.fresh = true // it contains the change, and everything before it
-	} else if local.IsAnswer(err) {
+	} else if local.IsPeerResponse(err) {
 		r.unconfirmed = nil // the leader has refused it
 	}
 	return err

@@ -75,8 +75,8 @@ func TestSlotsThatCannotBeReservedAreToBeTriedElsewhere(t *testing.T) {
 // toldOf returns what a caller of the API gets for an error that another node returned to this one.
 func toldOf(n *node.Node, err error) *api.Error {
 	remote := &transport.RemoteError{Code: "internal", Message: err.Error()}
-	if coded, ok := local.ToWire(err).(interface{ ErrorCode() string }); ok {
+	if coded, ok := local.ToWireError(err).(interface{ ErrorCode() string }); ok {
 		remote.Code = coded.ErrorCode()
 	}
-	return clustertest.APIOf(n).Explain(local.FromWire(remote))
+	return clustertest.APIOf(n).Explain(local.FromWireError(remote))
 }

@@ -29,7 +29,7 @@ func (r *request) asking(ctx context.Context) (context.Context, error) {
 	if asking.Reason, err = url.PathUnescape(h.Get(api.HeaderReason)); err != nil || !utf8.ValidString(asking.Reason) {
 		return nil, local.Malformed("%s: want percent-encoded UTF-8, with %%25 for a percent sign", api.HeaderReason)
 	}
-	if asking.Expires, err = r.seconds(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTime); err != nil {
+	if asking.Expires, err = r.seconds(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTTL); err != nil {
 		return nil, err
 	}
 	if asking.Wait, err = r.seconds(api.HeaderWait, 0, api.MaxApprovalWait); err != nil {
@@ -53,7 +53,7 @@ func (r *request) seconds(header string, least, most time.Duration) (time.Durati
 
 // ruleToWire returns a rule that demands approvals, and nil for any other.
 func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
-	if !rule.Demands() {
+	if !rule.RequiresApproval() {
 		return nil
 	}
 	wire := &api.KeyRule{Key: rule.Name, Number: rule.Number, Approvals: rule.Rule.Approvals, ExcludesAsker: rule.Rule.ExcludesAsker}
@@ -67,7 +67,7 @@ func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
 		wire.Approvers = append(wire.Approvers, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
 		if _, ok := present.Find(o.Fingerprint()); !ok {
 			wire.Former = append(wire.Former, o.Name)
-			if c, ok := r.view.Client(o.Fingerprint()); ok && c.Role == fsm.RoleApprover && c.Ended(now) {
+			if c, ok := r.view.Client(o.Fingerprint()); ok && c.Role == fsm.RoleApprover && c.Expired(now) {
 				wire.Ended = append(wire.Ended, o.Name)
 			}
 		}
@@ -131,7 +131,7 @@ func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Cerem
 	}
 	asking := keys.Asking{Reason: options.Reason, Expires: options.Expires}
 	uses := keys.UsesRequest{Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Asking: asking}
-	id, err := r.server.keys.RequestUses(ctx, r.view, r.asCaller(), uses, func(fill func(context.Context, *fsm.View, *fsm.Open) error) (*fsm.Open, error) {
+	id, err := r.server.keys.RequestUses(ctx, r.view, r.asCaller(), uses, func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error) {
 		info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, fill)
 		if err != nil {
 			return nil, err

@@ -11,7 +11,7 @@ import (
 // ruleMargins lowers the keys of operators and approvers that can be lost to what each rule can spare.
 func ruleMargins(lose *api.CanLose, view *fsm.View, set fsm.OperatorSet, now int64) {
 	for rule := range view.NewestRules() {
-		if !rule.Demands() {
+		if !rule.RequiresApproval() {
 			continue
 		}
 		present := view.ApproversAt(rule.Rule, set, now)
@@ -49,7 +49,7 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		case rule.Rule.Spare(present, operators) < 0:
 			w.add(api.TopicRule, true, "no operator can use key %s or change its rule: it needs %s, and each operator is one of the %d who are left. "+
 				"Add an operator who then asks: nodectl operator add", rule.Name, rule.Rule, left)
-		case rule.Demands() && left == rule.Rule.Approvals:
+		case rule.RequiresApproval() && left == rule.Rule.Approvals:
 			tight = append(tight, rule.Name)
 		}
 		if strictest == nil || rule.Rule.Approvals > strictest.Rule.Approvals {

@@ -27,7 +27,7 @@ func lateByLogTime(view *fsm.View, now time.Time) (late examples) {
 	if view.Time() <= tolerated {
 		return late
 	}
-	for key, s := range view.Due(math.MaxInt64) {
+	for key, s := range view.DueRotations(math.MaxInt64) {
 		if s.Due-s.Every > tolerated {
 			late.add(func() string { return key.Name })
 		}
@@ -41,14 +41,14 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 		return
 	}
 	var overdue examples
-	for key := range view.Due(now.Add(-keys.OverdueAfter).UnixMilli()) {
+	for key := range view.DueRotations(now.Add(-keys.OverdueAfter).UnixMilli()) {
 		overdue.add(func() string { return key.Name })
 	}
 	late := lateByLogTime(view, now)
 	counts.Overdue = overdue.count + late.count
 	w.add(api.TopicRotation, late.count > 0, "the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
 		"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/repair/repair-start.md#correct-a-clock",
-		words.Count(late.count, "key"), local.LogTime(view.Time()).Format(time.RFC3339), late)
+		words.Count(late.count, "key"), local.FromLogTime(view.Time()).Format(time.RFC3339), late)
 	w.add(api.TopicRotation, overdue.count > 0, "the scheduled rotation of %s is overdue: %s. nodectl key rotate NAME says what stands in its way",
 		words.Count(overdue.count, "key"), overdue)
 	var stalled examples

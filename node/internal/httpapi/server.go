@@ -116,7 +116,7 @@ type Settings struct {
 func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Parts) *Server {
 	s := &Server{node: n, lifecycle: lifecycle, settings: settings, parts: parts, routes: map[string]endpoint{}, closing: make(chan struct{})}
 	s.Metrics = newMetrics(s)
-	n.ReportBy(local.Reporter{Describe: s.report, Refused: s.refusedHere})
+	n.SetStatusReporter(local.StatusReporter{Report: s.report, RefusedVersions: s.refusedHere})
 	s.named = Endpoints()
 	for _, route := range api.Routes() {
 		if e, ok := s.named[route.Name]; ok {
@@ -132,7 +132,7 @@ func (s *Server) Serve(listener net.Listener) {
 	s.listenToMembers()
 	s.port = s.server(s.whoOnPort)
 	s.port.ConnState = s.node.Server().ConnState
-	s.node.Run(func(context.Context) { s.run(s.port, listener) })
+	s.node.Go(func(context.Context) { s.run(s.port, listener) })
 }
 
 func (s *Server) server(who func(*http.Request, *fsm.View) Caller) *http.Server {
@@ -226,7 +226,7 @@ func (s *Server) find(r *http.Request) (endpoint, error) {
 
 // heads sets what every answer says about its node and its freshness.
 func (s *Server) heads(w http.ResponseWriter, age float64) {
-	if s.node.Sealed() == nil && s.node.ID() != [16]byte{} {
+	if s.node.SealedErr() == nil && s.node.ID() != [16]byte{} {
 		w.Header().Set(api.HeaderNode, s.node.ID().String())
 	}
 	w.Header().Set(api.HeaderStateAge, strconv.FormatFloat(age, 'f', -1, 64))
@@ -238,7 +238,7 @@ func (s *Server) stateAge(fresh bool) float64 {
 	if fresh {
 		return 0
 	}
-	age, ok := s.node.StateAge()
+	age, ok := s.node.ReplicationAge()
 	if !ok {
 		return -1
 	}

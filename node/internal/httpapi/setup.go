@@ -103,7 +103,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		return api.SetupState{}, r.node.NotJoinedError()
 	} else if p == nil {
 		set, state := r.server.pinned(), api.SetupState{Member: true, Time: r.node.Now(), Card: card}
-		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.Cluster().String()
+		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.ClusterID().String()
 		r.server.describeEquipment(&state)
 		state.SOState, state.APIAddress = r.server.device.SOPINState(ctx), r.node.APIAddress()
 		return state, nil
@@ -115,12 +115,12 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	var dialling sync.WaitGroup
 	for i, peer := range q.Peers {
 		dialling.Go(func() {
-			if _, err := r.node.Server().WhoAnswers(ctx, peer); err != nil && !errors.Is(err, transport.ErrNotMember) {
+			if _, err := r.node.Server().ProbeMemberKey(ctx, peer); err != nil && !errors.Is(err, transport.ErrNotMember) {
 				problems[i+1] = fmt.Errorf("it reaches no node at %.255s: check the address and the firewalls", peer)
 			}
 		})
 	}
-	if problems[0] = r.node.WasRemoved(); problems[0] == nil {
+	if problems[0] = r.node.CheckNotRemoved(); problems[0] == nil {
 		problems[0] = r.server.device.CheckUnused(ctx)
 	}
 	dialling.Wait()
@@ -147,7 +147,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 // describeEquipment adds the node's settings, and what its device can hold.
 func (s *Server) describeEquipment(state *api.SetupState) {
 	capabilities := s.device.Capabilities()
-	state.ReadsTo = s.node.ReadsTo()
+	state.ReadsTo = s.node.MaxCommandVersion()
 	state.Settings, state.BlobKinds = s.parts.Peers.Settings(s.node.ID()), capabilities.BlobKinds
 	for _, keyType := range capabilities.Types {
 		state.Types = append(state.Types, string(keyType))

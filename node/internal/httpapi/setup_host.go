@@ -54,7 +54,7 @@ func (s *Server) transferLead(ctx context.Context, doc *plandoc.Document) error 
 		return &api.Error{Code: api.CodeUnsupported, Message: "its host offers no transfer now"}
 	}
 	// A host may allow only one attempt, so an operator who interrupts the command must not end it.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), local.ProposeTime)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), local.ProposeTimeout)
 	defer cancel()
 	return log.Transfer(ctx, doc.Members[i].Name)
 }

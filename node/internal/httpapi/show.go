@@ -14,7 +14,7 @@ func (s *Server) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Key{}, err
 	}
-	key, version, err := s.keys.Show(r.view, s.node.Self(), ref)
+	key, version, err := s.keys.Show(r.view, s.node.SelfCaller(), ref)
 	if err != nil {
 		return api.Key{}, operr.Wrap(r.confirmed(err), "show key")
 	}
@@ -32,7 +32,7 @@ func (s *Server) ShowKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api
 	if err != nil {
 		return nil, err
 	}
-	caller := s.node.Self()
+	caller := s.node.SelfCaller()
 	if _, _, err := s.keys.List(r.view, r.unconfirmed, caller, filter); err != nil {
 		return nil, err
 	}

@@ -24,7 +24,7 @@ func (s *Server) StartSocket() error {
 		return &SocketError{path, err}
 	}
 	own := &ownUsers{UnixListener: listener, refused: func(why error) { s.node.Logger().Warn("socket: a caller was refused", "reason", why) }}
-	s.node.Run(func(context.Context) { s.run(s.socket, accept.Retrying(own, s.node.Logger())) })
+	s.node.Go(func(context.Context) { s.run(s.socket, accept.Retrying(own, s.node.Logger())) })
 	return nil
 }
 

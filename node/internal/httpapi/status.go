@@ -32,15 +32,15 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	n := s.node
 	health := s.Health()
 	status := api.Status{
-		Cluster: s.cluster(view), Quorum: health.Quorum && s.node.CanCommit(view), StateAgeSeconds: s.stateAge(fresh),
+		Cluster: s.cluster(view), Quorum: health.Quorum && s.node.MajorityCanWrite(view), StateAgeSeconds: s.stateAge(fresh),
 		Node: api.NodeStatus{
-			Name: n.Name(), Address: n.Advertise(), State: health.State, Missing: health.Missing,
+			Name: n.Name(), Address: n.AdvertiseAddress(), State: health.State, Missing: health.Missing,
 			Cause: health.Cause, Version: health.Version,
-			Embedded: local.Embedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied(),
+			Embedded: local.IsEmbedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied(),
 		},
-		LogTime: local.LogTime(view.Time()),
+		LogTime: local.FromLogTime(view.Time()),
 	}
-	if n.Sealed() == nil {
+	if n.SealedErr() == nil {
 		status.Node.ID, status.Node.Fingerprint = n.ID().String(), n.Fingerprint().String()
 	}
 	if m, err := n.Membership(); err == nil {
@@ -49,7 +49,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 			status.Leader = leader.ID
 		}
 	}
-	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.BackupTooOld()
+	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.IsHostBackupTooOld()
 	status.Quorum = status.Quorum && s.hostLeaderErr(view, status.HostLog) == nil
 	status.Node.Silent, _ = s.parts.Members.LookedFor()
 	at := newTimes(view)
@@ -59,7 +59,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status.Keys = s.countKeys(view)
 	status.Ceremonies = s.openCeremonies(view)
 	if cluster, ok := view.Cluster(); ok {
-		status.CommandVersion, status.UpgradeTo = cluster.Version, s.node.UpgradeTo(view)
+		status.CommandVersion, status.UpgradeTo = cluster.Version, s.node.AvailableUpgrade(view)
 		status.Operators, status.Approvals = len(cluster.Operators.Operators), cluster.Operators.Approvals
 		status.RequireAudit = cluster.Policy.RequireAudit
 		for _, id := range cluster.RebuiltFrom {
@@ -85,12 +85,12 @@ func (s *Server) cluster(view *fsm.View) api.Cluster {
 	c := api.Cluster{Members: []api.Endpoint{}}
 	if row, ok := view.Cluster(); ok {
 		c.ID, c.Name, c.Incarnation, c.Changes = row.ID.String(), row.Name, row.Incarnation, row.Changes
-	} else if id := s.node.Cluster(); id != (dkek.ClusterID{}) {
+	} else if id := s.node.ClusterID(); id != (dkek.ClusterID{}) {
 		c.ID = id.String() // the state has not arrived yet
-	} else if entering, ok := s.node.ClusterOnDisk(); ok {
+	} else if entering, ok := s.node.ClusterIDAtStart(); ok {
 		c.ID = entering.String()
 	}
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		c.Members = append(c.Members, api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: s.addressOf(m), Fingerprint: m.Fingerprint.String()})
 	}
 	return c
@@ -102,10 +102,10 @@ func (s *Server) addressOf(m *fsm.Member) string {
 	if m.ID == s.node.ID() {
 		return s.node.APIAddress()
 	}
-	if said := s.node.LastReport(m.ID).Report.API; said != "" {
+	if said := s.node.CachedReport(m.ID).Report.APIAddress; said != "" {
 		return said
 	}
-	return local.PlainAddress(m.Addr)
+	return local.NormaliseAddress(m.Addr)
 }
 
 func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
@@ -114,20 +114,20 @@ func (s *Server) memberRows(view *fsm.View, at *times) []api.Member {
 	if peer, ok := s.node.Leader(); ok {
 		leader = peer.ID
 	}
-	clocks := s.node.Clocks(view)
-	for _, m := range local.MembersByName(view) {
-		said := s.node.ReportOf(m.ID)
+	clocks := s.node.ClockComparison(view)
+	for _, m := range local.SortedMembers(view) {
+		said := s.node.MemberStatus(m.ID)
 		wire := api.Member{
-			ID: m.ID.String(), Name: m.Name, Address: local.PlainAddress(m.Addr), APIAddress: s.addressOf(m), Fingerprint: m.Fingerprint.String(),
-			Suffrage: "nonvoter", Leader: m.ID.String() == leader, Reachable: s.node.Reachable(m.ID), State: said.State, Version: said.Version,
-			ReadsTo: m.ReadsTo, ClockAheadSeconds: clocks.OffSeconds(m.Name),
+			ID: m.ID.String(), Name: m.Name, Address: local.NormaliseAddress(m.Addr), APIAddress: s.addressOf(m), Fingerprint: m.Fingerprint.String(),
+			Suffrage: "nonvoter", Leader: m.ID.String() == leader, Reachable: s.node.IsReachable(m.ID), State: said.State, Version: said.BuildVersion,
+			ReadsTo: m.ReadsTo, ClockAheadSeconds: clocks.SkewSeconds(m.Name),
 			Share: shareToWire(m.Share, at), JoinedAt: at.of(m.Added), Removal: s.removal(view, m),
 		}
 		if !wire.Reachable {
-			wire.SilentSeconds = s.node.LastReport(m.ID).Silence()
+			wire.SilentSeconds = s.node.CachedReport(m.ID).SecondsSinceResponse()
 		}
-		wire.ReplacedBy, wire.Settings = local.ReplacedBy(view, m.ID), s.parts.Peers.Settings(m.ID)
-		if s.node.Votes(m) {
+		wire.ReplacedBy, wire.Settings = local.ReplacementName(view, m.ID), s.parts.Peers.Settings(m.ID)
+		if s.node.CountsForQuorum(m) {
 			wire.Suffrage = "voter"
 		}
 		members = append(members, wire)
@@ -144,12 +144,12 @@ func shareToWire(share *fsm.ShareHealth, at *times) *api.ShareHealth {
 
 func (s *Server) devices(view *fsm.View, at *times) []api.Device {
 	devices := []api.Device{}
-	covered := view.Covered()
-	for _, m := range local.MembersByName(view) {
+	covered := view.VersionsPerNode()
+	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil {
 			wire := deviceToWire(m, covered[m.ID])
-			wire.Restored = (*api.Restored)(s.node.ReportOf(m.ID).Restored)
-			wire.ReportedAt, wire.Silent = s.deviceReported(m.ID), !s.node.Reachable(m.ID)
+			wire.Restored = (*api.Restored)(s.node.MemberStatus(m.ID).RestoreProgress)
+			wire.ReportedAt, wire.Silent = s.deviceReported(m.ID), !s.node.IsReachable(m.ID)
 			devices = append(devices, wire)
 		}
 	}
@@ -159,9 +159,9 @@ func (s *Server) devices(view *fsm.View, at *times) []api.Device {
 // deviceReported is when a member last said how its device is.
 func (s *Server) deviceReported(id dkek.NodeID) time.Time {
 	if id != s.node.ID() {
-		return s.node.LastReport(id).Spoke().UTC()
+		return s.node.CachedReport(id).RespondedAt().UTC()
 	}
-	if s.node.Sealed() == nil {
+	if s.node.SealedErr() == nil {
 		if h := s.device.Health(); h != nil {
 			return h.Looked.UTC()
 		}
@@ -212,7 +212,7 @@ func (t *times) after(index uint64) uint64 {
 // of is the log's time at an index; zero if the audit records do not go back that far.
 func (t *times) of(index uint64) time.Time {
 	if r := t.record(t.after(index) - 1); r != nil && r.Index <= index {
-		return local.LogTime(r.Time)
+		return local.FromLogTime(r.Time)
 	}
 	return time.Time{}
 }

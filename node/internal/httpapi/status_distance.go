@@ -25,10 +25,10 @@ func (s *Server) farthest() (trip time.Duration) {
 func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	var far []string
 	for _, d := range s.parts.Members.Distances() {
-		if d.RoundTrip <= s.node.RoundTrip() {
+		if d.RoundTrip <= s.node.MaxRoundTrip() {
 			continue
 		}
-		name := local.PlainAddress(d.Addr)
+		name := local.NormaliseAddress(d.Addr)
 		if m, ok := view.Member(d.Node); ok {
 			name = m.Name
 		}
@@ -36,7 +36,7 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	}
 	slices.Sort(far)
 	setting := "round-trip"
-	if local.Embedded() {
+	if local.IsEmbedded() {
 		setting = "Config.Timing.RoundTrip"
 	}
 	const step = 100 * time.Millisecond
@@ -47,5 +47,5 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	}
 	w.add(api.TopicDistance, far != nil,
 		"on this node: the round trip to %s is longer than the %v for which its timeouts are set: leaders may not last, and changes may fail. %s",
-		strings.Join(far, ", "), words.Duration(s.node.RoundTrip()), hint)
+		strings.Join(far, ", "), words.Duration(s.node.MaxRoundTrip()), hint)
 }

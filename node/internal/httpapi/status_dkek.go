@@ -23,7 +23,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	if cluster, ok := view.Cluster(); ok {
 		d.ReshareDue = reshareDue(view, facts, cluster)
 	}
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
 		if s.blind() != "" {
 			d.State = "unknown"
@@ -41,7 +41,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	wrapping := facts.Wrapping()
 	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, wrapping)
 	d.FormerOperators = escrows.FormerOperators(view, 0)
-	if former, ok := view.Former(); ok && len(wrapping) > 1 && mayBeImported(view, former) {
+	if former, ok := view.FormerSharing(); ok && len(wrapping) > 1 && mayBeImported(view, former) {
 		d.FilesIncomplete = true // the files from which it was imported still open keys
 	} else if proven.Plan.Origin == dkek.Single && mayBeImported(view, proven) {
 		d.FilesIncomplete = true // Origin does not tell
@@ -61,7 +61,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	for _, h := range proven.Plan.Holders {
 		holder := api.ShareHolder{Node: h.Node.String(), Name: local.MemberName(view, h.Node)}
 		if m, ok := view.Member(h.Node); ok {
-			holder.Reachable, holder.Share = s.node.Reachable(h.Node), shareToWire(m.Share, at)
+			holder.Reachable, holder.Share = s.node.IsReachable(h.Node), shareToWire(m.Share, at)
 		}
 		d.Holders = append(d.Holders, holder)
 	}
@@ -80,7 +80,7 @@ func mayBeImported(view *fsm.View, s *fsm.SharingRow) bool {
 			continue
 		}
 		if c, ok := view.Ceremony(first.Ceremony); ok {
-			open, err := fsm.ParseOpen(c.Open)
+			open, err := fsm.ParseCeremonyRequest(c.Open)
 			return err != nil || len(open.Files) > 0
 		}
 		return first.Plan.Origin != dkek.Dealt
@@ -93,7 +93,7 @@ func mayBeImported(view *fsm.View, s *fsm.SharingRow) bool {
 // needed for that.
 func stagedAfter(view *fsm.View, proven *fsm.SharingRow) (*fsm.SharingRow, bool) {
 	for s := range view.Sharings() {
-		if s.Status != fsm.SharingStaged || s.Plan.Epoch <= proven.Plan.Epoch || !local.AllMembers(view, s.Plan.Holders) {
+		if s.Status != fsm.SharingStaged || s.Plan.Epoch <= proven.Plan.Epoch || !local.AllHoldersAreMembers(view, s.Plan.Holders) {
 			continue
 		}
 		if c, ok := view.Ceremony(s.Ceremony); !ok || c.Outcome != fsm.OutcomeOpen {
@@ -107,7 +107,7 @@ func stagedAfter(view *fsm.View, proven *fsm.SharingRow) (*fsm.SharingRow, bool)
 // holders that are gone, holders whose present key can no longer be traced to the one in the
 // sharing, and shares that cannot be read.
 func reshareDue(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
 		return ""
 	}
@@ -116,8 +116,8 @@ func reshareDue(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string
 		why = append(why, cluster.ReshareDue)
 	}
 	var without, gone, lost, broken []string
-	for _, m := range local.MembersByName(view) {
-		if m.Voter && proven.Plan.HolderIndex(m.ID) < 0 && local.ReplacedBy(view, m.ID) == "" {
+	for _, m := range local.SortedMembers(view) {
+		if m.Voter && proven.Plan.HolderIndex(m.ID) < 0 && local.ReplacementName(view, m.ID) == "" {
 			without = append(without, m.Name)
 		}
 	}
@@ -153,7 +153,7 @@ func reshareDue(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string
 // keepFormerShares names the members that have not erased a former share and cannot check the
 // approvals of the sharing in force any more. Command versions before 7 forgot such ceremonies.
 func keepFormerShares(view *fsm.View, proven *fsm.SharingRow) (names []string) {
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		for s := range view.Sharings() {
 			if s.Status == fsm.SharingSuperseded && s.Plan.HolderIndex(m.ID) >= 0 && !slices.Contains(s.Erased, m.ID) {
 				names = append(names, m.Name)
@@ -169,12 +169,12 @@ func keepFormerShares(view *fsm.View, proven *fsm.SharingRow) (names []string) {
 	if !ok {
 		return names
 	}
-	if o, err := fsm.ParseOpen(dealt.Open); err == nil && o.Cites != nil && forgotten(o.Cites.Ceremony) {
+	if o, err := fsm.ParseCeremonyRequest(dealt.Open); err == nil && o.Cites != nil && forgotten(o.Cites.Ceremony) {
 		return names
 	}
 	for _, signed := range proven.Reports {
 		var report fsm.ReportStatement
-		if signed.Peek(&report) == nil && forgotten(report.Ceremony) {
+		if signed.DecodeUnverified(&report) == nil && forgotten(report.Ceremony) {
 			return names
 		}
 	}
@@ -190,10 +190,10 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 		return lose
 	}
 	voters, able := 0, 0
-	for _, m := range local.MembersByName(view) {
-		if s.node.Votes(m) {
+	for _, m := range local.SortedMembers(view) {
+		if s.node.CountsForQuorum(m) {
 			voters++
-			if s.node.TakesPart(m.ID) {
+			if s.node.CanParticipate(m.ID) {
 				able++
 			}
 		}
@@ -216,7 +216,7 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 		return r
 	}
 	r.Approvals = cluster.Operators.Approvals
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
 		r.Why = cmp.Or(s.blind(), "the cluster has no DKEK yet")
 		return r
@@ -227,7 +227,7 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 	case !r.Possible:
 	case !quorum:
 		r.Possible, r.Why = false, "there is no quorum to record a release"
-	case s.node.PutBack() != nil:
+	case s.node.HostRestoredErr() != nil:
 		r.Possible, r.Why = false, "the program around the nodes was restored, and changes are refused"
 	case !s.anyRecords(view):
 		r.Possible, r.Why = false, "a required audit sink fails at every member that answers, so none opens a ceremony"
@@ -241,10 +241,10 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 // anyRecords reports whether a member answers whose required audit sinks work.
 func (s *Server) anyRecords(view *fsm.View) bool {
 	for m := range view.Members() {
-		said := s.node.ReportOf(m.ID)
+		said := s.node.MemberStatus(m.ID)
 		// Below command version 7 only Missing tells it, unless the member lacks something else too.
-		fails := said.SinkFails || causes.SinkFails(said.Missing)
-		if s.node.TakesPart(m.ID) && !fails {
+		fails := said.AuditSinkFailing || causes.SinkFails(said.Problem)
+		if s.node.CanParticipate(m.ID) && !fails {
 			return true
 		}
 	}
@@ -255,9 +255,9 @@ func (s *Server) anyRecords(view *fsm.View) bool {
 // it can tell.
 func (s *Server) blind() string {
 	switch {
-	case s.node.Sealed() != nil:
+	case s.node.SealedErr() != nil:
 		return "this node is sealed and cannot tell"
-	case s.node.AwaitsState():
+	case s.node.StateMayBeIncomplete():
 		return "the cluster's state has yet to reach this node, which cannot tell"
 	}
 	return ""

@@ -43,7 +43,7 @@ func TestAnInterruptedQuestionMarksNobody(t *testing.T) {
 		cancel()
 		for range 100 { // the last answers must be old enough
 			virtualtime.Sleep(100 * time.Millisecond)
-			if n.RefreshReports(gone, n.View()); !n.Reachable(c.Members[1].ID()) {
+			if n.RefreshReports(gone, n.View()); !n.IsReachable(c.Members[1].ID()) {
 				t.Fatal("a member that runs is unreachable")
 			}
 		}

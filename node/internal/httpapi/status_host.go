@@ -22,7 +22,7 @@ func (s *Server) hostLog(view *fsm.View) *api.HostLog {
 		return nil
 	}
 	for _, m := range h.Servers {
-		if _, ok := local.MemberNamed(view, m.Name); !ok && m.Name != "" { // "": the program does not know its custodian's name
+		if _, ok := local.MemberByName(view, m.Name); !ok && m.Name != "" { // "": the program does not know its custodian's name
 			h.WithoutCustodian = append(h.WithoutCustodian, m.Name)
 		}
 	}
@@ -35,7 +35,7 @@ func (s *Server) hostLog(view *fsm.View) *api.HostLog {
 func (s *Server) votersWithoutCustodian(view *fsm.View) (count int) {
 	if log, hosted := s.node.HostLog(); hosted {
 		for _, m := range log.Members() {
-			if _, ok := local.MemberNamed(view, m.Name); !ok && m.Voter && m.Name != "" {
+			if _, ok := local.MemberByName(view, m.Name); !ok && m.Voter && m.Name != "" {
 				count++
 			}
 		}
@@ -48,11 +48,11 @@ func (s *Server) hostLeaderErr(view *fsm.View, h *api.HostLog) *hostlog.HostLead
 	if h == nil || h.Leader == "" {
 		return nil
 	}
-	leader, ok := local.MemberNamed(view, h.Leader)
+	leader, ok := local.MemberByName(view, h.Leader)
 	switch {
 	case !ok:
 		return &hostlog.HostLeaderError{Leader: h.Leader}
-	case !s.node.Reachable(leader.ID):
+	case !s.node.IsReachable(leader.ID):
 		return &hostlog.HostLeaderError{Leader: h.Leader, Cause: errSilent}
 	}
 	return nil
@@ -78,9 +78,9 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 
 // restoredWarning warns if the program around this node was restored, and its custodians have not gone on.
 func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
-	err := s.node.PutBack()
-	if err == nil && s.node.AwaitsState() { // after a restart without a leader, only the node's own file tells it
-		err = s.node.Behind()
+	err := s.node.HostRestoredErr()
+	if err == nil && s.node.StateMayBeIncomplete() { // after a restart without a leader, only the node's own file tells it
+		err = s.node.NotCaughtUpError()
 	}
 	if !errors.Is(err, replog.ErrPutBack) {
 		return

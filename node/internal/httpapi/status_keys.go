@@ -104,13 +104,13 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 func (s *Server) devicesSay(view *fsm.View) (full []*fsm.Member, refused map[fsm.VersionRef][]dkek.NodeID) {
 	refused = make(map[fsm.VersionRef][]dkek.NodeID)
 	for m := range view.Members() {
-		said := s.node.ReportOf(m.ID)
-		for _, ref := range said.Refused {
+		said := s.node.MemberStatus(m.ID)
+		for _, ref := range said.RefusedVersions {
 			if !slices.Contains(refused[ref], m.ID) {
 				refused[ref] = append(refused[ref], m.ID)
 			}
 		}
-		if said.Restored != nil && said.Restored.Full && said.State == api.StateOpen && s.node.Reachable(m.ID) {
+		if said.RestoreProgress != nil && said.RestoreProgress.Full && said.State == api.StateOpen && s.node.IsReachable(m.ID) {
 			full = append(full, m)
 		}
 	}

@@ -27,5 +27,5 @@ func limitWarnings(w *warnings, view *fsm.View) {
 	}
 	w.add(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. "+
 		"Delete versions that nothing needs (nodectl key delete NAME@VERSION): each counts until its wait is over",
-		words.Count(keys.count, "key is", "keys are"), fsm.MaxVersions, keys)
+		words.Count(keys.count, "key is", "keys are"), fsm.MaxVersionsPerKey, keys)
 }

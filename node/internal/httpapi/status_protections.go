@@ -39,7 +39,7 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 			continue
 		}
 		if gap.Versions++; gap.Versions == 1 {
-			gap.Since = local.LogTime(r.Time)
+			gap.Since = local.FromLogTime(r.Time)
 		}
 		if newest == nil {
 			break
@@ -49,7 +49,7 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 	case newest == nil:
 		gap.Versions = live
 		for v := range view.AllVersions(fsm.VersionRef{}) { // any one, since it can be older than all audit records
-			if made := local.LogTime(v.Created); gap.Since.IsZero() || made.Before(gap.Since) {
+			if made := local.FromLogTime(v.Created); gap.Since.IsZero() || made.Before(gap.Since) {
 				gap.Since = made
 			}
 			break

@@ -9,7 +9,7 @@ import (
 // secondClusterWarnings warns if this node is fenced, and of each member that was declared lost but still runs.
 func (s *Server) secondClusterWarnings(w *warnings) {
 	const topic = api.TopicSecondCluster
-	if s.node.Fenced() != nil {
+	if s.node.FencedErr() != nil {
 		w.addCause(topic, api.CauseFenced, "%s. It may have keys that are missing there: %s",
 			api.Plain(local.ErrFenced.Error()), hints.SecondCluster)
 	}

@@ -16,7 +16,7 @@ const receivingSnapshot = "receiving a snapshot from the leader"
 
 // snapshotProgress describes the snapshot that a member is getting; empty if this node takes no part in one.
 func (s *Server) snapshotProgress(id dkek.NodeID) string {
-	p, ok := s.node.SnapshotTo(id)
+	p, ok := s.node.SnapshotProgress(id)
 	if !ok {
 		return ""
 	}
@@ -31,14 +31,14 @@ func (s *Server) snapshotProgress(id dkek.NodeID) string {
 func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 	own := s.snapshotProgress(s.node.ID())
 	w.add(api.TopicSnapshot, own != "" && s.node.DiskErr() == nil, "%s is %s", s.node.Name(), own)
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.ID == s.node.ID() {
 			continue
 		}
-		said, text := s.node.ReportOf(m.ID), s.snapshotProgress(m.ID)
-		if s.node.Reachable(m.ID) && causes.ReceivesSnapshot(said.Missing) {
-			text = said.Missing
+		said, text := s.node.MemberStatus(m.ID), s.snapshotProgress(m.ID)
+		if s.node.IsReachable(m.ID) && causes.ReceivesSnapshot(said.Problem) {
+			text = said.Problem
 		}
-		w.add(api.TopicSnapshot, text != "" && !said.Stuck, "%s is %.300s", m.Name, text)
+		w.add(api.TopicSnapshot, text != "" && !said.LogUnwritable, "%s is %.300s", m.Name, text)
 	}
 }

@@ -78,7 +78,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicQuorum, !status.Quorum, "no quorum: changes are refused, keys are used under the policy last seen for %v at most",
 		words.Duration(cluster.Policy.StaleTime()))
 	w.add(api.TopicRebuild, view.Rebuilding(), "the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
-	proven, hasDKEK := view.Proven()
+	proven, hasDKEK := view.ProvenSharing()
 	facts := s.parts.Survey.Facts(view)
 	lost := facts.Lost()
 	w.add(api.TopicLost, lost != "", "%s: %s", lost, facts.Advice())
@@ -93,8 +93,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicMargin, voters >= 3 && enough && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
 	w.addAll(api.TopicShared, device.SharedWarnings(view)...)
 	s.membersWarnings(&w, view, *status)
-	clocks := s.node.Clocks(view)
-	w.addAll(api.TopicClock, clocks.Wrong()...)
+	clocks := s.node.ClockComparison(view)
+	w.addAll(api.TopicClock, clocks.Warnings()...)
 	for _, c := range status.Ceremonies {
 		for _, stuck := range c.Waiting {
 			w.add(api.TopicCeremony, true, "the %s ceremony %s waits for %s: %s", c.Kind, c.ID, stuck.Node, stuck.Why)
@@ -136,11 +136,11 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	clientEndWarnings(&w, view, s.node.Now())
 	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil && m.Device.Weakness != "" {
 			w.add(api.TopicWeakness, true, "%s: %s", m.Name, m.Device.Weakness)
 		}
-		for _, weakness := range strings.Split(m.SealKept, local.SealPart) {
+		for _, weakness := range strings.Split(m.SealKept, local.SealWeaknessSeparator) {
 			w.add(api.TopicWeakness, weakness != "", "%s: the seal secret: %s", m.Name, weakness)
 		}
 	}
@@ -161,7 +161,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 func (s *Server) unproven(view *fsm.View, staged *fsm.SharingRow) string {
 	var silent []string
 	for _, h := range staged.Plan.Holders {
-		if !s.node.Reachable(h.Node) {
+		if !s.node.IsReachable(h.Node) {
 			silent = append(silent, local.MemberName(view, h.Node))
 		}
 	}
@@ -188,19 +188,19 @@ func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status)
 			w.addAll(api.TopicRemoval, removalWarning(m))
 		}
 	}
-	proven, ok := view.Proven()
-	for _, m := range local.MembersByName(view) {
-		said := s.node.ReportOf(m.ID)
-		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.Reachable(m.ID),
-			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Missing)
-		unwritten := causes.CannotWrite(said.Missing)
-		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.Reachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Missing)
+	proven, ok := view.ProvenSharing()
+	for _, m := range local.SortedMembers(view) {
+		said := s.node.MemberStatus(m.ID)
+		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.IsReachable(m.ID),
+			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Problem)
+		unwritten := causes.CannotWrite(said.Problem)
+		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.IsReachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Problem)
 		serves := m.Device != nil && view.IsFormer(m.Device.KCV)
 		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV && !serves) { // without a DKEK, dkek create fills the others
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
-		} else if ok && s.node.Reachable(m.ID) {
-			w.add(api.TopicUnready, said.State == api.StateUnready, "%s is unready: %.300s", m.Name, said.Missing)
-			w.add(api.TopicUnready, said.State == api.StateOpen && s.node.Lags(m.ID), "%s has not caught up", m.Name)
+		} else if ok && s.node.IsReachable(m.ID) {
+			w.add(api.TopicUnready, said.State == api.StateUnready, "%s is unready: %.300s", m.Name, said.Problem)
+			w.add(api.TopicUnready, said.State == api.StateOpen && s.node.IsLagging(m.ID), "%s has not caught up", m.Name)
 		}
 	}
 }

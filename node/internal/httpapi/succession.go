@@ -17,7 +17,7 @@ func showSuccessions(_ context.Context, r *request) (api.Successions, error) {
 		if _, ok := view.Member(c.Node); !ok {
 			continue
 		}
-		if old := public[c.Node]; c.Action == fsm.ChangeRotate && c.Signed != nil && old != nil {
+		if old := public[c.Node]; c.Action == fsm.MemberChangeRotate && c.Signed != nil && old != nil {
 			steps = append(steps, api.Succession{Node: c.Node.String(), Old: old, New: c.Public, Signature: c.Signed.Signature})
 		}
 		public[c.Node] = c.Public

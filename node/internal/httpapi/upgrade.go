@@ -7,6 +7,6 @@ import (
 )
 
 func upgradeCluster(ctx context.Context, r *request, _ *api.UpgradeRequest) (api.Upgrade, error) {
-	version, err := r.node.Upgrade(ctx, r.asCaller())
+	version, err := r.node.UpgradeCommandVersion(ctx, r.asCaller())
 	return api.Upgrade{CommandVersion: version}, err
 }

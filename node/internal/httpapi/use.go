@@ -39,7 +39,7 @@ func (r *request) useKey(ctx context.Context, use keys.Use) (keys.Used, error) {
 // not read.
 func (r *request) noteRefusal(ctx context.Context, err error) {
 	verbs, unknown := fsm.ParseVerbs([]string{string(r.route.Verb)})
-	if unknown != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.Sealed() != nil || r.server.keys.Ready() != nil {
+	if unknown != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.SealedErr() != nil || r.server.keys.Ready() != nil {
 		return
 	}
 	caller := r.asCaller()
@@ -73,7 +73,7 @@ func encryptWith(ctx context.Context, r *request, q *api.EncryptRequest) (api.En
 		return api.EncryptResponse{}, err
 	}
 	if q.Confirm {
-		_, unconfirmed := r.node.LookNow(ctx)
+		_, unconfirmed := r.node.BestEffortViewNoWait(ctx)
 		r.fresh = unconfirmed == nil
 	}
 	if r.fresh {

@@ -110,7 +110,7 @@ func (k *Keys) adopt(ctx context.Context, caller local.Caller, object hsm.Object
 // viewWithRule returns the newest state. If a lost object may get another name, it refuses while that
 // state lacks a rule of the object's key that another member has pinned.
 func (k *Keys) viewWithRule(ctx context.Context, object hsm.Object, ref string) (*fsm.View, error) {
-	view, err := k.node.Consistent(ctx)
+	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -122,7 +122,7 @@ func (k *Keys) viewWithRule(ctx context.Context, object hsm.Object, ref string) 
 	if k.rules.GuardedElsewhere(ctx, view, was, !whole) {
 		return nil, approval.NotBack(was)
 	}
-	return k.node.Consistent(ctx) // a member may have put the rule back before it answered
+	return k.node.LatestView(ctx) // a member may have put the rule back before it answered
 }
 
 // adoptedAs decides which version of which key an object becomes.
@@ -160,12 +160,12 @@ func (k *Keys) adoptedAs(view *fsm.View, object hsm.Object, ref string) (spec Im
 	}
 	spec.KeepNumber = spec.Version != 0
 	if _, exists := view.Key(spec.Name); spec.adopted && !exists {
-		spec.Usage, spec.Legacy = fsm.Usable(spec.Type), spec.Type.Legacy() // what the key was for is lost
+		spec.Usage, spec.Legacy = fsm.SupportedVerbs(spec.Type), spec.Type.Legacy() // what the key was for is lost
 	}
 	card, err := k.device.Inventory()
 	derives := func(o api.CardObject) bool { return o.Derives && o.Fingerprint == fsm.FingerprintOf(public).String() }
 	if card != nil && !spec.KeepNumber && slices.ContainsFunc(card.Objects, derives) {
-		spec.Usage = fsm.Usable(spec.Type) // its owner may have data that only ECDH opens
+		spec.Usage = fsm.SupportedVerbs(spec.Type) // its owner may have data that only ECDH opens
 	}
 	return spec, err
 }
@@ -190,7 +190,7 @@ func (k *Keys) returned(ctx context.Context, view *fsm.View, object hsm.Object, 
 	}
 	same := bytes.Equal(lost.Public, version.Material.Public)
 	if same && object.Type.Symmetric() {
-		check, err := k.device.CheckValue(ctx, object.Slot, object.Type, fsm.CheckMessage(version.Request))
+		check, err := k.device.CheckValue(ctx, object.Slot, object.Type, fsm.KeyCheckMessage(version.Request))
 		if err != nil {
 			return nil, err
 		}

@@ -148,7 +148,7 @@ func sameKey(f *clustertest.Fixture, m *nodetest.Member, live, other string) boo
 	if _, err := device.Unwrap(f.T.Context(), slot, versions[0].Material.Blob, hsm.Attributes{}); err != nil {
 		f.T.Fatal(err)
 	}
-	check, err := device.CMAC(f.T.Context(), slot, fsm.CheckMessage(versions[1].Request))
+	check, err := device.CMAC(f.T.Context(), slot, fsm.KeyCheckMessage(versions[1].Request))
 	if err != nil {
 		f.T.Fatal(err)
 	}

@@ -50,7 +50,7 @@ func (r ruled) setRule(name string) {
 
 func (r ruled) create(name string, keyType hsm.KeyType) *node.Key {
 	r.t.Helper()
-	key, err := r.Leader().CreateKey(r.t.Context(), node.KeySpec{Name: name, Type: keyType, Usage: fsm.Usable(keyType)})
+	key, err := r.Leader().CreateKey(r.t.Context(), node.KeySpec{Name: name, Type: keyType, Usage: fsm.SupportedVerbs(keyType)})
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -320,7 +320,7 @@ func TestARuleOutlastsARestore(t *testing.T) {
 		}
 		clustertest.LoseLogs(c)
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		c.Eventually("the rule is in the log again", func() bool { return c.Leader().View().Rule("k-0").Demands() })
+		c.Eventually("the rule is in the log again", func() bool { return c.Leader().View().Rule("k-0").RequiresApproval() })
 		m := c.Leader()
 		r.approve(r.pending(signText(t.Context(), m, "k-0", "a")), 0)
 		c.Eventually("the key signs", func() bool { return signText(t.Context(), m, "k-0", "a") == nil })

@@ -52,7 +52,7 @@ func askingOf(ctx context.Context) Asking {
 }
 
 // Opener opens a ceremony whose terms fill writes into its Open. It is of kind key use, unless fill sets another.
-type Opener func(ctx context.Context, asking Asking, fill func(context.Context, *fsm.View, *fsm.Open) error) error
+type Opener func(ctx context.Context, asking Asking, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error
 
 // actions are the uses that a rule demands approvals for. The others need no private key, or
 // encrypt under a nonce that the device draws.
@@ -63,7 +63,7 @@ var actions = map[fsm.Verbs]fsm.KeyAction{
 // ruleFor returns the rule that demands approvals for a use, or nil.
 func (k *Keys) ruleFor(view *fsm.View, key *fsm.Key, version *fsm.Version, verb fsm.Verbs) (*fsm.RuleRecord, error) {
 	rule, err := k.rules.Of(view, key, version)
-	if err != nil || !rule.Demands() || verb == fsm.Encrypt {
+	if err != nil || !rule.RequiresApproval() || verb == fsm.Encrypt {
 		return nil, err
 	}
 	return rule, nil
@@ -138,17 +138,17 @@ func (k *Keys) takeApproval(ctx context.Context, caller local.Caller, a *allowed
 			return err
 		}
 	}
-	return k.rules.Count(o, fsm.OpenHash(row.Open), asked.Input)
+	return k.rules.Count(o, fsm.HashCeremonyRequest(row.Open), asked.Input)
 }
 
 // recordUse commits that an approval is used for an input. ended says that its ceremony has ended
 // meanwhile, as when another request took the last use, and that this node's state now shows it.
 func (k *Keys) recordUse(ctx context.Context, caller local.Caller, id fsm.CeremonyID, input *fsm.UseInput) (ended bool, err error) {
-	ctx, cancel := local.WithProposeTime(ctx)
+	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err = k.node.Propose(ctx, k.node.Command(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: id, Input: *input}))
+	_, err = k.node.Propose(ctx, k.node.NewCommand(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: id, Input: *input}))
 	if errors.Is(err, fsm.WrongState) {
-		if view, unknown := k.node.Consistent(ctx); unknown == nil {
+		if view, unknown := k.node.LatestView(ctx); unknown == nil {
 			row, ok := view.Ceremony(id)
 			ended = ok && row.Outcome != fsm.OutcomeOpen
 		}
@@ -216,12 +216,12 @@ func (k *Keys) awaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View,
 			if confirmed {
 				return nil, nil, refusal
 			}
-			_, err := k.node.Newest(ctx)
+			_, err := k.node.BatchedLatestView(ctx)
 			if confirmed = err == nil; errors.Is(err, replog.ErrPutBack) && remaining > 0 {
 				err = k.awaitChange(ctx, changed, remaining) // the restored state comes just before its incarnation
 			}
 			if err != nil {
-				return nil, nil, local.Unconfirmed(refusal, err)
+				return nil, nil, local.UnconfirmedError(refusal, err)
 			}
 			continue
 		}
@@ -251,7 +251,7 @@ func (k *Keys) awaitChange(ctx context.Context, changed <-chan struct{}, d time.
 
 // isRemoved reports whether a state has removed the rule of a key, and this node believes it.
 func (k *Keys) isRemoved(view *fsm.View, name string) bool {
-	if view.Rule(name).Demands() {
+	if view.Rule(name).RequiresApproval() {
 		return false
 	}
 	key, version, err := FindVersion(view, name)
@@ -259,13 +259,13 @@ func (k *Keys) isRemoved(view *fsm.View, name string) bool {
 		return false
 	}
 	rule, err := k.rules.Of(view, key, version)
-	return err == nil && !rule.Demands()
+	return err == nil && !rule.RequiresApproval()
 }
 
 // findCeremony returns the ceremony that decides about what is asked for: one that has recorded this
 // input, else an approved one, else one that waits for approvals of just this, else one that denied
 // it for the same reason. Ceremonies that have expired, or are of another rule, decide nothing.
-func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (found *fsm.Ceremony, terms *fsm.Open) {
+func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (found *fsm.Ceremony, terms *fsm.CeremonyRequest) {
 	cluster, _ := view.Cluster()
 	rule, best := view.Rule(asked.Name).Ref(), 0
 	rows := slices.AppendSeq(slices.Collect(view.OpenCeremonies()), view.DeniedUses())
@@ -277,7 +277,7 @@ func findCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
 		}
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		if err != nil || o.Use == nil || !o.Use.Covers(asked) || rule == nil || *o.Rule != *rule ||
 			o.Govern.Number != cluster.Operators.Number || o.Incarnation != cluster.Incarnation {
 			continue
@@ -311,7 +311,7 @@ func (k *Keys) openFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
 		}
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		if err != nil || o.Use == nil || !o.Use.Equal(asked) {
 			continue
 		}
@@ -321,7 +321,7 @@ func (k *Keys) openFor(view *fsm.View, asked *fsm.KeyUse, asking Asking) (id fsm
 		}
 		return id, false, &api.Error{Code: api.CodeExists,
 			Message: fmt.Sprintf("ceremony %v, with the reason %q, is open for the same number of uses of key %s: %d of %d uses are left, until %s",
-				c.ID, o.Reason, asked.Name, asked.Uses()-len(c.Used), asked.Uses(), local.LogTime(c.Expires).Format(time.RFC3339)),
+				c.ID, o.Reason, asked.Name, asked.Uses()-len(c.Used), asked.Uses(), local.FromLogTime(c.Expires).Format(time.RFC3339)),
 			Hint: fmt.Sprintf("to ask anew, let an operator end it first: nodectl ceremony deny %v", c.ID)}
 	}
 	return id, false, nil
@@ -335,9 +335,9 @@ var errRuleLacks = errors.New("the log lacks the rule")
 
 // openUse opens the ceremony for what is asked for, unless another node has just done so.
 func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) error {
-	ctx, cancel := local.WithProposeTime(ctx)
+	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	err := k.opener(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+	err := k.opener(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		if k.rules.Guards(view, asked.Name) {
 			return errRuleLacks
 		}
@@ -353,7 +353,7 @@ func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) er
 		return nil
 	})
 	if errors.Is(err, fsm.Exists) {
-		_, err = k.node.Consistent(ctx)
+		_, err = k.node.LatestView(ctx)
 	}
 	if errors.Is(err, errDecided) {
 		return nil
@@ -362,7 +362,7 @@ func (k *Keys) openUse(ctx context.Context, asking Asking, asked *fsm.KeyUse) er
 }
 
 // unapproved is the answer while a ceremony waits for approvals.
-func (k *Keys) unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left time.Duration) error {
+func (k *Keys) unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.CeremonyRequest, left time.Duration) error {
 	cluster, _ := view.Cluster()
 	rule := view.Rule(o.Use.Name)
 	whose := rule.Rule.String()
@@ -386,7 +386,7 @@ func (k *Keys) unapproved(view *fsm.View, row *fsm.Ceremony, o *fsm.Open, left t
 // asks for the approvals to enable or delete the key. The state checks and uses them up.
 func (k *Keys) approveChange(ctx context.Context, command fsm.Command) error {
 	command.Time = k.node.Now().UnixMilli()
-	use := fsm.LacksUse(k.node.View(), command)
+	use := fsm.MissingRuleApproval(k.node.View(), command)
 	if use == nil {
 		return nil
 	}

@@ -79,7 +79,7 @@ func (k *Keys) signedInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, ti
 	if !ok || row.Outcome != fsm.OutcomeOpen || now > row.Expires {
 		return nil, 0
 	}
-	o, err := fsm.ParseOpen(row.Open)
+	o, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil || o.Use == nil || o.Use.Action != fsm.ActionSign {
 		return nil, 0
 	}
@@ -112,7 +112,7 @@ func (k *Keys) hold(id fsm.CeremonyID, message []byte) bool {
 	if err != nil || !tobesigned.HasDigest(message, hash, input.Digest) || !k.attached.add(id, message) {
 		return false
 	}
-	k.node.Run(func(ctx context.Context) {
+	k.node.Go(func(ctx context.Context) {
 		defer k.attached.drop(id)
 		k.offerWhileOpen(ctx, id)
 	})
@@ -138,13 +138,13 @@ func (k *Keys) offerWhileOpen(ctx context.Context, id fsm.CeremonyID) {
 
 func (k *Keys) offer(ctx context.Context, id fsm.CeremonyID) {
 	view := k.node.View()
-	k.node.AskOthers(ctx, view, attachedTime, func(ctx context.Context, other dkek.NodeID) {
-		_ = k.node.Call(ctx, other, MethodOffer, AttachedQuestion{id, view.Index()}, &local.Empty{}) // it gets the next offer, or asks
+	k.node.QueryOtherMembers(ctx, view, attachedTime, func(ctx context.Context, other dkek.NodeID) {
+		_ = k.node.CallMember(ctx, other, MethodOffer, AttachedQuestion{id, view.Index()}, &local.Empty{}) // it gets the next offer, or asks
 	})
 }
 
 func (k *Keys) answerOffer(ctx context.Context, from *fsm.Member, q AttachedQuestion) (local.Empty, error) {
-	ctx, cancel := context.WithTimeout(ctx, k.node.Stretch(attachedTime))
+	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(attachedTime))
 	defer cancel()
 	err := k.node.WaitApplied(ctx, q.Index)
 	if err == nil && k.wantsBytes(q.Ceremony) {
@@ -155,7 +155,7 @@ func (k *Keys) answerOffer(ctx context.Context, from *fsm.Member, q AttachedQues
 
 func (k *Keys) fetch(ctx context.Context, from dkek.NodeID, id fsm.CeremonyID) (kept bool) {
 	var message []byte
-	return k.node.Call(ctx, from, MethodAttached, AttachedQuestion{Ceremony: id}, &message) == nil && k.hold(id, message)
+	return k.node.CallMember(ctx, from, MethodAttached, AttachedQuestion{Ceremony: id}, &message) == nil && k.hold(id, message)
 }
 
 func (k *Keys) answerAttached(_ context.Context, _ *fsm.Member, q AttachedQuestion) ([]byte, error) {
@@ -171,7 +171,7 @@ func (k *Keys) Attached(ctx context.Context, id fsm.CeremonyID) []byte {
 	if k.attached.get(id) == nil {
 		ctx, found := context.WithCancel(ctx)
 		defer found()
-		k.node.AskOthers(ctx, k.node.View(), attachedTime, func(ctx context.Context, other dkek.NodeID) {
+		k.node.QueryOtherMembers(ctx, k.node.View(), attachedTime, func(ctx context.Context, other dkek.NodeID) {
 			if k.fetch(ctx, other, id) {
 				found()
 			}

@@ -17,7 +17,7 @@ func (k *Keys) AddAttestation(
 	if err := k.Ready(); err != nil {
 		return err
 	}
-	if err := k.node.AwaitVersion(ctx, fsm.KindKeyAttest, "attestations"); err != nil { // it reads the newest state
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyAttest, "attestations"); err != nil { // it reads the newest state
 		return err
 	}
 	key, version, err := FindVersion(k.node.View(), ref)
@@ -25,7 +25,7 @@ func (k *Keys) AddAttestation(
 		return err
 	}
 	body := fsm.NewKeyAttest(version, a)
-	if err := body.Check(); err != nil {
+	if err := body.Validate(); err != nil {
 		return err
 	}
 	return k.change(ctx, caller, request, key.Name, func(string, uint64) fsm.Body { return body })
@@ -44,7 +44,7 @@ func WhyUnattested(view *fsm.View, v *fsm.Version) (code, reason string) {
 		return "imported", "the version was imported without a statement"
 	case kind != "" && !v.Adopted && !devicekind.Named(kind).Attests:
 		return "device", fmt.Sprintf("it was made in device %s, and devices of kind %s give no statement", serial, kind)
-	case view.CommandVersion() < fsm.Since(fsm.KindKeyAttest):
+	case view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyAttest):
 		return "upgrade", "the cluster stores no statements yet. If a card signed one, its node keeps it " +
 			"until you run nodectl cluster upgrade"
 	}

@@ -22,11 +22,11 @@ func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request 
 	if err != nil {
 		return err
 	}
-	if len(der) > fsm.MaxChain || len(slices.Concat(der...)) > fsm.MaxChainBytes {
-		return &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("a chain has %d certificates and %d bytes at most", fsm.MaxChain, fsm.MaxChainBytes),
+	if len(der) > fsm.MaxChainCertificates || len(slices.Concat(der...)) > fsm.MaxChainBytes {
+		return &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("a chain has %d certificates and %d bytes at most", fsm.MaxChainCertificates, fsm.MaxChainBytes),
 			Hint: "leave out the root, and certificates that belong to other chains"}
 	}
-	if err := k.node.AwaitVersion(ctx, fsm.KindKeyCertificate, "certificates"); err != nil { // it reads the newest state
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyCertificate, "certificates"); err != nil { // it reads the newest state
 		return err
 	}
 	view := k.node.View()
@@ -48,7 +48,7 @@ func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request 
 	if len(chain) > 0 {
 		expires, notice := chain.Expiry()
 		body.Chain, body.Expires, body.Notice = der, max(0, expires.UnixMilli()), max(0, notice.UnixMilli())
-		body.Subject = text.Clip(api.OneLine(chain[0].Subject.String()), fsm.MaxText)
+		body.Subject = text.Clip(api.OneLine(chain[0].Subject.String()), fsm.MaxShortTextLen)
 	}
 	return k.change(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
 }
@@ -57,11 +57,11 @@ func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request 
 func (k *Keys) keepCertificate(ctx context.Context, caller local.Caller, v *fsm.Version, certificate []byte) error {
 	view := k.node.View()
 	key, ok := view.KeyByID(v.Key)
-	if !ok || view.Chain(v.Key, v.N) != nil || view.CommandVersion() < fsm.Since(fsm.KindKeyCertificate) ||
+	if !ok || view.Chain(v.Key, v.N) != nil || view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyCertificate) ||
 		!device.IsCertificateOf(v.Material.Public, certificate) {
 		return nil
 	}
-	return k.SetCertificate(ctx, caller, local.NewRequest(), VersionRef(key.Name, uint32(v.N)), [][]byte{certificate})
+	return k.SetCertificate(ctx, caller, local.NewRequestID(), VersionRef(key.Name, uint32(v.N)), [][]byte{certificate})
 }
 
 // ChainOf returns a copy of a version's chain. If it has none, the error is a "not found".

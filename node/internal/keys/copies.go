@@ -55,7 +55,7 @@ func (k *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version)
 func notHolding(view *fsm.View, key *fsm.Key, version *fsm.Version) []string {
 	var names []string
 	holders := view.Coverage(version.Key, version.N)
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.Device.CanHold(key.Type, version.Material.BlobKind) && !slices.Contains(holders, m.ID) {
 			names = append(names, m.Name)
 		}

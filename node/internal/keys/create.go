@@ -40,7 +40,7 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 			return operr.Wrap(err, "create key")
 		}
 	}
-	if err := k.node.AwaitKeyNames(ctx, spec.Name); err != nil {
+	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
 		return operr.Wrap(err, "create key")
 	}
 	if err := k.awaitType(ctx, spec.Type); err != nil {
@@ -63,10 +63,10 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 // older build would not open its file.
 func (k *Keys) awaitType(ctx context.Context, keyType hsm.KeyType) error {
 	since := fsm.KeyTypeSince(keyType)
-	if since <= 1 || fsm.HasKeyType(k.node.View(), keyType) {
+	if since <= 1 || fsm.SupportsKeyType(k.node.View(), keyType) {
 		return nil
 	}
-	return k.node.AwaitNumber(ctx, since, "keys of type "+string(keyType))
+	return k.node.AwaitCommandVersion(ctx, since, "keys of type "+string(keyType))
 }
 
 // Rotate adds a version to a key, and returns its number.
@@ -75,14 +75,14 @@ func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, req
 		return 0, err
 	}
 	if request == (fsm.RequestID{}) {
-		request = local.NewRequest()
+		request = local.NewRequestID()
 	}
 	return k.rotate(ctx, caller, name, request, false)
 }
 
 // rotate is Rotate. With scheduled it adds a version only while one is due.
 func (k *Keys) rotate(ctx context.Context, caller local.Caller, name string, request fsm.RequestID, scheduled bool) (uint64, error) {
-	view, err := k.node.Consistent(ctx) // the key may have been made elsewhere a moment ago
+	view, err := k.node.LatestView(ctx) // the key may have been made elsewhere a moment ago
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
@@ -128,7 +128,7 @@ func takesNoVersion(view *fsm.View, key *fsm.Key, newest *fsm.Version) error {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
 	}
 	message := fmt.Sprintf("the newest version of key %s is %s, and to add one after it takes command version %d: nodectl cluster upgrade",
-		key.Name, newest.State, fsm.OutlivesNewestSince)
+		key.Name, newest.State, fsm.RotateAfterDeleteSince)
 	if newest.State == fsm.Pending {
 		message += fmt.Sprintf("; or call the deletion off first: nodectl key undelete %s@%d", key.Name, newest.N)
 	}
@@ -139,7 +139,7 @@ func takesNoVersion(view *fsm.View, key *fsm.Key, newest *fsm.Version) error {
 func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*making, error) {
 	given := spec.RequestID != fsm.RequestID{}
 	if !given {
-		spec.RequestID = local.NewRequest()
+		spec.RequestID = local.NewRequestID()
 	}
 	body := spec.body()
 	m := spec.making(caller, &body)
@@ -166,12 +166,12 @@ func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	// next may have begun; and keys that an old state does not know cannot be evicted.
 	// If another node had an earlier try, the log answers that the key exists.
 	var err error
-	unsure := given && k.device.Creations().Tried(m.request) || !k.node.Confirmed() || k.node.PutBack() != nil
+	unsure := given && k.device.Creations().Tried(m.request) || !k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil
 	if !unsure {
-		err = check(k.node.Known(ctx))
+		err = check(k.node.AwaitLoadedView(ctx))
 	}
-	if unsure || given && err != nil || local.IsRefusal(err) {
-		err = check(k.node.Consistent(ctx))
+	if unsure || given && err != nil || local.IsStateRefusal(err) {
+		err = check(k.node.LatestView(ctx))
 	}
 	return m, err
 }
@@ -202,18 +202,18 @@ func (s *Spec) making(caller local.Caller, body *fsm.KeyCreate) *making {
 
 // mayBeMade does the checks of the state that need no device.
 func (k *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
-	if err := fsm.CheckKeyName(body.Name); err != nil {
+	if err := fsm.ValidateKeyName(body.Name); err != nil {
 		return err
 	}
 	if _, err := hsm.ParseKeyType(string(body.Type)); err != nil {
 		return local.BadRequest("%v", err)
 	}
-	if body.Usage&^fsm.Usable(body.Type) != 0 {
-		return local.BadRequest("usage of a key of type %s: one or more of %s", body.Type, fsm.Usable(body.Type))
+	if body.Usage&^fsm.SupportedVerbs(body.Type) != 0 {
+		return local.BadRequest("usage of a key of type %s: one or more of %s", body.Type, fsm.SupportedVerbs(body.Type))
 	}
 	cluster, ok := view.Cluster()
 	if !ok {
-		return local.ErrNothingYet
+		return local.ErrStateNotLoaded
 	}
 	if body.Type.Legacy() && (!body.Legacy || !slices.Contains(cluster.Policy.Legacy, body.Type)) {
 		return &fsm.Error{
@@ -237,14 +237,14 @@ func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 		return nil, replog.NotAppended(err)
 	}
 	if m.from == nil {
-		if err := k.node.Decide(ctx, k.node.View(), local.NotRebuilding); err != nil {
+		if err := k.node.DecideWithRecheck(ctx, k.node.View(), local.CheckNotRebuilding); err != nil {
 			return nil, err
 		}
 	}
 	if err := k.dealt(ctx); err != nil {
 		return nil, err
 	}
-	waiting, stop := local.WithProposeTime(ctx)
+	waiting, stop := local.WithProposeTimeout(ctx)
 	err := k.device.Creations().Begin(waiting, m.request)
 	stop()
 	if err != nil {
@@ -257,7 +257,7 @@ func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 	if err := k.node.AuditErr(); err != nil {
 		return nil, replog.NotAppended(err)
 	}
-	if err := k.node.Fenced(); err != nil { // before the device has an object that it could not erase again
+	if err := k.node.FencedErr(); err != nil { // before the device has an object that it could not erase again
 		return nil, replog.NotAppended(err)
 	}
 	m.resumes = k.device.Creations().Begun(m.request, m.from != nil)
@@ -265,7 +265,7 @@ func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
 	if err != nil {
 		return nil, k.orElsewhere(m, err)
 	}
-	bounded, cancel := local.WithProposeTime(ctx)
+	bounded, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
 	synced := make(chan error, 1)
 	go func() { synced <- k.device.Sync(bounded) }()
@@ -297,15 +297,15 @@ func (k *Keys) awaitOwn(ctx context.Context, m *making, version *fsm.Version) er
 // dealt returns an error if there is no proven DKEK. It looks in the newest state first, because
 // a create may have ended on another node a moment ago.
 func (k *Keys) dealt(ctx context.Context) error {
-	if _, ok := k.node.View().Proven(); ok {
+	if _, ok := k.node.View().ProvenSharing(); ok {
 		return nil
 	}
-	view, err := k.node.Consistent(ctx)
+	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	if _, ok := view.Proven(); !ok {
-		return local.NoDKEKIn(view)
+	if _, ok := view.ProvenSharing(); !ok {
+		return local.NoDKEKError(view)
 	}
 	return nil
 }
@@ -315,11 +315,11 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 	slots := k.device.Slots()
 	k.device.Creations().Arrives(m.request, true)
 	defer k.device.Creations().Arrives(m.request, false)
-	_, err := k.node.Propose(ctx, k.node.Command(m.caller, m.request, m.body(made.material)))
+	_, err := k.node.Propose(ctx, k.node.NewCommand(m.caller, m.request, m.body(made.material)))
 	view := k.node.View()
 	var refused *fsm.Error
 	if errors.As(err, &refused) { // the leader may know of a key that this node does not have yet
-		if newest, readErr := k.node.Consistent(ctx); readErr == nil {
+		if newest, readErr := k.node.LatestView(ctx); readErr == nil {
 			view = newest
 		}
 	}

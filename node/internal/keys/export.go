@@ -19,11 +19,11 @@ import (
 
 // ExportTerms returns the function that writes into an export's Open which key is let out, and to
 // whom.
-func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
 	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	if err := k.node.AwaitVersion(ctx, fsm.KindKeyImport, "an export of a key"); err != nil { // exports came with imports
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an export of a key"); err != nil { // exports came with imports
 		return nil, err
 	}
 	name, _, err := SplitVersion(ref)
@@ -33,7 +33,7 @@ func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (fu
 	if err != nil {
 		return nil, err
 	}
-	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+	return func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		key, version, err := FindVersion(view, ref)
 		switch {
 		case err != nil:
@@ -58,7 +58,7 @@ func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyI
 	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	view, err := k.node.Consistent(ctx)
+	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
@@ -74,7 +74,7 @@ func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyI
 		err = k.handedOut(ctx, id, caller)
 	}
 	if err == nil {
-		err = k.node.Reach(ctx, "export committed")
+		err = k.node.Failpoint(ctx, "export committed")
 	}
 	if err != nil {
 		return nil, operr.Wrap(err, "export key %s", a.Open.Export.Name)
@@ -86,7 +86,7 @@ func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyI
 // bytes that operators signed.
 func (k *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID) (*approval.Approved, *fsm.Version, error) {
 	if row, ok := view.Ceremony(id); !ok {
-		return nil, nil, local.NoCeremony(id)
+		return nil, nil, local.CeremonyNotFound(id)
 	} else if row.Kind != fsm.CeremonyKeyExport {
 		return nil, nil, local.BadRequest("ceremony %v is a %s and exports no key", id, row.Kind)
 	} else if row.Approved == 0 && row.Outcome == fsm.OutcomeOpen {
@@ -103,7 +103,7 @@ func (k *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID)
 	case a.Open.Kind != fsm.CeremonyKeyExport || a.Open.Export == nil:
 		return nil, nil, local.BadRequest("ceremony %v exports no key", id)
 	case a.Open.Export.To != caller.Fingerprint:
-		to, _ := local.CallerIn(view, a.Open.Export.To)
+		to, _ := local.LookupCaller(view, a.Open.Export.To)
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)", id, to.Name, a.Open.Export.To)}
 	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess:
 		return nil, nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is closed: %s", id, outcome)}
@@ -157,15 +157,15 @@ func (k *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport
 // closing the ceremony, each time that the file is handed out.
 func (k *Keys) handedOut(ctx context.Context, id fsm.CeremonyID, caller local.Caller) error {
 	n := k.node
-	signed, err := fsm.SignStatement(n.OwnKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
-		Cluster: n.Cluster(), Ceremony: id, Node: n.ID(), Outcome: fsm.OutcomeSuccess,
-		Detail: text.Clip(fmt.Sprintf("handed to %s by %s", caller.Name, n.Name()), fsm.MaxReason),
+	signed, err := fsm.SignStatement(n.CurrentKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
+		Cluster: n.ClusterID(), Ceremony: id, Node: n.ID(), Outcome: fsm.OutcomeSuccess,
+		Detail: text.Clip(fmt.Sprintf("handed to %s by %s", caller.Name, n.Name()), fsm.MaxReasonLen),
 	})
 	if err != nil {
 		return err
 	}
-	ctx, cancel := local.WithProposeTime(ctx)
+	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err = n.Do(ctx, &fsm.CeremonyClose{Signed: signed})
+	_, err = n.ProposeAsSelf(ctx, &fsm.CeremonyClose{Signed: signed})
 	return err
 }

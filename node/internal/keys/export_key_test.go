@@ -179,17 +179,17 @@ func TestAForgedExport(t *testing.T) {
 			},
 			"approvals of another key's open": func(row *fsm.Ceremony) {
 				row.Approvals = []fsm.Approval{sign(f.Operators[0], row.Open), sign(f.Operators[1], row.Open)}
-				o, err := fsm.ParseOpen(row.Open)
+				o, err := fsm.ParseCeremonyRequest(row.Open)
 				if err != nil {
 					t.Fatal(err)
 				}
 				key, _ := m.View().Key("precious")
 				o.Export.Key, o.Export.Name = key.ID, key.Name
-				forged, err := fsm.SignOpen(clustertest.NodeSigner(m.Node), o)
+				forged, err := fsm.SignCeremonyRequest(clustertest.NodeSigner(m.Node), o)
 				if err != nil {
 					t.Fatal(err)
 				}
-				row.Open, row.Hash, row.Signature = forged.Open, fsm.OpenHash(forged.Open), forged.Signature
+				row.Open, row.Hash, row.Signature = forged.Open, fsm.HashCeremonyRequest(forged.Open), forged.Signature
 			},
 		} {
 			id := f.OpenExport(m, "k")

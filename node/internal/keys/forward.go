@@ -72,12 +72,12 @@ func isLimit(err error) bool {
 
 // askOther asks another node to do a use. busy means that it would take longer than within.
 func (k *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, within time.Duration) (answer ForwardedAnswer, busy bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, max(k.node.Stretch(hopTime), 2*within))
+	ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(hopTime), 2*within))
 	defer cancel()
 	began, id := time.Now(), to.member.ID
 	if !k.withoutPassOn.is(id) {
 		var passed PassedAnswer
-		err = k.node.Call(ctx, id, MethodPassOn, PassedUse{Use: request, Within: within.Microseconds()}, &passed)
+		err = k.node.CallMember(ctx, id, MethodPassOn, PassedUse{Use: request, Within: within.Microseconds()}, &passed)
 		if !local.IsUnknownMethod(err) {
 			if err == nil {
 				k.others.Answered(id, to.work, passed.load(), time.Since(began), micros(passed.Spent))
@@ -86,7 +86,7 @@ func (k *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, wi
 		}
 		k.withoutPassOn.add(id)
 	}
-	if err = k.node.Call(ctx, id, MethodUse, request, &answer); err == nil {
+	if err = k.node.CallMember(ctx, id, MethodUse, request, &answer); err == nil {
 		took := time.Since(began)
 		k.others.Answered(id, to.work, balance.Load{Takes: took}, took, took)
 	}
@@ -130,7 +130,7 @@ func (k *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) 
 
 // awaitState waits until this node's state is as new as that of the node that asks.
 func (k *Keys) awaitState(ctx context.Context, index uint64) error {
-	if k.node.PutBack() != nil { // the log of a restored host does not come as far as the state by which keys are used
+	if k.node.HostRestoredErr() != nil { // the log of a restored host does not come as far as the state by which keys are used
 		return nil
 	}
 	return k.node.WaitApplied(ctx, index)
@@ -142,7 +142,7 @@ func (k *Keys) forwardedCaller(from *fsm.Member, who dkek.Fingerprint) (local.Ca
 	if who == (dkek.Fingerprint{}) {
 		who = from.Fingerprint
 	}
-	caller, err := local.CallerIn(k.node.View(), who)
+	caller, err := local.LookupCaller(k.node.View(), who)
 	if err != nil {
 		return local.Caller{Fingerprint: who}, err
 	}
@@ -169,7 +169,7 @@ func (k *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.
 	if err == nil && allowed != nil {
 		err = k.queueAndFinish(ctx, allowed, &use, &used)
 	}
-	if age, ok := k.node.StateAge(); ok { // the last read barrier may be ten seconds old with a leader in touch
+	if age, ok := k.node.ReplicationAge(); ok { // the last read barrier may be ten seconds old with a leader in touch
 		used.Age = min(used.Age, age)
 	}
 	return ForwardedAnswer{Output: used.Output, Age: used.Age.Milliseconds()}, err
@@ -179,7 +179,7 @@ func (k *Keys) answerRandom(ctx context.Context, caller local.Caller, count int)
 	if count < 1 || count > hsm.MaxRandom {
 		return answer, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
 	}
-	view, _, err := k.node.Fresh(ctx)
+	view, _, err := k.node.RecentView(ctx)
 	if err == nil {
 		err = k.node.Authorise(view, caller, fsm.Random, "")
 	}

@@ -149,8 +149,8 @@ func (k *Keys) twoSlots(ctx context.Context, m *making) (slot, spare hsm.Slot, r
 func (k *Keys) backUp(ctx context.Context, m *making, made *madeKey, spare hsm.Slot) error {
 	d := k.device
 	blob, err := d.Wrap(ctx, made.slot, m.kind)
-	if err == nil && len(blob) > fsm.MaxBlob {
-		err = fmt.Errorf("the wrapped key has %d bytes: %d at most", len(blob), fsm.MaxBlob)
+	if err == nil && len(blob) > fsm.MaxBlobBytes {
+		err = fmt.Errorf("the wrapped key has %d bytes: %d at most", len(blob), fsm.MaxBlobBytes)
 	}
 	if err == nil {
 		err = k.describe(ctx, m, made, blob)
@@ -187,7 +187,7 @@ func (k *Keys) describe(ctx context.Context, m *making, made *madeKey, blob []by
 		Maker: k.node.ID(), Serial: health.Info.Serial, Incarnation: made.tag.Incarnation,
 	}
 	if m.key.Type.Symmetric() {
-		made.material.Check, err = d.CheckValue(ctx, made.slot, m.key.Type, fsm.CheckMessage(m.request))
+		made.material.Check, err = d.CheckValue(ctx, made.slot, m.key.Type, fsm.KeyCheckMessage(m.request))
 		return err
 	}
 	if made.object.Public == nil {

@@ -55,9 +55,9 @@ func (k *Keys) orElsewhere(m *making, err error) error {
 		return err
 	}
 	view := k.node.View()
-	proven, _ := view.Proven()
+	proven, _ := view.ProvenSharing()
 	var able []string
-	for _, other := range local.MembersByName(view) {
+	for _, other := range local.SortedMembers(view) {
 		d := other.Device
 		if other.ID != k.node.ID() && d != nil && d.State == string(hsm.Ready) && proven != nil && d.KCV == proven.KCV && slices.Contains(d.Types, m.key.Type) {
 			able = append(able, other.Name)
@@ -72,15 +72,15 @@ func (k *Keys) orElsewhere(m *making, err error) error {
 // enoughRefilled refuses a key for now if too many of its homes have the former DKEK. One is too many if the key names its
 // clients or has a rule: that node could neither use the key nor pass a use on.
 func enoughRefilled(view *fsm.View, m *making, homes []dkek.NodeID, copies int) error {
-	if _, replaced := view.Former(); !replaced || m.from.isFormer() {
+	if _, replaced := view.FormerSharing(); !replaced || m.from.isFormer() {
 		return nil
 	}
 	able := len(homes)
-	for _, member := range view.NotRefilled() {
+	for _, member := range view.MembersWithFormerDKEK() {
 		if !slices.Contains(homes, member.ID) {
 			continue
 		}
-		if able--; m.from == nil && (namesClients(&m.key) || view.Rule(m.key.Name).Demands()) {
+		if able--; m.from == nil && (namesClients(&m.key) || view.Rule(m.key.Name).RequiresApproval()) {
 			return fmt.Errorf("%w, and this key is used only at the node that is asked: %s needs the new one first", device.ErrRekey, member.Name)
 		}
 	}
@@ -92,7 +92,7 @@ func enoughRefilled(view *fsm.View, m *making, homes []dkek.NodeID, copies int) 
 
 // lacksBlob reports whether a member's device has the former DKEK, under which a version is not wrapped.
 func lacksBlob(view *fsm.View, id dkek.NodeID, v *fsm.Version) bool {
-	if _, replaced := view.Former(); !replaced {
+	if _, replaced := view.FormerSharing(); !replaced {
 		return false
 	}
 	m, ok := view.Member(id)

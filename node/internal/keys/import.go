@@ -85,31 +85,31 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 		return nil, err
 	}
 	if spec.RequestID == (fsm.RequestID{}) {
-		spec.RequestID = local.NewRequest()
+		spec.RequestID = local.NewRequestID()
 	}
-	view, err := k.node.Consistent(ctx) // which has the version before this one
+	view, err := k.node.LatestView(ctx) // which has the version before this one
 	if err != nil {
 		return nil, err
 	}
 	if err := mayHandle(view, caller, "imports"); err != nil {
 		return nil, err
 	}
-	if err := k.node.AwaitVersion(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
 		return nil, err
 	}
-	if err := k.node.AwaitKeyNames(ctx, spec.Name); err != nil {
+	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
 		return nil, err
 	}
 	if err := k.awaitType(ctx, spec.Type); err != nil {
 		return nil, err
 	}
 	if spec.KeepNumber {
-		if err := k.node.AwaitVersion(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
+		if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
 			return nil, err
 		}
 	}
 	if spec.Older || spec.Weak != "" {
-		if err := k.node.AwaitNumber(ctx, fsm.ExposureSince, "an import of a version as older or weak"); err != nil {
+		if err := k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "an import of a version as older or weak"); err != nil {
 			return nil, err
 		}
 	}
@@ -259,9 +259,9 @@ func (k *Keys) importedVersion(view *fsm.View, caller local.Caller, spec ImportS
 // importable refuses an import that the state would refuse after the device's work.
 func importable(view *fsm.View, from *source) error {
 	file := from.file
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
-		return local.NoDKEKIn(view)
+		return local.NoDKEKError(view)
 	}
 	if from.plain && view.IsFormer(dkek.KCV(file.KCV)) {
 		return &fsm.Error{Code: fsm.Conflict, Message: "the DKEK was replaced meanwhile: import the key again, at a node that has the new one"}
@@ -287,7 +287,7 @@ func (k *Keys) sizeKnown(view *fsm.View, file *keyfile.Key) error {
 		return nil
 	}
 	var able []string
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil && devicekind.Named(m.Device.Kind).TellsAESSize && m.Device.KCV == dkek.KCV(file.KCV) {
 			able = append(able, m.Name)
 		}
@@ -380,7 +380,7 @@ func (k *Keys) unknownKey(ctx context.Context, m *making, slot hsm.Slot) (err er
 	if m.from == nil || !m.key.Type.Symmetric() {
 		return nil
 	}
-	if m.from.importMAC, err = k.device.CheckValue(ctx, slot, m.key.Type, fsm.ImportMessage()); err != nil {
+	if m.from.importMAC, err = k.device.CheckValue(ctx, slot, m.key.Type, fsm.ImportCheckMessage()); err != nil {
 		return fmt.Errorf("compare with the imported keys: %w", err)
 	}
 	view := k.node.View()
@@ -393,7 +393,7 @@ func (k *Keys) unknownKey(ctx context.Context, m *making, slot hsm.Slot) (err er
 		if len(version.Material.Check) == 0 || version.Request == m.request {
 			continue
 		}
-		check, err := k.device.CheckValue(ctx, slot, m.key.Type, fsm.CheckMessage(version.Request))
+		check, err := k.device.CheckValue(ctx, slot, m.key.Type, fsm.KeyCheckMessage(version.Request))
 		if err != nil {
 			return fmt.Errorf("compare with %v@%d: %w", version.Key, version.N, err)
 		}

@@ -36,13 +36,13 @@ func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 			hsm.AES256} {
 			file, public := f.KeyOfExistingCard(keyType)
 			spec := clustertest.ImportOf("old/"+string(keyType), file)
-			spec.Usage, spec.Copies = fsm.Usable(keyType), 2
+			spec.Usage, spec.Copies = fsm.SupportedVerbs(keyType), 2
 			key, err := m.ImportKey(t.Context(), spec)
 			if err != nil {
 				t.Fatalf("%s: %v", keyType, err)
 			}
 			info, err := key.Info()
-			if err != nil || key.Type() != keyType || info.Usage != fsm.Usable(keyType) || info.Versions[0].Imported == (dkek.Hash{}) ||
+			if err != nil || key.Type() != keyType || info.Usage != fsm.SupportedVerbs(keyType) || info.Versions[0].Imported == (dkek.Hash{}) ||
 				len(info.Versions[0].HeldBy) < 2 {
 				t.Errorf("%s: %+v, %v", keyType, info, err)
 			}

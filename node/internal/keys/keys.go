@@ -77,9 +77,9 @@ func (k *Keys) Start(m *local.Membership) {
 	k.Limits.Start(m)
 	k.LastUses.Start()
 	local.Handle(k.node, MethodLoad, k.answerLoad)
-	k.node.Run(k.node.KeepContact)
+	k.node.Go(k.node.ConfirmStateLoop)
 	k.keepSchedules()
-	k.node.Run(func(ctx context.Context) { k.Uses.keep(ctx, k.device.Sample) })
+	k.node.Go(func(ctx context.Context) { k.Uses.keep(ctx, k.device.Sample) })
 }
 
 // Spec describes a new key.
@@ -178,7 +178,7 @@ func FindVersion(view *fsm.View, ref string) (*fsm.Key, *fsm.Version, error) {
 	}
 	key, ok := view.Key(name)
 	if !ok {
-		if err := fsm.CheckKeyName(name); err != nil {
+		if err := fsm.ValidateKeyName(name); err != nil {
 			return nil, nil, err
 		}
 		return nil, nil, local.NotFound("there is no key %s", name)
@@ -198,10 +198,10 @@ func versionOf(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Version, error
 }
 
 // shownVersions returns the versions of a key, the oldest first, and how many it leaves out: of a key with more than
-// [fsm.MaxVersions] the oldest destroyed ones, but never the newest version or the one that was asked for.
+// [fsm.MaxVersionsPerKey] the oldest destroyed ones, but never the newest version or the one that was asked for.
 func shownVersions(view *fsm.View, key *fsm.Key, asked uint64) (shown []*fsm.Version, omitted int) {
 	shown = slices.Collect(view.Versions(key.ID))
-	excess := len(shown) - fsm.MaxVersions
+	excess := len(shown) - fsm.MaxVersionsPerKey
 	shown = slices.DeleteFunc(shown, func(v *fsm.Version) bool {
 		if omitted >= excess || v.State.Live() || v.N == asked || v.N == key.Newest {
 			return false
@@ -283,7 +283,7 @@ func (k *Keys) Find(ctx context.Context, ref string) (key *fsm.Key, version *fsm
 	if err := k.Ready(); err != nil {
 		return nil, nil, err
 	}
-	err = k.node.Decide(ctx, k.node.View(), func(view *fsm.View) (err error) {
+	err = k.node.DecideWithRecheck(ctx, k.node.View(), func(view *fsm.View) (err error) {
 		key, version, err = FindVersion(view, ref)
 		return err
 	})

@@ -205,7 +205,7 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 		f.wantCode("ListKeys", err, api.CodeNoQuorum)
 		_, err = f.follower.ShowKeys(ctx, "")
 		f.wantCode("ShowKeys", err, api.CodeNoQuorum)
-		if !errors.Is(err, local.ErrNothingYet) {
+		if !errors.Is(err, local.ErrStateNotLoaded) {
 			t.Errorf("ShowKeys does not say that the node has no state: %v", err)
 		}
 		_, err = f.follower.CallerOf(f.app.Public().Fingerprint())

@@ -28,7 +28,7 @@ func (e *notEnabledError) Unwrap() []error {
 		return []error{e.refusal}
 	}
 	hint := fmt.Sprintf("if the key is still needed, an operator runs nodectl key undelete %s@%d before %s",
-		e.key, e.version.N, local.LogTime(e.version.DeleteAfter).Format(time.RFC3339))
+		e.key, e.version.N, local.FromLogTime(e.version.DeleteAfter).Format(time.RFC3339))
 	if e.unnamed && e.version.N > 1 {
 		hint += fmt.Sprintf("; or, if an older version is enabled, name it, as in %s@%d, or make a new one: nodectl key rotate %[1]s", e.key, e.version.N-1)
 	}

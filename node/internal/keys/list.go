@@ -14,7 +14,7 @@ import (
 type Filter struct {
 	Prefix string // of the names
 	After  string // the last name of the previous page
-	Limit  int    // of a page: see local.PageLimit
+	Limit  int    // of a page: see local.ResolvePageLimit
 	Label  string // NAME or NAME=VALUE
 	Older  bool   // only keys with a version that is older than the DKEK
 	// Client, unless it is zero, selects the keys whose policy names this fingerprint.
@@ -42,7 +42,7 @@ func (k *Keys) Show(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, 
 // unconfirmed says why no majority has confirmed the state, or is nil. An empty page of such a state is
 // refused, since it would say that there are no such keys.
 func (k *Keys) List(view *fsm.View, unconfirmed error, caller local.Caller, filter Filter) (page []*fsm.Key, next string, err error) {
-	limit, err := local.PageLimit(filter.Limit)
+	limit, err := local.ResolvePageLimit(filter.Limit)
 	if err != nil {
 		return nil, "", err
 	}
@@ -56,7 +56,7 @@ func (k *Keys) List(view *fsm.View, unconfirmed error, caller local.Caller, filt
 		page = append(page, key)
 	}
 	if len(page) == 0 && unconfirmed != nil {
-		return nil, "", local.Unconfirmed(local.NotFound("there are no such keys"), unconfirmed)
+		return nil, "", local.UnconfirmedError(local.NotFound("there are no such keys"), unconfirmed)
 	}
 	return page, "", nil
 }

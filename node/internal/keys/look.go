@@ -18,7 +18,7 @@ func (k *Keys) BeforeUse(ctx context.Context, caller local.Caller, ref string, v
 	}
 	var version *fsm.Version
 	var notEnabled error
-	err = k.node.Decide(ctx, k.node.View(), func(view *fsm.View) error {
+	err = k.node.DecideWithRecheck(ctx, k.node.View(), func(view *fsm.View) error {
 		may := func(other fsm.Verbs) bool { return k.node.Authorise(view, caller, other, name) == nil }
 		err := k.node.Authorise(view, caller, verb, name)
 		if err != nil && !may(fsm.List) && (verb != fsm.Verify || !may(fsm.MAC)) { // an HMAC is verified by making it

@@ -74,7 +74,7 @@ func (l *lostMemory) skip(id dkek.NodeID, skip lostSkip) {
 }
 
 func (k *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (lostAnswer, error) {
-	ctx, cancel := context.WithTimeout(ctx, k.node.Stretch(lostTimeout))
+	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(lostTimeout))
 	defer cancel()
 	if err := k.node.WaitApplied(ctx, q.Index); err != nil {
 		return lostAnswer{}, err
@@ -107,7 +107,7 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 		return nil
 	}
 	q := lostQuestion{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
-	answers := local.AskMembers(ctx, k.node, view, lostTimeout, func(bounded context.Context, m *fsm.Member) (answer lostAnswer) {
+	answers := local.QueryMembers(ctx, k.node, view, lostTimeout, func(bounded context.Context, m *fsm.Member) (answer lostAnswer) {
 		of := lostHolder{incarnation: cluster.Incarnation}
 		if m.Device != nil {
 			of.serial = m.Device.Serial
@@ -119,7 +119,7 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 		if m.ID == k.node.ID() {
 			answer, err = k.answerLost(bounded, nil, q)
 		} else {
-			err = k.node.Call(bounded, m.ID, MethodLost, q, &answer)
+			err = k.node.CallMember(bounded, m.ID, MethodLost, q, &answer)
 		}
 		if err == nil && answer.None || err != nil && bounded.Err() != nil && ctx.Err() == nil {
 			k.lost.skip(m.ID, lostSkip{of, time.Now().Add(lostPause)})
@@ -127,8 +127,8 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 		return answer
 	})
 	for _, a := range answers {
-		for _, v := range a.Answer.Versions {
-			if v.node = a.Member.Name; v.N <= fsm.MaxNumber {
+		for _, v := range a.Result.Versions {
+			if v.node = a.Member.Name; v.N <= fsm.MaxKeyVersionNumber {
 				versions = append(versions, v)
 			}
 		}
@@ -169,11 +169,11 @@ func (k *Keys) reserveLost(ctx context.Context, view *fsm.View, caller local.Cal
 	if highest < key.Next() {
 		return key.Next(), ctx.Err()
 	}
-	if err := k.node.AwaitVersion(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside"); err != nil {
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside"); err != nil {
 		return 0, err
 	}
-	ctx, cancel := local.WithProposeTime(ctx)
+	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err := k.node.Propose(ctx, k.node.Command(caller, local.NewRequest(), &fsm.KeyReserve{Name: key.Name, Through: highest}))
+	_, err := k.node.Propose(ctx, k.node.NewCommand(caller, local.NewRequestID(), &fsm.KeyReserve{Name: key.Name, Through: highest}))
 	return highest + 1, err
 }

@@ -38,11 +38,11 @@ func (k *Keys) SetMarkedState(ctx context.Context, caller local.Caller, request 
 // awaitMarks waits for the command version of marks. While a member cannot read that, it refuses at
 // once, so that the caller still has the time to disable without a mark.
 func (k *Keys) awaitMarks(ctx context.Context) error {
-	view, err := k.node.Consistent(ctx)
+	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	since := fsm.Since(fsm.KindKeyMarkedState)
+	since := fsm.MinCommandVersion(fsm.KindKeyMarkedState)
 	if cluster, ok := view.Cluster(); ok && cluster.Version >= since {
 		return nil
 	}
@@ -51,7 +51,7 @@ func (k *Keys) awaitMarks(ctx context.Context) error {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("marks take command version %d: upgrade the members that status names", since)}
 		}
 	}
-	return k.node.AwaitVersion(ctx, fsm.KindKeyMarkedState, "marks")
+	return k.node.AwaitKindSupport(ctx, fsm.KindKeyMarkedState, "marks")
 }
 
 // withoutMark returns the change in a KeyMarkedState or KeyReasoned, whose guards are the same, and any other body as it is.
@@ -60,7 +60,7 @@ func withoutMark(body fsm.Body) fsm.Body {
 	case *fsm.KeyMarkedState:
 		return &b.Change
 	case *fsm.KeyReasoned:
-		return b.Change()
+		return b.Inner()
 	}
 	return body
 }
@@ -68,10 +68,10 @@ func withoutMark(body fsm.Body) fsm.Body {
 // withReason adds the caller's reason to a command that enables or deletes, if the cluster can record it.
 func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	reason := askingOf(ctx).Reason
-	if cluster, ok := k.node.View().Cluster(); !ok || reason == "" || cluster.Version < fsm.Since(fsm.KindKeyReasoned) {
+	if cluster, ok := k.node.View().Cluster(); !ok || reason == "" || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyReasoned) {
 		return body
 	}
-	reasoned := &fsm.KeyReasoned{Reason: text.Clip(api.OneLine(reason), fsm.MaxReason)}
+	reasoned := &fsm.KeyReasoned{Reason: text.Clip(api.OneLine(reason), fsm.MaxReasonLen)}
 	if state, ok := body.(*fsm.KeyState); ok && !state.Disable {
 		reasoned.State = state
 	} else if reasoned.Delete, ok = body.(*fsm.KeyDelete); !ok {
@@ -105,16 +105,16 @@ func (k *Keys) Undelete(ctx context.Context, caller local.Caller, request fsm.Re
 	})
 }
 
-// cutRanges is fsm.CutRanges that refuses malformed ranges, and all below their command version.
+// cutRanges is fsm.CutVersionRanges that refuses malformed ranges, and all below their command version.
 func (k *Keys) cutRanges(ctx context.Context, ref string) (string, fsm.VersionRanges, error) {
-	ref, ranges := fsm.CutRanges(ref)
+	ref, ranges := fsm.CutVersionRanges(ref)
 	if err := k.Ready(); err != nil || ranges == "" {
 		return ref, "", err
 	}
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
 		return "", "", err
 	}
-	return ref, ranges, k.node.AwaitNumber(ctx, fsm.RangesSince, "ranges of versions")
+	return ref, ranges, k.node.AwaitCommandVersion(ctx, fsm.VersionRangesSince, "ranges of versions")
 }
 
 // Label replaces the labels of a key.
@@ -138,7 +138,7 @@ func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 	if caller.Kind == local.CallerSocket {
 		return k.node.Authorise(k.node.View(), caller, fsm.Manage, name)
 	}
-	command := k.node.Command(caller, request, body(name, version))
+	command := k.node.NewCommand(caller, request, body(name, version))
 	if err := k.CheckChange(ctx, command.Body); err != nil {
 		return err
 	}
@@ -147,7 +147,7 @@ func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 	}
 	command.Body = k.withReason(ctx, command.Body)
 	return k.Permitted(ctx, command, func() error {
-		ctx, cancel := local.WithProposeTime(ctx)
+		ctx, cancel := local.WithProposeTimeout(ctx)
 		defer cancel()
 		_, err := k.node.Propose(ctx, command)
 		return err
@@ -158,7 +158,7 @@ func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 // node may need the key for its log, and after a restore the log may lack the key's rule. It returns nil
 // for every other command.
 func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
-	name := fsm.RuledKey(body)
+	name := fsm.RuleKeyName(body)
 	needsRule := name != ""
 	var version uint64
 	var stops bool
@@ -188,9 +188,9 @@ func (k *Keys) DestroyExcept(ctx context.Context, caller local.Caller, request f
 	if err != nil {
 		return err
 	}
-	ctx, cancel := local.WithProposeTime(ctx)
+	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err = k.node.Propose(ctx, k.node.Command(caller, request, &fsm.DestroyExcept{
+	_, err = k.node.Propose(ctx, k.node.NewCommand(caller, request, &fsm.DestroyExcept{
 		Items: []fsm.VersionRef{{Key: key.ID, N: version.N}}, Nodes: nodes, Reason: reason,
 	}))
 	return err

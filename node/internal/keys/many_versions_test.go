@@ -27,10 +27,10 @@ func TestAKeyIsRotatedForEver(t *testing.T) {
 		m := f.Members[0]
 		f.Create(m, "k", hsm.Ed25519)
 		rotate := func() error {
-			_, err := clustertest.KeysOf(m.Node).Rotate(t.Context(), clustertest.LocalOf(m.Node).Self(), "k", fsm.RequestID{})
+			_, err := clustertest.KeysOf(m.Node).Rotate(t.Context(), clustertest.LocalOf(m.Node).SelfCaller(), "k", fsm.RequestID{})
 			return err
 		}
-		for n := 2; n <= fsm.MaxVersions; n++ {
+		for n := 2; n <= fsm.MaxVersionsPerKey; n++ {
 			clustertest.Must(t, rotate())
 			if n == 799 || n == 800 {
 				if _, said := clustertest.StatusOn(f.Cluster, m, api.TopicLimit); strings.Contains(said, "k (800)") != (n == 800) {
@@ -52,7 +52,7 @@ func TestAKeyIsRotatedForEver(t *testing.T) {
 		for ref, second := range map[string]uint32{"k": 5, "k@3": 3} {
 			var key api.Key
 			clustertest.Ask(f.Cluster, m, api.KeyShow, api.KeyQuery{Key: ref}, &key)
-			if v := key.Versions; len(v) != fsm.MaxVersions || key.Omitted != 3 || v[0].Number != 1 || v[1].Number != second || key.Newest != 1003 {
+			if v := key.Versions; len(v) != fsm.MaxVersionsPerKey || key.Omitted != 3 || v[0].Number != 1 || v[1].Number != second || key.Newest != 1003 {
 				t.Errorf("%s: %d versions and %d more, of which the second is %d", ref, len(v), key.Omitted, v[1].Number)
 			}
 		}

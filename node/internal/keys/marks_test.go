@@ -18,7 +18,7 @@ func TestAnOlderClusterRefusesMarksAtOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := (&nodetest.Cluster{T: t, Network: transport.NewMemory()}).NewMember()
-		m.Config.Memory.ReadUpTo(fsm.Since(fsm.KindKeyMarkedState) - 1)
+		m.Config.Memory.ReadUpTo(fsm.MinCommandVersion(fsm.KindKeyMarkedState) - 1)
 		m.Start()
 		t.Cleanup(func() {
 			m.Close()

@@ -48,7 +48,7 @@ func (k *Keys) answerPassOn(ctx context.Context, from *fsm.Member, q PassedUse) 
 		a.Busy = k.loadHere(work).Cost() > micros(q.Within)
 	}
 	if !a.Busy {
-		ctx, cancel := context.WithTimeout(ctx, max(k.node.Stretch(hopTime), 2*micros(q.Within)))
+		ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(hopTime), 2*micros(q.Within)))
 		defer cancel()
 		if a.Answer, err = k.answerUse(ctx, from, q.Use); err != nil {
 			return a, err
@@ -74,23 +74,23 @@ const loadTime = time.Second
 
 // askLoad asks a node that gets no uses whether it could do some again. No use waits for the answer.
 func (k *Keys) askLoad(id dkek.NodeID, index uint64) {
-	ctx, cancel := context.WithTimeout(k.node.Context(), k.node.Stretch(loadTime))
+	ctx, cancel := context.WithTimeout(k.node.Context(), k.node.ScaleTimeout(loadTime))
 	defer cancel()
 	var answer PassedAnswer
 	began := time.Now()
-	err := k.node.Call(ctx, id, MethodLoad, LoadQuestion{Index: index}, &answer)
+	err := k.node.CallMember(ctx, id, MethodLoad, LoadQuestion{Index: index}, &answer)
 	k.others.EndAsking(id, answer.load(), time.Since(began), err == nil)
 }
 
 // answerLoad says what this node's device has to do. It waits for the state as a use does, so that a
 // node which would be late with a use is late with this answer too.
 func (k *Keys) answerLoad(ctx context.Context, _ *fsm.Member, q LoadQuestion) (PassedAnswer, error) {
-	ctx, cancel := context.WithTimeout(ctx, k.node.Stretch(loadTime))
+	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(loadTime))
 	defer cancel()
 	if err := k.awaitState(ctx, q.Index); err != nil {
 		return PassedAnswer{}, err
 	}
-	if _, _, err := k.node.Fresh(ctx); err != nil || !k.device.IsHardware() {
+	if _, _, err := k.node.RecentView(ctx); err != nil || !k.device.IsHardware() {
 		return PassedAnswer{}, err
 	}
 	l := k.loadHere(balance.Work{})

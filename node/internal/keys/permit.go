@@ -16,7 +16,7 @@ import (
 func (k *Keys) Permitted(ctx context.Context, command fsm.Command, propose func() error) error {
 	lacks := func(view *fsm.View) *fsm.Permit {
 		command.Time = k.node.Now().UnixMilli()
-		return fsm.Lacks(view, command)
+		return fsm.MissingPermit(view, command)
 	}
 	if lacks(k.node.View()) == nil {
 		if err := propose(); !errors.Is(err, fsm.Unapproved) { // otherwise this node's state was behind
@@ -40,7 +40,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, lacks func(*fsm.View) *fsm.Permi
 	if err != nil {
 		return err
 	}
-	if _, err := k.node.Newest(ctx); err != nil {
+	if _, err := k.node.BatchedLatestView(ctx); err != nil {
 		return err
 	}
 	for {
@@ -80,10 +80,10 @@ func (k *Keys) AwaitPermit(ctx context.Context, lacks func(*fsm.View) *fsm.Permi
 func findChange(view *fsm.View, asked *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
 	cluster, _ := view.Cluster()
 	for c := range view.CeremoniesButUses() {
-		if c.Kind != fsm.CeremonyChange || now > c.Expires {
+		if c.Kind != fsm.CeremonyPermit || now > c.Expires {
 			continue
 		}
-		switch o, err := fsm.ParseOpen(c.Open); {
+		switch o, err := fsm.ParseCeremonyRequest(c.Open); {
 		case err != nil || !o.Permit.Covers(asked):
 		case c.Outcome == fsm.OutcomeOpen:
 			return c
@@ -96,17 +96,17 @@ func findChange(view *fsm.View, asked *fsm.Permit, reason string, now int64) (de
 
 // openChange opens the ceremony for what is asked for, unless another node has just done so.
 func (k *Keys) openChange(ctx context.Context, asking Asking, asked *fsm.Permit) error {
-	ctx, cancel := local.WithProposeTime(ctx)
+	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	if err := k.node.AwaitVersion(ctx, fsm.KindPermitUsed, "dual control"); err != nil { // as after the restore of an older backup
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil { // as after the restore of an older backup
 		return err
 	}
-	err := k.opener(ctx, asking, func(_ context.Context, _ *fsm.View, o *fsm.Open) error {
-		o.Kind, o.Permit, o.Purpose = fsm.CeremonyChange, asked, fmt.Sprintf("%.200s", asked)
+	err := k.opener(ctx, asking, func(_ context.Context, _ *fsm.View, o *fsm.CeremonyRequest) error {
+		o.Kind, o.Permit, o.Purpose = fsm.CeremonyPermit, asked, fmt.Sprintf("%.200s", asked)
 		return nil
 	})
 	if errors.Is(err, fsm.Exists) {
-		_, err = k.node.Consistent(ctx)
+		_, err = k.node.LatestView(ctx)
 	}
 	return err
 }

@@ -10,20 +10,20 @@ import (
 )
 
 // PolicyTerms returns the function that writes into an Open which clients and copies a key is to have.
-func (k *Keys) PolicyTerms(ctx context.Context, name string, edit fsm.KeyPolicyEdit) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+func (k *Keys) PolicyTerms(ctx context.Context, name string, edit fsm.KeyPolicyEdit) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
 	if err := k.Ready(); err != nil {
 		return nil, err
 	}
-	if err := fsm.CheckKeyName(name); err != nil {
+	if err := fsm.ValidateKeyName(name); err != nil {
 		return nil, err
 	}
-	if err := k.node.AwaitNumber(ctx, fsm.KeyPolicySince, "changes of a key's clients and copies"); err != nil {
+	if err := k.node.AwaitCommandVersion(ctx, fsm.KeyPolicyChangeSince, "changes of a key's clients and copies"); err != nil {
 		return nil, err
 	}
 	if err := k.awaitRule(ctx, name); err != nil {
 		return nil, err
 	}
-	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+	return func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		key, _, err := FindVersion(view, name)
 		if err != nil {
 			return err
@@ -45,7 +45,7 @@ func (k *Keys) mayGetPolicy(view *fsm.View, key *fsm.Key, after fsm.KeyPolicy) e
 		return local.BadRequest("fewer than %d devices can hold a key of type %s, so key %s could not be rotated: add a node first",
 			copies, key.Type, key.Name)
 	}
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if view.Admits(key.Policy, m.Fingerprint) && !view.Admits(after, m.Fingerprint) {
 			return k.Log.refuseIfNeeded(key.Name, fmt.Sprintf("the program of %s could not start again, unless the key names %v", m.Name, m.Fingerprint))
 		}

@@ -28,16 +28,16 @@ func (k *Keys) PlanPrivateImport(ctx context.Context, caller local.Caller, q Pri
 	if err := k.Ready(); err != nil {
 		return nil, nil, err
 	}
-	if err := k.node.AwaitNumber(ctx, fsm.PrivateImportSince, "the import of private keys"); err != nil { // it reads the newest state
+	if err := k.node.AwaitCommandVersion(ctx, fsm.PrivateImportSince, "the import of private keys"); err != nil { // it reads the newest state
 		return nil, nil, err
 	}
 	if err := mayHandle(k.node.View(), caller, "imports"); err != nil {
 		return nil, nil, err
 	}
-	if err := k.node.AwaitKeyNames(ctx, q.Name); err != nil {
+	if err := k.node.AwaitKeyNameSupport(ctx, q.Name); err != nil {
 		return nil, nil, err
 	}
-	if err := fsm.CheckKeyName(q.Name); err != nil {
+	if err := fsm.ValidateKeyName(q.Name); err != nil {
 		return nil, nil, err
 	}
 	if len(q.Keys) == 0 || len(q.Keys) > fsm.MaxImportKeys {
@@ -47,8 +47,8 @@ func (k *Keys) PlanPrivateImport(ctx context.Context, caller local.Caller, q Pri
 		return nil, nil, err
 	}
 	view := k.node.View()
-	if _, ok := view.Proven(); !ok {
-		return nil, nil, local.NoDKEKIn(view)
+	if _, ok := view.ProvenSharing(); !ok {
+		return nil, nil, local.NoDKEKError(view)
 	}
 	body := q.body()
 	terms := &fsm.ImportTerms{Name: q.Name, Type: q.Type, Labels: body.Labels, Policy: body.Policy, Legacy: q.Legacy, Keys: q.Keys, By: caller.Fingerprint}
@@ -95,7 +95,7 @@ func (k *Keys) mayImport(ctx context.Context, view *fsm.View, caller local.Calle
 
 // specOf describes one version of an import, with the settings of its key or without.
 func specOf(terms *fsm.ImportTerms, key fsm.ImportedKey, settings bool) ImportSpec {
-	spec := ImportSpec{Spec: Spec{Name: terms.Name, Type: terms.Type, RequestID: local.NewRequest()}, Version: key.Version, KeepNumber: true}
+	spec := ImportSpec{Spec: Spec{Name: terms.Name, Type: terms.Type, RequestID: local.NewRequestID()}, Version: key.Version, KeepNumber: true}
 	if settings {
 		spec.Usage, spec.Copies, spec.Clients, spec.Legacy = terms.Usage, terms.Policy.Copies, terms.Policy.Clients, terms.Legacy
 		spec.Labels = map[string]string{}
@@ -112,10 +112,10 @@ func (k *Keys) importer(view *fsm.View, q PrivateImport) (*fsm.Member, error) {
 	if q.Node != (dkek.NodeID{}) {
 		able = slices.DeleteFunc(able, func(m *fsm.Member) bool { return m.ID != q.Node })
 	}
-	if !slices.ContainsFunc(local.MembersByName(view), func(m *fsm.Member) bool { return m.Device == nil || slices.Contains(m.Device.Types, q.Type) }) {
+	if !slices.ContainsFunc(local.SortedMembers(view), func(m *fsm.Member) bool { return m.Device == nil || slices.Contains(m.Device.Types, q.Type) }) {
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", q.Type)}
 	}
-	if len(able) == 0 && len(view.NotRefilled()) > 0 {
+	if len(able) == 0 && len(view.MembersWithFormerDKEK()) > 0 {
 		return nil, fmt.Errorf("%w, and no device that could import this key has the new one yet", device.ErrRekey)
 	}
 	if len(able) == 0 {
@@ -145,7 +145,7 @@ func (k *Keys) CheckImport(view *fsm.View, row *fsm.Ceremony, terms *fsm.ImportT
 	case err != nil:
 	case !terms.Alone:
 		_, err = k.rules.Approved(view, rule, row)
-	case rule.Demands() || k.pins.DualControl():
+	case rule.RequiresApproval() || k.pins.DualControl():
 		err = &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("an import of key %s needs approvals, by what this node has pinned", terms.Name)}
 	}
 	return err
@@ -154,7 +154,7 @@ func (k *Keys) CheckImport(view *fsm.View, row *fsm.Ceremony, terms *fsm.ImportT
 // ImportWrapped imports one key of a ceremony, which this node has wrapped. If the key is in the state already,
 // it needs no blob, and waits for what an acknowledgement promises.
 func (k *Keys) ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fsm.ImportedKey, blob []byte, public crypto.PublicKey) error {
-	view, err := k.node.Consistent(ctx)
+	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
@@ -166,7 +166,7 @@ func (k *Keys) ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fs
 		}
 		return k.awaitOwn(ctx, &making{request: version.Request, key: *row, from: &source{hash: key.Source}}, version)
 	}
-	caller, err := local.CallerIn(view, terms.By)
+	caller, err := local.LookupCaller(view, terms.By)
 	if err != nil {
 		return err
 	}
@@ -184,8 +184,8 @@ func (k *Keys) ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fs
 
 // ableMembers returns the members that answer, and whose devices have the DKEK and fit, in the order of their names.
 func (k *Keys) ableMembers(view *fsm.View, fits func(*fsm.Device) bool) []*fsm.Member {
-	proven, ok := view.Proven()
-	return slices.DeleteFunc(local.MembersByName(view), func(m *fsm.Member) bool {
-		return !ok || m.Device == nil || m.Device.State != string(hsm.Ready) || m.Device.KCV != proven.KCV || !fits(m.Device) || !k.node.TakesPart(m.ID)
+	proven, ok := view.ProvenSharing()
+	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
+		return !ok || m.Device == nil || m.Device.State != string(hsm.Ready) || m.Device.KCV != proven.KCV || !fits(m.Device) || !k.node.CanParticipate(m.ID)
 	})
 }

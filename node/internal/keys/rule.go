@@ -19,21 +19,21 @@ type RuleRequest struct {
 }
 
 // RuleTerms returns the function that writes into an Open which rule a key is to have.
-func (k *Keys) RuleTerms(ctx context.Context, q RuleRequest) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+func (k *Keys) RuleTerms(ctx context.Context, q RuleRequest) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
 	if err := k.Ready(); err != nil {
 		return nil, err
 	}
 	if err := k.Log.mayGetRule(q.Key); err != nil && q.Approvals > 0 {
 		return nil, err
 	}
-	if err := k.node.AwaitVersion(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
 		return nil, err
 	}
-	if err := k.node.AwaitKeyNames(ctx, q.Key); err != nil {
+	if err := k.node.AwaitKeyNameSupport(ctx, q.Key); err != nil {
 		return nil, err
 	}
 	if q.ExcludesAsker {
-		if err := k.node.AwaitNumber(ctx, fsm.ApproversSince, "rules that exclude the one who asks"); err != nil {
+		if err := k.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "rules that exclude the one who asks"); err != nil {
 			return nil, err
 		}
 	}
@@ -43,7 +43,7 @@ func (k *Keys) RuleTerms(ctx context.Context, q RuleRequest) (func(context.Conte
 	if err := k.rules.Complete(ctx, k.node.View(), q.Key); err != nil { // also a rule that demands nothing: the new one follows it
 		return nil, err
 	}
-	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+	return func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		rule, err := q.ruleIn(view)
 		o.Change, o.Rule = &fsm.RuleChange{Name: q.Key, Rule: rule}, view.Rule(q.Key).Ref()
 		return err
@@ -61,7 +61,7 @@ func (q RuleRequest) ruleIn(view *fsm.View) (fsm.KeyRule, error) {
 		} else if i := slices.IndexFunc(clients, func(c *fsm.Client) bool { return c.Name == name && c.Role == fsm.RoleApprover }); i >= 0 {
 			rule.Clients = append(rule.Clients, fsm.Operator{Name: name, Public: clients[i].Public})
 		} else {
-			return rule, local.NotFound("no operator is called %s, and no client with the role approver", local.Quoted(name))
+			return rule, local.NotFound("no operator is called %s, and no client with the role approver", local.QuoteInput(name))
 		}
 	}
 	if len(q.Approvers) == 0 && q.Approvals != 0 {
@@ -88,12 +88,12 @@ type UsesRequest struct {
 // RequestUses returns the ceremony that permits a caller several uses: an open one of the state that asks
 // for the same, or else a new one. open opens that one, and returns its terms.
 func (k *Keys) RequestUses(ctx context.Context, view *fsm.View, caller local.Caller, q UsesRequest,
-	open func(fill func(context.Context, *fsm.View, *fsm.Open) error) (*fsm.Open, error)) (fsm.CeremonyID, error) {
+	open func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error)) (fsm.CeremonyID, error) {
 	fill, err := k.usesTerms(caller, q.Key, q.Verb, q.Count)
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}
-	var asked fsm.Open
+	var asked fsm.CeremonyRequest
 	if _, repeated := view.Ceremony(q.Ceremony); !repeated && fill(ctx, view, &asked) == nil {
 		id, found, err := k.openFor(view, asked.Use, q.Asking)
 		if err != nil {
@@ -115,19 +115,19 @@ func (k *Keys) RequestUses(ctx context.Context, view *fsm.View, caller local.Cal
 
 // usesTerms returns the function that writes into an Open that a caller may use a key with count
 // inputs of its own choice.
-func (k *Keys) usesTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (func(context.Context, *fsm.View, *fsm.Open) error, error) {
+func (k *Keys) usesTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
 	if err := k.Ready(); err != nil {
 		return nil, err
 	}
 	action, ok := actions[verb]
-	if !ok || count < 1 || count > fsm.MaxUses {
-		return nil, local.BadRequest("approvals are for 1 to %d uses of one kind: sign, decrypt, derive or mac", fsm.MaxUses)
+	if !ok || count < 1 || count > fsm.MaxKeyUsesPerApproval {
+		return nil, local.BadRequest("approvals are for 1 to %d uses of one kind: sign, decrypt, derive or mac", fsm.MaxKeyUsesPerApproval)
 	}
 	name, number, err := SplitVersion(ref)
 	if err != nil {
 		return nil, err
 	}
-	return func(_ context.Context, view *fsm.View, o *fsm.Open) error {
+	return func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		key, version, err := k.lookUp(view, caller, &Use{Key: name, Verb: verb}, number)
 		if err != nil {
 			return err
@@ -135,7 +135,7 @@ func (k *Keys) usesTerms(caller local.Caller, ref string, verb fsm.Verbs, count 
 		if k.rules.Guards(view, name) {
 			return approval.NotBack(name)
 		}
-		if !view.Rule(name).Demands() {
+		if !view.Rule(name).RequiresApproval() {
 			return &fsm.Error{Code: fsm.WrongState, Message: "key " + name + " needs no approvals"}
 		}
 		o.Use, o.Rule = k.useOf(caller, key, version, action), view.Rule(name).Ref()

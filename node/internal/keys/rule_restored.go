@@ -29,7 +29,7 @@ func (k *Keys) awaitRule(ctx context.Context, name string) error {
 }
 
 func (k *Keys) ruleInLog(ctx context.Context, name string) error {
-	ctx, cancel := local.WithProposeTime(ctx)
+	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
 	view, err := k.viewForChange(ctx)
 	switch {
@@ -48,9 +48,9 @@ func (k *Keys) ruleInLog(ctx context.Context, name string) error {
 // viewForChange returns the newest state, for a check before a change is proposed. Its error says that
 // nothing was changed.
 func (k *Keys) viewForChange(ctx context.Context) (*fsm.View, error) {
-	ctx, cancel := local.WithProposeTime(ctx)
+	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	view, err := k.node.Consistent(ctx)
+	view, err := k.node.LatestView(ctx)
 	if err != nil && !errors.Is(err, replog.ErrPutBack) {
 		return nil, replog.NotAppended(err)
 	}

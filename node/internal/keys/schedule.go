@@ -34,30 +34,30 @@ func (k *Keys) maySchedule(ctx context.Context, every time.Duration) error {
 	if period == 0 {
 		period = int64(every) // less than a millisecond is too short, and does not end a schedule
 	}
-	if err := fsm.CheckRotateEvery(period); err != nil {
+	if err := fsm.ValidateRotationInterval(period); err != nil {
 		return err
 	}
-	return k.node.AwaitVersion(ctx, fsm.KindKeySchedule, "rotation on a schedule")
+	return k.node.AwaitKindSupport(ctx, fsm.KindKeySchedule, "rotation on a schedule")
 }
 
 // keepSchedules rotates the keys that are due, as far as it is this node's turn. It tries each once in a turn.
 func (k *Keys) keepSchedules() {
 	tried := map[fsm.KeyID]time.Time{}
-	k.node.RunOnChange(nil, scheduleTick, func(ctx context.Context) {
+	k.node.StartChangeLoop(nil, scheduleTick, func(ctx context.Context) {
 		for id, at := range tried {
 			if time.Since(at) >= scheduleTurn {
 				delete(tried, id)
 			}
 		}
 		view := k.node.View()
-		for key, s := range view.Due(k.logNow(view)) {
+		for key, s := range view.DueRotations(k.logNow(view)) {
 			if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
 				return
 			}
 			if _, failed := tried[key.ID]; failed || !k.hasTurn(view, key, s) || !view.MayRotate(key) {
 				continue
 			}
-			if _, err := k.rotate(ctx, k.node.Self(), key.Name, local.NewRequest(), true); err != nil && ctx.Err() == nil && k.isDue(k.node.View(), key) {
+			if _, err := k.rotate(ctx, k.node.SelfCaller(), key.Name, local.NewRequestID(), true); err != nil && ctx.Err() == nil && k.isDue(k.node.View(), key) {
 				tried[key.ID] = time.Now()
 				k.node.Logger().Warn("keys: a scheduled rotation failed and is tried again", "key", key.Name, "reason", err)
 			}

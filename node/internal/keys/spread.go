@@ -157,7 +157,7 @@ func (s *spread) prepare(caller local.Caller, failure error) error {
 
 // waitsForRekey reports whether a device can hold the version, and has the other one of a rekey's two DKEKs.
 func (a *allowed) waitsForRekey() bool {
-	proven, ok := a.view.Proven()
+	proven, ok := a.view.ProvenSharing()
 	return ok && a.key != nil && slices.ContainsFunc(slices.Collect(a.view.Members()), func(m *fsm.Member) bool {
 		d := m.Device
 		return d.CanHold(a.key.Type, a.version.Material.BlobKind) && a.version.BlobUnder(d.KCV) == nil && (d.KCV == proven.KCV || a.view.IsFormer(d.KCV))
@@ -290,7 +290,7 @@ func namesClients(key *fsm.Key) bool { return key != nil && len(key.Policy.Clien
 // candidates returns the other nodes whose devices can do a use, in random order. The state may show
 // that a new device holds a key before it shows the state of that device.
 func (k *Keys) candidates(a *allowed) []*fsm.Member {
-	proven, ok := a.view.Proven()
+	proven, ok := a.view.ProvenSharing()
 	if !ok {
 		return nil
 	}

@@ -120,7 +120,7 @@ func (k *Keys) wasRotated(ctx context.Context, name string, version uint64) bool
 	if !k.node.HasQuorum() {
 		return false
 	}
-	view, err := k.node.Newest(ctx)
+	view, err := k.node.BatchedLatestView(ctx)
 	if err != nil {
 		return false
 	}
@@ -193,7 +193,7 @@ func (k *Keys) allow(ctx context.Context, caller local.Caller, use *Use, number 
 	if err != nil {
 		return nil, used, err
 	}
-	err = k.node.Decide(ctx, known, func(view *fsm.View) (err error) {
+	err = k.node.DecideWithRecheck(ctx, known, func(view *fsm.View) (err error) {
 		if view != known {
 			age = 0
 		}
@@ -253,7 +253,7 @@ func (k *Keys) lookUp(view *fsm.View, caller local.Caller, use *Use, number uint
 	key, ok := view.Key(use.Key)
 	var err error
 	if ok {
-		err = k.node.AuthoriseUse(view, caller, use.Verb, key)
+		err = k.node.AuthoriseOperation(view, caller, use.Verb, key)
 	} else {
 		err = k.node.Authorise(view, caller, use.Verb, use.Key)
 	}
@@ -404,7 +404,7 @@ func (k *Keys) randomSomewhere(ctx context.Context, caller local.Caller, count i
 	if err != nil {
 		return used, err
 	}
-	if err := k.node.Decide(ctx, view, func(view *fsm.View) error { return k.node.Authorise(view, caller, fsm.Random, "") }); err != nil {
+	if err := k.node.DecideWithRecheck(ctx, view, func(view *fsm.View) error { return k.node.Authorise(view, caller, fsm.Random, "") }); err != nil {
 		return used, err
 	}
 	used.Node = k.node.ID()
@@ -440,23 +440,23 @@ func (k *Keys) isEarly(caller local.Caller) bool {
 // freshFor returns the state by which a caller may use keys: the program that embeds this node may
 // need them for its log.
 func (k *Keys) freshFor(ctx context.Context, caller local.Caller) (*fsm.View, time.Duration, error) {
-	if err := k.node.Fenced(); err != nil { // the host program is exempt from some checks of Fresh, but not from this
+	if err := k.node.FencedErr(); err != nil { // the host program is exempt from some checks of Fresh, but not from this
 		return nil, 0, err
 	}
 	switch {
 	case caller.Kind != local.CallerSelf:
-		return k.node.Fresh(ctx)
+		return k.node.RecentView(ctx)
 	case !k.isEarly(caller):
-		return k.node.FreshForProgram(ctx)
+		return k.node.RecentViewForHost(ctx)
 	}
 	// No other node can be asked, so wait for this device.
-	for start := time.Now(); !k.device.HasBegun() && time.Since(start) < deviceBeginning && wait.Sleep(ctx, local.ProposeRetry); {
+	for start := time.Now(); !k.device.HasBegun() && time.Since(start) < deviceBeginning && wait.Sleep(ctx, local.ProposeRetryDelay); {
 	}
 	view := k.node.View()
 	if _, ok := view.Cluster(); !ok {
-		return nil, 0, fmt.Errorf("%w: no copy of the state was kept with the host's log: attach the log first", local.ErrNothingYet)
+		return nil, 0, fmt.Errorf("%w: no copy of the state was kept with the host's log: attach the log first", local.ErrStateNotLoaded)
 	}
-	return view, k.node.Age(view), nil
+	return view, k.node.ViewAge(view), nil
 }
 
 // deviceBeginning is how long a device may take until it is open, logged in and listed.

@@ -23,14 +23,14 @@ func (k *Keys) Recorded(ctx context.Context, caller local.Caller, via *fsm.Membe
 // record makes one record for each result, and waits for the sinks once. If that fails, it wipes the outputs.
 func (k *Keys) record(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
 	number uint64, verb fsm.Verbs, results []Result) error {
-	if !k.node.AuditsUses() {
+	if !k.node.IsAuditing() {
 		return nil
 	}
-	records := make([]local.AuditedUse, len(results))
+	records := make([]local.AuditedOperation, len(results))
 	for i, r := range results {
 		records[i] = k.recordOf(ctx, caller, via, key, cmp.Or(r.Version, number), verb, r)
 	}
-	if err := k.node.RecordUse(ctx, records...); err != nil {
+	if err := k.node.RecordOperations(ctx, records...); err != nil {
 		for _, r := range results {
 			secret.Wipe(r.Output)
 		}
@@ -40,20 +40,20 @@ func (k *Keys) record(ctx context.Context, caller local.Caller, via *fsm.Member,
 }
 
 func (k *Keys) recordOf(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
-	number uint64, verb fsm.Verbs, result Result) local.AuditedUse {
-	record := local.AuditedUse{Caller: caller, Key: key, Verb: verb, Reason: askingOf(ctx).Reason}
+	number uint64, verb fsm.Verbs, result Result) local.AuditedOperation {
+	record := local.AuditedOperation{Caller: caller, Key: key, Verb: verb, Reason: askingOf(ctx).Reason}
 	switch {
 	case key == "":
-	case fsm.CheckKeyName(key) != nil:
+	case fsm.ValidateKeyName(key) != nil:
 		record.Key = "(not a name)" // it may be an input in the wrong field
 	case number != 0:
 		record.Key = VersionRef(key, uint32(number))
 	}
 	if via != nil {
-		record.Via = via.Name
+		record.ForwardedBy = via.Name
 	}
 	if !k.endedHere(result.Used) {
-		record.Device = local.MemberName(k.node.View(), result.Node)
+		record.ForwardedTo = local.MemberName(k.node.View(), result.Node)
 	}
 	if result.Err != nil {
 		record.Outcome = k.Uses.codeOf(result.Err)

@@ -64,7 +64,7 @@ func (k *Keys) UseBatch(ctx context.Context, caller local.Caller, b Batch, route
 	if run.results = make([]Result, size); size > 1 {
 		run.checked = new(lastCheck)
 	}
-	if k.node.AuditsUses() {
+	if k.node.IsAuditing() {
 		size = auditedPart
 	}
 	workers, done := run.useFirst(ctx, route), 1

@@ -110,7 +110,7 @@ func (l *useLog) rowOf(caller local.Caller, via *fsm.Member, key string, version
 	}
 	if err != nil {
 		row.code = l.codeOf(err)
-		if key != "" && fsm.CheckKeyName(key) != nil {
+		if key != "" && fsm.ValidateKeyName(key) != nil {
 			row.key, row.version = "(not a name)", 0 // do not log the caller's own text
 		}
 	}

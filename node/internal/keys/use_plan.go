@@ -50,8 +50,8 @@ func (u *Use) plan(key *fsm.Key) error {
 	if err := u.CheckSize(); err != nil {
 		return err
 	}
-	if u.Verb&fsm.Usable(key.Type) != u.Verb || u.Verb&(u.Verb-1) != 0 || u.Verb == 0 {
-		return local.BadRequest("a key of type %s cannot %s: it can %s", key.Type, u.Verb, fsm.Usable(key.Type))
+	if u.Verb&fsm.SupportedVerbs(key.Type) != u.Verb || u.Verb&(u.Verb-1) != 0 || u.Verb == 0 {
+		return local.BadRequest("a key of type %s cannot %s: it can %s", key.Type, u.Verb, fsm.SupportedVerbs(key.Type))
 	}
 	var err error
 	switch u.Verb {

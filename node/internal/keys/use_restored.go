@@ -32,7 +32,7 @@ func (k *Keys) versionToEncrypt(view *fsm.View, key *fsm.Key, wanted uint64) (ui
 	if wanted == 0 && other > 0 {
 		return other, nil
 	}
-	back := k.node.PutBack()
+	back := k.node.HostRestoredErr()
 	if back == nil {
 		return number, nil // the log may only not be read yet, and may need this use for that
 	}

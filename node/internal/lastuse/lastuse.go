@@ -53,7 +53,7 @@ func Open(n *local.Node) *Tracker {
 func (t *Tracker) Start() {
 	local.Handle(t.node, MethodOfKey, t.answerOfKey)
 	local.Handle(t.node, methodWanted, t.answerWanted)
-	t.node.Run(t.keepSaved)
+	t.node.Go(t.keepSaved)
 }
 
 // Used notes a use that has succeeded.

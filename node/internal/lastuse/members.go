@@ -23,8 +23,8 @@ const (
 	downTimeout = 200 * time.Millisecond
 	// maxWanted is the most events in an answer to methodWanted.
 	maxWanted = 100
-	// maxAsked is the most versions in a question. A key may be shown with a few more than fsm.MaxVersions.
-	maxAsked = 2 * fsm.MaxVersions
+	// maxAsked is the most versions in a question. A key may be shown with a few more than fsm.MaxVersionsPerKey.
+	maxAsked = 2 * fsm.MaxVersionsPerKey
 	// lastTime is the end of the year 9999 in Unix milliseconds. JSON has no later time.
 	lastTime = 253402300799999
 )
@@ -61,16 +61,16 @@ func (t *Tracker) OfKey(ctx context.Context, view *fsm.View, key string, version
 		err error
 	}
 	q := question{key, versions}
-	results := local.AskMembers(ctx, t.node, view, askTimeout, func(ctx context.Context, m *fsm.Member) (r result) {
-		if !t.node.Reachable(m.ID) {
+	results := local.QueryMembers(ctx, t.node, view, askTimeout, func(ctx context.Context, m *fsm.Member) (r result) {
+		if !t.node.IsReachable(m.ID) {
 			var cancel context.CancelFunc
-			ctx, cancel = context.WithTimeout(ctx, t.node.Stretch(downTimeout))
+			ctx, cancel = context.WithTimeout(ctx, t.node.ScaleTimeout(downTimeout))
 			defer cancel()
 		}
 		if m.ID == t.node.ID() {
 			r.answer, r.err = t.answerOfKey(ctx, m, q)
 		} else {
-			r.err = t.node.Call(ctx, m.ID, MethodOfKey, q, &r.answer)
+			r.err = t.node.CallMember(ctx, m.ID, MethodOfKey, q, &r.answer)
 		}
 		return r
 	})
@@ -78,13 +78,13 @@ func (t *Tracker) OfKey(ctx context.Context, view *fsm.View, key string, version
 	used, refused, since := newest{}, newest{}, int64(0)
 	for _, r := range results {
 		switch name := r.Member.Name; {
-		case local.IsUnknownMethod(r.Answer.err):
+		case local.IsUnknownMethod(r.Result.err):
 			uses.Older = append(uses.Older, name)
-		case r.Answer.err != nil:
+		case r.Result.err != nil:
 			uses.Silent = append(uses.Silent, name)
 		default:
-			since = max(since, r.Answer.Since)
-			for _, e := range r.Answer.Events {
+			since = max(since, r.Result.Since)
+			for _, e := range r.Result.Events {
 				if e.Refused {
 					refused.add(e, name)
 				} else {
@@ -132,15 +132,15 @@ func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	if !hasPending(view) {
 		return
 	}
-	answers := local.AskMembers(ctx, t.node, view, askTimeout, func(ctx context.Context, m *fsm.Member) (events []Event) {
-		if m.ID == t.node.ID() || t.node.Call(ctx, m.ID, methodWanted, local.Empty{}, &events) != nil {
+	answers := local.QueryMembers(ctx, t.node, view, askTimeout, func(ctx context.Context, m *fsm.Member) (events []Event) {
+		if m.ID == t.node.ID() || t.node.CallMember(ctx, m.ID, methodWanted, local.Empty{}, &events) != nil {
 			return nil // the status names members that are silent or older
 		}
 		return events
 	})
 	all := t.Wanted(view) // keeps what a member said before it fell silent
 	for _, a := range answers {
-		all = append(all, a.Answer...)
+		all = append(all, a.Result...)
 	}
 	t.heard.Store(new(stillPending(view, all)))
 }

@@ -49,7 +49,7 @@ func (l *Limits) Start(m *local.Membership) {
 		return l.ledger.changes(q, maxPage, time.Now()), nil
 	})
 	changed := m.State.Watch(fsm.TableClients)
-	l.node.Run(func(ctx context.Context) { l.keep(ctx, changed) })
+	l.node.Go(func(ctx context.Context) { l.keep(ctx, changed) })
 }
 
 // Use is a use of a key that its caller has the right to.

@@ -76,8 +76,8 @@ func (l *Limits) take(ctx context.Context, view *fsm.View, client dkek.Fingerpri
 		if p.silent.Load() {
 			continue
 		}
-		asking, cancel := context.WithTimeout(ctx, l.node.Stretch(takeTimeout))
-		err = l.node.Call(asking, id, MethodTake, q, &taken)
+		asking, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(takeTimeout))
+		err = l.node.CallMember(asking, id, MethodTake, q, &taken)
 		cancel()
 		if err == nil || ctx.Err() != nil {
 			return taken, err
@@ -133,8 +133,8 @@ func (l *Limits) copyFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 	var err error
 	for pages, more := 0, true; more && err == nil && pages <= maxEntries/maxPage; pages++ {
 		var answer Counts
-		asking, cancel := context.WithTimeout(ctx, l.node.Stretch(copyTimeout))
-		if err = l.node.Call(asking, id, MethodCounts, p.next, &answer); err == nil {
+		asking, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(copyTimeout))
+		if err = l.node.CallMember(asking, id, MethodCounts, p.next, &answer); err == nil {
 			l.ledger.merge(answer.Counts[:min(len(answer.Counts), maxPage)], time.Now())
 			p.next, more = answer.Next, answer.More
 		}
@@ -192,7 +192,7 @@ func (l *Limits) copyAll(ctx context.Context) {
 		p := l.peer(m.ID)
 		select {
 		case p.copying <- struct{}{}:
-			l.node.Run(func(context.Context) {
+			l.node.Go(func(context.Context) {
 				defer p.copying.Give()
 				l.copyFrom(ctx, m.ID, p)
 			})

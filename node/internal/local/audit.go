@@ -30,25 +30,25 @@ func (sinkMissingError) Is(target error) bool { return target == ErrAuditSink }
 type AuditSinks interface {
 	// Err returns an error while a required sink fails.
 	Err() error
-	// RecordUse makes a record of each use, and returns when each required sink has them. A refusal that
+	// RecordOperations makes a record of each use, and returns when each required sink has them. A refusal that
 	// repeats an earlier one is only counted.
-	RecordUse(ctx context.Context, uses ...AuditedUse) error
-	// AwaitChanges returns when each required sink has the records of all changes in this node's state.
-	AwaitChanges(ctx context.Context) error
+	RecordOperations(ctx context.Context, uses ...AuditedOperation) error
+	// AwaitChangeRecords returns when each required sink has the records of all changes in this node's state.
+	AwaitChangeRecords(ctx context.Context) error
 }
 
-// AuditedUse is what is recorded of a use of a key. It has no input and no output.
-type AuditedUse struct {
-	Caller  Caller
-	Via     string // the member that forwarded it
-	Device  string // the member to which it was forwarded
-	Key     string // NAME or NAME@VERSION; empty for random bytes
-	Verb    fsm.Verbs
-	Login   bool     // it is a login, which has no key and no verb
-	Reason  string   // as the caller gave it
-	Outcome api.Code // empty: done
+// AuditedOperation is what is recorded of a use of a key. It has no input and no output.
+type AuditedOperation struct {
+	Caller      Caller
+	ForwardedBy string // the member that forwarded it
+	ForwardedTo string // the member to which it was forwarded
+	Key         string // NAME or NAME@VERSION; empty for random bytes
+	Verb        fsm.Verbs
+	IsLogin     bool     // it is a login, which has no key and no verb
+	Reason      string   // as the caller gave it
+	Outcome     api.Code // empty: done
 
-	Fetch *FetchedFile // set if the record is about a file instead of a key
+	FetchedFile *FetchedFile // set if the record is about a file instead of a key
 }
 
 // FetchedFile describes an escrow file or a share file that a node returns to a caller.
@@ -73,17 +73,17 @@ func WithOrigin(ctx context.Context, origin *Origin) context.Context {
 	return context.WithValue(ctx, originKey{}, origin)
 }
 
-// OriginOf returns the origin of [WithOrigin], or the zero value.
-func OriginOf(ctx context.Context) Origin {
+// OriginFromContext returns the origin of [WithOrigin], or the zero value.
+func OriginFromContext(ctx context.Context) Origin {
 	if origin, ok := ctx.Value(originKey{}).(*Origin); ok {
 		return *origin
 	}
 	return Origin{}
 }
 
-// AuditTo makes the node record to these sinks. It is called once, before anything runs. New cannot take them,
+// SetAuditSinks makes the node record to these sinks. It is called once, before anything runs. New cannot take them,
 // because they are built on the node.
-func (n *Node) AuditTo(sinks AuditSinks) { n.audit = sinks }
+func (n *Node) SetAuditSinks(sinks AuditSinks) { n.auditSinks = sinks }
 
 // CheckRequiredSink returns [ErrSinkMissing] if the policy requires auditing and this node has no required sink.
 func (n *Node) CheckRequiredSink() error {
@@ -93,32 +93,32 @@ func (n *Node) CheckRequiredSink() error {
 	return nil
 }
 
-// AuditsUses reports whether the result of a key operation must pass [Node.RecordUse] before it is returned.
-func (n *Node) AuditsUses() bool { return n.audit != nil || n.View().RequiresAudit() }
+// IsAuditing reports whether the result of a key operation must pass [Node.RecordOperations] before it is returned.
+func (n *Node) IsAuditing() bool { return n.auditSinks != nil || n.View().RequiresAudit() }
 
-// RecordUse calls [AuditSinks.RecordUse] if the node has sinks. It also checks the policy again: a node that was
+// RecordOperations calls [AuditSinks.RecordOperations] if the node has sinks. It also checks the policy again: a node that was
 // catching up when the operation started may have learned only since then that auditing is required.
-func (n *Node) RecordUse(ctx context.Context, uses ...AuditedUse) error {
-	if err := n.CheckRequiredSink(); err != nil || n.audit == nil {
+func (n *Node) RecordOperations(ctx context.Context, uses ...AuditedOperation) error {
+	if err := n.CheckRequiredSink(); err != nil || n.auditSinks == nil {
 		return err
 	}
-	return n.audit.RecordUse(ctx, uses...)
+	return n.auditSinks.RecordOperations(ctx, uses...)
 }
 
 // AuditErr returns an error while this node must refuse operations that are recorded.
 func (n *Node) AuditErr() error {
-	if err := n.CheckRequiredSink(); err != nil || n.audit == nil {
+	if err := n.CheckRequiredSink(); err != nil || n.auditSinks == nil {
 		return err
 	}
-	return n.audit.Err()
+	return n.auditSinks.Err()
 }
 
 // AwaitAudit is called after a change is committed and applied here, and before it is acknowledged. It
 // returns when each required sink has the change's record. Its error is an [replog.ErrOutcomeUnknown].
 func (n *Node) AwaitAudit(ctx context.Context) error {
 	err := n.CheckRequiredSink()
-	if err == nil && n.audit != nil {
-		err = n.audit.AwaitChanges(ctx)
+	if err == nil && n.auditSinks != nil {
+		err = n.auditSinks.AwaitChangeRecords(ctx)
 	}
 	if err != nil {
 		return replog.UnknownOutcome(err)
@@ -126,20 +126,20 @@ func (n *Node) AwaitAudit(ctx context.Context) error {
 	return nil
 }
 
-type lateRecordKey struct{}
+type lateAuditKey struct{}
 
-// WithLateRecord is for callers whose answer can say that a record is pending. Under the context, a command that
-// [fsm.Protects] succeeds even while a required sink fails, and then sets *late. A nil late ends this exception.
-func WithLateRecord(ctx context.Context, late *bool) context.Context {
-	return context.WithValue(ctx, lateRecordKey{}, late)
+// WithLateAudit is for callers whose answer can say that a record is pending. Under the context, a command that
+// [fsm.IsProtective] succeeds even while a required sink fails, and then sets *late. A nil late ends this exception.
+func WithLateAudit(ctx context.Context, late *bool) context.Context {
+	return context.WithValue(ctx, lateAuditKey{}, late)
 }
 
 // proposeAudited refuses a command while a required sink fails or is missing, and succeeds only when each required
-// sink has its record. See [Node.mayRecordLate] for the exceptions.
+// sink has its record. See [Node.mayAuditLate] for the exceptions.
 func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	late, _ := ctx.Value(lateRecordKey{}).(*bool)
-	if n.AuditsUses() && n.mayRecordLate(command, late != nil) {
-		result, err := n.propose(ctx, command)
+	late, _ := ctx.Value(lateAuditKey{}).(*bool)
+	if n.IsAuditing() && n.mayAuditLate(command, late != nil) {
+		result, err := n.proposeWithRetry(ctx, command)
 		pending := err == nil && n.AwaitAudit(ctx) != nil
 		if late != nil {
 			*late = pending
@@ -149,17 +149,17 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 	if err := n.AuditErr(); err != nil {
 		return fsm.Result{}, replog.NotAppended(err)
 	}
-	result, err := n.propose(ctx, command)
+	result, err := n.proposeWithRetry(ctx, command)
 	if err != nil {
 		return result, err
 	}
 	return result, n.AwaitAudit(ctx)
 }
 
-// mayRecordLate reports whether a command may succeed before the required sinks have its record. A protective command
-// may if the caller can report that (see [WithLateRecord]). Turning required auditing off always may.
-func (n *Node) mayRecordLate(command fsm.Command, canReport bool) bool {
+// mayAuditLate reports whether a command may succeed before the required sinks have its record. A protective command
+// may if the caller can report that (see [WithLateAudit]). Turning required auditing off always may.
+func (n *Node) mayAuditLate(command fsm.Command, canReport bool) bool {
 	view := n.View()
 	command.Time = n.Now().UnixMilli()
-	return fsm.OnlyEndsRequireAudit(view, command.Body) || (canReport && fsm.Protects(view, command))
+	return fsm.OnlyEndsRequireAudit(view, command.Body) || (canReport && fsm.IsProtective(view, command))
 }

@@ -36,8 +36,8 @@ type Caller struct {
 	Workload    fsm.Workload     // of a login's session; otherwise zero
 }
 
-// CallerIn returns the operator, client or member with this fingerprint, or an error that matches [ErrForbidden].
-func CallerIn(view *fsm.View, f dkek.Fingerprint) (Caller, error) {
+// LookupCaller returns the operator, client or member with this fingerprint, or an error that matches [ErrForbidden].
+func LookupCaller(view *fsm.View, f dkek.Fingerprint) (Caller, error) {
 	if o, ok := view.Operator(f); ok {
 		return Caller{Kind: CallerOperator, Fingerprint: f, Name: o.Name}, nil
 	}
@@ -50,10 +50,10 @@ func CallerIn(view *fsm.View, f dkek.Fingerprint) (Caller, error) {
 	return Caller{}, fmt.Errorf("%w: no operator, client or member has the fingerprint %s", ErrForbidden, f)
 }
 
-// as returns the caller with its fingerprint in the state. For the program that this node runs
+// withCurrentFingerprint returns the caller with its fingerprint in the state. For the program that this node runs
 // in, that is the node's current one: the key may have been rotated since the caller was made.
-func (n *Node) as(caller Caller, view *fsm.View) Caller {
-	if caller.Kind == CallerSelf && n.HadKey(caller.Fingerprint) {
+func (n *Node) withCurrentFingerprint(caller Caller, view *fsm.View) Caller {
+	if caller.Kind == CallerSelf && n.IsCurrentOrPastKey(caller.Fingerprint) {
 		if m, ok := view.Member(n.ID()); ok {
 			caller.Fingerprint = m.Fingerprint
 		}
@@ -65,14 +65,14 @@ func (n *Node) as(caller Caller, view *fsm.View) Caller {
 // is a *fsm.Error with code NotAllowed, or ErrForbidden for the socket, which
 // never acts on keys.
 func (n *Node) Authorise(view *fsm.View, caller Caller, verb fsm.Verbs, name string) error {
-	if err := n.actsOnKeys(view, caller); err != nil {
+	if err := n.checkMayUseKeys(view, caller); err != nil {
 		return err
 	}
-	return view.May(n.as(caller, view).Fingerprint, verb, name)
+	return view.May(n.withCurrentFingerprint(caller, view).Fingerprint, verb, name)
 }
 
-// actsOnKeys refuses the socket, and a client that has ended by this node's clock.
-func (n *Node) actsOnKeys(view *fsm.View, c Caller) error {
+// checkMayUseKeys refuses the socket, and a client that has ended by this node's clock.
+func (n *Node) checkMayUseKeys(view *fsm.View, c Caller) error {
 	switch c.Kind {
 	case CallerClient:
 		if client, ok := view.Client(c.Fingerprint); ok && client.Ends != 0 {
@@ -85,10 +85,10 @@ func (n *Node) actsOnKeys(view *fsm.View, c Caller) error {
 	return fmt.Errorf("%w: the %s does not act on keys: use a client's or operator's identity", ErrForbidden, c.Kind)
 }
 
-// AuthoriseUse is Authorise for one use of a key that was looked up already. It is faster for
+// AuthoriseOperation is Authorise for one use of a key that was looked up already. It is faster for
 // the program that the node runs in.
-func (n *Node) AuthoriseUse(view *fsm.View, caller Caller, verb fsm.Verbs, key *fsm.Key) error {
-	if err := n.actsOnKeys(view, caller); err != nil {
+func (n *Node) AuthoriseOperation(view *fsm.View, caller Caller, verb fsm.Verbs, key *fsm.Key) error {
+	if err := n.checkMayUseKeys(view, caller); err != nil {
 		return err
 	}
 	if caller.Kind == CallerSelf && key.Usage&verb == verb && (len(key.Policy.Clients) == 0 || slices.Contains(key.Policy.Clients, caller.Fingerprint)) {
@@ -96,7 +96,7 @@ func (n *Node) AuthoriseUse(view *fsm.View, caller Caller, verb fsm.Verbs, key *
 			return nil
 		}
 	}
-	return view.MayUse(n.as(caller, view).Fingerprint, verb, key)
+	return view.MayUse(n.withCurrentFingerprint(caller, view).Fingerprint, verb, key)
 }
 
 // ActorOf is the caller as commands name it: this node vouches for it.
@@ -107,10 +107,10 @@ func (n *Node) ActorOf(caller Caller) fsm.Actor {
 	return fsm.Actor{Who: caller.Fingerprint, Node: n.ID()}
 }
 
-// Command makes a caller's command. A zero request ID is replaced by a new one.
-func (n *Node) Command(caller Caller, request fsm.RequestID, body fsm.Body) fsm.Command {
+// NewCommand makes a caller's command. A zero request ID is replaced by a new one.
+func (n *Node) NewCommand(caller Caller, request fsm.RequestID, body fsm.Body) fsm.Command {
 	if request == (fsm.RequestID{}) {
-		request = NewRequest()
+		request = NewRequestID()
 	}
 	header := fsm.Header{Request: request, Actor: n.ActorOf(caller), Workload: caller.Workload}
 	return fsm.Command{Header: header, Body: body}

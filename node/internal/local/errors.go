@@ -32,9 +32,9 @@ var (
 	ErrInUse = datadir.ErrInUse
 )
 
-// ErrNothingYet: a member that has just started reads its log only once a leader
+// ErrStateNotLoaded: a member that has just started reads its log only once a leader
 // has told it how much of it is committed. Until then its state is empty.
-var ErrNothingYet = fmt.Errorf("node: this node has read nothing of its cluster's state since it started: %w", replog.ErrNoLeader)
+var ErrStateNotLoaded = fmt.Errorf("node: this node has read nothing of its cluster's state since it started: %w", replog.ErrNoLeader)
 
 // ErrCatchingUp: there is a leader, but this node does not have all of the cluster's state yet.
 var ErrCatchingUp = errors.New("node: this node has not read all of its cluster's state since it started: wait, it does so by itself")
@@ -49,10 +49,10 @@ var ErrStarting = fmt.Errorf("%w: it is starting", ErrSealed)
 // ErrUnchanged: no ceremony was opened, because it would set what is already in force.
 var ErrUnchanged = errors.New("node: this is already in force, so no ceremony was opened")
 
-// ErrTooFew: the holders that can be reached are too few to put the DKEK together.
-var ErrTooFew = errors.New("too few shares")
+// ErrTooFewShares: the holders that can be reached are too few to put the DKEK together.
+var ErrTooFewShares = errors.New("too few shares")
 
-// TooFew returns the error, matching [ErrTooFew], for fewer reachable holders than the threshold.
-func TooFew(able, threshold int) error {
-	return fmt.Errorf("node: %s reached that can give a share, and it takes %d: %w", words.Count(able, "holder was", "holders were"), threshold, ErrTooFew)
+// TooFewSharesError returns the error, matching [ErrTooFewShares], for fewer reachable holders than the threshold.
+func TooFewSharesError(able, threshold int) error {
+	return fmt.Errorf("node: %s reached that can give a share, and it takes %d: %w", words.Count(able, "holder was", "holders were"), threshold, ErrTooFewShares)
 }

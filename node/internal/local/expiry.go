@@ -10,65 +10,65 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// leaderMargin is how far this node's estimate of the leader's clock may be wrong.
-const leaderMargin = time.Second
+// leaderClockMargin is how far this node's estimate of the leader's clock may be wrong.
+const leaderClockMargin = time.Second
 
-// ExpiryOf is when something that begins now and lasts for d expires, in the log's time. It
+// ComputeExpiry is when something that begins now and lasts for d expires, in the log's time. It
 // counts from the latest time by which a node may check the expiry: the log's time, which
 // follows the leader's clock, this node's clock, and the median of the members' clocks. The
 // state refuses an expiry that is further away than most, so it is never later than that.
-func (n *Node) ExpiryOf(view *fsm.View, d, most time.Duration) int64 {
-	c := n.Clocks(view)
+func (n *Node) ComputeExpiry(view *fsm.View, d, most time.Duration) int64 {
+	c := n.ClockComparison(view)
 	logTime, known := time.UnixMilli(view.Time()), false
-	for _, m := range c.at {
-		if m.leads {
+	for _, m := range c.members {
+		if m.isLeader {
 			known = true
-			logTime = later(logTime, c.now.Add(m.ahead))
+			logTime = maxTime(logTime, c.now.Add(m.offset))
 		}
 	}
-	end := later(later(c.now, logTime), c.now.Add(c.Median)).Add(d)
-	if limit := logTime.Add(most - leaderMargin); known && end.After(limit) {
+	end := maxTime(maxTime(c.now, logTime), c.now.Add(c.MedianOffset)).Add(d)
+	if limit := logTime.Add(most - leaderClockMargin); known && end.After(limit) {
 		end = limit
 	}
 	return end.UnixMilli()
 }
 
-func later(x, y time.Time) time.Time {
+func maxTime(x, y time.Time) time.Time {
 	if x.After(y) {
 		return x
 	}
 	return y
 }
 
-// withClocks adds to an error about an expiry which clocks are wrong: the expiry may have been
+// addClockWarnings adds to an error about an expiry which clocks are wrong: the expiry may have been
 // set by one of them.
-func (n *Node) withClocks(refused *fsm.Error) *fsm.Error {
+func (n *Node) addClockWarnings(refused *fsm.Error) *fsm.Error {
 	if refused.Code != fsm.Expired {
 		return refused
 	}
-	wrong := n.WrongClocks()
+	wrong := n.ClockWarnings()
 	if wrong == "" {
 		return refused
 	}
 	return &fsm.Error{Code: fsm.Expired, Message: refused.Message + ": " + wrong}
 }
 
-// refusal is withClocks after asking for the clocks again: one may have been set a moment ago.
-func (n *Node) refusal(ctx context.Context, refused *fsm.Error) error {
+// explainRefusal is addClockWarnings after asking for the clocks again: one may have been set a moment ago.
+func (n *Node) explainRefusal(ctx context.Context, refused *fsm.Error) error {
 	if refused.Code == fsm.Expired {
 		n.RefreshReports(ctx, n.View())
 	}
-	return n.withClocks(refused)
+	return n.addClockWarnings(refused)
 }
 
-// WrongClocks says which clocks are wrong in one line; empty where none is.
-func (n *Node) WrongClocks() string {
-	clocks := n.Clocks(n.View())
-	return strings.Join(clocks.Wrong(), "; ")
+// ClockWarnings says which clocks are wrong in one line; empty where none is.
+func (n *Node) ClockWarnings() string {
+	clocks := n.ClockComparison(n.View())
+	return strings.Join(clocks.Warnings(), "; ")
 }
 
-// Expired says by which time something has expired: the log's, this node's own, or both.
-func (n *Node) Expired(view *fsm.View, what string, expires int64) error {
+// ExpiredError says by which time something has expired: the log's, this node's own, or both.
+func (n *Node) ExpiredError(view *fsm.View, what string, expires int64) error {
 	late := func(now int64) time.Duration {
 		return (time.Duration(now-expires) * time.Millisecond).Round(time.Second)
 	}
@@ -82,5 +82,5 @@ func (n *Node) Expired(view *fsm.View, what string, expires int64) error {
 		said = fmt.Sprintf("%s expired %v ago by the log's time; by the clock of %s it has %v left",
 			what, words.Duration(log), n.config.Name, words.Duration(-own))
 	}
-	return n.withClocks(&fsm.Error{Code: fsm.Expired, Message: said})
+	return n.addClockWarnings(&fsm.Error{Code: fsm.Expired, Message: said})
 }

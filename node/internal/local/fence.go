@@ -13,12 +13,12 @@ const FencedFile = "fenced"
 var ErrFenced = errors.New("node: this node is fenced: the operators declared it lost, " +
 	"and the recovered cluster runs without it")
 
-// Fenced returns [ErrFenced] if this node has verified that a recovered cluster runs without it, and otherwise nil.
+// FencedErr returns [ErrFenced] if this node has verified that a recovered cluster runs without it, and otherwise nil.
 //
 // A fenced node misses the recovered cluster's revocations, so it must not use keys, propose commands or release
 // shares. It may hold the only copy of an acknowledged key, so it must not erase anything either. It still takes part
 // in Raft, because a backup needs a majority.
-func (n *Node) Fenced() error {
+func (n *Node) FencedErr() error {
 	if n.fenced.Load() {
 		return ErrFenced
 	}

@@ -14,17 +14,17 @@ func TestTimeAsleepCountsBeforeAnAnswer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var slept time.Duration
-		var c contact
-		c.begin(func() time.Time { return time.Now().Add(slept) })
-		asked := c.ask()
+		var c freshnessTracker
+		c.start(func() time.Time { return time.Now().Add(slept) })
+		asked := c.timestamp()
 		virtualtime.Sleep(time.Second)
 		slept = 48 * time.Hour
-		c.confirm(asked)
-		if age := c.last.Load().age(c.now); age != slept+time.Second {
+		c.recordConfirmation(asked)
+		if age := c.confirmedAt.Load().age(c.now); age != slept+time.Second {
 			t.Errorf("a state of two days ago says that it is %v old", age)
 		}
-		c.confirm(c.ask())
-		if age := c.last.Load().age(c.now); age != 0 {
+		c.recordConfirmation(c.timestamp())
+		if age := c.confirmedAt.Load().age(c.now); age != 0 {
 			t.Errorf("asked again, it says that it is %v old", age)
 		}
 	})

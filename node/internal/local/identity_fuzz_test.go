@@ -14,13 +14,13 @@ import (
 func FuzzIdentity(f *testing.F) {
 	n := &Node{config: Config{Files: &datadir.Memory{}}}
 	n.id.Store(&dkek.NodeID{1})
-	n.UseSeal(secret.Take(bytes.Repeat([]byte{1}, secret.KeySize))) // the same in each of the fuzzer's processes
-	box, err := n.Box(NodeKeyBox)
+	n.SetSealSecret(secret.Take(bytes.Repeat([]byte{1}, secret.KeySize))) // the same in each of the fuzzer's processes
+	box, err := n.DeriveBox(NodeKeyPurpose)
 	if err != nil {
 		f.Fatal(err)
 	}
 	who := Identity{Node: n.ID()}
-	if who.Key, err = DrawKey(); err != nil {
+	if who.Key, err = GenerateNodeKey(); err != nil {
 		f.Fatal(err)
 	}
 	if err := who.save(n.config.Files, box); err != nil {

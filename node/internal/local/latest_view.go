@@ -14,46 +14,46 @@ import (
 )
 
 const (
-	// readTimeout is how long a request waits for a read barrier.
-	readTimeout = time.Second
-	// refusalPause is the least time between the beginnings of two read barriers for refusals.
-	refusalPause = 10 * time.Millisecond
+	// readBarrierTimeout is how long a request waits for a read barrier.
+	readBarrierTimeout = time.Second
+	// minBarrierInterval is the least time between the beginnings of two read barriers for refusals.
+	minBarrierInterval = 10 * time.Millisecond
 )
 
-// refusalReads are the read barriers for refusals. Anybody can cause a refusal, so there is one at a
+// barrierBatcher are the read barriers for refusals. Anybody can cause a refusal, so there is one at a
 // time, and it serves all who came before it began.
-type refusalReads struct {
-	begun atomic.Uint64 // the number of the last one
+type barrierBatcher struct {
+	startedSeq atomic.Uint64 // the number of the last one
 
-	turn  wait.Lock // guards the rest
-	began time.Time
-	ended uint64 // the number of the last one that has a result
-	err   error  // that result
+	lock         wait.Lock // guards the rest
+	startedAt    time.Time
+	completedSeq uint64 // the number of the last one that has a result
+	err          error  // that result
 }
 
-// Newest is Consistent for a request that the local state refuses. It waits about a second, and
+// BatchedLatestView is Consistent for a request that the local state refuses. It waits about a second, and
 // shares its read barrier with other such requests.
-func (n *Node) Newest(ctx context.Context) (*fsm.View, error) {
+func (n *Node) BatchedLatestView(ctx context.Context) (*fsm.View, error) {
 	n.AwaitQuorum(ctx) // the first election can take longer than that
-	r := &n.refusalReads
-	before := r.begun.Load()
-	waiting, cancel := context.WithTimeout(ctx, 2*n.Stretch(readTimeout+refusalPause))
+	r := &n.barrierBatch
+	before := r.startedSeq.Load()
+	waiting, cancel := context.WithTimeout(ctx, 2*n.ScaleTimeout(readBarrierTimeout+minBarrierInterval))
 	defer cancel()
-	if err := r.turn.Take(waiting); err != nil {
+	if err := r.lock.Take(waiting); err != nil {
 		return nil, err
 	}
-	defer r.turn.Give()
-	if r.ended <= before {
-		if pause := refusalPause - time.Since(r.began); pause > 0 && !wait.Sleep(waiting, pause) {
+	defer r.lock.Give()
+	if r.completedSeq <= before {
+		if pause := minBarrierInterval - time.Since(r.startedAt); pause > 0 && !wait.Sleep(waiting, pause) {
 			return nil, waiting.Err()
 		}
-		r.began = time.Now()
-		number := r.begun.Add(1)
-		_, err := n.consistentSoon(waiting)
+		r.startedAt = time.Now()
+		number := r.startedSeq.Add(1)
+		_, err := n.latestViewWithTimeout(waiting)
 		if err != nil && waiting.Err() != nil {
 			return nil, err // only this caller's time is over
 		}
-		r.ended, r.err = number, err
+		r.completedSeq, r.err = number, err
 	}
 	if r.err != nil {
 		return nil, r.err
@@ -61,54 +61,54 @@ func (n *Node) Newest(ctx context.Context) (*fsm.View, error) {
 	return n.View(), nil
 }
 
-func (n *Node) consistentSoon(ctx context.Context) (*fsm.View, error) {
-	ctx, cancel := context.WithTimeout(ctx, n.Stretch(readTimeout))
+func (n *Node) latestViewWithTimeout(ctx context.Context) (*fsm.View, error) {
+	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(readBarrierTimeout))
 	defer cancel()
-	return n.Consistent(ctx)
+	return n.LatestView(ctx)
 }
 
-// Look returns the state for a request that reads: the newest one if a majority answers soon.
+// BestEffortView returns the state for a request that reads: the newest one if a majority answers soon.
 // Otherwise it returns the local state, which may be empty, and why that is not confirmed.
-func (n *Node) Look(ctx context.Context) (view *fsm.View, unconfirmed error) {
-	return n.look(ctx, n.AwaitQuorum(ctx))
+func (n *Node) BestEffortView(ctx context.Context) (view *fsm.View, unconfirmed error) {
+	return n.bestEffortView(ctx, n.AwaitQuorum(ctx))
 }
 
-// LookNow is Look for a diagnosis: it does not wait for the first election after a start.
-func (n *Node) LookNow(ctx context.Context) (view *fsm.View, unconfirmed error) {
-	return n.look(ctx, n.HasQuorum())
+// BestEffortViewNoWait is Look for a diagnosis: it does not wait for the first election after a start.
+func (n *Node) BestEffortViewNoWait(ctx context.Context) (view *fsm.View, unconfirmed error) {
+	return n.bestEffortView(ctx, n.HasQuorum())
 }
 
-func (n *Node) look(ctx context.Context, hasQuorum bool) (view *fsm.View, unconfirmed error) {
+func (n *Node) bestEffortView(ctx context.Context, hasQuorum bool) (view *fsm.View, unconfirmed error) {
 	if !hasQuorum {
 		return n.View(), replog.ErrNoLeader
 	}
-	view, err := n.consistentSoon(ctx)
+	view, err := n.latestViewWithTimeout(ctx)
 	if err != nil {
 		return n.View(), err
 	}
 	return view, nil
 }
 
-// Decide returns what decide says of a state. If that is a refusal, the state may lack what another
+// DecideWithRecheck returns what decide says of a state. If that is a refusal, the state may lack what another
 // node has just acknowledged. So Decide then returns what decide says of the newest state, or an
-// [Unconfirmed] if there is no majority to ask. decide must have no effect when it refuses.
-func (n *Node) Decide(ctx context.Context, view *fsm.View, decide func(*fsm.View) error) error {
+// [UnconfirmedError] if there is no majority to ask. decide must have no effect when it refuses.
+func (n *Node) DecideWithRecheck(ctx context.Context, view *fsm.View, decide func(*fsm.View) error) error {
 	refusal := decide(view)
-	if !IsRefusal(refusal) {
+	if !IsStateRefusal(refusal) {
 		return refusal
 	}
-	newest, err := n.Newest(ctx)
+	newest, err := n.BatchedLatestView(ctx)
 	switch {
 	case err != nil:
-		return Unconfirmed(refusal, err)
+		return UnconfirmedError(refusal, err)
 	case newest == view:
 		return refusal
 	}
 	return decide(newest)
 }
 
-// IsRefusal reports whether an error is an answer that a newer state may not give.
-func IsRefusal(err error) bool {
+// IsStateRefusal reports whether an error is an answer that a newer state may not give.
+func IsStateRefusal(err error) bool {
 	if err == nil || errors.Is(err, replog.ErrOutcomeUnknown) {
 		return false
 	}
@@ -126,9 +126,9 @@ func IsRefusal(err error) bool {
 	return errors.Is(err, ErrForbidden) || errors.Is(err, ErrNoDKEK) || errors.Is(err, ErrRebuilding)
 }
 
-// Unconfirmed turns a refusal by a state that may be old into an error that says to try again. It has
+// UnconfirmedError turns a refusal by a state that may be old into an error that says to try again. It has
 // only the text of the refusal, so that no caller acts on it. why is the error of the read barrier.
-func Unconfirmed(refusal, why error) error {
+func UnconfirmedError(refusal, why error) error {
 	if !errors.Is(why, replog.ErrNoLeader) {
 		why = replog.NoLeader(why)
 	}

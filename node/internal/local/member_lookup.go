@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// MembersByName returns the members sorted by name; the state sorts them by ID.
-func MembersByName(view *fsm.View) []*fsm.Member {
+// SortedMembers returns the members sorted by name; the state sorts them by ID.
+func SortedMembers(view *fsm.View) []*fsm.Member {
 	return slices.SortedFunc(view.Members(), func(x, y *fsm.Member) int { return strings.Compare(x.Name, y.Name) })
 }
 
@@ -27,22 +27,22 @@ func MemberName(view *fsm.View, id dkek.NodeID) string {
 	return id.String()
 }
 
-// AllMembers reports whether every holder is a member.
-func AllMembers(view *fsm.View, holders []dkek.Holder) bool {
+// AllHoldersAreMembers reports whether every holder is a member.
+func AllHoldersAreMembers(view *fsm.View, holders []dkek.Holder) bool {
 	return !slices.ContainsFunc(holders, func(h dkek.Holder) bool { _, ok := view.Member(h.Node); return !ok })
 }
 
-// LogTime converts a time of the log for the API; 0 is no time.
-func LogTime(milliseconds int64) time.Time {
+// FromLogTime converts a time of the log for the API; 0 is no time.
+func FromLogTime(milliseconds int64) time.Time {
 	if milliseconds == 0 {
 		return time.Time{}
 	}
 	return time.UnixMilli(milliseconds).UTC()
 }
 
-// MemberForGood finds a member for a change that cannot be undone. It takes only a whole name
+// FindMemberExact finds a member for a change that cannot be undone. It takes only a whole name
 // or a whole ID: a command repeated for node-1, which was removed, must not find node-10.
-func MemberForGood(view *fsm.View, text string) (*fsm.Member, error) {
+func FindMemberExact(view *fsm.View, text string) (*fsm.Member, error) {
 	var id dkek.NodeID
 	if DecodeID(id[:], text) { // before names: a name may look like another member's ID
 		if m, ok := view.Member(id); ok {
@@ -54,17 +54,17 @@ func MemberForGood(view *fsm.View, text string) (*fsm.Member, error) {
 			return m, nil
 		}
 	}
-	return nil, &api.Error{Code: api.CodeNotFound, Message: "no member is called " + Quoted(text), Hint: "give the whole name or ID: this cannot be undone"}
+	return nil, &api.Error{Code: api.CodeNotFound, Message: "no member is called " + QuoteInput(text), Hint: "give the whole name or ID: this cannot be undone"}
 }
 
-// Quoted quotes what a user gave, shortened for a message.
-func Quoted(text string) string { return fmt.Sprintf("%.80q", text) }
+// QuoteInput quotes what a user gave, shortened for a message.
+func QuoteInput(text string) string { return fmt.Sprintf("%.80q", text) }
 
-// SealPart separates the weaknesses in [fsm.Member.SealKept].
-const SealPart = "; "
+// SealWeaknessSeparator separates the weaknesses in [fsm.Member.SealKept].
+const SealWeaknessSeparator = "; "
 
-// MemberNamed returns the member with this name, or false if there is none.
-func MemberNamed(view *fsm.View, name string) (*fsm.Member, bool) {
+// MemberByName returns the member with this name, or false if there is none.
+func MemberByName(view *fsm.View, name string) (*fsm.Member, bool) {
 	for m := range view.Members() {
 		if m.Name == name {
 			return m, true

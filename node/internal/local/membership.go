@@ -18,8 +18,8 @@ type Membership struct {
 	Log   replog.Log // nil in a node that does not run: see package recovery
 }
 
-// Enter makes the node a member. Requests can use the state and the log from now on.
-func (n *Node) Enter(m *Membership) { n.membership.Store(m) }
+// EnterCluster makes the node a member. Requests can use the state and the log from now on.
+func (n *Node) EnterCluster(m *Membership) { n.membership.Store(m) }
 
 // Membership returns the node's cluster, or the error of NotJoinedError.
 func (n *Node) Membership() (*Membership, error) {
@@ -57,39 +57,39 @@ func (n *Node) WaitApplied(ctx context.Context, index uint64) error {
 	return m.Log.WaitApplied(ctx, index)
 }
 
-// Cluster is the ID of the cluster that the node is in; zero for none.
-func (n *Node) Cluster() dkek.ClusterID {
+// ClusterID is the ID of the cluster that the node is in; zero for none.
+func (n *Node) ClusterID() dkek.ClusterID {
 	if m := n.membership.Load(); m != nil {
 		return m.ID
 	}
 	return dkek.ClusterID{}
 }
 
-// Leads tells whether this node leads its cluster and has finished taking over.
-func (n *Node) Leads() bool {
+// IsLeader tells whether this node leads its cluster and has finished taking over.
+func (n *Node) IsLeader() bool {
 	m := n.membership.Load()
 	return m != nil && m.Log.IsLeader()
 }
 
-// ClusterOnDisk returns the cluster that the node's identity named when the node started.
-func (n *Node) ClusterOnDisk() (dkek.ClusterID, bool) {
-	if id := n.clusterOnDisk.Load(); id != nil {
+// ClusterIDAtStart returns the cluster that the node's identity named when the node started.
+func (n *Node) ClusterIDAtStart() (dkek.ClusterID, bool) {
+	if id := n.clusterAtStart.Load(); id != nil {
 		return *id, true
 	}
 	return dkek.ClusterID{}, false
 }
 
-// NoteUsedDevice records, before the node is unsealed, that it is in no cluster although its device holds a
+// RecordDeviceHasDKEK records, before the node is unsealed, that it is in no cluster although its device holds a
 // DKEK and keys. NotJoinedError then asks whether the data folder is mounted.
-func (n *Node) NoteUsedDevice() { n.usedDevice = true }
+func (n *Node) RecordDeviceHasDKEK() { n.deviceHasDKEK = true }
 
 // NotJoinedError says why the node is in no cluster: it was in none when it started, or it is starting
 // and has not entered its own yet.
 func (n *Node) NotJoinedError() error {
-	if n.clusterOnDisk.Load() != nil {
+	if n.clusterAtStart.Load() != nil {
 		return fmt.Errorf("%w: the node starts, and has yet to enter its cluster", replog.ErrNoLeader)
 	}
-	if n.usedDevice {
+	if n.deviceHasDKEK {
 		return fmt.Errorf("%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: "+
 			"stop it, mount that, and start again", ErrNoCluster)
 	}

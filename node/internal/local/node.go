@@ -27,61 +27,61 @@ import (
 
 // Config has the constants of a node.
 type Config struct {
-	Name       string // for people
-	Advertise  string // where members reach this node
-	APIAddress string // where its API answers
-	Logger     *slog.Logger
-	Files      datadir.Files
-	RoundTrip  time.Duration // the greatest to a member: see Stretch
-	Clock      func() time.Time
-	// HasRequiredSink is true if the sinks that are passed to [Node.AuditTo] include a required one.
+	Name             string // for people
+	AdvertiseAddress string // where members reach this node
+	APIAddress       string // where its API answers
+	Logger           *slog.Logger
+	Files            datadir.Files
+	MaxRoundTrip     time.Duration // the greatest to a member: see Stretch
+	Clock            func() time.Time
+	// HasRequiredSink is true if the sinks that are passed to [Node.SetAuditSinks] include a required one.
 	HasRequiredSink bool
 }
 
 // Node is what all parts of this node share. It begins sealed, and gets in this order its seal secret
-// (UseSeal), its identity (UseIdentity), its port (Listen) and its cluster (Enter).
+// (SetSealSecret), its identity (InitIdentity), its port (Listen) and its cluster (Enter).
 type Node struct {
-	config   Config
-	audit    AuditSinks // nil: the node has none
-	reporter Reporter
+	config     Config
+	auditSinks AuditSinks // nil: the node has none
+	reporter   StatusReporter
 
-	ctx       context.Context // ends at BeginClose
-	cancel    context.CancelFunc
-	loops     sync.WaitGroup
-	fatal     atomic.Pointer[error]
-	fenced    atomic.Bool                  // see Fenced
-	stopped   chan struct{}                // closed once, when the node cannot go on
-	whySealed atomic.Pointer[error]        // nil: the node is not sealed
-	seal      atomic.Pointer[secret.Bytes] // changed by FinishReseal
+	ctx        context.Context // ends at BeginClose
+	cancel     context.CancelFunc
+	loops      sync.WaitGroup
+	stopErr    atomic.Pointer[error]
+	fenced     atomic.Bool                  // see Fenced
+	stopped    chan struct{}                // closed once, when the node cannot go on
+	sealedErr  atomic.Pointer[error]        // nil: the node is not sealed
+	sealSecret atomic.Pointer[secret.Bytes] // changed by FinishReseal
 
 	id atomic.Pointer[dkek.NodeID] // callers may ask for it while the node is being unsealed
 
 	// Set when the node is unsealed, in this order, and constant afterwards.
-	server     *transport.Server
-	usedDevice bool // the node is in no cluster, but its device holds a DKEK and keys
+	server        *transport.Server
+	deviceHasDKEK bool // the node is in no cluster, but its device holds a DKEK and keys
 
-	identityMu sync.Mutex // guards identity and its file
-	identity   Identity
-	own        atomic.Pointer[Key] // identity.Key
-	readsTo    atomic.Uint64
-	enabled    atomic.Uint64 // see enabledFile
+	identityMu        sync.Mutex // guards identity and its file
+	identity          Identity
+	currentKey        atomic.Pointer[NodeKey] // identity.Key
+	maxCommandVersion atomic.Uint64
+	savedVersion      atomic.Uint64 // see enabledVersionFile
 
-	clusterOnDisk atomic.Pointer[dkek.ClusterID] // nil: the node was in none when it started
-	membership    atomic.Pointer[Membership]
-	contact       contact
-	unanswered    atomic.Pointer[time.Time] // see FreshForProgram; nil: never
-	refusalReads  refusalReads
-	neighbours    neighbours
-	reports       reports
-	reached       atomic.Pointer[func(ctx context.Context, point string) error] // see OnReach
+	clusterAtStart atomic.Pointer[dkek.ClusterID] // nil: the node was in none when it started
+	membership     atomic.Pointer[Membership]
+	freshness      freshnessTracker
+	hostFallbackAt atomic.Pointer[time.Time] // see RecentViewForHost; nil: never
+	barrierBatch   barrierBatcher
+	gossip         gossipState
+	reports        reportCache
+	failpointHook  atomic.Pointer[func(ctx context.Context, point string) error] // see SetFailpointHook
 }
 
 // New returns a node that is sealed with [ErrStarting].
 func New(config Config) *Node {
 	n := &Node{config: config, stopped: make(chan struct{})}
-	n.RemainSealed(ErrStarting)
-	n.readsTo.Store(fsm.CommandVersion)
-	n.refusalReads.turn = wait.NewLock()
+	n.MarkSealed(ErrStarting)
+	n.maxCommandVersion.Store(fsm.CommandVersion)
+	n.barrierBatch.lock = wait.NewLock()
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n
 }
@@ -97,8 +97,8 @@ func (n *Node) ID() dkek.NodeID {
 // Name is the node's name for people.
 func (n *Node) Name() string { return n.config.Name }
 
-// Advertise is the address at which members reach this node.
-func (n *Node) Advertise() string { return n.config.Advertise }
+// AdvertiseAddress is the address at which members reach this node.
+func (n *Node) AdvertiseAddress() string { return n.config.AdvertiseAddress }
 
 // APIAddress is the address at which the node's API answers.
 func (n *Node) APIAddress() string { return n.config.APIAddress }
@@ -108,8 +108,8 @@ func (n *Node) Logger() *slog.Logger { return n.config.Logger }
 // Files are the small files in the node's data folder.
 func (n *Node) Files() datadir.Files { return n.config.Files }
 
-// RoundTrip is the greatest round trip to a member that the configuration allows for.
-func (n *Node) RoundTrip() time.Duration { return n.config.RoundTrip }
+// MaxRoundTrip is the greatest round trip to a member that the configuration allows for.
+func (n *Node) MaxRoundTrip() time.Duration { return n.config.MaxRoundTrip }
 
 // Context ends when the node begins to close.
 func (n *Node) Context() context.Context { return n.ctx }
@@ -130,17 +130,17 @@ func (n *Node) Close() (err error) {
 // Done is closed when the node has stopped by itself: see Stop.
 func (n *Node) Done() <-chan struct{} { return n.stopped }
 
-// Stretch returns a timeout that waits for members, as long as their distance demands.
-func (n *Node) Stretch(timeout time.Duration) time.Duration {
-	return transport.Stretch(timeout, n.config.RoundTrip)
+// ScaleTimeout returns a timeout that waits for members, as long as their distance demands.
+func (n *Node) ScaleTimeout(timeout time.Duration) time.Duration {
+	return transport.ScaleTimeout(timeout, n.config.MaxRoundTrip)
 }
 
-// Stop ends the node's work permanently; the process is expected to exit.
-func (n *Node) Stop(err error) {
-	if n.fatal.CompareAndSwap(nil, &err) {
+// StopWithError ends the node's work permanently; the process is expected to exit.
+func (n *Node) StopWithError(err error) {
+	if n.stopErr.CompareAndSwap(nil, &err) {
 		n.config.Logger.Error("the node stops", "reason", err)
 		if removed, ok := n.View().Removed(n.ID()); ok { // whichever part called Stop
-			n.noteRemoval(removed.Index)
+			n.recordRemoval(removed.Index)
 		}
 		close(n.stopped)
 	}
@@ -148,7 +148,7 @@ func (n *Node) Stop(err error) {
 
 // Err says why the node has stopped by itself, or nil.
 func (n *Node) Err() error {
-	if err := n.fatal.Load(); err != nil {
+	if err := n.stopErr.Load(); err != nil {
 		return *err
 	}
 	return nil
@@ -156,29 +156,29 @@ func (n *Node) Err() error {
 
 // Fingerprint is that of the node's public key. Zero while sealed.
 func (n *Node) Fingerprint() dkek.Fingerprint {
-	if own := n.own.Load(); own != nil {
+	if own := n.currentKey.Load(); own != nil {
 		return own.Fingerprint
 	}
 	return dkek.Fingerprint{}
 }
 
-// Self is the program that this node runs in. It may do what a member may.
-func (n *Node) Self() Caller {
+// SelfCaller is the program that this node runs in. It may do what a member may.
+func (n *Node) SelfCaller() Caller {
 	return Caller{Kind: CallerSelf, Fingerprint: n.Fingerprint(), Name: n.config.Name}
 }
 
 // Now returns the time of the node's configured clock.
 func (n *Node) Now() time.Time { return n.config.Clock() }
 
-// Run starts a loop that ends with the node.
-func (n *Node) Run(loop func(ctx context.Context)) {
+// Go starts a loop that ends with the node.
+func (n *Node) Go(loop func(ctx context.Context)) {
 	n.loops.Go(func() { loop(n.ctx) })
 }
 
-// RunOnChange runs step at each change and each tick until the node ends. A step that failed is
+// StartChangeLoop runs step at each change and each tick until the node ends. A step that failed is
 // repeated at the next one.
-func (n *Node) RunOnChange(changed <-chan struct{}, every time.Duration, step func(ctx context.Context)) {
-	n.Run(func(ctx context.Context) {
+func (n *Node) StartChangeLoop(changed <-chan struct{}, every time.Duration, step func(ctx context.Context)) {
+	n.Go(func(ctx context.Context) {
 		tick := wait.Tick(every)
 		for {
 			select {
@@ -193,29 +193,29 @@ func (n *Node) RunOnChange(changed <-chan struct{}, every time.Duration, step fu
 	})
 }
 
-// OnReach is for tests and builds with faults. Reach calls reached from now on, and its error ends the step there.
-func (n *Node) OnReach(reached func(ctx context.Context, point string) error) {
-	n.reached.Store(&reached)
+// SetFailpointHook is for tests and builds with faults. Reach calls reached from now on, and its error ends the step there.
+func (n *Node) SetFailpointHook(reached func(ctx context.Context, point string) error) {
+	n.failpointHook.Store(&reached)
 }
 
-// Reach tells a test that a point in the table of crash points was reached.
-func (n *Node) Reach(ctx context.Context, point string) error {
+// Failpoint tells a test that a point in the table of crash points was reached.
+func (n *Node) Failpoint(ctx context.Context, point string) error {
 	fault.Reach(point)
-	if reached := n.reached.Load(); reached != nil {
+	if reached := n.failpointHook.Load(); reached != nil {
 		return (*reached)(ctx, point)
 	}
 	return nil
 }
 
-// ProposeTime limits a proposal whose caller set no deadline.
-const ProposeTime = 30 * time.Second
+// ProposeTimeout limits a proposal whose caller set no deadline.
+const ProposeTimeout = 30 * time.Second
 
 // Empty is the request or answer of a peer call that has no content.
 type Empty struct{}
 
-// PlainAddress returns an address as its member gives it. The table of members and Raft's
+// NormaliseAddress returns an address as its member gives it. The table of members and Raft's
 // configuration may have it with zeros before the port: see freeAddress in package members.
-func PlainAddress(addr string) string {
+func NormaliseAddress(addr string) string {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return addr
@@ -228,20 +228,20 @@ func PlainAddress(addr string) string {
 // the other members tell it nothing.
 const RemovedFile = "removed"
 
-// RemovedAt returns the error, matching [replog.ErrRemoved], of a node that was removed at this log index.
-func RemovedAt(index string) error {
+// RemovedError returns the error, matching [replog.ErrRemoved], of a node that was removed at this log index.
+func RemovedError(index string) error {
 	return fmt.Errorf("node: %w (log index %s)", replog.ErrRemoved, index)
 }
 
-// noteRemoval writes RemovedFile, before anything can see that this node has stopped.
-func (n *Node) noteRemoval(index uint64) {
+// recordRemoval writes RemovedFile, before anything can see that this node has stopped.
+func (n *Node) recordRemoval(index uint64) {
 	if err := n.config.Files.Write(RemovedFile, strconv.AppendUint(nil, index, 10)); err != nil {
 		n.config.Logger.Warn("members: the removal could not be recorded", "reason", err)
 	}
 }
 
-// WasRemoved refuses the start of a node that was told of its removal.
-func (n *Node) WasRemoved() error {
+// CheckNotRemoved refuses the start of a node that was told of its removal.
+func (n *Node) CheckNotRemoved() error {
 	index, err := n.config.Files.Read(RemovedFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -249,5 +249,5 @@ func (n *Node) WasRemoved() error {
 	if err != nil {
 		return fmt.Errorf("node: %s: %w", RemovedFile, err)
 	}
-	return RemovedAt(fmt.Sprintf("%.20s", index))
+	return RemovedError(fmt.Sprintf("%.20s", index))
 }

@@ -13,11 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// ProposeRetry is the pause before a proposal is repeated.
-const ProposeRetry = 50 * time.Millisecond
+// ProposeRetryDelay is the pause before a proposal is repeated.
+const ProposeRetryDelay = 50 * time.Millisecond
 
-// NewRequest draws a request ID.
-func NewRequest() (id fsm.RequestID) {
+// NewRequestID draws a request ID.
+func NewRequestID() (id fsm.RequestID) {
 	rand.Read(id[:])
 	return id
 }
@@ -25,9 +25,9 @@ func NewRequest() (id fsm.RequestID) {
 // Actor is this node as commands name it.
 func (n *Node) Actor() fsm.Actor { return fsm.Actor{Who: n.Fingerprint(), Node: n.ID()} }
 
-// Do proposes on this node's own behalf.
-func (n *Node) Do(ctx context.Context, body fsm.Body) (fsm.Result, error) {
-	return n.Propose(ctx, fsm.Command{Header: fsm.Header{Request: NewRequest(), Actor: n.Actor()}, Body: body})
+// ProposeAsSelf proposes on this node's own behalf.
+func (n *Node) ProposeAsSelf(ctx context.Context, body fsm.Body) (fsm.Result, error) {
+	return n.Propose(ctx, fsm.Command{Header: fsm.Header{Request: NewRequestID(), Actor: n.Actor()}, Body: body})
 }
 
 // Propose commits a command and returns when it is applied here. It repeats the same request
@@ -35,18 +35,18 @@ func (n *Node) Do(ctx context.Context, body fsm.Body) (fsm.Result, error) {
 // command: nil, a *fsm.Error that every node agrees on, or an error that wraps
 // [ErrOutcomeUnknown] or [ErrNotAppended].
 func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	if !fsm.IsUpkeep(command.Body) {
+	if !fsm.IsMaintenance(command.Body) {
 		return n.proposeAudited(ctx, command)
 	}
-	return n.propose(ctx, command)
+	return n.proposeWithRetry(ctx, command)
 }
 
-func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
+func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	m := n.membership.Load()
 	if m == nil {
 		return fsm.Result{}, ErrNoCluster
 	}
-	if err := n.Fenced(); err != nil {
+	if err := n.FencedErr(); err != nil {
 		return fsm.Result{}, replog.NotAppended(err)
 	}
 	encoded, err := fsm.Encode(command)
@@ -55,15 +55,15 @@ func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 	}
 	unknown := false // an earlier try may have been appended
 	for {
-		asked := n.contact.ask()
+		asked := n.freshness.timestamp()
 		applied, err := m.Log.Propose(ctx, encoded)
 		if err == nil {
-			n.contact.confirm(asked)
+			n.freshness.recordConfirmation(asked)
 			return n.ResultOf(ctx, applied)
 		}
 		var refused *fsm.Error
 		if errors.As(err, &refused) {
-			return fsm.Result{}, n.refusal(ctx, refused)
+			return fsm.Result{}, n.explainRefusal(ctx, refused)
 		}
 		if _, begins := command.Body.(*fsm.Init); begins && errors.As(err, new(*hostlog.ResultError)) {
 			return fsm.Result{}, operr.Wrap(err, "propose") // a program that was never right gives the same answer again
@@ -72,7 +72,7 @@ func (n *Node) propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 		repeat := errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, replog.ErrNotAppended)
 		if repeat && !errors.Is(err, replog.ErrNoLeader) && !errors.Is(err, replog.ErrDisk) && ctx.Err() == nil {
 			select {
-			case <-time.After(ProposeRetry):
+			case <-time.After(ProposeRetryDelay):
 				continue
 			case <-ctx.Done():
 			}
@@ -91,7 +91,7 @@ func (n *Node) ResultOf(ctx context.Context, applied replog.Applied) (fsm.Result
 		return fsm.Result{}, fmt.Errorf("node: propose: %w: the state answered with %T", replog.ErrOutcomeUnknown, applied.Result)
 	}
 	if result.Err != nil {
-		return result, n.refusal(ctx, result.Err)
+		return result, n.explainRefusal(ctx, result.Err)
 	}
 	return result, nil
 }
@@ -107,16 +107,16 @@ func (n *Node) View() *fsm.View {
 // emptyView is the state of a node that is in no cluster. Views never change, so all nodes share it.
 var emptyView = fsm.New().State()
 
-// Consistent returns a state that contains everything acknowledged before the call.
-func (n *Node) Consistent(ctx context.Context) (*fsm.View, error) {
+// LatestView returns a state that contains everything acknowledged before the call.
+func (n *Node) LatestView(ctx context.Context) (*fsm.View, error) {
 	m, err := n.Membership()
 	if err != nil {
 		return nil, err
 	}
-	asked := n.contact.ask()
+	asked := n.freshness.timestamp()
 	if _, err := m.Log.ReadBarrier(ctx); err != nil {
 		return nil, operr.Wrap(err, "consistent read")
 	}
-	n.contact.confirm(asked)
+	n.freshness.recordConfirmation(asked)
 	return m.State.State(), nil
 }

@@ -7,17 +7,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// QuorumSilence is how long a node may hear nothing before it says that it has no quorum. It is
+// QuorumTimeout is how long a node may hear nothing before it says that it has no quorum. It is
 // several heartbeats long.
-const QuorumSilence = 3 * time.Second
+const QuorumTimeout = 3 * time.Second
 
-// StateAge is how long ago this node last had everything that a majority has. It returns false
+// ReplicationAge is how long ago this node last had everything that a majority has. It returns false
 // if that was never so since the node was opened.
-func (n *Node) StateAge() (time.Duration, bool) {
-	return n.since(replog.Log.UpTo)
+func (n *Node) ReplicationAge() (time.Duration, bool) {
+	return n.timeSinceLogEvent(replog.Log.UpTo)
 }
 
-func (n *Node) since(when func(replog.Log) time.Time) (time.Duration, bool) {
+func (n *Node) timeSinceLogEvent(when func(replog.Log) time.Time) (time.Duration, bool) {
 	m := n.membership.Load()
 	if m == nil {
 		return 0, false
@@ -30,10 +30,10 @@ func (n *Node) since(when func(replog.Log) time.Time) (time.Duration, bool) {
 	return max(0, time.Since(last), time.Now().Round(0).Sub(last.Round(0))), true
 }
 
-// HasQuorum reports whether this node heard from a majority within QuorumSilence.
+// HasQuorum reports whether this node heard from a majority within QuorumTimeout.
 func (n *Node) HasQuorum() bool {
-	age, ok := n.since(replog.Log.LastContact)
-	return ok && age < n.Stretch(QuorumSilence)
+	age, ok := n.timeSinceLogEvent(replog.Log.LastContact)
+	return ok && age < n.ScaleTimeout(QuorumTimeout)
 }
 
 // AwaitQuorum is HasQuorum for a request that would fail without one. A node that has just started waits

@@ -10,25 +10,25 @@ import (
 var ErrRebuilding = errors.New("node: the cluster is being rebuilt, and uses and generates no key until that is finished")
 
 // ErrDKEKNotImported is the ErrNoDKEK of a rebuild, in which none may be created.
-var ErrDKEKNotImported error = dkekNotImported{}
+var ErrDKEKNotImported error = dkekNotImportedError{}
 
-type dkekNotImported struct{}
+type dkekNotImportedError struct{}
 
-func (dkekNotImported) Error() string {
+func (dkekNotImportedError) Error() string {
 	return "node: the cluster is being rebuilt, and has no DKEK yet"
 }
-func (dkekNotImported) Is(target error) bool { return target == ErrNoDKEK }
+func (dkekNotImportedError) Is(target error) bool { return target == ErrNoDKEK }
 
-// NotRebuilding returns ErrRebuilding during a rebuild.
-func NotRebuilding(view *fsm.View) error {
+// CheckNotRebuilding returns ErrRebuilding during a rebuild.
+func CheckNotRebuilding(view *fsm.View) error {
 	if view.Rebuilding() {
 		return ErrRebuilding
 	}
 	return nil
 }
 
-// NoDKEKIn returns the error for a state without a proven DKEK.
-func NoDKEKIn(view *fsm.View) error {
+// NoDKEKError returns the error for a state without a proven DKEK.
+func NoDKEKError(view *fsm.View) error {
 	if view.Rebuilding() {
 		return ErrDKEKNotImported
 	}

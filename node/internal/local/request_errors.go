@@ -31,8 +31,8 @@ func Malformed(format string, args ...any) error {
 	return &api.Error{Code: api.CodeBadRequest, Message: fmt.Sprintf(format, args...)}
 }
 
-// IsAnswer reports whether an error was sent by the other node.
-func IsAnswer(err error) bool {
+// IsPeerResponse reports whether an error was sent by the other node.
+func IsPeerResponse(err error) bool {
 	var refused *fsm.Error
 	var said *PeerError
 	return errors.As(err, &refused) || errors.As(err, &said)
@@ -47,30 +47,30 @@ func IsKnownNotAppended(err error) bool {
 	return errors.As(err, &refused) || errors.Is(err, replog.ErrNotAppended) || errors.Is(err, ErrNoCluster) || errors.Is(err, replog.ErrPutBack)
 }
 
-// WithProposeTime gives a proposal a deadline where its caller set none.
-func WithProposeTime(ctx context.Context) (context.Context, context.CancelFunc) {
+// WithProposeTimeout gives a proposal a deadline where its caller set none.
+func WithProposeTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, ProposeTime)
+	return context.WithTimeout(ctx, ProposeTimeout)
 }
 
-// Unanswered names the member that did not answer. acts says that the member was asked to do
+// NoResponseError names the member that did not answer. acts says that the member was asked to do
 // something: it may have done it, unless the connection was refused.
-func Unanswered(view *fsm.View, id dkek.NodeID, acts bool, err error) error {
+func NoResponseError(view *fsm.View, id dkek.NodeID, acts bool, err error) error {
 	name := MemberName(view, id)
 	said := &api.Error{
 		Code: api.CodeUnavailable, Node: name, Message: "does not answer: " + err.Error(),
 		Hint: "start it, or see why it cannot be reached: systemctl status keycustodian on its machine",
 	}
-	if Embedded() {
+	if IsEmbedded() {
 		said.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
 	}
 	if errors.As(err, new(*transport.FingerprintError)) {
 		said.Hint = "a node with another key answers at its address; " + hints.Emptied(name, "nodectl --addr unix:SOCKET ") +
 			"; for other causes see nodectl cluster diagnose"
 	}
-	if by := ReplacedBy(view, id); by != "" {
+	if by := ReplacementName(view, id); by != "" {
 		said.Hint = "it was replaced by " + by + ": nodectl cluster remove " + name
 	}
 	if acts && !errors.Is(err, syscall.ECONNREFUSED) {
@@ -79,18 +79,18 @@ func Unanswered(view *fsm.View, id dkek.NodeID, acts bool, err error) error {
 	return said
 }
 
-// Embedded reports whether this node runs inside another program than nodectl, which has another
+// IsEmbedded reports whether this node runs inside another program than nodectl, which has another
 // service, log and socket than the documentation describes.
-func Embedded() bool {
+func IsEmbedded() bool {
 	info, ok := debug.ReadBuildInfo()
 	return ok && !strings.HasPrefix(info.Path, "github.com/keycustodian/keycustodian/cmd/nodectl")
 }
 
-// NoCeremony returns the error for a ceremony that does not exist.
-func NoCeremony(id fsm.CeremonyID) error { return NotFound("no ceremony %v", id) }
+// CeremonyNotFound returns the error for a ceremony that does not exist.
+func CeremonyNotFound(id fsm.CeremonyID) error { return NotFound("no ceremony %v", id) }
 
-// PageLimit checks the length that a caller wants for a page, and replaces 0 by the default.
-func PageLimit(limit int) (int, error) {
+// ResolvePageLimit checks the length that a caller wants for a page, and replaces 0 by the default.
+func ResolvePageLimit(limit int) (int, error) {
 	switch {
 	case limit == 0:
 		return api.DefaultPage, nil

@@ -13,14 +13,14 @@ import (
 // Nodes inside another program, as in this test, have no service of their own.
 func TestNoServiceIsNamedInAnotherProgram(t *testing.T) {
 	var said *api.Error
-	if err := Unanswered(fsm.New().State(), dkek.NodeID{1}, false, errors.New("no route")); !errors.As(err, &said) ||
+	if err := NoResponseError(fsm.New().State(), dkek.NodeID{1}, false, errors.New("no route")); !errors.As(err, &said) ||
 		said.Hint == "" || strings.Contains(said.Hint, "systemctl") {
 		t.Errorf("%+v", said)
 	}
 }
 
 func TestAnUnconfirmedRefusalNamesNoPackage(t *testing.T) {
-	err := Unconfirmed(NotFound("there is no such key"), errors.New("no route"))
+	err := UnconfirmedError(NotFound("there is no such key"), errors.New("no route"))
 	if said := api.Plain(err.Error()); !strings.Contains(said, "as far as it knows, there is no such key") {
 		t.Error(said)
 	}

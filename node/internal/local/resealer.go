@@ -13,28 +13,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
-// Resealing seals a node's files under the next seal secret. Every step may be repeated, and
+// Resealer seals a node's files under the next seal secret. Every step may be repeated, and
 // each file opens under one of the two secrets at any time. A file that opens under neither was
 // damaged before: it is not changed, so that its reader reports it.
-type Resealing struct {
-	Files        datadir.Files
-	Logger       *slog.Logger
-	ID           dkek.NodeID
-	Former, Next *secret.Bytes
+type Resealer struct {
+	Files                datadir.Files
+	Logger               *slog.Logger
+	NodeID               dkek.NodeID
+	OldSecret, NewSecret *secret.Bytes
 }
 
 // Boxes returns the boxes of one purpose under the former and the next seal secret.
-func (r *Resealing) Boxes(purpose string) (former, next *secret.Box, err error) {
-	if former, err = secret.NewBox(r.Former, purpose); err != nil {
+func (r *Resealer) Boxes(purpose string) (former, next *secret.Box, err error) {
+	if former, err = secret.NewBox(r.OldSecret, purpose); err != nil {
 		return nil, nil, err
 	}
-	next, err = secret.NewBox(r.Next, purpose)
+	next, err = secret.NewBox(r.NewSecret, purpose)
 	return former, next, err
 }
 
-// Change reseals the one file of a part and gives the part the box for it. The caller holds the
+// ResealAndSwapBox reseals the one file of a part and gives the part the box for it. The caller holds the
 // part's lock.
-func (r *Resealing) Change(purpose string, box **secret.Box, file func(*Resealing) error) error {
+func (r *Resealer) ResealAndSwapBox(purpose string, box **secret.Box, file func(*Resealer) error) error {
 	_, next, err := r.Boxes(purpose)
 	if err != nil {
 		return err
@@ -46,12 +46,12 @@ func (r *Resealing) Change(purpose string, box **secret.Box, file func(*Resealin
 	return nil
 }
 
-// ErrNeither: what was sealed opens under neither of the two secrets.
-var ErrNeither = errors.New("it opens under neither seal secret: it was damaged before")
+// ErrNeitherSecretOpens: what was sealed opens under neither of the two secrets.
+var ErrNeitherSecretOpens = errors.New("it opens under neither seal secret: it was damaged before")
 
-// File reseals one file. seal returns the new content, or nil if the file is already sealed
+// ResealFile reseals one file. seal returns the new content, or nil if the file is already sealed
 // under the next secret.
-func (r *Resealing) File(name, purpose string, seal func(content []byte, former, next *secret.Box) ([]byte, error)) error {
+func (r *Resealer) ResealFile(name, purpose string, seal func(content []byte, former, next *secret.Box) ([]byte, error)) error {
 	content, err := r.Files.Read(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -64,7 +64,7 @@ func (r *Resealing) File(name, purpose string, seal func(content []byte, former,
 		return err
 	}
 	fresh, err := seal(content, former, next)
-	if errors.Is(err, ErrNeither) {
+	if errors.Is(err, ErrNeitherSecretOpens) {
 		r.Logger.Error("reseal: a file stays as it is", "file", name, "reason", err)
 		return nil
 	}
@@ -87,32 +87,32 @@ func (r *Resealing) File(name, purpose string, seal func(content []byte, former,
 	return nil
 }
 
-// SealAgain seals in next what former opens. It returns nil if that was done before.
-func SealAgain(sealed, context []byte, former, next *secret.Box) ([]byte, error) {
+// ResealData seals in next what former opens. It returns nil if that was done before.
+func ResealData(sealed, context []byte, former, next *secret.Box) ([]byte, error) {
 	if plain, err := next.Open(sealed, context); err == nil {
 		secret.Wipe(plain)
 		return nil, nil
 	}
 	plain, err := former.Open(sealed, context)
 	if err != nil {
-		return nil, ErrNeither
+		return nil, ErrNeitherSecretOpens
 	}
 	defer secret.Wipe(plain)
 	return next.Seal(plain, context), nil
 }
 
-// Identity reseals the identity file. It comes last: as long as the identity opens under the
+// ResealIdentity reseals the identity file. It comes last: as long as the identity opens under the
 // former secret, other files may too.
-func (r *Resealing) Identity() error {
-	return r.File(IdentityFile, NodeKeyBox, func(content []byte, former, next *secret.Box) ([]byte, error) {
+func (r *Resealer) ResealIdentity() error {
+	return r.ResealFile(IdentityFile, NodeKeyPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
 		var record identityRecord
 		if err := json.Unmarshal(content, &record); err != nil {
 			return nil, fmt.Errorf("damaged: %w", err)
 		}
 		changed := false
-		for _, key := range record.sealed() {
-			sealed, err := SealAgain(*key, r.ID[:], former, next)
-			if errors.Is(err, ErrNeither) {
+		for _, key := range record.sealedKeys() {
+			sealed, err := ResealData(*key, r.NodeID[:], former, next)
+			if errors.Is(err, ErrNeitherSecretOpens) {
 				return nil, errors.New("the node key opens under neither seal secret")
 			}
 			if err != nil {

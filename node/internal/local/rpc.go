@@ -34,9 +34,9 @@ func mustMode[M any](mode M, err error) M {
 	return mode
 }
 
-// wireCodes are the codes of peer calls in addition to those of fsm and transport. The first
+// wireErrorCodes are the codes of peer calls in addition to those of fsm and transport. The first
 // match is sent, so the outcome of a command comes before its reason.
-var wireCodes = []struct {
+var wireErrorCodes = []struct {
 	code string
 	base error
 }{
@@ -57,34 +57,34 @@ var wireCodes = []struct {
 
 // PeerError is an error that another node answered, or that is sent to one.
 type PeerError struct {
-	Code string
-	Text string
-	Base error // what errors.Is finds; nil for an unknown code
+	Code     string
+	Message  string
+	Sentinel error // what errors.Is finds; nil for an unknown code
 }
 
-func (e *PeerError) Error() string     { return e.Text }
-func (e *PeerError) Unwrap() error     { return e.Base }
+func (e *PeerError) Error() string     { return e.Message }
+func (e *PeerError) Unwrap() error     { return e.Sentinel }
 func (e *PeerError) ErrorCode() string { return e.Code }
 
-// ToWire gives an error the code by which FromWire restores it.
-func ToWire(err error) error {
+// ToWireError gives an error the code by which FromWireError restores it.
+func ToWireError(err error) error {
 	if err == nil {
 		return nil
 	}
 	var refused *fsm.Error
 	if errors.As(err, &refused) {
-		return &PeerError{Code: string(refused.Code), Text: refused.Message}
+		return &PeerError{Code: string(refused.Code), Message: refused.Message}
 	}
-	for _, known := range wireCodes {
+	for _, known := range wireErrorCodes {
 		if errors.Is(err, known.base) {
-			return &PeerError{Code: known.code, Text: err.Error()}
+			return &PeerError{Code: known.code, Message: err.Error()}
 		}
 	}
 	return err
 }
 
-// FromWire restores an error that ToWire encoded.
-func FromWire(err error) error {
+// FromWireError restores an error that ToWireError encoded.
+func FromWireError(err error) error {
 	var remote *transport.RemoteError
 	if !errors.As(err, &remote) {
 		return err
@@ -95,10 +95,10 @@ func FromWire(err error) error {
 			return &fsm.Error{Code: code, Message: text}
 		}
 	}
-	far := &PeerError{Code: remote.Code, Text: text}
-	for _, known := range wireCodes {
+	far := &PeerError{Code: remote.Code, Message: text}
+	for _, known := range wireErrorCodes {
 		if remote.Code == known.code {
-			far.Base = known.base
+			far.Sentinel = known.base
 		}
 	}
 	return far
@@ -110,8 +110,8 @@ func IsUnknownMethod(err error) bool {
 	return errors.As(err, &said) && said.Code == transport.CodeUnknownMethod
 }
 
-// Call asks another member.
-func (n *Node) Call(ctx context.Context, to dkek.NodeID, method string, request, answer any) error {
+// CallMember asks another member.
+func (n *Node) CallMember(ctx context.Context, to dkek.NodeID, method string, request, answer any) error {
 	member, ok := n.View().Member(to)
 	if !ok {
 		return fmt.Errorf("node: call %s: node %s is no member", method, to)
@@ -121,12 +121,12 @@ func (n *Node) Call(ctx context.Context, to dkek.NodeID, method string, request,
 
 // CallPeer calls a method of another node, with request and answer in CBOR.
 func (n *Node) CallPeer(ctx context.Context, peer transport.Peer, method string, request, answer any) error {
-	peer.Addr = PlainAddress(peer.Addr)
-	return CallBy(ctx, n.server.Peers().Call, peer, method, request, answer)
+	peer.Addr = NormaliseAddress(peer.Addr)
+	return CallWith(ctx, n.server.Peers().Call, peer, method, request, answer)
 }
 
-// CallBy is [Node.CallPeer] with another function that makes the call.
-func CallBy(ctx context.Context, call func(context.Context, transport.Peer, string, []byte) ([]byte, error),
+// CallWith is [Node.CallPeer] with another function that makes the call.
+func CallWith(ctx context.Context, call func(context.Context, transport.Peer, string, []byte) ([]byte, error),
 	peer transport.Peer, method string, request, answer any) error {
 	body, err := WireEncoder.Marshal(request)
 	if err != nil {
@@ -134,7 +134,7 @@ func CallBy(ctx context.Context, call func(context.Context, transport.Peer, stri
 	}
 	body, err = call(ctx, peer, method, body)
 	if err != nil {
-		return FromWire(err)
+		return FromWireError(err)
 	}
 	if err := WireDecoder.Unmarshal(body, answer); err != nil {
 		return operr.Wrap(err, "call %s: the answer cannot be read", method)
@@ -145,7 +145,7 @@ func CallBy(ctx context.Context, call func(context.Context, transport.Peer, stri
 // Handle answers members' calls of one method. from is the caller, who proved
 // its key on this connection.
 func Handle[Q, A any](n *Node, method string, answer func(ctx context.Context, from *fsm.Member, request Q) (A, error)) {
-	HandleEarly(n, method, func(ctx context.Context, from dkek.Fingerprint, request Q) (a A, err error) {
+	HandleAnyPeer(n, method, func(ctx context.Context, from dkek.Fingerprint, request Q) (a A, err error) {
 		member, ok := n.awaitMember(ctx, from)
 		if !ok {
 			// The transport admits this peer for Raft only, because of a join's answer or
@@ -156,9 +156,9 @@ func Handle[Q, A any](n *Node, method string, answer func(ctx context.Context, f
 	})
 }
 
-// HandleEarly is Handle for methods that a peer may call before this node's state knows it as a
+// HandleAnyPeer is Handle for methods that a peer may call before this node's state knows it as a
 // member.
-func HandleEarly[Q, A any](n *Node, method string, answer func(ctx context.Context, from dkek.Fingerprint, request Q) (A, error)) {
+func HandleAnyPeer[Q, A any](n *Node, method string, answer func(ctx context.Context, from dkek.Fingerprint, request Q) (A, error)) {
 	err := n.server.Peers().Handle(method, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var request Q
 		if err := WireDecoder.Unmarshal(body, &request); err != nil {
@@ -166,7 +166,7 @@ func HandleEarly[Q, A any](n *Node, method string, answer func(ctx context.Conte
 		}
 		out, err := answer(ctx, dkek.Fingerprint(from), request)
 		if err != nil {
-			return nil, ToWire(err)
+			return nil, ToWireError(err)
 		}
 		return WireEncoder.Marshal(out)
 	})
@@ -175,12 +175,12 @@ func HandleEarly[Q, A any](n *Node, method string, answer func(ctx context.Conte
 	}
 }
 
-// knowWithin is how long a call waits for a node that has just started: it learns from its log
+// awaitMemberTimeout is how long a call waits for a node that has just started: it learns from its log
 // who the caller is.
-const knowWithin = 3 * time.Second
+const awaitMemberTimeout = 3 * time.Second
 
 func (n *Node) awaitMember(ctx context.Context, f dkek.Fingerprint) (*fsm.Member, bool) {
-	ctx, cancel := context.WithTimeout(ctx, n.Stretch(knowWithin))
+	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(awaitMemberTimeout))
 	defer cancel()
 	m, err := n.Membership()
 	if err != nil {

@@ -36,10 +36,10 @@ func With(t testing.TB, config local.Config) *local.Node {
 	}
 	config.Logger = cmp.Or(config.Logger, slog.New(slog.DiscardHandler))
 	n := local.New(config)
-	n.UseSeal(secret.Random(secret.KeySize))
+	n.SetSealSecret(secret.Random(secret.KeySize))
 	var who local.Identity
 	rand.Read(who.Node[:])
-	n.UseIdentity(who)
+	n.InitIdentity(who)
 	return n
 }
 
@@ -64,7 +64,7 @@ func FuzzAnswers(f *testing.F, check func(t *testing.T, answer any), answers ...
 		}
 		ask := func(body []byte) (any, error) {
 			answer := reflect.New(reflect.TypeOf(answers[i])).Interface()
-			return answer, local.CallBy(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil },
+			return answer, local.CallWith(t.Context(), func(context.Context, transport.Peer, string, []byte) ([]byte, error) { return body, nil },
 				transport.Peer{}, "a.method", local.Empty{}, answer)
 		}
 		answer, err := ask(body)

@@ -63,7 +63,7 @@ func (j JWKS) Roots() (*x509.CertPool, error) {
 	}
 	content, err := os.ReadFile(j.CAFile)
 	if err != nil {
-		return nil, fmt.Errorf("jwks-ca: %w", secret.WithShownPath(err, secret.ShownKeyPath))
+		return nil, fmt.Errorf("jwks-ca: %w", secret.RedactPathError(err, secret.RedactKeyPath))
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(textfile.Plain(content)) {

@@ -130,7 +130,7 @@ func FuzzJWT(f *testing.F) {
 	f.Add(`{"alg":"EdDSA"}`, `{"iss":"https://issuer.test","aud":"keycustodian","exp":9,"a":{"b":"c"}}`, "/a/b")
 	f.Fuzz(func(t *testing.T, header, payload, name string) {
 		token, now := i.SignRaw(header, payload), time.Unix(0, 0)
-		if err := check(t, bindingOf(i, name, "c"), token, now); err != nil && !local.IsRefusal(err) {
+		if err := check(t, bindingOf(i, name, "c"), token, now); err != nil && !local.IsStateRefusal(err) {
 			t.Fatal(err)
 		}
 		if check(t, bindingOf(testissuer.New("EdDSA"), name, "c"), token, now) == nil {

@@ -126,13 +126,13 @@ func (l *Logins) fetchInto(state *setState, source keySource) error {
 // roles returns the login clients that have not ended.
 func (l *Logins) roles(view *fsm.View) []*fsm.Client {
 	return slices.DeleteFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool {
-		return c.Auth != fsm.AuthLogin || c.Ended(view.Now(l.node.Now()))
+		return c.Auth != fsm.AuthLogin || c.Expired(view.Now(l.node.Now()))
 	})
 }
 
 // Start keeps the sets of all roles fresh, also without logins, and deletes the other sets.
 func (l *Logins) Start() {
-	l.node.RunOnChange(nil, 10*time.Second, func(ctx context.Context) {
+	l.node.StartChangeLoop(nil, 10*time.Second, func(ctx context.Context) {
 		for _, role := range l.roles(l.node.View()) {
 			if set := l.setAt(sourceOf(role.Login)); set != nil {
 				if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetched).Abs() >= refreshAge {
@@ -140,7 +140,7 @@ func (l *Logins) Start() {
 				}
 			}
 		}
-		if l.node.Confirmed() { // after a start, the state may still lack roles
+		if l.node.ConfirmedSinceStart() { // after a start, the state may still lack roles
 			l.deleteUnusedSets()
 		}
 	})

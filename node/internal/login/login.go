@@ -73,7 +73,7 @@ func (l *Logins) Login(ctx context.Context, view *fsm.View, mount, role, token, 
 	var s Session // has a client only if its issuer has signed the JWT
 	var client *fsm.Client
 	var wholeSubject string
-	err = l.node.Decide(ctx, view, func(deciding *fsm.View) error {
+	err = l.node.DecideWithRecheck(ctx, view, func(deciding *fsm.View) error {
 		view, s = deciding, Session{}
 		client = l.clientAt(ctx, view, mount, role, signed)
 		if client == nil {
@@ -91,10 +91,10 @@ func (l *Logins) Login(ctx context.Context, view *fsm.View, mount, role, token, 
 		return client.CheckEnd(view.Now(l.node.Now()))
 	})
 	sent := attempt{role, signed.Signatures[0].Header.KeyID, source}
-	if local.IsRefusal(err) {
+	if local.IsStateRefusal(err) {
 		l.noteRefusal(sent, client, s, err)
 	}
-	if s.Client == nil || err != nil && !local.IsRefusal(err) {
+	if s.Client == nil || err != nil && !local.IsStateRefusal(err) {
 		return Session{}, err
 	}
 	if failing := l.node.AuditErr(); failing != nil {
@@ -143,14 +143,14 @@ func (l *Logins) withinRate(role dkek.Fingerprint) bool {
 
 // record writes a login with a verified signature to the sinks, which only count repeated refusals. It logs a success.
 func (l *Logins) record(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
-	use := local.AuditedUse{Login: true, Outcome: outcome,
+	use := local.AuditedOperation{IsLogin: true, Outcome: outcome,
 		Caller: local.Caller{Kind: local.CallerClient, Fingerprint: s.Client.Fingerprint, Name: s.Client.Name}}
 	if refusal != nil {
 		use.Reason = api.Plain(refusal.Error())
 	}
-	if l.node.AuditsUses() {
+	if l.node.IsAuditing() {
 		origin := &local.Origin{Auth: string(fsm.AuthLogin), Source: source, Subject: s.Subject}
-		if err := l.node.RecordUse(local.WithOrigin(ctx, origin), use); err != nil {
+		if err := l.node.RecordOperations(local.WithOrigin(ctx, origin), use); err != nil {
 			return err
 		}
 	}

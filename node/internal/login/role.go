@@ -20,7 +20,7 @@ func (l *Logins) clientAt(
 	}
 	// The claims come first, so that the JWT of another issuer does not wait for a fetch of this issuer's keys.
 	_, err := checkClaims(plain.Login, signed.UnsafePayloadWithoutVerification(), l.node.Now())
-	if err != nil || plain.Ended(view.Now(l.node.Now())) {
+	if err != nil || plain.Expired(view.Now(l.node.Now())) {
 		return mounted
 	}
 	if _, err := l.verify(ctx, plain.Login, signed); err == errUnverified {

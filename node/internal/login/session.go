@@ -70,9 +70,9 @@ func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Se
 
 // issue signs a new session for a JWT with this whole subject.
 func (l *Logins) issue(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
-	key := l.node.OwnKey()
+	key := l.node.CurrentKey()
 	s := &statement{
-		Cluster: l.node.Cluster(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
+		Cluster: l.node.ClusterID(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
 		Client: client.Fingerprint, Index: client.Index, Subject: displaySubject(subject),
 		Seconds: client.Login.SessionSeconds, Shortenings: client.Shortenings,
 		Ends: l.node.Now().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
@@ -102,13 +102,13 @@ func parseSession(token string) (*statement, fsm.Signed) {
 	}
 	var s statement
 	signed := fsm.Signed{Signature: content[:ed25519.SignatureSize], Statement: content[ed25519.SignatureSize:]}
-	if encodeSession(signed) != token || signed.Peek(&s) != nil { // other spellings would fill the cache
+	if encodeSession(signed) != token || signed.DecodeUnverified(&s) != nil { // other spellings would fill the cache
 		return nil, fsm.Signed{}
 	}
 	return &s, signed
 }
 
-// Check returns the session that a token stands for in this state. Call it in [local.Node.Decide]: the state may not
+// Check returns the session that a token stands for in this state. Call it in [local.Node.DecideWithRecheck]: the state may not
 // have the client or the signer yet. Only the checks of signature and binding are cached.
 func (l *Logins) Check(view *fsm.View, token string) (Session, error) {
 	hash := sha256.Sum256([]byte(token))
@@ -120,7 +120,7 @@ func (l *Logins) Check(view *fsm.View, token string) (Session, error) {
 		}
 	}
 	signer, isMember := view.MemberByFingerprint(s.Signer)
-	if !isMember || s.Cluster != l.node.Cluster() {
+	if !isMember || s.Cluster != l.node.ClusterID() {
 		return Session{}, errNoSession
 	}
 	if !cached && fsm.VerifyMessage(signer.Public, fsm.DomainSession, signed.Statement, signed.Signature) != nil {

@@ -68,14 +68,14 @@ func (a *absences) forget() {
 }
 
 // Removals returns the removals that this node will make as leader.
-func (ms *Members) Removals() []local.Removal {
+func (ms *Members) Removals() []local.ScheduledRemoval {
 	ms.absences.mu.Lock()
 	defer ms.absences.mu.Unlock()
-	var removals []local.Removal
+	var removals []local.ScheduledRemoval
 	for id, absence := range ms.absences.first {
-		removals = append(removals, local.Removal{Node: id, At: absence.ends.UnixMilli()})
+		removals = append(removals, local.ScheduledRemoval{Node: id, At: absence.ends.UnixMilli()})
 	}
-	slices.SortFunc(removals, func(x, y local.Removal) int { return cmp.Compare(x.Node.String(), y.Node.String()) })
+	slices.SortFunc(removals, func(x, y local.ScheduledRemoval) int { return cmp.Compare(x.Node.String(), y.Node.String()) })
 	return removals
 }
 
@@ -91,7 +91,7 @@ func (ms *Members) RemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
 		removals = nil
 		for m := range view.Members() {
 			if m.ID.String() == leader.ID {
-				removals = ms.node.LastReport(m.ID).Report.Removals
+				removals = ms.node.CachedReport(m.ID).Report.ScheduledRemovals
 			}
 		}
 	}
@@ -107,7 +107,7 @@ func (ms *Members) RemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
 // Its share may be needed, which a removal would end for ever. An operator may still decide that
 // it is not.
 func (ms *Members) Keeps(view *fsm.View, facts safety.Facts, m *fsm.Member) string {
-	command := ms.node.Command(ms.node.Self(), fsm.RequestID{}, &fsm.MemberRemove{Node: m.ID})
+	command := ms.node.NewCommand(ms.node.SelfCaller(), fsm.RequestID{}, &fsm.MemberRemove{Node: m.ID})
 	command.Time = max(view.Time(), 1)
 	if err := fsm.Validate(view, command); err != nil {
 		return api.Plain(err.Error())

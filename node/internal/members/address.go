@@ -27,15 +27,15 @@ func (ms *Members) announceAddress(ctx context.Context) {
 		view := ms.node.View()
 		m, ok := view.Member(ms.node.ID())
 		switch {
-		case ok && m.Addr == ms.node.Advertise():
+		case ok && m.Addr == ms.node.AdvertiseAddress():
 			return
-		case ok || remembered.moved(ms.node.ID(), ms.node.Advertise()):
-			addr := freeAddress(listedAddresses(view), ms.node.ID().String(), ms.node.Advertise())
+		case ok || remembered.moved(ms.node.ID(), ms.node.AdvertiseAddress()):
+			addr := freeAddress(listedAddresses(view), ms.node.ID().String(), ms.node.AdvertiseAddress())
 			if ok && addr == m.Addr {
 				break // until the other member has said where it is
 			}
 			if err := ms.moveTo(ctx, addr, remembered); err != nil && ctx.Err() == nil && said.DueError(addr, err) {
-				ms.node.Logger().Warn("members: the new address is not announced yet", "address", ms.node.Advertise(), "reason", err)
+				ms.node.Logger().Warn("members: the new address is not announced yet", "address", ms.node.AdvertiseAddress(), "reason", err)
 			}
 		}
 		select {
@@ -50,7 +50,7 @@ func (ms *Members) announceAddress(ctx context.Context) {
 // to the node ID that it belongs to.
 func listedAddresses(view *fsm.View) map[string]string {
 	listed := map[string]string{}
-	if cluster, ok := view.Cluster(); ok && cluster.Version < fsm.AddressesReturn {
+	if cluster, ok := view.Cluster(); ok && cluster.Version < fsm.AddressReuseSince {
 		for r := range view.RemovedMembers() {
 			listed[r.Addr] = r.ID.String()
 		}
@@ -86,9 +86,9 @@ func (l *MemberList) moved(id dkek.NodeID, addr string) bool {
 // moveTo commits this node's new address, at the leader, or through the remembered members if
 // no leader is known. The request is the same everywhere, so it takes effect once.
 func (ms *Members) moveTo(ctx context.Context, addr string, remembered *MemberList) error {
-	ctx, cancel := context.WithTimeout(ctx, local.ProposeTime)
+	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	command := fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: ms.node.Actor()}, Body: &fsm.MemberAddress{Node: ms.node.ID(), Addr: addr}}
+	command := fsm.Command{Header: fsm.Header{Request: local.NewRequestID(), Actor: ms.node.Actor()}, Body: &fsm.MemberAddress{Node: ms.node.ID(), Addr: addr}}
 	if _, ok := ms.node.Leader(); ok || remembered == nil {
 		_, err := ms.node.Propose(ctx, command)
 		return err
@@ -102,7 +102,7 @@ func (ms *Members) moveTo(ctx context.Context, addr string, remembered *MemberLi
 		if m.Node == ms.node.ID() {
 			continue
 		}
-		ask, stop := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
+		ask, stop := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
 		applied, err := PeerLog{ms.node, ms.Directory}.ProposeHere(ask, replog.Peer{ID: m.Node.String(), Addr: m.Addr}, encoded)
 		stop()
 		if err == nil {

@@ -123,7 +123,7 @@ func (b *addressBook) Where(id dkek.NodeID, listed string) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	row := b.row(id)
-	if listed = local.PlainAddress(listed); listed != "" && !slices.Contains(row.Addrs, listed) && row.hasSpace() {
+	if listed = local.NormaliseAddress(listed); listed != "" && !slices.Contains(row.Addrs, listed) && row.hasSpace() {
 		row.Addrs = append(row.Addrs, listed)
 		row.note(listed)
 		b.changed = true

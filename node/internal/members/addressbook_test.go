@@ -84,8 +84,8 @@ func TestAListedAddressIsWrittenOtherwise(t *testing.T) {
 		{"c", "127.0.0.9:7400", "127.0.0.9:7400"},
 	} {
 		got := freeAddress(listed, c.id, c.addr)
-		if got != c.want || local.PlainAddress(got) != c.addr {
-			t.Errorf("%s for %s is written %s, and read %s", c.addr, c.id, got, local.PlainAddress(got))
+		if got != c.want || local.NormaliseAddress(got) != c.addr {
+			t.Errorf("%s for %s is written %s, and read %s", c.addr, c.id, got, local.NormaliseAddress(got))
 		}
 	}
 }

@@ -76,11 +76,11 @@ func (ms *Members) ExchangeAddresses(cluster dkek.ClusterID) {
 		book: ms.Directory.Book, wake: make(chan struct{}, 1), addressees: map[string]*addressee{},
 		unanswered: throttle.Log{Every: math.MaxInt64}}
 	ms.Addresses.Store(x)
-	local.HandleEarly(ms.node, MethodAddresses, func(_ context.Context, from dkek.Fingerprint, said AddressList) (AddressList, error) {
+	local.HandleAnyPeer(ms.node, MethodAddresses, func(_ context.Context, from dkek.Fingerprint, said AddressList) (AddressList, error) {
 		x.learn(said, from)
 		return x.list(), nil
 	})
-	ms.node.Run(x.run)
+	ms.node.Go(x.run)
 }
 
 func (x *addressExchange) run(ctx context.Context) {
@@ -124,16 +124,16 @@ func (x *addressExchange) hurry() {
 // say signs where this node is. It does nothing if the node's newest statement is right, signed
 // with its present key, and has a number above the given one.
 func (x *addressExchange) say(above uint64) error {
-	own := x.node.OwnKey()
+	own := x.node.CurrentKey()
 	last, known := x.book.statement(x.node.ID())
 	if known && last.Number > above {
 		var said AddressStatement
-		if last.Said.Signed.Peek(&said) == nil && said.Addr == x.node.Advertise() && said.Cluster == x.cluster && slices.Equal(last.Said.Public, own.SPKI) {
+		if last.Said.Signed.DecodeUnverified(&said) == nil && said.Addr == x.node.AdvertiseAddress() && said.Cluster == x.cluster && slices.Equal(last.Said.Public, own.SPKI) {
 			return nil
 		}
 	}
 	statement := AddressStatement{
-		Cluster: x.cluster, Node: x.node.ID(), Addr: x.node.Advertise(),
+		Cluster: x.cluster, Node: x.node.ID(), Addr: x.node.AdvertiseAddress(),
 		Number: max(uint64(max(x.node.Now().UnixMilli(), 0)), last.Number+1, above+1),
 	}
 	signed, err := fsm.SignStatement(own.Signer, fsm.DomainAddress, &statement)
@@ -165,7 +165,7 @@ func (x *addressExchange) learn(list AddressList, from dkek.Fingerprint) {
 
 func (x *addressExchange) learnOne(said *SignedAddress, from dkek.Fingerprint) bool {
 	var statement AddressStatement
-	if said.Signed.Peek(&statement) != nil || statement.Cluster != x.cluster || fsm.CheckAddress(statement.Addr) != nil {
+	if said.Signed.DecodeUnverified(&statement) != nil || statement.Cluster != x.cluster || fsm.ValidateAddress(statement.Addr) != nil {
 		return false
 	}
 	known, _ := x.book.statement(statement.Node)
@@ -176,7 +176,7 @@ func (x *addressExchange) learnOne(said *SignedAddress, from dkek.Fingerprint) b
 	if statement.Node == x.node.ID() {
 		// This node's own statement, from before its data folder was put back or its file was
 		// lost.
-		if x.speaks.Load() && x.node.HadKey(key) && said.Signed.Open(fsm.DomainAddress, said.Public, &statement) == nil {
+		if x.speaks.Load() && x.node.IsCurrentOrPastKey(key) && said.Signed.VerifyAndDecode(fsm.DomainAddress, said.Public, &statement) == nil {
 			return x.say(statement.Number) == nil
 		}
 		return false
@@ -188,7 +188,7 @@ func (x *addressExchange) learnOne(said *SignedAddress, from dkek.Fingerprint) b
 	if caller, _ := x.directory.withKey(from); key != member.Fingerprint && !(key == from && caller.Node == statement.Node) {
 		return false
 	}
-	if said.Signed.Open(fsm.DomainAddress, said.Public, &statement) != nil {
+	if said.Signed.VerifyAndDecode(fsm.DomainAddress, said.Public, &statement) != nil {
 		return false
 	}
 	return x.book.take(statement, said)
@@ -215,8 +215,8 @@ func (x *addressExchange) askDue(ctx context.Context) {
 		}) || missing
 	}
 	// The member at a former address of this node may be one that exchanged addresses with it.
-	for _, addr := range append(x.book.Where(x.node.ID(), x.node.Advertise()), x.peers...) {
-		if missing && addr != x.node.Advertise() {
+	for _, addr := range append(x.book.Where(x.node.ID(), x.node.AdvertiseAddress()), x.peers...) {
+		if missing && addr != x.node.AdvertiseAddress() {
 			x.begin(ctx, addr, revision, func(ctx context.Context) (bool, error) {
 				_, err := x.identify(ctx, addr)
 				if err != nil && !errors.Is(err, errOwnAddress) && !errors.Is(err, context.Canceled) &&
@@ -246,8 +246,8 @@ func (x *addressExchange) begin(ctx context.Context, name string, revision uint6
 		return missing
 	}
 	c.busy, c.tried = true, revision
-	x.node.Run(func(context.Context) {
-		asking, cancel := context.WithTimeout(ctx, x.node.Stretch(exchangeTime))
+	x.node.Go(func(context.Context) {
+		asking, cancel := context.WithTimeout(ctx, x.node.ScaleTimeout(exchangeTime))
 		defer cancel()
 		told, err := ask(asking)
 		x.mu.Lock()
@@ -305,7 +305,7 @@ var errOwnAddress = errors.New("is this node's own address")
 
 // identify finds out which member answers at an address, and exchanges statements with it.
 func (x *addressExchange) identify(ctx context.Context, addr string) (MemberIdentity, error) {
-	key, err := x.node.Server().WhoAnswers(ctx, addr)
+	key, err := x.node.Server().ProbeMemberKey(ctx, addr)
 	if err != nil {
 		return MemberIdentity{}, err
 	}
@@ -317,7 +317,7 @@ func (x *addressExchange) identify(ctx context.Context, addr string) (MemberIden
 		return member, fmt.Errorf("node: %s %w", addr, errOwnAddress)
 	}
 	at := func(ctx context.Context, peer transport.Peer, method string, request, answer any) error {
-		return local.CallBy(ctx, x.node.Server().Peers().CallAt, peer, method, request, answer)
+		return local.CallWith(ctx, x.node.Server().Peers().CallAt, peer, method, request, answer)
 	}
 	if _, err := x.tell(ctx, at, transport.Peer{Fingerprint: key, Addr: addr}); err != nil {
 		return member, err
@@ -349,14 +349,14 @@ func (ms *Members) LookedFor() (ids, addrs []string) {
 
 // Reconnect is Node.Reconnect.
 func (ms *Members) Reconnect(ctx context.Context, addr string) (dkek.NodeID, error) {
-	if err := fsm.CheckAddress(addr); err != nil {
+	if err := fsm.ValidateAddress(addr); err != nil {
 		return dkek.NodeID{}, err
 	}
 	x := ms.Addresses.Load()
 	if x == nil {
 		return dkek.NodeID{}, ms.node.NotJoinedError()
 	}
-	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*exchangeTime))
+	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*exchangeTime))
 	defer cancel()
 	member, err := x.identify(ctx, addr)
 	if err != nil {

@@ -223,13 +223,13 @@ func TestAMemberSaysOnlyWhereItIsItself(t *testing.T) {
 // saysIsAt tells another member, with a statement signed by this node, that a member is
 // at an address. It reports whether the other member accepts that.
 func saysIsAt(ctx context.Context, n *node.Node, to, of dkek.NodeID, addr string) (bool, error) {
-	own := clustertest.LocalOf(n).OwnKey()
+	own := clustertest.LocalOf(n).CurrentKey()
 	signed, err := fsm.SignStatement(own.Signer, fsm.DomainAddress, &members.AddressStatement{Cluster: n.Cluster(), Node: of, Addr: addr, Number: 1 << 62})
 	if err != nil {
 		return false, err
 	}
 	var answer members.AddressList
-	if err := clustertest.LocalOf(n).Call(ctx, to, members.MethodAddresses,
+	if err := clustertest.LocalOf(n).CallMember(ctx, to, members.MethodAddresses,
 		members.AddressList{Said: []members.SignedAddress{{Signed: signed, Public: own.SPKI}}}, &answer); err != nil {
 		return false, err
 	}

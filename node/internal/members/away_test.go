@@ -135,7 +135,7 @@ func TestTheStatusDoesNotCountAMemberWithoutALeader(t *testing.T) {
 		asked := c.Members[slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m != leader && m != away })]
 		want := func(counts bool) {
 			t.Helper()
-			virtualtime.Sleep(2 * local.QuorumSilence)
+			virtualtime.Sleep(2 * local.QuorumTimeout)
 			st, warnings := clustertest.StatusOn(c, asked, api.TopicUnready)
 			works := slices.Contains(st.KeyClasses[0].Nodes, away.ID().String())
 			if (st.CanLose.Voters == 1) != counts || works != counts || strings.Contains(warnings, away.Name) == counts {
@@ -162,9 +162,9 @@ func TestAReportNamesALostQuorumOnlyIfAllMembersCanReadThat(t *testing.T) {
 			at := slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m != leader && m != away })
 			asked := clustertest.LocalOf(c.Members[at].Node)
 			c.Network.Partition(away.Host, leader.Host)
-			virtualtime.Sleep(2 * local.QuorumSilence)
+			virtualtime.Sleep(2 * local.QuorumTimeout)
 			asked.RefreshReports(t.Context(), asked.View())
-			if report := asked.ReportOf(away.ID()); report.ReadsTo == 0 || report.NoQuorum != want {
+			if report := asked.MemberStatus(away.ID()); report.MaxCommandVersion == 0 || report.NoQuorum != want {
 				t.Errorf("at command version %d: %+v", version, report)
 			}
 		})

@@ -18,11 +18,11 @@ import (
 )
 
 // beforeAutomatic is a command version that the leader raises by itself.
-const beforeAutomatic = fsm.AutomaticVersion - 1
+const beforeAutomatic = fsm.MaxAutoUpgradeVersion - 1
 
 func readAutomatic(t *testing.T, m *nodetest.Member) {
 	t.Helper()
-	clustertest.Must(t, clustertest.ReadUpTo(t.Context(), m.Node, fsm.AutomaticVersion))
+	clustertest.Must(t, clustertest.ReadUpTo(t.Context(), m.Node, fsm.MaxAutoUpgradeVersion))
 }
 
 // stays checks that the command version does not change for some time.
@@ -49,7 +49,7 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 			t.Errorf("status says command version %d", status.CommandVersion)
 		}
 		for _, m := range status.Members {
-			if want := map[bool]uint64{true: beforeAutomatic, false: fsm.AutomaticVersion}[m.Name == "node-1"]; m.ReadsTo != want {
+			if want := map[bool]uint64{true: beforeAutomatic, false: fsm.MaxAutoUpgradeVersion}[m.Name == "node-1"]; m.ReadsTo != want {
 				t.Errorf("status says that %s reads to %d", m.Name, m.ReadsTo)
 			}
 		}
@@ -58,8 +58,8 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 		// with the old build.
 		c.Members[2].Crash()
 		readAutomatic(t, c.Members[1])
-		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", fsm.AutomaticVersion) ||
-			!reads(s, "node-2", fsm.AutomaticVersion) {
+		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", fsm.MaxAutoUpgradeVersion) ||
+			!reads(s, "node-2", fsm.MaxAutoUpgradeVersion) {
 			t.Fatal("not all members have reported")
 		}
 		stays(t, c, "with a member that is away")
@@ -73,7 +73,7 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 		raised := 0
 		c.Eventually("the version is raised", func() bool {
 			for _, m := range c.Members {
-				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.AutomaticVersion {
+				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.MaxAutoUpgradeVersion {
 					for r := range m.View().Audit(0) {
 						if r.Action == "version raise" {
 							raised++
@@ -84,7 +84,7 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 			}
 			return false
 		})
-		if raised != fsm.AutomaticVersion-1 { // a cluster begins with version 1
+		if raised != fsm.MaxAutoUpgradeVersion-1 { // a cluster begins with version 1
 			t.Errorf("%d audit records of it", raised)
 		}
 	})
@@ -157,7 +157,7 @@ func TestAnUpgradedClusterHasTheNewestVersionAtOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(time.Second)
-		if version := commandVersion(first); version != fsm.AutomaticVersion {
+		if version := commandVersion(first); version != fsm.MaxAutoUpgradeVersion {
 			t.Errorf("after a second the command version is %d", version)
 		}
 	})
@@ -203,7 +203,7 @@ func TestTheVersionWaitsForNonvoters(t *testing.T) {
 		}
 		c.Eventually("without it the version is raised", func() bool {
 			for _, m := range c.Members {
-				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.AutomaticVersion {
+				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.MaxAutoUpgradeVersion {
 					return true
 				}
 			}

@@ -80,7 +80,7 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 func (d *directory) IsClient(f transport.Fingerprint) bool {
 	view := d.node.View()
 	if c, ok := view.Client(dkek.Fingerprint(f)); ok {
-		return c.Auth == fsm.AuthKey && !c.Ended(view.Now(d.node.Now()))
+		return c.Auth == fsm.AuthKey && !c.Expired(view.Now(d.node.Now()))
 	}
 	_, ok := view.Operator(dkek.Fingerprint(f))
 	return ok

@@ -39,7 +39,7 @@ func (ms *Members) compareStates(state *state.State) {
 		digest, known := state.DigestAt(q.Index)
 		return digestAnswer{known, digest}, nil
 	})
-	ms.node.Run(func(ctx context.Context) {
+	ms.node.Go(func(ctx context.Context) {
 		for wait.Sleep(ctx, digestEvery) {
 			ms.compareOnce(ctx, state)
 		}
@@ -60,8 +60,8 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 			continue
 		}
 		var answer digestAnswer
-		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
-		err := ms.node.Call(call, m.ID, MethodDigest, LogIndex{index}, &answer)
+		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
+		err := ms.node.CallMember(call, m.ID, MethodDigest, LogIndex{index}, &answer)
 		cancel()
 		if err == nil && answer.Known {
 			ms.PeerIndexes.Note(raft.ServerID(m.ID.String()), index)
@@ -76,7 +76,7 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 		if err := ms.saveDivergedState(state.State()); err != nil {
 			saved = fmt.Sprintf("keep its data folder, because %s could not be written (%v)", divergedFile, err)
 		}
-		ms.node.Stop(fmt.Errorf("node: the state at log index %d differs from that of %d of %d members, so this node "+
+		ms.node.StopWithError(fmt.Errorf("node: the state at log index %d differs from that of %d of %d members, so this node "+
 			"must be replaced; %s: see docs/repair/repair-diverged.md", index, differ, members, saved))
 	}
 }
@@ -85,7 +85,7 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 // a key that no other node has, and a node that has stopped cannot be asked for a backup.
 func (ms *Members) saveDivergedState(view *fsm.View) error {
 	var backup bytes.Buffer
-	if err := view.WriteBackup(&backup, ms.node.ID(), ms.node.OwnKey().Signer, ms.node.Now().UnixMilli()); err != nil {
+	if err := view.WriteBackup(&backup, ms.node.ID(), ms.node.CurrentKey().Signer, ms.node.Now().UnixMilli()); err != nil {
 		return err
 	}
 	if dir, onDisk := ms.node.Files().(datadir.Folder); onDisk {

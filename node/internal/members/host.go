@@ -22,15 +22,15 @@ func (ms *Members) followHost(ctx context.Context, log *hostlog.Log) error {
 	if len(due) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(10*time.Second))
+	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(10*time.Second))
 	defer cancel()
-	if _, err := ms.node.Consistent(ctx); err != nil {
+	if _, err := ms.node.LatestView(ctx); err != nil {
 		return err
 	}
 	var errs []error
 	for change := range ms.hostChanges(ctx, log) {
 		if due[change] {
-			_, err := ms.node.Do(ctx, change.command())
+			_, err := ms.node.ProposeAsSelf(ctx, change.command())
 			errs = append(errs, err)
 		}
 	}
@@ -89,7 +89,7 @@ func (ms *Members) noteAbsent(view *fsm.View) []*fsm.Member {
 	var absent []*fsm.Member
 	var ids []dkek.NodeID
 	for m := range view.Members() {
-		if ms.node.Absent(m) {
+		if ms.node.IsAbsentFromHostLog(m) {
 			absent, ids = append(absent, m), append(ids, m.ID)
 		}
 	}
@@ -131,7 +131,7 @@ func (ms *Members) Replaces(joiner fsm.NewMember) error {
 		if m.ID != joiner.ID && (m.Name == joiner.Name || m.Addr == joiner.Addr) {
 			return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("there is a member %s at %s already, with ID %s: "+
 				"if this node replaces it, first remove that member for ever: nodectl cluster remove %s",
-				m.Name, local.PlainAddress(m.Addr), m.ID, m.ID)}
+				m.Name, local.NormaliseAddress(m.Addr), m.ID, m.ID)}
 		}
 	}
 	return nil

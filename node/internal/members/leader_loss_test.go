@@ -47,7 +47,7 @@ func lostInProvision(t *testing.T, point string) {
 	c.Approve(id, 1)
 	there.Pass(c, func() { c.Leader().Crash() })
 	c.Done(id)
-	row, _ := c.Leader().View().Proven()
+	row, _ := c.Leader().View().ProvenSharing()
 	if kcv := clustertest.DeviceKCV(t, target); kcv != row.KCV {
 		t.Errorf("the device has the DKEK %v, want %v", kcv, row.KCV)
 	}
@@ -76,7 +76,7 @@ func lostInReshare(t *testing.T, point string) {
 	c.Approve(id, 1)
 	there.Pass(c, leader.Crash)
 	c.Done(id)
-	row, ok := c.Leader().View().Proven()
+	row, ok := c.Leader().View().ProvenSharing()
 	if !ok || row.Plan.Epoch != 2 {
 		t.Fatalf("epoch %d is in force", row.Plan.Epoch)
 	}

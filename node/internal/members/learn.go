@@ -44,7 +44,7 @@ func (ms *Members) learnMembers() {
 	local.Handle(ms.node, MethodMembers, func(context.Context, *fsm.Member, local.Empty) (MemberList, error) {
 		return MemberListOf(ms.node.View()), nil
 	})
-	ms.node.Run(func(ctx context.Context) {
+	ms.node.Go(func(ctx context.Context) {
 		for {
 			select {
 			case <-ctx.Done():
@@ -53,7 +53,7 @@ func (ms *Members) learnMembers() {
 			}
 			if heard := ms.askMembers(ctx); len(heard.Members) > 0 {
 				ms.Directory.reported.Store(&heard)
-				ms.node.Run(func(ctx context.Context) { ms.expireHearsay(ctx, &heard) })
+				ms.node.Go(func(ctx context.Context) { ms.expireHearsay(ctx, &heard) })
 			}
 			if !wait.Sleep(ctx, learnEvery) {
 				return
@@ -67,7 +67,7 @@ func (ms *Members) learnMembers() {
 func (ms *Members) expireHearsay(ctx context.Context, heard *MemberList) {
 	defer ms.Directory.reported.CompareAndSwap(heard, nil)
 	for began := time.Now(); time.Since(began) < hearsayTime && wait.Sleep(ctx, learnEvery) && ms.Directory.reported.Load() == heard; {
-		if _, receiving := ms.node.SnapshotTo(ms.node.ID()); receiving && time.Since(began) >= hearsayTime/2 {
+		if _, receiving := ms.node.SnapshotProgress(ms.node.ID()); receiving && time.Since(began) >= hearsayTime/2 {
 			ms.Directory.NoteUnknown()
 		}
 	}
@@ -90,7 +90,7 @@ func (ms *Members) askMembers(ctx context.Context) MemberList {
 	for _, m := range asked {
 		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}
 		var list MemberList
-		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
+		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
 		err := ms.node.CallPeer(call, peer, MethodMembers, local.Empty{}, &list)
 		cancel()
 		if err != nil || len(list.Members) > fsm.MaxVoters+fsm.MaxNonvoters {

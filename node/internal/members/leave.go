@@ -18,7 +18,7 @@ func (ms *Members) Leave(ctx context.Context, reason string) error {
 	if _, err := ms.node.Membership(); err != nil {
 		return err
 	}
-	_, err := ms.Propose(ctx, ms.node.Command(ms.node.Self(), local.NewRequest(), &fsm.MemberRemove{Node: ms.node.ID(), Reason: reason}))
+	_, err := ms.Propose(ctx, ms.node.NewCommand(ms.node.SelfCaller(), local.NewRequestID(), &fsm.MemberRemove{Node: ms.node.ID(), Reason: reason}))
 	return err
 }
 
@@ -26,7 +26,7 @@ func (ms *Members) Leave(ctx context.Context, reason string) error {
 // needed, also if the member itself asks for it.
 func (ms *Members) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	if remove, ok := command.Body.(*fsm.MemberRemove); ok {
-		view, err := ms.node.Consistent(ctx)
+		view, err := ms.node.LatestView(ctx)
 		if err != nil {
 			view = ms.node.View() // with this view, canSpare says why nothing can be removed
 		} else if err := ms.awaitEarlierRemovals(ctx, view); err != nil {
@@ -40,7 +40,7 @@ func (ms *Members) Propose(ctx context.Context, command fsm.Command) (fsm.Result
 		}
 		if remove.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
 			command.Body = &fsm.MemberRemove{Node: remove.Node, Reason: remove.Reason}
-			ctx = local.WithLateRecord(ctx, nil) // without the flag, it would count as protective
+			ctx = local.WithLateAudit(ctx, nil) // without the flag, it would count as protective
 		}
 	}
 	return ms.node.Propose(ctx, command)
@@ -61,7 +61,7 @@ func (ms *Members) awaitEarlierRemovals(ctx context.Context, view *fsm.View) err
 		_, removed := view.Removed(idOf(server))
 		return removed && server.Voter
 	}
-	end := time.Now().Add(ms.node.Stretch(followTime))
+	end := time.Now().Add(ms.node.ScaleTimeout(followTime))
 	for own && slices.ContainsFunc(group.Stats().Members, stillVotes) {
 		if time.Now().After(end) || !wait.Sleep(ctx, followTime/500) {
 			return fmt.Errorf("node: %w: the log still counts the vote of a removed member", replog.ErrNotAppended)
@@ -79,7 +79,7 @@ func (ms *Members) canSpare(ctx context.Context, view *fsm.View, remove *fsm.Mem
 	}
 	facts := ms.survey.Verified(ctx, view)
 	loss := facts.Removal(gone.ID)
-	if ms.node.Votes(gone) {
+	if ms.node.CountsForQuorum(gone) {
 		if err := ms.canSpareVoter(view, gone); err != nil {
 			return err
 		}
@@ -107,10 +107,10 @@ func (ms *Members) canSpare(ctx context.Context, view *fsm.View, remove *fsm.Mem
 func (ms *Members) canSpareVoter(view *fsm.View, gone *fsm.Member) error {
 	voters, able := 0, 0
 	var silent []string
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		switch {
-		case !ms.node.Votes(m) || m.ID == gone.ID:
-		case ms.node.TakesPart(m.ID):
+		case !ms.node.CountsForQuorum(m) || m.ID == gone.ID:
+		case ms.node.CanParticipate(m.ID):
 			able++
 			voters++
 		default:
@@ -118,7 +118,7 @@ func (ms *Members) canSpareVoter(view *fsm.View, gone *fsm.Member) error {
 			voters++
 		}
 	}
-	if voters == 0 || able > voters/2 || !ms.node.TakesPart(gone.ID) {
+	if voters == 0 || able > voters/2 || !ms.node.CanParticipate(gone.ID) {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s there is no quorum: "+

@@ -78,9 +78,9 @@ func (d *directory) Locate(f transport.Fingerprint) []string {
 	return nil
 }
 
-// Found implements transport.Locator.
-func (d *directory) Found(f transport.Fingerprint, addr string) {
+// RecordAddr implements transport.Locator.
+func (d *directory) RecordAddr(f transport.Fingerprint, addr string) {
 	if m, ok := d.withKey(dkek.Fingerprint(f)); ok {
-		d.Book.found(m.Node, local.PlainAddress(addr))
+		d.Book.found(m.Node, local.NormaliseAddress(addr))
 	}
 }

@@ -79,7 +79,7 @@ func (ms *Members) Start(m *local.Membership) {
 	ms.measureRoundTrips()
 	ms.followKey(m)
 	if group, ok := m.Log.(OwnGroup); ok {
-		ms.node.RunOnChange(nil, echoEvery, func(ctx context.Context) { ms.transferIfRefused(ctx, group) })
+		ms.node.StartChangeLoop(nil, echoEvery, func(ctx context.Context) { ms.transferIfRefused(ctx, group) })
 	}
 }
 
@@ -89,11 +89,11 @@ func (ms *Members) followTable(m *local.Membership) {
 	members := m.State.Watch(fsm.TableMembers, fsm.TableRemoved)
 	access := m.State.Watch(fsm.TableRemoved, fsm.TableChanges, fsm.TableClients, fsm.TableGoverns)
 	removals := m.State.Watch(fsm.TableRemoved)
-	ms.node.RunOnChange(members, tendEvery, func(ctx context.Context) { ms.reconcileMembers(ctx, m.Log, removals) })
-	ms.node.Run(func(ctx context.Context) { ms.cutRemoved(ctx, access) })
+	ms.node.StartChangeLoop(members, tendEvery, func(ctx context.Context) { ms.reconcileMembers(ctx, m.Log, removals) })
+	ms.node.Go(func(ctx context.Context) { ms.cutRemoved(ctx, access) })
 	remembered := m.State.Watch(fsm.TableMembers)
-	ms.node.Run(func(ctx context.Context) { ms.rememberMembers(ctx, remembered) })
-	ms.node.Run(ms.announceAddress)
+	ms.node.Go(func(ctx context.Context) { ms.rememberMembers(ctx, remembered) })
+	ms.node.Go(ms.announceAddress)
 }
 
 // reconcileMembers works while this node leads. It changes Raft's configuration to match the
@@ -131,7 +131,7 @@ func (ms *Members) reconcile(ctx context.Context, group OwnGroup, removals <-cha
 		inRaft[m.ID], listed[m.Addr] = m, m.ID
 		if _, member := view.Member(idOf(m)); member {
 			continue
-		} else if err := ms.node.Reach(ctx, "removal committed"); err != nil {
+		} else if err := ms.node.Failpoint(ctx, "removal committed"); err != nil {
 			return err
 		}
 		errs = append(errs, group.RemoveMember(ctx, m.ID))
@@ -158,7 +158,7 @@ func (ms *Members) reconcile(ctx context.Context, group OwnGroup, removals <-cha
 		case !present.Voter:
 			errs = append(errs, group.Promote(ctx, peer.ID)) // waits until it has caught up
 		case !m.Voter:
-			_, err := ms.node.Do(ctx, &fsm.MemberPromote{Node: m.ID})
+			_, err := ms.node.ProposeAsSelf(ctx, &fsm.MemberPromote{Node: m.ID})
 			errs = append(errs, err)
 		}
 	}
@@ -194,7 +194,7 @@ func (ms *Members) DelayCut(f dkek.Fingerprint) (answered func()) {
 func (ms *Members) cutAnswered(removed map[dkek.Fingerprint]bool) {
 	for f := range removed {
 		if until, ok := ms.answering.Load(f); !ok || time.Now().After(until.(time.Time)) {
-			ms.node.Server().Cut(transport.Fingerprint(f))
+			ms.node.Server().Disconnect(transport.Fingerprint(f))
 			ms.answering.Delete(f)
 			delete(removed, f)
 		}
@@ -216,7 +216,7 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 			tick = wait.Tick(tendEvery)
 			ms.cutAnswered(uncut)
 			if time.Now().After(until) {
-				ms.node.Server().CutFormer()
+				ms.node.Server().DisconnectRemoved()
 			}
 			continue
 		case <-changed:
@@ -236,7 +236,7 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 		ms.cutAnswered(uncut)
 		known = present
 		if removed, ok := view.Removed(ms.node.ID()); ok {
-			ms.node.Stop(local.RemovedAt(strconv.FormatUint(removed.Index, 10)))
+			ms.node.StopWithError(local.RemovedError(strconv.FormatUint(removed.Index, 10)))
 			return
 		}
 	}

@@ -102,10 +102,10 @@ func TestAHolderIsRemovedOnceTheOthersHaveGoodShares(t *testing.T) {
 		past := clustertest.LocalOf(c.Leader().Node) // as if the node had checked before the loss was reported
 		caller, err := c.Leader().CallerOf(operator)
 		clustertest.Must(t, err)
-		if _, err := past.Propose(t.Context(), past.Command(clustertest.LocalCaller(caller), local.NewRequest(), removal)); !errors.Is(err, fsm.WrongState) {
+		if _, err := past.Propose(t.Context(), past.NewCommand(clustertest.LocalCaller(caller), local.NewRequestID(), removal)); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("the state takes the removal: %v", err)
 		}
-		if _, err := past.Do(t.Context(), &fsm.MemberRemove{Node: past.ID(), AcceptLoss: true}); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := past.ProposeAsSelf(t.Context(), &fsm.MemberRemove{Node: past.ID(), AcceptLoss: true}); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("a member accepts the loss of its share: %v", err)
 		}
 		silent.Start()

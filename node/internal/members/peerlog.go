@@ -91,7 +91,7 @@ func (p PeerLog) ReadIndex(ctx context.Context, leader replog.Peer, term uint64)
 	if plain {
 		err = p.ask(ctx, leader, MethodReadIndex, local.Empty{}, &at)
 	}
-	if local.IsAnswer(err) {
+	if local.IsPeerResponse(err) {
 		err = replog.Answered(err)
 	}
 	return at.Index, err
@@ -144,7 +144,7 @@ func (ms *Members) HandleLog(log replog.Log) {
 		if command.Actor.Node != from.ID {
 			return Proposed{}, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node)}
 		}
-		if err := ms.node.Fenced(); err != nil {
+		if err := ms.node.FencedErr(); err != nil {
 			return Proposed{}, replog.NotAppended(err)
 		}
 		applied, err := log.ProposeHere(ctx, q.Command)
@@ -193,7 +193,7 @@ func (s MemberStreams) Dial(id raft.ServerAddress, timeout time.Duration) (net.C
 	if !ok {
 		return nil, fmt.Errorf("node: raft: no member has the ID %s: %w", id, transport.ErrNotMember)
 	}
-	return s.DialMember(transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.PlainAddress(m.Addr)}, timeout)
+	return s.DialMember(transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}, timeout)
 }
 
 // Key implements departures.

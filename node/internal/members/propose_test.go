@@ -43,12 +43,12 @@ func TestMemberProposesUnderItsOwnNameOnly(t *testing.T) {
 // forgeProposal sends a command to the leader as if another caller had asked for it
 // at another node.
 func forgeProposal(ctx context.Context, n *node.Node, leader dkek.NodeID, actor fsm.Actor, body fsm.Body) error {
-	command, err := fsm.Encode(fsm.Command{Header: fsm.Header{Request: local.NewRequest(), Actor: actor}, Body: body})
+	command, err := fsm.Encode(fsm.Command{Header: fsm.Header{Request: local.NewRequestID(), Actor: actor}, Body: body})
 	if err != nil {
 		return err
 	}
 	var answer members.Proposed
-	if err := clustertest.LocalOf(n).Call(ctx, leader, members.MethodPropose, members.Proposal{Command: command}, &answer); err != nil {
+	if err := clustertest.LocalOf(n).CallMember(ctx, leader, members.MethodPropose, members.Proposal{Command: command}, &answer); err != nil {
 		return err
 	}
 	if answer.Err != nil {

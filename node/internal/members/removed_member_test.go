@@ -123,5 +123,5 @@ func isOpen(conn *tls.Conn) bool {
 
 // ownIdentity returns the node's own identity, for tests that act in its name after it was closed.
 func ownIdentity(n *node.Node) (*transport.Identity, error) {
-	return transport.NewIdentity(clustertest.LocalOf(n).OwnKey().Signer)
+	return transport.NewIdentity(clustertest.LocalOf(n).CurrentKey().Signer)
 }

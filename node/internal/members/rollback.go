@@ -91,7 +91,7 @@ func (ms *Members) AnswerPeerIndexes() error {
 
 func (ms *Members) askPeerIndex(ctx context.Context, m MemberIdentity) (peerIndexAnswer, error) {
 	var answer peerIndexAnswer
-	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
+	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
 	defer cancel()
 	err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr},
 		MethodPeerIndex, PeerIndexQuestion{ms.boot}, &answer)
@@ -149,11 +149,11 @@ func (ms *Members) CheckRollback(ctx context.Context, last uint64) error {
 		return nil
 	}
 	others := ms.Directory.OthersBefore()
-	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(startTimeout))
+	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(startTimeout))
 	defer cancel()
 	answers := make(chan remembered)
 	for _, m := range others {
-		ms.node.Run(func(context.Context) { ms.keepAsking(ctx, m, last, answers) })
+		ms.node.Go(func(context.Context) { ms.keepAsking(ctx, m, last, answers) })
 	}
 	refusing := map[dkek.NodeID]bool{}
 	for answered := 0; answered < len(others) && (answered <= len(others)/2 || answered+len(refusing) < len(others)); {
@@ -187,7 +187,7 @@ func (ms *Members) keepAsking(ctx context.Context, m MemberIdentity, last uint64
 		case err == nil:
 			ms.peerIndexAnswers.note(m.Node)
 			said.err = answer.against(last, m.Addr)
-		case errors.Is(err, transport.ErrRemoved) && ms.node.Fenced() == nil: // a fenced node must provide a backup
+		case errors.Is(err, transport.ErrRemoved) && ms.node.FencedErr() == nil: // a fenced node must provide a backup
 			said.err = fmt.Errorf("node: start refused: %w: %s says so. If this node has run since that one was recovered, "+
 				"wipe nothing, and see docs/repair/repair-quorum.md", replog.ErrRemoved, m.Addr)
 		default:
@@ -227,7 +227,7 @@ func (ms *Members) CheckAgainst(from raft.ServerID, last func() uint64) error {
 // be too late: others may have sent this node what it had lost, and nothing shows the loss any
 // more. It also writes to disk what this node learns of the others.
 func (ms *Members) keepPeerIndexes(log replog.Log) {
-	ms.node.Run(func(ctx context.Context) {
+	ms.node.Go(func(ctx context.Context) {
 		select {
 		case <-log.Begun():
 		case <-ctx.Done():
@@ -235,7 +235,7 @@ func (ms *Members) keepPeerIndexes(log replog.Log) {
 		for pause := firstAskPause; ms.askPeerIndexes(ctx, log) && wait.Sleep(ctx, pause); pause = min(2*pause, maxAskPause) {
 		}
 	})
-	ms.node.RunOnChange(nil, peerIndexesInterval, func(context.Context) { ms.writePeerIndexes() })
+	ms.node.StartChangeLoop(nil, peerIndexesInterval, func(context.Context) { ms.writePeerIndexes() })
 }
 
 // askPeerIndexes asks each member that has not answered yet, and reports whether any is left.
@@ -254,7 +254,7 @@ func (ms *Members) askPeerIndexes(ctx context.Context, log replog.Log) bool {
 		// The end of the log is read after the answer: what this node has sent since its start
 		// is in its log by then.
 		if err := answer.against(log.Stats().LastIndex, m.Addr); err != nil {
-			ms.node.Stop(err)
+			ms.node.StopWithError(err)
 			return false
 		}
 	}

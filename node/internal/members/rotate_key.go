@@ -28,7 +28,7 @@ type knownKey struct {
 
 // RotateNodeKey is Node.RotateNodeKey.
 func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
-	if err := ms.node.Sealed(); err != nil {
+	if err := ms.node.SealedErr(); err != nil {
 		return dkek.Fingerprint{}, err
 	}
 	if _, err := ms.node.Membership(); err != nil {
@@ -39,7 +39,7 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 	}
 	ms.rotating.Lock()
 	defer ms.rotating.Unlock()
-	if who := ms.node.IdentityNow(); who.Former != nil {
+	if who := ms.node.Identity(); who.PreviousKey != nil {
 		if err := ms.forgetFormer(ctx); err != nil {
 			return dkek.Fingerprint{}, &fsm.Error{
 				Code:    fsm.WrongState,
@@ -47,22 +47,22 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 			}
 		}
 	}
-	fresh := ms.node.IdentityNow().Next == nil
+	fresh := ms.node.Identity().NextKey == nil
 	if fresh {
-		next, err := local.DrawKey()
+		next, err := local.GenerateNodeKey()
 		if err != nil {
 			return dkek.Fingerprint{}, err
 		}
-		if err := ms.node.ChangeIdentity(func(who *local.Identity) bool { who.Next = next; return true }); err != nil {
+		if err := ms.node.UpdateIdentity(func(who *local.Identity) bool { who.NextKey = next; return true }); err != nil {
 			return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: nothing was changed: %w", err)
 		}
 	}
-	if err := ms.node.Reach(ctx, "next key written"); err != nil {
+	if err := ms.node.Failpoint(ctx, "next key written"); err != nil {
 		return dkek.Fingerprint{}, err
 	}
 	err := ms.finishRotation(ctx)
 	if err != nil && fresh && !errors.Is(err, replog.ErrOutcomeUnknown) && ctx.Err() == nil {
-		err = errors.Join(err, ms.node.ChangeIdentity(func(who *local.Identity) bool { who.Next = nil; return true }))
+		err = errors.Join(err, ms.node.UpdateIdentity(func(who *local.Identity) bool { who.NextKey = nil; return true }))
 	}
 	if err != nil {
 		return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: %w", err)
@@ -73,28 +73,28 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 // finishRotation commits the change to the next key if that has not happened yet, and makes the
 // node use it. The caller holds rotating.
 func (ms *Members) finishRotation(ctx context.Context) error {
-	view, err := ms.node.Consistent(ctx)
+	view, err := ms.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	if err := ms.adoptKey(view); err != nil || ms.node.IdentityNow().Next == nil {
+	if err := ms.adoptKey(view); err != nil || ms.node.Identity().NextKey == nil {
 		return err
 	}
-	who := ms.node.IdentityNow()
+	who := ms.node.Identity()
 	signed, err := fsm.SignStatement(who.Key.Signer, fsm.DomainRotate, &fsm.RotateStatement{
-		Cluster: ms.node.Cluster(), Node: ms.node.ID(), Old: who.Key.Fingerprint, Public: who.Next.SPKI,
+		Cluster: ms.node.ClusterID(), Node: ms.node.ID(), Old: who.Key.Fingerprint, Public: who.NextKey.SPKI,
 	})
 	if err != nil {
 		return err
 	}
-	possession, err := fsm.SignMessage(who.Next.Signer, fsm.DomainRotate, signed.Statement)
+	possession, err := fsm.SignMessage(who.NextKey.Signer, fsm.DomainRotate, signed.Statement)
 	if err != nil {
 		return err
 	}
-	if _, err := ms.node.Do(ctx, &fsm.MemberRotateKey{Signed: signed, Possession: possession}); err != nil {
+	if _, err := ms.node.ProposeAsSelf(ctx, &fsm.MemberRotateKey{Signed: signed, Possession: possession}); err != nil {
 		return err
 	}
-	if err := ms.node.Reach(ctx, "rotation committed"); err != nil {
+	if err := ms.node.Failpoint(ctx, "rotation committed"); err != nil {
 		return errors.Join(replog.ErrOutcomeUnknown, err)
 	}
 	return ms.adoptKey(ms.node.View())
@@ -107,12 +107,12 @@ func (ms *Members) adoptKey(view *fsm.View) error {
 	if !ok {
 		return nil
 	}
-	return ms.node.ChangeIdentity(func(who *local.Identity) bool {
-		if who.Next == nil || who.Next.Fingerprint != row.Fingerprint {
+	return ms.node.UpdateIdentity(func(who *local.Identity) bool {
+		if who.NextKey == nil || who.NextKey.Fingerprint != row.Fingerprint {
 			return false
 		}
-		who.Past = append(who.Past[:len(who.Past):len(who.Past)], who.Key.SPKI)
-		who.Former, who.Key, who.Next = who.Key, who.Next, nil
+		who.PastPublicKeys = append(who.PastPublicKeys[:len(who.PastPublicKeys):len(who.PastPublicKeys)], who.Key.SPKI)
+		who.PreviousKey, who.Key, who.NextKey = who.Key, who.NextKey, nil
 		ms.node.Logger().Info("the node's key is rotated", "fingerprint", who.Key.Fingerprint)
 		return true
 	})
@@ -121,19 +121,19 @@ func (ms *Members) adoptKey(view *fsm.View) error {
 // forgetFormer drops the former key when every member has written down the present one. Its
 // error names the members that have not.
 func (ms *Members) forgetFormer(ctx context.Context) error {
-	view, err := ms.node.Consistent(ctx) // a state that was just started may lack members
+	view, err := ms.node.LatestView(ctx) // a state that was just started may lack members
 	if err != nil {
 		return err
 	}
-	own := ms.node.OwnKey().Fingerprint
+	own := ms.node.CurrentKey().Fingerprint
 	var missing []string
 	for m := range view.Members() {
 		if m.ID == ms.node.ID() {
 			continue
 		}
 		var known knownKey
-		call, cancel := context.WithTimeout(ctx, ms.node.Stretch(2*time.Second))
-		err := ms.node.Call(call, m.ID, MethodKnownKey, local.Empty{}, &known)
+		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
+		err := ms.node.CallMember(call, m.ID, MethodKnownKey, local.Empty{}, &known)
 		cancel()
 		if err != nil || known.Fingerprint != own {
 			missing = append(missing, m.Name)
@@ -142,9 +142,9 @@ func (ms *Members) forgetFormer(ctx context.Context) error {
 	if len(missing) > 0 {
 		return fmt.Errorf("not known by %s", strings.Join(missing, ", "))
 	}
-	return ms.node.ChangeIdentity(func(who *local.Identity) bool {
-		changed := who.Former != nil
-		who.Former = nil
+	return ms.node.UpdateIdentity(func(who *local.Identity) bool {
+		changed := who.PreviousKey != nil
+		who.PreviousKey = nil
 		return changed
 	})
 }
@@ -155,7 +155,7 @@ func (ms *Members) followKey(m *local.Membership) {
 	local.Handle(ms.node, MethodKnownKey, func(_ context.Context, from *fsm.Member, _ local.Empty) (knownKey, error) {
 		return knownKey{ms.Directory.writtenKey(from.ID)}, nil
 	})
-	ms.node.RunOnChange(m.State.Watch(fsm.TableMembers), tendKeyEvery, func(ctx context.Context) {
+	ms.node.StartChangeLoop(m.State.Watch(fsm.TableMembers), tendKeyEvery, func(ctx context.Context) {
 		if err := ms.reconcileKey(ctx); err != nil && ctx.Err() == nil {
 			ms.node.Logger().Debug("the rotation of the node's key is not finished yet", "reason", err)
 		}
@@ -163,7 +163,7 @@ func (ms *Members) followKey(m *local.Membership) {
 }
 
 func (ms *Members) reconcileKey(ctx context.Context) error {
-	if who := ms.node.IdentityNow(); who.Next == nil && who.Former == nil {
+	if who := ms.node.Identity(); who.NextKey == nil && who.PreviousKey == nil {
 		return nil
 	}
 	if err := ms.adoptKey(ms.node.View()); err != nil {
@@ -173,9 +173,9 @@ func (ms *Members) reconcileKey(ctx context.Context) error {
 		return nil // RotateNodeKey is running
 	}
 	defer ms.rotating.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(ceremony.StepTimeout))
+	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(ceremony.StepTimeout))
 	defer cancel()
-	if ms.node.IdentityNow().Next != nil {
+	if ms.node.Identity().NextKey != nil {
 		return ms.finishRotation(ctx)
 	}
 	return ms.forgetFormer(ctx)

@@ -172,7 +172,7 @@ func TestRotateWhileAMemberIsAway(t *testing.T) {
 			if err := m.Reseal(t.Context(), m.Seal, next); err != nil {
 				t.Fatal(err)
 			}
-			m.Seal, m.Config.Seal = next, secret.Fixed(next)
+			m.Seal, m.Config.Seal = next, secret.StaticSource(next)
 			m.Restart()
 		}
 		away.Start()
@@ -279,14 +279,14 @@ func contextOf(n *node.Node) context.Context { return clustertest.LocalOf(n).Con
 
 // rotateBack proposes a change to a key that the node had before.
 func rotateBack(ctx context.Context, n *node.Node, to dkek.Fingerprint) error {
-	who := clustertest.LocalOf(n).IdentityNow()
-	i := slices.IndexFunc(who.Past, func(public []byte) bool { return fsm.FingerprintOf(public) == to })
+	who := clustertest.LocalOf(n).Identity()
+	i := slices.IndexFunc(who.PastPublicKeys, func(public []byte) bool { return fsm.FingerprintOf(public) == to })
 	signed, err := fsm.SignStatement(who.Key.Signer, fsm.DomainRotate, &fsm.RotateStatement{
-		Cluster: n.Cluster(), Node: clustertest.LocalOf(n).ID(), Old: who.Key.Fingerprint, Public: who.Past[i],
+		Cluster: n.Cluster(), Node: clustertest.LocalOf(n).ID(), Old: who.Key.Fingerprint, Public: who.PastPublicKeys[i],
 	})
 	if err != nil {
 		return err
 	}
-	_, err = clustertest.LocalOf(n).Do(ctx, &fsm.MemberRotateKey{Signed: signed, Possession: signed.Signature})
+	_, err = clustertest.LocalOf(n).ProposeAsSelf(ctx, &fsm.MemberRotateKey{Signed: signed, Possession: signed.Signature})
 	return err
 }

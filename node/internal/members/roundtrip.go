@@ -39,10 +39,10 @@ type Distance struct {
 
 // measureRoundTrips calls each member every echoEvery. It needs no quorum.
 func (ms *Members) measureRoundTrips() {
-	local.HandleEarly(ms.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Empty) (local.Empty, error) {
+	local.HandleAnyPeer(ms.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Empty) (local.Empty, error) {
 		return local.Empty{}, nil
 	})
-	ms.node.RunOnChange(nil, echoEvery, func(ctx context.Context) {
+	ms.node.StartChangeLoop(nil, echoEvery, func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, echoTimeout)
 		defer cancel()
 		var asking sync.WaitGroup

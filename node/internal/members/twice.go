@@ -56,14 +56,14 @@ func (ms *Members) AnswerBoot() error {
 // be able to start after a kill or a power cut. Another member at one of the former addresses
 // does not count either: it has another key.
 func (ms *Members) answersAs(ctx context.Context, m MemberIdentity, boot bootID, addrs []string) string {
-	ctx, cancel := context.WithTimeout(ctx, ms.node.Stretch(twiceTime))
+	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(twiceTime))
 	defer cancel()
 	answers := make([]bool, len(addrs))
 	var asking sync.WaitGroup
 	for i, addr := range addrs {
 		asking.Go(func() {
 			var answer bootAnswer
-			err := local.CallBy(ctx, ms.node.Server().Peers().CallAt,
+			err := local.CallWith(ctx, ms.node.Server().Peers().CallAt,
 				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: addr}, MethodBoot, local.Empty{}, &answer)
 			answers[i] = err == nil && answer.Boot != boot
 		})
@@ -78,7 +78,7 @@ func (ms *Members) answersAs(ctx context.Context, m MemberIdentity, boot bootID,
 // CheckTwice asks at this node's own addresses, before Raft starts, whether another process
 // runs as this node. Two processes would vote twice, and depose each other's leaders for ever.
 func (ms *Members) CheckTwice(ctx context.Context) error {
-	own := MemberIdentity{ms.node.ID(), ms.node.Fingerprint(), ms.node.Advertise()}
+	own := MemberIdentity{ms.node.ID(), ms.node.Fingerprint(), ms.node.AdvertiseAddress()}
 	before, _ := ms.Directory.selfBefore()
 	addrs := ms.Directory.Book.Where(ms.node.ID(), before.Addr)
 	if !slices.Contains(addrs, own.Addr) {

@@ -34,7 +34,7 @@ func installThisBuild(members ...*nodetest.Member) {
 func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := startAt(t, fsm.AutomaticVersion)
+		c := startAt(t, fsm.MaxAutoUpgradeVersion)
 		wantStatus := func(version, upgradeTo uint64) {
 			t.Helper()
 			if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); s.CommandVersion != version || s.UpgradeTo != upgradeTo {
@@ -45,11 +45,11 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 		if _, err := c.Members[0].Upgrade(t.Context()); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), c.Members[2].Name) {
 			t.Fatalf("with an older member: %v", err)
 		}
-		wantStatus(fsm.AutomaticVersion, 0)
+		wantStatus(fsm.MaxAutoUpgradeVersion, 0)
 
 		installThisBuild(c.Members[2])
-		wantStatus(fsm.AutomaticVersion, fsm.CommandVersion)
-		err := clustertest.LocalOf(c.Leader().Node).AwaitNumber(t.Context(), fsm.CommandVersion, "a feature")
+		wantStatus(fsm.MaxAutoUpgradeVersion, fsm.CommandVersion)
+		err := clustertest.LocalOf(c.Leader().Node).AwaitCommandVersion(t.Context(), fsm.CommandVersion, "a feature")
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "nodectl cluster upgrade") {
 			t.Errorf("a feature that is not enabled: %v", err)
 		}
@@ -65,16 +65,16 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 func TestAnUpgradeAsksTheMembersAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := startAt(t, fsm.AutomaticVersion)
+		c := startAt(t, fsm.MaxAutoUpgradeVersion)
 		installThisBuild(c.Members...)
 		leader := c.Leader()
 		other := clustertest.LocalOf(c.Members[(slices.Index(c.Members, leader)+1)%3].Node)
 		clustertest.StatusOnSocket(t.Context(), leader.Node) // the leader keeps the members' answers for a moment
-		other.ActAsVersion(fsm.AutomaticVersion)
+		other.SetMaxVersionForTest(fsm.MaxAutoUpgradeVersion)
 		if _, err := leader.Upgrade(t.Context()); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("just after a member has returned to an older build: %v", err)
 		}
-		other.ActAsVersion(fsm.CommandVersion)
+		other.SetMaxVersionForTest(fsm.CommandVersion)
 		if _, err := leader.Upgrade(t.Context()); err != nil {
 			t.Errorf("just after its upgrade: %v", err)
 		}
@@ -85,12 +85,12 @@ func TestARestoreReturnsToTheEnabledVersion(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	for _, want := range []uint64{fsm.AutomaticVersion, fsm.CommandVersion} {
+	for _, want := range []uint64{fsm.MaxAutoUpgradeVersion, fsm.CommandVersion} {
 		synctest.Test(t, func(t *testing.T) {
 			c := startAt(t, 6)
 			installThisBuild(c.Members...)
 			file := clustertest.Backup(t, c)
-			if want > fsm.AutomaticVersion {
+			if want > fsm.MaxAutoUpgradeVersion {
 				clustertest.Ask(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 			}
 			virtualtime.Sleep(time.Second)
@@ -109,10 +109,10 @@ func TestARepeatedInitEnablesNothing(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.AutomaticVersion) }})
+		c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MaxAutoUpgradeVersion) }})
 		installThisBuild(c.Members...)
 		// This is the last step of Init, which the call below reaches only if the node has not read its log yet.
-		clustertest.Must(t, clustertest.LocalOf(c.Leader().Node).EnableOwnVersion(t.Context()))
+		clustertest.Must(t, clustertest.LocalOf(c.Leader().Node).UpgradeNewCluster(t.Context()))
 		first := c.Members[0]
 		first.Crash()
 		first.Start()
@@ -120,7 +120,7 @@ func TestARepeatedInitEnablesNothing(t *testing.T) {
 		if !errors.Is(err, node.ErrHasCluster) {
 			clustertest.Must(t, err)
 		}
-		if got := commandVersion(c.Leader()); got != fsm.AutomaticVersion {
+		if got := commandVersion(c.Leader()); got != fsm.MaxAutoUpgradeVersion {
 			t.Errorf("the version is %d", got)
 		}
 	})

@@ -64,14 +64,14 @@ type Orders struct {
 // order on, not even the leader: the operators are the pinned ones.
 func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 	n := o.Node
-	view, unconfirmed := n.Look(ctx) // the operator may have been added a moment ago
+	view, unconfirmed := n.BestEffortView(ctx) // the operator may have been added a moment ago
 	o.Pins.CatchUp(view)
-	s, err := fsm.VerifyDevice(o.Pins.Set(), q.Statement, q.By)
+	s, err := fsm.VerifyDeviceStatement(o.Pins.Set(), q.Statement, q.By)
 	if err == nil {
 		err = o.meansThis(ctx, s)
 	}
-	if unconfirmed != nil && local.IsRefusal(err) {
-		err = local.Unconfirmed(err, unconfirmed)
+	if unconfirmed != nil && local.IsStateRefusal(err) {
+		err = local.UnconfirmedError(err, unconfirmed)
 	}
 	if err != nil {
 		return api.Ack{}, err
@@ -135,11 +135,11 @@ func (o *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
 func (o *Orders) use(s *fsm.DeviceStatement) error {
 	switch now := o.now(); {
 	case now >= s.Expires:
-		return o.Node.Expired(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
-	case s.Expires-now > fsm.MaxDeviceWord.Milliseconds():
+		return o.Node.ExpiredError(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
+	case s.Expires-now > fsm.MaxDeviceCommandTTL.Milliseconds():
 		return &fsm.Error{
 			Code:    fsm.BadRequest,
-			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right", words.Duration(fsm.MaxDeviceWord)),
+			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right", words.Duration(fsm.MaxDeviceCommandTTL)),
 		}
 	}
 	return o.record(usedOrder{s.Request, s.Expires})
@@ -185,7 +185,7 @@ func (o *Orders) load() ([]usedOrder, error) {
 	}
 	if err != nil {
 		return nil, fmt.Errorf("node: device: the file %q cannot be read, so it is not known which orders of operators were used: "+
-			"move it away when %v have passed, or act over this node's socket: %w", deviceActFile, fsm.MaxDeviceWord, err)
+			"move it away when %v have passed, or act over this node's socket: %w", deviceActFile, fsm.MaxDeviceCommandTTL, err)
 	}
 	return record.Used, nil
 }

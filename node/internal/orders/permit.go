@@ -13,7 +13,7 @@ import (
 func (o *Orders) Ask(ctx context.Context, q Request) error {
 	view := o.Node.View()
 	o.Pins.CatchUp(view)
-	s, err := fsm.VerifyDevice(o.Pins.Set(), q.Statement, q.By)
+	s, err := fsm.VerifyDeviceStatement(o.Pins.Set(), q.Statement, q.By)
 	if err != nil || !view.DualControl() || s.Permit(q.By.Operator) == nil {
 		return nil
 	}
@@ -43,11 +43,11 @@ func (o *Orders) takePermit(ctx context.Context, view *fsm.View, asked *fsm.Perm
 		return err
 	}
 	if o.now() > open.Expires {
-		return o.Node.Expired(view, "ceremony "+open.Ceremony.String(), open.Expires)
+		return o.Node.ExpiredError(view, "ceremony "+open.Ceremony.String(), open.Expires)
 	}
-	proposing, cancel := local.WithProposeTime(ctx)
+	proposing, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	if _, err := o.Node.Do(proposing, &fsm.PermitUsed{Ceremony: row.ID}); err != nil {
+	if _, err := o.Node.ProposeAsSelf(proposing, &fsm.PermitUsed{Ceremony: row.ID}); err != nil {
 		return err
 	}
 	return o.record(usedOrder{fsm.RequestID(open.Ceremony), open.Expires + 1})

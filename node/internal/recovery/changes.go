@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// ChangesSinceBackupFile has the signed changes of operators and of members' keys ([fsm.Later]), so that a
+// ChangesSinceBackupFile has the signed changes of operators and of members' keys ([fsm.SignedChanges]), so that a
 // backup from before them can be restored after the log is lost. It is not sealed: a restore
 // checks every signature in it, and that it leads to the operators that are pinned.
 const ChangesSinceBackupFile = "later"
@@ -23,15 +23,15 @@ const ChangesSinceBackupFile = "later"
 const changesRetryInterval = time.Second
 
 // readChanges reads ChangesSinceBackupFile. A missing file has no changes.
-func readChanges(n *local.Node) (*fsm.Later, error) {
+func readChanges(n *local.Node) (*fsm.SignedChanges, error) {
 	content, err := n.Files().Read(ChangesSinceBackupFile)
 	if errors.Is(err, fs.ErrNotExist) {
-		return &fsm.Later{}, nil
+		return &fsm.SignedChanges{}, nil
 	}
 	if err != nil {
 		return nil, err
 	}
-	changes, err := fsm.ParseLater(content)
+	changes, err := fsm.ParseSignedChanges(content)
 	if err != nil {
 		return nil, fmt.Errorf("the file %q is damaged: %w", ChangesSinceBackupFile, err)
 	}
@@ -52,7 +52,7 @@ func NewChangesSinceBackup(n *local.Node) *ChangesSinceBackup { return &ChangesS
 func (k *ChangesSinceBackup) Start(m *local.Membership, pins *approval.Pins) {
 	keepDevices(k.node, m)
 	keepClients(k.node, m)
-	k.node.RunOnChange(m.State.Watch(fsm.TableGoverns, fsm.TableMembers), changesRetryInterval, func(context.Context) {
+	k.node.StartChangeLoop(m.State.Watch(fsm.TableGoverns, fsm.TableMembers), changesRetryInterval, func(context.Context) {
 		view := k.node.View()
 		if cluster, ok := view.Cluster(); ok {
 			if _, verified := pins.At(cluster.Operators.Ref()); verified {
@@ -85,9 +85,9 @@ func storeChanges(n *local.Node, view *fsm.View) error {
 	kept, err := readChanges(n)
 	if err != nil {
 		n.Logger().Warn("the changes that a restore of an older backup needs are written anew", "reason", err)
-		kept = &fsm.Later{}
+		kept = &fsm.SignedChanges{}
 	}
-	now, changed := fsm.LaterOf(view), err != nil
+	now, changed := fsm.SignedChangesOf(view), err != nil
 	if have := len(kept.Governs); len(now.Governs) > have {
 		kept.Governs, changed = append(kept.Governs, now.Governs[have:]...), true
 	}
@@ -100,7 +100,7 @@ func storeChanges(n *local.Node, view *fsm.View) error {
 			kept.Rotations, changed = append(kept.Rotations, signed), true
 		}
 	}
-	if excess := len(kept.Rotations) - fsm.MaxChanges; excess > 0 {
+	if excess := len(kept.Rotations) - fsm.MaxMemberChanges; excess > 0 {
 		kept.Rotations = slices.Delete(kept.Rotations, 0, excess)
 	}
 	if !changed {
@@ -116,20 +116,20 @@ func storeChanges(n *local.Node, view *fsm.View) error {
 // follow returns a backup as it is after the changes that were signed since, and those changes.
 // They are the plan's, or if there is no plan those that this node knows. It refuses a plan that
 // lacks a change that this node knows: that would bring back former operators, rules or keys.
-func (s *Stopped) follow(b *fsm.Backup, planned *fsm.Later, by *fsm.RecoverStatement) (*fsm.Backup, *fsm.Later, error) {
+func (s *Stopped) follow(b *fsm.Backup, planned *fsm.SignedChanges, by *fsm.RecoverStatement) (*fsm.Backup, *fsm.SignedChanges, error) {
 	own, err := readChanges(s.Node)
 	if err != nil {
 		s.Node.Logger().Warn("this node cannot tell which changes were signed after the backup", "reason", err)
-		own = &fsm.Later{}
+		own = &fsm.SignedChanges{}
 	}
 	if by == nil {
-		return b.Follow(own, s.Node.ID())
+		return b.WithSignedChanges(own, s.Node.ID())
 	}
-	next, added, err := b.Follow(planned, by.Node)
+	next, added, err := b.WithSignedChanges(planned, by.Node)
 	if err != nil {
 		return nil, nil, err
 	}
-	_, missing, err := next.Follow(own, by.Node)
+	_, missing, err := next.WithSignedChanges(own, by.Node)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -39,8 +39,8 @@ func keepDevices(n *local.Node, m *local.Membership) {
 		n.Logger().Warn("the list of devices that a restore needs is written anew", "reason", err)
 	}
 	failing := false
-	n.RunOnChange(m.State.Watch(fsm.TableFormerDevices, fsm.TableMembers), changesRetryInterval, func(context.Context) {
-		next := written.After(n.View())
+	n.StartChangeLoop(m.State.Watch(fsm.TableFormerDevices, fsm.TableMembers), changesRetryInterval, func(context.Context) {
+		next := written.UpdatedFrom(n.View())
 		if slices.Equal(next.Devices, written.Devices) {
 			return
 		}
@@ -63,7 +63,7 @@ func missingDevices(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) (mis
 	if err != nil {
 		notes = []string{fmt.Sprintf("WARNING: this node cannot tell which devices have left or were stolen since: %v", err)}
 	}
-	return known.MissingIn(view, s.Lost), notes
+	return known.MissingAfterRestore(view, s.Lost), notes
 }
 
 func aboutDevice(d fsm.FormerDevice) string {

@@ -59,8 +59,8 @@ func waitAgain(view *fsm.View, statement *fsm.RecoverStatement) []string {
 // older build would refuse a statement with Wait, and its state would differ from then on.
 func waitAgainOnHost(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	var older []string
-	for _, m := range local.MembersByName(n.View()) { // the state from before the host was put back
-		if m.ID != n.ID() && max(m.ReadsTo, n.ReportOf(m.ID).ReadsTo) < waitSince {
+	for _, m := range local.SortedMembers(n.View()) { // the state from before the host was put back
+		if m.ID != n.ID() && max(m.ReadsTo, n.MemberStatus(m.ID).MaxCommandVersion) < waitSince {
 			older = append(older, m.Name)
 		}
 	}

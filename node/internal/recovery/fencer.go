@@ -72,8 +72,8 @@ func (f *Fencer) Start(m *local.Membership, pins *approval.Pins) {
 	handler := func(ctx context.Context, from dkek.Fingerprint, q notice) (local.Empty, error) {
 		return local.Empty{}, f.receive(ctx, from, q)
 	}
-	local.HandleEarly(f.node, MethodNotice, handler)
-	f.node.RunOnChange(m.State.Watch(fsm.TableRemoved), noticeInterval, func(ctx context.Context) {
+	local.HandleAnyPeer(f.node, MethodNotice, handler)
+	f.node.StartChangeLoop(m.State.Watch(fsm.TableRemoved), noticeInterval, func(ctx context.Context) {
 		running := f.deliverAll(ctx)
 		f.running.Store(&running)
 	})
@@ -88,10 +88,10 @@ func (f *Fencer) deliverAll(ctx context.Context) []RunningMember {
 	if err := readRecord(f.node, noticesFile, &notices); err != nil || len(notices) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, f.node.Stretch(2*recoverTimeout))
+	ctx, cancel := context.WithTimeout(ctx, f.node.ScaleTimeout(2*recoverTimeout))
 	defer cancel()
 	// The read barrier shows that the recovered cluster runs: a majority of its voters has accepted the new log.
-	view, err := f.node.Consistent(ctx)
+	view, err := f.node.LatestView(ctx)
 	if err != nil {
 		return nil
 	}
@@ -109,7 +109,7 @@ func (f *Fencer) deliverAll(ctx context.Context) []RunningMember {
 // the other survivors, which received the recovered state without the signatures.
 func (f *Fencer) deliver(ctx context.Context, view *fsm.View, q notice) []RunningMember {
 	var statement fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: q.Statement}).Peek(&statement); err != nil {
+	if err := (fsm.Signed{Statement: q.Statement}).DecodeUnverified(&statement); err != nil {
 		return nil
 	}
 	lost := removedByStatement(view, &statement)
@@ -123,16 +123,16 @@ func (f *Fencer) deliver(ctx context.Context, view *fsm.View, q notice) []Runnin
 			continue
 		}
 		calls.Go(func() {
-			if err := f.node.Call(ctx, m.ID, MethodNotice, q, &local.Empty{}); err == nil {
+			if err := f.node.CallMember(ctx, m.ID, MethodNotice, q, &local.Empty{}); err == nil {
 				f.shared.Store(key, true)
 			}
 		})
 	}
 	results := make([]RunningMember, len(lost))
 	for i, m := range lost {
-		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.PlainAddress(m.Addr)}
+		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}
 		calls.Go(func() {
-			err := local.CallBy(ctx, f.node.Server().Peers().CallRemoved, peer, MethodNotice, q, &local.Empty{})
+			err := local.CallWith(ctx, f.node.Server().Peers().CallRemoved, peer, MethodNotice, q, &local.Empty{})
 			results[i] = RunningMember{ID: m.ID, Name: m.Name, Addr: peer.Addr, Err: err}
 		})
 	}
@@ -154,7 +154,7 @@ func removedByStatement(view *fsm.View, statement *fsm.RecoverStatement) (lost [
 // survivors returns the members of view that form the cluster which a statement recovers: the recovering node, and the
 // voters that had joined by then and are not declared lost.
 func survivors(view *fsm.View, statement *fsm.RecoverStatement) []*fsm.Member {
-	return slices.DeleteFunc(local.MembersByName(view), func(m *fsm.Member) bool {
+	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
 		survives := m.Voter && m.Added < statement.Index && !slices.Contains(statement.Lost, m.ID)
 		return !survives && m.ID != statement.Node
 	})

@@ -93,7 +93,7 @@ func refuseMethod(t *testing.T, m *nodetest.Member, method string) {
 // sendNotice sends a statement as a malicious member would, without having carried it out.
 func sendNotice(t *testing.T, from, to *nodetest.Member, statement []byte, approvals []fsm.Approval) error {
 	q := map[int]any{1: statement, 2: approvals}
-	return clustertest.LocalOf(from.Node).Call(t.Context(), to.ID(), recovery.MethodNotice, q, &local.Empty{})
+	return clustertest.LocalOf(from.Node).CallMember(t.Context(), to.ID(), recovery.MethodNotice, q, &local.Empty{})
 }
 
 func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
@@ -132,7 +132,7 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 		}
 		wantWarning(t, c, recovered, "node-1 was declared lost, but runs", "")
 		peer := transport.Peer{Fingerprint: transport.Fingerprint(recovered.Fingerprint()), Addr: recovered.Addr()}
-		err := clustertest.LocalOf(lost[0].Node).CallPeer(t.Context(), peer, "node.word", local.Empty{}, &local.Report{})
+		err := clustertest.LocalOf(lost[0].Node).CallPeer(t.Context(), peer, "node.word", local.Empty{}, &local.StatusReport{})
 		if !errors.Is(err, transport.ErrRemoved) {
 			t.Errorf("a call of a lost member to the recovered node: %v", err)
 		}
@@ -308,10 +308,10 @@ func TestAnAbandonedPlanFencesNobody(t *testing.T) {
 		} {
 			changed := *statement
 			change(&changed)
-			plan.Statement = must(fsm.EncodeRecover(&changed))
+			plan.Statement = must(fsm.EncodeRecoverStatement(&changed))
 			wantRefusal(want, plan.Statement, clustertest.SignedBy(t, plan, c.Operators...))
 		}
-		plan.Statement = must(fsm.EncodeRecover(statement))
+		plan.Statement = must(fsm.EncodeRecoverStatement(statement))
 		stranger := nodetest.NewOperator("stranger")
 		approvals = clustertest.SignedBy(t, plan, c.Operators[0], c.Operators[0], stranger)
 		wantRefusal("2 are needed", plan.Statement, approvals)

@@ -13,7 +13,7 @@ import (
 // itself once a majority of the survivors has sent the notice. A nil result means that the notice is stored or
 // that the node is fenced.
 func (f *Fencer) receive(ctx context.Context, from dkek.Fingerprint, q notice) error {
-	if f.node.Fenced() != nil {
+	if f.node.FencedErr() != nil {
 		return f.node.Fence() // the file may not have been written yet
 	}
 	view := f.node.View()
@@ -23,7 +23,7 @@ func (f *Fencer) receive(ctx context.Context, from dkek.Fingerprint, q notice) e
 	}
 	pinned := f.pins.Set()
 	q.Approvals = approvalsBy(pinned, q.Approvals)
-	statement, err := fsm.VerifyRecover(pinned, q.Statement, q.Approvals)
+	statement, err := fsm.VerifyRecoverStatement(pinned, q.Statement, q.Approvals)
 	if err != nil {
 		return err
 	}
@@ -72,7 +72,7 @@ func (f *Fencer) checkApplies(ctx context.Context, view *fsm.View, statement *fs
 			statement.Incarnation, view.Incarnation())
 	case !isMember:
 		return refuseNotice("the recovering node %v is not a member of this node's cluster", statement.Node)
-	case f.node.LastReport(statement.Node).Spoke().UnixMilli() > statement.Time:
+	case f.node.CachedReport(statement.Node).RespondedAt().UnixMilli() > statement.Time:
 		return refuseNotice("%s took part in this node's cluster after the plan was made", recovering.Name)
 	}
 	return nil

@@ -91,9 +91,9 @@ func CheckFirstStart(ctx context.Context, n *local.Node, last uint64) error {
 // check asks a former member. It reports whether the restore has taken effect there, or returns an error if the former
 // cluster may have continued.
 func (r recovered) check(ctx context.Context, n *local.Node, m members.MemberIdentity) (inForce bool, finding error) {
-	peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.PlainAddress(m.Addr)}
+	peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}
 	if slices.Contains(r.Lost, m.Node) { // it is no member any more, so it cannot be called
-		shown, err := n.Server().WhoAnswers(ctx, peer.Addr) // no error if a crash has left the former list of members
+		shown, err := n.Server().ProbeMemberKey(ctx, peer.Addr) // no error if a crash has left the former list of members
 		if other, ok := errors.AsType[*transport.FingerprintError](err); ok {
 			shown = other.Got
 		}

@@ -70,7 +70,7 @@ func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, re
 // differs in last, the state from before the host was put back. removedBy is the result of collectRemovals.
 func carryMembers(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
 	s *fsm.RecoverStatement) (notes []string) {
-	for _, m := range local.MembersByName(backup) {
+	for _, m := range local.SortedMembers(backup) {
 		now, stayed := last.Member(m.ID)
 		witnesses := strings.Join(removedBy[m.ID], ", ")
 		switch removed := witnesses != ""; {
@@ -93,7 +93,7 @@ func carryMembers(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
 				"take a later backup, or replace that node afterwards", m.Name))
 		}
 	}
-	for _, m := range local.MembersByName(last) {
+	for _, m := range local.SortedMembers(last) {
 		if _, ok := backup.Member(m.ID); !ok {
 			notes = append(notes, fmt.Sprintf("WARNING: %s joined after the backup, and is no member any more (node %v): "+
 				"take a later backup, or set its data folder aside and add it again afterwards: nodectl cluster change --add CODE", m.Name, m.ID))
@@ -105,7 +105,7 @@ func carryMembers(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
 // BeginIncarnation carries out such a plan, if enough operators have signed it.
 func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, plan *Plan, approvals []fsm.Approval) error {
 	const what = "begin a new incarnation"
-	statement, err := fsm.VerifyRecover(pins.Set(), plan.Statement, approvals)
+	statement, err := fsm.VerifyRecoverStatement(pins.Set(), plan.Statement, approvals)
 	if err != nil {
 		return operr.Wrap(err, what)
 	}
@@ -142,9 +142,9 @@ func wantReadableApprovals(ctx context.Context, n *local.Node, approvals []fsm.A
 	before := n.View() // the state from before the host was put back
 	n.RefreshReports(ctx, before)
 	var older []string
-	for _, m := range local.MembersByName(before) {
+	for _, m := range local.SortedMembers(before) {
 		// The report comes first: the member's build may have been put back too.
-		if m.ID != n.ID() && cmp.Or(n.ReportOf(m.ID).ReadsTo, m.ReadsTo) < fsm.PrehashedSince {
+		if m.ID != n.ID() && cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo) < fsm.PrehashedSince {
 			older = append(older, m.Name)
 		}
 	}

@@ -149,7 +149,7 @@ func keepClients(n *local.Node, m *local.Membership) {
 		n.Logger().Warn("the list of clients that a restore needs is written anew", "reason", err)
 	}
 	changed := m.State.Watch(fsm.TableClients, fsm.TableCluster)
-	n.Run(func(ctx context.Context) {
+	n.Go(func(ctx context.Context) {
 		var retry <-chan time.Time
 		for {
 			select {

@@ -14,7 +14,7 @@ func PlanForLogKey(view *fsm.View, rules *approval.Rules, name, reason string) (
 		return nil, err
 	}
 	return newPlan(statement, []string{
-		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, utc(statement.Time+fsm.MaxCeremonyTime.Milliseconds())),
+		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, utc(statement.Time+fsm.MaxCeremonyTTL.Milliseconds())),
 		fmt.Sprintf("when the log runs again, remove the rule of key %s, or enable the key", name),
 	})
 }
@@ -22,14 +22,14 @@ func PlanForLogKey(view *fsm.View, rules *approval.Rules, name, reason string) (
 // VerifyLogKey returns the statement of such a plan, if it counts now and the right people have signed it.
 func VerifyLogKey(view *fsm.View, rules *approval.Rules, plan *Plan, approvals []fsm.Approval) (*fsm.RecoverStatement, error) {
 	var unchecked fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: plan.Statement}).Peek(&unchecked); err != nil {
+	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unchecked); err != nil {
 		return nil, err
 	}
 	signers, err := rules.Permits(view, &unchecked)
 	if err != nil {
 		return nil, err
 	}
-	statement, err := fsm.VerifyRecover(signers, plan.Statement, approvals)
+	statement, err := fsm.VerifyRecoverStatement(signers, plan.Statement, approvals)
 	if err != nil {
 		return nil, fmt.Errorf("the plan must be signed by %s, and by nobody else: %w",
 			fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, err)

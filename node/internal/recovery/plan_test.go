@@ -16,7 +16,7 @@ func FuzzParseRecoveryPlan(f *testing.F) {
 		node.PlanRecover: {Incarnation: 2, Lost: []dkek.NodeID{{1}}},
 		node.PlanRestore: {Incarnation: 2, Restore: &fsm.RestoreTerms{Loses: 3, Sharing: &dkek.Hash{4}}},
 	} {
-		encoded, err := fsm.EncodeRecover(statement)
+		encoded, err := fsm.EncodeRecoverStatement(statement)
 		if err != nil {
 			f.Fatal(err)
 		}
@@ -39,7 +39,7 @@ func FuzzParseRecoveryPlan(f *testing.F) {
 		if err != nil {
 			return
 		}
-		again, err := fsm.EncodeRecover(statement)
+		again, err := fsm.EncodeRecoverStatement(statement)
 		if err != nil || !bytes.Equal(again, plan.Statement) {
 			t.Errorf("%x is read as %x, %v", plan.Statement, again, err)
 		}

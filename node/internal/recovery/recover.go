@@ -51,7 +51,7 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 			removed = slices.Delete(removed, i, i+1) // if the name is given again, it means a member that has it now
 			continue
 		}
-		m, err := local.MemberForGood(view, name)
+		m, err := local.FindMemberExact(view, name)
 		if err != nil {
 			return nil, fmt.Errorf("node: recover: %w", err)
 		}
@@ -77,7 +77,7 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 	found.notes = append(found.notes, waitAgain(view, statement)...)
 	found.notes = append(found.notes, destroyedNotes(view, false)...)
 	notes := append(ahead, provenNote(view, statement.Lost))
-	if former, _ := view.Former(); view.NeedsFormer() {
+	if former, _ := view.FormerSharing(); view.NeedsFormer() {
 		notes = append(notes, formerNote(view, &former.Plan, statement.Lost, "Bring back a holder of it first, if you can")...)
 	}
 	return newPlan(statement, append(found.notes, notes...))
@@ -88,7 +88,7 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 // node afterwards. The former log is kept next to the new one. It is no error if the recovery
 // was carried out already.
 func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Approval) error {
-	statement, err := fsm.VerifyRecover(s.Pins.Set(), plan.Statement, approvals)
+	statement, err := fsm.VerifyRecoverStatement(s.Pins.Set(), plan.Statement, approvals)
 	if err != nil {
 		return fmt.Errorf("node: recover: %w", err)
 	}
@@ -151,7 +151,7 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 	voters, left := 0, 0
 	removed := r.removedVoters()
 	s.Members.Directory.Leaving.Store(&removed)
-	for _, m := range slices.Concat(local.MembersByName(r.state.State()), removed) {
+	for _, m := range slices.Concat(local.SortedMembers(r.state.State()), removed) {
 		if r.isVoter(m) {
 			voters++
 		}
@@ -194,7 +194,7 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 }
 
 func askEnd(ctx context.Context, n *local.Node, peer transport.Peer) (replog.End, error) {
-	ctx, cancel := context.WithTimeout(ctx, n.Stretch(recoverTimeout))
+	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(recoverTimeout))
 	defer cancel()
 	var end replog.End
 	err := n.CallPeer(ctx, peer, members.MethodLogEnd, local.Empty{}, &end)
@@ -212,7 +212,7 @@ func lives(err error) bool {
 // recovery loses these entries.
 func (s *Stopped) rememberedAhead(r *replayed) []string {
 	var ahead []string
-	for _, m := range slices.Concat(local.MembersByName(r.state.State()), r.removedVoters()) {
+	for _, m := range slices.Concat(local.SortedMembers(r.state.State()), r.removedVoters()) {
 		if known := s.Members.PeerIndexes.Of(m.ID); known > r.end.Index {
 			ahead = append(ahead, fmt.Sprintf("%s had entry %d, and this node's log ends at %d", m.Name, known, r.end.Index))
 		}
@@ -222,7 +222,7 @@ func (s *Stopped) rememberedAhead(r *replayed) []string {
 
 // provenNote says what becomes of the DKEK without the lost members.
 func provenNote(view *fsm.View, lost []dkek.NodeID) string {
-	if proven, ok := view.Proven(); ok {
+	if proven, ok := view.ProvenSharing(); ok {
 		return holdersNote(view, &proven.Plan, lost)
 	}
 	return holdersNote(view, nil, lost)

@@ -117,5 +117,5 @@ func TestARecoveryPlanSaysThatARemovalIsCompleted(t *testing.T) {
 func proposeRemoval(t *testing.T, c *nodetest.Cluster, leader, of *nodetest.Member) {
 	n := clustertest.LocalOf(leader.Node)
 	operator := local.Caller{Kind: local.CallerOperator, Fingerprint: c.Operators[0].Public().Fingerprint()}
-	n.Propose(t.Context(), n.Command(operator, local.NewRequest(), &fsm.MemberRemove{Node: of.ID()}))
+	n.Propose(t.Context(), n.NewCommand(operator, local.NewRequestID(), &fsm.MemberRemove{Node: of.ID()}))
 }

@@ -29,7 +29,7 @@ func TrackRemovals(n *local.Node, m *local.Membership) {
 		ids, _ := knownRemovals(n)
 		return ids, nil
 	})
-	n.RunOnChange(m.State.Watch(fsm.TableRemoved), time.Minute, func(context.Context) {
+	n.StartChangeLoop(m.State.Watch(fsm.TableRemoved), time.Minute, func(context.Context) {
 		ids, stored := knownRemovals(n)
 		if stored {
 			return
@@ -71,14 +71,14 @@ func collectRemovals(ctx context.Context, n *local.Node) (removedBy map[dkek.Nod
 		if m.ID == n.ID() {
 			r.ids = own
 		} else if !slices.Contains(own, m.ID) { // a removed member has no say
-			r.err = n.Call(ctx, m.ID, MethodRemovals, local.Empty{}, &r.ids)
+			r.err = n.CallMember(ctx, m.ID, MethodRemovals, local.Empty{}, &r.ids)
 		}
 		return r
 	}
-	responses := local.AskMembers(ctx, n, n.View(), recoverTimeout, query)
+	responses := local.QueryMembers(ctx, n, n.View(), recoverTimeout, query)
 	removedBy = map[dkek.NodeID][]string{}
 	for _, r := range responses {
-		for _, id := range r.Answer.ids {
+		for _, id := range r.Result.ids {
 			if !slices.Contains(removedBy[id], r.Member.Name) {
 				removedBy[id] = append(removedBy[id], r.Member.Name)
 			}
@@ -91,7 +91,7 @@ func collectRemovals(ctx context.Context, n *local.Node) (removedBy map[dkek.Nod
 			continue
 		}
 		remaining++
-		if r.Answer.err != nil {
+		if r.Result.err != nil {
 			silent = append(silent, r.Member.Name)
 		}
 	}

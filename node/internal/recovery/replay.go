@@ -27,16 +27,16 @@ var errNoLog = errors.New("this node's log is gone: recover at another node, or 
 // log is the log of this node's own Raft group.
 func (s *Stopped) log() *replog.StoppedLog {
 	n := s.Node
-	return &replog.StoppedLog{ID: n.ID().String(), Cluster: n.IdentityNow().Cluster.String(), Dir: s.LogDir, Memory: s.Memory, Logger: n.Logger()}
+	return &replog.StoppedLog{ID: n.ID().String(), Cluster: n.Identity().Cluster.String(), Dir: s.LogDir, Memory: s.Memory, Logger: n.Logger()}
 }
 
 // replay opens the stores as a start does, with the same refusals, and applies all
 // that they hold. The keys that neither the log nor a recovery reaches stay in the snapshot.
 func (s *Stopped) replay() (*replayed, error) {
-	if err := s.Node.WasRemoved(); err != nil {
+	if err := s.Node.CheckNotRemoved(); err != nil {
 		return nil, err
 	}
-	r := &replayed{state: state.New(s.Node.IdentityNow().Cluster), voters: map[string]bool{}}
+	r := &replayed{state: state.New(s.Node.Identity().Cluster), voters: map[string]bool{}}
 	tail := fsm.Tail{}
 	_, _, err := s.log().Replay(tailReader{r.state, &tail}, r.configure)
 	if err == nil { // the folder is locked, so the log is still the same

@@ -148,7 +148,7 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 func tokenNotes(view *fsm.View, now int64) (notes []string) {
 	for c := range view.Clients() {
 		switch {
-		case c.Auth == fsm.AuthKey || c.Ended(now):
+		case c.Auth == fsm.AuthKey || c.Expired(now):
 		case c.Ends == 0:
 			notes = append(notes, fmt.Sprintf("%s %s works, with no end", c.Auth, c.Name))
 		default:
@@ -169,7 +169,7 @@ func tokenNotes(view *fsm.View, now int64) (notes []string) {
 // and removals of clients that the plan lacks. It adds nothing to a plan that does not fit: Restore says why.
 func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 	var statement fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: plan.Statement}).Peek(&statement); err != nil || statement.Restore == nil {
+	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&statement); err != nil || statement.Restore == nil {
 		return nil
 	}
 	planned, err := plan.sharing(statement.Restore)
@@ -213,7 +213,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 		return err
 	}
 	var unchecked fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: plan.Statement}).Peek(&unchecked); err != nil {
+	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unchecked); err != nil {
 		return err
 	}
 	changes, err := plan.changes()
@@ -227,7 +227,7 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := s.fits(b); err != nil {
 		return err
 	}
-	statement, err := fsm.VerifyRecover(b.Sets[len(b.Sets)-1], plan.Statement, approvals)
+	statement, err := fsm.VerifyRecoverStatement(b.Sets[len(b.Sets)-1], plan.Statement, approvals)
 	if err != nil {
 		return err
 	}
@@ -305,7 +305,7 @@ func (s *Stopped) forget() error {
 
 // ofCluster returns an error if a backup is of another cluster than this node.
 func (s *Stopped) ofCluster(b *fsm.Backup) error {
-	if own := s.Node.IdentityNow().Cluster; b.Cluster != own {
+	if own := s.Node.Identity().Cluster; b.Cluster != own {
 		return fmt.Errorf("the backup is of cluster %s, and this node is of %s", b.Cluster, own)
 	}
 	return nil
@@ -329,8 +329,8 @@ func (s *Stopped) fits(b *fsm.Backup) error {
 	if !ok {
 		return errors.New("this node is no member in the backup: restore at those that are, and join it again with an empty data folder")
 	}
-	who := n.IdentityNow()
-	if member.Fingerprint != who.Key.Fingerprint && (who.Next == nil || member.Fingerprint != who.Next.Fingerprint) {
+	who := n.Identity()
+	if member.Fingerprint != who.Key.Fingerprint && (who.NextKey == nil || member.Fingerprint != who.NextKey.Fingerprint) {
 		return errors.New("this node's key was rotated after the backup was made: name it as lost at the others, and join it again with an empty data folder")
 	}
 	return nil
@@ -340,14 +340,14 @@ func (s *Stopped) fits(b *fsm.Backup) error {
 // rotated, unless the plan names them. This node's own files show which. A member is removed
 // for a reason, so it does not become a member again unnoticed.
 func (s *Stopped) wantNamed(b *fsm.Backup, lost, back []dkek.NodeID) error {
-	if removed := s.Node.WasRemoved(); removed != nil && !slices.Contains(back, s.Node.ID()) {
+	if removed := s.Node.CheckNotRemoved(); removed != nil && !slices.Contains(back, s.Node.ID()) {
 		return fmt.Errorf("%w: if that was not right, name it: --back %s", removed, s.Node.ID())
 	}
 	list := s.Members.Directory.Learned.Load()
 	if list == nil || list.Index <= b.Index {
 		return nil
 	}
-	for _, m := range local.MembersByName(b.Machine.State()) {
+	for _, m := range local.SortedMembers(b.Machine.State()) {
 		if slices.Contains(lost, m.ID) {
 			continue
 		}
@@ -372,7 +372,7 @@ func (s *Stopped) hasBegun(statement *fsm.RecoverStatement) (bool, error) {
 	}
 	if r := s.replayFrom(statement.Incarnation); r != nil {
 		for record := range r.state.State().Audit(0) {
-			if record.Action == fsm.ActionRestore && record.Index == statement.Index && record.Time == statement.Time {
+			if record.Action == fsm.AuditActionRestore && record.Index == statement.Index && record.Time == statement.Time {
 				return true, s.finish(r.state.State(), statement)
 			}
 		}
@@ -398,7 +398,7 @@ func (s *Stopped) finish(view *fsm.View, statement *fsm.RecoverStatement) error 
 // others returns the other members of a backup, and those that this node knew when it ran last.
 func (s *Stopped) others(view *fsm.View) []members.MemberIdentity {
 	others := s.Members.Directory.OthersBefore()
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if one := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID() && !slices.Contains(others, one) {
 			others = append(others, one)
 		}
@@ -410,7 +410,7 @@ func (s *Stopped) others(view *fsm.View) []members.MemberIdentity {
 // be stopped first. Members may answer if their log begins with this very restore, at term
 // begun or later; with begun 0 none may.
 func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64) error {
-	if err := s.connect(state.New(s.Node.IdentityNow().Cluster)); err != nil {
+	if err := s.connect(state.New(s.Node.Identity().Cluster)); err != nil {
 		return err
 	}
 	others := s.others(view)
@@ -430,7 +430,7 @@ func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64)
 }
 
 // changesNotes say which changes are made to the backup's state, since they were signed after it.
-func changesNotes(b *fsm.Backup, changes *fsm.Later) []string {
+func changesNotes(b *fsm.Backup, changes *fsm.SignedChanges) []string {
 	var notes []string
 	if len(changes.Governs) > 0 {
 		set := b.Sets[len(b.Sets)-1]
@@ -452,7 +452,7 @@ func (s *Stopped) memberNotes(b *fsm.Backup, lost, back []dkek.NodeID) []string 
 	var notes []string
 	view := b.Machine.State()
 	goOn := 0
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		switch {
 		case slices.Contains(lost, m.ID):
 			notes = append(notes, m.Name+" is lost, and removed for ever, with its share")
@@ -481,7 +481,7 @@ func (s *Stopped) memberNotes(b *fsm.Backup, lost, back []dkek.NodeID) []string 
 func membersCalled(view *fsm.View, names []string) ([]dkek.NodeID, error) {
 	var ids []dkek.NodeID
 	for _, name := range names {
-		m, err := local.MemberForGood(view, name)
+		m, err := local.FindMemberExact(view, name)
 		if err != nil {
 			return nil, err
 		}

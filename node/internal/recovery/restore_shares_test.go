@@ -84,7 +84,7 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("a reshare then: %s: %s", row.Outcome, row.Detail)
 		}
-		row, _ := c.Leader().View().Proven()
+		row, _ := c.Leader().View().ProvenSharing()
 		clustertest.OnlyShares(c, clustertest.ProvenEverywhere(t, c, row.Plan.Epoch))
 	})
 }

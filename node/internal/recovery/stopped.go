@@ -28,7 +28,7 @@ type Stopped struct {
 // transport needs that, but answers no calls.
 func (s *Stopped) connect(state *state.State) error {
 	n := s.Node
-	n.Enter(&local.Membership{ID: state.Cluster, State: state})
+	n.EnterCluster(&local.Membership{ID: state.Cluster, State: state})
 	if n.Server() != nil {
 		return nil
 	}
@@ -37,6 +37,6 @@ func (s *Stopped) connect(state *state.State) error {
 
 // Close ends its connections and wipes its seal secret.
 func (s *Stopped) Close() error {
-	defer s.Node.WipeSeal()
+	defer s.Node.WipeSealSecret()
 	return s.Node.Close()
 }

@@ -36,7 +36,7 @@ const (
 // It is converted to the public type node.ReleaseNote, so the two must have the same fields.
 type Release struct {
 	Ceremony  fsm.CeremonyID     `cbor:"1,keyasint"`
-	Open      dkek.Hash          `cbor:"2,keyasint"` // fsm.OpenHash of the approved ceremony request
+	Open      dkek.Hash          `cbor:"2,keyasint"` // fsm.HashCeremonyRequest of the approved ceremony request
 	Recipient dkek.Holder        `cbor:"3,keyasint"`
 	Purpose   fsm.ReleasePurpose `cbor:"4,keyasint"`
 	Key       dkek.Hash          `cbor:"5,keyasint"` // hash of the recipient's HPKE key; zero for export and escrow
@@ -64,7 +64,7 @@ type ReleaseJournal struct {
 // OpenReleaseJournal reads the node's journal, repairing the file if necessary. A damaged or
 // missing file does not cause an error here; [ReleaseJournal.List] reports it.
 func OpenReleaseJournal(n *local.Node) (*ReleaseJournal, error) {
-	box, err := n.Box(journalPurpose)
+	box, err := n.DeriveBox(journalPurpose)
 	if err != nil {
 		return nil, err
 	}
@@ -277,15 +277,15 @@ func CreateReleaseJournal(files datadir.Files) error {
 // ResealReleases re-encrypts the journal file under the new seal secret. Any bytes after the last
 // valid record are preserved, for load to discard or report. If the journal is open, use
 // [ReleaseJournal.Reseal] instead.
-func ResealReleases(r *local.Resealing) error {
-	return r.File(journalFile, journalPurpose, func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
-		records, validLen, _ := parseJournal(oldBox, r.ID, content)
+func ResealReleases(r *local.Resealer) error {
+	return r.ResealFile(journalFile, journalPurpose, func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
+		records, validLen, _ := parseJournal(oldBox, r.NodeID, content)
 		if len(records) == 0 {
 			return nil, nil // empty, already resealed or damaged: leave the file unchanged
 		}
 		var resealed []byte
 		for i, release := range records {
-			record, err := encodeRecord(newBox, r.ID, i, release)
+			record, err := encodeRecord(newBox, r.NodeID, i, release)
 			if err != nil {
 				return nil, err
 			}
@@ -296,10 +296,10 @@ func ResealReleases(r *local.Resealing) error {
 }
 
 // Reseal re-encrypts the journal under the new seal secret and switches j to that secret.
-func (j *ReleaseJournal) Reseal(resealing *local.Resealing) error {
+func (j *ReleaseJournal) Reseal(resealing *local.Resealer) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return resealing.Change(journalPurpose, &j.box, ResealReleases)
+	return resealing.ResealAndSwapBox(journalPurpose, &j.box, ResealReleases)
 }
 
 // List returns the recorded releases, oldest first. A non-nil error means that the journal was

@@ -89,7 +89,7 @@ func (b *backup) openedBy(kcv string) (opened, closed []string) {
 // fits reports whether files are of the backup's DKEK, or of another one that opens some of its keys.
 func (b *backup) fits(files *dkekCopy) bool {
 	opened, _ := b.openedBy(files.kcv)
-	proven, _ := b.state().Proven()
+	proven, _ := b.state().ProvenSharing()
 	return len(opened) > 0 || proven.KCV.String() == files.kcv
 }
 

@@ -24,8 +24,8 @@ func (w *world) compareCounts(m *member) string {
 		count(&held, slices.Contains(view.Coverage(v.Key, v.N), m.ID()))
 	}
 	counts := clustertest.APIOf(m.Node).Status(w.ctx(), view, false).Keys
-	if counts.Versions != there || counts.Pending != pending || view.Covered()[m.ID()] != held {
-		return fmt.Sprintf("%v counts %+v and %d in its device: want %d versions, %d pending and %d", m, counts, view.Covered()[m.ID()], there, pending, held)
+	if counts.Versions != there || counts.Pending != pending || view.VersionsPerNode()[m.ID()] != held {
+		return fmt.Sprintf("%v counts %+v and %d in its device: want %d versions, %d pending and %d", m, counts, view.VersionsPerNode()[m.ID()], there, pending, held)
 	}
 	if m.blank {
 		return ""

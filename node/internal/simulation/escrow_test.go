@@ -45,7 +45,7 @@ func (c *dkekCopy) String() string { return fmt.Sprintf("copy %d of a DKEK", c.n
 
 // keepCopy keeps the files of a ceremony that has succeeded.
 func (w *world) keepCopy(c api.Ceremony, files int, enter enterFiles) *dkekCopy {
-	terms, err := fsm.ParseOpen(c.Open)
+	terms, err := fsm.ParseCeremonyRequest(c.Open)
 	must(err)
 	kept := &dkekCopy{number: len(w.dkekCopies) + 1, kcv: terms.Source.KCV.String(), files: files, enter: enter}
 	kept.ceremony, kept.cluster = c.ID, w.cluster
@@ -130,7 +130,7 @@ func (w *world) exportDKEK() {
 	kept := w.keepCopy(opened, len(paths), func(op *operator.Operator, kind fsm.CeremonyKind) (api.Ceremony, error) {
 		return op.EnterShares(w.ctx(), kind, len(paths), func(context.Context) ([]*dkek.Secret, error) { return decrypt(), nil })
 	})
-	combined, err := dkek.Import(decrypt())
+	combined, err := dkek.CombineXORShares(decrypt())
 	filesOpen.require(err == nil, "%v: %v", kept, err)
 	kept.combined = map[string]*dkek.Secret{exportKeeper: combined}
 }
@@ -171,7 +171,7 @@ func (w *world) keepEscrow(e escrowPeople, c api.Ceremony) {
 	paths, _ := filepath.Glob(filepath.Join(e.folder, "*.escrow"))
 	for _, path := range paths {
 		if file, err := escrow.Parse(readFile(path)); err == nil && fsm.CeremonyID(file.Ceremony).String() == c.ID {
-			contents[file.Name] = readFile(path)
+			contents[file.PersonName] = readFile(path)
 		}
 	}
 	filesOpen.require(len(contents) == len(e.keys), "the escrow has succeeded with %d files", len(contents))

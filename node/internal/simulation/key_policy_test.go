@@ -64,7 +64,7 @@ func (w *world) setKey(name string, next keySettings) bool {
 	w.reviveRule(name)
 	c, opened := w.operator(), api.Ceremony{}
 	w.say("%v gives %s %v", c, name, next)
-	expected := append(w.unlessAt(fsm.KeyPolicySince), api.CodeTooMany, api.CodeExists)
+	expected := append(w.unlessAt(fsm.KeyPolicyChangeSince), api.CodeTooMany, api.CodeExists)
 	if next.copies > len(w.members) {
 		expected = append(expected, api.CodeBadRequest)
 	}

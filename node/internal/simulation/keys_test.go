@@ -117,7 +117,7 @@ func (w *world) deleteRange(c caller, first *version) {
 	for w.newest(first.name).number < first.number+2 {
 		w.rotate(c, first.name)
 	}
-	newest, expected := w.newest(first.name).number, w.unlessAt(fsm.RangesSince)
+	newest, expected := w.newest(first.name).number, w.unlessAt(fsm.VersionRangesSince)
 	request := deletion(first, 7*day)
 	if w.oneIn(3) && !w.settings[first.name].scheduled {
 		request.Key = fmt.Sprintf("%v-%d", first, newest+uint32(1000*w.rand.IntN(2)))
@@ -143,7 +143,7 @@ func (w *world) deleteRange(c caller, first *version) {
 		numbers = append(numbers, uint64(v.number))
 	}
 	if w.oneIn(2) {
-		undo := api.KeyRequest{Key: first.name + "@" + string(fsm.RangesOf(numbers))}
+		undo := api.KeyRequest{Key: first.name + "@" + string(fsm.FormatVersionRanges(numbers))}
 		w.say("%v undeletes %s", c, undo.Key)
 		w.ask(c, api.KeyUndelete, undo, nil)
 		for _, v := range deleted {
@@ -161,14 +161,14 @@ func (w *world) rotate(c caller, name string) {
 	w.say("%v rotates %s", c, name)
 	expected := append(w.unlessDevices(w.settings[name]), c.unlessMakes(name)...)
 	if w.restored { // it may have to skip the numbers of versions that are kept aside
-		expected = append(expected, w.unlessAt(fsm.Since(fsm.KindKeyReserve))...)
+		expected = append(expected, w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyReserve))...)
 	}
 	// keys.md: "key rotate repairs that [...] as long as one version is enabled or disabled".
 	// Below command version 11 that rotation is refused: upgrade.md.
 	if !w.lives(name) {
 		expected = append(expected, api.CodeWrongState)
 	} else if w.newest(name).state == api.VersionPending {
-		expected = append(expected, w.unlessAt(fsm.OutlivesNewestSince)...)
+		expected = append(expected, w.unlessAt(fsm.RotateAfterDeleteSince)...)
 	}
 	var key api.Key
 	if refusal := w.ask(c, api.KeyRotate, api.KeyRequest{Key: name}, &key, expected...); refusal != nil {

@@ -9,7 +9,7 @@ func (w *world) anyMark() string { return pick(w, []string{"x", "x", "x", "y"}) 
 
 // unlessMarks is unlessAt for marks, for which a node does not wait until upgraded members have reported.
 func (w *world) unlessMarks() []api.Code {
-	if since := fsm.Since(fsm.KindKeyMarkedState); w.version >= since || w.settled && w.reached(since) {
+	if since := fsm.MinCommandVersion(fsm.KindKeyMarkedState); w.version >= since || w.settled && w.reached(since) {
 		return nil
 	}
 	return []api.Code{api.CodeWrongState}

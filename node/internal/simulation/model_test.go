@@ -60,7 +60,7 @@ func isEC(name string) bool  { return typeOf(name) == hsm.ECDSAP256 }
 
 // usageOf returns all that a key's type can do.
 func usageOf(name string) (usage []api.Verb) {
-	for _, verb := range fsm.Usable(typeOf(name)).Names() {
+	for _, verb := range fsm.SupportedVerbs(typeOf(name)).Names() {
 		usage = append(usage, api.Verb(verb))
 	}
 	return usage

@@ -240,7 +240,7 @@ func (w *world) open(c caller, route string, request any, opened *api.Ceremony, 
 		*opened = api.Ceremony{}
 	}
 	for row := range w.newestView().OpenCeremonies() {
-		if o, _ := fsm.ParseOpen(row.Open); strings.HasSuffix(o.Reason, reason) && row.ID.String() != opened.ID {
+		if o, _ := fsm.ParseCeremonyRequest(row.Open); strings.HasSuffix(o.Reason, reason) && row.ID.String() != opened.ID {
 			resumable.require(w.outage, "%v has left a %v behind: %v", c, o.Kind, err)
 		}
 	}

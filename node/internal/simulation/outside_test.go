@@ -49,7 +49,7 @@ func (w *world) certify() {
 	}
 	w.say("%v stores %d certificates with %v", c, len(chain), v)
 	request := api.KeyCertificateRequest{Key: v.String(), Chain: chain}
-	need(w.ask(c, api.KeyCertificateSet, request, nil, w.unlessAt(fsm.Since(fsm.KindKeyCertificate))...) == nil)
+	need(w.ask(c, api.KeyCertificateSet, request, nil, w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyCertificate))...) == nil)
 	if v.chain = chain; len(chain) == 0 {
 		v.chain = nil
 	}

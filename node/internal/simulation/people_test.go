@@ -104,7 +104,7 @@ func (w *world) limitClient(name string) {
 		need(limit.Hours.Until != "00:00")
 	}
 	w.say("%v limits %s to %d uses a day, in the hours %v", c, name, limit.Count, limit.Hours)
-	need(w.ask(c, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, nil, w.unlessAt(fsm.Since(fsm.KindClientLimit))...) == nil)
+	need(w.ask(c, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, nil, w.unlessAt(fsm.MinCommandVersion(fsm.KindClientLimit))...) == nil)
 	w.clients[name] = next
 }
 

@@ -51,7 +51,7 @@ func (f *appliedFile) prepare(w *world) []*person {
 	need(f.rule == nil || len(w.present(f.rule)) == len(f.rule.approvers))
 	w.reviveRule(f.key)
 	w.refillAll()
-	possible := w.version >= fsm.Since(fsm.KindPermitUsed) && len(w.inState(api.VersionPending)) == 0
+	possible := w.version >= fsm.MinCommandVersion(fsm.KindPermitUsed) && len(w.inState(api.VersionPending)) == 0
 	if f.dualControl = possible && w.oneIn(3); f.dualControl {
 		w.denyLeftovers()
 		w.setDualControl(true)

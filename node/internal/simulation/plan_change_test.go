@@ -108,8 +108,8 @@ func (c *clusterChange) holders(w *world) int {
 func (c *clusterChange) refuses(w *world, err error) bool {
 	now, shares, n := w.newestView(), neededSharings(c.before)[0], c.holders(w)
 	spare, _ := w.spareShares(c.before, nil)
-	_, rekeying := c.before.Former()
-	former, _ := c.before.Proven()
+	_, rekeying := c.before.FormerSharing()
+	former, _ := c.before.ProvenSharing()
 	otherRekey := former.Plan.Former != nil && former.Plan.Former.KCV.String() != c.former
 	isMember := func(m *member) bool { _, ok := m.rowIn(now); return ok }
 	isHost := func(name string) bool { return name == c.Hosts.Writer || name == c.Hosts.Checker }

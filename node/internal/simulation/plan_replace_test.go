@@ -84,7 +84,7 @@ func (r *replacement) prepare(w *world) []*person {
 			w.steal(r.old)
 			r.theft = w.thefts[len(w.thefts)-1]
 			cluster, _ := r.before.Cluster()
-			r.tooEarly = cluster.Version < fsm.Since(fsm.KindDeviceRetire)
+			r.tooEarly = cluster.Version < fsm.MinCommandVersion(fsm.KindDeviceRetire)
 		}
 		if !r.oldRuns && len(w.members) > 1 {
 			r.old.Crash()
@@ -147,10 +147,10 @@ func (r *replacement) plan(ctx context.Context, op *operator.Operator) (*operato
 
 func (r *replacement) refuses(w *world, err error) bool {
 	spare, _ := w.spareShares(r.before, r.old)
-	former, rekeying := r.before.Former()
+	former, rekeying := r.before.FormerSharing()
 	laterRekey := rekeying && r.theft != nil && former.KCV.String() != r.theft.kcv
 	_, wasMember := r.old.rowIn(r.before)
-	unrecorded := w.restored || w.version < fsm.Since(fsm.KindDeviceRetire) // no former device has its name
+	unrecorded := w.restored || w.version < fsm.MinCommandVersion(fsm.KindDeviceRetire) // no former device has its name
 	now := w.newestView()
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
 	ofNamesake := func(t *theft) bool { return t.from != r.old && t.from.Name == r.old.Name } // before a rebuild
@@ -240,7 +240,7 @@ func (w *world) keepBackupsIn(folder string) {
 }
 
 func (r *replacement) requireResult(w *world, view *fsm.View, rekey api.Rekey) {
-	proven, _ := view.Proven()
+	proven, _ := view.ProvenSharing()
 	plansEnd.require(!slices.Contains(w.members, r.old), "%v is still a member", r.old)
 	if r.Retire {
 		plansEnd.require(rekey.FormerKCV != r.theft.kcv || rekey.Step == api.RekeyDone, "the stolen DKEK is not retired")

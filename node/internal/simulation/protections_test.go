@@ -135,7 +135,7 @@ func (w *world) refuteSetting(c claim) string {
 }
 
 func (w *world) refuteScratch(c claim) string {
-	proven, ok := c.state.Proven()
+	proven, ok := c.state.ProvenSharing()
 	return w.unlessNamed(c, those(w.showing(c.Name, false), func(m *member) bool { return ok && holds(c.state, proven.Plan, m) }))
 }
 

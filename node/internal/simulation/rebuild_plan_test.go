@@ -259,7 +259,7 @@ func (r *rebuilding) tryKeysTooEarly(w *world) {
 		return
 	}
 	w.say("  people try to create, rotate and use keys")
-	_, hasDKEK := w.newestView().Proven()
+	_, hasDKEK := w.newestView().ProvenSharing()
 	refused := func(c caller, route string, request, answer any) {
 		err := w.once(c, [16]byte{}, route, request, answer)
 		approvals.require(err != nil, "%v, %s: it is served during the rebuild", c, route)

@@ -135,7 +135,7 @@ func (r *rebuilding) compareRows(w *world) {
 	for was := range former.NewestRules() {
 		is := now.Rule(was.Name)
 		clients := those(was.Rule.Clients, func(a fsm.Operator) bool { _, back := now.Client(a.Fingerprint()); return back })
-		serviceStays.require(!was.Demands() || is.Demands() && is.Rule.Approvals == was.Rule.Approvals &&
+		serviceStays.require(!was.RequiresApproval() || is.RequiresApproval() && is.Rule.Approvals == was.Rule.Approvals &&
 			is.Rule.ExcludesAsker == was.Rule.ExcludesAsker && len(is.Rule.Clients) == len(clients),
 			"the rule of %s was %v, and is %+v", was.Name, was.Rule, is)
 	}

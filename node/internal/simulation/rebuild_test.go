@@ -27,7 +27,7 @@ func (w *world) loseAllMachines() {
 			from, b = pick(w, w.copiesOf(kcv)), named
 		}
 	}
-	if !w.faulty && w.reached(fsm.Since(fsm.KindPermitUsed)) && len(w.inState(api.VersionPending)) == 0 && w.oneIn(3) {
+	if !w.faulty && w.reached(fsm.MinCommandVersion(fsm.KindPermitUsed)) && len(w.inState(api.VersionPending)) == 0 && w.oneIn(3) {
 		w.settle()
 		w.setDualControl(true) // most real clusters have it, but the other actions expect it off
 		b = w.storeBackup(w.operator())

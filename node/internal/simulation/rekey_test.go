@@ -67,16 +67,16 @@ func hasExpiredReshare(view *fsm.View) bool {
 
 // awaitsProof reports whether a new DKEK is dealt, and not in force yet.
 func awaitsProof(view *fsm.View) bool {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	return ok && slices.ContainsFunc(slices.Collect(view.Sharings()), func(s *fsm.SharingRow) bool {
-		return s.Plan.Fresh() && s.Plan.Epoch > proven.Plan.Epoch
+		return s.Plan.IsRekey() && s.Plan.Epoch > proven.Plan.Epoch
 	})
 }
 
 // checkNothingFormer checks that a new backup has no key under another DKEK than the one in force.
 func (w *world) checkNothingFormer() {
 	view := w.fetchBackup(w.operator()).state()
-	proven, _ := view.Proven()
+	proven, _ := view.ProvenSharing()
 	for v := range view.AllVersions(fsm.VersionRef{}) {
 		formerEnds.require(!w.settled || w.recovered || v.Former == nil && (!v.State.Live() || bytes.HasPrefix(v.Material.Blob, proven.KCV[:])),
 			"%+v is in a new backup", v.Ref())
@@ -139,7 +139,7 @@ func (w *world) refillAfterRestore(m *member) {
 			}
 			w.freeCards()
 			request := api.ReplaceRequest{Node: m.Name}
-			if w.version >= fsm.PermissionsSince {
+			if w.version >= fsm.RequestFlagsSince {
 				request.AcceptOutage = w.hasOneCard()
 			} else if w.hasOneCard() {
 				request.Reason = api.OutageAccepted
@@ -176,7 +176,7 @@ func (w *world) waitsForRekey(route string, err error) bool {
 // that could hold it is gone since. Their replacements get the former DKEK.
 func (w *world) lostNewDKEK() bool {
 	view := w.newestView()
-	proven, _ := view.Proven()
+	proven, _ := view.ProvenSharing()
 	return view.RewrapDue() && slices.ContainsFunc(liveVersions(view), func(v storedVersion) bool {
 		return bytes.HasPrefix(v.Material.Blob, proven.KCV[:]) && !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
 			row, ok := m.rowIn(view)
@@ -190,9 +190,9 @@ func (w *world) restorable() func(*backup) bool {
 	d, r := w.rekey()
 	return func(b *backup) bool {
 		view := b.state()
-		needs, _ := view.Proven()
+		needs, _ := view.ProvenSharing()
 		if view.RewrapDue() {
-			needs, _ = view.Former()
+			needs, _ = view.FormerSharing()
 		}
 		return needs.KCV.String() == d.KCV || needs.KCV.String() == r.FormerKCV && r.FormerThreshold > 0 && len(r.FormerHolders) >= r.FormerThreshold
 	}

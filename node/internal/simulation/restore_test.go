@@ -349,7 +349,7 @@ func (w *world) putHostBack(b *backup) {
 func (w *world) adopt() {
 	v := pick(w, sorted(w.aside, everyVersion))
 	w.settle()
-	need(w.reached(fsm.Since(fsm.KindKeyImportAt)))
+	need(w.reached(fsm.MinCommandVersion(fsm.KindKeyImportAt)))
 	w.say("%v, which a device keeps aside, is adopted", v)
 	keysStay.eventually(func() string {
 		missing := fmt.Sprintf("no device keeps %v aside", v)

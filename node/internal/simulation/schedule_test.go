@@ -11,13 +11,13 @@ import (
 func (w *world) setSchedule() {
 	c, name := w.user(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled)).name
 	s := w.settings[name]
-	s.every = pick(w, []time.Duration{0, time.Hour, 2 * time.Hour, day, fsm.MaxRotateEvery})
-	s.scheduled = s.scheduled || 0 < s.every && s.every < fsm.MaxRotateEvery
-	s.fragile = !w.reached(fsm.OutlivesNewestSince)
+	s.every = pick(w, []time.Duration{0, time.Hour, 2 * time.Hour, day, fsm.MaxRotationInterval})
+	s.scheduled = s.scheduled || 0 < s.every && s.every < fsm.MaxRotationInterval
+	s.fragile = !w.reached(fsm.RotateAfterDeleteSince)
 	w.say("%v has %s rotated every %v", c, name, s.every)
-	expected := w.unlessAt(fsm.Since(fsm.KindKeySchedule))
+	expected := w.unlessAt(fsm.MinCommandVersion(fsm.KindKeySchedule))
 	if w.newest(name).state == api.VersionPending {
-		expected = w.unlessAt(fsm.OutlivesNewestSince)
+		expected = w.unlessAt(fsm.RotateAfterDeleteSince)
 	}
 	request := api.KeyScheduleRequest{Key: name, RotateEverySeconds: int64(s.every.Seconds())}
 	need(w.ask(c, api.KeySchedule, request, nil, expected...) == nil)

@@ -96,7 +96,7 @@ func (w *world) protectWithoutSinks(c caller) {
 		keysStay.require(err == nil && key.AuditPending, "%v is not undeleted with its record pending: %v", v, err)
 		v.state = v.before
 	}
-	if c.at.View().CommandVersion() >= fsm.Since(fsm.KindClientLimit) {
+	if c.at.View().CommandVersion() >= fsm.MinCommandVersion(fsm.KindClientLimit) {
 		var app api.Client
 		limit := api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "unused", Count: 1, PerSeconds: 1}}
 		err := w.once(c, [16]byte{}, api.ClientLimit, limit, &app)

@@ -82,7 +82,7 @@ func (w *world) reportThefts() {
 				request.KCV = t.kcv
 			}
 		}
-		t.reported = w.ask(c, api.DeviceRetire, request, nil, w.unlessAt(fsm.Since(kind))...) == nil
+		t.reported = w.ask(c, api.DeviceRetire, request, nil, w.unlessAt(fsm.MinCommandVersion(kind))...) == nil
 		w.settle()
 	}
 }

@@ -121,11 +121,11 @@ func (e escrowPeople) combine(contents map[string][]byte) map[string]*dkek.Secre
 			must(err)
 			share, err := file.Open(e.keys[name]...)
 			filesOpen.require(err == nil, "the file of %s: %v", name, err)
-			part, err := file.Partial(share, pair)
+			part, err := file.ComputePartial(share, pair)
 			filesOpen.require(err == nil, "the file of %s: %v", name, err)
 			parts = append(parts, part)
 		}
-		combined, err := dkek.Import(parts)
+		combined, err := dkek.CombineXORShares(parts)
 		filesOpen.require(err == nil, "the files of %v: %v", pair, err)
 		results[name] = combined
 	}

@@ -84,7 +84,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	}
 	spare, complete := w.spareShares(view, nil)
 	pulled := slices.ContainsFunc(w.members, func(m *member) bool { return m.pulled })
-	_, rekeying := view.Former()
+	_, rekeying := view.FormerSharing()
 	// A ceremony of an earlier step may end at any moment, and a node that was cut off may have shown an old step.
 	moving := w.outage || slices.ContainsFunc(slices.Collect(view.CeremoniesButUses()), func(c *fsm.Ceremony) bool {
 		return c.Approved != 0 && (c.Outcome == fsm.OutcomeOpen || c.ClosedAt > asked.Add(-time.Second).UnixMilli())
@@ -138,7 +138,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 
 // provenRef names the sharing in force, or is zero.
 func provenRef(view *fsm.View) (ref fsm.SharingRef) {
-	if proven, ok := view.Proven(); ok {
+	if proven, ok := view.ProvenSharing(); ok {
 		ref = proven.Ref()
 	}
 	return ref

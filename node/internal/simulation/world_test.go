@@ -54,7 +54,7 @@ func drawSetup(r *rand.Rand) setup {
 	case 2:
 		s.slots = 4
 	}
-	s.capitals = s.version >= fsm.WideNamesSince
+	s.capitals = s.version >= fsm.ExtendedNamesSince
 	s.cards = !s.onDisk && r.IntN(2) == 0
 	return s
 }
@@ -313,7 +313,7 @@ func (w *world) enabledVersion() uint64 {
 	if w.enabled {
 		return fsm.CommandVersion
 	}
-	return max(w.version, fsm.AutomaticVersion)
+	return max(w.version, fsm.MaxAutoUpgradeVersion)
 }
 
 // unlessAt returns the refusal of a feature that came with a command version, if the cluster may be

@@ -53,7 +53,7 @@ func NewPeers(n *local.Node, own api.NodeSettings) *Peers {
 func (p *Peers) Start() {
 	p.plans.Start(func(plans []progress) report { return report{settings(p.own), plans} })
 	p.started.Store(true)
-	p.node.RunOnChange(nil, exchange.Interval, func(ctx context.Context) { p.Refresh(ctx, p.node.View()) })
+	p.node.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { p.Refresh(ctx, p.node.View()) })
 }
 
 // Refresh asks the other members.
@@ -90,7 +90,7 @@ func (p *Peers) Settings(id dkek.NodeID) *api.NodeSettings {
 func (p *Peers) CheckRequiredSinks(ctx context.Context, view *fsm.View) error {
 	p.Refresh(ctx, view)
 	var problems []string
-	for _, m := range local.MembersByName(view) {
+	for _, m := range local.SortedMembers(view) {
 		if s := p.Settings(m.ID); s == nil {
 			problems = append(problems, m.Name+" does not respond")
 		} else if !s.RequiredSink {

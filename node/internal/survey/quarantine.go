@@ -37,7 +37,7 @@ func (s *Survey) Start() {
 		func(ctx context.Context, _ *fsm.Member, q QuarantineRequest) (safety.Quarantine, error) {
 			return s.OwnQuarantine(ctx, q.Inspect)
 		})
-	s.Node.RunOnChange(nil, exchange.Interval, func(ctx context.Context) {
+	s.Node.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) {
 		s.refreshQuarantines(ctx, s.Node.View(), false)
 	})
 }
@@ -49,15 +49,15 @@ func (s *Survey) refreshQuarantines(ctx context.Context, view *fsm.View, inspect
 	if inspect {
 		timeout = inspectionTimeout
 	}
-	local.AskMembers(ctx, s.Node, view, timeout, func(ctx context.Context, m *fsm.Member) (err error) {
+	local.QueryMembers(ctx, s.Node, view, timeout, func(ctx context.Context, m *fsm.Member) (err error) {
 		var report safety.Quarantine
 		switch {
 		case m.ID == s.Node.ID():
 			report, err = s.OwnQuarantine(ctx, inspect)
-		case inspect && !s.Node.Reachable(m.ID):
+		case inspect && !s.Node.IsReachable(m.ID):
 			return nil // the removal of a failed member must not wait for the longer timeout
 		default:
-			err = s.Node.Call(ctx, m.ID, MethodQuarantine, QuarantineRequest{Inspect: inspect}, &report)
+			err = s.Node.CallMember(ctx, m.ID, MethodQuarantine, QuarantineRequest{Inspect: inspect}, &report)
 		}
 		if err == nil {
 			s.quarantines.Store(m.ID, truncateReport(report))

@@ -63,7 +63,7 @@ func (s *Survey) WithKeyNames(view *fsm.View) safety.Facts {
 	f := s.Facts(view)
 	for i := range f.Devices {
 		d := &f.Devices[i]
-		for _, ref := range s.Node.ReportOf(d.Node).Refused {
+		for _, ref := range s.Node.MemberStatus(d.Node).RefusedVersions {
 			if key, ok := view.KeyByID(ref.Key); ok {
 				d.Refused = append(d.Refused, fmt.Sprintf("%s@%d", key.Name, ref.N))
 			}
@@ -82,10 +82,10 @@ func (s *Survey) Verified(ctx context.Context, view *fsm.View) safety.Facts {
 	if _, err := s.Node.Membership(); err != nil {
 		return f
 	}
-	if proven, ok := view.Proven(); ok {
+	if proven, ok := view.ProvenSharing(); ok {
 		s.verify(ctx, proven, f.Present.Shares)
 	}
-	if former, ok := view.Former(); ok {
+	if former, ok := view.FormerSharing(); ok {
 		s.verify(ctx, former, f.Former.Shares)
 	}
 	return f
@@ -95,7 +95,7 @@ func (s *Survey) verify(ctx context.Context, sharing *fsm.SharingRow, shares []s
 	var asking sync.WaitGroup
 	for i := range shares {
 		share := &shares[i]
-		if share.State == safety.Removed || !s.Node.TakesPart(share.Node) {
+		if share.State == safety.Removed || !s.Node.CanParticipate(share.Node) {
 			continue
 		}
 		asking.Go(func() {
@@ -115,31 +115,31 @@ func (s *Survey) verify(ctx context.Context, sharing *fsm.SharingRow, shares []s
 // Reported returns the facts about shares, devices and keys, without escrows and backups.
 func Reported(n *local.Node, view *fsm.View) safety.Facts {
 	f := Stored(view)
-	proven, _ := view.Proven()
-	former, _ := view.Former()
+	proven, _ := view.ProvenSharing()
+	former, _ := view.FormerSharing()
 	lost := safety.LostDevicesIn(view)
-	for _, m := range local.MembersByName(view) {
-		said := n.ReportOf(m.ID)
+	for _, m := range local.SortedMembers(view) {
+		said := n.MemberStatus(m.ID)
 		if why := whyAway(n, m, said); why != "" {
 			lower(f.Present, m.ID, safety.Away, why)
 			lower(f.Former, m.ID, safety.Away, why)
-		} else if proven != nil && (m.Share == nil || !local.OfSharing(m.Share, proven)) {
+		} else if proven != nil && (m.Share == nil || !local.ShareBelongsTo(m.Share, proven)) {
 			lower(f.Present, m.ID, safety.Away, "has not reported its share")
 		}
 		// If the member is further behind, its report is about the former DKEK of an earlier rekey.
-		if said.LacksFormerShare && former != nil && said.Applied >= min(former.Proven, view.Index()) {
+		if said.FormerShareMissing && former != nil && said.AppliedIndex >= min(former.Proven, view.Index()) {
 			lower(f.Former, m.ID, safety.Damaged, unreadable)
 		}
 		if m.Device == nil {
 			continue
 		}
-		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Answers: n.TakesPart(m.ID), Refill: RefillOf(view, m.ID)}
+		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Answers: n.CanParticipate(m.ID), Refill: RefillOf(view, m.ID)}
 		if said.State == api.StateSealed { // it could not report that its device is out of use
 			d.State = "locked"
 		}
 		d.Lost = slices.Contains(lost, d.Serial)
-		if said.Restored != nil {
-			d.Loaded = api.Restored(*said.Restored)
+		if said.RestoreProgress != nil {
+			d.Loaded = api.Restored(*said.RestoreProgress)
 		}
 		f.Devices = append(f.Devices, d)
 	}
@@ -147,17 +147,17 @@ func Reported(n *local.Node, view *fsm.View) safety.Facts {
 }
 
 // whyAway says why a member could release no share now. It is empty if it could.
-func whyAway(n *local.Node, m *fsm.Member, said local.Report) string {
+func whyAway(n *local.Node, m *fsm.Member, said local.StatusReport) string {
 	switch {
-	case n.Absent(m):
+	case n.IsAbsentFromHostLog(m):
 		return "its server is not in the host's log"
-	case !n.Reachable(m.ID):
+	case !n.IsReachable(m.ID):
 		return silent
-	case said.Stuck:
+	case said.LogUnwritable:
 		return "cannot write on its disk"
-	case m.ID == n.ID() && n.Sealed() != nil, m.ID != n.ID() && said.State == api.StateSealed:
+	case m.ID == n.ID() && n.SealedErr() != nil, m.ID != n.ID() && said.State == api.StateSealed:
 		return "sealed"
-	case n.Lags(m.ID):
+	case n.IsLagging(m.ID):
 		return "has not caught up"
 	}
 	return ""
@@ -184,14 +184,14 @@ func RefillOf(view *fsm.View, id dkek.NodeID) uint64 {
 
 // Stored returns the facts about shares and keys that a state has, as if every member answered.
 func Stored(view *fsm.View) (f safety.Facts) {
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
 		return f
 	}
 	cluster, _ := view.Cluster()
 	f.Present, f.Hosted = Shares(view, &proven.Plan), cluster.Hosted
 	f.Present.KCV = proven.KCV
-	if former, ok := view.Former(); ok {
+	if former, ok := view.FormerSharing(); ok {
 		f.Former, f.RewrapDue = Shares(view, &former.Plan), view.RewrapDue()
 	}
 	if proven.Plan.Former != nil {
@@ -222,19 +222,19 @@ func Shares(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 }
 
 // Concerns reports whether a ceremony can have warnings: it begins a rekey, follows one, or permits a loss.
-func Concerns(view *fsm.View, o *fsm.Open) bool {
+func Concerns(view *fsm.View, o *fsm.CeremonyRequest) bool {
 	if o.Permit != nil {
 		return o.Permit.Remove != nil || o.Permit.Device != nil
 	}
 	if o.Kind == fsm.CeremonyProvision && view.Count(fsm.TableFormerDevices) > 0 { // its device may be recorded as lost
 		return true
 	}
-	proven, ok := view.Proven()
-	return ok && o.Source != fsm.SharingRef{} && (proven.Plan.Former != nil || o.Plan != nil && o.Plan.Fresh())
+	proven, ok := view.ProvenSharing()
+	return ok && o.Source != fsm.SharingRef{} && (proven.Plan.Former != nil || o.Plan != nil && o.Plan.IsRekey())
 }
 
 // Warnings returns what the approvers of a ceremony should know. It asks nobody.
-func (s *Survey) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) []string {
+func (s *Survey) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.CeremonyRequest) []string {
 	switch {
 	case c.Outcome != fsm.OutcomeOpen || c.Approved != 0:
 		return nil
@@ -248,14 +248,14 @@ func (s *Survey) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.Open) []str
 	if open.Escrow != nil {
 		warnings = append(warnings, safety.WeakerEscrow(open.Escrow, s.Escrows.Newest(view))...)
 	}
-	if proven, ok := view.Proven(); ok {
+	if proven, ok := view.ProvenSharing(); ok {
 		warnings = append(warnings, safety.LoweredThreshold(open, proven.Plan.Threshold)...)
 	}
 	return warnings
 }
 
 // ChangesNothing reports whether an Open sets the operators and the policy, or a key's rule, to what is in force.
-func ChangesNothing(view *fsm.View, o *fsm.Open) bool {
+func ChangesNothing(view *fsm.View, o *fsm.CeremonyRequest) bool {
 	switch {
 	case o.Proposal != nil:
 		cluster, ok := view.Cluster()

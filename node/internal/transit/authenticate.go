@@ -22,7 +22,7 @@ var errToken = &api.Error{
 var errRebuilding = &api.Error{Code: api.CodeUnavailable, Message: "the cluster is being rebuilt", Hint: hints.FinishRebuild}
 
 // Authenticate implements [vault.Host]. A valid token needs no read barrier. The barriers that confirm refusals are
-// shared: see local.Node.Newest.
+// shared: see local.Node.BatchedLatestView.
 func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, err error) {
 	isSession := strings.HasPrefix(token, api.SessionPrefix)
 	if !isSession && !strings.HasPrefix(token, api.ClientTokenPrefix) { // no state can make it valid
@@ -33,7 +33,7 @@ func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, e
 		return id, err
 	}
 	var s login.Session // a token has only the client
-	if err := p.Node.Decide(r.Context(), view, func(view *fsm.View) (err error) {
+	if err := p.Node.DecideWithRecheck(r.Context(), view, func(view *fsm.View) (err error) {
 		if isSession {
 			s, err = p.Logins.Check(view, token)
 		} else {
@@ -54,9 +54,9 @@ func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 	id := vault.Identity{Client: client.Name, Subject: s.Subject, Prefixes: client.Prefixes}
 	id.Issued, id.Ends = s.Issued, s.Ends
 	if id.Ends.IsZero() && client.Ends != 0 {
-		id.Issued, id.Ends = local.LogTime(client.EndSet), local.LogTime(client.Ends)
+		id.Issued, id.Ends = local.FromLogTime(client.EndSet), local.FromLogTime(client.Ends)
 	}
-	origin := local.Origin{Auth: string(client.Auth), Source: connectionOf(r).Source(), Subject: s.Subject}
+	origin := local.Origin{Auth: string(client.Auth), Source: connectionOf(r).RemoteHost(), Subject: s.Subject}
 	id.Custodian = newCustodian(&httpapi.Direct{Server: p.API, Client: client, Workload: s.Workload, Origin: origin})
 	return id
 }
@@ -64,16 +64,16 @@ func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 // usableState returns a state that is recent enough for the use of keys. Each error gives status 503, after which
 // balancers and clients try another node. It has no details, because the caller may be anybody.
 func (p *Port) usableState(r *http.Request) (*fsm.View, error) {
-	if p.Node.Sealed() != nil {
+	if p.Node.SealedErr() != nil {
 		return nil, &api.Error{Code: api.CodeSealed, Message: "this node is sealed or starting", Hint: errBusy.Hint}
 	}
-	if err := p.Node.Fenced(); err != nil {
+	if err := p.Node.FencedErr(); err != nil {
 		return nil, &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error()),
 			Hint: "use the nodes of the recovered cluster"}
 	}
 	if p.Node.IsMember() && p.Node.Err() == nil {
-		if view, _, err := p.Node.Fresh(r.Context()); err == nil {
-			if view.Rebuilding() && p.Node.Decide(r.Context(), view, local.NotRebuilding) != nil {
+		if view, _, err := p.Node.RecentView(r.Context()); err == nil {
+			if view.Rebuilding() && p.Node.DecideWithRecheck(r.Context(), view, local.CheckNotRebuilding) != nil {
 				return nil, errRebuilding // also for a client that is yet to be added
 			}
 			return view, nil
@@ -88,7 +88,7 @@ func (p *Port) usableState(r *http.Request) (*fsm.View, error) {
 // The state cannot see that two hashes, with the IDs of two clusters, are of one token. Such a token is refused, so
 // that a token which works has one client, whose removal revokes it.
 func (p *Port) clientOf(view *fsm.View, token string) (*fsm.Client, error) {
-	client, ok := view.Client(fsm.TokenFingerprint(p.Node.Cluster(), token))
+	client, ok := view.Client(fsm.TokenFingerprint(p.Node.ClusterID(), token))
 	cluster, _ := view.Cluster()
 	for _, id := range cluster.RebuiltFrom {
 		if former, found := view.Client(fsm.TokenFingerprint(id, token)); found && ok {
@@ -113,7 +113,7 @@ func (p *Port) Login(r *http.Request, role, jwt string) (string, vault.Identity,
 	if err != nil {
 		return "", vault.Identity{}, err
 	}
-	s, err := p.Logins.Login(r.Context(), view, authmount.Name(r.URL.Path), role, jwt, connectionOf(r).Source())
+	s, err := p.Logins.Login(r.Context(), view, authmount.Name(r.URL.Path), role, jwt, connectionOf(r).RemoteHost())
 	if err != nil {
 		return "", vault.Identity{}, p.API.Explain(err)
 	}

@@ -52,7 +52,7 @@ func connectionOf(r *http.Request) *connection {
 // reserve gives an authenticated request a place among the connections of clients, and memory for its body.
 func (p *Port) reserve(r *http.Request, client string) error {
 	c, size := connectionOf(r), r.ContentLength
-	if c.Authenticated(client) != nil {
+	if c.MarkAuthenticated(client) != nil {
 		return errBusy
 	}
 	if size < 0 {

@@ -75,7 +75,7 @@ func Serve(listener net.Listener, config Config) *Port {
 	limited := transport.NewTokenListener(accept.Retrying(listener, p.Node.Logger()))
 	// Without HTTP/2, the limit on connections is also one on requests.
 	settings := &tls.Config{MinVersion: tls.VersionTLS12, NextProtos: []string{"http/1.1"}, GetCertificate: p.certificate}
-	p.Node.Run(func(context.Context) {
+	p.Node.Go(func(context.Context) {
 		if err := p.server.Serve(tls.NewListener(limited, settings)); !p.stopping.Load() {
 			p.Node.Logger().Error("the Transit port has stopped answering", "reason", err)
 		}
@@ -95,7 +95,7 @@ func (p *Port) connState(conn net.Conn, state http.ConnState) {
 	case http.StateNew:
 		p.connections.Add(1)
 	case http.StateIdle:
-		belowTLS(conn).Idle()
+		belowTLS(conn).MarkIdle()
 	case http.StateClosed:
 		p.connections.Add(-1)
 	}
@@ -140,6 +140,6 @@ func (p *Port) Refused(r *http.Request, what vault.Refusal) {
 	p.API.Metrics.TransitRefusals.WithLabelValues(status, what.Reason).Inc()
 	if due, omitted := p.refusals.Due(status + what.Reason); due {
 		p.Node.Logger().Warn("the Transit port refused a request", "status", what.Status, "reason", what.Reason,
-			"field", what.Field, "client", what.Client, "source", connectionOf(r).Source(), "omitted", omitted)
+			"field", what.Field, "client", what.Client, "source", connectionOf(r).RemoteHost(), "omitted", omitted)
 	}
 }

@@ -56,14 +56,14 @@ func (c *crashes) crashInEscrow(point string, deals bool, outcome string) {
 		if err != nil {
 			c.T.Fatal(err)
 		}
-		partial, err := f.Partial(share, []string{"alice", "bob"})
+		partial, err := f.ComputePartial(share, []string{"alice", "bob"})
 		if err != nil {
 			c.T.Fatal(err)
 		}
 		partials = append(partials, partial)
 	}
 	c.ends(id, "success")
-	if whole, err := dkek.Import(partials); err != nil || dkek.KCVOf(whole).String() != c.status().DKEK.KCV {
+	if whole, err := dkek.CombineXORShares(partials); err != nil || dkek.KCVOf(whole).String() != c.status().DKEK.KCV {
 		c.T.Errorf("the files are not the DKEK: %v", err)
 	}
 	if count := c.audit(writer, "file.written", id); count != 2 {

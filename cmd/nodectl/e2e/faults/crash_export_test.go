@@ -54,7 +54,7 @@ func (c *crashes) crashInExport(point string) {
 		shares = append(shares, share)
 	}
 	c.ends(id, "success")
-	if whole, err := dkek.Import(shares); err != nil || dkek.KCVOf(whole).String() != c.status().DKEK.KCV {
+	if whole, err := dkek.CombineXORShares(shares); err != nil || dkek.KCVOf(whole).String() != c.status().DKEK.KCV {
 		c.T.Errorf("the files are not the DKEK: %v", err)
 	}
 	if count := c.audit(other, "share.release", id); count != 2 {

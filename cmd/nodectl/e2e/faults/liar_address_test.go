@@ -45,7 +45,7 @@ func (l *liar) elsewhere() {
 		}
 		return slices.ContainsFunc(answer.Said, func(s signedAddress) bool {
 			var is addressStatement
-			return s.Signed.Peek(&is) == nil && is.Node == node && is.Addr == addr
+			return s.Signed.DecodeUnverified(&is) == nil && is.Node == node && is.Addr == addr
 		})
 	}
 	_, victims := l.honest[1].NodeKey()

@@ -23,73 +23,73 @@ type forgery struct {
 
 var forgeries = []forgery{
 	{"a ceremony that nobody approved", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(*fsm.Open) {})
+		_, row := l.open(func(*fsm.CeremonyRequest) {})
 		row.Approvals = nil
 		return row
 	}},
 	{"a ceremony that too few operators approved", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(*fsm.Open) {})
+		_, row := l.open(func(*fsm.CeremonyRequest) {})
 		row.Approvals = row.Approvals[:1]
 		return row
 	}},
 	{"one operator's approval twice", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(*fsm.Open) {})
+		_, row := l.open(func(*fsm.CeremonyRequest) {})
 		row.Approvals[1] = row.Approvals[0]
 		return row
 	}},
 	{"an invented signature of an operator", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(*fsm.Open) {})
+		_, row := l.open(func(*fsm.CeremonyRequest) {})
 		row.Approvals[1].Signature = make([]byte, ed25519.SignatureSize)
 		return row
 	}},
 	{"an invented operator", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(*fsm.Open) {})
+		_, row := l.open(func(*fsm.CeremonyRequest) {})
 		row.Approvals[1] = l.approval(l.stranger, row.Open)
 		return row
 	}},
 	{"a lower k", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) { o.Govern = l.ownSet().Ref() })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { o.Govern = l.ownSet().Ref() })
 		row.Approvals = []fsm.Approval{l.approval(l.alice, row.Open)}
 		return row
 	}},
 	{"operators of its own", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) { o.Govern = l.ownSet().Ref() })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { o.Govern = l.ownSet().Ref() })
 		row.Approvals = []fsm.Approval{l.approval(l.stranger, row.Open)}
 		return row
 	}},
 	{"approvals of operators who were replaced", func(l *liar) *fsm.Ceremony {
 		// One approval was enough under the first set, and every member knows that set.
-		var first fsm.GovernRef
-		for record := range l.genuine.Governs(0) {
+		var first fsm.OperatorSetRef
+		for record := range l.genuine.OperatorChanges(0) {
 			first = record.Set.Ref()
 			break
 		}
-		_, row := l.open(func(o *fsm.Open) { o.Govern = first })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { o.Govern = first })
 		row.Approvals = row.Approvals[:1]
 		return row
 	}},
 	{"a denial for an approval", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(*fsm.Open) {})
+		_, row := l.open(func(*fsm.CeremonyRequest) {})
 		row.Approvals[1].Signature, _ = fsm.SignMessage(l.bob, fsm.DomainDeny, row.Open)
 		return row
 	}},
 	{"approvals of another Open", func(l *liar) *fsm.Ceremony {
-		_, other := l.open(func(o *fsm.Open) { o.Reason = "what was shown" })
-		_, row := l.open(func(*fsm.Open) {})
+		_, other := l.open(func(o *fsm.CeremonyRequest) { o.Reason = "what was shown" })
+		_, row := l.open(func(*fsm.CeremonyRequest) {})
 		row.Approvals = other.Approvals
 		return row
 	}},
 	{"another recipient", func(l *liar) *fsm.Ceremony {
-		o, row := l.open(func(o *fsm.Open) { l.receives(o, l.honest[1]) })
+		o, row := l.open(func(o *fsm.CeremonyRequest) { l.receives(o, l.honest[1]) })
 		return l.swapped(row, o, func() { l.receivesItself(o) })
 	}},
 	{"another key of the recipient", func(l *liar) *fsm.Ceremony {
-		o, row := l.open(func(*fsm.Open) {})
+		o, row := l.open(func(*fsm.CeremonyRequest) {})
 		return l.swapped(row, o, func() { l.receivesItself(o) })
 	}},
 	{"a recipient's entry that another key signed", func(l *liar) *fsm.Ceremony {
 		// Operators approved this without looking. It is refused all the same.
-		_, row := l.open(func(o *fsm.Open) {
+		_, row := l.open(func(o *fsm.CeremonyRequest) {
 			entry, err := fsm.SignStatement(l.stranger, fsm.DomainRecipient, l.entry(o, l.ID, l.Key))
 			if err != nil {
 				l.T.Fatal(err)
@@ -99,50 +99,50 @@ var forgeries = []forgery{
 		return row
 	}},
 	{"what another recipient is to get", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) { l.receives(o, l.honest[1]) })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { l.receives(o, l.honest[1]) })
 		return row
 	}},
 	{"a recipient of another key than the caller's", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) { l.recipient(o, l.ID, l.stranger) })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { l.recipient(o, l.ID, l.stranger) })
 		return row
 	}},
 	{"an Open that its opener did not sign", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) {
+		_, row := l.open(func(o *fsm.CeremonyRequest) {
 			id, key := l.honest[1].NodeKey()
 			o.Opener = dkek.Holder{Node: id, Fingerprint: dkek.Fingerprint(fingerprintOf(l.T, key))}
 		})
 		return row
 	}},
 	{"a later expiry", func(l *liar) *fsm.Ceremony {
-		o, row := l.open(func(*fsm.Open) {})
+		o, row := l.open(func(*fsm.CeremonyRequest) {})
 		return l.swapped(row, o, func() { o.Expires += time.Hour.Milliseconds() })
 	}},
 	{"a ceremony that has expired", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) { o.Expires = time.Now().Add(-time.Minute).UnixMilli() })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { o.Expires = time.Now().Add(-time.Minute).UnixMilli() })
 		row.Expires = time.Now().Add(time.Hour).UnixMilli()
 		return row
 	}},
 	{"a ceremony that is closed", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(*fsm.Open) {})
+		_, row := l.open(func(*fsm.CeremonyRequest) {})
 		row.Outcome, row.Closed, row.ClosedAt = fsm.OutcomeDenied, row.Opened, row.Time
 		return row
 	}},
 	{"another sharing", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) { o.Source.Hash[0] ^= 1 })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { o.Source.Hash[0] ^= 1 })
 		return row
 	}},
 	{"another incarnation", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) { o.Incarnation++ })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { o.Incarnation++ })
 		return row
 	}},
 	{"another cluster", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) { o.Cluster[0] ^= 1 })
+		_, row := l.open(func(o *fsm.CeremonyRequest) { o.Cluster[0] ^= 1 })
 		return row
 	}},
 	{"the approval of a provision for a reshare that it did not name", func(l *liar) *fsm.Ceremony {
-		_, provision := l.open(func(*fsm.Open) {})
-		_, row := l.open(func(o *fsm.Open) {
-			source, _ := l.genuine.Proven()
+		_, provision := l.open(func(*fsm.CeremonyRequest) {})
+		_, row := l.open(func(o *fsm.CeremonyRequest) {
+			source, _ := l.genuine.ProvenSharing()
 			plan := source.Plan
 			plan.Epoch, plan.Attempt, plan.Dealers, plan.Previous, plan.KCV = plan.Epoch+1, 1, plan.Holders[:plan.Threshold], source.Hash, source.KCV
 			o.Kind, o.Plan, o.Cites = fsm.CeremonyReshare, &plan, &fsm.Cite{Ceremony: provision.ID, Hash: provision.Hash}
@@ -153,16 +153,16 @@ var forgeries = []forgery{
 		return row
 	}},
 	{"shares in an approved export of a key", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) {
+		_, row := l.open(func(o *fsm.CeremonyRequest) {
 			o.Kind, o.Source = fsm.CeremonyKeyExport, fsm.SharingRef{}
 			o.Export = &fsm.KeyExport{Name: "k", N: 1, Type: hsm.ECDSAP256}
 		})
 		return row
 	}},
 	{"shares in an approved change of operators", func(l *liar) *fsm.Ceremony {
-		_, row := l.open(func(o *fsm.Open) {
+		_, row := l.open(func(o *fsm.CeremonyRequest) {
 			cluster, _ := l.genuine.Cluster()
-			o.Kind = fsm.CeremonyGovern
+			o.Kind = fsm.CeremonyOperatorChange
 			o.Proposal = &fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: cluster.Operators.Approvals, Policy: cluster.Policy}
 		})
 		return row
@@ -185,9 +185,9 @@ func (l *liar) ownSet() fsm.OperatorSet {
 }
 
 // entry returns the entry of a recipient, with a key that the liar has made.
-func (l *liar) entry(o *fsm.Open, id dkek.NodeID, key ed25519.PrivateKey) *fsm.RecipientStatement {
+func (l *liar) entry(o *fsm.CeremonyRequest, id dkek.NodeID, key ed25519.PrivateKey) *fsm.RecipientStatement {
 	l.T.Helper()
-	fresh, err := dkek.NewRecipientKey(dkek.Hybrid())
+	fresh, err := dkek.NewRecipientKey(dkek.HybridSuite())
 	if err != nil {
 		l.T.Fatal(err)
 	}
@@ -203,16 +203,16 @@ func (l *liar) entry(o *fsm.Open, id dkek.NodeID, key ed25519.PrivateKey) *fsm.R
 }
 
 // receives names a node as the recipient, with the entry that the node itself would make.
-func (l *liar) receives(o *fsm.Open, n *proctest.Node) {
+func (l *liar) receives(o *fsm.CeremonyRequest, n *proctest.Node) {
 	id, key := n.NodeKey()
 	l.recipient(o, id, key)
 }
 
-func (l *liar) receivesItself(o *fsm.Open) { l.recipient(o, l.ID, l.Key) }
+func (l *liar) receivesItself(o *fsm.CeremonyRequest) { l.recipient(o, l.ID, l.Key) }
 
 // allReceive names the holders of the plan as recipients, with the entries that they would
 // make.
-func (l *liar) allReceive(o *fsm.Open) {
+func (l *liar) allReceive(o *fsm.CeremonyRequest) {
 	l.T.Helper()
 	keys := map[dkek.NodeID]ed25519.PrivateKey{l.ID: l.Key}
 	for _, n := range l.honest {
@@ -227,7 +227,7 @@ func (l *liar) allReceive(o *fsm.Open) {
 	o.Recipients = entries
 }
 
-func (l *liar) recipient(o *fsm.Open, id dkek.NodeID, key ed25519.PrivateKey) {
+func (l *liar) recipient(o *fsm.CeremonyRequest, id dkek.NodeID, key ed25519.PrivateKey) {
 	l.T.Helper()
 	entry, err := fsm.SignStatement(key, fsm.DomainRecipient, l.entry(o, id, key))
 	if err != nil {
@@ -238,12 +238,12 @@ func (l *liar) recipient(o *fsm.Open, id dkek.NodeID, key ed25519.PrivateKey) {
 
 // open returns a provision of the liar's own device. It is opened and approved as it should be,
 // except for what change does before it is signed.
-func (l *liar) open(change func(*fsm.Open)) (*fsm.Open, *fsm.Ceremony) {
+func (l *liar) open(change func(*fsm.CeremonyRequest)) (*fsm.CeremonyRequest, *fsm.Ceremony) {
 	l.T.Helper()
 	cluster, _ := l.genuine.Cluster()
-	source, _ := l.genuine.Proven()
-	o := &fsm.Open{
-		Format: fsm.OpenFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Kind: fsm.CeremonyProvision, Reason: "a new device",
+	source, _ := l.genuine.ProvenSharing()
+	o := &fsm.CeremonyRequest{
+		Format: fsm.CeremonyRequestFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Kind: fsm.CeremonyProvision, Reason: "a new device",
 		Opener:  dkek.Holder{Node: l.ID, Fingerprint: l.Fingerprint()},
 		Expires: time.Now().Add(time.Hour).UnixMilli(), Govern: cluster.Operators.Ref(), Source: source.Ref(),
 	}
@@ -264,16 +264,16 @@ func (l *liar) open(change func(*fsm.Open)) (*fsm.Open, *fsm.Ceremony) {
 }
 
 // fill puts an Open, signed by the liar, into its row.
-func (l *liar) fill(row *fsm.Ceremony, o *fsm.Open) {
+func (l *liar) fill(row *fsm.Ceremony, o *fsm.CeremonyRequest) {
 	l.T.Helper()
-	signed, err := fsm.SignOpen(l.Key, o)
+	signed, err := fsm.SignCeremonyRequest(l.Key, o)
 	if err != nil {
 		l.T.Fatal(err)
 	}
-	row.Open, row.Signature, row.Hash, row.Expires, row.Recipients = signed.Open, signed.Signature, fsm.OpenHash(signed.Open), o.Expires, nil
+	row.Open, row.Signature, row.Hash, row.Expires, row.Recipients = signed.Open, signed.Signature, fsm.HashCeremonyRequest(signed.Open), o.Expires, nil
 	for _, entry := range o.Recipients {
 		var s fsm.RecipientStatement
-		if err := entry.Peek(&s); err != nil {
+		if err := entry.DecodeUnverified(&s); err != nil {
 			l.T.Fatal(err)
 		}
 		row.Recipients = append(row.Recipients, s.Node.Node)
@@ -281,7 +281,7 @@ func (l *liar) fill(row *fsm.Ceremony, o *fsm.Open) {
 }
 
 // swapped changes an Open after it was approved.
-func (l *liar) swapped(row *fsm.Ceremony, o *fsm.Open, change func()) *fsm.Ceremony {
+func (l *liar) swapped(row *fsm.Ceremony, o *fsm.CeremonyRequest, change func()) *fsm.Ceremony {
 	change()
 	l.fill(row, o)
 	return row
@@ -304,11 +304,11 @@ func (l *liar) forgedCeremonies() {
 	cluster, _ := state.machine.State().Cluster()
 	before := cluster.Operators
 	cluster.Operators = l.ownSet()
-	_, change := l.open(func(o *fsm.Open) {
-		o.Kind, o.Source, o.Recipients = fsm.CeremonyGovern, fsm.SharingRef{}, nil
+	_, change := l.open(func(o *fsm.CeremonyRequest) {
+		o.Kind, o.Source, o.Recipients = fsm.CeremonyOperatorChange, fsm.SharingRef{}, nil
 		o.Proposal = &fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 1}
 	})
-	state.governs = []*fsm.GovernRecord{{
+	state.governs = []*fsm.OperatorSetRecord{{
 		Number: cluster.Operators.Number, Previous: before.Digest(), Digest: cluster.Operators.Digest(), Set: cluster.Operators, Policy: cluster.Policy,
 		Open: change.Open, Approvals: []fsm.Approval{l.approval(l.stranger, change.Open)},
 	}}
@@ -316,7 +316,7 @@ func (l *liar) forgedCeremonies() {
 	for i, f := range forgeries {
 		rows[i] = f.forge(l)
 	}
-	_, genuine := l.open(func(*fsm.Open) {})
+	_, genuine := l.open(func(*fsm.CeremonyRequest) {})
 	l.approved = genuine.ID
 	state.ceremonies = slices.Concat(rows, l.cited, []*fsm.Ceremony{genuine})
 	l.install(state)

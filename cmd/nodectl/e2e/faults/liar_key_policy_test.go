@@ -16,7 +16,7 @@ import (
 // ownKey tries to make the liar the client of a key, with approvals that the operators gave for another change of it.
 func (l *liar) ownKey() {
 	key, _ := l.genuine.Key("named")
-	o, row := l.open(func(o *fsm.Open) {
+	o, row := l.open(func(o *fsm.CeremonyRequest) {
 		o.Kind, o.Source, o.Recipients = fsm.CeremonyKeyPolicy, fsm.SharingRef{}, nil
 		o.KeyPolicy = &fsm.KeyPolicyChange{Key: key.ID, Name: key.Name, Before: key.Policy, After: fsm.KeyPolicy{Copies: 2, Clients: key.Policy.Clients}}
 	})

@@ -106,7 +106,7 @@ func (l *liar) recovery() *fsm.Recover {
 		s.Lost = append(s.Lost, id)
 	}
 	slices.SortFunc(s.Lost, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
-	statement, err := fsm.EncodeRecover(s)
+	statement, err := fsm.EncodeRecoverStatement(s)
 	if err != nil {
 		l.T.Fatal(err)
 	}
@@ -172,7 +172,7 @@ func (l *liar) future() {
 }
 
 func (l *liar) unsignedCommands() {
-	_, row := l.open(func(*fsm.Open) {})
+	_, row := l.open(func(*fsm.CeremonyRequest) {})
 	l.pending = row
 	invented := fsm.Approval{Operator: dkek.Fingerprint(fingerprintOf(l.T, l.alice)), Signature: make([]byte, 64)}
 	l.append(

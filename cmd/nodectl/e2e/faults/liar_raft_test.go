@@ -238,11 +238,11 @@ func (u *lyingLeader) reign(do func(term uint64)) {
 }
 
 // forgedState is a state with changed or added rows, which no command has made: see "Snapshot
-// of the replicated state" in fsm/DESIGN.md.
+// of the replicated state" in fsm/FORMAT.md.
 type forgedState struct {
 	machine    *fsm.Machine
-	ceremonies []*fsm.Ceremony     // added
-	governs    []*fsm.GovernRecord // added after the existing ones
+	ceremonies []*fsm.Ceremony          // added
+	governs    []*fsm.OperatorSetRecord // added after the existing ones
 }
 
 // snapshot writes the state, with matching sums and digest.

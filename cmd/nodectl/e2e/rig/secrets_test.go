@@ -71,13 +71,13 @@ func (r *rig) dkek() *dkek.Secret {
 		if err != nil {
 			r.T.Fatal(err)
 		}
-		partial, err := file.Partial(share, names)
+		partial, err := file.ComputePartial(share, names)
 		if err != nil {
 			r.T.Fatal(err)
 		}
 		partials = append(partials, partial)
 	}
-	whole, err := dkek.Import(partials)
+	whole, err := dkek.CombineXORShares(partials)
 	if err != nil {
 		r.T.Fatal(err)
 	}

@@ -260,7 +260,7 @@ func (d *diff) compareKey(want Key) error {
 	d.changes = append(d.changes, c)
 	if before.Copies == c.After.Copies && slices.Equal(before.Clients, c.After.Clients) {
 		return nil
-	} else if d.status.CommandVersion < fsm.KeyPolicySince {
+	} else if d.status.CommandVersion < fsm.KeyPolicyChangeSince {
 		return want.Errorf("to change the clients or copies of a key, first run nodectl cluster upgrade")
 	}
 	return cmp.Or(d.checkCopies(want.Place, old.Copies, c.After.Copies),

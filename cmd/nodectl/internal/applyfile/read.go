@@ -37,7 +37,7 @@ func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
 			name = filepath.Join(filepath.Dir(path), name)
 		}
 		public, err := cli.ReadFile(ctx, name, cli.MaxKeyFile, cli.PublicKeyHint)
-		return public, secret.WithShownPath(err, secret.ShownKeyPath)
+		return public, secret.RedactPathError(err, secret.RedactKeyPath)
 	})
 	if err != nil {
 		return nil, cli.Hint("correct the file; docs/tasks/apply.md describes it", fmt.Errorf("%s: %w", path, err))
@@ -71,7 +71,7 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 		"roles":   func(v value) { each(v, fsm.MaxClients, r.role) },
 		"clients": func(v value) { clients = v },
 		"keys":    func(v value) { keys = v },
-		"rules":   func(v value) { f.Rules = each(v, fsm.MaxRules, readRule) },
+		"rules":   func(v value) { f.Rules = each(v, fsm.MaxRuleChanges, readRule) },
 		"version": func(v value) { v.require(v.is("1"), "this nodectl reads only version 1") },
 	}, "version")
 	if clients.node != nil {
@@ -121,7 +121,7 @@ func readPolicy(v value) (p Policy) {
 }
 
 func (r *reader) key(v value) (k Key) {
-	v.checkState(fsm.CheckKeyName(v.name))
+	v.checkState(fsm.ValidateKeyName(v.name))
 	v.object(readers{
 		"type":         func(v value) { k.Type = v.text() },
 		"usage":        func(v value) { k.Usage = readVerbs(v) },
@@ -133,7 +133,7 @@ func (r *reader) key(v value) (k Key) {
 	}, "type")
 	keyType, err := hsm.ParseKeyType(k.Type)
 	v.at("type").check(err)
-	usable := fsm.Usable(keyType)
+	usable := fsm.SupportedVerbs(keyType)
 	for _, verb := range k.Usage {
 		v.at("usage").require(slices.Contains(usable.Names(), string(verb)), "%s can only %s", k.Type, usable)
 	}
@@ -145,7 +145,7 @@ func readSchedule(v value) int64 {
 	if v.is(none) {
 		return 0
 	}
-	return v.seconds(fsm.MinRotateEvery, fsm.MaxRotateEvery)
+	return v.seconds(fsm.MinRotationInterval, fsm.MaxRotationInterval)
 }
 
 func readVerbs(v value) []api.Verb {
@@ -179,7 +179,7 @@ func (r *reader) keyClients(v value) []string {
 		if fingerprint, ok := r.fingerprints[v.text()]; ok {
 			return fingerprint
 		}
-		v.require(fsm.CheckClientName(fsm.RoleUser, v.text()) != nil,
+		v.require(fsm.ValidateClientName(fsm.RoleUser, v.text()) != nil,
 			"the file has no client %s: add it, or give its fingerprint", v.text())
 		return readFingerprint(v, v.text())
 	})
@@ -194,7 +194,7 @@ func readFingerprint(v value, text string) string {
 }
 
 func readRule(v value) (rule Rule) {
-	v.checkState(fsm.CheckKeyName(v.name))
+	v.checkState(fsm.ValidateKeyName(v.name))
 	if !v.is(none) {
 		v.object(readers{
 			"approvals":     func(v value) { rule.Approvals = v.number(1, fsm.MaxOperators) },
@@ -212,7 +212,7 @@ func readApprovers(v value) (approvers []Approver) {
 	fingerprints := map[string]string{}
 	names := v.list(1, fsm.MaxOperators, func(v value) string {
 		name, fingerprint, given := strings.Cut(v.text(), "=")
-		v.checkState(fsm.CheckName(name))
+		v.checkState(fsm.ValidateName(name))
 		if given {
 			fingerprints[name] = readFingerprint(v, fingerprint)
 		}

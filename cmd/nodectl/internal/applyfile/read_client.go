@@ -19,14 +19,14 @@ var builtInRoles = []api.Who{api.User, api.Auditor, api.Approver}
 func rights(c *Client) readers {
 	return readers{
 		"verbs":    func(v value) { c.Verbs = readVerbs(v) },
-		"prefixes": func(v value) { c.Prefixes = v.list(1, fsm.MaxPrefixes, readPrefix) },
+		"prefixes": func(v value) { c.Prefixes = v.list(1, fsm.MaxClientPrefixes, readPrefix) },
 		// A file can remove all limits of a client, and set as many others.
 		"limits": func(v value) { c.Limits = each(v, 2*fsm.MaxUseLimits, readLimit) },
 	}
 }
 
 func (r *reader) role(v value) (role Client) {
-	v.checkState(fsm.CheckName(v.name))
+	v.checkState(fsm.ValidateName(v.name))
 	v.require(!slices.Contains(builtInRoles, api.Who(v.name)), "this role is built in: choose another name")
 	v.object(rights(&role))
 	r.roles[v.name] = role
@@ -34,12 +34,12 @@ func (r *reader) role(v value) (role Client) {
 }
 
 func (r *reader) client(v value) Client {
-	v.checkState(fsm.CheckClientName(fsm.RoleUser, v.name))
+	v.checkState(fsm.ValidateClientName(fsm.RoleUser, v.name))
 	c := Client{Name: v.name, Role: api.User}
 	fields := rights(&c)
 	fields["role"] = func(v value) {
 		c.Role = api.Who(v.text())
-		v.checkState(fsm.CheckClientName(fsm.Role(c.Role), c.Name))
+		v.checkState(fsm.ValidateClientName(fsm.Role(c.Role), c.Name))
 	}
 	fields["public"] = func(v value) { c.Public = r.public(v) }
 	fields["fingerprint"] = func(v value) { c.Fingerprint = readFingerprint(v, v.text()) }
@@ -109,13 +109,13 @@ func (r *reader) public(v value) []byte {
 // readPrefix takes db/* too, as a limit spells it.
 func readPrefix(v value) string {
 	prefix := strings.TrimSuffix(v.text(), "*")
-	v.require(v.text() == "" || fsm.CheckKeyName(prefix) == nil,
+	v.require(v.text() == "" || fsm.ValidateKeyName(prefix) == nil,
 		`%.40q is not the beginning of a key's name: want one such as db/, or "" for every key`, v.text())
 	return prefix
 }
 
 func readLimit(v value) (l Limit) {
-	v.require(v.name == "*" || fsm.CheckKeyName(strings.TrimSuffix(v.name, "*")) == nil,
+	v.require(v.name == "*" || fsm.ValidateKeyName(strings.TrimSuffix(v.name, "*")) == nil,
 		"want a key's name, or a prefix and *")
 	if !v.is(none) {
 		var span, days, zone string

@@ -114,7 +114,7 @@ func (v value) entries() []value {
 			continue
 		}
 		name := key.text()
-		key.require(len(name) <= 2*fsm.MaxName, "a name of %d bytes is too long", len(name))
+		key.require(len(name) <= 2*fsm.MaxKeyNameLen, "a name of %d bytes is too long", len(name))
 		entry := value{Place: key.Field(name), name: name, node: pair[1], err: v.err}
 		first, twice := found[name]
 		entry.require(!twice, "it is given twice, first on line %d", first.Line)
@@ -139,7 +139,7 @@ func (v *value) object(known readers, required ...string) {
 	for _, entry := range v.entries() {
 		read, ok := known[entry.name]
 		if !ok {
-			entry.Path = v.Field(secret.ShownName(entry.name)).Path // the wrong file may have been given
+			entry.Path = v.Field(secret.RedactName(entry.name)).Path // the wrong file may have been given
 			entry.require(false, "unknown field: want %s", strings.Join(slices.Sorted(maps.Keys(known)), ", "))
 			return
 		}

@@ -94,7 +94,7 @@ func randomKey(r *rand.Rand, name string, policy api.Policy) (api.Key, Key) {
 		Labels: map[string]string{}, RotateEverySeconds: r.Int64N(2) * (3600 + r.Int64N(1e8)),
 		Versions: []api.KeyVersion{{State: api.VersionDisabled}, {State: api.VersionDestroyed}},
 	}
-	for _, verb := range some(r, 1, fsm.Usable(keyType).Names()) {
+	for _, verb := range some(r, 1, fsm.SupportedVerbs(keyType).Names()) {
 		k.Usage = append(k.Usage, api.Verb(verb))
 	}
 	for _, client := range some(r, 0, []string{"007", "any", "removed"}) {

@@ -249,7 +249,7 @@ func describeBackup(b *fsm.BackupSummary) backupShown {
 	}
 	approve := fmt.Sprintf("%d of %d operators' signatures", cluster.Operators.Approvals,
 		len(cluster.Operators.Operators))
-	proven, ok := view.Proven()
+	proven, ok := view.ProvenSharing()
 	if !ok {
 		shown.Restore = "it holds no wrapped keys, as there is no DKEK yet; " + approve
 		return shown

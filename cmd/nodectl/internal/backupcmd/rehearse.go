@@ -52,7 +52,7 @@ func neededToRebuild(view *fsm.View, shown backupShown) string {
 	}
 	files := "an escrow or all share files of the DKEK " + kcv + " (the backup may have forgotten an older escrow)"
 	for c := range view.CeremoniesButUses() {
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		if err != nil || o.Escrow == nil || c.Outcome != fsm.OutcomeSuccess || o.Source.KCV.String() != kcv {
 			continue
 		}

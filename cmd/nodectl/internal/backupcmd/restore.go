@@ -55,7 +55,7 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0], fsm.OpenBackup)
+			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0], fsm.ReadBackupPartial)
 			if err != nil {
 				return err
 			}

@@ -55,14 +55,14 @@ func (f *CeremonyFlags) Waits() bool { return f.wait || f.WaitsByDefault && !f.N
 
 // Validate returns a usage error if a duration is out of its range, or if flags contradict each other.
 func (f *CeremonyFlags) Validate() error {
-	if f.expires < time.Minute || f.expires > fsm.MaxCeremonyTime {
-		return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTime))
+	if f.expires < time.Minute || f.expires > fsm.MaxCeremonyTTL {
+		return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	if f.IfChanged && f.force {
 		return cli.Usage("give --if-changed or --force, not both")
 	}
-	if f.apart < 0 || f.apart > fsm.MaxCeremonyTime {
-		return cli.Usage("--clocks-apart is between 0 and %s", words.Duration(fsm.MaxCeremonyTime))
+	if f.apart < 0 || f.apart > fsm.MaxCeremonyTTL {
+		return cli.Usage("--clocks-apart is between 0 and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	return nil
 }
@@ -174,8 +174,8 @@ approver's denial, while enough others can approve it. The operator who asked fo
 a ceremony can end it with their denial alone.`,
 		Example: `  nodectl ceremony deny 74415eeb --reason "not the file of the release"`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if len(reason) > fsm.MaxReason || !utf8.ValidString(reason) {
-				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReason)
+			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
+				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
 				return deny(ctx, s, args[0], reason)

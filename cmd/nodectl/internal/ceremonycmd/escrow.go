@@ -13,7 +13,7 @@ import (
 
 // sayWriters says which command to run on which node once an export or escrow is approved.
 func sayWriters(s *cli.Session, c api.Ceremony) {
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || o.Escrow == nil && o.Kind != fsm.CeremonyExport {
 		return
 	}

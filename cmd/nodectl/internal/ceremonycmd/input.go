@@ -63,7 +63,7 @@ func saveInput(r *operator.Review, path string) error {
 
 // compareFile returns an error unless a file is the one input that a ceremony permits. If the file has the
 // bytes to be signed, in describes them afterwards.
-func compareFile(ctx context.Context, a *cli.App, o *fsm.Open, in *operator.Input, path string) error {
+func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *operator.Input, path string) error {
 	if in == nil {
 		return cli.Hint("nothing was signed; leave out --file only if you approve what is shown above",
 			errors.New("this ceremony names no input that a file could be compared with"))

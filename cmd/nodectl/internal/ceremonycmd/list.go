@@ -139,7 +139,7 @@ func watch(ctx context.Context, a *cli.App, ask func(api.CeremonyListQuery) (api
 
 // printNew prints the ceremonies of a list that are not in printed, oldest first. printed has when each was last listed.
 func printNew(a *cli.App, list api.Ceremonies, printed map[string]time.Time) error {
-	maps.DeleteFunc(printed, func(_ string, listed time.Time) bool { return time.Since(listed) > fsm.MaxCeremonyTime })
+	maps.DeleteFunc(printed, func(_ string, listed time.Time) bool { return time.Since(listed) > fsm.MaxCeremonyTTL })
 	for _, c := range slices.Backward(list.Ceremonies) {
 		_, known := printed[c.ID]
 		if printed[c.ID] = time.Now(); known {

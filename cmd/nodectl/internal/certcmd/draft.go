@@ -70,7 +70,7 @@ func (k *signer) signDraft(
 func keptDraft(ctx context.Context, out string) (kept draft, ok bool) {
 	content, err := cli.ReadFile(ctx, draftPath(out), 1<<10, "")
 	ok = takesDraft(out) && err == nil && json.Unmarshal(content, &kept) == nil
-	return kept, ok && time.Since(kept.Time).Abs() < fsm.MaxCeremonyTime
+	return kept, ok && time.Since(kept.Time).Abs() < fsm.MaxCeremonyTTL
 }
 
 // draftFor returns the draft that an earlier run has kept, if it gives the same bytes now, and without one a new

@@ -43,11 +43,11 @@ func (a *App) Asks(c *cobra.Command) *cobra.Command {
 func (a *App) ReportsPending(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
-		if d := a.Approval.Expires; d != 0 && (d < time.Minute || d > fsm.MaxCeremonyTime) {
-			return Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTime))
+		if d := a.Approval.Expires; d != 0 && (d < time.Minute || d > fsm.MaxCeremonyTTL) {
+			return Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
 		}
-		if len(a.Approval.Reason) > fsm.MaxReason || !utf8.ValidString(a.Approval.Reason) {
-			return Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReason)
+		if len(a.Approval.Reason) > fsm.MaxReasonLen || !utf8.ValidString(a.Approval.Reason) {
+			return Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 		}
 		var last api.Pending
 		var seen time.Time

@@ -23,7 +23,7 @@ func SecretFileError(input string, err error, show func(path string) string) err
 	if _, ofFile := err.(*fs.PathError); !ofFile {
 		return err
 	}
-	if err = secret.WithShownPath(err, show); strings.Contains(err.Error(), secret.Redacted) {
+	if err = secret.RedactPathError(err, show); strings.Contains(err.Error(), secret.Redacted) {
 		return fmt.Errorf("%s takes the path of a file: %w", input, err)
 	}
 	return err
@@ -73,9 +73,9 @@ func (a *App) ClusterFile(ctx context.Context) (*client.ClusterFile, error) {
 	return userfile.Await(ctx, path, func() (*client.ClusterFile, error) { return client.ReadClusterFile(path) })
 }
 
-// CheckName is fsm.CheckName with a usage error.
+// CheckName is fsm.ValidateName with a usage error.
 func CheckName(name string) error {
-	if err := fsm.CheckName(name); err != nil {
+	if err := fsm.ValidateName(name); err != nil {
 		return &UsageError{Cause: err}
 	}
 	return nil

@@ -62,7 +62,7 @@ func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, e
 		content, err = a.ReadIn(ctx, "-", MaxKeyFile, "that is no key")
 	} else {
 		content, err = readPrivate(ctx, path)
-		err = SecretFileError("--identity", err, secret.ShownKeyPath)
+		err = SecretFileError("--identity", err, secret.RedactKeyPath)
 	}
 	if err != nil {
 		return nil, err
@@ -105,7 +105,7 @@ func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(a
 // prompt. With confirm, the prompt asks twice.
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	if path := a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
-		if secret.ShownPath(path) != path { // the error cannot name the file
+		if secret.RedactPath(path) != path { // the error cannot name the file
 			return secret.ParseSource("file:"+path, "--passphrase-file or NODECTL_PASSPHRASE_FILE takes the path of a file")
 		}
 		return secret.ParseSource("file:"+path, "passphrase")
@@ -233,9 +233,9 @@ func WritePrivate(path string, content []byte) error {
 	return err
 }
 
-// WriteNew is [secret.WriteNew] with a hint for a file that exists.
+// WriteNew is [secret.WriteNewFile] with a hint for a file that exists.
 func WriteNew(path string, content []byte, mode os.FileMode) error {
-	err := secret.WriteNew(path, content, mode)
+	err := secret.WriteNewFile(path, content, mode)
 	if errors.Is(err, fs.ErrExist) {
 		return Hint("choose another name: a key that is overwritten is gone", fmt.Errorf("%s is there already", path))
 	}

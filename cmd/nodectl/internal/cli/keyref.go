@@ -13,7 +13,7 @@ import (
 // CheckKey checks NAME or NAME@VERSION.
 func CheckKey(key string) error {
 	name, version, versioned := strings.Cut(key, "@")
-	if err := fsm.CheckKeyName(name); err != nil {
+	if err := fsm.ValidateKeyName(name); err != nil {
 		return &UsageError{Cause: err}
 	}
 	if versioned {

@@ -30,9 +30,9 @@ The key never leaves this machine: nodes see signatures only.`,
 			if name == "" {
 				name = NameOf(out)
 			}
-			refusal := fsm.CheckName(name)
+			refusal := fsm.ValidateName(name)
 			if noun == "client" {
-				refusal = fsm.CheckClientName(fsm.RoleUser, name)
+				refusal = fsm.ValidateClientName(fsm.RoleUser, name)
 			}
 			if refusal != nil {
 				return &UsageError{Cause: refusal}

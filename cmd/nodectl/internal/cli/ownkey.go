@@ -52,7 +52,7 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 		return a.keyInAgent(ctx, name, nil)
 	}
 	content, err := readKeyFile(ctx, name)
-	err = SecretFileError("--key or NODECTL_KEY", err, secret.ShownKeyPath)
+	err = SecretFileError("--key or NODECTL_KEY", err, secret.RedactKeyPath)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, Hint("give your key file with NODECTL_KEY or --key; nodectl client new or operator new makes one", err)

@@ -20,7 +20,7 @@ type Question struct {
 }
 
 // Enter fetches secrets and sends them over the node's socket: once, except that a rejected PIN is sent
-// again as the first release read its file, if that differs ([secret.Others]). The node never sends the
+// again as the first release read its file, if that differs ([secret.Alternatives]). The node never sends the
 // last try.
 func (a *App) Enter(ctx context.Context, route string, response any, questions ...Question) error {
 	socket, err := a.Socket()
@@ -45,7 +45,7 @@ func (a *App) Enter(ctx context.Context, route string, response any, questions .
 		}
 		var s *secret.Bytes
 		if q.Key {
-			s, err = secret.Key(ctx, source, q.What)
+			s, err = secret.ReadKey(ctx, source, q.What)
 		} else {
 			s, err = source(ctx)
 		}
@@ -53,7 +53,7 @@ func (a *App) Enter(ctx context.Context, route string, response any, questions .
 			return WithSourceHint(q.Source, err)
 		}
 		s.With(func(p []byte) { bodies = append(bodies, bytes.Clone(p)) })
-		if former := secret.Others(s); len(bodies) == 1 && len(former) > 0 {
+		if former := secret.Alternatives(s); len(bodies) == 1 && len(former) > 0 {
 			former[0].With(func(p []byte) { others = append(others, bytes.Clone(p)) })
 		}
 		s.Wipe()
@@ -71,7 +71,7 @@ func WithSourceHint(source string, err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err
 	}
-	again := "correct " + secret.ShownSource(source)
+	again := "correct " + secret.RedactSource(source)
 	if source == "prompt" {
 		again = "type it again"
 	}

@@ -30,8 +30,8 @@ func ParseAt(where []string) (parts []api.ImportPart, err error) {
 
 // ReadEscrow reads a person's escrow file. The key in the file identity is read when it is needed.
 func (a *App) ReadEscrow(ctx context.Context, name, identity string) (operator.EscrowFile, error) {
-	content, err := ReadFile(ctx, name, escrow.MaxFile, "nodectl dkek escrow writes such files, NAME.escrow")
+	content, err := ReadFile(ctx, name, escrow.MaxFileSize, "nodectl dkek escrow writes such files, NAME.escrow")
 	keys := func(ctx context.Context) ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, identity) }
 	file := operator.EscrowFile{Name: name, Content: content, Identities: keys}
-	return file, SecretFileError("FILE", err, secret.ShownKeyPath)
+	return file, SecretFileError("FILE", err, secret.RedactKeyPath)
 }

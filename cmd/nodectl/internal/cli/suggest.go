@@ -67,7 +67,7 @@ func unknownVerb(noun *cobra.Command, word string) error {
 	if len(like) == 0 {
 		like = elsewhere(noun.Root(), func(name string) bool { return len(near(word, []string{name})) > 0 })
 	}
-	err := Usage("unknown command %.40q: one of %s", secret.ShownName(word), strings.Join(names, ", "))
+	err := Usage("unknown command %.40q: one of %s", secret.RedactName(word), strings.Join(names, ", "))
 	if len(like) == 0 {
 		return err
 	}
@@ -139,7 +139,7 @@ func withoutSecret(err error) error {
 	case !errors.As(err, &unknown):
 	case len(unknown.GetSpecifiedShortnames()) > 1:
 		return errors.New("unknown shorthand flag in -" + secret.Redacted + ": the name of a flag has two dashes before it")
-	case secret.ShownName(unknown.GetSpecifiedName()) == secret.Redacted:
+	case secret.RedactName(unknown.GetSpecifiedName()) == secret.Redacted:
 		return errors.New("unknown flag: --" + secret.Redacted)
 	}
 	return err

@@ -89,8 +89,8 @@ func validForFlag(c *cobra.Command, seconds *int64) {
 				return nil
 			}
 			d, err := cli.ParseDuration(text)
-			if err == nil && (d < time.Second || d > fsm.MaxValidFor || d%time.Second != 0) {
-				err = errors.New("want whole seconds, from 1 second to " + words.Duration(fsm.MaxValidFor))
+			if err == nil && (d < time.Second || d > fsm.MaxClientTTL || d%time.Second != 0) {
+				err = errors.New("want whole seconds, from 1 second to " + words.Duration(fsm.MaxClientTTL))
 			}
 			if *seconds = int64(d / time.Second); err != nil {
 				return fmt.Errorf("%w; or forever", err)
@@ -105,7 +105,7 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 	if q.Name == "" {
 		return cli.Usage("client add wants --name NAME")
 	}
-	if err := fsm.CheckClientName(fsm.Role(q.Role), q.Name); err != nil {
+	if err := fsm.ValidateClientName(fsm.Role(q.Role), q.Name); err != nil {
 		return &cli.UsageError{Cause: err}
 	}
 	ofLogin := []string{

@@ -41,7 +41,7 @@ it before they run nodectl cluster accept.`,
 				content, err := a.ReadText(ctx, file, 4096,
 					"that is no join token: give the file with what nodectl cluster token printed")
 				if err != nil {
-					return cli.SecretFileError("--token-file", err, secret.ShownKeyPath)
+					return cli.SecretFileError("--token-file", err, secret.RedactKeyPath)
 				}
 				text = string(content)
 			} else {

@@ -254,7 +254,7 @@ func versionRow(st api.Status) string {
 	switch {
 	case len(later) == 0 || st.UpgradeTo > 0:
 		return row
-	case st.CommandVersion >= fsm.AutomaticVersion:
+	case st.CommandVersion >= fsm.MaxAutoUpgradeVersion:
 		return row + ", can be raised when all read more: " + members
 	}
 	return row + ", raised when all read more: " + members

@@ -29,8 +29,8 @@ nodectl cluster change --add needs no join token, and also gives the node keys a
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if expires < time.Minute || expires > fsm.MaxTokenTime {
-				return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxTokenTime))
+			if expires < time.Minute || expires > fsm.MaxJoinTokenTTL {
+				return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxJoinTokenTTL))
 			}
 			if name != "" {
 				if err := cli.CheckName(name); err != nil {

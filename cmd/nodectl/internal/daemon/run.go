@@ -44,7 +44,7 @@ than the data that the node had.`,
 				return check(c.Context(), a, &cfg)
 			}
 			unix.Umask(0o077)
-			if err := secret.Harden(); err != nil {
+			if err := secret.HardenProcess(); err != nil {
 				return fmt.Errorf("keep secrets out of core dumps: %w", err)
 			}
 			return Serve(c.Context(), a, &cfg, start)

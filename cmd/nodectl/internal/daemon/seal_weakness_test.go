@@ -110,8 +110,8 @@ func TestSealWeaknessFits(t *testing.T) {
 	said := sealKeeping{}.credentialWeakness("/", "seal", root+"/seal.cred", "")
 	said = strings.ReplaceAll(said, root, "/etc/keycustodian")
 	const missing = "no copy of it was ever checked: nodectl --addr unix:/run/keycustodian/socket seal check COPY; "
-	if length := len(missing + said); !strings.Contains(said, "PCR 7") || length > fsm.MaxText {
-		t.Errorf("%d bytes of %d: %s%s", length, fsm.MaxText, missing, said)
+	if length := len(missing + said); !strings.Contains(said, "PCR 7") || length > fsm.MaxShortTextLen {
+		t.Errorf("%d bytes of %d: %s%s", length, fsm.MaxShortTextLen, missing, said)
 	}
 }
 

@@ -83,7 +83,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	} else {
 		tell("READY=1\nSTATUS=")
 	}
-	if secret.Unlocked() {
+	if secret.HasUnlockedMemory() {
 		logger.Warn("some secrets cannot be locked in memory, and may reach swap: raise the memlock limit")
 	}
 	select {

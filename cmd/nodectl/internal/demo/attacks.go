@@ -16,7 +16,7 @@ import (
 
 // shareFile reads the share file of a node's sharing in force.
 func (d *Demo) shareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
-	proven, ok := n.View().Proven()
+	proven, ok := n.View().ProvenSharing()
 	if !ok {
 		return nil, nil, errors.New("no sharing is proven")
 	}
@@ -27,12 +27,12 @@ func (d *Demo) shareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
 
 // openShare opens the content of a node's share file with its seal secret, as a thief of both
 // could.
-func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content []byte) (*dkek.Bundle, error) {
+func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content []byte) (*dkek.Share, error) {
 	source, err := secret.ParseSource("file:"+n.seal, "seal secret")
 	if err != nil {
 		return nil, err
 	}
-	key, err := secret.Key(ctx, source, "seal secret")
+	key, err := secret.ReadKey(ctx, source, "seal secret")
 	if err != nil {
 		return nil, err
 	}
@@ -72,7 +72,7 @@ func (d *Demo) tooFew(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		partial, err := dkek.Partial(&sharing, quorum, bundle)
+		partial, err := dkek.ComputePartial(&sharing, quorum, bundle)
 		bundle.Wipe()
 		if err != nil {
 			return err
@@ -96,7 +96,7 @@ func (d *Demo) tooFew(ctx context.Context) error {
 	}
 	d.proven("%d of %d shares, opened with their seal secrets, combine to check value %s and not %s",
 		len(partials), proven.Plan.Threshold, dkek.KCVOf(sum), proven.KCV)
-	if _, err := dkek.Combine(&proven.Plan, partials, proven.KCV); !errors.Is(err, dkek.TooFew) {
+	if _, err := dkek.CombinePartials(&proven.Plan, partials, proven.KCV); !errors.Is(err, dkek.TooFewShares) {
 		return fmt.Errorf("combining too few was not refused: %w", err)
 	}
 	return nil

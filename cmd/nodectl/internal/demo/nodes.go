@@ -191,7 +191,7 @@ func (d *Demo) sharingAfter(ctx context.Context, c api.Ceremony) (sharing *fsm.S
 	}
 	err = d.until(ctx, func() string { return "waiting for all nodes" }, func() (ok bool, _ error) {
 		for _, n := range d.nodes {
-			sharing, ok = n.View().Proven()
+			sharing, ok = n.View().ProvenSharing()
 			if !ok || sharing.Status != fsm.SharingProven || sharing.Plan.HolderIndex(d.newest().ID()) < 0 {
 				return false, nil
 			}

@@ -66,9 +66,9 @@ func warnIfOutdated(ctx context.Context, a *cli.App, path string, info operator.
 		if !entry.Type().IsRegular() || filepath.Ext(entry.Name()) != ".escrow" {
 			continue
 		}
-		content, _ := cli.ReadFile(ctx, filepath.Join(filepath.Dir(path), entry.Name()), escrow.MaxFile, "")
+		content, _ := cli.ReadFile(ctx, filepath.Join(filepath.Dir(path), entry.Name()), escrow.MaxFileSize, "")
 		if f, err := escrow.Parse(content); err == nil && f.Sharing.Plan.Cluster.String() == info.Cluster &&
-			(f.Time > made || f.Time == made && f.Name == info.Person) {
+			(f.Time > made || f.Time == made && f.PersonName == info.Person) {
 			name, kcv, made = entry.Name(), f.Sharing.Plan.KCV.String(), f.Time
 		}
 	}

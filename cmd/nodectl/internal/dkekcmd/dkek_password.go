@@ -104,7 +104,7 @@ func askPart(ctx context.Context, parts *passwordparts.Parts, source, what strin
 	if err != nil {
 		return &cli.UsageError{Cause: err}
 	}
-	text, err := secret.Lines(from, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)(ctx)
+	text, err := secret.WithMultilinePrompt(from, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)(ctx)
 	if err != nil {
 		return cli.WithSourceHint(source, err)
 	}

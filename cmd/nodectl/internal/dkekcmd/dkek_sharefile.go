@@ -21,7 +21,7 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
 		if err != nil {
 			// The name may be the password, or the share itself.
-			return nil, cli.SecretFileError("FILE", err, secret.ShownKeyPath)
+			return nil, cli.SecretFileError("FILE", err, secret.RedactKeyPath)
 		}
 		if len(content) != keyblob.ShareFile || !bytes.HasPrefix(content, []byte("Salted__")) {
 			return nil, cli.Hint(hint,
@@ -86,7 +86,7 @@ func openWithPassword(
 	if err != nil {
 		return nil, err
 	}
-	share, err := openShareFile(ctx, a, name, content, append([]*secret.Bytes{password}, secret.Others(password)...)...)
+	share, err := openShareFile(ctx, a, name, content, append([]*secret.Bytes{password}, secret.Alternatives(password)...)...)
 	if errors.Is(err, keyblob.ErrWrongPassword) {
 		return nil, cli.Hint("try again; the node was given nothing. If custodians have parts of the password, "+
 			"say how many with --password-parts",

@@ -73,7 +73,7 @@ func parseBundle(content []byte) (api.Attestation, error) {
 	if b.Format != bundleFormat || len(b.Statements) == 0 {
 		return api.Attestation{}, fmt.Errorf("not a bundle of the format %s", bundleFormat)
 	}
-	if err := fsm.CheckKeyName(b.Key); err != nil {
+	if err := fsm.ValidateKeyName(b.Key); err != nil {
 		return api.Attestation{}, err
 	}
 	return b.Attestation, nil

@@ -101,7 +101,7 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 // DeletionOf says what is lost by a deletion.
 func DeletionOf(ref string, atOnce bool) string {
 	what, when := "every version of key "+ref, "after the wait"
-	if _, ranges := fsm.CutRanges(ref); ranges != "" {
+	if _, ranges := fsm.CutVersionRanges(ref); ranges != "" {
 		what = "each of the key versions " + ref
 	} else if strings.Contains(ref, "@") {
 		what = "key version " + ref
@@ -114,7 +114,7 @@ func DeletionOf(ref string, atOnce bool) string {
 
 // checkKeyOrRanges checks NAME, NAME@VERSION or NAME@RANGES.
 func checkKeyOrRanges(ref string) error {
-	ref, ranges := fsm.CutRanges(ref)
+	ref, ranges := fsm.CutVersionRanges(ref)
 	if err := cli.CheckKey(ref); err != nil || ranges == "" {
 		return err
 	}
@@ -127,7 +127,7 @@ func checkKeyOrRanges(ref string) error {
 // narrowRanges reduces NAME@RANGES to the versions that are enabled or disabled now, so that the question, the
 // approvals and the undo name exactly what is deleted. If there are none, it shows the key and returns "".
 func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, error) {
-	name, ranges := fsm.CutRanges(ref)
+	name, ranges := fsm.CutVersionRanges(ref)
 	if ranges == "" {
 		return ref, nil
 	}
@@ -158,13 +158,13 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 	if len(numbers) > 1 && len(numbers) == len(kept) { // EffectOnKey warns of a single one
 		s.App.Say("warning: these are the last versions: without them %s cannot be used or rotated", name)
 	}
-	ref = name + "@" + string(fsm.RangesOf(numbers))
+	ref = name + "@" + string(fsm.FormatVersionRanges(numbers))
 	return ref, checkKeyOrRanges(ref)
 }
 
 // withRangesHint explains why a node up to 0.3.0 refuses well-formed ranges.
 func withRangesHint(ref string, err error) error {
-	if _, ranges := fsm.CutRanges(ref); ranges == "" {
+	if _, ranges := fsm.CutVersionRanges(ref); ranges == "" {
 		return err
 	}
 	return hints.ForCode(api.CodeBadRequest,

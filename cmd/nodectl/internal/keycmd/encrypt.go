@@ -63,7 +63,7 @@ with NAME@2.`,
 			}
 			plaintext, err := a.ReadIn(ctx, f.in, api.MaxMessage, cli.DataKey)
 			if err != nil {
-				return cli.SecretFileError("--in", err, secret.ShownPath)
+				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
 			defer secret.Wipe(plaintext)
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {

@@ -99,7 +99,7 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 // fetchKey writes the file of an approved export.
 func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) error {
 	file, err := s.Operator().FetchKey(ctx, c)
-	o, malformed := fsm.ParseOpen(c.Open)
+	o, malformed := fsm.ParseCeremonyRequest(c.Open)
 	if malformed != nil || o.Export == nil { // FetchKey has refused it
 		return err
 	}

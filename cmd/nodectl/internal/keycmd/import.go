@@ -133,7 +133,7 @@ func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyIm
 	for i, path := range paths {
 		content, err := a.ReadIn(ctx, path, keyread.MaxFile, "that is no key: nodectl key import --help lists the formats")
 		if err != nil {
-			return nil, cli.SecretFileError(fmt.Sprintf("FILE %d", i+1), err, secret.ShownKeyPath)
+			return nil, cli.SecretFileError(fmt.Sprintf("FILE %d", i+1), err, secret.RedactKeyPath)
 		}
 		if _, err := keyfile.Read(content); err == nil {
 			if content, err = readWrapped(a, path, content, request.Type, trust); err != nil {

@@ -37,12 +37,12 @@ func KeyCommand(a *cli.App) *cobra.Command {
 		a.Repeats(keyLabels(a)), a.Repeats(keyDestroyExcept(a)))
 }
 
-// CheckKeyName is fsm.CheckKeyName with a usage error.
+// CheckKeyName is fsm.ValidateKeyName with a usage error.
 func CheckKeyName(name string) error {
 	if whole, _, versioned := strings.Cut(name, "@"); versioned && cli.CheckKey(name) == nil {
 		return cli.Usage("this is for a whole key: give its name without a version, %s", whole)
 	}
-	if err := fsm.CheckKeyName(name); err != nil {
+	if err := fsm.ValidateKeyName(name); err != nil {
 		return &cli.UsageError{Cause: err}
 	}
 	return nil
@@ -187,10 +187,10 @@ func ParseLabels(texts []string) (map[string]string, error) {
 // LabelFault says why a node would refuse a label. The node does not say which one it refuses.
 func LabelFault(name, value string) string {
 	switch {
-	case len(name) > fsm.MaxLabelKey:
-		return fmt.Sprintf("its name is longer than %d bytes", fsm.MaxLabelKey)
-	case len(value) > fsm.MaxLabelValue:
-		return fmt.Sprintf("its value is longer than %d bytes", fsm.MaxLabelValue)
+	case len(name) > fsm.MaxLabelKeyLen:
+		return fmt.Sprintf("its name is longer than %d bytes", fsm.MaxLabelKeyLen)
+	case len(value) > fsm.MaxLabelValueLen:
+		return fmt.Sprintf("its value is longer than %d bytes", fsm.MaxLabelValueLen)
 	case !utf8.ValidString(name) || !utf8.ValidString(value):
 		return "it is not UTF-8"
 	case strings.ContainsFunc(name+value, unicode.IsControl):

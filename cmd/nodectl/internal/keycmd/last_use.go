@@ -35,7 +35,7 @@ func askUses(ctx context.Context, s *cli.Session, ref string) UseReport {
 	ctx, cancel := context.WithTimeout(ctx, usesTimeout)
 	defer cancel()
 	var uses api.LastUses
-	asked, ranges := fsm.CutRanges(ref)
+	asked, ranges := fsm.CutVersionRanges(ref)
 	_, err := s.Do(ctx, api.KeyLastUses, api.KeyQuery{Key: asked}, &uses)
 	outside := func(u api.LastUse) bool { return ranges != "" && !ranges.Has(uint64(u.Version)) }
 	uses.Used, uses.Refused = slices.DeleteFunc(uses.Used, outside), slices.DeleteFunc(uses.Refused, outside)

@@ -53,9 +53,9 @@ func EffectOnKey(ctx context.Context, ask func(ctx context.Context, route string
 	effect := fmt.Sprintf("%s is the newest version: uses of %s that name no version will fail, and no schedule will rotate it. "+
 		"To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
 	var status api.Status
-	if ask(ctx, api.ClusterStatus, nil, &status) != nil || status.CommandVersion < fsm.OutlivesNewestSince {
+	if ask(ctx, api.ClusterStatus, nil, &status) != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
 		effect += fmt.Sprintf(". Below command version %d (nodectl cluster upgrade) it cannot be rotated afterwards, and loses its schedule",
-			fsm.OutlivesNewestSince)
+			fsm.RotateAfterDeleteSince)
 	}
 	return effect
 }

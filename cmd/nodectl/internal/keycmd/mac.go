@@ -42,7 +42,7 @@ needs the same permission as making one.`,
 			request.Key = args[0]
 			request.Message, err = a.ReadIn(ctx, f.in, api.MaxMessage, "hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
 			if err != nil {
-				return cli.SecretFileError("--in", err, secret.ShownPath)
+				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
 			var response api.MACResponse
 			switch err := a.Ask(ctx, api.KeyMAC, request, &response); {

@@ -52,7 +52,7 @@ func addRotateEvery(c *cobra.Command, every *time.Duration) {
 }
 
 func rotationSeconds(every time.Duration) (int64, error) {
-	if err := fsm.CheckRotateEvery(every.Milliseconds()); err != nil {
+	if err := fsm.ValidateRotationInterval(every.Milliseconds()); err != nil {
 		return 0, cli.Usage("--rotate-every: %s", err.Message)
 	}
 	return int64(every / time.Second), nil

@@ -120,7 +120,7 @@ func (l *Local) seal(ctx context.Context) (*secret.Bytes, error) {
 	if err != nil {
 		return nil, &cli.UsageError{Cause: err}
 	}
-	seal, err := secret.Key(ctx, source, what)
+	seal, err := secret.ReadKey(ctx, source, what)
 	if err != nil {
 		return nil, cli.Hint("correct seal-source in "+l.path, err)
 	}

@@ -78,9 +78,9 @@ func (w *ward) unblock(pin string) {
 }
 
 func (w *ward) reconstructs() {
-	shares, err := dkek.Split(share(7), 3, 2)
+	shares, err := dkek.SplitPlain(share(7), 3, 2)
 	w.must(err)
-	whole, err := dkek.Reconstruct(shares[1:])
+	whole, err := dkek.ReconstructPlain(shares[1:])
 	if w.must(err); dkek.KCVOf(whole) != dkek.KCVOf(share(7)) {
 		w.Error("two shares of one sharing give another DKEK")
 	}

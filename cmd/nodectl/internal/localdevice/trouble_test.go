@@ -146,11 +146,11 @@ func (w *ward) withoutShares() string {
 
 func (w *ward) reconstruct(spoil func([]*dkek.PlainShare) []*dkek.PlainShare) string {
 	w.Helper()
-	shares, err := dkek.Split(share(7), 3, 2)
+	shares, err := dkek.SplitPlain(share(7), 3, 2)
 	if err != nil {
 		w.Fatal(err)
 	}
-	_, err = dkek.Reconstruct(spoil(shares))
+	_, err = dkek.ReconstructPlain(spoil(shares))
 	return err.Error() // it contains the advice
 }
 
@@ -269,7 +269,7 @@ func troubles() map[string]func(w *ward) string {
 		},
 		"DKEK reconstruction failed: shares of different sets": func(w *ward) string {
 			return w.reconstruct(func(s []*dkek.PlainShare) []*dkek.PlainShare {
-				others, err := dkek.Split(share(7), 3, 2)
+				others, err := dkek.SplitPlain(share(7), 3, 2)
 				if err != nil {
 					w.Fatal(err)
 				}

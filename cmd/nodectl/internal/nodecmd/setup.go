@@ -121,7 +121,7 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 
 // run prepares the node, once open has returned its status, and prints its code.
 func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status, error)) (err error) {
-	if err := secret.HideMemory(); err != nil {
+	if err := secret.SetNonDumpable(); err != nil {
 		return err
 	}
 	if s.socket, err = s.app.Socket(); err != nil {

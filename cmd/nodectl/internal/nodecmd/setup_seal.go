@@ -130,7 +130,7 @@ func readSeal(ctx context.Context, path string) (*secret.Bytes, error) {
 	if err != nil {
 		return nil, err
 	}
-	return secret.Key(ctx, source, "seal secret")
+	return secret.ReadKey(ctx, source, "seal secret")
 }
 
 func (s *setup) machineSeal(ctx context.Context) (*secret.Bytes, error) {
@@ -146,7 +146,7 @@ func (s *setup) machineSeal(ctx context.Context) (*secret.Bytes, error) {
 
 // encryptInTPM returns a credential that the TPM has decrypted once. docs/tasks/seal-secret.md explains the options.
 func encryptInTPM(ctx context.Context, seal *secret.Bytes) (credential []byte, err error) {
-	text, err := secret.CopyText(seal, "keycustodian: seal secret")
+	text, err := secret.FormatPaperCopy(seal, "keycustodian: seal secret")
 	if err != nil {
 		return nil, err
 	}
@@ -161,7 +161,7 @@ func encryptInTPM(ctx context.Context, seal *secret.Bytes) (credential []byte, e
 }
 
 func decryptInTPM(ctx context.Context, credential []byte) (*secret.Bytes, error) {
-	return secret.Key(ctx, func(ctx context.Context) (*secret.Bytes, error) {
+	return secret.ReadKey(ctx, func(ctx context.Context) (*secret.Bytes, error) {
 		plain, err := systemdCreds(ctx, credential, "decrypt")
 		if err != nil {
 			return nil, err
@@ -188,7 +188,7 @@ func (s *setup) checkPrivateFolder(dir string, forNode bool) error {
 	defer cli.RemoveUnwritten(probe)
 	err := cli.WritePrivate(probe, nil)
 	if errors.Is(err, os.ErrNotExist) {
-		return cli.Hint("mount its disk, or make the folder", fmt.Errorf("%s does not exist", secret.ShownPath(dir)))
+		return cli.Hint("mount its disk, or make the folder", fmt.Errorf("%s does not exist", secret.RedactPath(dir)))
 	}
 	if err == nil && forNode && (s.service.give(probe) != nil || !s.service.canRead(probe)) {
 		return cli.Hint("let that user enter the folder; mount a FAT disk with -o umask=077,uid="+serviceName,
@@ -214,7 +214,7 @@ func (s *setup) writeSeal(p sealPlan) error {
 	if !p.file {
 		return nil
 	}
-	text, err := secret.CopyText(p.secret, "keycustodian: node "+s.cfg.Name+" reads this seal secret at each start")
+	text, err := secret.FormatPaperCopy(p.secret, "keycustodian: node "+s.cfg.Name+" reads this seal secret at each start")
 	if err != nil {
 		return err
 	}

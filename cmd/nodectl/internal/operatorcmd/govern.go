@@ -62,7 +62,7 @@ func govern(
 
 // sayLeftBehind lists what operators have left behind, if a ceremony has removed any from set.
 func sayLeftBehind(ctx context.Context, s *cli.Session, set fsm.OperatorSet, c api.Ceremony) {
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || o.Proposal == nil || c.State != api.CeremonyDone {
 		return
 	}

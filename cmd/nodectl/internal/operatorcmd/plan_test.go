@@ -14,14 +14,14 @@ import (
 
 // If one issuer has replaced its keys, a plan to restore has a row for each of its logins.
 func TestAPlanWithARowForEveryClientCanBeRead(t *testing.T) {
-	statement, err := fsm.EncodeRecover(&fsm.RecoverStatement{
+	statement, err := fsm.EncodeRecoverStatement(&fsm.RecoverStatement{
 		Cluster: dkek.ClusterID{1}, Incarnation: 2, Node: dkek.NodeID{1}, State: dkek.Hash{1},
 		Index: 1, Term: 1, Time: 1, Restore: &fsm.RestoreTerms{Backup: dkek.Hash{1}},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	login := &fsm.LoginBinding{Keys: slices.Repeat([][]byte{make([]byte, fsm.MaxLoginKey)}, fsm.MaxLoginKeys)}
+	login := &fsm.LoginBinding{Keys: slices.Repeat([][]byte{make([]byte, fsm.MaxLoginKeySize)}, fsm.MaxLoginKeys)}
 	row := (&fsm.Client{Login: login, FirstLogin: login}).Encode()
 	plan := node.RecoveryPlan{
 		Format: 1, Kind: node.PlanRestore, Statement: statement,

@@ -57,8 +57,8 @@ place of NAME.pem.`,
 			if err := cli.CheckName(name); err != nil {
 				return err
 			}
-			if len(name) > dkek.MaxPersonName {
-				return cli.Usage("a person's name has at most %d characters", dkek.MaxPersonName)
+			if len(name) > dkek.MaxPersonNameLen {
+				return cli.Usage("a person's name has at most %d characters", dkek.MaxPersonNameLen)
 			}
 			path := base + personfile.Extension
 			if !cli.Unwritten(path) {

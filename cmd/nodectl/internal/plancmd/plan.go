@@ -178,8 +178,8 @@ Any operator can cancel a plan: the commands of its author and its approvers the
 stop. A client with the role approver ends only its own part.`,
 		Example: `  nodectl plan cancel 5d1c09be --reason "wrong machine"`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if len(reason) > fsm.MaxReason || !utf8.ValidString(reason) {
-				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReason)
+			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
+				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 			} else if _, err := os.Stat(a.ClusterPath()); os.IsNotExist(err) {
 				return cli.Hint("give the cluster file with --cluster; "+abandonSetup, err)
 			}

@@ -54,7 +54,7 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 	if file.Identities = flags.EscrowKeys(a); file.Identities == nil {
 		file.Identities = func(context.Context) ([]*age.X25519Identity, error) { return nil, nil }
 	}
-	if _, err = file.Check(ctx); errors.Is(err, escrow.ErrIdentity) {
+	if _, err = file.Check(ctx); errors.Is(err, escrow.ErrWrongIdentity) {
 		a.Say("note: %s is not for your escrow key, so its share is not checked: its owner can run nodectl dkek check",
 			f.escrow)
 		return source, nil

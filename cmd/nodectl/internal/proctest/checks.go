@@ -126,8 +126,8 @@ func AuditHead(p *Cluster, n *Node) (string, error) {
 	if len(audit.Records) == 0 {
 		return "", fmt.Errorf("%s has no audit", n.Name)
 	}
-	if first := audit.Records[0]; first.Seq != 1 { // a node that joined later has only the records in the state of that time, see fsm.MaxAudit
-		if !n.JoinedLate || len(audit.Records) < fsm.MaxAudit {
+	if first := audit.Records[0]; first.Seq != 1 { // a node that joined later has only the records in the state of that time, see fsm.MaxAuditRecords
+		if !n.JoinedLate || len(audit.Records) < fsm.MaxAuditRecords {
 			return "", fmt.Errorf("the audit of %s begins with record %d and has %d", n.Name, first.Seq, len(audit.Records))
 		}
 		if _, err := hex.Decode(previous[:], []byte(first.Hash)); err != nil {
@@ -135,7 +135,7 @@ func AuditHead(p *Cluster, n *Node) (string, error) {
 		}
 		audit.Records = audit.Records[1:]
 	}
-	head, err := fsm.VerifyAudit(previous, func(yield func(*fsm.AuditRecord) bool) {
+	head, err := fsm.VerifyAuditChain(previous, func(yield func(*fsm.AuditRecord) bool) {
 		for _, r := range audit.Records {
 			record := &fsm.AuditRecord{
 				Seq: r.Seq, Index: r.Index, Time: r.At.UnixMilli(), Action: strings.ReplaceAll(r.Action, ".", " "),

@@ -60,7 +60,7 @@ func sealCopy(a *cli.App) *cobra.Command {
 			if err != nil {
 				return &cli.UsageError{Cause: err}
 			}
-			seal, err := secret.Key(ctx, from, what)
+			seal, err := secret.ReadKey(ctx, from, what)
 			if err != nil {
 				return cli.WithSourceHint(source, err)
 			}
@@ -98,7 +98,7 @@ func showCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 
 // WriteCopy writes a copy of a node's seal secret to a new file that only its owner can read.
 func WriteCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
-	text, err := secret.CopyText(seal,
+	text, err := secret.FormatPaperCopy(seal,
 		fmt.Sprintf("keycustodian: seal secret of node %s, %s. With it, that node's disk can be read: keep them apart.",
 			name, time.Now().Format(time.DateOnly)))
 	if err != nil {

@@ -26,7 +26,7 @@ func Survive() { signal.Notify(unread, syscall.SIGHUP, syscall.SIGPIPE) }
 
 // HideMemory is for a process that holds a caller's key. Programs that it starts are not affected.
 func HideMemory() error {
-	if err := secret.HideMemory(); err != nil {
+	if err := secret.SetNonDumpable(); err != nil {
 		return fmt.Errorf("keep the key out of core dumps: %w", err)
 	}
 	return nil

@@ -264,7 +264,7 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 	}
 	for name, field := range fields {
 		if !known[name] {
-			return nil, fmt.Errorf("unknown field %.40q in line %d", secret.ShownName(name), field.Line)
+			return nil, fmt.Errorf("unknown field %.40q in line %d", secret.RedactName(name), field.Line)
 		}
 	}
 	values := map[string]string{}
@@ -364,7 +364,7 @@ func (c *Config) validate() error {
 			cli.Usage("api-listen %q and listen %q are the same port", c.APIListen, c.Listen))
 	}
 	for _, address := range c.PeerList() {
-		if err := fsm.CheckAddress(address); err != nil {
+		if err := fsm.ValidateAddress(address); err != nil {
 			return cli.Usage("peers: %v", err)
 		}
 	}
@@ -448,7 +448,7 @@ func (c *Config) Shown() map[string]string {
 			values[name] = drivers.Redact(values[name])
 		}
 	}
-	values["seal-source"] = secret.ShownSource(c.SealSource)
+	values["seal-source"] = secret.RedactSource(c.SealSource)
 	c.showSinks(values)
 	return values
 }

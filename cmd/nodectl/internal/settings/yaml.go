@@ -31,12 +31,12 @@ func explainYAML(content []byte, err error) error {
 		switch {
 		case !found || value == "" || strings.HasPrefix(strings.TrimSpace(name), "#"):
 		case strings.ContainsAny(value[:1], "%@`&*!|>"), value[0] == '[' && !strings.HasSuffix(value, "]"):
-			return cli.Hint(fmt.Sprintf("put it in quotes: %s: \"VALUE\"", secret.ShownName(strings.TrimSpace(name))),
+			return cli.Hint(fmt.Sprintf("put it in quotes: %s: \"VALUE\"", secret.RedactName(strings.TrimSpace(name))),
 				fmt.Errorf("line %d: the value begins with %q, which means something else in YAML", number, value[:1]))
 		}
 	}
 	return errors.New(quotedInput.ReplaceAllStringFunc(err.Error(), func(quoted string) string {
-		if name := strings.Trim(quoted, `"`); secret.ShownName(name) == name { // a field, or a single character
+		if name := strings.Trim(quoted, `"`); secret.RedactName(name) == name { // a field, or a single character
 			return quoted
 		}
 		return secret.Redacted

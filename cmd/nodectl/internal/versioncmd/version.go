@@ -44,7 +44,7 @@ func thisBuild(release string) build {
 func buildOf(release string, info *debug.BuildInfo) build {
 	b := build{
 		Release: strings.TrimSpace(release), Version: cmp.Or(info.Main.Version, "(devel)"),
-		Hardware: drivers.HasHardware, Wipes: secret.Erases(), Modules: map[string]string{},
+		Hardware: drivers.HasHardware, Wipes: secret.WipesTemporaries(), Modules: map[string]string{},
 	}
 	// go install MODULE@VERSION records nothing else.
 	if parts := pseudoVersion.FindStringSubmatch(b.Version); parts != nil {

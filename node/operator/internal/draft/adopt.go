@@ -54,7 +54,7 @@ var notInName = regexp.MustCompile(`[^a-z0-9._/-]+`)
 // nameOf makes a valid name of a label, or "". It leaves room for a suffix.
 func nameOf(label string) string {
 	name := strings.Trim(notInName.ReplaceAllString(strings.ToLower(label), "-"), "._/-")
-	return name[:min(len(name), fsm.MaxName-16)]
+	return name[:min(len(name), fsm.MaxKeyNameLen-16)]
 }
 
 // assign names keys after their labels. If several labels give one name, each key gets its slot appended, so that no

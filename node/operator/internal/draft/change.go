@@ -34,10 +34,10 @@ func (dr *Drafter) PlanChanges(
 		return nil, err
 	}
 	for _, s := range steps {
-		if c, ok := s.(*plan.ClientChange); ok && status.CommandVersion < fsm.RightsWithLimitsSince && c.IsCombined() {
+		if c, ok := s.(*plan.ClientChange); ok && status.CommandVersion < fsm.InlineLimitsSince && c.IsCombined() {
 			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("setting the rights and limits of client %s in one step needs command version %d",
-					c.Name, fsm.RightsWithLimitsSince))
+					c.Name, fsm.InlineLimitsSince))
 		} else if ok && status.CommandVersion < fsm.ClientAuthSince && c.HasAuthOrEnd() {
 			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the token, login or end of client %s needs command version %d",

@@ -46,7 +46,7 @@ func (q ClusterChange) check() error {
 		return session.Invalid("give --add, --remove, --threshold, --escrow, --at or --rekey, or else only --retire")
 	case !q.Rekey && (q.Hosts != api.RekeyHosts{} || len(q.Escrow) > 0 || q.EscrowThreshold != 0):
 		return session.Invalid("--writer, --checker and the people of a new escrow need --rekey")
-	case slices.ContainsFunc(q.Remove, func(name string) bool { return fsm.CheckName(name) != nil }):
+	case slices.ContainsFunc(q.Remove, func(name string) bool { return fsm.ValidateName(name) != nil }):
 		return session.Invalid("--remove needs the name or ID of a member")
 	}
 	return nil

@@ -14,15 +14,15 @@ import (
 // checkNames refuses steps with a name that the cluster's command version does not allow yet.
 func checkNames(version uint64, steps []plan.Terms) error {
 	for _, s := range steps {
-		if name := wideName(s); name != "" && version < fsm.WideNamesSince {
+		if name := wideName(s); name != "" && version < fsm.ExtendedNamesSince {
 			return hints.With("nothing was changed; first run nodectl cluster upgrade",
-				fmt.Errorf("the name %s needs command version %d", name, fsm.WideNamesSince))
+				fmt.Errorf("the name %s needs command version %d", name, fsm.ExtendedNamesSince))
 		}
 	}
 	return nil
 }
 
-// wideName returns a name in a step that needs [fsm.WideNamesSince], or "".
+// wideName returns a name in a step that needs [fsm.ExtendedNamesSince], or "".
 func wideName(step plan.Terms) string {
 	var keys []string
 	switch c := step.(type) {

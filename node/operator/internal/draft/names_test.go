@@ -15,7 +15,7 @@ func TestAPlanWithWideNamesNeedsTheirVersion(t *testing.T) {
 		&plan.ClientChange{After: &plan.Rights{Limits: []api.Limit{{Keys: "kA*"}}}},
 	} {
 		steps := []plan.Terms{step}
-		if checkNames(fsm.WideNamesSince-1, steps) == nil || checkNames(fsm.WideNamesSince, steps) != nil {
+		if checkNames(fsm.ExtendedNamesSince-1, steps) == nil || checkNames(fsm.ExtendedNamesSince, steps) != nil {
 			t.Errorf("step %d", i)
 		}
 	}

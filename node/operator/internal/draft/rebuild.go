@@ -57,7 +57,7 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 	} else if b.State.Rebuilding() {
 		return nil, hints.With("take a newer backup, or the one from which that rebuild began",
 			fmt.Errorf("%s was made during a rebuild, and may lack keys, clients and rules", q.Backup))
-	} else if _, ok := b.State.Proven(); !ok {
+	} else if _, ok := b.State.ProvenSharing(); !ok {
 		return nil, hints.With("take a newer backup", fmt.Errorf("%s was made before the cluster had a DKEK", q.Backup))
 	}
 	r := &rebuilder{Rebuild: q, backup: b}
@@ -134,7 +134,7 @@ func (r *rebuilder) kcv() string {
 	if r == nil {
 		return ""
 	}
-	proven, _ := r.backup.State.Proven()
+	proven, _ := r.backup.State.ProvenSharing()
 	if r.backup.State.RewrapDue() && proven.Plan.Former != nil {
 		return proven.Plan.Former.KCV.String()
 	}
@@ -164,7 +164,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	interim.Copies, interim.Legacy = 1, keys.legacyTypes()
 	first.Policy = new(apiform.Policy(interim))
 	first.DualControl, create.DualControl = policy.DualControl, policy.DualControl
-	proven, _ := r.backup.State.Proven()
+	proven, _ := r.backup.State.ProvenSharing()
 	create.Threshold = max(r.threshold("nodes", proven.Plan, s.Threshold, len(d.Members)), policy.Threshold)
 	if file, err := escrow.Parse(s.DKEK.Escrow); err == nil && !s.NoEscrow {
 		s.EscrowThreshold = r.threshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))

@@ -40,7 +40,7 @@ func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 		}
 	}
 	for record := range r.backup.State.NewestRules() {
-		if !record.Demands() {
+		if !record.RequiresApproval() {
 			continue
 		}
 		if rule, ok := r.ruleFor(record, set, approvers); ok {
@@ -65,8 +65,8 @@ func (r *rebuilder) keepsClient(c *fsm.Client, set fsm.OperatorSet) bool {
 		r.warn("left out: client %s; keys that name only this client cannot be used until nodectl key set", c.Name)
 	case isOperator:
 		r.warn("left out: client %s, who is now an operator", c.Name)
-	case c.Ended(r.backup.Time):
-	case c.Ended(time.Now().UnixMilli()):
+	case c.Expired(r.backup.Time):
+	case c.Expired(time.Now().UnixMilli()):
 		r.warn("left out: client %s, which has ended at %s", c.Name, words.Time(time.UnixMilli(c.Ends)))
 		return !isApprover // no new rule may name it
 	default:

@@ -89,7 +89,7 @@ func (r *rebuilder) scanKeys(
 			}
 		}
 	})
-	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).Demands() })
+	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).RequiresApproval() })
 	if err != nil || again.Hash != r.backup.Hash {
 		return nil, cmp.Or(err, fmt.Errorf("%s has changed while it was read", r.Backup))
 	} else if len(unknown) > 0 {
@@ -128,7 +128,7 @@ func asImported(key *fsm.Key, v *fsm.Version, kcv dkek.KCV) (*api.Key, *api.KeyV
 // checkDKEK refuses a DKEK that opens nothing in the backup, and an escrow file that contradicts the backup's record.
 func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 	view := r.backup.State
-	proven, _ := view.Proven()
+	proven, _ := view.ProvenSharing()
 	fits := kcv == proven.KCV
 	for class := range view.Census() {
 		fits = fits || class.Under(kcv)

@@ -39,11 +39,11 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 func (dr *Drafter) findReplaced(
 	ctx context.Context, q Replacement, spares ...string,
 ) (old api.Endpoint, st api.Status, err error) {
-	if dr.Trust.File == nil || fsm.CheckName(q.Node) != nil || q.Node == q.With {
+	if dr.Trust.File == nil || fsm.ValidateName(q.Node) != nil || q.Node == q.With {
 		return old, st, session.Invalid(
 			"a replacement needs a cluster file, and the name of a member other than the new one")
 	}
-	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.CheckName(q.With) != nil {
+	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.ValidateName(q.With) != nil {
 		return old, st, session.Invalid("%w", err)
 	}
 	isOld := func(m api.Endpoint) bool { // never with Retire, which is about a former member

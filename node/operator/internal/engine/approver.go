@@ -48,7 +48,7 @@ func (a stepApprover) MayAttach(reason string) bool { return reason == a.step.Ce
 func (stepApprover) AcceptsLifetime(_, _ time.Duration) bool { return true }
 
 // Examine leaves the members and the expiry to the gate, which compares both with the plan.
-func (stepApprover) Examine(context.Context, *fsm.Open, time.Duration) error { return nil }
+func (stepApprover) Examine(context.Context, *fsm.CeremonyRequest, time.Duration) error { return nil }
 
 func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	if a.run.postpone(a.step, c) {

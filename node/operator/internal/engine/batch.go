@@ -41,7 +41,7 @@ func (r *Run) preferLeader(ctx context.Context) {
 // postpone reports whether the author's approval of a ceremony is left to signPostponed.
 func (r *Run) postpone(step *plan.Step, c api.Ceremony) bool {
 	// Only a ceremony whose other approvers wait for the author can be postponed: nobody completes it meanwhile.
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || r.postponed == nil || !step.InRound() || !gate.AwaitsAuthor(step, c, o) {
 		return false
 	}

@@ -271,7 +271,7 @@ func awaited(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 			people = append(people, rest...)
 		}
 	}
-	if (&fsm.Open{Kind: step.Ceremony}).NeedsOperators(&fsm.RuleRecord{Rule: rule}) {
+	if (&fsm.CeremonyRequest{Kind: step.Ceremony}).NeedsOperators(&fsm.RuleRecord{Rule: rule}) {
 		add(step.Operators.Approvals, step.Operators.Operators)
 	}
 	add(rule.Approvals, slices.DeleteFunc(rule.Named(), func(o fsm.Operator) bool {

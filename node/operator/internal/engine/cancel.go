@@ -53,7 +53,7 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	if err != nil || wire.HasEnded(c) {
 		return err
 	}
-	if o, err := fsm.ParseOpen(c.Open); err != nil || step.Plan.StepNamedBy(o.Reason) != step {
+	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepNamedBy(o.Reason) != step {
 		return err // nil for a ceremony that only the unsigned list has put under this step
 	} else if c.State == api.CeremonyApproved && o.Permit == nil { // an approved permit can still be denied
 		e.Note("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)

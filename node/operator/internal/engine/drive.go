@@ -112,7 +112,7 @@ func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 // The verb of the step finds all other ceremonies again by itself.
 func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ error) {
 	signed, err := r.signedFor(step)
-	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyChange { // a permit needs its request
+	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyPermit { // a permit needs its request
 		return none, err
 	}
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})

@@ -67,14 +67,14 @@ func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 }
 
 // show fetches a ceremony. The Open is nil unless it is an escrow with the terms of this step.
-func (s *escrowRunner) show(ctx context.Context, e *Engine, id string) (api.Ceremony, *fsm.Open, error) {
+func (s *escrowRunner) show(ctx context.Context, e *Engine, id string) (api.Ceremony, *fsm.CeremonyRequest, error) {
 	c, err := e.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: id})
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return c, nil, nil
 	} else if err != nil {
 		return c, nil, err
 	}
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || o.Ceremony.String() != id || o.Escrow == nil || verify.Escrow(o.Escrow, s.Request()) != nil {
 		return c, nil, err
 	}
@@ -102,7 +102,7 @@ func (s *escrowRunner) attend(ctx context.Context, r *Run, step *plan.Step) erro
 }
 
 // collectDue collects the files of an approved ceremony that are now up to the caller, whose name is self.
-func (s *escrowRunner) collectDue(ctx context.Context, r *Run, c api.Ceremony, o *fsm.Open, self string) error {
+func (s *escrowRunner) collectDue(ctx context.Context, r *Run, c api.Ceremony, o *fsm.CeremonyRequest, self string) error {
 	if id := o.Ceremony.String(); s.attended != id {
 		s.attended, s.approved, s.stored = id, time.Now(), nil
 	}
@@ -125,7 +125,7 @@ func (s *escrowRunner) collectDue(ctx context.Context, r *Run, c api.Ceremony, o
 }
 
 // collect stores a person's file, checks it if it is the caller's own, and only then lets the cluster record it.
-func (s *escrowRunner) collect(ctx context.Context, r *Run, o *fsm.Open, name string, own bool) error {
+func (s *escrowRunner) collect(ctx context.Context, r *Run, o *fsm.CeremonyRequest, name string, own bool) error {
 	writer, _ := r.plan.Member(s.Writer)
 	ctx = client.WithMember(ctx, writer.Endpoint)
 	q := api.EscrowCollectRequest{EscrowFileRequest: api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}}
@@ -185,7 +185,7 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 }
 
 // checkOwnEscrow checks the caller's file, if the caller has it and its key.
-func (r *Run) checkOwnEscrow(ctx context.Context, o *fsm.Open, name string) (err error) {
+func (r *Run) checkOwnEscrow(ctx context.Context, o *fsm.CeremonyRequest, name string) (err error) {
 	path, content, file := localfile.FindEscrowFile(r.options.Folder, o, name)
 	if _, hasShare := o.Escrow.Person(name); hasShare && file == nil {
 		r.Note("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)

@@ -108,7 +108,7 @@ func (e *Engine) RemovedMembers(ctx context.Context) (journal.Journal, error) {
 // RememberRemoved adds to RemovedMembers. It only warns of a failure: a full disk must not delay the removal.
 func (e *Engine) RememberRemoved(ctx context.Context, m plandoc.Member) {
 	j, err := e.RemovedMembers(ctx)
-	if nameErr := cmp.Or(fsm.CheckName(m.Name), fsm.CheckName(m.ID)); nameErr != nil {
+	if nameErr := cmp.Or(fsm.ValidateName(m.Name), fsm.ValidateName(m.ID)); nameErr != nil {
 		err = nameErr // a node must not choose the path
 	} else if err == nil {
 		err = j.Create()

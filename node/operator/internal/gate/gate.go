@@ -95,8 +95,8 @@ func (g *Gate) Admit(ctx context.Context, c api.Ceremony, expected *plan.Step) e
 }
 
 // checkWithPlan has the checks that ask no node. It returns the step and the terms of a ceremony.
-func (g *Gate) checkWithPlan(c api.Ceremony, expected *plan.Step) (*plan.Step, *fsm.Open, error) {
-	o, err := fsm.ParseOpen(c.Open)
+func (g *Gate) checkWithPlan(c api.Ceremony, expected *plan.Step) (*plan.Step, *fsm.CeremonyRequest, error) {
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, nil, g.differs(c, err)
 	}
@@ -123,7 +123,7 @@ func (g *Gate) differs(c api.Ceremony, err error) error {
 // recordSignature writes to the journal that a ceremony will be signed. A signature cannot be withdrawn, so a second
 // ceremony for the same step is the person's decision.
 func (g *Gate) recordSignature(ctx context.Context, step *plan.Step, c api.Ceremony) error {
-	next := journal.SignedStep{Ceremony: c.ID, Hash: fsm.OpenHash(c.Open).String()}
+	next := journal.SignedStep{Ceremony: c.ID, Hash: fsm.HashCeremonyRequest(c.Open).String()}
 	return g.State.RecordSigned(step, next, func(before journal.SignedStep) error {
 		if before != (journal.SignedStep{}) && before != next {
 			text := fmt.Sprintf("%s is tried again as ceremony %s; you have already signed ceremony %s for it, "+

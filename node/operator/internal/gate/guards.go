@@ -21,7 +21,7 @@ import (
 
 // Guard checks the conditions on the cluster's state that some kinds of step have. The author also calls it before
 // opening a ceremony, with a nil Open: only steps for keys and rules need one.
-func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.Open) error {
+func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest) error {
 	switch s := step.Terms.(type) {
 	case *plan.Create:
 		if err := g.guardRebuilding(ctx); err != nil {
@@ -172,7 +172,7 @@ func (g *Gate) checkFormerPolicy(ctx context.Context, step *plan.Step, c *plan.P
 
 // checkFormerRule checks the terms of the rule that an Open names by its number. If other approvers were faster, that
 // rule may be replaced or removed by now, and a signature then has no effect.
-func (g *Gate) checkFormerRule(ctx context.Context, step *plan.Step, o *fsm.Open, shown api.KeyRule) error {
+func (g *Gate) checkFormerRule(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest, shown api.KeyRule) error {
 	if shown.Approvals == 0 { // the key has no rule, which checkPresentRule has compared with the Open
 		return nil
 	}
@@ -187,7 +187,7 @@ func (g *Gate) checkFormerRule(ctx context.Context, step *plan.Step, o *fsm.Open
 }
 
 // checkFormerKey checks the key's rule and its number of copies, as the review has shown them.
-func (g *Gate) checkFormerKey(ctx context.Context, step *plan.Step, o *fsm.Open, c *plan.KeyChange) error {
+func (g *Gate) checkFormerKey(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest, c *plan.KeyChange) error {
 	shown, actual := c.Before.Copies, o.KeyPolicy.Before.Copies
 	if err := g.checkFormerRule(ctx, step, o, c.Rule); err != nil {
 		return err

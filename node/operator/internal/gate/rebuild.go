@@ -113,7 +113,7 @@ func (g *Gate) clientDifference(ctx context.Context) (string, error) {
 	return "", err
 }
 
-func checkResumeStep(s *plan.Resume, step *plan.Step, o *fsm.Open) error {
+func checkResumeStep(s *plan.Resume, step *plan.Step, o *fsm.CeremonyRequest) error {
 	// Given its own policy, Changes compares only the operators and the approvals.
 	if p := o.Proposal; p.Changes(step.Operators, p.Policy) || p.EndsDualControl {
 		return errors.New("it proposes other operators or approvals, or ends dual control")

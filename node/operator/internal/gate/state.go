@@ -22,7 +22,7 @@ const (
 )
 
 // checkWithMembers has the checks that need answers of the members.
-func (g *Gate) checkWithMembers(ctx context.Context, step *plan.Step, c api.Ceremony, o *fsm.Open) error {
+func (g *Gate) checkWithMembers(ctx context.Context, step *plan.Step, c api.Ceremony, o *fsm.CeremonyRequest) error {
 	done, err := g.checkOrder(ctx, step)
 	if err != nil {
 		return err
@@ -66,7 +66,7 @@ func (g *Gate) checkOrder(ctx context.Context, step *plan.Step) (done int, _ err
 }
 
 // checkPinned compares an Open with the cluster file.
-func (g *Gate) checkPinned(ctx context.Context, step *plan.Step, c api.Ceremony, o *fsm.Open) error {
+func (g *Gate) checkPinned(ctx context.Context, step *plan.Step, c api.Ceremony, o *fsm.CeremonyRequest) error {
 	set, err := g.Session.PinnedOperators(ctx)
 	if err != nil {
 		return err
@@ -87,7 +87,7 @@ func (g *Gate) RefreshPins(ctx context.Context, step *plan.Step) error {
 }
 
 // checkState checks that a step is still due, and that its shares are those of the planned sharing.
-func (g *Gate) checkState(ctx context.Context, step *plan.Step, o *fsm.Open) error {
+func (g *Gate) checkState(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest) error {
 	if due, err := g.State.IsDue(ctx, step); err != nil || !due {
 		return cmp.Or(err, errors.New("the step is already done"))
 	}

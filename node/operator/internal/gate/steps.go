@@ -20,7 +20,7 @@ var errNoCeremony = errors.New("the step has no ceremony")
 
 // CheckStep compares an Open with the terms of its step: the recipients, and every field that the step lists.
 // CheckTerms has checked the kind and all other fields. A kind of step that is missing here permits nothing.
-func CheckStep(step *plan.Step, o *fsm.Open) error {
+func CheckStep(step *plan.Step, o *fsm.CeremonyRequest) error {
 	switch s := step.Terms.(type) {
 	case *plan.Join:
 		return checkJoinStep(s, step, o)
@@ -56,14 +56,14 @@ func CheckStep(step *plan.Step, o *fsm.Open) error {
 	return errNoCeremony
 }
 
-func checkJoinStep(s *plan.Join, step *plan.Step, o *fsm.Open) error {
+func checkJoinStep(s *plan.Join, step *plan.Step, o *fsm.CeremonyRequest) error {
 	if o.Permit == nil || !verify.PermitsOnly(o.Permit, s.TokenRequest(step)) {
 		return errors.New("it permits something else than the join token of this step")
 	}
 	return nil
 }
 
-func checkCreateStep(s *plan.Create, step *plan.Step, o *fsm.Open) error {
+func checkCreateStep(s *plan.Create, step *plan.Step, o *fsm.CeremonyRequest) error {
 	err := cmp.Or(
 		verify.Sharing(o, plan.EndpointsOf(step.Plan.Doc.Members), verify.ShareSet{Files: s.From.Parts()}),
 		verify.Equal("threshold", o.Plan.Threshold, s.Threshold),
@@ -74,14 +74,14 @@ func checkCreateStep(s *plan.Create, step *plan.Step, o *fsm.Open) error {
 	return cmp.Or(err, verify.Equal("number of dealers", len(o.Plan.Dealers), len(o.Plan.Holders)))
 }
 
-func checkProvisionStep(s *plan.Provision, step *plan.Step, o *fsm.Open) error {
+func checkProvisionStep(s *plan.Provision, step *plan.Step, o *fsm.CeremonyRequest) error {
 	target, err := step.Plan.Staying(s.Node)
 	return cmp.Or(err, verify.Recipients(o, plan.EndpointsOf(target)...))
 }
 
 // checkShares checks the holders and the threshold of a reshare. A holder that the plan shows with a card must not name
 // a kind of device for which its host combines the shares.
-func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.Open, change verify.DKEKChange) error {
+func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.CeremonyRequest, change verify.DKEKChange) error {
 	recipients, err := trust.RecipientsOf(o)
 	for _, to := range recipients {
 		if m, _ := step.Plan.Member(to.Node.Node.String()); plan.MovesToHost(m.DeviceKind, to.DeviceKind) {
@@ -94,13 +94,13 @@ func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.Open, change verify.
 		verify.Equal("threshold", o.Plan.Threshold, s.Threshold))
 }
 
-func checkRewrapStep(s *plan.Rewrap, step *plan.Step, o *fsm.Open) error {
+func checkRewrapStep(s *plan.Rewrap, step *plan.Step, o *fsm.CeremonyRequest) error {
 	hosts, _ := step.Plan.Staying(s.Writer, s.Checker) // Describe has checked them
 	return cmp.Or(verify.Rewrap(o, plan.EndpointsOf(hosts)),
 		verify.Equal("former DKEK", o.Rewrap.Former.KCV.String(), s.Former))
 }
 
-func checkPolicyStep(c *plan.PolicyChange, step *plan.Step, o *fsm.Open) error {
+func checkPolicyStep(c *plan.PolicyChange, step *plan.Step, o *fsm.CeremonyRequest) error {
 	p, set := o.Proposal, c.OperatorsAfter(step.Operators)
 	// Given its own policy, Changes compares only the operators and the approvals. The policy follows below.
 	if p.Changes(set, p.Policy) || p.EndsDualControl != c.EndsDualControl() {
@@ -109,11 +109,11 @@ func checkPolicyStep(c *plan.PolicyChange, step *plan.Step, o *fsm.Open) error {
 	return verify.Policy(c.After, p)
 }
 
-func checkClientStep(c *plan.ClientChange, o *fsm.Open) error {
+func checkClientStep(c *plan.ClientChange, o *fsm.CeremonyRequest) error {
 	if !c.Matches(wire.ClientOf(o.Permit.Client), c.After) || !c.Matches(wire.ClientOf(o.Permit.Before), c.Before) {
 		return fmt.Errorf("it permits to %s, with other terms than the step", api.OneLine(o.Permit.String()))
 	}
-	for _, r := range []*fsm.ClientRights{o.Permit.Client, o.Permit.Before} {
+	for _, r := range []*fsm.ClientPermissions{o.Permit.Client, o.Permit.Before} {
 		if r != nil && r.ValidFor != 0 {
 			return errors.New("it gives the client a duration, which no step does")
 		}
@@ -121,13 +121,13 @@ func checkClientStep(c *plan.ClientChange, o *fsm.Open) error {
 	return nil
 }
 
-func checkKeyStep(c *plan.KeyChange, step *plan.Step, o *fsm.Open) error {
+func checkKeyStep(c *plan.KeyChange, step *plan.Step, o *fsm.CeremonyRequest) error {
 	before := wire.ListOf(o.KeyPolicy.Before.Clients, dkek.Fingerprint.String)
 	return cmp.Or(verify.KeyPolicy(o, c.Request(step)), checkPresentRule(o, c.Rule),
 		verify.Equal("list of present clients", before, strings.Join(c.Before.Clients, "; ")))
 }
 
-func checkRuleStep(c *plan.RuleChange, o *fsm.Open) error {
+func checkRuleStep(c *plan.RuleChange, o *fsm.CeremonyRequest) error {
 	if o.Change.Name != c.Key || !wire.SameRule(o.Change.Rule, describe.RuleFromWire(c.After)) {
 		return fmt.Errorf("it sets another rule than the step: %.200q for key %.128q", o.Change.Rule, o.Change.Name)
 	}
@@ -136,7 +136,7 @@ func checkRuleStep(c *plan.RuleChange, o *fsm.Open) error {
 
 // checkPresentRule checks that an Open names the rule that the review has shown. One that the same plan sets has no
 // number yet.
-func checkPresentRule(o *fsm.Open, shown api.KeyRule) error {
+func checkPresentRule(o *fsm.CeremonyRequest, shown api.KeyRule) error {
 	named := cmp.Or(o.Rule, &fsm.RuleRef{})
 	if named.Approvals != shown.Approvals || named.Number != cmp.Or(shown.Number, named.Number) {
 		return errors.New("the key has another rule than the step shows")

@@ -19,7 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// fieldCheck says what restricts a field of fsm.Open.
+// fieldCheck says what restricts a field of fsm.CeremonyRequest.
 type fieldCheck int
 
 const (
@@ -28,7 +28,7 @@ const (
 	checkedByState                   // a node chooses it, and a majority must have accepted it into the log
 )
 
-// openChecks has a row for each field of fsm.Open. A field without a row would have to be zero.
+// openChecks has a row for each field of fsm.CeremonyRequest. A field without a row would have to be zero.
 var openChecks = map[string]fieldCheck{
 	"Format": checkedByState, "Ceremony": checkedByState, "Rule": checkedByState,
 
@@ -44,7 +44,7 @@ var openChecks = map[string]fieldCheck{
 }
 
 // CheckTerms checks the fields of an Open that follow from the plan alone.
-func CheckTerms(step *plan.Step, o *fsm.Open, skew time.Duration) error {
+func CheckTerms(step *plan.Step, o *fsm.CeremonyRequest, skew time.Duration) error {
 	if step.Ceremony == 0 || o.Kind != step.Ceremony {
 		return fmt.Errorf("the step has no ceremony of the kind %s", o.Kind)
 	}
@@ -59,13 +59,13 @@ func CheckTerms(step *plan.Step, o *fsm.Open, skew time.Duration) error {
 		verify.Equal("incarnation", o.Incarnation, doc.Incarnation),
 		verify.Equal("operator set", o.Govern, set.Ref()),
 		verify.Equal("reason", strconv.Quote(o.Reason), strconv.Quote(step.CeremonyTerms().Reason)),
-		verify.Equal("requester", o.Asker(set).String(), doc.Author),
+		verify.Equal("requester", o.Requester(set).String(), doc.Author),
 		verify.Expiry(o, min(time.Until(doc.Deadline), plan.StepLifetime), skew),
 	)
 }
 
 // CheckNodes checks that every node in an Open has its key from the plan, and may take its part.
-func CheckNodes(step *plan.Step, o *fsm.Open) error {
+func CheckNodes(step *plan.Step, o *fsm.CeremonyRequest) error {
 	recipients, err := trust.RecipientsOf(o)
 	if err != nil {
 		return err
@@ -102,7 +102,7 @@ func CheckNodes(step *plan.Step, o *fsm.Open) error {
 }
 
 // CheckSource checks that the DKEK and its sharing change only where the plan says so.
-func CheckSource(step *plan.Step, o *fsm.Open) error {
+func CheckSource(step *plan.Step, o *fsm.CeremonyRequest) error {
 	doc := step.Plan.Doc
 	generates := o.Plan != nil && o.Plan.Previous == (dkek.Hash{})
 	reshares := o.Plan != nil && !generates
@@ -124,7 +124,7 @@ func CheckSource(step *plan.Step, o *fsm.Open) error {
 
 // AwaitsAuthor reports whether a ceremony lacks the author's approval. Without that, a node could open the next step by
 // itself, before the author has done what only the author can check.
-func AwaitsAuthor(step *plan.Step, c api.Ceremony, o *fsm.Open) bool {
+func AwaitsAuthor(step *plan.Step, c api.Ceremony, o *fsm.CeremonyRequest) bool {
 	if o.Change != nil && o.Rule != nil && o.Rule.Approvals > 0 {
 		return false // the key's present rule decides who approves its change, and may exclude the author
 	}

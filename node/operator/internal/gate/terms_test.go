@@ -10,7 +10,7 @@ import (
 
 func TestTheGateAccountsForEveryFieldOfOpen(t *testing.T) {
 	rows := maps.Clone(openChecks)
-	for field := range reflect.TypeFor[fsm.Open]().Fields() {
+	for field := range reflect.TypeFor[fsm.CeremonyRequest]().Fields() {
 		if _, ok := rows[field.Name]; !ok {
 			t.Errorf("openChecks must say what restricts fsm.Open.%s in a plan", field.Name)
 		}

@@ -33,7 +33,7 @@ func (e EscrowFile) Check(ctx context.Context) (*escrow.File, error) {
 }
 
 // open decrypts and verifies the share. The caller wipes it.
-func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Bundle, error) {
+func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error) {
 	if e.Identities == nil {
 		return nil, nil, session.Invalid("an EscrowFile needs Identities")
 	}
@@ -52,12 +52,12 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Bundle, error
 	share, err := f.Open(identities...)
 	var shareErr *dkek.ShareError
 	switch {
-	case errors.Is(err, escrow.ErrIdentity):
+	case errors.Is(err, escrow.ErrWrongIdentity):
 		return nil, nil, hints.With("give the key of that recipient with --identity", fmt.Errorf("%s: %w", e.Name, err))
 	case errors.As(err, &shareErr) && shareErr.Dealer != dkek.NodeID{}:
 		return nil, nil, hints.With("this file is useless: tell the operators which node dealt it, "+
 			"and let them make another escrow without that node",
-			fmt.Errorf("%s: node %v dealt %s a bad share: %v", e.Name, shareErr.Dealer, f.Name, shareErr.Reason))
+			fmt.Errorf("%s: node %v dealt %s a bad share: %v", e.Name, shareErr.Dealer, f.PersonName, shareErr.Reason))
 	case err != nil:
 		return nil, nil, hints.With("ask the operators for another escrow", fmt.Errorf("%s: %w", e.Name, err))
 	}
@@ -68,7 +68,7 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Bundle, error
 func EnterEscrowFiles(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, with []string, files ...EscrowFile,
 ) (api.Ceremony, error) {
-	return EnterShares(ctx, s, kind, len(files), func(o *fsm.Open) ([]*dkek.Secret, error) {
+	return EnterShares(ctx, s, kind, len(files), func(o *fsm.CeremonyRequest) ([]*dkek.Secret, error) {
 		total := 0
 		for _, n := range o.Files {
 			total += n
@@ -101,11 +101,11 @@ func partials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.K
 				"the line sharing is the same in all files of one escrow",
 				fmt.Errorf("%s is of another escrow than %s", name, files[0].Name))
 		}
-		if other, twice := seen[file.Name]; twice {
+		if other, twice := seen[file.PersonName]; twice {
 			return shares, hints.With("give each person's file once: the same share twice cancels itself out",
-				fmt.Errorf("%s is %s's, as is %s", name, file.Name, other))
+				fmt.Errorf("%s is %s's, as is %s", name, file.PersonName, other))
 		}
-		seen[file.Name] = name
+		seen[file.PersonName] = name
 		if file.Sharing.Plan.KCV != kcv {
 			wanted := kcv.String()
 			if kcv == (dkek.KCV{}) {
@@ -116,7 +116,7 @@ func partials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.K
 				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v",
 					name, file.Sharing.Plan.KCV, wanted))
 		}
-		partial, err := file.Partial(share, with)
+		partial, err := file.ComputePartial(share, with)
 		if err != nil {
 			return shares, hints.With("name with --with everybody who gives a share, the same names at each node",
 				fmt.Errorf("%s: %w", name, err))

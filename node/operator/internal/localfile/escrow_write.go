@@ -73,7 +73,7 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
 }
 
 // fetchEscrowFile fetches a file from the node. It asks again while the dealers have not dealt yet.
-func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.Open, name string) ([]byte, error) {
+func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, name string) ([]byte, error) {
 	for began := time.Now(); ; {
 		request := api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}
 		file, err := s.Client.EscrowFetch(s.Traced(ctx), request)
@@ -85,11 +85,11 @@ func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.Open, name 
 }
 
 // SaveEscrowFile writes content to path, if it is the file of this person in this escrow.
-func SaveEscrowFile(o *fsm.Open, name, path string, content []byte) error {
+func SaveEscrowFile(o *fsm.CeremonyRequest, name, path string, content []byte) error {
 	verify := func(read []byte) error {
 		f, err := escrow.Parse(read)
-		if err == nil && (f.Name != name || f.Ceremony != o.Ceremony || f.Sharing.Plan.Hash() != o.Escrow.Plan.Hash()) {
-			err = fmt.Errorf("it is a file of %s in escrow %x", f.Name, f.Ceremony)
+		if err == nil && (f.PersonName != name || f.Ceremony != o.Ceremony || f.Sharing.Plan.Hash() != o.Escrow.Plan.Hash()) {
+			err = fmt.Errorf("it is a file of %s in escrow %x", f.PersonName, f.Ceremony)
 		}
 		return err
 	}
@@ -127,7 +127,7 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 	if err != nil {
 		return err
 	}
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
@@ -153,11 +153,11 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 
 // FindEscrowFile returns a person's file of an escrow, or only the path for it if the folder lacks it. That path is
 // NAME.escrow, or NAME-CEREMONY.escrow if another file has that name.
-func FindEscrowFile(folder string, o *fsm.Open, name string) (path string, _ []byte, _ *escrow.File) {
+func FindEscrowFile(folder string, o *fsm.CeremonyRequest, name string) (path string, _ []byte, _ *escrow.File) {
 	for _, base := range []string{fmt.Sprintf("%s-%.8s", name, o.Ceremony.String()), name} {
 		candidate := filepath.Join(folder, base+".escrow")
 		content, _ := os.ReadFile(candidate)
-		if f, err := escrow.Parse(content); err == nil && f.Ceremony == o.Ceremony && f.Name == name {
+		if f, err := escrow.Parse(content); err == nil && f.Ceremony == o.Ceremony && f.PersonName == name {
 			return candidate, content, f
 		}
 		if path == "" || IsAbsent(candidate) { // the short name comes last, and wins if it is free

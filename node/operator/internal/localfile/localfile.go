@@ -54,7 +54,7 @@ func MakeFolder(path string) error {
 // writeVerified durably writes a new file that only its owner can read, reads it back, and verifies it. After an
 // error it removes the file.
 func writeVerified(path string, content []byte, verify func(read []byte) error) error {
-	if err := secret.WriteNew(path, content, 0o600); err != nil {
+	if err := secret.WriteNewFile(path, content, 0o600); err != nil {
 		return err
 	}
 	read, err := os.ReadFile(path)
@@ -73,7 +73,7 @@ const fileRetryTime = 20 * time.Second
 // localCeremony is an open ceremony, as the node on the socket shows it.
 type localCeremony struct {
 	api.Ceremony
-	terms *fsm.Open
+	terms *fsm.CeremonyRequest
 	node  string // the ID of that node
 }
 
@@ -106,7 +106,7 @@ func findLocal(ctx context.Context, s *session.Session, kind fsm.CeremonyKind) (
 		if err != nil {
 			return nil, err
 		}
-		switch o, err := fsm.ParseOpen(c.Open); {
+		switch o, err := fsm.ParseCeremonyRequest(c.Open); {
 		case err != nil:
 			return nil, err
 		case o.Kind != kind:

@@ -105,7 +105,7 @@ func findRecorded(ctx context.Context, s *session.Session, path string) (api.Cer
 // ([fsm.CeremonyReshare]).
 func EnterShares(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int,
-	decrypt func(*fsm.Open) ([]*dkek.Secret, error),
+	decrypt func(*fsm.CeremonyRequest) ([]*dkek.Secret, error),
 ) (api.Ceremony, error) {
 	o, err := findAwaitingShares(ctx, s, kind, count)
 	if err != nil {
@@ -130,7 +130,7 @@ func EnterShares(
 }
 
 // findAwaitingShares returns the ceremony of this kind in which the node waits for count shares.
-func findAwaitingShares(ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int) (*fsm.Open, error) {
+func findAwaitingShares(ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int) (*fsm.CeremonyRequest, error) {
 	what, command := "import", "import"
 	if kind == fsm.CeremonyReshare {
 		what, command = "reshare from share files", "reshare"

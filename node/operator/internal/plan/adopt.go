@@ -44,7 +44,7 @@ func (s *Adopt) Describe(step *Step) (Facts, error) {
 		if o.Name == "" {
 			facts.Warnings = append(facts.Warnings, fmt.Sprintf("not adopted at %s: %s: %s", m.Name, text, o.Obstacle))
 			continue
-		} else if nameErr := fsm.CheckKeyName(o.Name); nameErr != nil {
+		} else if nameErr := fsm.ValidateKeyName(o.Name); nameErr != nil {
 			return facts, nameErr
 		}
 		text += " -> " + o.Name

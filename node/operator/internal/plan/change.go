@@ -132,7 +132,7 @@ func (c *PolicyChange) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet {
 
 func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
-	facts.Ceremony, facts.Fields = fsm.CeremonyGovern, []string{"Proposal"}
+	facts.Ceremony, facts.Fields = fsm.CeremonyOperatorChange, []string{"Proposal"}
 	facts.Group = "" // it ends all other open ceremonies, so it runs alone
 	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
 		facts.Warnings = append(facts.Warnings, review.AllMustApprove)

@@ -78,10 +78,10 @@ func (c *ClientChange) Check() error {
 	for _, r := range []*Rights{c.Before, c.After} {
 		switch {
 		case r == nil:
-		case len(r.Prefixes) > fsm.MaxPrefixes || len(r.Limits) > fsm.MaxUseLimits:
-			return fmt.Errorf("a client has at most %d prefixes and %d limits", fsm.MaxPrefixes, fsm.MaxUseLimits)
-		case slices.ContainsFunc(r.Prefixes, func(p string) bool { return len(p) > fsm.MaxName }):
-			return fmt.Errorf("a prefix of client %.63q would have more than %d characters", c.Name, fsm.MaxName)
+		case len(r.Prefixes) > fsm.MaxClientPrefixes || len(r.Limits) > fsm.MaxUseLimits:
+			return fmt.Errorf("a client has at most %d prefixes and %d limits", fsm.MaxClientPrefixes, fsm.MaxUseLimits)
+		case slices.ContainsFunc(r.Prefixes, func(p string) bool { return len(p) > fsm.MaxKeyNameLen }):
+			return fmt.Errorf("a prefix of client %.63q would have more than %d characters", c.Name, fsm.MaxKeyNameLen)
 		case r.EndsAt != nil && !r.EndsAt.Equal(r.EndsAt.Truncate(time.Millisecond)):
 			return errors.New("a client's end is given in whole milliseconds")
 		}
@@ -125,7 +125,7 @@ func (c *ClientChange) checkCredential() error {
 	return errors.New("a token or login is a user without a key, and there is no other kind")
 }
 
-// IsCombined reports whether the step changes a limit and anything else, which needs [fsm.RightsWithLimitsSince].
+// IsCombined reports whether the step changes a limit and anything else, which needs [fsm.InlineLimitsSince].
 func (c *ClientChange) IsCombined() bool {
 	before := cmp.Or(c.Before, &Rights{})
 	n := len(ChangedLimits(before, cmp.Or(c.After, before)))
@@ -142,7 +142,7 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	}
 	loosens := func(l api.Limit) bool { return !limitWithin(l, c.Before.Limit(l.Keys)) }
 	if c.Before == nil || c.After.Exceeds(c.Before) || slices.ContainsFunc(ChangedLimits(c.Before, c.After), loosens) {
-		facts.Ceremony, facts.Fields = fsm.CeremonyChange, []string{"Permit"}
+		facts.Ceremony, facts.Fields = fsm.CeremonyPermit, []string{"Permit"}
 	}
 	if len(c.later) == 0 {
 		return facts, nil
@@ -230,7 +230,7 @@ func (r *Rights) RestrictedBy(next *Rights) *Rights {
 	kept := &Rights{Verbs: commonVerbs, Limits: slices.Clone(r.Limits)}
 	kept.Prefixes = sortedSet(slices.DeleteFunc(slices.Concat(r.Prefixes, next.Prefixes),
 		func(prefix string) bool { return !r.Covers(prefix) || !next.Covers(prefix) }))
-	if len(kept.Prefixes) == 0 || len(kept.Prefixes) > fsm.MaxPrefixes || len(kept.Verbs) == 0 {
+	if len(kept.Prefixes) == 0 || len(kept.Prefixes) > fsm.MaxClientPrefixes || len(kept.Verbs) == 0 {
 		return r
 	}
 	kept.EndsAt = r.EndsAt

@@ -19,7 +19,7 @@ func (s *Export) Ref() string { return fmt.Sprintf("%s@%d", s.Key, s.Version) }
 func (s *Export) FileName() string { return strings.ReplaceAll(s.Ref(), "/", "+") + ".wrapped" }
 
 func (s *Export) Describe(*Step) (Facts, error) {
-	if err := fsm.CheckKeyName(s.Key); err != nil {
+	if err := fsm.ValidateKeyName(s.Key); err != nil {
 		return Facts{}, err
 	}
 	return Facts{

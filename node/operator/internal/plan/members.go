@@ -27,7 +27,7 @@ func (s *Join) Describe(step *Step) (Facts, error) {
 	if err == nil && !m.Joins {
 		err = fmt.Errorf("%s is not a new member", m.Name)
 	}
-	return Facts{Text: "let " + m.Name + " join", Ceremony: fsm.CeremonyChange, Fields: []string{"Permit"}}, err
+	return Facts{Text: "let " + m.Name + " join", Ceremony: fsm.CeremonyPermit, Fields: []string{"Permit"}}, err
 }
 
 func (s *Join) TokenRequest(step *Step) api.TokenCreateRequest {

@@ -18,7 +18,7 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 	m, err := step.Plan.Member(s.Node)
 	if step.Index > 0 || step.Plan.Doc.Cluster != "" {
 		err = errors.New("only the first step of a plan for a new cluster can begin it")
-	} else if nameErr := fsm.CheckName(s.Name); nameErr != nil {
+	} else if nameErr := fsm.ValidateName(s.Name); nameErr != nil {
 		err = nameErr
 	}
 	set := step.Operators

@@ -82,7 +82,7 @@ type Facts struct {
 	Headline string // what an approver must know before reading the plan
 
 	Ceremony  fsm.CeremonyKind // 0 if the step never needs approvals
-	Fields    []string         // the fields of fsm.Open, by name, that the gate compares
+	Fields    []string         // the fields of fsm.CeremonyRequest, by name, that the gate compares
 	Approvers []string         // fingerprints of the approver clients who may have to sign
 	Answers   []session.Topic  // questions of the verb that the review has answered
 	reshares  bool             // a new sharing is in force afterwards

@@ -16,18 +16,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-func createPurpose(o *fsm.Open) string {
+func createPurpose(o *fsm.CeremonyRequest) string {
 	if len(o.Files) > 0 {
 		return "import an existing DKEK, and put it into every device"
 	}
 	return ""
 }
 
-func resharePurpose(o *fsm.Open) string {
+func resharePurpose(o *fsm.CeremonyRequest) string {
 	switch {
 	case len(o.Files) > 0:
 		return "deal new shares of the same DKEK, from share files that come from outside"
-	case o.Plan.Fresh():
+	case o.Plan.IsRekey():
 		return "replace the DKEK by a new one, which cannot be taken back"
 	case o.Retire != dkek.KCV{}:
 		return "erase the shares of the former DKEK for good, and deal new shares of the present one"
@@ -43,7 +43,7 @@ func (x *explainer) explainReshare(context.Context) {
 		x.row("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
 	}
 	switch {
-	case o.Plan.Fresh():
+	case o.Plan.IsRekey():
 		x.row("what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; "+
 			"uses go on")
 		if warning := FewerHolders(x.session, o); warning != "" {
@@ -75,7 +75,7 @@ func (x *explainer) explainRewrap(context.Context) {
 }
 
 // isRefill reports whether the node that answers takes a provision for a step of a rekey.
-func isRefill(ctx context.Context, s *session.Session, o *fsm.Open, node dkek.NodeID) bool {
+func isRefill(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, node dkek.NodeID) bool {
 	d, err := s.Client.DKEKStatus(s.Traced(ctx))
 	if err != nil || d.Rekey == nil || d.KCV != o.Source.KCV.String() {
 		return false
@@ -123,7 +123,7 @@ func (x *explainer) explainDrill(context.Context) {
 }
 
 // FewerHolders returns a warning if pinned members get no share of a new DKEK, or "".
-func FewerHolders(s *session.Session, o *fsm.Open) string {
+func FewerHolders(s *session.Session, o *fsm.CeremonyRequest) string {
 	var holders []api.Endpoint
 	for _, h := range o.Plan.Holders {
 		holders = append(holders, s.MemberOf(h))

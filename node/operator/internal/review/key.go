@@ -274,7 +274,7 @@ func InputOf(u *fsm.KeyUse) (what, hash string) {
 }
 
 // WhoSeesImport says which host gets the keys of an import in the clear, and whether it gets the DKEK for that.
-func WhoSeesImport(s *session.Session, o *fsm.Open, to *fsm.RecipientStatement) string {
+func WhoSeesImport(s *session.Session, o *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
 	name := s.NodeName(to.Node.Node)
 	if o.Source == (fsm.SharingRef{}) {
 		return "the keys go to " + name + ", whose software device wraps them; no share moves"

@@ -12,14 +12,14 @@ import (
 )
 
 // kind says how one kind of ceremony is reviewed. Only purpose is required. The functions may rely on the fields of
-// their kind, since fsm.ParseOpen has checked the form.
+// their kind, since fsm.ParseCeremonyRequest has checked the form.
 type kind struct {
 	// purpose completes "Operators are asked to".
 	purpose string
 	// variant returns a more exact purpose, or "".
-	variant func(*fsm.Open) string
+	variant func(*fsm.CeremonyRequest) string
 	// summary replaces the sentence that is made of the purpose.
-	summary func(o *fsm.Open, requester string) string
+	summary func(o *fsm.CeremonyRequest, requester string) string
 	// listed replaces the purpose in a list, which lacks the Open.
 	listed func(api.Ceremony) string
 	// effects adds lines before those that all kinds have, and terms after them.
@@ -27,9 +27,9 @@ type kind struct {
 	// needsOperators is set if those lines compare with the pinned operators.
 	needsOperators bool
 	// requester returns the key that the ceremony permits something.
-	requester func(*fsm.Open) dkek.Fingerprint
+	requester func(*fsm.CeremonyRequest) dkek.Fingerprint
 	// dropUnpinned removes from a shallow copy the fingerprints that no cluster file has: those of clients and keys.
-	dropUnpinned func(*fsm.Open)
+	dropUnpinned func(*fsm.CeremonyRequest)
 }
 
 var kinds = map[fsm.CeremonyKind]kind{
@@ -46,7 +46,7 @@ var kinds = map[fsm.CeremonyKind]kind{
 		variant: resharePurpose,
 		effects: (*explainer).explainReshare,
 	},
-	fsm.CeremonyGovern: {
+	fsm.CeremonyOperatorChange: {
 		purpose:        "change who approves, or the policy",
 		terms:          (*explainer).explainProposal,
 		needsOperators: true,
@@ -66,15 +66,15 @@ var kinds = map[fsm.CeremonyKind]kind{
 	fsm.CeremonyKeyImport: {
 		purpose:   "import private keys from outside",
 		terms:     (*explainer).explainImport,
-		requester: func(o *fsm.Open) dkek.Fingerprint { return o.Import.By },
+		requester: func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Import.By },
 		listed:    func(c api.Ceremony) string { return "import " + c.Key },
-		summary: func(o *fsm.Open, _ string) string {
+		summary: func(o *fsm.CeremonyRequest, _ string) string {
 			if o.Source != (fsm.SharingRef{}) {
 				return "An operator asks to import " + o.Import.Name + ", for which one host gets the DKEK"
 			}
 			return "An operator asks to import " + o.Import.Name
 		},
-		dropUnpinned: func(o *fsm.Open) {
+		dropUnpinned: func(o *fsm.CeremonyRequest) {
 			terms := *o.Import
 			terms.Policy.Clients, o.Import = nil, &terms
 		},
@@ -82,13 +82,13 @@ var kinds = map[fsm.CeremonyKind]kind{
 	fsm.CeremonyKeyExport: {
 		purpose:   "hand out one wrapped key",
 		terms:     (*explainer).explainExport,
-		requester: func(o *fsm.Open) dkek.Fingerprint { return o.Export.To },
+		requester: func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Export.To },
 		listed:    func(c api.Ceremony) string { return "export " + c.Key },
 	},
 	fsm.CeremonyKeyUse: {
 		purpose:   "let one caller do something with a key that needs approvals",
 		terms:     func(x *explainer, _ context.Context) { x.explainUse(x.open.Use, x.requester) },
-		requester: func(o *fsm.Open) dkek.Fingerprint { return o.Use.By },
+		requester: func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Use.By },
 		listed: func(c api.Ceremony) string {
 			action := fsm.KeyAction(c.Action)
 			if action.Verb() == fsm.Manage {
@@ -96,21 +96,21 @@ var kinds = map[fsm.CeremonyKind]kind{
 			}
 			return verbOf(action) + " with " + c.Key
 		},
-		summary:      func(o *fsm.Open, who string) string { return who + " asks to " + actionOf(o.Use) },
-		dropUnpinned: func(o *fsm.Open) { o.Use = nil },
+		summary:      func(o *fsm.CeremonyRequest, who string) string { return who + " asks to " + actionOf(o.Use) },
+		dropUnpinned: func(o *fsm.CeremonyRequest) { o.Use = nil },
 	},
 	fsm.CeremonyKeyRule: {
 		purpose:        "change who must approve what is done with a key",
 		terms:          (*explainer).explainRule,
 		needsOperators: true,
 		listed:         func(c api.Ceremony) string { return "change the rule of " + c.Key },
-		summary: func(o *fsm.Open, _ string) string {
+		summary: func(o *fsm.CeremonyRequest, _ string) string {
 			if o.Change.Rule.Approvals == 0 {
 				return "An operator asks to remove the rule of " + o.Change.Name
 			}
 			return fmt.Sprintf("An operator asks that %s needs the approval of %s", o.Change.Name, o.Change.Rule)
 		},
-		dropUnpinned: func(o *fsm.Open) {
+		dropUnpinned: func(o *fsm.CeremonyRequest) {
 			change := *o.Change
 			change.Rule.Clients, o.Change = nil, &change
 		},
@@ -119,25 +119,25 @@ var kinds = map[fsm.CeremonyKind]kind{
 		purpose: "change who may use a key, or its copies",
 		terms:   (*explainer).explainKeyPolicy,
 		listed:  func(c api.Ceremony) string { return "change the clients or copies of " + c.Key },
-		summary: func(o *fsm.Open, _ string) string {
+		summary: func(o *fsm.CeremonyRequest, _ string) string {
 			return "An operator asks to change the clients or copies of " + o.KeyPolicy.Name
 		},
-		dropUnpinned: func(o *fsm.Open) { o.KeyPolicy = nil },
+		dropUnpinned: func(o *fsm.CeremonyRequest) { o.KeyPolicy = nil },
 	},
 	fsm.CeremonyRewrap: {
 		purpose: "let hosts see the former DKEK and the new one, and wrap every key under the new one",
 		effects: (*explainer).explainRewrap,
 	},
-	fsm.CeremonyChange: {
+	fsm.CeremonyPermit: {
 		purpose:      "let one caller make one change that dual control guards",
 		terms:        (*explainer).explainPermit,
-		requester:    func(o *fsm.Open) dkek.Fingerprint { return o.Permit.By },
-		summary:      func(o *fsm.Open, who string) string { return who + " asks to " + o.Permit.String() },
-		dropUnpinned: func(o *fsm.Open) { o.Permit = nil },
+		requester:    func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Permit.By },
+		summary:      func(o *fsm.CeremonyRequest, who string) string { return who + " asks to " + o.Permit.String() },
+		dropUnpinned: func(o *fsm.CeremonyRequest) { o.Permit = nil },
 	},
 }
 
-func (k kind) purposeOf(o *fsm.Open) string {
+func (k kind) purposeOf(o *fsm.CeremonyRequest) string {
 	if k.variant == nil {
 		return k.purpose
 	}
@@ -145,7 +145,7 @@ func (k kind) purposeOf(o *fsm.Open) string {
 }
 
 // summaryOf says in one sentence what an Open asks for. The reason comes last, since it is anybody's text.
-func (k kind) summaryOf(o *fsm.Open, requester string) string {
+func (k kind) summaryOf(o *fsm.CeremonyRequest, requester string) string {
 	sentence := "Operators are asked to " + k.purposeOf(o)
 	if k.summary != nil {
 		sentence = k.summary(o, cmp.Or(requester, "An unknown caller"))

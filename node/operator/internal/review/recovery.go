@@ -16,7 +16,7 @@ func Recovery(statement *fsm.RecoverStatement, nameOf func(dkek.NodeID) string) 
 		return fmt.Sprintf("until %s, the programs around the nodes of cluster %s may encrypt, decrypt, "+
 			"derive and take MACs with key %q without approvals, even if it is not enabled: "+
 			"sign only if their log needs that key",
-			time.UnixMilli(statement.Time).Add(fsm.MaxCeremonyTime).UTC().Format(time.RFC3339), statement.Cluster,
+			time.UnixMilli(statement.Time).Add(fsm.MaxCeremonyTTL).UTC().Format(time.RFC3339), statement.Cluster,
 			statement.LogKey)
 	}
 	var lost []string

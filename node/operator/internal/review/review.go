@@ -46,7 +46,7 @@ type Explanation struct {
 
 // Ceremony describes the Open o of the ceremony c, with the recipients that o names.
 func Ceremony(
-	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.Open, recipients []*fsm.RecipientStatement,
+	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement,
 ) (_ Explanation, err error) {
 	kind := kinds[o.Kind]
 	x := &explainer{session: s, open: o, recipients: recipients}
@@ -68,7 +68,7 @@ func Ceremony(
 // explainer collects the lines of a review.
 type explainer struct {
 	session    *session.Session
-	open       *fsm.Open
+	open       *fsm.CeremonyRequest
 	recipients []*fsm.RecipientStatement
 	requester  trust.Caller
 	set        fsm.OperatorSet // only if the kind needs it
@@ -189,7 +189,7 @@ func (x *explainer) explainProgress(c api.Ceremony) {
 	}
 }
 
-func (x *explainer) explainHolders(o *fsm.Open) {
+func (x *explainer) explainHolders(o *fsm.CeremonyRequest) {
 	if o.Plan != nil {
 		x.row("new epoch", fmt.Sprintf("%d, any %d of %s", o.Plan.Epoch, o.Plan.Threshold,
 			words.Count(len(o.Plan.Holders), "holder")))

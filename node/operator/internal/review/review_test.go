@@ -13,8 +13,8 @@ import (
 func TestAnApproverSeesKindBindingAndEnd(t *testing.T) {
 	login := &fsm.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"}, JWKSURL: "https://i"}
 	var x explainer
-	x.explainRights(&fsm.ClientRights{Auth: fsm.AuthLogin, Login: login, ValidFor: 90 * 86400_000}, nil)
-	x.explainRights(&fsm.ClientRights{Auth: fsm.AuthToken}, &fsm.ClientRights{Auth: fsm.AuthToken, Ends: 1000})
+	x.explainRights(&fsm.ClientPermissions{Auth: fsm.AuthLogin, Login: login, ValidFor: 90 * 86400_000}, nil)
+	x.explainRights(&fsm.ClientPermissions{Auth: fsm.AuthToken}, &fsm.ClientPermissions{Auth: fsm.AuthToken, Ends: 1000})
 	shown := ""
 	for _, l := range x.lines {
 		shown += l.Label + ": " + l.Text + "\n"
@@ -38,12 +38,12 @@ func TestEveryKindHasItsReview(t *testing.T) {
 }
 
 func TestTheSummaryIsOneLine(t *testing.T) {
-	o := &fsm.Open{Kind: fsm.CeremonyKeyUse, Reason: "version\n\u202e  2.0",
+	o := &fsm.CeremonyRequest{Kind: fsm.CeremonyKeyUse, Reason: "version\n\u202e  2.0",
 		Use: &fsm.KeyUse{Name: "release", N: 2, Action: fsm.ActionSign, Input: &fsm.UseInput{}}}
 	if got := kinds[o.Kind].summaryOf(o, "ci"); got != "ci asks to sign with release@2: version 2.0" {
 		t.Error(got)
 	}
-	got := kinds[fsm.CeremonyKeyExport].summaryOf(&fsm.Open{}, "")
+	got := kinds[fsm.CeremonyKeyExport].summaryOf(&fsm.CeremonyRequest{}, "")
 	if !strings.HasSuffix(got, "asked to hand out one wrapped key") {
 		t.Error(got)
 	}

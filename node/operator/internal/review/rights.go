@@ -126,19 +126,19 @@ func Revival(name string, auth api.ClientAuth) string {
 }
 
 // explainRights shows a client's rights, each with what it was if it changes. before is nil for a new client.
-func (x *explainer) explainRights(after, before *fsm.ClientRights) {
+func (x *explainer) explainRights(after, before *fsm.ClientPermissions) {
 	for _, row := range []struct {
 		name string
-		text func(*fsm.ClientRights) string
+		text func(*fsm.ClientPermissions) string
 	}{
-		{"client", func(r *fsm.ClientRights) string { return r.Name }},
-		{"its fingerprint", func(r *fsm.ClientRights) string { return r.Fingerprint.String() }},
-		{"role", func(r *fsm.ClientRights) string { return string(r.Role) }},
-		{"prefixes", func(r *fsm.ClientRights) string {
+		{"client", func(r *fsm.ClientPermissions) string { return r.Name }},
+		{"its fingerprint", func(r *fsm.ClientPermissions) string { return r.Fingerprint.String() }},
+		{"role", func(r *fsm.ClientPermissions) string { return string(r.Role) }},
+		{"prefixes", func(r *fsm.ClientPermissions) string {
 			return wire.ListOf(r.Prefixes, func(prefix string) string { return cmp.Or(prefix, "EVERY KEY") })
 		}},
-		{"verbs", func(r *fsm.ClientRights) string { return r.Verbs.String() }},
-		{"limits", func(r *fsm.ClientRights) string {
+		{"verbs", func(r *fsm.ClientPermissions) string { return r.Verbs.String() }},
+		{"limits", func(r *fsm.ClientPermissions) string {
 			return wire.ListOf(r.Limits, func(l fsm.UseLimit) string { return wire.LimitText(apiform.Limit(l)) })
 		}},
 	} {
@@ -162,7 +162,7 @@ func (x *explainer) explainRights(after, before *fsm.ClientRights) {
 	}
 }
 
-func permittedEnd(r *fsm.ClientRights) string {
+func permittedEnd(r *fsm.ClientPermissions) string {
 	switch {
 	case r.ValidFor != 0:
 		return words.Duration(time.Duration(r.ValidFor)*time.Millisecond) + " after the change is made"
@@ -173,7 +173,7 @@ func permittedEnd(r *fsm.ClientRights) string {
 }
 
 // explainAuth shows who can act as a client that has no key.
-func (x *explainer) explainAuth(r *fsm.ClientRights) {
+func (x *explainer) explainAuth(r *fsm.ClientPermissions) {
 	switch r.Auth {
 	case fsm.AuthToken:
 		x.row("auth", "a token: whoever has seen it has these rights, including its maker and each node it is sent to")

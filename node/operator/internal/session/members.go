@@ -47,7 +47,7 @@ func (s *Session) NodeName(id dkek.NodeID) string { return describe.NodeName(s.T
 
 // LearnMembers refreshes the cluster file if it lacks a node that a ceremony names, so that the node
 // is shown by its name. After a failure it is shown as unknown, and the check of the pins reports the cause.
-func (s *Session) LearnMembers(ctx context.Context, o *fsm.Open, recipients []*fsm.RecipientStatement) {
+func (s *Session) LearnMembers(ctx context.Context, o *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement) {
 	nodes := append(wire.HoldersOf(o), o.Opener)
 	for _, r := range recipients {
 		nodes = append(nodes, r.Node)
@@ -62,7 +62,7 @@ func (s *Session) LearnMembers(ctx context.Context, o *fsm.Open, recipients []*f
 
 // NewMembersIn returns the members that a ceremony names, and that the operator has not accepted.
 // The node that only opened it does not count: it gets nothing.
-func (s *Session) NewMembersIn(o *fsm.Open) []api.Endpoint {
+func (s *Session) NewMembersIn(o *fsm.CeremonyRequest) []api.Endpoint {
 	named := *o
 	named.Opener.Fingerprint = [32]byte{}
 	recipients, _ := trust.RecipientsOf(o) // the callers have checked them
@@ -78,7 +78,7 @@ func (s *Session) NewMembersWith(keys []string) []api.Endpoint {
 }
 
 // ConfirmNewMembers asks before a ceremony is approved that names members which were not accepted.
-func (s *Session) ConfirmNewMembers(ctx context.Context, o *fsm.Open) error {
+func (s *Session) ConfirmNewMembers(ctx context.Context, o *fsm.CeremonyRequest) error {
 	members := s.NewMembersIn(o)
 	if len(members) == 0 {
 		return nil

@@ -72,7 +72,7 @@ func (v *Verbs) checkRepeat(ctx context.Context, set fsm.OperatorSet, c api.Cere
 	}
 	expires := time.UnixMilli(o.Expires)
 	switch lifetime := expires.Sub(c.OpenedAt); {
-	case o.Asker(set).String() != own:
+	case o.Requester(set).String() != own:
 		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
 	case wire.HasEnded(c) || time.Now().After(expires):
 		return errors.New("it has ended or expired")

@@ -37,10 +37,10 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		}
 		v.warnOfLowered(ctx, (*safety.Projection).Fill, target.ID)
 		q.Node, q.Replaces = target.ID, replaced.ID
-		check := func(o *fsm.Open) error {
+		check := func(o *fsm.CeremonyRequest) error {
 			return cmp.Or(verify.Recipients(o, target), verify.Successor(o, v.Trust.Members(), replaced))
 		}
-		checkEarlier := func(o *fsm.Open) error {
+		checkEarlier := func(o *fsm.CeremonyRequest) error {
 			now, err := v.Client.DKEKStatus(v.Traced(ctx))
 			// Until the keys are rewrapped, a device can load them only with the former DKEK, so a node gives that one.
 			wantKCV, r := now.KCV, now.Rekey
@@ -127,9 +127,9 @@ func (v *Verbs) findReplacement(
 		if err != nil {
 			return provision, successor, err
 		}
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		dropsReplaced := err == nil && o.Successor != nil && o.Successor.Replaced.String() == replaced.ID
-		if dropsReplaced && verify.Recipients(o, target) == nil && o.Asker(set).String() == own {
+		if dropsReplaced && verify.Recipients(o, target) == nil && o.Requester(set).String() == own {
 			provision = c
 			break
 		}
@@ -146,16 +146,16 @@ const defaultSample = 10 // see [api.DrillRequest]
 // approves it.
 func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		check := func(*fsm.Open) error { return nil } // any member may be chosen
+		check := func(*fsm.CeremonyRequest) error { return nil } // any member may be chosen
 		if q.Node != "" {
 			target, err := v.Member(q.Node)
 			if err != nil {
 				return intent{}, err
 			}
 			q.Node = target.ID
-			check = func(o *fsm.Open) error { return verify.Recipients(o, target) }
+			check = func(o *fsm.CeremonyRequest) error { return verify.Recipients(o, target) }
 		}
-		checkEarlier := func(o *fsm.Open) error {
+		checkEarlier := func(o *fsm.CeremonyRequest) error {
 			now, err := v.Client.DKEKStatus(v.Traced(ctx))
 			wantEpoch := now.Epoch
 			if !q.InForce && now.Unproven != 0 { // shares that wait for their proof are drilled first
@@ -192,7 +192,7 @@ func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.Form
 func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.FormerDevice, err error) {
 	if q.Kept { // an older node would only report an unknown field
 		st, err := v.Client.ClusterStatus(v.Traced(ctx))
-		if need := fsm.Since(fsm.KindDeviceKeep); err == nil && st.CommandVersion < need {
+		if need := fsm.MinCommandVersion(fsm.KindDeviceKeep); err == nil && st.CommandVersion < need {
 			return d, hints.With("upgrade every member, and run nodectl cluster upgrade", &api.Error{
 				Code:    api.CodeWrongState,
 				Message: fmt.Sprintf("recording a device as kept requires command version %d", need),

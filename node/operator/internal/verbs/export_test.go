@@ -12,7 +12,7 @@ import (
 func (v *Verbs) OpenExportAnswered(ctx context.Context, key string, answer api.Ceremony) error {
 	_, err := v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		send := func(context.Context) (api.Ceremony, error) { return answer, nil }
-		check := func(o *fsm.Open) error { return verify.KeyExport(o, key, o.Export.To.String()) }
+		check := func(o *fsm.CeremonyRequest) error { return verify.KeyExport(o, key, o.Export.To.String()) }
 		return intent{kind: fsm.CeremonyKeyExport, send: send, check: check}, nil
 	})
 	return err

@@ -44,7 +44,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 		if err != nil {
 			return intent{}, err
 		}
-		check := func(o *fsm.Open) error {
+		check := func(o *fsm.CeremonyRequest) error {
 			if o.Govern.Number != q.Number {
 				return fmt.Errorf("the node would change operator set %d, not %d", o.Govern.Number, q.Number)
 			}
@@ -61,7 +61,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 		if !unchanged {
 			v.announceProposal(ctx, set, next, q.Remove, policy)
 		}
-		confirm := func(ctx context.Context, _ *fsm.Open) error {
+		confirm := func(ctx context.Context, _ *fsm.CeremonyRequest) error {
 			if unchanged { // a node has opened it all the same
 				v.announceProposal(ctx, set, next, q.Remove, policy)
 			}
@@ -70,7 +70,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 		q.IfChanged = unchanged // a node may answer "unchanged" only if this program finds so too
 		send := sending(v.Client.OperatorGovern, q)
 		return intent{
-			kind: fsm.CeremonyGovern, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
+			kind: fsm.CeremonyOperatorChange, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
 			confirm: confirm,
 		}, nil
 	})

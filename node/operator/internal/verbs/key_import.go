@@ -109,7 +109,7 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 	if err != nil {
 		return opened, err
 	}
-	o, err := fsm.ParseOpen(opened.Open)
+	o, err := fsm.ParseCeremonyRequest(opened.Open)
 	if err != nil {
 		return opened, err
 	}
@@ -117,7 +117,7 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 	if err != nil {
 		return opened, err
 	}
-	sealed, err := plainkey.Seal(to[0].Key, fsm.OpenHash(opened.Open), keys)
+	sealed, err := plainkey.Seal(to[0].Key, fsm.HashCeremonyRequest(opened.Open), keys)
 	if err == nil {
 		_, err = v.Client.KeyImportSend(v.Traced(ctx), api.PrivateKeysRequest{Ceremony: opened.ID, Sealed: sealed})
 	}

@@ -34,7 +34,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 		for i, text := range q.Approvers {
 			q.Approvers[i], _, _ = strings.Cut(text, "=") // a node takes only the names
 		}
-		check := func(o *fsm.Open) error {
+		check := func(o *fsm.CeremonyRequest) error {
 			if got := o.Change.Rule; o.Change.Name != q.Key || !wire.SameRule(got, want) {
 				return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s",
 					got, o.Change.Name)
@@ -65,7 +65,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 				v.Note("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
 			}
 		}
-		confirm := func(context.Context, *fsm.Open) error {
+		confirm := func(context.Context, *fsm.CeremonyRequest) error {
 			if setsRule && unchanged { // a node has opened it all the same
 				return v.judgeRule(set, q.Key, want)
 			}
@@ -185,7 +185,7 @@ func (v *Verbs) judgeRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) err
 // SetKeyPolicy opens the ceremony that changes the clients or the copies of a key, and approves it.
 func (v *Verbs) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		check := func(o *fsm.Open) error { return verify.KeyPolicy(o, q) }
+		check := func(o *fsm.CeremonyRequest) error { return verify.KeyPolicy(o, q) }
 		send := func(ctx context.Context) (api.Ceremony, error) {
 			c, err := v.Client.KeySet(ctx, q)
 			if causes.OfError(err) == api.CauseKeyUnchanged {

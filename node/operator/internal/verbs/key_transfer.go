@@ -26,8 +26,8 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 		if err != nil {
 			return intent{}, err
 		}
-		check := func(o *fsm.Open) error { return verify.KeyExport(o, q.Key, own) }
-		checkEarlier := func(o *fsm.Open) error {
+		check := func(o *fsm.CeremonyRequest) error { return verify.KeyExport(o, q.Key, own) }
+		checkEarlier := func(o *fsm.CeremonyRequest) error {
 			if err := v.checkNoRekeySince(ctx, o.Ceremony); err != nil {
 				return err
 			}
@@ -107,7 +107,7 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (
 			}
 			q.Node = host.ID
 		}
-		confirm := func(ctx context.Context, o *fsm.Open) error {
+		confirm := func(ctx context.Context, o *fsm.CeremonyRequest) error {
 			recipients, _ := trust.RecipientsOf(o) // verify.KeyImport has read them
 			v.Say("%s", review.WhoSeesImport(v.Session, o, recipients[0]))
 			if getsDKEK := o.Source != (fsm.SharingRef{}); getsDKEK && q.Node == "" {
@@ -116,7 +116,7 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (
 			}
 			return nil
 		}
-		check := func(o *fsm.Open) error { return verify.KeyImport(o, q) }
+		check := func(o *fsm.CeremonyRequest) error { return verify.KeyImport(o, q) }
 		send := sending(v.Client.KeyImportOpen, q)
 		return intent{
 			kind: fsm.CeremonyKeyImport, terms: q.CeremonyTerms, send: send, check: check, confirm: confirm,

@@ -40,7 +40,7 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 	}
 	rand.Read(token.Secret[:])
 	defer clear(token.Secret[:])
-	registered, err := transport.TokenFingerprint(token.Secret[:])
+	registered, err := transport.JoinTokenFingerprint(token.Secret[:])
 	if err != nil {
 		return "", api.Token{}, err
 	}
@@ -143,7 +143,7 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
 		}
 		v.Say("removed %s: the other members no longer accept its key", m.Name)
-		if st.CommandVersion < fsm.Since(fsm.KindDeviceRetire) {
+		if st.CommandVersion < fsm.MinCommandVersion(fsm.KindDeviceRetire) {
 			v.Warn("the device of %s is not recorded as lost, because the cluster is at command version %d. "+
 				"The status will not warn of the keys that the thief has: see docs/repair/stolen.md",
 				m.Name, st.CommandVersion)

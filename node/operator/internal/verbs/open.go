@@ -29,12 +29,12 @@ type intent struct {
 	// send asks a node to open it.
 	send func(context.Context) (api.Ceremony, error)
 	// check returns an error unless an Open of this kind is what was asked for. It has no side effects.
-	check func(*fsm.Open) error
+	check func(*fsm.CeremonyRequest) error
 	// confirm, if set, may still refuse what the node was free to choose.
-	confirm func(context.Context, *fsm.Open) error
+	confirm func(context.Context, *fsm.CeremonyRequest) error
 	// checkEarlier, if set, decides whether to attach to an earlier Open that has passed check. It also compares what
 	// a node was free to choose, such as defaults, with what it would choose now.
-	checkEarlier func(*fsm.Open) error
+	checkEarlier func(*fsm.CeremonyRequest) error
 	// unchanged says that the request has IfChanged, and equals the pins and what a node reports.
 	unchanged bool
 }
@@ -45,8 +45,8 @@ func (i intent) lifetime() time.Duration {
 
 // checkPermissions returns an error unless an Open permits what was asked for. A field and its marker are equivalent,
 // so a request also attaches to a ceremony from before an upgrade.
-func (i intent) checkPermissions(o *fsm.Open) error {
-	asked := fsm.Open{
+func (i intent) checkPermissions(o *fsm.CeremonyRequest) error {
+	asked := fsm.CeremonyRequest{
 		Kind: i.kind, Reason: i.terms.Reason, AcceptOutage: i.acceptOutage, AllowCollection: i.allowCollection,
 	}
 	return cmp.Or(
@@ -143,7 +143,7 @@ func (v *Verbs) checkUpToDate(ctx context.Context) error {
 }
 
 // match returns the Open of a ceremony, and an error if that is not what was asked for. It asks no questions.
-func (v *Verbs) match(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) (*fsm.Open, error) {
+func (v *Verbs) match(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) (*fsm.CeremonyRequest, error) {
 	o, err := v.verifyOpen(ctx, set, c)
 	if err != nil {
 		return nil, err
@@ -197,7 +197,7 @@ func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony,
 	case errors.As(examineErr, &hintErr):
 		hint = hintErr.Hint
 	}
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || o.Ceremony != id || c.ID != id.String() || len(c.Approvals) > 0 {
 		return hints.With(stillOpenHint(c), examineErr)
 	}
@@ -236,7 +236,7 @@ func (v *Verbs) ApproveOwn(ctx context.Context, opened api.Ceremony) (api.Ceremo
 func (v *Verbs) sayMissing(c api.Ceremony) {
 	if left := c.Needed - len(c.Approvals); left > 0 {
 		who := "other operators"
-		if o, err := fsm.ParseOpen(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
+		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
 			who = "other operators or the key's approvers"
 		}
 		v.Say("%d more needed: %s run nodectl ceremony approve %s", left, who, c.ID)
@@ -244,8 +244,8 @@ func (v *Verbs) sayMissing(c api.Ceremony) {
 }
 
 // verifyOpen returns the Open of a ceremony, if that fits the pins once they are up to date.
-func (v *Verbs) verifyOpen(ctx context.Context, set fsm.OperatorSet, c api.Ceremony) (*fsm.Open, error) {
-	o, err := fsm.ParseOpen(c.Open)
+func (v *Verbs) verifyOpen(ctx context.Context, set fsm.OperatorSet, c api.Ceremony) (*fsm.CeremonyRequest, error) {
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}

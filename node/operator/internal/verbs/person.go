@@ -39,7 +39,7 @@ func (person) MayAttach(string) bool { return true }
 
 func (person) AcceptsLifetime(got, want time.Duration) bool { return (got - want).Abs() <= time.Minute }
 
-func (p person) Examine(ctx context.Context, o *fsm.Open, lifetime time.Duration) error {
+func (p person) Examine(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error {
 	p.Trust.NoteNew(p.NewMembersIn(o))
 	if err := p.ConfirmNewMembers(ctx, o); err != nil {
 		return err
@@ -102,7 +102,7 @@ func (v *Verbs) approvePermit(
 	} else if err != nil {
 		return false, err
 	}
-	if c.Kind != fsm.CeremonyChange.String() || wire.SignedBy(c, own) {
+	if c.Kind != fsm.CeremonyPermit.String() || wire.SignedBy(c, own) {
 		return false, nil
 	}
 	set, err := v.PinnedOperators(ctx)
@@ -126,7 +126,7 @@ func (v *Verbs) approvePermit(
 }
 
 // CheckApproval returns the Open of a ceremony, or an error if it must not be approved.
-func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Open, error) {
+func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.CeremonyRequest, error) {
 	if err := verify.NotEnded(c); err != nil {
 		return nil, err
 	}

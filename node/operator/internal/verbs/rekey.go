@@ -51,7 +51,7 @@ func (p Rekey) start(v *Verbs) execution {
 
 // outageField returns AcceptOutage for a request. In an older cluster only the marker in the reason accepts the outage.
 func (r *rekeyer) outageField(st api.Status) bool {
-	return r.AcceptOutage && st.CommandVersion >= fsm.PermissionsSince
+	return r.AcceptOutage && st.CommandVersion >= fsm.RequestFlagsSince
 }
 
 // CheckRekey returns what would block a rekey with these options.

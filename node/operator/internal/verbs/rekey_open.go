@@ -88,14 +88,14 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 		return intent{
 			kind: fsm.CeremonyReshare, terms: r.Terms, acceptOutage: q.AcceptOutage, confirm: r.confirmHolders,
 			send:  sending(r.Client.DKEKRekey, q),
-			check: func(o *fsm.Open) error { return verify.Sharing(o, r.Trust.Members(), want) },
+			check: func(o *fsm.CeremonyRequest) error { return verify.Sharing(o, r.Trust.Members(), want) },
 		}, nil
 	})
 }
 
 // confirmHolders asks before a new DKEK is approved that leaves out pinned members. Only a node says who the present
 // holders are, and one that is left out takes no part in the deal, so it cannot refuse.
-func (v *Verbs) confirmHolders(ctx context.Context, o *fsm.Open) error {
+func (v *Verbs) confirmHolders(ctx context.Context, o *fsm.CeremonyRequest) error {
 	warning := review.FewerHolders(v.Session, o)
 	if warning == "" {
 		return nil
@@ -139,7 +139,7 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 		if len(ids) > 1 {
 			q.Checker = ids[1]
 		}
-		check := func(o *fsm.Open) error { return verify.Rewrap(o, hosts) }
+		check := func(o *fsm.CeremonyRequest) error { return verify.Rewrap(o, hosts) }
 		send := sending(r.Client.DKEKRekey, q)
 		return intent{kind: fsm.CeremonyRewrap, terms: r.Terms, send: send, check: check}, nil
 	})
@@ -153,7 +153,7 @@ func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony
 		if err != nil {
 			return nil, err
 		}
-		o, err := fsm.ParseOpen(c.Open)
+		o, err := fsm.ParseCeremonyRequest(c.Open)
 		if err != nil {
 			return nil, err
 		}
@@ -179,12 +179,12 @@ func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony
 
 // lacksOwnApproval reports whether the caller has asked for a ceremony that is open, and has not signed it.
 func (v *Verbs) lacksOwnApproval(ctx context.Context, c api.Ceremony) bool {
-	o, err := fsm.ParseOpen(c.Open)
+	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || c.State != api.CeremonyOpen {
 		return false
 	}
 	set, err := v.PinnedOperators(ctx)
-	asker := o.Asker(set).String()
+	asker := o.Requester(set).String()
 	if err != nil || wire.SignedBy(c, asker) {
 		return false
 	}
@@ -213,7 +213,7 @@ func (r *rekeyer) repeat(ctx context.Context, st api.Status, c api.Ceremony) (ap
 }
 
 // checkHosts refuses to follow a rewrap at other hosts than the caller has named.
-func (r *rekeyer) checkHosts(o *fsm.Open, members []api.Endpoint) error {
+func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) error {
 	if o.Rewrap == nil {
 		return nil
 	}

@@ -166,10 +166,10 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) error {
 
 // keysUnder returns the check value of the DKEK on which the keys of a backup depend.
 func keysUnder(b *fsm.BackupSummary) string {
-	if former, ok := b.State.Former(); ok && b.State.RewrapDue() {
+	if former, ok := b.State.FormerSharing(); ok && b.State.RewrapDue() {
 		return former.KCV.String()
 	}
-	if proven, ok := b.State.Proven(); ok {
+	if proven, ok := b.State.ProvenSharing(); ok {
 		return proven.KCV.String()
 	}
 	return ""

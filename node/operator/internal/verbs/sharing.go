@@ -19,7 +19,7 @@ import (
 // and approves it.
 func (v *Verbs) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		check := func(o *fsm.Open) error {
+		check := func(o *fsm.CeremonyRequest) error {
 			return verify.Sharing(o, v.Trust.Members(), verify.ShareSet{Threshold: q.Threshold})
 		}
 		checkEarlier := v.sameThreshold(ctx, q.Threshold)
@@ -43,7 +43,7 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 		if q.At, err = v.resolveParts(q.At); err != nil {
 			return intent{}, err
 		}
-		check := func(o *fsm.Open) error {
+		check := func(o *fsm.CeremonyRequest) error {
 			want := verify.ShareSet{Threshold: q.Threshold, Files: q.At}
 			if err := verify.Sharing(o, v.Trust.Members(), want); err != nil {
 				return err
@@ -83,7 +83,7 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 		q.Holders, q.At = ids, files
 		want := verify.ShareSet{Holders: holders, Threshold: q.Threshold, Files: files}
 		want.Change.Retires = q.Retire
-		check := func(o *fsm.Open) error { return verify.Sharing(o, v.Trust.Members(), want) }
+		check := func(o *fsm.CeremonyRequest) error { return verify.Sharing(o, v.Trust.Members(), want) }
 		checkEarlier := v.sameThreshold(ctx, q.Threshold)
 		send := sending(v.Client.DKEKReshare, q)
 		return intent{
@@ -93,8 +93,8 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 }
 
 // sameThreshold returns a check for exactly this threshold. 0 is the least that the policy allows.
-func (v *Verbs) sameThreshold(ctx context.Context, threshold int) func(*fsm.Open) error {
-	return func(o *fsm.Open) error {
+func (v *Verbs) sameThreshold(ctx context.Context, threshold int) func(*fsm.CeremonyRequest) error {
+	return func(o *fsm.CeremonyRequest) error {
 		policy, err := v.Client.PolicyShow(v.Traced(ctx))
 		least := fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(o.Plan.Holders))
 		return cmp.Or(err, verify.Equal("threshold", o.Plan.Threshold, cmp.Or(threshold, least)))
@@ -140,8 +140,8 @@ func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, 
 			d, _ := v.Client.DKEKStatus(v.Traced(ctx)) // a warning must not make the command fail
 			return review.SharesOfFormerOperators(d, q.People)
 		})
-		check := func(o *fsm.Open) error { return verify.Escrow(o.Escrow, q) }
-		checkEarlier := func(o *fsm.Open) (err error) {
+		check := func(o *fsm.CeremonyRequest) error { return verify.Escrow(o.Escrow, q) }
+		checkEarlier := func(o *fsm.CeremonyRequest) (err error) {
 			for _, p := range q.People {
 				if got, _ := o.Escrow.Person(p.Name); err == nil && p.Node == "" {
 					err = v.checkAnsweringNode(ctx, got.Writer)
@@ -165,7 +165,7 @@ func (v *Verbs) ExportDKEK(ctx context.Context, q api.ExportDKEKRequest) (api.Ce
 			return intent{}, err
 		}
 		q.Holders = ids
-		check := func(o *fsm.Open) error { return verify.Quorum(o, holders) }
+		check := func(o *fsm.CeremonyRequest) error { return verify.Quorum(o, holders) }
 		send := sending(v.Client.DKEKExport, q)
 		return intent{kind: fsm.CeremonyExport, terms: q.CeremonyTerms, send: send, check: check}, nil
 	})

@@ -37,7 +37,7 @@ type Approver interface {
 	AcceptsLifetime(got, want time.Duration) bool
 
 	// Examine checks the members and the expiry of an Open that matches the request.
-	Examine(ctx context.Context, o *fsm.Open, lifetime time.Duration) error
+	Examine(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error
 	// Approve signs the caller's approval, or returns the reason not to.
 	Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error)
 	// SendGuarded calls send, and approves the ceremony that dual control may open for that request.

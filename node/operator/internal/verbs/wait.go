@@ -76,7 +76,7 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 // awaitSuccessor follows the reshare that a provision named, if it named one. Only after that is the
 // share of the replaced node worthless.
 func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
-	open, err := fsm.ParseOpen(c.Open)
+	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || open.Successor == nil {
 		return nil
 	}
@@ -153,7 +153,7 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 // filledBy returns the IDs of the nodes whose own devices a ceremony fills, and for a provision the check value of
 // their DKEK.
 func filledBy(c api.Ceremony) (ids []string, kcv string) {
-	open, err := fsm.ParseOpen(c.Open)
+	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || open.Kind != fsm.CeremonyCreate && open.Kind != fsm.CeremonyProvision {
 		return nil, ""
 	}

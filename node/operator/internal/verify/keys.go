@@ -17,7 +17,7 @@ import (
 
 // KeyPolicy returns an error unless an Open makes just the change of a request. The former policy in it
 // is not verified, but the state refuses the change if that is wrong.
-func KeyPolicy(o *fsm.Open, request api.KeySetRequest) error {
+func KeyPolicy(o *fsm.CeremonyRequest, request api.KeySetRequest) error {
 	var parseErr error
 	parse := func(texts []string) (all []dkek.Fingerprint) {
 		for _, text := range texts {
@@ -39,7 +39,7 @@ func KeyPolicy(o *fsm.Open, request api.KeySetRequest) error {
 
 // KeyExport checks that an export is of this key, and of this version if ref has one,
 // and that the caller's own key gets it.
-func KeyExport(o *fsm.Open, ref, own string) error {
+func KeyExport(o *fsm.CeremonyRequest, ref, own string) error {
 	name, version, versioned := strings.Cut(ref, "@")
 	if o.Export.Name != name || versioned && strconv.FormatUint(o.Export.N, 10) != version {
 		return fmt.Errorf("the node would export %.128s@%d", o.Export.Name, o.Export.N)
@@ -51,7 +51,7 @@ func KeyExport(o *fsm.Open, ref, own string) error {
 }
 
 // KeyImport returns an error unless an Open is what was asked for.
-func KeyImport(o *fsm.Open, asked api.PrivateImportRequest) error {
+func KeyImport(o *fsm.CeremonyRequest, asked api.PrivateImportRequest) error {
 	recipients, err := trust.RecipientsOf(o)
 	if err != nil {
 		return err

@@ -20,7 +20,7 @@ func TestKeySetSignsOnlyWhatWasAskedFor(t *testing.T) {
 		change := &fsm.KeyPolicyChange{Name: "k"}
 		change.Before.Clients, change.After.Clients = []dkek.Fingerprint{{1}}, []dkek.Fingerprint{{1}, {2}}
 		lie(change)
-		open := &fsm.Open{Kind: fsm.CeremonyKeyPolicy, KeyPolicy: change}
+		open := &fsm.CeremonyRequest{Kind: fsm.CeremonyKeyPolicy, KeyPolicy: change}
 		if err := KeyPolicy(open, request); (err == nil) != (name == "") {
 			t.Errorf("%q: %v", name, err)
 		}

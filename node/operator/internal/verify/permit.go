@@ -62,16 +62,16 @@ func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 }
 
 // isRequestedClient reports whether a new client has exactly the identity and the rights of a request.
-func isRequestedClient(c *fsm.ClientRights, q api.ClientAddRequest) bool {
+func isRequestedClient(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
 	sameClient := hasCredential(c, q) && hasEnd(c, 0, q.EndsAt, q.ValidForSeconds) &&
 		c.Name == q.Name && string(c.Role) == string(q.Role)
 	return sameClient && wire.SameSet(c.Prefixes, q.Prefixes) && wire.SameSet(c.Verbs.Names(), q.Verbs) &&
 		hasLimits(c, nil, q.Limits...)
 }
 
-// hasCredential reports whether a client has the key, token or login of a request. fsm.ParseOpen has checked that a
+// hasCredential reports whether a client has the key, token or login of a request. fsm.ParseCeremonyRequest has checked that a
 // new login's fingerprint is that of its binding.
-func hasCredential(c *fsm.ClientRights, q api.ClientAddRequest) bool {
+func hasCredential(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
 	switch {
 	case c.Auth != fsm.ClientAuth(q.Auth):
 		return false
@@ -84,7 +84,7 @@ func hasCredential(c *fsm.ClientRights, q api.ClientAddRequest) bool {
 }
 
 // hasEnd reports whether a client has the end that a request gives as a time or a duration, or else the default one.
-func hasEnd(c *fsm.ClientRights, byDefault int64, at *time.Time, seconds int64) bool {
+func hasEnd(c *fsm.ClientPermissions, byDefault int64, at *time.Time, seconds int64) bool {
 	ends := byDefault
 	if at != nil {
 		ends = at.UnixMilli()
@@ -119,7 +119,7 @@ func changesClient(p *fsm.Permit, client string) bool {
 
 // hasLimits reports whether a client has the former limits with some changes. A change with neither a count nor
 // hours removes its limit.
-func hasLimits(c *fsm.ClientRights, former []fsm.UseLimit, changes ...api.Limit) bool {
+func hasLimits(c *fsm.ClientPermissions, former []fsm.UseLimit, changes ...api.Limit) bool {
 	texts := func(limits []fsm.UseLimit) map[string]string {
 		byKeys := map[string]string{}
 		for _, l := range limits {
@@ -140,7 +140,7 @@ func hasLimits(c *fsm.ClientRights, former []fsm.UseLimit, changes ...api.Limit)
 // permitsOrder reports whether a permit is for the encoded fsm.DeviceStatement of a request.
 func permitsOrder(p *fsm.Permit, statement []byte) bool {
 	var order fsm.DeviceStatement
-	return fsm.Signed{Statement: statement}.Peek(&order) == nil && order.Permit(p.By).Covers(p)
+	return fsm.Signed{Statement: statement}.DecodeUnverified(&order) == nil && order.Permit(p.By).Covers(p)
 }
 
 // Policy checks that a proposal has the policy that was shown.

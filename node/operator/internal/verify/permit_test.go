@@ -11,8 +11,8 @@ import (
 
 // An operator's own approval is signed unread, so a node must not get it for another change.
 func TestOwnApprovalIsOnlyForTheRequest(t *testing.T) {
-	app := func(verbs fsm.Verbs, limits ...fsm.UseLimit) *fsm.ClientRights {
-		return &fsm.ClientRights{
+	app := func(verbs fsm.Verbs, limits ...fsm.UseLimit) *fsm.ClientPermissions {
+		return &fsm.ClientPermissions{
 			Name: "app", Fingerprint: fsm.FingerprintOf([]byte("key")), Role: fsm.RoleUser, Prefixes: []string{"a"},
 			Verbs: verbs, Limits: limits,
 		}
@@ -58,7 +58,7 @@ func TestOwnApprovalIsOnlyForTheKindAndEnd(t *testing.T) {
 	binding := &fsm.LoginBinding{Issuer: "i"}
 	f, at := binding.Fingerprint(), time.UnixMilli(9)
 	permit := func(auth fsm.ClientAuth, ends, validFor int64) *fsm.Permit {
-		return &fsm.Permit{Client: &fsm.ClientRights{Fingerprint: f, Auth: auth, Ends: ends, ValidFor: validFor}}
+		return &fsm.Permit{Client: &fsm.ClientPermissions{Fingerprint: f, Auth: auth, Ends: ends, ValidFor: validFor}}
 	}
 	moved := func(ends, validFor int64) *fsm.Permit {
 		return &fsm.Permit{Client: permit("", ends, validFor).Client, Before: permit("", 5, 0).Client}
@@ -90,7 +90,7 @@ func TestOwnApprovalIsOnlyForTheKindAndEnd(t *testing.T) {
 func TestOwnApprovalIsOnlyForTheFingerprint(t *testing.T) {
 	q := api.ClientAddRequest{Fingerprint: fsm.FingerprintOf([]byte("key")).String()}
 	for _, key := range []string{"key", "another", ""} {
-		if PermitsOnly(&fsm.Permit{Client: &fsm.ClientRights{Fingerprint: fsm.FingerprintOf([]byte(key))}}, q) != (key == "key") {
+		if PermitsOnly(&fsm.Permit{Client: &fsm.ClientPermissions{Fingerprint: fsm.FingerprintOf([]byte(key))}}, q) != (key == "key") {
 			t.Errorf("wrong for %q", key)
 		}
 	}
@@ -109,8 +109,8 @@ func TestOnlyAnExplicitRequestEndsARebuild(t *testing.T) {
 
 func TestOwnApprovalIsOnlyForTheIssuersKeys(t *testing.T) {
 	p := &fsm.Permit{
-		Before: &fsm.ClientRights{Login: &fsm.LoginBinding{JWKSURL: "former"}},
-		Client: &fsm.ClientRights{Login: &fsm.LoginBinding{Keys: [][]byte{{1}}}},
+		Before: &fsm.ClientPermissions{Login: &fsm.LoginBinding{JWKSURL: "former"}},
+		Client: &fsm.ClientPermissions{Login: &fsm.LoginBinding{Keys: [][]byte{{1}}}},
 	}
 	for i, change := range []*api.LoginChange{
 		{Keys: [][]byte{{1}}}, nil, {Keys: [][]byte{{2}}}, {Keys: [][]byte{{1}}, SessionSeconds: new(int64(60))},

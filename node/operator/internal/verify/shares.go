@@ -28,8 +28,8 @@ type DKEKChange struct {
 }
 
 // Sharing checks the plan of a create or reshare. Without the check a node could have all shares dealt to itself.
-func Sharing(o *fsm.Open, members []api.Endpoint, want ShareSet) error {
-	planned := DKEKChange{Replaces: o.Plan.Fresh()}
+func Sharing(o *fsm.CeremonyRequest, members []api.Endpoint, want ShareSet) error {
+	planned := DKEKChange{Replaces: o.Plan.IsRekey()}
 	if o.Retire != (dkek.KCV{}) {
 		planned.Retires = o.Retire.String()
 	}
@@ -75,12 +75,12 @@ func checkHolders(got []dkek.Holder, threshold int, want []api.Endpoint, minimum
 }
 
 // checkFiles checks that exactly these numbers of share files are entered at these members, and none at others.
-func checkFiles(o *fsm.Open, members []api.Endpoint, parts []api.ImportPart) error {
+func checkFiles(o *fsm.CeremonyRequest, members []api.Endpoint, parts []api.ImportPart) error {
 	got, files := map[string]int{}, map[string]int{}
 	for _, part := range parts {
 		files[part.Node] = part.Files
 	}
-	for i := range o.Files { // as many as dealers: ParseOpen checks that
+	for i := range o.Files { // as many as dealers: ParseCeremonyRequest checks that
 		got[o.Plan.Dealers[i].Node.String()] = o.Files[i]
 	}
 	for _, m := range members {
@@ -96,7 +96,7 @@ func checkFiles(o *fsm.Open, members []api.Endpoint, parts []api.ImportPart) err
 }
 
 // Successor checks the reshare that follows a provision: it must drop only replaced, or be absent if that is zero.
-func Successor(o *fsm.Open, members []api.Endpoint, replaced api.Endpoint) error {
+func Successor(o *fsm.CeremonyRequest, members []api.Endpoint, replaced api.Endpoint) error {
 	switch {
 	case replaced.ID == "" && o.Successor == nil:
 		return nil
@@ -110,7 +110,7 @@ func Successor(o *fsm.Open, members []api.Endpoint, replaced api.Endpoint) error
 }
 
 // Recipients checks that only the targets are sent shares.
-func Recipients(o *fsm.Open, targets ...api.Endpoint) error {
+func Recipients(o *fsm.CeremonyRequest, targets ...api.Endpoint) error {
 	recipients, err := trust.RecipientsOf(o)
 	if err != nil {
 		return err
@@ -130,7 +130,7 @@ func Recipients(o *fsm.Open, targets ...api.Endpoint) error {
 }
 
 // Rewrap checks that only the hosts get shares, and that the first one is the writer.
-func Rewrap(o *fsm.Open, hosts []api.Endpoint) error {
+func Rewrap(o *fsm.CeremonyRequest, hosts []api.Endpoint) error {
 	if o.Rewrap.Writer.String() != hosts[0].ID {
 		return fmt.Errorf("the node names another writer than %s", hosts[0].Name)
 	}
@@ -157,7 +157,7 @@ func Escrow(e *fsm.Escrow, request api.EscrowRequest) error {
 }
 
 // Quorum checks that the holders which were named write the files of an export. With nil, the node chooses them.
-func Quorum(o *fsm.Open, holders []api.Endpoint) error {
+func Quorum(o *fsm.CeremonyRequest, holders []api.Endpoint) error {
 	for _, m := range holders {
 		if !slices.ContainsFunc(o.Quorum, func(id dkek.NodeID) bool { return id.String() == m.ID }) {
 			return fmt.Errorf("the node leaves %s out", m.Name)

@@ -13,7 +13,7 @@ func TestWriterAndCheckerAreNotSwapped(t *testing.T) {
 	t.Parallel()
 	writer, checker := dkek.NodeID{1}, dkek.NodeID{2}
 	hosts := []api.Endpoint{{ID: writer.String()}, {ID: checker.String()}}
-	err := Rewrap(&fsm.Open{Rewrap: &fsm.RewrapTerms{Writer: checker}}, hosts)
+	err := Rewrap(&fsm.CeremonyRequest{Rewrap: &fsm.RewrapTerms{Writer: checker}}, hosts)
 	if err == nil || !strings.Contains(err.Error(), "another writer") {
 		t.Error(err)
 	}
@@ -24,7 +24,7 @@ func TestShareFilesThatWereNotAskedForAreRefused(t *testing.T) {
 	plan := &dkek.Plan{Holders: []dkek.Holder{holder}, Threshold: 1}
 	want := ShareSet{Holders: []api.Endpoint{{ID: holder.Node.String()}}}
 	for _, files := range [][]int{nil, {1}} {
-		open := &fsm.Open{Kind: fsm.CeremonyCreate, Plan: plan, Files: files}
+		open := &fsm.CeremonyRequest{Kind: fsm.CeremonyCreate, Plan: plan, Files: files}
 		if err := Sharing(open, nil, want); (err == nil) != (files == nil) {
 			t.Errorf("with the files %v: %v", files, err)
 		}

@@ -18,7 +18,7 @@ import (
 
 // Pins returns an error unless an Open is of the ceremony with this ID, of the pinned cluster and operator
 // set, and names nodes only with the keys that the cluster file has for them.
-func Pins(pins *trust.Store, set fsm.OperatorSet, id string, o *fsm.Open) error {
+func Pins(pins *trust.Store, set fsm.OperatorSet, id string, o *fsm.CeremonyRequest) error {
 	switch {
 	case o.Ceremony.String() != id:
 		return fmt.Errorf("the bytes to sign are of ceremony %s, not %.40s", o.Ceremony, id)
@@ -86,7 +86,7 @@ type ExpiryError struct {
 func (e *ExpiryError) Error() string { return e.text }
 
 // NotExpired returns an error if the ceremony has expired by this machine's clock.
-func NotExpired(o *fsm.Open, skew time.Duration) error {
+func NotExpired(o *fsm.CeremonyRequest, skew time.Duration) error {
 	if late := time.Since(time.UnixMilli(o.Expires)); late > skew {
 		return &ExpiryError{text: fmt.Sprintf("it expired at %s, %s ago by this machine's clock",
 			words.Time(time.UnixMilli(o.Expires)), words.Duration(late.Round(time.Second)))}
@@ -95,7 +95,7 @@ func NotExpired(o *fsm.Open, skew time.Duration) error {
 }
 
 // Expiry checks that a ceremony expires when it should, because an approval is valid for as long.
-func Expiry(o *fsm.Open, lifetime, skew time.Duration) error {
+func Expiry(o *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
 	left := time.Until(time.UnixMilli(o.Expires))
 	if left > lifetime+skew {
 		text := fmt.Sprintf("the node made it expire at %s, in %s by this machine's clock, and %s was asked for",
@@ -108,7 +108,7 @@ func Expiry(o *fsm.Open, lifetime, skew time.Duration) error {
 // Hint returns the hint for the error.
 func (e *ExpiryError) Hint() string {
 	hint := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
-	if e.over > 0 && e.over < fsm.MaxCeremonyTime {
+	if e.over > 0 && e.over < fsm.MaxCeremonyTTL {
 		accept := (e.over + time.Minute).Truncate(time.Minute) + time.Minute // rounded up, with a minute to spare
 		hint += fmt.Sprintf("; the log's time never goes back: "+
 			"until the clocks have reached it, --clocks-apart %s accepts that a ceremony is open for that much longer",

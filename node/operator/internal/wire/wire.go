@@ -58,7 +58,7 @@ func SignedBy(c api.Ceremony, fingerprint string) bool {
 }
 
 // HoldersOf returns all nodes that would hold a share afterwards.
-func HoldersOf(o *fsm.Open) []dkek.Holder {
+func HoldersOf(o *fsm.CeremonyRequest) []dkek.Holder {
 	var holders []dkek.Holder
 	if o.Plan != nil {
 		holders = append(holders, o.Plan.Holders...)
@@ -112,7 +112,7 @@ func VerbList(set fsm.Verbs) []api.Verb {
 	return slices.DeleteFunc(api.Verbs(), func(verb api.Verb) bool { return VerbSet([]api.Verb{verb})&set == 0 })
 }
 
-func ClientOf(r *fsm.ClientRights) *api.Client {
+func ClientOf(r *fsm.ClientPermissions) *api.Client {
 	if r == nil {
 		return nil
 	}
