@@ -42,13 +42,13 @@ var readsMessages = map[string]string{
 	"node/internal/httpapi/members.go answerMembers":          displayOnly,
 
 	"internal/cluster/safety/steps.go CausesOf": ownConstant,
-	"node/internal/device/contents.go":          ownConstant,
+	"node/internal/device/erase_check.go":          ownConstant,
 	"node/internal/device/report.go Status":     ownConstant,
 	"node/internal/httpapi/error.go translate":  ownConstant,
 	"node/internal/httpapi/metrics.go Collect":  ownConstant,
 
 	"cmd/nodectl/internal/console/review.go markLines":      noWords,
-	"node/internal/ceremony/lies.go":                        noWords,
+	"node/internal/ceremony/faults.go":                        noWords,
 	"node/internal/httpapi/ceremony.go approvedAt":          noWords,
 	"node/operator/internal/draft/rekey.go warnOfObstacles": noWords,
 	"hsm/smartcard/dkek.go ImportShare":                     noWords,

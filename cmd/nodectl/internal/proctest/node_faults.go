@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// lieFile holds the name of the node's lie: see node/internal/ceremony/lies.go.
+// lieFile holds the name of the node's lie: see node/internal/ceremony/faults.go.
 func (n *Node) lieFile() string { return filepath.Join(n.Dir, "lie") }
 
 // OrderFile holds the point at which the node sends itself a signal: see Order.
