@@ -28,7 +28,7 @@ type ApprovalOptions struct {
 // ask for approvals in this way. Without it they give no reason, and do not wait. With
 // [Key.WithContext] it makes a crypto.Signer that waits.
 func WithApproval(ctx context.Context, options ApprovalOptions) context.Context {
-	return keys.WithAsking(ctx, keys.Asking(options))
+	return keys.WithApproval(ctx, keys.ApprovalOptions(options))
 }
 
 // OpenKeyRule opens the ceremony after which a key needs this many approvals of these operators and approvers,
@@ -55,8 +55,8 @@ func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdi
 	return publicInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, ceremony.Options(options), terms))
 }
 
-// openKeyUse is the keys.Opener of the node.
-func (n *Node) openKeyUse(ctx context.Context, asking keys.Asking, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error {
+// openKeyUse is the keys.CeremonyOpener of the node.
+func (n *Node) openKeyUse(ctx context.Context, asking keys.ApprovalOptions, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error {
 	_, err := n.ceremonies.Open(ctx, fsm.CeremonyKeyUse, ceremony.Options{Reason: asking.Reason, Expires: asking.Expires}, fill)
 	return err
 }

@@ -54,7 +54,7 @@ var (
 	// ErrPINRejected: the device rejected this same PIN before. It was not sent again.
 	ErrPINRejected = device.ErrPINRejected
 	// ErrLastTry: one more wrong PIN would block the device, so the PIN was not sent.
-	ErrLastTry = device.ErrLastTry
+	ErrLastTry = device.ErrPINLastTry
 	// ErrNoPIN: the device needs a PIN, and the node has none.
 	ErrNoPIN = device.ErrNoPIN
 	// ErrPINDerived: the PIN is derived from the secret that seals the device, so no

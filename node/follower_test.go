@@ -86,7 +86,7 @@ func TestAFollowerReadsFromANewAndAnOldLeader(t *testing.T) {
 			t.Errorf("after %v, want one round trip: %v", time.Since(began), err)
 		}
 		var refused atomic.Int64
-		local.Handle(clustertest.LocalOf(leader.Node), members.MethodReadInTerm,
+		local.Handle(clustertest.LocalOf(leader.Node), members.MethodReadIndexInTerm,
 			func(_ context.Context, from *fsm.Member, _ members.LogTerm) (local.Empty, error) {
 				if from.ID == follower.ID() {
 					refused.Add(1)

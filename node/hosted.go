@@ -39,7 +39,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	if cluster, ok := m.State.State().Cluster(); ok && cluster.ID != m.ID {
 		return nil, &replog.ForeignLogError{Path: "the host's state", Owner: "cluster " + cluster.ID.String(), Self: "a node of cluster " + m.ID.String()}
 	}
-	if err := n.members.CheckTwice(ctx); err != nil {
+	if err := n.members.CheckNoDuplicateProcess(ctx); err != nil {
 		return nil, err
 	}
 	path := ""
@@ -48,7 +48,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	}
 	// Whether the state is older than the mark can be seen only when it has everything
 	// that the host's log has.
-	appliedFile, err := replog.OpenAppliedIndex(path, n.members.Directory.CaughtUp.Load(), math.MaxUint64)
+	appliedFile, err := replog.OpenAppliedIndexFile(path, n.members.Directory.CaughtUpBefore.Load(), math.MaxUint64)
 	if err != nil {
 		return nil, err
 	}
@@ -56,7 +56,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	n.local.Go(n.keepStates)
 	changed := m.State.Watch(fsm.TableCluster)
 	n.local.Go(func(ctx context.Context) { n.followIncarnation(ctx, m.State, changed) })
-	peers := members.PeerLog{Node: n.local, Directory: n.members.Directory}
+	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
 		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile,
 		Files: n.local.Files(), Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger(),
@@ -90,8 +90,8 @@ func (n *Node) followIncarnation(ctx context.Context, now *state.State, changed 
 		}
 		now := state.PositionOf(now.State()).Incarnation
 		if now > last && last != 0 {
-			n.device.Slots().Close()
-			n.device.Suspect()
+			n.device.Slots().Invalidate()
+			n.device.RequestProbe()
 		}
 		last = now
 	}
@@ -114,7 +114,7 @@ func (n *Node) hostLeads(ctx context.Context) error {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: let this node join it", cluster.ID)}
 		case leader == n.local.Name():
 			return nil
-		case leader != "" && !members.HasMember(log.Members(), n.local.Name()):
+		case leader != "" && !members.HasHostMember(log.Members(), n.local.Name()):
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no member %.63s, and is led by %.63s: add it there first; "+
 				"where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it", n.local.Name(), leader)}
 		case leader != "":
@@ -122,9 +122,9 @@ func (n *Node) hostLeads(ctx context.Context) error {
 				Code:    fsm.WrongState,
 				Message: fmt.Sprintf("the host's log is led by %.63s: begin the cluster there, and let this node join it", leader),
 			}
-		case log == nil && (time.Since(start) > hostlog.AttachTime || !wait.Sleep(ctx, members.AskEvery)):
+		case log == nil && (time.Since(start) > hostlog.AttachTime || !wait.Sleep(ctx, members.PollInterval)):
 			return hostlog.ErrDetached
-		case log != nil && (time.Since(start) > local.ProposeTimeout || !wait.Sleep(ctx, members.AskEvery)):
+		case log != nil && (time.Since(start) > local.ProposeTimeout || !wait.Sleep(ctx, members.PollInterval)):
 			return replog.ErrNoLeader
 		}
 	}

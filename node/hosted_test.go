@@ -413,7 +413,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		})
 		// If a host ends before its leader has learned that the host has entries after
 		// the restored snapshot, the leader sends that snapshot forever: hashicorp/raft
-		// up to 1.8.0 does, see seamLog.
+		// up to 1.8.0 does, see snapshotAlignedLog.
 		virtualtime.Sleep(time.Second)
 		f.Members[1].Restart() // a restart does not help either
 		if _, err := f.Members[1].CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519}); err == nil {
@@ -447,7 +447,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		for _, m := range f.Members {
 			f.Create(m, "new-"+m.Name, hsm.Ed25519)
 			f.Signs(m, "before")
-			f.Eventually("what was made since is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) > 0 })
+			f.Eventually("what was made since is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) > 0 })
 		}
 	})
 }

@@ -48,7 +48,7 @@ func (n *Node) CallerOf(f dkek.Fingerprint) (Caller, error) {
 
 // StateAge returns how long ago a quorum last confirmed that this node's state was complete.
 func (n *Node) StateAge() time.Duration {
-	if n.keys.Ready() != nil {
+	if n.keys.CheckReady() != nil {
 		return 0
 	}
 	return n.local.ViewAge(n.local.View())

@@ -29,7 +29,7 @@ type joinRequest struct {
 
 // joinAnswer is the answer of the member.
 type joinAnswer struct {
-	Sponsors []members.Sponsor       `cbor:"1,keyasint"`
+	Sponsors []members.SeedNode      `cbor:"1,keyasint"`
 	Chain    []fsm.OperatorSetRecord `cbor:"2,keyasint"` // from number Govern to the newest
 }
 
@@ -57,10 +57,10 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 	}
 	// The token has the digest that the operator pinned. Only a chain that ends with this
 	// digest is accepted, whatever the member says.
-	if err := n.pins.Adopt(cluster, answer.Chain, token.Govern, dkek.Hash(token.Operators)); err != nil {
+	if err := n.pins.PinFromJoinToken(cluster, answer.Chain, token.Govern, dkek.Hash(token.Operators)); err != nil {
 		return fmt.Errorf("node: join: %w", err)
 	}
-	if err := n.members.Directory.Sponsor(answer.Sponsors); err != nil {
+	if err := n.members.Directory.SaveSeedNodes(answer.Sponsors); err != nil {
 		return err
 	}
 	if err := n.belongTo(cluster); err != nil {
@@ -126,7 +126,7 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 	if fsm.FingerprintOf(asked.Member.Public) != dkek.Fingerprint(request.Peer) {
 		return joinAnswer{}, &fsm.Error{Code: fsm.NotAllowed, Message: "the joining node did not name its own key"}
 	}
-	if err := n.members.HostHas(ctx, asked.Member.Name); err != nil {
+	if err := n.members.AwaitInHostLog(ctx, asked.Member.Name); err != nil {
 		return joinAnswer{}, err
 	}
 	// A node that did not get the answer asks again: it is already a member then.
@@ -134,7 +134,7 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 		if err := n.tokenIsKnown(ctx, dkek.Fingerprint(request.TokenFingerprint)); err != nil {
 			return joinAnswer{}, err
 		}
-		if err := n.members.Replaces(asked.Member); err != nil {
+		if err := n.members.CheckJoinConflict(asked.Member); err != nil {
 			return joinAnswer{}, err
 		}
 		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{Member: asked.Member, Token: dkek.Fingerprint(request.TokenFingerprint), Signed: asked.Signed}); err != nil {
@@ -147,7 +147,7 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 	var answer joinAnswer
 	for m := range view.Members() {
 		if m.ID != asked.Member.ID {
-			answer.Sponsors = append(answer.Sponsors, members.Sponsor{Node: m.ID.String(), Fingerprint: m.Fingerprint.String(), Addr: m.Addr})
+			answer.Sponsors = append(answer.Sponsors, members.SeedNode{Node: m.ID.String(), Fingerprint: m.Fingerprint.String(), Addr: m.Addr})
 		}
 	}
 	for record := range view.OperatorChanges(asked.Govern) {
@@ -244,7 +244,7 @@ func (n *Node) begin(ctx context.Context, hostChecked bool, options InitOptions)
 	}
 	if !again {
 		set := fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}
-		if err := n.pins.Begin(set); err != nil {
+		if err := n.pins.PinInitial(set); err != nil {
 			return dkek.ClusterID{}, err
 		}
 		if err := n.belongTo(command.Cluster); err != nil {
@@ -258,7 +258,7 @@ func (n *Node) begin(ctx context.Context, hostChecked bool, options InitOptions)
 	if err != nil {
 		return dkek.ClusterID{}, err
 	}
-	if group, own := m.Log.(members.OwnGroup); own {
+	if group, own := m.Log.(members.RaftGroup); own {
 		if err := group.Bootstrap(ctx); err != nil && !errors.Is(err, replog.ErrInitialised) {
 			return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 		}
@@ -281,7 +281,7 @@ func (n *Node) Pins() (api.Cluster, api.OperatorSet) { return n.api.Pins() }
 // begun reports whether an Init was interrupted: the operators are pinned, but their
 // cluster does not exist yet.
 func (n *Node) begun() bool {
-	if !n.local.IsMember() || n.members.Directory.Sponsors.Load() != nil {
+	if !n.local.IsMember() || n.members.Directory.SeedNodes.Load() != nil {
 		return false
 	}
 	_, exists := n.local.View().Cluster()
@@ -305,7 +305,7 @@ func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.I
 			"turn it on afterwards, with nodectl operator policy --require-audit")
 	}
 	command := &fsm.Init{
-		Name: options.Name, Member: n.newMember(), Operators: approval.Standard(options.Operators),
+		Name: options.Name, Member: n.newMember(), Operators: approval.NormaliseOperators(options.Operators),
 		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
 	}
 	if command.RebuiltFrom = options.RebuiltFrom; len(command.RebuiltFrom) > 0 {
@@ -327,7 +327,7 @@ func (n *Node) initCommand(options InitOptions, again, hostChecked bool) (*fsm.I
 		return nil, fmt.Errorf("node: init: %w", err)
 	}
 	if set := (fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals, Operators: command.Operators}); again &&
-		n.pins.Set().Digest() != set.Digest() {
+		n.pins.Current().Digest() != set.Digest() {
 		return nil, fmt.Errorf("node: init: this node began a cluster with other operators: give the same operators again, or begin with an empty data folder")
 	}
 	return command, nil

@@ -23,14 +23,14 @@ func FuzzJoinAnswers(f *testing.F) {
 		if !ok {
 			return
 		}
-		p, err := approval.Open(n, approval.Records{})
+		p, err := approval.LoadPinnedOperators(n, approval.Hooks{})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := p.Adopt(cluster, join.Chain, 1, dkek.Hash{1}); err == nil || p.Set().Number != 0 {
+		if err := p.PinFromJoinToken(cluster, join.Chain, 1, dkek.Hash{1}); err == nil || p.Current().Number != 0 {
 			t.Fatalf("%+v is accepted", join.Chain)
 		}
-	}, joinAnswer{[]members.Sponsor{{Node: "n"}}, []fsm.OperatorSetRecord{{Number: 1, Set: set}}},
+	}, joinAnswer{[]members.SeedNode{{Node: "n"}}, []fsm.OperatorSetRecord{{Number: 1, Set: set}}},
 		local.StatusReport{State: api.StateSealed, RestoreProgress: &local.RestoreProgress{Total: 1, Done: 2, Failed: 3, Unable: 1, Full: true}}, api.DeviceDetails{Label: "l"},
 		api.Ack{Index: 1})
 }

@@ -75,7 +75,7 @@ func (k *keptState) position() replog.Position {
 // keys. All this is only for the program itself, not for clients or other nodes.
 func (n *Node) KeepState(context.Context) error {
 	if n.config.Replica != nil && n.local.IsMember() {
-		n.keys.Log.Kept.Store(true)
+		n.keys.HostLogKeys.KeepStateCalled.Store(true)
 	}
 	return n.keepState()
 }
@@ -122,7 +122,7 @@ func (n *Node) keepState() error {
 // keepUsed returns the result of a use when the copy of the state has the version of the
 // key, if the program may need that version to read its log: the log has it too, but then
 // cannot be read without it.
-func (n *Node) keepUsed(caller Caller, use KeyUse, used keys.Used, err error) (KeyUsed, error) {
+func (n *Node) keepUsed(caller Caller, use KeyUse, used keys.OperationResult, err error) (KeyUsed, error) {
 	lasting := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
 	if err != nil || !lasting || n.config.Replica == nil || caller.Kind != CallerSelf {
 		return KeyUsed(used), err

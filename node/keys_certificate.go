@@ -20,14 +20,14 @@ func (n *Node) SetCertificate(ctx context.Context, ref string, chain [][]byte) e
 // Certificate returns the chain that [Node.SetCertificate] has stored. It is as current as the result of
 // [Node.ShowKey]. If there is none, the error is an [ErrNotFound].
 func (n *Node) Certificate(ctx context.Context, ref string) (chain [][]byte, err error) {
-	if err := n.keys.Ready(); err != nil {
+	if err := n.keys.CheckReady(); err != nil {
 		return nil, err
 	}
 	view, _ := n.local.BestEffortView(ctx)
 	err = n.local.DecideWithRecheck(ctx, view, func(view *fsm.View) error {
 		key, version, err := keys.FindVersion(view, ref)
 		if err == nil {
-			chain, err = keys.ChainOf(view, key, version.N)
+			chain, err = keys.CertificateChain(view, key, version.N)
 		}
 		return err
 	})
@@ -39,7 +39,7 @@ func (n *Node) Certificate(ctx context.Context, ref string) (chain [][]byte, err
 
 // TLSCertificate returns this version with its stored chain, for a [tls.Config].
 func (k *Key) TLSCertificate(ctx context.Context) (tls.Certificate, error) {
-	chain, err := k.node.Certificate(ctx, keys.VersionRef(k.name, uint32(k.version)))
+	chain, err := k.node.Certificate(ctx, keys.FormatVersionRef(k.name, uint32(k.version)))
 	if err != nil {
 		return tls.Certificate{}, err
 	}

@@ -47,7 +47,7 @@ func (n *Node) Key(ctx context.Context, ref string) (*Key, error) {
 	if err != nil {
 		return nil, err
 	}
-	public, err := device.PublicOf(version)
+	public, err := device.VersionPublicKey(version)
 	if err != nil {
 		return nil, err
 	}
@@ -73,7 +73,7 @@ func (k *Key) Public() crypto.PublicKey { return k.public }
 // Use does one operation, and returns how old the state was that allowed it. It ignores use.Key.
 func (k *Key) Use(ctx context.Context, use KeyUse) (KeyUsed, error) {
 	use.Key = k.name
-	used, err := k.node.keys.Use(ctx, k.caller.toLocal(), keys.Use(use), k.version)
+	used, err := k.node.keys.PerformWithVersion(ctx, k.caller.toLocal(), keys.Operation(use), k.version)
 	return k.node.keepUsed(k.caller, use, used, err)
 }
 

@@ -98,9 +98,9 @@ type KeyPage struct {
 
 // keyInfo returns the details of a key from a state.
 func (n *Node) keyInfo(view *fsm.View, key *fsm.Key) KeyInfo {
-	d := keys.DetailsOf(view, key, 0, n.local.DeviceRefusesVersion)
+	d := keys.Describe(view, key, 0, n.local.DeviceRefusesVersion)
 	info := KeyInfo{ID: d.ID, Name: d.Name, Type: d.Type, Usage: d.Usage, Labels: d.Labels, Copies: d.Copies, Clients: d.Clients,
-		Legacy: d.Legacy, Created: d.Created, Newest: d.Newest, Omitted: d.Omitted}
+		Legacy: d.Legacy, Created: d.Created, Newest: d.Newest, Omitted: d.OmittedVersions}
 	for _, version := range d.Versions {
 		info.Versions = append(info.Versions, VersionInfo(version))
 	}

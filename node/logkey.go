@@ -11,10 +11,10 @@ import (
 // key's rule sign the plan, or the operators if it has none (domain fsm.DomainRecover, as by nodectl
 // operator sign). Then call [Node.PermitLogKey].
 func (n *Node) PlanLogKey(name, reason string) (*RecoveryPlan, error) {
-	if err := n.keys.Ready(); err != nil {
+	if err := n.keys.CheckReady(); err != nil {
 		return nil, err
 	}
-	plan, err := recovery.PlanForLogKey(n.local.View(), n.keys.Rules(), name, reason)
+	plan, err := recovery.PlanLogKeyUse(n.local.View(), n.keys.Rules(), name, reason)
 	if err != nil {
 		return nil, operr.Wrap(err, "plan for the key of the log")
 	}
@@ -28,14 +28,14 @@ func (n *Node) PlanLogKey(name, reason string) (*RecoveryPlan, error) {
 // The permission ends when the node closes, when the rule or the operators change, and 24 hours after
 // the plan was made. It gives nothing to clients, operators or other nodes.
 func (n *Node) PermitLogKey(plan *RecoveryPlan, approvals []fsm.Approval) error {
-	if err := n.keys.Ready(); err != nil {
+	if err := n.keys.CheckReady(); err != nil {
 		return err
 	}
-	statement, err := recovery.VerifyLogKey(n.local.View(), n.keys.Rules(), (*recovery.Plan)(plan), approvals)
+	statement, err := recovery.VerifyLogKeyPlan(n.local.View(), n.keys.Rules(), (*recovery.Plan)(plan), approvals)
 	if err != nil {
 		return operr.Wrap(err, "permit the key of the log")
 	}
-	n.keys.Log.Permit(statement)
+	n.keys.HostLogKeys.AddExemption(statement)
 	n.local.Logger().Warn("the program may use a key for its log without approvals, even if it is not enabled",
 		"key", statement.LogKey, "reason", statement.Reason)
 	return nil

@@ -36,7 +36,7 @@ type Timing struct {
 }
 
 func (n *Node) heartbeat() time.Duration {
-	return cmp.Or(n.config.Timing.Heartbeat, n.local.ScaleTimeout(replog.DefaultHeartbeat))
+	return cmp.Or(n.config.Timing.Heartbeat, n.local.ScaleTimeout(replog.DefaultHeartbeatTimeout))
 }
 
 // openLog starts this node's own Raft group.
@@ -44,19 +44,19 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	if n.config.Replica != nil {
 		return n.ride(ctx, m)
 	}
-	if err := replog.FinishReplacing(n.logFolder()); err != nil {
+	if err := replog.RecoverInterruptedReplace(n.logFolder()); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
-	streams := members.MemberStreams{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
+	streams := members.RaftStreamLayer{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
 	carrier := replog.NewTransport(streams, n.local.ScaleTimeout(10*time.Second), n.local.Logger())
-	peers := members.PeerLog{Node: n.local, Directory: n.members.Directory}
+	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	config := replog.RaftConfig{
-		ID: n.local.ID().String(), Cluster: m.ID.String(), Dir: n.logFolder(), Machine: m.State,
-		Peers: peers, LogEnd: peers.LogEnd, Logger: n.local.Logger(),
-		Transport: carrier, Departures: streams,
+		ID: n.local.ID().String(), ClusterID: m.ID.String(), Dir: n.logFolder(), Machine: m.State,
+		Peers: peers, FetchLogEnd: peers.LogEnd, Logger: n.local.Logger(),
+		Transport: carrier, ExitDetector: streams,
 		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stamp(m, command) },
-		Settled: func(last uint64) error {
-			if err := n.members.CheckTwice(ctx); err != nil {
+		BeforeStart: func(last uint64) error {
+			if err := n.members.CheckNoDuplicateProcess(ctx); err != nil {
 				return err
 			}
 			if err := recovery.CheckFirstStart(ctx, n.local, last); err != nil {
@@ -64,11 +64,11 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 			}
 			return n.members.CheckRollback(ctx, last)
 		},
-		IsRestore:   func(index uint64) bool { return endsWithRestore(m.State.State(), index) },
-		CheckMember: n.members.CheckAgainst,
-		PeerHas:     n.members.PeerIndexes.Note,
-		Fatal:       n.local.StopWithError,
-		Heartbeat:   n.heartbeat(), SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
+		EndsWithRestore:  func(index uint64) bool { return endsWithRestore(m.State.State(), index) },
+		CheckMember:      n.members.CheckRollbackWith,
+		OnPeerIndex:      n.members.PeerIndexes.Advance,
+		OnFatal:          n.local.StopWithError,
+		HeartbeatTimeout: n.heartbeat(), SnapshotAfter: n.config.Timing.SnapshotAfter, TrailingLogs: n.config.Timing.TrailingLogs,
 	}
 	if n.config.Memory != nil {
 		config.Memory = &n.config.Memory.log

@@ -126,7 +126,7 @@ func (n *Node) reseal(ctx context.Context, r *local.Resealer) error {
 	if err := n.resealDevice(ctx, r); err != nil {
 		return err
 	}
-	for _, part := range []func(*local.Resealer) error{n.pins.Reseal, n.shares.Releases.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal} {
+	for _, part := range []func(*local.Resealer) error{n.pins.Reseal, n.shares.Journal.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal} {
 		if err := part(r); err != nil {
 			return err
 		}
@@ -164,7 +164,7 @@ func (n *Node) openBetween(ctx context.Context, former, seal *secret.Bytes) (loc
 		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())
 	}
 	for _, step := range []func(*local.Resealer) error{
-		approval.ResealPins, share.ResealReleases, share.ResealShares, device.ResealRejected, (*local.Resealer).ResealIdentity,
+		approval.ResealOperatorsFile, share.ResealReleases, share.ResealShares, device.ResealRejectedPINs, (*local.Resealer).ResealIdentity,
 	} {
 		if err := step(r); err != nil {
 			return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.dropDevice())

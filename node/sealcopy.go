@@ -42,7 +42,7 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 		return operr.Wrap(err, "this is the node's seal secret, but the date of the check could not be stored")
 	}
 	n.local.Logger().Info("a copy of the seal secret was checked")
-	n.device.Suspect() // this reports how the secret is kept
+	n.device.RequestProbe() // this reports how the secret is kept
 	return nil
 }
 

@@ -18,7 +18,7 @@ import (
 // from a lost quorum, or to restore it from a backup. Nothing on which the node would act is
 // changed before the operators have signed a plan. Close it before the node is started.
 type Stopped struct {
-	inside  recovery.Stopped
+	inside  recovery.StoppedNode
 	release func() // releases the data folder
 }
 
@@ -32,9 +32,9 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Stopped{recovery.Stopped{Node: n.local, Members: n.members, LogDir: n.logFolder(), Network: config.Network, Listen: config.Listen}, n.release}
+	s := &Stopped{recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logFolder(), Network: config.Network, ListenAddress: config.Listen}, n.release}
 	if config.Memory != nil {
-		s.inside.Memory = &config.Memory.log
+		s.inside.MemoryStores = &config.Memory.log
 	} else {
 		s.release = func() {
 			defer n.release()
@@ -48,16 +48,16 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 			s.Close()
 		}
 	}()
-	if s.inside.Pins, err = n.openIdentity(ctx); err != nil {
+	if s.inside.PinnedOperators, err = n.openIdentity(ctx); err != nil {
 		return nil, err
 	}
-	return s, replog.FinishReplacing(n.logFolder())
+	return s, replog.RecoverInterruptedReplace(n.logFolder())
 }
 
 var errResealInterrupted = errors.New("node: a reseal was interrupted: start the node, which finishes it, and stop it again")
 
 // openIdentity opens those files that a stopped node needs.
-func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
+func (n *Node) openIdentity(ctx context.Context) (*approval.PinnedOperators, error) {
 	seal, err := secret.ReadKey(ctx, n.config.Seal, "seal secret")
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", local.ErrSealed, err)
@@ -83,11 +83,11 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.Pins, error) {
 		return nil, local.ErrNoCluster
 	}
 	n.local.InitIdentity(who)
-	pins, err := approval.Open(n.local, approval.Records{})
+	pins, err := approval.LoadPinnedOperators(n.local, approval.Hooks{})
 	if err != nil {
 		return nil, err
 	}
-	if err := pins.Complete(); err != nil {
+	if err := pins.CheckInitialised(); err != nil {
 		return nil, err
 	}
 	return pins, n.members.Directory.Load()

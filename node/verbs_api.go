@@ -54,7 +54,7 @@ func (n wholeNode) SpaceErr() error {
 		return *err
 	}
 	if m, err := n.local.Membership(); err == nil {
-		return m.Log.SpaceErr()
+		return m.Log.SnapshotWriteErr()
 	}
 	return nil
 }

@@ -122,7 +122,7 @@ func (n *Node) EscrowFile(ctx context.Context, id fsm.CeremonyID, name string) (
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return n.ceremonies.EscrowFile(ctx, n.local.SelfCaller(), id, name)
+	return n.ceremonies.BuildEscrowFile(ctx, n.local.SelfCaller(), id, name)
 }
 
 // EscrowWritten records that a person's file is on this node's machine: written, synced
@@ -132,7 +132,7 @@ func (n *Node) EscrowWritten(ctx context.Context, id fsm.CeremonyID, name string
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.FileWritten(ctx, id, name, file)
+	return n.ceremonies.RecordFileWritten(ctx, id, name, file)
 }
 
 // OpenExport opens the ceremony in which each of t holders writes its partial of one quorum
@@ -143,7 +143,7 @@ func (n *Node) OpenExport(ctx context.Context, options CeremonyOptions) (*Ceremo
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenExport(ctx, ceremony.Options(options)))
+	return publicInfo(n.ceremonies.OpenDKEKExport(ctx, ceremony.Options(options)))
 }
 
 // ExportShare encrypts this node's partial of the open export under a share key
@@ -164,7 +164,7 @@ func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Ha
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.FileWritten(ctx, id, "", file)
+	return n.ceremonies.RecordFileWritten(ctx, id, "", file)
 }
 
 // OpenImport opens the create ceremony of a cluster whose DKEK exists already. After
@@ -176,7 +176,7 @@ func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV,
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenImport(ctx, insideParts(parts), kcv, ceremony.Options(options)))
+	return publicInfo(n.ceremonies.OpenDKEKImport(ctx, insideParts(parts), kcv, ceremony.Options(options)))
 }
 
 // OpenReshareFrom opens the reshare of a cluster that has too few shares left. It does not
@@ -188,7 +188,7 @@ func (n *Node) OpenReshareFrom(ctx context.Context, parts []ImportPart, options 
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenReshareFrom(ctx, insideParts(parts), ceremony.Options(options)))
+	return publicInfo(n.ceremonies.OpenReshareFromFiles(ctx, insideParts(parts), ceremony.Options(options)))
 }
 
 // EnterShares deals the shares from this node's share files, for the open import or
@@ -220,7 +220,7 @@ func (n *Node) Ceremonies() []*CeremonyInfo {
 		return nil
 	}
 	var list []*CeremonyInfo
-	for _, inside := range n.ceremonies.All() {
+	for _, inside := range n.ceremonies.List() {
 		info, _ := publicInfo(inside, nil)
 		list = append(list, info)
 	}
@@ -287,5 +287,5 @@ func (n *Node) OpenGovern(ctx context.Context, proposal fsm.Proposal, options Ce
 	if _, err := n.local.Membership(); err != nil {
 		return nil, err
 	}
-	return publicInfo(n.ceremonies.OpenGovern(ctx, proposal, ceremony.Options(options)))
+	return publicInfo(n.ceremonies.OpenOperatorChange(ctx, proposal, ceremony.Options(options)))
 }

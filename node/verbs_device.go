@@ -13,7 +13,7 @@ import (
 // key, for an operator or for the administrator of this machine. The object may be the last copy
 // of a key.
 func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) error {
-	return n.keys.DeleteAside(ctx, caller.toLocal(), slot)
+	return n.keys.DeleteQuarantined(ctx, caller.toLocal(), slot)
 }
 
 // AdoptAside makes a key with this name from an object that was quarantined. The key is checked,
@@ -76,9 +76,9 @@ func (n *Node) Device(ctx context.Context) (DeviceStatus, error) {
 	if n.Sealed() != nil {
 		return DeviceStatus{}, n.Sealed()
 	}
-	s, err := n.device.Status(ctx)
+	s, err := n.device.ProbeStatus(ctx)
 	return DeviceStatus{Info: s.Info, State: s.State, KCV: s.KCV, Tries: s.Tries, Combines: s.Combines, Types: s.Types, BlobKinds: s.BlobKinds,
-		Weakness: s.Weakness, Err: s.Err, Looked: s.Looked, Objects: publicObjects(s.Objects)}, err
+		Weakness: s.Weakness, Err: s.Err, Looked: s.ProbedAt, Objects: publicObjects(s.Objects)}, err
 }
 
 // RestoreProgress returns the result of the last check.
@@ -135,12 +135,12 @@ type RestoreProgress struct {
 	At     time.Time
 }
 
-func publicObjects(inside device.Objects) DeviceObjects {
-	o := DeviceObjects{Slots: inside.Slots, Resident: inside.Resident, Found: inside.Found, Orphans: inside.Orphans, Unknown: inside.Unknown}
-	for _, aside := range inside.Aside {
+func publicObjects(inside device.ObjectSummary) DeviceObjects {
+	o := DeviceObjects{Slots: inside.Slots, Resident: inside.Loaded, Found: inside.Unproven, Orphans: inside.Orphans, Unknown: inside.Undetermined}
+	for _, aside := range inside.Quarantined {
 		o.Aside = append(o.Aside, AsideObject(aside))
 	}
-	for _, other := range inside.Copies {
+	for _, other := range inside.ForeignCopies {
 		o.Copies = append(o.Copies, AsideObject(other))
 	}
 	return o

@@ -66,7 +66,7 @@ func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*
 // that. One member does it for the cluster, and only while the newest version is enabled. This takes command
 // version 9.
 func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Duration) error {
-	return n.keys.Schedule(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, every)
+	return n.keys.SetRotationSchedule(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, every)
 }
 
 // ImportKey imports a key that was made elsewhere and wrapped under the cluster's DKEK.
@@ -108,25 +108,25 @@ func (n *Node) ExportKey(ctx context.Context, id fsm.CeremonyID) ([]byte, error)
 
 // EnableKey allows the use of a version again, or with NAME of all versions.
 func (n *Node) EnableKey(ctx context.Context, ref string) error {
-	return n.keys.SetState(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, false)
+	return n.keys.SetDisabled(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, false)
 }
 
 // DisableKey forbids the use of a version, or with NAME of all versions, until it
 // is enabled again.
 func (n *Node) DisableKey(ctx context.Context, ref string) error {
-	return n.keys.SetState(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, true)
+	return n.keys.SetDisabled(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, true)
 }
 
 // DisableMarked is [Node.DisableKey] with a mark of 1 to 64 bytes, which the versions get that were
 // enabled. Any other disabling clears it, as do enabling, a deletion, a restore and a recovery.
 // This takes command version 8.
 func (n *Node) DisableMarked(ctx context.Context, ref, mark string) error {
-	return n.keys.SetMarkedState(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, true)
+	return n.keys.SetDisabledWithMark(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, true)
 }
 
 // EnableMarked is [Node.EnableKey] for the versions that have this mark. It is no error if none has.
 func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
-	return n.keys.SetMarkedState(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, false)
+	return n.keys.SetDisabledWithMark(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, false)
 }
 
 // DeleteKey destroys a version, or with NAME all versions, after a waiting time; 0 is
@@ -134,24 +134,24 @@ func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
 // UndeleteKey cancels the deletion. A destroyed key comes back only if the cluster is
 // restored from an older backup. Both also take NAME@1-40: see Ranges in [fsm.KeyDelete].
 func (n *Node) DeleteKey(ctx context.Context, ref string, after time.Duration) error {
-	return n.keys.Remove(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, after)
+	return n.keys.ScheduleDeletion(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, after)
 }
 
 // UndeleteKey cancels a deletion that is still waiting.
 func (n *Node) UndeleteKey(ctx context.Context, ref string) error {
-	return n.keys.Undelete(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref)
+	return n.keys.CancelDeletion(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref)
 }
 
 // LabelKey replaces a key's labels.
 func (n *Node) LabelKey(ctx context.Context, name string, labels map[string]string) error {
-	return n.keys.Label(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, labels)
+	return n.keys.SetLabels(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, labels)
 }
 
 // ListKeys returns a page of keys, including destroyed ones. It is as current as the result of
 // [Node.ShowKey]. A page that no majority has confirmed is never empty: the error is then an
 // [ErrNoLeader].
 func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) {
-	if err := n.keys.Ready(); err != nil {
+	if err := n.keys.CheckReady(); err != nil {
 		return KeyPage{}, err
 	}
 	view, unconfirmed := n.local.BestEffortView(ctx)
@@ -168,11 +168,11 @@ func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) 
 
 // showKey returns one key, for NAME or NAME@VERSION.
 func (n *Node) showKey(caller Caller, ref string) (KeyInfo, error) {
-	if err := n.keys.Ready(); err != nil {
+	if err := n.keys.CheckReady(); err != nil {
 		return KeyInfo{}, err
 	}
 	view := n.local.View()
-	key, _, err := n.keys.Show(view, caller.toLocal(), ref)
+	key, _, err := n.keys.Get(view, caller.toLocal(), ref)
 	if err != nil {
 		return KeyInfo{}, operr.Wrap(err, "show key")
 	}
@@ -218,7 +218,7 @@ type KeyUsed struct {
 // UseKey does one operation for a caller, in this node's device. If that is a token which has
 // more to do than another node's, or if it fails, the other one does it.
 func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, error) {
-	used, err := n.keys.UseRef(ctx, n.keyUser(caller), keys.Use(use))
+	used, err := n.keys.Perform(ctx, n.keyUser(caller), keys.Operation(use))
 	return n.keepUsed(caller, use, used, err)
 }
 
@@ -233,7 +233,7 @@ func (n *Node) Random(ctx context.Context, count int) ([]byte, error) {
 // acknowledged before the call; otherwise it is what this node knows. If there is no such
 // key, the error is an [ErrNotFound], or without a majority an [ErrNoLeader].
 func (n *Node) ShowKey(ctx context.Context, ref string) (api.Key, error) {
-	if err := n.keys.Ready(); err != nil {
+	if err := n.keys.CheckReady(); err != nil {
 		return api.Key{}, err
 	}
 	return n.api.ShowKey(ctx, ref)
@@ -248,7 +248,7 @@ func (n *Node) ShowKeys(ctx context.Context, prefix string) (iter.Seq[api.Key], 
 
 // SelectKeys is [Node.ShowKeys] for all keys that a query selects. It ignores the query's limit.
 func (n *Node) SelectKeys(ctx context.Context, query api.KeyListQuery) (iter.Seq[api.Key], error) {
-	if err := n.keys.Ready(); err != nil {
+	if err := n.keys.CheckReady(); err != nil {
 		return nil, err
 	}
 	return n.api.ShowKeys(ctx, query)

@@ -70,7 +70,7 @@ func (s *Stopped) PlanRestore(ctx context.Context, b *fsm.Backup, options Restor
 // lost devices and removed clients the plan lacks. It adds nothing to a plan that does not fit:
 // Restore returns the reason.
 func (s *Stopped) NotesOn(plan *RecoveryPlan, b *fsm.Backup) []string {
-	return s.inside.NotesOn((*recovery.Plan)(plan), b)
+	return s.inside.AdditionalRestoreNotes((*recovery.Plan)(plan), b)
 }
 
 // Restore carries out a plan that enough operators have signed: the backup becomes the
@@ -90,7 +90,7 @@ func (s *Stopped) Restore(ctx context.Context, plan *RecoveryPlan, approvals []f
 // A cluster with its own Raft group is restored while its nodes are stopped:
 // [Stopped.PlanRestore].
 func (n *Node) PlanNewIncarnation(ctx context.Context, reason string) (*RecoveryPlan, error) {
-	plan, err := recovery.PlanIncarnation(ctx, n.local, n.pins, reason)
+	plan, err := recovery.PlanNewIncarnation(ctx, n.local, n.pins, reason)
 	return (*RecoveryPlan)(plan), err
 }
 

@@ -12,7 +12,7 @@
 //		Identity: identity, Listen: "10.0.0.1:7400", Directory: members,
 //	})
 //	layer := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-//		Stream: server.Raft(), MaxPool: 3, MaxRPCsInFlight: 1, Timeout: 10 * time.Second,
+//		Stream: server.Raft(), MaxIdleStreams: 3, MaxRPCsInFlight: 1, Timeout: 10 * time.Second,
 //	})
 //	go http.Serve(server.API(), handler)
 //

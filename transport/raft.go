@@ -46,18 +46,18 @@ func (l *RaftLayer) Accept() (net.Conn, error) {
 	return &inboundRaftConn{conn, l, member}, nil
 }
 
-// Ended returns a channel with the member of each accepted stream that its other side has ended.
+// Disconnects returns a channel with the member of each accepted stream that its other side has ended.
 // If a process dies, its kernel ends them at once. Entries are lost if nobody reads the channel.
-func (l *RaftLayer) Ended() <-chan Fingerprint { return l.disconnects }
+func (l *RaftLayer) Disconnects() <-chan Fingerprint { return l.disconnects }
 
 // MemberAt returns the member that has this address, according to the Directory.
 func (l *RaftLayer) MemberAt(addr raft.ServerAddress) (Fingerprint, bool) {
 	return l.server.config.Directory.MemberAt(string(addr))
 }
 
-// Refused reports whether the host at addr says that nobody listens there. This is no proof:
+// IsConnRefused reports whether the host at addr says that nobody listens there. This is no proof:
 // anybody who can answer for that address can say so. No answer is not a refusal.
-func (l *RaftLayer) Refused(ctx context.Context, addr raft.ServerAddress) bool {
+func (l *RaftLayer) IsConnRefused(ctx context.Context, addr raft.ServerAddress) bool {
 	conn, err := l.server.config.Network.Dial(ctx, string(addr))
 	if err != nil {
 		return errors.Is(err, syscall.ECONNREFUSED)

@@ -19,10 +19,10 @@ import (
 // CheckTermsOfStep runs those checks of the gate that compare an Open with the terms of its step.
 func (p *Plan) CheckTermsOfStep(o *fsm.CeremonyRequest) error {
 	step := p.inner.StepNamedBy(o.Reason)
-	if err := gate.CheckTerms(step, o, 0); err != nil {
+	if err := gate.CheckCommonFields(step, o, 0); err != nil {
 		return err
 	}
-	return gate.CheckStep(step, o)
+	return gate.CheckStepTerms(step, o)
 }
 
 // ShownOfOpen returns the review of an Open that need not be well formed.
@@ -86,16 +86,16 @@ func (op *Operator) Admit(ctx context.Context, p *Plan, c api.Ceremony) error {
 	if err != nil {
 		return err
 	}
-	return r.Gate.Admit(ctx, c, nil)
+	return r.Gate.Authorise(ctx, c, nil)
 }
 
 // CheckAgainstPlan runs those checks of the gate that ask no node.
 func (op *Operator) CheckAgainstPlan(p *Plan, reason string, o *fsm.CeremonyRequest) error {
 	step := p.inner.StepNamedBy(reason)
-	if err := gate.CheckTerms(step, o, 0); err != nil {
+	if err := gate.CheckCommonFields(step, o, 0); err != nil {
 		return err
 	}
-	return cmp.Or(gate.CheckNodes(step, o), gate.CheckSource(step, o), gate.CheckStep(step, o))
+	return cmp.Or(gate.CheckParticipants(step, o), gate.CheckSourceSharing(step, o), gate.CheckStepTerms(step, o))
 }
 
 // CheckAhead checks some ceremonies together, and returns the gate of that run.
@@ -104,8 +104,8 @@ func (op *Operator) CheckAhead(ctx context.Context, p *Plan, all []api.Ceremony)
 	if err != nil {
 		return nil, err
 	}
-	r.Gate.CheckAhead(ctx, all)
-	return func(c api.Ceremony) error { return r.Gate.Admit(ctx, c, nil) }, nil
+	r.Gate.Precheck(ctx, all)
+	return func(c api.Ceremony) error { return r.Gate.Authorise(ctx, c, nil) }, nil
 }
 
 // CheckAgainstStep returns the kind of the step that an Open names, and how it differs from the terms of that step.
@@ -115,8 +115,8 @@ func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.CeremonyRequest) (kind stri
 	if step == nil {
 		return "", nil
 	}
-	return p.inner.Doc.Steps[step.Index].Kind, cmp.Or(gate.CheckTerms(step, o, op.session.ClockSkew), gate.CheckNodes(step, o),
-		gate.CheckSource(step, o), gate.CheckStep(step, o))
+	return p.inner.Doc.Steps[step.Index].Kind, cmp.Or(gate.CheckCommonFields(step, o, op.session.ClockSkew), gate.CheckParticipants(step, o),
+		gate.CheckSourceSharing(step, o), gate.CheckStepTerms(step, o))
 }
 
 var TermsOf = Change.internal

@@ -68,11 +68,11 @@ func TestARenewedCertificateBlocksTheErasure(t *testing.T) {
 		defer op.Close()
 		device := clustertest.DeviceOf(m.Node)
 		for slot := range ownKeys[5:] {
-			must(t, device.DeleteAside(ctx, hsm.Slot(5+slot)))
+			must(t, device.DeleteQuarantined(ctx, hsm.Slot(5+slot)))
 		}
 		want := func(onlyCopies string) {
 			t.Helper()
-			if err := device.MayRefill(ctx); onlyCopies == "" {
+			if err := device.CheckCanReprovision(ctx); onlyCopies == "" {
 				must(t, err)
 			} else {
 				wantText(t, err, onlyCopies)
@@ -87,8 +87,8 @@ func TestARenewedCertificateBlocksTheErasure(t *testing.T) {
 		}
 		const name = `certificate "Root CA"`
 		want(name)
-		wantText(t, device.DeleteAside(ctx, 1), name) // the certificate would be deleted with its key
-		_, _, err := device.WrapAside(ctx, 0xCE01)
+		wantText(t, device.DeleteQuarantined(ctx, 1), name) // the certificate would be deleted with its key
+		_, _, err := device.WrapQuarantined(ctx, 0xCE01)
 		wantText(t, err, "key certificate set")
 
 		stored, err := device.InspectKey(ctx, 1)
@@ -97,7 +97,7 @@ func TestARenewedCertificateBlocksTheErasure(t *testing.T) {
 		want("")
 		must(t, m.SetCertificate(ctx, "root-ca", [][]byte{s.card.certificate}))
 		want(name)
-		must(t, device.DeleteAside(ctx, 0xCE01))
+		must(t, device.DeleteQuarantined(ctx, 0xCE01))
 		want("")
 
 		st, err := op.Client().ClusterStatus(ctx)

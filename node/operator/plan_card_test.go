@@ -283,8 +283,8 @@ func TestTheReviewNamesWhatCannotMove(t *testing.T) {
 func TestTheInventoryOfASlowCardGoesOn(t *testing.T) {
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		device := clustertest.DeviceOf(s.nodes[0].Node)
-		want, err := device.Inventory()
-		must(t, errors.Join(err, device.ForgetInventory()))
+		want, err := device.ReadInventory()
+		must(t, errors.Join(err, device.RemoveInventory()))
 		s.card.wrapTime = 2 * time.Second
 		for _, ends := range []bool{false, true} {
 			ctx, cancel := context.WithTimeout(t.Context(), 9*time.Second)
@@ -293,18 +293,18 @@ func TestTheInventoryOfASlowCardGoesOn(t *testing.T) {
 				t.Fatalf("ends: %t, %v", ends, err)
 			}
 		}
-		if got, err := device.Inventory(); !reflect.DeepEqual(got, want) {
+		if got, err := device.ReadInventory(); !reflect.DeepEqual(got, want) {
 			t.Errorf("%+v, %v", got, err)
 		}
 	})
 }
 
-// A rekey asks MayRefill before it begins.
+// A rekey asks CheckCanReprovision before it begins.
 func TestWhatStaysInACardBlocksItsErasure(t *testing.T) {
 	testtier.Long(t)
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		s.moveIn()
-		wantText(t, clustertest.DeviceOf(s.nodes[0].Node).MayRefill(t.Context()), "in slot 5 an object that is nowhere else")
+		wantText(t, clustertest.DeviceOf(s.nodes[0].Node).CheckCanReprovision(t.Context()), "in slot 5 an object that is nowhere else")
 	})
 }
 

@@ -61,7 +61,7 @@ func (r *replacing) enterSOPIN(members ...*nodetest.Member) {
 
 func (r *replacing) wantSOPIN(m *nodetest.Member, want error) {
 	r.t.Helper()
-	if err := clustertest.DeviceOf(m.Node).CanInitialise(r.t.Context()); !errors.Is(err, want) {
+	if err := clustertest.DeviceOf(m.Node).CheckInitPINs(r.t.Context()); !errors.Is(err, want) {
 		r.t.Errorf("the SO-PIN of %s: %v, want %v", m.Name, err, want)
 	}
 }
@@ -149,7 +149,7 @@ func TestAKeptSOPINIsForgottenAfterADay(t *testing.T) {
 		r.wantSOPIN(spare, nil)
 		r.CrashAll(r.Members[1:]...) // a day of running nodes would take minutes
 		virtualtime.Sleep(24 * time.Hour)
-		if err := kept.CanInitialise(t.Context()); !errors.Is(err, device.ErrNoSOPIN) {
+		if err := kept.CheckInitPINs(t.Context()); !errors.Is(err, device.ErrNoSOPIN) {
 			t.Error(err)
 		}
 	})

@@ -172,7 +172,7 @@ func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Cer
 	if errors.Is(r.mismatchErr, trust.ErrAnotherCeremony) {
 		return api.Ceremony{}, r.mismatchErr
 	}
-	if err := verify.NotEnded(r.reviewed); err != nil {
+	if err := verify.CeremonyNotEnded(r.reviewed); err != nil {
 		return api.Ceremony{}, err
 	}
 	return op.session.SignDenial(ctx, r.reviewed, reason)

@@ -8,15 +8,15 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// Failure ends a ceremony: trying again would not help.
-type Failure struct{ Detail string }
+// AbortError ends a ceremony: trying again would not help.
+type AbortError struct{ Detail string }
 
-func (f *Failure) Error() string { return "node: ceremony: " + f.Detail }
+func (f *AbortError) Error() string { return "node: ceremony: " + f.Detail }
 
-// Rotated reports whether a node's key changed from one to the other by rotations that were each
+// HasRotationChain reports whether a node's key changed from one to the other by rotations that were each
 // signed with the key before. It relies on these signatures, not on the state. For changes that
 // were trimmed (fsm.MaxMemberChanges) it returns false.
-func Rotated(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
+func HasRotationChain(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
 	publics := map[dkek.Fingerprint][]byte{}
 	for c := range view.MemberChanges(0) {
 		if from == to {
@@ -36,7 +36,7 @@ func Rotated(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
 	return from == to
 }
 
-// HashOf returns SHA-256 of the domain, a zero byte and the content.
-func HashOf(domain string, content []byte) dkek.Hash {
+// HashWithDomain returns SHA-256 of the domain, a zero byte and the content.
+func HashWithDomain(domain string, content []byte) dkek.Hash {
 	return sha256.Sum256(append([]byte(domain+"\x00"), content...))
 }

@@ -8,15 +8,15 @@ import (
 
 // DualControl reports whether this node has pinned that setting. It is pinned when a state has it, and stays
 // until the pinned operators have signed a policy without it.
-func (p *Pins) DualControl() bool {
+func (p *PinnedOperators) DualControl() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.dualControl
 }
 
-// Permits checks that the pinned operators have approved a ceremony of this incarnation, and returns its Open.
-func (p *Pins) Permits(view *fsm.View, row *fsm.Ceremony) (*fsm.CeremonyRequest, error) {
-	if err := fsm.VerifyApprovals(p.Set(), row.Open, row.Approvals); err != nil {
+// VerifyPermit checks that the pinned operators have approved a ceremony of this incarnation, and returns its Open.
+func (p *PinnedOperators) VerifyPermit(view *fsm.View, row *fsm.Ceremony) (*fsm.CeremonyRequest, error) {
+	if err := fsm.VerifyApprovals(p.Current(), row.Open, row.Approvals); err != nil {
 		return nil, err
 	}
 	o, err := fsm.ParseCeremonyRequest(row.Open)

@@ -11,15 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// usesFolder has a file EXPIRY-HASH for each approval of a number of uses that this node has acted
+// usedInputsDir has a file EXPIRY-HASH for each approval of a number of uses that this node has acted
 // on. It has the [fsm.UseInput.Sum] of each input.
-const usesFolder = "approved"
+const usedInputsDir = "approved"
 
-// Approved checks that a ceremony about a key is approved as the key's rule demands, by operators
-// that this node has pinned, and has not expired by this node's own clock. rule is that of [Rules.Of].
-func (r *Rules) Approved(view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony) (*fsm.CeremonyRequest, error) {
-	_ = r.pins.follow(view) // operators that cannot be pinned approve nothing
-	o, err := fsm.VerifyRuleApprovals(r.pins.Set(), rule, row.Open, row.Approvals)
+// VerifyApproval checks that a ceremony about a key is approved as the key's rule demands, by operators
+// that this node has pinned, and has not expired by this node's own clock. rule is that of [PinnedRules.RuleFor].
+func (r *PinnedRules) VerifyApproval(view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony) (*fsm.CeremonyRequest, error) {
+	_ = r.operators.verifyAndPin(view) // operators that cannot be pinned approve nothing
+	o, err := fsm.VerifyRuleApprovals(r.operators.Current(), rule, row.Open, row.Approvals)
 	if err != nil {
 		return nil, err
 	}
@@ -32,18 +32,18 @@ func (r *Rules) Approved(view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony
 	return o, nil
 }
 
-// Count records on this node's disk that an approval is used for an input. It refuses more inputs
+// RecordOperation records on this node's disk that an approval is used for an input. It refuses more inputs
 // than the approval permits, whatever the log has counted.
-func (r *Rules) Count(o *fsm.CeremonyRequest, hash dkek.Hash, input *fsm.UseInput) error {
+func (r *PinnedRules) RecordOperation(o *fsm.CeremonyRequest, hash dkek.Hash, input *fsm.UseInput) error {
 	if o.Use.Input != nil {
 		return nil // it permits one input only
 	}
-	r.counting.Lock()
-	defer r.counting.Unlock()
-	name, sum := fmt.Sprintf("%s/%016d-%v", usesFolder, o.Expires, hash), input.Sum()
+	r.usedInputsMu.Lock()
+	defer r.usedInputsMu.Unlock()
+	name, sum := fmt.Sprintf("%s/%016d-%v", usedInputsDir, o.Expires, hash), input.Sum()
 	content, err := r.node.Files().Read(name)
 	if errors.Is(err, fs.ErrNotExist) {
-		err = r.forgetUses()
+		err = r.pruneUsedInputs()
 	}
 	if err != nil {
 		return err
@@ -59,13 +59,13 @@ func (r *Rules) Count(o *fsm.CeremonyRequest, hash dkek.Hash, input *fsm.UseInpu
 	return r.node.Files().Write(name, slices.Concat(content, sum[:]))
 }
 
-// forgetUses deletes the files of approvals that expired long ago.
-func (r *Rules) forgetUses() error {
-	names, err := r.node.Files().List(usesFolder)
+// pruneUsedInputs deletes the files of approvals that expired long ago.
+func (r *PinnedRules) pruneUsedInputs() error {
+	names, err := r.node.Files().List(usedInputsDir)
 	if err != nil {
 		return err
 	}
-	old, _ := slices.BinarySearch(names, fmt.Sprintf("%s/%016d", usesFolder, r.node.Now().Add(-fsm.MaxCeremonyTTL).UnixMilli()))
+	old, _ := slices.BinarySearch(names, fmt.Sprintf("%s/%016d", usedInputsDir, r.node.Now().Add(-fsm.MaxCeremonyTTL).UnixMilli()))
 	for _, name := range names[:old] {
 		if err := r.node.Files().Remove(name); err != nil {
 			return err

@@ -13,19 +13,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// logKeyTerms returns who may let the program use a key without the log: the approvers of its rule, or
+// logKeySigners returns who may let the program use a key without the log: the approvers of its rule, or
 // else the operators. state identifies the key, its rule and the operators.
-func (r *Rules) logKeyTerms(view *fsm.View, name string) (signers fsm.OperatorSet, state dkek.Hash, err error) {
+func (r *PinnedRules) logKeySigners(view *fsm.View, name string) (signers fsm.OperatorSet, state dkek.Hash, err error) {
 	key, ok := view.Key(name)
 	if !ok {
 		return signers, state, local.NotFound("this node's copy of the state has no key %s", local.QuoteInput(name))
 	}
 	version, _ := view.Version(key.ID, key.Newest)
-	rule, err := r.Of(view, key, version)
+	rule, err := r.RuleFor(view, key, version)
 	if err != nil {
 		return signers, state, err
 	}
-	signers = r.pins.Set()
+	signers = r.operators.Current()
 	operators, ruled := signers.Digest(), dkek.Hash{}
 	if rule.RequiresApproval() {
 		present := view.ApproversAt(rule.Rule, signers, view.Now(r.node.Now()))
@@ -34,9 +34,9 @@ func (r *Rules) logKeyTerms(view *fsm.View, name string) (signers fsm.OperatorSe
 	return signers, sha256.Sum256(slices.Concat(key.ID[:], operators[:], ruled[:])), nil
 }
 
-// LogKeyStatement returns what has to be signed so that the program may use a key for its log, and by whom.
-func (r *Rules) LogKeyStatement(view *fsm.View, name, reason string) (*fsm.RecoverStatement, fsm.KeyRule, error) {
-	signers, state, err := r.logKeyTerms(view, name)
+// NewLogKeyStatement returns what has to be signed so that the program may use a key for its log, and by whom.
+func (r *PinnedRules) NewLogKeyStatement(view *fsm.View, name, reason string) (*fsm.RecoverStatement, fsm.KeyRule, error) {
+	signers, state, err := r.logKeySigners(view, name)
 	if err != nil {
 		return nil, fsm.KeyRule{}, err
 	}
@@ -44,13 +44,13 @@ func (r *Rules) LogKeyStatement(view *fsm.View, name, reason string) (*fsm.Recov
 		fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, nil
 }
 
-// Permits returns those who must have signed a statement with a LogKey. It fails if the statement has
+// CheckLogKeyStatement returns those who must have signed a statement with a LogKey. It fails if the statement has
 // expired, or is of another key, rule or operator set.
-func (r *Rules) Permits(view *fsm.View, statement *fsm.RecoverStatement) (fsm.OperatorSet, error) {
+func (r *PinnedRules) CheckLogKeyStatement(view *fsm.View, statement *fsm.RecoverStatement) (fsm.OperatorSet, error) {
 	if statement.LogKey == "" {
 		return fsm.OperatorSet{}, errors.New("the plan is not about a key of the log")
 	}
-	signers, state, err := r.logKeyTerms(view, statement.LogKey)
+	signers, state, err := r.logKeySigners(view, statement.LogKey)
 	if err != nil {
 		return signers, err
 	}

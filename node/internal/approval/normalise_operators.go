@@ -8,9 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
-// Standard returns a caller's list of operators as the state takes it: each key in its standard form, in
+// NormaliseOperators returns a caller's list of operators as the state takes it: each key in its standard form, in
 // the order of their fingerprints.
-func Standard(given []fsm.Operator) []fsm.Operator {
+func NormaliseOperators(given []fsm.Operator) []fsm.Operator {
 	operators := slices.Clone(given)
 	for i := range operators {
 		operators[i].Public = publickey.Standard(operators[i].Public)

@@ -16,98 +16,98 @@ import (
 )
 
 // The file "pins": magic (8) and, sealed in a box of purpose "pins" with magic
-// and node ID as context, the deterministic CBOR of a pinRecord.
+// and node ID as context, the deterministic CBOR of a operatorsRecord.
 const (
-	PinsFile   = "pins"
-	pinMagic   = "KCPINS1\n"
-	pinPurpose = "pins"
+	OperatorsFile       = "pins"
+	operatorsFileMagic  = "KCPINS1\n"
+	operatorsBoxPurpose = "pins"
 )
 
-// pinRecord is the chain of operator sets that this node has verified, the one
+// operatorsRecord is the chain of operator sets that this node has verified, the one
 // in force last. It grows by one link for each govern ceremony.
-type pinRecord struct {
+type operatorsRecord struct {
 	Sets        []fsm.OperatorSet `cbor:"1,keyasint"`
-	DualControl bool              `cbor:"2,keyasint,omitempty"` // see [Pins.DualControl]
+	DualControl bool              `cbor:"2,keyasint,omitempty"` // see [PinnedOperators.DualControl]
 }
 
-// Records are the other records of a running node that the pins depend on. A node that does not run needs none.
-type Records struct {
-	// Cited reports whether a share went to another ceremony than by on the approvals of the same
+// Hooks are the other records of a running node that the pins depend on. A node that does not run needs none.
+type Hooks struct {
+	// CitedByOther reports whether a share went to another ceremony than by on the approvals of the same
 	// provision.
-	Cited func(provision, by fsm.CeremonyID) bool
+	CitedByOther func(provision, by fsm.CeremonyID) bool
 	// BeforeChange, if set, is called with a state whose later operators were verified, before they
 	// are pinned. It must not call the Pins.
 	BeforeChange func(*fsm.View)
 }
 
-// Pins keeps the operators that this node believes. The replicated state names operators too, but
+// PinnedOperators keeps the operators that this node believes. The replicated state names operators too, but
 // a lying leader could have written that. So pins change only by what the operators pinned before
 // have signed.
-type Pins struct {
-	node    *local.Node
-	records Records
-	box     *secret.Box
+type PinnedOperators struct {
+	node  *local.Node
+	hooks Hooks
+	box   *secret.Box
 
 	mu          sync.Mutex // the file and sets
 	sets        []fsm.OperatorSet
 	dualControl bool
-	governErr   error // why the newest govern record was not followed
+	syncErr     error // why the newest govern record was not followed
 }
 
-// Open reads the pins; there are none before init or join.
-func Open(n *local.Node, records Records) (*Pins, error) {
-	box, err := n.DeriveBox(pinPurpose)
+// LoadPinnedOperators reads the pins; there are none before init or join.
+func LoadPinnedOperators(n *local.Node, records Hooks) (*PinnedOperators, error) {
+	box, err := n.DeriveBox(operatorsBoxPurpose)
 	if err != nil {
 		return nil, err
 	}
-	p := &Pins{node: n, records: records, box: box}
-	content, err := n.Files().Read(PinsFile)
+	p := &PinnedOperators{node: n, hooks: records, box: box}
+	content, err := n.Files().Read(OperatorsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, nil
 	}
 	if err != nil {
 		return nil, fmt.Errorf("node: pins: %w", err)
 	}
-	if p.sets, err = p.open(content); err != nil {
+	if p.sets, err = p.unsealAndParse(content); err != nil {
 		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node cannot tell who may approve: "+
-			"restore it, or remove this node and join again with an empty data folder: %w", PinsFile, err)
+			"restore it, or remove this node and join again with an empty data folder: %w", OperatorsFile, err)
 	}
 	return p, nil
 }
 
-// Complete returns an error if a node that is in a cluster has no pins. Init and join write them
+// CheckInitialised returns an error if a node that is in a cluster has no pins. Init and join write them
 // before the node enters the cluster. Without them it would believe no operator, and release no
 // share.
-func (p *Pins) Complete() error {
-	if p.Set().Number == 0 {
+func (p *PinnedOperators) CheckInitialised() error {
+	if p.Current().Number == 0 {
 		return fmt.Errorf("node: pins: the file %q is missing, so this node cannot tell who may approve: "+
-			"put it back, or remove this node and join again with an empty data folder", PinsFile)
+			"put it back, or remove this node and join again with an empty data folder", OperatorsFile)
 	}
 	return nil
 }
 
-func (p *Pins) context() []byte {
+func (p *PinnedOperators) sealContext() []byte {
 	id := p.node.ID()
-	return append([]byte(pinMagic), id[:]...)
+	return append([]byte(operatorsFileMagic), id[:]...)
 }
 
-func (p *Pins) open(content []byte) ([]fsm.OperatorSet, error) {
-	if len(content) < len(pinMagic) || string(content[:len(pinMagic)]) != pinMagic {
+func (p *PinnedOperators) unsealAndParse(content []byte) ([]fsm.OperatorSet, error) {
+	if len(content) < len(operatorsFileMagic) || string(content[:len(operatorsFileMagic)]) != operatorsFileMagic {
 		return nil, errors.New("not a pins file of this version")
 	}
-	plain, err := p.box.Open(content[len(pinMagic):], p.context())
+	plain, err := p.box.Open(content[len(operatorsFileMagic):], p.sealContext())
 	if err != nil {
 		return nil, err
 	}
-	var record pinRecord
+	var record operatorsRecord
 	p.dualControl = local.WireDecoder.Unmarshal(plain, &record) == nil && record.DualControl
-	return parsePins(plain)
+	return parseOperatorSets(plain)
 }
 
-// parsePins reads a chain of operator sets: at least one, each valid, numbered
+// parseOperatorSets reads a chain of operator sets: at least one, each valid, numbered
 // without a gap, all of one cluster.
-func parsePins(plain []byte) ([]fsm.OperatorSet, error) {
-	var record pinRecord
+func parseOperatorSets(plain []byte) ([]fsm.OperatorSet, error) {
+	var record operatorsRecord
 	if err := local.WireDecoder.Unmarshal(plain, &record); err != nil {
 		return nil, err
 	}
@@ -125,35 +125,37 @@ func parsePins(plain []byte) ([]fsm.OperatorSet, error) {
 	return record.Sets, nil
 }
 
-// save writes sets to disk, and then makes them what this node believes.
-func (p *Pins) save(sets []fsm.OperatorSet) error { return p.saveWith(sets, false) }
+// saveInitialLocked writes sets to disk, and then makes them what this node believes.
+func (p *PinnedOperators) saveInitialLocked(sets []fsm.OperatorSet) error {
+	return p.saveLocked(sets, false)
+}
 
-func (p *Pins) saveWith(sets []fsm.OperatorSet, dualControl bool) error {
-	plain, err := local.WireEncoder.Marshal(pinRecord{Sets: sets, DualControl: dualControl})
+func (p *PinnedOperators) saveLocked(sets []fsm.OperatorSet, dualControl bool) error {
+	plain, err := local.WireEncoder.Marshal(operatorsRecord{Sets: sets, DualControl: dualControl})
 	if err != nil {
 		return err
 	}
-	if err := p.node.Files().Write(PinsFile, append([]byte(pinMagic), p.box.Seal(plain, p.context())...)); err != nil {
+	if err := p.node.Files().Write(OperatorsFile, append([]byte(operatorsFileMagic), p.box.Seal(plain, p.sealContext())...)); err != nil {
 		return fmt.Errorf("node: pins: %w", err)
 	}
 	p.sets, p.dualControl = sets, dualControl
 	return nil
 }
 
-// Begin pins the first operators of a cluster that this node initialises.
-func (p *Pins) Begin(set fsm.OperatorSet) error {
+// PinInitial pins the first operators of a cluster that this node initialises.
+func (p *PinnedOperators) PinInitial(set fsm.OperatorSet) error {
 	if err := set.Validate(); err != nil {
 		return err
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.save([]fsm.OperatorSet{set})
+	return p.saveInitialLocked([]fsm.OperatorSet{set})
 }
 
-// Adopt pins the operators that an operator's join token names. The chain comes from a member,
+// PinFromJoinToken pins the operators that an operator's join token names. The chain comes from a member,
 // which is not believed. One of its links must have the token's number and digest, which
 // determine the whole set. Each later set must be signed by the operators of the one before.
-func (p *Pins) Adopt(cluster dkek.ClusterID, chain []fsm.OperatorSetRecord, govern uint64, digest dkek.Hash) error {
+func (p *PinnedOperators) PinFromJoinToken(cluster dkek.ClusterID, chain []fsm.OperatorSetRecord, govern uint64, digest dkek.Hash) error {
 	var sets []fsm.OperatorSet
 	for i := range chain {
 		record := &chain[i]
@@ -176,12 +178,12 @@ func (p *Pins) Adopt(cluster dkek.ClusterID, chain []fsm.OperatorSetRecord, gove
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.save(sets)
+	return p.saveInitialLocked(sets)
 }
 
-// Set returns the operator set that this node believes. Before init or join it has no operators,
+// Current returns the operator set that this node believes. Before init or join it has no operators,
 // so that nothing is approved.
-func (p *Pins) Set() fsm.OperatorSet {
+func (p *PinnedOperators) Current() fsm.OperatorSet {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if len(p.sets) == 0 {
@@ -190,8 +192,8 @@ func (p *Pins) Set() fsm.OperatorSet {
 	return p.sets[len(p.sets)-1]
 }
 
-// first returns the number of the oldest set that is pinned.
-func (p *Pins) first() uint64 {
+// oldestSetNumber returns the number of the oldest set that is pinned.
+func (p *PinnedOperators) oldestSetNumber() uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if len(p.sets) == 0 {
@@ -200,8 +202,8 @@ func (p *Pins) first() uint64 {
 	return p.sets[0].Number
 }
 
-// At returns the set with this reference, if this node has verified it.
-func (p *Pins) At(ref fsm.OperatorSetRef) (fsm.OperatorSet, bool) {
+// Lookup returns the set with this reference, if this node has verified it.
+func (p *PinnedOperators) Lookup(ref fsm.OperatorSetRef) (fsm.OperatorSet, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, set := range p.sets {
@@ -212,16 +214,16 @@ func (p *Pins) At(ref fsm.OperatorSetRef) (fsm.OperatorSet, bool) {
 	return fsm.OperatorSet{}, false
 }
 
-// Err says why this node does not believe the operators that the log names, or
+// SyncErr says why this node does not believe the operators that the log names, or
 // nil.
-func (p *Pins) Err() error {
+func (p *PinnedOperators) SyncErr() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.governErr
+	return p.syncErr
 }
 
 // Start follows the govern records that were committed.
-func (p *Pins) Start(m *local.Membership) {
+func (p *PinnedOperators) Start(m *local.Membership) {
 	changed := m.State.Watch(fsm.TableGoverns)
 	p.node.Go(func(ctx context.Context) {
 		for {
@@ -233,22 +235,22 @@ func (p *Pins) Start(m *local.Membership) {
 			if p.node.Failpoint(ctx, "govern committed") != nil {
 				return
 			}
-			if err := p.follow(p.node.View()); err != nil {
+			if err := p.verifyAndPin(p.node.View()); err != nil {
 				p.node.Logger().Error("pins: the log names operators that this node does not believe: it releases no share for them", "reason", err)
 			}
 		}
 	})
 }
 
-// CatchUp pins the operator sets of a state now, and not a moment after it was applied. Err says if
+// Sync pins the operator sets of a state now, and not a moment after it was applied. Err says if
 // one is not believed.
-func (p *Pins) CatchUp(view *fsm.View) { _ = p.follow(view) }
+func (p *PinnedOperators) Sync(view *fsm.View) { _ = p.verifyAndPin(view) }
 
-// follow verifies every later link from the set that is pinned.
-func (p *Pins) follow(view *fsm.View) (err error) {
+// verifyAndPin verifies every later link from the set that is pinned.
+func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	defer func() { p.governErr = err }()
+	defer func() { p.syncErr = err }()
 	if len(p.sets) == 0 {
 		return nil
 	}
@@ -268,20 +270,20 @@ func (p *Pins) follow(view *fsm.View) (err error) {
 	if len(sets) == len(p.sets) && dualControl == p.dualControl {
 		return nil
 	}
-	if p.records.BeforeChange != nil && len(sets) > len(p.sets) {
-		p.records.BeforeChange(view)
+	if p.hooks.BeforeChange != nil && len(sets) > len(p.sets) {
+		p.hooks.BeforeChange(view)
 	}
-	return p.saveWith(sets, dualControl)
+	return p.saveLocked(sets, dualControl)
 }
 
-// ResealPins seals the file of pins again, under the next secret.
-func ResealPins(r *local.Resealer) error {
-	return r.ResealFile(PinsFile, pinPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
-		if len(content) < len(pinMagic) {
+// ResealOperatorsFile seals the file of pins again, under the next secret.
+func ResealOperatorsFile(r *local.Resealer) error {
+	return r.ResealFile(OperatorsFile, operatorsBoxPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
+		if len(content) < len(operatorsFileMagic) {
 			return nil, local.ErrNeitherSecretOpens
 		}
-		magic := content[:len(pinMagic):len(pinMagic)]
-		sealed, err := local.ResealData(content[len(pinMagic):], append(magic, r.NodeID[:]...), former, next)
+		magic := content[:len(operatorsFileMagic):len(operatorsFileMagic)]
+		sealed, err := local.ResealData(content[len(operatorsFileMagic):], append(magic, r.NodeID[:]...), former, next)
 		if sealed == nil {
 			return nil, err
 		}
@@ -290,8 +292,8 @@ func ResealPins(r *local.Resealer) error {
 }
 
 // Reseal seals the pins under the next secret.
-func (p *Pins) Reseal(with *local.Resealer) error {
+func (p *PinnedOperators) Reseal(with *local.Resealer) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return with.ResealAndSwapBox(pinPurpose, &p.box, ResealPins)
+	return with.ResealAndSwapBox(operatorsBoxPurpose, &p.box, ResealOperatorsFile)
 }

@@ -75,16 +75,16 @@ func TestAdoptChain(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := localtest.New(t)
-			p, err := Open(n, Records{})
+			p, err := LoadPinnedOperators(n, Hooks{})
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := p.Adopt(cluster, c.chain, c.number, c.digest); (err == nil) != (c.want != 0) {
+			if err := p.PinFromJoinToken(cluster, c.chain, c.number, c.digest); (err == nil) != (c.want != 0) {
 				t.Errorf("adopt: %v", err)
 			}
-			again, err := Open(n, Records{})
-			if err != nil || again.Set().Number != c.want {
-				t.Errorf("after a restart set %d is pinned, want %d: %v", again.Set().Number, c.want, err)
+			again, err := LoadPinnedOperators(n, Hooks{})
+			if err != nil || again.Current().Number != c.want {
+				t.Errorf("after a restart set %d is pinned, want %d: %v", again.Current().Number, c.want, err)
 			}
 		})
 	}
@@ -93,36 +93,36 @@ func TestAdoptChain(t *testing.T) {
 func TestDamagedPins(t *testing.T) {
 	t.Parallel()
 	n := localtest.New(t)
-	p, err := Open(n, Records{})
+	p, err := LoadPinnedOperators(n, Hooks{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	set, _ := operatorSet(t, dkek.ClusterID{1})
-	if err := p.Begin(set); err != nil {
+	if err := p.PinInitial(set); err != nil {
 		t.Fatal(err)
 	}
-	content, _ := n.Files().Read(PinsFile)
+	content, _ := n.Files().Read(OperatorsFile)
 	for at := range content {
 		damaged := bytes.Clone(content)
 		damaged[at] ^= 1
-		n.Files().Write(PinsFile, damaged)
-		if _, err := Open(n, Records{}); err == nil {
+		n.Files().Write(OperatorsFile, damaged)
+		if _, err := LoadPinnedOperators(n, Hooks{}); err == nil {
 			t.Fatalf("byte %d changed: the pins are believed", at)
 		}
 	}
-	n.Files().Write(PinsFile, content)
+	n.Files().Write(OperatorsFile, content)
 	n.SetSealSecret(secret.Random(secret.KeySize))
-	if _, err := Open(n, Records{}); err == nil {
+	if _, err := LoadPinnedOperators(n, Hooks{}); err == nil {
 		t.Error("pins under another seal secret are believed")
 	}
 }
 
 func FuzzPins(f *testing.F) {
 	set, _ := operatorSet(f, dkek.ClusterID{1})
-	seed, _ := local.WireEncoder.Marshal(pinRecord{Sets: []fsm.OperatorSet{set}})
+	seed, _ := local.WireEncoder.Marshal(operatorsRecord{Sets: []fsm.OperatorSet{set}})
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, plain []byte) {
-		sets, err := parsePins(plain)
+		sets, err := parseOperatorSets(plain)
 		if err == nil && len(sets) == 0 {
 			t.Error("no set and no error")
 		}

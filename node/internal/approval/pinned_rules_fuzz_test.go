@@ -23,7 +23,7 @@ func FuzzPinnedRule(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if pinned.newest() == nil {
+		if pinned.latest() == nil {
 			t.Fatal("a file without a rule is read")
 		}
 		file[len(content)/2]++

@@ -13,15 +13,15 @@ import (
 func TestTranscriptNamesAllOfIt(t *testing.T) {
 	t.Parallel()
 	type release struct {
-		Approved
+		VerifiedCeremony
 		purpose           fsm.ReleasePurpose
 		holder, recipient dkek.NodeID
 		about             dkek.Hash
 	}
 	transcript := func(change func(r *release)) []byte {
-		r := &release{Approved: Approved{Open: &fsm.CeremonyRequest{}}, purpose: fsm.ReleaseGather}
+		r := &release{VerifiedCeremony: VerifiedCeremony{Request: &fsm.CeremonyRequest{}}, purpose: fsm.ReleaseGather}
 		change(r)
-		b, err := r.Transcript(r.purpose, r.holder, r.recipient, r.about)
+		b, err := r.ReleaseTranscript(r.purpose, r.holder, r.recipient, r.about)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -29,11 +29,11 @@ func TestTranscriptNamesAllOfIt(t *testing.T) {
 	}
 	plain := transcript(func(*release) {})
 	for name, change := range map[string]func(r *release){
-		"cluster":     func(r *release) { r.Open.Cluster[0]++ },
-		"incarnation": func(r *release) { r.Open.Incarnation++ },
-		"ceremony":    func(r *release) { r.Open.Ceremony[0]++ },
-		"Open":        func(r *release) { r.Hash[0]++ },
-		"approvals":   func(r *release) { r.by[0]++ },
+		"cluster":     func(r *release) { r.Request.Cluster[0]++ },
+		"incarnation": func(r *release) { r.Request.Incarnation++ },
+		"ceremony":    func(r *release) { r.Request.Ceremony[0]++ },
+		"Open":        func(r *release) { r.RequestHash[0]++ },
+		"approvals":   func(r *release) { r.approvalsHash[0]++ },
 		"purpose":     func(r *release) { r.purpose = fsm.ReleaseDeal },
 		"holder":      func(r *release) { r.holder[0]++ },
 		"recipient":   func(r *release) { r.recipient[0]++ },

@@ -9,41 +9,41 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Approved is a ceremony whose approvals this node has checked itself: against
+// VerifiedCeremony is a ceremony whose approvals this node has checked itself: against
 // its own pins, over the exact bytes. Nothing else in the log is believed.
-type Approved struct {
-	Row  *fsm.Ceremony
-	Open *fsm.CeremonyRequest
-	Hash dkek.Hash
-	by   dkek.Hash // digest of the approvals on which it rests
+type VerifiedCeremony struct {
+	Row           *fsm.Ceremony
+	Request       *fsm.CeremonyRequest
+	RequestHash   dkek.Hash
+	approvalsHash dkek.Hash // digest of the approvals on which it rests
 }
 
-// Approved checks that the operators approved a ceremony that is under way: in
+// VerifyCurrentApproval checks that the operators approved a ceremony that is under way: in
 // this cluster and incarnation, under the operators in force.
-func (p *Pins) Approved(view *fsm.View, id fsm.CeremonyID) (*Approved, error) {
-	a, err := p.WasApproved(view, id)
+func (p *PinnedOperators) VerifyCurrentApproval(view *fsm.View, id fsm.CeremonyID) (*VerifiedCeremony, error) {
+	a, err := p.VerifyPastApproval(view, id)
 	if err != nil {
 		return nil, err
 	}
-	if err := p.checkOpener(view, a.Open, a.Row); err != nil {
+	if err := p.verifyOpener(view, a.Request, a.Row); err != nil {
 		return nil, err
 	}
-	if cites := a.Open.Cites; cites != nil {
+	if cites := a.Request.Cites; cites != nil {
 		if row, ok := view.Ceremony(cites.Ceremony); !ok || row.Outcome != fsm.OutcomeSuccess {
 			return nil, fmt.Errorf("node: ceremony %v: provision %v, which it follows, has not succeeded", id, cites.Ceremony)
 		}
 	}
 	cluster, ok := view.Cluster()
-	if pinned := p.Set(); !ok || a.Open.Incarnation != cluster.Incarnation || a.Open.Govern != pinned.Ref() {
+	if pinned := p.Current(); !ok || a.Request.Incarnation != cluster.Incarnation || a.Request.Govern != pinned.Ref() {
 		return nil, fmt.Errorf("node: ceremony %v: opened under operator set %d in incarnation %d, and set %d is pinned here",
-			id, a.Open.Govern.Number, a.Open.Incarnation, pinned.Number)
+			id, a.Request.Govern.Number, a.Request.Incarnation, pinned.Number)
 	}
 	return a, nil
 }
 
-// WasApproved checks that the operators of the time approved a ceremony, which
+// VerifyPastApproval checks that the operators of the time approved a ceremony, which
 // may have ended since.
-func (p *Pins) WasApproved(view *fsm.View, id fsm.CeremonyID) (*Approved, error) {
+func (p *PinnedOperators) VerifyPastApproval(view *fsm.View, id fsm.CeremonyID) (*VerifiedCeremony, error) {
 	row, ok := view.Ceremony(id)
 	if !ok {
 		return nil, fmt.Errorf("node: ceremony %v is not known here", id)
@@ -55,16 +55,16 @@ func (p *Pins) WasApproved(view *fsm.View, id fsm.CeremonyID) (*Approved, error)
 	if open.Ceremony != id || open.Cluster != p.node.ClusterID() {
 		return nil, fmt.Errorf("node: ceremony %v: its Open is of ceremony %v, cluster %v", id, open.Ceremony, open.Cluster)
 	}
-	a := &Approved{Row: row, Open: open, Hash: fsm.HashCeremonyRequest(row.Open)}
+	a := &VerifiedCeremony{Row: row, Request: open, RequestHash: fsm.HashCeremonyRequest(row.Open)}
 	if open.Cites != nil {
-		return a, p.checkCited(view, a)
+		return a, p.verifyParentProvision(view, a)
 	}
-	set, ok := p.At(open.Govern)
+	set, ok := p.Lookup(open.Govern)
 	if !ok {
 		return nil, fmt.Errorf("node: ceremony %v: this node does not believe operator set %d that it names", id, open.Govern.Number)
 	}
 	approvals := row.Approvals
-	if open.Export != nil || open.Import != nil { // the approvers of its rule need not be operators: see [Rules.Approved]
+	if open.Export != nil || open.Import != nil { // the approvers of its rule need not be operators: see [PinnedRules.VerifyApproval]
 		approvals = slices.DeleteFunc(slices.Clone(approvals), func(a fsm.Approval) bool { _, ok := set.Find(a.Operator); return !ok })
 	}
 	if len(approvals) > set.Approvals {
@@ -73,13 +73,13 @@ func (p *Pins) WasApproved(view *fsm.View, id fsm.CeremonyID) (*Approved, error)
 	if err := fsm.VerifyApprovals(set, row.Open, approvals); err != nil {
 		return nil, err
 	}
-	a.by, err = approvalsDigest(a.Hash, approvals)
+	a.approvalsHash, err = hashApprovals(a.RequestHash, approvals)
 	return a, err
 }
 
-// checkOpener checks the opener's own signature, under the key that the Open
+// verifyOpener checks the opener's own signature, under the key that the Open
 // names.
-func (p *Pins) checkOpener(view *fsm.View, open *fsm.CeremonyRequest, row *fsm.Ceremony) error {
+func (p *PinnedOperators) verifyOpener(view *fsm.View, open *fsm.CeremonyRequest, row *fsm.Ceremony) error {
 	member, ok := view.Member(open.Opener.Node)
 	if !ok || fsm.FingerprintOf(member.Public) != open.Opener.Fingerprint {
 		return fmt.Errorf("node: ceremony %v: its opener %v is not a member with this key", open.Ceremony, open.Opener.Node)
@@ -87,11 +87,11 @@ func (p *Pins) checkOpener(view *fsm.View, open *fsm.CeremonyRequest, row *fsm.C
 	return fsm.VerifyMessage(member.Public, fsm.DomainOpen, row.Open, row.Signature)
 }
 
-// checkCited checks a reshare that rests on the approvals of the provision that it cites. The
+// verifyParentProvision checks a reshare that rests on the approvals of the provision that it cites. The
 // provision must name exactly this successor. How the provision ended is checked only while
 // shares move, and not for approvals of the past.
-func (p *Pins) checkCited(view *fsm.View, a *Approved) error {
-	o := a.Open
+func (p *PinnedOperators) verifyParentProvision(view *fsm.View, a *VerifiedCeremony) error {
+	o := a.Request
 	refuse := func(why string) error {
 		return fmt.Errorf("node: ceremony %v: not covered by provision %v: %s", o.Ceremony, o.Cites.Ceremony, why)
 	}
@@ -101,13 +101,13 @@ func (p *Pins) checkCited(view *fsm.View, a *Approved) error {
 	if row, ok := view.Ceremony(o.Cites.Ceremony); !ok || row.Kind != fsm.CeremonyProvision {
 		return refuse("there is no such provision")
 	}
-	provision, err := p.WasApproved(view, o.Cites.Ceremony)
+	provision, err := p.VerifyPastApproval(view, o.Cites.Ceremony)
 	if err != nil {
 		return err
 	}
-	cited := provision.Open
+	cited := provision.Request
 	switch s := cited.Successor; {
-	case cited.Kind != fsm.CeremonyProvision || cited.Cites != nil || provision.Hash != o.Cites.Hash:
+	case cited.Kind != fsm.CeremonyProvision || cited.Cites != nil || provision.RequestHash != o.Cites.Hash:
 		return refuse("it is another one")
 	case s == nil || !slices.Equal(s.Holders, o.Plan.Holders) || s.Threshold != o.Plan.Threshold || cited.Source != o.Source:
 		return refuse("it names another successor, or none")
@@ -115,42 +115,42 @@ func (p *Pins) checkCited(view *fsm.View, a *Approved) error {
 		return refuse("it was approved by other operators or before a recovery")
 	case o.Expires > cited.Expires:
 		return refuse("it covers its successor until its own expiry only")
-	case p.records.Cited(o.Cites.Ceremony, o.Ceremony):
+	case p.hooks.CitedByOther(o.Cites.Ceremony, o.Ceremony):
 		return refuse("another reshare has already followed it")
 	}
-	a.by = provision.by
+	a.approvalsHash = provision.approvalsHash
 	return nil
 }
 
-// approvalsDigest binds approvals, in their order, to what they approve.
-func approvalsDigest(open dkek.Hash, approvals []fsm.Approval) (dkek.Hash, error) {
+// hashApprovals binds approvals, in their order, to what they approve.
+func hashApprovals(open dkek.Hash, approvals []fsm.Approval) (dkek.Hash, error) {
 	encoded, err := local.WireEncoder.Marshal(struct {
 		Open      dkek.Hash      `cbor:"1,keyasint"`
 		Approvals []fsm.Approval `cbor:"2,keyasint"`
 	}{open, approvals})
-	return HashOf("keycustodian v1 approvals", encoded), err
+	return HashWithDomain("keycustodian v1 approvals", encoded), err
 }
 
 // EscrowTranscript returns what a dealer signs together with a person's ciphertext.
-func (a *Approved) EscrowTranscript(dealer, writer dkek.NodeID, sharing *dkek.Sharing, person fsm.EscrowPerson) ([]byte, error) {
-	hash, holder := sharing.Hash(), person.Who().Holder(a.Open.Ceremony).Node
-	return a.Transcript(fsm.ReleaseEscrow, dealer, writer, HashOf("keycustodian v1 escrow", append(hash[:], holder[:]...)))
+func (a *VerifiedCeremony) EscrowTranscript(dealer, writer dkek.NodeID, sharing *dkek.Sharing, person fsm.EscrowPerson) ([]byte, error) {
+	hash, holder := sharing.Hash(), person.Who().Holder(a.Request.Ceremony).Node
+	return a.ReleaseTranscript(fsm.ReleaseEscrow, dealer, writer, HashWithDomain("keycustodian v1 escrow", append(hash[:], holder[:]...)))
 }
 
-// Plan returns the plan by which secrets are dealt: to new holders, or at an escrow to people.
-func (a *Approved) Plan() *dkek.Plan { return PlanOf(a.Open) }
+// DealingPlan returns the plan by which secrets are dealt: to new holders, or at an escrow to people.
+func (a *VerifiedCeremony) DealingPlan() *dkek.Plan { return DealingPlanOf(a.Request) }
 
-// PlanOf returns the plan by which secrets are dealt in the ceremony of an Open, or nil.
-func PlanOf(open *fsm.CeremonyRequest) *dkek.Plan {
+// DealingPlanOf returns the plan by which secrets are dealt in the ceremony of an Open, or nil.
+func DealingPlanOf(open *fsm.CeremonyRequest) *dkek.Plan {
 	if open.Escrow != nil {
 		return &open.Escrow.Plan
 	}
 	return open.Plan
 }
 
-// Transcript returns the context with which a share is sealed. It has everything that identifies
+// ReleaseTranscript returns the context with which a share is sealed. It has everything that identifies
 // this release. Each side builds it from what it has checked itself.
-func (a *Approved) Transcript(purpose fsm.ReleasePurpose, holder, recipient dkek.NodeID, about dkek.Hash) ([]byte, error) {
+func (a *VerifiedCeremony) ReleaseTranscript(purpose fsm.ReleasePurpose, holder, recipient dkek.NodeID, about dkek.Hash) ([]byte, error) {
 	return local.WireEncoder.Marshal(struct {
 		Format      string             `cbor:"1,keyasint"`
 		Cluster     dkek.ClusterID     `cbor:"2,keyasint"`
@@ -162,5 +162,5 @@ func (a *Approved) Transcript(purpose fsm.ReleasePurpose, holder, recipient dkek
 		Holder      dkek.NodeID        `cbor:"8,keyasint"`
 		Recipient   dkek.NodeID        `cbor:"9,keyasint"`
 		Sharing     dkek.Hash          `cbor:"10,keyasint"` // the plan's, for a sub-share
-	}{"keycustodian v1 release", a.Open.Cluster, a.Open.Incarnation, a.Open.Ceremony, a.Hash, a.by, purpose, holder, recipient, about})
+	}{"keycustodian v1 release", a.Request.Cluster, a.Request.Incarnation, a.Request.Ceremony, a.RequestHash, a.approvalsHash, purpose, holder, recipient, about})
 }

@@ -330,7 +330,7 @@ func openCited(ctx context.Context, n *node.Node, id fsm.CeremonyID) (*ceremony.
 	for _, h := range open.Successor.Holders {
 		options.Holders = append(options.Holders, h.Node)
 	}
-	return clustertest.CeremoniesOf(n).OpenSuccessor(ctx, options, &fsm.Cite{Ceremony: id, Hash: row.Hash})
+	return clustertest.CeremoniesOf(n).OpenReshareWithParent(ctx, options, &fsm.Cite{Ceremony: id, Hash: row.Hash})
 }
 
 // fromMemory puts the DKEK together from what this node has in its memory about a

@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
 
-// OpenExport is Node.OpenExport.
-func (c *Ceremonies) OpenExport(ctx context.Context, options Options) (*Info, error) {
+// OpenDKEKExport is Node.OpenExport.
+func (c *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, error) {
 	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an export of the DKEK"); err != nil {
 		return nil, err
 	}
@@ -26,9 +26,9 @@ func (c *Ceremonies) OpenExport(ctx context.Context, options Options) (*Info, er
 			return local.NoDKEKError(view)
 		}
 		t := source.Plan.Threshold
-		o.Source, o.Quorum = source.Ref(), sorted(options.Holders)
+		o.Source, o.Quorum = source.Ref(), sortedNodeIDs(options.Holders)
 		if len(o.Quorum) == 0 {
-			for _, h := range c.healthy(ctx, source) {
+			for _, h := range c.queryAvailableHolders(ctx, source) {
 				if _, ok := view.Member(h.Node); ok && len(o.Quorum) < t {
 					o.Quorum = append(o.Quorum, h.Node)
 				}
@@ -46,7 +46,7 @@ func (c *Ceremonies) OpenExport(ctx context.Context, options Options) (*Info, er
 }
 
 // ExportShare is Node.ExportShare.
-func (c *Ceremonies) ExportShare(
+func (c *Manager) ExportShare(
 	ctx context.Context, caller local.Caller, key *hsm.Secret,
 ) (fsm.CeremonyID, []byte, error) {
 	if key.Len() != keyblob.ShareKeySize {
@@ -56,24 +56,24 @@ func (c *Ceremonies) ExportShare(
 	if err != nil {
 		return fsm.CeremonyID{}, nil, err
 	}
-	a, err := c.mayExport(view)
+	a, err := c.authoriseShareExport(view)
 	if err != nil {
 		return fsm.CeremonyID{}, nil, err
 	}
-	id := a.Open.Ceremony
-	bundle, sharing, err := c.sourceShare(view, a, fsm.ReleaseExport)
+	id := a.Request.Ceremony
+	bundle, sharing, err := c.unsealShareToRelease(view, a, fsm.ReleaseExport)
 	if err != nil {
 		return id, nil, err
 	}
 	defer bundle.Wipe()
 	note := share.Release{
-		Ceremony: id, Open: a.Hash, Recipient: c.node.CurrentKey().Holder(c.node.ID()), Purpose: fsm.ReleaseExport,
-		Epoch: a.Open.Source.Epoch, Attempt: a.Open.Source.Attempt, Time: c.node.Now().UnixMilli(),
+		Ceremony: id, Open: a.RequestHash, Recipient: c.node.CurrentKey().Holder(c.node.ID()), Purpose: fsm.ReleaseExport,
+		Epoch: a.Request.Source.Epoch, Attempt: a.Request.Source.Attempt, Time: c.node.Now().UnixMilli(),
 	}
-	if err := c.recordRelease(ctx, a, note); err != nil {
+	if err := c.commitAndJournalRelease(ctx, a, note); err != nil {
 		return id, nil, err
 	}
-	partial, err := dkek.ComputePartial(sharing, a.Open.Quorum, bundle)
+	partial, err := dkek.ComputePartial(sharing, a.Request.Quorum, bundle)
 	if err != nil {
 		return id, nil, err
 	}
@@ -83,13 +83,13 @@ func (c *Ceremonies) ExportShare(
 		return id, nil, err
 	}
 	c.node.Logger().Info("ceremony: share released into a file", "ceremony", id)
-	file, err = c.auditFetch(ctx, caller, "share.fetch", c.node.Name(), id, file)
+	file, err = c.auditFileFetch(ctx, caller, "share.fetch", c.node.Name(), id, file)
 	return id, file, err
 }
 
-// mayExport checks whether this node may write a share file now. It relies on the node's own
+// authoriseShareExport checks whether this node may write a share file now. It relies on the node's own
 // pins and clock, and on the exact bytes that operators signed.
-func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
+func (c *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremony, error) {
 	n := c.node
 	for row := range view.OpenCeremonies() {
 		if row.Kind != fsm.CeremonyExport || !slices.Contains(row.Holders, n.ID()) {
@@ -98,15 +98,15 @@ func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 		if row.Approved == 0 {
 			return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("export %v waits for approvals", row.ID)}
 		}
-		a, err := c.pins.Approved(view, row.ID)
+		a, err := c.pinnedOperators.VerifyCurrentApproval(view, row.ID)
 		if err != nil {
 			return nil, err
 		}
 		switch own := n.Now().UnixMilli(); {
-		case a.Open.Kind != fsm.CeremonyExport || !slices.Contains(a.Open.Quorum, n.ID()):
+		case a.Request.Kind != fsm.CeremonyExport || !slices.Contains(a.Request.Quorum, n.ID()):
 			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the operators approved no file of this node's"}
-		case max(view.Time(), own) > a.Open.Expires:
-			return nil, n.ExpiredError(view, "ceremony "+row.ID.String(), a.Open.Expires)
+		case max(view.Time(), own) > a.Request.Expires:
+			return nil, n.ExpiredError(view, "ceremony "+row.ID.String(), a.Request.Expires)
 		case row.Written()[n.ID()]:
 			return nil, &fsm.Error{
 				Code:    fsm.Exists,
@@ -118,8 +118,8 @@ func (c *Ceremonies) mayExport(view *fsm.View) (*approval.Approved, error) {
 	return nil, &fsm.Error{Code: fsm.NotFound, Message: "no export is open that " + n.Name() + " has a part in: an operator opens one: nodectl dkek export"}
 }
 
-// FileWritten records a file of an export, or a person's of an escrow.
-func (c *Ceremonies) FileWritten(ctx context.Context, id fsm.CeremonyID, person string, file dkek.Hash) error {
+// RecordFileWritten records a file of an export, or a person's of an escrow.
+func (c *Manager) RecordFileWritten(ctx context.Context, id fsm.CeremonyID, person string, file dkek.Hash) error {
 	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return err
@@ -140,16 +140,16 @@ func (c *Ceremonies) FileWritten(ctx context.Context, id fsm.CeremonyID, person 
 	return err
 }
 
-// export waits for the holders' files. The leader closes when all are written.
-func (r *runner) export(ctx context.Context, _ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+// stepDKEKExport waits for the holders' files. The leader closes when all are written.
+func (r *runner) stepDKEKExport(ctx context.Context, _ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 	written := row.Written()
 	switch {
 	case slices.Contains(open.Quorum, r.node.ID()) && !written[r.node.ID()]:
-		r.say("waiting for its file: on this node, nodectl dkek export FILE")
+		r.setActivity("waiting for its file: on this node, nodectl dkek export FILE")
 	case len(written) < len(open.Quorum):
-		r.say("waiting for the other holders' files")
+		r.setActivity("waiting for the other holders' files")
 	case r.node.IsLeader():
-		return r.close(ctx, fsm.OutcomeSuccess, "")
+		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")
 	}
 	return nil
 }

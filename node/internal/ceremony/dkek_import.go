@@ -20,9 +20,9 @@ type ImportPart struct {
 	Files int
 }
 
-// OpenImport is Node.OpenImport.
-func (c *Ceremonies) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options) (*Info, error) {
-	if err := checkParts(c.node.View(), parts); err != nil {
+// OpenDKEKImport is Node.OpenImport.
+func (c *Manager) OpenDKEKImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options) (*Info, error) {
+	if err := validateImportParts(c.node.View(), parts); err != nil {
 		return nil, err
 	}
 	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil { // it brought share files
@@ -32,7 +32,7 @@ func (c *Ceremonies) OpenImport(ctx context.Context, parts []ImportPart, kcv dke
 		if _, ok := view.ProvenSharing(); ok {
 			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already: another one is imported into a new cluster"}
 		}
-		plan, err := newPlan(view, options)
+		plan, err := newDealingPlan(view, options)
 		if err != nil {
 			return err
 		}
@@ -41,12 +41,12 @@ func (c *Ceremonies) OpenImport(ctx context.Context, parts []ImportPart, kcv dke
 			plan.Origin = dkek.Single
 		}
 		o.Plan = plan
-		return typedAt(view, o, parts)
+		return setShareFileDealers(view, o, parts)
 	})
 }
 
-// keptDevicesSince is the command version from which all members read PrepareRequest.Imported.
-const keptDevicesSince = 12
+// importedKCVSince is the command version from which all members read PrepareRequest.ImportedKCV.
+const importedKCVSince = 12
 
 // importedKCV returns the check value that the import of a DKEK names, and zero for any other ceremony.
 func importedKCV(o *fsm.CeremonyRequest) dkek.KCV {
@@ -56,9 +56,9 @@ func importedKCV(o *fsm.CeremonyRequest) dkek.KCV {
 	return o.Plan.KCV
 }
 
-// OpenReshareFrom is Node.OpenReshareFrom.
-func (c *Ceremonies) OpenReshareFrom(ctx context.Context, parts []ImportPart, options Options) (*Info, error) {
-	if err := checkParts(c.node.View(), parts); err != nil {
+// OpenReshareFromFiles is Node.OpenReshareFrom.
+func (c *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, options Options) (*Info, error) {
+	if err := validateImportParts(c.node.View(), parts); err != nil {
 		return nil, err
 	}
 	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil { // it brought share files
@@ -69,17 +69,17 @@ func (c *Ceremonies) OpenReshareFrom(ctx context.Context, parts []ImportPart, op
 		if !ok {
 			return local.NoDKEKError(view)
 		}
-		plan, err := followingPlan(view, source, source.Plan.Origin.Typed(), options)
+		plan, err := planNextSharing(view, source, source.Plan.Origin.Typed(), options)
 		if err != nil {
 			return err
 		}
 		o.Plan, o.Source = plan, source.Ref()
-		return typedAt(view, o, parts)
+		return setShareFileDealers(view, o, parts)
 	})
 }
 
-// checkParts refuses parts that no state accepts, before any member prepares for the ceremony.
-func checkParts(view *fsm.View, parts []ImportPart) error {
+// validateImportParts refuses parts that no state accepts, before any member prepares for the ceremony.
+func validateImportParts(view *fsm.View, parts []ImportPart) error {
 	if len(parts) == 0 {
 		return local.BadRequest("at: name the nodes at which share files are typed in")
 	}
@@ -94,8 +94,8 @@ func checkParts(view *fsm.View, parts []ImportPart) error {
 	return nil
 }
 
-// typedAt sets the plan's dealers: the nodes at which shares are typed in.
-func typedAt(view *fsm.View, o *fsm.CeremonyRequest, parts []ImportPart) error {
+// setShareFileDealers sets the plan's dealers: the nodes at which shares are typed in.
+func setShareFileDealers(view *fsm.View, o *fsm.CeremonyRequest, parts []ImportPart) error {
 	parts = slices.SortedFunc(slices.Values(parts), func(a, b ImportPart) int { return bytes.Compare(a.Node[:], b.Node[:]) })
 	for _, part := range parts {
 		m, ok := view.Member(part.Node)
@@ -108,12 +108,12 @@ func typedAt(view *fsm.View, o *fsm.CeremonyRequest, parts []ImportPart) error {
 }
 
 // EnterShares is Node.EnterShares.
-func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
+func (c *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
 	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}
-	row, open, err := c.awaitingShares(view)
+	row, open, err := c.findShareFileCeremony(view)
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}
@@ -123,7 +123,7 @@ func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fs
 	if row.Approved == 0 {
 		return refuse(fsm.WrongState, "ceremony %v waits for approvals: enter the shares when operators have approved it", row.ID)
 	}
-	a, err := c.pins.Approved(view, row.ID)
+	a, err := c.pinnedOperators.VerifyCurrentApproval(view, row.ID)
 	if err != nil {
 		return row.ID, err
 	}
@@ -148,16 +148,16 @@ func (c *Ceremonies) EnterShares(ctx context.Context, shares []*dkek.Secret) (fs
 	if plan := open.Plan; len(plan.Dealers) == 1 && plan.KCV != (dkek.KCV{}) && dkek.KCVOf(whole) != plan.KCV {
 		return refuse(fsm.Conflict, "check value %v, and %v was approved: a share is missing, or is of another DKEK", dkek.KCVOf(whole), plan.KCV)
 	}
-	if err := c.dealTyped(view, a, whole); err != nil {
+	if err := c.dealEnteredSecret(view, a, whole); err != nil {
 		return row.ID, err
 	}
-	c.runner(row.ID).wake()
+	c.ensureRunner(row.ID).wake()
 	return row.ID, nil
 }
 
-// awaitingShares finds the open import, or reshare from share files, that takes shares at this
+// findShareFileCeremony finds the open import, or reshare from share files, that takes shares at this
 // node.
-func (c *Ceremonies) awaitingShares(view *fsm.View) (*fsm.Ceremony, *fsm.CeremonyRequest, error) {
+func (c *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.CeremonyRequest, error) {
 	for row := range view.OpenCeremonies() {
 		open, err := fsm.ParseCeremonyRequest(row.Open)
 		if err == nil && len(open.Files) > 0 && open.Plan.DealerIndex(c.node.ID()) >= 0 {
@@ -172,27 +172,27 @@ func (c *Ceremonies) awaitingShares(view *fsm.View) (*fsm.Ceremony, *fsm.Ceremon
 		"no open %s takes shares at %s: an operator must open one: nodectl dkek %s --at %[2]s", what, c.node.Name(), command)}
 }
 
-// dealTyped deals what was typed in, once.
-func (c *Ceremonies) dealTyped(view *fsm.View, a *approval.Approved, s *dkek.Secret) error {
+// dealEnteredSecret deals what was typed in, once.
+func (c *Manager) dealEnteredSecret(view *fsm.View, a *approval.VerifiedCeremony, s *dkek.Secret) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	row, ok := view.Sharing(a.Open.Plan.Epoch, a.Open.Plan.Attempt)
-	if !ok || recordedBy(row, c.node.ID()) || c.dealt[a.Open.Ceremony] != nil {
+	row, ok := view.Sharing(a.Request.Plan.Epoch, a.Request.Plan.Attempt)
+	if !ok || hasDealingFrom(row, c.node.ID()) || c.dealtSubShares[a.Request.Ceremony] != nil {
 		return &fsm.Error{Code: fsm.Exists, Message: c.node.Name() + " has got its shares for this ceremony already"}
 	}
-	dealt, err := dkek.Deal(a.Open.Plan, c.node.ID(), s)
+	dealt, err := dkek.Deal(a.Request.Plan, c.node.ID(), s)
 	if err != nil {
 		return err
 	}
-	c.dealt[a.Open.Ceremony] = dealt
+	c.dealtSubShares[a.Request.Ceremony] = dealt
 	return nil
 }
 
-// awaitsShares reports whether this node is a dealer that waits for shares to be typed in.
-func (r *runner) awaitsShares(open *fsm.CeremonyRequest, sharing *fsm.SharingRow) bool {
-	return len(open.Files) > 0 && !recordedBy(sharing, r.node.ID()) && r.all.dealtBy(r.id) == nil
+// needsShareFiles reports whether this node is a dealer that waits for shares to be typed in.
+func (r *runner) needsShareFiles(open *fsm.CeremonyRequest, sharing *fsm.SharingRow) bool {
+	return len(open.Files) > 0 && !hasDealingFrom(sharing, r.node.ID()) && r.manager.subSharesFor(r.id) == nil
 }
 
-func recordedBy(sharing *fsm.SharingRow, dealer dkek.NodeID) bool {
+func hasDealingFrom(sharing *fsm.SharingRow, dealer dkek.NodeID) bool {
 	return slices.ContainsFunc(sharing.Dealings, func(d dkek.Dealing) bool { return d.Dealer == dealer })
 }

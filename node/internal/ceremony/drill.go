@@ -11,32 +11,32 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// EnoughShares returns an error if too few holders can give their share of the sharing in force now.
-func (c *Ceremonies) EnoughShares(ctx context.Context, view *fsm.View) error {
+// CheckEnoughShares returns an error if too few holders can give their share of the sharing in force now.
+func (c *Manager) CheckEnoughShares(ctx context.Context, view *fsm.View) error {
 	proven, ok := view.ProvenSharing()
 	if !ok {
 		return local.NoDKEKError(view)
 	}
-	if refused := c.tooFewShares(ctx, proven); refused != nil {
+	if refused := c.checkSharesAvailable(ctx, proven); refused != nil {
 		return fmt.Errorf("node: %s", refused.Message)
 	}
 	return nil
 }
 
-// GiveUp ends a ceremony that this node has opened, as failed.
-func (c *Ceremonies) GiveUp(ctx context.Context, id fsm.CeremonyID, detail string) error {
-	return c.runner(id).close(ctx, fsm.OutcomeFailed, detail)
+// CloseAsFailed ends a ceremony that this node has opened, as failed.
+func (c *Manager) CloseAsFailed(ctx context.Context, id fsm.CeremonyID, detail string) error {
+	return c.ensureRunner(id).closeCeremony(ctx, fsm.OutcomeFailed, detail)
 }
 
-// noWaitingDrill refuses a drill at a node where another one waits for approvals, and says how to go
+// checkNoUnapprovedDrill refuses a drill at a node where another one waits for approvals, and says how to go
 // on. The state would refuse it too, but only advises to wait. at is zero for this node.
-func (c *Ceremonies) noWaitingDrill(view *fsm.View, at dkek.NodeID) error {
+func (c *Manager) checkNoUnapprovedDrill(view *fsm.View, at dkek.NodeID) error {
 	at = cmp.Or(at, c.node.ID())
 	for row := range view.OpenCeremonies() {
 		if row.Kind == fsm.CeremonyDrill && row.Approved == 0 && slices.Contains(row.Recipients, at) {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 				"a drill at %s waits for approvals already: approve that one (nodectl ceremony approve %v), "+
-					"end it (nodectl ceremony deny %[2]v), or drill at another node (--node)", c.nameOf(view, at), row.ID)}
+					"end it (nodectl ceremony deny %[2]v), or drill at another node (--node)", c.memberNameOrID(view, at), row.ID)}
 		}
 	}
 	return nil

@@ -476,12 +476,12 @@ func TestEscrowThatExpires(t *testing.T) {
 // answer, changed and signed again.
 func lieToPeople(n *node.Node, change func(q fsm.EscrowPerson, ciphertext []byte) []byte) {
 	local.Handle(clustertest.LocalOf(n), ceremony.MethodEscrow,
-		func(ctx context.Context, from *fsm.Member, q ceremony.EscrowRequest) (ceremony.ShareAnswer, error) {
-			answer, err := clustertest.CeremoniesOf(n).AnswerEscrow(ctx, from, q)
+		func(ctx context.Context, from *fsm.Member, q ceremony.EscrowRequest) (ceremony.ShareResponse, error) {
+			answer, err := clustertest.CeremoniesOf(n).HandleEscrow(ctx, from, q)
 			if err != nil {
 				return answer, err
 			}
-			a, sharing, person, err := clustertest.CeremoniesOf(n).MayWrite(clustertest.LocalOf(n).View(), from.ID, q.Ceremony, q.Person)
+			a, sharing, person, err := clustertest.CeremoniesOf(n).AuthoriseEscrowFile(clustertest.LocalOf(n).View(), from.ID, q.Ceremony, q.Person)
 			if err != nil {
 				return answer, err
 			}
@@ -491,14 +491,14 @@ func lieToPeople(n *node.Node, change func(q fsm.EscrowPerson, ciphertext []byte
 			}
 			answer.Sealed = change(person, answer.Sealed)
 			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).CurrentKey().Signer, fsm.DomainRelease,
-				ceremony.SignedRelease(transcript, answer.Sealed))
+				ceremony.ReleaseMessage(transcript, answer.Sealed))
 			return answer, err
 		})
 }
 
 // askEscrow requests from a dealer what it encrypts to a person.
 func askEscrow(ctx context.Context, n *node.Node, dealer dkek.NodeID, id fsm.CeremonyID, person string) (ciphertext []byte, err error) {
-	var answer ceremony.ShareAnswer
+	var answer ceremony.ShareResponse
 	err = clustertest.LocalOf(n).CallMember(ctx, dealer, ceremony.MethodEscrow, ceremony.EscrowRequest{Ceremony: id, Person: person}, &answer)
 	return answer.Sealed, err
 }

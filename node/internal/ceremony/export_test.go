@@ -6,23 +6,23 @@ import (
 )
 
 // DealForTest replaces what this node deals in a ceremony.
-func DealForTest(c *Ceremonies, id fsm.CeremonyID, dealt *dkek.SubShares) {
+func DealForTest(c *Manager, id fsm.CeremonyID, dealt *dkek.SubShares) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.dealt[id] = dealt
+	c.dealtSubShares[id] = dealt
 }
 
 // DealersForTest returns the dealers that a reshare would have if all holders answered.
 func DealersForTest(view *fsm.View) ([]dkek.Holder, error) {
 	source, _ := view.ProvenSharing()
-	return dealers(view, new(fsm.CeremonyRequest), source, source.Plan.Holders)
+	return selectDealers(view, new(fsm.CeremonyRequest), source, source.Plan.Holders)
 }
 
 // FromMemoryForTest puts the DKEK together from what this node has in memory of a ceremony, as
 // an attacker on the node could. ErrLost: it has nothing in memory.
-func FromMemoryForTest(c *Ceremonies, id fsm.CeremonyID) (dkek.KCV, error) {
-	r := c.running(id)
-	if r == nil || r.gathered == nil || c.key(id) == nil {
+func FromMemoryForTest(c *Manager, id fsm.CeremonyID) (dkek.KCV, error) {
+	r := c.findRunner(id)
+	if r == nil || r.gathered == nil || c.recipientKeyFor(id) == nil {
 		return dkek.KCV{}, ErrLost
 	}
 	quorum := r.gathered.VerifiedHolders()

@@ -38,11 +38,11 @@ import (
 //	                                and still reports the right check value
 //	another part for a person       as a dealer of an escrow, encrypts what does not match its
 //	                                commitments
-const lieOrder = "KEYCUSTODIAN_LIE"
+const misbehaviourEnv = "KEYCUSTODIAN_LIE"
 
-// told returns the lie to tell now; "" for none.
-func told() string {
-	file := os.Getenv(lieOrder)
+// currentMisbehaviour returns the lie to tell now; "" for none.
+func currentMisbehaviour() string {
+	file := os.Getenv(misbehaviourEnv)
 	if file == "" {
 		return ""
 	}
@@ -53,16 +53,16 @@ func told() string {
 	return string(name)
 }
 
-// patch makes this node lie to nodes that ask for shares, and about its dealing.
-func (c *Ceremonies) patch() {
-	var old records
-	local.Handle(c.node, MethodDeal, func(ctx context.Context, from *fsm.Member, q ShareRequest) (answer ShareAnswer, err error) {
-		lie := told()
+// injectMisbehaviour makes this node lie to nodes that ask for shares, and about its dealing.
+func (c *Manager) injectMisbehaviour() {
+	var old replayCache
+	local.Handle(c.node, MethodDeal, func(ctx context.Context, from *fsm.Member, q ShareRequest) (answer ShareResponse, err error) {
+		lie := currentMisbehaviour()
 		if lie != "another sub-share" {
-			answer, err = c.answerDeal(ctx, from, q)
+			answer, err = c.handleDeal(ctx, from, q)
 		} else {
-			answer, err = c.release(ctx, from, q, fsm.ReleaseDeal, func(a *approval.Approved, key dkek.PublicKey, info []byte) (dkek.SealedShare, error) {
-				other, err := dkek.Deal(a.Open.Plan, c.node.ID(), nil)
+			answer, err = c.releaseToNode(ctx, from, q, fsm.ReleaseDeal, func(a *approval.VerifiedCeremony, key dkek.PublicKey, info []byte) (dkek.SealedShare, error) {
+				other, err := dkek.Deal(a.Request.Plan, c.node.ID(), nil)
 				if err != nil {
 					return dkek.SealedShare{}, err
 				}
@@ -71,76 +71,76 @@ func (c *Ceremonies) patch() {
 			})
 		}
 		if err == nil {
-			err = c.spoil(lie, fsm.ReleaseDeal, from, q, &answer, &old)
+			err = c.tamperWithResponse(lie, fsm.ReleaseDeal, from, q, &answer, &old)
 		}
 		return answer, err
 	})
-	local.Handle(c.node, MethodRelease, func(ctx context.Context, from *fsm.Member, q ShareRequest) (ShareAnswer, error) {
-		answer, err := c.AnswerRelease(ctx, from, q)
+	local.Handle(c.node, MethodRelease, func(ctx context.Context, from *fsm.Member, q ShareRequest) (ShareResponse, error) {
+		answer, err := c.HandleRelease(ctx, from, q)
 		if err == nil {
-			err = c.spoil(told(), fsm.ReleaseGather, from, q, &answer, &old)
+			err = c.tamperWithResponse(currentMisbehaviour(), fsm.ReleaseGather, from, q, &answer, &old)
 		}
 		return answer, err
 	})
-	local.Handle(c.node, MethodEscrow, func(ctx context.Context, from *fsm.Member, q EscrowRequest) (ShareAnswer, error) {
-		answer, err := c.AnswerEscrow(ctx, from, q)
-		if err != nil || told() != "another part for a person" {
+	local.Handle(c.node, MethodEscrow, func(ctx context.Context, from *fsm.Member, q EscrowRequest) (ShareResponse, error) {
+		answer, err := c.HandleEscrow(ctx, from, q)
+		if err != nil || currentMisbehaviour() != "another part for a person" {
 			return answer, err
 		}
-		return c.otherPart(from, q)
+		return c.forgeEscrowResponse(from, q)
 	})
 	reached := func(ctx context.Context, point string) error {
-		switch told() + ", " + point {
+		switch currentMisbehaviour() + ", " + point {
 		case "another secret, dealt":
-			return c.dealWrongly()
+			return c.dealRandomSecret()
 		case "points of no polynomial, dealt":
-			return c.dealBent()
+			return c.dealInconsistentShares()
 		case "another check value, acknowledged":
-			return c.reportFirst(ctx)
+			return c.reportInventedKCV(ctx)
 		case "another secret, gathered", "points of no polynomial, gathered":
-			return c.reportUnseen(ctx)
+			return c.reportCopiedKCV(ctx)
 		case "another check value, gathered":
-			return errCombinesNothing
+			return errSkipCombine
 		}
 		return nil
 	}
 	c.node.SetFailpointHook(reached)
 }
 
-// errCombinesNothing stops a lying node before its device shows it the true check value.
-var errCombinesNothing = errors.New("node: it reports what no device has found")
+// errSkipCombine stops a lying node before its device shows it the true check value.
+var errSkipCombine = errors.New("node: it reports what no device has found")
 
-// records are answers that were released, as an observer could have kept them.
-type records struct {
-	mu   sync.Mutex
-	kept []recorded
+// replayCache are answers that were released, as an observer could have kept them.
+type replayCache struct {
+	mu      sync.Mutex
+	entries []replayEntry
 }
 
-type recorded struct {
+type replayEntry struct {
 	ceremony  fsm.CeremonyID
 	purpose   fsm.ReleasePurpose
 	recipient dkek.NodeID
-	answer    ShareAnswer
+	response  ShareResponse
 }
 
-// swap keeps an answer, and returns the newest one to the same recipient in an
+// recordAndFindPrevious keeps an answer, and returns the newest one to the same recipient in an
 // earlier ceremony.
-func (r *records) swap(now recorded) (before ShareAnswer, ok bool) {
-	now.answer = ShareAnswer{slices.Clone(now.answer.Sealed), slices.Clone(now.answer.Signature)}
+func (r *replayCache) recordAndFindPrevious(now replayEntry) (before ShareResponse, ok bool) {
+	now.response = ShareResponse{slices.Clone(now.response.Sealed), slices.Clone(now.response.Signature)}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for _, k := range r.kept {
+	for _, k := range r.entries {
 		if k.recipient == now.recipient && k.purpose == now.purpose && k.ceremony != now.ceremony {
-			before, ok = k.answer, true
+			before, ok = k.response, true
 		}
 	}
-	r.kept = append(r.kept, now)
+	r.entries = append(r.entries, now)
 	return before, ok
 }
 
-// spoil changes what a holder or dealer answers, and signs that.
-func (c *Ceremonies) spoil(lie string, purpose fsm.ReleasePurpose, from *fsm.Member, q ShareRequest, answer *ShareAnswer, old *records) error {
-	before, ok := old.swap(recorded{q.Ceremony, purpose, from.ID, *answer})
+// tamperWithResponse changes what a holder or dealer answers, and signs that.
+func (c *Manager) tamperWithResponse(lie string, purpose fsm.ReleasePurpose, from *fsm.Member, q ShareRequest, answer *ShareResponse, old *replayCache) error {
+	before, ok := old.recordAndFindPrevious(replayEntry{q.Ceremony, purpose, from.ID, *answer})
 	if (lie == "an old sub-share") != (purpose == fsm.ReleaseDeal) {
 		return nil
 	}
@@ -184,25 +184,25 @@ func (c *Ceremonies) spoil(lie string, purpose fsm.ReleasePurpose, from *fsm.Mem
 	default:
 		return nil
 	}
-	a, err := c.pins.Approved(c.node.View(), q.Ceremony)
+	a, err := c.pinnedOperators.VerifyCurrentApproval(c.node.View(), q.Ceremony)
 	if err != nil {
 		return err
 	}
-	about, err := c.About(c.node.View(), a, purpose)
+	about, err := c.ReleaseSubjectHash(c.node.View(), a, purpose)
 	if err != nil {
 		return err
 	}
-	info, err := a.Transcript(purpose, c.node.ID(), from.ID, about)
+	info, err := a.ReleaseTranscript(purpose, c.node.ID(), from.ID, about)
 	if err != nil {
 		return err
 	}
-	answer.Signature, err = fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, SignedRelease(info, answer.Sealed))
+	answer.Signature, err = fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(info, answer.Sealed))
 	return err
 }
 
-// otherPart encrypts to a person, and signs, what this node has not committed to.
-func (c *Ceremonies) otherPart(from *fsm.Member, q EscrowRequest) (answer ShareAnswer, err error) {
-	a, sharing, person, err := c.MayWrite(c.node.View(), from.ID, q.Ceremony, q.Person)
+// forgeEscrowResponse encrypts to a person, and signs, what this node has not committed to.
+func (c *Manager) forgeEscrowResponse(from *fsm.Member, q EscrowRequest) (answer ShareResponse, err error) {
+	a, sharing, person, err := c.AuthoriseEscrowFile(c.node.View(), from.ID, q.Ceremony, q.Person)
 	if err != nil {
 		return answer, err
 	}
@@ -218,12 +218,12 @@ func (c *Ceremonies) otherPart(from *fsm.Member, q EscrowRequest) (answer ShareA
 	if err != nil {
 		return answer, err
 	}
-	answer.Signature, err = fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, SignedRelease(transcript, answer.Sealed))
+	answer.Signature, err = fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(transcript, answer.Sealed))
 	return answer, err
 }
 
-// deals calls do for each open ceremony of a kind in which this node deals.
-func (c *Ceremonies) deals(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error) error {
+// forEachDealing calls do for each open ceremony of a kind in which this node deals.
+func (c *Manager) forEachDealing(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error) error {
 	var errs []error
 	for row := range c.node.View().OpenCeremonies() {
 		open, err := fsm.ParseCeremonyRequest(row.Open)
@@ -234,52 +234,52 @@ func (c *Ceremonies) deals(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, ope
 	return errors.Join(errs...)
 }
 
-// dealWrongly deals a random secret instead of what was dealt.
-func (c *Ceremonies) dealWrongly() error {
-	return c.deals(fsm.CeremonyReshare, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+// dealRandomSecret deals a random secret instead of what was dealt.
+func (c *Manager) dealRandomSecret() error {
+	return c.forEachDealing(fsm.CeremonyReshare, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		wrong, err := dkek.Deal(open.Plan, c.node.ID(), secret.Random(dkek.Size))
-		return c.dealInstead(row, wrong, err)
+		return c.replaceDealing(row, wrong, err)
 	})
 }
 
-// dealBent deals points that lie on a polynomial, except for the point of one other holder.
-func (c *Ceremonies) dealBent() error {
-	return c.deals(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+// dealInconsistentShares deals points that lie on a polynomial, except for the point of one other holder.
+func (c *Manager) dealInconsistentShares() error {
+	return c.forEachDealing(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		bent, err := dkek.Deal(open.Plan, c.node.ID(), nil)
 		if err != nil {
 			return err
 		}
 		others := slices.DeleteFunc(slices.Clone(open.Plan.Holders), func(h dkek.Holder) bool { return h.Node == c.node.ID() })
 		bent.CorruptSubShare(others[len(others)-1].Node)
-		return c.dealInstead(row, bent, nil)
+		return c.replaceDealing(row, bent, nil)
 	})
 }
 
-func (c *Ceremonies) dealInstead(row *fsm.Ceremony, wrong *dkek.SubShares, err error) error {
+func (c *Manager) replaceDealing(row *fsm.Ceremony, wrong *dkek.SubShares, err error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if err == nil {
-		c.dealt[row.ID] = wrong
+		c.dealtSubShares[row.ID] = wrong
 	}
 	return err
 }
 
-// reportUnseen reports a check value that no device of this node has found: the known one, or
+// reportCopiedKCV reports a check value that no device of this node has found: the known one, or
 // one that another node has found.
-func (c *Ceremonies) reportUnseen(ctx context.Context) error {
+func (c *Manager) reportCopiedKCV(ctx context.Context) error {
 	report := func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		sharing, ok := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
-		if !ok || sharing.KCV == (dkek.KCV{}) || reported(row.Reports, c.node.ID()) {
-			return errCombinesNothing
+		if !ok || sharing.KCV == (dkek.KCV{}) || hasReportFrom(row.Reports, c.node.ID()) {
+			return errSkipCombine
 		}
-		return errors.Join(c.reportValue(ctx, row, open, sharing.KCV), errCombinesNothing)
+		return errors.Join(c.proposeFalseReport(ctx, row, open, sharing.KCV), errSkipCombine)
 	}
-	return errors.Join(c.deals(fsm.CeremonyReshare, report), c.deals(fsm.CeremonyCreate, report))
+	return errors.Join(c.forEachDealing(fsm.CeremonyReshare, report), c.forEachDealing(fsm.CeremonyCreate, report))
 }
 
-// reportFirst reports an invented check value as soon as it can.
-func (c *Ceremonies) reportFirst(ctx context.Context) error {
-	return c.deals(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+// reportInventedKCV reports an invented check value as soon as it can.
+func (c *Manager) reportInventedKCV(ctx context.Context) error {
+	return c.forEachDealing(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 		for {
 			sharing, ok := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
 			if ok && sharing.Status == fsm.SharingStaged {
@@ -289,18 +289,18 @@ func (c *Ceremonies) reportFirst(ctx context.Context) error {
 				return ctx.Err()
 			}
 		}
-		err := c.reportValue(ctx, row, open, dkek.KCV{1, 2, 3})
+		err := c.proposeFalseReport(ctx, row, open, dkek.KCV{1, 2, 3})
 		if errors.Is(err, fsm.Conflict) { // another node was faster
-			return &approval.Failure{Detail: wrongKCV + err.Error()}
+			return &approval.AbortError{Detail: wrongKCVPrefix + err.Error()}
 		}
 		return err
 	})
 }
 
-func (c *Ceremonies) reportValue(ctx context.Context, row *fsm.Ceremony, open *fsm.CeremonyRequest, kcv dkek.KCV) error {
+func (c *Manager) proposeFalseReport(ctx context.Context, row *fsm.Ceremony, open *fsm.CeremonyRequest, kcv dkek.KCV) error {
 	sharing, _ := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
 	signed, err := fsm.SignStatement(c.node.CurrentKey().Signer, fsm.DomainReport, &fsm.ReportStatement{
-		Cluster: c.node.ClusterID(), Ceremony: row.ID, SharingHash: sharing.Hash, Node: c.node.ID(), Quorum: sorted(assigned(open.Plan, c.node.ID())), KCV: kcv,
+		Cluster: c.node.ClusterID(), Ceremony: row.ID, SharingHash: sharing.Hash, Node: c.node.ID(), Quorum: sortedNodeIDs(assignedProofQuorum(open.Plan, c.node.ID())), KCV: kcv,
 		DeviceKind: "soft", DeviceSerial: "none", Scratch: true,
 	})
 	if err != nil {

@@ -2,5 +2,5 @@
 
 package ceremony
 
-// patch does nothing in a build without the tag "faults".
-func (c *Ceremonies) patch() {}
+// injectMisbehaviour does nothing in a build without the tag "faults".
+func (c *Manager) injectMisbehaviour() {}

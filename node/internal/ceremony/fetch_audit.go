@@ -8,9 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// auditFetch records who receives an escrow file or a share file, and returns the file once every required audit sink
+// auditFileFetch records who receives an escrow file or a share file, and returns the file once every required audit sink
 // has the record. The replicated record of a release names only nodes, and is not repeated for a second request.
-func (c *Ceremonies) auditFetch(
+func (c *Manager) auditFileFetch(
 	ctx context.Context, caller local.Caller, action, owner string, id fsm.CeremonyID, file []byte,
 ) ([]byte, error) {
 	if err := c.node.AuditErr(); err != nil {

@@ -13,24 +13,24 @@ import (
 )
 
 // Get is Node.Ceremony.
-func (c *Ceremonies) Get(ctx context.Context, id fsm.CeremonyID) (info *Info, err error) {
+func (c *Manager) Get(ctx context.Context, id fsm.CeremonyID) (info *Info, err error) {
 	err = c.node.DecideWithRecheck(ctx, c.node.View(), func(view *fsm.View) (err error) {
 		row, ok := view.Ceremony(id)
 		if !ok {
 			return local.CeremonyNotFound(id)
 		}
-		info, err = c.info(view, row)
+		info, err = c.buildInfo(view, row)
 		return err
 	})
 	return info, err
 }
 
-// All is Node.Ceremonies.
-func (c *Ceremonies) All() []*Info {
+// List is Node.Ceremonies.
+func (c *Manager) List() []*Info {
 	view := c.node.View()
 	var list []*Info
 	for row := range view.Ceremonies() {
-		if info, err := c.info(view, row); err == nil {
+		if info, err := c.buildInfo(view, row); err == nil {
 			list = append(list, info)
 		}
 	}
@@ -40,18 +40,18 @@ func (c *Ceremonies) All() []*Info {
 
 // Approve hands in an operator's approval in a caller's name. The state verifies the signature, so the
 // caller need not be that operator. A zero request ID is replaced by a new one.
-func (c *Ceremonies) Approve(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, approval fsm.Approval) error {
+func (c *Manager) Approve(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, approval fsm.Approval) error {
 	_, err := c.node.Propose(ctx, c.node.NewCommand(caller, request, &fsm.CeremonyApprove{Ceremony: id, Approval: approval}))
 	return err
 }
 
-// Deny is [Ceremonies.Approve] for a denial.
-func (c *Ceremonies) Deny(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
+// Deny is [Manager.Approve] for a denial.
+func (c *Manager) Deny(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
 	_, err := c.node.Propose(ctx, c.node.NewCommand(caller, request, &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason}))
 	return err
 }
 
-func (c *Ceremonies) info(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
+func (c *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 	open, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
@@ -59,18 +59,18 @@ func (c *Ceremonies) info(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 	info := &Info{Ceremony: *row, Terms: open, Index: view.Index()}
 	if !row.Cited {
 		// This node knows the k of an earlier operator set only if it has pinned that set.
-		if set, ok := c.pins.At(open.Govern); ok {
+		if set, ok := c.pinnedOperators.Lookup(open.Govern); ok {
 			info.Needed = view.Needed(row, open, set)
 		}
 	}
-	info.Steps, info.Warnings = c.steps(view, row, open), c.survey.Warnings(view, row, open)
+	info.Steps, info.Warnings = c.listSteps(view, row, open), c.survey.Warnings(view, row, open)
 	if successor := view.Successor(row.ID); successor != nil {
 		info.Successor = successor.ID
 	}
-	if r := c.running(row.ID); r != nil {
+	if r := c.findRunner(row.ID); r != nil {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		info.Doing = r.doing
+		info.Doing = r.activity
 		if r.lastErr != nil {
 			info.Trouble = r.lastErr.Error()
 		}
@@ -78,18 +78,18 @@ func (c *Ceremonies) info(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 	return info, nil
 }
 
-// reportErrAfter is how long the steps of a ceremony have failed before others are told.
-const reportErrAfter = 5 * time.Second
+// errorReportDelay is how long the steps of a ceremony have failed before others are told.
+const errorReportDelay = 5 * time.Second
 
-// Errs returns why this node cannot do its part of ceremonies.
-func (c *Ceremonies) Errs() map[fsm.CeremonyID]error {
+// StepErrors returns why this node cannot do its part of ceremonies.
+func (c *Manager) StepErrors() map[fsm.CeremonyID]error {
 	c.mu.Lock()
 	runners := slices.Collect(maps.Values(c.runners))
 	c.mu.Unlock()
 	errs := make(map[fsm.CeremonyID]error)
 	for _, r := range runners {
 		r.mu.Lock()
-		if r.lastErr != nil && time.Since(r.since) > reportErrAfter {
+		if r.lastErr != nil && time.Since(r.failingSince) > errorReportDelay {
 			errs[r.id] = r.lastErr
 		}
 		r.mu.Unlock()
@@ -97,19 +97,19 @@ func (c *Ceremonies) Errs() map[fsm.CeremonyID]error {
 	return errs
 }
 
-func (c *Ceremonies) running(id fsm.CeremonyID) *runner {
+func (c *Manager) findRunner(id fsm.CeremonyID) *runner {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.runners[id]
 }
 
-// unfinished says what an expired ceremony was waiting for.
-func (c *Ceremonies) unfinished(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) string {
+// describeUnfinishedSteps says what an expired ceremony was waiting for.
+func (c *Manager) describeUnfinishedSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) string {
 	if row.Approved == 0 {
 		return "it was not approved"
 	}
 	var waited []string
-	for _, s := range c.steps(view, row, open) {
+	for _, s := range c.listSteps(view, row, open) {
 		if !s.Done {
 			waited = append(waited, s.Name+" to "+s.What)
 		}

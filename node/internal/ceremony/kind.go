@@ -7,82 +7,84 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// kindRow says what a node does in one kind of ceremony. Every field is optional.
-type kindRow struct {
-	// run does this node's next step. Without it the ceremony ends by its last approval, or when it is used.
-	run stepFunc
-	// receiver is where the recipients put what they get.
-	receiver receiver
-	// targeted says that the one recipient is Options.Node.
-	targeted bool
-	// steps lists what each node has to do, and whether it has done it.
-	steps func(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep)
+// kindSpec says what a node does in one kind of ceremony. Every field is optional.
+type kindSpec struct {
+	// step does this node's next step. Without it the ceremony ends by its last approval, or when it is used.
+	step stepFunc
+	// destination is where the recipients put what they get.
+	destination destinationKind
+	// singleRecipient says that the one recipient is Options.Node.
+	singleRecipient bool
+	// listSteps lists what each node has to do, and whether it has done it.
+	listSteps func(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc)
 	// progress says how far an approved ceremony is, by what is recorded.
 	progress func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress
-	// command is the nodectl command that opens the ceremony, for a recipient's messages. NODE stands for its name.
-	command string
-	// endsDrill and clientRequest: see [MayEndDrill] and [IsClientRequest].
-	endsDrill, clientRequest bool
+	// openCommand is the nodectl command that opens the ceremony, for a recipient's messages. NODE stands for its name.
+	openCommand string
+	// mayEndDrill and clientRequest: see [MayEndDrill] and [IsClientRequest].
+	mayEndDrill, clientRequest bool
 }
 
 type stepFunc func(*runner, context.Context, *fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) error
 
-// receiver is the part of a node that takes shares or keys in a ceremony.
-type receiver int
+// destinationKind is the part of a node that takes shares or keys in a ceremony.
+type destinationKind int
 
 const (
-	intoOwnDevice receiver = iota + 1 // the node's device is initialised with the DKEK
-	intoScratch                       // a scratch device verifies the shares
-	intoKeySlots                      // the node's device gets keys, and no shares
-	intoHost                          // the host combines the shares in memory
+	intoOwnDevice     destinationKind = iota + 1 // the node's device is initialised with the DKEK
+	intoScratchDevice                            // a scratch device verifies the shares
+	intoKeySlots                                 // the node's device gets keys, and no shares
+	intoHostMemory                               // the host combines the shares in memory
 )
 
-// kinds has a row for each kind of ceremony. It is set in init because the functions in it read it.
-var kinds map[fsm.CeremonyKind]kindRow
+// kindSpecs has a row for each kind of ceremony. It is set in init because the functions in it read it.
+var kindSpecs map[fsm.CeremonyKind]kindSpec
 
 func init() {
-	kinds = map[fsm.CeremonyKind]kindRow{
+	kindSpecs = map[fsm.CeremonyKind]kindSpec{
 		fsm.CeremonyCreate: {
-			run: onceApproved((*runner).deal), receiver: intoOwnDevice,
-			steps: sharingSteps, progress: sharingProgress, command: "dkek create",
+			step: onceApproved((*runner).stepCreateOrReshare), destination: intoOwnDevice,
+			listSteps: sharingSteps, progress: sharingProgress, openCommand: "dkek create",
 		},
 		fsm.CeremonyProvision: {
-			run: onceApproved((*runner).provision), receiver: intoOwnDevice, targeted: true,
-			steps: provisionSteps, progress: provisionProgress, command: "device replace --node NODE --reason TEXT",
-			endsDrill: true, // by the reshare that follows it
+			step: onceApproved((*runner).stepProvisionOrDrill), destination: intoOwnDevice, singleRecipient: true,
+			listSteps: provisionSteps, progress: provisionProgress, openCommand: "device replace --node NODE --reason TEXT",
+			mayEndDrill: true, // by the reshare that follows it
 		},
 		fsm.CeremonyReshare: {
-			run: onceApproved((*runner).deal), receiver: intoScratch, endsDrill: true,
-			steps: sharingSteps, progress: sharingProgress, command: "dkek reshare",
+			step: onceApproved((*runner).stepCreateOrReshare), destination: intoScratchDevice, mayEndDrill: true,
+			listSteps: sharingSteps, progress: sharingProgress, openCommand: "dkek reshare",
 		},
-		fsm.CeremonyOperatorChange: {endsDrill: true},
+		fsm.CeremonyOperatorChange: {mayEndDrill: true},
 		fsm.CeremonyDrill: {
-			run: onceApproved((*runner).provision), receiver: intoScratch, targeted: true,
-			steps: provisionSteps, progress: provisionProgress, command: "dkek drill --node NODE",
+			step: onceApproved((*runner).stepProvisionOrDrill), destination: intoScratchDevice, singleRecipient: true,
+			listSteps: provisionSteps, progress: provisionProgress, openCommand: "dkek drill --node NODE",
 		},
-		fsm.CeremonyEscrow: {run: onceApproved((*runner).escrow), steps: escrowSteps, progress: escrowProgress},
-		fsm.CeremonyExport: {run: onceApproved((*runner).export), steps: exportSteps, progress: exportProgress},
+		fsm.CeremonyEscrow: {step: onceApproved((*runner).stepEscrow), listSteps: escrowSteps, progress: escrowProgress},
+		fsm.CeremonyExport: {step: onceApproved((*runner).stepDKEKExport), listSteps: dkekExportSteps, progress: dkekExportProgress},
 		fsm.CeremonyKeyImport: {
-			run: (*runner).importKeys, receiver: intoKeySlots, targeted: true,
-			steps: importSteps, progress: importProgress, command: "key import --node NODE",
+			step: (*runner).stepKeyImport, destination: intoKeySlots, singleRecipient: true,
+			listSteps: keyImportSteps, progress: keyImportProgress, openCommand: "key import --node NODE",
 		},
 		fsm.CeremonyKeyExport: {progress: fixedProgress("waiting to be fetched")},
-		fsm.CeremonyKeyUse:    {progress: useProgress, clientRequest: true},
+		fsm.CeremonyKeyUse:    {progress: keyOperationProgress, clientRequest: true},
 		fsm.CeremonyKeyRule:   {},
 		fsm.CeremonyPermit:    {progress: fixedProgress("waiting for the request to be repeated"), clientRequest: true},
 		fsm.CeremonyRewrap: {
-			run: onceApproved((*runner).rewrap), receiver: intoHost,
-			steps: rewrapSteps, progress: rewrapProgress, command: "dkek rekey",
+			step: onceApproved((*runner).stepRewrap), destination: intoHostMemory,
+			listSteps: rewrapSteps, progress: rewrapProgress, openCommand: "dkek rekey",
 		},
 		fsm.CeremonyKeyPolicy: {},
 	}
 }
 
 // ProvisionsDevices reports whether a kind of ceremony puts the DKEK into its recipients' own devices.
-func ProvisionsDevices(kind fsm.CeremonyKind) bool { return kinds[kind].receiver == intoOwnDevice }
+func ProvisionsDevices(kind fsm.CeremonyKind) bool {
+	return kindSpecs[kind].destination == intoOwnDevice
+}
 
 // MayEndDrill reports whether the success of a kind of ceremony can void an open drill.
-func MayEndDrill(kind fsm.CeremonyKind) bool { return kinds[kind].endsDrill }
+func MayEndDrill(kind fsm.CeremonyKind) bool { return kindSpecs[kind].mayEndDrill }
 
 // IsClientRequest reports whether clients can open a kind of ceremony. Such kinds have limits of their own.
-func IsClientRequest(kind fsm.CeremonyKind) bool { return kinds[kind].clientRequest }
+func IsClientRequest(kind fsm.CeremonyKind) bool { return kindSpecs[kind].clientRequest }

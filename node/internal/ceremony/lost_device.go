@@ -20,7 +20,7 @@ func refuseLostDevices(view *fsm.View, o *fsm.CeremonyRequest) error {
 		reason = "" // the operators have signed only the cited provision
 	}
 	check := func(node dkek.NodeID, serial string) error {
-		if serial == fsm.NoDevice || serial == scratchSerial { // placeholders, which no thief can have
+		if serial == fsm.NoDevice || serial == inMemorySerial { // placeholders, which no thief can have
 			return nil
 		}
 		name := local.MemberName(view, node)

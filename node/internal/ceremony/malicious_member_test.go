@@ -270,25 +270,25 @@ func TestJoinWithForeignOperators(t *testing.T) {
 // answer, changed and signed again.
 func lieInRelease(n *node.Node, change func(sealed []byte) []byte) {
 	local.Handle(clustertest.LocalOf(n), ceremony.MethodRelease,
-		func(ctx context.Context, from *fsm.Member, q ceremony.ShareRequest) (ceremony.ShareAnswer, error) {
-			answer, err := clustertest.CeremoniesOf(n).AnswerRelease(ctx, from, q)
+		func(ctx context.Context, from *fsm.Member, q ceremony.ShareRequest) (ceremony.ShareResponse, error) {
+			answer, err := clustertest.CeremoniesOf(n).HandleRelease(ctx, from, q)
 			if err != nil {
 				return answer, err
 			}
-			a, err := clustertest.PinsOf(n).Approved(clustertest.LocalOf(n).View(), q.Ceremony)
+			a, err := clustertest.PinsOf(n).VerifyCurrentApproval(clustertest.LocalOf(n).View(), q.Ceremony)
 			if err != nil {
 				return answer, err
 			}
-			about, err := clustertest.CeremoniesOf(n).About(clustertest.LocalOf(n).View(), a, fsm.ReleaseGather)
+			about, err := clustertest.CeremoniesOf(n).ReleaseSubjectHash(clustertest.LocalOf(n).View(), a, fsm.ReleaseGather)
 			if err != nil {
 				return answer, err
 			}
-			info, err := a.Transcript(fsm.ReleaseGather, clustertest.LocalOf(n).ID(), from.ID, about)
+			info, err := a.ReleaseTranscript(fsm.ReleaseGather, clustertest.LocalOf(n).ID(), from.ID, about)
 			if err != nil {
 				return answer, err
 			}
 			answer.Sealed = change(answer.Sealed)
-			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).CurrentKey().Signer, fsm.DomainRelease, ceremony.SignedRelease(info, answer.Sealed))
+			answer.Signature, err = fsm.SignMessage(clustertest.LocalOf(n).CurrentKey().Signer, fsm.DomainRelease, ceremony.ReleaseMessage(info, answer.Sealed))
 			return answer, err
 		})
 }

@@ -25,7 +25,7 @@ type Options struct {
 	ID        fsm.CeremonyID // zero draws one; if a ceremony has it already, that one is returned unchanged
 	Purpose   string
 	Reason    string
-	Expires   time.Duration  // 0 is defaultOpenFor
+	Expires   time.Duration  // 0 is defaultCeremonyTTL
 	Holders   []dkek.NodeID  // of the shares that are dealt; none: all members
 	Threshold int            // 0 is the least that the policy allows
 	Node      dkek.NodeID    // whose device is provisioned or drilled, or gets keys; zero: this node
@@ -39,23 +39,23 @@ type Options struct {
 	AcceptOutage, AllowCollection bool // the fields of fsm.CeremonyRequest
 }
 
-const defaultSample = 10
+const defaultDrillSampleSize = 10
 
 // OpenCreate is Node.OpenCreate.
-func (c *Ceremonies) OpenCreate(ctx context.Context, options Options) (*Info, error) {
+func (c *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		if _, ok := view.ProvenSharing(); ok {
 			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl dkek rekey"}
 		}
 		var err error
-		o.Plan, err = drawnPlan(view, options)
+		o.Plan, err = planGeneratedDKEK(view, options)
 		return err
 	})
 }
 
-// drawnPlan is the plan of a DKEK that all holders draw.
-func drawnPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
-	plan, err := newPlan(view, options)
+// planGeneratedDKEK is the plan of a DKEK that all holders draw.
+func planGeneratedDKEK(view *fsm.View, options Options) (*dkek.Plan, error) {
+	plan, err := newDealingPlan(view, options)
 	if err != nil {
 		return nil, err
 	}
@@ -67,13 +67,13 @@ func drawnPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
 }
 
 // OpenReshare is Node.OpenReshare.
-func (c *Ceremonies) OpenReshare(ctx context.Context, options Options) (*Info, error) {
-	return c.OpenSuccessor(ctx, options, nil)
+func (c *Manager) OpenReshare(ctx context.Context, options Options) (*Info, error) {
+	return c.OpenReshareWithParent(ctx, options, nil)
 }
 
-// OpenSuccessor opens a reshare. If cites is not nil, the reshare relies on the approvals of
+// OpenReshareWithParent opens a reshare. If cites is not nil, the reshare relies on the approvals of
 // that provision, and expires with it.
-func (c *Ceremonies) OpenSuccessor(ctx context.Context, options Options, cites *fsm.Cite) (*Info, error) {
+func (c *Manager) OpenReshareWithParent(ctx context.Context, options Options, cites *fsm.Cite) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyReshare, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		if err := c.planReshare(ctx, view, o, options); err != nil {
 			return err
@@ -89,21 +89,21 @@ func (c *Ceremonies) OpenSuccessor(ctx context.Context, options Options, cites *
 }
 
 // planReshare gives an Open the plan and the source of a reshare by the holders.
-func (c *Ceremonies) planReshare(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest, options Options) (err error) {
+func (c *Manager) planReshare(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest, options Options) (err error) {
 	source, ok := view.ProvenSharing()
 	if !ok {
 		return local.NoDKEKError(view)
 	}
-	if o.Plan, err = followingPlan(view, source, source.Plan.Origin, options); err != nil {
+	if o.Plan, err = planNextSharing(view, source, source.Plan.Origin, options); err != nil {
 		return err
 	}
 	o.Source = source.Ref()
-	o.Plan.Dealers, err = dealers(view, o, source, c.healthy(ctx, source))
+	o.Plan.Dealers, err = selectDealers(view, o, source, c.queryAvailableHolders(ctx, source))
 	return err
 }
 
 // OpenProvision is Node.OpenProvision.
-func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info, error) {
+func (c *Manager) OpenProvision(ctx context.Context, options Options) (*Info, error) {
 	return c.Open(ctx, fsm.CeremonyProvision, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()
 		if !ok {
@@ -111,23 +111,23 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 		}
 		alone := !options.Successor && options.Replaces == dkek.NodeID{}
 		if former, ok := view.FormerSharing(); ok && alone && !options.NewDKEK && view.NeedsFormer() {
-			if source = former; c.tooFewShares(ctx, former) != nil { // the keys come back only under that one
+			if source = former; c.checkSharesAvailable(ctx, former) != nil { // the keys come back only under that one
 				return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
 					"bring them back; or give the device the new DKEK, with which it loads those keys only after their rewrap: " +
 					"nodectl device replace --new-dkek --node NODE --reason TEXT"}
 			}
 		}
-		if refused := c.tooFewShares(ctx, source); refused != nil {
+		if refused := c.checkSharesAvailable(ctx, source); refused != nil {
 			return refused
 		}
-		if err := c.refuseOutage(ctx, view, cmp.Or(options.Node, c.node.ID()), o); err != nil {
+		if err := c.checkProvisionOutage(ctx, view, cmp.Or(options.Node, c.node.ID()), o); err != nil {
 			return err
 		}
 		o.Source = source.Ref()
 		if alone {
 			return nil
 		}
-		holders, threshold, err := newHolders(view, options)
+		holders, threshold, err := resolveHoldersAndThreshold(view, options)
 		if err != nil {
 			return err
 		}
@@ -137,12 +137,12 @@ func (c *Ceremonies) OpenProvision(ctx context.Context, options Options) (*Info,
 }
 
 // OpenDrill is Node.OpenDrill.
-func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, error) {
+func (c *Manager) OpenDrill(ctx context.Context, options Options) (*Info, error) {
 	if options.Sample < 0 || options.Sample > fsm.MaxDrillSample {
-		return nil, local.BadRequest("sample: want 1 to %d, or 0 for %d", fsm.MaxDrillSample, defaultSample)
+		return nil, local.BadRequest("sample: want 1 to %d, or 0 for %d", fsm.MaxDrillSample, defaultDrillSampleSize)
 	}
 	return c.Open(ctx, fsm.CeremonyDrill, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
-		if err := c.noWaitingDrill(view, options.Node); err != nil {
+		if err := c.checkNoUnapprovedDrill(view, options.Node); err != nil {
 			return err
 		}
 		o.Source = options.Sharing
@@ -154,25 +154,25 @@ func (c *Ceremonies) OpenDrill(ctx context.Context, options Options) (*Info, err
 			o.Source = proven.Ref()
 		}
 		if s, ok := view.Sharing(o.Source.Epoch, o.Source.Attempt); ok && s.Status == fsm.SharingStaged {
-			if err := c.allHoldersOf(ctx, view, s); err != nil {
+			if err := c.checkAllHoldersAvailable(ctx, view, s); err != nil {
 				return err
 			}
 		} else if view.NeedsFormer() {
 			return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, so a drill cannot show that they come back: nodectl dkek rekey"}
 		} else if ok && survey.Stored(view).Lost() != "" { // it may wait for holders that are only away
-			if refused := c.tooFewShares(ctx, s); refused != nil {
+			if refused := c.checkSharesAvailable(ctx, s); refused != nil {
 				return refused
 			}
 		}
 		if o.Sample = options.Sample; o.Sample == 0 {
-			o.Sample = defaultSample
+			o.Sample = defaultDrillSampleSize
 		}
 		return nil
 	})
 }
 
-// OpenGovern is Node.OpenGovern.
-func (c *Ceremonies) OpenGovern(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
+// OpenOperatorChange is Node.OpenGovern.
+func (c *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
 	if proposal.Policy.DualControl {
 		if err := c.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
 			return nil, err
@@ -189,7 +189,7 @@ func (c *Ceremonies) OpenGovern(ctx context.Context, proposal fsm.Proposal, opti
 				return err
 			}
 		}
-		proposal.Operators = approval.Standard(proposal.Operators)
+		proposal.Operators = approval.NormaliseOperators(proposal.Operators)
 		o.Proposal = &proposal
 		return nil
 	})
@@ -197,14 +197,14 @@ func (c *Ceremonies) OpenGovern(ctx context.Context, proposal fsm.Proposal, opti
 
 // Open builds an Open from the newest state, collects the recipients'
 // entries, signs and commits it.
-func (c *Ceremonies) Open(ctx context.Context, kind fsm.CeremonyKind, options Options, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*Info, error) {
-	return c.open(ctx, kind, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
+func (c *Manager) Open(ctx context.Context, kind fsm.CeremonyKind, options Options, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*Info, error) {
+	return c.openWithRecipients(ctx, kind, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
 		return nil, fill(ctx, view, o)
 	})
 }
 
-// open is Open with a fill that may return the recipients, if they do not follow from the Open and the options.
-func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Options,
+// openWithRecipients is Open with a fill that may return the recipients, if they do not follow from the Open and the options.
+func (c *Manager) openWithRecipients(ctx context.Context, kind fsm.CeremonyKind, options Options,
 	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) ([]dkek.NodeID, error)) (*Info, error) {
 	if options.AcceptOutage || options.AllowCollection {
 		if err := c.node.AwaitCommandVersion(ctx, fsm.RequestFlagsSince, "a permission as a signed field"); err != nil {
@@ -226,7 +226,7 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 		return c.Get(ctx, options.ID)
 	}
 	if options.Expires == 0 {
-		options.Expires = defaultOpenFor
+		options.Expires = defaultCeremonyTTL
 	}
 	own := c.node.CurrentKey()
 	o := &fsm.CeremonyRequest{
@@ -243,13 +243,13 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 		return nil, err
 	}
 	ids, err := fill(ctx, view, o)
-	if err != nil && kinds[kind].run != nil { // the other kinds ask no holder
-		if _, again := c.superseded(ctx, view); again {
-			return c.open(ctx, kind, options, fill)
+	if err != nil && kindSpecs[kind].step != nil { // the other kinds ask no holder
+		if _, again := c.latestViewIfSuperseded(ctx, view); again {
+			return c.openWithRecipients(ctx, kind, options, fill)
 		}
 	}
 	if errors.Is(err, local.ErrTooFewShares) {
-		return nil, fmt.Errorf("%w: %s", err, c.advice(ctx))
+		return nil, fmt.Errorf("%w: %s", err, c.shareShortageAdvice(ctx))
 	}
 	if err != nil {
 		return nil, err
@@ -257,7 +257,7 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	if options.IfChanged && survey.ChangesNothing(view, o) {
 		return nil, local.ErrUnchanged
 	}
-	if o.Recipients, err = c.recipients(ctx, options, o, ids); err != nil {
+	if o.Recipients, err = c.prepareRecipients(ctx, options, o, ids); err != nil {
 		return nil, err
 	}
 	if err := refuseLostDevices(view, o); err != nil {
@@ -282,12 +282,12 @@ func (c *Ceremonies) open(ctx context.Context, kind fsm.CeremonyKind, options Op
 	return c.Get(ctx, o.Ceremony)
 }
 
-// recipients returns the entries of the nodes that will receive shares.
-func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.CeremonyRequest, ids []dkek.NodeID) ([]fsm.Signed, error) {
-	kind := kinds[o.Kind]
+// prepareRecipients returns the entries of the nodes that will receive shares.
+func (c *Manager) prepareRecipients(ctx context.Context, options Options, o *fsm.CeremonyRequest, ids []dkek.NodeID) ([]fsm.Signed, error) {
+	kind := kindSpecs[o.Kind]
 	q := PrepareRequest{
 		Ceremony: o.Ceremony, Incarnation: o.Incarnation, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt,
-		Scratch: kind.receiver == intoScratch, Import: kind.receiver == intoKeySlots, InHost: kind.receiver == intoHost,
+		Scratch: kind.destination == intoScratchDevice, KeyImport: kind.destination == intoKeySlots, InHostMemory: kind.destination == intoHostMemory,
 	}
 	switch {
 	case o.Plan != nil:
@@ -295,18 +295,18 @@ func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Cer
 		for _, h := range o.Plan.Holders {
 			ids = append(ids, h.Node)
 		}
-	case kind.targeted:
+	case kind.singleRecipient:
 		ids = []dkek.NodeID{cmp.Or(options.Node, c.node.ID())}
 	}
-	if kcv := importedKCV(o); kcv != (dkek.KCV{}) && c.node.View().CommandVersion() >= keptDevicesSince {
-		q.Imported = kcv[:]
+	if kcv := importedKCV(o); kcv != (dkek.KCV{}) && c.node.View().CommandVersion() >= importedKCVSince {
+		q.ImportedKCV = kcv[:]
 	}
-	if !q.Scratch && !q.Import && !q.InHost {
-		if err := device.DevicesApart(c.node.View(), ids, o); err != nil {
+	if !q.Scratch && !q.KeyImport && !q.InHostMemory {
+		if err := device.CheckRecipientsNotShared(c.node.View(), ids, o); err != nil {
 			return nil, err
 		}
 	}
-	entries, err := c.entries(ctx, q, ids)
+	entries, err := c.requestEntries(ctx, q, ids)
 	if err != nil || o.Kind != fsm.CeremonyDrill {
 		return entries, err
 	}
@@ -316,13 +316,13 @@ func (c *Ceremonies) recipients(ctx context.Context, options Options, o *fsm.Cer
 	}
 	if entry.DeviceKind == fsm.NoDevice {
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s has no scratch device that can be used, its log says why: "+
-			"configure one there (scratch), or name a node that has one", c.nameOf(c.node.View(), ids[0]))}
+			"configure one there (scratch), or name a node that has one", c.memberNameOrID(c.node.View(), ids[0]))}
 	}
 	return entries, nil
 }
 
-// newHolders returns the holders and the threshold that the options ask for.
-func newHolders(view *fsm.View, options Options) ([]dkek.Holder, int, error) {
+// resolveHoldersAndThreshold returns the holders and the threshold that the options ask for.
+func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder, int, error) {
 	cluster, _ := view.Cluster()
 	var holders []dkek.Holder
 	for m := range view.Members() { // ascending by ID, as a plan wants them
@@ -343,11 +343,11 @@ func newHolders(view *fsm.View, options Options) ([]dkek.Holder, int, error) {
 	return holders, threshold, nil
 }
 
-// newPlan numbers a new sharing: the next attempt of the epoch if no holder can have kept a
+// newDealingPlan numbers a new sharing: the next attempt of the epoch if no holder can have kept a
 // share of that epoch permanently, else the next epoch. See drop in package share.
-func newPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
+func newDealingPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
 	cluster, _ := view.Cluster()
-	holders, threshold, err := newHolders(view, options)
+	holders, threshold, err := resolveHoldersAndThreshold(view, options)
 	if err != nil {
 		return nil, err
 	}
@@ -365,9 +365,9 @@ func newPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
 	return plan, nil
 }
 
-// followingPlan is the plan, without dealers, of a sharing that replaces another one.
-func followingPlan(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin, options Options) (*dkek.Plan, error) {
-	plan, err := newPlan(view, options)
+// planNextSharing is the plan, without dealers, of a sharing that replaces another one.
+func planNextSharing(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin, options Options) (*dkek.Plan, error) {
+	plan, err := newDealingPlan(view, options)
 	if err != nil {
 		return nil, err
 	}
@@ -378,14 +378,14 @@ func followingPlan(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin, o
 	return plan, nil
 }
 
-// suspectDealers is added to the purpose of an Open, to warn the operators who approve it.
-var suspectDealers = marker.Remark("these dealers gave a wrong check value before, and no others are in reach")
+// suspectDealersRemark is added to the purpose of an Open, to warn the operators who approve it.
+var suspectDealersRemark = marker.Remark("these dealers gave a wrong check value before, and no others are in reach")
 
-// dealers picks t of the holders that can give their share. It avoids any t holders whose
+// selectDealers picks t of the holders that can give their share. It avoids any t holders whose
 // dealings gave a wrong check value before. If there are no others, it takes those that did so
 // least often, since one member may have made the wrong value up, and says so in the Open.
 // Dealers are named with their current keys.
-func dealers(view *fsm.View, o *fsm.CeremonyRequest, source *fsm.SharingRow, holders []dkek.Holder) ([]dkek.Holder, error) {
+func selectDealers(view *fsm.View, o *fsm.CeremonyRequest, source *fsm.SharingRow, holders []dkek.Holder) ([]dkek.Holder, error) {
 	t := source.Plan.Threshold
 	var able []dkek.Holder
 	for _, h := range holders {
@@ -397,8 +397,8 @@ func dealers(view *fsm.View, o *fsm.CeremonyRequest, source *fsm.SharingRow, hol
 		return nil, local.TooFewSharesError(len(able), t)
 	}
 	var pick []dkek.Holder
-	wrong, least := wrongDealers(view, source), 0
-	choose(able, t, func(quorum []dkek.Holder) bool {
+	wrong, least := suspectDealerSets(view, source), 0
+	visitCombinations(able, t, func(quorum []dkek.Holder) bool {
 		times := 0
 		for _, w := range wrong {
 			if slices.EqualFunc(w, quorum, sameNode) {
@@ -411,15 +411,15 @@ func dealers(view *fsm.View, o *fsm.CeremonyRequest, source *fsm.SharingRow, hol
 		return least == 0
 	})
 	if least > 0 {
-		o.Purpose = text.Clip(o.Purpose, fsm.MaxShortTextLen-len(suspectDealers)) + suspectDealers
+		o.Purpose = text.Clip(o.Purpose, fsm.MaxShortTextLen-len(suspectDealersRemark)) + suspectDealersRemark
 	}
 	return pick, nil
 }
 
-// wrongDealers returns the dealers of each reshare that ended with a wrong check value after
+// suspectDealerSets returns the dealers of each reshare that ended with a wrong check value after
 // shares had moved. Reshares that nobody approved do not count: any member can claim a wrong
 // value in them.
-func wrongDealers(view *fsm.View, source *fsm.SharingRow) (wrong [][]dkek.Holder) {
+func suspectDealerSets(view *fsm.View, source *fsm.SharingRow) (wrong [][]dkek.Holder) {
 	for c := range view.CeremoniesButUses() {
 		if c.Kind != fsm.CeremonyReshare || c.Outcome != fsm.OutcomeFailed || !causes.IsWrongKCV(c.Detail) {
 			continue
@@ -436,8 +436,8 @@ func wrongDealers(view *fsm.View, source *fsm.SharingRow) (wrong [][]dkek.Holder
 
 func sameNode(a, b dkek.Holder) bool { return a.Node == b.Node }
 
-// choose calls will with the subsets of t holders, in order, until it returns true.
-func choose(from []dkek.Holder, t int, will func([]dkek.Holder) bool) bool {
+// visitCombinations calls will with the subsets of t holders, in order, until it returns true.
+func visitCombinations(from []dkek.Holder, t int, will func([]dkek.Holder) bool) bool {
 	var rec func(picked []dkek.Holder, next int) bool
 	rec = func(picked []dkek.Holder, next int) bool {
 		if len(picked) == t {

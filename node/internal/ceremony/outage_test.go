@@ -32,7 +32,7 @@ func (r *rekeying) pull(members ...*nodetest.Member) {
 	for _, m := range members {
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Err: hsm.ErrGone}})
 		r.Eventually("the device of "+m.Name+" is gone", func() bool {
-			clustertest.DeviceOf(m.Node).Suspect()
+			clustertest.DeviceOf(m.Node).RequestProbe()
 			row, _ := r.Leader().View().Member(m.ID())
 			return row.Device.State == "gone"
 		})

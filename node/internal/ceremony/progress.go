@@ -8,36 +8,36 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// addStep adds one node's task to the steps of a ceremony.
-type addStep func(id dkek.NodeID, what string, done bool)
+// addStepFunc adds one node's task to the steps of a ceremony.
+type addStepFunc func(id dkek.NodeID, what string, done bool)
 
-// steps lists what each node has to do, and whether it has done it.
-func (c *Ceremonies) steps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) (steps []Step) {
-	if list := kinds[open.Kind].steps; list != nil {
+// listSteps lists what each node has to do, and whether it has done it.
+func (c *Manager) listSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) (steps []Step) {
+	if list := kindSpecs[open.Kind].listSteps; list != nil {
 		list(view, row, open, func(id dkek.NodeID, what string, done bool) {
-			steps = append(steps, Step{Node: id, Name: c.nameOf(view, id), What: what, Done: done})
+			steps = append(steps, Step{Node: id, Name: c.memberNameOrID(view, id), What: what, Done: done})
 		})
 	}
 	return steps
 }
 
-// underWay is the step of a ceremony about whose progress nothing is recorded.
-const underWay = "under way"
+// progressUnderWay is the step of a ceremony about whose progress nothing is recorded.
+const progressUnderWay = "under way"
 
 // Progress says how far an approved ceremony is, by what is recorded.
 func Progress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	if progress := kinds[open.Kind].progress; progress != nil {
+	if progress := kindSpecs[open.Kind].progress; progress != nil {
 		return progress(view, row, open)
 	}
-	return &api.Progress{Step: underWay}
+	return &api.Progress{Step: progressUnderWay}
 }
 
 func fixedProgress(step string) func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress {
 	return func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress { return &api.Progress{Step: step} }
 }
 
-// SharingDealt returns the sharing that a create or reshare deals, or nil.
-func SharingDealt(view *fsm.View, open *fsm.CeremonyRequest) *fsm.SharingRow {
+// DealtSharing returns the sharing that a create or reshare deals, or nil.
+func DealtSharing(view *fsm.View, open *fsm.CeremonyRequest) *fsm.SharingRow {
 	if open.Plan == nil {
 		return nil
 	}
@@ -45,8 +45,8 @@ func SharingDealt(view *fsm.View, open *fsm.CeremonyRequest) *fsm.SharingRow {
 	return s
 }
 
-func sharingSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
-	sharing := SharingDealt(view, open)
+func sharingSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
+	sharing := DealtSharing(view, open)
 	if sharing == nil {
 		return
 	}
@@ -58,16 +58,16 @@ func sharingSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, 
 		add(h.Node, "hold", slices.Contains(sharing.Acked, h.Node))
 	}
 	for _, h := range open.Plan.Holders {
-		if assigned(open.Plan, h.Node) != nil {
-			add(h.Node, "prove", reported(row.Reports, h.Node))
+		if assignedProofQuorum(open.Plan, h.Node) != nil {
+			add(h.Node, "prove", hasReportFrom(row.Reports, h.Node))
 		}
 	}
 }
 
 func sharingProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	switch s := SharingDealt(view, open); {
+	switch s := DealtSharing(view, open); {
 	case s == nil:
-		return &api.Progress{Step: underWay}
+		return &api.Progress{Step: progressUnderWay}
 	case len(s.Dealings) < len(s.Plan.Dealers):
 		return &api.Progress{Step: "dealing", Done: len(s.Dealings), Total: len(s.Plan.Dealers)}
 	case len(s.Acked) < len(s.Plan.Holders):
@@ -76,16 +76,16 @@ func sharingProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyReques
 	return &api.Progress{Step: "proving in devices", Done: len(row.Reports), Total: len(open.Recipients)}
 }
 
-func provisionSteps(_ *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest, add addStep) {
+func provisionSteps(_ *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest, add addStepFunc) {
 	for _, id := range row.Recipients {
-		add(id, "prove", reported(row.Reports, id))
+		add(id, "prove", hasReportFrom(row.Reports, id))
 	}
 }
 
 func provisionProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	source, ok := view.Sharing(open.Source.Epoch, open.Source.Attempt)
 	if !ok {
-		return &api.Progress{Step: underWay}
+		return &api.Progress{Step: progressUnderWay}
 	}
 	if done := len(row.Releases); done < source.Plan.Threshold {
 		return &api.Progress{Step: "gathering shares", Done: done, Total: source.Plan.Threshold}
@@ -97,7 +97,7 @@ func provisionProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequ
 	return &api.Progress{Step: "proving in the device", Done: len(row.Reports), Total: total}
 }
 
-func escrowSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
+func escrowSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
 	for _, d := range open.Escrow.Plan.Dealers {
 		_, dealt := row.DealtBy(d.Node)
 		add(d.Node, "deal", dealt)
@@ -114,34 +114,34 @@ func escrowProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *
 	return &api.Progress{Step: "writing people's files", Done: len(row.Files), Total: len(open.Escrow.People)}
 }
 
-func exportSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
+func dkekExportSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
 	for _, id := range open.Quorum {
 		add(id, "write", row.Written()[id])
 	}
 }
 
-func exportProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
+func dkekExportProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	return &api.Progress{Step: "writing share files", Done: len(row.Files), Total: len(open.Quorum)}
 }
 
-func importSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
+func keyImportSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
 	add(row.Recipients[0], "import", len(view.ImportsLeft(open.Import)) == 0)
 }
 
-func importProgress(view *fsm.View, _ *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
+func keyImportProgress(view *fsm.View, _ *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	total := len(open.Import.Keys)
 	return &api.Progress{Step: "importing keys", Done: total - len(view.ImportsLeft(open.Import)), Total: total}
 }
 
-func useProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
+func keyOperationProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
 	return &api.Progress{Step: "waiting to be used", Done: len(row.Used), Total: open.Use.Uses()}
 }
 
-func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStep) {
-	add(open.Rewrap.Writer, "rewrap", reported(row.Reports, open.Rewrap.Writer))
+func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
+	add(open.Rewrap.Writer, "rewrap", hasReportFrom(row.Reports, open.Rewrap.Writer))
 	for _, id := range row.Recipients {
 		if id != open.Rewrap.Writer {
-			add(id, "check", reported(row.Reports, id))
+			add(id, "check", hasReportFrom(row.Reports, id))
 		}
 	}
 }

@@ -21,7 +21,7 @@ func TestAnyHoldersButOneProveASharing(t *testing.T) {
 				var equations [][]int
 				for i, h := range plan.Holders {
 					if i != liar {
-						equations = append(equations, combining(plan, assigned(plan, h.Node)))
+						equations = append(equations, combining(plan, assignedProofQuorum(plan, h.Node)))
 					}
 				}
 				if unknown := n + 1 - rank(equations); unknown != threshold {

@@ -14,169 +14,169 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// provision runs a provision or a drill: the one recipient gathers t shares, combines them in a
+// stepProvisionOrDrill runs a provision or a drill: the one recipient gathers t shares, combines them in a
 // device, and closes.
-func (r *runner) provision(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+func (r *runner) stepProvisionOrDrill(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
 	if !slices.Contains(row.Recipients, r.node.ID()) {
-		r.say("waiting for the recipient")
+		r.setActivity("waiting for the recipient")
 		return nil
 	}
 	state, ok := view.Sharing(open.Source.Epoch, open.Source.Attempt)
 	if !ok || state.Hash != open.Source.Hash {
-		return &approval.Failure{Detail: "the sharing that it names is gone"}
+		return &approval.AbortError{Detail: "the sharing that it names is gone"}
 	}
-	a, err := r.all.pins.Approved(view, r.id)
+	a, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
 	if err != nil {
 		return err
 	}
 	if row.Kind == fsm.CeremonyDrill {
-		return r.drill(ctx, view, a, row, state)
+		return r.runDrill(ctx, view, a, row, state)
 	}
-	if !r.done(row) {
-		return r.provisionOwn(ctx, view, a, row, state)
+	if !r.hasReported(row) {
+		return r.provisionOwnDevice(ctx, view, a, row, state)
 	}
-	r.forget()
-	return r.close(ctx, fsm.OutcomeSuccess, r.refusals())
+	r.wipeSecrets()
+	return r.closeCeremony(ctx, fsm.OutcomeSuccess, r.describeRejectedShares())
 }
 
-// refusals names the holders whose shares were refused.
-func (r *runner) refusals() string {
-	if len(r.liars) == 0 {
+// describeRejectedShares names the holders whose shares were refused.
+func (r *runner) describeRejectedShares() string {
+	if len(r.rejectedShares) == 0 {
 		return ""
 	}
-	return "refused: " + strings.Join(r.liars, "; ")
+	return "refused: " + strings.Join(r.rejectedShares, "; ")
 }
 
-// provisionOwn puts the DKEK into this node's device. If it is there already, an earlier
+// provisionOwnDevice puts the DKEK into this node's device. If it is there already, an earlier
 // process stopped after it had imported the last share.
-func (r *runner) provisionOwn(ctx context.Context, view *fsm.View, a *approval.Approved, row *fsm.Ceremony, state *fsm.SharingRow) error {
-	sharing, kcv := state.Sharing(), a.Open.Source.KCV
+func (r *runner) provisionOwnDevice(ctx context.Context, view *fsm.View, a *approval.VerifiedCeremony, row *fsm.Ceremony, state *fsm.SharingRow) error {
+	sharing, kcv := state.Sharing(), a.Request.Source.KCV
 	var quorum []dkek.NodeID
 	var err error
-	if r.ready(ctx, row, a.Open) {
-		quorum, err = r.all.filledOf(r.id, &sharing.Plan)
-	} else if err = r.mayFill(ctx, a.Open); err != nil {
+	if r.isAlreadyProvisioned(ctx, row, a.Request) {
+		quorum, err = r.manager.loadProvisionQuorum(r.id, &sharing.Plan)
+	} else if err = r.checkMayProvision(ctx, a.Request); err != nil {
 		return err
-	} else if quorum, err = r.gather(ctx, view, a, &sharing, nil); err == nil {
+	} else if quorum, err = r.gatherShares(ctx, view, a, &sharing, nil); err == nil {
 		if err = r.node.Failpoint(ctx, "gathered"); err == nil {
-			kcv, err = r.fill(ctx, a.Open, quorum)
+			kcv, err = r.loadDKEKIntoDevice(ctx, a.Request, quorum)
 		}
 	}
 	if err != nil {
 		return err
 	}
-	info, err := r.all.device.Info(ctx)
+	info, err := r.manager.device.Info(ctx)
 	if err != nil {
 		return err
 	}
-	r.say("proving the device")
-	if err := r.all.device.Canary(ctx); err != nil {
+	r.setActivity("proving the device")
+	if err := r.manager.device.ProveAnyKey(ctx); err != nil {
 		return fmt.Errorf("node: the device gave the right check value and no key comes back in it: %w", err)
 	}
-	if err := r.all.device.Report(ctx); err != nil { // otherwise a key import or a rekey would take the device for blank
+	if err := r.manager.device.ReportIfChanged(ctx); err != nil { // otherwise a key import or a rekey would take the device for blank
 		return err
 	}
-	return r.report(ctx, state, quorum, kcv, info, false)
+	return r.commitReport(ctx, state, quorum, kcv, info, false)
 }
 
-// fillingFile says, as deterministic CBOR, whose shares last filled this node's device. A
+// provisionRecordFile says, as deterministic CBOR, whose shares last filled this node's device. A
 // report needs this, even if the process that filled the device is gone. Releases do not show
 // it: one may have been refused, and the node's own share needs none.
-const fillingFile = "filling"
+const provisionRecordFile = "filling"
 
-type filling struct {
+type provisionRecord struct {
 	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
 	Quorum   []dkek.NodeID  `cbor:"2,keyasint"` // ascending
 }
 
-// noteFilling records whose shares will fill the device. The device is blank or has the former DKEK
+// saveProvisionRecord records whose shares will fill the device. The device is blank or has the former DKEK
 // at this time, so a DKEK from elsewhere is not taken for theirs.
-func (r *runner) noteFilling(quorum []dkek.NodeID) error {
-	content, err := local.WireEncoder.Marshal(filling{Ceremony: r.id, Quorum: quorum})
+func (r *runner) saveProvisionRecord(quorum []dkek.NodeID) error {
+	content, err := local.WireEncoder.Marshal(provisionRecord{Ceremony: r.id, Quorum: quorum})
 	if err == nil {
-		err = r.node.Files().Write(fillingFile, content)
+		err = r.node.Files().Write(provisionRecordFile, content)
 	}
 	if err != nil {
-		return fmt.Errorf("node: %s: %w", fillingFile, err)
+		return fmt.Errorf("node: %s: %w", provisionRecordFile, err)
 	}
 	return nil
 }
 
-// filledOf returns the quorum that filled the device in this ceremony before a restart. A
+// loadProvisionQuorum returns the quorum that filled the device in this ceremony before a restart. A
 // device that got the DKEK in another way proves nothing about these shares.
-func (c *Ceremonies) filledOf(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID, error) {
-	content, err := c.node.Files().Read(fillingFile)
-	var f filling
+func (c *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID, error) {
+	content, err := c.node.Files().Read(provisionRecordFile)
+	var f provisionRecord
 	if err == nil {
 		err = local.WireDecoder.Unmarshal(content, &f)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		c.node.Logger().Warn("ceremony: the record of whose shares filled the device cannot be read", "file", fillingFile, "reason", err)
+		c.node.Logger().Warn("ceremony: the record of whose shares filled the device cannot be read", "file", provisionRecordFile, "reason", err)
 	}
 	if err != nil || f.Ceremony != id || len(f.Quorum) != plan.Threshold {
-		return nil, &approval.Failure{Detail: "the device has the DKEK, and not from shares of this ceremony: " +
+		return nil, &approval.AbortError{Detail: "the device has the DKEK, and not from shares of this ceremony: " +
 			"reshare if the holders are to change, or wipe the device to have it filled again"}
 	}
 	return f.Quorum, nil
 }
 
-// drill proves a sharing and a sample of keys in a scratch device: the sharing in force by one
+// runDrill proves a sharing and a sample of keys in a scratch device: the sharing in force by one
 // quorum, a staged one by all of its proof quorums. For a staged sharing each device must also
 // restore a key before it is reported, since the shares may have been typed in. Other keys that
 // are not restored are only named in the outcome then, but end a drill of the sharing in force
 // as failed.
-func (r *runner) drill(ctx context.Context, view *fsm.View, a *approval.Approved, row *fsm.Ceremony, state *fsm.SharingRow) error {
+func (r *runner) runDrill(ctx context.Context, view *fsm.View, a *approval.VerifiedCeremony, row *fsm.Ceremony, state *fsm.SharingRow) error {
 	sharing := state.Sharing()
 	quorums, staged := [][]dkek.NodeID{nil}, state.Status == fsm.SharingStaged
 	if staged {
 		quorums = dkek.ProofQuorums(&sharing.Plan)
 	}
-	if r.drilled != nil && staged {
-		return r.succeed(ctx, view, state, *r.drilled)
+	if r.drillResult != nil && staged {
+		return r.succeedIfHoldersAvailable(ctx, view, state, *r.drillResult)
 	}
-	if r.drilled != nil {
-		return r.close(ctx, fsm.OutcomeSuccess, *r.drilled)
+	if r.drillResult != nil {
+		return r.closeCeremony(ctx, fsm.OutcomeSuccess, *r.drillResult)
 	}
 	var text string
 	for i, wanted := range quorums {
-		if err := r.all.scratch.mayFill(ctx, a.Open); err != nil {
+		if err := r.manager.scratch.checkMayProvision(ctx, a.Request); err != nil {
 			return err
 		}
-		quorum, err := r.gather(ctx, view, a, &sharing, wanted)
+		quorum, err := r.gatherShares(ctx, view, a, &sharing, wanted)
 		if err != nil {
 			return err
 		}
 		if err := r.node.Failpoint(ctx, "gathered"); err != nil {
 			return err
 		}
-		var trials []keyTrial
+		var trials []keyTest
 		if staged {
-			trials = append(trials, isDKEK)
+			trials = append(trials, restoreAnyKey)
 		}
 		if i == 0 { // the first report may already complete the proof
-			retire, err := r.retireTrials(view, state)
+			retire, err := r.retirementKeyTests(view, state)
 			if err != nil {
 				return err
 			}
 			trials = append(trials, retire...)
 		}
 		if i == len(quorums)-1 {
-			trials = append(trials, sampled(max(1, a.Open.Sample), !staged))
+			trials = append(trials, sampleKeyTest(max(1, a.Request.Sample), !staged))
 		}
-		if text, err = r.proveInScratch(ctx, a.Open, state, quorum, trials...); err != nil {
+		if text, err = r.proveInScratchDevice(ctx, a.Request, state, quorum, trials...); err != nil {
 			return err
 		}
 	}
-	r.forget()
-	r.drilled = &text
-	return r.drill(ctx, view, a, row, state)
+	r.wipeSecrets()
+	r.drillResult = &text
+	return r.runDrill(ctx, view, a, row, state)
 }
 
-// after does what follows from a ceremony that has ended: the leader opens the reshare that a
+// stepAfterClose does what follows from a ceremony that has ended: the leader opens the reshare that a
 // provision named.
-func (r *runner) after(ctx context.Context, view *fsm.View, row *fsm.Ceremony) (over bool, err error) {
-	r.forget()
-	if !r.all.successorDue(view, row) {
+func (r *runner) stepAfterClose(ctx context.Context, view *fsm.View, row *fsm.Ceremony) (over bool, err error) {
+	r.wipeSecrets()
+	if !r.manager.isSuccessorDue(view, row) {
 		return true, nil
 	}
 	if !r.node.IsLeader() {
@@ -192,13 +192,13 @@ func (r *runner) after(ctx context.Context, view *fsm.View, row *fsm.Ceremony) (
 	for _, h := range open.Successor.Holders {
 		options.Holders = append(options.Holders, h.Node)
 	}
-	_, err = r.all.OpenSuccessor(ctx, options, &fsm.Cite{Ceremony: row.ID, Hash: row.Hash})
+	_, err = r.manager.OpenReshareWithParent(ctx, options, &fsm.Cite{Ceremony: row.ID, Hash: row.Hash})
 	return false, err
 }
 
-// successorDue reports whether a provision succeeded, and the reshare that it named is not open
+// isSuccessorDue reports whether a provision succeeded, and the reshare that it named is not open
 // yet.
-func (c *Ceremonies) successorDue(view *fsm.View, row *fsm.Ceremony) bool {
+func (c *Manager) isSuccessorDue(view *fsm.View, row *fsm.Ceremony) bool {
 	if row.Kind != fsm.CeremonyProvision || row.Outcome != fsm.OutcomeSuccess || max(view.Time(), c.node.Now().UnixMilli()) >= row.Expires {
 		return false
 	}

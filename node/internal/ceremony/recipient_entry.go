@@ -25,34 +25,34 @@ const (
 
 // PrepareRequest asks a recipient for its entry in an Open.
 type PrepareRequest struct {
-	Ceremony    fsm.CeremonyID `cbor:"1,keyasint"`
-	Incarnation uint64         `cbor:"2,keyasint"`
-	Epoch       uint64         `cbor:"3,keyasint"`
-	Attempt     uint64         `cbor:"4,keyasint"`
-	Scratch     bool           `cbor:"5,keyasint,omitempty"` // a scratch device, not the node's own
-	Import      bool           `cbor:"6,keyasint,omitempty"` // the node's own device, which gets keys and no shares
-	InHost      bool           `cbor:"7,keyasint,omitempty"` // no device: the host puts the DKEK together
-	Imported    []byte         `cbor:"8,keyasint,omitempty"` // the KCV of a DKEK that is imported; since version 12
+	Ceremony     fsm.CeremonyID `cbor:"1,keyasint"`
+	Incarnation  uint64         `cbor:"2,keyasint"`
+	Epoch        uint64         `cbor:"3,keyasint"`
+	Attempt      uint64         `cbor:"4,keyasint"`
+	Scratch      bool           `cbor:"5,keyasint,omitempty"` // a scratch device, not the node's own
+	KeyImport    bool           `cbor:"6,keyasint,omitempty"` // the node's own device, which gets keys and no shares
+	InHostMemory bool           `cbor:"7,keyasint,omitempty"` // no device: the host puts the DKEK together
+	ImportedKCV  []byte         `cbor:"8,keyasint,omitempty"` // the KCV of a DKEK that is imported; since version 12
 }
 
-type prepareAnswer struct {
+type prepareResponse struct {
 	Entry fsm.Signed `cbor:"1,keyasint"` // an fsm.RecipientStatement
 }
 
-// answerPrepare makes a key pair for one ceremony and signs its public half with the node's own
+// handlePrepare makes a key pair for one ceremony and signs its public half with the node's own
 // key. A repeated request gets the same answer.
-func (c *Ceremonies) answerPrepare(ctx context.Context, _ *fsm.Member, q PrepareRequest) (prepareAnswer, error) {
-	entry, err := c.prepare(ctx, q)
-	return prepareAnswer{entry}, err
+func (c *Manager) handlePrepare(ctx context.Context, _ *fsm.Member, q PrepareRequest) (prepareResponse, error) {
+	entry, err := c.prepareEntry(ctx, q)
+	return prepareResponse{entry}, err
 }
 
-func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed, error) {
+func (c *Manager) prepareEntry(ctx context.Context, q PrepareRequest) (fsm.Signed, error) {
 	own := c.node.CurrentKey()
 	statement := fsm.RecipientStatement{
 		Cluster: c.node.ClusterID(), Incarnation: q.Incarnation, Ceremony: q.Ceremony, Epoch: q.Epoch, Attempt: q.Attempt,
 		Node: own.Holder(c.node.ID()), Public: own.SPKI,
 	}
-	target, err := c.target(ctx, q)
+	target, err := c.selectTargetDevice(ctx, q)
 	if err != nil {
 		return fsm.Signed{}, err
 	}
@@ -60,16 +60,16 @@ func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed,
 	if len(target.Certificate) <= fsm.MaxDeviceCertBytes {
 		statement.Certificate = target.Certificate
 	}
-	c.forgetUnopened(c.node.View())
+	c.wipeStalePreparedKeys(c.node.View())
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if k := c.keys[q.Ceremony]; k != nil && k.node == own.Holder(c.node.ID()) {
+	if k := c.recipientKeys[q.Ceremony]; k != nil && k.signedAs == own.Holder(c.node.ID()) {
 		return k.entry, nil
 	}
 	if _, exists := c.node.View().Ceremony(q.Ceremony); exists {
 		return fsm.Signed{}, &fsm.Error{Code: fsm.Exists, Message: "this ceremony is open already"}
 	}
-	if len(c.keys) >= maxPrepared {
+	if len(c.recipientKeys) >= maxRecipientKeys {
 		return fsm.Signed{}, &fsm.Error{Code: fsm.TooMany, Message: "too many ceremonies are being prepared: try again in ten minutes"}
 	}
 	key, err := dkek.NewRecipientKey(dkek.HybridSuite())
@@ -82,21 +82,21 @@ func (c *Ceremonies) prepare(ctx context.Context, q PrepareRequest) (fsm.Signed,
 		key.Wipe()
 		return fsm.Signed{}, err
 	}
-	if k := c.keys[q.Ceremony]; k != nil { // signed before this node's key was rotated, and never opened
+	if k := c.recipientKeys[q.Ceremony]; k != nil { // signed before this node's key was rotated, and never opened
 		k.key.Wipe()
 	}
-	c.keys[q.Ceremony] = &recipientKey{key: key, entry: entry, node: own.Holder(c.node.ID()), made: c.node.Now()}
+	c.recipientKeys[q.Ceremony] = &preparedRecipient{key: key, entry: entry, signedAs: own.Holder(c.node.ID()), createdAt: c.node.Now()}
 	return entry, nil
 }
 
-// target is the device that this node would fill: a scratch device, or its own if that needs
+// selectTargetDevice is the device that this node would fill: a scratch device, or its own if that needs
 // shares and can take them. For an import it is its own.
-func (c *Ceremonies) target(ctx context.Context, q PrepareRequest) (hsm.Info, error) {
-	if q.InHost {
-		return inHost, nil
+func (c *Manager) selectTargetDevice(ctx context.Context, q PrepareRequest) (hsm.Info, error) {
+	if q.InHostMemory {
+		return hostDeviceInfo, nil
 	}
 	if q.Scratch {
-		info, err := c.scratch.named(ctx)
+		info, err := c.scratch.identifyDevice(ctx)
 		if errors.Is(err, errScratchBusy) {
 			err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
 		}
@@ -109,31 +109,31 @@ func (c *Ceremonies) target(ctx context.Context, q PrepareRequest) (hsm.Info, er
 			Message: fmt.Sprintf("the device of %s does not answer: %s: repair or replace it, and see nodectl device info --node %s",
 				name, api.Plain(err.Error()), name)}
 	}
-	if q.Import {
+	if q.KeyImport {
 		return info, nil
 	}
 	if len(c.device.Capabilities().Types) == 0 {
-		return info, c.device.MakesNothing()
+		return info, c.device.CannotGenerateError()
 	}
-	if err := c.wantsDKEK(ctx); err != nil {
+	if err := c.checkDeviceNeedsDKEK(ctx); err != nil {
 		return info, err
 	}
-	if len(q.Imported) == len(dkek.KCV{}) && c.device.StaysAsItIs(ctx, dkek.KCV(q.Imported)) {
+	if len(q.ImportedKCV) == len(dkek.KCV{}) && c.device.IsPreservedByImport(ctx, dkek.KCV(q.ImportedKCV)) {
 		return info, nil
 	}
-	if c.device.KeepsKeys(ctx) {
-		return info, refusalOf(ctx, c.device.MayLoseDKEK(ctx, info))
+	if c.device.CanRekeyInPlace(ctx) {
+		return info, deviceRefusalError(ctx, c.device.CheckMayLoseDKEK(ctx, info))
 	}
-	if err := c.canFill(ctx); err != nil {
+	if err := c.checkCanInitialise(ctx); err != nil {
 		return info, err
 	}
-	return info, refusalOf(ctx, c.device.MayInitialise(ctx))
+	return info, deviceRefusalError(ctx, c.device.CheckSafeToErase(ctx))
 }
 
-// refusalOf refuses a device if err says that something in it would be lost, so that nobody approves a ceremony
+// deviceRefusalError refuses a device if err says that something in it would be lost, so that nobody approves a ceremony
 // which must fail. If the device does not answer now, its runner checks it later.
-func refusalOf(ctx context.Context, err error) error {
-	var holds *approval.Failure
+func deviceRefusalError(ctx context.Context, err error) error {
+	var holds *approval.AbortError
 	switch {
 	case errors.As(err, &holds):
 		return &fsm.Error{Code: fsm.WrongState, Message: holds.Detail}
@@ -143,17 +143,17 @@ func refusalOf(ctx context.Context, err error) error {
 	return ctx.Err()
 }
 
-// wantsDKEK refuses shares for a device that has the cluster's DKEK already: each share that is
+// checkDeviceNeedsDKEK refuses shares for a device that has the cluster's DKEK already: each share that is
 // sent is a risk, and here it would gain nothing. It also refuses a device to which nobody can
 // log in: it may have the DKEK and every key, and is not initialised as nobody can see what it
 // holds. An open provision whose device was filled meanwhile is not checked here: its runner
 // goes on by itself.
-func (c *Ceremonies) wantsDKEK(ctx context.Context) error {
+func (c *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
 	proven, ok := c.node.View().ProvenSharing()
 	if !ok {
 		return nil
 	}
-	if err := c.device.Locked(ctx); err != nil {
+	if err := c.device.CheckNotLocked(ctx); err != nil {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"the device of %s is locked, and may hold all that it held: on that node, nodectl device enter pin, or device pin unblock; "+
 				"only where PIN and SO-PIN are lost: stop the node, "+
@@ -168,18 +168,18 @@ func (c *Ceremonies) wantsDKEK(ctx context.Context) error {
 			"nodectl device wipe --node %[1]s; to drop a lost node's share: nodectl dkek reshare", c.node.Name())}
 }
 
-// entries asks every recipient for its entry, in the order given.
-func (c *Ceremonies) entries(ctx context.Context, q PrepareRequest, recipients []dkek.NodeID) ([]fsm.Signed, error) {
+// requestEntries asks every recipient for its entry, in the order given.
+func (c *Manager) requestEntries(ctx context.Context, q PrepareRequest, recipients []dkek.NodeID) ([]fsm.Signed, error) {
 	var entries []fsm.Signed
 	for _, id := range recipients {
-		var answer prepareAnswer
+		var answer prepareResponse
 		var err error
 		if id == c.node.ID() {
-			answer.Entry, err = c.prepare(ctx, q)
+			answer.Entry, err = c.prepareEntry(ctx, q)
 		} else {
-			err = c.ask(ctx, id, MethodPrepare, q, &answer)
+			err = c.callMember(ctx, id, MethodPrepare, q, &answer)
 		}
-		name := c.nameOf(c.node.View(), id)
+		name := c.memberNameOrID(c.node.View(), id)
 		if err != nil && ctx.Err() == nil && id != c.node.ID() && !local.IsPeerResponse(err) {
 			err = local.NoResponseError(c.node.View(), id, false, err)
 		}
@@ -191,38 +191,38 @@ func (c *Ceremonies) entries(ctx context.Context, q PrepareRequest, recipients [
 	return entries, nil
 }
 
-// ask calls another node, and waits for StepTimeout at most. It does not ask an absent member,
+// callMember calls another node, and waits for PeerCallTimeout at most. It does not ask an absent member,
 // which could answer but not record what it does.
-func (c *Ceremonies) ask(ctx context.Context, id dkek.NodeID, method string, question, answer any) error {
+func (c *Manager) callMember(ctx context.Context, id dkek.NodeID, method string, question, answer any) error {
 	if m, ok := c.node.View().Member(id); ok && c.node.IsAbsentFromHostLog(m) {
 		return &fsm.Error{
 			Code:    fsm.WrongState,
 			Message: fmt.Sprintf("the host's log has no server of %s: name the other members, or wait until it is back", m.Name),
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, c.node.ScaleTimeout(StepTimeout))
+	ctx, cancel := context.WithTimeout(ctx, c.node.ScaleTimeout(PeerCallTimeout))
 	defer cancel()
 	return c.node.CallMember(ctx, id, method, question, answer)
 }
 
 // shareStateRequest asks a holder whether it can give its share now.
 type shareStateRequest struct {
-	Epoch   uint64    `cbor:"1,keyasint"`
-	Attempt uint64    `cbor:"2,keyasint"`
-	Sharing dkek.Hash `cbor:"3,keyasint"`
+	Epoch       uint64    `cbor:"1,keyasint"`
+	Attempt     uint64    `cbor:"2,keyasint"`
+	SharingHash dkek.Hash `cbor:"3,keyasint"`
 }
 
-type shareStateAnswer struct {
-	OK bool `cbor:"1,keyasint"`
+type shareStateResponse struct {
+	Readable bool `cbor:"1,keyasint"`
 }
 
-// answerShareState unseals the share to check that it can be read.
-func (c *Ceremonies) answerShareState(_ context.Context, _ *fsm.Member, q shareStateRequest) (shareStateAnswer, error) {
-	return shareStateAnswer{OK: c.shareState(q)}, nil
+// handleShareState unseals the share to check that it can be read.
+func (c *Manager) handleShareState(_ context.Context, _ *fsm.Member, q shareStateRequest) (shareStateResponse, error) {
+	return shareStateResponse{Readable: c.canUnsealShare(q)}, nil
 }
 
-func (c *Ceremonies) shareState(q shareStateRequest) bool {
-	bundle, _, err := c.shares.Unseal(share.Name{Epoch: q.Epoch, Attempt: q.Attempt}, q.Sharing)
+func (c *Manager) canUnsealShare(q shareStateRequest) bool {
+	bundle, _, err := c.shares.Unseal(share.Name{Epoch: q.Epoch, Attempt: q.Attempt}, q.SharingHash)
 	if err != nil {
 		return false
 	}
@@ -230,25 +230,25 @@ func (c *Ceremonies) shareState(q shareStateRequest) bool {
 	return true
 }
 
-// Readable asks a holder whether it can read its share of a sharing now.
-func (c *Ceremonies) Readable(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error) {
+// IsShareReadable asks a holder whether it can read its share of a sharing now.
+func (c *Manager) IsShareReadable(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error) {
 	q := shareStateRequest{sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Hash}
 	if holder == c.node.ID() {
-		return c.shareState(q), nil
+		return c.canUnsealShare(q), nil
 	}
-	var answer shareStateAnswer
-	err := c.ask(ctx, holder, MethodShareState, q, &answer)
-	return answer.OK, err
+	var answer shareStateResponse
+	err := c.callMember(ctx, holder, MethodShareState, q, &answer)
+	return answer.Readable, err
 }
 
-// healthy returns the holders of a sharing that can give their share now.
-func (c *Ceremonies) healthy(ctx context.Context, sharing *fsm.SharingRow) []dkek.Holder {
+// queryAvailableHolders returns the holders of a sharing that can give their share now.
+func (c *Manager) queryAvailableHolders(ctx context.Context, sharing *fsm.SharingRow) []dkek.Holder {
 	good := make([]bool, len(sharing.Plan.Holders))
 	done := make(chan struct{})
 	for i, h := range sharing.Plan.Holders {
 		go func() {
 			defer func() { done <- struct{}{} }()
-			readable, err := c.Readable(ctx, sharing, h.Node)
+			readable, err := c.IsShareReadable(ctx, sharing, h.Node)
 			good[i] = err == nil && readable
 		}()
 	}
@@ -264,33 +264,33 @@ func (c *Ceremonies) healthy(ctx context.Context, sharing *fsm.SharingRow) []dke
 	return holders
 }
 
-// tooFewShares returns an error if fewer holders can give their share than it takes to fill a
+// checkSharesAvailable returns an error if fewer holders can give their share than it takes to fill a
 // device.
-func (c *Ceremonies) tooFewShares(ctx context.Context, sharing *fsm.SharingRow) *fsm.Error {
-	able, t := len(c.healthy(ctx, sharing)), sharing.Plan.Threshold
+func (c *Manager) checkSharesAvailable(ctx context.Context, sharing *fsm.SharingRow) *fsm.Error {
+	able, t := len(c.queryAvailableHolders(ctx, sharing)), sharing.Plan.Threshold
 	if able >= t {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s reached that can give a share, and it takes %d: %s",
-		words.Count(able, "holder was", "holders were"), t, c.advice(ctx))}
+		words.Count(able, "holder was", "holders were"), t, c.shareShortageAdvice(ctx))}
 }
 
-// advice says what to do after too few holders could give their share.
-func (c *Ceremonies) advice(ctx context.Context) string {
+// shareShortageAdvice says what to do after too few holders could give their share.
+func (c *Manager) shareShortageAdvice(ctx context.Context) string {
 	if facts := c.survey.Verified(ctx, c.node.View()); facts.Shortage() != "" {
 		return facts.Advice()
 	}
 	return "try again when more holders answer"
 }
 
-// CanRefill refuses to erase this node's device if too few holders can give their share to fill
+// CheckCanReprovision refuses to erase this node's device if too few holders can give their share to fill
 // it again. Other devices do not help: none gives out the DKEK, and a blob is useless without
 // it.
-func (c *Ceremonies) CanRefill(ctx context.Context) error {
+func (c *Manager) CheckCanReprovision(ctx context.Context) error {
 	var refused *fsm.Error
-	err := c.checkShares(ctx, c.node.View(), func(view *fsm.View) bool {
+	err := c.retryIfSuperseded(ctx, c.node.View(), func(view *fsm.View) bool {
 		if proven, ok := view.ProvenSharing(); ok {
-			refused = c.tooFewShares(ctx, proven)
+			refused = c.checkSharesAvailable(ctx, proven)
 		}
 		return refused == nil
 	})

@@ -23,16 +23,16 @@ import (
 // MethodRekeyCheck asks a member what would keep its device from getting a new DKEK.
 const MethodRekeyCheck = "rekey.check"
 
-type rekeyQuestion struct {
-	// Trial asks for the test of a rewrap in the scratch token, instead of the check of the node's own device.
-	Trial bool `cbor:"1,keyasint,omitempty"`
+type rekeyCheckRequest struct {
+	// RunTrial asks for the test of a rewrap in the scratch token, instead of the check of the node's own device.
+	RunTrial bool `cbor:"1,keyasint,omitempty"`
 }
 
-type rekeyAnswer struct {
-	Obstacle string `cbor:"1,keyasint,omitempty"`
-	Scratch  string `cbor:"2,keyasint,omitempty"` // the kind of its scratch device
-	// Untried are the types in use that the scratch device lacks. They are sent from untriedSince on.
-	Untried []hsm.KeyType `cbor:"3,keyasint,omitempty"`
+type rekeyCheckResponse struct {
+	Obstacle    string `cbor:"1,keyasint,omitempty"`
+	ScratchKind string `cbor:"2,keyasint,omitempty"` // the kind of its scratch device
+	// UntestedTypes are the types in use that the scratch device lacks. They are sent from untestedTypesSince on.
+	UntestedTypes []hsm.KeyType `cbor:"3,keyasint,omitempty"`
 }
 
 // RekeyCheck is node.RekeyCheck.
@@ -44,8 +44,8 @@ type RekeyCheck struct {
 	Warnings        []string
 }
 
-// addOutages makes obstacles of the outages that the refills would cause, unless they are accepted.
-func (check *RekeyCheck) addOutages(facts safety.Facts, accepted bool) {
+// addOutageObstacles makes obstacles of the outages that the refills would cause, unless they are accepted.
+func (check *RekeyCheck) addOutageObstacles(facts safety.Facts, accepted bool) {
 	if accepted && facts.OutageAcceptable() {
 		return
 	}
@@ -56,20 +56,20 @@ func (check *RekeyCheck) addOutages(facts safety.Facts, accepted bool) {
 }
 
 // CheckRekey is Node.CheckRekey.
-func (c *Ceremonies) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
+func (c *Manager) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
 	view, err := c.node.LatestView(ctx)
 	if err != nil {
 		return check, err
 	}
-	err = c.checkShares(ctx, view, func(view *fsm.View) bool {
-		check = c.checkRekey(ctx, view, writer, checker)
+	err = c.retryIfSuperseded(ctx, view, func(view *fsm.View) bool {
+		check = c.checkNextRekeyStep(ctx, view, writer, checker)
 		return len(check.Obstacles) == 0
 	})
 	return check, cmp.Or(err, ctx.Err())
 }
 
-// checkRekey checks the step of a rekey that is next in a view.
-func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View, writer, checker dkek.NodeID) (check RekeyCheck) {
+// checkNextRekeyStep checks the step of a rekey that is next in a view.
+func (c *Manager) checkNextRekeyStep(ctx context.Context, view *fsm.View, writer, checker dkek.NodeID) (check RekeyCheck) {
 	c.survey.Refresh(ctx, view)
 	_, begun := view.FormerSharing()
 	switch cluster, ok := view.Cluster(); {
@@ -78,19 +78,19 @@ func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View, writer, che
 			"nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
 		return check
 	case !begun, view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0: // only the retire is left of that one
-		if check = c.checkDeal(ctx, view, false); begun {
+		if check = c.checkRekeyStart(ctx, view, false); begun {
 			return check
 		}
 	case !view.RewrapDue():
-		return c.checkRefills(ctx, view)
+		return c.checkRekeyReprovision(ctx, view)
 	default: // what is wrong with step 3 must not delay the rewrap
 		facts := c.survey.WithKeyNames(view)
 		check.Warnings = append(facts.Stops(), facts.Refills().Outages...)
-		if refused := c.tooFewForRewrap(ctx, view); refused != nil {
+		if refused := c.checkRewrapShares(ctx, view); refused != nil {
 			check.Obstacles = []string{refused.Message}
 		}
 	}
-	hosts, refused := c.rewrapHosts(view, writer, checker)
+	hosts, refused := c.selectRewrapHosts(view, writer, checker)
 	if refused != nil {
 		check.Obstacles = append(check.Obstacles, refused.Message)
 	}
@@ -99,24 +99,24 @@ func (c *Ceremonies) checkRekey(ctx context.Context, view *fsm.View, writer, che
 	return check
 }
 
-// checkRefills returns what keeps the devices with the former DKEK from getting the new one, and the leader from dropping the former blobs.
-func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check RekeyCheck) {
+// checkRekeyReprovision returns what keeps the devices with the former DKEK from getting the new one, and the leader from dropping the former blobs.
+func (c *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (check RekeyCheck) {
 	proven, _ := view.ProvenSharing()
-	if refused := c.tooFewShares(ctx, proven); refused != nil {
+	if refused := c.checkSharesAvailable(ctx, proven); refused != nil {
 		return RekeyCheck{Obstacles: []string{refused.Message}}
 	}
 	facts := c.survey.WithKeyNames(view)
 	refills := facts.Refills()
 	check.Obstacles = slices.Concat(refills.Unavailable, refills.Failures)
-	check.addOutages(facts, false)
+	check.addOutageObstacles(facts, false)
 	if facts.EscrowDue() && !view.MayDropFormer() {
 		check.Warnings = []string{safety.EscrowStop}
 	}
 	check.Warnings = slices.Concat(check.Warnings, refills.Failing(), refills.Lost)
 	for _, d := range slices.Concat(refills.Software, refills.Hardware) {
 		m, _ := view.Member(d.Node)
-		asking, cancel := context.WithTimeout(ctx, StepTimeout)
-		if found := c.askAboutRekey(asking, m, rekeyQuestion{}).Obstacle; found != "" && !slices.Contains(check.Obstacles, found) {
+		asking, cancel := context.WithTimeout(ctx, PeerCallTimeout)
+		if found := c.queryRekeyCheck(asking, m, rekeyCheckRequest{}).Obstacle; found != "" && !slices.Contains(check.Obstacles, found) {
 			check.Obstacles = append(check.Obstacles, m.Name+": "+found)
 		}
 		cancel()
@@ -124,13 +124,13 @@ func (c *Ceremonies) checkRefills(ctx context.Context, view *fsm.View) (check Re
 	return check
 }
 
-// checkDeal is the check of a rekey that would begin now. accepted says whether it accepts an outage.
-func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, accepted bool) RekeyCheck {
+// checkRekeyStart is the check of a rekey that would begin now. accepted says whether it accepts an outage.
+func (c *Manager) checkRekeyStart(ctx context.Context, view *fsm.View, accepted bool) RekeyCheck {
 	var check RekeyCheck
-	check.Obstacles, check.MissingShares, check.Warnings = c.rekeyObstacles(ctx, view)
+	check.Obstacles, check.MissingShares, check.Warnings = c.findRekeyObstacles(ctx, view)
 	if _, begun := view.FormerSharing(); !begun {
 		facts := c.survey.WithKeyNames(view).Dealt()
-		check.addOutages(facts, accepted)
+		check.addOutageObstacles(facts, accepted)
 		check.Warnings = append(check.Warnings, facts.Stops()...)
 	} else if facts := c.survey.Facts(view); facts.Lost() != "" { // the retire that is due would fail
 		check.Obstacles = []string{facts.Lost() + ": " + facts.Advice()}
@@ -138,9 +138,9 @@ func (c *Ceremonies) checkDeal(ctx context.Context, view *fsm.View, accepted boo
 	return check
 }
 
-// rekeyObstacles returns all that would keep a rekey from reaching its end, since its first step cannot be taken back.
+// findRekeyObstacles returns all that would keep a rekey from reaching its end, since its first step cannot be taken back.
 // shares repeats the obstacles about missing shares. The warnings say what could not be tried.
-func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstacles, shares, warnings []string) {
+func (c *Manager) findRekeyObstacles(ctx context.Context, view *fsm.View) (obstacles, shares, warnings []string) {
 	for _, refused := range view.RekeyObstacles() {
 		obstacles = append(obstacles, refused.Message)
 	}
@@ -148,22 +148,22 @@ func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstac
 	if !ok || proven.Plan.Former.RetainsShares() {
 		return obstacles, nil, nil
 	}
-	able, remedy := c.healthy(ctx, proven), "bring it back, or reshare without it"
+	able, remedy := c.queryAvailableHolders(ctx, proven), "bring it back, or reshare without it"
 	if len(able) < proven.Plan.Threshold {
-		remedy = c.advice(ctx)
+		remedy = c.shareShortageAdvice(ctx)
 	}
-	for _, name := range c.without(view, proven, able) {
+	for _, name := range c.holderNamesExcept(view, proven, able) {
 		shares = append(shares, fmt.Sprintf("holder %s does not answer with a readable share: %s", name, remedy))
 	}
 	obstacles = append(obstacles, shares...)
 	scratch, hardware := map[string][]*fsm.Member{}, map[string]bool{}
-	for _, a := range local.QueryMembers(ctx, c.node, view, StepTimeout, func(ctx context.Context, m *fsm.Member) rekeyAnswer {
-		return c.askAboutRekey(ctx, m, rekeyQuestion{})
+	for _, a := range local.QueryMembers(ctx, c.node, view, PeerCallTimeout, func(ctx context.Context, m *fsm.Member) rekeyCheckResponse {
+		return c.queryRekeyCheck(ctx, m, rekeyCheckRequest{})
 	}) {
 		if a.Result.Obstacle != "" {
 			obstacles = append(obstacles, a.Member.Name+": "+a.Result.Obstacle)
 		}
-		scratch[a.Result.Scratch] = append(scratch[a.Result.Scratch], a.Member)
+		scratch[a.Result.ScratchKind] = append(scratch[a.Result.ScratchKind], a.Member)
 	}
 	if reported, err := c.node.LatestView(ctx); err == nil { // each member has reported its device before its answer
 		view = reported
@@ -178,52 +178,52 @@ func (c *Ceremonies) rekeyObstacles(ctx context.Context, view *fsm.View) (obstac
 			obstacles = append(obstacles,
 				fmt.Sprintf("no member has a scratch device of the kind %s, in which a rewrap could be tried: configure one (scratch)", kind))
 		} else if at := scratch[kind][0]; obstacles == nil { // it takes long, and wears the token
-			failed, untried := c.askForTrial(ctx, at)
+			failed, untried := c.requestRewrapTrial(ctx, at)
 			obstacles, warnings = failed, append(warnings, untried...)
 		}
 	}
 	return obstacles, shares, warnings
 }
 
-// askAboutRekey makes an obstacle of a missing answer, unless the member's device is software.
-func (c *Ceremonies) askAboutRekey(ctx context.Context, m *fsm.Member, q rekeyQuestion) (answer rekeyAnswer) {
+// queryRekeyCheck makes an obstacle of a missing answer, unless the member's device is software.
+func (c *Manager) queryRekeyCheck(ctx context.Context, m *fsm.Member, q rekeyCheckRequest) (answer rekeyCheckResponse) {
 	var err error
 	if m.ID == c.node.ID() {
-		answer, err = c.answerRekeyCheck(ctx, m, q)
+		answer, err = c.handleRekeyCheck(ctx, m, q)
 	} else {
 		err = c.node.CallMember(ctx, m.ID, MethodRekeyCheck, q, &answer)
 	}
-	if err != nil && (q.Trial || m.Device != nil && !devicekind.Named(m.Device.Kind).Software) {
+	if err != nil && (q.RunTrial || m.Device != nil && !devicekind.Named(m.Device.Kind).Software) {
 		answer.Obstacle = "it does not answer about its device: " + api.Plain(err.Error())
 	}
 	answer.Obstacle = api.OneLine(text.Clip(answer.Obstacle, fsm.MaxReasonLen))
 	return answer
 }
 
-func (c *Ceremonies) answerRekeyCheck(ctx context.Context, from *fsm.Member,
-	q rekeyQuestion) (answer rekeyAnswer, err error) {
-	_ = c.device.Report(ctx) // just after a restore, the state may have a former device; a failed report is repeated
-	if q.Trial {
-		answer.Untried, err = c.scratch.tryRewrap(ctx, c.node.View())
-		if cluster, ok := c.node.View().Cluster(); from.ID != c.node.ID() && (!ok || cluster.Version < untriedSince) {
-			answer.Untried = nil
+func (c *Manager) handleRekeyCheck(ctx context.Context, from *fsm.Member,
+	q rekeyCheckRequest) (answer rekeyCheckResponse, err error) {
+	_ = c.device.ReportIfChanged(ctx) // just after a restore, the state may have a former device; a failed report is repeated
+	if q.RunTrial {
+		answer.UntestedTypes, err = c.scratch.runRewrapTrial(ctx, c.node.View())
+		if cluster, ok := c.node.View().Cluster(); from.ID != c.node.ID() && (!ok || cluster.Version < untestedTypesSince) {
+			answer.UntestedTypes = nil
 		}
-	} else if err = c.device.MayRefill(ctx); c.scratch.configured != nil {
-		info, err := c.scratch.named(ctx) // without a kind, the caller says that none can be used
-		answer.Scratch = info.Kind
-		if kind := c.scratch.kind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
-			answer.Scratch = *kind
+	} else if err = c.device.CheckCanReprovision(ctx); c.scratch.openToken != nil {
+		info, err := c.scratch.identifyDevice(ctx) // without a kind, the caller says that none can be used
+		answer.ScratchKind = info.Kind
+		if kind := c.scratch.lastKind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
+			answer.ScratchKind = *kind
 		}
 	}
-	var failed *approval.Failure
-	var unfit *device.UnfitPIN
+	var failed *approval.AbortError
+	var unfit *device.UnusablePINError
 	switch {
 	case errors.As(err, &failed):
 		answer.Obstacle = failed.Detail
 	case errors.As(err, &unfit):
 		answer.Obstacle = fmt.Sprintf("its device could not be initialised: %v: %s", unfit, unfit.Hint())
 	case err != nil:
-		answer.Obstacle = api.Plain(device.WithoutPath(err).Error())
+		answer.Obstacle = api.Plain(device.RedactPINPath(err).Error())
 	}
 	return answer, ctx.Err()
 }

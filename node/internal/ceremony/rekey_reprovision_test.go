@@ -34,7 +34,7 @@ func TestNothingIsLoadedIntoACardThatIsBeingFilled(t *testing.T) {
 				return
 			}
 			steps.Add(1)
-			if err := d.ComesBackHere(t.Context(), m.View(), version); !errors.Is(err, node.ErrRekey) {
+			if err := d.LoadAndProve(t.Context(), m.View(), version); !errors.Is(err, node.ErrRekey) {
 				t.Errorf("a load after %s: %v", call.Op, err)
 			}
 			if err := r.use(m.Node); err != nil {
@@ -62,9 +62,9 @@ func TestALoadThatMeetsARefillIsRepeated(t *testing.T) {
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		key, _ := m.View().Key("ec")
 		version, _ := m.View().Version(key.ID, 1)
-		held, err := d.Slots().Acquire(t.Context(), key, version, true)
+		held, err := d.Slots().AcquireKey(t.Context(), key, version, true)
 		clustertest.Must(t, err)
-		d.Slots().Release(held)
+		d.Slots().ReleaseKey(held)
 		refilled, loaded, next := make(chan struct{}), make(chan error), m.Device.Calls(hsmtest.OpUnwrap)+1
 		m.Device.Hook(func(call hsmtest.Call) {
 			if call.Op == hsmtest.OpUnwrap && call.Number == next {
@@ -72,8 +72,8 @@ func TestALoadThatMeetsARefillIsRepeated(t *testing.T) {
 			}
 		}, nil)
 		clustertest.Must(t, m.Device.Delete(t.Context(), held.Slot))
-		d.Slots().Lost(held)
-		go func() { loaded <- d.ComesBackHere(t.Context(), m.View(), version) }()
+		d.Slots().InvalidateKey(held)
+		go func() { loaded <- d.LoadAndProve(t.Context(), m.View(), version) }()
 		synctest.Wait()
 		clustertest.RekeyStep(r.Cluster)
 		close(refilled)

@@ -92,7 +92,7 @@ func TestAdoptionDuringARekey(t *testing.T) {
 		for name, m := range map[string]*nodetest.Member{"later": r.Members[0], "earlier": r.Members[2]} {
 			operator, err := m.CallerOf(r.Operators[0].Public().Fingerprint())
 			clustertest.Must(t, err)
-			aside := clustertest.CountedObjects(m.Node).Aside
+			aside := clustertest.CountedObjects(m.Node).Quarantined
 			for _, object := range aside {
 				if object.Label == name+"@1" {
 					_, err = m.AdoptAside(t.Context(), operator, object.Slot, name)

@@ -282,14 +282,14 @@ func TestARekeyTriesTheNewBlobs(t *testing.T) {
 		r := startRekeying(t, 1, nodetest.Options{})
 		before, m := clustertest.Backup(t, r.Cluster), r.Members[0]
 		scratch := clustertest.ScratchOf(m.Node)
-		works := scratch.Make
+		works := scratch.NewMemoryDevice
 		for _, step := range []string{api.RekeyRefill, api.RekeyRetire} {
 			clustertest.RekeyUpTo(r.Cluster, step)
-			scratch.Make = refusesKeys
+			scratch.NewMemoryDevice = refusesKeys
 			if row := clustertest.Ended(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); row.Outcome == fsm.OutcomeSuccess {
 				t.Fatalf("the %s succeeds, and no key comes back", step)
 			}
-			scratch.Make = works
+			scratch.NewMemoryDevice = works
 		}
 		clustertest.LoseLogs(r.Cluster)
 		clustertest.RestoreAll(t, r.Cluster, r.Members, before, node.RestoreOptions{AcceptLoss: true})
@@ -328,7 +328,7 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 			_, err := card.CreateKey(t.Context(), node.KeySpec{Name: "odd", Type: hsm.ECDSAP521, Copies: 1})
 			clustertest.Must(t, err)
 			virtualtime.Sleep(time.Minute)
-			clustertest.ScratchOf(m.Node).Make = func() hsm.Device { return withoutP521{soft.NewMemory(soft.Options{})} }
+			clustertest.ScratchOf(m.Node).NewMemoryDevice = func() hsm.Device { return withoutP521{soft.NewMemory(soft.Options{})} }
 			if before && clustertest.Hosted() {
 				return // there, the only device for a key is never erased
 			}

@@ -16,12 +16,12 @@ func TestStepsInAnOldStateAreNotReported(t *testing.T) {
 	var log bytes.Buffer
 	r := &runner{node: local.New(local.Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})}
 	closed := errors.New("it is closed: success")
-	r.note(closed, true)
+	r.recordStepError(closed, true)
 	if log.Len() > 0 || r.lastErr != nil {
 		t.Errorf("reported %v: %s", r.lastErr, &log)
 	}
 	for range 2 {
-		r.note(closed, false)
+		r.recordStepError(closed, false)
 	}
 	if strings.Count(log.String(), "closed: success") != 1 || r.lastErr != closed {
 		t.Errorf("reported %v: %s", r.lastErr, &log)

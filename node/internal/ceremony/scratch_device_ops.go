@@ -15,69 +15,69 @@ import (
 // are tried.
 type scratchDevice struct {
 	hsm.Token
-	scratch *Scratch
-	info    hsm.Info
-	used    bool // it may hold the DKEK
-	kcv     dkek.KCV
+	manager     *ScratchManager
+	info        hsm.Info
+	mayHoldDKEK bool // it may hold the DKEK
+	kcv         dkek.KCV
 }
 
 func (s *scratchDevice) name() string { return s.info.Kind + " " + s.info.Serial }
 
-// mayFill checks the scratch token before shares are asked for, and refuses one that could not
+// checkMayProvision checks the scratch token before shares are asked for, and refuses one that could not
 // be filled. A device in memory is made only when the shares are here.
-func (s *Scratch) mayFill(ctx context.Context, open *fsm.CeremonyRequest) error {
-	if s.configured == nil {
+func (s *ScratchManager) checkMayProvision(ctx context.Context, open *fsm.CeremonyRequest) error {
+	if s.openToken == nil {
 		return nil
 	}
-	d, err := s.approved(ctx, open)
+	d, err := s.openApproved(ctx, open)
 	if err != nil {
 		return err
 	}
-	return d.close(ctx)
+	return d.eraseAndClose(ctx)
 }
 
-// approved opens this node's scratch device, if it is the one in the approved entry.
-func (s *Scratch) approved(ctx context.Context, open *fsm.CeremonyRequest) (*scratchDevice, error) {
-	d, err := s.open(ctx)
+// openApproved opens this node's scratch device, if it is the one in the approved entry.
+func (s *ScratchManager) openApproved(ctx context.Context, open *fsm.CeremonyRequest) (*scratchDevice, error) {
+	d, err := s.lockAndOpen(ctx)
 	if err != nil {
 		return nil, err
 	}
 	info := d.info
-	if !d.lasts() {
-		info.Serial = scratchSerial
+	if !d.isPersistent() {
+		info.Serial = inMemorySerial
 	}
-	if err := isApproved(s.node, open, "scratch device", info); err != nil {
-		return nil, errors.Join(err, d.close(ctx))
+	if err := checkDeviceApproved(s.node, open, "scratch device", info); err != nil {
+		return nil, errors.Join(err, d.eraseAndClose(ctx))
 	}
 	return d, nil
 }
 
-// filled combines a quorum in this node's scratch device.
-func (s *Scratch) filled(ctx context.Context, open *fsm.CeremonyRequest, g *gathering, quorum []dkek.NodeID) (*scratchDevice, error) {
-	d, err := s.approved(ctx, open)
+// openWithDKEK combines a quorum in this node's scratch device.
+func (s *ScratchManager) openWithDKEK(ctx context.Context, open *fsm.CeremonyRequest, g *gatheredShares, quorum []dkek.NodeID) (*scratchDevice, error) {
+	d, err := s.openApproved(ctx, open)
 	if err != nil {
 		return nil, err
 	}
-	if err := d.fill(ctx, g, quorum); err != nil {
-		return nil, errors.Join(fmt.Errorf("node: scratch device %s: %w", d.name(), err), d.close(ctx))
+	if err := d.loadDKEK(ctx, g, quorum); err != nil {
+		return nil, errors.Join(fmt.Errorf("node: scratch device %s: %w", d.name(), err), d.eraseAndClose(ctx))
 	}
 	return d, nil
 }
 
-func (s *scratchDevice) fill(ctx context.Context, g *gathering, quorum []dkek.NodeID) error {
+func (s *scratchDevice) loadDKEK(ctx context.Context, g *gatheredShares, quorum []dkek.NodeID) error {
 	combine := !s.Capabilities().Combines
 	shares := len(quorum)
 	if combine {
 		shares = 1
 	}
-	if err := s.prepare(ctx, shares); err != nil {
+	if err := s.initialiseForShares(ctx, shares); err != nil {
 		return err
 	}
 	put := func(partial *dkek.Secret) error {
 		_, err := s.ImportShare(ctx, partial)
 		return err
 	}
-	if err := importQuorum(g, quorum, combine, dkek.KCV{}, put); err != nil { // the device shows its check value
+	if err := feedQuorum(g, quorum, combine, dkek.KCV{}, put); err != nil { // the device shows its check value
 		return err
 	}
 	status, err := s.DKEK(ctx)
@@ -92,8 +92,8 @@ func (s *scratchDevice) fill(ctx context.Context, g *gathering, quorum []dkek.No
 	return err
 }
 
-// prepare erases the device and logs in, so that it takes this number of shares.
-func (s *scratchDevice) prepare(ctx context.Context, shares int) error {
+// initialiseForShares erases the device and logs in, so that it takes this number of shares.
+func (s *scratchDevice) initialiseForShares(ctx context.Context, shares int) error {
 	if err := s.initialise(ctx, shares); err != nil {
 		return err
 	}
@@ -105,28 +105,28 @@ func (s *scratchDevice) prepare(ctx context.Context, shares int) error {
 	if err := s.login(ctx, pin); err != nil {
 		return err
 	}
-	return s.note()
+	return s.markMayHoldDKEK()
 }
 
-// guard sends a PIN under the rules for the node's own device: never one that was rejected, and
+// withPINGuard sends a PIN under the rules for the node's own device: never one that was rejected, and
 // never on the last attempt. A device in memory needs no such rules.
-func (s *scratchDevice) guard(ctx context.Context, kind device.PINKind, pin *hsm.Secret, send func() error) error {
-	if !s.lasts() {
+func (s *scratchDevice) withPINGuard(ctx context.Context, kind device.PINKind, pin *hsm.Secret, send func() error) error {
+	if !s.isPersistent() {
 		return send()
 	}
-	return s.scratch.device.RejectedPINs().Guard(ctx, s.Device, kind, pin, send)
+	return s.manager.ownDevice.RejectedPINs().SendIfSafe(ctx, s.Device, kind, pin, send)
 }
 
-// lasts reports whether what is in the device outlives this process.
-func (s *scratchDevice) lasts() bool { return s.scratch.configured != nil }
+// isPersistent reports whether what is in the device outlives this process.
+func (s *scratchDevice) isPersistent() bool { return s.manager.openToken != nil }
 
-// note records that the device may hold the DKEK from now on.
-func (s *scratchDevice) note() error {
-	s.used = true
-	if !s.lasts() {
+// markMayHoldDKEK records that the device may hold the DKEK from now on.
+func (s *scratchDevice) markMayHoldDKEK() error {
+	s.mayHoldDKEK = true
+	if !s.isPersistent() {
 		return nil
 	}
-	return s.scratch.leave(s.info.Serial, true)
+	return s.manager.setPendingErasure(s.info.Serial, true)
 }
 
 // initialise erases the device and prepares it for this number of shares.
@@ -142,7 +142,7 @@ func (s *scratchDevice) initialise(ctx context.Context, shares int) error {
 	}
 	defer soPIN.Wipe()
 	send := func() error {
-		return s.guard(ctx, device.SOPINKind, soPIN, func() error {
+		return s.withPINGuard(ctx, device.SOPINKind, soPIN, func() error {
 			return s.Initialise(ctx, hsm.InitOptions{Label: ScratchLabel, PIN: pin, SOPIN: soPIN, Shares: shares})
 		})
 	}
@@ -151,31 +151,31 @@ func (s *scratchDevice) initialise(ctx context.Context, shares int) error {
 			err = send()
 		}
 	}
-	if err != nil || !s.lasts() {
+	if err != nil || !s.isPersistent() {
 		return err
 	}
-	return s.scratch.device.RejectedPINs().Accepts(s.info.Serial, pin)
+	return s.manager.ownDevice.RejectedPINs().ClearUserPIN(s.info.Serial, pin)
 }
 
 func (s *scratchDevice) login(ctx context.Context, pin *hsm.Secret) error {
-	return s.guard(ctx, device.UserPINKind, pin, func() error { return s.Login(ctx, pin) })
+	return s.withPINGuard(ctx, device.UserPINKind, pin, func() error { return s.Login(ctx, pin) })
 }
 
-// close erases the DKEK and the keys that were tried, even if ctx has ended, and releases the
+// eraseAndClose erases the DKEK and the keys that were tried, even if ctx has ended, and releases the
 // device. Scratch.Start erases later what could not be erased here.
-func (s *scratchDevice) close(ctx context.Context) error {
-	defer s.scratch.turn.Give()
-	return errors.Join(s.erase(ctx), s.Token.Close())
+func (s *scratchDevice) eraseAndClose(ctx context.Context) error {
+	defer s.manager.lock.Give()
+	return errors.Join(s.eraseIfNeeded(ctx), s.Token.Close())
 }
 
-func (s *scratchDevice) erase(ctx context.Context) error {
-	if !s.used || !s.lasts() {
+func (s *scratchDevice) eraseIfNeeded(ctx context.Context) error {
+	if !s.mayHoldDKEK || !s.isPersistent() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), eraseTime)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), scratchEraseTimeout)
 	defer cancel()
 	if err := s.initialise(ctx, 1); err != nil {
 		return fmt.Errorf("node: scratch device %s was not erased, and may hold the DKEK: it is tried again: %w", s.name(), err)
 	}
-	return s.scratch.leave(s.info.Serial, false)
+	return s.manager.setPendingErasure(s.info.Serial, false)
 }

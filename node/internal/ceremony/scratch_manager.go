@@ -25,64 +25,64 @@ import (
 const ScratchLabel = "keycustodian scratch"
 
 const (
-	// scratchFile exists while a scratch token may hold the DKEK. It has the token's serial, or
+	// pendingErasureFile exists while a scratch token may hold the DKEK. It has the token's serial, or
 	// one per line if there are several.
-	scratchFile = "scratch"
-	// scratchEvery is how often the erasure of a token that was not erased is tried again.
-	scratchEvery = time.Minute
-	// scratchWait is how long a caller waits for a device that is in use. Another caller may only be reading its
-	// serial, or erasing it for a ceremony that has ended. It is well below StepTimeout, so that the refusal arrives.
-	scratchWait = 3 * time.Second
-	// eraseTime is the limit for erasing a token. It is long enough for a slow one.
-	eraseTime = 5 * time.Minute
+	pendingErasureFile = "scratch"
+	// scratchEraseInterval is how often the erasure of a token that was not erased is tried again.
+	scratchEraseInterval = time.Minute
+	// scratchLockTimeout is how long a caller waits for a device that is in use. Another caller may only be reading its
+	// serial, or erasing it for a ceremony that has ended. It is well below PeerCallTimeout, so that the refusal arrives.
+	scratchLockTimeout = 3 * time.Second
+	// scratchEraseTimeout is the limit for erasing a token. It is long enough for a slow one.
+	scratchEraseTimeout = 5 * time.Minute
 )
 
 var (
-	// errNoScratch: a proof must not put the DKEK together in a host if no host has it
+	// errNoScratchDevice: a proof must not put the DKEK together in a host if no host has it
 	// otherwise.
-	errNoScratch = errors.New("this node's own device is hardware, and its host must not get the DKEK for a proof: " +
+	errNoScratchDevice = errors.New("this node's own device is hardware, and its host must not get the DKEK for a proof: " +
 		"configure a scratch device of the same kind here, or have it proven at a node that has one; " +
 		"a software device also counts as hardware while it does not answer")
 	// errScratchBusy: one proof at a time.
 	errScratchBusy = errors.New("node: the scratch device is in use for another proof: try again when that has ended")
-	// errWhose: no majority could be asked whether the token is a member's device.
-	errWhose = errors.New("is not used until this node knows that it is no member's device: try again when this node reaches the others")
+	// errScratchOwnerUnknown: no majority could be asked whether the token is a member's device.
+	errScratchOwnerUnknown = errors.New("is not used until this node knows that it is no member's device: try again when this node reaches the others")
 )
 
-// scratchSerial is the serial, in an entry, of a software device in memory.
-const scratchSerial = "memory"
+// inMemorySerial is the serial, in an entry, of a software device in memory.
+const inMemorySerial = "memory"
 
-// Scratch manages the device in which a proof puts the DKEK together. That is the scratch token
+// ScratchManager manages the device in which a proof puts the DKEK together. That is the scratch token
 // of the configuration. Without one it is a software device in memory, if this node's own
 // device is software: such a host has the DKEK anyway.
-type Scratch struct {
-	node   *local.Node
-	device *device.Device
-	// configured opens the scratch device of the configuration; nil: there is none.
-	configured func(context.Context) (hsm.Token, error)
-	turn       wait.Lock              // held while the token is open
-	Make       func() hsm.Device      // a blank device in memory
-	passed     map[trial]time.Time    // when each trial last succeeded; used with turn held
-	kind       atomic.Pointer[string] // of the token that was opened last
+type ScratchManager struct {
+	node      *local.Node
+	ownDevice *device.Device
+	// openToken opens the scratch device of the configuration; nil: there is none.
+	openToken       func(context.Context) (hsm.Token, error)
+	lock            wait.Lock                    // held while the token is open
+	NewMemoryDevice func() hsm.Device            // a blank device in memory
+	trialPassedAt   map[rewrapTrialKey]time.Time // when each trial last succeeded; used with turn held
+	lastKind        atomic.Pointer[string]       // of the token that was opened last
 }
 
-func NewScratch(n *local.Node, device *device.Device, configured func(context.Context) (hsm.Token, error)) *Scratch {
-	return &Scratch{node: n, device: device, configured: configured, turn: wait.NewLock(), passed: map[trial]time.Time{},
-		Make: func() hsm.Device { return soft.NewMemory(soft.Options{}) }}
+func NewScratchManager(n *local.Node, device *device.Device, configured func(context.Context) (hsm.Token, error)) *ScratchManager {
+	return &ScratchManager{node: n, ownDevice: device, openToken: configured, lock: wait.NewLock(), trialPassedAt: map[rewrapTrialKey]time.Time{},
+		NewMemoryDevice: func() hsm.Device { return soft.NewMemory(soft.Options{}) }}
 }
 
 // Start erases a token in which an earlier process left the DKEK.
-func (s *Scratch) Start() {
-	if s.configured == nil {
+func (s *ScratchManager) Start() {
+	if s.openToken == nil {
 		return
 	}
 	s.node.Go(func(ctx context.Context) {
-		again := time.NewTicker(scratchEvery)
+		again := time.NewTicker(scratchEraseInterval)
 		defer again.Stop()
 		for {
-			if err := s.clean(ctx); err != nil && ctx.Err() == nil {
+			if err := s.eraseIfPending(ctx); err != nil && ctx.Err() == nil {
 				s.node.Logger().Error("the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; "+
-					"where it was destroyed, delete the file "+scratchFile+" in the data folder", "reason", err)
+					"where it was destroyed, delete the file "+pendingErasureFile+" in the data folder", "reason", err)
 			}
 			select {
 			case <-again.C:
@@ -93,40 +93,40 @@ func (s *Scratch) Start() {
 	})
 }
 
-// clean erases the token if it may hold the DKEK. It does not change another token in its
+// eraseIfPending erases the token if it may hold the DKEK. It does not change another token in its
 // place.
-func (s *Scratch) clean(ctx context.Context) error {
-	if err := s.turn.Take(ctx); err != nil { // a running proof erases the token itself
+func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
+	if err := s.lock.Take(ctx); err != nil { // a running proof erases the token itself
 		return err
 	}
-	left, err := s.left()
+	left, err := s.pendingErasures()
 	if err != nil || len(left) == 0 {
-		s.turn.Give()
+		s.lock.Give()
 		return err
 	}
-	d, err := s.opened(ctx)
+	d, err := s.openLocked(ctx)
 	if err != nil {
-		s.turn.Give()
+		s.lock.Give()
 		return err
 	}
-	if d.used = slices.Contains(left, d.info.Serial); !d.used {
+	if d.mayHoldDKEK = slices.Contains(left, d.info.Serial); !d.mayHoldDKEK {
 		err = fmt.Errorf("node: scratch device %s is there, and not %s", d.name(), strings.Join(left, " or "))
 	}
-	return errors.Join(err, d.close(ctx))
+	return errors.Join(err, d.eraseAndClose(ctx))
 }
 
-// left returns the serials of the tokens that may hold the DKEK.
-func (s *Scratch) left() ([]string, error) {
-	content, err := s.node.Files().Read(scratchFile)
+// pendingErasures returns the serials of the tokens that may hold the DKEK.
+func (s *ScratchManager) pendingErasures() ([]string, error) {
+	content, err := s.node.Files().Read(pendingErasureFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
 	return strings.Split(string(content), "\n"), err
 }
 
-// leave records whether a token may hold the DKEK.
-func (s *Scratch) leave(serial string, holds bool) error {
-	left, err := s.left()
+// setPendingErasure records whether a token may hold the DKEK.
+func (s *ScratchManager) setPendingErasure(serial string, holds bool) error {
+	left, err := s.pendingErasures()
 	if err != nil {
 		return err
 	}
@@ -135,42 +135,42 @@ func (s *Scratch) leave(serial string, holds bool) error {
 		left = append(left, serial)
 	}
 	if len(left) == 0 {
-		return s.node.Files().Remove(scratchFile)
+		return s.node.Files().Remove(pendingErasureFile)
 	}
-	return s.node.Files().Write(scratchFile, []byte(strings.Join(left, "\n")))
+	return s.node.Files().Write(pendingErasureFile, []byte(strings.Join(left, "\n")))
 }
 
-// open opens the device, for one proof at a time. Its close lets the next proof begin.
-func (s *Scratch) open(ctx context.Context) (*scratchDevice, error) {
-	waiting, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(scratchWait))
+// lockAndOpen opens the device, for one proof at a time. Its close lets the next proof begin.
+func (s *ScratchManager) lockAndOpen(ctx context.Context) (*scratchDevice, error) {
+	waiting, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(scratchLockTimeout))
 	defer cancel()
-	if s.turn.Take(waiting) != nil {
+	if s.lock.Take(waiting) != nil {
 		return nil, errScratchBusy
 	}
-	d, err := s.opened(ctx)
+	d, err := s.openLocked(ctx)
 	if err != nil {
-		s.turn.Give()
+		s.lock.Give()
 	}
 	return d, err
 }
 
-func (s *Scratch) opened(ctx context.Context) (d *scratchDevice, err error) {
-	d = &scratchDevice{scratch: s}
-	own := s.configured
+func (s *ScratchManager) openLocked(ctx context.Context) (d *scratchDevice, err error) {
+	d = &scratchDevice{manager: s}
+	own := s.openToken
 	switch {
 	case own != nil:
 		d.Token, err = own(ctx)
-	case s.device.InSoftware(ctx):
-		d.Token = s.inMemory()
+	case s.ownDevice.ProbeIsSoftware(ctx):
+		d.Token = s.newMemoryToken()
 	default:
-		return nil, errNoScratch
+		return nil, errNoScratchDevice
 	}
 	if err != nil {
 		return nil, fmt.Errorf("node: scratch device: %w", err)
 	}
 	if d.info, err = d.Info(ctx); err == nil && own != nil {
-		s.kind.Store(new(d.info.Kind))
-		err = s.mayErase(ctx, d)
+		s.lastKind.Store(new(d.info.Kind))
+		err = s.checkUsableAsScratch(ctx, d)
 	}
 	if err != nil {
 		return nil, errors.Join(err, d.Token.Close())
@@ -178,42 +178,42 @@ func (s *Scratch) opened(ctx context.Context) (d *scratchDevice, err error) {
 	return d, nil
 }
 
-// inMemory is a blank software device. Its PINs need not be secret: only this process reaches
+// newMemoryToken is a blank software device. Its PINs need not be secret: only this process reaches
 // it.
-func (s *Scratch) inMemory() hsm.Token {
+func (s *ScratchManager) newMemoryToken() hsm.Token {
 	zeros := func(n int) hsm.Source {
 		return func(context.Context) (*hsm.Secret, error) { return hsm.NewSecret(bytes.Repeat([]byte{'0'}, n)), nil }
 	}
-	return hsm.Token{Device: s.Make(), PIN: zeros(6), SOPIN: zeros(16)}
+	return hsm.Token{Device: s.NewMemoryDevice(), PIN: zeros(6), SOPIN: zeros(16)}
 }
 
-// temporary is a blank scratch device in memory, whatever the configuration names. The caller closes its Token.
-func (s *Scratch) temporary() *scratchDevice {
-	return &scratchDevice{Token: s.inMemory(), scratch: &Scratch{node: s.node, device: s.device}}
+// newTemporaryDevice is a blank scratch device in memory, whatever the configuration names. The caller closes its Token.
+func (s *ScratchManager) newTemporaryDevice() *scratchDevice {
+	return &scratchDevice{Token: s.newMemoryToken(), manager: &ScratchManager{node: s.node, ownDevice: s.ownDevice}}
 }
 
-// mayErase returns an error if a device must not be used for proofs, which erase it. It must be
+// checkUsableAsScratch returns an error if a device must not be used for proofs, which erase it. It must be
 // blank or have the label ScratchLabel, and must not be a member's device.
-func (s *Scratch) mayErase(ctx context.Context, d *scratchDevice) error {
+func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDevice) error {
 	if d.PIN == nil || d.SOPIN == nil {
 		return fmt.Errorf("node: scratch device %s: it is initialised for every proof: give its URI a pin-source and a so-pin-source", d.name())
 	}
 	// A token's host puts the DKEK together whenever the token gets it, so it may do that for
 	// a scratch one too. A card's host never does.
-	inHost := !d.Capabilities().Combines && s.device.Capabilities().Combines
-	if !s.device.InSoftware(ctx) && (devicekind.Named(d.info.Kind).Software || inHost) {
-		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w", d.name(), errNoScratch)
+	inHost := !d.Capabilities().Combines && s.ownDevice.Capabilities().Combines
+	if !s.ownDevice.ProbeIsSoftware(ctx) && (devicekind.Named(d.info.Kind).Software || inHost) {
+		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w", d.name(), errNoScratchDevice)
 	}
 	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel {
 		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q), and is left alone: initialise it with the label %q, which erases it",
 			d.name(), d.info.State, d.info.Label, ScratchLabel)
 	}
-	view, err := s.members(ctx, d.info.Serial)
+	view, err := s.viewForOwnerCheck(ctx, d.info.Serial)
 	if err != nil {
-		return fmt.Errorf("node: scratch device %s %w: %w", d.name(), errWhose, err)
+		return fmt.Errorf("node: scratch device %s %w: %w", d.name(), errScratchOwnerUnknown, err)
 	}
 	owner := ""
-	if own, err := s.device.Info(ctx); err == nil && own.Serial == d.info.Serial {
+	if own, err := s.ownDevice.Info(ctx); err == nil && own.Serial == d.info.Serial {
 		owner = s.node.Name()
 	}
 	for m := range view.Members() {
@@ -224,20 +224,20 @@ func (s *Scratch) mayErase(ctx context.Context, d *scratchDevice) error {
 	if owner != "" {
 		return fmt.Errorf("node: scratch device %s is the device of %s, and is left alone: name another one", d.name(), owner)
 	}
-	if err := s.device.RejectedPINs().CanInitialise(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
+	if err := s.ownDevice.RejectedPINs().CheckInitPINs(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
 		return fmt.Errorf("node: scratch device %s could not be initialised: %w: mend its pin-source and so-pin-source", d.name(), err)
 	}
-	return s.isFree(ctx, d)
+	return s.checkNoForeignObjects(ctx, d)
 }
 
-// isFree refuses a device in which another program keeps something. If the device shows that only
+// checkNoForeignObjects refuses a device in which another program keeps something. If the device shows that only
 // with another PIN, its label decides. A device in which this node has left the DKEK is erased in any
 // case.
-func (s *Scratch) isFree(ctx context.Context, d *scratchDevice) error {
-	if left, err := s.left(); err != nil || slices.Contains(left, d.info.Serial) {
+func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDevice) error {
+	if left, err := s.pendingErasures(); err != nil || slices.Contains(left, d.info.Serial) {
 		return err
 	}
-	objects, err := device.Contents(ctx, d.Device, func() error {
+	objects, err := device.ListContents(ctx, d.Device, func() error {
 		pin, err := d.PIN(ctx)
 		if err != nil {
 			return err
@@ -258,29 +258,29 @@ func (s *Scratch) isFree(ctx context.Context, d *scratchDevice) error {
 	return nil
 }
 
-// members returns a state that shows whose device a token is. A node that has started may not
+// viewForOwnerCheck returns a state that shows whose device a token is. A node that has started may not
 // know its members yet, so a majority is asked. It is not asked about a token in which this
 // node has left the DKEK: that token must be erased in any case.
-func (s *Scratch) members(ctx context.Context, serial string) (*fsm.View, error) {
-	if left, err := s.left(); err == nil && slices.Contains(left, serial) {
+func (s *ScratchManager) viewForOwnerCheck(ctx context.Context, serial string) (*fsm.View, error) {
+	if left, err := s.pendingErasures(); err == nil && slices.Contains(left, serial) {
 		return s.node.View(), nil
 	}
 	return s.node.LatestView(ctx)
 }
 
-// named identifies the device in which this node proves shares, as its entry in an Open names
+// identifyDevice identifies the device in which this node proves shares, as its entry in an Open names
 // it to the operators; fsm.NoDevice if there is none. It returns an error if the device is in
 // use, or if nobody can say whose it is: the device will be there later.
-func (s *Scratch) named(ctx context.Context) (hsm.Info, error) {
-	if s.configured == nil && s.device.InSoftware(ctx) {
-		return hsm.Info{Kind: soft.Kind, Serial: scratchSerial}, nil
+func (s *ScratchManager) identifyDevice(ctx context.Context) (hsm.Info, error) {
+	if s.openToken == nil && s.ownDevice.ProbeIsSoftware(ctx) {
+		return hsm.Info{Kind: soft.Kind, Serial: inMemorySerial}, nil
 	}
-	d, err := s.open(ctx)
-	if errors.Is(err, hsm.ErrInUse) || errors.Is(err, errScratchBusy) || errors.Is(err, errWhose) {
+	d, err := s.lockAndOpen(ctx)
+	if errors.Is(err, hsm.ErrInUse) || errors.Is(err, errScratchBusy) || errors.Is(err, errScratchOwnerUnknown) {
 		return hsm.Info{}, err
 	}
 	if err == nil {
-		return hsm.Info{Kind: d.info.Kind, Serial: d.info.Serial}, d.close(ctx) // its certificate may change at every proof
+		return hsm.Info{Kind: d.info.Kind, Serial: d.info.Serial}, d.eraseAndClose(ctx) // its certificate may change at every proof
 	}
 	s.node.Logger().Warn("ceremony: this node proves no shares", "reason", err)
 	return hsm.Info{Kind: fsm.NoDevice, Serial: fsm.NoDevice}, nil

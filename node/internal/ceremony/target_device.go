@@ -14,10 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// isApproved refuses a device that is not the one in this node's entry of an approved Open: it
+// checkDeviceApproved refuses a device that is not the one in this node's entry of an approved Open: it
 // was plugged in since. The error names the device by what. Certificates are compared if both
 // have one.
-func isApproved(n *local.Node, open *fsm.CeremonyRequest, what string, info hsm.Info) error {
+func checkDeviceApproved(n *local.Node, open *fsm.CeremonyRequest, what string, info hsm.Info) error {
 	entry, err := open.Recipient(n.ID())
 	if err != nil {
 		return err
@@ -30,77 +30,77 @@ func isApproved(n *local.Node, open *fsm.CeremonyRequest, what string, info hsm.
 	default:
 		return nil
 	}
-	return &approval.Failure{Detail: fmt.Sprintf("shares were approved for the %s %s %s of %s, and the one here is %s: "+
+	return &approval.AbortError{Detail: fmt.Sprintf("shares were approved for the %s %s %s of %s, and the one here is %s: "+
 		"put the right one in, and have it approved: nodectl %s",
-		what, entry.DeviceKind, entry.DeviceSerial, n.Name(), here, commandOf(open, n.Name()))}
+		what, entry.DeviceKind, entry.DeviceSerial, n.Name(), here, openCommandFor(open, n.Name()))}
 }
 
-// commandOf returns the nodectl command that opens such a ceremony for a node.
-func commandOf(open *fsm.CeremonyRequest, name string) string {
+// openCommandFor returns the nodectl command that opens such a ceremony for a node.
+func openCommandFor(open *fsm.CeremonyRequest, name string) string {
 	switch {
 	case open.Plan != nil && open.Plan.IsRekey():
 		return "dkek rekey"
 	case open.Kind == fsm.CeremonyCreate && len(open.Files) > 0:
 		return "dkek import"
 	}
-	return strings.Replace(kinds[open.Kind].command, "NODE", name, 1)
+	return strings.Replace(kindSpecs[open.Kind].openCommand, "NODE", name, 1)
 }
 
-// isTarget refuses to fill this node's own device if it is not the approved one, or if it has
+// checkTargetDevice refuses to fill this node's own device if it is not the approved one, or if it has
 // also become another member's.
-func (r *runner) isTarget(ctx context.Context, open *fsm.CeremonyRequest) error {
-	info, err := r.all.device.Info(ctx)
+func (r *runner) checkTargetDevice(ctx context.Context, open *fsm.CeremonyRequest) error {
+	info, err := r.manager.device.Info(ctx)
 	if err != nil {
 		return err
 	}
-	if r.device.begun {
+	if r.ownDevice.initialiseStarted {
 		info.Certificate = nil
 	}
-	if err := isApproved(r.node, open, "device", info); err != nil {
+	if err := checkDeviceApproved(r.node, open, "device", info); err != nil {
 		return err
 	}
-	if shared := device.OnlyOf(r.node.View(), r.node.ID(), device.ReplacedBy(open), info.Kind, info.Serial); shared != nil {
-		return &approval.Failure{Detail: shared.Message}
+	if shared := device.CheckNotShared(r.node.View(), r.node.ID(), device.ReplacedMember(open), info.Kind, info.Serial); shared != nil {
+		return &approval.AbortError{Detail: shared.Message}
 	}
 	return nil
 }
 
-// mayFill checks this node's device before shares are asked for, and refuses one that could not
+// checkMayProvision checks this node's device before shares are asked for, and refuses one that could not
 // be filled: each share that is sent is a risk. Once shares are here only the device itself is
 // compared, since a PIN can still be corrected.
-func (r *runner) mayFill(ctx context.Context, open *fsm.CeremonyRequest) error {
-	if err := r.isTarget(ctx, open); err != nil || r.gathered != nil {
+func (r *runner) checkMayProvision(ctx context.Context, open *fsm.CeremonyRequest) error {
+	if err := r.checkTargetDevice(ctx, open); err != nil || r.gathered != nil {
 		return err
 	}
-	if r.all.device.StaysAsItIs(ctx, importedKCV(open)) {
+	if r.manager.device.IsPreservedByImport(ctx, importedKCV(open)) {
 		return nil
 	}
-	if r.all.device.KeepsKeys(ctx) {
-		return r.all.device.MayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: r.all.device.Serial()})
+	if r.manager.device.CanRekeyInPlace(ctx) {
+		return r.manager.device.CheckMayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: r.manager.device.Serial()})
 	}
-	err := r.all.canFill(ctx)
+	err := r.manager.checkCanInitialise(ctx)
 	var refused *fsm.Error
 	if errors.As(err, &refused) {
-		return &approval.Failure{Detail: refused.Message}
+		return &approval.AbortError{Detail: refused.Message}
 	}
 	if err != nil {
 		return err
 	}
-	if err := r.all.device.MayInitialise(ctx); err != nil {
+	if err := r.manager.device.CheckSafeToErase(ctx); err != nil {
 		return err
 	}
-	return r.awaitOtherDevices(ctx, open)
+	return r.checkOutageBeforeErase(ctx, open)
 }
 
-// canFill refuses, with an *fsm.Error, a device that could not be initialised because a PIN is
+// checkCanInitialise refuses, with an *fsm.Error, a device that could not be initialised because a PIN is
 // missing or unfit.
-func (c *Ceremonies) canFill(ctx context.Context) error {
+func (c *Manager) checkCanInitialise(ctx context.Context) error {
 	info, err := c.device.Info(ctx)
 	if err != nil {
 		return err
 	}
-	err = c.device.CanInitialise(ctx)
-	var unfit *device.UnfitPIN
+	err = c.device.CheckInitPINs(ctx)
+	var unfit *device.UnusablePINError
 	if !errors.As(err, &unfit) || ctx.Err() != nil {
 		return err
 	}

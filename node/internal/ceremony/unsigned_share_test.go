@@ -40,8 +40,8 @@ func TestUnsignedShareIsRefused(t *testing.T) {
 // signWrongly makes the node answer with its share and an invalid signature.
 func signWrongly(n *node.Node) {
 	local.Handle(clustertest.LocalOf(n), ceremony.MethodRelease,
-		func(ctx context.Context, from *fsm.Member, q ceremony.ShareRequest) (ceremony.ShareAnswer, error) {
-			answer, err := clustertest.CeremoniesOf(n).AnswerRelease(ctx, from, q)
+		func(ctx context.Context, from *fsm.Member, q ceremony.ShareRequest) (ceremony.ShareResponse, error) {
+			answer, err := clustertest.CeremoniesOf(n).HandleRelease(ctx, from, q)
 			if err == nil {
 				answer.Signature[0] ^= 1
 			}

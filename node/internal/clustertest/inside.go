@@ -18,7 +18,7 @@ import (
 )
 
 // Pinned returns the operator set that the node trusts.
-func Pinned(n *node.Node) fsm.OperatorSet { return PinsOf(n).Set() }
+func Pinned(n *node.Node) fsm.OperatorSet { return PinsOf(n).Current() }
 
 // NodeSigner returns the node's own key.
 func NodeSigner(n *node.Node) crypto.Signer { return LocalOf(n).CurrentKey().Signer }
@@ -38,13 +38,13 @@ func RequestOf(object hsm.Object) (fsm.RequestID, bool) {
 }
 
 // CountedObjects returns the counts of the objects in the node's device.
-func CountedObjects(n *node.Node) device.Objects { return DeviceOf(n).Slots().Objects() }
+func CountedObjects(n *node.Node) device.ObjectSummary { return DeviceOf(n).Slots().Summary() }
 
 // ForgeUse requests a signature from another member in the name of any caller.
 func ForgeUse(ctx context.Context, n *node.Node, to dkek.NodeID, who dkek.Fingerprint, key string, digest []byte) error {
-	var answer keys.ForwardedAnswer
-	q := keys.ForwardedUse{Who: who, Key: key, Verb: uint32(fsm.Sign), Input: digest, Hash: uint64(crypto.SHA256), Index: LocalOf(n).View().Index()}
-	return LocalOf(n).CallMember(ctx, to, keys.MethodUse, q, &answer)
+	var answer keys.ForwardResponse
+	q := keys.ForwardRequest{Caller: who, Key: key, Verb: uint32(fsm.Sign), Input: digest, Hash: uint64(crypto.SHA256), StateIndex: LocalOf(n).View().Index()}
+	return LocalOf(n).CallMember(ctx, to, keys.MethodForward, q, &answer)
 }
 
 // LastLogIndex returns the last index of the node's log.

@@ -43,7 +43,7 @@ func (f *Fixture) Waits(m *nodetest.Member) (longest time.Duration, waits int) {
 			f.T.Error(err)
 		}
 		took := time.Since(began)
-		if longest = max(longest, took); took >= keys.HopSoon {
+		if longest = max(longest, took); took >= keys.MinHedgeDelay {
 			waits++
 		}
 		time.Sleep(20 * time.Millisecond)

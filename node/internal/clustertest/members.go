@@ -86,5 +86,5 @@ func Upgrade(t *testing.T, m *nodetest.Member) {
 // ReadUpTo makes the node report that it reads commands up to this version.
 func ReadUpTo(ctx context.Context, n *node.Node, version uint64) error {
 	LocalOf(n).SetMaxVersionForTest(version)
-	return DeviceOf(n).Report(ctx)
+	return DeviceOf(n).ReportIfChanged(ctx)
 }

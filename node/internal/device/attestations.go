@@ -19,42 +19,42 @@ import (
 )
 
 const (
-	attestationFolder = "attestations"
-	// statementPrefix begins the name of a statement's file. The fingerprint of the public key follows.
-	statementPrefix = attestationFolder + "/key-"
-	// chainFile is the card's file with its certificates.
-	chainFile = "2F02"
-	// unwrapHolder is the holder in the requests that the driver and key export write. No card has signed them.
-	unwrapHolder = "UTKCUST00001"
-	// rescueTime limits the reading of all statements in a card.
-	rescueTime = 2 * time.Minute
+	attestationDir = "attestations"
+	// statementFilePrefix begins the name of a statement's file. The fingerprint of the public key follows.
+	statementFilePrefix = attestationDir + "/key-"
+	// cardChainFileID is the card's file with its certificates.
+	cardChainFileID = "2F02"
+	// unsignedRequestHolder is the holder in the requests that the driver and key export write. No card has signed them.
+	unsignedRequestHolder = "UTKCUST00001"
+	// cardReadTimeout limits the reading of all statements in a card.
+	cardReadTimeout = 2 * time.Minute
 )
 
-// Attestations keeps what this node's devices have signed when they made keys, which they never sign again. Each
+// AttestationStore keeps what this node's devices have signed when they made keys, which they never sign again. Each
 // statement is first written to a file, and from there it is committed as soon as the cluster takes it. The file stays
 // until the version is destroyed, because a restore can go back to a state without the statement.
-type Attestations struct {
+type AttestationStore struct {
 	node   *local.Node
 	device *Device
-	wakes  chan struct{} // of commitDue
+	wakeCh chan struct{} // of reconcile
 
-	rescuing   wait.Lock
-	rescued    string            // serial of the device that was read; under rescuing
-	unsaved    map[string][]byte // its files, while the disk fails; under rescuing
-	committing wait.Lock         // so that a creation and commitDue do not both propose a statement
+	cardReadLock     wait.Lock
+	lastReadSerial   string            // serial of the device that was read; under rescuing
+	unsavedCardFiles map[string][]byte // its files, while the disk fails; under rescuing
+	commitLock       wait.Lock         // so that a creation and reconcile do not both propose a statement
 
-	mu    sync.Mutex
-	files map[string]bool // the names of the statements' files
-	due   touched         // versions to compare with the files
+	mu      sync.Mutex
+	files   map[string]bool // the names of the statements' files
+	touched touchedSet      // versions to compare with the files
 
-	// Only commitDue uses these.
+	// Only reconcile uses these.
 	loaded  bool                    // the folder was listed
 	basis   string                  // see attestationBasis
 	pending map[fsm.VersionRef]bool // versions that have a file, and are not settled yet
 }
 
-// errUnreadable is a failure that concerns only one statement.
-var errUnreadable = errors.New("cannot read the attestation of a key")
+// errStatementUnreadable is a failure that concerns only one statement.
+var errStatementUnreadable = errors.New("cannot read the attestation of a key")
 
 // statementFile is the content of a statement's file.
 type statementFile struct {
@@ -63,103 +63,103 @@ type statementFile struct {
 	Chain     []byte `json:"chain"`
 }
 
-func newAttestations(d *Device) *Attestations {
-	return &Attestations{
-		node: d.node, device: d, wakes: make(chan struct{}, 1), files: map[string]bool{},
-		rescuing: wait.NewLock(), committing: wait.NewLock(), pending: map[fsm.VersionRef]bool{},
+func newAttestationStore(d *Device) *AttestationStore {
+	return &AttestationStore{
+		node: d.node, device: d, wakeCh: make(chan struct{}, 1), files: map[string]bool{},
+		cardReadLock: wait.NewLock(), commitLock: wait.NewLock(), pending: map[fsm.VersionRef]bool{},
 	}
 }
 
 // Attestations keeps what the device has signed about the keys that it made.
-func (d *Device) Attestations() *Attestations { return d.attestations }
+func (d *Device) Attestations() *AttestationStore { return d.attestations }
 
-func statementName(public []byte) string {
+func statementFileName(public []byte) string {
 	fingerprint := fsm.FingerprintOf(public)
-	return fmt.Sprintf("%s%x", statementPrefix, fingerprint[:])
+	return fmt.Sprintf("%s%x", statementFilePrefix, fingerprint[:])
 }
 
 // Save makes the statement about a public key durable on this node.
-func (a *Attestations) Save(public []byte, statement hsm.Attestation) error {
+func (a *AttestationStore) Save(public []byte, statement hsm.Attestation) error {
 	content, err := json.Marshal(statementFile(statement))
 	if err == nil {
-		err = a.node.Files().Write(statementName(public), content)
+		err = a.node.Files().Write(statementFileName(public), content)
 	}
 	if err != nil {
 		return fmt.Errorf("save the attestation of a key: %w", err)
 	}
-	a.note(statementName(public))
+	a.recordFile(statementFileName(public))
 	return nil
 }
 
-func (a *Attestations) note(name string) {
+func (a *AttestationStore) recordFile(name string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.files[name] = true
 }
 
-func (a *Attestations) has(public []byte) bool {
+func (a *AttestationStore) hasStatement(public []byte) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return len(a.files) > 0 && a.files[statementName(public)]
+	return len(a.files) > 0 && a.files[statementFileName(public)]
 }
 
-// Forget removes the statement about a key that is destroyed, or was certainly not committed.
+// Remove removes the statement about a key that is destroyed, or was certainly not committed.
 // A file that cannot be removed does no harm.
-func (a *Attestations) Forget(public []byte) {
-	if name := statementName(public); a.node.Files().Remove(name) == nil {
+func (a *AttestationStore) Remove(public []byte) {
+	if name := statementFileName(public); a.node.Files().Remove(name) == nil {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		delete(a.files, name)
 	}
 }
 
-// read returns the statement about a public key, or nil if its file is missing or damaged.
-func (a *Attestations) read(public []byte) (*hsm.Attestation, error) {
-	content, err := a.node.Files().Read(statementName(public))
+// readStatement returns the statement about a public key, or nil if its file is missing or damaged.
+func (a *AttestationStore) readStatement(public []byte) (*hsm.Attestation, error) {
+	content, err := a.node.Files().Read(statementFileName(public))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	} else if err != nil {
-		return nil, fmt.Errorf("%w: %w", errUnreadable, err)
+		return nil, fmt.Errorf("%w: %w", errStatementUnreadable, err)
 	}
 	var file statementFile
 	if err := json.Unmarshal(content, &file); err != nil {
-		a.warn(statementName(public), err)
+		a.warnUnusableFile(statementFileName(public), err)
 		return nil, nil
 	}
 	return new(hsm.Attestation(file)), nil
 }
 
-func (a *Attestations) warn(file string, reason error) {
+func (a *AttestationStore) warnUnusableFile(file string, reason error) {
 	a.node.Logger().Warn("device: a file with an attestation cannot be used", "file", file, "reason", reason)
 }
 
-// rescue saves the statements that are only in the device, because an older build had it make the keys. It reads each
+// saveFromCard saves the statements that are only in the device, because an older build had it make the keys. It reads each
 // device once. A failure of the disk is an error, but one of the device is not: keys must stay usable, and a faulty
 // device must stay erasable.
-func (a *Attestations) rescue(ctx context.Context, serial string) error {
-	card, attests := a.device.bare.(hsm.Attester)
+func (a *AttestationStore) saveFromCard(ctx context.Context, serial string) error {
+	card, attests := a.device.rawDevice.(hsm.Attester)
 	if !attests {
 		return nil
 	}
-	if err := a.rescuing.Take(ctx); err != nil {
+	if err := a.cardReadLock.Take(ctx); err != nil {
 		return err
 	}
-	defer a.rescuing.Give()
-	if a.rescued != serial {
-		if a.unsaved = a.readCard(ctx, card, serial); ctx.Err() != nil {
+	defer a.cardReadLock.Give()
+	if a.lastReadSerial != serial {
+		if a.unsavedCardFiles = a.readCardFiles(ctx, card, serial); ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
 	}
-	if err := a.saveCardFiles(a.unsaved); err != nil {
+	if err := a.saveCardFiles(a.unsavedCardFiles); err != nil {
 		return fmt.Errorf("the device is not changed before its attestations are saved: %w", err)
 	}
-	a.unsaved = nil
+	a.unsavedCardFiles = nil
 	return nil
 }
 
-// readCard returns the files that a card gives in two tries. A card that is gone is read again at the next rescue.
-func (a *Attestations) readCard(ctx context.Context, card hsm.Attester, serial string) map[string][]byte {
-	bounded, cancel := context.WithTimeout(ctx, rescueTime)
+// readCardFiles returns the files that a card gives in two tries. A card that is gone is read again at the next rescue.
+func (a *AttestationStore) readCardFiles(ctx context.Context, card hsm.Attester, serial string) map[string][]byte {
+	bounded, cancel := context.WithTimeout(ctx, cardReadTimeout)
 	defer cancel()
 	all := map[string][]byte{}
 	files, err := card.Attestations(bounded)
@@ -168,46 +168,46 @@ func (a *Attestations) readCard(ctx context.Context, card hsm.Attester, serial s
 		maps.Copy(all, files)
 	}
 	if err != nil && ctx.Err() == nil {
-		a.node.Logger().Warn("device: not all of its attestations can be read", "reason", WithoutPath(err))
+		a.node.Logger().Warn("device: not all of its attestations can be read", "reason", RedactPINPath(err))
 	}
 	if ctx.Err() == nil && !errors.Is(err, hsm.ErrGone) {
-		a.rescued = serial
+		a.lastReadSerial = serial
 	}
 	return all
 }
 
 // saveCardFiles saves those statements among a card's files that have no file of their own yet.
-func (a *Attestations) saveCardFiles(files map[string][]byte) error {
+func (a *AttestationStore) saveCardFiles(files map[string][]byte) error {
 	for id, content := range files {
 		request, err := cvc.ParseRequest(content)
-		if id == chainFile || err != nil || request.Holder == unwrapHolder {
+		if id == cardChainFileID || err != nil || request.Holder == unsignedRequestHolder {
 			continue
 		}
-		public, err := MarshalPublic(request.Public)
+		public, err := MarshalPublicKey(request.Public)
 		if err != nil {
 			continue // no version has such a key
 		}
-		if saved, _ := a.read(public); saved != nil {
+		if saved, _ := a.readStatement(public); saved != nil {
 			continue
 		}
-		statement := hsm.Attestation{Format: hsm.AttestationCVC, Statement: content, Chain: files[chainFile]}
+		statement := hsm.Attestation{Format: hsm.AttestationCVC, Statement: content, Chain: files[cardChainFileID]}
 		if err := a.Save(public, statement); err != nil {
 			return err
 		}
-		a.touch(touched{all: true})
+		a.touch(touchedSet{all: true})
 	}
 	return nil
 }
 
-// load lists the folder. Release 0.3.0 wrote all files of a card into one file there, which stays as it is.
-func (a *Attestations) load() error {
-	names, err := a.node.Files().List(attestationFolder)
+// loadDir lists the folder. Release 0.3.0 wrote all files of a card into one file there, which stays as it is.
+func (a *AttestationStore) loadDir() error {
+	names, err := a.node.Files().List(attestationDir)
 	if err != nil {
 		return err
 	}
 	for _, name := range names {
-		if strings.HasPrefix(name, statementPrefix) {
-			a.note(name)
+		if strings.HasPrefix(name, statementFilePrefix) {
+			a.recordFile(name)
 			continue
 		}
 		var files map[string][]byte
@@ -216,7 +216,7 @@ func (a *Attestations) load() error {
 			err = json.Unmarshal(content, &files)
 		}
 		if err != nil {
-			a.warn(name, err)
+			a.warnUnusableFile(name, err)
 		} else if err := a.saveCardFiles(files); err != nil {
 			return err
 		}

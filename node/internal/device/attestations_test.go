@@ -40,7 +40,7 @@ func wantAttested(c *nodetest.Cluster, refs ...string) {
 		}
 		said, err := root.Verify(a.Statements[0].Statement, a.Statements[0].Chain)
 		clustertest.Must(c.T, err)
-		public, _ := device.MarshalPublic(said.Public)
+		public, _ := device.MarshalPublicKey(said.Public)
 		if string(public) != string(a.Public) || a.Serial != "" && said.Serial != a.Serial {
 			c.T.Fatalf("the statement of %s is about another key, or by another card", ref)
 		}

@@ -156,7 +156,7 @@ func TestACardIsDisturbed(t *testing.T) {
 				clustertest.Verify(t, made.Public(), signature(t, m, "before"))
 				f.Eventually("nothing is left over", func() bool {
 					o := clustertest.CountedObjects(m.Node)
-					return o.Resident == 11 && o.Found+o.Orphans+len(o.Aside) == 0
+					return o.Loaded == 11 && o.Unproven+o.Orphans+len(o.Quarantined) == 0
 				})
 			})
 		})
@@ -316,11 +316,11 @@ func TestAUseBesideAKeyThatIsMade(t *testing.T) {
 		}()
 		synctest.Wait()
 		signed := m.Device.Calls(hsmtest.OpSign)
-		if longest, _ := f.Waits(m); longest >= keys.HopSoon || m.Device.Calls(hsmtest.OpSign) != signed {
+		if longest, _ := f.Waits(m); longest >= keys.MinHedgeDelay || m.Device.Calls(hsmtest.OpSign) != signed {
 			t.Errorf("others in reach: waited for %v, asked the device %d times", longest, m.Device.Calls(hsmtest.OpSign)-signed)
 		}
 		f.Network.Isolate(m.Host)
-		if longest, _ := f.Waits(m); longest >= 2*keys.HopSoon {
+		if longest, _ := f.Waits(m); longest >= 2*keys.MinHedgeDelay {
 			t.Errorf("cut off: waited for %v", longest)
 		}
 		f.Network.HealAll()

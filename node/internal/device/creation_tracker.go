@@ -8,102 +8,102 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// Creations are the keys that this process makes in the device: their objects are no orphans.
-type Creations struct {
-	mu       sync.Mutex
-	underWay map[fsm.RequestID]*creation
-	made     map[fsm.RequestID]bool // begun by this process, and not committed as far as it knows; true: by an import
+// CreationTracker are the keys that this process makes in the device: their objects are no orphans.
+type CreationTracker struct {
+	mu         sync.Mutex
+	active     map[fsm.RequestID]*inFlightCreation
+	unresolved map[fsm.RequestID]bool // begun by this process, and not committed as far as it knows; true: by an import
 }
 
-func newCreations() *Creations {
-	return &Creations{underWay: make(map[fsm.RequestID]*creation), made: make(map[fsm.RequestID]bool)}
+func newCreationTracker() *CreationTracker {
+	return &CreationTracker{active: make(map[fsm.RequestID]*inFlightCreation), unresolved: make(map[fsm.RequestID]bool)}
 }
 
-// creation is the creation of a key, while it is under way.
-type creation struct {
-	ended    chan struct{} // closed when it has ended
-	arriving bool          // the state may have the key before the slot table does
+// inFlightCreation is the creation of a key, while it is under way.
+type inFlightCreation struct {
+	done       chan struct{} // closed when it has ended
+	committing bool          // the state may have the key before the slot table does
 }
 
-// inFlight tells whether this process is making a key for the request.
-func (c *Creations) inFlight(request fsm.RequestID) bool {
+// isInFlight tells whether this process is making a key for the request.
+func (c *CreationTracker) isInFlight(request fsm.RequestID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	_, ok := c.underWay[request]
+	_, ok := c.active[request]
 	return ok
 }
 
-// Tried reports whether this process has tried to make a key for the request, and does not know yet
+// WasAttempted reports whether this process has tried to make a key for the request, and does not know yet
 // that it was committed.
-func (c *Creations) Tried(request fsm.RequestID) bool {
-	return c.inFlight(request) || c.isOwn(request)
+func (c *CreationTracker) WasAttempted(request fsm.RequestID) bool {
+	return c.isInFlight(request) || c.hasUnresolvedAttempt(request)
 }
 
 // Begin begins a creation. If the same request is under way already, because its caller hung up
 // and asked again, Begin waits until that creation has ended.
-func (c *Creations) Begin(ctx context.Context, request fsm.RequestID) error {
+func (c *CreationTracker) Begin(ctx context.Context, request fsm.RequestID) error {
 	for {
 		c.mu.Lock()
-		first, busy := c.underWay[request]
+		first, busy := c.active[request]
 		if !busy {
-			c.underWay[request] = &creation{ended: make(chan struct{})}
+			c.active[request] = &inFlightCreation{done: make(chan struct{})}
 		}
 		c.mu.Unlock()
 		if !busy {
 			return nil
 		}
 		select {
-		case <-first.ended:
+		case <-first.done:
 		case <-ctx.Done():
 			return fmt.Errorf("the same request is still under way: %w", context.Cause(ctx))
 		}
 	}
 }
 
-// Arrives says whether a creation's object is about to become the residence of its key. If it is,
+// SetCommitting says whether a creation's object is about to become the residence of its key. If it is,
 // the reconciler does not load the key from its blob as well.
-func (c *Creations) Arrives(request fsm.RequestID, arriving bool) {
+func (c *CreationTracker) SetCommitting(request fsm.RequestID, arriving bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.underWay[request].arriving = arriving
+	c.active[request].committing = arriving
 }
 
-func (c *Creations) isArriving(request fsm.RequestID) bool {
+func (c *CreationTracker) isCommitting(request fsm.RequestID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	f := c.underWay[request]
-	return f != nil && f.arriving
+	f := c.active[request]
+	return f != nil && f.committing
 }
 
-// Begun and Settled record which objects without a committed key this process itself made. Begun
+// RecordAttempt and Settled record which objects without a committed key this process itself made. Begun
 // reports whether the object of an earlier try may become the key: this process has made a new key
 // for it, and not imported one.
-func (c *Creations) Begun(request fsm.RequestID, imports bool) (continues bool) {
+func (c *CreationTracker) RecordAttempt(request fsm.RequestID, imports bool) (continues bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	imported, again := c.made[request]
-	c.made[request] = imported || imports
+	imported, again := c.unresolved[request]
+	c.unresolved[request] = imported || imports
 	return again && !imported && !imports
 }
 
-// Settled forgets a request that Begun has noted.
-func (c *Creations) Settled(request fsm.RequestID) {
+// MarkResolved forgets a request that Begun has noted.
+func (c *CreationTracker) MarkResolved(request fsm.RequestID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	delete(c.made, request)
+	delete(c.unresolved, request)
 }
 
-func (c *Creations) isOwn(request fsm.RequestID) bool {
+func (c *CreationTracker) hasUnresolvedAttempt(request fsm.RequestID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	_, ok := c.made[request]
+	_, ok := c.unresolved[request]
 	return ok
 }
 
 // End says that the running attempt at a request has ended, and wakes those that wait for it.
-func (c *Creations) End(request fsm.RequestID) {
+func (c *CreationTracker) End(request fsm.RequestID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	close(c.underWay[request].ended)
-	delete(c.underWay, request)
+	close(c.active[request].done)
+	delete(c.active, request)
 }

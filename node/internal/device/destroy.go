@@ -11,9 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// destroyDue commits the Destroy of versions whose waiting time is over. Only the leader does
+// proposeDueDestroys commits the Destroy of versions whose waiting time is over. Only the leader does
 // this.
-func (r *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
+func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, error) {
 	if !r.membership.Log.IsLeader() {
 		return 0, nil
 	}
@@ -22,7 +22,7 @@ func (r *Reconciler) destroyDue(ctx context.Context) (time.Duration, error) {
 	next := time.Duration(0)
 	view := r.node.View()
 	for v := range view.PendingVersions() {
-		if key, ok := view.KeyByID(v.Key); ok && r.rules.Guards(view, key.Name) {
+		if key, ok := view.KeyByID(v.Key); ok && r.rules.IsRuleMissing(view, key.Name) {
 			continue // the log did not know the rule when it accepted this deletion
 		}
 		if v.DeleteAfter > now {
@@ -60,31 +60,31 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 			index = max(index, stone.Index)
 		}
 	}
-	for _, version := range d.slots.dead(view) {
+	for _, version := range d.slots.collectDestroyed(view) {
 		named[version.Request] = true
 		index = view.Index() // which is past its Destroy
 	}
 	if len(named) == 0 {
 		return 0, nil
 	}
-	if h := d.health.Load(); d.Usable() != nil && (h == nil || h.Info.State != hsm.Blank) {
+	if h := d.health.Load(); d.CheckUsable() != nil && (h == nil || h.Info.State != hsm.Blank) {
 		return 0, nil // the device can neither delete nor list
 	}
-	if err := r.boot(ctx); err != nil {
+	if err := r.checkMayDelete(ctx); err != nil {
 		return 0, err
 	}
 	if err := r.membership.Log.SyncAppliedIndex(index); err != nil {
 		return 0, err
 	}
-	if d.Usable() == nil {
-		if err := d.slots.Open(ctx); err != nil {
+	if d.CheckUsable() == nil {
+		if err := d.slots.ScanIfNeeded(ctx); err != nil {
 			return time.Second, err
 		}
-		if d.slots.compareSymmetric(ctx) {
+		if d.slots.identifySymmetricKeys(ctx) {
 			return time.Second, nil
 		}
 	}
-	left, err := d.deleteNamed(ctx, named)
+	left, err := d.deleteByRequests(ctx, named)
 	if left == nil {
 		return time.Second, err
 	}
@@ -94,22 +94,22 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 			confirmed = append(confirmed, ref)
 		}
 	}
-	errs := []error{err, r.confirm(ctx, confirmed)}
+	errs := []error{err, r.proposeDestroyConfirm(ctx, confirmed)}
 	if len(left) > 0 {
 		return 100 * time.Millisecond, errors.Join(errs...) // still in use
 	}
 	return 0, errors.Join(errs...)
 }
 
-// doom notes that the device holds a version that is destroyed.
-func (s *Slots) doom(ref fsm.VersionRef) {
+// markDestroyed notes that the device holds a version that is destroyed.
+func (s *SlotTable) markDestroyed(ref fsm.VersionRef) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.doomed[ref] = true
+	s.destroyed[ref] = true
 }
 
-// dead returns the destroyed versions of which the device holds an object: those that were given to doom, and spares.
-func (s *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
+// collectDestroyed returns the destroyed versions of which the device holds an object: those that were given to doom, and spares.
+func (s *SlotTable) collectDestroyed(view *fsm.View) (versions []*fsm.Version) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	add := func(ref fsm.VersionRef) {
@@ -117,22 +117,22 @@ func (s *Slots) dead(view *fsm.View) (versions []*fsm.Version) {
 			versions = append(versions, version)
 		}
 	}
-	for ref := range s.doomed {
-		if _, found := s.found[ref]; found || s.held.get(ref) != nil {
+	for ref := range s.destroyed {
+		if _, found := s.unproven[ref]; found || s.loaded.get(ref) != nil {
 			add(ref)
 		} else {
-			delete(s.doomed, ref)
+			delete(s.destroyed, ref)
 		}
 	}
-	for _, c := range s.content {
-		if c.use == slotSpare {
+	for _, c := range s.otherSlots {
+		if c.state == slotSpare {
 			add(c.ref)
 		}
 	}
 	return versions
 }
 
-func (r *Reconciler) confirm(ctx context.Context, refs []fsm.VersionRef) error {
+func (r *Reconciler) proposeDestroyConfirm(ctx context.Context, refs []fsm.VersionRef) error {
 	for batch := range slices.Chunk(refs, fsm.MaxBatchItems) {
 		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 		_, err := r.node.ProposeAsSelf(proposing, &fsm.DestroyConfirm{Node: r.node.ID(), Serial: r.device.Serial(), Items: batch})

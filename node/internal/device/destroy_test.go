@@ -68,7 +68,7 @@ func staysDestroyed(t *testing.T, keyType hsm.KeyType, begin func(*testing.T, *n
 	f.Ready(m)
 	f.Eventually("only the copy elsewhere is left", func() bool {
 		return !slices.ContainsFunc(f.Objects(m), func(o hsm.Object) bool { return o.Slot == 40 || o.Slot == 41 }) &&
-			len(clustertest.CountedObjects(m.Node).Aside) == 1
+			len(clustertest.CountedObjects(m.Node).Quarantined) == 1
 	})
 	if _, err := m.AdoptAside(t.Context(), m.Self(), far, "again"); !errors.Is(err, fsm.Exists) ||
 		!strings.Contains(err.Error(), "gone@1, which is destroyed") {
@@ -101,7 +101,7 @@ func tagOf(f *clustertest.Fixture, m *nodetest.Member, name string) []byte {
 
 // tagNow returns the tag that an object for this request gets in the current state.
 func tagNow(n *node.Node, request fsm.RequestID) []byte {
-	return clustertest.DeviceOf(n).Tag(clustertest.LocalOf(n).View(), request).Bytes()
+	return clustertest.DeviceOf(n).NewTag(clustertest.LocalOf(n).View(), request).Bytes()
 }
 
 // A key is destroyed while it is being loaded into a device that has already confirmed

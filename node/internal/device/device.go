@@ -23,59 +23,59 @@ import (
 )
 
 const (
-	// deviceEvery is the interval between two checks of the device. A change of the cluster, its
+	// probeInterval is the interval between two checks of the device. A change of the cluster, its
 	// sharings or its members, a call of Suspect, and a device that was pulled, cause a check sooner.
-	deviceEvery = time.Minute
-	// deviceAway is the interval after a check that failed. It doubles with each further failure,
-	// up to deviceEvery.
-	deviceAway = time.Second
-	// firstCheckTime is how long a request waits for the first check. Clients leave a node that is silent for longer.
-	firstCheckTime = 5 * time.Second
+	probeInterval = time.Minute
+	// probeRetryDelay is the interval after a check that failed. It doubles with each further failure,
+	// up to probeInterval.
+	probeRetryDelay = time.Second
+	// firstProbeTimeout is how long a request waits for the first check. Clients leave a node that is silent for longer.
+	firstProbeTimeout = 5 * time.Second
 )
 
 // Device owns the node's device: its login, the content of its slots, and what the rest of the
 // node may expect of it. All calls of the device go through it.
 type Device struct {
-	node       *local.Node
-	reconciler *Reconciler
-	token      hsm.Token
-	bare       hsm.Device   // without the wrapper that counts: it tells which PINs it refuses
-	hardware   atomic.Bool  // its signatures are verified before they leave
-	generating atomic.Int32 // keys that are being made in it
-	queue      *balance.Queue
-	creations  *Creations
-	slots      *Slots
-	logins     wait.Lock // one login at a time
-	rejected   *RejectedPINs
-	entered    atomic.Pointer[hsm.Secret] // the PIN that a person entered
-	soPIN      atomic.Pointer[hsm.Secret] // entered, for the next initialise
-	// soRejected is the device's answer to the last SO-PIN, if that was wrong and nobody has entered
+	node         *local.Node
+	reconciler   *Reconciler
+	token        hsm.Token
+	rawDevice    hsm.Device   // without the wrapper that counts: it tells which PINs it refuses
+	hardware     atomic.Bool  // its signatures are verified before they leave
+	generating   atomic.Int32 // keys that are being made in it
+	queue        *balance.Queue
+	creations    *CreationTracker
+	slots        *SlotTable
+	loginLock    wait.Lock // one login at a time
+	rejectedPINs *RejectedPINs
+	enteredPIN   atomic.Pointer[hsm.Secret] // the PIN that a person entered
+	enteredSOPIN atomic.Pointer[hsm.Secret] // entered, for the next initialise
+	// soPINRejection is the device's answer to the last SO-PIN, if that was wrong and nobody has entered
 	// another one since.
-	soRejected atomic.Pointer[hsm.PINError]
-	health     atomic.Pointer[DeviceHealth]
-	probing    wait.Lock     // held by Look, and while the DKEK is erased or changed
-	erasures   atomic.Uint64 // counts the attempts to erase the device
-	changing   sync.RWMutex  // held for writing by ChangeDKEK, and for reading by a load
-	probeNow   chan struct{} // asks for a call of Look; buffered 1
-	probeDue   atomic.Bool   // a call of Look will follow a change of keys
-	sealKept   func() string
-	reports    wait.Lock // one report at a time
-	counts     Counts
-	samples    samples
+	soPINRejection atomic.Pointer[hsm.PINError]
+	health         atomic.Pointer[Health]
+	probeLock      wait.Lock     // held by Look, and while the DKEK is erased or changed
+	eraseCount     atomic.Uint64 // counts the attempts to erase the device
+	dkekChangeMu   sync.RWMutex  // held for writing by ChangeDKEK, and for reading by a load
+	probeRequests  chan struct{} // asks for a call of Look; buffered 1
+	probeScheduled atomic.Bool   // a call of Look will follow a change of keys
+	sealWeakness   func() string
+	reportLock     wait.Lock // one report at a time
+	metrics        Metrics
+	samples        sampleWindow
 
-	attestations *Attestations
-	unfinished   atomic.Pointer[api.CardInventory] // where the next TakeInventory goes on
+	attestations     *AttestationStore
+	partialInventory atomic.Pointer[api.CardInventory] // where the next TakeInventory goes on
 
 	onlyCopiesList atomic.Pointer[onlyCopiesList] // set by reportOnlyCopies
 }
 
-// DeviceHealth is what a look at the device found.
-type DeviceHealth struct {
-	Info   hsm.Info
-	DKEK   hsm.DKEKStatus
-	Tries  hsm.PINTries // -1 where the device cannot tell
-	Looked time.Time
-	Err    error // why it cannot be used, as far as the device itself knows
+// Health is what a look at the device found.
+type Health struct {
+	Info     hsm.Info
+	DKEK     hsm.DKEKStatus
+	Tries    hsm.PINTries // -1 where the device cannot tell
+	ProbedAt time.Time
+	Err      error // why it cannot be used, as far as the device itself knows
 
 	Weakness string // see hsm.Token.CurrentWeakness
 }
@@ -88,39 +88,39 @@ var (
 	ErrDeviceBlank = errors.New("node: the device holds no DKEK: provision it (device replace)")
 )
 
-// New takes over the node's device. counts is told of every operation on keys. sealKept
+// New takes over the node's device. counts is told of every operation on keys. sealWeakness
 // returns what is wrong with the way in which the node's seal secret is kept, for the other
 // members.
-func New(n *local.Node, token hsm.Token, counts Counts, sealKept func() string) *Device {
+func New(n *local.Node, token hsm.Token, counts Metrics, sealKept func() string) *Device {
 	bare := token.Device
 	d := &Device{
-		node: n, token: token, bare: bare, sealKept: sealKept, creations: newCreations(), queue: balance.NewQueue(),
-		logins: wait.NewLock(), probing: wait.NewLock(), probeNow: make(chan struct{}, 1), reports: wait.NewLock(), counts: counts,
+		node: n, token: token, rawDevice: bare, sealWeakness: sealKept, creations: newCreationTracker(), queue: balance.NewQueue(),
+		loginLock: wait.NewLock(), probeLock: wait.NewLock(), probeRequests: make(chan struct{}, 1), reportLock: wait.NewLock(), metrics: counts,
 	}
-	d.token.Device = counted{bare, d.operated}
-	d.rejected = newRejectedPINs(n)
-	d.attestations = newAttestations(d)
+	d.token.Device = meteredDevice{bare, d.observeOperation}
+	d.rejectedPINs = newRejectedPINs(n)
+	d.attestations = newAttestationStore(d)
 	d.slots = newSlotTable(d)
 	d.reconciler = newReconciler(d)
-	d.samples.newer = d.sample()
+	d.samples.newer = d.currentSample()
 	d.samples.older = d.samples.newer
 	return d
 }
 
 // Slots is the table of what the device holds.
-func (d *Device) Slots() *Slots { return d.slots }
+func (d *Device) Slots() *SlotTable { return d.slots }
 
 // Reconciler makes the device agree with the log.
 func (d *Device) Reconciler() *Reconciler { return d.reconciler }
 
 // Creations are the keys that this process makes in the device.
-func (d *Device) Creations() *Creations { return d.creations }
+func (d *Device) Creations() *CreationTracker { return d.creations }
 
 // Queue has the uses that wait for the device, if that is hardware.
 func (d *Device) Queue() *balance.Queue { return d.queue }
 
 // RejectedPINs is the record of PINs that must not be sent again, to this device or a scratch device.
-func (d *Device) RejectedPINs() *RejectedPINs { return d.rejected }
+func (d *Device) RejectedPINs() *RejectedPINs { return d.rejectedPINs }
 
 // Info asks the device what it is, and for its state. It needs no login.
 func (d *Device) Info(ctx context.Context) (hsm.Info, error) { return d.token.Info(ctx) }
@@ -132,7 +132,7 @@ func (d *Device) Capabilities() hsm.Capabilities { return d.token.Capabilities()
 func (d *Device) HasDerivedPINs() bool { return d.token.PINDerived }
 
 // Health returns what Look found last, or nil before its first call.
-func (d *Device) Health() *DeviceHealth { return d.health.Load() }
+func (d *Device) Health() *Health { return d.health.Load() }
 
 // IsHardware reports whether the device is not software, as Look found last.
 func (d *Device) IsHardware() bool { return d.hardware.Load() }
@@ -141,26 +141,26 @@ func (d *Device) IsHardware() bool { return d.hardware.Load() }
 // decides what the device should hold.
 func (d *Device) Start(m *local.Membership) {
 	changed := m.State.Watch(fsm.TableCluster, fsm.TableSharings, fsm.TableMembers)
-	d.node.Go(func(ctx context.Context) { d.watch(ctx, m, changed) })
+	d.node.Go(func(ctx context.Context) { d.probeLoop(ctx, m, changed) })
 }
 
-func (d *Device) watch(ctx context.Context, m *local.Membership, changed <-chan struct{}) {
-	timer := time.NewTimer(deviceEvery)
+func (d *Device) probeLoop(ctx context.Context, m *local.Membership, changed <-chan struct{}) {
+	timer := time.NewTimer(probeInterval)
 	defer timer.Stop()
-	away := deviceAway
+	away := probeRetryDelay
 	for {
-		every := deviceEvery
-		if _, err := d.Look(ctx); err != nil {
+		every := probeInterval
+		if _, err := d.Probe(ctx); err != nil {
 			every = away
-			away = min(2*away, deviceEvery)
+			away = min(2*away, probeInterval)
 		} else {
-			away = deviceAway
-			if err := d.slots.Open(ctx); err != nil && ctx.Err() == nil && d.Usable() == nil {
+			away = probeRetryDelay
+			if err := d.slots.ScanIfNeeded(ctx); err != nil && ctx.Err() == nil && d.CheckUsable() == nil {
 				d.node.Logger().Warn("device: its keys are not listed yet", "reason", err)
 			}
 		}
 		retry := m.Log.LeaderChanged()
-		if err := d.Report(ctx); err == nil {
+		if err := d.ReportIfChanged(ctx); err == nil {
 			retry = nil
 		} else if ctx.Err() == nil {
 			d.node.Logger().Info("device: its state is not reported yet", "reason", err)
@@ -172,29 +172,29 @@ func (d *Device) watch(ctx context.Context, m *local.Membership, changed <-chan 
 		case <-timer.C:
 		case <-changed:
 		case <-retry:
-		case <-d.probeNow:
+		case <-d.probeRequests:
 		case <-d.token.Pulled:
 		}
 	}
 }
 
-// Suspect asks for a check of the device soon, after a failure that was not expected.
-func (d *Device) Suspect() {
+// RequestProbe asks for a check of the device soon, after a failure that was not expected.
+func (d *Device) RequestProbe() {
 	select {
-	case d.probeNow <- struct{}{}:
+	case d.probeRequests <- struct{}{}:
 	default:
 	}
 }
 
-// operated counts an operation. A change of keys can change the device's weakness, so a check follows,
+// observeOperation counts an operation. A change of keys can change the device's weakness, so a check follows,
 // one for all changes within a second.
-func (d *Device) operated(operation string, failed bool, took time.Duration) {
-	d.counts.Operated(operation, failed, took)
+func (d *Device) observeOperation(operation string, failed bool, took time.Duration) {
+	d.metrics.ObserveOperation(operation, failed, took)
 	changesKeys := operation == "generate" || operation == "unwrap" || operation == "delete"
-	if d.token.Inspect != nil && changesKeys && !d.probeDue.Swap(true) {
+	if d.token.Inspect != nil && changesKeys && !d.probeScheduled.Swap(true) {
 		time.AfterFunc(time.Second, func() {
-			d.probeDue.Store(false)
-			d.Suspect()
+			d.probeScheduled.Store(false)
+			d.RequestProbe()
 		})
 	}
 }
@@ -204,54 +204,54 @@ func (d *Device) operated(operation string, failed bool, took time.Duration) {
 func withLogin[T any](ctx context.Context, d *Device, op func(hsm.Device) (T, error)) (T, error) {
 	result, err := op(d.token.Device)
 	if err == nil || !errors.Is(err, hsm.ErrNotLoggedIn) {
-		return result, ofDevice(err)
+		return result, markDeviceError(err)
 	}
 	if err := d.Login(ctx); err != nil {
 		return result, err
 	}
 	result, err = op(d.token.Device)
-	return result, ofDevice(err)
+	return result, markDeviceError(err)
 }
 
-// vagueError is an error of a device that does not say whether something was done.
-type vagueError struct{ error }
+// unclassifiedError is an error of a device that does not say whether something was done.
+type unclassifiedError struct{ error }
 
-func (e *vagueError) Unwrap() error { return e.error }
+func (e *unclassifiedError) Unwrap() error { return e.error }
 
-// ofDevice marks an error of a device, so that IsOfDevice can tell it from the node's own.
-func ofDevice(err error) error {
+// markDeviceError marks an error of a device, so that IsDeviceError can tell it from the node's own.
+func markDeviceError(err error) error {
 	var known *hsm.Error
 	if err == nil || errors.As(err, &known) || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 		return err
 	}
-	return &vagueError{err}
+	return &unclassifiedError{err}
 }
 
-// IsOfDevice reports whether a device failed, and not the node.
-func IsOfDevice(err error) bool {
+// IsDeviceError reports whether a device failed, and not the node.
+func IsDeviceError(err error) bool {
 	var known *hsm.Error
-	var vague *vagueError
+	var vague *unclassifiedError
 	return errors.As(err, &known) || errors.As(err, &vague) || errors.Is(err, hsm.ErrGone)
 }
 
-// Look asks the device for its state and remembers the answer.
-func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
-	if err := d.probing.Take(ctx); err != nil {
+// Probe asks the device for its state and remembers the answer.
+func (d *Device) Probe(ctx context.Context) (*Health, error) {
+	if err := d.probeLock.Take(ctx); err != nil {
 		return nil, err
 	}
-	defer d.probing.Give()
-	h := &DeviceHealth{Looked: d.node.Now(), Tries: hsm.PINTries{User: -1, SO: -1, UserMax: -1, SOMax: -1}}
+	defer d.probeLock.Give()
+	h := &Health{ProbedAt: d.node.Now(), Tries: hsm.PINTries{User: -1, SO: -1, UserMax: -1, SOMax: -1}}
 	var err error
 	if h.Info, err = d.token.Info(ctx); err != nil {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
-		h.Info = d.missing()
-		h.Err = ofDevice(err)
+		h.Info = d.lastKnownInfo()
+		h.Err = markDeviceError(err)
 		if h.Weakness = d.token.Weakness; d.token.Inspect != nil {
 			h.Weakness = hsm.WeaknessUnknown + "the device does not answer"
 		}
-		d.remember(h)
+		d.recordHealth(h)
 		return h, err
 	}
 	if h.Info.StateHidden && d.Login(ctx) == nil {
@@ -277,13 +277,13 @@ func (d *Device) Look(ctx context.Context) (*DeviceHealth, error) {
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
-	d.remember(h)
+	d.recordHealth(h)
 	return h, nil
 }
 
-// missing returns what is known of a device that does not answer: what it said since the start, or
+// lastKnownInfo returns what is known of a device that does not answer: what it said since the start, or
 // else what the cluster knows. A state that is not up to date may have a former device.
-func (d *Device) missing() hsm.Info {
+func (d *Device) lastKnownInfo() hsm.Info {
 	if last := d.health.Load(); last != nil && last.Info.State != "" {
 		info := last.Info
 		info.LoggedIn = false
@@ -299,24 +299,24 @@ func (d *Device) missing() hsm.Info {
 	return info
 }
 
-func (d *Device) remember(h *DeviceHealth) {
+func (d *Device) recordHealth(h *Health) {
 	d.hardware.Store(!devicekind.Named(h.Info.Kind).Software)
 	last := d.health.Swap(h)
-	if h.isNews(last) {
-		d.node.Logger().Error("device: cannot be used", "device", h.Info.Serial, "reason", WithoutPath(h.Err))
+	if h.shouldLogError(last) {
+		d.node.Logger().Error("device: cannot be used", "device", h.Info.Serial, "reason", RedactPINPath(h.Err))
 	}
 	if h.Err == nil && last != nil && last.Err != nil {
 		d.node.Logger().Info("device: can be used", "device", h.Info.Serial)
 	}
 	if h.Err != nil || last != nil && (last.Info.Serial != h.Info.Serial || last.DKEK.KCV != h.DKEK.KCV) {
-		d.slots.Close()
+		d.slots.Invalidate()
 	}
 }
 
-// isNews reports whether this trouble is logged. last is the previous look, nil at the start,
+// shouldLogError reports whether this trouble is logged. last is the previous look, nil at the start,
 // when it is normal that a device has no DKEK. Trouble with the PIN is logged even after other
 // trouble, because it shows only once the device is there.
-func (h *DeviceHealth) isNews(last *DeviceHealth) bool {
+func (h *Health) shouldLogError(last *Health) bool {
 	switch {
 	case h.Err == nil:
 		return false
@@ -328,13 +328,13 @@ func (h *DeviceHealth) isNews(last *DeviceHealth) bool {
 	return last.Err == nil
 }
 
-// Usable returns why keys cannot be used in the device, or nil. They can be used if the device is
+// CheckUsable returns why keys cannot be used in the device, or nil. They can be used if the device is
 // there and logged in, and has the proven DKEK.
-func (d *Device) Usable() error { return d.UsableIn(d.node.View()) }
+func (d *Device) CheckUsable() error { return d.CheckUsableIn(d.node.View()) }
 
-// UsableIn returns nil if the device was working at its last probe and has the DKEK that is in force in view,
+// CheckUsableIn returns nil if the device was working at its last probe and has the DKEK that is in force in view,
 // or the former one. Otherwise it returns the reason.
-func (d *Device) UsableIn(view *fsm.View) error {
+func (d *Device) CheckUsableIn(view *fsm.View) error {
 	proven, ok := view.ProvenSharing()
 	if !ok {
 		return d.node.ExplainNoDKEK()
@@ -344,7 +344,7 @@ func (d *Device) UsableIn(view *fsm.View) error {
 	case h == nil:
 		return hsm.ErrGone // not looked at yet
 	case errors.Is(h.Err, ErrDeviceBlank):
-		return cmp.Or(d.BeingFilled(view), h.Err)
+		return cmp.Or(d.RekeyProvisionErr(view), h.Err)
 	case h.Err != nil:
 		return h.Err
 	case dkek.KCV(h.DKEK.KCV) != proven.KCV && !view.IsFormer(dkek.KCV(h.DKEK.KCV)):
@@ -353,19 +353,19 @@ func (d *Device) UsableIn(view *fsm.View) error {
 	return nil
 }
 
-// HasBegun reports whether this node has looked at its device since the start, and listed
+// IsStartupDone reports whether this node has looked at its device since the start, and listed
 // its keys if it can be used.
-func (d *Device) HasBegun() bool {
+func (d *Device) IsStartupDone() bool {
 	if d.health.Load() == nil {
 		return false
 	}
-	return d.slots.isListed() || d.Usable() != nil
+	return d.slots.isValid() || d.CheckUsable() != nil
 }
 
-// AwaitFirstCheck waits a few seconds for the first check of the device, and reports whether that has ended.
-func (d *Device) AwaitFirstCheck(ctx context.Context) bool {
+// AwaitFirstProbe waits a few seconds for the first check of the device, and reports whether that has ended.
+func (d *Device) AwaitFirstProbe(ctx context.Context) bool {
 	for start := time.Now(); d.Health() == nil; {
-		if time.Since(start) >= firstCheckTime || !wait.Sleep(ctx, local.ProposeRetryDelay) {
+		if time.Since(start) >= firstProbeTimeout || !wait.Sleep(ctx, local.ProposeRetryDelay) {
 			return false
 		}
 	}

@@ -14,41 +14,41 @@ import (
 // names the winner is as good as an Abort of the rival, and the state refuses an Abort of a
 // request that has a key.
 
-// loser classifies an object that is not the key of its request. A rival must meet the same
+// classifyDuplicateLocked classifies an object that is not the key of its request. A rival must meet the same
 // conditions as an orphan that may be aborted. With mu held.
-func (s *Slots) loser(view *fsm.View, c SlotContent) SlotContent {
+func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, c SlotContent) SlotContent {
 	if c.Tag == (ObjectTag{}) {
-		c.use, c.why = slotAside, whyForeign
+		c.state, c.reason = slotQuarantined, reasonForeign
 		return c
 	}
-	if c = s.classifyOrphan(view, c); c.use == slotOrphan {
-		c.use = slotDuplicate
+	if c = s.classifyOrphanLocked(view, c); c.state == slotOrphan {
+		c.state = slotDuplicate
 	}
 	return c
 }
 
-// lostTo ends an operation whose slot holds a rival: an object that failed the proof for this
+// releaseAsDuplicate ends an operation whose slot holds a rival: an object that failed the proof for this
 // version, which is the key of its request.
-func (s *Slots) lostTo(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {
+func (s *SlotTable) releaseAsDuplicate(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {
 	view := s.device.node.View()
 	s.mu.Lock()
-	if s.knows(slot) {
-		s.set(slot, s.loser(view,
-			SlotContent{use: slotAside, Tag: tag, ref: version.Ref(), Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}}}))
+	if s.checkClaimLocked(slot) {
+		s.setLocked(slot, s.classifyDuplicateLocked(view,
+			SlotContent{state: slotQuarantined, Tag: tag, ref: version.Ref(), Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}}}))
 	}
 	s.mu.Unlock()
 	s.device.reconciler.WakeUp()
 }
 
 // claimDuplicate takes the slot of a rival, if it still holds that rival.
-func (s *Slots) claimDuplicate(o orphan) bool {
+func (s *SlotTable) claimDuplicate(o taggedSlot) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := s.content[o.slot]
-	if c == nil || c.use != slotDuplicate || c.Tag != o.tag {
+	c := s.otherSlots[o.slot]
+	if c == nil || c.state != slotDuplicate || c.Tag != o.tag {
 		return false
 	}
-	s.set(o.slot, SlotContent{use: slotTaken, Tag: o.tag})
+	s.setLocked(o.slot, SlotContent{state: slotClaimed, Tag: o.tag})
 	return true
 }
 
@@ -56,11 +56,11 @@ func (s *Slots) claimDuplicate(o orphan) bool {
 // proof must show that the rival is not the winner, or the winner must be destroyed.
 func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 	slots := r.device.slots
-	rivals := slots.leftOf(slotDuplicate)
+	rivals := slots.slotsInState(slotDuplicate)
 	if len(rivals) == 0 {
 		return nil
 	}
-	if err := r.boot(ctx); err != nil {
+	if err := r.checkMayDelete(ctx); err != nil {
 		return err
 	}
 	view, err := r.node.LatestView(ctx)
@@ -69,7 +69,7 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 	}
 	var errs []error
 	for _, o := range rivals {
-		if !r.device.creations.inFlight(o.tag.request) && slots.claimDuplicate(o) {
+		if !r.device.creations.isInFlight(o.tag.request) && slots.claimDuplicate(o) {
 			errs = append(errs, r.deleteDuplicate(ctx, view, o))
 		}
 	}
@@ -77,7 +77,7 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 }
 
 // deleteDuplicate deletes one rival. The caller has taken its slot.
-func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orphan) error {
+func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o taggedSlot) error {
 	d := r.device
 	version, ok := view.VersionByRequest(o.tag.request)
 	var key *fsm.Key
@@ -85,35 +85,35 @@ func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o orph
 		key, ok = view.KeyByID(version.Key)
 	}
 	if !ok {
-		d.slots.leave(o.slot) // the next enumeration says what it is
+		d.slots.releaseUnknown(o.slot) // the next enumeration says what it is
 		return nil
 	}
-	if r.isYounger(o.tag) {
-		d.slots.setAside(o.slot, o.tag, whyYounger)
+	if r.isNewerThanLog(o.tag) {
+		d.slots.releaseQuarantined(o.slot, o.tag, reasonNewerThanLog)
 		return nil
 	}
 	if !version.State.Live() { // a request's objects are all deleted with its key
 		if err := r.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
-			d.slots.leave(o.slot)
+			d.slots.releaseUnknown(o.slot)
 			return err
 		}
 		r.node.Logger().Info("upkeep: deleting an object of a key that was destroyed", "slot", o.slot, "key", key.Name, "version", version.N)
-		d.slots.Discard(ctx, o.slot)
+		d.slots.DeleteAndRelease(ctx, o.slot)
 		return nil
 	}
-	public, err := PublicOf(version)
+	public, err := VersionPublicKey(version)
 	if err == nil {
-		err = d.Prove(ctx, o.slot, key, version, public)
+		err = d.ProveKey(ctx, o.slot, key, version, public)
 	}
 	switch {
 	case errors.Is(err, ErrWrongKey):
-		d.slots.Discard(ctx, o.slot)
+		d.slots.DeleteAndRelease(ctx, o.slot)
 		r.node.Logger().Info("upkeep: deleted an object, because another one became the key of its request", "slot", o.slot, "request", o.tag.request)
 		return nil
 	case err != nil:
-		d.slots.leave(o.slot)
+		d.slots.releaseUnknown(o.slot)
 		return err
 	}
-	d.slots.leave(o.slot)
+	d.slots.releaseUnknown(o.slot)
 	return nil
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// HomesOf returns the members whose devices can hold such a key, in the order of their names.
-func HomesOf(view *fsm.View, keyType hsm.KeyType, kind string) []dkek.NodeID {
+// EligibleMembers returns the members whose devices can hold such a key, in the order of their names.
+func EligibleMembers(view *fsm.View, keyType hsm.KeyType, kind string) []dkek.NodeID {
 	var homes []dkek.NodeID
 	for _, m := range local.SortedMembers(view) {
 		if m.Device.CanHold(keyType, kind) {
@@ -22,19 +22,19 @@ func HomesOf(view *fsm.View, keyType hsm.KeyType, kind string) []dkek.NodeID {
 	return homes
 }
 
-// CountHomes counts the devices of HomesOf. A device that several members have counts once.
-func CountHomes(view *fsm.View, keyType hsm.KeyType, kind string) (count int) {
-	for _, id := range HomesOf(view, keyType, kind) {
+// CountEligibleDevices counts the devices of EligibleMembers. A device that several members have counts once.
+func CountEligibleDevices(view *fsm.View, keyType hsm.KeyType, kind string) (count int) {
+	for _, id := range EligibleMembers(view, keyType, kind) {
 		m, _ := view.Member(id)
-		if all := havers(view, m.Device.Kind, m.Device.Serial); len(all) == 0 || all[0].ID == id {
+		if all := membersWithDevice(view, m.Device.Kind, m.Device.Serial); len(all) == 0 || all[0].ID == id {
 			count++
 		}
 	}
 	return count
 }
 
-// NamesOf returns the names of nodes, as [local.MemberName] does.
-func NamesOf(view *fsm.View, nodes []dkek.NodeID) []string {
+// MemberNames returns the names of nodes, as [local.MemberName] does.
+func MemberNames(view *fsm.View, nodes []dkek.NodeID) []string {
 	names := make([]string, 0, len(nodes))
 	for _, id := range nodes {
 		names = append(names, local.MemberName(view, id))
@@ -42,19 +42,19 @@ func NamesOf(view *fsm.View, nodes []dkek.NodeID) []string {
 	return names
 }
 
-// BestKind returns the kind of blob that gives a key the most homes, and these homes. In a tie it
+// BestBlobKind returns the kind of blob that gives a key the most homes, and these homes. In a tie it
 // is the first kind.
-func BestKind(view *fsm.View, keyType hsm.KeyType, kinds []string) (best string, homes []dkek.NodeID) {
+func BestBlobKind(view *fsm.View, keyType hsm.KeyType, kinds []string) (best string, homes []dkek.NodeID) {
 	for _, kind := range kinds {
-		if found := HomesOf(view, keyType, kind); best == "" || len(found) > len(homes) {
+		if found := EligibleMembers(view, keyType, kind); best == "" || len(found) > len(homes) {
 			best, homes = kind, found
 		}
 	}
 	return best, homes
 }
 
-// KindForPlain returns the first of a device's kinds of blob that a host with the DKEK can write, or "".
-func KindForPlain(kinds []string) string {
+// BlobKindForPlaintext returns the first of a device's kinds of blob that a host with the DKEK can write, or "".
+func BlobKindForPlaintext(kinds []string) string {
 	for _, kind := range kinds {
 		if kind == hsm.BlobSmartCardHSM || kind == hsm.BlobPKCS11 {
 			return kind
@@ -63,28 +63,30 @@ func KindForPlain(kinds []string) string {
 	return ""
 }
 
-// makersOf names the members whose devices make keys of a type.
-func makersOf(view *fsm.View, keyType hsm.KeyType) []string { return MakersFor(view, keyType, 1) }
+// membersSupportingType names the members whose devices make keys of a type.
+func membersSupportingType(view *fsm.View, keyType hsm.KeyType) []string {
+	return MembersThatCanGenerate(view, keyType, 1)
+}
 
-// MakersFor names the members whose devices can make keys of a type that at least this number of
+// MembersThatCanGenerate names the members whose devices can make keys of a type that at least this number of
 // devices can hold.
-func MakersFor(view *fsm.View, keyType hsm.KeyType, copies int) []string {
+func MembersThatCanGenerate(view *fsm.View, keyType hsm.KeyType, copies int) []string {
 	var names []string
 	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil || !slices.Contains(m.Device.Types, keyType) {
 			continue
 		}
-		if _, homes := BestKind(view, keyType, m.Device.BlobKinds); len(homes) >= copies {
+		if _, homes := BestBlobKind(view, keyType, m.Device.BlobKinds); len(homes) >= copies {
 			names = append(names, m.Name)
 		}
 	}
 	return names
 }
 
-// WhoCanHold lists the members whose devices can hold such a key, and the other members with the
+// DescribeEligibility lists the members whose devices can hold such a key, and the other members with the
 // reason why theirs cannot.
-func WhoCanHold(view *fsm.View, keyType hsm.KeyType, kind string) string {
-	able, unable := "of "+strings.Join(NamesOf(view, HomesOf(view, keyType, kind)), ", "), []string(nil)
+func DescribeEligibility(view *fsm.View, keyType hsm.KeyType, kind string) string {
+	able, unable := "of "+strings.Join(MemberNames(view, EligibleMembers(view, keyType, kind)), ", "), []string(nil)
 	for _, m := range local.SortedMembers(view) {
 		switch {
 		case m.Device == nil:
@@ -101,8 +103,8 @@ func WhoCanHold(view *fsm.View, keyType hsm.KeyType, kind string) string {
 	return able + ", not of " + strings.Join(unable, ", ")
 }
 
-// CopiesOf returns how many devices should hold each version of a key.
-func CopiesOf(view *fsm.View, key *fsm.Key) int {
+// RequiredCopies returns how many devices should hold each version of a key.
+func RequiredCopies(view *fsm.View, key *fsm.Key) int {
 	if key.Policy.Copies > 0 {
 		return key.Policy.Copies
 	}

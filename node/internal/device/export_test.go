@@ -14,15 +14,15 @@ import (
 func LoadAgainForTest(ctx context.Context, d *Device, key *fsm.Key, version *fsm.Version) error {
 	slots, tag := d.slots, ObjectTag{}
 	slots.mu.Lock()
-	tag = slots.held.get(version.Ref()).tag
+	tag = slots.loaded.get(version.Ref()).tag
 	slots.mu.Unlock()
-	slot, err := slots.unwrap(ctx, key, version, tag, false)
+	slot, err := slots.allocateAndUnwrap(ctx, key, version, tag, false)
 	if err != nil {
 		return err
 	}
-	residence, err := slots.Settle(slot, version, tag)
+	residence, err := slots.RegisterKey(slot, version, tag)
 	if err == nil {
-		slots.Release(residence)
+		slots.ReleaseKey(residence)
 	}
 	return err
 }
@@ -50,11 +50,11 @@ func ListedEarlyForTest(d *Device, key *fsm.Key, version *fsm.Version) error {
 	slots := d.slots
 	slots.mu.Lock()
 	defer slots.mu.Unlock()
-	held := slots.held.get(version.Ref())
-	if held == nil || slots.retire(held) {
+	held := slots.loaded.get(version.Ref())
+	if held == nil || slots.invalidateKeyLocked(held) {
 		return errors.New("the key is not here, or in use")
 	}
-	slots.set(held.Slot, SlotContent{use: slotOrphan, Tag: held.tag,
+	slots.setLocked(held.Slot, SlotContent{state: slotOrphan, Tag: held.tag,
 		Object: hsm.Object{Slot: held.Slot, Type: key.Type, Attributes: hsm.Attributes{Tag: held.tag.Bytes()}}})
 	return nil
 }
@@ -65,11 +65,11 @@ func ListAnewForTest(ctx context.Context, d *Device) error {
 	doubt := func(more int) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		t.doubts += more
+		t.unknownCount += more
 	}
 	doubt(1)
 	defer doubt(-1)
-	return t.Open(ctx)
+	return t.ScanIfNeeded(ctx)
 }
 
 // TagForTest returns the tag of an object that was made for a request.
@@ -78,4 +78,4 @@ func TagForTest(request fsm.RequestID, incarnation, index uint64) []byte {
 }
 
 // ComparedAllForTest returns when the reconciler last compared all versions. Call it while the node's goroutines are blocked.
-func ComparedAllForTest(d *Device) time.Time { return d.reconciler.loader.comparedAll }
+func ComparedAllForTest(d *Device) time.Time { return d.reconciler.loader.lastFullCompare }

@@ -26,7 +26,7 @@ func FuzzParseRuns(f *testing.F) {
 	f.Add([]byte(`{"format":1,"serial":"A","runs":[[1,64],[70,80]]}`))
 	f.Add([]byte(`{"format":1,"runs":[[5,1]]}`))
 	f.Fuzz(func(t *testing.T, in []byte) {
-		runs, err := parseRuns(in)
+		runs, err := parseReservation(in)
 		if err != nil {
 			return
 		}
@@ -41,10 +41,10 @@ func FuzzParseRuns(f *testing.F) {
 }
 
 func FuzzRejected(f *testing.F) {
-	seed, _ := json.Marshal(rejectedRecord{Format: 1, SealedKey: []byte{1}, Hashes: []pinHash{{Kind: UserPINKind}}})
+	seed, _ := json.Marshal(rejectedPINsRecord{Format: 1, SealedKey: []byte{1}, Attempts: []pinAttempt{{Kind: UserPINKind}}})
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, content []byte) {
-		if record, err := parseRejected(content); err == nil && record.Format != 1 {
+		if record, err := parseRejectedPINs(content); err == nil && record.Format != 1 {
 			t.Error("another format is read")
 		}
 	})

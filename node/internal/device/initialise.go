@@ -19,12 +19,12 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 	}
 	info, err := d.token.Info(ctx)
 	if err == nil && info.State == hsm.Ready {
-		err = d.attestations.rescue(ctx, info.Serial)
+		err = d.attestations.saveFromCard(ctx, info.Serial)
 	}
 	if err != nil {
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
-	pin, err := d.pin(ctx)
+	pin, err := d.fetchPIN(ctx)
 	if err != nil {
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
@@ -34,8 +34,8 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 	defer soPIN.Wipe()
-	defer d.Suspect()
-	if !hsm.NeedsSOPIN(d.bare) { // it is initialised with this PIN, which counts like in every login
+	defer d.RequestProbe()
+	if !hsm.NeedsSOPIN(d.rawDevice) { // it is initialised with this PIN, which counts like in every login
 		if err := d.Login(ctx); err != nil {
 			return fmt.Errorf("node: initialise device: %w", err)
 		}
@@ -45,18 +45,18 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 		d.markErased()
 		return d.token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: shares})
 	}
-	if err := d.probing.Take(ctx); err != nil { // Look would find the DKEK that is about to be erased
+	if err := d.probeLock.Take(ctx); err != nil { // Look would find the DKEK that is about to be erased
 		return err
 	}
-	err = d.rejected.Guard(ctx, d.token, SOPINKind, soPIN, send)
-	d.probing.Give()
-	d.noteSOPIN(err)
+	err = d.rejectedPINs.SendIfSafe(ctx, d.token, SOPINKind, soPIN, send)
+	d.probeLock.Give()
+	d.recordSOPINResult(err)
 	if err != nil {
-		_, _ = d.Look(ctx) // a device that has refused goes back into use at once
+		_, _ = d.Probe(ctx) // a device that has refused goes back into use at once
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 	// A new PIN was set, so earlier rejections do not matter.
-	return d.rejected.forget(UserPINKind)
+	return d.rejectedPINs.clearKind(UserPINKind)
 }
 
 // markErased takes the device out of use until Look finds a complete DKEK in it. With probing held.
@@ -66,46 +66,46 @@ func (d *Device) markErased() {
 		h.Err = ErrDeviceBlank
 		d.health.Store(&h)
 	}
-	d.slots.Close()
-	d.erasures.Add(1)
+	d.slots.Invalidate()
+	d.eraseCount.Add(1)
 }
 
-// errFilling is in the error of [Device.BeingFilled].
-var errFilling = errors.New("is being filled")
+// errProvisioning is in the error of [Device.RekeyProvisionErr].
+var errProvisioning = errors.New("is being filled")
 
-// BeingFilled returns an [ErrRekey] if a provision of the device is approved during a rekey, and otherwise nil.
-func (d *Device) BeingFilled(view *fsm.View) error {
+// RekeyProvisionErr returns an [ErrRekey] if a provision of the device is approved during a rekey, and otherwise nil.
+func (d *Device) RekeyProvisionErr(view *fsm.View) error {
 	if _, replaced := view.FormerSharing(); !replaced || survey.RefillOf(view, d.node.ID()) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%w, and device %s %w", ErrRekey, d.Serial(), errFilling)
+	return fmt.Errorf("%w, and device %s %w", ErrRekey, d.Serial(), errProvisioning)
 }
 
 // ImportShare gives the device one share of its DKEK.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
-	if err := d.probing.Take(ctx); err != nil { // Look would mix answers from before and after the share
+	if err := d.probeLock.Take(ctx); err != nil { // Look would mix answers from before and after the share
 		return hsm.DKEKStatus{}, err
 	}
-	defer d.probing.Give()
-	defer d.Suspect()
+	defer d.probeLock.Give()
+	defer d.RequestProbe()
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.ImportShare(ctx, share) })
 }
 
-// DKEK asks the device how many shares of its DKEK are missing, and for the check value.
-func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
+// DKEKStatus asks the device how many shares of its DKEK are missing, and for the check value.
+func (d *Device) DKEKStatus(ctx context.Context) (hsm.DKEKStatus, error) {
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
 }
 
-// list asks the device for all its keys.
-func (d *Device) list(ctx context.Context) ([]hsm.Object, error) {
+// listObjects asks the device for all its keys.
+func (d *Device) listObjects(ctx context.Context) ([]hsm.Object, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.List(ctx) })
 }
 
-// CanInitialise checks the PINs that Initialise would use, and sends none. See
-// RejectedPINs.CanInitialise.
-func (d *Device) CanInitialise(ctx context.Context) error {
-	return d.rejected.CanInitialise(ctx, d.bare, d.pin, func(ctx context.Context) (*hsm.Secret, error) {
-		if entered := d.soPIN.Load(); entered != nil {
+// CheckInitPINs checks the PINs that Initialise would use, and sends none. See
+// RejectedPINs.CheckInitPINs.
+func (d *Device) CheckInitPINs(ctx context.Context) error {
+	return d.rejectedPINs.CheckInitPINs(ctx, d.rawDevice, d.fetchPIN, func(ctx context.Context) (*hsm.Secret, error) {
+		if entered := d.enteredSOPIN.Load(); entered != nil {
 			return entered.Clone(), nil // it is kept for Initialise
 		}
 		return d.fetchSOPIN(ctx)

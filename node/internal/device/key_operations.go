@@ -23,36 +23,36 @@ func (d *Device) Sync(ctx context.Context) error {
 	return err
 }
 
-// Capable returns an error if the device cannot make keys of this type or, if imports is set, hold
+// CheckKeyType returns an error if the device cannot make keys of this type or, if imports is set, hold
 // them. The error says which types it can make, and which members' devices can make this one.
-func (d *Device) Capable(keyType hsm.KeyType, imports bool) error {
+func (d *Device) CheckKeyType(keyType hsm.KeyType, imports bool) error {
 	capabilities := d.token.Capabilities()
 	if capabilities.Makes(keyType) || imports && capabilities.Supports(keyType) {
 		return nil
 	}
 	if len(capabilities.Types) == 0 {
-		return d.MakesNothing()
+		return d.CannotGenerateError()
 	}
 	types := slices.SortedFunc(slices.Values(capabilities.Types), func(a, b hsm.KeyType) int { return cmp.Compare(a, b) })
 	types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !capabilities.Makes(t) })
 	message := fmt.Sprintf("%s makes no keys of type %s, only %v", d.Serial(), keyType, types)
-	able := slices.DeleteFunc(makersOf(d.node.View(), keyType), func(name string) bool { return name == d.node.Name() })
+	able := slices.DeleteFunc(membersSupportingType(d.node.View(), keyType), func(name string) bool { return name == d.node.Name() })
 	if len(able) > 0 {
 		message += ": the devices of " + strings.Join(able, ", ") + " can, so make it there"
 	}
 	return fmt.Errorf("%w: %s", hsm.ErrUnsupported, message)
 }
 
-// WrapsNothing is [hsm.ErrWrapsNothing] with what to do about it.
-func WrapsNothing() string {
+// CannotWrapMessage is [hsm.ErrWrapsNothing] with what to do about it.
+func CannotWrapMessage() string {
 	return hsm.ErrWrapsNothing.Error() + " (nodectl device list --local shows the URI); instead of any other token, take one that wraps keys"
 }
 
-// MakesNothing returns why the device makes no keys: it wraps none, or it is not enrolled, so it
+// CannotGenerateError returns why the device makes no keys: it wraps none, or it is not enrolled, so it
 // is not known which keys would come back from their blobs.
-func (d *Device) MakesNothing() error {
+func (d *Device) CannotGenerateError() error {
 	if !d.token.Capabilities().Wraps() {
-		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s: %s", d.Serial(), WrapsNothing())}
+		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s: %s", d.Serial(), CannotWrapMessage())}
 	}
 	return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s makes and loads no keys before it is enrolled: "+
 		"stop its node, nodectl device enroll, and name the file in the device's URI (enrolment=FILE)", d.Serial())}
@@ -61,36 +61,36 @@ func (d *Device) MakesNothing() error {
 // ErrNotReported: the cluster does not know this device yet.
 var ErrNotReported = errors.New("node: the device is not reported to the cluster yet: try again")
 
-// Reported reports whether the state has this device, by its serial number, as the device of this node.
-func (d *Device) Reported() bool {
+// IsReported reports whether the state has this device, by its serial number, as the device of this node.
+func (d *Device) IsReported() bool {
 	member, ok := d.node.View().Member(d.node.ID())
 	return ok && member.Device != nil && member.Device.Serial == d.Serial()
 }
 
-// FullError turns the error for a lack of slots into one that matches [hsm.ErrFull]. It returns other errors unchanged.
-func FullError(d *Device, err error) error {
+// TranslateFullError turns the error for a lack of slots into one that matches [hsm.ErrFull]. It returns other errors unchanged.
+func TranslateFullError(d *Device, err error) error {
 	if !errors.Is(err, errDeviceFull) {
 		return err
 	}
 	return fmt.Errorf("device %s needs two free slots for a new key and its proof: %w", d.Serial(), hsm.ErrFull)
 }
 
-// Orphan releases a slot whose object may or may not have become a key. A retry of the request
+// ReleaseOrphan releases a slot whose object may or may not have become a key. A retry of the request
 // uses the object, or the sweep finds out what became of it.
-func (s *Slots) Orphan(slot hsm.Slot, tag ObjectTag, object hsm.Object) {
-	s.record(slot, SlotContent{use: slotOrphan, Tag: tag, Object: object})
+func (s *SlotTable) ReleaseOrphan(slot hsm.Slot, tag ObjectTag, object hsm.Object) {
+	s.releaseWithContent(slot, SlotContent{state: slotOrphan, Tag: tag, Object: object})
 }
 
 // ClaimOrphan takes the slot of the object that an earlier try of this request left.
-func (s *Slots) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) {
+func (s *SlotTable) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.unclaimed[request] == 0 {
+	if s.orphanCounts[request] == 0 {
 		return 0, nil
 	}
-	for slot, c := range s.content {
-		if c.use == slotOrphan && c.Tag.request == request {
-			s.set(slot, SlotContent{use: slotTaken, Tag: c.Tag})
+	for slot, c := range s.otherSlots {
+		if c.state == slotOrphan && c.Tag.request == request {
+			s.setLocked(slot, SlotContent{state: slotClaimed, Tag: c.Tag})
 			return slot, c
 		}
 	}
@@ -99,15 +99,15 @@ func (s *Slots) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) {
 
 // Operation is one use of a key in a device, with everything that its verb needs.
 type Operation struct {
-	Verb              fsm.Verbs
-	Version           *fsm.Version // for which the key was acquired
-	Input, Additional []byte
-	Hash              crypto.Hash
-	Scheme            hsm.Scheme
+	Verb                  fsm.Verbs
+	Version               *fsm.Version // for which the key was acquired
+	Input, AdditionalData []byte
+	Hash                  crypto.Hash
+	Scheme                hsm.Scheme
 }
 
-// Operate does one operation with a pinned key.
-func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]byte, error) {
+// PerformOperation does one operation with a pinned key.
+func (d *Device) PerformOperation(ctx context.Context, r *loadedKey, use Operation) ([]byte, error) {
 	switch use.Verb {
 	case fsm.Sign:
 		options := hsm.SignOptions{Scheme: use.Scheme, Hash: use.Hash}
@@ -115,22 +115,26 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 		if err != nil || !d.hardware.Load() {
 			return signature, err
 		}
-		if public, err := PublicOf(use.Version); err != nil || !VerifySignature(public, use.Input, signature, options) {
+		if public, err := VersionPublicKey(use.Version); err != nil || !VerifySignature(public, use.Input, signature, options) {
 			return nil, fmt.Errorf("node: device %s gave a signature that does not verify: %w", d.Serial(), ErrWrongKey)
 		}
 		return signature, nil
 	case fsm.Decrypt:
 		if len(use.Version.Material.Public) == 0 {
-			return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Open(ctx, r.Slot, use.Input, use.Additional) })
+			return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+				return device.Open(ctx, r.Slot, use.Input, use.AdditionalData)
+			})
 		}
-		options := hsm.DecryptOptions{Scheme: use.Scheme, Hash: use.Hash, Label: use.Additional}
+		options := hsm.DecryptOptions{Scheme: use.Scheme, Hash: use.Hash, Label: use.AdditionalData}
 		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Decrypt(ctx, r.Slot, use.Input, options) })
 	case fsm.Encrypt:
-		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Seal(ctx, r.Slot, use.Input, use.Additional) })
+		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+			return device.Seal(ctx, r.Slot, use.Input, use.AdditionalData)
+		})
 	case fsm.MAC:
-		return d.mac(ctx, r.Slot, use.Hash, use.Input)
+		return d.computeMAC(ctx, r.Slot, use.Hash, use.Input)
 	case fsm.Derive:
-		point, err := peerPoint(use.Input)
+		point, err := parsePeerPoint(use.Input)
 		if err != nil {
 			return nil, err
 		}
@@ -146,38 +150,38 @@ func (d *Device) Operate(ctx context.Context, r *residence, use Operation) ([]by
 	return nil, local.BadRequest("a device does not %s", use.Verb)
 }
 
-// Lost takes a key out of use because the device does not hold it any more.
-func (s *Slots) Lost(r *residence) {
+// InvalidateKey takes a key out of use because the device does not hold it any more.
+func (s *SlotTable) InvalidateKey(r *loadedKey) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.held.get(r.ref) != r {
+	if s.loaded.get(r.ref) != r {
 		return
 	}
-	s.device.reconciler.gone(r.ref)
-	if !s.retire(r) {
-		s.set(r.Slot, SlotContent{use: slotDoubtful})
-		s.device.Suspect()
+	s.device.reconciler.recordNotHeld(r.ref)
+	if !s.invalidateKeyLocked(r) {
+		s.setLocked(r.Slot, SlotContent{state: slotUnknown})
+		s.device.RequestProbe()
 	}
 }
 
-// Reads returns an error if this node's device cannot read keys that were wrapped as this kind of
+// CheckBlobKind returns an error if this node's device cannot read keys that were wrapped as this kind of
 // blob. The error says which members' devices can.
-func (d *Device) Reads(keyType hsm.KeyType, kind string) error {
+func (d *Device) CheckBlobKind(keyType hsm.KeyType, kind string) error {
 	kinds := d.token.Capabilities().BlobKinds
 	if slices.Contains(kinds, kind) {
 		return nil
 	}
 	message := fmt.Sprintf("device %s reads keys that were wrapped as %q, and this one was wrapped as %q", d.Serial(), kinds, kind)
 	view := d.node.View()
-	if able := HomesOf(view, keyType, kind); len(able) > 0 {
-		message += ": the devices of " + strings.Join(NamesOf(view, able), ", ") + " can, so import it there"
+	if able := EligibleMembers(view, keyType, kind); len(able) > 0 {
+		message += ": the devices of " + strings.Join(MemberNames(view, able), ", ") + " can, so import it there"
 	}
 	return local.BadRequest("%s", message)
 }
 
-// peerPoint returns the peer's public key for an ECDH as an uncompressed point, the form that
+// parsePeerPoint returns the peer's public key for an ECDH as an uncompressed point, the form that
 // devices take. peer is a SubjectPublicKeyInfo, or such a point already.
-func peerPoint(peer []byte) ([]byte, error) {
+func parsePeerPoint(peer []byte) ([]byte, error) {
 	if len(peer) > 0 && peer[0] == 4 {
 		return peer, nil
 	}
@@ -198,7 +202,7 @@ func peerPoint(peer []byte) ([]byte, error) {
 	return nil, local.BadRequest("the peer's public key is not an elliptic curve's")
 }
 
-// PublicOf returns the version's public key, nil for a symmetric key.
-func PublicOf(version *fsm.Version) (crypto.PublicKey, error) {
-	return ParsePublic(version.Material.Public)
+// VersionPublicKey returns the version's public key, nil for a symmetric key.
+func VersionPublicKey(version *fsm.Version) (crypto.PublicKey, error) {
+	return ParsePublicKey(version.Material.Public)
 }

@@ -10,13 +10,13 @@ import (
 
 func TestKeysWaitWhileOthersAreMade(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var keys newKeys
+		var keys loadDeferral
 		waiting := false
-		made := func() { keys.note(1, waiting); waiting = true }
+		made := func() { keys.recordCreated(1, waiting); waiting = true }
 		loads := func(when string, want bool) {
 			t.Helper()
-			if waiting = keys.left() > 0; waiting == want {
-				t.Errorf("%s: the versions wait for %v", when, keys.left())
+			if waiting = keys.remaining() > 0; waiting == want {
+				t.Errorf("%s: the versions wait for %v", when, keys.remaining())
 			}
 		}
 		made()
@@ -24,12 +24,12 @@ func TestKeysWaitWhileOthersAreMade(t *testing.T) {
 		made()
 		made()
 		loads("more keys", false)
-		virtualtime.Sleep(createsPause)
+		virtualtime.Sleep(creationQuietPeriod)
 		loads("a pause", true)
 
 		made()
 		loads("a single key again", true)
-		for began := time.Now(); time.Since(began) < maxLate; virtualtime.Sleep(createsPause / 2) {
+		for began := time.Now(); time.Since(began) < maxLoadDeferral; virtualtime.Sleep(creationQuietPeriod / 2) {
 			made()
 			loads("keys are being made", false)
 		}

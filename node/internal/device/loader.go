@@ -13,72 +13,72 @@ import (
 )
 
 const (
-	// loadPause is how long a restore pauses after a key if other keys were used meanwhile.
-	loadPause = 2 * time.Millisecond
-	// failedPause is how long a key that could not be loaded is left alone. storagePause is the
-	// pause after the device could not write a key, fullAgain the pause after it had no room for
+	// busyLoadDelay is how long a restore pauses after a key if other keys were used meanwhile.
+	busyLoadDelay = 2 * time.Millisecond
+	// failedLoadRetryDelay is how long a key that could not be loaded is left alone. storageRetryDelay is the
+	// pause after the device could not write a key, fullRetryDelay the pause after it had no room for
 	// one: attempts wear out a card.
-	failedPause  = time.Minute
-	storagePause = 2 * time.Second
-	fullAgain    = time.Hour
-	// maxServed bounds the list of keys for which others were evicted.
-	maxServed = 10_000
-	// maxRefused is how many refused keys a node names to the others.
-	maxRefused = 100
+	failedLoadRetryDelay = time.Minute
+	storageRetryDelay    = 2 * time.Second
+	fullRetryDelay       = time.Hour
+	// maxRoomMadeFor bounds the list of keys for which others were evicted.
+	maxRoomMadeFor = 10_000
+	// maxReportedRefusals is how many refused keys a node names to the others.
+	maxReportedRefusals = 100
 )
 
 // loader is the part of the reconciler that loads keys. Only one goroutine uses it.
 type loader struct {
 	*Reconciler
-	began time.Time // orders of failures count from here
+	startedAt time.Time // orders of failures count from here
 
-	backlog      backlog
-	basis        basis
-	capabilities hsm.Capabilities
-	comparedAll  time.Time
-	late         newKeys
-	running      bool // it is loading
+	backlog         backlog
+	basis           backlogBasis
+	capabilities    hsm.Capabilities
+	lastFullCompare time.Time
+	deferral        loadDeferral
+	running         bool // it is loading
 
-	failed  map[fsm.VersionRef]failedLoad // loads that failed
-	served  map[fsm.VersionRef]bool       // young keys that room was made for, once
-	full    map[hsm.KeyType]fullness      // by what did not fit, anyType if nothing does
-	wasFull bool                          // at the beginning of this run
-	stuck   time.Time                     // when the device last could not write; zero: it can
+	failed          map[fsm.VersionRef]failedLoad   // loads that failed
+	roomMadeFor     map[fsm.VersionRef]bool         // young keys that room was made for, once
+	full            map[hsm.KeyType]fullObservation // by what did not fit, anyKeyType if nothing does
+	wasFull         bool                            // at the beginning of this run
+	storageFailedAt time.Time                       // when the device last could not write; zero: it can
 }
 
 func newLoader(r *Reconciler) loader {
 	return loader{
-		Reconciler: r, began: time.Now(), backlog: newBacklog(), failed: make(map[fsm.VersionRef]failedLoad),
-		served: make(map[fsm.VersionRef]bool), full: make(map[hsm.KeyType]fullness),
+		Reconciler: r, startedAt: time.Now(), backlog: newBacklog(), failed: make(map[fsm.VersionRef]failedLoad),
+		roomMadeFor: make(map[fsm.VersionRef]bool), full: make(map[hsm.KeyType]fullObservation),
 	}
 }
 
 // failedLoad is the last failure to load a key.
 type failedLoad struct {
-	at      time.Time
-	storage bool // the device could not write: the key has nothing to do with it
-	refused bool // the device does not take this key
-	clash   bool // another key excludes it, and nothing may be evicted for it
+	at             time.Time
+	storageFailure bool // the device could not write: the key has nothing to do with it
+	refused        bool // the device does not take this key
+	clash          bool // another key excludes it, and nothing may be evicted for it
 }
 
-func (f failedLoad) rank() rank {
+func (f failedLoad) backlogState() backlogState {
 	if f.clash {
-		return rankClash
+		return backlogClash
 	}
-	return rankFailed
+	return backlogFailed
 }
 
-// fullness is when a device was last found full, and what it held then.
-type fullness struct {
-	at      time.Time
-	content uint64
+// fullObservation is when a device was last found full, and what it held then.
+type fullObservation struct {
+	at        time.Time
+	changeSeq uint64
 }
 
-// anyType stands for all types: the device has no slot left, so smaller keys do not fit either.
-const anyType hsm.KeyType = ""
+// anyKeyType stands for all types: the device has no slot left, so smaller keys do not fit either.
+const anyKeyType hsm.KeyType = ""
 
-// Progress says how many of the keys that it should hold a device has.
-type Progress struct {
+// LoadProgress says how many of the keys that it should hold a device has.
+type LoadProgress struct {
 	Total  int // live versions in the cluster
 	Done   int // in the device, proven since the start
 	Failed int // that could not be loaded or proven; each is tried again
@@ -90,89 +90,89 @@ type Progress struct {
 // reconcile loads the keys that the device should hold, while there is room.
 func (l *loader) reconcile(ctx context.Context) (time.Duration, error) {
 	d := l.device
-	if err := d.Usable(); err != nil {
-		l.forgetCoverage(ctx)
+	if err := d.CheckUsable(); err != nil {
+		l.resetCoverageIfBlank(ctx)
 		return 0, nil // the reconciler is woken when the device can be used
 	}
-	if err := d.slots.Open(ctx); err != nil {
+	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return time.Second, err
 	}
-	later := d.slots.compareSymmetric(ctx)
+	later := d.slots.identifySymmetricKeys(ctx)
 	l.wasFull = len(l.full) > 0
-	l.stillFull(d.slots.changed())
-	view := l.follow()
-	l.compareWaiting(view)
-	l.report(view)
-	if left := storagePause - time.Since(l.stuck); left > 0 {
+	l.expireFullObservations(d.slots.currentChangeSeq())
+	view := l.updateBacklog()
+	l.requeueWaiting(view)
+	l.publishProgress(view)
+	if left := storageRetryDelay - time.Since(l.storageFailedAt); left > 0 {
 		return left, nil
 	}
-	if pause, err := l.loadAll(ctx, view); pause > 0 || err != nil {
+	if pause, err := l.loadBacklog(ctx, view); pause > 0 || err != nil {
 		return pause, err
 	}
-	next := l.due()
+	next := l.nextRunDelay()
 	if later {
-		next = min(next, reconcileRetry)
+		next = min(next, reconcileRetryDelay)
 	}
-	return next, l.dropSpares(ctx)
+	return next, l.deleteSpares(ctx)
 }
 
-// loadAll loads what may be loaded now. It returns a pause if the device cannot go on.
-func (l *loader) loadAll(ctx context.Context, view *fsm.View) (time.Duration, error) {
+// loadBacklog loads what may be loaded now. It returns a pause if the device cannot go on.
+func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration, error) {
 	d := l.device
 	l.running = true
 	defer func() {
 		l.running, l.wasFull = false, false
-		l.holding.late.Store(false)
-		l.report(view)
+		l.coverage.onlyDeferredLoads.Store(false)
+		l.publishProgress(view)
 	}()
 	for busy, late := false, true; ; {
-		ref, c, ok := l.next()
+		ref, c, ok := l.nextToLoad()
 		if !ok {
 			return 0, nil
 		}
-		late = late && c.rank == rankLate
-		l.holding.late.Store(late)
-		if busy && !wait.Sleep(ctx, loadPause) || ctx.Err() != nil {
+		late = late && c.state == backlogDeferred
+		l.coverage.onlyDeferredLoads.Store(late)
+		if busy && !wait.Sleep(ctx, busyLoadDelay) || ctx.Err() != nil {
 			return 0, ctx.Err()
 		}
-		uses := d.slots.clock.Load()
-		err := l.load(ctx, view, ref, c)
+		uses := d.slots.lruClock.Load()
+		err := l.loadVersion(ctx, view, ref, c)
 		if err == nil {
 			uses++ // this load counts as a use too
 		}
-		busy = d.slots.clock.Load() > uses
+		busy = d.slots.lruClock.Load() > uses
 		if errors.Is(err, hsm.ErrStorage) {
-			l.stuck = time.Now()
-			return storagePause, nil // other keys would fail too
+			l.storageFailedAt = time.Now()
+			return storageRetryDelay, nil // other keys would fail too
 		}
-		if d.Usable() != nil || !d.slots.isListed() {
+		if d.CheckUsable() != nil || !d.slots.isValid() {
 			return time.Second, nil
 		}
-		view = l.follow()
-		l.report(view)
+		view = l.updateBacklog()
+		l.publishProgress(view)
 	}
 }
 
-// next returns the version to load: first keys that too few devices hold, then objects that are in the device
+// nextToLoad returns the version to load: first keys that too few devices hold, then objects that are in the device
 // and only need a proof, then the newest keys.
-func (l *loader) next() (fsm.VersionRef, class, bool) {
-	order := []rank{rankShort, rankFound}
+func (l *loader) nextToLoad() (fsm.VersionRef, backlogClass, bool) {
+	order := []backlogState{backlogNeedsCopies, backlogUnproven}
 	if l.device.slots.countProven() == 0 { // only proven keys can be evicted
 		slices.Reverse(order)
 	}
 	for _, r := range order {
-		if item, c, ok := l.backlog.first(func(c class) bool { return c.rank == r }); ok {
+		if item, c, ok := l.backlog.firstMatching(func(c backlogClass) bool { return c.state == r }); ok {
 			return item.ref, c, true
 		}
 	}
-	item, c, ok := l.backlog.first(func(c class) bool {
-		return (c.rank == rankPlain || c.rank == rankLate && l.late.left() == 0) && !l.isFull(c.keyType)
+	item, c, ok := l.backlog.firstMatching(func(c backlogClass) bool {
+		return (c.state == backlogNormal || c.state == backlogDeferred && l.deferral.remaining() == 0) && !l.isFullFor(c.keyType)
 	})
 	return item.ref, c, ok
 }
 
-// load loads one version of the backlog, and notes the outcome.
-func (l *loader) load(ctx context.Context, view *fsm.View, ref fsm.VersionRef, c class) error {
+// loadVersion loads one version of the backlog, and notes the outcome.
+func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.VersionRef, c backlogClass) error {
 	slots := l.device.slots
 	version, ok := view.Version(ref.Key, ref.N)
 	key, hasKey := view.KeyByID(ref.Key)
@@ -180,109 +180,109 @@ func (l *loader) load(ctx context.Context, view *fsm.View, ref fsm.VersionRef, c
 		l.backlog.remove(ref)
 		return nil
 	}
-	short, content := c.rank == rankShort && l.isShort(view, key, version), slots.changed()
-	held, err := slots.Acquire(ctx, key, version, short)
+	short, content := c.state == backlogNeedsCopies && l.needsCopiesUrgently(view, key, version), slots.currentChangeSeq()
+	held, err := slots.AcquireKey(ctx, key, version, short)
 	var destroyed *fsm.Error
 	full := errors.Is(err, errDeviceFull) || errors.Is(err, hsm.ErrFull)
 	switch {
 	case err == nil:
-		slots.Release(held)
-		l.canWrite(view)
+		slots.ReleaseKey(held)
+		l.retryStorageFailures(view)
 		if short {
-			l.serve(ref)
+			l.recordRoomMade(ref)
 		}
 	case errors.Is(err, errDeviceFull):
-		l.full[anyType] = fullness{time.Now(), content}
+		l.full[anyKeyType] = fullObservation{time.Now(), content}
 	case full:
-		l.full[key.Type] = fullness{time.Now(), content}
-	case isClash(err): // a use of this key evicts the other one
-		l.noteFailure(ref, failedLoad{at: time.Now(), clash: true})
-	case errors.Is(err, errFilling), errors.Is(err, ErrDeviceBlank): // it is loaded when the device has a DKEK again
+		l.full[key.Type] = fullObservation{time.Now(), content}
+	case isClashError(err): // a use of this key evicts the other one
+		l.recordFailure(ref, failedLoad{at: time.Now(), clash: true})
+	case errors.Is(err, errProvisioning), errors.Is(err, ErrDeviceBlank): // it is loaded when the device has a DKEK again
 	case ctx.Err() == nil && !errors.As(err, &destroyed):
 		l.node.Logger().Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
-		l.noteFailure(ref, failedLoad{at: time.Now(), storage: errors.Is(err, hsm.ErrStorage), refused: RefusesKey(err)})
+		l.recordFailure(ref, failedLoad{at: time.Now(), storageFailure: errors.Is(err, hsm.ErrStorage), refused: IsKeyRejected(err)})
 	}
 	if !short {
-		l.loadedInto(content, slots.changed())
+		l.carryFullObservations(content, slots.currentChangeSeq())
 	}
-	if !full || c.rank == rankShort || c.rank == rankFound { // otherwise it keeps its place until there is room
-		l.backlog.put(ref, class{rankTried, key.Type}, 0)
-		l.compare(view, version, false)
+	if !full || c.state == backlogNeedsCopies || c.state == backlogUnproven { // otherwise it keeps its place until there is room
+		l.backlog.put(ref, backlogClass{backlogAttempted, key.Type}, 0)
+		l.reconcileVersion(view, version, false)
 	}
 	return err
 }
 
-// due returns how long it takes until a version may be loaded that may not be now.
-func (l *loader) due() time.Duration {
-	next := reconcileEvery
-	if item, _, ok := l.backlog.first(func(c class) bool { return c.rank == rankFailed || c.rank == rankClash }); ok {
-		next = min(next, time.Duration(item.order)+failedPause-time.Since(l.began))
+// nextRunDelay returns how long it takes until a version may be loaded that may not be now.
+func (l *loader) nextRunDelay() time.Duration {
+	next := reconcileInterval
+	if item, _, ok := l.backlog.firstMatching(func(c backlogClass) bool { return c.state == backlogFailed || c.state == backlogClash }); ok {
+		next = min(next, time.Duration(item.sortKey)+failedLoadRetryDelay-time.Since(l.startedAt))
 	}
-	if left := l.late.left(); left > 0 && l.backlog.counts[rankLate] > 0 {
+	if left := l.deferral.remaining(); left > 0 && l.backlog.counts[backlogDeferred] > 0 {
 		next = min(next, left)
 	}
-	if l.backlog.counts[rankArriving] > 0 {
-		next = min(next, createsPause)
+	if l.backlog.counts[backlogCommitting] > 0 {
+		next = min(next, creationQuietPeriod)
 	}
-	return max(next, minPause)
+	return max(next, minTaskDelay)
 }
 
-// stillFull forgets that the device was full, if what it holds has changed since or the finding
-// is older than fullAgain.
-func (l *loader) stillFull(content uint64) {
-	maps.DeleteFunc(l.full, func(_ hsm.KeyType, f fullness) bool {
-		return f.content != content || time.Since(f.at) >= fullAgain
+// expireFullObservations forgets that the device was full, if what it holds has changed since or the finding
+// is older than fullRetryDelay.
+func (l *loader) expireFullObservations(content uint64) {
+	maps.DeleteFunc(l.full, func(_ hsm.KeyType, f fullObservation) bool {
+		return f.changeSeq != content || time.Since(f.at) >= fullRetryDelay
 	})
 }
 
-// isFull tells whether keys of a type are known not to fit.
-func (l *loader) isFull(keyType hsm.KeyType) bool {
-	_, nothing := l.full[anyType]
+// isFullFor tells whether keys of a type are known not to fit.
+func (l *loader) isFullFor(keyType hsm.KeyType) bool {
+	_, nothing := l.full[anyKeyType]
 	_, this := l.full[keyType]
 	return nothing || this
 }
 
-// loadedInto is called after a try to load a key for which nothing was evicted. What did not fit
+// carryFullObservations is called after a try to load a key for which nothing was evicted. What did not fit
 // before does not fit now, so it keeps the findings of a full device valid for what the device
 // holds now.
-func (l *loader) loadedInto(before, now uint64) {
+func (l *loader) carryFullObservations(before, now uint64) {
 	for what, f := range l.full {
-		if f.content == before {
-			l.full[what] = fullness{f.at, now}
+		if f.changeSeq == before {
+			l.full[what] = fullObservation{f.at, now}
 		}
 	}
 }
 
-// report publishes the progress. A device that was full counts as full until a run has shown otherwise.
-func (l *loader) report(view *fsm.View) {
+// publishProgress publishes the progress. A device that was full counts as full until a run has shown otherwise.
+func (l *loader) publishProgress(view *fsm.View) {
 	counts := &l.backlog.counts
-	p := Progress{Failed: counts[rankFailed], Room: len(l.full) == 0 && !l.wasFull && counts[rankClash] == 0, At: l.node.Now()}
-	p.Total, p.Unable = CountLive(view, l.capabilities, l.basis.kcv)
-	p.Done = max(0, min(l.device.slots.countProven(), p.Total-p.Unable-len(l.backlog.places)))
-	p.Total -= counts[rankArriving]
+	p := LoadProgress{Failed: counts[backlogFailed], Room: len(l.full) == 0 && !l.wasFull && counts[backlogClash] == 0, At: l.node.Now()}
+	p.Total, p.Unable = CountLiveVersions(view, l.capabilities, l.basis.kcv)
+	p.Done = max(0, min(l.device.slots.countProven(), p.Total-p.Unable-len(l.backlog.positions)))
+	p.Total -= counts[backlogCommitting]
 	l.progress.Store(&p)
-	l.progressOf.Store(l.basis.erasures)
+	l.progressEraseCount.Store(l.basis.eraseCount)
 }
 
-// serve remembers that room was made for a key. A full list is emptied first: old entries have no
+// recordRoomMade remembers that room was made for a key. A full list is emptied first: old entries have no
 // effect.
-func (l *loader) serve(ref fsm.VersionRef) {
-	if len(l.served) >= maxServed {
-		clear(l.served)
+func (l *loader) recordRoomMade(ref fsm.VersionRef) {
+	if len(l.roomMadeFor) >= maxRoomMadeFor {
+		clear(l.roomMadeFor)
 	}
-	l.served[ref] = true
+	l.roomMadeFor[ref] = true
 }
 
-func (l *loader) noteFailure(ref fsm.VersionRef, f failedLoad) {
+func (l *loader) recordFailure(ref fsm.VersionRef, f failedLoad) {
 	l.failed[ref] = f
-	if named := slices.Contains(l.Refused(), ref); named != f.refused && (named || len(l.Refused()) < maxRefused) {
+	if named := slices.Contains(l.RefusedVersions(), ref); named != f.refused && (named || len(l.RefusedVersions()) < maxReportedRefusals) {
 		l.publishRefused()
 	}
 }
 
-func (l *loader) forgetFailure(ref fsm.VersionRef) {
+func (l *loader) clearFailure(ref fsm.VersionRef) {
 	refused := l.failed[ref].refused
-	if delete(l.failed, ref); refused && slices.Contains(l.Refused(), ref) {
+	if delete(l.failed, ref); refused && slices.Contains(l.RefusedVersions(), ref) {
 		l.publishRefused()
 	}
 }
@@ -291,7 +291,7 @@ func (l *loader) publishRefused() {
 	var refs []fsm.VersionRef
 	for ref, f := range l.failed {
 		if f.refused {
-			if refs = append(refs, ref); len(refs) == maxRefused {
+			if refs = append(refs, ref); len(refs) == maxReportedRefusals {
 				break
 			}
 		}
@@ -299,17 +299,17 @@ func (l *loader) publishRefused() {
 	l.refused.Store(&refs)
 }
 
-// canWrite is called when the device has written a key. If it could not write before, the keys
+// retryStorageFailures is called when the device has written a key. If it could not write before, the keys
 // that failed for that reason are tried again.
-func (l *loader) canWrite(view *fsm.View) {
-	if l.stuck.IsZero() {
+func (l *loader) retryStorageFailures(view *fsm.View) {
+	if l.storageFailedAt.IsZero() {
 		return
 	}
-	l.stuck = time.Time{}
+	l.storageFailedAt = time.Time{}
 	for ref, f := range l.failed {
-		if f.storage {
-			l.forgetFailure(ref)
-			l.compareRef(view, ref, false)
+		if f.storageFailure {
+			l.clearFailure(ref)
+			l.reconcileRef(view, ref, false)
 		}
 	}
 }

@@ -72,7 +72,7 @@ func (f *mixedFixture) replaces(m *nodetest.Member, plug func(*nodetest.Member))
 	m.Start()
 	f.Leader()
 	f.Provision(m)
-	f.Eventually(m.Name+" has reported its new device", clustertest.DeviceOf(m.Node).Reported)
+	f.Eventually(m.Name+" has reported its new device", clustertest.DeviceOf(m.Node).IsReported)
 	f.allBack(m)
 }
 

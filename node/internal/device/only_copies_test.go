@@ -66,7 +66,7 @@ func (c ownersCard) certifiedKey(t *testing.T) (public crypto.PublicKey, der []b
 	public = c.Create(c.member, "web", hsm.ECDSAP256).Public()
 	der = issueCertificate(t, public, "web", 2)
 	c.storeCertificate(der)
-	if aside := clustertest.CountedObjects(c.member.Node).Aside; len(aside) != 1 || aside[0].Slot != 0xCE01 {
+	if aside := clustertest.CountedObjects(c.member.Node).Quarantined; len(aside) != 1 || aside[0].Slot != 0xCE01 {
 		t.Fatalf("quarantined: %+v", aside)
 	}
 	return public, der
@@ -81,7 +81,7 @@ func TestAFailedDeletionOfACertificateIsReported(t *testing.T) {
 			}
 			return nil, nil
 		})
-		err := clustertest.DeviceOf(c.member.Node).DeleteAside(t.Context(), 0xCE01)
+		err := clustertest.DeviceOf(c.member.Node).DeleteQuarantined(t.Context(), 0xCE01)
 		if err == nil || !c.hasCertificate(der) {
 			t.Errorf("the deletion returned %v; the card has the certificate: %v", err, c.hasCertificate(der))
 		}
@@ -99,12 +99,12 @@ func TestASupersededCertificateDoesNotBlockTheErasure(t *testing.T) {
 		}{{"web", 1, false}, {"mail", 3, false}, {"web", 3, true}} {
 			chain := [][]byte{issueCertificate(t, public, saved.name, saved.years)}
 			clustertest.Must(t, c.member.SetCertificate(ctx, "web", chain))
-			err, objects := device.MayRefill(ctx), device.Slots().Objects()
-			if (err == nil) != saved.supersedes || (len(objects.Copies) == 1) != saved.supersedes {
+			err, objects := device.CheckCanReprovision(ctx), device.Slots().Summary()
+			if (err == nil) != saved.supersedes || (len(objects.ForeignCopies) == 1) != saved.supersedes {
 				t.Errorf("%+v: %v, %+v", saved, err, objects)
 			}
 		}
-		if err := device.DeleteAside(ctx, 0xCE01); err != nil || c.hasCertificate(der) {
+		if err := device.DeleteQuarantined(ctx, 0xCE01); err != nil || c.hasCertificate(der) {
 			t.Errorf("the superseded certificate was not deleted: %v", err)
 		}
 	})
@@ -117,12 +117,12 @@ func TestAKeyWithAnUnsavedCertificateIsNotEvicted(t *testing.T) {
 		slots := clustertest.DeviceOf(c.member.Node).Slots()
 		var err error
 		for taken := 0; err == nil; taken++ {
-			_, err = slots.Take(t.Context(), true, taken)
+			_, err = slots.Allocate(t.Context(), true, taken)
 		}
 		if !strings.Contains(err.Error(), `certificate "web@1"`) || !c.hasCertificate(der) {
 			t.Errorf("%v; the card has the certificate: %v", err, c.hasCertificate(der))
 		}
-		if n := slots.Objects().Resident; n != 1 {
+		if n := slots.Summary().Loaded; n != 1 {
 			t.Errorf("%d keys are left, want only the one with the certificate", n)
 		}
 	})

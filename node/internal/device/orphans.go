@@ -12,26 +12,26 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// orphan is an object of this node that is no key, as far as the node knows.
-type orphan struct {
+// taggedSlot is an object of this node that is no key, as far as the node knows.
+type taggedSlot struct {
 	slot hsm.Slot
 	tag  ObjectTag
 }
 
-// whyYounger is the reason for keeping aside an object that isYounger reports.
-const whyYounger = "the state is older than this object: the cluster or this node was restored from an old copy"
+// reasonNewerThanLog is the reason for keeping aside an object that isNewerThanLog reports.
+const reasonNewerThanLog = "the state is older than this object: the cluster or this node was restored from an old copy"
 
-// sweep finds out what became of objects without a key, and deletes those that an applied Abort
+// sweepOrphans finds out what became of objects without a key, and deletes those that an applied Abort
 // names. If a key and its Abort compete, the one that is committed first wins.
-func (r *Reconciler) sweep(ctx context.Context) (time.Duration, error) {
+func (r *Reconciler) sweepOrphans(ctx context.Context) (time.Duration, error) {
 	d := r.device
-	if d.Usable() != nil {
+	if d.CheckUsable() != nil {
 		return 0, nil
 	}
 	var errs []error
-	if orphans := d.slots.leftOf(slotOrphan); len(orphans) > 0 {
+	if orphans := d.slots.slotsInState(slotOrphan); len(orphans) > 0 {
 		// Without a quorum, an orphan may be a key that this node does not know yet.
-		if err := r.boot(ctx); err != nil {
+		if err := r.checkMayDelete(ctx); err != nil {
 			return 0, err
 		}
 		view, err := r.node.LatestView(ctx)
@@ -39,66 +39,66 @@ func (r *Reconciler) sweep(ctx context.Context) (time.Duration, error) {
 			return 0, err
 		}
 		for _, o := range orphans {
-			errs = append(errs, r.abort(ctx, view, o))
+			errs = append(errs, r.resolveOrphan(ctx, view, o))
 		}
 	}
 	errs = append(errs, r.deleteDuplicates(ctx), r.deleteAborted(ctx))
 	return 0, errors.Join(errs...)
 }
 
-// awaitSweep gives the sweep a moment for the orphans that are left. Until their requests are aborted, they look like
+// awaitOrphanSweep gives the sweep a moment for the orphans that are left. Until their requests are aborted, they look like
 // the only copies of keys.
-func (d *Device) awaitSweep(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, 2*maxPause)
+func (d *Device) awaitOrphanSweep(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, 2*maxTaskDelay)
 	defer cancel()
-	for len(d.slots.leftOf(slotOrphan)) > 0 && wait.Sleep(ctx, minPause) {
+	for len(d.slots.slotsInState(slotOrphan)) > 0 && wait.Sleep(ctx, minTaskDelay) {
 		d.Reconciler().WakeUp()
 	}
 }
 
-// boot makes one linearizable read after the start. Before that, nothing is deleted that the log
+// checkMayDelete makes one linearizable read after the start. Before that, nothing is deleted that the log
 // has to decide on. Nor is it after the host was put back, until operators have signed a plan,
 // or on a fenced node.
-func (r *Reconciler) boot(ctx context.Context) error {
+func (r *Reconciler) checkMayDelete(ctx context.Context) error {
 	if err := r.node.FencedErr(); err != nil {
 		return err
 	}
 	if err := r.node.HostRestoredErr(); err != nil {
 		return err
 	}
-	if r.booted.Load() {
+	if r.stateConfirmed.Load() {
 		return nil
 	}
 	if _, err := r.node.LatestView(ctx); err != nil {
 		return err
 	}
-	r.booted.Store(true)
+	r.stateConfirmed.Store(true)
 	return nil
 }
 
-// isYounger reports whether an object is younger than the log with which this node started, and
+// isNewerThanLog reports whether an object is younger than the log with which this node started, and
 // was not made by this process. That log is then an old copy: a node makes objects only at states
 // that are in its log. The object may have become a key in the part that is missing. The state
 // cannot tell, because new commands take it past the object's index.
-func (r *Reconciler) isYounger(tag ObjectTag) bool {
-	return tag.index > r.membership.Log.OpenedAt() && !r.device.creations.isOwn(tag.request)
+func (r *Reconciler) isNewerThanLog(tag ObjectTag) bool {
+	return tag.index > r.membership.Log.LastIndexAtOpen() && !r.device.creations.hasUnresolvedAttempt(tag.request)
 }
 
-// abort aborts the request of one orphan, unless the request has made a key after all.
-func (r *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error {
+// resolveOrphan aborts the request of one orphan, unless the request has made a key after all.
+func (r *Reconciler) resolveOrphan(ctx context.Context, view *fsm.View, o taggedSlot) error {
 	slots := r.device.slots
-	if r.device.creations.inFlight(o.tag.request) {
+	if r.device.creations.isInFlight(o.tag.request) {
 		return nil
 	}
 	if _, ok := view.VersionByRequest(o.tag.request); ok {
-		slots.recognise(view)
+		slots.reclassifyAll(view)
 		return nil
 	}
 	if _, ok := view.Aborted(o.tag.request); ok {
 		return nil
 	}
-	if r.isYounger(o.tag) {
-		slots.asideOrphan(o, whyYounger)
+	if r.isNewerThanLog(o.tag) {
+		slots.quarantineOrphan(o, reasonNewerThanLog)
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
@@ -111,7 +111,7 @@ func (r *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error 
 	case errors.Is(err, fsm.WrongState):
 		return nil // aborted for another node's object of this request: ours follows
 	case errors.As(err, &refused) && refused.Code == fsm.Conflict:
-		slots.asideOrphan(o, refused.Message)
+		slots.quarantineOrphan(o, refused.Message)
 		return nil
 	}
 	return err
@@ -122,14 +122,14 @@ func (r *Reconciler) abort(ctx context.Context, view *fsm.View, o orphan) error 
 func (r *Reconciler) deleteAborted(ctx context.Context) error {
 	var own []*fsm.Aborted
 	for a := range r.node.View().Aborts() {
-		if a.Node == r.node.ID() && !r.device.creations.inFlight(a.Request) {
+		if a.Node == r.node.ID() && !r.device.creations.isInFlight(a.Request) {
 			own = append(own, a)
 		}
 	}
 	if len(own) == 0 {
 		return nil
 	}
-	if err := r.boot(ctx); err != nil {
+	if err := r.checkMayDelete(ctx); err != nil {
 		return err
 	}
 	named := make(map[fsm.RequestID]bool, len(own))
@@ -139,7 +139,7 @@ func (r *Reconciler) deleteAborted(ctx context.Context) error {
 		}
 		named[a.Request] = true
 	}
-	left, err := r.device.deleteNamed(ctx, named)
+	left, err := r.device.deleteByRequests(ctx, named)
 	if err != nil {
 		return err
 	}
@@ -156,51 +156,51 @@ func (r *Reconciler) deleteAborted(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// deleteNamed deletes the objects of these requests, which an applied Abort or Destroy names, and
+// deleteByRequests deletes the objects of these requests, which an applied Abort or Destroy names, and
 // lists the device again. left has the requests of which an object is still there. Only the
 // device's own list counts, not the table of slots, except that the table knows the keys of objects
 // without a tag.
-func (d *Device) deleteNamed(ctx context.Context, named map[fsm.RequestID]bool) (left map[fsm.RequestID]bool, err error) {
-	began := d.slots.changed()
+func (d *Device) deleteByRequests(ctx context.Context, named map[fsm.RequestID]bool) (left map[fsm.RequestID]bool, err error) {
+	began := d.slots.currentChangeSeq()
 	view := d.node.View()
-	_, all := d.slots.named(view, named)
-	listed, blank, err := d.enumerate(ctx, named, all)
+	_, all := d.slots.slotsForRequests(view, named)
+	listed, blank, err := d.listForRequests(ctx, named, all)
 	if err != nil {
 		return nil, err
 	}
 	view = d.node.View()
-	untagged, _ := d.slots.named(view, named)
+	untagged, _ := d.slots.slotsForRequests(view, named)
 	var errs []error
 	for _, object := range listed {
-		if _, is := isNamed(view, object, named, untagged); !is || !d.slots.seize(object.Slot, began) {
+		if _, is := matchRequest(view, object, named, untagged); !is || !d.slots.claimForDeletion(object.Slot, began) {
 			continue
 		}
-		if err := d.erase(ctx, object.Slot); err != nil {
-			d.slots.leave(object.Slot)
+		if err := d.deleteObject(ctx, object.Slot); err != nil {
+			d.slots.releaseUnknown(object.Slot)
 			errs = append(errs, fmt.Errorf("node: delete the object in slot %d: %w", object.Slot, err))
 			continue
 		}
-		d.slots.PutBack(object.Slot)
+		d.slots.ReleaseEmpty(object.Slot)
 	}
 	if err := d.Sync(ctx); err != nil && !blank {
 		return nil, errors.Join(append(errs, err)...)
 	}
-	if listed, _, err = d.enumerate(ctx, named, all); err != nil {
+	if listed, _, err = d.listForRequests(ctx, named, all); err != nil {
 		return nil, errors.Join(append(errs, err)...)
 	}
 	left = make(map[fsm.RequestID]bool)
 	for _, object := range listed {
-		if request, is := isNamed(view, object, named, untagged); is {
+		if request, is := matchRequest(view, object, named, untagged); is {
 			left[request] = true
 		}
 	}
 	return left, errors.Join(errs...)
 }
 
-// isNamed reports to which of these requests an object belongs, if to any. If the request made a
+// matchRequest reports to which of these requests an object belongs, if to any. If the request made a
 // key, an object with another public key is not that key and does not count. untagged has the
 // requests of objects without a tag.
-func isNamed(view *fsm.View, object hsm.Object, named map[fsm.RequestID]bool, untagged map[hsm.Slot]fsm.RequestID) (request fsm.RequestID, is bool) {
+func matchRequest(view *fsm.View, object hsm.Object, named map[fsm.RequestID]bool, untagged map[hsm.Slot]fsm.RequestID) (request fsm.RequestID, is bool) {
 	tag, ours := parseTag(object.Tag)
 	if request, is = tag.request, named[tag.request]; !ours {
 		request, is = untagged[object.Slot]
@@ -209,21 +209,21 @@ func isNamed(view *fsm.View, object hsm.Object, named map[fsm.RequestID]bool, un
 		return request, false
 	}
 	version, ok := view.VersionByRequest(request)
-	return request, !ok || samePublic(object, version)
+	return request, !ok || publicKeyMayMatch(object, version)
 }
 
-// enumerate lists the objects in the device: with all every one, otherwise at least those whose tags name one of
+// listForRequests lists the objects in the device: with all every one, otherwise at least those whose tags name one of
 // these requests. A blank device has none.
-func (d *Device) enumerate(ctx context.Context, requests map[fsm.RequestID]bool, all bool) (objects []hsm.Object, blank bool, err error) {
+func (d *Device) listForRequests(ctx context.Context, requests map[fsm.RequestID]bool, all bool) (objects []hsm.Object, blank bool, err error) {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State == hsm.Blank {
 		return nil, err == nil, err
 	}
 	if all {
-		objects, err = d.list(ctx)
+		objects, err = d.listObjects(ctx)
 		return objects, false, err
 	}
-	objects, err = d.search(ctx, func(device hsm.Searcher) (objects []hsm.Object, err error) {
+	objects, err = d.searchObjects(ctx, func(device hsm.Searcher) (objects []hsm.Object, err error) {
 		for request := range requests {
 			found, err := device.Find(ctx, request)
 			if err != nil {
@@ -236,55 +236,55 @@ func (d *Device) enumerate(ctx context.Context, requests map[fsm.RequestID]bool,
 	return objects, false, err
 }
 
-// leftOf returns the objects with this use: slotOrphan or slotDuplicate.
-func (s *Slots) leftOf(use slotUse) []orphan {
+// slotsInState returns the objects with this use: slotOrphan or slotDuplicate.
+func (s *SlotTable) slotsInState(use slotState) []taggedSlot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var list []orphan
-	for slot, c := range s.content {
-		if c.use == use {
-			list = append(list, orphan{slot, c.Tag})
+	var list []taggedSlot
+	for slot, c := range s.otherSlots {
+		if c.state == use {
+			list = append(list, taggedSlot{slot, c.Tag})
 		}
 	}
 	return list
 }
 
-func (s *Slots) asideOrphan(o orphan, why string) {
+func (s *SlotTable) quarantineOrphan(o taggedSlot, why string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if c := s.content[o.slot]; c != nil && c.use == slotOrphan && c.Tag == o.tag {
-		s.set(o.slot, SlotContent{use: slotAside, Tag: o.tag, Object: c.Object, why: why, early: true})
-		s.device.Suspect()
+	if c := s.otherSlots[o.slot]; c != nil && c.state == slotOrphan && c.Tag == o.tag {
+		s.setLocked(o.slot, SlotContent{state: slotQuarantined, Tag: o.tag, Object: c.Object, reason: why, provisional: true})
+		s.device.RequestProbe()
 	}
 }
 
-// changed counts the changes of what the slots hold.
-func (s *Slots) changed() uint64 {
+// currentChangeSeq counts the changes of what the slots hold.
+func (s *SlotTable) currentChangeSeq() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.changes
+	return s.changeSeq
 }
 
-// seize takes a slot whose object is to be deleted, if no operation owns it. The object is from
+// claimForDeletion takes a slot whose object is to be deleted, if no operation owns it. The object is from
 // an enumeration that began when changes had the value began. If the slot has changed since, it
 // holds another object and is left alone.
-func (s *Slots) seize(slot hsm.Slot, began uint64) bool {
+func (s *SlotTable) claimForDeletion(slot hsm.Slot, began uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := s.at(slot)
+	c := s.contentLocked(slot)
 	switch {
-	case !s.isOpen:
+	case !s.valid:
 		return false
 	case c == nil:
-		s.doubt(slot)
+		s.markUnknownLocked(slot)
 		return false
-	case c.use == slotTaken || c.since > began:
+	case c.state == slotClaimed || c.changeSeq > began:
 		return false
-	case c.use == slotResident:
-		r := s.held.get(c.ref)
-		return r != nil && s.withdrawLocked(r)
+	case c.state == slotLoaded:
+		r := s.loaded.get(c.ref)
+		return r != nil && s.withdrawIfIdleLocked(r)
 	}
-	s.forgetFound(slot)
-	s.set(slot, SlotContent{use: slotTaken})
+	s.dropUnprovenAtLocked(slot)
+	s.setLocked(slot, SlotContent{state: slotClaimed})
 	return true
 }

@@ -32,8 +32,8 @@ var ErrWrongKey = errors.New("node: the object in the device is not this key")
 // used for anything else.
 const proofDomain = "keycustodian v1 key proof\x00"
 
-// ParsePublic reads a SubjectPublicKeyInfo; nil for none.
-func ParsePublic(der []byte) (crypto.PublicKey, error) {
+// ParsePublicKey reads a SubjectPublicKeyInfo; nil for none.
+func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
 	if len(der) == 0 {
 		return nil, nil
 	}
@@ -44,16 +44,16 @@ func ParsePublic(der []byte) (crypto.PublicKey, error) {
 	return public, nil
 }
 
-// Prove checks that a slot holds the key. An asymmetric key signs a fresh nonce, and its
+// ProveKey checks that a slot holds the key. An asymmetric key signs a fresh nonce, and its
 // replicated public key must verify the signature. If it is for key agreement, it also agrees
 // with a fresh ephemeral key, except on P-224. A symmetric key must give the check value that was recorded
 // when it was made.
-func (d *Device) Prove(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
+func (d *Device) ProveKey(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
 	var err error
 	if key.Type.Symmetric() {
-		err = d.proveCheck(ctx, slot, key.Type, version.Request, version.Material.Check)
+		err = d.proveSymmetric(ctx, slot, key.Type, version.Request, version.Material.Check)
 	} else {
-		err = d.provePublic(ctx, slot, public, key.Usage)
+		err = d.proveAsymmetric(ctx, slot, public, key.Usage)
 	}
 	if err != nil {
 		return fmt.Errorf("node: prove %s@%d: %w", key.Name, version.N, err)
@@ -68,7 +68,7 @@ func (d *Device) ProveBlob(ctx context.Context, blob []byte, keyType hsm.KeyType
 		return false, nil
 	}
 	found, err := withLogin(ctx, d, func(device hsm.Device) (crypto.PublicKey, error) {
-		return device.(counted).publicOf(ctx, blob, keyType)
+		return device.(meteredDevice).publicKeyOfBlob(ctx, blob, keyType)
 	})
 	if errors.Is(err, hsm.ErrUnsupported) {
 		return false, nil
@@ -79,8 +79,8 @@ func (d *Device) ProveBlob(ctx context.Context, blob []byte, keyType hsm.KeyType
 	return true, err
 }
 
-func (d *Device) proveCheck(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, request fsm.RequestID, want []byte) error {
-	mac, err := d.CheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(request))
+func (d *Device) proveSymmetric(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, request fsm.RequestID, want []byte) error {
+	mac, err := d.ComputeCheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(request))
 	if err != nil {
 		return err
 	}
@@ -90,19 +90,19 @@ func (d *Device) proveCheck(ctx context.Context, slot hsm.Slot, keyType hsm.KeyT
 	return nil
 }
 
-// CheckValue returns the 16 bytes by which the symmetric key in a slot is recognised: the AES-CMAC of a
+// ComputeCheckValue returns the 16 bytes by which the symmetric key in a slot is recognised: the AES-CMAC of a
 // message, or the first half of its HMAC-SHA-256.
-func (d *Device) CheckValue(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, message []byte) ([]byte, error) {
+func (d *Device) ComputeCheckValue(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, message []byte) ([]byte, error) {
 	var hash crypto.Hash
 	if keyType.Family() == hsm.FamilyHMAC {
 		hash = crypto.SHA256
 	}
-	mac, err := d.mac(ctx, slot, hash, message)
+	mac, err := d.computeMAC(ctx, slot, hash, message)
 	return mac[:min(len(mac), 16)], err
 }
 
-// mac logs in if necessary, and returns the HMAC of a message, or without a hash its AES-CMAC.
-func (d *Device) mac(ctx context.Context, slot hsm.Slot, hash crypto.Hash, message []byte) ([]byte, error) {
+// computeMAC logs in if necessary, and returns the HMAC of a message, or without a hash its AES-CMAC.
+func (d *Device) computeMAC(ctx context.Context, slot hsm.Slot, hash crypto.Hash, message []byte) ([]byte, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
 		if hash == 0 {
 			return device.CMAC(ctx, slot, message)
@@ -111,12 +111,12 @@ func (d *Device) mac(ctx context.Context, slot hsm.Slot, hash crypto.Hash, messa
 	})
 }
 
-func (d *Device) provePublic(ctx context.Context, slot hsm.Slot, public crypto.PublicKey, usage fsm.Verbs) error {
+func (d *Device) proveAsymmetric(ctx context.Context, slot hsm.Slot, public crypto.PublicKey, usage fsm.Verbs) error {
 	if err := d.proveSignature(ctx, slot, public); err != nil {
 		return err
 	}
 	if own, ok := public.(*ecdsa.PublicKey); ok && usage&fsm.Derive != 0 && own.Curve != elliptic.P224() {
-		return d.proveAgreement(ctx, slot, own)
+		return d.proveKeyAgreement(ctx, slot, own)
 	}
 	return nil
 }
@@ -153,7 +153,7 @@ func (d *Device) proveSignature(ctx context.Context, slot hsm.Slot, public crypt
 	return nil
 }
 
-func (d *Device) proveAgreement(ctx context.Context, slot hsm.Slot, public *ecdsa.PublicKey) error {
+func (d *Device) proveKeyAgreement(ctx context.Context, slot hsm.Slot, public *ecdsa.PublicKey) error {
 	theirs, err := public.ECDH()
 	if err != nil {
 		return err
@@ -199,8 +199,8 @@ func VerifySignature(public crypto.PublicKey, input, signature []byte, options h
 	return false
 }
 
-// MarshalPublic reverses ParsePublic.
-func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
+// MarshalPublicKey reverses ParsePublicKey.
+func MarshalPublicKey(public crypto.PublicKey) ([]byte, error) {
 	if public == nil {
 		return nil, nil
 	}

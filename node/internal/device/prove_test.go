@@ -37,7 +37,7 @@ func TestProveBlob(t *testing.T) {
 		{"a type that it cannot compare", tellsPublic{err: hsm.ErrUnsupported}, false, nil},
 		{"a device that cannot do it", struct{ hsm.Device }{}, false, nil},
 	} {
-		d := &Device{token: hsm.Token{Device: counted{c.device, func(string, bool, time.Duration) {}}}}
+		d := &Device{token: hsm.Token{Device: meteredDevice{c.device, func(string, bool, time.Duration) {}}}}
 		known, err := d.ProveBlob(t.Context(), nil, hsm.Ed25519, made)
 		if known != c.known || !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, %v", c.name, known, err)

@@ -13,10 +13,10 @@ import (
 
 var errContentUnknown = errors.New("node: the content of the device is not known")
 
-// Quarantine returns the keys in the device that a custodian created and that the state does not have. It reads the
+// QuarantinedKeys returns the keys in the device that a custodian created and that the state does not have. It reads the
 // table of slots, which is cheap. With inspect, it lists the device if that table is closed, as it is for a device
 // whose DKEK the state does not have. It returns an error if it cannot determine the content.
-func (d *Device) Quarantine(ctx context.Context, inspect bool) (q safety.Quarantine, err error) {
+func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Quarantine, err error) {
 	if d.node.StateMayBeIncomplete() {
 		return q, errContentUnknown // every key would appear to be missing from the state
 	}
@@ -24,8 +24,8 @@ func (d *Device) Quarantine(ctx context.Context, inspect bool) (q safety.Quarant
 	if h := d.Health(); h != nil && errors.Is(h.Err, ErrDeviceBlank) {
 		return q, nil
 	}
-	if inspect && errors.Is(d.slots.Open(ctx), ErrForeignDKEK) {
-		objects, err := d.list(ctx)
+	if inspect && errors.Is(d.slots.ScanIfNeeded(ctx), ErrForeignDKEK) {
+		objects, err := d.listObjects(ctx)
 		for _, object := range objects {
 			if tag, ours := parseTag(object.Tag); ours {
 				addQuarantined(&q, view, tag, object)
@@ -33,17 +33,17 @@ func (d *Device) Quarantine(ctx context.Context, inspect bool) (q safety.Quarant
 		}
 		return q, err
 	}
-	return d.slots.quarantine(view)
+	return d.slots.quarantinedKeys(view)
 }
 
-func (s *Slots) quarantine(view *fsm.View) (q safety.Quarantine, _ error) {
+func (s *SlotTable) quarantinedKeys(view *fsm.View) (q safety.Quarantine, _ error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !s.isOpen {
+	if !s.valid {
 		return q, errContentUnknown
 	}
-	for _, c := range s.content { // this map does not have the cluster's keys
-		if c.use == slotAside && c.Tag != (ObjectTag{}) {
+	for _, c := range s.otherSlots { // this map does not have the cluster's keys
+		if c.state == slotQuarantined && c.Tag != (ObjectTag{}) {
 			addQuarantined(&q, view, c.Tag, c.Object)
 		}
 		if q.Truncated {
@@ -63,7 +63,7 @@ func addQuarantined(q *safety.Quarantine, view *fsm.View, tag ObjectTag, object 
 		q.Truncated = true
 	default:
 		key := safety.QuarantinedKey{Request: tag.request, Label: text.Printable(object.Label)}
-		if public := publicOf(object); public != nil {
+		if public := objectPublicKeyDER(object); public != nil {
 			key.Public = fsm.FingerprintOf(public)
 		}
 		q.Keys = append(q.Keys, key)

@@ -12,44 +12,44 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-const whyForeign = "it was not made by a custodian"
+const reasonForeign = "it was not made by a custodian"
 
-func nothingAside(slot hsm.Slot) error {
+func notQuarantinedError(slot hsm.Slot) error {
 	return local.NotFound("slot %d holds nothing that was kept aside", slot)
 }
 
-// onlyCopies returns the objects and certificates that would be lost if the device were initialised. A
+// findOnlyCopies returns the objects and certificates that would be lost if the device were initialised. A
 // device without this cluster's DKEK has no table of slots. There, these are the objects that are
 // kept aside.
-func (d *Device) onlyCopies(ctx context.Context, view *fsm.View, objects []hsm.Object) (aside []AsideObject) {
-	known := d.originalsIn(ctx, view, objects)
+func (d *Device) findOnlyCopies(ctx context.Context, view *fsm.View, objects []hsm.Object) (aside []QuarantinedObject) {
+	known := d.matchListedObjects(ctx, view, objects)
 	for _, o := range objects {
 		version := known[o.Slot]
 		if tag, ours := parseTag(o.Tag); ours && o.Certificate != nil {
 			version, _ = view.VersionByRequest(tag.request)
 		}
-		if certificate, use := classifyCertificate(view, o, version); use == slotAside {
+		if certificate, use := classifyCertificate(view, o, version); use == slotQuarantined {
 			aside = append(aside, certificate)
 		}
-		if comesBack(view, o, known[o.Slot]) {
+		if isSafeToErase(view, o, known[o.Slot]) {
 			continue
 		}
 		tag, ours := parseTag(o.Tag)
 		why := "the cluster has no backup of it"
 		if original := known[o.Slot]; original != nil {
-			why = whyDestroyed(view, original)
+			why = reasonDestroyed(view, original)
 		} else if !ours {
-			why = whyForeign
+			why = reasonForeign
 		}
-		aside = append(aside, AsideObject{o.Slot, o.Type, text.Printable(o.Label), tag.Incarnation, why})
+		aside = append(aside, QuarantinedObject{o.Slot, o.Type, text.Printable(o.Label), tag.Incarnation, why})
 	}
 	return aside
 }
 
-// deleteUnlisted deletes an only copy in a device that cannot be used: otherwise that device
+// deleteFromUnusableDevice deletes an only copy in a device that cannot be used: otherwise that device
 // could not be initialised. unusable is why it cannot be used.
-func (d *Device) deleteUnlisted(ctx context.Context, slot hsm.Slot, unusable error) error {
-	objects, err := d.list(ctx)
+func (d *Device) deleteFromUnusableDevice(ctx context.Context, slot hsm.Slot, unusable error) error {
+	objects, err := d.listObjects(ctx)
 	if err != nil {
 		return unusable
 	}
@@ -57,81 +57,81 @@ func (d *Device) deleteUnlisted(ctx context.Context, slot hsm.Slot, unusable err
 	if err != nil {
 		return err
 	}
-	if !slices.ContainsFunc(d.onlyCopies(ctx, view, objects), func(o AsideObject) bool { return o.Slot == slot }) {
-		return nothingAside(slot)
+	if !slices.ContainsFunc(d.findOnlyCopies(ctx, view, objects), func(o QuarantinedObject) bool { return o.Slot == slot }) {
+		return notQuarantinedError(slot)
 	}
-	if err := d.erase(ctx, slot); err != nil {
+	if err := d.deleteObject(ctx, slot); err != nil {
 		return operr.Wrap(err, "delete the object in slot %d", slot)
 	}
 	return nil
 }
 
-// claimAside takes the slot of an object that is kept aside, or that is a copy of a key, if copies
+// claimQuarantined takes the slot of an object that is kept aside, or that is a copy of a key, if copies
 // is set. It refuses if the slot holds no such object any more, or if the state may still lack the
 // object's key.
-func (s *Slots) claimAside(slot hsm.Slot, copies bool) (aside SlotContent, err error) {
+func (s *SlotTable) claimQuarantined(slot hsm.Slot, copies bool) (aside SlotContent, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := s.content[slot]
-	if c == nil || c.use != slotAside && !(copies && c.use == slotCopy) {
-		return SlotContent{}, nothingAside(slot)
+	c := s.otherSlots[slot]
+	if c == nil || c.state != slotQuarantined && !(copies && c.state == slotForeignCopy) {
+		return SlotContent{}, notQuarantinedError(slot)
 	}
-	if c.early && s.device.node.StateMayBeIncomplete() {
+	if c.provisional && s.device.node.StateMayBeIncomplete() {
 		return SlotContent{}, fmt.Errorf("node: it is not known yet whether the object in slot %d belongs to a key: %w", slot, s.device.node.NotCaughtUpError())
 	}
-	s.set(slot, SlotContent{use: slotTaken})
+	s.setLocked(slot, SlotContent{state: slotClaimed})
 	return *c, nil
 }
 
-// DeleteAside deletes an object that was kept aside, or another program's copy of a key. The caller
+// DeleteQuarantined deletes an object that was kept aside, or another program's copy of a key. The caller
 // has checked that it may.
-func (d *Device) DeleteAside(ctx context.Context, slot hsm.Slot) error {
-	if err := d.slots.Open(ctx); err != nil {
-		return d.deleteUnlisted(ctx, slot, err)
+func (d *Device) DeleteQuarantined(ctx context.Context, slot hsm.Slot) error {
+	if err := d.slots.ScanIfNeeded(ctx); err != nil {
+		return d.deleteFromUnusableDevice(ctx, slot, err)
 	}
 	defer d.reconciler.WakeUp() // to report that the object is gone
 	if c, use := d.slots.certificateAt(slot); use != 0 && c.Slot == slot {
 		// A key's certificate has no entry in the table of slots, so there is nothing to claim.
-		if err := d.erase(ctx, slot); err != nil {
+		if err := d.deleteObject(ctx, slot); err != nil {
 			return operr.Wrap(err, "delete the certificate in slot %d", slot)
 		}
 		return nil
-	} else if use == slotAside {
+	} else if use == slotQuarantined {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"deleting slot %d would also delete the certificate %q in slot %d: %s", slot, c.Label, c.Slot, c.Why)}
 	}
-	if _, err := d.slots.claimAside(slot, true); err != nil {
+	if _, err := d.slots.claimQuarantined(slot, true); err != nil {
 		return err
 	}
-	if err := d.erase(ctx, slot); err != nil {
-		d.slots.leave(slot)
+	if err := d.deleteObject(ctx, slot); err != nil {
+		d.slots.releaseUnknown(slot)
 		return operr.Wrap(err, "delete the object in slot %d", slot)
 	}
-	d.slots.PutBack(slot)
+	d.slots.ReleaseEmpty(slot)
 	return d.Sync(ctx)
 }
 
-// WrapAside wraps an object that was kept aside. The object stays in the device.
-func (d *Device) WrapAside(ctx context.Context, slot hsm.Slot) (object hsm.Object, blob []byte, err error) {
-	if err := d.slots.Open(ctx); err != nil {
+// WrapQuarantined wraps an object that was kept aside. The object stays in the device.
+func (d *Device) WrapQuarantined(ctx context.Context, slot hsm.Slot) (object hsm.Object, blob []byte, err error) {
+	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return object, nil, err
 	}
 	if c, use := d.slots.certificateAt(slot); use != 0 && c.Slot == slot {
 		return object, nil, local.BadRequest("slot %d is a certificate: use nodectl key certificate set", slot)
 	}
-	objects, err := d.list(ctx)
+	objects, err := d.listObjects(ctx)
 	if err != nil {
 		return object, nil, err
 	}
 	i := slices.IndexFunc(objects, func(o hsm.Object) bool { return o.Slot == slot })
 	if i < 0 {
-		return object, nil, nothingAside(slot)
+		return object, nil, notQuarantinedError(slot)
 	}
-	aside, err := d.slots.claimAside(slot, false) // otherwise it could become a key before it is wrapped
+	aside, err := d.slots.claimQuarantined(slot, false) // otherwise it could become a key before it is wrapped
 	if err != nil {
 		return object, nil, err
 	}
 	blob, err = withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, "") })
-	d.slots.record(slot, aside)
+	d.slots.releaseWithContent(slot, aside)
 	return objects[i], blob, err
 }

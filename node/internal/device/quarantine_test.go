@@ -73,19 +73,19 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 	}
 	f.Ready(m)
 	time.Sleep(500 * time.Millisecond) // time for a wrong sweep to delete something
-	f.Eventually("three keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 3 })
+	f.Eventually("three keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) == 3 })
 	if n := len(f.Objects(m)); n != 4 {
 		t.Fatalf("%d objects in the device, want 4", n)
 	}
 	f.Signs(m, "before")
 
 	// An operator can make them keys again.
-	aside := clustertest.CountedObjects(m.Node).Aside[0]
+	aside := clustertest.CountedObjects(m.Node).Quarantined[0]
 	if _, err := m.AdoptAside(t.Context(), m.Self(), aside.Slot, "found"); err != nil {
 		t.Fatal(err)
 	}
 	f.Signs(m, "found")
-	if n := len(clustertest.CountedObjects(m.Node).Aside); n != 2 {
+	if n := len(clustertest.CountedObjects(m.Node).Quarantined); n != 2 {
 		t.Fatalf("%d are still aside", n)
 	}
 }
@@ -126,7 +126,7 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 			f.Signs(m, fmt.Sprintf("key-%d", i))
 		}
 		virtualtime.Sleep(2 * time.Minute)
-		aside := clustertest.CountedObjects(m.Node).Aside
+		aside := clustertest.CountedObjects(m.Node).Quarantined
 		if len(aside) != 4 {
 			t.Fatalf("kept aside: %+v", aside)
 		}
@@ -134,7 +134,7 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(2 * time.Minute)
-		if n := len(clustertest.CountedObjects(m.Node).Aside); n != 4 {
+		if n := len(clustertest.CountedObjects(m.Node).Quarantined); n != 4 {
 			t.Fatalf("%d are aside, want 4", n)
 		}
 		bob := clustertest.AddUser(f, "bob", []string{""}, fsm.AllVerbs)
@@ -151,7 +151,7 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 		if err := m.DeleteAside(ctx, operator, 1); !errors.Is(err, fsm.NotFound) {
 			t.Fatalf("delete a key's object: %v", err)
 		}
-		if n := len(clustertest.CountedObjects(m.Node).Aside); n != 3 {
+		if n := len(clustertest.CountedObjects(m.Node).Quarantined); n != 3 {
 			t.Fatalf("%d are aside, want 3", n)
 		}
 	})
@@ -177,7 +177,7 @@ func TestAFailedCreationDoesNotBlockAnInitialisation(t *testing.T) {
 		}
 		f.Network.HealAll()
 		f.Eventually("the node has a leader again", func() bool {
-			err = clustertest.DeviceOf(m.Node).MayInitialise(t.Context())
+			err = clustertest.DeviceOf(m.Node).CheckSafeToErase(t.Context())
 			return !errors.Is(err, node.ErrNoLeader)
 		})
 		clustertest.Must(t, err)

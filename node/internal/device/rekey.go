@@ -28,13 +28,13 @@ func (d *Device) kcv() dkek.KCV {
 	return dkek.KCV{}
 }
 
-// IsFormerIn reports whether the device has the former DKEK of a state, as last seen.
-func (d *Device) IsFormerIn(view *fsm.View) bool { return view.IsFormer(d.kcv()) }
+// HasFormerDKEK reports whether the device has the former DKEK of a state, as last seen.
+func (d *Device) HasFormerDKEK(view *fsm.View) bool { return view.IsFormer(d.kcv()) }
 
 // blobFor returns a version as it is wrapped under the device's DKEK.
 func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
 	if h := d.health.Load(); h != nil && errors.Is(h.Err, ErrDeviceBlank) { // its last check value may be outdated
-		return nil, cmp.Or(d.BeingFilled(d.node.View()), h.Err)
+		return nil, cmp.Or(d.RekeyProvisionErr(d.node.View()), h.Err)
 	}
 	if blob := version.BlobUnder(d.kcv()); blob != nil {
 		return blob, nil
@@ -42,42 +42,44 @@ func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
 	if now, ok := d.node.View().Version(version.Key, version.N); ok && now.BlobUnder(d.kcv()) != nil { // it was rewrapped meanwhile
 		return now.BlobUnder(d.kcv()), nil
 	}
-	if err := d.Usable(); err != nil {
+	if err := d.CheckUsable(); err != nil {
 		return nil, err
 	}
 	return nil, fmt.Errorf("%w, and %s@%d is not wrapped under the one in device %s", ErrRekey, key.Name, version.N, d.Serial())
 }
 
-// loadsAgain reports whether a version may be evicted. After the restore of a backup from before the rewrap, a device with the new
+// isEvictable reports whether a version may be evicted. After the restore of a backup from before the rewrap, a device with the new
 // DKEK holds keys that have no blob under it. It may have their last usable copy.
-func (d *Device) loadsAgain(ref fsm.VersionRef) bool {
+func (d *Device) isEvictable(ref fsm.VersionRef) bool {
 	view := d.node.View()
 	if !view.RewrapDue() {
 		return true
 	}
 	v, ok := view.Version(ref.Key, ref.N)
-	return !ok || !v.State.Live() || v.BlobUnder(d.kcv()) != nil && (d.IsFormerIn(view) || v.Former == nil) // a new blob is not checked yet
+	return !ok || !v.State.Live() || v.BlobUnder(d.kcv()) != nil && (d.HasFormerDKEK(view) || v.Former == nil) // a new blob is not checked yet
 }
 
-// KeepsKeys reports whether the device has the former DKEK, and takes the new one without being erased.
-func (d *Device) KeepsKeys(ctx context.Context) bool {
-	_, changes := d.bare.(hsm.DKEKChanger)
+// CanRekeyInPlace reports whether the device has the former DKEK, and takes the new one without being erased.
+func (d *Device) CanRekeyInPlace(ctx context.Context) bool {
+	_, changes := d.rawDevice.(hsm.DKEKChanger)
 	former, ok := d.node.View().FormerSharing()
-	return ok && changes && d.InSoftware(ctx) && d.HasDKEK(ctx, former.KCV)
+	return ok && changes && d.ProbeIsSoftware(ctx) && d.HasDKEK(ctx, former.KCV)
 }
 
-// ChangeDKEK gives a device another DKEK if [Device.KeepsKeys]. Its keys stay in use.
+// ChangeDKEK gives a device another DKEK if [Device.CanRekeyInPlace]. Its keys stay in use.
 func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
-	if err := d.probing.Take(ctx); err != nil { // Look would take it for another device, and close the slots
+	if err := d.probeLock.Take(ctx); err != nil { // Look would take it for another device, and close the slots
 		return err
 	}
-	defer d.probing.Give()
+	defer d.probeLock.Give()
 	defer d.reconciler.WakeUp()
-	defer d.Suspect()
+	defer d.RequestProbe()
 	// A load that meets the change waits for it, and then takes the other blob.
-	d.changing.Lock()
-	defer d.changing.Unlock()
-	_, err := withLogin(ctx, d, func(hsm.Device) (struct{}, error) { return struct{}{}, d.bare.(hsm.DKEKChanger).ChangeDKEK(ctx, next) })
+	d.dkekChangeMu.Lock()
+	defer d.dkekChangeMu.Unlock()
+	_, err := withLogin(ctx, d, func(hsm.Device) (struct{}, error) {
+		return struct{}{}, d.rawDevice.(hsm.DKEKChanger).ChangeDKEK(ctx, next)
+	})
 	if last := d.health.Load(); err == nil && last != nil {
 		h := *last
 		h.DKEK.KCV = hsm.KCV(dkek.KCVOf(next))
@@ -86,10 +88,10 @@ func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
 	return err
 }
 
-// load unwraps a version into a slot.
-func (d *Device) load(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, attributes hsm.Attributes) (hsm.Object, error) {
-	d.changing.RLock()
-	defer d.changing.RUnlock()
+// unwrapVersion unwraps a version into a slot.
+func (d *Device) unwrapVersion(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, attributes hsm.Attributes) (hsm.Object, error) {
+	d.dkekChangeMu.RLock()
+	defer d.dkekChangeMu.RUnlock()
 	blob, err := d.blobFor(key, version)
 	if err != nil {
 		return hsm.Object{}, &hsm.Error{Op: "unwrap", Device: d.Serial(), Err: err} // nothing was changed
@@ -97,9 +99,9 @@ func (d *Device) load(ctx context.Context, slot hsm.Slot, key *fsm.Key, version 
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.Object, error) { return device.Unwrap(ctx, slot, blob, attributes) })
 }
 
-// MayLoseDKEK returns an error if the device must keep the DKEK that it has. While a rewrap is due, what it holds may
+// CheckMayLoseDKEK returns an error if the device must keep the DKEK that it has. While a rewrap is due, what it holds may
 // have no good blob under the DKEK that it would get.
-func (d *Device) MayLoseDKEK(ctx context.Context, info hsm.Info) error {
+func (d *Device) CheckMayLoseDKEK(ctx context.Context, info hsm.Info) error {
 	if info.State != hsm.Ready {
 		return nil
 	}
@@ -111,32 +113,32 @@ func (d *Device) MayLoseDKEK(ctx context.Context, info hsm.Info) error {
 	if !replaced {
 		return nil
 	}
-	status, err := d.DKEK(ctx)
+	status, err := d.DKEKStatus(ctx)
 	if err != nil {
 		return err
 	}
 	proven, _ := view.ProvenSharing()
 	switch kcv := dkek.KCV(status.KCV); {
 	case view.RewrapDue() && (kcv == former.KCV || kcv == proven.KCV):
-		return &approval.Failure{Detail: fmt.Sprintf("device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
-	case kcv == former.KCV && !d.KeepsKeys(ctx):
+		return &approval.AbortError{Detail: fmt.Sprintf("device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
+	case kcv == former.KCV && !d.CanRekeyInPlace(ctx):
 		// A provision needs the host's log, and that may need a key. So this holds for a wipe too.
 		facts := survey.Reported(d.node, view)
 		if outage := facts.Outage(d.node.ID()); facts.Hosted && outage != "" {
-			return &approval.Failure{Detail: outage + ": " + facts.OutageRemedy()}
+			return &approval.AbortError{Detail: outage + ": " + facts.OutageRemedy()}
 		}
 	}
 	return nil
 }
 
-// MayRefill returns what would keep the device from getting a new DKEK. It changes nothing.
-func (d *Device) MayRefill(ctx context.Context) error {
+// CheckCanReprovision returns what would keep the device from getting a new DKEK. It changes nothing.
+func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
-	if _, changes := d.bare.(hsm.DKEKChanger); err != nil || info.State != hsm.Ready || changes && devicekind.Named(info.Kind).Software {
+	if _, changes := d.rawDevice.(hsm.DKEKChanger); err != nil || info.State != hsm.Ready || changes && devicekind.Named(info.Kind).Software {
 		return nil // a device that is gone or blank is replaced as at any other time
 	}
-	if err := d.CanInitialise(ctx); err != nil {
+	if err := d.CheckInitPINs(ctx); err != nil {
 		return err
 	}
-	return d.MayInitialise(ctx)
+	return d.CheckSafeToErase(ctx)
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// dropFormer commits the removal of the former blobs when no device needs them. Only the leader does this. It waits for
+// proposeDropFormerBlobs commits the removal of the former blobs when no device needs them. Only the leader does this. It waits for
 // provisions: the last device must show that a new blob comes back.
-func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
+func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration, error) {
 	verified := false
 	for after := (fsm.VersionRef{}); ; {
 		view := r.node.View()
@@ -20,7 +20,7 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 		}
 		// Without enough shares of the DKEK in force, the former blobs may be the only ones that can still be opened.
 		if !r.membership.Log.IsLeader() || !survey.Reported(r.node, view).Present.Usable() {
-			return reconcileRetry, nil
+			return reconcileRetryDelay, nil
 		}
 		for c := range view.OpenCeremonies() {
 			if c.Kind == fsm.CeremonyProvision && c.Approved != 0 {
@@ -29,7 +29,7 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 		}
 		if !verified { // the reports may be a day old, and the drop cannot be undone
 			if verified = r.survey.Verified(ctx, view).Present.Usable(); !verified {
-				return reconcileRetry, nil
+				return reconcileRetryDelay, nil
 			}
 			continue // the state may have changed meanwhile
 		}
@@ -42,7 +42,7 @@ func (r *Reconciler) dropFormer(ctx context.Context) (time.Duration, error) {
 			}
 		}
 		if len(batch) == 0 {
-			return reconcileRetry, nil
+			return reconcileRetryDelay, nil
 		}
 		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 		_, err := r.node.ProposeAsSelf(proposing, &fsm.DropFormer{Items: batch})

@@ -9,30 +9,30 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// CheckUnused returns what would keep the device of a node that is in no cluster from being provisioned.
+// CheckReadyForSetup returns what would keep the device of a node that is in no cluster from being provisioned.
 // It changes nothing.
-func (d *Device) CheckUnused(ctx context.Context) error {
+func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 	info, err := d.Info(ctx)
 	if err != nil {
 		return fmt.Errorf("its device does not answer: %w", err)
 	}
 	if len(d.Capabilities().Types) == 0 {
-		return d.MakesNothing()
+		return d.CannotGenerateError()
 	}
-	if card, err := d.Inventory(); err != nil || card != nil && card.Serial == info.Serial {
+	if card, err := d.ReadInventory(); err != nil || card != nil && card.Serial == info.Serial {
 		return err // it is not initialised
 	}
-	err = d.CanInitialise(ctx)
-	if unfit, ok := errors.AsType[*UnfitPIN](err); ok {
+	err = d.CheckInitPINs(ctx)
+	if unfit, ok := errors.AsType[*UnusablePINError](err); ok {
 		return fmt.Errorf("device %s cannot be initialised: %w: %s", info.Serial, unfit, unfit.Hint())
 	} else if err != nil {
 		return err
 	}
 	// Only a cluster's state could show that the objects on a device have a backup.
-	if err := d.MayInitialise(ctx); !errors.Is(err, local.ErrNoCluster) {
+	if err := d.CheckSafeToErase(ctx); !errors.Is(err, local.ErrNoCluster) {
 		return err
 	}
-	objects, err := d.contents(ctx, info)
+	objects, err := d.listContents(ctx, info)
 	if len(objects) > 0 {
 		return fmt.Errorf("device %s is in use, with %s: take a blank one, or keep its keys with node setup --adopt",
 			info.Serial, words.Count(len(objects), "object"))

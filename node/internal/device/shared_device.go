@@ -12,25 +12,25 @@ import (
 // A device belongs to one member. With a network HSM, two members on different machines can name
 // the same partition. If one of them initialises it, the other loses what is in it.
 
-// havers returns the members that have a device, by their last report. A member that reports it
+// membersWithDevice returns the members that have a device, by their last report. A member that reports it
 // as gone does not count: the device may have been moved.
-func havers(view *fsm.View, kind, serial string) (members []*fsm.Member) {
+func membersWithDevice(view *fsm.View, kind, serial string) (members []*fsm.Member) {
 	if strings.Trim(serial, "0") == "" {
 		return nil // some modules give this serial number to every token
 	}
 	for _, m := range local.SortedMembers(view) {
-		if m.Device != nil && m.Device.State != DeviceGone && m.Device.Kind == kind && m.Device.Serial == serial {
+		if m.Device != nil && m.Device.State != StateGone && m.Device.Kind == kind && m.Device.Serial == serial {
 			members = append(members, m)
 		}
 	}
 	return members
 }
 
-// OnlyOf returns an error if another member has the device of member id too, which must then not
+// CheckNotShared returns an error if another member has the device of member id too, which must then not
 // be initialised. The member replaced does not count: the ceremony states that it has lost the
 // device.
-func OnlyOf(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.Error {
-	for _, m := range havers(view, kind, serial) {
+func CheckNotShared(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.Error {
+	for _, m := range membersWithDevice(view, kind, serial) {
 		if m.ID == id || m.ID == replaced {
 			continue
 		}
@@ -46,35 +46,35 @@ func OnlyOf(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.
 	return nil
 }
 
-// DevicesApart returns an error if another member has the device of one of the recipients too.
-func DevicesApart(view *fsm.View, recipients []dkek.NodeID, open *fsm.CeremonyRequest) error {
+// CheckRecipientsNotShared returns an error if another member has the device of one of the recipients too.
+func CheckRecipientsNotShared(view *fsm.View, recipients []dkek.NodeID, open *fsm.CeremonyRequest) error {
 	for _, id := range recipients {
 		m, ok := view.Member(id)
-		if !ok || m.Device == nil || m.Device.State == DeviceGone {
+		if !ok || m.Device == nil || m.Device.State == StateGone {
 			continue
 		}
-		if shared := OnlyOf(view, id, ReplacedBy(open), m.Device.Kind, m.Device.Serial); shared != nil {
+		if shared := CheckNotShared(view, id, ReplacedMember(open), m.Device.Kind, m.Device.Serial); shared != nil {
 			return shared
 		}
 	}
 	return nil
 }
 
-// ReplacedBy returns the member that the recipient of a provision replaces; zero: none.
-func ReplacedBy(open *fsm.CeremonyRequest) dkek.NodeID {
+// ReplacedMember returns the member that the recipient of a provision replaces; zero: none.
+func ReplacedMember(open *fsm.CeremonyRequest) dkek.NodeID {
 	if open.Successor == nil {
 		return dkek.NodeID{}
 	}
 	return open.Successor.Replaced
 }
 
-// SharedWarnings names each device that more than one member has.
-func SharedWarnings(view *fsm.View) (w []string) {
+// SharedDeviceWarnings names each device that more than one member has.
+func SharedDeviceWarnings(view *fsm.View) (w []string) {
 	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil {
 			continue
 		}
-		if all := havers(view, m.Device.Kind, m.Device.Serial); len(all) > 1 && all[0].ID == m.ID {
+		if all := membersWithDevice(view, m.Device.Kind, m.Device.Serial); len(all) > 1 && all[0].ID == m.ID {
 			var names []string
 			for _, other := range all {
 				names = append(names, other.Name)

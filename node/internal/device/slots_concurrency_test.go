@@ -166,7 +166,7 @@ func TestALateListFillsNoEmptySlot(t *testing.T) {
 		}
 		close(failed)
 		synctest.Wait() // until the list has been applied
-		if objects := clustertest.CountedObjects(m.Node); objects.Orphans+len(objects.Aside) > 0 || len(f.Objects(m)) > 0 {
+		if objects := clustertest.CountedObjects(m.Node); objects.Orphans+len(objects.Quarantined) > 0 || len(f.Objects(m)) > 0 {
 			t.Errorf("%d objects are believed to be %+v", len(f.Objects(m)), objects)
 		}
 	})

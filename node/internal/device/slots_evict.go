@@ -11,15 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// evict empties the slot of the key that oldest finds, and gives the slot to the caller. It
+// evictLRU empties the slot of the key that oldest finds, and gives the slot to the caller. It
 // returns 0 if every key is in use.
-func (s *Slots) evict(ctx context.Context) (hsm.Slot, error) {
+func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 	s.mu.Lock()
-	var victim *residence
+	var victim *loadedKey
 	var refusal error
 	for {
-		victim, refusal = s.oldest()
-		if victim == nil || s.withdrawLocked(victim) {
+		victim, refusal = s.pickVictimLocked()
+		if victim == nil || s.withdrawIfIdleLocked(victim) {
 			break
 		}
 	}
@@ -27,90 +27,90 @@ func (s *Slots) evict(ctx context.Context) (hsm.Slot, error) {
 	if victim == nil {
 		return 0, refusal
 	}
-	if err := s.drop(ctx, victim); err != nil {
+	if err := s.deleteWithdrawn(ctx, victim); err != nil {
 		return 0, err
 	}
 	return victim.Slot, nil
 }
 
-// drop deletes a key that was withdrawn, and leaves its slot to the caller.
-func (s *Slots) drop(ctx context.Context, victim *residence) error {
-	err := s.device.attestations.rescue(context.WithoutCancel(ctx), s.device.Serial())
+// deleteWithdrawn deletes a key that was withdrawn, and leaves its slot to the caller.
+func (s *SlotTable) deleteWithdrawn(ctx context.Context, victim *loadedKey) error {
+	err := s.device.attestations.saveFromCard(context.WithoutCancel(ctx), s.device.Serial())
 	if err == nil {
-		err = s.device.erase(ctx, victim.Slot)
+		err = s.device.deleteObject(ctx, victim.Slot)
 	}
 	if err != nil {
-		if errors.Is(err, errDoubtful) {
-			s.leave(victim.Slot)
+		if errors.Is(err, errOutcomeUnknown) {
+			s.releaseUnknown(victim.Slot)
 		} else {
-			s.restore(victim)
+			s.undoWithdraw(victim)
 		}
 		return fmt.Errorf("node: evict a key: %w", err)
 	}
-	s.device.reconciler.gone(victim.ref)
+	s.device.reconciler.recordNotHeld(victim.ref)
 	return nil
 }
 
-// isClash reports whether a device refused a key because it cannot hold it together with another one.
-func isClash(err error) bool {
+// isClashError reports whether a device refused a key because it cannot hold it together with another one.
+func isClashError(err error) bool {
 	var clash *hsm.ClashError
 	return errors.As(err, &clash)
 }
 
 // evictConflicting evicts the key that is in the way of another one, if the device refused that one for this
 // reason. It waits while the key is in use or being loaded. It returns false if the refused key need not be tried again.
-func (s *Slots) evictConflicting(ctx context.Context, refusal error) bool {
+func (s *SlotTable) evictConflicting(ctx context.Context, refusal error) bool {
 	var clash *hsm.ClashError
 	if !errors.As(refusal, &clash) {
 		return false
 	}
-	for range fullRetries {
+	for range maxEvictRetries {
 		s.mu.Lock()
-		var victim *residence
-		c := s.keys.Get(clash.Slot)
-		if c != nil && c.use == slotResident && s.device.loadsAgain(c.ref) {
-			victim = s.held.get(c.ref)
+		var victim *loadedKey
+		c := s.keySlots.Get(clash.Slot)
+		if c != nil && c.state == slotLoaded && s.device.isEvictable(c.ref) {
+			victim = s.loaded.get(c.ref)
 		}
-		withdrawn := victim != nil && s.withdrawLocked(victim)
-		other := s.content[clash.Slot]
-		loading := other != nil && other.use == slotTaken // upkeep may load a key again as soon as it is evicted
+		withdrawn := victim != nil && s.withdrawIfIdleLocked(victim)
+		other := s.otherSlots[clash.Slot]
+		loading := other != nil && other.state == slotClaimed // upkeep may load a key again as soon as it is evicted
 		s.mu.Unlock()
 		switch {
 		case withdrawn:
-			if s.drop(ctx, victim) != nil {
+			if s.deleteWithdrawn(ctx, victim) != nil {
 				return false
 			}
-			s.PutBack(victim.Slot)
+			s.ReleaseEmpty(victim.Slot)
 			return true
-		case victim == nil && !loading, !wait.Sleep(ctx, fullPause):
+		case victim == nil && !loading, !wait.Sleep(ctx, evictRetryDelay):
 			return false
 		}
 	}
 	return false
 }
 
-// oldest returns the least recently used key of a sample of those that are not in use, or nil.
+// pickVictimLocked returns the least recently used key of a sample of those that are not in use, or nil.
 // In the latter case, it returns an error if it has skipped a key whose eviction would lose that key or a
 // certificate. The caller must hold s.mu.
-func (s *Slots) oldest() (oldest *residence, refusal error) {
+func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusal error) {
 	sampled, kept := 0, false
-	for r := range s.held.all {
-		if r.pins.Load() != 0 {
+	for r := range s.loaded.all {
+		if r.refCount.Load() != 0 {
 			continue
 		}
-		if !s.device.loadsAgain(r.ref) {
+		if !s.device.isEvictable(r.ref) {
 			kept = true
 			continue
 		}
-		if c, use := s.certificateLocked(r.Slot); use == slotAside {
+		if c, use := s.certificateLocked(r.Slot); use == slotQuarantined {
 			refusal = fmt.Errorf("%w, and an eviction would delete the certificate %q in slot %d: %s",
 				errDeviceFull, c.Label, c.Slot, c.Why)
 			continue
 		}
-		if oldest == nil || r.used.Load() < oldest.used.Load() {
+		if oldest == nil || r.lastUsed.Load() < oldest.lastUsed.Load() {
 			oldest = r
 		}
-		if sampled++; sampled == evictionSample {
+		if sampled++; sampled == evictionSampleSize {
 			break
 		}
 	}
@@ -124,15 +124,15 @@ func (s *Slots) oldest() (oldest *residence, refusal error) {
 	return nil, refusal
 }
 
-// proveFound proves one of the keys that were in the device at the start, so that it can be evicted. It reports whether one is proven.
-func (s *Slots) proveFound(ctx context.Context) bool {
+// ensureProvenKey proves one of the keys that were in the device at the start, so that it can be evicted. It reports whether one is proven.
+func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
 	view := s.device.node.View()
-	s.recognise(view) // the reconciler may not have seen this state yet
+	s.reclassifyAll(view) // the reconciler may not have seen this state yet
 	var refs []fsm.VersionRef
 	s.mu.Lock()
-	for ref := range s.found {
-		if s.loads[ref] == nil { // that load may be the caller's own
-			if refs = append(refs, ref); len(refs) == maxProofs {
+	for ref := range s.unproven {
+		if s.pendingLoads[ref] == nil { // that load may be the caller's own
+			if refs = append(refs, ref); len(refs) == maxProofAttempts {
 				break
 			}
 		}
@@ -141,8 +141,8 @@ func (s *Slots) proveFound(ctx context.Context) bool {
 	for _, ref := range refs {
 		key, hasKey := view.KeyByID(ref.Key)
 		if version, ok := view.Version(ref.Key, ref.N); ok && hasKey {
-			if r, err := s.Acquire(ctx, key, version, false); err == nil {
-				s.Release(r)
+			if r, err := s.AcquireKey(ctx, key, version, false); err == nil {
+				s.ReleaseKey(r)
 				break
 			}
 		}
@@ -150,42 +150,42 @@ func (s *Slots) proveFound(ctx context.Context) bool {
 	return s.countProven() > 0
 }
 
-// fitted records that the device had room for a key.
-func (s *Slots) fitted() {
+// resetMemoryEvictions records that the device had room for a key.
+func (s *SlotTable) resetMemoryEvictions() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.evicted = 0
+	s.memoryEvictions = 0
 }
 
-// freeSlot evicts one key and leaves its slot free. It is for a device that has slots left but no
+// evictForMemory evicts one key and leaves its slot free. It is for a device that has slots left but no
 // memory. It waits while every key is in use. If evictions have made no room, it evicts no more
 // keys until one fits.
-func (s *Slots) freeSlot(ctx context.Context) error {
-	s.waiting.Add(1)
-	defer s.waiting.Add(-1)
-	for idle := 0; idle < fullRetries; {
+func (s *SlotTable) evictForMemory(ctx context.Context) error {
+	s.waiters.Add(1)
+	defer s.waiters.Add(-1)
+	for idle := 0; idle < maxEvictRetries; {
 		s.mu.Lock()
-		if s.evicted >= maxEvicted {
+		if s.memoryEvictions >= maxMemoryEvictions {
 			s.mu.Unlock()
 			return errDeviceFull
 		}
-		freed, none := s.freed, s.held.count() == 0
+		freed, none := s.slotFreed, s.loaded.count() == 0
 		s.mu.Unlock()
-		if none && (idle > 0 || !s.proveFound(ctx)) {
+		if none && (idle > 0 || !s.ensureProvenKey(ctx)) {
 			idle++ // a key that is being loaded may soon be there to be evicted
 		}
-		slot, err := s.evict(ctx)
+		slot, err := s.evictLRU(ctx)
 		if err != nil {
 			return err
 		}
 		if slot != 0 {
 			s.mu.Lock()
-			s.evicted++
+			s.memoryEvictions++
 			s.mu.Unlock()
-			s.PutBack(slot)
+			s.ReleaseEmpty(slot)
 			return nil
 		}
-		timer := time.NewTimer(fullPause)
+		timer := time.NewTimer(evictRetryDelay)
 		select {
 		case <-freed:
 		case <-timer.C:

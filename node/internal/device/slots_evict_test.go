@@ -165,7 +165,7 @@ func TestANewKeyBeforeAnyKeyIsProven(t *testing.T) {
 		m.Config.Device.Device = faulty
 		m.Start()
 		virtualtime.Sleep(3 * time.Second)
-		if o := clustertest.CountedObjects(m.Node); o.Resident != 0 || o.Found != 4 {
+		if o := clustertest.CountedObjects(m.Node); o.Loaded != 0 || o.Unproven != 4 {
 			t.Fatalf("%+v", o)
 		}
 		faulty.Heal()

@@ -94,7 +94,7 @@ func TestEveryDeviceFaultInALoad(t *testing.T) {
 					for i := range 6 {
 						f.Signs(m, fmt.Sprintf("key-%d", i))
 					}
-					if o := clustertest.CountedObjects(m.Node); o.Orphans+len(o.Aside) > 0 {
+					if o := clustertest.CountedObjects(m.Node); o.Orphans+len(o.Quarantined) > 0 {
 						t.Fatalf("left behind: %+v", o)
 					}
 				})

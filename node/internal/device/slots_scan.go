@@ -14,67 +14,67 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// Open lists the objects in the device and finds out what each one is. It deletes nothing. It
+// ScanIfNeeded lists the objects in the device and finds out what each one is. It deletes nothing. It
 // does not touch the entries of slots that an operation has taken or changed meanwhile.
-func (s *Slots) Open(ctx context.Context) error {
-	if s.areClean() {
-		return s.device.Usable()
+func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
+	if s.isFullyKnown() {
+		return s.device.CheckUsable()
 	}
-	if err := s.opening.Take(ctx); err != nil {
+	if err := s.scanLock.Take(ctx); err != nil {
 		return err
 	}
-	defer s.opening.Give()
-	closings := s.closings.Load()                             // before the health is read: an erasure changes that first
-	if err := s.device.Usable(); err != nil || s.areClean() { // another call has listed them
+	defer s.scanLock.Give()
+	closings := s.invalidations.Load()                                 // before the health is read: an erasure changes that first
+	if err := s.device.CheckUsable(); err != nil || s.isFullyKnown() { // another call has listed them
 		return err
 	}
 	health := s.device.health.Load()
 	s.mu.Lock()
-	began := s.changes
-	s.emptied = make(map[hsm.Slot]uint64)
+	began := s.changeSeq
+	s.emptiedDuringScan = make(map[hsm.Slot]uint64)
 	s.mu.Unlock()
 	defer func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.emptied = nil
+		s.emptiedDuringScan = nil
 	}()
-	runs, damage, err := readRuns(s.device.node.Files(), health.Info.Serial)
+	runs, damage, err := readReservation(s.device.node.Files(), health.Info.Serial)
 	if err != nil {
 		return err
 	}
-	listed, keys, err := s.device.survey(ctx)
+	listed, keys, err := s.device.listAndMatchKeys(ctx)
 	if err != nil {
 		return fmt.Errorf("node: list the device's keys: %w", err)
 	}
 	view := s.device.node.View()
-	known := originals(view, untaggedIn(listed))
+	known := matchVersions(view, filterUntagged(listed))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closings.Load() != closings {
+	if s.invalidations.Load() != closings {
 		return errors.New("node: the device was changed while its keys were listed")
 	}
-	s.foundDamaged(damage)
-	if !s.isOpen {
-		s.isOpen, s.runs, s.count = true, runs, health.Info.Slots
+	s.recordFileErrLocked(damage)
+	if !s.valid {
+		s.valid, s.reserved, s.capacity = true, runs, health.Info.Slots
 	}
-	s.enter(view, listed, keys, known, began)
+	s.applyScanLocked(view, listed, keys, known, began)
 	s.recordCertificatesLocked(listed)
-	s.wake()
+	s.wakeWaitersLocked()
 	s.device.reconciler.WakeUp()
 	return nil
 }
 
-func (s *Slots) isListed() bool {
+func (s *SlotTable) isValid() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.isOpen
+	return s.valid
 }
 
-// areClean tells whether the table is open and knows what every slot holds.
-func (s *Slots) areClean() bool {
+// isFullyKnown tells whether the table is open and knows what every slot holds.
+func (s *SlotTable) isFullyKnown() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.isOpen && s.doubts == 0
+	return s.valid && s.unknownCount == 0
 }
 
 // listedKey is an object that is the key of a version, as far as is known without a proof.
@@ -84,9 +84,9 @@ type listedKey struct {
 	ref  fsm.VersionRef
 }
 
-// survey lists the device. Objects of a [hsm.Searcher] whose summaries show whose keys they are come
+// listAndMatchKeys lists the device. Objects of a [hsm.Searcher] whose summaries show whose keys they are come
 // as keys, and not as objects.
-func (d *Device) survey(ctx context.Context) (objects []hsm.Object, keys []listedKey, err error) {
+func (d *Device) listAndMatchKeys(ctx context.Context) (objects []hsm.Object, keys []listedKey, err error) {
 	view, info := d.node.View(), d.health.Load().Info
 	publics := sync.OnceValue(view.PublicIndex)
 	wants := func(o hsm.Summary) bool {
@@ -95,27 +95,27 @@ func (d *Device) survey(ctx context.Context) (objects []hsm.Object, keys []liste
 		if known && len(o.Public) > 0 {
 			ref, known = publics().Match(tag.request, o.Public)
 		} else if known {
-			ref, known = symmetricVersion(view, tag.request, o.Type)
+			ref, known = findSymmetricVersion(view, tag.request, o.Type)
 		}
 		if known {
 			keys = append(keys, listedKey{o.Slot, tag, ref})
 		}
 		return !known
 	}
-	objects, err = d.search(ctx, func(device hsm.Searcher) ([]hsm.Object, error) {
+	objects, err = d.searchObjects(ctx, func(device hsm.Searcher) ([]hsm.Object, error) {
 		keys = make([]listedKey, 0, max(0, info.Slots-info.FreeSlots))
 		return device.Select(ctx, wants)
 	})
 	return objects, keys, err
 }
 
-// search is counted.search, with a login if that is needed.
-func (d *Device) search(ctx context.Context, do func(hsm.Searcher) ([]hsm.Object, error)) ([]hsm.Object, error) {
-	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.(counted).search(ctx, do) })
+// searchObjects is counted.search, with a login if that is needed.
+func (d *Device) searchObjects(ctx context.Context, do func(hsm.Searcher) ([]hsm.Object, error)) ([]hsm.Object, error) {
+	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.(meteredDevice).search(ctx, do) })
 }
 
-// symmetricVersion returns the version that a request made, if it is a symmetric key of this type.
-func symmetricVersion(view *fsm.View, request fsm.RequestID, keyType hsm.KeyType) (fsm.VersionRef, bool) {
+// findSymmetricVersion returns the version that a request made, if it is a symmetric key of this type.
+func findSymmetricVersion(view *fsm.View, request fsm.RequestID, keyType hsm.KeyType) (fsm.VersionRef, bool) {
 	version, ok := view.VersionByRequest(request)
 	if !ok || !keyType.Symmetric() {
 		return fsm.VersionRef{}, false
@@ -124,167 +124,167 @@ func symmetricVersion(view *fsm.View, request fsm.RequestID, keyType hsm.KeyType
 	return version.Ref(), ok && key.Type == keyType
 }
 
-// enter updates the table from an enumeration that began when changes had the value began. known
+// applyScanLocked updates the table from an enumeration that began when changes had the value began. known
 // has the versions of listed objects without a tag. With mu held.
-func (s *Slots) enter(view *fsm.View, listed []hsm.Object, keys []listedKey, known map[hsm.Slot]*fsm.Version, began uint64) {
-	unlisted := make(map[hsm.Slot]bool, s.keys.Len()+len(s.content))
-	for slot := range s.keys.All {
+func (s *SlotTable) applyScanLocked(view *fsm.View, listed []hsm.Object, keys []listedKey, known map[hsm.Slot]*fsm.Version, began uint64) {
+	unlisted := make(map[hsm.Slot]bool, s.keySlots.Len()+len(s.otherSlots))
+	for slot := range s.keySlots.All {
 		unlisted[slot] = true
 	}
-	for slot := range s.content {
+	for slot := range s.otherSlots {
 		unlisted[slot] = true
 	}
-	if s.keys.Len() == 0 {
-		s.found = make(map[fsm.VersionRef]hsm.Slot, len(keys))
+	if s.keySlots.Len() == 0 {
+		s.unproven = make(map[fsm.VersionRef]hsm.Slot, len(keys))
 	}
-	// isNews notes that a slot was listed, and reports whether the table knows no more about it.
+	// shouldLogError notes that a slot was listed, and reports whether the table knows no more about it.
 	isNews := func(slot hsm.Slot) bool {
 		delete(unlisted, slot)
-		if c := s.at(slot); c != nil && (c.since > began || c.use == slotTaken || c.use == slotResident) {
+		if c := s.contentLocked(slot); c != nil && (c.changeSeq > began || c.state == slotClaimed || c.state == slotLoaded) {
 			return false
 		}
-		if s.emptied[slot] > began {
+		if s.emptiedDuringScan[slot] > began {
 			return false // it was deleted after it was listed
 		}
-		s.forgetFound(slot)
+		s.dropUnprovenAtLocked(slot)
 		return true
 	}
 	for _, k := range keys {
 		if isNews(k.slot) {
-			s.set(k.slot, s.classifyOwn(SlotContent{Tag: k.tag, ref: k.ref, Object: hsm.Object{Slot: k.slot}}))
+			s.setLocked(k.slot, s.classifyKeyLocked(SlotContent{Tag: k.tag, ref: k.ref, Object: hsm.Object{Slot: k.slot}}))
 		}
 	}
 	for _, object := range listed {
 		if !isNews(object.Slot) {
 			continue
 		}
-		if c := s.classify(view, object); c.isUntagged() {
-			s.set(object.Slot, s.classifyUntagged(view, c, known[object.Slot]))
+		if c := s.classifyLocked(view, object); c.isUntagged() {
+			s.setLocked(object.Slot, s.classifyUntaggedLocked(view, c, known[object.Slot]))
 		} else {
-			s.set(object.Slot, c)
+			s.setLocked(object.Slot, c)
 		}
 	}
 	for slot := range unlisted {
-		if c := s.at(slot); c.since <= began && c.use != slotTaken {
-			s.vanished(slot, c)
+		if c := s.contentLocked(slot); c.changeSeq <= began && c.state != slotClaimed {
+			s.removeVanishedLocked(slot, c)
 		}
 	}
 	for _, object := range listed {
-		if object.KeySlot != 0 && s.isEmpty(object.KeySlot) {
-			s.set(object.KeySlot, SlotContent{use: slotBlocked})
+		if object.KeySlot != 0 && s.isEmptyLocked(object.KeySlot) {
+			s.setLocked(object.KeySlot, SlotContent{state: slotBlocked})
 		}
 	}
 	s.free = s.free[:0]
-	for _, run := range slices.Backward(s.runs.Runs) {
-		for slot := min(run[1], hsm.Slot(s.count)); slot >= run[0]; slot-- {
-			if s.isEmpty(slot) {
+	for _, run := range slices.Backward(s.reserved.Runs) {
+		for slot := min(run[1], hsm.Slot(s.capacity)); slot >= run[0]; slot-- {
+			if s.isEmptyLocked(slot) {
 				s.free = append(s.free, slot)
 			}
 		}
 	}
 }
 
-// vanished removes the entry of an object that the device does not hold any more. With mu held.
-func (s *Slots) vanished(slot hsm.Slot, c *SlotContent) {
-	if r := s.held.get(c.ref); c.use == slotResident && r != nil && r.Slot == slot {
-		s.device.reconciler.gone(c.ref)
-		if s.retire(r) {
+// removeVanishedLocked removes the entry of an object that the device does not hold any more. With mu held.
+func (s *SlotTable) removeVanishedLocked(slot hsm.Slot, c *SlotContent) {
+	if r := s.loaded.get(c.ref); c.state == slotLoaded && r != nil && r.Slot == slot {
+		s.device.reconciler.recordNotHeld(c.ref)
+		if s.invalidateKeyLocked(r) {
 			return
 		}
 	}
-	s.forgetFound(slot)
-	s.changes++
-	s.unset(slot)
+	s.dropUnprovenAtLocked(slot)
+	s.changeSeq++
+	s.unsetLocked(slot)
 }
 
-func (s *Slots) forgetFound(slot hsm.Slot) {
-	if k := s.keys.Get(slot); k != nil && k.use == slotFound && s.found[k.ref] == slot {
-		s.unfind(k.ref)
+func (s *SlotTable) dropUnprovenAtLocked(slot hsm.Slot) {
+	if k := s.keySlots.Get(slot); k != nil && k.state == slotUnproven && s.unproven[k.ref] == slot {
+		s.dropUnprovenLocked(k.ref)
 	}
 }
 
-// unfind takes a version out of found. With mu held.
-func (s *Slots) unfind(ref fsm.VersionRef) {
-	if delete(s.found, ref); len(s.found) == 0 {
-		s.found = make(map[fsm.VersionRef]hsm.Slot) // a map keeps the memory of its largest size
+// dropUnprovenLocked takes a version out of found. With mu held.
+func (s *SlotTable) dropUnprovenLocked(ref fsm.VersionRef) {
+	if delete(s.unproven, ref); len(s.unproven) == 0 {
+		s.unproven = make(map[fsm.VersionRef]hsm.Slot) // a map keeps the memory of its largest size
 	}
 }
 
-// classify says what an object is, by its tag and the local state. With mu held.
-func (s *Slots) classify(view *fsm.View, object hsm.Object) SlotContent {
+// classifyLocked says what an object is, by its tag and the local state. With mu held.
+func (s *SlotTable) classifyLocked(view *fsm.View, object hsm.Object) SlotContent {
 	tag, ours := parseTag(object.Tag)
-	c := SlotContent{use: slotAside, Tag: tag, Object: object}
+	c := SlotContent{state: slotQuarantined, Tag: tag, Object: object}
 	if !ours {
-		c.why = whyForeign
+		c.reason = reasonForeign
 		return c
 	}
 	version, ok := view.VersionByRequest(tag.request)
 	if !ok {
-		return s.classifyOrphan(view, c)
+		return s.classifyOrphanLocked(view, c)
 	}
 	c.ref = version.Ref()
 	if key, ok := view.KeyByID(version.Key); !ok || key.Type != object.Type {
-		c.why = "its request made a key of another type"
+		c.reason = "its request made a key of another type"
 		return c
 	}
-	if !samePublic(object, version) {
-		return s.loser(view, c)
+	if !publicKeyMayMatch(object, version) {
+		return s.classifyDuplicateLocked(view, c)
 	}
-	return s.classifyOwn(c)
+	return s.classifyKeyLocked(c)
 }
 
-// classifyOwn classifies an object that is the key c.ref, as far as is known without a proof. With
+// classifyKeyLocked classifies an object that is the key c.ref, as far as is known without a proof. With
 // mu held.
-func (s *Slots) classifyOwn(c SlotContent) SlotContent {
-	if _, found := s.found[c.ref]; found || s.held.get(c.ref) != nil {
-		c.use = slotSpare
+func (s *SlotTable) classifyKeyLocked(c SlotContent) SlotContent {
+	if _, found := s.unproven[c.ref]; found || s.loaded.get(c.ref) != nil {
+		c.state = slotSpare
 		return c
 	}
-	c.use = slotFound
-	s.found[c.ref] = c.Object.Slot
+	c.state = slotUnproven
+	s.unproven[c.ref] = c.Object.Slot
 	return c
 }
 
-// recognise classifies objects again that were listed before this state knew their keys: at a
+// reclassifyAll classifies objects again that were listed before this state knew their keys: at a
 // start the device is listed while the log is still being replayed.
-func (s *Slots) recognise(view *fsm.View) {
-	s.recogniseUntagged(view)
-	s.recogniseTagged(view)
+func (s *SlotTable) reclassifyAll(view *fsm.View) {
+	s.reclassifyUntagged(view)
+	s.reclassifyTagged(view)
 }
 
-func (s *Slots) recogniseTagged(view *fsm.View) {
+func (s *SlotTable) reclassifyTagged(view *fsm.View) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for slot, c := range s.content {
-		if c.use != slotOrphan && !(c.use == slotAside && c.early) {
+	for slot, c := range s.otherSlots {
+		if c.state != slotOrphan && !(c.state == slotQuarantined && c.provisional) {
 			continue
 		}
 		if _, ok := view.VersionByRequest(c.Tag.request); ok {
-			s.set(slot, s.classify(view, c.Object))
+			s.setLocked(slot, s.classifyLocked(view, c.Object))
 			s.device.reconciler.WakeUp()
 		}
 	}
 }
 
-// classifyOrphan classifies an object that a custodian made and that is no key in this state. The
+// classifyOrphanLocked classifies an object that a custodian made and that is no key in this state. The
 // state may be old.
-func (s *Slots) classifyOrphan(view *fsm.View, c SlotContent) SlotContent {
+func (s *SlotTable) classifyOrphanLocked(view *fsm.View, c SlotContent) SlotContent {
 	cluster, ok := view.Cluster()
-	c.early = true
+	c.provisional = true
 	switch {
-	case !s.runs.holds(c.Object.Slot):
-		c.why = "this node did not reserve its slot"
+	case !s.reserved.contains(c.Object.Slot):
+		c.reason = "this node did not reserve its slot"
 	case !ok || c.Tag.Incarnation != cluster.Incarnation:
-		c.why = fmt.Sprintf("it was made in incarnation %d of the cluster", c.Tag.Incarnation)
+		c.reason = fmt.Sprintf("it was made in incarnation %d of the cluster", c.Tag.Incarnation)
 	default:
-		c.use = slotOrphan
+		c.state = slotOrphan
 	}
 	return c
 }
 
-// samePublic compares the public keys if both are known. If not, it returns true, and only a
+// publicKeyMayMatch compares the public keys if both are known. If not, it returns true, and only a
 // proof can tell.
-func samePublic(object hsm.Object, version *fsm.Version) bool {
+func publicKeyMayMatch(object hsm.Object, version *fsm.Version) bool {
 	if object.Public == nil || len(version.Material.Public) == 0 {
 		return true
 	}
@@ -292,61 +292,61 @@ func samePublic(object hsm.Object, version *fsm.Version) bool {
 	return err == nil && bytes.Equal(public, version.Material.Public)
 }
 
-// Objects counts the slots by what they hold. It returns the zero value while the slots are not open.
-func (s *Slots) Objects() Objects {
+// Summary counts the slots by what they hold. It returns the zero value while the slots are not open.
+func (s *SlotTable) Summary() ObjectSummary {
 	awaits := s.device.node.StateMayBeIncomplete()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	o := Objects{Slots: s.count, Resident: s.held.count(), Found: s.keys.Len() - s.held.count()}
-	if !s.isOpen {
-		return Objects{}
+	o := ObjectSummary{Slots: s.capacity, Loaded: s.loaded.count(), Unproven: s.keySlots.Len() - s.loaded.count()}
+	if !s.valid {
+		return ObjectSummary{}
 	}
-	for slot, c := range s.content {
-		switch c.use {
+	for slot, c := range s.otherSlots {
+		switch c.state {
 		case slotSpare:
-			o.Found++
+			o.Unproven++
 		case slotOrphan, slotDuplicate:
 			o.Orphans++
-		case slotAside:
-			if c.early && awaits {
-				o.Unknown++
+		case slotQuarantined:
+			if c.provisional && awaits {
+				o.Undetermined++
 				continue
 			}
-			o.Aside = append(o.Aside, c.describe(slot))
-		case slotCopy:
-			o.Copies = append(o.Copies, c.describe(slot))
+			o.Quarantined = append(o.Quarantined, c.toQuarantinedObject(slot))
+		case slotForeignCopy:
+			o.ForeignCopies = append(o.ForeignCopies, c.toQuarantinedObject(slot))
 		}
 	}
-	for slot := range s.certified {
-		if certificate, use := s.certificateLocked(slot); use == slotAside && !awaits {
-			o.Aside = append(o.Aside, certificate)
-		} else if use == slotCopy {
-			o.Copies = append(o.Copies, certificate)
+	for slot := range s.certifiedKeys {
+		if certificate, use := s.certificateLocked(slot); use == slotQuarantined && !awaits {
+			o.Quarantined = append(o.Quarantined, certificate)
+		} else if use == slotForeignCopy {
+			o.ForeignCopies = append(o.ForeignCopies, certificate)
 		}
 	}
-	for _, list := range [][]AsideObject{o.Aside, o.Copies} {
-		slices.SortFunc(list, func(a, b AsideObject) int { return int(a.Slot) - int(b.Slot) })
+	for _, list := range [][]QuarantinedObject{o.Quarantined, o.ForeignCopies} {
+		slices.SortFunc(list, func(a, b QuarantinedObject) int { return int(a.Slot) - int(b.Slot) })
 	}
 	return o
 }
 
-func (c *SlotContent) describe(slot hsm.Slot) AsideObject {
-	return AsideObject{slot, c.Object.Type, text.Printable(c.Object.Label), c.Tag.Incarnation, c.why}
+func (c *SlotContent) toQuarantinedObject(slot hsm.Slot) QuarantinedObject {
+	return QuarantinedObject{slot, c.Object.Type, text.Printable(c.Object.Label), c.Tag.Incarnation, c.reason}
 }
 
-// Objects counts what is in a device.
-type Objects struct {
-	Slots    int // 0: not listed yet
-	Resident int // proven keys
-	Found    int // keys that are not proven yet
-	Orphans  int // their request made no key, or another object is its key; to be deleted
-	Aside    []AsideObject
-	Copies   []AsideObject // another program's copies of the cluster's keys, and superseded certificates
-	Unknown  int           // of which this state knows no key; the cluster's state has yet to arrive, and may know one
+// ObjectSummary counts what is in a device.
+type ObjectSummary struct {
+	Slots         int // 0: not listed yet
+	Loaded        int // proven keys
+	Unproven      int // keys that are not proven yet
+	Orphans       int // their request made no key, or another object is its key; to be deleted
+	Quarantined   []QuarantinedObject
+	ForeignCopies []QuarantinedObject // another program's copies of the cluster's keys, and superseded certificates
+	Undetermined  int                 // of which this state knows no key; the cluster's state has yet to arrive, and may know one
 }
 
-// AsideObject is an object that is left alone until an operator decides.
-type AsideObject struct {
+// QuarantinedObject is an object that is left alone until an operator decides.
+type QuarantinedObject struct {
 	Slot        hsm.Slot
 	Type        hsm.KeyType
 	Label       string

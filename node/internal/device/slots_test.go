@@ -49,7 +49,7 @@ func TestThreeTimesMoreKeysThanSlots(t *testing.T) {
 			t.Fatalf("%d objects in %d slots", n, slots)
 		}
 		objects := clustertest.CountedObjects(m.Node)
-		if objects.Orphans+len(objects.Aside) > 0 {
+		if objects.Orphans+len(objects.Quarantined) > 0 {
 			t.Fatalf("left behind: %+v", objects)
 		}
 	})

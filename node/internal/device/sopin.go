@@ -17,61 +17,61 @@ var (
 	// ErrSOPINRejected is [ErrPINRejected] for an SO-PIN.
 	ErrSOPINRejected = error(soPINError{ErrPINRejected,
 		"the device rejected this SO-PIN before, so it was not sent again: enter the right one (nodectl device enter so-pin)"})
-	// ErrSOPINLastTry is [ErrLastTry] for an SO-PIN.
-	ErrSOPINLastTry = error(soPINError{ErrLastTry, "only one try of the SO-PIN is left for the life of the device, so none was sent: take another device"})
+	// ErrSOPINLastTry is [ErrPINLastTry] for an SO-PIN.
+	ErrSOPINLastTry = error(soPINError{ErrPINLastTry, "only one try of the SO-PIN is left for the life of the device, so none was sent: take another device"})
 )
 
 // soPINError is trouble with an SO-PIN that also counts as the same trouble with a PIN.
 type soPINError struct {
-	as   error
-	text string
+	sentinel error
+	message  string
 }
 
-func (e soPINError) Error() string        { return e.text }
-func (e soPINError) Is(target error) bool { return target == e.as }
+func (e soPINError) Error() string        { return e.message }
+func (e soPINError) Is(target error) bool { return target == e.sentinel }
 
-// neededAgain is ErrNoSOPIN after the device has rejected the SO-PIN that was entered.
-type neededAgain struct{ why string }
+// soPINNeededError is ErrNoSOPIN after the device has rejected the SO-PIN that was entered.
+type soPINNeededError struct{ rejection string }
 
-func (e neededAgain) Error() string {
-	return "the device rejected the SO-PIN that was entered (" + e.why + "), and needs the right one"
+func (e soPINNeededError) Error() string {
+	return "the device rejected the SO-PIN that was entered (" + e.rejection + "), and needs the right one"
 }
 
-func (neededAgain) Is(target error) bool { return target == ErrNoSOPIN }
+func (soPINNeededError) Is(target error) bool { return target == ErrNoSOPIN }
 
 // fetchSOPIN returns the SO-PIN that a person entered, and forgets it. If there is none, it reads
 // the SO-PIN from the configured source.
 func (d *Device) fetchSOPIN(ctx context.Context) (*hsm.Secret, error) {
-	if entered := d.soPIN.Swap(nil); entered != nil {
+	if entered := d.enteredSOPIN.Swap(nil); entered != nil {
 		return entered, nil
 	}
 	if d.token.SOPIN != nil {
 		return readPIN(ctx, d.token.SOPIN, "SO-PIN")
 	}
-	if last := d.soRejected.Load(); last != nil {
-		return nil, neededAgain{last.Error()}
+	if last := d.soPINRejection.Load(); last != nil {
+		return nil, soPINNeededError{last.Error()}
 	}
 	return nil, ErrNoSOPIN
 }
 
-// noteSOPIN remembers whether the device has rejected the SO-PIN that fetchSOPIN returned.
-func (d *Device) noteSOPIN(err error) {
+// recordSOPINResult remembers whether the device has rejected the SO-PIN that fetchSOPIN returned.
+func (d *Device) recordSOPINResult(err error) {
 	var wrong *hsm.PINError
 	if errors.As(err, &wrong) && wrong.SO {
-		d.soRejected.Store(wrong)
+		d.soPINRejection.Store(wrong)
 	} else if err == nil {
-		d.soRejected.Store(nil)
+		d.soPINRejection.Store(nil)
 	}
 }
 
 // EnterSOPIN keeps an SO-PIN for the next Initialise. It refuses one that the device has rejected.
 func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	const what = "enter SO-PIN"
-	if err := hsm.CheckSOPIN(d.bare, soPIN); err != nil {
+	if err := hsm.CheckSOPIN(d.rawDevice, soPIN); err != nil {
 		return fmt.Errorf("node: SO-PIN: %w", err)
 	}
 	if h := d.health.Load(); h != nil && h.Info.State != hsm.Blank {
-		rejected, err := d.rejected.has(SOPINKind, h.Info.Serial, soPIN)
+		rejected, err := d.rejectedPINs.wasRejected(SOPINKind, h.Info.Serial, soPIN)
 		if err != nil {
 			return operr.Wrap(err, what)
 		}
@@ -79,26 +79,26 @@ func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 			return operr.Wrap(ErrSOPINRejected, what)
 		}
 	}
-	d.soRejected.Store(nil)
-	d.soPIN.Swap(soPIN.Clone()).Wipe()
+	d.soPINRejection.Store(nil)
+	d.enteredSOPIN.Swap(soPIN.Clone()).Wipe()
 	return nil
 }
 
-// soPINKept is how long KeepSOPIN keeps an SO-PIN.
-const soPINKept = 24 * time.Hour
+// retainedSOPINTTL is how long RetainSOPIN keeps an SO-PIN.
+const retainedSOPINTTL = 24 * time.Hour
 
 // EnteredSOPIN returns a copy of the SO-PIN that a person has entered. It is empty if there is none.
-func (d *Device) EnteredSOPIN() *hsm.Secret { return d.soPIN.Load().Clone() }
+func (d *Device) EnteredSOPIN() *hsm.Secret { return d.enteredSOPIN.Load().Clone() }
 
-// KeepSOPIN enters an SO-PIN again for a limited time, unless it is empty or a person has entered another.
-func (d *Device) KeepSOPIN(soPIN *hsm.Secret) {
+// RetainSOPIN enters an SO-PIN again for a limited time, unless it is empty or a person has entered another.
+func (d *Device) RetainSOPIN(soPIN *hsm.Secret) {
 	kept := soPIN.Clone()
-	if kept.Len() == 0 || !d.soPIN.CompareAndSwap(nil, kept) {
+	if kept.Len() == 0 || !d.enteredSOPIN.CompareAndSwap(nil, kept) {
 		kept.Wipe()
 		return
 	}
-	time.AfterFunc(soPINKept, func() {
-		if d.soPIN.CompareAndSwap(kept, nil) {
+	time.AfterFunc(retainedSOPINTTL, func() {
+		if d.enteredSOPIN.CompareAndSwap(kept, nil) {
 			kept.Wipe()
 		}
 	})
@@ -106,7 +106,7 @@ func (d *Device) KeepSOPIN(soPIN *hsm.Secret) {
 
 // SOPINState says whether a person must enter the SO-PIN. It sends nothing to the device.
 func (d *Device) SOPINState(ctx context.Context) api.SOPINState {
-	if !hsm.NeedsSOPIN(d.bare) {
+	if !hsm.NeedsSOPIN(d.rawDevice) {
 		return api.SOPINUnneeded
 	} else if d.token.SOPIN != nil {
 		soPIN, err := readPIN(ctx, d.token.SOPIN, "SO-PIN")
@@ -114,7 +114,7 @@ func (d *Device) SOPINState(ctx context.Context) api.SOPINState {
 			return api.SOPINUnneeded
 		}
 	}
-	if d.soPIN.Load() != nil {
+	if d.enteredSOPIN.Load() != nil {
 		return api.SOPINEntered
 	}
 	return api.SOPINMissing

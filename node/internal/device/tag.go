@@ -45,8 +45,8 @@ func parseTag(tag []byte) (t ObjectTag, ok bool) {
 	return t, true
 }
 
-// Tag returns the tag of an object that is made at this state.
-func (d *Device) Tag(view *fsm.View, request fsm.RequestID) ObjectTag {
+// NewTag returns the tag of an object that is made at this state.
+func (d *Device) NewTag(view *fsm.View, request fsm.RequestID) ObjectTag {
 	t := ObjectTag{request: request, index: view.Index()}
 	if cluster, ok := view.Cluster(); ok {
 		t.Incarnation = cluster.Incarnation

@@ -16,41 +16,41 @@ import (
 // adopted key stays in its device. This file matches such objects to key versions: by the public key, or for a symmetric
 // key by a MAC. The version that matches is called the object's original.
 
-// untagged identifies the key in an object that has no tag.
-type untagged struct {
+// untaggedObject identifies the key in an object that has no tag.
+type untaggedObject struct {
 	slot      hsm.Slot
-	since     uint64 // SlotContent.since when the object was listed; it differs once the slot has changed
+	changeSeq uint64 // SlotContent.changeSeq when the object was listed; it differs once the slot has changed
 	public    []byte // DER; nil for a symmetric key
 	importMAC []byte // of a symmetric key, as in fsm.Imported; nil: not computed yet; empty: the device failed to compute it
 }
 
-// untaggedIn returns the objects that have no valid tag.
-func untaggedIn(objects []hsm.Object) (list []untagged) {
+// filterUntagged returns the objects that have no valid tag.
+func filterUntagged(objects []hsm.Object) (list []untaggedObject) {
 	for _, o := range objects {
 		if _, ours := parseTag(o.Tag); !ours {
-			list = append(list, untagged{slot: o.Slot, public: publicOf(o)})
+			list = append(list, untaggedObject{slot: o.Slot, public: objectPublicKeyDER(o)})
 		}
 	}
 	return list
 }
 
-// publicOf returns an object's public key in DER, or nil if it has none that can be encoded.
-func publicOf(o hsm.Object) []byte {
-	der, err := MarshalPublic(o.Public)
+// objectPublicKeyDER returns an object's public key in DER, or nil if it has none that can be encoded.
+func objectPublicKeyDER(o hsm.Object) []byte {
+	der, err := MarshalPublicKey(o.Public)
 	if err != nil {
 		return nil
 	}
 	return der
 }
 
-// originals returns the original of each object that has one, by slot. If several versions have the same key, a live
+// matchVersions returns the original of each object that has one, by slot. If several versions have the same key, a live
 // one is chosen.
-func originals(view *fsm.View, objects []untagged) map[hsm.Slot]*fsm.Version {
-	return originalsAmong(view.AllVersions(fsm.VersionRef{}), objects)
+func matchVersions(view *fsm.View, objects []untaggedObject) map[hsm.Slot]*fsm.Version {
+	return matchVersionsAmong(view.AllVersions(fsm.VersionRef{}), objects)
 }
 
-// originalsAmong is originals for some versions.
-func originalsAmong(versions iter.Seq[*fsm.Version], objects []untagged) map[hsm.Slot]*fsm.Version {
+// matchVersionsAmong is originals for some versions.
+func matchVersionsAmong(versions iter.Seq[*fsm.Version], objects []untaggedObject) map[hsm.Slot]*fsm.Version {
 	slots := make(map[string][]hsm.Slot)
 	for _, o := range objects {
 		if id := string(o.public) + string(o.importMAC); id != "" {
@@ -75,36 +75,36 @@ func originalsAmong(versions iter.Seq[*fsm.Version], objects []untagged) map[hsm
 	return found
 }
 
-// classifyUntagged decides what an object without a tag is, given its original or nil:
+// classifyUntaggedLocked decides what an object without a tag is, given its original or nil:
 //   - this node's own object, if the cluster made the key and the slot is one that this node reserved;
 //   - otherwise another program's copy, if the original is live. An imported key is always a copy, even in a
 //     reserved slot, because its owner may have put it there;
 //   - otherwise an object that is kept aside.
 //
 // The caller holds mu.
-func (s *Slots) classifyUntagged(view *fsm.View, c SlotContent, original *fsm.Version) SlotContent {
-	c.use, c.why = slotAside, whyForeign
+func (s *SlotTable) classifyUntaggedLocked(view *fsm.View, c SlotContent, original *fsm.Version) SlotContent {
+	c.state, c.reason = slotQuarantined, reasonForeign
 	if original == nil {
 		return c
 	}
 	c.ref = original.Ref()
 	switch {
-	case original.Imported == nil && s.runs.holds(c.Object.Slot):
-		return s.classifyOwn(c)
+	case original.Imported == nil && s.reserved.contains(c.Object.Slot):
+		return s.classifyKeyLocked(c)
 	case original.State.Live():
-		c.use, c.why = slotCopy, "it is "+nameOf(view, original)
+		c.state, c.reason = slotForeignCopy, "it is "+versionName(view, original)
 	default:
-		c.why = whyDestroyed(view, original)
+		c.reason = reasonDestroyed(view, original)
 	}
 	return c
 }
 
-func whyDestroyed(view *fsm.View, version *fsm.Version) string {
-	return "it is " + nameOf(view, version) + ", which was destroyed"
+func reasonDestroyed(view *fsm.View, version *fsm.Version) string {
+	return "it is " + versionName(view, version) + ", which was destroyed"
 }
 
-// nameOf returns NAME@VERSION, with the key's ID instead of the name if the state no longer has the key.
-func nameOf(view *fsm.View, version *fsm.Version) string {
+// versionName returns NAME@VERSION, with the key's ID instead of the name if the state no longer has the key.
+func versionName(view *fsm.View, version *fsm.Version) string {
 	if key, ok := view.KeyByID(version.Key); ok {
 		return fmt.Sprintf("%s@%d", key.Name, version.N)
 	}
@@ -113,60 +113,60 @@ func nameOf(view *fsm.View, version *fsm.Version) string {
 
 // isUntagged reports whether the slot has an object without a tag that is kept aside or is another program's copy.
 func (c *SlotContent) isUntagged() bool {
-	return (c.use == slotAside || c.use == slotCopy) && c.Tag == ObjectTag{}
+	return (c.state == slotQuarantined || c.state == slotForeignCopy) && c.Tag == ObjectTag{}
 }
 
-// untagged returns the objects for which isUntagged is true. It leaves out slots that an operation has taken, and
+// untaggedObjects returns the objects for which isUntagged is true. It leaves out slots that an operation has taken, and
 // objects that were recognised as this node's own.
-func (s *Slots) untagged() (list []untagged) {
+func (s *SlotTable) untaggedObjects() (list []untaggedObject) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for slot, c := range s.content {
+	for slot, c := range s.otherSlots {
 		if c.isUntagged() {
-			list = append(list, untagged{slot, c.since, publicOf(c.Object), c.importMAC})
+			list = append(list, untaggedObject{slot, c.changeSeq, objectPublicKeyDER(c.Object), c.importMAC})
 		}
 	}
 	return list
 }
 
-// recogniseUntagged classifies the objects without a tag by a newer state, in which their keys may have been added or
+// reclassifyUntagged classifies the objects without a tag by a newer state, in which their keys may have been added or
 // destroyed. It skips slots that change in the meantime.
-func (s *Slots) recogniseUntagged(view *fsm.View) {
-	list := s.untagged()
-	known := originals(view, list)
+func (s *SlotTable) reclassifyUntagged(view *fsm.View) {
+	list := s.untaggedObjects()
+	known := matchVersions(view, list)
 	if len(known) == 0 {
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, o := range list {
-		if c := s.content[o.slot]; known[o.slot] != nil && c != nil && c.since == o.since {
-			s.reclassify(view, o.slot, *c, known[o.slot])
+		if c := s.otherSlots[o.slot]; known[o.slot] != nil && c != nil && c.changeSeq == o.changeSeq {
+			s.reclassifySlotLocked(view, o.slot, *c, known[o.slot])
 		}
 	}
 }
 
-// reclassify stores the result of classifyUntagged and wakes the reconciler, if the result is new. The caller holds mu.
-func (s *Slots) reclassify(view *fsm.View, slot hsm.Slot, c SlotContent, original *fsm.Version) {
-	if next := s.classifyUntagged(view, c, original); next.use != c.use || next.why != c.why {
-		s.set(slot, next)
+// reclassifySlotLocked stores the result of classifyUntaggedLocked and wakes the reconciler, if the result is new. The caller holds mu.
+func (s *SlotTable) reclassifySlotLocked(view *fsm.View, slot hsm.Slot, c SlotContent, original *fsm.Version) {
+	if next := s.classifyUntaggedLocked(view, c, original); next.state != c.state || next.reason != c.reason {
+		s.setLocked(slot, next)
 		s.device.reconciler.WakeUp()
 	}
 }
 
-// compareSymmetric finds the originals of symmetric objects without a tag. Each object is examined once. That costs one MAC, and
+// identifySymmetricKeys finds the originals of symmetric objects without a tag. Each object is examined once. That costs one MAC, and
 // in a slot that this node reserved up to one more for each symmetric version. An object with which the device cannot compute
 // a MAC has no original. later is true if the call must be repeated: the node lacks the cluster's state, the device is
 // gone or refuses the login, or ctx has ended.
-func (s *Slots) compareSymmetric(ctx context.Context) (later bool) {
-	for _, o := range s.untagged() {
+func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (later bool) {
+	for _, o := range s.untaggedObjects() {
 		if o.public != nil || o.importMAC != nil {
 			continue
 		}
 		s.mu.Lock()
-		c, own := s.content[o.slot], s.runs.holds(o.slot)
+		c, own := s.otherSlots[o.slot], s.reserved.contains(o.slot)
 		var keyType hsm.KeyType
-		if c != nil && c.since == o.since {
+		if c != nil && c.changeSeq == o.changeSeq {
 			keyType = c.Object.Type
 		}
 		s.mu.Unlock()
@@ -177,7 +177,7 @@ func (s *Slots) compareSymmetric(ctx context.Context) (later bool) {
 			return true
 		}
 		view := s.device.node.View()
-		importMAC, original, err := s.device.originalOf(ctx, view, o.slot, keyType, own)
+		importMAC, original, err := s.device.matchSymmetricKey(ctx, view, o.slot, keyType, own)
 		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || err != nil && IsPINError(err) {
 			return true
 		}
@@ -185,30 +185,30 @@ func (s *Slots) compareSymmetric(ctx context.Context) (later bool) {
 			importMAC, original = []byte{}, nil
 		}
 		s.mu.Lock()
-		if c := s.content[o.slot]; c != nil && c.since == o.since {
+		if c := s.otherSlots[o.slot]; c != nil && c.changeSeq == o.changeSeq {
 			c.importMAC = importMAC
-			s.reclassify(view, o.slot, *c, original)
+			s.reclassifySlotLocked(view, o.slot, *c, original)
 		}
 		s.mu.Unlock()
 	}
 	return false
 }
 
-// originalOf returns the import MAC of the symmetric key in a slot, and its original or nil. The import MAC identifies imported
+// matchSymmetricKey returns the import MAC of the symmetric key in a slot, and its original or nil. The import MAC identifies imported
 // versions only. With thorough, the versions that the cluster made are compared too, at the cost of one MAC each.
-func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType,
+func (d *Device) matchSymmetricKey(ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType,
 	thorough bool) (importMAC []byte, original *fsm.Version, err error) {
-	if importMAC, err = d.CheckValue(ctx, slot, keyType, fsm.ImportCheckMessage()); err != nil {
+	if importMAC, err = d.ComputeCheckValue(ctx, slot, keyType, fsm.ImportCheckMessage()); err != nil {
 		return nil, nil, err
 	}
-	if original = originals(view, []untagged{{slot: slot, importMAC: importMAC}})[slot]; original != nil || !thorough {
+	if original = matchVersions(view, []untaggedObject{{slot: slot, importMAC: importMAC}})[slot]; original != nil || !thorough {
 		return importMAC, original, nil
 	}
 	for version := range view.AllVersions(fsm.VersionRef{}) {
 		if len(version.Material.Check) == 0 {
 			continue
 		}
-		check, err := d.CheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(version.Request))
+		check, err := d.ComputeCheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(version.Request))
 		if err != nil {
 			return nil, nil, err
 		}
@@ -219,24 +219,24 @@ func (d *Device) originalOf(ctx context.Context, view *fsm.View, slot hsm.Slot, 
 	return importMAC, nil, nil
 }
 
-// originalsIn is originals for objects that were listed directly from the device, so it works while the table of slots
+// matchListedObjects is originals for objects that were listed directly from the device, so it works while the table of slots
 // is closed. A symmetric object with which the device cannot compute a MAC has no original.
-func (d *Device) originalsIn(ctx context.Context, view *fsm.View, objects []hsm.Object) map[hsm.Slot]*fsm.Version {
-	known := originals(view, untaggedIn(objects))
+func (d *Device) matchListedObjects(ctx context.Context, view *fsm.View, objects []hsm.Object) map[hsm.Slot]*fsm.Version {
+	known := matchVersions(view, filterUntagged(objects))
 	for _, o := range objects {
 		if _, ours := parseTag(o.Tag); ours || !o.Type.Symmetric() {
 			continue
 		}
-		if _, original, err := d.originalOf(ctx, view, o.Slot, o.Type, true); err == nil && original != nil {
+		if _, original, err := d.matchSymmetricKey(ctx, view, o.Slot, o.Type, true); err == nil && original != nil {
 			known[o.Slot] = original
 		}
 	}
 	return known
 }
 
-// named returns the slots whose keys were made by one of these requests, with the request of each. It reads the table of
+// slotsForRequests returns the slots whose keys were made by one of these requests, with the request of each. It reads the table of
 // slots and not the tags, so it also finds objects whose tags were overwritten. untagged says that one had none when it was listed.
-func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) (slots map[hsm.Slot]fsm.RequestID, untagged bool) {
+func (s *SlotTable) slotsForRequests(view *fsm.View, named map[fsm.RequestID]bool) (slots map[hsm.Slot]fsm.RequestID, untagged bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	slots = make(map[hsm.Slot]fsm.RequestID)
@@ -245,49 +245,49 @@ func (s *Slots) named(view *fsm.View, named map[fsm.RequestID]bool) (slots map[h
 		if !ok {
 			continue
 		}
-		if r := s.held.get(version.Ref()); r != nil {
+		if r := s.loaded.get(version.Ref()); r != nil {
 			slots[r.Slot] = request
 		}
-		if slot, ok := s.found[version.Ref()]; ok {
+		if slot, ok := s.unproven[version.Ref()]; ok {
 			slots[slot] = request
 		}
 	}
-	for slot, c := range s.content {
-		if version, ok := view.Version(c.ref.Key, c.ref.N); c.use == slotSpare && ok && named[version.Request] {
+	for slot, c := range s.otherSlots {
+		if version, ok := view.Version(c.ref.Key, c.ref.N); c.state == slotSpare && ok && named[version.Request] {
 			slots[slot] = version.Request
 		}
 	}
 	for slot := range slots {
-		untagged = untagged || s.at(slot).Tag == ObjectTag{}
+		untagged = untagged || s.contentLocked(slot).Tag == ObjectTag{}
 	}
 	return slots, untagged
 }
 
-// Adopted is called when the key of an object that was kept aside has become a key of the cluster. Another program's
+// FinishAdoption is called when the key of an object that was kept aside has become a key of the cluster. Another program's
 // object stays and counts as a copy, because that program finds it by its label and ID. An object that a node made is
 // deleted.
-func (d *Device) Adopted(ctx context.Context, object hsm.Object, version *fsm.Version) error {
+func (d *Device) FinishAdoption(ctx context.Context, object hsm.Object, version *fsm.Version) error {
 	if _, ours := parseTag(object.Tag); ours {
-		return d.DeleteAside(ctx, object.Slot)
+		return d.DeleteQuarantined(ctx, object.Slot)
 	}
-	c, err := d.slots.claimAside(object.Slot, false)
+	c, err := d.slots.claimQuarantined(object.Slot, false)
 	if err != nil {
 		return err
 	}
-	c.use, c.ref, c.why = slotCopy, version.Ref(), "it is "+nameOf(d.node.View(), version)
+	c.state, c.ref, c.reason = slotForeignCopy, version.Ref(), "it is "+versionName(d.node.View(), version)
 	if version.Imported != nil {
 		c.importMAC = version.Imported.Mark
 	}
-	d.slots.record(object.Slot, c)
+	d.slots.releaseWithContent(object.Slot, c)
 	d.reconciler.WakeUp() // to report that the object is no longer an only copy
 	return nil
 }
 
-// CopyIn returns the original of the object in a slot, if that object is another program's copy of a key.
-func (s *Slots) CopyIn(slot hsm.Slot) (fsm.VersionRef, bool) {
+// ForeignCopyAt returns the original of the object in a slot, if that object is another program's copy of a key.
+func (s *SlotTable) ForeignCopyAt(slot hsm.Slot) (fsm.VersionRef, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if c := s.content[slot]; c != nil && c.use == slotCopy {
+	if c := s.otherSlots[slot]; c != nil && c.state == slotForeignCopy {
 		return c.ref, true
 	}
 	return fsm.VersionRef{}, false

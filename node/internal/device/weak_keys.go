@@ -10,23 +10,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// weakSearch is what a search for weak keys was about.
-type weakSearch struct {
+// weakScanScope is what a search for weak keys was about.
+type weakScanScope struct {
 	incarnation      uint64
 	serial, firmware string
 }
 
-// markWeak marks the keys that were made in this node's device, of types that it must not make: an
+// markWeakKeys marks the keys that were made in this node's device, of types that it must not make: an
 // older build had it make them. The marks stay in the state when the device is replaced.
-func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
+func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 	d, view := r.device, r.node.View()
 	cluster, ok := view.Cluster()
-	if h := d.health.Load(); !ok || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyWeak) || h == nil || !d.Reported() {
+	if h := d.health.Load(); !ok || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyWeak) || h == nil || !d.IsReported() {
 		return 0, nil
 	}
 	capabilities, info := d.token.Capabilities(), d.health.Load().Info
-	search := weakSearch{cluster.Incarnation, info.Serial, info.Firmware}
-	if len(capabilities.HeldOnly) == 0 || search == r.noWeak {
+	search := weakScanScope{cluster.Incarnation, info.Serial, info.Firmware}
+	if len(capabilities.HeldOnly) == 0 || search == r.lastCleanWeakScan {
 		return 0, nil
 	}
 	complete := !r.node.StateMayBeIncomplete()
@@ -41,7 +41,7 @@ func (r *Reconciler) markWeak(ctx context.Context) (time.Duration, error) {
 		}
 	}
 	if complete && len(weak) == 0 {
-		r.noWeak = search // this build makes none
+		r.lastCleanWeakScan = search // this build makes none
 	}
 	reason := fmt.Sprintf("it was made in %s %.64s with firmware %.32s, whose keys of this type can be guessed", info.Kind, info.Serial, info.Firmware)
 	for batch := range slices.Chunk(weak, fsm.MaxBatchItems) {

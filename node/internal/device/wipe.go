@@ -21,28 +21,28 @@ func (d *Device) Wipe(ctx context.Context, serial string, canRefill func(context
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("the device here has serial %.64s, not %.64s: nothing was erased", info.Serial, serial)}
 	}
 	if !d.token.Capabilities().Wraps() {
-		return d.MakesNothing()
+		return d.CannotGenerateError()
 	}
 	if info.State == hsm.Blank {
 		return nil
 	}
-	if shared := OnlyOf(d.node.View(), d.node.ID(), dkek.NodeID{}, info.Kind, info.Serial); shared != nil {
+	if shared := CheckNotShared(d.node.View(), d.node.ID(), dkek.NodeID{}, info.Kind, info.Serial); shared != nil {
 		shared.Message = "nothing was erased: " + shared.Message
 		return shared
 	}
 	if err := canRefill(ctx); err != nil {
 		return err
 	}
-	if err := d.MayInitialise(ctx); err != nil {
+	if err := d.CheckSafeToErase(ctx); err != nil {
 		return err
 	}
 	if err := d.Initialise(ctx, text.Clip("keycustodian "+d.node.Name(), 32), 1, func() {}); err != nil {
-		d.node.Logger().Error("the wipe of the device failed", "serial", serial, "reason", WithoutPath(err))
+		d.node.Logger().Error("the wipe of the device failed", "serial", serial, "reason", RedactPINPath(err))
 		return err
 	}
 	d.node.Logger().Warn("the device is wiped", "serial", serial)
-	if _, err := d.Look(ctx); err == nil {
-		_ = d.Report(ctx) // the next command must not take the device for ready; watch repeats a report that fails
+	if _, err := d.Probe(ctx); err == nil {
+		_ = d.ReportIfChanged(ctx) // the next command must not take the device for ready; watch repeats a report that fails
 	}
 	return nil
 }

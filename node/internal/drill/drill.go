@@ -79,7 +79,7 @@ type schedule struct {
 type Drills struct {
 	node       *local.Node
 	every      time.Duration // 0: this node opens no drills
-	ceremonies *ceremony.Ceremonies
+	ceremonies *ceremony.Manager
 	tried      time.Time // when the scratch device last was of no use; only follow uses it
 	history    *exchange.Record[History, Report]
 
@@ -95,7 +95,7 @@ func New(n *local.Node, every time.Duration) *Drills {
 
 // Start records drills, exchanges reports with the members and follows the schedule, until the node
 // ends.
-func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Ceremonies) {
+func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Manager) {
 	n := d.node
 	d.ceremonies = ceremonies
 	d.history.Start(func(h History) Report {

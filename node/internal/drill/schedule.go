@@ -149,7 +149,7 @@ func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
 	if open >= fsm.MaxOpenCeremonies/2 {
 		return fmt.Errorf("%d ceremonies are open, and the remaining places are kept for operators", open)
 	}
-	return d.ceremonies.EnoughShares(ctx, view)
+	return d.ceremonies.CheckEnoughShares(ctx, view)
 }
 
 // withdrawIfNeedless ends this node's scheduled drill if another drill has succeeded meanwhile, and no
@@ -163,7 +163,7 @@ func (d *Drills) withdrawIfNeedless(ctx context.Context) {
 	if cluster, _ := d.node.View().Cluster(); last.Incarnation != cluster.Incarnation || last.Index < row.Opened {
 		return
 	}
-	if err := d.ceremonies.GiveUp(ctx, row.ID, "withdrawn: drill "+last.Ceremony.String()+" has succeeded meanwhile"); err != nil {
+	if err := d.ceremonies.CloseAsFailed(ctx, row.ID, "withdrawn: drill "+last.Ceremony.String()+" has succeeded meanwhile"); err != nil {
 		d.node.Logger().Info("drill: a drill that is no longer due could not be withdrawn yet", "reason", err)
 	}
 }

@@ -38,7 +38,7 @@ func TestNoSectionDoesNotEmptyAState(t *testing.T) {
 	t.Parallel()
 	r, kept := begunReplica(t, 5), begunReplica(t, 9)
 	l := openScripted(t, r, &scriptedLog{})
-	l.config.AppliedFile.Note(kept.state.Position())
+	l.config.AppliedFile.Advance(kept.state.Position())
 	r.state.Show(kept.state.State())
 	if err := r.Restore(strings.NewReader("")); err != nil {
 		t.Fatalf("the host cannot go on: %v", err)
@@ -64,7 +64,7 @@ func TestNoSectionInPlaceOfALaterBuildsState(t *testing.T) {
 		t.Fatal(err)
 	}
 	l := openScripted(t, r, &scriptedLog{})
-	l.config.AppliedFile.Note(begunReplica(t, 3).state.Position())
+	l.config.AppliedFile.Advance(begunReplica(t, 3).state.Position())
 	if err := l.whole(); err == nil {
 		t.Error("the state is gone, and nobody notices")
 	}

@@ -34,13 +34,13 @@ func (l *Log) ReadsAreFree(answers func(replog.Peer) bool) bool {
 	return able > voters/2
 }
 
-// ReadIndexHere implements replog.Routed. Callers that ask while a barrier is in progress share
+// ReadIndexAsLeader implements replog.RouterBackend. Callers that ask while a barrier is in progress share
 // the next one.
-func (l *Log) ReadIndexHere(ctx context.Context, _ replog.Asker) (uint64, error) {
+func (l *Log) ReadIndexAsLeader(ctx context.Context, _ replog.ReadRequester) (uint64, error) {
 	if err := l.Err(); err != nil {
 		return 0, err
 	}
-	if !l.Leads() {
+	if !l.HasLeaderRole() {
 		return 0, l.notLeader()
 	}
 	if err := l.barriers.wait(ctx, l.barrier); err != nil {
@@ -107,7 +107,7 @@ func (l *Log) confirmed(ctx context.Context) bool {
 			return false
 		}
 	}
-	return l.Leads() && l.period() == now
+	return l.HasLeaderRole() && l.period() == now
 }
 
 func (l *Log) knowsNoLaterTerm(ctx context.Context, name string, term uint64) bool {

@@ -48,7 +48,7 @@ func openLeader(t testing.TB, r *Replica, known map[string]uint64) (*Log, *termL
 	host.term.Store(7)
 	r.Attach(host)
 	l, err := Open(Config{
-		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
+		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
 		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, name != "e" }, Fatal: func(error) {},
 		Known: func() string { return "a" },
 		Stamp: func(command []byte) ([]byte, error) { return command, nil },
@@ -87,7 +87,7 @@ func TestAMajorityConfirmsTheTerm(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l, host := openLeader(t, begunReplica(t, 1), test.known)
 				before := host.barriers.Load()
-				if _, err := l.ReadIndexHere(t.Context(), replog.Asker{}); err != nil {
+				if _, err := l.ReadIndexAsLeader(t.Context(), replog.ReadRequester{}); err != nil {
 					t.Fatal(err)
 				}
 				if free := host.barriers.Load() == before; free != test.free {
@@ -108,13 +108,13 @@ func TestWhatNeedsABarrierAgain(t *testing.T) {
 		"nothing": {func(*testing.T, *Log, *termLog) {}, true},
 		"an entry that is applied": {func(t *testing.T, l *Log, host *termLog) {
 			host.append = func(context.Context) (uint64, any, error) { return 2, fsm.Result{}, nil }
-			if _, err := l.AppendHere(t.Context(), nil); err != nil {
+			if _, err := l.AppendAsLeader(t.Context(), nil); err != nil {
 				t.Fatal(err)
 			}
 		}, true},
 		"an entry that may be applied later": {func(t *testing.T, l *Log, host *termLog) {
 			host.append = func(context.Context) (uint64, any, error) { return 0, nil, errors.New("who knows") }
-			if _, err := l.AppendHere(t.Context(), nil); !errors.Is(err, replog.ErrOutcomeUnknown) {
+			if _, err := l.AppendAsLeader(t.Context(), nil); !errors.Is(err, replog.ErrOutcomeUnknown) {
 				t.Fatal(err)
 			}
 		}, false},
@@ -125,7 +125,7 @@ func TestWhatNeedsABarrierAgain(t *testing.T) {
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
-			if _, err := l.AppendHere(ctx, nil); !errors.Is(err, replog.ErrOutcomeUnknown) {
+			if _, err := l.AppendAsLeader(ctx, nil); !errors.Is(err, replog.ErrOutcomeUnknown) {
 				t.Fatal(err)
 			}
 		}, false},
@@ -146,7 +146,7 @@ func TestWhatNeedsABarrierAgain(t *testing.T) {
 				test.happens(t, l, host)
 				before := host.barriers.Load()
 				for range 3 {
-					if _, err := l.ReadIndexHere(t.Context(), replog.Asker{}); err != nil {
+					if _, err := l.ReadIndexAsLeader(t.Context(), replog.ReadRequester{}); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -169,7 +169,7 @@ func TestAnAppendEndsWithTheLead(t *testing.T) {
 		}
 		time.AfterFunc(time.Second, func() { host.leads("") })
 		start := time.Now()
-		if _, err := l.AppendHere(t.Context(), nil); !errors.Is(err, replog.ErrOutcomeUnknown) {
+		if _, err := l.AppendAsLeader(t.Context(), nil); !errors.Is(err, replog.ErrOutcomeUnknown) {
 			t.Error(err)
 		}
 		if took := time.Since(start); took > 2*time.Second {
@@ -194,12 +194,12 @@ func TestARefusalWaitsForOpenEntries(t *testing.T) {
 			time.Sleep(time.Second)
 			return 2, fsm.Result{}, nil
 		}
-		if _, err := l.AppendHere(t.Context(), []byte("second")); !errors.Is(err, missing) {
+		if _, err := l.AppendAsLeader(t.Context(), []byte("second")); !errors.Is(err, missing) {
 			t.Errorf("without an open entry: %v", err)
 		}
-		go l.AppendHere(t.Context(), []byte("first"))
+		go l.AppendAsLeader(t.Context(), []byte("first"))
 		synctest.Wait()
-		if _, err := l.AppendHere(t.Context(), []byte("second")); err != nil {
+		if _, err := l.AppendAsLeader(t.Context(), []byte("second")); err != nil {
 			t.Errorf("with an open entry: %v", err)
 		}
 	})

@@ -33,24 +33,24 @@ func (l *Log) Members() []HostMember {
 	return nil
 }
 
-// Leads implements replog.Routed.
-func (l *Log) Leads() bool { return l.HostLeader() == l.config.Name }
+// HasLeaderRole implements replog.RouterBackend.
+func (l *Log) HasLeaderRole() bool { return l.HostLeader() == l.config.Name }
 
 // IsLeader implements replog.Log.
-func (l *Log) IsLeader() bool { return l.isSettled() && l.Leads() }
+func (l *Log) IsLeader() bool { return l.isSettled() && l.HasLeaderRole() }
 
 func (l *Log) notLeader() error {
 	leader, _ := l.Leader()
 	return &replog.NotLeaderError{Leader: leader}
 }
 
-// NoLeader implements replog.Routed.
-func (l *Log) NoLeader(cause error) error {
+// NoLeaderError implements replog.RouterBackend.
+func (l *Log) NoLeaderError(cause error) error {
 	switch name := l.HostLeader(); {
 	case l.host() == nil:
 		return ErrDetached
 	case name == "" || name == l.config.Name || l.config.Known() == "": // without a state, this node knows no custodian
-		return replog.NoLeader(cause)
+		return replog.WrapNoLeader(cause)
 	default:
 		return &HostLeaderError{Leader: name, Cause: cause}
 	}

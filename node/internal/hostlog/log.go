@@ -21,9 +21,9 @@ import (
 type Config struct {
 	ID, Name    string // the node's
 	Replica     *Replica
-	AppliedFile *replog.AppliedIndex
+	AppliedFile *replog.AppliedIndexFile
 	Files       datadir.Files
-	Peers       replog.PeerCalls
+	Peers       replog.PeerClient
 	Logger      *slog.Logger
 	// Stamp does the same as RaftConfig.Stamp.
 	Stamp func(command []byte) ([]byte, error)
@@ -60,13 +60,13 @@ var _ replog.Log = (*Log)(nil)
 
 // Open attaches a log to the replica in config and starts its background work.
 func Open(config Config) (*Log, error) {
-	config.Heartbeat = cmp.Or(config.Heartbeat, replog.DefaultHeartbeat)
+	config.Heartbeat = cmp.Or(config.Heartbeat, replog.DefaultHeartbeatTimeout)
 	back, err := openPutBack(config.Files)
 	if err != nil {
 		return nil, err
 	}
 	l := &Log{config: config, back: back, failed: make(chan struct{})}
-	l.Router = replog.NewRouter(l, config.ID, config.Peers, config.Heartbeat, 4*config.Heartbeat, replog.DeadlineFor(config.Heartbeat))
+	l.Router = replog.NewRouter(l, config.ID, config.Peers, config.Heartbeat, 4*config.Heartbeat, replog.DefaultRequestTimeout(config.Heartbeat))
 	if err := config.Replica.watch(l); err != nil {
 		return nil, err
 	}
@@ -83,7 +83,7 @@ func (l *Log) follow(ctx context.Context) {
 		return
 	}
 	host, leader := l.host(), ""
-	ticker := time.NewTicker(replog.AppliedIndexInterval)
+	ticker := time.NewTicker(replog.AppliedIndexSyncInterval)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
 		if l.misnamed() {
@@ -91,18 +91,18 @@ func (l *Log) follow(ctx context.Context) {
 		}
 		changed, grown := host.Changed(), l.AppliedChanged()
 		_, led := l.Leader()
-		leads := l.Leads()
+		leads := l.HasLeaderRole()
 		if led = led || leads; led {
 			grown = nil // otherwise the next entry may make the leader's custodian known
 		}
 		if now := l.HostLeader(); now != leader { // requests wait a little for the custodian of a new leader
 			leader = now
-			l.SeesLeader(true)
+			l.SetLeaderKnown(true)
 		}
-		l.SeesLeader(led)
-		l.AnnounceLeader()
+		l.SetLeaderKnown(led)
+		l.NotifyLeaderChanged()
 		if leads && !l.isSettled() {
-			if _, err := l.ReadIndexHere(ctx, replog.Asker{}); err != nil {
+			if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
 				l.config.Logger.Info("taking over: the host's log gives no barrier yet", "reason", err)
 				wait.Sleep(ctx, l.config.Heartbeat/5)
 				continue
@@ -111,7 +111,7 @@ func (l *Log) follow(ctx context.Context) {
 				return
 			}
 			l.settled.Store(&changed)
-			l.AnnounceLeader()
+			l.NotifyLeaderChanged()
 		}
 		select {
 		case <-changed:
@@ -156,7 +156,7 @@ func (l *Log) isSettled() bool {
 // note is called by the replica when the state has grown. l is nil if no node is open.
 func (l *Log) note() {
 	if l != nil {
-		l.config.AppliedFile.Note(l.config.Replica.state.Position())
+		l.config.AppliedFile.Advance(l.config.Replica.state.Position())
 	}
 }
 
@@ -166,19 +166,19 @@ func (l *Log) host() HostLog {
 	return log
 }
 
-// Begun implements replog.Log.
-func (l *Log) Begun() <-chan struct{} { return l.config.Replica.there }
+// Started implements replog.Log.
+func (l *Log) Started() <-chan struct{} { return l.config.Replica.there }
 
 // Propose implements replog.Log. The leader may not know that the host was put back. If this node
 // knows it, it proposes only a new incarnation: nothing that this node has applied must be undone,
 // and no share released.
-func (l *Log) Propose(ctx context.Context, command []byte) (replog.Applied, error) {
+func (l *Log) Propose(ctx context.Context, command []byte) (replog.AppliedCommand, error) {
 	if !fsm.IsRecover(command) {
 		has, back := l.config.Replica.progress()
 		if err := l.back.check(has, replog.Position{}, back); err != nil { // has may lag behind the host's log, so it is not compared with the mark
 			// A new incarnation may have begun that this node has yet to apply.
 			if _, still := l.ReadBarrier(ctx); still != nil {
-				return replog.Applied{}, notWhole(still)
+				return replog.AppliedCommand{}, notWhole(still)
 			}
 		}
 	}
@@ -187,49 +187,49 @@ func (l *Log) Propose(ctx context.Context, command []byte) (replog.Applied, erro
 	// soon, or only its custodian.
 	if led := (*HostLeaderError)(nil); errors.Is(err, syscall.ECONNREFUSED) {
 		if _, why := l.Router.ReadBarrier(ctx); errors.As(why, &led) {
-			err = replog.NotAppended(led)
+			err = replog.WrapNotAppended(led)
 		}
 	}
 	return applied, err
 }
 
-// AppendHere implements replog.Routed.
-func (l *Log) AppendHere(ctx context.Context, command []byte) (replog.Applied, error) {
+// AppendAsLeader implements replog.RouterBackend.
+func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.AppliedCommand, error) {
 	if err := errors.Join(l.Err(), context.Cause(ctx)); err != nil {
-		return replog.Applied{}, replog.NotAppended(err)
+		return replog.AppliedCommand{}, replog.WrapNotAppended(err)
 	}
-	if !l.Leads() {
-		return replog.Applied{}, replog.NotAppended(l.notLeader())
+	if !l.HasLeaderRole() {
+		return replog.AppliedCommand{}, replog.WrapNotAppended(l.notLeader())
 	}
 	if !l.isSettled() {
-		return replog.Applied{}, replog.NotAppended(replog.ErrTakingOver)
+		return replog.AppliedCommand{}, replog.WrapNotAppended(replog.ErrTakingOver)
 	}
 	stamped := command
 	if !fsm.IsRecover(command) { // operators signed its time
 		err := l.whole()
 		if err != nil {
-			return replog.Applied{}, notWhole(err)
+			return replog.AppliedCommand{}, notWhole(err)
 		}
 		if stamped, err = l.stamp(ctx, command); err != nil {
-			return replog.Applied{}, err
+			return replog.AppliedCommand{}, err
 		}
 	}
-	if len(stamped) > replog.MaxCommand {
-		return replog.Applied{}, &replog.RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", replog.ErrTooLarge, len(stamped), replog.MaxCommand)}
+	if len(stamped) > replog.MaxCommandSize {
+		return replog.AppliedCommand{}, &replog.RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", replog.ErrTooLarge, len(stamped), replog.MaxCommandSize)}
 	}
 	index, result, err := l.appendToHost(ctx, stamped)
-	switch stopped, is := result.(replog.StoppedResult); {
+	switch stopped, is := result.(replog.NotAppliedResult); {
 	case errors.Is(err, replog.ErrNotAppended):
-		return replog.Applied{}, err
+		return replog.AppliedCommand{}, err
 	case err != nil:
-		return replog.Applied{}, replog.UnknownOutcome(err)
+		return replog.AppliedCommand{}, replog.WrapOutcomeUnknown(err)
 	case is:
-		return replog.Applied{}, replog.UnknownOutcome(stopped.Cause)
+		return replog.AppliedCommand{}, replog.WrapOutcomeUnknown(stopped.Cause)
 	}
 	if _, ok := result.(fsm.Result); !ok {
-		return replog.Applied{}, &ResultError{got: result}
+		return replog.AppliedCommand{}, &ResultError{got: result}
 	}
-	return replog.Applied{Index: index, Result: result}, nil
+	return replog.AppliedCommand{Index: index, Result: result}, nil
 }
 
 // stamp calls Stamp. A refusal counts only if the state had every committed entry, as in package replog.
@@ -237,8 +237,8 @@ func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
 	current := l.entries.allApplied(l.period())
 	stamped, err := l.config.Stamp(command)
 	if err != nil && !current {
-		if _, err := l.ReadIndexHere(ctx, replog.Asker{}); err != nil {
-			return nil, replog.NotAppended(err)
+		if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
+			return nil, replog.WrapNotAppended(err)
 		}
 		if err := l.whole(); err != nil { // the host may have been put back meanwhile
 			return nil, notWhole(err)
@@ -255,7 +255,7 @@ func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
 // host does not: another leader may have dropped the entry.
 func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, error) {
 	if !l.asking.Enter() {
-		return 0, nil, replog.NotAppended(replog.ErrClosed)
+		return 0, nil, replog.WrapNotAppended(replog.ErrClosed)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -275,7 +275,7 @@ func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, erro
 	var lost <-chan time.Time // fires when the host has had time to say what became of the entry
 	for {
 		changed := l.host().Changed()
-		if lost == nil && !l.Leads() {
+		if lost == nil && !l.HasLeaderRole() {
 			lost = time.After(l.config.Heartbeat)
 		}
 		select {
@@ -324,10 +324,10 @@ func (l *Log) PutBack() error {
 // notWhole returns the error for a command when the state is not known to be whole. The command can be
 // repeated unless the host was put back.
 func notWhole(err error) error {
-	if errors.Is(err, replog.ErrPutBack) {
+	if errors.Is(err, replog.ErrHostRestored) {
 		return &replog.RefusedError{Cause: err}
 	}
-	return replog.NotAppended(err)
+	return replog.WrapNotAppended(err)
 }
 
 // StateErr says why the missing part of the state does not arrive by itself, or nil.
@@ -374,8 +374,8 @@ func (l *Log) SyncAppliedIndex(index uint64) error {
 	return l.config.AppliedFile.Sync()
 }
 
-// OpenedAt implements replog.Log.
-func (l *Log) OpenedAt() uint64 {
+// LastIndexAtOpen implements replog.Log.
+func (l *Log) LastIndexAtOpen() uint64 {
 	_, opened := l.config.Replica.attached()
 	return opened
 }
@@ -383,28 +383,28 @@ func (l *Log) OpenedAt() uint64 {
 // LastContact implements replog.Log. A host does not say when it last heard from a leader. So the
 // contact counts as current until the host's log has given the leader up.
 func (l *Log) LastContact() time.Time {
-	return l.LeaderSeen()
+	return l.LeaderLastSeen()
 }
 
-// UpTo implements replog.Log.
-func (l *Log) UpTo() time.Time { return l.LastContact() }
+// CurrentAsOf implements replog.Log.
+func (l *Log) CurrentAsOf() time.Time { return l.LastContact() }
 
 // DiskErr implements replog.Log. The host looks after its own disk.
 func (l *Log) DiskErr() error { return nil }
 
-// SpaceErr implements replog.Log, likewise.
-func (l *Log) SpaceErr() error { return nil }
+// SnapshotWriteErr implements replog.Log, likewise.
+func (l *Log) SnapshotWriteErr() error { return nil }
 
 // Stats implements replog.Log.
 func (l *Log) Stats() replog.Stats {
-	stats := replog.Stats{State: "detached", AppliedIndex: l.AppliedIndex(), CommitIndex: l.AppliedIndex(), Restores: l.config.Replica.restores.Load()}
+	stats := replog.Stats{State: "detached", AppliedIndex: l.AppliedIndex(), CommitIndex: l.AppliedIndex(), SnapshotRestores: l.config.Replica.restores.Load()}
 	host := l.host()
 	if host == nil {
 		return stats
 	}
 	stats.Leader, _ = l.Leader()
 	stats.State, stats.LastIndex = "follower", host.LastIndex()
-	if l.Leads() {
+	if l.HasLeaderRole() {
 		stats.State = "leader"
 	}
 	for _, m := range l.Members() {

@@ -47,7 +47,7 @@ func TestANodeWithoutALogSaysSo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var said bytes.Buffer
 		l, err := Open(Config{
-			ID: "a", Name: "a", Replica: NewReplica(), AppliedFile: &replog.AppliedIndex{},
+			ID: "a", Name: "a", Replica: NewReplica(), AppliedFile: &replog.AppliedIndexFile{},
 			Files: &datadir.Memory{}, Logger: slog.New(slog.NewTextHandler(&said, nil)),
 			Fatal: func(error) {},
 		})

@@ -45,7 +45,7 @@ func (e *HostRestoredError) Error() string {
 		"operators have to approve a new incarnation (unless the host left the custodians' section out of a snapshot: correct that first)", e.Had)
 }
 
-func (e *HostRestoredError) Unwrap() error { return replog.ErrPutBack }
+func (e *HostRestoredError) Unwrap() error { return replog.ErrHostRestored }
 
 // olderLeaderError: the leader proved that it has everything, and that is less than this member has. So
 // the host was put back, and this member does not have the restored state yet.
@@ -136,7 +136,7 @@ func (p *putBack) check(has, had, back replog.Position) error {
 func (p *putBack) sees(result error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.seen = errors.Is(result, replog.ErrPutBack)
+	p.seen = errors.Is(result, replog.ErrHostRestored)
 }
 
 // since returns the error of check while the state has everything that the host's log has, and no new

@@ -15,7 +15,7 @@ import (
 
 // leaderAt is another member that leads, and whose state has come to an index.
 type leaderAt struct {
-	replog.PeerCalls
+	replog.PeerClient
 	index uint64
 }
 
@@ -26,7 +26,7 @@ func (l *leaderAt) ReadIndex(context.Context, replog.Peer, uint64) (uint64, erro
 func openFollower(t *testing.T, r *Replica, leader *leaderAt, files datadir.Files) *Log {
 	t.Helper()
 	l, err := Open(Config{
-		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: files, Logger: slog.New(slog.DiscardHandler), Peers: leader,
+		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: files, Logger: slog.New(slog.DiscardHandler), Peers: leader,
 		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
 		Known: func() string { return "a" },
 	})
@@ -82,18 +82,18 @@ func TestOnlyTheNewestStateShowsThatTheHostIsStillPutBack(t *testing.T) {
 		l := openFollower(t, r, &leaderAt{index: 5}, files)
 		defer l.Close(t.Context())
 		_, err := l.Propose(t.Context(), initEntry(t))
-		if errors.Is(err, replog.ErrPutBack) || !errors.Is(err, replog.ErrNotAppended) || !errors.Is(err, replog.ErrNoLeader) {
+		if errors.Is(err, replog.ErrHostRestored) || !errors.Is(err, replog.ErrNotAppended) || !errors.Is(err, replog.ErrNoLeader) {
 			t.Errorf("without a leader: %v", err)
 		}
-		if err := l.StateErr(); errors.Is(err, replog.ErrPutBack) {
+		if err := l.StateErr(); errors.Is(err, replog.ErrHostRestored) {
 			t.Errorf("the state without a leader: %v", err)
 		}
 		host.leads("b")
-		if _, err := l.Propose(t.Context(), initEntry(t)); !errors.Is(err, replog.ErrPutBack) || !errors.Is(l.StateErr(), replog.ErrPutBack) {
+		if _, err := l.Propose(t.Context(), initEntry(t)); !errors.Is(err, replog.ErrHostRestored) || !errors.Is(l.StateErr(), replog.ErrHostRestored) {
 			t.Errorf("with the newest state: %v", err)
 		}
 		host.leads("")
-		if _, err := l.Propose(t.Context(), initEntry(t)); errors.Is(err, replog.ErrPutBack) || !errors.Is(err, replog.ErrNoLeader) {
+		if _, err := l.Propose(t.Context(), initEntry(t)); errors.Is(err, replog.ErrHostRestored) || !errors.Is(err, replog.ErrNoLeader) {
 			t.Errorf("cut off from the others, which may have gone on: %v", err)
 		}
 	})

@@ -48,25 +48,25 @@ const hostQueueTime = 5 * time.Second
 
 // Append implements HostLog.
 func (h *onRaft) Append(ctx context.Context, entry []byte) (uint64, any, error) {
-	future, queued := &replog.Pending[raft.ApplyFuture]{}, make(chan struct{})
-	err := future.Wait(ctx, &h.gate, func() raft.ApplyFuture {
+	future, queued := &replog.FutureWaiter[raft.ApplyFuture]{}, make(chan struct{})
+	err := future.StartAndWait(ctx, &h.gate, func() raft.ApplyFuture {
 		defer close(queued)
 		return h.raft.Apply(h.options.Tag(entry), hostQueueTime)
 	})
 	<-queued // nothing is appended later: see HostTerm
 	switch {
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrEnqueueTimeout), errors.Is(err, raft.ErrLeadershipTransferInProgress):
-		return 0, nil, replog.NotAppended(err)
+		return 0, nil, replog.WrapNotAppended(err)
 	case err != nil:
 		return 0, nil, err
 	}
-	return future.Of.Index(), future.Of.Response(), nil
+	return future.Future.Index(), future.Future.Response(), nil
 }
 
 // Barrier implements HostLog.
 func (h *onRaft) Barrier(ctx context.Context) error {
-	future := &replog.Pending[raft.Future]{}
-	return future.Wait(ctx, &h.gate, func() raft.Future { return h.raft.Barrier(hostQueueTime) })
+	future := &replog.FutureWaiter[raft.Future]{}
+	return future.StartAndWait(ctx, &h.gate, func() raft.Future { return h.raft.Barrier(hostQueueTime) })
 }
 
 // Leader implements HostLog.
@@ -111,8 +111,8 @@ func (h *onRaft) Transfer(ctx context.Context, name string) error {
 	h.tried.Store(h.Term())
 	for _, server := range h.raft.GetConfiguration().Configuration().Servers {
 		if server.Suffrage == raft.Voter && h.options.Name(server.ID) == name {
-			future := &replog.Pending[raft.Future]{}
-			return future.Wait(ctx, &h.gate, func() raft.Future { return h.raft.LeadershipTransferToServer(server.ID, server.Address) })
+			future := &replog.FutureWaiter[raft.Future]{}
+			return future.StartAndWait(ctx, &h.gate, func() raft.Future { return h.raft.LeadershipTransferToServer(server.ID, server.Address) })
 		}
 	}
 	return fmt.Errorf("the host's log has no voter %.63s", name)

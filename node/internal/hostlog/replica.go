@@ -96,7 +96,7 @@ func (r *Replica) Apply(index uint64, entry []byte) any {
 		r.applied.Store(index)
 	} else {
 		watcher.fail(err)
-		result = replog.StoppedResult{Cause: err}
+		result = replog.NotAppliedResult{Cause: err}
 	}
 	r.changed.Fire()
 	return result

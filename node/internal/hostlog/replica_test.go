@@ -96,7 +96,7 @@ func openScripted(t testing.TB, r *Replica, log *scriptedLog) *Log {
 	}
 	r.Attach(log)
 	l, err := Open(Config{
-		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndex{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
+		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
 		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
 		Known: func() string { return "a" },
 	})
@@ -162,7 +162,7 @@ func TestNoReadIndexBehindAnEntryThatIsNotApplied(t *testing.T) {
 			return nil
 		}
 		log.leads("a")
-		if index, err := l.ReadIndexHere(t.Context(), replog.Asker{}); err == nil {
+		if index, err := l.ReadIndexAsLeader(t.Context(), replog.ReadRequester{}); err == nil {
 			t.Errorf("the state has everything up to %d, says a member that applied less", index)
 		}
 	})
@@ -259,7 +259,7 @@ func TestARestoreIsNoticedAfterNewEntries(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.Apply(9, nil)
-	if err := l.whole(); !errors.Is(err, replog.ErrPutBack) {
+	if err := l.whole(); !errors.Is(err, replog.ErrHostRestored) {
 		t.Errorf("entries 3 to 5 are gone: %v", err)
 	}
 }

@@ -198,7 +198,7 @@ func TestWipeLosesNoKey(t *testing.T) {
 		if r := wipe(); r.Status == 200 {
 			t.Fatal("a device with a key that is nowhere else was wiped")
 		}
-		c.Eventually("what it held is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) == 1 })
+		c.Eventually("what it held is kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) == 1 })
 		if err := m.Device.Delete(t.Context(), 100000); err != nil {
 			t.Fatal(err)
 		}

@@ -23,7 +23,7 @@ func withMessage(ctx context.Context, q *api.SignRequest, hash crypto.Hash) (con
 	case !bytes.Equal(tobesigned.Input(hash, q.Message), q.Inputs[0]):
 		return nil, local.Malformed("the input is not the digest of the message by this hash, or for Ed25519 the message itself")
 	}
-	return keys.WithAttached(ctx, q.Message), nil
+	return keys.WithAttachment(ctx, q.Message), nil
 }
 
 func showAttached(ctx context.Context, r *request, q *api.AttachedQuery) (api.Attached, error) {
@@ -34,5 +34,5 @@ func showAttached(ctx context.Context, r *request, q *api.AttachedQuery) (api.At
 	if err != nil {
 		return api.Attached{}, err
 	}
-	return api.Attached{Message: r.server.keys.Attached(ctx, row.ID)}, nil
+	return api.Attached{Message: r.server.keys.FindAttachment(ctx, row.ID)}, nil
 }

@@ -21,7 +21,7 @@ func showAttestation(ctx context.Context, r *request, q *api.KeyQuery) (api.Atte
 		wire.Statements = append(wire.Statements, api.AttestationStatement(a))
 	}
 	if len(wire.Statements) == 0 {
-		wire.Absent, wire.Reason = keys.WhyUnattested(r.view, version)
+		wire.Absent, wire.Reason = keys.ExplainNoAttestation(r.view, version)
 	}
 	return wire, nil
 }

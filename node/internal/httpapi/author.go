@@ -34,7 +34,7 @@ func actToWire(view *fsm.View, act *fsm.Attribution) *api.Act {
 
 func nameOfVersion(view *fsm.View, v *fsm.Version) string {
 	key, _ := view.KeyByID(v.Key)
-	return keys.VersionRef(key.Name, uint32(v.N))
+	return keys.FormatVersionRef(key.Name, uint32(v.N))
 }
 
 // actsOf returns the test for the acts of an operator, by name or fingerprint. The empty text is every former operator.

@@ -124,7 +124,7 @@ func (r *request) readsAsPinned() bool {
 	if _, known := r.view.Cluster(); known {
 		return false
 	}
-	operator, ok := r.server.pins.Set().Find(r.caller.Fingerprint)
+	operator, ok := r.server.pins.Current().Find(r.caller.Fingerprint)
 	if ok {
 		r.caller.Role, r.caller.Name = api.Auditor, operator.Name
 	}

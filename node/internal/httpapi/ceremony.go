@@ -245,7 +245,7 @@ func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
 		return uint64(n*101 + progress)
 	}
 	if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
-		if s := ceremony.SharingDealt(view, open); s != nil {
+		if s := ceremony.DealtSharing(view, open); s != nil {
 			n += len(s.Dealings) + len(s.Acked)
 		}
 		if open.Import != nil {

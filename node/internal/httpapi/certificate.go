@@ -16,7 +16,7 @@ func showCertificate(ctx context.Context, r *request, q *api.KeyQuery) (api.Cert
 	if err != nil {
 		return api.Certificate{}, err
 	}
-	chain, err := keys.ChainOf(r.view, key, version.N)
+	chain, err := keys.CertificateChain(r.view, key, version.N)
 	if err != nil {
 		return api.Certificate{}, &api.Error{Code: api.CodeNotFound, Message: api.Plain(err.Error()),
 			Hint: "store one with nodectl key certificate set; nodectl key show says which versions have one"}
@@ -49,7 +49,7 @@ func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api
 		}
 		which.add(func() string {
 			key, _ := view.KeyByID(c.Key)
-			return keys.VersionRef(key.Name, uint32(c.N)) + " (" + local.FromLogTime(c.Expires).Format(time.RFC3339) + ")"
+			return keys.FormatVersionRef(key.Name, uint32(c.N)) + " (" + local.FromLogTime(c.Expires).Format(time.RFC3339) + ")"
 		})
 	}
 	counts.Expired, counts.Expiring = expired.count, expiring.count

@@ -84,7 +84,7 @@ func (r *request) begin(ctx context.Context, q *api.InitRequest, first fsm.Init,
 		first.Operators = append(first.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
 	err := r.server.lifecycle.Begin(ctx, first, hostChecked)
-	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, approval.Standard(first.Operators))
+	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, approval.NormaliseOperators(first.Operators))
 	if err != nil && !before {
 		return api.InitResponse{}, err
 	}
@@ -311,7 +311,7 @@ func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.He
 	}
 	if r.node.IsMember() { // a healthy node must not answer that it lacks a majority or a device
 		r.node.AwaitCatchUp(ctx)
-		r.server.device.AwaitFirstCheck(ctx)
+		r.server.device.AwaitFirstProbe(ctx)
 	}
 	return r.server.Health(), nil
 }

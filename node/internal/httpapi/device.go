@@ -148,7 +148,7 @@ const MethodDevice = "node.device"
 // deviceDetails is what this node says about its own device now.
 func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetails, error) {
 	n := s.node
-	status, err := s.device.Status(ctx)
+	status, err := s.device.ProbeStatus(ctx)
 	if err != nil {
 		return api.DeviceDetails{}, err
 	}
@@ -162,9 +162,9 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 		Firmware: text.Printable(status.Info.Firmware), LoggedIn: status.Info.LoggedIn, FreeSlots: status.Info.FreeSlots,
 		UserTries: status.Tries.User, SOTries: status.Tries.SO,
 	}
-	d.ReportedAt = status.Looked.UTC()
+	d.ReportedAt = status.ProbedAt.UTC()
 	if status.Err != nil {
-		d.Why = api.Plain(device.WithoutPath(status.Err).Error())
+		d.Why = api.Plain(device.RedactPINPath(status.Err).Error())
 	}
 	if errors.Is(status.Err, hsm.ErrStorage) {
 		d.Cause = api.CauseDeviceStorage
@@ -172,11 +172,11 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 		d.Cause = api.CauseDeviceInUse
 	}
 	d.Restored = (*api.Restored)(s.report().RestoreProgress)
-	d.UnknownObjects = status.Objects.Unknown
-	d.Aside = asideToWire(status.Objects.Aside)
+	d.UnknownObjects = status.Objects.Undetermined
+	d.Aside = asideToWire(status.Objects.Quarantined)
 	cutAside(&d, maxAside)
 	if local.CanSendV4Fields(view) {
-		d.Copies = asideToWire(status.Objects.Copies)
+		d.Copies = asideToWire(status.Objects.ForeignCopies)
 	}
 	return d, nil
 }
@@ -199,7 +199,7 @@ func cutAside(d *api.DeviceDetails, most int) {
 	}
 }
 
-func asideToWire(objects []device.AsideObject) (list []api.AsideObject) {
+func asideToWire(objects []device.QuarantinedObject) (list []api.AsideObject) {
 	for _, o := range objects {
 		list = append(list, api.AsideObject{Slot: uint32(o.Slot), Type: string(o.Type), Label: o.Label, Incarnation: o.Incarnation, Why: o.Why})
 	}

@@ -76,7 +76,7 @@ func (d *Direct) caller() local.Caller {
 		Workload: d.Workload}
 }
 
-// KeyToUse is keys.Keys.BeforeUse. The key has only the fields that a use depends on. A refusal is recorded as that
+// KeyToUse is keys.Keys.LookUpForOperation. The key has only the fields that a use depends on. A refusal is recorded as that
 // of the use, which will not follow.
 func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.Key, error) {
 	s := d.Server
@@ -85,11 +85,11 @@ func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.K
 		return api.Key{}, s.Refusal(err)
 	}
 	caller := d.caller()
-	key, versions, err := s.keys.BeforeUse(ctx, caller, ref, right)
+	key, versions, err := s.keys.LookUpForOperation(ctx, caller, ref, right)
 	if err != nil {
 		if name, number, _ := keys.SplitVersion(ref); !d.refused.Swap(true) && s.node.AuditErr() == nil {
-			s.keys.Uses.Note(ctx, caller, nil, name, number, right, err)
-			_, err = s.keys.Recorded(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, right, keys.Used{}, err)
+			s.keys.OperationLog.Record(ctx, caller, nil, name, number, right, err)
+			_, err = s.keys.AuditResult(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, right, keys.OperationResult{}, err)
 		}
 		return api.Key{}, s.Refusal(err)
 	}

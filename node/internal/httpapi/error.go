@@ -53,7 +53,7 @@ func meanings() []meaning {
 		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
 		{local.ErrBackupTooOld, api.CodeWrongState, hints.LaterBackup},
-		{replog.ErrPutBack, api.CodeWrongState, "keys can be used meanwhile; to go on, at this node: nodectl cluster go-on"},
+		{replog.ErrHostRestored, api.CodeWrongState, "keys can be used meanwhile; to go on, at this node: nodectl cluster go-on"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
 		{local.ErrRebuilding, api.CodeUnavailable, hints.FinishRebuild},
@@ -72,16 +72,16 @@ func meanings() []meaning {
 		{replog.ErrClosed, api.CodeUnavailable, "ask another node"},
 		{hostlog.ErrDetached, api.CodeNoQuorum, "correct the program that embeds this node: it has to call Replica.Attach when it has opened its log"},
 		{replog.ErrNoLeader, api.CodeNoQuorum, hints.Of(api.CodeNoQuorum)},
-		{replog.ErrNoMapping, api.CodeUnsupported, "stop the node, move its data folder to a local disk (ext4, xfs), name that folder in dir, and start it"},
+		{replog.ErrMmapUnsupported, api.CodeUnsupported, "stop the node, move its data folder to a local disk (ext4, xfs), name that folder in dir, and start it"},
 		{replog.ErrDisk, api.CodeNoQuorum, hintDisk},
-		{device.ErrSlots, api.CodeNoQuorum, hintDisk},
-		{replog.ErrNotLeading, api.CodeNoQuorum, "another node has begun to lead: try again"},
+		{device.ErrSlotReservation, api.CodeNoQuorum, hintDisk},
+		{replog.ErrNotLeader, api.CodeNoQuorum, "another node has begun to lead: try again"},
 		{replog.ErrNotAppended, api.CodeNoQuorum, "nothing was changed: try again"},
 		{replog.ErrTooLarge, api.CodeTooLarge, hints.Of(api.CodeTooLarge)},
 		{device.ErrSOPINRejected, api.CodeWrongPIN, "on that node: nodectl device enter so-pin"},
 		{device.ErrSOPINLastTry, api.CodePINBlocked, "put in another device, then nodectl device replace --node NODE --reason TEXT"},
 		{device.ErrPINRejected, api.CodeWrongPIN, "enter another PIN, or set a new one by the SO-PIN, on that node: nodectl device pin unblock"},
-		{device.ErrLastTry, api.CodePINBlocked, hints.Of(api.CodePINBlocked)},
+		{device.ErrPINLastTry, api.CodePINBlocked, hints.Of(api.CodePINBlocked)},
 		{device.ErrPINDerived, api.CodeNotAllowed, "put the PIN into a file, name that in the device's URI (pin-source=file:PATH), " +
 			"start again, then nodectl device pin unblock; or keep the derived PIN: pin unblock without a source sets it again"},
 		{device.ErrNoSOPIN, api.CodeWrongState, "on that node: nodectl device enter so-pin, then try again"},
@@ -109,7 +109,7 @@ func (s *Server) Explain(err error) *api.Error {
 	var known *api.Error
 	var refused *fsm.Error
 	var pin *hsm.PINError
-	var over *approval.Failure
+	var over *approval.AbortError
 	var far *local.PeerError
 	switch {
 	case errors.As(err, &known):
@@ -173,7 +173,7 @@ func (s *Server) translate(said *api.Error, err error) {
 			break
 		}
 	}
-	if said.Code == api.CodeInternal && device.IsOfDevice(err) {
+	if said.Code == api.CodeInternal && device.IsDeviceError(err) {
 		said.Code, said.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+s.node.Name()
 	}
 	if errors.As(err, new(*hostlog.ResultError)) {
@@ -183,9 +183,9 @@ func (s *Server) translate(said *api.Error, err error) {
 	switch old := said.Code == api.CodeStale; {
 	case (old || said.Code == api.CodeNoQuorum) && errors.As(err, &led):
 		said.Hint = leadElsewhere(led)
-	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrPutBack) && s.node.IsHostBackupTooOld():
+	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) && s.node.IsHostBackupTooOld():
 		said.Hint = "the backup is from before the custodians had a cluster: " + hints.LaterBackup
-	case old && errors.Is(err, replog.ErrPutBack):
+	case old && errors.Is(err, replog.ErrHostRestored):
 		said.Hint = "to go on, at this node: nodectl cluster go-on"
 	case said.Hint == hints.Of(api.CodeNoQuorum) && s.node.IsCatchingUp():
 		said.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"

@@ -35,7 +35,7 @@ func escrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) (api.
 	if err != nil {
 		return api.EscrowFile{}, err
 	}
-	file, err := r.server.ceremonies.EscrowFile(ctx, r.asCaller(), id, q.Person)
+	file, err := r.server.ceremonies.BuildEscrowFile(ctx, r.asCaller(), id, q.Person)
 	return api.EscrowFile{File: file}, err
 }
 

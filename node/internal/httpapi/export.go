@@ -25,7 +25,7 @@ func openExport(ctx context.Context, r *request, q *api.ExportDKEKRequest) (api.
 		}
 		options.Holders = append(options.Holders, id)
 	}
-	return r.opened(r.server.ceremonies.OpenExport(ctx, options))
+	return r.opened(r.server.ceremonies.OpenDKEKExport(ctx, options))
 }
 
 func exportShare(ctx context.Context, r *request, secrets []*secret.Bytes) (api.ShareFile, error) {
@@ -44,7 +44,7 @@ func shareWritten(ctx context.Context, r *request, q *api.WrittenRequest) (api.C
 	if len(q.SHA256) != len(dkek.Hash{}) {
 		return api.Ceremony{}, local.Malformed("sha256: want 32 bytes")
 	}
-	if err := r.server.ceremonies.FileWritten(ctx, id, q.Person, dkek.Hash(q.SHA256)); err != nil {
+	if err := r.server.ceremonies.RecordFileWritten(ctx, id, q.Person, dkek.Hash(q.SHA256)); err != nil {
 		return api.Ceremony{}, err
 	}
 	return r.ceremonyNow(id)

@@ -98,8 +98,8 @@ func (s *Server) formerWarnings(w *warnings, view *fsm.View) {
 // cluster that runs, because the device may then have the only copy of an acknowledged key.
 func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 	unlisted := d.Serial == "" // the row counts devices of any member
-	mayHaveDevice := func(m recovery.RunningMember) bool { return unlisted || m.ID == d.Node }
-	if s.node.FencedErr() != nil || slices.ContainsFunc(s.parts.Fencer.Running(), mayHaveDevice) {
+	mayHaveDevice := func(m recovery.RunningLostMember) bool { return unlisted || m.ID == d.Node }
+	if s.node.FencedErr() != nil || slices.ContainsFunc(s.parts.Fencer.RunningLostMembers(), mayHaveDevice) {
 		return hints.RescueFirst
 	}
 	if unlisted {

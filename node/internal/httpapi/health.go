@@ -86,9 +86,9 @@ func (s *Server) Standing(view *fsm.View) error {
 
 // deviceStanding says what keeps keys from being used in this node's device.
 func (s *Server) deviceStanding(view *fsm.View) error {
-	err := s.device.UsableIn(view)
+	err := s.device.CheckUsableIn(view)
 	if err != nil && device.IsPINError(err) {
-		return fmt.Errorf("%w: the device: %w", local.ErrSealed, device.WithoutPath(err))
+		return fmt.Errorf("%w: the device: %w", local.ErrSealed, device.RedactPINPath(err))
 	}
 	return err
 }

@@ -29,7 +29,7 @@ func openImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (api.
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.opened(r.server.ceremonies.OpenImport(ctx, parts, kcv, options))
+	return r.opened(r.server.ceremonies.OpenDKEKImport(ctx, parts, kcv, options))
 }
 
 // parts returns the nodes at which share files are typed in.

@@ -12,7 +12,7 @@ import (
 )
 
 func planIncarnation(ctx context.Context, r *request, q *api.IncarnationPlanRequest) (api.IncarnationPlan, error) {
-	plan, err := recovery.PlanIncarnation(ctx, r.node, r.server.pins, q.Reason)
+	plan, err := recovery.PlanNewIncarnation(ctx, r.node, r.server.pins, q.Reason)
 	if err != nil {
 		return api.IncarnationPlan{}, err
 	}

@@ -93,11 +93,11 @@ func keyFilterOf(q api.KeyListQuery) (filter keys.Filter, err error) {
 
 // keyToWire describes a key, with version asked among its versions.
 func (r *request) keyToWire(key *fsm.Key, asked uint64) api.Key {
-	info := keys.DetailsOf(r.view, key, asked, r.node.DeviceRefusesVersion)
+	info := keys.Describe(r.view, key, asked, r.node.DeviceRefusesVersion)
 	wire := api.Key{
 		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels, Copies: info.Copies,
 		Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created), Newest: uint32(info.Newest), Versions: []api.KeyVersion{},
-		Omitted: info.Omitted,
+		Omitted: info.OmittedVersions,
 	}
 	wire.Rule = r.ruleToWire(r.view.Rule(key.Name))
 	if s, ok := r.view.Schedule(key.ID); ok {
@@ -139,9 +139,9 @@ func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 		due := v.DeleteAfter.UTC()
 		wire.DeleteAt = &due
 	}
-	wire.HeldBy, wire.Homes = device.NamesOf(r.view, v.HeldBy), device.NamesOf(r.view, v.Homes)
+	wire.HeldBy, wire.Homes = device.MemberNames(r.view, v.HeldBy), device.MemberNames(r.view, v.Homes)
 	if v.LaterHomes != nil {
-		wire.LaterHomes = device.NamesOf(r.view, v.LaterHomes)
+		wire.LaterHomes = device.MemberNames(r.view, v.LaterHomes)
 	}
 	for _, id := range v.Awaiting {
 		wire.Awaiting = append(wire.Awaiting, local.MemberName(r.view, id))
@@ -174,7 +174,7 @@ func (r *request) key(ctx context.Context, ref string) (*fsm.Key, *fsm.Version, 
 	if err := r.refreshView(ctx); err != nil {
 		return nil, nil, err
 	}
-	return r.server.keys.Show(r.view, r.asCaller(), ref)
+	return r.server.keys.Get(r.view, r.asCaller(), ref)
 }
 
 func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) {
@@ -269,23 +269,23 @@ func (r *request) changed(ref string, err error) (api.Key, error) {
 }
 
 func enableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetState(ctx, r.asCaller(), r.id, q.Key, false))
+	return r.changed(q.Key, r.server.keys.SetDisabled(ctx, r.asCaller(), r.id, q.Key, false))
 }
 
 func disableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetState(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, true))
+	return r.changed(q.Key, r.server.keys.SetDisabled(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, true))
 }
 
 func enableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetMarkedState(ctx, r.asCaller(), r.id, q.Key, q.Mark, false))
+	return r.changed(q.Key, r.server.keys.SetDisabledWithMark(ctx, r.asCaller(), r.id, q.Key, q.Mark, false))
 }
 
 func disableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.SetMarkedState(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, q.Mark, true))
+	return r.changed(q.Key, r.server.keys.SetDisabledWithMark(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key, q.Mark, true))
 }
 
 func undeleteKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.Undelete(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key))
+	return r.changed(q.Key, r.server.keys.CancelDeletion(r.withLateRecord(ctx), r.asCaller(), r.id, q.Key))
 }
 
 func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Key, error) {
@@ -297,11 +297,11 @@ func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Ke
 		seconds := min(*q.AfterSeconds, math.MaxInt64/int64(time.Second)) // the state refuses far less
 		after = max(time.Millisecond, time.Duration(seconds)*time.Second)
 	}
-	return r.changed(q.Key, r.server.keys.Remove(ctx, r.asCaller(), r.id, q.Key, after))
+	return r.changed(q.Key, r.server.keys.ScheduleDeletion(ctx, r.asCaller(), r.id, q.Key, after))
 }
 
 func labelKey(ctx context.Context, r *request, q *api.KeyLabelsRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.Label(ctx, r.asCaller(), r.id, q.Key, q.Labels))
+	return r.changed(q.Key, r.server.keys.SetLabels(ctx, r.asCaller(), r.id, q.Key, q.Labels))
 }
 
 func destroyExcept(ctx context.Context, r *request, q *api.DestroyExceptRequest) (api.Key, error) {

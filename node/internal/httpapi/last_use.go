@@ -16,7 +16,7 @@ func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUse
 	if err := r.refreshView(ctx); err != nil {
 		return api.LastUses{}, err
 	}
-	uses, err := r.server.keys.LastUsesOf(ctx, r.view, r.asCaller(), r.caller.Role, q.Key)
+	uses, err := r.server.keys.QueryLastUses(ctx, r.view, r.asCaller(), r.caller.Role, q.Key)
 	if errors.Is(err, fsm.NotAllowed) {
 		// This refusal is final even without a majority. Each key show of a client that may only list gets it,
 		// and would otherwise wait for the nodes that are down.
@@ -27,14 +27,14 @@ func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUse
 
 // refreshWanted asks the members which deleted keys are still asked for.
 func (s *Server) refreshWanted(ctx context.Context, view *fsm.View) {
-	if s.node.SealedErr() == nil && s.keys.Ready() == nil {
+	if s.node.SealedErr() == nil && s.keys.CheckReady() == nil {
 		s.keys.LastUses.Refresh(ctx, view)
 	}
 }
 
 // wantedWarning names the versions that were asked for while their deletion is pending.
 func (s *Server) wantedWarning(w *warnings, view *fsm.View) {
-	if s.node.SealedErr() != nil || s.keys.Ready() != nil {
+	if s.node.SealedErr() != nil || s.keys.CheckReady() != nil {
 		return
 	}
 	var wanted examples

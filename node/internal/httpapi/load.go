@@ -16,7 +16,7 @@ const MethodLoad = "device.load"
 // loadTimeout is how long a list of devices waits for the members' loads.
 const loadTimeout = time.Second
 
-// DeviceLoad is device.Load between members. Its rates are in uses in 1,000 seconds.
+// DeviceLoad is device.Utilisation between members. Its rates are in uses in 1,000 seconds.
 type DeviceLoad struct {
 	Rate     uint64 `cbor:"1,keyasint,omitempty"`
 	Waiting  uint32 `cbor:"2,keyasint,omitempty"`
@@ -26,10 +26,10 @@ type DeviceLoad struct {
 }
 
 func (s *Server) answerLoad(context.Context, *fsm.Member, local.Empty) (DeviceLoad, error) {
-	l := s.device.Load()
+	l := s.device.Utilisation()
 	return DeviceLoad{
 		Rate: uint64(max(l.Rate, 0) * 1000), Capacity: uint64(l.Capacity * 1000),
-		Waiting: uint32(l.Waiting), UnderWay: uint32(l.UnderWay), AtOnce: uint32(l.AtOnce),
+		Waiting: uint32(l.Waiting), UnderWay: uint32(l.InFlight), AtOnce: uint32(l.Concurrency),
 	}, nil
 }
 

@@ -57,12 +57,12 @@ func (s *Server) report() local.StatusReport {
 	}
 	if n.SealedErr() == nil {
 		if local.CanSendV4Fields(n.View()) {
-			w.BlockedCeremonies, w.RefusedVersions = s.waits(), s.device.Reconciler().Refused()
+			w.BlockedCeremonies, w.RefusedVersions = s.waits(), s.device.Reconciler().RefusedVersions()
 		}
 		if local.CanReportRemovals(n.View()) {
-			w.ScheduledRemovals = s.parts.Members.Removals()
+			w.ScheduledRemovals = s.parts.Members.ScheduledRemovals()
 		}
-		w.FormerShareMissing = s.ceremonies.LacksFormerShare(n.View())
+		w.FormerShareMissing = s.ceremonies.IsFormerShareMissing(n.View())
 		w.NoQuorum = local.CanReportNoQuorum(n.View()) && !n.HasQuorum()
 		w.AuditSinkFailing = local.CanReportSinkFailure(n.View()) && n.AuditErr() != nil
 		if p := s.device.RestoreProgress(); !p.At.IsZero() {
@@ -74,8 +74,8 @@ func (s *Server) report() local.StatusReport {
 
 // waits says in which ceremonies this node cannot do its part, and why.
 func (s *Server) waits() (list []local.BlockedCeremony) {
-	for id, err := range s.ceremonies.Errs() {
-		said := s.Explain(device.WithoutPath(err))
+	for id, err := range s.ceremonies.StepErrors() {
+		said := s.Explain(device.RedactPINPath(err))
 		why := api.Plain(said.Message)
 		if said.Hint != "" {
 			why += ": " + said.Hint
@@ -98,5 +98,5 @@ func (s *Server) refusedHere() []fsm.VersionRef {
 	if s.node.SealedErr() != nil {
 		return nil
 	}
-	return s.device.Reconciler().Refused()
+	return s.device.Reconciler().RefusedVersions()
 }

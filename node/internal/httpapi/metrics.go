@@ -67,14 +67,14 @@ func (m *metrics) answered(route, code string, took time.Duration) {
 	m.latency.WithLabelValues(route).Observe(took.Seconds())
 }
 
-// Operated implements device.Counts.
-func (m *metrics) Operated(operation string, failed bool, took time.Duration) {
+// ObserveOperation implements device.Metrics.
+func (m *metrics) ObserveOperation(operation string, failed bool, took time.Duration) {
 	m.device.WithLabelValues(operation, strconv.FormatBool(failed)).Inc()
 	m.took.WithLabelValues(operation).Observe(took.Seconds())
 }
 
-// Uses implements device.Counts.
-func (m *metrics) Uses() (done float64, took time.Duration) {
+// KeyOperationTotals implements device.Metrics.
+func (m *metrics) KeyOperationTotals() (done float64, took time.Duration) {
 	families, err := m.counts.Gather()
 	if err != nil {
 		return 0, 0 // the metrics are two of a registry that accepts them
@@ -120,12 +120,12 @@ type gaugeInput struct {
 	keys       api.KeyCounts
 	rekey      api.Rekey
 	self       *fsm.Member
-	back       device.Progress
+	back       device.LoadProgress
 	aside      int
-	load       device.Load
+	load       device.Utilisation
 	clocks     local.ClockComparison
-	device     *device.DeviceHealth // nil before the first look
-	disk       *api.Disk            // nil where it cannot be asked
+	device     *device.Health // nil before the first look
+	disk       *api.Disk      // nil where it cannot be asked
 	usable     bool
 	drills     api.Drills
 	now        time.Time
@@ -225,9 +225,9 @@ func gaugeTable() []gauge {
 		{"keycustodian_device_usable", "1 where keys can be used in this node's device.", func(g *gaugeInput) float64 { return one(g.usable) }},
 		{"keycustodian_device_waiting", "Uses of keys that wait for the device.", func(g *gaugeInput) float64 { return float64(g.load.Waiting) }},
 		{"keycustodian_device_under_way", "Uses of keys in the device; for a software device the average of the last seconds.", func(g *gaugeInput) float64 {
-			return float64(g.load.UnderWay)
+			return float64(g.load.InFlight)
 		}},
-		{"keycustodian_device_at_once", "How many uses of keys the device does at a time.", func(g *gaugeInput) float64 { return float64(g.load.AtOnce) }},
+		{"keycustodian_device_at_once", "How many uses of keys the device does at a time.", func(g *gaugeInput) float64 { return float64(g.load.Concurrency) }},
 		{"keycustodian_device_capacity", "How many uses of keys the device can do a second, of the kinds that it did lately; -1 if unknown.",
 			func(g *gaugeInput) float64 {
 				if g.load.Capacity == 0 {
@@ -334,9 +334,9 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	if m, err := n.Membership(); err == nil {
 		in.log = m.Log.Stats()
 		in.self, _ = in.view.Member(n.ID())
-		in.back, in.aside = f.device.RestoreProgress(), len(f.device.Slots().Objects().Aside)
-		in.load = f.device.Load()
-		in.device, in.usable = f.device.Health(), f.device.UsableIn(in.view) == nil
+		in.back, in.aside = f.device.RestoreProgress(), len(f.device.Slots().Summary().Quarantined)
+		in.load = f.device.Utilisation()
+		in.device, in.usable = f.device.Health(), f.device.CheckUsableIn(in.view) == nil
 	}
 	believed := map[string]int{"alive": 0, "dead": 0}
 	for m := range in.view.Members() {

@@ -85,7 +85,7 @@ func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ce
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.opened(r.server.ceremonies.OpenReshareFrom(ctx, parts, options))
+	return r.opened(r.server.ceremonies.OpenReshareFromFiles(ctx, parts, options))
 }
 
 // openDrill drills a sharing that is not proven yet, if there is one, unless the request asks
@@ -212,7 +212,7 @@ func openGovern(ctx context.Context, r *request, q *api.GovernRequest) (api.Cere
 		proposal.Operators = append(proposal.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
 	options.IfChanged = q.IfChanged
-	return r.opened(r.server.ceremonies.OpenGovern(r.withLateRecord(ctx), proposal, options))
+	return r.opened(r.server.ceremonies.OpenOperatorChange(r.withLateRecord(ctx), proposal, options))
 }
 
 func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
@@ -220,7 +220,7 @@ func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest
 		return api.Ceremony{}, local.Malformed("reason: only a denial has one")
 	}
 	return r.handIn(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
-		defer r.server.parts.Members.DelayCut(r.caller.Fingerprint)()
+		defer r.server.parts.Members.DelayDisconnect(r.caller.Fingerprint)()
 		return r.server.ceremonies.Approve(r.withLateRecord(ctx), r.asCaller(), r.id, id, approval)
 	})
 }

@@ -32,7 +32,7 @@ func peopleEndpoints() map[string]endpoint {
 
 func listOperators(ctx context.Context, r *request) (api.OperatorSet, error) {
 	if r.refreshAnyView(ctx) == nil {
-		r.server.pins.CatchUp(r.view)
+		r.server.pins.Sync(r.view)
 	}
 	return r.server.pinned(), nil
 }
@@ -53,7 +53,7 @@ func (s *Server) pinned() api.OperatorSet {
 	if s.node.SealedErr() != nil {
 		return wire
 	}
-	set := s.pins.Set()
+	set := s.pins.Current()
 	wire.Number, wire.Digest, wire.Approvals = set.Number, set.Digest().String(), set.Approvals
 	for _, o := range set.Operators {
 		wire.Operators = append(wire.Operators, api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})

@@ -15,7 +15,7 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	wanted := keys.PrivateImport{}
+	wanted := keys.PrivateImportRequest{}
 	wanted.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
 	if err := restrict(&wanted.Spec, q.Usage, q.Clients); err != nil {
 		return api.Ceremony{}, err
@@ -35,7 +35,7 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 		if err != nil {
 			return api.Ceremony{}, err
 		}
-		wanted.Node = m.ID
+		wanted.Recipient = m.ID
 	}
 	to, terms, err := r.server.keys.PlanPrivateImport(ctx, r.asCaller(), wanted)
 	if err != nil {
@@ -52,7 +52,7 @@ func sendPrivateKeys(ctx context.Context, r *request, q *api.PrivateKeysRequest)
 	if _, err := r.node.Membership(); err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := r.server.ceremonies.SendKeys(ctx, id, q.Sealed); err != nil {
+	if err := r.server.ceremonies.SendImportKeys(ctx, id, q.Sealed); err != nil {
 		return api.Ceremony{}, err
 	}
 	return r.ceremonyNow(id)

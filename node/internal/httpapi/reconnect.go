@@ -19,7 +19,7 @@ func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.Re
 			return api.ReconnectResponse{}, local.Malformed("%v", err)
 		}
 	}
-	if !r.node.IsMember() && r.server.parts.Members.Addresses.Load() == nil {
+	if !r.node.IsMember() && r.server.parts.Members.AddressExchange.Load() == nil {
 		return api.ReconnectResponse{}, r.node.NotJoinedError()
 	}
 	answers := make([]api.ReconnectAnswer, len(q.Addresses))

@@ -13,8 +13,8 @@ func (s *Server) removal(view *fsm.View, m *fsm.Member) *api.Removal {
 	if !s.node.IsAbsentFromHostLog(m) {
 		return nil
 	}
-	r := &api.Removal{Prevented: s.parts.Members.Keeps(view, s.parts.Survey.Facts(view), m)}
-	if at := s.parts.Members.RemovalTime(view, m.ID); !at.IsZero() {
+	r := &api.Removal{Prevented: s.parts.Members.RemovalBlocker(view, s.parts.Survey.Facts(view), m)}
+	if at := s.parts.Members.ScheduledRemovalTime(view, m.ID); !at.IsZero() {
 		r.At = &at
 	}
 	return r

@@ -229,7 +229,7 @@ func (r *request) withLateRecord(ctx context.Context) context.Context {
 // brings the view up to date.
 func (r *request) change(ctx context.Context, body fsm.Body) error {
 	command := r.node.NewCommand(r.asCaller(), r.id, body)
-	err := r.server.keys.Permitted(ctx, command, func() error {
+	err := r.server.keys.ProposeWithPermit(ctx, command, func() error {
 		_, err := r.server.parts.Members.Propose(r.withLateRecord(ctx), command)
 		return err
 	})

@@ -24,7 +24,7 @@ func (r *request) asking(ctx context.Context) (context.Context, error) {
 	if h[api.HeaderReason] == nil && h[api.HeaderExpires] == nil && h[api.HeaderWait] == nil {
 		return ctx, nil
 	}
-	var asking keys.Asking
+	var asking keys.ApprovalOptions
 	var err error
 	if asking.Reason, err = url.PathUnescape(h.Get(api.HeaderReason)); err != nil || !utf8.ValidString(asking.Reason) {
 		return nil, local.Malformed("%s: want percent-encoded UTF-8, with %%25 for a percent sign", api.HeaderReason)
@@ -35,7 +35,7 @@ func (r *request) asking(ctx context.Context) (context.Context, error) {
 	if asking.Wait, err = r.seconds(api.HeaderWait, 0, api.MaxApprovalWait); err != nil {
 		return nil, err
 	}
-	return keys.WithAskingOnce(ctx, asking), nil
+	return keys.WithApprovalSharedWait(ctx, asking), nil
 }
 
 // seconds reads a header with whole seconds; 0 if there is none.
@@ -98,7 +98,7 @@ func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRul
 	}
 	rule := r.view.Rule(q.Key)
 	if wire := r.ruleToWire(rule); wire != nil && r.seesRule(rule) {
-		wire.Pinned, wire.NotPinned = r.server.keys.Rules().PinnedAt(ctx, r.view, rule)
+		wire.Pinned, wire.NotPinned = r.server.keys.Rules().QueryPinStatus(ctx, r.view, rule)
 		list.Rules = append(list.Rules, *wire)
 	}
 	return list, r.listed(len(list.Rules), "rules for this key")
@@ -109,7 +109,7 @@ func openRule(ctx context.Context, r *request, q *api.KeyRuleRequest) (api.Cerem
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	terms, err := r.server.keys.RuleTerms(ctx, keys.RuleRequest{Key: q.Key, Approvals: q.Approvals, Approvers: q.Approvers, ExcludesAsker: q.ExcludesAsker})
+	terms, err := r.server.keys.RuleTerms(ctx, keys.RuleRequest{Key: q.Key, Approvals: q.Approvals, Approvers: q.Approvers, ExcludesRequester: q.ExcludesAsker})
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -129,9 +129,9 @@ func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Cerem
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	asking := keys.Asking{Reason: options.Reason, Expires: options.Expires}
-	uses := keys.UsesRequest{Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Asking: asking}
-	id, err := r.server.keys.RequestUses(ctx, r.view, r.asCaller(), uses, func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error) {
+	asking := keys.ApprovalOptions{Reason: options.Reason, Expires: options.Expires}
+	uses := keys.OperationsRequest{Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Options: asking}
+	id, err := r.server.keys.RequestOperationApproval(ctx, r.view, r.asCaller(), uses, func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error) {
 		info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, fill)
 		if err != nil {
 			return nil, err

@@ -13,7 +13,7 @@ import (
 )
 
 func scheduleKey(ctx context.Context, r *request, q *api.KeyScheduleRequest) (api.Key, error) {
-	return r.changed(q.Key, r.server.keys.Schedule(ctx, r.asCaller(), r.id, q.Key, periodOf(q.RotateEverySeconds)))
+	return r.changed(q.Key, r.server.keys.SetRotationSchedule(ctx, r.asCaller(), r.id, q.Key, periodOf(q.RotateEverySeconds)))
 }
 
 // periodOf does not overflow. The state refuses far less than that takes.
@@ -23,7 +23,7 @@ func periodOf(seconds int64) time.Duration {
 
 // lateByLogTime returns the keys whose next rotation is more than their period away, because the log's time is ahead.
 func lateByLogTime(view *fsm.View, now time.Time) (late examples) {
-	tolerated := now.Add(keys.OverdueAfter).UnixMilli()
+	tolerated := now.Add(keys.RotationGracePeriod).UnixMilli()
 	if view.Time() <= tolerated {
 		return late
 	}
@@ -41,7 +41,7 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 		return
 	}
 	var overdue examples
-	for key := range view.DueRotations(now.Add(-keys.OverdueAfter).UnixMilli()) {
+	for key := range view.DueRotations(now.Add(-keys.RotationGracePeriod).UnixMilli()) {
 		overdue.add(func() string { return key.Name })
 	}
 	late := lateByLogTime(view, now)

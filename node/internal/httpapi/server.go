@@ -58,10 +58,10 @@ type Server struct {
 
 	// Set by Open, before the node is unsealed. The API answers before these parts can be built, so code that
 	// runs for a sealed node must ask Sealed before it reads one of these fields.
-	pins       *approval.Pins
+	pins       *approval.PinnedOperators
 	device     *device.Device
 	keys       *keys.Keys
-	ceremonies *ceremony.Ceremonies
+	ceremonies *ceremony.Manager
 	audit      *audit.Files
 	acts       *orders.Orders
 
@@ -79,7 +79,7 @@ type Server struct {
 
 // Parts are the parts that a node has even while it is sealed.
 type Parts struct {
-	Members *members.Members
+	Members *members.Manager
 	Drills  *drill.Drills
 	Escrows *escrows.Escrows
 	Backups *backup.Backups
@@ -246,7 +246,7 @@ func (s *Server) stateAge(fresh bool) float64 {
 }
 
 // Open gives the API the parts that a node has once it is unsealed.
-func (s *Server) Open(pins *approval.Pins, device *device.Device, keys *keys.Keys, ceremonies *ceremony.Ceremonies, audit *audit.Files) {
+func (s *Server) Open(pins *approval.PinnedOperators, device *device.Device, keys *keys.Keys, ceremonies *ceremony.Manager, audit *audit.Files) {
 	s.pins, s.device, s.keys, s.ceremonies, s.audit = pins, device, keys, ceremonies, audit
 	s.acts = &orders.Orders{Node: s.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
 }

@@ -47,14 +47,14 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 	for _, o := range q.Operators {
 		set.Operators = append(set.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	set.Operators = approval.Standard(set.Operators)
+	set.Operators = approval.NormaliseOperators(set.Operators)
 	if err := set.Validate(); err != nil {
 		return api.Ack{}, err
 	}
 	if q.Adopt && q.Cluster != "" {
 		return api.Ack{}, local.BadRequest("only a new cluster adopts the keys of a card")
 	}
-	err := r.server.device.ForgetInventory()
+	err := r.server.device.RemoveInventory()
 	if err == nil && q.Adopt {
 		err = r.server.device.TakeInventory(ctx)
 	}
@@ -67,7 +67,7 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 
 // hasEntered reports whether the node has begun a cluster or was admitted to one. An interrupted init is neither.
 func (s *Server) hasEntered() bool {
-	admitted := s.node.IsMember() && s.parts.Members.Directory.Sponsors.Load() != nil
+	admitted := s.node.IsMember() && s.parts.Members.Directory.SeedNodes.Load() != nil
 	_, known := s.node.View().Cluster()
 	return admitted || known
 }
@@ -96,7 +96,7 @@ func (r *request) asksAsPrepared() bool {
 
 func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (api.SetupState, error) {
 	p := r.server.preparation()
-	card, err := r.server.device.Inventory()
+	card, err := r.server.device.ReadInventory()
 	if err != nil {
 		return api.SetupState{}, err
 	} else if p == nil && !r.server.hasEntered() {
@@ -121,7 +121,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		})
 	}
 	if problems[0] = r.node.CheckNotRemoved(); problems[0] == nil {
-		problems[0] = r.server.device.CheckUnused(ctx)
+		problems[0] = r.server.device.CheckReadyForSetup(ctx)
 	}
 	dialling.Wait()
 	state := api.SetupState{

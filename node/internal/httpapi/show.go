@@ -14,7 +14,7 @@ func (s *Server) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Key{}, err
 	}
-	key, version, err := s.keys.Show(r.view, s.node.SelfCaller(), ref)
+	key, version, err := s.keys.Get(r.view, s.node.SelfCaller(), ref)
 	if err != nil {
 		return api.Key{}, operr.Wrap(r.confirmed(err), "show key")
 	}

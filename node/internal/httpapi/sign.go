@@ -19,7 +19,7 @@ func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResp
 	}
 	name, _, _ := strings.Cut(q.Key, "@")
 	answer := api.SignResponse{Key: name, Signatures: make([][]byte, len(q.Inputs))}
-	use := keys.Use{Key: q.Key, Verb: fsm.Sign, Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
+	use := keys.Operation{Key: q.Key, Verb: fsm.Sign, Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
 	if q.Items != nil {
 		if len(q.Inputs)+len(q.Message) > 0 {
 			return api.SignResponse{}, errInputBesideItems
@@ -35,7 +35,7 @@ func signWith(ctx context.Context, r *request, q *api.SignRequest) (api.SignResp
 		items[i].Input = input
 	}
 	ctx = r.limited(ctx, q.Inputs)
-	results, err := r.useBatch(ctx, keys.Batch{Use: use, Items: items})
+	results, err := r.useBatch(ctx, keys.Batch{Operation: use, Items: items})
 	for i, result := range results {
 		if result.Err != nil {
 			return api.SignResponse{}, result.Err

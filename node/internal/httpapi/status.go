@@ -51,7 +51,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	}
 	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.IsHostBackupTooOld()
 	status.Quorum = status.Quorum && s.hostLeaderErr(view, status.HostLog) == nil
-	status.Node.Silent, _ = s.parts.Members.LookedFor()
+	status.Node.Silent, _ = s.parts.Members.UnreachableMembers()
 	at := newTimes(view)
 	status.Members = s.memberRows(view, at)
 	status.DKEK = s.dkek(view, at)
@@ -163,7 +163,7 @@ func (s *Server) deviceReported(id dkek.NodeID) time.Time {
 	}
 	if s.node.SealedErr() == nil {
 		if h := s.device.Health(); h != nil {
-			return h.Looked.UTC()
+			return h.ProbedAt.UTC()
 		}
 	}
 	return time.Time{}

@@ -15,7 +15,7 @@ import (
 
 // farthest is the longest round trip to a member; 0 if none was measured.
 func (s *Server) farthest() (trip time.Duration) {
-	for _, d := range s.parts.Members.Distances() {
+	for _, d := range s.parts.Members.RoundTrips() {
 		trip = max(trip, d.RoundTrip)
 	}
 	return trip
@@ -24,7 +24,7 @@ func (s *Server) farthest() (trip time.Duration) {
 // distanceWarning warns of members that are farther away than this node's timeouts allow.
 func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	var far []string
-	for _, d := range s.parts.Members.Distances() {
+	for _, d := range s.parts.Members.RoundTrips() {
 		if d.RoundTrip <= s.node.MaxRoundTrip() {
 			continue
 		}

@@ -82,7 +82,7 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	if err == nil && s.node.StateMayBeIncomplete() { // after a restart without a leader, only the node's own file tells it
 		err = s.node.NotCaughtUpError()
 	}
-	if !errors.Is(err, replog.ErrPutBack) {
+	if !errors.Is(err, replog.ErrHostRestored) {
 		return
 	}
 	cluster, _ := view.Cluster()

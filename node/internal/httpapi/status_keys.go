@@ -76,7 +76,7 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 		default:
 			counts.Short += count
 		}
-		if device.CountHomes(view, class.Type, class.BlobKind) <= 1 {
+		if device.CountEligibleDevices(view, class.Type, class.BlobKind) <= 1 {
 			counts.OneHome += count
 		}
 	}
@@ -86,7 +86,7 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 		if !ok || !hasKey || !version.State.Live() {
 			continue
 		}
-		if homes := device.CountHomes(view, key.Type, version.Material.BlobKind); homes > 1 && homes-len(by) <= 1 {
+		if homes := device.CountEligibleDevices(view, key.Type, version.Material.BlobKind); homes > 1 && homes-len(by) <= 1 {
 			counts.OneHome++
 		}
 		if isShortByRefusals(view, key, version, full, by) {
@@ -119,7 +119,7 @@ func (s *Server) devicesSay(view *fsm.View) (full []*fsm.Member, refused map[fsm
 
 // isShortByRefusals reports whether a version would be loaded on demand by enough devices, if none had refused it.
 func isShortByRefusals(view *fsm.View, key *fsm.Key, version *fsm.Version, full []*fsm.Member, refusing []dkek.NodeID) bool {
-	holders, wanted := view.Coverage(version.Key, version.N), device.CopiesOf(view, key)
+	holders, wanted := view.Coverage(version.Key, version.N), device.RequiredCopies(view, key)
 	loads := func(d *fsm.Device) bool { return d.CanLoad(key.Type, version) }
 	held, all := copiesOf(holders, full, loads)
 	willing := slices.DeleteFunc(slices.Clone(full), func(m *fsm.Member) bool { return slices.Contains(refusing, m.ID) })

@@ -13,11 +13,11 @@ func (s *Server) secondClusterWarnings(w *warnings) {
 		w.addCause(topic, api.CauseFenced, "%s. It may have keys that are missing there: %s",
 			api.Plain(local.ErrFenced.Error()), hints.SecondCluster)
 	}
-	for _, lost := range s.parts.Fencer.Running() {
-		if lost.Err != nil {
+	for _, lost := range s.parts.Fencer.RunningLostMembers() {
+		if lost.FenceErr != nil {
 			w.addCause(topic, api.CauseNotFenced, "%s was declared lost, but runs at %s and has not confirmed "+
 				"that it is fenced (%.300s). It may serve keys to revoked clients: %s",
-				lost.Name, lost.Addr, api.Plain(lost.Err.Error()), hints.SecondCluster)
+				lost.Name, lost.Addr, api.Plain(lost.FenceErr.Error()), hints.SecondCluster)
 			continue
 		}
 		w.addCause(topic, "", "%s was declared lost, but runs at %s. It reports that it is fenced, "+

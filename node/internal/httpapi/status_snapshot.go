@@ -20,7 +20,7 @@ func (s *Server) snapshotProgress(id dkek.NodeID) string {
 	if !ok {
 		return ""
 	}
-	text := fmt.Sprintf("%s: %.1f of %.1f MiB", receivingSnapshot, float64(p.Done)/(1<<20), float64(p.Size)/(1<<20))
+	text := fmt.Sprintf("%s: %.1f of %.1f MiB", receivingSnapshot, float64(p.Transferred)/(1<<20), float64(p.Size)/(1<<20))
 	if p.Attempt > 1 {
 		return fmt.Sprintf("%s, attempt %d. If the attempts go on, see docs/tasks/members.md#run-members-far-apart", text, p.Attempt)
 	}

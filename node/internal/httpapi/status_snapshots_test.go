@@ -64,7 +64,7 @@ func TestAMemberWithoutSnapshotsIsWarnedOf(t *testing.T) {
 // hinderSnapshots makes the snapshots of the node that is opened next fail with the error
 // of failing, and report the given free space on the disk.
 func hinderSnapshots(m *node.Memory, disk func() *api.Disk, failing func() error) {
-	clustertest.LogOf(m).Disk = disk
+	clustertest.LogOf(m).DiskSpace = disk
 	clustertest.LogOf(m).Snapshots = hinderedSnapshots{clustertest.LogOf(m).Snapshots, failing}
 }
 

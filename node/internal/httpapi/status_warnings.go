@@ -63,7 +63,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	s.distanceWarning(&w, view)
 	s.snapshotWarnings(&w, view)
-	_, silent := s.parts.Members.LookedFor()
+	_, silent := s.parts.Members.UnreachableMembers()
 	w.add(api.TopicAddress, len(silent) > 0, "no quorum, and no member answers at %s: start those that are down. "+
 		"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
 		strings.Join(silent, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
@@ -91,7 +91,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	enough := hasDKEK && status.Quorum && facts.Shortage() == "" // otherwise too many are lost already
 	w.add(api.TopicMargin, voters >= 3 && enough && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
-	w.addAll(api.TopicShared, device.SharedWarnings(view)...)
+	w.addAll(api.TopicShared, device.SharedDeviceWarnings(view)...)
 	s.membersWarnings(&w, view, *status)
 	clocks := s.node.ClockComparison(view)
 	w.addAll(api.TopicClock, clocks.Warnings()...)
@@ -219,10 +219,10 @@ func replacedWarning(m api.Member) string {
 func deviceWarning(name string, reported *fsm.Device) string {
 	switch state := reported.State; {
 	case len(reported.BlobKinds) == 0:
-		return fmt.Sprintf("%s: its %s", name, device.WrapsNothing())
-	case state == device.DeviceLocked:
+		return fmt.Sprintf("%s: its %s", name, device.CannotWrapMessage())
+	case state == device.StateLocked:
 		return fmt.Sprintf("%s: its device is locked: on that node, nodectl device enter pin", name)
-	case state == device.DeviceGone:
+	case state == device.StateGone:
 		return fmt.Sprintf("%s: its device does not answer: see nodectl device info --node %s", name, name)
 	}
 	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: nodectl device replace --node %s --reason TEXT", name, reported.State, name)

@@ -13,8 +13,8 @@ import (
 func TestTheWayOutFitsTheDevice(t *testing.T) {
 	t.Parallel()
 	for state, way := range map[string]string{
-		device.DeviceLocked: "device enter pin", device.DeviceGone: "device info --node c",
-		device.DeviceForeign: "device replace --node c --reason TEXT", "blank": "device replace --node c --reason TEXT",
+		device.StateLocked: "device enter pin", device.StateGone: "device info --node c",
+		device.StateForeignDKEK: "device replace --node c --reason TEXT", "blank": "device replace --node c --reason TEXT",
 	} {
 		said := deviceWarning("c", &fsm.Device{State: state, BlobKinds: []string{hsm.BlobSmartCardHSM}})
 		if !strings.Contains(said, way) || strings.Contains(said, "replace") != strings.Contains(way, "replace") {

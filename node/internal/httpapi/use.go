@@ -26,27 +26,27 @@ func useEndpoints() map[string]endpoint {
 }
 
 // useKey does the one operation of a request.
-func (r *request) useKey(ctx context.Context, use keys.Use) (keys.Used, error) {
+func (r *request) useKey(ctx context.Context, use keys.Operation) (keys.OperationResult, error) {
 	items := []api.Item{{Input: use.Input, Additional: use.Additional}}
-	results, err := r.useBatch(r.limited(ctx, nil), keys.Batch{Use: use, Items: items})
+	results, err := r.useBatch(r.limited(ctx, nil), keys.Batch{Operation: use, Items: items})
 	if err != nil {
-		return keys.Used{}, err
+		return keys.OperationResult{}, err
 	}
-	return results[0].Used, results[0].Err
+	return results[0].OperationResult, results[0].Err
 }
 
 // noteRefusal logs that a caller may not use keys at all. The body, with the key's name, was
 // not read.
 func (r *request) noteRefusal(ctx context.Context, err error) {
 	verbs, unknown := fsm.ParseVerbs([]string{string(r.route.Verb)})
-	if unknown != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.SealedErr() != nil || r.server.keys.Ready() != nil {
+	if unknown != nil || verbs&(fsm.KeyVerbs|fsm.Random) == 0 || r.node.SealedErr() != nil || r.server.keys.CheckReady() != nil {
 		return
 	}
 	caller := r.asCaller()
 	if r.caller.Role == api.Anyone {
 		caller.Kind = 0 // a caller that is unknown here
 	}
-	r.server.keys.NoteRefusal(ctx, caller, verbs, err)
+	r.server.keys.RecordRefusal(ctx, caller, verbs, err)
 }
 
 // hashNamed is a hash by its name in requests; none for the empty name.
@@ -63,7 +63,7 @@ func verifyWith(ctx context.Context, r *request, q *api.VerifyRequest) (api.Veri
 	if err != nil {
 		return api.VerifyResponse{}, err
 	}
-	used, err := r.useKey(ctx, keys.Use{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
+	used, err := r.useKey(ctx, keys.Operation{Key: q.Key, Verb: fsm.Verify, Input: q.Input, Signature: q.Signature, Hash: hash, Scheme: hsm.Scheme(q.Scheme)})
 	return api.VerifyResponse{Valid: used.Valid, Version: uint32(used.Version)}, err
 }
 
@@ -79,7 +79,7 @@ func encryptWith(ctx context.Context, r *request, q *api.EncryptRequest) (api.En
 	if r.fresh {
 		defer func() { r.age = 0 }() // this node chooses the version, even if another one uses it
 	}
-	use := keys.Use{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}
+	use := keys.Operation{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}
 	if q.Items != nil {
 		version, results, err := r.useKeyForItems(ctx, use, q.Items)
 		return api.EncryptResponse{Version: version, Ciphertext: []byte{}, Results: results}, err
@@ -93,7 +93,7 @@ func decryptWith(ctx context.Context, r *request, q *api.DecryptRequest) (api.De
 	if err != nil {
 		return api.DecryptResponse{}, err
 	}
-	use := keys.Use{Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme)}
+	use := keys.Operation{Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme)}
 	if q.Items != nil {
 		version, results, err := r.useKeyForItems(ctx, use, q.Items)
 		return api.DecryptResponse{Version: version, Plaintext: []byte{}, Results: results}, err
@@ -106,7 +106,7 @@ func decryptWith(ctx context.Context, r *request, q *api.DecryptRequest) (api.De
 }
 
 func deriveWith(ctx context.Context, r *request, q *api.DeriveRequest) (api.DeriveResponse, error) {
-	used, err := r.useKey(ctx, keys.Use{Key: q.Key, Verb: fsm.Derive, Input: q.Peer})
+	used, err := r.useKey(ctx, keys.Operation{Key: q.Key, Verb: fsm.Derive, Input: q.Peer})
 	return api.DeriveResponse{Version: uint32(used.Version), Shared: used.Output}, err
 }
 
@@ -115,7 +115,7 @@ func macWith(ctx context.Context, r *request, q *api.MACRequest) (api.MACRespons
 	if err != nil {
 		return api.MACResponse{}, err
 	}
-	use := keys.Use{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash}
+	use := keys.Operation{Key: q.Key, Verb: fsm.MAC, Input: q.Message, Hash: hash}
 	if q.Items != nil {
 		version, results, err := r.useKeyForItems(ctx, use, q.Items)
 		return api.MACResponse{Version: version, MAC: []byte{}, Results: results}, err

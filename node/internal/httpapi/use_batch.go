@@ -11,11 +11,11 @@ import (
 )
 
 // useKeyForItems answers a request with items. use has the fields beside them.
-func (r *request) useKeyForItems(ctx context.Context, use keys.Use, items []api.Item) (uint32, []api.Result, error) {
+func (r *request) useKeyForItems(ctx context.Context, use keys.Operation, items []api.Item) (uint32, []api.Result, error) {
 	if len(use.Input)+len(use.Additional) > 0 {
 		return 0, nil, errInputBesideItems
 	}
-	results, err := r.useBatch(r.limited(ctx, nil), keys.Batch{Use: use, Items: items, Partial: true})
+	results, err := r.useBatch(r.limited(ctx, nil), keys.Batch{Operation: use, Items: items, Partial: true})
 	if err != nil {
 		return 0, nil, err
 	}
@@ -33,12 +33,12 @@ func (r *request) useKeyForItems(ctx context.Context, use keys.Use, items []api.
 var errInputBesideItems = local.Malformed("a request with items has no input, message or additional data beside them")
 
 // useBatch checks the sizes, has the key used, and notes what the headers of the answer say about that.
-func (r *request) useBatch(ctx context.Context, b keys.Batch) ([]keys.Result, error) {
+func (r *request) useBatch(ctx context.Context, b keys.Batch) ([]keys.ItemResult, error) {
 	if len(b.Items) == 0 || len(b.Items) > api.MaxInputs {
 		return nil, local.Malformed("%d inputs: want 1 to %d", len(b.Items), api.MaxInputs)
 	}
 	for _, item := range b.Items {
-		if limit := keys.InputLimit(b.Verb); len(item.Input) > limit || len(item.Additional) > api.MaxMessage {
+		if limit := keys.MaxInputLen(b.Verb); len(item.Input) > limit || len(item.Additional) > api.MaxMessage {
 			return nil, &api.Error{Code: api.CodeTooLarge,
 				Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d", limit, api.MaxMessage),
 				Hint:    "sign its digest, or encrypt a random data key with the custodians and the document with that"}
@@ -47,9 +47,9 @@ func (r *request) useBatch(ctx context.Context, b keys.Batch) ([]keys.Result, er
 			return nil, local.Malformed("only encrypt and decrypt take additional data")
 		}
 	}
-	route := &keys.Route{Expects: r.expects}
-	results, err := r.server.keys.UseBatch(ctx, r.asCaller(), b, route)
-	if route.NotPassedOn && r.writer != nil {
+	route := &keys.RouteTrace{OnEstimate: r.expects}
+	results, err := r.server.keys.PerformBatch(ctx, r.asCaller(), b, route)
+	if route.QueuedUnforwardable && r.writer != nil {
 		r.writer.Header().Set(api.HeaderNotPassedOn, "1")
 	}
 	for _, result := range results {

@@ -17,63 +17,63 @@ import (
 // while its ceremony is open: what is in the log would be in backups for ever. The state limits how many
 // ceremonies are open. Nobody is believed about the bytes, since the Open has their digest.
 const (
-	// MethodAttached asks a node for the bytes of a ceremony. Nodes of earlier versions lack it.
-	MethodAttached = "key.attached"
-	// MethodOffer tells a node that the caller has them. Nodes of earlier versions lack it.
-	MethodOffer = "key.offer"
+	// MethodFetchAttachment asks a node for the bytes of a ceremony. Nodes of earlier versions lack it.
+	MethodFetchAttachment = "key.attached"
+	// MethodOfferAttachment tells a node that the caller has them. Nodes of earlier versions lack it.
+	MethodOfferAttachment = "key.offer"
 
-	attachedTime = 2 * time.Second  // for the other nodes' answers
-	offerAgain   = 30 * time.Second // for nodes that have restarted
+	attachmentTimeout       = 2 * time.Second  // for the other nodes' answers
+	attachmentOfferInterval = 30 * time.Second // for nodes that have restarted
 )
 
-// AttachedQuestion names a ceremony, and the index of a state that has it.
-type AttachedQuestion struct {
+// AttachmentRequest names a ceremony, and the index of a state that has it.
+type AttachmentRequest struct {
 	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
 	Index    uint64         `cbor:"2,keyasint"`
 }
 
-// attachments are the bytes that this node has.
-type attachments struct {
-	mu sync.Mutex
-	of map[fsm.CeremonyID][]byte
+// attachmentStore are the bytes that this node has.
+type attachmentStore struct {
+	mu         sync.Mutex
+	byCeremony map[fsm.CeremonyID][]byte
 }
 
-func (a *attachments) get(id fsm.CeremonyID) []byte {
+func (a *attachmentStore) get(id fsm.CeremonyID) []byte {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.of[id]
+	return a.byCeremony[id]
 }
 
 // add reports whether the bytes are new.
-func (a *attachments) add(id fsm.CeremonyID, message []byte) bool {
+func (a *attachmentStore) add(id fsm.CeremonyID, message []byte) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.of[id] != nil {
+	if a.byCeremony[id] != nil {
 		return false
 	}
-	if a.of == nil {
-		a.of = map[fsm.CeremonyID][]byte{}
+	if a.byCeremony == nil {
+		a.byCeremony = map[fsm.CeremonyID][]byte{}
 	}
-	a.of[id] = bytes.Clone(message)
+	a.byCeremony[id] = bytes.Clone(message)
 	return true
 }
 
-func (a *attachments) drop(id fsm.CeremonyID) {
+func (a *attachmentStore) remove(id fsm.CeremonyID) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	delete(a.of, id)
+	delete(a.byCeremony, id)
 }
 
-// WithAttached returns a context under which a request to sign hands message to its approvers, whatever it is.
-func WithAttached(ctx context.Context, message []byte) context.Context {
-	a, _ := ctx.Value(askingKey{}).(askingSince)
+// WithAttachment returns a context under which a request to sign hands message to its approvers, whatever it is.
+func WithAttachment(ctx context.Context, message []byte) context.Context {
+	a, _ := ctx.Value(approvalOptionsKey{}).(timedApprovalOptions)
 	a.Attach = api.AttachAll
-	return tobesigned.With(context.WithValue(ctx, askingKey{}, a), message)
+	return tobesigned.With(context.WithValue(ctx, approvalOptionsKey{}, a), message)
 }
 
-// signedInput returns the one input that an open ceremony permits to sign, and how long it stays open. For
+// openSigningInput returns the one input that an open ceremony permits to sign, and how long it stays open. For
 // all other ceremonies it returns nil.
-func (k *Keys) signedInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
+func (k *Keys) openSigningInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
 	row, ok := view.Ceremony(id)
 	now := max(view.Time(), k.node.Now().UnixMilli())
 	if !ok || row.Outcome != fsm.OutcomeOpen || now > row.Expires {
@@ -86,96 +86,96 @@ func (k *Keys) signedInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, ti
 	return o.Use.Input, time.Duration(row.Expires-now+1) * time.Millisecond
 }
 
-// wantsBytes reports whether a ceremony takes bytes, and this node has none.
-func (k *Keys) wantsBytes(id fsm.CeremonyID) bool {
-	input, _ := k.signedInput(k.node.View(), id)
-	return input != nil && k.attached.get(id) == nil
+// isAttachmentMissing reports whether a ceremony takes bytes, and this node has none.
+func (k *Keys) isAttachmentMissing(id fsm.CeremonyID) bool {
+	input, _ := k.openSigningInput(k.node.View(), id)
+	return input != nil && k.attachments.get(id) == nil
 }
 
-// attach keeps the bytes of a request that lacks approvals, if it has any, and offers them to the other nodes.
-func (k *Keys) attach(ctx context.Context, id fsm.CeremonyID, which api.Attach) {
-	if !k.wantsBytes(id) {
+// storeAndOfferAttachment keeps the bytes of a request that lacks approvals, if it has any, and offers them to the other nodes.
+func (k *Keys) storeAndOfferAttachment(ctx context.Context, id fsm.CeremonyID, which api.Attach) {
+	if !k.isAttachmentMissing(id) {
 		return
 	}
-	if message := tobesigned.From(ctx); which.Permits(message) && k.hold(id, message) {
-		k.offer(ctx, id)
+	if message := tobesigned.From(ctx); which.Permits(message) && k.verifyAndStoreAttachment(id, message) {
+		k.offerAttachment(ctx, id)
 	}
 }
 
-// hold keeps bytes until their ceremony ends. It returns false if they are not its input, or are not new.
-func (k *Keys) hold(id fsm.CeremonyID, message []byte) bool {
-	input, _ := k.signedInput(k.node.View(), id)
+// verifyAndStoreAttachment keeps bytes until their ceremony ends. It returns false if they are not its input, or are not new.
+func (k *Keys) verifyAndStoreAttachment(id fsm.CeremonyID, message []byte) bool {
+	input, _ := k.openSigningInput(k.node.View(), id)
 	if input == nil || len(message) == 0 || len(message) > api.MaxAttached {
 		return false
 	}
 	hash, err := api.HashNamed(input.Hash)
-	if err != nil || !tobesigned.HasDigest(message, hash, input.Digest) || !k.attached.add(id, message) {
+	if err != nil || !tobesigned.HasDigest(message, hash, input.Digest) || !k.attachments.add(id, message) {
 		return false
 	}
 	k.node.Go(func(ctx context.Context) {
-		defer k.attached.drop(id)
-		k.offerWhileOpen(ctx, id)
+		defer k.attachments.remove(id)
+		k.offerAttachmentLoop(ctx, id)
 	})
 	return true
 }
 
-// offerWhileOpen returns when a ceremony has ended.
-func (k *Keys) offerWhileOpen(ctx context.Context, id fsm.CeremonyID) {
+// offerAttachmentLoop returns when a ceremony has ended.
+func (k *Keys) offerAttachmentLoop(ctx context.Context, id fsm.CeremonyID) {
 	m, err := k.node.Membership()
-	for next := time.Now().Add(offerAgain); err == nil; {
+	for next := time.Now().Add(attachmentOfferInterval); err == nil; {
 		changed := m.State.Changed()
-		input, left := k.signedInput(k.node.View(), id)
+		input, left := k.openSigningInput(k.node.View(), id)
 		if input == nil {
 			return
 		}
 		if time.Until(next) <= 0 {
-			k.offer(ctx, id)
-			next = time.Now().Add(offerAgain)
+			k.offerAttachment(ctx, id)
+			next = time.Now().Add(attachmentOfferInterval)
 		}
-		err = k.awaitChange(ctx, changed, min(left, time.Until(next)))
+		err = k.awaitStateChange(ctx, changed, min(left, time.Until(next)))
 	}
 }
 
-func (k *Keys) offer(ctx context.Context, id fsm.CeremonyID) {
+func (k *Keys) offerAttachment(ctx context.Context, id fsm.CeremonyID) {
 	view := k.node.View()
-	k.node.QueryOtherMembers(ctx, view, attachedTime, func(ctx context.Context, other dkek.NodeID) {
-		_ = k.node.CallMember(ctx, other, MethodOffer, AttachedQuestion{id, view.Index()}, &local.Empty{}) // it gets the next offer, or asks
+	k.node.QueryOtherMembers(ctx, view, attachmentTimeout, func(ctx context.Context, other dkek.NodeID) {
+		_ = k.node.CallMember(ctx, other, MethodOfferAttachment, AttachmentRequest{id, view.Index()}, &local.Empty{}) // it gets the next offer, or asks
 	})
 }
 
-func (k *Keys) answerOffer(ctx context.Context, from *fsm.Member, q AttachedQuestion) (local.Empty, error) {
-	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(attachedTime))
+func (k *Keys) handleOfferAttachment(ctx context.Context, from *fsm.Member, q AttachmentRequest) (local.Empty, error) {
+	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(attachmentTimeout))
 	defer cancel()
 	err := k.node.WaitApplied(ctx, q.Index)
-	if err == nil && k.wantsBytes(q.Ceremony) {
-		k.fetch(ctx, from.ID, q.Ceremony)
+	if err == nil && k.isAttachmentMissing(q.Ceremony) {
+		k.fetchAndStoreAttachment(ctx, from.ID, q.Ceremony)
 	}
 	return local.Empty{}, err
 }
 
-func (k *Keys) fetch(ctx context.Context, from dkek.NodeID, id fsm.CeremonyID) (kept bool) {
+func (k *Keys) fetchAndStoreAttachment(ctx context.Context, from dkek.NodeID, id fsm.CeremonyID) (kept bool) {
 	var message []byte
-	return k.node.CallMember(ctx, from, MethodAttached, AttachedQuestion{Ceremony: id}, &message) == nil && k.hold(id, message)
+	return k.node.CallMember(ctx, from, MethodFetchAttachment, AttachmentRequest{Ceremony: id}, &message) == nil && k.verifyAndStoreAttachment(id, message)
 }
 
-func (k *Keys) answerAttached(_ context.Context, _ *fsm.Member, q AttachedQuestion) ([]byte, error) {
-	return append([]byte{}, k.attached.get(q.Ceremony)...), nil
+func (k *Keys) handleFetchAttachment(_ context.Context, _ *fsm.Member, q AttachmentRequest) ([]byte, error) {
+	return append([]byte{}, k.attachments.get(q.Ceremony)...), nil
 }
 
-// Attached returns the bytes that the request of an open ceremony has carried, or nil. If this node lacks
+// FindAttachment returns the bytes that the request of an open ceremony has carried, or nil. If this node lacks
 // them, it asks the others. The caller must not change them.
-func (k *Keys) Attached(ctx context.Context, id fsm.CeremonyID) []byte {
-	if input, _ := k.signedInput(k.node.View(), id); input == nil {
+func (k *Keys) FindAttachment(ctx context.Context, id fsm.CeremonyID) []byte {
+	if input, _ := k.openSigningInput(k.node.View(), id); input == nil {
 		return nil
 	}
-	if k.attached.get(id) == nil {
+	if k.attachments.get(id) == nil {
 		ctx, found := context.WithCancel(ctx)
 		defer found()
-		k.node.QueryOtherMembers(ctx, k.node.View(), attachedTime, func(ctx context.Context, other dkek.NodeID) {
-			if k.fetch(ctx, other, id) {
+		k.node.QueryOtherMembers(ctx, k.node.View(), attachmentTimeout, func(ctx context.Context, other dkek.NodeID) {
+			if k.fetchAndStoreAttachment(ctx, other, id) {
 				found()
 			}
 		})
 	}
-	return k.attached.get(id)
+	return k.attachments.get(id)
 }

@@ -14,7 +14,7 @@ import (
 func (k *Keys) AddAttestation(
 	ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, a hsm.Attestation,
 ) error {
-	if err := k.Ready(); err != nil {
+	if err := k.CheckReady(); err != nil {
 		return err
 	}
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyAttest, "attestations"); err != nil { // it reads the newest state
@@ -28,13 +28,13 @@ func (k *Keys) AddAttestation(
 	if err := body.Validate(); err != nil {
 		return err
 	}
-	return k.change(ctx, caller, request, key.Name, func(string, uint64) fsm.Body { return body })
+	return k.proposeChange(ctx, caller, request, key.Name, func(string, uint64) fsm.Body { return body })
 }
 
-// WhyUnattested explains why a version has no attestation. code is one of those of api.Attestation.Absent.
-func WhyUnattested(view *fsm.View, v *fsm.Version) (code, reason string) {
+// ExplainNoAttestation explains why a version has no attestation. code is one of those of api.Attestation.Absent.
+func ExplainNoAttestation(view *fsm.View, v *fsm.Version) (code, reason string) {
 	serial := v.Material.Serial
-	kind := kindOfDevice(view, serial)
+	kind := deviceKindBySerial(view, serial)
 	switch {
 	case len(v.Material.Public) == 0:
 		return "symmetric", "devices sign statements only for key pairs"
@@ -52,8 +52,8 @@ func WhyUnattested(view *fsm.View, v *fsm.Version) (code, reason string) {
 		"none, its reader may have cut the answer, or the key left the card under release 0.3.0 or older"
 }
 
-// kindOfDevice returns the kind of a present or former device, or "" if the state does not know it.
-func kindOfDevice(view *fsm.View, serial string) string {
+// deviceKindBySerial returns the kind of a present or former device, or "" if the state does not know it.
+func deviceKindBySerial(view *fsm.View, serial string) string {
 	for m := range view.Members() {
 		if m.Device != nil && m.Device.Serial == serial {
 			return m.Device.Kind

@@ -15,7 +15,7 @@ import (
 
 // SetCertificate replaces the chain of NAME@VERSION, or of a key's newest version. An empty chain removes it.
 func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, der [][]byte) error {
-	if err := k.Ready(); err != nil {
+	if err := k.CheckReady(); err != nil {
 		return err
 	}
 	name, _, err := SplitVersion(ref)
@@ -50,22 +50,22 @@ func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request 
 		body.Chain, body.Expires, body.Notice = der, max(0, expires.UnixMilli()), max(0, notice.UnixMilli())
 		body.Subject = text.Clip(api.OneLine(chain[0].Subject.String()), fsm.MaxShortTextLen)
 	}
-	return k.change(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
+	return k.proposeChange(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
 }
 
-// keepCertificate stores the certificate that came with an imported version, unless that has one or it is unfit.
-func (k *Keys) keepCertificate(ctx context.Context, caller local.Caller, v *fsm.Version, certificate []byte) error {
+// storeImportedCertificate stores the certificate that came with an imported version, unless that has one or it is unfit.
+func (k *Keys) storeImportedCertificate(ctx context.Context, caller local.Caller, v *fsm.Version, certificate []byte) error {
 	view := k.node.View()
 	key, ok := view.KeyByID(v.Key)
 	if !ok || view.Chain(v.Key, v.N) != nil || view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyCertificate) ||
-		!device.IsCertificateOf(v.Material.Public, certificate) {
+		!device.IsStorableCertificate(v.Material.Public, certificate) {
 		return nil
 	}
-	return k.SetCertificate(ctx, caller, local.NewRequestID(), VersionRef(key.Name, uint32(v.N)), [][]byte{certificate})
+	return k.SetCertificate(ctx, caller, local.NewRequestID(), FormatVersionRef(key.Name, uint32(v.N)), [][]byte{certificate})
 }
 
-// ChainOf returns a copy of a version's chain. If it has none, the error is a "not found".
-func ChainOf(view *fsm.View, key *fsm.Key, number uint64) ([][]byte, error) {
+// CertificateChain returns a copy of a version's chain. If it has none, the error is a "not found".
+func CertificateChain(view *fsm.View, key *fsm.Key, number uint64) ([][]byte, error) {
 	chain := view.Chain(key.ID, number)
 	if chain == nil {
 		return nil, local.NotFound("%s@%d has no certificate", key.Name, number)

@@ -12,13 +12,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// copiesTime bounds how long a committed creation waits for other devices, whose nodes may not
+// copiesTimeout bounds how long a committed creation waits for other devices, whose nodes may not
 // respond. The caller can ask again under the same request ID.
-const copiesTime = 30 * time.Second
+const copiesTimeout = 30 * time.Second
 
 // awaitCopies returns when as many devices hold the version as its policy wants.
-func (k *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version) error {
-	ctx, cancel := context.WithTimeout(ctx, copiesTime)
+func (k *Keys) awaitCopies(ctx context.Context, m *versionPlan, version *fsm.Version) error {
+	ctx, cancel := context.WithTimeout(ctx, copiesTimeout)
 	defer cancel()
 	membership, err := k.node.Membership()
 	if err != nil {
@@ -29,9 +29,9 @@ func (k *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version)
 		view := k.node.View()
 		key, ok := view.KeyByID(version.Key)
 		if !ok || key.Name != m.key.Name {
-			return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.request)}
+			return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.requestID)}
 		}
-		want, have := device.CopiesOf(view, key), len(view.Coverage(version.Key, version.N))
+		want, have := device.RequiredCopies(view, key), len(view.Coverage(version.Key, version.N))
 		if have >= want || want <= 1 {
 			return nil
 		}
@@ -42,17 +42,17 @@ func (k *Keys) awaitCopies(ctx context.Context, m *making, version *fsm.Version)
 		case <-changed:
 		case <-ctx.Done():
 			others := "and no other could hold it now"
-			if names := notHolding(view, key, version); len(names) > 0 {
+			if names := membersMissingCopy(view, key, version); len(names) > 0 {
 				others = "not yet " + strings.Join(names, ", ")
 			}
-			return &OutcomeUnknownError{m.request,
+			return &OutcomeUnknownError{m.requestID,
 				fmt.Errorf("the key is committed, and %d of %d devices hold it, %s: %w", have, want, others, context.Cause(ctx))}
 		}
 	}
 }
 
-// notHolding names the members whose devices could hold a version and do not.
-func notHolding(view *fsm.View, key *fsm.Key, version *fsm.Version) []string {
+// membersMissingCopy names the members whose devices could hold a version and do not.
+func membersMissingCopy(view *fsm.View, key *fsm.Key, version *fsm.Version) []string {
 	var names []string
 	holders := view.Coverage(version.Key, version.N)
 	for _, m := range local.SortedMembers(view) {

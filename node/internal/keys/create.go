@@ -16,52 +16,52 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// making is a version of a key that will be made.
-type making struct {
-	caller  local.Caller
-	request fsm.RequestID
-	key     fsm.Key // what is known of it before it exists
-	n       uint64  // of the version, as far as known: for the label in the device
-	resumes bool    // an earlier try may have left an object, which becomes the key
-	kind    string  // of blob in which the key is wrapped
-	from    *source // where an imported key comes from; nil: it is not imported
-	body    func(fsm.Material) fsm.Body
+// versionPlan is a version of a key that will be made.
+type versionPlan struct {
+	caller       local.Caller
+	requestID    fsm.RequestID
+	key          fsm.Key       // what is known of it before it exists
+	number       uint64        // of the version, as far as known: for the label in the device
+	mayResume    bool          // an earlier try may have left an object, which becomes the key
+	blobKind     string        // of blob in which the key is wrapped
+	source       *importSource // where an imported key comes from; nil: it is not imported
+	buildCommand func(fsm.Material) fsm.Body
 }
 
 // Create makes a key in this node's device. When it returns, the wrapped key was proven by
 // unwrapping it again, and is committed by a majority. The key is synced in this device, and as
 // many devices hold it as its policy wants.
 func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error {
-	if err := k.Ready(); err != nil {
+	if err := k.CheckReady(); err != nil {
 		return err
 	}
 	if spec.RotateEvery != 0 {
-		if err := k.maySchedule(ctx, spec.RotateEvery); err != nil {
+		if err := k.checkRotationSchedule(ctx, spec.RotateEvery); err != nil {
 			return operr.Wrap(err, "create key")
 		}
 	}
 	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	if err := k.awaitType(ctx, spec.Type); err != nil {
+	if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	m, err := k.plan(ctx, caller, spec)
+	m, err := k.planCreate(ctx, caller, spec)
 	if err == nil {
-		err = k.notLost(ctx, k.node.View(), m, dkek.Hash{})
+		err = k.checkLostVersionConflict(ctx, k.node.View(), m, dkek.Hash{})
 	}
 	if err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	if _, err := k.make(ctx, m); err != nil {
+	if _, err := k.createVersion(ctx, m); err != nil {
 		return operr.Wrap(err, "create key %s", spec.Name)
 	}
 	return nil
 }
 
-// awaitType returns once all members read keys of a type. No device may get such a key earlier: an
+// awaitKeyTypeSupport returns once all members read keys of a type. No device may get such a key earlier: an
 // older build would not open its file.
-func (k *Keys) awaitType(ctx context.Context, keyType hsm.KeyType) error {
+func (k *Keys) awaitKeyTypeSupport(ctx context.Context, keyType hsm.KeyType) error {
 	since := fsm.KeyTypeSince(keyType)
 	if since <= 1 || fsm.SupportsKeyType(k.node.View(), keyType) {
 		return nil
@@ -71,7 +71,7 @@ func (k *Keys) awaitType(ctx context.Context, keyType hsm.KeyType) error {
 
 // Rotate adds a version to a key, and returns its number.
 func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, request fsm.RequestID) (uint64, error) {
-	if err := k.Ready(); err != nil {
+	if err := k.CheckReady(); err != nil {
 		return 0, err
 	}
 	if request == (fsm.RequestID{}) {
@@ -96,34 +96,34 @@ func (k *Keys) rotate(ctx context.Context, caller local.Caller, name string, req
 	}
 	_, repeated := view.VersionByRequest(request) // whatever its state is
 	if err == nil && !repeated && !view.TakesVersions(key) {
-		err = takesNoVersion(view, key, newest)
+		err = newestDeletedError(view, key, newest)
 	}
-	if err == nil && scheduled && !k.isDue(view, key) {
+	if err == nil && scheduled && !k.isRotationDue(view, key) {
 		return key.Newest, nil
 	}
 	var next uint64
 	if err == nil && !repeated {
-		next, err = k.reserveLost(ctx, view, caller, key)
+		next, err = k.reserveLostNumbers(ctx, view, caller, key)
 	}
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
-	m := &making{caller: caller, request: request, key: *key, n: next}
-	m.body = func(material fsm.Material) fsm.Body {
+	m := &versionPlan{caller: caller, requestID: request, key: *key, number: next}
+	m.buildCommand = func(material fsm.Material) fsm.Body {
 		if scheduled {
 			return &fsm.KeyRotateDue{Rotate: fsm.KeyRotate{Name: name, Material: material}}
 		}
 		return &fsm.KeyRotate{Name: name, Material: material}
 	}
-	version, err := k.make(ctx, m)
+	version, err := k.createVersion(ctx, m)
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key %s", name)
 	}
 	return version.N, nil
 }
 
-// takesNoVersion is the refusal of a new version of a key whose newest one is deleted.
-func takesNoVersion(view *fsm.View, key *fsm.Key, newest *fsm.Version) error {
+// newestDeletedError is the refusal of a new version of a key whose newest one is deleted.
+func newestDeletedError(view *fsm.View, key *fsm.Key, newest *fsm.Version) error {
 	if view.KeyDeleted(key) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
 	}
@@ -135,15 +135,15 @@ func takesNoVersion(view *fsm.View, key *fsm.Key, newest *fsm.Version) error {
 	return &fsm.Error{Code: fsm.WrongState, Message: message}
 }
 
-// plan checks a new key before the device does any work for it.
-func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*making, error) {
+// planCreate checks a new key before the device does any work for it.
+func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (*versionPlan, error) {
 	given := spec.RequestID != fsm.RequestID{}
 	if !given {
 		spec.RequestID = local.NewRequestID()
 	}
-	body := spec.body()
-	m := spec.making(caller, &body)
-	m.body = func(material fsm.Material) fsm.Body {
+	body := spec.createCommand()
+	m := spec.firstVersionPlan(caller, &body)
+	m.buildCommand = func(material fsm.Material) fsm.Body {
 		create := body
 		create.Material = material
 		return &create
@@ -156,7 +156,7 @@ func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 			err = k.node.Authorise(view, caller, fsm.Rotate, spec.Name)
 		}
 		if err == nil {
-			err = k.mayBeMade(view, m, &body)
+			err = k.checkCanCreate(view, m, &body)
 		}
 		return err
 	}
@@ -166,7 +166,7 @@ func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	// next may have begun; and keys that an old state does not know cannot be evicted.
 	// If another node had an earlier try, the log answers that the key exists.
 	var err error
-	unsure := given && k.device.Creations().Tried(m.request) || !k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil
+	unsure := given && k.device.Creations().WasAttempted(m.requestID) || !k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil
 	if !unsure {
 		err = check(k.node.AwaitLoadedView(ctx))
 	}
@@ -176,8 +176,8 @@ func (k *Keys) plan(ctx context.Context, caller local.Caller, spec Spec) (*makin
 	return m, err
 }
 
-// body returns the command that creates the key, without its material.
-func (s *Spec) body() fsm.KeyCreate {
+// createCommand returns the command that creates the key, without its material.
+func (s *Spec) createCommand() fsm.KeyCreate {
 	usage := s.Usage
 	if usage == 0 {
 		usage = fsm.DefaultUsage(s.Type)
@@ -193,15 +193,15 @@ func (s *Spec) body() fsm.KeyCreate {
 	return body
 }
 
-// making describes the new key of this Spec.
-func (s *Spec) making(caller local.Caller, body *fsm.KeyCreate) *making {
-	return &making{caller: caller, request: s.RequestID, n: 1, key: fsm.Key{
+// firstVersionPlan describes the new key of this Spec.
+func (s *Spec) firstVersionPlan(caller local.Caller, body *fsm.KeyCreate) *versionPlan {
+	return &versionPlan{caller: caller, requestID: s.RequestID, number: 1, key: fsm.Key{
 		ID: fsm.KeyID(s.RequestID), Name: body.Name, Type: body.Type, Usage: body.Usage, Policy: body.Policy, Newest: 1,
 	}}
 }
 
-// mayBeMade does the checks of the state that need no device.
-func (k *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
+// checkCanCreate does the checks of the state that need no device.
+func (k *Keys) checkCanCreate(view *fsm.View, m *versionPlan, body *fsm.KeyCreate) error {
 	if err := fsm.ValidateKeyName(body.Name); err != nil {
 		return err
 	}
@@ -230,73 +230,73 @@ func (k *Keys) mayBeMade(view *fsm.View, m *making, body *fsm.KeyCreate) error {
 	return nil
 }
 
-// make makes one version: it is made in the device, proven, committed and synced, and enough
+// createVersion makes one version: it is made in the device, proven, committed and synced, and enough
 // devices hold it.
-func (k *Keys) make(ctx context.Context, m *making) (*fsm.Version, error) {
+func (k *Keys) createVersion(ctx context.Context, m *versionPlan) (*fsm.Version, error) {
 	if err := k.node.DiskErr(); err != nil {
-		return nil, replog.NotAppended(err)
+		return nil, replog.WrapNotAppended(err)
 	}
-	if m.from == nil {
+	if m.source == nil {
 		if err := k.node.DecideWithRecheck(ctx, k.node.View(), local.CheckNotRebuilding); err != nil {
 			return nil, err
 		}
 	}
-	if err := k.dealt(ctx); err != nil {
+	if err := k.checkProvenDKEK(ctx); err != nil {
 		return nil, err
 	}
 	waiting, stop := local.WithProposeTimeout(ctx)
-	err := k.device.Creations().Begin(waiting, m.request)
+	err := k.device.Creations().Begin(waiting, m.requestID)
 	stop()
 	if err != nil {
-		return nil, &OutcomeUnknownError{m.request, err}
+		return nil, &OutcomeUnknownError{m.requestID, err}
 	}
-	defer k.device.Creations().End(m.request)
-	if version, ok := k.node.View().VersionByRequest(m.request); ok { // a retry
-		return version, k.awaitOwn(ctx, m, version)
+	defer k.device.Creations().End(m.requestID)
+	if version, ok := k.node.View().VersionByRequest(m.requestID); ok { // a retry
+		return version, k.finishCreation(ctx, m, version)
 	}
 	if err := k.node.AuditErr(); err != nil {
-		return nil, replog.NotAppended(err)
+		return nil, replog.WrapNotAppended(err)
 	}
 	if err := k.node.FencedErr(); err != nil { // before the device has an object that it could not erase again
-		return nil, replog.NotAppended(err)
+		return nil, replog.WrapNotAppended(err)
 	}
-	m.resumes = k.device.Creations().Begun(m.request, m.from != nil)
-	made, err := k.generate(ctx, m)
+	m.mayResume = k.device.Creations().RecordAttempt(m.requestID, m.source != nil)
+	made, err := k.createProvenObject(ctx, m)
 	if err != nil {
-		return nil, k.orElsewhere(m, err)
+		return nil, k.suggestOtherDevices(m, err)
 	}
 	bounded, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
 	synced := make(chan error, 1)
 	go func() { synced <- k.device.Sync(bounded) }()
-	version, err := k.commit(bounded, m, made)
+	version, err := k.commitVersion(bounded, m, made)
 	syncErr := <-synced
 	if err != nil {
 		return nil, err
 	}
 	if syncErr != nil {
-		k.device.Suspect()
-		return nil, &OutcomeUnknownError{m.request, fmt.Errorf("the key is committed, but the device did not say that its own copy is durable: %w", syncErr)}
+		k.device.RequestProbe()
+		return nil, &OutcomeUnknownError{m.requestID, fmt.Errorf("the key is committed, but the device did not say that its own copy is durable: %w", syncErr)}
 	}
-	return version, k.awaitOwn(ctx, m, version)
+	return version, k.finishCreation(ctx, m, version)
 }
 
-// awaitOwn returns when enough devices hold the version that the request made. It refuses a
+// finishCreation returns when enough devices hold the version that the request made. It refuses a
 // version that is not what was asked for: a new key, or the key in the file.
-func (k *Keys) awaitOwn(ctx context.Context, m *making, version *fsm.Version) error {
-	if !m.from.made(version) {
-		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.request)}
+func (k *Keys) finishCreation(ctx context.Context, m *versionPlan, version *fsm.Version) error {
+	if !m.source.matchesVersion(version) {
+		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.requestID)}
 	}
 	if err := k.node.AwaitAudit(ctx); err != nil { // also for a request that is repeated
-		return &OutcomeUnknownError{m.request, err}
+		return &OutcomeUnknownError{m.requestID, err}
 	}
 	defer k.device.Attestations().Commit(ctx, version) // last, so that a failure takes no time from the copies
 	return k.awaitCopies(ctx, m, version)
 }
 
-// dealt returns an error if there is no proven DKEK. It looks in the newest state first, because
+// checkProvenDKEK returns an error if there is no proven DKEK. It looks in the newest state first, because
 // a create may have ended on another node a moment ago.
-func (k *Keys) dealt(ctx context.Context) error {
+func (k *Keys) checkProvenDKEK(ctx context.Context) error {
 	if _, ok := k.node.View().ProvenSharing(); ok {
 		return nil
 	}
@@ -310,12 +310,12 @@ func (k *Keys) dealt(ctx context.Context) error {
 	return nil
 }
 
-// commit proposes what was made and decides what becomes of the object.
-func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Version, error) {
+// commitVersion proposes what was made and decides what becomes of the object.
+func (k *Keys) commitVersion(ctx context.Context, m *versionPlan, made *uncommittedKey) (*fsm.Version, error) {
 	slots := k.device.Slots()
-	k.device.Creations().Arrives(m.request, true)
-	defer k.device.Creations().Arrives(m.request, false)
-	_, err := k.node.Propose(ctx, k.node.NewCommand(m.caller, m.request, m.body(made.material)))
+	k.device.Creations().SetCommitting(m.requestID, true)
+	defer k.device.Creations().SetCommitting(m.requestID, false)
+	_, err := k.node.Propose(ctx, k.node.NewCommand(m.caller, m.requestID, m.buildCommand(made.material)))
 	view := k.node.View()
 	var refused *fsm.Error
 	if errors.As(err, &refused) { // the leader may know of a key that this node does not have yet
@@ -323,60 +323,60 @@ func (k *Keys) commit(ctx context.Context, m *making, made *madeKey) (*fsm.Versi
 			view = newest
 		}
 	}
-	version, committed := view.VersionByRequest(m.request)
+	version, committed := view.VersionByRequest(m.requestID)
 	switch {
 	case committed:
 		// This also happens after a refusal: this or another try of the same request, perhaps at
 		// another node, came first.
-		k.keep(ctx, m, made, version)
-		k.device.Creations().Settled(m.request)
+		k.retainOrDiscardObject(ctx, m, made, version)
+		k.device.Creations().MarkResolved(m.requestID)
 		return version, nil
 	case err == nil:
 		err = fmt.Errorf("committed, but not in this node's state: %w", replog.ErrOutcomeUnknown)
 		fallthrough
 	case !local.IsKnownNotAppended(err):
-		slots.Orphan(made.slot, made.tag, made.object)
-		k.device.Creations().Arrives(m.request, false)
+		slots.ReleaseOrphan(made.slot, made.tag, made.object)
+		k.device.Creations().SetCommitting(m.requestID, false)
 		k.device.Reconciler().WakeUp()
-		return nil, &OutcomeUnknownError{m.request, err}
-	case refused != nil && view.IsFormer(made.material.KCV) && !m.from.isFormer():
+		return nil, &OutcomeUnknownError{m.requestID, err}
+	case refused != nil && view.IsFormer(made.material.KCV) && !m.source.isUnderFormerDKEK():
 		err = fmt.Errorf("%w, and the key was made under the former one", device.ErrRekey)
 	case refused != nil && made.material.Incarnation < view.Incarnation():
-		err = replog.NotAppended(fmt.Errorf("a new incarnation has begun: %s", refused.Message))
+		err = replog.WrapNotAppended(fmt.Errorf("a new incarnation has begun: %s", refused.Message))
 	}
-	k.discard(ctx, m, made)
+	k.discardObject(ctx, m, made)
 	return nil, err
 }
 
-// discard deletes an object that this try has not made a key.
-func (k *Keys) discard(ctx context.Context, m *making, made *madeKey) {
-	k.device.Slots().Discard(ctx, made.slot)
-	if made.object.Attestation != nil && !m.resumes { // an earlier try may yet be committed
-		k.device.Attestations().Forget(made.material.Public)
+// discardObject deletes an object that this try has not made a key.
+func (k *Keys) discardObject(ctx context.Context, m *versionPlan, made *uncommittedKey) {
+	k.device.Slots().DeleteAndRelease(ctx, made.slot)
+	if made.object.Attestation != nil && !m.mayResume { // an earlier try may yet be committed
+		k.device.Attestations().Remove(made.material.Public)
 	}
 }
 
-// keep makes the new object the key's residence, if it is the key that was
+// retainOrDiscardObject makes the new object the key's residence, if it is the key that was
 // committed.
-func (k *Keys) keep(ctx context.Context, m *making, made *madeKey, version *fsm.Version) {
+func (k *Keys) retainOrDiscardObject(ctx context.Context, m *versionPlan, made *uncommittedKey, version *fsm.Version) {
 	slots := k.device.Slots()
 	same := slices.Equal(made.material.Public, version.Material.Public) && slices.Equal(made.material.Check, version.Material.Check)
 	if !same {
-		k.discard(ctx, m, made)
+		k.discardObject(ctx, m, made)
 		return
 	}
-	if key, ok := k.node.View().KeyByID(version.Key); ok && (version.N != m.n || m.resumes && made.object.Label != device.Label(key.Name, m.n)) {
+	if key, ok := k.node.View().KeyByID(version.Key); ok && (version.N != m.number || m.mayResume && made.object.Label != device.KeyLabel(key.Name, m.number)) {
 		// Another rotation came first. After a restore, only the label says which version an object is.
-		slots.Discard(ctx, made.slot)
-		if residence, err := slots.Acquire(ctx, key, version, true); err == nil {
-			slots.Release(residence)
+		slots.DeleteAndRelease(ctx, made.slot)
+		if residence, err := slots.AcquireKey(ctx, key, version, true); err == nil {
+			slots.ReleaseKey(residence)
 		}
 		k.device.Reconciler().WakeUp()
 		return
 	}
-	residence, err := slots.Settle(made.slot, version, made.tag)
+	residence, err := slots.RegisterKey(made.slot, version, made.tag)
 	if err == nil {
-		slots.Release(residence)
-		k.device.Reconciler().Holds(version.Ref())
+		slots.ReleaseKey(residence)
+		k.device.Reconciler().RecordHeld(version.Ref())
 	}
 }

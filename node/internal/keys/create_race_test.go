@@ -37,7 +37,7 @@ func TestTheSameRequestAtAnotherNode(t *testing.T) {
 					f.AwaitTidy(died)
 					f.Eventually("it holds the key", func() bool {
 						o := clustertest.CountedObjects(died.Node)
-						return o.Resident == 1 && o.Orphans == 0 && len(o.Aside) == 0
+						return o.Loaded == 1 && o.Orphans == 0 && len(o.Quarantined) == 0
 					})
 				})
 			})
@@ -82,7 +82,7 @@ func TestTheSameRequestLeftAtTwoNodes(t *testing.T) {
 			f.AwaitTidy(m)
 			f.Eventually("nothing is left", func() bool {
 				o := clustertest.CountedObjects(m.Node)
-				return o.Slots > 0 && o.Orphans == 0 && len(o.Aside) == 0
+				return o.Slots > 0 && o.Orphans == 0 && len(o.Quarantined) == 0
 			})
 		}
 	})

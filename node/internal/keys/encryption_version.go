@@ -7,25 +7,25 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// versionToEncrypt returns the version under which new data is encrypted. wanted is what the caller
+// chooseEncryptionVersion returns the version under which new data is encrypted. wanted is what the caller
 // asks for; 0 is the newest version.
 //
 // After the host was restored from a backup, keys are used by the state from before. The log has the
 // older state, which comes into force with the new incarnation. A version that it lacks is lost then,
 // with everything that the version has encrypted.
-func (k *Keys) versionToEncrypt(view *fsm.View, key *fsm.Key, wanted uint64) (uint64, error) {
+func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, wanted uint64) (uint64, error) {
 	m, err := k.node.Membership()
 	if err != nil {
 		return 0, err
 	}
 	state, number := m.State, cmp.Or(wanted, key.Newest)
 	inLog := state.Machine.State()
-	if !state.LagsBehind(view) || remains(inLog, key.ID, number) {
+	if !state.LagsBehind(view) || isVersionRetained(inLog, key.ID, number) {
 		return number, nil
 	}
 	other := key.Newest
 	for ; other > 0; other-- {
-		if version, ok := view.Version(key.ID, other); ok && version.State == fsm.Enabled && remains(inLog, key.ID, other) {
+		if version, ok := view.Version(key.ID, other); ok && version.State == fsm.Enabled && isVersionRetained(inLog, key.ID, other) {
 			break
 		}
 	}
@@ -44,8 +44,8 @@ func (k *Keys) versionToEncrypt(view *fsm.View, key *fsm.Key, wanted uint64) (ui
 		"and what it encrypts would be lost; %s: %w", key.Name, number, instead, back)
 }
 
-// remains reports whether a state has a version and will not delete it.
-func remains(view *fsm.View, key fsm.KeyID, number uint64) bool {
+// isVersionRetained reports whether a state has a version and will not delete it.
+func isVersionRetained(view *fsm.View, key fsm.KeyID, number uint64) bool {
 	version, ok := view.Version(key, number)
 	return ok && (version.State == fsm.Enabled || version.State == fsm.Disabled)
 }

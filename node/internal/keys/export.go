@@ -20,7 +20,7 @@ import (
 // ExportTerms returns the function that writes into an export's Open which key is let out, and to
 // whom.
 func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
-	if err := k.Ready(); err != nil {
+	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an export of a key"); err != nil { // exports came with imports
@@ -28,7 +28,7 @@ func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (fu
 	}
 	name, _, err := SplitVersion(ref)
 	if err == nil {
-		err = k.awaitRule(ctx, name)
+		err = k.awaitRuleRestored(ctx, name)
 	}
 	if err != nil {
 		return nil, err
@@ -55,36 +55,36 @@ func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (fu
 // Export returns the file of an approved export, in the form that sc-hsm-tool --unwrap-key reads.
 // Each time, it first commits that the file is handed out.
 func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyID) ([]byte, error) {
-	if err := k.Ready(); err != nil {
+	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
 	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
-	if err := mayHandle(view, caller, "exports"); err != nil {
+	if err := requireOperatorOrHost(view, caller, "exports"); err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
-	a, version, err := k.mayExport(view, caller, id)
+	a, version, err := k.verifyExportApproval(view, caller, id)
 	if err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
-	file, err := k.wrappedFile(ctx, view, a.Open.Export, version)
+	file, err := k.buildExportFile(ctx, view, a.Request.Export, version)
 	if err == nil {
-		err = k.handedOut(ctx, id, caller)
+		err = k.commitExport(ctx, id, caller)
 	}
 	if err == nil {
 		err = k.node.Failpoint(ctx, "export committed")
 	}
 	if err != nil {
-		return nil, operr.Wrap(err, "export key %s", a.Open.Export.Name)
+		return nil, operr.Wrap(err, "export key %s", a.Request.Export.Name)
 	}
 	return file, nil
 }
 
-// mayExport does all checks of an export, with this node's own pins, its own clock and the exact
+// verifyExportApproval does all checks of an export, with this node's own pins, its own clock and the exact
 // bytes that operators signed.
-func (k *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID) (*approval.Approved, *fsm.Version, error) {
+func (k *Keys) verifyExportApproval(view *fsm.View, caller local.Caller, id fsm.CeremonyID) (*approval.VerifiedCeremony, *fsm.Version, error) {
 	if row, ok := view.Ceremony(id); !ok {
 		return nil, nil, local.CeremonyNotFound(id)
 	} else if row.Kind != fsm.CeremonyKeyExport {
@@ -95,39 +95,39 @@ func (k *Keys) mayExport(view *fsm.View, caller local.Caller, id fsm.CeremonyID)
 			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed", id, len(row.Approvals)),
 		}
 	}
-	a, err := k.pins.Approved(view, id)
+	a, err := k.pinnedOperators.VerifyCurrentApproval(view, id)
 	if err != nil {
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: err.Error()}
 	}
 	switch outcome := a.Row.Outcome; {
-	case a.Open.Kind != fsm.CeremonyKeyExport || a.Open.Export == nil:
+	case a.Request.Kind != fsm.CeremonyKeyExport || a.Request.Export == nil:
 		return nil, nil, local.BadRequest("ceremony %v exports no key", id)
-	case a.Open.Export.To != caller.Fingerprint:
-		to, _ := local.LookupCaller(view, a.Open.Export.To)
-		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)", id, to.Name, a.Open.Export.To)}
+	case a.Request.Export.To != caller.Fingerprint:
+		to, _ := local.LookupCaller(view, a.Request.Export.To)
+		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)", id, to.Name, a.Request.Export.To)}
 	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess:
 		return nil, nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is closed: %s", id, outcome)}
 	}
-	version, err := view.Exported(a.Open.Export)
+	version, err := view.Exported(a.Request.Export)
 	if err != nil {
 		return nil, nil, err
 	}
-	key, _ := view.Key(a.Open.Export.Name) // Exported has found it
-	rule, err := k.rules.Of(view, key, version)
+	key, _ := view.Key(a.Request.Export.Name) // Exported has found it
+	rule, err := k.rules.RuleFor(view, key, version)
 	if err == nil {
-		_, err = k.rules.Approved(view, rule, a.Row) // which also refuses a ceremony that has expired
+		_, err = k.rules.VerifyApproval(view, rule, a.Row) // which also refuses a ceremony that has expired
 	}
 	return a, version, err
 }
 
-// wrappedFile puts the file together. A key pair signs the certificate request in the file, which
+// buildExportFile puts the file together. A key pair signs the certificate request in the file, which
 // this node's device must do: the private half never leaves a device unwrapped.
-func (k *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport, version *fsm.Version) ([]byte, error) {
+func (k *Keys) buildExportFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport, version *fsm.Version) ([]byte, error) {
 	key, ok := view.KeyByID(e.Key)
 	if !ok {
 		return nil, local.NotFound("key %s is gone", e.Name)
 	}
-	public, err := device.PublicOf(version)
+	public, err := device.VersionPublicKey(version)
 	if err != nil {
 		return nil, err
 	}
@@ -139,23 +139,23 @@ func (k *Keys) wrappedFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport
 		file.Certificate = chain[0]
 	}
 	d := k.device
-	held, err := d.Slots().Acquire(ctx, key, version, true)
+	held, err := d.Slots().AcquireKey(ctx, key, version, true)
 	if err != nil {
 		return nil, fmt.Errorf("the key must sign its certificate request in this node's device: %w", err)
 	}
-	defer d.Slots().Release(held)
+	defer d.Slots().ReleaseKey(held)
 	options := hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256}
 	if key.Type.Family() == hsm.FamilyRSA {
 		options.Scheme = hsm.PKCS1v15
 	}
 	return keyfile.Write(file, func(digest []byte) ([]byte, error) {
-		return d.SignRequest(ctx, held, digest, options)
+		return d.SignCSR(ctx, held, digest, options)
 	})
 }
 
-// handedOut records in the cluster who gets the file, before the file leaves. It does this by
+// commitExport records in the cluster who gets the file, before the file leaves. It does this by
 // closing the ceremony, each time that the file is handed out.
-func (k *Keys) handedOut(ctx context.Context, id fsm.CeremonyID, caller local.Caller) error {
+func (k *Keys) commitExport(ctx context.Context, id fsm.CeremonyID, caller local.Caller) error {
 	n := k.node
 	signed, err := fsm.SignStatement(n.CurrentKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
 		Cluster: n.ClusterID(), Ceremony: id, Node: n.ID(), Outcome: fsm.OutcomeSuccess,

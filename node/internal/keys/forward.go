@@ -16,20 +16,20 @@ import (
 )
 
 const (
-	// MethodUse lets another node do a use in its own device. Nothing is forwarded twice.
-	MethodUse = "key.use"
-	// MethodPassOn is MethodUse with what the device has to do. Nodes of earlier versions lack it.
-	MethodPassOn = "key.pass-on"
-	// MethodLoad asks what a node's device has to do. Nodes of earlier versions lack it.
-	MethodLoad = "key.load"
-	// hopTime bounds a use by another node, unless its device has more to do than that.
-	hopTime = 10 * time.Second
+	// MethodForward lets another node do a use in its own device. Nothing is forwarded twice.
+	MethodForward = "key.use"
+	// MethodBalancedForward is MethodForward with what the device has to do. Nodes of earlier versions lack it.
+	MethodBalancedForward = "key.pass-on"
+	// MethodDeviceLoad asks what a node's device has to do. Nodes of earlier versions lack it.
+	MethodDeviceLoad = "key.load"
+	// forwardTimeout bounds a use by another node, unless its device has more to do than that.
+	forwardTimeout = 10 * time.Second
 )
 
-// ForwardedUse is a use that is sent to another node. It names the original caller, whose rights
+// ForwardRequest is a use that is sent to another node. It names the original caller, whose rights
 // are checked there again.
-type ForwardedUse struct {
-	Who        dkek.Fingerprint `cbor:"1,keyasint"`
+type ForwardRequest struct {
+	Caller     dkek.Fingerprint `cbor:"1,keyasint"`
 	Key        string           `cbor:"2,keyasint,omitempty"`
 	Version    uint64           `cbor:"3,keyasint,omitempty"`
 	Verb       uint32           `cbor:"4,keyasint"`
@@ -37,108 +37,108 @@ type ForwardedUse struct {
 	Additional []byte           `cbor:"6,keyasint,omitempty"`
 	Hash       uint64           `cbor:"7,keyasint,omitempty"` // number of crypto.Hash
 	Scheme     string           `cbor:"8,keyasint,omitempty"`
-	Count      int              `cbor:"9,keyasint,omitempty"` // of random bytes
-	// Index is that of the state that allowed the use. The other node waits until its own state
+	RandomLen  int              `cbor:"9,keyasint,omitempty"` // of random bytes
+	// StateIndex is that of the state that allowed the use. The other node waits until its own state
 	// has reached it.
-	Index uint64 `cbor:"10,keyasint,omitempty"`
+	StateIndex uint64 `cbor:"10,keyasint,omitempty"`
 }
 
-// ForwardedAnswer is a member's answer to a use of a key that was forwarded to it.
-type ForwardedAnswer struct {
-	Output []byte `cbor:"1,keyasint,omitempty"`
-	Age    int64  `cbor:"2,keyasint,omitempty"` // milliseconds
-	// Fault names what is wrong with the request itself, see useFaults. No other device would do
+// ForwardResponse is a member's answer to a use of a key that was forwarded to it.
+type ForwardResponse struct {
+	Output         []byte `cbor:"1,keyasint,omitempty"`
+	StateAgeMillis int64  `cbor:"2,keyasint,omitempty"` // milliseconds
+	// InputError names what is wrong with the request itself, see inputErrors. No other device would do
 	// it either, unless the input is only too large for this one.
-	Fault  string `cbor:"3,keyasint,omitempty"`
-	Device string `cbor:"4,keyasint,omitempty"` // the device that found the fault
+	InputError   string `cbor:"3,keyasint,omitempty"`
+	DeviceSerial string `cbor:"4,keyasint,omitempty"` // the device that found the fault
 }
 
-// useFaults are the errors of a device that mean that the request is wrong.
-var useFaults = map[string]error{"input": hsm.ErrBadInput, faultSize: hsm.ErrTooLarge, "decryption": hsm.ErrDecryption}
+// inputErrors are the errors of a device that mean that the request is wrong.
+var inputErrors = map[string]error{"input": hsm.ErrBadInput, inputErrorTooLarge: hsm.ErrTooLarge, "decryption": hsm.ErrDecryption}
 
-const faultSize = "size"
+const inputErrorTooLarge = "size"
 
-// errNotForOthers refuses a use of a key that must not be forwarded.
-var errNotForOthers = fmt.Errorf("%w: its callers must ask this node themselves", local.ErrForbidden)
+// errNotForwardable refuses a use of a key that must not be forwarded.
+var errNotForwardable = fmt.Errorf("%w: its callers must ask this node themselves", local.ErrForbidden)
 
-// isLimit reports whether an error is about the limits of a device: the device works, and another
+// isDeviceLimitation reports whether an error is about the limits of a device: the device works, and another
 // kind of device may do more. An error about a wrong state is not about limits.
-func isLimit(err error) bool {
+func isDeviceLimitation(err error) bool {
 	if errors.Is(err, hsm.ErrWrongState) {
 		return false
 	}
 	return errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, device.ErrRekey)
 }
 
-// askOther asks another node to do a use. busy means that it would take longer than within.
-func (k *Keys) askOther(ctx context.Context, to *place, request ForwardedUse, within time.Duration) (answer ForwardedAnswer, busy bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(hopTime), 2*within))
+// forwardOperation asks another node to do a use. busy means that it would take longer than within.
+func (k *Keys) forwardOperation(ctx context.Context, to *routeTarget, request ForwardRequest, within time.Duration) (answer ForwardResponse, busy bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(forwardTimeout), 2*within))
 	defer cancel()
 	began, id := time.Now(), to.member.ID
-	if !k.withoutPassOn.is(id) {
-		var passed PassedAnswer
-		err = k.node.CallMember(ctx, id, MethodPassOn, PassedUse{Use: request, Within: within.Microseconds()}, &passed)
+	if !k.legacyPeers.contains(id) {
+		var passed BalancedResponse
+		err = k.node.CallMember(ctx, id, MethodBalancedForward, BalancedRequest{Request: request, MaxCostMicros: within.Microseconds()}, &passed)
 		if !local.IsUnknownMethod(err) {
 			if err == nil {
-				k.others.Answered(id, to.work, passed.load(), time.Since(began), micros(passed.Spent))
+				k.peerLoads.Answered(id, to.work, passed.deviceLoad(), time.Since(began), durationFromMicros(passed.ElapsedMicros))
 			}
-			return passed.Answer, passed.Busy, err
+			return passed.Response, passed.Busy, err
 		}
-		k.withoutPassOn.add(id)
+		k.legacyPeers.add(id)
 	}
-	if err = k.node.CallMember(ctx, id, MethodUse, request, &answer); err == nil {
+	if err = k.node.CallMember(ctx, id, MethodForward, request, &answer); err == nil {
 		took := time.Since(began)
-		k.others.Answered(id, to.work, balance.Load{Takes: took}, took, took)
+		k.peerLoads.Answered(id, to.work, balance.Load{Takes: took}, took, took)
 	}
 	return answer, false, err
 }
 
-// answerUse does a use that another member forwards, in this node's device or not at all.
-func (k *Keys) answerUse(ctx context.Context, from *fsm.Member, q ForwardedUse) (ForwardedAnswer, error) {
+// handleForward does a use that another member forwards, in this node's device or not at all.
+func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, q ForwardRequest) (ForwardResponse, error) {
 	if err := k.node.AuditErr(); err != nil {
-		return ForwardedAnswer{}, err
+		return ForwardResponse{}, err
 	}
-	if err := k.awaitState(ctx, q.Index); err != nil {
-		return ForwardedAnswer{}, err
+	if err := k.awaitStateIndex(ctx, q.StateIndex); err != nil {
+		return ForwardResponse{}, err
 	}
-	caller, err := k.forwardedCaller(from, q.Who)
-	var answer ForwardedAnswer
+	caller, err := k.resolveForwardedCaller(from, q.Caller)
+	var answer ForwardResponse
 	switch {
 	case err != nil:
 	case fsm.Verbs(q.Verb) == fsm.Random:
-		answer, err = k.answerRandom(ctx, caller, q.Count)
+		answer, err = k.performForwardedRandom(ctx, caller, q.RandomLen)
 	default:
-		answer, err = k.answerKeyUse(ctx, from, caller, q)
+		answer, err = k.performForwardedKeyOp(ctx, from, caller, q)
 	}
-	if _, err = k.Recorded(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), Used{Output: answer.Output}, err); err != nil {
-		answer = ForwardedAnswer{}
+	if _, err = k.AuditResult(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), OperationResult{Output: answer.Output}, err); err != nil {
+		answer = ForwardResponse{}
 	}
 	outcome := err
-	for name, fault := range useFaults {
+	for name, fault := range inputErrors {
 		if errors.Is(err, fault) {
-			answer, err = ForwardedAnswer{Fault: name, Device: k.device.Serial()}, nil
+			answer, err = ForwardResponse{InputError: name, DeviceSerial: k.device.Serial()}, nil
 		}
 	}
-	if settled(answer, err) {
-		k.Uses.Note(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), outcome)
+	if isFinalResponse(answer, err) {
+		k.OperationLog.Record(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), outcome)
 	}
-	if errors.Is(err, errNotForOthers) { // the member's state may be outdated, and its caller may have the right
+	if errors.Is(err, errNotForwardable) { // the member's state may be outdated, and its caller may have the right
 		return answer, fmt.Errorf("%w: %v", local.ErrNotHere, err)
 	}
 	return answer, err
 }
 
-// awaitState waits until this node's state is as new as that of the node that asks.
-func (k *Keys) awaitState(ctx context.Context, index uint64) error {
+// awaitStateIndex waits until this node's state is as new as that of the node that asks.
+func (k *Keys) awaitStateIndex(ctx context.Context, index uint64) error {
 	if k.node.HostRestoredErr() != nil { // the log of a restored host does not come as far as the state by which keys are used
 		return nil
 	}
 	return k.node.WaitApplied(ctx, index)
 }
 
-// forwardedCaller returns the original caller. The member vouches for who that is. What the
+// resolveForwardedCaller returns the original caller. The member vouches for who that is. What the
 // caller may do is looked up here.
-func (k *Keys) forwardedCaller(from *fsm.Member, who dkek.Fingerprint) (local.Caller, error) {
+func (k *Keys) resolveForwardedCaller(from *fsm.Member, who dkek.Fingerprint) (local.Caller, error) {
 	if who == (dkek.Fingerprint{}) {
 		who = from.Fingerprint
 	}
@@ -152,30 +152,30 @@ func (k *Keys) forwardedCaller(from *fsm.Member, who dkek.Fingerprint) (local.Ca
 	return caller, nil
 }
 
-// answerKeyUse does a forwarded use of a key. If the key names its clients, it refuses a use for
+// performForwardedKeyOp does a forwarded use of a key. If the key names its clients, it refuses a use for
 // anybody but the member itself: the member's word for who asked is not enough.
-func (k *Keys) answerKeyUse(ctx context.Context, from *fsm.Member, caller local.Caller, q ForwardedUse) (ForwardedAnswer, error) {
-	use := Use{
+func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, caller local.Caller, q ForwardRequest) (ForwardResponse, error) {
+	use := Operation{
 		Key: q.Key, Verb: fsm.Verbs(q.Verb), Input: q.Input, Additional: q.Additional,
 		Hash: crypto.Hash(min(q.Hash, 1<<16)), Scheme: hsm.Scheme(q.Scheme),
 	}
-	allowed, used, err := k.allow(ctx, caller, &use, q.Version, k.checkHours) // the node that got the request has counted it
-	if err == nil && allowed != nil && caller.Fingerprint != from.Fingerprint && namesClients(allowed.key) {
-		err = fmt.Errorf("key %s names its clients: %w", allowed.key.Name, errNotForOthers)
+	allowed, used, err := k.authoriseOrUsePublicKey(ctx, caller, &use, q.Version, k.checkAllowedHours) // the node that got the request has counted it
+	if err == nil && allowed != nil && caller.Fingerprint != from.Fingerprint && isRestrictedToClients(allowed.key) {
+		err = fmt.Errorf("key %s names its clients: %w", allowed.key.Name, errNotForwardable)
 	}
 	if err == nil && allowed != nil && allowed.rule != nil {
-		err = fmt.Errorf("key %s needs approvals: %w", allowed.key.Name, errNotForOthers)
+		err = fmt.Errorf("key %s needs approvals: %w", allowed.key.Name, errNotForwardable)
 	}
 	if err == nil && allowed != nil {
-		err = k.queueAndFinish(ctx, allowed, &use, &used)
+		err = k.queueAndOperateDetached(ctx, allowed, &use, &used)
 	}
 	if age, ok := k.node.ReplicationAge(); ok { // the last read barrier may be ten seconds old with a leader in touch
 		used.Age = min(used.Age, age)
 	}
-	return ForwardedAnswer{Output: used.Output, Age: used.Age.Milliseconds()}, err
+	return ForwardResponse{Output: used.Output, StateAgeMillis: used.Age.Milliseconds()}, err
 }
 
-func (k *Keys) answerRandom(ctx context.Context, caller local.Caller, count int) (answer ForwardedAnswer, err error) {
+func (k *Keys) performForwardedRandom(ctx context.Context, caller local.Caller, count int) (answer ForwardResponse, err error) {
 	if count < 1 || count > hsm.MaxRandom {
 		return answer, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
 	}
@@ -184,8 +184,8 @@ func (k *Keys) answerRandom(ctx context.Context, caller local.Caller, count int)
 		err = k.node.Authorise(view, caller, fsm.Random, "")
 	}
 	if err == nil {
-		var used Used
-		err = k.queueAndFinish(ctx, &allowed{view: view}, &Use{Verb: fsm.Random, Input: make([]byte, count)}, &used)
+		var used OperationResult
+		err = k.queueAndOperateDetached(ctx, &authorisedOp{view: view}, &Operation{Verb: fsm.Random, Input: make([]byte, count)}, &used)
 		answer.Output = used.Output
 	}
 	return answer, err

@@ -40,7 +40,7 @@ func TestAForwardedUseLeavesALateNode(t *testing.T) {
 			},
 		} {
 			strike()
-			if longest, waits := f.Waits(m); longest >= 2*keys.HopSoon || waits > 1 {
+			if longest, waits := f.Waits(m); longest >= 2*keys.MinHedgeDelay || waits > 1 {
 				t.Errorf("%s: waited %d times, %v at most", what, waits, longest)
 			}
 			f.Network.HealAll()
@@ -164,7 +164,7 @@ func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
 		}
 		for _, other := range f.Members {
 			if other != m {
-				other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.Slow, Delay: 3 * keys.HopSoon / 2})
+				other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.Slow, Delay: 3 * keys.MinHedgeDelay / 2})
 			}
 		}
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpGenerate, Flavour: hsmtest.Slow, Delay: 10 * time.Second})

@@ -24,5 +24,5 @@ func FuzzSplitVersion(f *testing.F) {
 }
 
 func FuzzUseAnswers(f *testing.F) {
-	localtest.FuzzAnswers(f, nil, ForwardedAnswer{Output: []byte{1}, Fault: "input"})
+	localtest.FuzzAnswers(f, nil, ForwardResponse{Output: []byte{1}, InputError: "input"})
 }

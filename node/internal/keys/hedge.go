@@ -6,16 +6,16 @@ import (
 	"time"
 )
 
-// attempt is a call that may take long. After timeout without a result, the next one begins as well.
-type attempt[T any] struct {
-	call    func(context.Context) T
-	timeout time.Duration
+// hedgedCall is a call that may take long. After timeout without a result, the next one begins as well.
+type hedgedCall[T any] struct {
+	run        func(context.Context) T
+	hedgeDelay time.Duration
 }
 
-// inTurn makes one call after the other and yields their results. next returns false when there is
+// runHedged makes one call after the other and yields their results. next returns false when there is
 // no further call, but is asked again after each result. When the caller stops the iteration, the
 // remaining calls are cancelled.
-func inTurn[T any](ctx context.Context, next func() (attempt[T], bool)) iter.Seq[T] {
+func runHedged[T any](ctx context.Context, next func() (hedgedCall[T], bool)) iter.Seq[T] {
 	return func(yield func(T) bool) {
 		type end struct {
 			of     int
@@ -32,11 +32,11 @@ func inTurn[T any](ctx context.Context, next func() (attempt[T], bool)) iter.Seq
 				underWay++
 				go func() {
 					select {
-					case ended <- end{last, a.call(ctx)}:
+					case ended <- end{last, a.run(ctx)}:
 					case <-stopped:
 					}
 				}()
-				timer := time.NewTimer(a.timeout)
+				timer := time.NewTimer(a.hedgeDelay)
 				defer timer.Stop()
 				late = timer.C
 			} else if underWay == 0 {

@@ -27,59 +27,59 @@ import (
 
 // Keys makes keys and uses them. It uses a slot only while it has pinned or taken it.
 type Keys struct {
-	node          *local.Node
-	device        *device.Device
-	pins          *approval.Pins
-	rules         *approval.Rules
-	opener        Opener
-	Uses          useLog
-	LastUses      *lastuse.Tracker
-	Log           LogKeys
-	Limits        *limit.Limits
-	others        *balance.Others
-	deviation     balance.Deviation // of uses from the time that they were expected to take
-	withoutPassOn nodesWithoutPassOn
-	lost          lostMemory
-	attached      attachments
-	pairs         wait.Lock // one creation at a time waits for its two slots
+	node             *local.Node
+	device           *device.Device
+	pinnedOperators  *approval.PinnedOperators
+	rules            *approval.PinnedRules
+	openCeremony     CeremonyOpener
+	OperationLog     operationLog
+	LastUses         *lastuse.Tracker
+	HostLogKeys      HostLogKeys
+	Limits           *limit.Limits
+	peerLoads        *balance.Others
+	latencyDeviation balance.Deviation // of uses from the time that they were expected to take
+	legacyPeers      legacyPeerSet
+	lostSkips        lostSkipCache
+	attachments      attachmentStore
+	slotPairLock     wait.Lock // one creation at a time waits for its two slots
 }
 
 // Config has what the keys need from the rest of the node.
 type Config struct {
-	Device  *device.Device
-	Pins    *approval.Pins
-	Rules   *approval.Rules
-	Opener  Opener
-	LogKeys []string             // the keys that the program around this node has named for its log
-	CodeOf  func(error) api.Code // the code with which callers are told of an error, for the log of uses
+	Device          *device.Device
+	PinnedOperators *approval.PinnedOperators
+	Rules           *approval.PinnedRules
+	OpenCeremony    CeremonyOpener
+	HostLogKeys     []string             // the keys that the program around this node has named for its log
+	ErrorCode       func(error) api.Code // the code with which callers are told of an error, for the log of uses
 }
 
 // New returns the keys of a node.
 func New(n *local.Node, config Config) *Keys {
 	return &Keys{
-		node: n, device: config.Device, pins: config.Pins, rules: config.Rules, opener: config.Opener, Log: LogKeys{named: config.LogKeys},
-		others: balance.NewOthers(), Uses: useLog{node: n, codeOf: config.CodeOf}, Limits: limit.Open(n), pairs: wait.NewLock(),
+		node: n, device: config.Device, pinnedOperators: config.PinnedOperators, rules: config.Rules, openCeremony: config.OpenCeremony, HostLogKeys: HostLogKeys{configured: config.HostLogKeys},
+		peerLoads: balance.NewOthers(), OperationLog: operationLog{node: n, errorCode: config.ErrorCode}, Limits: limit.Open(n), slotPairLock: wait.NewLock(),
 		LastUses: lastuse.Open(n),
 	}
 }
 
 // Rules returns the rules of keys that this node has pinned.
-func (k *Keys) Rules() *approval.Rules { return k.rules }
+func (k *Keys) Rules() *approval.PinnedRules { return k.rules }
 
 // Start registers the calls that other members make, and starts the background work of rules, limits and the count of uses.
 func (k *Keys) Start(m *local.Membership) {
 	k.rules.Start(m)
-	local.Handle(k.node, MethodUse, k.answerUse)
-	local.Handle(k.node, MethodPassOn, k.answerPassOn)
-	local.Handle(k.node, MethodLost, k.answerLost)
-	local.Handle(k.node, MethodAttached, k.answerAttached)
-	local.Handle(k.node, MethodOffer, k.answerOffer)
+	local.Handle(k.node, MethodForward, k.handleForward)
+	local.Handle(k.node, MethodBalancedForward, k.handleBalancedForward)
+	local.Handle(k.node, MethodLostVersions, k.handleLostVersions)
+	local.Handle(k.node, MethodFetchAttachment, k.handleFetchAttachment)
+	local.Handle(k.node, MethodOfferAttachment, k.handleOfferAttachment)
 	k.Limits.Start(m)
 	k.LastUses.Start()
-	local.Handle(k.node, MethodLoad, k.answerLoad)
+	local.Handle(k.node, MethodDeviceLoad, k.handleDeviceLoad)
 	k.node.Go(k.node.ConfirmStateLoop)
-	k.keepSchedules()
-	k.node.Go(func(ctx context.Context) { k.Uses.keep(ctx, k.device.Sample) })
+	k.startRotationScheduler()
+	k.node.Go(func(ctx context.Context) { k.OperationLog.flushLoop(ctx, k.device.SampleUtilisation) })
 }
 
 // Spec describes a new key.
@@ -98,18 +98,18 @@ type Spec struct {
 
 // Details is a key as the state shows it.
 type Details struct {
-	ID       fsm.KeyID
-	Name     string
-	Type     hsm.KeyType
-	Usage    fsm.Verbs
-	Labels   map[string]string
-	Copies   int // devices that must hold a version before it is acknowledged
-	Clients  []dkek.Fingerprint
-	Legacy   bool
-	Created  time.Time // by the log's time
-	Newest   uint64
-	Versions []VersionDetails // the oldest first
-	Omitted  int              // old destroyed versions that Versions lacks
+	ID              fsm.KeyID
+	Name            string
+	Type            hsm.KeyType
+	Usage           fsm.Verbs
+	Labels          map[string]string
+	Copies          int // devices that must hold a version before it is acknowledged
+	Clients         []dkek.Fingerprint
+	Legacy          bool
+	Created         time.Time // by the log's time
+	Newest          uint64
+	Versions        []VersionDetails // the oldest first
+	OmittedVersions int              // old destroyed versions that Versions lacks
 }
 
 // VersionDetails is one version of a key.
@@ -186,20 +186,20 @@ func FindVersion(view *fsm.View, ref string) (*fsm.Key, *fsm.Version, error) {
 	if number == 0 {
 		number = key.Newest
 	}
-	version, err := versionOf(view, key, number)
+	version, err := findVersionByNumber(view, key, number)
 	return key, version, err
 }
 
-func versionOf(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Version, error) {
+func findVersionByNumber(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Version, error) {
 	if version, ok := view.Version(key.ID, number); ok {
 		return version, nil
 	}
 	return nil, local.NotFound("key %s has no version %d: the newest is %d", key.Name, number, key.Newest)
 }
 
-// shownVersions returns the versions of a key, the oldest first, and how many it leaves out: of a key with more than
+// versionsToDisplay returns the versions of a key, the oldest first, and how many it leaves out: of a key with more than
 // [fsm.MaxVersionsPerKey] the oldest destroyed ones, but never the newest version or the one that was asked for.
-func shownVersions(view *fsm.View, key *fsm.Key, asked uint64) (shown []*fsm.Version, omitted int) {
+func versionsToDisplay(view *fsm.View, key *fsm.Key, asked uint64) (shown []*fsm.Version, omitted int) {
 	shown = slices.Collect(view.Versions(key.ID))
 	excess := len(shown) - fsm.MaxVersionsPerKey
 	shown = slices.DeleteFunc(shown, func(v *fsm.Version) bool {
@@ -212,12 +212,12 @@ func shownVersions(view *fsm.View, key *fsm.Key, asked uint64) (shown []*fsm.Ver
 	return shown, omitted
 }
 
-// DetailsOf reads a key and its versions from a state, with version asked among them if it exists. refuses says which
+// Describe reads a key and its versions from a state, with version asked among them if it exists. refuses says which
 // devices have refused a version.
-func DetailsOf(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.NodeID, fsm.VersionRef) bool) Details {
+func Describe(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.NodeID, fsm.VersionRef) bool) Details {
 	info := Details{
 		ID: key.ID, Name: key.Name, Type: key.Type, Usage: key.Usage, Labels: make(map[string]string, len(key.Labels)),
-		Copies: device.CopiesOf(view, key), Clients: slices.Clone(key.Policy.Clients), Legacy: key.Legacy,
+		Copies: device.RequiredCopies(view, key), Clients: slices.Clone(key.Policy.Clients), Legacy: key.Legacy,
 		Created: time.UnixMilli(key.Created), Newest: key.Newest,
 	}
 	for _, l := range key.Labels {
@@ -225,7 +225,7 @@ func DetailsOf(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.Nod
 	}
 	homes := make(map[string][]dkek.NodeID) // by kind of blob, mostly one
 	var versions []*fsm.Version
-	versions, info.Omitted = shownVersions(view, key, asked)
+	versions, info.OmittedVersions = versionsToDisplay(view, key, asked)
 	for _, v := range versions {
 		version := VersionDetails{
 			Number: v.N, State: v.State, Public: slices.Clone(v.Material.Public), Created: time.UnixMilli(v.Created),
@@ -235,10 +235,10 @@ func DetailsOf(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.Nod
 		if v.State.Live() {
 			kind := v.Material.BlobKind
 			if _, known := homes[kind]; !known {
-				homes[kind] = device.HomesOf(view, key.Type, kind)
+				homes[kind] = device.EligibleMembers(view, key.Type, kind)
 			}
 			for _, id := range homes[kind] {
-				if lacksBlob(view, id, v) {
+				if awaitsNewDKEK(view, id, v) {
 					version.LaterHomes = append(version.LaterHomes, id)
 				} else if !refuses(id, v.Ref()) {
 					version.Homes = append(version.Homes, id)
@@ -259,8 +259,8 @@ func DetailsOf(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.Nod
 	return info
 }
 
-// Ready returns why the node cannot work with keys at all, or nil.
-func (k *Keys) Ready() error {
+// CheckReady returns why the node cannot work with keys at all, or nil.
+func (k *Keys) CheckReady() error {
 	if k == nil {
 		return local.ErrSealed
 	}
@@ -274,13 +274,13 @@ func (k *Keys) Ready() error {
 	return err
 }
 
-// VersionRef returns NAME@VERSION.
-func VersionRef(name string, version uint32) string { return fmt.Sprintf("%s@%d", name, version) }
+// FormatVersionRef returns NAME@VERSION.
+func FormatVersionRef(name string, version uint32) string { return fmt.Sprintf("%s@%d", name, version) }
 
 // Find returns a key and one of its versions by NAME or NAME@VERSION. If this node's state lacks
 // it, Find asks for the newest state.
 func (k *Keys) Find(ctx context.Context, ref string) (key *fsm.Key, version *fsm.Version, err error) {
-	if err := k.Ready(); err != nil {
+	if err := k.CheckReady(); err != nil {
 		return nil, nil, err
 	}
 	err = k.node.DecideWithRecheck(ctx, k.node.View(), func(view *fsm.View) (err error) {

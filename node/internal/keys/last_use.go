@@ -14,10 +14,10 @@ import (
 
 // notEnabledError refuses the use of a version because of its state.
 type notEnabledError struct {
-	refusal *fsm.Error
-	key     string
-	version *fsm.Version
-	unnamed bool // the caller named no version, and so got the newest
+	refusal           *fsm.Error
+	keyName           string
+	version           *fsm.Version
+	defaultedToNewest bool // the caller named no version, and so got the newest
 }
 
 func (e *notEnabledError) Error() string { return e.refusal.Error() }
@@ -28,15 +28,15 @@ func (e *notEnabledError) Unwrap() []error {
 		return []error{e.refusal}
 	}
 	hint := fmt.Sprintf("if the key is still needed, an operator runs nodectl key undelete %s@%d before %s",
-		e.key, e.version.N, local.FromLogTime(e.version.DeleteAfter).Format(time.RFC3339))
-	if e.unnamed && e.version.N > 1 {
-		hint += fmt.Sprintf("; or, if an older version is enabled, name it, as in %s@%d, or make a new one: nodectl key rotate %[1]s", e.key, e.version.N-1)
+		e.keyName, e.version.N, local.FromLogTime(e.version.DeleteAfter).Format(time.RFC3339))
+	if e.defaultedToNewest && e.version.N > 1 {
+		hint += fmt.Sprintf("; or, if an older version is enabled, name it, as in %s@%d, or make a new one: nodectl key rotate %[1]s", e.keyName, e.version.N-1)
 	}
 	return []error{e.refusal, &api.Error{Code: api.CodeWrongState, Message: e.refusal.Message, Hint: hint}}
 }
 
-// noteLastUse notes a use that a caller has asked this node for, whichever device did it.
-func (k *Keys) noteLastUse(caller local.Caller, use *Use, version uint64, err error) {
+// recordLastUse notes a use that a caller has asked this node for, whichever device did it.
+func (k *Keys) recordLastUse(caller local.Caller, use *Operation, version uint64, err error) {
 	if err == nil {
 		k.LastUses.Used(caller, use.Verb, use.Key, version)
 	} else if refused, ok := errors.AsType[*notEnabledError](err); ok {
@@ -44,9 +44,9 @@ func (k *Keys) noteLastUse(caller local.Caller, use *Use, version uint64, err er
 	}
 }
 
-// LastUsesOf asks the members who last used NAME or NAME@VERSION. A client that uses keys learns that only of those
+// QueryLastUses asks the members who last used NAME or NAME@VERSION. A client that uses keys learns that only of those
 // that it may delete.
-func (k *Keys) LastUsesOf(ctx context.Context, view *fsm.View, caller local.Caller, role api.Who, ref string) (api.LastUses, error) {
+func (k *Keys) QueryLastUses(ctx context.Context, view *fsm.View, caller local.Caller, role api.Who, ref string) (api.LastUses, error) {
 	name, _, single := strings.Cut(ref, "@")
 	verb := fsm.List
 	if role == api.User {
@@ -60,7 +60,7 @@ func (k *Keys) LastUsesOf(ctx context.Context, view *fsm.View, caller local.Call
 		return api.LastUses{}, err
 	}
 	var numbers []uint64
-	versions, _ := shownVersions(view, key, asked.N)
+	versions, _ := versionsToDisplay(view, key, asked.N)
 	for _, v := range versions {
 		if !single || v.N == asked.N {
 			numbers = append(numbers, v.N)

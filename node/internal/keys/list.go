@@ -21,9 +21,9 @@ type Filter struct {
 	Client dkek.Fingerprint
 }
 
-// Show returns the key and the version that NAME or NAME@VERSION means in a state. It checks rights
+// Get returns the key and the version that NAME or NAME@VERSION means in a state. It checks rights
 // first, so that a caller without them does not learn whether the key exists.
-func (k *Keys) Show(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *fsm.Version, error) {
+func (k *Keys) Get(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *fsm.Version, error) {
 	name, _, err := SplitVersion(ref)
 	if err != nil {
 		return nil, nil, err
@@ -65,7 +65,7 @@ func (k *Keys) List(view *fsm.View, unconfirmed error, caller local.Caller, filt
 // ignores the filter's limit.
 func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.Seq[*fsm.Key] {
 	return func(yield func(*fsm.Key) bool) {
-		for _, prefix := range prefixesOf(view, caller, filter.Prefix) {
+		for _, prefix := range visiblePrefixes(view, caller, filter.Prefix) {
 			keys := view.Keys(prefix, filter.After)
 			if name, value, exact := strings.Cut(filter.Label, "="); exact {
 				keys = view.KeysWith(fsm.Label{Key: name, Value: value}, prefix, filter.After)
@@ -74,7 +74,7 @@ func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.
 				keys = view.KeysNaming(filter.Client, prefix, filter.After)
 			}
 			for key := range keys {
-				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil && filter.selects(view, key) && !yield(key) {
+				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil && filter.matches(view, key) && !yield(key) {
 					return
 				}
 			}
@@ -82,18 +82,18 @@ func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.
 	}
 }
 
-// prefixesOf returns the prefixes of all names that the caller can see, limited to names that
+// visiblePrefixes returns the prefixes of all names that the caller can see, limited to names that
 // begin with prefix. They are sorted, and none is within another. So the list of a user with
 // few keys need not go through all keys.
-func prefixesOf(view *fsm.View, caller local.Caller, prefix string) []string {
+func visiblePrefixes(view *fsm.View, caller local.Caller, prefix string) []string {
 	client, ok := view.Client(caller.Fingerprint)
 	if !ok || caller.Kind != local.CallerClient || client.Role == fsm.RoleAuditor {
 		return []string{prefix}
 	}
-	return prefixesOfClient(view, client, prefix)
+	return clientVisiblePrefixes(view, client, prefix)
 }
 
-func prefixesOfClient(view *fsm.View, client *fsm.Client, prefix string) (outermost []string) {
+func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (outermost []string) {
 	if client.Role == fsm.RoleUser && client.Verbs&fsm.List == 0 {
 		return nil
 	}
@@ -123,8 +123,8 @@ func prefixesOfClient(view *fsm.View, client *fsm.Client, prefix string) (outerm
 	return outermost
 }
 
-func (f Filter) selects(view *fsm.View, key *fsm.Key) bool {
-	if has := labelled(key, f.Label); !has || !f.Older {
+func (f Filter) matches(view *fsm.View, key *fsm.Key) bool {
+	if has := matchesLabel(key, f.Label); !has || !f.Older {
 		return has
 	}
 	for v := range view.Versions(key.ID) {
@@ -135,8 +135,8 @@ func (f Filter) selects(view *fsm.View, key *fsm.Key) bool {
 	return false
 }
 
-// labelled reports whether a key has a label NAME, or NAME=VALUE. Every key has the empty one.
-func labelled(key *fsm.Key, want string) bool {
+// matchesLabel reports whether a key has a label NAME, or NAME=VALUE. Every key has the empty one.
+func matchesLabel(key *fsm.Key, want string) bool {
 	name, value, exact := strings.Cut(want, "=")
 	return want == "" || slices.ContainsFunc(key.Labels, func(l fsm.Label) bool { return l.Key == name && (!exact || l.Value == value) })
 }

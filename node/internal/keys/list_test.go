@@ -20,7 +20,7 @@ func TestAListVisitsEachKeyOnceAndOnlyWithTheRight(t *testing.T) {
 		{fsm.Sign, "a/", "", ""},
 	} {
 		client := &fsm.Client{Role: fsm.RoleUser, Verbs: c.verbs, Prefixes: strings.Fields(c.granted)}
-		if got := prefixesOfClient(fsm.New().State(), client, c.asked); !slices.Equal(got, strings.Fields(c.want)) {
+		if got := clientVisiblePrefixes(fsm.New().State(), client, c.asked); !slices.Equal(got, strings.Fields(c.want)) {
 			t.Errorf("%+v: got %q", c, got)
 		}
 	}

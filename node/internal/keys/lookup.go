@@ -7,10 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// BeforeUse looks up NAME or NAME@VERSION for a caller who may use it with the verb, or list it. Like a use, it asks
+// LookUpForOperation looks up NAME or NAME@VERSION for a caller who may use it with the verb, or list it. Like a use, it asks
 // for the newest state only to confirm a refusal, or that the version is not enabled. In the latter case it returns
 // the other versions too.
-func (k *Keys) BeforeUse(ctx context.Context, caller local.Caller, ref string, verb fsm.Verbs) (
+func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref string, verb fsm.Verbs) (
 	key *fsm.Key, versions []*fsm.Version, err error) {
 	name, _, err := SplitVersion(ref)
 	if err != nil {
@@ -28,7 +28,7 @@ func (k *Keys) BeforeUse(ctx context.Context, caller local.Caller, ref string, v
 			versions = []*fsm.Version{version}
 			return err
 		}
-		versions, _ = shownVersions(view, key, version.N)
+		versions, _ = versionsToDisplay(view, key, version.N)
 		notEnabled = &fsm.Error{Code: fsm.WrongState, Message: ref + " is " + version.State.String()}
 		return notEnabled
 	})

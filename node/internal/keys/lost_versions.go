@@ -13,122 +13,122 @@ import (
 )
 
 const (
-	// MethodLost asks a member which versions of a key its device has kept from an earlier incarnation.
-	MethodLost = "key.lost"
-	// lostTimeout is how long a new version waits for the answers. A member that is silent for so
-	// long, or has no lost version of any key, is not asked during lostPause: it would delay every new
+	// MethodLostVersions asks a member which versions of a key its device has kept from an earlier incarnation.
+	MethodLostVersions = "key.lost"
+	// lostQueryTimeout is how long a new version waits for the answers. A member that is silent for so
+	// long, or has no lost version of any key, is not asked during lostSkipTTL: it would delay every new
 	// version. The pause ends, since an object is not listed while it is being adopted.
-	lostTimeout = 2 * time.Second
-	lostPause   = 5 * time.Second
+	lostQueryTimeout = 2 * time.Second
+	lostSkipTTL      = 5 * time.Second
 )
 
-type lostQuestion struct {
+type lostVersionsRequest struct {
 	Name        string `cbor:"1,keyasint"`
 	Incarnation uint64 `cbor:"2,keyasint"`
 	Index       uint64 `cbor:"3,keyasint"` // of the asking node's state
 }
 
-type lostAnswer struct {
+type lostVersionsResponse struct {
 	Versions []lostVersion `cbor:"1,keyasint,omitempty"`
-	// None says that the device has no lost version of any key.
-	None bool `cbor:"2,keyasint,omitempty"`
+	// NoneForAnyKey says that the device has no lost version of any key.
+	NoneForAnyKey bool `cbor:"2,keyasint,omitempty"`
 }
 
 type lostVersion struct {
-	N      uint64 `cbor:"1,keyasint"`
-	Public []byte `cbor:"2,keyasint,omitempty"`
-	node   string // the member that has it
+	Number     uint64 `cbor:"1,keyasint"`
+	Public     []byte `cbor:"2,keyasint,omitempty"`
+	memberName string // the member that has it
 }
 
-// lostMemory says which members need not be asked for lost versions.
-type lostMemory struct {
-	mu    sync.Mutex
-	skips map[dkek.NodeID]lostSkip
+// lostSkipCache says which members need not be asked for lost versions.
+type lostSkipCache struct {
+	mu       sync.Mutex
+	byMember map[dkek.NodeID]lostSkipEntry
 }
 
-type lostSkip struct {
-	of    lostHolder
-	until time.Time
+type lostSkipEntry struct {
+	scope     lostSkipScope
+	expiresAt time.Time
 }
 
-// lostHolder is what an answer is about.
-type lostHolder struct {
+// lostSkipScope is what an answer is about.
+type lostSkipScope struct {
 	incarnation uint64
 	serial      string
 }
 
-func (l *lostMemory) skipped(id dkek.NodeID, of lostHolder) bool {
+func (l *lostSkipCache) shouldSkip(id dkek.NodeID, of lostSkipScope) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	skip := l.skips[id]
-	return skip.of == of && time.Now().Before(skip.until)
+	skip := l.byMember[id]
+	return skip.scope == of && time.Now().Before(skip.expiresAt)
 }
 
-func (l *lostMemory) skip(id dkek.NodeID, skip lostSkip) {
+func (l *lostSkipCache) add(id dkek.NodeID, skip lostSkipEntry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.skips == nil {
-		l.skips = map[dkek.NodeID]lostSkip{}
+	if l.byMember == nil {
+		l.byMember = map[dkek.NodeID]lostSkipEntry{}
 	}
-	l.skips[id] = skip
+	l.byMember[id] = skip
 }
 
-func (k *Keys) answerLost(ctx context.Context, _ *fsm.Member, q lostQuestion) (lostAnswer, error) {
-	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(lostTimeout))
+func (k *Keys) handleLostVersions(ctx context.Context, _ *fsm.Member, q lostVersionsRequest) (lostVersionsResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(lostQueryTimeout))
 	defer cancel()
 	if err := k.node.WaitApplied(ctx, q.Index); err != nil {
-		return lostAnswer{}, err
+		return lostVersionsResponse{}, err
 	}
 	view := k.node.View()
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation != q.Incarnation {
-		return lostAnswer{}, &fsm.Error{Code: fsm.Conflict, Message: "this node is in another incarnation"}
+		return lostVersionsResponse{}, &fsm.Error{Code: fsm.Conflict, Message: "this node is in another incarnation"}
 	}
-	if k.device.Usable() != nil {
-		_, _ = k.device.Look(ctx) // just after a start; Open says what is wrong
+	if k.device.CheckUsable() != nil {
+		_, _ = k.device.Probe(ctx) // just after a start; Open says what is wrong
 	}
-	if err := k.device.Slots().Open(ctx); err != nil {
-		return lostAnswer{}, err
+	if err := k.device.Slots().ScanIfNeeded(ctx); err != nil {
+		return lostVersionsResponse{}, err
 	}
 	all := k.device.Slots().LostVersions(view)
-	answer := lostAnswer{None: len(all) == 0}
+	answer := lostVersionsResponse{NoneForAnyKey: len(all) == 0}
 	for _, lost := range all {
-		if lost.Of(q.Name) {
-			answer.Versions = append(answer.Versions, lostVersion{N: lost.N, Public: lost.Public})
+		if lost.MatchesKeyName(q.Name) {
+			answer.Versions = append(answer.Versions, lostVersion{Number: lost.N, Public: lost.Public})
 		}
 	}
 	return answer, nil
 }
 
-// lostVersions returns the versions of a key that a restore or a recovery has lost, as far as the
+// queryLostVersions returns the versions of a key that a restore or a recovery has lost, as far as the
 // devices of the members that answer have kept them.
-func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
+func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
 	cluster, ok := view.Cluster()
 	if !ok || cluster.Incarnation == 1 {
 		return nil
 	}
-	q := lostQuestion{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
-	answers := local.QueryMembers(ctx, k.node, view, lostTimeout, func(bounded context.Context, m *fsm.Member) (answer lostAnswer) {
-		of := lostHolder{incarnation: cluster.Incarnation}
+	q := lostVersionsRequest{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
+	answers := local.QueryMembers(ctx, k.node, view, lostQueryTimeout, func(bounded context.Context, m *fsm.Member) (answer lostVersionsResponse) {
+		of := lostSkipScope{incarnation: cluster.Incarnation}
 		if m.Device != nil {
 			of.serial = m.Device.Serial
 		}
-		if k.lost.skipped(m.ID, of) {
+		if k.lostSkips.shouldSkip(m.ID, of) {
 			return answer
 		}
 		var err error
 		if m.ID == k.node.ID() {
-			answer, err = k.answerLost(bounded, nil, q)
+			answer, err = k.handleLostVersions(bounded, nil, q)
 		} else {
-			err = k.node.CallMember(bounded, m.ID, MethodLost, q, &answer)
+			err = k.node.CallMember(bounded, m.ID, MethodLostVersions, q, &answer)
 		}
-		if err == nil && answer.None || err != nil && bounded.Err() != nil && ctx.Err() == nil {
-			k.lost.skip(m.ID, lostSkip{of, time.Now().Add(lostPause)})
+		if err == nil && answer.NoneForAnyKey || err != nil && bounded.Err() != nil && ctx.Err() == nil {
+			k.lostSkips.add(m.ID, lostSkipEntry{of, time.Now().Add(lostSkipTTL)})
 		}
 		return answer
 	})
 	for _, a := range answers {
 		for _, v := range a.Result.Versions {
-			if v.node = a.Member.Name; v.N <= fsm.MaxKeyVersionNumber {
+			if v.memberName = a.Member.Name; v.Number <= fsm.MaxKeyVersionNumber {
 				versions = append(versions, v)
 			}
 		}
@@ -136,19 +136,19 @@ func (k *Keys) lostVersions(ctx context.Context, view *fsm.View, name string) (v
 	return versions
 }
 
-// notLost refuses to give a lost key's name, or a lost version's number, to another key. public is
+// checkLostVersionConflict refuses to give a lost key's name, or a lost version's number, to another key. public is
 // the SHA-256 of the new version's public key, if it is known.
-func (k *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public dkek.Hash) error {
-	if _, repeated := view.VersionByRequest(m.request); repeated {
+func (k *Keys) checkLostVersionConflict(ctx context.Context, view *fsm.View, m *versionPlan, public dkek.Hash) error {
+	if _, repeated := view.VersionByRequest(m.requestID); repeated {
 		return nil
 	}
 	_, exists := view.Key(m.key.Name)
 	var other *lostVersion
-	for _, v := range k.lostVersions(ctx, view, m.key.Name) {
-		if v.N == m.n && len(v.Public) > 0 && sha256.Sum256(v.Public) == public {
+	for _, v := range k.queryLostVersions(ctx, view, m.key.Name) {
+		if v.Number == m.number && len(v.Public) > 0 && sha256.Sum256(v.Public) == public {
 			return nil // it is the lost version
 		}
-		if !exists || v.N == m.n {
+		if !exists || v.Number == m.number {
 			other = &v
 		}
 	}
@@ -156,15 +156,15 @@ func (k *Keys) notLost(ctx context.Context, view *fsm.View, m *making, public dk
 		return ctx.Err()
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, which the device of %s keeps aside: "+
-		"adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s", m.key.Name, other.N, other.node)}
+		"adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s", m.key.Name, other.Number, other.memberName)}
 }
 
-// reserveLost keeps a rotation from taking the number of a lost version. It returns the number that
+// reserveLostNumbers keeps a rotation from taking the number of a lost version. It returns the number that
 // the rotation gets.
-func (k *Keys) reserveLost(ctx context.Context, view *fsm.View, caller local.Caller, key *fsm.Key) (uint64, error) {
+func (k *Keys) reserveLostNumbers(ctx context.Context, view *fsm.View, caller local.Caller, key *fsm.Key) (uint64, error) {
 	var highest uint64
-	for _, v := range k.lostVersions(ctx, view, key.Name) {
-		highest = max(highest, v.N)
+	for _, v := range k.queryLostVersions(ctx, view, key.Name) {
+		highest = max(highest, v.Number)
 	}
 	if highest < key.Next() {
 		return key.Next(), ctx.Err()

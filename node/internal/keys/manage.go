@@ -15,29 +15,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// SetState enables or disables the key or version that ref names.
-func (k *Keys) SetState(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, disable bool) error {
-	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+// SetDisabled enables or disables the key or version that ref names.
+func (k *Keys) SetDisabled(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, disable bool) error {
+	return k.proposeChange(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyState{Name: name, Version: version, Disable: disable}
 	})
 }
 
-// SetMarkedState is SetState with a mark: see [fsm.KeyMarkedState].
-func (k *Keys) SetMarkedState(ctx context.Context, caller local.Caller, request fsm.RequestID, ref, mark string, disable bool) error {
-	if err := k.Ready(); err != nil {
+// SetDisabledWithMark is SetDisabled with a mark: see [fsm.KeyMarkedState].
+func (k *Keys) SetDisabledWithMark(ctx context.Context, caller local.Caller, request fsm.RequestID, ref, mark string, disable bool) error {
+	if err := k.CheckReady(); err != nil {
 		return err
 	}
-	if err := k.awaitMarks(ctx); err != nil {
+	if err := k.awaitMarkSupport(ctx); err != nil {
 		return err
 	}
-	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+	return k.proposeChange(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyMarkedState{Change: fsm.KeyState{Name: name, Version: version, Disable: disable}, Mark: mark}
 	})
 }
 
-// awaitMarks waits for the command version of marks. While a member cannot read that, it refuses at
+// awaitMarkSupport waits for the command version of marks. While a member cannot read that, it refuses at
 // once, so that the caller still has the time to disable without a mark.
-func (k *Keys) awaitMarks(ctx context.Context) error {
+func (k *Keys) awaitMarkSupport(ctx context.Context) error {
 	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return err
@@ -54,8 +54,8 @@ func (k *Keys) awaitMarks(ctx context.Context) error {
 	return k.node.AwaitKindSupport(ctx, fsm.KindKeyMarkedState, "marks")
 }
 
-// withoutMark returns the change in a KeyMarkedState or KeyReasoned, whose guards are the same, and any other body as it is.
-func withoutMark(body fsm.Body) fsm.Body {
+// innerKeyChange returns the change in a KeyMarkedState or KeyReasoned, whose guards are the same, and any other body as it is.
+func innerKeyChange(body fsm.Body) fsm.Body {
 	switch b := body.(type) {
 	case *fsm.KeyMarkedState:
 		return &b.Change
@@ -67,7 +67,7 @@ func withoutMark(body fsm.Body) fsm.Body {
 
 // withReason adds the caller's reason to a command that enables or deletes, if the cluster can record it.
 func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
-	reason := askingOf(ctx).Reason
+	reason := approvalOptionsFrom(ctx).Reason
 	if cluster, ok := k.node.View().Cluster(); !ok || reason == "" || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyReasoned) {
 		return body
 	}
@@ -80,35 +80,35 @@ func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	return reasoned
 }
 
-// Remove schedules the destruction of the key or versions that ref names. If after is 0, the policy's wait applies.
-func (k *Keys) Remove(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, after time.Duration) error {
+// ScheduleDeletion schedules the destruction of the key or versions that ref names. If after is 0, the policy's wait applies.
+func (k *Keys) ScheduleDeletion(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, after time.Duration) error {
 	if after < 0 || after > 0 && after < time.Millisecond {
 		return local.BadRequest("delete after %v: want a millisecond or more, or 0 for the policy's wait", after)
 	}
-	ref, ranges, err := k.cutRanges(ctx, ref)
+	ref, ranges, err := k.parseVersionRanges(ctx, ref)
 	if err != nil {
 		return err
 	}
-	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+	return k.proposeChange(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyDelete{Name: name, Version: version, After: after.Milliseconds(), Ranges: ranges}
 	})
 }
 
-// Undelete cancels a destruction that Remove has scheduled.
-func (k *Keys) Undelete(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string) error {
-	ref, ranges, err := k.cutRanges(ctx, ref)
+// CancelDeletion cancels a destruction that Remove has scheduled.
+func (k *Keys) CancelDeletion(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string) error {
+	ref, ranges, err := k.parseVersionRanges(ctx, ref)
 	if err != nil {
 		return err
 	}
-	return k.change(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+	return k.proposeChange(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyUndelete{Name: name, Version: version, Ranges: ranges}
 	})
 }
 
-// cutRanges is fsm.CutVersionRanges that refuses malformed ranges, and all below their command version.
-func (k *Keys) cutRanges(ctx context.Context, ref string) (string, fsm.VersionRanges, error) {
+// parseVersionRanges is fsm.CutVersionRanges that refuses malformed ranges, and all below their command version.
+func (k *Keys) parseVersionRanges(ctx context.Context, ref string) (string, fsm.VersionRanges, error) {
 	ref, ranges := fsm.CutVersionRanges(ref)
-	if err := k.Ready(); err != nil || ranges == "" {
+	if err := k.CheckReady(); err != nil || ranges == "" {
 		return ref, "", err
 	}
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
@@ -117,18 +117,18 @@ func (k *Keys) cutRanges(ctx context.Context, ref string) (string, fsm.VersionRa
 	return ref, ranges, k.node.AwaitCommandVersion(ctx, fsm.VersionRangesSince, "ranges of versions")
 }
 
-// Label replaces the labels of a key.
-func (k *Keys) Label(ctx context.Context, caller local.Caller, request fsm.RequestID, name string, labels map[string]string) error {
+// SetLabels replaces the labels of a key.
+func (k *Keys) SetLabels(ctx context.Context, caller local.Caller, request fsm.RequestID, name string, labels map[string]string) error {
 	body := &fsm.KeyLabels{Name: name}
 	for _, label := range slices.Sorted(maps.Keys(labels)) {
 		body.Labels = append(body.Labels, fsm.Label{Key: label, Value: labels[label]})
 	}
-	return k.change(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
+	return k.proposeChange(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
 }
 
-// change proposes a change that needs no device.
-func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, body func(name string, version uint64) fsm.Body) error {
-	if err := k.Ready(); err != nil {
+// proposeChange proposes a change that needs no device.
+func (k *Keys) proposeChange(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, body func(name string, version uint64) fsm.Body) error {
+	if err := k.CheckReady(); err != nil {
 		return err
 	}
 	name, version, err := SplitVersion(ref)
@@ -142,11 +142,11 @@ func (k *Keys) change(ctx context.Context, caller local.Caller, request fsm.Requ
 	if err := k.CheckChange(ctx, command.Body); err != nil {
 		return err
 	}
-	if err := k.approveChange(ctx, command); err != nil {
+	if err := k.awaitRuleApproval(ctx, command); err != nil {
 		return err
 	}
 	command.Body = k.withReason(ctx, command.Body)
-	return k.Permitted(ctx, command, func() error {
+	return k.ProposeWithPermit(ctx, command, func() error {
 		ctx, cancel := local.WithProposeTimeout(ctx)
 		defer cancel()
 		_, err := k.node.Propose(ctx, command)
@@ -162,7 +162,7 @@ func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 	needsRule := name != ""
 	var version uint64
 	var stops bool
-	switch b := withoutMark(body).(type) {
+	switch b := innerKeyChange(body).(type) {
 	case *fsm.KeyState:
 		name, version, stops = b.Name, b.Version, b.Disable
 	case *fsm.KeyDelete:
@@ -171,12 +171,12 @@ func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 	if !stops && !needsRule {
 		return nil
 	}
-	err := k.Ready()
+	err := k.CheckReady()
 	if err == nil && stops {
-		err = k.mayStop(ctx, name, version)
+		err = k.checkNotActiveLogKey(ctx, name, version)
 	}
 	if err == nil && needsRule {
-		err = k.awaitRule(ctx, name)
+		err = k.awaitRuleRestored(ctx, name)
 	}
 	return err
 }

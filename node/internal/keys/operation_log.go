@@ -16,100 +16,100 @@ import (
 )
 
 const (
-	// useLogEvery is how often uses are written to the node's log.
-	useLogEvery = 10 * time.Second
-	// useShards is how many tables share the counting. A use takes a random one, so that many
+	// summaryInterval is how often uses are written to the node's log.
+	summaryInterval = 10 * time.Second
+	// operationLogShards is how many tables share the counting. A use takes a random one, so that many
 	// simultaneous uses of one key do not wait for one lock.
-	useShards = 16
-	// maxUseRows and maxFailedRows bound one summary. Failed uses have their own, fewer rows:
+	operationLogShards = 16
+	// maxSuccessRows and maxFailureRows bound one summary. Failed uses have their own, fewer rows:
 	// anybody can ask for names that no key has. That must neither fill the log nor push
 	// successful uses into the row "others".
-	maxUseRows, maxFailedRows = 1000, 100
+	maxSuccessRows, maxFailureRows = 1000, 100
 )
 
-// useLog counts who used which key, and writes it to the node's own log: uses are
+// operationLog counts who used which key, and writes it to the node's own log: uses are
 // too many for Raft. It holds names and never an input or an output.
-type useLog struct {
-	node   *local.Node
-	codeOf func(error) api.Code
-	shards [useShards]useShard
+type operationLog struct {
+	node      *local.Node
+	errorCode func(error) api.Code
+	shards    [operationLogShards]operationLogShard
 }
 
-type useShard struct {
-	mu    sync.Mutex
-	ended bool // there is no further summary: a use is written at once
-	table useTable
-	_     [64]byte // puts the next shard's lock into another cache line
+type operationLogShard struct {
+	mu     sync.Mutex
+	closed bool // there is no further summary: a use is written at once
+	table  summaryTable
+	_      [64]byte // puts the next shard's lock into another cache line
 }
 
-// useRow is one line of a summary: who did what, and how it ended.
-type useRow struct {
-	others      bool // rows for which there was no room
-	kind        local.CallerKind
+// summaryRow is one line of a summary: who did what, and how it ended.
+type summaryRow struct {
+	overflow    bool // rows for which there was no room
+	callerKind  local.CallerKind
 	fingerprint dkek.Fingerprint
-	name        string
-	via         string // the member that forwarded it
+	callerName  string
+	forwardedBy string // the member that forwarded it
 	key         string
 	version     uint64 // 0 where none was found
 	verb        fsm.Verbs
-	code        api.Code // empty: done
+	errorCode   api.Code // empty: done
 }
 
-// useCount is how often a use was made, and when first and last, in milliseconds by the node's
+// summaryCount is how often a use was made, and when first and last, in milliseconds by the node's
 // clock.
-type useCount struct {
-	count       uint64
-	first, last int64
+type summaryCount struct {
+	count                   uint64
+	firstMillis, lastMillis int64
 }
 
-// useTable is a bounded sum of uses.
-type useTable struct {
-	rows   map[useRow]useCount
-	failed int // rows of failed uses
+// summaryTable is a bounded sum of uses.
+type summaryTable struct {
+	rows        map[summaryRow]summaryCount
+	failureRows int // rows of failed uses
 }
 
-func (t *useTable) add(row useRow, more useCount) {
+func (t *summaryTable) add(row summaryRow, more summaryCount) {
 	if t.rows == nil {
-		t.rows = make(map[useRow]useCount)
+		t.rows = make(map[summaryRow]summaryCount)
 	}
 	sum, known := t.rows[row]
-	failed := row.code != ""
+	failed := row.errorCode != ""
 	switch {
 	case known:
-	case failed && t.failed >= maxFailedRows, !failed && len(t.rows)-t.failed >= maxUseRows:
-		row = useRow{others: true}
+	case failed && t.failureRows >= maxFailureRows, !failed && len(t.rows)-t.failureRows >= maxSuccessRows:
+		row = summaryRow{overflow: true}
 		if failed {
-			row.code = useLogSeveral
+			row.errorCode = codeSeveralErrors
 		}
 		sum, known = t.rows[row]
 	}
 	if !known {
-		sum.first = more.first
+		sum.firstMillis = more.firstMillis
 		if failed {
-			t.failed++
+			t.failureRows++
 		}
 	}
 	sum.count += more.count
-	sum.first, sum.last = min(sum.first, more.first), max(sum.last, more.last)
+	sum.firstMillis, sum.lastMillis = min(sum.firstMillis, more.firstMillis), max(sum.lastMillis, more.lastMillis)
 	t.rows[row] = sum
 }
 
-// useLogSeveral is the outcome in the row "others" of failed uses, which may have failed for
+// codeSeveralErrors is the outcome in the row "others" of failed uses, which may have failed for
 // different reasons.
-const useLogSeveral api.Code = "several"
+const codeSeveralErrors api.Code = "several"
 
-// Note counts one use that ended here. via is the member that forwarded it, or nil.
-func (l *useLog) Note(ctx context.Context, caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) {
-	l.add(ctx, l.rowOf(caller, via, key, version, verb, err), 1)
+// Record counts one use that ended here. via is the member that forwarded it, or nil.
+func (l *operationLog) Record(ctx context.Context, caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) {
+	l.add(ctx, l.newRow(caller, via, key, version, verb, err), 1)
 }
 
-func (l *useLog) rowOf(caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) useRow {
-	row := useRow{kind: caller.Kind, fingerprint: caller.Fingerprint, name: caller.Name, key: key, version: version, verb: verb}
+func (l *operationLog) newRow(caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) summaryRow {
+	row := summaryRow{callerKind: caller.Kind, fingerprint: caller.Fingerprint, callerName: caller.Name, key: key, version: version, verb: verb}
 	if via != nil && via.Fingerprint != caller.Fingerprint {
-		row.via = via.Name
+		row.forwardedBy = via.Name
 	}
 	if err != nil {
-		row.code = l.codeOf(err)
+		row.errorCode = l.errorCode(err)
 		if key != "" && fsm.ValidateKeyName(key) != nil {
 			row.key, row.version = "(not a name)", 0 // do not log the caller's own text
 		}
@@ -117,7 +117,7 @@ func (l *useLog) rowOf(caller local.Caller, via *fsm.Member, key string, version
 	return row
 }
 
-func (l *useLog) add(ctx context.Context, row useRow, uses int) {
+func (l *operationLog) add(ctx context.Context, row summaryRow, uses int) {
 	logger := l.node.Logger()
 	if !logger.Enabled(ctx, slog.LevelInfo) {
 		return
@@ -125,100 +125,100 @@ func (l *useLog) add(ctx context.Context, row useRow, uses int) {
 	now := l.node.Now().UnixMilli()
 	if logger.Enabled(ctx, slog.LevelDebug) {
 		for range uses {
-			logger.LogAttrs(ctx, slog.LevelDebug, "key use", row.attributes()...)
+			logger.LogAttrs(ctx, slog.LevelDebug, "key use", row.logAttrs()...)
 		}
 	}
-	more := useCount{uint64(uses), now, now}
-	shard := &l.shards[rand.Uint32N(useShards)]
+	more := summaryCount{uint64(uses), now, now}
+	shard := &l.shards[rand.Uint32N(operationLogShards)]
 	shard.mu.Lock()
-	ended := shard.ended
+	ended := shard.closed
 	if !ended {
 		shard.table.add(row, more)
 	}
 	shard.mu.Unlock()
 	if ended {
-		l.write(row, more)
+		l.writeRow(row, more)
 	}
 }
 
-// keep writes summaries as long as the node runs. It calls also each time.
-func (l *useLog) keep(ctx context.Context, also func()) {
-	ticker := time.NewTicker(useLogEvery)
+// flushLoop writes summaries as long as the node runs. It calls also each time.
+func (l *operationLog) flushLoop(ctx context.Context, also func()) {
+	ticker := time.NewTicker(summaryInterval)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-ticker.C:
-			l.Summarise(false)
+			l.Flush(false)
 			also()
 		}
 	}
 }
 
-// Summarise writes what was counted since the last time, one line for each row. If end is set,
+// Flush writes what was counted since the last time, one line for each row. If end is set,
 // later uses are written one by one as they are counted.
-func (l *useLog) Summarise(end bool) {
-	var sum useTable
+func (l *operationLog) Flush(end bool) {
+	var sum summaryTable
 	for i := range l.shards {
 		shard := &l.shards[i]
 		shard.mu.Lock()
 		part := shard.table
-		shard.table, shard.ended = useTable{}, shard.ended || end
+		shard.table, shard.closed = summaryTable{}, shard.closed || end
 		shard.mu.Unlock()
 		for row, count := range part.rows {
 			sum.add(row, count)
 		}
 	}
-	rows := make([]useRow, 0, len(sum.rows))
+	rows := make([]summaryRow, 0, len(sum.rows))
 	for row := range sum.rows {
 		rows = append(rows, row)
 	}
-	slices.SortFunc(rows, func(a, b useRow) int { return int(sum.rows[a].first - sum.rows[b].first) })
+	slices.SortFunc(rows, func(a, b summaryRow) int { return int(sum.rows[a].firstMillis - sum.rows[b].firstMillis) })
 	for _, row := range rows {
-		l.write(row, sum.rows[row])
+		l.writeRow(row, sum.rows[row])
 	}
 }
 
-func (l *useLog) write(row useRow, c useCount) {
-	l.node.Logger().LogAttrs(context.Background(), slog.LevelInfo, "key uses", append(row.attributes(),
-		slog.Uint64("count", c.count), slog.Time("first", time.UnixMilli(c.first).UTC()), slog.Time("last", time.UnixMilli(c.last).UTC()))...)
+func (l *operationLog) writeRow(row summaryRow, c summaryCount) {
+	l.node.Logger().LogAttrs(context.Background(), slog.LevelInfo, "key uses", append(row.logAttrs(),
+		slog.Uint64("count", c.count), slog.Time("first", time.UnixMilli(c.firstMillis).UTC()), slog.Time("last", time.UnixMilli(c.lastMillis).UTC()))...)
 }
 
-// attributes returns the row as the log shows it.
-func (r useRow) attributes() []slog.Attr {
-	outcome := string(r.code)
-	if r.code == "" {
+// logAttrs returns the row as the log shows it.
+func (r summaryRow) logAttrs() []slog.Attr {
+	outcome := string(r.errorCode)
+	if r.errorCode == "" {
 		outcome = "ok"
 	}
-	if r.others {
+	if r.overflow {
 		return []slog.Attr{slog.String("caller", "others"), slog.String("outcome", outcome)}
 	}
-	all := []slog.Attr{slog.String("caller", r.kind.String())}
-	if r.name != "" && r.kind != local.CallerSocket {
-		all = append(all, slog.String("name", r.name))
+	all := []slog.Attr{slog.String("caller", r.callerKind.String())}
+	if r.callerName != "" && r.callerKind != local.CallerSocket {
+		all = append(all, slog.String("name", r.callerName))
 	}
 	if r.fingerprint != (dkek.Fingerprint{}) {
 		all = append(all, slog.String("fingerprint", r.fingerprint.String()))
 	}
-	if r.via != "" {
-		all = append(all, slog.String("via", r.via))
+	if r.forwardedBy != "" {
+		all = append(all, slog.String("via", r.forwardedBy))
 	}
 	if key := r.key; key != "" {
 		if r.version != 0 {
-			key = VersionRef(key, uint32(r.version))
+			key = FormatVersionRef(key, uint32(r.version))
 		}
 		all = append(all, slog.String("key", key))
 	}
 	return append(all, slog.String("verb", r.verb.String()), slog.String("outcome", outcome))
 }
 
-// settled reports whether the member that forwarded a use asks no other node after this answer.
-// Then the use ended here, and is logged here. So is errNotForOthers, although the member then asks the next node.
-func settled(answer ForwardedAnswer, err error) bool {
+// isFinalResponse reports whether the member that forwarded a use asks no other node after this answer.
+// Then the use ended here, and is logged here. So is errNotForwardable, although the member then asks the next node.
+func isFinalResponse(answer ForwardResponse, err error) bool {
 	var refused *fsm.Error
-	if answer.Fault == faultSize {
+	if answer.InputError == inputErrorTooLarge {
 		return false // another kind of device may take more
 	}
-	return err == nil || answer.Fault != "" || errors.As(err, &refused) || errors.Is(err, local.ErrForbidden)
+	return err == nil || answer.InputError != "" || errors.As(err, &refused) || errors.Is(err, local.ErrForbidden)
 }

@@ -17,25 +17,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// InputLimit returns the length in bytes of the longest input of one use. A device may accept
+// MaxInputLen returns the length in bytes of the longest input of one use. A device may accept
 // less. All that was encrypted can be decrypted.
-func InputLimit(verb fsm.Verbs) int {
+func MaxInputLen(verb fsm.Verbs) int {
 	if verb == fsm.Decrypt {
 		return api.MaxCiphertext
 	}
 	return api.MaxMessage
 }
 
-// legacyHash reports whether a hash needs the key's legacy permission. A signature without a hash
+// isLegacyHash reports whether a hash needs the key's legacy permission. A signature without a hash
 // needs it too: under PKCS #1 v1.5 the caller could then sign anything, for example MD5 with
 // SHA-1.
-func legacyHash(hash crypto.Hash) bool {
+func isLegacyHash(hash crypto.Hash) bool {
 	return hash == 0 || hash == crypto.MD5 || hash == crypto.SHA1 || hash == crypto.MD5SHA1
 }
 
-// CheckSize refuses a use whose input or additional data is too long for any key.
-func (u *Use) CheckSize() error {
-	if limit := InputLimit(u.Verb); len(u.Input) > limit {
+// ValidateSize refuses a use whose input or additional data is too long for any key.
+func (u *Operation) ValidateSize() error {
+	if limit := MaxInputLen(u.Verb); len(u.Input) > limit {
 		return local.BadRequest("input longer than %d bytes", limit)
 	}
 	if len(u.Additional) > api.MaxMessage {
@@ -44,10 +44,10 @@ func (u *Use) CheckSize() error {
 	return nil
 }
 
-// plan fills in a use's defaults, and refuses what the key's type cannot do or
+// normalise fills in a use's defaults, and refuses what the key's type cannot do or
 // its permissions do not cover.
-func (u *Use) plan(key *fsm.Key) error {
-	if err := u.CheckSize(); err != nil {
+func (u *Operation) normalise(key *fsm.Key) error {
+	if err := u.ValidateSize(); err != nil {
 		return err
 	}
 	if u.Verb&fsm.SupportedVerbs(key.Type) != u.Verb || u.Verb&(u.Verb-1) != 0 || u.Verb == 0 {
@@ -56,16 +56,16 @@ func (u *Use) plan(key *fsm.Key) error {
 	var err error
 	switch u.Verb {
 	case fsm.Sign, fsm.Verify:
-		err = u.planSignature(key)
+		err = u.normaliseSignature(key)
 	case fsm.Encrypt, fsm.Decrypt:
-		err = u.planEncryption(key)
+		err = u.normaliseEncryption(key)
 	case fsm.MAC:
-		err = u.planMAC(key)
+		err = u.normaliseMAC(key)
 	case fsm.Derive:
 		if u.Hash != 0 || u.Scheme != "" {
 			return local.BadRequest("%s takes no hash and no scheme", u.Verb)
 		}
-		u.planPeer(key)
+		u.normalisePeerKey(key)
 	}
 	if err != nil {
 		return err
@@ -75,15 +75,15 @@ func (u *Use) plan(key *fsm.Key) error {
 	}
 	family := key.Type.Family()
 	wantsHash := family == hsm.FamilyRSA || family == hsm.FamilyEC && u.Verb != fsm.Derive
-	if wantsHash && !(u.Verb == fsm.Decrypt && u.Scheme == hsm.PKCS1v15) && legacyHash(u.Hash) && !key.Legacy {
+	if wantsHash && !(u.Verb == fsm.Decrypt && u.Scheme == hsm.PKCS1v15) && isLegacyHash(u.Hash) && !key.Legacy {
 		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("SHA-1, MD5 and unnamed digests need the legacy permission, which key %s lacks", key.Name)}
 	}
 	return nil
 }
 
-// planPeer gives the peer's key its standard form, which approvers are shown and every member reads.
+// normalisePeerKey gives the peer's key its standard form, which approvers are shown and every member reads.
 // The device refuses a key that is damaged.
-func (u *Use) planPeer(key *fsm.Key) {
+func (u *Operation) normalisePeerKey(key *fsm.Key) {
 	u.Input = publickey.Standard(u.Input)
 	if peer, err := publickey.ParsePoint(keytype.Named(key.Type).Curve, u.Input); err == nil {
 		if point, err := peer.Bytes(); err == nil {
@@ -92,8 +92,8 @@ func (u *Use) planPeer(key *fsm.Key) {
 	}
 }
 
-// planMAC leaves a hash in the use if, and only if, the key is an HMAC key.
-func (u *Use) planMAC(key *fsm.Key) error {
+// normaliseMAC leaves a hash in the use if, and only if, the key is an HMAC key.
+func (u *Operation) normaliseMAC(key *fsm.Key) error {
 	own := keytype.Named(key.Type).Hash
 	u.Hash = cmp.Or(u.Hash, own)
 	switch {
@@ -105,7 +105,7 @@ func (u *Use) planMAC(key *fsm.Key) error {
 	return nil
 }
 
-func (u *Use) planSignature(key *fsm.Key) error {
+func (u *Operation) normaliseSignature(key *fsm.Key) error {
 	standard := device.DefaultScheme(key.Type)
 	u.Scheme = cmp.Or(u.Scheme, standard)
 	switch key.Type.Family() {
@@ -129,7 +129,7 @@ func (u *Use) planSignature(key *fsm.Key) error {
 	return nil
 }
 
-func (u *Use) planEncryption(key *fsm.Key) error {
+func (u *Operation) normaliseEncryption(key *fsm.Key) error {
 	if key.Type.Symmetric() {
 		if u.Hash != 0 || u.Scheme != "" {
 			return local.BadRequest("AES-GCM takes no hash and no scheme")
@@ -149,9 +149,9 @@ func (u *Use) planEncryption(key *fsm.Key) error {
 	return nil
 }
 
-// withPublic does what needs no device: checking a signature and encrypting to a
+// performWithPublicKey does what needs no device: checking a signature and encrypting to a
 // public key. done is false for everything else.
-func (u *Use) withPublic(public crypto.PublicKey) (used Used, done bool, err error) {
+func (u *Operation) performWithPublicKey(public crypto.PublicKey) (used OperationResult, done bool, err error) {
 	switch {
 	case u.Verb == fsm.Verify:
 		used.Valid = signature.Verify(public, u.Input, u.Signature, u.Hash, u.Scheme == hsm.PSS)

@@ -167,7 +167,7 @@ func TestAKeyThatWasReplacedComesBack(t *testing.T) {
 		}
 		f.Signs(m, "k")
 		f.Eventually("theirs is kept aside", func() bool {
-			aside := clustertest.CountedObjects(m.Node).Aside
+			aside := clustertest.CountedObjects(m.Node).Quarantined
 			return len(aside) == 1 && aside[0].Slot == slot
 		})
 		f.Signs(m, "k")

@@ -11,9 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Permitted calls propose for a command, after it has asked for the approvals that dual control demands,
+// ProposeWithPermit calls propose for a command, after it has asked for the approvals that dual control demands,
 // if any. The state checks and uses them up.
-func (k *Keys) Permitted(ctx context.Context, command fsm.Command, propose func() error) error {
+func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propose func() error) error {
 	lacks := func(view *fsm.View) *fsm.Permit {
 		command.Time = k.node.Now().UnixMilli()
 		return fsm.MissingPermit(view, command)
@@ -35,7 +35,7 @@ func (k *Keys) Permitted(ctx context.Context, command fsm.Command, propose func(
 // AwaitPermit returns nil as soon as lacks returns nil for the state. Until then it keeps a ceremony open for
 // what is lacking, and waits for the approvals as long as the context's Asking says.
 func (k *Keys) AwaitPermit(ctx context.Context, lacks func(*fsm.View) *fsm.Permit) error {
-	asking, began, opened := askingOf(ctx), time.Now(), false
+	asking, began, opened := approvalOptionsFrom(ctx), time.Now(), false
 	m, err := k.node.Membership()
 	if err != nil {
 		return err
@@ -51,12 +51,12 @@ func (k *Keys) AwaitPermit(ctx context.Context, lacks func(*fsm.View) *fsm.Permi
 			return nil
 		}
 		now := max(view.Time(), k.node.Now().UnixMilli())
-		row := findChange(view, asked, asking.Reason, now)
+		row := findPermitCeremony(view, asked, asking.Reason, now)
 		switch {
 		case row == nil && opened:
 			return &fsm.Error{Code: fsm.Expired, Message: fmt.Sprintf("the request to %s has ended without its approvals", asked)}
 		case row == nil:
-			if err := k.openChange(ctx, asking, asked); err != nil {
+			if err := k.openPermitCeremony(ctx, asking, asked); err != nil {
 				return err
 			}
 			opened = true
@@ -68,16 +68,16 @@ func (k *Keys) AwaitPermit(ctx context.Context, lacks func(*fsm.View) *fsm.Permi
 		opened = true
 		remaining, left := asking.Wait-time.Since(began), time.Duration(row.Expires-now)*time.Millisecond
 		if remaining <= 0 {
-			return unpermitted(view, row, asked, left)
+			return permitPendingError(view, row, asked, left)
 		}
-		if err := k.awaitChange(ctx, changed, min(remaining, left+time.Millisecond)); err != nil {
+		if err := k.awaitStateChange(ctx, changed, min(remaining, left+time.Millisecond)); err != nil {
 			return fmt.Errorf("node: ceremony %v still waits for approvals: %w", row.ID, err)
 		}
 	}
 }
 
-// findChange returns the open ceremony for what is asked for, else one that denied it for the same reason.
-func findChange(view *fsm.View, asked *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
+// findPermitCeremony returns the open ceremony for what is asked for, else one that denied it for the same reason.
+func findPermitCeremony(view *fsm.View, asked *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
 	cluster, _ := view.Cluster()
 	for c := range view.CeremoniesButUses() {
 		if c.Kind != fsm.CeremonyPermit || now > c.Expires {
@@ -94,14 +94,14 @@ func findChange(view *fsm.View, asked *fsm.Permit, reason string, now int64) (de
 	return denied
 }
 
-// openChange opens the ceremony for what is asked for, unless another node has just done so.
-func (k *Keys) openChange(ctx context.Context, asking Asking, asked *fsm.Permit) error {
+// openPermitCeremony opens the ceremony for what is asked for, unless another node has just done so.
+func (k *Keys) openPermitCeremony(ctx context.Context, asking ApprovalOptions, asked *fsm.Permit) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil { // as after the restore of an older backup
 		return err
 	}
-	err := k.opener(ctx, asking, func(_ context.Context, _ *fsm.View, o *fsm.CeremonyRequest) error {
+	err := k.openCeremony(ctx, asking, func(_ context.Context, _ *fsm.View, o *fsm.CeremonyRequest) error {
 		o.Kind, o.Permit, o.Purpose = fsm.CeremonyPermit, asked, fmt.Sprintf("%.200s", asked)
 		return nil
 	})
@@ -111,8 +111,8 @@ func (k *Keys) openChange(ctx context.Context, asking Asking, asked *fsm.Permit)
 	return err
 }
 
-// unpermitted is the answer while a change waits for approvals.
-func unpermitted(view *fsm.View, row *fsm.Ceremony, asked *fsm.Permit, left time.Duration) error {
+// permitPendingError is the answer while a change waits for approvals.
+func permitPendingError(view *fsm.View, row *fsm.Ceremony, asked *fsm.Permit, left time.Duration) error {
 	cluster, _ := view.Cluster()
 	needed := cluster.Operators.Approvals
 	return &api.Error{

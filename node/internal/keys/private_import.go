@@ -15,23 +15,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// PrivateImport asks for the import of private keys that are not wrapped under the DKEK.
-type PrivateImport struct {
-	Spec // for further versions of a key only Name and Type
-	Keys []fsm.ImportedKey
-	Node dkek.NodeID // that gets them; zero: one is chosen
+// PrivateImportRequest asks for the import of private keys that are not wrapped under the DKEK.
+type PrivateImportRequest struct {
+	Spec      // for further versions of a key only Name and Type
+	Keys      []fsm.ImportedKey
+	Recipient dkek.NodeID // that gets them; zero: one is chosen
 }
 
 // PlanPrivateImport refuses what could not be imported, before any key or share is sent. It returns the
 // node that will get the keys, and the terms of the ceremony.
-func (k *Keys) PlanPrivateImport(ctx context.Context, caller local.Caller, q PrivateImport) (*fsm.Member, *fsm.ImportTerms, error) {
-	if err := k.Ready(); err != nil {
+func (k *Keys) PlanPrivateImport(ctx context.Context, caller local.Caller, q PrivateImportRequest) (*fsm.Member, *fsm.ImportTerms, error) {
+	if err := k.CheckReady(); err != nil {
 		return nil, nil, err
 	}
 	if err := k.node.AwaitCommandVersion(ctx, fsm.PrivateImportSince, "the import of private keys"); err != nil { // it reads the newest state
 		return nil, nil, err
 	}
-	if err := mayHandle(k.node.View(), caller, "imports"); err != nil {
+	if err := requireOperatorOrHost(k.node.View(), caller, "imports"); err != nil {
 		return nil, nil, err
 	}
 	if err := k.node.AwaitKeyNameSupport(ctx, q.Name); err != nil {
@@ -43,58 +43,58 @@ func (k *Keys) PlanPrivateImport(ctx context.Context, caller local.Caller, q Pri
 	if len(q.Keys) == 0 || len(q.Keys) > fsm.MaxImportKeys {
 		return nil, nil, local.BadRequest("%d keys in one import: want 1 to %d", len(q.Keys), fsm.MaxImportKeys)
 	}
-	if err := k.awaitRule(ctx, q.Name); err != nil {
+	if err := k.awaitRuleRestored(ctx, q.Name); err != nil {
 		return nil, nil, err
 	}
 	view := k.node.View()
 	if _, ok := view.ProvenSharing(); !ok {
 		return nil, nil, local.NoDKEKError(view)
 	}
-	body := q.body()
+	body := q.createCommand()
 	terms := &fsm.ImportTerms{Name: q.Name, Type: q.Type, Labels: body.Labels, Policy: body.Policy, Legacy: q.Legacy, Keys: q.Keys, By: caller.Fingerprint}
 	terms.Usage = q.Usage
 	if _, exists := view.Key(q.Name); !exists {
 		terms.Usage = body.Usage
 	}
 	if _, repeated := view.Ceremony(fsm.CeremonyID(q.RequestID)); !repeated {
-		if err := k.mayImport(ctx, view, caller, terms); err != nil {
+		if err := k.checkImportTerms(ctx, view, caller, terms); err != nil {
 			return nil, nil, err
 		}
 	}
-	to, err := k.importer(view, q)
+	to, err := k.chooseImportRecipient(view, q)
 	return to, terms, err
 }
 
-// mayImport does the checks of each version that need no key.
-func (k *Keys) mayImport(ctx context.Context, view *fsm.View, caller local.Caller, terms *fsm.ImportTerms) error {
+// checkImportTerms does the checks of each version that need no key.
+func (k *Keys) checkImportTerms(ctx context.Context, view *fsm.View, caller local.Caller, terms *fsm.ImportTerms) error {
 	sources := map[dkek.Hash]bool{}
 	for _, key := range terms.Keys {
 		sources[key.Source] = true
 		for known := range view.ImportedWith(key.Source[:]) {
 			if known.Imported.Source == key.Source || dkek.Hash(known.Material.Fingerprint()) == key.Source {
-				return alreadyKnown(view, known)
+				return duplicateKeyError(view, known)
 			}
 		}
 	}
 	for known := range view.GeneratedVersions() {
 		if sources[dkek.Hash(known.Material.Fingerprint())] {
-			return alreadyKnown(view, known)
+			return duplicateKeyError(view, known)
 		}
 	}
 	for _, key := range terms.Keys {
-		m, err := k.importedAt(view, caller, specOf(terms, key, true))
+		m, err := k.planImportAtNumber(view, caller, importSpecFromTerms(terms, key, true))
 		if err != nil {
 			return err
 		}
-		if err := k.notLost(ctx, view, m, key.Source); err != nil {
+		if err := k.checkLostVersionConflict(ctx, view, m, key.Source); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// specOf describes one version of an import, with the settings of its key or without.
-func specOf(terms *fsm.ImportTerms, key fsm.ImportedKey, settings bool) ImportSpec {
+// importSpecFromTerms describes one version of an import, with the settings of its key or without.
+func importSpecFromTerms(terms *fsm.ImportTerms, key fsm.ImportedKey, settings bool) ImportSpec {
 	spec := ImportSpec{Spec: Spec{Name: terms.Name, Type: terms.Type, RequestID: local.NewRequestID()}, Version: key.Version, KeepNumber: true}
 	if settings {
 		spec.Usage, spec.Copies, spec.Clients, spec.Legacy = terms.Usage, terms.Policy.Copies, terms.Policy.Clients, terms.Legacy
@@ -106,11 +106,11 @@ func specOf(terms *fsm.ImportTerms, key fsm.ImportedKey, settings bool) ImportSp
 	return spec
 }
 
-// importer chooses the member that gets the keys. One with a software device comes first, since its host has the DKEK anyway.
-func (k *Keys) importer(view *fsm.View, q PrivateImport) (*fsm.Member, error) {
-	able := k.ableMembers(view, func(d *fsm.Device) bool { return d.CanHold(q.Type, device.KindForPlain(d.BlobKinds)) })
-	if q.Node != (dkek.NodeID{}) {
-		able = slices.DeleteFunc(able, func(m *fsm.Member) bool { return m.ID != q.Node })
+// chooseImportRecipient chooses the member that gets the keys. One with a software device comes first, since its host has the DKEK anyway.
+func (k *Keys) chooseImportRecipient(view *fsm.View, q PrivateImportRequest) (*fsm.Member, error) {
+	able := k.readyMembers(view, func(d *fsm.Device) bool { return d.CanHold(q.Type, device.BlobKindForPlaintext(d.BlobKinds)) })
+	if q.Recipient != (dkek.NodeID{}) {
+		able = slices.DeleteFunc(able, func(m *fsm.Member) bool { return m.ID != q.Recipient })
 	}
 	if !slices.ContainsFunc(local.SortedMembers(view), func(m *fsm.Member) bool { return m.Device == nil || slices.Contains(m.Device.Types, q.Type) }) {
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", q.Type)}
@@ -120,8 +120,8 @@ func (k *Keys) importer(view *fsm.View, q PrivateImport) (*fsm.Member, error) {
 	}
 	if len(able) == 0 {
 		who := "no node can"
-		if q.Node != (dkek.NodeID{}) {
-			who = local.MemberName(view, q.Node) + " cannot"
+		if q.Recipient != (dkek.NodeID{}) {
+			who = local.MemberName(view, q.Recipient) + " cannot"
 		}
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"%s import a key of type %s: that takes a node that answers, with a device that has the DKEK and this type, and is no YubiHSM", who, q.Type)}
@@ -138,14 +138,14 @@ func (k *Keys) importer(view *fsm.View, q PrivateImport) (*fsm.Member, error) {
 	return slices.MaxFunc(able, func(a, b *fsm.Member) int { return rank(a) - rank(b) }), nil
 }
 
-// CheckImport checks the approvals of an import by the rule and the setting that this node has pinned.
-func (k *Keys) CheckImport(view *fsm.View, row *fsm.Ceremony, terms *fsm.ImportTerms) error {
-	rule, err := k.rules.Of(view, &fsm.Key{Name: terms.Name}, new(fsm.Version))
+// CheckImportApprovals checks the approvals of an import by the rule and the setting that this node has pinned.
+func (k *Keys) CheckImportApprovals(view *fsm.View, row *fsm.Ceremony, terms *fsm.ImportTerms) error {
+	rule, err := k.rules.RuleFor(view, &fsm.Key{Name: terms.Name}, new(fsm.Version))
 	switch {
 	case err != nil:
 	case !terms.Alone:
-		_, err = k.rules.Approved(view, rule, row)
-	case rule.RequiresApproval() || k.pins.DualControl():
+		_, err = k.rules.VerifyApproval(view, rule, row)
+	case rule.RequiresApproval() || k.pinnedOperators.DualControl():
 		err = &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("an import of key %s needs approvals, by what this node has pinned", terms.Name)}
 	}
 	return err
@@ -164,7 +164,7 @@ func (k *Keys) ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fs
 		if err := k.device.Sync(ctx); err != nil {
 			return err
 		}
-		return k.awaitOwn(ctx, &making{request: version.Request, key: *row, from: &source{hash: key.Source}}, version)
+		return k.finishCreation(ctx, &versionPlan{requestID: version.Request, key: *row, source: &importSource{hash: key.Source}}, version)
 	}
 	caller, err := local.LookupCaller(view, terms.By)
 	if err != nil {
@@ -175,15 +175,15 @@ func (k *Keys) ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fs
 		return local.BadRequest("%v", err)
 	}
 	file.Type, file.Public = terms.Type, public // this node has seen the key
-	m, err := k.planImport(ctx, caller, specOf(terms, key, !exists), &source{file: file, hash: key.Source, plain: true})
+	m, err := k.planImport(ctx, caller, importSpecFromTerms(terms, key, !exists), &importSource{file: file, hash: key.Source, wasPlaintext: true})
 	if err == nil {
-		_, err = k.make(ctx, m)
+		_, err = k.createVersion(ctx, m)
 	}
 	return err
 }
 
-// ableMembers returns the members that answer, and whose devices have the DKEK and fit, in the order of their names.
-func (k *Keys) ableMembers(view *fsm.View, fits func(*fsm.Device) bool) []*fsm.Member {
+// readyMembers returns the members that answer, and whose devices have the DKEK and fit, in the order of their names.
+func (k *Keys) readyMembers(view *fsm.View, fits func(*fsm.Device) bool) []*fsm.Member {
 	proven, ok := view.ProvenSharing()
 	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
 		return !ok || m.Device == nil || m.Device.State != string(hsm.Ready) || m.Device.KCV != proven.KCV || !fits(m.Device) || !k.node.CanParticipate(m.ID)

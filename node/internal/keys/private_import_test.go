@@ -67,7 +67,7 @@ func TestTheRecipientOfAnImportGoesByItsPins(t *testing.T) {
 		c.Approve(opened.ID, 2)
 		virtualtime.Sleep(5 * time.Second)
 		for name, allowed := range map[string]bool{"ruled": false, "free": true} {
-			if err := clustertest.KeysOf(m.Node).CheckImport(before, nil, &fsm.ImportTerms{Name: name, Alone: true}); (err == nil) != allowed {
+			if err := clustertest.KeysOf(m.Node).CheckImportApprovals(before, nil, &fsm.ImportTerms{Name: name, Alone: true}); (err == nil) != allowed {
 				t.Errorf("%s: %v", name, err)
 			}
 		}

@@ -20,105 +20,107 @@ import (
 )
 
 const (
-	// HopSoon is the time within which a healthy node answers over a healthy link. After that, or
+	// MinHedgeDelay is the time within which a healthy node answers over a healthy link. After that, or
 	// after twice the time that a use is expected to take, the next node is asked as well.
-	HopSoon = balance.Soon
-	// maxHops is how many nodes may fail to do a use, and how many may refuse it because they have
+	MinHedgeDelay = balance.Soon
+	// maxForwardAttempts is how many nodes may fail to do a use, and how many may refuse it because they have
 	// more to do than was known.
-	maxHops = 4
-	// hopGain is how much sooner another device must be expected to end, so that a use is passed on.
-	hopGain = time.Millisecond
-	// makingTime is how long a device may take to make an RSA key. Most do nothing else meanwhile.
-	makingTime = time.Minute
+	maxForwardAttempts = 4
+	// minForwardGain is how much sooner another device must be expected to end, so that a use is passed on.
+	minForwardGain = time.Millisecond
+	// keyGenerationEstimate is how long a device may take to make an RSA key. Most do nothing else meanwhile.
+	keyGenerationEstimate = time.Minute
 )
 
-// place is a device that can do a use.
-type place struct {
+// routeTarget is a device that can do a use.
+type routeTarget struct {
 	member  *fsm.Member // nil: this node's own device
 	work    balance.Work
-	asked   bool
-	refused bool // once: it had more to do than other devices
-	// expected is how long the device was expected to take when it was asked.
-	expected time.Duration
+	tried   bool
+	wasBusy bool // once: it had more to do than other devices
+	// expectedDuration is how long the device was expected to take when it was asked.
+	expectedDuration time.Duration
 }
 
-// spread brings one use to the device that is expected to end it first.
-type spread struct {
-	keys     *Keys
-	allowed  *allowed
-	use      Use
-	used     Used // as allowed here
-	request  ForwardedUse
-	public   crypto.PublicKey
-	places   []*place
-	asked    int
-	underWay int // calls without a result yet
-	failures int
-	refusals int
+// operationRouter brings one use to the device that is expected to end it first.
+type operationRouter struct {
+	keys          *Keys
+	auth          *authorisedOp
+	op            Operation
+	baseResult    OperationResult // as allowed here
+	request       ForwardRequest
+	publicKey     crypto.PublicKey
+	targets       []*routeTarget
+	attempts      int
+	inFlight      int // calls without a result yet
+	failures      int
+	busyResponses int
 }
 
-// outcome is what one device answered.
-type outcome struct {
-	place *place
-	used  Used
-	err   error
-	took  time.Duration
-	final bool // no other device would answer anything else
-	busy  bool
+// attemptOutcome is what one device answered.
+type attemptOutcome struct {
+	target  *routeTarget
+	result  OperationResult
+	err     error
+	elapsed time.Duration
+	final   bool // no other device would answer anything else
+	busy    bool
 }
 
 // routeToFastest does a use in the device that is expected to end it first: this node's or another one's.
 // If a device is late or fails, the next one is asked. failure is why this node's device could not do
 // it; nil if it was not tried. It is also the answer if the input was too large for every device.
-// Used.Node is the node whose answer is final, even if it refused.
-func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, a *allowed, use Use, used Used, failure error) (Used, error) {
-	s := &spread{keys: k, allowed: a, use: use.kept(), used: used}
-	if err := s.prepare(caller, failure); err != nil {
-		return s.unanswered(), err
+// OperationResult.Node is the node whose answer is final, even if it refused.
+func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, a *authorisedOp, use Operation, used OperationResult, failure error) (OperationResult, error) {
+	s := &operationRouter{keys: k, auth: a, op: use.cloneInputs(), baseResult: used}
+	if err := s.prepareTargets(caller, failure); err != nil {
+		return s.emptyResult(), err
 	}
 	tooLarge, failed := errors.Is(failure, hsm.ErrTooLarge) || failure == nil, []error(nil)
-	for o := range inTurn(ctx, s.next) {
-		s.underWay--
+	for o := range runHedged(ctx, s.nextCall) {
+		s.inFlight--
 		switch {
 		case o.err == nil && !o.busy, o.final, ctx.Err() != nil:
 			if o.err == nil {
-				k.deviation.Add(o.took - o.place.expected)
+				k.latencyDeviation.Add(o.elapsed - o.target.expectedDuration)
 			}
-			return o.used, o.err
+			return o.result, o.err
 		case o.busy:
-			o.place.asked, o.place.refused = false, true
-			s.refusals++
+			o.target.tried, o.target.wasBusy = false, true
+			s.busyResponses++
 			continue
 		}
 		s.failures++
 		tooLarge = tooLarge && errors.Is(o.err, hsm.ErrTooLarge)
-		if o.place.member == nil {
+		if o.target.member == nil {
 			failure = o.err
 			continue
 		}
-		failed = append(failed, fmt.Errorf("node %s: %w", o.place.member.Name, o.err))
+		failed = append(failed, fmt.Errorf("node %s: %w", o.target.member.Name, o.err))
 	}
 	if tooLarge && failure != nil {
-		return s.unanswered(), failure
+		return s.emptyResult(), failure
 	}
-	return s.unanswered(), errors.Join(append([]error{fmt.Errorf("%w: here: %w", local.ErrNotHere, failure)}, failed...)...)
+	return s.emptyResult(), errors.Join(append([]error{fmt.Errorf("%w: here: %w", local.ErrNotHere, failure)}, failed...)...)
 }
 
-// unanswered is the result if no node's answer is final.
-func (s *spread) unanswered() Used { return Used{Version: s.used.Version} }
+// emptyResult is the result if no node's answer is final.
+func (s *operationRouter) emptyResult() OperationResult {
+	return OperationResult{Version: s.baseResult.Version}
+}
 
-// prepare finds the devices that can do the use. It returns an error if this node's device has
+// prepareTargets finds the devices that can do the use. It returns an error if this node's device has
 // failed, and no other may be asked.
-func (s *spread) prepare(caller local.Caller, failure error) error {
-	k, a := s.keys, s.allowed
+func (s *operationRouter) prepareTargets(caller local.Caller, failure error) error {
+	k, a := s.keys, s.auth
 	if failure == nil {
-		s.places = []*place{{work: a.work(s.use.Verb, s.use.Input, k.node.ID())}}
+		s.targets = []*routeTarget{{work: a.workFor(s.op.Verb, s.op.Input, k.node.ID())}}
 	}
-	if caller.Kind != local.CallerSelf && namesClients(a.key) {
+	if caller.Kind != local.CallerSelf && isRestrictedToClients(a.key) {
 		switch {
 		case failure == nil:
-			if a.route != nil {
-				a.route.NotPassedOn = k.loadHere(s.places[0].work).Wait > 0
+			if a.trace != nil {
+				a.trace.QueuedUnforwardable = k.localDeviceLoad(s.targets[0].work).Wait > 0
 			}
 			return nil
 		case errors.Is(failure, hsm.ErrTooLarge):
@@ -128,35 +130,35 @@ func (s *spread) prepare(caller local.Caller, failure error) error {
 		return fmt.Errorf("%w: here: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device works",
 			local.ErrNotHere, failure, a.key.Name)
 	}
-	s.request = ForwardedUse{Verb: uint32(s.use.Verb), Index: a.view.Index()}
+	s.request = ForwardRequest{Verb: uint32(s.op.Verb), StateIndex: a.view.Index()}
 	if caller.Kind != local.CallerSelf {
-		s.request.Who = caller.Fingerprint
+		s.request.Caller = caller.Fingerprint
 	}
-	if s.use.Verb == fsm.Random {
-		s.request.Count = len(s.use.Input)
+	if s.op.Verb == fsm.Random {
+		s.request.RandomLen = len(s.op.Input)
 	} else {
 		var err error
-		if s.public, err = device.PublicOf(a.version); err != nil {
+		if s.publicKey, err = device.VersionPublicKey(a.version); err != nil {
 			return err
 		}
 		s.request.Key, s.request.Version = a.key.Name, a.version.N
-		s.request.Input, s.request.Additional = s.use.Input, s.use.Additional
-		s.request.Hash, s.request.Scheme = uint64(s.use.Hash), string(s.use.Scheme)
+		s.request.Input, s.request.Additional = s.op.Input, s.op.Additional
+		s.request.Hash, s.request.Scheme = uint64(s.op.Hash), string(s.op.Scheme)
 	}
-	for _, m := range k.candidates(a) {
-		s.places = append(s.places, &place{member: m, work: a.work(s.use.Verb, s.use.Input, m.ID)})
-		if k.others.BeginAsking(m.ID) {
-			go k.askLoad(m.ID, a.view.Index())
+	for _, m := range k.forwardCandidates(a) {
+		s.targets = append(s.targets, &routeTarget{member: m, work: a.workFor(s.op.Verb, s.op.Input, m.ID)})
+		if k.peerLoads.BeginAsking(m.ID) {
+			go k.pollDeviceLoad(m.ID, a.view.Index())
 		}
 	}
-	if s.places == nil && errors.Is(failure, hsm.ErrUnsupported) && a.waitsForRekey() {
+	if s.targets == nil && errors.Is(failure, hsm.ErrUnsupported) && a.isBlockedByRekey() {
 		return fmt.Errorf("%w: here: %w: %w, and the devices that can hold the key cannot load it yet", local.ErrNotHere, failure, device.ErrRekey)
 	}
 	return nil
 }
 
-// waitsForRekey reports whether a device can hold the version, and has the other one of a rekey's two DKEKs.
-func (a *allowed) waitsForRekey() bool {
+// isBlockedByRekey reports whether a device can hold the version, and has the other one of a rekey's two DKEKs.
+func (a *authorisedOp) isBlockedByRekey() bool {
 	proven, ok := a.view.ProvenSharing()
 	return ok && a.key != nil && slices.ContainsFunc(slices.Collect(a.view.Members()), func(m *fsm.Member) bool {
 		d := m.Device
@@ -164,58 +166,58 @@ func (a *allowed) waitsForRekey() bool {
 	})
 }
 
-// next returns the call that asks the next device.
-func (s *spread) next() (attempt[outcome], bool) {
+// nextCall returns the call that asks the next device.
+func (s *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 	k := s.keys
-	best, load, after := s.cheapest()
+	best, load, after := s.pickTarget()
 	if best == nil {
-		return attempt[outcome]{}, false
+		return hedgedCall[attemptOutcome]{}, false
 	}
-	if route := s.allowed.route; route != nil && route.Expects != nil && s.asked == 0 {
-		route.Expects(load.Expected())
+	if route := s.auth.trace; route != nil && route.OnEstimate != nil && s.attempts == 0 {
+		route.OnEstimate(load.Expected())
 	}
-	s.asked++
-	s.underWay++
-	best.asked = true
-	best.expected = load.Expected()
-	a := attempt[outcome]{timeout: max(HopSoon, load.Timeout()) + 4*k.deviation.Usual()}
+	s.attempts++
+	s.inFlight++
+	best.tried = true
+	best.expectedDuration = load.Expected()
+	a := hedgedCall[attemptOutcome]{hedgeDelay: max(MinHedgeDelay, load.Timeout()) + 4*k.latencyDeviation.Usual()}
 	if best.member == nil {
-		a.call = s.here(best)
+		a.run = s.localCall(best)
 		return a, true
 	}
 	switch {
-	case best.refused || s.refusals >= maxHops:
+	case best.wasBusy || s.busyResponses >= maxForwardAttempts:
 		after = 0 // it is asked to do the use, however long that takes
 	case !load.Known: // if it takes longer than it is waited for, it refuses, and says how long it takes
-		after = min(after, a.timeout)
+		after = min(after, a.hedgeDelay)
 	}
-	k.others.Sent(best.member.ID, load.Took)
-	a.call = s.there(best, after, a.timeout)
+	k.peerLoads.Sent(best.member.ID, load.Took)
+	a.run = s.remoteCall(best, after, a.hedgeDelay)
 	return a, true
 }
 
-// cheapest returns the device that is to be asked next, how much it has to do, and the lowest cost of
+// pickTarget returns the device that is to be asked next, how much it has to do, and the lowest cost of
 // the remaining ones. While another node is late, that is this node's own device.
-func (s *spread) cheapest() (best *place, load balance.Load, after time.Duration) {
-	k, own := s.keys, s.allowed.work(s.use.Verb, s.use.Input, s.keys.node.ID())
-	here := k.loadHere(own)
-	fastest := k.others.Fastest(own, here.Takes)
+func (s *operationRouter) pickTarget() (best *routeTarget, load balance.Load, after time.Duration) {
+	k, own := s.keys, s.auth.workFor(s.op.Verb, s.op.Input, s.keys.node.ID())
+	here := k.localDeviceLoad(own)
+	fastest := k.peerLoads.Fastest(own, here.Takes)
 	if here.Takes == 0 {
 		here.Takes = fastest
 	}
-	for _, p := range s.places {
-		if p.asked || p.member != nil && s.failures >= maxHops {
+	for _, p := range s.targets {
+		if p.tried || p.member != nil && s.failures >= maxForwardAttempts {
 			continue
 		}
 		l := here
 		if p.member != nil {
-			l = k.others.Load(p.member.ID, p.work, fastest)
-			l.RoundTrip += hopGain
-		} else if s.underWay > 0 {
+			l = k.peerLoads.Load(p.member.ID, p.work, fastest)
+			l.RoundTrip += minForwardGain
+		} else if s.inFlight > 0 {
 			return p, l, 0
 		}
 		switch cost := l.Cost(); {
-		case best == nil || cost+cost/16+hopGain < load.Cost(): // a smaller difference is left to chance
+		case best == nil || cost+cost/16+minForwardGain < load.Cost(): // a smaller difference is left to chance
 			best, load, after = p, l, load.Cost()
 		case after == 0 || cost < after:
 			after = cost
@@ -224,72 +226,72 @@ func (s *spread) cheapest() (best *place, load balance.Load, after time.Duration
 	return best, load, after
 }
 
-// here returns the call of this node's own device.
-func (s *spread) here(p *place) func(context.Context) outcome {
-	return func(ctx context.Context) outcome {
-		ended := make(chan outcome, 1)
+// localCall returns the call of this node's own device.
+func (s *operationRouter) localCall(p *routeTarget) func(context.Context) attemptOutcome {
+	return func(ctx context.Context) attemptOutcome {
+		ended := make(chan attemptOutcome, 1)
 		go func() {
-			o, began := outcome{place: p, used: s.used}, time.Now()
-			o.err = s.keys.queueAndFinish(ctx, s.allowed, &s.use, &o.used)
-			o.took = time.Since(began)
-			o.final = o.err != nil && !elsewhere(ctx, o.err)
+			o, began := attemptOutcome{target: p, result: s.baseResult}, time.Now()
+			o.err = s.keys.queueAndOperateDetached(ctx, s.auth, &s.op, &o.result)
+			o.elapsed = time.Since(began)
+			o.final = o.err != nil && !canRetryOnOtherDevice(ctx, o.err)
 			ended <- o
 		}()
 		select {
 		case o := <-ended:
 			return o
 		case <-ctx.Done():
-			return outcome{place: p, used: s.used, err: ctx.Err(), final: true}
+			return attemptOutcome{target: p, result: s.baseResult, err: ctx.Err(), final: true}
 		}
 	}
 }
 
-// there returns the call of another node's device. The node refuses if its device would cost more than
+// remoteCall returns the call of another node's device. The node refuses if its device would cost more than
 // within, unless that is zero.
-func (s *spread) there(p *place, within, timeout time.Duration) func(context.Context) outcome {
-	return func(ctx context.Context) outcome {
+func (s *operationRouter) remoteCall(p *routeTarget, within, timeout time.Duration) func(context.Context) attemptOutcome {
+	return func(ctx context.Context) attemptOutcome {
 		began := time.Now()
-		answer, busy, err := s.keys.askOther(ctx, p, s.request, within)
-		o := outcome{place: p, used: s.unanswered(), err: err, busy: busy, took: time.Since(began)}
-		if err != nil && o.took >= timeout { // perhaps cancelled, because another node was much faster
-			s.keys.others.Late(p.member.ID, p.work, o.took)
+		answer, busy, err := s.keys.forwardOperation(ctx, p, s.request, within)
+		o := attemptOutcome{target: p, result: s.emptyResult(), err: err, busy: busy, elapsed: time.Since(began)}
+		if err != nil && o.elapsed >= timeout { // perhaps cancelled, because another node was much faster
+			s.keys.peerLoads.Late(p.member.ID, p.work, o.elapsed)
 		}
 		if err != nil || busy {
 			var refused *fsm.Error
 			o.final = errors.As(err, &refused) || errors.Is(err, local.ErrForbidden)
 		} else {
-			o.err, o.final = s.check(answer)
+			o.err, o.final = s.checkResponse(answer)
 		}
 		if o.err == nil && !busy {
-			o.used.Output, o.used.Age = answer.Output, time.Duration(answer.Age)*time.Millisecond
+			o.result.Output, o.result.Age = answer.Output, time.Duration(answer.StateAgeMillis)*time.Millisecond
 			o.final = true
 		}
 		if o.final {
-			o.used.Node = p.member.ID
+			o.result.Node = p.member.ID
 		}
 		return o
 	}
 }
 
-// check returns what is wrong with another node's answer, and whether that is final. No other device
+// checkResponse returns what is wrong with another node's answer, and whether that is final. No other device
 // would do a use that one finds wrong, unless the input is only too large for that device.
-func (s *spread) check(answer ForwardedAnswer) (err error, final bool) {
-	if fault, ok := useFaults[answer.Fault]; ok {
-		return &hsm.Error{Op: s.use.Verb.String(), Device: text.Printable(answer.Device), Err: fault}, answer.Fault != faultSize
+func (s *operationRouter) checkResponse(answer ForwardResponse) (err error, final bool) {
+	if fault, ok := inputErrors[answer.InputError]; ok {
+		return &hsm.Error{Op: s.op.Verb.String(), Device: text.Printable(answer.DeviceSerial), Err: fault}, answer.InputError != inputErrorTooLarge
 	}
-	if s.use.Verb == fsm.Sign && !device.VerifySignature(s.public, s.use.Input, answer.Output, hsm.SignOptions{Scheme: s.use.Scheme, Hash: s.use.Hash}) {
+	if s.op.Verb == fsm.Sign && !device.VerifySignature(s.publicKey, s.op.Input, answer.Output, hsm.SignOptions{Scheme: s.op.Scheme, Hash: s.op.Hash}) {
 		return errors.New("its signature does not verify"), false
 	}
 	return nil, false
 }
 
-// namesClients reports whether a key's policy names the clients that may use it. For such a key,
+// isRestrictedToClients reports whether a key's policy names the clients that may use it. For such a key,
 // a member's word for who asks is not enough: any member could give it.
-func namesClients(key *fsm.Key) bool { return key != nil && len(key.Policy.Clients) > 0 }
+func isRestrictedToClients(key *fsm.Key) bool { return key != nil && len(key.Policy.Clients) > 0 }
 
-// candidates returns the other nodes whose devices can do a use, in random order. The state may show
+// forwardCandidates returns the other nodes whose devices can do a use, in random order. The state may show
 // that a new device holds a key before it shows the state of that device.
-func (k *Keys) candidates(a *allowed) []*fsm.Member {
+func (k *Keys) forwardCandidates(a *authorisedOp) []*fsm.Member {
 	proven, ok := a.view.ProvenSharing()
 	if !ok {
 		return nil
@@ -298,7 +300,7 @@ func (k *Keys) candidates(a *allowed) []*fsm.Member {
 	for m := range a.view.Members() {
 		switch {
 		case m.ID == k.node.ID():
-		case a.holds(m.ID), a.key != nil && m.Device.CanLoad(a.key.Type, a.version),
+		case a.isHeldBy(m.ID), a.key != nil && m.Device.CanLoad(a.key.Type, a.version),
 			a.key == nil && m.Device != nil && (m.Device.KCV == proven.KCV || a.view.IsFormer(m.Device.KCV)):
 			able = append(able, m)
 		}
@@ -307,35 +309,35 @@ func (k *Keys) candidates(a *allowed) []*fsm.Member {
 	return able
 }
 
-// holds reports whether a node's device is known to hold the key.
-func (a *allowed) holds(id dkek.NodeID) bool {
+// isHeldBy reports whether a node's device is known to hold the key.
+func (a *authorisedOp) isHeldBy(id dkek.NodeID) bool {
 	return a.version != nil && slices.Contains(a.view.Coverage(a.version.Key, a.version.N), id)
 }
 
-// work returns what a use means for a node's device.
-func (a *allowed) work(verb fsm.Verbs, input []byte, id dkek.NodeID) balance.Work {
+// workFor returns what a use means for a node's device.
+func (a *authorisedOp) workFor(verb fsm.Verbs, input []byte, id dkek.NodeID) balance.Work {
 	if a.key == nil {
 		return balance.Work{Verb: verb}
 	}
-	w := balance.Work{Verb: verb, Type: a.key.Type, Load: !a.holds(id)}
+	w := balance.Work{Verb: verb, Type: a.key.Type, Load: !a.isHeldBy(id)}
 	if a.key.Type.Symmetric() && verb != fsm.MAC {
 		w.Size = balance.SizeOf(input)
 	}
 	return w
 }
 
-// loadHere returns how much this node's device has to do.
-func (k *Keys) loadHere(w balance.Work) balance.Load {
+// localDeviceLoad returns how much this node's device has to do.
+func (k *Keys) localDeviceLoad(w balance.Work) balance.Load {
 	l := k.device.Queue().Load(w)
 	if k.device.IsGenerating() {
-		l.Wait += makingTime
+		l.Wait += keyGenerationEstimate
 	}
 	return l
 }
 
-// width returns how many uses the devices of the cluster do at a time, as seen from this node, or only
+// parallelism returns how many uses the devices of the cluster do at a time, as seen from this node, or only
 // this node's own device if here is set. A software device does as many as there are processors.
-func (k *Keys) width(here bool) int {
+func (k *Keys) parallelism(here bool) int {
 	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)
 	}
@@ -345,7 +347,7 @@ func (k *Keys) width(here bool) int {
 	}
 	for m := range k.node.View().Members() {
 		if m.ID != k.node.ID() {
-			width += k.others.Width(m.ID)
+			width += k.peerLoads.Width(m.ID)
 		}
 	}
 	return width

@@ -121,7 +121,7 @@ func (n *Node) AwaitAudit(ctx context.Context) error {
 		err = n.auditSinks.AwaitChangeRecords(ctx)
 	}
 	if err != nil {
-		return replog.UnknownOutcome(err)
+		return replog.WrapOutcomeUnknown(err)
 	}
 	return nil
 }
@@ -147,7 +147,7 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 		return result, err
 	}
 	if err := n.AuditErr(); err != nil {
-		return fsm.Result{}, replog.NotAppended(err)
+		return fsm.Result{}, replog.WrapNotAppended(err)
 	}
 	result, err := n.proposeWithRetry(ctx, command)
 	if err != nil {

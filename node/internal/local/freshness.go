@@ -181,7 +181,7 @@ func (n *Node) confirmAfterRestore(ctx context.Context) error {
 func (n *Node) isRestorePending() bool {
 	if m := n.membership.Load(); m != nil && !n.ConfirmedSinceStart() {
 		own, ok := m.Log.(*replog.Raft)
-		return ok && own.RestorePending()
+		return ok && own.IsRestorePending()
 	}
 	return false
 }

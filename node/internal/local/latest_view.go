@@ -130,7 +130,7 @@ func IsStateRefusal(err error) bool {
 // only the text of the refusal, so that no caller acts on it. why is the error of the read barrier.
 func UnconfirmedError(refusal, why error) error {
 	if !errors.Is(why, replog.ErrNoLeader) {
-		why = replog.NoLeader(why)
+		why = replog.WrapNoLeader(why)
 	}
 	return fmt.Errorf("node: this node's state may be stale; as far as it knows, %s: %w", api.Plain(refusal.Error()), why)
 }

@@ -214,7 +214,7 @@ const ProposeTimeout = 30 * time.Second
 type Empty struct{}
 
 // NormaliseAddress returns an address as its member gives it. The table of members and Raft's
-// configuration may have it with zeros before the port: see freeAddress in package members.
+// configuration may have it with zeros before the port: see uniqueAddress in package members.
 func NormaliseAddress(addr string) string {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {

@@ -47,7 +47,7 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 		return fsm.Result{}, ErrNoCluster
 	}
 	if err := n.FencedErr(); err != nil {
-		return fsm.Result{}, replog.NotAppended(err)
+		return fsm.Result{}, replog.WrapNotAppended(err)
 	}
 	encoded, err := fsm.Encode(command)
 	if err != nil {
@@ -85,7 +85,7 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 }
 
 // ResultOf returns the state's result for an applied command, and the error if the state refused it.
-func (n *Node) ResultOf(ctx context.Context, applied replog.Applied) (fsm.Result, error) {
+func (n *Node) ResultOf(ctx context.Context, applied replog.AppliedCommand) (fsm.Result, error) {
 	result, ok := applied.Result.(fsm.Result)
 	if !ok {
 		return fsm.Result{}, fmt.Errorf("node: propose: %w: the state answered with %T", replog.ErrOutcomeUnknown, applied.Result)

@@ -14,7 +14,7 @@ const QuorumTimeout = 3 * time.Second
 // ReplicationAge is how long ago this node last had everything that a majority has. It returns false
 // if that was never so since the node was opened.
 func (n *Node) ReplicationAge() (time.Duration, bool) {
-	return n.timeSinceLogEvent(replog.Log.UpTo)
+	return n.timeSinceLogEvent(replog.Log.CurrentAsOf)
 }
 
 func (n *Node) timeSinceLogEvent(when func(replog.Log) time.Time) (time.Duration, bool) {
@@ -41,7 +41,7 @@ func (n *Node) HasQuorum() bool {
 func (n *Node) AwaitQuorum(ctx context.Context) bool {
 	if m := n.membership.Load(); m != nil && m.Log.LastContact().IsZero() {
 		select {
-		case <-m.Log.Begun():
+		case <-m.Log.Started():
 			return m.Log.AwaitLeader(ctx)
 		default: // a host holds no election before it has attached its log, and may need this answer for that
 		}

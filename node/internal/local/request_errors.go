@@ -44,7 +44,7 @@ func IsKnownNotAppended(err error) bool {
 	if errors.Is(err, replog.ErrOutcomeUnknown) {
 		return false
 	}
-	return errors.As(err, &refused) || errors.Is(err, replog.ErrNotAppended) || errors.Is(err, ErrNoCluster) || errors.Is(err, replog.ErrPutBack)
+	return errors.As(err, &refused) || errors.Is(err, replog.ErrNotAppended) || errors.Is(err, ErrNoCluster) || errors.Is(err, replog.ErrHostRestored)
 }
 
 // WithProposeTimeout gives a proposal a deadline where its caller set none.

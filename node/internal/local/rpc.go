@@ -43,7 +43,7 @@ var wireErrorCodes = []struct {
 	{"outcome-unknown", replog.ErrOutcomeUnknown},
 	{"not-appended", replog.ErrNotAppended},
 	{"no-leader", replog.ErrNoLeader},
-	{"not-leading", replog.ErrNotLeading},
+	{"not-leading", replog.ErrNotLeader},
 	{"sealed", ErrSealed},
 	{"no-cluster", ErrNoCluster},
 	{"stale", ErrStale},
@@ -51,7 +51,7 @@ var wireErrorCodes = []struct {
 	{"rebuilding", ErrRebuilding},
 	{"not-here", ErrNotHere},
 	{"forbidden", ErrForbidden},
-	{"put-back", replog.ErrPutBack},
+	{"put-back", replog.ErrHostRestored},
 	// ErrLost is not here: by it a node ends a ceremony for something that it has lost itself.
 }
 

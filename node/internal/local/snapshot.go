@@ -10,7 +10,7 @@ import (
 func (n *Node) SnapshotProgress(id dkek.NodeID) (replog.SnapshotProgress, bool) {
 	if m := n.membership.Load(); m != nil {
 		if own, ok := m.Log.(*replog.Raft); ok {
-			return own.SnapshotTo(id.String())
+			return own.SnapshotProgress(id.String())
 		}
 	}
 	return replog.SnapshotProgress{}, false

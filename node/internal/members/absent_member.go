@@ -17,76 +17,76 @@ import (
 // give up a failed server.
 const DefaultRemoveAfter = 72 * time.Hour
 
-// absences are the members whose servers are missing from the host's log, and when this leader
+// absenceTracker are the members whose servers are missing from the host's log, and when this leader
 // first saw that. A new leader starts to count again, which only delays a removal.
-type absences struct {
-	mu    sync.Mutex
-	first map[dkek.NodeID]absence
+type absenceTracker struct {
+	mu       sync.Mutex
+	byMember map[dkek.NodeID]absence
 }
 
 type absence struct {
-	seen time.Time
-	ends time.Time // by the node's clock, to be shown
+	firstSeen time.Time
+	removeAt  time.Time // by the node's clock, to be shown
 }
 
-// note replaces the list of absent members. It returns those that were not absent before, and
+// update replaces the list of absent members. It returns those that were not absent before, and
 // those that are back.
-func (a *absences) note(absent []dkek.NodeID, ends time.Time) (gone, back []dkek.NodeID) {
+func (a *absenceTracker) update(absent []dkek.NodeID, ends time.Time) (gone, back []dkek.NodeID) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for id := range a.first {
+	for id := range a.byMember {
 		if !slices.Contains(absent, id) {
 			back = append(back, id)
-			delete(a.first, id)
+			delete(a.byMember, id)
 		}
 	}
 	for _, id := range absent {
-		if _, known := a.first[id]; !known {
+		if _, known := a.byMember[id]; !known {
 			gone = append(gone, id)
-			if a.first == nil {
-				a.first = map[dkek.NodeID]absence{}
+			if a.byMember == nil {
+				a.byMember = map[dkek.NodeID]absence{}
 			}
-			a.first[id] = absence{time.Now(), ends}
+			a.byMember[id] = absence{time.Now(), ends}
 		}
 	}
 	return gone, back
 }
 
-// longer reports whether a member has been absent for this time.
-func (a *absences) longer(id dkek.NodeID, than time.Duration) bool {
+// isAbsentFor reports whether a member has been absent for this time.
+func (a *absenceTracker) isAbsentFor(id dkek.NodeID, than time.Duration) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	first, known := a.first[id]
-	return known && time.Since(first.seen) >= than
+	first, known := a.byMember[id]
+	return known && time.Since(first.firstSeen) >= than
 }
 
-// forget ends the count: another member leads.
-func (a *absences) forget() {
+// reset ends the count: another member leads.
+func (a *absenceTracker) reset() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.first = nil
+	a.byMember = nil
 }
 
-// Removals returns the removals that this node will make as leader.
-func (ms *Members) Removals() []local.ScheduledRemoval {
+// ScheduledRemovals returns the removals that this node will make as leader.
+func (ms *Manager) ScheduledRemovals() []local.ScheduledRemoval {
 	ms.absences.mu.Lock()
 	defer ms.absences.mu.Unlock()
 	var removals []local.ScheduledRemoval
-	for id, absence := range ms.absences.first {
-		removals = append(removals, local.ScheduledRemoval{Node: id, At: absence.ends.UnixMilli()})
+	for id, absence := range ms.absences.byMember {
+		removals = append(removals, local.ScheduledRemoval{Node: id, At: absence.removeAt.UnixMilli()})
 	}
 	slices.SortFunc(removals, func(x, y local.ScheduledRemoval) int { return cmp.Compare(x.Node.String(), y.Node.String()) })
 	return removals
 }
 
-// RemovalTime returns when the leader will remove an absent member, as the leader said last. It is
+// ScheduledRemovalTime returns when the leader will remove an absent member, as the leader said last. It is
 // zero if the leader has not said so.
-func (ms *Members) RemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
+func (ms *Manager) ScheduledRemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
 	leader, ok := ms.node.Leader()
 	if !ok {
 		return time.Time{}
 	}
-	removals := ms.Removals()
+	removals := ms.ScheduledRemovals()
 	if leader.ID != ms.node.ID().String() {
 		removals = nil
 		for m := range view.Members() {
@@ -103,10 +103,10 @@ func (ms *Members) RemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
 	return time.Time{}
 }
 
-// Keeps returns why an absent member is not removed, however long it is absent; empty: it can be.
+// RemovalBlocker returns why an absent member is not removed, however long it is absent; empty: it can be.
 // Its share may be needed, which a removal would end for ever. An operator may still decide that
 // it is not.
-func (ms *Members) Keeps(view *fsm.View, facts safety.Facts, m *fsm.Member) string {
+func (ms *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, m *fsm.Member) string {
 	command := ms.node.NewCommand(ms.node.SelfCaller(), fsm.RequestID{}, &fsm.MemberRemove{Node: m.ID})
 	command.Time = max(view.Time(), 1)
 	if err := fsm.Validate(view, command); err != nil {

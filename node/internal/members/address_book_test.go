@@ -25,13 +25,13 @@ func TestAMemberNamesFewAddressesAMinute(t *testing.T) {
 		id, dialled := dkek.NodeID{1}, map[string]bool{}
 		for i := range 600 {
 			addr := fmt.Sprintf("10.1.%d.%d:7400", i/200, i%200)
-			book.take(AddressStatement{Node: id, Addr: addr, Number: uint64(i + 1)}, &SignedAddress{})
-			for _, addr := range book.Where(id, "127.0.0.1:7400") {
+			book.acceptStatement(AddressStatement{Node: id, Addr: addr, Sequence: uint64(i + 1)}, &SignedAddress{})
+			for _, addr := range book.CandidateAddrs(id, "127.0.0.1:7400") {
 				dialled[addr] = true
 			}
 			virtualtime.Sleep(time.Second)
 		}
-		if most := 10*addressesKept + addressesKept; len(dialled) > most || len(dialled) < 10 {
+		if most := 10*maxAddrsPerMember + maxAddrsPerMember; len(dialled) > most || len(dialled) < 10 {
 			t.Errorf("%d addresses in ten minutes, %d at most", len(dialled), most)
 		}
 	})
@@ -45,28 +45,28 @@ func TestTheAddressBookIsKept(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	book.found(id, "127.0.0.1:7400")
-	book.take(AddressStatement{Node: id, Addr: "127.0.0.2:7400", Number: 7}, &SignedAddress{Public: []byte{1}})
-	if err := book.Write(); err != nil {
+	book.recordAddr(id, "127.0.0.1:7400")
+	book.acceptStatement(AddressStatement{Node: id, Addr: "127.0.0.2:7400", Sequence: 7}, &SignedAddress{PublicKey: []byte{1}})
+	if err := book.SavePending(); err != nil {
 		t.Fatal(err)
 	}
 	again, err := openAddressBook(kept)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if addrs := again.Where(id, "127.0.0.3:07400"); !slices.Equal(addrs, []string{"127.0.0.2:7400", "127.0.0.1:7400", "127.0.0.3:7400"}) {
+	if addrs := again.CandidateAddrs(id, "127.0.0.3:07400"); !slices.Equal(addrs, []string{"127.0.0.2:7400", "127.0.0.1:7400", "127.0.0.3:7400"}) {
 		t.Errorf("kept: %v", addrs)
 	}
-	if row, ok := again.statement(id); !ok || row.Number != 7 {
+	if row, ok := again.latestStatement(id); !ok || row.Sequence != 7 {
 		t.Errorf("the member's statement is kept as %+v", row)
 	}
-	if again.take(AddressStatement{Node: id, Addr: "127.0.0.9:7400", Number: 7}, &SignedAddress{}) {
+	if again.acceptStatement(AddressStatement{Node: id, Addr: "127.0.0.9:7400", Sequence: 7}, &SignedAddress{}) {
 		t.Error("an older statement is taken")
 	}
-	if err := kept.Write(addressesFile, []byte("\xff damaged")); err != nil {
+	if err := kept.Write(addressBookFile, []byte("\xff damaged")); err != nil {
 		t.Fatal(err)
 	}
-	if empty, err := openAddressBook(kept); err == nil || empty == nil || len(empty.rows) != 0 {
+	if empty, err := openAddressBook(kept); err == nil || empty == nil || len(empty.entries) != 0 {
 		t.Errorf("a damaged book: %v, %v", empty, err)
 	}
 }
@@ -83,7 +83,7 @@ func TestAListedAddressIsWrittenOtherwise(t *testing.T) {
 		{"c", "[fd00::1]:7400", "[fd00::1]:07400"},
 		{"c", "127.0.0.9:7400", "127.0.0.9:7400"},
 	} {
-		got := freeAddress(listed, c.id, c.addr)
+		got := uniqueAddress(listed, c.id, c.addr)
 		if got != c.want || local.NormaliseAddress(got) != c.addr {
 			t.Errorf("%s for %s is written %s, and read %s", c.addr, c.id, got, local.NormaliseAddress(got))
 		}

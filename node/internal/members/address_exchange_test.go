@@ -224,14 +224,14 @@ func TestAMemberSaysOnlyWhereItIsItself(t *testing.T) {
 // at an address. It reports whether the other member accepts that.
 func saysIsAt(ctx context.Context, n *node.Node, to, of dkek.NodeID, addr string) (bool, error) {
 	own := clustertest.LocalOf(n).CurrentKey()
-	signed, err := fsm.SignStatement(own.Signer, fsm.DomainAddress, &members.AddressStatement{Cluster: n.Cluster(), Node: of, Addr: addr, Number: 1 << 62})
+	signed, err := fsm.SignStatement(own.Signer, fsm.DomainAddress, &members.AddressStatement{Cluster: n.Cluster(), Node: of, Addr: addr, Sequence: 1 << 62})
 	if err != nil {
 		return false, err
 	}
 	var answer members.AddressList
-	if err := clustertest.LocalOf(n).CallMember(ctx, to, members.MethodAddresses,
-		members.AddressList{Said: []members.SignedAddress{{Signed: signed, Public: own.SPKI}}}, &answer); err != nil {
+	if err := clustertest.LocalOf(n).CallMember(ctx, to, members.MethodExchangeAddresses,
+		members.AddressList{Statements: []members.SignedAddress{{Signed: signed, PublicKey: own.SPKI}}}, &answer); err != nil {
 		return false, err
 	}
-	return slices.ContainsFunc(answer.Said, func(s members.SignedAddress) bool { return slices.Equal(s.Signed.Statement, signed.Statement) }), nil
+	return slices.ContainsFunc(answer.Statements, func(s members.SignedAddress) bool { return slices.Equal(s.Signed.Statement, signed.Statement) }), nil
 }

@@ -12,11 +12,11 @@ import (
 
 var _ transport.Locator = (*directory)(nil)
 
-// everyone returns the members that this node knows, itself included. The sources are, in this
+// knownMembers returns the members that this node knows, itself included. The sources are, in this
 // order: what it has written down, while its state is behind that; its state; the answer to its
 // join; and what other members have just said. Each member appears once, from the first source
 // that names it.
-func (d *directory) everyone() []MemberIdentity {
+func (d *directory) knownMembers() []MemberIdentity {
 	var all []MemberIdentity
 	add := func(members ...MemberIdentity) {
 		for _, m := range members {
@@ -25,45 +25,45 @@ func (d *directory) everyone() []MemberIdentity {
 			}
 		}
 	}
-	if list := d.behind(); list != nil {
+	if list := d.startupListIfNewer(); list != nil {
 		add(list.Members...)
 	}
 	view := d.node.View()
 	add(MemberListOf(view).Members...)
-	for _, s := range d.trusted() {
+	for _, s := range d.trustedSeedNodes() {
 		if m, ok := s.identity(); ok {
 			add(m)
 		}
 	}
-	if heard := d.reported.Load(); heard != nil && view.Index() < heard.Index {
+	if heard := d.reportedList.Load(); heard != nil && view.Index() < heard.Index {
 		add(heard.Members...)
 	}
 	return all
 }
 
-// WithID returns the member that has this node ID.
-func (d *directory) WithID(id dkek.NodeID) (MemberIdentity, bool) {
-	return only(d.everyone(), func(m MemberIdentity) bool { return m.Node == id })
+// MemberByID returns the member that has this node ID.
+func (d *directory) MemberByID(id dkek.NodeID) (MemberIdentity, bool) {
+	return findMember(d.knownMembers(), func(m MemberIdentity) bool { return m.Node == id })
 }
 
-// named returns the member that Raft knows by this ID.
-func (d *directory) named(id raft.ServerID) (MemberIdentity, bool) {
+// memberByServerID returns the member that Raft knows by this ID.
+func (d *directory) memberByServerID(id raft.ServerID) (MemberIdentity, bool) {
 	var node dkek.NodeID
 	if !local.DecodeID(node[:], string(id)) {
 		return MemberIdentity{}, false
 	}
-	return d.WithID(node)
+	return d.MemberByID(node)
 }
 
-// withKey returns the member that has this key, or had it in a state that this node still uses.
-func (d *directory) withKey(f dkek.Fingerprint) (MemberIdentity, bool) {
-	if m, ok := only(d.everyone(), func(m MemberIdentity) bool { return m.Fingerprint == f }); ok {
+// memberByFingerprint returns the member that has this key, or had it in a state that this node still uses.
+func (d *directory) memberByFingerprint(f dkek.Fingerprint) (MemberIdentity, bool) {
+	if m, ok := findMember(d.knownMembers(), func(m MemberIdentity) bool { return m.Fingerprint == f }); ok {
 		return m, true
 	}
-	return d.memberOf(f)
+	return d.findInStateOrNewerLists(f)
 }
 
-func only(members []MemberIdentity, is func(MemberIdentity) bool) (MemberIdentity, bool) {
+func findMember(members []MemberIdentity, is func(MemberIdentity) bool) (MemberIdentity, bool) {
 	if i := slices.IndexFunc(members, is); i >= 0 {
 		return members[i], true
 	}
@@ -72,15 +72,15 @@ func only(members []MemberIdentity, is func(MemberIdentity) bool) (MemberIdentit
 
 // Locate implements transport.Locator.
 func (d *directory) Locate(f transport.Fingerprint) []string {
-	if m, ok := d.withKey(dkek.Fingerprint(f)); ok {
-		return d.Book.Where(m.Node, m.Addr)
+	if m, ok := d.memberByFingerprint(dkek.Fingerprint(f)); ok {
+		return d.AddressBook.CandidateAddrs(m.Node, m.Addr)
 	}
 	return nil
 }
 
 // RecordAddr implements transport.Locator.
 func (d *directory) RecordAddr(f transport.Fingerprint, addr string) {
-	if m, ok := d.withKey(dkek.Fingerprint(f)); ok {
-		d.Book.found(m.Node, local.NormaliseAddress(addr))
+	if m, ok := d.memberByFingerprint(dkek.Fingerprint(f)); ok {
+		d.AddressBook.recordAddr(m.Node, local.NormaliseAddress(addr))
 	}
 }

@@ -14,12 +14,12 @@ import (
 )
 
 const (
-	// MethodMembers asks a member for its [MemberList].
-	MethodMembers = "member.list"
-	// learnEvery limits how often calls of unknown peers make this node ask who is a member.
-	learnEvery = 2 * time.Second
-	// hearsayTime is how long this node believes in members that are not in its state.
-	hearsayTime = time.Minute
+	// MethodListMembers asks a member for its [MemberList].
+	MethodListMembers = "member.list"
+	// discoveryInterval limits how often calls of unknown peers make this node ask who is a member.
+	discoveryInterval = 2 * time.Second
+	// reportedListTTL is how long this node believes in members that are not in its state.
+	reportedListTTL = time.Minute
 )
 
 // MemberList has the members as of a log index.
@@ -35,13 +35,13 @@ type MemberIdentity struct {
 	Addr        string           `cbor:"3,keyasint"`
 }
 
-// learnMembers keeps a node that was away for long from being cut off. When a peer with an
+// startMemberDiscovery keeps a node that was away for long from being cut off. When a peer with an
 // unknown fingerprint calls it, the node asks the members that it knows who is a member now.
-// What a majority of them says is believed for hearsayTime, in which the node's own log can
+// What a majority of them says is believed for reportedListTTL, in which the node's own log can
 // catch up. A single member that lies is not believed, unless there is no other. A node with no
 // known member left must join again by token.
-func (ms *Members) learnMembers() {
-	local.Handle(ms.node, MethodMembers, func(context.Context, *fsm.Member, local.Empty) (MemberList, error) {
+func (ms *Manager) startMemberDiscovery() {
+	local.Handle(ms.node, MethodListMembers, func(context.Context, *fsm.Member, local.Empty) (MemberList, error) {
 		return MemberListOf(ms.node.View()), nil
 	})
 	ms.node.Go(func(ctx context.Context) {
@@ -49,26 +49,26 @@ func (ms *Members) learnMembers() {
 			select {
 			case <-ctx.Done():
 				return
-			case <-ms.Directory.unknown:
+			case <-ms.Directory.unknownPeerSeen:
 			}
-			if heard := ms.askMembers(ctx); len(heard.Members) > 0 {
-				ms.Directory.reported.Store(&heard)
-				ms.node.Go(func(ctx context.Context) { ms.expireHearsay(ctx, &heard) })
+			if heard := ms.discoverMembers(ctx); len(heard.Members) > 0 {
+				ms.Directory.reportedList.Store(&heard)
+				ms.node.Go(func(ctx context.Context) { ms.expireReportedList(ctx, &heard) })
 			}
-			if !wait.Sleep(ctx, learnEvery) {
+			if !wait.Sleep(ctx, discoveryInterval) {
 				return
 			}
 		}
 	})
 }
 
-// expireHearsay ends the belief in a list after hearsayTime. That cuts the connections of its members, and
+// expireReportedList ends the belief in a list after reportedListTTL. That cuts the connections of its members, and
 // one of them may be sending a snapshot that takes longer. So during a snapshot the others are asked again in time.
-func (ms *Members) expireHearsay(ctx context.Context, heard *MemberList) {
-	defer ms.Directory.reported.CompareAndSwap(heard, nil)
-	for began := time.Now(); time.Since(began) < hearsayTime && wait.Sleep(ctx, learnEvery) && ms.Directory.reported.Load() == heard; {
-		if _, receiving := ms.node.SnapshotProgress(ms.node.ID()); receiving && time.Since(began) >= hearsayTime/2 {
-			ms.Directory.NoteUnknown()
+func (ms *Manager) expireReportedList(ctx context.Context, heard *MemberList) {
+	defer ms.Directory.reportedList.CompareAndSwap(heard, nil)
+	for began := time.Now(); time.Since(began) < reportedListTTL && wait.Sleep(ctx, discoveryInterval) && ms.Directory.reportedList.Load() == heard; {
+		if _, receiving := ms.node.SnapshotProgress(ms.node.ID()); receiving && time.Since(began) >= reportedListTTL/2 {
+			ms.Directory.SignalUnknownPeer()
 		}
 	}
 }
@@ -81,17 +81,17 @@ func MemberListOf(view *fsm.View) MemberList {
 	return list
 }
 
-// askMembers returns the members that a majority of the other members names and that this
+// discoverMembers returns the members that a majority of the other members names and that this
 // node's state does not know. Their index is that of the oldest answer: when the state has come
 // as far, it counts instead.
-func (ms *Members) askMembers(ctx context.Context) MemberList {
-	view, asked := ms.node.View(), ms.others()
+func (ms *Manager) discoverMembers(ctx context.Context) MemberList {
+	view, asked := ms.node.View(), ms.otherMembers()
 	named, oldest := map[MemberIdentity]int{}, uint64(math.MaxUint64)
 	for _, m := range asked {
 		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}
 		var list MemberList
 		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
-		err := ms.node.CallPeer(call, peer, MethodMembers, local.Empty{}, &list)
+		err := ms.node.CallPeer(call, peer, MethodListMembers, local.Empty{}, &list)
 		cancel()
 		if err != nil || len(list.Members) > fsm.MaxVoters+fsm.MaxNonvoters {
 			continue
@@ -114,10 +114,10 @@ func (ms *Members) askMembers(ctx context.Context) MemberList {
 	return heard
 }
 
-// learnt finds a member among those that others have just named, or that this node has written
+// findInNewerLists finds a member among those that others have just named, or that this node has written
 // down while its state is behind them.
-func (d *directory) learnt(is func(MemberIdentity) bool) (MemberIdentity, bool) {
-	for _, list := range []*MemberList{d.reported.Load(), d.behind()} {
+func (d *directory) findInNewerLists(is func(MemberIdentity) bool) (MemberIdentity, bool) {
+	for _, list := range []*MemberList{d.reportedList.Load(), d.startupListIfNewer()} {
 		if list == nil || d.node.View().Index() >= list.Index {
 			continue
 		}
@@ -128,26 +128,26 @@ func (d *directory) learnt(is func(MemberIdentity) bool) (MemberIdentity, bool) 
 	return MemberIdentity{}, false
 }
 
-// behind returns the written list of members while this node's state is older than the list;
+// startupListIfNewer returns the written list of members while this node's state is older than the list;
 // else nil.
-func (d *directory) behind() *MemberList {
-	list := d.Learned.Load()
+func (d *directory) startupListIfNewer() *MemberList {
+	list := d.StartupList.Load()
 	if list != nil && d.node.View().Index() >= list.Index {
-		d.Learned.CompareAndSwap(list, nil)
+		d.StartupList.CompareAndSwap(list, nil)
 		return nil
 	}
 	return list
 }
 
-// NoteUnknown records that an unknown peer called.
-func (d *directory) NoteUnknown() {
+// SignalUnknownPeer records that an unknown peer called.
+func (d *directory) SignalUnknownPeer() {
 	select {
-	case d.unknown <- struct{}{}:
+	case d.unknownPeerSeen <- struct{}{}:
 	default:
 	}
 }
 
-func (d *directory) knows(f transport.Fingerprint) bool {
-	_, ok := d.learnt(func(m MemberIdentity) bool { return m.Fingerprint == dkek.Fingerprint(f) })
+func (d *directory) isInNewerLists(f transport.Fingerprint) bool {
+	_, ok := d.findInNewerLists(func(m MemberIdentity) bool { return m.Fingerprint == dkek.Fingerprint(f) })
 	return ok
 }

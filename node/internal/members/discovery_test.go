@@ -82,7 +82,7 @@ func TestMemberIsCountedOnce(t *testing.T) {
 
 // lieAboutMembers makes the node answer requests for the members with an additional one.
 func lieAboutMembers(n *node.Node, also dkek.Fingerprint) {
-	local.Handle(clustertest.LocalOf(n), members.MethodMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
+	local.Handle(clustertest.LocalOf(n), members.MethodListMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
 		list := members.MemberListOf(clustertest.LocalOf(n).View())
 		list.Index = 1 << 63
 		list.Members = append(list.Members, members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: also, Addr: "sybil.example:1"})
@@ -91,12 +91,12 @@ func lieAboutMembers(n *node.Node, also dkek.Fingerprint) {
 }
 
 // meetStranger acts as if a stranger had connected.
-func meetStranger(n *node.Node) { clustertest.MembersOf(n).Directory.NoteUnknown() }
+func meetStranger(n *node.Node) { clustertest.MembersOf(n).Directory.SignalUnknownPeer() }
 
 // lieAboutMembersOften makes the node answer with the same additional member several
 // times, and between them with another entry for the same node.
 func lieAboutMembersOften(n *node.Node, also dkek.Fingerprint) {
-	local.Handle(clustertest.LocalOf(n), members.MethodMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
+	local.Handle(clustertest.LocalOf(n), members.MethodListMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
 		list := members.MemberListOf(clustertest.LocalOf(n).View())
 		for range 3 {
 			list.Members = append(list.Members, members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: also, Addr: "sybil.example:1"},

@@ -17,36 +17,36 @@ import (
 )
 
 const (
-	// MethodDigest asks a member for the digest of its state at a log index.
-	MethodDigest = "state.digest"
-	// digestEvery is how often a node compares its state with the others'.
-	digestEvery = 30 * time.Second
-	// divergedFile is the backup that a node writes before it stops because its state differs.
-	divergedFile = "diverged.backup"
+	// MethodStateDigest asks a member for the digest of its state at a log index.
+	MethodStateDigest = "state.digest"
+	// divergenceCheckInterval is how often a node compares its state with the others'.
+	divergenceCheckInterval = 30 * time.Second
+	// divergedBackupFile is the backup that a node writes before it stops because its state differs.
+	divergedBackupFile = "diverged.backup"
 )
 
-type digestAnswer struct {
+type digestResponse struct {
 	Known  bool      `cbor:"1,keyasint,omitempty"` // that index is remembered here
 	Digest dkek.Hash `cbor:"2,keyasint"`
 }
 
-// compareStates compares the digest of this node's state with the other members', at the same
+// startDivergenceChecks compares the digest of this node's state with the other members', at the same
 // log index. A node that differs from a majority of all members stops: its answers and
 // snapshots would not be what was agreed. Nodes compare directly and not by a command, so that
 // a member that lies about its digest stops nobody.
-func (ms *Members) compareStates(state *state.State) {
-	local.Handle(ms.node, MethodDigest, func(_ context.Context, _ *fsm.Member, q LogIndex) (digestAnswer, error) {
+func (ms *Manager) startDivergenceChecks(state *state.State) {
+	local.Handle(ms.node, MethodStateDigest, func(_ context.Context, _ *fsm.Member, q LogIndex) (digestResponse, error) {
 		digest, known := state.DigestAt(q.Index)
-		return digestAnswer{known, digest}, nil
+		return digestResponse{known, digest}, nil
 	})
 	ms.node.Go(func(ctx context.Context) {
-		for wait.Sleep(ctx, digestEvery) {
-			ms.compareOnce(ctx, state)
+		for wait.Sleep(ctx, divergenceCheckInterval) {
+			ms.stopIfDiverged(ctx, state)
 		}
 	})
 }
 
-func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
+func (ms *Manager) stopIfDiverged(ctx context.Context, state *state.State) {
 	view := state.State()
 	index := view.Index()
 	own, known := state.DigestAt(index)
@@ -59,12 +59,12 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 		if m.ID == ms.node.ID() {
 			continue
 		}
-		var answer digestAnswer
+		var answer digestResponse
 		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
-		err := ms.node.CallMember(call, m.ID, MethodDigest, LogIndex{index}, &answer)
+		err := ms.node.CallMember(call, m.ID, MethodStateDigest, LogIndex{index}, &answer)
 		cancel()
 		if err == nil && answer.Known {
-			ms.PeerIndexes.Note(raft.ServerID(m.ID.String()), index)
+			ms.PeerIndexes.Advance(raft.ServerID(m.ID.String()), index)
 		}
 		if err == nil && answer.Known && answer.Digest != own {
 			differ++
@@ -72,9 +72,9 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 		}
 	}
 	if differ > members/2 {
-		saved := "its keys are saved in the file " + divergedFile + " in its data folder"
+		saved := "its keys are saved in the file " + divergedBackupFile + " in its data folder"
 		if err := ms.saveDivergedState(state.State()); err != nil {
-			saved = fmt.Sprintf("keep its data folder, because %s could not be written (%v)", divergedFile, err)
+			saved = fmt.Sprintf("keep its data folder, because %s could not be written (%v)", divergedBackupFile, err)
 		}
 		ms.node.StopWithError(fmt.Errorf("node: the state at log index %d differs from that of %d of %d members, so this node "+
 			"must be replaced; %s: see docs/repair/repair-diverged.md", index, differ, members, saved))
@@ -83,7 +83,7 @@ func (ms *Members) compareOnce(ctx context.Context, state *state.State) {
 
 // saveDivergedState writes a backup of this node's state into its data folder. The state may contain
 // a key that no other node has, and a node that has stopped cannot be asked for a backup.
-func (ms *Members) saveDivergedState(view *fsm.View) error {
+func (ms *Manager) saveDivergedState(view *fsm.View) error {
 	var backup bytes.Buffer
 	if err := view.WriteBackup(&backup, ms.node.ID(), ms.node.CurrentKey().Signer, ms.node.Now().UnixMilli()); err != nil {
 		return err
@@ -93,5 +93,5 @@ func (ms *Members) saveDivergedState(view *fsm.View) error {
 			return err
 		}
 	}
-	return ms.node.Files().Write(divergedFile, backup.Bytes())
+	return ms.node.Files().Write(divergedBackupFile, backup.Bytes())
 }

@@ -148,7 +148,7 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 // dropCommandsAfter replaces the commands after an index by empty entries of the same term.
 func dropCommandsAfter(t *testing.T, m *node.Memory, index uint64) {
 	t.Helper()
-	log := &replog.CheckedLog{LogStore: clustertest.LogOf(m).Open().Log}
+	log := &replog.ChecksummedLog{LogStore: clustertest.LogOf(m).Init().Log}
 	for index++; ; index++ {
 		var entry raft.Log
 		if err := log.GetLog(index, &entry); errors.Is(err, raft.ErrLogNotFound) {
@@ -164,7 +164,7 @@ func dropCommandsAfter(t *testing.T, m *node.Memory, index uint64) {
 // text must have the same length.
 func alterLog(t *testing.T, m *node.Memory, old, new string) {
 	t.Helper()
-	log := &replog.CheckedLog{LogStore: clustertest.LogOf(m).Open().Log} // it stores the changed entry with a matching checksum
+	log := &replog.ChecksummedLog{LogStore: clustertest.LogOf(m).Init().Log} // it stores the changed entry with a matching checksum
 	last, err := log.LastIndex()
 	if err != nil {
 		t.Fatal(err)

@@ -13,11 +13,11 @@ import (
 )
 
 const (
-	// MethodBoot asks a node for the random ID that it drew at its start.
-	MethodBoot = "member.boot"
-	// twiceTime limits the question whether a process answers at an address. It is one dial. A
+	// MethodBootID asks a node for the random ID that it drew at its start.
+	MethodBootID = "member.boot"
+	// duplicateProbeTimeout limits the question whether a process answers at an address. It is one dial. A
 	// start waits for all of it if the address neither answers nor refuses.
-	twiceTime = time.Second
+	duplicateProbeTimeout = time.Second
 )
 
 // bootID names one process of a node while it runs. It is drawn at every start and never
@@ -40,32 +40,32 @@ func (e *RunningTwiceError) Error() string {
 		"stop that process, or remove this node and join again with an empty data folder", e.Addr, by)
 }
 
-type bootAnswer struct {
-	Boot bootID `cbor:"1,keyasint"`
+type bootIDResponse struct {
+	BootID bootID `cbor:"1,keyasint"`
 }
 
-// AnswerBoot tells members, and another process with the same key, which process this is.
-func (ms *Members) AnswerBoot() error {
-	return ms.node.Server().Peers().Handle(MethodBoot, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
-		return local.WireEncoder.Marshal(bootAnswer{ms.boot})
+// HandleBootID tells members, and another process with the same key, which process this is.
+func (ms *Manager) HandleBootID() error {
+	return ms.node.Server().Peers().Handle(MethodBootID, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
+		return local.WireEncoder.Marshal(bootIDResponse{ms.bootID})
 	})
 }
 
-// answersAs returns the first of these addresses at which another process than boot answers
+// findDuplicateProcess returns the first of these addresses at which another process than boot answers
 // with this member's key; "" for none. No answer in time means that there is none: a node must
 // be able to start after a kill or a power cut. Another member at one of the former addresses
 // does not count either: it has another key.
-func (ms *Members) answersAs(ctx context.Context, m MemberIdentity, boot bootID, addrs []string) string {
-	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(twiceTime))
+func (ms *Manager) findDuplicateProcess(ctx context.Context, m MemberIdentity, boot bootID, addrs []string) string {
+	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(duplicateProbeTimeout))
 	defer cancel()
 	answers := make([]bool, len(addrs))
 	var asking sync.WaitGroup
 	for i, addr := range addrs {
 		asking.Go(func() {
-			var answer bootAnswer
+			var answer bootIDResponse
 			err := local.CallWith(ctx, ms.node.Server().Peers().CallAt,
-				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: addr}, MethodBoot, local.Empty{}, &answer)
-			answers[i] = err == nil && answer.Boot != boot
+				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: addr}, MethodBootID, local.Empty{}, &answer)
+			answers[i] = err == nil && answer.BootID != boot
 		})
 	}
 	asking.Wait()
@@ -75,24 +75,24 @@ func (ms *Members) answersAs(ctx context.Context, m MemberIdentity, boot bootID,
 	return ""
 }
 
-// CheckTwice asks at this node's own addresses, before Raft starts, whether another process
+// CheckNoDuplicateProcess asks at this node's own addresses, before Raft starts, whether another process
 // runs as this node. Two processes would vote twice, and depose each other's leaders for ever.
-func (ms *Members) CheckTwice(ctx context.Context) error {
+func (ms *Manager) CheckNoDuplicateProcess(ctx context.Context) error {
 	own := MemberIdentity{ms.node.ID(), ms.node.Fingerprint(), ms.node.AdvertiseAddress()}
-	before, _ := ms.Directory.selfBefore()
-	addrs := ms.Directory.Book.Where(ms.node.ID(), before.Addr)
+	before, _ := ms.Directory.selfAtStart()
+	addrs := ms.Directory.AddressBook.CandidateAddrs(ms.node.ID(), before.Addr)
 	if !slices.Contains(addrs, own.Addr) {
 		addrs = append(addrs, own.Addr)
 	}
-	if addr := ms.answersAs(ctx, own, ms.boot, addrs); addr != "" {
+	if addr := ms.findDuplicateProcess(ctx, own, ms.bootID, addrs); addr != "" {
 		return &RunningTwiceError{Addr: addr}
 	}
 	return nil
 }
 
-// selfBefore returns this node's own row as of when it ran last.
-func (d *directory) selfBefore() (MemberIdentity, bool) {
-	if list := d.Learned.Load(); list != nil {
+// selfAtStart returns this node's own row as of when it ran last.
+func (d *directory) selfAtStart() (MemberIdentity, bool) {
+	if list := d.StartupList.Load(); list != nil {
 		for _, m := range list.Members {
 			if m.Node == d.node.ID() {
 				return m, true
@@ -102,11 +102,11 @@ func (d *directory) selfBefore() (MemberIdentity, bool) {
 	return MemberIdentity{}, false
 }
 
-// memberOf returns the member with this key, from the state or from what this node knew before
+// findInStateOrNewerLists returns the member with this key, from the state or from what this node knew before
 // it.
-func (d *directory) memberOf(f dkek.Fingerprint) (MemberIdentity, bool) {
+func (d *directory) findInStateOrNewerLists(f dkek.Fingerprint) (MemberIdentity, bool) {
 	if m, ok := d.node.View().MemberByFingerprint(f); ok {
 		return MemberIdentity{m.ID, m.Fingerprint, m.Addr}, true
 	}
-	return d.learnt(func(m MemberIdentity) bool { return m.Fingerprint == f })
+	return d.findInNewerLists(func(m MemberIdentity) bool { return m.Fingerprint == f })
 }

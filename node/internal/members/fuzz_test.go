@@ -16,16 +16,16 @@ import (
 // FuzzPeerMarks: nothing of a damaged file is believed.
 func FuzzPeerMarks(f *testing.F) {
 	n := localtest.New(f)
-	localtest.FuzzFile(f, n, PeerIndexesFile, []byte(peerIndexesMagic+strings.Repeat("\x01", peerIndexSize)), func(t *testing.T, content []byte) error {
+	localtest.FuzzFile(f, n, PeerIndexesFile, []byte(peerIndexesMagic+strings.Repeat("\x01", peerIndexRecordSize)), func(t *testing.T, content []byte) error {
 		sum := sha256.Sum256(content) // the fuzzer would not find the right checksum
 		n.Files().Write(PeerIndexesFile, append(bytes.Clone(content), sum[:]...))
 		p, err := OpenPeerIndexes(n.Files())
-		if err != nil && len(p.known) != 0 {
+		if err != nil && len(p.byMember) != 0 {
 			t.Fatal("a damaged file is believed in part")
 		}
-		again := &peerIndexes{known: map[string]uint64{}}
-		if err == nil && (again.parse(p.encode()) != nil || !reflect.DeepEqual(again.known, p.known)) {
-			t.Fatalf("%v became %v", p.known, again.known)
+		again := &peerIndexes{byMember: map[string]uint64{}}
+		if err == nil && (again.decode(p.encodeLocked()) != nil || !reflect.DeepEqual(again.byMember, p.byMember)) {
+			t.Fatalf("%v became %v", p.byMember, again.byMember)
 		}
 		return err
 	})
@@ -38,15 +38,15 @@ func FuzzMembersFile(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	localtest.FuzzFile(f, n, MembersFile, seed, func(t *testing.T, _ []byte) error {
+	localtest.FuzzFile(f, n, MemberListFile, seed, func(t *testing.T, _ []byte) error {
 		d := NewDirectory(n)
-		err := d.recall()
-		if list := d.written.Load(); err == nil && list != nil {
-			if err := d.Remember(*list); err != nil {
+		err := d.loadMemberList()
+		if list := d.savedList.Load(); err == nil && list != nil {
+			if err := d.SaveMemberList(*list); err != nil {
 				t.Fatal(err)
 			}
-			d.writtenKey(n.ID())
-		} else if d.Learned.Load() != nil {
+			d.savedFingerprint(n.ID())
+		} else if d.StartupList.Load() != nil {
 			t.Fatal("a damaged file is believed")
 		}
 		return err
@@ -56,11 +56,11 @@ func FuzzMembersFile(f *testing.F) {
 // FuzzSponsors: the node starts with any content in the file of sponsors.
 func FuzzSponsors(f *testing.F) {
 	n := localtest.New(f)
-	localtest.FuzzFile(f, n, sponsorsFile, []byte(`[{"node":"00","fingerprint":"ab","addr":"127.0.0.1:7400"}]`), func(*testing.T, []byte) error {
-		n.Files().Remove(MembersFile)
+	localtest.FuzzFile(f, n, seedNodesFile, []byte(`[{"node":"00","fingerprint":"ab","addr":"127.0.0.1:7400"}]`), func(*testing.T, []byte) error {
+		n.Files().Remove(MemberListFile)
 		d := NewDirectory(n)
 		err := d.Load()
-		if s := d.Sponsors.Load(); s != nil {
+		if s := d.SeedNodes.Load(); s != nil {
 			for _, one := range *s {
 				transport.ParseFingerprint(one.Fingerprint)
 			}
@@ -70,7 +70,7 @@ func FuzzSponsors(f *testing.F) {
 }
 
 func FuzzMemberAnswers(f *testing.F) {
-	localtest.FuzzAnswers(f, nil, digestAnswer{Known: true}, MemberList{1, []MemberIdentity{{Addr: "a"}}},
-		Proposed{Index: 1, Err: &fsm.Error{Code: fsm.NotFound}},
-		LogIndex{1}, peerIndexAnswer{Index: 1}, knownKey{})
+	localtest.FuzzAnswers(f, nil, digestResponse{Known: true}, MemberList{1, []MemberIdentity{{Addr: "a"}}},
+		ProposeResponse{Index: 1, Err: &fsm.Error{Code: fsm.NotFound}},
+		LogIndex{1}, peerIndexResponse{Index: 1}, savedKeyResponse{})
 }

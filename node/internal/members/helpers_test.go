@@ -16,8 +16,8 @@ import (
 
 // looksAt reports whether this node would look for a member at an address.
 func looksAt(n *node.Node, id dkek.NodeID, addr string) bool {
-	m, ok := clustertest.MembersOf(n).Directory.WithID(id)
-	return ok && slices.Contains(clustertest.MembersOf(n).Directory.Book.Where(id, m.Addr), addr)
+	m, ok := clustertest.MembersOf(n).Directory.MemberByID(id)
+	return ok && slices.Contains(clustertest.MembersOf(n).Directory.AddressBook.CandidateAddrs(id, m.Addr), addr)
 }
 
 // letsIn reports whether the owner of a key may speak Raft with this node.
@@ -31,7 +31,7 @@ func copyMemory(t *testing.T, m *node.Memory) *node.Memory {
 	t.Helper()
 	taken := &node.Memory{}
 	clustertest.FilesOf(m).CopyTo(clustertest.FilesOf(taken))
-	from, to := clustertest.LogOf(m).Open(), clustertest.LogOf(taken).Open()
+	from, to := clustertest.LogOf(m).Init(), clustertest.LogOf(taken).Init()
 	if list, err := from.Snapshots.List(); err != nil || len(list) > 0 {
 		t.Fatalf("%d snapshots, %v", len(list), err)
 	}

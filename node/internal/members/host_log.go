@@ -15,10 +15,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// followHost changes the table of members to match the host's log. It compares them twice, with
+// reconcileWithHostLog changes the table of members to match the host's log. It compares them twice, with
 // a read barrier in between: a leader may see a change that is never committed.
-func (ms *Members) followHost(ctx context.Context, log *hostlog.Log) error {
-	due := ms.hostChanges(ctx, log)
+func (ms *Manager) reconcileWithHostLog(ctx context.Context, log *hostlog.Log) error {
+	due := ms.dueMemberChanges(ctx, log)
 	if len(due) == 0 {
 		return nil
 	}
@@ -28,7 +28,7 @@ func (ms *Members) followHost(ctx context.Context, log *hostlog.Log) error {
 		return err
 	}
 	var errs []error
-	for change := range ms.hostChanges(ctx, log) {
+	for change := range ms.dueMemberChanges(ctx, log) {
 		if due[change] {
 			_, err := ms.node.ProposeAsSelf(ctx, change.command())
 			errs = append(errs, err)
@@ -37,26 +37,26 @@ func (ms *Members) followHost(ctx context.Context, log *hostlog.Log) error {
 	return errors.Join(errs...)
 }
 
-// hostChange is one difference between the table of members and the host's log.
-type hostChange struct {
-	node dkek.NodeID
-	gone bool // otherwise it has a vote
+// memberChange is one difference between the table of members and the host's log.
+type memberChange struct {
+	node   dkek.NodeID
+	remove bool // otherwise it has a vote
 }
 
-func (c hostChange) command() fsm.Body {
-	if c.gone {
+func (c memberChange) command() fsm.Body {
+	if c.remove {
 		return &fsm.MemberRemove{Node: c.node, Reason: "removed from the host's log"}
 	}
 	return &fsm.MemberPromote{Node: c.node}
 }
 
-// hostChanges returns the changes that are due now.
-func (ms *Members) hostChanges(ctx context.Context, log *hostlog.Log) map[hostChange]bool {
+// dueMemberChanges returns the changes that are due now.
+func (ms *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[memberChange]bool {
 	view := ms.node.View()
-	changes := map[hostChange]bool{}
+	changes := map[memberChange]bool{}
 	var over []*fsm.Member
-	for _, m := range ms.noteAbsent(view) {
-		if ms.absences.longer(m.ID, ms.removeAfter) {
+	for _, m := range ms.updateAbsences(view) {
+		if ms.absences.isAbsentFor(m.ID, ms.removeAfter) {
 			over = append(over, m)
 		}
 	}
@@ -65,27 +65,27 @@ func (ms *Members) hostChanges(ctx context.Context, log *hostlog.Log) map[hostCh
 		ms.node.RefreshReports(ctx, view)
 		facts = ms.survey.Facts(view)
 	}
-	if slices.ContainsFunc(over, func(m *fsm.Member) bool { return ms.Keeps(view, facts, m) == "" }) {
+	if slices.ContainsFunc(over, func(m *fsm.Member) bool { return ms.RemovalBlocker(view, facts, m) == "" }) {
 		facts = ms.survey.Verified(ctx, view)
 	}
 	for _, m := range over {
-		if ms.Keeps(view, facts, m) == "" {
-			changes[hostChange{m.ID, true}] = true
+		if ms.RemovalBlocker(view, facts, m) == "" {
+			changes[memberChange{m.ID, true}] = true
 		}
 	}
 	for _, host := range log.Members() {
 		for m := range view.Members() {
 			if host.Voter && m.Name == host.Name && !m.Voter {
-				changes[hostChange{m.ID, false}] = true
+				changes[memberChange{m.ID, false}] = true
 			}
 		}
 	}
 	return changes
 }
 
-// noteAbsent returns the absent members, and logs who has been absent since the last call and who
+// updateAbsences returns the absent members, and logs who has been absent since the last call and who
 // is back.
-func (ms *Members) noteAbsent(view *fsm.View) []*fsm.Member {
+func (ms *Manager) updateAbsences(view *fsm.View) []*fsm.Member {
 	var absent []*fsm.Member
 	var ids []dkek.NodeID
 	for m := range view.Members() {
@@ -94,7 +94,7 @@ func (ms *Members) noteAbsent(view *fsm.View) []*fsm.Member {
 		}
 	}
 	ends := ms.node.Now().Add(max(ms.removeAfter, 0))
-	gone, back := ms.absences.note(ids, ends)
+	gone, back := ms.absences.update(ids, ends)
 	for _, id := range gone {
 		ms.node.Logger().Warn("members: the host's log has no server of this member any more", "member", local.MemberName(view, id), "removed", ends)
 	}
@@ -106,27 +106,27 @@ func (ms *Members) noteAbsent(view *fsm.View) []*fsm.Member {
 	return absent
 }
 
-// HostHas refuses a joiner that the host's log does not have: the joiner would be removed
+// AwaitInHostLog refuses a joiner that the host's log does not have: the joiner would be removed
 // again.
-func (ms *Members) HostHas(ctx context.Context, name string) error {
+func (ms *Manager) AwaitInHostLog(ctx context.Context, name string) error {
 	log, hosted := ms.node.HostLog()
 	if !hosted {
 		return nil
 	}
-	for start := time.Now(); time.Since(start) < hostTimeout; {
-		if HasMember(log.Members(), name) {
+	for start := time.Now(); time.Since(start) < hostMemberTimeout; {
+		if HasHostMember(log.Members(), name) {
 			return nil
 		}
-		if !wait.Sleep(ctx, AskEvery) {
+		if !wait.Sleep(ctx, PollInterval) {
 			break
 		}
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no member %.63s: add it there first, then join", name)}
 }
 
-// Replaces refuses a joiner with the name or address of a member. It is often the same machine
+// CheckJoinConflict refuses a joiner with the name or address of a member. It is often the same machine
 // with an empty data folder, which the state's own refusal does not say.
-func (ms *Members) Replaces(joiner fsm.NewMember) error {
+func (ms *Manager) CheckJoinConflict(joiner fsm.NewMember) error {
 	for m := range ms.node.View().Members() {
 		if m.ID != joiner.ID && (m.Name == joiner.Name || m.Addr == joiner.Addr) {
 			return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("there is a member %s at %s already, with ID %s: "+
@@ -137,9 +137,9 @@ func (ms *Members) Replaces(joiner fsm.NewMember) error {
 	return nil
 }
 
-// hostTimeout is how long HostHas waits for a joiner's host to appear in this member's log.
-const hostTimeout = 2 * time.Second
+// hostMemberTimeout is how long AwaitInHostLog waits for a joiner's host to appear in this member's log.
+const hostMemberTimeout = 2 * time.Second
 
-func HasMember(members []hostlog.HostMember, name string) bool {
+func HasHostMember(members []hostlog.HostMember, name string) bool {
 	return slices.ContainsFunc(members, func(m hostlog.HostMember) bool { return m.Name == name })
 }

@@ -14,7 +14,7 @@ type LastCopyError struct{ error }
 
 func (e LastCopyError) Unwrap() error { return e.error }
 
-type lastCopyKey struct{}
+type lastCopyContextKey struct{}
 
 // WithLastCopyAccepted returns a context in which [Members.Propose] returns no [LastCopyError]. The caller must have
 // checked that an operator requests this.
@@ -22,13 +22,13 @@ type lastCopyKey struct{}
 // Unlike [fsm.MemberRemove.AcceptLoss], it waives no check of the shares, and needs no approvals under dual control.
 // The removal erases nothing, and a stolen node must not be able to delay its removal by inventing a quarantined key.
 func WithLastCopyAccepted(ctx context.Context) context.Context {
-	return context.WithValue(ctx, lastCopyKey{}, true)
+	return context.WithValue(ctx, lastCopyContextKey{}, true)
 }
 
 // checkLastCopies returns a [LastCopyError] if a removal may take the last copy of a key and does not accept that.
 func checkLastCopies(ctx context.Context, facts safety.Facts, gone *fsm.Member, remove *fsm.MemberRemove) error {
 	copies := facts.LastCopies(gone.ID)
-	if copies == "" || remove.AcceptLoss || ctx.Value(lastCopyKey{}) != nil {
+	if copies == "" || remove.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil {
 		return nil
 	}
 	return LastCopyError{&fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(

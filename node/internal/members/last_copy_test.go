@@ -86,10 +86,10 @@ func TestAMemberCanBeRemovedOnceItsQuarantinedKeyIsAdopted(t *testing.T) {
 			clustertest.QuarantineAt(t, c, node.KeySpec{Name: "payroll", Type: keyType}, adopter, holder)
 			operator, err := adopter.CallerOf(c.Operators[0].Public().Fingerprint())
 			clustertest.Must(t, err)
-			_, err = adopter.AdoptAside(t.Context(), operator, clustertest.CountedObjects(adopter.Node).Aside[0].Slot, "")
+			_, err = adopter.AdoptAside(t.Context(), operator, clustertest.CountedObjects(adopter.Node).Quarantined[0].Slot, "")
 			clustertest.Must(t, err)
 			virtualtime.Sleep(5 * time.Second)
-			if len(clustertest.CountedObjects(holder.Node).Aside) != 1 {
+			if len(clustertest.CountedObjects(holder.Node).Quarantined) != 1 {
 				t.Fatal("the other copy has left the quarantine")
 			}
 			clustertest.Must(t, removeAt(c, adopter, api.MemberRemoveRequest{Node: holder.Name}))
@@ -158,7 +158,7 @@ func TestAnAbsentMemberWithALastCopyIsKept(t *testing.T) {
 		view := c.Leader().View()
 		row, _ := view.Member(c.Members[0].ID())
 		facts := survey.Reported(clustertest.LocalOf(c.Leader().Node), view)
-		keeps := func() string { return clustertest.MembersOf(c.Leader().Node).Keeps(view, facts, row) }
+		keeps := func() string { return clustertest.MembersOf(c.Leader().Node).RemovalBlocker(view, facts, row) }
 		if why := keeps(); why != "" {
 			t.Fatalf("without a quarantined key: %s", why)
 		}

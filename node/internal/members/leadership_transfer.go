@@ -9,16 +9,16 @@ import (
 )
 
 const (
-	// refusedEchoes is how many calls in a row a member must refuse. That leaves it time to ask the others first.
-	refusedEchoes = 3
-	// transferPause limits the elections that a member can cause by refusing this node.
-	transferPause = 10 * time.Minute
+	// echoRefusalThreshold is how many calls in a row a member must refuse. That leaves it time to ask the others first.
+	echoRefusalThreshold = 3
+	// transferCooldown limits the elections that a member can cause by refusing this node.
+	transferCooldown = 10 * time.Minute
 )
 
-// transferIfRefused gives up the leadership if a member seems to have missed this node's join, and another one
+// stepDownIfRefused gives up the leadership if a member seems to have missed this node's join, and another one
 // answers that joined earlier. Raft lists the voters in the order of their joins, and the first that has caught up
 // takes over.
-func (ms *Members) transferIfRefused(ctx context.Context, group OwnGroup) {
+func (ms *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 	view := ms.node.View()
 	self, ok := view.Member(ms.node.ID())
 	if !ok || !group.IsLeader() {
@@ -26,7 +26,7 @@ func (ms *Members) transferIfRefused(ctx context.Context, group OwnGroup) {
 	}
 	refuser, successor := "", false
 	for m := range view.Members() {
-		if answers, refuses := ms.trips.outcome(m.ID); m.Added < self.Added {
+		if answers, refuses := ms.roundTrips.memberStatus(m.ID); m.Added < self.Added {
 			if successor = successor || answers && m.Voter; refuses {
 				refuser = m.Name
 			}
@@ -38,12 +38,12 @@ func (ms *Members) transferIfRefused(ctx context.Context, group OwnGroup) {
 	err := group.TransferLeadership(ctx)
 	ms.node.Logger().Info("members: leadership transfer, as a member refuses this node", "peer", refuser, "error", err)
 	if err == nil || !group.IsLeader() {
-		wait.Sleep(ctx, transferPause)
+		wait.Sleep(ctx, transferCooldown)
 	}
 }
 
-func (r *roundTrips) outcome(id dkek.NodeID) (answers, refuses bool) {
+func (r *roundTripTracker) memberStatus(id dkek.NodeID) (answers, refuses bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return len(r.last[id]) > 0, r.refused[id] >= refusedEchoes
+	return len(r.samples[id]) > 0, r.refusalCounts[id] >= echoRefusalThreshold
 }

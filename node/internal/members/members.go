@@ -22,13 +22,13 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// tendEvery is how often a leader compares Raft's configuration with the table of members, in
+// reconcileInterval is how often a leader compares Raft's configuration with the table of members, in
 // addition to every change of the table.
-const tendEvery = time.Second
+const reconcileInterval = time.Second
 
-// OwnGroup is what a node's own Raft group has in addition to a replicated log: its leader adds
+// RaftGroup is what a node's own Raft group has in addition to a replicated log: its leader adds
 // and removes members. With a host's log, the host decides who is a member.
-type OwnGroup interface {
+type RaftGroup interface {
 	replog.Log
 	Bootstrap(ctx context.Context) error
 	AddMember(ctx context.Context, peer replog.Peer) error
@@ -37,79 +37,79 @@ type OwnGroup interface {
 	TransferLeadership(ctx context.Context) error
 }
 
-var _ OwnGroup = (*replog.Raft)(nil)
+var _ RaftGroup = (*replog.Raft)(nil)
 
-// Members knows who is in the cluster and where, and keeps the log's members in step with the
+// Manager knows who is in the cluster and where, and keeps the log's members in step with the
 // table of members. It also finds out whether this node is a copy, or was rolled back.
-type Members struct {
-	trips  roundTrips
-	node   *local.Node
-	survey *survey.Survey
-	peers  []string // addresses from the configuration at which members may be
+type Manager struct {
+	roundTrips      roundTripTracker
+	node            *local.Node
+	survey          *survey.Survey
+	configuredAddrs []string // addresses from the configuration at which members may be
 
-	boot             bootID
-	Directory        *directory
-	Addresses        atomic.Pointer[addressExchange]
-	PeerIndexes      *peerIndexes
-	peerIndexAnswers peerIndexAnswers // which members have said in this boot what this node had
-	rotating         sync.Mutex       // held during an attempt to rotate the key
-	answering        sync.Map         // by an operator's fingerprint, the time.Time until which its connections stay open
+	bootID          bootID
+	Directory       *directory
+	AddressExchange atomic.Pointer[addressExchange]
+	PeerIndexes     *peerIndexes
+	rollbackChecks  rollbackCheckSet // which members have said in this boot what this node had
+	rotateMu        sync.Mutex       // held during an attempt to rotate the key
+	keepOpenUntil   sync.Map         // by an operator's fingerprint, the time.Time until which its connections stay open
 
 	removeAfter time.Duration // how long a member may be absent
-	absences    absences
+	absences    absenceTracker
 }
 
 // New reads what the node has noted of the members' addresses and logs. A damaged file is no error.
-func New(n *local.Node, survey *survey.Survey, peers []string, removeAfter time.Duration) *Members {
+func New(n *local.Node, survey *survey.Survey, peers []string, removeAfter time.Duration) *Manager {
 	indexes, err := OpenPeerIndexes(n.Files())
 	if err != nil {
 		n.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
 	}
-	ms := &Members{node: n, survey: survey, peers: peers, removeAfter: removeAfter, Directory: NewDirectory(n), PeerIndexes: indexes}
-	rand.Read(ms.boot[:])
+	ms := &Manager{node: n, survey: survey, configuredAddrs: peers, removeAfter: removeAfter, Directory: NewDirectory(n), PeerIndexes: indexes}
+	rand.Read(ms.bootID[:])
 	return ms
 }
 
 // Start begins all work on members that needs the log. The order does not matter.
-func (ms *Members) Start(m *local.Membership) {
-	ms.followTable(m)
-	ms.keepPeerIndexes(m.Log)
-	ms.compareStates(m.State)
-	ms.learnMembers()
-	ms.measureRoundTrips()
-	ms.followKey(m)
-	if group, ok := m.Log.(OwnGroup); ok {
-		ms.node.StartChangeLoop(nil, echoEvery, func(ctx context.Context) { ms.transferIfRefused(ctx, group) })
+func (ms *Manager) Start(m *local.Membership) {
+	ms.startTableWatchers(m)
+	ms.startPeerIndexLoops(m.Log)
+	ms.startDivergenceChecks(m.State)
+	ms.startMemberDiscovery()
+	ms.startRoundTripProbes()
+	ms.startKeyReconciler(m)
+	if group, ok := m.Log.(RaftGroup); ok {
+		ms.node.StartChangeLoop(nil, echoInterval, func(ctx context.Context) { ms.stepDownIfRefused(ctx, group) })
 	}
 }
 
-// followTable keeps connections, Raft's configuration and this node's own row
+// startTableWatchers keeps connections, Raft's configuration and this node's own row
 // in step with the table of members.
-func (ms *Members) followTable(m *local.Membership) {
+func (ms *Manager) startTableWatchers(m *local.Membership) {
 	members := m.State.Watch(fsm.TableMembers, fsm.TableRemoved)
 	access := m.State.Watch(fsm.TableRemoved, fsm.TableChanges, fsm.TableClients, fsm.TableGoverns)
 	removals := m.State.Watch(fsm.TableRemoved)
-	ms.node.StartChangeLoop(members, tendEvery, func(ctx context.Context) { ms.reconcileMembers(ctx, m.Log, removals) })
-	ms.node.Go(func(ctx context.Context) { ms.cutRemoved(ctx, access) })
+	ms.node.StartChangeLoop(members, reconcileInterval, func(ctx context.Context) { ms.reconcileIfLeader(ctx, m.Log, removals) })
+	ms.node.Go(func(ctx context.Context) { ms.disconnectRemovedLoop(ctx, access) })
 	remembered := m.State.Watch(fsm.TableMembers)
-	ms.node.Go(func(ctx context.Context) { ms.rememberMembers(ctx, remembered) })
-	ms.node.Go(ms.announceAddress)
+	ms.node.Go(func(ctx context.Context) { ms.saveMemberListLoop(ctx, remembered) })
+	ms.node.Go(ms.syncListedAddress)
 }
 
-// reconcileMembers works while this node leads. It changes Raft's configuration to match the
+// reconcileIfLeader works while this node leads. It changes Raft's configuration to match the
 // table of members, or the table to match a host's log. What fails is tried again at the next
 // call.
-func (ms *Members) reconcileMembers(ctx context.Context, log replog.Log, removals <-chan struct{}) {
+func (ms *Manager) reconcileIfLeader(ctx context.Context, log replog.Log, removals <-chan struct{}) {
 	host, hosted := log.(*hostlog.Log)
-	if hosted && !host.Leads() {
-		ms.absences.forget()
+	if hosted && !host.HasLeaderRole() {
+		ms.absences.reset()
 	}
 	if log.IsLeader() {
 		var err error
 		if hosted {
-			err = ms.followHost(ctx, host)
+			err = ms.reconcileWithHostLog(ctx, host)
 		} else {
-			err = ms.reconcile(ctx, log.(OwnGroup), removals)
+			err = ms.reconcileRaftConfig(ctx, log.(RaftGroup), removals)
 		}
 		if err != nil && ctx.Err() == nil {
 			ms.node.Logger().Info("members: the log's members and the table of members still differ", "reason", err)
@@ -117,9 +117,9 @@ func (ms *Members) reconcileMembers(ctx context.Context, log replog.Log, removal
 	}
 }
 
-// reconcile removes servers first: a removed node stops at once, and the leader may lack a majority until Raft has
+// reconcileRaftConfig removes servers first: a removed node stops at once, and the leader may lack a majority until Raft has
 // followed. For the same reason, a further removal ends the wait for a new member.
-func (ms *Members) reconcile(ctx context.Context, group OwnGroup, removals <-chan struct{}) error {
+func (ms *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, removals <-chan struct{}) error {
 	select {
 	case <-removals: // the view has that removal
 	default:
@@ -129,7 +129,7 @@ func (ms *Members) reconcile(ctx context.Context, group OwnGroup, removals <-cha
 	inRaft, listed := map[string]replog.Member{}, map[string]string{}
 	for _, m := range group.Stats().Members {
 		inRaft[m.ID], listed[m.Addr] = m, m.ID
-		if _, member := view.Member(idOf(m)); member {
+		if _, member := view.Member(serverNodeID(m)); member {
 			continue
 		} else if err := ms.node.Failpoint(ctx, "removal committed"); err != nil {
 			return err
@@ -149,7 +149,7 @@ func (ms *Members) reconcile(ctx context.Context, group OwnGroup, removals <-cha
 	})
 	for m := range view.Members() {
 		present, ok := inRaft[m.ID.String()]
-		peer := replog.Peer{ID: m.ID.String(), Addr: freeAddress(listed, m.ID.String(), m.Addr)}
+		peer := replog.Peer{ID: m.ID.String(), Addr: uniqueAddress(listed, m.ID.String(), m.Addr)}
 		switch {
 		case !ok:
 			errs = append(errs, group.AddMember(ctx, peer))
@@ -165,47 +165,47 @@ func (ms *Members) reconcile(ctx context.Context, group OwnGroup, removals <-cha
 	return errors.Join(errs...)
 }
 
-// idOf returns the node ID of a server in Raft's configuration.
-func idOf(server replog.Member) (id dkek.NodeID) {
+// serverNodeID returns the node ID of a server in Raft's configuration.
+func serverNodeID(server replog.Member) (id dkek.NodeID) {
 	local.DecodeID(id[:], server.ID)
 	return id
 }
 
-// farewell is how long connections to a removed member stay open, so that Raft can tell it of
+// disconnectDelay is how long connections to a removed member stay open, so that Raft can tell it of
 // its removal. The member then stops and says why, instead of waiting for ever for members that
 // refuse it.
-const farewell = time.Second
+const disconnectDelay = time.Second
 
-// answerTime limits [Members.DelayCut]. It allows for the commit and for the wait for a required audit sink.
-const answerTime = 20 * time.Second
+// pendingResponseTimeout limits [Members.DelayDisconnect]. It allows for the commit and for the wait for a required audit sink.
+const pendingResponseTimeout = 20 * time.Second
 
-// DelayCut keeps an operator's connections open until shortly after answered is called, since the request may remove
+// DelayDisconnect keeps an operator's connections open until shortly after answered is called, since the request may remove
 // that operator. Further requests on them are refused all the same.
-func (ms *Members) DelayCut(f dkek.Fingerprint) (answered func()) {
+func (ms *Manager) DelayDisconnect(f dkek.Fingerprint) (answered func()) {
 	if _, operator := ms.node.View().Operator(f); !operator {
 		return func() {}
 	}
-	limit := time.Now().Add(answerTime)
-	ms.answering.Store(f, limit)
-	return func() { ms.answering.CompareAndSwap(f, limit, time.Now().Add(farewell)) }
+	limit := time.Now().Add(pendingResponseTimeout)
+	ms.keepOpenUntil.Store(f, limit)
+	return func() { ms.keepOpenUntil.CompareAndSwap(f, limit, time.Now().Add(disconnectDelay)) }
 }
 
-// cutAnswered cuts the removed callers that wait for no answer, and deletes them from the set.
-func (ms *Members) cutAnswered(removed map[dkek.Fingerprint]bool) {
+// disconnectUnlessDelayed cuts the removed callers that wait for no answer, and deletes them from the set.
+func (ms *Manager) disconnectUnlessDelayed(removed map[dkek.Fingerprint]bool) {
 	for f := range removed {
-		if until, ok := ms.answering.Load(f); !ok || time.Now().After(until.(time.Time)) {
+		if until, ok := ms.keepOpenUntil.Load(f); !ok || time.Now().After(until.(time.Time)) {
 			ms.node.Server().Disconnect(transport.Fingerprint(f))
-			ms.answering.Delete(f)
+			ms.keepOpenUntil.Delete(f)
 			delete(removed, f)
 		}
 	}
 }
 
-// cutRemoved closes the connections of members, clients and operators that were removed. At
+// disconnectRemovedLoop closes the connections of members, clients and operators that were removed. At
 // regular intervals it also closes those of members that this node believed in only before it
 // had caught up: their removal does not change its state.
-func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
-	tick := wait.Tick(tendEvery)
+func (ms *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan struct{}) {
+	tick := wait.Tick(reconcileInterval)
 	known, uncut := map[dkek.Fingerprint]bool{}, map[dkek.Fingerprint]bool{}
 	var until time.Time
 	for {
@@ -213,8 +213,8 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 		case <-ctx.Done():
 			return
 		case <-tick:
-			tick = wait.Tick(tendEvery)
-			ms.cutAnswered(uncut)
+			tick = wait.Tick(reconcileInterval)
+			ms.disconnectUnlessDelayed(uncut)
 			if time.Now().After(until) {
 				ms.node.Server().DisconnectRemoved()
 			}
@@ -222,10 +222,10 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 		case <-changed:
 		}
 		view := ms.node.View()
-		present := fingerprints(view)
+		present := admittedFingerprints(view)
 		for f, member := range known {
 			if _, there := present[f]; !there && member {
-				until = time.Now().Add(farewell)
+				until = time.Now().Add(disconnectDelay)
 			} else if !there {
 				uncut[f] = true
 			}
@@ -233,7 +233,7 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 		for f := range present { // it may have been added again
 			delete(uncut, f)
 		}
-		ms.cutAnswered(uncut)
+		ms.disconnectUnlessDelayed(uncut)
 		known = present
 		if removed, ok := view.Removed(ms.node.ID()); ok {
 			ms.node.StopWithError(local.RemovedError(strconv.FormatUint(removed.Index, 10)))
@@ -242,8 +242,8 @@ func (ms *Members) cutRemoved(ctx context.Context, changed <-chan struct{}) {
 	}
 }
 
-// fingerprints returns the keys that may speak to this node, and whether each is a member's.
-func fingerprints(view *fsm.View) map[dkek.Fingerprint]bool {
+// admittedFingerprints returns the keys that may speak to this node, and whether each is a member's.
+func admittedFingerprints(view *fsm.View) map[dkek.Fingerprint]bool {
 	present := map[dkek.Fingerprint]bool{}
 	for m := range view.Members() {
 		present[m.Fingerprint] = true
@@ -259,8 +259,8 @@ func fingerprints(view *fsm.View) map[dkek.Fingerprint]bool {
 	return present
 }
 
-// rememberMembers writes down who is a member whenever that changes.
-func (ms *Members) rememberMembers(ctx context.Context, changed <-chan struct{}) {
+// saveMemberListLoop writes down who is a member whenever that changes.
+func (ms *Manager) saveMemberListLoop(ctx context.Context, changed <-chan struct{}) {
 	var last []MemberIdentity
 	for {
 		select {
@@ -269,10 +269,10 @@ func (ms *Members) rememberMembers(ctx context.Context, changed <-chan struct{})
 		case <-changed:
 		}
 		list := MemberListOf(ms.node.View())
-		if learned := ms.Directory.Learned.Load(); learned != nil && learned.Index > list.Index || slices.Equal(list.Members, last) {
+		if learned := ms.Directory.StartupList.Load(); learned != nil && learned.Index > list.Index || slices.Equal(list.Members, last) {
 			continue // older than what is written, or the same
 		}
-		if err := ms.Directory.Remember(list); err != nil {
+		if err := ms.Directory.SaveMemberList(list); err != nil {
 			ms.node.Logger().Error("members: the list could not be saved", "reason", err)
 			continue
 		}

@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// MethodPropose asks the leader to append a [Proposal] to the log.
+// MethodPropose asks the leader to append a [ProposeRequest] to the log.
 const MethodPropose = "log.propose"
 
 // MethodReadIndex asks the leader for the index that a state must have reached for a current read.
@@ -24,21 +24,21 @@ const MethodReadIndex = "log.read-index"
 
 // Methods of peer calls that carry the log.
 const (
-	MethodApplied = "log.applied"
-	// MethodReadInTerm is MethodReadIndex with the caller's term. Members before 0.5.0 do not know it.
-	MethodReadInTerm = "log.read-in-term"
+	MethodAppliedIndex = "log.applied"
+	// MethodReadIndexInTerm is MethodReadIndex with the caller's term. Members before 0.5.0 do not know it.
+	MethodReadIndexInTerm = "log.read-in-term"
 	// MethodHostTerm asks for the Raft term of the program around a member. Members of older
 	// versions do not know it.
 	MethodHostTerm = "log.host-term"
 )
 
-// Proposal is an encoded command that a member passes to the leader.
-type Proposal struct {
+// ProposeRequest is an encoded command that a member passes to the leader.
+type ProposeRequest struct {
 	Command []byte `cbor:"1,keyasint"`
 }
 
-// Proposed is what became of a proposal that was applied.
-type Proposed struct {
+// ProposeResponse is what became of a proposal that was applied.
+type ProposeResponse struct {
 	Index    uint64     `cbor:"1,keyasint"`
 	Err      *fsm.Error `cbor:"2,keyasint,omitempty"`
 	Value    fsm.Value  `cbor:"3,keyasint"`
@@ -55,73 +55,73 @@ type LogTerm struct {
 	Term uint64 `cbor:"1,keyasint"`
 }
 
-// PeerLog asks other members' logs.
-type PeerLog struct {
+// PeerLogClient asks other members' logs.
+type PeerLogClient struct {
 	Node      *local.Node
 	Directory *directory
 }
 
-// ProposeHere implements PeerCalls.
-func (p PeerLog) ProposeHere(ctx context.Context, leader replog.Peer, command []byte) (replog.Applied, error) {
-	var answer Proposed
-	err := p.ask(ctx, leader, MethodPropose, Proposal{command}, &answer)
+// ForwardProposal implements PeerClient.
+func (p PeerLogClient) ForwardProposal(ctx context.Context, leader replog.Peer, command []byte) (replog.AppliedCommand, error) {
+	var answer ProposeResponse
+	err := p.call(ctx, leader, MethodPropose, ProposeRequest{command}, &answer)
 	var refused *fsm.Error
 	if errors.As(err, &refused) {
-		return replog.Applied{}, &replog.RefusedError{Cause: refused}
+		return replog.AppliedCommand{}, &replog.RefusedError{Cause: refused}
 	}
 	if err != nil {
-		return replog.Applied{}, err
+		return replog.AppliedCommand{}, err
 	}
-	return replog.Applied{Index: answer.Index, Result: fsm.Result{
+	return replog.AppliedCommand{Index: answer.Index, Result: fsm.Result{
 		Index: answer.Index, Err: answer.Err, Value: answer.Value, Repeated: answer.Repeated,
 	}}, nil
 }
 
-// ReadIndex implements PeerCalls.
-func (p PeerLog) ReadIndex(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
+// ReadIndex implements PeerClient.
+func (p PeerLogClient) ReadIndex(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
 	var at LogIndex
 	var err error
-	plain := term == 0 || term == p.Directory.oldLeaderTerm.Load()
+	plain := term == 0 || term == p.Directory.legacyLeaderTerm.Load()
 	if !plain {
-		err = p.ask(ctx, leader, MethodReadInTerm, LogTerm{term}, &at)
+		err = p.call(ctx, leader, MethodReadIndexInTerm, LogTerm{term}, &at)
 		if plain = local.IsUnknownMethod(err); plain {
-			p.Directory.oldLeaderTerm.Store(term)
+			p.Directory.legacyLeaderTerm.Store(term)
 		}
 	}
 	if plain {
-		err = p.ask(ctx, leader, MethodReadIndex, local.Empty{}, &at)
+		err = p.call(ctx, leader, MethodReadIndex, local.Empty{}, &at)
 	}
 	if local.IsPeerResponse(err) {
-		err = replog.Answered(err)
+		err = replog.MarkRemoteError(err)
 	}
 	return at.Index, err
 }
 
-// AppliedIndex implements PeerCalls.
-func (p PeerLog) AppliedIndex(ctx context.Context, peer replog.Peer) (uint64, error) {
+// AppliedIndex implements PeerClient.
+func (p PeerLogClient) AppliedIndex(ctx context.Context, peer replog.Peer) (uint64, error) {
 	var at LogIndex
-	err := p.ask(ctx, peer, MethodApplied, local.Empty{}, &at)
+	err := p.call(ctx, peer, MethodAppliedIndex, local.Empty{}, &at)
 	return at.Index, err
 }
 
 // LogEnd asks a member where its log ends, at the address that Raft's streams use.
-func (p PeerLog) LogEnd(ctx context.Context, peer replog.Peer) (end replog.End, err error) {
-	if m, ok := p.Directory.named(raft.ServerID(peer.ID)); ok {
+func (p PeerLogClient) LogEnd(ctx context.Context, peer replog.Peer) (end replog.LogEnd, err error) {
+	if m, ok := p.Directory.memberByServerID(raft.ServerID(peer.ID)); ok {
 		peer.Addr = m.Addr
 	}
-	err = p.ask(ctx, peer, MethodLogEnd, local.Empty{}, &end)
+	err = p.call(ctx, peer, MethodLogEnd, local.Empty{}, &end)
 	return end, err
 }
 
 // HostTerm asks a member for the Raft term of the program around it.
-func (p PeerLog) HostTerm(ctx context.Context, peer replog.Peer) (uint64, error) {
+func (p PeerLogClient) HostTerm(ctx context.Context, peer replog.Peer) (uint64, error) {
 	var at LogTerm
-	err := p.ask(ctx, peer, MethodHostTerm, local.Empty{}, &at)
+	err := p.call(ctx, peer, MethodHostTerm, local.Empty{}, &at)
 	return at.Term, err
 }
 
-func (p PeerLog) ask(ctx context.Context, to replog.Peer, method string, request, answer any) error {
-	m, ok := p.Directory.named(raft.ServerID(to.ID))
+func (p PeerLogClient) call(ctx context.Context, to replog.Peer, method string, request, answer any) error {
+	m, ok := p.Directory.memberByServerID(raft.ServerID(to.ID))
 	if !ok {
 		return fmt.Errorf("%w: no member has the ID %s", replog.ErrNotAppended, to.ID)
 	}
@@ -133,36 +133,36 @@ func (p PeerLog) ask(ctx context.Context, to replog.Peer, method string, request
 	return err
 }
 
-// HandleLog answers the calls of other members' PeerLog.
-func (ms *Members) HandleLog(log replog.Log) {
-	local.Handle(ms.node, MethodPropose, func(ctx context.Context, from *fsm.Member, q Proposal) (Proposed, error) {
+// HandleLogCalls answers the calls of other members' PeerLogClient.
+func (ms *Manager) HandleLogCalls(log replog.Log) {
+	local.Handle(ms.node, MethodPropose, func(ctx context.Context, from *fsm.Member, q ProposeRequest) (ProposeResponse, error) {
 		// A member vouches for its own callers, never for another member's.
 		command, err := fsm.Decode(q.Command)
 		if err != nil {
-			return Proposed{}, &fsm.Error{Code: fsm.BadRequest, Message: "the command cannot be read"}
+			return ProposeResponse{}, &fsm.Error{Code: fsm.BadRequest, Message: "the command cannot be read"}
 		}
 		if command.Actor.Node != from.ID {
-			return Proposed{}, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node)}
+			return ProposeResponse{}, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node)}
 		}
 		if err := ms.node.FencedErr(); err != nil {
-			return Proposed{}, replog.NotAppended(err)
+			return ProposeResponse{}, replog.WrapNotAppended(err)
 		}
-		applied, err := log.ProposeHere(ctx, q.Command)
+		applied, err := log.ProposeAsLeader(ctx, q.Command)
 		if err != nil {
-			return Proposed{}, err
+			return ProposeResponse{}, err
 		}
 		result, _ := applied.Result.(fsm.Result)
-		return Proposed{applied.Index, result.Err, result.Value, result.Repeated}, nil
+		return ProposeResponse{applied.Index, result.Err, result.Value, result.Repeated}, nil
 	})
 	local.Handle(ms.node, MethodReadIndex, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (LogIndex, error) {
-		index, err := log.ReadIndex(ctx, replog.Asker{})
+		index, err := log.ReadIndex(ctx, replog.ReadRequester{})
 		return LogIndex{index}, err
 	})
-	local.Handle(ms.node, MethodReadInTerm, func(ctx context.Context, from *fsm.Member, q LogTerm) (LogIndex, error) {
-		index, err := log.ReadIndex(ctx, replog.Asker{ID: from.ID.String(), Term: q.Term})
+	local.Handle(ms.node, MethodReadIndexInTerm, func(ctx context.Context, from *fsm.Member, q LogTerm) (LogIndex, error) {
+		index, err := log.ReadIndex(ctx, replog.ReadRequester{ID: from.ID.String(), Term: q.Term})
 		return LogIndex{index}, err
 	})
-	local.Handle(ms.node, MethodApplied, func(context.Context, *fsm.Member, local.Empty) (LogIndex, error) {
+	local.Handle(ms.node, MethodAppliedIndex, func(context.Context, *fsm.Member, local.Empty) (LogIndex, error) {
 		return LogIndex{log.AppliedIndex()}, nil
 	})
 	if hosted, ok := log.(*hostlog.Log); ok {
@@ -172,44 +172,44 @@ func (ms *Members) HandleLog(log replog.Log) {
 	}
 }
 
-// MemberStreams carry Raft to members by their node IDs. The addresses in Raft's configuration
+// RaftStreamLayer carry Raft to members by their node IDs. The addresses in Raft's configuration
 // are those last committed. They lead nowhere if most members have moved since. Members of
 // older versions use them, and this one shows them.
-type MemberStreams struct {
+type RaftStreamLayer struct {
 	*transport.RaftLayer
 	Directory *directory
 }
 
 // ServerAddr implements raft.ServerAddressProvider. Dial takes this ID, and idle streams are
 // kept under it.
-func (MemberStreams) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
+func (RaftStreamLayer) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 	return raft.ServerAddress(id), nil
 }
 
 // Dial implements raft.StreamLayer. It reaches the member that has this node ID, wherever that
 // is, and checks its key: Raft counts the answers as this member's.
-func (s MemberStreams) Dial(id raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	m, ok := s.Directory.named(raft.ServerID(id))
+func (s RaftStreamLayer) Dial(id raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	m, ok := s.Directory.memberByServerID(raft.ServerID(id))
 	if !ok {
 		return nil, fmt.Errorf("node: raft: no member has the ID %s: %w", id, transport.ErrNotMember)
 	}
 	return s.DialMember(transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}, timeout)
 }
 
-// Key implements departures.
-func (s MemberStreams) Key(id raft.ServerID) (transport.Fingerprint, bool) {
-	m, ok := s.Directory.named(id)
+// MemberFingerprint implements departures.
+func (s RaftStreamLayer) MemberFingerprint(id raft.ServerID) (transport.Fingerprint, bool) {
+	m, ok := s.Directory.memberByServerID(id)
 	return transport.Fingerprint(m.Fingerprint), ok
 }
 
 // MethodLogEnd asks a member where its log ends.
 const MethodLogEnd = "log.end"
 
-// AnswerLogEnd tells members where this node's log ends, even while the node has no state yet:
+// HandleLogEnd tells members where this node's log ends, even while the node has no state yet:
 // a recovery of the cluster needs it.
-func (ms *Members) AnswerLogEnd(log replog.Log) error {
+func (ms *Manager) HandleLogEnd(log replog.Log) error {
 	return ms.node.Server().Peers().Handle(MethodLogEnd, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
 		stats := log.Stats()
-		return local.WireEncoder.Marshal(replog.End{Term: stats.LastTerm, Index: stats.LastIndex})
+		return local.WireEncoder.Marshal(replog.LogEnd{Term: stats.LastTerm, Index: stats.LastIndex})
 	})
 }

@@ -47,8 +47,8 @@ func forgeProposal(ctx context.Context, n *node.Node, leader dkek.NodeID, actor 
 	if err != nil {
 		return err
 	}
-	var answer members.Proposed
-	if err := clustertest.LocalOf(n).CallMember(ctx, leader, members.MethodPropose, members.Proposal{Command: command}, &answer); err != nil {
+	var answer members.ProposeResponse
+	if err := clustertest.LocalOf(n).CallMember(ctx, leader, members.MethodPropose, members.ProposeRequest{Command: command}, &answer); err != nil {
 		return err
 	}
 	if answer.Err != nil {

@@ -14,7 +14,7 @@ import (
 )
 
 // Leave is Node.Leave.
-func (ms *Members) Leave(ctx context.Context, reason string) error {
+func (ms *Manager) Leave(ctx context.Context, reason string) error {
 	if _, err := ms.node.Membership(); err != nil {
 		return err
 	}
@@ -24,18 +24,18 @@ func (ms *Members) Leave(ctx context.Context, reason string) error {
 
 // Propose commits a request that this node got. It refuses every removal of a member that is
 // needed, also if the member itself asks for it.
-func (ms *Members) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
+func (ms *Manager) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	if remove, ok := command.Body.(*fsm.MemberRemove); ok {
 		view, err := ms.node.LatestView(ctx)
 		if err != nil {
-			view = ms.node.View() // with this view, canSpare says why nothing can be removed
+			view = ms.node.View() // with this view, checkRemoval says why nothing can be removed
 		} else if err := ms.awaitEarlierRemovals(ctx, view); err != nil {
 			return fsm.Result{}, err
 		}
 		if _, operator := view.Operator(command.Actor.Who); remove.AcceptLoss && !operator {
 			return fsm.Result{}, &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator may accept the loss of a share"}
 		}
-		if err := ms.canSpare(ctx, view, remove); err != nil {
+		if err := ms.checkRemoval(ctx, view, remove); err != nil {
 			return fsm.Result{}, err
 		}
 		if remove.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
@@ -46,33 +46,33 @@ func (ms *Members) Propose(ctx context.Context, command fsm.Command) (fsm.Result
 	return ms.node.Propose(ctx, command)
 }
 
-// followTime is how long a removal waits for Raft's configuration to follow the removal before it.
-const followTime = 5 * time.Second
+// earlierRemovalTimeout is how long a removal waits for Raft's configuration to follow the removal before it.
+const earlierRemovalTimeout = 5 * time.Second
 
 // awaitEarlierRemovals waits until Raft's configuration has no voter that the state has removed. Such a node stops, and
-// canSpare counts only the members of the state. So with a second one, Raft could lack its majority for good.
-func (ms *Members) awaitEarlierRemovals(ctx context.Context, view *fsm.View) error {
+// checkRemoval counts only the members of the state. So with a second one, Raft could lack its majority for good.
+func (ms *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) error {
 	m, err := ms.node.Membership()
 	if err != nil {
 		return err
 	}
-	group, own := m.Log.(OwnGroup)
+	group, own := m.Log.(RaftGroup)
 	stillVotes := func(server replog.Member) bool {
-		_, removed := view.Removed(idOf(server))
+		_, removed := view.Removed(serverNodeID(server))
 		return removed && server.Voter
 	}
-	end := time.Now().Add(ms.node.ScaleTimeout(followTime))
+	end := time.Now().Add(ms.node.ScaleTimeout(earlierRemovalTimeout))
 	for own && slices.ContainsFunc(group.Stats().Members, stillVotes) {
-		if time.Now().After(end) || !wait.Sleep(ctx, followTime/500) {
+		if time.Now().After(end) || !wait.Sleep(ctx, earlierRemovalTimeout/500) {
 			return fmt.Errorf("node: %w: the log still counts the vote of a removed member", replog.ErrNotAppended)
 		}
 	}
 	return nil
 }
 
-// canSpare refuses a removal unless the other members that answer now are a majority, and can bring the keys back. The
+// checkRemoval refuses a removal unless the other members that answer now are a majority, and can bring the keys back. The
 // state counts rows, not running members, so the node that gets the request checks before it proposes.
-func (ms *Members) canSpare(ctx context.Context, view *fsm.View, remove *fsm.MemberRemove) error {
+func (ms *Manager) checkRemoval(ctx context.Context, view *fsm.View, remove *fsm.MemberRemove) error {
 	gone, ok := view.Member(remove.Node)
 	if !ok {
 		return nil // the state refuses it, or repeats its answer
@@ -80,7 +80,7 @@ func (ms *Members) canSpare(ctx context.Context, view *fsm.View, remove *fsm.Mem
 	facts := ms.survey.Verified(ctx, view)
 	loss := facts.Removal(gone.ID)
 	if ms.node.CountsForQuorum(gone) {
-		if err := ms.canSpareVoter(view, gone); err != nil {
+		if err := ms.checkQuorumWithout(view, gone); err != nil {
 			return err
 		}
 	}
@@ -104,7 +104,7 @@ func (ms *Members) canSpare(ctx context.Context, view *fsm.View, remove *fsm.Mem
 	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
 }
 
-func (ms *Members) canSpareVoter(view *fsm.View, gone *fsm.Member) error {
+func (ms *Manager) checkQuorumWithout(view *fsm.View, gone *fsm.Member) error {
 	voters, able := 0, 0
 	var silent []string
 	for _, m := range local.SortedMembers(view) {

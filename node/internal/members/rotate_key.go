@@ -14,20 +14,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// tendKeyEvery is how often an unfinished rotation is continued, in addition to every change of
+// keyReconcileInterval is how often an unfinished rotation is continued, in addition to every change of
 // the table of members.
-const tendKeyEvery = time.Second
+const keyReconcileInterval = time.Second
 
-// MethodKnownKey asks a member which key of the caller it has written to its disk.
-const MethodKnownKey = "member.known-key"
+// MethodSavedKey asks a member which key of the caller it has written to its disk.
+const MethodSavedKey = "member.known-key"
 
-// knownKey is the caller's key in the answering node's MembersFile.
-type knownKey struct {
+// savedKeyResponse is the caller's key in the answering node's MemberListFile.
+type savedKeyResponse struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 }
 
 // RotateNodeKey is Node.RotateNodeKey.
-func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
+func (ms *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 	if err := ms.node.SealedErr(); err != nil {
 		return dkek.Fingerprint{}, err
 	}
@@ -35,12 +35,12 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 		return dkek.Fingerprint{}, err
 	}
 	if err := ms.node.AuditErr(); err != nil {
-		return dkek.Fingerprint{}, replog.NotAppended(err)
+		return dkek.Fingerprint{}, replog.WrapNotAppended(err)
 	}
-	ms.rotating.Lock()
-	defer ms.rotating.Unlock()
+	ms.rotateMu.Lock()
+	defer ms.rotateMu.Unlock()
 	if who := ms.node.Identity(); who.PreviousKey != nil {
-		if err := ms.forgetFormer(ctx); err != nil {
+		if err := ms.dropPreviousKey(ctx); err != nil {
 			return dkek.Fingerprint{}, &fsm.Error{
 				Code:    fsm.WrongState,
 				Message: "the key was rotated, and not every member knows it yet: bring it back or remove it: " + err.Error(),
@@ -60,7 +60,7 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 	if err := ms.node.Failpoint(ctx, "next key written"); err != nil {
 		return dkek.Fingerprint{}, err
 	}
-	err := ms.finishRotation(ctx)
+	err := ms.finishRotationLocked(ctx)
 	if err != nil && fresh && !errors.Is(err, replog.ErrOutcomeUnknown) && ctx.Err() == nil {
 		err = errors.Join(err, ms.node.UpdateIdentity(func(who *local.Identity) bool { who.NextKey = nil; return true }))
 	}
@@ -70,14 +70,14 @@ func (ms *Members) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) 
 	return ms.node.Fingerprint(), ms.node.AwaitAudit(ctx)
 }
 
-// finishRotation commits the change to the next key if that has not happened yet, and makes the
+// finishRotationLocked commits the change to the next key if that has not happened yet, and makes the
 // node use it. The caller holds rotating.
-func (ms *Members) finishRotation(ctx context.Context) error {
+func (ms *Manager) finishRotationLocked(ctx context.Context) error {
 	view, err := ms.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	if err := ms.adoptKey(view); err != nil || ms.node.Identity().NextKey == nil {
+	if err := ms.adoptNextKeyIfCommitted(view); err != nil || ms.node.Identity().NextKey == nil {
 		return err
 	}
 	who := ms.node.Identity()
@@ -97,12 +97,12 @@ func (ms *Members) finishRotation(ctx context.Context) error {
 	if err := ms.node.Failpoint(ctx, "rotation committed"); err != nil {
 		return errors.Join(replog.ErrOutcomeUnknown, err)
 	}
-	return ms.adoptKey(ms.node.View())
+	return ms.adoptNextKeyIfCommitted(ms.node.View())
 }
 
-// adoptKey makes the node use the next key if the table of members names it: the table decides
+// adoptNextKeyIfCommitted makes the node use the next key if the table of members names it: the table decides
 // which key is the node's.
-func (ms *Members) adoptKey(view *fsm.View) error {
+func (ms *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 	row, ok := view.Member(ms.node.ID())
 	if !ok {
 		return nil
@@ -118,9 +118,9 @@ func (ms *Members) adoptKey(view *fsm.View) error {
 	})
 }
 
-// forgetFormer drops the former key when every member has written down the present one. Its
+// dropPreviousKey drops the former key when every member has written down the present one. Its
 // error names the members that have not.
-func (ms *Members) forgetFormer(ctx context.Context) error {
+func (ms *Manager) dropPreviousKey(ctx context.Context) error {
 	view, err := ms.node.LatestView(ctx) // a state that was just started may lack members
 	if err != nil {
 		return err
@@ -131,9 +131,9 @@ func (ms *Members) forgetFormer(ctx context.Context) error {
 		if m.ID == ms.node.ID() {
 			continue
 		}
-		var known knownKey
+		var known savedKeyResponse
 		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
-		err := ms.node.CallMember(call, m.ID, MethodKnownKey, local.Empty{}, &known)
+		err := ms.node.CallMember(call, m.ID, MethodSavedKey, local.Empty{}, &known)
 		cancel()
 		if err != nil || known.Fingerprint != own {
 			missing = append(missing, m.Name)
@@ -149,34 +149,34 @@ func (ms *Members) forgetFormer(ctx context.Context) error {
 	})
 }
 
-// followKey finishes a rotation that an earlier process began, adopts the key that the table of
+// startKeyReconciler finishes a rotation that an earlier process began, adopts the key that the table of
 // members names, and drops the former key when no member needs it.
-func (ms *Members) followKey(m *local.Membership) {
-	local.Handle(ms.node, MethodKnownKey, func(_ context.Context, from *fsm.Member, _ local.Empty) (knownKey, error) {
-		return knownKey{ms.Directory.writtenKey(from.ID)}, nil
+func (ms *Manager) startKeyReconciler(m *local.Membership) {
+	local.Handle(ms.node, MethodSavedKey, func(_ context.Context, from *fsm.Member, _ local.Empty) (savedKeyResponse, error) {
+		return savedKeyResponse{ms.Directory.savedFingerprint(from.ID)}, nil
 	})
-	ms.node.StartChangeLoop(m.State.Watch(fsm.TableMembers), tendKeyEvery, func(ctx context.Context) {
+	ms.node.StartChangeLoop(m.State.Watch(fsm.TableMembers), keyReconcileInterval, func(ctx context.Context) {
 		if err := ms.reconcileKey(ctx); err != nil && ctx.Err() == nil {
 			ms.node.Logger().Debug("the rotation of the node's key is not finished yet", "reason", err)
 		}
 	})
 }
 
-func (ms *Members) reconcileKey(ctx context.Context) error {
+func (ms *Manager) reconcileKey(ctx context.Context) error {
 	if who := ms.node.Identity(); who.NextKey == nil && who.PreviousKey == nil {
 		return nil
 	}
-	if err := ms.adoptKey(ms.node.View()); err != nil {
+	if err := ms.adoptNextKeyIfCommitted(ms.node.View()); err != nil {
 		return err
 	}
-	if !ms.rotating.TryLock() {
+	if !ms.rotateMu.TryLock() {
 		return nil // RotateNodeKey is running
 	}
-	defer ms.rotating.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(ceremony.StepTimeout))
+	defer ms.rotateMu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(ceremony.PeerCallTimeout))
 	defer cancel()
 	if ms.node.Identity().NextKey != nil {
-		return ms.finishRotation(ctx)
+		return ms.finishRotationLocked(ctx)
 	}
-	return ms.forgetFormer(ctx)
+	return ms.dropPreviousKey(ctx)
 }

@@ -53,10 +53,10 @@ type usedOrder struct {
 // Orders carries out what operators have signed for this node's device.
 type Orders struct {
 	Node       *local.Node
-	Pins       *approval.Pins
+	Pins       *approval.PinnedOperators
 	Device     *device.Device
 	Keys       *keys.Keys
-	Ceremonies *ceremony.Ceremonies
+	Ceremonies *ceremony.Manager
 	mu         sync.Mutex // the file
 }
 
@@ -65,8 +65,8 @@ type Orders struct {
 func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 	n := o.Node
 	view, unconfirmed := n.BestEffortView(ctx) // the operator may have been added a moment ago
-	o.Pins.CatchUp(view)
-	s, err := fsm.VerifyDeviceStatement(o.Pins.Set(), q.Statement, q.By)
+	o.Pins.Sync(view)
+	s, err := fsm.VerifyDeviceStatement(o.Pins.Current(), q.Statement, q.By)
 	if err == nil {
 		err = o.meansThis(ctx, s)
 	}
@@ -82,16 +82,16 @@ func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 	if err := o.takePermit(ctx, view, s.Permit(q.By.Operator)); err != nil {
 		return api.Ack{}, err
 	}
-	operator, _ := o.Pins.Set().Find(q.By.Operator)
+	operator, _ := o.Pins.Current().Find(q.By.Operator)
 	log := n.Logger().With("act", s.Act, "serial", s.DeviceSerial, "slot", s.Slot, "name", s.Name, "operator", operator.Name)
 	log.Warn("device: an operator's order is received") // the node may end before the result is logged
 	if s.Act == fsm.ActWipe {
-		err = o.Device.Wipe(ctx, s.DeviceSerial, o.Ceremonies.CanRefill)
+		err = o.Device.Wipe(ctx, s.DeviceSerial, o.Ceremonies.CheckCanReprovision)
 	} else {
 		err = o.decideAside(ctx, local.Caller{Kind: local.CallerOperator, Fingerprint: q.By.Operator, Name: operator.Name}, s)
 	}
 	if err != nil {
-		log.Warn("device: an operator's order has failed", "reason", device.WithoutPath(err))
+		log.Warn("device: an operator's order has failed", "reason", device.RedactPINPath(err))
 	} else {
 		log.Warn("device: an operator's order is carried out")
 	}
@@ -104,7 +104,7 @@ func (o *Orders) WipeForSocket(ctx context.Context, node dkek.NodeID, serial str
 	if node != o.Node.ID() {
 		return &api.Error{Code: api.CodeForbidden, Message: "the socket wipes this node's own device only", Hint: "ask as an operator"}
 	}
-	return o.Device.Wipe(ctx, serial, o.Ceremonies.CanRefill)
+	return o.Device.Wipe(ctx, serial, o.Ceremonies.CheckCanReprovision)
 }
 
 // meansThis refuses an order for another node, device or incarnation.
@@ -193,10 +193,10 @@ func (o *Orders) load() ([]usedOrder, error) {
 // decideAside adopts or deletes an object that is kept aside, as an operator has signed.
 func (o *Orders) decideAside(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
 	if s.Act == fsm.ActDelete {
-		return o.Keys.DeleteAside(ctx, caller, hsm.Slot(s.Slot))
+		return o.Keys.DeleteQuarantined(ctx, caller, hsm.Slot(s.Slot))
 	}
 	_, err := o.Keys.Adopt(ctx, caller, hsm.Slot(s.Slot), s.Name)
-	if errors.Is(err, fsm.NotFound) && keys.WasAdopted(o.Node.View(), s.Name) {
+	if errors.Is(err, fsm.NotFound) && keys.HasImportedVersion(o.Node.View(), s.Name) {
 		return o.Node.AwaitAudit(ctx) // an earlier order adopted it, and the answer was lost
 	}
 	return err

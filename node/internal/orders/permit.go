@@ -12,8 +12,8 @@ import (
 // called. Whether the order is carried out is decided by [Orders.Do] alone.
 func (o *Orders) Ask(ctx context.Context, q Request) error {
 	view := o.Node.View()
-	o.Pins.CatchUp(view)
-	s, err := fsm.VerifyDeviceStatement(o.Pins.Set(), q.Statement, q.By)
+	o.Pins.Sync(view)
+	s, err := fsm.VerifyDeviceStatement(o.Pins.Current(), q.Statement, q.By)
 	if err != nil || !view.DualControl() || s.Permit(q.By.Operator) == nil {
 		return nil
 	}
@@ -38,7 +38,7 @@ func (o *Orders) takePermit(ctx context.Context, view *fsm.View, asked *fsm.Perm
 	if row == nil {
 		return &fsm.Error{Code: fsm.Unapproved, Message: fmt.Sprintf("dual control: no approved ceremony permits this operator to %s: ask again", asked)}
 	}
-	open, err := o.Pins.Permits(view, row)
+	open, err := o.Pins.VerifyPermit(view, row)
 	if err != nil {
 		return err
 	}

@@ -14,17 +14,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// ChangesSinceBackupFile has the signed changes of operators and of members' keys ([fsm.SignedChanges]), so that a
+// SignedChangesFile has the signed changes of operators and of members' keys ([fsm.SignedChanges]), so that a
 // backup from before them can be restored after the log is lost. It is not sealed: a restore
 // checks every signature in it, and that it leads to the operators that are pinned.
-const ChangesSinceBackupFile = "later"
+const SignedChangesFile = "later"
 
-// changesRetryInterval is how often a change is looked for that could not be written before.
-const changesRetryInterval = time.Second
+// recordRetryInterval is how often a change is looked for that could not be written before.
+const recordRetryInterval = time.Second
 
-// readChanges reads ChangesSinceBackupFile. A missing file has no changes.
-func readChanges(n *local.Node) (*fsm.SignedChanges, error) {
-	content, err := n.Files().Read(ChangesSinceBackupFile)
+// readSignedChanges reads SignedChangesFile. A missing file has no changes.
+func readSignedChanges(n *local.Node) (*fsm.SignedChanges, error) {
+	content, err := n.Files().Read(SignedChangesFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return &fsm.SignedChanges{}, nil
 	}
@@ -33,56 +33,56 @@ func readChanges(n *local.Node) (*fsm.SignedChanges, error) {
 	}
 	changes, err := fsm.ParseSignedChanges(content)
 	if err != nil {
-		return nil, fmt.Errorf("the file %q is damaged: %w", ChangesSinceBackupFile, err)
+		return nil, fmt.Errorf("the file %q is damaged: %w", SignedChangesFile, err)
 	}
 	return changes, nil
 }
 
-// ChangesSinceBackup keeps ChangesSinceBackupFile, knownDevicesFile and knownClientsFile up to date while the node runs.
-type ChangesSinceBackup struct {
+// ChangeRecorder keeps SignedChangesFile, knownDevicesFile and knownClientsFile up to date while the node runs.
+type ChangeRecorder struct {
 	node *local.Node
 
-	mu      sync.Mutex
-	written [2]uint64 // the numbers of the last operator set and change of members in the file
+	mu           sync.Mutex
+	lastRecorded [2]uint64 // the numbers of the last operator set and change of members in the file
 }
 
-func NewChangesSinceBackup(n *local.Node) *ChangesSinceBackup { return &ChangesSinceBackup{node: n} }
+func NewChangeRecorder(n *local.Node) *ChangeRecorder { return &ChangeRecorder{node: n} }
 
 // Start follows the state until the node ends.
-func (k *ChangesSinceBackup) Start(m *local.Membership, pins *approval.Pins) {
-	keepDevices(k.node, m)
-	keepClients(k.node, m)
-	k.node.StartChangeLoop(m.State.Watch(fsm.TableGoverns, fsm.TableMembers), changesRetryInterval, func(context.Context) {
+func (k *ChangeRecorder) Start(m *local.Membership, pins *approval.PinnedOperators) {
+	trackDevices(k.node, m)
+	trackClients(k.node, m)
+	k.node.StartChangeLoop(m.State.Watch(fsm.TableGoverns, fsm.TableMembers), recordRetryInterval, func(context.Context) {
 		view := k.node.View()
 		if cluster, ok := view.Cluster(); ok {
-			if _, verified := pins.At(cluster.Operators.Ref()); verified {
-				k.Keep(view)
+			if _, verified := pins.Lookup(cluster.Operators.Ref()); verified {
+				k.RecordSignedChanges(view)
 			}
 		}
 	})
 }
 
-// Keep adds the changes of a state to the file. The file must have each change of the operators before the pins do.
+// RecordSignedChanges adds the changes of a state to the file. The file must have each change of the operators before the pins do.
 // Otherwise a node that lost its log between the two could restore no backup, as each would end before its pinned operators.
-func (k *ChangesSinceBackup) Keep(view *fsm.View) {
+func (k *ChangeRecorder) RecordSignedChanges(view *fsm.View) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	cluster, _ := view.Cluster()
 	now := [2]uint64{cluster.Operators.Number, cluster.Changes}
-	if k.written == now {
+	if k.lastRecorded == now {
 		return
 	}
-	if err := storeChanges(k.node, view); err != nil {
+	if err := appendSignedChanges(k.node, view); err != nil {
 		k.node.Logger().Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
 		return
 	}
-	k.written = now
+	k.lastRecorded = now
 }
 
-// storeChanges adds a state's changes to ChangesSinceBackupFile. It removes none: the state may be an earlier one,
+// appendSignedChanges adds a state's changes to SignedChangesFile. It removes none: the state may be an earlier one,
 // while the log is being replayed.
-func storeChanges(n *local.Node, view *fsm.View) error {
-	kept, err := readChanges(n)
+func appendSignedChanges(n *local.Node, view *fsm.View) error {
+	kept, err := readSignedChanges(n)
 	if err != nil {
 		n.Logger().Warn("the changes that a restore of an older backup needs are written anew", "reason", err)
 		kept = &fsm.SignedChanges{}
@@ -110,14 +110,14 @@ func storeChanges(n *local.Node, view *fsm.View) error {
 	if err != nil {
 		return err
 	}
-	return n.Files().Write(ChangesSinceBackupFile, content)
+	return n.Files().Write(SignedChangesFile, content)
 }
 
-// follow returns a backup as it is after the changes that were signed since, and those changes.
+// applySignedChanges returns a backup as it is after the changes that were signed since, and those changes.
 // They are the plan's, or if there is no plan those that this node knows. It refuses a plan that
 // lacks a change that this node knows: that would bring back former operators, rules or keys.
-func (s *Stopped) follow(b *fsm.Backup, planned *fsm.SignedChanges, by *fsm.RecoverStatement) (*fsm.Backup, *fsm.SignedChanges, error) {
-	own, err := readChanges(s.Node)
+func (s *StoppedNode) applySignedChanges(b *fsm.Backup, planned *fsm.SignedChanges, by *fsm.RecoverStatement) (*fsm.Backup, *fsm.SignedChanges, error) {
+	own, err := readSignedChanges(s.Node)
 	if err != nil {
 		s.Node.Logger().Warn("this node cannot tell which changes were signed after the backup", "reason", err)
 		own = &fsm.SignedChanges{}

@@ -13,20 +13,20 @@ import (
 
 // clientChanges are the changes to the clients of a state that this node has seen since.
 type clientChanges struct {
-	removed []*fsm.Client
-	rows    [][]byte // the newer rows of the other clients
+	removed   []*fsm.Client
+	newerRows [][]byte // the newer rows of the other clients
 	// addedAndRemoved has the fingerprints of removed clients of which the state has no record.
 	addedAndRemoved []string
 	warnings        []string // about what this node cannot tell or cannot keep
 }
 
-func readClientChanges(n *local.Node, view *fsm.View) (changes clientChanges) {
-	known, err := readClients(n)
+func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
+	known, err := readKnownClients(n)
 	if err != nil && view.Count(fsm.TableClients) > 0 {
 		changes.warnings = []string{fmt.Sprintf("WARNING: this node cannot tell which clients were removed since, "+
 			"so check nodectl client list afterwards: %v", err)}
 	}
-	if !known.laterThan(view) {
+	if !known.newerThan(view) {
 		return changes
 	}
 	changes.removed = known.removedSince(view)
@@ -38,7 +38,7 @@ func readClientChanges(n *local.Node, view *fsm.View) (changes clientChanges) {
 		recorded[c.Fingerprint.String()] = true
 		lastLogin := known.Logins[c.Fingerprint.String()]
 		if row := known.newerRow(view, c); row != nil {
-			changes.rows = append(changes.rows, row)
+			changes.newerRows = append(changes.newerRows, row)
 		} else if lastLogin != "" && lastLogin != c.Login.Fingerprint().String() {
 			changes.warnings = append(changes.warnings, fmt.Sprintf("WARNING: login %s was changed since, and gets "+
 				"its former issuer keys and session length back. To change it again afterwards: "+
@@ -49,19 +49,19 @@ func readClientChanges(n *local.Node, view *fsm.View) (changes clientChanges) {
 	return changes
 }
 
-// carryClients returns a plan that has only RemovedClients and NarrowedClients, with warnings and hints about them.
+// planClientChanges returns a plan that has only RemovedClients and NarrowedClients, with warnings and hints about them.
 // back has the names of the clients that are restored as they are in the backup.
-func carryClients(n *local.Node, view *fsm.View, back []string) (plan *Plan, notes []string, err error) {
+func planClientChanges(n *local.Node, view *fsm.View, back []string) (plan *Plan, notes []string, err error) {
 	for _, name := range back {
 		if !slices.ContainsFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool { return c.Name == name }) {
 			return nil, nil, fmt.Errorf("the backup has no client %.64q", name)
 		}
 	}
-	changes := readClientChanges(n, view)
+	changes := clientChangesSince(n, view)
 	plan, notes = &Plan{}, changes.warnings
 	for _, c := range changes.removed {
 		if slices.Contains(back, c.Name) {
-			notes = append(notes, revivedNote(c))
+			notes = append(notes, revivedClientWarning(c))
 		} else {
 			plan.RemovedClients = append(plan.RemovedClients, c.Fingerprint.String())
 		}
@@ -71,9 +71,9 @@ func carryClients(n *local.Node, view *fsm.View, back []string) (plan *Plan, not
 			"release 0.4.0 and earlier ones refuse a plan that keeps clients removed: carry it out with this build")
 	}
 	plan.RemovedClients = append(plan.RemovedClients, changes.addedAndRemoved...)
-	for _, c := range view.NarrowedClients(changes.rows) {
+	for _, c := range view.NarrowedClients(changes.newerRows) {
 		if slices.Contains(back, c.Name) {
-			notes = append(notes, widenedNote(c))
+			notes = append(notes, widenedClientWarning(c))
 		} else {
 			plan.NarrowedClients = append(plan.NarrowedClients, c.Later)
 		}
@@ -85,19 +85,19 @@ func carryClients(n *local.Node, view *fsm.View, back []string) (plan *Plan, not
 	return plan, notes, nil
 }
 
-func revivedNote(c *fsm.Client) string {
+func revivedClientWarning(c *fsm.Client) string {
 	return fmt.Sprintf("WARNING: client %s was removed, and comes back with this plan. "+
 		"To remove it again afterwards: nodectl client remove %[1]s", c.Name)
 }
 
-func widenedNote(c fsm.NarrowedClient) string {
+func widenedClientWarning(c fsm.NarrowedClient) string {
 	return fmt.Sprintf("WARNING: client %s was changed, and gets its previous permissions or issuer keys back with "+
 		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s", c.Name, c.Change)
 }
 
-// withoutClients returns a backup without the plan's RemovedClients, and a note for each. by is the node that made the
+// applyClientRemovals returns a backup without the plan's RemovedClients, and a note for each. by is the node that made the
 // plan.
-func (p *Plan) withoutClients(b *fsm.Backup, by dkek.NodeID) (_ *fsm.Backup, notes []string) {
+func (p *Plan) applyClientRemovals(b *fsm.Backup, by dkek.NodeID) (_ *fsm.Backup, notes []string) {
 	var removed []dkek.Fingerprint
 	for _, text := range slices.Sorted(slices.Values(p.RemovedClients)) { // the order of the table of clients
 		raw, _ := hex.DecodeString(text)
@@ -112,10 +112,10 @@ func (p *Plan) withoutClients(b *fsm.Backup, by dkek.NodeID) (_ *fsm.Backup, not
 	return b.WithoutClients(removed, by), notes
 }
 
-// withClients returns a backup with the plan's RemovedClients and NarrowedClients applied, and a note for each client
+// applyClientChanges returns a backup with the plan's RemovedClients and NarrowedClients applied, and a note for each client
 // that changes. by is the node that made the plan.
-func (p *Plan) withClients(b *fsm.Backup, by dkek.NodeID) (*fsm.Backup, []string) {
-	b, notes := p.withoutClients(b, by)
+func (p *Plan) applyClientChanges(b *fsm.Backup, by dkek.NodeID) (*fsm.Backup, []string) {
+	b, notes := p.applyClientRemovals(b, by)
 	b, narrowed := b.WithNarrowedClients(p.NarrowedClients, by)
 	for _, c := range narrowed {
 		notes = append(notes, fmt.Sprintf("client %s was changed after the backup, and does not get its previous "+
@@ -128,8 +128,8 @@ func (p *Plan) withClients(b *fsm.Backup, by dkek.NodeID) (*fsm.Backup, []string
 // backup nor recorded by this node. The signers see only unverified notes about the plan's rows, so without this check
 // the node that made the plan could add an issuer key of its own.
 func (p *Plan) checkWidenedClients(n *local.Node, b *fsm.Backup, by dkek.NodeID) error {
-	recorded := readClientChanges(n, b.Machine.State()).rows
-	b, _ = p.withoutClients(b, by)
+	recorded := clientChangesSince(n, b.Machine.State()).newerRows
+	b, _ = p.applyClientRemovals(b, by)
 	for _, c := range b.Machine.State().NarrowedClients(p.NarrowedClients) {
 		if c.Widens && !slices.ContainsFunc(recorded, func(row []byte) bool { return bytes.Equal(row, c.Later) }) {
 			return fmt.Errorf("the plan gives client %s issuer keys or limits that this node has not recorded (%s). "+
@@ -141,16 +141,16 @@ func (p *Plan) checkWidenedClients(n *local.Node, b *fsm.Backup, by dkek.NodeID)
 	return nil
 }
 
-// revivedClients warns of the removed clients, permissions and issuer keys that come back if the cluster continues
+// revertedClientWarnings warns of the removed clients, permissions and issuer keys that come back if the cluster continues
 // with a state.
-func revivedClients(n *local.Node, view *fsm.View) []string {
-	changes := readClientChanges(n, view)
+func revertedClientWarnings(n *local.Node, view *fsm.View) []string {
+	changes := clientChangesSince(n, view)
 	notes := changes.warnings
 	for _, c := range changes.removed {
-		notes = append(notes, revivedNote(c))
+		notes = append(notes, revivedClientWarning(c))
 	}
-	for _, c := range view.NarrowedClients(changes.rows) {
-		notes = append(notes, widenedNote(c))
+	for _, c := range view.NarrowedClients(changes.newerRows) {
+		notes = append(notes, widenedClientWarning(c))
 	}
 	return notes
 }

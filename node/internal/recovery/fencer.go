@@ -32,63 +32,63 @@ type notice struct {
 	Approvals []fsm.Approval `cbor:"2,keyasint"`
 }
 
-// RunningMember is a member that was declared lost, but has proved its key at its last address.
-type RunningMember struct {
+// RunningLostMember is a member that was declared lost, but has proved its key at its last address.
+type RunningLostMember struct {
 	ID         dkek.NodeID
 	Name, Addr string
-	Err        error // why the member has not confirmed that it is fenced; nil if it has
+	FenceErr   error // why the member has not confirmed that it is fenced; nil if it has
 }
 
 // Fencer stops the members that a recovery or restore declared lost from continuing as a second cluster. On a
 // recovered node it delivers the signed statement to them. On a lost member it verifies that statement and fences the
 // node. DESIGN.md explains the checks.
 type Fencer struct {
-	node    *local.Node
-	pins    *approval.Pins
-	running atomic.Pointer[[]RunningMember]
-	shared  sync.Map // has a key of type delivery for each notice that a survivor has stored
+	node               *local.Node
+	pinnedOperators    *approval.PinnedOperators
+	runningLost        atomic.Pointer[[]RunningLostMember]
+	sharedWithSurvivor sync.Map // has a key of type delivery for each notice that a survivor has stored
 
-	mu        sync.Mutex        // guards noticesFile and witnessed
-	witnessed map[delivery]bool // the verified notices that declare this node lost, by sender
+	mu       sync.Mutex           // guards noticesFile and witnessed
+	received map[deliveryKey]bool // the verified notices that declare this node lost, by sender
 }
 
-// delivery identifies a statement, and the member that sent or received it.
-type delivery struct {
+// deliveryKey identifies a statement, and the member that sent or received it.
+type deliveryKey struct {
 	statement string
 	member    dkek.NodeID
 }
 
 // NewFencer returns a Fencer that does nothing until it is started.
 func NewFencer(n *local.Node) *Fencer {
-	f := &Fencer{node: n, witnessed: map[delivery]bool{}}
-	f.running.Store(new([]RunningMember))
+	f := &Fencer{node: n, received: map[deliveryKey]bool{}}
+	f.runningLost.Store(new([]RunningLostMember))
 	return f
 }
 
 // Start accepts and delivers notices until the node closes.
-func (f *Fencer) Start(m *local.Membership, pins *approval.Pins) {
-	f.pins = pins
+func (f *Fencer) Start(m *local.Membership, pins *approval.PinnedOperators) {
+	f.pinnedOperators = pins
 	// A fenced node must respond even while it has no state, as after a restart without a majority.
 	handler := func(ctx context.Context, from dkek.Fingerprint, q notice) (local.Empty, error) {
-		return local.Empty{}, f.receive(ctx, from, q)
+		return local.Empty{}, f.handleNotice(ctx, from, q)
 	}
 	local.HandleAnyPeer(f.node, MethodNotice, handler)
 	f.node.StartChangeLoop(m.State.Watch(fsm.TableRemoved), noticeInterval, func(ctx context.Context) {
 		running := f.deliverAll(ctx)
-		f.running.Store(&running)
+		f.runningLost.Store(&running)
 	})
 }
 
-// Running returns the lost members that responded to the most recent delivery.
-func (f *Fencer) Running() []RunningMember { return *f.running.Load() }
+// RunningLostMembers returns the lost members that responded to the most recent delivery.
+func (f *Fencer) RunningLostMembers() []RunningLostMember { return *f.runningLost.Load() }
 
 // deliverAll delivers each stored notice once, and returns the lost members that run.
-func (f *Fencer) deliverAll(ctx context.Context) []RunningMember {
+func (f *Fencer) deliverAll(ctx context.Context) []RunningLostMember {
 	var notices []notice
-	if err := readRecord(f.node, noticesFile, &notices); err != nil || len(notices) == 0 {
+	if err := readCBORFile(f.node, noticesFile, &notices); err != nil || len(notices) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, f.node.ScaleTimeout(2*recoverTimeout))
+	ctx, cancel := context.WithTimeout(ctx, f.node.ScaleTimeout(2*peerQueryTimeout))
 	defer cancel()
 	// The read barrier shows that the recovered cluster runs: a majority of its voters has accepted the new log.
 	view, err := f.node.LatestView(ctx)
@@ -96,7 +96,7 @@ func (f *Fencer) deliverAll(ctx context.Context) []RunningMember {
 		return nil
 	}
 	// Concurrently, because the members that an old recovery declared lost can use up the whole timeout.
-	running := make([][]RunningMember, len(notices))
+	running := make([][]RunningLostMember, len(notices))
 	var deliveries sync.WaitGroup
 	for i, q := range notices {
 		deliveries.Go(func() { running[i] = f.deliver(ctx, view, q) })
@@ -107,7 +107,7 @@ func (f *Fencer) deliverAll(ctx context.Context) []RunningMember {
 
 // deliver sends a notice to the members that it removed, and returns those that run. It also shares the notice with
 // the other survivors, which received the recovered state without the signatures.
-func (f *Fencer) deliver(ctx context.Context, view *fsm.View, q notice) []RunningMember {
+func (f *Fencer) deliver(ctx context.Context, view *fsm.View, q notice) []RunningLostMember {
 	var statement fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: q.Statement}).DecodeUnverified(&statement); err != nil {
 		return nil
@@ -118,26 +118,26 @@ func (f *Fencer) deliver(ctx context.Context, view *fsm.View, q notice) []Runnin
 	}
 	var calls sync.WaitGroup
 	for _, m := range survivors(view, &statement) {
-		key := delivery{string(q.Statement), m.ID}
-		if _, done := f.shared.Load(key); done || m.ID == f.node.ID() {
+		key := deliveryKey{string(q.Statement), m.ID}
+		if _, done := f.sharedWithSurvivor.Load(key); done || m.ID == f.node.ID() {
 			continue
 		}
 		calls.Go(func() {
 			if err := f.node.CallMember(ctx, m.ID, MethodNotice, q, &local.Empty{}); err == nil {
-				f.shared.Store(key, true)
+				f.sharedWithSurvivor.Store(key, true)
 			}
 		})
 	}
-	results := make([]RunningMember, len(lost))
+	results := make([]RunningLostMember, len(lost))
 	for i, m := range lost {
 		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}
 		calls.Go(func() {
 			err := local.CallWith(ctx, f.node.Server().Peers().CallRemoved, peer, MethodNotice, q, &local.Empty{})
-			results[i] = RunningMember{ID: m.ID, Name: m.Name, Addr: peer.Addr, Err: err}
+			results[i] = RunningLostMember{ID: m.ID, Name: m.Name, Addr: peer.Addr, FenceErr: err}
 		})
 	}
 	calls.Wait()
-	return slices.DeleteFunc(results, func(r RunningMember) bool { return r.Err != nil && !lives(r.Err) })
+	return slices.DeleteFunc(results, func(r RunningLostMember) bool { return r.FenceErr != nil && !isFromRunningPeer(r.FenceErr) })
 }
 
 // removedByStatement returns the members that view shows as removed by this statement. The result is empty if the
@@ -162,7 +162,7 @@ func survivors(view *fsm.View, statement *fsm.RecoverStatement) []*fsm.Member {
 
 // prepareFencing stores the notice of the recovery or restore that this node is carrying out. It also lifts this
 // node's own fence, because the operators have now signed that the node continues.
-func (s *Stopped) prepareFencing(q notice) error {
+func (s *StoppedNode) prepareFencing(q notice) error {
 	if err := storeNotice(s.Node, q); err != nil {
 		return err
 	}
@@ -172,18 +172,18 @@ func (s *Stopped) prepareFencing(q notice) error {
 // storeNotice adds a verified notice to noticesFile. It replaces a damaged file, which must not prevent a recovery.
 func storeNotice(n *local.Node, q notice) error {
 	var notices []notice
-	if err := readRecord(n, noticesFile, &notices); err != nil {
+	if err := readCBORFile(n, noticesFile, &notices); err != nil {
 		n.Logger().Warn("recovery: the notices of earlier recoveries are lost", "reason", err)
 		notices = nil
 	}
 	if slices.ContainsFunc(notices, func(old notice) bool { return slices.Equal(old.Statement, q.Statement) }) {
 		return nil
 	}
-	return writeRecord(n, noticesFile, append(notices, q))
+	return writeCBORFile(n, noticesFile, append(notices, q))
 }
 
-// readRecord decodes a CBOR file of the data directory. If the file does not exist, it leaves record unchanged.
-func readRecord(n *local.Node, name string, record any) error {
+// readCBORFile decodes a CBOR file of the data directory. If the file does not exist, it leaves record unchanged.
+func readCBORFile(n *local.Node, name string, record any) error {
 	content, err := n.Files().Read(name)
 	if err == nil {
 		err = local.WireDecoder.Unmarshal(content, record)
@@ -194,7 +194,7 @@ func readRecord(n *local.Node, name string, record any) error {
 	return nil
 }
 
-func writeRecord(n *local.Node, name string, record any) error {
+func writeCBORFile(n *local.Node, name string, record any) error {
 	content, err := local.WireEncoder.Marshal(record)
 	if err != nil {
 		return err

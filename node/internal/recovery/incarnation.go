@@ -17,58 +17,58 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// PlanIncarnation makes a plan, for operators to sign, to go on after the host's log was put
+// PlanNewIncarnation makes a plan, for operators to sign, to go on after the host's log was put
 // back to an earlier state. It changes nothing.
-func PlanIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, reason string) (*Plan, error) {
+func PlanNewIncarnation(ctx context.Context, n *local.Node, pins *approval.PinnedOperators, reason string) (*Plan, error) {
 	const what = "plan a new incarnation"
-	view, back, err := wasPutBack(ctx, n)
+	view, back, err := restoredHostView(ctx, n)
 	if err != nil {
 		return nil, operr.Wrap(err, what)
 	}
 	cluster, _ := view.Cluster()
-	if pinned := pins.Set(); pinned.Number > cluster.Operators.Number {
+	if pinned := pins.Current(); pinned.Number > cluster.Operators.Number {
 		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host was put back to operator set %d, and set %d is in force here: "+
 			"those who were removed since would approve again: restore the host from a later backup, "+
 			"made after the last change of operators or policy", cluster.Operators.Number, pinned.Number)}, what)
 	}
-	shares, err := sharesFor(n, view, nil)
+	shares, err := selectSharing(n, view, nil)
 	if err != nil {
 		return nil, operr.Wrap(err, what)
 	}
 	statement := &fsm.RecoverStatement{
 		Cluster: cluster.ID, Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(back)) + 1,
 		Node: n.ID(), Reason: reason, State: view.Digest(), Time: n.Now().UnixMilli(),
-		Restore: &fsm.RestoreTerms{Loses: back.Had - min(back.Had, view.Index()), Epoch: shares.epoch},
+		Restore: &fsm.RestoreTerms{Loses: back.Had - min(back.Had, view.Index()), Epoch: shares.highestEpoch},
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
 		"every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
 	removedBy, incomplete := collectRemovals(ctx, n)
 	notes = append(notes, incomplete...)
-	if about := carryMembers(view, n.View(), removedBy, statement); about != nil {
-		notes = append(append(notes, about...), holdersNote(view, shares.inForce, statement.Lost))
+	if about := declareRemovedMembersLost(view, n.View(), removedBy, statement); about != nil {
+		notes = append(append(notes, about...), remainingHoldersNote(view, shares.currentPlan, statement.Lost))
 	}
 	n.RefreshReports(ctx, n.View())
-	notes = append(notes, waitAgainOnHost(n, view, statement)...)
+	notes = append(notes, restartWaitsIfSupported(n, view, statement)...)
 	before, _ := n.View().Cluster()
-	notes = append(notes, destroyedNotes(view, before.Incarnation > cluster.Incarnation)...)
-	notes = append(notes, revivedClients(n, view)...)
-	notes = append(notes, tokenNotes(view, statement.Time)...)
-	notes = append(append(notes, revocationsNote), forgottenDevices(n, view, statement)...)
-	sharing, about, err := shares.addTo(statement.Restore, view, statement.Lost, "since")
+	notes = append(notes, destroyedVersionNotes(view, before.Incarnation > cluster.Incarnation)...)
+	notes = append(notes, revertedClientWarnings(n, view)...)
+	notes = append(notes, tokenAndLoginNotes(view, statement.Time)...)
+	notes = append(append(notes, undoneRevocationsNote), forgottenDeviceWarnings(n, view, statement)...)
+	sharing, about, err := shares.addToTerms(statement.Restore, view, statement.Lost, "since")
 	if err != nil {
 		return nil, operr.Wrap(err, what)
 	}
 	notes = append(notes, about...)
-	plan, err := newPlan(statement, append(notes, shares.unsettled(view, n.ID())...))
+	plan, err := newPlan(statement, append(notes, shares.uncertainSharingNotes(view, n.ID())...))
 	if err == nil {
 		plan.Sharing = sharing
 	}
 	return plan, err
 }
 
-// carryMembers names the backup's members that were removed since as lost. It returns a note for each member that
+// declareRemovedMembersLost names the backup's members that were removed since as lost. It returns a note for each member that
 // differs in last, the state from before the host was put back. removedBy is the result of collectRemovals.
-func carryMembers(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
+func declareRemovedMembersLost(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
 	s *fsm.RecoverStatement) (notes []string) {
 	for _, m := range local.SortedMembers(backup) {
 		now, stayed := last.Member(m.ID)
@@ -103,23 +103,23 @@ func carryMembers(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
 }
 
 // BeginIncarnation carries out such a plan, if enough operators have signed it.
-func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, plan *Plan, approvals []fsm.Approval) error {
+func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.PinnedOperators, plan *Plan, approvals []fsm.Approval) error {
 	const what = "begin a new incarnation"
-	statement, err := fsm.VerifyRecoverStatement(pins.Set(), plan.Statement, approvals)
+	statement, err := fsm.VerifyRecoverStatement(pins.Current(), plan.Statement, approvals)
 	if err != nil {
 		return operr.Wrap(err, what)
 	}
-	_, back, err := wasPutBack(ctx, n)
+	_, back, err := restoredHostView(ctx, n)
 	if err != nil {
 		return operr.Wrap(err, what)
 	}
 	if had := hostlog.IncarnationBefore(back); statement.Incarnation <= had {
 		return operr.Wrap(&fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("this node was in incarnation %d already: make a new plan", had)}, what)
 	}
-	if err := wantTimeLeft(n, statement); err != nil {
+	if err := checkDeletionWaitLeft(n, statement); err != nil {
 		return operr.Wrap(err, what)
 	}
-	if err := wantReadableApprovals(ctx, n, approvals); err != nil {
+	if err := checkPrehashedSupport(ctx, n, approvals); err != nil {
 		return operr.Wrap(err, what)
 	}
 	hash := sha256.Sum256(plan.Statement)
@@ -133,9 +133,9 @@ func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.Pins, p
 	return nil
 }
 
-// wantReadableApprovals refuses prehashed signatures while a member may run an older build. That would refuse the
+// checkPrehashedSupport refuses prehashed signatures while a member may run an older build. That would refuse the
 // command, and its state would differ from then on.
-func wantReadableApprovals(ctx context.Context, n *local.Node, approvals []fsm.Approval) error {
+func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.Approval) error {
 	if !slices.ContainsFunc(approvals, fsm.Approval.IsPrehashed) {
 		return nil
 	}
@@ -155,8 +155,8 @@ func wantReadableApprovals(ctx context.Context, n *local.Node, approvals []fsm.A
 		"and a build that refuses such a signature may run at %s: upgrade and start these members, and try again", strings.Join(older, ", "))}
 }
 
-// wasPutBack returns the state that the host's log was put back to. It fails if that state has no cluster.
-func wasPutBack(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.HostRestoredError, error) {
+// restoredHostView returns the state that the host's log was put back to. It fails if that state has no cluster.
+func restoredHostView(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.HostRestoredError, error) {
 	m, err := n.Membership()
 	if err != nil {
 		return nil, nil, local.ErrNoCluster

@@ -32,28 +32,28 @@ type knownClients struct {
 	// Logins has the hash of each login's binding, by the client's fingerprint.
 	Logins map[string]string `json:"logins,omitempty"`
 	// Rows has the last row of each client, by its fingerprint. Release 0.5.0 drops it when it writes the file.
-	Rows map[string]knownRow `json:"rows,omitempty"`
+	Rows map[string]knownClientRow `json:"rows,omitempty"`
 }
 
-// knownRow is the last known row of a client.
-type knownRow struct {
+// knownClientRow is the last known row of a client.
+type knownClientRow struct {
 	Row []byte `json:"row"` // from fsm.Client.Encode
-	// Changed is a log index before which no state has a newer row. It may be lower than that of the last change.
-	Changed uint64 `json:"changed"`
+	// ChangedIndex is a log index before which no state has a newer row. It may be lower than that of the last change.
+	ChangedIndex uint64 `json:"changed"`
 }
 
-// rowAfter returns what is known of a client once a later state was seen.
-func (k *knownClients) rowAfter(v *fsm.View, c *fsm.Client) knownRow {
+// updatedRow returns what is known of a client once a later state was seen.
+func (k *knownClients) updatedRow(v *fsm.View, c *fsm.Client) knownClientRow {
 	last, ok := k.Rows[c.Fingerprint.String()]
-	row := knownRow{Row: c.Encode(), Changed: c.Index}
+	row := knownClientRow{Row: c.Encode(), ChangedIndex: c.Index}
 	switch {
 	case !ok:
 	case bytes.Equal(last.Row, row.Row):
 		return last
 	case k.Incarnation == v.Incarnation():
-		row.Changed = v.Index()
+		row.ChangedIndex = v.Index()
 	case v.NarrowedClients([][]byte{last.Row}) == nil: // a restore has kept the last change
-		row.Changed = last.Changed
+		row.ChangedIndex = last.ChangedIndex
 	}
 	return row
 }
@@ -62,29 +62,29 @@ func (k *knownClients) rowAfter(v *fsm.View, c *fsm.Client) knownRow {
 // incarnation need not be newer: a restore may have taken it from an older backup, with issuer keys that were stolen.
 func (k *knownClients) newerRow(v *fsm.View, c *fsm.Client) []byte {
 	row := k.Rows[c.Fingerprint.String()]
-	if k.laterThan(v) && (k.Incarnation == v.Incarnation() || row.Changed > v.Index()) {
+	if k.newerThan(v) && (k.Incarnation == v.Incarnation() || row.ChangedIndex > v.Index()) {
 		return row.Row
 	}
 	return nil
 }
 
-func (k *knownClients) laterThan(v *fsm.View) bool {
+func (k *knownClients) newerThan(v *fsm.View) bool {
 	return k.Incarnation > v.Incarnation() || k.Incarnation == v.Incarnation() && k.Index > v.Index()
 }
 
-func (k *knownClients) has(fingerprint string) bool {
+func (k *knownClients) isPresent(fingerprint string) bool {
 	_, found := slices.BinarySearch(k.Present, fingerprint)
 	return found
 }
 
-// after returns what is known once a later state was seen. A client that only a restore has lost is not removed: the
+// updatedFrom returns what is known once a later state was seen. A client that only a restore has lost is not removed: the
 // restore of a newer backup brings it back. Likewise, a removal that only a restore has undone stays noted.
-func (k *knownClients) after(v *fsm.View) *knownClients {
+func (k *knownClients) updatedFrom(v *fsm.View) *knownClients {
 	next := &knownClients{Incarnation: v.Incarnation(), Index: v.Index(), Logins: map[string]string{}}
 	maps.Copy(next.Logins, k.Logins)
 	next.Rows = maps.Collect(maps.All(k.Rows))
 	for c := range v.Clients() {
-		next.Rows[c.Fingerprint.String()] = k.rowAfter(v, c)
+		next.Rows[c.Fingerprint.String()] = k.updatedRow(v, c)
 		next.Present = append(next.Present, c.Fingerprint.String())
 		if c.Login != nil {
 			next.Logins[c.Fingerprint.String()] = c.Login.Fingerprint().String()
@@ -93,11 +93,11 @@ func (k *knownClients) after(v *fsm.View) *knownClients {
 	slices.Sort(next.Present)
 	removed := slices.Clone(k.Removed)
 	if k.Incarnation == next.Incarnation {
-		removed = slices.DeleteFunc(removed, func(f string) bool { return k.has(f) != next.has(f) })
-		removed = append(removed, slices.DeleteFunc(slices.Clone(k.Present), next.has)...)
+		removed = slices.DeleteFunc(removed, func(f string) bool { return k.isPresent(f) != next.isPresent(f) })
+		removed = append(removed, slices.DeleteFunc(slices.Clone(k.Present), next.isPresent)...)
 	}
 	for _, f := range removed {
-		if !next.has(f) {
+		if !next.isPresent(f) {
 			delete(next.Logins, f)
 			delete(next.Rows, f)
 		}
@@ -109,19 +109,19 @@ func (k *knownClients) after(v *fsm.View) *knownClients {
 // removedSince returns the clients of a state that were removed later. Within one incarnation their absence shows
 // that, even if this node was away or ran an older release.
 func (k *knownClients) removedSince(v *fsm.View) (removed []*fsm.Client) {
-	if !k.laterThan(v) {
+	if !k.newerThan(v) {
 		return nil
 	}
 	for c := range v.Clients() {
-		if f := c.Fingerprint.String(); !k.has(f) && (k.Incarnation == v.Incarnation() || slices.Contains(k.Removed, f)) {
+		if f := c.Fingerprint.String(); !k.isPresent(f) && (k.Incarnation == v.Incarnation() || slices.Contains(k.Removed, f)) {
 			removed = append(removed, c)
 		}
 	}
 	return removed
 }
 
-// readClients reads knownClientsFile. With an error, also for a missing file, it returns that nothing is known.
-func readClients(n *local.Node) (*knownClients, error) {
+// readKnownClients reads knownClientsFile. With an error, also for a missing file, it returns that nothing is known.
+func readKnownClients(n *local.Node) (*knownClients, error) {
 	var known knownClients
 	content, err := n.Files().Read(knownClientsFile)
 	if err == nil {
@@ -141,10 +141,10 @@ func (k *knownClients) write(n *local.Node) error {
 	return n.Files().Write(knownClientsFile, content)
 }
 
-// keepClients keeps knownClientsFile up to date until the node ends. It also writes if the clients are the same as
+// trackClients keeps knownClientsFile up to date until the node ends. It also writes if the clients are the same as
 // before, since a backup may have one that came and went in between.
-func keepClients(n *local.Node, m *local.Membership) {
-	known, err := readClients(n)
+func trackClients(n *local.Node, m *local.Membership) {
+	known, err := readKnownClients(n)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		n.Logger().Warn("the list of clients that a restore needs is written anew", "reason", err)
 	}
@@ -159,13 +159,13 @@ func keepClients(n *local.Node, m *local.Membership) {
 			case <-retry:
 			}
 			view := n.View()
-			if view.Incarnation() == 0 || known.laterThan(view) { // the log is being replayed
+			if view.Incarnation() == 0 || known.newerThan(view) { // the log is being replayed
 				continue
 			}
 			failing := retry != nil
-			known, retry = known.after(view), nil
+			known, retry = known.updatedFrom(view), nil
 			if err := known.write(n); err != nil {
-				if retry = time.After(changesRetryInterval); !failing {
+				if retry = time.After(recordRetryInterval); !failing {
 					n.Logger().Error("the list of clients that a restore needs cannot be written", "reason", err)
 				}
 			}
@@ -173,17 +173,17 @@ func keepClients(n *local.Node, m *local.Membership) {
 	})
 }
 
-// noteRestored notes the clients of a restored state, and those that its plan keeps removed. A failure must not stop
+// recordRestoredClients notes the clients of a restored state, and those that its plan keeps removed. A failure must not stop
 // the restore.
-func noteRestored(n *local.Node, view *fsm.View, plan *Plan) {
-	known, _ := readClients(n) // NotesOn reports the error
+func recordRestoredClients(n *local.Node, view *fsm.View, plan *Plan) {
+	known, _ := readKnownClients(n) // AdditionalRestoreNotes reports the error
 	for _, f := range plan.RemovedClients {
 		if !slices.Contains(known.Removed, f) {
 			known.Removed = append(known.Removed, f)
 		}
 	}
-	known = known.after(view)
-	known.Removed = slices.DeleteFunc(known.Removed, known.has) // operators have let these come back
+	known = known.updatedFrom(view)
+	known.Removed = slices.DeleteFunc(known.Removed, known.isPresent) // operators have let these come back
 	if err := known.write(n); err != nil {
 		n.Logger().Warn("the list of clients that a further restore needs cannot be written", "reason", err)
 	}

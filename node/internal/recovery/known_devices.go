@@ -16,8 +16,8 @@ import (
 // knownDevicesFile has an [fsm.KnownDevices]. It is neither sealed nor signed: what it adds to a state only causes warnings.
 const knownDevicesFile = "known-devices"
 
-// readDevices reads knownDevicesFile. It returns no devices if the file is missing, and also with an error.
-func readDevices(n *local.Node) (*fsm.KnownDevices, error) {
+// readKnownDevices reads knownDevicesFile. It returns no devices if the file is missing, and also with an error.
+func readKnownDevices(n *local.Node) (*fsm.KnownDevices, error) {
 	content, err := n.Files().Read(knownDevicesFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return &fsm.KnownDevices{}, nil
@@ -32,14 +32,14 @@ func readDevices(n *local.Node) (*fsm.KnownDevices, error) {
 	return known, nil
 }
 
-// keepDevices keeps knownDevicesFile up to date until the node ends.
-func keepDevices(n *local.Node, m *local.Membership) {
-	written, err := readDevices(n)
+// trackDevices keeps knownDevicesFile up to date until the node ends.
+func trackDevices(n *local.Node, m *local.Membership) {
+	written, err := readKnownDevices(n)
 	if err != nil {
 		n.Logger().Warn("the list of devices that a restore needs is written anew", "reason", err)
 	}
 	failing := false
-	n.StartChangeLoop(m.State.Watch(fsm.TableFormerDevices, fsm.TableMembers), changesRetryInterval, func(context.Context) {
+	n.StartChangeLoop(m.State.Watch(fsm.TableFormerDevices, fsm.TableMembers), recordRetryInterval, func(context.Context) {
 		next := written.UpdatedFrom(n.View())
 		if slices.Equal(next.Devices, written.Devices) {
 			return
@@ -59,14 +59,14 @@ func keepDevices(n *local.Node, m *local.Membership) {
 
 // missingDevices returns the devices that this node knows and that a state lacks, or a note that it cannot tell.
 func missingDevices(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) (missing []fsm.FormerDevice, notes []string) {
-	known, err := readDevices(n)
+	known, err := readKnownDevices(n)
 	if err != nil {
 		notes = []string{fmt.Sprintf("WARNING: this node cannot tell which devices have left or were stolen since: %v", err)}
 	}
 	return known.MissingAfterRestore(view, s.Lost), notes
 }
 
-func aboutDevice(d fsm.FormerDevice) string {
+func describeDevice(d fsm.FormerDevice) string {
 	name := "device " + cmp.Or(d.Serial, hints.Unlisted)
 	if d.Lost != "" {
 		return fmt.Sprintf("%s was recorded as lost with the DKEK %v (%s)", name, d.KCV, d.Lost)
@@ -74,8 +74,8 @@ func aboutDevice(d fsm.FormerDevice) string {
 	return fmt.Sprintf("%s has got the DKEK %v", name, d.KCV)
 }
 
-// carryDevices lets a statement restore the backup together with the devices that it lacks. It returns Plan.Devices, and notes.
-func carryDevices(n *local.Node, b *fsm.Backup, s *fsm.RecoverStatement) (encoded []byte, notes []string, err error) {
+// planMissingDevices lets a statement restore the backup together with the devices that it lacks. It returns Plan.Devices, and notes.
+func planMissingDevices(n *local.Node, b *fsm.Backup, s *fsm.RecoverStatement) (encoded []byte, notes []string, err error) {
 	missing, notes := missingDevices(n, b.Machine.State(), s)
 	if len(missing) == 0 {
 		return nil, notes, nil
@@ -85,15 +85,15 @@ func carryDevices(n *local.Node, b *fsm.Backup, s *fsm.RecoverStatement) (encode
 	}
 	s.State = b.Machine.Digest()
 	for _, d := range missing {
-		notes = append(notes, aboutDevice(d)+", which the backup does not know: the restored cluster lists it")
+		notes = append(notes, describeDevice(d)+", which the backup does not know: the restored cluster lists it")
 	}
 	notes = append(notes, "release 0.3.0 and earlier ones refuse a plan with such devices: carry it out with this build")
 	encoded, err = (&fsm.KnownDevices{Devices: missing}).Encode()
 	return encoded, notes, err
 }
 
-// withDevices returns a backup with the plan's devices. The statement has the digest of that state.
-func (p *Plan) withDevices(b *fsm.Backup, s *fsm.RecoverStatement) (*fsm.Backup, error) {
+// applyDevices returns a backup with the plan's devices. The statement has the digest of that state.
+func (p *Plan) applyDevices(b *fsm.Backup, s *fsm.RecoverStatement) (*fsm.Backup, error) {
 	if len(p.Devices) == 0 {
 		return b, nil
 	}
@@ -104,8 +104,8 @@ func (p *Plan) withDevices(b *fsm.Backup, s *fsm.RecoverStatement) (*fsm.Backup,
 	return b.WithDevices(known.Devices, s)
 }
 
-// forgottenDevices warns of the devices that this node knows, and that the cluster forgets if it goes on with a state.
-func forgottenDevices(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) []string {
+// forgottenDeviceWarnings warns of the devices that this node knows, and that the cluster forgets if it goes on with a state.
+func forgottenDeviceWarnings(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) []string {
 	missing, notes := missingDevices(n, view, s)
 	for _, d := range missing {
 		if slices.ContainsFunc(slices.Collect(view.FormerDevices()), func(row *fsm.FormerDevice) bool {
@@ -114,11 +114,11 @@ func forgottenDevices(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) []
 			continue // the plan has added it
 		}
 		notes = append(notes, fmt.Sprintf("WARNING: %s, and the cluster forgets that with this plan. If somebody else may have it, record that afterwards: "+
-			"nodectl device retire %s --lost --kcv %v --reason TEXT", aboutDevice(d), cmp.Or(d.Serial, hints.Unlisted), d.KCV))
+			"nodectl device retire %s --lost --kcv %v --reason TEXT", describeDevice(d), cmp.Or(d.Serial, hints.Unlisted), d.KCV))
 	}
 	return notes
 }
 
-// revocationsNote says what else a restore takes back of the steps after a theft.
-const revocationsNote = "clients have the rights of that time unless this plan keeps a later change, " +
+// undoneRevocationsNote says what else a restore takes back of the steps after a theft.
+const undoneRevocationsNote = "clients have the rights of that time unless this plan keeps a later change, " +
 	"and keys that were disabled, deleted or rotated since are in use again: repeat those changes, above all after a theft"

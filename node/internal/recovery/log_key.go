@@ -7,25 +7,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
 
-// PlanForLogKey makes a plan, to be signed, that lets the program around a node use a key for its log.
-func PlanForLogKey(view *fsm.View, rules *approval.Rules, name, reason string) (*Plan, error) {
-	statement, signers, err := rules.LogKeyStatement(view, name, reason)
+// PlanLogKeyUse makes a plan, to be signed, that lets the program around a node use a key for its log.
+func PlanLogKeyUse(view *fsm.View, rules *approval.PinnedRules, name, reason string) (*Plan, error) {
+	statement, signers, err := rules.NewLogKeyStatement(view, name, reason)
 	if err != nil {
 		return nil, err
 	}
 	return newPlan(statement, []string{
-		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, utc(statement.Time+fsm.MaxCeremonyTTL.Milliseconds())),
+		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, formatUnixMilli(statement.Time+fsm.MaxCeremonyTTL.Milliseconds())),
 		fmt.Sprintf("when the log runs again, remove the rule of key %s, or enable the key", name),
 	})
 }
 
-// VerifyLogKey returns the statement of such a plan, if it counts now and the right people have signed it.
-func VerifyLogKey(view *fsm.View, rules *approval.Rules, plan *Plan, approvals []fsm.Approval) (*fsm.RecoverStatement, error) {
+// VerifyLogKeyPlan returns the statement of such a plan, if it counts now and the right people have signed it.
+func VerifyLogKeyPlan(view *fsm.View, rules *approval.PinnedRules, plan *Plan, approvals []fsm.Approval) (*fsm.RecoverStatement, error) {
 	var unchecked fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unchecked); err != nil {
 		return nil, err
 	}
-	signers, err := rules.Permits(view, &unchecked)
+	signers, err := rules.CheckLogKeyStatement(view, &unchecked)
 	if err != nil {
 		return nil, err
 	}

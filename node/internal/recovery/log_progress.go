@@ -11,74 +11,74 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// hadLog is what a stopped node knows of the log that a backup will replace. That log may be
+// logProgress is what a stopped node knows of the log that a backup will replace. That log may be
 // whole, damaged or gone.
-type hadLog struct {
+type logProgress struct {
 	incarnation uint64 // of the cluster, by the mark
 	Index       uint64 // the highest entry that this node or a member is known to have had
 	term        uint64 // of Raft, 0 where the log cannot be read
-	by          string // what says so
-	unreadable  error  // why this node's own log cannot be used, or nil
+	indexSource string // what says so
+	readErr     error  // why this node's own log cannot be used, or nil
 }
 
-// Had collects everything that shows how far the cluster had come. The mark must be there: if
+// ReadLogProgress collects everything that shows how far the cluster had come. The mark must be there: if
 // the log is gone, only the mark is left. The mark is written in batches, so it may lack what
 // was acknowledged in the last second.
-func (s *Stopped) Had() (hadLog, error) {
+func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 	m, err := s.readAppliedIndex()
 	if err != nil {
-		return hadLog{}, err
+		return logProgress{}, err
 	}
-	h := hadLog{incarnation: m.Incarnation, Index: m.Index, by: "this node's mark reaches"}
-	log, err := s.logEnd()
-	h.unreadable = err
-	if log.term >= unreached || log.incarnation >= fsm.MaxIncarnation {
-		h.unreadable, log = errors.New("its numbers are forged"), hadLog{}
+	h := logProgress{incarnation: m.Incarnation, Index: m.Index, indexSource: "this node's mark reaches"}
+	log, err := s.inspectLog()
+	h.readErr = err
+	if log.term >= forgedThreshold || log.incarnation >= fsm.MaxIncarnation {
+		h.readErr, log = errors.New("its numbers are forged"), logProgress{}
 	}
 	h.incarnation, h.term = max(h.incarnation, log.incarnation), log.term
-	h.raise(log.Index, "this node's log ends at")
-	if list := s.Members.Directory.Learned.Load(); list != nil {
-		h.raise(list.Index, "this node's list of members is of")
+	h.raiseIndex(log.Index, "this node's log ends at")
+	if list := s.Members.Directory.StartupList.Load(); list != nil {
+		h.raiseIndex(list.Index, "this node's list of members is of")
 	}
 	for id, index := range s.Members.PeerIndexes.All() {
-		h.raise(index, "member "+id+" is known to have had")
+		h.raiseIndex(index, "member "+id+" is known to have had")
 	}
 	return h, nil
 }
 
-// unreached is a term or index that no log reaches without forgery. A leader that lied may have
+// forgedThreshold is a term or index that no log reaches without forgery. A leader that lied may have
 // caused it, and it says nothing about what was acknowledged.
-const unreached = 1 << 62
+const forgedThreshold = 1 << 62
 
-func (h *hadLog) raise(index uint64, by string) {
-	if index > h.Index && index < unreached {
-		h.Index, h.by = index, by
+func (h *logProgress) raiseIndex(index uint64, by string) {
+	if index > h.Index && index < forgedThreshold {
+		h.Index, h.indexSource = index, by
 	}
 }
 
-// beyond is how many entries a backup lacks, as far as this node knows.
-func (h hadLog) beyond(b *fsm.Backup) uint64 {
+// entriesAfter is how many entries a backup lacks, as far as this node knows.
+func (h logProgress) entriesAfter(b *fsm.Backup) uint64 {
 	if h.Index <= b.Index {
 		return 0
 	}
 	return h.Index - b.Index
 }
 
-func (h hadLog) words() string {
-	words := fmt.Sprintf("%s entry %d", h.by, h.Index)
-	if h.unreadable != nil {
-		words += fmt.Sprintf(" (its log cannot be read: %v)", h.unreadable)
+func (h logProgress) describe() string {
+	words := fmt.Sprintf("%s entry %d", h.indexSource, h.Index)
+	if h.readErr != nil {
+		words += fmt.Sprintf(" (its log cannot be read: %v)", h.readErr)
 	}
 	return words
 }
 
-// allow refuses a plan that would lose more than operators signed for. It also refuses a
+// checkStatement refuses a plan that would lose more than operators signed for. It also refuses a
 // beginning that is not later than this node's log: the old log would win over it.
-func (h hadLog) allow(s *fsm.RecoverStatement, b *fsm.Backup) error {
-	switch beyond := h.beyond(b); {
+func (h logProgress) checkStatement(s *fsm.RecoverStatement, b *fsm.Backup) error {
+	switch beyond := h.entriesAfter(b); {
 	case beyond > s.Restore.Loses:
 		return fmt.Errorf("%s entry %d, so %s would be lost here, and operators signed for %d: make a new plan with --known %d",
-			h.by, h.Index, words.Count(beyond, "entry", "entries"), s.Restore.Loses, h.Index)
+			h.indexSource, h.Index, words.Count(beyond, "entry", "entries"), s.Restore.Loses, h.Index)
 	case h.Index >= s.Index || h.term >= s.Term || h.incarnation >= s.Incarnation:
 		return fmt.Errorf("this node has been at entry %d, term %d, incarnation %d, and the plan begins at entry %d, term %d, incarnation %d: "+
 			"make the plan at this node",
@@ -88,8 +88,8 @@ func (h hadLog) allow(s *fsm.RecoverStatement, b *fsm.Backup) error {
 }
 
 // readAppliedIndex reads the mark, which stays when a log is lost.
-func (s *Stopped) readAppliedIndex() (replog.Position, error) {
-	m, err := s.log().AppliedIndex()
+func (s *StoppedNode) readAppliedIndex() (replog.Position, error) {
+	m, err := s.offlineLog().ReadAppliedIndex()
 	if errors.Is(err, fs.ErrNotExist) {
 		return replog.Position{}, errors.New("the file \"mark\" is missing, so this node cannot tell what a backup would lose: " +
 			"restore at other members, name this one as lost there, and join it again with an empty data folder")
@@ -97,17 +97,17 @@ func (s *Stopped) readAppliedIndex() (replog.Position, error) {
 	if err != nil {
 		return replog.Position{}, err
 	}
-	if m.Index >= unreached || m.Incarnation >= fsm.MaxIncarnation {
+	if m.Index >= forgedThreshold || m.Incarnation >= fsm.MaxIncarnation {
 		s.Node.Logger().Warn("the mark is forged and is ignored", "index", m.Index, "incarnation", m.Incarnation)
 		return replog.Position{}, nil
 	}
 	return m, nil
 }
 
-// logEnd returns the last index that this node's stores hold, Raft's term, and the incarnation
+// inspectLog returns the last index that this node's stores hold, Raft's term, and the incarnation
 // of the newest snapshot, as far as they can be read.
-func (s *Stopped) logEnd() (h hadLog, err error) {
-	end, err := s.log().Reach(func(snapshot io.Reader) error {
+func (s *StoppedNode) inspectLog() (h logProgress, err error) {
+	end, err := s.offlineLog().Inspect(func(snapshot io.Reader) error {
 		header, err := fsm.ReadSnapshotHeader(snapshot)
 		h.incarnation = header.Incarnation
 		return err

@@ -34,7 +34,7 @@ func TrackRemovals(n *local.Node, m *local.Membership) {
 		if stored {
 			return
 		}
-		if err := writeRecord(n, removalsFile, ids); err != nil {
+		if err := writeCBORFile(n, removalsFile, ids); err != nil {
 			n.Logger().Error("recovery: the removed members were not recorded, will retry", "reason", err)
 		}
 	})
@@ -42,7 +42,7 @@ func TrackRemovals(n *local.Node, m *local.Membership) {
 
 // knownRemovals returns the removed members in removalsFile and in the node's state, and whether the file has them all.
 func knownRemovals(n *local.Node) (ids []dkek.NodeID, stored bool) {
-	if err := readRecord(n, removalsFile, &ids); err != nil {
+	if err := readCBORFile(n, removalsFile, &ids); err != nil {
 		n.Logger().Warn("recovery: the record of removed members starts again", "reason", err)
 		ids = nil
 	} else {
@@ -75,7 +75,7 @@ func collectRemovals(ctx context.Context, n *local.Node) (removedBy map[dkek.Nod
 		}
 		return r
 	}
-	responses := local.QueryMembers(ctx, n, n.View(), recoverTimeout, query)
+	responses := local.QueryMembers(ctx, n, n.View(), peerQueryTimeout, query)
 	removedBy = map[dkek.NodeID][]string{}
 	for _, r := range responses {
 		for _, id := range r.Result.ids {

@@ -10,16 +10,16 @@ import (
 )
 
 const (
-	// leastWait is the shortest time that operators get to take a deletion back after a restore.
-	leastWait = 24 * time.Hour
-	// maxNamed is how many versions one note names.
-	maxNamed = 1000
-	// waitSince is the first command version whose builds read fsm.RecoverStatement.Wait.
-	waitSince = 7
+	// minDeletionWait is the shortest time that operators get to take a deletion back after a restore.
+	minDeletionWait = 24 * time.Hour
+	// maxVersionsPerNote is how many versions one note names.
+	maxVersionsPerNote = 1000
+	// deletionWaitSince is the first command version whose builds read fsm.RecoverStatement.Wait.
+	deletionWaitSince = 7
 )
 
-// versionsIn names the versions that have one of these states. It is empty if there are none.
-func versionsIn(view *fsm.View, is func(fsm.VersionState) bool) string {
+// formatVersionsInState names the versions that have one of these states. It is empty if there are none.
+func formatVersionsInState(view *fsm.View, is func(fsm.VersionState) bool) string {
 	var names []string
 	count := 0
 	for v := range view.AllVersions(fsm.VersionRef{}) {
@@ -27,47 +27,47 @@ func versionsIn(view *fsm.View, is func(fsm.VersionState) bool) string {
 			continue
 		}
 		count++
-		if key, ok := view.KeyByID(v.Key); ok && count <= maxNamed {
+		if key, ok := view.KeyByID(v.Key); ok && count <= maxVersionsPerNote {
 			names = append(names, fmt.Sprintf("%s@%d", key.Name, v.N))
 		}
 	}
-	if count > maxNamed {
-		names = append(names, fmt.Sprintf("and %d more", count-maxNamed))
+	if count > maxVersionsPerNote {
+		names = append(names, fmt.Sprintf("and %d more", count-maxVersionsPerNote))
 	}
 	return strings.Join(names, ", ")
 }
 
-func isPending(state fsm.VersionState) bool { return state == fsm.Pending }
+func isPendingDeletion(state fsm.VersionState) bool { return state == fsm.Pending }
 
-// waitAgain sets a statement's Wait if the state has something to erase that can still be stopped.
+// restartDeletionWaits sets a statement's Wait if the state has something to erase that can still be stopped.
 // It returns the notes that say so.
-func waitAgain(view *fsm.View, statement *fsm.RecoverStatement) []string {
-	pending := versionsIn(view, isPending)
+func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []string {
+	pending := formatVersionsInState(view, isPendingDeletion)
 	if pending != "" || view.Count(fsm.TableAborts) > 0 {
 		cluster, _ := view.Cluster()
-		statement.Wait = max(cluster.Policy.DeleteTime(), leastWait).Milliseconds()
+		statement.Wait = max(cluster.Policy.DeleteTime(), minDeletionWait).Milliseconds()
 	}
 	if pending == "" {
 		return nil
 	}
 	return []string{fmt.Sprintf("these versions are pending deletion, and their waits begin again: "+
 		"they are destroyed at %s or later, unless you take that back (nodectl key undelete): %s",
-		utc(statement.Time+statement.Wait), pending)}
+		formatUnixMilli(statement.Time+statement.Wait), pending)}
 }
 
-// waitAgainOnHost is waitAgain for a statement that every member applies from the host's log. An
+// restartWaitsIfSupported is restartDeletionWaits for a statement that every member applies from the host's log. An
 // older build would refuse a statement with Wait, and its state would differ from then on.
-func waitAgainOnHost(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
+func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	var older []string
 	for _, m := range local.SortedMembers(n.View()) { // the state from before the host was put back
-		if m.ID != n.ID() && max(m.ReadsTo, n.MemberStatus(m.ID).MaxCommandVersion) < waitSince {
+		if m.ID != n.ID() && max(m.ReadsTo, n.MemberStatus(m.ID).MaxCommandVersion) < deletionWaitSince {
 			older = append(older, m.Name)
 		}
 	}
 	if len(older) == 0 {
-		return waitAgain(view, statement)
+		return restartDeletionWaits(view, statement)
 	}
-	pending := versionsIn(view, isPending)
+	pending := formatVersionsInState(view, isPendingDeletion)
 	if pending == "" {
 		return nil
 	}
@@ -76,10 +76,10 @@ func waitAgainOnHost(n *local.Node, view *fsm.View, statement *fsm.RecoverStatem
 		strings.Join(older, ", "), pending)}
 }
 
-// destroyedNotes name the versions that a state has as destroyed, and that devices may still hold.
+// destroyedVersionNotes name the versions that a state has as destroyed, and that devices may still hold.
 // restoredSince says that another restore may have brought back what devices had erased.
-func destroyedNotes(view *fsm.View, restoredSince bool) []string {
-	names := versionsIn(view, func(state fsm.VersionState) bool {
+func destroyedVersionNotes(view *fsm.View, restoredSince bool) []string {
+	names := formatVersionsInState(view, func(state fsm.VersionState) bool {
 		return state == fsm.Destroying || state == fsm.DestroyedExcept || restoredSince && !state.Live()
 	})
 	if names == "" {
@@ -88,12 +88,12 @@ func destroyedNotes(view *fsm.View, restoredSince bool) []string {
 	return []string{"these versions are destroyed in this state, and devices that still hold them erase them: " + names}
 }
 
-// wantTimeLeft refuses a plan of which more than half the wait has passed: the wait counts from the
+// checkDeletionWaitLeft refuses a plan of which more than half the wait has passed: the wait counts from the
 // time at which the plan was made.
-func wantTimeLeft(n *local.Node, statement *fsm.RecoverStatement) error {
+func checkDeletionWaitLeft(n *local.Node, statement *fsm.RecoverStatement) error {
 	if statement.Wait == 0 || n.Now().UnixMilli() <= statement.Time+statement.Wait/2 {
 		return nil
 	}
 	return fmt.Errorf("the plan was made %s, and leaves too little time to take back the deletions that are due at %s: make a new plan",
-		utc(statement.Time), utc(statement.Time+statement.Wait))
+		formatUnixMilli(statement.Time), formatUnixMilli(statement.Time+statement.Wait))
 }

@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	// recoverTimeout is how long another member may take to answer a recovery.
-	recoverTimeout = 5 * time.Second
+	// peerQueryTimeout is how long another member may take to answer a recovery.
+	peerQueryTimeout = 5 * time.Second
 )
 
 // RecoverOptions say what to go on without.
@@ -34,8 +34,8 @@ type RecoverOptions struct {
 // Every other member must answer, and no lost one may. The survivors must be too few to go on
 // without a recovery. If one of them has come further than this node, the recovery must be made
 // there.
-func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Plan, error) {
-	r, err := s.replay()
+func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) (*Plan, error) {
+	r, err := s.replayLog()
 	if err != nil {
 		return nil, err
 	}
@@ -60,25 +60,25 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 		}
 		statement.Lost = append(statement.Lost, m.ID)
 	}
-	found, err := s.lookAround(ctx, r, slices.Concat(statement.Lost, lostRemoved))
+	found, err := s.surveyAndCheckMembers(ctx, r, slices.Concat(statement.Lost, lostRemoved))
 	if err != nil {
 		return nil, err
 	}
-	if m := found.silent; m != nil {
+	if m := found.silentRemovedVoter; m != nil {
 		return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s, and may have later entries, because this node's "+
 			"log ends before its removal was complete: start it if it can still run, or name it as lost", m.Name, m.Addr)
 	}
-	ahead := s.rememberedAhead(r)
+	ahead := s.membersAheadNotes(r)
 	if len(ahead) > 0 && !options.AcceptLoss {
 		return nil, fmt.Errorf("node: recover: nothing was changed: %s: bring one of those back, or go on and lose these entries: --accept-loss",
 			strings.Join(ahead, "; "))
 	}
-	statement.Index, statement.Term = found.highest.Index+1, max(r.term, found.highest.Term)+1
-	found.notes = append(found.notes, waitAgain(view, statement)...)
-	found.notes = append(found.notes, destroyedNotes(view, false)...)
-	notes := append(ahead, provenNote(view, statement.Lost))
+	statement.Index, statement.Term = found.highestEnd.Index+1, max(r.highestTerm, found.highestEnd.Term)+1
+	found.notes = append(found.notes, restartDeletionWaits(view, statement)...)
+	found.notes = append(found.notes, destroyedVersionNotes(view, false)...)
+	notes := append(ahead, currentHoldersNote(view, statement.Lost))
 	if former, _ := view.FormerSharing(); view.NeedsFormer() {
-		notes = append(notes, formerNote(view, &former.Plan, statement.Lost, "Bring back a holder of it first, if you can")...)
+		notes = append(notes, formerHoldersWarning(view, &former.Plan, statement.Lost, "Bring back a holder of it first, if you can")...)
 	}
 	return newPlan(statement, append(found.notes, notes...))
 }
@@ -87,8 +87,8 @@ func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*Pl
 // cluster begins a new incarnation with this node's state, without the lost members. Start the
 // node afterwards. The former log is kept next to the new one. It is no error if the recovery
 // was carried out already.
-func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Approval) error {
-	statement, err := fsm.VerifyRecoverStatement(s.Pins.Set(), plan.Statement, approvals)
+func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.Approval) error {
+	statement, err := fsm.VerifyRecoverStatement(s.PinnedOperators.Current(), plan.Statement, approvals)
 	if err != nil {
 		return fmt.Errorf("node: recover: %w", err)
 	}
@@ -98,7 +98,7 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	if statement.Node != s.Node.ID() {
 		return fmt.Errorf("node: recover: the plan is for node %v, and this is node %v", statement.Node, s.Node.ID())
 	}
-	r, err := s.replay()
+	r, err := s.replayLog()
 	if err != nil {
 		return err
 	}
@@ -108,20 +108,20 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	if r.state.State().Digest() != statement.State {
 		return errors.New("node: recover: this node's state is not the one that the plan was made of: make a new plan")
 	}
-	if err := wantTimeLeft(s.Node, statement); err != nil {
+	if err := checkDeletionWaitLeft(s.Node, statement); err != nil {
 		return fmt.Errorf("node: recover: %w", err)
 	}
-	found, err := s.lookAround(ctx, r, statement.Lost)
+	found, err := s.surveyAndCheckMembers(ctx, r, statement.Lost)
 	if err != nil {
 		return err
 	}
-	if statement.Index <= found.highest.Index || statement.Term <= found.highest.Term {
+	if statement.Index <= found.highestEnd.Index || statement.Term <= found.highestEnd.Term {
 		return errors.New("node: recover: a survivor has written to its log since the plan was made: make a new plan")
 	}
 	before := members.MemberListOf(r.state.State()).Members
-	err = s.apply(r.state.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals})
+	err = s.applyRecoverCommand(r.state.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals})
 	if err == nil { // first: once the log is replaced, a repeated call does nothing
-		err = s.noteRecovered(before, r.state.State(), statement)
+		err = s.writeRecoveryRecord(before, r.state.State(), statement)
 	}
 	if err == nil {
 		err = s.prepareFencing(notice{plan.Statement, approvals})
@@ -135,38 +135,38 @@ func (s *Stopped) Recover(ctx context.Context, plan *Plan, approvals []fsm.Appro
 	return nil
 }
 
-// surroundings are what the other members answered.
-type surroundings struct {
-	highest replog.End // the highest term and the highest index, perhaps of two members
-	notes   []string
-	silent  *fsm.Member // a removed voter that does not answer, and is not among the lost ones
+// memberSurvey are what the other members answered.
+type memberSurvey struct {
+	highestEnd         replog.LogEnd // the highest term and the highest index, perhaps of two members
+	notes              []string
+	silentRemovedVoter *fsm.Member // a removed voter that does not answer, and is not among the lost ones
 }
 
-// lookAround asks every other member, and returns an error if a recovery would be wrong.
-func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeID) (*surroundings, error) {
-	if err := s.connect(r.state); err != nil {
+// surveyAndCheckMembers asks every other member, and returns an error if a recovery would be wrong.
+func (s *StoppedNode) surveyAndCheckMembers(ctx context.Context, r *replayResult, lost []dkek.NodeID) (*memberSurvey, error) {
+	if err := s.startTransport(r.state); err != nil {
 		return nil, err
 	}
-	found := &surroundings{highest: replog.End{Term: max(r.term, r.end.Term), Index: r.end.Index}}
+	found := &memberSurvey{highestEnd: replog.LogEnd{Term: max(r.highestTerm, r.end.Term), Index: r.end.Index}}
 	voters, left := 0, 0
 	removed := r.removedVoters()
-	s.Members.Directory.Leaving.Store(&removed)
+	s.Members.Directory.RemovedVoters.Store(&removed)
 	for _, m := range slices.Concat(local.SortedMembers(r.state.State()), removed) {
 		if r.isVoter(m) {
 			voters++
 		}
 		end, err := r.end, error(nil)
 		if m.ID != s.Node.ID() {
-			end, err = askEnd(ctx, s.Node, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
+			end, err = queryLogEnd(ctx, s.Node, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
 		}
 		switch isLost := slices.Contains(lost, m.ID); {
-		case isLost && (err == nil || lives(err)):
+		case isLost && (err == nil || isFromRunningPeer(err)):
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s answers at %s: it is not lost", m.Name, m.Addr)
 		case isLost:
 			found.notes = append(found.notes, m.Name+" is lost, and removed for ever, with its share")
 			continue
-		case err != nil && !lives(err) && slices.Contains(removed, m):
-			found.silent = m
+		case err != nil && !isFromRunningPeer(err) && slices.Contains(removed, m):
+			found.silentRemovedVoter = m
 			continue
 		case err != nil:
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s: "+
@@ -181,7 +181,7 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 			fate = "is removed, as was requested earlier"
 		}
 		found.notes = append(found.notes, fmt.Sprintf("%s %s; its log ends at term %d, index %d", m.Name, fate, end.Term, end.Index))
-		found.highest = replog.End{Term: max(found.highest.Term, end.Term), Index: max(found.highest.Index, end.Index)}
+		found.highestEnd = replog.LogEnd{Term: max(found.highestEnd.Term, end.Term), Index: max(found.highestEnd.Index, end.Index)}
 		if r.isVoter(m) {
 			left++
 		}
@@ -193,43 +193,43 @@ func (s *Stopped) lookAround(ctx context.Context, r *replayed, lost []dkek.NodeI
 	return found, nil
 }
 
-func askEnd(ctx context.Context, n *local.Node, peer transport.Peer) (replog.End, error) {
-	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(recoverTimeout))
+func queryLogEnd(ctx context.Context, n *local.Node, peer transport.Peer) (replog.LogEnd, error) {
+	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(peerQueryTimeout))
 	defer cancel()
-	var end replog.End
+	var end replog.LogEnd
 	err := n.CallPeer(ctx, peer, members.MethodLogEnd, local.Empty{}, &end)
 	return end, err
 }
 
-// lives tells whether an error is the answer of a node that runs.
-func lives(err error) bool {
+// isFromRunningPeer tells whether an error is the answer of a node that runs.
+func isFromRunningPeer(err error) bool {
 	var said *local.PeerError
 	var refused *fsm.Error
 	return errors.As(err, &said) || errors.As(err, &refused) || errors.Is(err, transport.ErrNotAdmitted)
 }
 
-// rememberedAhead names the members that are known to have had entries which this node lacks: a
+// membersAheadNotes names the members that are known to have had entries which this node lacks: a
 // recovery loses these entries.
-func (s *Stopped) rememberedAhead(r *replayed) []string {
+func (s *StoppedNode) membersAheadNotes(r *replayResult) []string {
 	var ahead []string
 	for _, m := range slices.Concat(local.SortedMembers(r.state.State()), r.removedVoters()) {
-		if known := s.Members.PeerIndexes.Of(m.ID); known > r.end.Index {
+		if known := s.Members.PeerIndexes.Get(m.ID); known > r.end.Index {
 			ahead = append(ahead, fmt.Sprintf("%s had entry %d, and this node's log ends at %d", m.Name, known, r.end.Index))
 		}
 	}
 	return ahead
 }
 
-// provenNote says what becomes of the DKEK without the lost members.
-func provenNote(view *fsm.View, lost []dkek.NodeID) string {
+// currentHoldersNote says what becomes of the DKEK without the lost members.
+func currentHoldersNote(view *fsm.View, lost []dkek.NodeID) string {
 	if proven, ok := view.ProvenSharing(); ok {
-		return holdersNote(view, &proven.Plan, lost)
+		return remainingHoldersNote(view, &proven.Plan, lost)
 	}
-	return holdersNote(view, nil, lost)
+	return remainingHoldersNote(view, nil, lost)
 }
 
-// holdersNote says which holders of a sharing are left. One that has reported its share as lost does not count.
-func holdersNote(view *fsm.View, plan *dkek.Plan, lost []dkek.NodeID) string {
+// remainingHoldersNote says which holders of a sharing are left. One that has reported its share as lost does not count.
+func remainingHoldersNote(view *fsm.View, plan *dkek.Plan, lost []dkek.NodeID) string {
 	if plan == nil {
 		return "there is no DKEK yet"
 	}

@@ -60,7 +60,7 @@ func TestRecoverAsksAMemberWhoseRemovalIsNotCommitted(t *testing.T) {
 		for _, m := range others {
 			c.Network.Partition(cutOff.Host, m.Host)
 		}
-		clustertest.MembersOf(cutOff.Node).PeerIndexes.Note(raft.ServerID(stays.ID().String()), 1000)
+		clustertest.MembersOf(cutOff.Node).PeerIndexes.Advance(raft.ServerID(stays.ID().String()), 1000)
 		proposeRemoval(t, c, cutOff, stays)
 		cutOff.Close()
 		c.Network.HealAll()

@@ -218,7 +218,7 @@ func TestRecoverLosesKnownEntriesOnlyIfAccepted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		last := c.Members[2]
-		clustertest.MembersOf(last.Node).PeerIndexes.Note(raft.ServerID(c.Members[0].ID().String()), 1000)
+		clustertest.MembersOf(last.Node).PeerIndexes.Advance(raft.ServerID(c.Members[0].ID().String()), 1000)
 		last.Close()
 		c.Members[0].Crash()
 		c.Members[1].Crash()

@@ -12,9 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// apply applies a recovery to a state in memory, which may refuse it: nothing on disk has
+// applyRecoverCommand applies a recovery to a state in memory, which may refuse it: nothing on disk has
 // changed yet. The operators' signatures were checked before.
-func (s *Stopped) apply(machine *fsm.Machine, statement *fsm.RecoverStatement, body *fsm.Recover) error {
+func (s *StoppedNode) applyRecoverCommand(machine *fsm.Machine, statement *fsm.RecoverStatement, body *fsm.Recover) error {
 	by, ok := machine.State().Member(statement.Node)
 	if !ok {
 		return fmt.Errorf("node %v, which the operators named, is no member in that state", statement.Node)
@@ -27,11 +27,11 @@ func (s *Stopped) apply(machine *fsm.Machine, statement *fsm.RecoverStatement, b
 		return err
 	}
 	result := machine.Apply(statement.Index, encoded)
-	return errors.Join(result.Fatal, refusalOf(result))
+	return errors.Join(result.Fatal, resultErr(result))
 }
 
-// refusalOf is a result's refusal as an error that is nil where there is none.
-func refusalOf(result fsm.Result) error {
+// resultErr is a result's refusal as an error that is nil where there is none.
+func resultErr(result fsm.Result) error {
 	if result.Err == nil {
 		return nil
 	}
@@ -41,28 +41,28 @@ func refusalOf(result fsm.Result) error {
 // replaceLog makes a state the beginning of this node's log: a snapshot at the statement's
 // index and term, with the state's members as Raft's configuration. The former log is kept next
 // to the new one.
-func (s *Stopped) replaceLog(view *fsm.View, statement *fsm.RecoverStatement) error {
-	err := s.log().Replace(replog.Beginning{
+func (s *StoppedNode) replaceLog(view *fsm.View, statement *fsm.RecoverStatement) error {
+	err := s.offlineLog().Replace(replog.InitialSnapshot{
 		Position: replog.Position{Incarnation: statement.Incarnation, Index: statement.Index},
-		Term:     statement.Term, Members: membersOf(view), State: view.Snapshot(),
+		Term:     statement.Term, Members: raftConfiguration(view), State: view.Snapshot(),
 	})
 	if err != nil {
 		return err
 	}
-	return s.writeBeside(view, statement)
+	return s.writeIndexAndMembers(view, statement)
 }
 
-// writeBeside writes the files next to the stores that must match them: the mark and the
+// writeIndexAndMembers writes the files next to the stores that must match them: the mark and the
 // members.
-func (s *Stopped) writeBeside(view *fsm.View, statement *fsm.RecoverStatement) error {
-	if err := s.log().SetAppliedIndex(replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}); err != nil {
+func (s *StoppedNode) writeIndexAndMembers(view *fsm.View, statement *fsm.RecoverStatement) error {
+	if err := s.offlineLog().WriteAppliedIndex(replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}); err != nil {
 		return err
 	}
-	return s.Members.Directory.Remember(members.MemberListOf(view))
+	return s.Members.Directory.SaveMemberList(members.MemberListOf(view))
 }
 
-// membersOf is Raft's configuration for the members of a state.
-func membersOf(view *fsm.View) raft.Configuration {
+// raftConfiguration is Raft's configuration for the members of a state.
+func raftConfiguration(view *fsm.View) raft.Configuration {
 	var configuration raft.Configuration
 	for m := range view.Members() {
 		suffrage := raft.Nonvoter

@@ -12,38 +12,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/state"
 )
 
-// replayed is the result of a stopped node's snapshot and whole log. It has everything that was
+// replayResult is the result of a stopped node's snapshot and whole log. It has everything that was
 // acknowledged, and perhaps entries that never were.
-type replayed struct {
-	state  *state.State
-	end    replog.End
-	term   uint64          // the highest that the node has seen
-	voters map[string]bool // node IDs in hex, as Raft's own configuration has them
+type replayResult struct {
+	state       *state.State
+	end         replog.LogEnd
+	highestTerm uint64          // the highest that the node has seen
+	raftVoters  map[string]bool // node IDs in hex, as Raft's own configuration has them
 }
 
-// errNoLog: there is nothing to recover from.
-var errNoLog = errors.New("this node's log is gone: recover at another node, or restore a backup: nodectl cluster restore")
+// errLogGone: there is nothing to recover from.
+var errLogGone = errors.New("this node's log is gone: recover at another node, or restore a backup: nodectl cluster restore")
 
-// log is the log of this node's own Raft group.
-func (s *Stopped) log() *replog.StoppedLog {
+// offlineLog is the log of this node's own Raft group.
+func (s *StoppedNode) offlineLog() *replog.OfflineLog {
 	n := s.Node
-	return &replog.StoppedLog{ID: n.ID().String(), Cluster: n.Identity().Cluster.String(), Dir: s.LogDir, Memory: s.Memory, Logger: n.Logger()}
+	return &replog.OfflineLog{ID: n.ID().String(), Cluster: n.Identity().Cluster.String(), Dir: s.LogDir, Memory: s.MemoryStores, Logger: n.Logger()}
 }
 
-// replay opens the stores as a start does, with the same refusals, and applies all
+// replayLog opens the stores as a start does, with the same refusals, and applies all
 // that they hold. The keys that neither the log nor a recovery reaches stay in the snapshot.
-func (s *Stopped) replay() (*replayed, error) {
+func (s *StoppedNode) replayLog() (*replayResult, error) {
 	if err := s.Node.CheckNotRemoved(); err != nil {
 		return nil, err
 	}
-	r := &replayed{state: state.New(s.Node.Identity().Cluster), voters: map[string]bool{}}
+	r := &replayResult{state: state.New(s.Node.Identity().Cluster), raftVoters: map[string]bool{}}
 	tail := fsm.Tail{}
-	_, _, err := s.log().Replay(tailReader{r.state, &tail}, r.configure)
+	_, _, err := s.offlineLog().Replay(tailCollector{r.state, &tail}, r.setRaftVoters)
 	if err == nil { // the folder is locked, so the log is still the same
-		r.end, r.term, err = s.log().Replay(partialState{r.state, tail, s.log()}, r.configure)
+		r.end, r.highestTerm, err = s.offlineLog().Replay(partialRestorer{r.state, tail, s.offlineLog()}, r.setRaftVoters)
 	}
-	if errors.Is(err, replog.ErrLogGone) {
-		err = fmt.Errorf("node: replay: %w", errNoLog)
+	if errors.Is(err, replog.ErrLogMissing) {
+		err = fmt.Errorf("node: replay: %w", errLogGone)
 	}
 	if err != nil {
 		return nil, err
@@ -54,64 +54,64 @@ func (s *Stopped) replay() (*replayed, error) {
 	return r, nil
 }
 
-// tailReader only notes the commands after the snapshot.
-type tailReader struct {
+// tailCollector only notes the commands after the snapshot.
+type tailCollector struct {
 	*state.State
 	tail *fsm.Tail
 }
 
-func (t tailReader) Restore(snapshot io.Reader) error { return t.Check(snapshot) }
+func (t tailCollector) Restore(snapshot io.Reader) error { return t.CheckSnapshotCluster(snapshot) }
 
-func (t tailReader) Apply(_ uint64, command []byte) (any, error) {
+func (t tailCollector) Apply(_ uint64, command []byte) (any, error) {
 	t.tail.Add(command)
 	return nil, nil
 }
 
-// partialState restores only the keys that a tail needs.
-type partialState struct {
+// partialRestorer restores only the keys that a tail needs.
+type partialRestorer struct {
 	*state.State
 	tail fsm.Tail
-	log  *replog.StoppedLog
+	log  *replog.OfflineLog
 }
 
-func (p partialState) Restore(io.Reader) error {
+func (p partialRestorer) Restore(io.Reader) error {
 	return p.RestoreFor(p.tail, func(read func(io.Reader) error) error {
-		_, err := p.log.Reach(read)
+		_, err := p.log.Inspect(read)
 		return err
 	})
 }
 
-// replayFrom is replay for a log that is in this incarnation or a later one. It returns nil for any other log, and
+// replayIfIncarnationReached is replay for a log that is in this incarnation or a later one. It returns nil for any other log, and
 // for one that cannot be read. An incarnation begins with a snapshot, so an earlier log is not read into memory.
-func (s *Stopped) replayFrom(incarnation uint64) *replayed {
-	if end, err := s.logEnd(); err == nil && end.incarnation < incarnation {
+func (s *StoppedNode) replayIfIncarnationReached(incarnation uint64) *replayResult {
+	if end, err := s.inspectLog(); err == nil && end.incarnation < incarnation {
 		return nil
 	}
-	r, err := s.replay()
+	r, err := s.replayLog()
 	if err != nil || r.state.Incarnation() < incarnation {
 		return nil
 	}
 	return r
 }
 
-func (r *replayed) configure(configuration raft.Configuration) {
-	clear(r.voters)
+func (r *replayResult) setRaftVoters(configuration raft.Configuration) {
+	clear(r.raftVoters)
 	for _, server := range configuration.Servers {
 		if server.Suffrage == raft.Voter {
-			r.voters[string(server.ID)] = true
+			r.raftVoters[string(server.ID)] = true
 		}
 	}
 }
 
 // isVoter reports whether a member is a voter in Raft's configuration or in the state. They
 // differ for a moment when a member is promoted.
-func (r *replayed) isVoter(m *fsm.Member) bool { return m.Voter || r.voters[m.ID.String()] }
+func (r *replayResult) isVoter(m *fsm.Member) bool { return m.Voter || r.raftVoters[m.ID.String()] }
 
 // removedVoters returns the members that the state has removed, and whose votes Raft still counts. If such a removal was
 // committed, the member has stopped and its vote is missing. Otherwise it may have entries that this node lacks.
-func (r *replayed) removedVoters() (members []*fsm.Member) {
+func (r *replayResult) removedVoters() (members []*fsm.Member) {
 	for gone := range r.state.State().RemovedMembers() {
-		if r.voters[gone.ID.String()] {
+		if r.raftVoters[gone.ID.String()] {
 			members = append(members, &fsm.Member{ID: gone.ID, Name: gone.Name, Fingerprint: gone.Fingerprint, Addr: gone.Addr})
 		}
 	}

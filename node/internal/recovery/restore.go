@@ -19,11 +19,11 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// skipped is how many log indexes a restore leaves out. Marks lag by a second at most, and no
+// restoreIndexGap is how many log indexes a restore leaves out. Marks lag by a second at most, and no
 // log grows by so many entries in that time. So the new log begins above every entry that any
 // member ever had. A member that keeps its former log then neither finds the others rolled
 // back, nor has entries beyond the new beginning.
-const skipped = 1 << 16
+const restoreIndexGap = 1 << 16
 
 // RestoreOptions say what to restore a cluster without.
 type RestoreOptions struct {
@@ -43,95 +43,95 @@ type RestoreOptions struct {
 // If this node knows of log entries that the backup lacks, AcceptLoss must be set. Another
 // member may know of more entries. It then refuses the plan, and says what to give as Known for
 // a new one.
-func (s *Stopped) PlanRestore(ctx context.Context, b *fsm.Backup, options RestoreOptions) (*Plan, error) {
-	plan, err := s.restorePlan(ctx, b, options)
+func (s *StoppedNode) PlanRestore(ctx context.Context, b *fsm.Backup, options RestoreOptions) (*Plan, error) {
+	plan, err := s.planRestore(ctx, b, options)
 	if err != nil {
 		return nil, fmt.Errorf("node: restore: %w", err)
 	}
 	return plan, nil
 }
 
-func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options RestoreOptions) (*Plan, error) {
-	if err := s.ofCluster(b); err != nil {
+func (s *StoppedNode) planRestore(ctx context.Context, b *fsm.Backup, options RestoreOptions) (*Plan, error) {
+	if err := s.checkSameCluster(b); err != nil {
 		return nil, err
 	}
-	b, changes, err := s.follow(b, nil, nil)
+	b, changes, err := s.applySignedChanges(b, nil, nil)
 	if err != nil {
 		return nil, err
 	}
-	clients, aboutClients, err := carryClients(s.Node, b.Machine.State(), options.ClientsBack)
+	clients, aboutClients, err := planClientChanges(s.Node, b.Machine.State(), options.ClientsBack)
 	if err != nil {
 		return nil, err
 	}
-	b, keptChanges := clients.withClients(b, s.Node.ID())
+	b, keptChanges := clients.applyClientChanges(b, s.Node.ID())
 	view := b.Machine.State()
-	if err := s.fits(b); err != nil {
+	if err := s.checkOperatorsAndNodeKey(b); err != nil {
 		return nil, err
 	}
-	lost, err := membersCalled(view, options.Lost)
+	lost, err := resolveMemberIDs(view, options.Lost)
 	if err != nil {
 		return nil, err
 	}
-	back, err := membersCalled(view, options.Back)
+	back, err := resolveMemberIDs(view, options.Back)
 	if err != nil {
 		return nil, err
 	}
 	if slices.Contains(lost, s.Node.ID()) {
 		return nil, errors.New("this node is not lost: it restores")
 	}
-	if err := s.wantNamed(b, lost, back); err != nil {
+	if err := s.checkMemberChangesDeclared(b, lost, back); err != nil {
 		return nil, err
 	}
-	had, err := s.Had()
+	had, err := s.ReadLogProgress()
 	if err != nil {
 		return nil, err
 	}
-	had.raise(options.Known, "another member knows of")
-	loses := had.beyond(b)
+	had.raiseIndex(options.Known, "another member knows of")
+	loses := had.entriesAfter(b)
 	if loses > 0 && !options.AcceptLoss {
 		return nil, fmt.Errorf("the backup is older than what this node knows of: it ends at entry %d, made %s, and %s: "+
 			"take a newer backup, or go on at a node whose log is whole (nodectl cluster recover), or give up what was acknowledged since: --accept-loss",
-			b.Index, utc(b.Time), had.words())
+			b.Index, formatUnixMilli(b.Time), had.describe())
 	}
-	shares, err := sharesFor(s.Node, view, nil)
+	shares, err := selectSharing(s.Node, view, nil)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.wantSilence(ctx, view, 0); err != nil {
+	if err := s.checkOldClusterStopped(ctx, view, 0); err != nil {
 		return nil, err
 	}
 	now := s.Node.Now().UnixMilli()
 	statement := &fsm.RecoverStatement{
 		Cluster: b.Cluster, Incarnation: max(b.Incarnation, had.incarnation) + 1, Node: s.Node.ID(), Lost: lost, Reason: options.Reason,
-		State: view.Digest(), Index: max(b.Index, had.Index) + skipped, Term: max(had.term, uint64(max(now, 0))) + 1, Time: now,
-		Restore: &fsm.RestoreTerms{Backup: b.Hash, Loses: loses, Epoch: shares.epoch, Back: back},
+		State: view.Digest(), Index: max(b.Index, had.Index) + restoreIndexGap, Term: max(had.term, uint64(max(now, 0))) + 1, Time: now,
+		Restore: &fsm.RestoreTerms{Backup: b.Hash, Loses: loses, Epoch: shares.highestEpoch, Back: back},
 	}
-	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s", utc(b.Time), b.Incarnation, b.Index, had.words())}
+	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s", formatUnixMilli(b.Time), b.Incarnation, b.Index, had.describe())}
 	if loses > 0 {
 		notes = append(notes, fmt.Sprintf("%s given up, "+
 			"and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside",
-			words.Count(loses, "entry of the log is", "entries of the log are")), revocationsNote)
+			words.Count(loses, "entry of the log is", "entries of the log are")), undoneRevocationsNote)
 	}
 	if loses > 0 && had.incarnation > b.Incarnation {
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
 			"that count has the numbers that were skipped then", had.incarnation))
 	}
-	notes = slices.Concat(notes, keptChanges, aboutClients, tokenNotes(view, now))
-	notes = append(notes, waitAgain(view, statement)...)
-	notes = append(notes, destroyedNotes(view, had.incarnation > b.Incarnation)...)
+	notes = slices.Concat(notes, keptChanges, aboutClients, tokenAndLoginNotes(view, now))
+	notes = append(notes, restartDeletionWaits(view, statement)...)
+	notes = append(notes, destroyedVersionNotes(view, had.incarnation > b.Incarnation)...)
 	notes = append(notes, s.memberNotes(b, lost, back)...)
-	notes = append(notes, changesNotes(b, changes)...)
-	sharing, about, err := shares.addTo(statement.Restore, view, lost, "after the backup")
+	notes = append(notes, signedChangeNotes(b, changes)...)
+	sharing, about, err := shares.addToTerms(statement.Restore, view, lost, "after the backup")
 	if err != nil {
 		return nil, err
 	}
 	notes = append(notes, about...)
-	notes = append(notes, holdersNote(view, shares.inForce, lost))
-	notes = append(notes, shares.unsettled(view, s.Node.ID())...)
-	if shares.missing != nil {
-		notes = append(notes, fmt.Sprintf("this node holds a share that cannot be had, and does not count among those: %v", shares.missing))
+	notes = append(notes, remainingHoldersNote(view, shares.currentPlan, lost))
+	notes = append(notes, shares.uncertainSharingNotes(view, s.Node.ID())...)
+	if shares.ownShareErr != nil {
+		notes = append(notes, fmt.Sprintf("this node holds a share that cannot be had, and does not count among those: %v", shares.ownShareErr))
 	}
-	devices, about, err := carryDevices(s.Node, b, statement)
+	devices, about, err := planMissingDevices(s.Node, b, statement)
 	if err != nil {
 		return nil, err
 	}
@@ -141,18 +141,18 @@ func (s *Stopped) restorePlan(ctx context.Context, b *fsm.Backup, options Restor
 	}
 	plan.Sharing, plan.Devices = sharing, devices
 	plan.RemovedClients, plan.NarrowedClients = clients.RemovedClients, clients.NarrowedClients
-	return plan, plan.setChanges(changes)
+	return plan, plan.setSignedChanges(changes)
 }
 
-// tokenNotes lists the tokens and logins that work in a restored state.
-func tokenNotes(view *fsm.View, now int64) (notes []string) {
+// tokenAndLoginNotes lists the tokens and logins that work in a restored state.
+func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
 	for c := range view.Clients() {
 		switch {
 		case c.Auth == fsm.AuthKey || c.Expired(now):
 		case c.Ends == 0:
 			notes = append(notes, fmt.Sprintf("%s %s works, with no end", c.Auth, c.Name))
 		default:
-			notes = append(notes, fmt.Sprintf("%s %s works until %s", c.Auth, c.Name, utc(c.Ends)))
+			notes = append(notes, fmt.Sprintf("%s %s works until %s", c.Auth, c.Name, formatUnixMilli(c.Ends)))
 		}
 	}
 	if notes == nil {
@@ -164,36 +164,36 @@ func tokenNotes(view *fsm.View, now int64) (notes []string) {
 		"nodectl client remove or client set")
 }
 
-// NotesOn returns what this node adds to the notes of a plan to restore, before it carries the
+// AdditionalRestoreNotes returns what this node adds to the notes of a plan to restore, before it carries the
 // plan out: the later sharings of which it cannot know whether they came into force, and the devices
 // and removals of clients that the plan lacks. It adds nothing to a plan that does not fit: Restore says why.
-func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
+func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, b *fsm.Backup) []string {
 	var statement fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&statement); err != nil || statement.Restore == nil {
 		return nil
 	}
-	planned, err := plan.sharing(statement.Restore)
+	planned, err := plan.verifiedSharing(statement.Restore)
 	if err != nil {
 		return nil
 	}
-	changes, err := plan.changes()
+	changes, err := plan.signedChanges()
 	if err != nil {
 		return nil
 	}
-	if b, _, err = s.follow(b, changes, &statement); err != nil {
+	if b, _, err = s.applySignedChanges(b, changes, &statement); err != nil {
 		return nil
 	}
-	b, notes := plan.withClients(b, statement.Node)
-	if b, err = plan.withDevices(b, &statement); err != nil {
+	b, notes := plan.applyClientChanges(b, statement.Node)
+	if b, err = plan.applyDevices(b, &statement); err != nil {
 		return nil
 	}
 	view := b.Machine.State()
-	shares, err := sharesFor(s.Node, view, planned)
+	shares, err := selectSharing(s.Node, view, planned)
 	if err != nil {
 		return nil
 	}
-	notes = slices.Concat(notes, revivedClients(s.Node, view), shares.unsettled(view, s.Node.ID()),
-		forgottenDevices(s.Node, view, &statement))
+	notes = slices.Concat(notes, revertedClientWarnings(s.Node, view), shares.uncertainSharingNotes(view, s.Node.ID()),
+		forgottenDeviceWarnings(s.Node, view, &statement))
 	return slices.DeleteFunc(notes, func(note string) bool { return slices.Contains(plan.Notes, note) })
 }
 
@@ -201,30 +201,30 @@ func (s *Stopped) NotesOn(plan *Plan, b *fsm.Backup) []string {
 // beginning of this node's log. Call it at every member that goes on, with the same plan, and
 // start them afterwards: a majority is needed. The former log is kept next to the new one. It
 // is no error if the restore was carried out already. The backup cannot be used again.
-func (s *Stopped) Restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, b *fsm.Backup) error {
-	if err := s.beginAnew(ctx, plan, approvals, b); err != nil {
+func (s *StoppedNode) Restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, b *fsm.Backup) error {
+	if err := s.restore(ctx, plan, approvals, b); err != nil {
 		return fmt.Errorf("node: restore: %w", err)
 	}
 	return nil
 }
 
-func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.Approval, b *fsm.Backup) error {
-	if err := s.ofCluster(b); err != nil {
+func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, b *fsm.Backup) error {
+	if err := s.checkSameCluster(b); err != nil {
 		return err
 	}
 	var unchecked fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unchecked); err != nil {
 		return err
 	}
-	changes, err := plan.changes()
+	changes, err := plan.signedChanges()
 	if err != nil {
 		return err
 	}
 	old := b.Machine.State()
-	if b, _, err = s.follow(b, changes, &unchecked); err != nil {
+	if b, _, err = s.applySignedChanges(b, changes, &unchecked); err != nil {
 		return err
 	}
-	if err := s.fits(b); err != nil {
+	if err := s.checkOperatorsAndNodeKey(b); err != nil {
 		return err
 	}
 	statement, err := fsm.VerifyRecoverStatement(b.Sets[len(b.Sets)-1], plan.Statement, approvals)
@@ -238,54 +238,54 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if slices.Contains(statement.Lost, s.Node.ID()) {
 		return errors.New("this node is lost by the plan, and must not come back")
 	}
-	if err := s.wantNamed(b, statement.Lost, terms.Back); err != nil {
+	if err := s.checkMemberChangesDeclared(b, statement.Lost, terms.Back); err != nil {
 		return err
 	}
-	if begun, err := s.hasBegun(statement); begun || err != nil {
+	if begun, err := s.finishIfAlreadyRestored(statement); begun || err != nil {
 		return err
 	}
-	had, err := s.Had()
+	had, err := s.ReadLogProgress()
 	if err != nil {
 		return err
 	}
-	if err := had.allow(statement, b); err != nil {
+	if err := had.checkStatement(statement, b); err != nil {
 		return err
 	}
 	view := b.Machine.State()
-	planned, err := plan.sharing(terms)
+	planned, err := plan.verifiedSharing(terms)
 	if err != nil {
 		return err
 	}
-	shares, err := sharesFor(s.Node, view, planned)
+	shares, err := selectSharing(s.Node, view, planned)
 	if err != nil {
 		return err
 	}
-	if err := shares.allow(terms); err != nil {
+	if err := shares.checkTerms(terms); err != nil {
 		return err
 	}
-	if err := s.wantSilence(ctx, view, statement.Term); err != nil {
+	if err := s.checkOldClusterStopped(ctx, view, statement.Term); err != nil {
 		return err
 	}
-	if err := wantTimeLeft(s.Node, statement); err != nil && s.wantSilence(ctx, view, 0) == nil { // a member may follow those that run
+	if err := checkDeletionWaitLeft(s.Node, statement); err != nil && s.checkOldClusterStopped(ctx, view, 0) == nil { // a member may follow those that run
 		return err
 	}
 	if err := plan.checkWidenedClients(s.Node, b, statement.Node); err != nil {
 		return err
 	}
-	b, _ = plan.withClients(b, statement.Node)
-	if b, err = plan.withDevices(b, statement); err != nil {
+	b, _ = plan.applyClientChanges(b, statement.Node)
+	if b, err = plan.applyDevices(b, statement); err != nil {
 		return err
 	}
-	if err := s.apply(b.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}); err != nil {
+	if err := s.applyRecoverCommand(b.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}); err != nil {
 		return err
 	}
 	if err := audit.SetAside(s.Node.Files(), old, statement.Incarnation); err != nil {
 		return err
 	}
-	if err := s.forget(); err != nil { // before the new log is in place: a node that begins with it was not removed
+	if err := s.deleteObsoleteFiles(); err != nil { // before the new log is in place: a node that begins with it was not removed
 		return err
 	}
-	if err := s.noteRecovered(s.others(view), b.Machine.State(), statement); err != nil {
+	if err := s.writeRecoveryRecord(s.otherKnownMembers(view), b.Machine.State(), statement); err != nil {
 		return err
 	}
 	if err := s.prepareFencing(notice{plan.Statement, approvals}); err != nil {
@@ -294,34 +294,34 @@ func (s *Stopped) beginAnew(ctx context.Context, plan *Plan, approvals []fsm.App
 	if err := s.replaceLog(b.Machine.State(), statement); err != nil {
 		return err
 	}
-	noteRestored(s.Node, b.Machine.State(), plan)
+	recordRestoredClients(s.Node, b.Machine.State(), plan)
 	return nil
 }
 
-// forget deletes what the restore overrules: this node's removal, and how far others had come.
-func (s *Stopped) forget() error {
+// deleteObsoleteFiles deletes what the restore overrules: this node's removal, and how far others had come.
+func (s *StoppedNode) deleteObsoleteFiles() error {
 	return errors.Join(s.Node.Files().Remove(local.RemovedFile), s.Node.Files().Remove(members.PeerIndexesFile))
 }
 
-// ofCluster returns an error if a backup is of another cluster than this node.
-func (s *Stopped) ofCluster(b *fsm.Backup) error {
+// checkSameCluster returns an error if a backup is of another cluster than this node.
+func (s *StoppedNode) checkSameCluster(b *fsm.Backup) error {
 	if own := s.Node.Identity().Cluster; b.Cluster != own {
 		return fmt.Errorf("the backup is of cluster %s, and this node is of %s", b.Cluster, own)
 	}
 	return nil
 }
 
-// fits returns an error if a backup does not have the operators that are pinned here, or does not
+// checkOperatorsAndNodeKey returns an error if a backup does not have the operators that are pinned here, or does not
 // have this node as a member under its present key. The backup must have followed the later
 // changes: what is still missing then, this node did not keep.
-func (s *Stopped) fits(b *fsm.Backup) error {
+func (s *StoppedNode) checkOperatorsAndNodeKey(b *fsm.Backup) error {
 	n := s.Node
 	newest := b.Sets[len(b.Sets)-1]
-	switch pinned := s.Pins.Set(); {
+	switch pinned := s.PinnedOperators.Current(); {
 	case pinned.Number > newest.Number:
 		return fmt.Errorf("the backup ends at operator set %d, and set %d is in force here: "+
 			"the file %q here does not have the signed changes in between, and without them those who were removed since would approve again: "+
-			"make the plan at another member, or take a backup that was made after the change", newest.Number, pinned.Number, ChangesSinceBackupFile)
+			"make the plan at another member, or take a backup that was made after the change", newest.Number, pinned.Number, SignedChangesFile)
 	case !b.HasSet(pinned):
 		return fmt.Errorf("the backup has other operators in set %d than those pinned here: it is made up", pinned.Number)
 	}
@@ -336,14 +336,14 @@ func (s *Stopped) fits(b *fsm.Backup) error {
 	return nil
 }
 
-// wantNamed refuses a backup that has members which were removed since, or whose key was
+// checkMemberChangesDeclared refuses a backup that has members which were removed since, or whose key was
 // rotated, unless the plan names them. This node's own files show which. A member is removed
 // for a reason, so it does not become a member again unnoticed.
-func (s *Stopped) wantNamed(b *fsm.Backup, lost, back []dkek.NodeID) error {
+func (s *StoppedNode) checkMemberChangesDeclared(b *fsm.Backup, lost, back []dkek.NodeID) error {
 	if removed := s.Node.CheckNotRemoved(); removed != nil && !slices.Contains(back, s.Node.ID()) {
 		return fmt.Errorf("%w: if that was not right, name it: --back %s", removed, s.Node.ID())
 	}
-	list := s.Members.Directory.Learned.Load()
+	list := s.Members.Directory.StartupList.Load()
 	if list == nil || list.Index <= b.Index {
 		return nil
 	}
@@ -363,17 +363,17 @@ func (s *Stopped) wantNamed(b *fsm.Backup, lost, back []dkek.NodeID) error {
 	return nil
 }
 
-// hasBegun reports whether this statement was carried out here already. It returns an error if
+// finishIfAlreadyRestored reports whether this statement was carried out here already. It returns an error if
 // the node is in that incarnation in another way: nothing later is undone.
-func (s *Stopped) hasBegun(statement *fsm.RecoverStatement) (bool, error) {
+func (s *StoppedNode) finishIfAlreadyRestored(statement *fsm.RecoverStatement) (bool, error) {
 	m, err := s.readAppliedIndex()
 	if err != nil {
 		return false, err
 	}
-	if r := s.replayFrom(statement.Incarnation); r != nil {
+	if r := s.replayIfIncarnationReached(statement.Incarnation); r != nil {
 		for record := range r.state.State().Audit(0) {
 			if record.Action == fsm.AuditActionRestore && record.Index == statement.Index && record.Time == statement.Time {
-				return true, s.finish(r.state.State(), statement)
+				return true, s.finishInterruptedRestore(r.state.State(), statement)
 			}
 		}
 		return false, fmt.Errorf("this node is in incarnation %d already: another plan was carried out here, or this one so long ago that nothing shows it",
@@ -386,18 +386,18 @@ func (s *Stopped) hasBegun(statement *fsm.RecoverStatement) (bool, error) {
 	return false, nil
 }
 
-// finish writes what is missing if replaceLog crashed after the new log was in place.
-func (s *Stopped) finish(view *fsm.View, statement *fsm.RecoverStatement) error {
+// finishInterruptedRestore writes what is missing if replaceLog crashed after the new log was in place.
+func (s *StoppedNode) finishInterruptedRestore(view *fsm.View, statement *fsm.RecoverStatement) error {
 	m, err := s.readAppliedIndex()
 	if err != nil || m.Incarnation >= statement.Incarnation {
 		return err
 	}
-	return s.writeBeside(view, statement)
+	return s.writeIndexAndMembers(view, statement)
 }
 
-// others returns the other members of a backup, and those that this node knew when it ran last.
-func (s *Stopped) others(view *fsm.View) []members.MemberIdentity {
-	others := s.Members.Directory.OthersBefore()
+// otherKnownMembers returns the other members of a backup, and those that this node knew when it ran last.
+func (s *StoppedNode) otherKnownMembers(view *fsm.View) []members.MemberIdentity {
+	others := s.Members.Directory.OtherMembersAtStart()
 	for _, m := range local.SortedMembers(view) {
 		if one := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID() && !slices.Contains(others, one) {
 			others = append(others, one)
@@ -406,20 +406,20 @@ func (s *Stopped) others(view *fsm.View) []members.MemberIdentity {
 	return others
 }
 
-// wantSilence asks all present and former members, and returns an error if one answers: it must
+// checkOldClusterStopped asks all present and former members, and returns an error if one answers: it must
 // be stopped first. Members may answer if their log begins with this very restore, at term
 // begun or later; with begun 0 none may.
-func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64) error {
-	if err := s.connect(state.New(s.Node.Identity().Cluster)); err != nil {
+func (s *StoppedNode) checkOldClusterStopped(ctx context.Context, view *fsm.View, begun uint64) error {
+	if err := s.startTransport(state.New(s.Node.Identity().Cluster)); err != nil {
 		return err
 	}
-	others := s.others(view)
+	others := s.otherKnownMembers(view)
 	answers := make([]error, len(others))
 	var asking sync.WaitGroup
 	for i, m := range others {
 		asking.Go(func() {
-			end, err := askEnd(ctx, s.Node, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
-			if err == nil && (begun == 0 || end.Term < begun) || lives(err) {
+			end, err := queryLogEnd(ctx, s.Node, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
+			if err == nil && (begun == 0 || end.Term < begun) || isFromRunningPeer(err) {
 				answers[i] = fmt.Errorf("%s answers at %s: if a majority of the members runs, the cluster lives and needs no restore; "+
 					"else stop that node first", local.MemberName(view, m.Node), m.Addr)
 			}
@@ -429,8 +429,8 @@ func (s *Stopped) wantSilence(ctx context.Context, view *fsm.View, begun uint64)
 	return errors.Join(append(answers, ctx.Err())...) // if ctx has ended, silence means nothing
 }
 
-// changesNotes say which changes are made to the backup's state, since they were signed after it.
-func changesNotes(b *fsm.Backup, changes *fsm.SignedChanges) []string {
+// signedChangeNotes say which changes are made to the backup's state, since they were signed after it.
+func signedChangeNotes(b *fsm.Backup, changes *fsm.SignedChanges) []string {
 	var notes []string
 	if len(changes.Governs) > 0 {
 		set := b.Sets[len(b.Sets)-1]
@@ -448,7 +448,7 @@ func changesNotes(b *fsm.Backup, changes *fsm.SignedChanges) []string {
 }
 
 // memberNotes say which members go on and which do not.
-func (s *Stopped) memberNotes(b *fsm.Backup, lost, back []dkek.NodeID) []string {
+func (s *StoppedNode) memberNotes(b *fsm.Backup, lost, back []dkek.NodeID) []string {
 	var notes []string
 	view := b.Machine.State()
 	goOn := 0
@@ -467,7 +467,7 @@ func (s *Stopped) memberNotes(b *fsm.Backup, lost, back []dkek.NodeID) []string 
 		}
 	}
 	notes = append(notes, fmt.Sprintf("carry the plan out at each of these, and start them: %d of %d voters have to run", goOn/2+1, goOn))
-	if list := s.Members.Directory.Learned.Load(); list != nil {
+	if list := s.Members.Directory.StartupList.Load(); list != nil {
 		for _, m := range list.Members {
 			if _, ok := view.Member(m.Node); !ok {
 				notes = append(notes, fmt.Sprintf("the member %s at %s joined after the backup was made, and is none any more: "+
@@ -478,7 +478,7 @@ func (s *Stopped) memberNotes(b *fsm.Backup, lost, back []dkek.NodeID) []string 
 	return notes
 }
 
-func membersCalled(view *fsm.View, names []string) ([]dkek.NodeID, error) {
+func resolveMemberIDs(view *fsm.View, names []string) ([]dkek.NodeID, error) {
 	var ids []dkek.NodeID
 	for _, name := range names {
 		m, err := local.FindMemberExact(view, name)
@@ -493,4 +493,6 @@ func membersCalled(view *fsm.View, names []string) ([]dkek.NodeID, error) {
 	return ids, nil
 }
 
-func utc(milliseconds int64) string { return time.UnixMilli(milliseconds).UTC().Format(time.RFC3339) }
+func formatUnixMilli(milliseconds int64) string {
+	return time.UnixMilli(milliseconds).UTC().Format(time.RFC3339)
+}

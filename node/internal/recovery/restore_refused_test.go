@@ -540,12 +540,12 @@ func mustRead(m *node.Memory, t *testing.T, name string) []byte {
 // that say how far the node and the others have come.
 func forgeNumbers(t *testing.T, dir string) {
 	t.Helper()
-	err := (&replog.StoppedLog{Dir: filepath.Join(dir, "raft")}).SetAppliedIndex(replog.Position{Incarnation: math.MaxUint64, Index: math.MaxUint64})
+	err := (&replog.OfflineLog{Dir: filepath.Join(dir, "raft")}).WriteAppliedIndex(replog.Position{Incarnation: math.MaxUint64, Index: math.MaxUint64})
 	peers, openErr := members.OpenPeerIndexes(datadir.Folder(dir))
 	for id := range peers.All() {
-		peers.Note(raft.ServerID(id), math.MaxUint64)
+		peers.Advance(raft.ServerID(id), math.MaxUint64)
 	}
-	if err := errors.Join(err, openErr, peers.Write()); err != nil {
+	if err := errors.Join(err, openErr, peers.SavePending()); err != nil {
 		t.Fatal(err)
 	}
 	store, err := raftboltdb.NewBoltStore(filepath.Join(dir, "raft", "log.db"))

@@ -102,7 +102,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		clustertest.SignsAt(t, c.Leader(), "k-1")
 		clustertest.RestoredEverywhere(t, c, 2, 3)
 		for _, m := range all {
-			c.Eventually("the later keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Aside) >= 2 })
+			c.Eventually("the later keys are kept aside", func() bool { return len(clustertest.CountedObjects(m.Node).Quarantined) >= 2 })
 			for i := range 3 {
 				clustertest.SignsAt(t, m, fmt.Sprintf("k-%d", i))
 			}
@@ -301,7 +301,7 @@ func TestARestoredNodeRemembersALaterMember(t *testing.T) {
 		restored, later := c.Members[0], c.Add()
 		settled(c)
 		s := clustertest.OpenStopped(t, c, restored)
-		former := *clustertest.StoppedOf(s).Members.Directory.Learned.Load()
+		former := *clustertest.StoppedOf(s).Members.Directory.StartupList.Load()
 		clustertest.Must(t, s.Close())
 		for range 2 { // the second plan finds only the members of the first
 			plan, err := clustertest.PlanRestore(t, c, restored, file, node.RestoreOptions{AcceptLoss: true})
@@ -312,7 +312,7 @@ func TestARestoredNodeRemembersALaterMember(t *testing.T) {
 		startRefused(t, restored, "the plan has removed answers")
 
 		s = clustertest.OpenStopped(t, c, restored) // as after a crash before the new list was written
-		clustertest.Must(t, errors.Join(clustertest.StoppedOf(s).Members.Directory.Remember(former), s.Close()))
+		clustertest.Must(t, errors.Join(clustertest.StoppedOf(s).Members.Directory.SaveMemberList(former), s.Close()))
 		startRefused(t, restored, "the plan has removed answers")
 	})
 }

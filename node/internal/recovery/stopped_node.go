@@ -12,31 +12,31 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Stopped is a node that does not run: who it is, and its data folder.
-type Stopped struct {
-	Node    *local.Node
-	Members *members.Members
-	Pins    *approval.Pins
+// StoppedNode is a node that does not run: who it is, and its data folder.
+type StoppedNode struct {
+	Node            *local.Node
+	Members         *members.Manager
+	PinnedOperators *approval.PinnedOperators
 
-	LogDir  string               // the folder of its log
-	Memory  *replog.MemoryStores // instead of LogDir
-	Network transport.Network
-	Listen  string // where it listens, to ask others
+	LogDir        string               // the folder of its log
+	MemoryStores  *replog.MemoryStores // instead of LogDir
+	Network       transport.Network
+	ListenAddress string // where it listens, to ask others
 }
 
-// connect lets this node call the members of a state under its own key. It listens too, as the
+// startTransport lets this node call the members of a state under its own key. It listens too, as the
 // transport needs that, but answers no calls.
-func (s *Stopped) connect(state *state.State) error {
+func (s *StoppedNode) startTransport(state *state.State) error {
 	n := s.Node
 	n.EnterCluster(&local.Membership{ID: state.Cluster, State: state})
 	if n.Server() != nil {
 		return nil
 	}
-	return n.Listen(transport.Config{Network: s.Network, Listen: s.Listen, Directory: s.Members.Directory})
+	return n.Listen(transport.Config{Network: s.Network, Listen: s.ListenAddress, Directory: s.Members.Directory})
 }
 
 // Close ends its connections and wipes its seal secret.
-func (s *Stopped) Close() error {
+func (s *StoppedNode) Close() error {
 	defer s.Node.WipeSealSecret()
 	return s.Node.Close()
 }

@@ -16,8 +16,8 @@ import (
 // appliedIndexMagic begins a mark file; its last byte is the format.
 const appliedIndexMagic = "KCMARK\x00\x01"
 
-// appliedIndexSize is the length of a mark file: magic, incarnation, index, SHA-256.
-const appliedIndexSize = len(appliedIndexMagic) + 8 + 8 + sha256.Size
+// appliedIndexFileSize is the length of a mark file: magic, incarnation, index, SHA-256.
+const appliedIndexFileSize = len(appliedIndexMagic) + 8 + 8 + sha256.Size
 
 // Position is a place in the history of a cluster. A higher incarnation comes
 // after every index of a lower one.
@@ -30,28 +30,28 @@ func (p Position) Before(q Position) bool {
 	return p.Incarnation < q.Incarnation || p.Incarnation == q.Incarnation && p.Index < q.Index
 }
 
-// AppliedIndex is the furthest position that this node has applied. It is kept apart from the log, in
+// AppliedIndexFile is the furthest position that this node has applied. It is kept apart from the log, in
 // the file "mark"; messages and the manual call it the node's mark. If the log does not reach it, the
 // log was lost or replaced by an older one. The node could then act a second time, or against what it
 // already did. Safe for concurrent use.
-type AppliedIndex struct {
+type AppliedIndexFile struct {
 	path string // "" keeps it in memory
 
-	mu      sync.Mutex // held while writing, so that concurrent callers of Sync share a write
-	written Position
+	writeMu   sync.Mutex // held while writing, so that concurrent callers of Sync share a write
+	persisted Position
 
-	noteMu sync.Mutex
-	noted  Position // applied; not yet on disk if it is after written
+	latestMu sync.Mutex
+	latest   Position // applied; not yet on disk if it is after written
 }
 
-// createAppliedIndex writes the mark of a node that has applied nothing.
-func createAppliedIndex(path string) (*AppliedIndex, error) {
-	a := &AppliedIndex{path: path}
-	return a, a.write(Position{})
+// createAppliedIndexFile writes the mark of a node that has applied nothing.
+func createAppliedIndexFile(path string) (*AppliedIndexFile, error) {
+	a := &AppliedIndexFile{path: path}
+	return a, a.persist(Position{})
 }
 
-// readAppliedIndex reads the mark. A missing file is an error that wraps fs.ErrNotExist.
-func readAppliedIndex(path string) (*AppliedIndex, error) {
+// readAppliedIndexFile reads the mark. A missing file is an error that wraps fs.ErrNotExist.
+func readAppliedIndexFile(path string) (*AppliedIndexFile, error) {
 	content, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("node: read mark: %w", err)
@@ -60,15 +60,15 @@ func readAppliedIndex(path string) (*AppliedIndex, error) {
 	if err != nil {
 		return nil, fmt.Errorf("node: read mark %s: %w", path, err)
 	}
-	return &AppliedIndex{path: path, written: p, noted: p}, nil
+	return &AppliedIndexFile{path: path, persisted: p, latest: p}, nil
 }
 
 // ParsePosition reads the content of a mark file.
 func ParsePosition(content []byte) (Position, error) {
-	if len(content) != appliedIndexSize || !bytes.HasPrefix(content, []byte(appliedIndexMagic)) {
+	if len(content) != appliedIndexFileSize || !bytes.HasPrefix(content, []byte(appliedIndexMagic)) {
 		return Position{}, errors.New("not a mark file of this version, or damaged")
 	}
-	body, sum := content[:appliedIndexSize-sha256.Size], content[appliedIndexSize-sha256.Size:]
+	body, sum := content[:appliedIndexFileSize-sha256.Size], content[appliedIndexFileSize-sha256.Size:]
 	if want := sha256.Sum256(body); !bytes.Equal(sum, want[:]) {
 		return Position{}, errors.New("damaged: its checksum does not agree")
 	}
@@ -85,47 +85,47 @@ func EncodePosition(p Position) []byte {
 	return append(content, sum[:]...)
 }
 
-// Note remembers that the state contains this position, without writing.
-func (a *AppliedIndex) Note(p Position) {
-	a.noteMu.Lock()
-	defer a.noteMu.Unlock()
-	if a.noted.Before(p) {
-		a.noted = p
+// Advance remembers that the state contains this position, without writing.
+func (a *AppliedIndexFile) Advance(p Position) {
+	a.latestMu.Lock()
+	defer a.latestMu.Unlock()
+	if a.latest.Before(p) {
+		a.latest = p
 	}
 }
 
 // Latest returns the furthest position that was noted. It may not be on disk yet.
-func (a *AppliedIndex) Latest() Position {
-	a.noteMu.Lock()
-	defer a.noteMu.Unlock()
-	return a.noted
+func (a *AppliedIndexFile) Latest() Position {
+	a.latestMu.Lock()
+	defer a.latestMu.Unlock()
+	return a.latest
 }
 
 // Sync returns when the noted position is on disk.
-func (a *AppliedIndex) Sync() error {
+func (a *AppliedIndexFile) Sync() error {
 	want := a.Latest()
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if !a.written.Before(want) {
+	a.writeMu.Lock()
+	defer a.writeMu.Unlock()
+	if !a.persisted.Before(want) {
 		return nil // another caller's write included this position
 	}
-	return a.write(a.Latest())
+	return a.persist(a.Latest())
 }
 
-func (a *AppliedIndex) write(p Position) error {
+func (a *AppliedIndexFile) persist(p Position) error {
 	if a.path != "" {
 		if err := secret.WriteFile(a.path, EncodePosition(p)); err != nil {
 			return fmt.Errorf("node: write mark: %w", err)
 		}
 	}
-	a.written = p
+	a.persisted = p
 	return nil
 }
 
-// check fails where the log's last index does not reach the mark.
-func (a *AppliedIndex) check(last uint64) error {
-	if last < a.written.Index {
-		return &BehindMarkError{Mark: a.written.Index, Incarnation: a.written.Incarnation, Last: last}
+// checkLogNotBehind fails where the log's last index does not reach the mark.
+func (a *AppliedIndexFile) checkLogNotBehind(last uint64) error {
+	if last < a.persisted.Index {
+		return &BehindMarkError{Mark: a.persisted.Index, Incarnation: a.persisted.Incarnation, Last: last}
 	}
 	return nil
 }
@@ -146,21 +146,21 @@ func (e *BehindMarkError) Error() string {
 		"and where no log is left, from a backup (nodectl cluster restore)", e.Mark, e.Incarnation, e.Last)
 }
 
-// OpenAppliedIndex opens the mark of a data folder, and creates it in one that is new.
+// OpenAppliedIndexFile opens the mark of a data folder, and creates it in one that is new.
 // A folder with a log but no mark was tampered with or half restored.
-func OpenAppliedIndex(path string, hasState bool, last uint64) (*AppliedIndex, error) {
+func OpenAppliedIndexFile(path string, hasState bool, last uint64) (*AppliedIndexFile, error) {
 	if path == "" {
-		return &AppliedIndex{}, nil
+		return &AppliedIndexFile{}, nil
 	}
-	a, err := readAppliedIndex(path)
+	a, err := readAppliedIndexFile(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && !hasState:
-		return createAppliedIndex(path)
+		return createAppliedIndexFile(path)
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, fmt.Errorf("node: start refused: the log holds entries up to %d, but its mark %s is missing: "+
 			"put the file back, or remove this node from the cluster and join with an empty data folder", last, path)
 	case err != nil:
 		return nil, err
 	}
-	return a, a.check(last)
+	return a, a.checkLogNotBehind(last)
 }

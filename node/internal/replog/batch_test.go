@@ -22,7 +22,7 @@ func TestCommandsShareABatch(t *testing.T) {
 		var mu sync.Mutex
 		var given []string
 		futures := map[string]slowFuture{}
-		b := &batches[slowFuture]{}
+		b := &commandBatcher[slowFuture]{}
 		b.apply = func(command []byte) slowFuture {
 			mu.Lock()
 			defer mu.Unlock()
@@ -32,7 +32,7 @@ func TestCommandsShareABatch(t *testing.T) {
 		}
 		var all sync.WaitGroup
 		propose := func(command string) {
-			all.Go(func() { b.append([]byte(command)) })
+			all.Go(func() { b.submitAndWait([]byte(command)) })
 			synctest.Wait()
 		}
 		answer := func(command string) {
@@ -59,7 +59,7 @@ func TestCommandsShareABatch(t *testing.T) {
 		propose("d")
 		answer("b")
 		want("c is under way", "a", "b", "c")
-		virtualtime.Sleep(maxGather)
+		virtualtime.Sleep(maxBatchDelay)
 		want("d has waited", "a", "b", "c", "d")
 		answer("c")
 		answer("d")

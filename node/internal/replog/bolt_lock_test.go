@@ -21,7 +21,7 @@ func TestAChildProcessKeepsNoLock(t *testing.T) {
 	}()
 	for len(ended) < cap(ended) {
 		synctest.Test(t, func(t *testing.T) { // so that the wait for the lock takes no time
-			store, err := openBolt(path, false)
+			store, err := openBoltStore(path, false)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -15,28 +15,28 @@ import (
 // The layout of a page in bbolt's file format 2: a header, then elements of a fixed size, then the
 // keys and values. Each element says where its key and value are, counted from its own start.
 const (
-	pageHead    = 16 // id 8, flags 2, count 2, number of overflow pages 4
-	pageElement = 16 // branch: pos 4, key 4, page 8; leaf: flags 4, pos 4, key 4, value 4
-	pageBranch  = 1
-	pageLeaf    = 2
+	pageHeaderSize  = 16 // id 8, flags 2, count 2, number of overflow pages 4
+	pageElementSize = 16 // branch: pos 4, key 4, page 8; leaf: flags 4, pos 4, key 4, value 4
+	branchPageFlag  = 1
+	leafPageFlag    = 2
 
-	bucketValue = 16 // root page 8 (0: the bucket's only page follows), sequence 8
-	pageFirst   = 2  // after the two meta pages
+	bucketHeaderSize = 16 // root page 8 (0: the bucket's only page follows), sequence 8
+	firstDataPage    = 2  // after the two meta pages
 )
 
-// pageReader checks the pages of a bbolt file. From a damaged page, bbolt may read memory that is
+// pageChecker checks the pages of a bbolt file. From a damaged page, bbolt may read memory that is
 // not there, or follow pages in circles. It does so on a goroutine of its own, whose panic nobody
 // can catch. A file that passes this check can be opened by bbolt.
-type pageReader struct {
-	file io.ReaderAt
-	size int64  // of a page
-	end  uint64 // number of pages in use
-	seen map[uint64]bool
+type pageChecker struct {
+	file      io.ReaderAt
+	pageSize  int64  // of a page
+	pageCount uint64 // number of pages in use
+	visited   map[uint64]bool
 }
 
-// checkPages reads every page that the log's file should have, and fails with a *DamagedLogError
+// checkBoltPages reads every page that the log's file should have, and fails with a *DamagedLogError
 // at the first damaged one.
-func checkPages(path string) (err error) {
+func checkBoltPages(path string) (err error) {
 	defer func() {
 		if cause := recover(); cause != nil { // from bbolt, over the two meta pages
 			err = &DamagedLogError{Path: path, Cause: fmt.Errorf("%v", cause)}
@@ -57,59 +57,59 @@ func checkPages(path string) (err error) {
 	defer syscall.Flock(int(file.Fd()), syscall.LOCK_UN)
 	return db.View(func(tx *bbolt.Tx) error {
 		size := int64(db.Info().PageSize)
-		reader := &pageReader{file: file, size: size, end: uint64(tx.Size() / size), seen: make(map[uint64]bool)}
-		if err := reader.bucket(uint64(tx.Cursor().Bucket().Root()), reader.root); err != nil {
+		reader := &pageChecker{file: file, pageSize: size, pageCount: uint64(tx.Size() / size), visited: make(map[uint64]bool)}
+		if err := reader.walkBucket(uint64(tx.Cursor().Bucket().Root()), reader.checkRootElement); err != nil {
 			return &DamagedLogError{Path: path, Cause: err}
 		}
 		return nil
 	})
 }
 
-// element is one key in a page. In a branch it has the page with the keys from this one on, in a
+// boltElement is one key in a page. In a branch it has the page with the keys from this one on, in a
 // leaf the key's value.
-type element struct {
+type boltElement struct {
 	key, value []byte
-	bucket     bool
-	page       uint64
+	isBucket   bool
+	childPage  uint64
 }
 
-// keys is the range of keys that a page may have: from low on, and below high. nil is no limit.
-type keys struct{ low, high []byte }
+// keyRange is the range of keys that a page may have: from low on, and below high. nil is no limit.
+type keyRange struct{ low, high []byte }
 
-// bucket reads a bucket's pages, and calls leaf for each element of its leaves.
-func (r *pageReader) bucket(root uint64, leaf func(element) error) error {
-	return r.tree(root, keys{}, leaf)
+// walkBucket reads a bucket's pages, and calls leaf for each element of its leaves.
+func (r *pageChecker) walkBucket(root uint64, leaf func(boltElement) error) error {
+	return r.walkTree(root, keyRange{}, leaf)
 }
 
-// root reads an element of the root's leaves, which must be a bucket.
-func (r *pageReader) root(e element) error {
-	if !e.bucket || len(e.value) < bucketValue {
+// checkRootElement reads an element of the root's leaves, which must be a bucket.
+func (r *pageChecker) checkRootElement(e boltElement) error {
+	if !e.isBucket || len(e.value) < bucketHeaderSize {
 		return fmt.Errorf("the bucket %q is none", e.key)
 	}
 	root := binary.LittleEndian.Uint64(e.value)
 	if root != 0 {
-		return r.bucket(root, entry)
+		return r.walkBucket(root, checkNotBucket)
 	}
-	content := e.value[bucketValue:]
-	if len(content) < pageHead || binary.LittleEndian.Uint16(content[8:]) != pageLeaf {
+	content := e.value[bucketHeaderSize:]
+	if len(content) < pageHeaderSize || binary.LittleEndian.Uint16(content[8:]) != leafPageFlag {
 		return fmt.Errorf("the bucket %q is none", e.key)
 	}
-	elements, err := parsePage(content, keys{})
+	elements, err := parsePage(content, keyRange{})
 	if err != nil {
 		return fmt.Errorf("the bucket %q: %w", e.key, err)
 	}
-	return each(elements, entry)
+	return forEachElement(elements, checkNotBucket)
 }
 
-// entry checks an element of a bucket's leaves, which must not be a bucket.
-func entry(e element) error {
-	if e.bucket {
+// checkNotBucket checks an element of a bucket's leaves, which must not be a bucket.
+func checkNotBucket(e boltElement) error {
+	if e.isBucket {
 		return fmt.Errorf("the key %x is a bucket", e.key)
 	}
 	return nil
 }
 
-func each(elements []element, do func(element) error) error {
+func forEachElement(elements []boltElement, do func(boltElement) error) error {
 	for _, e := range elements {
 		if err := do(e); err != nil {
 			return err
@@ -118,10 +118,10 @@ func each(elements []element, do func(element) error) error {
 	return nil
 }
 
-// tree reads a page and all pages below it. It ends, because page fails for a page that it has
+// walkTree reads a page and all pages below it. It ends, because page fails for a page that it has
 // read before.
-func (r *pageReader) tree(id uint64, within keys, leaf func(element) error) error {
-	content, err := r.page(id)
+func (r *pageChecker) walkTree(id uint64, within keyRange, leaf func(boltElement) error) error {
+	content, err := r.readPage(id)
 	if err != nil {
 		return fmt.Errorf("page %d: %w", id, err)
 	}
@@ -129,64 +129,64 @@ func (r *pageReader) tree(id uint64, within keys, leaf func(element) error) erro
 	if err != nil {
 		return fmt.Errorf("page %d: %w", id, err)
 	}
-	if binary.LittleEndian.Uint16(content[8:]) == pageLeaf {
-		return each(elements, leaf)
+	if binary.LittleEndian.Uint16(content[8:]) == leafPageFlag {
+		return forEachElement(elements, leaf)
 	}
 	for i, e := range elements {
-		below := keys{low: e.key, high: within.high}
+		below := keyRange{low: e.key, high: within.high}
 		if i+1 < len(elements) {
 			below.high = elements[i+1].key
 		}
-		if err := r.tree(e.page, below, leaf); err != nil {
+		if err := r.walkTree(e.childPage, below, leaf); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// page reads a page and its overflow pages.
-func (r *pageReader) page(id uint64) ([]byte, error) {
-	if id < pageFirst || id >= r.end {
-		return nil, fmt.Errorf("it is not a data page of this file, which has %d pages", r.end)
+// readPage reads a page and its overflow pages.
+func (r *pageChecker) readPage(id uint64) ([]byte, error) {
+	if id < firstDataPage || id >= r.pageCount {
+		return nil, fmt.Errorf("it is not a data page of this file, which has %d pages", r.pageCount)
 	}
-	head := make([]byte, pageHead)
-	if _, err := r.file.ReadAt(head, int64(id)*r.size); err != nil {
+	head := make([]byte, pageHeaderSize)
+	if _, err := r.file.ReadAt(head, int64(id)*r.pageSize); err != nil {
 		return nil, err
 	}
 	if own := binary.LittleEndian.Uint64(head); own != id {
 		return nil, fmt.Errorf("its header says that it is page %d", own)
 	}
 	more := uint64(binary.LittleEndian.Uint32(head[12:]))
-	if more >= r.end-id {
-		return nil, fmt.Errorf("it claims %d overflow pages, but the file has %d pages in all", more, r.end)
+	if more >= r.pageCount-id {
+		return nil, fmt.Errorf("it claims %d overflow pages, but the file has %d pages in all", more, r.pageCount)
 	}
 	for i := id; i <= id+more; i++ {
-		if r.seen[i] {
+		if r.visited[i] {
 			return nil, errors.New("it is used in two places")
 		}
-		r.seen[i] = true
+		r.visited[i] = true
 	}
-	content := make([]byte, int64(more+1)*r.size)
-	_, err := r.file.ReadAt(content, int64(id)*r.size)
+	content := make([]byte, int64(more+1)*r.pageSize)
+	_, err := r.file.ReadAt(content, int64(id)*r.pageSize)
 	return content, err
 }
 
 // parsePage returns a page's elements. It fails unless their keys ascend and are in the given
 // range.
-func parsePage(content []byte, within keys) ([]element, error) {
+func parsePage(content []byte, within keyRange) ([]boltElement, error) {
 	flags, count := binary.LittleEndian.Uint16(content[8:]), int(binary.LittleEndian.Uint16(content[10:]))
-	if flags != pageBranch && flags != pageLeaf {
+	if flags != branchPageFlag && flags != leafPageFlag {
 		return nil, fmt.Errorf("it is neither branch nor leaf (flags %#x)", flags)
 	}
-	if flags == pageBranch && count == 0 {
+	if flags == branchPageFlag && count == 0 {
 		return nil, errors.New("it is a branch without keys")
 	}
-	if pageHead+count*pageElement > len(content) {
+	if pageHeaderSize+count*pageElementSize > len(content) {
 		return nil, fmt.Errorf("it has no room for %d keys", count)
 	}
-	elements := make([]element, count)
+	elements := make([]boltElement, count)
 	for i := range elements {
-		e, err := parseElement(content[pageHead+i*pageElement:], flags)
+		e, err := parseElement(content[pageHeaderSize+i*pageElementSize:], flags)
 		if err != nil {
 			return nil, fmt.Errorf("key %d: %w", i, err)
 		}
@@ -203,23 +203,23 @@ func parsePage(content []byte, within keys) ([]element, error) {
 }
 
 // parseElement reads the element at the start of content, which goes on to the page's end.
-func parseElement(content []byte, flags uint16) (e element, err error) {
+func parseElement(content []byte, flags uint16) (e boltElement, err error) {
 	word := func(i int) int64 { return int64(binary.LittleEndian.Uint32(content[4*i:])) }
 	var pos, key, value int64
-	if flags == pageBranch {
-		pos, key, e.page = word(0), word(1), binary.LittleEndian.Uint64(content[8:])
+	if flags == branchPageFlag {
+		pos, key, e.childPage = word(0), word(1), binary.LittleEndian.Uint64(content[8:])
 	} else {
 		pos, key, value = word(1), word(2), word(3)
 		switch word(0) {
 		case 0:
 		case 1:
-			e.bucket = true
+			e.isBucket = true
 		default:
-			return element{}, fmt.Errorf("unknown flags %#x", word(0))
+			return boltElement{}, fmt.Errorf("unknown flags %#x", word(0))
 		}
 	}
 	if pos+key+value > int64(len(content)) {
-		return element{}, errors.New("it ends beyond its page")
+		return boltElement{}, errors.New("it ends beyond its page")
 	}
 	e.key, e.value = content[pos:pos+key], content[pos+key:pos+key+value]
 	return e, nil

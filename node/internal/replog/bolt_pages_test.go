@@ -21,7 +21,7 @@ import (
 // after each round: with trees of several levels, entries of several pages, and pages of all ages.
 func agedLog(t *testing.T, path string, rng *rand.Rand) (times [][]byte) {
 	t.Helper()
-	store, err := openBolt(path, false)
+	store, err := openBoltStore(path, false)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -97,7 +97,7 @@ func TestALogOfSeveralTimesIsNoPanic(t *testing.T) {
 		if err := os.WriteFile(path, file, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		store, err := openBolt(path, false)
+		store, err := openBoltStore(path, false)
 		if err == nil {
 			opened++
 			store.Close()
@@ -122,7 +122,7 @@ func TestAnAgedLogIsWhole(t *testing.T) {
 		if err := os.WriteFile(path, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		store, err := openBolt(path, false)
+		store, err := openBoltStore(path, false)
 		if err != nil {
 			t.Fatalf("round %d: %v", i, err)
 		}
@@ -163,22 +163,22 @@ func TestWhatIsWrongWithAPageIsSaid(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		content []byte
-		within  keys
+		within  keyRange
 		says    string
 	}{
-		"whole":             {craft(2, pageLeaf, [4]uint32{0, 32, 1, 1}, [4]uint32{0, 18, 1, 1}), keys{[]byte("a"), []byte("d")}, ""},
-		"empty leaf":        {craft(2, pageLeaf), keys{}, ""},
-		"empty branch":      {craft(2, pageBranch), keys{}, "without keys"},
-		"meta":              {craft(2, 4), keys{}, "neither branch nor leaf"},
-		"count":             {craft(2, pageLeaf, [4]uint32{0, 16, 1, 1})[:24], keys{}, "no room"},
-		"value beyond":      {craft(2, pageLeaf, [4]uint32{0, 16, 1, 4}), keys{}, "beyond its page"},
-		"value far beyond":  {craft(2, pageLeaf, [4]uint32{0, 1<<32 - 1, 1<<32 - 1, 1<<32 - 1}), keys{}, "beyond its page"},
-		"branch key beyond": {craft(2, pageBranch, [4]uint32{16, 5, 3, 0}), keys{}, "beyond its page"},
-		"flags":             {craft(2, pageLeaf, [4]uint32{2, 16, 1, 1}), keys{}, "unknown flags"},
-		"twice":             {craft(2, pageLeaf, [4]uint32{0, 32, 1, 1}, [4]uint32{0, 16, 1, 1}), keys{}, "out of order"},
-		"descending":        {craft(2, pageLeaf, [4]uint32{0, 33, 1, 1}, [4]uint32{0, 16, 1, 1}), keys{}, "out of order"},
-		"too low":           {craft(2, pageLeaf, [4]uint32{0, 16, 1, 1}), keys{low: []byte("b")}, "out of order"},
-		"too high":          {craft(2, pageLeaf, [4]uint32{0, 16, 1, 1}), keys{high: []byte("a")}, "out of order"},
+		"whole":             {craft(2, leafPageFlag, [4]uint32{0, 32, 1, 1}, [4]uint32{0, 18, 1, 1}), keyRange{[]byte("a"), []byte("d")}, ""},
+		"empty leaf":        {craft(2, leafPageFlag), keyRange{}, ""},
+		"empty branch":      {craft(2, branchPageFlag), keyRange{}, "without keys"},
+		"meta":              {craft(2, 4), keyRange{}, "neither branch nor leaf"},
+		"count":             {craft(2, leafPageFlag, [4]uint32{0, 16, 1, 1})[:24], keyRange{}, "no room"},
+		"value beyond":      {craft(2, leafPageFlag, [4]uint32{0, 16, 1, 4}), keyRange{}, "beyond its page"},
+		"value far beyond":  {craft(2, leafPageFlag, [4]uint32{0, 1<<32 - 1, 1<<32 - 1, 1<<32 - 1}), keyRange{}, "beyond its page"},
+		"branch key beyond": {craft(2, branchPageFlag, [4]uint32{16, 5, 3, 0}), keyRange{}, "beyond its page"},
+		"flags":             {craft(2, leafPageFlag, [4]uint32{2, 16, 1, 1}), keyRange{}, "unknown flags"},
+		"twice":             {craft(2, leafPageFlag, [4]uint32{0, 32, 1, 1}, [4]uint32{0, 16, 1, 1}), keyRange{}, "out of order"},
+		"descending":        {craft(2, leafPageFlag, [4]uint32{0, 33, 1, 1}, [4]uint32{0, 16, 1, 1}), keyRange{}, "out of order"},
+		"too low":           {craft(2, leafPageFlag, [4]uint32{0, 16, 1, 1}), keyRange{low: []byte("b")}, "out of order"},
+		"too high":          {craft(2, leafPageFlag, [4]uint32{0, 16, 1, 1}), keyRange{high: []byte("a")}, "out of order"},
 	} {
 		_, err := parsePage(test.content, test.within)
 		if (err == nil) != (test.says == "") || err != nil && !strings.Contains(err.Error(), test.says) {

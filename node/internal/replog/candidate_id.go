@@ -12,8 +12,8 @@ import (
 // term could have two leaders. So a vote is stored under node ID and address. Between members only
 // the address is sent, as in all versions.
 
-// nameCandidate puts the node ID before the candidate's address in an incoming request for a vote.
-func nameCandidate(rpc raft.RPC) raft.RPC {
+// addCandidateID puts the node ID before the candidate's address in an incoming request for a vote.
+func addCandidateID(rpc raft.RPC) raft.RPC {
 	request, ok := rpc.Command.(*raft.RequestVoteRequest)
 	if !ok || len(request.ID) == 0 {
 		return rpc
@@ -26,14 +26,14 @@ func nameCandidate(rpc raft.RPC) raft.RPC {
 
 // EncodePeer implements raft.Transport. It sends this node's address, by which members of older
 // versions find their leader. Raft's own transport would send the node ID, by which
-// members.MemberStreams dials.
-func (t *ackedTransport) EncodePeer(_ raft.ServerID, addr raft.ServerAddress) []byte {
+// members.RaftStreamLayer dials.
+func (t *trackingTransport) EncodePeer(_ raft.ServerID, addr raft.ServerAddress) []byte {
 	return []byte(addr)
 }
 
 // DecodePeer implements raft.Transport. It returns the address without the node ID, since Raft
 // compares it with the leader's address.
-func (t *ackedTransport) DecodePeer(peer []byte) raft.ServerAddress {
+func (t *trackingTransport) DecodePeer(peer []byte) raft.ServerAddress {
 	if _, addr, named := strings.Cut(string(peer), " "); named {
 		return t.raftTransport.DecodePeer([]byte(addr))
 	}

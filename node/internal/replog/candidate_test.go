@@ -53,7 +53,7 @@ func TestACandidateForgetsALeaderThatIsGone(t *testing.T) {
 		cluster.must(err)
 		cluster.isolate(a)
 		cluster.until(func() bool { return c.raft.State() == raft.Candidate })
-		c.stand(t.Context())
+		c.campaign(t.Context())
 		synctest.Wait()
 		heartbeat := &raft.AppendEntriesRequest{RPCHeader: headerOf(a), Term: c.raft.CurrentTerm()}
 		<-c.config.Transport.(*fastPath).receive(heartbeat)

@@ -52,7 +52,7 @@ func (c *catchUp) AppendEntries(id raft.ServerID, target raft.ServerAddress, req
 func (c *catchUp) start(t *testing.T) *catchUp {
 	cluster, stores := newTestCluster(t), snapshotOnly(t, 100, 5, "a")
 	cluster.must(stores.Log.Set([]byte(keyOwner), []byte("a ")))
-	stores.Disk = c.leaderDisk.ask
+	stores.DiskSpace = c.leaderDisk.ask
 	c.leaderDisk.free.Store(1 << 29)
 	c.leader = cluster.start("a", func(config *RaftConfig) {
 		c.testTransport = config.Transport.(*testTransport)
@@ -99,7 +99,7 @@ func TestAMemberJoinsABusyClusterOverASlowLink(t *testing.T) {
 			t.Errorf("%d snapshots were sent", begun)
 		}
 		c.awaitCaughtUp()
-		if first := c.leader.firstNeeded(); first != math.MaxUint64 {
+		if first := c.leader.pruneBacklogs(); first != math.MaxUint64 {
 			t.Errorf("entries from %d are kept for a member that has caught up", first)
 		}
 	})
@@ -110,9 +110,9 @@ func TestTheLogDoesNotGrowForAMemberThatIsStuck(t *testing.T) {
 	for name, trouble := range map[string]func(*catchUp){
 		"it is silent": func(c *catchUp) {
 			c.cluster.isolate(c.member)
-			virtualtime.Sleep(backlogSilence + time.Second)
+			virtualtime.Sleep(backlogIdleTimeout + time.Second)
 		},
-		"it falls too far behind":          func(c *catchUp) { c.leader.machine.bytes.Add(backlogMargin) },
+		"it falls too far behind":          func(c *catchUp) { c.leader.machine.appliedBytes.Add(backlogMarginBytes) },
 		"the leader's disk is nearly full": func(c *catchUp) { c.leaderDisk.free.Store(1 << 20) },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -141,7 +141,7 @@ func TestRepeatedSnapshotsDoNotStopAHealthyMember(t *testing.T) {
 			onVirtualTime(t, func(t *testing.T) {
 				c := (&catchUp{takes: time.Second}).start(t)
 				cause(c).Store(true)
-				c.cluster.until(func() bool { return c.member.Stats().Restores > 2*maxRefusals })
+				c.cluster.until(func() bool { return c.member.Stats().SnapshotRestores > 2*maxRefusalsAfterSnapshot })
 				cause(c).Store(false)
 				c.awaitCaughtUp()
 			})
@@ -153,8 +153,8 @@ func TestGuard08ALogThatFollowsNoSnapshotStopsTheNode(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
 		c := (&catchUp{takes: time.Second, differs: true}).start(t)
-		if err := c.member.stopped(); !strings.Contains(err.Error(), "log differs") || c.member.Stats().Restores != maxRefusals {
-			t.Errorf("after %d snapshots: %v", c.member.Stats().Restores, err)
+		if err := c.member.stopped(); !strings.Contains(err.Error(), "log differs") || c.member.Stats().SnapshotRestores != maxRefusalsAfterSnapshot {
+			t.Errorf("after %d snapshots: %v", c.member.Stats().SnapshotRestores, err)
 		}
 	})
 }
@@ -170,12 +170,12 @@ func TestALeaderThatHangsInASnapshotDoesNotBlockTheMember(t *testing.T) {
 		go a.inmem.InstallSnapshot("c", "addr-c", request, new(raft.InstallSnapshotResponse), stream)
 		hanging.Write([]byte("half."))
 		cluster.isolate(a)
-		virtualtime.Sleep(snapshotStall - time.Second)
-		if progress, _ := c.SnapshotTo("c"); progress != (SnapshotProgress{Done: 5, Size: 10, Attempt: 1}) {
+		virtualtime.Sleep(snapshotStallTimeout - time.Second)
+		if progress, _ := c.SnapshotProgress("c"); progress != (SnapshotProgress{Transferred: 5, Size: 10, Attempt: 1}) {
 			t.Errorf("the progress is %+v", progress)
 		}
 		cluster.leader(b, c)
-		if _, still := c.SnapshotTo("c"); still {
+		if _, still := c.SnapshotProgress("c"); still {
 			t.Error("a snapshot that was given up is shown")
 		}
 	})

@@ -8,8 +8,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// ending is the shutdown of a log. It happens once, and all callers of Close share it.
-type ending struct {
+// shutdownState is the shutdown of a log. It happens once, and all callers of Close share it.
+type shutdownState struct {
 	done chan struct{} // closed when the stores are closed
 	err  error         // valid once done is closed
 }
@@ -18,21 +18,21 @@ type ending struct {
 // leadership, and the work on a snapshot. An error that wraps the cause of ctx says that Raft has not
 // ended yet; the stores are closed as soon as it has.
 func (l *Raft) Close(ctx context.Context) error {
-	ctx, cancel := l.bounded(ctx)
+	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
-	l.endingMu.Lock()
-	if l.ending == nil {
-		l.ending = &ending{done: make(chan struct{})}
-		go l.finish(ctx, l.ending)
+	l.shutdownMu.Lock()
+	if l.shutdown == nil {
+		l.shutdown = &shutdownState{done: make(chan struct{})}
+		go l.runShutdown(ctx, l.shutdown)
 	}
-	e := l.ending
-	l.endingMu.Unlock()
+	e := l.shutdown
+	l.shutdownMu.Unlock()
 	select {
 	case <-e.done:
 		return e.err
 	case <-ctx.Done():
 	}
-	rest, cancelRest := context.WithTimeout(context.WithoutCancel(ctx), 10*l.config.Heartbeat)
+	rest, cancelRest := context.WithTimeout(context.WithoutCancel(ctx), 10*l.config.HeartbeatTimeout)
 	defer cancelRest()
 	select {
 	case <-e.done:
@@ -42,22 +42,22 @@ func (l *Raft) Close(ctx context.Context) error {
 	}
 }
 
-// finish shuts the log down and then closes e.done.
-func (l *Raft) finish(ctx context.Context, e *ending) {
+// runShutdown shuts the log down and then closes e.done.
+func (l *Raft) runShutdown(ctx context.Context, e *shutdownState) {
 	defer close(e.done)
-	if l.end(ErrClosed) && l.raft.State() == raft.Leader {
+	if l.markStopped(ErrClosed) && l.raft.State() == raft.Leader {
 		if err := l.TransferLeadership(ctx); err != nil {
 			l.config.Logger.Debug("closing without a successor", "error", err)
 		}
 	}
-	l.letOut()
-	l.acks.repeats.pause()
+	l.drainRequests()
+	l.tracker.idleThrottle.pause()
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		_ = l.raft.Shutdown().Error()
 	}()
-	l.patiently(func(ctx context.Context) {
+	l.runWithGracePeriod(func(ctx context.Context) {
 		select {
 		case <-ended:
 		case <-ctx.Done(): // Raft waits for the answer of a member that hangs
@@ -67,9 +67,9 @@ func (l *Raft) finish(ctx context.Context, e *ending) {
 	if closer, ok := l.config.Transport.(raft.WithClose); ok {
 		failures = append(failures, closer.Close())
 	}
-	context.AfterFunc(ctx, func() { l.machine.aborted.Store(true) })
+	context.AfterFunc(ctx, func() { l.machine.abortSnapshots.Store(true) })
 	<-ended // Raft needs the stores until it has ended
-	close(l.stop)
+	close(l.stopLoops)
 	l.loops.Wait()
 	failures = append(failures, l.appliedFile.Sync(), l.stores.close())
 	if err := errors.Join(failures...); err != nil {
@@ -77,13 +77,13 @@ func (l *Raft) finish(ctx context.Context, e *ending) {
 	}
 }
 
-// letOut waits for requests in progress. A leader without a majority steps down within a heartbeat
+// drainRequests waits for requests in progress. A leader without a majority steps down within a heartbeat
 // and answers all of them.
-func (l *Raft) letOut() { l.patiently(l.gate.Close) }
+func (l *Raft) drainRequests() { l.runWithGracePeriod(l.futureGate.Close) }
 
-// patiently allows a step of the shutdown two heartbeats.
-func (l *Raft) patiently(step func(context.Context)) {
-	ctx, cancel := context.WithTimeout(context.Background(), 2*l.config.Heartbeat)
+// runWithGracePeriod allows a step of the shutdown two heartbeats.
+func (l *Raft) runWithGracePeriod(step func(context.Context)) {
+	ctx, cancel := context.WithTimeout(context.Background(), 2*l.config.HeartbeatTimeout)
 	defer cancel()
 	step(ctx)
 }

@@ -72,7 +72,7 @@ func (r *register) Snapshot() (io.WriterTo, error) {
 	return registerSnapshot{r.values(), r.AppliedIndex()}, nil
 }
 
-func (r *register) Check(io.Reader) error { return nil }
+func (r *register) CheckSnapshotCluster(io.Reader) error { return nil }
 
 func (r *register) Restore(content io.Reader) error {
 	var snapshot registerSnapshot
@@ -141,7 +141,7 @@ func (c *testCluster) memory(id string) (*testNode, RaftConfig) {
 	n := &testNode{id: id, cluster: c, state: &register{}, fatal: make(chan error, 1)}
 	_, n.inmem = raft.NewInmemTransportWithTimeout(raft.ServerAddress("addr-"+id), 500*time.Millisecond)
 	return n, RaftConfig{ID: id, Machine: n.state, Peers: testPeers{c, id}, Logger: discard(),
-		Transport: &testTransport{n.inmem, c, id}, Fatal: func(err error) { n.fatal <- err }}
+		Transport: &testTransport{n.inmem, c, id}, OnFatal: func(err error) { n.fatal <- err }}
 }
 
 // start opens a node; edit may change its config.
@@ -275,7 +275,7 @@ func (n *testNode) stopped() error {
 
 func (n *testNode) peer() Peer { return Peer{ID: n.id, Addr: "addr-" + n.id} }
 
-func (n *testNode) propose(value string) (Applied, error) {
+func (n *testNode) propose(value string) (AppliedCommand, error) {
 	return n.Propose(n.cluster.t.Context(), []byte(value))
 }
 
@@ -345,14 +345,14 @@ func (p testPeers) reach(to Peer) (*testNode, error) {
 	return n, nil
 }
 
-func (p testPeers) ProposeHere(ctx context.Context, leader Peer, command []byte) (Applied, error) {
+func (p testPeers) ForwardProposal(ctx context.Context, leader Peer, command []byte) (AppliedCommand, error) {
 	n, err := p.reach(leader)
 	if err != nil {
-		return Applied{}, err
+		return AppliedCommand{}, err
 	}
-	applied, err := n.ProposeHere(ctx, command)
+	applied, err := n.ProposeAsLeader(ctx, command)
 	if _, mute := p.cluster.faults(p.from, leader.ID); mute {
-		return Applied{}, errLost
+		return AppliedCommand{}, errLost
 	}
 	return applied, err
 }
@@ -362,7 +362,7 @@ func (p testPeers) ReadIndex(ctx context.Context, leader Peer, term uint64) (uin
 	if err != nil {
 		return 0, err
 	}
-	index, err := n.ReadIndex(ctx, Asker{p.from, term})
+	index, err := n.ReadIndex(ctx, ReadRequester{p.from, term})
 	if _, mute := p.cluster.faults(p.from, leader.ID); mute {
 		return 0, errLost
 	}

@@ -15,11 +15,11 @@ func TestACommitNoticeEndsAtTheAcceptedEntry(t *testing.T) {
 		return &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 3, LeaderCommitIndex: commit}
 	}
 	for committed, want := range map[uint64]*raft.AppendEntriesRequest{0: nil, 5: nil, 6: upTo(6), 9: upTo(7)} {
-		got := commitNotice(accepted, committed)
+		got := newCommitNotice(accepted, committed)
 		if !reflect.DeepEqual(got, want) {
 			t.Errorf("with %d committed: %+v, want %+v", committed, got, want)
 		}
-		if got != nil && commitNotice(got, committed) != nil {
+		if got != nil && newCommitNotice(got, committed) != nil {
 			t.Errorf("with %d committed, the notice is repeated", committed)
 		}
 	}
@@ -32,7 +32,7 @@ func TestOnlyTheLeaderOfATermAnnouncesItsCommits(t *testing.T) {
 		applied, err := b.propose("x")
 		cluster.must(err)
 		term := a.raft.CurrentTerm()
-		got := [3]uint64{a.committedIn(term), a.committedIn(term - 1), b.committedIn(term)}
+		got := [3]uint64{a.appliedIndexIfLeader(term), a.appliedIndexIfLeader(term - 1), b.appliedIndexIfLeader(term)}
 		if want := [3]uint64{applied.Index}; got != want {
 			t.Errorf("the leader, its former term and a follower announce %v, want %v", got, want)
 		}

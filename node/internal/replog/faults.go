@@ -17,77 +17,77 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 )
 
-func (c *RaftConfig) patch(stores *raftStores) {
-	c.Machine = mortalMachine{c.Machine}
-	c.oftenSnapshot()
-	stores.tear()
-	stores.disk.LogStore = mortalStore{stores.disk.LogStore}
+func (c *RaftConfig) installFaultHooks(stores *raftStores) {
+	c.Machine = failpointMachine{c.Machine}
+	c.applySnapshotEnv()
+	stores.installTornWriteHooks()
+	stores.monitored.LogStore = failpointLogStore{stores.monitored.LogStore}
 }
 
-// snapshotOrder names a variable with the number of log entries after which a snapshot is due. The
+// snapshotAfterEnv names a variable with the number of log entries after which a snapshot is due. The
 // default is thousands, and a test would have to wait for them.
-const snapshotOrder = "KEYCUSTODIAN_SNAPSHOT_AFTER"
+const snapshotAfterEnv = "KEYCUSTODIAN_SNAPSHOT_AFTER"
 
-func (c *RaftConfig) oftenSnapshot() {
-	if after, err := strconv.ParseUint(os.Getenv(snapshotOrder), 10, 64); err == nil {
+func (c *RaftConfig) applySnapshotEnv() {
+	if after, err := strconv.ParseUint(os.Getenv(snapshotAfterEnv), 10, 64); err == nil {
 		c.SnapshotAfter, c.SnapshotInterval = after, time.Second
 	}
 }
 
-// tear lets a test interrupt Raft's writes (atomicfile.TearNow). The names are "log" for new entries,
+// installTornWriteHooks lets a test interrupt Raft's writes (atomicfile.TearNow). The names are "log" for new entries,
 // "range" for deleted ones, "term" and "vote" for the other values in the log's file, and
 // "snapshots".
-func (s *raftStores) tear() {
-	if s.path == "" {
+func (s *raftStores) installTornWriteHooks() {
+	if s.logPath == "" {
 		return
 	}
-	file := &tornBolt{path: s.path}
-	s.disk.LogStore = tornLog{s.disk.LogStore, file}
-	s.stable.StableStore = tornVotes{s.stable.StableStore, file}
-	s.snapshots.SnapshotStore = tornSnapshots{s.snapshots.SnapshotStore}
+	file := &tornBoltFile{path: s.logPath}
+	s.monitored.LogStore = tornLogStore{s.monitored.LogStore, file}
+	s.stable.StableStore = tornStableStore{s.stable.StableStore, file}
+	s.snapshots.SnapshotStore = tornSnapshotStore{s.snapshots.SnapshotStore}
 }
 
-// tornLog carries out a test's orders for the log's file. On "cut" and "lost" the process dies and
+// tornLogStore carries out a test's orders for the log's file. On "cut" and "lost" the process dies and
 // leaves a copy of the file from before its last write, "log.db.before". From these two files a
 // test makes every file that a power cut could have left. On "fail" the write reports an error,
 // whether or not it was done.
-type tornLog struct {
+type tornLogStore struct {
 	raft.LogStore
-	file *tornBolt
+	file *tornBoltFile
 }
 
-func (l tornLog) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
+func (l tornLogStore) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
 
-func (l tornLog) StoreLogs(entries []*raft.Log) error {
+func (l tornLogStore) StoreLogs(entries []*raft.Log) error {
 	return l.file.write("log", func() error { return l.LogStore.StoreLogs(entries) })
 }
 
-func (l tornLog) DeleteRange(first, last uint64) error {
+func (l tornLogStore) DeleteRange(first, last uint64) error {
 	return l.file.write("range", func() error { return l.LogStore.DeleteRange(first, last) })
 }
 
-// tornVotes does the same for the term, which is written first, and for the vote.
-type tornVotes struct {
+// tornStableStore does the same for the term, which is written first, and for the vote.
+type tornStableStore struct {
 	raft.StableStore
-	file *tornBolt
+	file *tornBoltFile
 }
 
-func (v tornVotes) Set(key, value []byte) error {
+func (v tornStableStore) Set(key, value []byte) error {
 	return v.file.write("vote", func() error { return v.StableStore.Set(key, value) })
 }
 
-func (v tornVotes) SetUint64(key []byte, value uint64) error {
+func (v tornStableStore) SetUint64(key []byte, value uint64) error {
 	return v.file.write("term", func() error { return v.StableStore.SetUint64(key, value) })
 }
 
-// tornBolt is the file that tornLog and tornVotes write to. They write one at a time, so that the
+// tornBoltFile is the file that tornLogStore and tornStableStore write to. They write one at a time, so that the
 // two copies of the file differ by one write.
-type tornBolt struct {
+type tornBoltFile struct {
 	path string
 	mu   sync.Mutex
 }
 
-func (b *tornBolt) write(what string, write func() error) error {
+func (b *tornBoltFile) write(what string, write func() error) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	order := atomicfile.TearNow(what)
@@ -111,26 +111,26 @@ func (b *tornBolt) write(what string, write func() error) error {
 	return nil
 }
 
-// tornSnapshots interrupts the next snapshot.
-type tornSnapshots struct{ raft.SnapshotStore }
+// tornSnapshotStore interrupts the next snapshot.
+type tornSnapshotStore struct{ raft.SnapshotStore }
 
-func (s tornSnapshots) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
+func (s tornSnapshotStore) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
 	membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
 	sink, err := s.SnapshotStore.Create(version, index, term, members, membersIndex, transport)
 	if err != nil {
 		return nil, err
 	}
-	return &tornSink{SnapshotSink: sink}, nil
+	return &tornSnapshotSink{SnapshotSink: sink}, nil
 }
 
-type tornSink struct {
+type tornSnapshotSink struct {
 	raft.SnapshotSink
-	order *atomicfile.Torn // the process dies in Close
+	crashOnClose *atomicfile.Torn // the process dies in Close
 }
 
-func (s *tornSink) Write(p []byte) (int, error) {
+func (s *tornSnapshotSink) Write(p []byte) (int, error) {
 	if order := atomicfile.TearNow("snapshots"); order != nil && order.How == "lost" {
-		s.order = order
+		s.crashOnClose = order
 	} else if order != nil {
 		n, err := s.SnapshotSink.Write(p[:order.Random.IntN(len(p)+1)])
 		if order.How == "cut" {
@@ -144,9 +144,9 @@ func (s *tornSink) Write(p []byte) (int, error) {
 	return s.SnapshotSink.Write(p)
 }
 
-func (s *tornSink) Close() error {
-	if s.order != nil {
-		if s.order.Random.IntN(2) == 0 {
+func (s *tornSnapshotSink) Close() error {
+	if s.crashOnClose != nil {
+		if s.crashOnClose.Random.IntN(2) == 0 {
 			s.SnapshotSink.Close()
 		}
 		atomicfile.Die()
@@ -154,12 +154,12 @@ func (s *tornSink) Close() error {
 	return s.SnapshotSink.Close()
 }
 
-// mortalStore lets a test kill the process when an entry is on this node's disk.
-type mortalStore struct{ raft.LogStore }
+// failpointLogStore lets a test kill the process when an entry is on this node's disk.
+type failpointLogStore struct{ raft.LogStore }
 
-func (s mortalStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log{entry}) }
+func (s failpointLogStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log{entry}) }
 
-func (s mortalStore) StoreLogs(entries []*raft.Log) error {
+func (s failpointLogStore) StoreLogs(entries []*raft.Log) error {
 	err := s.LogStore.StoreLogs(entries)
 	for _, entry := range entries {
 		if entry.Type == raft.LogCommand {
@@ -169,10 +169,10 @@ func (s mortalStore) StoreLogs(entries []*raft.Log) error {
 	return err
 }
 
-// mortalMachine lets a test kill the process when an entry is in this node's state.
-type mortalMachine struct{ Machine }
+// failpointMachine lets a test kill the process when an entry is in this node's state.
+type failpointMachine struct{ Machine }
 
-func (m mortalMachine) Apply(index uint64, command []byte) (any, error) {
+func (m failpointMachine) Apply(index uint64, command []byte) (any, error) {
 	result, fatal := m.Machine.Apply(index, command)
 	fault.Reach("applied " + commandName(command))
 	return result, fatal

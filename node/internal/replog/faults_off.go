@@ -2,5 +2,5 @@
 
 package replog
 
-// patch does nothing in a build without the tag "faults".
-func (c *RaftConfig) patch(*raftStores) {}
+// installFaultHooks does nothing in a build without the tag "faults".
+func (c *RaftConfig) installFaultHooks(*raftStores) {}

@@ -11,96 +11,96 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// appliedMachine stands between Raft and the machine. It knows which entries the
+// fsmAdapter stands between Raft and the machine. It knows which entries the
 // state contains; Raft only knows which it has handed out.
-type appliedMachine struct {
-	id          raft.ServerID
+type fsmAdapter struct {
+	selfID      raft.ServerID
 	machine     Machine
-	appliedFile *AppliedIndex
-	joins       func(index, term uint64) error // makes the log continue from a snapshot
+	appliedFile *AppliedIndexFile
+	alignLog    func(index, term uint64) error // makes the log continue from a snapshot
 	fail        func(error)
 
-	applied  atomic.Uint64 // last command or configuration that the state contains
-	config   atomic.Uint64 // index of the last committed configuration
-	bytes    atomic.Int64  // of the commands that were applied so far
-	restores atomic.Uint64 // snapshots restored so far
-	member   atomic.Bool   // a committed configuration has named this node
-	changed  wait.Signal   // applied grew
-	// aborted ends the writing or restoring of a snapshot, which can take longer than Close may.
-	aborted atomic.Bool
+	appliedIndex   atomic.Uint64 // last command or configuration that the state contains
+	configIndex    atomic.Uint64 // index of the last committed configuration
+	appliedBytes   atomic.Int64  // of the commands that were applied so far
+	restoreCount   atomic.Uint64 // snapshots restored so far
+	wasMember      atomic.Bool   // a committed configuration has named this node
+	appliedChanged wait.Signal   // applied grew
+	// abortSnapshots ends the writing or restoring of a snapshot, which can take longer than Close may.
+	abortSnapshots atomic.Bool
 
 	// Used only by Raft's state goroutine, and before it starts.
-	stopped  error // why nothing more is applied
-	lastFail error // of the last Restore, which Raft only logs
+	stopErr    error // why nothing more is applied
+	restoreErr error // of the last Restore, which Raft only logs
 }
 
 // ApplyBatch implements raft.BatchingFSM. Raft gives it commands and
 // configurations, in order, and no other kind of entry.
-func (m *appliedMachine) ApplyBatch(entries []*raft.Log) []any {
+func (m *fsmAdapter) ApplyBatch(entries []*raft.Log) []any {
 	results := make([]any, len(entries))
 	for i, entry := range entries {
-		if m.stopped != nil {
-			results[i] = StoppedResult{m.stopped}
+		if m.stopErr != nil {
+			results[i] = NotAppliedResult{m.stopErr}
 			continue
 		}
-		results[i] = m.apply(entry)
+		results[i] = m.applyEntry(entry)
 	}
-	m.changed.Fire()
+	m.appliedChanged.Fire()
 	return results
 }
 
-// StoppedResult is the answer for an entry that is committed but that this node
+// NotAppliedResult is the answer for an entry that is committed but that this node
 // did not apply.
-type StoppedResult struct{ Cause error }
+type NotAppliedResult struct{ Cause error }
 
-func (m *appliedMachine) apply(entry *raft.Log) any {
+func (m *fsmAdapter) applyEntry(entry *raft.Log) any {
 	var result any
 	switch entry.Type {
 	case raft.LogCommand:
-		m.bytes.Add(int64(len(entry.Data)))
+		m.appliedBytes.Add(int64(len(entry.Data)))
 		var fatal error
 		if result, fatal = m.machine.Apply(entry.Index, entry.Data); fatal != nil {
-			m.stop(fmt.Errorf("node: apply entry %d: %w", entry.Index, fatal))
-			return StoppedResult{m.stopped}
+			m.stopApplying(fmt.Errorf("node: apply entry %d: %w", entry.Index, fatal))
+			return NotAppliedResult{m.stopErr}
 		}
 	case raft.LogConfiguration:
-		m.config.Store(entry.Index)
-		m.look(raft.DecodeConfiguration(entry.Data))
+		m.configIndex.Store(entry.Index)
+		m.failIfRemoved(raft.DecodeConfiguration(entry.Data))
 	}
 	// Noted before applied shows the entry: SyncAppliedIndex of an entry that a caller has seen must
 	// include it.
-	m.appliedFile.Note(Position{m.machine.Incarnation(), entry.Index})
-	m.applied.Store(entry.Index)
+	m.appliedFile.Advance(Position{m.machine.Incarnation(), entry.Index})
+	m.appliedIndex.Store(entry.Index)
 	return result
 }
 
-// look notices when this node is removed. A joining node is also sent configurations from before
+// failIfRemoved notices when this node is removed. A joining node is also sent configurations from before
 // it was a member, which do not count.
-func (m *appliedMachine) look(configuration raft.Configuration) {
+func (m *fsmAdapter) failIfRemoved(configuration raft.Configuration) {
 	for _, server := range configuration.Servers {
-		if server.ID == m.id {
-			m.member.Store(true)
+		if server.ID == m.selfID {
+			m.wasMember.Store(true)
 			return
 		}
 	}
-	if m.member.Load() {
+	if m.wasMember.Load() {
 		m.fail(fmt.Errorf("node: %w", ErrRemoved))
 	}
 }
 
-func (m *appliedMachine) stop(cause error) {
-	m.stopped = cause
+func (m *fsmAdapter) stopApplying(cause error) {
+	m.stopErr = cause
 	m.fail(cause)
 }
 
 // Apply implements raft.FSM; Raft calls ApplyBatch instead.
-func (m *appliedMachine) Apply(entry *raft.Log) any { return m.ApplyBatch([]*raft.Log{entry})[0] }
+func (m *fsmAdapter) Apply(entry *raft.Log) any { return m.ApplyBatch([]*raft.Log{entry})[0] }
 
 // Snapshot implements raft.FSM. A stopped state is behind Raft's applied index: its snapshot would
 // lack entries that Raft believes to be in it.
-func (m *appliedMachine) Snapshot() (raft.FSMSnapshot, error) {
-	if m.stopped != nil {
-		return nil, m.stopped
+func (m *fsmAdapter) Snapshot() (raft.FSMSnapshot, error) {
+	if m.stopErr != nil {
+		return nil, m.stopErr
 	}
 	snapshot, err := m.machine.Snapshot()
 	if err != nil {
@@ -109,48 +109,48 @@ func (m *appliedMachine) Snapshot() (raft.FSMSnapshot, error) {
 	if snapshot == nil {
 		return nil, errors.New("node: snapshot: none given") // Raft would panic
 	}
-	return persistedSnapshot{abortableSnapshot{snapshot, &m.aborted}}, nil
+	return fsmSnapshot{abortableSnapshot{snapshot, &m.abortSnapshots}}, nil
 }
 
 // Restore implements raft.FSM.
-func (m *appliedMachine) Restore(content io.ReadCloser) error {
-	meta, err := metaOf(content)
+func (m *fsmAdapter) Restore(content io.ReadCloser) error {
+	meta, err := snapshotMetaFromReader(content)
 	if err == nil {
-		err = m.stopped
+		err = m.stopErr
 	}
 	if err == nil {
 		err = m.machine.Restore(readerFunc(func(into []byte) (int, error) {
-			if m.aborted.Load() {
+			if m.abortSnapshots.Load() {
 				return 0, ErrClosed
 			}
 			return content.Read(into)
 		}))
 	}
 	if err == nil { // last: a snapshot that does not verify must not cost the log
-		err = m.joins(meta.Index, meta.Term)
+		err = m.alignLog(meta.Index, meta.Term)
 	}
-	m.lastFail = err
+	m.restoreErr = err
 	if err != nil {
 		return err
 	}
-	m.restores.Add(1)
-	m.config.Store(meta.ConfigurationIndex)
-	m.appliedFile.Note(Position{m.machine.Incarnation(), meta.Index})
+	m.restoreCount.Add(1)
+	m.configIndex.Store(meta.ConfigurationIndex)
+	m.appliedFile.Advance(Position{m.machine.Incarnation(), meta.Index})
 	// Not meta.Index: that may be an entry of Raft's own, which never reaches a state. A follower
 	// that is asked for this index would wait until something else is written.
-	m.applied.Store(max(m.machine.AppliedIndex(), meta.ConfigurationIndex))
-	m.look(meta.Configuration)
-	m.changed.Fire()
+	m.appliedIndex.Store(max(m.machine.AppliedIndex(), meta.ConfigurationIndex))
+	m.failIfRemoved(meta.Configuration)
+	m.appliedChanged.Fire()
 	return nil
 }
 
-// persistedSnapshot writes a snapshot while later entries are applied. Raft
+// fsmSnapshot writes a snapshot while later entries are applied. Raft
 // cancels the sink where Persist fails, and closes it where it does not.
-type persistedSnapshot struct{ content io.WriterTo }
+type fsmSnapshot struct{ content io.WriterTo }
 
-func (p persistedSnapshot) Persist(sink raft.SnapshotSink) error {
+func (p fsmSnapshot) Persist(sink raft.SnapshotSink) error {
 	if spaceChecked, ok := sink.(*spaceCheckedSink); ok {
-		if err := spaceChecked.fits(p.content); err != nil {
+		if err := spaceChecked.checkSpaceFor(p.content); err != nil {
 			return err
 		}
 	}
@@ -158,7 +158,7 @@ func (p persistedSnapshot) Persist(sink raft.SnapshotSink) error {
 	return err
 }
 
-func (persistedSnapshot) Release() {}
+func (fsmSnapshot) Release() {}
 
 // abortableSnapshot is a snapshot whose writing fails once aborted is set.
 type abortableSnapshot struct {

@@ -15,7 +15,7 @@ import (
 // written, and a snapshot without an index is refused.
 func FuzzLogRecords(f *testing.F) {
 	entry := &raft.Log{Index: 3, Term: 2, Data: []byte("command")}
-	f.Add(entry.Index, entry.Term, uint8(entry.Type), entry.Data, entrySum(entry), []byte("\x00\x00\x00\x00\x00\x00\x00\x07node"),
+	f.Add(entry.Index, entry.Term, uint8(entry.Type), entry.Data, entryChecksum(entry), []byte("\x00\x00\x00\x00\x00\x00\x00\x07node"),
 		[]byte(`{"Version":1,"ID":"x","Index":5,"Term":2}`))
 	f.Add(uint64(0), uint64(0), uint8(9), []byte{}, []byte{}, []byte("short"), []byte("null"))
 	f.Fuzz(func(t *testing.T, index, term uint64, kind uint8, data, sum, vote, meta []byte) {
@@ -24,8 +24,8 @@ func FuzzLogRecords(f *testing.F) {
 		if err := store.StoreLog(entry); err != nil {
 			t.Fatal(err)
 		}
-		want := bytes.Equal(sum, entrySum(entry))
-		log := &CheckedLog{LogStore: store, path: "log.db"}
+		want := bytes.Equal(sum, entryChecksum(entry))
+		log := &ChecksummedLog{LogStore: store, path: "log.db"}
 		var got raft.Log
 		err := log.GetLog(index, &got)
 		var damaged *DamagedLogError
@@ -36,7 +36,7 @@ func FuzzLogRecords(f *testing.F) {
 
 		votes := &voteStore{StableStore: store}
 		store.Set([]byte(keyVote), vote)
-		cast, candidate, err := votes.vote()
+		cast, candidate, err := votes.loadVote()
 		if (err == nil) != (len(vote) >= 8) {
 			t.Fatalf("%x is the vote for %x in term %d: %v", vote, candidate, cast, err)
 		}
@@ -49,7 +49,7 @@ func FuzzLogRecords(f *testing.F) {
 		}
 
 		var m raft.SnapshotMeta
-		if checkMetaContent(meta) == nil && (json.Unmarshal(meta, &m) != nil || m.Index == 0) {
+		if validateMetaJSON(meta) == nil && (json.Unmarshal(meta, &m) != nil || m.Index == 0) {
 			t.Fatalf("%q describes a snapshot", meta)
 		}
 	})

@@ -45,7 +45,7 @@ func TestGuard04AReadIsNeverStale(t *testing.T) {
 		cluster.must(err)
 		cluster.isolate(a)
 		// While a still believes that it leads, it must not answer.
-		if index, err := a.ReadIndex(t.Context(), Asker{}); err == nil {
+		if index, err := a.ReadIndex(t.Context(), ReadRequester{}); err == nil {
 			t.Errorf("an isolated leader gave read index %d", index)
 		}
 		leader := cluster.leader(b, c)
@@ -70,22 +70,22 @@ func TestGuard04AReadIsNeverStale(t *testing.T) {
 // then follows another leader. That answer must not count.
 func TestGuard04AnAnswerToAnOldHeartbeatDoesNotConfirmALeader(t *testing.T) {
 	t.Parallel()
-	acks := newAckedTransport(heartbeatDuring{}, nil)
+	acks := newTrackingTransport(heartbeatDuring{}, nil)
 	servers := []raft.Server{{ID: "a"}, {ID: "b"}, {ID: "c"}}
 	var round uint64
 	send := func(during func()) {
 		acks.raftTransport = heartbeatDuring{during: during}
 		_ = acks.AppendEntries("b", "", &raft.AppendEntriesRequest{Term: 7}, &raft.AppendEntriesResponse{})
 	}
-	send(func() { round = acks.begin() }) // the question is asked while a heartbeat is on its way
-	if acks.confirmed(servers, 7, round, "a") {
+	send(func() { round = acks.startReadRound() }) // the question is asked while a heartbeat is on its way
+	if acks.hasQuorumAck(servers, 7, round, "a") {
 		t.Error("confirmed by an answer to an older heartbeat")
 	}
 	send(func() {})
-	if !acks.confirmed(servers, 7, round, "a") {
+	if !acks.hasQuorumAck(servers, 7, round, "a") {
 		t.Error("not confirmed by an answer to a newer heartbeat")
 	}
-	if acks.confirmed(servers, 8, round, "a") {
+	if acks.hasQuorumAck(servers, 8, round, "a") {
 		t.Error("confirmed in another term")
 	}
 }
@@ -107,13 +107,13 @@ func TestGuard05ALeaderThatCannotTakeOverHandsOn(t *testing.T) {
 		var broken, lost atomic.Value // IDs of the node that cannot take over, and of the one that lost leadership last
 		cluster, a, b, c := threeNodes(t, func(config *RaftConfig) {
 			id := config.ID
-			config.Gained = func(context.Context, uint64) error {
+			config.OnLeadershipGained = func(context.Context, uint64) error {
 				if id == broken.Load() {
 					return errors.New("no duties today")
 				}
 				return nil
 			}
-			config.Lost = func() { lost.Store(id) }
+			config.OnLeadershipLost = func() { lost.Store(id) }
 		})
 		broken.Store("b")
 		cluster.isolate(a)
@@ -137,7 +137,7 @@ func TestGuard06OneTransferATermAndOnlyToAPeerThatCaughtUp(t *testing.T) {
 		}
 		cluster.heal()
 		leader := cluster.leader(a, b, c)
-		if !leader.transfer.claim(leader.raft.CurrentTerm()) {
+		if !leader.transferGuard.tryClaimTerm(leader.raft.CurrentTerm()) {
 			t.Fatal("a transfer that was not tried counts for this term")
 		}
 		if err := leader.TransferLeadership(t.Context()); err == nil {
@@ -151,14 +151,14 @@ func TestGuard06ATransferThatNeverEndsIsNoticed(t *testing.T) {
 	var guard transferGuard
 	at := func(ms int) time.Time { return time.Unix(0, 0).Add(time.Duration(ms) * time.Millisecond) }
 	for ms := 0; ms <= 1500; ms += 100 {
-		if guard.stuck(at(ms), 500*time.Millisecond) {
+		if guard.recordRefusal(at(ms), 500*time.Millisecond) {
 			t.Fatalf("stuck after %d ms", ms)
 		}
 	}
-	if !guard.stuck(at(1600), 500*time.Millisecond) {
+	if !guard.recordRefusal(at(1600), 500*time.Millisecond) {
 		t.Error("not stuck after 1.6 s")
 	}
-	if guard.stuck(at(60_000), 500*time.Millisecond) {
+	if guard.recordRefusal(at(60_000), 500*time.Millisecond) {
 		t.Error("two transfers a minute apart count as one")
 	}
 }
@@ -226,7 +226,7 @@ func TestGuard08ALogThatDiffersFromItsSnapshotIsDropped(t *testing.T) {
 		"empty":                    {nil, nil, 5, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			store, err := openBolt(t.TempDir()+"/log.db", false)
+			store, err := openBoltStore(t.TempDir()+"/log.db", false)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -240,7 +240,7 @@ func TestGuard08ALogThatDiffersFromItsSnapshotIsDropped(t *testing.T) {
 			_, transport := raft.NewInmemTransport("a")
 			sink, _ := snapshots.Create(1, 5, 2, raft.Configuration{}, 1, transport)
 			sink.Close()
-			last, _, err := settleLog("log.db", store, snapshots)
+			last, _, err := reconcileLogWithSnapshot("log.db", store, snapshots)
 			damaged := (*DamagedLogError)(nil)
 			if errors.As(err, &damaged) != test.damaged || err != nil && !test.damaged {
 				t.Fatalf("error %v", err)
@@ -263,7 +263,7 @@ func TestGuard08ALogThatDiffersFromItsSnapshotIsDropped(t *testing.T) {
 
 func TestGuard09MissingIsSaidInRaftsWords(t *testing.T) {
 	t.Parallel()
-	stores, err := openStores(t.TempDir(), nil, RaftLogger(discard()))
+	stores, err := openStores(t.TempDir(), nil, NewRaftLogger(discard()))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -328,7 +328,7 @@ func TestGuard11AnAddressThatNobodyCanReachIsRefused(t *testing.T) {
 		"127.0.0.1:7400": true, "node-1:7400": true, "[2001:db8::1]:7400": true, "memory": true,
 		"0.0.0.0:7400": false, "[::]:7400": false, ":7400": false, "127.0.0.1:0": false,
 	} {
-		if err := checkAdvertised(addr); (err == nil) != good {
+		if err := validateAdvertiseAddress(addr); (err == nil) != good {
 			t.Errorf("%s: %v", addr, err)
 		}
 	}
@@ -339,10 +339,10 @@ func TestGuard12And08TheSettingsThatTheGuardsRestOn(t *testing.T) {
 	config := RaftConfig{ID: "a", Machine: &register{}}
 	_, transport := raft.NewInmemTransport("a")
 	config.Transport = &testTransport{InmemTransport: transport}
-	if err := config.complete(); err != nil {
+	if err := config.setDefaultsAndValidate(); err != nil {
 		t.Fatal(err)
 	}
-	got := config.raft(RaftLogger(discard()), nil)
+	got := config.hashicorpConfig(NewRaftLogger(discard()), nil)
 	if got.PreVoteDisabled || got.TrailingLogs < 10240 || got.ShutdownOnRemove || got.ProtocolVersion != 3 {
 		t.Errorf("%+v", got)
 	}
@@ -352,7 +352,7 @@ func TestGuard12And08TheSettingsThatTheGuardsRestOn(t *testing.T) {
 		t.Error("RestoreCommittedLogs is on")
 	}
 	config.TrailingLogs = 100
-	if config.complete() == nil {
+	if config.setDefaultsAndValidate() == nil {
 		t.Error("TrailingLogs 100 was taken")
 	}
 }

@@ -13,7 +13,7 @@ import (
 // The result implements raft.WithPreVote and raft.WithPeers if inner does.
 func GuardHeartbeats(inner raft.Transport) host.RaftTransport {
 	guard := &heartbeatGuard{
-		Transport: inner, loop: make(chan raft.RPC), heartbeats: make(chan raft.RPC), closed: make(chan struct{}),
+		Transport: inner, toMainLoop: make(chan raft.RPC), heartbeats: make(chan raft.RPC), closed: make(chan struct{}),
 	}
 	preVote, hasPreVote := inner.(raft.WithPreVote)
 	peers, hasPeers := inner.(raft.WithPeers)
@@ -51,25 +51,25 @@ func GuardHeartbeats(inner raft.Transport) host.RaftTransport {
 // heartbeats go through the loop.
 type heartbeatGuard struct {
 	raft.Transport
-	raft       atomic.Pointer[raft.Raft] // nil until Attach
-	handle     func(raft.RPC)            // Raft's heartbeat handler
-	loop       chan raft.RPC             // unbuffered: once a send completes, the loop is handling the request
-	heartbeats chan raft.RPC
-	startOnce  sync.Once
-	closeOnce  sync.Once
-	closed     chan struct{}
+	raft            atomic.Pointer[raft.Raft] // nil until Attach
+	handleHeartbeat func(raft.RPC)            // Raft's heartbeat handler
+	toMainLoop      chan raft.RPC             // unbuffered: once a send completes, the loop is handling the request
+	heartbeats      chan raft.RPC
+	startOnce       sync.Once
+	closeOnce       sync.Once
+	closed          chan struct{}
 }
 
 // Attach implements host.RaftTransport.
 func (g *heartbeatGuard) Attach(r *raft.Raft) { g.raft.Store(r) }
 
 // Consumer implements raft.Transport.
-func (g *heartbeatGuard) Consumer() <-chan raft.RPC { return g.loop }
+func (g *heartbeatGuard) Consumer() <-chan raft.RPC { return g.toMainLoop }
 
 // SetHeartbeatHandler implements raft.Transport, and starts the guard. raft.NewRaft calls it after its
 // last step that can fail. raft.GetConfiguration also calls it, for a Raft that never runs.
 func (g *heartbeatGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
-	g.handle = handle
+	g.handleHeartbeat = handle
 	g.Transport.SetHeartbeatHandler(func(heartbeat raft.RPC) {
 		select {
 		case g.heartbeats <- heartbeat:
@@ -99,7 +99,7 @@ func (g *heartbeatGuard) run(requests <-chan raft.RPC) {
 		case request := <-requests:
 			// If the request is the first from its leader, heartbeats would have to wait for it, and a
 			// snapshot can take hours. An extra heartbeat makes the server a follower beforehand.
-			if heartbeat := impliedHeartbeat(request); heartbeat != nil && !g.follows(heartbeat.Term) {
+			if heartbeat := impliedHeartbeat(request); heartbeat != nil && !g.isFollowerInTerm(heartbeat.Term) {
 				g.deliver(raft.RPC{Command: heartbeat, RespChan: make(chan raft.RPCResponse, 1)})
 			}
 			g.deliver(request)
@@ -116,14 +116,14 @@ func (g *heartbeatGuard) deliver(request raft.RPC) {
 	sender := request.RespChan
 	request.RespChan = responses
 	select {
-	case g.loop <- request:
+	case g.toMainLoop <- request:
 	case <-g.closed:
 		return
 	}
 
 	var heartbeats <-chan raft.RPC // nil while no heartbeat may bypass the loop
 	current := impliedHeartbeat(request)
-	if current != nil && g.follows(current.Term) {
+	if current != nil && g.isFollowerInTerm(current.Term) {
 		heartbeats = g.heartbeats
 	}
 	for {
@@ -133,7 +133,7 @@ func (g *heartbeatGuard) deliver(request raft.RPC) {
 			return
 		case heartbeat := <-heartbeats:
 			if next := impliedHeartbeat(heartbeat); next != nil && next.Term <= current.Term {
-				g.handle(heartbeat)
+				g.handleHeartbeat(heartbeat)
 				continue
 			}
 			// A later leader exists. Its heartbeat is the loop's next request.
@@ -144,8 +144,8 @@ func (g *heartbeatGuard) deliver(request raft.RPC) {
 	}
 }
 
-// follows reports whether the server is a follower in the given term.
-func (g *heartbeatGuard) follows(term uint64) bool {
+// isFollowerInTerm reports whether the server is a follower in the given term.
+func (g *heartbeatGuard) isFollowerInTerm(term uint64) bool {
 	r := g.raft.Load()
 	return r != nil && r.State() == raft.Follower && r.CurrentTerm() == term
 }

@@ -82,7 +82,7 @@ func TestADeposedLeaderAppendsNothingInItsSuccessorsTerm(t *testing.T) {
 		time.Sleep(time.Second)
 
 		cluster.isolate(a)
-		b.stand(t.Context())
+		b.campaign(t.Context())
 		cluster.leader(b)
 		if !a.IsLeader() {
 			t.Fatal("the test needs a leader that has not stepped down yet")
@@ -94,7 +94,7 @@ func TestADeposedLeaderAppendsNothingInItsSuccessorsTerm(t *testing.T) {
 		beforeAppend.Store(&heartbeat)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if _, err := a.AppendHere(ctx, []byte("never committed")); err == nil {
+		if _, err := a.AppendAsLeader(ctx, []byte("never committed")); err == nil {
 			t.Error("the deposed leader acknowledged the command")
 		}
 
@@ -144,7 +144,7 @@ func startVoter(t *testing.T, prepare ...func(raft.Transport)) *voter {
 	store := &stallingStore{InmemStore: raft.NewInmemStore()}
 	v := &voter{store: store, path: &fastPath{raftTransport: inmem}, peer: peer}
 	config := raft.DefaultConfig()
-	config.LocalID, config.Logger = "voter", RaftLogger(discard())
+	config.LocalID, config.Logger = "voter", NewRaftLogger(discard())
 	transport := GuardHeartbeats(v.path)
 	for _, f := range prepare {
 		f(transport)
@@ -253,7 +253,7 @@ func TestHeartbeatsPassABusyLoopAfterGetConfiguration(t *testing.T) {
 	onVirtualTime(t, func(t *testing.T) {
 		v := startVoter(t, func(transport raft.Transport) {
 			config, store := raft.DefaultConfig(), raft.NewInmemStore()
-			config.LocalID, config.Logger = "voter", RaftLogger(discard())
+			config.LocalID, config.Logger = "voter", NewRaftLogger(discard())
 			_, err := raft.GetConfiguration(config, &raft.MockFSM{}, store, store, raft.NewInmemSnapshotStore(), transport)
 			if err != nil {
 				t.Fatal(err)
@@ -338,7 +338,7 @@ func TestBusyFollowersDelayNoReadAndCauseNoElection(t *testing.T) {
 			t.Fatal("the test needs followers that take no more entries")
 		}
 		for range 20 {
-			time.Sleep(DefaultHeartbeat / 2)
+			time.Sleep(DefaultHeartbeatTimeout / 2)
 			began := time.Now()
 			_, err := a.ReadBarrier(t.Context())
 			cluster.must(err)
@@ -347,7 +347,7 @@ func TestBusyFollowersDelayNoReadAndCauseNoElection(t *testing.T) {
 			}
 		}
 		contact := time.Since(b.LastContact())
-		if a.raft.CurrentTerm() != term || contact > DefaultHeartbeat/2 {
+		if a.raft.CurrentTerm() != term || contact > DefaultHeartbeatTimeout/2 {
 			t.Errorf("the term went from %d to %d, and b's last contact was %v ago", term, a.raft.CurrentTerm(), contact)
 		}
 	})
@@ -384,7 +384,7 @@ func (n *testNode) hangLoops(hang chan struct{}, nodes ...*testNode) {
 	}
 	for range 200 {
 		n.raft.Apply([]byte("entry"), time.Millisecond)
-		time.Sleep(DefaultHeartbeat / 4) // so that each entry is committed by itself
+		time.Sleep(DefaultHeartbeatTimeout / 4) // so that each entry is committed by itself
 	}
 }
 

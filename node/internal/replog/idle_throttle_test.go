@@ -29,48 +29,48 @@ func TestOnlyNeedlessRequestsAreHeld(t *testing.T) {
 	t.Parallel()
 	confirmed, uncommitted := pipelineAnswer{last: 7, commit: 7}, pipelineAnswer{last: 7, commit: 6}
 	refused := pipelineAnswer{last: 7, commit: 7, refused: true}
-	restart := func(r *repeats) { r.expect("b")(false); r.expect("b")(true) }
+	restart := func(r *idleThrottle) { r.startResponseTimer("b")(false); r.startResponseTimer("b")(true) }
 	for name, test := range map[string]struct {
-		before, during func(*repeats)
+		before, during func(*idleThrottle)
 		want           string
 	}{
-		"a prompt heartbeat":      {during: func(r *repeats) { r.expect("b")(true) }, want: "held"},
-		"another member is down":  {during: func(r *repeats) { r.expect("c")(false) }, want: "held"},
-		"a late heartbeat":        {during: func(r *repeats) { r.expect("b") }, want: "sent"},
+		"a prompt heartbeat":      {during: func(r *idleThrottle) { r.startResponseTimer("b")(true) }, want: "held"},
+		"another member is down":  {during: func(r *idleThrottle) { r.startResponseTimer("c")(false) }, want: "held"},
+		"a late heartbeat":        {during: func(r *idleThrottle) { r.startResponseTimer("b") }, want: "sent"},
 		"a restart":               {during: restart, want: "sent"},
-		"a refusal":               {during: func(r *repeats) { r.note("b", refused) }, want: "sent"},
-		"another leader":          {during: (*repeats).forget, want: "dropped"},
-		"a pause":                 {during: (*repeats).pause, want: "dropped"},
-		"a pause that has ended":  {before: func(r *repeats) { r.pause(); r.resume() }, want: "held"},
+		"a refusal":               {during: func(r *idleThrottle) { r.recordResponse("b", refused) }, want: "sent"},
+		"another leader":          {during: (*idleThrottle).reset, want: "dropped"},
+		"a pause":                 {during: (*idleThrottle).pause, want: "dropped"},
+		"a pause that has ended":  {before: func(r *idleThrottle) { r.pause(); r.resume() }, want: "held"},
 		"a restart before":        {before: restart, want: "sent"},
-		"another leader before":   {before: (*repeats).forget, want: "sent"},
-		"a new entry before":      {before: func(r *repeats) { r.stored.Add(1) }, want: "sent"},
-		"the commit is not known": {before: func(r *repeats) { r.note("b", uncommitted) }, want: "sent"},
-		"a distant member": {want: "sent", before: func(r *repeats) {
-			answered := r.expect("b")
-			virtualtime.Sleep(2 * r.late)
+		"another leader before":   {before: (*idleThrottle).reset, want: "sent"},
+		"a new entry before":      {before: func(r *idleThrottle) { r.lastStoredIndex.Add(1) }, want: "sent"},
+		"the commit is not known": {before: func(r *idleThrottle) { r.recordResponse("b", uncommitted) }, want: "sent"},
+		"a distant member": {want: "sent", before: func(r *idleThrottle) {
+			answered := r.startResponseTimer("b")
+			virtualtime.Sleep(2 * r.responseTimeout)
 			answered(true)
-			r.note("b", confirmed)
+			r.recordResponse("b", confirmed)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onVirtualTime(t, func(t *testing.T) {
-				r := &newAckedTransport(nil, nil).repeats
-				defer r.forget()
-				r.late = 50 * time.Millisecond
-				r.stored.Store(confirmed.last)
-				r.expect("b")(true)
-				r.note("b", confirmed)
+				r := &newTrackingTransport(nil, nil).idleThrottle
+				defer r.reset()
+				r.responseTimeout = 50 * time.Millisecond
+				r.lastStoredIndex.Store(confirmed.last)
+				r.startResponseTimer("b")(true)
+				r.recordResponse("b", confirmed)
 				if test.before != nil {
 					test.before(r)
 				}
 				sent := make(chan bool, 1)
-				go func() { sent <- r.hold("b", confirmed.Request()) }()
-				if virtualtime.Sleep(r.late); test.during != nil {
+				go func() { sent <- r.waitToSend("b", confirmed.Request()) }()
+				if virtualtime.Sleep(r.responseTimeout); test.during != nil {
 					test.during(r)
 				}
 				got := "held"
-				if virtualtime.Sleep(r.late); len(sent) > 0 {
+				if virtualtime.Sleep(r.responseTimeout); len(sent) > 0 {
 					got = map[bool]string{true: "sent", false: "dropped"}[<-sent]
 				}
 				if got != test.want {
@@ -88,7 +88,7 @@ func TestATransferIsNotHeld(t *testing.T) {
 		var slow atomic.Bool
 		cluster, a, b, _ := threeNodes(t, func(config *RaftConfig) {
 			config.Transport = config.Transport.(*testTransport).InmemTransport // which has pipelines
-			config.PeerHas = func(id raft.ServerID, _ uint64) {
+			config.OnPeerIndex = func(id raft.ServerID, _ uint64) {
 				if id == "b" && slow.Swap(false) {
 					time.Sleep(20 * time.Millisecond)
 				}
@@ -99,9 +99,9 @@ func TestATransferIsNotHeld(t *testing.T) {
 		_, err := a.propose("x")
 		cluster.must(err)
 		virtualtime.Sleep(time.Millisecond)
-		a.acks.repeats.note("b", pipelineAnswer{last: a.raft.LastIndex(), commit: a.raft.LastIndex()})
+		a.tracker.idleThrottle.recordResponse("b", pipelineAnswer{last: a.raft.LastIndex(), commit: a.raft.LastIndex()})
 		to := raft.Server{ID: "b", Address: raft.ServerAddress(b.peer().Addr)}
-		cluster.must(a.transferTo(t.Context(), to, a.raft.CurrentTerm()))
+		cluster.must(a.transferLeadershipTo(t.Context(), to, a.raft.CurrentTerm()))
 	})
 }
 
@@ -110,14 +110,14 @@ func TestAClosingLogHoldsNothing(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
 		_, a, _, _ := threeNodes(t)
-		r := &a.acks.repeats
-		defer r.forget()
+		r := &a.tracker.idleThrottle
+		defer r.reset()
 		a.close()
-		confirmed := pipelineAnswer{last: r.stored.Load(), commit: r.stored.Load()}
-		r.expect("b")(true)
-		r.note("b", confirmed)
+		confirmed := pipelineAnswer{last: r.lastStoredIndex.Load(), commit: r.lastStoredIndex.Load()}
+		r.startResponseTimer("b")(true)
+		r.recordResponse("b", confirmed)
 		ended := make(chan bool, 1)
-		go func() { ended <- r.hold("b", confirmed.Request()) }()
+		go func() { ended <- r.waitToSend("b", confirmed.Request()) }()
 		if virtualtime.Sleep(time.Millisecond); len(ended) == 0 {
 			t.Error("the request is held")
 		}

@@ -12,7 +12,7 @@ import (
 // never knew a leader: Raft also counts a vote that this member gave, which does not prove a
 // majority. A leader that cannot step down reports when a member first refused its term.
 func (l *Raft) LastContact() time.Time {
-	if l.LeaderSeen().IsZero() {
+	if l.LeaderLastSeen().IsZero() {
 		return time.Time{}
 	}
 	if l.Err() != nil {
@@ -20,8 +20,8 @@ func (l *Raft) LastContact() time.Time {
 	}
 	if l.raft.State() == raft.Leader {
 		// Only Raft's loop makes a leader step down, and the loop may hang in a write to the disk.
-		if deposed := l.acks.deposed.Load(); deposed != nil && deposed.term == l.raft.CurrentTerm() {
-			return deposed.at
+		if deposed := l.tracker.lastDeposition.Load(); deposed != nil && deposed.term == l.raft.CurrentTerm() {
+			return deposed.rejectedAt
 		}
 		return time.Now()
 	}
@@ -30,15 +30,15 @@ func (l *Raft) LastContact() time.Time {
 
 // deposition records when a member first refused this node's leadership of a term.
 type deposition struct {
-	term uint64
-	at   time.Time
+	term       uint64
+	rejectedAt time.Time
 }
 
 // recordDeposition records that a member has refused a request of this term because it knows a later one.
-func (t *ackedTransport) recordDeposition(term uint64) {
+func (t *trackingTransport) recordDeposition(term uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if last := t.deposed.Load(); last == nil || last.term < term {
-		t.deposed.Store(&deposition{term, time.Now()})
+	if last := t.lastDeposition.Load(); last == nil || last.term < term {
+		t.lastDeposition.Store(&deposition{term, time.Now()})
 	}
 }

@@ -10,36 +10,36 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// leadership is a period in which this node leads. It begins when the state contains everything
+// leaderTerm is a period in which this node leads. It begins when the state contains everything
 // that was committed before.
-type leadership struct {
-	term    uint64
-	barrier uint64 // index of the barrier entry that proved this
-	applied uint64 // the last entry at or before barrier that the state is given
+type leaderTerm struct {
+	term             uint64
+	barrierIndex     uint64 // index of the barrier entry that proved this
+	appliedAtBarrier uint64 // the last entry at or before barrier that the state is given
 }
 
-// visible returns the index that a state must reach to contain everything up to the commit index.
+// applyTarget returns the index that a state must reach to contain everything up to the commit index.
 // Raft does not give its own entries to the state. A leader writes these only when it begins, up
 // to the barrier; the state is given all later entries.
-func (r *leadership) visible(commit uint64) uint64 {
-	if commit <= r.barrier {
-		return r.applied
+func (r *leaderTerm) applyTarget(commit uint64) uint64 {
+	if commit <= r.barrierIndex {
+		return r.appliedAtBarrier
 	}
 	return commit
 }
 
-// takingOver marks the context of Gained, which may propose before any other caller.
-type takingOver struct{}
+// takeoverKey marks the context of Gained, which may propose before any other caller.
+type takeoverKey struct{}
 
-// leadLoop starts and ends leadership when Raft says so. It always drains Raft's channel, because
+// leadershipLoop starts and ends leadership when Raft says so. It always drains Raft's channel, because
 // Raft's own loop waits for that.
-func (l *Raft) leadLoop(notify <-chan bool) {
+func (l *Raft) leadershipLoop(notify <-chan bool) {
 	leads := false
 	for {
 		if !leads {
 			select {
 			case leads = <-notify:
-			case <-l.stop:
+			case <-l.stopLoops:
 				return
 			}
 			continue
@@ -48,13 +48,13 @@ func (l *Raft) leadLoop(notify <-chan bool) {
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
-			l.lead(ctx)
+			l.runLeaderTerm(ctx)
 		}()
 		stopping := false
 		for leads && !stopping {
 			select {
 			case leads = <-notify:
-			case <-l.stop:
+			case <-l.stopLoops:
 				stopping = true
 			}
 		}
@@ -72,97 +72,97 @@ func (l *Raft) leadLoop(notify <-chan bool) {
 	}
 }
 
-// lead runs one leadership until ctx ends. If a step of taking over fails, lead tries to hand
+// runLeaderTerm runs one leadership until ctx ends. If a step of taking over fails, lead tries to hand
 // leadership to another member, and then tries the step again. Until it succeeds, this node does
 // not say that it leads.
-func (l *Raft) lead(ctx context.Context) {
+func (l *Raft) runLeaderTerm(ctx context.Context) {
 	defer l.leaderChanged.Fire()
-	defer l.leadership.Store(nil)
+	defer l.leaderTerm.Store(nil)
 	term := l.raft.CurrentTerm()
-	for !l.takeOver(ctx, term) {
+	for !l.tryTakeOver(ctx, term) {
 		if l.raft.State() == raft.Leader && l.Err() == nil {
 			if err := l.TransferLeadership(ctx); err != nil {
 				l.config.Logger.Warn("leadership could not be handed on", "error", err)
 			}
 		}
-		if !wait.Sleep(ctx, l.config.Heartbeat) {
+		if !wait.Sleep(ctx, l.config.HeartbeatTimeout) {
 			return
 		}
 	}
-	l.leading.Store(true)
+	l.takeoverDone.Store(true)
 	l.leaderChanged.Fire()
 	<-ctx.Done()
-	l.leading.Store(false)
-	if l.config.Lost != nil {
-		l.config.Lost()
+	l.takeoverDone.Store(false)
+	if l.config.OnLeadershipLost != nil {
+		l.config.OnLeadershipLost()
 	}
 }
 
-// takeOver brings this node's state up to date, once in a leadership, and calls Gained.
-func (l *Raft) takeOver(ctx context.Context, term uint64) bool {
-	if l.leadership.Load() == nil {
-		future := &Pending[raft.Future]{}
-		if err := future.Wait(ctx, &l.gate, func() raft.Future { return l.raft.Barrier(l.config.Deadline) }); err != nil {
+// tryTakeOver brings this node's state up to date, once in a leadership, and calls Gained.
+func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
+	if l.leaderTerm.Load() == nil {
+		future := &FutureWaiter[raft.Future]{}
+		if err := future.StartAndWait(ctx, &l.futureGate, func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }); err != nil {
 			if ctx.Err() == nil {
 				l.config.Logger.Warn("the new leader could not apply its own log to the end", "error", err)
 			}
 			return false
 		}
-		barrier, ok := future.Of.(raft.IndexFuture)
+		barrier, ok := future.Future.(raft.IndexFuture)
 		if !ok || l.raft.CurrentTerm() != term {
 			return false
 		}
-		l.leadership.Store(&leadership{term: term, barrier: barrier.Index(), applied: l.AppliedIndex()})
+		l.leaderTerm.Store(&leaderTerm{term: term, barrierIndex: barrier.Index(), appliedAtBarrier: l.AppliedIndex()})
 	}
-	if l.config.Gained == nil {
+	if l.config.OnLeadershipGained == nil {
 		return true
 	}
-	err := l.config.Gained(context.WithValue(ctx, takingOver{}, true), term)
+	err := l.config.OnLeadershipGained(context.WithValue(ctx, takeoverKey{}, true), term)
 	if err == nil {
 		return true
 	}
 	l.config.Logger.Warn("taking over leadership failed", "term", term, "error", err)
-	if l.config.Lost != nil {
-		l.config.Lost()
+	if l.config.OnLeadershipLost != nil {
+		l.config.OnLeadershipLost()
 	}
 	return false
 }
 
-// watch reacts to Raft's observations, and keeps the mark at most AppliedIndexInterval behind the applied
+// monitorLoop reacts to Raft's observations, and keeps the mark at most AppliedIndexSyncInterval behind the applied
 // index.
-func (l *Raft) watch(events <-chan raft.Observation) {
-	tick := wait.Tick(AppliedIndexInterval)
+func (l *Raft) monitorLoop(events <-chan raft.Observation) {
+	tick := wait.Tick(AppliedIndexSyncInterval)
 	for {
 		select {
 		case <-events:
-			l.acks.repeats.forget()
+			l.tracker.idleThrottle.reset()
 		case <-tick:
-			tick = wait.Tick(AppliedIndexInterval)
-			l.acks.repeats.send.Fire() // so that a stream that has ended is noticed
+			tick = wait.Tick(AppliedIndexSyncInterval)
+			l.tracker.idleThrottle.sendHeld.Fire() // so that a stream that has ended is noticed
 			if err := l.appliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
 			}
-		case <-l.stop:
+		case <-l.stopLoops:
 			return
 		}
-		l.observe()
+		l.refreshLeaderState()
 	}
 }
 
-// observe reads Raft's current state, since observations may be dropped.
-func (l *Raft) observe() {
+// refreshLeaderState reads Raft's current state, since observations may be dropped.
+func (l *Raft) refreshLeaderState() {
 	addr, _ := l.raft.LeaderWithID()
-	leaderless := l.SeesLeader(addr != "")
+	leaderless := l.SetLeaderKnown(addr != "")
 	// A removed follower is sent its removal, but may never hear that it was committed, since the
 	// other members stop talking to it.
-	if !leaderless.IsZero() && time.Since(leaderless) > 4*l.config.LeaderTimeout && l.machine.member.Load() && !l.listed() {
+	if !leaderless.IsZero() && time.Since(leaderless) > 4*l.config.LeaderWaitTimeout && l.machine.wasMember.Load() && !l.isInConfiguration() {
 		l.fail(fmt.Errorf("node: %w", ErrRemoved))
 	}
 	l.leaderChanged.Fire()
 }
 
-// listed reports whether the latest configuration, committed or not, names this node.
-func (l *Raft) listed() bool {
+// isInConfiguration reports whether the latest configuration, committed or not, names this node.
+func (l *Raft) isInConfiguration() bool {
 	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
 		if string(server.ID) == l.config.ID {
 			return true
@@ -179,17 +179,17 @@ func (l *Raft) Leader() (Peer, bool) {
 
 // IsLeader implements Log.
 func (l *Raft) IsLeader() bool {
-	leadership := l.leadership.Load()
-	return leadership != nil && l.leading.Load() && l.raft.State() == raft.Leader && l.raft.CurrentTerm() == leadership.term
+	leadership := l.leaderTerm.Load()
+	return leadership != nil && l.takeoverDone.Load() && l.raft.State() == raft.Leader && l.raft.CurrentTerm() == leadership.term
 }
 
-// Leads implements Routed.
-func (l *Raft) Leads() bool { return l.raft.State() == raft.Leader }
+// HasLeaderRole implements Routed.
+func (l *Raft) HasLeaderRole() bool { return l.raft.State() == raft.Leader }
 
-// NoLeader implements Routed.
-func (l *Raft) NoLeader(cause error) error {
-	if cause == nil && l.restore.pending() {
+// NoLeaderError implements Routed.
+func (l *Raft) NoLeaderError(cause error) error {
+	if cause == nil && l.restoreGuard.isPending() {
 		cause = errRestorePending
 	}
-	return NoLeader(cause)
+	return WrapNoLeader(cause)
 }

@@ -3,9 +3,9 @@ package replog
 import "time"
 
 const (
-	// MaxCommand is the largest size of a stamped command, in bytes. The store's file never
+	// MaxCommandSize is the largest size of a stamped command, in bytes. The store's file never
 	// shrinks, and a batch of 64 commands must pass within a heartbeat.
-	MaxCommand = 64 << 10
+	MaxCommandSize = 64 << 10
 
 	// minTrailingLogs is the smallest number of entries that may stay in the log after a snapshot.
 	// With fewer, a follower that lags a little is sent whole snapshots, and a follower whose log
@@ -15,6 +15,6 @@ const (
 	// storeLockTimeout bounds the wait for another process to close the store.
 	storeLockTimeout = time.Second
 
-	// AppliedIndexInterval is the longest time before an applied index is in the mark on disk.
-	AppliedIndexInterval = time.Second
+	// AppliedIndexSyncInterval is the longest time before an applied index is in the mark on disk.
+	AppliedIndexSyncInterval = time.Second
 )

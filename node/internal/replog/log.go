@@ -23,10 +23,10 @@ type Log interface {
 	// bytes is harmless. An error is one of three: [ErrNotAppended], which also wraps the reason
 	// (the command may be tried again), [ErrOutcomeUnknown] (try again with the same bytes), or
 	// the reason for which Stamp refused the command.
-	Propose(ctx context.Context, command []byte) (Applied, error)
-	// ProposeHere is Propose on the leader itself, as for a command that another member forwards.
+	Propose(ctx context.Context, command []byte) (AppliedCommand, error)
+	// ProposeAsLeader is Propose on the leader itself, as for a command that another member forwards.
 	// On any other member it fails with ErrNotAppended and [NotLeaderError].
-	ProposeHere(ctx context.Context, command []byte) (Applied, error)
+	ProposeAsLeader(ctx context.Context, command []byte) (AppliedCommand, error)
 
 	// ReadBarrier returns when the local state contains everything that was acknowledged anywhere
 	// before the call. Reading the state afterwards is a linearizable read. It returns the index
@@ -34,7 +34,7 @@ type Log interface {
 	ReadBarrier(ctx context.Context) (uint64, error)
 	// ReadIndex is the leader's part of ReadBarrier. It returns the index that a reader's state
 	// must reach.
-	ReadIndex(ctx context.Context, asker Asker) (uint64, error)
+	ReadIndex(ctx context.Context, asker ReadRequester) (uint64, error)
 
 	// Leader returns the leader, as far as this member knows.
 	Leader() (Peer, bool)
@@ -59,23 +59,23 @@ type Log interface {
 	// before the node acts on a Release, Destroy or Abort.
 	SyncAppliedIndex(index uint64) error
 
-	// Begun returns a channel that is closed when the log is available: a host may start its log
+	// Started returns a channel that is closed when the log is available: a host may start its log
 	// after the node was opened.
-	Begun() <-chan struct{}
-	// OpenedAt returns the index at which this node's copy of the log ended when it was opened.
+	Started() <-chan struct{}
+	// LastIndexAtOpen returns the index at which this node's copy of the log ended when it was opened.
 	// Anything that this node did before was based on a state up to that index.
-	OpenedAt() uint64
+	LastIndexAtOpen() uint64
 
 	// LastContact returns when this member last knew of a majority, or zero if it has not since it
-	// was opened. UpTo returns the time up to which the state has everything that this member
+	// was opened. CurrentAsOf returns the time up to which the state has everything that this member
 	// heard of.
 	LastContact() time.Time
-	UpTo() time.Time
+	CurrentAsOf() time.Time
 	// DiskErr says why this member cannot take part in changes now, or nil.
 	DiskErr() error
-	// SpaceErr says which large file cannot be written and why, while the log itself works, or
+	// SnapshotWriteErr says which large file cannot be written and why, while the log itself works, or
 	// nil.
-	SpaceErr() error
+	SnapshotWriteErr() error
 
 	Stats() Stats
 	// Err says why the log has stopped permanently, or nil.
@@ -94,8 +94,8 @@ type Machine interface {
 	// Snapshot returns the current state without delay. The snapshot is written while later
 	// commands are applied, and may be written more than once.
 	Snapshot() (io.WriterTo, error)
-	// Check refuses a snapshot of another cluster. It reads only the beginning of the snapshot.
-	Check(r io.Reader) error
+	// CheckSnapshotCluster refuses a snapshot of another cluster. It reads only the beginning of the snapshot.
+	CheckSnapshotCluster(r io.Reader) error
 	// Restore replaces the state by that of a snapshot, or fails and leaves the state unchanged.
 	Restore(r io.Reader) error
 	// Incarnation returns the cluster's incarnation according to the state.
@@ -104,24 +104,24 @@ type Machine interface {
 	AppliedIndex() uint64
 }
 
-// PeerCalls are the requests that the log sends to other members. There, the method of the same
+// PeerClient are the requests that the log sends to other members. There, the method of the same
 // name answers. If the command was certainly not appended (no connection, for example), the error
 // wraps [ErrNotAppended]. Any other error of ProposeHere counts as ErrOutcomeUnknown, unless the
 // other member refused the command. An error that the other member itself returned for ReadIndex
-// is an answerError.
-type PeerCalls interface {
-	ProposeHere(ctx context.Context, leader Peer, command []byte) (Applied, error)
-	ReadIndex(ctx context.Context, leader Peer, term uint64) (uint64, error) // term: see [Asker]
+// is an remoteError.
+type PeerClient interface {
+	ForwardProposal(ctx context.Context, leader Peer, command []byte) (AppliedCommand, error)
+	ReadIndex(ctx context.Context, leader Peer, term uint64) (uint64, error) // term: see [ReadRequester]
 	AppliedIndex(ctx context.Context, peer Peer) (uint64, error)
 }
 
-// answerError is an error that another member returned, which shows that it can be reached.
-type answerError struct{ error }
+// remoteError is an error that another member returned, which shows that it can be reached.
+type remoteError struct{ error }
 
-func (e *answerError) Unwrap() error { return e.error }
+func (e *remoteError) Unwrap() error { return e.error }
 
-// Answered marks an error as one that the other member itself returned.
-func Answered(err error) error { return &answerError{err} }
+// MarkRemoteError marks an error as one that the other member itself returned.
+func MarkRemoteError(err error) error { return &remoteError{err} }
 
 // Peer names a member of the log.
 type Peer struct {
@@ -129,8 +129,8 @@ type Peer struct {
 	Addr string // host:port at which it can be reached
 }
 
-// Applied is a command that was committed and applied.
-type Applied struct {
+// AppliedCommand is a command that was committed and applied.
+type AppliedCommand struct {
 	Index  uint64 // its place in the log
 	Result any    // what the state's Apply returned
 }
@@ -169,11 +169,11 @@ func (e *NotLeaderError) Error() string {
 
 // Is makes the error an [ErrNoLeader] if no leader is known.
 func (e *NotLeaderError) Is(target error) bool {
-	return target == ErrNotLeading || target == ErrNoLeader && e.Leader == (Peer{})
+	return target == ErrNotLeader || target == ErrNoLeader && e.Leader == (Peer{})
 }
 
-// ErrNotLeading matches every NotLeaderError, also one that another member sent.
-var ErrNotLeading = errors.New("this node does not lead")
+// ErrNotLeader matches every NotLeaderError, also one that another member sent.
+var ErrNotLeader = errors.New("this node does not lead")
 
-// ErrPutBack stands for a [HostRestoredError] in answers to other members and in the API.
-var ErrPutBack = errors.New("the host's log was put back")
+// ErrHostRestored stands for a [HostRestoredError] in answers to other members and in the API.
+var ErrHostRestored = errors.New("the host's log was put back")

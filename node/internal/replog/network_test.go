@@ -19,26 +19,26 @@ func TestARequestLastsWhileItsBytesMove(t *testing.T) {
 		perPiece, toAnswer time.Duration
 		failsAfter         time.Duration // 0: it succeeds
 	}{
-		"a slow link":             {size: 2 * maxBuffered, perPiece: 15 * time.Second},
+		"a slow link":             {size: 2 * maxBufferedBytes, perPiece: 15 * time.Second},
 		"a buffer before it":      {size: 400 << 10, toAnswer: 100 * time.Second},
 		"no bytes move":           {size: 1 << 20, perPiece: never, failsAfter: 26 * time.Second},
 		"an unanswered heartbeat": {size: 200, toAnswer: never, failsAfter: timeout},
-		"an unanswered snapshot":  {size: 2 * maxBuffered, toAnswer: never, failsAfter: 34*time.Minute + 18*time.Second},
+		"an unanswered snapshot":  {size: 2 * maxBufferedBytes, toAnswer: never, failsAfter: 34*time.Minute + 18*time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onVirtualTime(t, func(t *testing.T) {
 				near, far := net.Pipe()
 				go func() {
-					for left := test.size; left > 0; left -= writePiece {
+					for left := test.size; left > 0; left -= writeChunkSize {
 						<-time.After(test.perPiece)
-						if _, err := io.CopyN(io.Discard, far, int64(min(left, writePiece))); err != nil {
+						if _, err := io.CopyN(io.Discard, far, int64(min(left, writeChunkSize))); err != nil {
 							return
 						}
 					}
 					<-time.After(test.toAnswer)
 					far.Write([]byte{1})
 				}()
-				stream, began := &extendingStream{Conn: near, timeout: timeout}, time.Now()
+				stream, began := &rollingDeadlineConn{Conn: near, timeout: timeout}, time.Now()
 				stream.SetDeadline(began.Add(timeout)) // as Raft does
 				_, err := stream.Write(make([]byte, test.size))
 				if err == nil {

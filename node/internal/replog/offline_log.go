@@ -15,46 +15,46 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 )
 
-// StoppedLog is the log of a node that does not run.
-type StoppedLog struct {
+// OfflineLog is the log of a node that does not run.
+type OfflineLog struct {
 	ID, Cluster string        // as RaftConfig has them
 	Dir         string        // likewise
 	Memory      *MemoryStores // with Dir ""
 	Logger      *slog.Logger
 }
 
-// ErrLogGone: there are no stores, or they are empty.
-var ErrLogGone = errors.New("it is gone")
+// ErrLogMissing: there are no stores, or they are empty.
+var ErrLogMissing = errors.New("it is gone")
 
 // keyCurrentTerm is Raft's own key for its term in the stable store.
 const keyCurrentTerm = "CurrentTerm"
 
-// End is where a node's log ends. A log with a later end contains every committed entry that a log
+// LogEnd is where a node's log ends. A log with a later end contains every committed entry that a log
 // with an earlier end contains.
-type End struct {
+type LogEnd struct {
 	Term  uint64 `cbor:"1,keyasint"`
 	Index uint64 `cbor:"2,keyasint"`
 }
 
 // Before reports whether a log that ends at e is less up to date than one that ends at o, as Raft compares logs.
-func (e End) Before(o End) bool {
+func (e LogEnd) Before(o LogEnd) bool {
 	return e.Term < o.Term || e.Term == o.Term && e.Index < o.Index
 }
 
-// open opens the stores for reading, and creates none.
-func (l *StoppedLog) open() (*raftStores, error) {
+// openReadOnly opens the stores for reading, and creates none.
+func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 	if l.Dir != "" {
 		if _, err := os.Stat(l.Dir); err != nil {
-			return nil, ErrLogGone
+			return nil, ErrLogMissing
 		}
 	}
-	stores, err := readStores(l.Dir, l.Memory, RaftLogger(l.Logger))
+	stores, err := openStoresReadOnly(l.Dir, l.Memory, NewRaftLogger(l.Logger))
 	if err != nil {
 		return nil, err
 	}
 	has, err := stores.hasState()
 	if err == nil && !has {
-		err = ErrLogGone
+		err = ErrLogMissing
 	}
 	if err != nil {
 		return nil, errors.Join(err, stores.close())
@@ -65,27 +65,27 @@ func (l *StoppedLog) open() (*raftStores, error) {
 // Replay applies everything that the stores hold, with the same refusals as a start, and calls
 // configure with each configuration of the members. It returns where the log ends, and the highest
 // term that this node has seen.
-func (l *StoppedLog) Replay(machine Machine, configure func(raft.Configuration)) (end End, term uint64, err error) {
-	stores, err := l.open()
+func (l *OfflineLog) Replay(machine Machine, configure func(raft.Configuration)) (end LogEnd, term uint64, err error) {
+	stores, err := l.openReadOnly()
 	if err != nil {
 		return end, 0, err
 	}
 	defer func() { err = errors.Join(err, stores.close()) }()
-	owner := &RaftConfig{ID: l.ID, Cluster: l.Cluster, Dir: l.Dir, Machine: machine}
-	if err := owner.settleOwner(stores, true); err != nil {
+	owner := &RaftConfig{ID: l.ID, ClusterID: l.Cluster, Dir: l.Dir, Machine: machine}
+	if err := owner.checkOrRecordOwner(stores, true); err != nil {
 		return end, 0, err
 	}
-	last, _, err := settleLog(stores.path, stores.log, stores.snapshots)
+	last, _, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 	if err != nil {
 		return end, 0, err
 	}
-	if _, err := OpenAppliedIndex(owner.appliedIndexPath(), true, last); err != nil {
+	if _, err := OpenAppliedIndexFile(owner.appliedIndexPath(), true, last); err != nil {
 		return end, 0, err
 	}
 	if term, err = stores.stable.GetUint64([]byte(keyCurrentTerm)); err != nil {
 		return end, 0, fmt.Errorf("node: replay: the term: %w", err)
 	}
-	if end, err = restoreNewest(stores.snapshots, machine, configure); err != nil {
+	if end, err = restoreNewestSnapshot(stores.snapshots, machine, configure); err != nil {
 		return end, term, err
 	}
 	for index := end.Index + 1; index <= last; index++ {
@@ -101,33 +101,33 @@ func (l *StoppedLog) Replay(machine Machine, configure func(raft.Configuration))
 		case raft.LogConfiguration:
 			configure(raft.DecodeConfiguration(entry.Data))
 		}
-		end = End{entry.Term, index}
+		end = LogEnd{entry.Term, index}
 	}
 	return end, term, nil
 }
 
-// restoreNewest restores the newest snapshot, if there is one.
-func restoreNewest(snapshots raft.SnapshotStore, machine Machine, configure func(raft.Configuration)) (End, error) {
+// restoreNewestSnapshot restores the newest snapshot, if there is one.
+func restoreNewestSnapshot(snapshots raft.SnapshotStore, machine Machine, configure func(raft.Configuration)) (LogEnd, error) {
 	list, err := snapshots.List()
 	if err != nil || len(list) == 0 {
-		return End{}, err
+		return LogEnd{}, err
 	}
 	meta, content, err := snapshots.Open(list[0].ID)
 	if err != nil {
-		return End{}, fmt.Errorf("node: replay: %w", err)
+		return LogEnd{}, fmt.Errorf("node: replay: %w", err)
 	}
 	defer content.Close()
 	if err := machine.Restore(content); err != nil {
-		return End{}, err
+		return LogEnd{}, err
 	}
 	configure(meta.Configuration)
-	return End{meta.Term, meta.Index}, nil
+	return LogEnd{meta.Term, meta.Index}, nil
 }
 
-// Reach returns how far the stores reach, as far as they can be read. If there is a snapshot, it
+// Inspect returns how far the stores reach, as far as they can be read. If there is a snapshot, it
 // calls snapshot with the newest one. The stores stay unchanged.
-func (l *StoppedLog) Reach(snapshot func(io.Reader) error) (end End, err error) {
-	stores, err := l.open()
+func (l *OfflineLog) Inspect(snapshot func(io.Reader) error) (end LogEnd, err error) {
+	stores, err := l.openReadOnly()
 	if err != nil {
 		return end, err
 	}
@@ -142,7 +142,7 @@ func (l *StoppedLog) Reach(snapshot func(io.Reader) error) (end End, err error) 
 	if err != nil || len(list) == 0 {
 		return end, err
 	}
-	end = End{max(end.Term, list[0].Term), max(end.Index, list[0].Index)}
+	end = LogEnd{max(end.Term, list[0].Term), max(end.Index, list[0].Index)}
 	_, content, err := stores.snapshots.Open(list[0].ID)
 	if err != nil {
 		return end, err
@@ -151,27 +151,27 @@ func (l *StoppedLog) Reach(snapshot func(io.Reader) error) (end End, err error) 
 	return end, snapshot(content)
 }
 
-// AppliedIndex returns the position in this node's mark, which stays when the log is lost. A missing file
+// ReadAppliedIndex returns the position in this node's mark, which stays when the log is lost. A missing file
 // is an error that wraps fs.ErrNotExist.
-func (l *StoppedLog) AppliedIndex() (Position, error) {
+func (l *OfflineLog) ReadAppliedIndex() (Position, error) {
 	path := (&RaftConfig{Dir: l.Dir}).appliedIndexPath()
 	if path == "" {
 		return Position{}, nil
 	}
-	m, err := readAppliedIndex(path)
+	m, err := readAppliedIndexFile(path)
 	if err != nil {
 		return Position{}, err
 	}
-	return m.written, nil
+	return m.persisted, nil
 }
 
-// SetAppliedIndex sets the mark, so that the node begins at this position.
-func (l *StoppedLog) SetAppliedIndex(p Position) error {
-	return (&AppliedIndex{path: (&RaftConfig{Dir: l.Dir}).appliedIndexPath()}).write(p)
+// WriteAppliedIndex sets the mark, so that the node begins at this position.
+func (l *OfflineLog) WriteAppliedIndex(p Position) error {
+	return (&AppliedIndexFile{path: (&RaftConfig{Dir: l.Dir}).appliedIndexPath()}).persist(p)
 }
 
-// Beginning is what the new log begins with when it replaces another one.
-type Beginning struct {
+// InitialSnapshot is what the new log begins with when it replaces another one.
+type InitialSnapshot struct {
 	Position Position
 	Term     uint64
 	Members  raft.Configuration
@@ -179,8 +179,8 @@ type Beginning struct {
 }
 
 // Replace makes new stores that begin with a snapshot, and keeps the former ones next to them. If
-// a crash interrupts it, FinishReplacing completes it or removes what it has built.
-func (l *StoppedLog) Replace(b Beginning) error {
+// a crash interrupts it, RecoverInterruptedReplace completes it or removes what it has built.
+func (l *OfflineLog) Replace(b InitialSnapshot) error {
 	fresh, building := new(MemoryStores), ""
 	if l.Dir != "" {
 		building = l.Dir + ".new"
@@ -188,7 +188,7 @@ func (l *StoppedLog) Replace(b Beginning) error {
 			return err
 		}
 	}
-	if err := l.build(building, fresh, b); err != nil {
+	if err := l.buildStores(building, fresh, b); err != nil {
 		if building != "" {
 			err = errors.Join(err, os.RemoveAll(building)) // it may have filled the disk
 		}
@@ -196,16 +196,16 @@ func (l *StoppedLog) Replace(b Beginning) error {
 	}
 	if l.Dir == "" {
 		*l.Memory = *fresh
-	} else if err := swapFolders(building, l.Dir, fmt.Sprintf("%s-before-%d", l.Dir, b.Position.Incarnation)); err != nil {
+	} else if err := swapDirectories(building, l.Dir, fmt.Sprintf("%s-before-%d", l.Dir, b.Position.Incarnation)); err != nil {
 		return err
 	}
 	fault.Reach("stores laid")
 	return nil
 }
 
-// build writes the new stores.
-func (l *StoppedLog) build(folder string, memory *MemoryStores, b Beginning) (err error) {
-	stores, err := openStores(folder, memory, RaftLogger(l.Logger))
+// buildStores writes the new stores.
+func (l *OfflineLog) buildStores(folder string, memory *MemoryStores, b InitialSnapshot) (err error) {
+	stores, err := openStores(folder, memory, NewRaftLogger(l.Logger))
 	if err != nil {
 		return err
 	}
@@ -221,15 +221,15 @@ func (l *StoppedLog) build(folder string, memory *MemoryStores, b Beginning) (er
 	if err != nil {
 		return err
 	}
-	if err := (persistedSnapshot{b.State}).Persist(sink); err != nil {
+	if err := (fsmSnapshot{b.State}).Persist(sink); err != nil {
 		return errors.Join(err, sink.Cancel())
 	}
 	return sink.Close()
 }
 
-// swapFolders replaces the folder by the one that was built, and keeps the former one under
-// another name. FinishReplacing repairs what a crash leaves in between.
-func swapFolders(built, folder, former string) error {
+// swapDirectories replaces the folder by the one that was built, and keeps the former one under
+// another name. RecoverInterruptedReplace repairs what a crash leaves in between.
+func swapDirectories(built, folder, former string) error {
 	fault.Reach("stores built")
 	if err := os.Rename(built, folder+".next"); err != nil {
 		return err
@@ -256,9 +256,9 @@ func swapFolders(built, folder, former string) error {
 	return atomicfile.SyncFolder(parent)
 }
 
-// FinishReplacing completes a Replace that a crash interrupted between its last two renames, and
+// RecoverInterruptedReplace completes a Replace that a crash interrupted between its last two renames, and
 // removes what it had built if the crash came earlier.
-func FinishReplacing(folder string) error {
+func RecoverInterruptedReplace(folder string) error {
 	if folder == "" {
 		return nil
 	}

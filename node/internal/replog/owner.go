@@ -23,11 +23,11 @@ func (e *ForeignLogError) Error() string {
 		"put this node's own back, or remove this node from the cluster and join with an empty data folder", e.Path, e.Owner, e.Self)
 }
 
-// settleOwner writes the owner into new stores, and refuses stores that belong to another node or
+// checkOrRecordOwner writes the owner into new stores, and refuses stores that belong to another node or
 // cluster. Their votes were not this node's, and their entries would be taken for what this
 // cluster agreed on.
-func (c *RaftConfig) settleOwner(stores *raftStores, hasState bool) error {
-	self := c.ID + " " + c.Cluster
+func (c *RaftConfig) checkOrRecordOwner(stores *raftStores, hasState bool) error {
+	self := c.ID + " " + c.ClusterID
 	owner, err := stores.stable.Get([]byte(keyOwner))
 	missing := err != nil && err.Error() == "not found" // the stores' own words
 	switch {
@@ -39,16 +39,16 @@ func (c *RaftConfig) settleOwner(stores *raftStores, hasState bool) error {
 		}
 		return nil
 	case missing:
-		return &ForeignLogError{Path: c.Dir, Owner: "an owner that is not named in it", Self: ownerWords(self)}
+		return &ForeignLogError{Path: c.Dir, Owner: "an owner that is not named in it", Self: describeOwner(self)}
 	case string(owner) != self:
-		return &ForeignLogError{Path: c.Dir, Owner: ownerWords(string(owner)), Self: ownerWords(self)}
+		return &ForeignLogError{Path: c.Dir, Owner: describeOwner(string(owner)), Self: describeOwner(self)}
 	}
-	return c.checkSnapshot(stores.snapshots)
+	return c.checkSnapshotCluster(stores.snapshots)
 }
 
-// checkSnapshot checks which cluster the newest snapshot belongs to. This comes before the log is
+// checkSnapshotCluster checks which cluster the newest snapshot belongs to. This comes before the log is
 // made to agree with it.
-func (c *RaftConfig) checkSnapshot(snapshots *snapshotStore) error {
+func (c *RaftConfig) checkSnapshotCluster(snapshots *snapshotStore) error {
 	list, err := snapshots.List()
 	if err != nil || len(list) == 0 {
 		return err
@@ -58,10 +58,10 @@ func (c *RaftConfig) checkSnapshot(snapshots *snapshotStore) error {
 		return &DamagedLogError{Path: filepath.Join(c.Dir, "snapshots", list[0].ID), Cause: err}
 	}
 	defer content.Close()
-	return c.Machine.Check(content)
+	return c.Machine.CheckSnapshotCluster(content)
 }
 
-func ownerWords(owner string) string {
+func describeOwner(owner string) string {
 	var node, cluster string
 	if n, _ := fmt.Sscan(owner, &node, &cluster); n == 0 {
 		return fmt.Sprintf("%.80q", owner)

@@ -9,9 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// sharedEnd returns the last committed entry that an AppendEntries request shows: its sender has
+// committedMatchIndex returns the last committed entry that an AppendEntries request shows: its sender has
 // that entry on disk, and so has its receiver after it answered with success.
-func sharedEnd(request *raft.AppendEntriesRequest) uint64 {
+func committedMatchIndex(request *raft.AppendEntriesRequest) uint64 {
 	end := request.PrevLogEntry
 	if n := len(request.Entries); n > 0 {
 		end = request.Entries[n-1].Index
@@ -19,31 +19,31 @@ func sharedEnd(request *raft.AppendEntriesRequest) uint64 {
 	return min(end, request.LeaderCommitIndex)
 }
 
-// noteAnswer reports which entry the answering member has.
-func (t *ackedTransport) noteAnswer(id raft.ServerID, request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) {
-	if end := sharedEnd(request); end > 0 && response.Success && response.Term == request.Term {
-		t.peerHas(id, end)
-		t.backlogs.accepted(id, request)
+// recordResponse reports which entry the answering member has.
+func (t *trackingTransport) recordResponse(id raft.ServerID, request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) {
+	if end := committedMatchIndex(request); end > 0 && response.Success && response.Term == request.Term {
+		t.onPeerIndex(id, end)
+		t.backlogs.recordAccepted(id, request)
 	}
 }
 
-// noteRequest reports which entry the leader has that sent a request.
-func (t *ackedTransport) noteRequest(rpc raft.RPC) {
+// recordRequest reports which entry the leader has that sent a request.
+func (t *trackingTransport) recordRequest(rpc raft.RPC) {
 	request, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if !ok {
 		return
 	}
-	if end := sharedEnd(request); end > 0 {
-		t.peerHas(raft.ServerID(request.RPCHeader.ID), end)
+	if end := committedMatchIndex(request); end > 0 {
+		t.onPeerIndex(raft.ServerID(request.RPCHeader.ID), end)
 	}
 }
 
 // Consumer implements raft.Transport. It returns the requests that forward passes on.
-func (t *ackedTransport) Consumer() <-chan raft.RPC { return t.requests }
+func (t *trackingTransport) Consumer() <-chan raft.RPC { return t.inbound }
 
-// forward notes and corrects requests, and passes them on to Raft unless refuse has answered them. It ends
-// when stop is closed or mayEnter returns false.
-func (t *ackedTransport) forward(stop <-chan struct{}, refuse, mayEnter func(raft.RPC) bool, corrected func(raft.RPC) raft.RPC) {
+// forwardRequests notes and corrects requests, and passes them on to Raft unless refuse has answered them. It ends
+// when stop is closed or newMemberChecker returns false.
+func (t *trackingTransport) forwardRequests(stop <-chan struct{}, refuse, mayEnter func(raft.RPC) bool, corrected func(raft.RPC) raft.RPC) {
 	for {
 		select {
 		case <-stop:
@@ -55,20 +55,20 @@ func (t *ackedTransport) forward(stop <-chan struct{}, refuse, mayEnter func(raf
 			if !mayEnter(rpc) {
 				return
 			}
-			t.noteRequest(rpc)
-			rpc = nameCandidate(rpc)
+			t.recordRequest(rpc)
+			rpc = addCandidateID(rpc)
 			select {
 			case <-stop:
 				return
-			case t.requests <- corrected(rpc):
+			case t.inbound <- corrected(rpc):
 			}
 		}
 	}
 }
 
-// mayEnter returns a function that checks each member before its first request is accepted.
+// newMemberChecker returns a function that checks each member before its first request is accepted.
 // Heartbeats do not come this way: they carry no entry and ask for no vote.
-func (l *Raft) mayEnter() func(raft.RPC) bool {
+func (l *Raft) newMemberChecker() func(raft.RPC) bool {
 	met := map[string]bool{}
 	return func(rpc raft.RPC) bool {
 		request, ok := rpc.Command.(raft.WithRPCHeader)
@@ -89,61 +89,61 @@ func (l *Raft) mayEnter() func(raft.RPC) bool {
 }
 
 // AppendEntriesPipeline implements raft.Transport.
-func (t *ackedTransport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
+func (t *trackingTransport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
 	inner, err := t.raftTransport.AppendEntriesPipeline(id, target)
 	if err != nil {
 		return nil, err // compared by Raft
 	}
-	p := &notedPipeline{AppendPipeline: inner, answers: make(chan raft.AppendFuture), closed: make(chan struct{}),
-		sending: wait.NewLock()}
-	p.hold = func(request *raft.AppendEntriesRequest) bool { return t.repeats.hold(id, request) }
-	go p.forward(func(answer raft.AppendFuture) {
-		t.noteAnswer(id, answer.Request(), answer.Response())
-		t.repeats.note(id, answer)
+	p := &trackingPipeline{AppendPipeline: inner, responses: make(chan raft.AppendFuture), closed: make(chan struct{}),
+		sendLock: wait.NewLock()}
+	p.waitToSend = func(request *raft.AppendEntriesRequest) bool { return t.idleThrottle.waitToSend(id, request) }
+	go p.forwardResponses(func(answer raft.AppendFuture) {
+		t.recordResponse(id, answer.Request(), answer.Response())
+		t.idleThrottle.recordResponse(id, answer)
 	})
-	if t.announce != nil {
-		go t.announce(p)
+	if t.runCommitNotifier != nil {
+		go t.runCommitNotifier(p)
 	}
 	return p, nil
 }
 
-// notedPipeline is a pipeline whose answers are noted on their way to Raft. After a refusal, Raft
+// trackingPipeline is a pipeline whose answers are noted on their way to Raft. After a refusal, Raft
 // takes no more answers but may still be sending, and a pipeline's sender waits until its answers
 // are taken. So later answers are dropped here. Otherwise Raft would never send to this follower
 // again, and never end.
-type notedPipeline struct {
+type trackingPipeline struct {
 	raft.AppendPipeline
-	hold    func(*raft.AppendEntriesRequest) (send bool)
-	answers chan raft.AppendFuture
-	once    sync.Once
-	closed  chan struct{}
+	waitToSend func(*raft.AppendEntriesRequest) (send bool)
+	responses  chan raft.AppendFuture
+	closeOnce  sync.Once
+	closed     chan struct{}
 
-	sending  wait.Lock                                 // Raft and announce both send; guards last
-	last     *raft.AppendEntriesRequest                // the last one that was sent
-	accepted atomic.Pointer[raft.AppendEntriesRequest] // the last one that the member accepted
-	answered wait.Signal                               // accepted has changed
+	sendLock        wait.Lock                                 // Raft and announce both send; guards last
+	lastSent        *raft.AppendEntriesRequest                // the last one that was sent
+	lastAccepted    atomic.Pointer[raft.AppendEntriesRequest] // the last one that the member accepted
+	acceptedChanged wait.Signal                               // accepted has changed
 }
 
 // AppendEntries returns no future for a request that is dropped. Raft reads only those of Consumer.
-func (p *notedPipeline) AppendEntries(request *raft.AppendEntriesRequest,
+func (p *trackingPipeline) AppendEntries(request *raft.AppendEntriesRequest,
 	response *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
-	if !p.hold(request) {
+	if !p.waitToSend(request) {
 		return nil, nil
 	}
-	p.sending <- struct{}{}
-	defer p.sending.Give()
-	p.last = request
+	p.sendLock <- struct{}{}
+	defer p.sendLock.Give()
+	p.lastSent = request
 	return p.AppendPipeline.AppendEntries(request, response)
 }
 
-func (p *notedPipeline) Consumer() <-chan raft.AppendFuture { return p.answers }
+func (p *trackingPipeline) Consumer() <-chan raft.AppendFuture { return p.responses }
 
-func (p *notedPipeline) Close() error {
-	p.once.Do(func() { close(p.closed) })
+func (p *trackingPipeline) Close() error {
+	p.closeOnce.Do(func() { close(p.closed) })
 	return p.AppendPipeline.Close()
 }
 
-func (p *notedPipeline) forward(note func(raft.AppendFuture)) {
+func (p *trackingPipeline) forwardResponses(note func(raft.AppendFuture)) {
 	over := false
 	for {
 		select {
@@ -157,12 +157,12 @@ func (p *notedPipeline) forward(note func(raft.AppendFuture)) {
 			select {
 			case <-p.closed:
 				return
-			case p.answers <- answer:
+			case p.responses <- answer:
 			}
 			request, response := answer.Request(), answer.Response()
 			if over = !response.Success || response.Term > request.Term; !over {
-				p.accepted.Store(request)
-				p.answered.Fire()
+				p.lastAccepted.Store(request)
+				p.acceptedChanged.Fire()
 			}
 		}
 	}

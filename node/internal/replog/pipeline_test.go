@@ -19,7 +19,7 @@ func TestAPipelineGoesOnAfterARefusal(t *testing.T) {
 			rpc.Respond(&raft.AppendEntriesResponse{Success: false}, nil)
 		}
 	}()
-	pipeline, err := newAckedTransport(leader, nil).AppendEntriesPipeline("follower", follower.LocalAddr())
+	pipeline, err := newTrackingTransport(leader, nil).AppendEntriesPipeline("follower", follower.LocalAddr())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,44 +11,44 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// AppendHere stamps the command and gives it to Raft, at the leader.
-func (l *Raft) AppendHere(ctx context.Context, command []byte) (Applied, error) {
-	if err := l.mayAppend(ctx); err != nil {
-		return Applied{}, NotAppended(err)
+// AppendAsLeader stamps the command and gives it to Raft, at the leader.
+func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedCommand, error) {
+	if err := l.checkMayAppend(ctx); err != nil {
+		return AppliedCommand{}, WrapNotAppended(err)
 	}
-	command, err := l.stamp(ctx, command)
+	command, err := l.stampAndValidate(ctx, command)
 	if err != nil {
-		return Applied{}, err
+		return AppliedCommand{}, err
 	}
-	if len(command) > MaxCommand {
-		return Applied{}, &RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", ErrTooLarge, len(command), MaxCommand)}
+	if len(command) > MaxCommandSize {
+		return AppliedCommand{}, &RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", ErrTooLarge, len(command), MaxCommandSize)}
 	}
-	future := &Pending[raft.ApplyFuture]{}
-	if err := future.Wait(ctx, &l.gate, func() raft.ApplyFuture { return l.batches.append(command) }); err != nil {
-		return Applied{}, l.appendError(err)
+	future := &FutureWaiter[raft.ApplyFuture]{}
+	if err := future.StartAndWait(ctx, &l.futureGate, func() raft.ApplyFuture { return l.batcher.submitAndWait(command) }); err != nil {
+		return AppliedCommand{}, l.classifyAppendError(err)
 	}
-	l.transfer.clear()
-	result := future.Of.Response()
-	if stopped, ok := result.(StoppedResult); ok {
-		return Applied{}, UnknownOutcome(stopped.Cause)
+	l.transferGuard.resetRefusals()
+	result := future.Future.Response()
+	if stopped, ok := result.(NotAppliedResult); ok {
+		return AppliedCommand{}, WrapOutcomeUnknown(stopped.Cause)
 	}
-	return Applied{Index: future.Of.Index(), Result: result}, nil
+	return AppliedCommand{Index: future.Future.Index(), Result: result}, nil
 }
 
-// stamp calls Stamp. A refusal counts only if the state had every committed entry: a follower may have applied such an
+// stampAndValidate calls Stamp. A refusal counts only if the state had every committed entry: a follower may have applied such an
 // entry already, and shown it to the caller.
-func (l *Raft) stamp(ctx context.Context, command []byte) ([]byte, error) {
+func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, error) {
 	if l.config.Stamp == nil {
 		return command, nil
 	}
-	leadership, committed, applied := l.leadership.Load(), l.raft.CommitIndex(), l.AppliedIndex()
+	leadership, committed, applied := l.leaderTerm.Load(), l.raft.CommitIndex(), l.AppliedIndex()
 	stamped, err := l.config.Stamp(command, time.Now())
-	if err != nil && leadership == nil && ctx.Value(takingOver{}) == nil {
-		return nil, NotAppended(l.notLeader())
+	if err != nil && leadership == nil && ctx.Value(takeoverKey{}) == nil {
+		return nil, WrapNotAppended(l.notLeaderError())
 	}
-	if err != nil && leadership != nil && applied < leadership.visible(committed) {
-		if err := l.WaitApplied(ctx, leadership.visible(committed)); err != nil {
-			return nil, NotAppended(err)
+	if err != nil && leadership != nil && applied < leadership.applyTarget(committed) {
+		if err := l.WaitApplied(ctx, leadership.applyTarget(committed)); err != nil {
+			return nil, WrapNotAppended(err)
 		}
 		stamped, err = l.config.Stamp(command, time.Now())
 	}
@@ -58,14 +58,14 @@ func (l *Raft) stamp(ctx context.Context, command []byte) ([]byte, error) {
 	return stamped, nil
 }
 
-// apply gives a command to Raft. Only batches calls it.
-func (l *Raft) apply(command []byte) raft.ApplyFuture {
-	return l.raft.Apply(command, l.config.Deadline)
+// submitToRaft gives a command to Raft. Only batches calls it.
+func (l *Raft) submitToRaft(command []byte) raft.ApplyFuture {
+	return l.raft.Apply(command, l.config.RequestTimeout)
 }
 
-// mayAppend fails if this node has stopped, does not lead, or has not finished taking over. Only
+// checkMayAppend fails if this node has stopped, does not lead, or has not finished taking over. Only
 // Gained may append while this node takes over.
-func (l *Raft) mayAppend(ctx context.Context) error {
+func (l *Raft) checkMayAppend(ctx context.Context) error {
 	if err := l.Err(); err != nil {
 		return err
 	}
@@ -73,9 +73,9 @@ func (l *Raft) mayAppend(ctx context.Context) error {
 		return err
 	}
 	if l.raft.State() != raft.Leader {
-		return l.notLeader()
+		return l.notLeaderError()
 	}
-	if !l.IsLeader() && ctx.Value(takingOver{}) == nil {
+	if !l.IsLeader() && ctx.Value(takeoverKey{}) == nil {
 		return ErrTakingOver
 	}
 	return nil
@@ -84,44 +84,44 @@ func (l *Raft) mayAppend(ctx context.Context) error {
 // ErrTakingOver says that a new leader is not ready for commands yet.
 var ErrTakingOver = errors.New("the leader is still taking over")
 
-// appendError says what Raft's error means for the command. Unless an error is known to come
+// classifyAppendError says what Raft's error means for the command. Unless an error is known to come
 // before the append, the outcome is unknown: a disk that failed may have written the command, and
 // a deposed leader may have sent it.
-func (l *Raft) appendError(err error) error {
+func (l *Raft) classifyAppendError(err error) error {
 	switch {
 	case errors.Is(err, raft.ErrNotLeader):
-		return NotAppended(l.notLeader())
+		return WrapNotAppended(l.notLeaderError())
 	case errors.Is(err, raft.ErrEnqueueTimeout):
-		return NotAppended(err)
+		return WrapNotAppended(err)
 	case errors.Is(err, raft.ErrLeadershipTransferInProgress):
-		if l.transfer.stuck(time.Now(), l.config.Heartbeat) {
+		if l.transferGuard.recordRefusal(time.Now(), l.config.HeartbeatTimeout) {
 			l.fail(fmt.Errorf("node: leadership transfer never ended: this leader refuses every write: start it again"))
 		}
-		return NotAppended(err)
+		return WrapNotAppended(err)
 	}
-	return UnknownOutcome(err)
+	return WrapOutcomeUnknown(err)
 }
 
-func (l *Raft) notLeader() error {
+func (l *Raft) notLeaderError() error {
 	leader, _ := l.Leader()
 	return &NotLeaderError{Leader: leader}
 }
 
-// Pending waits for a future of Raft until the caller's own deadline. Raft's timeout only bounds
+// FutureWaiter waits for a future of Raft until the caller's own deadline. Raft's timeout only bounds
 // the wait for a place in its queue.
-type Pending[F raft.Future] struct{ Of F }
+type FutureWaiter[F raft.Future] struct{ Future F }
 
-// Wait calls start and waits for its future, or for the end of ctx. The gate stays entered until the future ends.
+// StartAndWait calls start and waits for its future, or for the end of ctx. The gate stays entered until the future ends.
 // p.Of may be read only if Wait returns nil.
-func (p *Pending[F]) Wait(ctx context.Context, gate *wait.Gate, start func() F) error {
+func (p *FutureWaiter[F]) StartAndWait(ctx context.Context, gate *wait.Gate, start func() F) error {
 	if !gate.Enter() {
-		return NotAppended(ErrClosed)
+		return WrapNotAppended(ErrClosed)
 	}
 	done := make(chan error, 1)
 	go func() {
 		defer gate.Leave()
-		p.Of = start()
-		done <- p.Of.Error()
+		p.Future = start()
+		done <- p.Future.Error()
 	}()
 	select {
 	case err := <-done:

@@ -25,66 +25,68 @@ type raftTransport interface {
 	raft.WithPreVote
 }
 
-// DefaultHeartbeat is the default of RaftConfig.Heartbeat.
-const DefaultHeartbeat = 500 * time.Millisecond
+// DefaultHeartbeatTimeout is the default of RaftConfig.HeartbeatTimeout.
+const DefaultHeartbeatTimeout = 500 * time.Millisecond
 
-// DeadlineFor is how long a request may take: 10 s, and longer in proportion to a longer heartbeat.
-func DeadlineFor(heartbeat time.Duration) time.Duration { return 20 * max(heartbeat, DefaultHeartbeat) }
+// DefaultRequestTimeout is how long a request may take: 10 s, and longer in proportion to a longer heartbeat.
+func DefaultRequestTimeout(heartbeat time.Duration) time.Duration {
+	return 20 * max(heartbeat, DefaultHeartbeatTimeout)
+}
 
 // RaftConfig describes one member of a node's own Raft group.
 type RaftConfig struct {
 	ID        string        // the node ID in hex: permanent and never reused
-	Cluster   string        // the cluster ID in hex
+	ClusterID string        // the cluster ID in hex
 	Dir       string        // folder of the stores, with the mark next to it; "" keeps all in memory, for tests
 	Memory    *MemoryStores // with Dir "": the stores that outlive a restart; nil: none do
 	Transport raftTransport // closed by Close
 	Machine   Machine
-	Peers     PeerCalls
+	Peers     PeerClient
 	Logger    *slog.Logger
 
 	// Stamp puts the leader's time into a command, and refuses an invalid command. The leader
 	// calls it right before the command is appended. It must not keep or change the bytes that it
 	// is given. Nil leaves commands as they are.
 	Stamp func(command []byte, now time.Time) ([]byte, error)
-	// Gained is called when this node has become leader and its state contains everything that was
+	// OnLeadershipGained is called when this node has become leader and its state contains everything that was
 	// committed before. Its context ends with the leadership. If it fails, leadership is handed
 	// on. Lost is called after every call of Gained: at once if Gained failed, else when the
 	// leadership ends.
-	Gained func(ctx context.Context, term uint64) error
-	Lost   func()
+	OnLeadershipGained func(ctx context.Context, term uint64) error
+	OnLeadershipLost   func()
 	// Settled, if set, is called with the last index of log and snapshot before Raft starts: this
 	// node has neither voted nor acknowledged anything yet. An error refuses the start.
-	Settled func(last uint64) error
+	BeforeStart func(last uint64) error
 	// CheckMember, if set, is called before the first request of each other member is accepted,
 	// and may block. last returns the last index of the log. An error stops the log.
 	CheckMember func(from raft.ServerID, last func() uint64) error
-	// PeerHas, if set, is called when another member is known to have a committed entry on its
+	// OnPeerIndex, if set, is called when another member is known to have a committed entry on its
 	// disk. That is many times a second, so it must be quick.
-	PeerHas func(id raft.ServerID, index uint64)
-	// IsRestore, if set, reports whether the state ends with the restore of a backup at this index. It needs LogEnd,
+	OnPeerIndex func(id raft.ServerID, index uint64)
+	// EndsWithRestore, if set, reports whether the state ends with the restore of a backup at this index. It needs FetchLogEnd,
 	// which asks another member where its log ends.
-	IsRestore func(index uint64) bool
-	LogEnd    func(context.Context, Peer) (End, error)
-	// Fatal is called once, on a goroutine of its own, with the reason why the log has stopped and
+	EndsWithRestore func(index uint64) bool
+	FetchLogEnd     func(context.Context, Peer) (LogEnd, error)
+	// OnFatal is called once, on a goroutine of its own, with the reason why the log has stopped and
 	// the node must exit. Close does not cause a call.
-	Fatal func(error)
+	OnFatal func(error)
 
-	// Heartbeat is the time for which a follower waits for a leader before it asks for votes, and
+	// HeartbeatTimeout is the time for which a follower waits for a leader before it asks for votes, and
 	// the time for which it waits for these. If it is shorter than a machine's longest pause, the
 	// leader changes often. Default 500 ms: after a leader falls silent, there is none for about a
 	// second.
-	Heartbeat time.Duration
+	HeartbeatTimeout time.Duration
 	// Departures, if set, reports that a leader has ended before its silence shows it.
-	Departures departures
-	// Lease is the time for which a leader that hears from no majority goes on leading. At most
+	ExitDetector peerExitDetector
+	// LeaderLeaseTimeout is the time for which a leader that hears from no majority goes on leading. At most
 	// Heartbeat; default four fifths of it.
-	Lease time.Duration
-	// LeaderTimeout is the time for which a request waits for a leader. Default four times Heartbeat.
-	LeaderTimeout time.Duration
-	// Deadline bounds a request whose context has none. Default: see DeadlineFor.
-	Deadline time.Duration
+	LeaderLeaseTimeout time.Duration
+	// LeaderWaitTimeout is the time for which a request waits for a leader. Default four times Heartbeat.
+	LeaderWaitTimeout time.Duration
+	// RequestTimeout bounds a request whose context has none. Default: see DefaultRequestTimeout.
+	RequestTimeout time.Duration
 	// SnapshotAfter is the number of new entries after which a snapshot is due. With 0 that also
-	// depends on the size of the state: see snapshotDue.
+	// depends on the size of the state: see isSnapshotDue.
 	SnapshotAfter uint64
 	// SnapshotInterval is how often the log checks whether a snapshot is due. Default 30 s.
 	SnapshotInterval time.Duration
@@ -96,29 +98,29 @@ type RaftConfig struct {
 // Raft is a member of a node's own Raft group.
 type Raft struct {
 	*Router
-	config      RaftConfig
-	raft        *raft.Raft
-	stores      *raftStores
-	acks        *ackedTransport
-	restore     *restoreGuard
-	receiver    *snapshotReceiver
-	machine     *appliedMachine
-	appliedFile *AppliedIndex
-	openedAt    uint64 // the last index of log and snapshot at the start
-	transfer    transferGuard
-	batches     batches[raft.ApplyFuture]
-	gate        wait.Gate
+	config          RaftConfig
+	raft            *raft.Raft
+	stores          *raftStores
+	tracker         *trackingTransport
+	restoreGuard    *restoreGuard
+	receiver        *snapshotReceiver
+	machine         *fsmAdapter
+	appliedFile     *AppliedIndexFile
+	lastIndexAtOpen uint64 // the last index of log and snapshot at the start
+	transferGuard   transferGuard
+	batcher         commandBatcher[raft.ApplyFuture]
+	futureGate      wait.Gate
 
-	leadership atomic.Pointer[leadership] // nil unless leading with a state up to date
-	leading    atomic.Bool                // Gained is done and the term not over
+	leaderTerm   atomic.Pointer[leaderTerm] // nil unless leading with a state up to date
+	takeoverDone atomic.Bool                // Gained is done and the term not over
 
-	errMu    sync.Mutex
-	err      error         // why the log has stopped
-	failed   chan struct{} // closed with err
-	stop     chan struct{} // ends the loops, after Raft
-	loops    sync.WaitGroup
-	endingMu sync.Mutex
-	ending   *ending // nil until Close
+	errMu      sync.Mutex
+	stopErr    error         // why the log has stopped
+	stoppedCh  chan struct{} // closed with err
+	stopLoops  chan struct{} // ends the loops, after Raft
+	loops      sync.WaitGroup
+	shutdownMu sync.Mutex
+	shutdown   *shutdownState // nil until Close
 }
 
 var _ Log = (*Raft)(nil)
@@ -126,10 +128,10 @@ var _ Log = (*Raft)(nil)
 // OpenRaft opens the stores, checks that they are undamaged and reach the mark, and starts Raft. A
 // new node is bootstrapped afterwards, or added by a leader.
 func OpenRaft(config RaftConfig) (_ *Raft, err error) {
-	if err := config.complete(); err != nil {
+	if err := config.setDefaultsAndValidate(); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
-	logger := RaftLogger(config.Logger)
+	logger := NewRaftLogger(config.Logger)
 	stores, err := openStores(config.Dir, config.Memory, logger)
 	if err != nil {
 		return nil, err
@@ -141,77 +143,77 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	}()
 	stores.snapshots.starting.Store(true)
 	defer stores.snapshots.starting.Store(false)
-	config.patch(stores)
+	config.installFaultHooks(stores)
 	hasState, err := stores.hasState()
 	if err != nil {
 		return nil, err
 	}
-	if err := config.settleOwner(stores, hasState); err != nil {
+	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
 		return nil, err
 	}
-	last, dropped, err := settleLog(stores.path, stores.log, stores.snapshots)
+	last, dropped, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 	if err != nil {
 		return nil, err
 	}
 	if dropped != "" {
 		config.Logger.Warn("dropped part of the log", "dropped", dropped)
 	}
-	appliedFile, err := OpenAppliedIndex(config.appliedIndexPath(), hasState, last)
+	appliedFile, err := OpenAppliedIndexFile(config.appliedIndexPath(), hasState, last)
 	if err != nil {
 		return nil, err
 	}
-	if config.Settled != nil {
-		if err := config.Settled(last); err != nil {
+	if config.BeforeStart != nil {
+		if err := config.BeforeStart(last); err != nil {
 			return nil, err
 		}
 	}
 
-	tail, err := newTailLog(stores)
+	tail, err := newTailRepairLog(stores)
 	if err != nil {
 		return nil, err
 	}
 
-	l := &Raft{config: config, stores: stores, appliedFile: appliedFile, openedAt: last, failed: make(chan struct{}), stop: make(chan struct{})}
-	if l.restore, err = newRestoreGuard(l); err != nil {
+	l := &Raft{config: config, stores: stores, appliedFile: appliedFile, lastIndexAtOpen: last, stoppedCh: make(chan struct{}), stopLoops: make(chan struct{})}
+	if l.restoreGuard, err = newRestoreGuard(l); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
-	l.acks = newAckedTransport(l.restore, config.PeerHas)
-	l.batches.apply = l.apply
-	l.Router = NewRouter(l, config.ID, config.Peers, config.Heartbeat, config.LeaderTimeout, config.Deadline)
-	l.acks.announce = l.announce
-	l.Router.term = func() uint64 { return l.raft.CurrentTerm() }
-	seam := &seamLog{tailLog: tail}
-	log := wakingLog{seam, &l.acks.repeats}
-	l.acks.repeats.late = config.Heartbeat / 10
-	l.machine = &appliedMachine{id: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, joins: seam.join, fail: l.fail}
-	l.receiver = &snapshotReceiver{stop: l.stop, disk: stores.disk, fail: l.fail}
-	l.acks.backlogs.appliedBytes, tail.firstNeeded = l.machine.bytes.Load, l.firstNeeded
-	stores.stable.fail, stores.disk.fail, stores.summed.fail = l.fail, l.fail, l.fail
-	// Raft's loop waits until leadLoop reads from this channel, which may take a moment.
+	l.tracker = newTrackingTransport(l.restoreGuard, config.OnPeerIndex)
+	l.batcher.apply = l.submitToRaft
+	l.Router = NewRouter(l, config.ID, config.Peers, config.HeartbeatTimeout, config.LeaderWaitTimeout, config.RequestTimeout)
+	l.tracker.runCommitNotifier = l.commitNoticeLoop
+	l.Router.currentTerm = func() uint64 { return l.raft.CurrentTerm() }
+	seam := &snapshotAlignedLog{tailRepairLog: tail}
+	log := notifyingLog{seam, &l.tracker.idleThrottle}
+	l.tracker.idleThrottle.responseTimeout = config.HeartbeatTimeout / 10
+	l.machine = &fsmAdapter{selfID: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, alignLog: seam.alignWithSnapshot, fail: l.fail}
+	l.receiver = &snapshotReceiver{stop: l.stopLoops, disk: stores.monitored, fail: l.fail}
+	l.tracker.backlogs.appliedBytes, tail.firstNeededIndex = l.machine.appliedBytes.Load, l.pruneBacklogs
+	stores.stable.fail, stores.monitored.fail, stores.checksummed.fail = l.fail, l.fail, l.fail
+	// Raft's loop waits until leadershipLoop reads from this channel, which may take a moment.
 	notify := make(chan bool, 64)
-	// NewRaft may have to write the term. If that fails, orStop ends the goroutine that called it.
+	// NewRaft may have to write the term. If that fails, failAndExitOnError ends the goroutine that called it.
 	started := make(chan struct{})
-	guarded := GuardHeartbeats(l.acks) // Raft's shutdown closes it
+	guarded := GuardHeartbeats(l.tracker) // Raft's shutdown closes it
 	go func() {
 		defer close(started)
-		l.raft, err = raft.NewRaft(config.raft(logger, notify), l.machine, log, stores.stable, stores.snapshots, guarded)
+		l.raft, err = raft.NewRaft(config.hashicorpConfig(logger, notify), l.machine, log, stores.stable, stores.snapshots, guarded)
 	}()
 	<-started
 	if l.raft == nil && err == nil {
 		err = l.Err()
 	}
 	if err != nil {
-		if l.machine.lastFail != nil { // Raft logs the cause and returns another error
-			err = &DamagedLogError{Path: filepath.Join(config.Dir, "snapshots"), Cause: l.machine.lastFail}
+		if l.machine.restoreErr != nil { // Raft logs the cause and returns another error
+			err = &DamagedLogError{Path: filepath.Join(config.Dir, "snapshots"), Cause: l.machine.restoreErr}
 		}
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	guarded.Attach(l.raft)
 	l.loops.Go(func() {
-		l.acks.forward(l.stop, l.restore.refuse, l.mayEnter(), func(rpc raft.RPC) raft.RPC {
-			stores.snapshots.expect(rpc)
-			l.forgetLeader(rpc)
-			return seam.corrected(l.receiver.watch(rpc))
+		l.tracker.forwardRequests(l.stopLoops, l.restoreGuard.refuseIfPreRestore, l.newMemberChecker(), func(rpc raft.RPC) raft.RPC {
+			stores.snapshots.recordIncoming(rpc)
+			l.campaignIfStuckCandidate(rpc)
+			return seam.correctAppendEntries(l.receiver.intercept(rpc))
 		})
 	})
 	events := make(chan raft.Observation, 64)
@@ -222,21 +224,21 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 		}
 		return false
 	}))
-	l.loops.Go(func() { l.leadLoop(notify) })
-	l.loops.Go(func() { l.watch(events) })
-	l.loops.Go(l.keepCompact)
-	if config.Departures != nil {
-		l.loops.Go(l.watchDepartures)
+	l.loops.Go(func() { l.leadershipLoop(notify) })
+	l.loops.Go(func() { l.monitorLoop(events) })
+	l.loops.Go(l.snapshotLoop)
+	if config.ExitDetector != nil {
+		l.loops.Go(l.fastFailoverLoop)
 	}
 	return l, nil
 }
 
-// complete sets the defaults and refuses settings that cannot work.
-func (c *RaftConfig) complete() error {
-	setDefault(&c.Heartbeat, DefaultHeartbeat)
-	setDefault(&c.Lease, c.Heartbeat*4/5)
-	setDefault(&c.LeaderTimeout, 4*c.Heartbeat)
-	setDefault(&c.Deadline, DeadlineFor(c.Heartbeat))
+// setDefaultsAndValidate sets the defaults and refuses settings that cannot work.
+func (c *RaftConfig) setDefaultsAndValidate() error {
+	setDefault(&c.HeartbeatTimeout, DefaultHeartbeatTimeout)
+	setDefault(&c.LeaderLeaseTimeout, c.HeartbeatTimeout*4/5)
+	setDefault(&c.LeaderWaitTimeout, 4*c.HeartbeatTimeout)
+	setDefault(&c.RequestTimeout, DefaultRequestTimeout(c.HeartbeatTimeout))
 	setDefault(&c.SnapshotInterval, 30*time.Second)
 	setDefault(&c.TrailingLogs, minTrailingLogs)
 	if c.Logger == nil {
@@ -247,10 +249,10 @@ func (c *RaftConfig) complete() error {
 		return errors.New("ID, Machine and Transport are needed")
 	case c.TrailingLogs < minTrailingLogs:
 		return fmt.Errorf("a TrailingLogs of %d is less than %d", c.TrailingLogs, minTrailingLogs)
-	case c.Lease > c.Heartbeat:
-		return fmt.Errorf("a Lease of %v is longer than the Heartbeat, %v", c.Lease, c.Heartbeat)
+	case c.LeaderLeaseTimeout > c.HeartbeatTimeout:
+		return fmt.Errorf("a Lease of %v is longer than the Heartbeat, %v", c.LeaderLeaseTimeout, c.HeartbeatTimeout)
 	}
-	return checkAdvertised(string(c.Transport.LocalAddr()))
+	return validateAdvertiseAddress(string(c.Transport.LocalAddr()))
 }
 
 func setDefault[T comparable](value *T, standard T) {
@@ -259,9 +261,9 @@ func setDefault[T comparable](value *T, standard T) {
 	}
 }
 
-// checkAdvertised refuses an address that only works on its own host: other members store it in
+// validateAdvertiseAddress refuses an address that only works on its own host: other members store it in
 // their configuration and connect to it.
-func checkAdvertised(addr string) error {
+func validateAdvertiseAddress(addr string) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return nil // a name on an in-memory network
@@ -281,18 +283,18 @@ func (c *RaftConfig) appliedIndexPath() string {
 	return filepath.Join(filepath.Dir(c.Dir), "mark")
 }
 
-func (c *RaftConfig) raft(logger hclog.Logger, notify chan<- bool) *raft.Config {
+func (c *RaftConfig) hashicorpConfig(logger hclog.Logger, notify chan<- bool) *raft.Config {
 	r := raft.DefaultConfig()
 	r.ProtocolVersion = raft.ProtocolVersionMax
 	r.LocalID = raft.ServerID(c.ID)
 	r.Logger = logger
 	r.NotifyCh = notify
-	r.HeartbeatTimeout = c.Heartbeat
-	r.ElectionTimeout = c.Heartbeat
-	r.LeaderLeaseTimeout = c.Lease
+	r.HeartbeatTimeout = c.HeartbeatTimeout
+	r.ElectionTimeout = c.HeartbeatTimeout
+	r.LeaderLeaseTimeout = c.LeaderLeaseTimeout
 	r.MaxAppendEntries = 64
 	r.BatchApplyCh = true                // see batches
-	r.SnapshotThreshold = math.MaxUint64 // see keepCompact
+	r.SnapshotThreshold = math.MaxUint64 // see snapshotLoop
 	r.TrailingLogs = c.TrailingLogs
 	r.ShutdownOnRemove = false // Close shuts Raft down, and only the first Shutdown can be waited for
 	r.PreVoteDisabled = false  // a node that was cut off must not depose a leader
@@ -310,36 +312,36 @@ func (l *Raft) Bootstrap(ctx context.Context) error {
 		return fmt.Errorf("node: bootstrap: %w", ErrInitialised)
 	}
 	self := raft.Server{ID: raft.ServerID(l.config.ID), Address: l.config.Transport.LocalAddr(), Suffrage: raft.Voter}
-	ctx, cancel := l.bounded(ctx)
+	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
-	future := &Pending[raft.Future]{}
-	err = future.Wait(ctx, &l.gate, func() raft.Future { return l.raft.BootstrapCluster(raft.Configuration{Servers: []raft.Server{self}}) })
+	future := &FutureWaiter[raft.Future]{}
+	err = future.StartAndWait(ctx, &l.futureGate, func() raft.Future { return l.raft.BootstrapCluster(raft.Configuration{Servers: []raft.Server{self}}) })
 	if errors.Is(err, raft.ErrCantBootstrap) {
 		err = ErrInitialised
 	}
 	if err != nil {
 		return fmt.Errorf("node: bootstrap: %w", err)
 	}
-	l.expectLeader() // no election was possible until now
+	l.restartLeaderWait() // no election was possible until now
 	return nil
 }
 
 // fail stops the log permanently.
 func (l *Raft) fail(cause error) {
-	if l.end(cause) && l.config.Fatal != nil {
-		go l.config.Fatal(cause)
+	if l.markStopped(cause) && l.config.OnFatal != nil {
+		go l.config.OnFatal(cause)
 	}
 }
 
-// end makes every later request fail with cause, unless the log has ended before.
-func (l *Raft) end(cause error) bool {
+// markStopped makes every later request fail with cause, unless the log has ended before.
+func (l *Raft) markStopped(cause error) bool {
 	l.errMu.Lock()
 	defer l.errMu.Unlock()
-	if l.err != nil {
+	if l.stopErr != nil {
 		return false
 	}
-	l.err = cause
-	close(l.failed)
+	l.stopErr = cause
+	close(l.stoppedCh)
 	return true
 }
 
@@ -347,5 +349,5 @@ func (l *Raft) end(cause error) bool {
 func (l *Raft) Err() error {
 	l.errMu.Lock()
 	defer l.errMu.Unlock()
-	return l.err
+	return l.stopErr
 }

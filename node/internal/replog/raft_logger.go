@@ -11,26 +11,26 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/throttle"
 )
 
-// RaftLogger lets Raft write to a slog.Logger.
-func RaftLogger(logger *slog.Logger) hclog.Logger {
+// NewRaftLogger lets Raft write to a slog.Logger.
+func NewRaftLogger(logger *slog.Logger) hclog.Logger {
 	// The root writes nothing itself (level off); the sink below gets every record
 	// and slog's own level decides.
 	root := hclog.NewInterceptLogger(&hclog.LoggerOptions{Name: "raft", Level: hclog.Off})
-	root.RegisterSink(&slogSink{logger: logger, said: throttle.Log{Every: complainEvery}})
+	root.RegisterSink(&slogSink{logger: logger, warnLimiter: throttle.Log{Every: repeatWarningInterval}})
 	return root
 }
 
-// complainEvery is how often the same complaint about the same member is logged: Raft makes
+// repeatWarningInterval is how often the same complaint about the same member is logged: Raft makes
 // several a second for as long as a member is away.
-const complainEvery = time.Minute
+const repeatWarningInterval = time.Minute
 
 type slogSink struct {
-	logger *slog.Logger
-	said   throttle.Log
+	logger      *slog.Logger
+	warnLimiter throttle.Log
 }
 
-// about names the member that a record of Raft's is about, or returns "".
-func about(args []any) string {
+// peerFromLogArgs names the member that a record of Raft's is about, or returns "".
+func peerFromLogArgs(args []any) string {
 	for i := 0; i+1 < len(args); i += 2 {
 		if args[i] == "peer" || args[i] == "server-id" {
 			return fmt.Sprint(args[i+1])
@@ -47,7 +47,7 @@ func (s *slogSink) Accept(name string, level hclog.Level, message string, args .
 	}
 	attrs := make([]any, 0, len(args)+4)
 	if level >= hclog.Warn {
-		due, omitted := s.said.Due(message + about(args))
+		due, omitted := s.warnLimiter.Due(message + peerFromLogArgs(args))
 		if !due {
 			return
 		}

@@ -56,7 +56,7 @@ func TestGuard02ALostLeaderLeavesTheOutcomeUnknownAndARepeatIsHarmless(t *testin
 		cluster.mu.Lock()
 		cluster.mute[[2]string{"a", "b"}], cluster.mute[[2]string{"a", "c"}] = true, true
 		cluster.mu.Unlock()
-		_, err := a.ProposeHere(t.Context(), []byte("once"))
+		_, err := a.ProposeAsLeader(t.Context(), []byte("once"))
 		if !errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrNotAppended) {
 			t.Fatalf("not an unknown outcome: %v", err)
 		}
@@ -222,7 +222,7 @@ func TestACommandIsStampedAndRefusedByTheLeaderOnly(t *testing.T) {
 		if _, err := b.propose("bad"); !errors.As(err, &refused) || !errors.Is(err, errUnknownKind) {
 			t.Errorf("not refused with the reason: %v", err)
 		}
-		if _, err := b.propose(string(make([]byte, MaxCommand+1))); !errors.Is(err, ErrTooLarge) {
+		if _, err := b.propose(string(make([]byte, MaxCommandSize+1))); !errors.Is(err, ErrTooLarge) {
 			t.Errorf("a command over maxCommand: %v", err)
 		}
 	})
@@ -243,7 +243,7 @@ func TestALeaderThatClosesHandsOverAndLosesNothing(t *testing.T) {
 		if _, err := a.propose("x"); !errors.Is(err, ErrClosed) {
 			t.Errorf("a closed log says %v", err)
 		}
-		if _, err := a.ReadIndex(t.Context(), Asker{}); !errors.Is(err, ErrNotLeading) {
+		if _, err := a.ReadIndex(t.Context(), ReadRequester{}); !errors.Is(err, ErrNotLeader) {
 			t.Errorf("a follower that asks for a read index is told: %v", err)
 		}
 		_, err = leader.propose("after")
@@ -268,8 +268,8 @@ func TestANewMemberIsSentASnapshotAndKnowsItsIndex(t *testing.T) {
 		b := cluster.start("b")
 		cluster.must(a.AddMember(t.Context(), b.peer()))
 		cluster.must(a.Promote(t.Context(), "b"))
-		if got := b.state.values(); !slices.Equal(got, []string{"kept"}) || b.Stats().Restores != 1 {
-			t.Errorf("b has %v after %d restores", got, b.Stats().Restores)
+		if got := b.state.values(); !slices.Equal(got, []string{"kept"}) || b.Stats().SnapshotRestores != 1 {
+			t.Errorf("b has %v after %d restores", got, b.Stats().SnapshotRestores)
 		}
 	})
 }

@@ -6,34 +6,34 @@ import (
 	"time"
 )
 
-// sharedReads lets concurrent reads share one request for the read index. A read never takes the answer to a request
-// that began before it arrived. It waits for that request to end, but for maxGather at most, and shares the next one.
-type sharedReads struct {
-	ask func(context.Context) (uint64, error)
+// readBatcher lets concurrent reads share one request for the read index. A read never takes the answer to a request
+// that began before it arrived. It waits for that request to end, but for maxBatchDelay at most, and shares the next one.
+type readBatcher struct {
+	fetch func(context.Context) (uint64, error)
 
-	mu     sync.Mutex
-	asking int         // requests in progress
-	next   *sharedRead // has not begun; nil if no read waits
+	mu       sync.Mutex
+	inFlight int        // requests in progress
+	next     *readBatch // has not begun; nil if no read waits
 }
 
-// sharedRead is one request for several reads.
-type sharedRead struct {
+// readBatch is one request for several reads.
+type readBatch struct {
 	run     func()
 	timer   *time.Timer // calls run
-	readers int         // that still wait; the last one cancels it
+	waiters int         // that still wait; the last one cancels it
 	cancel  context.CancelFunc
 	done    chan struct{} // closed when index and err are set
 	index   uint64
 	err     error
 }
 
-func (s *sharedReads) index(ctx context.Context) (uint64, error) {
-	read := s.join()
+func (s *readBatcher) readIndex(ctx context.Context) (uint64, error) {
+	read := s.joinNextBatch()
 	if read == nil {
-		defer s.ended()
-		return s.ask(ctx)
+		defer s.finishFetch()
+		return s.fetch(ctx)
 	}
-	defer s.leave(read)
+	defer s.leaveBatch(read)
 	select {
 	case <-read.done:
 		return read.index, read.err
@@ -42,55 +42,55 @@ func (s *sharedReads) index(ctx context.Context) (uint64, error) {
 	}
 }
 
-// join returns the next request, or nil if the caller is alone and makes its own.
-func (s *sharedReads) join() *sharedRead {
+// joinNextBatch returns the next request, or nil if the caller is alone and makes its own.
+func (s *readBatcher) joinNextBatch() *readBatch {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.next == nil {
-		if s.asking == 0 {
-			s.asking++
+		if s.inFlight == 0 {
+			s.inFlight++
 			return nil
 		}
 		ctx, cancel := context.WithCancel(context.Background())
-		read := &sharedRead{cancel: cancel, done: make(chan struct{})}
-		read.run = func() { s.run(ctx, read) }
-		read.timer = time.AfterFunc(maxGather, read.run)
+		read := &readBatch{cancel: cancel, done: make(chan struct{})}
+		read.run = func() { s.runBatch(ctx, read) }
+		read.timer = time.AfterFunc(maxBatchDelay, read.run)
 		s.next = read
 	}
-	s.next.readers++
+	s.next.waiters++
 	return s.next
 }
 
-func (s *sharedReads) run(ctx context.Context, read *sharedRead) {
+func (s *readBatcher) runBatch(ctx context.Context, read *readBatch) {
 	s.mu.Lock()
-	s.asking++
-	s.detach(read) // before it begins
+	s.inFlight++
+	s.detachLocked(read) // before it begins
 	s.mu.Unlock()
-	read.index, read.err = s.ask(ctx)
-	s.ended()
+	read.index, read.err = s.fetch(ctx)
+	s.finishFetch()
 	close(read.done)
 }
 
-func (s *sharedReads) ended() {
+func (s *readBatcher) finishFetch() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.asking--; s.next != nil && s.next.timer.Stop() {
+	if s.inFlight--; s.next != nil && s.next.timer.Stop() {
 		go s.next.run()
 	}
 }
 
-func (s *sharedReads) leave(read *sharedRead) {
+func (s *readBatcher) leaveBatch(read *readBatch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if read.readers--; read.readers == 0 {
-		s.detach(read)
+	if read.waiters--; read.waiters == 0 {
+		s.detachLocked(read)
 		read.timer.Stop()
 		read.cancel()
 	}
 }
 
-// detach lets no more reads join a request. The caller holds mu.
-func (s *sharedReads) detach(read *sharedRead) {
+// detachLocked lets no more reads join a request. The caller holds mu.
+func (s *readBatcher) detachLocked(read *readBatch) {
 	if s.next == read {
 		s.next = nil
 	}

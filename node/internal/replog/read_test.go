@@ -20,7 +20,7 @@ func TestASharedReadHasEveryEarlierCommit(t *testing.T) {
 	for _, roundTrip := range []time.Duration{time.Millisecond, 200 * time.Millisecond} {
 		onVirtualTime(t, func(t *testing.T) {
 			var committed, requests atomic.Uint64
-			reads := sharedReads{ask: func(ctx context.Context) (uint64, error) {
+			reads := readBatcher{fetch: func(ctx context.Context) (uint64, error) {
 				requests.Add(1)
 				index := committed.Load()
 				wait.Sleep(ctx, roundTrip)
@@ -29,14 +29,14 @@ func TestASharedReadHasEveryEarlierCommit(t *testing.T) {
 			var readers sync.WaitGroup
 			for i := range 300 {
 				readers.Go(func() {
-					limit := roundTrip + min(roundTrip, maxGather) + time.Microsecond
+					limit := roundTrip + min(roundTrip, maxBatchDelay) + time.Microsecond
 					if i%3 == 0 {
 						limit = roundTrip / 2
 					}
 					ctx, cancel := context.WithTimeout(t.Context(), limit)
 					defer cancel()
 					want := committed.Add(1)
-					if index, err := reads.index(ctx); i%3 != 0 && (err != nil || index < want) {
+					if index, err := reads.readIndex(ctx); i%3 != 0 && (err != nil || index < want) {
 						t.Errorf("the read after commit %d: %d, %v", want, index, err)
 					}
 				})
@@ -52,15 +52,15 @@ func TestASharedReadHasEveryEarlierCommit(t *testing.T) {
 func TestASharedReadEndsWithItsLastReader(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
-		reads := sharedReads{ask: func(ctx context.Context) (uint64, error) { <-ctx.Done(); return 0, ctx.Err() }}
-		go reads.index(t.Context())
+		reads := readBatcher{fetch: func(ctx context.Context) (uint64, error) { <-ctx.Done(); return 0, ctx.Err() }}
+		go reads.readIndex(t.Context())
 		virtualtime.Sleep(time.Millisecond)
-		for _, limit := range []time.Duration{maxGather / 2, time.Second} { // before and after the request begins
+		for _, limit := range []time.Duration{maxBatchDelay / 2, time.Second} { // before and after the request begins
 			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			defer cancel()
-			_, err := reads.index(ctx)
-			if virtualtime.Sleep(time.Second); !errors.Is(err, context.DeadlineExceeded) || reads.asking != 1 {
-				t.Errorf("after %v: %v, and %d requests are left", limit, err, reads.asking)
+			_, err := reads.readIndex(ctx)
+			if virtualtime.Sleep(time.Second); !errors.Is(err, context.DeadlineExceeded) || reads.inFlight != 1 {
+				t.Errorf("after %v: %v, and %d requests are left", limit, err, reads.inFlight)
 			}
 		}
 	})
@@ -77,7 +77,7 @@ func TestOnlyAVoterOfTheSameTermConfirmsByAsking(t *testing.T) {
 			cluster, a, _, _ := threeNodes(t)
 			cluster.must(a.AddMember(t.Context(), cluster.start("nonvoter").peer()))
 			cluster.isolate(a)
-			_, err := a.ReadIndex(t.Context(), Asker{test.id, a.raft.CurrentTerm() + test.ahead})
+			_, err := a.ReadIndex(t.Context(), ReadRequester{test.id, a.raft.CurrentTerm() + test.ahead})
 			if (err == nil) != test.confirms {
 				t.Errorf("%+v: %v", test, err)
 			}

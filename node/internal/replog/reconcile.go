@@ -7,7 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// settleLog makes the log and the newest snapshot agree before Raft reads them. It returns the
+// reconcileLogWithSnapshot makes the log and the newest snapshot agree before Raft reads them. It returns the
 // last index that the two hold.
 //
 // Everything in the snapshot is committed. If the log has another term at the snapshot's last
@@ -18,7 +18,7 @@ import (
 // Old entries that end before the snapshot's last index are left over on a follower that was sent
 // the snapshot. They are dropped too. Entries after the snapshot were acknowledged and stay. A gap
 // among them is damage, and refuses the start.
-func settleLog(path string, log raft.LogStore, snapshots raft.SnapshotStore) (last uint64, dropped string, err error) {
+func reconcileLogWithSnapshot(path string, log raft.LogStore, snapshots raft.SnapshotStore) (last uint64, dropped string, err error) {
 	var snapshot raft.SnapshotMeta
 	list, err := snapshots.List()
 	if err != nil {
@@ -39,7 +39,7 @@ func settleLog(path string, log raft.LogStore, snapshots raft.SnapshotStore) (la
 		return snapshot.Index, "", nil
 	}
 
-	at, found, err := entryAt(log, snapshot.Index)
+	at, found, err := readEntry(log, snapshot.Index)
 	if err != nil {
 		return 0, "", err
 	}
@@ -60,7 +60,7 @@ func settleLog(path string, log raft.LogStore, snapshots raft.SnapshotStore) (la
 		return snapshot.Index, dropped, nil
 	}
 	for index := snapshot.Index + 1; index <= last; index++ {
-		if _, found, err := entryAt(log, index); err != nil {
+		if _, found, err := readEntry(log, index); err != nil {
 			return 0, "", err
 		} else if !found {
 			return 0, "", &DamagedLogError{Path: path, Cause: fmt.Errorf(
@@ -70,8 +70,8 @@ func settleLog(path string, log raft.LogStore, snapshots raft.SnapshotStore) (la
 	return last, dropped, nil
 }
 
-// entryAt reads one entry; index 0 is never found.
-func entryAt(log raft.LogStore, index uint64) (entry raft.Log, found bool, err error) {
+// readEntry reads one entry; index 0 is never found.
+func readEntry(log raft.LogStore, index uint64) (entry raft.Log, found bool, err error) {
 	if index == 0 {
 		return entry, false, nil
 	}

@@ -19,43 +19,43 @@ var errRestorePending = errors.New("the restore takes effect when a majority of 
 // their members would vote for it and then lose their entries, even those who have refused the restore.
 type restoreGuard struct {
 	raftTransport
-	log    *Raft
-	begins func() End // of a log that had nothing but a restore when it was opened; otherwise zero
+	log        *Raft
+	restoreEnd func() LogEnd // of a log that had nothing but a restore when it was opened; otherwise zero
 }
 
 // newRestoreGuard returns the guard of a log that has not started yet.
 func newRestoreGuard(l *Raft) (*restoreGuard, error) {
 	snapshots, err := l.stores.snapshots.List()
 	// Raft loads the snapshot before it uses the transport.
-	return &restoreGuard{l.config.Transport, l, sync.OnceValue(func() End {
-		if len(snapshots) == 0 || l.config.IsRestore == nil || !l.config.IsRestore(l.openedAt) {
-			return End{}
+	return &restoreGuard{l.config.Transport, l, sync.OnceValue(func() LogEnd {
+		if len(snapshots) == 0 || l.config.EndsWithRestore == nil || !l.config.EndsWithRestore(l.lastIndexAtOpen) {
+			return LogEnd{}
 		}
-		return End{snapshots[0].Term, snapshots[0].Index}
+		return LogEnd{snapshots[0].Term, snapshots[0].Index}
 	})}, err
 }
 
-// pending reports whether the log still ends with a restore.
-func (g *restoreGuard) pending() bool {
-	if g.begins() == (End{}) {
+// isPending reports whether the log still ends with a restore.
+func (g *restoreGuard) isPending() bool {
+	if g.restoreEnd() == (LogEnd{}) {
 		return false
 	}
 	last, _ := g.log.stores.log.LastIndex() // 0 after an error
-	return max(last, g.log.machine.applied.Load()) <= g.begins().Index
+	return max(last, g.log.machine.appliedIndex.Load()) <= g.restoreEnd().Index
 }
 
-// RestorePending reports whether the state is that of a restore which has not taken effect yet.
-func (l *Raft) RestorePending() bool { return l.restore.pending() }
+// IsRestorePending reports whether the state is that of a restore which has not taken effect yet.
+func (l *Raft) IsRestorePending() bool { return l.restoreGuard.isPending() }
 
-// checkVoter returns an error if a member's vote must not be requested.
-func (g *restoreGuard) checkVoter(id raft.ServerID, addr raft.ServerAddress) error {
-	if !g.pending() {
+// checkVoterRestored returns an error if a member's vote must not be requested.
+func (g *restoreGuard) checkVoterRestored(id raft.ServerID, addr raft.ServerAddress) error {
+	if !g.isPending() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), g.log.config.LeaderTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), g.log.config.LeaderWaitTimeout)
 	defer cancel()
-	end, err := g.log.config.LogEnd(ctx, Peer{ID: string(id), Addr: string(addr)})
-	if err == nil && end.Term < g.begins().Term {
+	end, err := g.log.config.FetchLogEnd(ctx, Peer{ID: string(id), Addr: string(addr)})
+	if err == nil && end.Term < g.restoreEnd().Term {
 		return fmt.Errorf("that member has its former log: %w", errRestorePending)
 	}
 	return err
@@ -63,7 +63,7 @@ func (g *restoreGuard) checkVoter(id raft.ServerID, addr raft.ServerAddress) err
 
 // RequestVote implements raft.Transport.
 func (g *restoreGuard) RequestVote(id raft.ServerID, addr raft.ServerAddress, request *raft.RequestVoteRequest, response *raft.RequestVoteResponse) error {
-	if err := g.checkVoter(id, addr); err != nil {
+	if err := g.checkVoterRestored(id, addr); err != nil {
 		return err
 	}
 	return g.raftTransport.RequestVote(id, addr, request, response)
@@ -72,7 +72,7 @@ func (g *restoreGuard) RequestVote(id raft.ServerID, addr raft.ServerAddress, re
 // RequestPreVote implements raft.WithPreVote.
 func (g *restoreGuard) RequestPreVote(id raft.ServerID, addr raft.ServerAddress,
 	request *raft.RequestPreVoteRequest, response *raft.RequestPreVoteResponse) error {
-	if err := g.checkVoter(id, addr); err != nil {
+	if err := g.checkVoterRestored(id, addr); err != nil {
 		return err
 	}
 	return g.raftTransport.RequestPreVote(id, addr, request, response)
@@ -81,15 +81,15 @@ func (g *restoreGuard) RequestPreVote(id raft.ServerID, addr raft.ServerAddress,
 // SetHeartbeatHandler implements raft.Transport.
 func (g *restoreGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 	g.raftTransport.SetHeartbeatHandler(func(rpc raft.RPC) {
-		if !g.refuse(rpc) {
+		if !g.refuseIfPreRestore(rpc) {
 			handle(rpc)
 		}
 	})
 }
 
-// refuse answers a request from a former log with an error, and reports whether it did. Raft's own answer would have the
+// refuseIfPreRestore answers a request from a former log with an error, and reports whether it did. Raft's own answer would have the
 // restore's term, which the sender would adopt.
-func (g *restoreGuard) refuse(rpc raft.RPC) bool {
+func (g *restoreGuard) refuseIfPreRestore(rpc raft.RPC) bool {
 	var term uint64
 	var fromLeader bool
 	switch request := rpc.Command.(type) {
@@ -102,7 +102,7 @@ func (g *restoreGuard) refuse(rpc raft.RPC) bool {
 	case *raft.InstallSnapshotRequest:
 		term, fromLeader = request.Term, true
 	}
-	if term >= g.begins().Term || !g.pending() {
+	if term >= g.restoreEnd().Term || !g.isPending() {
 		return false
 	}
 	if fromLeader {

@@ -9,22 +9,22 @@ import (
 
 // refusingLog is a leader that refuses one command with a reason, and then waits for the end of each request.
 type refusingLog struct {
-	Routed
+	RouterBackend
 	reason error
 }
 
 func (*refusingLog) Err() error           { return nil }
 func (*refusingLog) DiskErr() error       { return nil }
-func (*refusingLog) Leads() bool          { return true }
+func (*refusingLog) HasLeaderRole() bool  { return true }
 func (*refusingLog) Leader() (Peer, bool) { return Peer{}, false }
 
-func (l *refusingLog) AppendHere(ctx context.Context, _ []byte) (Applied, error) {
+func (l *refusingLog) AppendAsLeader(ctx context.Context, _ []byte) (AppliedCommand, error) {
 	if reason := l.reason; reason != nil {
 		l.reason = nil
-		return Applied{}, NotAppended(reason)
+		return AppliedCommand{}, WrapNotAppended(reason)
 	}
 	<-ctx.Done()
-	return Applied{}, NotAppended(ctx.Err())
+	return AppliedCommand{}, WrapNotAppended(ctx.Err())
 }
 
 func TestAProposalKeepsItsReasonWhenItsTimeEnds(t *testing.T) {

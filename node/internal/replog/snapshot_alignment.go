@@ -6,45 +6,45 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// seamLog makes the log continue from the newest restored snapshot. Raft asks only the log whether
+// snapshotAlignedLog makes the log continue from the newest restored snapshot. Raft asks only the log whether
 // it has the snapshot's last entry, and how far it reaches. If the log begins right after the
 // snapshot (after a recovery, or when a leader sent the snapshot), the log's own answers would be
 // wrong.
-type seamLog struct {
-	*tailLog
-	end atomic.Pointer[snapshotEnd] // nil before the first restore
+type snapshotAlignedLog struct {
+	*tailRepairLog
+	boundary atomic.Pointer[snapshotBoundary] // nil before the first restore
 }
 
-// snapshotEnd is the last entry that a snapshot holds.
-type snapshotEnd struct{ index, term uint64 }
+// snapshotBoundary is the last entry that a snapshot holds.
+type snapshotBoundary struct{ index, term uint64 }
 
-// join makes the log continue from a snapshot that ends with this entry. If the log does not have
+// alignWithSnapshot makes the log continue from a snapshot that ends with this entry. If the log does not have
 // this entry, everything up to it is dropped: those entries differ from what was committed, or end
 // too early, and no member must be sent them followed by the snapshot's end. Entries after it are
 // replaced by the leader's as usual.
-func (s *seamLog) join(index, term uint64) error {
-	entry, found, err := entryAt(s.LogStore, index)
+func (s *snapshotAlignedLog) alignWithSnapshot(index, term uint64) error {
+	entry, found, err := readEntry(s.LogStore, index)
 	if err != nil {
 		return err
 	}
 	if !found || entry.Term != term {
-		s.replace(index)
+		s.discardPrefix(index)
 	}
-	s.end.Store(&snapshotEnd{index, term})
+	s.boundary.Store(&snapshotBoundary{index, term})
 	return nil
 }
 
 // LastIndex implements raft.LogStore. Raft subtracts the index of its newest snapshot from it. If
 // the log ended just before that, the result would wrap around, and a snapshot be due at every check.
-func (s *seamLog) LastIndex() (uint64, error) {
-	last, err := s.tailLog.LastIndex()
-	if end := s.end.Load(); end != nil && err == nil {
+func (s *snapshotAlignedLog) LastIndex() (uint64, error) {
+	last, err := s.tailRepairLog.LastIndex()
+	if end := s.boundary.Load(); end != nil && err == nil {
 		last = max(last, end.index)
 	}
 	return last, err
 }
 
-// corrected returns another member's request in the form that this node's Raft must get, because
+// correctAppendEntries returns another member's request in the form that this node's Raft must get, because
 // Raft judges two things wrongly.
 //
 // First, Raft takes over the leader's commit index as far as its own log reaches, even if the
@@ -55,14 +55,14 @@ func (s *seamLog) LastIndex() (uint64, error) {
 // the last entry of a snapshot, the log may lack it, or may have had another entry at that index.
 // The leader would then send the snapshot again and again. The last entry of a snapshot was
 // committed, so there is nothing to compare.
-func (s *seamLog) corrected(rpc raft.RPC) raft.RPC {
+func (s *snapshotAlignedLog) correctAppendEntries(rpc raft.RPC) raft.RPC {
 	request, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if !ok {
 		return rpc
 	}
 	own := *request // a copy: in one process, sender and receiver share the request
-	own.LeaderCommitIndex = sharedEnd(request)
-	if end := s.end.Load(); end != nil && request.PrevLogEntry == end.index && request.PrevLogTerm == end.term {
+	own.LeaderCommitIndex = committedMatchIndex(request)
+	if end := s.boundary.Load(); end != nil && request.PrevLogEntry == end.index && request.PrevLogTerm == end.term {
 		own.PrevLogEntry, own.PrevLogTerm = 0, 0
 	}
 	rpc.Command = &own

@@ -14,7 +14,7 @@ import (
 // makes such stores, and so does a follower that is sent a snapshot.
 func snapshotOnly(t *testing.T, index, term uint64, ids ...string) *MemoryStores {
 	t.Helper()
-	stores := new(MemoryStores).Open()
+	stores := new(MemoryStores).Init()
 	var members raft.Configuration
 	for _, id := range ids {
 		members.Servers = append(members.Servers, raft.Server{ID: raft.ServerID(id), Address: raft.ServerAddress("addr-" + id)})
@@ -59,7 +59,7 @@ func TestGuard08ATailBehindABareSnapshotGivesWay(t *testing.T) {
 					if id == "c" {
 						stores = snapshotOnly(t, has.snapshot, has.term, "a", "b", "c")
 						for i, term := range has.entries {
-							cluster.must((&CheckedLog{LogStore: stores.Log}).StoreLog(&raft.Log{
+							cluster.must((&ChecksummedLog{LogStore: stores.Log}).StoreLog(&raft.Log{
 								Index: has.snapshot + 1 + uint64(i), Term: term, Type: raft.LogCommand, Data: []byte("lost"),
 							}))
 						}
@@ -68,7 +68,7 @@ func TestGuard08ATailBehindABareSnapshotGivesWay(t *testing.T) {
 					cluster.must(stores.Log.Set([]byte(keyOwner), []byte(id+" ")))
 					nodes = append(nodes, cluster.start(id, func(config *RaftConfig) {
 						config.Memory = stores
-						config.Fatal = func(err error) { // nothing else ends a loop that takes no virtual time
+						config.OnFatal = func(err error) { // nothing else ends a loop that takes no virtual time
 							t.Error(err)
 							cluster.isolate(&testNode{id: id})
 						}
@@ -100,8 +100,8 @@ func TestASnapshotThatDoesNotVerifyCostsNoLog(t *testing.T) {
 	for i := uint64(1); i <= 50; i++ {
 		log.StoreLog(&raft.Log{Index: i, Term: 1, Type: raft.LogCommand})
 	}
-	seam := &seamLog{tailLog: &tailLog{LogStore: log}}
-	m := &appliedMachine{id: "a", machine: badMachine{}, appliedFile: &AppliedIndex{}, joins: seam.join, fail: func(error) {}}
+	seam := &snapshotAlignedLog{tailRepairLog: &tailRepairLog{LogStore: log}}
+	m := &fsmAdapter{selfID: "a", machine: badMachine{}, appliedFile: &AppliedIndexFile{}, alignLog: seam.alignWithSnapshot, fail: func(error) {}}
 	store := &snapshotStore{SnapshotStore: raft.NewInmemSnapshotStore()}
 	_, addresses := raft.NewInmemTransport("")
 	sink, err := store.Create(1, 100, 3, raft.Configuration{}, 1, addresses)
@@ -117,7 +117,7 @@ func TestASnapshotThatDoesNotVerifyCostsNoLog(t *testing.T) {
 	if m.Restore(content) == nil {
 		t.Fatal("restored")
 	}
-	if last, _ := log.LastIndex(); last != 50 || seam.end.Load() != nil {
+	if last, _ := log.LastIndex(); last != 50 || seam.boundary.Load() != nil {
 		t.Error("the log was dropped, or goes on from a snapshot that was not restored")
 	}
 }
@@ -127,8 +127,8 @@ func TestALogDoesNotEndBeforeItsSnapshot(t *testing.T) {
 	if err := log.StoreLog(&raft.Log{Index: 4, Term: 1}); err != nil {
 		t.Fatal(err)
 	}
-	seam := &seamLog{tailLog: &tailLog{LogStore: log}}
-	seam.end.Store(&snapshotEnd{index: 5, term: 1})
+	seam := &snapshotAlignedLog{tailRepairLog: &tailRepairLog{LogStore: log}}
+	seam.boundary.Store(&snapshotBoundary{index: 5, term: 1})
 	if last, err := seam.LastIndex(); err != nil || last != 5 {
 		t.Errorf("the log ends at %d, want 5: %v", last, err)
 	}

@@ -32,7 +32,7 @@ func TestASnapshotWaitsForRoom(t *testing.T) {
 	onVirtualTime(t, func(t *testing.T) {
 		var disk smallDisk
 		cluster, a, _, _ := threeNodes(t, func(config *RaftConfig) {
-			config.SnapshotAfter, config.Memory = 5, &MemoryStores{Disk: disk.ask}
+			config.SnapshotAfter, config.Memory = 5, &MemoryStores{DiskSpace: disk.ask}
 		})
 		disk.free.Store(1 << 20)
 		for _, value := range []string{"1", "2", "3", "4", "5"} { // 300 KB; four times as much is kept free for other files
@@ -72,14 +72,14 @@ func TestASmallSnapshotNeedsLittleRoom(t *testing.T) {
 	var disk smallDisk
 	disk.free.Store(2 << 20)
 	store := &snapshotStore{SnapshotStore: raft.NewInmemSnapshotStore()}
-	store.disk = disk.ask
+	store.statDisk = disk.ask
 	_, addresses := raft.NewInmemTransport("")
 	write := func(index uint64, size int) error {
 		sink, err := store.Create(raft.SnapshotVersionMax, index, 2, raft.Configuration{}, 1, addresses)
 		if err != nil {
 			return err
 		}
-		if err := (persistedSnapshot{zeros(size)}).Persist(sink); err != nil {
+		if err := (fsmSnapshot{zeros(size)}).Persist(sink); err != nil {
 			return errors.Join(err, sink.Cancel())
 		}
 		return sink.Close()
@@ -104,7 +104,7 @@ func TestASnapshotThatIsSentWaitsForRoom(t *testing.T) {
 		disk.free.Store(1 << 29)
 		cluster, a, b, c := threeNodes(t, func(config *RaftConfig) {
 			if config.ID == "c" {
-				config.Memory = &MemoryStores{Disk: disk.ask}
+				config.Memory = &MemoryStores{DiskSpace: disk.ask}
 			}
 		})
 		cluster.isolate(c)
@@ -122,7 +122,7 @@ func TestASnapshotThatIsSentWaitsForRoom(t *testing.T) {
 			t.Errorf("it says %v", err)
 		}
 		time.Sleep(time.Minute)
-		if age := time.Since(c.UpTo()); age < time.Minute {
+		if age := time.Since(c.CurrentAsOf()); age < time.Minute {
 			t.Errorf("the state is a minute old, but by UpTo it is %v old", age)
 		}
 		disk.free.Store(1 << 29)
@@ -149,7 +149,7 @@ func TestAFailedSnapshotLeavesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
-	store, err := openSnapshots(dir, RaftLogger(discard()), false)
+	store, err := openSnapshotStore(dir, NewRaftLogger(discard()), false)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -18,31 +18,31 @@ import (
 )
 
 // snapshotStore shows Raft only the newest snapshot. With an older one to fall back on, Raft would
-// silently start from it and stop at the gap between it and the log. It also tells appliedMachine
+// silently start from it and stop at the gap between it and the log. It also tells fsmAdapter
 // which index is restored, and begins no snapshot for which there is no space.
 type snapshotStore struct {
 	raft.SnapshotStore
-	snapshotSpace
-	newest atomic.Pointer[snapshotExtent]
+	snapshotSpaceGuard
+	newest atomic.Pointer[snapshotInfo]
 
-	checked     *raft.SnapshotMeta // the snapshot whose checksum openSnapshots has compared, or nil
-	checkedFile string
-	starting    atomic.Bool // that was just now, so Open need not read it all again
+	verifiedMeta *raft.SnapshotMeta // the snapshot whose checksum openSnapshotStore has compared, or nil
+	verifiedPath string
+	starting     atomic.Bool // that was just now, so Open need not read it all again
 }
 
-// snapshotExtent is the last entry of a snapshot, and its bytes.
-type snapshotExtent struct {
+// snapshotInfo is the last entry of a snapshot, and its bytes.
+type snapshotInfo struct {
 	index uint64
 	size  int64
 }
 
-// last describes the snapshot that was last written, or else found at the start; zero if there is none. Unlike List it does not read
+// newestInfo describes the snapshot that was last written, or else found at the start; zero if there is none. Unlike List it does not read
 // the folder, where Raft would warn of the snapshot that is being written.
-func (s *snapshotStore) last() snapshotExtent {
+func (s *snapshotStore) newestInfo() snapshotInfo {
 	if newest := s.newest.Load(); newest != nil {
 		return *newest
 	}
-	return snapshotExtent{}
+	return snapshotInfo{}
 }
 
 func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
@@ -54,29 +54,29 @@ func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
 }
 
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
-	if s.starting.Load() && s.checked != nil && s.checked.ID == id {
-		if file, err := os.Open(s.checkedFile); err == nil {
-			return s.checked, &openSnapshot{file, *s.checked}, nil
+	if s.starting.Load() && s.verifiedMeta != nil && s.verifiedMeta.ID == id {
+		if file, err := os.Open(s.verifiedPath); err == nil {
+			return s.verifiedMeta, &snapshotReader{file, *s.verifiedMeta}, nil
 		}
 	}
 	meta, content, err := s.SnapshotStore.Open(id)
 	if err != nil {
 		return nil, nil, err
 	}
-	s.newest.CompareAndSwap(nil, &snapshotExtent{meta.Index, meta.Size})
-	return meta, &openSnapshot{content, *meta}, nil
+	s.newest.CompareAndSwap(nil, &snapshotInfo{meta.Index, meta.Size})
+	return meta, &snapshotReader{content, *meta}, nil
 }
 
-// openSnapshot is the content of a snapshot, together with its place in the log.
-type openSnapshot struct {
+// snapshotReader is the content of a snapshot, together with its place in the log.
+type snapshotReader struct {
 	io.ReadCloser
 	meta raft.SnapshotMeta
 }
 
-// metaOf finds the description of a snapshot, which Raft wraps in readers that count.
-func metaOf(content io.ReadCloser) (raft.SnapshotMeta, error) {
+// snapshotMetaFromReader finds the description of a snapshot, which Raft wraps in readers that count.
+func snapshotMetaFromReader(content io.ReadCloser) (raft.SnapshotMeta, error) {
 	for {
-		if open, ok := content.(*openSnapshot); ok {
+		if open, ok := content.(*snapshotReader); ok {
 			return open.meta, nil
 		}
 		wrapper, ok := content.(raft.ReadCloserWrapper)
@@ -87,9 +87,9 @@ func metaOf(content io.ReadCloser) (raft.SnapshotMeta, error) {
 	}
 }
 
-// openSnapshots opens dir/snapshots after a check of what is there: Raft skips a snapshot that it
+// openSnapshotStore opens dir/snapshots after a check of what is there: Raft skips a snapshot that it
 // cannot read, and so would start from a state that is too old.
-func openSnapshots(dir string, logger hclog.Logger, readOnly bool) (*snapshotStore, error) {
+func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapshotStore, error) {
 	folder := filepath.Join(dir, "snapshots")
 	entries, err := os.ReadDir(folder)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -97,7 +97,7 @@ func openSnapshots(dir string, logger hclog.Logger, readOnly bool) (*snapshotSto
 	}
 	for _, entry := range entries {
 		path := filepath.Join(folder, entry.Name())
-		if strings.HasSuffix(entry.Name(), unfinished) { // writing it was interrupted
+		if strings.HasSuffix(entry.Name(), tmpSnapshotSuffix) { // writing it was interrupted
 			if readOnly {
 				continue
 			}
@@ -107,7 +107,7 @@ func openSnapshots(dir string, logger hclog.Logger, readOnly bool) (*snapshotSto
 			continue
 		}
 		if entry.IsDir() {
-			if err := checkMeta(filepath.Join(path, "meta.json")); err != nil {
+			if err := validateMetaFile(filepath.Join(path, "meta.json")); err != nil {
 				return nil, &DamagedLogError{Path: path, Cause: err}
 			}
 		}
@@ -116,8 +116,8 @@ func openSnapshots(dir string, logger hclog.Logger, readOnly bool) (*snapshotSto
 	if err != nil {
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
 	}
-	store := &snapshotStore{SnapshotStore: &snapshotFiles{files, folder}}
-	store.disk = func() *api.Disk { return datadir.DiskOf(dir) }
+	store := &snapshotStore{SnapshotStore: &fileSnapshotStore{files, folder}}
+	store.statDisk = func() *api.Disk { return datadir.DiskOf(dir) }
 	list, err := store.List()
 	if err != nil {
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
@@ -129,19 +129,19 @@ func openSnapshots(dir string, logger hclog.Logger, readOnly bool) (*snapshotSto
 	if err != nil {
 		return nil, &DamagedLogError{Path: filepath.Join(folder, list[0].ID), Cause: err}
 	}
-	store.checked, store.checkedFile = list[0], filepath.Join(folder, list[0].ID, "state.bin")
+	store.verifiedMeta, store.verifiedPath = list[0], filepath.Join(folder, list[0].ID, "state.bin")
 	return store, content.Close()
 }
 
-func checkMeta(path string) error {
+func validateMetaFile(path string) error {
 	content, err := os.ReadFile(path)
 	if err != nil {
 		return err
 	}
-	return checkMetaContent(content)
+	return validateMetaJSON(content)
 }
 
-func checkMetaContent(content []byte) error {
+func validateMetaJSON(content []byte) error {
 	var meta raft.SnapshotMeta
 	if err := json.Unmarshal(content, &meta); err != nil {
 		return fmt.Errorf("meta.json: %w", err)

@@ -70,7 +70,7 @@ func TestAMemberThatWasSentASnapshotDoesNotRepeatIt(t *testing.T) {
 		cluster.must(a.raft.Snapshot().Error())
 		cluster.must(a.stores.log.DeleteRange(1, applied.Index)) // as if these had been compacted away
 		cluster.heal()
-		cluster.until(func() bool { return c.Stats().Restores == 1 })
+		cluster.until(func() bool { return c.Stats().SnapshotRestores == 1 })
 		virtualtime.Sleep(10 * time.Minute)
 		if last := c.raft.LastIndex(); last != applied.Index {
 			t.Fatalf("its log ends at %d, and the snapshot at %d", last, applied.Index)
@@ -88,7 +88,7 @@ func TestASnapshotIsThereAfterTheClockWasSetBack(t *testing.T) {
 	dir := t.TempDir()
 	write := func(t *testing.T) {
 		t.Helper()
-		store, err := openSnapshots(dir, RaftLogger(discard()), false)
+		store, err := openSnapshotStore(dir, NewRaftLogger(discard()), false)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -19,13 +19,13 @@ import (
 
 // raftStores is everything that Raft stores: the log, its vote and term, and snapshots.
 type raftStores struct {
-	log       raft.LogStore // the layers below with a cache on top
-	disk      *watchedLog
-	summed    *CheckedLog
-	stable    *voteStore
-	snapshots *snapshotStore
-	path      string // of the log's file; "" in memory
-	close     func() error
+	log         raft.LogStore // the layers below with a cache on top
+	monitored   *monitoredLog
+	checksummed *ChecksummedLog
+	stable      *voteStore
+	snapshots   *snapshotStore
+	logPath     string // of the log's file; "" in memory
+	close       func() error
 }
 
 // openStores opens the stores in dir, which it creates with mode 0700:
@@ -44,68 +44,68 @@ func openStores(dir string, memory *MemoryStores, logger hclog.Logger) (*raftSto
 			return nil, fmt.Errorf("node: open log: %w", err)
 		}
 	}
-	return openStoresFor(dir, memory, logger, false)
+	return openStoresWithMode(dir, memory, logger, false)
 }
 
-// readStores opens the stores in dir for reading only. No file in dir changes, since the caller
+// openStoresReadOnly opens the stores in dir for reading only. No file in dir changes, since the caller
 // may find a reason to refuse them. A missing log counts as empty.
-func readStores(dir string, memory *MemoryStores, logger hclog.Logger) (*raftStores, error) {
-	stores, err := openStoresFor(dir, memory, logger, true)
+func openStoresReadOnly(dir string, memory *MemoryStores, logger hclog.Logger) (*raftStores, error) {
+	stores, err := openStoresWithMode(dir, memory, logger, true)
 	if err == nil {
-		stores.log = keptLog{stores.log}
+		stores.log = noDeleteLog{stores.log}
 	}
 	return stores, err
 }
 
-// keptLog is a log that is only read. settleLog returns which entries count, so the entries that
+// noDeleteLog is a log that is only read. reconcileLogWithSnapshot returns which entries count, so the entries that
 // it drops need not be deleted.
-type keptLog struct{ raft.LogStore }
+type noDeleteLog struct{ raft.LogStore }
 
-func (keptLog) DeleteRange(uint64, uint64) error { return nil }
+func (noDeleteLog) DeleteRange(uint64, uint64) error { return nil }
 
-func openStoresFor(dir string, memory *MemoryStores, logger hclog.Logger, readOnly bool) (*raftStores, error) {
+func openStoresWithMode(dir string, memory *MemoryStores, logger hclog.Logger, readOnly bool) (*raftStores, error) {
 	if dir == "" {
 		if memory == nil {
 			memory = new(MemoryStores)
 		}
-		memory.Open()
+		memory.Init()
 		snapshots := &snapshotStore{SnapshotStore: memory.Snapshots}
-		snapshots.disk = memory.Disk
-		return layered(memory.Log, snapshots, "", func() error { return nil })
+		snapshots.statDisk = memory.DiskSpace
+		return newRaftStores(memory.Log, snapshots, "", func() error { return nil })
 	}
 	path := filepath.Join(dir, "log.db")
 	if info, err := os.Stat(path); readOnly && (errors.Is(err, os.ErrNotExist) || err == nil && info.Size() == 0) {
-		snapshots, err := openSnapshots(dir, logger, readOnly)
+		snapshots, err := openSnapshotStore(dir, logger, readOnly)
 		if err != nil {
 			return nil, err
 		}
-		return layered(new(MemoryStores).Open().Log, snapshots, path, func() error { return nil })
+		return newRaftStores(new(MemoryStores).Init().Log, snapshots, path, func() error { return nil })
 	}
-	bolt, err := openBolt(path, readOnly)
+	bolt, err := openBoltStore(path, readOnly)
 	if err != nil {
 		return nil, err
 	}
-	snapshots, err := openSnapshots(dir, logger, readOnly)
+	snapshots, err := openSnapshotStore(dir, logger, readOnly)
 	if err != nil {
 		bolt.Close()
 		return nil, err
 	}
-	return layered(bolt, snapshots, path, bolt.Close)
+	return newRaftStores(bolt, snapshots, path, bolt.Close)
 }
 
-// layered adds to a store what a log needs: a checksum for each entry, a check whether writes
+// newRaftStores adds to a store what a log needs: a checksum for each entry, a check whether writes
 // succeed, and a cache. Stores in memory have the same layers, so that tests use what a disk uses.
-func layered(store logAndVotes, snapshots *snapshotStore, path string, close func() error) (*raftStores, error) {
-	summed := &CheckedLog{LogStore: store, path: path}
-	disk := &watchedLog{LogStore: summed}
-	snapshots.begun = &disk.begun
+func newRaftStores(store logAndStableStore, snapshots *snapshotStore, path string, close func() error) (*raftStores, error) {
+	summed := &ChecksummedLog{LogStore: store, path: path}
+	disk := &monitoredLog{LogStore: summed}
+	snapshots.writeFailed = &disk.writeFailed
 	// Followers mostly need the newest entries.
 	cache, err := raft.NewLogCache(512, disk)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("node: open log: %w", err), close())
 	}
 	return &raftStores{
-		log: &cachedLog{cache, disk}, disk: disk, summed: summed, stable: &voteStore{StableStore: store}, snapshots: snapshots, path: path, close: close,
+		log: &cachedLog{cache, disk}, monitored: disk, checksummed: summed, stable: &voteStore{StableStore: store}, snapshots: snapshots, logPath: path, close: close,
 	}, nil
 }
 
@@ -113,22 +113,22 @@ func layered(store logAndVotes, snapshots *snapshotStore, path string, close fun
 // in which errors.Is finds nothing.
 type cachedLog struct {
 	*raft.LogCache
-	disk *watchedLog
+	monitored *monitoredLog
 }
 
 func (c *cachedLog) StoreLog(entry *raft.Log) error { return c.StoreLogs([]*raft.Log{entry}) }
 
 func (c *cachedLog) StoreLogs(entries []*raft.Log) error {
 	err := c.LogCache.StoreLogs(entries)
-	if failure := c.disk.failure.Load(); err != nil && failure != nil {
+	if failure := c.monitored.failure.Load(); err != nil && failure != nil {
 		return failure.err
 	}
 	return err
 }
 
-// openBolt opens the log's file. Without these options, an append to an old file would write the
+// openBoltStore opens the log's file. Without these options, an append to an old file would write the
 // whole list of free pages, and a second process would wait for ever.
-func openBolt(path string, readOnly bool) (store *raftboltdb.BoltStore, err error) {
+func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err error) {
 	defer func() {
 		// bbolt panics over some kinds of damage instead of returning an error.
 		if cause := recover(); cause != nil {
@@ -140,8 +140,8 @@ func openBolt(path string, readOnly bool) (store *raftboltdb.BoltStore, err erro
 	}()
 	info, missing := os.Stat(path)
 	if missing == nil && info.Size() > 0 {
-		if err := checkPages(path); err != nil {
-			return nil, boltError(path, err)
+		if err := checkBoltPages(path); err != nil {
+			return nil, wrapBoltOpenError(path, err)
 		}
 	}
 	options := *bbolt.DefaultOptions
@@ -151,12 +151,12 @@ func openBolt(path string, readOnly bool) (store *raftboltdb.BoltStore, err erro
 	options.ReadOnly = readOnly
 	store, err = raftboltdb.New(raftboltdb.Options{Path: path, BoltOptions: &options})
 	if err != nil {
-		return nil, boltError(path, err)
+		return nil, wrapBoltOpenError(path, err)
 	}
 	if readOnly {
 		if _, err := store.FirstIndex(); err != nil { // panics if nothing was ever written
 			store.Close()
-			return nil, boltError(path, err)
+			return nil, wrapBoltOpenError(path, err)
 		}
 		return store, nil
 	}
@@ -169,7 +169,7 @@ func openBolt(path string, readOnly bool) (store *raftboltdb.BoltStore, err erro
 	return store, nil
 }
 
-func boltError(path string, err error) error {
+func wrapBoltOpenError(path string, err error) error {
 	var damaged *DamagedLogError
 	switch {
 	case errors.As(err, &damaged):
@@ -179,14 +179,14 @@ func boltError(path string, err error) error {
 	case errors.Is(err, bbolterrors.ErrInvalid), errors.Is(err, bbolterrors.ErrChecksum), errors.Is(err, bbolterrors.ErrVersionMismatch):
 		return &DamagedLogError{Path: path, Cause: err}
 	case errors.Is(err, syscall.ENODEV), errors.Is(err, syscall.EINVAL): // from mmap
-		return fmt.Errorf("node: open log %s: %w (%w)", path, ErrNoMapping, err)
+		return fmt.Errorf("node: open log %s: %w (%w)", path, ErrMmapUnsupported, err)
 	}
 	return fmt.Errorf("node: open log: %w", err)
 }
 
-// ErrNoMapping means that the log's file cannot be mapped into memory, as on some network and FUSE
+// ErrMmapUnsupported means that the log's file cannot be mapped into memory, as on some network and FUSE
 // file systems.
-var ErrNoMapping = errors.New("the file system of the data folder cannot map files into memory, which the log needs")
+var ErrMmapUnsupported = errors.New("the file system of the data folder cannot map files into memory, which the log needs")
 
 // DamagedLogError refuses a start or stops the log: part of the log or of a snapshot cannot be
 // read, or is not what was written.

@@ -8,19 +8,19 @@ import (
 
 // MemoryStores are Raft's stores in memory.
 type MemoryStores struct {
-	Log       logAndVotes
+	Log       logAndStableStore
 	Snapshots raft.SnapshotStore
-	Disk      func() *api.Disk // the space for snapshots; nil: there is always enough
+	DiskSpace func() *api.Disk // the space for snapshots; nil: there is always enough
 }
 
-// logAndVotes is one store for the log and for the other values that Raft keeps, such as its vote.
-type logAndVotes interface {
+// logAndStableStore is one store for the log and for the other values that Raft keeps, such as its vote.
+type logAndStableStore interface {
 	raft.LogStore
 	raft.StableStore
 }
 
-// Open returns the stores as they were left, or empty ones.
-func (m *MemoryStores) Open() *MemoryStores {
+// Init returns the stores as they were left, or empty ones.
+func (m *MemoryStores) Init() *MemoryStores {
 	if m.Log == nil {
 		m.Log, m.Snapshots = raft.NewInmemStore(), raft.NewInmemSnapshotStore()
 	}

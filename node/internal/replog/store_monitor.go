@@ -23,33 +23,35 @@ type diskFailure struct {
 	err   error
 }
 
-// watchedLog remembers whether the last write of the log failed. Raft itself retries for ever and
+// monitoredLog remembers whether the last write of the log failed. Raft itself retries for ever and
 // reports nothing: the node would look healthy, and a caller that asked it for a change would wait
 // for entries that it cannot store.
-type watchedLog struct {
+type monitoredLog struct {
 	raft.LogStore
-	failure atomic.Pointer[diskFailure] // nil: the last write succeeded
-	begun   wait.Signal                 // fires when a write fails
-	fail    func(error)                 // stops the log permanently; nil before it runs
+	failure     atomic.Pointer[diskFailure] // nil: the last write succeeded
+	writeFailed wait.Signal                 // fires when a write fails
+	fail        func(error)                 // stops the log permanently; nil before it runs
 }
 
-func (w *watchedLog) StoreLog(entry *raft.Log) error { return w.saw(w.LogStore.StoreLog(entry)) }
+func (w *monitoredLog) StoreLog(entry *raft.Log) error {
+	return w.recordResult(w.LogStore.StoreLog(entry))
+}
 
-func (w *watchedLog) StoreLogs(entries []*raft.Log) error {
-	return w.saw(w.LogStore.StoreLogs(entries))
+func (w *monitoredLog) StoreLogs(entries []*raft.Log) error {
+	return w.recordResult(w.LogStore.StoreLogs(entries))
 }
 
 // GetLog implements raft.LogStore. It reports a lost mapping too, since Raft may have to read
 // before it writes again.
-func (w *watchedLog) GetLog(index uint64, entry *raft.Log) error {
+func (w *monitoredLog) GetLog(index uint64, entry *raft.Log) error {
 	err := w.LogStore.GetLog(index, entry)
 	if errors.Is(err, bbolterrors.ErrInvalidMapping) {
-		return w.saw(err)
+		return w.recordResult(err)
 	}
 	return err // compared by Raft
 }
 
-func (w *watchedLog) saw(err error) error {
+func (w *monitoredLog) recordResult(err error) error {
 	if err == nil {
 		w.failure.Store(nil)
 		return nil
@@ -65,29 +67,29 @@ func (w *watchedLog) saw(err error) error {
 		}
 	}
 	w.failure.Store(&diskFailure{since, fmt.Errorf("%w: %w", ErrDisk, err)})
-	w.begun.Fire()
+	w.writeFailed.Fire()
 	return err
 }
 
 // DiskErr says why the log cannot be written now, or nil.
 func (l *Raft) DiskErr() error {
-	if failure := l.stores.disk.failure.Load(); failure != nil {
+	if failure := l.stores.monitored.failure.Load(); failure != nil {
 		return failure.err
 	}
-	if missing := l.missingSnapshot(); missing != nil {
+	if missing := l.incomingSnapshotFailure(); missing != nil {
 		return missing.err
 	}
 	return nil
 }
 
-// UpTo returns the time up to which the state has everything that this node heard of. It also
+// CurrentAsOf returns the time up to which the state has everything that this node heard of. It also
 // hears of entries that it cannot write, and so cannot apply.
-func (l *Raft) UpTo() time.Time {
+func (l *Raft) CurrentAsOf() time.Time {
 	last := l.LastContact()
-	if failure := l.stores.disk.failure.Load(); failure != nil && failure.since.Before(last) {
+	if failure := l.stores.monitored.failure.Load(); failure != nil && failure.since.Before(last) {
 		last = failure.since
 	}
-	if missing := l.missingSnapshot(); missing != nil && missing.since.Before(last) {
+	if missing := l.incomingSnapshotFailure(); missing != nil && missing.since.Before(last) {
 		last = missing.since
 	}
 	return last

@@ -87,7 +87,7 @@ func TestAFullDiskIsSaidAtOnceAndHeals(t *testing.T) {
 			t.Errorf("it took %v to report it", took)
 		}
 		time.Sleep(time.Minute)
-		if age := time.Since(c.UpTo()); age < time.Minute || time.Since(c.LastContact()) > time.Second {
+		if age := time.Since(c.CurrentAsOf()); age < time.Minute || time.Since(c.LastContact()) > time.Second {
 			t.Errorf("the state is a minute old, but by UpTo it is %v old", age)
 		}
 		disk.full.Store(false)
@@ -199,7 +199,7 @@ func TestALeaderOnAFullDiskSaysWhy(t *testing.T) {
 		cluster.heal()
 		cluster.leader(c)
 		disk.full.Store(true)
-		if _, err := c.ProposeHere(t.Context(), []byte("one")); !errors.Is(err, ErrDisk) || !errors.Is(err, syscall.ENOSPC) {
+		if _, err := c.ProposeAsLeader(t.Context(), []byte("one")); !errors.Is(err, ErrDisk) || !errors.Is(err, syscall.ENOSPC) {
 			t.Errorf("a change at a leader whose disk is full: %v", err)
 		}
 		disk.full.Store(false)

@@ -23,7 +23,7 @@ func onDisk(t *testing.T, dir string) *testNode {
 	cluster := newTestCluster(t)
 	cluster.virtual = false
 	return cluster.start("a", func(config *RaftConfig) {
-		config.Dir, config.Heartbeat = filepath.Join(dir, "raft"), 100*time.Millisecond
+		config.Dir, config.HeartbeatTimeout = filepath.Join(dir, "raft"), 100*time.Millisecond
 	})
 }
 
@@ -186,7 +186,7 @@ func TestALostPageOfTheLogIsNoPanic(t *testing.T) {
 		if err := os.WriteFile(path, damaged, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		store, err := openBolt(path, false)
+		store, err := openBoltStore(path, false)
 		if err == nil { // the page was free
 			store.Close()
 			return
@@ -246,25 +246,25 @@ func TestALogThatWasPutBackIsRefused(t *testing.T) {
 func TestAMarkIsOnDiskBeforeSyncReturns(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "mark")
-	m, err := createAppliedIndex(path)
+	m, err := createAppliedIndexFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, p := range []Position{{0, 5}, {0, 9}, {1, 3}} {
-		m.Note(p)
-		m.Note(Position{0, 1}) // never backwards
+		m.Advance(p)
+		m.Advance(Position{0, 1}) // never backwards
 		if err := m.Sync(); err != nil {
 			t.Fatal(err)
 		}
-		again, err := readAppliedIndex(path)
-		if err != nil || again.written != p {
-			t.Errorf("on disk %+v (%v), not %+v", again.written, err, p)
+		again, err := readAppliedIndexFile(path)
+		if err != nil || again.persisted != p {
+			t.Errorf("on disk %+v (%v), not %+v", again.persisted, err, p)
 		}
 	}
-	if err := m.check(3); err != nil {
+	if err := m.checkLogNotBehind(3); err != nil {
 		t.Error(err)
 	}
-	if m.check(2) == nil {
+	if m.checkLogNotBehind(2) == nil {
 		t.Error("a log behind the mark was taken")
 	}
 }
@@ -294,12 +294,12 @@ func TestAFlippedBitOfTheLogIsRefusedOrMeansNothing(t *testing.T) {
 	// entries opens the stores as a start does, and reads what Raft would read. Entries that are
 	// missing before the snapshot are not needed, and a later gap is refused.
 	entries := func() (all map[uint64]raft.Log, err error) {
-		stores, err := openStores(filepath.Join(dir, "raft"), nil, RaftLogger(discard()))
+		stores, err := openStores(filepath.Join(dir, "raft"), nil, NewRaftLogger(discard()))
 		if err != nil {
 			return nil, err
 		}
 		defer stores.close()
-		last, _, err := settleLog(stores.path, stores.log, stores.snapshots)
+		last, _, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 		if err != nil {
 			return nil, err
 		}

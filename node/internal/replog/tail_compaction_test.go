@@ -21,16 +21,16 @@ func (w watchedDeletes) DeleteRange(first, last uint64) error {
 }
 
 func TestEntriesAreStoredDuringACompaction(t *testing.T) {
-	const entries = 40 * compactStep
+	const entries = 40 * compactBatchSize
 	store := raft.NewInmemStore()
 	for index := uint64(1); index <= entries; index++ {
 		store.StoreLog(&raft.Log{Index: index})
 	}
-	log, stored, between := &tailLog{end: entries}, make(chan error, 1), false
+	log, stored, between := &tailRepairLog{raftLastIndex: entries}, make(chan error, 1), false
 	var begin sync.Once
 	log.LogStore = watchedDeletes{store, func() {
 		begin.Do(func() { go func() { stored <- log.StoreLog(&raft.Log{Index: entries + 1}) }() })
-		if between = between || log.end > entries; !between {
+		if between = between || log.raftLastIndex > entries; !between {
 			time.Sleep(10 * time.Millisecond) // as a disk takes
 		}
 	}}

@@ -48,7 +48,7 @@ func deposed(t *testing.T, cluster *testCluster, a, b, c *testNode) {
 	cluster.isolate(c)
 	for _, value := range []string{"tail 1", "tail 2", "tail 3"} {
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-		_, err := c.ProposeHere(ctx, []byte(value))
+		_, err := c.ProposeAsLeader(ctx, []byte(value))
 		cancel()
 		if err == nil {
 			t.Fatal("an entry that nobody else has was committed")
@@ -202,7 +202,7 @@ func TestALogHasNothingThatRaftDoesNotKnowOf(t *testing.T) {
 		return all
 	}
 	disk := &failingDisk{InmemStore: raft.NewInmemStore(), does: true}
-	log := &tailLog{LogStore: disk, disk: &watchedLog{}}
+	log := &tailRepairLog{LogStore: disk, monitored: &monitoredLog{}}
 	must := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -229,17 +229,17 @@ func TestALogHasNothingThatRaftDoesNotKnowOf(t *testing.T) {
 
 	disk.failing.Store(true)
 	disk.does = false
-	log.replace(9)
+	log.discardPrefix(9)
 	if err := log.GetLog(3, new(raft.Log)); err != raft.ErrLogNotFound {
 		t.Errorf("an entry that a snapshot has replaced is read: %v", err)
 	}
-	if failure := log.disk.failure.Load(); failure != nil { // only the next write would clear it
+	if failure := log.monitored.failure.Load(); failure != nil { // only the next write would clear it
 		t.Errorf("with nothing to write, it says %v", failure.err)
 	}
 	if log.StoreLogs(entries(3, 10)) == nil {
 		t.Fatal("stored on a disk that fails")
 	}
-	if log.disk.failure.Load() == nil {
+	if log.monitored.failure.Load() == nil {
 		t.Error("it does not say that it cannot write")
 	}
 	disk.failing.Store(false)
@@ -260,21 +260,21 @@ func (lostStore) DeleteRange(first, last uint64) error { return bbolterrors.ErrI
 // reading an entry, or deleting old ones.
 func TestAStoreThatGaveUpIsNoticedBeforeAWrite(t *testing.T) {
 	t.Parallel()
-	for name, next := range map[string]func(*tailLog) error{
-		"a look":                    func(log *tailLog) error { return log.GetLog(1, new(raft.Log)) },
-		"last entries go":           func(log *tailLog) error { return log.DeleteRange(3, 3) },
-		"others after a snapshot's": func(log *tailLog) error { return log.StoreLogs([]*raft.Log{{Index: 10, Term: 2}}) },
+	for name, next := range map[string]func(*tailRepairLog) error{
+		"a look":                    func(log *tailRepairLog) error { return log.GetLog(1, new(raft.Log)) },
+		"last entries go":           func(log *tailRepairLog) error { return log.DeleteRange(3, 3) },
+		"others after a snapshot's": func(log *tailRepairLog) error { return log.StoreLogs([]*raft.Log{{Index: 10, Term: 2}}) },
 	} {
 		var stopped error
-		disk := &watchedLog{LogStore: raft.NewInmemStore(), fail: func(err error) { stopped = err }}
-		log := &tailLog{LogStore: disk, disk: disk}
+		disk := &monitoredLog{LogStore: raft.NewInmemStore(), fail: func(err error) { stopped = err }}
+		log := &tailRepairLog{LogStore: disk, monitored: disk}
 		if err := log.StoreLogs([]*raft.Log{{Index: 1, Term: 1}, {Index: 2, Term: 1}, {Index: 3, Term: 1}}); err != nil {
 			t.Fatal(err)
 		}
-		disk.saw(syscall.ENOMEM) // from the write after which the file was not mapped any more
+		disk.recordResult(syscall.ENOMEM) // from the write after which the file was not mapped any more
 		disk.LogStore = lostStore{}
 		if name == "others after a snapshot's" {
-			log.replaced.Store(9)
+			log.discardThrough.Store(9)
 		}
 		if err := next(log); err == nil || !errors.Is(stopped, syscall.ENOMEM) {
 			t.Errorf("%s: %v; stopped: %v", name, err, stopped)

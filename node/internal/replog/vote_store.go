@@ -25,23 +25,23 @@ type voteStore struct {
 	raft.StableStore
 	fail func(error) // stops the log permanently
 
-	mu      sync.Mutex
-	pending uint64 // a vote's term, waiting for its candidate
+	mu          sync.Mutex
+	pendingTerm uint64 // a vote's term, waiting for its candidate
 }
 
 func (v *voteStore) SetUint64(key []byte, value uint64) error {
 	if string(key) != keyVoteTerm {
-		return v.orStop(v.StableStore.SetUint64(key, value))
+		return v.failAndExitOnError(v.StableStore.SetUint64(key, value))
 	}
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.pending = value
+	v.pendingTerm = value
 	return nil
 }
 
-// orStop stops the log if Raft's term cannot be written. Raft would panic and end the whole
+// failAndExitOnError stops the log if Raft's term cannot be written. Raft would panic and end the whole
 // process, which may have other work to do.
-func (v *voteStore) orStop(err error) error {
+func (v *voteStore) failAndExitOnError(err error) error {
 	if err == nil || v.fail == nil {
 		return err
 	}
@@ -56,8 +56,8 @@ func (v *voteStore) Set(key, value []byte) error {
 	}
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	term := v.pending
-	v.pending = 0
+	term := v.pendingTerm
+	v.pendingTerm = 0
 	if term == 0 {
 		return errors.New("node: vote without a term")
 	}
@@ -68,7 +68,7 @@ func (v *voteStore) GetUint64(key []byte) (uint64, error) {
 	if string(key) != keyVoteTerm {
 		return v.StableStore.GetUint64(key)
 	}
-	term, _, err := v.vote()
+	term, _, err := v.loadVote()
 	return term, err
 }
 
@@ -76,18 +76,18 @@ func (v *voteStore) Get(key []byte) ([]byte, error) {
 	if string(key) != keyVoteCandidate {
 		return v.StableStore.Get(key)
 	}
-	_, candidate, err := v.vote()
+	_, candidate, err := v.loadVote()
 	return candidate, err
 }
 
-// votedSince reports whether this node has voted in a later term.
-func (v *voteStore) votedSince(term uint64) bool {
-	last, _, err := v.vote()
+// hasVotedAfter reports whether this node has voted in a later term.
+func (v *voteStore) hasVotedAfter(term uint64) bool {
+	last, _, err := v.loadVote()
 	return err == nil && last > term
 }
 
-// vote reads the last vote that is on disk: a term alone is not a vote yet.
-func (v *voteStore) vote() (term uint64, candidate []byte, err error) {
+// loadVote reads the last vote that is on disk: a term alone is not a vote yet.
+func (v *voteStore) loadVote() (term uint64, candidate []byte, err error) {
 	record, err := v.StableStore.Get([]byte(keyVote))
 	if err != nil {
 		return 0, nil, err // "not found" as the store says it

@@ -81,7 +81,7 @@ func (m *member) pullDevice() {
 	m.pulled = true
 	m.Device.Plan(hsmtest.Plan{Times: -1, Op: hsmtest.OpClose, Flavour: hsmtest.Slow}) // it can still be closed
 	m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Err: hsm.ErrGone}})
-	clustertest.DeviceOf(m.Node).Suspect()
+	clustertest.DeviceOf(m.Node).RequestProbe()
 }
 
 // plugDevices puts the pulled devices back, and waits until the cluster knows. All members must run.
@@ -90,7 +90,7 @@ func (w *world) plugDevices() {
 	w.lastCard = nil
 	for _, m := range those(w.members, func(m *member) bool { return m.pulled }) {
 		m.Device.Heal()
-		clustertest.DeviceOf(m.Node).Suspect()
+		clustertest.DeviceOf(m.Node).RequestProbe()
 		allEnds.eventually(func() string {
 			if w.reportedGone(m) {
 				return "the device of " + m.Name + " is still gone"

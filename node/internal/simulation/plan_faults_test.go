@@ -38,7 +38,7 @@ func (s *session) beginFault() {
 		s.lackedScratch = true
 		s.undoFault = func() {
 			m.Device.Heal()
-			clustertest.DeviceOf(m.Node).Suspect()
+			clustertest.DeviceOf(m.Node).RequestProbe()
 		}
 	case 3:
 		failing := those(others, (*member).hasRequiredSink)

@@ -83,18 +83,18 @@ func (w *world) worksAt(m *member, v storedVersion) bool {
 		return false
 	}
 	d := clustertest.DeviceOf(m.Node)
-	loaded, err := d.Slots().Acquire(w.ctx(), v.key, v.Version, true)
+	loaded, err := d.Slots().AcquireKey(w.ctx(), v.key, v.Version, true)
 	if err != nil {
 		return false
 	}
-	defer d.Slots().Release(loaded)
+	defer d.Slots().ReleaseKey(loaded)
 	operation := device.Operation{Verb: fsm.Sign, Version: v.Version, Input: make([]byte, 32)}
 	if v.key.Type.Symmetric() {
 		operation.Verb, operation.Hash = fsm.MAC, keytype.Named(v.key.Type).Hash
 	} else if operation.Scheme = device.DefaultScheme(v.key.Type); isEC(v.key.Name) {
 		operation.Hash = crypto.SHA256
 	}
-	_, err = d.Operate(w.ctx(), loaded, operation)
+	_, err = d.PerformOperation(w.ctx(), loaded, operation)
 	return err == nil
 }
 

@@ -146,9 +146,9 @@ func (s *State) Snapshot() (io.WriterTo, error) { return s.Machine.Snapshot(), n
 // maxSnapshotHead is enough for magic, length and header of a snapshot.
 const maxSnapshotHead = 8 << 10
 
-// Check implements replog.Machine. It checks only the cluster; Restore reports anything else that
+// CheckSnapshotCluster implements replog.Machine. It checks only the cluster; Restore reports anything else that
 // is wrong.
-func (s *State) Check(r io.Reader) error {
+func (s *State) CheckSnapshotCluster(r io.Reader) error {
 	h, err := fsm.ReadSnapshotHeader(r)
 	if err != nil || s.Cluster == (dkek.ClusterID{}) || h.Cluster == s.Cluster || h.Cluster == (dkek.ClusterID{}) {
 		return nil
@@ -161,7 +161,7 @@ func (s *State) Check(r io.Reader) error {
 func (s *State) Restore(content io.Reader) error {
 	r := bufio.NewReaderSize(content, maxSnapshotHead)
 	head, _ := r.Peek(maxSnapshotHead) // a shorter snapshot is read to its end
-	if err := s.Check(bytes.NewReader(head)); err != nil {
+	if err := s.CheckSnapshotCluster(bytes.NewReader(head)); err != nil {
 		return err
 	}
 	if err := s.Machine.Restore(r); err != nil {

@@ -213,7 +213,7 @@ func (r *changer) checkLostDevices() error {
 		if m.Leaves || !getsDKEK {
 			continue
 		}
-		if err := verify.NotLost(safety.LostDevicesOf(r.st), m.Name, m.DeviceSerial, r.Draft.Reason); err != nil {
+		if err := verify.DeviceNotLost(safety.LostDevicesOf(r.st), m.Name, m.DeviceSerial, r.Draft.Reason); err != nil {
 			return err
 		}
 	}

@@ -68,7 +68,7 @@ func (r *rebuilder) scanKeys(
 		_, homes := wire.ImportAt(devices, string(key.Type), v.Material.BlobKind)
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || devices != nil && homes == nil
 	}
-	var wanted verify.KeySet
+	var wanted verify.KeyVersionSet
 	found := &backupKeys{classes: map[keyClass][]string{}, copies: map[keyClass]int{}}
 	byID, unknown := map[fsm.KeyID]*fsm.Key{}, slices.Clone(r.WithoutKeys)
 	again, err := backupfile.Scan(ctx, busy, r.Backup, func(key *fsm.Key) { byID[key.ID] = key }, func(v *fsm.Version) {

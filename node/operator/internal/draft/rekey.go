@@ -100,9 +100,9 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) erro
 	case present != nil && r.rekeyed: // the new DKEK has its escrow
 		return nil
 	case len(r.Escrow) == 0 && present != nil:
-		return verify.NeedsEscrow(strings.Join(present.People, ", "), which)
+		return verify.EscrowRequiredError(strings.Join(present.People, ", "), which)
 	case len(r.Escrow) == 0:
-		return verify.NoEscrowStop(found, which)
+		return verify.NoEscrowDue(found, which)
 	}
 	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
 	if writer < 0 {

@@ -161,7 +161,7 @@ func (dr *Drafter) draftSetup(
 	if backup != nil {
 		lost := safety.LostDevicesIn(backup.backup.State) // the new nodes get these records only after the DKEK
 		for _, m := range d.Members {
-			if err := verify.NotLost(lost, m.Name, m.DeviceSerial, s.Reason); err != nil {
+			if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, s.Reason); err != nil {
 				return d, err
 			}
 		}

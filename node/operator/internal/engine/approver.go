@@ -28,7 +28,7 @@ func (r *Run) verbsFor(step *plan.Step) *verbs.Verbs {
 }
 
 func (a stepApprover) RefreshPins(ctx context.Context) error {
-	return a.run.Gate.RefreshPins(ctx, a.step)
+	return a.run.Gate.RefreshMembersForStep(ctx, a.step)
 }
 
 // Forewarn shows nothing, since the review of the plan has these warnings.

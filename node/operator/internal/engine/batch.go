@@ -42,7 +42,7 @@ func (r *Run) preferLeader(ctx context.Context) {
 func (r *Run) postpone(step *plan.Step, c api.Ceremony) bool {
 	// Only a ceremony whose other approvers wait for the author can be postponed: nobody completes it meanwhile.
 	o, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || r.postponed == nil || !step.InRound() || !gate.AwaitsAuthor(step, c, o) {
+	if err != nil || r.postponed == nil || !step.InRound() || !gate.NeedsAuthorApproval(step, c, o) {
 		return false
 	}
 	r.postponed[step] = c
@@ -80,7 +80,7 @@ func (r *Run) checkAhead(ctx context.Context, ceremonies []api.Ceremony) {
 		r.choseNode = true
 		r.preferLeader(ctx)
 	}
-	r.Gate.CheckAhead(ctx, ceremonies)
+	r.Gate.Precheck(ctx, ceremonies)
 }
 
 type keyAnswer struct {

@@ -86,7 +86,7 @@ func cancelledBy(r api.PlanReport) error {
 func (r *Run) noteInfeasible(ctx context.Context) {
 	var infeasibleErr error
 	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *view) (bool, error) {
-		ctx, cancel := approvalwait.Timeout(ctx, gate.LagTime)
+		ctx, cancel := approvalwait.Timeout(ctx, gate.LagTimeout)
 		defer cancel()
 		for _, step := range r.plan.Steps[r.next:] {
 			s, ok := step.Terms.(plan.Dependent)

@@ -161,7 +161,7 @@ func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err 
 }
 
 func (r *Run) attendIfValid(ctx context.Context, step *plan.Step) error {
-	if err := r.CheckValid(ctx); err != nil {
+	if err := r.CheckPlanStillValid(ctx); err != nil {
 		return err
 	}
 	return r.attend(ctx, step)
@@ -204,7 +204,7 @@ func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 	_, err := r.Poll(ctx, noLimit, func() (bool, error) {
 		r.report(step.String() + ": the new shares wait for their proof: plug a scratch device into each holder in " +
 			"turn, and run nodectl dkek drill --node NODE")
-		if err := r.CheckValid(ctx); err != nil {
+		if err := r.CheckPlanStillValid(ctx); err != nil {
 			return false, err
 		}
 		now, err := r.Client.DKEKStatus(ctx)

@@ -121,7 +121,7 @@ func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*
 	isOwn := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == own }
 	r.isOperator = slices.ContainsFunc(e.Trust.File.Operators.Operators, isOwn)
 	r.Gate = &gate.Gate{
-		Session: e.Session, Plan: p.Plan, State: r, Announce: r.announce,
+		Session: e.Session, Plan: p.Plan, Env: r, Announce: r.announce,
 		IsAuthor: r.isAuthor(), IsOperator: r.isOperator,
 	}
 	if err := e.reviewPlan(p, own, p.Reports); err != nil {
@@ -230,7 +230,7 @@ func (r *Run) approveSteps(ctx context.Context) error {
 	handled, signed := map[string]bool{}, time.Now()
 	for r.next < len(r.plan.Steps) {
 		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
-			if err := r.CheckValid(ctx); err != nil {
+			if err := r.CheckPlanStillValid(ctx); err != nil {
 				return false, err
 			}
 			if found, err := r.approveOpen(ctx, handled); found || err != nil {
@@ -299,10 +299,10 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 // approve signs a ceremony if the gate admits it. It is no error if other approvers were faster.
 func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) (api.Ceremony, error) {
 	after, err := r.Gate.Approve(ctx, c, expected)
-	if errors.Is(err, gate.ErrNoLongerOpen) || errors.As(err, new(*api.Error)) {
+	if errors.Is(err, gate.ErrApprovalsClosed) || errors.As(err, new(*api.Error)) {
 		now, showErr := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
 		needsNoSignature := showErr == nil && (now.State != api.CeremonyOpen || r.hasSigned(now))
-		if errors.Is(err, gate.ErrNoLongerOpen) || needsNoSignature {
+		if errors.Is(err, gate.ErrApprovalsClosed) || needsNoSignature {
 			c.State, c.Outcome, c.Detail, c.Approvals = now.State, now.Outcome, now.Detail, now.Approvals
 			return c, showErr
 		}

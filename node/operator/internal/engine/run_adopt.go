@@ -50,7 +50,7 @@ func (s *adoptRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api
 		adopted, err := r.isAdopted(ctx, o)
 		if err == nil && !adopted {
 			r.report(fmt.Sprintf("%s: %s", step, o.Name))
-			if err := r.CheckValid(ctx); err != nil {
+			if err := r.CheckPlanStillValid(ctx); err != nil {
 				return none, err
 			}
 			_, err = r.verbsFor(step).AdoptObject(ctx, s.Node, o.Slot, o.Name)

@@ -23,7 +23,7 @@ func (c *policyRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, e
 }
 
 func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	if err := r.Gate.Guard(ctx, step, nil); err != nil {
+	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil {
 		return api.Ceremony{}, err
 	}
 	policy := c.After

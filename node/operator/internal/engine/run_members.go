@@ -32,7 +32,7 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		return none, r.verbsFor(step).RemoveStolen(ctx, m.Endpoint, step.Plan.Doc.Reason)
 	}
 	if !s.AcceptLoss { // this step has no ceremony, and so no guard
-		err = r.Gate.CheckAtMajority(ctx, func(st api.Status) error {
+		err = r.Gate.AwaitMajorityStatus(ctx, func(st api.Status) error {
 			return verify.NoKeyLost(r.project(ctx, st, step.Plan.Steps[step.Index:]), m.Name)
 		})
 		if err != nil {

@@ -170,7 +170,7 @@ func (*resumeRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, err
 }
 
 func (s *resumeRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	if err := r.Gate.Guard(ctx, step, nil); err != nil { // so that a difference leaves no open ceremony
+	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil { // so that a difference leaves no open ceremony
 		return api.Ceremony{}, err
 	}
 	return r.verbsFor(step).Govern(ctx, api.GovernRequest{

@@ -56,9 +56,9 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	if err != nil {
 		return none, err
 	}
-	if err := r.Gate.Guard(ctx, step, nil); err != nil {
+	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil {
 		return none, err
-	} else if err := r.Gate.CheckAtMajority(ctx, s.checkRefills); err != nil {
+	} else if err := r.Gate.AwaitMajorityStatus(ctx, s.checkRefills); err != nil {
 		return none, err
 	}
 	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.EscrowsNewDKEK())
@@ -68,7 +68,7 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 func (s *dealRunner) checkRefills(st api.Status) error {
 	// Pretend that the deal is done: no device has the new DKEK.
 	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
-	refills := verify.RefillsOf(st)
+	refills := verify.ClassifyForReprovision(st)
 	stops := slices.Concat(refills.Unavailable, refills.Failures)
 	if len(refills.Hardware) > 1 {
 		stops = append(stops, refills.Failing()...)
@@ -103,7 +103,7 @@ func (s *refillRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, e
 }
 
 func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	if err := r.Gate.Guard(ctx, step, nil); err != nil {
+	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil {
 		return api.Ceremony{}, err
 	}
 	return (&provisionRunner{&s.Provision}).do(ctx, r, step)

@@ -182,20 +182,20 @@ func (r *Run) Poll(ctx context.Context, limit time.Duration, try func() (bool, e
 	}
 }
 
-// Majority is majorityOfViews without cached answers.
-func (r *Run) Majority(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error) {
+// MajorityConfirms is majorityOfViews without cached answers.
+func (r *Run) MajorityConfirms(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error) {
 	return r.majorityOfViews(ctx, func(ctx context.Context, _ *view) (bool, error) { return confirms(ctx) })
 }
 
-// StepsDone implements [gate.State], as do IsDue, RecordSigned and RecordNewKCV.
-func (r *Run) StepsDone(ctx context.Context, want int) (done int, err error) {
+// SyncCompletedSteps implements [gate.Environment], as do IsStepPending, RecordSignedStep and RecordNewKCV.
+func (r *Run) SyncCompletedSteps(ctx context.Context, want int) (done int, err error) {
 	if r.next < want {
 		err = r.advance(ctx, want)
 	}
 	return r.next, err
 }
 
-func (r *Run) IsDue(ctx context.Context, step *plan.Step) (bool, error) {
+func (r *Run) IsStepPending(ctx context.Context, step *plan.Step) (bool, error) {
 	if step.Group == "" || time.Now().After(r.viewsExpire) { // the steps of a group share recent answers
 		r.forget()
 	}
@@ -208,7 +208,7 @@ func (r *Run) signedFor(step *plan.Step) (journal.SignedStep, error) {
 	return journal.Read[journal.SignedStep](r.journal, journal.RecordOfStep(step.Index))
 }
 
-func (r *Run) RecordSigned(step *plan.Step, next journal.SignedStep, accept func(journal.SignedStep) error) error {
+func (r *Run) RecordSignedStep(step *plan.Step, next journal.SignedStep, accept func(journal.SignedStep) error) error {
 	before, err := r.signedFor(step)
 	if err != nil {
 		return err
@@ -223,8 +223,8 @@ func (r *Run) RecordNewKCV(kcv string) error {
 	return journal.Swap(r.journal, journal.RecordKCV, "", kcv)
 }
 
-// CheckValid returns an error if the plan must not go on.
-func (r *Run) CheckValid(ctx context.Context) error {
+// CheckPlanStillValid returns an error if the plan must not go on.
+func (r *Run) CheckPlanStillValid(ctx context.Context) error {
 	if err := r.checkNotCancelled(); err != nil {
 		return err
 	}

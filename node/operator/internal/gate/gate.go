@@ -1,5 +1,5 @@
 // Package gate has the checks before each signature that a person's key makes unattended, while they follow a plan.
-// Begin with [Gate.Admit]. node/operator/DESIGN.md lists the checks, and what each relies on.
+// Begin with [Gate.Authorise]. node/operator/DESIGN.md lists the checks, and what each relies on.
 package gate
 
 import (
@@ -27,104 +27,104 @@ var ErrPlanDiffers = errors.New("the ceremony differs from the plan, and was not
 
 // These errors do not end the plan, since the ceremony does not differ from it.
 var (
-	ErrNoLongerOpen = errors.New("the ceremony no longer waits for approvals")
-	errAwaitsAuthor = plan.Waiting("the author of the plan has not approved the ceremony")
+	ErrApprovalsClosed   = errors.New("the ceremony no longer waits for approvals")
+	errAuthorNotApproved = plan.Waiting("the author of the plan has not approved the ceremony")
 )
 
 // Gate decides which ceremonies one person's key approves while they follow a plan.
 type Gate struct {
 	Session    *session.Session
 	Plan       *plan.Plan
-	State      State
+	Env        Environment
 	IsAuthor   bool
 	IsOperator bool                           // otherwise the person only approves under the rules of keys
 	Announce   func(*plan.Step, api.Ceremony) // shows a ceremony before its signature is recorded
 
-	checked map[exactCeremony]time.Time // when CheckAhead asked about the ceremonies that passed
+	precheckedAt map[precheckKey]time.Time // when Precheck asked about the ceremonies that passed
 }
 
-// State is how the gate reaches the majority of the members, and the person's journal.
-type State interface {
-	// Majority reports whether more than half of the pinned members that stay confirm something. Requests under the
+// Environment is how the gate reaches the majority of the members, and the person's journal.
+type Environment interface {
+	// MajorityConfirms reports whether more than half of the pinned members that stay confirm something. Requests under the
 	// context that confirms gets go to one member.
-	Majority(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error)
+	MajorityConfirms(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error)
 	// Poll repeats try until it returns true, and returns false after limit.
 	Poll(ctx context.Context, limit time.Duration, try func() (bool, error)) (bool, error)
-	// StepsDone returns how many steps at the start of the plan are done. It asks a majority if fewer than want are
+	// SyncCompletedSteps returns how many steps at the start of the plan are done. It asks a majority if fewer than want are
 	// known to be.
-	StepsDone(ctx context.Context, want int) (int, error)
-	// IsDue reports whether a majority shows a step as not done, and the journal agrees.
-	IsDue(ctx context.Context, step *plan.Step) (bool, error)
+	SyncCompletedSteps(ctx context.Context, want int) (int, error)
+	// IsStepPending reports whether a majority shows a step as not done, and the journal agrees.
+	IsStepPending(ctx context.Context, step *plan.Step) (bool, error)
 
-	// RecordSigned durably records the ceremony that is signed for a step, unless accept refuses the present record.
-	RecordSigned(step *plan.Step, next journal.SignedStep, accept func(before journal.SignedStep) error) error
+	// RecordSignedStep durably records the ceremony that is signed for a step, unless accept refuses the present record.
+	RecordSignedStep(step *plan.Step, next journal.SignedStep, accept func(before journal.SignedStep) error) error
 	// RecordNewKCV records the check value of the plan's new DKEK. It fails if the journal has another one.
 	RecordNewKCV(kcv string) error
-	// CheckValid returns an error if the plan is cancelled, or no longer passes CheckPlan.
-	CheckValid(ctx context.Context) error
+	// CheckPlanStillValid returns an error if the plan is cancelled, or no longer passes CheckPlan.
+	CheckPlanStillValid(ctx context.Context) error
 }
 
 // Approve signs a ceremony if the gate admits it. A plan has no other way to an approval.
 func (g *Gate) Approve(ctx context.Context, c api.Ceremony, expected *plan.Step) (api.Ceremony, error) {
-	if err := g.Admit(ctx, c, expected); err != nil {
+	if err := g.Authorise(ctx, c, expected); err != nil {
 		return api.Ceremony{}, err
 	}
 	return g.Session.SignApproval(ctx, c)
 }
 
-// Admit returns nil if a ceremony may be signed now, and records that. Unless expected is nil, it must be of that step.
-func (g *Gate) Admit(ctx context.Context, c api.Ceremony, expected *plan.Step) error {
-	step, o, err := g.checkWithPlan(c, expected)
+// Authorise returns nil if a ceremony may be signed now, and records that. Unless expected is nil, it must be of that step.
+func (g *Gate) Authorise(ctx context.Context, c api.Ceremony, expected *plan.Step) error {
+	step, o, err := g.checkAgainstPlan(c, expected)
 	if err != nil {
 		return err
 	}
-	err = g.checkWithMembers(ctx, step, c, o)
-	if session.IsIncomplete(ctx, err) || errors.Is(err, ErrNoLongerOpen) {
+	err = g.checkAgainstCluster(ctx, step, c, o)
+	if session.IsIncomplete(ctx, err) || errors.Is(err, ErrApprovalsClosed) {
 		return err // no difference was found
 	} else if err != nil {
-		return g.differs(c, err)
+		return g.planDiffersError(c, err)
 	}
-	if err := g.Guard(ctx, step, o); err != nil {
+	if err := g.CheckPreconditions(ctx, step, o); err != nil {
 		return err
 	}
 	g.Announce(step, c)
-	if err := g.recordSignature(ctx, step, c); err != nil {
+	if err := g.recordIntentToSign(ctx, step, c); err != nil {
 		return err
 	}
-	return g.State.CheckValid(ctx) // last, since a question may have taken long
+	return g.Env.CheckPlanStillValid(ctx) // last, since a question may have taken long
 }
 
-// checkWithPlan has the checks that ask no node. It returns the step and the terms of a ceremony.
-func (g *Gate) checkWithPlan(c api.Ceremony, expected *plan.Step) (*plan.Step, *fsm.CeremonyRequest, error) {
+// checkAgainstPlan has the checks that ask no node. It returns the step and the terms of a ceremony.
+func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step, *fsm.CeremonyRequest, error) {
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
-		return nil, nil, g.differs(c, err)
+		return nil, nil, g.planDiffersError(c, err)
 	}
 	step := g.Plan.StepNamedBy(o.Reason)
 	if step == nil || expected != nil && step != expected {
-		return nil, nil, g.differs(c, fmt.Errorf("its reason is %.100q", o.Reason))
+		return nil, nil, g.planDiffersError(c, fmt.Errorf("its reason is %.100q", o.Reason))
 	}
-	if err := cmp.Or(CheckTerms(step, o, g.Session.ClockSkew), CheckNodes(step, o)); err != nil {
-		return nil, nil, g.differs(c, err)
+	if err := cmp.Or(CheckCommonFields(step, o, g.Session.ClockSkew), CheckParticipants(step, o)); err != nil {
+		return nil, nil, g.planDiffersError(c, err)
 	}
-	if !g.IsAuthor && AwaitsAuthor(step, c, o) {
-		return nil, nil, errAwaitsAuthor
+	if !g.IsAuthor && NeedsAuthorApproval(step, c, o) {
+		return nil, nil, errAuthorNotApproved
 	}
 	return step, o, nil
 }
 
-// differs wraps the error of a failed check in ErrPlanDiffers.
-func (g *Gate) differs(c api.Ceremony, err error) error {
+// planDiffersError wraps the error of a failed check in ErrPlanDiffers.
+func (g *Gate) planDiffersError(c api.Ceremony, err error) error {
 	return hints.With(fmt.Sprintf("tell the other operators, and see nodectl ceremony show %.32s; "+
 		"to end the plan: nodectl plan cancel %.16s", api.OneLine(c.ID), g.Plan.ID),
 		fmt.Errorf("%w: %v", ErrPlanDiffers, err))
 }
 
-// recordSignature writes to the journal that a ceremony will be signed. A signature cannot be withdrawn, so a second
+// recordIntentToSign writes to the journal that a ceremony will be signed. A signature cannot be withdrawn, so a second
 // ceremony for the same step is the person's decision.
-func (g *Gate) recordSignature(ctx context.Context, step *plan.Step, c api.Ceremony) error {
+func (g *Gate) recordIntentToSign(ctx context.Context, step *plan.Step, c api.Ceremony) error {
 	next := journal.SignedStep{Ceremony: c.ID, Hash: fsm.HashCeremonyRequest(c.Open).String()}
-	return g.State.RecordSigned(step, next, func(before journal.SignedStep) error {
+	return g.Env.RecordSignedStep(step, next, func(before journal.SignedStep) error {
 		if before != (journal.SignedStep{}) && before != next {
 			text := fmt.Sprintf("%s is tried again as ceremony %s; you have already signed ceremony %s for it, "+
 				"and that signature cannot be withdrawn", step, c.ID, before.Ceremony)

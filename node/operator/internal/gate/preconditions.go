@@ -19,45 +19,45 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Guard checks the conditions on the cluster's state that some kinds of step have. The author also calls it before
+// CheckPreconditions checks the conditions on the cluster's state that some kinds of step have. The author also calls it before
 // opening a ceremony, with a nil Open: only steps for keys and rules need one.
-func (g *Gate) Guard(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest) error {
+func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest) error {
 	switch s := step.Terms.(type) {
 	case *plan.Create:
-		if err := g.guardRebuilding(ctx); err != nil {
+		if err := g.checkRebuildMode(ctx); err != nil {
 			return err
 		}
-		if err := g.guardRequireAudit(ctx, s); err != nil {
+		if err := g.checkAuditRequired(ctx, s); err != nil {
 			return err
 		}
-		return g.guardCreate(ctx, s)
+		return g.checkDualControl(ctx, s)
 	case *plan.Resume:
-		return g.guardResume(ctx, step)
+		return g.checkRebuildComplete(ctx, step)
 	case *plan.Provision:
-		return g.guardProvision(ctx, s, step.Plan.Doc.Reason)
+		return g.checkCanProvision(ctx, s, step.Plan.Doc.Reason)
 	case *plan.Deal:
-		return g.CheckAtMajority(ctx, func(st api.Status) error {
-			return verify.NoLostDevice(st, step.Plan.Doc.Reason, func(string) bool { return true })
+		return g.AwaitMajorityStatus(ctx, func(st api.Status) error {
+			return verify.NoLostDeviceGetsDKEK(st, step.Plan.Doc.Reason, func(string) bool { return true })
 		})
 	case *plan.Refill:
-		return g.CheckAtMajority(ctx, func(st api.Status) error {
-			return checkRefillIsDue(s, st, step.Plan.Doc.Reason)
+		return g.AwaitMajorityStatus(ctx, func(st api.Status) error {
+			return checkCanReprovision(s, st, step.Plan.Doc.Reason)
 		})
 	case *plan.PolicyChange:
-		return g.checkFormerPolicy(ctx, step, s)
+		return g.confirmPreviousPolicy(ctx, step, s)
 	case *plan.KeyChange:
-		return g.checkFormerKey(ctx, step, o, s)
+		return g.confirmPreviousKeySettings(ctx, step, o, s)
 	case *plan.RuleChange:
-		return g.checkFormerRule(ctx, step, o, s.Before)
+		return g.confirmPreviousRule(ctx, step, o, s.Before)
 	}
 	return nil
 }
 
-// CheckAtMajority returns nil once the status of a majority passes a check. Members that lag get some time.
-func (g *Gate) CheckAtMajority(ctx context.Context, check func(api.Status) error) error {
+// AwaitMajorityStatus returns nil once the status of a majority passes a check. Members that lag get some time.
+func (g *Gate) AwaitMajorityStatus(ctx context.Context, check func(api.Status) error) error {
 	var lastCheckErr error
-	passed, err := g.State.Poll(ctx, LagTime, func() (bool, error) {
-		return g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
+	passed, err := g.Env.Poll(ctx, LagTimeout, func() (bool, error) {
+		return g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 			st, err := g.Session.Client.ClusterStatus(ctx)
 			if err != nil {
 				return false, err
@@ -75,12 +75,12 @@ func (g *Gate) CheckAtMajority(ctx context.Context, check func(api.Status) error
 	return lastCheckErr
 }
 
-// guardCreate checks that dual control is on, if the plan says so. Until now only the first node has claimed that.
-func (g *Gate) guardCreate(ctx context.Context, s *plan.Create) error {
+// checkDualControl checks that dual control is on, if the plan says so. Until now only the first node has claimed that.
+func (g *Gate) checkDualControl(ctx context.Context, s *plan.Create) error {
 	if !s.DualControl {
 		return nil
 	}
-	on, err := g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
+	on, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		policy, err := g.Session.Client.PolicyShow(ctx)
 		return policy.DualControl != nil && *policy.DualControl, err
 	})
@@ -91,13 +91,13 @@ func (g *Gate) guardCreate(ctx context.Context, s *plan.Create) error {
 	return err
 }
 
-// guardRequireAudit checks that a majority requires auditing if the plan specifies it. Until this step, the approvers
+// checkAuditRequired checks that a majority requires auditing if the plan specifies it. Until this step, the approvers
 // have only the first node's word for the policy.
-func (g *Gate) guardRequireAudit(ctx context.Context, s *plan.Create) error {
+func (g *Gate) checkAuditRequired(ctx context.Context, s *plan.Create) error {
 	if !s.RequireAudit {
 		return nil
 	}
-	on, err := g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
+	on, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		policy, err := g.Session.Client.PolicyShow(ctx)
 		return describe.RequiresAudit(policy), err
 	})
@@ -108,22 +108,22 @@ func (g *Gate) guardRequireAudit(ctx context.Context, s *plan.Create) error {
 		fmt.Errorf("%w: the cluster's policy does not require auditing", ErrPlanDiffers))
 }
 
-// guardProvision keeps this step from erasing a device, which only a plan.Refill announces and checks, and from
+// checkCanProvision keeps this step from erasing a device, which only a plan.Refill announces and checks, and from
 // giving the DKEK to a lost device.
-func (g *Gate) guardProvision(ctx context.Context, s *plan.Provision, reason string) error {
-	return g.CheckAtMajority(ctx, func(st api.Status) error {
+func (g *Gate) checkCanProvision(ctx context.Context, s *plan.Provision, reason string) error {
+	return g.AwaitMajorityStatus(ctx, func(st api.Status) error {
 		if d := wire.DeviceOf(st, s.Node); st.DKEK.Rekey != nil && slices.Contains(st.DKEK.Rekey.NotRefilled, d.Name) {
 			return session.Block(session.GuardOrder, "nodectl dkek rekey refills it",
 				fmt.Errorf("the device of %s has the former DKEK", d.Name))
 		}
-		return verify.NoLostDevice(st, reason, func(id string) bool { return id == s.Node })
+		return verify.NoLostDeviceGetsDKEK(st, reason, func(id string) bool { return id == s.Node })
 	})
 }
 
-// checkRefillIsDue applies the guards of a rekey to this device.
-func checkRefillIsDue(s *plan.Refill, st api.Status, reason string) error {
+// checkCanReprovision applies the guards of a rekey to this device.
+func checkCanReprovision(s *plan.Refill, st api.Status, reason string) error {
 	isTarget := func(id string) bool { return id == s.Node }
-	if err := cmp.Or(verify.SharesNotLost(st), verify.NoLostDevice(st, reason, isTarget)); err != nil {
+	if err := cmp.Or(verify.SharesNotLost(st), verify.NoLostDeviceGetsDKEK(st, reason, isTarget)); err != nil {
 		return err
 	} else if !wire.RekeyIsPast(st, s.Former, api.RekeyRewrap) {
 		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",
@@ -133,14 +133,14 @@ func checkRefillIsDue(s *plan.Refill, st api.Status, reason string) error {
 	if !slices.Contains(st.DKEK.Rekey.NotRefilled, name) { // an earlier try has erased it
 		return nil
 	}
-	due, waiting, err := verify.DueRefills(st, false)
+	due, waiting, err := verify.NextToReprovision(st, false)
 	switch {
 	case err != nil:
 		return err
 	case waiting != "":
 		return plan.Waiting(waiting)
 	case !devicekind.Named(due[0].Kind).Software: // the plan says which card or token is next
-		due = verify.RefillsOf(st).Hardware
+		due = verify.ClassifyForReprovision(st).Hardware
 	}
 	if !slices.ContainsFunc(due, func(d safety.Device) bool { return d.Name == name }) {
 		return session.Block(session.GuardDevices,
@@ -150,19 +150,19 @@ func checkRefillIsDue(s *plan.Refill, st api.Status, reason string) error {
 	return nil
 }
 
-// checkFormer returns an error unless a majority confirms the value that a step claims to replace. The author wrote
-// that value, and a wrong one would hide a change from the review. CheckStep compares those that an Open has.
-func (g *Gate) checkFormer(
+// confirmPreviousValue returns an error unless a majority confirms the value that a step claims to replace. The author wrote
+// that value, and a wrong one would hide a change from the review. CheckStepTerms compares those that an Open has.
+func (g *Gate) confirmPreviousValue(
 	ctx context.Context, step *plan.Step, what string, confirms func(context.Context) (bool, error),
 ) error {
-	if confirmed, err := g.State.Majority(ctx, confirms); !confirmed {
+	if confirmed, err := g.Env.MajorityConfirms(ctx, confirms); !confirmed {
 		return cmp.Or(err, fmt.Errorf("%w, or the plan misstates it", step.ChangedMeanwhile(what)))
 	}
 	return nil
 }
 
-func (g *Gate) checkFormerPolicy(ctx context.Context, step *plan.Step, c *plan.PolicyChange) error {
-	return g.checkFormer(ctx, step, "the policy", func(ctx context.Context) (bool, error) {
+func (g *Gate) confirmPreviousPolicy(ctx context.Context, step *plan.Step, c *plan.PolicyChange) error {
+	return g.confirmPreviousValue(ctx, step, "the policy", func(ctx context.Context) (bool, error) {
 		if present, err := g.Session.Client.PolicyShow(ctx); err != nil || wire.SamePolicy(c.Before, present) {
 			return true, err
 		}
@@ -170,33 +170,33 @@ func (g *Gate) checkFormerPolicy(ctx context.Context, step *plan.Step, c *plan.P
 	})
 }
 
-// checkFormerRule checks the terms of the rule that an Open names by its number. If other approvers were faster, that
+// confirmPreviousRule checks the terms of the rule that an Open names by its number. If other approvers were faster, that
 // rule may be replaced or removed by now, and a signature then has no effect.
-func (g *Gate) checkFormerRule(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest, shown api.KeyRule) error {
-	if shown.Approvals == 0 { // the key has no rule, which checkPresentRule has compared with the Open
+func (g *Gate) confirmPreviousRule(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest, shown api.KeyRule) error {
+	if shown.Approvals == 0 { // the key has no rule, which checkRuleMatchesReview has compared with the Open
 		return nil
 	}
 	contradicts := func(rule api.KeyRule) bool {
 		same := wire.SameRule(describe.RuleFromWire(rule), describe.RuleFromWire(shown))
 		return rule.Number < o.Rule.Number || rule.Number == o.Rule.Number && !same
 	}
-	return g.checkFormer(ctx, step, "the rule of key "+o.KeyName(), func(ctx context.Context) (bool, error) {
+	return g.confirmPreviousValue(ctx, step, "the rule of key "+o.KeyName(), func(ctx context.Context) (bool, error) {
 		list, err := g.Session.Client.KeyRuleList(ctx, api.KeyRuleQuery{Key: o.KeyName()})
 		return !slices.ContainsFunc(list.Rules, contradicts), err
 	})
 }
 
-// checkFormerKey checks the key's rule and its number of copies, as the review has shown them.
-func (g *Gate) checkFormerKey(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest, c *plan.KeyChange) error {
+// confirmPreviousKeySettings checks the key's rule and its number of copies, as the review has shown them.
+func (g *Gate) confirmPreviousKeySettings(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest, c *plan.KeyChange) error {
 	shown, actual := c.Before.Copies, o.KeyPolicy.Before.Copies
-	if err := g.checkFormerRule(ctx, step, o, c.Rule); err != nil {
+	if err := g.confirmPreviousRule(ctx, step, o, c.Rule); err != nil {
 		return err
 	} else if shown == actual || shown == c.After.Copies {
 		return nil // the review was right, or the step does not change the copies
 	}
 	// Nodes do not tell the author whether the key or the policy sets a number, so 0 stands for that of the policy.
 	sameUnder := func(p api.Policy) bool { return cmp.Or(shown, p.Copies) == cmp.Or(actual, p.Copies) }
-	return g.checkFormer(ctx, step, c.Subject(), func(ctx context.Context) (bool, error) {
+	return g.confirmPreviousValue(ctx, step, c.Subject(), func(ctx context.Context) (bool, error) {
 		for _, earlier := range step.Plan.Steps[:step.Index] {
 			if policy, ok := earlier.Terms.(*plan.PolicyChange); ok {
 				return sameUnder(policy.Before), nil // the review was written under that policy

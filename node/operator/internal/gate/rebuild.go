@@ -20,12 +20,12 @@ import (
 // without its rule, but a key is imported only once. So the DKEK comes in only while keys cannot be used, and the
 // rebuild ends only when each key is there under its own name.
 
-// guardRebuilding checks that keys cannot be used yet. Until now only the first node has claimed that.
-func (g *Gate) guardRebuilding(ctx context.Context) error {
+// checkRebuildMode checks that keys cannot be used yet. Until now only the first node has claimed that.
+func (g *Gate) checkRebuildMode(ctx context.Context) error {
 	if plan.Find[*plan.Import](g.Plan.Steps) == nil {
 		return nil
 	}
-	on, err := g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
+	on, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		policy, err := g.Session.Client.PolicyShow(ctx)
 		return describe.IsRebuilding(policy), err
 	})
@@ -36,11 +36,11 @@ func (g *Gate) guardRebuilding(ctx context.Context) error {
 	return err
 }
 
-// guardResume checks that a majority has exactly the planned keys, all planned rules, and no unplanned client.
-func (g *Gate) guardResume(ctx context.Context, step *plan.Step) error {
+// checkRebuildComplete checks that a majority has exactly the planned keys, all planned rules, and no unplanned client.
+func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error {
 	var difference string
-	comparisons := []func(context.Context) (string, error){g.keyDifference, g.ruleDifference, g.clientDifference}
-	same, err := g.State.Majority(ctx, func(ctx context.Context) (bool, error) {
+	comparisons := []func(context.Context) (string, error){g.diffKeys, g.diffRules, g.diffClients}
+	same, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		for _, compare := range comparisons {
 			if found, err := compare(ctx); found != "" || err != nil {
 				difference = cmp.Or(found, difference)
@@ -51,17 +51,17 @@ func (g *Gate) guardResume(ctx context.Context, step *plan.Step) error {
 	})
 	if same || err != nil {
 		return err
-	} else if due, err := g.State.IsDue(ctx, step); !due { // other approvers were faster, and keys have changed since
-		return cmp.Or(err, ErrNoLongerOpen)
+	} else if due, err := g.Env.IsStepPending(ctx, step); !due { // other approvers were faster, and keys have changed since
+		return cmp.Or(err, ErrApprovalsClosed)
 	}
 	return hints.With("undo that, as with nodectl client remove, and give the same command again; "+
 		"nodectl audit shows who has changed what (docs/repair/repair-everything.md)",
 		errors.New("the rebuild is not ended: "+difference))
 }
 
-// keyDifference says how the keys of one member differ from the plan's, or returns "". Deleted versions do not count.
-func (g *Gate) keyDifference(ctx context.Context) (string, error) {
-	var present verify.KeySet
+// diffKeys says how the keys of one member differ from the plan's, or returns "". Deleted versions do not count.
+func (g *Gate) diffKeys(ctx context.Context) (string, error) {
+	var present verify.KeyVersionSet
 	for key, err := range g.Session.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
 		if err != nil {
 			return "", err
@@ -82,7 +82,7 @@ func (g *Gate) keyDifference(ctx context.Context) (string, error) {
 	return "a key has another name, state, usage or list of clients than in the backup", nil
 }
 
-func (g *Gate) ruleDifference(ctx context.Context) (string, error) {
+func (g *Gate) diffRules(ctx context.Context) (string, error) {
 	list, err := describe.AllRules(ctx, g.Session.Client.KeyRuleList)
 	if err != nil {
 		return "", err
@@ -99,7 +99,7 @@ func (g *Gate) ruleDifference(ctx context.Context) (string, error) {
 	return "", nil
 }
 
-func (g *Gate) clientDifference(ctx context.Context) (string, error) {
+func (g *Gate) diffClients(ctx context.Context) (string, error) {
 	list, err := g.Session.Client.ClientList(ctx)
 	for _, client := range list.Clients {
 		planned := slices.ContainsFunc(g.Plan.Steps, func(step *plan.Step) bool {
@@ -118,5 +118,5 @@ func checkResumeStep(s *plan.Resume, step *plan.Step, o *fsm.CeremonyRequest) er
 	if p := o.Proposal; p.Changes(step.Operators, p.Policy) || p.EndsDualControl {
 		return errors.New("it proposes other operators or approvals, or ends dual control")
 	}
-	return verify.Policy(s.Request(), o.Proposal)
+	return verify.ProposedPolicy(s.Request(), o.Proposal)
 }

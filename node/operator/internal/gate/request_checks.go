@@ -23,14 +23,14 @@ import (
 type fieldCheck int
 
 const (
-	checkedByStep  fieldCheck = iota // it must be zero, unless the step lists it in its fields
-	checkedByGate                    // the gate compares it with the plan
-	checkedByState                   // a node chooses it, and a majority must have accepted it into the log
+	checkedByStep fieldCheck = iota // it must be zero, unless the step lists it in its fields
+	checkedByGate                   // the gate compares it with the plan
+	checkedByFSM                    // a node chooses it, and a majority must have accepted it into the log
 )
 
-// openChecks has a row for each field of fsm.CeremonyRequest. A field without a row would have to be zero.
-var openChecks = map[string]fieldCheck{
-	"Format": checkedByState, "Ceremony": checkedByState, "Rule": checkedByState,
+// requestFieldChecks has a row for each field of fsm.CeremonyRequest. A field without a row would have to be zero.
+var requestFieldChecks = map[string]fieldCheck{
+	"Format": checkedByFSM, "Ceremony": checkedByFSM, "Rule": checkedByFSM,
 
 	"Cluster": checkedByGate, "Incarnation": checkedByGate, "Kind": checkedByGate, "Purpose": checkedByGate,
 	"Reason": checkedByGate, "Opener": checkedByGate, "Expires": checkedByGate, "Govern": checkedByGate,
@@ -43,18 +43,18 @@ var openChecks = map[string]fieldCheck{
 	"AllowCollection": checkedByStep, "AcceptOutage": checkedByStep, // no step lists these
 }
 
-// CheckTerms checks the fields of an Open that follow from the plan alone.
-func CheckTerms(step *plan.Step, o *fsm.CeremonyRequest, skew time.Duration) error {
+// CheckCommonFields checks the fields of an Open that follow from the plan alone.
+func CheckCommonFields(step *plan.Step, o *fsm.CeremonyRequest, skew time.Duration) error {
 	if step.Ceremony == 0 || o.Kind != step.Ceremony {
 		return fmt.Errorf("the step has no ceremony of the kind %s", o.Kind)
 	}
 	for field, value := range reflect.ValueOf(*o).Fields() {
-		if openChecks[field.Name] == checkedByStep && !value.IsZero() && !slices.Contains(step.Fields, field.Name) {
+		if requestFieldChecks[field.Name] == checkedByStep && !value.IsZero() && !slices.Contains(step.Fields, field.Name) {
 			return fmt.Errorf("it has the field %s, which the step does not permit", field.Name)
 		}
 	}
 	doc, set := step.Plan.Doc, step.Operators
-	set.Cluster = o.Cluster // checkPinned compares that with the pins
+	set.Cluster = o.Cluster // checkAgainstClusterFile compares that with the pins
 	return cmp.Or(
 		verify.Equal("incarnation", o.Incarnation, doc.Incarnation),
 		verify.Equal("operator set", o.Govern, set.Ref()),
@@ -64,8 +64,8 @@ func CheckTerms(step *plan.Step, o *fsm.CeremonyRequest, skew time.Duration) err
 	)
 }
 
-// CheckNodes checks that every node in an Open has its key from the plan, and may take its part.
-func CheckNodes(step *plan.Step, o *fsm.CeremonyRequest) error {
+// CheckParticipants checks that every node in an Open has its key from the plan, and may take its part.
+func CheckParticipants(step *plan.Step, o *fsm.CeremonyRequest) error {
 	recipients, err := trust.RecipientsOf(o)
 	if err != nil {
 		return err
@@ -101,8 +101,8 @@ func CheckNodes(step *plan.Step, o *fsm.CeremonyRequest) error {
 	return nil
 }
 
-// CheckSource checks that the DKEK and its sharing change only where the plan says so.
-func CheckSource(step *plan.Step, o *fsm.CeremonyRequest) error {
+// CheckSourceSharing checks that the DKEK and its sharing change only where the plan says so.
+func CheckSourceSharing(step *plan.Step, o *fsm.CeremonyRequest) error {
 	doc := step.Plan.Doc
 	generates := o.Plan != nil && o.Plan.Previous == (dkek.Hash{})
 	reshares := o.Plan != nil && !generates
@@ -122,9 +122,9 @@ func CheckSource(step *plan.Step, o *fsm.CeremonyRequest) error {
 	return nil
 }
 
-// AwaitsAuthor reports whether a ceremony lacks the author's approval. Without that, a node could open the next step by
+// NeedsAuthorApproval reports whether a ceremony lacks the author's approval. Without that, a node could open the next step by
 // itself, before the author has done what only the author can check.
-func AwaitsAuthor(step *plan.Step, c api.Ceremony, o *fsm.CeremonyRequest) bool {
+func NeedsAuthorApproval(step *plan.Step, c api.Ceremony, o *fsm.CeremonyRequest) bool {
 	if o.Change != nil && o.Rule != nil && o.Rule.Approvals > 0 {
 		return false // the key's present rule decides who approves its change, and may exclude the author
 	}

@@ -9,7 +9,7 @@ import (
 )
 
 func TestTheGateAccountsForEveryFieldOfOpen(t *testing.T) {
-	rows := maps.Clone(openChecks)
+	rows := maps.Clone(requestFieldChecks)
 	for field := range reflect.TypeFor[fsm.CeremonyRequest]().Fields() {
 		if _, ok := rows[field.Name]; !ok {
 			t.Errorf("openChecks must say what restricts fsm.Open.%s in a plan", field.Name)

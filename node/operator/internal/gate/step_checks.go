@@ -16,11 +16,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-var errNoCeremony = errors.New("the step has no ceremony")
+var errStepHasNoCeremony = errors.New("the step has no ceremony")
 
-// CheckStep compares an Open with the terms of its step: the recipients, and every field that the step lists.
-// CheckTerms has checked the kind and all other fields. A kind of step that is missing here permits nothing.
-func CheckStep(step *plan.Step, o *fsm.CeremonyRequest) error {
+// CheckStepTerms compares an Open with the terms of its step: the recipients, and every field that the step lists.
+// CheckCommonFields has checked the kind and all other fields. A kind of step that is missing here permits nothing.
+func CheckStepTerms(step *plan.Step, o *fsm.CeremonyRequest) error {
 	switch s := step.Terms.(type) {
 	case *plan.Join:
 		return checkJoinStep(s, step, o)
@@ -29,17 +29,17 @@ func CheckStep(step *plan.Step, o *fsm.CeremonyRequest) error {
 	case *plan.Escrow:
 		return verify.Escrow(o.Escrow, s.Request())
 	case *plan.Export: // the review shows no rule, so no signature may count for one
-		return cmp.Or(verify.KeyExport(o, s.Ref(), step.Plan.Doc.Author), checkPresentRule(o, api.KeyRule{}))
+		return cmp.Or(verify.KeyExport(o, s.Ref(), step.Plan.Doc.Author), checkRuleMatchesReview(o, api.KeyRule{}))
 	case *plan.Provision:
 		return checkProvisionStep(s, step, o)
 	case *plan.Refill:
 		return checkProvisionStep(&s.Provision, step, o)
 	case *plan.Reshare:
-		return checkShares(s.ShareTerms, step, o, verify.DKEKChange{})
+		return checkReshareStep(s.ShareTerms, step, o, verify.DKEKChange{})
 	case *plan.Deal:
-		return checkShares(s.ShareTerms, step, o, verify.DKEKChange{Replaces: true})
+		return checkReshareStep(s.ShareTerms, step, o, verify.DKEKChange{Rekey: true})
 	case *plan.Retire:
-		return checkShares(s.ShareTerms, step, o, verify.DKEKChange{Retires: s.Former})
+		return checkReshareStep(s.ShareTerms, step, o, verify.DKEKChange{RetiredKCV: s.Former})
 	case *plan.Rewrap:
 		return checkRewrapStep(s, step, o)
 	case *plan.Resume:
@@ -53,11 +53,11 @@ func CheckStep(step *plan.Step, o *fsm.CeremonyRequest) error {
 	case *plan.RuleChange:
 		return checkRuleStep(s, o)
 	}
-	return errNoCeremony
+	return errStepHasNoCeremony
 }
 
 func checkJoinStep(s *plan.Join, step *plan.Step, o *fsm.CeremonyRequest) error {
-	if o.Permit == nil || !verify.PermitsOnly(o.Permit, s.TokenRequest(step)) {
+	if o.Permit == nil || !verify.PermitMatches(o.Permit, s.TokenRequest(step)) {
 		return errors.New("it permits something else than the join token of this step")
 	}
 	return nil
@@ -65,7 +65,7 @@ func checkJoinStep(s *plan.Join, step *plan.Step, o *fsm.CeremonyRequest) error 
 
 func checkCreateStep(s *plan.Create, step *plan.Step, o *fsm.CeremonyRequest) error {
 	err := cmp.Or(
-		verify.Sharing(o, plan.EndpointsOf(step.Plan.Doc.Members), verify.ShareSet{Files: s.From.Parts()}),
+		verify.DealingPlan(o, plan.EndpointsOf(step.Plan.Doc.Members), verify.SharingSpec{ShareFiles: s.From.Parts()}),
 		verify.Equal("threshold", o.Plan.Threshold, s.Threshold),
 	)
 	if s.From != nil {
@@ -79,9 +79,9 @@ func checkProvisionStep(s *plan.Provision, step *plan.Step, o *fsm.CeremonyReque
 	return cmp.Or(err, verify.Recipients(o, plan.EndpointsOf(target)...))
 }
 
-// checkShares checks the holders and the threshold of a reshare. A holder that the plan shows with a card must not name
+// checkReshareStep checks the holders and the threshold of a reshare. A holder that the plan shows with a card must not name
 // a kind of device for which its host combines the shares.
-func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.CeremonyRequest, change verify.DKEKChange) error {
+func checkReshareStep(s plan.ShareTerms, step *plan.Step, o *fsm.CeremonyRequest, change verify.DKEKChange) error {
 	recipients, err := trust.RecipientsOf(o)
 	for _, to := range recipients {
 		if m, _ := step.Plan.Member(to.Node.Node.String()); plan.MovesToHost(m.DeviceKind, to.DeviceKind) {
@@ -89,8 +89,8 @@ func checkShares(s plan.ShareTerms, step *plan.Step, o *fsm.CeremonyRequest, cha
 		}
 	}
 	holders, _ := step.Plan.Staying(s.Holders...) // Describe has checked them
-	want := verify.ShareSet{Holders: plan.EndpointsOf(holders), Files: plan.SourceOf(step).Parts(), Change: change}
-	return cmp.Or(err, verify.Sharing(o, plan.EndpointsOf(step.Plan.Doc.Members), want),
+	want := verify.SharingSpec{Holders: plan.EndpointsOf(holders), ShareFiles: plan.SourceOf(step).Parts(), Change: change}
+	return cmp.Or(err, verify.DealingPlan(o, plan.EndpointsOf(step.Plan.Doc.Members), want),
 		verify.Equal("threshold", o.Plan.Threshold, s.Threshold))
 }
 
@@ -106,7 +106,7 @@ func checkPolicyStep(c *plan.PolicyChange, step *plan.Step, o *fsm.CeremonyReque
 	if p.Changes(set, p.Policy) || p.EndsDualControl != c.EndsDualControl() {
 		return errors.New("it proposes other operators, approvals or dual control than the step")
 	}
-	return verify.Policy(c.After, p)
+	return verify.ProposedPolicy(c.After, p)
 }
 
 func checkClientStep(c *plan.ClientChange, o *fsm.CeremonyRequest) error {
@@ -123,7 +123,7 @@ func checkClientStep(c *plan.ClientChange, o *fsm.CeremonyRequest) error {
 
 func checkKeyStep(c *plan.KeyChange, step *plan.Step, o *fsm.CeremonyRequest) error {
 	before := wire.ListOf(o.KeyPolicy.Before.Clients, dkek.Fingerprint.String)
-	return cmp.Or(verify.KeyPolicy(o, c.Request(step)), checkPresentRule(o, c.Rule),
+	return cmp.Or(verify.KeyPolicyChange(o, c.Request(step)), checkRuleMatchesReview(o, c.Rule),
 		verify.Equal("list of present clients", before, strings.Join(c.Before.Clients, "; ")))
 }
 
@@ -131,12 +131,12 @@ func checkRuleStep(c *plan.RuleChange, o *fsm.CeremonyRequest) error {
 	if o.Change.Name != c.Key || !wire.SameRule(o.Change.Rule, describe.RuleFromWire(c.After)) {
 		return fmt.Errorf("it sets another rule than the step: %.200q for key %.128q", o.Change.Rule, o.Change.Name)
 	}
-	return checkPresentRule(o, c.Before)
+	return checkRuleMatchesReview(o, c.Before)
 }
 
-// checkPresentRule checks that an Open names the rule that the review has shown. One that the same plan sets has no
+// checkRuleMatchesReview checks that an Open names the rule that the review has shown. One that the same plan sets has no
 // number yet.
-func checkPresentRule(o *fsm.CeremonyRequest, shown api.KeyRule) error {
+func checkRuleMatchesReview(o *fsm.CeremonyRequest, shown api.KeyRule) error {
 	named := cmp.Or(o.Rule, &fsm.RuleRef{})
 	if named.Approvals != shown.Approvals || named.Number != cmp.Or(shown.Number, named.Number) {
 		return errors.New("the key has another rule than the step shows")

@@ -13,7 +13,7 @@ func TestEveryStepWithACeremonyHasItsComparison(t *testing.T) {
 	withoutCeremony := []string{"init", "remove", "drop", "adopt", "import", "backup"}
 	isCompared := func(terms plan.Terms) (compared bool) {
 		defer func() { compared = recover() != nil || compared }() // a comparison reads what an empty Open lacks
-		return !errors.Is(CheckStep(&plan.Step{Terms: terms}, &fsm.CeremonyRequest{}), errNoCeremony)
+		return !errors.Is(CheckStepTerms(&plan.Step{Terms: terms}, &fsm.CeremonyRequest{}), errStepHasNoCeremony)
 	}
 	for kind, terms := range plan.EmptyTerms() {
 		if want := !slices.Contains(withoutCeremony, kind); isCompared(terms) != want {

@@ -18,7 +18,7 @@ type Dependent interface {
 
 var errReshared = errors.New("the shares were replaced outside the plan")
 
-// checkEpoch returns an error after an unplanned reshare, since gate.CheckSource would then refuse the step.
+// checkEpoch returns an error after an unplanned reshare, since gate.CheckSourceSharing would then refuse the step.
 func (step *Step) checkEpoch(st api.Status) error {
 	if st.DKEK.Epoch > step.Plan.Doc.Epoch && !step.Reshared {
 		return errReshared

@@ -17,7 +17,7 @@ type Import struct {
 	Backup   string    `json:"backup"` // its hash
 	Made     time.Time `json:"made"`
 	Versions int       `json:"versions"`
-	Digest   string    `json:"digest"` // of those versions: see verify.KeySet
+	Digest   string    `json:"digest"` // of those versions: see verify.KeyVersionSet
 }
 
 func (s *Import) Describe(step *Step) (Facts, error) {

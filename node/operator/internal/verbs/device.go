@@ -38,7 +38,7 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		v.warnOfLowered(ctx, (*safety.Projection).Fill, target.ID)
 		q.Node, q.Replaces = target.ID, replaced.ID
 		check := func(o *fsm.CeremonyRequest) error {
-			return cmp.Or(verify.Recipients(o, target), verify.Successor(o, v.Trust.Members(), replaced))
+			return cmp.Or(verify.Recipients(o, target), verify.SuccessorReshare(o, v.Trust.Members(), replaced))
 		}
 		checkEarlier := func(o *fsm.CeremonyRequest) error {
 			now, err := v.Client.DKEKStatus(v.Traced(ctx))

@@ -53,7 +53,7 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 			if got.Digest() != next.Digest() {
 				return errors.New("the node proposes other operators or approvals than you asked for")
 			}
-			return verify.Policy(policy, o.Proposal)
+			return verify.ProposedPolicy(policy, o.Proposal)
 		}
 		renumbered := set // a digest covers the number, which always changes
 		renumbered.Number = next.Number

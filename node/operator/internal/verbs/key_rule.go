@@ -185,7 +185,7 @@ func (v *Verbs) judgeRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) err
 // SetKeyPolicy opens the ceremony that changes the clients or the copies of a key, and approves it.
 func (v *Verbs) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		check := func(o *fsm.CeremonyRequest) error { return verify.KeyPolicy(o, q) }
+		check := func(o *fsm.CeremonyRequest) error { return verify.KeyPolicyChange(o, q) }
 		send := func(ctx context.Context) (api.Ceremony, error) {
 			c, err := v.Client.KeySet(ctx, q)
 			if causes.OfError(err) == api.CauseKeyUnchanged {

@@ -252,7 +252,7 @@ func (v *Verbs) verifyOpen(ctx context.Context, set fsm.OperatorSet, c api.Cerem
 	if err := v.Approver.RefreshPins(ctx); err != nil {
 		return nil, err
 	}
-	if err := verify.Pins(v.Trust, set, c.ID, o); err != nil {
+	if err := verify.AgainstClusterFile(v.Trust, set, c.ID, o); err != nil {
 		return nil, err
 	}
 	return o, nil

@@ -127,7 +127,7 @@ func (v *Verbs) approvePermit(
 
 // CheckApproval returns the Open of a ceremony, or an error if it must not be approved.
 func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.CeremonyRequest, error) {
-	if err := verify.NotEnded(c); err != nil {
+	if err := verify.CeremonyNotEnded(c); err != nil {
 		return nil, err
 	}
 	set, err := v.PinnedOperators(ctx)

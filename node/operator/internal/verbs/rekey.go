@@ -71,7 +71,7 @@ func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error)
 // checkLostDevices returns an error if the nodes would refuse the next deal or refill because of a lost device. Their
 // own check reports that only as a warning, since it does not receive the reason that can override the refusal.
 func (r *rekeyer) checkLostDevices(st api.Status) error {
-	return verify.NoLostDevice(st, r.Terms.Reason, func(id string) bool {
+	return verify.NoLostDeviceGetsDKEK(st, r.Terms.Reason, func(id string) bool {
 		switch now := st.DKEK.Rekey; now.Step {
 		case api.RekeyDone, api.RekeyDeal:
 			return true
@@ -95,8 +95,8 @@ func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, er
 		found.Warnings, found.Outages = append(found.Warnings, found.Outages...), nil
 	}
 	// The warning of a missing escrow is dropped if the caller waives it, and is an obstacle once the refill is next.
-	at := slices.IndexFunc(found.Warnings, verify.IsEscrowStop(found))
-	if at >= 0 && (r.WithoutEscrow || verify.StopsForEscrow(now)) {
+	at := slices.IndexFunc(found.Warnings, verify.EscrowDueMatcher(found))
+	if at >= 0 && (r.WithoutEscrow || verify.IsRekeyAwaitingEscrow(now)) {
 		if !r.WithoutEscrow {
 			found.Obstacles = append(found.Obstacles, found.Warnings[at])
 		}
@@ -181,7 +181,7 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 		const stalled = "the leader drops nothing while a device is being filled, or too few holders answer"
 		return r.poll(ctx, stalled, dropping)
 	case state.Waiting != "": // a card or token still loads its keys
-		return r.poll(ctx, "no further device is erased until then", verify.Loading)
+		return r.poll(ctx, "no further device is erased until then", verify.KeyLoadingProgress)
 	case r.refilling != nil:
 		return r.poll(ctx, "a node has not reported its device", r.unreported)
 	}

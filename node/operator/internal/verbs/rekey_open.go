@@ -49,7 +49,7 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	}
 	found, err := r.preflight(ctx, st)
 	if err == nil && r.lacksEscrow {
-		err = verify.NoEscrowStop(found, "former")
+		err = verify.NoEscrowDue(found, "former")
 	}
 	if err != nil {
 		return none, err
@@ -78,8 +78,8 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	if err != nil {
 		return none, err
 	}
-	want := verify.ShareSet{Holders: []api.Endpoint{}, Threshold: st.DKEK.Threshold} // nil would be all members
-	want.Change.Replaces = true
+	want := verify.SharingSpec{Holders: []api.Endpoint{}, MinThreshold: st.DKEK.Threshold} // nil would be all members
+	want.Change.Rekey = true
 	for _, h := range st.DKEK.Holders {
 		want.Holders = append(want.Holders, api.Endpoint{ID: h.Node, Name: h.Name})
 	}
@@ -88,7 +88,7 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 		return intent{
 			kind: fsm.CeremonyReshare, terms: r.Terms, acceptOutage: q.AcceptOutage, confirm: r.confirmHolders,
 			send:  sending(r.Client.DKEKRekey, q),
-			check: func(o *fsm.CeremonyRequest) error { return verify.Sharing(o, r.Trust.Members(), want) },
+			check: func(o *fsm.CeremonyRequest) error { return verify.DealingPlan(o, r.Trust.Members(), want) },
 		}, nil
 	})
 }
@@ -201,7 +201,7 @@ func (r *rekeyer) repeat(ctx context.Context, st api.Status, c api.Ceremony) (ap
 	case step == api.RekeyRewrap:
 		return r.rewrap(ctx, st)
 	case step == api.RekeyRefill:
-		due, _, _ := verify.DueRefills(st, r.WithoutEscrow) // none if a guard stops them
+		due, _, _ := verify.NextToReprovision(st, r.WithoutEscrow) // none if a guard stops them
 		targets, _ := filledBy(c)
 		for _, d := range due {
 			if m, err := r.Member(d.Name); err == nil && slices.Contains(targets, m.ID) {
@@ -241,7 +241,7 @@ func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) err
 
 // refill opens a provision for each device that is due.
 func (r *rekeyer) refill(ctx context.Context, st api.Status) (State, error) {
-	due, waiting, err := verify.DueRefills(st, r.WithoutEscrow)
+	due, waiting, err := verify.NextToReprovision(st, r.WithoutEscrow)
 	state := State{Step: api.RekeyRefill, Waiting: waiting}
 	for _, d := range due {
 		c, err := r.provision(ctx, st, d)

@@ -20,7 +20,7 @@ import (
 func (v *Verbs) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		check := func(o *fsm.CeremonyRequest) error {
-			return verify.Sharing(o, v.Trust.Members(), verify.ShareSet{Threshold: q.Threshold})
+			return verify.DealingPlan(o, v.Trust.Members(), verify.SharingSpec{MinThreshold: q.Threshold})
 		}
 		checkEarlier := v.sameThreshold(ctx, q.Threshold)
 		send := sending(v.Client.DKEKCreate, q)
@@ -44,8 +44,8 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 			return intent{}, err
 		}
 		check := func(o *fsm.CeremonyRequest) error {
-			want := verify.ShareSet{Threshold: q.Threshold, Files: q.At}
-			if err := verify.Sharing(o, v.Trust.Members(), want); err != nil {
+			want := verify.SharingSpec{MinThreshold: q.Threshold, ShareFiles: q.At}
+			if err := verify.DealingPlan(o, v.Trust.Members(), want); err != nil {
 				return err
 			}
 			if o.Plan.KCV != kcv {
@@ -81,9 +81,9 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 			return intent{}, err
 		}
 		q.Holders, q.At = ids, files
-		want := verify.ShareSet{Holders: holders, Threshold: q.Threshold, Files: files}
-		want.Change.Retires = q.Retire
-		check := func(o *fsm.CeremonyRequest) error { return verify.Sharing(o, v.Trust.Members(), want) }
+		want := verify.SharingSpec{Holders: holders, MinThreshold: q.Threshold, ShareFiles: files}
+		want.Change.RetiredKCV = q.Retire
+		check := func(o *fsm.CeremonyRequest) error { return verify.DealingPlan(o, v.Trust.Members(), want) }
 		checkEarlier := v.sameThreshold(ctx, q.Threshold)
 		send := sending(v.Client.DKEKReshare, q)
 		return intent{
@@ -165,7 +165,7 @@ func (v *Verbs) ExportDKEK(ctx context.Context, q api.ExportDKEKRequest) (api.Ce
 			return intent{}, err
 		}
 		q.Holders = ids
-		check := func(o *fsm.CeremonyRequest) error { return verify.Quorum(o, holders) }
+		check := func(o *fsm.CeremonyRequest) error { return verify.ExportHolders(o, holders) }
 		send := sending(v.Client.DKEKExport, q)
 		return intent{kind: fsm.CeremonyExport, terms: q.CeremonyTerms, send: send, check: check}, nil
 	})

@@ -56,7 +56,7 @@ func SendGuarded[R verify.GuardedRequest, A any](
 		answer, err = send(ctx, request)
 		return err
 	}
-	err = v.Approver.SendGuarded(ctx, sendRequest, func(p *fsm.Permit) bool { return verify.PermitsOnly(p, request) })
+	err = v.Approver.SendGuarded(ctx, sendRequest, func(p *fsm.Permit) bool { return verify.PermitMatches(p, request) })
 	return answer, err
 }
 

@@ -15,9 +15,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// KeyPolicy returns an error unless an Open makes just the change of a request. The former policy in it
+// KeyPolicyChange returns an error unless an Open makes just the change of a request. The former policy in it
 // is not verified, but the state refuses the change if that is wrong.
-func KeyPolicy(o *fsm.CeremonyRequest, request api.KeySetRequest) error {
+func KeyPolicyChange(o *fsm.CeremonyRequest, request api.KeySetRequest) error {
 	var parseErr error
 	parse := func(texts []string) (all []dkek.Fingerprint) {
 		for _, text := range texts {
@@ -62,7 +62,7 @@ func KeyImport(o *fsm.CeremonyRequest, asked api.PrivateImportRequest) error {
 	switch i := o.Import; {
 	case i.Name != asked.Name || string(i.Type) != asked.Type || !slices.EqualFunc(i.Keys, asked.Keys, same):
 		return fmt.Errorf("the node would import other keys, as %.128s", i.Name)
-	case !hasSettings(i, asked):
+	case !importSettingsMatch(i, asked):
 		return errors.New("the node would give the key other settings")
 	case asked.Node != "" && recipients[0].Node.Node.String() != asked.Node:
 		return fmt.Errorf("the keys would go to node %s", recipients[0].Node.Node)
@@ -70,8 +70,8 @@ func KeyImport(o *fsm.CeremonyRequest, asked api.PrivateImportRequest) error {
 	return nil
 }
 
-// hasSettings reports whether an import gives the key the settings that were asked for.
-func hasSettings(i *fsm.ImportTerms, asked api.PrivateImportRequest) bool {
+// importSettingsMatch reports whether an import gives the key the settings that were asked for.
+func importSettingsMatch(i *fsm.ImportTerms, asked api.PrivateImportRequest) bool {
 	labels, clients, usage := map[string]string{}, []string{}, []api.Verb{}
 	for _, l := range i.Labels {
 		labels[l.Key] = l.Value

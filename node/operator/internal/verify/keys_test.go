@@ -21,7 +21,7 @@ func TestKeySetSignsOnlyWhatWasAskedFor(t *testing.T) {
 		change.Before.Clients, change.After.Clients = []dkek.Fingerprint{{1}}, []dkek.Fingerprint{{1}, {2}}
 		lie(change)
 		open := &fsm.CeremonyRequest{Kind: fsm.CeremonyKeyPolicy, KeyPolicy: change}
-		if err := KeyPolicy(open, request); (err == nil) != (name == "") {
+		if err := KeyPolicyChange(open, request); (err == nil) != (name == "") {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
@@ -41,7 +41,7 @@ func TestANodeCannotChangeTheSettingsOfAnImport(t *testing.T) {
 	} {
 		terms := fsm.ImportTerms{Usage: fsm.Sign, Labels: []fsm.Label{{Key: "a", Value: "b"}}}
 		terms.Policy = fsm.KeyPolicy{Copies: 2, Clients: []dkek.Fingerprint{client}}
-		if change(&terms); hasSettings(&terms, asked) != (changed == "") {
+		if change(&terms); importSettingsMatch(&terms, asked) != (changed == "") {
 			t.Errorf("with other %q", changed)
 		}
 	}

@@ -22,29 +22,29 @@ type GuardedRequest interface {
 		api.TokenCreateRequest | api.KeyDeleteRequest | api.MemberRemoveRequest | api.WipeRequest | api.AsideRequest
 }
 
-// PermitsOnly reports whether a permit is for this request and nothing more. What a client had before is not
+// PermitMatches reports whether a permit is for this request and nothing more. What a client had before is not
 // verified, but the state refuses the change if that is wrong.
-func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
+func PermitMatches[R GuardedRequest](p *fsm.Permit, request R) bool {
 	switch q := any(request).(type) {
 	case api.ClientAddRequest:
-		return p.Client != nil && p.Before == nil && isRequestedClient(p.Client, q)
+		return p.Client != nil && p.Before == nil && newClientMatches(p.Client, q)
 	case api.ClientSetRequest:
-		if !changesClient(p, q.Client) {
+		if !updatesSameClient(p, q.Client) {
 			return false
 		}
 		ends := p.Before.Ends
 		if q.Forever {
 			ends = 0
 		}
-		return hasEnd(p.Client, ends, q.EndsAt, q.ValidForSeconds) &&
+		return clientExpiryMatches(p.Client, ends, q.EndsAt, q.ValidForSeconds) &&
 			p.Client.Login.Equal(p.Before.Login.With((*fsm.LoginChange)(q.Login))) &&
-			hasLimits(p.Client, p.Before.Limits, q.Limits...) &&
-			isEditedList(p.Client.Prefixes, p.Before.Prefixes, q.Prefixes, q.RemovePrefixes, q.AddPrefixes) &&
-			isEditedList(p.Client.Verbs.Names(), p.Before.Verbs.Names(), q.Verbs, q.RemoveVerbs, q.AddVerbs)
+			limitsMatch(p.Client, p.Before.Limits, q.Limits...) &&
+			editedListMatches(p.Client.Prefixes, p.Before.Prefixes, q.Prefixes, q.RemovePrefixes, q.AddPrefixes) &&
+			editedListMatches(p.Client.Verbs.Names(), p.Before.Verbs.Names(), q.Verbs, q.RemoveVerbs, q.AddVerbs)
 	case api.ClientLimitRequest:
-		return PermitsOnly(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{q.Limit}})
+		return PermitMatches(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{q.Limit}})
 	case api.ClientUnlimitRequest:
-		return PermitsOnly(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{{Keys: q.Keys}}})
+		return PermitMatches(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{{Keys: q.Keys}}})
 	case api.TokenCreateRequest:
 		return p.Covers(&fsm.Permit{By: p.By, Token: &fsm.TokenTerms{Name: q.Name, Seconds: q.ExpiresSeconds}})
 	case api.KeyDeleteRequest:
@@ -54,24 +54,24 @@ func PermitsOnly[R GuardedRequest](p *fsm.Permit, request R) bool {
 	case api.MemberRemoveRequest:
 		return q.AcceptLoss && p.Remove != nil && p.Remove.Node.String() == q.Node
 	case api.WipeRequest:
-		return permitsOrder(p, q.Statement)
+		return permitMatchesDeviceCommand(p, q.Statement)
 	case api.AsideRequest:
-		return permitsOrder(p, q.Statement)
+		return permitMatchesDeviceCommand(p, q.Statement)
 	}
 	return false
 }
 
-// isRequestedClient reports whether a new client has exactly the identity and the rights of a request.
-func isRequestedClient(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
-	sameClient := hasCredential(c, q) && hasEnd(c, 0, q.EndsAt, q.ValidForSeconds) &&
+// newClientMatches reports whether a new client has exactly the identity and the rights of a request.
+func newClientMatches(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
+	sameClient := credentialMatches(c, q) && clientExpiryMatches(c, 0, q.EndsAt, q.ValidForSeconds) &&
 		c.Name == q.Name && string(c.Role) == string(q.Role)
 	return sameClient && wire.SameSet(c.Prefixes, q.Prefixes) && wire.SameSet(c.Verbs.Names(), q.Verbs) &&
-		hasLimits(c, nil, q.Limits...)
+		limitsMatch(c, nil, q.Limits...)
 }
 
-// hasCredential reports whether a client has the key, token or login of a request. fsm.ParseCeremonyRequest has checked that a
+// credentialMatches reports whether a client has the key, token or login of a request. fsm.ParseCeremonyRequest has checked that a
 // new login's fingerprint is that of its binding.
-func hasCredential(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
+func credentialMatches(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
 	switch {
 	case c.Auth != fsm.ClientAuth(q.Auth):
 		return false
@@ -83,8 +83,8 @@ func hasCredential(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
 	return c.Fingerprint == fsm.FingerprintOf(publickey.Standard(q.Public))
 }
 
-// hasEnd reports whether a client has the end that a request gives as a time or a duration, or else the default one.
-func hasEnd(c *fsm.ClientPermissions, byDefault int64, at *time.Time, seconds int64) bool {
+// clientExpiryMatches reports whether a client has the end that a request gives as a time or a duration, or else the default one.
+func clientExpiryMatches(c *fsm.ClientPermissions, byDefault int64, at *time.Time, seconds int64) bool {
 	ends := byDefault
 	if at != nil {
 		ends = at.UnixMilli()
@@ -94,8 +94,8 @@ func hasEnd(c *fsm.ClientPermissions, byDefault int64, at *time.Time, seconds in
 	return c.Ends == ends && c.ValidFor == seconds*1000
 }
 
-// isEditedList reports whether after is before with the changes of a request to set a client's rights.
-func isEditedList[T ~string](after, before []string, replace, remove, add []T) bool {
+// editedListMatches reports whether after is before with the changes of a request to set a client's rights.
+func editedListMatches[T ~string](after, before []string, replace, remove, add []T) bool {
 	want := slices.Clone(replace)
 	if len(replace) == 0 {
 		for _, x := range before {
@@ -106,8 +106,8 @@ func isEditedList[T ~string](after, before []string, replace, remove, add []T) b
 	return wire.SameSet(after, append(want, add...))
 }
 
-// changesClient reports whether a permit keeps the identity and the role of the client of this name or fingerprint.
-func changesClient(p *fsm.Permit, client string) bool {
+// updatesSameClient reports whether a permit keeps the identity and the role of the client of this name or fingerprint.
+func updatesSameClient(p *fsm.Permit, client string) bool {
 	old, next := p.Before, p.Client
 	if old == nil || next == nil {
 		return false
@@ -117,9 +117,9 @@ func changesClient(p *fsm.Permit, client string) bool {
 		next.Role == old.Role && next.Auth == old.Auth
 }
 
-// hasLimits reports whether a client has the former limits with some changes. A change with neither a count nor
+// limitsMatch reports whether a client has the former limits with some changes. A change with neither a count nor
 // hours removes its limit.
-func hasLimits(c *fsm.ClientPermissions, former []fsm.UseLimit, changes ...api.Limit) bool {
+func limitsMatch(c *fsm.ClientPermissions, former []fsm.UseLimit, changes ...api.Limit) bool {
 	texts := func(limits []fsm.UseLimit) map[string]string {
 		byKeys := map[string]string{}
 		for _, l := range limits {
@@ -137,14 +137,14 @@ func hasLimits(c *fsm.ClientPermissions, former []fsm.UseLimit, changes ...api.L
 	return maps.Equal(texts(c.Limits), wanted)
 }
 
-// permitsOrder reports whether a permit is for the encoded fsm.DeviceStatement of a request.
-func permitsOrder(p *fsm.Permit, statement []byte) bool {
+// permitMatchesDeviceCommand reports whether a permit is for the encoded fsm.DeviceStatement of a request.
+func permitMatchesDeviceCommand(p *fsm.Permit, statement []byte) bool {
 	var order fsm.DeviceStatement
 	return fsm.Signed{Statement: statement}.DecodeUnverified(&order) == nil && order.Permit(p.By).Covers(p)
 }
 
-// Policy checks that a proposal has the policy that was shown.
-func Policy(want api.Policy, proposal *fsm.Proposal) error {
+// ProposedPolicy checks that a proposal has the policy that was shown.
+func ProposedPolicy(want api.Policy, proposal *fsm.Proposal) error {
 	if proposal.EndsRebuild && !describe.EndsRebuild(want) {
 		return errors.New("the node proposes to end the rebuild, which you did not ask for")
 	}

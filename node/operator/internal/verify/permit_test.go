@@ -27,25 +27,25 @@ func TestOwnApprovalIsOnlyForTheRequest(t *testing.T) {
 	limited.Limits = []api.Limit{apiform.Limit(a)}
 	deletion := api.KeyDeleteRequest{Key: "k@1", AfterSeconds: new(int64)}
 	for name, c := range map[string]struct{ got, want bool }{
-		"the client":  {PermitsOnly(&fsm.Permit{Client: app(fsm.Sign)}, add), true},
-		"more verbs":  {PermitsOnly(&fsm.Permit{Client: app(fsm.AllVerbs)}, add), false},
-		"another key": {PermitsOnly(&fsm.Permit{Client: app(fsm.Sign)}, other), false},
-		"its limit":   {PermitsOnly(&fsm.Permit{Client: app(fsm.Sign, a)}, limited), true},
-		"no limit":    {PermitsOnly(&fsm.Permit{Client: app(fsm.Sign)}, limited), false},
-		"a token":     {PermitsOnly(&fsm.Permit{Token: &fsm.TokenTerms{}}, add), false},
-		"the verb": {PermitsOnly(&fsm.Permit{Client: app(fsm.Sign | fsm.List), Before: app(fsm.Sign)}, set),
+		"the client":  {PermitMatches(&fsm.Permit{Client: app(fsm.Sign)}, add), true},
+		"more verbs":  {PermitMatches(&fsm.Permit{Client: app(fsm.AllVerbs)}, add), false},
+		"another key": {PermitMatches(&fsm.Permit{Client: app(fsm.Sign)}, other), false},
+		"its limit":   {PermitMatches(&fsm.Permit{Client: app(fsm.Sign, a)}, limited), true},
+		"no limit":    {PermitMatches(&fsm.Permit{Client: app(fsm.Sign)}, limited), false},
+		"a token":     {PermitMatches(&fsm.Permit{Token: &fsm.TokenTerms{}}, add), false},
+		"the verb": {PermitMatches(&fsm.Permit{Client: app(fsm.Sign | fsm.List), Before: app(fsm.Sign)}, set),
 			true},
-		"all verbs": {PermitsOnly(&fsm.Permit{Client: app(fsm.AllVerbs), Before: app(fsm.Sign)}, set), false},
-		"the limit": {PermitsOnly(&fsm.Permit{Client: app(fsm.Sign, b), Before: app(fsm.Sign, a, b)}, lift),
+		"all verbs": {PermitMatches(&fsm.Permit{Client: app(fsm.AllVerbs), Before: app(fsm.Sign)}, set), false},
+		"the limit": {PermitMatches(&fsm.Permit{Client: app(fsm.Sign, b), Before: app(fsm.Sign, a, b)}, lift),
 			true},
-		"both limits": {PermitsOnly(&fsm.Permit{Client: app(fsm.Sign), Before: app(fsm.Sign, a, b)}, lift),
+		"both limits": {PermitMatches(&fsm.Permit{Client: app(fsm.Sign), Before: app(fsm.Sign, a, b)}, lift),
 			false},
-		"the limit and more": {PermitsOnly(&fsm.Permit{Client: app(fsm.AllVerbs), Before: app(fsm.Sign, a)}, lift),
+		"the limit and more": {PermitMatches(&fsm.Permit{Client: app(fsm.AllVerbs), Before: app(fsm.Sign, a)}, lift),
 			false},
-		"the version": {PermitsOnly(&fsm.Permit{Delete: &fsm.KeyUse{Name: "k", N: 1, After: 1}}, deletion),
+		"the version": {PermitMatches(&fsm.Permit{Delete: &fsm.KeyUse{Name: "k", N: 1, After: 1}}, deletion),
 			true},
-		"all versions": {PermitsOnly(&fsm.Permit{Delete: &fsm.KeyUse{Name: "k", After: 1}}, deletion), false},
-		"a longer token": {PermitsOnly(&fsm.Permit{Token: &fsm.TokenTerms{Seconds: 7200}},
+		"all versions": {PermitMatches(&fsm.Permit{Delete: &fsm.KeyUse{Name: "k", After: 1}}, deletion), false},
+		"a longer token": {PermitMatches(&fsm.Permit{Token: &fsm.TokenTerms{Seconds: 7200}},
 			api.TokenCreateRequest{ExpiresSeconds: 3600}), false},
 	} {
 		if c.got != c.want {
@@ -68,18 +68,18 @@ func TestOwnApprovalIsOnlyForTheKindAndEnd(t *testing.T) {
 	otherToken, otherLogin := token, login
 	otherToken.Fingerprint, otherLogin.Login = "00", &api.LoginBinding{Issuer: "j"}
 	for name, c := range map[string]struct{ got, want bool }{
-		"the token":     {PermitsOnly(permit(fsm.AuthToken, 0, 1000), token), true},
-		"another token": {PermitsOnly(permit(fsm.AuthToken, 0, 1000), otherToken), false},
-		"another kind":  {PermitsOnly(permit(fsm.AuthKey, 0, 1000), token), false},
-		"no end":        {PermitsOnly(permit(fsm.AuthToken, 0, 0), token), false},
-		"the login":     {PermitsOnly(permit(fsm.AuthLogin, 0, 0), login), true},
-		"another login": {PermitsOnly(permit(fsm.AuthLogin, 0, 0), otherLogin), false},
-		"the end stays": {PermitsOnly(moved(5, 0), api.ClientSetRequest{}), true},
-		"it goes":       {PermitsOnly(moved(0, 0), api.ClientSetRequest{}), false},
-		"forever":       {PermitsOnly(moved(0, 0), api.ClientSetRequest{Forever: true}), true},
-		"the time":      {PermitsOnly(moved(9, 0), api.ClientSetRequest{EndsAt: &at}), true},
-		"a later time":  {PermitsOnly(moved(10, 0), api.ClientSetRequest{EndsAt: &at}), false},
-		"the duration":  {PermitsOnly(moved(0, 1000), api.ClientSetRequest{ValidForSeconds: 1}), true},
+		"the token":     {PermitMatches(permit(fsm.AuthToken, 0, 1000), token), true},
+		"another token": {PermitMatches(permit(fsm.AuthToken, 0, 1000), otherToken), false},
+		"another kind":  {PermitMatches(permit(fsm.AuthKey, 0, 1000), token), false},
+		"no end":        {PermitMatches(permit(fsm.AuthToken, 0, 0), token), false},
+		"the login":     {PermitMatches(permit(fsm.AuthLogin, 0, 0), login), true},
+		"another login": {PermitMatches(permit(fsm.AuthLogin, 0, 0), otherLogin), false},
+		"the end stays": {PermitMatches(moved(5, 0), api.ClientSetRequest{}), true},
+		"it goes":       {PermitMatches(moved(0, 0), api.ClientSetRequest{}), false},
+		"forever":       {PermitMatches(moved(0, 0), api.ClientSetRequest{Forever: true}), true},
+		"the time":      {PermitMatches(moved(9, 0), api.ClientSetRequest{EndsAt: &at}), true},
+		"a later time":  {PermitMatches(moved(10, 0), api.ClientSetRequest{EndsAt: &at}), false},
+		"the duration":  {PermitMatches(moved(0, 1000), api.ClientSetRequest{ValidForSeconds: 1}), true},
 	} {
 		if c.got != c.want {
 			t.Errorf("%s: %v", name, c.got)
@@ -90,7 +90,7 @@ func TestOwnApprovalIsOnlyForTheKindAndEnd(t *testing.T) {
 func TestOwnApprovalIsOnlyForTheFingerprint(t *testing.T) {
 	q := api.ClientAddRequest{Fingerprint: fsm.FingerprintOf([]byte("key")).String()}
 	for _, key := range []string{"key", "another", ""} {
-		if PermitsOnly(&fsm.Permit{Client: &fsm.ClientPermissions{Fingerprint: fsm.FingerprintOf([]byte(key))}}, q) != (key == "key") {
+		if PermitMatches(&fsm.Permit{Client: &fsm.ClientPermissions{Fingerprint: fsm.FingerprintOf([]byte(key))}}, q) != (key == "key") {
 			t.Errorf("wrong for %q", key)
 		}
 	}
@@ -100,7 +100,7 @@ func TestOnlyAnExplicitRequestEndsARebuild(t *testing.T) {
 	want := apiform.Policy(fsm.Policy{})
 	for i, asked := range []*bool{nil, new(true), new(false)} {
 		for j, p := range []*fsm.Proposal{{Policy: fsm.Policy{Rebuilding: true}}, {EndsRebuild: true}} {
-			if want.Rebuilding = asked; (Policy(want, p) == nil) != (i == j+1) {
+			if want.Rebuilding = asked; (ProposedPolicy(want, p) == nil) != (i == j+1) {
 				t.Errorf("wrong for request %d and proposal %d", i, j)
 			}
 		}
@@ -115,7 +115,7 @@ func TestOwnApprovalIsOnlyForTheIssuersKeys(t *testing.T) {
 	for i, change := range []*api.LoginChange{
 		{Keys: [][]byte{{1}}}, nil, {Keys: [][]byte{{2}}}, {Keys: [][]byte{{1}}, SessionSeconds: new(int64(60))},
 	} {
-		if PermitsOnly(p, api.ClientSetRequest{Login: change}) != (i == 0) {
+		if PermitMatches(p, api.ClientSetRequest{Login: change}) != (i == 0) {
 			t.Errorf("wrong for %+v", change)
 		}
 	}
@@ -123,11 +123,11 @@ func TestOwnApprovalIsOnlyForTheIssuersKeys(t *testing.T) {
 
 func TestTheEndOfRequiredAuditingMustBeRequested(t *testing.T) {
 	want, proposal := apiform.Policy(fsm.Policy{}), &fsm.Proposal{EndsRequireAudit: true}
-	if Policy(want, proposal) == nil {
+	if ProposedPolicy(want, proposal) == nil {
 		t.Error("a request that omits the setting turns it off")
 	}
 	want.RequireAudit = new(false)
-	if err := Policy(want, proposal); err != nil {
+	if err := ProposedPolicy(want, proposal); err != nil {
 		t.Error(err)
 	}
 }

@@ -25,44 +25,44 @@ func SharesNotLost(st api.Status) error {
 	return nil
 }
 
-// NoLostDevice returns an error if one of the members that get the DKEK uses a device which is recorded as lost,
+// NoLostDeviceGetsDKEK returns an error if one of the members that get the DKEK uses a device which is recorded as lost,
 // unless the reason of the step declares that record false.
-func NoLostDevice(st api.Status, reason string, getsDKEK func(id string) bool) error {
+func NoLostDeviceGetsDKEK(st api.Status, reason string, getsDKEK func(id string) bool) error {
 	for _, d := range st.Devices {
 		if !getsDKEK(d.Node) {
 			continue
 		}
-		if err := NotLost(safety.LostDevicesOf(st), d.Name, d.Serial, reason); err != nil {
+		if err := DeviceNotLost(safety.LostDevicesOf(st), d.Name, d.Serial, reason); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// NotLost is [safety.LostDevices.Check], with the guard and the remedy in its error.
-func NotLost(lost safety.LostDevices, member, serial, reason string) error {
+// DeviceNotLost is [safety.LostDevices.Check], with the guard and the remedy in its error.
+func DeviceNotLost(lost safety.LostDevices, member, serial, reason string) error {
 	if err := lost.Check(member, serial, reason); err != nil {
 		return session.Block(session.GuardOrder, safety.LostDeviceRemedy(member, serial), err)
 	}
 	return nil
 }
 
-// StopsForEscrow reports whether the rekey stands before a refill, and waits for files of the new DKEK.
-func StopsForEscrow(now *api.Rekey) bool {
+// IsRekeyAwaitingEscrow reports whether the rekey stands before a refill, and waits for files of the new DKEK.
+func IsRekeyAwaitingEscrow(now *api.Rekey) bool {
 	return now.Step == api.RekeyRefill && now.EscrowDue
 }
 
-// DueRefills returns the devices to refill now: all working software devices, or else the next card or token. While
+// NextToReprovision returns the devices to refill now: all working software devices, or else the next card or token. While
 // an earlier card or token still loads its keys, none is due, and waiting says why.
-func DueRefills(st api.Status, withoutEscrow bool) (due []safety.Device, waiting string, err error) {
-	if StopsForEscrow(st.DKEK.Rekey) && !withoutEscrow {
+func NextToReprovision(st api.Status, withoutEscrow bool) (due []safety.Device, waiting string, err error) {
+	if IsRekeyAwaitingEscrow(st.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.Block(session.GuardEscrow,
 			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup, and keep the former files "+
 				"until then. Then run nodectl dkek rekey again; --without-escrow goes on without",
 			errors.New("people have files of the former DKEK only, and those open no backup that is made after "+
 				"the last refill. No key can be made or rotated until the rekey goes on"))
 	}
-	refills := RefillsOf(st)
+	refills := ClassifyForReprovision(st)
 	switch {
 	case refills.Software != nil:
 		return refills.Software, "", nil
@@ -70,14 +70,14 @@ func DueRefills(st api.Status, withoutEscrow bool) (due []safety.Device, waiting
 		return nil, "", session.Block(session.GuardDevices, "do what that says, and run this again",
 			errors.New(strings.Join(refills.Unavailable, "; ")))
 	}
-	if waiting, err = Loading(st); err != nil || waiting != "" {
+	if waiting, err = KeyLoadingProgress(st); err != nil || waiting != "" {
 		return nil, waiting, err
 	}
 	return refills.Hardware[:1], "", nil
 }
 
-// RefillsOf orders the refills by what a status says about the devices. The nodes check for outages themselves.
-func RefillsOf(st api.Status) safety.Refills {
+// ClassifyForReprovision orders the refills by what a status says about the devices. The nodes check for outages themselves.
+func ClassifyForReprovision(st api.Status) safety.Refills {
 	kcv := func(text string) (parsed dkek.KCV) {
 		decoded, _ := hex.DecodeString(text) // a device without a DKEK has none
 		copy(parsed[:], decoded)
@@ -96,10 +96,10 @@ func RefillsOf(st api.Status) safety.Refills {
 	return facts.Refills()
 }
 
-// Loading says which card or token is still loading its keys. It returns an error if one is blank or has refused
+// KeyLoadingProgress says which card or token is still loading its keys. It returns an error if one is blank or has refused
 // keys, so that no further one is erased.
-func Loading(st api.Status) (string, error) {
-	refills := RefillsOf(st)
+func KeyLoadingProgress(st api.Status) (string, error) {
+	refills := ClassifyForReprovision(st)
 	if refills.Failures != nil {
 		return "", session.Block(session.GuardDevices, "do what that says, and run this again; "+
 			"nodectl device replace --node NODE --reason TEXT refills another one all the same",
@@ -108,22 +108,22 @@ func Loading(st api.Status) (string, error) {
 	return strings.Join(refills.Loading, "; "), nil
 }
 
-// IsEscrowStop returns a predicate that matches the warning that a rekey will stop until there is a new escrow.
-func IsEscrowStop(found api.RekeyCheck) func(text string) bool {
+// EscrowDueMatcher returns a predicate that matches the warning that a rekey will stop until there is a new escrow.
+func EscrowDueMatcher(found api.RekeyCheck) func(text string) bool {
 	return func(text string) bool { return causes.OfWarning(found.WarningCauses, "", text) == api.CauseEscrowDue }
 }
 
-// NoEscrowStop returns an error if a rekey would stop because people have escrow or share files of the former DKEK.
-func NoEscrowStop(found api.RekeyCheck, which string) error {
-	if slices.ContainsFunc(slices.Concat(found.Obstacles, found.Warnings), IsEscrowStop(found)) {
-		return NeedsEscrow("people", which)
+// NoEscrowDue returns an error if a rekey would stop because people have escrow or share files of the former DKEK.
+func NoEscrowDue(found api.RekeyCheck, which string) error {
+	if slices.ContainsFunc(slices.Concat(found.Obstacles, found.Warnings), EscrowDueMatcher(found)) {
+		return EscrowRequiredError("people", which)
 	}
 	return nil
 }
 
-// NeedsEscrow returns the error for a rekey without an escrow, where these people have files of the "stolen" or
+// EscrowRequiredError returns the error for a rekey without an escrow, where these people have files of the "stolen" or
 // "former" DKEK.
-func NeedsEscrow(people, which string) error {
+func EscrowRequiredError(people, which string) error {
 	return session.Block(session.GuardEscrow,
 		"add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
 		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the %s one", people, which))

@@ -32,7 +32,7 @@ func TestWhichCardIsErasedNext(t *testing.T) {
 	} {
 		now := &api.Rekey{Step: api.RekeyRefill, FormerKCV: former, FormerThreshold: 2, EscrowDue: row.escrowDue}
 		st := api.Status{DKEK: api.DKEK{KCV: present, Rekey: now}, Devices: []api.Device{old, row.other}}
-		due, _, err := DueRefills(st, row.withoutEscrow)
+		due, _, err := NextToReprovision(st, row.withoutEscrow)
 		stopped := &session.Blocked{}
 		if errors.As(err, &stopped); len(due) != row.due || stopped.Guard != row.guard {
 			t.Errorf("%s: %d are due: %v", name, len(due), err)

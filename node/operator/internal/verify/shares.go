@@ -13,25 +13,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ShareSet is the sharing that a create or reshare is asked for.
-type ShareSet struct {
-	Holders   []api.Endpoint   // nil is all members
-	Threshold int              // the lowest that is accepted; a majority is needed in any case
-	Files     []api.ImportPart // where share files are entered, by ID
-	Change    DKEKChange
+// SharingSpec is the sharing that a create or reshare is asked for.
+type SharingSpec struct {
+	Holders      []api.Endpoint   // nil is all members
+	MinThreshold int              // the lowest that is accepted; a majority is needed in any case
+	ShareFiles   []api.ImportPart // where share files are entered, by ID
+	Change       DKEKChange
 }
 
 // DKEKChange is what a reshare does to the DKEK itself. Zero is nothing.
 type DKEKChange struct {
-	Replaces bool
-	Retires  string // the check value of the former DKEK
+	Rekey      bool
+	RetiredKCV string // the check value of the former DKEK
 }
 
-// Sharing checks the plan of a create or reshare. Without the check a node could have all shares dealt to itself.
-func Sharing(o *fsm.CeremonyRequest, members []api.Endpoint, want ShareSet) error {
-	planned := DKEKChange{Replaces: o.Plan.IsRekey()}
+// DealingPlan checks the plan of a create or reshare. Without the check a node could have all shares dealt to itself.
+func DealingPlan(o *fsm.CeremonyRequest, members []api.Endpoint, want SharingSpec) error {
+	planned := DKEKChange{Rekey: o.Plan.IsRekey()}
 	if o.Retire != (dkek.KCV{}) {
-		planned.Retires = o.Retire.String()
+		planned.RetiredKCV = o.Retire.String()
 	}
 	if planned != want.Change {
 		return errors.New("the node would replace or retire the DKEK otherwise than was asked for")
@@ -39,13 +39,13 @@ func Sharing(o *fsm.CeremonyRequest, members []api.Endpoint, want ShareSet) erro
 	if want.Holders == nil {
 		want.Holders = members
 	}
-	if err := checkHolders(o.Plan.Holders, o.Plan.Threshold, want.Holders, want.Threshold); err != nil {
+	if err := checkHolders(o.Plan.Holders, o.Plan.Threshold, want.Holders, want.MinThreshold); err != nil {
 		return err
 	}
 	// A node that supplied share files for a create would know the DKEK. At a reshare they would mark it as imported.
 	switch {
-	case len(want.Files) > 0:
-		return checkFiles(o, members, want.Files)
+	case len(want.ShareFiles) > 0:
+		return checkShareFileCounts(o, members, want.ShareFiles)
 	case len(o.Files) == 0:
 		return nil
 	case o.Kind == fsm.CeremonyReshare:
@@ -74,8 +74,8 @@ func checkHolders(got []dkek.Holder, threshold int, want []api.Endpoint, minimum
 	return nil
 }
 
-// checkFiles checks that exactly these numbers of share files are entered at these members, and none at others.
-func checkFiles(o *fsm.CeremonyRequest, members []api.Endpoint, parts []api.ImportPart) error {
+// checkShareFileCounts checks that exactly these numbers of share files are entered at these members, and none at others.
+func checkShareFileCounts(o *fsm.CeremonyRequest, members []api.Endpoint, parts []api.ImportPart) error {
 	got, files := map[string]int{}, map[string]int{}
 	for _, part := range parts {
 		files[part.Node] = part.Files
@@ -95,8 +95,8 @@ func checkFiles(o *fsm.CeremonyRequest, members []api.Endpoint, parts []api.Impo
 	return nil
 }
 
-// Successor checks the reshare that follows a provision: it must drop only replaced, or be absent if that is zero.
-func Successor(o *fsm.CeremonyRequest, members []api.Endpoint, replaced api.Endpoint) error {
+// SuccessorReshare checks the reshare that follows a provision: it must drop only replaced, or be absent if that is zero.
+func SuccessorReshare(o *fsm.CeremonyRequest, members []api.Endpoint, replaced api.Endpoint) error {
 	switch {
 	case replaced.ID == "" && o.Successor == nil:
 		return nil
@@ -156,8 +156,8 @@ func Escrow(e *fsm.Escrow, request api.EscrowRequest) error {
 	return nil
 }
 
-// Quorum checks that the holders which were named write the files of an export. With nil, the node chooses them.
-func Quorum(o *fsm.CeremonyRequest, holders []api.Endpoint) error {
+// ExportHolders checks that the holders which were named write the files of an export. With nil, the node chooses them.
+func ExportHolders(o *fsm.CeremonyRequest, holders []api.Endpoint) error {
 	for _, m := range holders {
 		if !slices.ContainsFunc(o.Quorum, func(id dkek.NodeID) bool { return id.String() == m.ID }) {
 			return fmt.Errorf("the node leaves %s out", m.Name)

@@ -22,10 +22,10 @@ func TestWriterAndCheckerAreNotSwapped(t *testing.T) {
 func TestShareFilesThatWereNotAskedForAreRefused(t *testing.T) {
 	holder := dkek.Holder{Node: dkek.NodeID{1}}
 	plan := &dkek.Plan{Holders: []dkek.Holder{holder}, Threshold: 1}
-	want := ShareSet{Holders: []api.Endpoint{{ID: holder.Node.String()}}}
+	want := SharingSpec{Holders: []api.Endpoint{{ID: holder.Node.String()}}}
 	for _, files := range [][]int{nil, {1}} {
 		open := &fsm.CeremonyRequest{Kind: fsm.CeremonyCreate, Plan: plan, Files: files}
-		if err := Sharing(open, nil, want); (err == nil) != (files == nil) {
+		if err := DealingPlan(open, nil, want); (err == nil) != (files == nil) {
 			t.Errorf("with the files %v: %v", files, err)
 		}
 	}

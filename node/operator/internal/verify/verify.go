@@ -16,9 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Pins returns an error unless an Open is of the ceremony with this ID, of the pinned cluster and operator
+// AgainstClusterFile returns an error unless an Open is of the ceremony with this ID, of the pinned cluster and operator
 // set, and names nodes only with the keys that the cluster file has for them.
-func Pins(pins *trust.Store, set fsm.OperatorSet, id string, o *fsm.CeremonyRequest) error {
+func AgainstClusterFile(pins *trust.Store, set fsm.OperatorSet, id string, o *fsm.CeremonyRequest) error {
 	switch {
 	case o.Ceremony.String() != id:
 		return fmt.Errorf("the bytes to sign are of ceremony %s, not %.40s", o.Ceremony, id)
@@ -59,8 +59,8 @@ func Pins(pins *trust.Store, set fsm.OperatorSet, id string, o *fsm.CeremonyRequ
 	return nil
 }
 
-// NotEnded returns an error if a ceremony is done or has failed.
-func NotEnded(c api.Ceremony) error {
+// CeremonyNotEnded returns an error if a ceremony is done or has failed.
+func CeremonyNotEnded(c api.Ceremony) error {
 	if wire.HasEnded(c) {
 		return hints.With("nodectl ceremony list has those that are open",
 			fmt.Errorf("ceremony %s has ended: %s", c.ID, describe.State(c)))
@@ -79,16 +79,16 @@ func Equal[T comparable](what string, got, want T) error {
 // ExpiryError means that a ceremony expires at another time than was asked for. Some clock is wrong, or a
 // node lies about the time.
 type ExpiryError struct {
-	text string
-	over time.Duration // how much longer it lasts than was asked for
+	message string
+	excess  time.Duration // how much longer it lasts than was asked for
 }
 
-func (e *ExpiryError) Error() string { return e.text }
+func (e *ExpiryError) Error() string { return e.message }
 
 // NotExpired returns an error if the ceremony has expired by this machine's clock.
 func NotExpired(o *fsm.CeremonyRequest, skew time.Duration) error {
 	if late := time.Since(time.UnixMilli(o.Expires)); late > skew {
-		return &ExpiryError{text: fmt.Sprintf("it expired at %s, %s ago by this machine's clock",
+		return &ExpiryError{message: fmt.Sprintf("it expired at %s, %s ago by this machine's clock",
 			words.Time(time.UnixMilli(o.Expires)), words.Duration(late.Round(time.Second)))}
 	}
 	return nil
@@ -100,7 +100,7 @@ func Expiry(o *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
 	if left > lifetime+skew {
 		text := fmt.Sprintf("the node made it expire at %s, in %s by this machine's clock, and %s was asked for",
 			words.Time(time.UnixMilli(o.Expires)), words.Duration(left.Round(time.Second)), words.Duration(lifetime))
-		return &ExpiryError{over: left - lifetime, text: text}
+		return &ExpiryError{excess: left - lifetime, message: text}
 	}
 	return NotExpired(o, skew)
 }
@@ -108,8 +108,8 @@ func Expiry(o *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
 // Hint returns the hint for the error.
 func (e *ExpiryError) Hint() string {
 	hint := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
-	if e.over > 0 && e.over < fsm.MaxCeremonyTTL {
-		accept := (e.over + time.Minute).Truncate(time.Minute) + time.Minute // rounded up, with a minute to spare
+	if e.excess > 0 && e.excess < fsm.MaxCeremonyTTL {
+		accept := (e.excess + time.Minute).Truncate(time.Minute) + time.Minute // rounded up, with a minute to spare
 		hint += fmt.Sprintf("; the log's time never goes back: "+
 			"until the clocks have reached it, --clocks-apart %s accepts that a ceremony is open for that much longer",
 			api.FormatSeconds(int64(accept/time.Second)))
