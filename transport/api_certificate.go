@@ -6,17 +6,25 @@ import (
 	"slices"
 )
 
-// protocolPinned is an ALPN name that stands for no protocol. A client of the API that compares
-// the server's key with the members' fingerprints offers it in addition to HTTP's names. It is
-// then shown the node's own key, whatever name it asks for.
+// The API serves two kinds of client on one port. The product's own clients pin the node key: they
+// compare the server's key with the members' fingerprints, and so need the node's self-signed
+// certificate. Browsers, proxies and monitoring tools verify a host name or IP address instead, and
+// need the conventional certificate in Config.APICertificate. The server tells the two kinds apart
+// by their ClientHello.
+
+// protocolPinned is the ALPN name that a client offers, in addition to the HTTP names, to signal
+// that it pins the node key. It is only a marker, and is never negotiated.
 const protocolPinned = "keycustodian-pinned"
 
-// extensionPSKModes is psk_key_exchange_modes, without which no session is resumed.
+// extensionPSKModes is the number of the TLS extension psk_key_exchange_modes (RFC 8446, section
+// 4.2.9), which a client sends if it supports session resumption.
 const extensionPSKModes = 45
 
-// clientPinsNodeKey reports whether a client of the API expects the node's own key. Clients of the first
-// release do not say so. They are recognised by what they offer, which no common TLS library does
-// for an ordinary client: only TLS 1.3, only HTTP/1.1, and no resumption.
+// clientPinsNodeKey reports whether an API client expects the node's own key.
+//
+// Clients of release 0.1.0 pin the key, but do not offer protocolPinned. They are recognised by a
+// combination that common TLS libraries do not send by default: only TLS 1.3, only HTTP/1.1, and no
+// support for resumption.
 func clientPinsNodeKey(hello *tls.ClientHelloInfo) bool {
 	return slices.Contains(hello.SupportedProtos, protocolPinned) ||
 		slices.Equal(hello.SupportedVersions, []uint16{tls.VersionTLS13}) &&
@@ -24,14 +32,18 @@ func clientPinsNodeKey(hello *tls.ClientHelloInfo) bool {
 			!slices.Contains(hello.Extensions, extensionPSKModes)
 }
 
-// SetAPICertificate changes Config.APICertificate for later connections. With nil, every client
-// sees the node's own key.
-func (s *Server) SetAPICertificate(c *tls.Certificate) { s.apiCert.Store(c) }
+// SetAPICertificate replaces [Config.APICertificate] for future connections. If cert is nil, every
+// client is presented with the node's own key.
+func (s *Server) SetAPICertificate(cert *tls.Certificate) { s.apiCert.Store(cert) }
 
-// selectAPICertificate returns the ordinary certificate if it is valid for the name that the client
-// asks for, and otherwise the node's own. A client that connects to an IP address sends no name.
-// It is shown the ordinary certificate if that has any IP address, since the node may be reached
-// at another address than its own.
+// selectAPICertificate returns the certificate to present to an API client. That is the
+// conventional certificate if one is configured, the client does not pin the node key, and the
+// certificate suits the client's ClientHello, including its server name. Otherwise it is the node's
+// own certificate.
+//
+// A client that connects to an IP address sends no server name. It gets the conventional
+// certificate if that lists any IP address at all, because the address that the client dialled may
+// differ from the node's local address.
 func (s *Server) selectAPICertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	c := s.apiCert.Load()
 	if c == nil || clientPinsNodeKey(hello) || hello.ServerName == "" && !hasIPAddressSAN(c) || hello.SupportsCertificate(c) != nil {
@@ -40,11 +52,12 @@ func (s *Server) selectAPICertificate(hello *tls.ClientHelloInfo) (*tls.Certific
 	return c, nil
 }
 
-func hasIPAddressSAN(c *tls.Certificate) bool {
-	leaf := c.Leaf
-	if leaf == nil { // made by hand
+// hasIPAddressSAN reports whether cert has an IP address among its subject alternative names.
+func hasIPAddressSAN(cert *tls.Certificate) bool {
+	leaf := cert.Leaf
+	if leaf == nil { // Leaf is optional
 		var err error
-		if leaf, err = x509.ParseCertificate(c.Certificate[0]); err != nil {
+		if leaf, err = x509.ParseCertificate(cert.Certificate[0]); err != nil {
 			return false
 		}
 	}

@@ -10,197 +10,242 @@ import (
 	"time"
 )
 
-// errNoSlot ends a wait for a place in a pool.
+// errNoSlot is returned if a connection stops waiting before it has been granted a slot.
 var errNoSlot = errors.New("transport: too many connections, and none ended in time")
 
-// connLimits are the limits of a pool. A source is a host, or a key if the key is known.
+// connLimits configures a [connLimiter]. A source is the origin of a connection: its remote host,
+// or the client's identity once that is known.
 type connLimits struct {
-	maxAdmitted, maxAdmittedPerSource int           // connections inside at a time
-	maxWaiting, maxWaitingPerSource   int           // newcomers that may wait until one of them leaves
-	gracePeriod                       time.Duration // for how long a connection is safe from newcomers
+	// The number of connections that may be admitted at once, in total and from one source.
+	maxAdmitted, maxAdmittedPerSource int
+
+	// The number of waiting connections, in total and from one source, at which the grace period
+	// drops to zero. These are not hard limits: if no connection can be evicted, more may wait.
+	maxWaiting, maxWaitingPerSource int
+
+	// gracePeriod is the longest time for which an idle connection is protected from eviction.
+	gracePeriod time.Duration
 }
 
-// connLimiter lets in a limited number of connections. If it is full, a newcomer waits until one leaves,
-// or closes the one that has been inside longest, if that is longer than grace. If the
-// newcomer's source has as many inside as it may, this must be one of the same source. The more
-// newcomers wait, the shorter grace gets, down to a quarter. It is zero if as many wait as
-// may, or if none may wait. Sources take turns.
+// A connLimiter limits the number of open connections, in total and for each source.
+//
+// If it simply refused new connections when full, an attacker could lock everybody out by holding
+// connections open. Instead, a new connection waits until a slot is released, or until it can evict
+// (close) the oldest connection that has been idle for the grace period. If the new connection's
+// source is at its own limit, the evicted connection must come from that source.
+//
+// The grace period lets a burst of honest clients finish their work. It shrinks as more connections
+// wait, so that a flood cannot build up a long queue (see [connLimiter.evictOldestLocked]). Free
+// slots go to the waiting sources in round-robin order, so one source cannot starve the others.
 type connLimiter struct {
 	connLimits
-	// evictOnlyIdle is set if connections are safe from newcomers while they have a request.
-	evictOnlyIdle bool
-	createdAt     time.Time
 
-	mu           sync.Mutex
-	admitted     *list.List // of *place, longest first
-	numWaiting   int
-	sources      map[string]*connSource
-	readySources *list.List // of *source: those with newcomers, and fewer inside than they may have
-	evicted      []net.Conn // closed after the lock is released, because Close calls leave
+	// If evictOnlyIdle is set, a connection is admitted as busy, and cannot be evicted until it is
+	// marked as idle with connSlot.setIdle. Otherwise every connection counts as idle from the
+	// moment of its admission. The field must be set before the limiter is used.
+	evictOnlyIdle bool
+	createdAt     time.Time // the origin for connSlot.idleSince
+
+	mu           sync.Mutex             // guards the fields below, and the sources and slots
+	admitted     *list.List             // of *connSlot, oldest first
+	numWaiting   int                    // waiting connections of all sources
+	sources      map[string]*connSource // by name; only sources that have connections
+	readySources *list.List             // queue of *connSource that have waiters and are below their limit
+	evicted      []net.Conn             // to be closed by unlockAndCloseEvicted
 }
 
+// A connSource holds the connections of one source in a [connLimiter].
 type connSource struct {
 	name              string
-	admitted, waiting *list.List // of *place, longest first
-	readyElem         *list.Element
+	admitted, waiting *list.List    // of *connSlot, oldest first
+	readyElem         *list.Element // in connLimiter.readySources; nil if not queued there
 }
 
-// connSlot is the place of one connection, inside or among the newcomers.
+// A connSlot represents one connection in a [connLimiter], first as waiting and then as admitted.
 type connSlot struct {
 	limiter  *connLimiter
 	source   *connSource
 	conn     net.Conn
-	granted  chan struct{} // closed once the connection is inside
-	released bool
-	// idleSince is the moment from which grace counts for this connection, as the time since
-	// pool.createdAt. If it is busy, newcomers may not close the connection.
+	granted  chan struct{} // closed when the connection is admitted
+	released bool          // the slot has been released or evicted
+
+	// idleSince is the start of the connection's grace period, in nanoseconds since
+	// limiter.createdAt, or notIdle. It can be accessed without holding limiter.mu.
 	idleSince atomic.Int64
 
+	// limiterElem is the slot's element in limiter.admitted, or nil while the connection waits.
+	// sourceElem is its element in source.waiting or source.admitted.
 	limiterElem, sourceElem *list.Element
 }
 
+// notIdle is the value of connSlot.idleSince for a busy connection, which must not be evicted.
 const notIdle = -1
 
-func newConnLimiter(b connLimits) *connLimiter {
-	return &connLimiter{connLimits: b, createdAt: time.Now(), admitted: list.New(), sources: map[string]*connSource{}, readySources: list.New()}
+func newConnLimiter(limits connLimits) *connLimiter {
+	return &connLimiter{
+		connLimits:   limits,
+		createdAt:    time.Now(),
+		admitted:     list.New(),
+		sources:      map[string]*connSource{},
+		readySources: list.New(),
+	}
 }
 
-// acquire returns when a connection is inside. The caller must call leave. After an error the
-// connection is not inside, and did not get there within slotWaitTimeout.
-func (p *connLimiter) acquire(ctx context.Context, conn net.Conn, name string) (*connSlot, error) {
-	p.mu.Lock()
-	s := p.sources[name]
-	if s == nil {
-		s = &connSource{name: name, admitted: list.New(), waiting: list.New()}
-		p.sources[name] = s
+// acquire waits until conn is admitted and returns its slot, which the caller must release. From
+// then on, the limiter may close conn to make space for another connection. If ctx is done or
+// slotWaitTimeout passes first, acquire returns errNoSlot.
+func (l *connLimiter) acquire(ctx context.Context, conn net.Conn, sourceName string) (*connSlot, error) {
+	l.mu.Lock()
+	source := l.sources[sourceName]
+	if source == nil {
+		source = &connSource{name: sourceName, admitted: list.New(), waiting: list.New()}
+		l.sources[sourceName] = source
 	}
-	c := &connSlot{limiter: p, source: s, conn: conn, granted: make(chan struct{})}
-	c.sourceElem = s.waiting.PushBack(c)
-	p.numWaiting++
-	p.updateSourceLocked(s)
-	p.admitWaitersLocked(s)
-	p.unlockAndCloseEvicted()
+	slot := &connSlot{limiter: l, source: source, conn: conn, granted: make(chan struct{})}
+	slot.sourceElem = source.waiting.PushBack(slot)
+	l.numWaiting++
+	l.updateSourceLocked(source)
+	l.admitWaitersLocked(source)
+	l.unlockAndCloseEvicted()
+
+	// Usually the connection is admitted at once, and no timers are needed.
 	select {
-	case <-c.granted:
-		return c, nil
+	case <-slot.granted:
+		return slot, nil
 	default:
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, slotWaitTimeout)
 	defer cancel()
 	for {
 		select {
-		case <-c.granted:
-			return c, nil
+		case <-slot.granted:
+			return slot, nil
 		case <-ctx.Done():
-			c.release()
+			slot.release()
 			return nil, errNoSlot
-		case <-time.After(p.gracePeriod): // by then, those inside may have become older than grace
-			p.mu.Lock()
-			p.admitWaitersLocked(s)
-			p.unlockAndCloseEvicted()
+		case <-time.After(l.gracePeriod):
+			// Nothing signals the expiry of a grace period, so poll for connections to evict.
+			l.mu.Lock()
+			l.admitWaitersLocked(source)
+			l.unlockAndCloseEvicted()
 		}
 	}
 }
 
-// release releases a place. More than one call does no harm.
-func (c *connSlot) release() {
-	c.limiter.mu.Lock()
-	defer c.limiter.unlockAndCloseEvicted()
-	if !c.released {
-		c.limiter.removeLocked(c)
-		c.limiter.admitWaitersLocked(c.source)
+// release frees the slot for a waiting connection, without closing the slot's own connection. It
+// does nothing if the slot has already been released or evicted.
+func (s *connSlot) release() {
+	s.limiter.mu.Lock()
+	defer s.limiter.unlockAndCloseEvicted()
+	if !s.released {
+		s.limiter.removeLocked(s)
+		s.limiter.admitWaitersLocked(s.source)
 	}
 }
 
-// setIdle says whether a connection is without a request.
-func (c *connSlot) setIdle(yes bool) {
-	if yes {
-		c.idleSince.Store(int64(time.Since(c.limiter.createdAt)))
+// setIdle marks the connection as idle, which starts its grace period, or as busy.
+func (s *connSlot) setIdle(idle bool) {
+	if idle {
+		s.idleSince.Store(int64(time.Since(s.limiter.createdAt)))
 	} else {
-		c.idleSince.Store(notIdle)
+		s.idleSince.Store(notIdle)
 	}
 }
 
-// unlockAndCloseEvicted also closes the connections that had to make room.
-func (p *connLimiter) unlockAndCloseEvicted() {
-	closing := p.evicted
-	p.evicted = nil
-	p.mu.Unlock()
-	for _, conn := range closing {
+// unlockAndCloseEvicted unlocks l.mu and then closes the connections that have been evicted. They
+// cannot be closed under the lock, because their Close method may call [connSlot.release].
+func (l *connLimiter) unlockAndCloseEvicted() {
+	evicted := l.evicted
+	l.evicted = nil
+	l.mu.Unlock()
+	for _, conn := range evicted {
 		conn.Close()
 	}
 }
 
-// admitWaitersLocked lets in all newcomers that it can, after a change to a source.
-func (p *connLimiter) admitWaitersLocked(s *connSource) {
+// admitWaitersLocked admits waiting connections, and evicts others to make space for them, until no
+// more can be admitted. Waiters from any source may be admitted, but only the given source is
+// checked for waiters that are blocked by the per-source limit.
+func (l *connLimiter) admitWaitersLocked(source *connSource) {
 	for {
-		if s.waiting.Len() > 0 && s.admitted.Len() >= p.maxAdmittedPerSource {
-			p.evictOldestLocked(s.admitted, s.waiting.Len(), p.maxWaitingPerSource)
+		if source.waiting.Len() > 0 && source.admitted.Len() >= l.maxAdmittedPerSource {
+			l.evictOldestLocked(source.admitted, source.waiting.Len(), l.maxWaitingPerSource)
 		}
-		if p.readySources.Len() == 0 || p.admitted.Len() >= p.maxAdmitted && !p.evictOldestLocked(p.admitted, p.numWaiting, p.maxWaiting) {
+		if l.readySources.Len() == 0 || l.admitted.Len() >= l.maxAdmitted && !l.evictOldestLocked(l.admitted, l.numWaiting, l.maxWaiting) {
 			return
 		}
-		p.admitNextLocked(p.readySources.Front().Value.(*connSource))
+		l.admitNextLocked(l.readySources.Front().Value.(*connSource))
 	}
 }
 
-// evictOldestLocked closes the oldest connection that newcomers may close. It returns false if there is
-// none.
-func (p *connLimiter) evictOldestLocked(inside *list.List, newcomers, most int) bool {
+// evictOldestLocked evicts the oldest connection in admitted that has been idle for the grace
+// period, and reports whether there was one. The list is that of the limiter or of one source, and
+// numWaiting and maxWaiting have the same scope.
+//
+// The grace period shrinks linearly as numWaiting approaches maxWaiting, but not below a quarter of
+// l.gracePeriod. Once maxWaiting is reached, it is zero.
+func (l *connLimiter) evictOldestLocked(admitted *list.List, numWaiting, maxWaiting int) bool {
 	grace := time.Duration(0)
-	if newcomers < most {
-		grace = max(p.gracePeriod*time.Duration(most-newcomers)/time.Duration(most), p.gracePeriod/4)
+	if numWaiting < maxWaiting {
+		grace = max(l.gracePeriod*time.Duration(maxWaiting-numWaiting)/time.Duration(maxWaiting), l.gracePeriod/4)
 	}
-	now := time.Since(p.createdAt)
-	for e := inside.Front(); e != nil; e = e.Next() {
-		c := e.Value.(*connSlot)
-		if idle := c.idleSince.Load(); idle != notIdle && now-time.Duration(idle) >= grace {
-			p.evicted = append(p.evicted, c.conn)
-			p.removeLocked(c)
+
+	now := time.Since(l.createdAt)
+	for e := admitted.Front(); e != nil; e = e.Next() {
+		slot := e.Value.(*connSlot)
+		if idleSince := slot.idleSince.Load(); idleSince != notIdle && now-time.Duration(idleSince) >= grace {
+			l.evicted = append(l.evicted, slot.conn)
+			l.removeLocked(slot)
 			return true
 		}
-		if !p.evictOnlyIdle {
-			break // all others came later
+		if !l.evictOnlyIdle {
+			break // the remaining connections are newer, so they are in their grace period too
 		}
 	}
 	return false
 }
 
-// admitNextLocked lets in the first newcomer of a source, which then has its turn after all others.
-func (p *connLimiter) admitNextLocked(s *connSource) {
-	c := s.waiting.Remove(s.waiting.Front()).(*connSlot)
-	p.numWaiting--
-	c.setIdle(!p.evictOnlyIdle)
-	c.limiterElem, c.sourceElem = p.admitted.PushBack(c), s.admitted.PushBack(c)
-	p.readySources.Remove(s.readyElem)
-	s.readyElem = nil
-	p.updateSourceLocked(s)
-	close(c.granted)
+// admitNextLocked admits the connection that has waited longest in source, which must be in
+// l.readySources.
+func (l *connLimiter) admitNextLocked(source *connSource) {
+	slot := source.waiting.Remove(source.waiting.Front()).(*connSlot)
+	l.numWaiting--
+	slot.setIdle(!l.evictOnlyIdle)
+	slot.limiterElem, slot.sourceElem = l.admitted.PushBack(slot), source.admitted.PushBack(slot)
+
+	// The source has had its turn. If it is still ready, it rejoins the queue at the back.
+	l.readySources.Remove(source.readyElem)
+	source.readyElem = nil
+	l.updateSourceLocked(source)
+	close(slot.granted)
 }
 
-func (p *connLimiter) removeLocked(c *connSlot) {
-	c.released = true
-	if c.limiterElem == nil {
-		c.source.waiting.Remove(c.sourceElem)
-		p.numWaiting--
+// removeLocked removes a waiting or admitted slot from the limiter.
+func (l *connLimiter) removeLocked(slot *connSlot) {
+	slot.released = true
+	if slot.limiterElem == nil { // still waiting
+		slot.source.waiting.Remove(slot.sourceElem)
+		l.numWaiting--
 	} else {
-		c.source.admitted.Remove(c.sourceElem)
-		p.admitted.Remove(c.limiterElem)
+		slot.source.admitted.Remove(slot.sourceElem)
+		l.admitted.Remove(slot.limiterElem)
 	}
-	p.updateSourceLocked(c.source)
+	l.updateSourceLocked(slot.source)
 }
 
-// updateSourceLocked updates whether a source takes part in the turns.
-func (p *connLimiter) updateSourceLocked(s *connSource) {
-	takes := s.waiting.Len() > 0 && s.admitted.Len() < p.maxAdmittedPerSource
+// updateSourceLocked must be called after the lists of source have changed. It adds source to
+// l.readySources or removes it from there, and deletes a source that has no connections left.
+func (l *connLimiter) updateSourceLocked(source *connSource) {
+	isReady := source.waiting.Len() > 0 && source.admitted.Len() < l.maxAdmittedPerSource
 	switch {
-	case takes && s.readyElem == nil:
-		s.readyElem = p.readySources.PushBack(s)
-	case !takes && s.readyElem != nil:
-		p.readySources.Remove(s.readyElem)
-		s.readyElem = nil
+	case isReady && source.readyElem == nil:
+		source.readyElem = l.readySources.PushBack(source)
+	case !isReady && source.readyElem != nil:
+		l.readySources.Remove(source.readyElem)
+		source.readyElem = nil
 	}
-	if s.admitted.Len() == 0 && s.waiting.Len() == 0 {
-		delete(p.sources, s.name)
+	if source.admitted.Len() == 0 && source.waiting.Len() == 0 {
+		delete(l.sources, source.name)
 	}
 }

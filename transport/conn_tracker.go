@@ -9,24 +9,27 @@ import (
 	"sync/atomic"
 )
 
-// connTracker knows every open connection of a server, in both directions, and its owner once the
-// handshake is done, so that Cut and Close find them all.
+// A connTracker records the open connections of a [Server], both incoming and outgoing, so that
+// [Server.Close] can close all of them and [Server.Disconnect] those of one peer.
+//
+// A connection is added before its TLS handshake. After the handshake it is assigned an owner,
+// which is the fingerprint of the key at the other end. It removes itself when it is closed.
 type connTracker struct {
 	mu      sync.Mutex
-	closed  bool
+	closed  bool // closeAll has been called
 	conns   map[*trackedConn]struct{}
-	byOwner map[Fingerprint]map[*trackedConn]struct{}
+	byOwner map[Fingerprint]map[*trackedConn]struct{} // the subset of conns that have an owner
 }
 
-// connClass says which limit a connection counts for.
+// A connClass determines which connection limit applies to a connection.
 type connClass int
 
 const (
-	classUnknown  connClass = iota // handshake not done: limited by the budget
-	classStranger                  // the API, with an unregistered key or none: limited by a pool
-	classJoiner                    // join, by anybody: limited by a pool
-	classClient                    // the API, by a registered key: limited by a pool
-	classMember
+	classUnknown  connClass = iota // no owner yet; limited by Server.handshakes if incoming
+	classStranger                  // API, with an unregistered key or none; limited by Server.strangerConns
+	classJoiner                    // join request; limited by Server.unverifiedJoins
+	classClient                    // API, with a registered key; limited by Server.clientConns
+	classMember                    // Raft, peer RPC or gossip; limited by maxConnsPerMember
 )
 
 func newConnTracker() *connTracker {
@@ -36,20 +39,25 @@ func newConnTracker() *connTracker {
 	}
 }
 
-// trackedConn is the connection below TLS. Closing it is immediate. Closing the TLS connection above
-// it first tells the other side, and then closes this one too.
+// A trackedConn is a raw connection, below TLS, that is registered with a [connTracker]. Closing it
+// takes effect immediately. Closing the TLS connection on top of it also closes the trackedConn,
+// but first sends an alert to the peer, which can block.
 type trackedConn struct {
 	net.Conn
-	tracker       *connTracker
-	owner         Fingerprint // valid where class is not unknown
-	class         connClass
-	onClientHello func(api bool) error     // called by the handshake, once the client has begun it
-	slot          atomic.Pointer[connSlot] // in the pool that it is in, or nil
-	closeOnce     sync.Once
-	closeErr      error
+	tracker *connTracker
+	owner   Fingerprint // zero until setOwner, and for an API caller without a certificate
+	class   connClass
+
+	// onClientHello is called during the handshake of an incoming connection, when the ClientHello
+	// has arrived. isAPI reports whether the caller wants the API. An error aborts the handshake.
+	onClientHello func(isAPI bool) error
+
+	slot      atomic.Pointer[connSlot] // set by acquireSlot and released by Close; may be nil
+	closeOnce sync.Once
+	closeErr  error
 }
 
-// add starts to track a new connection. After closeAll, it closes conn and returns false.
+// add starts tracking conn. If closeAll has been called, it closes conn and returns false instead.
 func (t *connTracker) add(conn net.Conn) (*trackedConn, bool) {
 	c := &trackedConn{Conn: conn, tracker: t}
 	t.mu.Lock()
@@ -65,18 +73,18 @@ func (t *connTracker) add(conn net.Conn) (*trackedConn, bool) {
 	return c, true
 }
 
-// setOwner records the owner of c. It returns false if c is closed already, or if its owner has too
-// many connections.
-func (t *connTracker) setOwner(c *trackedConn, owner Fingerprint, kind connClass) bool {
+// setOwner records the owner and class of c. It returns false if c is already closed, or if class
+// is classMember and the owner already has maxConnsPerMember connections.
+func (t *connTracker) setOwner(c *trackedConn, owner Fingerprint, class connClass) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if _, open := t.conns[c]; !open {
+	if _, isOpen := t.conns[c]; !isOpen {
 		return false
 	}
-	if kind == classMember && len(t.byOwner[owner]) >= maxConnsPerMember {
+	if class == classMember && len(t.byOwner[owner]) >= maxConnsPerMember {
 		return false
 	}
-	c.owner, c.class = owner, kind
+	c.owner, c.class = owner, class
 	if t.byOwner[owner] == nil {
 		t.byOwner[owner] = map[*trackedConn]struct{}{}
 	}
@@ -84,23 +92,27 @@ func (t *connTracker) setOwner(c *trackedConn, owner Fingerprint, kind connClass
 	return true
 }
 
-// acquireSlot puts c into a pool, which c leaves when it is closed.
-func (t *connTracker) acquireSlot(ctx context.Context, c *trackedConn, p *connLimiter, source string) error {
-	place, err := p.acquire(ctx, c, source)
+// acquireSlot waits until limiter admits c, and arranges for the slot to be released when c is
+// closed. The source is the host or key against whose per-source limit c is counted.
+func (t *connTracker) acquireSlot(ctx context.Context, c *trackedConn, limiter *connLimiter, source string) error {
+	slot, err := limiter.acquire(ctx, c, source)
 	if err != nil {
 		return err
 	}
-	c.slot.Store(place)
+	c.slot.Store(slot)
+
+	// If c was closed before the slot was stored, Close has not released the slot.
 	t.mu.Lock()
-	_, open := t.conns[c]
+	_, isOpen := t.conns[c]
 	t.mu.Unlock()
-	if !open {
-		place.release()
+	if !isOpen {
+		slot.release()
 		return net.ErrClosed
 	}
 	return nil
 }
 
+// remove stops tracking c.
 func (t *connTracker) remove(c *trackedConn) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -111,18 +123,18 @@ func (t *connTracker) remove(c *trackedConn) {
 	}
 }
 
-// closeOwnedBy closes every connection of one owner.
+// closeOwnedBy closes the connections of owner and returns how many there were.
 func (t *connTracker) closeOwnedBy(owner Fingerprint) int {
 	t.mu.Lock()
-	cut := slices.Collect(maps.Keys(t.byOwner[owner]))
-	t.mu.Unlock()
-	for _, c := range cut {
+	conns := slices.Collect(maps.Keys(t.byOwner[owner]))
+	t.mu.Unlock() // Close acquires t.mu
+	for _, c := range conns {
 		c.Close()
 	}
-	return len(cut)
+	return len(conns)
 }
 
-// connectedMembers returns the owners of members' connections.
+// connectedMembers returns the owners that have at least one connection of classMember.
 func (t *connTracker) connectedMembers() []Fingerprint {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -138,23 +150,25 @@ func (t *connTracker) connectedMembers() []Fingerprint {
 	return owners
 }
 
-// closeAll closes all connections, and makes add close later ones.
+// closeAll closes all tracked connections, and causes add to reject new ones.
 func (t *connTracker) closeAll() {
 	t.mu.Lock()
 	t.closed = true
-	all := slices.Collect(maps.Keys(t.conns))
-	t.mu.Unlock()
-	for _, c := range all {
+	conns := slices.Collect(maps.Keys(t.conns))
+	t.mu.Unlock() // Close acquires t.mu
+	for _, c := range conns {
 		c.Close()
 	}
 }
 
+// Close closes the connection, removes it from the tracker and releases its slot, if it has one.
+// Further calls return the result of the first.
 func (c *trackedConn) Close() error {
 	c.closeOnce.Do(func() {
 		c.closeErr = c.Conn.Close()
 		c.tracker.remove(c)
-		if place := c.slot.Load(); place != nil {
-			place.release()
+		if slot := c.slot.Load(); slot != nil {
+			slot.release()
 		}
 	})
 	return c.closeErr

@@ -1,24 +1,30 @@
 package transport
 
-// Directory knows whose key is whose. The node answers from its replicated state. Methods are
-// called from many goroutines, also during handshakes: they answer from memory and do not wait.
+// A Directory tells a [Server] which keys belong to the members and clients of the cluster. A node
+// implements it on top of its replicated state.
+//
+// Its methods are called concurrently, including during TLS handshakes, so they must not block.
 type Directory interface {
-	// IsMember reports whether f may speak Raft, peer RPC and gossip.
-	// Non-voters are members.
+	// IsMember reports whether f is the key of a current member, voting or not. Members may use
+	// Raft, peer RPC and gossip.
 	IsMember(f Fingerprint) bool
-	// IsClient reports whether f is a registered client or operator. Such a key has a reserved
-	// share of the API's connections, but no right by that.
+
+	// IsClient reports whether f is the key of a registered client or operator. The API connections
+	// of such a key are limited separately from those of unknown callers. The result grants no
+	// permissions.
 	IsClient(f Fingerprint) bool
-	// WasMember reports whether f is the key of a member that was removed. Such a caller is told
-	// so, and is otherwise refused like a stranger.
+
+	// WasMember reports whether f is the key of a member that has been removed. Such a caller is
+	// refused like any other non-member, but is also notified of its removal.
 	WasMember(f Fingerprint) bool
-	// MemberAt returns the fingerprint of the member whose address is addr,
-	// exactly as Raft or a Call names it.
+
+	// MemberAt returns the fingerprint of the member whose address is addr, or false if there is
+	// none. The address is passed exactly as Raft specified it.
 	MemberAt(addr string) (Fingerprint, bool)
 }
 
-// Peer is a member to talk to: who it must be and where to look for it. An
-// address is a hint that may be wrong or old; the fingerprint is the truth.
+// A Peer names a node to connect to. The fingerprint identifies the node. The address is only a
+// hint, and may be wrong or stale: a dial never accepts a different key at that address.
 type Peer struct {
 	Fingerprint Fingerprint
 	Addr        string // host:port

@@ -1,36 +1,42 @@
-// Package transport carries bytes between authenticated peers: one port, TLS
-// 1.3 with self-signed certificates on both sides, and ALPN to choose what is
-// spoken. It knows fingerprints, addresses and who is a member; it does not
-// know what the bytes mean.
+// Package transport connects the nodes of a cluster to each other and to their clients.
 //
-// Start with [NewIdentity] and [Listen]; then hand [Server.Raft] to
-// hashicorp/raft, register peer methods with [Peers.Handle], serve
-// [Server.APIListener] with net/http, and start [Server.StartGossip].
+// A node serves Raft, requests from other nodes (peer RPC), gossip, join requests and its HTTP API
+// on one port. Every connection uses TLS 1.3, and ALPN selects the protocol. There is no
+// certificate authority: a node has a self-signed certificate, and is identified by the
+// [Fingerprint] of its public key. A [Directory] tells the package which fingerprints belong to
+// members of the cluster. The package does not interpret the requests that it carries.
+//
+// Start with [NewIdentity] and [Listen], which returns a [Server]. Then pass [Server.Raft] to
+// hashicorp/raft, register peer RPC methods with [Peers.Handle], serve [Server.APIListener] with
+// net/http, and call [Server.StartGossip]:
 //
 //	identity, err := transport.NewIdentity(key)
 //	server, err := transport.Listen(transport.Config{
 //		Identity: identity, Listen: "10.0.0.1:7400", Directory: members,
 //	})
 //	layer := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-//		Stream: server.Raft(), MaxIdleStreams: 3, MaxRPCsInFlight: 1, Timeout: 10 * time.Second,
+//		Stream: server.Raft(), MaxPool: 3, MaxRPCsInFlight: 1, Timeout: 10 * time.Second,
 //	})
-//	go http.Serve(server.API(), handler)
+//	go http.Serve(server.APIListener(), handler)
 //
-// Guaranteed:
+// The package maintains these invariants:
 //
-//   - Each peer that speaks Raft, peer RPC or gossip has the private key of a fingerprint that
-//     the [Directory] called a member, at the handshake and, for peer RPC, at every request.
-//   - After [Server.Disconnect], no connection of that fingerprint is open.
-//   - A dial ends at the fingerprint that was asked for, or fails.
-//   - A flood of handshakes does not keep members out.
+//   - A caller is admitted to Raft, peer RPC or gossip only if it has proven that it holds a key
+//     which the Directory lists as a member's. Peer RPC repeats the lookup for every request.
+//   - Once the Directory has dropped a member and [Server.Disconnect] has returned, that member
+//     cannot use Raft, peer RPC or gossip, even on a connection that was being set up at the time.
+//   - A dial reaches the holder of the requested fingerprint, or fails.
+//   - Handshakes from hosts at which a member has been seen have their own limits, so a flood of
+//     connections from other hosts does not lock the members out.
 //
-// Not guaranteed: names, validity dates and extensions in peers' certificates are ignored.
-// What gossip says is only a hint. Callers of the API listener are strangers until the API has
-// looked up their fingerprint.
+// Names, validity dates and extensions in a peer's certificate are ignored. Gossip events are
+// only hints, because any member can forge them. Anybody can connect to the API listener, so the
+// API must authorise its callers itself.
 //
-// [NewMemory] is a network without sockets for tests, the embedder's included.
+// [NewMemory] returns an in-memory network for tests, including those of a program that embeds a
+// node. [NewShared] lets an embedded node use the port of that program.
 //
-// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
-// what programs reach through the API of a node. The rest is for the parts of a node, and may
-// change.
+// Compatibility: later versions preserve the declarations of this package that are listed in
+// testdata/api.txt, which are those that programs reach through the API of a node. The rest exists
+// for the components of a node, and may change.
 package transport

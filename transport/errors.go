@@ -8,75 +8,80 @@ import (
 )
 
 var (
-	// ErrNotMember is returned where the other side, or this node itself, is
-	// not a member.
+	// ErrNotMember is returned if this node's [Directory] does not list the other node as a member.
 	ErrNotMember = errors.New("transport: not a member")
-	// ErrTooLarge is returned for a body over MaxBodySize, before it is sent.
+	// ErrTooLarge is returned if a request body exceeds [MaxBodySize]. The request was not sent.
 	ErrTooLarge = errors.New("transport: body larger than 1 MiB")
-	// ErrClosed is returned by calls on a closed server.
+	// ErrClosed is returned by calls on a [Server] that has been closed.
 	ErrClosed = errors.New("transport: closed")
 )
 
-// The codes that this package itself puts into a RemoteError. Handlers add
-// their own; a code never changes its meaning.
+// The values of [RemoteError.Code] that this package itself sends. Handlers may define more. Codes
+// are part of the wire format, so the meaning of a code must never change.
 const (
-	CodeInternal      = "internal"
-	CodeUnknownMethod = "unknown-method"
-	CodeNotMember     = "not-member"
-	CodeTooLarge      = "too-large"
-	CodeMalformed     = "malformed"
-	CodeBusy          = "busy"
-	CodeBadProof      = "bad-proof"   // join: the token's signature does not verify
-	CodeJoinDisabled  = "no-join"     // join: this node takes no joiners now
-	CodeUnavailable   = "unavailable" // the node is closing
+	CodeInternal      = "internal"       // the handler's error has no valid code of its own
+	CodeUnknownMethod = "unknown-method" // no handler is registered for the method
+	CodeNotMember     = "not-member"     // the remote node does not list the caller as a member
+	CodeTooLarge      = "too-large"      // the request or the response exceeds MaxBodySize
+	CodeMalformed     = "malformed"      // the request is incomplete or invalid
+	CodeBusy          = "busy"           // too many nodes are joining at once
+	CodeBadProof      = "bad-proof"      // the signature on a join request is invalid
+	CodeJoinDisabled  = "no-join"        // the remote node has no join handler
+	CodeUnavailable   = "unavailable"    // the remote node is shutting down
 )
 
-// RemoteError is what a handler on another node answered instead of a body.
-// A handler may return one; an error of its own with a method
+// A RemoteError is an error that another node sent in response to a peer RPC or join request.
+//
+// A handler chooses the code that its caller receives by returning a *RemoteError, or an error
+// with the method
 //
 //	ErrorCode() string
 //
-// is turned into one with that code; any other error has the code "internal".
+// Either may be wrapped. Any other error is sent with [CodeInternal].
 type RemoteError struct {
-	Code    string // 1 to 64 of a-z, 0-9, "-", "_", "."
-	Message string // for people, at most 1024 bytes
+	Code    string // 1 to 64 characters from a-z, 0-9, "-", "_" and "."
+	Message string // human-readable, at most 1024 bytes
 }
 
 func (e *RemoteError) Error() string {
 	return fmt.Sprintf("transport: remote: %s (%s)", e.Message, e.Code)
 }
 
-// ErrorCode returns the code.
+// ErrorCode returns e.Code.
 func (e *RemoteError) ErrorCode() string { return e.Code }
 
-// toRemoteError turns the error of a handler into one that can be sent.
+// toRemoteError converts a handler's error to the form in which it is sent. The receiver rejects
+// an invalid code, invalid UTF-8 and an overlong message, so these are repaired here.
 func toRemoteError(err error) *RemoteError {
-	out := &RemoteError{Code: CodeInternal, Message: err.Error()}
-	var own *RemoteError
-	var coded interface{ ErrorCode() string }
+	result := &RemoteError{Code: CodeInternal, Message: err.Error()}
+	var remoteErr *RemoteError
+	var codedErr interface{ ErrorCode() string }
 	switch {
-	case errors.As(err, &own):
-		out.Code, out.Message = own.Code, own.Message
-	case errors.As(err, &coded):
-		out.Code = coded.ErrorCode()
+	case errors.As(err, &remoteErr):
+		result.Code, result.Message = remoteErr.Code, remoteErr.Message
+	case errors.As(err, &codedErr):
+		result.Code = codedErr.ErrorCode()
 	}
-	if !isValidName(out.Code, maxErrorCodeLen) {
-		out.Code = CodeInternal
+	if !isValidName(result.Code, maxErrorCodeLen) {
+		result.Code = CodeInternal
 	}
-	out.Message = strings.ToValidUTF8(out.Message, "?")
-	if len(out.Message) > maxErrorMessageLen {
-		cut := maxErrorMessageLen
-		for !utf8.RuneStart(out.Message[cut]) {
-			cut--
+
+	result.Message = strings.ToValidUTF8(result.Message, "?")
+	if len(result.Message) > maxErrorMessageLen {
+		// Truncate at a rune boundary, so that the message remains valid UTF-8.
+		end := maxErrorMessageLen
+		for !utf8.RuneStart(result.Message[end]) {
+			end--
 		}
-		out.Message = out.Message[:cut]
+		result.Message = result.Message[:end]
 	}
-	return out
+	return result
 }
 
-// isValidName reports whether a name may be that of a method, or an error code.
-func isValidName(name string, limit int) bool {
-	if name == "" || len(name) > limit {
+// isValidName reports whether name is a valid method name or error code: 1 to maxLen characters
+// from a-z, 0-9, "-", "_" and ".".
+func isValidName(name string, maxLen int) bool {
+	if name == "" || len(name) > maxLen {
 		return false
 	}
 	for _, c := range []byte(name) {
@@ -87,12 +92,12 @@ func isValidName(name string, limit int) bool {
 	return true
 }
 
-// FingerprintError says that the node at an address holds another key than the one that was asked
-// for. The address is wrong or old, or somebody is in between.
+// A FingerprintError reports that the node at an address presented a different key from the
+// expected one. Either the address is wrong or stale, or the connection was intercepted.
 type FingerprintError struct {
 	Addr string
-	Want Fingerprint
-	Got  Fingerprint // zero where it showed no key
+	Want Fingerprint // zero if no particular key was expected, as in Server.ProbeMemberKey
+	Got  Fingerprint // zero if the node presented no key
 }
 
 func (e *FingerprintError) Error() string {

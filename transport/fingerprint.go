@@ -9,21 +9,22 @@ import (
 	"fmt"
 )
 
-// Fingerprint is the SHA-256 of a public key in DER SubjectPublicKeyInfo form.
-// It is the only identity that this package knows.
+// A Fingerprint is the SHA-256 hash of a public key in DER SubjectPublicKeyInfo form. This package
+// identifies nodes and clients by their fingerprints, not by names or addresses.
 type Fingerprint [32]byte
 
-// FingerprintOf returns the fingerprint of a public key (ed25519.PublicKey,
-// *ecdsa.PublicKey or another that x509 can encode).
-func FingerprintOf(public crypto.PublicKey) (Fingerprint, error) {
-	der, err := x509.MarshalPKIXPublicKey(public)
+// FingerprintOf returns the fingerprint of a public key of any type that
+// [x509.MarshalPKIXPublicKey] supports, such as ed25519.PublicKey or *ecdsa.PublicKey.
+func FingerprintOf(publicKey crypto.PublicKey) (Fingerprint, error) {
+	der, err := x509.MarshalPKIXPublicKey(publicKey)
 	if err != nil {
 		return Fingerprint{}, fmt.Errorf("transport: fingerprint: %w", err)
 	}
 	return sha256.Sum256(der), nil
 }
 
-// ParseFingerprint reads the 64 lower-case hex digits that String writes.
+// ParseFingerprint parses a fingerprint in the format of [Fingerprint.String]. It rejects
+// upper-case digits, so each fingerprint has exactly one text form.
 func ParseFingerprint(text string) (Fingerprint, error) {
 	var f Fingerprint
 	if len(text) != 2*len(f) {
@@ -40,19 +41,20 @@ func ParseFingerprint(text string) (Fingerprint, error) {
 	return f, nil
 }
 
-// String returns 64 lower-case hex digits.
+// String returns f as 64 lower-case hexadecimal digits.
 func (f Fingerprint) String() string { return hex.EncodeToString(f[:]) }
 
-// serverName is the server name that a dial sends. It says which key the caller expects, so that a node
-// whose key changes can be reached under either key.
+// serverName returns the TLS server name (SNI) to send when dialling the holder of f. A node has
+// two keys while its key is being rotated, and uses the name to present the one that the caller
+// expects. The name is the first 32 of the 64 digits, which fits in a DNS label.
 func (f Fingerprint) serverName() string { return f.String()[:32] }
 
-// IsZero reports whether f is no key's fingerprint.
+// IsZero reports whether f is the zero value, which stands for no key.
 func (f Fingerprint) IsZero() bool { return f == Fingerprint{} }
 
-// PeerFingerprint returns the fingerprint of the key that the other side of a
-// finished handshake proved to hold; false where it showed no certificate, as
-// a client of the API may.
+// PeerFingerprint returns the fingerprint of the key that the other end of a TLS connection
+// presented. It returns false if there was no certificate, which is allowed for API clients.
+// Possession of the key is proven only once the handshake is complete.
 func PeerFingerprint(state tls.ConnectionState) (Fingerprint, bool) {
 	if len(state.PeerCertificates) == 0 {
 		return Fingerprint{}, false

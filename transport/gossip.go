@@ -13,26 +13,33 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// GossipConfig says who gossips with whom. All fields but Logger are required.
+// GossipConfig configures a [Gossip]. Meta and Logger are optional.
 type GossipConfig struct {
-	// Name is this node's ID in hex; it never changes.
+	// Name identifies this node in gossip. It is the node's ID in hexadecimal, and never changes.
 	Name string
-	// Meta is what peers learn about this node, its address: at most MaxGossipMetaSize
-	// bytes.
+
+	// Meta is the metadata that this node publishes to the other members, in practice its address.
+	// It may have at most [MaxGossipMetaSize] bytes.
 	Meta []byte
-	// MemberNames names the members, this node included or not. Those that do
-	// not answer are tried again every few seconds.
+
+	// MemberNames returns the names of the cluster's members. It may include this node. Members
+	// that gossip does not consider alive are contacted every few seconds.
 	MemberNames func() []string
-	// LookUpPeer returns the member of that name and where to dial it, or false if there is none. It
-	// answers from memory and calls no method of the Gossip.
+
+	// LookUpPeer returns the fingerprint and address of the named member, or false if there is no
+	// such member. It may be called under memberlist's lock, so it must not block or call methods
+	// of the Gossip.
 	LookUpPeer func(name string) (Peer, bool)
-	// Notify is called with what gossip believes, one event after the other. It may take its
-	// time: events wait for it, and the oldest are lost first.
+
+	// Notify is called for each event, one at a time. It may block. Events are queued in the
+	// meantime, and the oldest are dropped if the queue overflows.
 	Notify func(GossipEvent)
-	// Logger receives memberlist's messages at Debug; nil discards them.
+
+	// Logger receives memberlist's log output at level Debug. If nil, nothing is logged.
 	Logger *slog.Logger
 }
 
+// validate checks the configuration and fills in the default for Logger.
 func (c *GossipConfig) validate() error {
 	switch {
 	case c.Name == "" || len(c.Name) > 128:
@@ -48,13 +55,13 @@ func (c *GossipConfig) validate() error {
 	return nil
 }
 
-// GossipEventKind says what has happened to a peer, as far as gossip can tell.
+// A GossipEventKind is the type of change that a [GossipEvent] reports.
 type GossipEventKind int
 
 const (
-	PeerAlive       GossipEventKind = iota + 1 // it answers, or answers again
-	PeerDead                                   // no member reaches it, or it has left
-	PeerMetaChanged                            // it says that its meta has changed
+	PeerAlive       GossipEventKind = iota + 1 // the member is reachable, for the first time or again
+	PeerDead                                   // the member is considered unreachable, or has left
+	PeerMetaChanged                            // the member has published new metadata
 )
 
 func (k GossipEventKind) String() string {
@@ -69,31 +76,32 @@ func (k GossipEventKind) String() string {
 	return fmt.Sprintf("GossipKind(%d)", int(k))
 }
 
-// GossipEvent is a hint. Any member can make gossip say anything about any other member: check it
-// before you act on it.
+// A GossipEvent reports a change in the state of another member. It is only a hint: any member can
+// spread false information about any other, so verify an event before acting on it.
 type GossipEvent struct {
 	Kind GossipEventKind
-	Name string
-	Meta []byte // the receiver's to keep
+	Name string // the member's GossipConfig.Name
+	Meta []byte // a copy of the member's metadata, which the receiver may retain
 }
 
-// Gossip tells where peers are and whether they answer. It is memberlist over the members'
-// streams. It has no port and no key of its own, and only members can take part.
+// Gossip detects which members are reachable, and distributes a small piece of metadata for each of
+// them. It runs hashicorp/memberlist over the authenticated connections of a [Server], so it needs
+// no port or key of its own, and only members can take part.
 type Gossip struct {
 	config    GossipConfig
 	list      *memberlist.Memberlist
 	transport *gossipTransport
-	events    chan GossipEvent
+	events    chan GossipEvent // waiting to be passed to config.Notify
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
 
 	mu    sync.Mutex
-	meta  []byte
-	alive map[string]bool // by name; the dead are not in it
+	meta  []byte          // the metadata that this node currently publishes
+	alive map[string]bool // the names of the other members that are considered alive
 }
 
-// StartGossip starts gossip over the server's streams, one at a time. Close it
-// before the server.
+// StartGossip starts gossiping with the other members. The caller must not run more than one Gossip
+// on a server at a time, and must close the Gossip before it closes the server.
 func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 	if err := config.validate(); err != nil {
 		return nil, err
@@ -107,22 +115,24 @@ func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 		alive:  map[string]bool{},
 	}
 	g.transport = newGossipTransport(ctx, s, config)
-	settings := memberlist.DefaultLANConfig()
-	settings.Name = config.Name
-	settings.Transport = g.transport
-	settings.ProbeInterval = s.scaleTimeout(settings.ProbeInterval)
-	settings.ProbeTimeout = s.scaleTimeout(settings.ProbeTimeout)
-	settings.TCPTimeout = s.scaleTimeout(settings.TCPTimeout)
-	settings.RequireNodeNames = true
-	settings.DeadNodeReclaimTime = gossipReclaimDelay
-	// The messages are small, and a decompressor would be one more parser.
-	settings.EnableCompression = false
-	settings.Delegate = gossipDelegate{g}
-	settings.Events = gossipDelegate{g}
-	settings.Alive = gossipDelegate{g}
-	settings.LogOutput = nil
-	settings.Logger = log.New(debugLogWriter{config.Logger}, "", 0)
-	list, err := memberlist.Create(settings)
+
+	listConfig := memberlist.DefaultLANConfig()
+	listConfig.Name = config.Name
+	listConfig.Transport = g.transport
+	listConfig.ProbeInterval = s.scaleTimeout(listConfig.ProbeInterval)
+	listConfig.ProbeTimeout = s.scaleTimeout(listConfig.ProbeTimeout)
+	listConfig.TCPTimeout = s.scaleTimeout(listConfig.TCPTimeout)
+	listConfig.RequireNodeNames = true // gossipTransport finds peers by name
+	listConfig.DeadNodeReclaimTime = gossipReclaimDelay
+	// The messages are small, and decompression would be one more parser that is exposed to peers.
+	listConfig.EnableCompression = false
+	listConfig.Delegate = gossipDelegate{g}
+	listConfig.Events = gossipDelegate{g}
+	listConfig.Alive = gossipDelegate{g}
+	listConfig.LogOutput = nil // memberlist rejects a configuration with both LogOutput and Logger
+	listConfig.Logger = log.New(debugLogWriter{config.Logger}, "", 0)
+
+	list, err := memberlist.Create(listConfig)
 	if err != nil {
 		cancel()
 		g.transport.Shutdown()
@@ -134,7 +144,8 @@ func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 	return g, nil
 }
 
-// UpdateMeta changes what peers learn about this node.
+// UpdateMeta replaces the metadata that this node publishes. It does not wait for other members to
+// receive the update.
 func (g *Gossip) UpdateMeta(meta []byte) error {
 	if len(meta) > MaxGossipMetaSize {
 		return fmt.Errorf("transport: gossip: meta of %d bytes, at most %d", len(meta), MaxGossipMetaSize)
@@ -142,18 +153,19 @@ func (g *Gossip) UpdateMeta(meta []byte) error {
 	g.mu.Lock()
 	g.meta = bytes.Clone(meta)
 	g.mu.Unlock()
-	// The only error is that no peer has received it within the timeout. The broadcast is sent
-	// anyway, so do not wait.
+
+	// UpdateNode queues a broadcast and waits for it to be sent. Its only error is a timeout, after
+	// which the broadcast is still sent. Zero would mean no timeout, so pass the smallest one.
 	_ = g.list.UpdateNode(time.Nanosecond)
 	return nil
 }
 
-// HealthScore returns this node's own estimate of how badly it takes part. 0 is good. The score rises
-// if its probes are not answered, or if others suspect it of being dead.
+// HealthScore returns memberlist's estimate of this node's own health. Zero is healthy. The score
+// rises when this node's probes go unanswered, or when other members suspect that it is dead.
 func (g *Gossip) HealthScore() int { return g.list.GetHealthScore() }
 
-// Leave tells the others that this node leaves, so that they need not suspect it. It waits until
-// one of them has received this, at most for timeout.
+// Leave announces that this node is leaving, so that the other members need not detect its absence
+// by probing. It waits until the announcement has been broadcast or the timeout expires.
 func (g *Gossip) Leave(timeout time.Duration) error {
 	if err := g.list.Leave(timeout); err != nil {
 		return fmt.Errorf("transport: gossip: leave: %w", err)
@@ -161,7 +173,8 @@ func (g *Gossip) Leave(timeout time.Duration) error {
 	return nil
 }
 
-// Close ends gossip without telling the others. They notice by themselves.
+// Close stops gossiping and waits for a running call of [GossipConfig.Notify] to return. It does
+// not notify the other members, which will detect that this node no longer responds.
 func (g *Gossip) Close() error {
 	g.cancel()
 	err := g.list.Shutdown()
@@ -169,7 +182,8 @@ func (g *Gossip) Close() error {
 	return err
 }
 
-// enqueueEvent queues an event without waiting. If the queue is full, the oldest event is dropped.
+// enqueueEvent queues an event for deliverEvents without blocking. If the queue is full, it drops
+// the oldest event.
 func (g *Gossip) enqueueEvent(kind GossipEventKind, name string, meta []byte) {
 	event := GossipEvent{Kind: kind, Name: name, Meta: bytes.Clone(meta)}
 	for {
@@ -178,6 +192,8 @@ func (g *Gossip) enqueueEvent(kind GossipEventKind, name string, meta []byte) {
 			return
 		default:
 		}
+		// The queue was full. This receive must not block either, because deliverEvents may have
+		// emptied the queue since then.
 		select {
 		case <-g.events:
 		default:
@@ -185,6 +201,7 @@ func (g *Gossip) enqueueEvent(kind GossipEventKind, name string, meta []byte) {
 	}
 }
 
+// deliverEvents passes the queued events to [GossipConfig.Notify] until ctx is done.
 func (g *Gossip) deliverEvents(ctx context.Context) {
 	for {
 		select {
@@ -196,9 +213,9 @@ func (g *Gossip) deliverEvents(ctx context.Context) {
 	}
 }
 
-// runPeriodically runs f now and once per period.
-func runPeriodically(ctx context.Context, period time.Duration, f func()) {
-	ticker := time.NewTicker(period)
+// runPeriodically calls f immediately and then once per interval, until ctx is done.
+func runPeriodically(ctx context.Context, interval time.Duration, f func()) {
+	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
 	for {
 		f()
@@ -210,25 +227,29 @@ func runPeriodically(ctx context.Context, period time.Duration, f func()) {
 	}
 }
 
-// rejoinAbsentMembers exchanges state with the members that gossip does not believe to be alive.
+// rejoinAbsentMembers tries to exchange state with each member that gossip does not consider alive.
+// This establishes the first contact after a start. It also restores contact after a network
+// partition, since memberlist eventually stops contacting dead nodes.
 func (g *Gossip) rejoinAbsentMembers(ctx context.Context) {
 	for _, name := range g.config.MemberNames() {
 		g.mu.Lock()
-		alive := g.alive[name]
+		isAlive := g.alive[name]
 		g.mu.Unlock()
-		if _, ok := g.config.LookUpPeer(name); !ok || alive || name == g.config.Name {
+		if _, ok := g.config.LookUpPeer(name); !ok || isAlive || name == g.config.Name {
 			continue
 		}
 		if ctx.Err() != nil {
 			return
 		}
+		// Join accepts "name/host:port". The address is a placeholder, because gossipTransport
+		// dials by name.
 		if _, err := g.list.Join([]string{name + "/" + placeholderFor(name).hostPort()}); err != nil {
 			g.config.Logger.Debug("gossip: no contact", "peer", name, "error", err)
 		}
 	}
 }
 
-// debugLogWriter passes memberlist's lines to slog.
+// A debugLogWriter forwards memberlist's log lines to a [slog.Logger] at level Debug.
 type debugLogWriter struct{ logger *slog.Logger }
 
 func (w debugLogWriter) Write(line []byte) (int, error) {

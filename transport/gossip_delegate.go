@@ -8,11 +8,14 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// gossipDelegate has the methods that memberlist calls, often under its own lock. So they do not
-// wait or call back, and they copy what they keep.
+// A gossipDelegate implements the callbacks through which hashicorp/memberlist, the gossip library,
+// consults and notifies a [Gossip]. memberlist calls several of them while it holds its own lock,
+// so they must not block or call back into memberlist, and must copy any data that they retain.
 type gossipDelegate struct{ gossip *Gossip }
 
-// NotifyAlive filters what any member says about the existence of another.
+// NotifyAlive is called before memberlist processes a claim that a node is alive. If it returns an
+// error, memberlist ignores the claim. Any member can make such a claim about any name, so
+// NotifyAlive rejects oversized metadata, names of non-members, and unexpected addresses.
 func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 	g := d.gossip
 	if len(node.Meta) > MaxGossipMetaSize {
@@ -23,6 +26,8 @@ func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 			return fmt.Errorf("transport: gossip: %q: %w", node.Name, ErrNotMember)
 		}
 	}
+
+	// Within memberlist, a node's address is a placeholder that is derived from its name.
 	want := placeholderFor(node.Name)
 	if !node.Addr.Equal(want.ip()) || node.Port != placeholderPort {
 		return fmt.Errorf("transport: gossip: %q: not its address", node.Name)
@@ -30,7 +35,7 @@ func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 	return nil
 }
 
-// NotifyJoin is called for a node that is new or back.
+// NotifyJoin is called when a node is first seen, and when a dead node becomes reachable again.
 func (d gossipDelegate) NotifyJoin(node *memberlist.Node) {
 	g := d.gossip
 	if node.Name == g.config.Name {
@@ -42,8 +47,8 @@ func (d gossipDelegate) NotifyJoin(node *memberlist.Node) {
 	g.enqueueEvent(PeerAlive, node.Name, node.Meta)
 }
 
-// NotifyLeave is called for a node that is dead or has left; memberlist does
-// not say which.
+// NotifyLeave is called when a node has been declared dead or has announced that it is leaving.
+// Both cases are reported as [PeerDead].
 func (d gossipDelegate) NotifyLeave(node *memberlist.Node) {
 	g := d.gossip
 	if node.Name == g.config.Name {
@@ -55,14 +60,15 @@ func (d gossipDelegate) NotifyLeave(node *memberlist.Node) {
 	g.enqueueEvent(PeerDead, node.Name, node.Meta)
 }
 
-// NotifyUpdate is called for a node with a new meta.
+// NotifyUpdate is called when a node's metadata has changed.
 func (d gossipDelegate) NotifyUpdate(node *memberlist.Node) {
 	if node.Name != d.gossip.config.Name {
 		d.gossip.enqueueEvent(PeerMetaChanged, node.Name, node.Meta)
 	}
 }
 
-// NodeMeta returns this node's meta. memberlist panics if it is longer than limit.
+// NodeMeta returns the metadata that this node publishes. If that is longer than limit, it returns
+// nil instead, because memberlist would panic.
 func (d gossipDelegate) NodeMeta(limit int) []byte {
 	d.gossip.mu.Lock()
 	defer d.gossip.mu.Unlock()
@@ -72,7 +78,8 @@ func (d gossipDelegate) NodeMeta(limit int) []byte {
 	return bytes.Clone(d.gossip.meta)
 }
 
-// This package sends nothing else by gossip.
+// The remaining methods of memberlist.Delegate exchange application-defined messages and state,
+// which this package does not use.
 
 func (gossipDelegate) NotifyMsg([]byte)                  {}
 func (gossipDelegate) GetBroadcasts(int, int) [][]byte   { return nil }

@@ -7,92 +7,106 @@ import (
 	"github.com/hashicorp/go-msgpack/v2/codec"
 )
 
-// gossipReader reads one message of memberlist's, which consists of MessagePack, and keeps its
-// bytes. It reads at most maxGossipMessageSize, whatever lengths the message announces.
+// A gossipReader reads one message of hashicorp/memberlist, the gossip library, and checks the
+// structure of its MessagePack encoding. memberlist trusts some of the lengths in a message, so a
+// malicious member could otherwise make it panic or exhaust its memory.
+//
+// The reader retains the bytes that it has read, so that they can be passed on to memberlist. It
+// reads at most maxGossipMessageSize bytes, whatever lengths the message announces.
 type gossipReader struct {
 	src      io.Reader
-	consumed []byte
+	consumed []byte // everything read from src so far
 }
 
+// readBytes reads the next size bytes, appends them to r.consumed and returns them. A negative
+// size, which results if a length overflows a 32-bit int, is rejected as too large.
 func (r *gossipReader) readBytes(size int) ([]byte, error) {
-	begin := len(r.consumed)
-	if size < 0 || size > maxGossipMessageSize-begin {
+	start := len(r.consumed)
+	if size < 0 || size > maxGossipMessageSize-start {
 		return nil, fmt.Errorf("transport: gossip: a message of more than %d bytes", maxGossipMessageSize)
 	}
 	r.consumed = append(r.consumed, make([]byte, size)...)
-	_, err := io.ReadFull(r.src, r.consumed[begin:])
-	return r.consumed[begin:], err
+	_, err := io.ReadFull(r.src, r.consumed[start:])
+	return r.consumed[start:], err
 }
 
-// readPushPull reads an exchange of state.
+// readPushPull reads the body of a push/pull message, in which a member sends its view of all nodes.
+// The body consists of a header and the state of each node. Only the fields that need checking are
+// decoded, and their names are memberlist's.
 func (r *gossipReader) readPushPull() error {
 	var header struct{ Nodes, UserStateLen int }
 	if err := r.decodeStruct(&header); err != nil {
 		return err
 	}
+	// User state is application-defined data, which members do not send.
 	if header.Nodes < 0 || header.UserStateLen != 0 {
 		return errInvalidGossipMessage
 	}
 	for range header.Nodes {
-		var row struct{ Vsn []uint8 }
-		if err := r.decodeStruct(&row); err != nil {
+		// Vsn lists the node's protocol versions. memberlist panics if some are missing.
+		var node struct{ Vsn []uint8 }
+		if err := r.decodeStruct(&node); err != nil {
 			return err
 		}
-		if len(row.Vsn) != gossipVersionCount {
+		if len(node.Vsn) != gossipVersionCount {
 			return errInvalidGossipMessage
 		}
 	}
 	return nil
 }
 
-// decodeStruct reads a struct, with the decoder that memberlist uses.
-func (r *gossipReader) decodeStruct(into any) error {
-	begin := len(r.consumed)
+// decodeStruct reads a map and decodes it into the struct that dst points to. It uses the same
+// decoder as memberlist, so that both see the same values.
+func (r *gossipReader) decodeStruct(dst any) error {
+	start := len(r.consumed)
 	if err := r.readMap(); err != nil {
 		return err
 	}
-	if err := codec.NewDecoderBytes(r.consumed[begin:], &codec.MsgpackHandle{}).Decode(into); err != nil {
+	if err := codec.NewDecoderBytes(r.consumed[start:], &codec.MsgpackHandle{}).Decode(dst); err != nil {
 		return fmt.Errorf("transport: gossip: %w", err)
 	}
 	return nil
 }
 
-// readMap reads a map, which is how memberlist writes a struct.
+// readMap reads one value and checks that it is a map, which is how memberlist encodes a struct.
 func (r *gossipReader) readMap() error {
-	begin := len(r.consumed)
+	start := len(r.consumed)
 	if err := r.readValue(0); err != nil {
 		return err
 	}
-	if _, _, perItem := parseMsgpackPrefix(r.consumed[begin]); perItem != 2 {
+	if _, _, valuesPerItem := parseMsgpackPrefix(r.consumed[start]); valuesPerItem != 2 {
 		return errInvalidGossipMessage
 	}
 	return nil
 }
 
+// readValue reads one value, including all values nested in it, without decoding it. The depth of a
+// top-level value is 0.
 func (r *gossipReader) readValue(depth int) error {
-	head, err := r.readBytes(1)
+	prefix, err := r.readBytes(1)
 	if err != nil {
 		return err
 	}
-	lengthBytes, length, perItem := parseMsgpackPrefix(head[0])
+	lengthBytes, length, valuesPerItem := parseMsgpackPrefix(prefix[0])
 	if lengthBytes < 0 || depth > maxGossipDepth {
 		return errInvalidGossipMessage
 	}
 	if lengthBytes > 0 {
-		digits, err := r.readBytes(lengthBytes)
+		encodedLength, err := r.readBytes(lengthBytes)
 		if err != nil {
 			return err
 		}
-		for _, digit := range digits {
-			length = length<<8 | int(digit)
+		for _, b := range encodedLength {
+			length = length<<8 | int(b)
 		}
 	}
-	if perItem == 0 {
+
+	if valuesPerItem == 0 {
 		_, err := r.readBytes(length)
 		return err
 	}
 	for range length {
-		for range perItem {
+		for range valuesPerItem {
 			if err := r.readValue(depth + 1); err != nil {
 				return err
 			}
@@ -101,31 +115,35 @@ func (r *gossipReader) readValue(depth int) error {
 	return nil
 }
 
-// parseMsgpackPrefix says what follows the first byte of a value: how many bytes of a length, or else the
-// length. It counts bytes where perItem is 0, else items of so many values: 1 in an array, 2 in a
-// map. lengthBytes is -1 for what memberlist does not write.
-func parseMsgpackPrefix(head byte) (lengthBytes, length, perItem int) {
+// parseMsgpackPrefix interprets the first byte of a MessagePack value.
+//
+// If lengthBytes is positive, that many bytes follow and hold the length in big-endian order. If it
+// is 0, the length is returned directly. It is -1 for types that memberlist does not write.
+//
+// valuesPerItem is 1 for an array and 2 for a map, whose lengths count items. It is 0 for other
+// types, whose lengths count bytes.
+func parseMsgpackPrefix(prefix byte) (lengthBytes, length, valuesPerItem int) {
 	switch {
-	case head <= 0x7f, head >= 0xe0, head == 0xc0, head == 0xc2, head == 0xc3: // small numbers, nil, false, true
+	case prefix <= 0x7f, prefix >= 0xe0, prefix == 0xc0, prefix == 0xc2, prefix == 0xc3: // fixint, nil, false, true
 		return 0, 0, 0
-	case head <= 0x8f:
-		return 0, int(head & 0x0f), 2
-	case head <= 0x9f:
-		return 0, int(head & 0x0f), 1
-	case head <= 0xbf: // string
-		return 0, int(head & 0x1f), 0
-	case head >= 0xc4 && head <= 0xc6: // bytes
-		return 1 << (head - 0xc4), 0, 0
-	case head >= 0xcc && head <= 0xcf: // unsigned
-		return 0, 1 << (head - 0xcc), 0
-	case head >= 0xd0 && head <= 0xd3: // signed
-		return 0, 1 << (head - 0xd0), 0
-	case head >= 0xd9 && head <= 0xdb: // string
-		return 1 << (head - 0xd9), 0, 0
-	case head == 0xdc, head == 0xdd:
-		return 2 << (head - 0xdc), 0, 1
-	case head == 0xde, head == 0xdf:
-		return 2 << (head - 0xde), 0, 2
+	case prefix <= 0x8f: // fixmap
+		return 0, int(prefix & 0x0f), 2
+	case prefix <= 0x9f: // fixarray
+		return 0, int(prefix & 0x0f), 1
+	case prefix <= 0xbf: // fixstr
+		return 0, int(prefix & 0x1f), 0
+	case prefix >= 0xc4 && prefix <= 0xc6: // bin 8, 16, 32
+		return 1 << (prefix - 0xc4), 0, 0
+	case prefix >= 0xcc && prefix <= 0xcf: // uint 8, 16, 32, 64
+		return 0, 1 << (prefix - 0xcc), 0
+	case prefix >= 0xd0 && prefix <= 0xd3: // int 8, 16, 32, 64
+		return 0, 1 << (prefix - 0xd0), 0
+	case prefix >= 0xd9 && prefix <= 0xdb: // str 8, 16, 32
+		return 1 << (prefix - 0xd9), 0, 0
+	case prefix == 0xdc, prefix == 0xdd: // array 16, 32
+		return 2 << (prefix - 0xdc), 0, 1
+	case prefix == 0xde, prefix == 0xdf: // map 16, 32
+		return 2 << (prefix - 0xde), 0, 2
 	}
 	return -1, 0, 0
 }

@@ -14,13 +14,20 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// gossipTransport is memberlist.Transport inside kc-gossip/1 connections. A
-// connection's first byte says what follows: packets in frames, one connection
-// per peer and direction, or one stream.
+// A gossipTransport implements [memberlist.Transport], the network layer of the gossip library, on
+// top of the authenticated TLS connections of a [Server].
+//
+// memberlist expects UDP packets and TCP streams. The first byte that the caller sends on a
+// connection selects which of the two the connection carries. All packets to one peer share a
+// connection, which a [gossipSender] maintains, whereas each stream has its own. Incoming data is
+// validated before memberlist sees it, because memberlist trusts some of the lengths in a message.
+//
+// Peers are looked up by name. The addresses that memberlist uses are only placeholders (see
+// [placeholderAddr]).
 type gossipTransport struct {
 	server *Server
 	config GossipConfig
-	ctx    context.Context
+	ctx    context.Context // cancelled by Shutdown
 	cancel context.CancelFunc
 
 	packets chan *memberlist.Packet
@@ -28,12 +35,13 @@ type gossipTransport struct {
 	wg      sync.WaitGroup
 
 	mu      sync.Mutex
-	closed  bool
-	senders map[string]*gossipSender
+	closed  bool                     // set by Shutdown; no more senders may be started
+	senders map[string]*gossipSender // by peer name
 }
 
 var _ memberlist.NodeAwareTransport = (*gossipTransport)(nil)
 
+// newGossipTransport returns a transport that is already accepting the gossip connections of s.
 func newGossipTransport(ctx context.Context, s *Server, config GossipConfig) *gossipTransport {
 	t := &gossipTransport{
 		server:  s,
@@ -47,54 +55,64 @@ func newGossipTransport(ctx context.Context, s *Server, config GossipConfig) *go
 	return t
 }
 
-// placeholderAddr is the address of a node inside memberlist, made from its name. memberlist wants an
-// IP address, and takes a changed one for another node's. The real addresses come from the
-// members table, may be DNS names and may change. So memberlist gets an address that stands for
-// the name and is never dialled.
+// A placeholderAddr is the IPv6 address that represents a node within memberlist. It is derived
+// from the node's name, and is never dialled.
+//
+// memberlist requires an IP address for each node, and treats a change of address as a conflict
+// between two nodes. The members' real addresses are unsuitable, because they may be DNS names and
+// may change.
 type placeholderAddr [16]byte
 
+// placeholderPort is the port of every placeholder address.
 const placeholderPort = 7400
 
+// placeholderFor returns the placeholder address of the named node. All members must derive the
+// same address, so the derivation is part of the wire format.
 func placeholderFor(name string) placeholderAddr {
 	digest := sha256.Sum256([]byte("keycustodian gossip address v1\x00" + name))
-	addr := placeholderAddr{0xfd} // RFC 4193: local, so memberlist does not warn
+	// fd00::/8 is a private range (RFC 4193). For a public address, memberlist would log a warning
+	// that its own encryption is disabled.
+	addr := placeholderAddr{0xfd}
 	copy(addr[1:], digest[:])
 	return addr
 }
 
 func (a placeholderAddr) ip() net.IP { return net.IP(a[:]) }
+
 func (a placeholderAddr) hostPort() string {
 	return net.JoinHostPort(a.ip().String(), strconv.Itoa(placeholderPort))
 }
 
-// FinalAdvertiseAddr returns this node's stand-in.
+// FinalAdvertiseAddr returns this node's placeholder address and port.
 func (t *gossipTransport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	return placeholderFor(t.config.Name).ip(), placeholderPort, nil
 }
 
-// WriteTo always fails, because an address alone does not identify a peer. memberlist calls
-// WriteToAddress.
+// WriteTo always fails, because a peer cannot be found by its placeholder address. memberlist calls
+// WriteToAddress instead, which also receives the peer's name.
 func (t *gossipTransport) WriteTo(_ []byte, addr string) (time.Time, error) {
 	return time.Time{}, fmt.Errorf("transport: gossip: %s has no name", addr)
 }
 
-// DialTimeout always fails, because an address alone does not identify a peer. memberlist calls
-// DialAddressTimeout.
+// DialTimeout always fails, because a peer cannot be found by its placeholder address. memberlist
+// calls DialAddressTimeout instead, which also receives the peer's name.
 func (t *gossipTransport) DialTimeout(addr string, _ time.Duration) (net.Conn, error) {
 	return nil, fmt.Errorf("transport: gossip: %s has no name", addr)
 }
 
-// WriteToAddress queues a packet. Like UDP it promises nothing: a full queue
-// or a peer that cannot be reached loses it.
+// WriteToAddress queues a packet for the peer named in addr, and returns the time at which it did
+// so. As with UDP, delivery is not guaranteed: the packet is silently dropped if the queue is full
+// or the peer is unreachable.
 func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address) (time.Time, error) {
 	if len(packet) > maxGossipPacketSize {
 		return time.Time{}, fmt.Errorf("transport: gossip: packet of %d bytes", len(packet))
 	}
-	// For a node that was removed, return no error: memberlist would take it for a fault of this
-	// node, and believe that the other one is alive for ever.
+	// Drop a packet for a removed member without an error. memberlist would treat an error as a
+	// local fault and abandon its probe, so it would consider that member alive for ever.
 	if _, ok := t.config.LookUpPeer(addr.Name); !ok {
 		return time.Now(), nil
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
@@ -108,12 +126,12 @@ func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address)
 	}
 	select {
 	case sender.queue <- bytes.Clone(packet):
-	default:
+	default: // the queue is full
 	}
 	return time.Now(), nil
 }
 
-// DialAddressTimeout opens a stream.
+// DialAddressTimeout opens a stream to the peer named in addr.
 func (t *gossipTransport) DialAddressTimeout(addr memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(t.ctx, timeout)
 	defer cancel()
@@ -124,14 +142,16 @@ func (t *gossipTransport) DialAddressTimeout(addr memberlist.Address, timeout ti
 	return &validatingStream{Conn: t.closeOnShutdown(conn)}, nil
 }
 
-// closeOnShutdown closes a stream when gossip ends, even if somebody waits on it.
+// closeOnShutdown wraps conn so that it is closed when the transport shuts down. This interrupts
+// any read or write that is blocked on it.
 func (t *gossipTransport) closeOnShutdown(conn net.Conn) net.Conn {
 	return &gossipConn{conn, context.AfterFunc(t.ctx, func() { conn.Close() })}
 }
 
+// A gossipConn is a connection returned by [gossipTransport.closeOnShutdown].
 type gossipConn struct {
 	net.Conn
-	stopAutoClose func() bool
+	stopAutoClose func() bool // cancels the close at shutdown
 }
 
 func (c *gossipConn) Close() error {
@@ -139,7 +159,9 @@ func (c *gossipConn) Close() error {
 	return c.Conn.Close()
 }
 
-func (t *gossipTransport) dial(ctx context.Context, name string, kind byte) (net.Conn, error) {
+// dial connects to the named member and sends the mode byte, which is gossipModePackets or
+// gossipModeStream.
+func (t *gossipTransport) dial(ctx context.Context, name string, mode byte) (net.Conn, error) {
 	peer, ok := t.config.LookUpPeer(name)
 	if !ok {
 		return nil, fmt.Errorf("transport: gossip: %q: %w", name, ErrNotMember)
@@ -148,10 +170,11 @@ func (t *gossipTransport) dial(ctx context.Context, name string, kind byte) (net
 	if err != nil {
 		return nil, err
 	}
+
 	if deadline, ok := ctx.Deadline(); ok {
 		conn.SetWriteDeadline(deadline)
 	}
-	if _, err := conn.Write([]byte{kind}); err != nil {
+	if _, err := conn.Write([]byte{mode}); err != nil {
 		conn.Close()
 		return nil, err
 	}
@@ -159,13 +182,13 @@ func (t *gossipTransport) dial(ctx context.Context, name string, kind byte) (net
 	return conn, nil
 }
 
-// PacketCh delivers peers' packets.
+// PacketCh returns the channel on which memberlist receives incoming packets.
 func (t *gossipTransport) PacketCh() <-chan *memberlist.Packet { return t.packets }
 
-// StreamCh delivers peers' streams.
+// StreamCh returns the channel on which memberlist receives incoming streams.
 func (t *gossipTransport) StreamCh() <-chan net.Conn { return t.streams }
 
-// Shutdown ends everything and waits for it.
+// Shutdown stops the transport and waits for its goroutines to exit.
 func (t *gossipTransport) Shutdown() error {
 	t.mu.Lock()
 	t.closed = true
@@ -175,6 +198,7 @@ func (t *gossipTransport) Shutdown() error {
 	return nil
 }
 
+// acceptLoop serves incoming gossip connections until the transport or the server is closed.
 func (t *gossipTransport) acceptLoop() {
 	for {
 		conn, err := t.server.gossipListener.acceptContext(t.ctx)
@@ -185,21 +209,23 @@ func (t *gossipTransport) acceptLoop() {
 	}
 }
 
-// serveConn reads one connection's kind and serves it.
-func (t *gossipTransport) serveConn(from *peerConn) {
-	conn := t.closeOnShutdown(from)
+// serveConn reads the mode byte of an incoming connection. It then either passes the connection to
+// memberlist as a stream, or receives packets from it.
+func (t *gossipTransport) serveConn(incoming *peerConn) {
+	conn := t.closeOnShutdown(incoming)
 	conn.SetReadDeadline(time.Now().Add(gossipModeTimeout))
-	var kind [1]byte
-	if _, err := io.ReadFull(conn, kind[:]); err != nil {
+	var mode [1]byte
+	if _, err := io.ReadFull(conn, mode[:]); err != nil {
 		conn.Close()
 		return
 	}
 	conn.SetReadDeadline(time.Time{})
-	switch kind[0] {
+
+	switch mode[0] {
 	case gossipModeStream:
 		select {
 		case t.streams <- &validatingStream{Conn: conn}:
-			return // memberlist closes it
+			return // memberlist now owns conn, and closes it
 		case <-t.ctx.Done():
 		}
 	case gossipModePackets:
@@ -208,6 +234,8 @@ func (t *gossipTransport) serveConn(from *peerConn) {
 	conn.Close()
 }
 
+// receivePackets passes the valid packets from conn to memberlist, until a read fails or the
+// transport shuts down.
 func (t *gossipTransport) receivePackets(conn net.Conn) {
 	for {
 		data, err := readPacket(conn)

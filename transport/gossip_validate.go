@@ -8,13 +8,16 @@ import (
 	"net"
 )
 
-// memberlist allocates and indexes by some lengths that a peer sends without checking them, so one
-// member could end all others' processes: 0.7.0 checks more of them than 0.6.0. Therefore memberlist
-// gets only messages that were read completely, are within a limit, and are of a kind that members
-// send.
+// This file validates incoming gossip before it reaches hashicorp/memberlist, the gossip library.
+//
+// memberlist 0.6.0 allocates memory and indexes slices using lengths from a message without
+// checking them, so one malicious member could crash all the others. A message is therefore passed
+// on only if it has been read completely, is within the size limit, and has a type that honest
+// members send. [gossipReader] checks the MessagePack encoding of the message bodies.
 
-// The kinds of messages, which are their first bytes. Members send no others: gossip has no user
-// messages, no compression, no encryption and no label.
+// The first byte of a memberlist message is its type. These are memberlist's values for the types
+// that members send. The others are for features that this package does not use: user messages,
+// compression, encryption and labels. Unless noted, the type is followed by one MessagePack map.
 const (
 	gossipMsgPing         = 0
 	gossipMsgIndirectPing = 1
@@ -22,19 +25,26 @@ const (
 	gossipMsgSuspect      = 3
 	gossipMsgAlive        = 4
 	gossipMsgDead         = 5
-	gossipMsgPushPull     = 6 // a header, and a row for each node
-	gossipMsgCompound     = 7 // a count, 2-byte lengths, and as many messages
+	gossipMsgPushPull     = 6 // a header map, then one map for each node
+	gossipMsgCompound     = 7 // several messages in one packet; see validatePacket
 	gossipMsgNack         = 11
-	gossipMsgHasCRC       = 12 // 4 bytes of a checksum, and a message
+	gossipMsgHasCRC       = 12 // a four-byte checksum, then another message
 	gossipMsgError        = 13
 )
 
-// gossipVersionCount is how many protocol versions a node's row must have.
+// gossipVersionCount is the number of protocol versions in the state of a node: the minimum,
+// maximum and current version of both memberlist and its delegate. memberlist indexes all six
+// without checking that they are present.
 const gossipVersionCount = 6
 
 var errInvalidGossipMessage = errors.New("transport: gossip: a message that no member sends")
 
-// validatePacket refuses a packet that memberlist must not see.
+// validatePacket returns an error if packet, which must not be empty, is unsafe to pass to
+// memberlist.
+//
+// After an optional checksum header, a packet contains a single message or a compound message. A
+// compound message consists of its type, a one-byte count, a two-byte big-endian length for each
+// part, and then the parts.
 func validatePacket(packet []byte) error {
 	if packet[0] == gossipMsgHasCRC && len(packet) > 5 {
 		packet = packet[5:]
@@ -42,6 +52,7 @@ func validatePacket(packet []byte) error {
 	if packet[0] != gossipMsgCompound {
 		return validatePacketMessage(packet)
 	}
+
 	if len(packet) < 2 || len(packet) < 2+2*int(packet[1]) {
 		return errInvalidGossipMessage
 	}
@@ -59,19 +70,25 @@ func validatePacket(packet []byte) error {
 	return nil
 }
 
+// validatePacketMessage checks that message, which must not be empty, has a type that members send
+// in packets, followed by a well-formed map. It rejects nested compound messages.
 func validatePacketMessage(message []byte) error {
 	switch message[0] {
-	case gossipMsgPing, gossipMsgIndirectPing, gossipMsgAck, gossipMsgSuspect, gossipMsgAlive, gossipMsgDead, gossipMsgNack:
+	case gossipMsgPing, gossipMsgIndirectPing, gossipMsgAck, gossipMsgSuspect,
+		gossipMsgAlive, gossipMsgDead, gossipMsgNack:
 		return (&gossipReader{src: bytes.NewReader(message[1:])}).readMap()
 	}
 	return errInvalidGossipMessage
 }
 
-// validatingStream is a stream for memberlist. A peer sends one message on it.
+// A validatingStream wraps a gossip stream, on which the peer sends a single message. Its first Read
+// receives and validates the whole message. Reads then return the buffered message, followed by
+// [io.EOF]. The message is not read in advance, so that the deadline which memberlist sets on the
+// stream applies.
 type validatingStream struct {
 	net.Conn
-	message io.Reader // set by the first Read, which has memberlist's deadline
-	err     error
+	message io.Reader // the unread part of the validated message; nil before the first Read
+	err     error     // the error from reading or validating the message
 }
 
 func (s *validatingStream) Read(p []byte) (int, error) {
@@ -87,13 +104,15 @@ func (s *validatingStream) Read(p []byte) (int, error) {
 	return s.message.Read(p)
 }
 
-func readStreamMessage(from io.Reader) ([]byte, error) {
-	r := &gossipReader{src: bufio.NewReader(from)}
-	kind, err := r.readBytes(1)
+// readStreamMessage reads and validates one message from a gossip stream, and returns its bytes. It
+// may consume input beyond the end of the message.
+func readStreamMessage(src io.Reader) ([]byte, error) {
+	r := &gossipReader{src: bufio.NewReader(src)}
+	msgType, err := r.readBytes(1)
 	if err != nil {
 		return nil, err
 	}
-	switch kind[0] {
+	switch msgType[0] {
 	case gossipMsgPing, gossipMsgAck, gossipMsgError:
 		err = r.readMap()
 	case gossipMsgPushPull:

@@ -7,86 +7,97 @@ import (
 	"sync"
 )
 
-// handshakeLimiter decides which handshakes may be under way. Before a handshake is done, it is not known
-// who the caller is, so budget goes by the source address. Hosts at which a member was seen have
-// their own pools.
+// A handshakeLimiter limits the number of incoming TLS handshakes in progress.
+//
+// Until its handshake is complete, a caller is known only by its remote host. To prevent a flood of
+// connections from locking out the cluster's members, the hosts at which a member has been seen are
+// counted separately from all other hosts.
 type handshakeLimiter struct {
-	strangers, members handshakePools
-	memberHosts        *hostLRU
+	strangers, members handshakePools // members is for the hosts in memberHosts
+	memberHosts        *hostLRU       // hosts of recent connections with members, in either direction
 }
 
-// handshakePools are the two pools that a handshake goes through. A silent connection costs little, and
-// must not keep out clients that speak. So there may be many silent connections, and a newcomer
-// closes the oldest.
+// handshakePools holds a limiter for each of the two stages of a handshake: before and after the
+// ClientHello has arrived.
+//
+// The stages are separate so that connections which send nothing cannot displace handshakes in
+// progress. Such connections are cheap, so preHello admits many, and evicts the oldest at once when
+// it is full. postHello admits fewer, and makes new connections wait.
 type handshakePools struct{ preHello, postHello *connLimiter }
 
 func newHandshakeLimiter() *handshakeLimiter {
-	one := func() handshakePools {
+	newPools := func() handshakePools {
 		return handshakePools{newConnLimiter(preHelloLimits), newConnLimiter(postHelloLimits)}
 	}
-	return &handshakeLimiter{strangers: one(), members: one(), memberHosts: newHostLRU(maxMemberHosts)}
+	return &handshakeLimiter{strangers: newPools(), members: newPools(), memberHosts: newHostLRU(maxMemberHosts)}
 }
 
-// pendingHandshake is a connection that is in one of the stages.
+// A pendingHandshake is an incoming connection whose handshake is not complete yet.
 type pendingHandshake struct {
 	handshakePools
 	conn   net.Conn
-	source string
-	slot   *connSlot
+	source string    // the remote host
+	slot   *connSlot // in preHello at first, and in postHello after moveToPostHello
 }
 
-// admit lets a connection begin its handshake at once. The caller must call leave when the
-// handshake has ended, with or without success.
-func (b *handshakeLimiter) admit(ctx context.Context, conn net.Conn) (*pendingHandshake, error) {
-	h := &pendingHandshake{handshakePools: b.strangers, conn: conn, source: hostOf(conn.RemoteAddr())}
-	if b.memberHosts.contains(h.source) {
-		h.handshakePools = b.members
+// admit registers a new connection in the first stage. It does not wait: if the stage is full, an
+// older connection is evicted. Unless admit fails, the caller must call [pendingHandshake.release]
+// when the handshake has completed or failed.
+func (l *handshakeLimiter) admit(ctx context.Context, conn net.Conn) (*pendingHandshake, error) {
+	h := &pendingHandshake{handshakePools: l.strangers, conn: conn, source: hostOf(conn.RemoteAddr())}
+	if l.memberHosts.contains(h.source) {
+		h.handshakePools = l.members
 	}
 	var err error
 	h.slot, err = h.preHello.acquire(ctx, conn, h.source)
 	return h, err
 }
 
-// moveToPostHello is called when the client has begun the handshake. It may wait.
+// moveToPostHello moves the connection to the second stage once its ClientHello has arrived. If
+// that stage is full, it waits for a slot, and fails if it gets none in time.
 func (h *pendingHandshake) moveToPostHello(ctx context.Context) error {
 	h.slot.release()
-	at, err := h.postHello.acquire(ctx, h.conn, h.source)
+	slot, err := h.postHello.acquire(ctx, h.conn, h.source)
 	if err == nil {
-		h.slot = at
+		h.slot = slot
 	}
 	return err
 }
 
+// release frees the connection's slot, in whichever stage it is.
 func (h *pendingHandshake) release() { h.slot.release() }
 
-// hostLRU is a small set of hosts that forgets the one seen longest ago.
+// A hostLRU is a set of hosts with a fixed capacity. It is safe for concurrent use.
 type hostLRU struct {
 	limit int
 
 	mu       sync.Mutex
-	order    *list.List
-	elements map[string]*list.Element
+	order    *list.List               // of string, least recently added first
+	elements map[string]*list.Element // the elements of order, by host
 }
 
 func newHostLRU(limit int) *hostLRU {
 	return &hostLRU{limit: limit, order: list.New(), elements: map[string]*list.Element{}}
 }
 
-func (r *hostLRU) add(host string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if e := r.elements[host]; e != nil {
-		r.order.MoveToBack(e)
+// add inserts host, or marks it as the most recent if it is already present. If a new host does not
+// fit, the least recently added one is evicted.
+func (s *hostLRU) add(host string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if e := s.elements[host]; e != nil {
+		s.order.MoveToBack(e)
 		return
 	}
-	if r.order.Len() >= r.limit {
-		delete(r.elements, r.order.Remove(r.order.Front()).(string))
+	if s.order.Len() >= s.limit {
+		delete(s.elements, s.order.Remove(s.order.Front()).(string))
 	}
-	r.elements[host] = r.order.PushBack(host)
+	s.elements[host] = s.order.PushBack(host)
 }
 
-func (r *hostLRU) contains(host string) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.elements[host] != nil
+// contains reports whether host is in the set. It does not affect the eviction order.
+func (s *hostLRU) contains(host string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.elements[host] != nil
 }

@@ -15,36 +15,37 @@ import (
 	"time"
 )
 
-// Identity is a key pair with the certificate that carries its public half
-// through TLS. It is immutable and may be shared by goroutines.
+// An Identity is the key pair of a node or client, together with the self-signed certificate that
+// presents its public key in TLS handshakes. It is immutable and safe for concurrent use.
 type Identity struct {
 	certificate tls.Certificate
 	fingerprint Fingerprint
 }
 
-// NewIdentity makes a self-signed certificate around key, which is Ed25519 or
-// ECDSA P-256. Peers look at the public key only, so a new certificate at every
-// start is as good as an old one.
+// NewIdentity creates a self-signed certificate for key, which must be an Ed25519 or ECDSA P-256
+// key. Peers check only the public key, so the certificate need not be stored: a new one can be
+// created at every start.
 func NewIdentity(key crypto.Signer) (*Identity, error) {
-	switch public := key.Public().(type) {
+	switch publicKey := key.Public().(type) {
 	case ed25519.PublicKey:
 	case *ecdsa.PublicKey:
-		if public.Curve != elliptic.P256() {
+		if publicKey.Curve != elliptic.P256() {
 			return nil, errors.New("transport: identity: an ECDSA key must be on P-256")
 		}
 	default:
-		return nil, fmt.Errorf("transport: identity: key type %T: want Ed25519 or ECDSA P-256", public)
+		return nil, fmt.Errorf("transport: identity: key type %T: want Ed25519 or ECDSA P-256", publicKey)
 	}
 	fingerprint, err := FingerprintOf(key.Public())
 	if err != nil {
 		return nil, err
 	}
+
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1),
-		// The name is for people who look at a capture; nothing reads it.
+		// The name helps people who inspect the certificate. Peers ignore it.
 		Subject: pkix.Name{CommonName: "keycustodian " + fingerprint.String()[:16]},
-		// Fixed dates, as wide as X.509 has them: no clock decides who a peer
-		// is. RFC 5280 section 4.1.2.5 gives 99991231235959Z this meaning.
+		// The dates are fixed, so that a wrong clock cannot invalidate the certificate. This value
+		// of NotAfter means "no expiry" (RFC 5280, section 4.1.2.5).
 		NotBefore:   time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC),
 		NotAfter:    time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
 		KeyUsage:    x509.KeyUsageDigitalSignature,
@@ -64,23 +65,25 @@ func NewIdentity(key crypto.Signer) (*Identity, error) {
 	}, nil
 }
 
-// identityPair are a server's keys: one, or two while its node's key changes.
+// An identityPair holds the keys of a [Server]. There are two while the node key is being rotated,
+// because some members then know only the old key and some only the new one.
 type identityPair struct {
 	current   *Identity
-	alternate *Identity // nil outside a change
+	alternate *Identity // nil except during a key rotation
 }
 
-// forServerName returns the identity that a caller expects, by the server name that it sent.
-func (i *identityPair) forServerName(name string) *Identity {
-	if i.alternate != nil && name == i.alternate.fingerprint.serverName() {
-		return i.alternate
+// forServerName returns the identity that a caller requested through the TLS server name (see
+// [Fingerprint.serverName]). It returns the current identity unless name selects the alternate.
+func (p *identityPair) forServerName(name string) *Identity {
+	if p.alternate != nil && name == p.alternate.fingerprint.serverName() {
+		return p.alternate
 	}
-	return i.current
+	return p.current
 }
 
-// Fingerprint returns the identity's fingerprint.
+// Fingerprint returns the fingerprint of the identity's public key.
 func (i *Identity) Fingerprint() Fingerprint { return i.fingerprint }
 
-// Certificate returns the certificate with its key, for TLS configurations
-// that the caller makes itself, such as an API client's.
+// Certificate returns the certificate and its private key, for callers that build their own TLS
+// configuration, such as API clients.
 func (i *Identity) Certificate() tls.Certificate { return i.certificate }

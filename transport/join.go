@@ -12,17 +12,27 @@ import (
 	"time"
 )
 
+// This file implements both ends of the join protocol, with which a new node (the joiner) asks an
+// existing member (the seed node) for admission to the cluster.
+//
+// The joiner has a join token, which contains a secret. It derives an Ed25519 key from the secret,
+// and proves that it has the token by signing its request with that key. The cluster stores only
+// the fingerprint of the public key, so a reader of the replicated log learns nothing that would
+// let it join. A join connection carries one request and one response.
+
 const (
-	// JoinTokenSecretSize is the length of a join token's secret in bytes.
+	// JoinTokenSecretSize is the length of a join token's secret, in bytes.
 	JoinTokenSecretSize = 32
 
+	// These labels separate the keys and signatures of this protocol from any others. They are
+	// part of the wire format.
 	joinTokenHKDFInfo = "keycustodian join token v1"
 	joinExporterLabel = "EXPORTER-keycustodian-join"
 	joinProofDomain   = "keycustodian join proof v1\x00"
 )
 
-// DeriveJoinTokenKey derives a join token's signing key from its 32-byte secret. The log keeps only the
-// JoinTokenFingerprint, so reading the log is not enough to join.
+// DeriveJoinTokenKey derives a join token's signing key from its secret, which must be
+// [JoinTokenSecretSize] bytes long.
 func DeriveJoinTokenKey(secret []byte) (ed25519.PrivateKey, error) {
 	if len(secret) != JoinTokenSecretSize {
 		return nil, fmt.Errorf("transport: token: secret of %d bytes, want %d", len(secret), JoinTokenSecretSize)
@@ -35,8 +45,8 @@ func DeriveJoinTokenKey(secret []byte) (ed25519.PrivateKey, error) {
 	return ed25519.NewKeyFromSeed(seed), nil
 }
 
-// JoinTokenFingerprint returns what stands for a token in the log: the fingerprint
-// of its public key.
+// JoinTokenFingerprint returns the fingerprint of the public key that is derived from a join
+// token's secret. The fingerprint identifies the token in the replicated state.
 func JoinTokenFingerprint(secret []byte) (Fingerprint, error) {
 	key, err := DeriveJoinTokenKey(secret)
 	if err != nil {
@@ -46,21 +56,24 @@ func JoinTokenFingerprint(secret []byte) (Fingerprint, error) {
 	return FingerprintOf(key.Public())
 }
 
-// JoinRequest is a joiner's request after its proof was verified: Peer holds
-// the private key of PeerPublicKey, and holds the token's. That the token
-// exists, is unused and has not expired is for the handler to check.
+// A JoinRequest is a request whose signature has been verified. The joiner has proven that it holds
+// both its node key and the key of the token.
+//
+// Anybody can invent a token and sign with it, so the handler must still check that
+// TokenFingerprint belongs to a token that the cluster issued, and that is unused and unexpired.
 type JoinRequest struct {
-	Peer             Fingerprint
-	PeerPublicKey    []byte // DER SubjectPublicKeyInfo
-	TokenFingerprint Fingerprint
-	Body             []byte // the joiner's, at most MaxBodySize bytes
+	Peer             Fingerprint // fingerprint of PeerPublicKey
+	PeerPublicKey    []byte      // the joiner's node key, in DER SubjectPublicKeyInfo form
+	TokenFingerprint Fingerprint // identifies the join token; see JoinTokenFingerprint
+	Body             []byte      // JoinAttempt.Body, at most MaxBodySize bytes
 }
 
-// JoinHandler answers a joiner with at most MaxBodySize bytes.
+// A JoinHandler decides on a join request. It returns a response body of at most [MaxBodySize]
+// bytes, or an error, which the joiner receives as a [RemoteError].
 type JoinHandler func(ctx context.Context, request JoinRequest) ([]byte, error)
 
-// HandleJoin sets the handler that answers joiners. With nil, as at the start, joiners are
-// refused.
+// HandleJoin sets the handler for join requests. While the handler is nil, as it is initially,
+// requests are refused with [CodeJoinDisabled].
 func (s *Server) HandleJoin(handler JoinHandler) {
 	if handler == nil {
 		s.joinHandler.Store(nil)
@@ -69,53 +82,59 @@ func (s *Server) HandleJoin(handler JoinHandler) {
 	s.joinHandler.Store(&handler)
 }
 
-// JoinAttempt is one try of a node that is no member yet.
+// A JoinAttempt holds the parameters of a call to [Join].
 type JoinAttempt struct {
-	Network     Network   // nil means TCP()
-	Identity    *Identity // the joiner's, under which it will be a member
-	Seed        Peer      // a member, as the token names it
-	TokenSecret []byte    // the token's, JoinTokenSecretSize bytes
-	Body        []byte    // the request, at most MaxBodySize bytes
+	Network     Network   // if nil, TCP() is used
+	Identity    *Identity // the joiner's node key, which will identify it as a member
+	Seed        Peer      // the member to contact, as specified in the join token
+	TokenSecret []byte    // the join token's secret, JoinTokenSecretSize bytes
+	Body        []byte    // passed to the seed node's JoinHandler; at most MaxBodySize bytes
 }
 
-// wireJoinRequest and wireJoinResponse are the two frames of a join.
+// wireJoinRequest is the CBOR message that the joiner sends.
 type wireJoinRequest struct {
 	TokenPublicKey []byte `cbor:"1,keyasint"` // Ed25519 public key, 32 bytes
-	Signature      []byte `cbor:"2,keyasint"` // 64 bytes over joinProofMessage
+	Signature      []byte `cbor:"2,keyasint"` // signature of joinProofMessage, 64 bytes
 	Body           []byte `cbor:"3,keyasint"`
 }
 
+// wireJoinResponse is the CBOR message with which the seed node responds.
 type wireJoinResponse struct {
-	Code    string `cbor:"1,keyasint"` // empty: success
-	Message string `cbor:"2,keyasint"`
+	Code    string `cbor:"1,keyasint"` // RemoteError.Code, or empty on success
+	Message string `cbor:"2,keyasint"` // RemoteError.Message
 	Body    []byte `cbor:"3,keyasint"`
 }
 
-// joinProofMessage returns what the token's key signs. exported, 32 bytes of the TLS exporter, binds the
-// signature to this session, so that it is worth nothing in another. The exporter does not cover
-// the client's certificate, so the joiner's fingerprint is added.
-func joinProofMessage(exported []byte, joiner Fingerprint, body []byte) []byte {
+// joinProofMessage returns the message that the joiner signs with the token's key. It includes the
+// result of [joinChannelBinding], so the signature cannot be replayed on another connection. That
+// value does not depend on the client's certificate, so the joiner's fingerprint is included too.
+func joinProofMessage(binding []byte, joiner Fingerprint, body []byte) []byte {
 	digest := sha256.Sum256(body)
-	return slices.Concat([]byte(joinProofDomain), exported, joiner[:], digest[:])
+	return slices.Concat([]byte(joinProofDomain), binding, joiner[:], digest[:])
 }
 
+// joinChannelBinding returns 32 bytes that are unique to the TLS session of conn, and that both
+// ends can compute (RFC 8446, section 7.5).
 func joinChannelBinding(conn *tls.Conn) ([]byte, error) {
 	state := conn.ConnectionState()
 	return state.ExportKeyingMaterial(joinExporterLabel, nil, 32)
 }
 
-// Join asks a member for admission and returns its answer. The server's key is
-// checked before anything is sent, and the secret is never sent. A
-// *RemoteError is the member's refusal, a *FingerprintError a wrong server.
+// Join sends a join request to the seed node and returns the body of its response. It verifies the
+// seed node's key before it sends the request, and never sends the token's secret.
+//
+// If the seed node refuses, the error is a *[RemoteError]. If a different key is presented at the
+// seed node's address, the error wraps a *[FingerprintError].
 func Join(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
-	answer, err := doJoin(ctx, attempt)
-	var remote *RemoteError
-	if err != nil && !errors.As(err, &remote) {
+	response, err := doJoin(ctx, attempt)
+	var remoteErr *RemoteError
+	if err != nil && !errors.As(err, &remoteErr) {
 		return nil, fmt.Errorf("transport: join at %s: %w", attempt.Seed.Addr, err)
 	}
-	return answer, err
+	return response, err
 }
 
+// doJoin implements [Join], which adds the address to its errors.
 func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 	if len(attempt.Body) > MaxBodySize {
 		return nil, ErrTooLarge
@@ -125,29 +144,33 @@ func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 		return nil, err
 	}
 	defer clear(key)
+
 	network := attempt.Network
 	if network == nil {
 		network = TCP()
 	}
-	dialing, cancel := context.WithTimeout(ctx, dialTimeout)
+	dialCtx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
-	raw, err := network.Dial(dialing, attempt.Seed.Addr)
+	rawConn, err := network.Dial(dialCtx, attempt.Seed.Addr)
 	if err != nil {
 		return nil, err
 	}
-	defer raw.Close()
-	defer context.AfterFunc(ctx, func() { raw.Close() })()
-	conn := tls.Client(raw, clientTLSConfig(attempt.Identity, attempt.Seed, protocolJoin))
-	if err := conn.HandshakeContext(dialing); err != nil {
+	defer rawConn.Close()
+	defer context.AfterFunc(ctx, func() { rawConn.Close() })() // interrupt I/O when ctx is done
+	conn := tls.Client(rawConn, clientTLSConfig(attempt.Identity, attempt.Seed, protocolJoin))
+	if err := conn.HandshakeContext(dialCtx); err != nil {
 		return nil, err
 	}
-	exported, err := joinChannelBinding(conn)
+
+	binding, err := joinChannelBinding(conn)
 	if err != nil {
 		return nil, err
 	}
-	proof := joinProofMessage(exported, attempt.Identity.fingerprint, attempt.Body)
+	message := joinProofMessage(binding, attempt.Identity.fingerprint, attempt.Body)
 	request, err := encodeCBOR(wireJoinRequest{
-		TokenPublicKey: key.Public().(ed25519.PublicKey), Signature: ed25519.Sign(key, proof), Body: attempt.Body,
+		TokenPublicKey: key.Public().(ed25519.PublicKey),
+		Signature:      ed25519.Sign(key, message),
+		Body:           attempt.Body,
 	})
 	if err != nil {
 		return nil, err
@@ -155,9 +178,10 @@ func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 	if err := writeFrame(conn, request); err != nil {
 		return nil, err
 	}
+
 	frame, err := readFrame(conn, maxJoinFrameSize+maxErrorFrameSize)
 	if ctx.Err() != nil {
-		return nil, ctx.Err()
+		return nil, ctx.Err() // more informative than the error from the closed connection
 	}
 	if err != nil {
 		return nil, err
@@ -165,45 +189,52 @@ func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 	return parseJoinResponse(frame)
 }
 
+// parseJoinResponse decodes and validates the seed node's response. It returns the body, or a
+// *[RemoteError] if the seed node refused the request.
 func parseJoinResponse(frame []byte) ([]byte, error) {
-	var answer wireJoinResponse
-	if err := strictDecMode().Unmarshal(frame, &answer); err != nil {
+	var response wireJoinResponse
+	if err := strictDecMode().Unmarshal(frame, &response); err != nil {
 		return nil, fmt.Errorf("decode answer: %w", err)
 	}
 	switch {
-	case len(answer.Body) > MaxBodySize || len(answer.Message) > maxErrorMessageLen:
+	case len(response.Body) > MaxBodySize || len(response.Message) > maxErrorMessageLen:
 		return nil, errors.New("decode answer: out of bounds")
-	case answer.Code == "":
-		return answer.Body, nil
-	case !isValidName(answer.Code, maxErrorCodeLen):
+	case response.Code == "":
+		return response.Body, nil
+	case !isValidName(response.Code, maxErrorCodeLen):
 		return nil, errors.New("decode answer: no error code")
 	}
-	return nil, &RemoteError{answer.Code, answer.Message}
+	return nil, &RemoteError{response.Code, response.Message}
 }
 
-// serveJoin reads one request, answers it and closes.
-func (s *Server) serveJoin(raw *trackedConn, conn *tls.Conn, joiner Fingerprint) {
+// serveJoin reads one join request from conn, sends the response and closes conn. rawConn is the
+// connection below TLS, and joiner is the fingerprint of the caller's key.
+func (s *Server) serveJoin(rawConn *trackedConn, conn *tls.Conn, joiner Fingerprint) {
 	defer conn.Close()
-	// Until its proof is verified, a joiner may be anybody. So only a few may be connected at a
-	// time, and a newcomer closes the oldest.
-	place, err := s.unverifiedJoins.acquire(s.ctx, raw, hostOf(raw.RemoteAddr()))
+
+	// Anybody can get this far, and a request can be large. Limit how many are read at once. At the
+	// limit, a new connection evicts the oldest, so stalled callers cannot block others.
+	slot, err := s.unverifiedJoins.acquire(s.ctx, rawConn, hostOf(rawConn.RemoteAddr()))
 	if err != nil {
 		return
 	}
 	conn.SetDeadline(time.Now().Add(joinStepTimeout))
 	request, err := readJoinRequest(conn, joiner)
-	place.release()
+	slot.release()
+
 	var body []byte
 	if err == nil {
 		body, err = s.runJoinHandler(request)
 	}
-	answer := wireJoinResponse{Body: body}
+	response := wireJoinResponse{Body: body}
 	if err != nil {
-		remote := toRemoteError(err)
-		answer = wireJoinResponse{Code: remote.Code, Message: remote.Message}
-		s.config.Logger.Info("join refused", "peer", joiner.String(), "from", raw.RemoteAddr().String(), "error", err)
+		remoteErr := toRemoteError(err)
+		response = wireJoinResponse{Code: remoteErr.Code, Message: remoteErr.Message}
+		s.config.Logger.Info("join refused",
+			"peer", joiner.String(), "from", rawConn.RemoteAddr().String(), "error", err)
 	}
-	data, err := encodeCBOR(answer)
+
+	data, err := encodeCBOR(response)
 	if err != nil {
 		return
 	}
@@ -211,6 +242,7 @@ func (s *Server) serveJoin(raw *trackedConn, conn *tls.Conn, joiner Fingerprint)
 	writeFrame(conn, data)
 }
 
+// readJoinRequest reads a join request from conn and verifies its signature.
 func readJoinRequest(conn *tls.Conn, joiner Fingerprint) (JoinRequest, error) {
 	frame, err := readFrame(conn, maxJoinFrameSize)
 	switch {
@@ -219,54 +251,64 @@ func readJoinRequest(conn *tls.Conn, joiner Fingerprint) (JoinRequest, error) {
 	case err != nil:
 		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request ended early"}
 	}
-	exported, err := joinChannelBinding(conn)
+	binding, err := joinChannelBinding(conn)
 	if err != nil {
 		return JoinRequest{}, err
 	}
-	request, err := verifyJoinRequest(frame, exported, joiner)
+	request, err := verifyJoinRequest(frame, binding, joiner)
+	// The handshake of a join connection requires a client certificate.
 	request.PeerPublicKey = conn.ConnectionState().PeerCertificates[0].RawSubjectPublicKeyInfo
 	return request, err
 }
 
-// verifyJoinRequest decodes a joiner's frame and verifies its proof.
-func verifyJoinRequest(frame, exported []byte, joiner Fingerprint) (JoinRequest, error) {
+// verifyJoinRequest decodes a join request and verifies that it was signed for this joiner and this
+// channel binding. The caller must fill in the PeerPublicKey of the result.
+func verifyJoinRequest(frame, binding []byte, joiner Fingerprint) (JoinRequest, error) {
 	var request wireJoinRequest
 	if err := strictDecMode().Unmarshal(frame, &request); err != nil {
 		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request cannot be read"}
 	}
-	if len(request.TokenPublicKey) != ed25519.PublicKeySize || len(request.Signature) != ed25519.SignatureSize || len(request.Body) > MaxBodySize {
+	if len(request.TokenPublicKey) != ed25519.PublicKeySize ||
+		len(request.Signature) != ed25519.SignatureSize ||
+		len(request.Body) > MaxBodySize {
 		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request is out of bounds"}
 	}
-	if !ed25519.Verify(request.TokenPublicKey, joinProofMessage(exported, joiner, request.Body), request.Signature) {
+	if !ed25519.Verify(request.TokenPublicKey, joinProofMessage(binding, joiner, request.Body), request.Signature) {
 		return JoinRequest{}, &RemoteError{CodeBadProof, "the join token is not proven on this connection"}
 	}
-	token, err := FingerprintOf(ed25519.PublicKey(request.TokenPublicKey))
+	tokenFingerprint, err := FingerprintOf(ed25519.PublicKey(request.TokenPublicKey))
 	if err != nil {
 		return JoinRequest{}, err
 	}
-	return JoinRequest{Peer: joiner, TokenFingerprint: token, Body: request.Body}, nil
+	return JoinRequest{Peer: joiner, TokenFingerprint: tokenFingerprint, Body: request.Body}, nil
 }
 
+// runJoinHandler calls the join handler and returns its result. At most maxConcurrentJoins handlers
+// run at once. A request is refused with [CodeBusy] if maxWaitingJoins others are already waiting,
+// or if its turn does not come within joinStepTimeout.
 func (s *Server) runJoinHandler(request JoinRequest) ([]byte, error) {
 	handler := s.joinHandler.Load()
 	if handler == nil {
 		return nil, &RemoteError{CodeJoinDisabled, "this node takes no joiners now"}
 	}
-	busy := &RemoteError{CodeBusy, "too many nodes join at once: try again"}
+
+	// Take a place in the queue without blocking, and then wait for a turn to run.
+	busyErr := &RemoteError{CodeBusy, "too many nodes join at once: try again"}
 	select {
 	case s.verifiedJoins <- struct{}{}:
 		defer func() { <-s.verifiedJoins }()
 	default:
-		return nil, busy
+		return nil, busyErr
 	}
 	select {
 	case s.runningJoins <- struct{}{}:
 		defer func() { <-s.runningJoins }()
 	case <-time.After(joinStepTimeout):
-		return nil, busy
+		return nil, busyErr
 	case <-s.ctx.Done():
 		return nil, &RemoteError{CodeUnavailable, "the node is closing"}
 	}
+
 	ctx, cancel := context.WithTimeout(s.ctx, handlerTimeout)
 	defer cancel()
 	body, err := (*handler)(ctx, request)

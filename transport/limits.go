@@ -2,125 +2,179 @@ package transport
 
 import "time"
 
-// Every maximum of the package. The sizes are part of the wire format:
-// transport/DESIGN.md, "Between nodes".
+// This file collects the size limits, timeouts and connection limits of the package. Sizes are in
+// bytes. They are part of the wire format: see transport/DESIGN.md, "Between nodes".
 const (
-	// MaxBodySize is the largest body of a peer request, a peer answer, a join
-	// request and a join answer, in bytes.
+	// MaxBodySize is the maximum size of the body of a request or response, in peer RPC and in a
+	// join.
 	MaxBodySize = 1 << 20
-	// MaxGossipMetaSize is the largest gossip meta (an address), in bytes. memberlist
-	// panics beyond 512.
+	// MaxGossipMetaSize is the maximum size of the metadata that a node publishes through gossip.
+	// The gossip library, memberlist, panics if it is given more than 512 bytes.
 	MaxGossipMetaSize = 512
-	// MaxMethodLen is the longest name of a peer method.
+	// MaxMethodLen is the maximum length of the name of a peer RPC method.
 	MaxMethodLen = 64
 
+	// maxErrorCodeLen and maxErrorMessageLen limit the two fields of a RemoteError.
 	maxErrorCodeLen    = 64
 	maxErrorMessageLen = 1024
-	// maxJoinFrameSize leaves room for the key, the signature and the CBOR heads
-	// around a body of MaxBodySize.
+	// maxJoinFrameSize limits an encoded join request. The extra 512 bytes leave space for the
+	// public key, the signature and the CBOR headers.
 	maxJoinFrameSize = MaxBodySize + 512
-	// maxErrorFrameSize bounds the CBOR of one RemoteError.
+	// maxErrorFrameSize limits an encoded RemoteError. The extra 64 bytes leave space for the CBOR
+	// headers.
 	maxErrorFrameSize = maxErrorCodeLen + maxErrorMessageLen + 64
-	// maxGossipPacketSize is what a packet frame's two-byte length can say;
-	// memberlist makes packets of at most 1400 bytes.
+	// maxGossipPacketSize is the largest value of the two-byte length that precedes a gossip
+	// packet. memberlist itself aims at packets of 1400 bytes or less.
 	maxGossipPacketSize = 1<<16 - 1
-	// maxGossipMessageSize is the largest message on a gossip stream. The state of a node takes at most
-	// 700 bytes of it.
+	// maxGossipMessageSize limits a message on a gossip stream. The largest such message lists the
+	// state of every node, which takes up to about 700 bytes per node.
 	maxGossipMessageSize = 1 << 20
-	// maxGossipDepth is how deep values may be nested in a message: memberlist's are one deep.
+	// maxGossipDepth limits how deeply values may be nested in a gossip message. memberlist's own
+	// messages have a depth of one.
 	maxGossipDepth = 4
 
-	// handshakeTimeout is how long a caller may take for its handshake.
+	// handshakeTimeout is how long a caller may take to send its ClientHello, and then again to
+	// complete the TLS handshake. It also limits the write of the admission byte (see welcomeByte),
+	// and the sending of one gossip packet.
 	handshakeTimeout = 2 * time.Second
-	// apiHandshakeTimeout is that time for a caller of the API that has begun: a person may have to
-	// touch its key. In a full pool it loses its place like any other.
+	// apiHandshakeTimeout is how long a caller of the API may take to complete the handshake after
+	// its ClientHello. It is long because a person may have to touch a hardware key. The connection
+	// can still be evicted like any other if too many handshakes are in progress.
 	apiHandshakeTimeout = 90 * time.Second
-	// dialTimeout bounds dial and handshake together where the caller's
-	// context allows more.
+	// dialTimeout limits a dial, including its TLS handshake.
 	dialTimeout = 5 * time.Second
-	// A member is tried at up to maxDialAddrs addresses. The next one is tried when the one
-	// before has not answered for dialFallbackDelay.
+	// maxDialAddrs is how many addresses of one member are tried. dialFallbackDelay is how long a
+	// dial may remain unanswered before the next address is tried in parallel.
 	maxDialAddrs      = 8
 	dialFallbackDelay = 250 * time.Millisecond
-	// joinStepTimeout bounds reading a join request, defaultCallTimeout a peer call
-	// whose context has no deadline, handlerTimeout a peer or join handler.
-	joinStepTimeout    = 10 * time.Second
+	// joinStepTimeout limits each of three steps in serving a join: reading the request, waiting
+	// for a turn to run the handler, and writing the response.
+	joinStepTimeout = 10 * time.Second
+	// defaultCallTimeout limits a peer RPC call whose context has no deadline.
 	defaultCallTimeout = 30 * time.Second
-	handlerTimeout     = 5 * time.Minute
-	// A peer connection on which nothing came for pingInterval is pinged. It is closed if no answer
-	// comes for pingTimeout.
+	// handlerTimeout is the timeout of the context passed to a peer RPC handler or a join handler.
+	handlerTimeout = 5 * time.Minute
+	// A peer RPC connection is pinged when nothing has been received on it for pingInterval. It is
+	// closed if the ping is not answered within pingTimeout.
 	pingInterval = 2 * time.Second
 	pingTimeout  = 2 * time.Second
-	// peerIdleTimeout ends a peer connection without requests.
+	// peerIdleTimeout is how long an outgoing peer RPC connection stays open without requests.
 	peerIdleTimeout = 5 * time.Minute
 
-	// slotWaitTimeout is how long a new connection may wait for another one to end if there are too
-	// many. Its client waits as long.
+	// slotWaitTimeout is how long a new connection waits for a slot in a full connLimiter. It
+	// matches the time after which the caller gives up its dial.
 	slotWaitTimeout = dialTimeout
-	// evictionGracePeriod is longer than an honest client takes for its half of a handshake, however
-	// busy it is.
+	// evictionGracePeriod is how long a connection is normally protected from being closed in
+	// favour of a new one. It is meant to exceed the time that even a busy honest client needs for
+	// its half of a handshake.
 	evictionGracePeriod = time.Second
-	// maxMemberHosts is how many hosts are remembered at which a member was seen.
+	// maxMemberHosts is the capacity of the set of hosts at which a member has been seen.
 	maxMemberHosts = 128
-	// Join handlers running at once, and joiners that may wait for one to end.
+	// maxConcurrentJoins is how many join handlers may run at once, and maxWaitingJoins is how
+	// many more join requests may wait for their turn.
 	maxConcurrentJoins = 4
 	maxWaitingJoins    = 32
-	// maxConnsPerMember is how many connections one member may have open.
+	// maxConnsPerMember is the number of connections with one member, in both directions, at which
+	// further Raft, peer RPC and gossip connections are refused.
 	maxConnsPerMember = 1024
 
-	// acceptBacklog is how many connections may wait for Accept.
+	// acceptBacklog is how many connections a queueListener holds until they are accepted.
 	acceptBacklog = 1024
-	// maxRPCConnsPerPeer is how many connections the calls to one peer share. Without it, many
-	// calls that begin at the same moment would each open a connection.
+	// maxRPCConnsPerPeer is how many outgoing connections the peer RPC calls to one member share.
+	// Without a limit, many calls that start at the same moment would each open a connection.
 	maxRPCConnsPerPeer = 4
-	// maxRequestsPerConn is how many requests one peer connection may have open.
+	// maxRequestsPerConn is how many requests may be in progress on one peer RPC connection.
 	maxRequestsPerConn = 128
 
-	// Gossip: packets waiting for one peer, events waiting for the caller, and limits of time.
+	// maxQueuedGossipPackets is how many gossip packets may wait to be sent to one member.
 	maxQueuedGossipPackets = 64
-	maxQueuedGossipEvents  = 256
-	gossipModeTimeout      = 5 * time.Second // for a connection's first byte
-	gossipRedialDelay      = time.Second
-	gossipReclaimDelay     = 30 * time.Second
-	gossipRejoinInterval   = 5 * time.Second // between tries of absent members
+	// maxQueuedGossipEvents is how many events may wait to be passed to GossipConfig.Notify.
+	maxQueuedGossipEvents = 256
+	// gossipModeTimeout limits the wait for the first byte of an incoming gossip connection.
+	gossipModeTimeout = 5 * time.Second
+	// gossipRedialDelay is how long the packets for a member are dropped after a failed dial.
+	gossipRedialDelay = time.Second
+	// gossipReclaimDelay is memberlist's DeadNodeReclaimTime: how long a node must be dead before
+	// its name may be used with another address.
+	gossipReclaimDelay = 30 * time.Second
+	// gossipRejoinInterval is how often gossip tries to contact members that it does not consider
+	// alive.
+	gossipRejoinInterval = 5 * time.Second
 )
 
-// The bounds for all connections that anybody can open. Hosts at which a member was seen have
-// their own pools before and during the handshake.
+// The limits on incoming connections other than the members' established ones. Each value
+// configures a [connLimiter], which evicts old connections to admit new ones. A source is a remote
+// host unless stated otherwise. The two handshake limits apply twice: once to the hosts at which a
+// member has been seen, and once to all other hosts.
 var (
-	// Connections on which nothing came yet. An honest client speaks first, and at once.
+	// preHelloLimits applies to connections whose ClientHello has not arrived yet. An honest client
+	// sends it at once, so there is no grace period: a new connection evicts the oldest.
 	preHelloLimits = connLimits{maxAdmitted: capByFileLimit(2048), maxAdmittedPerSource: capByFileLimit(1024)}
-	// Handshakes that the client has begun.
-	postHelloLimits = connLimits{maxAdmitted: capByFileLimit(512), maxAdmittedPerSource: 64, maxWaiting: capByFileLimit(2048), maxWaitingPerSource: capByFileLimit(1024), gracePeriod: evictionGracePeriod}
-	// Join requests that are not proven yet. All nodes that a cluster can take may join at
-	// once, from one host too.
+
+	// postHelloLimits applies from the ClientHello until the end of the handshake.
+	postHelloLimits = connLimits{
+		maxAdmitted:          capByFileLimit(512),
+		maxAdmittedPerSource: 64,
+		maxWaiting:           capByFileLimit(2048),
+		maxWaitingPerSource:  capByFileLimit(1024),
+		gracePeriod:          evictionGracePeriod,
+	}
+
+	// unverifiedJoinLimits applies to join connections until their request has been read and its
+	// signature checked. A cluster has at most 15 voters, so the 14 that follow the first node can
+	// all join at once, even from one host.
 	unverifiedJoinLimits = connLimits{maxAdmitted: 16, maxAdmittedPerSource: 14}
-	// API connections of callers without a registered key. To a node that was just started, all
-	// clients are such callers until its state has them.
-	strangerLimits = connLimits{maxAdmitted: capByFileLimit(192), maxAdmittedPerSource: capByFileLimit(128), maxWaiting: 64, maxWaitingPerSource: 64, gracePeriod: evictionGracePeriod}
-	// API connections of registered keys. The source is the key.
-	clientLimits = connLimits{maxAdmitted: capByFileLimit(2048), maxAdmittedPerSource: capByFileLimit(512), maxWaiting: capByFileLimit(1024), maxWaitingPerSource: capByFileLimit(512), gracePeriod: evictionGracePeriod}
+
+	// strangerLimits applies to API connections of callers without a registered key. On a node that
+	// has just started, this includes registered clients until the replicated state lists them.
+	strangerLimits = connLimits{
+		maxAdmitted:          capByFileLimit(192),
+		maxAdmittedPerSource: capByFileLimit(128),
+		maxWaiting:           64,
+		maxWaitingPerSource:  64,
+		gracePeriod:          evictionGracePeriod,
+	}
+
+	// clientLimits applies to API connections of callers with a registered key. The source is the
+	// fingerprint of the key.
+	clientLimits = connLimits{
+		maxAdmitted:          capByFileLimit(2048),
+		maxAdmittedPerSource: capByFileLimit(512),
+		maxWaiting:           capByFileLimit(1024),
+		maxWaitingPerSource:  capByFileLimit(512),
+		gracePeriod:          evictionGracePeriod,
+	}
 )
 
-// The connections of a TokenListener. One source address, or one client, may have half of them.
+// The limits on the connections of a [TokenListener], before and after they have carried a request
+// with a valid client token. One host may use half of the first, and one client half of the second.
 const (
-	maxUnauthenticatedConns = 1024 // as many may wait for a place
+	maxUnauthenticatedConns = 1024 // the same number may wait for a slot
 	maxAuthenticatedConns   = 4096
 )
 
 var (
 	unauthenticatedLimits = tokenListenerLimits(maxUnauthenticatedConns, maxUnauthenticatedConns)
-	authenticatedLimits   = tokenListenerLimits(maxAuthenticatedConns, 0) // a newcomer waits in its place in the other pool
+	// A connection that waits for an authenticated slot still holds its unauthenticated one, so it
+	// needs no separate allowance for waiting.
+	authenticatedLimits = tokenListenerLimits(maxAuthenticatedConns, 0)
 )
 
-// tokenListenerLimits allows half as many descriptors as affordable, so that a third of all still stays free.
-func tokenListenerLimits(limit, waiting int) connLimits {
-	limit, waiting = capByFileLimit(2*limit)/2, capByFileLimit(2*waiting)/2
+// tokenListenerLimits returns the limits for one limiter of a [TokenListener], and allows each
+// source half of them. Both arguments are capped at 1/32 of the open file limit, which is half of
+// what capByFileLimit allows, so that about a third of the file descriptors still remains free.
+func tokenListenerLimits(admitted, waiting int) connLimits {
+	admitted, waiting = capByFileLimit(2*admitted)/2, capByFileLimit(2*waiting)/2
 	return connLimits{
-		maxAdmitted: limit, maxAdmittedPerSource: limit / 2, maxWaiting: waiting, maxWaitingPerSource: waiting / 2, gracePeriod: evictionGracePeriod,
+		maxAdmitted:          admitted,
+		maxAdmittedPerSource: admitted / 2,
+		maxWaiting:           waiting,
+		maxWaitingPerSource:  waiting / 2,
+		gracePeriod:          evictionGracePeriod,
 	}
 }
 
-// capByFileLimit returns this number of connections, or fewer if the process may open few
-// descriptors. All pools together leave a third of them to files and to the members' connections.
+// capByFileLimit returns connections, or 1/16 of the process's open file limit if that is less.
+// The capped limits in this file add up to at most 10.5/16, which leaves about a third of the file
+// descriptors for files and for the members' connections.
 func capByFileLimit(connections int) int { return min(connections, openFileLimit()/16) }

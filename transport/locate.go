@@ -9,18 +9,23 @@ import (
 	"time"
 )
 
-// Locator is a [Directory] that knows several addresses of a member: members move, and
-// may have moved while this node did not run. Both methods answer from memory.
+// A Locator is a [Directory] that can know several addresses for each member. A member's address can
+// change, possibly while this node is not running, so a single stored address may be stale. If the
+// Directory of a [Server] is a Locator, the server tries these addresses when it dials a member.
+//
+// Like those of a Directory, the methods must not block.
 type Locator interface {
 	Directory
-	// Locate returns where to look for f, the likeliest address first. The address of a
-	// [Peer] is tried after these.
+
+	// Locate returns the addresses at which the member with the key f may be found, the most likely
+	// first. They are tried before the address in a [Peer].
 	Locate(f Fingerprint) []string
-	// RecordAddr notes that f has answered at addr.
+
+	// RecordAddr records that a dial has reached the member with the key f at addr.
 	RecordAddr(f Fingerprint, addr string)
 }
 
-// candidateAddrs returns the addresses at which a member is tried.
+// candidateAddrs returns up to maxDialAddrs addresses at which to try peer, in order.
 func (s *Server) candidateAddrs(peer Peer) []string {
 	var addrs []string
 	if locator, ok := s.config.Directory.(Locator); ok {
@@ -32,76 +37,83 @@ func (s *Server) candidateAddrs(peer Peer) []string {
 	return addrs[:min(len(addrs), maxDialAddrs)]
 }
 
-// dialResult is the outcome of a dial to one address.
+// A dialResult is the result of dialling one address.
 type dialResult struct {
 	addr string
 	conn *tls.Conn
 	err  error
 }
 
-// dialAnyAddr dials a member at its known addresses, one after the other. The next dial begins when one
-// has failed, or has not answered for dialFallbackDelay. reach returns the first connection on which
-// the member's key answers.
+// dialAnyAddr dials a member at its candidate addresses, and returns the first connection on which
+// the member has proven its key and admitted this node. If all dials fail, the error wraps all of
+// their errors.
+//
+// The dials are staggered: the next one starts as soon as a dial fails, or after dialFallbackDelay
+// without a result. Earlier dials continue in the meantime.
 func (s *Server) dialAnyAddr(ctx context.Context, peer Peer, protocol string) (*tls.Conn, error) {
 	addrs := s.candidateAddrs(peer)
 	if len(addrs) == 0 {
 		return nil, fmt.Errorf("transport: dial %s: no address of this member is known", peer.Fingerprint)
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
-	defer cancel()
-	outcomes := make(chan dialResult, len(addrs))
-	var failed error
-	for begun, ended := 0, 0; ended < len(addrs); {
-		if begun < len(addrs) {
-			addr := addrs[begun]
-			begun++
+	defer cancel() // aborts the dials that are still running
+
+	results := make(chan dialResult, len(addrs))
+	var dialErr error
+	for started, finished := 0, 0; finished < len(addrs); {
+		if started < len(addrs) {
+			addr := addrs[started]
+			started++
 			go func() {
 				conn, err := s.dialMember(ctx, Peer{peer.Fingerprint, addr}, protocol)
-				outcomes <- dialResult{addr, conn, err}
+				results <- dialResult{addr, conn, err}
 			}()
 		}
-		outcome, ok := awaitDialResult(outcomes, begun < len(addrs))
+		result, ok := awaitDialResult(results, started < len(addrs))
 		if !ok {
 			continue
 		}
-		ended++
-		if outcome.err == nil {
-			go closeLateConns(outcomes, begun-ended)
+		finished++
+		if result.err == nil {
+			go closeLateConns(results, started-finished)
 			if locator, ok := s.config.Directory.(Locator); ok {
-				locator.RecordAddr(peer.Fingerprint, outcome.addr)
+				locator.RecordAddr(peer.Fingerprint, result.addr)
 			}
-			return outcome.conn, nil
+			return result.conn, nil
 		}
-		failed = appendError(failed, outcome.err)
+		dialErr = appendError(dialErr, result.err)
 	}
-	return nil, failed
+	return nil, dialErr
 }
 
-// awaitDialResult returns the next outcome, or false if another address should be tried first.
-func awaitDialResult(outcomes <-chan dialResult, another bool) (dialResult, bool) {
-	if !another {
-		return <-outcomes, true
+// awaitDialResult waits for the next result. If hasMoreAddrs is set, it gives up and returns false
+// after dialFallbackDelay, so that the caller can start another dial.
+func awaitDialResult(results <-chan dialResult, hasMoreAddrs bool) (dialResult, bool) {
+	if !hasMoreAddrs {
+		return <-results, true
 	}
 	timer := time.NewTimer(dialFallbackDelay)
 	defer timer.Stop()
 	select {
-	case outcome := <-outcomes:
-		return outcome, true
+	case result := <-results:
+		return result, true
 	case <-timer.C:
 		return dialResult{}, false
 	}
 }
 
-// closeLateConns closes the connections that came after the one that was taken.
-func closeLateConns(outcomes <-chan dialResult, count int) {
+// closeLateConns waits for the count dials that were still running when another one succeeded, and
+// closes any connections that they return.
+func closeLateConns(results <-chan dialResult, count int) {
 	for range count {
-		if late := <-outcomes; late.err == nil {
+		if late := <-results; late.err == nil {
 			late.conn.Close()
 		}
 	}
 }
 
-// appendError joins two errors on one line, so that callers find what they look for in either.
+// appendError returns an error that wraps both first, which may be nil, and second. Unlike
+// [errors.Join], it keeps the message on one line.
 func appendError(first, second error) error {
 	if first == nil {
 		return second
@@ -109,35 +121,41 @@ func appendError(first, second error) error {
 	return fmt.Errorf("%w; %w", first, second)
 }
 
-// ProbeMemberKey returns the member's key that is shown at addr. It is for an address of which it is
-// not known whose it is. Any other key is an error that is [ErrNotMember], and has that key in a
-// [FingerprintError]. The other side is told nothing, and has not proven yet that it has the key: a
-// call there to that key proves it.
+// ProbeMemberKey finds out which member is listening at addr, and returns the fingerprint of the
+// key that is presented there. If the key is not a member's, the error wraps [ErrNotMember] and a
+// *[FingerprintError] whose Got field is that key.
+//
+// The handshake is aborted as soon as the server's certificate arrives. This node therefore does
+// not reveal its own key, but the server has not proven that it holds the presented key either. To
+// obtain that proof, use [Peers.CallAt] with the result.
 func (s *Server) ProbeMemberKey(ctx context.Context, addr string) (Fingerprint, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
 	defer cancel()
-	defer context.AfterFunc(s.ctx, cancel)()
-	raw, err := s.config.Network.Dial(ctx, addr)
+	defer context.AfterFunc(s.ctx, cancel)() // abort the probe if the server is closed
+	rawConn, err := s.config.Network.Dial(ctx, addr)
 	if err != nil {
 		return Fingerprint{}, fmt.Errorf("transport: dial %s: %w", addr, err)
 	}
-	defer raw.Close()
-	var shown Fingerprint
-	settings := clientTLSConfig(s.identities.Load().current, Peer{Addr: addr}, protocolPeer)
-	settings.VerifyConnection = func(state tls.ConnectionState) error {
-		shown, _ = PeerFingerprint(state)
+	defer rawConn.Close()
+
+	var presented Fingerprint
+	tlsConfig := clientTLSConfig(s.identities.Load().current, Peer{Addr: addr}, protocolPeer)
+	tlsConfig.VerifyConnection = func(state tls.ConnectionState) error {
+		presented, _ = PeerFingerprint(state)
 		return errProbeDone
 	}
-	err = tls.Client(raw, settings).HandshakeContext(ctx)
+	err = tls.Client(rawConn, tlsConfig).HandshakeContext(ctx)
+
 	switch {
-	case shown.IsZero():
+	case presented.IsZero(): // the handshake failed before a certificate arrived
 		return Fingerprint{}, fmt.Errorf("transport: dial %s: %w", addr, err)
-	case !s.config.Directory.IsMember(shown):
-		key := &FingerprintError{Addr: addr, Got: shown} // wrapped without its text
-		return Fingerprint{}, fmt.Errorf("transport: %s answers at %s: %w%.0w", shown, addr, ErrNotMember, key)
+	case !s.config.Directory.IsMember(presented):
+		// The verb %.0w wraps keyErr without adding its text to the message.
+		keyErr := &FingerprintError{Addr: addr, Got: presented}
+		return Fingerprint{}, fmt.Errorf("transport: %s answers at %s: %w%.0w", presented, addr, ErrNotMember, keyErr)
 	}
-	return shown, nil
+	return presented, nil
 }
 
-// errProbeDone ends a handshake that was made to see the other side's key.
+// errProbeDone aborts the handshake of [Server.ProbeMemberKey] once the server's key is known.
 var errProbeDone = errors.New("transport: the key was seen")

@@ -8,25 +8,29 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/deadconn"
 )
 
-// Network is how connections are made: [TCP], or a host of a [Memory].
+// A Network opens the raw connections on which this package runs TLS. [TCP] returns the real
+// network, [Memory.Host] a simulated one for tests, and [NewShared] one that uses the port of the
+// program in which a node is embedded.
 type Network interface {
-	// Listen announces on addr, host:port; port 0 chooses one.
+	// Listen listens on addr, given as host:port. If the port is 0, a free port is chosen.
 	Listen(addr string) (net.Listener, error)
-	// Dial connects to addr, host:port, or fails when ctx ends.
+	// Dial connects to addr, given as host:port. It fails if ctx is done first.
 	Dial(ctx context.Context, addr string) (net.Conn, error)
 }
 
-// TCP is the real network.
+// TCP returns the [Network] that uses the operating system's TCP sockets.
 func TCP() Network { return tcpNetwork{} }
 
 type tcpNetwork struct{}
 
-// deadConnTimeout ends a connection to a member whose host acknowledges nothing. Gossip expects no answer
-// to its packets, and would not notice by itself.
+// deadConnTimeout is how long the remote host may fail to acknowledge data or keep-alive probes
+// before the kernel aborts an outgoing connection. Gossip depends on this: it never reads from the
+// connection on which it sends packets, so it would not notice the failure by itself.
 const deadConnTimeout = 10 * time.Second
 
-// keepAliveConfig makes the kernel give up a silent connection that was accepted, after about half a
-// minute. An idle API or Raft stream would otherwise stay for hours.
+// keepAliveConfig returns the TCP keep-alive settings for incoming connections. The kernel aborts
+// an idle connection about 30 seconds after the remote host stops responding. Without keep-alive
+// probes, such an API or Raft connection could stay open for hours.
 func keepAliveConfig() net.KeepAliveConfig {
 	return net.KeepAliveConfig{Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}
 }
@@ -44,7 +48,8 @@ func (tcpNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return conn, err
 }
 
-// hostOf returns the host of an address as seen on a connection.
+// hostOf returns the host part of addr. It returns the whole address if that is not of the form
+// host:port, and "" if addr is nil.
 func hostOf(addr net.Addr) string {
 	if addr == nil {
 		return ""

@@ -14,26 +14,36 @@ import (
 	"sync"
 )
 
-// Handler answers one method for a member. from is the caller's proven fingerprint. body has at
-// most MaxBodySize bytes, and the handler may keep it. ctx ends when the caller gives up, is removed,
-// or the server closes.
+// A Handler serves one peer RPC method. from is the authenticated fingerprint of the calling member.
+// body has at most [MaxBodySize] bytes, and the handler may retain it. The caller receives the
+// returned body, which has the same limit, or the returned error as a [RemoteError].
+//
+// ctx is cancelled when the caller gives up or is disconnected, when the server is closed, or after
+// five minutes.
 type Handler func(ctx context.Context, from Fingerprint, body []byte) ([]byte, error)
 
-// Peers sends and answers requests between members: HTTP/2 inside kc-peer/1 streams, many
-// requests at a time on up to maxRPCConnsPerPeer connections to each peer.
+// Peers implements peer RPC, the request-response protocol between members. It both sends requests
+// ([Peers.Call]) and serves them ([Peers.Handle]).
+//
+// A call is an HTTP/2 POST request whose path is the method name. The [Server] dials, accepts and
+// authenticates the TLS connections, and net/http sees them as plain streams. Concurrent calls to
+// one member share a few pooled connections.
+//
+// Peers is safe for concurrent use.
 type Peers struct {
 	server          *Server
-	listener        *queueListener
+	listener        *queueListener // incoming connections that the server has admitted
 	httpServer      *http.Server
-	pooledTransport *http.Transport
+	pooledTransport *http.Transport // used by Call
 
 	mu             sync.Mutex
 	closed         bool
-	handlers       map[string]Handler
-	addrs          map[Fingerprint]string // where to dial, as last named by a caller
-	activeHandlers sync.WaitGroup         // handlers
+	handlers       map[string]Handler     // by method name
+	addrs          map[Fingerprint]string // the address most recently passed to Call for each member
+	activeHandlers sync.WaitGroup         // incremented under mu, and only while closed is false
 }
 
+// newPeers returns the peer RPC endpoint of s, and starts its HTTP server.
 func newPeers(s *Server) *Peers {
 	p := &Peers{
 		server:   s,
@@ -41,10 +51,11 @@ func newPeers(s *Server) *Peers {
 		handlers: map[string]Handler{},
 		addrs:    map[Fingerprint]string{},
 	}
-	// TLS is done below; what net/http sees is a plain stream with HTTP/2.
+
+	// The connections are already encrypted, so net/http must speak HTTP/2 without its own TLS.
 	var protocols http.Protocols
 	protocols.SetUnencryptedHTTP2(true)
-	settings := &http.HTTP2Config{
+	http2Config := &http.HTTP2Config{
 		MaxConcurrentStreams: maxRequestsPerConn,
 		SendPingTimeout:      s.scaleTimeout(pingInterval),
 		PingTimeout:          s.scaleTimeout(pingTimeout),
@@ -53,7 +64,7 @@ func newPeers(s *Server) *Peers {
 	p.httpServer = &http.Server{
 		Handler:        http.HandlerFunc(p.serveHTTP),
 		Protocols:      &protocols,
-		HTTP2:          settings,
+		HTTP2:          http2Config,
 		MaxHeaderBytes: 8 << 10,
 		BaseContext:    func(net.Listener) context.Context { return s.ctx },
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
@@ -66,10 +77,14 @@ func newPeers(s *Server) *Peers {
 	return p
 }
 
+// callerContextKey is the context key for the [Fingerprint] of the member that sent a request.
 type callerContextKey struct{}
 
-// newHTTPTransport returns the client side, with the same protocol settings as the server side.
-func (p *Peers) newHTTPTransport(dial func(ctx context.Context, network, addr string) (net.Conn, error)) *http.Transport {
+// newHTTPTransport returns an HTTP client transport that obtains its connections from dial, and
+// uses the same HTTP/2 settings as p.httpServer.
+func (p *Peers) newHTTPTransport(
+	dial func(ctx context.Context, network, addr string) (net.Conn, error),
+) *http.Transport {
 	return &http.Transport{
 		Protocols:              p.httpServer.Protocols,
 		HTTP2:                  p.httpServer.HTTP2,
@@ -81,8 +96,8 @@ func (p *Peers) newHTTPTransport(dial func(ctx context.Context, network, addr st
 	}
 }
 
-// Handle registers the handler of a method: 1 to 64 of a-z, 0-9, "-", "_" and
-// ".". Registering a method again replaces its handler.
+// Handle registers the handler for a method, replacing any previous one. A method name consists of
+// 1 to 64 characters from a-z, 0-9, "-", "_" and ".".
 func (p *Peers) Handle(method string, handler Handler) error {
 	if !isValidName(method, MaxMethodLen) {
 		return fmt.Errorf("transport: handle: %q is no method name", method)
@@ -93,31 +108,35 @@ func (p *Peers) Handle(method string, handler Handler) error {
 	return nil
 }
 
-// Call sends body to a peer's method and returns its answer, each at most
-// MaxBodySize bytes. It dials where no connection is open. A context without a
-// deadline gets 30 seconds.
+// Call sends body to a method of a member, and returns the body of the response. Each may have at
+// most [MaxBodySize] bytes. Call reuses an open connection to the member if it can. If ctx has no
+// deadline, a timeout of 30 seconds applies.
 //
-// A *RemoteError is the peer's own answer. ErrNotMember, ErrTooLarge and a
-// *FingerprintError mean that nothing was sent. After any other error the peer
-// may or may not have acted: callers repeat with the same request ID.
+// A *[RemoteError] is the member's own response. An error that wraps [ErrNotMember], [ErrTooLarge]
+// or a *[FingerprintError] means that the request was not sent. After any other error, the member
+// may or may not have processed the request, so a retry must be idempotent, for example by carrying
+// the same request ID in its body.
 func (p *Peers) Call(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
 	return p.callVia(ctx, p.pooledTransport, peer, method, body)
 }
 
-// CallAt is Call over a new connection to the peer's address, which is closed afterwards. So the
-// peer that answers is at this address at that time, wherever other connections to it lead. The
-// peer may be this server itself.
+// CallAt is like [Peers.Call], but uses a new connection to peer.Addr and closes it afterwards. A
+// response therefore proves that the member is at that address now, whereas a pooled connection may
+// lead to another address. The peer may be this node itself.
 func (p *Peers) CallAt(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
-	alone := p.newHTTPTransport(func(ctx context.Context, _, _ string) (net.Conn, error) {
+	oneOff := p.newHTTPTransport(func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return p.dialWith(ctx, peer, p.server.dialMember)
 	})
-	defer alone.CloseIdleConnections()
-	return p.callVia(ctx, alone, peer, method, body)
+	defer oneOff.CloseIdleConnections()
+	return p.callVia(ctx, oneOff, peer, method, body)
 }
 
-// CallRemoved is like CallAt for a peer that this node no longer regards as a member. The connection carries only this
-// request and its response, so the peer gains no access to this node. [ErrNotAdmitted] means that the peer runs and has
-// proved its key, but does not regard this node as a member.
+// CallRemoved is like [Peers.CallAt] for a peer that this node no longer lists as a member. The
+// connection carries only this request and its response, so the peer gains no access to this node.
+// Unlike CallAt, it does not check the method name or the size of body before sending them.
+//
+// An error that wraps [ErrNotAdmitted] means that the peer is running and has proven its key, but
+// did not admit this node as a member.
 func (p *Peers) CallRemoved(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
 	dialCtx, cancel := context.WithTimeout(ctx, p.server.scaleTimeout(dialTimeout))
 	defer cancel()
@@ -126,92 +145,109 @@ func (p *Peers) CallRemoved(ctx context.Context, peer Peer, method string, body 
 		return nil, err
 	}
 	defer conn.Close()
-	single := p.newHTTPTransport(func(context.Context, string, string) (net.Conn, error) {
+
+	oneOff := p.newHTTPTransport(func(context.Context, string, string) (net.Conn, error) {
 		return &peerConn{conn, peer.Fingerprint}, nil
 	})
-	return roundTrip(ctx, single, peer, method, body)
+	return roundTrip(ctx, oneOff, peer, method, body)
 }
 
-func (p *Peers) callVia(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
-	answer, err := p.checkAndSend(ctx, over, peer, method, body)
+// callVia performs a call over the given transport. It adds the method and address to any error
+// other than a *[RemoteError].
+func (p *Peers) callVia(
+	ctx context.Context, via *http.Transport, peer Peer, method string, body []byte,
+) ([]byte, error) {
+	responseBody, err := p.checkAndSend(ctx, via, peer, method, body)
 	if err != nil {
-		var remote *RemoteError
-		if errors.As(err, &remote) {
+		var remoteErr *RemoteError
+		if errors.As(err, &remoteErr) {
 			return nil, err
 		}
 		return nil, fmt.Errorf("transport: call %s at %s: %w", method, peer.Addr, err)
 	}
-	return answer, nil
+	return responseBody, nil
 }
 
-func (p *Peers) checkAndSend(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
+// checkAndSend validates a call and checks that peer is a member, and then sends the request.
+func (p *Peers) checkAndSend(
+	ctx context.Context, via *http.Transport, peer Peer, method string, body []byte,
+) ([]byte, error) {
 	if !isValidName(method, MaxMethodLen) {
 		return nil, fmt.Errorf("%q is no method name", method)
 	}
 	if len(body) > MaxBodySize {
 		return nil, ErrTooLarge
 	}
-	// A pooled connection may stay for a moment after its peer was removed.
+	// Dialling checks the membership too, but a pooled connection can remain open for a moment after
+	// its member has been removed.
 	if !p.server.config.Directory.IsMember(peer.Fingerprint) {
 		return nil, ErrNotMember
 	}
-	if over == p.pooledTransport && !p.recordAddr(peer) {
+	if via == p.pooledTransport && !p.recordAddr(peer) {
 		return nil, ErrClosed
 	}
-	return roundTrip(ctx, over, peer, method, body)
+	return roundTrip(ctx, via, peer, method, body)
 }
 
-// roundTrip sends one request and reads its response.
-func roundTrip(ctx context.Context, over *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
+// roundTrip sends one request to peer and returns the body of the response.
+func roundTrip(ctx context.Context, via *http.Transport, peer Peer, method string, body []byte) ([]byte, error) {
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, defaultCallTimeout)
 		defer cancel()
 	}
-	// The host is the fingerprint: net/http pools by host, and a connection belongs to a key,
-	// whatever address the peer has.
+
+	// net/http pools connections by host. Using the fingerprint as the host ties each pooled
+	// connection to the member's key, whatever address the member has.
 	target := "http://" + peer.Fingerprint.String() + "/" + method
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
-	response, err := over.RoundTrip(request)
+	response, err := via.RoundTrip(request)
 	if err != nil {
-		var wrapped *url.Error
-		if errors.As(err, &wrapped) {
-			err = wrapped.Err
+		var urlErr *url.Error
+		if errors.As(err, &urlErr) {
+			err = urlErr.Err
 		}
 		return nil, err
 	}
 	defer response.Body.Close()
+
 	if response.StatusCode != http.StatusOK {
 		return nil, readErrorResponse(response)
 	}
-	answer, err := io.ReadAll(io.LimitReader(response.Body, MaxBodySize+1))
+	// Read one byte more than the limit, to detect a response that exceeds it.
+	responseBody, err := io.ReadAll(io.LimitReader(response.Body, MaxBodySize+1))
 	if err != nil {
 		return nil, err
 	}
-	if len(answer) > MaxBodySize {
+	if len(responseBody) > MaxBodySize {
 		return nil, fmt.Errorf("answer: %w", errResponseTooLarge)
 	}
-	return answer, nil
+	return responseBody, nil
 }
 
-// errResponseTooLarge is not ErrTooLarge, which promises that nothing was sent.
+// errResponseTooLarge is returned if a response exceeds MaxBodySize. It is distinct from
+// [ErrTooLarge], which tells the caller that its request was not sent.
 var errResponseTooLarge = errors.New("larger than 1 MiB")
 
+// readErrorResponse returns the *[RemoteError] in the body of response, or another error if the body
+// cannot be read or decoded.
 func readErrorResponse(response *http.Response) error {
 	data, err := io.ReadAll(io.LimitReader(response.Body, maxErrorFrameSize))
 	if err != nil {
 		return err
 	}
-	remote, err := decodeError(data)
+	remoteErr, err := decodeError(data)
 	if err != nil {
 		return fmt.Errorf("status %d: %w", response.StatusCode, err)
 	}
-	return remote
+	return remoteErr
 }
 
+// recordAddr stores peer.Addr for dialPooled, to which net/http passes only the fingerprint. It
+// returns false if p has been closed.
 func (p *Peers) recordAddr(peer Peer) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -219,7 +255,8 @@ func (p *Peers) recordAddr(peer Peer) bool {
 	return !p.closed
 }
 
-// dialPooled makes a new connection for net/http; addr is a fingerprint with a port.
+// dialPooled opens a connection for p.pooledTransport. addr is the host of the request's URL, which
+// is a fingerprint, followed by a port that net/http has added.
 func (p *Peers) dialPooled(ctx context.Context, _, addr string) (net.Conn, error) {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -230,12 +267,15 @@ func (p *Peers) dialPooled(ctx context.Context, _, addr string) (net.Conn, error
 		return nil, err
 	}
 	p.mu.Lock()
-	target := p.addrs[fingerprint]
+	peerAddr := p.addrs[fingerprint]
 	p.mu.Unlock()
-	return p.dialWith(ctx, Peer{fingerprint, target}, p.server.dialAnyAddr)
+	return p.dialWith(ctx, Peer{fingerprint, peerAddr}, p.server.dialAnyAddr)
 }
 
-func (p *Peers) dialWith(ctx context.Context, peer Peer, dial func(context.Context, Peer, string) (*tls.Conn, error)) (net.Conn, error) {
+// dialWith opens a peer RPC connection with dial, and hides its TLS from net/http.
+func (p *Peers) dialWith(
+	ctx context.Context, peer Peer, dial func(context.Context, Peer, string) (*tls.Conn, error),
+) (net.Conn, error) {
 	conn, err := dial(ctx, peer, protocolPeer)
 	if err != nil {
 		return nil, err
@@ -243,7 +283,8 @@ func (p *Peers) dialWith(ctx context.Context, peer Peer, dial func(context.Conte
 	return &peerConn{conn, peer.Fingerprint}, nil
 }
 
-// close ends the handlers and the pooled connections.
+// close stops serving requests, closes the idle pooled connections, and waits for running handlers
+// to return.
 func (p *Peers) close() {
 	p.mu.Lock()
 	p.closed = true

@@ -8,16 +8,22 @@ import (
 	"strings"
 )
 
-// serveHTTP answers one request of a member.
+// This file implements the server side of peer RPC, the request-response protocol between members.
+// A request is a POST to "/METHOD". The response has status 200 and the body that the method's
+// Handler returned, or status 422 and a CBOR-encoded RemoteError.
+
+// serveHTTP serves one peer RPC request.
 func (p *Peers) serveHTTP(w http.ResponseWriter, r *http.Request) {
+	// The HTTP server's ConnContext hook stores the fingerprint that the TLS handshake established.
 	from, _ := r.Context().Value(callerContextKey{}).(Fingerprint)
-	answer, err := p.dispatch(r, from)
-	if err == nil && len(answer) > MaxBodySize {
+	response, err := p.dispatch(r, from)
+	if err == nil && len(response) > MaxBodySize {
 		err = &RemoteError{CodeTooLarge, "the answer is larger than 1 MiB"}
 	}
+
 	w.Header().Set("Content-Type", "application/octet-stream")
 	if err == nil {
-		w.Write(answer)
+		w.Write(response)
 		return
 	}
 	body, encodingErr := encodeError(toRemoteError(err))
@@ -28,8 +34,10 @@ func (p *Peers) serveHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Write(body)
 }
 
+// dispatch validates a request from the given caller, reads its body, and returns the result of the
+// method's handler.
 func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
-	// The caller may have been removed since the handshake.
+	// Connections are long-lived, so the caller may have been removed since its handshake.
 	if !p.server.config.Directory.IsMember(from) {
 		return nil, &RemoteError{CodeNotMember, "the caller is not a member"}
 	}
@@ -39,23 +47,26 @@ func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
 		return nil, err
 	}
 	defer p.activeHandlers.Done()
+
 	if r.Method != http.MethodPost || r.URL.RawQuery != "" {
 		return nil, &RemoteError{CodeMalformed, "a request is a POST without a query"}
 	}
 	body, err := io.ReadAll(http.MaxBytesReader(nil, r.Body, MaxBodySize))
-	var tooLarge *http.MaxBytesError
-	if errors.As(err, &tooLarge) {
+	var tooLargeErr *http.MaxBytesError
+	if errors.As(err, &tooLargeErr) {
 		return nil, &RemoteError{CodeTooLarge, "the request is larger than 1 MiB"}
 	}
 	if err != nil {
 		return nil, &RemoteError{CodeMalformed, "the request ended early"}
 	}
+
 	ctx, cancel := context.WithTimeout(r.Context(), handlerTimeout)
 	defer cancel()
 	return handler(ctx, from, body)
 }
 
-// acquireHandler finds the handler and counts it as running; the caller calls Done.
+// acquireHandler returns the handler for method and counts it as running, so that [Peers.close]
+// waits for it. Unless there is an error, the caller must call p.activeHandlers.Done.
 func (p *Peers) acquireHandler(method string) (Handler, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -64,7 +75,10 @@ func (p *Peers) acquireHandler(method string) (Handler, error) {
 	}
 	handler := p.handlers[method]
 	if handler == nil {
-		return nil, &RemoteError{CodeUnknownMethod, "this node does not know the method: it has just started, or its version is older"}
+		return nil, &RemoteError{
+			CodeUnknownMethod,
+			"this node does not know the method: it has just started, or its version is older",
+		}
 	}
 	p.activeHandlers.Add(1)
 	return handler, nil

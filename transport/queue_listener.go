@@ -7,19 +7,22 @@ import (
 	"sync"
 )
 
-// queueListener is a net.Listener for connections whose handshake is done.
+// A queueListener is a [net.Listener] that yields connections which were accepted elsewhere and
+// passed to enqueue. It lets several consumers that each expect a listener, such as Raft and
+// net/http, share one port.
 type queueListener struct {
 	addr      net.Addr
-	conns     chan net.Conn
+	conns     chan net.Conn // the connections that are waiting for Accept
 	closeOnce sync.Once
-	closed    chan struct{}
+	closed    chan struct{} // closed by Close
 }
 
 func newQueueListener(addr net.Addr) *queueListener {
 	return &queueListener{addr: addr, conns: make(chan net.Conn, acceptBacklog), closed: make(chan struct{})}
 }
 
-// enqueue never waits: it refuses the connection if too many wait for Accept already.
+// enqueue queues conn for Accept without blocking. It fails if the listener is closed or the queue
+// is full, in which case the caller must close conn.
 func (q *queueListener) enqueue(conn net.Conn) error {
 	select {
 	case <-q.closed:
@@ -34,10 +37,13 @@ func (q *queueListener) enqueue(conn net.Conn) error {
 	}
 }
 
-// Accept returns the next connection.
+// Accept waits for the next connection and returns it.
 func (q *queueListener) Accept() (net.Conn, error) { return q.acceptContext(context.Background()) }
 
+// acceptContext is like Accept, but also returns when ctx is done.
 func (q *queueListener) acceptContext(ctx context.Context) (net.Conn, error) {
+	// A select chooses at random among the ready cases. Check for Close first, so that a closed
+	// listener does not return a connection that is still queued.
 	select {
 	case <-q.closed:
 		return nil, net.ErrClosed
@@ -53,8 +59,8 @@ func (q *queueListener) acceptContext(ctx context.Context) (net.Conn, error) {
 	}
 }
 
-// Close stops Accept. Connections still waiting are closed by the server's
-// tracker or by their other side.
+// Close causes Accept and enqueue to fail with [net.ErrClosed]. It does not close the connections
+// that are still queued. Those that a [Server] has queued are closed by [Server.Close].
 func (q *queueListener) Close() error {
 	q.closeOnce.Do(func() { close(q.closed) })
 	return nil
@@ -69,10 +75,11 @@ func (q *queueListener) isClosed() bool {
 	}
 }
 
-// Addr returns where peers reach this listener.
+// Addr returns the address at which callers reach this listener.
 func (q *queueListener) Addr() net.Addr { return q.addr }
 
-// advertiseAddr is the address that peers are told; it may hold a DNS name.
+// An advertiseAddr is the host:port at which other nodes reach this one, as a [net.Addr]. Unlike a
+// [net.TCPAddr], it can contain a DNS name.
 type advertiseAddr string
 
 func (advertiseAddr) Network() string  { return "tcp" }

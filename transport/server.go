@@ -15,34 +15,45 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/accept"
 )
 
-// Config says who a server is and where. Identity, Listen and Directory are
-// required.
+// Config configures a [Server]. Identity, Listen and Directory are required.
 type Config struct {
-	// Identity is this node's key pair.
-	Identity *Identity // see also Server.SetIdentities
-	// Network is how connections are made; nil means TCP().
+	// Identity is this node's key pair. [Server.SetIdentities] can replace it later.
+	Identity *Identity
+
+	// Network is used to listen and to dial. If nil, [TCP] is used.
 	Network Network
-	// Listen is the address of the one port, host:port.
+
+	// Listen is the address to listen on, as host:port.
 	Listen string
-	// Advertise is the address that peers are told to dial; empty means the
-	// address listened on. It must not be a wildcard: Raft hands it out.
+
+	// Advertise is the address at which other nodes reach this one. If empty, the listener's
+	// address is used. Raft passes it to other nodes, so it must not be a wildcard address.
 	Advertise string
-	// APIListen is a separate address for the API; empty means Listen. If it is set, Listen does
-	// not speak HTTP.
+
+	// APIListen is an optional separate address for the HTTP API. If it is set, the API is served
+	// only there. Otherwise the API shares the Listen address.
 	APIListen string
-	// APICertificate is an ordinary certificate for API clients that do not know the members'
-	// keys. Clients see it if it is valid for the name that they ask for. Those that connect to
-	// an IP address see it if it has any IP address. Nil means that every client sees the
-	// Identity. See also Server.SetAPICertificate.
+
+	// APICertificate is an optional conventional certificate for API clients, such as browsers,
+	// that verify a host name instead of the node's key. It is presented to such a client if it is
+	// valid for the requested name. A client that connects to an IP address sends no name, and gets
+	// the certificate if it lists any IP address. All other clients get the certificate of
+	// Identity. [Server.SetAPICertificate] can replace it later.
 	APICertificate *tls.Certificate
-	// Directory tells who is a member.
+
+	// Directory tells the server which keys belong to members and clients.
 	Directory Directory
-	// RoundTrip is the greatest round trip to a member: see [ScaleTimeout]. 0 is DefaultRoundTrip.
+
+	// RoundTrip is the longest expected round-trip time to a member. Network timeouts are scaled to
+	// it with [ScaleTimeout]. Zero means [DefaultRoundTrip].
 	RoundTrip time.Duration
-	// Logger receives refusals at Debug and failures at Warn; nil discards.
+
+	// Logger receives the server's log. Refused connections are logged at level Debug. If nil,
+	// nothing is logged.
 	Logger *slog.Logger
 }
 
+// validate checks the required fields and fills in the defaults for Network and Logger.
 func (c *Config) validate() error {
 	switch {
 	case c.Identity == nil:
@@ -61,33 +72,41 @@ func (c *Config) validate() error {
 	return nil
 }
 
-// Server is one node's side of all connections: it listens, dials and keeps track of every
-// connection. Its methods may be called from any goroutine.
+// A Server is a node's network endpoint. It accepts connections, dials other members, and tracks
+// the open connections so that those of a removed member or client can be closed.
+//
+// An incoming connection first completes a TLS handshake, which establishes the caller's key, if
+// any, and selects a protocol by ALPN. The server then checks that the caller may use that protocol
+// and applies the connection limits. Finally it queues the connection on the in-process listener
+// for Raft, peer RPC, gossip or the HTTP API, or serves it directly if it is a join request.
+//
+// A Server is safe for concurrent use.
 type Server struct {
 	config     Config
-	advertise  string
-	ctx        context.Context
+	advertise  string          // Config.Advertise, or its default
+	ctx        context.Context // cancelled by Close
 	cancel     context.CancelFunc
-	listeners  []net.Listener
+	listeners  []net.Listener // for Config.Listen, then for Config.APIListen if it is set
 	handshakes *handshakeLimiter
 	tracker    *connTracker
 	identities atomic.Pointer[identityPair]
-	apiCert    atomic.Pointer[tls.Certificate] // Config.APICertificate, as it is now
-	wg         sync.WaitGroup
+	apiCert    atomic.Pointer[tls.Certificate] // current value of Config.APICertificate
+	wg         sync.WaitGroup                  // the goroutines that accept and set up connections
 
 	raft            *RaftLayer
 	peers           *Peers
 	gossipListener  *queueListener
 	apiListener     *queueListener
-	clientConns     *connLimiter // API connections of registered keys
-	strangerConns   *connLimiter // and of all others
-	unverifiedJoins *connLimiter // join requests that are not proven yet
-	runningJoins    chan struct{}
-	verifiedJoins   chan struct{} // one for each join that runs or waits for its turn
+	clientConns     *connLimiter  // API connections of callers with a registered key
+	strangerConns   *connLimiter  // API connections of all other callers
+	unverifiedJoins *connLimiter  // join connections whose request has not been verified yet
+	runningJoins    chan struct{} // semaphore for running join handlers
+	verifiedJoins   chan struct{} // semaphore for join handlers that are running or waiting to run
 	joinHandler     atomic.Pointer[JoinHandler]
 }
 
-// Listen starts a server. Close ends it.
+// Listen opens the configured addresses and returns a server that is accepting connections. The
+// caller must call [Server.Close] when it is done.
 func Listen(config Config) (*Server, error) {
 	if err := config.validate(); err != nil {
 		return nil, err
@@ -104,6 +123,7 @@ func Listen(config Config) (*Server, error) {
 		listener.Close()
 		return nil, err
 	}
+
 	s := &Server{
 		config:          config,
 		advertise:       advertise,
@@ -123,25 +143,29 @@ func Listen(config Config) (*Server, error) {
 	addr := advertiseAddr(advertise)
 	s.gossipListener, s.apiListener = newQueueListener(addr), newQueueListener(addr)
 	s.raft = newRaftLayer(s)
+
 	if config.APIListen != "" {
-		separate, err := config.Network.Listen(config.APIListen)
+		separateListener, err := config.Network.Listen(config.APIListen)
 		if err != nil {
 			listener.Close()
 			return nil, fmt.Errorf("transport: listen for the API on %s: %w", config.APIListen, err)
 		}
-		s.listeners = append(s.listeners, separate)
-		s.apiListener.addr = separate.Addr()
+		s.listeners = append(s.listeners, separateListener)
+		s.apiListener.addr = separateListener.Addr()
 	}
+
 	s.peers = newPeers(s)
 	for i, l := range s.listeners {
-		separate := len(s.listeners) > 1
-		settings := s.serverTLSConfig(i == 0, i == 1 || !separate)
-		s.wg.Go(func() { s.acceptLoop(l, settings) })
+		// The first listener serves other nodes. It also serves the API unless there is a second.
+		hasSeparateAPI := len(s.listeners) > 1
+		tlsConfig := s.serverTLSConfig(i == 0, i == 1 || !hasSeparateAPI)
+		s.wg.Go(func() { s.acceptLoop(l, tlsConfig) })
 	}
 	return s, nil
 }
 
-// validateAdvertiseAddr refuses an address that no peer can dial.
+// validateAdvertiseAddr returns an error unless addr names a specific host and port, as it must
+// for other nodes to dial it.
 func validateAdvertiseAddr(addr string) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -153,55 +177,63 @@ func validateAdvertiseAddr(addr string) error {
 	return nil
 }
 
-// Addr returns the address that peers are told to dial.
+// Addr returns the advertised address, at which other nodes reach this one.
 func (s *Server) Addr() string { return s.advertise }
 
-// Fingerprint returns the fingerprint of this node's key.
+// Fingerprint returns the fingerprint of this node's current key.
 func (s *Server) Fingerprint() Fingerprint { return s.identities.Load().current.fingerprint }
 
-// SetIdentities changes this node's key. Other, which may be nil, is for peers that do not know
-// current: it is shown to those that ask for it, and tried where current is not admitted. Open
-// connections stay as they are. Each peer cuts those whose key it does not believe any more.
-func (s *Server) SetIdentities(current, other *Identity) {
-	s.identities.Store(&identityPair{current, other})
+// SetIdentities replaces this node's key for future connections.
+//
+// While the node key is being rotated, some members know only the old key and some only the new
+// one. The server presents alternate to callers that request it, and retries a dial with alternate
+// if a member rejects current. Outside a rotation, alternate is nil.
+//
+// Open connections are not affected. Each member closes them once it stops trusting their key.
+func (s *Server) SetIdentities(current, alternate *Identity) {
+	s.identities.Store(&identityPair{current, alternate})
 }
 
-// Raft returns the stream layer for raft.NewNetworkTransport.
+// Raft returns the stream layer to pass to raft.NewNetworkTransport.
 func (s *Server) Raft() *RaftLayer { return s.raft }
 
-// Peers returns the caller and the methods of peer RPC.
+// Peers returns the endpoint for peer RPC, which sends and serves requests between members.
 func (s *Server) Peers() *Peers { return s.peers }
 
-// APIListener returns a listener of TLS connections, handshake done, for http.Server.Serve, which finds
-// h2 or http/1.1 by itself. Callers may be anybody; PeerFingerprint(*r.TLS) tells who. Closing
-// the listener stops only the API.
+// APIListener returns the listener to pass to [http.Server.Serve]. It yields TLS connections whose
+// handshake is complete, and which have negotiated HTTP/2 or HTTP/1.1.
+//
+// Anybody can connect, so handlers must identify the caller with PeerFingerprint(*r.TLS) and
+// authorise it. Closing the listener stops the API, but not the server's other protocols.
 func (s *Server) APIListener() net.Listener { return s.apiListener }
 
-// ConnState is the ConnState function for the http.Server that answers on API. It tells this
-// server which connections have no request. If a client has many connections, these make room for
-// new ones.
+// ConnState must be installed as the ConnState hook of the [http.Server] that serves
+// [Server.APIListener]. It records which connections of registered clients are idle. When a limit
+// on those connections is reached, only idle ones are evicted to admit new ones.
 func (s *Server) ConnState(conn net.Conn, state http.ConnState) {
-	secured, ok := conn.(*tls.Conn)
+	tlsConn, ok := conn.(*tls.Conn)
 	if !ok || state != http.StateIdle && state != http.StateActive {
 		return
 	}
-	if c, ok := secured.NetConn().(*trackedConn); ok && c.class == classClient {
+	if c, ok := tlsConn.NetConn().(*trackedConn); ok && c.class == classClient {
 		c.slot.Load().setIdle(state == http.StateIdle)
 	}
 }
 
-// Disconnect closes every connection with a fingerprint at once, in both directions: Raft, peer RPC,
-// gossip, join and API. Call it after the Directory has forgotten the fingerprint. Otherwise the
-// peer may be connected again before Cut returns.
+// Disconnect immediately closes the incoming and outgoing connections of all protocols with the
+// holder of the key f. Call it after f has been removed from the [Directory]. Otherwise the peer
+// may have reconnected before Disconnect returns.
+//
+// A connection opened by [Peers.CallRemoved] is not affected.
 func (s *Server) Disconnect(f Fingerprint) {
 	if n := s.tracker.closeOwnedBy(f); n > 0 {
 		s.config.Logger.Info("cut connections", "peer", f.String(), "connections", n)
 	}
 }
 
-// DisconnectRemoved cuts every peer that has a member's connection, but that the Directory does not call
-// a member any more. It is for a Directory whose state was old: that may have called a peer a
-// member that had been removed long before.
+// DisconnectRemoved disconnects every peer that is connected as a member, but that the [Directory]
+// no longer lists. It is needed because a Directory with stale state can admit a member that was
+// removed long ago, and then catch up without seeing that removal as a separate event.
 func (s *Server) DisconnectRemoved() {
 	for _, f := range s.tracker.connectedMembers() {
 		if !s.config.Directory.IsMember(f) {
@@ -210,8 +242,8 @@ func (s *Server) DisconnectRemoved() {
 	}
 }
 
-// Close ends all connections, waits for handlers to return and ends every
-// goroutine of the server. Close a Gossip first, and shut Raft down first.
+// Close stops listening, closes all connections, and waits for running peer RPC and join handlers
+// to return. The caller should first close the [Gossip], if any, and shut down Raft.
 func (s *Server) Close() error {
 	s.cancel()
 	var errs []error
@@ -229,7 +261,8 @@ func (s *Server) Close() error {
 	return errors.Join(errs...)
 }
 
-// serverListener says net.ErrClosed once the server is closed: a program's listener may have its own error for that.
+// A serverListener reports any Accept error as [net.ErrClosed] once the server is closed. The
+// listener of a custom [Network] may return a different error, which would be retried for ever.
 type serverListener struct {
 	net.Listener
 	server *Server
@@ -243,49 +276,57 @@ func (l serverListener) Accept() (net.Conn, error) {
 	return conn, err
 }
 
-// acceptLoop never waits for a caller: each handshake has its own goroutine.
-func (s *Server) acceptLoop(l net.Listener, settings *tls.Config) {
+// acceptLoop accepts connections until l is closed or fails permanently. Each handshake runs in
+// its own goroutine, so a slow caller cannot block the loop.
+func (s *Server) acceptLoop(l net.Listener, tlsConfig *tls.Config) {
 	l = accept.Retrying(serverListener{l, s}, s.config.Logger)
 	for {
-		raw, err := l.Accept()
+		rawConn, err := l.Accept()
 		if err != nil {
 			if !errors.Is(err, net.ErrClosed) {
 				s.config.Logger.Error("no more connections are accepted", "error", err)
 			}
 			return
 		}
-		conn, ok := s.tracker.add(raw)
+		conn, ok := s.tracker.add(rawConn)
 		if !ok {
-			return
+			return // the server is closed
 		}
-		h, err := s.handshakes.admit(s.ctx, conn)
+		handshake, err := s.handshakes.admit(s.ctx, conn)
 		if err != nil {
 			conn.Close()
 			continue
 		}
-		s.wg.Go(func() { s.serveConn(conn, settings, h) })
+		s.wg.Go(func() { s.serveConn(conn, tlsConfig, handshake) })
 	}
 }
 
-func (s *Server) serveConn(conn *trackedConn, settings *tls.Config, h *pendingHandshake) {
+// serveConn performs the TLS handshake of an incoming connection and passes the connection on to
+// its protocol. If either step fails, it closes the connection.
+func (s *Server) serveConn(conn *trackedConn, tlsConfig *tls.Config, handshake *pendingHandshake) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	timeout := time.AfterFunc(s.scaleTimeout(handshakeTimeout), cancel)
-	defer timeout.Stop()
-	conn.onClientHello = func(api bool) error {
-		timeout.Stop()
-		limit := s.scaleTimeout(handshakeTimeout)
-		if api {
-			limit = apiHandshakeTimeout
+
+	// The timer first limits the wait for the ClientHello, and then the rest of the handshake. It
+	// is stopped in between, while the connection waits for a slot, since the caller is not to
+	// blame for that delay.
+	timer := time.AfterFunc(s.scaleTimeout(handshakeTimeout), cancel)
+	defer timer.Stop()
+	conn.onClientHello = func(isAPI bool) error {
+		timer.Stop()
+		timeout := s.scaleTimeout(handshakeTimeout)
+		if isAPI {
+			timeout = apiHandshakeTimeout
 		}
-		defer timeout.Reset(limit)
-		return h.moveToPostHello(ctx)
+		defer timer.Reset(timeout)
+		return handshake.moveToPostHello(ctx)
 	}
-	secured := tls.Server(conn, settings)
-	err := secured.HandshakeContext(ctx)
-	h.release()
+
+	tlsConn := tls.Server(conn, tlsConfig)
+	err := tlsConn.HandshakeContext(ctx)
+	handshake.release()
 	if err == nil {
-		err = s.admitAndDispatch(conn, secured)
+		err = s.admitAndDispatch(conn, tlsConn)
 	}
 	if err != nil {
 		conn.Close()
@@ -293,27 +334,30 @@ func (s *Server) serveConn(conn *trackedConn, settings *tls.Config, h *pendingHa
 	}
 }
 
-// admitAndDispatch checks who the caller has proven to be, and hands the connection to the protocol that the
-// caller asked for.
-func (s *Server) admitAndDispatch(conn *trackedConn, secured *tls.Conn) error {
-	state := secured.ConnectionState()
-	caller, _ := PeerFingerprint(state)
+// admitAndDispatch checks that the caller may use the negotiated protocol, applies the connection
+// limits, and passes the connection to that protocol. The handshake of tlsConn, which runs on top
+// of conn, must be complete.
+func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
+	state := tlsConn.ConnectionState()
+	caller, _ := PeerFingerprint(state) // zero for an API caller without a certificate
 	protocol := state.NegotiatedProtocol
-	kind := s.classifyConn(protocol, caller)
-	if !s.tracker.setOwner(conn, caller, kind) {
+	class := s.classifyConn(protocol, caller)
+	if !s.tracker.setOwner(conn, caller, class) {
 		return fmt.Errorf("transport: %s from %s: too many connections", protocol, caller)
 	}
-	if kind == classMember {
-		// Asked after own, so that a removal either is seen here or cuts this connection.
+
+	if class == classMember {
+		// This check must follow setOwner. If the member is being removed right now, either the
+		// check sees the removal, or the Disconnect that follows the removal finds this connection.
 		if !s.config.Directory.IsMember(caller) {
-			return s.rejectNonMember(secured, caller)
+			return s.rejectNonMember(tlsConn, caller)
 		}
 		s.handshakes.memberHosts.add(hostOf(conn.RemoteAddr()))
-		if err := writeAdmissionByte(secured, welcomeByte); err != nil {
+		if err := writeAdmissionByte(tlsConn, welcomeByte); err != nil {
 			return err
 		}
 	}
-	switch kind {
+	switch class {
 	case classClient:
 		if err := s.tracker.acquireSlot(s.ctx, conn, s.clientConns, caller.String()); err != nil {
 			return err
@@ -323,30 +367,35 @@ func (s *Server) admitAndDispatch(conn *trackedConn, secured *tls.Conn) error {
 			return err
 		}
 	}
+
 	switch protocol {
 	case protocolRaft:
-		return s.raft.listener.enqueue(secured)
+		return s.raft.listener.enqueue(tlsConn)
 	case protocolPeer:
-		return s.peers.listener.enqueue(&peerConn{secured, caller})
+		return s.peers.listener.enqueue(&peerConn{tlsConn, caller})
 	case protocolGossip:
-		return s.gossipListener.enqueue(&peerConn{secured, caller})
+		return s.gossipListener.enqueue(&peerConn{tlsConn, caller})
 	case protocolJoin:
-		s.serveJoin(conn, secured, caller)
+		s.serveJoin(conn, tlsConn, caller)
 		return nil
-	case protocolHTTP2, protocolHTTP1, "":
-		return s.apiListener.enqueue(secured)
+	case protocolHTTP2, protocolHTTP1, "": // a client without ALPN speaks HTTP/1.1
+		return s.apiListener.enqueue(tlsConn)
 	}
 	return fmt.Errorf("transport: unknown protocol %q", protocol)
 }
 
-// rejectNonMember refuses a caller that is no member. If it was one, it is told that it was removed.
-func (s *Server) rejectNonMember(secured *tls.Conn, caller Fingerprint) error {
+// rejectNonMember returns an error that matches [ErrNotMember]. If the caller is a removed member,
+// it first notifies the caller of the removal.
+func (s *Server) rejectNonMember(tlsConn *tls.Conn, caller Fingerprint) error {
 	if !s.config.Directory.WasMember(caller) {
 		return ErrNotMember
 	}
-	return errors.Join(ErrNotMember, writeAdmissionByte(secured, removedByte))
+	return errors.Join(ErrNotMember, writeAdmissionByte(tlsConn, removedByte))
 }
 
+// classifyConn returns the class of an incoming connection, which determines the limit that applies
+// to it. The result classMember means that the protocol requires membership, which classifyConn
+// does not check.
 func (s *Server) classifyConn(protocol string, caller Fingerprint) connClass {
 	switch protocol {
 	case protocolRaft, protocolPeer, protocolGossip:
@@ -354,6 +403,7 @@ func (s *Server) classifyConn(protocol string, caller Fingerprint) connClass {
 	case protocolJoin:
 		return classJoiner
 	}
+	// The connection is for the API.
 	if s.config.Directory.IsMember(caller) || s.config.Directory.IsClient(caller) {
 		return classClient
 	}

@@ -7,43 +7,47 @@ import (
 	"sync"
 )
 
-// Shared is a [Network] on a port on which another program listens. It is for a node that is
-// embedded in that program. The program decides by its own means which connections are for the
-// custodian, and hands those over. It also dials for the custodian, in a way that the program at
-// the other end recognises.
+// Shared is a [Network] that lets an embedded node use the port of its host program, the program
+// that the node runs in. The host program accepts all connections, recognises by its own means
+// those that are meant for the node, and passes them to [Shared.Deliver]. It also dials on the
+// node's behalf, in a way that the host program at the other end recognises.
 //
-// The connections need not be authenticated, and are not believed to be: the custodians' own TLS
-// runs inside them, with the key of a member or client on each side. A host cannot take that
-// away.
+// The host program need not authenticate these connections, and the node does not rely on it. The
+// node runs its own TLS inside each connection, which the host program cannot turn off.
 //
-// Members reach the node through the shared port, since they connect by the host's dial. nodectl
-// does not: it begins with a TLS handshake. Unless the host hands such connections over too, give the
-// node a port of its own for the API (node.Config.APIListen). Without one, nodectl reaches the node
-// only by its unix socket, and clients need a client.Config.Dial that connects as the host does.
+// Other members can reach the node on the shared port because they dial through their host
+// programs. The nodectl command cannot, because it starts directly with a TLS handshake. Unless the
+// host program delivers such connections too, give the node a separate port for its API
+// (node.Config.APIListen). Without one, nodectl can reach the node only through its Unix socket,
+// and clients need a client.Config.Dial function that connects as the host program does.
 type Shared struct {
 	addr advertiseAddr
 	dial func(ctx context.Context, addr string) (net.Conn, error)
 
 	mu       sync.Mutex
-	listener *queueListener // of the node that listened last; nil: none has
+	listener *queueListener // the most recent listener on addr, possibly closed; nil before the first
 }
 
-// NewShared returns the network of a host that others reach at addr, host:port. Dial must return
-// a connection whose other end is handed to Deliver there.
+// NewShared returns the network of a host program that others reach at addr, given as host:port.
+// The dial function must open a connection that the remote host program passes to its own
+// [Shared.Deliver].
 func NewShared(addr string, dial func(ctx context.Context, addr string) (net.Conn, error)) *Shared {
 	return &Shared{addr: advertiseAddr(addr), dial: dial}
 }
 
-// Deliver hands over a connection that was made for the custodian. Nothing may have been read
-// from it except what the host's own dial wrote. Deliver never waits. If no node listens, or the
-// node does not keep up, it closes the connection and returns an error.
+// Deliver passes an incoming connection to the node. The host program must not have read anything
+// from conn except the bytes that the remote dial function wrote.
+//
+// Deliver does not wait for the node. If no node is listening, or too many connections are already
+// waiting to be accepted, it closes conn and returns an error.
 func (s *Shared) Deliver(conn net.Conn) error {
 	s.mu.Lock()
-	queue := s.listener
+	listener := s.listener
 	s.mu.Unlock()
+
 	err := net.ErrClosed
-	if queue != nil {
-		err = queue.enqueue(conn)
+	if listener != nil {
+		err = listener.enqueue(conn)
 	}
 	if err != nil {
 		conn.Close()
@@ -51,8 +55,9 @@ func (s *Shared) Deliver(conn net.Conn) error {
 	return err
 }
 
-// Listen implements Network, for one node at a time. Every address except the shared one, for
-// example a port for the API, is the node's own, over TCP.
+// Listen implements [Network]. For the shared address, it returns a listener that yields the
+// connections passed to [Shared.Deliver]. Only one such listener can be open at a time. For any
+// other address, such as a separate API port, it opens an ordinary TCP listener.
 func (s *Shared) Listen(addr string) (net.Listener, error) {
 	if addr != s.addr.String() {
 		return TCP().Listen(addr)
@@ -66,8 +71,8 @@ func (s *Shared) Listen(addr string) (net.Listener, error) {
 	return s.listener, nil
 }
 
-// Addr returns the shared address.
+// Addr returns the shared address that was passed to [NewShared].
 func (s *Shared) Addr() string { return s.addr.String() }
 
-// Dial implements Network.
+// Dial implements [Network] by calling the host program's dial function.
 func (s *Shared) Dial(ctx context.Context, addr string) (net.Conn, error) { return s.dial(ctx, addr) }

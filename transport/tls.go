@@ -10,7 +10,13 @@ import (
 	"strings"
 )
 
-// The protocols of a connection, as ALPN names them. The API's are the registered names of HTTP.
+// This file sets up TLS for both ends of a connection. Nodes use self-signed certificates and are
+// identified by the fingerprints of their public keys. X.509 verification is therefore disabled:
+// names, dates and issuers do not matter. The handshake proves that the other side holds the key in
+// its certificate, and the code here compares that key with the Directory or the expected peer.
+
+// The ALPN names of the protocols. Those with the prefix "kc-" are used between nodes, and the
+// standard HTTP names select the API.
 const (
 	protocolRaft   = "kc-raft/1"
 	protocolPeer   = "kc-peer/1"
@@ -20,44 +26,52 @@ const (
 	protocolHTTP1  = "http/1.1"
 )
 
-// serverTLSConfig returns the TLS configuration of a listener. It asks for certificates, but crypto/tls
-// does not verify them: x509 would check names, dates and authorities, and none of them matters
-// here. The handshake itself proves that the caller has the key.
-func (s *Server) serverTLSConfig(peers, api bool) *tls.Config {
+// serverTLSConfig returns the TLS configuration for a listener that serves other nodes, the API, or
+// both. Nodes must present a certificate, whereas it is optional for API clients, so the settings
+// are chosen for each connection from the protocols that its ClientHello offers.
+//
+// The configuration must be used on a *trackedConn whose onClientHello is set.
+func (s *Server) serverTLSConfig(servesPeers, servesAPI bool) *tls.Config {
 	base := tls.Config{
 		MinVersion: tls.VersionTLS13,
-		// A resumed session would skip the checks of a handshake.
+		// In a resumed session, the caller would not prove again that it holds its key.
 		SessionTicketsDisabled: true,
 	}
-	forPeers := base.Clone()
-	forPeers.GetCertificate = s.selectNodeCertificate
-	forPeers.NextProtos = []string{protocolRaft, protocolPeer, protocolGossip, protocolJoin}
-	forPeers.ClientAuth = tls.RequireAnyClientCert
-	forPeers.VerifyConnection = s.precheckCaller
-	forAPI := base.Clone()
-	forAPI.NextProtos = []string{protocolHTTP2, protocolHTTP1}
-	forAPI.ClientAuth = tls.RequestClientCert
-	forAPI.GetCertificate = s.selectAPICertificate
+
+	peerConfig := base.Clone()
+	peerConfig.GetCertificate = s.selectNodeCertificate
+	peerConfig.NextProtos = []string{protocolRaft, protocolPeer, protocolGossip, protocolJoin}
+	peerConfig.ClientAuth = tls.RequireAnyClientCert
+	peerConfig.VerifyConnection = s.precheckCaller
+
+	apiConfig := base.Clone()
+	apiConfig.NextProtos = []string{protocolHTTP2, protocolHTTP1}
+	apiConfig.ClientAuth = tls.RequestClientCert
+	apiConfig.GetCertificate = s.selectAPICertificate
 
 	base.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		wantsPeer := slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return strings.HasPrefix(p, "kc-") })
-		if err := hello.Conn.(*trackedConn).onClientHello(!wantsPeer); err != nil {
+		isPeer := slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return strings.HasPrefix(p, "kc-") })
+		// The hook blocks while too many handshakes are in progress.
+		if err := hello.Conn.(*trackedConn).onClientHello(!isPeer); err != nil {
 			return nil, err
 		}
 		switch {
-		case wantsPeer && peers:
-			return forPeers, nil
-		case !wantsPeer && api:
-			return forAPI, nil
+		case isPeer && servesPeers:
+			return peerConfig, nil
+		case !isPeer && servesAPI:
+			return apiConfig, nil
 		}
 		return nil, fmt.Errorf("transport: %q is not spoken at this address", hello.SupportedProtos)
 	}
 	return &base
 }
 
-// precheckCaller refuses strangers during the handshake, so that an alert tells them. Callers that
-// were members pass here, and admit tells them. This check is not final: the caller's signature
-// is checked after it, and admit asks the Directory again once the connection is tracked.
+// precheckCaller rejects an unknown key during the handshake, so that the caller receives a TLS
+// alert. Anybody may request a join. A removed member also passes, so that
+// [Server.admitAndDispatch] can notify it of its removal.
+//
+// Passing this check does not admit the caller. crypto/tls verifies the caller's signature only
+// afterwards, and admitAndDispatch then consults the Directory again.
 func (s *Server) precheckCaller(state tls.ConnectionState) error {
 	if state.NegotiatedProtocol == protocolJoin {
 		return nil
@@ -69,12 +83,14 @@ func (s *Server) precheckCaller(state tls.ConnectionState) error {
 	return nil
 }
 
-// selectNodeCertificate returns the certificate of the key that the caller expects.
+// selectNodeCertificate returns the certificate to present to another node. This node has two keys
+// while its key is being rotated, and the caller selects one through the TLS server name.
 func (s *Server) selectNodeCertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	return &s.identities.Load().forServerName(hello.ServerName).certificate, nil
 }
 
-// clientTLSConfig returns the TLS configuration for a dial that must end at peer.
+// clientTLSConfig returns the TLS configuration for dialling peer as identity. The handshake fails
+// unless the server presents peer's key and agrees to the protocol.
 func clientTLSConfig(identity *Identity, peer Peer, protocol string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
@@ -82,11 +98,10 @@ func clientTLSConfig(identity *Identity, peer Peer, protocol string) *tls.Config
 		NextProtos:             []string{protocol},
 		ServerName:             peer.Fingerprint.serverName(),
 		SessionTicketsDisabled: true,
-		// VerifyConnection replaces the usual verification: it compares the key, at every
-		// handshake.
+		// The comparison of fingerprints in VerifyConnection replaces X.509 verification.
 		InsecureSkipVerify: true,
 		VerifyConnection: func(state tls.ConnectionState) error {
-			got, _ := PeerFingerprint(state)
+			got, _ := PeerFingerprint(state) // zero if the server presented no certificate
 			if got != peer.Fingerprint || got.IsZero() {
 				return &FingerprintError{Addr: peer.Addr, Want: peer.Fingerprint, Got: got}
 			}
@@ -98,67 +113,78 @@ func clientTLSConfig(identity *Identity, peer Peer, protocol string) *tls.Config
 	}
 }
 
-// dialMember connects to a member as a member, and returns when that member has admitted this node.
-// While this node's key changes, some peers know only one of its two keys, so dial tries both.
+// dialMember connects to a current member at peer.Addr, and returns once that member has admitted
+// this node. While this node's key is being rotated, the member may know only one of the two keys,
+// so a rejected dial is retried with the alternate key.
 func (s *Server) dialMember(ctx context.Context, peer Peer, protocol string) (*tls.Conn, error) {
 	if !s.config.Directory.IsMember(peer.Fingerprint) {
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
 	defer cancel()
-	defer context.AfterFunc(s.ctx, cancel)()
-	keys := s.identities.Load()
-	conn, err := s.dialMemberAs(ctx, keys.current, peer, protocol)
-	if keys.alternate != nil && errors.Is(err, ErrNotAdmitted) && ctx.Err() == nil {
-		conn, err = s.dialMemberAs(ctx, keys.alternate, peer, protocol)
+	defer context.AfterFunc(s.ctx, cancel)() // abort the dial if the server is closed
+
+	identities := s.identities.Load()
+	conn, err := s.dialMemberAs(ctx, identities.current, peer, protocol)
+	if identities.alternate != nil && errors.Is(err, ErrNotAdmitted) && ctx.Err() == nil {
+		conn, err = s.dialMemberAs(ctx, identities.alternate, peer, protocol)
 	}
 	return conn, err
 }
 
-// dialAndAwaitWelcome connects to the holder of peer's key, and returns when that peer has admitted this node. It does not
-// check whether the peer is a member. The NetConn of the result is a *tracked.
-func (s *Server) dialAndAwaitWelcome(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
-	raw, err := s.config.Network.Dial(ctx, peer.Addr)
+// dialAndAwaitWelcome connects to peer as identity, and waits for the byte with which peer admits
+// this node (see [welcomeByte]). It verifies peer's key, but does not check that peer is a member.
+// The NetConn method of the result returns a *trackedConn that has no owner yet.
+func (s *Server) dialAndAwaitWelcome(
+	ctx context.Context, identity *Identity, peer Peer, protocol string,
+) (*tls.Conn, error) {
+	rawConn, err := s.config.Network.Dial(ctx, peer.Addr)
 	if err != nil {
 		return nil, fmt.Errorf("transport: dial %s: %w", peer.Addr, err)
 	}
-	conn, ok := s.tracker.add(raw)
+	conn, ok := s.tracker.add(rawConn)
 	if !ok {
 		return nil, fmt.Errorf("transport: dial %s: %w", peer.Addr, ErrClosed)
 	}
-	secured := tls.Client(conn, clientTLSConfig(identity, peer, protocol))
-	err = secured.HandshakeContext(ctx)
+
+	tlsConn := tls.Client(conn, clientTLSConfig(identity, peer, protocol))
+	err = tlsConn.HandshakeContext(ctx)
 	if err == nil {
-		err = awaitWelcome(ctx, secured)
+		err = awaitWelcome(ctx, tlsConn)
 	}
 	if err != nil {
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s: %w", peer.Addr, err)
 	}
-	return secured, nil
+	return tlsConn, nil
 }
 
+// dialMemberAs connects to a member as identity, and registers the connection as that member's, so
+// that [Server.Disconnect] can close it.
 func (s *Server) dialMemberAs(ctx context.Context, identity *Identity, peer Peer, protocol string) (*tls.Conn, error) {
-	secured, err := s.dialAndAwaitWelcome(ctx, identity, peer, protocol)
+	tlsConn, err := s.dialAndAwaitWelcome(ctx, identity, peer, protocol)
 	if err != nil {
 		return nil, err
 	}
-	conn := secured.NetConn().(*trackedConn)
+	conn := tlsConn.NetConn().(*trackedConn)
 	if !s.tracker.setOwner(conn, peer.Fingerprint, classMember) {
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s: too many connections to this peer", peer.Addr)
 	}
-	// Asked again after own: Cut may have run before this connection was tracked.
+
+	// The member may have been removed during the dial. A Disconnect that ran before setOwner has
+	// missed this connection, so check the membership again.
 	if !s.config.Directory.IsMember(peer.Fingerprint) {
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
 	}
 	s.handshakes.memberHosts.add(hostOf(conn.RemoteAddr()))
-	return secured, nil
+	return tlsConn, nil
 }
 
-// peerConn hides the TLS of a member's connection. So net/http treats it as a plain stream, and
-// does not choose the protocol by ALPN.
+// A peerConn is a TLS connection with another node, together with that node's verified fingerprint.
+// It hides the *tls.Conn from net/http, which would otherwise choose the protocol from the ALPN
+// name instead of treating the connection as a plain stream.
 type peerConn struct {
 	net.Conn
 	peer Fingerprint

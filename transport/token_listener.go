@@ -6,22 +6,28 @@ import (
 	"sync"
 )
 
-// TokenListener limits the connections of a port whose callers identify themselves only in their requests. Each
-// connection begins in a pool for unauthenticated callers, where newcomers close the oldest. After a request with a
-// valid token it is in a second pool, which only such requests can fill.
+// A TokenListener limits the connections to a port, such as the Transit port, whose callers
+// authenticate with a client token in each request instead of a TLS certificate.
+//
+// Anybody can connect to such a port, so the listener has two separate limits. A new connection
+// counts against the limit for unauthenticated connections. When that limit is reached, the oldest
+// of them are evicted (closed) to admit new ones. After a request with a valid token, the server
+// calls [TokenConn.MarkAuthenticated] to move the connection to the second limit, where callers
+// without a token cannot displace it.
 type TokenListener struct {
 	net.Listener
 	unauthenticated, authenticated *connLimiter
 }
 
-// NewTokenListener returns a listener whose connections are of type *[TokenConn].
+// NewTokenListener wraps l in a listener whose connections are of type *[TokenConn].
 func NewTokenListener(l net.Listener) *TokenListener {
 	t := &TokenListener{l, newConnLimiter(unauthenticatedLimits), newConnLimiter(authenticatedLimits)}
 	t.authenticated.evictOnlyIdle = true
 	return t
 }
 
-// Accept never waits for a place in a pool: the first Read does.
+// Accept returns the next connection without waiting for a free slot. The connection's first Read
+// waits instead, so that one caller cannot block the server's accept loop.
 func (l *TokenListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err != nil {
@@ -33,30 +39,34 @@ func (l *TokenListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// TokenConn is a connection of a [TokenListener]. It carries one request at a time.
+// A TokenConn is a connection accepted by a [TokenListener]. It must carry only one request at a
+// time, as in HTTP/1.1.
 type TokenConn struct {
 	net.Conn
 	listener  *TokenListener
-	ctx       context.Context // ends with Close
+	ctx       context.Context // cancelled by Close
 	cancel    context.CancelFunc
-	admitOnce func() error
-	slot      *connSlot // used only by the goroutine that serves the connection
+	admitOnce func() error // acquires the unauthenticated slot on its first call
+	slot      *connSlot    // nil until the first Read; used only by the goroutine that serves the connection
 }
 
-// moveTo moves the connection to a pool. It keeps its former place while it waits.
-func (c *TokenConn) moveTo(p *connLimiter, source string) error {
-	place, err := p.acquire(c.ctx, c, source)
+// moveTo acquires a slot in limiter, counted against the given host or client, and then releases
+// the connection's previous slot, if any. The new slot is released when the connection is closed.
+func (c *TokenConn) moveTo(limiter *connLimiter, source string) error {
+	slot, err := limiter.acquire(c.ctx, c, source)
 	if err != nil {
 		return err
 	}
 	if c.slot != nil {
 		c.slot.release()
 	}
-	c.slot = place
-	context.AfterFunc(c.ctx, place.release)
+	c.slot = slot
+	context.AfterFunc(c.ctx, slot.release)
 	return nil
 }
 
+// Read reads from the connection. The first call waits for a slot among the unauthenticated
+// connections. If it gets none in time, that call and all later ones fail.
 func (c *TokenConn) Read(b []byte) (int, error) {
 	if err := c.admitOnce(); err != nil {
 		return 0, err
@@ -64,17 +74,21 @@ func (c *TokenConn) Read(b []byte) (int, error) {
 	return c.Conn.Read(b)
 }
 
-// Close also frees the connection's place.
+// Close closes the connection and releases its slot.
 func (c *TokenConn) Close() error {
 	c.cancel()
 	return c.Conn.Close()
 }
 
-// RemoteHost returns the host of the caller.
+// RemoteHost returns the caller's address without the port.
 func (c *TokenConn) RemoteHost() string { return hostOf(c.RemoteAddr()) }
 
-// MarkAuthenticated is called for a request with a valid token. No newcomer closes the connection until Idle is called.
-// It fails if all connections that the client may have stay busy.
+// MarkAuthenticated records that the connection is serving a request with a valid token of the
+// named client. The connection is then protected from eviction until [TokenConn.MarkIdle] is called.
+//
+// The first successful call assigns the connection to that client for good. If the client or the
+// listener has reached its limit, that call evicts an idle connection. If all of them are busy, it
+// waits, and fails if it gets no slot in time.
 func (c *TokenConn) MarkAuthenticated(client string) error {
 	if c.slot.limiter != c.listener.authenticated {
 		return c.moveTo(c.listener.authenticated, client)
@@ -83,7 +97,8 @@ func (c *TokenConn) MarkAuthenticated(client string) error {
 	return nil
 }
 
-// MarkIdle is called when a request has been answered.
+// MarkIdle records that the response to the current request has been sent, so that the connection
+// may be evicted again. It has no effect on an unauthenticated connection.
 func (c *TokenConn) MarkIdle() {
 	if c.slot.limiter == c.listener.authenticated {
 		c.slot.setIdle(true)

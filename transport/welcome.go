@@ -9,49 +9,57 @@ import (
 	"time"
 )
 
-// welcomeByte is the first byte on a member's connection. The side that was dialled sends it when
-// it has admitted the caller. In TLS 1.3 the caller's handshake ends before the other side has
-// checked the caller's key. Without this byte, the caller would send something, and then take the
-// refusal for a broken connection.
+// On a Raft, peer RPC or gossip connection, the server sends one admission byte after the TLS
+// handshake, and the caller waits for that byte before it sends anything.
+//
+// The byte is needed because a TLS 1.3 client completes its handshake before the server has checked
+// the client's certificate. Without it, a rejected caller would send its request and then see a
+// broken connection, with no way to tell whether the request had been processed.
+
+// welcomeByte is the admission byte that tells the caller that it has been admitted as a member.
 const welcomeByte = 1
 
-// removedByte is sent instead of welcomeByte to a member that was removed. Otherwise that member
-// would try again for ever.
+// removedByte is the admission byte that tells the caller that it has been removed from the
+// cluster. Without it, a removed member would retry for ever.
 const removedByte = 2
 
-// ErrNotAdmitted: the peer runs, under the key that was asked for, and closed the
-// connection without a welcome.
+// ErrNotAdmitted is returned by a dial if the peer is running and has proven that it holds the
+// expected key, but rejected this node or lost the connection before admitting it.
 var ErrNotAdmitted = errors.New("the peer did not let this node in")
 
-// ErrRemoved: the peer says that this node was removed. Only this one peer says so.
+// ErrRemoved is returned by a dial if the peer reports that this node has been removed from the
+// cluster. This is the claim of a single peer, not a proof. ErrRemoved wraps [ErrNotAdmitted].
 var ErrRemoved = fmt.Errorf("%w: it says that this node was removed", ErrNotAdmitted)
 
-func writeAdmissionByte(conn *tls.Conn, first byte) error {
+// writeAdmissionByte sends admission, which is welcomeByte or removedByte, to the caller.
+func writeAdmissionByte(conn *tls.Conn, admission byte) error {
 	conn.SetWriteDeadline(time.Now().Add(handshakeTimeout))
-	_, err := conn.Write([]byte{first})
+	_, err := conn.Write([]byte{admission})
 	if err != nil {
 		return fmt.Errorf("transport: welcome: %w", err)
 	}
 	return conn.SetWriteDeadline(time.Time{})
 }
 
-// awaitWelcome returns when the peer has admitted this node. After an error conn
-// is of no use.
+// awaitWelcome reads the admission byte, and returns nil if the peer has admitted this node. After
+// an error, conn must not be used.
 func awaitWelcome(ctx context.Context, conn *tls.Conn) error {
-	stop := context.AfterFunc(ctx, func() { conn.NetConn().Close() })
-	var first [1]byte
-	_, err := io.ReadFull(conn, first[:])
-	if !stop() {
-		return ctx.Err()
+	// Closing the underlying connection interrupts the read when ctx is done.
+	stopAutoClose := context.AfterFunc(ctx, func() { conn.NetConn().Close() })
+	var admission [1]byte
+	_, err := io.ReadFull(conn, admission[:])
+	if !stopAutoClose() {
+		return ctx.Err() // conn is being closed, even if the read succeeded
 	}
+
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrNotAdmitted, err)
 	}
-	if first[0] == removedByte {
+	if admission[0] == removedByte {
 		return ErrRemoved
 	}
-	if first[0] != welcomeByte {
-		return fmt.Errorf("the peer began with byte %d", first[0])
+	if admission[0] != welcomeByte {
+		return fmt.Errorf("the peer began with byte %d", admission[0])
 	}
 	return nil
 }
