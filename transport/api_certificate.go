@@ -26,30 +26,39 @@ const extensionPSKModes = 45
 // combination that common TLS libraries do not send by default: only TLS 1.3, only HTTP/1.1, and no
 // support for resumption.
 func clientPinsNodeKey(hello *tls.ClientHelloInfo) bool {
-	return slices.Contains(hello.SupportedProtos, protocolPinned) ||
-		slices.Equal(hello.SupportedVersions, []uint16{tls.VersionTLS13}) &&
-			slices.Equal(hello.SupportedProtos, []string{protocolHTTP1}) &&
-			!slices.Contains(hello.Extensions, extensionPSKModes)
+	if slices.Contains(hello.SupportedProtos, protocolPinned) {
+		return true
+	}
+	return slices.Equal(hello.SupportedVersions, []uint16{tls.VersionTLS13}) &&
+		slices.Equal(hello.SupportedProtos, []string{protocolHTTP1}) &&
+		!slices.Contains(hello.Extensions, extensionPSKModes)
 }
 
 // SetAPICertificate replaces [Config.APICertificate] for future connections. If cert is nil, every
 // client is presented with the node's own key.
 func (s *Server) SetAPICertificate(cert *tls.Certificate) { s.apiCert.Store(cert) }
 
-// selectAPICertificate returns the certificate to present to an API client. That is the
-// conventional certificate if one is configured, the client does not pin the node key, and the
-// certificate suits the client's ClientHello, including its server name. Otherwise it is the node's
-// own certificate.
-//
-// A client that connects to an IP address sends no server name. It gets the conventional
-// certificate if that lists any IP address at all, because the address that the client dialled may
-// differ from the node's local address.
+// selectAPICertificate returns the certificate to present to an API client: the conventional
+// certificate if the client can use it, and otherwise the node's own.
 func (s *Server) selectAPICertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-	c := s.apiCert.Load()
-	if c == nil || clientPinsNodeKey(hello) || hello.ServerName == "" && !hasIPAddressSAN(c) || hello.SupportsCertificate(c) != nil {
-		c = &s.identities.Load().current.certificate
+	cert := s.apiCert.Load()
+	if cert != nil && !clientPinsNodeKey(hello) && certificateSuitsClient(cert, hello) {
+		return cert, nil
 	}
-	return c, nil
+	return &s.identities.Load().current.certificate, nil
+}
+
+// certificateSuitsClient reports whether cert is valid for the server name that the client
+// requested, and uses algorithms that the client supports.
+//
+// A client that connects to an IP address sends no server name. For such a client, cert need only
+// list some IP address, because the address that the client dialled may differ from the node's
+// local address.
+func certificateSuitsClient(cert *tls.Certificate, hello *tls.ClientHelloInfo) bool {
+	if hello.ServerName == "" && !hasIPAddressSAN(cert) {
+		return false
+	}
+	return hello.SupportsCertificate(cert) == nil
 }
 
 // hasIPAddressSAN reports whether cert has an IP address among its subject alternative names.

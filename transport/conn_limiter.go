@@ -169,11 +169,18 @@ func (l *connLimiter) unlockAndCloseEvicted() {
 // checked for waiters that are blocked by the per-source limit.
 func (l *connLimiter) admitWaitersLocked(source *connSource) {
 	for {
+		// A source that is at its own limit can only replace one of its own connections.
 		if source.waiting.Len() > 0 && source.admitted.Len() >= l.maxAdmittedPerSource {
 			l.evictOldestLocked(source.admitted, source.waiting.Len(), l.maxWaitingPerSource)
 		}
-		if l.readySources.Len() == 0 || l.admitted.Len() >= l.maxAdmitted && !l.evictOldestLocked(l.admitted, l.numWaiting, l.maxWaiting) {
+		if l.readySources.Len() == 0 {
 			return
+		}
+		if l.admitted.Len() >= l.maxAdmitted {
+			evicted := l.evictOldestLocked(l.admitted, l.numWaiting, l.maxWaiting)
+			if !evicted {
+				return
+			}
 		}
 		l.admitNextLocked(l.readySources.Front().Value.(*connSource))
 	}
@@ -188,7 +195,8 @@ func (l *connLimiter) admitWaitersLocked(source *connSource) {
 func (l *connLimiter) evictOldestLocked(admitted *list.List, numWaiting, maxWaiting int) bool {
 	grace := time.Duration(0)
 	if numWaiting < maxWaiting {
-		grace = max(l.gracePeriod*time.Duration(maxWaiting-numWaiting)/time.Duration(maxWaiting), l.gracePeriod/4)
+		scaled := l.gracePeriod * time.Duration(maxWaiting-numWaiting) / time.Duration(maxWaiting)
+		grace = max(scaled, l.gracePeriod/4)
 	}
 
 	now := time.Since(l.createdAt)
@@ -212,7 +220,8 @@ func (l *connLimiter) admitNextLocked(source *connSource) {
 	slot := source.waiting.Remove(source.waiting.Front()).(*connSlot)
 	l.numWaiting--
 	slot.setIdle(!l.evictOnlyIdle)
-	slot.limiterElem, slot.sourceElem = l.admitted.PushBack(slot), source.admitted.PushBack(slot)
+	slot.limiterElem = l.admitted.PushBack(slot)
+	slot.sourceElem = source.admitted.PushBack(slot)
 
 	// The source has had its turn. If it is still ready, it rejoins the queue at the back.
 	l.readySources.Remove(source.readyElem)

@@ -85,7 +85,10 @@ func isValidName(name string, maxLen int) bool {
 		return false
 	}
 	for _, c := range []byte(name) {
-		if (c < 'a' || c > 'z') && (c < '0' || c > '9') && c != '-' && c != '_' && c != '.' {
+		isLetter := 'a' <= c && c <= 'z'
+		isDigit := '0' <= c && c <= '9'
+		isPunctuation := c == '-' || c == '_' || c == '.'
+		if !isLetter && !isDigit && !isPunctuation {
 			return false
 		}
 	}

@@ -42,7 +42,7 @@ type GossipConfig struct {
 // validate checks the configuration and fills in the default for Logger.
 func (c *GossipConfig) validate() error {
 	switch {
-	case c.Name == "" || len(c.Name) > 128:
+	case c.Name == "" || len(c.Name) > maxGossipNameLen:
 		return fmt.Errorf("transport: gossip: a name of %d bytes", len(c.Name))
 	case len(c.Meta) > MaxGossipMetaSize:
 		return fmt.Errorf("transport: gossip: meta of %d bytes, at most %d", len(c.Meta), MaxGossipMetaSize)
@@ -235,7 +235,8 @@ func (g *Gossip) rejoinAbsentMembers(ctx context.Context) {
 		g.mu.Lock()
 		isAlive := g.alive[name]
 		g.mu.Unlock()
-		if _, ok := g.config.LookUpPeer(name); !ok || isAlive || name == g.config.Name {
+		_, isMember := g.config.LookUpPeer(name)
+		if !isMember || isAlive || name == g.config.Name {
 			continue
 		}
 		if ctx.Err() != nil {
@@ -243,7 +244,8 @@ func (g *Gossip) rejoinAbsentMembers(ctx context.Context) {
 		}
 		// Join accepts "name/host:port". The address is a placeholder, because gossipTransport
 		// dials by name.
-		if _, err := g.list.Join([]string{name + "/" + placeholderFor(name).hostPort()}); err != nil {
+		target := name + "/" + placeholderFor(name).hostPort()
+		if _, err := g.list.Join([]string{target}); err != nil {
 			g.config.Logger.Debug("gossip: no contact", "peer", name, "error", err)
 		}
 	}

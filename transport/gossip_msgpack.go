@@ -74,7 +74,7 @@ func (r *gossipReader) readMap() error {
 	if err := r.readValue(0); err != nil {
 		return err
 	}
-	if _, _, valuesPerItem := parseMsgpackPrefix(r.consumed[start]); valuesPerItem != 2 {
+	if _, _, valuesPerItem := parseMsgpackPrefix(r.consumed[start]); valuesPerItem != valuesPerMapItem {
 		return errInvalidGossipMessage
 	}
 	return nil
@@ -101,7 +101,7 @@ func (r *gossipReader) readValue(depth int) error {
 		}
 	}
 
-	if valuesPerItem == 0 {
+	if valuesPerItem == 0 { // not a container
 		_, err := r.readBytes(length)
 		return err
 	}
@@ -115,21 +115,30 @@ func (r *gossipReader) readValue(depth int) error {
 	return nil
 }
 
-// parseMsgpackPrefix interprets the first byte of a MessagePack value.
+// The number of MessagePack values that make up one item of a container. The length of a container
+// counts its items. The length of any other value counts its bytes.
+const (
+	valuesPerArrayItem = 1
+	valuesPerMapItem   = 2 // a key and a value
+)
+
+// parseMsgpackPrefix interprets the first byte of a MessagePack value. The formats are specified in
+// https://github.com/msgpack/msgpack/blob/master/spec.md.
 //
 // If lengthBytes is positive, that many bytes follow and hold the length in big-endian order. If it
-// is 0, the length is returned directly. It is -1 for types that memberlist does not write.
-//
-// valuesPerItem is 1 for an array and 2 for a map, whose lengths count items. It is 0 for other
-// types, whose lengths count bytes.
+// is 0, the length is returned directly. It is -1 for formats that memberlist does not write.
+// valuesPerItem is 0 unless the value is an array or a map.
 func parseMsgpackPrefix(prefix byte) (lengthBytes, length, valuesPerItem int) {
+	// Within a family such as uint 8, 16, 32 and 64, each successive prefix doubles the size.
 	switch {
-	case prefix <= 0x7f, prefix >= 0xe0, prefix == 0xc0, prefix == 0xc2, prefix == 0xc3: // fixint, nil, false, true
+	case prefix <= 0x7f, prefix >= 0xe0: // positive and negative fixint
+		return 0, 0, 0
+	case prefix == 0xc0, prefix == 0xc2, prefix == 0xc3: // nil, false, true
 		return 0, 0, 0
 	case prefix <= 0x8f: // fixmap
-		return 0, int(prefix & 0x0f), 2
+		return 0, int(prefix & 0x0f), valuesPerMapItem
 	case prefix <= 0x9f: // fixarray
-		return 0, int(prefix & 0x0f), 1
+		return 0, int(prefix & 0x0f), valuesPerArrayItem
 	case prefix <= 0xbf: // fixstr
 		return 0, int(prefix & 0x1f), 0
 	case prefix >= 0xc4 && prefix <= 0xc6: // bin 8, 16, 32
@@ -141,9 +150,9 @@ func parseMsgpackPrefix(prefix byte) (lengthBytes, length, valuesPerItem int) {
 	case prefix >= 0xd9 && prefix <= 0xdb: // str 8, 16, 32
 		return 1 << (prefix - 0xd9), 0, 0
 	case prefix == 0xdc, prefix == 0xdd: // array 16, 32
-		return 2 << (prefix - 0xdc), 0, 1
+		return 2 << (prefix - 0xdc), 0, valuesPerArrayItem
 	case prefix == 0xde, prefix == 0xdf: // map 16, 32
-		return 2 << (prefix - 0xde), 0, 2
+		return 2 << (prefix - 0xde), 0, valuesPerMapItem
 	}
 	return -1, 0, 0
 }

@@ -145,7 +145,8 @@ func (t *gossipTransport) DialAddressTimeout(addr memberlist.Address, timeout ti
 // closeOnShutdown wraps conn so that it is closed when the transport shuts down. This interrupts
 // any read or write that is blocked on it.
 func (t *gossipTransport) closeOnShutdown(conn net.Conn) net.Conn {
-	return &gossipConn{conn, context.AfterFunc(t.ctx, func() { conn.Close() })}
+	stopAutoClose := context.AfterFunc(t.ctx, func() { conn.Close() })
+	return &gossipConn{conn, stopAutoClose}
 }
 
 // A gossipConn is a connection returned by [gossipTransport.closeOnShutdown].

@@ -3,6 +3,7 @@ package transport
 import (
 	"bufio"
 	"bytes"
+	"encoding/binary"
 	"errors"
 	"io"
 	"net"
@@ -26,7 +27,7 @@ const (
 	gossipMsgAlive        = 4
 	gossipMsgDead         = 5
 	gossipMsgPushPull     = 6 // a header map, then one map for each node
-	gossipMsgCompound     = 7 // several messages in one packet; see validatePacket
+	gossipMsgCompound     = 7 // several messages in one packet; see validateCompoundMessage
 	gossipMsgNack         = 11
 	gossipMsgHasCRC       = 12 // a four-byte checksum, then another message
 	gossipMsgError        = 13
@@ -40,32 +41,41 @@ const gossipVersionCount = 6
 var errInvalidGossipMessage = errors.New("transport: gossip: a message that no member sends")
 
 // validatePacket returns an error if packet, which must not be empty, is unsafe to pass to
-// memberlist.
-//
-// After an optional checksum header, a packet contains a single message or a compound message. A
-// compound message consists of its type, a one-byte count, a two-byte big-endian length for each
-// part, and then the parts.
+// memberlist. After an optional checksum header, a packet contains a single message or a compound
+// message.
 func validatePacket(packet []byte) error {
-	if packet[0] == gossipMsgHasCRC && len(packet) > 5 {
-		packet = packet[5:]
+	const crcHeaderSize = 1 + 4 // the type and the checksum
+	if packet[0] == gossipMsgHasCRC && len(packet) > crcHeaderSize {
+		packet = packet[crcHeaderSize:]
 	}
-	if packet[0] != gossipMsgCompound {
-		return validatePacketMessage(packet)
+	if packet[0] == gossipMsgCompound {
+		return validateCompoundMessage(packet[1:])
 	}
+	return validatePacketMessage(packet)
+}
 
-	if len(packet) < 2 || len(packet) < 2+2*int(packet[1]) {
+// validateCompoundMessage validates each part of a compound message. The body, which follows the
+// type, consists of a one-byte count, a two-byte big-endian length for each part, and the parts.
+func validateCompoundMessage(body []byte) error {
+	if len(body) == 0 {
 		return errInvalidGossipMessage
 	}
-	lengths, rest := packet[2:2+2*int(packet[1])], packet[2+2*int(packet[1]):]
-	for ; len(lengths) > 0; lengths = lengths[2:] {
-		size := int(lengths[0])<<8 | int(lengths[1])
-		if size == 0 || size > len(rest) {
+	count := int(body[0])
+	headerSize := 1 + 2*count
+	if len(body) < headerSize {
+		return errInvalidGossipMessage
+	}
+
+	lengths, parts := body[1:headerSize], body[headerSize:]
+	for i := range count {
+		size := int(binary.BigEndian.Uint16(lengths[2*i:]))
+		if size == 0 || size > len(parts) {
 			return errInvalidGossipMessage
 		}
-		if err := validatePacketMessage(rest[:size]); err != nil {
+		if err := validatePacketMessage(parts[:size]); err != nil {
 			return err
 		}
-		rest = rest[size:]
+		parts = parts[size:]
 	}
 	return nil
 }
@@ -76,7 +86,8 @@ func validatePacketMessage(message []byte) error {
 	switch message[0] {
 	case gossipMsgPing, gossipMsgIndirectPing, gossipMsgAck, gossipMsgSuspect,
 		gossipMsgAlive, gossipMsgDead, gossipMsgNack:
-		return (&gossipReader{src: bytes.NewReader(message[1:])}).readMap()
+		r := &gossipReader{src: bytes.NewReader(message[1:])}
+		return r.readMap()
 	}
 	return errInvalidGossipMessage
 }
@@ -94,7 +105,8 @@ type validatingStream struct {
 func (s *validatingStream) Read(p []byte) (int, error) {
 	if s.message == nil && s.err == nil {
 		var message []byte
-		if message, s.err = readStreamMessage(s.Conn); s.err == nil {
+		message, s.err = readStreamMessage(s.Conn)
+		if s.err == nil {
 			s.message = bytes.NewReader(message)
 		}
 	}

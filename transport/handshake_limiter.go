@@ -90,7 +90,8 @@ func (s *hostLRU) add(host string) {
 		return
 	}
 	if s.order.Len() >= s.limit {
-		delete(s.elements, s.order.Remove(s.order.Front()).(string))
+		oldest := s.order.Remove(s.order.Front()).(string)
+		delete(s.elements, oldest)
 	}
 	s.elements[host] = s.order.PushBack(host)
 }

@@ -156,7 +156,8 @@ func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 		return nil, err
 	}
 	defer rawConn.Close()
-	defer context.AfterFunc(ctx, func() { rawConn.Close() })() // interrupt I/O when ctx is done
+	stopAutoClose := context.AfterFunc(ctx, func() { rawConn.Close() }) // interrupts blocked I/O
+	defer stopAutoClose()
 	conn := tls.Client(rawConn, clientTLSConfig(attempt.Identity, attempt.Seed, protocolJoin))
 	if err := conn.HandshakeContext(dialCtx); err != nil {
 		return nil, err

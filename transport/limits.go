@@ -3,7 +3,7 @@ package transport
 import "time"
 
 // This file collects the size limits, timeouts and connection limits of the package. Sizes are in
-// bytes. They are part of the wire format: see transport/DESIGN.md, "Between nodes".
+// bytes. Most are part of the wire format: see transport/DESIGN.md, "Between nodes".
 const (
 	// MaxBodySize is the maximum size of the body of a request or response, in peer RPC and in a
 	// join.
@@ -83,9 +83,13 @@ const (
 	// maxRPCConnsPerPeer is how many outgoing connections the peer RPC calls to one member share.
 	// Without a limit, many calls that start at the same moment would each open a connection.
 	maxRPCConnsPerPeer = 4
+	// maxPeerHeaderBytes limits the size of the HTTP headers of a peer RPC request or response.
+	maxPeerHeaderBytes = 8 << 10
 	// maxRequestsPerConn is how many requests may be in progress on one peer RPC connection.
 	maxRequestsPerConn = 128
 
+	// maxGossipNameLen is the maximum length of GossipConfig.Name.
+	maxGossipNameLen = 128
 	// maxQueuedGossipPackets is how many gossip packets may wait to be sent to one member.
 	maxQueuedGossipPackets = 64
 	// maxQueuedGossipEvents is how many events may wait to be passed to GossipConfig.Notify.
@@ -164,7 +168,8 @@ var (
 // source half of them. Both arguments are capped at 1/32 of the open file limit, which is half of
 // what capByFileLimit allows, so that about a third of the file descriptors still remains free.
 func tokenListenerLimits(admitted, waiting int) connLimits {
-	admitted, waiting = capByFileLimit(2*admitted)/2, capByFileLimit(2*waiting)/2
+	admitted = capByFileLimit(2*admitted) / 2
+	waiting = capByFileLimit(2*waiting) / 2
 	return connLimits{
 		maxAdmitted:          admitted,
 		maxAdmittedPerSource: admitted / 2,

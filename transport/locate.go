@@ -60,7 +60,8 @@ func (s *Server) dialAnyAddr(ctx context.Context, peer Peer, protocol string) (*
 
 	results := make(chan dialResult, len(addrs))
 	var dialErr error
-	for started, finished := 0, 0; finished < len(addrs); {
+	started, finished := 0, 0
+	for finished < len(addrs) {
 		if started < len(addrs) {
 			addr := addrs[started]
 			started++
@@ -71,7 +72,7 @@ func (s *Server) dialAnyAddr(ctx context.Context, peer Peer, protocol string) (*
 		}
 		result, ok := awaitDialResult(results, started < len(addrs))
 		if !ok {
-			continue
+			continue // no result yet, so try the next address too
 		}
 		finished++
 		if result.err == nil {
@@ -131,7 +132,8 @@ func appendError(first, second error) error {
 func (s *Server) ProbeMemberKey(ctx context.Context, addr string) (Fingerprint, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
 	defer cancel()
-	defer context.AfterFunc(s.ctx, cancel)() // abort the probe if the server is closed
+	stop := context.AfterFunc(s.ctx, cancel) // abort the probe if the server is closed
+	defer stop()
 	rawConn, err := s.config.Network.Dial(ctx, addr)
 	if err != nil {
 		return Fingerprint{}, fmt.Errorf("transport: dial %s: %w", addr, err)

@@ -65,7 +65,7 @@ func newPeers(s *Server) *Peers {
 		Handler:        http.HandlerFunc(p.serveHTTP),
 		Protocols:      &protocols,
 		HTTP2:          http2Config,
-		MaxHeaderBytes: 8 << 10,
+		MaxHeaderBytes: maxPeerHeaderBytes,
 		BaseContext:    func(net.Listener) context.Context { return s.ctx },
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
 			return context.WithValue(ctx, callerContextKey{}, conn.(*peerConn).peer)
@@ -91,7 +91,7 @@ func (p *Peers) newHTTPTransport(
 		DisableCompression:     true,
 		IdleConnTimeout:        peerIdleTimeout,
 		MaxConnsPerHost:        maxRPCConnsPerPeer,
-		MaxResponseHeaderBytes: 8 << 10,
+		MaxResponseHeaderBytes: maxPeerHeaderBytes,
 		DialContext:            dial,
 	}
 }
@@ -183,8 +183,10 @@ func (p *Peers) checkAndSend(
 	if !p.server.config.Directory.IsMember(peer.Fingerprint) {
 		return nil, ErrNotMember
 	}
-	if via == p.pooledTransport && !p.recordAddr(peer) {
-		return nil, ErrClosed
+	if via == p.pooledTransport {
+		if isOpen := p.recordAddr(peer); !isOpen {
+			return nil, ErrClosed
+		}
 	}
 	return roundTrip(ctx, via, peer, method, body)
 }

@@ -139,7 +139,8 @@ func (l *RaftLayer) DialMember(peer Peer, timeout time.Duration) (net.Conn, erro
 	// When the layer is closed, close the connection below TLS. Closing the TLS connection would
 	// first write an alert, which can block if the member is not reading.
 	rawConn := conn.NetConn()
-	return &outboundRaftConn{conn, context.AfterFunc(l.ctx, func() { rawConn.Close() })}, nil
+	stopAutoClose := context.AfterFunc(l.ctx, func() { rawConn.Close() })
+	return &outboundRaftConn{conn, stopAutoClose}, nil
 }
 
 // An outboundRaftConn is a stream that this node has opened to a member. It is closed automatically

@@ -141,7 +141,8 @@ func Listen(config Config) (*Server, error) {
 	s.apiCert.Store(config.APICertificate)
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	addr := advertiseAddr(advertise)
-	s.gossipListener, s.apiListener = newQueueListener(addr), newQueueListener(addr)
+	s.gossipListener = newQueueListener(addr)
+	s.apiListener = newQueueListener(addr)
 	s.raft = newRaftLayer(s)
 
 	if config.APIListen != "" {
@@ -156,9 +157,10 @@ func Listen(config Config) (*Server, error) {
 
 	s.peers = newPeers(s)
 	for i, l := range s.listeners {
-		// The first listener serves other nodes. It also serves the API unless there is a second.
-		hasSeparateAPI := len(s.listeners) > 1
-		tlsConfig := s.serverTLSConfig(i == 0, i == 1 || !hasSeparateAPI)
+		// If there is only one listener, it serves both other nodes and the API.
+		servesPeers := i == 0
+		servesAPI := i == len(s.listeners)-1
+		tlsConfig := s.serverTLSConfig(servesPeers, servesAPI)
 		s.wg.Go(func() { s.acceptLoop(l, tlsConfig) })
 	}
 	return s, nil
@@ -171,7 +173,10 @@ func validateAdvertiseAddr(addr string) error {
 	if err != nil {
 		return fmt.Errorf("transport: advertise %q: %w", addr, err)
 	}
-	if ip := net.ParseIP(host); host == "" || port == "" || port == "0" || ip != nil && ip.IsUnspecified() {
+	ip := net.ParseIP(host)
+	isWildcardHost := host == "" || (ip != nil && ip.IsUnspecified())
+	isWildcardPort := port == "" || port == "0"
+	if isWildcardHost || isWildcardPort {
 		return fmt.Errorf("transport: advertise %q: peers cannot dial that: give this node's own address", addr)
 	}
 	return nil
@@ -212,7 +217,7 @@ func (s *Server) APIListener() net.Listener { return s.apiListener }
 // on those connections is reached, only idle ones are evicted to admit new ones.
 func (s *Server) ConnState(conn net.Conn, state http.ConnState) {
 	tlsConn, ok := conn.(*tls.Conn)
-	if !ok || state != http.StateIdle && state != http.StateActive {
+	if !ok || (state != http.StateIdle && state != http.StateActive) {
 		return
 	}
 	if c, ok := tlsConn.NetConn().(*trackedConn); ok && c.class == classClient {
@@ -318,8 +323,9 @@ func (s *Server) serveConn(conn *trackedConn, tlsConfig *tls.Config, handshake *
 		if isAPI {
 			timeout = apiHandshakeTimeout
 		}
-		defer timer.Reset(timeout)
-		return handshake.moveToPostHello(ctx)
+		err := handshake.moveToPostHello(ctx)
+		timer.Reset(timeout)
+		return err
 	}
 
 	tlsConn := tls.Server(conn, tlsConfig)
@@ -346,7 +352,8 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 		return fmt.Errorf("transport: %s from %s: too many connections", protocol, caller)
 	}
 
-	if class == classMember {
+	switch class {
+	case classMember:
 		// This check must follow setOwner. If the member is being removed right now, either the
 		// check sees the removal, or the Disconnect that follows the removal finds this connection.
 		if !s.config.Directory.IsMember(caller) {
@@ -356,8 +363,6 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 		if err := writeAdmissionByte(tlsConn, welcomeByte); err != nil {
 			return err
 		}
-	}
-	switch class {
 	case classClient:
 		if err := s.tracker.acquireSlot(s.ctx, conn, s.clientConns, caller.String()); err != nil {
 			return err
@@ -390,7 +395,8 @@ func (s *Server) rejectNonMember(tlsConn *tls.Conn, caller Fingerprint) error {
 	if !s.config.Directory.WasMember(caller) {
 		return ErrNotMember
 	}
-	return errors.Join(ErrNotMember, writeAdmissionByte(tlsConn, removedByte))
+	writeErr := writeAdmissionByte(tlsConn, removedByte)
+	return errors.Join(ErrNotMember, writeErr)
 }
 
 // classifyConn returns the class of an incoming connection, which determines the limit that applies

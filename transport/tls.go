@@ -51,14 +51,15 @@ func (s *Server) serverTLSConfig(servesPeers, servesAPI bool) *tls.Config {
 
 	base.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		isPeer := slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return strings.HasPrefix(p, "kc-") })
+		isAPI := !isPeer
 		// The hook blocks while too many handshakes are in progress.
-		if err := hello.Conn.(*trackedConn).onClientHello(!isPeer); err != nil {
+		if err := hello.Conn.(*trackedConn).onClientHello(isAPI); err != nil {
 			return nil, err
 		}
 		switch {
 		case isPeer && servesPeers:
 			return peerConfig, nil
-		case !isPeer && servesAPI:
+		case isAPI && servesAPI:
 			return apiConfig, nil
 		}
 		return nil, fmt.Errorf("transport: %q is not spoken at this address", hello.SupportedProtos)
@@ -77,7 +78,8 @@ func (s *Server) precheckCaller(state tls.ConnectionState) error {
 		return nil
 	}
 	caller, ok := PeerFingerprint(state)
-	if !ok || !s.config.Directory.IsMember(caller) && !s.config.Directory.WasMember(caller) {
+	isKnown := ok && (s.config.Directory.IsMember(caller) || s.config.Directory.WasMember(caller))
+	if !isKnown {
 		return fmt.Errorf("transport: %s from %s: %w", state.NegotiatedProtocol, caller, ErrNotMember)
 	}
 	return nil
@@ -122,7 +124,8 @@ func (s *Server) dialMember(ctx context.Context, peer Peer, protocol string) (*t
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
 	defer cancel()
-	defer context.AfterFunc(s.ctx, cancel)() // abort the dial if the server is closed
+	stop := context.AfterFunc(s.ctx, cancel) // abort the dial if the server is closed
+	defer stop()
 
 	identities := s.identities.Load()
 	conn, err := s.dialMemberAs(ctx, identities.current, peer, protocol)

@@ -21,7 +21,11 @@ type TokenListener struct {
 
 // NewTokenListener wraps l in a listener whose connections are of type *[TokenConn].
 func NewTokenListener(l net.Listener) *TokenListener {
-	t := &TokenListener{l, newConnLimiter(unauthenticatedLimits), newConnLimiter(authenticatedLimits)}
+	t := &TokenListener{
+		Listener:        l,
+		unauthenticated: newConnLimiter(unauthenticatedLimits),
+		authenticated:   newConnLimiter(authenticatedLimits),
+	}
 	t.authenticated.evictOnlyIdle = true
 	return t
 }
