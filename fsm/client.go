@@ -7,66 +7,100 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Role is what a client is for. Operators are in a table of their own.
+// Role is the role of a [Client]. Operators are not clients; see [OperatorSet].
 type Role string
 
+// The roles of clients.
 const (
-	RoleUser    Role = "user"    // verbs on keys under its prefixes
-	RoleAuditor Role = "auditor" // reads everything, changes nothing
-	// RoleApprover approves and denies what the rules that name it demand approvals for. Since version 8.
+	// RoleUser may perform its verbs on the keys whose names match its prefixes.
+	RoleUser Role = "user"
+	// RoleAuditor has read-only access.
+	RoleAuditor Role = "auditor"
+	// RoleApprover approves and denies requests for the keys whose approval rule ([KeyRule]) names
+	// it. The role requires command version 8.
 	RoleApprover Role = "approver"
 )
 
-// Client is a program or person that may use the API. Its change key is the
-// fingerprint, 32 bytes.
+// Client is a program or person that may call the cluster's API. Operators manage clients with the
+// commands [ClientAdd], [ClientSet], [ClientLimit] and [ClientRemove].
+//
+// A Client is a row of [TableClients]. Its primary key, as reported in [Change.Key], is the 32-byte
+// fingerprint.
 type Client struct {
+	// Fingerprint identifies the client. Depending on Auth, it is the hash of the client's public key,
+	// of its token, or of the login binding with which it was added.
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
-	Name        string           `cbor:"2,keyasint"` // unique
+	Name        string           `cbor:"2,keyasint"` // unique among the clients
 	Role        Role             `cbor:"3,keyasint"`
-	// Prefixes are the beginnings of the key names that it may act on; the empty
-	// prefix matches every key.
+
+	// Prefixes and Verbs are the permissions of a client with [RoleUser]. It may perform the verbs on
+	// keys whose names begin with one of the prefixes. The empty prefix matches every key.
 	Prefixes []string `cbor:"4,keyasint,omitempty"`
 	Verbs    Verbs    `cbor:"5,keyasint,omitempty"`
-	Index    uint64   `cbor:"6,keyasint"`
-	// Limits are ascending by Keys. Since command version 6.
+
+	// Index is the log index of the command that added the client.
+	Index uint64 `cbor:"6,keyasint"`
+
+	// Limits restrict how often and when the client may use keys. They are sorted by
+	// [UseLimit.Keys], and were introduced in command version 6.
 	Limits []UseLimit `cbor:"7,keyasint,omitempty"`
-	// Acts says who added it and who last gave it rights. Since command version 8.
+
+	// The following fields were introduced in command version 8.
+
+	// Acts holds the attributions: who added the client, and who last extended its access.
 	Acts ClientActs `cbor:"8,keyasint,omitzero"`
-	// Public is the key of an approver, DER SubjectPublicKeyInfo. Since command version 8.
+	// Public is an approver's public key, as a DER SubjectPublicKeyInfo. Other roles have none.
 	Public []byte `cbor:"9,keyasint,omitempty"`
-	// Auth says what Fingerprint is the hash of: a key, a token, or Login. Since command version 11.
-	Auth  ClientAuth    `cbor:"10,keyasint,omitempty"`
+
+	// The following fields were introduced in command version 11.
+
+	// Auth is the client's authentication method.
+	Auth ClientAuth `cbor:"10,keyasint,omitempty"`
+	// Login specifies which JWTs can log in as the client. It is nil unless Auth is [AuthLogin].
 	Login *LoginBinding `cbor:"11,keyasint,omitempty"`
-	// Ends is the log time from which it has no rights; 0: never. EndSet is when it got that end. Since command
-	// version 11.
-	Ends   int64 `cbor:"12,keyasint,omitempty"`
+	// Ends is the expiry: the log time, in Unix milliseconds, from which the client has no access.
+	// Zero means that the client never expires.
+	Ends int64 `cbor:"12,keyasint,omitempty"`
+	// EndSet is the log time at which Ends got its current value, or zero if there is no expiry.
 	EndSet int64 `cbor:"13,keyasint,omitempty"`
-	// FirstLogin is set once Login was changed. It is the binding that Fingerprint is the hash of, and so shows that
-	// this is no key's or token's fingerprint. It admits no JWT. Since command version 12.
+
+	// The following fields were introduced in command version 12.
+
+	// FirstLogin is the binding with which the client was added. It is nil until Login is changed.
+	// It is not used to verify JWTs, but lets a node check that Fingerprint is the hash of a
+	// binding, and not that of a key or a token.
 	FirstLogin *LoginBinding `cbor:"14,keyasint,omitempty"`
-	// Shortenings counts the changes to a shorter session length. Each ends all sessions. Since command version 12.
+	// Shortenings counts how often the login's session length has been reduced. Each session records
+	// the count at its creation, so an increment invalidates all existing sessions.
 	Shortenings uint64 `cbor:"15,keyasint,omitempty"`
 }
 
 func (*Client) table() Table         { return TableClients }
 func (c *Client) primaryKey() string { return string(c.Fingerprint[:]) }
 
-// ClientAdd adds a client, at an operator's request. A name that is taken is refused:
-// [ClientSet] changes that client.
+// ClientAdd is the command with which an operator adds a client. It fails if the name or the
+// fingerprint is already in use; [ClientSet] modifies an existing client. See [Client] for the
+// meaning of the fields.
 type ClientAdd struct {
 	Name        string           `cbor:"1,keyasint"`
 	Fingerprint dkek.Fingerprint `cbor:"2,keyasint"`
 	Role        Role             `cbor:"3,keyasint"`
-	Prefixes    []string         `cbor:"4,keyasint,omitempty"` // ascending
+	Prefixes    []string         `cbor:"4,keyasint,omitempty"` // must be sorted and distinct
 	Verbs       Verbs            `cbor:"5,keyasint,omitempty"`
-	Public      []byte           `cbor:"6,keyasint,omitempty"` // of an approver; since version 8
-	Limits      []UseLimit       `cbor:"7,keyasint,omitempty"` // since version 11, as are the following
-	Auth        ClientAuth       `cbor:"8,keyasint,omitempty"`
-	Login       *LoginBinding    `cbor:"9,keyasint,omitempty"`
-	Ends        int64            `cbor:"10,keyasint,omitempty"` // log time
-	ValidFor    int64            `cbor:"11,keyasint,omitempty"` // in place of Ends: milliseconds from now
+	Public      []byte           `cbor:"6,keyasint,omitempty"` // approvers only; requires command version 8
+
+	// The remaining fields require command version 11.
+
+	Limits []UseLimit    `cbor:"7,keyasint,omitempty"`
+	Auth   ClientAuth    `cbor:"8,keyasint,omitempty"`
+	Login  *LoginBinding `cbor:"9,keyasint,omitempty"`
+	// Ends and ValidFor specify the expiry, and at most one may be set. Ends is a log time in Unix
+	// milliseconds. ValidFor is a duration in milliseconds from the time of the command.
+	Ends     int64 `cbor:"10,keyasint,omitempty"`
+	ValidFor int64 `cbor:"11,keyasint,omitempty"`
 }
 
+// Kind implements [Body].
 func (*ClientAdd) Kind() Kind { return KindClientAdd }
 
 func (b *ClientAdd) apply(t *txn) (Value, *Error) {
@@ -76,23 +110,25 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	if err := b.validate(t.clusterVersion()); err != nil {
 		return Value{}, err
 	}
-	if c, ok := t.Client(b.Fingerprint); ok && c.Auth != AuthKey {
-		return Value{}, refuse(Exists, "client %s has the same %s%s", c.Name, c.Auth,
-			valueIf(c.FirstLogin != nil, ", or was added with it"))
+	if existing, ok := t.Client(b.Fingerprint); ok && existing.Auth != AuthKey {
+		return Value{}, refuse(Exists, "client %s has the same %s%s", existing.Name, existing.Auth,
+			valueIf(existing.FirstLogin != nil, ", or was added with it"))
 	}
 	if err := cmp.Or(t.checkIdentityUnused(b.Fingerprint), t.checkLoginUnique(b.Fingerprint, b.Fingerprint)); err != nil {
 		return Value{}, err
 	}
-	for c := range t.Clients() {
-		if c.Name == b.Name {
+	for existing := range t.Clients() {
+		if existing.Name == b.Name {
 			return Value{}, refuse(Exists, "there is a client %s: remove it first", b.Name)
 		}
 	}
 	if err := t.clientQuota().checkCapacity(); err != nil {
 		return Value{}, err
 	}
-	acts := ClientActs{Added: t.callerAttribution(), Granted: t.callerAttribution()}
-	client := &Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs, Index: t.logIndex, Acts: acts}
+
+	attributions := ClientActs{Added: t.callerAttribution(), Granted: t.callerAttribution()}
+	client := &Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs,
+		Index: t.logIndex, Acts: attributions}
 	client.Public, client.Auth, client.Login = b.Public, b.Auth, b.Login
 	client.setExpiry(t.now, b.Ends, b.ValidFor)
 	if client.Expired(t.now) {
@@ -101,12 +137,16 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	if err := client.setLimits(t.clusterVersion(), b.Limits...); err != nil {
 		return Value{}, err
 	}
+
 	t.putRow(client)
-	revived := t.clearRemovedClient(b.Fingerprint)
-	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.auditAttrs(), revived)
+	// If the state has a record that this fingerprint was removed, the audit record points that out.
+	revivedAttrs := t.clearRemovedClient(b.Fingerprint)
+	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.auditAttrs(), revivedAttrs)
 	return Value{}, nil
 }
 
+// validate performs the checks that depend only on the command and the command version. The limits
+// are checked separately, by [Client.setLimits].
 func (b *ClientAdd) validate(version uint64) *Error {
 	if err := validateClientName(version, b.Role, b.Name); err != nil {
 		return err
@@ -114,9 +154,12 @@ func (b *ClientAdd) validate(version uint64) *Error {
 	if b.Fingerprint == (dkek.Fingerprint{}) {
 		return refuse(BadRequest, "client without a fingerprint")
 	}
-	if err := cmp.Or(validateClientAuth(b.Auth, b.Role, b.Fingerprint, b.Login), validateExpiry(b.Ends, b.ValidFor)); err != nil {
+	if err := cmp.Or(
+		validateClientAuth(b.Auth, b.Role, b.Fingerprint, b.Login),
+		validateExpiry(b.Ends, b.ValidFor)); err != nil {
 		return err
 	}
+
 	switch {
 	case len(b.Public) > 0:
 		return b.validateApprover()
@@ -124,7 +167,7 @@ func (b *ClientAdd) validate(version uint64) *Error {
 		return refuse(BadRequest, "an auditor has no prefixes and no verbs")
 	case b.Role == RoleUser && (len(b.Prefixes) == 0 || b.Verbs == 0):
 		return refuse(BadRequest, "a user needs a prefix and a verb")
-	case b.Role != RoleAuditor && b.Role != RoleUser:
+	case b.Role != RoleAuditor && b.Role != RoleUser: // includes an approver without a public key
 		return refuse(BadRequest, "unknown role %.40q: %s or %s", b.Role, RoleUser, RoleAuditor)
 	case !b.Verbs.isSubsetOf(AllVerbs):
 		return refuse(BadRequest, "unknown verb")
@@ -133,6 +176,7 @@ func (b *ClientAdd) validate(version uint64) *Error {
 	case !slices.IsSorted(b.Prefixes) || len(slices.Compact(slices.Clone(b.Prefixes))) != len(b.Prefixes):
 		return refuse(BadRequest, "prefixes: want them distinct and in order")
 	}
+
 	for _, prefix := range b.Prefixes {
 		if prefix != "" && validateKeyName(version, prefix) != nil {
 			return refuse(BadRequest, "prefix %.40q: want the beginning of a key's name", prefix)
@@ -141,11 +185,13 @@ func (b *ClientAdd) validate(version uint64) *Error {
 	return nil
 }
 
-// ClientRemove removes a client.
+// ClientRemove is the command with which an operator removes a client. Removing an approver also
+// cancels the open ceremonies that it has approved, or whose proposed rule names it.
 type ClientRemove struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 }
 
+// Kind implements [Body].
 func (*ClientRemove) Kind() Kind { return KindClientRemove }
 
 func (b *ClientRemove) apply(t *txn) (Value, *Error) {

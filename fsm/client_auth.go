@@ -11,76 +11,102 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ClientAuthSince is the first command version in which a client can be a token or a login, or have an end.
+// ClientAuthSince is the first command version in which a client can authenticate with a client
+// token or a login, or have an expiry time.
 const ClientAuthSince = 11
 
-// LoginOptionsSince is the first command version in which a login can have a discovery address, a session length or
-// claim patterns, or be changed.
+// LoginOptionsSince is the first command version in which a login can be changed, or have a
+// discovery URL, a session length or claim patterns.
 const LoginOptionsSince = 12
 
-// ClientAuth is how a client proves who it is. It never changes.
+// ClientAuth is the method by which a [Client] authenticates. It is fixed when the client is added.
+//
+// The method also determines the fingerprint that identifies the client. That is a hash of the
+// client's public key, of its token ([TokenFingerprint]) or of its login binding
+// ([LoginBinding.Fingerprint]).
 type ClientAuth string
 
+// The authentication methods.
 const (
-	AuthKey   ClientAuth = ""      // a private key, in the TLS handshake
-	AuthToken ClientAuth = "token" // a secret that it sends
-	AuthLogin ClientAuth = "login" // a JWT that meets its [LoginBinding]
+	AuthKey   ClientAuth = ""      // the client proves possession of a private key in the TLS handshake
+	AuthToken ClientAuth = "token" // the client sends a secret token
+	AuthLogin ClientAuth = "login" // the client presents a JWT that satisfies its [LoginBinding]
 )
 
-// Bounds of a [LoginBinding]. A larger value needs a new command version.
+// The limits and defaults of a [LoginBinding]. All nodes must enforce the same limits, so changing
+// one requires a new command version.
 const (
-	MaxLoginClaims  = 16
-	MaxLoginKeys    = 8
-	MaxLoginKeySize = 1 << 10 // bytes of one of them
-	MaxLoginValues  = 32      // exact values and patterns of all claims
+	MaxLoginClaims  = 16      // claims, whether exact or with patterns
+	MaxLoginKeys    = 8       // issuer keys
+	MaxLoginKeySize = 1 << 10 // bytes in one issuer key
+	MaxLoginValues  = 32      // exact values and patterns, summed over all claims
 
 	DefaultSessionSeconds = 15 * 60
 	MinSessionSeconds     = 60
 	MaxSessionSeconds     = 32 * 24 * 60 * 60
 )
 
-// TokenFingerprint returns the fingerprint of a client's token. It is never that of a key, or of the same token in
-// another cluster: see [Cluster.RebuiltFrom].
+// TokenFingerprint returns the fingerprint of a client token. The hash includes a fixed label and
+// the cluster's ID, so the result differs from the fingerprint of any key, and from that of the same
+// token in another cluster. A cluster that was rebuilt from another one therefore also looks tokens
+// up under the IDs in [Cluster.RebuiltFrom].
 func TokenFingerprint(cluster dkek.ClusterID, token string) dkek.Fingerprint {
-	hashed := append(make([]byte, 0, 128), "keycustodian v1 client token\x00"...)
-	hashed = append(append(hashed, cluster[:]...), token...)
-	defer clear(hashed)
-	return sha256.Sum256(hashed)
+	input := append(make([]byte, 0, 128), "keycustodian v1 client token\x00"...)
+	input = append(append(input, cluster[:]...), token...)
+	defer clear(input) // the buffer holds a copy of the secret token
+	return sha256.Sum256(input)
 }
 
-// LoginBinding says which JWTs log in as a client. The state only stores it: the nodes verify the JWTs. It has the
-// fields of api.LoginBinding, so that each converts to the other.
+// LoginBinding specifies which JWTs can log in as a client. The state machine only validates and
+// stores the binding; the node that receives a JWT verifies it.
+//
+// The fields must match those of api.LoginBinding, because callers convert between the two types.
 type LoginBinding struct {
+	// Issuer and Audience are the values that the JWT's iss and aud claims must have.
 	Issuer   string `cbor:"1,keyasint"`
 	Audience string `cbor:"2,keyasint"`
-	// Claims must all have exactly these values. A name that begins with "/" is a JSON pointer.
+
+	// Claims maps the names of further claims to the exact values that they must have. A name that
+	// begins with "/" is a JSON pointer.
 	Claims map[string]string `cbor:"3,keyasint"`
-	// Keys are the issuer's, each a DER SubjectPublicKeyInfo. Exactly one of Keys, JWKSURL and DiscoveryURL is set.
-	Keys    [][]byte `cbor:"4,keyasint,omitempty"`
-	JWKSURL string   `cbor:"5,keyasint,omitempty"`
-	// DiscoveryURL leads to the issuer's OpenID configuration. Since version 12, as are the following.
-	DiscoveryURL string `cbor:"6,keyasint,omitempty"`
-	// SessionSeconds is how long a session lasts. Zero is 15 minutes.
+
+	// Exactly one of Keys, JWKSURL and DiscoveryURL must be set, as the source of the issuer's public
+	// keys. Keys lists them directly, each as a DER SubjectPublicKeyInfo. JWKSURL is the address of
+	// the issuer's JSON Web Key Set. DiscoveryURL locates the issuer's OpenID configuration, and
+	// requires command version 12.
+	Keys         [][]byte `cbor:"4,keyasint,omitempty"`
+	JWKSURL      string   `cbor:"5,keyasint,omitempty"`
+	DiscoveryURL string   `cbor:"6,keyasint,omitempty"`
+
+	// SessionSeconds is the lifetime of the session that a login creates. Zero means
+	// [DefaultSessionSeconds]. Other values require command version 12.
 	SessionSeconds int64 `cbor:"7,keyasint,omitempty"`
-	// ClaimPatterns are further claims. Each, or an item of it if it is a list, must satisfy [MatchesClaim].
+
+	// ClaimPatterns maps claim names to patterns. Each of these claims must match one of its
+	// patterns, as defined by [MatchesClaim]. If the claim is a list, one matching item is enough.
+	// Patterns require command version 12.
 	ClaimPatterns map[string][]string `cbor:"8,keyasint,omitempty"`
 }
 
-// HasOptions reports whether the binding needs [LoginOptionsSince]. l may be nil.
+// HasOptions reports whether the binding uses a field that requires [LoginOptionsSince]. It returns
+// false if l is nil.
 func (l *LoginBinding) HasOptions() bool {
 	return l != nil && (l.DiscoveryURL != "" || l.SessionSeconds != 0 || len(l.ClaimPatterns) > 0)
 }
 
-// Fingerprint returns the fingerprint of a client that is added with this binding.
+// Fingerprint returns the hash of the binding. A client that is added with this binding has the
+// hash as its fingerprint, and keeps that fingerprint if the binding is changed later.
 func (l *LoginBinding) Fingerprint() dkek.Fingerprint {
-	encoded, _ := marshalCanonical(l) // none of its fields can fail to encode
+	encoded, _ := marshalCanonical(l) // encoding this type cannot fail
 	return sha256.Sum256(append([]byte("keycustodian v1 client login\x00"), encoded...))
 }
 
-// ClaimNames returns the names of the claims, ascending.
+// ClaimNames returns the names in l.Claims, sorted.
 func (l *LoginBinding) ClaimNames() []string { return slices.Sorted(maps.Keys(l.Claims)) }
 
-// Validate returns the [Error] with which the state would refuse the binding, or nil.
+// Validate returns an [Error] if the state machine would refuse the binding. It is for programs that
+// check a binding before they submit it. If the claim patterns are too broad, its message gives more
+// current advice than that of the state machine, which is replicated and so cannot be reworded.
 func (l *LoginBinding) Validate() error {
 	switch err := l.validate(); err {
 	case nil:
@@ -93,12 +119,14 @@ func (l *LoginBinding) Validate() error {
 	}
 }
 
+// validate checks that the binding is complete and within the limits, and that its claims restrict
+// who can log in.
 func (l *LoginBinding) validate() *Error {
-	switch claims := len(l.Claims) + len(l.ClaimPatterns); {
-	case l.Issuer == "" || l.Audience == "" || claims == 0:
+	switch claimCount := len(l.Claims) + len(l.ClaimPatterns); {
+	case l.Issuer == "" || l.Audience == "" || claimCount == 0:
 		return refuse(BadRequest, "a login needs an issuer, an audience and a claim such as sub: "+
 			"an issuer may sign for others too")
-	case claims > MaxLoginClaims || len(l.Keys) > MaxLoginKeys:
+	case claimCount > MaxLoginClaims || len(l.Keys) > MaxLoginKeys:
 		return refuse(BadRequest, "a login has at most %d claims and %d keys", MaxLoginClaims, MaxLoginKeys)
 	case l.DiscoveryURL != "" && (len(l.Keys) > 0 || l.JWKSURL != ""):
 		return refuse(BadRequest, "a login with a discovery address has neither keys nor a JWKS address")
@@ -113,29 +141,39 @@ func (l *LoginBinding) validate() *Error {
 	case slices.ContainsFunc(l.Keys, func(key []byte) bool { return len(key) == 0 || len(key) > MaxLoginKeySize }):
 		return refuse(BadRequest, "an issuer's key has 1 to %d bytes", MaxLoginKeySize)
 	}
+
+	// The claims are checked in sorted order, so that every node reports the same error.
 	for _, name := range l.ClaimNames() {
 		if err := validateClaim(name, l.Claims[name]); err != nil {
 			return err
 		}
 	}
-	return cmp.Or(validateText("issuer", l.Issuer, MaxShortTextLen), validateText("audience", l.Audience, MaxShortTextLen),
-		validateText("JWKS address", l.JWKSURL, MaxReasonLen), validateText("discovery address", l.DiscoveryURL, MaxReasonLen),
+	return cmp.Or( // the first error, if any
+		validateText("issuer", l.Issuer, MaxShortTextLen),
+		validateText("audience", l.Audience, MaxShortTextLen),
+		validateText("JWKS address", l.JWKSURL, MaxReasonLen),
+		validateText("discovery address", l.DiscoveryURL, MaxReasonLen),
 		l.validatePatterns())
 }
 
+// validateClaim checks the name of a claim together with its exact value or one of its patterns. It
+// refuses an empty name or value, and the standard claims that do not identify the caller.
 func validateClaim(name, value string) *Error {
-	if err := cmp.Or(validateText("a claim's name", name, MaxKeyNameLen), validateText("a claim", value, MaxShortTextLen)); err != nil {
+	if err := cmp.Or(
+		validateText("a claim's name", name, MaxKeyNameLen),
+		validateText("a claim", value, MaxShortTextLen)); err != nil {
 		return err
 	}
-	common := []string{"", "iss", "aud", "exp", "nbf", "iat"}
-	if value == "" || slices.Contains(common, strings.TrimPrefix(name, "/")) {
+	nonIdentifying := []string{"", "iss", "aud", "exp", "nbf", "iat"}
+	if value == "" || slices.Contains(nonIdentifying, strings.TrimPrefix(name, "/")) {
 		return refuse(BadRequest, "claim %.40q: want one that identifies the caller, such as sub, and a value", name)
 	}
 	return nil
 }
 
-// validateClientAuth checks that a client's role, fingerprint and binding fit the way in which it proves who it is.
-func validateClientAuth(auth ClientAuth, role Role, f dkek.Fingerprint, login *LoginBinding) *Error {
+// validateClientAuth checks that a client's role, fingerprint and login binding are consistent with
+// its authentication method, and that the binding, if there is one, is valid.
+func validateClientAuth(auth ClientAuth, role Role, fingerprint dkek.Fingerprint, login *LoginBinding) *Error {
 	switch {
 	case auth != AuthKey && auth != AuthToken && auth != AuthLogin:
 		return refuse(BadRequest, "unknown kind of client %.40q: %s, %s, or none for a key", auth, AuthToken, AuthLogin)
@@ -145,37 +183,42 @@ func validateClientAuth(auth ClientAuth, role Role, f dkek.Fingerprint, login *L
 		return refuse(BadRequest, "a login needs a binding to an issuer, and no other client has one")
 	case login == nil:
 		return nil
-	case login.Fingerprint() != f:
+	case login.Fingerprint() != fingerprint:
 		return refuse(BadRequest, "the fingerprint is not that of the login's binding")
 	}
 	return login.validate()
 }
 
+// auditAttrs describes the binding for an audit record, omitting empty values. It returns nil if l
+// is nil.
 func (l *LoginBinding) auditAttrs() auditAttrs {
 	if l == nil {
 		return nil
 	}
-	f := newAttrs("issuer", l.Issuer).with("audience", l.Audience).with("jwks_url", l.JWKSURL).
+	attrs := newAttrs("issuer", l.Issuer).
+		with("audience", l.Audience).
+		with("jwks_url", l.JWKSURL).
 		with("discovery_url", l.DiscoveryURL).
 		with("session_seconds", valueIf(l.SessionSeconds != 0, strconv.FormatInt(l.SessionSeconds, 10)))
 	for _, name := range l.ClaimNames() {
-		f = f.with("claim", name+"="+l.Claims[name])
+		attrs = attrs.with("claim", name+"="+l.Claims[name])
 	}
 	for _, name := range l.PatternNames() {
 		for _, pattern := range l.ClaimPatterns[name] {
-			f = f.with("claim_pattern", name+"="+pattern)
+			attrs = attrs.with("claim_pattern", name+"="+pattern)
 		}
 	}
 	for _, key := range l.Keys {
-		f = f.with("issuer_key", FingerprintOf(key).String())
+		attrs = attrs.with("issuer_key", FingerprintOf(key).String())
 	}
-	return f
+	return attrs
 }
 
-// AuthOf returns how the owner of a fingerprint proves who it is: by a key, unless it is a token or a login.
-func (v *View) AuthOf(f dkek.Fingerprint) ClientAuth {
-	if c, ok := v.Client(f); ok {
-		return c.Auth
+// AuthOf returns the authentication method of the client with the given fingerprint. For any other
+// fingerprint, such as that of an operator or a member, it returns [AuthKey].
+func (v *View) AuthOf(fingerprint dkek.Fingerprint) ClientAuth {
+	if client, ok := v.Client(fingerprint); ok {
+		return client.Auth
 	}
 	return AuthKey
 }

@@ -6,20 +6,31 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// MaxClientTTL is the longest time that a command can give a client, other than no end.
+// A client can have an expiry time, which is stored in [Client.Ends]. No command runs when that time
+// arrives: the client's row remains, and each access check compares the expiry with the current
+// time. All times in this file are in Unix milliseconds.
+//
+// A command specifies an expiry either as an absolute time (its Ends field) or as a duration in
+// milliseconds from the time at which the command is applied (its ValidFor field).
+
+// MaxClientTTL is the longest duration, about 100 years, that a command can specify in ValidFor.
 const MaxClientTTL = 36500 * 24 * time.Hour
 
-// expiryUpperBound is the first moment of the year 9999. RFC 3339 has no later year.
+// expiryUpperBound is the exclusive upper bound of an absolute expiry time. It is the start of the
+// year 9999, the last year that RFC 3339 can represent.
 const expiryUpperBound = 253370764800000
 
-// Now returns the later of a clock's time and the log's, in Unix milliseconds. Nodes compare a client's end with it:
-// the log's time stands still while nothing is written, and a clock can be set back.
+// Now returns the later of clock and the log time, in Unix milliseconds. Nodes check a client's
+// expiry against this value because neither source is sufficient alone: the log time does not
+// advance while the log is idle, and a clock can be set back.
 func (v *View) Now(clock time.Time) int64 { return max(clock.UnixMilli(), v.Time()) }
 
-// Expired reports whether the client's end has come at a time, such as [View.Now].
+// Expired reports whether the client has expired by now, which is typically the result of
+// [View.Now].
 func (c *Client) Expired(now int64) bool { return c.Ends != 0 && now >= c.Ends }
 
-// CheckEnd returns an [Error] that says when the client ended, or nil if it has not.
+// CheckEnd returns an [Error] that states the expiry time if the client has expired by now.
+// Otherwise it returns nil.
 func (c *Client) CheckEnd(now int64) error {
 	if err := c.checkNotExpired(now); err != nil {
 		return err
@@ -27,6 +38,7 @@ func (c *Client) CheckEnd(now int64) error {
 	return nil
 }
 
+// checkNotExpired implements [Client.CheckEnd].
 func (c *Client) checkNotExpired(now int64) *Error {
 	if !c.Expired(now) {
 		return nil
@@ -34,48 +46,59 @@ func (c *Client) checkNotExpired(now int64) *Error {
 	return refuse(NotAllowed, "client %s ended at %s", c.Name, time.UnixMilli(c.Ends).UTC().Format(time.RFC3339))
 }
 
-// checkClientNotExpired refuses a client that has ended by the command's time.
-func (t *txn) checkClientNotExpired(who dkek.Fingerprint) *Error {
-	if c, ok := t.Client(who); ok {
-		return c.checkNotExpired(t.now)
+// checkClientNotExpired returns an error if fingerprint belongs to a client that has expired by the
+// time of the command. It returns nil for a fingerprint that is not a client's.
+func (t *txn) checkClientNotExpired(fingerprint dkek.Fingerprint) *Error {
+	if client, ok := t.Client(fingerprint); ok {
+		return client.checkNotExpired(t.now)
 	}
 	return nil
 }
 
-// authorise is [View.authorise] at the command's time.
-func (t *txn) authorise(who dkek.Fingerprint, verb Verbs, name string) *Error {
-	if err := t.checkClientNotExpired(who); err != nil {
+// authorise checks that the caller may perform verb on the named key. It shadows [View.authorise],
+// which checks a client's expiry against the log time before this command, in order to check the
+// expiry against the time of the command as well.
+func (t *txn) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Error {
+	if err := t.checkClientNotExpired(caller); err != nil {
 		return err
 	}
-	return t.View.authorise(who, verb, name)
+	return t.View.authorise(caller, verb, name)
 }
 
-// validateExpiry checks an end that is given as a time, or as milliseconds from the command's time.
-func validateExpiry(ends, validFor int64) *Error {
+// validateExpiry checks the Ends and ValidFor fields of a command. At most one may be nonzero.
+func validateExpiry(expiresAt, validFor int64) *Error {
 	switch {
-	case ends != 0 && validFor != 0:
+	case expiresAt != 0 && validFor != 0:
 		return refuse(BadRequest, "want either the time of a client's end or how long it is valid")
-	case ends < 0 || ends >= expiryUpperBound || validFor < 0 || validFor > MaxClientTTL.Milliseconds():
+	case expiresAt < 0 || expiresAt >= expiryUpperBound || validFor < 0 || validFor > MaxClientTTL.Milliseconds():
 		return refuse(BadRequest, "a client ends before the year 9999, or is valid for up to %d days",
 			MaxClientTTL/(24*time.Hour))
 	}
 	return nil
 }
 
-// setExpiry sets such an end, or none if both are 0. c must not be a row of the state yet.
-func (c *Client) setExpiry(now, ends, validFor int64) {
+// setExpiry sets the client's expiry to expiresAt, or to now+validFor if validFor is nonzero. If both
+// are zero, it removes the expiry. [Client.EndSet] records when the expiry was set, so it stays the
+// same if the expiry does.
+//
+// Stored rows are immutable, so c must be a new client or a copy.
+func (c *Client) setExpiry(now, expiresAt, validFor int64) {
 	if validFor != 0 {
-		ends = now + validFor
+		expiresAt = now + validFor
 	}
-	if ends == 0 {
+	if expiresAt == 0 {
 		c.Ends, c.EndSet = 0, 0
-	} else if ends != c.Ends {
-		c.Ends, c.EndSet = ends, now
+	} else if expiresAt != c.Ends {
+		c.Ends, c.EndSet = expiresAt, now
 	}
 }
 
-// forPermit returns the rights as a permit has them for this command. If the command gives a duration, so does the
-// permit: the end itself is another one when the command is repeated after the approvals.
+// forPermit returns a copy of r, the permissions that result from the command body, in the form in
+// which operators approve them under dual control (see [Permit]).
+//
+// If the command specifies the expiry as a duration, the copy has that duration instead of the
+// absolute time. The command is sent again once it has been approved. It then yields a later
+// absolute time, which would not match the permit.
 func (r ClientPermissions) forPermit(body Body) *ClientPermissions {
 	switch b := body.(type) {
 	case *ClientAdd:

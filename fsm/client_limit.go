@@ -10,44 +10,49 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Bounds of a client's limits. A larger value needs a new command version.
+// The bounds of a client's usage limits. All nodes must enforce the same bounds, so changing one
+// requires a new command version.
 const (
-	MaxUseLimits   = 16 // of one client
-	MaxUseCount    = 1_000_000_000
-	MaxUsePeriod   = 366 * 24 * time.Hour
-	maxZoneNameLen = 64 // bytes
+	MaxUseLimits   = 16                   // limits per client
+	MaxUseCount    = 1_000_000_000        // maximum of [UseLimit.Count]
+	MaxUsePeriod   = 366 * 24 * time.Hour // maximum of [UseLimit.Seconds], as a duration
+	maxZoneNameLen = 64                   // bytes in [UseHours.Zone]
 	minutesPerDay  = 24 * 60
-	allDaysMask    = 1<<7 - 1
+	allDaysMask    = 1<<7 - 1 // [UseHours.Days] with all seven days set
 )
 
-// InlineLimitsSince is the first command version in which [ClientAdd] and [ClientSet] have limits.
+// InlineLimitsSince is the first command version in which [ClientAdd] and [ClientSet] can carry
+// limits. In earlier versions, each limit needs a separate [ClientLimit] command.
 const InlineLimitsSince = 11
 
-// UseLimit restricts how often and when a client uses some keys. The state only stores it: the nodes
-// count the uses, and know the time zones.
+// UseLimit restricts how often, and at what times, a client may perform operations with a set of
+// keys. The state machine only validates and stores limits. The nodes enforce them, since they count
+// the operations and have the time zone data.
 type UseLimit struct {
-	// Keys is the name of a key, or a prefix and "*".
+	// Keys selects the keys. It is either a key name, or a name prefix followed by "*".
 	Keys string `cbor:"1,keyasint"`
-	// Count uses are allowed within any Seconds, of all these keys together. 0: any number.
+	// Count is the number of operations allowed within any period of Seconds, summed over all the
+	// selected keys. If both fields are zero, the number is unlimited.
 	Count   uint64 `cbor:"2,keyasint,omitempty"`
 	Seconds uint64 `cbor:"3,keyasint,omitempty"`
-	// Hours are the times at which uses are allowed; nil: always.
+	// Hours specifies when operations are allowed. Nil means at any time.
 	Hours *UseHours `cbor:"4,keyasint,omitempty"`
 }
 
-// UseHours is a span of local time on some days of the week.
+// UseHours is a window of local time that recurs on certain days of the week.
 type UseHours struct {
-	// Days has bit 1<<d for each time.Weekday d on which the span begins.
+	// Days is a bit set. Bit 1<<d is set for each [time.Weekday] d on which the window opens.
 	Days uint8 `cbor:"1,keyasint"`
-	// From and Until are minutes after midnight; Until is not included. If Until is less than From,
-	// the span ends on the next day.
+	// From (inclusive) and Until (exclusive) are in minutes after midnight. If Until is less than
+	// From, the window closes on the following day.
 	From  uint16 `cbor:"2,keyasint"`
 	Until uint16 `cbor:"3,keyasint"`
 	// Zone is a name in the IANA time zone database.
 	Zone string `cbor:"4,keyasint"`
 }
 
-// Covers tells whether the limit applies to a key. It ignores case, so that no spelling escapes it.
+// Covers reports whether the limit applies to the named key. The comparison ignores case, so that a
+// client cannot evade the limit with a name that is capitalised differently.
 func (l *UseLimit) Covers(name string) bool {
 	if prefix, ok := strings.CutSuffix(l.Keys, "*"); ok {
 		return hasPrefixFold(name, prefix)
@@ -55,31 +60,41 @@ func (l *UseLimit) Covers(name string) bool {
 	return strings.EqualFold(name, l.Keys)
 }
 
+// validate checks that the limit is well formed. The command version determines which key names are
+// valid.
 func (l *UseLimit) validate(version uint64) *Error {
 	if prefix := strings.TrimSuffix(l.Keys, "*"); l.Keys != "*" && validateKeyName(version, prefix) != nil {
-		return refuse(BadRequest, "keys %.40q: want a key's name without a version, or the beginning of one and *", l.Keys)
+		return refuse(BadRequest,
+			"keys %.40q: want a key's name without a version, or the beginning of one and *", l.Keys)
 	}
-	longest := uint64(MaxUsePeriod / time.Second)
-	if (l.Count == 0) != (l.Seconds == 0) || l.Count > MaxUseCount || l.Seconds > longest {
-		return refuse(BadRequest, "%d uses in %d seconds: want 1 to %d uses in 1 to %d seconds", l.Count, l.Seconds, MaxUseCount, longest)
+
+	maxSeconds := uint64(MaxUsePeriod / time.Second)
+	if (l.Count == 0) != (l.Seconds == 0) || l.Count > MaxUseCount || l.Seconds > maxSeconds {
+		return refuse(BadRequest, "%d uses in %d seconds: want 1 to %d uses in 1 to %d seconds",
+			l.Count, l.Seconds, MaxUseCount, maxSeconds)
 	}
+
 	switch h := l.Hours; {
 	case h == nil:
 	case h.Days == 0 || h.Days > allDaysMask:
 		return refuse(BadRequest, "hours: want one to seven days of the week")
 	case h.From >= minutesPerDay || h.Until == 0 || h.Until > minutesPerDay || h.From == h.Until:
-		return refuse(BadRequest, "hours: want a beginning from 00:00 to 23:59, and another time from 00:01 to 24:00 as the end")
+		return refuse(BadRequest,
+			"hours: want a beginning from 00:00 to 23:59, and another time from 00:01 to 24:00 as the end")
 	case !isValidName(strings.ToLower(h.Zone), maxZoneNameLen, "/_+-") || !isASCII(h.Zone):
+		// isASCII is needed because ToLower maps a few non-ASCII letters to ASCII ones.
 		return refuse(BadRequest, "time zone %.40q: want a name such as Europe/Berlin or UTC", h.Zone)
 	}
 	return nil
 }
 
+// isASCII reports whether text contains no character above '~', the last printable one in ASCII.
 func isASCII(text string) bool {
 	return !strings.ContainsFunc(text, func(r rune) bool { return r > '~' })
 }
 
-// summary describes the limit in an audit record.
+// summary describes the limit for an audit record, for example
+// "db/*, 10 uses in 60 s, 09:00-17:00 UTC on mon tue".
 func (l *UseLimit) summary() string {
 	text := l.Keys
 	if l.Count > 0 {
@@ -96,13 +111,16 @@ func (l *UseLimit) summary() string {
 	return text
 }
 
-// ClientLimit sets a limit of a client, at an operator's request. It replaces the client's limit with
-// the same Keys. A limit without a count and without hours removes that one.
+// ClientLimit is the command with which an operator sets or removes one usage limit of a client.
 type ClientLimit struct {
+	// Fingerprint identifies the client.
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
-	Limit       UseLimit         `cbor:"2,keyasint"`
+	// Limit is added to the client's limits, replacing any limit with the same Keys. If Limit has
+	// neither Count nor Hours, the limit with the same Keys is removed instead.
+	Limit UseLimit `cbor:"2,keyasint"`
 }
 
+// Kind implements [Body].
 func (*ClientLimit) Kind() Kind { return KindClientLimit }
 
 func (b *ClientLimit) apply(t *txn) (Value, *Error) {
@@ -113,53 +131,63 @@ func (b *ClientLimit) apply(t *txn) (Value, *Error) {
 	if !ok {
 		return Value{}, refuse(NotFound, "no such client")
 	}
-	next, action := *client, "client limit"
-	if err := next.setLimits(t.clusterVersion(), b.Limit); err != nil {
+
+	updated, action := *client, "client limit"
+	if err := updated.setLimits(t.clusterVersion(), b.Limit); err != nil {
 		return Value{}, err
 	}
-	if len(next.Limits) < len(client.Limits) {
+	if len(updated.Limits) < len(client.Limits) {
 		action = "client unlimit"
 	}
-	t.putRow(&next)
-	t.audit(action, client.Name, b.Limit.summary(), next.auditAttrs())
+	t.putRow(&updated)
+	t.audit(action, client.Name, b.Limit.summary(), updated.auditAttrs())
 	return Value{}, nil
 }
 
-// setLimits sets or removes each limit in turn, as [ClientLimit] describes. c must not be a row of the state yet.
+// setLimits applies the changes to the client's limits in order, each as described for
+// [ClientLimit.Limit], and keeps the limits sorted by Keys. If it fails, c is unchanged.
+//
+// Stored rows are immutable, so c must be a new client or a copy.
 func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 	limits := slices.Clone(c.Limits)
-	if len(changes) > 2*MaxUseLimits { // enough to replace all
+	// Twice the maximum is enough to remove every limit and add a full set of new ones.
+	if len(changes) > 2*MaxUseLimits {
 		return refuse(TooMany, "%d changes of limits at most", 2*MaxUseLimits)
 	}
-	for _, l := range changes {
-		if err := l.validate(version); err != nil {
+
+	for _, change := range changes {
+		if err := change.validate(version); err != nil {
 			return err
 		}
-		at, exists := slices.BinarySearchFunc(limits, l, func(a, b UseLimit) int { return cmp.Compare(a.Keys, b.Keys) })
-		switch removes := l.Count == 0 && l.Hours == nil; {
-		case removes && !exists:
-			return refuse(NotFound, "client %s has no limit on %s", c.Name, l.Keys)
-		case removes:
-			limits = slices.Delete(limits, at, at+1)
+		i, exists := slices.BinarySearchFunc(limits, change, func(a, b UseLimit) int {
+			return cmp.Compare(a.Keys, b.Keys)
+		})
+		switch isRemoval := change.Count == 0 && change.Hours == nil; {
+		case isRemoval && !exists:
+			return refuse(NotFound, "client %s has no limit on %s", c.Name, change.Keys)
+		case isRemoval:
+			limits = slices.Delete(limits, i, i+1)
 		case exists:
-			limits[at] = l
-		case !c.isAffectedBy(&l):
+			limits[i] = change
+		case !c.isAffectedBy(&change):
 			return refuse(BadRequest, "client %s may use no key %s, so the limit would restrict nothing",
-				c.Name, l.Keys)
+				c.Name, change.Keys)
 		default:
-			limits = slices.Insert(limits, at, l)
+			limits = slices.Insert(limits, i, change)
 		}
 	}
+
 	if len(limits) > MaxUseLimits {
 		return refuse(TooMany, "%d limits of one client at most", MaxUseLimits)
 	}
-	c.Limits = append([]UseLimit(nil), limits...) // nil if there are none
+	c.Limits = append([]UseLimit(nil), limits...) // yields nil, not an empty slice, if no limit is left
 	return nil
 }
 
-// isAffectedBy tells whether the client may use a key that the limit covers, now or when it is made.
-func (c *Client) isAffectedBy(l *UseLimit) bool {
+// isAffectedBy reports whether the limit can restrict the client. That requires a verb for a
+// cryptographic operation, and a prefix that overlaps the limit's keys. The keys need not exist yet.
+func (c *Client) isAffectedBy(limit *UseLimit) bool {
 	return c.Verbs&KeyVerbs != 0 && slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
-		return hasPrefixFold(l.Keys, prefix) || l.Covers(prefix)
+		return hasPrefixFold(limit.Keys, prefix) || limit.Covers(prefix)
 	})
 }

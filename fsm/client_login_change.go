@@ -6,71 +6,89 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// LoginChange has the terms of a [LoginBinding] that [ClientSet] can change. It converts to api.LoginChange.
+// LoginChange is the part of a [ClientSet] command that modifies a client's [LoginBinding], for
+// example after the issuer has rotated its keys. Only the source of the issuer's keys and the session
+// length can be changed; the issuer, the audience and the claims cannot.
+//
+// A login's fingerprint is the hash of the binding with which it was added, and is not affected by a
+// change. After a change, the hash of the current binding can therefore differ from the fingerprint.
+//
+// The fields must match those of api.LoginChange, because callers convert between the two types.
 type LoginChange struct {
-	// If one of these three is set, they replace all three of the binding.
+	// Keys, JWKSURL and DiscoveryURL are the alternative sources of the issuer's keys. If any of them
+	// is set, all three replace the corresponding fields of the binding.
 	Keys         [][]byte `cbor:"1,keyasint,omitempty"`
 	JWKSURL      string   `cbor:"2,keyasint,omitempty"`
 	DiscoveryURL string   `cbor:"3,keyasint,omitempty"`
-	// SessionSeconds replaces that of the binding, unless it is nil.
+	// SessionSeconds, if not nil, replaces the binding's session length.
 	SessionSeconds *int64 `cbor:"4,keyasint,omitzero"`
 }
 
-// With returns the binding as a change leaves it. Either may be nil.
-func (l *LoginBinding) With(c *LoginChange) *LoginBinding {
-	if l == nil || c == nil {
+// With returns a copy of l to which the change has been applied. If l or change is nil, it returns l.
+func (l *LoginBinding) With(change *LoginChange) *LoginBinding {
+	if l == nil || change == nil {
 		return l
 	}
-	next := *l
-	if len(c.Keys) > 0 || c.JWKSURL != "" || c.DiscoveryURL != "" {
-		next.Keys, next.JWKSURL, next.DiscoveryURL = c.Keys, c.JWKSURL, c.DiscoveryURL
+	updated := *l
+	if len(change.Keys) > 0 || change.JWKSURL != "" || change.DiscoveryURL != "" {
+		updated.Keys, updated.JWKSURL, updated.DiscoveryURL = change.Keys, change.JWKSURL, change.DiscoveryURL
 	}
-	next.SessionSeconds = *cmp.Or(c.SessionSeconds, &l.SessionSeconds)
-	return &next
+	updated.SessionSeconds = *cmp.Or(change.SessionSeconds, &l.SessionSeconds)
+	return &updated
 }
 
-// ChangeTo returns the change that turns l into next, or nil if there is none, as for another issuer.
-func (l *LoginBinding) ChangeTo(next *LoginBinding) *LoginChange {
-	if next != nil {
-		if c := (&LoginChange{next.Keys, next.JWKSURL, next.DiscoveryURL, &next.SessionSeconds}); l.With(c).Equal(next) {
-			return c
+// ChangeTo returns a change that turns l into target. It returns nil if no LoginChange can do that,
+// for example because the issuers differ or one of the bindings is nil.
+func (l *LoginBinding) ChangeTo(target *LoginBinding) *LoginChange {
+	if target != nil {
+		if change := (&LoginChange{target.Keys, target.JWKSURL, target.DiscoveryURL, &target.SessionSeconds}); l.With(change).Equal(target) {
+			return change
 		}
 	}
 	return nil
 }
 
-// Equal reports whether both have the same terms, or both are nil.
+// Equal reports whether l and other have the same contents, or are both nil.
 func (l *LoginBinding) Equal(other *LoginBinding) bool {
 	return l == other || l.Fingerprint() == other.Fingerprint()
 }
 
-// applyLoginChange applies a change, if there is one. c must not be a row of the state yet.
+// applyLoginChange applies a change to the client's binding and validates the result. It does nothing
+// if change is nil.
+//
+// Stored rows are immutable, so c must be a copy. After an error, the copy must be discarded.
 func (c *Client) applyLoginChange(v *View, change *LoginChange) *Error {
 	if change == nil {
 		return nil
 	} else if c.Login == nil {
 		return refuse(BadRequest, "client %s is not a login, so it has no issuer's keys and no sessions", c.Name)
 	}
-	next := c.Login.With(change)
-	if cmp.Or(next.SessionSeconds, DefaultSessionSeconds) < cmp.Or(c.Login.SessionSeconds, DefaultSessionSeconds) {
-		c.Shortenings++
+
+	updated := c.Login.With(change)
+	if cmp.Or(updated.SessionSeconds, DefaultSessionSeconds) < cmp.Or(c.Login.SessionSeconds, DefaultSessionSeconds) {
+		c.Shortenings++ // invalidates the client's existing sessions
 	}
-	c.FirstLogin, c.Login = cmp.Or(c.FirstLogin, c.Login), next
+	c.FirstLogin, c.Login = cmp.Or(c.FirstLogin, c.Login), updated
 	return cmp.Or(c.Login.validate(), v.checkLoginUnique(c.Login.Fingerprint(), c.Fingerprint))
 }
 
-// checkLoginUnique refuses the hash of a binding that a client other than self has, or was added with. Otherwise a rebuild
-// would give two clients one fingerprint.
-func (v *View) checkLoginUnique(hash, self dkek.Fingerprint) *Error {
-	for c := range v.Clients() {
-		if c.Fingerprint != self && (c.Fingerprint == hash || c.FirstLogin != nil && c.Login.Fingerprint() == hash) {
-			return refuse(Exists, "client %s has the same login, or was added with it", c.Name)
+// checkLoginUnique returns an error if a client other than self was added with the binding that has
+// the given hash, or has been changed to that binding.
+//
+// When a cluster is rebuilt, each login is added again with its current binding, and gets the hash of
+// that binding as its fingerprint. Two clients with the same binding would then collide.
+func (v *View) checkLoginUnique(bindingHash, self dkek.Fingerprint) *Error {
+	for client := range v.Clients() {
+		if client.Fingerprint != self &&
+			(client.Fingerprint == bindingHash || client.FirstLogin != nil && client.Login.Fingerprint() == bindingHash) {
+			return refuse(Exists, "client %s has the same login, or was added with it", client.Name)
 		}
 	}
 	return nil
 }
 
-// hasChangedLogin reports whether the binding is not the one that the client was added with. r may be nil.
+// hasChangedLogin reports whether r has a binding other than the one with which the client was added.
+// It returns false if r is nil.
 func (r *ClientPermissions) hasChangedLogin() bool {
 	return r != nil && r.Login != nil && r.Login.Fingerprint() != r.Fingerprint
 }

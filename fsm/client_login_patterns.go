@@ -7,79 +7,113 @@ import (
 	"unicode"
 )
 
-// PatternNames returns the names of the claims that have patterns, ascending.
+// A [LoginBinding] can match the claims of a JWT against wildcard patterns. A public issuer such as
+// GitHub signs JWTs for all of its users, so a pattern like "repo:*" would let any of them log in.
+// This file implements the matching, and refuses bindings that are recognisably too broad. That check
+// is a heuristic: it cannot know every value that anyone can obtain from an issuer.
+//
+// All nodes must accept the same bindings, so any change to the matching or to the heuristic
+// requires a new command version.
+
+// PatternNames returns the names in l.ClaimPatterns, sorted.
 func (l *LoginBinding) PatternNames() []string { return slices.Sorted(maps.Keys(l.ClaimPatterns)) }
 
-// MatchesClaim reports whether the whole value matches one of the patterns. In a pattern, "*" stands for any text,
-// also none. No other character is special, and none in the value.
+// MatchesClaim reports whether the whole of value matches at least one of the patterns. In a pattern,
+// "*" matches any sequence of characters, including the empty one. Every other character matches
+// only itself, and no character in value is special.
 func MatchesClaim(patterns []string, value string) bool {
 	return slices.ContainsFunc(patterns, func(pattern string) bool { return matchesPattern(pattern, value) })
 }
 
-// matchesPattern takes the first occurrence of each part between two stars, so it never backtracks.
+// matchesPattern reports whether value matches one pattern. The text before the first star must be a
+// prefix of value, and the text after the last star a suffix. Each literal in between is matched at
+// its first occurrence, which leaves the most input for the rest, so no backtracking is needed.
 func matchesPattern(pattern, value string) bool {
-	part, pattern, star := strings.Cut(pattern, "*")
-	if !star {
-		return value == part
+	literal, pattern, hasStar := strings.Cut(pattern, "*")
+	if !hasStar {
+		return value == literal
 	}
-	value, ok := strings.CutPrefix(value, part)
-	for ok {
-		if part, pattern, star = strings.Cut(pattern, "*"); !star {
-			return strings.HasSuffix(value, part)
+	// From here on, pattern and value hold the parts that are yet to be matched.
+	value, found := strings.CutPrefix(value, literal)
+	for found {
+		if literal, pattern, hasStar = strings.Cut(pattern, "*"); !hasStar {
+			return strings.HasSuffix(value, literal)
 		}
-		_, value, ok = strings.Cut(value, part)
+		_, value, found = strings.Cut(value, literal)
 	}
 	return false
 }
 
-// subjectTemplates are the forms of sub at GitHub, GitLab, Kubernetes and SPIFFE. A zero byte stands for each name,
-// since only a star can match it. A change here, or in the functions below, needs a new command version.
+// subjectTemplates are the forms of the sub claim at well-known issuers, with a zero byte in place of
+// each name. A valid pattern contains no zero byte, so it can match a template only by having stars
+// in place of all the names. Such a pattern matches every subject of that form.
 var subjectTemplates = []string{
-	"repo:\x00/\x00:ref:refs/heads/\x00", "repo:\x00/\x00:ref:refs/tags/\x00",
-	"repo:\x00/\x00:environment:\x00", "repo:\x00/\x00:pull_request",
-	"project_path:\x00/\x00:ref_type:branch:ref:\x00", "project_path:\x00/\x00:ref_type:tag:ref:\x00",
-	"system:serviceaccount:\x00:\x00", "spiffe://\x00/\x00",
+	// GitHub
+	"repo:\x00/\x00:ref:refs/heads/\x00",
+	"repo:\x00/\x00:ref:refs/tags/\x00",
+	"repo:\x00/\x00:environment:\x00",
+	"repo:\x00/\x00:pull_request",
+	// GitLab
+	"project_path:\x00/\x00:ref_type:branch:ref:\x00",
+	"project_path:\x00/\x00:ref_type:tag:ref:\x00",
+	// Kubernetes
+	"system:serviceaccount:\x00:\x00",
+	// SPIFFE
+	"spiffe://\x00/\x00",
 }
 
-// isCallerControlledClaim reports whether the owner of any repository at GitHub or GitLab can choose a claim's value.
+// isCallerControlledClaim reports whether claim is one of a few claims whose value the owner of any
+// GitHub or GitLab repository can choose, and which therefore do not identify the caller. The name may
+// be written as a JSON pointer, with a leading "/".
 func isCallerControlledClaim(claim string) bool {
 	return slices.Contains([]string{"ref", "ref_type", "ref_protected", "event_name"}, strings.TrimPrefix(claim, "/"))
 }
 
-// matchesAnyOwner reports whether a pattern for the sub of a repository has a star in place of the owner.
+// matchesAnyOwner reports whether a pattern for the sub claim of a GitHub or GitLab repository has a
+// star where the owner's name begins, as in "repo:*:environment:prod" or "*:ref:refs/heads/main".
 func matchesAnyOwner(pattern string) bool {
-	head, rest, star := strings.Cut(pattern, "*")
-	ofRepository := strings.Contains(rest, ":ref:") || strings.Contains(rest, ":environment:")
-	return star && (head == "repo:" || head == "project_path:" || head == "" && ofRepository)
+	beforeStar, afterStar, hasStar := strings.Cut(pattern, "*")
+	isForRepository := strings.Contains(afterStar, ":ref:") || strings.Contains(afterStar, ":environment:")
+	return hasStar && (beforeStar == "repo:" || beforeStar == "project_path:" || beforeStar == "" && isForRepository)
 }
 
-// matchesAnybody reports whether a pattern has only stars and punctuation, or names no owner in a known claim.
+// matchesAnybody reports whether a claim with these patterns is known not to restrict who can log in.
+// That is the case if the caller controls the claim, if a pattern consists only of stars and
+// punctuation, or if the claim is sub and a pattern names no owner.
 func matchesAnybody(claim string, patterns []string) bool {
-	inName := func(r rune) bool { return r > unicode.MaxASCII || unicode.IsLetter(r) || unicode.IsDigit(r) }
-	nameless := func(p string) bool { return strings.Contains(p, "*") && !strings.ContainsFunc(p, inName) }
-	if isCallerControlledClaim(claim) || slices.ContainsFunc(patterns, nameless) {
+	isNameChar := func(r rune) bool { return r > unicode.MaxASCII || unicode.IsLetter(r) || unicode.IsDigit(r) }
+	isBareWildcard := func(p string) bool { return strings.Contains(p, "*") && !strings.ContainsFunc(p, isNameChar) }
+	if isCallerControlledClaim(claim) || slices.ContainsFunc(patterns, isBareWildcard) {
 		return true
 	}
 	return strings.TrimPrefix(claim, "/") == "sub" && (slices.ContainsFunc(patterns, matchesAnyOwner) ||
-		slices.ContainsFunc(subjectTemplates, func(form string) bool { return MatchesClaim(patterns, form) }))
+		slices.ContainsFunc(subjectTemplates, func(template string) bool { return MatchesClaim(patterns, template) }))
 }
 
-// errPatternsTooBroad is stored by Apply, so its text cannot change, although its example does not match newer GitHub
-// repositories. Users get the refusal of [LoginBinding.Validate] instead.
+// errPatternsTooBroad is the error for a binding in which no claim restricts who can log in.
+//
+// Its example does not match newer GitHub repositories, whose subjects contain IDs. The text cannot be
+// corrected, because [Machine.Apply] stores it in the replicated state. [LoginBinding.Validate]
+// returns a better message for users.
 var errPatternsTooBroad = refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
 	"name an owner, a namespace or a group, as in repo:acme/*")
 
+// validatePatterns checks that the binding's patterns are well formed, and that at least one of its
+// claims, exact or with patterns, restricts who can log in.
 func (l *LoginBinding) validatePatterns() *Error {
-	values, restricts := len(l.Claims), false
-	for _, name := range l.ClaimNames() { // version 11 has no patterns, and accepts any exact claim
-		restricts = restricts || len(l.ClaimPatterns) == 0 || !isCallerControlledClaim(name)
+	valueCount, isRestricted := len(l.Claims), false
+	for _, name := range l.ClaimNames() {
+		// In a binding without patterns, any exact claim is sufficient. Command version 11, which has
+		// no patterns, accepts such bindings, and they must remain valid.
+		isRestricted = isRestricted || len(l.ClaimPatterns) == 0 || !isCallerControlledClaim(name)
 	}
+
 	for _, name := range l.PatternNames() {
 		patterns := l.ClaimPatterns[name]
-		if _, exact := l.Claims[name]; exact || len(patterns) == 0 {
+		if _, hasExactValue := l.Claims[name]; hasExactValue || len(patterns) == 0 {
 			return refuse(BadRequest, "claim %.40q: want either an exact value or patterns", name)
 		}
-		if values += len(patterns); values > MaxLoginValues {
+		if valueCount += len(patterns); valueCount > MaxLoginValues {
 			return refuse(BadRequest, "a login's claims have at most %d values and patterns in all", MaxLoginValues)
 		}
 		for i, pattern := range patterns {
@@ -91,9 +125,10 @@ func (l *LoginBinding) validatePatterns() *Error {
 				return refuse(BadRequest, "claim %.40q: write * for **, since one star already matches / and :", name)
 			}
 		}
-		restricts = restricts || !matchesAnybody(name, patterns)
+		isRestricted = isRestricted || !matchesAnybody(name, patterns)
 	}
-	if !restricts {
+
+	if !isRestricted {
 		return errPatternsTooBroad
 	}
 	return nil

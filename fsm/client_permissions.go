@@ -7,7 +7,12 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ClientPermissions are those fields of a [Client] that say who it is and what it may do.
+// ClientPermissions holds the fields of a [Client] that define its identity and its access. See
+// Client for their meaning.
+//
+// Under dual control, the operators must approve any change that gives a client more access. The
+// state machine compares the permissions before and after a command to detect such a change, and a
+// [Permit] contains both sets so that the operators can see what they approve.
 type ClientPermissions struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 	Name        string           `cbor:"2,keyasint"`
@@ -15,50 +20,76 @@ type ClientPermissions struct {
 	Prefixes    []string         `cbor:"4,keyasint,omitempty"`
 	Verbs       Verbs            `cbor:"5,keyasint,omitempty"`
 	Limits      []UseLimit       `cbor:"6,keyasint,omitempty"`
-	Auth        ClientAuth       `cbor:"7,keyasint,omitempty"` // since version 11, as are the following
-	Login       *LoginBinding    `cbor:"8,keyasint,omitempty"`
-	Ends        int64            `cbor:"9,keyasint,omitempty"`
-	// ValidFor is set in place of Ends if the client ends so many milliseconds after the permitted change.
+
+	// The remaining fields require command version 11.
+
+	Auth  ClientAuth    `cbor:"7,keyasint,omitempty"`
+	Login *LoginBinding `cbor:"8,keyasint,omitempty"`
+	// Ends is the expiry time in Unix milliseconds, or zero.
+	Ends int64 `cbor:"9,keyasint,omitempty"`
+	// ValidFor is set instead of Ends if the expiry is relative: the client then expires this many
+	// milliseconds after the approved change is applied.
 	ValidFor int64 `cbor:"10,keyasint,omitempty"`
 }
 
-// hasAuthOrExpiry reports whether the rights need [ClientAuthSince]. r may be nil.
+// hasAuthOrExpiry reports whether r uses a field that requires [ClientAuthSince]. It returns false
+// if r is nil.
 func (r *ClientPermissions) hasAuthOrExpiry() bool {
 	return r != nil && (r.Auth != AuthKey || r.Login != nil || r.Ends != 0 || r.ValidFor != 0)
 }
 
+// hasLoginOptions reports whether r has a login that requires [LoginOptionsSince]. It returns false
+// if r is nil.
 func (r *ClientPermissions) hasLoginOptions() bool {
 	return r != nil && r.Login.HasOptions() || r.hasChangedLogin()
 }
 
+// toClient returns a Client with these permissions. ValidFor has no counterpart and is dropped.
 func (r *ClientPermissions) toClient() *Client {
 	return &Client{
-		Fingerprint: r.Fingerprint, Name: r.Name, Role: r.Role, Prefixes: r.Prefixes, Verbs: r.Verbs, Limits: r.Limits,
-		Auth: r.Auth, Login: r.Login, Ends: r.Ends,
+		Fingerprint: r.Fingerprint,
+		Name:        r.Name,
+		Role:        r.Role,
+		Prefixes:    r.Prefixes,
+		Verbs:       r.Verbs,
+		Limits:      r.Limits,
+		Auth:        r.Auth,
+		Login:       r.Login,
+		Ends:        r.Ends,
 	}
 }
 
-// clientPermissions returns nil if there is no such client.
-func (v *View) clientPermissions(f dkek.Fingerprint) *ClientPermissions {
-	c, ok := v.Client(f)
+// clientPermissions returns the permissions of a client, or nil if there is no such client.
+func (v *View) clientPermissions(fingerprint dkek.Fingerprint) *ClientPermissions {
+	c, ok := v.Client(fingerprint)
 	if !ok {
 		return nil
 	}
 	return &ClientPermissions{
-		Fingerprint: f, Name: c.Name, Role: c.Role, Prefixes: c.Prefixes, Verbs: c.Verbs, Limits: c.Limits,
-		Auth: c.Auth, Login: c.Login, Ends: c.Ends,
+		Fingerprint: fingerprint,
+		Name:        c.Name,
+		Role:        c.Role,
+		Prefixes:    c.Prefixes,
+		Verbs:       c.Verbs,
+		Limits:      c.Limits,
+		Auth:        c.Auth,
+		Login:       c.Login,
+		Ends:        c.Ends,
 	}
 }
 
+// validate checks that the permissions in a permit are well formed at the given command version.
+// isNew specifies that they describe a client that is yet to be added. A nil r is valid.
 func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 	if r == nil {
 		return nil
 	}
 	if len(r.Prefixes) > MaxClientPrefixes || len(r.Limits) > MaxUseLimits || !r.Verbs.isSubsetOf(AllVerbs) {
-		return refuse(BadRequest, "a client has known verbs, and up to %d prefixes and %d limits", MaxClientPrefixes, MaxUseLimits)
+		return refuse(BadRequest, "a client has known verbs, and up to %d prefixes and %d limits",
+			MaxClientPrefixes, MaxUseLimits)
 	}
-	for _, l := range r.Limits {
-		if err := l.validate(version); err != nil {
+	for _, limit := range r.Limits {
+		if err := limit.validate(version); err != nil {
 			return err
 		}
 	}
@@ -67,15 +98,21 @@ func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 			return err
 		}
 	}
-	hash := r.Fingerprint
-	if !isNew && r.Login != nil { // a login keeps its fingerprint when it is changed
-		hash = r.Login.Fingerprint()
+
+	// validateClientAuth requires a login's fingerprint to be the hash of its binding. That need not
+	// hold for an existing client, which keeps its fingerprint when its binding is changed.
+	fingerprint := r.Fingerprint
+	if !isNew && r.Login != nil {
+		fingerprint = r.Login.Fingerprint()
 	}
-	return cmp.Or(validateClientName(version, r.Role, r.Name), validateClientAuth(r.Auth, r.Role, hash, r.Login),
+	return cmp.Or( // the first error, if any
+		validateClientName(version, r.Role, r.Name),
+		validateClientAuth(r.Auth, r.Role, fingerprint, r.Login),
 		validateExpiry(r.Ends, r.ValidFor))
 }
 
-// isSubsetOf tells whether a client may do nothing that it could not do before. before is nil for a new one.
+// isSubsetOf reports whether r describes the same client as before and allows nothing that before
+// does not. For a new client, before is nil and the result is false.
 func (r *ClientPermissions) isSubsetOf(before *ClientPermissions) bool {
 	if before == nil || r.Name != before.Name || r.Role != before.Role || r.Auth != before.Auth {
 		return false
@@ -86,24 +123,28 @@ func (r *ClientPermissions) isSubsetOf(before *ClientPermissions) bool {
 	return limitsAtLeastAsStrict(r.Limits, before.Limits)
 }
 
-// limitsAtLeastAsStrict reports whether each former limit is kept or made stricter.
-func limitsAtLeastAsStrict(limits, former []UseLimit) bool {
-	for _, had := range former {
-		if !slices.ContainsFunc(limits, func(l UseLimit) bool { return l.isAtLeastAsStrict(had) }) {
+// limitsAtLeastAsStrict reports whether, for each limit in baseline, limits contains one that is at
+// least as strict.
+func limitsAtLeastAsStrict(limits, baseline []UseLimit) bool {
+	for _, required := range baseline {
+		if !slices.ContainsFunc(limits, func(l UseLimit) bool { return l.isAtLeastAsStrict(required) }) {
 			return false
 		}
 	}
 	return true
 }
 
-// isAtLeastAsStrict tells whether a limit is on the same keys as another, and allows no use that the other refuses.
-// The period must stay, since nodes begin to count anew for another one.
+// isAtLeastAsStrict reports whether l selects the same keys as other, and allows no operation that
+// other refuses. A count is comparable only if the period is the same, because the nodes restart
+// their counters when the period changes.
 func (l UseLimit) isAtLeastAsStrict(other UseLimit) bool {
-	counts := other.Count == 0 || l.Count != 0 && l.Count <= other.Count && l.Seconds == other.Seconds
-	return l.Keys == other.Keys && counts && l.Hours.isSubsetOf(other.Hours)
+	rateOK := other.Count == 0 || l.Count != 0 && l.Count <= other.Count && l.Seconds == other.Seconds
+	return l.Keys == other.Keys && rateOK && l.Hours.isSubsetOf(other.Hours)
 }
 
-// isSubsetOf compares hours of one zone only, since the state does not know the zones. nil is always.
+// isSubsetOf reports whether other allows every minute of the week that h allows. A nil *UseHours
+// allows all times. The result is false for windows in different time zones, because the state
+// machine has no time zone data with which to compare them.
 func (h *UseHours) isSubsetOf(other *UseHours) bool {
 	if other == nil {
 		return true
@@ -121,10 +162,13 @@ func (h *UseHours) isSubsetOf(other *UseHours) bool {
 	return true
 }
 
+// contains reports whether the window is open at the given minute after midnight on the given day of
+// the week, where 0 is Sunday.
 func (h *UseHours) contains(day int, minute uint16) bool {
-	today, yesterday := h.Days&(1<<day) != 0, h.Days&(1<<((day+6)%7)) != 0
+	opensToday, openedYesterday := h.Days&(1<<day) != 0, h.Days&(1<<((day+6)%7)) != 0
 	if h.From < h.Until {
-		return today && h.From <= minute && minute < h.Until
+		return opensToday && h.From <= minute && minute < h.Until
 	}
-	return today && h.From <= minute || yesterday && minute < h.Until
+	// The window spans midnight, so it may still be open from the previous day.
+	return opensToday && h.From <= minute || openedYesterday && minute < h.Until
 }

@@ -12,83 +12,104 @@ import (
 // removedClientsSince is the first command version that has [TableRemovedClients].
 const removedClientsSince = 13
 
-// maxRemovedClients is how many of the newest removals the table retains.
+// maxRemovedClients is the capacity of [TableRemovedClients]. The oldest removals are evicted first.
 const maxRemovedClients = 10 * MaxClients
 
-// RemovedClient records the key, token or login of a client that was removed and has not been added again. Its change
-// key is the fingerprint, 32 bytes. Since command version 13.
+// RemovedClient records that a client was removed and has not been added again. The client's
+// credential may have been stolen, so nodes use these records to avoid reviving it by accident: when
+// an operator adds the same client token again, or restores a backup that still contains the client.
+//
+// A RemovedClient is a row of [TableRemovedClients], which was introduced in command version 13. Its
+// primary key, as reported in [Change.Key], is the 32-byte fingerprint.
 type RemovedClient struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
-	Name        string           `cbor:"2,keyasint,omitempty"` // empty if a restore knew only the fingerprint
-	Index       uint64           `cbor:"3,keyasint"`           // of the removal in the log
+	// Name is the client's name. It is empty if the row was written by a restore that knew only the
+	// fingerprint.
+	Name string `cbor:"2,keyasint,omitempty"`
+	// Index is the log index at which the removal was recorded.
+	Index uint64 `cbor:"3,keyasint"`
 }
 
-func (*RemovedClient) table() Table           { return TableRemovedClients }
-func (r *RemovedClient) primaryKey() string   { return string(r.Fingerprint[:]) }
+func (*RemovedClient) table() Table         { return TableRemovedClients }
+func (r *RemovedClient) primaryKey() string { return string(r.Fingerprint[:]) }
+
+// secondaryKey orders the rows from the oldest removal to the newest, for eviction.
 func (r *RemovedClient) secondaryKey() string { return uint64Key(r.Index) + r.primaryKey() }
 
-// RemovedClients returns the clients that were removed and have not been added again, in the order of their
-// fingerprints. Below command version 13, it finds only the removals whose audit records are still in the state.
+// RemovedClients returns the clients that were removed and have not been added again, sorted by
+// fingerprint.
+//
+// Below command version 13 there is no table of removals, so the result is derived from the audit
+// records. It then omits removals whose records are no longer in the state.
 func (v *View) RemovedClients() (removed []*RemovedClient) {
 	if v.clusterVersion() >= removedClientsSince {
 		return slices.Collect(scanRows[*RemovedClient](v, TableRemovedClients, byPrimaryKey, ""))
 	}
-	newest := map[string]*RemovedClient{}
+
+	// The audit records are in chronological order, so the last removal of each client wins.
+	lastRemoval := map[string]*RemovedClient{}
 	for record := range v.Audit(0) {
 		if record.Action != "client remove" {
 			continue
 		}
-		raw, _ := hex.DecodeString(subject.Value(record.Detail, "fingerprint"))
-		if len(raw) != len(dkek.Fingerprint{}) {
-			continue // records from before command version 8 have no facts
+		// subject.Value extracts a named attribute from the record's detail text.
+		fingerprint, _ := hex.DecodeString(subject.Value(record.Detail, "fingerprint"))
+		if len(fingerprint) != len(dkek.Fingerprint{}) {
+			continue // records from before command version 8 have no attributes
 		}
-		r := &RemovedClient{Fingerprint: dkek.Fingerprint(raw), Name: record.Target, Index: record.Index}
-		if _, addedAgain := v.Client(r.Fingerprint); !addedAgain {
-			newest[r.primaryKey()] = r
+		removal := &RemovedClient{Fingerprint: dkek.Fingerprint(fingerprint), Name: record.Target, Index: record.Index}
+		if _, addedAgain := v.Client(removal.Fingerprint); !addedAgain {
+			lastRemoval[removal.primaryKey()] = removal
 		}
 	}
-	for _, key := range slices.Sorted(maps.Keys(newest)) {
-		removed = append(removed, newest[key])
+	for _, key := range slices.Sorted(maps.Keys(lastRemoval)) {
+		removed = append(removed, lastRemoval[key])
 	}
 	return removed
 }
 
-// removeClient removes a client and records the removal. A changed login is also recorded under the hash of its last
-// binding, because adding that binding again gives it that fingerprint.
+// removeClient deletes a client's row, writes an audit record with the given detail text, and records
+// the removal.
 func (t *txn) removeClient(c *Client, detail string) {
 	t.removeRow(c)
 	t.audit("client remove", c.Name, detail, c.auditAttrs())
 	t.recordRemovedClient(&RemovedClient{Fingerprint: c.Fingerprint, Name: c.Name, Index: t.logIndex})
 	if c.FirstLogin != nil {
+		// The client is a login whose binding was changed, so its fingerprint is the hash of the
+		// original binding. If it were added again with its last binding, it would get the hash of
+		// that binding as its fingerprint, so that hash is recorded too.
 		t.recordRemovedClient(&RemovedClient{Fingerprint: c.Login.Fingerprint(), Name: c.Name, Index: t.logIndex})
 	}
 }
 
-// recordRemovedClient writes a row, if the command version has the table. It evicts the oldest rows and never fails,
-// because nothing may prevent the removal of a client.
-func (t *txn) recordRemovedClient(r *RemovedClient) {
+// recordRemovedClient stores a removal, provided that the cluster's command version has the table. If
+// the table is full, it evicts the oldest rows instead of failing, because nothing may prevent the
+// removal of a client.
+func (t *txn) recordRemovedClient(removal *RemovedClient) {
 	if t.clusterVersion() >= removedClientsSince {
-		t.putRow(r)
+		t.putRow(removal)
 		t.trimTable(TableRemovedClients, bySecondaryKey, maxRemovedClients, nil)
 	}
 }
 
-// clearRemovedClient deletes the row of a client that is added again, and returns the fact for its audit record.
-func (t *txn) clearRemovedClient(f dkek.Fingerprint) auditAttrs {
-	r, ok := getRow[*RemovedClient](&t.View, TableRemovedClients, string(f[:]))
+// clearRemovedClient deletes the record of the removal of a client that is being added again. It
+// returns the audit attribute revived=true, or nil if there was no such record.
+func (t *txn) clearRemovedClient(fingerprint dkek.Fingerprint) auditAttrs {
+	removal, ok := getRow[*RemovedClient](&t.View, TableRemovedClients, string(fingerprint[:]))
 	if !ok {
 		return nil
 	}
-	t.removeRow(r)
+	t.removeRow(removal)
 	return newAttrs("revived", "true")
 }
 
-// backfillRemovedClients fills the table from the audit records when a command raises the version from one that does
-// not have the table.
+// backfillRemovedClients is called after the transaction has raised the command version. If the new
+// version has the table of removals and the previous one did not, it populates the table from the
+// audit records.
 func (t *txn) backfillRemovedClients() {
 	if t.before.clusterVersion() < removedClientsSince {
-		for _, r := range t.before.RemovedClients() {
-			t.recordRemovedClient(r)
+		for _, removal := range t.before.RemovedClients() {
+			t.recordRemovedClient(removal)
 		}
 	}
 }

@@ -7,37 +7,57 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ClientSet changes the rights of a user, at an operator's request, and keeps its other limits. It first
-// replaces, then removes, then adds. So it does not undo another change that came in between, unless it
-// replaces. Since version 8.
+// ClientSet is the command with which an operator modifies an existing [Client]. Fields that are
+// left empty change nothing. The expiry can be changed for a client of any role, and everything
+// else only for a client with [RoleUser]. The command requires command version 8.
+//
+// Prefixes and verbs are changed in three steps: replace, then remove, then add. A command that only
+// removes and adds does not overwrite an unrelated change that another operator made in the
+// meantime.
 type ClientSet struct {
+	// Fingerprint identifies the client.
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
-	// Prefixes and Verbs replace the client's, unless they are empty.
-	Prefixes       []string `cbor:"2,keyasint,omitempty"`
-	Verbs          Verbs    `cbor:"3,keyasint,omitempty"`
-	AddPrefixes    []string `cbor:"4,keyasint,omitempty"`
-	AddVerbs       Verbs    `cbor:"5,keyasint,omitempty"`
+
+	// Prefixes and Verbs, if not empty, replace the client's key name prefixes and verbs.
+	Prefixes []string `cbor:"2,keyasint,omitempty"`
+	Verbs    Verbs    `cbor:"3,keyasint,omitempty"`
+
+	// AddPrefixes and AddVerbs are added to the client's prefixes and verbs.
+	AddPrefixes []string `cbor:"4,keyasint,omitempty"`
+	AddVerbs    Verbs    `cbor:"5,keyasint,omitempty"`
+
+	// RemovePrefixes and RemoveVerbs are removed from them. It is an error to remove a prefix that
+	// the client does not have.
 	RemovePrefixes []string `cbor:"6,keyasint,omitempty"`
 	RemoveVerbs    Verbs    `cbor:"7,keyasint,omitempty"`
-	// Limits are then set or removed, each as by [ClientLimit]. Since version 11.
+
+	// Limits are applied last. Each sets or removes one usage limit, as in [ClientLimit], and the
+	// client's other limits remain. The field requires command version 11.
 	Limits []UseLimit `cbor:"8,keyasint,omitempty"`
-	// At most one of these moves the end of a client of any role: to a log time, to so many milliseconds from now, or
-	// to never. Since version 11.
-	Ends     int64 `cbor:"9,keyasint,omitempty"`
-	ValidFor int64 `cbor:"10,keyasint,omitempty"`
-	Forever  bool  `cbor:"11,keyasint,omitempty"`
-	// Login changes a login's binding. The client keeps its fingerprint. Since version 12.
+
+	// Ends, ValidFor and Forever change the expiry. At most one may be set, and each requires command
+	// version 11.
+	Ends     int64 `cbor:"9,keyasint,omitempty"`  // expire at this log time, in Unix milliseconds
+	ValidFor int64 `cbor:"10,keyasint,omitempty"` // expire this many milliseconds after the command
+	Forever  bool  `cbor:"11,keyasint,omitempty"` // never expire
+
+	// Login changes the binding of a client that logs in with a JWT. The client keeps its
+	// fingerprint. The field requires command version 12.
 	Login *LoginChange `cbor:"12,keyasint,omitzero"`
 }
 
-// ChangesExpiry reports whether the command sets or removes the client's end.
+// ChangesExpiry reports whether the command sets or removes the client's expiry.
 func (b *ClientSet) ChangesExpiry() bool { return b.Ends != 0 || b.ValidFor != 0 || b.Forever }
 
+// changesOnlyExpiry reports whether the command changes the expiry, and no verbs, prefixes or limits.
+// It ignores b.Login, which [Client.applyLoginChange] checks separately.
 func (b *ClientSet) changesOnlyExpiry() bool {
 	return b.ChangesExpiry() && b.Verbs|b.AddVerbs|b.RemoveVerbs == 0 &&
 		len(b.Prefixes)+len(b.AddPrefixes)+len(b.RemovePrefixes)+len(b.Limits) == 0
 }
 
+// minVersion returns the lowest command version that supports the optional fields that are set. The
+// version that introduced the command itself is checked separately.
 func (b *ClientSet) minVersion() uint64 {
 	if b.Login != nil {
 		return LoginOptionsSince
@@ -49,46 +69,56 @@ func (b *ClientSet) minVersion() uint64 {
 	return 1
 }
 
+// Kind implements [Body].
 func (*ClientSet) Kind() Kind { return KindClientSet }
 
-// WidensAccess tells whether the client could do anything after the command that it cannot do in this state.
-// A command that would be refused gives nothing. ValidFor counts as later than any end, since the command
-// has no time yet.
+// WidensAccess reports whether the command could give the client access that it does not have in v.
+// It returns false if the change is invalid.
+//
+// The time at which the command will be applied is not known yet. WidensAccess therefore assumes a
+// time in the far future, so that any ValidFor counts as postponing an existing expiry.
 func (b *ClientSet) WidensAccess(v *View) bool { return b.widensAccessAt(v, expiryUpperBound) }
 
+// widensAccessAt is like WidensAccess for a command that is applied at the log time now.
 func (b *ClientSet) widensAccessAt(v *View, now int64) bool {
-	client, next, err := b.computeUpdate(v, now)
-	return err == nil && (next.hasAccessBeyond(client) || !limitsAtLeastAsStrict(next.Limits, client.Limits))
+	before, after, err := b.computeUpdate(v, now)
+	return err == nil && (after.hasAccessBeyond(before) || !limitsAtLeastAsStrict(after.Limits, before.Limits))
 }
 
 func (b *ClientSet) apply(t *txn) (Value, *Error) {
 	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
-	client, next, err := b.computeUpdate(&t.View, t.now)
+	before, after, err := b.computeUpdate(&t.View, t.now)
 	if err != nil {
 		return Value{}, err
 	}
-	if next.hasAccessBeyond(client) {
-		next.Acts.Granted = t.callerAttribution()
+	if after.hasAccessBeyond(before) {
+		after.Acts.Granted = t.callerAttribution() // record who extended the client's access
 	}
-	t.putRow(next)
-	had := client.permissionAttrs()
+	t.putRow(after)
+
+	// The audit record has the new values, followed by the previous ones under names that begin with
+	// "former_".
+	previousAttrs := before.permissionAttrs()
 	if b.Login != nil {
-		had = append(had, client.Login.auditAttrs()...)
+		previousAttrs = append(previousAttrs, before.Login.auditAttrs()...)
 	}
-	t.audit("client set", client.Name, string(next.Role)+" "+next.Verbs.String(), next.auditAttrs(), had.withFormerPrefix())
+	t.audit("client set", before.Name, string(after.Role)+" "+after.Verbs.String(),
+		after.auditAttrs(), previousAttrs.withFormerPrefix())
 	return Value{}, nil
 }
 
-// computeUpdate returns the client as it is, and as the command leaves it.
-func (b *ClientSet) computeUpdate(v *View, now int64) (client, next *Client, err *Error) {
-	client, ok := v.Client(b.Fingerprint)
+// computeUpdate returns the client's current row, and a copy to which the command has been applied
+// at the log time now. It does not modify v. If err is not nil, the rows must not be used.
+func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, err *Error) {
+	before, ok := v.Client(b.Fingerprint)
 	switch {
 	case !ok:
 		return nil, nil, refuse(NotFound, "no such client")
-	case client.Role != RoleUser && !b.changesOnlyExpiry():
-		return nil, nil, refuse(BadRequest, "client %s is an %s: only a user has prefixes and verbs", client.Name, client.Role)
+	case before.Role != RoleUser && !b.changesOnlyExpiry():
+		return nil, nil, refuse(BadRequest, "client %s is an %s: only a user has prefixes and verbs",
+			before.Name, before.Role)
 	case max(len(b.Prefixes), len(b.AddPrefixes), len(b.RemovePrefixes)) > MaxClientPrefixes:
 		return nil, nil, refuse(TooMany, "%d prefixes at most", MaxClientPrefixes)
 	case !b.RemoveVerbs.isSubsetOf(AllVerbs):
@@ -96,44 +126,54 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (client, next *Client, err
 	case b.Forever && (b.Ends != 0 || b.ValidFor != 0):
 		return nil, nil, refuse(BadRequest, "want either an end or none")
 	}
-	changed := *client
-	if err := changed.applyLoginChange(v, b.Login); err != nil {
+
+	updated := *before
+	if err := updated.applyLoginChange(v, b.Login); err != nil {
 		return nil, nil, err
 	}
 	if b.ChangesExpiry() {
-		changed.setExpiry(now, b.Ends, b.ValidFor)
+		updated.setExpiry(now, b.Ends, b.ValidFor) // with Forever, both are zero
 	}
 	if len(b.Prefixes) > 0 {
-		changed.Prefixes = b.Prefixes
+		updated.Prefixes = b.Prefixes
 	}
 	if b.Verbs != 0 {
-		changed.Verbs = b.Verbs
+		updated.Verbs = b.Verbs
 	}
+
 	for _, prefix := range b.RemovePrefixes {
-		if !slices.Contains(changed.Prefixes, prefix) {
-			return nil, nil, refuse(NotFound, "client %s has no prefix %.128q", client.Name, prefix)
+		if !slices.Contains(updated.Prefixes, prefix) {
+			return nil, nil, refuse(NotFound, "client %s has no prefix %.128q", before.Name, prefix)
 		}
 	}
-	kept := slices.DeleteFunc(slices.Clone(changed.Prefixes), func(prefix string) bool { return slices.Contains(b.RemovePrefixes, prefix) })
-	changed.Prefixes = slices.Compact(slices.Sorted(slices.Values(append(kept, b.AddPrefixes...))))
-	changed.Verbs = changed.Verbs&^b.RemoveVerbs | b.AddVerbs
-	as := ClientAdd{Name: client.Name, Fingerprint: client.Fingerprint, Role: client.Role, Prefixes: changed.Prefixes, Verbs: changed.Verbs}
-	as.Public, as.Ends, as.ValidFor = client.Public, b.Ends, b.ValidFor
-	if err := as.validate(v.clusterVersion()); err != nil {
-		return client, &changed, err
+	prefixes := slices.DeleteFunc(slices.Clone(updated.Prefixes), func(prefix string) bool {
+		return slices.Contains(b.RemovePrefixes, prefix)
+	})
+	updated.Prefixes = slices.Compact(slices.Sorted(slices.Values(append(prefixes, b.AddPrefixes...))))
+	updated.Verbs = updated.Verbs&^b.RemoveVerbs | b.AddVerbs
+
+	// The result must pass the same checks as a client that is added with these values.
+	equivalentAdd := ClientAdd{Name: before.Name, Fingerprint: before.Fingerprint, Role: before.Role,
+		Prefixes: updated.Prefixes, Verbs: updated.Verbs}
+	equivalentAdd.Public, equivalentAdd.Ends, equivalentAdd.ValidFor = before.Public, b.Ends, b.ValidFor
+	if err := equivalentAdd.validate(v.clusterVersion()); err != nil {
+		return before, &updated, err
 	}
-	return client, &changed, changed.setLimits(v.clusterVersion(), b.Limits...)
+	return before, &updated, updated.setLimits(v.clusterVersion(), b.Limits...)
 }
 
-// hasAccessBeyond tells whether c has a verb or a key that former lacks, ends later, or has another binding.
-func (c *Client) hasAccessBeyond(former *Client) bool {
-	if !c.Login.Equal(former.Login) {
+// hasAccessBeyond reports whether c may have access that other lacks. That is the case if c has a
+// different login binding, a later expiry, an additional verb, or a prefix that matches additional
+// key names. Usage limits are not compared.
+func (c *Client) hasAccessBeyond(other *Client) bool {
+	if !c.Login.Equal(other.Login) {
 		return true
 	}
-	if former.Ends != 0 && (c.Ends == 0 || c.Ends > former.Ends) {
+	// An Ends of zero means that the client never expires.
+	if other.Ends != 0 && (c.Ends == 0 || c.Ends > other.Ends) {
 		return true
 	}
-	return c.Verbs&^former.Verbs != 0 || slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
-		return !slices.ContainsFunc(former.Prefixes, func(had string) bool { return strings.HasPrefix(prefix, had) })
+	return c.Verbs&^other.Verbs != 0 || slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
+		return !slices.ContainsFunc(other.Prefixes, func(p string) bool { return strings.HasPrefix(prefix, p) })
 	})
 }

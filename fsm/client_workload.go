@@ -6,32 +6,42 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// WorkloadsSince is the first command version in which commands and approvals name a [Workload].
+// WorkloadsSince is the first command version in which commands and requests for approval can name a
+// [Workload].
 const WorkloadsSince = 13
 
-// Workload identifies one of the programs that share a login. A login can admit many of them, such as every
-// repository of an owner, and an approval must cover only the one that requested it. The member that checked the
-// session vouches for the workload. The zero value means that the caller is not a login.
+// Workload identifies one of the programs that share a login.
+//
+// A login is a single client, but it can admit many programs, such as the CI jobs of every repository
+// of one owner. If one of them obtains approval for a key operation, the others must not be able to
+// use that approval. Commands and requests for approval therefore carry the caller's workload. The
+// state machine relies on the member that verified the caller's session to report it correctly.
+//
+// The zero value means that the caller is not a login, or that the command version was below
+// [WorkloadsSince].
 type Workload struct {
-	// ID is the [SubjectID] of the JWT's whole subject. If that subject is missing or unknown, ID is unique to one
-	// session. Workloads are compared by ID alone.
+	// ID is the [SubjectID] of the JWT's complete subject. If that subject is missing or unknown, ID
+	// is unique to one session. An approval is matched to a workload by ID alone.
 	ID dkek.Hash `cbor:"1,keyasint"`
-	// Subject is the JWT's subject for display, which may be truncated or sanitised. It is untrusted text.
+	// Subject is the JWT's subject for display, which may be truncated or sanitised. It is untrusted
+	// text.
 	Subject string `cbor:"2,keyasint,omitempty"`
 }
 
-// SubjectID returns the ID of the workload whose JWTs have this subject.
+// SubjectID returns the ID of the workload whose JWTs have the given subject.
 func SubjectID(subject string) dkek.Hash {
 	return sha256.Sum256([]byte("keycustodian v1 workload subject\x00" + subject))
 }
 
-// IsZero reports whether w names no workload.
+// IsZero reports whether w is the zero value, which names no workload.
 func (w Workload) IsZero() bool { return w == Workload{} }
 
-// covers reports whether an approval for w applies to the caller's workload. An approval that was requested before
-// [WorkloadsSince] names no workload, and remains valid for every workload of its login.
+// covers reports whether an approval for w applies to the caller's workload. An approval that was
+// requested before [WorkloadsSince] names no workload, and remains valid for every workload of its
+// login.
 func (w Workload) covers(caller Workload) bool { return w.IsZero() || w.ID == caller.ID }
 
+// minVersion returns the lowest command version in which a command can carry w.
 func (w Workload) minVersion() uint64 {
 	if w.IsZero() {
 		return 1
@@ -39,6 +49,7 @@ func (w Workload) minVersion() uint64 {
 	return WorkloadsSince
 }
 
+// validate checks that w is either zero, or has an ID and a subject that is safe to display.
 func (w Workload) validate() *Error {
 	if !w.IsZero() && w.ID == (dkek.Hash{}) {
 		return refuse(BadRequest, "a workload must have an ID")
@@ -46,7 +57,8 @@ func (w Workload) validate() *Error {
 	return validateText("a workload's subject", w.Subject, MaxShortTextLen)
 }
 
-// auditAttrs returns the audit facts ROLE_subject and ROLE_workload, or none for the zero value.
+// auditAttrs describes w for an audit record, or returns nil if w is zero. The names of the
+// attributes begin with role, as in "actor_subject" and "actor_workload".
 func (w Workload) auditAttrs(role string) auditAttrs {
 	if w.IsZero() {
 		return nil
@@ -54,21 +66,24 @@ func (w Workload) auditAttrs(role string) auditAttrs {
 	return newAttrs(role+"_subject", w.Subject).with(role+"_workload", w.ID.String())
 }
 
-// workload returns the workload that requested a ceremony, or the zero value.
-func (o *CeremonyRequest) workload() Workload {
+// workload returns the workload that requested the ceremony, or the zero value. Only two kinds of
+// request can name one: a request under a key's approval rule, and a request for a permit to delete a
+// key early under dual control.
+func (r *CeremonyRequest) workload() Workload {
 	switch {
-	case o.Use != nil:
-		return o.Use.Workload
-	case o.Permit != nil && o.Permit.Delete != nil:
-		return o.Permit.Delete.Workload
+	case r.Use != nil:
+		return r.Use.Workload
+	case r.Permit != nil && r.Permit.Delete != nil:
+		return r.Permit.Delete.Workload
 	}
 	return Workload{}
 }
 
-// requireWorkload refuses a login's request for approval that names no workload, because every workload of the login
-// could use that approval. A member proposes one if it checked the session just before the cluster was upgraded.
-func (t *txn) requireWorkload(u *KeyUse) *Error {
-	if t.clusterVersion() >= WorkloadsSince && u.Workload.IsZero() && t.AuthOf(u.By) == AuthLogin {
+// requireWorkload refuses a login's request for approval if it names no workload although the command
+// version supports that, because every workload of the login could use the approval. An honest member
+// can propose such a request if it verified the session just before the command version was raised.
+func (t *txn) requireWorkload(use *KeyUse) *Error {
+	if t.clusterVersion() >= WorkloadsSince && use.Workload.IsZero() && t.AuthOf(use.By) == AuthLogin {
 		return refuse(WrongState, "a login's request for approval must name its workload: "+
 			"send the request again, with a session, to the Transit port")
 	}

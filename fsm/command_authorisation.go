@@ -7,47 +7,60 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// May tells whether a caller may do something with keys of this name. If the key
-// exists, its own policy must allow it too. Members (for the programs that embed
-// them) and operators may do everything that the key's policy allows. A client's end counts
-// by the log's time: see [View.Now].
-func (v *View) May(who dkek.Fingerprint, verb Verbs, name string) error {
-	if err := v.authorise(who, verb, name); err != nil {
+// This file decides whether a caller may perform an action. A caller is an operator, a [Client] or
+// a member of the cluster, and is identified by its fingerprint. An action on a key must pass two
+// checks: the caller's role must allow the verb for the key's name, and the key itself must allow
+// the verb and the caller.
+//
+// The methods of txn apply these checks to the command that is being applied. The state machine
+// does not authenticate the caller of a command. It relies on the member that proposed the command,
+// which records both itself and the caller in the command's [Actor].
+
+// May returns an [Error] unless the caller may perform verb on the named key. If no such key
+// exists, it checks only the caller's permissions for the name. Operators and members (which act
+// for their host programs) may do everything that the key's usage and policy allow.
+//
+// May checks a client's expiry against the log time, which can lag behind the clock; see
+// [View.Now].
+func (v *View) May(caller dkek.Fingerprint, verb Verbs, name string) error {
+	if err := v.authorise(caller, verb, name); err != nil {
 		return err
 	}
 	return nil
 }
 
-// MayUse is May for a key that was already looked up.
-func (v *View) MayUse(who dkek.Fingerprint, verb Verbs, key *Key) error {
-	err := v.authoriseByRole(who, verb, key.Name)
+// MayUse is like [View.May], but takes a key that has already been looked up.
+func (v *View) MayUse(caller dkek.Fingerprint, verb Verbs, key *Key) error {
+	err := v.authoriseByRole(caller, verb, key.Name)
 	if err == nil {
-		err = v.authoriseByKey(who, verb, key)
+		err = v.authoriseByKey(caller, verb, key)
 	}
 	if err != nil {
 		return err
 	}
-	return nil
+	return nil // not err: a nil *Error would become a non-nil error
 }
 
-func (v *View) authorise(who dkek.Fingerprint, verb Verbs, name string) *Error {
-	if err := v.authoriseByRole(who, verb, name); err != nil {
+// authorise implements [View.May].
+func (v *View) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Error {
+	if err := v.authoriseByRole(caller, verb, name); err != nil {
 		return err
 	}
 	key, ok := v.Key(name)
 	if !ok {
 		return nil
 	}
-	return v.authoriseByKey(who, verb, key)
+	return v.authoriseByKey(caller, verb, key)
 }
 
-// authoriseByKey checks the key's own usage and policy.
-func (v *View) authoriseByKey(who dkek.Fingerprint, verb Verbs, key *Key) *Error {
-	if use := verb & KeyVerbs; use&^key.Usage != 0 {
-		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, use)
+// authoriseByKey checks that the key's usage includes verb and that its policy admits the caller.
+// Both restrictions apply only to the cryptographic operations in [KeyVerbs].
+func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Error {
+	if operations := verb & KeyVerbs; operations&^key.Usage != 0 {
+		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, operations)
 	}
-	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, who) {
-		if v.AuthOf(who) == AuthLogin {
+	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, caller) {
+		if v.AuthOf(caller) == AuthLogin {
 			return refuse(NotAllowed, "key %s names its clients, so no login can use it", key.Name)
 		}
 		return refuse(NotAllowed, "key %s"+clientNotListedSuffix, key.Name)
@@ -55,50 +68,61 @@ func (v *View) authoriseByKey(who dkek.Fingerprint, verb Verbs, key *Key) *Error
 	return nil
 }
 
-// inClientList tells whether a key's list of clients contains the caller. A member also counts
-// under its former keys: otherwise a rotation would cost it the keys that only it may use.
-func (v *View) inClientList(clients []dkek.Fingerprint, who dkek.Fingerprint) bool {
-	if slices.Contains(clients, who) {
+// inClientList reports whether the client list of a key's policy contains the caller. A member also
+// matches under the previous node keys that the membership history records. Otherwise a member that
+// rotated its node key would lose access to the keys that are restricted to it.
+func (v *View) inClientList(clients []dkek.Fingerprint, caller dkek.Fingerprint) bool {
+	if slices.Contains(clients, caller) {
 		return true
 	}
-	m, ok := v.MemberByFingerprint(who)
-	if !ok || m.Former == (dkek.Fingerprint{}) {
-		return false
+	member, ok := v.MemberByFingerprint(caller)
+	if !ok || member.Former == (dkek.Fingerprint{}) {
+		return false // not a member, or a member that has no previous node key
 	}
-	for c := range v.MemberChanges(0) {
-		if c.Node == m.ID && slices.Contains(clients, c.Fingerprint) {
+	for change := range v.MemberChanges(0) {
+		if change.Node == member.ID && slices.Contains(clients, change.Fingerprint) {
 			return true
 		}
 	}
 	return false
 }
 
-func (v *View) authoriseByRole(who dkek.Fingerprint, verb Verbs, name string) *Error {
-	if _, ok := v.Operator(who); ok {
+// authoriseByRole checks that the caller is an operator, a member, or an unexpired client that may
+// perform verb on keys with the given name.
+func (v *View) authoriseByRole(caller dkek.Fingerprint, verb Verbs, name string) *Error {
+	if _, ok := v.Operator(caller); ok {
 		return nil
 	}
-	client, known := v.Client(who)
-	var err *Error
-	if known {
+
+	client, isClient := v.Client(caller)
+	var permissionErr *Error
+	if isClient {
 		if err := client.checkNotExpired(v.Time()); err != nil {
 			return err
 		}
-		if client.Role == RoleApprover && verb == List && v.Rule(name).Names(who) {
+		// An approver has no verbs, but may list the keys whose approval rule names it.
+		if client.Role == RoleApprover && verb == List && v.Rule(name).Names(caller) {
 			return nil
 		}
-		if err = client.checkPermission(verb, name); err == nil {
+		if permissionErr = client.checkPermission(verb, name); permissionErr == nil {
 			return nil
 		}
 	}
-	if _, ok := v.MemberByFingerprint(who); ok { // last: it looks at all members
+
+	// Members are checked last, because this lookup scans all of them.
+	if _, ok := v.MemberByFingerprint(caller); ok {
 		return nil
 	}
-	if !known { // formatting a refusal costs more than all look-ups above, and every use by a member gets here
-		return refuse(NotAllowed, "fingerprint %v belongs to no member, operator or client", who)
+	// This error is built only after the member lookup has failed. Formatting it is expensive, and
+	// would otherwise slow down every key operation by a member.
+	if !isClient {
+		return refuse(NotAllowed, "fingerprint %v belongs to no member, operator or client", caller)
 	}
-	return err
+	return permissionErr
 }
 
+// checkPermission checks that the client has verb, and that one of its prefixes matches the key
+// name. An auditor may list every key, and [Random] needs no prefix because it involves no key.
 func (c *Client) checkPermission(verb Verbs, name string) *Error {
 	switch {
 	case c.Role == RoleAuditor && verb == List:
@@ -111,43 +135,47 @@ func (c *Client) checkPermission(verb Verbs, name string) *Error {
 	return refuse(NotAllowed, "client %s may not act on key %.128s", c.Name, name)
 }
 
-// proposer returns the proposing node's row. Call requireMember first.
+// proposer returns the member that proposed the command. It returns nil if the proposing node is
+// not a member, so a check such as requireMember must come first.
 func (t *txn) proposer() *Member {
-	m, _ := t.Member(t.command.Actor.Node)
-	return m
+	member, _ := t.Member(t.command.Actor.Node)
+	return member
 }
 
-// requireProposer checks that the proposing node is a member, since it vouches for who asked.
+// requireProposer returns the member that proposed the command. It refuses a command from any other
+// node, because only a member is trusted to identify the caller.
 func (t *txn) requireProposer() (*Member, *Error) {
-	if m, ok := t.Member(t.command.Actor.Node); ok {
-		return m, nil
+	if member, ok := t.Member(t.command.Actor.Node); ok {
+		return member, nil
 	}
 	return nil, refuse(NotAllowed, "node %v is not a member", t.command.Actor.Node)
 }
 
-// caller returns the fingerprint of the caller, for which the proposing node vouches.
-// What a node asked for under its former key still counts as its own request.
+// caller returns the fingerprint of the command's caller, as reported by the proposing node.
+//
+// A member can rotate its node key while one of its own commands is in flight. If the caller is the
+// proposer's previous node key ([Member.Former]), caller therefore returns the current one.
 func (t *txn) caller() dkek.Fingerprint {
 	actor := t.command.Actor
-	if m, ok := t.Member(actor.Node); ok && actor.Who == m.Former && m.Former != (dkek.Fingerprint{}) {
-		return m.Fingerprint
+	if member, ok := t.Member(actor.Node); ok && actor.Who == member.Former && member.Former != (dkek.Fingerprint{}) {
+		return member.Fingerprint
 	}
 	return actor.Who
 }
 
-// requireMember requires that a member asks for itself.
+// requireMember checks that a member proposed the command on its own behalf.
 func (t *txn) requireMember() *Error {
-	m, err := t.requireProposer()
+	proposer, err := t.requireProposer()
 	if err != nil {
 		return err
 	}
-	if m.Fingerprint != t.caller() {
+	if proposer.Fingerprint != t.caller() {
 		return refuse(NotAllowed, "only a node itself may do this")
 	}
 	return nil
 }
 
-// requireNode requires that this member asks for itself.
+// requireNode checks that the member with the given ID proposed the command on its own behalf.
 func (t *txn) requireNode(id dkek.NodeID) *Error {
 	if err := t.requireMember(); err != nil {
 		return err
@@ -158,6 +186,7 @@ func (t *txn) requireNode(id dkek.NodeID) *Error {
 	return nil
 }
 
+// requireOperator checks that a member proposed the command on behalf of an operator.
 func (t *txn) requireOperator() *Error {
 	if _, err := t.requireProposer(); err != nil {
 		return err
@@ -168,6 +197,8 @@ func (t *txn) requireOperator() *Error {
 	return nil
 }
 
+// requireMemberOrOperator checks that a member proposed the command, either on its own behalf or on
+// behalf of an operator.
 func (t *txn) requireMemberOrOperator() *Error {
 	if t.requireMember() == nil {
 		return nil
@@ -175,7 +206,8 @@ func (t *txn) requireMemberOrOperator() *Error {
 	return t.requireOperator()
 }
 
-// authoriseCaller requires that the caller may do this with keys of this name.
+// authoriseCaller checks that a member proposed the command, and that the command's caller may
+// perform verb on the named key.
 func (t *txn) authoriseCaller(verb Verbs, name string) *Error {
 	if _, err := t.requireProposer(); err != nil {
 		return err

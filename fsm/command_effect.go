@@ -8,122 +8,219 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// lastingEffect is something that a command leaves behind, and that outlasts the removal of the operator who asked for it.
-// Each row of the table of kinds names the effects of its kind, and [LastingChanges] lists them.
+// A lastingEffect is a type of change that stays in effect when the operator who made it is removed,
+// such as an exported key or a relaxed limit. The remaining operators may want to review and undo such
+// changes, so [LastingChanges] searches the audit records for them.
+//
+// Each kind of command declares its effects in [kindSpecs].
 type lastingEffect struct {
-	name         string   // for people; empty if LastingChanges does not list it
-	auditActions []string // of the audit records that show it
-	advice       string   // what to do if it is not wanted
-	// stillApplies reports whether the state still has the effect of a record. It is nil if the state cannot tell.
+	// name describes the effect to the user. If it is empty, LastingChanges does not report the effect.
+	name string
+	// auditActions are the values of [AuditRecord.Action] that indicate the effect.
+	auditActions []string
+	// advice tells the user what to do if the change is unwanted.
+	advice string
+	// stillApplies reports whether the change in an audit record may still be in effect. If it is nil,
+	// the change is assumed to be.
 	stillApplies func(*View, *AuditRecord) bool
-	// newestOnly says that only the newest record of a target counts, whoever caused it.
+	// newestOnly is set if each change supersedes the earlier ones to the same target. Only the newest
+	// record for a target is then considered, even if someone else caused it.
 	newestOnly bool
 }
 
 var (
-	// effectNone is for what a node does by itself, and for the steps of a ceremony: a change of operators ends all ceremonies.
+	// effectNone is for commands that leave nothing to review. Most are commands that a node issues by
+	// itself, or steps of a ceremony: removing an operator cancels all open ceremonies.
 	effectNone = &lastingEffect{}
-	// effectAttributedInRow is for what is listed by the [Act] in its row, which needs no audit record.
-	effectAttributedInRow = &lastingEffect{auditActions: []string{"token create", "member add", "client add", "client accept", "key accept deletion"}}
 
-	// effectApprovedChange is listed for the operator who asked for the ceremony.
-	effectApprovedChange = &lastingEffect{
-		name: "approved change", auditActions: []string{"operator add", "operator remove", "policy change", "key rule", "key set"},
-		advice: "ask those who approved it, and change it back",
+	// effectAttributedInRow is for changes whose author is stored in the affected row, as an
+	// [Attribution]. They can be found without the audit records.
+	effectAttributedInRow = &lastingEffect{
+		auditActions: []string{"token create", "member add", "client add", "client accept", "key accept deletion"},
 	}
-	effectMemberRemoved = &lastingEffect{name: "removed member", auditActions: []string{"member remove"}, advice: "add a node, see docs/tasks/members.md#add-a-node"}
-	effectDeviceRetired = &lastingEffect{name: "retired device", auditActions: []string{"device erased", "device lost", "device kept"},
-		advice: "check yourself what became of it"}
 
-	effectClientRemoved     = &lastingEffect{name: "removed client", auditActions: []string{"client remove"}, advice: "nodectl client add", stillApplies: targetClientMissing, newestOnly: true}
-	effectClientPermissions = &lastingEffect{name: "rights", auditActions: []string{"client set"}, advice: "nodectl client set", stillApplies: targetClientExists}
-	effectClientLimit       = &lastingEffect{name: "limit", auditActions: []string{"client limit", "client unlimit"}, advice: "nodectl client limit", stillApplies: targetClientExists}
+	// effectApprovedChange is a change that a ceremony made. It is attributed to the operator who
+	// requested the ceremony.
+	effectApprovedChange = &lastingEffect{
+		name:         "approved change",
+		auditActions: []string{"operator add", "operator remove", "policy change", "key rule", "key set"},
+		advice:       "ask those who approved it, and change it back",
+	}
+	effectMemberRemoved = &lastingEffect{
+		name:         "removed member",
+		auditActions: []string{"member remove"},
+		advice:       "add a node, see docs/tasks/members.md#add-a-node",
+	}
+	effectDeviceRetired = &lastingEffect{
+		name:         "retired device",
+		auditActions: []string{"device erased", "device lost", "device kept"},
+		advice:       "check yourself what became of it",
+	}
+
+	effectClientRemoved = &lastingEffect{
+		name:         "removed client",
+		auditActions: []string{"client remove"},
+		advice:       "nodectl client add",
+		stillApplies: targetClientMissing,
+		newestOnly:   true,
+	}
+	effectClientPermissions = &lastingEffect{
+		name:         "rights",
+		auditActions: []string{"client set"},
+		advice:       "nodectl client set",
+		stillApplies: targetClientExists,
+	}
+	effectClientLimit = &lastingEffect{
+		name:         "limit",
+		auditActions: []string{"client limit", "client unlimit"},
+		advice:       "nodectl client limit",
+		stillApplies: targetClientExists,
+	}
 
 	effectVersionCreated = &lastingEffect{
-		name: "key", auditActions: []string{"key create", "key rotate"}, advice: "check it with nodectl key show", stillApplies: targetVersionIn(Enabled, Disabled),
+		name:         "key",
+		auditActions: []string{"key create", "key rotate"},
+		advice:       "check it with nodectl key show",
+		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectVersionImported = &lastingEffect{
-		name: "import", auditActions: []string{"key import"}, advice: "delete it, since its author may know the key", stillApplies: targetVersionIn(Enabled, Disabled),
+		name:         "import",
+		auditActions: []string{"key import"},
+		advice:       "delete it, since its author may know the key",
+		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectVersionExported = &lastingEffect{
-		name: "export", auditActions: []string{"key export"}, advice: "rotate the key, since the file and the DKEK give it", stillApplies: targetVersionIn(Enabled, Disabled),
+		name:         "export",
+		auditActions: []string{"key export"},
+		advice:       "rotate the key, since the file and the DKEK give it",
+		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
-	effectVersionDisabled  = &lastingEffect{name: "disabled key", auditActions: []string{"key disable"}, advice: "nodectl key enable", stillApplies: targetVersionIn(Disabled)}
-	effectVersionEnabled   = &lastingEffect{name: "enabled key", auditActions: []string{"key enable"}, advice: "nodectl key disable", stillApplies: targetVersionIn(Enabled)}
-	effectVersionUndeleted = &lastingEffect{name: "undeleted key", auditActions: []string{"key undelete"}, advice: "nodectl key delete", stillApplies: targetVersionIn(Enabled, Disabled)}
-	effectDeletedByClient  = &lastingEffect{name: "deleted key", auditActions: []string{"key delete"}, advice: "nodectl key undelete", stillApplies: isPendingClientDeletion}
-	effectDestroyWaived    = &lastingEffect{
-		name: "waiver", auditActions: []string{"key destroy except"}, advice: "wipe the devices that may still hold it", stillApplies: targetVersionIn(DestroyedExcept),
+	effectVersionDisabled = &lastingEffect{
+		name:         "disabled key",
+		auditActions: []string{"key disable"},
+		advice:       "nodectl key enable",
+		stillApplies: targetVersionIn(Disabled),
+	}
+	effectVersionEnabled = &lastingEffect{
+		name:         "enabled key",
+		auditActions: []string{"key enable"},
+		advice:       "nodectl key disable",
+		stillApplies: targetVersionIn(Enabled),
+	}
+	effectVersionUndeleted = &lastingEffect{
+		name:         "undeleted key",
+		auditActions: []string{"key undelete"},
+		advice:       "nodectl key delete",
+		stillApplies: targetVersionIn(Enabled, Disabled),
+	}
+	// effectDeletedByClient is a deletion by a client. LastingChanges also reports the changes of the
+	// clients that got their access from the operator.
+	effectDeletedByClient = &lastingEffect{
+		name:         "deleted key",
+		auditActions: []string{"key delete"},
+		advice:       "nodectl key undelete",
+		stillApplies: isPendingClientDeletion,
+	}
+	// effectDestroyWaived is a destruction that was declared complete although some devices had not
+	// confirmed that they erased the key version.
+	effectDestroyWaived = &lastingEffect{
+		name:         "waiver",
+		auditActions: []string{"key destroy except"},
+		advice:       "wipe the devices that may still hold it",
+		stillApplies: targetVersionIn(DestroyedExcept),
 	}
 	effectKeyLabels = &lastingEffect{
-		name: "labels", auditActions: []string{"key labels"}, advice: "check them with nodectl key show", stillApplies: targetVersionIn(Enabled, Disabled),
+		name:         "labels",
+		auditActions: []string{"key labels"},
+		advice:       "check them with nodectl key show",
+		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectKeyCertificate = &lastingEffect{
-		name: "certificate", auditActions: []string{"key certificate", "key certificate remove"}, advice: "store the right one, see docs/tasks/keys.md#certificates",
-		stillApplies: targetVersionIn(Enabled, Disabled), newestOnly: true,
+		name:         "certificate",
+		auditActions: []string{"key certificate", "key certificate remove"},
+		advice:       "store the right one, see docs/tasks/keys.md#certificates",
+		stillApplies: targetVersionIn(Enabled, Disabled),
+		newestOnly:   true,
 	}
 	effectKeyAttestation = &lastingEffect{
-		name: "attestation", auditActions: []string{"key attestation"}, advice: "verify it against the vendor's root certificate",
+		name:         "attestation",
+		auditActions: []string{"key attestation"},
+		advice:       "verify it against the vendor's root certificate",
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectKeySchedule = &lastingEffect{
-		name: "schedule", auditActions: []string{"key schedule"}, advice: "nodectl key schedule", stillApplies: targetVersionIn(Enabled, Disabled, Pending), newestOnly: true,
+		name:         "schedule",
+		auditActions: []string{"key schedule"},
+		advice:       "nodectl key schedule",
+		stillApplies: targetVersionIn(Enabled, Disabled, Pending),
+		newestOnly:   true,
 	}
 )
 
-// effectsByAction returns the effects of all kinds by their audit actions.
+// effectsByAction returns the effects of all kinds of command, indexed by audit action.
 func effectsByAction() map[string]*lastingEffect {
-	all := map[string]*lastingEffect{}
-	for _, row := range kindSpecs {
-		for _, e := range row.effects {
-			for _, action := range e.auditActions {
-				all[action] = e
+	byAction := map[string]*lastingEffect{}
+	for _, spec := range kindSpecs {
+		for _, effect := range spec.effects {
+			for _, action := range effect.auditActions {
+				byAction[action] = effect
 			}
 		}
 	}
-	return all
+	return byAction
 }
 
-// targetClientExists goes by the fingerprint, or by the name for a record without facts.
-func targetClientExists(v *View, r *AuditRecord) bool {
-	fingerprint := subject.Value(r.Detail, "fingerprint")
-	for c := range v.Clients() {
-		if c.Name == r.Target && (fingerprint == "" || fingerprint == c.Fingerprint.String()) {
+// targetClientExists reports whether the client that an audit record refers to exists. Both the name
+// and the fingerprint must match. Records from before command version 8 have no fingerprint
+// attribute, and are matched by name alone.
+func targetClientExists(v *View, record *AuditRecord) bool {
+	fingerprint := subject.Value(record.Detail, "fingerprint")
+	for client := range v.Clients() {
+		if client.Name == record.Target && (fingerprint == "" || fingerprint == client.Fingerprint.String()) {
 			return true
 		}
 	}
 	return false
 }
 
-func targetClientMissing(v *View, r *AuditRecord) bool { return !targetClientExists(v, r) }
+func targetClientMissing(v *View, record *AuditRecord) bool { return !targetClientExists(v, record) }
 
+// targetVersionIn returns a stillApplies function that reports whether any of the key versions that an
+// audit record refers to is in one of the given states.
 func targetVersionIn(states ...VersionState) func(*View, *AuditRecord) bool {
-	return func(v *View, r *AuditRecord) bool {
-		return v.anyVersionMatches(r.Target, func(version *Version) bool { return slices.Contains(states, version.State) })
+	return func(v *View, record *AuditRecord) bool {
+		return v.anyVersionMatches(record.Target, func(version *Version) bool {
+			return slices.Contains(states, version.State)
+		})
 	}
 }
 
-// isPendingClientDeletion leaves out an operator's own deletions, which are listed by their [Act].
-func isPendingClientDeletion(v *View, r *AuditRecord) bool {
-	return v.anyVersionMatches(r.Target, func(version *Version) bool {
-		by := version.Deleted
-		return version.State == Pending && by != nil && by.By.Role == AuthorRoleClient && by.By.Fingerprint == r.Actor.Who
+// isPendingClientDeletion reports whether an audit record describes a deletion by a client that is
+// still pending. Deletions by operators are excluded, because they are found through the
+// [Attribution] in the version's row.
+func isPendingClientDeletion(v *View, record *AuditRecord) bool {
+	return v.anyVersionMatches(record.Target, func(version *Version) bool {
+		deletion := version.Deleted
+		return version.State == Pending && deletion != nil &&
+			deletion.By.Role == AuthorRoleClient && deletion.By.Fingerprint == record.Actor.Who
 	})
 }
 
-// anyVersionMatches reports whether the version NAME@N passes a test, or any version of NAME or NAME@RANGES.
-func (v *View) anyVersionMatches(target string, test func(*Version) bool) bool {
-	name, number, _ := strings.Cut(target, "@")
+// anyVersionMatches reports whether match returns true for any key version that target selects. The
+// target is NAME for all versions of a key, NAME@N for one version, or NAME@RANGES for several, as in
+// "db@1-3,7".
+func (v *View) anyVersionMatches(target string, match func(*Version) bool) bool {
+	name, selector, _ := strings.Cut(target, "@")
 	key, ok := v.Key(name)
 	if !ok {
 		return false
 	}
-	if n, err := strconv.ParseUint(number, 10, 64); err == nil {
+	if n, err := strconv.ParseUint(selector, 10, 64); err == nil {
 		version, ok := v.Version(key.ID, n)
-		return ok && test(version)
+		return ok && match(version)
 	}
 	for version := range v.Versions(key.ID) {
-		if (number == "" || VersionRanges(number).Has(version.N)) && test(version) {
+		if (selector == "" || VersionRanges(selector).Has(version.N)) && match(version) {
 			return true
 		}
 	}

@@ -8,46 +8,51 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Operator is a person who approves ceremonies, with the public key for it.
+// Operator is a person who administers the cluster and approves ceremonies by signing their requests.
 type Operator struct {
-	Name   string `cbor:"1,keyasint"`
-	Public []byte `cbor:"2,keyasint"` // DER SubjectPublicKeyInfo: Ed25519 or ECDSA P-256
+	Name string `cbor:"1,keyasint"`
+	// Public is the operator's Ed25519 or ECDSA P-256 public key, as a DER SubjectPublicKeyInfo.
+	Public []byte `cbor:"2,keyasint"`
 }
 
-// Fingerprint identifies the operator.
+// Fingerprint returns the SHA-256 of the operator's public key, which identifies the operator.
 func (o Operator) Fingerprint() dkek.Fingerprint { return FingerprintOf(o.Public) }
 
-// OperatorSet says who may approve, as of one govern number. Every member pins one
-// set in a file of its own.
+// OperatorSet lists the operators of a cluster, and specifies how many of them must approve a ceremony.
+//
+// The sets of a cluster form a chain, in which each set is approved by the operators of the previous
+// one. Every member pins a set on its own disk, and follows the chain from there with
+// [VerifyOperatorChange]. A malicious Raft leader therefore cannot substitute its own operators.
 type OperatorSet struct {
 	Cluster   dkek.ClusterID `cbor:"1,keyasint"`
-	Number    uint64         `cbor:"2,keyasint"` // from 1
-	Approvals int            `cbor:"3,keyasint"` // k: distinct signatures that approve
-	Operators []Operator     `cbor:"4,keyasint"` // ascending by fingerprint
+	Number    uint64         `cbor:"2,keyasint"` // the position in the chain, starting at 1
+	Approvals int            `cbor:"3,keyasint"` // how many distinct operators must sign, also called k
+	Operators []Operator     `cbor:"4,keyasint"` // sorted by fingerprint
 }
 
-// Digest is SHA-256 over "keycustodian v1 operators", 0 and the set's core
-// deterministic CBOR.
+// Digest returns the SHA-256 of "keycustodian v1 operators", a zero byte and the deterministic CBOR
+// encoding of the set.
 func (s OperatorSet) Digest() dkek.Hash {
 	encoded, err := marshalCanonical(&s)
 	if err != nil {
-		return dkek.Hash{} // none of its fields can fail to encode
+		return dkek.Hash{} // not reached: encoding this type cannot fail
 	}
 	return sha256.Sum256(append([]byte("keycustodian v1 operators\x00"), encoded...))
 }
 
-// Find returns the operator with a fingerprint.
-func (s OperatorSet) Find(f dkek.Fingerprint) (Operator, bool) {
-	for _, o := range s.Operators {
-		if o.Fingerprint() == f {
-			return o, true
+// Find returns the operator with the given fingerprint, and reports whether there is one.
+func (s OperatorSet) Find(fingerprint dkek.Fingerprint) (Operator, bool) {
+	for _, operator := range s.Operators {
+		if operator.Fingerprint() == fingerprint {
+			return operator, true
 		}
 	}
 	return Operator{}, false
 }
 
-// Validate refuses a set that could not approve anything, and one whose names or keys
-// are not distinct and in order.
+// Validate returns an [Error] if the set is malformed. A set must have 1 to [MaxOperators] operators,
+// sorted by fingerprint, whose names and keys are valid and distinct. Approvals must be between 1 and
+// the number of operators.
 func (s OperatorSet) Validate() error {
 	if err := s.validate(); err != nil {
 		return err
@@ -55,107 +60,120 @@ func (s OperatorSet) Validate() error {
 	return nil
 }
 
+// validate implements [OperatorSet.Validate].
 func (s OperatorSet) validate() *Error {
 	if len(s.Operators) == 0 || len(s.Operators) > MaxOperators {
 		return refuse(BadRequest, "%d operators: want 1 to %d", len(s.Operators), MaxOperators)
 	}
 	if s.Approvals < 1 || s.Approvals > len(s.Operators) {
-		return refuse(BadRequest, "%s of %s: want 1 to %d", words.Count(s.Approvals, "approval"), words.Count(len(s.Operators), "operator"), len(s.Operators))
+		return refuse(BadRequest, "%s of %s: want 1 to %d",
+			words.Count(s.Approvals, "approval"), words.Count(len(s.Operators), "operator"), len(s.Operators))
 	}
-	names := make(map[string]bool)
-	var last dkek.Fingerprint
-	for i, o := range s.Operators {
-		if err := ValidateName(o.Name); err != nil {
+
+	seenNames := make(map[string]bool)
+	var previous dkek.Fingerprint
+	for i, operator := range s.Operators {
+		if err := ValidateName(operator.Name); err != nil {
 			return err
 		}
-		f, err := validateIdentityKey(o.Public)
+		fingerprint, err := validateIdentityKey(operator.Public)
 		if err != nil {
 			return err
 		}
-		if names[o.Name] || i > 0 && bytes.Compare(last[:], f[:]) >= 0 {
+		if seenNames[operator.Name] || i > 0 && bytes.Compare(previous[:], fingerprint[:]) >= 0 {
 			return refuse(BadRequest, "operators: want distinct names and keys, ascending by fingerprint")
 		}
-		names[o.Name], last = true, f
+		seenNames[operator.Name], previous = true, fingerprint
 	}
 	return nil
 }
 
-// Approval is one operator's signature over the exact bytes of an Open, domain
-// [DomainApproval], or of a [RecoverStatement], domain [DomainRecover].
+// Approval is a signature by one operator or approver. Typically it signs the exact bytes of a
+// [CeremonyRequest] under [DomainApproval], or those of a [RecoverStatement] under [DomainRecover].
+// Denials and signed device commands use the same type, with domains of their own.
 type Approval struct {
-	Operator  dkek.Fingerprint `cbor:"1,keyasint"`
+	Operator  dkek.Fingerprint `cbor:"1,keyasint"` // the signer
 	Signature []byte           `cbor:"2,keyasint"`
 }
 
-// VerifyApprovals checks that an Open, given in the exact bytes that were signed, is
-// approved under a set: the Open names that set, and k distinct operators of the set
-// signed it. A holder calls this with its own pinned set before it gives a share.
-func VerifyApprovals(set OperatorSet, open []byte, approvals []Approval) error {
-	if err := verifyApprovals(set, open, approvals); err != nil {
+// VerifyApprovals verifies that a ceremony request refers to set, and that at least set.Approvals
+// distinct operators of the set have signed it. rawRequest must be the exact bytes that were signed.
+//
+// Before a holder releases its share, it calls VerifyApprovals with the set that it has pinned.
+func VerifyApprovals(set OperatorSet, rawRequest []byte, approvals []Approval) error {
+	if err := verifyApprovals(set, rawRequest, approvals); err != nil {
 		return err
 	}
 	return nil
 }
 
-func verifyApprovals(set OperatorSet, open []byte, approvals []Approval) *Error {
-	o, err := parseCeremonyRequest(open)
+// verifyApprovals implements [VerifyApprovals].
+func verifyApprovals(set OperatorSet, rawRequest []byte, approvals []Approval) *Error {
+	request, err := parseCeremonyRequest(rawRequest)
 	if err != nil {
 		return err
 	}
-	if o.Cluster != set.Cluster || o.Govern != set.Ref() {
-		return refuse(NotAllowed, "ceremony %v was opened under another operator set", o.Ceremony)
+	// request.Govern identifies the operator set under which the request was made.
+	if request.Cluster != set.Cluster || request.Govern != set.Ref() {
+		return refuse(NotAllowed, "ceremony %v was opened under another operator set", request.Ceremony)
 	}
-	return set.verifySignatures(DomainApproval, open, approvals)
+	return set.verifySignatures(DomainApproval, rawRequest, approvals)
 }
 
-// verifySignatures checks that k distinct operators signed a message.
+// verifySignatures verifies that every approval is a valid signature over message by an operator of
+// the set, and that at least s.Approvals distinct operators have signed.
 func (s OperatorSet) verifySignatures(domain Domain, message []byte, approvals []Approval) *Error {
-	seen := make(map[dkek.Fingerprint]bool)
-	for _, a := range approvals {
-		operator, ok := s.Find(a.Operator)
+	signers := make(map[dkek.Fingerprint]bool)
+	for _, approval := range approvals {
+		operator, ok := s.Find(approval.Operator)
 		if !ok {
-			return refuse(NotAllowed, "approval by %v, who is no operator", a.Operator)
+			return refuse(NotAllowed, "approval by %v, who is no operator", approval.Operator)
 		}
-		if err := verifyMessage(operator.Public, domain, message, a.Signature); err != nil {
+		if err := verifyMessage(operator.Public, domain, message, approval.Signature); err != nil {
 			return err
 		}
-		seen[a.Operator] = true
+		signers[approval.Operator] = true
 	}
-	if len(seen) < s.Approvals {
-		return refuse(NotAllowed, "%s, and %d are needed", words.Count(len(seen), "approval"), s.Approvals)
+	if len(signers) < s.Approvals {
+		return refuse(NotAllowed, "%s, and %d are needed", words.Count(len(signers), "approval"), s.Approvals)
 	}
 	return nil
 }
 
-// OperatorSetRef names an operator set.
+// OperatorSetRef identifies an [OperatorSet] by its number and its digest.
 type OperatorSetRef struct {
 	Number uint64    `cbor:"1,keyasint"`
 	Digest dkek.Hash `cbor:"2,keyasint"`
 }
 
-// Ref names the set.
+// Ref returns a reference to the set.
 func (s OperatorSet) Ref() OperatorSetRef {
 	return OperatorSetRef{Number: s.Number, Digest: s.Digest()}
 }
 
-// OperatorSetRecord is one link in the chain of operator sets. Number 1 comes with the cluster; each
-// later set is approved by the set before it. Its change key is Number, 8 bytes big endian.
+// OperatorSetRecord is one link in the chain of operator sets. The first record is created with the
+// cluster. Each approved change of the operators or the policy appends another.
+//
+// An OperatorSetRecord is a row of [TableGoverns]. Its primary key, as reported in [Change.Key], is
+// Number as 8 big-endian bytes.
 type OperatorSetRecord struct {
-	Number    uint64      `cbor:"1,keyasint"`
-	Previous  dkek.Hash   `cbor:"2,keyasint"` // digest of the set before; zero in the first
-	Digest    dkek.Hash   `cbor:"3,keyasint"` // of Set
-	Set       OperatorSet `cbor:"4,keyasint"`
-	Policy    Policy      `cbor:"5,keyasint"`
-	Open      []byte      `cbor:"6,keyasint,omitempty"` // exact bytes
-	Approvals []Approval  `cbor:"7,keyasint,omitempty"`
+	Number   uint64      `cbor:"1,keyasint"` // the same as Set.Number
+	Previous dkek.Hash   `cbor:"2,keyasint"` // the digest of the previous set; zero in the first record
+	Digest   dkek.Hash   `cbor:"3,keyasint"` // the digest of Set
+	Set      OperatorSet `cbor:"4,keyasint"`
+	Policy   Policy      `cbor:"5,keyasint"` // the cluster policy that took effect with Set
+	// Open is the encoded [CeremonyRequest] that proposed Set, and Approvals are the signatures of the
+	// previous set's operators over exactly those bytes. Both are empty in the first record.
+	Open      []byte     `cbor:"6,keyasint,omitempty"`
+	Approvals []Approval `cbor:"7,keyasint,omitempty"`
 }
 
 func (*OperatorSetRecord) table() Table         { return TableGoverns }
 func (r *OperatorSetRecord) primaryKey() string { return uint64Key(r.Number) }
 
-// VerifyOperatorChange follows one link of the chain, from the pinned set to the set that the
-// record's Open proposes. Enough operators of the pinned set must have signed that
-// Open. It trusts nothing else in the record.
+// VerifyOperatorChange verifies that enough operators of the pinned set have signed the request in
+// record, and returns the set that this request proposes. It reads only record.Open and
+// record.Approvals, because the other fields are not signed. On error, it returns pinned.
 func VerifyOperatorChange(pinned OperatorSet, record *OperatorSetRecord) (OperatorSet, error) {
 	next, _, err := verifyOperatorChange(pinned, record.Open, record.Approvals)
 	if err != nil {
@@ -164,20 +182,30 @@ func VerifyOperatorChange(pinned OperatorSet, record *OperatorSetRecord) (Operat
 	return next, nil
 }
 
-func verifyOperatorChange(pinned OperatorSet, open []byte, approvals []Approval) (OperatorSet, *Proposal, *Error) {
-	if err := verifyApprovals(pinned, open, approvals); err != nil {
+// verifyOperatorChange implements [VerifyOperatorChange]. It also returns the request's proposal, which
+// contains the new policy.
+func verifyOperatorChange(
+	pinned OperatorSet, rawRequest []byte, approvals []Approval,
+) (OperatorSet, *Proposal, *Error) {
+	if err := verifyApprovals(pinned, rawRequest, approvals); err != nil {
 		return pinned, nil, err
 	}
-	o, err := parseCeremonyRequest(open)
+	request, err := parseCeremonyRequest(rawRequest)
 	if err != nil {
 		return pinned, nil, err
 	}
-	if o.Kind != CeremonyOperatorChange || o.Proposal == nil {
-		return pinned, nil, refuse(NotAllowed, "ceremony %v does not change the operators", o.Ceremony)
+	if request.Kind != CeremonyOperatorChange || request.Proposal == nil {
+		return pinned, nil, refuse(NotAllowed, "ceremony %v does not change the operators", request.Ceremony)
 	}
-	next := OperatorSet{Cluster: pinned.Cluster, Number: pinned.Number + 1, Approvals: o.Proposal.Approvals, Operators: o.Proposal.Operators}
+
+	next := OperatorSet{
+		Cluster:   pinned.Cluster,
+		Number:    pinned.Number + 1,
+		Approvals: request.Proposal.Approvals,
+		Operators: request.Proposal.Operators,
+	}
 	if err := next.validate(); err != nil {
 		return pinned, nil, err
 	}
-	return next, o.Proposal, nil
+	return next, request.Proposal, nil
 }

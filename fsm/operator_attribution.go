@@ -6,38 +6,51 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// authorsSince is the command version from which rows say who made them.
+// When an operator is removed, the clients that they added and the key deletions that they
+// scheduled remain in effect. So that the remaining operators can review such changes, the rows
+// record who made them, in an [Attribution]. An operator can then either undo a change or take
+// responsibility for it with [Accept]. The join tokens of a removed operator are revoked
+// automatically.
+
+// authorsSince is the first command version in which rows record an [Attribution].
 const authorsSince = 8
 
-// The roles of authors.
+// The values of [Author.Role].
 const (
 	AuthorRoleOperator = "operator"
 	AuthorRoleClient   = "client"
-	AuthorRoleMember   = "member" // for the program that embeds it
+	AuthorRoleMember   = "member" // a member that acts for its host program
 )
 
-// Author is who asked for a command, by the proposing member's word, with the name and role of that time.
+// Author identifies the caller of a command, as reported by the member that proposed the command.
+// Name and Role are those that the caller had when the command was applied.
 type Author struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 	Name        string           `cbor:"2,keyasint"`
 	Role        string           `cbor:"3,keyasint"`
 }
 
-// Attribution says who did something that lasts. Rows from before version 8 have none.
+// Attribution records who made a change. It is nil for changes that were made before command
+// version 8.
 type Attribution struct {
+	// By is the author of the change.
 	By Author `cbor:"1,keyasint"`
-	// AcceptedBy is the operator who let it stand after its author was removed. See [Accept].
+	// AcceptedBy is the operator who took responsibility for the change after its author was
+	// removed, or nil. See [Accept].
 	AcceptedBy *Author `cbor:"2,keyasint,omitempty"`
 }
 
-// ClientActs says who added a client, and who last gave it rights.
+// ClientActs holds the attributions of a client.
 type ClientActs struct {
-	Added   *Attribution `cbor:"1,keyasint,omitempty"`
+	// Added records who added the client.
+	Added *Attribution `cbor:"1,keyasint,omitempty"`
+	// Granted records who last extended the client's access, initially by adding it. Relaxing a
+	// usage limit does not update Granted.
 	Granted *Attribution `cbor:"2,keyasint,omitempty"`
 }
 
-// Operator returns the operator who is responsible for the act: who accepted it, or else who did it.
-// It returns false for a nil act, and for that of a client or a member.
+// Operator returns the operator who is responsible for the change: the one who accepted it, or else
+// its author. The boolean is false if a is nil, or if a client or a member made the change.
 func (a *Attribution) Operator() (Author, bool) {
 	switch {
 	case a == nil:
@@ -48,55 +61,61 @@ func (a *Attribution) Operator() (Author, bool) {
 	return a.By, a.By.Role == AuthorRoleOperator
 }
 
-// ByClient tells whether a client did the act. It returns false for a nil act.
+// ByClient reports whether a client made the change. It returns false if a is nil.
 func (a *Attribution) ByClient() bool { return a != nil && a.By.Role == AuthorRoleClient }
 
-// ByFormerOperator tells whether the operator who is responsible for an act has been removed.
+// ByFormerOperator reports whether the operator who is responsible for a change has since been
+// removed. It returns false if no operator is responsible.
 func (v *View) ByFormerOperator(a *Attribution) bool {
 	author, ok := a.Operator()
 	if !ok {
 		return false
 	}
-	_, still := v.Operator(author.Fingerprint)
-	return !still
+	_, isStillOperator := v.Operator(author.Fingerprint)
+	return !isStillOperator
 }
 
-// callerAttribution returns the caller's act, and nil below the version that records it.
+// callerAttribution returns an attribution to the command's caller, or nil if the cluster's command
+// version does not record attributions.
 func (t *txn) callerAttribution() *Attribution {
 	if t.clusterVersion() < authorsSince {
 		return nil
 	}
-	by := Author{Fingerprint: t.caller()}
-	if o, ok := t.Operator(by.Fingerprint); ok {
-		by.Name, by.Role = o.Name, AuthorRoleOperator
-	} else if c, ok := t.Client(by.Fingerprint); ok {
-		by.Name, by.Role = c.Name, AuthorRoleClient
-	} else if m, ok := t.MemberByFingerprint(by.Fingerprint); ok {
-		by.Name, by.Role = m.Name, AuthorRoleMember
+	author := Author{Fingerprint: t.caller()}
+	if operator, ok := t.Operator(author.Fingerprint); ok {
+		author.Name, author.Role = operator.Name, AuthorRoleOperator
+	} else if client, ok := t.Client(author.Fingerprint); ok {
+		author.Name, author.Role = client.Name, AuthorRoleClient
+	} else if member, ok := t.MemberByFingerprint(author.Fingerprint); ok {
+		author.Name, author.Role = member.Name, AuthorRoleMember
 	}
-	return &Attribution{By: by}
+	return &Attribution{By: author}
 }
 
-// revokeOrphanedTokens removes the join tokens of operators who are removed.
+// revokeOrphanedTokens removes the join tokens whose creator is no longer an operator.
 func (t *txn) revokeOrphanedTokens() {
 	for _, token := range slices.Collect(t.Tokens()) {
 		if t.ByFormerOperator(token.Made) {
 			t.removeRow(token)
-			t.audit("token remove", token.Name, "it was made by "+token.Made.By.Name+", who is no longer an operator", token.auditAttrs())
+			t.audit("token remove", token.Name,
+				"it was made by "+token.Made.By.Name+", who is no longer an operator", token.auditAttrs())
 		}
 	}
 }
 
-// Accept lets a client or a pending deletion of a former operator stand, at an operator's request, who is
-// then responsible for it. It changes no right and no time. Since version 8.
+// Accept is the command with which an operator takes over responsibility for a client or a pending
+// key deletion from a removed operator. It changes only the [Attribution], not the client's
+// permissions or the time of the deletion. It requires command version 8.
 type Accept struct {
-	// Client is the client to accept, unless Key is set.
+	// Client is the client to accept. It must be zero if Key is set.
 	Client dkek.Fingerprint `cbor:"1,keyasint,omitzero"`
-	// Key and Version name the deletion to accept; version 0 means all.
+	// Key and Version identify the key version whose deletion is accepted. Version 0 means all
+	// versions of the key.
 	Key     string `cbor:"2,keyasint,omitempty"`
 	Version uint64 `cbor:"3,keyasint,omitempty"`
 }
 
+// Kind implements [Body].
 func (*Accept) Kind() Kind { return KindAccept }
 
 func (b *Accept) apply(t *txn) (Value, *Error) {
@@ -112,46 +131,60 @@ func (b *Accept) apply(t *txn) (Value, *Error) {
 	return Value{}, refuse(BadRequest, "want a client or a key, not both")
 }
 
+// acceptClient makes the caller responsible for those attributions of the client for which a
+// removed operator is responsible. It fails if there are none.
 func (b *Accept) acceptClient(t *txn) *Error {
 	client, ok := t.Client(b.Client)
 	if !ok {
 		return refuse(NotFound, "no such client")
 	}
-	next := *client
-	next.Acts = ClientActs{Added: t.acceptedAttribution(client.Acts.Added), Granted: t.acceptedAttribution(client.Acts.Granted)}
-	if next.Acts == client.Acts {
+	updated := *client
+	updated.Acts = ClientActs{
+		Added:   t.acceptedAttribution(client.Acts.Added),
+		Granted: t.acceptedAttribution(client.Acts.Granted),
+	}
+	if updated.Acts == client.Acts { // both pointers are unchanged, so there was nothing to accept
 		return refuse(WrongState, "client %s is not from a former operator, or is accepted already", client.Name)
 	}
-	t.putRow(&next)
+	t.putRow(&updated)
 	t.audit("client accept", client.Name, "", client.auditAttrs())
 	return nil
 }
 
+// acceptDeletion makes the caller responsible for the pending deletions of the selected versions for
+// which a removed operator is responsible. It fails if there are none.
 func (b *Accept) acceptDeletion(t *txn) *Error {
 	key, err := t.authoriseAndGetKey(Manage, b.Key)
 	if err != nil {
 		return err
 	}
-	var formers []string
+
+	// updateVersions passes a copy of each selected version, and stores it if the function returns
+	// true. If it stores none, it fails with WrongState.
+	var deletedBy []string
 	_, err = t.updateVersions(key, b.Version, func(v *Version) bool {
-		left := v.State == Pending && t.ByFormerOperator(v.Deleted)
-		if left {
-			formers = append(formers, v.Deleted.By.Name+":"+v.Deleted.By.Fingerprint.String())
+		isOrphaned := v.State == Pending && t.ByFormerOperator(v.Deleted)
+		if isOrphaned {
+			deletedBy = append(deletedBy, v.Deleted.By.Name+":"+v.Deleted.By.Fingerprint.String())
 		}
 		v.Deleted = t.acceptedAttribution(v.Deleted)
-		return left
+		return isOrphaned
 	})
 	if err != nil && err.Code == WrongState {
-		return refuse(WrongState, "%s has no pending deletion from a former operator, or that is accepted already", versionName(b.Key, b.Version))
+		return refuse(WrongState, "%s has no pending deletion from a former operator, or that is accepted already",
+			versionName(b.Key, b.Version))
 	}
 	if err != nil {
 		return err
 	}
-	t.audit("key accept deletion", versionName(b.Key, b.Version), "", newAttrs("deleted_by", slices.Compact(formers)...))
+
+	t.audit("key accept deletion", versionName(b.Key, b.Version), "",
+		newAttrs("deleted_by", slices.Compact(deletedBy)...))
 	return nil
 }
 
-// acceptedAttribution returns a former operator's act as accepted by the caller, and any other act as it is.
+// acceptedAttribution returns a copy of a in which the caller has accepted the change, if a removed
+// operator is responsible for it. Otherwise it returns a itself.
 func (t *txn) acceptedAttribution(a *Attribution) *Attribution {
 	if !t.ByFormerOperator(a) {
 		return a

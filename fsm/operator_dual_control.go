@@ -8,44 +8,60 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
+// Under dual control, a change that grants access or destroys something must first be approved by
+// [OperatorSet.Approvals] operators. [Permit] lists these changes. They take three steps:
+//
+//  1. A node calls [MissingPermit] to find out which permit the caller's command needs.
+//  2. The node opens a ceremony of kind [CeremonyPermit] for that permit, and operators approve it.
+//  3. The command is proposed. [txn.applyUnderDualControl] finds the approved ceremony and closes it,
+//     so that each permit is used only once.
+//
+// A signed device command, such as a wipe, is not applied through the log. The device's node consumes
+// the permit for it with a [PermitUsed] command.
+
 // dualControlSince is the first command version that has [Policy.DualControl].
 const dualControlSince = 8
 
-// DualControl tells whether the policy in force has that setting.
+// DualControl reports whether the cluster's current policy enables dual control.
 func (v *View) DualControl() bool {
 	cluster, ok := v.Cluster()
 	return ok && cluster.Policy.DualControl
 }
 
-// applyUnderDualControl applies the body, and refuses it if it has done what k operators must approve,
-// unless a ceremony permits the caller just that. It ends that ceremony.
+// applyUnderDualControl applies the command, and then consumes a permit for each of its changes that
+// needs one. If a permit is missing, it returns an error with the code [Unapproved], which causes the
+// transaction's writes to be discarded, and saves the permit for [MissingPermit].
 func (t *txn) applyUnderDualControl() (Value, *Error) {
 	value, err := t.command.Body.apply(t)
 	if err != nil {
 		return Value{}, err
 	}
-	for _, asked := range t.requiredPermits() {
-		c := t.Permitting(asked, t.now)
-		if c == nil {
-			t.missingPermit = asked
-			return Value{}, refuse(Unapproved, "dual control: to %s needs the approval of %s", asked, words.Count(t.cluster().Operators.Approvals, "operator"))
+	for _, permit := range t.requiredPermits() {
+		ceremony := t.Permitting(permit, t.now)
+		if ceremony == nil {
+			t.missingPermit = permit
+			return Value{}, refuse(Unapproved, "dual control: to %s needs the approval of %s",
+				permit, words.Count(t.cluster().Operators.Approvals, "operator"))
 		}
-		t.closeCeremony(c, OutcomeSuccess, "")
+		t.closeCeremony(ceremony, OutcomeSuccess, "")
 	}
 	return value, nil
 }
 
-// requiredPermits returns what the command has done that needs approvals. It looks at the rows of
-// clients and tokens, and not at the kind, so that no command that writes them is overlooked.
-func (t *txn) requiredPermits() (needed []*Permit) {
-	by := t.caller()
+// requiredPermits returns the permits that the command needs. It must be called after the command has
+// been applied successfully.
+func (t *txn) requiredPermits() (permits []*Permit) {
+	caller := t.caller()
+
+	// Grants of access are detected from the rows that were written and not from the kind of command,
+	// so that no command which writes a client or a join token can be overlooked.
 	for _, change := range t.changes {
 		switch {
 		case change.Removed:
 		case change.Table == TableClients:
-			f := dkek.Fingerprint(change.Key)
-			if had, has := t.before.clientPermissions(f), t.clientPermissions(f); has != nil && !has.isSubsetOf(had) {
-				needed = append(needed, &Permit{By: by, Client: has.forPermit(t.command.Body), Before: had})
+			fingerprint := dkek.Fingerprint(change.Key)
+			if before, after := t.before.clientPermissions(fingerprint), t.clientPermissions(fingerprint); after != nil && !after.isSubsetOf(before) {
+				permits = append(permits, &Permit{By: caller, Client: after.forPermit(t.command.Body), Before: before})
 			}
 		case change.Table == TableTokens:
 			if token, ok := t.Token(dkek.Fingerprint(change.Key)); ok {
@@ -53,162 +69,184 @@ func (t *txn) requiredPermits() (needed []*Permit) {
 				if token.Name != DefaultTokenName(token.Fingerprint) {
 					terms.Name = token.Name
 				}
-				needed = append(needed, &Permit{By: by, Token: terms})
+				permits = append(permits, &Permit{By: caller, Token: terms})
 			}
 		}
 	}
+
 	body := t.command.Body
-	if reasoned, ok := body.(*KeyReasoned); ok {
-		body = reasoned.Inner()
+	if wrapper, ok := body.(*KeyReasoned); ok {
+		body = wrapper.Inner() // the wrapper only adds a reason for the audit record
 	}
+	// Deleting a key needs a permit if the waiting period is shorter than the policy's. An After of 0
+	// selects the policy's period.
 	if b, ok := body.(*KeyDelete); ok && b.After != 0 && b.After < t.cluster().Policy.DeleteTime().Milliseconds() {
 		key, _ := t.Key(b.Name)
-		use := b.Operation(key, by)
-		use.Workload = t.command.Workload
-		needed = append(needed, &Permit{By: by, Delete: use})
+		deletion := b.Operation(key, caller)
+		deletion.Workload = t.command.Workload
+		permits = append(permits, &Permit{By: caller, Delete: deletion})
 	}
+	// Removing a member needs a permit if the command accepts that too few good shares may remain.
 	if b, ok := body.(*MemberRemove); ok && b.AcceptLoss {
-		m, _ := t.before.Member(b.Node)
-		needed = append(needed, &Permit{By: by, Remove: &RemoveTerms{Node: m.ID, Name: m.Name}})
+		member, _ := t.before.Member(b.Node)
+		permits = append(permits, &Permit{By: caller, Remove: &RemoveTerms{Node: member.ID, Name: member.Name}})
 	}
-	return needed
+	return permits
 }
 
-// Permitting returns the approved ceremony that permits a change at this log time, or nil.
-func (v *View) Permitting(asked *Permit, now int64) *Ceremony {
-	for c := range v.OpenCeremonies() {
-		if c.Kind != CeremonyPermit || !c.Live(now) {
+// Permitting returns an open ceremony that covers the requested permit, is approved, and has not
+// expired by the log time now. It returns nil if there is none.
+func (v *View) Permitting(requested *Permit, now int64) *Ceremony {
+	for ceremony := range v.OpenCeremonies() {
+		if ceremony.Kind != CeremonyPermit || !ceremony.Live(now) {
 			continue
 		}
-		if o, err := parseCeremonyRequest(c.Open); err == nil && o.Permit.Covers(asked) {
-			return c
+		if request, err := parseCeremonyRequest(ceremony.Open); err == nil && request.Permit.Covers(requested) {
+			return ceremony
 		}
 	}
 	return nil
 }
 
-// MissingPermit returns the permit without which dual control refuses a stamped command in this state. It returns
-// nil if the command is accepted, was answered before, or is refused for another reason.
-func MissingPermit(v *View, c Command) *Permit {
-	if c.Body == nil || !v.DualControl() {
+// MissingPermit returns the permit that operators must approve before the command can succeed in v.
+// The command's Time must be set. The result is nil if the command would succeed, if it would fail for
+// another reason, or if v already has a result for its request ID.
+func MissingPermit(v *View, command Command) *Permit {
+	if command.Body == nil || !v.DualControl() {
 		return nil
 	}
-	return dryRun(v, c).missingPermit
+	return dryRun(v, command).missingPermit
 }
 
-// dryRun applies a command without a commit, unless it was answered before.
-func dryRun(v *View, c Command) *txn {
-	t := newTxn(v, v.Index()+1, c)
-	if _, repeated := t.previousResult(); !repeated {
-		t.checkAndApply()
+// dryRun applies a command in a new transaction, which it returns for inspection without committing
+// it. If v already has a result for the command's request ID, the command is not applied.
+func dryRun(v *View, command Command) *txn {
+	t := newTxn(v, v.Index()+1, command)
+	if _, isRepeated := t.previousResult(); !isRepeated {
+		t.checkAndApply() // callers need only what this records in t, not the result
 	}
 	return t
 }
 
-// checkPermitRequest checks that the caller may make the change but for the approvals. Each operator has room
-// that nobody else can take, and none of these ceremonies takes the room of another kind.
-func (t *txn) checkPermitRequest(o *CeremonyRequest, _ *Ceremony) *Error {
-	p := o.Permit
-	_, operator := t.Operator(p.By)
+// checkPermitRequest checks whether a ceremony of kind [CeremonyPermit] may be opened. Any caller who
+// may manage a key can request a permit to delete it early. All other permits are for operators.
+func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
+	permit := request.Permit
+	_, isOperator := t.Operator(permit.By)
 	switch {
-	case p.Delete != nil:
-		if err := t.authorise(p.By, Manage, p.Delete.Name); err != nil {
+	case permit.Delete != nil:
+		if err := t.authorise(permit.By, Manage, permit.Delete.Name); err != nil {
 			return err
 		}
-		if err := t.requireWorkload(p.Delete); err != nil {
+		if err := t.requireWorkload(permit.Delete); err != nil {
 			return err
 		}
-	case !operator:
-		return refuse(NotAllowed, "only an operator may %s", p)
+	case !isOperator:
+		return refuse(NotAllowed, "only an operator may %s", permit)
 	}
-	own, others := 0, 0
-	for _, c := range t.listOpenCeremonies() {
-		if c.Kind != CeremonyPermit || t.now > c.Expires {
+
+	// Refuse a duplicate, and enforce the quotas. Each operator has a quota that nobody else can
+	// exhaust, and these ceremonies do not count against the quotas of other kinds.
+	byRequester, byNonOperators := 0, 0
+	for _, ceremony := range t.listOpenCeremonies() {
+		if ceremony.Kind != CeremonyPermit || t.now > ceremony.Expires {
 			continue
 		}
-		other, err := parseCeremonyRequest(c.Open)
+		other, err := parseCeremonyRequest(ceremony.Open)
 		if err != nil {
 			continue
 		}
-		if other.Permit.Covers(p) {
-			return refuse(Exists, "ceremony %v asks for the same", c.ID)
+		if other.Permit.Covers(permit) {
+			return refuse(Exists, "ceremony %v asks for the same", ceremony.ID)
 		}
-		if other.Permit.By == p.By {
-			own++
+		if other.Permit.By == permit.By {
+			byRequester++
 		}
 		if _, ok := t.Operator(other.Permit.By); !ok {
-			others++
+			byNonOperators++
 		}
 	}
-	if own >= MaxOpenPermitsPerCaller || !operator && others >= MaxOpenNonOperatorPermits {
-		return refuse(TooMany, "%d changes can wait for approval for one caller, and %d for all who are not operators: make or deny some",
+	if byRequester >= MaxOpenPermitsPerCaller || !isOperator && byNonOperators >= MaxOpenNonOperatorPermits {
+		return refuse(TooMany,
+			"%d changes can wait for approval for one caller, and %d for all who are not operators: make or deny some",
 			MaxOpenPermitsPerCaller, MaxOpenNonOperatorPermits)
 	}
 	return nil
 }
 
-// checkEndsDualControl refuses a proposal that turns dual control off without saying so. Its author and its
-// approvers may have programs that do not know the setting.
-func (t *txn) checkEndsDualControl(p *Proposal) *Error {
-	if ends := t.DualControl() && !p.Policy.DualControl; ends != p.EndsDualControl {
+// checkEndsDualControl checks that a proposal sets [Proposal.EndsDualControl] if and only if it turns
+// dual control off. A proposal replaces the whole policy, so without this flag, operators whose
+// programs do not know the setting could propose and approve turning it off without noticing.
+func (t *txn) checkEndsDualControl(proposal *Proposal) *Error {
+	if turnsOff := t.DualControl() && !proposal.Policy.DualControl; turnsOff != proposal.EndsDualControl {
 		return refuse(BadRequest, "a proposal sets EndsDualControl if it turns dual control off, and only then")
 	}
 	return nil
 }
 
-// onDualControlEnabled takes back what one operator may have prepared: join tokens end, and pending deletions
-// get the policy's wait from now on.
+// onDualControlEnabled is called when a policy change turns dual control on. It undoes what a single
+// operator may have prepared beforehand: it revokes all join tokens, and postpones pending deletions
+// so that each has at least the policy's full waiting period left.
 func (t *txn) onDualControlEnabled() {
+	// Trimming the table to 0 rows removes every token. The function is called for each of them.
 	t.trimTable(TableTokens, byPrimaryKey, 0, func(r row) bool {
 		t.audit("token remove", r.(*Token).Name, "dual control was turned on", r.(*Token).auditAttrs())
 		return true
 	})
+
 	wait := t.cluster().Policy.DeleteTime()
-	var sooner []Version
-	for v := range t.PendingVersions() {
-		if v.DeleteAfter < t.now+wait.Milliseconds() {
-			sooner = append(sooner, *v)
+	var postponed []Version
+	for version := range t.PendingVersions() {
+		if version.DeleteAfter < t.now+wait.Milliseconds() {
+			postponed = append(postponed, *version)
 		}
 	}
-	for _, v := range sooner {
-		v.DeleteAfter = t.now + wait.Milliseconds()
-		t.putRow(&v)
+	for _, version := range postponed {
+		version.DeleteAfter = t.now + wait.Milliseconds()
+		t.putRow(&version)
 	}
-	t.audit("dual control on", t.cluster().Name, fmt.Sprintf("%s postponed to %d s from now", words.Count(len(sooner), "deletion"), wait/time.Second),
-		newAttrs("postponed", formatInt(len(sooner))).with("due", formatUnixMilli(t.now+wait.Milliseconds())))
+
+	t.audit("dual control on", t.cluster().Name,
+		fmt.Sprintf("%s postponed to %d s from now", words.Count(len(postponed), "deletion"), wait/time.Second),
+		newAttrs("postponed", formatInt(len(postponed))).with("due", formatUnixMilli(t.now+wait.Milliseconds())))
 }
 
-// PermitUsed records that a node is about to carry out an approved order about its own device, and ends
-// the ceremony. Since version 8.
+// PermitUsed is the command with which a node consumes the permit for a signed device command
+// ([DeviceStatement]), just before it executes that command on its own device. It closes the permit's
+// ceremony, and requires command version 8.
 type PermitUsed struct {
 	Ceremony CeremonyID `cbor:"1,keyasint"`
 }
 
+// Kind implements [Body].
 func (*PermitUsed) Kind() Kind { return KindPermitUsed }
 
 func (b *PermitUsed) apply(t *txn) (Value, *Error) {
-	c, err := t.requireLiveCeremony(b.Ceremony)
+	ceremony, err := t.requireLiveCeremony(b.Ceremony) // open, approved and not expired
 	if err != nil {
 		return Value{}, err
 	}
-	o, err := parseCeremonyRequest(c.Open)
+	request, err := parseCeremonyRequest(ceremony.Open)
 	if err != nil {
 		return Value{}, err
 	}
-	if o.Permit == nil || o.Permit.Device == nil {
-		return Value{}, refuse(BadRequest, "ceremony %v permits no order about a device", c.ID)
+	if request.Permit == nil || request.Permit.Device == nil {
+		return Value{}, refuse(BadRequest, "ceremony %v permits no order about a device", ceremony.ID)
 	}
-	if err := t.requireNode(o.Permit.Device.Node); err != nil {
+	if err := t.requireNode(request.Permit.Device.Node); err != nil {
 		return Value{}, err
 	}
-	t.closeCeremony(c, OutcomeSuccess, t.proposer().Name+" is about to "+o.Permit.String())
+	t.closeCeremony(ceremony, OutcomeSuccess, t.proposer().Name+" is about to "+request.Permit.String())
 	return Value{}, nil
 }
 
-// isInitTooNew tells whether a command is an Init in a cluster below its first version. Older
-// builds cannot decode it, so all builds skip it.
+// isInitTooNew reports whether the command is an [Init] for a cluster that already exists, with a
+// setting such as dual control that the cluster's command version does not support.
+//
+// Older builds cannot decode such a log entry and skip it. Newer builds must skip it too, because
+// recording a refusal would make their state diverge.
 func (t *txn) isInitTooNew() bool {
-	b, ok := t.command.Body.(*Init)
-	_, exists := t.Cluster()
-	return ok && exists && t.clusterVersion() < b.initialCommandVersion()
+	body, isInit := t.command.Body.(*Init)
+	_, clusterExists := t.Cluster()
+	return isInit && clusterExists && t.clusterVersion() < body.initialCommandVersion()
 }

@@ -9,77 +9,110 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Permit is the one change that a ceremony of kind [CeremonyPermit] permits, once, until the
-// ceremony expires. Exactly one of Client, Token, Delete, Device and Remove is set.
+// Permit describes a change that operators must approve under dual control. It is the content of a
+// ceremony of kind [CeremonyPermit]. Once that ceremony is approved, the requester may make the change
+// one time, before the ceremony expires.
+//
+// Exactly one of Client, Token, Delete, Device and Remove is set.
 type Permit struct {
-	// By is the fingerprint of the only caller who may make the change: the one who asked.
+	// By is the fingerprint of the requester, who is the only caller that may make the change.
 	By dkek.Fingerprint `cbor:"1,keyasint"`
-	// Client is a client as it is after the change. Before is what it has now, and nil if it is new.
+
+	// Client permits adding a client or extending its access. It holds the permissions after the
+	// change. Before holds the current permissions, and is nil for a new client. If those are changed
+	// in the meantime, the permit no longer applies.
 	Client *ClientPermissions `cbor:"2,keyasint,omitempty"`
 	Before *ClientPermissions `cbor:"3,keyasint,omitempty"`
-	Token  *TokenTerms        `cbor:"4,keyasint,omitempty"`
-	// Delete is a deletion sooner than the policy's wait, as [Key.Change] returns it.
-	Delete *KeyUse      `cbor:"5,keyasint,omitempty"`
+
+	// Token permits creating a join token.
+	Token *TokenTerms `cbor:"4,keyasint,omitempty"`
+
+	// Delete permits deleting a key with a shorter waiting period than the policy's. See
+	// [KeyDelete.Operation].
+	Delete *KeyUse `cbor:"5,keyasint,omitempty"`
+
+	// Device permits wiping a device, or deleting a quarantined object from it.
 	Device *DeviceTerms `cbor:"6,keyasint,omitempty"`
-	Remove *RemoveTerms `cbor:"7,keyasint,omitempty"` // since version 11
+
+	// Remove permits removing a member even if too few good shares remain. It requires command
+	// version 11.
+	Remove *RemoveTerms `cbor:"7,keyasint,omitempty"`
 }
 
-// RemoveTerms name the member of a [MemberRemove] that accepts the loss of a needed share.
+// RemoveTerms identifies the member that a [MemberRemove] command with AcceptLoss may remove.
 type RemoveTerms struct {
 	Node dkek.NodeID `cbor:"1,keyasint"`
 	Name string      `cbor:"2,keyasint"`
 }
 
-// TokenTerms describe a join token. They leave out its fingerprint, so that the caller need not keep a
-// secret while the operators decide.
+// TokenTerms describes the join token that a permit allows. It omits the token's fingerprint, so that
+// the requester need not store the token's secret while the operators decide.
 type TokenTerms struct {
-	Name    string `cbor:"1,keyasint,omitempty"` // empty: [DefaultTokenName] of its fingerprint
-	Seconds int64  `cbor:"2,keyasint"`           // for which it works, give or take tokenTTLTolerance
+	// Name is the token's name, or empty if the token has its [DefaultTokenName].
+	Name string `cbor:"1,keyasint,omitempty"`
+	// Seconds is the token's lifetime. The actual lifetime may differ by up to tokenTTLTolerance.
+	Seconds int64 `cbor:"2,keyasint"`
 }
 
-// tokenTTLTolerance allows for the time between a request and its stamp.
+// tokenTTLTolerance is how much a join token's lifetime may differ from the approved one. A command
+// specifies an absolute expiry, so the lifetime depends on how long the command takes to reach the
+// leader, which assigns its time.
 const tokenTTLTolerance = time.Minute
 
-// DefaultTokenName is the name of a token that was given none.
-func DefaultTokenName(f dkek.Fingerprint) string { return "token-" + f.String()[:8] }
-
-// DeviceTerms are those fields of a [DeviceStatement] that say what is destroyed.
-type DeviceTerms struct {
-	Node   dkek.NodeID `cbor:"1,keyasint"`
-	Kind   string      `cbor:"2,keyasint"`
-	Serial string      `cbor:"3,keyasint"`
-	Act    DeviceAct   `cbor:"4,keyasint"` // ActWipe or ActDelete
-	Slot   uint32      `cbor:"5,keyasint,omitempty"`
+// DefaultTokenName returns the name of a join token whose creator did not choose one.
+func DefaultTokenName(fingerprint dkek.Fingerprint) string {
+	return "token-" + fingerprint.String()[:8]
 }
 
-// Permit returns what an operator's order needs under dual control, or nil if it destroys nothing.
-func (s *DeviceStatement) Permit(by dkek.Fingerprint) *Permit {
+// DeviceTerms holds the fields of a signed device command ([DeviceStatement]) that specify what the
+// command destroys.
+type DeviceTerms struct {
+	Node   dkek.NodeID `cbor:"1,keyasint"`           // the node that owns the device
+	Kind   string      `cbor:"2,keyasint"`           // the kind of device
+	Serial string      `cbor:"3,keyasint"`           // the device's serial number
+	Act    DeviceAct   `cbor:"4,keyasint"`           // the action: ActWipe or ActDelete
+	Slot   uint32      `cbor:"5,keyasint,omitempty"` // for ActDelete, the slot of the object
+}
+
+// Permit returns the permit that the given operator needs for this device command under dual control.
+// It returns nil for [ActAdopt], which destroys nothing.
+func (s *DeviceStatement) Permit(operator dkek.Fingerprint) *Permit {
 	if s.Act == ActAdopt {
 		return nil
 	}
-	return &Permit{By: by, Device: &DeviceTerms{Node: s.Node, Kind: s.DeviceKind, Serial: s.DeviceSerial, Act: s.Act, Slot: s.Slot}}
+	return &Permit{
+		By:     operator,
+		Device: &DeviceTerms{Node: s.Node, Kind: s.DeviceKind, Serial: s.DeviceSerial, Act: s.Act, Slot: s.Slot},
+	}
 }
 
-// Covers reports whether an approval of p permits what is asked for. A nil p permits nothing.
-func (p *Permit) Covers(asked *Permit) bool {
+// Covers reports whether an approval of p allows the requested change. It returns false if p is nil.
+//
+// The two permits must be identical, with two exceptions. The lifetimes of a join token may differ by
+// up to a minute, and the workload of a deletion need only be covered by the approved [Workload].
+func (p *Permit) Covers(requested *Permit) bool {
 	if p == nil {
 		return false
 	}
-	same := *asked
-	if p.Token != nil && asked.Token != nil && (time.Duration(p.Token.Seconds-asked.Token.Seconds)*time.Second).Abs() <= tokenTTLTolerance {
-		same.Token = &TokenTerms{Name: asked.Token.Name, Seconds: p.Token.Seconds}
+
+	// Remove the allowed differences from a copy of requested, and then compare the encodings.
+	normalised := *requested
+	if p.Token != nil && requested.Token != nil &&
+		(time.Duration(p.Token.Seconds-requested.Token.Seconds)*time.Second).Abs() <= tokenTTLTolerance {
+		normalised.Token = &TokenTerms{Name: requested.Token.Name, Seconds: p.Token.Seconds}
 	}
-	if p.Delete != nil && asked.Delete != nil && p.Delete.Workload.covers(asked.Delete.Workload) {
-		deletion := *asked.Delete
+	if p.Delete != nil && requested.Delete != nil && p.Delete.Workload.covers(requested.Delete.Workload) {
+		deletion := *requested.Delete
 		deletion.Workload = p.Delete.Workload
-		same.Delete = &deletion
+		normalised.Delete = &deletion
 	}
-	x, _ := marshalCanonical(p) // none of its fields can fail to encode
-	y, _ := marshalCanonical(&same)
-	return bytes.Equal(x, y)
+	approvedBytes, _ := marshalCanonical(p) // encoding this type cannot fail
+	requestedBytes, _ := marshalCanonical(&normalised)
+	return bytes.Equal(approvedBytes, requestedBytes)
 }
 
-// String names the change in a few words, such as "add client ci".
+// String describes the change as a short verb phrase, such as "add client ci". The text is stored in
+// the replicated state, for example in errors, so it must not change.
 func (p *Permit) String() string {
 	switch {
 	case p.Client != nil && p.Before == nil:
@@ -95,7 +128,7 @@ func (p *Permit) String() string {
 		return "delete key " + p.Delete.Ref() + " sooner than the policy's wait"
 	case p.Remove != nil:
 		return "remove member " + p.Remove.Name + " even if too few good shares remain"
-	case p.Device == nil:
+	case p.Device == nil: // no change is set, so the permit is invalid
 		return "change nothing"
 	case p.Device.Act == ActWipe:
 		return "wipe device " + p.Device.Serial
@@ -103,17 +136,20 @@ func (p *Permit) String() string {
 	return fmt.Sprintf("delete the object in slot %d of device %s", p.Device.Slot, p.Device.Serial)
 }
 
+// validate checks that the permit describes exactly one change, and that the change is well formed at
+// the given command version.
 func (p *Permit) validate(version uint64) *Error {
-	changes := 0
-	for _, set := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil} {
-		if set {
-			changes++
+	changeCount := 0
+	for _, isSet := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil} {
+		if isSet {
+			changeCount++
 		}
 	}
 	switch {
-	case changes != 1 || p.Before != nil && p.Client == nil:
+	case changeCount != 1 || p.Before != nil && p.Client == nil:
 		return refuse(BadRequest, "a ceremony permits one change")
 	case p.Client != nil:
+		// Before is either nil, which is valid, or describes a client that is not new.
 		if err := p.Before.validate(version, false); err != nil {
 			return err
 		}

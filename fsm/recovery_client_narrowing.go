@@ -9,109 +9,144 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Encode returns the deterministic CBOR of the client's row.
+// Restoring a backup would undo every restriction that operators have placed on a client since the
+// backup was made. It would also bring back the JWT issuer keys that a login had at that time, which
+// may have been replaced because they were stolen.
+//
+// To prevent this, each node saves the latest row of every client in a local file. A restore then
+// narrows each client in the backup: it reduces the client's access to what both the backup and the
+// later row allow.
+
+// Encode returns the deterministic CBOR encoding of the client's row, which is the form in which
+// [Backup.WithNarrowedClients] takes later rows.
 func (c *Client) Encode() []byte {
-	encoded, _ := marshalCanonical(c) // none of its fields can fail to encode
+	encoded, _ := marshalCanonical(c) // encoding this type cannot fail
 	return encoded
 }
 
-// NarrowedClient describes how a client of a backup is restricted to match a later row of the same client.
+// NarrowedClient describes how narrowing changes one client.
 type NarrowedClient struct {
-	Name   string
-	Change string // for people: the new and the previous values, or why the client is removed
-	Later  []byte // the later row
-	// Widens is set if the client may be able to do something that it cannot do in the backup, because it gets other
-	// issuer keys, or a limit replaces one that is not comparable. Later must then come from a trusted source.
+	// Name is the client's name.
+	Name string
+	// Change is a description for the user. It lists the new and the previous values, or explains why
+	// the client is removed.
+	Change string
+	// Later is the encoded later row that caused the change.
+	Later []byte
+	// Widens is set if the client may gain access that it does not have in the backup. That happens if
+	// it gets different issuer keys, or if one of its limits is dropped or replaced by one that is not
+	// at least as strict. The caller must then make sure that Later comes from a trusted source.
 	Widens bool
 }
 
-// NarrowedClients reports what [Backup.WithNarrowedClients] would change in this state.
-func (v *View) NarrowedClients(later [][]byte) []NarrowedClient {
-	return newTxn(v, v.Index(), Command{}).narrowClients(later)
+// NarrowedClients returns the changes that [Backup.WithNarrowedClients] would make to the clients in
+// v. It does not modify v.
+func (v *View) NarrowedClients(laterRows [][]byte) []NarrowedClient {
+	return newTxn(v, v.Index(), Command{}).narrowClients(laterRows) // the transaction is discarded
 }
 
-// WithNarrowedClients returns a copy of the backup in which no client is allowed more than by its row in later. The
-// rows are from [Client.Encode]. A login also gets the issuer keys of that row. A client is removed if it has no
-// permission left, or if the backup's command version cannot express the result. Rows that are malformed, or whose
-// client is not in the backup, are skipped. by is the node that restores, for the audit.
-func (b *Backup) WithNarrowedClients(later [][]byte, by dkek.NodeID) (*Backup, []NarrowedClient) {
-	t := b.newTxnAs(by)
-	narrowed := t.narrowClients(later)
+// WithNarrowedClients returns a copy of the backup in which each client is narrowed to its row in
+// laterRows, and a description of each change. A login also gets the issuer keys of its later row. The
+// audit records attribute the changes to restoringNode.
+//
+// The rows must be encoded by [Client.Encode]. Rows that cannot be decoded, or whose client is not in
+// the backup, are skipped. A client is removed if it would have no permissions left, if the result is
+// invalid, or if the backup's command version cannot represent the result.
+func (b *Backup) WithNarrowedClients(laterRows [][]byte, restoringNode dkek.NodeID) (*Backup, []NarrowedClient) {
+	t := b.newTxnAs(restoringNode)
+	narrowed := t.narrowClients(laterRows)
 	return b.withCommitted(t), narrowed
 }
 
-func (t *txn) narrowClients(rows [][]byte) (narrowed []NarrowedClient) {
-	for _, encoded := range rows {
+// narrowClients narrows or removes clients as described for [Backup.WithNarrowedClients], and writes an
+// audit record for each change.
+func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
+	for _, encoded := range laterRows {
 		var later Client
 		if unmarshalCanonical(encoded, &later) != nil {
 			continue
 		}
-		c, ok := t.Client(later.Fingerprint)
+		client, ok := t.Client(later.Fingerprint)
 		if !ok {
 			continue
 		}
-		next, err := c.narrowedTo(&t.View, &later)
+
+		updated, err := client.narrowedTo(&t.View, &later)
 		if err != nil {
-			t.removeClient(c, "it was changed after the backup")
+			t.removeClient(client, "it was changed after the backup")
 			narrowed = append(narrowed, NarrowedClient{
-				Name: c.Name, Change: "it is removed, because " + err.Message, Later: encoded,
+				Name:   client.Name,
+				Change: "it is removed, because " + err.Message,
+				Later:  encoded,
 			})
-		} else if next != c {
-			t.putRow(next)
-			previous := append(c.permissionAttrs(), c.Login.auditAttrs()...).withFormerPrefix()
-			t.audit("client set", c.Name, "it was changed after the backup", next.auditAttrs(), previous)
+		} else if updated != client {
+			t.putRow(updated)
+			previousAttrs := append(client.permissionAttrs(), client.Login.auditAttrs()...).withFormerPrefix()
+			t.audit("client set", client.Name, "it was changed after the backup", updated.auditAttrs(), previousAttrs)
 			narrowed = append(narrowed, NarrowedClient{
-				Name: c.Name, Change: describeAttrChanges(c.auditAttrs(), next.auditAttrs()), Later: encoded,
-				Widens: !c.Login.hasSameIssuerKeys(next.Login) || !limitsAtLeastAsStrict(next.Limits, c.Limits),
+				Name:   client.Name,
+				Change: describeAttrChanges(client.auditAttrs(), updated.auditAttrs()),
+				Later:  encoded,
+				Widens: !client.Login.hasSameIssuerKeys(updated.Login) || !limitsAtLeastAsStrict(updated.Limits, client.Limits),
 			})
 		}
 	}
 	return narrowed
 }
 
-// narrowedTo returns a copy of c with the permissions that both c and later have, and with the issuer keys of later.
-// It returns c itself if that changes nothing. The result is validated like a command's, because later comes from an
-// unsigned file.
+// narrowedTo returns a copy of c with the permissions that c and later have in common, and with the
+// issuer keys of later. It returns c itself if that changes nothing. An error means that the client
+// cannot be narrowed and must be removed.
 func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
-	next := *c
-	next.Verbs &= later.Verbs
+	narrowed := *c
+	narrowed.Verbs &= later.Verbs
 	if (&Client{Prefixes: c.Prefixes}).hasAccessBeyond(&Client{Prefixes: later.Prefixes}) {
-		next.Prefixes = intersectPrefixes(c.Prefixes, later.Prefixes)
+		narrowed.Prefixes = intersectPrefixes(c.Prefixes, later.Prefixes)
 	}
+	// Use the earlier expiry. An Ends of zero means that the client never expires.
 	if later.Ends != 0 && (c.Ends == 0 || later.Ends < c.Ends) {
-		next.Ends, next.EndSet = later.Ends, later.EndSet
+		narrowed.Ends, narrowed.EndSet = later.Ends, later.EndSet
 	}
 	if !limitsAtLeastAsStrict(c.Limits, later.Limits) {
-		next.Limits = stricterLimits(c.Limits, later.Limits)
+		narrowed.Limits = stricterLimits(c.Limits, later.Limits)
 	}
 	if change := c.Login.narrowingChange(later.Login); change != nil {
-		if err := next.applyLoginChange(v, change); err != nil {
+		if err := narrowed.applyLoginChange(v, change); err != nil {
 			return nil, err
 		}
 	}
+
 	switch {
-	case c.Role != later.Role || (c.Role == RoleUser && (next.Verbs == 0 || len(next.Prefixes) == 0)):
+	case c.Role != later.Role || (c.Role == RoleUser && (narrowed.Verbs == 0 || len(narrowed.Prefixes) == 0)):
 		return nil, refuse(Conflict, "it has lost all permissions that it has in the backup")
-	case slices.Equal(next.Encode(), c.Encode()):
+	case slices.Equal(narrowed.Encode(), c.Encode()):
 		return c, nil
-	case next.minVersion() > v.clusterVersion():
+	case narrowed.minVersion() > v.clusterVersion():
 		return nil, refuse(WrongState, "its change needs a newer command version than the backup has")
 	}
-	add := ClientAdd{
-		Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public,
-		Prefixes: next.Prefixes, Verbs: next.Verbs, Ends: next.Ends,
+
+	// The later row comes from an unsigned file, so the result is validated like a command.
+	equivalentAdd := ClientAdd{
+		Name:        c.Name,
+		Fingerprint: c.Fingerprint,
+		Role:        c.Role,
+		Public:      c.Public,
+		Prefixes:    narrowed.Prefixes,
+		Verbs:       narrowed.Verbs,
+		Ends:        narrowed.Ends,
 	}
-	err := add.validate(v.clusterVersion())
-	for _, l := range next.Limits {
-		err = cmp.Or(err, l.validate(v.clusterVersion()))
+	err := equivalentAdd.validate(v.clusterVersion())
+	for _, limit := range narrowed.Limits {
+		err = cmp.Or(err, limit.validate(v.clusterVersion()))
 	}
-	return &next, err
+	return &narrowed, err
 }
 
-// minVersion returns the first command version that has all the fields which a narrowing can set.
+// minVersion returns the lowest command version that supports the client's changed login, expiry and
+// limits. It considers only these fields, because they are the ones that narrowing can introduce.
 func (c *Client) minVersion() uint64 {
 	switch {
-	case c.FirstLogin != nil:
+	case c.FirstLogin != nil: // the login binding has been changed
 		return LoginOptionsSince
 	case c.Ends != 0:
 		return ClientAuthSince
@@ -121,7 +156,8 @@ func (c *Client) minVersion() uint64 {
 	return 1
 }
 
-// intersectPrefixes returns the prefixes that match exactly the key names which both lists match.
+// intersectPrefixes returns a sorted list of distinct prefixes that matches exactly those key names
+// which both a and b match. For example, the intersection of "db/" and "db/eu/" is "db/eu/".
 func intersectPrefixes(a, b []string) []string {
 	covers := func(list []string, prefix string) bool {
 		return slices.ContainsFunc(list, func(p string) bool { return strings.HasPrefix(prefix, p) })
@@ -130,21 +166,26 @@ func intersectPrefixes(a, b []string) []string {
 	return slices.Compact(slices.Sorted(slices.Values(common)))
 }
 
-// stricterLimits returns the limits of both lists. Of two limits on the same keys, the later one wins unless the old
-// one is at least as strict. If there are too many, only the later limits remain.
+// stricterLimits merges two lists of limits. Where both have a limit on the same keys, it chooses the
+// later limit unless the old one is at least as strict. If the result would have more than
+// [MaxUseLimits] limits, it returns only the later ones, truncated to that number.
 func stricterLimits(old, later []UseLimit) []UseLimit {
-	limits := slices.DeleteFunc(slices.Clone(later), func(l UseLimit) bool { return limitsAtLeastAsStrict(old, []UseLimit{l}) })
-	limits = append(limits, old...)
-	slices.SortStableFunc(limits, func(a, b UseLimit) int { return cmp.Compare(a.Keys, b.Keys) })
-	limits = slices.CompactFunc(limits, func(a, b UseLimit) bool { return a.Keys == b.Keys })
-	if len(limits) > MaxUseLimits {
+	merged := slices.DeleteFunc(slices.Clone(later), func(limit UseLimit) bool {
+		return limitsAtLeastAsStrict(old, []UseLimit{limit})
+	})
+	// The remaining later limits come first. The sort is stable and CompactFunc retains the first of
+	// equal elements, so they take precedence over old limits on the same keys.
+	merged = append(merged, old...)
+	slices.SortStableFunc(merged, func(a, b UseLimit) int { return cmp.Compare(a.Keys, b.Keys) })
+	merged = slices.CompactFunc(merged, func(a, b UseLimit) bool { return a.Keys == b.Keys })
+	if len(merged) > MaxUseLimits {
 		return later[:min(len(later), MaxUseLimits)]
 	}
-	return limits
+	return merged
 }
 
-// narrowingChange returns the change that gives l the issuer keys of later, and the shorter of the two session
-// lengths. It returns nil if that changes nothing, or if either binding is nil.
+// narrowingChange returns the change that gives l the issuer keys of later, and the shorter of the two
+// session lengths. It returns nil if that would change nothing, or if either binding is nil.
 func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 	if l == nil || later == nil {
 		return nil
@@ -159,28 +200,33 @@ func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 	return change
 }
 
-// hasSameIssuerKeys reports whether two bindings of one client differ at most in their session length. Both may be nil.
+// hasSameIssuerKeys reports whether two bindings of the same client have the same source of issuer
+// keys. Only that source and the session length can change, so it compares everything except the
+// session length. If l is nil, the result is true. Otherwise other must not be nil.
 func (l *LoginBinding) hasSameIssuerKeys(other *LoginBinding) bool {
 	return l == nil || l.With(&LoginChange{SessionSeconds: &other.SessionSeconds}).Equal(other)
 }
 
-// describeAttrChanges lists the facts that are only in after, and those that are only in before.
+// describeAttrChanges describes the difference between two lists of audit attributes, as in
+// "now verbs=sign, and no longer verbs=sign,decrypt".
 func describeAttrChanges(before, after auditAttrs) string {
-	onlyIn := func(list, other auditAttrs) string {
+	// difference formats the attributes that are in attrs but not in other.
+	difference := func(attrs, other auditAttrs) string {
 		var texts []string
-		for _, f := range list {
-			if !slices.Contains(other, f) {
-				texts = append(texts, fmt.Sprintf("%s=%s", f.Name, f.Value))
+		for _, attr := range attrs {
+			if !slices.Contains(other, attr) {
+				texts = append(texts, fmt.Sprintf("%s=%s", attr.Name, attr.Value))
 			}
 		}
 		return strings.Join(texts, "; ")
 	}
+
 	var parts []string
-	if added := onlyIn(after, before); added != "" {
+	if added := difference(after, before); added != "" {
 		parts = append(parts, "now "+added)
 	}
-	if dropped := onlyIn(before, after); dropped != "" {
-		parts = append(parts, "no longer "+dropped)
+	if removed := difference(before, after); removed != "" {
+		parts = append(parts, "no longer "+removed)
 	}
 	return strings.Join(parts, ", and ")
 }

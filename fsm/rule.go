@@ -8,92 +8,116 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// rulesSince is the command version that introduced rules of keys.
+// The approval rules of a key form a chain of [RuleRecord] values, of which the newest is current.
+// Each record contains the signed ceremony request that introduced it. A node can therefore verify
+// each new rule against the previous one with [VerifyRuleChange], and need not trust a Raft leader
+// that claims that a rule was relaxed.
+//
+// The chain is stored under the key's name and not in the key's row, so a rule can be set before the
+// key is created.
+
+// rulesSince is the command version that introduced approval rules.
 const rulesSince = 6
 
-// KeyRule says who must approve what is done with a key: each use of its private half except
-// encryption, its export, its deletion, that it is enabled, and a change of its policy or of this rule. The zero
-// value demands nothing.
+// KeyRule is an approval rule. It specifies who must approve the following actions on a key:
+//
+//   - signing, decrypting, deriving a secret and computing a MAC
+//   - enabling, deleting or exporting the key, and importing a private key under its name
+//   - changing the key's policy, or the rule itself
+//
+// The zero value requires no approvals.
 type KeyRule struct {
-	// Approvals is how many distinct approvers must sign.
+	// Approvals is the number of distinct approvers who must sign a request.
 	Approvals int `cbor:"1,keyasint,omitempty"`
-	// Approvers are operators, ascending by fingerprint. An approver counts only while the same
-	// key is an operator's.
+	// Approvers lists the approvers who are operators, sorted by fingerprint. Each counts only while
+	// their key belongs to a current operator.
 	Approvers []Operator `cbor:"2,keyasint,omitempty"`
-	// Clients are further approvers, of [RoleApprover], ascending by fingerprint. If there are any, all
-	// but a use of the key also needs k operators. Since version 8.
+	// Clients lists the approvers who are clients with [RoleApprover], sorted by fingerprint. If there
+	// are any, the rule alone decides only about cryptographic operations. Every other action then also
+	// needs the usual number of operator approvals. The field requires command version 8.
 	Clients []Operator `cbor:"3,keyasint,omitempty"`
-	// ExcludesAsker says that the approval of [Open.Requester] is not one of Approvals. Since version 8.
+	// ExcludesAsker excludes the requester: their own approval does not count towards Approvals. The
+	// field requires command version 8.
 	ExcludesAsker bool `cbor:"4,keyasint,omitempty"`
 }
 
-// Among returns the approvers that are operators of a set.
+// Among returns the elements of r.Approvers whose keys belong to operators in set.
 func (r KeyRule) Among(set OperatorSet) []Operator {
-	return slices.DeleteFunc(slices.Clone(r.Approvers), func(o Operator) bool {
-		_, ok := set.Find(o.Fingerprint())
+	return slices.DeleteFunc(slices.Clone(r.Approvers), func(approver Operator) bool {
+		_, ok := set.Find(approver.Fingerprint())
 		return !ok
 	})
 }
 
+// validate checks that the rule is well formed, that r.Approvers are operators in set, and that an
+// operator would be able to obtain the required approvals.
 func (r KeyRule) validate(set OperatorSet) *Error {
-	named := r.Named()
-	if r.Approvals == 0 && len(named) == 0 && !r.ExcludesAsker {
-		return nil
+	allApprovers := r.Named()
+	if r.Approvals == 0 && len(allApprovers) == 0 && !r.ExcludesAsker {
+		return nil // the zero rule
 	}
-	if r.Approvals < 1 || r.Approvals > len(named) {
+	if r.Approvals < 1 || r.Approvals > len(allApprovers) {
 		return refuse(BadRequest, "%s of %s: want 1 to as many as there are approvers",
-			words.Count(r.Approvals, "approval"), words.Count(len(named), "approver"))
+			words.Count(r.Approvals, "approval"), words.Count(len(allApprovers), "approver"))
 	}
 	for _, approver := range r.Approvers {
 		if operator, ok := set.Find(approver.Fingerprint()); !ok || operator.Name != approver.Name {
 			return refuse(NotAllowed, "approver %.63q is no operator", approver.Name)
 		}
 	}
-	if r.Spare(named, set) < 0 {
-		return refuse(BadRequest, "no operator could get the approval of %s, not even to change the rule: name more approvers", r)
+	if r.Spare(allApprovers, set) < 0 {
+		return refuse(BadRequest,
+			"no operator could get the approval of %s, not even to change the rule: name more approvers", r)
 	}
+
 	if len(r.Clients) > 0 {
 		if err := r.validateClients(set); err != nil || len(r.Approvers) == 0 {
 			return err
 		}
 	}
+	// The names, keys and order of r.Approvers must meet the same requirements as an operator set.
 	return OperatorSet{Approvals: 1, Operators: r.Approvers}.validate()
 }
 
-// RuleChange is what a ceremony of kind [CeremonyKeyRule] puts in force. The key need not exist
-// yet: its rule is then in force from its first moment.
+// RuleChange is the content of a ceremony of kind [CeremonyKeyRule], which sets the rule of a key. If
+// the key does not exist yet, the rule applies from the moment it is created.
 type RuleChange struct {
-	Name string  `cbor:"1,keyasint"` // of the key
-	Rule KeyRule `cbor:"2,keyasint"`
+	Name string  `cbor:"1,keyasint"` // the key's name
+	Rule KeyRule `cbor:"2,keyasint"` // the new rule; the zero value removes the current one
 }
 
-// RuleRef names a rule.
+// RuleRef identifies one [RuleRecord] of a key. A ceremony request contains a RuleRef so that its
+// approvals are valid only under that rule.
 type RuleRef struct {
-	Number    uint64    `cbor:"1,keyasint"`
-	Hash      dkek.Hash `cbor:"2,keyasint"` // [HashCeremonyRequest] of the ceremony that put it in force
-	Approvals int       `cbor:"3,keyasint,omitempty"`
+	Number    uint64    `cbor:"1,keyasint"`           // the record's position in the chain
+	Hash      dkek.Hash `cbor:"2,keyasint"`           // [HashCeremonyRequest] of the request that set the rule
+	Approvals int       `cbor:"3,keyasint,omitempty"` // the rule's [KeyRule.Approvals]
 }
 
-// RuleRecord is one link in the chain of a key's rules. Each is approved as the one before it
-// demands, or by the operators if that demands nothing. Its change key is the name, 0, and Number,
-// 8 bytes big endian.
+// RuleRecord is one link in the chain of a key's rules. It was approved as the previous rule requires,
+// or by the operators if there is no previous rule or that rule requires no approvals.
+//
+// A RuleRecord is a row of [TableRules]. Its primary key, as reported in [Change.Key], consists of
+// Name, a zero byte, and Number as 8 big-endian bytes.
 type RuleRecord struct {
-	Name      string     `cbor:"1,keyasint"`
-	Number    uint64     `cbor:"2,keyasint"` // from 1
-	Rule      KeyRule    `cbor:"3,keyasint"`
-	Open      []byte     `cbor:"4,keyasint"` // exact bytes
+	Name   string  `cbor:"1,keyasint"` // the key's name
+	Number uint64  `cbor:"2,keyasint"` // the position in the chain, starting at 1
+	Rule   KeyRule `cbor:"3,keyasint"`
+	// Open is the encoded [CeremonyRequest] that set the rule, and Approvals are the signatures over
+	// exactly those bytes.
+	Open      []byte     `cbor:"4,keyasint"`
 	Approvals []Approval `cbor:"5,keyasint"`
 }
 
 func (*RuleRecord) table() Table         { return TableRules }
 func (r *RuleRecord) primaryKey() string { return ruleRowKey(r.Name, r.Number) }
 
-func ruleRowKey(name string, n uint64) string { return name + "\x00" + uint64Key(n) }
+func ruleRowKey(name string, number uint64) string { return name + "\x00" + uint64Key(number) }
 
-// RequiresApproval reports whether a rule demands approvals. r may be nil.
+// RequiresApproval reports whether the rule requires any approvals. It returns false if r is nil.
 func (r *RuleRecord) RequiresApproval() bool { return r != nil && r.Rule.Approvals > 0 }
 
-// Ref names the rule. It is nil if r is.
+// Ref returns a reference to the record, or nil if r is nil.
 func (r *RuleRecord) Ref() *RuleRef {
 	if r == nil {
 		return nil
@@ -101,118 +125,150 @@ func (r *RuleRecord) Ref() *RuleRef {
 	return &RuleRef{Number: r.Number, Hash: HashCeremonyRequest(r.Open), Approvals: r.Rule.Approvals}
 }
 
-// Rules yields the chain of a key's rules from a number on.
+// Rules iterates over the rules of the named key from oldest to newest, skipping those whose Number is
+// less than from.
 func (v *View) Rules(name string, from uint64) iter.Seq[*RuleRecord] {
 	return func(yield func(*RuleRecord) bool) {
-		for r := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, ruleRowKey(name, from)) {
-			if r.Name != name || !yield(r) {
+		for record := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, ruleRowKey(name, from)) {
+			if record.Name != name || !yield(record) {
 				return
 			}
 		}
 	}
 }
 
-// Rule returns the newest rule of a key, which may demand nothing. It is nil if the key never had one.
+// Rule returns the newest rule of the named key, or nil if the key never had one. If the rule was
+// removed, the result is a record that requires no approvals.
 func (v *View) Rule(name string) (newest *RuleRecord) {
 	if v.Count(TableRules) == 0 {
 		return nil
 	}
-	for r := range v.Rules(name, 0) {
-		newest = r
+	for record := range v.Rules(name, 0) {
+		newest = record
 	}
 	return newest
 }
 
-// NewestRules yields the newest rule of each key that has had one, in the order of the names.
+// NewestRules iterates over the newest rule of each key that has ever had one, sorted by key name.
 func (v *View) NewestRules() iter.Seq[*RuleRecord] {
 	return func(yield func(*RuleRecord) bool) {
-		var last *RuleRecord
-		for r := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, "") {
-			if last != nil && last.Name != r.Name && !yield(last) {
+		// The rows are sorted by name and then by number, so a key's newest rule is the last row
+		// before the name changes.
+		var previous *RuleRecord
+		for record := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, "") {
+			if previous != nil && previous.Name != record.Name && !yield(previous) {
 				return
 			}
-			last = r
+			previous = record
 		}
-		if last != nil {
-			yield(last)
+		if previous != nil {
+			yield(previous)
 		}
 	}
 }
 
-// refersToRule reports whether an Open names this rule, or no rule if it is nil.
-func (o *CeremonyRequest) refersToRule(rule *RuleRecord) bool {
-	if rule == nil || o.Rule == nil {
-		return rule == nil && o.Rule == nil
+// refersToRule reports whether the request was made under the given rule. If rule is nil, it reports
+// whether the request refers to no rule.
+func (r *CeremonyRequest) refersToRule(rule *RuleRecord) bool {
+	if rule == nil || r.Rule == nil {
+		return rule == nil && r.Rule == nil
 	}
-	return rule.Name == o.KeyName() && *o.Rule == *rule.Ref()
+	return rule.Name == r.KeyName() && *r.Rule == *rule.Ref()
 }
 
-// RuleOf returns the rule that an Open names, or nil.
-func (v *View) RuleOf(o *CeremonyRequest) *RuleRecord {
-	if o.Rule == nil {
+// RuleOf returns the rule with the key name and number that the request refers to. It returns nil if
+// the request refers to no rule, or if the state has no such record.
+func (v *View) RuleOf(request *CeremonyRequest) *RuleRecord {
+	if request.Rule == nil {
 		return nil
 	}
-	rule, _ := getRow[*RuleRecord](v, TableRules, ruleRowKey(o.KeyName(), o.Rule.Number))
+	rule, _ := getRow[*RuleRecord](v, TableRules, ruleRowKey(request.KeyName(), request.Rule.Number))
 	return rule
 }
 
-// VerifyRuleApprovals checks that an Open about a key, given in the exact bytes that were signed, is
-// approved under an operator set and the key's newest rule, which is nil if it never had one. A
-// node calls this with what it has pinned itself.
-func VerifyRuleApprovals(set OperatorSet, rule *RuleRecord, open []byte, approvals []Approval) (*CeremonyRequest, error) {
-	o, err := verifyRuleApprovals(set, rule, open, approvals)
+// VerifyRuleApprovals verifies that a ceremony request about a key has the approvals that the operator
+// set and the key's newest rule require, and returns the parsed request. rule is nil if the key never
+// had one. rawRequest must be the exact bytes that were signed.
+//
+// The function does not read the replicated state. A node passes the operator set and the rule that it
+// has pinned, so that the result does not depend on the leader's honesty.
+func VerifyRuleApprovals(
+	set OperatorSet, rule *RuleRecord, rawRequest []byte, approvals []Approval,
+) (*CeremonyRequest, error) {
+	request, err := verifyRuleApprovals(set, rule, rawRequest, approvals)
 	if err != nil {
 		return nil, err
 	}
-	return o, nil
+	return request, nil
 }
 
-func verifyRuleApprovals(set OperatorSet, rule *RuleRecord, open []byte, approvals []Approval) (*CeremonyRequest, *Error) {
-	o, err := parseCeremonyRequest(open)
+// verifyRuleApprovals implements [VerifyRuleApprovals].
+func verifyRuleApprovals(
+	set OperatorSet, rule *RuleRecord, rawRequest []byte, approvals []Approval,
+) (*CeremonyRequest, *Error) {
+	request, err := parseCeremonyRequest(rawRequest)
 	if err != nil {
 		return nil, err
 	}
-	if o.Cluster != set.Cluster || o.Govern != set.Ref() {
-		return nil, refuse(NotAllowed, "ceremony %v was opened under another operator set", o.Ceremony)
+	// request.Govern identifies the operator set under which the request was made.
+	if request.Cluster != set.Cluster || request.Govern != set.Ref() {
+		return nil, refuse(NotAllowed, "ceremony %v was opened under another operator set", request.Ceremony)
 	}
-	if !o.refersToRule(rule) {
-		return nil, refuse(NotAllowed, "ceremony %v was opened under another rule of key %.128s", o.Ceremony, o.KeyName())
+	if !request.refersToRule(rule) {
+		return nil, refuse(NotAllowed, "ceremony %v was opened under another rule of key %.128s",
+			request.Ceremony, request.KeyName())
 	}
+
+	// Verify each signature without requiring a minimum number. Which signers count depends on the
+	// rule and the request, so the approvals are counted separately afterwards.
 	signers := withRuleClients(set, rule)
-	signers.Approvals = 0 // only their signatures are checked here
-	if err := signers.verifySignatures(DomainApproval, open, approvals); err != nil {
+	signers.Approvals = 0
+	if err := signers.verifySignatures(DomainApproval, rawRequest, approvals); err != nil {
 		return nil, err
 	}
-	if missing := o.countMissingApprovals(set, rule, approvals); missing > 0 {
-		return nil, refuse(NotAllowed, "ceremony %v lacks %s", o.Ceremony, words.Count(missing, "approval"))
+	if missing := request.countMissingApprovals(set, rule, approvals); missing > 0 {
+		return nil, refuse(NotAllowed, "ceremony %v lacks %s", request.Ceremony, words.Count(missing, "approval"))
 	}
-	return o, nil
+	return request, nil
 }
 
-// VerifyRuleChange follows one link of the chain of a key's rules: from before, which is nil for the
-// first link, to the rule that an approved Open puts in force.
-func VerifyRuleChange(set OperatorSet, before *RuleRecord, open []byte, approvals []Approval) (*RuleRecord, error) {
-	next, err := verifyRuleChange(set, before, open, approvals)
+// VerifyRuleChange verifies one link in the chain of a key's rules, and returns the record that
+// follows previous. previous is nil for the key's first rule. rawRequest must be a request for a valid
+// new rule, and must be approved as described for [VerifyRuleApprovals].
+func VerifyRuleChange(
+	set OperatorSet, previous *RuleRecord, rawRequest []byte, approvals []Approval,
+) (*RuleRecord, error) {
+	next, err := verifyRuleChange(set, previous, rawRequest, approvals)
 	if err != nil {
 		return nil, err
 	}
 	return next, nil
 }
 
-func verifyRuleChange(set OperatorSet, before *RuleRecord, open []byte, approvals []Approval) (*RuleRecord, *Error) {
-	o, err := verifyRuleApprovals(set, before, open, approvals)
+// verifyRuleChange implements [VerifyRuleChange].
+func verifyRuleChange(
+	set OperatorSet, previous *RuleRecord, rawRequest []byte, approvals []Approval,
+) (*RuleRecord, *Error) {
+	request, err := verifyRuleApprovals(set, previous, rawRequest, approvals)
 	if err != nil {
 		return nil, err
 	}
-	if o.Kind != CeremonyKeyRule {
-		return nil, refuse(NotAllowed, "ceremony %v changes no rule", o.Ceremony)
+	if request.Kind != CeremonyKeyRule {
+		return nil, refuse(NotAllowed, "ceremony %v changes no rule", request.Ceremony)
 	}
-	if err := o.Change.Rule.validate(set); err != nil {
+	if err := request.Change.Rule.validate(set); err != nil {
 		return nil, err
 	}
-	next := &RuleRecord{Name: o.Change.Name, Number: 1, Rule: o.Change.Rule, Open: open, Approvals: approvals}
-	if before != nil {
-		next.Number = before.Number + 1
+
+	next := &RuleRecord{
+		Name:      request.Change.Name,
+		Number:    1,
+		Rule:      request.Change.Rule,
+		Open:      rawRequest,
+		Approvals: approvals,
+	}
+	if previous != nil {
+		next.Number = previous.Number + 1
 	}
 	return next, nil
 }

@@ -7,11 +7,16 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ApproversSince is the command version that introduced clients of [RoleApprover], and rules that
-// exclude the one who asks.
+// A key's approval rule ([KeyRule]) names two kinds of approver: operators, and clients with the
+// role [RoleApprover]. The rule stores both kinds as [Operator] values, which hold a name and a
+// public key. A rule is not updated when one of its approvers is removed or expires, so this file
+// determines which of the named approvers can still sign.
+
+// ApproversSince is the command version that introduced clients with the role [RoleApprover], and
+// rules that do not count the requester's own approval ([KeyRule.ExcludesAsker]).
 const ApproversSince = 8
 
-// minVersion returns the first command version that allows a rule.
+// minVersion returns the lowest command version that supports the rule.
 func (r KeyRule) minVersion() uint64 {
 	if len(r.Clients) > 0 || r.ExcludesAsker {
 		return ApproversSince
@@ -19,64 +24,72 @@ func (r KeyRule) minVersion() uint64 {
 	return rulesSince
 }
 
-// Named returns all approvers of a rule: the operators, and then the clients.
+// Named returns all approvers that the rule names: first the operators, then the clients.
 func (r KeyRule) Named() []Operator { return slices.Concat(r.Approvers, r.Clients) }
 
-// Names reports whether a rule names a client's key. r may be nil.
+// Names reports whether the rule names the given client as an approver. It returns false if r is
+// nil.
 func (r *RuleRecord) Names(client dkek.Fingerprint) bool {
 	return r != nil && containsFingerprint(r.Rule.Clients, client)
 }
 
-func containsFingerprint(list []Operator, f dkek.Fingerprint) bool {
-	return slices.ContainsFunc(list, func(o Operator) bool { return o.Fingerprint() == f })
+func containsFingerprint(list []Operator, fingerprint dkek.Fingerprint) bool {
+	return slices.ContainsFunc(list, func(o Operator) bool { return o.Fingerprint() == fingerprint })
 }
 
-// Approvers returns the approvers of a rule who can still approve: operators of a set, and clients
-// that have not ended or been removed. A client that has become an operator goes on counting.
+// Approvers returns the approvers of rule who can still approve at the current log time. These are
+// its operators who are in set, and its clients that have neither expired nor been removed. A
+// client whose key now belongs to an operator in set also counts.
 func (v *View) Approvers(rule KeyRule, set OperatorSet) []Operator {
 	return v.ApproversAt(rule, set, v.Time())
 }
 
-// ApproversAt is [View.Approvers] at another time than the log's.
+// ApproversAt is like [View.Approvers], but checks expiry at now, in Unix milliseconds.
 func (v *View) ApproversAt(rule KeyRule, set OperatorSet, now int64) []Operator {
-	present := rule.Among(set)
+	active := rule.Among(set)
 	for _, approver := range rule.Clients {
 		if v.isActiveApprover(approver.Fingerprint(), now) || approver.keyIsIn(set.Operators) {
-			present = append(present, approver)
+			active = append(active, approver)
 		}
 	}
-	return present
+	return active
 }
 
-func (v *View) isActiveApprover(f dkek.Fingerprint, now int64) bool {
-	c, ok := v.Client(f)
-	return ok && c.Role == RoleApprover && !c.Expired(now)
+// isActiveApprover reports whether fingerprint belongs to an approver client that has not expired
+// by now.
+func (v *View) isActiveApprover(fingerprint dkek.Fingerprint, now int64) bool {
+	client, ok := v.Client(fingerprint)
+	return ok && client.Role == RoleApprover && !client.Expired(now)
 }
 
-// Spare returns how many of its present approvers a rule can lose so that some operator can still get
-// its approvals, as for a change of the rule. It is negative if no operator can now.
-func (r KeyRule) Spare(present []Operator, set OperatorSet) int {
-	spare := len(present) - r.Approvals
-	if r.ExcludesAsker && !slices.ContainsFunc(set.Operators, func(o Operator) bool { return !o.keyIsIn(present) }) {
-		spare-- // whichever operator asks is one of them
+// Spare returns how many of the active approvers (see [View.Approvers]) the rule can lose while at
+// least one operator in set can still get a request approved, such as a request to change the rule.
+// The result is negative if that is already impossible.
+func (r KeyRule) Spare(active []Operator, set OperatorSet) int {
+	spare := len(active) - r.Approvals
+	if r.ExcludesAsker && !slices.ContainsFunc(set.Operators, func(o Operator) bool { return !o.keyIsIn(active) }) {
+		spare-- // the requester would be one of the approvers, and their own approval does not count
 	}
 	return spare
 }
 
-// validateClients checks the approvers that are no operators, as far as that needs no state.
+// validateClients checks the number of approvers, and that the rule's clients are well formed and
+// distinct from the operators. It does not check that the clients exist.
 func (r KeyRule) validateClients(set OperatorSet) *Error {
 	if len(r.Named()) > MaxOperators {
 		return refuse(BadRequest, "%d approvers at most", MaxOperators)
 	}
 	for _, client := range r.Clients {
-		if client.keyIsIn(set.Operators) || slices.ContainsFunc(r.Approvers, func(o Operator) bool { return o.Name == client.Name }) {
+		if client.keyIsIn(set.Operators) ||
+			slices.ContainsFunc(r.Approvers, func(o Operator) bool { return o.Name == client.Name }) {
 			return refuse(BadRequest, "approver %.63q has the key or the name of an operator", client.Name)
 		}
 	}
+	// The clients' names, keys and order must meet the same requirements as those of an operator set.
 	return OperatorSet{Approvals: 1, Operators: r.Clients}.validate()
 }
 
-// minVersion returns the first command version that allows the fields which are set.
+// minVersion returns the lowest command version that supports all the fields that are set.
 func (b *ClientAdd) minVersion() uint64 {
 	if b.Login.HasOptions() {
 		return LoginOptionsSince
@@ -90,38 +103,43 @@ func (b *ClientAdd) minVersion() uint64 {
 	return 1
 }
 
-// validateApprover checks a client that has a public key. Rules name that key, so it must be able to sign.
+// validateApprover checks a command that adds a client with a public key, which only an approver
+// has. Rules use that key to verify approvals, so it must be a supported signing key.
 func (b *ClientAdd) validateApprover() *Error {
 	if b.Role != RoleApprover || len(b.Prefixes) > 0 || b.Verbs != 0 {
 		return refuse(BadRequest, "only an approver has a public key, and it has no prefixes and no verbs")
 	}
-	f, err := validateIdentityKey(b.Public)
-	if err == nil && f != b.Fingerprint {
+	fingerprint, err := validateIdentityKey(b.Public)
+	if err == nil && fingerprint != b.Fingerprint {
 		return refuse(BadRequest, "the approver's key and fingerprint differ")
 	}
 	return err
 }
 
-// voidApproverCeremonies voids the open ceremonies that a removed approver has approved, or would be named by.
-func (t *txn) voidApproverCeremonies(approver *Client) {
-	if approver.Role != RoleApprover {
+// voidApproverCeremonies cancels the open ceremonies that a removed client has approved, and those
+// that propose a rule which names the client. It does nothing unless the client was an approver.
+func (t *txn) voidApproverCeremonies(removed *Client) {
+	if removed.Role != RoleApprover {
 		return
 	}
-	for _, c := range t.listOpenCeremonies() {
-		o, err := parseCeremonyRequest(c.Open)
-		if hasSigner(c.Approvals, approver.Fingerprint) || err == nil && o.Change != nil && containsFingerprint(o.Change.Rule.Clients, approver.Fingerprint) {
-			t.closeCeremony(c, OutcomeVoid, "approver "+approver.Name+" was removed")
+	for _, ceremony := range t.listOpenCeremonies() {
+		request, err := parseCeremonyRequest(ceremony.Open)
+		if hasSigner(ceremony.Approvals, removed.Fingerprint) ||
+			err == nil && request.Change != nil && containsFingerprint(request.Change.Rule.Clients, removed.Fingerprint) {
+			t.closeCeremony(ceremony, OutcomeVoid, "approver "+removed.Name+" was removed")
 		}
 	}
 }
 
-// Signer returns whom a key belongs to in a ceremony: an operator of the set that it names, or a
-// client that its rule names. That client may have been removed since.
-func (v *View) Signer(o *CeremonyRequest, set OperatorSet, f dkek.Fingerprint) (Operator, bool) {
-	return withRuleClients(set, v.RuleOf(o)).Find(f)
+// Signer looks up a signer of a ceremony by fingerprint. It searches set, which should be the
+// operator set that the request refers to, and then the clients of the request's rule. It finds
+// such a client even if the client has since been removed.
+func (v *View) Signer(request *CeremonyRequest, set OperatorSet, fingerprint dkek.Fingerprint) (Operator, bool) {
+	return withRuleClients(set, v.RuleOf(request)).Find(fingerprint)
 }
 
-// withRuleClients returns all whose signatures may be in a ceremony under a rule.
+// withRuleClients returns set extended by the clients of rule, which may be nil. The result contains
+// everyone who may sign a ceremony under that rule.
 func withRuleClients(set OperatorSet, rule *RuleRecord) OperatorSet {
 	if rule != nil {
 		set.Operators = slices.Concat(set.Operators, rule.Rule.Clients)
@@ -129,16 +147,18 @@ func withRuleClients(set OperatorSet, rule *RuleRecord) OperatorSet {
 	return set
 }
 
-// requireSigner returns the operator or approver who signs for or against an open ceremony.
-func (t *txn) requireSigner(c *Ceremony, f dkek.Fingerprint) (Operator, *Error) {
+// requireSigner returns the signer of an approval or denial of an open ceremony. The fingerprint
+// must belong to a current operator, or to an active approver client that the ceremony's rule names.
+func (t *txn) requireSigner(ceremony *Ceremony, fingerprint dkek.Fingerprint) (Operator, *Error) {
 	set := t.cluster().Operators
-	if operator, ok := set.Find(f); ok {
+	if operator, ok := set.Find(fingerprint); ok {
 		return operator, nil
 	}
-	if o, err := parseCeremonyRequest(c.Open); err == nil && t.isActiveApprover(f, t.now) {
-		if approver, ok := t.Signer(o, set, f); ok {
+	if request, err := parseCeremonyRequest(ceremony.Open); err == nil && t.isActiveApprover(fingerprint, t.now) {
+		if approver, ok := t.Signer(request, set, fingerprint); ok {
 			return approver, nil
 		}
 	}
-	return Operator{}, cmp.Or(t.checkClientNotExpired(f), refuse(NotAllowed, "%v is no operator", f))
+	// The signer is refused. An expired client gets the more specific error.
+	return Operator{}, cmp.Or(t.checkClientNotExpired(fingerprint), refuse(NotAllowed, "%v is no operator", fingerprint))
 }

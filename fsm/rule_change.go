@@ -6,71 +6,87 @@ import (
 	"strings"
 )
 
-// checkRequestAgainstRule refuses an Open about a key that does not name the key's newest rule, or that
-// cannot get the approvals which that rule demands.
-func (t *txn) checkRequestAgainstRule(o *CeremonyRequest) *Error {
-	name := o.KeyName()
-	if name == "" {
+// This file checks ceremonies against the approval rule of their key ([KeyRule]), and changes that
+// rule. The rules of a key form an append-only chain of [RuleRecord] values. A rule is appended when a
+// ceremony of kind [CeremonyKeyRule] gets its last approval, or by a [RuleRestore] command.
+
+// checkRequestAgainstRule checks a ceremony request about a key before the ceremony is opened. The
+// request must refer to the key's newest rule, and enough of that rule's approvers must be able to
+// approve it. Requests that are not about a key always pass.
+func (t *txn) checkRequestAgainstRule(request *CeremonyRequest) *Error {
+	keyName := request.KeyName()
+	if keyName == "" {
 		return nil
 	}
-	rule := t.Rule(name)
-	if !o.refersToRule(rule) {
-		return refuse(Conflict, "key %.128s has another rule than the Open names", name)
+	record := t.Rule(keyName)
+	if !request.refersToRule(record) {
+		return refuse(Conflict, "key %.128s has another rule than the Open names", keyName)
 	}
-	if !rule.RequiresApproval() {
+	if !record.RequiresApproval() {
 		return nil
 	}
-	set, r := t.cluster().Operators, rule.Rule
-	switch present := t.ApproversAt(r, set, t.now); {
-	case len(present) < r.Approvals && len(t.ApproversAt(r, set, 0)) >= r.Approvals:
-		return refuse(WrongState, "approvers of the key have ended (nodectl client set --valid-for): it needs %s", r)
-	case len(present) < r.Approvals && len(r.Clients) > 0:
-		return refuse(WrongState, "too few approvers of the key are left (nodectl client add or operator add takes them back): it needs %s", r)
-	case len(present) < r.Approvals:
-		return refuse(WrongState, "too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", r)
-	case len(o.filterExcludedRequester(set, r, present)) < r.Approvals:
-		return refuse(WrongState, "too few others can approve, so somebody who is no approver of the key has to ask: it needs %s", r)
+
+	set, rule := t.cluster().Operators, record.Rule
+	switch active := t.ApproversAt(rule, set, t.now); {
+	case len(active) < rule.Approvals && len(t.ApproversAt(rule, set, 0)) >= rule.Approvals:
+		return refuse(WrongState, "approvers of the key have ended (nodectl client set --valid-for): it needs %s", rule)
+	case len(active) < rule.Approvals && len(rule.Clients) > 0:
+		return refuse(WrongState,
+			"too few approvers of the key are left (nodectl client add or operator add takes them back): it needs %s", rule)
+	case len(active) < rule.Approvals:
+		return refuse(WrongState,
+			"too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", rule)
+	case len(request.filterExcludedRequester(set, rule, active)) < rule.Approvals:
+		return refuse(WrongState,
+			"too few others can approve, so somebody who is no approver of the key has to ask: it needs %s", rule)
 	}
 	return nil
 }
 
-func (t *txn) checkKeyRuleRequest(o *CeremonyRequest, _ *Ceremony) *Error {
-	if err := validateKeyName(t.clusterVersion(), o.Change.Name); err != nil {
+// checkKeyRuleRequest checks whether a ceremony of kind [CeremonyKeyRule] may be opened. The proposed
+// rule must be valid, and each client that it names must be an approver that has not expired.
+func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error {
+	if err := validateKeyName(t.clusterVersion(), request.Change.Name); err != nil {
 		return err
 	}
-	if err := o.Change.Rule.validate(t.cluster().Operators); err != nil {
+	if err := request.Change.Rule.validate(t.cluster().Operators); err != nil {
 		return err
 	}
-	for _, approver := range o.Change.Rule.Clients {
-		if c, ok := t.Client(approver.Fingerprint()); !ok || c.Role != RoleApprover || c.Name != approver.Name {
+	for _, approver := range request.Change.Rule.Clients {
+		if client, ok := t.Client(approver.Fingerprint()); !ok || client.Role != RoleApprover || client.Name != approver.Name {
 			return refuse(NotAllowed, "%s is no client with the role %s", approver.Name, RoleApprover)
 		}
 		if err := t.checkClientNotExpired(approver.Fingerprint()); err != nil {
 			return err
 		}
 	}
-	if o.Change.Rule.Approvals == 0 && !t.Rule(o.Change.Name).RequiresApproval() {
-		return refuse(NotFound, "key %s has no rule", o.Change.Name)
+
+	// Proposing a rule with no approvals removes the current rule, so there must be one.
+	if request.Change.Rule.Approvals == 0 && !t.Rule(request.Change.Name).RequiresApproval() {
+		return refuse(NotFound, "key %s has no rule", request.Change.Name)
 	}
 	if err := t.ruleChangeQuota().checkCapacity(); err != nil {
 		return err
 	}
-	return o.Change.checkCaseConflict(&t.View)
+	return request.Change.checkCaseConflict(&t.View)
 }
 
-// checkApproverEligible refuses an operator whose approval does not count for a ceremony.
-func (t *txn) checkApproverEligible(o *CeremonyRequest, operator Operator) *Error {
-	switch rule := t.RuleOf(o); {
-	case o.NeedsOperators(rule):
-	case !operator.keyIsIn(rule.Rule.Named()):
-		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", operator.Name, rule.Name, rule.Rule)
-	case rule.Rule.ExcludesAsker && o.strictRequester(t.cluster().Operators) == operator.Fingerprint():
-		return refuse(NotAllowed, "%s cannot approve their own request: key %s needs %s", operator.Name, rule.Name, rule.Rule)
+// checkApproverEligible returns an error if the signer's approval cannot count towards the request.
+// The caller must already have checked that signer is an operator or one of the rule's clients.
+func (t *txn) checkApproverEligible(request *CeremonyRequest, signer Operator) *Error {
+	switch record := t.RuleOf(request); {
+	case request.NeedsOperators(record):
+	case !signer.keyIsIn(record.Rule.Named()):
+		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", signer.Name, record.Name, record.Rule)
+	case record.Rule.ExcludesAsker && request.strictRequester(t.cluster().Operators) == signer.Fingerprint():
+		return refuse(NotAllowed, "%s cannot approve their own request: key %s needs %s",
+			signer.Name, record.Name, record.Rule)
 	}
 	return nil
 }
 
-// String says how many must approve, and who may: "2 of alice, bob, carol".
+// String describes how many approvals the rule requires and from whom, as in "2 of alice, bob, carol".
+// The text is stored in the replicated state, in audit records and errors, so it must not change.
 func (r KeyRule) String() string {
 	if r.Approvals == 0 {
 		return "no approvals"
@@ -87,64 +103,80 @@ func (r KeyRule) String() string {
 	return text
 }
 
-// applyRuleChange puts an approved rule in force, and ends its ceremony.
-func (t *txn) applyRuleChange(o *CeremonyRequest, c *Ceremony) *Error {
-	if err := o.Change.checkCaseConflict(&t.View); err != nil {
+// applyRuleChange completes a ceremony of kind [CeremonyKeyRule] that has received its last approval.
+// It closes the ceremony and makes the proposed rule current.
+func (t *txn) applyRuleChange(request *CeremonyRequest, ceremony *Ceremony) *Error {
+	// A key whose name differs only in case may have been created since the ceremony was opened.
+	if err := request.Change.checkCaseConflict(&t.View); err != nil {
 		return err
 	}
-	t.closeCeremony(c, OutcomeSuccess, "")
-	return t.verifyAndAppendRule(t.cluster().Operators, o.Change.Name, c.Open, c.Approvals)
+	// Close the ceremony first, or verifyAndAppendRule would cancel it along with the others.
+	t.closeCeremony(ceremony, OutcomeSuccess, "")
+	return t.verifyAndAppendRule(t.cluster().Operators, request.Change.Name, ceremony.Open, ceremony.Approvals)
 }
 
-// verifyAndAppendRule adds a link to the chain of a key's rules. It voids the ceremonies about that key.
-func (t *txn) verifyAndAppendRule(set OperatorSet, name string, open []byte, approvals []Approval) *Error {
-	next, err := verifyRuleChange(set, t.Rule(name), open, approvals)
+// verifyAndAppendRule verifies a signed request to change the rule of the named key, and appends the
+// new rule to the key's chain. It cancels the open ceremonies about that key, because they refer to
+// the previous rule.
+func (t *txn) verifyAndAppendRule(set OperatorSet, keyName string, rawRequest []byte, approvals []Approval) *Error {
+	record, err := verifyRuleChange(set, t.Rule(keyName), rawRequest, approvals)
 	if err != nil {
 		return err
 	}
-	t.putRow(next)
-	t.audit("key rule", name, next.Rule.String(), t.ceremonyAttrs(open).with("approved_by", t.formatSigners(approvals)...))
-	for _, c := range t.listOpenCeremonies() {
-		if o, err := parseCeremonyRequest(c.Open); err == nil && o.KeyName() == name {
-			t.closeCeremony(c, OutcomeVoid, "the rule of the key was changed")
+	t.putRow(record)
+	t.audit("key rule", keyName, record.Rule.String(),
+		t.ceremonyAttrs(rawRequest).with("approved_by", t.formatSigners(approvals)...))
+
+	for _, ceremony := range t.listOpenCeremonies() {
+		if other, err := parseCeremonyRequest(ceremony.Open); err == nil && other.KeyName() == keyName {
+			t.closeCeremony(ceremony, OutcomeVoid, "the rule of the key was changed")
 		}
 	}
 	return nil
 }
 
-// RuleRestore puts back a rule that was in force in an earlier incarnation, and that the state
-// lacks because it was restored from an older backup. Since version 6.
+// RuleRestore is the command that reinstates a rule which was lost when the cluster was restored from
+// an older backup. A member that has pinned the rule on its own disk proposes the command, with the
+// original request and signatures. The request must be from an earlier incarnation of the cluster.
+// The command requires command version 6.
 type RuleRestore struct {
-	Open      []byte     `cbor:"1,keyasint"`
-	Approvals []Approval `cbor:"2,keyasint"`
+	Open      []byte     `cbor:"1,keyasint"` // the encoded [CeremonyRequest] that set the rule
+	Approvals []Approval `cbor:"2,keyasint"` // the signatures over Open
 }
 
+// Kind implements [Body].
 func (*RuleRestore) Kind() Kind { return KindRuleRestore }
 
 func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if err := t.requireMember(); err != nil {
 		return Value{}, err
 	}
-	o, err := parseCeremonyRequestAt(t.clusterVersion(), b.Open)
+	request, err := parseCeremonyRequestAt(t.clusterVersion(), b.Open)
 	if err != nil {
 		return Value{}, err
 	}
-	if o.Incarnation == 0 || o.Incarnation >= t.cluster().Incarnation {
-		return Value{}, refuse(NotAllowed, "only a rule of an earlier incarnation is put back: others come into force by their ceremony")
+	if request.Incarnation == 0 || request.Incarnation >= t.cluster().Incarnation {
+		return Value{}, refuse(NotAllowed,
+			"only a rule of an earlier incarnation is put back: others come into force by their ceremony")
 	}
 	if err := t.ruleChangeQuota().checkCapacity(); err != nil {
 		return Value{}, err
 	}
-	govern, ok := getRow[*OperatorSetRecord](&t.View, TableGoverns, uint64Key(o.Govern.Number))
+
+	// The signatures are verified against the operator set that the request refers to (its Govern
+	// field), which need not be the current one.
+	operators, ok := getRow[*OperatorSetRecord](&t.View, TableGoverns, uint64Key(request.Govern.Number))
 	if !ok {
-		return Value{}, refuse(NotFound, "there is no operator set %d", o.Govern.Number)
+		return Value{}, refuse(NotFound, "there is no operator set %d", request.Govern.Number)
 	}
-	most := MaxOperators
-	if before := t.Rule(o.KeyName()); before != nil {
-		most += len(before.Rule.Clients)
+
+	// Only the operators and the clients of the preceding rule can have signed.
+	maxApprovals := MaxOperators
+	if previous := t.Rule(request.KeyName()); previous != nil {
+		maxApprovals += len(previous.Rule.Clients)
 	}
-	if len(b.Approvals) > most {
-		return Value{}, refuse(BadRequest, "%d approvals at most", most)
+	if len(b.Approvals) > maxApprovals {
+		return Value{}, refuse(BadRequest, "%d approvals at most", maxApprovals)
 	}
-	return Value{}, t.verifyAndAppendRule(govern.Set, o.KeyName(), b.Open, t.stripUnsupportedSignatures(b.Approvals))
+	return Value{}, t.verifyAndAppendRule(operators.Set, request.KeyName(), b.Open, t.stripUnsupportedSignatures(b.Approvals))
 }

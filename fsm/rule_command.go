@@ -1,7 +1,11 @@
 package fsm
 
-// RuleKeyName returns the name of the key whose rule, if it has one, demands approvals for a command. It is empty if no
-// rule applies.
+// A key's approval rule ([KeyRule]) applies to the commands that enable or delete the key, and the
+// state machine refuses them without an approval. The functions in this file let a node find out
+// beforehand whether a command needs one, so that it can request the approval first.
+
+// RuleKeyName returns the name of the key that a command enables or deletes, whether or not that key
+// has an approval rule. For any other command, and for a nil body, it returns "".
 func RuleKeyName(body Body) string {
 	if body == nil || kindSpecs[body.Kind()].ruleClass == noKeyRule {
 		return ""
@@ -9,24 +13,33 @@ func RuleKeyName(body Body) string {
 	return body.(ruleGuardedBody).ruleKeyName()
 }
 
-// ruleGuardedBody is the body of a kind to which a key's rule can apply.
+// ruleGuardedBody is implemented by the body of each kind of command that [kindSpecs] marks with
+// keyRuleApplies. Its method implements [RuleKeyName].
 type ruleGuardedBody interface{ ruleKeyName() string }
 
-func (b *KeyDelete) ruleKeyName() string      { return b.Name }
+func (b *KeyDelete) ruleKeyName() string { return b.Name }
+
+// KeyMarkedState and KeyReasoned wrap another command, which determines the result.
+
 func (b *KeyMarkedState) ruleKeyName() string { return b.Change.ruleKeyName() }
 func (b *KeyReasoned) ruleKeyName() string    { return RuleKeyName(b.Inner()) }
 
 func (b *KeyState) ruleKeyName() string {
 	if b.Disable {
-		return ""
+		return "" // disabling a key needs no approval
 	}
 	return b.Name
 }
 
-// MissingRuleApproval is [MissingPermit] for the rule of a key: it returns what the key's approvers must approve first, or nil.
-func MissingRuleApproval(v *View, c Command) *KeyUse {
-	if name := RuleKeyName(c.Body); name == "" || !v.Rule(name).RequiresApproval() {
+// MissingRuleApproval returns the action that the key's approvers must approve before the command can
+// succeed in v. It finds this out by applying the command without committing the result, so the
+// command's Time must be set.
+//
+// It returns nil if the key's rule does not block the command, if the command fails an earlier check,
+// or if v already has a result for its request ID. [MissingPermit] is the equivalent for dual control.
+func MissingRuleApproval(v *View, command Command) *KeyUse {
+	if name := RuleKeyName(command.Body); name == "" || !v.Rule(name).RequiresApproval() {
 		return nil
 	}
-	return dryRun(v, c).unapprovedKeyUse
+	return dryRun(v, command).unapprovedKeyUse
 }

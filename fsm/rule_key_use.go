@@ -9,9 +9,19 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// KeyAction is something that a [KeyRule] demands approvals for.
+// If a key has an approval rule ([KeyRule]), a caller needs approval to use, enable or delete it:
+//
+//  1. A node opens a ceremony of kind [CeremonyKeyUse] for the caller. Its request contains a
+//     [KeyUse], which describes what the caller wants to do.
+//  2. The approvers sign the request.
+//  3. The caller consumes the approval. Before a cryptographic operation, the node records the
+//     input with a [KeyUsed] command. A command that enables or deletes the key consumes the approval
+//     itself, by calling [txn.consumeRuleApproval].
+
+// KeyAction is an action on a key that a [KeyUse] can permit.
 type KeyAction string
 
+// The cryptographic operations, followed by the two management actions.
 const (
 	ActionSign    KeyAction = "sign"
 	ActionDecrypt KeyAction = "decrypt"
@@ -21,7 +31,7 @@ const (
 	ActionDelete  KeyAction = "delete"
 )
 
-// Verb is the right that a caller needs for an action; 0 for an unknown action.
+// Verb returns the permission that a caller needs for the action, or 0 if the action is unknown.
 func (a KeyAction) Verb() Verbs {
 	switch a {
 	case ActionSign:
@@ -38,82 +48,94 @@ func (a KeyAction) Verb() Verbs {
 	return 0
 }
 
-// KeyUse is what a ceremony of kind [CeremonyKeyUse] permits, until the ceremony expires.
+// KeyUse describes an action by one caller on one key. An approved ceremony of kind [CeremonyKeyUse]
+// permits that action until the approval is used up or the ceremony expires.
 type KeyUse struct {
+	// Key and Name identify the key.
 	Key  KeyID  `cbor:"1,keyasint"`
 	Name string `cbor:"2,keyasint"`
-	// N is the version. To enable or delete, 0 is all versions.
+	// N is the number of the key version. For enabling or deleting, 0 means all versions, unless
+	// Ranges is set.
 	N uint64 `cbor:"3,keyasint,omitempty"`
-	// Material is [Material.Fingerprint] of the version. It is zero to enable or delete.
+	// Material is the [Material.Fingerprint] of version N. It is zero for enabling or deleting.
 	Material dkek.Fingerprint `cbor:"4,keyasint"`
 	Action   KeyAction        `cbor:"5,keyasint"`
-	// By is the fingerprint of the only caller who may do it: the one who asked.
+	// By is the fingerprint of the requester, who is the only caller that may use the approval.
 	By dkek.Fingerprint `cbor:"6,keyasint"`
-	// Count is how many different inputs the caller may choose. It is 0 if Input is set, and to
-	// enable or delete.
-	Count int `cbor:"7,keyasint,omitempty"`
-	// Input is the one input that is permitted.
+
+	// A cryptographic operation has exactly one of Count and Input, and a management action has
+	// neither. Count permits that many distinct inputs of the caller's choice. Input permits one
+	// specific input.
+	Count int       `cbor:"7,keyasint,omitempty"`
 	Input *UseInput `cbor:"8,keyasint,omitempty"`
-	// After, to delete, is that of [KeyDelete].
+
+	// After is the waiting period of a deletion in milliseconds, as in [KeyDelete.After].
 	After int64 `cbor:"9,keyasint,omitempty"`
-	// Newest, if N is 0, is the key's newest version. After a rotation the approval permits nothing.
+	// Newest is the number of the key's newest version, if the action applies to all versions. After a
+	// rotation it no longer matches, so the approval does not extend to the new version.
 	Newest uint64 `cbor:"10,keyasint,omitempty"`
-	// Ranges, to delete, are those of [KeyDelete]. N and Newest are 0 then. Since version 11.
+	// Ranges selects the versions to delete, as in [KeyDelete.Ranges]. If it is set, N and Newest are
+	// 0. It requires command version 11.
 	Ranges VersionRanges `cbor:"11,keyasint,omitempty"`
-	// Workload, if By is a login, is the only one of its workloads that may do it. Since version 13.
+	// Workload restricts the approval to one of the programs that share a login, if By is a login. It
+	// requires command version 13.
 	Workload Workload `cbor:"12,keyasint,omitzero"`
 }
 
-// UseInput identifies the input of one use of a key.
+// UseInput identifies the input of one cryptographic operation.
 type UseInput struct {
-	// Digest is the digest that is signed. If a use takes no digest of a named hash, it is the
-	// SHA-256 of the message, the ciphertext, or the peer's SubjectPublicKeyInfo.
+	// Digest is the digest to be signed, for a signature with a named hash function. For any other
+	// operation it is the SHA-256 of the message, the ciphertext or the peer's SubjectPublicKeyInfo.
 	Digest []byte `cbor:"1,keyasint"`
-	// Hash and Scheme are those of the use, as the API names them.
+	// Hash and Scheme are the API's names for the operation's hash function and scheme.
 	Hash   string `cbor:"2,keyasint,omitempty"`
 	Scheme string `cbor:"3,keyasint,omitempty"`
-	// Additional is the SHA-256 of the additional data or label, if there is any.
+	// Additional is the SHA-256 of the operation's additional data or label, if it has any.
 	Additional []byte `cbor:"4,keyasint,omitempty"`
 }
 
-// Sum is SHA-256 over "keycustodian v1 use", 0 and the input's CBOR.
+// Sum returns a hash of all the fields of i: the SHA-256 of "keycustodian v1 use", a zero byte and
+// the deterministic CBOR encoding of i.
 func (i *UseInput) Sum() dkek.Hash {
-	encoded, _ := marshalCanonical(i) // none of its fields can fail to encode
+	encoded, _ := marshalCanonical(i) // encoding this type cannot fail
 	return sha256.Sum256(append([]byte("keycustodian v1 use\x00"), encoded...))
 }
 
-// Fingerprint identifies a key version to people: SHA-256 of its public key, or for AES of its check.
+// Fingerprint returns the hash by which people identify a key version. It is the SHA-256 of the public
+// key or, for an AES key, of [Material.Check]. A version has only one of the two.
 func (m *Material) Fingerprint() dkek.Fingerprint {
 	return FingerprintOf(slices.Concat(m.Public, m.Check))
 }
 
-// Covers reports whether an approval of u permits what is asked for.
-func (u *KeyUse) Covers(asked *KeyUse) bool {
-	if !u.Workload.covers(asked.Workload) {
+// Covers reports whether an approval of u permits the requested action. If u has no Input, it covers
+// any input. Covers ignores Count, which is enforced by [KeyUsed].
+func (u *KeyUse) Covers(requested *KeyUse) bool {
+	if !u.Workload.covers(requested.Workload) {
 		return false
 	}
-	same := u.Key == asked.Key && u.Name == asked.Name && u.N == asked.N && u.Newest == asked.Newest && u.Material == asked.Material &&
-		u.Action == asked.Action && u.By == asked.By && u.After == asked.After && u.Ranges == asked.Ranges
-	if u.Input == nil || asked.Input == nil {
+	same := u.Key == requested.Key && u.Name == requested.Name && u.N == requested.N && u.Newest == requested.Newest && u.Material == requested.Material &&
+		u.Action == requested.Action && u.By == requested.By && u.After == requested.After && u.Ranges == requested.Ranges
+	if u.Input == nil || requested.Input == nil {
 		return same && u.Input == nil
 	}
-	return same && u.Input.Sum() == asked.Input.Sum()
+	return same && u.Input.Sum() == requested.Input.Sum()
 }
 
-// Equal reports whether two uses permit the same.
+// Equal reports whether approvals of u and other permit exactly the same actions.
 func (u *KeyUse) Equal(other *KeyUse) bool {
 	return u.Covers(other) && other.Covers(u) && u.Count == other.Count
 }
 
-// Ref returns NAME, NAME@VERSION or NAME@RANGES.
+// Ref returns the key and its selected versions in the form NAME, NAME@VERSION or NAME@RANGES.
 func (u *KeyUse) Ref() string { return u.Ranges.formatRef(u.Name, u.N) }
 
-// Uses is how many different inputs an approval permits.
+// Uses returns the number of distinct inputs that an approval of u permits.
 func (u *KeyUse) Uses() int { return max(u.Count, 1) }
 
-// maxDigestSize is the length of the longest digest, that of SHA-512.
+// maxDigestSize is the size in bytes of the longest supported digest, that of SHA-512.
 const maxDigestSize = 64
 
+// validate checks that the fields of u are well formed and appropriate for its action.
 func (u *KeyUse) validate() *Error {
 	if err := u.Workload.validate(); err != nil {
 		return err
@@ -123,6 +145,7 @@ func (u *KeyUse) validate() *Error {
 			return refuse(BadRequest, "ranges belong to a deletion, instead of a version")
 		}
 	}
+
 	switch verb := u.Action.Verb(); {
 	case verb == 0:
 		return refuse(BadRequest, "unknown action %.40q", u.Action)
@@ -136,122 +159,146 @@ func (u *KeyUse) validate() *Error {
 		return refuse(BadRequest, "a use names its input, or a count of 1 to %d", MaxKeyUsesPerApproval)
 	case u.Input == nil:
 		return nil
-	case len(u.Input.Digest) == 0 || len(u.Input.Digest) > maxDigestSize || len(u.Input.Additional) != 0 && len(u.Input.Additional) != sha256.Size:
+	case len(u.Input.Digest) == 0 || len(u.Input.Digest) > maxDigestSize ||
+		len(u.Input.Additional) != 0 && len(u.Input.Additional) != sha256.Size:
 		return refuse(BadRequest, "the input of a use is named by digests")
 	}
 	return validateText("hash and scheme", u.Input.Hash+u.Input.Scheme, MaxShortNameLen)
 }
 
-// checkKeyUseRequest checks that the caller may do this but for the approvals. These ceremonies have
-// limits of their own, so that a client cannot keep operators from opening others.
-func (t *txn) checkKeyUseRequest(o *CeremonyRequest, _ *Ceremony) *Error {
-	u := o.Use
-	key, ok := t.Key(u.Name)
-	if !ok || key.ID != u.Key {
-		return refuse(NotFound, "no key %.128s as the Open names it", u.Name)
+// checkKeyUseRequest checks whether a ceremony of kind [CeremonyKeyUse] may be opened. The key must
+// exist and require approval, and the requester must have permission for the action.
+func (t *txn) checkKeyUseRequest(request *CeremonyRequest, _ *Ceremony) *Error {
+	use := request.Use
+	key, ok := t.Key(use.Name)
+	if !ok || key.ID != use.Key {
+		return refuse(NotFound, "no key %.128s as the Open names it", use.Name)
 	}
-	if err := t.authorise(u.By, u.Action.Verb(), u.Name); err != nil {
+	if err := t.authorise(use.By, use.Action.Verb(), use.Name); err != nil {
 		return err
 	}
-	if err := t.requireWorkload(u); err != nil {
+	if err := t.requireWorkload(use); err != nil {
 		return err
 	}
-	if !t.Rule(u.Name).RequiresApproval() {
-		return refuse(WrongState, "key %s needs no approvals", u.Name)
+	if !t.Rule(use.Name).RequiresApproval() {
+		return refuse(WrongState, "key %s needs no approvals", use.Name)
 	}
-	if version, ok := t.Version(key.ID, u.N); u.Action.Verb() != Manage && (!ok || version.Material.Fingerprint() != u.Material) {
-		return refuse(NotFound, "no version %s as the Open names it", versionName(u.Name, u.N))
+	if version, ok := t.Version(key.ID, use.N); use.Action.Verb() != Manage &&
+		(!ok || version.Material.Fingerprint() != use.Material) {
+		return refuse(NotFound, "no version %s as the Open names it", versionName(use.Name, use.N))
 	}
-	all, own := 0, 0
-	for _, c := range t.listOpenCeremonies() {
-		other, err := parseCeremonyRequest(c.Open)
-		if err != nil || other.Use == nil || t.now > c.Expires {
+
+	// These ceremonies have quotas of their own, so that a client cannot prevent operators from
+	// opening other ceremonies.
+	total, byRequester := 0, 0
+	for _, ceremony := range t.listOpenCeremonies() {
+		other, err := parseCeremonyRequest(ceremony.Open)
+		if err != nil || other.Use == nil || t.now > ceremony.Expires {
 			continue
 		}
-		if other.Use.Equal(u) {
-			return refuse(Exists, "ceremony %v asks for the same", c.ID)
+		if other.Use.Equal(use) {
+			return refuse(Exists, "ceremony %v asks for the same", ceremony.ID)
 		}
-		if all++; other.Use.By == u.By {
-			own++
+		if total++; other.Use.By == use.By {
+			byRequester++
 		}
 	}
-	if all >= MaxOpenKeyUses || own >= MaxOpenKeyUsesPerCaller {
-		return refuse(TooMany, "%d requests for approval can be open for one caller, and %d for all: use or deny some", MaxOpenKeyUsesPerCaller, MaxOpenKeyUses)
+	if total >= MaxOpenKeyUses || byRequester >= MaxOpenKeyUsesPerCaller {
+		return refuse(TooMany, "%d requests for approval can be open for one caller, and %d for all: use or deny some",
+			MaxOpenKeyUsesPerCaller, MaxOpenKeyUses)
 	}
 	return nil
 }
 
-// KeyUsed records that an approved use is about to be done for the caller. The ceremony succeeds
-// with the last input that it permits. An input that is recorded changes nothing. Since version 6.
+// KeyUsed is the command that records the input of an approved cryptographic operation, just before a
+// node performs the operation for the caller. When the last permitted input has been recorded, the
+// ceremony is closed as a success. The command requires command version 6.
+//
+// Recording the same input again changes nothing, so a retry does not use up more of the approval.
 type KeyUsed struct {
 	Ceremony CeremonyID `cbor:"1,keyasint"`
 	Input    UseInput   `cbor:"2,keyasint"`
 }
 
+// Kind implements [Body].
 func (*KeyUsed) Kind() Kind { return KindKeyUsed }
 
 func (b *KeyUsed) apply(t *txn) (Value, *Error) {
-	sum := b.Input.Sum()
-	if c, ok := t.Ceremony(b.Ceremony); ok && c.Outcome == OutcomeSuccess && slices.Contains(c.Used, sum) {
+	// A retry must succeed even if the ceremony has since been closed because it was used up.
+	inputSum := b.Input.Sum()
+	if c, ok := t.Ceremony(b.Ceremony); ok && c.Outcome == OutcomeSuccess && slices.Contains(c.Used, inputSum) {
 		return Value{}, nil
 	}
-	c, err := t.requireLiveCeremony(b.Ceremony)
+
+	ceremony, err := t.requireLiveCeremony(b.Ceremony) // open, approved and not expired
 	if err != nil {
 		return Value{}, err
 	}
-	o, err := parseCeremonyRequest(c.Open)
+	request, err := parseCeremonyRequest(ceremony.Open)
 	if err != nil {
 		return Value{}, err
 	}
-	if o.Use == nil || o.Use.Action.Verb() == Manage {
-		return Value{}, refuse(BadRequest, "ceremony %v permits no use of a key", c.ID)
+	if request.Use == nil || request.Use.Action.Verb() == Manage {
+		return Value{}, refuse(BadRequest, "ceremony %v permits no use of a key", ceremony.ID)
 	}
-	asked := *o.Use
-	asked.By, asked.Workload, asked.Count, asked.Input = t.caller(), t.command.Workload, 0, &b.Input
-	if err := asked.validate(); err != nil {
+
+	// Describe the operation with its actual caller and input, and compare it with the approved one.
+	actual := *request.Use
+	actual.By, actual.Workload, actual.Count, actual.Input = t.caller(), t.command.Workload, 0, &b.Input
+	if err := actual.validate(); err != nil {
 		return Value{}, err
 	}
-	if !o.Use.Covers(&asked) {
-		return Value{}, refuse(NotAllowed, "ceremony %v is for another caller or input", c.ID)
+	if !request.Use.Covers(&actual) {
+		return Value{}, refuse(NotAllowed, "ceremony %v is for another caller or input", ceremony.ID)
 	}
-	if slices.Contains(c.Used, sum) {
+	if slices.Contains(ceremony.Used, inputSum) {
 		return Value{}, nil
 	}
-	next := *c
-	next.Used = append(slices.Clone(c.Used), sum)
-	t.putRow(&next)
-	t.audit("key "+string(asked.Action), versionName(asked.Name, asked.N), fmt.Sprintf("%x, approved in ceremony %v", b.Input.Digest, c.ID),
-		t.ceremonyAttrs(c.Open).with("approved_by", t.formatSigners(c.Approvals)...).with("used_digest", fmt.Sprintf("%x", b.Input.Digest)))
-	if len(next.Used) == o.Use.Uses() {
-		t.closeCeremony(&next, OutcomeSuccess, "")
+
+	updated := *ceremony
+	updated.Used = append(slices.Clone(ceremony.Used), inputSum)
+	t.putRow(&updated)
+	t.audit("key "+string(actual.Action), versionName(actual.Name, actual.N),
+		fmt.Sprintf("%x, approved in ceremony %v", b.Input.Digest, ceremony.ID),
+		t.ceremonyAttrs(ceremony.Open).
+			with("approved_by", t.formatSigners(ceremony.Approvals)...).
+			with("used_digest", fmt.Sprintf("%x", b.Input.Digest)))
+	if len(updated.Used) == request.Use.Uses() {
+		t.closeCeremony(&updated, OutcomeSuccess, "")
 	}
 	return Value{}, nil
 }
 
-// Change returns what a caller must be permitted in order to enable or delete version n of the key,
-// or with 0 all its versions.
-func (k *Key) Change(action KeyAction, n uint64, after int64, by dkek.Fingerprint) *KeyUse {
-	u := &KeyUse{Key: k.ID, Name: k.Name, N: n, Action: action, By: by, After: after}
-	if n == 0 {
-		u.Newest = k.Newest
+// Change returns the KeyUse that the requester needs to have approved in order to enable or delete a
+// version of the key. Version 0 means all versions. deleteWait is the [KeyDelete.After] of a deletion,
+// and otherwise 0. Change does not modify the key.
+func (k *Key) Change(action KeyAction, version uint64, deleteWait int64, requester dkek.Fingerprint) *KeyUse {
+	use := &KeyUse{Key: k.ID, Name: k.Name, N: version, Action: action, By: requester, After: deleteWait}
+	if version == 0 {
+		use.Newest = k.Newest
 	}
-	return u
+	return use
 }
 
-// consumeRuleApproval refuses to enable or delete a key whose rule demands approvals, unless a ceremony
-// permits the caller just that. It ends that ceremony.
-func (t *txn) consumeRuleApproval(asked *KeyUse) *Error {
-	rule := t.Rule(asked.Name)
+// consumeRuleApproval enforces the key's approval rule, if it has one, for a command that enables or
+// deletes the key. It sets the workload of requested to that of the command, finds an approved
+// ceremony that covers requested, and closes it so that the approval is used only once.
+//
+// If there is no such ceremony, it returns an error with the code [Unapproved], and saves requested
+// for [MissingRuleApproval].
+func (t *txn) consumeRuleApproval(requested *KeyUse) *Error {
+	rule := t.Rule(requested.Name)
 	if !rule.RequiresApproval() {
 		return nil
 	}
-	asked.Workload = t.command.Workload
-	for _, c := range t.listOpenCeremonies() {
-		if o, err := parseCeremonyRequest(c.Open); err == nil && o.Use != nil && c.Live(t.now) && o.Use.Covers(asked) {
-			t.closeCeremony(c, OutcomeSuccess, "")
+	requested.Workload = t.command.Workload
+	for _, ceremony := range t.listOpenCeremonies() {
+		if request, err := parseCeremonyRequest(ceremony.Open); err == nil && request.Use != nil &&
+			ceremony.Live(t.now) && request.Use.Covers(requested) {
+			t.closeCeremony(ceremony, OutcomeSuccess, "")
 			return nil
 		}
 	}
-	t.unapprovedKeyUse = asked
-	return refuse(Unapproved, "to %s key %s needs the approval of %s", asked.Action, asked.Name, rule.Rule)
+	t.unapprovedKeyUse = requested
+	return refuse(Unapproved, "to %s key %s needs the approval of %s", requested.Action, requested.Name, rule.Rule)
 }

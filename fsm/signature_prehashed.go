@@ -9,19 +9,29 @@ import (
 	"slices"
 )
 
-// PrehashedSince is the first command version whose log can have the signatures of [SignPrehashed].
-// Only a [Recover] can have them earlier.
+// Ed25519 signs a whole message, but a smart card that holds an operator's key may accept only a few
+// hundred bytes. For such keys there is a second form of signature, the prehashed one, in which the
+// key signs the SHA-256 of the message. It is an ordinary Ed25519 signature (not Ed25519ph) preceded
+// by a tag byte. [VerifyMessage] accepts both forms for the statements that people sign.
+
+// PrehashedSince is the first command version in which commands can contain prehashed signatures. The
+// exception is [Recover], which can contain them at any version.
 const PrehashedSince = 11
 
-// prehashedTag begins such a signature. Other Ed25519 signatures are one byte shorter, and those of ECDSA begin with 0x30.
+// prehashedTag is the first byte of a prehashed signature. The form is unambiguous, because a plain
+// Ed25519 signature is one byte shorter, and an ECDSA signature begins with 0x30.
 const prehashedTag = 2
 
-// SignPrehashed is [SignMessage] for an Ed25519 key on a smart card, which signs only short messages. The key signs
-// the domain and the SHA-256 of the message: 57 bytes at most. It is for what operators and approvers sign.
+// SignPrehashed is like [SignMessage], but creates a prehashed signature. The input to the signer is
+// at most 57 bytes long, whatever the length of message.
+//
+// The signer must have an Ed25519 key, and domain must be one under which operators or approvers sign.
 func SignPrehashed(signer crypto.Signer, domain Domain, message []byte) ([]byte, error) {
 	if _, ok := signer.Public().(ed25519.PublicKey); !ok || !domain.isSignedByPeople() {
-		return nil, fmt.Errorf("fsm: sign %s: a prehashed signature is for the Ed25519 key of an operator or approver", domain)
+		return nil, fmt.Errorf(
+			"fsm: sign %s: a prehashed signature is for the Ed25519 key of an operator or approver", domain)
 	}
+	// crypto.Hash(0) selects plain Ed25519.
 	signature, err := crypto.SignMessage(signer, rand.Reader, prehashedSigningInput(domain, message), crypto.Hash(0))
 	if err != nil {
 		return nil, fmt.Errorf("fsm: sign %s: %w", domain, err)
@@ -29,37 +39,46 @@ func SignPrehashed(signer crypto.Signer, domain Domain, message []byte) ([]byte,
 	return append([]byte{prehashedTag}, signature...), nil
 }
 
+// isSignedByPeople reports whether the statements of the domain are signed by operators or approvers,
+// as opposed to nodes.
 func (d Domain) isSignedByPeople() bool {
 	return d == DomainApproval || d == DomainDeny || d == DomainRecover || d == DomainDevice
 }
 
-// prehashedSigningInput returns the bytes that the key signs. They begin otherwise than all that [signed] returns.
+// prehashedSigningInput returns the bytes that the key signs for a prehashed signature. Their prefix
+// has "v2" where that of [signingInput] has "v1", so a signature of one form cannot be passed off as
+// a signature of the other.
 func prehashedSigningInput(domain Domain, message []byte) []byte {
 	digest := sha256.Sum256(message)
 	return append([]byte("keycustodian v2 "+domain+"\x00"), digest[:]...)
 }
 
-// IsPrehashed reports whether the signature has the form that [SignPrehashed] makes.
+// IsPrehashed reports whether the approval's signature has the form that [SignPrehashed] creates. It
+// does not verify the signature.
 func (a Approval) IsPrehashed() bool { return isPrehashed(a.Signature) }
 
 func isPrehashed(signature []byte) bool {
 	return len(signature) == 1+ed25519.SignatureSize && signature[0] == prehashedTag
 }
 
-// supportedSignature returns the signature of an approval that a command brings into the log. Below [PrehashedSince] it
-// returns none for a prehashed one, so that this build refuses the command exactly as older builds do.
-func (t *txn) supportedSignature(a Approval) []byte {
-	if t.clusterVersion() < PrehashedSince && isPrehashed(a.Signature) {
+// supportedSignature returns the signature of an approval in a command, or nil if the signature is
+// prehashed and the cluster's command version is below [PrehashedSince].
+//
+// Such a cluster may have members with older builds, for which a prehashed signature does not verify.
+// A nil signature fails with the same error, so all members reach the same state.
+func (t *txn) supportedSignature(approval Approval) []byte {
+	if t.clusterVersion() < PrehashedSince && isPrehashed(approval.Signature) {
 		return nil
 	}
-	return a.Signature
+	return approval.Signature
 }
 
-// stripUnsupportedSignatures is supportedSignature for several approvals.
+// stripUnsupportedSignatures returns a copy of approvals in which each signature is replaced by the
+// result of [txn.supportedSignature].
 func (t *txn) stripUnsupportedSignatures(approvals []Approval) []Approval {
 	approvals = slices.Clone(approvals)
-	for i, a := range approvals {
-		approvals[i].Signature = t.supportedSignature(a)
+	for i, approval := range approvals {
+		approvals[i].Signature = t.supportedSignature(approval)
 	}
 	return approvals
 }
