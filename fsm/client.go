@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -103,6 +102,23 @@ type ClientAdd struct {
 // Kind implements [Body].
 func (*ClientAdd) Kind() Kind { return KindClientAdd }
 
+// minVersion returns the lowest command version that supports all the fields that are set.
+func (b *ClientAdd) minVersion() uint64 {
+	hasAuth := b.Auth != AuthKey || b.Login != nil
+	hasExpiry := b.Ends != 0 || b.ValidFor != 0
+	switch {
+	case b.Login.HasOptions():
+		return LoginOptionsSince
+	case hasAuth || hasExpiry:
+		return ClientAuthSince
+	case len(b.Limits) > 0:
+		return InlineLimitsSince
+	case len(b.Public) > 0:
+		return ApproversSince
+	}
+	return 1
+}
+
 func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	if err := t.requireOperator(); err != nil {
 		return Value{}, err
@@ -110,26 +126,25 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	if err := b.validate(t.clusterVersion()); err != nil {
 		return Value{}, err
 	}
-	if existing, ok := t.Client(b.Fingerprint); ok && existing.Auth != AuthKey {
-		return Value{}, refuse(Exists, "client %s has the same %s%s", existing.Name, existing.Auth,
-			valueIf(existing.FirstLogin != nil, ", or was added with it"))
-	}
-	if err := cmp.Or(t.checkIdentityUnused(b.Fingerprint), t.checkLoginUnique(b.Fingerprint, b.Fingerprint)); err != nil {
+	if err := b.checkUnique(t); err != nil {
 		return Value{}, err
-	}
-	for existing := range t.Clients() {
-		if existing.Name == b.Name {
-			return Value{}, refuse(Exists, "there is a client %s: remove it first", b.Name)
-		}
 	}
 	if err := t.clientQuota().checkCapacity(); err != nil {
 		return Value{}, err
 	}
 
-	attributions := ClientActs{Added: t.callerAttribution(), Granted: t.callerAttribution()}
-	client := &Client{Fingerprint: b.Fingerprint, Name: b.Name, Role: b.Role, Prefixes: b.Prefixes, Verbs: b.Verbs,
-		Index: t.logIndex, Acts: attributions}
-	client.Public, client.Auth, client.Login = b.Public, b.Auth, b.Login
+	client := &Client{
+		Fingerprint: b.Fingerprint,
+		Name:        b.Name,
+		Role:        b.Role,
+		Prefixes:    b.Prefixes,
+		Verbs:       b.Verbs,
+		Index:       t.logIndex,
+		Acts:        ClientActs{Added: t.callerAttribution(), Granted: t.callerAttribution()},
+		Public:      b.Public,
+		Auth:        b.Auth,
+		Login:       b.Login,
+	}
 	client.setExpiry(t.now, b.Ends, b.ValidFor)
 	if client.Expired(t.now) {
 		return Value{}, refuse(BadRequest, "the client's end, %s, has passed", formatUnixMilli(client.Ends))
@@ -145,6 +160,29 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
+// checkUnique checks that the new client's fingerprint and name are not already in use.
+func (b *ClientAdd) checkUnique(t *txn) *Error {
+	// checkIdentityUnused would also refuse this case, but its message refers to a key.
+	if existing, ok := t.Client(b.Fingerprint); ok && existing.Auth != AuthKey {
+		return refuse(Exists, "client %s has the same %s%s", existing.Name, existing.Auth,
+			valueIf(existing.FirstLogin != nil, ", or was added with it"))
+	}
+	if err := t.checkIdentityUnused(b.Fingerprint); err != nil {
+		return err
+	}
+	// The fingerprint of a new login is also the hash of its binding. Another client may have been
+	// changed to the same binding while keeping a different fingerprint.
+	if err := t.checkLoginUnique(b.Fingerprint, b.Fingerprint); err != nil {
+		return err
+	}
+	for existing := range t.Clients() {
+		if existing.Name == b.Name {
+			return refuse(Exists, "there is a client %s: remove it first", b.Name)
+		}
+	}
+	return nil
+}
+
 // validate performs the checks that depend only on the command and the command version. The limits
 // are checked separately, by [Client.setLimits].
 func (b *ClientAdd) validate(version uint64) *Error {
@@ -154,9 +192,10 @@ func (b *ClientAdd) validate(version uint64) *Error {
 	if b.Fingerprint == (dkek.Fingerprint{}) {
 		return refuse(BadRequest, "client without a fingerprint")
 	}
-	if err := cmp.Or(
-		validateClientAuth(b.Auth, b.Role, b.Fingerprint, b.Login),
-		validateExpiry(b.Ends, b.ValidFor)); err != nil {
+	if err := validateClientAuth(b.Auth, b.Role, b.Fingerprint, b.Login); err != nil {
+		return err
+	}
+	if err := validateExpiry(b.Ends, b.ValidFor); err != nil {
 		return err
 	}
 

@@ -52,7 +52,8 @@ const (
 // up under the IDs in [Cluster.RebuiltFrom].
 func TokenFingerprint(cluster dkek.ClusterID, token string) dkek.Fingerprint {
 	input := append(make([]byte, 0, 128), "keycustodian v1 client token\x00"...)
-	input = append(append(input, cluster[:]...), token...)
+	input = append(input, cluster[:]...)
+	input = append(input, token...)
 	defer clear(input) // the buffer holds a copy of the secret token
 	return sha256.Sum256(input)
 }
@@ -91,7 +92,10 @@ type LoginBinding struct {
 // HasOptions reports whether the binding uses a field that requires [LoginOptionsSince]. It returns
 // false if l is nil.
 func (l *LoginBinding) HasOptions() bool {
-	return l != nil && (l.DiscoveryURL != "" || l.SessionSeconds != 0 || len(l.ClaimPatterns) > 0)
+	if l == nil {
+		return false
+	}
+	return l.DiscoveryURL != "" || l.SessionSeconds != 0 || len(l.ClaimPatterns) > 0
 }
 
 // Fingerprint returns the hash of the binding. A client that is added with this binding has the
@@ -122,21 +126,25 @@ func (l *LoginBinding) Validate() error {
 // validate checks that the binding is complete and within the limits, and that its claims restrict
 // who can log in.
 func (l *LoginBinding) validate() *Error {
-	switch claimCount := len(l.Claims) + len(l.ClaimPatterns); {
+	claimCount := len(l.Claims) + len(l.ClaimPatterns)
+	hasKeys := len(l.Keys) > 0
+	hasJWKS := l.JWKSURL != ""
+	hasDiscovery := l.DiscoveryURL != ""
+	switch {
 	case l.Issuer == "" || l.Audience == "" || claimCount == 0:
 		return refuse(BadRequest, "a login needs an issuer, an audience and a claim such as sub: "+
 			"an issuer may sign for others too")
 	case claimCount > MaxLoginClaims || len(l.Keys) > MaxLoginKeys:
 		return refuse(BadRequest, "a login has at most %d claims and %d keys", MaxLoginClaims, MaxLoginKeys)
-	case l.DiscoveryURL != "" && (len(l.Keys) > 0 || l.JWKSURL != ""):
+	case hasDiscovery && (hasKeys || hasJWKS):
 		return refuse(BadRequest, "a login with a discovery address has neither keys nor a JWKS address")
-	case l.DiscoveryURL != "" && !strings.HasPrefix(l.DiscoveryURL, "https://"):
+	case hasDiscovery && !strings.HasPrefix(l.DiscoveryURL, "https://"):
 		return refuse(BadRequest, "a discovery address begins with https://")
 	case l.SessionSeconds != 0 && (l.SessionSeconds < MinSessionSeconds || l.SessionSeconds > MaxSessionSeconds):
 		return refuse(BadRequest, "a session lasts from 1 minute to 32 days")
-	case l.DiscoveryURL == "" && (len(l.Keys) == 0) == (l.JWKSURL == ""):
+	case !hasDiscovery && hasKeys == hasJWKS: // both are set, or neither
 		return refuse(BadRequest, "a login needs either the issuer's keys or its JWKS address")
-	case l.JWKSURL != "" && !strings.HasPrefix(l.JWKSURL, "https://"):
+	case hasJWKS && !strings.HasPrefix(l.JWKSURL, "https://"):
 		return refuse(BadRequest, "a JWKS address begins with https://")
 	case slices.ContainsFunc(l.Keys, func(key []byte) bool { return len(key) == 0 || len(key) > MaxLoginKeySize }):
 		return refuse(BadRequest, "an issuer's key has 1 to %d bytes", MaxLoginKeySize)
@@ -159,9 +167,10 @@ func (l *LoginBinding) validate() *Error {
 // validateClaim checks the name of a claim together with its exact value or one of its patterns. It
 // refuses an empty name or value, and the standard claims that do not identify the caller.
 func validateClaim(name, value string) *Error {
-	if err := cmp.Or(
-		validateText("a claim's name", name, MaxKeyNameLen),
-		validateText("a claim", value, MaxShortTextLen)); err != nil {
+	if err := validateText("a claim's name", name, MaxKeyNameLen); err != nil {
+		return err
+	}
+	if err := validateText("a claim", value, MaxShortTextLen); err != nil {
 		return err
 	}
 	nonIdentifying := []string{"", "iss", "aud", "exp", "nbf", "iat"}

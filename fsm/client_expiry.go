@@ -67,10 +67,12 @@ func (t *txn) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Error
 
 // validateExpiry checks the Ends and ValidFor fields of a command. At most one may be nonzero.
 func validateExpiry(expiresAt, validFor int64) *Error {
+	timeInRange := 0 <= expiresAt && expiresAt < expiryUpperBound
+	durationInRange := 0 <= validFor && validFor <= MaxClientTTL.Milliseconds()
 	switch {
 	case expiresAt != 0 && validFor != 0:
 		return refuse(BadRequest, "want either the time of a client's end or how long it is valid")
-	case expiresAt < 0 || expiresAt >= expiryUpperBound || validFor < 0 || validFor > MaxClientTTL.Milliseconds():
+	case !timeInRange || !durationInRange:
 		return refuse(BadRequest, "a client ends before the year 9999, or is valid for up to %d days",
 			MaxClientTTL/(24*time.Hour))
 	}

@@ -69,16 +69,27 @@ func (l *UseLimit) validate(version uint64) *Error {
 	}
 
 	maxSeconds := uint64(MaxUsePeriod / time.Second)
-	if (l.Count == 0) != (l.Seconds == 0) || l.Count > MaxUseCount || l.Seconds > maxSeconds {
+	onlyOneSet := (l.Count == 0) != (l.Seconds == 0)
+	if onlyOneSet || l.Count > MaxUseCount || l.Seconds > maxSeconds {
 		return refuse(BadRequest, "%d uses in %d seconds: want 1 to %d uses in 1 to %d seconds",
 			l.Count, l.Seconds, MaxUseCount, maxSeconds)
 	}
 
-	switch h := l.Hours; {
-	case h == nil:
+	if l.Hours == nil {
+		return nil
+	}
+	return l.Hours.validate()
+}
+
+// validate checks that the window is well formed. It checks only the syntax of the zone name, because
+// the state machine has no time zone data.
+func (h *UseHours) validate() *Error {
+	fromInRange := h.From < minutesPerDay
+	untilInRange := 0 < h.Until && h.Until <= minutesPerDay
+	switch {
 	case h.Days == 0 || h.Days > allDaysMask:
 		return refuse(BadRequest, "hours: want one to seven days of the week")
-	case h.From >= minutesPerDay || h.Until == 0 || h.Until > minutesPerDay || h.From == h.Until:
+	case !fromInRange || !untilInRange || h.From == h.Until:
 		return refuse(BadRequest,
 			"hours: want a beginning from 00:00 to 23:59, and another time from 00:01 to 24:00 as the end")
 	case !isValidName(strings.ToLower(h.Zone), maxZoneNameLen, "/_+-") || !isASCII(h.Zone):
@@ -132,10 +143,11 @@ func (b *ClientLimit) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotFound, "no such client")
 	}
 
-	updated, action := *client, "client limit"
+	updated := *client
 	if err := updated.setLimits(t.clusterVersion(), b.Limit); err != nil {
 		return Value{}, err
 	}
+	action := "client limit"
 	if len(updated.Limits) < len(client.Limits) {
 		action = "client unlimit"
 	}
@@ -162,7 +174,8 @@ func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 		i, exists := slices.BinarySearchFunc(limits, change, func(a, b UseLimit) int {
 			return cmp.Compare(a.Keys, b.Keys)
 		})
-		switch isRemoval := change.Count == 0 && change.Hours == nil; {
+		isRemoval := change.Count == 0 && change.Hours == nil
+		switch {
 		case isRemoval && !exists:
 			return refuse(NotFound, "client %s has no limit on %s", c.Name, change.Keys)
 		case isRemoval:

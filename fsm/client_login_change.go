@@ -33,24 +33,38 @@ func (l *LoginBinding) With(change *LoginChange) *LoginBinding {
 	if len(change.Keys) > 0 || change.JWKSURL != "" || change.DiscoveryURL != "" {
 		updated.Keys, updated.JWKSURL, updated.DiscoveryURL = change.Keys, change.JWKSURL, change.DiscoveryURL
 	}
-	updated.SessionSeconds = *cmp.Or(change.SessionSeconds, &l.SessionSeconds)
+	if change.SessionSeconds != nil {
+		updated.SessionSeconds = *change.SessionSeconds
+	}
 	return &updated
 }
 
 // ChangeTo returns a change that turns l into target. It returns nil if no LoginChange can do that,
 // for example because the issuers differ or one of the bindings is nil.
 func (l *LoginBinding) ChangeTo(target *LoginBinding) *LoginChange {
-	if target != nil {
-		if change := (&LoginChange{target.Keys, target.JWKSURL, target.DiscoveryURL, &target.SessionSeconds}); l.With(change).Equal(target) {
-			return change
-		}
+	if target == nil {
+		return nil
 	}
-	return nil
+	change := &LoginChange{
+		Keys:           target.Keys,
+		JWKSURL:        target.JWKSURL,
+		DiscoveryURL:   target.DiscoveryURL,
+		SessionSeconds: &target.SessionSeconds,
+	}
+	if !l.With(change).Equal(target) {
+		return nil
+	}
+	return change
 }
 
 // Equal reports whether l and other have the same contents, or are both nil.
 func (l *LoginBinding) Equal(other *LoginBinding) bool {
 	return l == other || l.Fingerprint() == other.Fingerprint()
+}
+
+// effectiveSessionSeconds returns the session length, substituting the default for zero.
+func (l *LoginBinding) effectiveSessionSeconds() int64 {
+	return cmp.Or(l.SessionSeconds, DefaultSessionSeconds)
 }
 
 // applyLoginChange applies a change to the client's binding and validates the result. It does nothing
@@ -60,16 +74,24 @@ func (l *LoginBinding) Equal(other *LoginBinding) bool {
 func (c *Client) applyLoginChange(v *View, change *LoginChange) *Error {
 	if change == nil {
 		return nil
-	} else if c.Login == nil {
+	}
+	if c.Login == nil {
 		return refuse(BadRequest, "client %s is not a login, so it has no issuer's keys and no sessions", c.Name)
 	}
 
 	updated := c.Login.With(change)
-	if cmp.Or(updated.SessionSeconds, DefaultSessionSeconds) < cmp.Or(c.Login.SessionSeconds, DefaultSessionSeconds) {
+	if updated.effectiveSessionSeconds() < c.Login.effectiveSessionSeconds() {
 		c.Shortenings++ // invalidates the client's existing sessions
 	}
-	c.FirstLogin, c.Login = cmp.Or(c.FirstLogin, c.Login), updated
-	return cmp.Or(c.Login.validate(), v.checkLoginUnique(c.Login.Fingerprint(), c.Fingerprint))
+	if c.FirstLogin == nil {
+		c.FirstLogin = c.Login // retain the binding from which the fingerprint was computed
+	}
+	c.Login = updated
+
+	if err := c.Login.validate(); err != nil {
+		return err
+	}
+	return v.checkLoginUnique(c.Login.Fingerprint(), c.Fingerprint)
 }
 
 // checkLoginUnique returns an error if a client other than self was added with the binding that has
@@ -79,8 +101,11 @@ func (c *Client) applyLoginChange(v *View, change *LoginChange) *Error {
 // that binding as its fingerprint. Two clients with the same binding would then collide.
 func (v *View) checkLoginUnique(bindingHash, self dkek.Fingerprint) *Error {
 	for client := range v.Clients() {
-		if client.Fingerprint != self &&
-			(client.Fingerprint == bindingHash || client.FirstLogin != nil && client.Login.Fingerprint() == bindingHash) {
+		if client.Fingerprint == self {
+			continue
+		}
+		wasChanged := client.FirstLogin != nil
+		if client.Fingerprint == bindingHash || (wasChanged && client.Login.Fingerprint() == bindingHash) {
 			return refuse(Exists, "client %s has the same login, or was added with it", client.Name)
 		}
 	}

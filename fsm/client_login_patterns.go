@@ -36,7 +36,8 @@ func matchesPattern(pattern, value string) bool {
 	// From here on, pattern and value hold the parts that are yet to be matched.
 	value, found := strings.CutPrefix(value, literal)
 	for found {
-		if literal, pattern, hasStar = strings.Cut(pattern, "*"); !hasStar {
+		literal, pattern, hasStar = strings.Cut(pattern, "*")
+		if !hasStar {
 			return strings.HasSuffix(value, literal)
 		}
 		_, value, found = strings.Cut(value, literal)
@@ -73,8 +74,13 @@ func isCallerControlledClaim(claim string) bool {
 // star where the owner's name begins, as in "repo:*:environment:prod" or "*:ref:refs/heads/main".
 func matchesAnyOwner(pattern string) bool {
 	beforeStar, afterStar, hasStar := strings.Cut(pattern, "*")
-	isForRepository := strings.Contains(afterStar, ":ref:") || strings.Contains(afterStar, ":environment:")
-	return hasStar && (beforeStar == "repo:" || beforeStar == "project_path:" || beforeStar == "" && isForRepository)
+	if !hasStar {
+		return false
+	}
+	if beforeStar == "" { // only the rest of the pattern can show that it is for a repository
+		return strings.Contains(afterStar, ":ref:") || strings.Contains(afterStar, ":environment:")
+	}
+	return beforeStar == "repo:" || beforeStar == "project_path:"
 }
 
 // matchesAnybody reports whether a claim with these patterns is known not to restrict who can log in.
@@ -86,8 +92,13 @@ func matchesAnybody(claim string, patterns []string) bool {
 	if isCallerControlledClaim(claim) || slices.ContainsFunc(patterns, isBareWildcard) {
 		return true
 	}
-	return strings.TrimPrefix(claim, "/") == "sub" && (slices.ContainsFunc(patterns, matchesAnyOwner) ||
-		slices.ContainsFunc(subjectTemplates, func(template string) bool { return MatchesClaim(patterns, template) }))
+	if strings.TrimPrefix(claim, "/") != "sub" {
+		return false
+	}
+	if slices.ContainsFunc(patterns, matchesAnyOwner) {
+		return true
+	}
+	return slices.ContainsFunc(subjectTemplates, func(template string) bool { return MatchesClaim(patterns, template) })
 }
 
 // errPatternsTooBroad is the error for a binding in which no claim restricts who can log in.
@@ -101,27 +112,33 @@ var errPatternsTooBroad = refuse(BadRequest, "these patterns admit anybody who g
 // validatePatterns checks that the binding's patterns are well formed, and that at least one of its
 // claims, exact or with patterns, restricts who can log in.
 func (l *LoginBinding) validatePatterns() *Error {
-	valueCount, isRestricted := len(l.Claims), false
+	isRestricted := false
 	for _, name := range l.ClaimNames() {
 		// In a binding without patterns, any exact claim is sufficient. Command version 11, which has
 		// no patterns, accepts such bindings, and they must remain valid.
-		isRestricted = isRestricted || len(l.ClaimPatterns) == 0 || !isCallerControlledClaim(name)
+		if len(l.ClaimPatterns) == 0 || !isCallerControlledClaim(name) {
+			isRestricted = true
+		}
 	}
 
+	valueCount := len(l.Claims)
 	for _, name := range l.PatternNames() {
 		patterns := l.ClaimPatterns[name]
 		if _, hasExactValue := l.Claims[name]; hasExactValue || len(patterns) == 0 {
 			return refuse(BadRequest, "claim %.40q: want either an exact value or patterns", name)
 		}
-		if valueCount += len(patterns); valueCount > MaxLoginValues {
+		valueCount += len(patterns)
+		if valueCount > MaxLoginValues {
 			return refuse(BadRequest, "a login's claims have at most %d values and patterns in all", MaxLoginValues)
 		}
 		for i, pattern := range patterns {
 			if err := validateClaim(name, pattern); err != nil {
 				return err
-			} else if i > 0 && patterns[i-1] >= pattern {
+			}
+			if i > 0 && patterns[i-1] >= pattern {
 				return refuse(BadRequest, "claim %.40q: want its patterns distinct and in ascending order", name)
-			} else if strings.Contains(pattern, "**") {
+			}
+			if strings.Contains(pattern, "**") {
 				return refuse(BadRequest, "claim %.40q: write * for **, since one star already matches / and :", name)
 			}
 		}

@@ -35,13 +35,18 @@ type ClientPermissions struct {
 // hasAuthOrExpiry reports whether r uses a field that requires [ClientAuthSince]. It returns false
 // if r is nil.
 func (r *ClientPermissions) hasAuthOrExpiry() bool {
-	return r != nil && (r.Auth != AuthKey || r.Login != nil || r.Ends != 0 || r.ValidFor != 0)
+	if r == nil {
+		return false
+	}
+	hasAuth := r.Auth != AuthKey || r.Login != nil
+	hasExpiry := r.Ends != 0 || r.ValidFor != 0
+	return hasAuth || hasExpiry
 }
 
 // hasLoginOptions reports whether r has a login that requires [LoginOptionsSince]. It returns false
 // if r is nil.
 func (r *ClientPermissions) hasLoginOptions() bool {
-	return r != nil && r.Login.HasOptions() || r.hasChangedLogin()
+	return r != nil && (r.Login.HasOptions() || r.hasChangedLogin())
 }
 
 // toClient returns a Client with these permissions. ValidFor has no counterpart and is dropped.
@@ -114,7 +119,10 @@ func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 // isSubsetOf reports whether r describes the same client as before and allows nothing that before
 // does not. For a new client, before is nil and the result is false.
 func (r *ClientPermissions) isSubsetOf(before *ClientPermissions) bool {
-	if before == nil || r.Name != before.Name || r.Role != before.Role || r.Auth != before.Auth {
+	if before == nil {
+		return false
+	}
+	if r.Name != before.Name || r.Role != before.Role || r.Auth != before.Auth {
 		return false
 	}
 	if r.toClient().hasAccessBeyond(before.toClient()) {
@@ -138,8 +146,15 @@ func limitsAtLeastAsStrict(limits, baseline []UseLimit) bool {
 // other refuses. A count is comparable only if the period is the same, because the nodes restart
 // their counters when the period changes.
 func (l UseLimit) isAtLeastAsStrict(other UseLimit) bool {
-	rateOK := other.Count == 0 || l.Count != 0 && l.Count <= other.Count && l.Seconds == other.Seconds
-	return l.Keys == other.Keys && rateOK && l.Hours.isSubsetOf(other.Hours)
+	if l.Keys != other.Keys {
+		return false
+	}
+	if other.Count != 0 { // zero means unlimited
+		if l.Count == 0 || l.Count > other.Count || l.Seconds != other.Seconds {
+			return false
+		}
+	}
+	return l.Hours.isSubsetOf(other.Hours)
 }
 
 // isSubsetOf reports whether other allows every minute of the week that h allows. A nil *UseHours
@@ -165,10 +180,12 @@ func (h *UseHours) isSubsetOf(other *UseHours) bool {
 // contains reports whether the window is open at the given minute after midnight on the given day of
 // the week, where 0 is Sunday.
 func (h *UseHours) contains(day int, minute uint16) bool {
-	opensToday, openedYesterday := h.Days&(1<<day) != 0, h.Days&(1<<((day+6)%7)) != 0
+	opensToday := h.Days&(1<<day) != 0
 	if h.From < h.Until {
 		return opensToday && h.From <= minute && minute < h.Until
 	}
 	// The window spans midnight, so it may still be open from the previous day.
-	return opensToday && h.From <= minute || openedYesterday && minute < h.Until
+	yesterday := (day + 6) % 7
+	openedYesterday := h.Days&(1<<yesterday) != 0
+	return (opensToday && h.From <= minute) || (openedYesterday && minute < h.Until)
 }

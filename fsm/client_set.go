@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 )
@@ -52,18 +51,21 @@ func (b *ClientSet) ChangesExpiry() bool { return b.Ends != 0 || b.ValidFor != 0
 // changesOnlyExpiry reports whether the command changes the expiry, and no verbs, prefixes or limits.
 // It ignores b.Login, which [Client.applyLoginChange] checks separately.
 func (b *ClientSet) changesOnlyExpiry() bool {
-	return b.ChangesExpiry() && b.Verbs|b.AddVerbs|b.RemoveVerbs == 0 &&
-		len(b.Prefixes)+len(b.AddPrefixes)+len(b.RemovePrefixes)+len(b.Limits) == 0
+	changesVerbs := b.Verbs != 0 || b.AddVerbs != 0 || b.RemoveVerbs != 0
+	changesPrefixes := len(b.Prefixes) > 0 || len(b.AddPrefixes) > 0 || len(b.RemovePrefixes) > 0
+	changesPermissions := changesVerbs || changesPrefixes || len(b.Limits) > 0
+	return b.ChangesExpiry() && !changesPermissions
 }
 
 // minVersion returns the lowest command version that supports the optional fields that are set. The
 // version that introduced the command itself is checked separately.
 func (b *ClientSet) minVersion() uint64 {
-	if b.Login != nil {
+	switch {
+	case b.Login != nil:
 		return LoginOptionsSince
-	} else if b.ChangesExpiry() {
+	case b.ChangesExpiry():
 		return ClientAuthSince
-	} else if len(b.Limits) > 0 {
+	case len(b.Limits) > 0:
 		return InlineLimitsSince
 	}
 	return 1
@@ -134,6 +136,31 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 	if b.ChangesExpiry() {
 		updated.setExpiry(now, b.Ends, b.ValidFor) // with Forever, both are zero
 	}
+	if err := b.updatePrefixesAndVerbs(&updated); err != nil {
+		return nil, nil, err
+	}
+
+	// The result must pass the same checks as a client that is added with these values.
+	equivalentAdd := ClientAdd{
+		Name:        before.Name,
+		Fingerprint: before.Fingerprint,
+		Role:        before.Role,
+		Prefixes:    updated.Prefixes,
+		Verbs:       updated.Verbs,
+		Public:      before.Public,
+		Ends:        b.Ends,
+		ValidFor:    b.ValidFor,
+	}
+	if err := equivalentAdd.validate(v.clusterVersion()); err != nil {
+		return before, &updated, err
+	}
+	err = updated.setLimits(v.clusterVersion(), b.Limits...)
+	return before, &updated, err
+}
+
+// updatePrefixesAndVerbs applies the command's replacements, removals and additions to updated, which
+// is a copy of the client's row. The resulting prefixes are sorted and distinct.
+func (b *ClientSet) updatePrefixesAndVerbs(updated *Client) *Error {
 	if len(b.Prefixes) > 0 {
 		updated.Prefixes = b.Prefixes
 	}
@@ -143,23 +170,18 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 
 	for _, prefix := range b.RemovePrefixes {
 		if !slices.Contains(updated.Prefixes, prefix) {
-			return nil, nil, refuse(NotFound, "client %s has no prefix %.128q", before.Name, prefix)
+			return refuse(NotFound, "client %s has no prefix %.128q", updated.Name, prefix)
 		}
 	}
 	prefixes := slices.DeleteFunc(slices.Clone(updated.Prefixes), func(prefix string) bool {
 		return slices.Contains(b.RemovePrefixes, prefix)
 	})
-	updated.Prefixes = slices.Compact(slices.Sorted(slices.Values(append(prefixes, b.AddPrefixes...))))
-	updated.Verbs = updated.Verbs&^b.RemoveVerbs | b.AddVerbs
+	updated.Verbs &^= b.RemoveVerbs
 
-	// The result must pass the same checks as a client that is added with these values.
-	equivalentAdd := ClientAdd{Name: before.Name, Fingerprint: before.Fingerprint, Role: before.Role,
-		Prefixes: updated.Prefixes, Verbs: updated.Verbs}
-	equivalentAdd.Public, equivalentAdd.Ends, equivalentAdd.ValidFor = before.Public, b.Ends, b.ValidFor
-	if err := equivalentAdd.validate(v.clusterVersion()); err != nil {
-		return before, &updated, err
-	}
-	return before, &updated, updated.setLimits(v.clusterVersion(), b.Limits...)
+	prefixes = append(prefixes, b.AddPrefixes...)
+	updated.Prefixes = slices.Compact(slices.Sorted(slices.Values(prefixes)))
+	updated.Verbs |= b.AddVerbs
+	return nil
 }
 
 // hasAccessBeyond reports whether c may have access that other lacks. That is the case if c has a
@@ -173,7 +195,15 @@ func (c *Client) hasAccessBeyond(other *Client) bool {
 	if other.Ends != 0 && (c.Ends == 0 || c.Ends > other.Ends) {
 		return true
 	}
-	return c.Verbs&^other.Verbs != 0 || slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
-		return !slices.ContainsFunc(other.Prefixes, func(p string) bool { return strings.HasPrefix(prefix, p) })
-	})
+	return !c.Verbs.isSubsetOf(other.Verbs) || prefixesMatchMore(c.Prefixes, other.Prefixes)
+}
+
+// prefixesMatchMore reports whether prefixes matches a key name that baseline does not match.
+func prefixesMatchMore(prefixes, baseline []string) bool {
+	for _, prefix := range prefixes {
+		if !startsWithAnyPrefix(prefix, baseline) {
+			return true
+		}
+	}
+	return false
 }

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"math/bits"
+	"slices"
 	"strings"
 )
 
@@ -54,15 +55,12 @@ func (v Verbs) Names() []string {
 // returns an [Error] if a name is unknown.
 func ParseVerbs(names []string) (Verbs, error) {
 	var verbs Verbs
-next:
 	for _, name := range names {
-		for i, known := range verbNames {
-			if name == known {
-				verbs |= 1 << i
-				continue next
-			}
+		i := slices.Index(verbNames[:], name)
+		if i < 0 {
+			return 0, refuse(BadRequest, "unknown verb %.40q: one of %s", name, AllVerbs)
 		}
-		return 0, refuse(BadRequest, "unknown verb %.40q: one of %s", name, AllVerbs)
+		verbs |= 1 << i
 	}
 	return verbs, nil
 }

@@ -104,7 +104,8 @@ func (v *View) authoriseByRole(caller dkek.Fingerprint, verb Verbs, name string)
 		if client.Role == RoleApprover && verb == List && v.Rule(name).Names(caller) {
 			return nil
 		}
-		if permissionErr = client.checkPermission(verb, name); permissionErr == nil {
+		permissionErr = client.checkPermission(verb, name)
+		if permissionErr == nil {
 			return nil
 		}
 	}
@@ -129,10 +130,15 @@ func (c *Client) checkPermission(verb Verbs, name string) *Error {
 		return nil
 	case c.Verbs&verb != verb || verb == 0:
 		return refuse(NotAllowed, "client %s may not %s", c.Name, verb)
-	case verb == Random || slices.ContainsFunc(c.Prefixes, func(p string) bool { return strings.HasPrefix(name, p) }):
+	case verb == Random || startsWithAnyPrefix(name, c.Prefixes):
 		return nil
 	}
 	return refuse(NotAllowed, "client %s may not act on key %.128s", c.Name, name)
+}
+
+// startsWithAnyPrefix reports whether name begins with at least one of the prefixes.
+func startsWithAnyPrefix(name string, prefixes []string) bool {
+	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
 }
 
 // proposer returns the member that proposed the command. It returns nil if the proposing node is

@@ -28,6 +28,7 @@ type lastingEffect struct {
 	newestOnly bool
 }
 
+// Effects that LastingChanges does not report.
 var (
 	// effectNone is for commands that leave nothing to review. Most are commands that a node issues by
 	// itself, or steps of a ceremony: removing an operator cancels all open ceremonies.
@@ -38,6 +39,10 @@ var (
 	effectAttributedInRow = &lastingEffect{
 		auditActions: []string{"token create", "member add", "client add", "client accept", "key accept deletion"},
 	}
+)
+
+// Effects on the cluster.
+var (
 
 	// effectApprovedChange is a change that a ceremony made. It is attributed to the operator who
 	// requested the ceremony.
@@ -56,7 +61,10 @@ var (
 		auditActions: []string{"device erased", "device lost", "device kept"},
 		advice:       "check yourself what became of it",
 	}
+)
 
+// Effects on clients.
+var (
 	effectClientRemoved = &lastingEffect{
 		name:         "removed client",
 		auditActions: []string{"client remove"},
@@ -76,7 +84,10 @@ var (
 		advice:       "nodectl client limit",
 		stillApplies: targetClientExists,
 	}
+)
 
+// Effects on keys and their versions.
+var (
 	effectVersionCreated = &lastingEffect{
 		name:         "key",
 		auditActions: []string{"key create", "key rotate"},
@@ -201,8 +212,7 @@ func targetVersionIn(states ...VersionState) func(*View, *AuditRecord) bool {
 func isPendingClientDeletion(v *View, record *AuditRecord) bool {
 	return v.anyVersionMatches(record.Target, func(version *Version) bool {
 		deletion := version.Deleted
-		return version.State == Pending && deletion != nil &&
-			deletion.By.Role == AuthorRoleClient && deletion.By.Fingerprint == record.Actor.Who
+		return version.State == Pending && deletion.ByClient() && deletion.By.Fingerprint == record.Actor.Who
 	})
 }
 

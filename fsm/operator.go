@@ -80,10 +80,12 @@ func (s OperatorSet) validate() *Error {
 		if err != nil {
 			return err
 		}
-		if seenNames[operator.Name] || i > 0 && bytes.Compare(previous[:], fingerprint[:]) >= 0 {
+		isAscending := i == 0 || bytes.Compare(previous[:], fingerprint[:]) < 0
+		if seenNames[operator.Name] || !isAscending {
 			return refuse(BadRequest, "operators: want distinct names and keys, ascending by fingerprint")
 		}
-		seenNames[operator.Name], previous = true, fingerprint
+		seenNames[operator.Name] = true
+		previous = fingerprint
 	}
 	return nil
 }

@@ -163,12 +163,12 @@ func (b *Accept) acceptDeletion(t *txn) *Error {
 	// true. If it stores none, it fails with WrongState.
 	var deletedBy []string
 	_, err = t.updateVersions(key, b.Version, func(v *Version) bool {
-		isOrphaned := v.State == Pending && t.ByFormerOperator(v.Deleted)
-		if isOrphaned {
-			deletedBy = append(deletedBy, v.Deleted.By.Name+":"+v.Deleted.By.Fingerprint.String())
+		if v.State != Pending || !t.ByFormerOperator(v.Deleted) {
+			return false
 		}
+		deletedBy = append(deletedBy, v.Deleted.By.Name+":"+v.Deleted.By.Fingerprint.String())
 		v.Deleted = t.acceptedAttribution(v.Deleted)
-		return isOrphaned
+		return true
 	})
 	if err != nil && err.Code == WrongState {
 		return refuse(WrongState, "%s has no pending deletion from a former operator, or that is accepted already",

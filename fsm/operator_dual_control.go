@@ -56,20 +56,20 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 	// Grants of access are detected from the rows that were written and not from the kind of command,
 	// so that no command which writes a client or a join token can be overlooked.
 	for _, change := range t.changes {
-		switch {
-		case change.Removed:
-		case change.Table == TableClients:
+		if change.Removed {
+			continue
+		}
+		switch change.Table {
+		case TableClients:
 			fingerprint := dkek.Fingerprint(change.Key)
-			if before, after := t.before.clientPermissions(fingerprint), t.clientPermissions(fingerprint); after != nil && !after.isSubsetOf(before) {
+			before := t.before.clientPermissions(fingerprint)
+			after := t.clientPermissions(fingerprint)
+			if after != nil && !after.isSubsetOf(before) {
 				permits = append(permits, &Permit{By: caller, Client: after.forPermit(t.command.Body), Before: before})
 			}
-		case change.Table == TableTokens:
+		case TableTokens:
 			if token, ok := t.Token(dkek.Fingerprint(change.Key)); ok {
-				terms := &TokenTerms{Seconds: (token.Expires - t.now + 500) / 1000}
-				if token.Name != DefaultTokenName(token.Fingerprint) {
-					terms.Name = token.Name
-				}
-				permits = append(permits, &Permit{By: caller, Token: terms})
+				permits = append(permits, &Permit{By: caller, Token: joinTokenTerms(token, t.now)})
 			}
 		}
 	}
@@ -92,6 +92,17 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 		permits = append(permits, &Permit{By: caller, Remove: &RemoveTerms{Node: member.ID, Name: member.Name}})
 	}
 	return permits
+}
+
+// joinTokenTerms describes a join token that was created at the log time now, for use in a permit.
+func joinTokenTerms(token *Token, now int64) *TokenTerms {
+	lifetimeMillis := token.Expires - now
+	terms := &TokenTerms{Seconds: (lifetimeMillis + 500) / 1000} // rounded to the nearest second
+	// A default name is derived from the token's fingerprint, on which a permit must not depend.
+	if token.Name != DefaultTokenName(token.Fingerprint) {
+		terms.Name = token.Name
+	}
+	return terms
 }
 
 // Permitting returns an open ceremony that covers the requested permit, is approved, and has not
@@ -166,7 +177,7 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 			byNonOperators++
 		}
 	}
-	if byRequester >= MaxOpenPermitsPerCaller || !isOperator && byNonOperators >= MaxOpenNonOperatorPermits {
+	if byRequester >= MaxOpenPermitsPerCaller || (!isOperator && byNonOperators >= MaxOpenNonOperatorPermits) {
 		return refuse(TooMany,
 			"%d changes can wait for approval for one caller, and %d for all who are not operators: make or deny some",
 			MaxOpenPermitsPerCaller, MaxOpenNonOperatorPermits)
@@ -190,25 +201,27 @@ func (t *txn) checkEndsDualControl(proposal *Proposal) *Error {
 func (t *txn) onDualControlEnabled() {
 	// Trimming the table to 0 rows removes every token. The function is called for each of them.
 	t.trimTable(TableTokens, byPrimaryKey, 0, func(r row) bool {
-		t.audit("token remove", r.(*Token).Name, "dual control was turned on", r.(*Token).auditAttrs())
+		token := r.(*Token)
+		t.audit("token remove", token.Name, "dual control was turned on", token.auditAttrs())
 		return true
 	})
 
 	wait := t.cluster().Policy.DeleteTime()
+	due := t.now + wait.Milliseconds()
 	var postponed []Version
 	for version := range t.PendingVersions() {
-		if version.DeleteAfter < t.now+wait.Milliseconds() {
+		if version.DeleteAfter < due {
 			postponed = append(postponed, *version)
 		}
 	}
 	for _, version := range postponed {
-		version.DeleteAfter = t.now + wait.Milliseconds()
+		version.DeleteAfter = due
 		t.putRow(&version)
 	}
 
 	t.audit("dual control on", t.cluster().Name,
 		fmt.Sprintf("%s postponed to %d s from now", words.Count(len(postponed), "deletion"), wait/time.Second),
-		newAttrs("postponed", formatInt(len(postponed))).with("due", formatUnixMilli(t.now+wait.Milliseconds())))
+		newAttrs("postponed", formatInt(len(postponed))).with("due", formatUnixMilli(due)))
 }
 
 // PermitUsed is the command with which a node consumes the permit for a signed device command

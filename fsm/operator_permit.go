@@ -97,9 +97,11 @@ func (p *Permit) Covers(requested *Permit) bool {
 
 	// Remove the allowed differences from a copy of requested, and then compare the encodings.
 	normalised := *requested
-	if p.Token != nil && requested.Token != nil &&
-		(time.Duration(p.Token.Seconds-requested.Token.Seconds)*time.Second).Abs() <= tokenTTLTolerance {
-		normalised.Token = &TokenTerms{Name: requested.Token.Name, Seconds: p.Token.Seconds}
+	if p.Token != nil && requested.Token != nil {
+		difference := time.Duration(p.Token.Seconds-requested.Token.Seconds) * time.Second
+		if difference.Abs() <= tokenTTLTolerance {
+			normalised.Token = &TokenTerms{Name: requested.Token.Name, Seconds: p.Token.Seconds}
+		}
 	}
 	if p.Delete != nil && requested.Delete != nil && p.Delete.Workload.covers(requested.Delete.Workload) {
 		deletion := *requested.Delete
@@ -117,8 +119,7 @@ func (p *Permit) String() string {
 	switch {
 	case p.Client != nil && p.Before == nil:
 		return "add client " + p.Client.Name
-	case p.Client != nil && (p.Client.hasChangedLogin() || p.Before.hasChangedLogin()) &&
-		!p.Client.Login.Equal(p.Before.Login):
+	case p.Client != nil && p.changesLogin():
 		return "change login " + p.Client.Name
 	case p.Client != nil:
 		return "give client " + p.Client.Name + " more rights"
@@ -136,6 +137,13 @@ func (p *Permit) String() string {
 	return fmt.Sprintf("delete the object in slot %d of device %s", p.Device.Slot, p.Device.Serial)
 }
 
+// changesLogin reports whether the permit changes the login binding of an existing client: the two
+// bindings differ, and at least one is not the binding with which the client was added. p.Client and
+// p.Before must not be nil.
+func (p *Permit) changesLogin() bool {
+	return (p.Client.hasChangedLogin() || p.Before.hasChangedLogin()) && !p.Client.Login.Equal(p.Before.Login)
+}
+
 // validate checks that the permit describes exactly one change, and that the change is well formed at
 // the given command version.
 func (p *Permit) validate(version uint64) *Error {
@@ -145,15 +153,18 @@ func (p *Permit) validate(version uint64) *Error {
 			changeCount++
 		}
 	}
-	switch {
-	case changeCount != 1 || p.Before != nil && p.Client == nil:
+	if changeCount != 1 || (p.Before != nil && p.Client == nil) {
 		return refuse(BadRequest, "a ceremony permits one change")
+	}
+
+	switch {
 	case p.Client != nil:
 		// Before is either nil, which is valid, or describes a client that is not new.
 		if err := p.Before.validate(version, false); err != nil {
 			return err
 		}
-		return p.Client.validate(version, p.Before == nil)
+		isNew := p.Before == nil
+		return p.Client.validate(version, isNew)
 	case p.Token != nil:
 		if p.Token.Seconds < 0 || p.Token.Seconds > int64(MaxJoinTokenTTL/time.Second) {
 			return refuse(BadRequest, "a token lives %v at most", words.Duration(MaxJoinTokenTTL))
@@ -169,8 +180,10 @@ func (p *Permit) validate(version uint64) *Error {
 		return p.Delete.validate()
 	case p.Remove != nil:
 		return validateText("member", p.Remove.Name, MaxShortNameLen)
-	case p.Device.Act != ActWipe && p.Device.Act != ActDelete:
-		return refuse(BadRequest, "device: want %s or %s", ActWipe, ActDelete)
+	default: // p.Device is set
+		if p.Device.Act != ActWipe && p.Device.Act != ActDelete {
+			return refuse(BadRequest, "device: want %s or %s", ActWipe, ActDelete)
+		}
+		return validateText("device", p.Device.Kind+p.Device.Serial, 2*MaxShortTextLen)
 	}
-	return validateText("device", p.Device.Kind+p.Device.Serial, 2*MaxShortTextLen)
 }

@@ -63,7 +63,7 @@ func (b *Backup) WithNarrowedClients(laterRows [][]byte, restoringNode dkek.Node
 func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
 	for _, encoded := range laterRows {
 		var later Client
-		if unmarshalCanonical(encoded, &later) != nil {
+		if err := unmarshalCanonical(encoded, &later); err != nil {
 			continue
 		}
 		client, ok := t.Client(later.Fingerprint)
@@ -79,17 +79,24 @@ func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
 				Change: "it is removed, because " + err.Message,
 				Later:  encoded,
 			})
-		} else if updated != client {
-			t.putRow(updated)
-			previousAttrs := append(client.permissionAttrs(), client.Login.auditAttrs()...).withFormerPrefix()
-			t.audit("client set", client.Name, "it was changed after the backup", updated.auditAttrs(), previousAttrs)
-			narrowed = append(narrowed, NarrowedClient{
-				Name:   client.Name,
-				Change: describeAttrChanges(client.auditAttrs(), updated.auditAttrs()),
-				Later:  encoded,
-				Widens: !client.Login.hasSameIssuerKeys(updated.Login) || !limitsAtLeastAsStrict(updated.Limits, client.Limits),
-			})
+			continue
 		}
+		if updated == client {
+			continue // the client needs no narrowing
+		}
+
+		t.putRow(updated)
+		previousAttrs := append(client.permissionAttrs(), client.Login.auditAttrs()...).withFormerPrefix()
+		t.audit("client set", client.Name, "it was changed after the backup", updated.auditAttrs(), previousAttrs)
+
+		changesIssuerKeys := !client.Login.hasSameIssuerKeys(updated.Login)
+		relaxesLimits := !limitsAtLeastAsStrict(updated.Limits, client.Limits)
+		narrowed = append(narrowed, NarrowedClient{
+			Name:   client.Name,
+			Change: describeAttrChanges(client.auditAttrs(), updated.auditAttrs()),
+			Later:  encoded,
+			Widens: changesIssuerKeys || relaxesLimits,
+		})
 	}
 	return narrowed
 }
@@ -100,7 +107,7 @@ func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
 func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	narrowed := *c
 	narrowed.Verbs &= later.Verbs
-	if (&Client{Prefixes: c.Prefixes}).hasAccessBeyond(&Client{Prefixes: later.Prefixes}) {
+	if prefixesMatchMore(c.Prefixes, later.Prefixes) {
 		narrowed.Prefixes = intersectPrefixes(c.Prefixes, later.Prefixes)
 	}
 	// Use the earlier expiry. An Ends of zero means that the client never expires.
@@ -116,8 +123,9 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 		}
 	}
 
+	isUserWithoutAccess := c.Role == RoleUser && (narrowed.Verbs == 0 || len(narrowed.Prefixes) == 0)
 	switch {
-	case c.Role != later.Role || (c.Role == RoleUser && (narrowed.Verbs == 0 || len(narrowed.Prefixes) == 0)):
+	case c.Role != later.Role || isUserWithoutAccess:
 		return nil, refuse(Conflict, "it has lost all permissions that it has in the backup")
 	case slices.Equal(narrowed.Encode(), c.Encode()):
 		return c, nil
@@ -135,11 +143,15 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 		Verbs:       narrowed.Verbs,
 		Ends:        narrowed.Ends,
 	}
-	err := equivalentAdd.validate(v.clusterVersion())
-	for _, limit := range narrowed.Limits {
-		err = cmp.Or(err, limit.validate(v.clusterVersion()))
+	if err := equivalentAdd.validate(v.clusterVersion()); err != nil {
+		return nil, err
 	}
-	return &narrowed, err
+	for _, limit := range narrowed.Limits {
+		if err := limit.validate(v.clusterVersion()); err != nil {
+			return nil, err
+		}
+	}
+	return &narrowed, nil
 }
 
 // minVersion returns the lowest command version that supports the client's changed login, expiry and
@@ -159,11 +171,14 @@ func (c *Client) minVersion() uint64 {
 // intersectPrefixes returns a sorted list of distinct prefixes that matches exactly those key names
 // which both a and b match. For example, the intersection of "db/" and "db/eu/" is "db/eu/".
 func intersectPrefixes(a, b []string) []string {
-	covers := func(list []string, prefix string) bool {
-		return slices.ContainsFunc(list, func(p string) bool { return strings.HasPrefix(prefix, p) })
+	var common []string
+	for _, prefix := range slices.Concat(a, b) {
+		if startsWithAnyPrefix(prefix, a) && startsWithAnyPrefix(prefix, b) {
+			common = append(common, prefix)
+		}
 	}
-	common := slices.DeleteFunc(slices.Concat(a, b), func(p string) bool { return !covers(a, p) || !covers(b, p) })
-	return slices.Compact(slices.Sorted(slices.Values(common)))
+	slices.Sort(common)
+	return slices.Compact(common)
 }
 
 // stricterLimits merges two lists of limits. Where both have a limit on the same keys, it chooses the
@@ -191,7 +206,7 @@ func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 		return nil
 	}
 	change := &LoginChange{Keys: later.Keys, JWKSURL: later.JWKSURL, DiscoveryURL: later.DiscoveryURL}
-	if cmp.Or(later.SessionSeconds, DefaultSessionSeconds) < cmp.Or(l.SessionSeconds, DefaultSessionSeconds) {
+	if later.effectiveSessionSeconds() < l.effectiveSessionSeconds() {
 		change.SessionSeconds = &later.SessionSeconds
 	}
 	if l.With(change).Equal(l) {

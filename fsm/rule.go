@@ -71,8 +71,11 @@ func (r KeyRule) validate(set OperatorSet) *Error {
 	}
 
 	if len(r.Clients) > 0 {
-		if err := r.validateClients(set); err != nil || len(r.Approvers) == 0 {
+		if err := r.validateClients(set); err != nil {
 			return err
+		}
+		if len(r.Approvers) == 0 {
+			return nil // all approvers are clients
 		}
 	}
 	// The names, keys and order of r.Approvers must meet the same requirements as an operator set.
@@ -156,8 +159,10 @@ func (v *View) NewestRules() iter.Seq[*RuleRecord] {
 		// before the name changes.
 		var previous *RuleRecord
 		for record := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, "") {
-			if previous != nil && previous.Name != record.Name && !yield(previous) {
-				return
+			if previous != nil && previous.Name != record.Name {
+				if !yield(previous) {
+					return
+				}
 			}
 			previous = record
 		}

@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -67,10 +66,16 @@ func (v *View) isActiveApprover(fingerprint dkek.Fingerprint, now int64) bool {
 // The result is negative if that is already impossible.
 func (r KeyRule) Spare(active []Operator, set OperatorSet) int {
 	spare := len(active) - r.Approvals
-	if r.ExcludesAsker && !slices.ContainsFunc(set.Operators, func(o Operator) bool { return !o.keyIsIn(active) }) {
-		spare-- // the requester would be one of the approvers, and their own approval does not count
+	if !r.ExcludesAsker {
+		return spare
 	}
-	return spare
+	for _, operator := range set.Operators {
+		if !operator.keyIsIn(active) {
+			return spare // if this operator makes the request, every approver counts
+		}
+	}
+	// Every operator is an approver, so one approver is the requester and does not count.
+	return spare - 1
 }
 
 // validateClients checks the number of approvers, and that the rule's clients are well formed and
@@ -80,27 +85,13 @@ func (r KeyRule) validateClients(set OperatorSet) *Error {
 		return refuse(BadRequest, "%d approvers at most", MaxOperators)
 	}
 	for _, client := range r.Clients {
-		if client.keyIsIn(set.Operators) ||
-			slices.ContainsFunc(r.Approvers, func(o Operator) bool { return o.Name == client.Name }) {
+		nameTaken := slices.ContainsFunc(r.Approvers, func(o Operator) bool { return o.Name == client.Name })
+		if client.keyIsIn(set.Operators) || nameTaken {
 			return refuse(BadRequest, "approver %.63q has the key or the name of an operator", client.Name)
 		}
 	}
 	// The clients' names, keys and order must meet the same requirements as those of an operator set.
 	return OperatorSet{Approvals: 1, Operators: r.Clients}.validate()
-}
-
-// minVersion returns the lowest command version that supports all the fields that are set.
-func (b *ClientAdd) minVersion() uint64 {
-	if b.Login.HasOptions() {
-		return LoginOptionsSince
-	} else if b.Auth != AuthKey || b.Login != nil || b.Ends != 0 || b.ValidFor != 0 {
-		return ClientAuthSince
-	} else if len(b.Limits) > 0 {
-		return InlineLimitsSince
-	} else if len(b.Public) > 0 {
-		return ApproversSince
-	}
-	return 1
 }
 
 // validateApprover checks a command that adds a client with a public key, which only an approver
@@ -124,8 +115,9 @@ func (t *txn) voidApproverCeremonies(removed *Client) {
 	}
 	for _, ceremony := range t.listOpenCeremonies() {
 		request, err := parseCeremonyRequest(ceremony.Open)
-		if hasSigner(ceremony.Approvals, removed.Fingerprint) ||
-			err == nil && request.Change != nil && containsFingerprint(request.Change.Rule.Clients, removed.Fingerprint) {
+		proposesRule := err == nil && request.Change != nil
+		namedInProposal := proposesRule && containsFingerprint(request.Change.Rule.Clients, removed.Fingerprint)
+		if hasSigner(ceremony.Approvals, removed.Fingerprint) || namedInProposal {
 			t.closeCeremony(ceremony, OutcomeVoid, "approver "+removed.Name+" was removed")
 		}
 	}
@@ -160,5 +152,8 @@ func (t *txn) requireSigner(ceremony *Ceremony, fingerprint dkek.Fingerprint) (O
 		}
 	}
 	// The signer is refused. An expired client gets the more specific error.
-	return Operator{}, cmp.Or(t.checkClientNotExpired(fingerprint), refuse(NotAllowed, "%v is no operator", fingerprint))
+	if err := t.checkClientNotExpired(fingerprint); err != nil {
+		return Operator{}, err
+	}
+	return Operator{}, refuse(NotAllowed, "%v is no operator", fingerprint)
 }

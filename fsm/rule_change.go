@@ -26,21 +26,35 @@ func (t *txn) checkRequestAgainstRule(request *CeremonyRequest) *Error {
 		return nil
 	}
 
-	set, rule := t.cluster().Operators, record.Rule
-	switch active := t.ApproversAt(rule, set, t.now); {
-	case len(active) < rule.Approvals && len(t.ApproversAt(rule, set, 0)) >= rule.Approvals:
-		return refuse(WrongState, "approvers of the key have ended (nodectl client set --valid-for): it needs %s", rule)
-	case len(active) < rule.Approvals && len(rule.Clients) > 0:
-		return refuse(WrongState,
-			"too few approvers of the key are left (nodectl client add or operator add takes them back): it needs %s", rule)
-	case len(active) < rule.Approvals:
-		return refuse(WrongState,
-			"too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", rule)
-	case len(request.filterExcludedRequester(set, rule, active)) < rule.Approvals:
+	set := t.cluster().Operators
+	rule := record.Rule
+	active := t.ApproversAt(rule, set, t.now)
+	if len(active) < rule.Approvals {
+		return t.tooFewApproversError(rule, set)
+	}
+	// A rule can specify that the requester's own approval does not count.
+	eligible := request.filterExcludedRequester(set, rule, active)
+	if len(eligible) < rule.Approvals {
 		return refuse(WrongState,
 			"too few others can approve, so somebody who is no approver of the key has to ask: it needs %s", rule)
 	}
 	return nil
+}
+
+// tooFewApproversError returns the error for a rule that has fewer active approvers than it requires.
+// The remedy in the message depends on whether the approvers have expired or were removed.
+func (t *txn) tooFewApproversError(rule KeyRule, set OperatorSet) *Error {
+	includingExpired := t.ApproversAt(rule, set, 0) // no client has expired at time 0
+	switch {
+	case len(includingExpired) >= rule.Approvals:
+		return refuse(WrongState, "approvers of the key have ended (nodectl client set --valid-for): it needs %s", rule)
+	case len(rule.Clients) > 0:
+		return refuse(WrongState,
+			"too few approvers of the key are left (nodectl client add or operator add takes them back): it needs %s",
+			rule)
+	}
+	return refuse(WrongState,
+		"too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", rule)
 }
 
 // checkKeyRuleRequest checks whether a ceremony of kind [CeremonyKeyRule] may be opened. The proposed
@@ -53,7 +67,8 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 		return err
 	}
 	for _, approver := range request.Change.Rule.Clients {
-		if client, ok := t.Client(approver.Fingerprint()); !ok || client.Role != RoleApprover || client.Name != approver.Name {
+		client, ok := t.Client(approver.Fingerprint())
+		if !ok || client.Role != RoleApprover || client.Name != approver.Name {
 			return refuse(NotAllowed, "%s is no client with the role %s", approver.Name, RoleApprover)
 		}
 		if err := t.checkClientNotExpired(approver.Fingerprint()); err != nil {
@@ -74,8 +89,10 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 // checkApproverEligible returns an error if the signer's approval cannot count towards the request.
 // The caller must already have checked that signer is an operator or one of the rule's clients.
 func (t *txn) checkApproverEligible(request *CeremonyRequest, signer Operator) *Error {
-	switch record := t.RuleOf(request); {
+	record := t.RuleOf(request)
+	switch {
 	case request.NeedsOperators(record):
+		return nil // the rule does not decide alone, so operators whom it does not name count too
 	case !signer.keyIsIn(record.Rule.Named()):
 		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", signer.Name, record.Name, record.Rule)
 	case record.Rule.ExcludesAsker && request.strictRequester(t.cluster().Operators) == signer.Fingerprint():
@@ -178,5 +195,6 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if len(b.Approvals) > maxApprovals {
 		return Value{}, refuse(BadRequest, "%d approvals at most", maxApprovals)
 	}
-	return Value{}, t.verifyAndAppendRule(operators.Set, request.KeyName(), b.Open, t.stripUnsupportedSignatures(b.Approvals))
+	approvals := t.stripUnsupportedSignatures(b.Approvals)
+	return Value{}, t.verifyAndAppendRule(operators.Set, request.KeyName(), b.Open, approvals)
 }

@@ -113,12 +113,16 @@ func (u *KeyUse) Covers(requested *KeyUse) bool {
 	if !u.Workload.covers(requested.Workload) {
 		return false
 	}
-	same := u.Key == requested.Key && u.Name == requested.Name && u.N == requested.N && u.Newest == requested.Newest && u.Material == requested.Material &&
-		u.Action == requested.Action && u.By == requested.By && u.After == requested.After && u.Ranges == requested.Ranges
-	if u.Input == nil || requested.Input == nil {
-		return same && u.Input == nil
+	sameKey := u.Key == requested.Key && u.Name == requested.Name && u.Material == requested.Material
+	sameVersions := u.N == requested.N && u.Newest == requested.Newest && u.Ranges == requested.Ranges
+	sameActionAndCaller := u.Action == requested.Action && u.After == requested.After && u.By == requested.By
+	if !sameKey || !sameVersions || !sameActionAndCaller {
+		return false
 	}
-	return same && u.Input.Sum() == requested.Input.Sum()
+	if u.Input == nil {
+		return true
+	}
+	return requested.Input != nil && u.Input.Sum() == requested.Input.Sum()
 }
 
 // Equal reports whether approvals of u and other permit exactly the same actions.
@@ -141,29 +145,45 @@ func (u *KeyUse) validate() *Error {
 		return err
 	}
 	if u.Ranges != "" {
-		if _, err := u.Ranges.parse(); err != nil || u.Action != ActionDelete || u.N != 0 || u.Newest != 0 {
+		namesVersion := u.N != 0 || u.Newest != 0
+		if _, err := u.Ranges.parse(); err != nil || u.Action != ActionDelete || namesVersion {
 			return refuse(BadRequest, "ranges belong to a deletion, instead of a version")
 		}
 	}
 
-	switch verb := u.Action.Verb(); {
-	case verb == 0:
+	verb := u.Action.Verb()
+	if verb == 0 {
 		return refuse(BadRequest, "unknown action %.40q", u.Action)
-	case u.After < 0 || u.After > MaxDeleteWait.Milliseconds() || u.After != 0 && u.Action != ActionDelete:
+	}
+	waitInRange := 0 <= u.After && u.After <= MaxDeleteWait.Milliseconds()
+	if !waitInRange || (u.After != 0 && u.Action != ActionDelete) {
 		return refuse(BadRequest, "a wait belongs to a deletion: up to %v", words.Duration(MaxDeleteWait))
-	case verb == Manage && (u.Count != 0 || u.Input != nil || u.Material != dkek.Fingerprint{}):
-		return refuse(BadRequest, "to %s takes no input and no count", u.Action)
-	case verb == Manage:
+	}
+	if verb == Manage {
+		if u.Count != 0 || u.Input != nil || u.Material != (dkek.Fingerprint{}) {
+			return refuse(BadRequest, "to %s takes no input and no count", u.Action)
+		}
 		return nil
-	case u.Count < 0 || u.Count > MaxKeyUsesPerApproval || (u.Count > 0) == (u.Input != nil):
+	}
+
+	hasEitherCountOrInput := (u.Count > 0) != (u.Input != nil)
+	if u.Count < 0 || u.Count > MaxKeyUsesPerApproval || !hasEitherCountOrInput {
 		return refuse(BadRequest, "a use names its input, or a count of 1 to %d", MaxKeyUsesPerApproval)
-	case u.Input == nil:
+	}
+	if u.Input == nil {
 		return nil
-	case len(u.Input.Digest) == 0 || len(u.Input.Digest) > maxDigestSize ||
-		len(u.Input.Additional) != 0 && len(u.Input.Additional) != sha256.Size:
+	}
+	return u.Input.validate()
+}
+
+// validate checks the sizes of the digests, and that the names are safe to display.
+func (i *UseInput) validate() *Error {
+	digestOK := 0 < len(i.Digest) && len(i.Digest) <= maxDigestSize
+	additionalOK := len(i.Additional) == 0 || len(i.Additional) == sha256.Size
+	if !digestOK || !additionalOK {
 		return refuse(BadRequest, "the input of a use is named by digests")
 	}
-	return validateText("hash and scheme", u.Input.Hash+u.Input.Scheme, MaxShortNameLen)
+	return validateText("hash and scheme", i.Hash+i.Scheme, MaxShortNameLen)
 }
 
 // checkKeyUseRequest checks whether a ceremony of kind [CeremonyKeyUse] may be opened. The key must
@@ -183,13 +203,19 @@ func (t *txn) checkKeyUseRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 	if !t.Rule(use.Name).RequiresApproval() {
 		return refuse(WrongState, "key %s needs no approvals", use.Name)
 	}
-	if version, ok := t.Version(key.ID, use.N); use.Action.Verb() != Manage &&
-		(!ok || version.Material.Fingerprint() != use.Material) {
-		return refuse(NotFound, "no version %s as the Open names it", versionName(use.Name, use.N))
+	if use.Action.Verb() != Manage {
+		version, ok := t.Version(key.ID, use.N)
+		if !ok || version.Material.Fingerprint() != use.Material {
+			return refuse(NotFound, "no version %s as the Open names it", versionName(use.Name, use.N))
+		}
 	}
+	return t.checkOpenKeyUses(use)
+}
 
-	// These ceremonies have quotas of their own, so that a client cannot prevent operators from
-	// opening other ceremonies.
+// checkOpenKeyUses returns an error if an unexpired ceremony is already open for the same use, or if
+// too many are open for key uses. These ceremonies have quotas of their own, so that a client cannot
+// prevent operators from opening other ceremonies.
+func (t *txn) checkOpenKeyUses(use *KeyUse) *Error {
 	total, byRequester := 0, 0
 	for _, ceremony := range t.listOpenCeremonies() {
 		other, err := parseCeremonyRequest(ceremony.Open)
@@ -199,7 +225,8 @@ func (t *txn) checkKeyUseRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		if other.Use.Equal(use) {
 			return refuse(Exists, "ceremony %v asks for the same", ceremony.ID)
 		}
-		if total++; other.Use.By == use.By {
+		total++
+		if other.Use.By == use.By {
 			byRequester++
 		}
 	}
@@ -244,7 +271,10 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 
 	// Describe the operation with its actual caller and input, and compare it with the approved one.
 	actual := *request.Use
-	actual.By, actual.Workload, actual.Count, actual.Input = t.caller(), t.command.Workload, 0, &b.Input
+	actual.By = t.caller()
+	actual.Workload = t.command.Workload
+	actual.Count = 0
+	actual.Input = &b.Input
 	if err := actual.validate(); err != nil {
 		return Value{}, err
 	}
@@ -293,8 +323,11 @@ func (t *txn) consumeRuleApproval(requested *KeyUse) *Error {
 	}
 	requested.Workload = t.command.Workload
 	for _, ceremony := range t.listOpenCeremonies() {
-		if request, err := parseCeremonyRequest(ceremony.Open); err == nil && request.Use != nil &&
-			ceremony.Live(t.now) && request.Use.Covers(requested) {
+		request, err := parseCeremonyRequest(ceremony.Open)
+		if err != nil || request.Use == nil {
+			continue
+		}
+		if ceremony.Live(t.now) && request.Use.Covers(requested) {
 			t.closeCeremony(ceremony, OutcomeSuccess, "")
 			return nil
 		}

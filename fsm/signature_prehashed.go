@@ -42,7 +42,11 @@ func SignPrehashed(signer crypto.Signer, domain Domain, message []byte) ([]byte,
 // isSignedByPeople reports whether the statements of the domain are signed by operators or approvers,
 // as opposed to nodes.
 func (d Domain) isSignedByPeople() bool {
-	return d == DomainApproval || d == DomainDeny || d == DomainRecover || d == DomainDevice
+	switch d {
+	case DomainApproval, DomainDeny, DomainRecover, DomainDevice:
+		return true
+	}
+	return false
 }
 
 // prehashedSigningInput returns the bytes that the key signs for a prehashed signature. Their prefix
