@@ -7,51 +7,95 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Outcome says how a ceremony ended.
+// A ceremony is a sensitive action that requires signed approvals, such as loading the DKEK into a
+// device or changing the operators. It passes through these steps:
+//
+//  1. A member, called the opener, submits a signed [CeremonyRequest] with [CeremonyOpen].
+//  2. Operators sign the request ([CeremonyApprove]) or object to it ([CeremonyDeny]).
+//  3. Once there are enough approvals, the nodes carry out the action and record their progress,
+//     for example with [Release] and [DeviceProof].
+//  4. A member records the outcome with [CeremonyClose].
+//
+// A ceremony that only changes the replicated state, such as a change of operators, skips the last
+// two steps: its final approval enacts and closes it. [ceremonyKindSpec] describes how the kinds of
+// ceremony differ.
+
+// An Outcome describes how a ceremony ended.
 type Outcome string
 
 const (
-	OutcomeOpen     Outcome = ""         // not ended yet
-	OutcomeSuccess  Outcome = "success"  // proven by the state's own conditions
-	OutcomeUnproven Outcome = "unproven" // a reshare that all holders have and that a drill may still prove
-	OutcomeFailed   Outcome = "failed"
-	OutcomeLost     Outcome = "lost" // a recipient restarted and lost its key
-	OutcomeDenied   Outcome = "denied"
-	OutcomeExpired  Outcome = "expired"
-	OutcomeVoid     Outcome = "void" // ended by a recovery, other operators, a later sharing or the removal of a member
+	// OutcomeOpen means that the ceremony has not been closed yet.
+	OutcomeOpen Outcome = ""
+	// OutcomeSuccess means that the replicated state shows the ceremony to be complete.
+	OutcomeSuccess Outcome = "success"
+	// OutcomeUnproven means that every holder received its share in a reshare, but some holder had
+	// no device in which to prove the new sharing. A drill can still prove it.
+	OutcomeUnproven Outcome = "unproven"
+	// OutcomeFailed means that a participating node gave up because of an error.
+	OutcomeFailed Outcome = "failed"
+	// OutcomeLost means that a participating node lost a secret that it had only in memory. For
+	// example, a recipient restarted and can no longer decrypt the shares that are sent to it.
+	OutcomeLost Outcome = "lost"
+	// OutcomeDenied means that an operator or approver rejected the ceremony.
+	OutcomeDenied Outcome = "denied"
+	// OutcomeExpired means that the ceremony was still open when its expiry time passed.
+	OutcomeExpired Outcome = "expired"
+	// OutcomeVoid means that another change invalidated the ceremony, such as a recovery, a change
+	// of operators, a later sharing or the removal of a member.
+	OutcomeVoid Outcome = "void"
 )
 
-// Ceremony is a recorded, signed, approved act. Its change key is the ID, 16
-// bytes.
+// A Ceremony is the row that records the request, approvals, progress and outcome of a ceremony.
+// Its key in a [Change] is the 16-byte ID. Its times are log times in Unix milliseconds.
 type Ceremony struct {
-	ID        CeremonyID   `cbor:"1,keyasint"`
-	Kind      CeremonyKind `cbor:"2,keyasint"`
-	Open      []byte       `cbor:"3,keyasint"` // exact bytes, see ParseCeremonyRequest
-	Hash      dkek.Hash    `cbor:"4,keyasint"` // HashCeremonyRequest of Open
-	Signature []byte       `cbor:"5,keyasint"` // the opener's
-	Opener    dkek.NodeID  `cbor:"6,keyasint"`
-	Opened    uint64       `cbor:"7,keyasint"` // log index
-	Time      int64        `cbor:"8,keyasint"` // of the opening, Unix milliseconds
-	Expires   int64        `cbor:"9,keyasint"`
-	Approvals []Approval   `cbor:"10,keyasint,omitempty"`
-	// Approved is the log index from which releases are legal; 0: not approved yet.
+	ID   CeremonyID   `cbor:"1,keyasint"`
+	Kind CeremonyKind `cbor:"2,keyasint"`
+	// Open is the encoded ceremony request, exactly as it was signed. [ParseCeremonyRequest]
+	// decodes it.
+	Open      []byte      `cbor:"3,keyasint"`
+	Hash      dkek.Hash   `cbor:"4,keyasint"` // [HashCeremonyRequest] of the request
+	Signature []byte      `cbor:"5,keyasint"` // the opener's signature over the request
+	Opener    dkek.NodeID `cbor:"6,keyasint"` // the member that opened the ceremony
+	Opened    uint64      `cbor:"7,keyasint"` // log index at which it was opened
+	Time      int64       `cbor:"8,keyasint"` // time at which it was opened
+	Expires   int64       `cbor:"9,keyasint"` // last time at which it can be approved or carried out
+
+	// Approvals are the signatures in favour of the request.
+	Approvals []Approval `cbor:"10,keyasint,omitempty"`
+	// Approved is the log index at which the ceremony became approved, or 0 if it has not.
 	Approved uint64 `cbor:"11,keyasint,omitempty"`
-	// Cited says that it was approved as the successor of a provision, without approvals.
-	Cited    bool            `cbor:"12,keyasint,omitempty"`
-	Denials  []Approval      `cbor:"13,keyasint,omitempty"` // domain DomainDeny
+	// Cited reports whether the ceremony inherited its approval from a parent ceremony. That is the
+	// case for a reshare that an approved provision announced as its [Successor].
+	Cited bool `cbor:"12,keyasint,omitempty"`
+	// Denials are the signatures against the request, made under [DomainDeny].
+	Denials []Approval `cbor:"13,keyasint,omitempty"`
+
+	// Releases lists the shares that holders have been allowed to send.
 	Releases []ReleaseRecord `cbor:"14,keyasint,omitempty"`
-	Reports  []Signed        `cbor:"15,keyasint,omitempty"` // [ReportStatement]s
-	Outcome  Outcome         `cbor:"16,keyasint,omitempty"`
-	Detail   string          `cbor:"17,keyasint,omitempty"`
-	Closed   uint64          `cbor:"18,keyasint,omitempty"` // log index
-	ClosedAt int64           `cbor:"19,keyasint,omitempty"`
-	// Recipients are the nodes that receive; Holders are the nodes that give.
+	// Reports holds the [ReportStatement]s, in which recipients state the check value that they
+	// obtained from the shares.
+	Reports []Signed `cbor:"15,keyasint,omitempty"`
+
+	Outcome  Outcome `cbor:"16,keyasint,omitempty"`
+	Detail   string  `cbor:"17,keyasint,omitempty"` // explanation of the outcome
+	Closed   uint64  `cbor:"18,keyasint,omitempty"` // log index at which it was closed, or 0
+	ClosedAt int64   `cbor:"19,keyasint,omitempty"` // time at which it was closed, or 0
+
+	// Recipients are the nodes that the request names to receive shares or imported keys.
 	Recipients []dkek.NodeID `cbor:"20,keyasint,omitempty"`
-	Holders    []dkek.NodeID `cbor:"21,keyasint,omitempty"`
-	Files      []Signed      `cbor:"22,keyasint,omitempty"` // [FileStatement]s
-	Dealings   []Signed      `cbor:"23,keyasint,omitempty"` // of an escrow: [DealingStatement]s
-	Used       []dkek.Hash   `cbor:"24,keyasint,omitempty"` // of a key use: [UseInput.Sum] of each input so far
-	// Objections are the reasons of the Denials, in their order. Those at the end may be left out. Since version 8.
+	// Holders are the nodes that may release shares. In an escrow, they also include the nodes that
+	// write the files.
+	Holders []dkek.NodeID `cbor:"21,keyasint,omitempty"`
+
+	// Files holds a [FileStatement] for each file written in an escrow or an export of the DKEK.
+	Files []Signed `cbor:"22,keyasint,omitempty"`
+	// Dealings holds the [DealingStatement]s of an escrow.
+	Dealings []Signed `cbor:"23,keyasint,omitempty"`
+	// Used holds the [UseInput.Sum] of each input for which a [CeremonyKeyUse] has been used.
+	Used []dkek.Hash `cbor:"24,keyasint,omitempty"`
+
+	// Objections holds the reasons for the denials: Objections[i] belongs to Denials[i]. The slice
+	// ends at the last denial that has a reason. It is recorded since command version 8.
 	Objections []string `cbor:"26,keyasint,omitempty"`
 }
 
@@ -59,88 +103,104 @@ func (*Ceremony) table() Table           { return TableCeremonies }
 func (c *Ceremony) primaryKey() string   { return string(c.ID[:]) }
 func (c *Ceremony) secondaryKey() string { return uint64Key(c.Opened) }
 
+// dependsOnNode reports whether the node is a recipient or a holder in c, or is the opener of a
+// ceremony that cannot continue without its opener.
 func (c *Ceremony) dependsOnNode(id dkek.NodeID) bool {
 	return c.Opener == id && !c.Kind.spec().outlivesOpener ||
 		slices.Contains(c.Recipients, id) || slices.Contains(c.Holders, id)
 }
 
-// Live tells whether releases are legal at this log time.
+// Live reports whether c is open, approved and unexpired at the log time now. Shares may be
+// released only in a live ceremony.
 func (c *Ceremony) Live(now int64) bool {
 	return c.Outcome == OutcomeOpen && c.Approved != 0 && now <= c.Expires
 }
 
-// isEvictable tells whether the row may be removed. A ceremony that an operator signed,
-// or that cites a provision, stays until it has expired, so that it is not opened again
-// or cited twice. Others may go earlier, since any member can open any number.
+// isEvictable reports whether c may be removed from the state at the log time now.
+//
+// A closed ceremony that has been approved or denied by anyone, or that inherited its approval, is
+// retained until it expires. Otherwise the same request could be opened again, or the parent's
+// approval could be inherited twice. Other closed ceremonies may be removed at once, because any
+// member can open and close any number of them.
 func (c *Ceremony) isEvictable(now int64) bool {
 	signed := c.Cited || len(c.Approvals) > 0 || len(c.Denials) > 0
 	return c.Outcome != OutcomeOpen && (!signed || c.Expires < now)
 }
 
+// listOpenCeremonies returns the ceremonies that have not been closed.
 func (t *txn) listOpenCeremonies() []*Ceremony { return slices.Collect(t.OpenCeremonies()) }
 
-// CeremonyOpen opens a ceremony: the exact bytes of an [Open] and the opener's
-// signature, domain [DomainOpen].
+// CeremonyOpen is the command that opens a ceremony. [SignCeremonyRequest] creates one.
 type CeremonyOpen struct {
-	Open      []byte `cbor:"1,keyasint"`
-	Signature []byte `cbor:"2,keyasint"`
+	Open      []byte `cbor:"1,keyasint"` // the encoded [CeremonyRequest]
+	Signature []byte `cbor:"2,keyasint"` // the opener's signature over it, under [DomainOpen]
 }
 
+// Kind returns [KindCeremonyOpen].
 func (*CeremonyOpen) Kind() Kind { return KindCeremonyOpen }
 
-// CeremonyApprove adds the approval of an operator, or of a client that the key's rule names.
+// CeremonyApprove is the command that adds an approval to an open ceremony. The signer is an
+// operator or, in a ceremony about a key, a client that the key's approval rule names. A repeated
+// approval changes nothing.
 type CeremonyApprove struct {
 	Ceremony CeremonyID `cbor:"1,keyasint"`
 	Approval Approval   `cbor:"2,keyasint"`
 }
 
+// Kind returns [KindCeremonyApprove].
 func (*CeremonyApprove) Kind() Kind { return KindCeremonyApprove }
 
-func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
-	c, err := t.requireOpenCeremony(b.Ceremony)
+func (cmd *CeremonyApprove) apply(t *txn) (Value, *Error) {
+	c, err := t.requireOpenCeremony(cmd.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
 	if t.now > c.Expires {
 		return Value{}, refuse(Expired, "ceremony %v has expired", c.ID)
 	}
-	set := t.cluster().Operators
-	operator, err := t.requireSigner(c, b.Approval.Operator)
+
+	operators := t.cluster().Operators
+	signer, err := t.requireSigner(c, cmd.Approval.Operator)
 	if err != nil {
 		return Value{}, err
 	}
-	if hasSigner(c.Approvals, b.Approval.Operator) {
+	if hasSigner(c.Approvals, cmd.Approval.Operator) {
 		return Value{}, nil
 	}
-	if c.deniedBy(b.Approval.Operator) {
-		return Value{}, refuse(WrongState, "%s has denied ceremony %v: to approve the same, open it again", operator.Name, c.ID)
+	if c.deniedBy(cmd.Approval.Operator) {
+		return Value{}, refuse(WrongState,
+			"%s has denied ceremony %v: to approve the same, open it again", signer.Name, c.ID)
 	}
-	if err := verifyMessage(operator.Public, DomainApproval, c.Open, t.supportedSignature(b.Approval)); err != nil {
+	if err := verifyMessage(signer.Public, DomainApproval, c.Open, t.supportedSignature(cmd.Approval)); err != nil {
 		return Value{}, err
 	}
-	o, err := parseCeremonyRequest(c.Open)
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.checkApproverEligible(o, operator); err != nil {
+	if err := t.checkApproverEligible(req, signer); err != nil {
 		return Value{}, err
 	}
-	next := *c
-	next.Approvals = append(slices.Clone(c.Approvals), b.Approval)
-	if next.Approved == 0 && o.countMissingApprovals(set, t.RuleOf(o), next.Approvals) == 0 {
-		next.Approved = t.logIndex
+
+	updated := *c
+	updated.Approvals = append(slices.Clone(c.Approvals), cmd.Approval)
+	if updated.Approved == 0 && req.countMissingApprovals(operators, t.RuleOf(req), updated.Approvals) == 0 {
+		updated.Approved = t.logIndex
 	}
-	t.putRow(&next)
-	t.auditCeremony("ceremony approve", c, operator.Name,
-		newAttrs("approved_by", t.formatSigners(next.Approvals)...).with("approved", strconv.FormatBool(next.Approved != 0)))
-	if enact := c.Kind.spec().enact; next.Approved != 0 && enact != nil {
-		return Value{}, enact(t, o, &next)
+	t.putRow(&updated)
+	t.auditCeremony("ceremony approve", c, signer.Name,
+		newAttrs("approved_by", t.formatSigners(updated.Approvals)...).
+			with("approved", strconv.FormatBool(updated.Approved != 0)))
+
+	if enact := c.Kind.spec().enact; updated.Approved != 0 && enact != nil {
+		return Value{}, enact(t, req, &updated)
 	}
 	return Value{}, nil
 }
 
-// enactOperatorChange puts an approved proposal in force. It voids ceremonies that were opened
-// under the former operators.
+// enactOperatorChange installs the operators and the policy that the approved ceremony c proposes,
+// and closes c. It voids all other open ceremonies, because they were opened for approval by the
+// previous operator set.
 func (t *txn) enactOperatorChange(_ *CeremonyRequest, c *Ceremony) *Error {
 	if err := t.applyOperatorChange(c.Open, c.Approvals); err != nil {
 		return err
@@ -152,28 +212,29 @@ func (t *txn) enactOperatorChange(_ *CeremonyRequest, c *Ceremony) *Error {
 	return nil
 }
 
-// checkOperatorsNotMembers refuses operators whose key is a member's key.
+// checkOperatorsNotMembers returns an error if one of the operators has the same key as a member.
 func (t *txn) checkOperatorsNotMembers(operators []Operator) *Error {
-	for _, o := range operators {
-		if m, ok := t.MemberByFingerprint(o.Fingerprint()); ok {
-			return refuse(Exists, "member %s has operator %s's key", m.Name, o.Name)
+	for _, operator := range operators {
+		if member, ok := t.MemberByFingerprint(operator.Fingerprint()); ok {
+			return refuse(Exists, "member %s has operator %s's key", member.Name, operator.Name)
 		}
 	}
 	return nil
 }
 
-// removeOperatorKeyClients removes clients that have an operator's key. What operators
-// signed takes precedence over a client's row, for which one member's word is enough.
+// removeOperatorKeyClients removes each client that has the same key as one of the operators.
+// The operator takes precedence, because a single malicious member can add a client, and could
+// otherwise use it to block a change that the operators have signed.
 func (t *txn) removeOperatorKeyClients(operators []Operator) {
-	for _, o := range operators {
-		if c, ok := t.Client(o.Fingerprint()); ok {
-			t.removeClient(c, "its key is operator "+o.Name+"'s")
+	for _, operator := range operators {
+		if client, ok := t.Client(operator.Fingerprint()); ok {
+			t.removeClient(client, "its key is operator "+operator.Name+"'s")
 		}
 	}
 }
 
-// requireOpenCeremony returns a ceremony, which must exist and be open. The proposing node
-// must be a member.
+// requireOpenCeremony returns the ceremony with the given ID. It returns an error if the node that
+// proposed the command is not a member, or if the ceremony is unknown or closed.
 func (t *txn) requireOpenCeremony(id CeremonyID) (*Ceremony, *Error) {
 	if _, err := t.requireProposer(); err != nil {
 		return nil, err
@@ -188,7 +249,8 @@ func (t *txn) requireOpenCeremony(id CeremonyID) (*Ceremony, *Error) {
 	return c, nil
 }
 
-// requireLiveCeremony returns a ceremony in which shares may move now.
+// requireLiveCeremony is like [txn.requireOpenCeremony], but also requires the ceremony to be
+// approved and unexpired.
 func (t *txn) requireLiveCeremony(id CeremonyID) (*Ceremony, *Error) {
 	c, err := t.requireOpenCeremony(id)
 	if err != nil {

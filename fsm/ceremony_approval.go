@@ -7,112 +7,148 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 )
 
-// Requester returns the key of the one who asked for a ceremony, or zero if the Open names nobody. For a
-// use, an export, an import or a change that is the only caller who can do it. For others it is the operator of set
-// whom the opener names in the purpose.
-func (o *CeremonyRequest) Requester(set OperatorSet) dkek.Fingerprint {
-	plain := *o
-	plain.Purpose = RequesterPurpose(marker.Requester(o.Purpose))
-	return plain.strictRequester(set)
+// This file counts the approvals that a ceremony needs. They can be required from two groups:
+//
+//   - The operators, of whom [OperatorSet.Approvals] must approve.
+//   - The approvers that a key's approval rule names, if the ceremony is about that key. They may be
+//     operators or clients, and [KeyRule.Approvals] of them must approve.
+//
+// A ceremony needs either group or both. The approval of someone who is in both counts for both.
+// In the functions below, rule is the approval rule that the request refers to, or nil.
+
+// Requester returns the fingerprint of whoever requested the ceremony, or zero if r names nobody.
+//
+// A request for a key operation, a key export, a key import or a permit names the only caller who may
+// use the approval, and that caller is the requester. For other kinds, it is the operator in set whom
+// the opener named in r.Purpose. A remark that follows the name is ignored.
+func (r *CeremonyRequest) Requester(set OperatorSet) dkek.Fingerprint {
+	withoutRemark := *r
+	withoutRemark.Purpose = RequesterPurpose(marker.Requester(r.Purpose))
+	return withoutRemark.strictRequester(set)
 }
 
-// strictRequester is the Asker whom a rule can exclude. Commands must use this one: see [OperatorSet.findByPurpose].
-func (o *CeremonyRequest) strictRequester(set OperatorSet) dkek.Fingerprint {
-	if by, ok := o.boundRequester(); ok {
-		return by
+// strictRequester is like [CeremonyRequest.Requester], except that a purpose with a remark names
+// nobody. Decisions about approvals must use this variant, so that existing log entries produce the
+// same results when they are replayed.
+func (r *CeremonyRequest) strictRequester(set OperatorSet) dkek.Fingerprint {
+	if requester, ok := r.boundRequester(); ok {
+		return requester
 	}
-	if operator, ok := set.findByPurpose(o.Purpose); ok {
+	if operator, ok := set.findByPurpose(r.Purpose); ok {
 		return operator.Fingerprint()
 	}
 	return dkek.Fingerprint{}
 }
 
-// NeedsOperators reports whether k operators must approve. Otherwise the key's rule alone decides. A
-// rule that names clients decides alone only about uses of the key.
-func (o *CeremonyRequest) NeedsOperators(rule *RuleRecord) bool {
-	if !rule.RequiresApproval() || o.Kind.spec().alwaysNeedsOperators {
+// NeedsOperators reports whether the operators must approve r. If not, the approvers that rule names
+// decide alone.
+//
+// A rule that names clients as approvers decides alone only about cryptographic operations. People
+// who are not operators thus cannot, by themselves, enable or delete a key or replace its rule.
+func (r *CeremonyRequest) NeedsOperators(rule *RuleRecord) bool {
+	if !rule.RequiresApproval() || r.Kind.spec().alwaysNeedsOperators {
 		return true
 	}
-	return len(rule.Rule.Clients) > 0 && (o.Use == nil || o.Use.Action.Verb() == Manage)
+	return len(rule.Rule.Clients) > 0 && (r.Use == nil || r.Use.Action.Verb() == Manage)
 }
 
-// filterExcludedRequester returns those of a rule's approvers whose approval counts for an Open.
-func (o *CeremonyRequest) filterExcludedRequester(set OperatorSet, rule KeyRule, approvers []Operator) []Operator {
+// filterExcludedRequester returns approvers without the requester if the rule forbids approving one's
+// own request, and otherwise returns approvers unchanged. It modifies the slice in place.
+func (r *CeremonyRequest) filterExcludedRequester(set OperatorSet, rule KeyRule, approvers []Operator) []Operator {
 	if !rule.ExcludesAsker {
 		return approvers
 	}
-	asker := o.strictRequester(set)
-	return slices.DeleteFunc(approvers, func(a Operator) bool { return a.Fingerprint() == asker })
+	requester := r.strictRequester(set)
+	return slices.DeleteFunc(approvers, func(a Operator) bool { return a.Fingerprint() == requester })
 }
 
-// A quorum is how many more approvals have to come from some people, who have not approved yet.
+// An approvalGap describes the approvals that are still required from one group. The zero value
+// requires none.
 type approvalGap struct {
-	missing    int
-	candidates []Operator
+	missing    int        // how many more approvals are required
+	candidates []Operator // those in the group who have not approved
 }
 
-func newApprovalGap(needed int, of []Operator, approvals []Approval) approvalGap {
-	from := slices.DeleteFunc(slices.Clone(of), func(o Operator) bool { return hasSigner(approvals, o.Fingerprint()) })
-	return approvalGap{max(0, needed-(len(of)-len(from))), from}
+// newApprovalGap returns the gap between approvals and the number required from group.
+func newApprovalGap(required int, group []Operator, approvals []Approval) approvalGap {
+	candidates := slices.DeleteFunc(slices.Clone(group), func(o Operator) bool {
+		return hasSigner(approvals, o.Fingerprint())
+	})
+	return approvalGap{max(0, required-(len(group)-len(candidates))), candidates}
 }
 
-func (q approvalGap) needsApprovalFrom(f dkek.Fingerprint) bool {
-	return q.missing > 0 && containsFingerprint(q.candidates, f)
+// needsApprovalFrom reports whether an approval by signer would narrow the gap.
+func (g approvalGap) needsApprovalFrom(signer dkek.Fingerprint) bool {
+	return g.missing > 0 && containsFingerprint(g.candidates, signer)
 }
 
-func hasSigner(approvals []Approval, f dkek.Fingerprint) bool {
-	return slices.ContainsFunc(approvals, func(a Approval) bool { return a.Operator == f })
+// hasSigner reports whether approvals has an entry for signer. It does not verify the signature.
+func hasSigner(approvals []Approval, signer dkek.Fingerprint) bool {
+	return slices.ContainsFunc(approvals, func(a Approval) bool { return a.Operator == signer })
 }
 
-// approvalGaps returns what an Open lacks from the operators, and from the approvers of its rule. It checks
-// no signature, and reads no state: a client that the rule names counts.
-func (o *CeremonyRequest) approvalGaps(set OperatorSet, rule *RuleRecord, approvals []Approval) (operators, approvers approvalGap) {
-	if o.NeedsOperators(rule) {
-		operators = newApprovalGap(set.Approvals, set.Operators, approvals)
+// approvalGaps returns the approvals that r still requires from the operators and from the rule's
+// approvers. It verifies no signatures. It also reads no state, so a client that the rule names counts
+// even if it has since been removed.
+func (r *CeremonyRequest) approvalGaps(
+	set OperatorSet, rule *RuleRecord, approvals []Approval,
+) (operatorGap, approverGap approvalGap) {
+	if r.NeedsOperators(rule) {
+		operatorGap = newApprovalGap(set.Approvals, set.Operators, approvals)
 	}
 	if rule.RequiresApproval() {
-		r := rule.Rule
-		approvers = newApprovalGap(r.Approvals, o.filterExcludedRequester(set, r, append(r.Among(set), r.Clients...)), approvals)
+		keyRule := rule.Rule
+		approverGap = newApprovalGap(keyRule.Approvals, r.filterExcludedRequester(set, keyRule, append(keyRule.Among(set), keyRule.Clients...)), approvals)
 	}
-	return operators, approvers
+	return operatorGap, approverGap
 }
 
-// countMissingApprovals returns how many more approvals an Open needs at least.
-func (o *CeremonyRequest) countMissingApprovals(set OperatorSet, rule *RuleRecord, approvals []Approval) int {
-	operators, approvers := o.approvalGaps(set, rule, approvals)
-	both := min(operators.missing, approvers.missing) // so many approvals can count for both
-	if both > 0 && rule.Rule.minVersion() >= ApproversSince {
-		both = min(both, len(slices.DeleteFunc(approvers.candidates, func(a Operator) bool { return !a.keyIsIn(operators.candidates) })))
+// countMissingApprovals returns the minimum number of further approvals that r needs. A result of 0
+// means that r is approved, provided that the signatures in approvals are valid.
+func (r *CeremonyRequest) countMissingApprovals(set OperatorSet, rule *RuleRecord, approvals []Approval) int {
+	operatorGap, approverGap := r.approvalGaps(set, rule, approvals)
+
+	// overlap is the number of further approvals that can count for both groups.
+	overlap := min(operatorGap.missing, approverGap.missing)
+	if overlap > 0 && rule.Rule.minVersion() >= ApproversSince {
+		// The rule names clients or excludes the requester, so there may be too few candidates who
+		// are in both groups.
+		overlap = min(overlap, len(slices.DeleteFunc(approverGap.candidates, func(a Operator) bool { return !a.keyIsIn(operatorGap.candidates) })))
 	}
-	return operators.missing + approvers.missing - both
+	return operatorGap.missing + approverGap.missing - overlap
 }
 
-// Needed returns how many approvals a ceremony needs in all, if those that are missing come from
-// people whose approval counts. set is the operator set that the ceremony names.
-func (v *View) Needed(c *Ceremony, o *CeremonyRequest, set OperatorSet) int {
-	rule := v.RuleOf(o)
+// Needed returns the total number of approvals that c needs, including those that it already has.
+// It assumes that the remaining ones come from the signers whose approvals count the most. req is the
+// request of c, and set is the operator set that req refers to.
+func (v *View) Needed(c *Ceremony, req *CeremonyRequest, set OperatorSet) int {
+	rule := v.RuleOf(req)
 	switch {
-	case c.Cited, o.Import != nil && o.Import.Alone:
+	case c.Cited, req.Import != nil && req.Import.Alone:
+		// The ceremony inherited its approval, or is a key import that needs none.
 		return 0
 	case !rule.RequiresApproval():
 		return set.Approvals
-	case o.NeedsOperators(rule):
-		return max(set.Approvals, len(c.Approvals)+o.countMissingApprovals(set, rule, c.Approvals))
+	case req.NeedsOperators(rule):
+		return max(set.Approvals, len(c.Approvals)+req.countMissingApprovals(set, rule, c.Approvals))
 	}
 	return rule.Rule.Approvals
 }
 
-// Awaits reports whether a ceremony lacks an approval that this key can give. It ignores the expiry.
-func (v *View) Awaits(c *Ceremony, f dkek.Fingerprint) bool {
-	if c.Outcome != OutcomeOpen || c.Approved != 0 || c.deniedBy(f) {
+// Awaits reports whether c is still missing an approval that signer can provide. It does not check
+// whether c has expired.
+func (v *View) Awaits(c *Ceremony, signer dkek.Fingerprint) bool {
+	if c.Outcome != OutcomeOpen || c.Approved != 0 || c.deniedBy(signer) {
 		return false
 	}
 	cluster, ok := v.Cluster()
-	o, err := parseCeremonyRequest(c.Open)
+	req, err := parseCeremonyRequest(c.Open)
 	if !ok || err != nil {
 		return false
 	}
-	operators, approvers := o.approvalGaps(cluster.Operators, v.RuleOf(o), c.Approvals)
-	present := v.isActiveApprover(f, v.Time()) || containsFingerprint(cluster.Operators.Operators, f)
-	return operators.needsApprovalFrom(f) || approvers.needsApprovalFrom(f) && present
+	operatorGap, approverGap := req.approvalGaps(cluster.Operators, v.RuleOf(req), c.Approvals)
+
+	// The rule may name a client that has since expired or been removed.
+	canSign := v.isActiveApprover(signer, v.Time()) || containsFingerprint(cluster.Operators.Operators, signer)
+	return operatorGap.needsApprovalFrom(signer) || approverGap.needsApprovalFrom(signer) && canSign
 }

@@ -7,167 +7,198 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// CeremonyClose ends a ceremony: a [CloseStatement] signed by a member, domain
-// [DomainClose]. Success is legal only where the state's own conditions hold, expired only
-// after the expiry. Failed and lost are legal only from members that [Ceremony.MayGiveUp]
-// allows; once every holder has its share of a new sharing, only from the recipients.
+// This file checks the outcome with which a member closes a ceremony, and applies its consequences.
 //
-// A key export succeeds each time that the key is handed out, until it expires. After
-// the first time, the member that handed it out must propose the command itself.
+// Most of the consequences concern sharings. A create or a reshare deals a new sharing, which is
+// "staged" once every holder has its share. Recipients then load shares into their devices and
+// report the resulting check value (KCV), either in the same ceremony or in a later drill. When a
+// ceremony succeeds and those reports prove the sharing, it becomes the current one.
+
+// CeremonyClose is the command that closes a ceremony. The outcome must be one of these:
+//
+//   - [OutcomeSuccess] or [OutcomeUnproven], if the replicated state bears that outcome out.
+//   - [OutcomeExpired], after the ceremony's expiry time.
+//   - [OutcomeFailed] or [OutcomeLost], signed by a member for which [Ceremony.MayGiveUp] is true.
+//     While the ceremony's new sharing is staged, the signer must be a recipient.
+//
+// A key export is special: until it expires, it is closed as a success again each time the key is
+// fetched, so that every fetch is audited. The signer must propose such a repetition itself.
 type CeremonyClose struct {
-	Signed Signed `cbor:"1,keyasint"`
+	Signed Signed `cbor:"1,keyasint"` // a [CloseStatement], signed under [DomainClose]
 }
 
-// CloseStatement is a member's statement of how a ceremony ended.
+// A CloseStatement is a member's statement of how a ceremony ended.
 type CloseStatement struct {
 	Cluster  dkek.ClusterID `cbor:"1,keyasint"`
 	Ceremony CeremonyID     `cbor:"2,keyasint"`
-	Node     dkek.NodeID    `cbor:"3,keyasint"`
+	Node     dkek.NodeID    `cbor:"3,keyasint"` // the member that signs the statement
 	Outcome  Outcome        `cbor:"4,keyasint"`
-	Detail   string         `cbor:"5,keyasint,omitempty"`
+	Detail   string         `cbor:"5,keyasint,omitempty"` // explanation of the outcome
 }
 
+// Kind returns [KindCeremonyClose].
 func (*CeremonyClose) Kind() Kind { return KindCeremonyClose }
 
-func (b *CeremonyClose) apply(t *txn) (Value, *Error) {
-	var s CloseStatement
-	if err := b.Signed.decodeUnverified(&s); err != nil {
+func (cmd *CeremonyClose) apply(t *txn) (Value, *Error) {
+	var stmt CloseStatement
+	if err := cmd.Signed.decodeUnverified(&stmt); err != nil {
 		return Value{}, err
 	}
-	c, err := t.requireClosableCeremony(&s)
+	c, err := t.requireClosableCeremony(&stmt)
 	if err != nil {
 		return Value{}, err
 	}
-	m, err := t.lookupMember(s.Node)
+	signer, err := t.lookupMember(stmt.Node)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := verifyMessage(m.Public, DomainClose, b.Signed.Statement, b.Signed.Signature); err != nil {
+	if err := verifyMessage(signer.Public, DomainClose, cmd.Signed.Statement, cmd.Signed.Signature); err != nil {
 		return Value{}, err
 	}
-	if s.Cluster != t.cluster().ID {
+	if stmt.Cluster != t.cluster().ID {
 		return Value{}, refuse(Conflict, "statement of another cluster")
 	}
-	if err := validateText("detail", s.Detail, MaxReasonLen); err != nil {
+	if err := validateText("detail", stmt.Detail, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	if err := t.checkCloseOutcome(c, &s); err != nil {
+	if err := t.checkCloseOutcome(c, &stmt); err != nil {
 		return Value{}, err
 	}
+
 	if c.Outcome != OutcomeOpen {
-		if err := t.requireNode(s.Node); err != nil {
-			return Value{}, err // else one signed statement would do for any number of fetches
+		// The key of a completed export is being fetched again. If any member could propose this,
+		// it could replay one signed statement to record any number of fetches.
+		if err := t.requireNode(stmt.Node); err != nil {
+			return Value{}, err
 		}
-		t.auditKeyExport(c, s.Detail)
+		t.auditKeyExport(c, stmt.Detail)
 		return Value{}, nil
 	}
-	detail := s.Detail
-	if s.Outcome == OutcomeFailed {
-		detail += t.kcvFailureDetail(c, m)
+
+	detail := stmt.Detail
+	if stmt.Outcome == OutcomeFailed {
+		detail += t.kcvFailureDetail(c, signer)
 	}
-	t.closeCeremony(c, s.Outcome, detail)
+	t.closeCeremony(c, stmt.Outcome, detail)
 	return Value{}, nil
 }
 
-// requireClosableCeremony returns a ceremony that is open, or a key export that succeeded before and
-// hands its key out again.
-func (t *txn) requireClosableCeremony(s *CloseStatement) (*Ceremony, *Error) {
-	c, err := t.requireOpenCeremony(s.Ceremony)
-	if err != nil && err.Code == WrongState && s.Outcome == OutcomeSuccess {
-		if c, _ := t.Ceremony(s.Ceremony); c.Kind == CeremonyKeyExport && c.Outcome == OutcomeSuccess {
-			return c, nil
+// requireClosableCeremony returns the ceremony that stmt refers to. The ceremony must be open,
+// unless stmt repeats the success of a key export.
+func (t *txn) requireClosableCeremony(stmt *CloseStatement) (*Ceremony, *Error) {
+	c, err := t.requireOpenCeremony(stmt.Ceremony)
+	if err != nil && err.Code == WrongState && stmt.Outcome == OutcomeSuccess {
+		// WrongState means that the ceremony exists, but is closed.
+		if closed, _ := t.Ceremony(stmt.Ceremony); closed.Kind == CeremonyKeyExport && closed.Outcome == OutcomeSuccess {
+			return closed, nil
 		}
 	}
 	return c, err
 }
 
-// kcvFailureDetail says who gave up a failed create and who reported its check value first.
-// One of the two may have lied: the first report fixed the check value.
-func (t *txn) kcvFailureDetail(c *Ceremony, by *Member) string {
+// kcvFailureDetail returns text to append to the detail of a failed create or rekey. It returns ""
+// for any other ceremony, and if no device has reported.
+//
+// The check value of a newly generated DKEK is fixed by the first report. If the ceremony then
+// fails, either the first reporter or the member that gave up may have lied, so the text names both.
+func (t *txn) kcvFailureDetail(c *Ceremony, gaveUp *Member) string {
 	sharing, err := t.sharingDealtBy(c)
 	if err != nil || c.Kind != CeremonyCreate && !sharing.Plan.IsRekey() || len(c.Reports) == 0 {
 		return ""
 	}
-	return fmt.Sprintf(" (given up by %s; check value %v %s)", by.Name, sharing.KCV, t.describeKCVSource(sharing))
+	return fmt.Sprintf(" (given up by %s; check value %v %s)", gaveUp.Name, sharing.KCV, t.describeKCVSource(sharing))
 }
 
-func (t *txn) checkCloseOutcome(c *Ceremony, s *CloseStatement) *Error {
-	switch s.Outcome {
+// checkCloseOutcome checks that the signer of stmt may close c with the stated outcome.
+func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
+	switch stmt.Outcome {
 	case OutcomeSuccess:
 		return t.checkSuccessOutcome(c)
+
 	case OutcomeUnproven:
 		return t.checkUnprovenOutcome(c)
+
 	case OutcomeExpired:
 		if t.now <= c.Expires {
 			return refuse(WrongState, "ceremony %v has not expired yet", c.ID)
 		}
 		return nil
+
 	case OutcomeFailed, OutcomeLost:
-		if !c.MayGiveUp(s.Node) {
+		if !c.MayGiveUp(stmt.Node) {
 			return refuse(NotAllowed, "only the opener, a recipient or a dealer gives a ceremony up")
 		}
-		if mayFail := c.Kind.spec().checkFailure; mayFail != nil {
-			if err := mayFail(t, c); err != nil {
+		if checkFailure := c.Kind.spec().checkFailure; checkFailure != nil {
+			if err := checkFailure(t, c); err != nil {
 				return err
 			}
 		}
+		// Once every holder has its share, the dealers are no longer needed. A dealer that restarts
+		// with a stale state does not know this, and must not abort the ceremony.
 		sharing, err := t.sharingDealtBy(c)
-		if err == nil && sharing.Status == SharingStaged && !slices.Contains(c.Recipients, s.Node) {
-			return refuse(WrongState, "every holder of ceremony %v has its share: only they say that it failed or is lost", c.ID)
+		if err == nil && sharing.Status == SharingStaged && !slices.Contains(c.Recipients, stmt.Node) {
+			return refuse(WrongState,
+				"every holder of ceremony %v has its share: only they say that it failed or is lost", c.ID)
 		}
 		return nil
 	}
-	return refuse(BadRequest, "outcome %.40q: want success, unproven, failed, lost or expired", s.Outcome)
+	return refuse(BadRequest, "outcome %.40q: want success, unproven, failed, lost or expired", stmt.Outcome)
 }
 
-// MayGiveUp tells whether a member may say that a ceremony failed or is lost. The
-// opener may, and so may members that have a part of it only in memory: a recipient
-// its key, a dealer what it dealt. At an escrow, the nodes that write files may too.
+// MayGiveUp reports whether a member's role in c allows it to close c as failed or lost.
+//
+// The opener may do so. So may the members that have part of the ceremony only in memory, and
+// would lose it in a restart: the recipients, which have a decryption key, and in a create, reshare
+// or escrow the nodes in c.Holders, which deal shares or write files.
 func (c *Ceremony) MayGiveUp(id dkek.NodeID) bool {
-	deals := c.Kind.spec().holdersMayGiveUp
-	return id == c.Opener || slices.Contains(c.Recipients, id) || deals && slices.Contains(c.Holders, id)
+	holdersMayGiveUp := c.Kind.spec().holdersMayGiveUp
+	return id == c.Opener || slices.Contains(c.Recipients, id) || holdersMayGiveUp && slices.Contains(c.Holders, id)
 }
 
-// checkUnprovenOutcome checks that a reshare cannot be proven while it is open: at least one
-// holder has no device for it, and every holder that has one has reported.
+// checkUnprovenOutcome checks that c is a reshare that has gone as far as it can without proving
+// its sharing: the sharing is staged, at least one holder has no device in which to prove it, and
+// all other holders have reported.
 func (t *txn) checkUnprovenOutcome(c *Ceremony) *Error {
 	if sharing, err := t.sharingDealtBy(c); err != nil || c.Kind != CeremonyReshare || sharing.Status != SharingStaged {
 		return refuse(WrongState, "ceremony %v has no staged reshare", c.ID)
 	}
-	o, err := parseCeremonyRequest(c.Open)
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
-	reporters, without := c.reporters(), false
+
+	reporters, deviceMissing := c.reporters(), false
 	for _, id := range c.Recipients {
-		entry, err := o.Recipient(id)
+		recipient, err := req.Recipient(id)
 		if err != nil {
 			return refuse(BadRequest, "%v", err)
 		}
-		if entry.DeviceKind == NoDevice {
-			without = true
+		if recipient.DeviceKind == NoDevice {
+			deviceMissing = true
 		} else if !reporters[id] {
 			return refuse(WrongState, "node %v has a device and has not reported", id)
 		}
 	}
-	if !without {
+	if !deviceMissing {
 		return refuse(WrongState, "every holder of ceremony %v has a device to prove it", c.ID)
 	}
 	return nil
 }
 
-// checkSuccessOutcome checks that the recorded rows show that a ceremony reached its end.
+// checkSuccessOutcome checks that c has not expired and that the state shows it to be complete.
+// What counts as complete depends on the kind of ceremony.
 func (t *txn) checkSuccessOutcome(c *Ceremony) *Error {
 	if t.now > c.Expires {
 		return refuse(Expired, "ceremony %v has expired", c.ID)
 	}
-	if check := c.Kind.spec().checkSuccess; check != nil {
-		return check(t, c)
+	if checkSuccess := c.Kind.spec().checkSuccess; checkSuccess != nil {
+		return checkSuccess(t, c)
 	}
 	return refuse(WrongState, "a %s is closed by its approval", c.Kind)
 }
 
-// checkSharingComplete checks that every holder of a new sharing has its share, and that devices have verified them.
+// checkSharingComplete is the success check of a create or a reshare. Every holder must have
+// acknowledged its share and reported, and the reports must prove the new sharing.
 func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 	sharing, err := t.sharingDealtBy(c)
 	if err != nil {
@@ -181,10 +212,11 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 		return refuse(WrongState, "sharing %d.%d is not proven: devices have not reported quorums with every holder",
 			sharing.Plan.Epoch, sharing.Plan.Attempt)
 	}
+
+	// Each holder must have reported itself. After a create, its own device must have the DKEK.
+	// After a reshare, it erases its old share only if it has itself reported on the new sharing.
 	reporters := c.reporters()
 	for _, id := range c.Recipients {
-		// At a create, each node's own device must be ready. At a reshare, a
-		// holder erases its old share only after its own report.
 		if !reporters[id] {
 			return refuse(WrongState, "node %v has not reported", id)
 		}
@@ -192,6 +224,7 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 	return t.checkRekeyActivation(sharing)
 }
 
+// checkRecipientReported is the success check of a provision or a drill, which have one recipient.
 func (*txn) checkRecipientReported(c *Ceremony) *Error {
 	if !c.reporters()[c.Recipients[0]] {
 		return refuse(WrongState, "the device has not reported the check value")
@@ -199,63 +232,71 @@ func (*txn) checkRecipientReported(c *Ceremony) *Error {
 	return nil
 }
 
+// rejectExplicitSuccess is the success check of the ceremonies that grant a permission. They are
+// closed when that permission is used up, so no member may close them as a success.
 func (*txn) rejectExplicitSuccess(c *Ceremony) *Error {
 	return refuse(WrongState, "a %s is closed by its last use", c.Kind)
 }
 
-// closeCeremony ends a ceremony and does everything that follows from it. The caller
-// has checked that the outcome is legal. more is for the audit record.
-func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, more ...auditAttrs) {
-	next := *c
-	next.Outcome, next.Detail, next.Closed, next.ClosedAt = outcome, sanitiseText(detail), t.logIndex, t.now
-	t.putRow(&next)
+// closeCeremony records the outcome of c, and applies its consequences for the sharing that c dealt
+// or took shares from. It adds extraAttrs to the audit record. The caller must have checked that
+// the outcome is allowed.
+func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, extraAttrs ...auditAttrs) {
+	closed := *c
+	closed.Outcome, closed.Detail, closed.Closed, closed.ClosedAt = outcome, sanitiseText(detail), t.logIndex, t.now
+	t.putRow(&closed)
 	t.auditCeremony("ceremony close", c, string(outcome)+" "+detail,
-		slices.Concat(more...).with("result", string(outcome)).with("approved_by", t.formatSigners(c.Approvals)...))
+		slices.Concat(extraAttrs...).
+			with("result", string(outcome)).
+			with("approved_by", t.formatSigners(c.Approvals)...))
 	if onSuccess := c.Kind.spec().onSuccess; outcome == OutcomeSuccess && onSuccess != nil {
 		onSuccess(t, c, detail)
 	}
-	sharing, err := t.subjectSharing(&next)
+
+	sharing, err := t.subjectSharing(&closed)
 	if err != nil {
-		return
+		return // c involves no sharing, or the sharing has been evicted
 	}
 	deals := c.Kind.dealsSharing()
 	switch {
 	case deals && sharing.Status == SharingProven:
-		// A drill has brought it into force.
+		// A drill has already made the sharing current.
 	case outcome == OutcomeSuccess && (deals || sharing.Status == SharingStaged && sharing.hasProvingReports() && sharing.allHoldersReported() &&
 		t.checkRekeyActivation(sharing) == nil):
 		t.activateSharing(sharing)
 	case deals && outcome == OutcomeUnproven, deals && outcome == OutcomeExpired && c.Kind == CeremonyReshare && sharing.Status == SharingStaged:
-		// It stays staged: a drill may prove it.
+		// The sharing stays staged, so that a drill can prove it.
 	case deals:
 		t.dropSharing(sharing)
 	}
-	if next.endedUnsuccessfully() && len(c.Releases) > 0 && c.Kind != CeremonyCreate && !(deals && sharing.Plan.IsRekey()) && sharing.Status != SharingFormer {
-		t.updateCluster(func(cluster *Cluster) { cluster.ReshareDue = next.reshareDueReason() })
+	if closed.endedUnsuccessfully() && len(c.Releases) > 0 && c.Kind != CeremonyCreate && !(deals && sharing.Plan.IsRekey()) && sharing.Status != SharingFormer {
+		t.updateCluster(func(cluster *Cluster) { cluster.ReshareDue = closed.reshareDueReason() })
 	}
 }
 
-// endedUnsuccessfully tells whether a ceremony ended without reaching its purpose.
+// endedUnsuccessfully reports whether c was closed with an outcome other than success or unproven.
 func (c *Ceremony) endedUnsuccessfully() bool {
 	return c.Outcome != OutcomeOpen && c.Outcome != OutcomeSuccess && c.Outcome != OutcomeUnproven
 }
 
+// reshareDueReason returns the text for [Cluster.ReshareDue] that names c as the cause.
 func (c *Ceremony) reshareDueReason() string {
 	return "ceremony " + c.ID.String() + " ended as " + string(c.Outcome) + " after shares had been released"
 }
 
-// carryReshareDueSince is the first command version that uses findReshareDueReason.
+// carryReshareDueSince is the first command version in which a reshare can still be due after a new
+// sharing has become current. In earlier versions, a new sharing clears [Cluster.ReshareDue].
 const carryReshareDueSince = 3
 
-// findReshareDueReason looks for a ceremony that came to nothing, and in which shares of
-// this sharing went to a node that never reported on them. It returns a description of
-// that ceremony, or "". Once the sharing comes into force, those shares are in force too.
-func (t *txn) findReshareDueReason(s *SharingRow) string {
+// findReshareDueReason returns the value of [Cluster.ReshareDue] for a sharing that has just become
+// current. That is "", unless an unsuccessful ceremony released shares of this very sharing to a
+// node that never reported on them. Those shares are unaccounted for, and have now become valid.
+func (t *txn) findReshareDueReason(current *SharingRow) string {
 	if t.clusterVersion() < carryReshareDueSince {
 		return ""
 	}
 	for c := range t.Ceremonies() {
-		if of, err := t.subjectSharing(c); err != nil || of.Hash != s.Hash || !c.endedUnsuccessfully() {
+		if sharing, err := t.subjectSharing(c); err != nil || sharing.Hash != current.Hash || !c.endedUnsuccessfully() {
 			continue
 		}
 		reporters := c.reporters()
@@ -266,24 +307,26 @@ func (t *txn) findReshareDueReason(s *SharingRow) string {
 	return ""
 }
 
-// closeSupersededCeremonies ends the ceremonies that take shares of a sharing other than s, which
-// has just come into force. Holders do not release those shares any more, and erase
-// them. A ceremony that already has all that it needs may go on to its end.
-func (t *txn) closeSupersededCeremonies(s *SharingRow) {
+// closeSupersededCeremonies is called when a sharing has just become current. It voids the open
+// ceremonies that take shares from a different sharing, since holders no longer release those.
+func (t *txn) closeSupersededCeremonies(current *SharingRow) {
 	for _, c := range t.listOpenCeremonies() {
-		o, err := parseCeremonyRequest(c.Open)
-		if err != nil || o.Source == (SharingRef{}) || o.Source.Hash == s.Hash {
+		req, err := parseCeremonyRequest(c.Open)
+		if err != nil || req.Source == (SharingRef{}) || req.Source.Hash == current.Hash {
 			continue
 		}
-		if c.ID == s.Ceremony {
+		// The reshare that dealt the current sharing is still open if a drill completed the proof.
+		if c.ID == current.Ceremony {
 			t.closeCeremony(c, OutcomeSuccess, "a drill has proven it")
 			continue
 		}
-		source, ok := t.Sharing(o.Source.Epoch, o.Source.Attempt)
+		// A ceremony that is already complete needs no more shares, and can be closed normally.
+		source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
 		if ok && (source.Status == SharingSuperseded || source.Status == SharingFormer) && t.checkSuccessOutcome(c) == nil {
 			continue
 		}
 		t.closeCeremony(c, OutcomeVoid,
-			fmt.Sprintf("it takes shares of epoch %d, and those of epoch %d came into force: open it again", o.Source.Epoch, s.Plan.Epoch))
+			fmt.Sprintf("it takes shares of epoch %d, and those of epoch %d came into force: open it again",
+				req.Source.Epoch, current.Plan.Epoch))
 	}
 }

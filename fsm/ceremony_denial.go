@@ -7,21 +7,27 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 )
 
-// vetoOverrideSince is the first command version in which fewer than k operators cannot keep k others
-// from removing them, neither by denials nor by ceremonies that they leave open.
+// vetoOverrideSince is the first command version in which operators cannot block their own removal,
+// provided that enough others approve it. In earlier versions they could do so by denying the
+// ceremony, or by leaving conflicting ceremonies open.
 const vetoOverrideSince = 7
 
-// RequesterPurpose returns the purpose of a ceremony that a node opens for the caller of this name. Each
-// operator who is named so can have a change of operators open, and can withdraw it.
+// RequesterPurpose returns the [CeremonyRequest.Purpose] with which a node records that it opened a
+// ceremony on behalf of the named caller. An operator who is named in this way can have one operator
+// change open regardless of other operators' changes, and can withdraw it by denying it.
 func RequesterPurpose(name string) string { return marker.AskedForBy(name) }
 
-// requestingOperatorName returns the name of the operator who asked for a ceremony according to its opener, or "".
-func (t *txn) requestingOperatorName(o *CeremonyRequest) string {
-	operator, _ := t.cluster().Operators.findByPurpose(o.Purpose)
+// requestingOperatorName returns the name of the operator who requested a ceremony, according to the
+// purpose that its opener wrote. It returns "" if the purpose names no current operator.
+func (t *txn) requestingOperatorName(req *CeremonyRequest) string {
+	operator, _ := t.cluster().Operators.findByPurpose(req.Purpose)
 	return operator.Name
 }
 
-// findByPurpose returns the operator whom a purpose names. One with a remark names nobody: released commands apply that way.
+// findByPurpose returns the operator whose [RequesterPurpose] is exactly purpose.
+//
+// A purpose to which the opener has appended a remark matches no operator. That must not change,
+// because existing log entries were applied in this way.
 func (s OperatorSet) findByPurpose(purpose string) (Operator, bool) {
 	for _, operator := range s.Operators {
 		if purpose == RequesterPurpose(operator.Name) {
@@ -31,104 +37,124 @@ func (s OperatorSet) findByPurpose(purpose string) (Operator, bool) {
 	return Operator{}, false
 }
 
-// CeremonyDeny is an operator's signature against a ceremony: over the exact bytes of its Open,
-// domain [DomainDeny]. It ends the ceremony, with two exceptions since version 7. A change that
-// removes an operator's key stays open while k operators have not denied it. A rule that drops
-// approvers stays open after their denials, while enough others can approve it. The operator who
-// asked for such a ceremony ends it alone. A client that the ceremony's rule names denies as an operator does.
+// CeremonyDeny is the command that records a signed objection to an open ceremony. The signer is an
+// operator or, in a ceremony about a key, a client that the key's approval rule names.
+//
+// A single denial normally closes the ceremony. Since command version 7 there are two exceptions,
+// so that nobody can veto their own removal. These ceremonies stay open as long as those who have
+// not denied them are enough to approve them:
+//
+//   - an operator change that removes any operator's key;
+//   - a change of an approval rule that drops the signer as an approver, but retains a rule.
+//
+// The operator who requested such a ceremony can still close it with a single denial.
 type CeremonyDeny struct {
 	Ceremony CeremonyID `cbor:"1,keyasint"`
-	Denial   Approval   `cbor:"2,keyasint"`
-	Reason   string     `cbor:"3,keyasint,omitempty"` // not signed
+	Denial   Approval   `cbor:"2,keyasint"`           // signature over the encoded request, under [DomainDeny]
+	Reason   string     `cbor:"3,keyasint,omitempty"` // not covered by the signature
 }
 
+// Kind returns [KindCeremonyDeny].
 func (*CeremonyDeny) Kind() Kind { return KindCeremonyDeny }
 
-func (b *CeremonyDeny) apply(t *txn) (Value, *Error) {
-	c, err := t.requireOpenCeremony(b.Ceremony)
+func (cmd *CeremonyDeny) apply(t *txn) (Value, *Error) {
+	c, err := t.requireOpenCeremony(cmd.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := validateText("reason", b.Reason, MaxReasonLen); err != nil {
+	if err := validateText("reason", cmd.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	operator, err := t.requireSigner(c, b.Denial.Operator)
+	denier, err := t.requireSigner(c, cmd.Denial.Operator)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := verifyMessage(operator.Public, DomainDeny, c.Open, t.supportedSignature(b.Denial)); err != nil {
+	// c.Open is the encoded request.
+	if err := verifyMessage(denier.Public, DomainDeny, c.Open, t.supportedSignature(cmd.Denial)); err != nil {
 		return Value{}, err
 	}
-	if c.deniedBy(b.Denial.Operator) {
+	if c.deniedBy(cmd.Denial.Operator) {
 		return Value{}, nil
 	}
-	next := *c
-	next.Denials = append(slices.Clone(c.Denials), b.Denial)
-	if b.Reason != "" && t.clusterVersion() >= ApproversSince {
-		next.Objections = make([]string, len(next.Denials))
-		copy(next.Objections, c.Objections)
-		next.Objections[len(c.Denials)] = b.Reason
+
+	updated := *c
+	updated.Denials = append(slices.Clone(c.Denials), cmd.Denial)
+	if cmd.Reason != "" && t.clusterVersion() >= ApproversSince {
+		// Objections[i] is the reason for Denials[i]. Earlier denials without a reason get "".
+		updated.Objections = make([]string, len(updated.Denials))
+		copy(updated.Objections, c.Objections)
+		updated.Objections[len(c.Denials)] = cmd.Reason
 	}
-	detail := "by " + operator.Name
-	if b.Reason != "" {
-		detail += ": " + b.Reason
+
+	detail := "by " + denier.Name
+	if cmd.Reason != "" {
+		detail += ": " + cmd.Reason
 	}
-	denial := newAttrs("denied_by", t.formatIdentity(b.Denial.Operator)).with("denial_reason", b.Reason)
-	if !t.staysOpenAfterDenial(&next, operator) {
-		t.closeCeremony(&next, OutcomeDenied, detail, denial)
+	attrs := newAttrs("denied_by", t.formatIdentity(cmd.Denial.Operator)).with("denial_reason", cmd.Reason)
+	if !t.staysOpenAfterDenial(&updated, denier) {
+		t.closeCeremony(&updated, OutcomeDenied, detail, attrs)
 		return Value{}, nil
 	}
-	next.Approvals = nil
-	for _, a := range c.Approvals {
-		if a.Operator != b.Denial.Operator {
-			next.Approvals = append(next.Approvals, a)
+
+	// The denial replaces any earlier approval by the same signer.
+	updated.Approvals = nil
+	for _, approval := range c.Approvals {
+		if approval.Operator != cmd.Denial.Operator {
+			updated.Approvals = append(updated.Approvals, approval)
 		}
 	}
-	t.putRow(&next)
-	t.auditCeremony("ceremony deny", c, detail, denial)
+	t.putRow(&updated)
+	t.auditCeremony("ceremony deny", c, detail, attrs)
 	return Value{}, nil
 }
 
-func (c *Ceremony) deniedBy(operator dkek.Fingerprint) bool { return hasSigner(c.Denials, operator) }
+// deniedBy reports whether the signer with the given fingerprint has denied c.
+func (c *Ceremony) deniedBy(signer dkek.Fingerprint) bool { return hasSigner(c.Denials, signer) }
 
-// staysOpenAfterDenial tells whether a ceremony stays open after an operator's denial, which is in its row.
-func (t *txn) staysOpenAfterDenial(c *Ceremony, by Operator) bool {
+// staysOpenAfterDenial reports whether one of the exceptions described at [CeremonyDeny] applies.
+// c.Denials must already include the denial by denier.
+func (t *txn) staysOpenAfterDenial(c *Ceremony, denier Operator) bool {
 	if t.clusterVersion() < vetoOverrideSince {
 		return false
 	}
-	o, err := parseCeremonyRequest(c.Open)
+	req, err := parseCeremonyRequest(c.Open)
 	set := t.cluster().Operators
-	if err != nil || t.requestingOperatorName(o) == by.Name && by.keyIsIn(set.Operators) {
+	if err != nil || t.requestingOperatorName(req) == denier.Name && denier.keyIsIn(set.Operators) {
 		return false
 	}
-	rule := t.RuleOf(o)
+	rule := t.RuleOf(req)
 	signers := set.Operators
 	if rule.RequiresApproval() {
 		signers = slices.Concat(signers, t.ApproversAt(rule.Rule, set, t.now))
 	}
-	if barsVeto := o.Kind.spec().overridesVeto; barsVeto == nil || !barsVeto(t, o, by) {
+	if overridesVeto := req.Kind.spec().overridesVeto; overridesVeto == nil || !overridesVeto(t, req, denier) {
 		return false
 	}
+
+	// Count the approvals that the ceremony would get if everyone who has not denied it approved.
 	var possible []Approval
-	for _, x := range signers {
-		if f := x.Fingerprint(); !c.deniedBy(f) {
-			possible = append(possible, Approval{Operator: f})
+	for _, signer := range signers {
+		if fingerprint := signer.Fingerprint(); !c.deniedBy(fingerprint) {
+			possible = append(possible, Approval{Operator: fingerprint})
 		}
 	}
-	return o.countMissingApprovals(set, rule, possible) == 0
+	return req.countMissingApprovals(set, rule, possible) == 0
 }
 
-// removesOperator reports whether a proposal leaves out the key of any present operator.
-func (t *txn) removesOperator(o *CeremonyRequest, _ Operator) bool {
-	present := t.cluster().Operators.Operators
-	return slices.ContainsFunc(present, func(x Operator) bool { return !x.keyIsIn(o.Proposal.Operators) })
+// removesOperator reports whether an operator change omits the key of any current operator. It
+// ignores who denies the change, because the operator being removed may have stolen a second key.
+func (t *txn) removesOperator(req *CeremonyRequest, _ Operator) bool {
+	current := t.cluster().Operators.Operators
+	return slices.ContainsFunc(current, func(op Operator) bool { return !op.keyIsIn(req.Proposal.Operators) })
 }
 
-// removesApprover reports whether a key's new rule still demands approvals, but no longer this approver's.
-func (t *txn) removesApprover(o *CeremonyRequest, by Operator) bool {
-	rule := t.RuleOf(o)
-	return rule.RequiresApproval() && o.Change.Rule.Approvals > 0 && by.keyIsIn(rule.Rule.Named()) && !by.keyIsIn(o.Change.Rule.Named())
+// removesApprover reports whether a change of a key's approval rule drops denier as an approver,
+// and the new rule still requires approvals. Removing the rule altogether does not count: that drops
+// every approver, so none of them could veto it.
+func (t *txn) removesApprover(req *CeremonyRequest, denier Operator) bool {
+	current := t.RuleOf(req)
+	return current.RequiresApproval() && req.Change.Rule.Approvals > 0 && denier.keyIsIn(current.Rule.Named()) && !denier.keyIsIn(req.Change.Rule.Named())
 }
 
-// keyIsIn tells whether a list has the operator's key.
+// keyIsIn reports whether list contains an operator with the same key as o, under any name.
 func (o Operator) keyIsIn(list []Operator) bool { return containsFingerprint(list, o.Fingerprint()) }

@@ -7,26 +7,41 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Escrow says who is dealt shares of the DKEK, by whom, and where the files are written.
+// An Escrow holds the terms of a [CeremonyEscrow], which deals shares of the DKEK to people instead
+// of nodes. Each person receives a file that is encrypted to their own key.
+//
+// The dealers are a threshold of the holders of the current sharing. After the approval:
+//
+//  1. Each dealer splits its partial into one sub-share for each person, and publishes its dealing
+//     (the commitments to those sub-shares) with a [DealingRecord].
+//  2. When all dealers have done so, each commits a [Release] and sends the encrypted sub-shares to
+//     the writers, the nodes that write the people's files.
+//  3. The writers record each file with a [FileWritten].
+//
+// No device proves these shares. They do not replace the current sharing, and get no [SharingRow].
 type Escrow struct {
-	// Plan has the people as its holders and t holders of the source as its dealers,
-	// under their present keys. Its epoch and attempt are the source's.
-	Plan   dkek.Plan      `cbor:"1,keyasint"`
-	People []EscrowPerson `cbor:"2,keyasint"` // in the order of the plan's holders
+	// Plan is the dealing plan. Its holders are the people, and its dealers are identified by their
+	// current node keys. Its epoch and attempt are those of the sharing that the dealers hold.
+	Plan dkek.Plan `cbor:"1,keyasint"`
+	// People lists the people in the same order as Plan.Holders.
+	People []EscrowPerson `cbor:"2,keyasint"`
 }
 
-// EscrowPerson is a person who is dealt a share. The state checks only the form of a
-// recipient. nodectl, before an operator signs, and every dealer check that it really is one.
+// An EscrowPerson is a person who receives a share in an escrow.
 type EscrowPerson struct {
-	Name      string      `cbor:"1,keyasint"`
-	Recipient string      `cbor:"2,keyasint"` // age, X25519
-	Writer    dkek.NodeID `cbor:"3,keyasint"` // the holder at which the person's file is written
+	Name string `cbor:"1,keyasint"`
+	// Recipient is the person's public key, an X25519 recipient in the format of the age encryption
+	// tool. This package checks only its syntax. The operators' program and the dealers check that
+	// it is a valid key.
+	Recipient string `cbor:"2,keyasint"`
+	// Writer is the holder that writes the person's file.
+	Writer dkek.NodeID `cbor:"3,keyasint"`
 }
 
-// Who returns the person without the node that writes the file.
+// Who converts p to a [dkek.Person], which omits the writer.
 func (p EscrowPerson) Who() dkek.Person { return dkek.Person{Name: p.Name, Recipient: p.Recipient} }
 
-// Whose returns the people in the form that the plan uses.
+// Whose returns e.People, converted to [dkek.Person].
 func (e *Escrow) Whose() []dkek.Person {
 	var people []dkek.Person
 	for _, p := range e.People {
@@ -35,7 +50,7 @@ func (e *Escrow) Whose() []dkek.Person {
 	return people
 }
 
-// Person finds a person by name.
+// Person returns the person with the given name, and whether there is one.
 func (e *Escrow) Person(name string) (EscrowPerson, bool) {
 	i := slices.IndexFunc(e.People, func(p EscrowPerson) bool { return p.Name == name })
 	if i < 0 {
@@ -44,167 +59,179 @@ func (e *Escrow) Person(name string) (EscrowPerson, bool) {
 	return e.People[i], true
 }
 
-// Writes tells whether a node writes a person's file.
+// Writes reports whether the node is the writer of any person's file.
 func (e *Escrow) Writes(id dkek.NodeID) bool {
 	return slices.ContainsFunc(e.People, func(p EscrowPerson) bool { return p.Writer == id })
 }
 
-// validateEscrow checks that the plan is for the people who are named, and for the source.
-func (o *CeremonyRequest) validateEscrow(uint64) *Error {
-	plan := &o.Escrow.Plan
-	if err := plan.Escrows(o.Ceremony, o.Escrow.Whose()); err != nil {
+// validateEscrow checks that the dealing plan of an escrow matches the people and the source sharing
+// that r names. It ignores the command version.
+func (r *CeremonyRequest) validateEscrow(uint64) *Error {
+	plan := &r.Escrow.Plan
+	if err := plan.Escrows(r.Ceremony, r.Escrow.Whose()); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
-	source := SharingRef{Epoch: plan.Epoch, Attempt: plan.Attempt, Hash: plan.Previous, KCV: plan.KCV}
-	if source != o.Source || plan.Cluster != o.Cluster {
+	planSource := SharingRef{Epoch: plan.Epoch, Attempt: plan.Attempt, Hash: plan.Previous, KCV: plan.KCV}
+	if planSource != r.Source || plan.Cluster != r.Cluster {
 		return refuse(BadRequest, "the plan of the escrow is of another sharing than its source")
 	}
 	return nil
 }
 
-// prepareEscrow checks an escrow: it is of the sharing in force, t holders deal, holders
-// write the files, and no other escrow is open.
-func (t *txn) prepareEscrow(o *CeremonyRequest, row *Ceremony) *Error {
-	proven, ok := t.ProvenSharing()
-	if !ok || proven.Ref() != o.Source {
+// prepareEscrow checks an escrow request against the state, and sets c.Holders to its dealers and
+// writers. All of them must be members that hold a share of the current sharing, and no other escrow
+// may be open.
+func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
+	current, ok := t.ProvenSharing()
+	if !ok || current.Ref() != req.Source {
 		return refuse(Conflict, "the Open's source is not the sharing in force")
 	}
-	sharing := proven.Sharing()
-	if err := o.Escrow.Plan.EscrowOf(&sharing, proven.KCV); err != nil {
+	source := current.Sharing()
+	if err := req.Escrow.Plan.EscrowOf(&source, current.KCV); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
-	for _, d := range o.Escrow.Plan.Dealers {
-		if m, ok := t.Member(d.Node); !ok || m.Holder() != d {
-			return refuse(NotAllowed, "dealer %v is not a member with this key", d.Node)
+
+	for _, dealer := range req.Escrow.Plan.Dealers {
+		if m, ok := t.Member(dealer.Node); !ok || m.Holder() != dealer {
+			return refuse(NotAllowed, "dealer %v is not a member with this key", dealer.Node)
 		}
-		row.Holders = append(row.Holders, d.Node)
+		c.Holders = append(c.Holders, dealer.Node)
 	}
-	for _, p := range o.Escrow.People {
-		if _, ok := t.Member(p.Writer); !ok || !proven.hasHolder(p.Writer) {
-			return refuse(NotAllowed, "node %v is to write the file of %s, but is not a member that holds a share", p.Writer, p.Name)
+	for _, person := range req.Escrow.People {
+		if _, ok := t.Member(person.Writer); !ok || !current.hasHolder(person.Writer) {
+			return refuse(NotAllowed,
+				"node %v is to write the file of %s, but is not a member that holds a share",
+				person.Writer, person.Name)
 		}
-		if !slices.Contains(row.Holders, p.Writer) {
-			row.Holders = append(row.Holders, p.Writer)
+		if !slices.Contains(c.Holders, person.Writer) {
+			c.Holders = append(c.Holders, person.Writer)
 		}
 	}
-	slices.SortFunc(row.Holders, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
-	for _, c := range t.listOpenCeremonies() {
-		if c.Kind == CeremonyEscrow {
-			return ceremonyInProgressError(c, "shares are dealt to people")
+	slices.SortFunc(c.Holders, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
+
+	for _, other := range t.listOpenCeremonies() {
+		if other.Kind == CeremonyEscrow {
+			return ceremonyInProgressError(other, "shares are dealt to people")
 		}
 	}
 	return nil
 }
 
-// recordEscrowDealing records the dealing of an escrow's dealer.
-func (t *txn) recordEscrowDealing(signed Signed, s *DealingStatement) *Error {
-	c, err := t.requireLiveCeremony(s.Ceremony)
+// recordEscrowDealing verifies a dealer's statement and stores it in the row of an escrow ceremony.
+// stmt is the decoded form of signed. A dealer may repeat its statement, but not change it.
+func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error {
+	c, err := t.requireLiveCeremony(stmt.Ceremony)
 	if err != nil {
 		return err
 	}
-	if s.Cluster != t.cluster().ID {
+	if stmt.Cluster != t.cluster().ID {
 		return refuse(Conflict, "statement of another cluster")
 	}
-	m, err := t.lookupMember(s.Dealing.Dealer)
+	dealer, err := t.lookupMember(stmt.Dealing.Dealer)
 	if err != nil {
 		return err
 	}
-	if err := verifyMessage(m.Public, DomainDealing, signed.Statement, signed.Signature); err != nil {
+	if err := verifyMessage(dealer.Public, DomainDealing, signed.Statement, signed.Signature); err != nil {
 		return err
 	}
-	o, err := parseCeremonyRequest(c.Open)
+
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
-	if s.PlanHash != o.Escrow.Plan.Hash() {
+	if stmt.PlanHash != req.Escrow.Plan.Hash() {
 		return refuse(Conflict, "dealing for another plan")
 	}
-	if err := s.Dealing.Validate(&o.Escrow.Plan); err != nil {
+	if err := stmt.Dealing.Validate(&req.Escrow.Plan); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
-	for _, other := range c.Dealings {
-		var had DealingStatement
-		if other.decodeUnverified(&had) != nil || had.Dealing.Dealer != m.ID {
+
+	for _, existing := range c.Dealings {
+		var existingStmt DealingStatement
+		if existing.decodeUnverified(&existingStmt) != nil || existingStmt.Dealing.Dealer != dealer.ID {
 			continue
 		}
-		if bytes.Equal(other.Statement, signed.Statement) {
+		if bytes.Equal(existing.Statement, signed.Statement) {
 			return nil
 		}
-		return refuse(Conflict, "dealer %v has dealt already", m.ID)
+		return refuse(Conflict, "dealer %v has dealt already", dealer.ID)
 	}
-	next := *c
-	next.Dealings = append(slices.Clone(c.Dealings), signed)
-	t.putRow(&next)
-	t.auditCeremony("dealing", c, m.ID.String(), newAttrs("dealer", t.formatNode(m.ID)))
+
+	updated := *c
+	updated.Dealings = append(slices.Clone(c.Dealings), signed)
+	t.putRow(&updated)
+	t.auditCeremony("dealing", c, dealer.ID.String(), newAttrs("dealer", t.formatNode(dealer.ID)))
 	return nil
 }
 
-// DealtBy returns the dealing that a dealer has recorded in this escrow.
+// DealtBy returns the dealing that a dealer has recorded in the escrow c, and whether there is one.
 func (c *Ceremony) DealtBy(id dkek.NodeID) (dkek.Dealing, bool) {
 	for _, signed := range c.Dealings {
-		var s DealingStatement
-		if signed.decodeUnverified(&s) == nil && s.Dealing.Dealer == id {
-			return s.Dealing, true
+		var stmt DealingStatement
+		if signed.decodeUnverified(&stmt) == nil && stmt.Dealing.Dealer == id {
+			return stmt.Dealing, true
 		}
 	}
 	return dkek.Dealing{}, false
 }
 
-// Escrowed returns the public half of what an escrow has dealt; nil until all dealers
-// have dealt.
-func (c *Ceremony) Escrowed(o *CeremonyRequest) *dkek.Sharing {
-	if o.Escrow == nil || len(c.Dealings) != len(o.Escrow.Plan.Dealers) {
+// Escrowed returns the public description of the sharing that the escrow c has dealt. req is the
+// request of c. The result is nil if c is not an escrow, or if its dealings are incomplete or invalid.
+func (c *Ceremony) Escrowed(req *CeremonyRequest) *dkek.Sharing {
+	if req.Escrow == nil || len(c.Dealings) != len(req.Escrow.Plan.Dealers) {
 		return nil
 	}
 	var dealings []dkek.Dealing
-	for _, d := range o.Escrow.Plan.Dealers {
-		dealing, ok := c.DealtBy(d.Node)
+	for _, dealer := range req.Escrow.Plan.Dealers {
+		dealing, ok := c.DealtBy(dealer.Node)
 		if !ok {
 			return nil
 		}
 		dealings = append(dealings, dealing)
 	}
-	sharing, err := dkek.NewSharing(&o.Escrow.Plan, dealings)
+	sharing, err := dkek.NewSharing(&req.Escrow.Plan, dealings)
 	if err != nil {
 		return nil
 	}
 	return sharing
 }
 
-// checkEscrowRelease checks a release of an escrow: it comes from a dealer, goes to a
-// node that writes a file, and comes after all dealers have dealt.
-func (t *txn) checkEscrowRelease(b *Release, c *Ceremony, o *CeremonyRequest) *Error {
-	proven, ok := t.ProvenSharing()
+// checkEscrowRelease checks a release with the purpose [ReleaseEscrow], which must go from a dealer
+// to a writer. All dealings must have been recorded first, so that every file belongs to the same
+// sharing. req is the request of c.
+func (t *txn) checkEscrowRelease(release *Release, c *Ceremony, req *CeremonyRequest) *Error {
+	current, ok := t.ProvenSharing()
 	switch {
-	case c.Kind != CeremonyEscrow || o.Escrow.Plan.DealerIndex(b.Holder) < 0:
-		return refuse(NotAllowed, "node %v is not a dealer to people in ceremony %v", b.Holder, c.ID)
-	case !o.Escrow.Writes(b.Recipient):
-		return refuse(NotAllowed, "node %v writes no file in ceremony %v", b.Recipient, c.ID)
-	case b.KeyHash != dkek.Hash{}:
+	case c.Kind != CeremonyEscrow || req.Escrow.Plan.DealerIndex(release.Holder) < 0:
+		return refuse(NotAllowed, "node %v is not a dealer to people in ceremony %v", release.Holder, c.ID)
+	case !req.Escrow.Writes(release.Recipient):
+		return refuse(NotAllowed, "node %v writes no file in ceremony %v", release.Recipient, c.ID)
+	case release.KeyHash != dkek.Hash{}:
 		return refuse(BadRequest, "a release to people names no key: the Open names their keys")
-	case !ok || proven.Ref() != o.Source:
+	case !ok || current.Ref() != req.Source:
 		return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
-	case c.Escrowed(o) == nil:
+	case c.Escrowed(req) == nil:
 		return refuse(WrongState, "not all dealers have dealt")
 	}
 	return nil
 }
 
-// checkEscrowComplete checks that every person's file is written.
+// checkEscrowComplete checks that a file has been recorded for every person.
 func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
-	o, err := parseCeremonyRequest(c.Open)
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
-	for _, p := range o.Escrow.People {
-		if c.FileFor(p.Name) == (dkek.Hash{}) {
-			return refuse(WrongState, "the file of %s is not written", p.Name)
+	for _, person := range req.Escrow.People {
+		if c.FileFor(person.Name) == (dkek.Hash{}) {
+			return refuse(WrongState, "the file of %s is not written", person.Name)
 		}
 	}
 	return nil
 }
 
-// checkEscrowIncomplete refuses to give up an escrow whose files are all written.
+// checkEscrowIncomplete returns an error if all files have been recorded. It prevents a complete
+// escrow from being closed as failed or lost.
 func (t *txn) checkEscrowIncomplete(c *Ceremony) *Error {
 	if t.checkEscrowComplete(c) == nil {
 		return refuse(WrongState, "all files of ceremony %v are written: nothing is lost", c.ID)

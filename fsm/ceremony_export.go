@@ -8,183 +8,202 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// prepareDKEKExport checks an export: it is of the sharing in force, a quorum of its holders
-// writes the files, and no other export is open.
-func (t *txn) prepareDKEKExport(o *CeremonyRequest, row *Ceremony) *Error {
-	proven, ok := t.ProvenSharing()
-	if !ok || proven.Ref() != o.Source {
+// This file implements [CeremonyExport], which exports the DKEK. The request names a quorum, that
+// is, as many holders as the sharing's threshold. Once the ceremony is approved, each of them commits
+// a [Release] to itself, writes its partial to a password-protected file on its own host, and commits
+// a [FileWritten]. The XOR of the partials is the DKEK. No share passes from one node to another.
+//
+// An [Escrow], which deals shares to people, records its files with the same command.
+
+// prepareDKEKExport checks a request to export the DKEK, and sets c.Holders to its quorum. The source
+// must be the current sharing, and no other export of the DKEK may be open.
+func (t *txn) prepareDKEKExport(req *CeremonyRequest, c *Ceremony) *Error {
+	current, ok := t.ProvenSharing()
+	if !ok || current.Ref() != req.Source {
 		return refuse(Conflict, "the Open's source is not the sharing in force")
 	}
-	if err := validateHolderQuorum(o.Quorum, &proven.Plan); err != nil {
+	if err := validateHolderQuorum(req.Quorum, &current.Plan); err != nil {
 		return err
 	}
-	for _, id := range o.Quorum {
+	for _, id := range req.Quorum {
 		if _, ok := t.Member(id); !ok {
 			return refuse(NotAllowed, "holder %v is to write a file, but is not a member", id)
 		}
 	}
-	for _, c := range t.listOpenCeremonies() {
-		if c.Kind == CeremonyExport {
-			return ceremonyInProgressError(c, "the DKEK is exported")
+	for _, other := range t.listOpenCeremonies() {
+		if other.Kind == CeremonyExport {
+			return ceremonyInProgressError(other, "the DKEK is exported")
 		}
 	}
-	row.Holders = slices.Clone(o.Quorum)
+	c.Holders = slices.Clone(req.Quorum)
 	return nil
 }
 
-// checkExportRelease checks a release of an export: a holder of the quorum releases to itself.
-func (t *txn) checkExportRelease(b *Release, c *Ceremony, o *CeremonyRequest) *Error {
-	proven, ok := t.ProvenSharing()
+// checkExportRelease checks a release with the purpose [ReleaseExport]. The holder must belong to the
+// quorum, and must name itself as the recipient, without an encryption key. req is the request of c.
+func (t *txn) checkExportRelease(release *Release, c *Ceremony, req *CeremonyRequest) *Error {
+	current, ok := t.ProvenSharing()
 	switch {
-	case c.Kind != CeremonyExport || !slices.Contains(o.Quorum, b.Holder):
-		return refuse(NotAllowed, "node %v is not a holder that exports in ceremony %v", b.Holder, c.ID)
-	case b.Recipient != b.Holder || b.KeyHash != dkek.Hash{}:
+	case c.Kind != CeremonyExport || !slices.Contains(req.Quorum, release.Holder):
+		return refuse(NotAllowed, "node %v is not a holder that exports in ceremony %v", release.Holder, c.ID)
+	case release.Recipient != release.Holder || release.KeyHash != dkek.Hash{}:
 		return refuse(BadRequest, "what a holder exports goes to a file of its own")
-	case !ok || proven.Ref() != o.Source:
+	case !ok || current.Ref() != req.Source:
 		return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
 	}
 	return nil
 }
 
-// FileWritten records that a node has written a file of an export or an escrow: a
-// [FileStatement], domain [DomainFile]. Once all files are written, the ceremony may end.
+// FileWritten is the command that records that a file of an export or an escrow has been written.
+// The ceremony can succeed once all its files are recorded. Recording the same file again changes
+// nothing, and a recorded file cannot be replaced by a different one.
 type FileWritten struct {
-	Signed Signed `cbor:"1,keyasint"`
+	Signed Signed `cbor:"1,keyasint"` // a [FileStatement], signed under [DomainFile]
 }
 
-// FileStatement is a node's statement that a file was written on its machine.
+// A FileStatement is a node's statement that a file has been written.
 type FileStatement struct {
 	Cluster  dkek.ClusterID `cbor:"1,keyasint"`
 	Ceremony CeremonyID     `cbor:"2,keyasint"`
-	Node     dkek.NodeID    `cbor:"3,keyasint"`
-	FileHash dkek.Hash      `cbor:"4,keyasint"`           // SHA-256 of its content
-	Person   string         `cbor:"5,keyasint,omitempty"` // at an escrow: the person whose file it is
+	Node     dkek.NodeID    `cbor:"3,keyasint"`           // the node that produced the file and signs
+	FileHash dkek.Hash      `cbor:"4,keyasint"`           // SHA-256 of the file's contents
+	Person   string         `cbor:"5,keyasint,omitempty"` // whom an escrow file is for; "" in an export
 }
 
+// Kind returns [KindFileWritten].
 func (*FileWritten) Kind() Kind { return KindFileWritten }
 
-func (b *FileWritten) apply(t *txn) (Value, *Error) {
-	var s FileStatement
-	if err := b.Signed.decodeUnverified(&s); err != nil {
+func (cmd *FileWritten) apply(t *txn) (Value, *Error) {
+	var stmt FileStatement
+	if err := cmd.Signed.decodeUnverified(&stmt); err != nil {
 		return Value{}, err
 	}
-	c, err := t.requireLiveCeremony(s.Ceremony)
+	c, err := t.requireLiveCeremony(stmt.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	if s.Cluster != t.cluster().ID {
+	if stmt.Cluster != t.cluster().ID {
 		return Value{}, refuse(Conflict, "statement of another cluster")
 	}
-	m, err := t.lookupMember(s.Node)
+	writer, err := t.lookupMember(stmt.Node)
 	if err != nil {
 		return Value{}, err
 	}
-	if s.FileHash == (dkek.Hash{}) {
+	if stmt.FileHash == (dkek.Hash{}) {
 		return Value{}, refuse(BadRequest, "a file without a hash")
 	}
-	if err := verifyMessage(m.Public, DomainFile, b.Signed.Statement, b.Signed.Signature); err != nil {
+	if err := verifyMessage(writer.Public, DomainFile, cmd.Signed.Statement, cmd.Signed.Signature); err != nil {
 		return Value{}, err
 	}
-	if err := t.checkFileWriter(c, m, &s); err != nil {
+	if err := t.checkFileWriter(c, writer, &stmt); err != nil {
 		return Value{}, err
 	}
-	switch had := c.FileBy(s.Node, s.Person); {
-	case had == s.FileHash:
+
+	switch recorded := c.FileBy(stmt.Node, stmt.Person); {
+	case recorded == stmt.FileHash:
 		return Value{}, nil
-	case had != dkek.Hash{}:
-		return Value{}, refuse(Exists, "node %v has recorded another file in ceremony %v, with SHA-256 %v", s.Node, c.ID, had)
+	case recorded != dkek.Hash{}:
+		return Value{}, refuse(Exists,
+			"node %v has recorded another file in ceremony %v, with SHA-256 %v", stmt.Node, c.ID, recorded)
 	}
-	next := *c
-	next.Files = append(slices.Clone(c.Files), b.Signed)
-	t.putRow(&next)
-	t.auditCeremony("file written", c, strings.TrimSpace(m.Name+" "+s.FileHash.String()+" "+s.Person),
-		newAttrs("member", t.formatNode(m.ID)).with("file", s.FileHash.String()).with("person", s.Person))
+
+	updated := *c
+	updated.Files = append(slices.Clone(c.Files), cmd.Signed)
+	t.putRow(&updated)
+	t.auditCeremony("file written", c, strings.TrimSpace(writer.Name+" "+stmt.FileHash.String()+" "+stmt.Person),
+		newAttrs("member", t.formatNode(writer.ID)).with("file", stmt.FileHash.String()).with("person", stmt.Person))
 	return Value{}, nil
 }
 
-// checkFileWriter checks that a node has a file of this ceremony to write. At an export it
-// must have released to itself; at an escrow every dealer must have released to it.
-func (t *txn) checkFileWriter(c *Ceremony, m *Member, s *FileStatement) *Error {
-	released := func(by dkek.NodeID, purpose ReleasePurpose) bool {
+// checkFileWriter checks that writer can have written the file that stmt describes. In an export,
+// writer must have released its partial to itself. In an escrow, it must be the node assigned to the
+// person, and every dealer must have released to it.
+func (t *txn) checkFileWriter(c *Ceremony, writer *Member, stmt *FileStatement) *Error {
+	releasedToWriter := func(holder dkek.NodeID, purpose ReleasePurpose) bool {
 		return slices.ContainsFunc(c.Releases, func(r ReleaseRecord) bool {
-			return r.Holder == by && r.Recipient == m.ID && r.Purpose == purpose
+			return r.Holder == holder && r.Recipient == writer.ID && r.Purpose == purpose
 		})
 	}
+
 	if c.Kind != CeremonyEscrow {
-		if s.Person != "" {
+		if stmt.Person != "" {
 			return refuse(BadRequest, "a file for a person belongs to an escrow")
 		}
-		if !released(m.ID, ReleaseExport) {
-			return refuse(WrongState, "node %v has released nothing to a file in ceremony %v", m.ID, c.ID)
+		if !releasedToWriter(writer.ID, ReleaseExport) {
+			return refuse(WrongState, "node %v has released nothing to a file in ceremony %v", writer.ID, c.ID)
 		}
 		return nil
 	}
-	o, err := parseCeremonyRequest(c.Open)
+
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
-	person, ok := o.Escrow.Person(s.Person)
-	if !ok || person.Writer != m.ID {
-		return refuse(NotAllowed, "node %v writes no file for %.80q in ceremony %v", m.ID, s.Person, c.ID)
+	person, ok := req.Escrow.Person(stmt.Person)
+	if !ok || person.Writer != writer.ID {
+		return refuse(NotAllowed, "node %v writes no file for %.80q in ceremony %v", writer.ID, stmt.Person, c.ID)
 	}
-	for _, d := range o.Escrow.Plan.Dealers {
-		if !released(d.Node, ReleaseEscrow) {
-			return refuse(WrongState, "dealer %v has released nothing to node %v in ceremony %v", d.Node, m.ID, c.ID)
+	for _, dealer := range req.Escrow.Plan.Dealers {
+		if !releasedToWriter(dealer.Node, ReleaseEscrow) {
+			return refuse(WrongState,
+				"dealer %v has released nothing to node %v in ceremony %v", dealer.Node, writer.ID, c.ID)
 		}
 	}
 	return nil
 }
 
-// fileStatements yields the recorded statements about the files of this ceremony.
+// fileStatements iterates over the decoded statements in c.Files. Their signatures were verified
+// when they were recorded.
 func (c *Ceremony) fileStatements() iter.Seq[FileStatement] {
 	return func(yield func(FileStatement) bool) {
 		for _, signed := range c.Files {
-			var s FileStatement
-			if signed.decodeUnverified(&s) == nil && !yield(s) {
+			var stmt FileStatement
+			if signed.decodeUnverified(&stmt) == nil && !yield(stmt) {
 				return
 			}
 		}
 	}
 }
 
-// FileBy returns the SHA-256 of the file that a node has recorded, at an escrow for
-// this person; zero: none.
+// FileBy returns the SHA-256 of the file that a node has recorded for a person, or the zero hash if
+// there is none. In an export, person is "".
 func (c *Ceremony) FileBy(id dkek.NodeID, person string) dkek.Hash {
-	for s := range c.fileStatements() {
-		if s.Node == id && s.Person == person {
-			return s.FileHash
+	for stmt := range c.fileStatements() {
+		if stmt.Node == id && stmt.Person == person {
+			return stmt.FileHash
 		}
 	}
 	return dkek.Hash{}
 }
 
-// Written returns the nodes that have recorded a file in this ceremony.
+// Written returns the set of nodes that have recorded a file in c.
 func (c *Ceremony) Written() map[dkek.NodeID]bool {
-	nodes := make(map[dkek.NodeID]bool)
-	for s := range c.fileStatements() {
-		nodes[s.Node] = true
+	writers := make(map[dkek.NodeID]bool)
+	for stmt := range c.fileStatements() {
+		writers[stmt.Node] = true
 	}
-	return nodes
+	return writers
 }
 
-// FileOf returns the SHA-256 of the file that a node has recorded in this export; zero: none.
+// FileOf returns the SHA-256 of the file that a node has recorded in an export, or the zero hash if
+// there is none.
 func (c *Ceremony) FileOf(id dkek.NodeID) dkek.Hash { return c.FileBy(id, "") }
 
-// FileFor returns the SHA-256 of the file that was recorded for a person in this
-// escrow; zero: none.
+// FileFor returns the SHA-256 of the file that was recorded for a person in an escrow, or the zero
+// hash if there is none.
 func (c *Ceremony) FileFor(person string) dkek.Hash {
-	for s := range c.fileStatements() {
-		if s.Person == person {
-			return s.FileHash
+	for stmt := range c.fileStatements() {
+		if stmt.Person == person {
+			return stmt.FileHash
 		}
 	}
 	return dkek.Hash{}
 }
 
-// checkExportComplete checks that each holder of an export has written its file.
+// checkExportComplete checks that each holder in an export has recorded its file.
 func (*txn) checkExportComplete(c *Ceremony) *Error {
-	if written := c.Written(); len(written) < len(c.Holders) {
-		return refuse(WrongState, "%d of %d files are written", len(written), len(c.Holders))
+	if writers := c.Written(); len(writers) < len(c.Holders) {
+		return refuse(WrongState, "%d of %d files are written", len(writers), len(c.Holders))
 	}
 	return nil
 }

@@ -5,35 +5,36 @@ import (
 	"slices"
 )
 
-// CeremonyKind says what a ceremony is for.
+// A CeremonyKind identifies what a ceremony does.
 type CeremonyKind uint8
 
 const (
-	CeremonyCreate         CeremonyKind = 1  // deal the DKEK and provision every device
-	CeremonyProvision      CeremonyKind = 2  // put the DKEK into one device
-	CeremonyReshare        CeremonyKind = 3  // deal the shares again
+	CeremonyCreate         CeremonyKind = 1  // deal the first DKEK and load it into the holders' devices
+	CeremonyProvision      CeremonyKind = 2  // load the DKEK into one device
+	CeremonyReshare        CeremonyKind = 3  // replace all shares, and in a rekey the DKEK itself
 	CeremonyOperatorChange CeremonyKind = 4  // change the operators or the policy
-	CeremonyDrill          CeremonyKind = 5  // prove shares and blobs with a scratch device
-	CeremonyEscrow         CeremonyKind = 6  // deal shares of the DKEK to people, into files
-	CeremonyExport         CeremonyKind = 7  // each of t holders writes its partial into a file
+	CeremonyDrill          CeremonyKind = 5  // test shares and wrapped keys in a scratch device
+	CeremonyEscrow         CeremonyKind = 6  // deal shares of the DKEK to people, as encrypted files
+	CeremonyExport         CeremonyKind = 7  // export the DKEK as files, each with one holder's partial
 	CeremonyKeyImport      CeremonyKind = 8  // import private keys that are not wrapped under the DKEK
-	CeremonyKeyExport      CeremonyKind = 9  // hand out one wrapped key
-	CeremonyKeyUse         CeremonyKind = 10 // permit what a key's rule demands approvals for
-	CeremonyKeyRule        CeremonyKind = 11 // change the rule of a key
-	CeremonyPermit         CeremonyKind = 12 // permit one change that dual control demands approvals for
-	CeremonyRewrap         CeremonyKind = 13 // wrap every key under the DKEK that has replaced the former one
-	CeremonyKeyPolicy      CeremonyKind = 14 // change the clients or the copies of a key
+	CeremonyKeyExport      CeremonyKind = 9  // export one wrapped key
+	CeremonyKeyUse         CeremonyKind = 10 // permit an operation that a key's approval rule guards
+	CeremonyKeyRule        CeremonyKind = 11 // change the approval rule of a key
+	CeremonyPermit         CeremonyKind = 12 // permit one change that dual control guards
+	CeremonyRewrap         CeremonyKind = 13 // wrap every key under the new DKEK after a rekey
+	CeremonyKeyPolicy      CeremonyKind = 14 // change a key's allowed clients or its number of copies
 )
 
-// CeremonyKinds returns all kinds of ceremony that this build knows, in ascending order.
+// CeremonyKinds returns all kinds of ceremony that this build supports, in ascending order.
 func CeremonyKinds() []CeremonyKind { return slices.Sorted(maps.Keys(ceremonyKinds)) }
 
+// String returns the name of the kind, such as "reshare", or "unknown" if it is not supported.
 func (k CeremonyKind) String() string { return k.spec().name }
 
-// spec returns the kind's row of the table, or unknownCeremonyKind.
+// spec returns the specification of the kind, or unknownCeremonyKind if it is not supported.
 func (k CeremonyKind) spec() *ceremonyKindSpec {
-	if row, ok := ceremonyKinds[k]; ok {
-		return row
+	if spec, ok := ceremonyKinds[k]; ok {
+		return spec
 	}
 	return unknownCeremonyKind
 }
@@ -41,155 +42,245 @@ func (k CeremonyKind) spec() *ceremonyKindSpec {
 // dealsSharing reports whether ceremonies of this kind deal a new sharing to the nodes.
 func (k CeremonyKind) dealsSharing() bool { return k.spec().shareFlow == flowToNewHolders }
 
-// shareFlow says where the shares of a ceremony go.
+// A shareFlow describes where the shares of the DKEK go during a ceremony.
 type shareFlow int
 
 const (
-	flowNone         shareFlow = iota
-	flowToNewHolders           // the dealers of the plan deal a new sharing
-	flowToOneNode              // any t holders send theirs to the one recipient
-	flowToHostMemory           // any t holders send theirs to recipients that combine them in memory
-	flowToFiles                // the holders that the Open names give theirs for files; there is no recipient
+	flowNone         shareFlow = iota // no shares are released
+	flowToNewHolders                  // dealers deal a new sharing to its holders
+	flowToOneNode                     // a threshold of holders send their shares to a single recipient
+	flowToHostMemory                  // a threshold of holders send theirs to recipients that combine them in memory
+	flowToFiles                       // the holders named in the request produce files; there are no recipients
 )
 
-// ceremonyKindSpec describes a kind of ceremony. Each row has name, since, open, and either enact or succeeded.
+// A ceremonyKindSpec holds the properties and hooks through which the generic ceremony code handles
+// one kind of ceremony.
+//
+// Every supported kind has a name, a minVersion, a prepare hook, and exactly one of enact and
+// checkSuccess. The other hooks may be nil.
 type ceremonyKindSpec struct {
 	name       string
 	minVersion uint64 // the command version that introduced the kind
-	// The Open must have the required fields, may have the optional ones, and has no other of kindSpecificFields.
-	requiredFields, optionalFields requestFieldSet
-	shareFlow                      shareFlow
 
-	// alwaysNeedsOperators says that a key's rule adds its approvers to the k operators, and never replaces them.
+	// requiredFields and optionalFields are the kind-specific fields that a [CeremonyRequest] must
+	// and may set. It must not set any other field that is listed in [kindSpecificFields].
+	requiredFields, optionalFields requestFieldSet
+
+	shareFlow shareFlow
+
+	// alwaysNeedsOperators is set if the operators must approve even when the key concerned has an
+	// approval rule. The rule's approvers are then required in addition to the operators.
 	alwaysNeedsOperators bool
-	// outlivesOpener says that only the approvers' signatures count, so that any node can go on without the opener.
+
+	// outlivesOpener is set if the ceremony relies only on the approvers' signatures, so that it
+	// can continue without the member that opened it.
 	outlivesOpener bool
-	// holdersMayGiveUp says that the holders keep a part of the ceremony only in memory: see [Ceremony.MayGiveUp].
+
+	// holdersMayGiveUp is set if the holders have part of the ceremony only in memory, and may
+	// therefore close it as failed or lost. See [Ceremony.MayGiveUp].
 	holdersMayGiveUp bool
-	// separateQuotaSince is the command version from which [MaxOpenCeremonies] does not count the kind; 0: never.
+
+	// separateQuotaSince is the first command version in which the kind has a limit of its own and
+	// does not count towards [MaxOpenCeremonies]. If it is 0, the kind counts in every version.
 	separateQuotaSince uint64
 
-	// validate checks the kind's own fields at a command version, without the state.
-	validate func(o *CeremonyRequest, version uint64) *Error
-	// prepare checks an Open against the state, and completes the ceremony's new row.
+	// validate checks the form of the kind-specific fields at the given command version. It has no
+	// access to the state.
+	validate func(req *CeremonyRequest, version uint64) *Error
+
+	// prepare checks a request against the state when the ceremony is opened. It may fill in fields
+	// of the new row, which has not been stored yet, and write other rows.
 	prepare func(*txn, *CeremonyRequest, *Ceremony) *Error
-	// auditAttrs describe an Open in audit records.
+
+	// auditAttrs returns the kind-specific attributes that describe a request in audit records.
 	auditAttrs func(*txn, *CeremonyRequest) auditAttrs
-	// overridesVeto reports whether one person's denial must not end the ceremony, while the others can still approve.
-	overridesVeto func(t *txn, o *CeremonyRequest, denier Operator) bool
-	// enact carries the ceremony out with its last approval, and closes it.
+
+	// overridesVeto reports whether the ceremony should survive a denial by denier, as long as
+	// enough others can still approve it. If overridesVeto is nil, any denial closes the ceremony.
+	overridesVeto func(t *txn, req *CeremonyRequest, denier Operator) bool
+
+	// enact carries out and closes the ceremony when its final approval arrives.
 	enact func(*txn, *CeremonyRequest, *Ceremony) *Error
-	// checkSuccess checks that a member may close the ceremony as a success.
+
+	// checkSuccess returns an error unless a member may close the ceremony as a success.
 	checkSuccess func(*txn, *Ceremony) *Error
-	// checkFailure checks that the ceremony can still be given up.
+
+	// checkFailure returns an error if the ceremony may no longer be closed as failed or lost.
 	checkFailure func(*txn, *Ceremony) *Error
-	// onSuccess runs after the ceremony was closed as a success.
+
+	// onSuccess runs after the ceremony has been closed as a success.
 	onSuccess func(t *txn, c *Ceremony, detail string)
-	// retentionClass replaces classByApproval for a kind of which fewer than k operators can make many.
+
+	// retentionClass returns the class in which the ceremony competes for space when old ceremonies
+	// are evicted. It overrides [Ceremony.classByApproval] for the kinds that clients can request,
+	// or that can become approved without the usual number of operators.
 	retentionClass func(*Ceremony) retentionClass
 }
 
+// unknownCeremonyKind stands in for the specification of any kind that this build does not support.
 var unknownCeremonyKind = &ceremonyKindSpec{name: "unknown", minVersion: 1}
 
-// ceremonyKinds has a row for each kind. It is set in init because the functions in it read it.
+// ceremonyKinds holds the specification of each supported kind. It is assigned in init to avoid an
+// initialisation cycle, because the hooks refer back to it.
 var ceremonyKinds map[CeremonyKind]*ceremonyKindSpec
 
 func init() {
 	ceremonyKinds = map[CeremonyKind]*ceremonyKindSpec{
 		CeremonyCreate: {
-			name: "create", minVersion: 1, requiredFields: fieldPlan, shareFlow: flowToNewHolders, holdersMayGiveUp: true,
-			validate:     (*CeremonyRequest).validateSharing,
-			prepare:      (*txn).prepareCreate,
-			checkSuccess: (*txn).checkSharingComplete,
+			name:             "create",
+			minVersion:       1,
+			requiredFields:   fieldPlan,
+			shareFlow:        flowToNewHolders,
+			holdersMayGiveUp: true,
+			validate:         (*CeremonyRequest).validateSharing,
+			prepare:          (*txn).prepareCreate,
+			checkSuccess:     (*txn).checkSharingComplete,
 		},
 		CeremonyProvision: {
-			name: "provision", minVersion: 1, optionalFields: fieldSuccessor | fieldAcceptOutage, shareFlow: flowToOneNode,
-			prepare:      (*txn).prepareProvisionOrDrill,
-			checkSuccess: (*txn).checkRecipientReported,
+			name:           "provision",
+			minVersion:     1,
+			optionalFields: fieldSuccessor | fieldAcceptOutage,
+			shareFlow:      flowToOneNode,
+			prepare:        (*txn).prepareProvisionOrDrill,
+			checkSuccess:   (*txn).checkRecipientReported,
 		},
 		CeremonyReshare: {
-			name: "reshare", minVersion: 1, requiredFields: fieldPlan, optionalFields: fieldCites | fieldAcceptOutage,
-			shareFlow: flowToNewHolders, holdersMayGiveUp: true,
-			validate:     (*CeremonyRequest).validateSharing,
-			prepare:      (*txn).prepareReshare,
-			auditAttrs:   (*txn).rekeyAttrs,
-			checkSuccess: (*txn).checkSharingComplete,
+			name:             "reshare",
+			minVersion:       1,
+			requiredFields:   fieldPlan,
+			optionalFields:   fieldCites | fieldAcceptOutage,
+			shareFlow:        flowToNewHolders,
+			holdersMayGiveUp: true,
+			validate:         (*CeremonyRequest).validateSharing,
+			prepare:          (*txn).prepareReshare,
+			auditAttrs:       (*txn).rekeyAttrs,
+			checkSuccess:     (*txn).checkSharingComplete,
 		},
 		CeremonyOperatorChange: {
-			name: "govern", minVersion: 1, requiredFields: fieldProposal, separateQuotaSince: vetoOverrideSince,
-			prepare:       (*txn).checkOperatorChangeRequest,
-			auditAttrs:    (*txn).operatorChangeAttrs,
-			overridesVeto: (*txn).removesOperator,
-			enact:         (*txn).enactOperatorChange,
+			name:               "govern",
+			minVersion:         1,
+			requiredFields:     fieldProposal,
+			separateQuotaSince: vetoOverrideSince,
+			prepare:            (*txn).checkOperatorChangeRequest,
+			auditAttrs:         (*txn).operatorChangeAttrs,
+			overridesVeto:      (*txn).removesOperator,
+			enact:              (*txn).enactOperatorChange,
 		},
 		CeremonyDrill: {
-			name: "drill", minVersion: 1, optionalFields: fieldSample, shareFlow: flowToOneNode,
-			prepare:      (*txn).prepareProvisionOrDrill,
-			checkSuccess: (*txn).checkRecipientReported,
+			name:           "drill",
+			minVersion:     1,
+			optionalFields: fieldSample,
+			shareFlow:      flowToOneNode,
+			prepare:        (*txn).prepareProvisionOrDrill,
+			checkSuccess:   (*txn).checkRecipientReported,
 		},
 		CeremonyEscrow: {
-			name: "escrow", minVersion: 2, requiredFields: fieldEscrow, optionalFields: fieldAllowCollection,
-			shareFlow: flowToFiles, holdersMayGiveUp: true,
-			validate:     (*CeremonyRequest).validateEscrow,
-			prepare:      (*txn).prepareEscrow,
-			checkSuccess: (*txn).checkEscrowComplete,
-			checkFailure: (*txn).checkEscrowIncomplete,
+			name:             "escrow",
+			minVersion:       2,
+			requiredFields:   fieldEscrow,
+			optionalFields:   fieldAllowCollection,
+			shareFlow:        flowToFiles,
+			holdersMayGiveUp: true,
+			validate:         (*CeremonyRequest).validateEscrow,
+			prepare:          (*txn).prepareEscrow,
+			checkSuccess:     (*txn).checkEscrowComplete,
+			checkFailure:     (*txn).checkEscrowIncomplete,
 		},
 		CeremonyExport: {
-			name: "export", minVersion: 2, requiredFields: fieldQuorum, shareFlow: flowToFiles,
-			prepare:      (*txn).prepareDKEKExport,
-			checkSuccess: (*txn).checkExportComplete,
+			name:           "export",
+			minVersion:     2,
+			requiredFields: fieldQuorum,
+			shareFlow:      flowToFiles,
+			prepare:        (*txn).prepareDKEKExport,
+			checkSuccess:   (*txn).checkExportComplete,
 		},
 		CeremonyKeyImport: {
-			name: "key-import", minVersion: PrivateImportSince, requiredFields: fieldKeyImport, shareFlow: flowToOneNode,
+			name:                 "key-import",
+			minVersion:           PrivateImportSince,
+			requiredFields:       fieldKeyImport,
+			shareFlow:            flowToOneNode,
 			alwaysNeedsOperators: true,
 			validate:             (*CeremonyRequest).validateKeyImport,
 			prepare:              (*txn).prepareKeyImport,
-			auditAttrs:           func(_ *txn, o *CeremonyRequest) auditAttrs { return o.keyImportAttrs() },
-			checkSuccess:         (*txn).checkAllImported,
-			retentionClass:       (*Ceremony).importRetentionClass,
+			auditAttrs: func(_ *txn, req *CeremonyRequest) auditAttrs {
+				return req.keyImportAttrs()
+			},
+			checkSuccess:   (*txn).checkAllImported,
+			retentionClass: (*Ceremony).importRetentionClass,
 		},
 		CeremonyKeyExport: {
-			name: "key-export", minVersion: 2, requiredFields: fieldKeyExport, alwaysNeedsOperators: true,
-			prepare:      (*txn).checkKeyExportRequest,
-			auditAttrs:   (*txn).keyExportAttrs,
-			checkSuccess: (*txn).checkKeyExportReady,
-			onSuccess:    (*txn).auditKeyExport,
+			name:                 "key-export",
+			minVersion:           2,
+			requiredFields:       fieldKeyExport,
+			alwaysNeedsOperators: true,
+			prepare:              (*txn).checkKeyExportRequest,
+			auditAttrs:           (*txn).keyExportAttrs,
+			checkSuccess:         (*txn).checkKeyExportReady,
+			onSuccess:            (*txn).auditKeyExport,
 		},
 		CeremonyKeyUse: {
-			name: "key-use", minVersion: rulesSince, requiredFields: fieldKeyUse, outlivesOpener: true, separateQuotaSince: 1,
-			validate:       func(o *CeremonyRequest, _ uint64) *Error { return o.Use.validate() },
-			prepare:        (*txn).checkKeyUseRequest,
-			auditAttrs:     func(_ *txn, o *CeremonyRequest) auditAttrs { return o.Use.auditAttrs() },
+			name:               "key-use",
+			minVersion:         rulesSince,
+			requiredFields:     fieldKeyUse,
+			outlivesOpener:     true,
+			separateQuotaSince: 1,
+			validate: func(req *CeremonyRequest, _ uint64) *Error {
+				return req.Use.validate()
+			},
+			prepare: (*txn).checkKeyUseRequest,
+			auditAttrs: func(_ *txn, req *CeremonyRequest) auditAttrs {
+				return req.Use.auditAttrs()
+			},
 			checkSuccess:   (*txn).rejectExplicitSuccess,
 			retentionClass: func(*Ceremony) retentionClass { return classClientRequest },
 		},
 		CeremonyKeyRule: {
-			name: "key-rule", minVersion: rulesSince, requiredFields: fieldRuleChange, outlivesOpener: true,
-			prepare:       (*txn).checkKeyRuleRequest,
-			auditAttrs:    func(_ *txn, o *CeremonyRequest) auditAttrs { return o.Change.Rule.auditAttrs() },
+			name:           "key-rule",
+			minVersion:     rulesSince,
+			requiredFields: fieldRuleChange,
+			outlivesOpener: true,
+			prepare:        (*txn).checkKeyRuleRequest,
+			auditAttrs: func(_ *txn, req *CeremonyRequest) auditAttrs {
+				return req.Change.Rule.auditAttrs()
+			},
 			overridesVeto: (*txn).removesApprover,
 			enact:         (*txn).applyRuleChange,
 		},
 		CeremonyPermit: {
-			name: "change", minVersion: dualControlSince, requiredFields: fieldPermit, outlivesOpener: true, separateQuotaSince: 1,
-			validate:       func(o *CeremonyRequest, version uint64) *Error { return o.Permit.validate(version) },
-			prepare:        (*txn).checkPermitRequest,
-			auditAttrs:     func(t *txn, o *CeremonyRequest) auditAttrs { return t.permitAttrs(o.Permit) },
+			name:               "change",
+			minVersion:         dualControlSince,
+			requiredFields:     fieldPermit,
+			outlivesOpener:     true,
+			separateQuotaSince: 1,
+			validate: func(req *CeremonyRequest, version uint64) *Error {
+				return req.Permit.validate(version)
+			},
+			prepare: (*txn).checkPermitRequest,
+			auditAttrs: func(t *txn, req *CeremonyRequest) auditAttrs {
+				return t.permitAttrs(req.Permit)
+			},
 			checkSuccess:   (*txn).rejectExplicitSuccess,
 			retentionClass: (*Ceremony).permitRetentionClass,
 		},
 		CeremonyRewrap: {
-			name: "rewrap", minVersion: RekeySince, requiredFields: fieldRewrap, shareFlow: flowToHostMemory,
-			prepare:      (*txn).prepareRewrap,
-			auditAttrs:   (*txn).rewrapAttrs,
-			checkSuccess: (*txn).checkRewrapComplete,
-			onSuccess:    func(t *txn, _ *Ceremony, _ string) { t.completeRewrap() },
+			name:           "rewrap",
+			minVersion:     RekeySince,
+			requiredFields: fieldRewrap,
+			shareFlow:      flowToHostMemory,
+			prepare:        (*txn).prepareRewrap,
+			auditAttrs:     (*txn).rewrapAttrs,
+			checkSuccess:   (*txn).checkRewrapComplete,
+			onSuccess:      func(t *txn, _ *Ceremony, _ string) { t.completeRewrap() },
 		},
 		CeremonyKeyPolicy: {
-			name: "key-policy", minVersion: KeyPolicyChangeSince, requiredFields: fieldKeyPolicy,
-			alwaysNeedsOperators: true, outlivesOpener: true,
-			validate:   func(o *CeremonyRequest, version uint64) *Error { return o.KeyPolicy.validate(version) },
+			name:                 "key-policy",
+			minVersion:           KeyPolicyChangeSince,
+			requiredFields:       fieldKeyPolicy,
+			alwaysNeedsOperators: true,
+			outlivesOpener:       true,
+			validate: func(req *CeremonyRequest, version uint64) *Error {
+				return req.KeyPolicy.validate(version)
+			},
 			prepare:    (*txn).checkKeyPolicyRequest,
 			auditAttrs: (*txn).keyPolicyChangeAttrs,
 			enact:      (*txn).enactKeyPolicyChange,

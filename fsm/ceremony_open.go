@@ -8,328 +8,386 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
-	o, err := parseCeremonyRequestAt(t.clusterVersion(), b.Open)
+// This file opens ceremonies. It contains the checks that apply to every [CeremonyRequest], and the
+// prepare hooks (see [ceremonyKindSpec]) of a create, reshare, provision, drill and operator change.
+//
+// A request's Source is the existing sharing from which the ceremony takes shares, and its Plan
+// describes the new sharing that it deals. The "proven" sharing is the current one. In error
+// messages, a request is called an "Open".
+
+// apply opens the ceremony. The result's Number is the epoch of the sharing that the ceremony deals
+// or, if it deals none, the epoch of its source.
+func (cmd *CeremonyOpen) apply(t *txn) (Value, *Error) {
+	req, err := parseCeremonyRequestAt(t.clusterVersion(), cmd.Open)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.checkCeremonyRequest(o, b); err != nil {
+	if err := t.checkCeremonyRequest(req, cmd); err != nil {
 		return Value{}, err
 	}
-	recipients, err := o.verifyRecipients()
+	recipients, err := req.verifyRecipients()
 	if err != nil {
 		return Value{}, err
 	}
-	next := &Ceremony{
-		ID: o.Ceremony, Kind: o.Kind, Open: b.Open, Hash: HashCeremonyRequest(b.Open), Signature: b.Signature,
-		Opener: o.Opener.Node, Opened: t.logIndex, Time: t.now, Expires: o.Expires,
+
+	c := &Ceremony{
+		ID:        req.Ceremony,
+		Kind:      req.Kind,
+		Open:      cmd.Open,
+		Hash:      HashCeremonyRequest(cmd.Open),
+		Signature: cmd.Signature,
+		Opener:    req.Opener.Node,
+		Opened:    t.logIndex,
+		Time:      t.now,
+		Expires:   req.Expires,
 	}
-	for _, r := range recipients {
-		if m, ok := t.Member(r.Node.Node); !ok || m.Holder() != r.Node {
-			return Value{}, refuse(NotAllowed, "recipient %v is not a member with this key", r.Node.Node)
+	for _, recipient := range recipients {
+		if m, ok := t.Member(recipient.Node.Node); !ok || m.Holder() != recipient.Node {
+			return Value{}, refuse(NotAllowed, "recipient %v is not a member with this key", recipient.Node.Node)
 		}
-		next.Recipients = append(next.Recipients, r.Node.Node)
+		c.Recipients = append(c.Recipients, recipient.Node.Node)
 	}
-	if err := o.Kind.spec().prepare(t, o, next); err != nil {
+	if err := req.Kind.spec().prepare(t, req, c); err != nil {
 		return Value{}, err
 	}
-	t.putRow(next)
+
+	t.putRow(c)
 	t.evictOldCeremonies()
-	t.auditCeremony("ceremony open", next, o.Kind.String()+": "+o.Purpose, t.ceremonyOpenAttrs(next, o))
-	epoch, _ := o.epochAndAttempt()
+	t.auditCeremony("ceremony open", c, req.Kind.String()+": "+req.Purpose, t.ceremonyOpenAttrs(c, req))
+	epoch, _ := req.epochAndAttempt()
 	return Value{Number: epoch}, nil
 }
 
-// checkCeremonyRequest checks what all kinds of ceremony have in common.
-func (t *txn) checkCeremonyRequest(o *CeremonyRequest, b *CeremonyOpen) *Error {
+// checkCeremonyRequest performs the checks that are common to all kinds of ceremony. req is the
+// decoded form of cmd.Open.
+func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Error {
 	opener, err := t.requireProposer()
 	if err != nil {
 		return err
 	}
 	cluster := t.cluster()
-	if opener.Holder() != o.Opener {
+	if opener.Holder() != req.Opener {
 		return refuse(NotAllowed, "the Open names another opener")
 	}
-	if err := verifyMessage(opener.Public, DomainOpen, b.Open, b.Signature); err != nil {
+	if err := verifyMessage(opener.Public, DomainOpen, cmd.Open, cmd.Signature); err != nil {
 		return err
 	}
-	if err := validateText("purpose", o.Purpose, MaxShortTextLen); err != nil {
+
+	if err := validateText("purpose", req.Purpose, MaxShortTextLen); err != nil {
 		return err
 	}
-	if err := validateText("reason", o.Reason, MaxReasonLen); err != nil {
+	if err := validateText("reason", req.Reason, MaxReasonLen); err != nil {
 		return err
 	}
 	switch {
-	case o.Ceremony == CeremonyID{}:
+	case req.Ceremony == CeremonyID{}:
 		return refuse(BadRequest, "ceremony without an ID")
-	case o.Cluster != cluster.ID:
+	case req.Cluster != cluster.ID:
 		return refuse(Conflict, "Open of another cluster")
-	case o.Incarnation != cluster.Incarnation:
-		return refuse(Conflict, "Open of incarnation %d, this is %d", o.Incarnation, cluster.Incarnation)
-	case o.Govern != cluster.Operators.Ref():
-		return refuse(Conflict, "Open names operator set %d, %d is in force", o.Govern.Number, cluster.Operators.Number)
-	case o.Expires <= t.now:
+	case req.Incarnation != cluster.Incarnation:
+		return refuse(Conflict, "Open of incarnation %d, this is %d", req.Incarnation, cluster.Incarnation)
+	case req.Govern != cluster.Operators.Ref():
+		return refuse(Conflict,
+			"Open names operator set %d, %d is in force", req.Govern.Number, cluster.Operators.Number)
+	case req.Expires <= t.now:
 		return refuse(Expired, "the Open has expired")
-	case o.Expires-t.now > MaxCeremonyTTL.Milliseconds():
+	case req.Expires-t.now > MaxCeremonyTTL.Milliseconds():
 		return refuse(BadRequest, "a ceremony is open for %v at most", words.Duration(MaxCeremonyTTL))
 	}
-	if _, ok := t.Ceremony(o.Ceremony); ok {
-		return refuse(Exists, "there is a ceremony %v", o.Ceremony)
+
+	if _, ok := t.Ceremony(req.Ceremony); ok {
+		return refuse(Exists, "there is a ceremony %v", req.Ceremony)
 	}
-	if err := t.openCeremonyQuota().checkCapacity(); err != nil && !t.hasSeparateQuota(o.Kind) {
+	if err := t.openCeremonyQuota().checkCapacity(); err != nil && !t.hasSeparateQuota(req.Kind) {
 		return err
 	}
-	if err := t.checkRebuildRestrictions(o); err != nil {
+	if err := t.checkRebuildRestrictions(req); err != nil {
 		return err
 	}
-	return t.checkRequestAgainstRule(o)
+	return t.checkRequestAgainstRule(req)
 }
 
-// hasSeparateQuota tells whether [MaxOpenCeremonies] leaves out a kind.
+// hasSeparateQuota reports whether ceremonies of the given kind are exempt from [MaxOpenCeremonies]
+// at the cluster's command version.
 func (v *View) hasSeparateQuota(kind CeremonyKind) bool {
 	since := kind.spec().separateQuotaSince
 	return since != 0 && v.clusterVersion() >= since
 }
 
-func (t *txn) prepareCreate(o *CeremonyRequest, row *Ceremony) *Error {
+// prepareCreate checks a request to create the cluster's first DKEK, and starts its sharing.
+func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 	if _, ok := t.ProvenSharing(); ok {
 		return refuse(WrongState, "there is a DKEK already: reshare it")
 	}
 	if t.rowCount(TableKeys) > 0 {
 		return refuse(WrongState, "there are keys already, under another DKEK")
 	}
-	if o.Source != (SharingRef{}) || o.Plan.Previous != (dkek.Hash{}) {
+	if req.Source != (SharingRef{}) || req.Plan.Previous != (dkek.Hash{}) {
 		return refuse(BadRequest, "the first sharing has none before it")
 	}
-	if err := o.Plan.Validate(); err != nil {
+	if err := req.Plan.Validate(); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
-	if !slices.Equal(o.Plan.Dealers, o.Plan.Holders) && len(o.Files) == 0 {
+	// If the DKEK is imported from share files, the dealers are the nodes that are given the files.
+	if !slices.Equal(req.Plan.Dealers, req.Plan.Holders) && len(req.Files) == 0 {
 		return refuse(BadRequest, "the first sharing is dealt by all holders")
 	}
-	return t.startSharing(o, row)
+	return t.startSharing(req, c)
 }
 
-func (t *txn) prepareReshare(o *CeremonyRequest, row *Ceremony) *Error {
-	proven, ok := t.ProvenSharing()
+// prepareReshare checks a request to replace the current sharing, and starts the new sharing. If
+// the request names a parent provision, c inherits that provision's approval.
+func (t *txn) prepareReshare(req *CeremonyRequest, c *Ceremony) *Error {
+	current, ok := t.ProvenSharing()
 	if !ok {
 		return refuse(WrongState, "no sharing is proven: there is nothing to reshare")
 	}
-	if o.Source != proven.Ref() {
-		return refuse(Conflict, "Open names sharing %d.%d, %d.%d is in force", o.Source.Epoch, o.Source.Attempt, proven.Plan.Epoch, proven.Plan.Attempt)
+	if req.Source != current.Ref() {
+		return refuse(Conflict, "Open names sharing %d.%d, %d.%d is in force",
+			req.Source.Epoch, req.Source.Attempt, current.Plan.Epoch, current.Plan.Attempt)
 	}
-	previous := proven.Sharing()
-	if o.Plan.IsRekey() {
+
+	source := current.Sharing()
+	if req.Plan.IsRekey() {
 		if obstacles := t.RekeyObstacles(); obstacles != nil {
 			return obstacles[0]
 		}
 	}
-	if err := o.Follows(&previous); err != nil {
+	if err := req.Follows(&source); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
-	if o.Retire != (dkek.KCV{}) {
-		if err := t.checkCanRetireDKEK(o.Plan); err != nil {
+	if req.Retire != (dkek.KCV{}) {
+		if err := t.checkCanRetireDKEK(req.Plan); err != nil {
 			return err
 		}
 	}
-	if o.Cites != nil {
-		if err := t.checkParentProvision(o); err != nil {
+
+	if req.Cites != nil {
+		if err := t.checkParentProvision(req); err != nil {
 			return err
 		}
-		row.Cited, row.Approved = true, t.logIndex
+		c.Cited, c.Approved = true, t.logIndex
 	}
-	return t.startSharing(o, row)
+	return t.startSharing(req, c)
 }
 
-// parentMustSucceedSince is the first command version in which a provision must have
-// succeeded before its successor is opened. Otherwise the successor would end the
-// provision as void, and nodes do not accept the approvals of a void ceremony.
+// parentMustSucceedSince is the first command version in which a provision must have succeeded
+// before its successor is opened. Otherwise the successor's new sharing could void the provision,
+// and nodes do not accept the approvals of a void ceremony.
 const parentMustSucceedSince = 3
 
-// checkParentProvision lets a reshare use the approvals of a provision. The reshare must be the successor
-// that the provision names. It may do so once, and must expire no later than the provision.
-func (t *txn) checkParentProvision(o *CeremonyRequest) *Error {
-	c, ok := t.Ceremony(o.Cites.Ceremony)
-	if !ok || c.Kind != CeremonyProvision || c.Hash != o.Cites.Hash {
+// checkParentProvision checks that the reshare req may inherit the approval of its parent, the
+// provision that req.Cites refers to.
+//
+// A provision can announce the reshare that will follow it, called its [Successor], so that the
+// operators approve both at once. The reshare must match that announcement, must be the first to
+// use it, and must not expire later than the provision.
+func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
+	parent, ok := t.Ceremony(req.Cites.Ceremony)
+	if !ok || parent.Kind != CeremonyProvision || parent.Hash != req.Cites.Hash {
 		return refuse(NotFound, "there is no provision as the reshare cites it")
 	}
-	provision, err := parseCeremonyRequest(c.Open)
+	parentReq, err := parseCeremonyRequest(parent.Open)
 	if err != nil {
 		return err
 	}
-	s := provision.Successor
+
+	successor := parentReq.Successor
 	switch {
-	case c.Approved == 0 || c.Outcome != OutcomeOpen && c.Outcome != OutcomeSuccess:
+	case parent.Approved == 0 || parent.Outcome != OutcomeOpen && parent.Outcome != OutcomeSuccess:
 		return refuse(NotAllowed, "the cited provision was not approved, or failed")
-	case provision.Govern != o.Govern || provision.Incarnation != o.Incarnation:
+	case parentReq.Govern != req.Govern || parentReq.Incarnation != req.Incarnation:
 		return refuse(NotAllowed, "the cited provision was approved by other operators or before a recovery")
-	case t.now > c.Expires || o.Expires > c.Expires:
+	case t.now > parent.Expires || req.Expires > parent.Expires:
 		return refuse(Expired, "a cited provision covers its successor until its own expiry")
-	case s == nil || !slices.Equal(s.Holders, o.Plan.Holders) || s.Threshold != o.Plan.Threshold || o.Source != provision.Source:
+	case successor == nil || !slices.Equal(successor.Holders, req.Plan.Holders) || successor.Threshold != req.Plan.Threshold || req.Source != parentReq.Source:
 		return refuse(NotAllowed, "the cited provision does not name this successor")
 	}
-	if t.hasSuccessor(c.ID) {
+
+	if t.hasSuccessor(parent.ID) {
 		return refuse(NotAllowed, "the cited provision has had its successor")
 	}
-	if c.Outcome != OutcomeSuccess && t.clusterVersion() >= parentMustSucceedSince {
+	if parent.Outcome != OutcomeSuccess && t.clusterVersion() >= parentMustSucceedSince {
 		return refuse(WrongState, "the cited provision has yet to end")
 	}
 	return nil
 }
 
-// hasSuccessor tells whether a reshare has already used a provision's approvals.
+// hasSuccessor reports whether a reshare has already inherited the approval of the provision.
 func (t *txn) hasSuccessor(provision CeremonyID) bool { return t.Successor(provision) != nil }
 
-// Successor returns the reshare that has used a provision's approvals, or nil.
+// Successor returns the reshare that inherited the approval of the provision, or nil if the state
+// contains none.
 func (v *View) Successor(provision CeremonyID) *Ceremony {
-	for other := range v.CeremoniesButUses() {
-		if !other.Cited {
+	for c := range v.CeremoniesButUses() {
+		if !c.Cited {
 			continue
 		}
-		if cited, err := parseCeremonyRequest(other.Open); err == nil && cited.Cites != nil && cited.Cites.Ceremony == provision {
-			return other
+		if req, err := parseCeremonyRequest(c.Open); err == nil && req.Cites != nil && req.Cites.Ceremony == provision {
+			return c
 		}
 	}
 	return nil
 }
 
-// pendingSuccessorIncludes tells whether a provision still waits for its successor, and that
-// reshare has this node as a holder, under the key that was approved. Before
-// [parentMustSucceedSince], only a provision that had succeeded counted.
+// pendingSuccessorIncludes reports whether c is a provision whose successor has yet to be opened and
+// will make the given node a holder. The approval covers the holders' keys, so that node must not
+// rotate its key in the meantime.
 func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
-	counts := c.Outcome == OutcomeSuccess || c.Outcome == OutcomeOpen && t.clusterVersion() >= parentMustSucceedSince
-	if c.Kind != CeremonyProvision || !counts || t.now > c.Expires {
+	// Before parentMustSucceedSince, a provision that is still open is ignored.
+	eligible := c.Outcome == OutcomeSuccess || c.Outcome == OutcomeOpen && t.clusterVersion() >= parentMustSucceedSince
+	if c.Kind != CeremonyProvision || !eligible || t.now > c.Expires {
 		return false
 	}
-	o, err := parseCeremonyRequest(c.Open)
-	if err != nil || o.Successor == nil || !slices.ContainsFunc(o.Successor.Holders, func(h dkek.Holder) bool { return h.Node == id }) {
+	req, err := parseCeremonyRequest(c.Open)
+	if err != nil || req.Successor == nil || !slices.ContainsFunc(req.Successor.Holders, func(h dkek.Holder) bool { return h.Node == id }) {
 		return false
 	}
-	proven, ok := t.ProvenSharing()
-	return ok && proven.Ref() == o.Source && !t.hasSuccessor(c.ID)
+	current, ok := t.ProvenSharing()
+	return ok && current.Ref() == req.Source && !t.hasSuccessor(c.ID)
 }
 
-// startSharing checks a plan against the members and uses up its epoch and attempt.
-func (t *txn) startSharing(o *CeremonyRequest, row *Ceremony) *Error {
-	cluster, plan := t.cluster(), o.Plan
+// startSharing checks the dealing plan of a create or a reshare against the state, and stores the
+// row of the new sharing. It sets c.Holders to the plan's holders and dealers. The plan's epoch and
+// attempt are consumed even if the ceremony later fails.
+func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
+	cluster, plan := t.cluster(), req.Plan
 	if plan.Cluster != cluster.ID {
 		return refuse(Conflict, "plan of another cluster")
 	}
-	// Only the next number is legal: if numbers could be left out, one Open could use
-	// them all up.
-	again := plan.Epoch == cluster.Epoch && plan.Attempt == cluster.Attempt+1
-	if next := plan.Epoch == cluster.Epoch+1 && plan.Attempt == 1; !again && !next {
-		return refuse(Conflict, "epoch %d attempt %d: the highest so far is %d.%d, and the next attempt or epoch follows it",
+	// Opening a ceremony needs no approval. If a plan could skip numbers, a single request could
+	// exhaust them.
+	isNextAttempt := plan.Epoch == cluster.Epoch && plan.Attempt == cluster.Attempt+1
+	if isNextEpoch := plan.Epoch == cluster.Epoch+1 && plan.Attempt == 1; !isNextAttempt && !isNextEpoch {
+		return refuse(Conflict,
+			"epoch %d attempt %d: the highest so far is %d.%d, and the next attempt or epoch follows it",
 			plan.Epoch, plan.Attempt, cluster.Epoch, cluster.Attempt)
 	}
 	if least := cluster.Policy.LeastThreshold(len(plan.Holders)); plan.Threshold < least {
 		return refuse(NotAllowed, "threshold %d of %d holders: at least %d", plan.Threshold, len(plan.Holders), least)
 	}
-	var holders []dkek.NodeID
-	for _, h := range plan.Holders {
-		if m, ok := t.Member(h.Node); !ok || m.Holder() != h {
-			return refuse(NotAllowed, "holder %v is not a member with this key", h.Node)
+
+	var participants []dkek.NodeID
+	for _, holder := range plan.Holders {
+		if m, ok := t.Member(holder.Node); !ok || m.Holder() != holder {
+			return refuse(NotAllowed, "holder %v is not a member with this key", holder.Node)
 		}
-		holders = append(holders, h.Node)
+		participants = append(participants, holder.Node)
 	}
-	for _, c := range t.listOpenCeremonies() {
-		if c.Kind.dealsSharing() {
-			return ceremonyInProgressError(c, "a sharing is dealt")
-		}
-	}
-	for _, d := range plan.Dealers {
-		if m, ok := t.Member(d.Node); !ok || m.Holder() != d {
-			return refuse(NotAllowed, "dealer %v is not a member with this key", d.Node)
-		}
-		if !slices.Contains(holders, d.Node) {
-			holders = append(holders, d.Node)
+	for _, other := range t.listOpenCeremonies() {
+		if other.Kind.dealsSharing() {
+			return ceremonyInProgressError(other, "a sharing is dealt")
 		}
 	}
-	slices.SortFunc(holders, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
-	row.Holders = holders
-	t.putRow(&SharingRow{Plan: *plan, Ceremony: o.Ceremony, Status: SharingDealing})
-	t.updateCluster(func(c *Cluster) { c.Epoch, c.Attempt = plan.Epoch, plan.Attempt })
+	for _, dealer := range plan.Dealers {
+		if m, ok := t.Member(dealer.Node); !ok || m.Holder() != dealer {
+			return refuse(NotAllowed, "dealer %v is not a member with this key", dealer.Node)
+		}
+		if !slices.Contains(participants, dealer.Node) {
+			participants = append(participants, dealer.Node)
+		}
+	}
+	slices.SortFunc(participants, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
+	c.Holders = participants
+
+	t.putRow(&SharingRow{Plan: *plan, Ceremony: req.Ceremony, Status: SharingDealing})
+	t.updateCluster(func(updated *Cluster) { updated.Epoch, updated.Attempt = plan.Epoch, plan.Attempt })
 	return nil
 }
 
-// prepareProvisionOrDrill checks a provision or a drill. It has one target, and takes shares of
-// the sharing in force. A drill may also take shares of a staged sharing, to prove it. While a
-// rewrap is due, a provision may take those of the former DKEK.
-func (t *txn) prepareProvisionOrDrill(o *CeremonyRequest, row *Ceremony) *Error {
-	source, ok := t.Sharing(o.Source.Epoch, o.Source.Attempt)
-	if !ok || source.Ref() != o.Source && (source.Status != SharingStaged || source.Hash != o.Source.Hash) {
+// prepareProvisionOrDrill checks a request that sends shares to a single recipient, and sets
+// c.Holders to the holders of its source. It also serves key imports that need shares.
+//
+// The source is normally the current sharing. A drill may instead use a staged sharing, in order to
+// prove it. After a rekey, a provision without a successor may use the sharing of the former DKEK
+// until the keys have been rewrapped under the new one.
+func (t *txn) prepareProvisionOrDrill(req *CeremonyRequest, c *Ceremony) *Error {
+	source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
+	if !ok || source.Ref() != req.Source && (source.Status != SharingStaged || source.Hash != req.Source.Hash) {
 		return refuse(Conflict, "the Open's source is not a sharing of this cluster")
 	}
-	ofFormer := source.Status == SharingFormer && t.RewrapDue() && o.Kind == CeremonyProvision && o.Successor == nil
-	if source.Status != SharingProven && (source.Status != SharingStaged || o.Kind != CeremonyDrill) && !ofFormer {
-		return refuse(Conflict, "sharing %d.%d is %s", o.Source.Epoch, o.Source.Attempt, source.Status)
+	provisionsFormer := source.Status == SharingFormer && t.RewrapDue() && req.Kind == CeremonyProvision && req.Successor == nil
+	if source.Status != SharingProven && (source.Status != SharingStaged || req.Kind != CeremonyDrill) && !provisionsFormer {
+		return refuse(Conflict, "sharing %d.%d is %s", req.Source.Epoch, req.Source.Attempt, source.Status)
 	}
-	for _, c := range t.listOpenCeremonies() {
-		if c.Kind == o.Kind && slices.Contains(c.Recipients, row.Recipients[0]) {
-			return ceremonyInProgressError(c, "shares go to this node")
+	for _, other := range t.listOpenCeremonies() {
+		if other.Kind == req.Kind && slices.Contains(other.Recipients, c.Recipients[0]) {
+			return ceremonyInProgressError(other, "shares go to this node")
 		}
 	}
-	for _, h := range source.Plan.Holders {
-		row.Holders = append(row.Holders, h.Node)
+
+	for _, holder := range source.Plan.Holders {
+		c.Holders = append(c.Holders, holder.Node)
 	}
-	if o.Successor != nil {
-		return t.checkSuccessor(o.Successor, source)
+	if req.Successor != nil {
+		return t.checkSuccessor(req.Successor, source)
 	}
 	return nil
 }
 
-func (t *txn) checkSuccessor(s *Successor, source *SharingRow) *Error {
-	n := len(s.Holders)
-	if n == 0 || n > dkek.MaxHolders || s.Threshold > n || s.Threshold < t.cluster().Policy.LeastThreshold(n) {
-		return refuse(BadRequest, "successor: threshold %d of %d holders", s.Threshold, n)
+// checkSuccessor checks the holders and the threshold of the reshare that a provision announces.
+// source is the sharing that the reshare will replace.
+func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
+	n := len(successor.Holders)
+	if n == 0 || n > dkek.MaxHolders || successor.Threshold > n || successor.Threshold < t.cluster().Policy.LeastThreshold(n) {
+		return refuse(BadRequest, "successor: threshold %d of %d holders", successor.Threshold, n)
 	}
-	for i, h := range s.Holders {
-		if m, ok := t.Member(h.Node); !ok || m.Holder() != h || h.Node == s.Replaced {
-			return refuse(BadRequest, "successor: holder %v is not a member with this key, or the one replaced", h.Node)
+	for i, holder := range successor.Holders {
+		if m, ok := t.Member(holder.Node); !ok || m.Holder() != holder || holder.Node == successor.Replaced {
+			return refuse(BadRequest,
+				"successor: holder %v is not a member with this key, or the one replaced", holder.Node)
 		}
-		if i > 0 && bytes.Compare(s.Holders[i-1].Node[:], h.Node[:]) >= 0 {
+		if i > 0 && bytes.Compare(successor.Holders[i-1].Node[:], holder.Node[:]) >= 0 {
 			return refuse(BadRequest, "successor: want holders distinct and ascending by node")
 		}
 	}
-	if !isZeroNodeID(s.Replaced) && !source.hasHolder(s.Replaced) {
-		return refuse(BadRequest, "successor: %v, which is replaced, holds nothing", s.Replaced)
+	if !isZeroNodeID(successor.Replaced) && !source.hasHolder(successor.Replaced) {
+		return refuse(BadRequest, "successor: %v, which is replaced, holds nothing", successor.Replaced)
 	}
 	return nil
 }
 
-// ceremonyInProgressError refuses a ceremony because another one, c, does what can only be done once
-// at a time.
-func ceremonyInProgressError(c *Ceremony, what string) *Error {
-	return refuse(WrongState, "%s in ceremony %v: wait for its end, or end it (nodectl ceremony deny %v)", what, c.ID, c.ID)
+// ceremonyInProgressError returns the error for a request that conflicts with the open ceremony
+// other. activity describes what other is doing.
+func ceremonyInProgressError(other *Ceremony, activity string) *Error {
+	return refuse(WrongState,
+		"%s in ceremony %v: wait for its end, or end it (nodectl ceremony deny %v)", activity, other.ID, other.ID)
 }
 
-func (t *txn) checkOperatorChangeRequest(o *CeremonyRequest, _ *Ceremony) *Error {
-	set := OperatorSet{Cluster: o.Cluster, Number: o.Govern.Number + 1, Approvals: o.Proposal.Approvals, Operators: o.Proposal.Operators}
-	if err := set.validate(); err != nil {
+// checkOperatorChangeRequest checks a request to change the operators or the policy.
+func (t *txn) checkOperatorChangeRequest(req *CeremonyRequest, _ *Ceremony) *Error {
+	proposed := OperatorSet{
+		Cluster:   req.Cluster,
+		Number:    req.Govern.Number + 1,
+		Approvals: req.Proposal.Approvals,
+		Operators: req.Proposal.Operators,
+	}
+	if err := proposed.validate(); err != nil {
 		return err
 	}
-	if err := o.Proposal.Policy.validate(); err != nil {
+	if err := req.Proposal.Policy.validate(); err != nil {
 		return err
 	}
-	if err := t.checkEndsDualControl(o.Proposal); err != nil {
+	if err := t.checkEndsDualControl(req.Proposal); err != nil {
 		return err
 	}
-	if err := t.checkEndsRequireAudit(o.Proposal); err != nil {
+	if err := t.checkEndsRequireAudit(req.Proposal); err != nil {
 		return err
 	}
-	if err := t.checkOperatorsNotMembers(set.Operators); err != nil {
+	if err := t.checkOperatorsNotMembers(proposed.Operators); err != nil {
 		return err
 	}
 	if err := t.operatorChangeQuota().checkCapacity(); err != nil {
 		return err
 	}
-	for _, c := range t.listOpenCeremonies() {
-		if c.Kind != CeremonyOperatorChange {
+
+	for _, other := range t.listOpenCeremonies() {
+		if other.Kind != CeremonyOperatorChange {
 			continue
 		}
-		// Each operator has a place of their own. The first change that is approved voids the others.
-		if other, err := parseCeremonyRequest(c.Open); err != nil || t.clusterVersion() < vetoOverrideSince || t.requestingOperatorName(other) == t.requestingOperatorName(o) {
-			return ceremonyInProgressError(c, "the operators are changed")
+		// Each operator may have one change open. The first one to be approved voids the others.
+		if otherReq, err := parseCeremonyRequest(other.Open); err != nil || t.clusterVersion() < vetoOverrideSince || t.requestingOperatorName(otherReq) == t.requestingOperatorName(req) {
+			return ceremonyInProgressError(other, "the operators are changed")
 		}
 	}
 	return nil

@@ -8,79 +8,97 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// CeremonyRequestFormat is the first field of every [Open].
+// CeremonyRequestFormat is the required value of [CeremonyRequest.Format].
 const CeremonyRequestFormat = 1
 
-// CeremonyRequest is what a ceremony is about: everything that operators approve. Its
-// exact bytes are signed, stored and hashed; never a re-encoding.
+// A CeremonyRequest describes everything that the approvers of a ceremony agree to. Error messages
+// and some field names call it an "Open".
+//
+// A request is encoded once. Those exact bytes are signed, stored and hashed, so a decoded request
+// must not be re-encoded for any of these purposes.
+//
+// Most of the fields after Govern belong to particular kinds of ceremony, and must be zero in the
+// others. The versions mentioned below are command versions.
 type CeremonyRequest struct {
-	Format      int            `cbor:"1,keyasint"` // CeremonyRequestFormat
+	Format      int            `cbor:"1,keyasint"` // must be CeremonyRequestFormat
 	Cluster     dkek.ClusterID `cbor:"2,keyasint"`
 	Incarnation uint64         `cbor:"3,keyasint"`
-	Ceremony    CeremonyID     `cbor:"4,keyasint"`
+	Ceremony    CeremonyID     `cbor:"4,keyasint"` // the ID of the new ceremony
 	Kind        CeremonyKind   `cbor:"5,keyasint"`
-	Purpose     string         `cbor:"6,keyasint,omitempty"`
-	Reason      string         `cbor:"7,keyasint,omitempty"`
-	Opener      dkek.Holder    `cbor:"8,keyasint"` // the member that opens
-	// Expires is in the log's time, Unix milliseconds, at most 24 hours after
-	// the opening.
+
+	// Purpose is a short description. It may name the requester: see [RequesterPurpose].
+	Purpose string `cbor:"6,keyasint,omitempty"`
+	// Reason is the requester's explanation for the approvers.
+	Reason string `cbor:"7,keyasint,omitempty"`
+	// Opener identifies the member that opens the ceremony, and the key with which it signs.
+	Opener dkek.Holder `cbor:"8,keyasint"`
+	// Expires is the log time, in Unix milliseconds, after which the ceremony cannot proceed. It is
+	// at most [MaxCeremonyTTL] after the opening.
 	Expires int64 `cbor:"9,keyasint"`
-	// Govern names the operator set that approves.
+	// Govern identifies the operator set under which the request is approved.
 	Govern OperatorSetRef `cbor:"10,keyasint"`
-	// Source is the sharing whose shares move; zero at create, govern and key export, and at
-	// a key import whose recipient needs no shares.
+
+	// Source is the existing sharing that the ceremony takes shares from or replaces. It is zero in
+	// a create, and in a ceremony that releases no shares.
 	Source SharingRef `cbor:"11,keyasint"`
-	// Plan is the new sharing of a create or reshare, else nil.
+	// Plan is the dealing plan of the new sharing in a create or a reshare.
 	Plan *dkek.Plan `cbor:"12,keyasint,omitempty"`
-	// Recipients are the nodes that receive shares, ascending by node, each a
-	// [RecipientStatement] signed by that node: every new holder at create and
-	// reshare, the target at provision, drill and key import, writer and checker at rewrap,
-	// none at govern, export, key export and escrow.
+	// Recipients holds a signed [RecipientStatement] from each node that receives secrets, sorted by
+	// node ID. These nodes are the new holders in a create or reshare, the one target node in a
+	// provision, drill or key import, and the one or two nodes that carry out a rewrap.
 	Recipients []Signed `cbor:"13,keyasint,omitempty"`
-	// Successor, at provision only, is the one reshare that needs no approvals
-	// of its own.
+	// Successor, which is optional in a provision, announces a reshare that is approved with it.
 	Successor *Successor `cbor:"14,keyasint,omitempty"`
-	// Cites, at reshare only, is the provision that named it as successor.
+	// Cites, which is optional in a reshare, identifies the parent ceremony: the provision that
+	// announced this reshare as its Successor.
 	Cites *Cite `cbor:"15,keyasint,omitempty"`
-	// Proposal, at govern only.
+	// Proposal holds the new operators and policy in an operator change.
 	Proposal *Proposal `cbor:"16,keyasint,omitempty"`
-	// Sample, at drill only, is how many blobs are proven.
+	// Sample is the number of wrapped keys to test in a drill.
 	Sample int `cbor:"17,keyasint,omitempty"`
-	// Files is set at a create that imports a DKEK and at a reshare from share files.
-	// It says how many share files each dealer of the plan is given, in the order of
-	// the dealers. A dealer deals the XOR of what is in its files, and the DKEK is
-	// the XOR of what all dealers deal. Since version 2.
+
+	// Files is set in a create or reshare that reads the DKEK from share files. Files[i] is the
+	// number of files given to Plan.Dealers[i]. Each dealer deals the XOR of the shares in its
+	// files, and the DKEK is the XOR of what all dealers deal. Since version 2.
 	Files []int `cbor:"18,keyasint,omitempty"`
-	// Quorum, at export only, is the t holders of the source that each write the
-	// partial of this quorum, ascending. Since version 2.
+	// Quorum lists the holders that each write their partial to a file in an export of the DKEK. It
+	// has as many entries as the threshold of Source, in ascending order. Since version 2.
 	Quorum []dkek.NodeID `cbor:"19,keyasint,omitempty"`
-	// Export, at key export only, is what is handed out. Since version 2.
+	// Export identifies the wrapped key in a key export. Since version 2.
 	Export *KeyExport `cbor:"20,keyasint,omitempty"`
-	// Escrow, at escrow only, says who is dealt shares, and by whom. Since version 2.
+	// Escrow names the people who receive shares in an escrow, and the dealers. Since version 2.
 	Escrow *Escrow `cbor:"21,keyasint,omitempty"`
-	// Rule, in a ceremony about a key, is the key's newest rule; nil if it never had one. Since version 6.
+
+	// Rule identifies the newest approval rule of the key that the ceremony is about. It is nil if
+	// there is no such key, or if the key has never had a rule. Since version 6.
 	Rule *RuleRef `cbor:"22,keyasint,omitempty"`
-	// Use, at key use only, is what is permitted. Since version 6.
+	// Use describes the operation that a [CeremonyKeyUse] permits. Since version 6.
 	Use *KeyUse `cbor:"23,keyasint,omitempty"`
-	// Change, at key rule only, is the rule from then on. Since version 6.
+	// Change holds the new approval rule in a [CeremonyKeyRule]. Since version 6.
 	Change *RuleChange `cbor:"24,keyasint,omitempty"`
-	// Permit, at change only, is what is permitted. Since version 8.
+	// Permit describes the change that a [CeremonyPermit] allows. Since version 8.
 	Permit *Permit `cbor:"25,keyasint,omitempty"`
-	// Import, at key import only, is what comes in. Since version 9.
+	// Import describes the private keys in a key import. Since version 9.
 	Import *ImportTerms `cbor:"26,keyasint,omitempty"`
-	// Retire, at reshare only, is the check value of the former DKEK, whose shares are then erased. Since version 10.
+
+	// Retire is set in a reshare that retires the former DKEK, whose shares are then erased. It is
+	// the check value of that DKEK. Since version 10.
 	Retire dkek.KCV `cbor:"27,keyasint,omitzero"`
-	// Rewrap, at rewrap only, names the former sharing and the writer. Since version 10.
+	// Rewrap identifies the sharing of the former DKEK in a rewrap, and the recipient that writes
+	// the new wrapped keys. Since version 10.
 	Rewrap *RewrapTerms `cbor:"28,keyasint,omitempty"`
-	// KeyPolicy, at key policy only, is the key's policy until then and from then on. Since version 11.
+	// KeyPolicy holds the key's old and new policy in a [CeremonyKeyPolicy]. Since version 11.
 	KeyPolicy *KeyPolicyChange `cbor:"29,keyasint,omitempty"`
-	// AcceptOutage is at provision and at the deal of a new DKEK only: see [Open.AcceptsOutage]. Since version 12.
+
+	// AcceptOutage may be set in a provision, or in a reshare that deals a new DKEK. Read it through
+	// [CeremonyRequest.AcceptsOutage], which explains it. Since version 12.
 	AcceptOutage bool `cbor:"30,keyasint,omitempty"`
-	// AllowCollection is at escrow only: see [Open.AllowsCollection]. Since version 12.
+	// AllowCollection may be set in an escrow. Read it through [CeremonyRequest.AllowsCollection],
+	// which explains it. Since version 12.
 	AllowCollection bool `cbor:"31,keyasint,omitempty"`
 }
 
-// requestFieldSet is a set of the fields of an [Open] that only some kinds of ceremony have.
+// A requestFieldSet is a bit set of the kind-specific fields of a [CeremonyRequest].
 type requestFieldSet uint32
 
 const (
@@ -102,180 +120,211 @@ const (
 	fieldAllowCollection
 )
 
-// kindSpecificFields has a row for each such field. Refusals are replicated state, so the texts and the order of
-// the rows never change.
+// kindSpecificFields describes the fields in a [requestFieldSet].
+//
+// Validation visits the entries in order and returns the first error, which becomes part of the
+// replicated state. Neither the order nor the messages may therefore change.
 var kindSpecificFields = []struct {
 	field      requestFieldSet
-	minVersion uint64 // the command version that introduced it
+	minVersion uint64 // the command version that introduced the field
 	isSet      func(*CeremonyRequest) bool
-	keyName    func(*CeremonyRequest) string            // the key whose rule applies, or noKeyName
-	requester  func(*CeremonyRequest) *dkek.Fingerprint // the only caller who may use the approval, or noRequester
-	message    string                                   // if it is missing, or set in a kind that does not have it
-	validate   func(*CeremonyRequest) *Error            // a check of every Open that takes precedence over the rows below, or nil
+
+	// keyName returns the name of the key that the field refers to, or "" if there is none.
+	// It may be called only if the field is set.
+	keyName func(*CeremonyRequest) string
+
+	// requester returns the only caller who may use the approval, or nil if the field names none.
+	// It may be called only if the field is set.
+	requester func(*CeremonyRequest) *dkek.Fingerprint
+
+	// message is the error text for a request in which the field is missing or not allowed.
+	message string
+
+	// validate, if not nil, is a further check. It runs even if the field is not set.
+	validate func(*CeremonyRequest) *Error
 }{
-	{fieldPlan, 1, func(o *CeremonyRequest) bool { return o.Plan != nil }, noKeyName, noRequester,
+	{fieldPlan, 1, func(r *CeremonyRequest) bool { return r.Plan != nil }, noKeyName, noRequester,
 		"a plan belongs to create and reshare, and only there", nil},
-	{fieldSuccessor, 1, func(o *CeremonyRequest) bool { return o.Successor != nil }, noKeyName, noRequester,
+	{fieldSuccessor, 1, func(r *CeremonyRequest) bool { return r.Successor != nil }, noKeyName, noRequester,
 		"only a provision names a successor", nil},
-	{fieldCites, 1, func(o *CeremonyRequest) bool { return o.Cites != nil }, noKeyName, noRequester,
+	{fieldCites, 1, func(r *CeremonyRequest) bool { return r.Cites != nil }, noKeyName, noRequester,
 		"only a reshare cites a provision", nil},
-	{fieldProposal, 1, func(o *CeremonyRequest) bool { return o.Proposal != nil }, noKeyName, noRequester,
+	{fieldProposal, 1, func(r *CeremonyRequest) bool { return r.Proposal != nil }, noKeyName, noRequester,
 		"a proposal belongs to govern, and only there", nil},
-	{fieldSample, 1, func(o *CeremonyRequest) bool { return o.Sample != 0 }, noKeyName, noRequester,
+	{fieldSample, 1, func(r *CeremonyRequest) bool { return r.Sample != 0 }, noKeyName, noRequester,
 		msgInvalidSample, (*CeremonyRequest).validateSample},
-	{fieldQuorum, 2, func(o *CeremonyRequest) bool { return len(o.Quorum) > 0 }, noKeyName, noRequester,
+	{fieldQuorum, 2, func(r *CeremonyRequest) bool { return len(r.Quorum) > 0 }, noKeyName, noRequester,
 		"a quorum belongs to export, and only there", (*CeremonyRequest).validateNoFileRecipients},
-	{fieldEscrow, 2, func(o *CeremonyRequest) bool { return o.Escrow != nil }, noKeyName, noRequester,
+	{fieldEscrow, 2, func(r *CeremonyRequest) bool { return r.Escrow != nil }, noKeyName, noRequester,
 		"people belong to escrow, and only there", nil},
-	{fieldKeyExport, 2, func(o *CeremonyRequest) bool { return o.Export != nil },
-		func(o *CeremonyRequest) string { return o.Export.Name }, func(o *CeremonyRequest) *dkek.Fingerprint { return &o.Export.To },
+	{fieldKeyExport, 2, func(r *CeremonyRequest) bool { return r.Export != nil },
+		func(r *CeremonyRequest) string { return r.Export.Name }, func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Export.To },
 		"a key belongs to its export, and only there", nil},
-	{fieldKeyImport, PrivateImportSince, func(o *CeremonyRequest) bool { return o.Import != nil },
-		func(o *CeremonyRequest) string { return o.Import.Name }, func(o *CeremonyRequest) *dkek.Fingerprint { return &o.Import.By },
+	{fieldKeyImport, PrivateImportSince, func(r *CeremonyRequest) bool { return r.Import != nil },
+		func(r *CeremonyRequest) string { return r.Import.Name }, func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Import.By },
 		"keys from outside belong to their import, and only there", nil},
-	{fieldKeyUse, rulesSince, func(o *CeremonyRequest) bool { return o.Use != nil },
-		func(o *CeremonyRequest) string { return o.Use.Name }, func(o *CeremonyRequest) *dkek.Fingerprint { return &o.Use.By },
+	{fieldKeyUse, rulesSince, func(r *CeremonyRequest) bool { return r.Use != nil },
+		func(r *CeremonyRequest) string { return r.Use.Name }, func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Use.By },
 		"a use belongs to key use and a rule to key rule, and only there", nil},
-	{fieldRuleChange, rulesSince, func(o *CeremonyRequest) bool { return o.Change != nil },
-		func(o *CeremonyRequest) string { return o.Change.Name }, noRequester,
+	{fieldRuleChange, rulesSince, func(r *CeremonyRequest) bool { return r.Change != nil },
+		func(r *CeremonyRequest) string { return r.Change.Name }, noRequester,
 		"a use belongs to key use and a rule to key rule, and only there", nil},
-	{fieldRewrap, RekeySince, func(o *CeremonyRequest) bool { return o.Rewrap != nil }, noKeyName, noRequester,
+	{fieldRewrap, RekeySince, func(r *CeremonyRequest) bool { return r.Rewrap != nil }, noKeyName, noRequester,
 		msgInvalidRewrap, (*CeremonyRequest).validateRewrapRecipients},
-	{fieldPermit, dualControlSince, func(o *CeremonyRequest) bool { return o.Permit != nil },
-		noKeyName, func(o *CeremonyRequest) *dkek.Fingerprint { return &o.Permit.By },
+	{fieldPermit, dualControlSince, func(r *CeremonyRequest) bool { return r.Permit != nil },
+		noKeyName, func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Permit.By },
 		"a permit belongs to change, and only there", nil},
-	{fieldKeyPolicy, KeyPolicyChangeSince, func(o *CeremonyRequest) bool { return o.KeyPolicy != nil },
-		func(o *CeremonyRequest) string { return o.KeyPolicy.Name }, noRequester,
+	{fieldKeyPolicy, KeyPolicyChangeSince, func(r *CeremonyRequest) bool { return r.KeyPolicy != nil },
+		func(r *CeremonyRequest) string { return r.KeyPolicy.Name }, noRequester,
 		"a key's clients and copies belong to key policy, and only there", nil},
-	{fieldAcceptOutage, RequestFlagsSince, func(o *CeremonyRequest) bool { return o.AcceptOutage }, noKeyName, noRequester,
+	{fieldAcceptOutage, RequestFlagsSince, func(r *CeremonyRequest) bool { return r.AcceptOutage }, noKeyName, noRequester,
 		msgInvalidOutage, (*CeremonyRequest).validateAcceptOutage},
-	{fieldAllowCollection, RequestFlagsSince, func(o *CeremonyRequest) bool { return o.AllowCollection }, noKeyName, noRequester,
+	{fieldAllowCollection, RequestFlagsSince, func(r *CeremonyRequest) bool { return r.AllowCollection }, noKeyName, noRequester,
 		"only an escrow has files to collect", nil},
 }
 
 func noKeyName(*CeremonyRequest) string              { return "" }
 func noRequester(*CeremonyRequest) *dkek.Fingerprint { return nil }
 
-// KeyName is the name of the key that a ceremony is about. It is empty if there is none.
-func (o *CeremonyRequest) KeyName() string {
+// KeyName returns the name of the key that the ceremony is about, or "" if there is none.
+func (r *CeremonyRequest) KeyName() string {
 	for _, f := range kindSpecificFields {
-		if f.isSet(o) && f.keyName(o) != "" {
-			return f.keyName(o)
+		if f.isSet(r) && f.keyName(r) != "" {
+			return f.keyName(r)
 		}
 	}
 	return ""
 }
 
-// boundRequester returns the only caller who may do what a ceremony permits, if the Open names one.
-func (o *CeremonyRequest) boundRequester() (dkek.Fingerprint, bool) {
+// boundRequester returns the fingerprint of the only caller who may do what the ceremony permits.
+// The boolean is false if the request is not bound to a caller.
+func (r *CeremonyRequest) boundRequester() (dkek.Fingerprint, bool) {
 	for _, f := range kindSpecificFields {
-		if f.isSet(o) && f.requester(o) != nil {
-			return *f.requester(o), true
+		if f.isSet(r) && f.requester(r) != nil {
+			return *f.requester(r), true
 		}
 	}
 	return dkek.Fingerprint{}, false
 }
 
-// SharingRef names a sharing.
+// A SharingRef identifies a sharing.
 type SharingRef struct {
 	Epoch   uint64    `cbor:"1,keyasint"`
 	Attempt uint64    `cbor:"2,keyasint"`
-	Hash    dkek.Hash `cbor:"3,keyasint"` // [dkek.Sharing.Hash]
-	KCV     dkek.KCV  `cbor:"4,keyasint"`
+	Hash    dkek.Hash `cbor:"3,keyasint"` // see [dkek.Sharing.Hash]
+	KCV     dkek.KCV  `cbor:"4,keyasint"` // the check value of the shared DKEK
 }
 
-// NoDevice is the device kind and serial in the entry of a node that gets a new share
-// but has no device in which to prove the sharing.
+// NoDevice is the DeviceKind and DeviceSerial in the [RecipientStatement] of a node that receives a
+// new share, but has no device in which to prove the sharing.
 const NoDevice = "none"
 
-// RecipientStatement is a receiving node's statement of the key to which shares may
-// be encrypted, domain [DomainRecipient].
+// A RecipientStatement announces the public key to which secrets for a node are encrypted in one
+// ceremony. The node signs it under [DomainRecipient].
 type RecipientStatement struct {
 	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
 	Incarnation uint64         `cbor:"2,keyasint"`
 	Ceremony    CeremonyID     `cbor:"3,keyasint"`
-	// Epoch and Attempt are the new sharing's at create and reshare, else the
-	// source's.
-	Epoch        uint64         `cbor:"4,keyasint"`
-	Attempt      uint64         `cbor:"5,keyasint"`
-	Node         dkek.Holder    `cbor:"6,keyasint"`
-	Public       []byte         `cbor:"7,keyasint"`           // the node's key, DER SubjectPublicKeyInfo
-	DeviceKind   string         `cbor:"8,keyasint,omitempty"` // NoDevice: it will prove nothing
-	DeviceSerial string         `cbor:"9,keyasint,omitempty"`
-	Certificate  []byte         `cbor:"10,keyasint,omitempty"` // the device's, where it has one
-	Key          dkek.PublicKey `cbor:"11,keyasint"`           // HPKE, fresh for this ceremony and attempt
+
+	// Epoch and Attempt identify the new sharing in a create or reshare, and otherwise the source.
+	Epoch   uint64 `cbor:"4,keyasint"`
+	Attempt uint64 `cbor:"5,keyasint"`
+
+	// Node holds the recipient's node ID and the fingerprint of Public.
+	Node dkek.Holder `cbor:"6,keyasint"`
+	// Public is the node key that signs the statement, as a DER SubjectPublicKeyInfo.
+	Public []byte `cbor:"7,keyasint"`
+
+	// DeviceKind and DeviceSerial identify the device that the node will use, or are [NoDevice].
+	DeviceKind   string `cbor:"8,keyasint,omitempty"`
+	DeviceSerial string `cbor:"9,keyasint,omitempty"`
+	// Certificate is the certificate of that device, if it has one.
+	Certificate []byte `cbor:"10,keyasint,omitempty"`
+
+	// Key is the HPKE encryption key, which the node generates for this ceremony and attempt.
+	Key dkek.PublicKey `cbor:"11,keyasint"`
 }
 
-// KeyHash is SHA-256 of the HPKE key's bytes: what a [Release] names.
+// KeyHash returns the SHA-256 of the HPKE key, by which a [Release] refers to that key.
 func (r *RecipientStatement) KeyHash() dkek.Hash { return sha256.Sum256(r.Key.Bytes) }
 
-// Successor is the reshare that follows a provision.
+// A Successor describes a reshare that is to follow a provision, typically to make the provisioned
+// node a holder. The approvals of the provision also cover that reshare.
 type Successor struct {
-	Holders   []dkek.Holder `cbor:"1,keyasint"` // ascending by node
+	Holders   []dkek.Holder `cbor:"1,keyasint"` // the new holders, sorted by node ID
 	Threshold int           `cbor:"2,keyasint"`
-	Replaced  dkek.NodeID   `cbor:"3,keyasint"` // the holder that goes; zero: none
+	Replaced  dkek.NodeID   `cbor:"3,keyasint"` // the existing holder that is replaced, or zero
 }
 
-// Cite names an Open by ceremony and hash.
+// A Cite is a reference to a parent ceremony.
 type Cite struct {
 	Ceremony CeremonyID `cbor:"1,keyasint"`
-	Hash     dkek.Hash  `cbor:"2,keyasint"`
+	Hash     dkek.Hash  `cbor:"2,keyasint"` // [HashCeremonyRequest] of the parent's request
 }
 
-// Proposal is what a govern ceremony puts in force.
+// A Proposal holds the operators and the policy that a [CeremonyOperatorChange] installs.
+//
+// A proposal that turns off one of three safeguards must confirm this with the matching Ends field.
+// No other proposal may set that field.
 type Proposal struct {
 	Operators []Operator `cbor:"1,keyasint"`
-	Approvals int        `cbor:"2,keyasint"`
-	Policy    Policy     `cbor:"3,keyasint"` // the whole policy from then on
-	// EndsDualControl must be set if Policy turns dual control off, and only then. Since version 8.
+	Approvals int        `cbor:"2,keyasint"` // how many of Operators must approve a ceremony
+	Policy    Policy     `cbor:"3,keyasint"` // the complete new policy
+
+	// EndsDualControl confirms that Policy turns DualControl off. Since command version 8.
 	EndsDualControl bool `cbor:"4,keyasint,omitempty"`
-	// EndsRebuild must be set if Policy turns Rebuilding off, and only then. Since version 12.
+	// EndsRebuild confirms that Policy turns Rebuilding off. Since command version 12.
 	EndsRebuild bool `cbor:"5,keyasint,omitempty"`
-	// EndsRequireAudit must be set if Policy turns RequireAudit off, and only then. Since version 13.
+	// EndsRequireAudit confirms that Policy turns RequireAudit off. Since command version 13.
 	EndsRequireAudit bool `cbor:"6,keyasint,omitempty"`
 }
 
-// EncodeCeremonyRequest returns the bytes to be signed.
-func EncodeCeremonyRequest(o *CeremonyRequest) ([]byte, error) { return marshalCanonical(o) }
+// EncodeCeremonyRequest returns the canonical encoding of req, which the opener and approvers sign.
+func EncodeCeremonyRequest(req *CeremonyRequest) ([]byte, error) { return marshalCanonical(req) }
 
-// ParseCeremonyRequest reads an Open strictly. It refuses an Open that contains what does not belong
-// to its kind: recipients that are not the new holders, or shares in a govern ceremony.
-func ParseCeremonyRequest(open []byte) (*CeremonyRequest, error) {
-	o, err := parseCeremonyRequest(open)
+// ParseCeremonyRequest decodes a canonically encoded request and validates its form. It rejects
+// contents that do not belong to the request's kind, such as recipients in an operator change.
+// It verifies no signatures.
+func ParseCeremonyRequest(encoded []byte) (*CeremonyRequest, error) {
+	req, err := parseCeremonyRequest(encoded)
 	if err != nil {
 		return nil, err
 	}
-	return o, nil
+	return req, nil
 }
 
-func parseCeremonyRequest(open []byte) (*CeremonyRequest, *Error) {
-	return parseCeremonyRequestAt(CommandVersion, open)
+// parseCeremonyRequest is [ParseCeremonyRequest] with a concrete error type.
+func parseCeremonyRequest(encoded []byte) (*CeremonyRequest, *Error) {
+	return parseCeremonyRequestAt(CommandVersion, encoded)
 }
 
-// parseCeremonyRequestAt reads an Open as a cluster at this command version does. Anything that a later
-// version introduced is malformed, as it is for a build that does not know that version.
-func parseCeremonyRequestAt(version uint64, open []byte) (*CeremonyRequest, *Error) {
-	if len(open) > MaxCeremonyRequestBytes {
-		return nil, refuse(BadRequest, "Open of %d bytes: %d at most", len(open), MaxCeremonyRequestBytes)
+// parseCeremonyRequestAt parses a request for a cluster at the given command version. A request that
+// uses a feature of a later version gets the same error as a malformed one, because that is how a
+// member with an older build sees it, and all members must reach the same result.
+func parseCeremonyRequestAt(version uint64, encoded []byte) (*CeremonyRequest, *Error) {
+	if len(encoded) > MaxCeremonyRequestBytes {
+		return nil, refuse(BadRequest, "Open of %d bytes: %d at most", len(encoded), MaxCeremonyRequestBytes)
 	}
-	var o CeremonyRequest
-	if err := unmarshalCanonical(open, &o); err != nil || o.Format != CeremonyRequestFormat || o.minVersion() > version {
-		return nil, refuse(BadRequest, "Open is malformed, of an unknown format, or of a later version than the cluster is at")
+	var req CeremonyRequest
+	if err := unmarshalCanonical(encoded, &req); err != nil || req.Format != CeremonyRequestFormat || req.minVersion() > version {
+		return nil, refuse(BadRequest,
+			"Open is malformed, of an unknown format, or of a later version than the cluster is at")
 	}
-	if err := o.validate(version); err != nil {
+	if err := req.validate(version); err != nil {
 		return nil, err
 	}
-	return &o, nil
+	return &req, nil
 }
 
-// HashCeremonyRequest is SHA-256 over "keycustodian v1 open", 0 and the Open's exact bytes.
-func HashCeremonyRequest(open []byte) dkek.Hash {
-	return sha256.Sum256(append([]byte("keycustodian v1 open\x00"), open...))
+// HashCeremonyRequest returns the SHA-256 of a fixed prefix followed by the encoded request.
+func HashCeremonyRequest(encoded []byte) dkek.Hash {
+	return sha256.Sum256(append([]byte("keycustodian v1 open\x00"), encoded...))
 }
 
-// SignCeremonyRequest encodes and signs an Open as its opener.
-func SignCeremonyRequest(signer crypto.Signer, o *CeremonyRequest) (*CeremonyOpen, error) {
-	encoded, err := EncodeCeremonyRequest(o)
+// SignCeremonyRequest encodes req and returns the command that opens its ceremony. signer must be
+// the opener's node key.
+func SignCeremonyRequest(signer crypto.Signer, req *CeremonyRequest) (*CeremonyOpen, error) {
+	encoded, err := EncodeCeremonyRequest(req)
 	if err != nil {
 		return nil, err
 	}
@@ -283,89 +332,97 @@ func SignCeremonyRequest(signer crypto.Signer, o *CeremonyRequest) (*CeremonyOpe
 	return &CeremonyOpen{Open: encoded, Signature: signature}, err
 }
 
-// Recipient returns a node's verified entry. It checks the signature under the key in
-// the entry, and that key against the fingerprint in the entry. The caller must check
-// with its own table that the fingerprint is the node's.
-func (o *CeremonyRequest) Recipient(node dkek.NodeID) (*RecipientStatement, error) {
-	for _, entry := range o.Recipients {
-		r, err := o.verifyRecipient(entry)
+// Recipient returns the statement of the given recipient. It verifies that the statement was made
+// for this ceremony, and signed with the key whose fingerprint it contains. The caller must still
+// check, against its own records, that this fingerprint belongs to the node.
+func (r *CeremonyRequest) Recipient(node dkek.NodeID) (*RecipientStatement, error) {
+	for _, signed := range r.Recipients {
+		stmt, err := r.verifyRecipient(signed)
 		if err != nil {
 			return nil, err
 		}
-		if r.Node.Node == node {
-			return r, nil
+		if stmt.Node.Node == node {
+			return stmt, nil
 		}
 	}
-	return nil, refuse(NotFound, "node %v is no recipient of ceremony %v", node, o.Ceremony)
+	return nil, refuse(NotFound, "node %v is no recipient of ceremony %v", node, r.Ceremony)
 }
 
-// epochAndAttempt returns the epoch and attempt that recipients sign.
-func (o *CeremonyRequest) epochAndAttempt() (epoch, attempt uint64) {
-	if o.Plan != nil {
-		return o.Plan.Epoch, o.Plan.Attempt
+// epochAndAttempt returns the epoch and attempt of the new sharing if r has a dealing plan, and
+// otherwise those of its source.
+func (r *CeremonyRequest) epochAndAttempt() (epoch, attempt uint64) {
+	if r.Plan != nil {
+		return r.Plan.Epoch, r.Plan.Attempt
 	}
-	return o.Source.Epoch, o.Source.Attempt
+	return r.Source.Epoch, r.Source.Attempt
 }
 
-func (o *CeremonyRequest) verifyRecipient(entry Signed) (*RecipientStatement, *Error) {
-	var r RecipientStatement
-	if err := entry.decodeUnverified(&r); err != nil {
+// verifyRecipient decodes an element of r.Recipients, and checks that it is correctly self-signed,
+// well formed and made for this ceremony.
+func (r *CeremonyRequest) verifyRecipient(signed Signed) (*RecipientStatement, *Error) {
+	// The key that verifies the signature is inside the statement, so it is decoded first.
+	var stmt RecipientStatement
+	if err := signed.decodeUnverified(&stmt); err != nil {
 		return nil, err
 	}
-	if err := entry.verifyAndDecode(DomainRecipient, r.Public, &r); err != nil {
+	if err := signed.verifyAndDecode(DomainRecipient, stmt.Public, &stmt); err != nil {
 		return nil, err
 	}
-	epoch, attempt := o.epochAndAttempt()
+
+	epoch, attempt := r.epochAndAttempt()
 	switch {
-	case r.Node.Fingerprint != FingerprintOf(r.Public):
-		return nil, refuse(NotAllowed, "recipient %v: key and fingerprint differ", r.Node.Node)
-	case r.Cluster != o.Cluster || r.Incarnation != o.Incarnation || r.Ceremony != o.Ceremony || r.Epoch != epoch || r.Attempt != attempt:
-		return nil, refuse(NotAllowed, "recipient %v: entry was signed for another cluster, ceremony or attempt", r.Node.Node)
-	case r.Key.Suite.Validate() != nil || len(r.Key.Bytes) != hpkeKeySize(r.Key.Suite):
-		return nil, refuse(BadRequest, "recipient %v: no HPKE key of a known suite", r.Node.Node)
-	case len(r.Certificate) > MaxDeviceCertBytes:
-		return nil, refuse(BadRequest, "recipient %v: certificate over %d bytes", r.Node.Node, MaxDeviceCertBytes)
+	case stmt.Node.Fingerprint != FingerprintOf(stmt.Public):
+		return nil, refuse(NotAllowed, "recipient %v: key and fingerprint differ", stmt.Node.Node)
+	case stmt.Cluster != r.Cluster || stmt.Incarnation != r.Incarnation || stmt.Ceremony != r.Ceremony || stmt.Epoch != epoch || stmt.Attempt != attempt:
+		return nil, refuse(NotAllowed,
+			"recipient %v: entry was signed for another cluster, ceremony or attempt", stmt.Node.Node)
+	case stmt.Key.Suite.Validate() != nil || len(stmt.Key.Bytes) != hpkeKeySize(stmt.Key.Suite):
+		return nil, refuse(BadRequest, "recipient %v: no HPKE key of a known suite", stmt.Node.Node)
+	case len(stmt.Certificate) > MaxDeviceCertBytes:
+		return nil, refuse(BadRequest, "recipient %v: certificate over %d bytes", stmt.Node.Node, MaxDeviceCertBytes)
 	}
-	for _, text := range []string{r.DeviceKind, r.DeviceSerial} {
+	for _, text := range []string{stmt.DeviceKind, stmt.DeviceSerial} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
 			return nil, err
 		}
 	}
-	return &r, nil
+	return &stmt, nil
 }
 
-func hpkeKeySize(s dkek.Suite) int {
-	switch s {
+// hpkeKeySize returns the size in bytes of a public key of the suite, or -1 if the suite is unknown.
+func hpkeKeySize(suite dkek.Suite) int {
+	switch suite {
 	case dkek.HybridSuite():
-		return 1216
+		return 1216 // 1184 for ML-KEM-768 and 32 for X25519
 	case dkek.X25519Suite():
 		return 32
 	case dkek.P256Suite():
-		return 65
+		return 65 // an uncompressed point
 	}
 	return -1
 }
 
-// verifyRecipients checks all entries: each valid, ascending by node, no key twice.
-func (o *CeremonyRequest) verifyRecipients() ([]*RecipientStatement, *Error) {
-	if len(o.Recipients) > MaxRecipients {
-		return nil, refuse(BadRequest, "%d recipients: %d at most", len(o.Recipients), MaxRecipients)
+// verifyRecipients verifies and returns the statements of all recipients. They must be in strictly
+// ascending order of node ID, and have distinct HPKE keys.
+func (r *CeremonyRequest) verifyRecipients() ([]*RecipientStatement, *Error) {
+	if len(r.Recipients) > MaxRecipients {
+		return nil, refuse(BadRequest, "%d recipients: %d at most", len(r.Recipients), MaxRecipients)
 	}
-	list := make([]*RecipientStatement, 0, len(o.Recipients))
-	keys := make(map[dkek.Hash]bool)
-	for i, entry := range o.Recipients {
-		r, err := o.verifyRecipient(entry)
+	verified := make([]*RecipientStatement, 0, len(r.Recipients))
+	seenKeys := make(map[dkek.Hash]bool)
+	for i, signed := range r.Recipients {
+		stmt, err := r.verifyRecipient(signed)
 		if err != nil {
 			return nil, err
 		}
-		if i > 0 && bytes.Compare(list[i-1].Node.Node[:], r.Node.Node[:]) >= 0 {
+		if i > 0 && bytes.Compare(verified[i-1].Node.Node[:], stmt.Node.Node[:]) >= 0 {
 			return nil, refuse(BadRequest, "recipients: want them distinct and ascending by node")
 		}
-		if keys[r.KeyHash()] {
+		if seenKeys[stmt.KeyHash()] {
 			return nil, refuse(BadRequest, "recipients: two have the same key")
 		}
-		keys[r.KeyHash()] = true
-		list = append(list, r)
+		seenKeys[stmt.KeyHash()] = true
+		verified = append(verified, stmt)
 	}
-	return list, nil
+	return verified, nil
 }

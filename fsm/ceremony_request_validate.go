@@ -7,45 +7,49 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// validate refuses an Open that contains what does not belong to its kind. It needs
-// no state, so that every reader of an Open can call it: the state, a holder before
-// it releases, and the operator's program before it signs. A holder that left this
-// check to the state would have to trust the leader.
-func (o *CeremonyRequest) validate(version uint64) *Error {
-	if err := o.validateRekey(); err != nil {
+// validate checks that r has the contents that its kind of ceremony requires, and none that belong
+// to another kind. version is the command version whose rules apply.
+//
+// The checks use no replicated state, so they run wherever a request is parsed: in the state
+// machine, in a holder before it releases its share, and in an operator's program before it signs.
+// A holder that left them to the state machine would have to trust the Raft leader.
+func (r *CeremonyRequest) validate(version uint64) *Error {
+	if err := r.validateRekey(); err != nil {
 		return err
 	}
-	kind := o.Kind.spec()
-	if kind == unknownCeremonyKind {
-		return refuse(BadRequest, "unknown kind of ceremony %d", o.Kind)
+	spec := r.Kind.spec()
+	if spec == unknownCeremonyKind {
+		return refuse(BadRequest, "unknown kind of ceremony %d", r.Kind)
 	}
-	if err := o.validateFields(kind); err != nil {
+	if err := r.validateFields(spec); err != nil {
 		return err
 	}
+
 	switch {
-	case o.Rule != nil && o.KeyName() == "", o.Use != nil && o.Rule == nil:
+	case r.Rule != nil && r.KeyName() == "", r.Use != nil && r.Rule == nil:
 		return refuse(BadRequest, "a ceremony about a key names its rule, and no other ceremony does")
-	case kind.shareFlow == flowNone && (len(o.Recipients) > 0 || o.Source != (SharingRef{})):
-		return refuse(BadRequest, "a ceremony of kind %s moves no shares", o.Kind)
-	case kind.shareFlow == flowToOneNode && len(o.Recipients) != 1:
-		return refuse(BadRequest, "a %s has one recipient", o.Kind)
-	case kind.shareFlow != flowToNewHolders && len(o.Files) > 0:
+	case spec.shareFlow == flowNone && (len(r.Recipients) > 0 || r.Source != (SharingRef{})):
+		return refuse(BadRequest, "a ceremony of kind %s moves no shares", r.Kind)
+	case spec.shareFlow == flowToOneNode && len(r.Recipients) != 1:
+		return refuse(BadRequest, "a %s has one recipient", r.Kind)
+	case spec.shareFlow != flowToNewHolders && len(r.Files) > 0:
 		return refuse(BadRequest, "share files belong to create and reshare")
-	case kind.validate != nil:
-		return kind.validate(o, version)
+	case spec.validate != nil:
+		return spec.validate(r, version)
 	}
 	return nil
 }
 
-// validateFields checks that an Open has the fields that its kind requires, and none of another kind.
-func (o *CeremonyRequest) validateFields(kind *ceremonyKindSpec) *Error {
+// validateFields checks that, of the fields in [kindSpecificFields], r sets those that spec requires
+// and none that spec does not allow. It also runs each field's own check.
+func (r *CeremonyRequest) validateFields(spec *ceremonyKindSpec) *Error {
 	for _, f := range kindSpecificFields {
-		required, optional := kind.requiredFields&f.field != 0, kind.optionalFields&f.field != 0
-		if !optional && f.isSet(o) != required {
+		required, optional := spec.requiredFields&f.field != 0, spec.optionalFields&f.field != 0
+		if !optional && f.isSet(r) != required {
 			return refuse(BadRequest, "%s", f.message)
 		}
 		if f.validate != nil {
-			if err := f.validate(o); err != nil {
+			if err := f.validate(r); err != nil {
 				return err
 			}
 		}
@@ -55,104 +59,114 @@ func (o *CeremonyRequest) validateFields(kind *ceremonyKindSpec) *Error {
 
 var msgInvalidSample = fmt.Sprintf("a sample belongs to drill: %d blobs at most", MaxDrillSample)
 
-func (o *CeremonyRequest) validateSample() *Error {
-	if o.Sample < 0 || o.Sample > MaxDrillSample {
+// validateSample checks the number of wrapped keys that a drill is to test.
+func (r *CeremonyRequest) validateSample() *Error {
+	if r.Sample < 0 || r.Sample > MaxDrillSample {
 		return refuse(BadRequest, "%s", msgInvalidSample)
 	}
 	return nil
 }
 
-func (o *CeremonyRequest) validateNoFileRecipients() *Error {
-	if o.Kind.spec().shareFlow == flowToFiles && len(o.Recipients) > 0 {
-		return refuse(BadRequest, "an %s sends no shares to devices", o.Kind)
+// validateNoFileRecipients rejects recipients in the kinds of ceremony that write shares to files:
+// an escrow and an export of the DKEK.
+func (r *CeremonyRequest) validateNoFileRecipients() *Error {
+	if r.Kind.spec().shareFlow == flowToFiles && len(r.Recipients) > 0 {
+		return refuse(BadRequest, "an %s sends no shares to devices", r.Kind)
 	}
 	return nil
 }
 
 const msgInvalidRewrap = "a writer and a checker belong to rewrap, and only there"
 
-func (o *CeremonyRequest) validateRewrapRecipients() *Error {
-	if o.Rewrap != nil && len(o.Recipients) > 2 {
+// validateRewrapRecipients checks that a rewrap has at most two recipients: one that writes the new
+// wrapped keys, and one that checks them.
+func (r *CeremonyRequest) validateRewrapRecipients() *Error {
+	if r.Rewrap != nil && len(r.Recipients) > 2 {
 		return refuse(BadRequest, msgInvalidRewrap)
 	}
 	return nil
 }
 
-// minVersion returns the first command version that allows what an Open holds.
-func (o *CeremonyRequest) minVersion() uint64 {
-	version := o.Kind.spec().minVersion
-	need := func(since uint64, has bool) {
-		if has {
+// minVersion returns the lowest command version that supports all the features that r uses.
+func (r *CeremonyRequest) minVersion() uint64 {
+	version := r.Kind.spec().minVersion
+	// require raises version to since if the request uses the feature introduced in that version.
+	require := func(since uint64, used bool) {
+		if used {
 			version = max(version, since)
 		}
 	}
+
 	for _, f := range kindSpecificFields {
-		need(f.minVersion, f.isSet(o))
+		require(f.minVersion, f.isSet(r))
 	}
-	need(2, len(o.Files) > 0)
-	need(rulesSince, o.Rule != nil)
-	need(dualControlSince, o.Proposal != nil && (o.Proposal.Policy.DualControl || o.Proposal.EndsDualControl))
-	need(rebuildSince, o.Proposal != nil && (o.Proposal.Policy.Rebuilding || o.Proposal.EndsRebuild))
-	need(RequireAuditSince, o.Proposal.hasRequireAuditField())
-	need(ApproversSince, o.Change != nil && o.Change.Rule.minVersion() == ApproversSince)
-	need(RekeySince, o.Plan != nil && o.Plan.Former != nil || o.Escrow != nil && o.Escrow.Plan.Former != nil)
-	need(RekeySince, o.Retire != dkek.KCV{})
-	need(VersionRangesSince, o.Use != nil && o.Use.Ranges != "")
-	need(VersionRangesSince, o.Permit != nil && o.Permit.Delete != nil && o.Permit.Delete.Ranges != "")
-	need(AcceptLossSince, o.Permit != nil && o.Permit.Remove != nil)
-	need(ClientAuthSince, o.Permit != nil && (o.Permit.Client.hasAuthOrExpiry() || o.Permit.Before.hasAuthOrExpiry()))
-	need(LoginOptionsSince, o.Permit != nil && (o.Permit.Client.hasLoginOptions() || o.Permit.Before.hasLoginOptions()))
-	need(WorkloadsSince, !o.workload().IsZero())
+	require(2, len(r.Files) > 0)
+	require(rulesSince, r.Rule != nil)
+	require(dualControlSince, r.Proposal != nil && (r.Proposal.Policy.DualControl || r.Proposal.EndsDualControl))
+	require(rebuildSince, r.Proposal != nil && (r.Proposal.Policy.Rebuilding || r.Proposal.EndsRebuild))
+	require(RequireAuditSince, r.Proposal.hasRequireAuditField())
+	require(ApproversSince, r.Change != nil && r.Change.Rule.minVersion() == ApproversSince)
+	require(RekeySince, r.Plan != nil && r.Plan.Former != nil || r.Escrow != nil && r.Escrow.Plan.Former != nil)
+	require(RekeySince, r.Retire != dkek.KCV{})
+	require(VersionRangesSince, r.Use != nil && r.Use.Ranges != "")
+	require(VersionRangesSince, r.Permit != nil && r.Permit.Delete != nil && r.Permit.Delete.Ranges != "")
+	require(AcceptLossSince, r.Permit != nil && r.Permit.Remove != nil)
+	require(ClientAuthSince, r.Permit != nil && (r.Permit.Client.hasAuthOrExpiry() || r.Permit.Before.hasAuthOrExpiry()))
+	require(LoginOptionsSince, r.Permit != nil && (r.Permit.Client.hasLoginOptions() || r.Permit.Before.hasLoginOptions()))
+	require(WorkloadsSince, !r.workload().IsZero())
 	return version
 }
 
-// validateSharing checks the form of a create or a reshare.
-func (o *CeremonyRequest) validateSharing(uint64) *Error {
-	if err := o.validateShareFiles(); err != nil {
+// validateSharing checks the form of a create or a reshare. It ignores the command version.
+func (r *CeremonyRequest) validateSharing(uint64) *Error {
+	if err := r.validateShareFiles(); err != nil {
 		return err
 	}
-	return o.validateRecipientsMatchPlan()
+	return r.validateRecipientsMatchPlan()
 }
 
-// validateShareFiles checks that each dealer has a number of share files where shares come from
-// files, and that there are none elsewhere. A dealer that was approved to draw its secret,
-// or to deal from its share, is given no files. A dealer that was approved to be given
-// files does neither. At a reshare, the files must be of the DKEK in force, by its check
-// value. Operators must approve exactly that: the approvals of a provision do not cover it.
-func (o *CeremonyRequest) validateShareFiles() *Error {
-	first := o.Plan.Previous == dkek.Hash{}
+// validateShareFiles checks r.Files, the number of share files for each dealer, against the dealing
+// plan of a create or a reshare.
+//
+// Normally a dealer deals a random secret, or one derived from its own share. Alternatively, all
+// dealers read their secrets from share files. The request must be unambiguous about this, so that
+// the operators approve where the DKEK comes from.
+func (r *CeremonyRequest) validateShareFiles() *Error {
+	isFirstSharing := r.Plan.Previous == dkek.Hash{}
 	switch {
-	case len(o.Files) == 0 && (!first || o.Plan.Origin != dkek.Imported):
+	case len(r.Files) == 0 && (!isFirstSharing || r.Plan.Origin != dkek.Imported):
 		return nil
-	case first != (o.Kind == CeremonyCreate) || o.Plan.Origin == dkek.Dealt:
+	case isFirstSharing != (r.Kind == CeremonyCreate) || r.Plan.Origin == dkek.Dealt:
 		return refuse(BadRequest, "share files belong to a create that imports, or a reshare from files")
-	case o.Cites != nil:
+	case r.Cites != nil:
+		// The approvals of a parent provision do not cover the use of share files.
 		return refuse(BadRequest, "a reshare from share files has approvals of its own")
-	case !first && (o.Plan.KCV != o.Source.KCV || o.Plan.Previous != o.Source.Hash):
+	case !isFirstSharing && (r.Plan.KCV != r.Source.KCV || r.Plan.Previous != r.Source.Hash):
 		return refuse(BadRequest, "a reshare from share files is of the DKEK in force")
-	case len(o.Files) != len(o.Plan.Dealers):
-		return refuse(BadRequest, "share files for %d dealers, and there are %d", len(o.Files), len(o.Plan.Dealers))
+	case len(r.Files) != len(r.Plan.Dealers):
+		return refuse(BadRequest, "share files for %d dealers, and there are %d", len(r.Files), len(r.Plan.Dealers))
 	}
-	for _, n := range o.Files {
-		if n < 1 || n > MaxShareFiles {
-			return refuse(BadRequest, "%d share files for a dealer: want 1 to %d", n, MaxShareFiles)
+	for _, count := range r.Files {
+		if count < 1 || count > MaxShareFiles {
+			return refuse(BadRequest, "%d share files for a dealer: want 1 to %d", count, MaxShareFiles)
 		}
 	}
 	return nil
 }
 
-// validateRecipientsMatchPlan checks that the recipients are the new holders, under the keys that the
-// plan names. Where a reshare cites a provision, the approvals cover only these holders.
-func (o *CeremonyRequest) validateRecipientsMatchPlan() *Error {
-	var named []dkek.Holder
-	for _, entry := range o.Recipients {
-		var r RecipientStatement
-		if err := entry.decodeUnverified(&r); err != nil {
+// validateRecipientsMatchPlan checks that the recipients are exactly the holders in the dealing
+// plan, with the same node keys. A reshare that inherits the approval of a provision relies on this:
+// the operators have approved its holders, but have not seen its list of recipients.
+func (r *CeremonyRequest) validateRecipientsMatchPlan() *Error {
+	var recipients []dkek.Holder
+	for _, signed := range r.Recipients {
+		var stmt RecipientStatement
+		if err := signed.decodeUnverified(&stmt); err != nil {
 			return err
 		}
-		named = append(named, r.Node)
+		recipients = append(recipients, stmt.Node)
 	}
-	if !slices.Equal(named, o.Plan.Holders) {
+	if !slices.Equal(recipients, r.Plan.Holders) {
 		return refuse(BadRequest, "recipients: want exactly the new holders")
 	}
 	return nil

@@ -6,23 +6,29 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// selectiveEvictionSince is the first command version in which frequent ceremonies and sharings do not push
-// out those that something relies on.
+// This file limits how many closed ceremonies and obsolete sharings the state retains. The oldest
+// rows are evicted first, with two safeguards. Ceremonies are divided into classes, so that a flood of
+// unapproved requests cannot displace the approved ones. And rows that nodes still need to read are
+// retained regardless of their age.
+
+// selectiveEvictionSince is the first command version that has the safeguards described above.
 const selectiveEvictionSince = 7
 
-// retentionClass groups ceremonies by who can make many of them.
+// A retentionClass groups ceremonies according to who is able to create many of them.
 type retentionClass int
 
 const (
-	classClientRequest retentionClass = iota // any client of a key with a rule, or under dual control
-	classUnapproved                          // any operator or member
-	classApproved                            // k operators
+	classClientRequest retentionClass = iota // a client can: key operations, and unapproved permits
+	classUnapproved                          // a single operator or member can
+	classApproved                            // only with the required approvals
 	numRetentionClasses
 )
 
-// minRetainedPerClass is how many ceremonies of a class stay, however many the other classes have.
+// minRetainedPerClass is the size below which eviction does not shrink a class, however many
+// ceremonies the other classes have.
 const minRetainedPerClass = MaxRetainedCeremonies / int(numRetentionClasses)
 
+// retentionClass returns the class of c.
 func (c *Ceremony) retentionClass() retentionClass {
 	if classify := c.Kind.spec().retentionClass; classify != nil {
 		return classify(c)
@@ -30,6 +36,7 @@ func (c *Ceremony) retentionClass() retentionClass {
 	return c.classByApproval()
 }
 
+// classByApproval returns the class of a ceremony whose kind has no classification of its own.
 func (c *Ceremony) classByApproval() retentionClass {
 	if c.Approved == 0 {
 		return classUnapproved
@@ -37,7 +44,7 @@ func (c *Ceremony) classByApproval() retentionClass {
 	return classApproved
 }
 
-// permitRetentionClass is the class of a change under dual control, for which clients can ask too.
+// permitRetentionClass returns the class of a [CeremonyPermit], which clients can also request.
 func (c *Ceremony) permitRetentionClass() retentionClass {
 	if c.Approved == 0 {
 		return classClientRequest
@@ -45,7 +52,8 @@ func (c *Ceremony) permitRetentionClass() retentionClass {
 	return classApproved
 }
 
-// importRetentionClass is the class of a key import, which may count as approved without any signature.
+// importRetentionClass returns the class of a [CeremonyKeyImport]. An import that requires no
+// approvals is marked as approved when it is opened, but a single operator can open many of those.
 func (c *Ceremony) importRetentionClass() retentionClass {
 	if len(c.Approvals) == 0 {
 		return classUnapproved
@@ -53,23 +61,28 @@ func (c *Ceremony) importRetentionClass() retentionClass {
 	return c.classByApproval()
 }
 
-// evictOldCeremonies removes the oldest ceremonies above [MaxRetainedCeremonies] that may go.
+// evictOldCeremonies removes ceremonies, oldest first, until [MaxRetainedCeremonies] remain or no
+// more can be evicted.
 func (t *txn) evictOldCeremonies() {
 	if t.rowCount(TableCeremonies) <= MaxRetainedCeremonies {
 		return
 	}
+	// The secondary key of a ceremony is the log index at which it was opened.
 	if t.clusterVersion() < selectiveEvictionSince {
-		t.trimTable(TableCeremonies, bySecondaryKey, MaxRetainedCeremonies, func(r row) bool { return r.(*Ceremony).isEvictable(t.now) })
+		t.trimTable(TableCeremonies, bySecondaryKey, MaxRetainedCeremonies, func(r row) bool {
+			return r.(*Ceremony).isEvictable(t.now)
+		})
 		return
 	}
-	var count [numRetentionClasses]int
+
+	var classSize [numRetentionClasses]int
 	for c := range t.Ceremonies() {
-		count[c.retentionClass()]++
+		classSize[c.retentionClass()]++
 	}
-	var evidence *evidenceTracker
+	var evidence *evidenceTracker // created on first use, since that decodes many reports
 	t.trimTable(TableCeremonies, bySecondaryKey, MaxRetainedCeremonies, func(r row) bool {
 		c := r.(*Ceremony)
-		if count[c.retentionClass()] <= minRetainedPerClass || !c.isEvictable(t.now) {
+		if classSize[c.retentionClass()] <= minRetainedPerClass || !c.isEvictable(t.now) {
 			return false
 		}
 		if c.retentionClass() == classApproved {
@@ -80,42 +93,49 @@ func (t *txn) evictOldCeremonies() {
 				return false
 			}
 		}
-		count[c.retentionClass()]--
+		classSize[c.retentionClass()]--
 		return true
 	})
 }
 
-// evidenceTracker finds the ceremonies that nodes read about the sharings that are staged or in force.
+// An evidenceTracker identifies the closed ceremonies that nodes still need to read, mostly as
+// evidence about the current sharing or a staged one. It serves a single eviction pass.
 type evidenceTracker struct {
 	t             *txn
-	referenced    map[CeremonyID]bool      // by those sharings
-	seenReporters map[sharingReporter]bool // in the ceremonies that includes has seen
+	referenced    map[CeremonyID]bool      // ceremonies on which the proofs of those sharings rely
+	seenReporters map[sharingReporter]bool // reporters in the ceremonies visited so far
 }
 
+// A sharingReporter identifies a node that has loaded shares of a sharing and signed a report of the
+// resulting check value.
 type sharingReporter struct {
 	sharing dkek.Hash
 	node    dkek.NodeID
 }
 
+// isStagedOrProven reports whether s is the current sharing, or is fully dealt and awaits its proof.
 func (s *SharingRow) isStagedOrProven() bool {
 	return s.Status == SharingStaged || s.Status == SharingProven
 }
 
-// newEvidenceTracker begins with the ceremonies whose approvals a holder checks before it erases its former
-// share: the one that dealt a sharing, the provision that this one cites, and those that proved it.
+// newEvidenceTracker returns a tracker for the current state.
+//
+// Before a holder erases its old share, it verifies the approvals of the ceremonies behind the new
+// sharing. The tracker therefore retains, for each staged or current sharing, the ceremony that dealt
+// it, the parent from which that ceremony inherited its approval, and the ceremonies of its reports.
 func (t *txn) newEvidenceTracker() *evidenceTracker {
 	e := &evidenceTracker{t: t, referenced: map[CeremonyID]bool{}, seenReporters: map[sharingReporter]bool{}}
-	for s := range t.Sharings() {
-		if !s.isStagedOrProven() {
+	for sharing := range t.Sharings() {
+		if !sharing.isStagedOrProven() {
 			continue
 		}
-		e.referenced[s.Ceremony] = true
-		if c, ok := t.Ceremony(s.Ceremony); ok && c.Cited {
-			if o, err := parseCeremonyRequest(c.Open); err == nil {
-				e.referenced[o.Cites.Ceremony] = true
+		e.referenced[sharing.Ceremony] = true
+		if c, ok := t.Ceremony(sharing.Ceremony); ok && c.Cited {
+			if req, err := parseCeremonyRequest(c.Open); err == nil {
+				e.referenced[req.Cites.Ceremony] = true // the parent
 			}
 		}
-		for _, signed := range s.Reports {
+		for _, signed := range sharing.Reports {
 			var report ReportStatement
 			if signed.decodeUnverified(&report) == nil {
 				e.referenced[report.Ceremony] = true
@@ -125,34 +145,43 @@ func (t *txn) newEvidenceTracker() *evidenceTracker {
 	return e
 }
 
-// visitAndRetain tells whether a ceremony must stay. Call it with the oldest first: of the many reports
-// that a node makes about one sharing in drills, only the first is needed.
+// visitAndRetain records the reporters in c, and reports whether c must be retained.
+//
+// Ceremonies must be visited oldest first. A node may report on the same sharing in many drills, and
+// only its first report is a reason to retain a ceremony.
 func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 	needed := e.referenced[c.ID]
-	if s, err := e.t.subjectSharing(c); err == nil && s.isStagedOrProven() {
+	if sharing, err := e.t.subjectSharing(c); err == nil && sharing.isStagedOrProven() {
 		for node := range c.reporters() {
-			needed = needed || !e.seenReporters[sharingReporter{s.Hash, node}]
-			e.seenReporters[sharingReporter{s.Hash, node}] = true
+			needed = needed || !e.seenReporters[sharingReporter{sharing.Hash, node}]
+			e.seenReporters[sharingReporter{sharing.Hash, node}] = true
 		}
-		needed = needed || s.Status == SharingStaged && c.endedUnsuccessfully() && len(c.Releases) > 0 // for findReshareDueReason
+		// If the sharing becomes current, findReshareDueReason looks for such ceremonies.
+		needed = needed || sharing.Status == SharingStaged && c.endedUnsuccessfully() && len(c.Releases) > 0
 	}
 	if needed {
 		return true
 	}
-	o, err := parseCeremonyRequest(c.Open)
+
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return false
 	}
-	if o.Successor != nil && c.Outcome == OutcomeSuccess { // a member that was replaced gets no share again
-		_, stays := e.t.Member(o.Successor.Replaced)
-		return stays
+	// A provision may have replaced a holder. While that holder is still a member, nodes rely on the
+	// provision to leave it out of new sharings.
+	if req.Successor != nil && c.Outcome == OutcomeSuccess {
+		_, isMember := e.t.Member(req.Successor.Replaced)
+		return isMember
 	}
-	// The next reshare avoids the dealers of one that failed.
-	return c.Kind == CeremonyReshare && c.Outcome == OutcomeFailed && len(c.Releases) > 0 && o.Source == e.t.cluster().Proven
+	// The next reshare of the current sharing consults the failed ones to avoid their dealers.
+	return c.Kind == CeremonyReshare && c.Outcome == OutcomeFailed && len(c.Releases) > 0 && req.Source == e.t.cluster().Proven
 }
 
-// evictOldSharings removes the oldest sharings above [MaxRetainedSharings] that are over. A sharing stays while
-// a member has yet to erase its share, since status and that member learn of this from the row.
+// evictOldSharings removes superseded and dropped sharings, oldest first, until
+// [MaxRetainedSharings] sharings remain or no more can be evicted.
+//
+// Since [selectiveEvictionSince], a sharing is retained while a member has yet to erase its share,
+// because both that member and the cluster status learn of the pending erasure from the row.
 func (t *txn) evictOldSharings() {
 	t.trimTable(TableSharings, byPrimaryKey, MaxRetainedSharings, func(r row) bool {
 		s := r.(*SharingRow)
@@ -160,9 +189,9 @@ func (t *txn) evictOldSharings() {
 			return false
 		}
 		return t.clusterVersion() < selectiveEvictionSince || !slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool {
-			_, member := t.Member(h.Node)
-			got := s.Status == SharingSuperseded || slices.Contains(s.Acked, h.Node)
-			return member && got && !slices.Contains(s.Erased, h.Node)
+			_, isMember := t.Member(h.Node)
+			receivedShare := s.Status == SharingSuperseded || slices.Contains(s.Acked, h.Node)
+			return isMember && receivedShare && !slices.Contains(s.Erased, h.Node)
 		})
 	})
 }

@@ -2,85 +2,114 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/dkek"
 
-// Aborted records that a request will never make a key, so that the object which a
-// device made for it can be deleted. Its change key is the request, 16 bytes.
+// To create a key, a node first generates an object in its device, and then proposes a command that
+// records the key. If the node crashes or times out in between, the device is left with an object
+// that the state does not know. The node cannot simply delete it, because the command may still be
+// committed. Instead it takes three steps:
+//
+//  1. It commits an [Abort], which ensures that the request can no longer create a key.
+//  2. It deletes the object.
+//  3. It commits an [AbortConfirm].
+
+// Aborted is the row of an aborted request whose object has yet to be confirmed as deleted. Its key
+// in a [Change] is the 16-byte request ID.
 type Aborted struct {
 	Request RequestID   `cbor:"1,keyasint"`
-	Node    dkek.NodeID `cbor:"2,keyasint"` // whose device has the object
-	Index   uint64      `cbor:"3,keyasint"` // of the Abort, in the log
+	Node    dkek.NodeID `cbor:"2,keyasint"` // the node whose device holds the object
+	Index   uint64      `cbor:"3,keyasint"` // log index of the Abort
 }
 
 func (*Aborted) table() Table         { return TableAborts }
 func (a *Aborted) primaryKey() string { return string(a.Request[:]) }
 
-// Abort gives up a request. The key or its abort wins, whichever is committed first.
-// An abort is legal only in the incarnation in which the object was made, and only
-// once the state has reached the index that was applied then: an older state may lack
-// the key only because it is old.
+// Abort is the command that cancels a request to create a key. Of the request and its Abort,
+// whichever is committed first takes effect, and the other is refused.
 type Abort struct {
-	Request     RequestID   `cbor:"1,keyasint"`
-	Incarnation uint64      `cbor:"2,keyasint"`
-	Index       uint64      `cbor:"3,keyasint"`
-	Node        dkek.NodeID `cbor:"4,keyasint"`
+	// Request is the ID of the request to cancel.
+	Request RequestID `cbor:"1,keyasint"`
+
+	// Incarnation and Index are the cluster's incarnation and the node's applied log index at the
+	// time when the object was generated.
+	Incarnation uint64 `cbor:"2,keyasint"`
+	Index       uint64 `cbor:"3,keyasint"`
+
+	// Node is the node whose device holds the object. It must propose the command itself.
+	Node dkek.NodeID `cbor:"4,keyasint"`
 }
 
+// Kind returns [KindAbort].
 func (*Abort) Kind() Kind { return KindAbort }
 
-func (b *Abort) apply(t *txn) (Value, *Error) {
-	if err := t.requireNode(b.Node); err != nil {
+func (cmd *Abort) apply(t *txn) (Value, *Error) {
+	if err := t.requireNode(cmd.Node); err != nil {
 		return Value{}, err
 	}
-	if b.Request == (RequestID{}) || b.Request == t.command.Request {
+	if cmd.Request == (RequestID{}) || cmd.Request == t.command.Request {
 		return Value{}, refuse(BadRequest, "an abort names the request of another command")
 	}
-	if b.Incarnation != t.cluster().Incarnation {
-		return Value{}, refuse(Conflict, "the object was made in incarnation %d, this is %d: keep it aside", b.Incarnation, t.cluster().Incarnation)
+
+	// If the state was restored from a backup, or is older than the object, it may be missing a key
+	// that was in fact created. The node then quarantines the object instead of deleting it.
+	if cmd.Incarnation != t.cluster().Incarnation {
+		return Value{}, refuse(Conflict,
+			"the object was made in incarnation %d, this is %d: keep it aside",
+			cmd.Incarnation, t.cluster().Incarnation)
 	}
-	if b.Index > t.nextMeta.Index {
-		return Value{}, refuse(Conflict, "the object was made at index %d, this state is at %d: keep it aside", b.Index, t.nextMeta.Index)
+	if cmd.Index > t.nextMeta.Index {
+		return Value{}, refuse(Conflict,
+			"the object was made at index %d, this state is at %d: keep it aside", cmd.Index, t.nextMeta.Index)
 	}
-	if _, ok := t.VersionByRequest(b.Request); ok {
-		return Value{}, refuse(Exists, "request %v made a key", b.Request)
+
+	if _, ok := t.VersionByRequest(cmd.Request); ok {
+		return Value{}, refuse(Exists, "request %v made a key", cmd.Request)
 	}
-	if old, ok := t.Aborted(b.Request); ok {
-		if old.Node != b.Node {
-			return Value{}, refuse(WrongState, "request %v was aborted by node %v", b.Request, old.Node)
+	if existing, ok := t.Aborted(cmd.Request); ok {
+		if existing.Node != cmd.Node {
+			return Value{}, refuse(WrongState, "request %v was aborted by node %v", cmd.Request, existing.Node)
 		}
 		return Value{}, nil
 	}
 	if t.rowCount(TableAborts) >= MaxAborts {
 		return Value{}, refuse(TooMany, "%d aborts at most", MaxAborts)
 	}
-	t.putRow(&Aborted{Request: b.Request, Node: b.Node, Index: t.logIndex})
-	// AbortConfirm removes the row. A proposal of the request that is still under way
-	// then must not make a key, since its object is deleted.
-	if _, answered := getRow[*requestRow](&t.View, TableRequests, string(b.Request[:])); !answered {
-		t.putRow(&requestRow{ID: b.Request, Index: t.logIndex, Code: Conflict, Message: "the request was aborted and made no key: ask again under a new ID"})
+	t.putRow(&Aborted{Request: cmd.Request, Node: cmd.Node, Index: t.logIndex})
+
+	// A delayed proposal of the request may arrive after AbortConfirm has removed the Aborted row.
+	// It must not create a key whose object is gone, so store a refusal as the request's result.
+	if _, hasResult := getRow[*requestRow](&t.View, TableRequests, string(cmd.Request[:])); !hasResult {
+		t.putRow(&requestRow{
+			ID:      cmd.Request,
+			Index:   t.logIndex,
+			Code:    Conflict,
+			Message: "the request was aborted and made no key: ask again under a new ID",
+		})
 	}
-	t.audit("key abort", b.Request.String(), "", newAttrs("member", t.formatNode(b.Node)))
+	t.audit("key abort", cmd.Request.String(), "", newAttrs("member", t.formatNode(cmd.Node)))
 	return Value{}, nil
 }
 
-// AbortConfirm says that the object of an aborted request is deleted, and removes the
-// row. The refusal of the request is remembered as long as any answer.
+// AbortConfirm is the command with which a node confirms that it has deleted the object of a request
+// that it aborted. It removes the [Aborted] row, if there is one. The request's stored refusal is
+// retained like any other result: see [MaxRetainedRequests].
 type AbortConfirm struct {
 	Request RequestID   `cbor:"1,keyasint"`
 	Node    dkek.NodeID `cbor:"2,keyasint"`
 }
 
+// Kind returns [KindAbortConfirm].
 func (*AbortConfirm) Kind() Kind { return KindAbortConfirm }
 
-func (b *AbortConfirm) apply(t *txn) (Value, *Error) {
-	if err := t.requireNode(b.Node); err != nil {
+func (cmd *AbortConfirm) apply(t *txn) (Value, *Error) {
+	if err := t.requireNode(cmd.Node); err != nil {
 		return Value{}, err
 	}
-	a, ok := t.Aborted(b.Request)
+	aborted, ok := t.Aborted(cmd.Request)
 	if !ok {
 		return Value{}, nil
 	}
-	if a.Node != b.Node {
-		return Value{}, refuse(NotAllowed, "request %v was aborted by node %v", b.Request, a.Node)
+	if aborted.Node != cmd.Node {
+		return Value{}, refuse(NotAllowed, "request %v was aborted by node %v", cmd.Request, aborted.Node)
 	}
-	t.removeRow(a)
+	t.removeRow(aborted)
 	return Value{}, nil
 }

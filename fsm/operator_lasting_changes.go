@@ -8,53 +8,65 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// LastingChange is a change that outlasts the removal of the operator who is responsible for it.
+// A LastingChange is a change that remains in effect when the operator responsible for it is removed,
+// such as an imported key or a rotation schedule. The remaining operators can review these changes,
+// and undo those that they do not want.
 type LastingChange struct {
-	Effect string // such as "schedule"
-	Target string
-	Advice string       // what to do if the change is not wanted
-	Record *AuditRecord // nil if it is not known who made the change
-	By     Author       // the operator, or a client of the operator
+	Effect string       // the kind of change, such as "schedule"
+	Target string       // what was changed, such as the name of a key or a client
+	Advice string       // what to do if the change is unwanted
+	Record *AuditRecord // the audit record of the change, or nil if there is none
+	By     Author       // the operator or client that made the change; zero if Record is nil
 }
 
-// LastingChanges yields the lasting changes by the operators whose acts theirs accepts, and by their clients, the newest first.
-// It leaves out what has an operator's [Act] in its row.
+// LastingChanges iterates, newest first, over the lasting changes made by certain operators and by the
+// clients that they added or granted permissions to. The function matches selects the operators: it
+// reports whether an attribution, which may be nil, refers to one of them.
 //
-// It reads the audit records of the state, so it misses what was done before the oldest one. A schedule goes on acting
-// by itself, and must not be hidden by many later changes: those without a record come last, whoever set them.
-func LastingChanges(v *View, theirs func(*Attribution) bool) iter.Seq[LastingChange] {
+// Each combination of effect and target is yielded at most once. Changes whose own row attributes them
+// to an operator, such as the addition of a client, are omitted.
+//
+// The changes are found in the audit records of the state, so those older than the oldest retained
+// record are missed. Rotation schedules are an exception. They continue to act by themselves, and an
+// operator must not be able to hide one by flooding the audit log. Schedules without an audit record
+// are therefore yielded last, whoever set them.
+func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingChange] {
 	return func(yield func(LastingChange) bool) {
-		authors, effects := v.matchingAuthors(theirs), effectsByAction()
+		authors, effects := v.matchingAuthors(matches), effectsByAction()
 		if len(authors) == 0 {
 			return
 		}
-		type change struct {
+		type changeKey struct {
 			effect *lastingEffect
 			target string
 		}
-		seen := map[change]bool{}
-		for _, r := range slices.Backward(slices.Collect(v.Audit(0))) {
-			e := effects[r.Action]
-			if e == nil || e.name == "" || seen[change{e, r.Target}] {
+		settled := map[changeKey]bool{} // changes whose older records are irrelevant
+
+		for _, record := range slices.Backward(slices.Collect(v.Audit(0))) {
+			effect := effects[record.Action]
+			if effect == nil || effect.name == "" || settled[changeKey{effect, record.Target}] {
 				continue
 			}
-			by, ok := authors[r.requesterFingerprint()]
-			listed := ok && (e.stillApplies == nil || e.stillApplies(v, r))
-			seen[change{e, r.Target}] = listed || e.newestOnly
-			if listed && !yield(LastingChange{Effect: e.name, Target: r.Target, Advice: e.advice, Record: r, By: by}) {
+			author, ok := authors[record.requesterFingerprint()]
+			include := ok && (effect.stillApplies == nil || effect.stillApplies(v, record))
+			settled[changeKey{effect, record.Target}] = include || effect.newestOnly
+			if include && !yield(LastingChange{Effect: effect.name, Target: record.Target, Advice: effect.advice, Record: record, By: author}) {
 				return
 			}
 		}
-		for s := range scanRows[*Schedule](v, TableSchedules, byPrimaryKey, "") {
-			key, ok := v.KeyByID(s.Key)
-			if ok && !seen[change{effectKeySchedule, key.Name}] && !yield(LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Advice: effectKeySchedule.advice}) {
+
+		for schedule := range scanRows[*Schedule](v, TableSchedules, byPrimaryKey, "") {
+			key, ok := v.KeyByID(schedule.Key)
+			if ok && !settled[changeKey{effectKeySchedule, key.Name}] && !yield(LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Advice: effectKeySchedule.advice}) {
 				return
 			}
 		}
 	}
 }
 
-// requesterFingerprint returns the fingerprint of whoever asked for a change. The actor of a ceremony's record only did its last step.
+// requesterFingerprint returns the fingerprint, in hexadecimal, of whoever requested the change that r
+// records. That is normally the record's actor. In a ceremony, however, the actor merely performed the
+// last step, and an attribute of the form "name:fingerprint" identifies the requester.
 func (r *AuditRecord) requesterFingerprint() string {
 	if _, fingerprint, ok := strings.Cut(subject.Value(r.Detail, subject.Asker), ":"); ok {
 		return fingerprint
@@ -62,31 +74,34 @@ func (r *AuditRecord) requesterFingerprint() string {
 	return r.Actor.Who.String()
 }
 
-// matchingAuthors returns, by fingerprint, the operators whose acts theirs accepts, and the clients that have or had rights from them.
-func (v *View) matchingAuthors(theirs func(*Attribution) bool) map[string]Author {
+// matchingAuthors returns the past and present operators that matches selects, and the clients that
+// have or had permissions from them. The map is keyed by hexadecimal fingerprint.
+func (v *View) matchingAuthors(matches func(*Attribution) bool) map[string]Author {
 	authors := map[string]Author{}
-	for record := range v.OperatorChanges(1) {
-		for _, o := range record.Set.Operators {
-			if by := (Author{Fingerprint: o.Fingerprint(), Name: o.Name, Role: AuthorRoleOperator}); theirs(&Attribution{By: by}) {
-				authors[by.Fingerprint.String()] = by
+	for record := range v.OperatorChanges(1) { // operator sets are numbered from 1
+		for _, operator := range record.Set.Operators {
+			if author := (Author{Fingerprint: operator.Fingerprint(), Name: operator.Name, Role: AuthorRoleOperator}); matches(&Attribution{By: author}) {
+				authors[author.Fingerprint.String()] = author
 			}
 		}
 	}
 	for c := range v.Clients() {
-		if theirs(c.Acts.Added) || theirs(c.Acts.Granted) {
+		if matches(c.Acts.Added) || matches(c.Acts.Granted) {
 			authors[c.Fingerprint.String()] = Author{Fingerprint: c.Fingerprint, Name: c.Name, Role: AuthorRoleClient}
 		}
 	}
-	added := map[string]string{} // names by fingerprint: the removal of a client must not hide what it did
-	for r := range v.Audit(0) {
-		actor := r.Actor.Who.String()
-		if name, ok := added[actor]; ok && subject.Value(r.Detail, "actor_role") != AuthorRoleOperator {
-			if _, stays := v.Client(r.Actor.Who); !stays {
-				authors[actor] = Author{Fingerprint: r.Actor.Who, Name: name, Role: AuthorRoleClient}
+
+	// Removing a client must not hide what it did, so find the removed clients in the audit records.
+	clientNames := map[string]string{} // by fingerprint, for the clients that an author added or changed
+	for record := range v.Audit(0) {
+		actor := record.Actor.Who.String()
+		if name, ok := clientNames[actor]; ok && subject.Value(record.Detail, "actor_role") != AuthorRoleOperator {
+			if _, exists := v.Client(record.Actor.Who); !exists {
+				authors[actor] = Author{Fingerprint: record.Actor.Who, Name: name, Role: AuthorRoleClient}
 			}
 		}
-		if _, ok := authors[actor]; ok && (r.Action == "client add" || r.Action == "client set") {
-			added[subject.Value(r.Detail, "fingerprint")] = r.Target
+		if _, ok := authors[actor]; ok && (record.Action == "client add" || record.Action == "client set") {
+			clientNames[subject.Value(record.Detail, "fingerprint")] = record.Target
 		}
 	}
 	return authors

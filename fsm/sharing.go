@@ -7,39 +7,59 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// SharingStatus says how far a sharing has got.
+// A sharing is one division of the DKEK into shares. The replicated state holds only its public
+// description and tracks its progress:
+//
+//  1. Opening a create or a reshare ceremony adds a [SharingRow].
+//  2. Each dealer splits a secret into one sub-share for each holder, and publishes its dealing (the
+//     commitments to those sub-shares) with a [DealingRecord].
+//  3. Each holder builds its share from the sub-shares, stores it, and confirms this with a
+//     [ShareAck]. When all holders have done so, the sharing is staged.
+//  4. Nodes load shares into devices and report the result with [DeviceProof]. Once the reports
+//     prove the sharing and the ceremony succeeds, the sharing becomes the current one.
+//  5. After a later sharing has replaced it, each holder erases its share and confirms this with
+//     [OldShareErased].
+
+// A SharingStatus is a stage in the life of a sharing.
 type SharingStatus string
 
 const (
 	SharingDealing    SharingStatus = "dealing"    // dealings or acknowledgements are missing
-	SharingStaged     SharingStatus = "staged"     // all holders have it, not all have proven it
-	SharingProven     SharingStatus = "proven"     // in force
-	SharingSuperseded SharingStatus = "superseded" // by a later proven one
-	SharingFormer     SharingStatus = "former"     // the last one of a DKEK that was replaced, and is not retired yet
-	SharingDropped    SharingStatus = "dropped"    // never came into force
+	SharingStaged     SharingStatus = "staged"     // every holder has its share, but it is not current yet
+	SharingProven     SharingStatus = "proven"     // the current sharing
+	SharingSuperseded SharingStatus = "superseded" // replaced by a later sharing
+	SharingFormer     SharingStatus = "former"     // the last sharing of a replaced DKEK that is not yet retired
+	SharingDropped    SharingStatus = "dropped"    // abandoned before it became current
 )
 
-// SharingRow is the public half of one sharing of the DKEK, and its status. Its
-// change key is epoch and attempt, 8 bytes each, big endian.
+// A SharingRow holds the public description and the progress of one sharing. Its key in a [Change]
+// is the epoch followed by the attempt, each as 8 big-endian bytes.
 type SharingRow struct {
 	Plan     dkek.Plan     `cbor:"1,keyasint"`
-	Ceremony CeremonyID    `cbor:"2,keyasint"`
+	Ceremony CeremonyID    `cbor:"2,keyasint"` // the ceremony that deals the sharing
 	Status   SharingStatus `cbor:"3,keyasint"`
-	// Dealings are those recorded so far, in the order of the plan's dealers. Signed
-	// are the statements that carried them.
+
+	// Dealings holds the dealings recorded so far, in the order of Plan.Dealers.
 	Dealings []dkek.Dealing `cbor:"4,keyasint,omitempty"`
-	Signed   []Signed       `cbor:"5,keyasint,omitempty"` // of Dealings, same order
-	// Hash is [dkek.Sharing.Hash] once all dealings are in, else zero.
+	// Signed holds the signed [DealingStatement] for each element of Dealings.
+	Signed []Signed `cbor:"5,keyasint,omitempty"`
+
+	// Hash is the [dkek.Sharing.Hash]. It is zero until all dealings are recorded.
 	Hash dkek.Hash `cbor:"6,keyasint"`
-	// KCV is the plan's, or at create what the first device reported.
-	KCV     dkek.KCV `cbor:"7,keyasint"`
-	Acks    []Signed `cbor:"8,keyasint,omitempty"` // [AckStatement]s
-	Reports []Signed `cbor:"9,keyasint,omitempty"` // [ReportStatement]s
-	// Acked and Erased are the holders that have the share, and those that
-	// erased it after a later one was proven.
-	Acked  []dkek.NodeID `cbor:"10,keyasint,omitempty"`
+	// KCV is the check value of the DKEK. It is copied from Plan when all dealings are recorded. If
+	// the plan has none, as for a newly generated DKEK, the first report sets it.
+	KCV dkek.KCV `cbor:"7,keyasint"`
+
+	// Acks holds the holders' signed [AckStatement]s.
+	Acks []Signed `cbor:"8,keyasint,omitempty"`
+	// Reports holds the signed [ReportStatement]s that were recorded while the sharing was staged.
+	Reports []Signed `cbor:"9,keyasint,omitempty"`
+	// Acked lists the holders that have acknowledged their shares.
+	Acked []dkek.NodeID `cbor:"10,keyasint,omitempty"`
+	// Erased lists the holders that have erased their shares.
 	Erased []dkek.NodeID `cbor:"11,keyasint,omitempty"`
-	// Proven is the log index at which it came into force.
+
+	// Proven is the log index at which the sharing became current, or 0 if it has not.
 	Proven uint64 `cbor:"12,keyasint,omitempty"`
 }
 
@@ -50,125 +70,135 @@ func sharingKey(epoch, attempt uint64) string {
 	return uint64Key(epoch) + uint64Key(attempt)
 }
 
-// Sharing returns the sharing, which is complete once Hash is not zero.
+// Sharing returns the dealing plan and the dealings, which are complete if s.Dealt() is true.
 func (s *SharingRow) Sharing() dkek.Sharing {
 	return dkek.Sharing{Plan: s.Plan, Dealings: s.Dealings}
 }
 
-// Ref names the sharing.
+// Ref returns a reference to the sharing.
 func (s *SharingRow) Ref() SharingRef {
 	return SharingRef{Epoch: s.Plan.Epoch, Attempt: s.Plan.Attempt, Hash: s.Hash, KCV: s.KCV}
 }
 
-// Dealt tells whether all dealings are recorded.
+// Dealt reports whether all dealings have been recorded.
 func (s *SharingRow) Dealt() bool { return s.Hash != dkek.Hash{} }
 
 func (s *SharingRow) hasHolder(id dkek.NodeID) bool { return s.Plan.HolderIndex(id) >= 0 }
 
-// sharingDealtBy is the sharing that a create or reshare deals.
+// sharingDealtBy returns the sharing that c deals. It returns an error if c is neither a create nor
+// a reshare, or if the sharing's row has been evicted.
 func (t *txn) sharingDealtBy(c *Ceremony) (*SharingRow, *Error) {
-	o, err := parseCeremonyRequest(c.Open)
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
-	if o.Plan == nil {
+	if req.Plan == nil {
 		return nil, refuse(WrongState, "a %s deals no sharing", c.Kind)
 	}
-	s, ok := t.Sharing(o.Plan.Epoch, o.Plan.Attempt)
+	sharing, ok := t.Sharing(req.Plan.Epoch, req.Plan.Attempt)
 	if !ok {
-		return nil, refuse(NotFound, "sharing %d.%d is forgotten", o.Plan.Epoch, o.Plan.Attempt)
+		return nil, refuse(NotFound, "sharing %d.%d is forgotten", req.Plan.Epoch, req.Plan.Attempt)
 	}
-	return s, nil
+	return sharing, nil
 }
 
-// DealingRecord records the public half of what a dealer dealt: a
-// [DealingStatement], domain [DomainDealing].
+// DealingRecord is the command that records one dealer's dealing in a create, a reshare or an escrow.
+// A dealer may repeat its statement, but not change it.
 type DealingRecord struct {
-	Signed Signed `cbor:"1,keyasint"`
+	Signed Signed `cbor:"1,keyasint"` // a [DealingStatement], signed under [DomainDealing]
 }
 
-// DealingStatement is a dealer's statement of what it dealt.
+// A DealingStatement is a dealer's statement of its dealing.
 type DealingStatement struct {
 	Cluster  dkek.ClusterID `cbor:"1,keyasint"`
 	Ceremony CeremonyID     `cbor:"2,keyasint"`
-	PlanHash dkek.Hash      `cbor:"3,keyasint"` // [dkek.Plan.Hash]
+	PlanHash dkek.Hash      `cbor:"3,keyasint"` // see [dkek.Plan.Hash]
 	Dealing  dkek.Dealing   `cbor:"4,keyasint"`
 }
 
+// Kind returns [KindDealingRecord].
 func (*DealingRecord) Kind() Kind { return KindDealingRecord }
 
-func (b *DealingRecord) apply(t *txn) (Value, *Error) {
-	var s DealingStatement
-	if err := b.Signed.decodeUnverified(&s); err != nil {
+func (cmd *DealingRecord) apply(t *txn) (Value, *Error) {
+	var stmt DealingStatement
+	if err := cmd.Signed.decodeUnverified(&stmt); err != nil {
 		return Value{}, err
 	}
-	if c, ok := t.Ceremony(s.Ceremony); ok && c.Kind == CeremonyEscrow {
-		return Value{}, t.recordEscrowDealing(b.Signed, &s)
+	// An escrow has no SharingRow. Its dealings are stored in the row of the ceremony.
+	if c, ok := t.Ceremony(stmt.Ceremony); ok && c.Kind == CeremonyEscrow {
+		return Value{}, t.recordEscrowDealing(cmd.Signed, &stmt)
 	}
-	c, sharing, err := t.verifySharingStatement(b.Signed, DomainDealing, s.Cluster, s.Ceremony, s.Dealing.Dealer)
+
+	c, sharing, err := t.verifySharingStatement(cmd.Signed, DomainDealing, stmt.Cluster, stmt.Ceremony, stmt.Dealing.Dealer)
 	if err != nil {
 		return Value{}, err
 	}
-	if s.PlanHash != sharing.Plan.Hash() {
+	if stmt.PlanHash != sharing.Plan.Hash() {
 		return Value{}, refuse(Conflict, "dealing for another plan")
 	}
-	if err := s.Dealing.Validate(&sharing.Plan); err != nil {
+	if err := stmt.Dealing.Validate(&sharing.Plan); err != nil {
 		return Value{}, refuse(BadRequest, "%v", err)
 	}
-	dealer := sharing.Plan.DealerIndex(s.Dealing.Dealer)
-	at, found := slices.BinarySearchFunc(sharing.Dealings, dealer, func(d dkek.Dealing, i int) int {
-		return sharing.Plan.DealerIndex(d.Dealer) - i
+
+	// Dealings arrive in any order, but are stored in the order of the plan's dealers.
+	dealerIndex := sharing.Plan.DealerIndex(stmt.Dealing.Dealer)
+	pos, found := slices.BinarySearchFunc(sharing.Dealings, dealerIndex, func(d dkek.Dealing, target int) int {
+		return sharing.Plan.DealerIndex(d.Dealer) - target
 	})
 	if found {
-		if bytes.Equal(sharing.Signed[at].Statement, b.Signed.Statement) {
+		if bytes.Equal(sharing.Signed[pos].Statement, cmd.Signed.Statement) {
 			return Value{}, nil
 		}
-		return Value{}, refuse(Conflict, "dealer %v has dealt already", s.Dealing.Dealer)
+		return Value{}, refuse(Conflict, "dealer %v has dealt already", stmt.Dealing.Dealer)
 	}
-	next := *sharing
-	next.Dealings = slices.Insert(slices.Clone(sharing.Dealings), at, s.Dealing)
-	next.Signed = slices.Insert(slices.Clone(sharing.Signed), at, b.Signed)
-	if len(next.Dealings) == len(next.Plan.Dealers) {
-		whole := next.Sharing()
-		if err := whole.Validate(); err != nil {
+
+	updated := *sharing
+	updated.Dealings = slices.Insert(slices.Clone(sharing.Dealings), pos, stmt.Dealing)
+	updated.Signed = slices.Insert(slices.Clone(sharing.Signed), pos, cmd.Signed)
+	if len(updated.Dealings) == len(updated.Plan.Dealers) {
+		complete := updated.Sharing()
+		if err := complete.Validate(); err != nil {
 			return Value{}, refuse(BadRequest, "%v", err)
 		}
-		next.Hash, next.KCV = whole.Hash(), next.Plan.KCV
+		updated.Hash, updated.KCV = complete.Hash(), updated.Plan.KCV
 	}
-	t.putRow(&next)
-	t.auditCeremony("dealing", c, s.Dealing.Dealer.String(), newAttrs("dealer", t.formatNode(s.Dealing.Dealer)))
+	t.putRow(&updated)
+	t.auditCeremony("dealing", c, stmt.Dealing.Dealer.String(), newAttrs("dealer", t.formatNode(stmt.Dealing.Dealer)))
 	return Value{}, nil
 }
 
-// verifySharingStatement checks that a member signed a statement about a live ceremony, and returns
-// the ceremony and its sharing. Another member may submit the statement.
-func (t *txn) verifySharingStatement(signed Signed, domain Domain, cluster dkek.ClusterID, id CeremonyID, by dkek.NodeID) (*Ceremony, *SharingRow, *Error) {
-	c, err := t.requireLiveCeremony(id)
+// verifySharingStatement checks that a statement was signed by a member and refers to an open,
+// approved and unexpired ceremony of this cluster. It returns that ceremony and the sharing that it
+// deals. The three IDs are those that the statement contains. Any member may propose the command on
+// the signer's behalf.
+func (t *txn) verifySharingStatement(
+	signed Signed, domain Domain, clusterID dkek.ClusterID, ceremonyID CeremonyID, signerID dkek.NodeID,
+) (*Ceremony, *SharingRow, *Error) {
+	c, err := t.requireLiveCeremony(ceremonyID)
 	if err != nil {
 		return nil, nil, err
 	}
-	if cluster != t.cluster().ID {
+	if clusterID != t.cluster().ID {
 		return nil, nil, refuse(Conflict, "statement of another cluster")
 	}
-	m, err := t.lookupMember(by)
+	signer, err := t.lookupMember(signerID)
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := verifyMessage(m.Public, domain, signed.Statement, signed.Signature); err != nil {
+	if err := verifyMessage(signer.Public, domain, signed.Statement, signed.Signature); err != nil {
 		return nil, nil, err
 	}
 	sharing, err := t.sharingDealtBy(c)
 	return c, sharing, err
 }
 
-// ShareAck records that a holder has its share: written, synced, read back,
-// unsealed and compared. It carries an [AckStatement], domain [DomainAck]. With
-// the last one the sharing is staged.
+// ShareAck is the command that records that a holder has stored its share durably and has read it
+// back. The last holder's acknowledgement makes the sharing staged.
 type ShareAck struct {
-	Signed Signed `cbor:"1,keyasint"`
+	Signed Signed `cbor:"1,keyasint"` // an [AckStatement], signed under [DomainAck]
 }
 
-// AckStatement is a holder's statement that it has its share of a sharing.
+// An AckStatement is a holder's statement that it has stored its share of a sharing.
 type AckStatement struct {
 	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
 	Ceremony    CeremonyID     `cbor:"2,keyasint"`
@@ -176,104 +206,118 @@ type AckStatement struct {
 	Holder      dkek.NodeID    `cbor:"4,keyasint"`
 }
 
+// Kind returns [KindShareAck].
 func (*ShareAck) Kind() Kind { return KindShareAck }
 
-func (b *ShareAck) apply(t *txn) (Value, *Error) {
-	var s AckStatement
-	if err := b.Signed.decodeUnverified(&s); err != nil {
+func (cmd *ShareAck) apply(t *txn) (Value, *Error) {
+	var stmt AckStatement
+	if err := cmd.Signed.decodeUnverified(&stmt); err != nil {
 		return Value{}, err
 	}
-	c, sharing, err := t.verifySharingStatement(b.Signed, DomainAck, s.Cluster, s.Ceremony, s.Holder)
+	c, sharing, err := t.verifySharingStatement(cmd.Signed, DomainAck, stmt.Cluster, stmt.Ceremony, stmt.Holder)
 	if err != nil {
 		return Value{}, err
 	}
-	if !sharing.Dealt() || s.SharingHash != sharing.Hash {
+	if !sharing.Dealt() || stmt.SharingHash != sharing.Hash {
 		return Value{}, refuse(Conflict, "acknowledgement of another sharing than ceremony %v dealt", c.ID)
 	}
-	if !sharing.hasHolder(s.Holder) {
-		return Value{}, refuse(NotAllowed, "node %v is no holder", s.Holder)
+	if !sharing.hasHolder(stmt.Holder) {
+		return Value{}, refuse(NotAllowed, "node %v is no holder", stmt.Holder)
 	}
-	if slices.Contains(sharing.Acked, s.Holder) {
+	if slices.Contains(sharing.Acked, stmt.Holder) {
 		return Value{}, nil
 	}
-	next := *sharing
-	next.Acks = append(slices.Clone(sharing.Acks), b.Signed)
-	next.Acked = append(slices.Clone(sharing.Acked), s.Holder)
-	if len(next.Acked) == len(next.Plan.Holders) {
-		next.Status = SharingStaged
+
+	updated := *sharing
+	updated.Acks = append(slices.Clone(sharing.Acks), cmd.Signed)
+	updated.Acked = append(slices.Clone(sharing.Acked), stmt.Holder)
+	if len(updated.Acked) == len(updated.Plan.Holders) {
+		updated.Status = SharingStaged
 	}
-	t.putRow(&next)
-	t.auditCeremony("share acknowledge", c, s.Holder.String(), newAttrs("holder", t.formatNode(s.Holder)))
+	t.putRow(&updated)
+	t.auditCeremony("share acknowledge", c, stmt.Holder.String(), newAttrs("holder", t.formatNode(stmt.Holder)))
 	return Value{}, nil
 }
 
-// OldShareErased records that a holder erased its share of a sharing that is
-// not in force any more.
+// OldShareErased is the command with which a holder records that it has erased its share of a
+// superseded or dropped sharing. The holder must propose the command itself.
 type OldShareErased struct {
 	Node    dkek.NodeID `cbor:"1,keyasint"`
 	Epoch   uint64      `cbor:"2,keyasint"`
 	Attempt uint64      `cbor:"3,keyasint"`
 }
 
+// Kind returns [KindOldShareErased].
 func (*OldShareErased) Kind() Kind { return KindOldShareErased }
 
-func (b *OldShareErased) apply(t *txn) (Value, *Error) {
-	if err := t.requireNode(b.Node); err != nil {
+func (cmd *OldShareErased) apply(t *txn) (Value, *Error) {
+	if err := t.requireNode(cmd.Node); err != nil {
 		return Value{}, err
 	}
-	s, ok := t.Sharing(b.Epoch, b.Attempt)
-	if !ok || !s.hasHolder(b.Node) {
-		return Value{}, refuse(NotFound, "no share of sharing %d.%d at this node", b.Epoch, b.Attempt)
+	sharing, ok := t.Sharing(cmd.Epoch, cmd.Attempt)
+	if !ok || !sharing.hasHolder(cmd.Node) {
+		return Value{}, refuse(NotFound, "no share of sharing %d.%d at this node", cmd.Epoch, cmd.Attempt)
 	}
-	if s.Status != SharingSuperseded && s.Status != SharingDropped {
-		return Value{}, refuse(WrongState, "sharing %d.%d is %s: its shares must not be erased", b.Epoch, b.Attempt, s.Status)
+	if sharing.Status != SharingSuperseded && sharing.Status != SharingDropped {
+		return Value{}, refuse(WrongState,
+			"sharing %d.%d is %s: its shares must not be erased", cmd.Epoch, cmd.Attempt, sharing.Status)
 	}
-	if slices.Contains(s.Erased, b.Node) {
+	if slices.Contains(sharing.Erased, cmd.Node) {
 		return Value{}, nil
 	}
-	next := *s
-	next.Erased = append(slices.Clone(s.Erased), b.Node)
-	t.putRow(&next)
-	t.audit("share erase", b.Node.String(), "", newAttrs("holder", t.formatNode(b.Node)).with("epoch", formatInt(b.Epoch)))
+
+	updated := *sharing
+	updated.Erased = append(slices.Clone(sharing.Erased), cmd.Node)
+	t.putRow(&updated)
+	t.audit("share erase", cmd.Node.String(), "",
+		newAttrs("holder", t.formatNode(cmd.Node)).with("epoch", formatInt(cmd.Epoch)))
 	return Value{}, nil
 }
 
-// activateSharing puts a sharing in force.
+// activateSharing makes s the current sharing. It demotes the sharings that s replaces, and closes
+// the ceremonies that depend on them. It does not check that s is proven.
 func (t *txn) activateSharing(s *SharingRow) {
-	before, _ := t.ProvenSharing()
+	previous, _ := t.ProvenSharing() // nil if s is the first sharing
 	for _, other := range slices.Collect(t.Sharings()) {
-		changed := *other
+		demoted := *other
 		switch {
 		case other.Plan.Epoch == s.Plan.Epoch && other.Plan.Attempt == s.Plan.Attempt:
 			continue
 		case s.Plan.Former.RetainsShares() && other.Ref() == formerSharingRef(s.Plan.Former):
-			changed.Status = SharingFormer
+			// After a rekey, the shares of the former DKEK are retained until it is retired.
+			demoted.Status = SharingFormer
 		case other.Status == SharingProven, other.Status == SharingFormer:
-			changed.Status = SharingSuperseded
+			demoted.Status = SharingSuperseded
 		case other.Status == SharingStaged:
-			changed.Status = SharingDropped
+			demoted.Status = SharingDropped
 		default:
 			continue
 		}
-		t.putRow(&changed)
+		t.putRow(&demoted)
 	}
-	next := *s
-	next.Status, next.Proven = SharingProven, t.logIndex
-	t.putRow(&next)
-	t.closeSupersededCeremonies(&next)
-	// Released shares of the former sharing are useless with those now in force: only
-	// releases of the new sharing can make a reshare due.
-	due := t.findReshareDueReason(&next)
-	t.updateCluster(func(c *Cluster) { c.Proven, c.ReshareDue = next.Ref(), due })
-	t.audit("sharing proven", next.Hash.String(), next.KCV.String(),
-		newAttrs("epoch", formatInt(next.Plan.Epoch)).with("threshold", formatInt(next.Plan.Threshold)).with("holder", t.formatHolders(next.Plan.Holders)...))
-	t.recordDKEKChange(before, &next)
+
+	current := *s
+	current.Status, current.Proven = SharingProven, t.logIndex
+	t.putRow(&current)
+	t.closeSupersededCeremonies(&current)
+
+	// A reshare is due if shares were released in a ceremony that did not succeed. Shares of older
+	// sharings cannot be combined with the new ones, so only releases of the new sharing still count.
+	reason := t.findReshareDueReason(&current)
+	t.updateCluster(func(c *Cluster) { c.Proven, c.ReshareDue = current.Ref(), reason })
+
+	t.audit("sharing proven", current.Hash.String(), current.KCV.String(),
+		newAttrs("epoch", formatInt(current.Plan.Epoch)).
+			with("threshold", formatInt(current.Plan.Threshold)).
+			with("holder", t.formatHolders(current.Plan.Holders)...))
+	t.recordDKEKChange(previous, &current)
 }
 
-// dropSharing marks a sharing that never came into force as dropped.
+// dropSharing marks a sharing that never became current as dropped, and evicts old sharings if there
+// are too many.
 func (t *txn) dropSharing(s *SharingRow) {
-	next := *s
-	next.Status = SharingDropped
-	t.putRow(&next)
+	dropped := *s
+	dropped.Status = SharingDropped
+	t.putRow(&dropped)
 	t.evictOldSharings()
 }

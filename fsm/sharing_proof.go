@@ -7,97 +7,117 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// DeviceProof records that a device combined a quorum's shares into the DKEK: a
-// [ReportStatement], domain [DomainReport].
+// A faulty or malicious dealer can deal shares that do not yield the DKEK, so a new sharing must be
+// proven before it replaces the current one. To that end, nodes combine the shares of a quorum in a
+// device and sign a report of the resulting check value (KCV). In this file, a quorum is a set of
+// exactly as many holders as the sharing's threshold; it is unrelated to the Raft quorum.
+//
+// [QuorumsProveSharing] defines which quorums are enough. The state machine collects the reports,
+// but holders do not trust it: before erasing an older share, they check the signatures themselves
+// with [VerifyReports] and [VerifyAcks].
+
+// DeviceProof is the command that records a report by a recipient of a ceremony. The report is added
+// to the ceremony and, if it is about a staged sharing, to that sharing.
 type DeviceProof struct {
-	Signed Signed `cbor:"1,keyasint"`
+	Signed Signed `cbor:"1,keyasint"` // a [ReportStatement], signed under [DomainReport]
 }
 
-// ReportStatement is a node's statement of what its device found.
+// A ReportStatement is a node's statement that the shares of a quorum yielded a DKEK with a certain
+// check value.
 type ReportStatement struct {
-	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
-	Ceremony    CeremonyID     `cbor:"2,keyasint"`
-	SharingHash dkek.Hash      `cbor:"3,keyasint"`
-	Node        dkek.NodeID    `cbor:"4,keyasint"`
-	// Quorum is the t holders whose shares were combined, ascending.
-	Quorum       []dkek.NodeID `cbor:"5,keyasint"`
-	KCV          dkek.KCV      `cbor:"6,keyasint"` // as the device gave it
-	DeviceKind   string        `cbor:"7,keyasint"`
-	DeviceSerial string        `cbor:"8,keyasint"`
-	Scratch      bool          `cbor:"9,keyasint,omitempty"` // wiped afterwards
+	Cluster      dkek.ClusterID `cbor:"1,keyasint"`
+	Ceremony     CeremonyID     `cbor:"2,keyasint"`
+	SharingHash  dkek.Hash      `cbor:"3,keyasint"`
+	Node         dkek.NodeID    `cbor:"4,keyasint"` // the node that signs the report
+	Quorum       []dkek.NodeID  `cbor:"5,keyasint"` // the holders whose shares were combined, ascending
+	KCV          dkek.KCV       `cbor:"6,keyasint"` // the resulting check value
+	DeviceKind   string         `cbor:"7,keyasint"`
+	DeviceSerial string         `cbor:"8,keyasint"`
+	Scratch      bool           `cbor:"9,keyasint,omitempty"` // whether a scratch device was used
 }
 
+// Kind returns [KindDeviceProof].
 func (*DeviceProof) Kind() Kind { return KindDeviceProof }
 
-func (b *DeviceProof) apply(t *txn) (Value, *Error) {
-	var s ReportStatement
-	if err := b.Signed.decodeUnverified(&s); err != nil {
+func (cmd *DeviceProof) apply(t *txn) (Value, *Error) {
+	var report ReportStatement
+	if err := cmd.Signed.decodeUnverified(&report); err != nil {
 		return Value{}, err
 	}
-	c, err := t.requireLiveCeremony(s.Ceremony)
+	c, err := t.requireLiveCeremony(report.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	sharing, err := t.verifyReport(b.Signed, &s, c)
+	sharing, err := t.verifyReport(cmd.Signed, &report, c)
 	if err != nil {
 		return Value{}, err
 	}
-	if isDuplicateReport(c.Reports, &s) {
+	if isDuplicateReport(c.Reports, &report) {
 		return Value{}, nil
 	}
-	if reportLimitReached(c.Reports, s.Node) {
-		return Value{}, refuse(TooMany, "node %v has made %d reports in this ceremony: more prove nothing", s.Node, MaxDeviceReportsPerNode)
+	if reportLimitReached(c.Reports, report.Node) {
+		return Value{}, refuse(TooMany,
+			"node %v has made %d reports in this ceremony: more prove nothing", report.Node, MaxDeviceReportsPerNode)
 	}
-	changed := *c
-	changed.Reports = append(slices.Clone(c.Reports), b.Signed)
-	t.putRow(&changed)
-	if sharing.Status == SharingStaged && !isDuplicateReport(sharing.Reports, &s) && !reportLimitReached(sharing.Reports, s.Node) {
-		next := *sharing
-		next.KCV = s.KCV
-		next.Reports = append(slices.Clone(sharing.Reports), b.Signed)
-		t.putRow(&next)
+
+	updatedCeremony := *c
+	updatedCeremony.Reports = append(slices.Clone(c.Reports), cmd.Signed)
+	t.putRow(&updatedCeremony)
+
+	// A staged sharing accumulates reports from the ceremony that dealt it and from later drills.
+	if sharing.Status == SharingStaged && !isDuplicateReport(sharing.Reports, &report) && !reportLimitReached(sharing.Reports, report.Node) {
+		updatedSharing := *sharing
+		updatedSharing.KCV = report.KCV // a change only if the check value was still unknown
+		updatedSharing.Reports = append(slices.Clone(sharing.Reports), cmd.Signed)
+		t.putRow(&updatedSharing)
 	}
-	t.auditCeremony("device proof", c, s.DeviceKind+" "+s.DeviceSerial,
-		newAttrs("member", t.formatNode(s.Node)).with("serial", s.DeviceSerial).with("kcv", s.KCV.String()))
+
+	t.auditCeremony("device proof", c, report.DeviceKind+" "+report.DeviceSerial,
+		newAttrs("member", t.formatNode(report.Node)).
+			with("serial", report.DeviceSerial).
+			with("kcv", report.KCV.String()))
 	return Value{}, nil
 }
 
-// isDuplicateReport tells whether the node has already reported on this quorum. A second
-// report may name another device, but proves nothing more.
-func isDuplicateReport(reports []Signed, s *ReportStatement) bool {
-	return slices.ContainsFunc(reports, func(signed Signed) bool {
+// isDuplicateReport reports whether recorded contains a report by the same node on the same quorum.
+// A second such report proves nothing new, even if it names a different device.
+func isDuplicateReport(recorded []Signed, report *ReportStatement) bool {
+	return slices.ContainsFunc(recorded, func(signed Signed) bool {
 		var other ReportStatement
-		return signed.decodeUnverified(&other) == nil && other.Node == s.Node && slices.Equal(other.Quorum, s.Quorum)
+		return signed.decodeUnverified(&other) == nil && other.Node == report.Node && slices.Equal(other.Quorum, report.Quorum)
 	})
 }
 
-// reportLimitReached limits the reports of one node, so that they leave room for those of
-// the others.
-func reportLimitReached(reports []Signed, id dkek.NodeID) bool {
+// reportLimitReached reports whether recorded has no room for another report by the given node.
+// Each node has its own limit, so that it cannot crowd out the reports of the others.
+func reportLimitReached(recorded []Signed, id dkek.NodeID) bool {
 	count := 0
-	for _, signed := range reports {
-		var s ReportStatement
-		if signed.decodeUnverified(&s) == nil && s.Node == id {
+	for _, signed := range recorded {
+		var report ReportStatement
+		if signed.decodeUnverified(&report) == nil && report.Node == id {
 			count++
 		}
 	}
-	return count >= MaxDeviceReportsPerNode || len(reports) >= MaxDeviceReports
+	return count >= MaxDeviceReportsPerNode || len(recorded) >= MaxDeviceReports
 }
 
-func (t *txn) verifyReport(signed Signed, s *ReportStatement, c *Ceremony) (*SharingRow, *Error) {
-	if s.Cluster != t.cluster().ID {
+// verifyReport checks that a report was signed by a recipient of c and is consistent with the sharing
+// that it is about, which it returns. report is the decoded form of signed.
+func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) (*SharingRow, *Error) {
+	if report.Cluster != t.cluster().ID {
 		return nil, refuse(Conflict, "report of another cluster")
 	}
-	m, err := t.lookupMember(s.Node)
+	reporter, err := t.lookupMember(report.Node)
 	if err != nil {
 		return nil, err
 	}
-	if err := verifyMessage(m.Public, DomainReport, signed.Statement, signed.Signature); err != nil {
+	if err := verifyMessage(reporter.Public, DomainReport, signed.Statement, signed.Signature); err != nil {
 		return nil, err
 	}
-	if !slices.Contains(c.Recipients, s.Node) {
-		return nil, refuse(NotAllowed, "node %v is no recipient of ceremony %v", s.Node, c.ID)
+	if !slices.Contains(c.Recipients, report.Node) {
+		return nil, refuse(NotAllowed, "node %v is no recipient of ceremony %v", report.Node, c.ID)
 	}
+
 	sharing, err := t.subjectSharing(c)
 	if err != nil {
 		return nil, err
@@ -105,48 +125,52 @@ func (t *txn) verifyReport(signed Signed, s *ReportStatement, c *Ceremony) (*Sha
 	switch {
 	case !t.canReleaseShares(sharing):
 		return nil, refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
-	case s.SharingHash != sharing.Hash:
+	case report.SharingHash != sharing.Hash:
 		return nil, refuse(Conflict, "report about another sharing")
-	case s.KCV == dkek.KCV{}, s.DeviceSerial == "":
+	case report.KCV == dkek.KCV{}, report.DeviceSerial == "":
 		return nil, refuse(BadRequest, "report without a check value or a device")
-	case sharing.KCV != dkek.KCV{} && s.KCV != sharing.KCV:
-		return nil, refuse(Conflict, "check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong",
-			s.KCV, m.Name, sharing.KCV, t.describeKCVSource(sharing))
+	case sharing.KCV != dkek.KCV{} && report.KCV != sharing.KCV:
+		return nil, refuse(Conflict,
+			"check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong",
+			report.KCV, reporter.Name, sharing.KCV, t.describeKCVSource(sharing))
 	}
-	if sharing.Plan.Former != nil && s.KCV == sharing.Plan.Former.KCV {
-		return nil, refuse(Conflict, "%s's device has the former DKEK, not a new one", m.Name)
+	if sharing.Plan.Former != nil && report.KCV == sharing.Plan.Former.KCV {
+		return nil, refuse(Conflict, "%s's device has the former DKEK, not a new one", reporter.Name)
 	}
 	if c.Kind == CeremonyRewrap {
-		if err := checkRewrapReportOrder(c, s.Node); err != nil {
+		if err := checkRewrapReportOrder(c, report.Node); err != nil {
 			return nil, err
 		}
 	}
-	if s.KCV.OfZeros() { // of shares that cancel each other out
-		return nil, refuse(Conflict, "%s's device has a DKEK of zeros: the shares cancel each other out", m.Name)
+	// Shares that cancel each other out yield an all-zero DKEK, which is no secret.
+	if report.KCV.OfZeros() {
+		return nil, refuse(Conflict, "%s's device has a DKEK of zeros: the shares cancel each other out", reporter.Name)
 	}
-	for _, text := range []string{s.DeviceKind, s.DeviceSerial} {
+
+	for _, text := range []string{report.DeviceKind, report.DeviceSerial} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
 			return nil, err
 		}
 	}
-	return sharing, validateHolderQuorum(s.Quorum, &sharing.Plan)
+	return sharing, validateHolderQuorum(report.Quorum, &sharing.Plan)
 }
 
-// describeKCVSource says where a sharing's check value comes from: at a create, from the first report.
+// describeKCVSource returns a phrase, to follow the check value of s in a message, that states
+// whether the value comes from the dealing plan or from the first report.
 func (t *txn) describeKCVSource(s *SharingRow) string {
 	if s.Plan.KCV != (dkek.KCV{}) {
 		return "is the sharing's"
 	}
 	for _, signed := range s.Reports {
-		var r ReportStatement
-		if signed.decodeUnverified(&r) == nil {
-			return "was reported first, by " + t.memberNameOrID(r.Node)
+		var report ReportStatement
+		if signed.decodeUnverified(&report) == nil {
+			return "was reported first, by " + t.memberNameOrID(report.Node)
 		}
 	}
 	return "is known"
 }
 
-// memberNameOrID returns a member's name, or the ID of a node that is not a member.
+// memberNameOrID returns the name of a member, or the ID of a node that is not a member.
 func (t *txn) memberNameOrID(id dkek.NodeID) string {
 	if m, ok := t.Member(id); ok {
 		return m.Name
@@ -154,21 +178,24 @@ func (t *txn) memberNameOrID(id dkek.NodeID) string {
 	return id.String()
 }
 
-// subjectSharing is the sharing that a ceremony's reports are about.
+// subjectSharing returns the sharing that c is about: the new sharing of a create or a reshare, and
+// otherwise the source of its shares. It returns an error if the state contains no such sharing.
 func (t *txn) subjectSharing(c *Ceremony) (*SharingRow, *Error) {
 	if c.Kind.dealsSharing() {
 		return t.sharingDealtBy(c)
 	}
-	o, err := parseCeremonyRequest(c.Open)
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
-	if s, ok := t.Sharing(o.Source.Epoch, o.Source.Attempt); ok {
-		return s, nil
+	if source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt); ok {
+		return source, nil
 	}
 	return nil, refuse(WrongState, "a %s proves no device", c.Kind)
 }
 
+// validateHolderQuorum checks that quorum consists of exactly plan.Threshold distinct holders, in
+// ascending order.
 func validateHolderQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 	if len(quorum) != plan.Threshold {
 		return refuse(BadRequest, "quorum of %d holders: want %d", len(quorum), plan.Threshold)
@@ -181,13 +208,17 @@ func validateHolderQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 	return nil
 }
 
-// QuorumsProveSharing tells whether quorums that all gave the same check value prove a sharing.
-// For that, some t-1 holders must be in n-t+1 of the quorums, which together contain
-// every holder. Any t shares then give that value.
+// QuorumsProveSharing reports whether the given quorums, all of which yielded the same DKEK, prove
+// that every possible quorum yields that DKEK.
+//
+// With a threshold of t, they do if there is a core of t-1 holders that forms one of the quorums with
+// each other holder. The DKEK and the core's shares determine the Shamir polynomial, so each of those
+// quorums shows that one more share lies on it. For example, with holders A to D and a threshold of 3,
+// the quorums ABC and ABD are a proof, and AB is the core.
 func QuorumsProveSharing(plan *dkek.Plan, quorums [][]dkek.NodeID) bool {
 	for _, quorum := range quorums {
-		for leave := range quorum {
-			core := slices.Delete(slices.Clone(quorum), leave, leave+1)
+		for omit := range quorum {
+			core := slices.Delete(slices.Clone(quorum), omit, omit+1)
 			if quorumsCoverHolders(plan, quorums, core) {
 				return true
 			}
@@ -196,125 +227,131 @@ func QuorumsProveSharing(plan *dkek.Plan, quorums [][]dkek.NodeID) bool {
 	return false
 }
 
+// quorumsCoverHolders reports whether every holder appears in a quorum that consists of core and one
+// other holder.
 func quorumsCoverHolders(plan *dkek.Plan, quorums [][]dkek.NodeID, core []dkek.NodeID) bool {
-	seen := make(map[dkek.NodeID]bool, len(plan.Holders))
+	covered := make(map[dkek.NodeID]bool, len(plan.Holders))
 	for _, quorum := range quorums {
-		rest := 0
+		outsideCore := 0
 		for _, id := range quorum {
 			if !slices.Contains(core, id) {
-				rest++
+				outsideCore++
 			}
 		}
-		if rest != 1 {
+		if outsideCore != 1 {
 			continue
 		}
 		for _, id := range quorum {
-			seen[id] = true
+			covered[id] = true
 		}
 	}
-	for _, h := range plan.Holders {
-		if !seen[h.Node] {
+	for _, holder := range plan.Holders {
+		if !covered[holder.Node] {
 			return false
 		}
 	}
 	return true
 }
 
-// VerifyReports tells a holder whether a sharing's signed reports prove it. It checks every
-// signature itself: each report must be signed by one of the keys that publics returns for its
-// node. Every holder must be among the reporters, since all reports about the share of a silent
-// holder may come from one lying member. A holder calls this before it erases an older share.
-func VerifyReports(sharing *dkek.Sharing, kcv dkek.KCV, reports []Signed, publics func(dkek.NodeID) [][]byte) error {
+// VerifyReports checks, without using the replicated state, that reports prove the sharing to yield a
+// DKEK with the check value kcv. Each report must be signed with one of the public keys that keysOf
+// returns for its node.
+//
+// Every holder must be among the reporters. Otherwise all the evidence about a holder's share could
+// come from a single malicious member.
+func VerifyReports(sharing *dkek.Sharing, kcv dkek.KCV, reports []Signed, keysOf func(dkek.NodeID) [][]byte) error {
 	var quorums [][]dkek.NodeID
-	by := make(map[dkek.NodeID]bool)
+	reporters := make(map[dkek.NodeID]bool)
 	hash := sharing.Hash()
 	for _, signed := range reports {
-		var s ReportStatement
-		if err := signed.decodeUnverified(&s); err != nil {
+		var report ReportStatement
+		if err := signed.decodeUnverified(&report); err != nil {
 			return err
 		}
-		if !slices.ContainsFunc(publics(s.Node), func(public []byte) bool {
+		if !slices.ContainsFunc(keysOf(report.Node), func(public []byte) bool {
 			return verifyMessage(public, DomainReport, signed.Statement, signed.Signature) == nil
 		}) {
-			return refuse(NotAllowed, "report by node %v: signature does not verify under a key of its own", s.Node)
+			return refuse(NotAllowed,
+				"report by node %v: signature does not verify under a key of its own", report.Node)
 		}
-		if s.Cluster != sharing.Plan.Cluster || s.SharingHash != hash || s.KCV != kcv {
-			return refuse(Conflict, "report by node %v is about another cluster, sharing or check value", s.Node)
+		if report.Cluster != sharing.Plan.Cluster || report.SharingHash != hash || report.KCV != kcv {
+			return refuse(Conflict, "report by node %v is about another cluster, sharing or check value", report.Node)
 		}
-		if err := validateHolderQuorum(s.Quorum, &sharing.Plan); err != nil {
+		if err := validateHolderQuorum(report.Quorum, &sharing.Plan); err != nil {
 			return err
 		}
-		quorums, by[s.Node] = append(quorums, s.Quorum), true
+		quorums, reporters[report.Node] = append(quorums, report.Quorum), true
 	}
+
 	if !QuorumsProveSharing(&sharing.Plan, quorums) {
 		return refuse(WrongState, "the reports do not cover every holder")
 	}
-	for _, h := range sharing.Plan.Holders {
-		if !by[h.Node] {
-			return refuse(WrongState, "holder %v has not reported itself: run a drill at it", h.Node)
+	for _, holder := range sharing.Plan.Holders {
+		if !reporters[holder.Node] {
+			return refuse(WrongState, "holder %v has not reported itself: run a drill at it", holder.Node)
 		}
 	}
 	return nil
 }
 
-// VerifyAcks tells a holder whether every holder of a sharing has signed that it has
-// its share, with one of the keys that publics returns for that holder. Reports alone
-// could all come from one member.
-func VerifyAcks(sharing *dkek.Sharing, acks []Signed, publics func(dkek.NodeID) [][]byte) error {
-	has := make(map[dkek.NodeID]bool)
+// VerifyAcks checks, without using the replicated state, that every holder of the sharing has signed
+// an [AckStatement] to confirm that it stored its share. An acknowledgement counts only if it is about
+// this sharing, and signed with one of the public keys that keysOf returns for the holder.
+func VerifyAcks(sharing *dkek.Sharing, acks []Signed, keysOf func(dkek.NodeID) [][]byte) error {
+	acked := make(map[dkek.NodeID]bool)
 	hash := sharing.Hash()
 	for _, signed := range acks {
-		var s AckStatement
-		if err := signed.decodeUnverified(&s); err != nil {
+		var ack AckStatement
+		if err := signed.decodeUnverified(&ack); err != nil {
 			return err
 		}
-		has[s.Holder] = has[s.Holder] || s.Cluster == sharing.Plan.Cluster && s.SharingHash == hash &&
-			slices.ContainsFunc(publics(s.Holder), func(public []byte) bool {
+		acked[ack.Holder] = acked[ack.Holder] || ack.Cluster == sharing.Plan.Cluster && ack.SharingHash == hash &&
+			slices.ContainsFunc(keysOf(ack.Holder), func(public []byte) bool {
 				return verifyMessage(public, DomainAck, signed.Statement, signed.Signature) == nil
 			})
 	}
-	for _, h := range sharing.Plan.Holders {
-		if !has[h.Node] {
-			return refuse(WrongState, "holder %v has not acknowledged its share", h.Node)
+	for _, holder := range sharing.Plan.Holders {
+		if !acked[holder.Node] {
+			return refuse(WrongState, "holder %v has not acknowledged its share", holder.Node)
 		}
 	}
 	return nil
 }
 
-// hasProvingReports tells whether a staged sharing's recorded reports prove it.
+// hasProvingReports reports whether the quorums in s.Reports satisfy [QuorumsProveSharing].
 func (s *SharingRow) hasProvingReports() bool {
 	var quorums [][]dkek.NodeID
 	for _, signed := range s.Reports {
-		var r ReportStatement
-		if signed.decodeUnverified(&r) == nil {
-			quorums = append(quorums, r.Quorum)
+		var report ReportStatement
+		if signed.decodeUnverified(&report) == nil {
+			quorums = append(quorums, report.Quorum)
 		}
 	}
 	return QuorumsProveSharing(&s.Plan, quorums)
 }
 
-// allHoldersReported tells whether every holder has reported. Otherwise one member could deal
-// shares and bring them into force alone, with reports that it made up.
+// allHoldersReported reports whether s.Reports contains a report by every holder. Without this
+// requirement, a single member could make a sharing current by fabricating all the reports.
 func (s *SharingRow) allHoldersReported() bool {
-	reported := func(h dkek.Holder) bool {
+	hasReported := func(h dkek.Holder) bool {
 		return slices.ContainsFunc(s.Reports, func(signed Signed) bool {
-			var r ReportStatement
-			return signed.decodeUnverified(&r) == nil && r.Node == h.Node
+			var report ReportStatement
+			return signed.decodeUnverified(&report) == nil && report.Node == h.Node
 		})
 	}
-	return !slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool { return !reported(h) })
+	return !slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool { return !hasReported(h) })
 }
 
-// HasReported tells whether a node has reported in a ceremony.
+// HasReported reports whether c contains a report by the given node.
 func (c *Ceremony) HasReported(id dkek.NodeID) bool { return c.reporters()[id] }
 
-// reporters are the nodes whose devices reported in a ceremony.
+// reporters returns the set of nodes that have made a report in c.
 func (c *Ceremony) reporters() map[dkek.NodeID]bool {
 	nodes := make(map[dkek.NodeID]bool)
 	for _, signed := range c.Reports {
-		var r ReportStatement
-		if signed.decodeUnverified(&r) == nil {
-			nodes[r.Node] = true
+		var report ReportStatement
+		if signed.decodeUnverified(&report) == nil {
+			nodes[report.Node] = true
 		}
 	}
 	return nodes

@@ -6,114 +6,136 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ReleasePurpose says what a released share is for.
+// A ReleasePurpose identifies what a holder sends in a [Release], and why.
 type ReleasePurpose string
 
 const (
-	ReleaseDeal   ReleasePurpose = "deal"   // a dealer's sub-share for a new holder
-	ReleaseGather ReleasePurpose = "gather" // a holder's share for a device
-	ReleaseFormer ReleasePurpose = "former" // a holder's share of the former DKEK, for a rewrap
-	ReleaseExport ReleasePurpose = "export" // a holder's partial, into a file under a password
-	ReleaseEscrow ReleasePurpose = "escrow" // a dealer's sub-shares for people, to the node that writes their files
+	ReleaseDeal   ReleasePurpose = "deal"   // a dealer's sub-share, for a holder of the new sharing
+	ReleaseGather ReleasePurpose = "gather" // a share, for a recipient that combines shares into the DKEK
+	ReleaseFormer ReleasePurpose = "former" // a share of the former DKEK, for rewrapping the keys after a rekey
+	ReleaseExport ReleasePurpose = "export" // a partial, for a password-protected file on the holder's own host
+	ReleaseEscrow ReleasePurpose = "escrow" // a dealer's sub-shares for people, for the node that writes their files
 )
 
-// ReleaseRecord is one share that may leave its holder.
+// A ReleaseRecord records a committed [Release] in the row of its ceremony. It shows that the holder
+// was allowed to send a share, not that the share arrived.
 type ReleaseRecord struct {
 	Holder    dkek.NodeID    `cbor:"1,keyasint"`
 	Recipient dkek.NodeID    `cbor:"2,keyasint"`
 	Purpose   ReleasePurpose `cbor:"3,keyasint"`
-	Key       dkek.Hash      `cbor:"4,keyasint"` // see RecipientStatement.KeyHash
-	Index     uint64         `cbor:"5,keyasint"` // in the log
-	Time      int64          `cbor:"6,keyasint"`
+	Key       dkek.Hash      `cbor:"4,keyasint"` // the KeyHash of the Release
+	Index     uint64         `cbor:"5,keyasint"` // log index of the Release
+	Time      int64          `cbor:"6,keyasint"` // log time of the Release, in Unix milliseconds
 }
 
-// Release commits that a holder releases a share to a recipient, before the holder
-// does so. Only the holder itself may propose it. A repeated Release changes nothing
-// and returns the index of the first. It is legal only while the ceremony is
-// approved, unexpired and open at this command's own index and time.
+// Release is the command that a holder commits before it sends a share to a recipient, so that the
+// release is on record. The holder must propose the command itself, and the ceremony must be open,
+// approved and unexpired when the command is applied.
+//
+// The result's Number is the log index of the release. A repeated Release changes nothing, and
+// returns the index of the first.
 type Release struct {
 	Ceremony  CeremonyID     `cbor:"1,keyasint"`
 	Holder    dkek.NodeID    `cbor:"2,keyasint"`
 	Recipient dkek.NodeID    `cbor:"3,keyasint"`
 	Purpose   ReleasePurpose `cbor:"4,keyasint"`
-	KeyHash   dkek.Hash      `cbor:"5,keyasint"` // of the HPKE key in the approved Open
+
+	// KeyHash identifies the recipient's encryption key in the approved request: see
+	// [RecipientStatement.KeyHash]. It is zero for ReleaseExport and ReleaseEscrow.
+	KeyHash dkek.Hash `cbor:"5,keyasint"`
 }
 
+// Kind returns [KindRelease].
 func (*Release) Kind() Kind { return KindRelease }
 
-func (b *Release) apply(t *txn) (Value, *Error) {
-	if err := t.requireNode(b.Holder); err != nil {
+func (cmd *Release) apply(t *txn) (Value, *Error) {
+	if err := t.requireNode(cmd.Holder); err != nil {
 		return Value{}, err
 	}
-	c, err := t.requireLiveCeremony(b.Ceremony)
+	c, err := t.requireLiveCeremony(cmd.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.checkRelease(b, c); err != nil {
+	if err := t.checkRelease(cmd, c); err != nil {
 		return Value{}, err
 	}
-	for _, r := range c.Releases {
-		if r.Holder == b.Holder && r.Recipient == b.Recipient && r.Purpose == b.Purpose {
-			return Value{Number: r.Index}, nil // checkRelease has checked that the key is the same
+
+	// The key hashes need no comparison, because checkRelease accepts only one for each recipient.
+	for _, existing := range c.Releases {
+		if existing.Holder == cmd.Holder && existing.Recipient == cmd.Recipient && existing.Purpose == cmd.Purpose {
+			return Value{Number: existing.Index}, nil
 		}
 	}
-	next := *c
-	next.Releases = append(slices.Clone(c.Releases), ReleaseRecord{
-		Holder: b.Holder, Recipient: b.Recipient, Purpose: b.Purpose, Key: b.KeyHash, Index: t.logIndex, Time: t.now,
+
+	updated := *c
+	updated.Releases = append(slices.Clone(c.Releases), ReleaseRecord{
+		Holder:    cmd.Holder,
+		Recipient: cmd.Recipient,
+		Purpose:   cmd.Purpose,
+		Key:       cmd.KeyHash,
+		Index:     t.logIndex,
+		Time:      t.now,
 	})
-	t.putRow(&next)
-	t.auditCeremony("share release", c, string(b.Purpose)+" "+b.Holder.String()+" to "+b.Recipient.String(),
-		newAttrs("holder", t.formatNode(b.Holder)).with("recipient", t.formatNode(b.Recipient)))
+	t.putRow(&updated)
+	t.auditCeremony("share release", c, string(cmd.Purpose)+" "+cmd.Holder.String()+" to "+cmd.Recipient.String(),
+		newAttrs("holder", t.formatNode(cmd.Holder)).with("recipient", t.formatNode(cmd.Recipient)))
 	return Value{Number: t.logIndex}, nil
 }
 
-// checkRelease checks the holder, the recipient and the purpose of a release.
-func (t *txn) checkRelease(b *Release, c *Ceremony) *Error {
-	o, err := parseCeremonyRequest(c.Open)
+// checkRelease checks that the approved request of c covers the holder, the recipient and the
+// purpose of a release, and that the shares concerned may still be released.
+func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
+	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
-	if b.Purpose == ReleaseExport {
-		return t.checkExportRelease(b, c, o)
+
+	// An export and an escrow write files, so their requests list no recipients.
+	if release.Purpose == ReleaseExport {
+		return t.checkExportRelease(release, c, req)
 	}
-	if b.Purpose == ReleaseEscrow {
-		return t.checkEscrowRelease(b, c, o)
+	if release.Purpose == ReleaseEscrow {
+		return t.checkEscrowRelease(release, c, req)
 	}
-	recipients, err := o.verifyRecipients()
+
+	recipients, err := req.verifyRecipients()
 	if err != nil {
 		return err
 	}
-	at := slices.IndexFunc(recipients, func(r *RecipientStatement) bool { return r.Node.Node == b.Recipient })
-	if at < 0 || recipients[at].KeyHash() != b.KeyHash {
-		return refuse(NotAllowed, "node %v with this key is no recipient of ceremony %v", b.Recipient, c.ID)
+	i := slices.IndexFunc(recipients, func(r *RecipientStatement) bool { return r.Node.Node == release.Recipient })
+	if i < 0 || recipients[i].KeyHash() != release.KeyHash {
+		return refuse(NotAllowed, "node %v with this key is no recipient of ceremony %v", release.Recipient, c.ID)
 	}
-	if m, ok := t.Member(b.Recipient); !ok || m.Holder() != recipients[at].Node {
-		return refuse(NotAllowed, "recipient %v is not a member with its key any more", b.Recipient)
+	if m, ok := t.Member(release.Recipient); !ok || m.Holder() != recipients[i].Node {
+		return refuse(NotAllowed, "recipient %v is not a member with its key any more", release.Recipient)
 	}
+
 	sharing, err := t.subjectSharing(c)
 	if err != nil {
 		return err
 	}
-	switch b.Purpose {
+	switch release.Purpose {
 	case ReleaseDeal:
-		if o.Plan == nil || o.Plan.DealerIndex(b.Holder) < 0 {
-			return refuse(NotAllowed, "node %v is no dealer in ceremony %v", b.Holder, c.ID)
+		if req.Plan == nil || req.Plan.DealerIndex(release.Holder) < 0 {
+			return refuse(NotAllowed, "node %v is no dealer in ceremony %v", release.Holder, c.ID)
 		}
-		if proven, ok := t.ProvenSharing(); ok != (o.Source != SharingRef{}) || ok && proven.Ref() != o.Source {
+		if current, ok := t.ProvenSharing(); ok != (req.Source != SharingRef{}) || ok && current.Ref() != req.Source {
 			return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
 		}
 	case ReleaseGather:
-		if !sharing.hasHolder(b.Holder) {
-			return refuse(NotAllowed, "node %v is no holder of sharing %d.%d", b.Holder, sharing.Plan.Epoch, sharing.Plan.Attempt)
+		if !sharing.hasHolder(release.Holder) {
+			return refuse(NotAllowed,
+				"node %v is no holder of sharing %d.%d", release.Holder, sharing.Plan.Epoch, sharing.Plan.Attempt)
 		}
 		if !t.canReleaseShares(sharing) {
 			return refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 		}
 	default:
-		if b.Purpose == ReleaseFormer && t.clusterVersion() >= RekeySince {
-			return t.checkFormerShareRelease(b, c)
+		// Before command version RekeySince, ReleaseFormer is an unknown purpose like any other.
+		if release.Purpose == ReleaseFormer && t.clusterVersion() >= RekeySince {
+			return t.checkFormerShareRelease(release, c)
 		}
-		return refuse(BadRequest, "unknown purpose %.40q", b.Purpose)
+		return refuse(BadRequest, "unknown purpose %.40q", release.Purpose)
 	}
 	return nil
 }
