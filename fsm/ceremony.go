@@ -106,8 +106,10 @@ func (c *Ceremony) secondaryKey() string { return uint64Key(c.Opened) }
 // dependsOnNode reports whether the node is a recipient or a holder in c, or is the opener of a
 // ceremony that cannot continue without its opener.
 func (c *Ceremony) dependsOnNode(id dkek.NodeID) bool {
-	return c.Opener == id && !c.Kind.spec().outlivesOpener ||
-		slices.Contains(c.Recipients, id) || slices.Contains(c.Holders, id)
+	if c.Opener == id && !c.Kind.spec().outlivesOpener {
+		return true
+	}
+	return slices.Contains(c.Recipients, id) || slices.Contains(c.Holders, id)
 }
 
 // Live reports whether c is open, approved and unexpired at the log time now. Shares may be
@@ -150,8 +152,8 @@ type CeremonyApprove struct {
 // Kind returns [KindCeremonyApprove].
 func (*CeremonyApprove) Kind() Kind { return KindCeremonyApprove }
 
-func (cmd *CeremonyApprove) apply(t *txn) (Value, *Error) {
-	c, err := t.requireOpenCeremony(cmd.Ceremony)
+func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
+	c, err := t.requireOpenCeremony(b.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
@@ -160,18 +162,18 @@ func (cmd *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	}
 
 	operators := t.cluster().Operators
-	signer, err := t.requireSigner(c, cmd.Approval.Operator)
+	signer, err := t.requireSigner(c, b.Approval.Operator)
 	if err != nil {
 		return Value{}, err
 	}
-	if hasSigner(c.Approvals, cmd.Approval.Operator) {
+	if hasSigner(c.Approvals, b.Approval.Operator) {
 		return Value{}, nil
 	}
-	if c.deniedBy(cmd.Approval.Operator) {
+	if c.deniedBy(b.Approval.Operator) {
 		return Value{}, refuse(WrongState,
 			"%s has denied ceremony %v: to approve the same, open it again", signer.Name, c.ID)
 	}
-	if err := verifyMessage(signer.Public, DomainApproval, c.Open, t.supportedSignature(cmd.Approval)); err != nil {
+	if err := verifyMessage(signer.Public, DomainApproval, c.Open, t.supportedSignature(b.Approval)); err != nil {
 		return Value{}, err
 	}
 	req, err := parseCeremonyRequest(c.Open)
@@ -183,7 +185,7 @@ func (cmd *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	}
 
 	updated := *c
-	updated.Approvals = append(slices.Clone(c.Approvals), cmd.Approval)
+	updated.Approvals = append(slices.Clone(c.Approvals), b.Approval)
 	if updated.Approved == 0 && req.countMissingApprovals(operators, t.RuleOf(req), updated.Approvals) == 0 {
 		updated.Approved = t.logIndex
 	}

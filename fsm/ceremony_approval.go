@@ -49,7 +49,8 @@ func (r *CeremonyRequest) NeedsOperators(rule *RuleRecord) bool {
 	if !rule.RequiresApproval() || r.Kind.spec().alwaysNeedsOperators {
 		return true
 	}
-	return len(rule.Rule.Clients) > 0 && (r.Use == nil || r.Use.Action.Verb() == Manage)
+	managesKey := r.Use == nil || r.Use.Action.Verb() == Manage
+	return len(rule.Rule.Clients) > 0 && managesKey
 }
 
 // filterExcludedRequester returns approvers without the requester if the rule forbids approving one's
@@ -74,7 +75,8 @@ func newApprovalGap(required int, group []Operator, approvals []Approval) approv
 	candidates := slices.DeleteFunc(slices.Clone(group), func(o Operator) bool {
 		return hasSigner(approvals, o.Fingerprint())
 	})
-	return approvalGap{max(0, required-(len(group)-len(candidates))), candidates}
+	approved := len(group) - len(candidates)
+	return approvalGap{missing: max(0, required-approved), candidates: candidates}
 }
 
 // needsApprovalFrom reports whether an approval by signer would narrow the gap.
@@ -98,7 +100,9 @@ func (r *CeremonyRequest) approvalGaps(
 	}
 	if rule.RequiresApproval() {
 		keyRule := rule.Rule
-		approverGap = newApprovalGap(keyRule.Approvals, r.filterExcludedRequester(set, keyRule, append(keyRule.Among(set), keyRule.Clients...)), approvals)
+		approvers := append(keyRule.Among(set), keyRule.Clients...) // its operators, then its clients
+		approvers = r.filterExcludedRequester(set, keyRule, approvers)
+		approverGap = newApprovalGap(keyRule.Approvals, approvers, approvals)
 	}
 	return operatorGap, approverGap
 }
@@ -113,7 +117,13 @@ func (r *CeremonyRequest) countMissingApprovals(set OperatorSet, rule *RuleRecor
 	if overlap > 0 && rule.Rule.minVersion() >= ApproversSince {
 		// The rule names clients or excludes the requester, so there may be too few candidates who
 		// are in both groups.
-		overlap = min(overlap, len(slices.DeleteFunc(approverGap.candidates, func(a Operator) bool { return !a.keyIsIn(operatorGap.candidates) })))
+		inBoth := 0
+		for _, candidate := range approverGap.candidates {
+			if candidate.keyIsIn(operatorGap.candidates) {
+				inBoth++
+			}
+		}
+		overlap = min(overlap, inBoth)
 	}
 	return operatorGap.missing + approverGap.missing - overlap
 }
@@ -150,5 +160,5 @@ func (v *View) Awaits(c *Ceremony, signer dkek.Fingerprint) bool {
 
 	// The rule may name a client that has since expired or been removed.
 	canSign := v.isActiveApprover(signer, v.Time()) || containsFingerprint(cluster.Operators.Operators, signer)
-	return operatorGap.needsApprovalFrom(signer) || approverGap.needsApprovalFrom(signer) && canSign
+	return operatorGap.needsApprovalFrom(signer) || (approverGap.needsApprovalFrom(signer) && canSign)
 }

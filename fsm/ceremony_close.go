@@ -89,7 +89,8 @@ func (t *txn) requireClosableCeremony(stmt *CloseStatement) (*Ceremony, *Error) 
 	c, err := t.requireOpenCeremony(stmt.Ceremony)
 	if err != nil && err.Code == WrongState && stmt.Outcome == OutcomeSuccess {
 		// WrongState means that the ceremony exists, but is closed.
-		if closed, _ := t.Ceremony(stmt.Ceremony); closed.Kind == CeremonyKeyExport && closed.Outcome == OutcomeSuccess {
+		closed, _ := t.Ceremony(stmt.Ceremony)
+		if closed.Kind == CeremonyKeyExport && closed.Outcome == OutcomeSuccess {
 			return closed, nil
 		}
 	}
@@ -100,10 +101,13 @@ func (t *txn) requireClosableCeremony(stmt *CloseStatement) (*Ceremony, *Error) 
 // for any other ceremony, and if no device has reported.
 //
 // The check value of a newly generated DKEK is fixed by the first report. If the ceremony then
-// fails, either the first reporter or the member that gave up may have lied, so the text names both.
+// fails, the first reporter or the member that gave up may have lied, so the text names both.
 func (t *txn) kcvFailureDetail(c *Ceremony, gaveUp *Member) string {
 	sharing, err := t.sharingDealtBy(c)
-	if err != nil || c.Kind != CeremonyCreate && !sharing.Plan.IsRekey() || len(c.Reports) == 0 {
+	if err != nil || len(c.Reports) == 0 {
+		return ""
+	}
+	if c.Kind != CeremonyCreate && !sharing.Plan.IsRekey() {
 		return ""
 	}
 	return fmt.Sprintf(" (given up by %s; check value %v %s)", gaveUp.Name, sharing.KCV, t.describeKCVSource(sharing))
@@ -151,15 +155,18 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 // would lose it in a restart: the recipients, which have a decryption key, and in a create, reshare
 // or escrow the nodes in c.Holders, which deal shares or write files.
 func (c *Ceremony) MayGiveUp(id dkek.NodeID) bool {
-	holdersMayGiveUp := c.Kind.spec().holdersMayGiveUp
-	return id == c.Opener || slices.Contains(c.Recipients, id) || holdersMayGiveUp && slices.Contains(c.Holders, id)
+	if id == c.Opener || slices.Contains(c.Recipients, id) {
+		return true
+	}
+	return c.Kind.spec().holdersMayGiveUp && slices.Contains(c.Holders, id)
 }
 
 // checkUnprovenOutcome checks that c is a reshare that has gone as far as it can without proving
 // its sharing: the sharing is staged, at least one holder has no device in which to prove it, and
 // all other holders have reported.
 func (t *txn) checkUnprovenOutcome(c *Ceremony) *Error {
-	if sharing, err := t.sharingDealtBy(c); err != nil || c.Kind != CeremonyReshare || sharing.Status != SharingStaged {
+	sharing, err := t.sharingDealtBy(c)
+	if err != nil || c.Kind != CeremonyReshare || sharing.Status != SharingStaged {
 		return refuse(WrongState, "ceremony %v has no staged reshare", c.ID)
 	}
 	req, err := parseCeremonyRequest(c.Open)
@@ -167,7 +174,8 @@ func (t *txn) checkUnprovenOutcome(c *Ceremony) *Error {
 		return err
 	}
 
-	reporters, deviceMissing := c.reporters(), false
+	reporters := c.reporters()
+	deviceMissing := false
 	for _, id := range c.Recipients {
 		recipient, err := req.Recipient(id)
 		if err != nil {
@@ -243,7 +251,8 @@ func (*txn) rejectExplicitSuccess(c *Ceremony) *Error {
 // the outcome is allowed.
 func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, extraAttrs ...auditAttrs) {
 	closed := *c
-	closed.Outcome, closed.Detail, closed.Closed, closed.ClosedAt = outcome, sanitiseText(detail), t.logIndex, t.now
+	closed.Outcome, closed.Detail = outcome, sanitiseText(detail)
+	closed.Closed, closed.ClosedAt = t.logIndex, t.now
 	t.putRow(&closed)
 	t.auditCeremony("ceremony close", c, string(outcome)+" "+detail,
 		slices.Concat(extraAttrs...).
@@ -257,21 +266,54 @@ func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, extraAt
 	if err != nil {
 		return // c involves no sharing, or the sharing has been evicted
 	}
-	deals := c.Kind.dealsSharing()
-	switch {
-	case deals && sharing.Status == SharingProven:
-		// A drill has already made the sharing current.
-	case outcome == OutcomeSuccess && (deals || sharing.Status == SharingStaged && sharing.hasProvingReports() && sharing.allHoldersReported() &&
-		t.checkRekeyActivation(sharing) == nil):
-		t.activateSharing(sharing)
-	case deals && outcome == OutcomeUnproven, deals && outcome == OutcomeExpired && c.Kind == CeremonyReshare && sharing.Status == SharingStaged:
-		// The sharing stays staged, so that a drill can prove it.
-	case deals:
-		t.dropSharing(sharing)
-	}
-	if closed.endedUnsuccessfully() && len(c.Releases) > 0 && c.Kind != CeremonyCreate && !(deals && sharing.Plan.IsRekey()) && sharing.Status != SharingFormer {
+	t.settleSharing(&closed, sharing)
+	if closed.makesReshareDue(sharing) {
 		t.updateCluster(func(cluster *Cluster) { cluster.ReshareDue = closed.reshareDueReason() })
 	}
+}
+
+// settleSharing activates or drops a sharing if the outcome of c calls for it. c has just been
+// closed, and either dealt the sharing or took shares from it.
+func (t *txn) settleSharing(c *Ceremony, sharing *SharingRow) {
+	if !c.Kind.dealsSharing() {
+		// A drill may have supplied the last report that a staged sharing was missing.
+		if c.Outcome == OutcomeSuccess && t.canActivateSharing(sharing) {
+			t.activateSharing(sharing)
+		}
+		return
+	}
+
+	isStagedReshare := c.Kind == CeremonyReshare && sharing.Status == SharingStaged
+	switch {
+	case sharing.Status == SharingProven:
+		// A drill has already made the sharing current.
+	case c.Outcome == OutcomeSuccess:
+		t.activateSharing(sharing)
+	case c.Outcome == OutcomeUnproven, c.Outcome == OutcomeExpired && isStagedReshare:
+		// The sharing stays staged, so that a drill can prove it.
+	default:
+		t.dropSharing(sharing)
+	}
+}
+
+// canActivateSharing reports whether s is staged and meets all conditions for becoming current.
+func (t *txn) canActivateSharing(s *SharingRow) bool {
+	if s.Status != SharingStaged {
+		return false
+	}
+	return s.hasProvingReports() && s.allHoldersReported() && t.checkRekeyActivation(s) == nil
+}
+
+// makesReshareDue reports whether the closed ceremony c leaves released shares unaccounted for, so
+// that the operators should replace them. c either dealt the sharing or took shares from it.
+func (c *Ceremony) makesReshareDue(sharing *SharingRow) bool {
+	if !c.endedUnsuccessfully() || len(c.Releases) == 0 {
+		return false
+	}
+	// A reshare would not affect the shares of a DKEK that c itself was to introduce, or those of
+	// the former DKEK.
+	dealsNewDKEK := c.Kind == CeremonyCreate || (c.Kind.dealsSharing() && sharing.Plan.IsRekey())
+	return !dealsNewDKEK && sharing.Status != SharingFormer
 }
 
 // endedUnsuccessfully reports whether c was closed with an outcome other than success or unproven.
@@ -296,12 +338,15 @@ func (t *txn) findReshareDueReason(current *SharingRow) string {
 		return ""
 	}
 	for c := range t.Ceremonies() {
-		if sharing, err := t.subjectSharing(c); err != nil || sharing.Hash != current.Hash || !c.endedUnsuccessfully() {
+		sharing, err := t.subjectSharing(c)
+		if err != nil || sharing.Hash != current.Hash || !c.endedUnsuccessfully() {
 			continue
 		}
 		reporters := c.reporters()
-		if slices.ContainsFunc(c.Releases, func(r ReleaseRecord) bool { return r.Purpose == ReleaseGather && !reporters[r.Recipient] }) {
-			return c.reshareDueReason()
+		for _, release := range c.Releases {
+			if release.Purpose == ReleaseGather && !reporters[release.Recipient] {
+				return c.reshareDueReason()
+			}
 		}
 	}
 	return ""
@@ -322,7 +367,8 @@ func (t *txn) closeSupersededCeremonies(current *SharingRow) {
 		}
 		// A ceremony that is already complete needs no more shares, and can be closed normally.
 		source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
-		if ok && (source.Status == SharingSuperseded || source.Status == SharingFormer) && t.checkSuccessOutcome(c) == nil {
+		wasCurrent := ok && (source.Status == SharingSuperseded || source.Status == SharingFormer)
+		if wasCurrent && t.checkSuccessOutcome(c) == nil {
 			continue
 		}
 		t.closeCeremony(c, OutcomeVoid,

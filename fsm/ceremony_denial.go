@@ -41,8 +41,8 @@ func (s OperatorSet) findByPurpose(purpose string) (Operator, bool) {
 // operator or, in a ceremony about a key, a client that the key's approval rule names.
 //
 // A single denial normally closes the ceremony. Since command version 7 there are two exceptions,
-// so that nobody can veto their own removal. These ceremonies stay open as long as those who have
-// not denied them are enough to approve them:
+// so that people cannot veto their own removal if enough others want it. These ceremonies stay open
+// as long as those who have not denied them are enough to approve them:
 //
 //   - an operator change that removes any operator's key;
 //   - a change of an approval rule that drops the signer as an approver, but retains a rule.
@@ -118,10 +118,14 @@ func (t *txn) staysOpenAfterDenial(c *Ceremony, denier Operator) bool {
 		return false
 	}
 	req, err := parseCeremonyRequest(c.Open)
-	set := t.cluster().Operators
-	if err != nil || t.requestingOperatorName(req) == denier.Name && denier.keyIsIn(set.Operators) {
+	if err != nil {
 		return false
 	}
+	set := t.cluster().Operators
+	if t.requestingOperatorName(req) == denier.Name && denier.keyIsIn(set.Operators) {
+		return false // the requester withdraws the request
+	}
+
 	rule := t.RuleOf(req)
 	signers := set.Operators
 	if rule.RequiresApproval() {
@@ -153,7 +157,10 @@ func (t *txn) removesOperator(req *CeremonyRequest, _ Operator) bool {
 // every approver, so none of them could veto it.
 func (t *txn) removesApprover(req *CeremonyRequest, denier Operator) bool {
 	current := t.RuleOf(req)
-	return current.RequiresApproval() && req.Change.Rule.Approvals > 0 && denier.keyIsIn(current.Rule.Named()) && !denier.keyIsIn(req.Change.Rule.Named())
+	if !current.RequiresApproval() || req.Change.Rule.Approvals <= 0 {
+		return false
+	}
+	return denier.keyIsIn(current.Rule.Named()) && !denier.keyIsIn(req.Change.Rule.Named())
 }
 
 // keyIsIn reports whether list contains an operator with the same key as o, under any name.

@@ -107,7 +107,7 @@ func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
 			c.Holders = append(c.Holders, person.Writer)
 		}
 	}
-	slices.SortFunc(c.Holders, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
+	slices.SortFunc(c.Holders, compareNodeIDs)
 
 	for _, other := range t.listOpenCeremonies() {
 		if other.Kind == CeremonyEscrow {

@@ -17,12 +17,12 @@ import (
 
 // apply opens the ceremony. The result's Number is the epoch of the sharing that the ceremony deals
 // or, if it deals none, the epoch of its source.
-func (cmd *CeremonyOpen) apply(t *txn) (Value, *Error) {
-	req, err := parseCeremonyRequestAt(t.clusterVersion(), cmd.Open)
+func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
+	req, err := parseCeremonyRequestAt(t.clusterVersion(), b.Open)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.checkCeremonyRequest(req, cmd); err != nil {
+	if err := t.checkCeremonyRequest(req, b); err != nil {
 		return Value{}, err
 	}
 	recipients, err := req.verifyRecipients()
@@ -33,9 +33,9 @@ func (cmd *CeremonyOpen) apply(t *txn) (Value, *Error) {
 	c := &Ceremony{
 		ID:        req.Ceremony,
 		Kind:      req.Kind,
-		Open:      cmd.Open,
-		Hash:      HashCeremonyRequest(cmd.Open),
-		Signature: cmd.Signature,
+		Open:      b.Open,
+		Hash:      HashCeremonyRequest(b.Open),
+		Signature: b.Signature,
 		Opener:    req.Opener.Node,
 		Opened:    t.logIndex,
 		Time:      t.now,
@@ -192,15 +192,15 @@ func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 		return err
 	}
 
-	successor := parentReq.Successor
+	parentFailed := parent.Outcome != OutcomeOpen && parent.Outcome != OutcomeSuccess
 	switch {
-	case parent.Approved == 0 || parent.Outcome != OutcomeOpen && parent.Outcome != OutcomeSuccess:
+	case parent.Approved == 0 || parentFailed:
 		return refuse(NotAllowed, "the cited provision was not approved, or failed")
 	case parentReq.Govern != req.Govern || parentReq.Incarnation != req.Incarnation:
 		return refuse(NotAllowed, "the cited provision was approved by other operators or before a recovery")
 	case t.now > parent.Expires || req.Expires > parent.Expires:
 		return refuse(Expired, "a cited provision covers its successor until its own expiry")
-	case successor == nil || !slices.Equal(successor.Holders, req.Plan.Holders) || successor.Threshold != req.Plan.Threshold || req.Source != parentReq.Source:
+	case !parentReq.announcesSuccessor(req):
 		return refuse(NotAllowed, "the cited provision does not name this successor")
 	}
 
@@ -213,6 +213,14 @@ func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 	return nil
 }
 
+// announcesSuccessor reports whether the provision r names a successor that matches reshare.
+func (r *CeremonyRequest) announcesSuccessor(reshare *CeremonyRequest) bool {
+	if r.Successor == nil || r.Source != reshare.Source {
+		return false
+	}
+	return slices.Equal(r.Successor.Holders, reshare.Plan.Holders) && r.Successor.Threshold == reshare.Plan.Threshold
+}
+
 // hasSuccessor reports whether a reshare has already inherited the approval of the provision.
 func (t *txn) hasSuccessor(provision CeremonyID) bool { return t.Successor(provision) != nil }
 
@@ -223,7 +231,8 @@ func (v *View) Successor(provision CeremonyID) *Ceremony {
 		if !c.Cited {
 			continue
 		}
-		if req, err := parseCeremonyRequest(c.Open); err == nil && req.Cites != nil && req.Cites.Ceremony == provision {
+		req, err := parseCeremonyRequest(c.Open)
+		if err == nil && req.Cites != nil && req.Cites.Ceremony == provision {
 			return c
 		}
 	}
@@ -235,12 +244,16 @@ func (v *View) Successor(provision CeremonyID) *Ceremony {
 // rotate its key in the meantime.
 func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
 	// Before parentMustSucceedSince, a provision that is still open is ignored.
-	eligible := c.Outcome == OutcomeSuccess || c.Outcome == OutcomeOpen && t.clusterVersion() >= parentMustSucceedSince
+	eligible := c.Outcome == OutcomeSuccess ||
+		(c.Outcome == OutcomeOpen && t.clusterVersion() >= parentMustSucceedSince)
 	if c.Kind != CeremonyProvision || !eligible || t.now > c.Expires {
 		return false
 	}
 	req, err := parseCeremonyRequest(c.Open)
-	if err != nil || req.Successor == nil || !slices.ContainsFunc(req.Successor.Holders, func(h dkek.Holder) bool { return h.Node == id }) {
+	if err != nil || req.Successor == nil {
+		return false
+	}
+	if !slices.ContainsFunc(req.Successor.Holders, func(h dkek.Holder) bool { return h.Node == id }) {
 		return false
 	}
 	current, ok := t.ProvenSharing()
@@ -258,7 +271,8 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 	// Opening a ceremony needs no approval. If a plan could skip numbers, a single request could
 	// exhaust them.
 	isNextAttempt := plan.Epoch == cluster.Epoch && plan.Attempt == cluster.Attempt+1
-	if isNextEpoch := plan.Epoch == cluster.Epoch+1 && plan.Attempt == 1; !isNextAttempt && !isNextEpoch {
+	isNextEpoch := plan.Epoch == cluster.Epoch+1 && plan.Attempt == 1
+	if !isNextAttempt && !isNextEpoch {
 		return refuse(Conflict,
 			"epoch %d attempt %d: the highest so far is %d.%d, and the next attempt or epoch follows it",
 			plan.Epoch, plan.Attempt, cluster.Epoch, cluster.Attempt)
@@ -287,7 +301,7 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 			participants = append(participants, dealer.Node)
 		}
 	}
-	slices.SortFunc(participants, func(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) })
+	slices.SortFunc(participants, compareNodeIDs)
 	c.Holders = participants
 
 	t.putRow(&SharingRow{Plan: *plan, Ceremony: req.Ceremony, Status: SharingDealing})
@@ -297,17 +311,12 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 
 // prepareProvisionOrDrill checks a request that sends shares to a single recipient, and sets
 // c.Holders to the holders of its source. It also serves key imports that need shares.
-//
-// The source is normally the current sharing. A drill may instead use a staged sharing, in order to
-// prove it. After a rekey, a provision without a successor may use the sharing of the former DKEK
-// until the keys have been rewrapped under the new one.
 func (t *txn) prepareProvisionOrDrill(req *CeremonyRequest, c *Ceremony) *Error {
 	source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
-	if !ok || source.Ref() != req.Source && (source.Status != SharingStaged || source.Hash != req.Source.Hash) {
+	if !ok || !source.matchesSourceRef(req.Source) {
 		return refuse(Conflict, "the Open's source is not a sharing of this cluster")
 	}
-	provisionsFormer := source.Status == SharingFormer && t.RewrapDue() && req.Kind == CeremonyProvision && req.Successor == nil
-	if source.Status != SharingProven && (source.Status != SharingStaged || req.Kind != CeremonyDrill) && !provisionsFormer {
+	if !t.mayGatherFrom(source, req) {
 		return refuse(Conflict, "sharing %d.%d is %s", req.Source.Epoch, req.Source.Attempt, source.Status)
 	}
 	for _, other := range t.listOpenCeremonies() {
@@ -325,11 +334,34 @@ func (t *txn) prepareProvisionOrDrill(req *CeremonyRequest, c *Ceremony) *Error 
 	return nil
 }
 
+// matchesSourceRef reports whether ref identifies s. The check value of a staged sharing is not
+// compared, because it may be unknown until the first device reports it.
+func (s *SharingRow) matchesSourceRef(ref SharingRef) bool {
+	return s.Ref() == ref || (s.Status == SharingStaged && s.Hash == ref.Hash)
+}
+
+// mayGatherFrom reports whether the single recipient of req may receive shares of source.
+func (t *txn) mayGatherFrom(source *SharingRow, req *CeremonyRequest) bool {
+	switch source.Status {
+	case SharingProven:
+		return true
+	case SharingStaged:
+		// The sharing is not current yet, but a drill can prove it.
+		return req.Kind == CeremonyDrill
+	case SharingFormer:
+		// After a rekey, a device may need the former DKEK until the keys have been rewrapped.
+		return t.RewrapDue() && req.Kind == CeremonyProvision && req.Successor == nil
+	}
+	return false
+}
+
 // checkSuccessor checks the holders and the threshold of the reshare that a provision announces.
 // source is the sharing that the reshare will replace.
 func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 	n := len(successor.Holders)
-	if n == 0 || n > dkek.MaxHolders || successor.Threshold > n || successor.Threshold < t.cluster().Policy.LeastThreshold(n) {
+	sizeOK := n > 0 && n <= dkek.MaxHolders
+	thresholdOK := successor.Threshold >= t.cluster().Policy.LeastThreshold(n) && successor.Threshold <= n
+	if !sizeOK || !thresholdOK {
 		return refuse(BadRequest, "successor: threshold %d of %d holders", successor.Threshold, n)
 	}
 	for i, holder := range successor.Holders {
@@ -382,13 +414,22 @@ func (t *txn) checkOperatorChangeRequest(req *CeremonyRequest, _ *Ceremony) *Err
 	}
 
 	for _, other := range t.listOpenCeremonies() {
-		if other.Kind != CeremonyOperatorChange {
-			continue
-		}
-		// Each operator may have one change open. The first one to be approved voids the others.
-		if otherReq, err := parseCeremonyRequest(other.Open); err != nil || t.clusterVersion() < vetoOverrideSince || t.requestingOperatorName(otherReq) == t.requestingOperatorName(req) {
+		if other.Kind == CeremonyOperatorChange && t.blocksOperatorChange(other, req) {
 			return ceremonyInProgressError(other, "the operators are changed")
 		}
 	}
 	return nil
+}
+
+// blocksOperatorChange reports whether the open operator change other prevents req from being opened.
+//
+// Since [vetoOverrideSince], each operator may have one change open, and all other callers together
+// may have one. The first change to be approved voids the rest. In earlier command versions, only
+// one change may be open at all.
+func (t *txn) blocksOperatorChange(other *Ceremony, req *CeremonyRequest) bool {
+	otherReq, err := parseCeremonyRequest(other.Open)
+	if err != nil || t.clusterVersion() < vetoOverrideSince {
+		return true
+	}
+	return t.requestingOperatorName(otherReq) == t.requestingOperatorName(req)
 }

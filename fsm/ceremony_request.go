@@ -143,44 +143,138 @@ var kindSpecificFields = []struct {
 	// validate, if not nil, is a further check. It runs even if the field is not set.
 	validate func(*CeremonyRequest) *Error
 }{
-	{fieldPlan, 1, func(r *CeremonyRequest) bool { return r.Plan != nil }, noKeyName, noRequester,
-		"a plan belongs to create and reshare, and only there", nil},
-	{fieldSuccessor, 1, func(r *CeremonyRequest) bool { return r.Successor != nil }, noKeyName, noRequester,
-		"only a provision names a successor", nil},
-	{fieldCites, 1, func(r *CeremonyRequest) bool { return r.Cites != nil }, noKeyName, noRequester,
-		"only a reshare cites a provision", nil},
-	{fieldProposal, 1, func(r *CeremonyRequest) bool { return r.Proposal != nil }, noKeyName, noRequester,
-		"a proposal belongs to govern, and only there", nil},
-	{fieldSample, 1, func(r *CeremonyRequest) bool { return r.Sample != 0 }, noKeyName, noRequester,
-		msgInvalidSample, (*CeremonyRequest).validateSample},
-	{fieldQuorum, 2, func(r *CeremonyRequest) bool { return len(r.Quorum) > 0 }, noKeyName, noRequester,
-		"a quorum belongs to export, and only there", (*CeremonyRequest).validateNoFileRecipients},
-	{fieldEscrow, 2, func(r *CeremonyRequest) bool { return r.Escrow != nil }, noKeyName, noRequester,
-		"people belong to escrow, and only there", nil},
-	{fieldKeyExport, 2, func(r *CeremonyRequest) bool { return r.Export != nil },
-		func(r *CeremonyRequest) string { return r.Export.Name }, func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Export.To },
-		"a key belongs to its export, and only there", nil},
-	{fieldKeyImport, PrivateImportSince, func(r *CeremonyRequest) bool { return r.Import != nil },
-		func(r *CeremonyRequest) string { return r.Import.Name }, func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Import.By },
-		"keys from outside belong to their import, and only there", nil},
-	{fieldKeyUse, rulesSince, func(r *CeremonyRequest) bool { return r.Use != nil },
-		func(r *CeremonyRequest) string { return r.Use.Name }, func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Use.By },
-		"a use belongs to key use and a rule to key rule, and only there", nil},
-	{fieldRuleChange, rulesSince, func(r *CeremonyRequest) bool { return r.Change != nil },
-		func(r *CeremonyRequest) string { return r.Change.Name }, noRequester,
-		"a use belongs to key use and a rule to key rule, and only there", nil},
-	{fieldRewrap, RekeySince, func(r *CeremonyRequest) bool { return r.Rewrap != nil }, noKeyName, noRequester,
-		msgInvalidRewrap, (*CeremonyRequest).validateRewrapRecipients},
-	{fieldPermit, dualControlSince, func(r *CeremonyRequest) bool { return r.Permit != nil },
-		noKeyName, func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Permit.By },
-		"a permit belongs to change, and only there", nil},
-	{fieldKeyPolicy, KeyPolicyChangeSince, func(r *CeremonyRequest) bool { return r.KeyPolicy != nil },
-		func(r *CeremonyRequest) string { return r.KeyPolicy.Name }, noRequester,
-		"a key's clients and copies belong to key policy, and only there", nil},
-	{fieldAcceptOutage, RequestFlagsSince, func(r *CeremonyRequest) bool { return r.AcceptOutage }, noKeyName, noRequester,
-		msgInvalidOutage, (*CeremonyRequest).validateAcceptOutage},
-	{fieldAllowCollection, RequestFlagsSince, func(r *CeremonyRequest) bool { return r.AllowCollection }, noKeyName, noRequester,
-		"only an escrow has files to collect", nil},
+	{
+		field:      fieldPlan,
+		minVersion: 1,
+		isSet:      func(r *CeremonyRequest) bool { return r.Plan != nil },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    "a plan belongs to create and reshare, and only there",
+	},
+	{
+		field:      fieldSuccessor,
+		minVersion: 1,
+		isSet:      func(r *CeremonyRequest) bool { return r.Successor != nil },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    "only a provision names a successor",
+	},
+	{
+		field:      fieldCites,
+		minVersion: 1,
+		isSet:      func(r *CeremonyRequest) bool { return r.Cites != nil },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    "only a reshare cites a provision",
+	},
+	{
+		field:      fieldProposal,
+		minVersion: 1,
+		isSet:      func(r *CeremonyRequest) bool { return r.Proposal != nil },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    "a proposal belongs to govern, and only there",
+	},
+	{
+		field:      fieldSample,
+		minVersion: 1,
+		isSet:      func(r *CeremonyRequest) bool { return r.Sample != 0 },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    msgInvalidSample,
+		validate:   (*CeremonyRequest).validateSample,
+	},
+	{
+		field:      fieldQuorum,
+		minVersion: 2,
+		isSet:      func(r *CeremonyRequest) bool { return len(r.Quorum) > 0 },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    "a quorum belongs to export, and only there",
+		validate:   (*CeremonyRequest).validateNoFileRecipients,
+	},
+	{
+		field:      fieldEscrow,
+		minVersion: 2,
+		isSet:      func(r *CeremonyRequest) bool { return r.Escrow != nil },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    "people belong to escrow, and only there",
+	},
+	{
+		field:      fieldKeyExport,
+		minVersion: 2,
+		isSet:      func(r *CeremonyRequest) bool { return r.Export != nil },
+		keyName:    func(r *CeremonyRequest) string { return r.Export.Name },
+		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Export.To },
+		message:    "a key belongs to its export, and only there",
+	},
+	{
+		field:      fieldKeyImport,
+		minVersion: PrivateImportSince,
+		isSet:      func(r *CeremonyRequest) bool { return r.Import != nil },
+		keyName:    func(r *CeremonyRequest) string { return r.Import.Name },
+		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Import.By },
+		message:    "keys from outside belong to their import, and only there",
+	},
+	{
+		field:      fieldKeyUse,
+		minVersion: rulesSince,
+		isSet:      func(r *CeremonyRequest) bool { return r.Use != nil },
+		keyName:    func(r *CeremonyRequest) string { return r.Use.Name },
+		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Use.By },
+		message:    "a use belongs to key use and a rule to key rule, and only there",
+	},
+	{
+		field:      fieldRuleChange,
+		minVersion: rulesSince,
+		isSet:      func(r *CeremonyRequest) bool { return r.Change != nil },
+		keyName:    func(r *CeremonyRequest) string { return r.Change.Name },
+		requester:  noRequester,
+		message:    "a use belongs to key use and a rule to key rule, and only there",
+	},
+	{
+		field:      fieldRewrap,
+		minVersion: RekeySince,
+		isSet:      func(r *CeremonyRequest) bool { return r.Rewrap != nil },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    msgInvalidRewrap,
+		validate:   (*CeremonyRequest).validateRewrapRecipients,
+	},
+	{
+		field:      fieldPermit,
+		minVersion: dualControlSince,
+		isSet:      func(r *CeremonyRequest) bool { return r.Permit != nil },
+		keyName:    noKeyName,
+		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Permit.By },
+		message:    "a permit belongs to change, and only there",
+	},
+	{
+		field:      fieldKeyPolicy,
+		minVersion: KeyPolicyChangeSince,
+		isSet:      func(r *CeremonyRequest) bool { return r.KeyPolicy != nil },
+		keyName:    func(r *CeremonyRequest) string { return r.KeyPolicy.Name },
+		requester:  noRequester,
+		message:    "a key's clients and copies belong to key policy, and only there",
+	},
+	{
+		field:      fieldAcceptOutage,
+		minVersion: RequestFlagsSince,
+		isSet:      func(r *CeremonyRequest) bool { return r.AcceptOutage },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    msgInvalidOutage,
+		validate:   (*CeremonyRequest).validateAcceptOutage,
+	},
+	{
+		field:      fieldAllowCollection,
+		minVersion: RequestFlagsSince,
+		isSet:      func(r *CeremonyRequest) bool { return r.AllowCollection },
+		keyName:    noKeyName,
+		requester:  noRequester,
+		message:    "only an escrow has files to collect",
+	},
 }
 
 func noKeyName(*CeremonyRequest) string              { return "" }
@@ -306,7 +400,8 @@ func parseCeremonyRequestAt(version uint64, encoded []byte) (*CeremonyRequest, *
 		return nil, refuse(BadRequest, "Open of %d bytes: %d at most", len(encoded), MaxCeremonyRequestBytes)
 	}
 	var req CeremonyRequest
-	if err := unmarshalCanonical(encoded, &req); err != nil || req.Format != CeremonyRequestFormat || req.minVersion() > version {
+	err := unmarshalCanonical(encoded, &req)
+	if err != nil || req.Format != CeremonyRequestFormat || req.minVersion() > version {
 		return nil, refuse(BadRequest,
 			"Open is malformed, of an unknown format, or of a later version than the cluster is at")
 	}
@@ -370,10 +465,12 @@ func (r *CeremonyRequest) verifyRecipient(signed Signed) (*RecipientStatement, *
 	}
 
 	epoch, attempt := r.epochAndAttempt()
+	sameCeremony := stmt.Cluster == r.Cluster && stmt.Incarnation == r.Incarnation && stmt.Ceremony == r.Ceremony
+	sameSharing := stmt.Epoch == epoch && stmt.Attempt == attempt
 	switch {
 	case stmt.Node.Fingerprint != FingerprintOf(stmt.Public):
 		return nil, refuse(NotAllowed, "recipient %v: key and fingerprint differ", stmt.Node.Node)
-	case stmt.Cluster != r.Cluster || stmt.Incarnation != r.Incarnation || stmt.Ceremony != r.Ceremony || stmt.Epoch != epoch || stmt.Attempt != attempt:
+	case !sameCeremony || !sameSharing:
 		return nil, refuse(NotAllowed,
 			"recipient %v: entry was signed for another cluster, ceremony or attempt", stmt.Node.Node)
 	case stmt.Key.Suite.Validate() != nil || len(stmt.Key.Bytes) != hpkeKeySize(stmt.Key.Suite):

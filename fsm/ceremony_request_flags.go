@@ -19,7 +19,7 @@ func (r *CeremonyRequest) AcceptsOutage() bool { return r.AcceptOutage || marker
 // files through a node's API, instead of collecting them from the nodes' hosts. That is also allowed
 // if the Reason marks the escrow as a step of an operators' plan.
 func (r *CeremonyRequest) AllowsCollection() bool {
-	return r.AllowCollection || r.Kind == CeremonyEscrow && marker.HasStep(r.Reason)
+	return r.AllowCollection || (r.Kind == CeremonyEscrow && marker.HasStep(r.Reason))
 }
 
 const msgInvalidOutage = "only a provision and the deal of a new DKEK accept an outage"

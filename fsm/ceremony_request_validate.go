@@ -25,8 +25,11 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 		return err
 	}
 
+	// Only a ceremony about a key may refer to an approval rule, and a key operation must do so.
+	ruleUnexpected := r.Rule != nil && r.KeyName() == ""
+	ruleMissing := r.Use != nil && r.Rule == nil
 	switch {
-	case r.Rule != nil && r.KeyName() == "", r.Use != nil && r.Rule == nil:
+	case ruleUnexpected || ruleMissing:
 		return refuse(BadRequest, "a ceremony about a key names its rule, and no other ceremony does")
 	case spec.shareFlow == flowNone && (len(r.Recipients) > 0 || r.Source != (SharingRef{})):
 		return refuse(BadRequest, "a ceremony of kind %s moves no shares", r.Kind)
@@ -44,7 +47,8 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 // and none that spec does not allow. It also runs each field's own check.
 func (r *CeremonyRequest) validateFields(spec *ceremonyKindSpec) *Error {
 	for _, f := range kindSpecificFields {
-		required, optional := spec.requiredFields&f.field != 0, spec.optionalFields&f.field != 0
+		required := spec.requiredFields&f.field != 0
+		optional := spec.optionalFields&f.field != 0
 		if !optional && f.isSet(r) != required {
 			return refuse(BadRequest, "%s", f.message)
 		}
@@ -87,6 +91,9 @@ func (r *CeremonyRequest) validateRewrapRecipients() *Error {
 	return nil
 }
 
+// shareFilesSince is the first command version in which a request can have Files.
+const shareFilesSince = 2
+
 // minVersion returns the lowest command version that supports all the features that r uses.
 func (r *CeremonyRequest) minVersion() uint64 {
 	version := r.Kind.spec().minVersion
@@ -100,20 +107,26 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	for _, f := range kindSpecificFields {
 		require(f.minVersion, f.isSet(r))
 	}
-	require(2, len(r.Files) > 0)
+	require(shareFilesSince, len(r.Files) > 0)
 	require(rulesSince, r.Rule != nil)
-	require(dualControlSince, r.Proposal != nil && (r.Proposal.Policy.DualControl || r.Proposal.EndsDualControl))
-	require(rebuildSince, r.Proposal != nil && (r.Proposal.Policy.Rebuilding || r.Proposal.EndsRebuild))
-	require(RequireAuditSince, r.Proposal.hasRequireAuditField())
 	require(ApproversSince, r.Change != nil && r.Change.Rule.minVersion() == ApproversSince)
-	require(RekeySince, r.Plan != nil && r.Plan.Former != nil || r.Escrow != nil && r.Escrow.Plan.Former != nil)
+	require(RekeySince, r.Plan != nil && r.Plan.Former != nil)
+	require(RekeySince, r.Escrow != nil && r.Escrow.Plan.Former != nil)
 	require(RekeySince, r.Retire != dkek.KCV{})
 	require(VersionRangesSince, r.Use != nil && r.Use.Ranges != "")
-	require(VersionRangesSince, r.Permit != nil && r.Permit.Delete != nil && r.Permit.Delete.Ranges != "")
-	require(AcceptLossSince, r.Permit != nil && r.Permit.Remove != nil)
-	require(ClientAuthSince, r.Permit != nil && (r.Permit.Client.hasAuthOrExpiry() || r.Permit.Before.hasAuthOrExpiry()))
-	require(LoginOptionsSince, r.Permit != nil && (r.Permit.Client.hasLoginOptions() || r.Permit.Before.hasLoginOptions()))
 	require(WorkloadsSince, !r.workload().IsZero())
+
+	if proposal := r.Proposal; proposal != nil {
+		require(dualControlSince, proposal.Policy.DualControl || proposal.EndsDualControl)
+		require(rebuildSince, proposal.Policy.Rebuilding || proposal.EndsRebuild)
+		require(RequireAuditSince, proposal.hasRequireAuditField())
+	}
+	if permit := r.Permit; permit != nil {
+		require(VersionRangesSince, permit.Delete != nil && permit.Delete.Ranges != "")
+		require(AcceptLossSince, permit.Remove != nil)
+		require(ClientAuthSince, permit.Client.hasAuthOrExpiry() || permit.Before.hasAuthOrExpiry())
+		require(LoginOptionsSince, permit.Client.hasLoginOptions() || permit.Before.hasLoginOptions())
+	}
 	return version
 }
 
@@ -133,10 +146,15 @@ func (r *CeremonyRequest) validateSharing(uint64) *Error {
 // the operators approve where the DKEK comes from.
 func (r *CeremonyRequest) validateShareFiles() *Error {
 	isFirstSharing := r.Plan.Previous == dkek.Hash{}
+	importsDKEK := isFirstSharing && r.Plan.Origin == dkek.Imported
+	if len(r.Files) == 0 && !importsDKEK {
+		return nil // no share files are involved
+	}
+
+	// A create deals the first sharing of its DKEK, and a reshare from files deals a later one.
+	planMatchesKind := isFirstSharing == (r.Kind == CeremonyCreate)
 	switch {
-	case len(r.Files) == 0 && (!isFirstSharing || r.Plan.Origin != dkek.Imported):
-		return nil
-	case isFirstSharing != (r.Kind == CeremonyCreate) || r.Plan.Origin == dkek.Dealt:
+	case !planMatchesKind || r.Plan.Origin == dkek.Dealt: // Dealt means generated at random
 		return refuse(BadRequest, "share files belong to a create that imports, or a reshare from files")
 	case r.Cites != nil:
 		// The approvals of a parent provision do not cover the use of share files.

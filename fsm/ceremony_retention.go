@@ -153,11 +153,17 @@ func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 	needed := e.referenced[c.ID]
 	if sharing, err := e.t.subjectSharing(c); err == nil && sharing.isStagedOrProven() {
 		for node := range c.reporters() {
-			needed = needed || !e.seenReporters[sharingReporter{sharing.Hash, node}]
-			e.seenReporters[sharingReporter{sharing.Hash, node}] = true
+			reporter := sharingReporter{sharing.Hash, node}
+			if !e.seenReporters[reporter] {
+				e.seenReporters[reporter] = true
+				needed = true
+			}
 		}
-		// If the sharing becomes current, findReshareDueReason looks for such ceremonies.
-		needed = needed || sharing.Status == SharingStaged && c.endedUnsuccessfully() && len(c.Releases) > 0
+		// If the sharing becomes current, findReshareDueReason must be able to see that a ceremony
+		// released its shares and then failed.
+		if sharing.Status == SharingStaged && c.endedUnsuccessfully() && len(c.Releases) > 0 {
+			needed = true
+		}
 	}
 	if needed {
 		return true
@@ -174,7 +180,8 @@ func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 		return isMember
 	}
 	// The next reshare of the current sharing consults the failed ones to avoid their dealers.
-	return c.Kind == CeremonyReshare && c.Outcome == OutcomeFailed && len(c.Releases) > 0 && req.Source == e.t.cluster().Proven
+	isFailedReshare := c.Kind == CeremonyReshare && c.Outcome == OutcomeFailed
+	return isFailedReshare && len(c.Releases) > 0 && req.Source == e.t.cluster().Proven
 }
 
 // evictOldSharings removes superseded and dropped sharings, oldest first, until
@@ -188,10 +195,16 @@ func (t *txn) evictOldSharings() {
 		if s.Status != SharingSuperseded && s.Status != SharingDropped {
 			return false
 		}
-		return t.clusterVersion() < selectiveEvictionSince || !slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool {
-			_, isMember := t.Member(h.Node)
-			receivedShare := s.Status == SharingSuperseded || slices.Contains(s.Acked, h.Node)
-			return isMember && receivedShare && !slices.Contains(s.Erased, h.Node)
-		})
+		return t.clusterVersion() < selectiveEvictionSince || !t.awaitsShareErasure(s)
+	})
+}
+
+// awaitsShareErasure reports whether a member has yet to erase its share of the superseded or dropped
+// sharing s.
+func (t *txn) awaitsShareErasure(s *SharingRow) bool {
+	return slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool {
+		_, isMember := t.Member(h.Node)
+		receivedShare := s.Status == SharingSuperseded || slices.Contains(s.Acked, h.Node)
+		return isMember && receivedShare && !slices.Contains(s.Erased, h.Node)
 	})
 }

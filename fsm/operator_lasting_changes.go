@@ -29,10 +29,11 @@ type LastingChange struct {
 // The changes are found in the audit records of the state, so those older than the oldest retained
 // record are missed. Rotation schedules are an exception. They continue to act by themselves, and an
 // operator must not be able to hide one by flooding the audit log. Schedules without an audit record
-// are therefore yielded last, whoever set them.
+// are therefore yielded last, whoever set them, unless matches selects nobody at all.
 func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingChange] {
 	return func(yield func(LastingChange) bool) {
-		authors, effects := v.matchingAuthors(matches), effectsByAction()
+		authors := v.matchingAuthors(matches)
+		effects := effectsByAction()
 		if len(authors) == 0 {
 			return
 		}
@@ -44,20 +45,40 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 
 		for _, record := range slices.Backward(slices.Collect(v.Audit(0))) {
 			effect := effects[record.Action]
-			if effect == nil || effect.name == "" || settled[changeKey{effect, record.Target}] {
+			id := changeKey{effect, record.Target}
+			if effect == nil || effect.name == "" || settled[id] { // effects without a name are not listed
 				continue
 			}
+			if effect.newestOnly {
+				settled[id] = true // this record overrides the older ones, whoever caused it
+			}
 			author, ok := authors[record.requesterFingerprint()]
-			include := ok && (effect.stillApplies == nil || effect.stillApplies(v, record))
-			settled[changeKey{effect, record.Target}] = include || effect.newestOnly
-			if include && !yield(LastingChange{Effect: effect.name, Target: record.Target, Advice: effect.advice, Record: record, By: author}) {
+			if !ok {
+				continue
+			}
+			if effect.stillApplies != nil && !effect.stillApplies(v, record) {
+				continue
+			}
+			settled[id] = true
+			change := LastingChange{
+				Effect: effect.name,
+				Target: record.Target,
+				Advice: effect.advice,
+				Record: record,
+				By:     author,
+			}
+			if !yield(change) {
 				return
 			}
 		}
 
 		for schedule := range scanRows[*Schedule](v, TableSchedules, byPrimaryKey, "") {
 			key, ok := v.KeyByID(schedule.Key)
-			if ok && !settled[changeKey{effectKeySchedule, key.Name}] && !yield(LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Advice: effectKeySchedule.advice}) {
+			if !ok || settled[changeKey{effectKeySchedule, key.Name}] {
+				continue
+			}
+			change := LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Advice: effectKeySchedule.advice}
+			if !yield(change) {
 				return
 			}
 		}
@@ -80,7 +101,8 @@ func (v *View) matchingAuthors(matches func(*Attribution) bool) map[string]Autho
 	authors := map[string]Author{}
 	for record := range v.OperatorChanges(1) { // operator sets are numbered from 1
 		for _, operator := range record.Set.Operators {
-			if author := (Author{Fingerprint: operator.Fingerprint(), Name: operator.Name, Role: AuthorRoleOperator}); matches(&Attribution{By: author}) {
+			author := Author{Fingerprint: operator.Fingerprint(), Name: operator.Name, Role: AuthorRoleOperator}
+			if matches(&Attribution{By: author}) {
 				authors[author.Fingerprint.String()] = author
 			}
 		}

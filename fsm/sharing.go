@@ -59,7 +59,7 @@ type SharingRow struct {
 	// Erased lists the holders that have erased their shares.
 	Erased []dkek.NodeID `cbor:"11,keyasint,omitempty"`
 
-	// Proven is the log index at which the sharing became current, or 0 if it has not.
+	// Proven is the log index at which the sharing became current, or 0 if it never has.
 	Proven uint64 `cbor:"12,keyasint,omitempty"`
 }
 
@@ -129,7 +129,8 @@ func (cmd *DealingRecord) apply(t *txn) (Value, *Error) {
 		return Value{}, t.recordEscrowDealing(cmd.Signed, &stmt)
 	}
 
-	c, sharing, err := t.verifySharingStatement(cmd.Signed, DomainDealing, stmt.Cluster, stmt.Ceremony, stmt.Dealing.Dealer)
+	c, sharing, err := t.verifySharingStatement(
+		cmd.Signed, DomainDealing, stmt.Cluster, stmt.Ceremony, stmt.Dealing.Dealer)
 	if err != nil {
 		return Value{}, err
 	}

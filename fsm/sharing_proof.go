@@ -65,7 +65,9 @@ func (cmd *DeviceProof) apply(t *txn) (Value, *Error) {
 	t.putRow(&updatedCeremony)
 
 	// A staged sharing accumulates reports from the ceremony that dealt it and from later drills.
-	if sharing.Status == SharingStaged && !isDuplicateReport(sharing.Reports, &report) && !reportLimitReached(sharing.Reports, report.Node) {
+	if sharing.Status == SharingStaged &&
+		!isDuplicateReport(sharing.Reports, &report) &&
+		!reportLimitReached(sharing.Reports, report.Node) {
 		updatedSharing := *sharing
 		updatedSharing.KCV = report.KCV // a change only if the check value was still unknown
 		updatedSharing.Reports = append(slices.Clone(sharing.Reports), cmd.Signed)
@@ -84,7 +86,10 @@ func (cmd *DeviceProof) apply(t *txn) (Value, *Error) {
 func isDuplicateReport(recorded []Signed, report *ReportStatement) bool {
 	return slices.ContainsFunc(recorded, func(signed Signed) bool {
 		var other ReportStatement
-		return signed.decodeUnverified(&other) == nil && other.Node == report.Node && slices.Equal(other.Quorum, report.Quorum)
+		if signed.decodeUnverified(&other) != nil {
+			return false
+		}
+		return other.Node == report.Node && slices.Equal(other.Quorum, report.Quorum)
 	})
 }
 
@@ -201,7 +206,8 @@ func validateHolderQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 		return refuse(BadRequest, "quorum of %d holders: want %d", len(quorum), plan.Threshold)
 	}
 	for i, id := range quorum {
-		if plan.HolderIndex(id) < 0 || i > 0 && bytes.Compare(quorum[i-1][:], id[:]) >= 0 {
+		outOfOrder := i > 0 && bytes.Compare(quorum[i-1][:], id[:]) >= 0
+		if plan.HolderIndex(id) < 0 || outOfOrder {
 			return refuse(BadRequest, "quorum: want distinct holders, ascending")
 		}
 	}
@@ -268,9 +274,7 @@ func VerifyReports(sharing *dkek.Sharing, kcv dkek.KCV, reports []Signed, keysOf
 		if err := signed.decodeUnverified(&report); err != nil {
 			return err
 		}
-		if !slices.ContainsFunc(keysOf(report.Node), func(public []byte) bool {
-			return verifyMessage(public, DomainReport, signed.Statement, signed.Signature) == nil
-		}) {
+		if !signed.verifiesUnderAnyKey(DomainReport, keysOf(report.Node)) {
 			return refuse(NotAllowed,
 				"report by node %v: signature does not verify under a key of its own", report.Node)
 		}
@@ -280,7 +284,8 @@ func VerifyReports(sharing *dkek.Sharing, kcv dkek.KCV, reports []Signed, keysOf
 		if err := validateHolderQuorum(report.Quorum, &sharing.Plan); err != nil {
 			return err
 		}
-		quorums, reporters[report.Node] = append(quorums, report.Quorum), true
+		quorums = append(quorums, report.Quorum)
+		reporters[report.Node] = true
 	}
 
 	if !QuorumsProveSharing(&sharing.Plan, quorums) {
@@ -305,10 +310,10 @@ func VerifyAcks(sharing *dkek.Sharing, acks []Signed, keysOf func(dkek.NodeID) [
 		if err := signed.decodeUnverified(&ack); err != nil {
 			return err
 		}
-		acked[ack.Holder] = acked[ack.Holder] || ack.Cluster == sharing.Plan.Cluster && ack.SharingHash == hash &&
-			slices.ContainsFunc(keysOf(ack.Holder), func(public []byte) bool {
-				return verifyMessage(public, DomainAck, signed.Statement, signed.Signature) == nil
-			})
+		if acked[ack.Holder] || ack.Cluster != sharing.Plan.Cluster || ack.SharingHash != hash {
+			continue
+		}
+		acked[ack.Holder] = signed.verifiesUnderAnyKey(DomainAck, keysOf(ack.Holder))
 	}
 	for _, holder := range sharing.Plan.Holders {
 		if !acked[holder.Node] {
@@ -316,6 +321,13 @@ func VerifyAcks(sharing *dkek.Sharing, acks []Signed, keysOf func(dkek.NodeID) [
 		}
 	}
 	return nil
+}
+
+// verifiesUnderAnyKey reports whether the signature of s is valid for one of the public keys.
+func (s Signed) verifiesUnderAnyKey(domain Domain, publicKeys [][]byte) bool {
+	return slices.ContainsFunc(publicKeys, func(public []byte) bool {
+		return verifyMessage(public, domain, s.Statement, s.Signature) == nil
+	})
 }
 
 // hasProvingReports reports whether the quorums in s.Reports satisfy [QuorumsProveSharing].
@@ -333,22 +345,25 @@ func (s *SharingRow) hasProvingReports() bool {
 // allHoldersReported reports whether s.Reports contains a report by every holder. Without this
 // requirement, a single member could make a sharing current by fabricating all the reports.
 func (s *SharingRow) allHoldersReported() bool {
-	hasReported := func(h dkek.Holder) bool {
-		return slices.ContainsFunc(s.Reports, func(signed Signed) bool {
-			var report ReportStatement
-			return signed.decodeUnverified(&report) == nil && report.Node == h.Node
-		})
+	reporters := reportersOf(s.Reports)
+	for _, holder := range s.Plan.Holders {
+		if !reporters[holder.Node] {
+			return false
+		}
 	}
-	return !slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool { return !hasReported(h) })
+	return true
 }
 
 // HasReported reports whether c contains a report by the given node.
 func (c *Ceremony) HasReported(id dkek.NodeID) bool { return c.reporters()[id] }
 
 // reporters returns the set of nodes that have made a report in c.
-func (c *Ceremony) reporters() map[dkek.NodeID]bool {
+func (c *Ceremony) reporters() map[dkek.NodeID]bool { return reportersOf(c.Reports) }
+
+// reportersOf returns the set of nodes that made the reports. It does not verify the signatures.
+func reportersOf(reports []Signed) map[dkek.NodeID]bool {
 	nodes := make(map[dkek.NodeID]bool)
-	for _, signed := range c.Reports {
+	for _, signed := range reports {
 		var report ReportStatement
 		if signed.decodeUnverified(&report) == nil {
 			nodes[report.Node] = true

@@ -119,7 +119,7 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 		if req.Plan == nil || req.Plan.DealerIndex(release.Holder) < 0 {
 			return refuse(NotAllowed, "node %v is no dealer in ceremony %v", release.Holder, c.ID)
 		}
-		if current, ok := t.ProvenSharing(); ok != (req.Source != SharingRef{}) || ok && current.Ref() != req.Source {
+		if !t.isDealingSourceCurrent(req.Source) {
 			return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
 		}
 	case ReleaseGather:
@@ -138,4 +138,15 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 		return refuse(BadRequest, "unknown purpose %.40q", release.Purpose)
 	}
 	return nil
+}
+
+// isDealingSourceCurrent reports whether the source of a create or a reshare still matches the state.
+// The source of a reshare must be the current sharing. A create has a zero source, and requires that
+// no sharing is current.
+func (t *txn) isDealingSourceCurrent(source SharingRef) bool {
+	current, ok := t.ProvenSharing()
+	if source == (SharingRef{}) {
+		return !ok
+	}
+	return ok && current.Ref() == source
 }
