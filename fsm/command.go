@@ -2,16 +2,19 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/dkek"
 
-// CommandVersion is the newest command version that this build reads. Commands of a
-// later version may be written only after a [VersionRaise], for which every member
-// must be able to read it.
+// CommandVersion is the latest command version that this build supports.
+//
+// A cluster has its own command version, which determines the commands that its log may contain.
+// It can be lower than this constant, since a [VersionRaise] is accepted only when every member
+// supports the new version.
 const CommandVersion = 13
 
-// MaxAutoUpgradeVersion is the last command version to which a leader raises an upgraded cluster by itself. Operators
-// enable later ones, since programs of older releases cannot read the cluster's backups afterwards.
+// MaxAutoUpgradeVersion is the highest command version to which the leader raises a cluster
+// automatically after its members have been upgraded. Later versions must be enabled by an
+// operator, because older releases cannot read the cluster's backups afterwards.
 const MaxAutoUpgradeVersion = 10
 
-// CommandVersion returns the command version in force, or 0 if there is no cluster.
+// CommandVersion returns the cluster's current command version, or 0 if there is no cluster yet.
 func (v *View) CommandVersion() uint64 {
 	if cluster, ok := v.Cluster(); ok {
 		return cluster.Version
@@ -19,7 +22,8 @@ func (v *View) CommandVersion() uint64 {
 	return 0
 }
 
-// CommonVersion returns the newest command version that every member has reported to read, or 0 if there is no cluster.
+// CommonVersion returns the highest command version that all members support, according to their
+// own reports in [Member.ReadsTo]. It returns 0 if there is no cluster yet.
 func (v *View) CommonVersion() (version uint64) {
 	for m := range v.Members() {
 		if version == 0 || m.ReadsTo < version {
@@ -29,44 +33,57 @@ func (v *View) CommonVersion() (version uint64) {
 	return version
 }
 
-// Header is in every command.
+// A Header contains the fields that all commands have in common.
 type Header struct {
+	// Request identifies the request, so that a retry is not applied a second time.
 	Request RequestID
-	// Time is the leader's, in Unix milliseconds; 0 until stamped.
-	Time  int64
+	// Time is the leader's time in Unix milliseconds. The proposer leaves it zero for [Stamp] to
+	// set, except in a [Recover], whose time is signed by the operators.
+	Time int64
+	// Actor identifies the requester and the proposing node.
 	Actor Actor
-	// Workload is set if the actor is a login. Since version 13.
+	// Workload identifies the calling program if the requester is a login, which several programs
+	// can share. It is zero for other requesters, and below command version 13.
 	Workload Workload
 }
 
-// Actor says who asked, as the proposing node found out.
+// An Actor identifies who requested a command, as authenticated by the node that proposed it.
 type Actor struct {
-	// Who is the fingerprint of the operator, client or node that asked.
+	// Who is the requester: the fingerprint of an operator, a client or a node.
 	Who dkek.Fingerprint `cbor:"1,keyasint"`
-	// Node proposed the command and vouches for Who.
+	// Node is the member that proposed the command. The other nodes rely on it for Who.
 	Node dkek.NodeID `cbor:"2,keyasint"`
 }
 
-// Body is one kind of command, for example *[KeyCreate].
+// A Body holds the arguments of one kind of command. An example is [*KeyCreate].
 type Body interface {
+	// Kind returns the number that identifies the body's type in an encoded command.
 	Kind() Kind
-	// apply checks everything first and writes afterwards.
+	// apply checks the command against the state in t, and writes its changes to t. If apply
+	// returns a refusal, the transaction is discarded.
 	apply(t *txn) (Value, *Error)
 }
 
-// Command is a request to change the replicated state.
+// A Command is a request to change the replicated state.
 type Command struct {
 	Header
 	Body Body
 }
 
-// minVersion returns the first command version that allows the command.
+// minVersion returns the first command version that allows the command's kind and the fields that
+// are set in it.
 func (c *Command) minVersion() uint64 { return max(bodyMinVersion(c.Body), c.Workload.minVersion()) }
 
-// Value is the answer of an accepted command.
+// A Value is the return value of an accepted command.
 type Value struct {
-	// Number is the version of KeyCreate, KeyRotate and the imports, the log index of a
-	// Release (if repeated, of the first one), and the epoch of a ceremony that
-	// opened a sharing; otherwise 0.
+	// Number depends on the kind of command:
+	//
+	//   - For a command that creates, rotates or imports a key, it is the number of the key version.
+	//   - For a [Release], it is the log index at which the release was first recorded.
+	//   - For a [CeremonyOpen], it is the epoch of the sharing that the ceremony deals or else of
+	//     the sharing whose shares it uses, if there is one.
+	//   - For a [Recover], it is the new incarnation.
+	//
+	// For other commands it is 0.
 	Number uint64 `cbor:"1,keyasint,omitempty"`
 }

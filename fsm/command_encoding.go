@@ -12,32 +12,39 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// EnvelopeFormat is the first byte of every command; the second is its kind.
+// EnvelopeFormat is the first byte of every encoded command. The second byte is the command's
+// [Kind]. These two bytes are the envelope, and the rest of the command is CBOR.
 const EnvelopeFormat = 1
 
-// ErrUnknownKind means that a command has a format or kind that this build does not
-// know, or that the cluster is at a command version that this build does not read. The
-// latter stops the node: if it skipped what others apply, their states would diverge.
+// ErrUnknownKind means that this build is too old for the data that it was given: a command has an
+// unknown format or kind, a snapshot has an unknown format, or the cluster's command version is
+// above [CommandVersion]. In the last case the node must stop, because its state would diverge if
+// it skipped commands that the other nodes apply.
 var ErrUnknownKind = errors.New("fsm: command of an unknown format or kind: this build is too old for the log")
 
-// commandMessage is the CBOR that follows the envelope of a command.
+// A commandMessage is the CBOR map that follows the envelope of a command. It contains the fields
+// of the [Header] and the encoded [Body].
 type commandMessage struct {
 	Request RequestID        `cbor:"1,keyasint"`
 	Time    int64            `cbor:"2,keyasint"`
-	Who     dkek.Fingerprint `cbor:"3,keyasint"`
-	Node    dkek.NodeID      `cbor:"4,keyasint"`
+	Who     dkek.Fingerprint `cbor:"3,keyasint"` // [Actor.Who]
+	Node    dkek.NodeID      `cbor:"4,keyasint"` // [Actor.Node]
 	Body    cbor.RawMessage  `cbor:"5,keyasint"`
 
 	Workload Workload `cbor:"6,keyasint,omitzero"`
 }
 
-// cborModes are the two CBOR modes, built once.
+// cborModes returns the CBOR encoder and decoder of this package. Commands, rows and statements are
+// hashed or signed, so each value must have exactly one encoding. The encoder therefore writes the
+// core deterministic encoding of RFC 8949, section 4.2.1. The decoder is strict, and limits the
+// size and depth of its input.
 var cborModes = sync.OnceValues(func() (cbor.UserBufferEncMode, cbor.DecMode) {
 	options := cbor.CoreDetEncOptions()
-	options.NilContainers = cbor.NilContainerAsEmpty // else nil and empty would have different encodings
+	// By default, a nil slice or map is encoded differently from an empty one.
+	options.NilContainers = cbor.NilContainerAsEmpty
 	enc, err := options.UserBufferEncMode()
 	if err != nil {
-		panic(err) // constant options
+		panic(err) // unreachable: the options are constant and valid
 	}
 	dec, err := cbor.DecOptions{
 		DupMapKey:         cbor.DupMapKeyEnforcedAPF,
@@ -45,16 +52,16 @@ var cborModes = sync.OnceValues(func() (cbor.UserBufferEncMode, cbor.DecMode) {
 		TagsMd:            cbor.TagsForbidden,
 		ExtraReturnErrors: cbor.ExtraDecErrorUnknownField,
 		MaxNestedLevels:   16,
-		MaxArrayElements:  MaxCommandBytes,
+		MaxArrayElements:  MaxCommandBytes, // each element takes at least one byte
 		MaxMapPairs:       1024,
 	}.DecMode()
 	if err != nil {
-		panic(err) // constant options
+		panic(err) // unreachable: the options are constant and valid
 	}
 	return enc, dec
 })
 
-// marshalCanonical encodes in core deterministic form.
+// marshalCanonical returns the core deterministic CBOR encoding of v.
 func marshalCanonical(v any) ([]byte, error) {
 	enc, _ := cborModes()
 	var buffer bytes.Buffer
@@ -64,24 +71,25 @@ func marshalCanonical(v any) ([]byte, error) {
 	return buffer.Bytes(), nil
 }
 
-// unmarshalCanonical accepts only the bytes that marshal makes of the same value, so that each
-// value has one encoding.
+// unmarshalCanonical decodes data into v. It returns an error unless data is exactly what
+// [marshalCanonical] produces for the decoded value.
 func unmarshalCanonical(data []byte, v any) error {
 	enc, dec := cborModes()
 	if err := dec.Unmarshal(data, v); err != nil {
 		return err
 	}
-	again := bytes.NewBuffer(make([]byte, 0, len(data)))
-	if err := enc.MarshalToBuffer(v, again); err != nil {
+	reencoded := bytes.NewBuffer(make([]byte, 0, len(data)))
+	if err := enc.MarshalToBuffer(v, reencoded); err != nil {
 		return err
 	}
-	if !bytes.Equal(data, again.Bytes()) {
+	if !bytes.Equal(data, reencoded.Bytes()) {
 		return errors.New("not in core deterministic form")
 	}
 	return nil
 }
 
-// Encode returns a command's bytes: format, kind, CBOR.
+// Encode returns the encoding of c for the log. If that would exceed [MaxCommandBytes], the error
+// is an [*Error] with the code [BadRequest].
 func Encode(c Command) ([]byte, error) {
 	if c.Body == nil {
 		return nil, errors.New("fsm: encode: no body")
@@ -93,11 +101,12 @@ func Encode(c Command) ([]byte, error) {
 	return encodeMessage(c.Body.Kind(), commandMessage{c.Request, c.Time, c.Actor.Who, c.Actor.Node, body, c.Workload})
 }
 
-func encodeMessage(kind Kind, m commandMessage) ([]byte, error) {
+// encodeMessage returns the envelope for kind, followed by the encoding of message.
+func encodeMessage(kind Kind, message commandMessage) ([]byte, error) {
 	enc, _ := cborModes()
-	buffer := bytes.NewBuffer(make([]byte, 0, len(m.Body)+128))
+	buffer := bytes.NewBuffer(make([]byte, 0, len(message.Body)+128)) // with room for a typical header
 	buffer.Write([]byte{EnvelopeFormat, byte(kind)})
-	if err := enc.MarshalToBuffer(m, buffer); err != nil {
+	if err := enc.MarshalToBuffer(message, buffer); err != nil {
 		return nil, fmt.Errorf("fsm: encode: %w", err)
 	}
 	if buffer.Len() > MaxCommandBytes {
@@ -106,55 +115,64 @@ func encodeMessage(kind Kind, m commandMessage) ([]byte, error) {
 	return buffer.Bytes(), nil
 }
 
-// Decode reverses Encode. It refuses every other encoding of the same command,
-// unknown fields, duplicate keys, indefinite lengths, tags, floats and more than
-// [MaxCommandBytes] bytes. An unknown format or kind is [ErrUnknownKind].
-func Decode(command []byte) (Command, error) {
-	c, _, err := decodeCommand(command)
+// Decode parses an encoded command. It accepts only what [Encode] produces, and so rejects unknown
+// fields, duplicate keys, indefinite lengths, tags, floats, any other encoding of the same command,
+// and input longer than [MaxCommandBytes]. For an unknown format or kind, the error wraps
+// [ErrUnknownKind].
+func Decode(encoded []byte) (Command, error) {
+	c, _, err := decodeCommand(encoded)
 	return c, err
 }
 
-// decodeCommand also returns the body's bytes, which are exactly what the body encodes to.
-func decodeCommand(command []byte) (Command, []byte, error) {
-	m, body, err := decodeMessage(command)
+// decodeCommand is like [Decode], but also returns the canonical encoding of the body.
+func decodeCommand(encoded []byte) (Command, []byte, error) {
+	message, body, err := decodeMessage(encoded)
 	if err != nil {
 		return Command{}, nil, err
 	}
-	if err := unmarshalCanonical(m.Body, body); err != nil {
-		return Command{}, nil, fmt.Errorf("fsm: decode kind %d: %w", command[1], err)
+	if err := unmarshalCanonical(message.Body, body); err != nil {
+		return Command{}, nil, fmt.Errorf("fsm: decode kind %d: %w", encoded[1], err)
 	}
-	header := Header{Request: m.Request, Time: m.Time, Actor: Actor{Who: m.Who, Node: m.Node}, Workload: m.Workload}
-	return Command{Header: header, Body: body}, m.Body, nil
+	header := Header{
+		Request:  message.Request,
+		Time:     message.Time,
+		Actor:    Actor{Who: message.Who, Node: message.Node},
+		Workload: message.Workload,
+	}
+	return Command{Header: header, Body: body}, message.Body, nil
 }
 
-func decodeMessage(command []byte) (commandMessage, Body, error) {
-	var m commandMessage
-	if len(command) > MaxCommandBytes {
-		return m, nil, fmt.Errorf("fsm: decode: %d bytes: %d at most", len(command), MaxCommandBytes)
+// decodeMessage checks the envelope of a command and decodes the message that follows it. It leaves
+// the body encoded, and returns an empty Body of the command's kind to decode it into.
+func decodeMessage(encoded []byte) (commandMessage, Body, error) {
+	var message commandMessage
+	if len(encoded) > MaxCommandBytes {
+		return message, nil, fmt.Errorf("fsm: decode: %d bytes: %d at most", len(encoded), MaxCommandBytes)
 	}
-	if len(command) < 2 {
-		return m, nil, errors.New("fsm: decode: truncated")
+	if len(encoded) < 2 {
+		return message, nil, errors.New("fsm: decode: truncated")
 	}
-	body := newBody(Kind(command[1]))
-	if command[0] != EnvelopeFormat || body == nil {
-		return m, nil, fmt.Errorf("%w (format %d, kind %d)", ErrUnknownKind, command[0], command[1])
+	body := newBody(Kind(encoded[1]))
+	if encoded[0] != EnvelopeFormat || body == nil {
+		return message, nil, fmt.Errorf("%w (format %d, kind %d)", ErrUnknownKind, encoded[0], encoded[1])
 	}
-	if err := unmarshalCanonical(command[2:], &m); err != nil {
-		return m, nil, fmt.Errorf("fsm: decode: %w", err)
+	if err := unmarshalCanonical(encoded[2:], &message); err != nil {
+		return message, nil, fmt.Errorf("fsm: decode: %w", err)
 	}
-	return m, body, nil
+	return message, body, nil
 }
 
-// IsRecover tells whether an encoded command is a [Recover].
-func IsRecover(command []byte) bool { return len(command) > 1 && Kind(command[1]) == KindRecover }
+// IsRecover reports whether an encoded command is a [Recover]. It inspects only the kind byte.
+func IsRecover(encoded []byte) bool { return len(encoded) > 1 && Kind(encoded[1]) == KindRecover }
 
-// Stamp gives a command the leader's time, just before the command is appended. It
-// replaces an earlier stamp.
-func Stamp(command []byte, now time.Time) ([]byte, error) {
-	m, _, err := decodeMessage(command)
+// Stamp returns a copy of an encoded command in which [Header.Time] is set to now, replacing any
+// previous value. The leader calls it just before it appends the command to the log, so that all
+// nodes apply the command with the same time.
+func Stamp(encoded []byte, now time.Time) ([]byte, error) {
+	message, _, err := decodeMessage(encoded)
 	if err != nil {
 		return nil, err
 	}
-	m.Time = now.UnixMilli()
-	return encodeMessage(Kind(command[1]), m)
+	message.Time = now.UnixMilli()
+	return encodeMessage(Kind(encoded[1]), message)
 }

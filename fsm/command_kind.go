@@ -1,14 +1,21 @@
 package fsm
 
-// Kind is what a command asks for. Numbers, field numbers and behaviour of a
-// released kind never change: a fix is a new kind.
+// A Kind is the number that identifies the type of a command's [Body] in the log.
+//
+// Existing logs must produce the same state when they are replayed. The number of a released kind,
+// its field numbers and its effect at a released command version therefore never change. A fix
+// requires a new kind or a new command version.
 type Kind uint8
 
+// The kinds of commands. Each is named after its body type, which documents the command: the body of
+// KindInit is [Init], and so on.
 const (
+	// The cluster as a whole.
 	KindInit         Kind = 1
 	KindVersionRaise Kind = 2
 	KindRecover      Kind = 3
 
+	// Join tokens, members and their devices.
 	KindTokenCreate     Kind = 10
 	KindTokenRemove     Kind = 11
 	KindMemberAdd       Kind = 12
@@ -21,12 +28,14 @@ const (
 	KindDeviceLost      Kind = 84
 	KindDeviceKeep      Kind = 88
 
+	// Clients, and an operator's acceptance of responsibility for an earlier change.
 	KindClientAdd    Kind = 20
 	KindClientRemove Kind = 21
 	KindClientLimit  Kind = 22
 	KindClientSet    Kind = 23
 	KindAccept       Kind = 24
 
+	// Ceremonies and their steps.
 	KindCeremonyOpen    Kind = 30
 	KindCeremonyApprove Kind = 31
 	KindCeremonyDeny    Kind = 32
@@ -38,6 +47,7 @@ const (
 	KindOldShareErased  Kind = 38
 	KindFileWritten     Kind = 39
 
+	// The life cycle of keys.
 	KindKeyCreate      Kind = 50
 	KindKeyRotate      Kind = 51
 	KindKeyState       Kind = 52
@@ -49,6 +59,7 @@ const (
 	KindDestroyExcept  Kind = 58
 	KindKeyImport      Kind = 59
 
+	// Nodes' reports on the keys in their devices, approval rules, and version numbers of imports.
 	KindCover        Kind = 60
 	KindCoverReset   Kind = 61
 	KindAbort        Kind = 62
@@ -59,43 +70,57 @@ const (
 	KindKeyImportAt  Kind = 67
 	KindKeyReserve   Kind = 68
 
+	// Key changes that carry a mark or a reason, and the use of a dual-control permit.
 	KindKeyMarkedState Kind = 69
 	KindPermitUsed     Kind = 70
 	KindKeyReasoned    Kind = 73
 
+	// Certificates, rotation schedules and attestations of keys.
 	KindKeyCertificate Kind = 75
 	KindKeySchedule    Kind = 76
 	KindKeyRotateDue   Kind = 77
 	KindKeyAttest      Kind = 85
 
+	// Rewrapping keys after a rekey.
 	KindRewrapped  Kind = 78
 	KindDropFormer Kind = 79
 )
 
-// kindSpecs has a row for each kind: its body, the command version that introduced it, whether it depends on the audit
-// sinks, whether a key's rule applies, and what it leaves behind when the operator who asked for it is removed.
+// kindSpecs describes each kind of command. The type argument of newKindSpec is the body type. Its
+// arguments are, in order:
+//
+//   - the command version that introduced the kind
+//   - whether a node may propose the command while auditing is failing (see [auditClass])
+//   - whether a key's approval rule can apply to the command (see [ruleClass])
+//   - the effects that remain after the requesting operator is removed (see [lastingEffect])
 var kindSpecs = map[Kind]kindSpec{
 	KindInit:         newKindSpec[Init](1, exemptMaintenance, noKeyRule, effectNone),
 	KindVersionRaise: newKindSpec[VersionRaise](1, exemptMaintenance, noKeyRule, effectNone),
 	KindRecover:      newKindSpec[Recover](1, exemptMaintenance, noKeyRule, effectNone),
 
-	KindTokenCreate:     newKindSpec[TokenCreate](1, auditRequired, noKeyRule, effectAttributedInRow),
-	KindTokenRemove:     newKindSpec[TokenRemove](1, exemptProtective, noKeyRule, effectNone),
-	KindMemberAdd:       newKindSpec[MemberAdd](1, auditRequired, noKeyRule, effectAttributedInRow),
-	KindMemberPromote:   newKindSpec[MemberPromote](1, exemptMaintenance, noKeyRule, effectNone),
-	KindMemberRemove:    newKindSpec[MemberRemove](1, exemptIfProtective, noKeyRule, effectMemberRemoved),
-	KindMemberAddress:   newKindSpec[MemberAddress](1, exemptMaintenance, noKeyRule, effectNone),
-	KindMemberRotateKey: newKindSpec[MemberRotateKey](1, exemptMaintenance, noKeyRule, effectNone), // it must use the key at once, and awaits the sinks afterwards
-	KindMemberReport:    newKindSpec[MemberReport](1, exemptMaintenance, noKeyRule, effectNone),
-	KindDeviceRetire:    newKindSpec[DeviceRetire](formerDevicesSince, exemptIfProtective, noKeyRule, effectDeviceRetired),
-	KindDeviceLost:      newKindSpec[DeviceLost](ExposureSince, exemptProtective, noKeyRule, effectDeviceRetired),
-	KindDeviceKeep:      newKindSpec[DeviceKeep](onlyCopiesSince, auditRequired, noKeyRule, effectDeviceRetired),
+	KindTokenCreate:   newKindSpec[TokenCreate](1, auditRequired, noKeyRule, effectAttributedInRow),
+	KindTokenRemove:   newKindSpec[TokenRemove](1, exemptProtective, noKeyRule, effectNone),
+	KindMemberAdd:     newKindSpec[MemberAdd](1, auditRequired, noKeyRule, effectAttributedInRow),
+	KindMemberPromote: newKindSpec[MemberPromote](1, exemptMaintenance, noKeyRule, effectNone),
+	KindMemberRemove:  newKindSpec[MemberRemove](1, exemptIfProtective, noKeyRule, effectMemberRemoved),
+	KindMemberAddress: newKindSpec[MemberAddress](1, exemptMaintenance, noKeyRule, effectNone),
+
+	// A node must switch to its new key as soon as the rotation is committed, so it waits for the
+	// audit sinks only after that.
+	KindMemberRotateKey: newKindSpec[MemberRotateKey](1, exemptMaintenance, noKeyRule, effectNone),
+
+	KindMemberReport: newKindSpec[MemberReport](1, exemptMaintenance, noKeyRule, effectNone),
+	KindDeviceRetire: newKindSpec[DeviceRetire](formerDevicesSince, exemptIfProtective, noKeyRule,
+		effectDeviceRetired),
+	KindDeviceLost: newKindSpec[DeviceLost](ExposureSince, exemptProtective, noKeyRule, effectDeviceRetired),
+	KindDeviceKeep: newKindSpec[DeviceKeep](onlyCopiesSince, auditRequired, noKeyRule, effectDeviceRetired),
 
 	KindClientAdd:    newKindSpec[ClientAdd](1, auditRequired, noKeyRule, effectAttributedInRow),
 	KindClientRemove: newKindSpec[ClientRemove](1, exemptProtective, noKeyRule, effectClientRemoved),
 	KindClientLimit:  newKindSpec[ClientLimit](6, exemptIfProtective, noKeyRule, effectClientLimit),
-	KindClientSet:    newKindSpec[ClientSet](8, exemptIfProtective, noKeyRule, effectAttributedInRow, effectClientPermissions),
-	KindAccept:       newKindSpec[Accept](authorsSince, auditRequired, noKeyRule, effectAttributedInRow),
+	KindClientSet: newKindSpec[ClientSet](8, exemptIfProtective, noKeyRule,
+		effectAttributedInRow, effectClientPermissions),
+	KindAccept: newKindSpec[Accept](authorsSince, auditRequired, noKeyRule, effectAttributedInRow),
 
 	KindCeremonyOpen:    newKindSpec[CeremonyOpen](1, exemptIfProtective, noKeyRule, effectNone),
 	KindCeremonyApprove: newKindSpec[CeremonyApprove](1, exemptIfProtective, noKeyRule, effectApprovedChange),
@@ -108,10 +133,12 @@ var kindSpecs = map[Kind]kindSpec{
 	KindOldShareErased:  newKindSpec[OldShareErased](1, exemptMaintenance, noKeyRule, effectNone),
 	KindFileWritten:     newKindSpec[FileWritten](2, auditRequired, noKeyRule, effectNone),
 
-	KindKeyCreate:      newKindSpec[KeyCreate](1, auditRequired, noKeyRule, effectVersionCreated, effectKeySchedule),
-	KindKeyRotate:      newKindSpec[KeyRotate](1, auditRequired, noKeyRule, effectVersionCreated),
-	KindKeyState:       newKindSpec[KeyState](1, exemptIfProtective, keyRuleApplies, effectVersionDisabled, effectVersionEnabled),
-	KindKeyDelete:      newKindSpec[KeyDelete](1, auditRequired, keyRuleApplies, effectAttributedInRow, effectDeletedByClient),
+	KindKeyCreate: newKindSpec[KeyCreate](1, auditRequired, noKeyRule, effectVersionCreated, effectKeySchedule),
+	KindKeyRotate: newKindSpec[KeyRotate](1, auditRequired, noKeyRule, effectVersionCreated),
+	KindKeyState: newKindSpec[KeyState](1, exemptIfProtective, keyRuleApplies,
+		effectVersionDisabled, effectVersionEnabled),
+	KindKeyDelete: newKindSpec[KeyDelete](1, auditRequired, keyRuleApplies,
+		effectAttributedInRow, effectDeletedByClient),
 	KindKeyUndelete:    newKindSpec[KeyUndelete](1, exemptIfProtective, noKeyRule, effectVersionUndeleted),
 	KindKeyLabels:      newKindSpec[KeyLabels](1, auditRequired, noKeyRule, effectKeyLabels),
 	KindDestroy:        newKindSpec[Destroy](1, auditRequired, noKeyRule, effectNone),
@@ -129,9 +156,11 @@ var kindSpecs = map[Kind]kindSpec{
 	KindKeyImportAt:  newKindSpec[KeyImportAt](versionGapsSince, auditRequired, noKeyRule, effectVersionImported),
 	KindKeyReserve:   newKindSpec[KeyReserve](versionGapsSince, auditRequired, noKeyRule, effectNone),
 
-	KindKeyMarkedState: newKindSpec[KeyMarkedState](8, exemptIfProtective, keyRuleApplies, effectVersionDisabled, effectVersionEnabled),
-	KindPermitUsed:     newKindSpec[PermitUsed](dualControlSince, auditRequired, noKeyRule, effectNone),
-	KindKeyReasoned:    newKindSpec[KeyReasoned](auditAttrsSince, exemptIfProtective, keyRuleApplies, effectVersionDisabled, effectVersionEnabled, effectAttributedInRow, effectDeletedByClient),
+	KindKeyMarkedState: newKindSpec[KeyMarkedState](8, exemptIfProtective, keyRuleApplies,
+		effectVersionDisabled, effectVersionEnabled),
+	KindPermitUsed: newKindSpec[PermitUsed](dualControlSince, auditRequired, noKeyRule, effectNone),
+	KindKeyReasoned: newKindSpec[KeyReasoned](auditAttrsSince, exemptIfProtective, keyRuleApplies,
+		effectVersionDisabled, effectVersionEnabled, effectAttributedInRow, effectDeletedByClient),
 
 	KindKeyCertificate: newKindSpec[KeyCertificate](9, auditRequired, noKeyRule, effectKeyCertificate),
 	KindKeySchedule:    newKindSpec[KeySchedule](schedulesSince, auditRequired, noKeyRule, effectKeySchedule),
@@ -142,67 +171,83 @@ var kindSpecs = map[Kind]kindSpec{
 	KindDropFormer: newKindSpec[DropFormer](RekeySince, exemptMaintenance, noKeyRule, effectNone),
 }
 
+// A kindSpec holds the properties that all commands of one kind share.
 type kindSpec struct {
-	newBody    func() Body
-	minVersion uint64
+	newBody    func() Body // allocates an empty body
+	minVersion uint64      // the command version that introduced the kind
 	auditClass auditClass
 	ruleClass  ruleClass
-	effects    []*lastingEffect
+	effects    []*lastingEffect // what remains after the requesting operator is removed
 }
 
-// auditClass says whether a node proposes a command while a required audit sink fails.
+// An auditClass determines whether a node may propose a command while a required audit sink (an
+// external destination of audit records) is failing. Most commands are blocked then, so that no
+// change goes unrecorded.
 type auditClass int
 
 const (
-	auditRequired      auditClass = iota // no
-	exemptMaintenance                    // yes: see IsMaintenance
-	exemptProtective                     // yes: see Protects
-	exemptIfProtective                   // if the body, a protector, says so
+	// auditRequired commands are blocked.
+	auditRequired auditClass = iota
+	// exemptMaintenance commands keep the cluster running, and are allowed. See [IsMaintenance].
+	exemptMaintenance
+	// exemptProtective commands limit damage, for example by revoking access, and can be allowed.
+	// See [IsProtective].
+	exemptProtective
+	// exemptIfProtective commands count as protective for some arguments, such as disabling a key
+	// but not enabling it. The body decides, and must implement [maybeProtective].
+	exemptIfProtective
 )
 
-// ruleClass says whether the rule of a key can demand approvals for a command. For ceremonies, see kindSpecificFields.
+// A ruleClass specifies whether the approval rule of a key can require approvals for a command.
+// For ceremony requests, kindSpecificFields specifies that instead.
 type ruleClass bool
 
 const (
-	noKeyRule      ruleClass = false
-	keyRuleApplies ruleClass = true // the body is a ruleGuardedBody, and its apply calls consumeRuleApproval
+	noKeyRule ruleClass = false
+	// keyRuleApplies requires that the body implements [ruleGuardedBody], and that applying it
+	// calls [txn.consumeRuleApproval].
+	keyRuleApplies ruleClass = true
 )
 
-// newKindSpec returns the row of a kind whose body is a *B. A row must name an effect, or effectNone.
+// newKindSpec returns the spec of the kind whose body has the type *B. The first effect is a
+// separate parameter so that it cannot be forgotten. A kind without effects passes effectNone.
 func newKindSpec[B any, P interface {
 	*B
 	Body
-}](since uint64, class auditClass, rule ruleClass, leaves *lastingEffect, more ...*lastingEffect) kindSpec {
-	return kindSpec{func() Body { return P(new(B)) }, since, class, rule, append(more, leaves)}
+}](minVersion uint64, audit auditClass, rule ruleClass, effect *lastingEffect, moreEffects ...*lastingEffect) kindSpec {
+	return kindSpec{func() Body { return P(new(B)) }, minVersion, audit, rule, append(moreEffects, effect)}
 }
 
-// newBody returns an empty body of a kind, and nil for an unknown one.
+// newBody returns an empty body of the given kind, or nil if the kind is unknown.
 func newBody(kind Kind) Body {
-	if row, ok := kindSpecs[kind]; ok {
-		return row.newBody()
+	if spec, ok := kindSpecs[kind]; ok {
+		return spec.newBody()
 	}
 	return nil
 }
 
-// MinCommandVersion returns the command version that introduced a kind. For an unknown kind it returns a
-// version that this build does not read.
+// MinCommandVersion returns the command version that introduced a kind. For an unknown kind, it
+// returns a version above [CommandVersion].
 func MinCommandVersion(kind Kind) uint64 {
-	if row, ok := kindSpecs[kind]; ok {
-		return row.minVersion
+	if spec, ok := kindSpecs[kind]; ok {
+		return spec.minVersion
 	}
 	return CommandVersion + 1
 }
 
-// bodyMinVersion returns the first command version that allows a body: that of its kind, or of a later field that it has.
+// bodyMinVersion returns the first command version that allows body. That is the version of its
+// kind, unless the body sets a field that was added later. A body type with such fields reports
+// the version that they need through a minVersion method.
 func bodyMinVersion(body Body) uint64 {
-	if later, ok := body.(interface{ minVersion() uint64 }); ok {
-		return max(MinCommandVersion(body.Kind()), later.minVersion())
+	if versioned, ok := body.(interface{ minVersion() uint64 }); ok {
+		return max(MinCommandVersion(body.Kind()), versioned.minVersion())
 	}
 	return MinCommandVersion(body.Kind())
 }
 
-// IsMaintenance reports whether a command does not depend on the audit sinks. With these a node begins a cluster,
-// stays a member, and reports what has happened to it. None of them lets anybody use or get a key.
+// IsMaintenance reports whether body is a maintenance command, which a node proposes regardless of
+// the audit sinks. A node needs these commands to start or recover a cluster, to remain a member,
+// and to report what has happened to it. None of them lets anybody use or obtain a key.
 func IsMaintenance(body Body) bool {
 	return body != nil && kindSpecs[body.Kind()].auditClass == exemptMaintenance
 }

@@ -8,73 +8,85 @@ import (
 	"unicode/utf8"
 )
 
-// RequestID names a request: 16 random bytes made by the node or client that asks
-// first. A retry of the request has the same ID.
+// A RequestID identifies a request. It is chosen, normally at random, by the client or node at
+// which the request originates. A retry has the same ID, so that the request is applied only once.
 type RequestID [16]byte
 
-// KeyID names a key permanently: it is the ID of the request that created the key.
+// A KeyID identifies a key permanently. It is the ID of the request that created the key.
 type KeyID [16]byte
 
-// CeremonyID names a ceremony: 16 random bytes made by its opener.
+// A CeremonyID identifies a ceremony. It is chosen, normally at random, when the ceremony is opened.
 type CeremonyID [16]byte
 
-func (id RequestID) String() string  { return hex.EncodeToString(id[:]) }
-func (id KeyID) String() string      { return hex.EncodeToString(id[:]) }
+// String returns the ID in hexadecimal.
+func (id RequestID) String() string { return hex.EncodeToString(id[:]) }
+
+// String returns the ID in hexadecimal.
+func (id KeyID) String() string { return hex.EncodeToString(id[:]) }
+
+// String returns the ID in hexadecimal.
 func (id CeremonyID) String() string { return hex.EncodeToString(id[:]) }
 
-// ValidateName checks the name of a member, approver, operator, token or cluster:
-// [a-z0-9][a-z0-9-]{0,62}.
+// ValidateName checks the name of a cluster, member, operator, approver or join token. It returns a
+// refusal unless the name matches [a-z0-9][a-z0-9-]{0,62}.
 func ValidateName(name string) *Error {
 	if !isValidName(name, MaxShortNameLen, "-") {
-		return refuse(BadRequest, "name %.40q: want %d characters at most of a-z 0-9 -, beginning with a letter or digit", name, MaxShortNameLen)
+		return refuse(BadRequest,
+			"name %.40q: want %d characters at most of a-z 0-9 -, beginning with a letter or digit",
+			name, MaxShortNameLen)
 	}
 	return nil
 }
 
-func isValidName(name string, most int, also string) bool {
-	if name == "" || len(name) > most {
+// isValidName reports whether name consists of 1 to maxLen lower-case ASCII letters and digits. The
+// characters in extraChars are allowed too, except in the first position.
+func isValidName(name string, maxLen int, extraChars string) bool {
+	if name == "" || len(name) > maxLen {
 		return false
 	}
 	for i := range len(name) {
 		c := name[i]
 		alphanumeric := 'a' <= c && c <= 'z' || '0' <= c && c <= '9'
-		if !alphanumeric && (i == 0 || strings.IndexByte(also, c) < 0) {
+		if !alphanumeric && (i == 0 || strings.IndexByte(extraChars, c) < 0) {
 			return false
 		}
 	}
 	return true
 }
 
-// ValidateAddress checks the address of a member: host:port, as other nodes will dial
-// it. It does not resolve the host.
+// ValidateAddress checks the address at which other nodes will dial a member. The address must have
+// the form host:port, with a numeric port other than 0. The host is not resolved.
 func ValidateAddress(address string) error {
 	if err := validateAddress(address); err != nil {
 		return err
 	}
-	return nil
+	return nil // a nil *Error would be a non-nil error
 }
 
+// validateAddress is [ValidateAddress] with the result type that commands need.
 func validateAddress(address string) *Error {
 	host, port, err := net.SplitHostPort(address)
-	number, portErr := strconv.ParseUint(port, 10, 16)
-	if err != nil || portErr != nil || host == "" || number == 0 || len(address) > MaxAddressLen || !isPlainText(address) || strings.Contains(address, " ") {
+	portNumber, portErr := strconv.ParseUint(port, 10, 16)
+	if err != nil || portErr != nil || host == "" || portNumber == 0 ||
+		len(address) > MaxAddressLen || !isPlainText(address) || strings.Contains(address, " ") {
 		return refuse(BadRequest, "address %.60q: want host:port", address)
 	}
 	return nil
 }
 
-// validateText limits text that people will see in a terminal: at most so many bytes of
-// valid UTF-8 without control characters.
-func validateText(what, text string, most int) *Error {
-	if len(text) > most {
-		return refuse(BadRequest, "%s is longer than %d bytes", what, most)
+// validateText checks that text has at most maxLen bytes of valid UTF-8 without control characters,
+// which makes it safe to print in a terminal. field describes the text in the refusal.
+func validateText(field, text string, maxLen int) *Error {
+	if len(text) > maxLen {
+		return refuse(BadRequest, "%s is longer than %d bytes", field, maxLen)
 	}
 	if !isPlainText(text) {
-		return refuse(BadRequest, "%s holds control characters or is not UTF-8", what)
+		return refuse(BadRequest, "%s holds control characters or is not UTF-8", field)
 	}
 	return nil
 }
 
+// isPlainText reports whether text is valid UTF-8 without control characters.
 func isPlainText(text string) bool {
 	if !utf8.ValidString(text) {
 		return false
@@ -87,7 +99,7 @@ func isPlainText(text string) bool {
 	return true
 }
 
-// sanitiseText replaces control characters and invalid UTF-8 with question marks.
+// sanitiseText replaces control characters and invalid UTF-8 in text with question marks.
 func sanitiseText(text string) string {
 	if isPlainText(text) {
 		return text

@@ -4,43 +4,63 @@ import (
 	"fmt"
 )
 
-// Code says what kind of refusal an [Error] is. The text crosses the wire and
-// never changes. A Code is itself an error: errors.Is(err, fsm.NotFound).
+// A Code classifies an [Error]. Codes are stored in the replicated state and sent between nodes, so
+// their values never change. A Code is itself an error, which lets callers write
+// errors.Is(err, fsm.NotFound).
 type Code string
 
 const (
-	BadRequest  Code = "bad_request"  // malformed or over a limit; never retry it unchanged
-	NotFound    Code = "not_found"    // what it names does not exist
-	Exists      Code = "exists"       // the name, ID or address is taken
-	NotAllowed  Code = "not_allowed"  // this actor may not, or a signature does not verify
-	Conflict    Code = "conflict"     // it contradicts what is recorded
-	Expired     Code = "expired"      // its time has passed
-	TooMany     Code = "too_many"     // a table is full
-	WrongState  Code = "wrong_state"  // not legal in the present state
-	UnknownKind Code = "unknown_kind" // this version does not know the command
-	Unapproved  Code = "unapproved"   // the key's rule, or dual control, demands approvals that are missing
+	// BadRequest means that the command is malformed or exceeds a limit. It should not be retried
+	// unchanged.
+	BadRequest Code = "bad_request"
+	// NotFound means that something to which the command refers does not exist.
+	NotFound Code = "not_found"
+	// Exists means that a name, ID or address is already in use.
+	Exists Code = "exists"
+	// NotAllowed means that the requester is not authorised, or that a signature is invalid.
+	NotAllowed Code = "not_allowed"
+	// Conflict means that the command contradicts what the state has recorded.
+	Conflict Code = "conflict"
+	// Expired means that something on which the command relies, such as a join token, has expired.
+	Expired Code = "expired"
+	// TooMany means that a table or a list has reached its limit.
+	TooMany Code = "too_many"
+	// WrongState means that the command is not possible in the current state.
+	WrongState Code = "wrong_state"
+	// UnknownKind means that this build, or the cluster's command version, does not support the
+	// command.
+	UnknownKind Code = "unknown_kind"
+	// Unapproved means that a key's approval rule or dual control requires approvals that have not
+	// been given.
+	Unapproved Code = "unapproved"
 )
 
-// Codes returns all codes.
+// Codes returns all codes that an [Error] can have.
 func Codes() []Code {
-	return []Code{BadRequest, NotFound, Exists, NotAllowed, Conflict, Expired, TooMany, WrongState, UnknownKind, Unapproved}
+	return []Code{
+		BadRequest, NotFound, Exists, NotAllowed, Conflict, Expired, TooMany, WrongState, UnknownKind, Unapproved,
+	}
 }
 
+// Error returns the code's value, such as "not_found".
 func (c Code) Error() string { return string(c) }
 
-// Error is a command's refusal. Its code is the same on every node; builds may word
-// it differently.
+// An Error is a refusal: the reason why the state machine does not accept a command. All nodes
+// refuse a command with the same Code, but the Message can differ between releases.
 type Error struct {
 	Code    Code   `cbor:"1,keyasint"`
 	Message string `cbor:"2,keyasint"`
 }
 
+// Error returns the message, prefixed with the name of the package.
 func (e *Error) Error() string { return "fsm: " + e.Message }
 
-// Unwrap returns the code, for errors.Is.
+// Unwrap returns e.Code, so that [errors.Is] can match it.
 func (e *Error) Unwrap() error { return e.Code }
 
-// refuse makes a refusal. It cuts the text to the length that a request row may keep.
+// refuse returns a refusal with a formatted message. The message can quote untrusted input, is
+// stored with the request's result, and is shown in terminals. refuse therefore truncates it to
+// [MaxErrorMessageLen] bytes, and replaces control characters and invalid UTF-8.
 func refuse(code Code, format string, args ...any) *Error {
 	message := fmt.Sprintf(format, args...)
 	if len(message) > MaxErrorMessageLen {

@@ -9,55 +9,61 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Machine is one node's copy of the replicated state. Apply and Restore are for
-// one caller at a time; everything else may be called concurrently with them.
+// A Machine is one node's copy of the replicated state. It applies the commands of the log, and
+// publishes the state after each of them as an immutable [View].
+//
+// One goroutine at a time may call Apply or Restore. The other methods may be called concurrently
+// with them.
 type Machine struct {
-	mu       sync.Mutex // one writer
-	fatalErr error
-	digests  digestHistory
-	view     atomic.Pointer[View] // stored with mu
+	mu       sync.Mutex           // serialises writers, and guards fatalErr and digests
+	fatalErr error                // why the machine has stopped, or nil; see [Result.Fatal]
+	digests  digestHistory        // digests of the most recent states
+	view     atomic.Pointer[View] // the current state; readers load it without mu
 
-	changedMu sync.Mutex
-	changed   chan struct{}
+	changedMu sync.Mutex    // guards changed
+	changed   chan struct{} // closed at the next change; nil until Changed is called
 }
 
-// Result is the outcome of one command.
+// A Result is the outcome of applying one log entry.
 type Result struct {
+	// Index is the log index of the entry.
 	Index uint64
-	// Err is the command's refusal, with the same code on every node; nil: accepted.
+	// Err is the reason why the command was refused, or nil if it was accepted. Its code is the
+	// same on every node.
 	Err *Error
-	// Value is the answer of an accepted command.
+	// Value is the return value of an accepted command.
 	Value Value
-	// Repeated says that the request was answered before. This is that answer, and
-	// nothing changed.
+	// Repeated reports that the request ID already had a result, so that nothing was changed. Err
+	// and Value are those of the first result. If the ID was used for a different command, Err is a
+	// [Conflict] instead.
 	Repeated bool
-	// Changes are the rows that changed, for the parts of the node that act on them.
+	// Changes lists the rows that the command wrote or removed, so that the node can react to them.
 	Changes []Change
-	// Fatal, if not nil, means that this node must stop: the cluster is at a
-	// command version that this build does not read, or the index was applied
-	// before. Nothing was applied, and the machine applies nothing more until a
-	// Restore.
+	// Fatal, if not nil, means that the node must stop. Either this build does not support the
+	// cluster's command version, or Index is not above the applied index. The entry was not
+	// applied, and the machine applies no further entry until it is restored from a snapshot.
 	Fatal error
 }
 
-// Change is a row that was put or removed. Requests and audit records are not
-// reported.
+// A Change identifies a row that a command wrote or removed. Changes to [TableRequests] and
+// [TableAudit] are not reported.
 type Change struct {
 	Table Table
-	// Key identifies the row within its table: see the table's type.
+	// Key is the row's primary key. FORMAT.md lists the fields that form it in each table.
 	Key     []byte
 	Removed bool
 }
 
-// New returns an empty machine. It needs an [Init] or a Restore first.
+// New returns a machine with an empty state. It refuses all other commands until it has applied an
+// [Init] or has been restored from the snapshot of a cluster.
 func New() *Machine {
 	m := &Machine{}
 	m.view.Store(emptyView())
 	return m
 }
 
-// Apply applies the command at a log index, which must be above the last one. No
-// content of a command makes it panic.
+// Apply applies the encoded command that the log contains at index, which must be greater than the
+// applied index. A malformed command is refused and does not cause a panic.
 func (m *Machine) Apply(index uint64, command []byte) Result {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -73,32 +79,42 @@ func (m *Machine) Apply(index uint64, command []byte) Result {
 	return result
 }
 
-func (m *Machine) applyLocked(index uint64, command []byte) (Result, error) {
-	c, body, unreadable := decodeCommand(command)
+// applyLocked applies one log entry and publishes the new state. A refusal is part of the Result;
+// a non-nil error is fatal. The caller must hold m.mu.
+func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
+	command, encodedBody, decodeErr := decodeCommand(encoded)
 	before := m.State()
-	t := newTxn(before, index, c)
+	t := newTxn(before, index, command)
 	if t.nextMeta.Index >= index {
 		return Result{}, fmt.Errorf("fsm: index %d is not above %d, which is applied", index, t.nextMeta.Index)
 	}
+
+	// If this build is too old for the cluster, an entry that it cannot decode may be a valid
+	// command for the other nodes. Skipping the entry would make the states diverge.
 	version := t.clusterVersion()
 	if version > CommandVersion {
-		return Result{}, fmt.Errorf("fsm: index %d: %w (command version %d, this build reads %d)", index, ErrUnknownKind, version, CommandVersion)
+		return Result{}, fmt.Errorf("fsm: index %d: %w (command version %d, this build reads %d)",
+			index, ErrUnknownKind, version, CommandVersion)
 	}
-	if unreadable != nil || t.isInitTooNew() || c.minVersion() > version {
-		return m.skipEntryLocked(t, unreadable), nil
+	// An older build cannot decode a command that needs a later command version than the
+	// cluster's, and skips it. This build must do the same, even if it knows the command.
+	if decodeErr != nil || t.isInitTooNew() || command.minVersion() > version {
+		return m.skipEntryLocked(t, decodeErr), nil
 	}
+
 	result := Result{Index: index}
-	if first, ok := t.previousResult(); ok {
-		result.Err, result.Value, result.Repeated = first.refusal(), first.Value, true
+	if previous, ok := t.previousResult(); ok {
+		result.Err, result.Value, result.Repeated = previous.refusal(), previous.Value, true
 	} else {
 		result.Value, result.Err = t.checkAndApply()
-		remembers := !t.skipResultRecord
-		if result.Err != nil { // drop all that was written before the refusal
-			t = newTxn(before, index, c)
+		shouldRecord := !t.skipResultRecord
+		if result.Err != nil {
+			// Discard whatever the command wrote before it was refused.
+			t = newTxn(before, index, command)
 		}
 		t.nextMeta.Time = t.now
-		if remembers {
-			t.recordResult(commandContentHash(c, body), result.Value, result.Err)
+		if shouldRecord {
+			t.recordResult(commandContentHash(command, encodedBody), result.Value, result.Err)
 		}
 	}
 	result.Changes = t.changes
@@ -106,38 +122,40 @@ func (m *Machine) applyLocked(index uint64, command []byte) (Result, error) {
 	return result, nil
 }
 
-// skipEntryLocked skips an entry that no build may write at the cluster's command version.
-// Every build skips it, whether or not it knows what the entry means at a later
-// version. No honest leader appends such an entry, and a lying leader must not be
-// able to stop all nodes permanently with one.
-func (m *Machine) skipEntryLocked(t *txn, unreadable error) Result {
+// skipEntryLocked skips a log entry that is not a valid command at the cluster's command version,
+// and returns a refusal. Only the applied index changes. decodeErr is the error from decoding the
+// entry, or nil if the entry needs a later command version. The caller must hold m.mu.
+//
+// An honest leader does not append such an entry. If the entry were fatal, a malicious leader could
+// stop all nodes permanently with it, because they would encounter it again at every start.
+func (m *Machine) skipEntryLocked(t *txn, decodeErr error) Result {
 	refusal := refuse(BadRequest, "entry %d is not a command that this cluster may use: it is skipped", t.logIndex)
-	if unreadable == nil || errors.Is(unreadable, ErrUnknownKind) {
+	if decodeErr == nil || errors.Is(decodeErr, ErrUnknownKind) {
 		refusal.Code = UnknownKind
 	}
 	m.commitLocked(t)
 	return Result{Index: t.logIndex, Err: refusal}
 }
 
-// commitLocked publishes the state that a transaction made. m.mu must be held.
+// commitLocked advances the applied index, publishes the state of t and records its digest. The
+// caller must hold m.mu.
 func (m *Machine) commitLocked(t *txn) {
 	t.nextMeta.Index = t.logIndex
 	m.view.Store(t.commit())
 	m.digests.add(t.logIndex, t.nextMeta.digest())
 }
 
-// State returns a consistent view of the present state: the same one until
-// something is applied.
+// State returns the current state. It returns the same View until the next Apply or Restore.
 func (m *Machine) State() *View { return m.view.Load() }
 
-// Digest returns the digest of the present state.
+// Digest returns the digest of the current state. See [View.Digest].
 func (m *Machine) Digest() dkek.Hash { return m.State().Digest() }
 
-// AppliedIndex returns the index of the command that was applied last.
+// AppliedIndex returns the log index of the last entry that was applied.
 func (m *Machine) AppliedIndex() uint64 { return m.State().Index() }
 
-// Changed returns a channel that is closed at the next Apply or Restore. Call it
-// before reading the state.
+// Changed returns a channel that is closed when Apply or Restore next publishes a state. Call
+// Changed before [Machine.State], so that a change between the two calls is not missed.
 func (m *Machine) Changed() <-chan struct{} {
 	m.changedMu.Lock()
 	defer m.changedMu.Unlock()
@@ -147,6 +165,7 @@ func (m *Machine) Changed() <-chan struct{} {
 	return m.changed
 }
 
+// notifyChanged wakes the goroutines that wait on the channel from [Machine.Changed].
 func (m *Machine) notifyChanged() {
 	m.changedMu.Lock()
 	defer m.changedMu.Unlock()
@@ -156,17 +175,21 @@ func (m *Machine) notifyChanged() {
 	}
 }
 
-// Validate says what Apply would answer to a command in this state. It runs the same
-// code and changes nothing. The command must be stamped. The leader calls it before
-// it appends a command.
+// Validate returns an [*Error] if the state v would refuse the command, whose time must be set
+// (see [Stamp]). The leader calls Validate before it appends a command to the log. Validate runs
+// the same code as [Machine.Apply], in a transaction that it then discards.
+//
+// If the request ID already has a result, Validate returns nil, and leaves it to Apply to report
+// that result.
 func Validate(v *View, c Command) error {
 	if c.Body == nil {
 		return refuse(BadRequest, "command without a body")
 	}
 	t := newTxn(v, v.Index()+1, c)
-	t.validateOnly = !v.DualControl() // which checks what a command has written
+	// Dual control inspects the rows that a command has written, so the writes cannot be skipped.
+	t.validateOnly = !v.DualControl()
 	if _, repeated := t.previousResult(); repeated {
-		return nil // the log will answer it again
+		return nil
 	}
 	if _, err := t.checkAndApply(); err != nil {
 		return err

@@ -9,10 +9,15 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// tableSum adds up the hashes of a table's rows modulo 2^256. So it follows every change
-// in constant time and does not depend on the order of changes. It finds nodes that
-// differ; it does not protect against a node that constructs collisions.
-type tableSum [4]uint64 // least significant first
+// Nodes compare digests of their states to detect that they have diverged. Hashing the whole state
+// after each command would be too slow, so the digest is maintained incrementally: each table has
+// the sum of the hashes of its rows, and the digest is a hash of those sums. The digest detects
+// accidental differences. It is not designed to resist an attacker who constructs collisions.
+
+// A tableSum is the sum of the hashes of a table's rows, modulo 2^256, with the least significant
+// word first. Each hash is read as a little-endian number. Adding or removing a row takes constant
+// time, and the result does not depend on the order of the changes.
+type tableSum [4]uint64
 
 func (s *tableSum) add(h dkek.Hash) {
 	var carry uint64
@@ -28,80 +33,90 @@ func (s *tableSum) sub(h dkek.Hash) {
 	}
 }
 
+// rowHashDomain is the prefix that separates the hashes of rows from other uses of SHA-256.
 const rowHashDomain = "keycustodian v1 row\x00"
 
-// hashRow is SHA-256(rowHashDomain, table, CBOR of the row). A request is hashed without
-// its Message, so that builds that word a refusal differently have the same state.
-// Afterwards scratch has what was hashed.
+// hashRow returns the SHA-256 hash of rowHashDomain, the table number (one byte) and the CBOR
+// encoding of r. It overwrites scratch, and leaves the hashed bytes there for the caller.
+//
+// The message of a recorded refusal is not hashed, so that releases which word a refusal
+// differently still have the same digest.
 func hashRow(r row, scratch *bytes.Buffer) dkek.Hash {
-	if q, ok := r.(*requestRow); ok && q.Message != "" {
-		wordless := *q
-		wordless.Message = ""
-		r = &wordless
+	if request, ok := r.(*requestRow); ok && request.Message != "" {
+		withoutMessage := *request
+		withoutMessage.Message = ""
+		r = &withoutMessage
 	}
 	enc, _ := cborModes()
 	resetRowHashInput(r.table(), scratch)
 	if err := enc.MarshalToBuffer(r, scratch); err != nil {
-		panic(err) // no type of row has a field that can fail to encode
+		panic(err) // unreachable: no row type has a field that can fail to encode
 	}
 	return sha256.Sum256(scratch.Bytes())
 }
 
-// hash is hashRow for a record.
-func (x storedRow) hash(table Table, scratch *bytes.Buffer) dkek.Hash {
-	if x.decoded != nil {
-		return hashRow(x.decoded, scratch)
+// hash is like [hashRow] for a stored row of the given table. A packed row already is its CBOR
+// encoding, and is hashed without being decoded.
+func (s storedRow) hash(table Table, scratch *bytes.Buffer) dkek.Hash {
+	if s.decoded != nil {
+		return hashRow(s.decoded, scratch)
 	}
 	resetRowHashInput(table, scratch)
-	scratch.Write(x.packed)
+	scratch.Write(s.packed)
 	return sha256.Sum256(scratch.Bytes())
 }
 
+// resetRowHashInput replaces the contents of scratch with the bytes that precede a row's encoding
+// in the input of its hash.
 func resetRowHashInput(table Table, scratch *bytes.Buffer) {
 	scratch.Reset()
 	scratch.WriteString(rowHashDomain)
 	scratch.WriteByte(byte(table))
 }
 
-// digest is SHA-256 over "keycustodian v1 state", 0, the log's time, the audit
-// chain's head and, for each table, its count and sum (integers of 8 bytes, big
-// endian; sums of 32, little endian). The applied index is not in it.
-func (r *stateMeta) digest() dkek.Hash {
-	out := make([]byte, 0, 1024)
-	out = append(out, "keycustodian v1 state\x00"...)
-	out = binary.BigEndian.AppendUint64(out, uint64(r.Time))
-	out = binary.BigEndian.AppendUint64(out, r.AuditSeq)
-	out = append(out, r.AuditHead[:]...)
-	for table := 1; table <= r.numEncodedTables(); table++ {
-		out = binary.BigEndian.AppendUint64(out, r.Counts[table])
-		for _, word := range r.Sums[table] {
-			out = binary.LittleEndian.AppendUint64(out, word)
+// digest returns the digest of the state. It covers the log time, the sequence number and hash of
+// the latest audit record, and the row count and sum of each table. FORMAT.md specifies the layout.
+//
+// The applied index is omitted, so that a retried or skipped command leaves the digest unchanged.
+func (m *stateMeta) digest() dkek.Hash {
+	input := make([]byte, 0, 1024)
+	input = append(input, "keycustodian v1 state\x00"...)
+	input = binary.BigEndian.AppendUint64(input, uint64(m.Time))
+	input = binary.BigEndian.AppendUint64(input, m.AuditSeq)
+	input = append(input, m.AuditHead[:]...)
+	for table := 1; table <= m.numEncodedTables(); table++ {
+		input = binary.BigEndian.AppendUint64(input, m.Counts[table])
+		for _, word := range m.Sums[table] {
+			input = binary.LittleEndian.AppendUint64(input, word)
 		}
 	}
-	return sha256.Sum256(out)
+	return sha256.Sum256(input)
 }
 
-// digestHistorySize is the number of newest applied indexes whose digests can be compared.
+// digestHistorySize is the number of recent digests that a machine retains.
 const digestHistorySize = 4096
 
-// digestHistory remembers the digests of the newest applied indexes. It is a node's own memory, not
-// state: after a restore it is empty, and nothing can be compared until it has filled again.
+// A digestHistory is a ring buffer of the digests after the most recently applied log entries. It
+// lets two nodes compare their states at the same index although one of them is ahead. The history
+// is local to a node and is not part of a snapshot, so it is empty after a restore.
 type digestHistory struct {
 	entries [digestHistorySize]struct {
-		index  uint64
+		index  uint64 // log index; 0 in an unused entry
 		digest dkek.Hash
 	}
-	next int
+	next int // position in entries that add overwrites next
 }
 
+// add records the digest at a log index, replacing the oldest entry if the buffer is full.
 func (h *digestHistory) add(index uint64, digest dkek.Hash) {
 	h.entries[h.next].index, h.entries[h.next].digest = index, digest
 	h.next = (h.next + 1) % digestHistorySize
 }
 
+// find returns the digest that is recorded for a log index. It searches from the newest entry.
 func (h *digestHistory) find(index uint64) (dkek.Hash, bool) {
-	for back := 1; back <= digestHistorySize; back++ {
-		entry := &h.entries[(h.next-back+digestHistorySize)%digestHistorySize]
+	for age := 1; age <= digestHistorySize; age++ {
+		entry := &h.entries[(h.next-age+digestHistorySize)%digestHistorySize]
 		if entry.index == index && index != 0 {
 			return entry.digest, true
 		}
@@ -109,8 +124,9 @@ func (h *digestHistory) find(index uint64) (dkek.Hash, bool) {
 	return dkek.Hash{}, false
 }
 
-// DigestAt returns the digest right after an index was applied. It knows only the
-// newest indexes that this machine has applied since it was made or restored.
+// DigestAt returns the digest of the state immediately after the log entry at index was applied.
+// It returns false unless that entry is among the last 4096 that m has applied since it was created
+// or restored.
 func (m *Machine) DigestAt(index uint64) (dkek.Hash, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

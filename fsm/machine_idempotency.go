@@ -5,23 +5,33 @@ import (
 	"encoding/binary"
 )
 
-// requestRow remembers how a request was answered. The newest [MaxRetainedRequests] are kept, by
-// their place in the log and not by time.
+// A requestRow records the result of a request, which makes commands idempotent.
+//
+// A node that does not learn whether its proposal was committed proposes the command again under
+// the same [RequestID], so the log can contain a command twice. The second entry finds this row,
+// and returns the recorded result instead of being applied. The table retains the latest
+// [MaxRetainedRequests] rows in log order, regardless of their age.
 type requestRow struct {
-	ID    RequestID `cbor:"1,keyasint"`
-	Index uint64    `cbor:"2,keyasint"`
-	// Content is the start of a hash over the kind, the body and who asked: another
-	// command under the same ID is not a repetition.
+	ID RequestID `cbor:"1,keyasint"`
+	// Index is the log index at which the result was recorded.
+	Index uint64 `cbor:"2,keyasint"`
+	// Content is the [commandContentHash] of the command. It distinguishes a retry from a different
+	// command under the same ID. It is zero in a row that an [Abort] wrote to block the ID.
 	Content [8]byte `cbor:"3,keyasint"`
-	Code    Code    `cbor:"4,keyasint,omitempty"`
-	Message string  `cbor:"5,keyasint,omitempty"`
-	Value   Value   `cbor:"6,keyasint"`
+	// Code and Message are those of the refusal. Both are empty if the command was accepted.
+	Code    Code   `cbor:"4,keyasint,omitempty"`
+	Message string `cbor:"5,keyasint,omitempty"`
+	// Value is the return value of an accepted command.
+	Value Value `cbor:"6,keyasint"`
 }
 
-func (*requestRow) table() Table           { return TableRequests }
-func (r *requestRow) primaryKey() string   { return string(r.ID[:]) }
+func (*requestRow) table() Table         { return TableRequests }
+func (r *requestRow) primaryKey() string { return string(r.ID[:]) }
+
+// secondaryKey sorts the rows in log order, so that the oldest can be evicted first.
 func (r *requestRow) secondaryKey() string { return uint64Key(r.Index) + string(r.ID[:]) }
 
+// refusal returns the recorded refusal, or nil if the command was accepted.
 func (r *requestRow) refusal() *Error {
 	if r.Code == "" {
 		return nil
@@ -29,29 +39,35 @@ func (r *requestRow) refusal() *Error {
 	return &Error{Code: r.Code, Message: r.Message}
 }
 
-// uint64Key encodes an integer as part of a key: big endian, so that keys sort by the number.
+// uint64Key encodes n for use in a row's key. The encoding is big-endian, so that keys sort in
+// numerical order.
 func uint64Key(n uint64) string { return string(binary.BigEndian.AppendUint64(nil, n)) }
 
-// previousResult returns the first answer to this request. Another command under the same
-// ID gets a conflict, which is not remembered.
+// previousResult returns the result that is recorded for the command's request ID, and reports
+// whether there is one. If there is, the command must not be applied.
+//
+// If the ID was used for a different command, previousResult returns a row with a [Conflict]
+// instead. That row is not stored, so a retry of the original command still receives its result.
 func (t *txn) previousResult() (*requestRow, bool) {
-	first, ok := getRow[*requestRow](&t.View, TableRequests, string(t.command.Request[:]))
+	recorded, ok := getRow[*requestRow](&t.View, TableRequests, string(t.command.Request[:]))
 	if !ok {
 		return nil, false
 	}
-	if first.Content == ([8]byte{}) { // left by an abort: every command under this ID is refused
-		return first, true
+	if recorded.Content == ([8]byte{}) {
+		// The request was aborted. The recorded refusal applies to every command under this ID.
+		return recorded, true
 	}
-	body, err := marshalCanonical(t.command.Body)
-	if err != nil || first.Content != commandContentHash(t.command, body) {
+	encodedBody, err := marshalCanonical(t.command.Body)
+	if err != nil || recorded.Content != commandContentHash(t.command, encodedBody) {
 		return &requestRow{Code: Conflict, Message: "request ID was used for another command"}, true
 	}
-	return first, true
+	return recorded, true
 }
 
-// recordResult keeps the answer, and removes the oldest ones above the limit.
-func (t *txn) recordResult(content [8]byte, value Value, refusal *Error) {
-	r := &requestRow{ID: t.command.Request, Index: t.logIndex, Content: content, Value: value}
+// recordResult stores the result of the command under its request ID, and evicts the oldest results
+// beyond [MaxRetainedRequests]. refusal is nil if the command was accepted.
+func (t *txn) recordResult(contentHash [8]byte, value Value, refusal *Error) {
+	r := &requestRow{ID: t.command.Request, Index: t.logIndex, Content: contentHash, Value: value}
 	if refusal != nil {
 		r.Code, r.Message = refusal.Code, refusal.Message
 	}
@@ -59,12 +75,14 @@ func (t *txn) recordResult(content [8]byte, value Value, refusal *Error) {
 	t.trimTable(TableRequests, bySecondaryKey, MaxRetainedRequests, nil)
 }
 
-// commandContentHash is the start of SHA-256(kind, who asked, CBOR of the body, ID of the workload if there is one).
-func commandContentHash(c Command, body []byte) [8]byte {
+// commandContentHash returns the first 8 bytes of a SHA-256 hash of the command's kind, requester,
+// body and, if it has one, workload ID. The time and the proposing node are omitted, because they
+// can differ in a retry.
+func commandContentHash(c Command, encodedBody []byte) [8]byte {
 	hash := sha256.New()
 	hash.Write([]byte{byte(c.Body.Kind())})
 	hash.Write(c.Actor.Who[:])
-	hash.Write(body)
+	hash.Write(encodedBody)
 	if !c.Workload.IsZero() {
 		hash.Write(c.Workload.ID[:])
 	}

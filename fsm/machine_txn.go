@@ -6,45 +6,72 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// txn is one command being applied: a view that can be written. To abandon it, the
-// caller drops it.
+// A txn is the transaction in which one command is applied. It embeds a private copy of the [View],
+// to which the command writes with putRow and removeRow. The tables are persistent trees, so these
+// writes do not affect any other View. [txn.commit] turns the result into the next View. To roll a
+// transaction back, the caller simply discards it.
 type txn struct {
-	View                   // its head is still the one before the command
-	before           *View // the state before the command
-	nextMeta         stateMeta
-	logIndex         uint64
-	now              int64 // the log's time, Unix milliseconds
-	command          Command
-	auditReason      string // the caller's, of a KeyReasoned
-	changes          []Change
-	missingPermit    *Permit      // for want of which dual control has refused the command
-	unapprovedKeyUse *KeyUse      // the same for a key's rule
-	scratch          bytes.Buffer // buffer for the encoding of a row that is hashed
+	// View contains the rows, including those that the command has written so far. Its metadata and
+	// its version counts are not updated, so methods such as Index, Time, Count and LiveKeys still
+	// describe the state before the command.
+	View
+	before   *View     // the state before the command
+	nextMeta stateMeta // the metadata of the next state, updated by every write
+	logIndex uint64    // the log index of the command
+	now      int64     // the log time of the command, in Unix milliseconds
+	command  Command
 
-	importsFormerBlob bool // see [KeyImport.Former]
-	// skipResultRecord says that the command's refusal is not remembered, so that its request ID can be used with another
-	// body. This body would be refused at any later time too.
+	// auditReason is the reason to state in the audit record of a key change. A command that wraps
+	// another one, such as [KeyReasoned], sets it before it applies the inner command.
+	auditReason string
+	// changes lists the rows that were written or removed, for [Result.Changes].
+	changes []Change
+	// missingPermit is set when dual control refuses the command. It is what the operators would
+	// have to approve.
+	missingPermit *Permit
+	// unapprovedKeyUse is set when a key's approval rule refuses the command. It is what the rule's
+	// approvers would have to approve.
+	unapprovedKeyUse *KeyUse
+	// scratch is reused for hashing rows.
+	scratch bytes.Buffer
+
+	// importsFormerBlob is set while the command imports a key that is wrapped under the former
+	// DKEK instead of the current one. See [KeyImport.Former].
+	importsFormerBlob bool
+	// skipResultRecord prevents a refusal from being recorded under the request ID, so that the
+	// request can be retried with a different body. It is set for a new key that is wrapped under
+	// the former DKEK: that body will not become acceptable, but another device may generate one
+	// that is.
 	skipResultRecord bool
-	// validateOnly says that only a refusal matters, so a body may return after its last check, without writing.
+	// validateOnly is set if the caller needs to know only whether the command is refused. The body
+	// may then return after its last check, without writing anything.
 	validateOnly bool
 }
 
+// newTxn starts a transaction that applies c to v at the given log index. The log time does not
+// decrease, even if the clock of the leader that stamped c is behind.
 func newTxn(v *View, index uint64, c Command) *txn {
 	return &txn{
-		View: *v, before: v, nextMeta: *v.meta,
-		logIndex: index, now: max(c.Time, v.meta.Time), command: c,
+		View:     *v,
+		before:   v,
+		nextMeta: *v.meta,
+		logIndex: index,
+		now:      max(c.Time, v.meta.Time),
+		command:  c,
 	}
 }
 
-// commit returns the new state. Nothing else of the command stays in memory.
+// commit returns the state after the command. The new View contains no pointer into t, so it keeps
+// neither the transaction nor the previous View in memory.
 func (t *txn) commit() *View {
-	head := t.nextMeta
-	next := &View{tables: t.tables, meta: &head, clusterRow: t.View.clusterRow, unloadedRows: t.unloadedRows}
+	meta := t.nextMeta
+	next := &View{tables: t.tables, meta: &meta, clusterRow: t.View.clusterRow, unloadedRows: t.unloadedRows}
 	next.versionCounts = t.before.versionCounts.withChanges(t.changes, t.before, next)
 	return next
 }
 
-// checkAndApply applies the body after the checks that all kinds share.
+// checkAndApply runs the checks that are common to all kinds of commands, and then applies the
+// body. After a refusal, t may contain partial writes and must not be committed.
 func (t *txn) checkAndApply() (Value, *Error) {
 	if t.command.Request == (RequestID{}) {
 		return Value{}, refuse(BadRequest, "command without a request ID")
@@ -57,8 +84,9 @@ func (t *txn) checkAndApply() (Value, *Error) {
 			return Value{}, refuse(WrongState, "no cluster yet: init it first")
 		}
 	}
-	if needs := t.command.minVersion(); needs > t.clusterVersion() {
-		return Value{}, refuse(WrongState, "command kind %d needs command version %d, the cluster is at %d", t.command.Body.Kind(), needs, t.clusterVersion())
+	if minVersion := t.command.minVersion(); minVersion > t.clusterVersion() {
+		return Value{}, refuse(WrongState, "command kind %d needs command version %d, the cluster is at %d",
+			t.command.Body.Kind(), minVersion, t.clusterVersion())
 	}
 	if err := t.command.Workload.validate(); err != nil {
 		return Value{}, err
@@ -66,13 +94,15 @@ func (t *txn) checkAndApply() (Value, *Error) {
 	if err := t.checkClientNotExpired(t.command.Actor.Who); err != nil {
 		return Value{}, err
 	}
+
 	if t.DualControl() {
 		return t.applyUnderDualControl()
 	}
 	return t.command.Body.apply(t)
 }
 
-// clusterVersion returns the cluster's command version, which begins at 1.
+// clusterVersion returns the cluster's command version. Unlike [View.CommandVersion], it returns 1
+// if there is no cluster yet, so that [Init] is allowed.
 func (v *View) clusterVersion() uint64 {
 	if cluster, ok := v.Cluster(); ok {
 		return cluster.Version
@@ -80,91 +110,103 @@ func (v *View) clusterVersion() uint64 {
 	return 1
 }
 
-// putRow writes a row. It replaces the row with the same key.
+// putRow inserts r into its table, or replaces the row that has the same primary key. It updates
+// the table's row count, hash sum and secondary key order, and the indexes. The table may retain
+// r, so the caller must not modify r afterwards.
 func (t *txn) putRow(r row) {
 	table, key := r.table(), r.primaryKey()
 	t.nextMeta.Sums[table].add(hashRow(r, &t.scratch))
 	t.nextMeta.Counts[table]++
-	next, spare := storedRow{packed: t.scratch.Bytes()[len(rowHashDomain)+1:]}, newRow(table)
-	if !unpackRow(next.packed, spare, aliasBytes) {
-		next = storedRow{decoded: r}
+
+	// hashRow has left the row's encoding in t.scratch, after the domain and the table number. The
+	// table stores that encoding if unpackRow can decode it, and otherwise r itself.
+	stored, spare := storedRow{packed: t.scratch.Bytes()[len(rowHashDomain)+1:]}, newRow(table)
+	if !unpackRow(stored.packed, spare, aliasBytes) {
+		stored = storedRow{decoded: r}
 	}
-	var former row
-	if old := t.tables.put(table, byPrimaryKey, key, next); old.exists() {
-		former = old.borrow(spare)
-		t.untrackRow(old, former)
+
+	var oldRow row
+	if replaced := t.tables.put(table, byPrimaryKey, key, stored); replaced.exists() {
+		oldRow = replaced.borrow(spare)
+		t.untrackRow(replaced, oldRow)
 	}
 	if r, ok := r.(secondaryKeyRow); ok {
-		t.tables.put(table, bySecondaryKey, r.secondaryKey(), next.secondaryRef(key))
+		t.tables.put(table, bySecondaryKey, r.secondaryKey(), stored.secondaryRef(key))
 	}
-	t.updateIndexes(key, former, r)
+	t.updateIndexes(key, oldRow, r)
 	if cluster, ok := r.(*Cluster); ok {
 		t.View.clusterRow = cluster
 	}
 	t.recordChange(table, key, false)
 }
 
-// removeRow removes a row. It is no error if the row does not exist.
+// removeRow removes the row that has the table and primary key of r. It does nothing if there is no
+// such row.
 func (t *txn) removeRow(r row) {
 	table, key := r.table(), r.primaryKey()
-	if old := t.tables.remove(table, byPrimaryKey, key); old.exists() {
-		former := old.borrow(newRow(table))
-		t.untrackRow(old, former)
-		t.updateIndexes(key, former, nil)
+	if removed := t.tables.remove(table, byPrimaryKey, key); removed.exists() {
+		oldRow := removed.borrow(newRow(table))
+		t.untrackRow(removed, oldRow)
+		t.updateIndexes(key, oldRow, nil)
 		t.recordChange(table, key, true)
 	}
 }
 
-// untrackRow takes a row that was replaced or removed out of its table's sum, count and second order.
-func (t *txn) untrackRow(old storedRow, former row) {
-	table := former.table()
-	t.nextMeta.Sums[table].sub(old.hash(table, &t.scratch))
+// untrackRow takes a replaced or removed row out of its table's hash sum, row count and secondary
+// key order. stored and oldRow are the stored and the decoded form of that row.
+func (t *txn) untrackRow(stored storedRow, oldRow row) {
+	table := oldRow.table()
+	t.nextMeta.Sums[table].sub(stored.hash(table, &t.scratch))
 	t.nextMeta.Counts[table]--
-	if former, ok := former.(secondaryKeyRow); ok {
-		t.tables.remove(table, bySecondaryKey, former.secondaryKey())
+	if oldRow, ok := oldRow.(secondaryKeyRow); ok {
+		t.tables.remove(table, bySecondaryKey, oldRow.secondaryKey())
 	}
 }
 
+// recordChange appends a change to t.changes, unless the row is a request result or audit record.
 func (t *txn) recordChange(table Table, key string, removed bool) {
 	if table != TableRequests && table != TableAudit {
 		t.changes = append(t.changes, Change{Table: table, Key: []byte(key), Removed: removed})
 	}
 }
 
-// rowCount returns how many rows a table has.
+// rowCount returns the number of rows in a table. Unlike [View.Count], it includes the writes of
+// this transaction.
 func (t *txn) rowCount(table Table) int { return int(t.nextMeta.Counts[table]) }
 
-// trimTable removes a table's rows in the order of one of their keys, until at most keep
-// are left. It removes only rows that may accepts; a nil may accepts all.
-func (t *txn) trimTable(table Table, by keyOrder, keep int, may func(row) bool) {
-	var drop []row
-	excess := t.rowCount(table) - keep
+// trimTable removes rows from the start of a table, in the given order, until at most limit rows
+// remain. If canRemove is not nil, the rows for which it returns false are skipped, and the table
+// may remain above the limit. Every row for which it returns true is removed.
+func (t *txn) trimTable(table Table, order keyOrder, limit int, canRemove func(row) bool) {
+	var toRemove []row
+	excess := t.rowCount(table) - limit
 	if excess <= 0 {
 		return
 	}
-	for r := range scanRows[row](&t.View, table, by, "") {
-		if may == nil || may(r) {
-			drop = append(drop, r)
+	for r := range scanRows[row](&t.View, table, order, "") {
+		if canRemove == nil || canRemove(r) {
+			toRemove = append(toRemove, r)
 		}
-		if len(drop) == excess {
+		if len(toRemove) == excess {
 			break
 		}
 	}
-	for _, r := range drop {
+	for _, r := range toRemove {
 		t.removeRow(r)
 	}
 }
 
-// cluster returns the cluster's row, which exists in every command but Init.
+// cluster returns the cluster's row. checkAndApply ensures that the row exists before it applies
+// any body other than [Init].
 func (t *txn) cluster() *Cluster {
 	cluster, _ := t.Cluster()
 	return cluster
 }
 
-// updateCluster puts a changed copy of the cluster's row.
-func (t *txn) updateCluster(change func(*Cluster)) {
+// updateCluster calls update with a shallow copy of the cluster's row, and then writes that copy.
+func (t *txn) updateCluster(update func(*Cluster)) {
 	next := *t.cluster()
-	change(&next)
+	update(&next)
 	t.putRow(&next)
 }
 

@@ -11,46 +11,61 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Domain separates what is signed: a signature of one domain never verifies in
-// another. The bytes signed are "keycustodian v1 ", the domain, 0, and the exact
-// bytes of the statement.
+// Other nodes cannot tell whether the member that proposes a command, or the leader, is honest.
+// Statements on which the safety of the shares depends are therefore signed by their author, and
+// are stored and forwarded in exactly the bytes that were signed. This file creates and verifies
+// those signatures.
+//
+// Each exported function that verifies or decodes has an unexported counterpart for use in
+// commands, which returns *Error. The exported function converts a nil *Error to a nil error.
+
+// A Domain names the purpose of a signature. It is part of the signed bytes, so a signature that
+// was made for one purpose is not valid for another. For example, an operator's denial of a
+// ceremony request cannot be presented as an approval.
 type Domain string
 
+// The domains, each with what is signed and by whom. The signatures of the last five are not stored
+// in the log.
 const (
-	DomainRecipient Domain = "recipient" // a [RecipientStatement], by the receiving node
-	DomainOpen      Domain = "open"      // an [Open], by its opener
-	DomainApproval  Domain = "approval"  // an Open, by an operator
-	DomainDeny      Domain = "deny"      // an Open, by an operator
+	DomainRecipient Domain = "recipient" // a [RecipientStatement], by the node that is to receive shares
+	DomainOpen      Domain = "open"      // a [CeremonyRequest], by the node that opens the ceremony
+	DomainApproval  Domain = "approval"  // a CeremonyRequest, by an operator or approver who approves it
+	DomainDeny      Domain = "deny"      // a CeremonyRequest, by an operator or approver who denies it
 	DomainDealing   Domain = "dealing"   // a [DealingStatement], by the dealer
-	DomainAck       Domain = "ack"       // an [AckStatement], by the holder
-	DomainReport    Domain = "report"    // a [ReportStatement], by the device's node
-	DomainClose     Domain = "close"     // a [CloseStatement], by a member
-	DomainJoin      Domain = "join"      // a [JoinStatement], by the joiner
-	DomainRotate    Domain = "rotate"    // a [RotateStatement], by the old and the new key
+	DomainAck       Domain = "ack"       // an [AckStatement], by the holder of the new share
+	DomainReport    Domain = "report"    // a [ReportStatement], by the node that owns the device
+	DomainClose     Domain = "close"     // a [CloseStatement], by the member that closes the ceremony
+	DomainJoin      Domain = "join"      // a [JoinStatement], by the joining node
+	DomainRotate    Domain = "rotate"    // a [RotateStatement], with both the old and the new node key
 	DomainFile      Domain = "file"      // a [FileStatement], by the node that wrote the file
 	DomainRecover   Domain = "recover"   // a [RecoverStatement], by an operator
-	DomainDevice    Domain = "device"    // a [DeviceStatement], by an operator; never in the log
-	DomainBackup    Domain = "backup"    // a [BackupStatement], by the node that made the file; never in the log
-	DomainRelease   Domain = "release"   // a released ciphertext, by the holder; never in the log
-	DomainAddress   Domain = "address"   // a member's address, by that member; never in the log
-	DomainSession   Domain = "session"   // a session from a login, by the node that checked it; never in the log
+	DomainDevice    Domain = "device"    // a [DeviceStatement], by an operator
+	DomainBackup    Domain = "backup"    // a [BackupStatement], by the node that wrote the backup
+	DomainRelease   Domain = "release"   // the ciphertext in which shares are released, by their holder
+	DomainAddress   Domain = "address"   // a member's address, by that member
+	DomainSession   Domain = "session"   // the session of a login, by the node that verified the login
 )
 
+// signingInput returns the bytes that are actually signed for a message: a fixed prefix, the
+// domain, a zero byte and the message.
 func signingInput(domain Domain, message []byte) []byte {
-	out := make([]byte, 0, 32+len(message))
-	out = append(out, "keycustodian v1 "...)
-	out = append(out, domain...)
-	out = append(out, 0)
-	return append(out, message...)
+	input := make([]byte, 0, 32+len(message)) // 32 bytes suffice for what precedes the message
+	input = append(input, "keycustodian v1 "...)
+	input = append(input, domain...)
+	input = append(input, 0)
+	return append(input, message...)
 }
 
-// SignMessage signs a message under a domain with an Ed25519 key (64 bytes) or
-// an ECDSA P-256 key (ASN.1 DER over SHA-256). A crypto.MessageSigner gets the message, not its digest.
+// SignMessage signs message for the given domain. The signer must have an Ed25519 or an ECDSA P-256
+// key. An ECDSA signature is made over SHA-256, and is encoded in ASN.1 DER.
+//
+// If signer implements [crypto.MessageSigner], it receives the complete input instead of a digest.
 func SignMessage(signer crypto.Signer, domain Domain, message []byte) ([]byte, error) {
 	input := signingInput(domain, message)
 	var options crypto.SignerOpts = crypto.Hash(0)
 	switch signer.Public().(type) {
 	case ed25519.PublicKey:
+		// Ed25519 signs the input itself, which crypto.Hash(0) selects.
 	case *ecdsa.PublicKey:
 		options = crypto.SHA256
 	default:
@@ -63,51 +78,59 @@ func SignMessage(signer crypto.Signer, domain Domain, message []byte) ([]byte, e
 	return signature, nil
 }
 
-// VerifyMessage checks a signature under a public key, given as DER
-// SubjectPublicKeyInfo.
-func VerifyMessage(public []byte, domain Domain, message, signature []byte) error {
-	if err := verifyMessage(public, domain, message, signature); err != nil {
+// VerifyMessage verifies a signature of message for the given domain. publicKey is an Ed25519 or
+// ECDSA P-256 key, as a DER SubjectPublicKeyInfo. In the domains in which operators and approvers
+// sign, VerifyMessage also accepts the signatures of [SignPrehashed].
+//
+// The error is an [*Error]. Its code is [BadRequest] if the key is malformed or the signature is
+// too long, and [NotAllowed] if the signature is invalid.
+func VerifyMessage(publicKey []byte, domain Domain, message, signature []byte) error {
+	if err := verifyMessage(publicKey, domain, message, signature); err != nil {
 		return err
 	}
 	return nil
 }
 
-func verifyMessage(public []byte, domain Domain, message, signature []byte) *Error {
-	key, err := parseIdentityKey(public)
+func verifyMessage(publicKey []byte, domain Domain, message, signature []byte) *Error {
+	key, err := parseIdentityKey(publicKey)
 	if err != nil {
 		return err
 	}
 	if len(signature) > MaxSignatureBytes {
 		return refuse(BadRequest, "%s: signature longer than %d bytes", domain, MaxSignatureBytes)
 	}
-	input, good := signingInput(domain, message), false
+
+	input, valid := signingInput(domain, message), false
 	switch key := key.(type) {
 	case ed25519.PublicKey:
 		if domain.isSignedByPeople() && isPrehashed(signature) {
+			// A person's key may be on a smart card that can sign only short inputs. Such a
+			// signature covers a hash of the message, and is marked by an extra first byte.
 			input, signature = prehashedSigningInput(domain, message), signature[1:]
 		}
-		good = ed25519.Verify(key, input, signature)
+		valid = ed25519.Verify(key, input, signature)
 	case *ecdsa.PublicKey:
 		digest := sha256.Sum256(input)
-		good = ecdsa.VerifyASN1(key, digest[:], signature)
+		valid = ecdsa.VerifyASN1(key, digest[:], signature)
 	}
-	if !good {
-		return refuse(NotAllowed, "%s: signature does not verify under %v", domain, FingerprintOf(public))
+	if !valid {
+		return refuse(NotAllowed, "%s: signature does not verify under %v", domain, FingerprintOf(publicKey))
 	}
 	return nil
 }
 
-// FingerprintOf is the SHA-256 of a DER SubjectPublicKeyInfo.
-func FingerprintOf(public []byte) dkek.Fingerprint { return sha256.Sum256(public) }
+// FingerprintOf returns the fingerprint of a public key, which is the SHA-256 hash of its DER
+// SubjectPublicKeyInfo.
+func FingerprintOf(publicKey []byte) dkek.Fingerprint { return sha256.Sum256(publicKey) }
 
-// Signed is a statement in the exact bytes that were signed, with the signature.
+// Signed is an encoded statement together with its signature. It does not record the domain or the
+// signer, which the verifier must know from the context.
 type Signed struct {
-	Statement []byte `cbor:"1,keyasint"` // core deterministic CBOR
+	Statement []byte `cbor:"1,keyasint"` // the signed message, in core deterministic CBOR
 	Signature []byte `cbor:"2,keyasint"`
 }
 
-// SignStatement encodes a statement (a pointer to a *Statement type of this
-// package) and signs it.
+// SignStatement encodes a statement, such as a [*JoinStatement], and signs it with [SignMessage].
 func SignStatement(signer crypto.Signer, domain Domain, statement any) (Signed, error) {
 	encoded, err := marshalCanonical(statement)
 	if err != nil {
@@ -117,35 +140,36 @@ func SignStatement(signer crypto.Signer, domain Domain, statement any) (Signed, 
 	return Signed{Statement: encoded, Signature: signature}, err
 }
 
-// VerifyAndDecode checks the signature and decodes the statement into a pointer.
-func (s Signed) VerifyAndDecode(domain Domain, public []byte, into any) error {
-	if err := s.verifyAndDecode(domain, public, into); err != nil {
+// VerifyAndDecode verifies the signature as [VerifyMessage] does, and then decodes the statement
+// into dst, which must be a pointer.
+func (s Signed) VerifyAndDecode(domain Domain, publicKey []byte, dst any) error {
+	if err := s.verifyAndDecode(domain, publicKey, dst); err != nil {
 		return err
 	}
 	return nil
 }
 
-// DecodeUnverified decodes the statement without checking the signature, to find out whose key to
-// check it with.
-func (s Signed) DecodeUnverified(into any) error {
-	if err := s.decodeUnverified(into); err != nil {
+// DecodeUnverified decodes the statement into dst without verifying the signature. A caller uses it
+// to find out who the signer claims to be, and thus which key to verify the signature with.
+func (s Signed) DecodeUnverified(dst any) error {
+	if err := s.decodeUnverified(dst); err != nil {
 		return err
 	}
 	return nil
 }
 
-func (s Signed) decodeUnverified(into any) *Error {
-	if err := unmarshalCanonical(s.Statement, into); err != nil {
-		// The decoder's text is left out: it may differ between versions of the
-		// decoder, and refusals are replicated.
+func (s Signed) decodeUnverified(dst any) *Error {
+	if err := unmarshalCanonical(s.Statement, dst); err != nil {
+		// The refusal omits err, because refusals are stored in the replicated state, and the text
+		// of err can differ between versions of the CBOR library.
 		return refuse(BadRequest, "a signed statement is malformed")
 	}
 	return nil
 }
 
-func (s Signed) verifyAndDecode(domain Domain, public []byte, into any) *Error {
-	if err := verifyMessage(public, domain, s.Statement, s.Signature); err != nil {
+func (s Signed) verifyAndDecode(domain Domain, publicKey []byte, dst any) *Error {
+	if err := verifyMessage(publicKey, domain, s.Statement, s.Signature); err != nil {
 		return err
 	}
-	return s.decodeUnverified(into)
+	return s.decodeUnverified(dst)
 }

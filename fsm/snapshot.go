@@ -13,52 +13,79 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
+// A snapshot is the serialised form of the whole replicated state. It consists of:
+//
+//	magic    snapshotMagic
+//	header   one chunk that contains a SnapshotHeader
+//	rows     one chunk for each row, table by table, in ascending order of primary keys
+//	trailer  the SHA-256 hash of all preceding bytes
+//
+// A chunk is a 4-byte big-endian length, followed by that many bytes of CBOR. Data that is derived
+// from the rows (secondary key orders, indexes and version counts) is not written. It is rebuilt
+// when the snapshot is read.
+
 const (
 	snapshotMagic          = "KCSTATE\n"
 	snapshotFormat         = 1
-	maxSnapshotHeaderBytes = 4096 // bytes
+	maxSnapshotHeaderBytes = 4096
 )
 
-// SnapshotHeader is what a snapshot says about itself.
+// A SnapshotHeader describes the state that a snapshot contains.
 type SnapshotHeader struct {
-	Format      int            `cbor:"1,keyasint"`
-	Version     uint64         `cbor:"2,keyasint"` // command version; 0 before Init
+	// Format is the version of the snapshot format.
+	Format int `cbor:"1,keyasint"`
+	// Version is the cluster's command version. Like Cluster and Incarnation, it is zero if the
+	// cluster has not been initialised.
+	Version     uint64         `cbor:"2,keyasint"`
 	Cluster     dkek.ClusterID `cbor:"3,keyasint"`
 	Incarnation uint64         `cbor:"4,keyasint"`
-	Index       uint64         `cbor:"5,keyasint"` // applied
-	Time        int64          `cbor:"6,keyasint"` // the log's
-	AuditSeq    uint64         `cbor:"7,keyasint"`
-	AuditHead   dkek.Hash      `cbor:"8,keyasint"`
-	Counts      []uint64       `cbor:"9,keyasint"` // rows of table 1, 2, ...
-	Digest      dkek.Hash      `cbor:"10,keyasint"`
+	// Index is the log index of the last applied entry.
+	Index uint64 `cbor:"5,keyasint"`
+	// Time is the log time, in Unix milliseconds.
+	Time int64 `cbor:"6,keyasint"`
+	// AuditSeq and AuditHead are the sequence number and hash of the latest audit record.
+	AuditSeq  uint64    `cbor:"7,keyasint"`
+	AuditHead dkek.Hash `cbor:"8,keyasint"`
+	// Counts[i] is the number of rows in table i+1. Trailing empty tables after [TableAudit] are
+	// omitted.
+	Counts []uint64 `cbor:"9,keyasint"`
+	// Digest is the digest of the state. See [View.Digest].
+	Digest dkek.Hash `cbor:"10,keyasint"`
 }
 
-// Snapshot is the state at one index. It can be written while commands are applied.
+// A Snapshot is the state at one log index, ready to be written. It refers to an immutable [View],
+// so it can be written while further commands are applied.
 type Snapshot struct {
 	view *View
 }
 
-// Snapshot returns the present state as a snapshot, without copying it.
+// Snapshot returns a snapshot of the current state. It does not copy the state.
 func (m *Machine) Snapshot() *Snapshot { return &Snapshot{view: m.State()} }
 
-// Snapshot returns the view as a snapshot.
+// Snapshot returns a snapshot of v.
 func (v *View) Snapshot() *Snapshot { return &Snapshot{view: v} }
 
-// Header returns the header that WriteTo writes.
+// Header returns the header that [Snapshot.WriteTo] writes. Its Counts share memory with the state,
+// and must not be modified.
 func (s *Snapshot) Header() SnapshotHeader {
-	r := s.view.meta
-	h := SnapshotHeader{
-		Format: snapshotFormat, Index: r.Index, Time: r.Time, AuditSeq: r.AuditSeq, AuditHead: r.AuditHead,
-		Counts: r.Counts[1 : r.numEncodedTables()+1], Digest: r.digest(),
+	meta := s.view.meta
+	header := SnapshotHeader{
+		Format:    snapshotFormat,
+		Index:     meta.Index,
+		Time:      meta.Time,
+		AuditSeq:  meta.AuditSeq,
+		AuditHead: meta.AuditHead,
+		Counts:    meta.Counts[1 : meta.numEncodedTables()+1],
+		Digest:    meta.digest(),
 	}
 	if cluster, ok := s.view.Cluster(); ok {
-		h.Version, h.Cluster, h.Incarnation = cluster.Version, cluster.ID, cluster.Incarnation
+		header.Version, header.Cluster, header.Incarnation = cluster.Version, cluster.ID, cluster.Incarnation
 	}
-	return h
+	return header
 }
 
-// WriteTo writes the snapshot: magic, header, rows by table and key, and the SHA-256
-// of all that. It may be called again.
+// WriteTo writes the snapshot to w, and returns the number of bytes written. It may be called more
+// than once.
 func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	out := &hashingWriter{w: w, hash: sha256.New()}
 	buffered := bufio.NewWriterSize(out, 64<<10)
@@ -68,88 +95,98 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	if err := buffered.Flush(); err != nil {
 		return out.n, fmt.Errorf("fsm: snapshot: %w", err)
 	}
-	n, err := w.Write(out.hash.Sum(nil))
+	n, err := w.Write(out.hash.Sum(nil)) // the trailer
 	if err != nil {
 		err = fmt.Errorf("fsm: snapshot: %w", err)
 	}
 	return out.n + int64(n), err
 }
 
+// A hashingWriter hashes and counts the bytes that it writes to w.
 type hashingWriter struct {
 	w    io.Writer
 	hash hash.Hash
-	n    int64
+	n    int64 // bytes written
 }
 
-func (c *hashingWriter) Write(p []byte) (int, error) {
-	n, err := c.w.Write(p)
-	c.hash.Write(p[:n])
-	c.n += int64(n)
+func (hw *hashingWriter) Write(p []byte) (int, error) {
+	n, err := hw.w.Write(p)
+	hw.hash.Write(p[:n])
+	hw.n += int64(n)
 	return n, err
 }
 
+// writeContents writes everything except the trailer.
 func (s *Snapshot) writeContents(w *bufio.Writer) error {
 	if _, err := w.WriteString(snapshotMagic); err != nil {
 		return err
 	}
-	h := s.Header()
-	var buffer bytes.Buffer
-	if err := writeChunk(w, &buffer, &h); err != nil {
+	header := s.Header()
+	var scratch bytes.Buffer
+	if err := writeChunk(w, &scratch, &header); err != nil {
 		return err
 	}
 	if s.view.unloadedRows != nil {
-		return s.view.unloadedRows.writeMergedRows(w, &buffer, s.view)
+		// The view is partial: some rows must be copied from the snapshot that it was read from.
+		return s.view.unloadedRows.writeMergedRows(w, &scratch, s.view)
 	}
 	for table := Table(1); table <= lastTable; table++ {
-		if err := writeTable(w, &buffer, s.view, table); err != nil {
+		if err := writeTable(w, &scratch, s.view, table); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func writeTable(w *bufio.Writer, buffer *bytes.Buffer, v *View, table Table) error {
-	for _, x := range v.tables.scanFrom(table, byPrimaryKey, "") {
-		if err := writeStoredRow(w, buffer, x); err != nil {
+// writeTable writes one chunk for each row of a table.
+func writeTable(w *bufio.Writer, scratch *bytes.Buffer, v *View, table Table) error {
+	for _, stored := range v.tables.scanFrom(table, byPrimaryKey, "") {
+		if err := writeStoredRow(w, scratch, stored); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func writeStoredRow(w *bufio.Writer, buffer *bytes.Buffer, x storedRow) error {
-	if x.decoded != nil {
-		return writeChunk(w, buffer, x.decoded)
+// writeStoredRow writes a row as one chunk. A packed row is already encoded, and is written as it is.
+func writeStoredRow(w *bufio.Writer, scratch *bytes.Buffer, stored storedRow) error {
+	if stored.decoded != nil {
+		return writeChunk(w, scratch, stored.decoded)
 	}
-	if _, err := w.Write(binary.BigEndian.AppendUint32(w.AvailableBuffer(), uint32(len(x.packed)))); err != nil {
+	if _, err := w.Write(binary.BigEndian.AppendUint32(w.AvailableBuffer(), uint32(len(stored.packed)))); err != nil {
 		return err
 	}
-	_, err := w.Write(x.packed)
+	_, err := w.Write(stored.packed)
 	return err
 }
 
-// writeChunk writes the length, 4 bytes big endian, and the CBOR of v.
-func writeChunk(w *bufio.Writer, buffer *bytes.Buffer, v any) error {
+// writeChunk writes the CBOR encoding of v as one chunk. It overwrites scratch.
+func writeChunk(w *bufio.Writer, scratch *bytes.Buffer, v any) error {
 	enc, _ := cborModes()
-	buffer.Reset()
-	if err := enc.MarshalToBuffer(v, buffer); err != nil {
+	scratch.Reset()
+	if err := enc.MarshalToBuffer(v, scratch); err != nil {
 		return err
 	}
-	if buffer.Len() > MaxSnapshotRowBytes {
-		return fmt.Errorf("%T of %d bytes", v, buffer.Len())
+	if scratch.Len() > MaxSnapshotRowBytes {
+		return fmt.Errorf("%T of %d bytes", v, scratch.Len())
 	}
-	if err := binary.Write(w, binary.BigEndian, uint32(buffer.Len())); err != nil {
+	if err := binary.Write(w, binary.BigEndian, uint32(scratch.Len())); err != nil {
 		return err
 	}
-	_, err := w.Write(buffer.Bytes())
+	_, err := w.Write(scratch.Bytes())
 	return err
 }
 
-// ErrCorruptSnapshot means that a snapshot is not whole, or not as it was written.
+// ErrCorruptSnapshot means that a snapshot could not be read completely, is malformed, or has been
+// altered since it was written.
 var ErrCorruptSnapshot = errors.New("snapshot is damaged")
 
-// Restore replaces the state with a snapshot's. It first reads and verifies the whole
-// snapshot; after an error the state is unchanged.
+// Restore replaces the state with the snapshot that it reads from r. It also discards the recorded
+// digests, and lets a machine that has stopped with [Result.Fatal] apply commands again.
+//
+// Restore reads and verifies the whole snapshot first, and leaves the machine unchanged if that
+// fails. The error wraps [ErrUnknownKind] if this build does not support the snapshot's format or
+// command version, and otherwise [ErrCorruptSnapshot].
 func (m *Machine) Restore(r io.Reader) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -163,14 +200,15 @@ func (m *Machine) Restore(r io.Reader) error {
 	return nil
 }
 
-// snapshotReader reads chunks and hashes what it reads.
+// A snapshotReader reads the parts of a snapshot, and hashes them for comparison with the trailer.
 type snapshotReader struct {
 	r         *bufio.Reader
 	hash      hash.Hash
-	buf       []byte
-	lengthBuf [4]byte
+	buf       []byte  // the contents of the last chunk
+	lengthBuf [4]byte // the length of the last chunk; a field, so that it is allocated only once
 }
 
+// readFull fills p, and adds its bytes to the hash.
 func (s *snapshotReader) readFull(p []byte) error {
 	if _, err := io.ReadFull(s.r, p); err != nil {
 		return fmt.Errorf("%w: %v", ErrCorruptSnapshot, err)
@@ -179,14 +217,15 @@ func (s *snapshotReader) readFull(p []byte) error {
 	return nil
 }
 
-// readChunk reads one length and its bytes. They are valid until the next call.
-func (s *snapshotReader) readChunk(most int) ([]byte, error) {
+// readChunk returns the contents of the next chunk, which may have at most maxLen bytes. The result
+// is valid until the next call.
+func (s *snapshotReader) readChunk(maxLen int) ([]byte, error) {
 	if err := s.readFull(s.lengthBuf[:]); err != nil {
 		return nil, err
 	}
 	n := int(binary.BigEndian.Uint32(s.lengthBuf[:]))
-	if n > most {
-		return nil, fmt.Errorf("%w: %d bytes, at most %d are allowed", ErrCorruptSnapshot, n, most)
+	if n > maxLen {
+		return nil, fmt.Errorf("%w: %d bytes, at most %d are allowed", ErrCorruptSnapshot, n, maxLen)
 	}
 	if cap(s.buf) < n {
 		s.buf = make([]byte, n)
@@ -195,55 +234,63 @@ func (s *snapshotReader) readChunk(most int) ([]byte, error) {
 	return s.buf, s.readFull(s.buf)
 }
 
-// ReadSnapshotHeader reads the header alone. It does not verify the rest.
+// ReadSnapshotHeader returns the header of a snapshot, without verifying the rows or the trailer.
+// It may consume more than the header from r.
 func ReadSnapshotHeader(r io.Reader) (SnapshotHeader, error) {
 	s := &snapshotReader{r: bufio.NewReader(r), hash: sha256.New()}
-	h, err := s.readHeader()
+	header, err := s.readHeader()
 	if err != nil {
-		return h, fmt.Errorf("fsm: snapshot header: %w", err)
+		return header, fmt.Errorf("fsm: snapshot header: %w", err)
 	}
-	return h, nil
+	return header, nil
 }
 
+// readHeader reads the magic and the header, and checks that this build can read the snapshot.
 func (s *snapshotReader) readHeader() (SnapshotHeader, error) {
-	var h SnapshotHeader
+	var header SnapshotHeader
 	magic := make([]byte, len(snapshotMagic))
 	if err := s.readFull(magic); err != nil {
-		return h, err
+		return header, err
 	}
 	if string(magic) != snapshotMagic {
-		return h, fmt.Errorf("%w: it does not begin like a snapshot", ErrCorruptSnapshot)
+		return header, fmt.Errorf("%w: it does not begin like a snapshot", ErrCorruptSnapshot)
 	}
+
 	encoded, err := s.readChunk(maxSnapshotHeaderBytes)
 	if err != nil {
-		return h, err
+		return header, err
 	}
-	if err := unmarshalCanonical(encoded, &h); err != nil {
-		return h, fmt.Errorf("%w: header: %v", ErrCorruptSnapshot, err)
+	if err := unmarshalCanonical(encoded, &header); err != nil {
+		return header, fmt.Errorf("%w: header: %v", ErrCorruptSnapshot, err)
 	}
-	if h.Format != snapshotFormat || h.Version > CommandVersion {
-		return h, fmt.Errorf("%w (snapshot format %d, command version %d)", ErrUnknownKind, h.Format, h.Version)
+	if header.Format != snapshotFormat || header.Version > CommandVersion {
+		return header, fmt.Errorf("%w (snapshot format %d, command version %d)",
+			ErrUnknownKind, header.Format, header.Version)
 	}
-	if n := len(h.Counts); n < int(TableAudit) || n > int(lastTable) || n > int(TableAudit) && h.Counts[n-1] == 0 {
-		return h, fmt.Errorf("%w: %d tables", ErrCorruptSnapshot, len(h.Counts))
+	if n := len(header.Counts); n < int(TableAudit) || n > int(lastTable) ||
+		n > int(TableAudit) && header.Counts[n-1] == 0 {
+		return header, fmt.Errorf("%w: %d tables", ErrCorruptSnapshot, len(header.Counts))
 	}
-	return h, nil
+	return header, nil
 }
 
-// readSnapshot reads and verifies a snapshot. If skips is not nil, it is called with each row, and those
-// for which it returns true are only counted. It must not keep the row.
-func readSnapshot(r io.Reader, skips func(row) bool) (*View, error) {
+// readSnapshot reads and verifies a snapshot, and returns the state that it contains.
+//
+// If shouldSkip is not nil, it is called with each row, which it must not retain. A row for which
+// it returns true is not loaded, but is still included in the row counts and the digest.
+func readSnapshot(r io.Reader, shouldSkip func(row) bool) (*View, error) {
 	s := &snapshotReader{r: bufio.NewReaderSize(r, 64<<10), hash: sha256.New()}
-	h, err := s.readHeader()
+	header, err := s.readHeader()
 	if err != nil {
 		return nil, err
 	}
-	t := &viewBuilder{tables: newTableSet(), versionCounts: newVersionCountsBuilder(), shouldSkip: skips}
-	for i, count := range h.Counts {
-		if err := s.readTable(t, Table(i+1), count); err != nil {
+	b := &viewBuilder{tables: newTableSet(), versionCounts: newVersionCountsBuilder(), shouldSkip: shouldSkip}
+	for i, count := range header.Counts {
+		if err := s.readTable(b, Table(i+1), count); err != nil {
 			return nil, err
 		}
 	}
+
 	want := s.hash.Sum(nil)
 	trailer := make([]byte, sha256.Size)
 	if err := s.readFull(trailer); err != nil {
@@ -255,40 +302,46 @@ func readSnapshot(r io.Reader, skips func(row) bool) (*View, error) {
 	if _, err := s.r.ReadByte(); err != io.EOF {
 		return nil, fmt.Errorf("%w: it goes on after its end", ErrCorruptSnapshot)
 	}
-	t.meta.Index, t.meta.Time, t.meta.AuditSeq, t.meta.AuditHead = h.Index, h.Time, h.AuditSeq, h.AuditHead
-	if t.meta.digest() != h.Digest {
+
+	// The bytes are intact. Now check that the header describes the rows that were read.
+	b.meta.Index, b.meta.Time, b.meta.AuditSeq, b.meta.AuditHead = header.Index, header.Time, header.AuditSeq, header.AuditHead
+	if b.meta.digest() != header.Digest {
 		return nil, fmt.Errorf("%w: the state's digest differs", ErrCorruptSnapshot)
 	}
-	v := t.finish()
-	if cluster, ok := v.Cluster(); ok && (cluster.ID != h.Cluster || cluster.Incarnation != h.Incarnation || cluster.Version != h.Version) {
+	v := b.finish()
+	if cluster, ok := v.Cluster(); ok &&
+		(cluster.ID != header.Cluster || cluster.Incarnation != header.Incarnation || cluster.Version != header.Version) {
 		return nil, fmt.Errorf("%w: header and state differ", ErrCorruptSnapshot)
 	}
 	return v, nil
 }
 
-// viewBuilder is a state whose snapshot is being read.
+// A viewBuilder accumulates the parts of a [View] while a snapshot is being read.
 type viewBuilder struct {
 	tables        tableSet
 	meta          stateMeta
-	indexes       sortingBtreeBuilder
+	indexes       sortingBtreeBuilder // the index entries of all tables
 	versionCounts *versionCountsBuilder
-	shouldSkip    func(row) bool
+	shouldSkip    func(row) bool // see readSnapshot; may be nil
 }
 
-func (t *viewBuilder) finish() *View {
-	v := &View{tables: t.tables, meta: new(t.meta), versionCounts: t.versionCounts.finish()}
-	v.tables[tableIndexes][byPrimaryKey], _ = t.indexes.finish() // a row can have the same entry twice
+// finish returns the View, after all tables have been read.
+func (b *viewBuilder) finish() *View {
+	v := &View{tables: b.tables, meta: new(b.meta), versionCounts: b.versionCounts.finish()}
+	// Duplicate keys are not an error here, because one row can yield the same index entry twice.
+	v.tables[tableIndexes][byPrimaryKey], _ = b.indexes.finish()
 	v.clusterRow, _ = getRow[*Cluster](v, TableCluster, clusterRowKey)
 	return v
 }
 
-// readTable reads one table, whose rows must be in strict order of their keys.
-func (s *snapshotReader) readTable(t *viewBuilder, table Table, count uint64) error {
+// readTable reads the count rows of a table into b. Their primary keys must be strictly ascending,
+// and the secondary keys of the loaded rows must be distinct.
+func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) error {
 	var (
-		last    string
-		first   btreeBuilder
-		second  sortingBtreeBuilder
-		scratch bytes.Buffer
+		previousKey string
+		primary     btreeBuilder
+		secondary   sortingBtreeBuilder
+		scratch     bytes.Buffer
 	)
 	spare := newRow(table)
 	for i := range count {
@@ -296,44 +349,50 @@ func (s *snapshotReader) readTable(t *viewBuilder, table Table, count uint64) er
 		if err != nil {
 			return err
 		}
-		x, r, err := decodeRow(encoded, spare)
+		stored, r, err := decodeRow(encoded, spare)
 		if err != nil {
 			return fmt.Errorf("%w: table %s row %d: %v", ErrCorruptSnapshot, table, i, err)
 		}
 		key := r.primaryKey()
-		if i > 0 && last >= key {
+		if i > 0 && previousKey >= key {
 			return fmt.Errorf("%w: table %s row %d is out of order", ErrCorruptSnapshot, table, i)
 		}
-		last = key
-		// Both decoders have shown that these are the bytes that the row encodes to.
-		hashed := storedRow{packed: encoded}
-		if table == TableRequests { // the hash leaves the refusal's text out
-			hashed = x
+		previousKey = key
+
+		// decodeRow accepts only the canonical encoding, so the chunk can be hashed without
+		// encoding the row again. The results of requests are the exception, because the hash of a
+		// refusal omits its message.
+		toHash := storedRow{packed: encoded}
+		if table == TableRequests {
+			toHash = stored
 		}
-		t.meta.Counts[table]++
-		t.meta.Sums[table].add(hashed.hash(table, &scratch))
-		if t.shouldSkip != nil && t.shouldSkip(r) {
+		b.meta.Counts[table]++
+		b.meta.Sums[table].add(toHash.hash(table, &scratch))
+		if b.shouldSkip != nil && b.shouldSkip(r) {
 			continue
 		}
-		first.add(key, x)
+
+		primary.add(key, stored)
 		if r, ok := r.(secondaryKeyRow); ok {
-			second.add(r.secondaryKey(), x.secondaryRef(key))
+			secondary.add(r.secondaryKey(), stored.secondaryRef(key))
 		}
-		for _, entry := range indexKeysOf(r) {
-			t.indexes.add(entry, storedRow{packed: []byte(key)})
+		for _, indexKey := range indexKeysOf(r) {
+			b.indexes.add(indexKey, storedRow{packed: []byte(key)})
 		}
-		t.versionCounts.addRow(r)
+		b.versionCounts.addRow(r)
 	}
-	sorted, distinct := second.finish()
+
+	secondaryRoot, distinct := secondary.finish()
 	if !distinct {
 		return fmt.Errorf("%w: table %s: second key is there twice", ErrCorruptSnapshot, table)
 	}
-	t.tables[table] = [numKeyOrders]*btreeNode{first.finish(), sorted}
+	b.tables[table] = [numKeyOrders]*btreeNode{primary.finish(), secondaryRoot}
 	return nil
 }
 
-// decodeRow returns a row of a snapshot, and its record. If the row can be packed, it is read into spare, and both
-// results share memory with encoded.
+// decodeRow decodes a row of the same type as spare. It returns the form in which a table stores
+// the row, and the row itself. If the row can be stored packed, it is decoded into spare, and both
+// results alias encoded.
 func decodeRow(encoded []byte, spare row) (storedRow, row, error) {
 	if unpackRow(encoded, spare, aliasBytes) {
 		return storedRow{packed: encoded}, spare, nil

@@ -6,45 +6,55 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Table numbers a table of the state; snapshots and digests use the number.
+// A Table identifies one of the tables of which the replicated state consists. All rows of a table
+// have the same type (see newRow). Snapshots and digests depend on the numbers of the tables, so
+// these never change. The number 0 is reserved for the indexes (see tableIndexes).
 type Table uint8
 
 const (
-	TableCluster    Table = 1
-	TableMembers    Table = 2
-	TableRemoved    Table = 3
-	TableChanges    Table = 4
-	TableTokens     Table = 5
-	TableClients    Table = 6
-	TableGoverns    Table = 7
-	TableSharings   Table = 8
-	TableCeremonies Table = 9
-	TableKeys       Table = 10
-	TableVersions   Table = 11
-	TableTombstones Table = 12
-	TableCoverage   Table = 13
-	TableAborts     Table = 14
-	TableRequests   Table = 15
-	TableAudit      Table = 16
-	TableRules      Table = 17 // since version 6
+	TableCluster    Table = 1  // the single [Cluster] row
+	TableMembers    Table = 2  // current members
+	TableRemoved    Table = 3  // removed members
+	TableChanges    Table = 4  // the history of membership changes
+	TableTokens     Table = 5  // join tokens
+	TableClients    Table = 6  // clients and their permissions
+	TableGoverns    Table = 7  // the history of the operator set and the policy
+	TableSharings   Table = 8  // sharings of the DKEK
+	TableCeremonies Table = 9  // open and closed ceremonies
+	TableKeys       Table = 10 // keys, without their versions
+	TableVersions   Table = 11 // key versions, with the wrapped keys
+	TableTombstones Table = 12 // destroyed key versions, and the nodes that have yet to erase them
+	TableCoverage   Table = 13 // which devices hold each key version
+	TableAborts     Table = 14 // aborted requests whose objects have yet to be deleted from a device
+	TableRequests   Table = 15 // the results of recent requests, for recognising retries
+	TableAudit      Table = 16 // recent audit records
+	TableRules      Table = 17 // the history of the keys' approval rules; since command version 6
 
-	TableFormerDevices Table = 18 // since version 8
+	// Since command version 8.
+	TableFormerDevices Table = 18 // devices that left the cluster while they held the DKEK
 
-	TableCertificates Table = 19 // since version 9
-	TableIssuers      Table = 20 // since version 9
-	TableSchedules    Table = 21 // since version 9
+	// Since command version 9.
+	TableCertificates Table = 19 // the certificates of key versions
+	TableIssuers      Table = 20 // issuer chains, which certificates and attestations share
+	TableSchedules    Table = 21 // the rotation schedules of keys
 
-	TableAttestations Table = 22 // since version 11
+	// Since command version 11.
+	TableAttestations Table = 22 // devices' signed statements about key versions
 
-	TableRemovedClients Table = 23 // since version 13
+	// Since command version 13.
+	TableRemovedClients Table = 23 // the fingerprints of removed clients
 
 	lastTable = TableRemovedClients
 )
 
-var tableNames = [lastTable + 1]string{"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
-	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules", "former devices",
-	"certificates", "issuers", "schedules", "attestations", "removed clients"}
+// tableNames contains the name of each table, indexed by its number.
+var tableNames = [lastTable + 1]string{
+	"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
+	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules",
+	"former devices", "certificates", "issuers", "schedules", "attestations", "removed clients",
+}
 
+// String returns the name of the table, for use in messages.
 func (t Table) String() string {
 	if t > lastTable {
 		return fmt.Sprintf("table %d", uint8(t))
@@ -52,7 +62,7 @@ func (t Table) String() string {
 	return tableNames[t]
 }
 
-// newRow returns an empty row of a table.
+// newRow returns a zero row of the table's row type, or nil if the table is unknown.
 func newRow(table Table) row {
 	switch table {
 	case TableCluster:
@@ -105,36 +115,42 @@ func newRow(table Table) row {
 	return nil
 }
 
-// row is one row of a table. Rows are immutable once put: a change puts a copy.
+// A row is a pointer to the row type of a table. Views share their rows, so a row must not be
+// modified once it has been written. To change it, a command writes a modified copy.
 type row interface {
+	// table returns the table that holds rows of this type.
 	table() Table
-	primaryKey() string // raw bytes
+	// primaryKey returns the bytes that identify the row within its table, and by which the table
+	// is sorted. They need not be text.
+	primaryKey() string
 }
 
-// secondaryKeyRow is a row that can be found by a second unique key as well.
+// A secondaryKeyRow is a row that can also be found and sorted by a second key.
 type secondaryKeyRow interface {
 	row
-	secondaryKey() string // raw bytes
+	// secondaryKey returns that key. Like the primary key, it must be unique within the table.
+	secondaryKey() string
 }
 
-// stateMeta is the part of the state that is in no table: the applied index, the log's
-// time, the count and sum of each table, and the newest audit record's place.
+// stateMeta is the part of the replicated state that is not stored in a table.
 type stateMeta struct {
-	Index  uint64 // applied
-	Time   int64  // the log's, Unix milliseconds
-	Counts [lastTable + 1]uint64
-	Sums   [lastTable + 1]tableSum
-	// AuditSeq and AuditHead are the newest audit record's. They stay when that
-	// record is removed.
+	Index  uint64                  // the log index of the last applied entry
+	Time   int64                   // the log time, in Unix milliseconds
+	Counts [lastTable + 1]uint64   // the number of rows in each table
+	Sums   [lastTable + 1]tableSum // the sum of the row hashes of each table, for the digest
+	// AuditSeq and AuditHead are the sequence number and hash of the latest audit record. The next
+	// record is chained to them, whether or not the latest record is still in its table.
 	AuditSeq  uint64
 	AuditHead dkek.Hash
 }
 
-// numEncodedTables is the number of tables in snapshots and digests. Empty tables at the end, after that of the
-// audit records, are left out: a state without their rows is the same as in builds that do not know them.
-func (r *stateMeta) numEncodedTables() int {
+// numEncodedTables returns the number of tables, counted from table 1, that snapshots and digests
+// include. The tables after TableAudit were added by later command versions. Trailing empty ones
+// are omitted, so that a state that does not use them has the same snapshot and digest as in a
+// release that does not know them.
+func (m *stateMeta) numEncodedTables() int {
 	last := lastTable
-	for last > TableAudit && r.Counts[last] == 0 {
+	for last > TableAudit && m.Counts[last] == 0 {
 		last--
 	}
 	return int(last)

@@ -5,32 +5,51 @@ import (
 	"sync/atomic"
 )
 
-// btreeNode is a node of a persistent B+tree. It is never changed: a write returns a new root, which shares all nodes but
-// those on the path to the entry. Only a root can be empty.
+// A btreeNode is a node of a persistent (copy-on-write) B+tree, which maps keys to the rows of a
+// table. A tree is represented by its root.
+//
+// The entries of a node never change. A write copies the nodes on the path from the root to the
+// affected leaf and returns a new root, which shares all other nodes with the old one. Readers of
+// the old tree therefore need no lock.
+//
+// A node is split when it grows too large, but nodes are never merged. A node that becomes empty is
+// removed from its parent, so only a root can be empty.
 type btreeNode struct {
-	// In an inner node, a key is the lower bound of its child. The first one is not used.
-	page        btreePage
-	children    []*btreeNode // nil in a leaf
-	decodedRows []row        // of a leaf's records; may be nil if all are packed
+	// page holds the sorted keys. In a leaf, it also holds the rows that are packed, that is, stored
+	// as their encoding. In an inner node, key i is a lower bound of the keys in children[i], except
+	// that key 0 is ignored: the first child receives all keys below key 1.
+	page btreePage
+	// children has one element for each key of an inner node. It is nil in a leaf.
+	children []*btreeNode
+	// decodedRows has one element for each key of a leaf: the row if it is stored decoded, and nil
+	// if it is packed. The slice itself may be nil if all rows are packed.
+	decodedRows []row
 
-	allImported atomic.Bool // a cache for the table of versions: see tree.walkGeneratedVersions
+	// allImported caches that all key versions in this subtree are imported. It is used only in
+	// TableVersions, by [btreeNode.walkGeneratedVersions], and is the only mutable field.
+	allImported atomic.Bool
 }
 
-// btreeEntry is a key with its record in a leaf, or with its child in an inner node.
+// A btreeEntry is an entry to be inserted into a node: a key together with either a row (for a
+// leaf) or a child (for an inner node).
 type btreeEntry struct {
 	key []byte
 	storedRow
 	child *btreeNode
 }
 
-// A node is split when it exceeds these limits. See DESIGN.md.
+// A node is split when it exceeds one of these limits. Larger nodes make each write copy more, and
+// smaller nodes give the garbage collector more objects to mark. DESIGN.md has the measurements.
 const (
 	maxBtreeEntries = 32
-	maxLeafBytes    = 8192
+	maxLeafBytes    = 8192 // the size of a leaf's page
 )
 
+// emptyTree is the only node without entries. Its page consists of a single offset, which marks the
+// end of the page.
 var emptyTree = &btreeNode{page: btreePage{pageOffsetSize, 0, 0, 0}}
 
+// storedRowAt returns the row of entry i in a leaf.
 func (n *btreeNode) storedRowAt(i int) storedRow {
 	if n.decodedRows != nil && n.decodedRows[i] != nil {
 		return storedRow{decoded: n.decodedRows[i]}
@@ -38,8 +57,10 @@ func (n *btreeNode) storedRowAt(i int) storedRow {
 	return storedRow{packed: n.page.value(i)}
 }
 
+// childIndex returns the index of the child of an inner node in which key belongs.
 func (n *btreeNode) childIndex(key string) int { return n.page.upperBound(1, key) - 1 }
 
+// find returns the row that is stored under key, and reports whether there is one.
 func (n *btreeNode) find(key string) (storedRow, bool) {
 	for n.children != nil {
 		n = n.children[n.childIndex(key)]
@@ -50,20 +71,22 @@ func (n *btreeNode) find(key string) (storedRow, bool) {
 	return storedRow{}, false
 }
 
-// ascend yields keys and records from a key on. It returns false if yield did.
-func (n *btreeNode) ascend(from string, yield func([]byte, storedRow) bool) bool {
+// ascend calls yield, in ascending order, for each entry whose key is not less than start. If yield
+// returns false, ascend stops and returns false.
+func (n *btreeNode) ascend(start string, yield func([]byte, storedRow) bool) bool {
 	if n.children != nil {
-		for _, child := range n.children[n.childIndex(from):] {
-			if !child.ascend(from, yield) {
+		for _, child := range n.children[n.childIndex(start):] {
+			if !child.ascend(start, yield) {
 				return false
 			}
-			from = ""
+			start = "" // the remaining children contain only greater keys, and need no search
 		}
 		return true
 	}
+
 	i := 0
-	if from != "" {
-		i, _ = n.page.locate(from)
+	if start != "" {
+		i, _ = n.page.locate(start)
 	}
 	for ; i < n.page.count(); i++ {
 		if !yield(n.page.key(i), n.storedRowAt(i)) {
@@ -73,81 +96,96 @@ func (n *btreeNode) ascend(from string, yield func([]byte, storedRow) bool) bool
 	return true
 }
 
-// withEntry returns a tree that has a copy of the record under a key, and the record that was there.
-func (n *btreeNode) withEntry(key string, x storedRow) (*btreeNode, storedRow) {
-	next, old := n.replaceEntry(key, btreeEntry{key: []byte(key), storedRow: x})
-	if next.isOverfull() {
-		next = emptyTree.splice(0, 0, next.split(nil)...)
+// withEntry returns the root of a new tree in which key maps to value, and the row that key had
+// before, if any. The bytes of a packed value are copied.
+func (n *btreeNode) withEntry(key string, value storedRow) (*btreeNode, storedRow) {
+	root, old := n.replaceEntry(key, btreeEntry{key: []byte(key), storedRow: value})
+	if root.isOverfull() {
+		// The tree grows by one level: the two halves become the children of a new root.
+		root = emptyTree.splice(0, 0, root.split(nil)...)
 	}
-	return next, old
+	return root, old
 }
 
-// withoutEntry returns a tree that lacks a key, and the record that was there.
+// withoutEntry returns the root of a new tree that does not contain key, and the row that key had
+// before, if any.
 func (n *btreeNode) withoutEntry(key string) (*btreeNode, storedRow) {
-	next, old := n.replaceEntry(key)
-	for len(next.children) == 1 {
-		next = next.children[0]
+	root, old := n.replaceEntry(key)
+	for len(root.children) == 1 {
+		root = root.children[0]
 	}
-	return next, old
+	return root, old
 }
 
-// replaceEntry puts one entry or none in the place of a key. The node that it returns may be overfull or empty.
-func (n *btreeNode) replaceEntry(key string, with ...btreeEntry) (next *btreeNode, old storedRow) {
+// replaceEntry returns a copy of the subtree n in which the entry for key is set to replacement, or
+// removed if there is no replacement. At most one replacement may be given. It also returns the row
+// that key had before, if any. The caller must handle a result that is overfull or empty.
+func (n *btreeNode) replaceEntry(key string, replacement ...btreeEntry) (next *btreeNode, old storedRow) {
 	if n.children == nil {
 		from, to := n.page.locate(key)
 		if from < to {
 			old = n.storedRowAt(from)
 		}
-		return n.splice(from, to, with...), old
+		return n.splice(from, to, replacement...), old
 	}
+
 	i := n.childIndex(key)
-	child, old := n.children[i].replaceEntry(key, with...)
+	child, old := n.children[i].replaceEntry(key, replacement...)
 	switch {
 	case child == emptyTree:
 		return n.splice(i, i+1), old
-	case len(with) > 0 && child.isOverfull():
+	case len(replacement) > 0 && child.isOverfull():
+		// A leaf with large rows can still be overfull after a split. A removal must not split it
+		// again, because withoutEntry does not handle a root that grows.
 		return n.splice(i, i+1, child.split(n.page.key(i))...), old
 	}
+	// The keys of n are unchanged, so the copy can share its page.
 	next = &btreeNode{page: n.page, children: slices.Clone(n.children)}
 	next.children[i] = child
 	return next, old
 }
 
+// isOverfull reports whether n needs to be split. A leaf with a single row cannot be split, however
+// large it is.
 func (n *btreeNode) isOverfull() bool {
 	return n.page.count() > maxBtreeEntries || n.children == nil && n.page.count() > 1 && len(n.page) > maxLeafBytes
 }
 
-// split splits a node that has this lower bound, and returns the entries for its parent.
-func (n *btreeNode) split(bound []byte) []btreeEntry {
+// split divides the entries of n between two new nodes, and returns the two entries that replace n
+// in its parent. lowerBound is the key that n has in its parent, or nil if n is a root.
+func (n *btreeNode) split(lowerBound []byte) []btreeEntry {
 	half := n.page.count() / 2
 	return []btreeEntry{
-		{key: bound, child: n.splice(half, n.page.count())},
-		{key: n.page.key(half), child: n.splice(0, half)},
+		{key: lowerBound, child: n.splice(half, n.page.count())}, // without the upper half
+		{key: n.page.key(half), child: n.splice(0, half)},        // without the lower half
 	}
 }
 
-// splice returns a node in which other entries replace a range.
-func (n *btreeNode) splice(from, to int, with ...btreeEntry) *btreeNode {
-	count := n.page.count() - (to - from) + len(with)
+// splice returns a copy of n in which the entries in the range [from, to) are replaced by the given
+// entries. If no entry remains, it returns emptyTree. Splicing entries into emptyTree creates a
+// leaf or an inner node, depending on whether they have children.
+func (n *btreeNode) splice(from, to int, entries ...btreeEntry) *btreeNode {
+	count := n.page.count() - (to - from) + len(entries)
 	if count == 0 {
 		return emptyTree
 	}
-	next := &btreeNode{page: n.page.splice(from, to, with)}
-	if n.children != nil || len(with) > 0 && with[0].child != nil {
+	next := &btreeNode{page: n.page.splice(from, to, entries)}
+	if n.children != nil || len(entries) > 0 && entries[0].child != nil {
 		next.children = copyWithGap(n.children, from, to, count)
-		for i := range with {
-			next.children[from+i] = with[i].child
+		for i := range entries {
+			next.children[from+i] = entries[i].child
 		}
-	} else if n.decodedRows != nil || slices.ContainsFunc(with, func(e btreeEntry) bool { return e.decoded != nil }) {
+	} else if n.decodedRows != nil || slices.ContainsFunc(entries, func(e btreeEntry) bool { return e.decoded != nil }) {
 		next.decodedRows = copyWithGap(n.decodedRows, from, to, count)
-		for i := range with {
-			next.decodedRows[from+i] = with[i].decoded
+		for i := range entries {
+			next.decodedRows[from+i] = entries[i].decoded
 		}
 	}
 	return next
 }
 
-// copyWithGap returns count items that begin with old[:from] and end with old[to:]. All are nil if old is.
+// copyWithGap returns a new slice of length count that begins with old[:from] and ends with
+// old[to:]. The elements between them are zero. If old is nil, all elements are zero.
 func copyWithGap[T comparable](old []T, from, to, count int) []T {
 	next := make([]T, count)
 	if old != nil {

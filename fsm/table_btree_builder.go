@@ -7,30 +7,39 @@ import (
 	"slices"
 )
 
-// btreeBuilder makes a tree of records that come in strict order of their keys. It writes each page once.
+// A btreeBuilder bulk-loads a B+tree (see [btreeNode]) from rows that are added in strictly
+// ascending order of their keys. It is used to read snapshots. Inserting the rows one by one would
+// copy a path of immutable nodes for each row, whereas the builder creates each node once: first
+// the leaves, and then each level above them. The zero value is ready to use.
 type btreeBuilder struct {
-	leaves  []*btreeNode
-	entries []btreeEntry // of the next leaf
-	data    []byte       // their keys and values
+	leaves  []*btreeNode // the completed leaves
+	entries []btreeEntry // the entries of the leaf that is being filled
+	data    []byte       // the buffer for the keys and packed rows of those entries
 }
 
-// add copies a record.
-func (b *btreeBuilder) add(key string, x storedRow) {
-	size := pageOffsetSize + (len(b.entries)+1)*pageSlotSize + len(b.data) + len(key) + len(x.packed)
-	if len(b.entries) == maxBtreeEntries || len(b.entries) > 0 && size > maxLeafBytes {
+// add appends a row. It copies the bytes of a packed row, so the caller may reuse its buffer.
+func (b *btreeBuilder) add(key string, stored storedRow) {
+	// Start a new leaf if the entry would make the current one too large. See [btreePage] for the
+	// layout from which the size follows.
+	pageSize := pageOffsetSize + (len(b.entries)+1)*pageSlotSize + len(b.data) + len(key) + len(stored.packed)
+	if len(b.entries) == maxBtreeEntries || len(b.entries) > 0 && pageSize > maxLeafBytes {
 		b.flushLeaf()
 	}
-	at := len(b.data)
-	b.data = append(append(b.data, key...), x.packed...)
-	x.packed = b.data[at+len(key):]
-	b.entries = append(b.entries, btreeEntry{key: b.data[at : at+len(key)], storedRow: x})
+
+	start := len(b.data)
+	b.data = append(append(b.data, key...), stored.packed...)
+	stored.packed = b.data[start+len(key):]
+	b.entries = append(b.entries, btreeEntry{key: b.data[start : start+len(key)], storedRow: stored})
 }
 
+// flushLeaf turns the pending entries into a leaf. The leaf has its own copy of their bytes, so the
+// buffers can be reused.
 func (b *btreeBuilder) flushLeaf() {
 	b.leaves = append(b.leaves, emptyTree.splice(0, 0, b.entries...))
 	b.entries, b.data = b.entries[:0], b.data[:0]
 }
 
+// finish builds the inner nodes and returns the root. The builder must not be used afterwards.
 func (b *btreeBuilder) finish() *btreeNode {
 	b.flushLeaf()
 	level := b.leaves
@@ -48,36 +57,42 @@ func (b *btreeBuilder) finish() *btreeNode {
 	return level[0]
 }
 
-// sortingBtreeBuilder makes a tree of records that come in any order. Until then it keeps them in unsorted leaves.
+// A sortingBtreeBuilder is like a [btreeBuilder], but accepts rows in any order. It is used for
+// secondary keys and indexes, by which a snapshot is not sorted. Until finish is called, the leaves
+// of the embedded builder merely serve as compact storage, and are not sorted.
 type sortingBtreeBuilder struct{ btreeBuilder }
 
-// finish returns the tree, and whether all keys differ. Of records with the same key it keeps one.
-func (s *sortingBtreeBuilder) finish() (sorted *btreeNode, distinct bool) {
+// finish sorts the rows and returns the root of their tree. It also reports whether all keys were
+// distinct. Of several rows with the same key, the tree contains an arbitrary one.
+func (s *sortingBtreeBuilder) finish() (root *btreeNode, distinct bool) {
 	s.flushLeaf()
-	type place struct {
-		prefix  uint64 // of the key: it decides most comparisons
-		leaf, i int32
+
+	// Sort small references to the entries instead of the entries themselves.
+	type entryRef struct {
+		prefix  uint64 // the first 8 bytes of the key, which decide most comparisons
+		leaf, i int32  // the entry is number i in s.leaves[leaf]
 	}
-	places := make([]place, 0, len(s.leaves)*maxBtreeEntries)
-	for leaf, n := range s.leaves {
-		for i := range n.page.count() {
+	refs := make([]entryRef, 0, len(s.leaves)*maxBtreeEntries)
+	for leafIndex, leaf := range s.leaves {
+		for i := range leaf.page.count() {
 			var prefix [8]byte
-			copy(prefix[:], n.page.key(i))
-			places = append(places, place{binary.BigEndian.Uint64(prefix[:]), int32(leaf), int32(i)})
+			copy(prefix[:], leaf.page.key(i))
+			refs = append(refs, entryRef{binary.BigEndian.Uint64(prefix[:]), int32(leafIndex), int32(i)})
 		}
 	}
-	key := func(p place) []byte { return s.leaves[p.leaf].page.key(int(p.i)) }
-	compare := func(a, b place) int {
+	keyOf := func(ref entryRef) []byte { return s.leaves[ref.leaf].page.key(int(ref.i)) }
+	compare := func(a, b entryRef) int {
 		if a.prefix != b.prefix {
 			return cmp.Compare(a.prefix, b.prefix)
 		}
-		return bytes.Compare(key(a), key(b))
+		return bytes.Compare(keyOf(a), keyOf(b))
 	}
-	slices.SortFunc(places, compare)
-	kept := slices.CompactFunc(places, func(a, b place) bool { return compare(a, b) == 0 })
-	var b btreeBuilder
-	for _, p := range kept {
-		b.add(string(key(p)), s.leaves[p.leaf].storedRowAt(int(p.i)))
+	slices.SortFunc(refs, compare)
+	unique := slices.CompactFunc(refs, func(a, b entryRef) bool { return compare(a, b) == 0 })
+
+	var sorted btreeBuilder
+	for _, ref := range unique {
+		sorted.add(string(keyOf(ref)), s.leaves[ref.leaf].storedRowAt(int(ref.i)))
 	}
-	return b.finish(), len(kept) == len(places)
+	return sorted.finish(), len(unique) == len(refs)
 }

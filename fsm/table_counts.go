@@ -10,24 +10,43 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// VersionClass is what key versions have in common that are counted together.
+// Status reports and limit checks need totals over all key versions, such as the number of versions
+// that too few devices hold. A cluster can have a million keys, so scanning them each time would be
+// too slow. Instead, versions with the same properties form a class, and each View has the number
+// of versions in each class. Every command updates these counts for the rows that it changed.
+//
+// A version is live if it is enabled, disabled or pending deletion, and thus still has its wrapped
+// key. A key is live if it has a live version.
+
+// A VersionClass is a combination of properties by which key versions are grouped and counted. See
+// [View.Census].
 type VersionClass struct {
 	State    VersionState
 	Type     hsm.KeyType
-	BlobKind string
-	Copies   int // of the key's own policy
-	// Deleter is the operator who is responsible for a pending deletion, or zero.
+	BlobKind string // the format of the wrapped key
+	// Copies is the number of devices that must hold the version according to the key's own policy.
+	// It is 0 if the cluster's policy applies.
+	Copies int
+	// Deleter is the operator who is responsible for a pending deletion. It is zero if no deletion
+	// is pending, or if no operator is recorded for it.
 	Deleter dkek.Fingerprint
-	// DeletedByClient is set if a client has asked for their pending deletion.
+	// DeletedByClient reports whether a deletion is pending that a client requested.
 	DeletedByClient bool
-	// KCV and FormerKCV are those of their blobs; the second is zero if they have only one.
+	// KCV is the check value of the DKEK under which the version is wrapped. FormerKCV is that of
+	// the former DKEK if the version still has its blob from before a rekey, and otherwise zero.
 	KCV, FormerKCV dkek.KCV
-	Born           dkek.KCV // [Version.Born]
-	Adopted        bool     // [Version.Adopted]
-	holders        string   // the IDs of [View.Coverage], one after the other
+	// Born is the check value of the first DKEK that wrapped the version, if that differs from KCV.
+	// See [Version.Born].
+	Born dkek.KCV
+	// Adopted reports whether the version was imported from a device that had retained it from an
+	// earlier incarnation of the cluster.
+	Adopted bool
+	// holders contains the concatenated IDs of the nodes whose devices hold the version. It is a
+	// string instead of a slice so that a VersionClass can be a map key.
+	holders string
 }
 
-// Holders yields the nodes whose devices hold the versions.
+// Holders returns an iterator over the nodes whose devices hold the versions of this class.
 func (c VersionClass) Holders() iter.Seq[dkek.NodeID] {
 	return func(yield func(dkek.NodeID) bool) {
 		for id := range slices.Chunk([]byte(c.holders), len(dkek.NodeID{})) {
@@ -38,20 +57,21 @@ func (c VersionClass) Holders() iter.Seq[dkek.NodeID] {
 	}
 }
 
-// Census yields how many versions there are of each class, in no order. That does not go through the versions.
+// Census returns an iterator over the classes of key versions and the number of versions in each,
+// in no particular order. It does not scan the versions.
 func (v *View) Census() iter.Seq2[VersionClass, int] { return maps.All(v.versionCounts.byClass) }
 
-// LiveKeys counts the keys that have a version which is not destroyed.
+// LiveKeys returns the number of keys that have at least one live version.
 func (v *View) LiveKeys() int { return v.versionCounts.liveKeys }
 
-// ManyVersions yields the keys whose versions are near [MaxVersionsPerKey], in no order, with the number of
-// those that are not destroyed.
+// ManyVersions returns an iterator over the keys whose number of live versions is near
+// [MaxVersionsPerKey] (see [NearLimit]). It yields each key with that number, in no particular order.
 func (v *View) ManyVersions() iter.Seq2[KeyID, int] { return maps.All(v.versionCounts.nearLimit) }
 
-// NearLimit reports whether a count has reached 80 % of its limit.
+// NearLimit reports whether count has reached 80% of limit.
 func NearLimit(count, limit int) bool { return 5*count >= 4*limit }
 
-// LiveVersions counts the versions of a key that are not destroyed.
+// LiveVersions returns the number of live versions of a key. It scans the versions of that key.
 func (v *View) LiveVersions(id KeyID) (count int) {
 	for version := range v.Versions(id) {
 		if version.State.Live() {
@@ -61,139 +81,164 @@ func (v *View) LiveVersions(id KeyID) (count int) {
 	return count
 }
 
-// versionCounts counts keys and versions. It follows from the rows, and is in no snapshot or digest. Its maps are
-// shared between views: a change writes to a copy.
+// versionCounts holds the counts of one View. They are derived from the rows, and are not part of
+// snapshots or digests. Views share the maps, so a map must be copied before it is changed.
 type versionCounts struct {
-	byClass   map[VersionClass]int
-	liveKeys  int
-	nearLimit map[KeyID]int
+	byClass   map[VersionClass]int // the number of versions in each non-empty class
+	liveKeys  int                  // the number of live keys
+	nearLimit map[KeyID]int        // the number of live versions of each key that is near its limit
 }
 
-// withChanges returns the census of the state that these changes have made. c is that of the state before.
+// withChanges returns the counts of the state after a command, given the counts c of the state
+// before it and the rows that it changed. It does not modify the maps of the earlier state.
 func (c versionCounts) withChanges(changes []Change, before, after *View) versionCounts {
-	refs, members := map[VersionRef]bool{}, false
+	// Find the versions whose class may have changed.
+	affected, membersChanged := map[VersionRef]bool{}, false
 	for _, change := range changes {
 		if ref, ok := change.Version(); ok {
-			refs[ref] = true
+			affected[ref] = true
 		}
 		if id, ok := keyWithChangedCopies(change, before, after); ok {
 			for version := range after.Versions(id) {
-				refs[version.Ref()] = true
+				affected[version.Ref()] = true
 			}
 		}
-		members = members || change.Table == TableMembers
+		membersChanged = membersChanged || change.Table == TableMembers
 	}
-	if len(refs) == 0 && !members {
+	if len(affected) == 0 && !membersChanged {
 		return c
 	}
+
 	classes := make(map[VersionClass]int, len(c.byClass)+1)
 	maps.Copy(classes, c.byClass)
 	c.byClass = classes
-	sinceBefore, sinceAfter := before.holdingsValidAfter(), after.holdingsValidAfter()
-	gained, spare := map[KeyID]int{}, new(Version) // live versions
-	if !maps.Equal(sinceBefore, sinceAfter) {      // the holdings of a member whose device was emptied no longer count
-		maps.DeleteFunc(sinceBefore, func(id dkek.NodeID, was uint64) bool {
-			is, ok := sinceAfter[id]
-			return !ok || is != was
+
+	// When a member is removed, or its device is wiped or replaced, the member stops being a holder
+	// of all versions at once, although no coverage row changes. Remove it from all classes. Also
+	// remove it from oldCutoffs, so that the old classes computed below match the adjusted ones.
+	oldCutoffs, newCutoffs := before.holdingsValidAfter(), after.holdingsValidAfter()
+	liveDelta, spare := map[KeyID]int{}, new(Version)
+	if !maps.Equal(oldCutoffs, newCutoffs) {
+		maps.DeleteFunc(oldCutoffs, func(id dkek.NodeID, oldCutoff uint64) bool {
+			newCutoff, isMember := newCutoffs[id]
+			return !isMember || newCutoff != oldCutoff
 		})
-		c.retainHolders(func(id dkek.NodeID) bool { _, ok := sinceBefore[id]; return ok })
+		c.retainHolders(func(id dkek.NodeID) bool { _, ok := oldCutoffs[id]; return ok })
 	}
-	onlyHolders := before.tables[TableKeys] == after.tables[TableKeys] &&
+
+	// Move each affected version from its old class to its new one. If the trees of the keys and
+	// versions are the same as before, only the holders can differ, which saves the second lookup.
+	onlyHoldersChanged := before.tables[TableKeys] == after.tables[TableKeys] &&
 		before.tables[TableVersions] == after.tables[TableVersions]
-	for ref := range refs {
-		class, ok := before.lookUpVersionClass(ref, spare)
-		if ok {
-			gained[ref.Key] += c.addToClass(class.withHolders(before.recordedHoldings(ref), sinceBefore), -1)
+	for ref := range affected {
+		class, exists := before.lookUpVersionClass(ref, spare)
+		if exists {
+			liveDelta[ref.Key] += c.addToClass(class.withHolders(before.recordedHoldings(ref), oldCutoffs), -1)
 		}
-		if !onlyHolders {
-			class, ok = after.lookUpVersionClass(ref, spare)
+		if !onlyHoldersChanged {
+			class, exists = after.lookUpVersionClass(ref, spare)
 		}
-		if ok {
-			gained[ref.Key] += c.addToClass(class.withHolders(after.recordedHoldings(ref), sinceAfter), 1)
+		if exists {
+			liveDelta[ref.Key] += c.addToClass(class.withHolders(after.recordedHoldings(ref), newCutoffs), 1)
 		}
 	}
-	for id, more := range gained {
-		if more != 0 {
+
+	for id, delta := range liveDelta {
+		if delta != 0 {
 			live := after.LiveVersions(id)
-			c.updateLiveCount(id, live-more, live)
+			c.updateLiveCount(id, live-delta, live)
 		}
 	}
 	return c
 }
 
-// keyWithChangedCopies returns the key to which a change has given another number of copies.
+// keyWithChangedCopies reports whether change altered the number of copies in the policy of an
+// existing key, which affects the class of all its versions. If so, it returns the ID of that key.
 func keyWithChangedCopies(change Change, before, after *View) (KeyID, bool) {
 	if change.Table != TableKeys {
 		return KeyID{}, false
 	}
-	former, existed := before.Key(string(change.Key))
+	oldKey, existed := before.Key(string(change.Key))
 	if !existed {
 		return KeyID{}, false
 	}
-	key, exists := after.Key(former.Name)
-	return former.ID, exists && key.Policy.Copies != former.Policy.Copies
+	newKey, exists := after.Key(oldKey.Name)
+	return oldKey.ID, exists && newKey.Policy.Copies != oldKey.Policy.Copies
 }
 
-// addToClass adds n to a class. It returns n if its versions are live, else 0.
-func (c *versionCounts) addToClass(class VersionClass, n int) int {
-	if c.byClass[class] += n; c.byClass[class] == 0 {
+// addToClass adds delta to the count of a class, and returns the resulting change in the number of
+// live versions. It modifies c.byClass, which the caller must have copied.
+func (c *versionCounts) addToClass(class VersionClass, delta int) int {
+	if c.byClass[class] += delta; c.byClass[class] == 0 {
 		delete(c.byClass, class)
 	}
 	if !class.State.Live() {
 		return 0
 	}
-	return n
+	return delta
 }
 
-// retainHolders takes the other nodes out of all classes.
+// retainHolders removes the nodes for which keep returns false from the holders of every class, and
+// merges the classes that become equal.
 func (c *versionCounts) retainHolders(keep func(dkek.NodeID) bool) {
 	classes := make(map[VersionClass]int, len(c.byClass))
 	for class, count := range c.byClass {
-		var kept []byte
+		var holders []byte
 		for id := range class.Holders() {
 			if keep(id) {
-				kept = append(kept, id[:]...)
+				holders = append(holders, id[:]...)
 			}
 		}
-		class.holders = string(kept)
+		class.holders = string(holders)
 		classes[class] += count
 	}
 	c.byClass = classes
 }
 
-// updateLiveCount follows a change of the number of a key's live versions.
+// updateLiveCount updates c.liveKeys and c.nearLimit after the number of live versions of a key has
+// changed from before to after.
 func (c *versionCounts) updateLiveCount(id KeyID, before, after int) {
-	c.liveKeys += min(after, 1) - min(before, 1)
+	c.liveKeys += min(after, 1) - min(before, 1) // a key counts as 1 if it has any live version
 	if !NearLimit(max(before, after), MaxVersionsPerKey) {
 		return
 	}
-	many := make(map[KeyID]int, len(c.nearLimit)+1)
-	maps.Copy(many, c.nearLimit)
-	if many[id] = after; !NearLimit(after, MaxVersionsPerKey) {
-		delete(many, id)
+	nearLimit := make(map[KeyID]int, len(c.nearLimit)+1)
+	maps.Copy(nearLimit, c.nearLimit)
+	if nearLimit[id] = after; !NearLimit(after, MaxVersionsPerKey) {
+		delete(nearLimit, id)
 	}
-	c.nearLimit = many
+	c.nearLimit = nearLimit
 }
 
-// holdingsValidAfter returns [Member.holdingsValidAfter] of each member.
+// holdingsValidAfter returns the cutoff of each member: the log index at which the member joined or
+// its device was last wiped or replaced. A [Holding], which records that a member's device holds a
+// version, is valid only if it was recorded after that index.
 func (v *View) holdingsValidAfter() map[dkek.NodeID]uint64 {
-	since := make(map[dkek.NodeID]uint64)
+	cutoffs := make(map[dkek.NodeID]uint64)
 	for m := range v.Members() {
-		since[m.ID] = m.holdingsValidAfter()
+		cutoffs[m.ID] = m.holdingsValidAfter()
 	}
-	return since
+	return cutoffs
 }
 
-// baseVersionClass returns the part of a class that follows from the version's own row.
+// baseVersionClass returns a class in which only the state of v and the properties of its wrapped
+// key are set.
 func baseVersionClass(v *Version) VersionClass {
-	class := VersionClass{State: v.State, BlobKind: v.Material.BlobKind, KCV: v.Material.KCV, Born: v.Born, Adopted: v.Adopted}
+	class := VersionClass{
+		State:    v.State,
+		BlobKind: v.Material.BlobKind,
+		KCV:      v.Material.KCV,
+		Born:     v.Born,
+		Adopted:  v.Adopted,
+	}
 	if v.Former != nil {
 		class.FormerKCV = v.Former.KCV
 	}
 	return class
 }
 
-// lookUpVersionClass returns the class of a version without its holders, if the version exists.
+// lookUpVersionClass returns the class of a version without its holders, and reports whether the
+// version exists. It may overwrite spare, which saves an allocation.
 func (v *View) lookUpVersionClass(ref VersionRef, spare *Version) (VersionClass, bool) {
 	version := v.borrowVersion(ref, spare)
 	if version == nil {
@@ -202,15 +247,17 @@ func (v *View) lookUpVersionClass(ref VersionRef, spare *Version) (VersionClass,
 	if key, ok := v.KeyByID(ref.Key); ok {
 		return versionClassOf(version, keyClassFields{key.Type, key.Policy.Copies}), true
 	}
-	return versionClassOf(version, keyClassFields{}), true // only a forged snapshot has a version without a key
+	// Commands create no version without a key, but a forged snapshot can contain one.
+	return versionClassOf(version, keyClassFields{}), true
 }
 
-// keyClassFields is the part of a class that follows from the key's row.
+// keyClassFields holds the properties of a [VersionClass] that come from the row of the key.
 type keyClassFields struct {
 	keyType hsm.KeyType
 	copies  int
 }
 
+// versionClassOf returns the class of a version of the given key, without its holders.
 func versionClassOf(version *Version, key keyClassFields) VersionClass {
 	class := baseVersionClass(version)
 	class.Type, class.Copies = key.keyType, key.copies
@@ -221,11 +268,13 @@ func versionClassOf(version *Version, key keyClassFields) VersionClass {
 	return class
 }
 
-// withHolders returns the class with the nodes of those holdings that count.
-func (c VersionClass) withHolders(holds []Holding, since map[dkek.NodeID]uint64) VersionClass {
-	holders := make([]byte, 0, 5*len(dkek.NodeID{}))
-	for _, h := range holds {
-		if from, ok := since[h.Node]; ok && h.Index > from {
+// withHolders returns a copy of c whose holders are the nodes of the valid holdings. A holding is
+// valid if its node is in cutoffs and it was recorded after that node's cutoff. See
+// [View.holdingsValidAfter].
+func (c VersionClass) withHolders(holdings []Holding, cutoffs map[dkek.NodeID]uint64) VersionClass {
+	holders := make([]byte, 0, 5*len(dkek.NodeID{})) // enough for a typical cluster
+	for _, h := range holdings {
+		if cutoff, ok := cutoffs[h.Node]; ok && h.Index > cutoff {
 			holders = append(holders, h.Node[:]...)
 		}
 	}
@@ -233,10 +282,12 @@ func (c VersionClass) withHolders(holds []Holding, since map[dkek.NodeID]uint64)
 	return c
 }
 
-// Version returns the version whose own row, or whose coverage, has changed. It returns false for other tables.
+// Version returns the key version to which a change in [TableVersions] or [TableCoverage] refers.
+// It returns false for other tables.
 func (c Change) Version() (VersionRef, bool) {
 	if c.Table != TableVersions && c.Table != TableCoverage {
 		return VersionRef{}, false
 	}
+	// In both tables, the primary key is the key's ID followed by the version number.
 	return VersionRef{Key: KeyID(c.Key), N: binary.BigEndian.Uint64(c.Key[len(KeyID{}):])}, true
 }

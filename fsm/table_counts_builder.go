@@ -7,30 +7,49 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// versionCountsBuilder counts rows in the order of a snapshot: members, keys, versions, coverage. So no row is decoded twice.
+// A versionCountsBuilder computes the [versionCounts] of a state, which are the numbers of key
+// versions in each [VersionClass], while a snapshot is being read. It sees each row once, so that
+// no row has to be decoded a second time.
+//
+// The class of a version depends on four tables, which a snapshot contains in this order: members,
+// keys, versions and coverage (the record of which devices hold each version). The builder notes
+// what it needs from the members and keys, and queues the versions. Versions and coverage rows are
+// sorted alike, so it then merges the coverage rows with that queue, and counts each version as it
+// leaves the queue.
 type versionCountsBuilder struct {
-	versionCounts
+	versionCounts // the result so far
+
+	// holdingsValidAfter has, for each member, the log index up to which its entries in coverage
+	// rows are obsolete.
 	holdingsValidAfter map[dkek.NodeID]uint64
-	keyClasses         interner[keyClassFields]
-	keyClassIDs        map[KeyID]int32
-	versionClasses     interner[VersionClass] // classes without holders
-	awaitingCoverage   []uncountedVersion     // ascending
-	liveVersions       int                    // versions so far, of the key that is being counted
+
+	keyClasses     interner[keyClassFields] // the distinct combinations of key type and copies
+	keyClassIDs    map[KeyID]int32          // for each key, its ID in keyClasses
+	versionClasses interner[VersionClass]   // the distinct classes, without their holders
+
+	// awaitingCoverage is the queue of uncounted versions, in ascending order of key ID and number.
+	awaitingCoverage []uncountedVersion
+	// liveVersions is the number of live (not destroyed) versions that have been counted so far for
+	// the key at the head of the queue.
+	liveVersions int
 }
 
-// uncountedVersion is a version whose coverage may still come.
+// An uncountedVersion is a version whose holders are not known yet.
 type uncountedVersion struct {
 	VersionRef
-	classID int32
+	classID int32 // an ID in versionCountsBuilder.versionClasses
 }
 
 func newVersionCountsBuilder() *versionCountsBuilder {
 	b := &versionCountsBuilder{holdingsValidAfter: map[dkek.NodeID]uint64{}, keyClassIDs: map[KeyID]int32{}}
 	b.byClass = map[VersionClass]int{}
-	b.keyClasses.intern(keyClassFields{}) // 0, for a version without a key
+	// Reserve ID 0, which is what keyClassIDs yields for a version whose key is missing.
+	b.keyClasses.intern(keyClassFields{})
 	return b
 }
 
+// addRow processes the next row of the snapshot. It ignores the tables that do not affect the
+// counts, and does not retain r.
 func (b *versionCountsBuilder) addRow(r row) {
 	switch r := r.(type) {
 	case *Member:
@@ -43,30 +62,34 @@ func (b *versionCountsBuilder) addRow(r row) {
 	case *Coverage:
 		for len(b.awaitingCoverage) > 0 {
 			switch next := &b.awaitingCoverage[0]; cmp.Or(bytes.Compare(next.Key[:], r.Key[:]), cmp.Compare(next.N, r.N)) {
-			case -1:
+			case -1: // the version precedes r, so it has no coverage row
 				b.countNext(nil)
 			case 0:
 				b.countNext(r.Holdings)
-			default:
+			default: // the version's coverage row may still follow
 				return
 			}
 		}
 	}
 }
 
-func (b *versionCountsBuilder) countNext(holds []Holding) {
+// countNext removes the first version from the queue and counts it. holdings are those of its
+// coverage row, or nil if it has none.
+func (b *versionCountsBuilder) countNext(holdings []Holding) {
 	next := b.awaitingCoverage[0]
 	b.awaitingCoverage = b.awaitingCoverage[1:]
-	b.byClass[b.versionClasses.values[next.classID].withHolders(holds, b.holdingsValidAfter)]++
+	b.byClass[b.versionClasses.values[next.classID].withHolders(holdings, b.holdingsValidAfter)]++
 	if b.versionClasses.values[next.classID].State.Live() {
 		b.liveVersions++
 	}
 	if len(b.awaitingCoverage) == 0 || b.awaitingCoverage[0].Key != next.Key {
+		// This was the last version of its key.
 		b.updateLiveCount(next.Key, 0, b.liveVersions)
 		b.liveVersions = 0
 	}
 }
 
+// finish counts the remaining versions, which have no coverage rows, and returns the result.
 func (b *versionCountsBuilder) finish() versionCounts {
 	for len(b.awaitingCoverage) > 0 {
 		b.countNext(nil)
@@ -74,20 +97,23 @@ func (b *versionCountsBuilder) finish() versionCounts {
 	return b.versionCounts
 }
 
-// interner gives equal values the same number, so that what is kept for each row is small and has no pointer.
+// An interner assigns consecutive IDs to distinct values, beginning with 0. The builder stores an
+// ID for each row instead of the value, because an ID is small and contains no pointers for the
+// garbage collector to follow. The zero value is ready to use.
 type interner[T comparable] struct {
-	values []T
+	values []T // indexed by ID
 	ids    map[T]int32
 }
 
-func (n *interner[T]) intern(value T) int32 {
-	number, ok := n.ids[value]
+// intern returns the ID of value, and assigns one if the value is new.
+func (in *interner[T]) intern(value T) int32 {
+	id, ok := in.ids[value]
 	if !ok {
-		if n.ids == nil {
-			n.ids = map[T]int32{}
+		if in.ids == nil {
+			in.ids = map[T]int32{}
 		}
-		number = int32(len(n.values))
-		n.values, n.ids[value] = append(n.values, value), number
+		id = int32(len(in.values))
+		in.values, in.ids[value] = append(in.values, value), id
 	}
-	return number
+	return id
 }

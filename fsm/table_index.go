@@ -10,76 +10,92 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// A list has those rows of a table that meet a condition, so that nobody goes through the whole table
-// for them. Lists follow from the rows, and are in no snapshot or digest.
+// An index lists the rows of a table that meet a condition, such as the open ceremonies, so that
+// they can be found without scanning the table. Indexes are derived from the rows: every write
+// updates them, and reading a snapshot rebuilds them. They are not part of snapshots or digests, so
+// adding one requires no new command version.
 //
-// All lists are one tree. An entry's key begins with the name of its list, and its value is the key of the row.
+// All indexes share one B+tree. The key of an entry has up to three parts:
+//
+//	index name (one byte) | parameter, such as a node ID (optional) | sort key of the row
+//
+// The value of the entry is the primary key of the row. A query scans the entries that begin with a
+// given name and parameter, which together are called the index prefix.
+
+// tableIndexes is the position of that tree in a [tableSet]. No real table has this number.
 const tableIndexes Table = 0
 
-// The names of the lists, or their first byte.
+// The names of the indexes. A key-use ceremony is a request to approve an operation with a key.
 const (
-	indexOpenCeremonies      = "o" // ceremonies that have not ended
-	indexNonKeyUseCeremonies = "n" // ceremonies of other kinds than uses of keys
-	indexKeyUsesByInput      = "u" // and an input's sum: uses of keys that have succeeded
-	indexDeniedKeyUses       = "d" // uses of keys that were denied
-	indexPendingDeletions    = "p" // versions whose deletion is pending, by its time
-	indexWeakVersions        = "w" // weak versions that are enabled or disabled
-	indexTombstonesByNode    = "a" // and a node's ID: tombstones
-	indexKeysByLabel         = "l" // and a label's hash: keys
-	indexKeysByClient        = "c" // and a client's fingerprint: keys whose policy names it
-	indexImportedVersions    = "i" // and the hash of one of their identities: imported versions
-	indexMixedCaseNames      = "s" // and a table, a name in lower case and 0: keys or rules that have this name with capitals
+	// Indexes of ceremonies.
+	indexOpenCeremonies      = "o" // those that have no outcome yet
+	indexNonKeyUseCeremonies = "n" // all except key-use ceremonies
+	indexKeyUsesByInput      = "u" // successful key-use ceremonies, by the hash of each recorded input
+	indexDeniedKeyUses       = "d" // denied key-use ceremonies
+
+	// Indexes of key versions and keys.
+	indexPendingDeletions = "p" // versions that are pending deletion, by the time at which it is due
+	indexWeakVersions     = "w" // guessable versions that are enabled or disabled
+	indexTombstonesByNode = "a" // tombstones, by each node that has yet to confirm the destruction
+	indexKeysByLabel      = "l" // keys, by a short hash of each of their labels
+	indexKeysByClient     = "c" // keys, by the fingerprint of each client that their policy names
+	indexImportedVersions = "i" // imported versions, by a short hash of each value that identifies them
+	indexMixedCaseNames   = "s" // keys and rules with capitals in their name, by table and lower-case name
 )
 
-// indexKeysOf returns the keys of a row's entries in the lists.
+// indexKeysOf returns the keys of all index entries for r, which may be nil. The result can contain
+// duplicates.
 func indexKeysOf(r row) (keys []string) {
-	add := func(is bool, list string) {
-		if is {
-			keys = append(keys, list+indexSortKey(r))
+	addIf := func(condition bool, indexPrefix string) {
+		if condition {
+			keys = append(keys, indexPrefix+indexSortKey(r))
 		}
 	}
 	switch r := r.(type) {
 	case *Ceremony:
-		use := r.Kind == CeremonyKeyUse
-		add(r.Outcome == OutcomeOpen, indexOpenCeremonies)
-		add(!use, indexNonKeyUseCeremonies)
-		add(use && r.Outcome == OutcomeDenied, indexDeniedKeyUses)
-		for _, sum := range r.Used {
-			add(r.Outcome == OutcomeSuccess, indexKeyUsesByInput+string(sum[:]))
+		isKeyUse := r.Kind == CeremonyKeyUse
+		addIf(r.Outcome == OutcomeOpen, indexOpenCeremonies)
+		addIf(!isKeyUse, indexNonKeyUseCeremonies)
+		addIf(isKeyUse && r.Outcome == OutcomeDenied, indexDeniedKeyUses)
+		for _, inputHash := range r.Used {
+			addIf(r.Outcome == OutcomeSuccess, indexKeyUsesByInput+string(inputHash[:]))
 		}
 	case *Version:
 		if r.State == Pending {
-			add(true, indexPendingDeletions+uint64Key(uint64(max(r.DeleteAfter, 0))))
+			// A negative time would sort last after the conversion to uint64.
+			addIf(true, indexPendingDeletions+uint64Key(uint64(max(r.DeleteAfter, 0))))
 		}
-		add(r.Weak != "" && (r.State == Enabled || r.State == Disabled), indexWeakVersions)
+		addIf(r.Weak != "" && (r.State == Enabled || r.State == Disabled), indexWeakVersions)
 		if r.Imported != nil {
-			for _, value := range r.importIdentifiers() {
-				if len(value) > 0 {
-					add(true, importedIndexPrefix(value))
+			for _, identifier := range r.importIdentifiers() {
+				if len(identifier) > 0 {
+					addIf(true, importedIndexPrefix(identifier))
 				}
 			}
 		}
 	case *Tombstone:
 		for _, node := range r.Awaiting {
-			add(true, indexTombstonesByNode+string(node[:]))
+			addIf(true, indexTombstonesByNode+string(node[:]))
 		}
 	case *RuleRecord:
-		add(r.Number == 1 && hasUpperCase(r.Name), caseVariantIndexPrefix(TableRules, r.Name))
+		// A rule has one record for each of its changes. Only the first record is indexed.
+		addIf(r.Number == 1 && hasUpperCase(r.Name), caseVariantIndexPrefix(TableRules, r.Name))
 	case *Key:
 		if hasUpperCase(r.Name) {
-			add(true, caseVariantIndexPrefix(TableKeys, r.Name))
+			addIf(true, caseVariantIndexPrefix(TableKeys, r.Name))
 		}
 		for _, label := range r.Labels {
-			add(true, labelIndexPrefix(label))
+			addIf(true, labelIndexPrefix(label))
 		}
 		for _, client := range r.Policy.Clients {
-			add(true, clientIndexPrefix(client))
+			addIf(true, clientIndexPrefix(client))
 		}
 	}
 	return keys
 }
 
-// indexSortKey returns the key by which a row is sorted within a list.
+// indexSortKey returns the key by which r is sorted among the entries with the same index prefix.
+// Ceremonies are sorted in the order in which they were opened, and other rows by primary key.
 func indexSortKey(r row) string {
 	if c, ok := r.(*Ceremony); ok {
 		return c.secondaryKey()
@@ -87,80 +103,91 @@ func indexSortKey(r row) string {
 	return r.primaryKey()
 }
 
-// labelIndexPrefix has only a short hash, since a label can be long. So it may have keys with another label too.
-func labelIndexPrefix(l Label) string {
-	sum := sha256.Sum256([]byte(l.Key + "=" + l.Value))
+// labelIndexPrefix returns the index prefix of the keys that have the given label. Labels can be
+// long, so the prefix contains only a short hash. Different labels can therefore share a prefix,
+// and the caller must check the keys that it finds.
+func labelIndexPrefix(label Label) string {
+	sum := sha256.Sum256([]byte(label.Key + "=" + label.Value))
 	return indexKeysByLabel + string(sum[:8])
 }
 
-// updateIndexes follows the change of the row with this key. former or next is nil if there was or is no row.
-func (t *txn) updateIndexes(key string, former, next row) {
-	before, after := indexKeysOf(former), indexKeysOf(next)
-	if slices.Equal(before, after) {
+// updateIndexes updates the indexes after the row with the given primary key has changed from
+// before to after. before is nil for an insertion, and after is nil for a removal.
+func (t *txn) updateIndexes(primaryKey string, before, after row) {
+	oldKeys, newKeys := indexKeysOf(before), indexKeysOf(after)
+	if slices.Equal(oldKeys, newKeys) {
 		return
 	}
-	for _, entry := range before {
-		if !slices.Contains(after, entry) {
-			t.tables.remove(tableIndexes, byPrimaryKey, entry)
+	for _, key := range oldKeys {
+		if !slices.Contains(newKeys, key) {
+			t.tables.remove(tableIndexes, byPrimaryKey, key)
 		}
 	}
-	for _, entry := range after {
-		if !slices.Contains(before, entry) {
-			t.tables.put(tableIndexes, byPrimaryKey, entry, storedRow{packed: []byte(key)})
+	for _, key := range newKeys {
+		if !slices.Contains(oldKeys, key) {
+			t.tables.put(tableIndexes, byPrimaryKey, key, storedRow{packed: []byte(primaryKey)})
 		}
 	}
 }
 
-// scanIndex yields the rows of a list, from a place in it on.
-func scanIndex[T row](v *View, table Table, list, from string) iter.Seq[T] {
+// scanIndex returns an iterator over the rows of table that are indexed under indexPrefix. It
+// begins with the first entry whose key is not less than indexPrefix+start.
+func scanIndex[T row](v *View, table Table, indexPrefix, start string) iter.Seq[T] {
 	return func(yield func(T) bool) {
-		for entry, x := range v.tables.scanFrom(tableIndexes, byPrimaryKey, list+from) {
-			if !bytes.HasPrefix(entry, []byte(list)) {
+		for key, ref := range v.tables.scanFrom(tableIndexes, byPrimaryKey, indexPrefix+start) {
+			if !bytes.HasPrefix(key, []byte(indexPrefix)) {
 				return
 			}
-			if r, ok := getRow[T](v, table, string(x.packed)); ok && !yield(r) {
+			if r, ok := getRow[T](v, table, string(ref.packed)); ok && !yield(r) {
 				return
 			}
 		}
 	}
 }
 
-// OpenCeremonies yields the ceremonies that have not ended, in the order of their opening.
+// OpenCeremonies returns an iterator over the ceremonies that have no outcome yet, in the order in
+// which they were opened. It includes those that have expired but have not been closed.
 func (v *View) OpenCeremonies() iter.Seq[*Ceremony] {
 	return scanIndex[*Ceremony](v, TableCeremonies, indexOpenCeremonies, "")
 }
 
-// CeremoniesButUses is [View.Ceremonies] without the uses of keys, of which there may be very many.
+// CeremoniesButUses is like [View.Ceremonies], but omits the key-use ceremonies, of which there can
+// be very many.
 func (v *View) CeremoniesButUses() iter.Seq[*Ceremony] {
 	return scanIndex[*Ceremony](v, TableCeremonies, indexNonKeyUseCeremonies, "")
 }
 
-// UsesOf yields the ceremonies for uses of keys that have succeeded, and have recorded an input with this [UseInput.Sum].
-func (v *View) UsesOf(sum dkek.Hash) iter.Seq[*Ceremony] {
-	return scanIndex[*Ceremony](v, TableCeremonies, indexKeyUsesByInput+string(sum[:]), "")
+// UsesOf returns an iterator over the successful key-use ceremonies that have recorded an operation
+// on the input with the given hash (see [UseInput.Sum]).
+func (v *View) UsesOf(inputHash dkek.Hash) iter.Seq[*Ceremony] {
+	return scanIndex[*Ceremony](v, TableCeremonies, indexKeyUsesByInput+string(inputHash[:]), "")
 }
 
-// DeniedUses yields the ceremonies for uses of keys that were denied.
+// DeniedUses returns an iterator over the key-use ceremonies that were denied.
 func (v *View) DeniedUses() iter.Seq[*Ceremony] {
 	return scanIndex[*Ceremony](v, TableCeremonies, indexDeniedKeyUses, "")
 }
 
-// PendingVersions yields the versions whose deletion is pending, the one that is due first at the beginning.
+// PendingVersions returns an iterator over the key versions that are pending deletion, in the order
+// in which their deletions are due.
 func (v *View) PendingVersions() iter.Seq[*Version] {
 	return scanIndex[*Version](v, TableVersions, indexPendingDeletions, "")
 }
 
-// WeakVersions yields the versions that can be guessed, and are enabled or disabled.
+// WeakVersions returns an iterator over the enabled and disabled key versions that are marked as
+// guessable (see [Version.Weak]).
 func (v *View) WeakVersions() iter.Seq[*Version] {
 	return scanIndex[*Version](v, TableVersions, indexWeakVersions, "")
 }
 
-// TombstonesAwaiting yields the tombstones that a node has yet to confirm.
+// TombstonesAwaiting returns an iterator over the tombstones of the destroyed key versions for
+// which node has yet to confirm that its device no longer holds them.
 func (v *View) TombstonesAwaiting(node dkek.NodeID) iter.Seq[*Tombstone] {
 	return scanIndex[*Tombstone](v, TableTombstones, indexTombstonesByNode+string(node[:]), "")
 }
 
-// KeysWith is [View.Keys] for the keys that have a label with this value.
+// KeysWith is like [View.Keys], but yields only the keys that have the given label, with the same
+// value.
 func (v *View) KeysWith(label Label, prefix, after string) iter.Seq[*Key] {
 	return func(yield func(*Key) bool) {
 		for k := range scanIndex[*Key](v, TableKeys, labelIndexPrefix(label), scanStartName(prefix, after)) {

@@ -9,16 +9,27 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// unpackRow decodes a row of the large tables, ten times as fast as unmarshal. The state keeps the rows that it
-// accepts as their encoding: see DESIGN.md.
+// This file contains a fast CBOR decoder for the rows of the largest tables: keys, key versions,
+// coverage and request results. To save memory and garbage collection work, these rows are stored
+// packed, that is, as their CBOR encoding (see [storedRow]). They are decoded on every read, and
+// the CBOR library would take about ten times as long for that.
 //
-// It accepts only what unmarshal accepts, and gives the same row. It returns false for everything else,
-// also for fields that few rows have. So a new field needs no change here.
+// A row is a CBOR map from field numbers to values, in ascending order of the numbers. The field
+// numbers in this file are those in the cbor tags of the row types. The decoder knows only the
+// common fields. It rejects a row that has any other field, and that row is then stored decoded. A
+// new field therefore needs no change here.
 //
-// It overwrites into, and reuses its memory where it can. Strings never share memory with encoded.
-func unpackRow(encoded []byte, into row, mode bytesMode) bool {
+// The encoder omits an optional field that is zero or empty. If such a value is present, the
+// encoding is not canonical, which is why the decoder requires optional values to be non-zero.
+
+// unpackRow decodes encoded into dst, and reports whether it succeeded. It accepts a subset of what
+// [unmarshalCanonical] accepts, and produces the same row.
+//
+// unpackRow overwrites dst, possibly even if it fails, and reuses the memory of dst where it can.
+// mode determines whether byte slices in dst alias encoded. Strings never do.
+func unpackRow(encoded []byte, dst row, mode bytesMode) bool {
 	u := rowUnpacker{data: encoded, mode: mode}
-	switch r := into.(type) {
+	switch r := dst.(type) {
 	case *Key:
 		u.readKey(r)
 	case *Version:
@@ -33,7 +44,7 @@ func unpackRow(encoded []byte, into row, mode bytesMode) bool {
 	return !u.failed && u.pos == len(encoded)
 }
 
-// bytesMode says whether the byte slices of a row are copies, or parts of its encoding.
+// A bytesMode specifies whether the byte slices of an unpacked row are copies or alias its encoding.
 type bytesMode bool
 
 const (
@@ -42,138 +53,151 @@ const (
 )
 
 func (u *rowUnpacker) readKey(k *Key) {
+	// Consecutive rows often have the same type. Retaining the string lets readText reuse it.
 	*k = Key{Type: k.Type}
-	f := u.beginMap()
-	u.requireField(&f, 1).readFixedBytes(k.ID[:])
-	u.requireField(&f, 2).readText(&k.Name)
-	u.requireField(&f, 3).readText((*string)(&k.Type))
-	k.Usage = Verbs(u.requireField(&f, 4).readUint(0, math.MaxUint32))
-	if u.acceptField(&f, 5) {
+
+	fields := u.beginMap()
+	u.requireField(&fields, 1).readFixedBytes(k.ID[:])
+	u.requireField(&fields, 2).readText(&k.Name)
+	u.requireField(&fields, 3).readText((*string)(&k.Type))
+	k.Usage = Verbs(u.requireField(&fields, 4).readUint(0, math.MaxUint32))
+	if u.acceptField(&fields, 5) {
 		k.Labels = make([]Label, u.readArrayLen(1))
 		for i := range k.Labels {
-			label := u.beginMap()
-			u.requireField(&label, 1).readText(&k.Labels[i].Key)
-			u.requireField(&label, 2).readText(&k.Labels[i].Value)
-			u.endMap(label)
+			labelFields := u.beginMap()
+			u.requireField(&labelFields, 1).readText(&k.Labels[i].Key)
+			u.requireField(&labelFields, 2).readText(&k.Labels[i].Value)
+			u.endMap(labelFields)
 		}
 	}
-	policy := u.requireField(&f, 6).beginMap()
-	if u.acceptField(&policy, 1) {
+
+	policyFields := u.requireField(&fields, 6).beginMap()
+	if u.acceptField(&policyFields, 1) {
 		k.Policy.Copies = int(u.readUint(1, math.MaxInt32))
 	}
-	if u.acceptField(&policy, 2) {
+	if u.acceptField(&policyFields, 2) {
 		k.Policy.Clients = make([]dkek.Fingerprint, u.readArrayLen(1))
 		for i := range k.Policy.Clients {
 			u.readFixedBytes(k.Policy.Clients[i][:])
 		}
 	}
-	u.endMap(policy)
-	k.Created = int64(u.requireField(&f, 8).readUint(0, math.MaxInt64))
-	k.Newest = u.requireField(&f, 9).readUint(0, math.MaxUint64)
-	if u.acceptField(&f, 10) {
+	u.endMap(policyFields)
+
+	k.Created = int64(u.requireField(&fields, 8).readUint(0, math.MaxInt64))
+	k.Newest = u.requireField(&fields, 9).readUint(0, math.MaxUint64)
+	if u.acceptField(&fields, 10) {
 		k.Reserved = u.readUint(1, math.MaxUint64)
 	}
-	u.endMap(f)
+	u.endMap(fields)
 }
 
 func (u *rowUnpacker) readVersion(v *Version) {
+	// As in readKey, retain the strings that readText is likely to reuse.
 	*v = Version{Material: Material{BlobKind: v.Material.BlobKind, Serial: v.Material.Serial}}
-	f := u.beginMap()
-	u.requireField(&f, 1).readFixedBytes(v.Key[:])
-	v.N = u.requireField(&f, 2).readUint(0, math.MaxUint64)
-	v.State = VersionState(u.requireField(&f, 3).readUint(0, math.MaxUint8))
-	u.requireField(&f, 4).readFixedBytes(v.Request[:])
-	v.Created = int64(u.requireField(&f, 5).readUint(0, math.MaxInt64))
-	u.requireField(&f, 8).readMaterial(&v.Material)
-	if u.acceptField(&f, 9) {
+
+	fields := u.beginMap()
+	u.requireField(&fields, 1).readFixedBytes(v.Key[:])
+	v.N = u.requireField(&fields, 2).readUint(0, math.MaxUint64)
+	v.State = VersionState(u.requireField(&fields, 3).readUint(0, math.MaxUint8))
+	u.requireField(&fields, 4).readFixedBytes(v.Request[:])
+	v.Created = int64(u.requireField(&fields, 5).readUint(0, math.MaxInt64))
+	u.requireField(&fields, 8).readMaterial(&v.Material)
+
+	if u.acceptField(&fields, 9) {
 		v.Imported = new(Imported)
-		imported := u.beginMap()
-		u.requireField(&imported, 1).readFixedBytes(v.Imported.Source[:])
-		v.Imported.Mark, v.Imported.Wrapped = u.readOptionalBytes(&imported, 2), u.readOptionalBytes(&imported, 3)
-		u.endMap(imported)
+		importedFields := u.beginMap()
+		u.requireField(&importedFields, 1).readFixedBytes(v.Imported.Source[:])
+		v.Imported.Mark, v.Imported.Wrapped = u.readOptionalBytes(&importedFields, 2), u.readOptionalBytes(&importedFields, 3)
+		u.endMap(importedFields)
 	}
-	if u.acceptField(&f, 14) {
+	if u.acceptField(&fields, 14) {
 		v.Former = new(FormerBlob)
-		former := u.beginMap()
-		u.requireField(&former, 1).readFixedBytes(v.Former.KCV[:])
-		v.Former.Blob = u.readOptionalBytes(&former, 2)
-		u.require(v.Former.Blob != nil)
-		u.endMap(former)
+		formerFields := u.beginMap()
+		u.requireField(&formerFields, 1).readFixedBytes(v.Former.KCV[:])
+		v.Former.Blob = u.readOptionalBytes(&formerFields, 2)
+		u.require(v.Former.Blob != nil) // the field is mandatory
+		u.endMap(formerFields)
 	}
-	if u.acceptField(&f, 15) {
+	if u.acceptField(&fields, 15) {
 		u.readFixedBytes(v.Born[:])
 		u.require(v.Born != dkek.KCV{})
 	}
-	u.endMap(f)
+	u.endMap(fields)
 }
 
-// cloneUnpacked returns a copy of a version that was unpacked with aliasBytes, for a caller that may keep it.
+// cloneUnpacked returns a copy of v that has its own byte slices. It lets a caller retain a version
+// that was unpacked with aliasBytes.
 func (v *Version) cloneUnpacked() *Version {
-	own := *v
-	m := &own.Material
+	clone := *v
+	m := &clone.Material
 	m.Public, m.Blob, m.Check = bytes.Clone(m.Public), bytes.Clone(m.Blob), bytes.Clone(m.Check)
 	if v.Imported != nil {
-		own.Imported = new(*v.Imported)
-		own.Imported.Mark, own.Imported.Wrapped = bytes.Clone(v.Imported.Mark), bytes.Clone(v.Imported.Wrapped)
+		clone.Imported = new(*v.Imported)
+		clone.Imported.Mark, clone.Imported.Wrapped = bytes.Clone(v.Imported.Mark), bytes.Clone(v.Imported.Wrapped)
 	}
 	if v.Former != nil {
-		own.Former = new(*v.Former)
-		own.Former.Blob = bytes.Clone(v.Former.Blob)
+		clone.Former = new(*v.Former)
+		clone.Former.Blob = bytes.Clone(v.Former.Blob)
 	}
-	return &own
+	return &clone
 }
 
 func (u *rowUnpacker) readMaterial(m *Material) {
-	f := u.beginMap()
-	m.Public, m.Blob = u.readOptionalBytes(&f, 1), u.readOptionalBytes(&f, 2)
-	u.requireField(&f, 3).readText(&m.BlobKind)
-	m.Check = u.readOptionalBytes(&f, 4)
-	u.requireField(&f, 5).readFixedBytes(m.KCV[:])
-	u.requireField(&f, 6).readFixedBytes(m.Maker[:])
-	u.requireField(&f, 7).readText(&m.Serial)
-	m.Incarnation = u.requireField(&f, 8).readUint(0, math.MaxUint64)
-	u.endMap(f)
+	fields := u.beginMap()
+	m.Public, m.Blob = u.readOptionalBytes(&fields, 1), u.readOptionalBytes(&fields, 2)
+	u.requireField(&fields, 3).readText(&m.BlobKind)
+	m.Check = u.readOptionalBytes(&fields, 4)
+	u.requireField(&fields, 5).readFixedBytes(m.KCV[:])
+	u.requireField(&fields, 6).readFixedBytes(m.Maker[:])
+	u.requireField(&fields, 7).readText(&m.Serial)
+	m.Incarnation = u.requireField(&fields, 8).readUint(0, math.MaxUint64)
+	u.endMap(fields)
 }
 
 func (u *rowUnpacker) readCoverage(c *Coverage) {
-	f := u.beginMap()
-	u.requireField(&f, 1).readFixedBytes(c.Key[:])
-	c.N = u.requireField(&f, 2).readUint(0, math.MaxUint64)
-	n := int(u.requireField(&f, 3).readArrayLen(1))
-	c.Holdings = slices.Grow(c.Holdings[:0], n)[:n]
+	fields := u.beginMap()
+	u.requireField(&fields, 1).readFixedBytes(c.Key[:])
+	c.N = u.requireField(&fields, 2).readUint(0, math.MaxUint64)
+	n := int(u.requireField(&fields, 3).readArrayLen(1))
+	c.Holdings = slices.Grow(c.Holdings[:0], n)[:n] // reuses the array if it is large enough
 	for i := range c.Holdings {
-		holding := u.beginMap()
-		u.requireField(&holding, 1).readFixedBytes(c.Holdings[i].Node[:])
-		c.Holdings[i].Index = u.requireField(&holding, 2).readUint(0, math.MaxUint64)
-		u.endMap(holding)
+		holdingFields := u.beginMap()
+		u.requireField(&holdingFields, 1).readFixedBytes(c.Holdings[i].Node[:])
+		c.Holdings[i].Index = u.requireField(&holdingFields, 2).readUint(0, math.MaxUint64)
+		u.endMap(holdingFields)
 	}
-	u.endMap(f)
+	u.endMap(fields)
 }
 
-// readRequestRow reads no refusal, since the hash of one is not that of its encoding.
+// readRequestRow reads the result of an accepted request. It deliberately fails for a refusal
+// (fields 4 and 5). A packed row is hashed as it is stored, whereas the hash of a refusal must omit
+// the message. See [hashRow].
 func (u *rowUnpacker) readRequestRow(r *requestRow) {
 	*r = requestRow{}
-	f := u.beginMap()
-	u.requireField(&f, 1).readFixedBytes(r.ID[:])
-	r.Index = u.requireField(&f, 2).readUint(0, math.MaxUint64)
-	u.requireField(&f, 3).readFixedBytes(r.Content[:])
-	value := u.requireField(&f, 6).beginMap()
-	if u.acceptField(&value, 1) {
+	fields := u.beginMap()
+	u.requireField(&fields, 1).readFixedBytes(r.ID[:])
+	r.Index = u.requireField(&fields, 2).readUint(0, math.MaxUint64)
+	u.requireField(&fields, 3).readFixedBytes(r.Content[:])
+	valueFields := u.requireField(&fields, 6).beginMap()
+	if u.acceptField(&valueFields, 1) {
 		r.Value.Number = u.readUint(1, math.MaxUint64)
 	}
-	u.endMap(value)
-	u.endMap(f)
+	u.endMap(valueFields)
+	u.endMap(fields)
 }
 
-// rowUnpacker reads CBOR in core deterministic form (RFC 8949, 4.2.1). After a failure its results mean nothing.
+// A rowUnpacker reads CBOR in the core deterministic encoding (RFC 8949, section 4.2.1).
+//
+// Its methods return no errors. The first mismatch sets failed, and everything that is read from
+// then on is meaningless, so the caller needs to check failed only once at the end.
 type rowUnpacker struct {
 	data   []byte
-	pos    int
+	pos    int // offset of the next unread byte in data
 	mode   bytesMode
 	failed bool
 }
 
-// The major types of CBOR.
+// The CBOR major types that occur in packed rows (RFC 8949, section 3.1).
 const (
 	cborUint  = 0
 	cborBytes = 2
@@ -182,12 +206,14 @@ const (
 	cborMap   = 5
 )
 
+// require marks the decoding as failed and skips the remaining input, unless ok is true.
 func (u *rowUnpacker) require(ok bool) {
 	if !ok {
 		u.pos, u.failed = len(u.data), true
 	}
 }
 
+// consume returns the next n bytes without copying them. If fewer remain, it fails and returns nil.
 func (u *rowUnpacker) consume(n uint64) []byte {
 	if n > uint64(len(u.data)-u.pos) {
 		u.require(false)
@@ -197,79 +223,96 @@ func (u *rowUnpacker) consume(n uint64) []byte {
 	return u.data[u.pos-int(n) : u.pos]
 }
 
-// readHead reads the number with which an item begins. It must have its shortest form.
-func (u *rowUnpacker) readHead(major byte) (n uint64) {
-	first := u.consume(1)
-	if u.require(first != nil && first[0]>>5 == major && first[0]&31 <= 27); u.failed {
+// readHead reads the head of a data item of the given major type, and returns its argument: the
+// value of an integer, or the length of a string, array or map. The argument must be encoded in its
+// shortest form.
+func (u *rowUnpacker) readHead(major byte) (argument uint64) {
+	// The upper three bits of the initial byte are the major type. The lower five bits are either
+	// the argument itself (0 to 23), or announce an argument of 1, 2, 4 or 8 bytes (24 to 27).
+	initial := u.consume(1)
+	if u.require(initial != nil && initial[0]>>5 == major && initial[0]&31 <= 27); u.failed {
 		return 0
 	}
-	if first[0]&31 < 24 {
-		return uint64(first[0] & 31)
+	if initial[0]&31 < 24 {
+		return uint64(initial[0] & 31)
 	}
-	size := uint64(1) << (first[0]&31 - 24)
+	size := uint64(1) << (initial[0]&31 - 24)
 	for _, b := range u.consume(size) {
-		n = n<<8 | uint64(b)
+		argument = argument<<8 | uint64(b)
 	}
-	u.require(n >= 24 && n>>(size/2*8) != 0)
-	return n
+	// In the shortest form, the argument fits neither in the initial byte nor in half as many bytes.
+	u.require(argument >= 24 && argument>>(size/2*8) != 0)
+	return argument
 }
 
-func (u *rowUnpacker) readUint(least, most uint64) uint64 {
+// readUint reads an unsigned integer, which must be between low and high inclusive.
+func (u *rowUnpacker) readUint(low, high uint64) uint64 {
 	n := u.readHead(cborUint)
-	u.require(least <= n && n <= most)
+	u.require(low <= n && n <= high)
 	return n
 }
 
-// readArrayLen reads how many items a list has.
-func (u *rowUnpacker) readArrayLen(least uint64) uint64 {
+// readArrayLen reads the length of an array, which must be between minLen and 255. It returns 0 on
+// failure, so that the caller can safely allocate that many elements.
+func (u *rowUnpacker) readArrayLen(minLen uint64) uint64 {
 	n := u.readHead(cborArray)
-	if u.require(least <= n && n <= math.MaxUint8); u.failed {
+	if u.require(minLen <= n && n <= math.MaxUint8); u.failed {
 		return 0
 	}
 	return n
 }
 
-func (u *rowUnpacker) readText(to *string) {
-	s := u.consume(u.readHead(cborText))
-	if u.require(utf8.Valid(s)); *to != string(s) {
-		*to = string(s)
+// readText reads a text string into *dst. It allocates nothing if *dst already has that value.
+func (u *rowUnpacker) readText(dst *string) {
+	text := u.consume(u.readHead(cborText))
+	if u.require(utf8.Valid(text)); *dst != string(text) {
+		*dst = string(text)
 	}
 }
 
-func (u *rowUnpacker) readFixedBytes(to []byte) {
-	s := u.consume(u.readHead(cborBytes))
-	u.require(len(s) == len(to))
-	copy(to, s)
+// readFixedBytes reads a byte string of exactly len(dst) bytes into dst.
+func (u *rowUnpacker) readFixedBytes(dst []byte) {
+	value := u.consume(u.readHead(cborBytes))
+	u.require(len(value) == len(dst))
+	copy(dst, value)
 }
 
-func (u *rowUnpacker) readOptionalBytes(f *fieldsLeft, field byte) []byte {
-	if !u.acceptField(f, field) {
+// readOptionalBytes reads the field with the given number, which must be a non-empty byte string.
+// It returns nil if the field is absent.
+func (u *rowUnpacker) readOptionalBytes(fields *fieldsLeft, number byte) []byte {
+	if !u.acceptField(fields, number) {
 		return nil
 	}
-	s := u.consume(u.readHead(cborBytes))
-	if u.require(len(s) > 0); u.mode == aliasBytes {
-		return s
+	value := u.consume(u.readHead(cborBytes))
+	if u.require(len(value) > 0); u.mode == aliasBytes {
+		return value
 	}
-	return bytes.Clone(s)
+	return bytes.Clone(value)
 }
 
-// fieldsLeft is how many fields of a map are not read yet.
+// fieldsLeft is the number of fields of a CBOR map that have not been read yet.
 type fieldsLeft uint64
 
+// beginMap reads the head of a map and returns the number of its fields.
 func (u *rowUnpacker) beginMap() fieldsLeft { return fieldsLeft(u.readHead(cborMap)) }
 
-// acceptField reads the number of a field, which is below 24, if that field comes next.
-func (u *rowUnpacker) acceptField(f *fieldsLeft, field byte) bool {
-	if *f == 0 || u.pos == len(u.data) || u.data[u.pos] != field {
+// acceptField reports whether the next field of a map has the given number. If so, it consumes the
+// number, and the caller must read the value. The number must be below 24, so that it is encoded as
+// a single byte.
+func (u *rowUnpacker) acceptField(fields *fieldsLeft, number byte) bool {
+	if *fields == 0 || u.pos == len(u.data) || u.data[u.pos] != number {
 		return false
 	}
-	*f, u.pos = *f-1, u.pos+1
+	*fields, u.pos = *fields-1, u.pos+1
 	return true
 }
 
-func (u *rowUnpacker) requireField(f *fieldsLeft, field byte) *rowUnpacker {
-	u.require(u.acceptField(f, field))
+// requireField is like acceptField, but fails if the field is absent. It returns u, so that the
+// call that reads the value can be chained.
+func (u *rowUnpacker) requireField(fields *fieldsLeft, number byte) *rowUnpacker {
+	u.require(u.acceptField(fields, number))
 	return u
 }
 
-func (u *rowUnpacker) endMap(f fieldsLeft) { u.require(f == 0) }
+// endMap fails if a map has unread fields, which are fields that this decoder does not know.
+func (u *rowUnpacker) endMap(fields fieldsLeft) { u.require(fields == 0) }

@@ -1,18 +1,28 @@
 package fsm
 
-// Quota is a limit on how many of something a cluster has.
+// A Quota is a cluster-wide limit on the number of items of one sort, together with their current
+// number. The same Quota produces both the refusal when the limit is reached and the warning in the
+// cluster's status shortly before, so the two agree.
 type Quota struct {
-	What         string // in the plural
-	Count, Limit int
-	Remedy       string // what makes room, or what to do if nothing does
+	What         string // the name of the items, in the plural, such as "clients"
+	Count, Limit int    // the current and the maximum number of items
+	Remedy       string // advice for the operator on what to do when the limit is reached
 }
 
-// Quotas returns the limits that a cluster can reach bit by bit. [View.ManyVersions] has those of single keys.
+// Quotas returns the quotas that a cluster can gradually use up. For the limit on the versions of
+// each key, see [View.ManyVersions].
 func (v *View) Quotas() []Quota {
-	return []Quota{v.keyQuota(), v.clientQuota(), v.joinTokenQuota(v.Time()), v.openCeremonyQuota(), v.operatorChangeQuota(), v.ruleChangeQuota()}
+	return []Quota{
+		v.keyQuota(),
+		v.clientQuota(),
+		v.joinTokenQuota(v.Time()),
+		v.openCeremonyQuota(),
+		v.operatorChangeQuota(),
+		v.ruleChangeQuota(),
+	}
 }
 
-// checkCapacity refuses one more.
+// checkCapacity returns a refusal if the quota has no capacity for one more item.
 func (q Quota) checkCapacity() *Error {
 	if q.Count < q.Limit {
 		return nil
@@ -20,17 +30,24 @@ func (q Quota) checkCapacity() *Error {
 	return refuse(TooMany, "%d %s at most: %s", q.Limit, q.What, q.Remedy)
 }
 
+// keyQuota returns the quota of keys. Destroyed keys remain in their table, and count towards the
+// limit below command version liveOnlyLimitsSince.
 func (v *View) keyQuota() Quota {
 	if v.clusterVersion() < liveOnlyLimitsSince {
 		return Quota{"keys", v.Count(TableKeys), MaxKeys, "destroyed ones count too, until all members are upgraded"}
 	}
-	return Quota{"keys", v.LiveKeys(), MaxKeys, "delete some (nodectl key delete); a key counts until the wait of its deletion is over (--after)"}
+	return Quota{"keys", v.LiveKeys(), MaxKeys,
+		"delete some (nodectl key delete); a key counts until the wait of its deletion is over (--after)"}
 }
 
+// clientQuota returns the quota of clients. An expired client counts until it is removed.
 func (v *View) clientQuota() Quota {
-	return Quota{"clients", v.Count(TableClients), MaxClients, "remove some (nodectl client remove), or let programs share one"}
+	return Quota{"clients", v.Count(TableClients), MaxClients,
+		"remove some (nodectl client remove), or let programs share one"}
 }
 
+// joinTokenQuota returns the quota of the join tokens that have not expired at the log time now,
+// which is in Unix milliseconds.
 func (v *View) joinTokenQuota(now int64) Quota {
 	q := Quota{"tokens", 0, MaxJoinTokens, "remove one (nodectl cluster token remove)"}
 	for token := range v.Tokens() {
@@ -41,6 +58,9 @@ func (v *View) joinTokenQuota(now int64) Quota {
 	return q
 }
 
+// openCeremonyQuota returns the quota of open ceremonies. It excludes the kinds that have their own
+// limits, such as requests to approve key operations. Otherwise one client could use up the quota,
+// and prevent the operators from opening a ceremony.
 func (v *View) openCeremonyQuota() Quota {
 	q := Quota{"open ceremonies", 0, MaxOpenCeremonies, "close or deny one (nodectl ceremony deny)"}
 	for c := range v.OpenCeremonies() {
@@ -51,12 +71,16 @@ func (v *View) openCeremonyQuota() Quota {
 	return q
 }
 
+// lifetimeQuotaRemedy is the advice for the quotas of tables from which rows are never removed.
 const lifetimeQuotaRemedy = "the count never goes down; a new cluster can take over the keys (nodectl key import-backup)"
 
+// operatorChangeQuota returns the quota of changes to the operator set or the policy. The initial
+// set counts as one change.
 func (v *View) operatorChangeQuota() Quota {
 	return Quota{"changes of operators", v.Count(TableGoverns), MaxOperatorChanges, lifetimeQuotaRemedy}
 }
 
+// ruleChangeQuota returns the quota of changes to the approval rules of all keys together.
 func (v *View) ruleChangeQuota() Quota {
 	return Quota{"changes of rules", v.Count(TableRules), MaxRuleChanges, lifetimeQuotaRemedy}
 }

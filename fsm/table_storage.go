@@ -5,48 +5,62 @@ import (
 	"iter"
 )
 
-// storedRow is a row as it is kept: as its encoding if unpack reads that, and otherwise decoded. In a list, and in the
-// second order of a packed row, packed is the row's key.
+// A storedRow is a row in the form in which a table's B+tree stores it. The zero value means
+// that there is no row.
+//
+// A row is packed if [unpackRow] can decode it, which is the case for most rows of the large
+// tables. A packed row is stored as its CBOR encoding inside the page of a tree node (see
+// [btreePage]), which saves memory and garbage collection work. Other rows are stored decoded.
+//
+// A storedRow can also be a reference to a row, in which case packed is the row's primary key. The
+// indexes use such references, and so does the secondary key order for packed rows.
 type storedRow struct {
-	packed  []byte // part of a page, or of a buffer
-	decoded row
+	packed  []byte // aliases a page, or the caller's buffer until the row is inserted
+	decoded row    // nil for a packed row or a reference
 }
 
-func (x storedRow) exists() bool { return x.packed != nil || x.decoded != nil }
+func (s storedRow) exists() bool { return s.packed != nil || s.decoded != nil }
 
-// mayContain is false only if no field of the row is this value, or if that is empty.
-func (x storedRow) mayContain(value []byte) bool {
-	return len(value) > 0 && (x.decoded != nil || bytes.Contains(x.packed, value))
+// mayContain reports whether a byte string or text field of the row may equal value. It is a filter
+// that avoids decoding, and can return false positives. It returns false if value is empty.
+func (s storedRow) mayContain(value []byte) bool {
+	return len(value) > 0 && (s.decoded != nil || bytes.Contains(s.packed, value))
 }
 
-// load returns the row of a record of this table. It shares no memory with a page.
-func (x storedRow) load(table Table) row {
-	if x.decoded != nil {
-		return x.decoded
+// load returns the row, which must belong to the given table. The result shares no memory with a
+// page, so the caller may retain it without keeping the page alive. It must not be modified.
+func (s storedRow) load(table Table) row {
+	if s.decoded != nil {
+		return s.decoded
 	}
 	r := newRow(table)
-	unpackRow(x.packed, r, copyBytes)
+	unpackRow(s.packed, r, copyBytes) // cannot fail: only rows that unpackRow accepts are packed
 	return r
 }
 
-// borrow returns the row of a record for a caller that keeps none of its byte slices. A packed row is read into spare.
-func (x storedRow) borrow(spare row) row {
-	if x.decoded != nil {
-		return x.decoded
+// borrow is like load, but avoids allocations. It decodes a packed row into spare, which must have
+// the table's row type. The byte slices of the result may alias a page, so the caller must not
+// retain them.
+func (s storedRow) borrow(spare row) row {
+	if s.decoded != nil {
+		return s.decoded
 	}
-	unpackRow(x.packed, spare, aliasBytes)
+	unpackRow(s.packed, spare, aliasBytes)
 	return spare
 }
 
-// secondaryRef returns what the second order has for a record with this key.
-func (x storedRow) secondaryRef(key string) storedRow {
-	if x.decoded != nil {
-		return x
+// secondaryRef returns the value to store for this row in the secondary key order. A decoded row is
+// shared by both orders. A packed row is referred to by its primary key, to avoid a second copy.
+func (s storedRow) secondaryRef(primaryKey string) storedRow {
+	if s.decoded != nil {
+		return s
 	}
-	return storedRow{packed: []byte(key)}
+	return storedRow{packed: []byte(primaryKey)}
 }
 
-// keyOrder says which of its keys a table's rows are sorted by.
+// A keyOrder selects one of the two trees of a table: the one that is sorted by the rows' primary
+// keys, or the one that is sorted by their secondary keys. The latter is empty unless the rows
+// implement [secondaryKeyRow].
 type keyOrder int
 
 const (
@@ -55,55 +69,62 @@ const (
 	numKeyOrders
 )
 
-// tableSet are the rows of all tables. They are values: a copy shares the trees, and no write to one copy shows
-// in another.
+// A tableSet holds the roots of the trees of all tables. The trees are immutable, and a write
+// replaces a root. Copying a tableSet is therefore cheap, and a write to one copy does not affect
+// the others.
 type tableSet [lastTable + 1][numKeyOrders]*btreeNode
 
+// newTableSet returns a set of empty tables.
 func newTableSet() tableSet {
-	var all tableSet
-	for table := range all {
-		all[table] = [numKeyOrders]*btreeNode{emptyTree, emptyTree}
+	var tables tableSet
+	for table := range tables {
+		tables[table] = [numKeyOrders]*btreeNode{emptyTree, emptyTree}
 	}
-	return all
+	return tables
 }
 
-func (s *tableSet) find(table Table, by keyOrder, key string) (storedRow, bool) {
-	x, ok := s[table][by].find(key)
-	if ok && by == bySecondaryKey {
-		x = s[table][byPrimaryKey].resolveSecondaryRef(x)
+// find returns the row that has the given primary or secondary key, and reports whether it exists.
+func (s *tableSet) find(table Table, order keyOrder, key string) (storedRow, bool) {
+	stored, ok := s[table][order].find(key)
+	if ok && order == bySecondaryKey {
+		stored = s[table][byPrimaryKey].resolveSecondaryRef(stored)
 	}
-	return x, ok
+	return stored, ok
 }
 
-// resolveSecondaryRef reverses [record.secondaryRef].
-func (n *btreeNode) resolveSecondaryRef(x storedRow) storedRow {
-	if x.decoded == nil {
-		x, _ = n.find(string(x.packed))
+// resolveSecondaryRef returns the row to which a result of [storedRow.secondaryRef] refers. n must
+// be the root of the table's primary key order.
+func (n *btreeNode) resolveSecondaryRef(ref storedRow) storedRow {
+	if ref.decoded == nil {
+		ref, _ = n.find(string(ref.packed))
 	}
-	return x
+	return ref
 }
 
-// scanFrom yields a table's keys and records in an order, from a key on. It does not see writes after its start.
-func (s *tableSet) scanFrom(table Table, by keyOrder, key string) iter.Seq2[[]byte, storedRow] {
+// scanFrom returns an iterator over the keys and rows of a table in the given order, beginning with
+// the first key that is not less than start. The iterator does not see writes that are made after
+// the iteration has begun. The keys alias a page, and must not be retained.
+func (s *tableSet) scanFrom(table Table, order keyOrder, start string) iter.Seq2[[]byte, storedRow] {
 	return func(yield func([]byte, storedRow) bool) {
-		trees := s[table]
-		trees[by].ascend(key, func(key []byte, x storedRow) bool {
-			if by == bySecondaryKey {
-				x = trees[byPrimaryKey].resolveSecondaryRef(x)
+		roots := s[table]
+		roots[order].ascend(start, func(key []byte, stored storedRow) bool {
+			if order == bySecondaryKey {
+				stored = roots[byPrimaryKey].resolveSecondaryRef(stored)
 			}
-			return yield(key, x)
+			return yield(key, stored)
 		})
 	}
 }
 
-// put writes a record in one order. It returns the record that it replaces.
-func (s *tableSet) put(table Table, by keyOrder, key string, x storedRow) (old storedRow) {
-	s[table][by], old = s[table][by].withEntry(key, x)
+// put stores a value under key in one tree of a table, and returns the value that it replaces, if
+// any. It does not update the table's other tree; commands use [txn.putRow], which does.
+func (s *tableSet) put(table Table, order keyOrder, key string, value storedRow) (old storedRow) {
+	s[table][order], old = s[table][order].withEntry(key, value)
 	return old
 }
 
-// remove drops a record from one order, and returns it.
-func (s *tableSet) remove(table Table, by keyOrder, key string) (old storedRow) {
-	s[table][by], old = s[table][by].withoutEntry(key)
+// remove deletes key from one tree of a table, and returns the value that it had, if any.
+func (s *tableSet) remove(table Table, order keyOrder, key string) (old storedRow) {
+	s[table][order], old = s[table][order].withoutEntry(key)
 	return old
 }

@@ -8,55 +8,71 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// View is the state at one applied index. It never changes, costs little to take and
-// holds memory only while it is referenced. Rows that it returns are shared: do not
-// change them. Two calls need not return the same pointer for a row. Safe for concurrent use.
+// A View is the replicated state as it was after one log entry had been applied. It is immutable,
+// and safe for concurrent use. Successive views share most of their memory, so a View is cheap to
+// obtain, and holding one retains only the data that has changed since.
+//
+// The rows that a View returns may be shared with other callers, and must not be modified. Two
+// lookups of the same row may return different pointers. A method that looks up one row also
+// reports whether that row exists.
 type View struct {
-	tables        tableSet
-	meta          *stateMeta
-	clusterRow    *Cluster         // every use of a key needs this row; nil: there is none
-	versionCounts versionCounts    // in a command: of the state before it
-	unloadedRows  *backingSnapshot // see ReadBackupPartial; nil: the tables have all rows
+	tables tableSet
+	meta   *stateMeta
+	// clusterRow caches the row of TableCluster, which every key operation reads. It is nil until
+	// the cluster has been initialised.
+	clusterRow *Cluster
+	// versionCounts holds statistics on the key versions. In the View that a [txn] embeds, they
+	// describe the state before the command.
+	versionCounts versionCounts
+	// unloadedRows is nil unless the view is partial, that is, has left some keys in a snapshot
+	// file to save memory. It then refers to that file. See [ReadBackupPartial].
+	unloadedRows *backingSnapshot
 }
 
+// emptyView returns the state before the first command.
 func emptyView() *View { return &View{tables: newTableSet(), meta: new(stateMeta)} }
 
+// getRow returns the row with the given primary key. T must be the row type of the table.
 func getRow[T row](v *View, table Table, key string) (T, bool) {
 	return getRowBy[T](v, table, byPrimaryKey, key)
 }
 
-func getRowBy[T row](v *View, table Table, by keyOrder, key string) (T, bool) {
-	if found, ok := v.tables.find(table, by, key); ok {
-		r, ok := found.load(table).(T)
+// getRowBy is like getRow, but order selects whether key is a primary or a secondary key.
+func getRowBy[T row](v *View, table Table, order keyOrder, key string) (T, bool) {
+	if stored, ok := v.tables.find(table, order, key); ok {
+		r, ok := stored.load(table).(T)
 		return r, ok
 	}
-	var none T
-	return none, false
+	var zero T
+	return zero, false
 }
 
-// scanRows yields rows as tables.scanFrom does.
-func scanRows[T row](v *View, table Table, by keyOrder, from string) iter.Seq[T] {
+// scanRows returns an iterator over the rows of a table in the given order, beginning with the
+// first row whose key is not less than start. T must be the row type of the table, or row itself.
+func scanRows[T row](v *View, table Table, order keyOrder, start string) iter.Seq[T] {
 	return func(yield func(T) bool) {
-		for _, r := range v.tables.scanFrom(table, by, from) {
-			if !yield(r.load(table).(T)) {
+		for _, stored := range v.tables.scanFrom(table, order, start) {
+			if !yield(stored.load(table).(T)) {
 				return
 			}
 		}
 	}
 }
 
-// Index is the applied index that this view shows.
+// Index returns the log index of the last entry that the view includes.
 func (v *View) Index() uint64 { return v.meta.Index }
 
-// Time is the log's time in Unix milliseconds. Only a [Recover] sets it back.
+// Time returns the log time in Unix milliseconds. The log time follows the times at which leaders
+// stamped the commands, but does not decrease, except at a [Recover].
 func (v *View) Time() int64 { return v.meta.Time }
 
-// Digest is the same on all nodes that applied the same commands.
+// Digest returns a hash of the state. It is the same on all nodes that have applied the same
+// commands.
 func (v *View) Digest() dkek.Hash {
 	return v.meta.digest()
 }
 
-// Count is the number of rows of a table.
+// Count returns the number of rows in a table, or 0 if the table is unknown.
 func (v *View) Count(table Table) int {
 	if table > lastTable {
 		return 0
@@ -64,12 +80,13 @@ func (v *View) Count(table Table) int {
 	return int(v.meta.Counts[table])
 }
 
-// Cluster returns the cluster's row; false before Init.
+// Cluster returns the row that describes the cluster as a whole. It exists once an [Init] has been
+// applied.
 func (v *View) Cluster() (*Cluster, bool) {
 	return v.clusterRow, v.clusterRow != nil
 }
 
-// Incarnation returns that of the cluster, or 0 if the state has none yet.
+// Incarnation returns the cluster's incarnation, or 0 if there is no cluster yet.
 func (v *View) Incarnation() uint64 {
 	if cluster, ok := v.Cluster(); ok {
 		return cluster.Incarnation
@@ -77,78 +94,83 @@ func (v *View) Incarnation() uint64 {
 	return 0
 }
 
-// Member returns a member by ID. Removed ones are not members.
+// Member returns the current member with the given ID. For removed members, see [View.Removed].
 func (v *View) Member(id dkek.NodeID) (*Member, bool) {
 	return getRow[*Member](v, TableMembers, string(id[:]))
 }
 
-// MemberByFingerprint returns the member whose key has this fingerprint.
-func (v *View) MemberByFingerprint(f dkek.Fingerprint) (*Member, bool) {
+// MemberByFingerprint returns the member whose current node key has the given fingerprint.
+func (v *View) MemberByFingerprint(fingerprint dkek.Fingerprint) (*Member, bool) {
 	for m := range v.Members() {
-		if m.Fingerprint == f {
+		if m.Fingerprint == fingerprint {
 			return m, true
 		}
 	}
 	return nil, false
 }
 
-// Members yields all members, in the order of their IDs.
+// Members returns an iterator over the current members, in the order of their IDs.
 func (v *View) Members() iter.Seq[*Member] {
 	return scanRows[*Member](v, TableMembers, byPrimaryKey, "")
 }
 
-// Removed returns what is remembered of a member that was removed.
+// Removed returns the record of a removed member. The state retains the latest [MaxRemovedMembers]
+// of these records.
 func (v *View) Removed(id dkek.NodeID) (*Removed, bool) {
 	return getRow[*Removed](v, TableRemoved, string(id[:]))
 }
 
-// RemovedMembers yields all removed members that are remembered.
+// RemovedMembers returns an iterator over the records of removed members, in the order of their IDs.
 func (v *View) RemovedMembers() iter.Seq[*Removed] {
 	return scanRows[*Removed](v, TableRemoved, byPrimaryKey, "")
 }
 
-// MemberChanges yields the chain of membership changes from a number on.
+// MemberChanges returns an iterator over the retained membership changes whose number is at least
+// from, in ascending order.
 func (v *View) MemberChanges(from uint64) iter.Seq[*MemberChange] {
 	return scanRows[*MemberChange](v, TableChanges, byPrimaryKey, uint64Key(from))
 }
 
-// Token returns a join token by the fingerprint of its public key, even if it has expired.
-func (v *View) Token(f dkek.Fingerprint) (*Token, bool) {
-	return getRow[*Token](v, TableTokens, string(f[:]))
+// Token returns the join token whose public key has the given fingerprint. The token may have
+// expired.
+func (v *View) Token(fingerprint dkek.Fingerprint) (*Token, bool) {
+	return getRow[*Token](v, TableTokens, string(fingerprint[:]))
 }
 
-// Tokens yields all join tokens.
+// Tokens returns an iterator over the join tokens, some of which may have expired.
 func (v *View) Tokens() iter.Seq[*Token] { return scanRows[*Token](v, TableTokens, byPrimaryKey, "") }
 
-// Client returns a client by its key's fingerprint.
-func (v *View) Client(f dkek.Fingerprint) (*Client, bool) {
-	return getRow[*Client](v, TableClients, string(f[:]))
+// Client returns the client with the given fingerprint. The client may have expired.
+func (v *View) Client(fingerprint dkek.Fingerprint) (*Client, bool) {
+	return getRow[*Client](v, TableClients, string(fingerprint[:]))
 }
 
-// Clients yields all clients, in the order of their fingerprints.
+// Clients returns an iterator over the clients, in the order of their fingerprints.
 func (v *View) Clients() iter.Seq[*Client] {
 	return scanRows[*Client](v, TableClients, byPrimaryKey, "")
 }
 
-// Operator returns an operator by its key's fingerprint.
-func (v *View) Operator(f dkek.Fingerprint) (Operator, bool) {
+// Operator returns the current operator whose key has the given fingerprint.
+func (v *View) Operator(fingerprint dkek.Fingerprint) (Operator, bool) {
 	if cluster, ok := v.Cluster(); ok {
-		return cluster.Operators.Find(f)
+		return cluster.Operators.Find(fingerprint)
 	}
 	return Operator{}, false
 }
 
-// OperatorChanges yields the chain of govern records from a number on.
+// OperatorChanges returns an iterator over the history of the operator set and the policy, in
+// ascending order, beginning with the record numbered from. Record 1 is the initial set.
 func (v *View) OperatorChanges(from uint64) iter.Seq[*OperatorSetRecord] {
 	return scanRows[*OperatorSetRecord](v, TableGoverns, byPrimaryKey, uint64Key(from))
 }
 
-// Sharing returns a sharing by epoch and attempt.
+// Sharing returns the sharing of the DKEK with the given epoch and attempt.
 func (v *View) Sharing(epoch, attempt uint64) (*SharingRow, bool) {
 	return getRow[*SharingRow](v, TableSharings, sharingKey(epoch, attempt))
 }
 
-// ProvenSharing returns the sharing that is in force; false while there is none.
+// ProvenSharing returns the current sharing of the DKEK. There is none until the first sharing has
+// been proven.
 func (v *View) ProvenSharing() (*SharingRow, bool) {
 	if cluster, ok := v.Cluster(); ok && cluster.Proven.Epoch != 0 {
 		return v.Sharing(cluster.Proven.Epoch, cluster.Proven.Attempt)
@@ -156,32 +178,34 @@ func (v *View) ProvenSharing() (*SharingRow, bool) {
 	return nil, false
 }
 
-// Sharings yields all sharings that are remembered, the oldest first.
+// Sharings returns an iterator over the retained sharings, in ascending order of epoch and attempt.
 func (v *View) Sharings() iter.Seq[*SharingRow] {
 	return scanRows[*SharingRow](v, TableSharings, byPrimaryKey, "")
 }
 
-// Ceremony returns a ceremony by ID.
+// Ceremony returns the open or closed ceremony with the given ID.
 func (v *View) Ceremony(id CeremonyID) (*Ceremony, bool) {
 	return getRow[*Ceremony](v, TableCeremonies, string(id[:]))
 }
 
-// Ceremonies yields all ceremonies that are remembered, in the order of their
-// opening.
+// Ceremonies returns an iterator over the retained ceremonies, in the order in which they were
+// opened.
 func (v *View) Ceremonies() iter.Seq[*Ceremony] {
 	return scanRows[*Ceremony](v, TableCeremonies, bySecondaryKey, "")
 }
 
-// Key returns a key by name, even if it is destroyed: names are never used again.
+// Key returns the key with the given name. It also finds a destroyed key, whose row remains so that
+// the name is not reused.
 func (v *View) Key(name string) (*Key, bool) { return getRow[*Key](v, TableKeys, name) }
 
-// KeyByID returns a key by ID.
+// KeyByID returns the key with the given ID.
 func (v *View) KeyByID(id KeyID) (*Key, bool) {
 	return getRowBy[*Key](v, TableKeys, bySecondaryKey, string(id[:]))
 }
 
-// Keys yields the keys whose names begin with prefix and come after the name after, in
-// the order of names. For the next page, after is the name of this page's last key.
+// Keys returns an iterator over the keys whose names begin with prefix, in the order of their
+// names. It skips the names that are not greater than after. To paginate, pass an empty after for
+// the first page, and then the last name of the previous page.
 func (v *View) Keys(prefix, after string) iter.Seq[*Key] {
 	return func(yield func(*Key) bool) {
 		for k := range scanRows[*Key](v, TableKeys, byPrimaryKey, scanStartName(prefix, after)) {
@@ -192,94 +216,105 @@ func (v *View) Keys(prefix, after string) iter.Seq[*Key] {
 	}
 }
 
-// scanStartName returns the lowest name that has a prefix and comes after a name.
+// scanStartName returns the name at which to start a scan for the names that begin with prefix and
+// are greater than after.
 func scanStartName(prefix, after string) string {
 	if after != "" && after >= prefix {
-		return after + "\x00"
+		return after + "\x00" // the smallest string that is greater than after
 	}
 	return prefix
 }
 
-// Version returns one version of a key.
+// Version returns version n of the key with the given ID.
 func (v *View) Version(id KeyID, n uint64) (*Version, bool) {
 	return getRow[*Version](v, TableVersions, versionRowKey(id, n))
 }
 
-// borrowVersion returns a version as [record.borrow] does, or nil.
+// borrowVersion is like [View.Version], but avoids allocations, and returns nil if the version does
+// not exist. The result may be spare, and its byte slices must not be retained. See
+// [storedRow.borrow].
 func (v *View) borrowVersion(ref VersionRef, spare *Version) *Version {
-	if x, ok := v.tables.find(TableVersions, byPrimaryKey, versionRowKey(ref.Key, ref.N)); ok {
-		return x.borrow(spare).(*Version)
+	if stored, ok := v.tables.find(TableVersions, byPrimaryKey, versionRowKey(ref.Key, ref.N)); ok {
+		return stored.borrow(spare).(*Version)
 	}
 	return nil
 }
 
-// Versions yields a key's versions, the oldest first.
+// Versions returns an iterator over the versions of a key, in ascending order of their numbers.
 func (v *View) Versions(id KeyID) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
-		for key, x := range v.tables.scanFrom(TableVersions, byPrimaryKey, string(id[:])) {
-			if KeyID(key) != id || !yield(x.load(TableVersions).(*Version)) {
+		for rowKey, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, string(id[:])) {
+			// The primary key of a version begins with the ID of its key.
+			if KeyID(rowKey) != id || !yield(stored.load(TableVersions).(*Version)) {
 				return
 			}
 		}
 	}
 }
 
-// AllVersions yields every version of every key, by key ID and number. It begins
-// after the given version, or at the start if that is zero.
+// AllVersions returns an iterator over the versions of all keys, ordered by key ID and version
+// number. It begins after the given version, or with the first version if after is zero.
 func (v *View) AllVersions(after VersionRef) iter.Seq[*Version] {
-	from := versionRowKey(after.Key, after.N)
+	start := versionRowKey(after.Key, after.N)
 	return func(yield func(*Version) bool) {
-		for r := range scanRows[*Version](v, TableVersions, byPrimaryKey, from) {
-			if r.Ref() != after && !yield(r) {
+		for version := range scanRows[*Version](v, TableVersions, byPrimaryKey, start) {
+			if version.Ref() != after && !yield(version) {
 				return
 			}
 		}
 	}
 }
 
-// VersionsWith yields the versions in which one of these values may be a field: all in which one is, and
-// some others. That is far quicker than [View.AllVersions], but still goes through all versions.
+// VersionsWith returns an iterator over the key versions in which a field, such as the public key,
+// equals one of the given values. Empty values are ignored. The iterator can also yield versions
+// that do not match, so the caller must check each one.
+//
+// It scans all versions, but is much faster than [View.AllVersions] because it searches their
+// encodings and decodes only the candidates.
 func (v *View) VersionsWith(values ...[]byte) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
-		for _, x := range v.tables.scanFrom(TableVersions, byPrimaryKey, "") {
-			if slices.ContainsFunc(values, x.mayContain) && !yield(x.load(TableVersions).(*Version)) {
+		for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, "") {
+			if slices.ContainsFunc(values, stored.mayContain) && !yield(stored.load(TableVersions).(*Version)) {
 				return
 			}
 		}
 	}
 }
 
-// VersionByRequest returns the version that a request made.
+// VersionByRequest returns the key version that was created by the request with the given ID.
 func (v *View) VersionByRequest(id RequestID) (*Version, bool) {
 	return getRowBy[*Version](v, TableVersions, bySecondaryKey, string(id[:]))
 }
 
-// Tombstone returns what is recorded of a version's destruction.
+// Tombstone returns the record of the destruction of version n of a key.
 func (v *View) Tombstone(id KeyID, n uint64) (*Tombstone, bool) {
 	return getRow[*Tombstone](v, TableTombstones, versionRowKey(id, n))
 }
 
-// Tombstones yields all tombstones.
+// Tombstones returns an iterator over the records of destroyed key versions.
 func (v *View) Tombstones() iter.Seq[*Tombstone] {
 	return scanRows[*Tombstone](v, TableTombstones, byPrimaryKey, "")
 }
 
-// Aborted returns the abort of a request.
+// Aborted returns the record that a request to create a key was aborted. The record is removed when
+// the node confirms that it has deleted the request's object from its device.
 func (v *View) Aborted(id RequestID) (*Aborted, bool) {
 	return getRow[*Aborted](v, TableAborts, string(id[:]))
 }
 
-// Aborts yields all aborts that are not confirmed yet.
+// Aborts returns an iterator over the aborted requests whose objects are not yet confirmed as
+// deleted. See [View.Aborted].
 func (v *View) Aborts() iter.Seq[*Aborted] {
 	return scanRows[*Aborted](v, TableAborts, byPrimaryKey, "")
 }
 
-// Audit yields the audit records from a number on.
+// Audit returns an iterator over the retained audit records whose sequence number is at least from,
+// in ascending order.
 func (v *View) Audit(from uint64) iter.Seq[*AuditRecord] {
 	return scanRows[*AuditRecord](v, TableAudit, byPrimaryKey, uint64Key(from))
 }
 
-// AuditHead returns the number and hash of the newest audit record.
+// AuditHead returns the sequence number and the hash of the latest audit record.
 func (v *View) AuditHead() (uint64, dkek.Hash) {
 	return v.meta.AuditSeq, v.meta.AuditHead
 }
