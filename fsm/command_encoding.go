@@ -98,7 +98,14 @@ func Encode(c Command) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("fsm: encode: %w", err)
 	}
-	return encodeMessage(c.Body.Kind(), commandMessage{c.Request, c.Time, c.Actor.Who, c.Actor.Node, body, c.Workload})
+	return encodeMessage(c.Body.Kind(), commandMessage{
+		Request:  c.Request,
+		Time:     c.Time,
+		Who:      c.Actor.Who,
+		Node:     c.Actor.Node,
+		Body:     body,
+		Workload: c.Workload,
+	})
 }
 
 // encodeMessage returns the envelope for kind, followed by the encoding of message.

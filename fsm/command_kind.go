@@ -215,7 +215,13 @@ func newKindSpec[B any, P interface {
 	*B
 	Body
 }](minVersion uint64, audit auditClass, rule ruleClass, effect *lastingEffect, moreEffects ...*lastingEffect) kindSpec {
-	return kindSpec{func() Body { return P(new(B)) }, minVersion, audit, rule, append(moreEffects, effect)}
+	return kindSpec{
+		newBody:    func() Body { return P(new(B)) },
+		minVersion: minVersion,
+		auditClass: audit,
+		ruleClass:  rule,
+		effects:    append(moreEffects, effect),
+	}
 }
 
 // newBody returns an empty body of the given kind, or nil if the kind is unknown.

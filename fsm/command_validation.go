@@ -46,8 +46,9 @@ func isValidName(name string, maxLen int, extraChars string) bool {
 	}
 	for i := range len(name) {
 		c := name[i]
-		alphanumeric := 'a' <= c && c <= 'z' || '0' <= c && c <= '9'
-		if !alphanumeric && (i == 0 || strings.IndexByte(extraChars, c) < 0) {
+		isAlphanumeric := ('a' <= c && c <= 'z') || ('0' <= c && c <= '9')
+		isAllowedExtra := i > 0 && strings.IndexByte(extraChars, c) >= 0
+		if !isAlphanumeric && !isAllowedExtra {
 			return false
 		}
 	}
@@ -65,13 +66,24 @@ func ValidateAddress(address string) error {
 
 // validateAddress is [ValidateAddress] with the result type that commands need.
 func validateAddress(address string) *Error {
-	host, port, err := net.SplitHostPort(address)
-	portNumber, portErr := strconv.ParseUint(port, 10, 16)
-	if err != nil || portErr != nil || host == "" || portNumber == 0 ||
-		len(address) > MaxAddressLen || !isPlainText(address) || strings.Contains(address, " ") {
+	if !isValidHostPort(address) {
 		return refuse(BadRequest, "address %.60q: want host:port", address)
 	}
 	return nil
+}
+
+// isValidHostPort reports whether address is plain text without spaces that consists of a host and
+// a non-zero port number.
+func isValidHostPort(address string) bool {
+	if len(address) > MaxAddressLen || !isPlainText(address) || strings.Contains(address, " ") {
+		return false
+	}
+	host, port, err := net.SplitHostPort(address)
+	if err != nil || host == "" {
+		return false
+	}
+	portNumber, err := strconv.ParseUint(port, 10, 16)
+	return err == nil && portNumber != 0
 }
 
 // validateText checks that text has at most maxLen bytes of valid UTF-8 without control characters,
@@ -92,12 +104,15 @@ func isPlainText(text string) bool {
 		return false
 	}
 	for _, r := range text {
-		if r < 0x20 || 0x7f <= r && r < 0xa0 {
+		if isControlRune(r) {
 			return false
 		}
 	}
 	return true
 }
+
+// isControlRune reports whether r is a C0 control character, DEL or a C1 control character.
+func isControlRune(r rune) bool { return r < 0x20 || (0x7f <= r && r < 0xa0) }
 
 // sanitiseText replaces control characters and invalid UTF-8 in text with question marks.
 func sanitiseText(text string) string {
@@ -105,7 +120,7 @@ func sanitiseText(text string) string {
 		return text
 	}
 	return strings.Map(func(r rune) rune {
-		if r < 0x20 || 0x7f <= r && r < 0xa0 || r == utf8.RuneError {
+		if isControlRune(r) || r == utf8.RuneError {
 			return '?'
 		}
 		return r

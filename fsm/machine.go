@@ -102,24 +102,23 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 		return m.skipEntryLocked(t, decodeErr), nil
 	}
 
-	result := Result{Index: index}
 	if previous, ok := t.previousResult(); ok {
-		result.Err, result.Value, result.Repeated = previous.refusal(), previous.Value, true
-	} else {
-		result.Value, result.Err = t.checkAndApply()
-		shouldRecord := !t.skipResultRecord
-		if result.Err != nil {
-			// Discard whatever the command wrote before it was refused.
-			t = newTxn(before, index, command)
-		}
-		t.nextMeta.Time = t.now
-		if shouldRecord {
-			t.recordResult(commandContentHash(command, encodedBody), result.Value, result.Err)
-		}
+		m.commitLocked(t) // only the applied index changes
+		return Result{Index: index, Err: previous.refusal(), Value: previous.Value, Repeated: true}, nil
 	}
-	result.Changes = t.changes
+
+	value, refusal := t.checkAndApply()
+	shouldRecord := !t.skipResultRecord
+	if refusal != nil {
+		// Discard whatever the command wrote before it was refused.
+		t = newTxn(before, index, command)
+	}
+	t.nextMeta.Time = t.now
+	if shouldRecord {
+		t.recordResult(commandContentHash(command, encodedBody), value, refusal)
+	}
 	m.commitLocked(t)
-	return result, nil
+	return Result{Index: index, Err: refusal, Value: value, Changes: t.changes}, nil
 }
 
 // skipEntryLocked skips a log entry that is not a valid command at the cluster's command version,

@@ -115,18 +115,22 @@ func (v *View) clusterVersion() uint64 {
 // r, so the caller must not modify r afterwards.
 func (t *txn) putRow(r row) {
 	table, key := r.table(), r.primaryKey()
-	t.nextMeta.Sums[table].add(hashRow(r, &t.scratch))
+	rowHash := hashRow(r, &t.scratch)
+	t.nextMeta.Sums[table].add(rowHash)
 	t.nextMeta.Counts[table]++
 
 	// hashRow has left the row's encoding in t.scratch, after the domain and the table number. The
 	// table stores that encoding if unpackRow can decode it, and otherwise r itself.
-	stored, spare := storedRow{packed: t.scratch.Bytes()[len(rowHashDomain)+1:]}, newRow(table)
-	if !unpackRow(stored.packed, spare, aliasBytes) {
+	encoded := t.scratch.Bytes()[len(rowHashDomain)+1:]
+	stored := storedRow{packed: encoded}
+	spare := newRow(table) // a row to decode into, first for this test and then for the old row
+	if !unpackRow(encoded, spare, aliasBytes) {
 		stored = storedRow{decoded: r}
 	}
 
 	var oldRow row
-	if replaced := t.tables.put(table, byPrimaryKey, key, stored); replaced.exists() {
+	replaced := t.tables.put(table, byPrimaryKey, key, stored)
+	if replaced.exists() {
 		oldRow = replaced.borrow(spare)
 		t.untrackRow(replaced, oldRow)
 	}
@@ -144,12 +148,14 @@ func (t *txn) putRow(r row) {
 // such row.
 func (t *txn) removeRow(r row) {
 	table, key := r.table(), r.primaryKey()
-	if removed := t.tables.remove(table, byPrimaryKey, key); removed.exists() {
-		oldRow := removed.borrow(newRow(table))
-		t.untrackRow(removed, oldRow)
-		t.updateIndexes(key, oldRow, nil)
-		t.recordChange(table, key, true)
+	removed := t.tables.remove(table, byPrimaryKey, key)
+	if !removed.exists() {
+		return
 	}
+	oldRow := removed.borrow(newRow(table))
+	t.untrackRow(removed, oldRow)
+	t.updateIndexes(key, oldRow, nil)
+	t.recordChange(table, key, true)
 }
 
 // untrackRow takes a replaced or removed row out of its table's hash sum, row count and secondary

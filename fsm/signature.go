@@ -100,13 +100,15 @@ func verifyMessage(publicKey []byte, domain Domain, message, signature []byte) *
 		return refuse(BadRequest, "%s: signature longer than %d bytes", domain, MaxSignatureBytes)
 	}
 
-	input, valid := signingInput(domain, message), false
+	input := signingInput(domain, message)
+	valid := false
 	switch key := key.(type) {
 	case ed25519.PublicKey:
 		if domain.isSignedByPeople() && isPrehashed(signature) {
 			// A person's key may be on a smart card that can sign only short inputs. Such a
 			// signature covers a hash of the message, and is marked by an extra first byte.
-			input, signature = prehashedSigningInput(domain, message), signature[1:]
+			input = prehashedSigningInput(domain, message)
+			signature = signature[1:]
 		}
 		valid = ed25519.Verify(key, input, signature)
 	case *ecdsa.PublicKey:

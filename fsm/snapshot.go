@@ -153,7 +153,8 @@ func writeStoredRow(w *bufio.Writer, scratch *bytes.Buffer, stored storedRow) er
 	if stored.decoded != nil {
 		return writeChunk(w, scratch, stored.decoded)
 	}
-	if _, err := w.Write(binary.BigEndian.AppendUint32(w.AvailableBuffer(), uint32(len(stored.packed)))); err != nil {
+	length := binary.BigEndian.AppendUint32(w.AvailableBuffer(), uint32(len(stored.packed)))
+	if _, err := w.Write(length); err != nil {
 		return err
 	}
 	_, err := w.Write(stored.packed)
@@ -195,7 +196,8 @@ func (m *Machine) Restore(r io.Reader) error {
 		return fmt.Errorf("fsm: restore: %w", err)
 	}
 	m.view.Store(v)
-	m.fatalErr, m.digests = nil, digestHistory{}
+	m.fatalErr = nil
+	m.digests = digestHistory{}
 	m.notifyChanged()
 	return nil
 }
@@ -231,7 +233,8 @@ func (s *snapshotReader) readChunk(maxLen int) ([]byte, error) {
 		s.buf = make([]byte, n)
 	}
 	s.buf = s.buf[:n]
-	return s.buf, s.readFull(s.buf)
+	err := s.readFull(s.buf)
+	return s.buf, err
 }
 
 // ReadSnapshotHeader returns the header of a snapshot, without verifying the rows or the trailer.
@@ -267,11 +270,20 @@ func (s *snapshotReader) readHeader() (SnapshotHeader, error) {
 		return header, fmt.Errorf("%w (snapshot format %d, command version %d)",
 			ErrUnknownKind, header.Format, header.Version)
 	}
-	if n := len(header.Counts); n < int(TableAudit) || n > int(lastTable) ||
-		n > int(TableAudit) && header.Counts[n-1] == 0 {
+	if !areValidTableCounts(header.Counts) {
 		return header, fmt.Errorf("%w: %d tables", ErrCorruptSnapshot, len(header.Counts))
 	}
 	return header, nil
+}
+
+// areValidTableCounts reports whether the row counts in a header cover the right tables: all up to
+// TableAudit, no unknown ones, and no trailing empty one after TableAudit.
+func areValidTableCounts(counts []uint64) bool {
+	n := len(counts)
+	if n < int(TableAudit) || n > int(lastTable) {
+		return false
+	}
+	return n == int(TableAudit) || counts[n-1] != 0
 }
 
 // readSnapshot reads and verifies a snapshot, and returns the state that it contains.
@@ -290,30 +302,43 @@ func readSnapshot(r io.Reader, shouldSkip func(row) bool) (*View, error) {
 			return nil, err
 		}
 	}
-
-	want := s.hash.Sum(nil)
-	trailer := make([]byte, sha256.Size)
-	if err := s.readFull(trailer); err != nil {
+	if err := s.verifyTrailer(); err != nil {
 		return nil, err
-	}
-	if !bytes.Equal(trailer, want) {
-		return nil, fmt.Errorf("%w: SHA-256 differs", ErrCorruptSnapshot)
-	}
-	if _, err := s.r.ReadByte(); err != io.EOF {
-		return nil, fmt.Errorf("%w: it goes on after its end", ErrCorruptSnapshot)
 	}
 
 	// The bytes are intact. Now check that the header describes the rows that were read.
-	b.meta.Index, b.meta.Time, b.meta.AuditSeq, b.meta.AuditHead = header.Index, header.Time, header.AuditSeq, header.AuditHead
+	b.meta.Index = header.Index
+	b.meta.Time = header.Time
+	b.meta.AuditSeq, b.meta.AuditHead = header.AuditSeq, header.AuditHead
 	if b.meta.digest() != header.Digest {
 		return nil, fmt.Errorf("%w: the state's digest differs", ErrCorruptSnapshot)
 	}
 	v := b.finish()
-	if cluster, ok := v.Cluster(); ok &&
-		(cluster.ID != header.Cluster || cluster.Incarnation != header.Incarnation || cluster.Version != header.Version) {
+	if cluster, ok := v.Cluster(); ok && !header.matchesCluster(cluster) {
 		return nil, fmt.Errorf("%w: header and state differ", ErrCorruptSnapshot)
 	}
 	return v, nil
+}
+
+// verifyTrailer checks that the rest of the input is exactly the hash of what has been read so far.
+func (s *snapshotReader) verifyTrailer() error {
+	want := s.hash.Sum(nil)
+	trailer := make([]byte, sha256.Size)
+	if err := s.readFull(trailer); err != nil {
+		return err
+	}
+	if !bytes.Equal(trailer, want) {
+		return fmt.Errorf("%w: SHA-256 differs", ErrCorruptSnapshot)
+	}
+	if _, err := s.r.ReadByte(); err != io.EOF {
+		return fmt.Errorf("%w: it goes on after its end", ErrCorruptSnapshot)
+	}
+	return nil
+}
+
+// matchesCluster reports whether h agrees with the cluster's row in the fields that both have.
+func (h SnapshotHeader) matchesCluster(cluster *Cluster) bool {
+	return cluster.ID == h.Cluster && cluster.Incarnation == h.Incarnation && cluster.Version == h.Version
 }
 
 // A viewBuilder accumulates the parts of a [View] while a snapshot is being read.
@@ -398,5 +423,6 @@ func decodeRow(encoded []byte, spare row) (storedRow, row, error) {
 		return storedRow{packed: encoded}, spare, nil
 	}
 	r := newRow(spare.table())
-	return storedRow{decoded: r}, r, unmarshalCanonical(encoded, r)
+	err := unmarshalCanonical(encoded, r)
+	return storedRow{decoded: r}, r, err
 }

@@ -148,7 +148,11 @@ func (n *btreeNode) replaceEntry(key string, replacement ...btreeEntry) (next *b
 // isOverfull reports whether n needs to be split. A leaf with a single row cannot be split, however
 // large it is.
 func (n *btreeNode) isOverfull() bool {
-	return n.page.count() > maxBtreeEntries || n.children == nil && n.page.count() > 1 && len(n.page) > maxLeafBytes
+	if n.page.count() > maxBtreeEntries {
+		return true
+	}
+	isLeaf := n.children == nil
+	return isLeaf && n.page.count() > 1 && len(n.page) > maxLeafBytes
 }
 
 // split divides the entries of n between two new nodes, and returns the two entries that replace n
@@ -170,12 +174,18 @@ func (n *btreeNode) splice(from, to int, entries ...btreeEntry) *btreeNode {
 		return emptyTree
 	}
 	next := &btreeNode{page: n.page.splice(from, to, entries)}
-	if n.children != nil || len(entries) > 0 && entries[0].child != nil {
+
+	isInner := n.children != nil || (len(entries) > 0 && entries[0].child != nil)
+	if isInner {
 		next.children = copyWithGap(n.children, from, to, count)
 		for i := range entries {
 			next.children[from+i] = entries[i].child
 		}
-	} else if n.decodedRows != nil || slices.ContainsFunc(entries, func(e btreeEntry) bool { return e.decoded != nil }) {
+		return next
+	}
+
+	addsDecodedRow := slices.ContainsFunc(entries, func(e btreeEntry) bool { return e.decoded != nil })
+	if n.decodedRows != nil || addsDecodedRow {
 		next.decodedRows = copyWithGap(n.decodedRows, from, to, count)
 		for i := range entries {
 			next.decodedRows[from+i] = entries[i].decoded

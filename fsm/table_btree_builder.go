@@ -22,14 +22,16 @@ func (b *btreeBuilder) add(key string, stored storedRow) {
 	// Start a new leaf if the entry would make the current one too large. See [btreePage] for the
 	// layout from which the size follows.
 	pageSize := pageOffsetSize + (len(b.entries)+1)*pageSlotSize + len(b.data) + len(key) + len(stored.packed)
-	if len(b.entries) == maxBtreeEntries || len(b.entries) > 0 && pageSize > maxLeafBytes {
+	if len(b.entries) == maxBtreeEntries || (len(b.entries) > 0 && pageSize > maxLeafBytes) {
 		b.flushLeaf()
 	}
 
-	start := len(b.data)
-	b.data = append(append(b.data, key...), stored.packed...)
-	stored.packed = b.data[start+len(key):]
-	b.entries = append(b.entries, btreeEntry{key: b.data[start : start+len(key)], storedRow: stored})
+	keyStart := len(b.data)
+	b.data = append(b.data, key...)
+	valueStart := len(b.data)
+	b.data = append(b.data, stored.packed...)
+	stored.packed = b.data[valueStart:]
+	b.entries = append(b.entries, btreeEntry{key: b.data[keyStart:valueStart], storedRow: stored})
 }
 
 // flushLeaf turns the pending entries into a leaf. The leaf has its own copy of their bytes, so the
@@ -77,7 +79,8 @@ func (s *sortingBtreeBuilder) finish() (root *btreeNode, distinct bool) {
 		for i := range leaf.page.count() {
 			var prefix [8]byte
 			copy(prefix[:], leaf.page.key(i))
-			refs = append(refs, entryRef{binary.BigEndian.Uint64(prefix[:]), int32(leafIndex), int32(i)})
+			ref := entryRef{prefix: binary.BigEndian.Uint64(prefix[:]), leaf: int32(leafIndex), i: int32(i)}
+			refs = append(refs, ref)
 		}
 	}
 	keyOf := func(ref entryRef) []byte { return s.leaves[ref.leaf].page.key(int(ref.i)) }

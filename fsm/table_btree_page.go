@@ -44,8 +44,10 @@ func (p btreePage) value(i int) []byte { return p[p.offset(2*i+1):p.offset(2*i+2
 // upperBound returns the index of the first entry at or after low whose key is greater than key. If
 // there is none, it returns p.count().
 func (p btreePage) upperBound(low int, key string) int {
-	for high := p.count(); low < high; {
-		if middle := (low + high) / 2; string(p.key(middle)) <= key {
+	high := p.count()
+	for low < high {
+		middle := (low + high) / 2
+		if string(p.key(middle)) <= key {
 			low = middle + 1
 		} else {
 			high = middle
@@ -67,7 +69,8 @@ func (p btreePage) locate(key string) (from, to int) {
 // splice returns a new page in which the entries in the range [from, to) are replaced by the given
 // entries. The value of each new entry is its packed row, which is empty if it has none.
 func (p btreePage) splice(from, to int, entries []btreeEntry) btreePage {
-	dataBefore, dataAfter := p[p.offset(0):p.offset(2*from)], p[p.offset(2*to):]
+	dataBefore := p[p.offset(0):p.offset(2*from)]
+	dataAfter := p[p.offset(2*to):]
 	headerSize := p.offset(0) + (len(entries)-(to-from))*pageSlotSize
 	size := headerSize + len(dataBefore) + len(dataAfter)
 	for i := range entries {
@@ -76,8 +79,9 @@ func (p btreePage) splice(from, to int, entries []btreeEntry) btreePage {
 
 	// The entries before the range move by the change in the size of the header.
 	next := append(make(btreePage, headerSize, size), dataBefore...)
-	for i, shift := 0, headerSize-p.offset(0); i < 2*from; i++ {
-		next.setOffset(i, p.offset(i)+shift)
+	headerGrowth := headerSize - p.offset(0)
+	for i := range 2 * from {
+		next.setOffset(i, p.offset(i)+headerGrowth)
 	}
 
 	for i := range entries {
@@ -88,8 +92,9 @@ func (p btreePage) splice(from, to int, entries []btreeEntry) btreePage {
 	}
 
 	// The entries after the range, and the final offset, move by the change in the size of the page.
+	pageGrowth := size - len(p)
 	for i := range 2*(p.count()-to) + 1 {
-		next.setOffset(2*(from+len(entries))+i, p.offset(2*to+i)+size-len(p))
+		next.setOffset(2*(from+len(entries))+i, p.offset(2*to+i)+pageGrowth)
 	}
 	return append(next, dataAfter...)
 }

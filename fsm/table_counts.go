@@ -92,19 +92,9 @@ type versionCounts struct {
 // withChanges returns the counts of the state after a command, given the counts c of the state
 // before it and the rows that it changed. It does not modify the maps of the earlier state.
 func (c versionCounts) withChanges(changes []Change, before, after *View) versionCounts {
-	// Find the versions whose class may have changed.
-	affected, membersChanged := map[VersionRef]bool{}, false
-	for _, change := range changes {
-		if ref, ok := change.Version(); ok {
-			affected[ref] = true
-		}
-		if id, ok := keyWithChangedCopies(change, before, after); ok {
-			for version := range after.Versions(id) {
-				affected[version.Ref()] = true
-			}
-		}
-		membersChanged = membersChanged || change.Table == TableMembers
-	}
+	affected := map[VersionRef]bool{}
+	addAffectedVersions(affected, changes, before, after)
+	membersChanged := slices.ContainsFunc(changes, func(change Change) bool { return change.Table == TableMembers })
 	if len(affected) == 0 && !membersChanged {
 		return c
 	}
@@ -113,33 +103,27 @@ func (c versionCounts) withChanges(changes []Change, before, after *View) versio
 	maps.Copy(classes, c.byClass)
 	c.byClass = classes
 
-	// When a member is removed, or its device is wiped or replaced, the member stops being a holder
-	// of all versions at once, although no coverage row changes. Remove it from all classes. Also
-	// remove it from oldCutoffs, so that the old classes computed below match the adjusted ones.
 	oldCutoffs, newCutoffs := before.holdingsValidAfter(), after.holdingsValidAfter()
-	liveDelta, spare := map[KeyID]int{}, new(Version)
-	if !maps.Equal(oldCutoffs, newCutoffs) {
-		maps.DeleteFunc(oldCutoffs, func(id dkek.NodeID, oldCutoff uint64) bool {
-			newCutoff, isMember := newCutoffs[id]
-			return !isMember || newCutoff != oldCutoff
-		})
-		c.retainHolders(func(id dkek.NodeID) bool { _, ok := oldCutoffs[id]; return ok })
-	}
+	c.dropObsoleteHolders(oldCutoffs, newCutoffs)
 
 	// Move each affected version from its old class to its new one. If the trees of the keys and
 	// versions are the same as before, only the holders can differ, which saves the second lookup.
 	onlyHoldersChanged := before.tables[TableKeys] == after.tables[TableKeys] &&
 		before.tables[TableVersions] == after.tables[TableVersions]
+	liveDelta := map[KeyID]int{} // the change in the number of live versions of each key
+	spare := new(Version)
 	for ref := range affected {
 		class, exists := before.lookUpVersionClass(ref, spare)
 		if exists {
-			liveDelta[ref.Key] += c.addToClass(class.withHolders(before.recordedHoldings(ref), oldCutoffs), -1)
+			oldClass := class.withHolders(before.recordedHoldings(ref), oldCutoffs)
+			liveDelta[ref.Key] += c.addToClass(oldClass, -1)
 		}
 		if !onlyHoldersChanged {
 			class, exists = after.lookUpVersionClass(ref, spare)
 		}
 		if exists {
-			liveDelta[ref.Key] += c.addToClass(class.withHolders(after.recordedHoldings(ref), newCutoffs), 1)
+			newClass := class.withHolders(after.recordedHoldings(ref), newCutoffs)
+			liveDelta[ref.Key] += c.addToClass(newClass, 1)
 		}
 	}
 
@@ -150,6 +134,42 @@ func (c versionCounts) withChanges(changes []Change, before, after *View) versio
 		}
 	}
 	return c
+}
+
+// addAffectedVersions adds to affected the versions whose class may have changed because of their
+// own row, their [Coverage] row (which lists their holders) or the policy of their key.
+func addAffectedVersions(affected map[VersionRef]bool, changes []Change, before, after *View) {
+	for _, change := range changes {
+		if ref, ok := change.Version(); ok {
+			affected[ref] = true
+		}
+		if id, ok := keyWithChangedCopies(change, before, after); ok {
+			for version := range after.Versions(id) {
+				affected[version.Ref()] = true
+			}
+		}
+	}
+}
+
+// dropObsoleteHolders removes from all classes the members that a command has removed, or whose
+// device it has recorded as wiped or replaced. Such a member stops being a holder of all versions
+// at once, although no coverage row changes. The arguments are the results of
+// [View.holdingsValidAfter] before and after the command.
+//
+// It also deletes those members from oldCutoffs, so that a class that is computed from oldCutoffs
+// matches the adjusted classes.
+func (c *versionCounts) dropObsoleteHolders(oldCutoffs, newCutoffs map[dkek.NodeID]uint64) {
+	if maps.Equal(oldCutoffs, newCutoffs) {
+		return
+	}
+	maps.DeleteFunc(oldCutoffs, func(id dkek.NodeID, oldCutoff uint64) bool {
+		newCutoff, isMember := newCutoffs[id]
+		return !isMember || newCutoff != oldCutoff
+	})
+	c.retainHolders(func(id dkek.NodeID) bool {
+		_, unchanged := oldCutoffs[id]
+		return unchanged
+	})
 }
 
 // keyWithChangedCopies reports whether change altered the number of copies in the policy of an
@@ -169,7 +189,8 @@ func keyWithChangedCopies(change Change, before, after *View) (KeyID, bool) {
 // addToClass adds delta to the count of a class, and returns the resulting change in the number of
 // live versions. It modifies c.byClass, which the caller must have copied.
 func (c *versionCounts) addToClass(class VersionClass, delta int) int {
-	if c.byClass[class] += delta; c.byClass[class] == 0 {
+	c.byClass[class] += delta
+	if c.byClass[class] == 0 {
 		delete(c.byClass, class)
 	}
 	if !class.State.Live() {
@@ -204,7 +225,9 @@ func (c *versionCounts) updateLiveCount(id KeyID, before, after int) {
 	}
 	nearLimit := make(map[KeyID]int, len(c.nearLimit)+1)
 	maps.Copy(nearLimit, c.nearLimit)
-	if nearLimit[id] = after; !NearLimit(after, MaxVersionsPerKey) {
+	if NearLimit(after, MaxVersionsPerKey) {
+		nearLimit[id] = after
+	} else {
 		delete(nearLimit, id)
 	}
 	c.nearLimit = nearLimit

@@ -55,20 +55,28 @@ func (b *versionCountsBuilder) addRow(r row) {
 	case *Member:
 		b.holdingsValidAfter[r.ID] = r.holdingsValidAfter()
 	case *Key:
-		b.keyClassIDs[r.ID] = b.keyClasses.intern(keyClassFields{r.Type, r.Policy.Copies})
+		b.keyClassIDs[r.ID] = b.keyClasses.intern(keyClassFields{keyType: r.Type, copies: r.Policy.Copies})
 	case *Version:
-		class := versionClassOf(r, b.keyClasses.values[b.keyClassIDs[r.Key]])
-		b.awaitingCoverage = append(b.awaitingCoverage, uncountedVersion{r.Ref(), b.versionClasses.intern(class)})
+		keyFields := b.keyClasses.values[b.keyClassIDs[r.Key]]
+		classID := b.versionClasses.intern(versionClassOf(r, keyFields))
+		b.awaitingCoverage = append(b.awaitingCoverage, uncountedVersion{r.Ref(), classID})
 	case *Coverage:
-		for len(b.awaitingCoverage) > 0 {
-			switch next := &b.awaitingCoverage[0]; cmp.Or(bytes.Compare(next.Key[:], r.Key[:]), cmp.Compare(next.N, r.N)) {
-			case -1: // the version precedes r, so it has no coverage row
-				b.countNext(nil)
-			case 0:
-				b.countNext(r.Holdings)
-			default: // the version's coverage row may still follow
-				return
-			}
+		b.mergeCoverage(r)
+	}
+}
+
+// mergeCoverage counts the queued versions up to and including the one that coverage describes.
+func (b *versionCountsBuilder) mergeCoverage(coverage *Coverage) {
+	for len(b.awaitingCoverage) > 0 {
+		next := &b.awaitingCoverage[0]
+		order := cmp.Or(bytes.Compare(next.Key[:], coverage.Key[:]), cmp.Compare(next.N, coverage.N))
+		switch {
+		case order < 0: // the version sorts before this coverage row, so it has none of its own
+			b.countNext(nil)
+		case order == 0:
+			b.countNext(coverage.Holdings)
+		default: // the version's coverage row may still follow
+			return
 		}
 	}
 }
@@ -78,8 +86,9 @@ func (b *versionCountsBuilder) addRow(r row) {
 func (b *versionCountsBuilder) countNext(holdings []Holding) {
 	next := b.awaitingCoverage[0]
 	b.awaitingCoverage = b.awaitingCoverage[1:]
-	b.byClass[b.versionClasses.values[next.classID].withHolders(holdings, b.holdingsValidAfter)]++
-	if b.versionClasses.values[next.classID].State.Live() {
+	class := b.versionClasses.values[next.classID].withHolders(holdings, b.holdingsValidAfter)
+	b.byClass[class]++
+	if class.State.Live() {
 		b.liveVersions++
 	}
 	if len(b.awaitingCoverage) == 0 || b.awaitingCoverage[0].Key != next.Key {
@@ -113,7 +122,8 @@ func (in *interner[T]) intern(value T) int32 {
 			in.ids = map[T]int32{}
 		}
 		id = int32(len(in.values))
-		in.values, in.ids[value] = append(in.values, value), id
+		in.values = append(in.values, value)
+		in.ids[value] = id
 	}
 	return id
 }

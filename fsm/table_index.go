@@ -46,49 +46,55 @@ const (
 // indexKeysOf returns the keys of all index entries for r, which may be nil. The result can contain
 // duplicates.
 func indexKeysOf(r row) (keys []string) {
-	addIf := func(condition bool, indexPrefix string) {
-		if condition {
-			keys = append(keys, indexPrefix+indexSortKey(r))
-		}
-	}
+	add := func(indexPrefix string) { keys = append(keys, indexPrefix+indexSortKey(r)) }
 	switch r := r.(type) {
 	case *Ceremony:
-		isKeyUse := r.Kind == CeremonyKeyUse
-		addIf(r.Outcome == OutcomeOpen, indexOpenCeremonies)
-		addIf(!isKeyUse, indexNonKeyUseCeremonies)
-		addIf(isKeyUse && r.Outcome == OutcomeDenied, indexDeniedKeyUses)
-		for _, inputHash := range r.Used {
-			addIf(r.Outcome == OutcomeSuccess, indexKeyUsesByInput+string(inputHash[:]))
+		if r.Outcome == OutcomeOpen {
+			add(indexOpenCeremonies)
+		}
+		if r.Kind != CeremonyKeyUse {
+			add(indexNonKeyUseCeremonies)
+		} else if r.Outcome == OutcomeDenied {
+			add(indexDeniedKeyUses)
+		}
+		if r.Outcome == OutcomeSuccess {
+			for _, inputHash := range r.Used {
+				add(indexKeyUsesByInput + string(inputHash[:]))
+			}
 		}
 	case *Version:
 		if r.State == Pending {
 			// A negative time would sort last after the conversion to uint64.
-			addIf(true, indexPendingDeletions+uint64Key(uint64(max(r.DeleteAfter, 0))))
+			add(indexPendingDeletions + uint64Key(uint64(max(r.DeleteAfter, 0))))
 		}
-		addIf(r.Weak != "" && (r.State == Enabled || r.State == Disabled), indexWeakVersions)
+		if r.Weak != "" && (r.State == Enabled || r.State == Disabled) {
+			add(indexWeakVersions)
+		}
 		if r.Imported != nil {
 			for _, identifier := range r.importIdentifiers() {
 				if len(identifier) > 0 {
-					addIf(true, importedIndexPrefix(identifier))
+					add(importedIndexPrefix(identifier))
 				}
 			}
 		}
 	case *Tombstone:
 		for _, node := range r.Awaiting {
-			addIf(true, indexTombstonesByNode+string(node[:]))
+			add(indexTombstonesByNode + string(node[:]))
 		}
 	case *RuleRecord:
 		// A rule has one record for each of its changes. Only the first record is indexed.
-		addIf(r.Number == 1 && hasUpperCase(r.Name), caseVariantIndexPrefix(TableRules, r.Name))
+		if r.Number == 1 && hasUpperCase(r.Name) {
+			add(caseVariantIndexPrefix(TableRules, r.Name))
+		}
 	case *Key:
 		if hasUpperCase(r.Name) {
-			addIf(true, caseVariantIndexPrefix(TableKeys, r.Name))
+			add(caseVariantIndexPrefix(TableKeys, r.Name))
 		}
 		for _, label := range r.Labels {
-			addIf(true, labelIndexPrefix(label))
+			add(labelIndexPrefix(label))
 		}
 		for _, client := range r.Policy.Clients {
-			addIf(true, clientIndexPrefix(client))
+			add(clientIndexPrefix(client))
 		}
 	}
 	return keys
@@ -191,7 +197,13 @@ func (v *View) TombstonesAwaiting(node dkek.NodeID) iter.Seq[*Tombstone] {
 func (v *View) KeysWith(label Label, prefix, after string) iter.Seq[*Key] {
 	return func(yield func(*Key) bool) {
 		for k := range scanIndex[*Key](v, TableKeys, labelIndexPrefix(label), scanStartName(prefix, after)) {
-			if !strings.HasPrefix(k.Name, prefix) || slices.Contains(k.Labels, label) && !yield(k) {
+			if !strings.HasPrefix(k.Name, prefix) {
+				return
+			}
+			if !slices.Contains(k.Labels, label) {
+				continue // the key has a different label with the same short hash
+			}
+			if !yield(k) {
 				return
 			}
 		}

@@ -107,7 +107,8 @@ func (u *rowUnpacker) readVersion(v *Version) {
 		v.Imported = new(Imported)
 		importedFields := u.beginMap()
 		u.requireField(&importedFields, 1).readFixedBytes(v.Imported.Source[:])
-		v.Imported.Mark, v.Imported.Wrapped = u.readOptionalBytes(&importedFields, 2), u.readOptionalBytes(&importedFields, 3)
+		v.Imported.Mark = u.readOptionalBytes(&importedFields, 2)
+		v.Imported.Wrapped = u.readOptionalBytes(&importedFields, 3)
 		u.endMap(importedFields)
 	}
 	if u.acceptField(&fields, 14) {
@@ -144,7 +145,8 @@ func (v *Version) cloneUnpacked() *Version {
 
 func (u *rowUnpacker) readMaterial(m *Material) {
 	fields := u.beginMap()
-	m.Public, m.Blob = u.readOptionalBytes(&fields, 1), u.readOptionalBytes(&fields, 2)
+	m.Public = u.readOptionalBytes(&fields, 1)
+	m.Blob = u.readOptionalBytes(&fields, 2)
 	u.requireField(&fields, 3).readText(&m.BlobKind)
 	m.Check = u.readOptionalBytes(&fields, 4)
 	u.requireField(&fields, 5).readFixedBytes(m.KCV[:])
@@ -209,7 +211,8 @@ const (
 // require marks the decoding as failed and skips the remaining input, unless ok is true.
 func (u *rowUnpacker) require(ok bool) {
 	if !ok {
-		u.pos, u.failed = len(u.data), true
+		u.pos = len(u.data)
+		u.failed = true
 	}
 }
 
@@ -219,29 +222,41 @@ func (u *rowUnpacker) consume(n uint64) []byte {
 		u.require(false)
 		return nil
 	}
+	start := u.pos
 	u.pos += int(n)
-	return u.data[u.pos-int(n) : u.pos]
+	return u.data[start:u.pos]
 }
 
 // readHead reads the head of a data item of the given major type, and returns its argument: the
 // value of an integer, or the length of a string, array or map. The argument must be encoded in its
 // shortest form.
 func (u *rowUnpacker) readHead(major byte) (argument uint64) {
-	// The upper three bits of the initial byte are the major type. The lower five bits are either
-	// the argument itself (0 to 23), or announce an argument of 1, 2, 4 or 8 bytes (24 to 27).
+	// The upper three bits of the initial byte are the major type. The lower five bits, the
+	// additional information, are either the argument itself or specify its size.
+	const (
+		oneByteFollows   = 24 // smaller values are the argument itself
+		eightBytesFollow = 27 // 25 and 26 stand for two and four bytes
+	)
 	initial := u.consume(1)
-	if u.require(initial != nil && initial[0]>>5 == major && initial[0]&31 <= 27); u.failed {
+	if u.failed {
 		return 0
 	}
-	if initial[0]&31 < 24 {
-		return uint64(initial[0] & 31)
+	majorType, info := initial[0]>>5, initial[0]&0x1f
+	u.require(majorType == major && info <= eightBytesFollow)
+	if u.failed {
+		return 0
 	}
-	size := uint64(1) << (initial[0]&31 - 24)
+	if info < oneByteFollows {
+		return uint64(info)
+	}
+
+	size := uint64(1) << (info - oneByteFollows)
 	for _, b := range u.consume(size) {
 		argument = argument<<8 | uint64(b)
 	}
 	// In the shortest form, the argument fits neither in the initial byte nor in half as many bytes.
-	u.require(argument >= 24 && argument>>(size/2*8) != 0)
+	halfSizeInBits := size / 2 * 8
+	u.require(argument >= oneByteFollows && argument>>halfSizeInBits != 0)
 	return argument
 }
 
@@ -256,7 +271,8 @@ func (u *rowUnpacker) readUint(low, high uint64) uint64 {
 // failure, so that the caller can safely allocate that many elements.
 func (u *rowUnpacker) readArrayLen(minLen uint64) uint64 {
 	n := u.readHead(cborArray)
-	if u.require(minLen <= n && n <= math.MaxUint8); u.failed {
+	u.require(minLen <= n && n <= math.MaxUint8)
+	if u.failed {
 		return 0
 	}
 	return n
@@ -265,7 +281,8 @@ func (u *rowUnpacker) readArrayLen(minLen uint64) uint64 {
 // readText reads a text string into *dst. It allocates nothing if *dst already has that value.
 func (u *rowUnpacker) readText(dst *string) {
 	text := u.consume(u.readHead(cborText))
-	if u.require(utf8.Valid(text)); *dst != string(text) {
+	u.require(utf8.Valid(text))
+	if *dst != string(text) {
 		*dst = string(text)
 	}
 }
@@ -284,7 +301,8 @@ func (u *rowUnpacker) readOptionalBytes(fields *fieldsLeft, number byte) []byte 
 		return nil
 	}
 	value := u.consume(u.readHead(cborBytes))
-	if u.require(len(value) > 0); u.mode == aliasBytes {
+	u.require(len(value) > 0)
+	if u.mode == aliasBytes {
 		return value
 	}
 	return bytes.Clone(value)
@@ -303,14 +321,16 @@ func (u *rowUnpacker) acceptField(fields *fieldsLeft, number byte) bool {
 	if *fields == 0 || u.pos == len(u.data) || u.data[u.pos] != number {
 		return false
 	}
-	*fields, u.pos = *fields-1, u.pos+1
+	*fields--
+	u.pos++
 	return true
 }
 
 // requireField is like acceptField, but fails if the field is absent. It returns u, so that the
 // call that reads the value can be chained.
 func (u *rowUnpacker) requireField(fields *fieldsLeft, number byte) *rowUnpacker {
-	u.require(u.acceptField(fields, number))
+	present := u.acceptField(fields, number)
+	u.require(present)
 	return u
 }
 

@@ -33,23 +33,31 @@ func (q Quota) checkCapacity() *Error {
 // keyQuota returns the quota of keys. Destroyed keys remain in their table, and count towards the
 // limit below command version liveOnlyLimitsSince.
 func (v *View) keyQuota() Quota {
+	q := Quota{What: "keys", Limit: MaxKeys}
 	if v.clusterVersion() < liveOnlyLimitsSince {
-		return Quota{"keys", v.Count(TableKeys), MaxKeys, "destroyed ones count too, until all members are upgraded"}
+		q.Count = v.Count(TableKeys)
+		q.Remedy = "destroyed ones count too, until all members are upgraded"
+	} else {
+		q.Count = v.LiveKeys()
+		q.Remedy = "delete some (nodectl key delete); a key counts until the wait of its deletion is over (--after)"
 	}
-	return Quota{"keys", v.LiveKeys(), MaxKeys,
-		"delete some (nodectl key delete); a key counts until the wait of its deletion is over (--after)"}
+	return q
 }
 
 // clientQuota returns the quota of clients. An expired client counts until it is removed.
 func (v *View) clientQuota() Quota {
-	return Quota{"clients", v.Count(TableClients), MaxClients,
-		"remove some (nodectl client remove), or let programs share one"}
+	return Quota{
+		What:   "clients",
+		Count:  v.Count(TableClients),
+		Limit:  MaxClients,
+		Remedy: "remove some (nodectl client remove), or let programs share one",
+	}
 }
 
 // joinTokenQuota returns the quota of the join tokens that have not expired at the log time now,
 // which is in Unix milliseconds.
 func (v *View) joinTokenQuota(now int64) Quota {
-	q := Quota{"tokens", 0, MaxJoinTokens, "remove one (nodectl cluster token remove)"}
+	q := Quota{What: "tokens", Limit: MaxJoinTokens, Remedy: "remove one (nodectl cluster token remove)"}
 	for token := range v.Tokens() {
 		if token.Expires >= now {
 			q.Count++
@@ -62,7 +70,7 @@ func (v *View) joinTokenQuota(now int64) Quota {
 // limits, such as requests to approve key operations. Otherwise one client could use up the quota,
 // and prevent the operators from opening a ceremony.
 func (v *View) openCeremonyQuota() Quota {
-	q := Quota{"open ceremonies", 0, MaxOpenCeremonies, "close or deny one (nodectl ceremony deny)"}
+	q := Quota{What: "open ceremonies", Limit: MaxOpenCeremonies, Remedy: "close or deny one (nodectl ceremony deny)"}
 	for c := range v.OpenCeremonies() {
 		if !v.hasSeparateQuota(c.Kind) {
 			q.Count++
@@ -72,15 +80,26 @@ func (v *View) openCeremonyQuota() Quota {
 }
 
 // lifetimeQuotaRemedy is the advice for the quotas of tables from which rows are never removed.
-const lifetimeQuotaRemedy = "the count never goes down; a new cluster can take over the keys (nodectl key import-backup)"
+const lifetimeQuotaRemedy = "the count never goes down; " +
+	"a new cluster can take over the keys (nodectl key import-backup)"
 
 // operatorChangeQuota returns the quota of changes to the operator set or the policy. The initial
 // set counts as one change.
 func (v *View) operatorChangeQuota() Quota {
-	return Quota{"changes of operators", v.Count(TableGoverns), MaxOperatorChanges, lifetimeQuotaRemedy}
+	return Quota{
+		What:   "changes of operators",
+		Count:  v.Count(TableGoverns),
+		Limit:  MaxOperatorChanges,
+		Remedy: lifetimeQuotaRemedy,
+	}
 }
 
 // ruleChangeQuota returns the quota of changes to the approval rules of all keys together.
 func (v *View) ruleChangeQuota() Quota {
-	return Quota{"changes of rules", v.Count(TableRules), MaxRuleChanges, lifetimeQuotaRemedy}
+	return Quota{
+		What:   "changes of rules",
+		Count:  v.Count(TableRules),
+		Limit:  MaxRuleChanges,
+		Remedy: lifetimeQuotaRemedy,
+	}
 }
