@@ -183,9 +183,11 @@ const deviceFull = "a key is taken out to make room, and loaded again from its w
 
 // internalLimits bound what only nodes make, or are implied by a limit in the table.
 var internalLimits = []string{
-	"fsm.MaxAborts", "fsm.MaxBlobKinds", "fsm.MaxDeviceCertBytes", "fsm.MaxMemberChanges", "fsm.MaxHPKEKeyBytes", "fsm.MaxIncarnation", "fsm.MaxBatchItems",
-	"fsm.MaxErrorMessageLen", "fsm.MaxCeremonyRequestBytes", "fsm.MaxDeviceReports", "fsm.MaxPublicKeyBytes", "fsm.MaxDeviceReportsPerNode", "fsm.MaxSignatureBytes", "fsm.MaxSnapshotRowBytes",
-	"hsm.MaxRandom", "hsm.MaxTag", "node/api.MaxAttached",
+	"fsm.MaxAborts", "fsm.MaxAutoUpgradeVersion", "fsm.MaxBatchItems", "fsm.MaxBlobKinds",
+	"fsm.MaxCeremonyRequestBytes", "fsm.MaxDeviceCertBytes", "fsm.MaxDeviceReports", "fsm.MaxDeviceReportsPerNode",
+	"fsm.MaxErrorMessageLen", "fsm.MaxHPKEKeyBytes", "fsm.MaxIncarnation", "fsm.MaxMemberChanges",
+	"fsm.MaxPublicKeyBytes", "fsm.MaxSignatureBytes", "fsm.MaxSnapshotRowBytes", "hsm.MaxRandom",
+	"hsm.MaxTag", "node/api.MaxAttached",
 }
 
 func TestReferenceOfLimits(t *testing.T) {

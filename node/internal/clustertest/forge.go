@@ -21,7 +21,7 @@ func VersionToForge(view *fsm.View, id fsm.KeyID, n uint64) *fsm.Version {
 	if !root.FieldByName("children").IsNil() {
 		panic("clustertest: the versions must fit in one leaf")
 	}
-	rows, count := writable(root.FieldByName("rows")), view.Count(fsm.TableVersions)
+	rows, count := writable(root.FieldByName("decodedRows")), view.Count(fsm.TableVersions)
 	if rows.IsNil() {
 		rows.Set(reflect.MakeSlice(rows.Type(), count, count))
 	}
