@@ -76,9 +76,8 @@ func OpenReleaseJournal(n *local.Node) (*ReleaseJournal, error) {
 // load reads the journal file and truncates it after the last valid record.
 //
 // An invalid final record is taken to be an append that was interrupted, in which case the share
-// was never sent, and is discarded silently. A corrupted length prefix that points past the end of
-// the file looks the same, and every record from there on is discarded with it. Any other damage is
-// recorded in j.damageErr, and the original file is copied to damagedJournalFile.
+// was never sent, and is discarded silently. Any other damage is recorded in j.damageErr, and the
+// original file is copied to damagedJournalFile.
 //
 // The caller must hold j.mu, unless j is not yet in use.
 func (j *ReleaseJournal) load() error {
@@ -143,8 +142,8 @@ func (j *ReleaseJournal) recreateLostFile() error {
 
 // parseJournal decodes records up to the first invalid one, and returns them with the number of
 // bytes that they occupy. reachedEnd reports whether the remaining bytes, if any, could be a single
-// interrupted append: a record that, going by its length prefix, ends at or beyond the end of
-// content.
+// interrupted append: an incomplete record that, going by its length prefix, ends at or beyond the
+// end of content.
 func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Release, validLen int, reachedEnd bool) {
 	for rest := content; len(rest) > 0; rest = content[validLen:] {
 		if len(rest) < 4 {
@@ -155,17 +154,26 @@ func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Re
 			return records, validLen, false
 		}
 		end := 4 + int(size)
-		if len(rest) < end {
-			return records, validLen, true
-		}
-		release, err := openRecord(box, id, len(records), rest[4:end])
-		if err != nil {
-			return records, validLen, len(rest) == end
+		release, err := openRecord(box, id, len(records), rest[4:min(end, len(rest))])
+		if err != nil || len(rest) < end {
+			isLast := len(rest) <= end
+			return records, validLen, isLast && !startsWithRecord(box, id, len(records), rest[4:])
 		}
 		records = append(records, release)
 		validLen += end
 	}
 	return records, validLen, true
+}
+
+// startsWithRecord reports whether some prefix of data is a valid sealed record. If so, the append
+// of that record was complete, and its length prefix has been corrupted since.
+func startsWithRecord(box *secret.Box, id dkek.NodeID, position int, data []byte) bool {
+	for size := secret.BoxOverhead; size <= len(data); size++ {
+		if _, err := openRecord(box, id, position, data[:size]); err == nil {
+			return true
+		}
+	}
+	return false
 }
 
 // openRecord decrypts and decodes the record at the given position. sealed has no length prefix.
