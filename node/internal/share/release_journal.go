@@ -108,9 +108,11 @@ func (j *ReleaseJournal) load() error {
 			"and cannot be read from record %d on; the original has been saved as %q",
 			len(records), damagedJournalFile)
 		j.node.Logger().Error("releases: the journal of released shares is damaged", "reason", j.damageErr)
-		copyErr := j.node.Files().Write(damagedJournalFile, content)
-		truncateErr := j.node.Files().Write(journalFile, content[:validLen])
-		if err := errors.Join(copyErr, truncateErr); err != nil {
+		// Without the copy, a truncated journal would look intact at the next start.
+		if err := j.node.Files().Write(damagedJournalFile, content); err != nil {
+			return fmt.Errorf("node: releases: %w", err)
+		}
+		if err := j.node.Files().Write(journalFile, content[:validLen]); err != nil {
 			return fmt.Errorf("node: releases: %w", err)
 		}
 	}
@@ -127,12 +129,12 @@ func (j *ReleaseJournal) recreateLostFile() error {
 		"so only the replicated log shows which shares this node released: "+
 		"restore the file if you have a copy, then move %q out of the data directory", journalFile, damagedJournalFile)
 	j.node.Logger().Error("releases: the journal of released shares is missing", "reason", j.damageErr)
-	var markErr error
 	if _, readErr := j.node.Files().Read(damagedJournalFile); readErr != nil {
-		markErr = j.node.Files().Write(damagedJournalFile, nil)
+		if err := j.node.Files().Write(damagedJournalFile, nil); err != nil {
+			return fmt.Errorf("node: releases: %w", err)
+		}
 	}
-	createErr := j.node.Files().Write(journalFile, nil)
-	if err := errors.Join(markErr, createErr); err != nil {
+	if err := j.node.Files().Write(journalFile, nil); err != nil {
 		return fmt.Errorf("node: releases: %w", err)
 	}
 	j.records = nil
