@@ -11,8 +11,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// SubShares holds what one dealer has dealt, until the holders have it. Wipe it when every holder
-// has acknowledged, or the attempt has ended.
+// The DKEK is the XOR of one secret per dealer. Each dealer splits its secret with Shamir's scheme
+// into one sub-share per holder, and sends each holder its sub-share in encrypted form. The dealer
+// also publishes a [Dealing], which contains a salted hash of each sub-share, called its commitment.
+// The commitment lets anyone who later receives the sub-share verify that it is unchanged.
+
+// SubShares holds the sub-shares that one dealer has dealt, until they have been delivered. The
+// caller must wipe it once every holder has acknowledged receipt, or the attempt has ended.
 type SubShares struct {
 	redacted
 	plan      Plan
@@ -20,22 +25,26 @@ type SubShares struct {
 	subShares []*SubShare // in the order of plan.Holders
 }
 
-// SubShare is the part that one dealer gave one holder: y (32) || x (1) || salt (16).
+// A SubShare is the part of one dealer's secret that is dealt to one holder.
 type SubShare struct {
 	redacted
 	dealer, holder NodeID
-	data           *Secret
+
+	// data is y (Size bytes) || x (1 byte) || salt (saltSize bytes). (x, y) is the holder's point in
+	// Shamir's scheme, and salt is the random input to its commitment.
+	data *Secret
 }
 
-// Deal splits a secret of Size bytes for the plan's holders. What s must be depends on the plan:
+// Deal splits a dealer's secret of [Size] bytes into one sub-share for each holder in plan. What
+// the caller passes as dealerSecret depends on the plan:
 //
-//   - At the first dealing of a DKEK of origin dealt or single, s is nil. Deal draws the secret itself and
-//     forgets it.
-//   - At a reshare, s is the dealer's [ComputePartial] of the previous sharing.
-//   - At an import, s is what was typed in.
+//   - To generate a new DKEK, pass nil. Deal generates a random secret and wipes it after splitting.
+//   - To reshare or escrow a DKEK, pass the dealer's partial of the previous sharing, as returned by
+//     [ComputePartial].
+//   - To deal from share files, as in an import, pass the secret that was entered at this dealer.
 //
-// The caller wipes s.
-func Deal(plan *Plan, dealer NodeID, s *Secret) (*SubShares, error) {
+// The caller must wipe dealerSecret and the result.
+func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 	const op = "deal"
 	if err := plan.Validate(); err != nil {
 		return nil, err
@@ -43,65 +52,75 @@ func Deal(plan *Plan, dealer NodeID, s *Secret) (*SubShares, error) {
 	if plan.DealerIndex(dealer) < 0 {
 		return nil, &ShareError{Op: op, Dealer: dealer, Reason: NotParticipant}
 	}
-	first := plan.Previous == Hash{}
+
+	isFirstSharing := plan.Previous == Hash{}
 	switch {
-	case s == nil && (!first || plan.Origin == Imported):
+	case dealerSecret == nil && (!isFirstSharing || plan.Origin == Imported):
 		return nil, fmt.Errorf("dkek: deal: no secret was given: a reshare needs the dealer's partial, and an import the share that was typed in")
-	case s != nil && first && plan.Origin == Dealt:
+	case dealerSecret != nil && isFirstSharing && plan.Origin == Dealt:
+		// The origin Dealt promises that nobody knows the DKEK, so no secret may come from outside.
 		return nil, fmt.Errorf("dkek: deal: origin %q means that the secret is drawn here: none may be given", Dealt)
-	case s == nil:
-		s = secret.Random(Size)
-		defer s.Wipe()
+	case dealerSecret == nil:
+		dealerSecret = secret.Random(Size)
+		defer dealerSecret.Wipe()
 	}
-	if s.Len() != Size {
+	if dealerSecret.Len() != Size {
 		return nil, &ShareError{Op: op, Dealer: dealer, Reason: BadLength}
 	}
-	points, err := shamirSplit(s, len(plan.Holders), plan.Threshold)
+
+	points, err := shamirSplit(dealerSecret, len(plan.Holders), plan.Threshold)
 	if err != nil {
 		return nil, err
 	}
 	defer wipeAll(points)
-	d := &SubShares{plan: plan.clone(), dealing: Dealing{Dealer: dealer}}
+
+	dealt := &SubShares{plan: plan.clone(), dealing: Dealing{Dealer: dealer}}
 	for i, holder := range plan.Holders {
 		sub := &SubShare{dealer: dealer, holder: holder.Node, data: secret.New(subShareSize)}
-		d.subShares = append(d.subShares, sub)
-		sub.data.With(func(q []byte) {
-			points[i].With(func(p []byte) { copy(q, p) })
-			rand.Read(q[Size+1:])
-			d.dealing.X = append(d.dealing.X, q[Size])
-			d.dealing.Commitments = append(d.dealing.Commitments, computeCommitment(plan, dealer, holder.Node, q))
+		dealt.subShares = append(dealt.subShares, sub)
+		sub.data.With(func(data []byte) {
+			points[i].With(func(point []byte) { copy(data, point) })
+			rand.Read(data[Size+1:])
+			dealt.dealing.X = append(dealt.dealing.X, data[Size])
+			dealt.dealing.Commitments = append(dealt.dealing.Commitments,
+				computeCommitment(plan, dealer, holder.Node, data))
 		})
 	}
-	if err := d.dealing.Validate(plan); err != nil {
-		d.Wipe()
+	if err := dealt.dealing.Validate(plan); err != nil {
+		dealt.Wipe()
 		return nil, err
 	}
-	return d, nil
+	return dealt, nil
 }
 
-// shamirSplit returns n points of random polynomials of degree t-1 through s, each y (32) || x (1).
-// Their x are distinct and not 0. shamir draws them from math/rand, which is good enough because
-// they are public.
+// shamirSplit splits s into n points, any t of which determine s. Each point is encoded as
+// y (Size bytes) || x (1 byte). The caller must wipe the points.
+//
+// The x coordinates are distinct and nonzero. Package shamir chooses them with math/rand, which is
+// sufficient because they are public.
 func shamirSplit(s *Secret, n, t int) ([]*Secret, error) {
 	points := make([]*Secret, n)
 	for i := range points {
 		points[i] = secret.New(Size + 1)
 	}
+
 	var err error
 	s.With(func(p []byte) {
-		if t == 1 { // a polynomial of degree 0 has the same value everywhere: the secret
+		if t == 1 {
+			// shamir.Split rejects a threshold of 1. The polynomial is constant in that case, so
+			// every y is the secret itself.
 			for i := range points {
-				points[i].With(func(q []byte) { q[copy(q, p)] = byte(i + 1) })
+				points[i].With(func(point []byte) { point[copy(point, p)] = byte(i + 1) })
 			}
 			return
 		}
-		var raw [][]byte
-		if raw, err = shamir.Split(p, n, t); err != nil {
+		var rawPoints [][]byte
+		if rawPoints, err = shamir.Split(p, n, t); err != nil {
 			return
 		}
 		for i := range points {
-			points[i].With(func(q []byte) { copy(q, raw[i]) })
-			secret.Wipe(raw[i])
+			points[i].With(func(point []byte) { copy(point, rawPoints[i]) })
+			secret.Wipe(rawPoints[i])
 		}
 	})
 	if err != nil {
@@ -117,6 +136,7 @@ func wipeAll(secrets []*Secret) {
 	}
 }
 
+// clone returns a deep copy of the plan.
 func (p *Plan) clone() Plan {
 	c := *p
 	c.Holders = append([]Holder(nil), p.Holders...)
@@ -127,9 +147,13 @@ func (p *Plan) clone() Plan {
 	return c
 }
 
-// computeCommitment binds a sub-share to its place. It hides y: the salt's 128 random bits are as secret
-// as y, so nobody can check a guess of y against it.
+// computeCommitment returns the commitment to the encoded sub-share sub. The hash also covers the
+// cluster, epoch, attempt, dealer and holder, so the sub-share is not valid in any other context.
+//
+// The commitment is public, but it hides y. The 128-bit salt is as secret as y, so nobody can test
+// a guess of y against the hash.
 func computeCommitment(plan *Plan, dealer, holder NodeID, sub []byte) Hash {
+	// Allocate the full size, since growing the slice would leave an unwiped copy.
 	b := make([]byte, 0, len(commitmentDomain)+16+8+8+16+16+subShareSize)
 	b = append(b, commitmentDomain...)
 	b = append(b, plan.Cluster[:]...)
@@ -145,48 +169,53 @@ func computeCommitment(plan *Plan, dealer, holder NodeID, sub []byte) Hash {
 	return hash
 }
 
-// verifySubShare says what is wrong with a sub-share of the i-th holder, or "".
-func verifySubShare(plan *Plan, dealing *Dealing, i int, sub []byte) Reason {
+// verifySubShare verifies the encoded sub-share sub against what dealing records for
+// plan.Holders[holderIndex]. It returns the reason for rejecting sub, or "" if sub is valid.
+func verifySubShare(plan *Plan, dealing *Dealing, holderIndex int, sub []byte) Reason {
 	switch {
 	case len(sub) != subShareSize:
 		return BadLength
 	case sub[Size] == 0:
 		return ZeroX
-	case sub[Size] != dealing.X[i] || computeCommitment(plan, dealing.Dealer, plan.Holders[i].Node, sub) != dealing.Commitments[i]:
+	case sub[Size] != dealing.X[holderIndex] || computeCommitment(plan, dealing.Dealer, plan.Holders[holderIndex].Node, sub) != dealing.Commitments[holderIndex]:
 		return Forged
 	}
 	return ""
 }
 
-// Dealing returns the public half, which is recorded in the sharing.
-func (d *SubShares) Dealing() Dealing {
+// Dealing returns a copy of the dealer's public data, which becomes part of the [Sharing].
+func (s *SubShares) Dealing() Dealing {
 	return Dealing{
-		Dealer:      d.dealing.Dealer,
-		X:           append([]byte(nil), d.dealing.X...),
-		Commitments: append([]Hash(nil), d.dealing.Commitments...),
+		Dealer:      s.dealing.Dealer,
+		X:           append([]byte(nil), s.dealing.X...),
+		Commitments: append([]Hash(nil), s.dealing.Commitments...),
 	}
 }
 
-// SealFor seals the holder's sub-share to the key that the holder made for this attempt. info is
-// the whole transcript of the ceremony.
-func (d *SubShares) SealFor(holder NodeID, to PublicKey, info []byte) (SealedShare, error) {
-	i := d.plan.HolderIndex(holder)
+// SealFor encrypts holder's sub-share to holderKey, the key that the holder generated for this
+// attempt. transcript is the caller's description of the ceremony. It is bound into the encryption,
+// so the holder must pass the same bytes to [OpenSubShare].
+func (s *SubShares) SealFor(holder NodeID, holderKey PublicKey, transcript []byte) (SealedShare, error) {
+	i := s.plan.HolderIndex(holder)
 	if i < 0 {
 		return SealedShare{}, &ShareError{Op: "seal sub-share", Holder: holder, Reason: NotParticipant}
 	}
-	return newSealedHeader(KindSubShare, &d.plan, d.dealing.Dealer, holder).seal(to, d.plan.Hash(), info, d.subShares[i].data)
+	return newSealedHeader(KindSubShare, &s.plan, s.dealing.Dealer, holder).
+		seal(holderKey, s.plan.Hash(), transcript, s.subShares[i].data)
 }
 
-// Wipe forgets every sub-share.
-func (d *SubShares) Wipe() {
-	for _, sub := range d.subShares {
+// Wipe erases all the sub-shares from memory.
+func (s *SubShares) Wipe() {
+	for _, sub := range s.subShares {
 		sub.Wipe()
 	}
 }
 
-// OpenSubShare opens what a dealer sealed to this holder, and checks it against the dealer's
-// commitment. info must be the same as in the dealer's call of SealFor.
-func OpenSubShare(key *RecipientKey, sealed SealedShare, info []byte, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
+// OpenSubShare decrypts a sub-share that a dealer sealed for holder with [SubShares.SealFor], and
+// verifies it against the commitment in dealing. The caller must wipe the result.
+func OpenSubShare(
+	key *RecipientKey, sealed SealedShare, transcript []byte, plan *Plan, dealing *Dealing, holder NodeID,
+) (*SubShare, error) {
 	const op = "open sub-share"
 	if err := plan.Validate(); err != nil {
 		return nil, err
@@ -194,16 +223,19 @@ func OpenSubShare(key *RecipientKey, sealed SealedShare, info []byte, plan *Plan
 	if err := dealing.Validate(plan); err != nil {
 		return nil, err
 	}
-	i := plan.HolderIndex(holder)
-	if i < 0 {
+	holderIndex := plan.HolderIndex(holder)
+	if holderIndex < 0 {
 		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
-	data, err := sealed.open(op, newSealedHeader(KindSubShare, plan, dealing.Dealer, holder), key, plan.Hash(), info)
+
+	data, err := sealed.open(op, newSealedHeader(KindSubShare, plan, dealing.Dealer, holder),
+		key, plan.Hash(), transcript)
 	if err != nil {
 		return nil, err
 	}
+
 	var reason Reason
-	data.With(func(p []byte) { reason = verifySubShare(plan, dealing, i, p) })
+	data.With(func(p []byte) { reason = verifySubShare(plan, dealing, holderIndex, p) })
 	if reason != "" {
 		data.Wipe()
 		return nil, &ShareError{Op: op, Holder: holder, Dealer: dealing.Dealer, Reason: reason}
@@ -211,8 +243,8 @@ func OpenSubShare(key *RecipientKey, sealed SealedShare, info []byte, plan *Plan
 	return &SubShare{dealer: dealing.Dealer, holder: holder, data: data}, nil
 }
 
-// Dealer returns the node that dealt this sub-share.
+// Dealer returns the ID of the node that dealt the sub-share.
 func (s *SubShare) Dealer() NodeID { return s.dealer }
 
-// Wipe forgets the sub-share.
+// Wipe erases the sub-share from memory.
 func (s *SubShare) Wipe() { s.data.Wipe() }

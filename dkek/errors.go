@@ -5,39 +5,40 @@ import (
 	"strings"
 )
 
-// Reason says why a share, a release or a file with one was refused. Test with
-// errors.Is(err, dkek.Forged). The value is a stable code that may cross the
-// wire.
+// A Reason classifies why a share, a sub-share or a share file was rejected. It is itself an error,
+// which a [*ShareError] wraps, so callers can test for it with errors.Is(err, dkek.Forged).
+//
+// The string values are stable codes that may be sent to other nodes.
 type Reason string
 
-// The reasons, with what each means.
+// The reasons for rejecting a share.
 const (
-	TooFewShares     Reason = "too-few"       // fewer than the threshold
-	Duplicate        Reason = "duplicate"     // the same share twice
-	ZeroX            Reason = "zero-x"        // x = 0: such a share would dictate the result
-	BadLength        Reason = "bad-length"    // not the length that a share has
-	WrongCluster     Reason = "wrong-cluster" // of another cluster
-	WrongEpoch       Reason = "wrong-epoch"   // of another epoch
-	WrongAttempt     Reason = "wrong-attempt" // of another attempt of this epoch
-	WrongHolder      Reason = "wrong-holder"  // another holder's
-	WrongDealer      Reason = "wrong-dealer"  // another dealer's
-	WrongSharing     Reason = "wrong-sharing" // its numbers are right, but it belongs to another sharing or set
-	NotParticipant   Reason = "not-holder"    // a node that has no part in this sharing
-	Forged           Reason = "forged"        // does not match its commitment
-	DecryptionFailed Reason = "unopened"      // sealed for another key or transcript, or a bit was changed
-	WrongSuite       Reason = "wrong-suite"   // unknown suite, or not the key's
-	WrongKind        Reason = "wrong-kind"    // a sub-share for a release, a cluster's share for a plain one, or the like
-	Damaged          Reason = "damaged"       // checksum is wrong: a bit was changed
-	Truncated        Reason = "truncated"     // ends too early
-	BadFormat        Reason = "bad-format"    // another kind of file, or not in canonical form
-	WrongSealSecret  Reason = "wrong-seal"    // intact, but it does not open under this seal secret
-	WrongKCV         Reason = "wrong-kcv"     // combined to another key
-	AllZero          Reason = "all-zero"      // combined to a DKEK of zeros
-	Wiped            Reason = "wiped"         // used after Wipe
+	TooFewShares     Reason = "too-few"       // fewer shares or sub-shares were supplied than are required
+	Duplicate        Reason = "duplicate"     // the same share, holder or x coordinate occurs twice
+	ZeroX            Reason = "zero-x"        // the x coordinate is 0, so this share alone would determine the result
+	BadLength        Reason = "bad-length"    // the data has the wrong length, or a list the wrong number of entries
+	WrongCluster     Reason = "wrong-cluster" // the share belongs to another cluster
+	WrongEpoch       Reason = "wrong-epoch"   // the share belongs to another epoch
+	WrongAttempt     Reason = "wrong-attempt" // the share belongs to another attempt in the same epoch
+	WrongHolder      Reason = "wrong-holder"  // the share belongs to another holder
+	WrongDealer      Reason = "wrong-dealer"  // the sub-share or dealing comes from another dealer
+	WrongSharing     Reason = "wrong-sharing" // the share belongs to another sharing or set of plain shares
+	NotParticipant   Reason = "not-holder"    // the node is not one of the expected holders or dealers
+	Forged           Reason = "forged"        // the sub-share does not match its commitment, the dealer's hash of it
+	DecryptionFailed Reason = "unopened"      // the ciphertext is for another key or ceremony, or was modified
+	WrongSuite       Reason = "wrong-suite"   // the HPKE cipher suite is unknown, or is not that of the key
+	WrongKind        Reason = "wrong-kind"    // the data is of another kind, such as a sub-share in place of a release
+	Damaged          Reason = "damaged"       // the data is corrupt, as shown by its checksum or encoding
+	Truncated        Reason = "truncated"     // the data is incomplete
+	BadFormat        Reason = "bad-format"    // the data is not in the expected format, or not in canonical form
+	WrongSealSecret  Reason = "wrong-seal"    // the file's checksum is valid, but the seal secret does not decrypt it
+	WrongKCV         Reason = "wrong-kcv"     // the shares combine to a key with another check value
+	AllZero          Reason = "all-zero"      // the shares combine to an all-zero DKEK
+	Wiped            Reason = "wiped"         // the share or key was used after it had been wiped
 )
 
-// describe returns what the reason means, and what to do.
-func (r Reason) describe() (meaning, wayOut string) {
+// describe returns two phrases for error messages: what the reason means, and how to recover.
+func (r Reason) describe() (meaning, remedy string) {
 	switch r {
 	case TooFewShares:
 		return "too few shares", "bring more holders back"
@@ -87,21 +88,22 @@ func (r Reason) describe() (meaning, wayOut string) {
 	return string(r), "see the documentation of this reason"
 }
 
-// Error implements error. A [*ShareError] unwraps to its Reason.
+// Error returns a short description of the reason.
 func (r Reason) Error() string {
 	meaning, _ := r.describe()
 	return meaning
 }
 
-// ShareError is a refused share. Holder and Dealer are zero if they are not known or not involved.
+// A ShareError reports that a share was rejected, and identifies the nodes involved.
 type ShareError struct {
-	Op     string // "open release"
-	Holder NodeID // whose share it is
-	Dealer NodeID // whose sub-share in it is bad
+	Op     string // the operation that failed, such as "open release"
+	Holder NodeID // the holder of the share; zero if unknown or not applicable
+	Dealer NodeID // the dealer of the rejected sub-share; zero if unknown or not applicable
 	Reason Reason
-	Detail string // for people; never a secret
+	Detail string // optional text for the message; must not contain secrets
 }
 
+// Error returns a message that names the operation, the nodes and the reason, and suggests a remedy.
 func (e *ShareError) Error() string {
 	var b strings.Builder
 	b.WriteString("dkek: " + e.Op + ": ")
@@ -111,22 +113,24 @@ func (e *ShareError) Error() string {
 	if e.Dealer != (NodeID{}) {
 		b.WriteString("sub-share of dealer " + e.Dealer.String() + ": ")
 	}
-	meaning, wayOut := e.Reason.describe()
+	meaning, remedy := e.Reason.describe()
 	b.WriteString(meaning)
 	if e.Detail != "" {
 		b.WriteString(" (" + e.Detail + ")")
 	}
-	b.WriteString(": " + wayOut)
+	b.WriteString(": " + remedy)
 	return b.String()
 }
 
-// Unwrap gives the [Reason].
+// Unwrap returns e.Reason.
 func (e *ShareError) Unwrap() error { return e.Reason }
 
-// ErrInvalidPlan means that a plan or sharing contradicts itself or the sharing before it.
+// ErrInvalidPlan is wrapped by errors which report that a [Plan] or a [Sharing] is inconsistent, or
+// is not a valid successor of the previous sharing.
 var ErrInvalidPlan = errors.New("invalid plan")
 
-// reasonOf finds the reason in an error of this package.
+// reasonOf returns the Reason that err wraps, or [DecryptionFailed] if it wraps none. It is used to
+// classify the errors of [RecipientKey.decrypt].
 func reasonOf(err error) Reason {
 	var reason Reason
 	if errors.As(err, &reason) {

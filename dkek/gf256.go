@@ -1,10 +1,15 @@
 package dkek
 
-// GF(2^8) with the AES polynomial x^8+x^4+x^3+x+1, the field of hashicorp/vault/shamir. There are
-// no tables and no branches on data, so that neither time nor cache lines reveal a share.
+// This file implements the arithmetic needed to combine Shamir shares. It works in GF(2^8) with the
+// AES polynomial x^8+x^4+x^3+x+1, the field in which hashicorp/vault/shamir splits secrets. In this
+// field, addition and subtraction are both XOR.
+//
+// The code uses no lookup tables and does not branch on secret data, so neither its timing nor its
+// cache accesses reveal a share.
 
-// gfMultiply returns the product of a and b.
+// gfMultiply returns the product of a and b, computed by shifting and adding.
 func gfMultiply(a, b byte) byte {
+	// Negating a bit yields the mask 0x00 or 0xff, which takes the place of a branch.
 	var product byte
 	for range 8 {
 		product ^= a & -(b & 1)
@@ -14,32 +19,37 @@ func gfMultiply(a, b byte) byte {
 	return product
 }
 
-// gfInvert returns a^254, which is 1/a, and 0 for 0.
+// gfInvert returns the multiplicative inverse of a, or 0 if a is 0. Every nonzero element satisfies
+// a^255 = 1, so the inverse is a^254.
 func gfInvert(a byte) byte {
 	result := byte(1)
-	square := a
+	power := a
 	for range 7 { // 254 = 2+4+8+16+32+64+128
-		square = gfMultiply(square, square)
-		result = gfMultiply(result, square)
+		power = gfMultiply(power, power)
+		result = gfMultiply(result, power)
 	}
 	return result
 }
 
-// lagrangeCoefficient returns the Lagrange coefficient at 0 of the i-th of distinct,
-// nonzero points: the product over j != i of x[j] / (x[j] - x[i]). It is public.
-func lagrangeCoefficient(x []byte, i int) byte {
+// lagrangeCoefficient returns the factor by which the y value of point i is multiplied when a
+// polynomial is interpolated at 0: the product of xs[j] / (xs[j] - xs[i]) over all j != i.
+//
+// xs holds the x coordinates of the points, which must be distinct and nonzero. They are public, so
+// the result is not secret.
+func lagrangeCoefficient(xs []byte, i int) byte {
 	result := byte(1)
-	for j := range x {
+	for j := range xs {
 		if j != i {
-			result = gfMultiply(result, gfMultiply(x[j], gfInvert(x[j]^x[i])))
+			result = gfMultiply(result, gfMultiply(xs[j], gfInvert(xs[j]^xs[i])))
 		}
 	}
 	return result
 }
 
-// addScaled adds c*y to sum, byte by byte; both have the same length.
-func addScaled(sum, y []byte, c byte) {
+// addScaled adds factor*y[i] to each sum[i]. With a factor of 1, it XORs y into sum. The slices must
+// have the same length.
+func addScaled(sum, y []byte, factor byte) {
 	for i := range sum {
-		sum[i] ^= gfMultiply(y[i], c)
+		sum[i] ^= gfMultiply(y[i], factor)
 	}
 }

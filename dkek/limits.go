@@ -1,23 +1,31 @@
 package dkek
 
-// MaxHolders is the largest number of holders of one sharing, and so of dealers.
+// MaxHolders is the maximum number of holders in a sharing. The same limit applies to its dealers.
 const MaxHolders = 15
 
-// Lengths in bytes. Longer input is refused before it is parsed.
+// Sizes in bytes.
 const (
+	// A sub-share is encoded as y || x || salt. (x, y) is a point in Shamir's scheme, where y is as
+	// long as the DKEK and x is one byte. The random salt goes into the sub-share's public hash.
 	saltSize     = 16
-	subShareSize = Size + 1 + saltSize // y || x || salt
+	subShareSize = Size + 1 + saltSize
 
-	maxSharingSize     = 16 << 10
-	maxCiphertextSize  = 4 << 10 // hybrid encapsulation (1120) + MaxHolders sub-shares + tag (16), and room
-	maxSealedShareSize = maxCiphertextSize + 512
-	maxShareFileSize   = maxSharingSize + 4<<10
-	maxPublicKeySize   = 4 << 10
+	// maxSharingSize limits an encoded [Sharing]. Like the limits below, it is enforced before the
+	// input is parsed or decrypted.
+	maxSharingSize = 16 << 10
+
+	// maxCiphertextSize limits [SealedShare.Ciphertext]. It leaves a margin above the largest valid
+	// ciphertext: a 1120-byte encapsulated key, MaxHolders sub-shares and a 16-byte tag.
+	maxCiphertextSize = 4 << 10
+
+	maxSealedShareSize = maxCiphertextSize + 512 // an encoded SealedShare: ciphertext and header
+	maxShareFileSize   = maxSharingSize + 4<<10  // a ShareFile: sharing, encrypted share and framing
+	maxPublicKeySize   = 4 << 10                 // PublicKey.Bytes
 )
 
-// Plain shares for people: see [SplitPlain].
+// Parameters of [SplitPlain], which splits a DKEK into standalone shares for people to keep.
 const (
-	DefaultPlainShares    = 5
-	DefaultPlainThreshold = 3
-	maxPlainShares        = 255 // nonzero points of GF(2^8)
+	DefaultPlainShares    = 5   // default number of shares
+	DefaultPlainThreshold = 3   // default number of shares needed to reconstruct the DKEK
+	maxPlainShares        = 255 // each share needs its own nonzero one-byte x coordinate
 )

@@ -7,48 +7,61 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// ComputePartial scales the bundle for one quorum. For every dealer it multiplies y by the Lagrange
-// coefficient at 0, and it XORs these products. The XOR of the partials of the whole quorum is the
-// DKEK; a device computes that itself. quorum has exactly t distinct holders in any order, the
-// bundle's holder included. The caller wipes the result.
-func ComputePartial(sharing *Sharing, quorum []NodeID, bundle *Share) (*Secret, error) {
+// A card can combine DKEK shares only by XOR, whereas Shamir shares are combined by Lagrange
+// interpolation. Interpolation is a weighted sum, and addition in GF(2^8) is XOR. The host therefore
+// applies the weights, which turns each share into a partial, and the device XORs the partials.
+//
+// The weights depend on which holders take part. In this file, a quorum is such a set of exactly t
+// holders, where t is the sharing's threshold. It is unrelated to a Raft quorum.
+
+// ComputePartial returns the partial of share for the given quorum. The XOR of the partials of all
+// holders in the quorum is the DKEK.
+//
+// quorum must list exactly t distinct holders in any order, including the holder of share. The
+// caller must wipe the result.
+func ComputePartial(sharing *Sharing, quorum []NodeID, share *Share) (*Secret, error) {
 	const op = "partial"
-	if err := bundle.Verify(sharing); err != nil {
+	if err := share.Verify(sharing); err != nil {
 		return nil, err
 	}
 	if err := validateQuorum(op, &sharing.Plan, quorum); err != nil {
 		return nil, err
 	}
-	own := -1
+	ownIndex := -1
 	for i, id := range quorum {
-		if id == bundle.holder {
-			own = i
+		if id == share.holder {
+			ownIndex = i
 		}
 	}
-	if own < 0 {
-		return nil, &ShareError{Op: op, Holder: bundle.holder, Reason: NotParticipant, Detail: "not in this quorum"}
+	if ownIndex < 0 {
+		return nil, &ShareError{Op: op, Holder: share.holder, Reason: NotParticipant, Detail: "not in this quorum"}
 	}
+
+	// A share consists of one point (x, y) from each dealer. Each dealer chose its own x coordinates,
+	// so each y has its own weight. The partial is the sum of the weighted y values.
 	partial, wiped := secret.New(Size), false
-	x := make([]byte, len(quorum))
-	bundle.data.With(func(p []byte) {
-		if wiped = len(p) == 0; wiped { // it was wiped after Check
+	xs := make([]byte, len(quorum))
+	share.data.With(func(subShares []byte) {
+		if wiped = len(subShares) == 0; wiped { // another goroutine wiped the share after Verify
 			return
 		}
 		for d := range sharing.Dealings {
 			for i, id := range quorum {
-				x[i] = sharing.Dealings[d].X[sharing.Plan.HolderIndex(id)]
+				xs[i] = sharing.Dealings[d].X[sharing.Plan.HolderIndex(id)]
 			}
-			y := p[d*subShareSize : d*subShareSize+Size]
-			partial.With(func(sum []byte) { addScaled(sum, y, lagrangeCoefficient(x, own)) })
+			y := subShares[d*subShareSize : d*subShareSize+Size]
+			partial.With(func(sum []byte) { addScaled(sum, y, lagrangeCoefficient(xs, ownIndex)) })
 		}
 	})
 	if wiped {
 		partial.Wipe()
-		return nil, &ShareError{Op: op, Holder: bundle.holder, Reason: Wiped}
+		return nil, &ShareError{Op: op, Holder: share.holder, Reason: Wiped}
 	}
 	return partial, nil
 }
 
+// validateQuorum checks that quorum consists of exactly plan.Threshold distinct holders. op names the
+// operation in errors.
 func validateQuorum(op string, plan *Plan, quorum []NodeID) error {
 	seen := make(map[NodeID]bool)
 	for _, id := range quorum {
@@ -64,7 +77,11 @@ func validateQuorum(op string, plan *Plan, quorum []NodeID) error {
 		return tooFewSharesError(op, len(quorum), plan.Threshold)
 	}
 	if len(quorum) > plan.Threshold {
-		return &ShareError{Op: op, Reason: BadLength, Detail: fmt.Sprintf("a quorum of %d where the threshold is %d", len(quorum), plan.Threshold)}
+		return &ShareError{
+			Op:     op,
+			Reason: BadLength,
+			Detail: fmt.Sprintf("a quorum of %d where the threshold is %d", len(quorum), plan.Threshold),
+		}
 	}
 	return nil
 }
@@ -73,29 +90,37 @@ func tooFewSharesError(op string, have, want int) error {
 	return &ShareError{Op: op, Reason: TooFewShares, Detail: fmt.Sprintf("%d of %d", have, want)}
 }
 
-// CombinePartials XORs the t partials of one quorum, for devices that cannot do that. The result is the
-// whole DKEK in this process's memory: use it, wipe it, and report that it was there. want is the
-// DKEK's check value, or zero only if it is not known yet. A DKEK of zeros is refused as
-// [AllZero].
-func CombinePartials(plan *Plan, partials []*Secret, want KCV) (*Secret, error) {
+// CombinePartials returns the DKEK, computed as the XOR of the t partials of one quorum. It is for
+// devices that cannot combine partials themselves. The result exposes the whole DKEK in the memory
+// of this process, so the caller must wipe it after use and report the exposure.
+//
+// The result must have the check value wantKCV, or the error wraps [WrongKCV]. Pass zero only if the
+// check value is not known yet. An all-zero DKEK is rejected as [AllZero].
+func CombinePartials(plan *Plan, partials []*Secret, wantKCV KCV) (*Secret, error) {
 	const op = "combine"
 	if len(partials) < plan.Threshold {
 		return nil, tooFewSharesError(op, len(partials), plan.Threshold)
 	}
 	if len(partials) > plan.Threshold {
-		return nil, &ShareError{Op: op, Reason: BadLength, Detail: fmt.Sprintf("%d partials where the threshold is %d", len(partials), plan.Threshold)}
+		return nil, &ShareError{
+			Op:     op,
+			Reason: BadLength,
+			Detail: fmt.Sprintf("%d partials where the threshold is %d", len(partials), plan.Threshold),
+		}
 	}
+
 	sum := secret.New(Size)
 	for _, partial := range partials {
 		if partial.Len() != Size {
 			sum.Wipe()
 			return nil, &ShareError{Op: op, Reason: BadLength}
 		}
-		sum.With(func(q []byte) {
-			partial.With(func(p []byte) { addScaled(q, p, 1) })
+		sum.With(func(dst []byte) {
+			partial.With(func(src []byte) { addScaled(dst, src, 1) })
 		})
 	}
-	if want != (KCV{}) && KCVOf(sum) != want {
+
+	if wantKCV != (KCV{}) && KCVOf(sum) != wantKCV {
 		sum.Wipe()
 		return nil, &ShareError{Op: op, Reason: WrongKCV}
 	}
@@ -106,20 +131,24 @@ func CombinePartials(plan *Plan, partials []*Secret, want KCV) (*Secret, error) 
 	return sum, nil
 }
 
-// KCVOf returns a DKEK's check value: the first 8 bytes of its SHA-256.
-func KCVOf(s *Secret) KCV {
+// KCVOf returns the check value of a DKEK, which is the first 8 bytes of its SHA-256 hash.
+func KCVOf(key *Secret) KCV {
 	var kcv KCV
-	s.With(func(p []byte) {
+	key.With(func(p []byte) {
 		hash := sha256.Sum256(p)
 		copy(kcv[:], hash[:])
 	})
 	return kcv
 }
 
-// ProofQuorums returns the n-t+1 quorums that prove a sharing: the first t-1 holders, with each of
-// the others in turn. So every holder is in one of them. If all of them give the same check value,
-// every possible quorum does: t-1 points and the value at 0 fix the polynomial that the other
-// points lie on. This holds against one dishonest dealer, but not against several that collude: see DESIGN.md.
+// ProofQuorums returns the quorums that must be tested to prove a sharing, that is, to show that any
+// t of its n holders yield the same DKEK. There are n-t+1 of them. Each consists of the first t-1
+// holders and one of the remaining holders.
+//
+// If these quorums all yield the same check value, then so does every other quorum: the t-1 common
+// points and the value at 0 determine a polynomial, and each remaining point has been shown to lie on
+// it. This argument holds against one dishonest dealer, but not against several that collude. See
+// "Proof quorums" in DESIGN.md.
 func ProofQuorums(plan *Plan) [][]NodeID {
 	var quorums [][]NodeID
 	for last := plan.Threshold - 1; last < len(plan.Holders); last++ {

@@ -10,73 +10,93 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Person is someone who keeps a share of an escrow. An escrow deals the DKEK again, to people
-// instead of nodes. Each share is encrypted to its person's own age key.
+// An escrow is an additional sharing of the DKEK whose holders are people instead of nodes. It is
+// dealt like a reshare, but does not replace the nodes' sharing. This file maps people to the holders
+// of a dealing plan and validates such plans. Package escrow encrypts the sub-shares with age
+// (https://age-encryption.org) and defines the file that each person keeps.
+
+// A Person is someone who holds a share of an escrow.
 type Person struct {
-	Name string `cbor:"1,keyasint"` // 1 to MaxPersonNameLen of a-z, 0-9, '.', '_' and '-', the first a letter or digit
-	// Recipient is the person's public key: an age X25519 recipient, 62 characters that begin with
-	// age1. Only its form is checked here. Its checksum, and whether it is a point, are checked
-	// when something is encrypted to it.
+	// Name has 1 to MaxPersonNameLen characters from a-z, 0-9, '.', '_' and '-'. It starts with a
+	// letter or a digit.
+	Name string `cbor:"1,keyasint"`
+
+	// Recipient is the public key to which the person's share is encrypted. It is an age X25519
+	// recipient: 62 characters that start with "age1". This package checks only its syntax. The
+	// checksum and the key itself are checked when something is encrypted to it.
 	Recipient string `cbor:"2,keyasint"`
 }
 
-// MaxPersonNameLen is the longest name of a person in bytes.
+// MaxPersonNameLen is the maximum length of [Person.Name] in bytes.
 const MaxPersonNameLen = 63
 
 const (
-	personDomain       = "keycustodian dkek person v1\x00"
+	personDomain       = "keycustodian dkek person v1\x00" // domain separation prefix for Person.Holder
 	ageRecipientPrefix = "age1"
-	ageRecipientLen    = 62
-	bech32Alphabet     = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
+	ageRecipientLen    = 62                                 // including the prefix
+	bech32Alphabet     = "qpzry9x8gf2tvdw0s3jn54khce6mua7l" // the characters allowed after the prefix
 )
 
-// Validate refuses, with [ErrInvalidPlan], a name or a recipient of the wrong form. The error does not
-// repeat the wrong text, which may be the person's secret key.
+// Validate checks the syntax of the name and the recipient, and returns an error that wraps
+// [ErrInvalidPlan] if either is malformed. The error does not quote the malformed text, which may be
+// a secret key that was passed by mistake.
 func (p Person) Validate() error {
-	const letters = "abcdefghijklmnopqrstuvwxyz0123456789"
-	if len(p.Name) < 1 || len(p.Name) > MaxPersonNameLen || strings.Trim(p.Name, letters+"._-") != "" || !strings.Contains(letters, p.Name[:1]) {
-		return fmt.Errorf("dkek: person: %w: a name has 1 to %d of a-z, 0-9, '.', '_' and '-', and begins with a letter or digit", ErrInvalidPlan, MaxPersonNameLen)
+	const alphanumeric = "abcdefghijklmnopqrstuvwxyz0123456789"
+	if len(p.Name) < 1 || len(p.Name) > MaxPersonNameLen ||
+		strings.Trim(p.Name, alphanumeric+"._-") != "" || !strings.Contains(alphanumeric, p.Name[:1]) {
+		return fmt.Errorf("dkek: person: %w: a name has 1 to %d of a-z, 0-9, '.', '_' and '-', and begins with a letter or digit",
+			ErrInvalidPlan, MaxPersonNameLen)
 	}
-	if len(p.Recipient) != ageRecipientLen || !strings.HasPrefix(p.Recipient, ageRecipientPrefix) || strings.Trim(p.Recipient[len(ageRecipientPrefix):], bech32Alphabet) != "" {
+	if len(p.Recipient) != ageRecipientLen || !strings.HasPrefix(p.Recipient, ageRecipientPrefix) ||
+		strings.Trim(p.Recipient[len(ageRecipientPrefix):], bech32Alphabet) != "" {
 		return fmt.Errorf("dkek: person %s: %w: the given text is no age recipient: that is age1 and 58 more characters, the public line of an age key",
 			p.Name, ErrInvalidPlan)
 	}
 	return nil
 }
 
-// Holder returns a person's entry in the plan of an escrow. The ceremony's ID is part of it, and
-// so of every commitment. So shares from two escrows do not fit together, even if both are to the
-// same people.
-func (p Person) Holder(ceremony [16]byte) Holder {
-	b := append([]byte(personDomain), ceremony[:]...)
-	b = append(b, p.Recipient...)
-	node := sha256.Sum256(append(b, p.Name...)) // the recipient always has the same length
-	h := Holder{Fingerprint: sha256.Sum256([]byte(personDomain + p.Recipient))}
-	copy(h.Node[:], node[:])
-	return h
+// Holder returns the entry that represents the person in the dealing plan of an escrow. A person has
+// no node ID, so one is derived by hashing the ceremony ID, the recipient and the name.
+//
+// The commitment to a sub-share (its published hash) covers the holder's ID. Because that ID depends
+// on the ceremony, shares from two escrows cannot be mixed, even if both were dealt to the same people.
+func (p Person) Holder(ceremonyID [16]byte) Holder {
+	// No separators are needed, because only the last field, the name, varies in length.
+	input := append([]byte(personDomain), ceremonyID[:]...)
+	input = append(input, p.Recipient...)
+	idHash := sha256.Sum256(append(input, p.Name...))
+
+	holder := Holder{Fingerprint: sha256.Sum256([]byte(personDomain + p.Recipient))}
+	copy(holder.Node[:], idHash[:])
+	return holder
 }
 
-// SortPeople puts people into the order of an escrow's holders.
-func SortPeople(ceremony [16]byte, people []Person) {
+// SortPeople sorts people by the node IDs that [Person.Holder] derives for them, which is the order
+// that [Plan.Holders] requires.
+func SortPeople(ceremonyID [16]byte, people []Person) {
 	slices.SortFunc(people, func(a, b Person) int {
-		x, y := a.Holder(ceremony).Node, b.Holder(ceremony).Node
-		return bytes.Compare(x[:], y[:])
+		idA, idB := a.Holder(ceremonyID).Node, b.Holder(ceremonyID).Node
+		return bytes.Compare(idA[:], idB[:])
 	})
 }
 
-// Escrows refuses, with [ErrInvalidPlan], a plan that is not an escrow to these people, in the plan's
-// order. The plan must name the sharing that it was dealt from, and have a threshold of at least
-// two. [Plan.EscrowOf] compares it with that sharing.
-func (p *Plan) Escrows(ceremony [16]byte, people []Person) error {
+// Escrows checks that p is a valid plan for an escrow to people, who must be listed in the order of
+// p.Holders. If it is not, the error wraps [ErrInvalidPlan].
+//
+// The plan must have a threshold of at least 2, and must name the sharing from which it is dealt.
+// Use [Plan.EscrowOf] to check the plan against that sharing.
+func (p *Plan) Escrows(ceremonyID [16]byte, people []Person) error {
 	fail := func(format string, args ...any) error {
 		return fmt.Errorf("dkek: escrow plan: %w: %s", ErrInvalidPlan, fmt.Sprintf(format, args...))
 	}
-	if err := validatePeople(people); err != nil { // first, since the plan has no names
+	// Validate the people first. Plan.Validate also detects a duplicate key, but cannot report names.
+	if err := validatePeople(people); err != nil {
 		return err
 	}
 	if err := p.Validate(); err != nil {
 		return err
 	}
+
 	switch {
 	case p.Previous == Hash{}:
 		return fail("it names no sharing that it was dealt from")
@@ -86,14 +106,15 @@ func (p *Plan) Escrows(ceremony [16]byte, people []Person) error {
 		return fail("%d people and %d holders", len(people), len(p.Holders))
 	}
 	for i, person := range people {
-		if person.Holder(ceremony) != p.Holders[i] {
+		if person.Holder(ceremonyID) != p.Holders[i] {
 			return fail("holder %d is not %s", i, person.Name)
 		}
 	}
 	return nil
 }
 
-// validatePeople refuses two people with the same name or the same key: they would be one person.
+// validatePeople validates each person, and checks that no two have the same name or the same key.
+// A duplicate would give one person two shares.
 func validatePeople(people []Person) error {
 	for i, person := range people {
 		if err := person.Validate(); err != nil {
@@ -104,7 +125,8 @@ func validatePeople(people []Person) error {
 			case person.Name == other.Name:
 				return fmt.Errorf("dkek: escrow plan: %w: two are called %s", ErrInvalidPlan, person.Name)
 			case person.Recipient == other.Recipient:
-				return fmt.Errorf("dkek: escrow plan: %w: %s and %s have one recipient, and each needs an age key of their own",
+				return fmt.Errorf(
+					"dkek: escrow plan: %w: %s and %s have one recipient, and each needs an age key of their own",
 					ErrInvalidPlan, other.Name, person.Name)
 			}
 		}
@@ -112,41 +134,46 @@ func validatePeople(people []Person) error {
 	return nil
 }
 
-// EscrowOf refuses, with [ErrInvalidPlan], the plan of an escrow that was not dealt from this sharing,
-// whose check value is kcv. It checks what [Plan.Follows] checks, except that epoch and attempt
-// stay the same.
-func (p *Plan) EscrowOf(previous *Sharing, kcv KCV) error {
-	if p.Epoch != previous.Plan.Epoch || p.Attempt != previous.Plan.Attempt {
-		return invalidPlanError("escrow", "epoch and attempt are %d.%d, and the sharing has %d.%d", p.Epoch, p.Attempt, previous.Plan.Epoch, previous.Plan.Attempt)
+// EscrowOf checks that p is a valid plan for an escrow dealt from the sharing source, whose DKEK has
+// the check value kcv. If it is not, the error wraps [ErrInvalidPlan].
+//
+// The rules for the DKEK, its origin and the dealers are those of a reshare (see [Plan.Follows]). An
+// escrow does not replace source, however, so it must have the same epoch and attempt.
+func (p *Plan) EscrowOf(source *Sharing, kcv KCV) error {
+	if p.Epoch != source.Plan.Epoch || p.Attempt != source.Plan.Attempt {
+		return invalidPlanError("escrow", "epoch and attempt are %d.%d, and the sharing has %d.%d",
+			p.Epoch, p.Attempt, source.Plan.Epoch, source.Plan.Attempt)
 	}
-	if err := p.checkSameDKEKAndOrigin("escrow", previous, kcv, previous.Plan.Origin); err != nil {
+	if err := p.checkSameDKEKAndOrigin("escrow", source, kcv, source.Plan.Origin); err != nil {
 		return err
 	}
-	return p.checkDealersAreQuorum("escrow", previous)
+	return p.checkDealersAreQuorum("escrow", source)
 }
 
-// WithSubShare calls f with a holder's sub-share, y (32) || x (1) || salt (16), so that the caller can
-// seal it to another kind of key than a node's. f must keep nothing of it.
-func (d *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
-	i := d.plan.HolderIndex(holder)
+// WithSubShare calls f with the plaintext of holder's sub-share, in the encoding described at
+// [SubShare]. It lets the caller encrypt the sub-share to a key that [SubShares.SealFor] does not
+// support, such as a person's age key. f must not retain the slice or a copy of it.
+func (s *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
+	i := s.plan.HolderIndex(holder)
 	if i < 0 {
 		return &ShareError{Op: "give sub-share", Holder: holder, Reason: NotParticipant}
 	}
-	given := false
-	d.subShares[i].data.With(func(p []byte) {
-		if given = len(p) == subShareSize; given {
+	called := false
+	s.subShares[i].data.With(func(p []byte) {
+		if called = len(p) == subShareSize; called {
 			f(p)
 		}
 	})
-	if !given {
+	if !called {
 		return &ShareError{Op: "give sub-share", Holder: holder, Reason: Wiped}
 	}
 	return nil
 }
 
-// NewSubShare checks a sub-share from [SubShares.WithSubShare] against its commitment, and copies it. The
-// caller wipes sub.
-func NewSubShare(sub *Secret, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
+// NewSubShare is the receiving counterpart of [SubShares.WithSubShare]. It verifies plaintext against
+// the commitment that dealing records for holder, and copies it into a SubShare. The caller must wipe
+// both plaintext and the result.
+func NewSubShare(plaintext *Secret, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
 	const op = "take sub-share"
 	i := plan.HolderIndex(holder)
 	if i < 0 {
@@ -155,10 +182,11 @@ func NewSubShare(sub *Secret, plan *Plan, dealing *Dealing, holder NodeID) (*Sub
 	if err := dealing.Validate(plan); err != nil {
 		return nil, err
 	}
+
 	data, reason := secret.New(subShareSize), Reason("")
-	sub.With(func(p []byte) {
+	plaintext.With(func(p []byte) {
 		if reason = verifySubShare(plan, dealing, i, p); reason == "" {
-			data.With(func(q []byte) { copy(q, p) })
+			data.With(func(dst []byte) { copy(dst, p) })
 		}
 	})
 	if reason != "" {

@@ -9,25 +9,29 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// PlainShare is one of n shares of a whole DKEK for people to keep. Any t of them reconstruct the
-// DKEK. Plain shares have nothing to do with a cluster's sharing, and cannot be mixed with its
-// shares. Wipe it after use.
+// A PlainShare is a standalone Shamir share of a DKEK, for a person to keep. [SplitPlain] creates a
+// set of them from the whole DKEK, and [ReconstructPlain] recovers the DKEK from a threshold of them.
+//
+// Plain shares are independent of any cluster, and cannot be combined with the [Share] of a node.
+// Call [PlainShare.Wipe] when the share is no longer needed.
 type PlainShare struct {
 	redacted
 	setID     SetID
-	threshold int
-	kcv       KCV
-	point     *Secret // y (32) || x (1)
+	threshold int     // the number of shares needed to reconstruct the DKEK
+	kcv       KCV     // the check value of the DKEK
+	point     *Secret // the point in Shamir's scheme: y (Size bytes) || x (1 byte)
 }
 
-// SetID distinguishes the shares of one [SplitPlain] from those of any other.
+// A SetID is a random identifier for the set of shares that one call of [SplitPlain] returned.
 type SetID [8]byte
 
+// String returns the ID in hexadecimal.
 func (id SetID) String() string { return hex.EncodeToString(id[:]) }
 
-// SplitPlain makes n shares of a DKEK with threshold t: n from 2 to 255, t from 2 to
-// n; zero means [DefaultPlainShares] and [DefaultPlainThreshold].
-func SplitPlain(s *Secret, n, t int) ([]*PlainShare, error) {
+// SplitPlain splits the DKEK key into n shares, any t of which reconstruct it. It requires
+// 2 <= t <= n <= 255. An n of zero means [DefaultPlainShares], and a t of zero means
+// [DefaultPlainThreshold].
+func SplitPlain(key *Secret, n, t int) ([]*PlainShare, error) {
 	if n == 0 {
 		n = DefaultPlainShares
 	}
@@ -35,29 +39,32 @@ func SplitPlain(s *Secret, n, t int) ([]*PlainShare, error) {
 		t = DefaultPlainThreshold
 	}
 	if n > maxPlainShares || t < 2 || t > n {
-		return nil, fmt.Errorf("dkek: split: %d shares with threshold %d: wants 2 <= threshold <= shares <= %d", n, t, maxPlainShares)
+		return nil, fmt.Errorf("dkek: split: %d shares with threshold %d: wants 2 <= threshold <= shares <= %d",
+			n, t, maxPlainShares)
 	}
-	if s.Len() != Size {
+	if key.Len() != Size {
 		return nil, &ShareError{Op: "split", Reason: BadLength, Detail: "a DKEK has 32 bytes"}
 	}
-	points, err := shamirSplit(s, n, t)
+
+	points, err := shamirSplit(key, n, t)
 	if err != nil {
 		return nil, err
 	}
-	var set SetID
-	rand.Read(set[:])
-	kcv := KCVOf(s)
+	var setID SetID
+	rand.Read(setID[:])
+	kcv := KCVOf(key)
 	shares := make([]*PlainShare, n)
 	for i := range shares {
-		shares[i] = &PlainShare{setID: set, threshold: t, kcv: kcv, point: points[i]}
+		shares[i] = &PlainShare{setID: setID, threshold: t, kcv: kcv, point: points[i]}
 	}
 	return shares, nil
 }
 
+// opReconstruct is the [ShareError.Op] of the errors of ReconstructPlain.
 const opReconstruct = "reconstruct"
 
-// ReconstructPlain combines t or more shares of one set, and compares the result with the check value
-// that each of them carries. The caller wipes the result.
+// ReconstructPlain recovers the DKEK from at least a threshold of distinct shares of one set. It
+// verifies the result against the check value that the shares carry. The caller must wipe the result.
 func ReconstructPlain(shares []*PlainShare) (*Secret, error) {
 	fail := func(share *PlainShare, reason Reason) (*Secret, error) {
 		return nil, &ShareError{Op: opReconstruct, Reason: reason, Detail: share.label()}
@@ -65,8 +72,9 @@ func ReconstructPlain(shares []*PlainShare) (*Secret, error) {
 	if len(shares) == 0 {
 		return nil, &ShareError{Op: opReconstruct, Reason: TooFewShares, Detail: "none"}
 	}
+
 	first := shares[0]
-	var x []byte
+	var xs []byte // the x coordinate of each share
 	for _, share := range shares {
 		switch {
 		case share.point.Len() != Size+1:
@@ -75,45 +83,54 @@ func ReconstructPlain(shares []*PlainShare) (*Secret, error) {
 			return fail(share, WrongSharing)
 		case share.X() == 0:
 			return fail(share, ZeroX)
-		case bytes.IndexByte(x, share.X()) >= 0:
+		case bytes.IndexByte(xs, share.X()) >= 0:
 			return fail(share, Duplicate)
 		}
-		x = append(x, share.X())
+		xs = append(xs, share.X())
 	}
 	if len(shares) < first.threshold {
 		return nil, tooFewSharesError(opReconstruct, len(shares), first.threshold)
 	}
-	sum := secret.New(Size)
+
+	// The DKEK is the value at x = 0 of the polynomial through the points. Lagrange interpolation
+	// computes it as a weighted sum of the y values.
+	key := secret.New(Size)
 	for i, share := range shares {
-		c := lagrangeCoefficient(x, i)
-		share.point.With(func(p []byte) {
-			sum.With(func(q []byte) { addScaled(q, p[:Size], c) })
+		weight := lagrangeCoefficient(xs, i)
+		share.point.With(func(point []byte) {
+			key.With(func(sum []byte) { addScaled(sum, point[:Size], weight) })
 		})
 	}
-	if KCVOf(sum) != first.kcv {
-		sum.Wipe()
+	if KCVOf(key) != first.kcv {
+		key.Wipe()
 		return nil, &ShareError{Op: opReconstruct, Reason: WrongKCV, Detail: "set " + first.setID.String()}
 	}
-	return sum, nil
+	return key, nil
 }
 
-// Set, Threshold and KCV are the same in all shares of one set.
+// ShareSetID returns the ID of the set that the share belongs to.
 func (s *PlainShare) ShareSetID() SetID { return s.setID }
-func (s *PlainShare) Threshold() int    { return s.threshold }
-func (s *PlainShare) KCV() KCV          { return s.kcv }
 
-// X returns the share's number in its set, 1 to 255, or 0 after Wipe.
+// Threshold returns the number of shares needed to reconstruct the DKEK.
+func (s *PlainShare) Threshold() int { return s.threshold }
+
+// KCV returns the check value of the DKEK.
+func (s *PlainShare) KCV() KCV { return s.kcv }
+
+// X returns the share's x coordinate, a number from 1 to 255 that identifies it within its set. It
+// returns 0 if the share has been wiped.
 func (s *PlainShare) X() byte {
 	var x byte
-	s.point.With(func(p []byte) {
-		if len(p) == Size+1 {
-			x = p[Size]
+	s.point.With(func(point []byte) {
+		if len(point) == Size+1 {
+			x = point[Size]
 		}
 	})
 	return x
 }
 
+// label identifies the share in error messages.
 func (s *PlainShare) label() string { return fmt.Sprintf("share %d of set %v", s.X(), s.setID) }
 
-// Wipe forgets the share.
+// Wipe erases the share from memory.
 func (s *PlainShare) Wipe() { s.point.Wipe() }

@@ -8,68 +8,85 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// The binary form: magic (8) || set (8) || threshold (1) || KCV (8) || x (1) ||
-// y (32) || first 8 bytes of SHA-256 of all before them. The text form is
-// plainTextPrefix and its base32 without padding, in groups of five.
+// A [PlainShare] is a standalone Shamir share of a DKEK that a person keeps. It has a binary encoding
+// for files and a text encoding for paper. The binary encoding is:
+//
+//	offset  size  field
+//	     0     8  plainMagic
+//	     8     8  ID of the set of shares
+//	    16     1  threshold
+//	    17     8  check value of the DKEK
+//	    25     1  x coordinate of the share
+//	    26    32  y coordinate of the share
+//	    58     8  checksum: the start of the SHA-256 hash of the preceding bytes
+//
+// The text encoding is plainTextPrefix followed by the binary encoding in unpadded base32, with a
+// dash between groups of five characters.
 const (
 	plainMagic        = "KCPLAIN1"
 	plainChecksumSize = 8
-	plainBodySize     = len(plainMagic) + len(SetID{}) + 1 + len(KCV{}) + 1 + Size
+	plainBodySize     = len(plainMagic) + len(SetID{}) + 1 + len(KCV{}) + 1 + Size // without the checksum
 	plainSize         = plainBodySize + plainChecksumSize
 	plainTextPrefix   = "KCPLAIN-"
-	maxPlainTextSize  = 512
+	maxPlainTextSize  = 512 // longest text accepted, in bytes
 	plainGroupSize    = 5
 	plainXOffset      = plainBodySize - Size - 1
 )
 
-// EncodeBinary returns the share's 66 bytes for a file.
+// EncodeBinary returns the 66-byte binary encoding of the share. The caller must wipe the result.
 func (s *PlainShare) EncodeBinary() (*Secret, error) {
 	if s.point.Len() != Size+1 {
 		return nil, &ShareError{Op: "write plain share", Reason: Wiped}
 	}
-	out := secret.New(plainSize)
-	out.With(func(q []byte) {
-		b := append(q[:0], plainMagic...)
-		b = append(b, s.setID[:]...)
-		b = append(b, byte(s.threshold))
-		b = append(b, s.kcv[:]...)
-		s.point.With(func(p []byte) {
-			b = append(b, p[Size])
-			b = append(b, p[:Size]...)
+	encoded := secret.New(plainSize)
+	encoded.With(func(dst []byte) {
+		// dst is large enough, so these appends write directly into the secret's memory.
+		body := append(dst[:0], plainMagic...)
+		body = append(body, s.setID[:]...)
+		body = append(body, byte(s.threshold))
+		body = append(body, s.kcv[:]...)
+		s.point.With(func(point []byte) {
+			body = append(body, point[Size])     // x
+			body = append(body, point[:Size]...) // y
 		})
-		sum := sha256.Sum256(b)
-		copy(q[plainBodySize:], sum[:])
+		checksum := sha256.Sum256(body)
+		copy(dst[plainBodySize:], checksum[:])
 	})
-	return out, nil
+	return encoded, nil
 }
 
-// EncodeText returns the share as letters, digits and dashes, for paper.
+// EncodeText returns the text encoding of the share, which consists of letters, digits and dashes.
+// The caller must wipe the result.
 func (s *PlainShare) EncodeText() (*Secret, error) {
 	binary, err := s.EncodeBinary()
 	if err != nil {
 		return nil, err
 	}
 	defer binary.Wipe()
+
 	var text *Secret
 	binary.With(func(p []byte) {
-		letters := make([]byte, base32.StdEncoding.WithPadding(base32.NoPadding).EncodedLen(plainSize))
-		base32.StdEncoding.WithPadding(base32.NoPadding).Encode(letters, p)
-		out := make([]byte, 0, 2*len(letters))
+		chars := make([]byte, base32.StdEncoding.WithPadding(base32.NoPadding).EncodedLen(plainSize))
+		base32.StdEncoding.WithPadding(base32.NoPadding).Encode(chars, p)
+
+		// Allocate more than enough, since growing the slice would leave an unwiped copy.
+		out := make([]byte, 0, 2*len(chars))
 		out = append(out, plainTextPrefix...)
-		for i, letter := range letters {
+		for i, c := range chars {
 			if i > 0 && i%plainGroupSize == 0 {
 				out = append(out, '-')
 			}
-			out = append(out, letter)
+			out = append(out, c)
 		}
-		secret.Wipe(letters)
+		secret.Wipe(chars)
 		text = secret.Take(out)
 	})
 	return text, nil
 }
 
-// ParsePlainShare reads either form; in text, case, spaces, line ends and dashes
-// do not matter.
+// ParsePlainShare decodes a share in either the binary or the text encoding. Text is not case
+// sensitive, and its groups may be separated by any dashes, spaces, tabs and line breaks. A node's
+// [ShareFile] is rejected as [WrongKind].
 func ParsePlainShare(data *Secret) (*PlainShare, error) {
 	var share *PlainShare
 	reason := BadFormat
@@ -94,76 +111,89 @@ func ParsePlainShare(data *Secret) (*PlainShare, error) {
 	return share, nil
 }
 
-// decodePlainShareText decodes the text form into plainSize bytes.
-func decodePlainShareText(binary, text []byte) Reason {
+// decodePlainShareText converts the text encoding to the binary encoding and stores it in dst, which
+// must be plainSize bytes long. It returns the reason for rejecting text, or "" on success.
+func decodePlainShareText(dst, text []byte) Reason {
 	if len(text) > maxPlainTextSize {
 		return BadLength
 	}
+
+	// The dash at the end of the prefix may be replaced by any other separator.
 	text = bytes.TrimSpace(text)
-	name := len(plainTextPrefix) - 1
-	if len(text) <= name || !bytes.EqualFold(text[:name], []byte(plainTextPrefix[:name])) || !isSeparator(text[name]) {
+	wordLen := len(plainTextPrefix) - 1
+	if len(text) <= wordLen || !bytes.EqualFold(text[:wordLen], []byte(plainTextPrefix[:wordLen])) ||
+		!isSeparator(text[wordLen]) {
 		return BadFormat
 	}
-	letters := make([]byte, 0, maxPlainTextSize)
-	defer secret.Wipe(letters[:maxPlainTextSize])
-	for _, c := range text[name:] {
+
+	// Remove the separators and convert to upper case.
+	chars := make([]byte, 0, maxPlainTextSize)
+	defer secret.Wipe(chars[:maxPlainTextSize])
+	for _, c := range text[wordLen:] {
 		switch {
 		case 'a' <= c && c <= 'z':
-			letters = append(letters, c-'a'+'A')
+			chars = append(chars, c-'a'+'A')
 		case !isSeparator(c):
-			letters = append(letters, c)
+			chars = append(chars, c)
 		}
 	}
+
 	encoding := base32.StdEncoding.WithPadding(base32.NoPadding)
-	switch want := encoding.EncodedLen(plainSize); {
-	case len(letters) < want:
+	switch wantLen := encoding.EncodedLen(plainSize); {
+	case len(chars) < wantLen:
 		return Truncated
-	case len(letters) > want:
+	case len(chars) > wantLen:
 		return BadLength
 	}
-	if _, err := encoding.Decode(binary, letters); err != nil {
+	if _, err := encoding.Decode(dst, chars); err != nil {
 		return Damaged
 	}
-	// The last letter has unused bits, so several letters decode alike. Only one is accepted.
-	again := make([]byte, len(letters))
-	defer secret.Wipe(again)
-	if encoding.Encode(again, binary); !bytes.Equal(again, letters) {
+
+	// The last character has unused bits, so a typing error in it can decode to the same bytes.
+	// Accept only the canonical character.
+	reencoded := make([]byte, len(chars))
+	defer secret.Wipe(reencoded)
+	if encoding.Encode(reencoded, dst); !bytes.Equal(reencoded, chars) {
 		return Damaged
 	}
 	return ""
 }
 
-// isSeparator reports whether c may stand between two letters.
+// isSeparator reports whether c may separate the characters of the text encoding.
 func isSeparator(c byte) bool { return c == '-' || c == ' ' || c == '\n' || c == '\r' || c == '\t' }
 
-// parsePlainShareBinary reads the binary form.
-func parsePlainShareBinary(binary []byte) (*PlainShare, Reason) {
+// parsePlainShareBinary decodes the binary encoding. It returns either a share and "", or nil and the
+// reason for rejecting data.
+func parsePlainShareBinary(data []byte) (*PlainShare, Reason) {
 	switch {
-	case len(binary) < plainSize:
+	case len(data) < plainSize:
 		return nil, Truncated
-	case len(binary) > plainSize:
+	case len(data) > plainSize:
 		return nil, BadLength
 	}
-	if sum := sha256.Sum256(binary[:plainBodySize]); !bytes.Equal(sum[:plainChecksumSize], binary[plainBodySize:]) {
+	if sum := sha256.Sum256(data[:plainBodySize]); !bytes.Equal(sum[:plainChecksumSize], data[plainBodySize:]) {
 		return nil, Damaged
 	}
-	body, found := bytes.CutPrefix(binary, []byte(plainMagic))
+	fields, found := bytes.CutPrefix(data, []byte(plainMagic))
 	if !found {
 		return nil, BadFormat
 	}
-	share := &PlainShare{threshold: int(body[len(SetID{})])}
-	copy(share.setID[:], body)
-	copy(share.kcv[:], body[len(SetID{})+1:])
+
+	share := &PlainShare{threshold: int(fields[len(SetID{})])}
+	copy(share.setID[:], fields)
+	copy(share.kcv[:], fields[len(SetID{})+1:])
 	if share.threshold < 2 {
 		return nil, BadFormat
 	}
-	if binary[plainXOffset] == 0 {
+	if data[plainXOffset] == 0 {
 		return nil, ZeroX
 	}
+
+	// The encoding has x before y, whereas PlainShare.point has y before x.
 	share.point = secret.New(Size + 1)
-	share.point.With(func(q []byte) {
-		copy(q, binary[plainXOffset+1:plainBodySize])
-		q[Size] = binary[plainXOffset]
+	share.point.With(func(point []byte) {
+		copy(point, data[plainXOffset+1:plainBodySize])
+		point[Size] = data[plainXOffset]
 	})
 	return share, ""
 }

@@ -5,18 +5,25 @@ import (
 	"slices"
 )
 
-// IsRekey reports whether the plan deals a new DKEK, which replaces that of a running cluster.
+// A rekey replaces the DKEK of a running cluster with a newly generated one. Keys that were wrapped
+// under the former DKEK can only be recovered with its shares, so the holders retain those shares
+// until a later reshare retires the former DKEK. [Plan.Former] tracks this: the rekey sets it, each
+// reshare copies it, and the retiring reshare sets [Former.Retired].
+
+// IsRekey reports whether the plan deals a new DKEK to replace that of a running cluster. Such a plan
+// names a former DKEK, but no previous sharing from which it is dealt.
 func (p *Plan) IsRekey() bool { return p.Former != nil && p.Previous == Hash{} }
 
-// RetainsShares reports whether there is a former DKEK whose shares are kept. f may be nil.
+// RetainsShares reports whether the holders still retain their shares of the former DKEK. It returns
+// false if f is nil, which means that there is no former DKEK.
 func (f *Former) RetainsShares() bool { return f != nil && !f.Retired }
 
-// Equal compares two values, which may be nil.
+// Equal reports whether f and other are both nil, or have the same fields.
 func (f *Former) Equal(other *Former) bool {
 	return f == other || f != nil && other != nil && *f == *other
 }
 
-// AsRetired returns a copy that is retired; nil for nil.
+// AsRetired returns a copy of f with Retired set. It returns nil if f is nil.
 func (f *Former) AsRetired() *Former {
 	if f == nil {
 		return nil
@@ -26,11 +33,13 @@ func (f *Former) AsRetired() *Former {
 	return &retired
 }
 
-// AsFormer returns what a fresh plan says of the sharing that it replaces, whose check value is kcv.
+// AsFormer returns the value of [Plan.Former] for a rekey that replaces s. kcv is the check value of
+// the DKEK that s shares.
 func (s *Sharing) AsFormer(kcv KCV) *Former {
 	return &Former{Epoch: s.Plan.Epoch, Attempt: s.Plan.Attempt, Hash: s.Hash(), KCV: kcv}
 }
 
+// validateFormer checks that p.Former, if set, is complete and consistent with the rest of the plan.
 func (p *Plan) validateFormer() error {
 	switch f := p.Former; {
 	case f == nil:
@@ -42,8 +51,11 @@ func (p *Plan) validateFormer() error {
 	return nil
 }
 
-// Replaces refuses, with [ErrInvalidPlan], a plan that does not deal a new DKEK in the place of that of previous, whose check value
-// is kcv. It must have the same holders and threshold, and the DKEK before that one must be retired.
+// Replaces checks that p is a valid plan for a rekey of the sharing previous, whose DKEK has the check
+// value kcv. If it is not, the error wraps [ErrInvalidPlan].
+//
+// A rekey must keep the holders and the threshold. It is allowed only if the DKEK that an earlier
+// rekey replaced has been retired, because a plan can track only one former DKEK.
 func (p *Plan) Replaces(previous *Sharing, kcv KCV) error {
 	if err := p.Validate(); err != nil {
 		return err
@@ -54,13 +66,15 @@ func (p *Plan) Replaces(previous *Sharing, kcv KCV) error {
 		return invalidPlanError("rekey", "it deals no new DKEK for the sharing before it")
 	case old.Former.RetainsShares():
 		return invalidPlanError("rekey", "the DKEK that was replaced before is not retired yet")
-	case p.Threshold != old.Threshold || !slices.EqualFunc(p.Holders, old.Holders, func(a, b Holder) bool { return a.Node == b.Node }):
+	case p.Threshold != old.Threshold ||
+		!slices.EqualFunc(p.Holders, old.Holders, func(a, b Holder) bool { return a.Node == b.Node }):
 		return invalidPlanError("rekey", "other holders or another threshold: reshare first")
 	}
 	return p.checkEpochAndFormer(previous, previous.AsFormer(kcv))
 }
 
-// Retires is [Plan.Follows] for the reshare that retires the former DKEK.
+// Retires checks that p is a valid plan for a reshare of previous that retires the former DKEK. It
+// is like [Plan.Follows], except that previous must name a former DKEK and p must mark it as retired.
 func (p *Plan) Retires(previous *Sharing, kcv KCV) error {
 	if previous.Plan.Former == nil {
 		return invalidPlanError("reshare", "there is no former DKEK to retire")

@@ -4,27 +4,34 @@ import (
 	"sync"
 )
 
-// ReleaseCollector collects releases for one requester until t are good. It keeps them sealed, and opens
-// only one at a time. Safe for concurrent use.
+// A ReleaseCollector collects the shares that holders release to a node which needs to load the DKEK
+// into a device. Once a threshold of releases has been verified, the node chooses a quorum of their
+// holders and computes the partial of each. The XOR of those partials is the DKEK.
+//
+// A threshold of plaintext shares would reveal the DKEK, so the collector stores the releases in
+// encrypted form, and decrypts one only for the duration of a method call.
+//
+// A ReleaseCollector is safe for concurrent use.
 type ReleaseCollector struct {
 	redacted
 	sharing *Sharing
-	key     *RecipientKey
+	key     *RecipientKey // decrypts the releases
 
-	mu              sync.Mutex
-	releases        map[NodeID]verifiedRelease
-	verifiedHolders []NodeID // the holders of good releases, as they came
+	mu              sync.Mutex                 // protects the following fields
+	releases        map[NodeID]verifiedRelease // by holder
+	verifiedHolders []NodeID                   // the keys of releases, in order of arrival
 }
 
-// verifiedRelease is one good release: sealed, or the requester's own bundle.
+// A verifiedRelease is a share that has passed verification. It is either another holder's encrypted
+// release, or the collecting node's own share.
 type verifiedRelease struct {
 	sealed     SealedShare
-	transcript []byte
-	ownShare   *Share
+	transcript []byte // needed to decrypt sealed again
+	ownShare   *Share // if non-nil, the other fields are unused
 }
 
-// NewReleaseCollector starts to collect releases that are sealed to key. The caller wipes the key. The
-// sharing must not change meanwhile.
+// NewReleaseCollector returns a collector for shares of sharing that are encrypted to key. The caller
+// must not modify sharing while the collector is in use, and must wipe key afterwards.
 func NewReleaseCollector(sharing *Sharing, key *RecipientKey) (*ReleaseCollector, error) {
 	if err := sharing.Validate(); err != nil {
 		return nil, err
@@ -32,70 +39,83 @@ func NewReleaseCollector(sharing *Sharing, key *RecipientKey) (*ReleaseCollector
 	return &ReleaseCollector{sharing: sharing, key: key, releases: make(map[NodeID]verifiedRelease)}, nil
 }
 
-// Add opens a release, checks all of it, wipes what it opened and keeps the ciphertext. A refused
-// release changes nothing. The error names who lies, and the holder may send a better release.
-func (g *ReleaseCollector) Add(holder NodeID, sealed SealedShare, info []byte) error {
-	bundle, err := OpenRelease(g.key, sealed, info, g.sharing, holder)
+// Add verifies holder's release with [OpenRelease] and stores its ciphertext. transcript must be the
+// one that the holder passed to [Share.SealRelease].
+//
+// If the release is rejected, the error names the holder and the collector is unchanged, so the
+// holder may try again. A second valid release from the same holder is rejected as [Duplicate].
+func (c *ReleaseCollector) Add(holder NodeID, sealed SealedShare, transcript []byte) error {
+	share, err := OpenRelease(c.key, sealed, transcript, c.sharing, holder)
 	if err != nil {
 		return err
 	}
-	bundle.Wipe()
-	return g.addVerified(holder, verifiedRelease{sealed: sealed, transcript: append([]byte(nil), info...)})
+	share.Wipe()
+	return c.addVerified(holder, verifiedRelease{sealed: sealed, transcript: append([]byte(nil), transcript...)})
 }
 
-// AddOwn makes the requester's own share one of the t. The caller wipes the bundle, but not while
-// this Gather is in use.
-func (g *ReleaseCollector) AddOwn(bundle *Share) error {
-	if err := bundle.Verify(g.sharing); err != nil {
+// AddOwn verifies the collecting node's own share and counts it towards the threshold. The collector
+// does not copy the share. The caller must wipe it, but not while the collector is in use.
+func (c *ReleaseCollector) AddOwn(share *Share) error {
+	if err := share.Verify(c.sharing); err != nil {
 		return err
 	}
-	return g.addVerified(bundle.holder, verifiedRelease{ownShare: bundle})
+	return c.addVerified(share.holder, verifiedRelease{ownShare: share})
 }
 
-func (g *ReleaseCollector) addVerified(holder NodeID, r verifiedRelease) error {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if _, twice := g.releases[holder]; twice {
+// addVerified stores release, unless holder already has one in the collector.
+func (c *ReleaseCollector) addVerified(holder NodeID, release verifiedRelease) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, exists := c.releases[holder]; exists {
 		return &ShareError{Op: "gather", Holder: holder, Reason: Duplicate}
 	}
-	g.releases[holder] = r
-	g.verifiedHolders = append(g.verifiedHolders, holder)
+	c.releases[holder] = release
+	c.verifiedHolders = append(c.verifiedHolders, holder)
 	return nil
 }
 
-// VerifiedHolders returns the holders whose releases are good, in the order they came.
-func (g *ReleaseCollector) VerifiedHolders() []NodeID {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return append([]NodeID(nil), g.verifiedHolders...)
+// VerifiedHolders returns the holders whose shares have been added, in order of arrival.
+func (c *ReleaseCollector) VerifiedHolders() []NodeID {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return append([]NodeID(nil), c.verifiedHolders...)
 }
 
-// Quorum returns the first t good holders, the same at every call, or an error
-// that is [TooFewShares].
-func (g *ReleaseCollector) Quorum() ([]NodeID, error) {
-	good, t := g.VerifiedHolders(), g.sharing.Plan.Threshold
-	if len(good) < t {
-		return nil, tooFewSharesError("gather", len(good), t)
+// Quorum returns the first t verified holders, where t is the sharing's threshold. Releases that
+// arrive later do not change the result. If there are fewer than t, the error wraps [TooFewShares].
+func (c *ReleaseCollector) Quorum() ([]NodeID, error) {
+	holders, t := c.VerifiedHolders(), c.sharing.Plan.Threshold
+	if len(holders) < t {
+		return nil, tooFewSharesError("gather", len(holders), t)
 	}
-	return good[:t], nil
+	return holders[:t], nil
 }
 
-// ComputePartial opens the holder's release again and scales it for the quorum: that of [ReleaseCollector.Quorum],
-// or any other t good holders. Take one partial at a time, import it, wipe it.
-func (g *ReleaseCollector) ComputePartial(quorum []NodeID, holder NodeID) (*Secret, error) {
-	g.mu.Lock()
-	r, good := g.releases[holder]
-	g.mu.Unlock()
-	if !good {
-		return nil, &ShareError{Op: "gather", Holder: holder, Reason: NotParticipant, Detail: "nothing good came from it"}
+// ComputePartial returns holder's partial for quorum, as the function [ComputePartial] does. quorum
+// is the result of [ReleaseCollector.Quorum], or any other threshold of verified holders.
+//
+// To keep the DKEK out of memory, the caller should import each partial into the device and wipe it
+// before computing the next.
+func (c *ReleaseCollector) ComputePartial(quorum []NodeID, holder NodeID) (*Secret, error) {
+	c.mu.Lock()
+	release, ok := c.releases[holder]
+	c.mu.Unlock()
+	if !ok {
+		return nil, &ShareError{
+			Op:     "gather",
+			Holder: holder,
+			Reason: NotParticipant,
+			Detail: "nothing good came from it",
+		}
 	}
-	if r.ownShare != nil {
-		return ComputePartial(g.sharing, quorum, r.ownShare)
+	if release.ownShare != nil {
+		return ComputePartial(c.sharing, quorum, release.ownShare)
 	}
-	bundle, err := OpenRelease(g.key, r.sealed, r.transcript, g.sharing, holder)
+
+	share, err := OpenRelease(c.key, release.sealed, release.transcript, c.sharing, holder)
 	if err != nil {
 		return nil, err
 	}
-	defer bundle.Wipe()
-	return ComputePartial(g.sharing, quorum, bundle)
+	defer share.Wipe()
+	return ComputePartial(c.sharing, quorum, share)
 }

@@ -6,41 +6,56 @@ import (
 	"fmt"
 )
 
-// SealedKind tells what is inside a [SealedShare].
+// A SealedKind identifies the content of a [SealedShare].
 type SealedKind uint8
 
+// The kinds of sealed share.
 const (
-	KindSubShare SealedKind = 1 // the sub-share from one dealer to one holder
-	KindRelease  SealedKind = 2 // a holder's whole share, released
+	KindSubShare SealedKind = 1 // a sub-share, sent by its dealer to its holder
+	KindRelease  SealedKind = 2 // a whole share, released by its holder to another node
 )
 
-// SealedShare is a sub-share or a released bundle, encrypted with HPKE (base mode) to one recipient.
-// Everything else in it is in clear, and bound into the encryption. It says what this claims to
-// be, so that a mistake gets its own reason. It does not prove who made it: the sender signs
-// [SealedShare.Encode].
+// A SealedShare is a sub-share or a released share in transit between nodes. It is encrypted to one
+// recipient with HPKE (RFC 9180) in base mode.
+//
+// The fields before Ciphertext form a cleartext header, which is bound into the encryption. The
+// header lets the recipient report a mix-up precisely, for example as [WrongEpoch], where decryption
+// would simply fail.
+//
+// Base mode does not authenticate the sender, so the sender must sign [SealedShare.Encode].
 type SealedShare struct {
 	Kind       SealedKind `cbor:"1,keyasint"`
 	Cluster    ClusterID  `cbor:"2,keyasint"`
-	Epoch      uint64     `cbor:"3,keyasint"`
+	Epoch      uint64     `cbor:"3,keyasint"` // with Attempt, identifies the sharing
 	Attempt    uint64     `cbor:"4,keyasint"`
-	Dealer     NodeID     `cbor:"5,keyasint"` // zero in a bundle
-	Holder     NodeID     `cbor:"6,keyasint"`
-	Suite      Suite      `cbor:"7,keyasint"`
+	Dealer     NodeID     `cbor:"5,keyasint"` // the dealer of a sub-share; zero in a release
+	Holder     NodeID     `cbor:"6,keyasint"` // the holder to which the sub-share or share belongs
+	Suite      Suite      `cbor:"7,keyasint"` // the cipher suite of the recipient's key
 	Ciphertext []byte     `cbor:"8,keyasint"` // encapsulated key || AEAD ciphertext
 }
 
-// sealDomain starts the HPKE info of everything that is sealed here.
+// sealDomain is the domain separation prefix of the HPKE info of a SealedShare.
 const sealDomain = "keycustodian dkek seal v1\x00"
 
-// newSealedHeader returns a Sealed without ciphertext. It says what is expected, or what is going to be
-// sealed.
+// newSealedHeader returns a SealedShare without a suite or a ciphertext. The sender calls seal on it,
+// and the recipient passes it to open as the expected header.
 func newSealedHeader(kind SealedKind, plan *Plan, dealer, holder NodeID) SealedShare {
-	return SealedShare{Kind: kind, Cluster: plan.Cluster, Epoch: plan.Epoch, Attempt: plan.Attempt, Dealer: dealer, Holder: holder}
+	return SealedShare{
+		Kind:    kind,
+		Cluster: plan.Cluster,
+		Epoch:   plan.Epoch,
+		Attempt: plan.Attempt,
+		Dealer:  dealer,
+		Holder:  holder,
+	}
 }
 
-// hpkeInfo is the whole HPKE info: fixed lengths first, the caller's transcript last.
-// about is the plan's hash for a sub-share and the sharing's for a bundle.
-func (s *SealedShare) hpkeInfo(about Hash, transcript []byte) []byte {
+// hpkeInfo returns the HPKE info, which binds the ciphertext to its header and its context, so that
+// it cannot be replayed elsewhere. contextHash is the hash of the dealing plan for a sub-share, and
+// the hash of the sharing for a release. transcript is the caller's description of the ceremony.
+//
+// The encoding is unambiguous because only its last field, the transcript, varies in length.
+func (s *SealedShare) hpkeInfo(contextHash Hash, transcript []byte) []byte {
 	b := make([]byte, 0, len(sealDomain)+1+16+8+8+16+16+32+len(transcript))
 	b = append(b, sealDomain...)
 	b = append(b, byte(s.Kind))
@@ -49,26 +64,30 @@ func (s *SealedShare) hpkeInfo(about Hash, transcript []byte) []byte {
 	b = binary.BigEndian.AppendUint64(b, s.Attempt)
 	b = append(b, s.Dealer[:]...)
 	b = append(b, s.Holder[:]...)
-	b = append(b, about[:]...)
+	b = append(b, contextHash[:]...)
 	return append(b, transcript...)
 }
 
-// seal encrypts a secret to a recipient under this claim.
-func (s SealedShare) seal(to PublicKey, about Hash, transcript []byte, plaintext *Secret) (SealedShare, error) {
-	public, err := to.parse()
+// seal encrypts plaintext to recipient, and returns a copy of the header s with Suite and Ciphertext
+// filled in. See [SealedShare.hpkeInfo] for contextHash and transcript.
+func (s SealedShare) seal(
+	recipient PublicKey, contextHash Hash, transcript []byte, plaintext *Secret,
+) (SealedShare, error) {
+	publicKey, err := recipient.parse()
 	if err != nil {
 		return SealedShare{}, err
 	}
-	_, kdf, aead, err := to.Suite.hpkeAlgorithms()
+	_, kdf, aead, err := recipient.Suite.hpkeAlgorithms()
 	if err != nil {
 		return SealedShare{}, err
 	}
 	if plaintext.Len() == 0 {
 		return SealedShare{}, &ShareError{Op: "seal", Holder: s.Holder, Reason: Wiped}
 	}
-	s.Suite = to.Suite
+
+	s.Suite = recipient.Suite
 	plaintext.With(func(p []byte) {
-		s.Ciphertext, err = hpke.Seal(public, kdf, aead, s.hpkeInfo(about, transcript), p)
+		s.Ciphertext, err = hpke.Seal(publicKey, kdf, aead, s.hpkeInfo(contextHash, transcript), p)
 	})
 	if err != nil {
 		return SealedShare{}, fmt.Errorf("dkek: seal: %w", err)
@@ -76,8 +95,12 @@ func (s SealedShare) seal(to PublicKey, about Hash, transcript []byte, plaintext
 	return s, nil
 }
 
-// open checks that s claims what want claims, and decrypts it.
-func (s *SealedShare) open(op string, want SealedShare, key *RecipientKey, about Hash, transcript []byte) (*Secret, error) {
+// open checks that s has the header want, and decrypts s with key. contextHash and transcript must be
+// the values that the sender passed to seal. op names the operation in errors. The caller must wipe
+// the result.
+func (s *SealedShare) open(
+	op string, want SealedShare, key *RecipientKey, contextHash Hash, transcript []byte,
+) (*Secret, error) {
 	fail := func(reason Reason) (*Secret, error) {
 		return nil, &ShareError{Op: op, Holder: want.Holder, Dealer: want.Dealer, Reason: reason}
 	}
@@ -99,7 +122,8 @@ func (s *SealedShare) open(op string, want SealedShare, key *RecipientKey, about
 	case len(s.Ciphertext) > maxCiphertextSize:
 		return fail(BadLength)
 	}
-	plaintext, err := key.decrypt(s.hpkeInfo(about, transcript), s.Ciphertext)
+
+	plaintext, err := key.decrypt(s.hpkeInfo(contextHash, transcript), s.Ciphertext)
 	if err != nil {
 		return fail(reasonOf(err))
 	}

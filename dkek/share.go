@@ -4,8 +4,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Share is a holder's share: one sub-share per dealer, in locked memory, with
-// every commitment checked. Its methods may be called concurrently.
+// A Share is one holder's share of the DKEK. It consists of one [SubShare] from each dealer of a
+// [Sharing], stored in locked memory. Every sub-share has been verified against its commitment, the
+// hash that its dealer published in the sharing.
+//
+// Its methods are safe for concurrent use. Call [Share.Wipe] when it is no longer needed.
 type Share struct {
 	redacted
 	holder      NodeID
@@ -13,9 +16,10 @@ type Share struct {
 	data        *Secret // subShareSize bytes per dealer, in the order of Plan.Dealers
 }
 
-// NewShare joins the holder's sub-shares, one from every dealer, in any order, and checks each.
-// It copies them: the caller wipes subs.
-func NewShare(sharing *Sharing, holder NodeID, subs []*SubShare) (*Share, error) {
+// NewShare assembles holder's share from its sub-shares and verifies each against its commitment.
+// subShares must contain exactly one sub-share from each dealer, in any order. NewShare copies the
+// sub-shares, so the caller must still wipe them.
+func NewShare(sharing *Sharing, holder NodeID, subShares []*SubShare) (*Share, error) {
 	const op = "new bundle"
 	if err := sharing.Validate(); err != nil {
 		return nil, err
@@ -23,13 +27,14 @@ func NewShare(sharing *Sharing, holder NodeID, subs []*SubShare) (*Share, error)
 	fail := func(dealer NodeID, reason Reason) (*Share, error) {
 		return nil, &ShareError{Op: op, Holder: holder, Dealer: dealer, Reason: reason}
 	}
+
 	data := secret.New(len(sharing.Dealings) * subShareSize)
 	seen := make(map[NodeID]bool)
-	for _, sub := range subs {
-		place := sharing.Plan.DealerIndex(sub.dealer)
+	for _, sub := range subShares {
+		dealerIndex := sharing.Plan.DealerIndex(sub.dealer)
 		reason := Reason("")
 		switch {
-		case place < 0:
+		case dealerIndex < 0:
 			reason = NotParticipant
 		case seen[sub.dealer]:
 			reason = Duplicate
@@ -43,10 +48,11 @@ func NewShare(sharing *Sharing, holder NodeID, subs []*SubShare) (*Share, error)
 			return fail(sub.dealer, reason)
 		}
 		seen[sub.dealer] = true
-		data.With(func(q []byte) {
-			sub.data.With(func(p []byte) { copy(q[place*subShareSize:], p) })
+		data.With(func(dst []byte) {
+			sub.data.With(func(src []byte) { copy(dst[dealerIndex*subShareSize:], src) })
 		})
 	}
+
 	for _, dealer := range sharing.Plan.Dealers {
 		if !seen[dealer.Node] {
 			data.Wipe()
@@ -56,49 +62,53 @@ func NewShare(sharing *Sharing, holder NodeID, subs []*SubShare) (*Share, error)
 	return newVerifiedShare(op, sharing, holder, data)
 }
 
-// newVerifiedShare takes ownership of data, and wipes it unless the bundle is good.
+// newVerifiedShare returns a Share that wraps data, the concatenated sub-shares of holder, if they
+// match their commitments. It takes ownership of data, and wipes it on failure. op names the
+// operation in errors.
 func newVerifiedShare(op string, sharing *Sharing, holder NodeID, data *Secret) (*Share, error) {
-	b := &Share{holder: holder, sharingHash: sharing.Hash(), data: data}
+	share := &Share{holder: holder, sharingHash: sharing.Hash(), data: data}
 	if data.Len() != len(sharing.Dealings)*subShareSize {
 		data.Wipe()
 		return nil, &ShareError{Op: op, Holder: holder, Reason: BadLength}
 	}
-	if err := b.verifyCommitments(op, sharing); err != nil {
+	if err := share.verifyCommitments(op, sharing); err != nil {
 		data.Wipe()
 		return nil, err
 	}
-	return b, nil
+	return share, nil
 }
 
-// Verify compares every sub-share with its commitment, and names the dealer of the first one that
-// differs.
-func (b *Share) Verify(sharing *Sharing) error {
+// Verify checks that the share belongs to sharing and that every sub-share matches its commitment.
+// If one does not, the error names the dealer of the first such sub-share.
+func (s *Share) Verify(sharing *Sharing) error {
 	if err := sharing.Validate(); err != nil {
 		return err
 	}
-	return b.verifyCommitments("check share", sharing)
+	return s.verifyCommitments("check share", sharing)
 }
 
-func (b *Share) verifyCommitments(op string, sharing *Sharing) error {
+// verifyCommitments implements [Share.Verify] for a sharing that has already been validated.
+func (s *Share) verifyCommitments(op string, sharing *Sharing) error {
 	fail := func(dealer NodeID, reason Reason) error {
-		return &ShareError{Op: op, Holder: b.holder, Dealer: dealer, Reason: reason}
+		return &ShareError{Op: op, Holder: s.holder, Dealer: dealer, Reason: reason}
 	}
-	i := sharing.Plan.HolderIndex(b.holder)
-	if i < 0 {
+	holderIndex := sharing.Plan.HolderIndex(s.holder)
+	if holderIndex < 0 {
 		return fail(NodeID{}, NotParticipant)
 	}
-	if b.sharingHash != sharing.Hash() {
+	if s.sharingHash != sharing.Hash() {
 		return fail(NodeID{}, WrongSharing)
 	}
+
 	var err error
-	b.data.With(func(p []byte) {
+	s.data.With(func(p []byte) {
 		if len(p) != len(sharing.Dealings)*subShareSize {
 			err = fail(NodeID{}, Wiped)
 			return
 		}
 		for d := range sharing.Dealings {
 			sub := p[d*subShareSize : (d+1)*subShareSize]
-			if reason := verifySubShare(&sharing.Plan, &sharing.Dealings[d], i, sub); reason != "" {
+			if reason := verifySubShare(&sharing.Plan, &sharing.Dealings[d], holderIndex, sub); reason != "" {
 				err = fail(sharing.Dealings[d].Dealer, reason)
 				return
 			}
@@ -107,28 +117,38 @@ func (b *Share) verifyCommitments(op string, sharing *Sharing) error {
 	return err
 }
 
-// Holder returns the node whose share this is.
-func (b *Share) Holder() NodeID { return b.holder }
+// Holder returns the ID of the share's holder.
+func (s *Share) Holder() NodeID { return s.holder }
 
-// SharingHash returns the hash of the sharing that this share belongs to.
-func (b *Share) SharingHash() Hash { return b.sharingHash }
+// SharingHash returns the hash of the sharing that the share belongs to.
+func (s *Share) SharingHash() Hash { return s.sharingHash }
 
-// Wipe forgets the share in memory.
-func (b *Share) Wipe() { b.data.Wipe() }
+// Wipe erases the share from memory.
+func (s *Share) Wipe() { s.data.Wipe() }
 
-// SealRelease seals the whole share, unscaled, to a recipient. It is the only way in which a share
-// leaves its holder. info is the whole transcript of the ceremony. Before the call, the caller
-// must make sure that the ceremony is approved and recorded.
-func (b *Share) SealRelease(sharing *Sharing, to PublicKey, info []byte) (SealedShare, error) {
-	if err := b.Verify(sharing); err != nil {
+// SealRelease encrypts the share to recipient, so that its holder can release it to another node.
+// transcript is the caller's description of the ceremony. It is bound into the encryption, so the
+// recipient must pass the same bytes to [OpenRelease].
+//
+// The release contains the sub-shares themselves and not a partial (see [ComputePartial]), so that
+// the recipient can verify them against their commitments.
+//
+// SealRelease does not check authorisation. The caller must first ensure that the ceremony is
+// approved and that the release has been recorded.
+func (s *Share) SealRelease(sharing *Sharing, recipient PublicKey, transcript []byte) (SealedShare, error) {
+	if err := s.Verify(sharing); err != nil {
 		return SealedShare{}, err
 	}
-	return newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, b.holder).seal(to, b.sharingHash, info, b.data)
+	return newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, s.holder).
+		seal(recipient, s.sharingHash, transcript, s.data)
 }
 
-// OpenRelease opens a holder's release and checks every sub-share in it. The error names the
-// holder, and the dealer whose sub-share does not match its commitment.
-func OpenRelease(key *RecipientKey, sealed SealedShare, info []byte, sharing *Sharing, holder NodeID) (*Share, error) {
+// OpenRelease decrypts a share that holder sealed with [Share.SealRelease], and verifies each of its
+// sub-shares. If one does not match its commitment, the error names the holder and the dealer. The
+// caller must wipe the result.
+func OpenRelease(
+	key *RecipientKey, sealed SealedShare, transcript []byte, sharing *Sharing, holder NodeID,
+) (*Share, error) {
 	const op = "open release"
 	if err := sharing.Validate(); err != nil {
 		return nil, err
@@ -136,7 +156,8 @@ func OpenRelease(key *RecipientKey, sealed SealedShare, info []byte, sharing *Sh
 	if sharing.Plan.HolderIndex(holder) < 0 {
 		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
-	data, err := sealed.open(op, newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, holder), key, sharing.Hash(), info)
+	data, err := sealed.open(op, newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, holder),
+		key, sharing.Hash(), transcript)
 	if err != nil {
 		return nil, err
 	}

@@ -10,13 +10,24 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// SealPurpose is the purpose of the [secret.Box] that seals shares at rest.
+// SealPurpose is the purpose to pass to [secret.NewBox] for the box that encrypts share files.
 const SealPurpose = "share"
 
-// A share file: magic (8) || version (2) || length of the whole file (4) || holder (16) || length
-// of the sharing (4) || sharing || sealed || SHA-256 (32) of everything before it. sealed is the
-// share, sealed by the box with everything before it as context. The checksum tells a damaged file
-// from a wrong seal secret. It reveals nothing about the share.
+// A share file stores a node's [Share] on disk, encrypted ("sealed") under the node's seal secret.
+// Its layout, with big-endian integers, is:
+//
+//	offset  size  field
+//	     0     8  shareFileMagic
+//	     8     2  version
+//	    10     4  length of the whole file
+//	    14    16  node ID of the holder
+//	    30     4  length n of the sharing
+//	    34     n  the encoded Sharing, in the clear
+//	  34+n   ...  the sealed share, with all preceding bytes as additional data
+//	   ...    32  checksum: the SHA-256 hash of all preceding bytes
+//
+// The checksum distinguishes a damaged file from a wrong seal secret. It covers only public data and
+// ciphertext, so it reveals nothing about the share.
 const (
 	shareFileMagic      = "KCSHARE\n"
 	shareFileVersion    = 1
@@ -24,44 +35,48 @@ const (
 	checksumSize        = sha256.Size
 )
 
-// ShareFile is a share at rest. Its holder and its sharing can be read without the seal secret.
-// Only an undamaged file can be parsed.
+// A ShareFile is a parsed share file whose share is still encrypted. Its exported fields are
+// available without the seal secret. They have passed the checksum, but are not authenticated until
+// [ShareFile.Open] succeeds.
 type ShareFile struct {
 	Holder  NodeID
 	Sharing *Sharing
 
-	additionalData []byte // everything before sealed
-	sealed         []byte
+	additionalData []byte // the bytes of the file that precede the sealed share
+	sealed         []byte // the encrypted share
 }
 
-// SealAtRest returns the content of a share file. box is the node's own, for [SealPurpose].
-func (b *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
-	if err := b.Verify(sharing); err != nil {
+// SealAtRest verifies the share against sharing, and returns the content of a share file for it. box
+// must be derived from the node's seal secret with [SealPurpose].
+func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
+	if err := s.Verify(sharing); err != nil {
 		return nil, err
 	}
-	public, err := sharing.Encode()
+	encodedSharing, err := sharing.Encode()
 	if err != nil {
 		return nil, err
 	}
+
 	sealedSize := len(sharing.Dealings)*subShareSize + secret.BoxOverhead
-	total := shareFileHeaderSize + len(public) + sealedSize + checksumSize
-	out := make([]byte, 0, total)
+	fileSize := shareFileHeaderSize + len(encodedSharing) + sealedSize + checksumSize
+	out := make([]byte, 0, fileSize)
 	out = append(out, shareFileMagic...)
 	out = binary.BigEndian.AppendUint16(out, shareFileVersion)
-	out = binary.BigEndian.AppendUint32(out, uint32(total))
-	out = append(out, b.holder[:]...)
-	out = binary.BigEndian.AppendUint32(out, uint32(len(public)))
-	out = append(out, public...)
-	b.data.With(func(p []byte) { out = append(out, box.Seal(p, out)...) })
-	sum := sha256.Sum256(out)
-	if out = append(out, sum[:]...); len(out) != total {
-		return nil, &ShareError{Op: "seal share", Holder: b.holder, Reason: Wiped}
+	out = binary.BigEndian.AppendUint32(out, uint32(fileSize))
+	out = append(out, s.holder[:]...)
+	out = binary.BigEndian.AppendUint32(out, uint32(len(encodedSharing)))
+	out = append(out, encodedSharing...)
+	s.data.With(func(p []byte) { out = append(out, box.Seal(p, out)...) })
+	checksum := sha256.Sum256(out)
+	if out = append(out, checksum[:]...); len(out) != fileSize {
+		// Another goroutine wiped the share after Verify, so an empty plaintext was sealed.
+		return nil, &ShareError{Op: "seal share", Holder: s.holder, Reason: Wiped}
 	}
 	return out, nil
 }
 
-// ParseShareFile reads the public half of a share file and checks that nothing
-// in it was damaged.
+// ParseShareFile verifies the checksum of a share file and decodes its public part. It does not
+// decrypt the share.
 func ParseShareFile(content []byte) (*ShareFile, error) {
 	fail := func(reason Reason, detail string) (*ShareFile, error) {
 		return nil, &ShareError{Op: "read share file", Reason: reason, Detail: detail}
@@ -72,14 +87,17 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	if len(content) < shareFileHeaderSize+checksumSize {
 		return fail(Truncated, fmt.Sprintf("%d bytes", len(content)))
 	}
-	body, sum := content[:len(content)-checksumSize], content[len(content)-checksumSize:]
-	total := binary.BigEndian.Uint32(content[10:])
-	if actual := sha256.Sum256(body); !bytes.Equal(actual[:], sum) {
+
+	// Verify the checksum before the version and the length, so that a flipped bit in those fields is
+	// not reported as an unsupported format.
+	body, checksum := content[:len(content)-checksumSize], content[len(content)-checksumSize:]
+	declaredSize := binary.BigEndian.Uint32(content[10:])
+	if actual := sha256.Sum256(body); !bytes.Equal(actual[:], checksum) {
 		switch {
 		case !bytes.HasPrefix(content, []byte(shareFileMagic)):
 			return fail(BadFormat, "not a share file")
-		case total > uint32(len(content)) && total <= maxShareFileSize:
-			return fail(Truncated, fmt.Sprintf("%d of %d bytes", len(content), total))
+		case declaredSize > uint32(len(content)) && declaredSize <= maxShareFileSize:
+			return fail(Truncated, fmt.Sprintf("%d of %d bytes", len(content), declaredSize))
 		}
 		return fail(Damaged, "")
 	}
@@ -88,17 +106,21 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 		return fail(BadFormat, "not a share file")
 	case version != shareFileVersion:
 		return fail(BadFormat, fmt.Sprintf("version %d, this program reads %d", version, shareFileVersion))
-	case total != uint32(len(content)):
+	case declaredSize != uint32(len(content)):
 		return fail(BadFormat, "its length differs from the one written in it")
 	}
-	size := binary.BigEndian.Uint32(body[30:])
-	if uint64(size) > uint64(len(body)-shareFileHeaderSize) {
+
+	sharingSize := binary.BigEndian.Uint32(body[30:])
+	if uint64(sharingSize) > uint64(len(body)-shareFileHeaderSize) {
 		return fail(BadFormat, "its sharing is longer than the file")
 	}
-	body = bytes.Clone(body)
-	file := &ShareFile{additionalData: body[:shareFileHeaderSize+int(size)], sealed: body[shareFileHeaderSize+int(size):]}
+	body = bytes.Clone(body) // the result must not alias the caller's buffer
+	file := &ShareFile{
+		additionalData: body[:shareFileHeaderSize+int(sharingSize)],
+		sealed:         body[shareFileHeaderSize+int(sharingSize):],
+	}
 	copy(file.Holder[:], body[14:])
-	sharing, err := ParseSharing(body[shareFileHeaderSize : shareFileHeaderSize+int(size)])
+	sharing, err := ParseSharing(body[shareFileHeaderSize : shareFileHeaderSize+int(sharingSize)])
 	if err != nil {
 		return nil, err
 	}
@@ -109,8 +131,8 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	return file, nil
 }
 
-// CheckMatches refuses a file that is not this holder's share of this sharing. It compares cluster, epoch,
-// attempt, holder, and then the sharing itself.
+// CheckMatches returns a [*ShareError] unless the file is labelled as holder's share of sharing. The
+// error's reason identifies the first property that differs.
 func (f *ShareFile) CheckMatches(sharing *Sharing, holder NodeID) error {
 	reason := Reason("")
 	have, want := &f.Sharing.Plan, &sharing.Plan
@@ -128,17 +150,26 @@ func (f *ShareFile) CheckMatches(sharing *Sharing, holder NodeID) error {
 	default:
 		return nil
 	}
-	return &ShareError{Op: "open share file", Holder: holder, Reason: reason,
-		Detail: fmt.Sprintf("the file is of cluster %v, epoch %d, attempt %d, holder %v", have.Cluster, have.Epoch, have.Attempt, f.Holder)}
+	return &ShareError{
+		Op:     "open share file",
+		Holder: holder,
+		Reason: reason,
+		Detail: fmt.Sprintf("the file is of cluster %v, epoch %d, attempt %d, holder %v",
+			have.Cluster, have.Epoch, have.Attempt, f.Holder),
+	}
 }
 
-// Open unseals the share and checks every commitment.
+// Open decrypts the share and verifies it against the sharing in the file. The caller must wipe the
+// result.
+//
+// A decryption failure is reported as [WrongSealSecret], because the checksum has ruled out accidental
+// damage. A file that was tampered with and given a new checksum produces the same error.
 func (f *ShareFile) Open(box *secret.Box) (*Share, error) {
 	const op = "open share file"
 	var data *Secret
 	secret.Do(func() {
-		if opened, err := box.Open(f.sealed, f.additionalData); err == nil {
-			data = secret.Take(opened)
+		if plaintext, err := box.Open(f.sealed, f.additionalData); err == nil {
+			data = secret.Take(plaintext)
 		}
 	})
 	if data == nil {
@@ -147,14 +178,14 @@ func (f *ShareFile) Open(box *secret.Box) (*Share, error) {
 	return newVerifiedShare(op, f.Sharing, f.Holder, data)
 }
 
-// OpenAtRest reads a share file that must be this holder's share of this
-// sharing.
+// OpenAtRest parses a share file, checks that it contains holder's share of sharing, and decrypts the
+// share. The caller must wipe the result.
 func OpenAtRest(box *secret.Box, content []byte, sharing *Sharing, holder NodeID) (*Share, error) {
 	file, err := ParseShareFile(content)
 	if err != nil {
-		var refused *ShareError
-		if errors.As(err, &refused) {
-			refused.Holder = holder // the file does not say it, but the caller knows it
+		var shareErr *ShareError
+		if errors.As(err, &shareErr) {
+			shareErr.Holder = holder // ParseShareFile cannot tell whose file it failed to parse
 		}
 		return nil, err
 	}

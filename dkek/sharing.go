@@ -1,30 +1,48 @@
-// Package dkek deals, checks, scales and combines the DKEK, the 32-byte key that wraps every
-// backup, so that no host ever holds it whole.
+// Package dkek implements threshold sharing of the DKEK (device key encryption key), the 32-byte key
+// that wraps every backup of a key. It lets a cluster generate the DKEK, and load it into a card,
+// without any node assembling the whole key.
 //
-// Every dealer calls [Deal] for an agreed [Plan], hands out the public [Dealing] and seals one
-// sub-share to every holder ([SubShares.SealFor]). Each holder opens its sub-shares
-// ([OpenSubShare]). When [NewSharing] has joined the dealings, [NewShare] makes the holder's
-// share, which is kept in a file ([Share.SealAtRest]). To put the DKEK into a device, t holders
-// release their bundles ([Share.SealRelease]) to one requester. The requester collects them in a
-// [ReleaseCollector] and imports one [ReleaseCollector.ComputePartial] at a time: their XOR is the DKEK. A reshare deals
-// partials instead of fresh secrets. [SplitPlain] and [ReconstructPlain] are a simpler way for people, with
-// a type of its own.
+// # Creating shares
 //
-// Guaranteed: a share that differs from its dealer's commitment is refused with a [*ShareError]
-// that names its holder and says why. Secrets are in locked memory, cannot be printed or encoded,
-// and are scaled in constant time.
-//
-// Not guaranteed: that a dealer dealt the right secret (a wrong one shows as a wrong [KCV]), who
-// sent a [SealedShare] (its sender signs it), and that a release was approved (its caller checks).
-// There is no I/O, clock, logger or context here.
+// The nodes first agree on a [Plan], which lists the dealers, the holders and the threshold t. The
+// DKEK is the XOR of one secret per dealer. Each dealer calls [Deal] to split its secret with
+// Shamir's scheme, and encrypts one sub-share to each holder:
 //
 //	dealt, err := dkek.Deal(plan, self, nil)
 //	defer dealt.Wipe()
-//	sealed, err := dealt.SealFor(holder, holdersKey, transcript)
+//	sealed, err := dealt.SealFor(holder, holderKey, transcript)
 //
-// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
-// what programs reach through the API of a node. The rest is for the parts of a node, and may
-// change.
+// Each dealer also publishes a [Dealing], which contains a commitment (a salted hash) for each
+// sub-share. [NewSharing] joins the dealings into a [Sharing]. Each holder decrypts its sub-shares
+// with [OpenSubShare], assembles them with [NewShare], and stores the result with [Share.SealAtRest].
+//
+// # Using shares
+//
+// To load the DKEK into a device, t holders encrypt their shares to the device's node with
+// [Share.SealRelease]. That node adds them to a [ReleaseCollector], converts them to partials, and
+// imports the partials one at a time. The device XORs them, which yields the DKEK. For a device that
+// cannot do so, the node has to assemble the DKEK with [CombinePartials]. In either case the node
+// handles all t partials, so it must be trusted not to record them.
+//
+// In a reshare, t holders deal their partials instead of random secrets, which produces new shares of
+// the same DKEK. [SplitPlain] and [ReconstructPlain] are a separate, simpler scheme for sharing a DKEK
+// among people.
+//
+// # Guarantees
+//
+// A share that does not match its dealer's commitment is rejected with a [*ShareError], which names
+// the holder and the reason. Secrets are stored in locked memory where the system allows, and cannot
+// be printed or encoded. Arithmetic on them takes constant time.
+//
+// The package performs no I/O, and uses no clock, logger or context. The caller must check that:
+//
+//   - the dealers dealt the right secrets, by comparing the resulting [KCV];
+//   - a [SealedShare] comes from the right node, by verifying the sender's signature;
+//   - a release has been approved.
+//
+// Compatibility: later versions preserve the parts of this package that testdata/api.txt lists, which
+// are those that programs can reach through the API of a node. The rest is meant for the internals of
+// a node, and may change.
 package dkek
 
 import (
@@ -34,45 +52,53 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Secret is a secret in locked memory that can be wiped, and cannot be printed or encoded.
+// A Secret is a byte string in locked memory. It can be wiped, and cannot be printed or encoded.
 type Secret = secret.Bytes
 
-// Size is the length of a DKEK, of a partial and of a dealer's secret in bytes.
+// Size is the length in bytes of a DKEK, of a partial and of a dealer's secret.
 const Size = 32
 
-// ClusterID names a cluster: 16 random bytes, shown as 32 hexadecimal digits.
+// A ClusterID is the random identifier of a cluster.
 type ClusterID [16]byte
 
-// NodeID names a node for ever: 16 random bytes, shown as 32 hexadecimal digits.
+// A NodeID is the random identifier of a node. It never changes, even if the node's key does.
 type NodeID [16]byte
 
-// Fingerprint is the SHA-256 of a public key's DER SubjectPublicKeyInfo, shown
-// as 64 hexadecimal digits.
+// A Fingerprint identifies a public key. It is the SHA-256 hash of the key's DER-encoded
+// SubjectPublicKeyInfo.
 type Fingerprint [32]byte
 
-// Hash is a SHA-256.
+// A Hash is a SHA-256 hash.
 type Hash [32]byte
 
-// KCV is the DKEK's key check value: the first 8 bytes of SHA-256(DKEK), shown
-// as 16 hexadecimal digits in upper case, as sc-hsm-tool does.
+// A KCV is the key check value of a DKEK: the first 8 bytes of its SHA-256 hash. It identifies the
+// DKEK without revealing it.
 type KCV [8]byte
 
-func (id ClusterID) String() string  { return hex.EncodeToString(id[:]) }
-func (id NodeID) String() string     { return hex.EncodeToString(id[:]) }
-func (f Fingerprint) String() string { return hex.EncodeToString(f[:]) }
-func (h Hash) String() string        { return hex.EncodeToString(h[:]) }
-func (k KCV) String() string         { return fmt.Sprintf("%X", k[:]) }
+// String returns the ID in hexadecimal.
+func (id ClusterID) String() string { return hex.EncodeToString(id[:]) }
 
-// zeroDKEKCheckValue is the check value of a DKEK of zeros.
+// String returns the ID in hexadecimal.
+func (id NodeID) String() string { return hex.EncodeToString(id[:]) }
+
+// String returns the fingerprint in hexadecimal.
+func (f Fingerprint) String() string { return hex.EncodeToString(f[:]) }
+
+// String returns the hash in hexadecimal.
+func (h Hash) String() string { return hex.EncodeToString(h[:]) }
+
+// String returns the check value in upper-case hexadecimal, as OpenSC's sc-hsm-tool prints it.
+func (k KCV) String() string { return fmt.Sprintf("%X", k[:]) }
+
+// zeroDKEKCheckValue is the check value of a DKEK that consists of 32 zero bytes.
 var zeroDKEKCheckValue = KCV{0x66, 0x68, 0x7A, 0xAD, 0xF8, 0x62, 0xBD, 0x77}
 
-// OfZeros reports whether this is the check value of a DKEK of zeros. Shares that cancel each
-// other out give that DKEK, which everybody has.
+// OfZeros reports whether k is the check value of the all-zero DKEK. That DKEK results when shares
+// cancel each other out. It must not be used, because anyone can guess it.
 func (k KCV) OfZeros() bool { return k == zeroDKEKCheckValue }
 
-// ParseKCV reads a check value, 16 hexadecimal digits in either case. It refuses the two that no
-// DKEK may have: zero, which in a Plan means that the check value is not known, and that of a DKEK
-// of zeros.
+// ParseKCV parses a check value of 16 hexadecimal digits, in upper or lower case. It rejects the zero
+// value, which in a [Plan] means "not known yet", and the check value of the all-zero DKEK.
 func ParseKCV(text string) (KCV, error) {
 	var k KCV
 	raw, err := hex.DecodeString(text)
@@ -86,62 +112,81 @@ func ParseKCV(text string) (KCV, error) {
 	return k, nil
 }
 
-// Origin says how a sharing's DKEK was made. Every reshare inherits it; a reshare from share files
-// changes it to [Origin.Typed].
+// An Origin records how a DKEK came to be shared, and therefore who may have known it. A reshare
+// inherits the origin, with two exceptions: a threshold of 1 changes it to [Single], and a reshare
+// from share files changes it as described at [Origin.Typed].
 type Origin string
 
+// The origins of a DKEK.
 const (
-	Dealt    Origin = "dealt"    // by all holders, known to none
-	Imported Origin = "imported" // from share files that were typed in
-	Single   Origin = "single"   // the threshold was 1 at some time: one host has known the DKEK
+	Dealt    Origin = "dealt"    // generated jointly by all holders, none of which learned it
+	Imported Origin = "imported" // entered from share files, which exist outside the cluster
+	Single   Origin = "single"   // shared with a threshold of 1 at some time, so one host has known it
 )
 
-// Holder is a node with the fingerprint of the key that it signs with.
+// A Holder identifies a participant in a [Plan], either a holder or a dealer.
 type Holder struct {
 	Node        NodeID      `cbor:"1,keyasint"`
-	Fingerprint Fingerprint `cbor:"2,keyasint"`
+	Fingerprint Fingerprint `cbor:"2,keyasint"` // of the key with which the node signs
 }
 
-// Plan is agreed before a DKEK is dealt.
+// A Plan is a dealing plan: the parameters of a sharing, on which the nodes agree before dealing.
 type Plan struct {
-	Cluster   ClusterID `cbor:"1,keyasint"`
-	Epoch     uint64    `cbor:"2,keyasint"` // from 1; never used again
-	Attempt   uint64    `cbor:"3,keyasint"` // from 1 within an epoch; never used again
-	Threshold int       `cbor:"4,keyasint"` // t, 1 to len(Holders)
-	Origin    Origin    `cbor:"5,keyasint"`
-	Holders   []Holder  `cbor:"6,keyasint"` // ascending by node, 1 to MaxHolders
-	// Dealers are all holders at create, and t holders of the previous sharing at a reshare. If
-	// shares are typed in, they are the nodes at which that is done. Ascending by node.
+	Cluster ClusterID `cbor:"1,keyasint"`
+
+	// Epoch and Attempt number the sharing. Each reshare or rekey has a higher epoch than the sharing
+	// that it replaces, and Attempt counts the tries within an epoch. Both start at 1, and a cluster
+	// must not use the same pair for two sharings among its nodes.
+	Epoch   uint64 `cbor:"2,keyasint"`
+	Attempt uint64 `cbor:"3,keyasint"`
+
+	// Threshold is the number of shares needed to obtain the DKEK, from 1 to len(Holders).
+	Threshold int `cbor:"4,keyasint"`
+
+	Origin Origin `cbor:"5,keyasint"`
+
+	// Holders lists the 1 to MaxHolders nodes that receive a share, sorted by node ID.
+	Holders []Holder `cbor:"6,keyasint"`
+
+	// Dealers lists the nodes that deal a secret, sorted by node ID. A new DKEK is dealt by all
+	// holders, and a reshare by a threshold of the previous holders. If the DKEK is entered from
+	// share files, the dealers are the nodes at which the files are entered.
 	Dealers []Holder `cbor:"7,keyasint"`
-	// Previous is the hash of the sharing whose partials are dealt; zero where a
-	// DKEK is dealt for the first time.
+
+	// Previous is the hash of the previous sharing of the same DKEK. It is zero for the first sharing
+	// of a DKEK.
 	Previous Hash `cbor:"8,keyasint"`
-	// KCV is the check value that the result must have; zero at create, where it is not known yet.
+
+	// KCV is the check value that the DKEK must have. It is zero if the value is not known yet, as
+	// when a new DKEK is generated.
 	KCV KCV `cbor:"9,keyasint"`
-	// Former names the DKEK that this one has replaced; nil for a cluster's first DKEK. Every reshare copies it.
+
+	// Former identifies the DKEK that this DKEK replaced in a rekey. It is nil for the first DKEK of
+	// a cluster. Each reshare carries it over from the previous plan.
 	Former *Former `cbor:"10,keyasint,omitempty"`
 }
 
-// Former names the last sharing of a DKEK that was replaced.
+// Former identifies a previous DKEK, which a rekey has replaced, and the last sharing of that DKEK.
 type Former struct {
-	Epoch   uint64 `cbor:"1,keyasint"`
-	Attempt uint64 `cbor:"2,keyasint"`
-	Hash    Hash   `cbor:"3,keyasint"`
-	KCV     KCV    `cbor:"4,keyasint"`
-	// Retired says that its shares are not kept any more.
+	Epoch   uint64 `cbor:"1,keyasint"` // of the last sharing
+	Attempt uint64 `cbor:"2,keyasint"` // of the last sharing
+	Hash    Hash   `cbor:"3,keyasint"` // of the last sharing
+	KCV     KCV    `cbor:"4,keyasint"` // of the replaced DKEK
+
+	// Retired reports whether the holders may erase their shares of the replaced DKEK.
 	Retired bool `cbor:"5,keyasint,omitempty"`
 }
 
-// Dealing is the public half of what one dealer dealt. X and Commitments have
-// one entry for each of the plan's holders, in their order.
+// A Dealing is the public data about the sub-shares of one dealer. X and Commitments each have one
+// entry per holder, in the order of [Plan.Holders].
 type Dealing struct {
 	Dealer      NodeID `cbor:"1,keyasint"`
-	X           []byte `cbor:"2,keyasint"`
-	Commitments []Hash `cbor:"3,keyasint"`
+	X           []byte `cbor:"2,keyasint"` // the x coordinate of each sub-share in Shamir's scheme
+	Commitments []Hash `cbor:"3,keyasint"` // the salted hash of each sub-share
 }
 
-// Sharing is the public half of a split of the DKEK: everything that a holder
-// or a requester needs to check a share, and nothing that helps to guess one.
+// A Sharing is the public description of one division of the DKEK into shares. It contains everything
+// needed to verify a share, and nothing that helps to guess one.
 type Sharing struct {
 	Plan     Plan      `cbor:"1,keyasint"`
 	Dealings []Dealing `cbor:"2,keyasint"` // in the order of Plan.Dealers

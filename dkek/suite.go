@@ -8,25 +8,33 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Suite is an HPKE suite by its registered identifiers.
+// Shares travel between nodes encrypted with HPKE (RFC 9180). The receiving node generates a
+// short-lived [RecipientKey] and publishes its [PublicKey]. The key determines the cipher suite, so
+// there is no negotiation.
+
+// A Suite is an HPKE cipher suite, specified by the IANA identifiers of its algorithms. The three
+// supported suites all use HKDF-SHA256 (0x0001) and AES-256-GCM (0x0002), and differ in the KEM.
 type Suite struct {
 	KEM  uint16 `cbor:"1,keyasint"`
 	KDF  uint16 `cbor:"2,keyasint"`
 	AEAD uint16 `cbor:"3,keyasint"`
 }
 
-// HybridSuite is the default. It protects a secret as long as either ML-KEM-768 or X25519 does.
+// HybridSuite returns the default suite, whose KEM combines the post-quantum ML-KEM-768 with X25519.
+// It is secure as long as either of the two is.
 func HybridSuite() Suite { return Suite{KEM: 0x647a, KDF: 0x0001, AEAD: 0x0002} }
 
-// X25519Suite is DHKEM(X25519, HKDF-SHA256) with HKDF-SHA256 and AES-256-GCM.
+// X25519Suite returns the suite whose KEM is DHKEM(X25519, HKDF-SHA256).
 func X25519Suite() Suite { return Suite{KEM: 0x0020, KDF: 0x0001, AEAD: 0x0002} }
 
-// P256Suite is DHKEM(P-256, HKDF-SHA256) with HKDF-SHA256 and AES-256-GCM, for keys in a token.
+// P256Suite returns the suite whose KEM is DHKEM(P-256, HKDF-SHA256). It is intended for private keys
+// that are stored in a hardware token.
 func P256Suite() Suite { return Suite{KEM: 0x0010, KDF: 0x0001, AEAD: 0x0002} }
 
+// String returns the three identifiers in hexadecimal, for example "647a/0001/0002".
 func (s Suite) String() string { return fmt.Sprintf("%04x/%04x/%04x", s.KEM, s.KDF, s.AEAD) }
 
-// Validate refuses every suite but the three above with [WrongSuite].
+// Validate returns an error that wraps [WrongSuite] unless s is one of the three supported suites.
 func (s Suite) Validate() error {
 	if s != HybridSuite() && s != X25519Suite() && s != P256Suite() {
 		return &ShareError{Op: "suite", Reason: WrongSuite, Detail: "unknown suite " + s.String()}
@@ -34,7 +42,7 @@ func (s Suite) Validate() error {
 	return nil
 }
 
-// hpkeAlgorithms returns crypto/hpke's view of a valid suite.
+// hpkeAlgorithms validates the suite and returns the implementations of its algorithms.
 func (s Suite) hpkeAlgorithms() (kem hpke.KEM, kdf hpke.KDF, aead hpke.AEAD, err error) {
 	if err = s.Validate(); err != nil {
 		return
@@ -49,19 +57,22 @@ func (s Suite) hpkeAlgorithms() (kem hpke.KEM, kdf hpke.KDF, aead hpke.AEAD, err
 	return
 }
 
-// PublicKey is the key that shares are sealed to: HPKE's serialised public key (1216 bytes for the
-// hybrid suite, 32 for X25519, 65 for P-256).
+// A PublicKey is the public part of a [RecipientKey], to which senders encrypt shares.
 type PublicKey struct {
-	Suite Suite  `cbor:"1,keyasint"`
+	Suite Suite `cbor:"1,keyasint"`
+
+	// Bytes is the key in HPKE's serialisation: 1216 bytes for the hybrid suite, 32 for X25519 and 65
+	// for P-256.
 	Bytes []byte `cbor:"2,keyasint"`
 }
 
-// Validate checks the suite, and that the bytes are a key of that suite.
+// Validate checks that the suite is supported and that Bytes is a valid public key for it.
 func (k PublicKey) Validate() error {
 	_, err := k.parse()
 	return err
 }
 
+// parse validates the key and converts it for use with crypto/hpke.
 func (k PublicKey) parse() (hpke.PublicKey, error) {
 	kem, _, _, err := k.Suite.hpkeAlgorithms()
 	if err != nil {
@@ -70,25 +81,30 @@ func (k PublicKey) parse() (hpke.PublicKey, error) {
 	if len(k.Bytes) > maxPublicKeySize {
 		return nil, fmt.Errorf("dkek: public key: longer than %d bytes", maxPublicKeySize)
 	}
-	public, err := kem.NewPublicKey(k.Bytes)
+	publicKey, err := kem.NewPublicKey(k.Bytes)
 	if err != nil {
 		return nil, fmt.Errorf("dkek: public key: %w", err)
 	}
-	return public, nil
+	return publicKey, nil
 }
 
-// RecipientKey is a fresh key for one ceremony and attempt. Its private half is in locked memory
-// or in a token, and is never written to a file: a restart of the recipient loses it. Safe for
-// concurrent use.
+// A RecipientKey is an HPKE key pair with which a node receives shares during one attempt of one
+// ceremony. The private key is in locked memory or in a hardware token. It is never written to a file,
+// so a key in memory is lost when the node restarts.
+//
+// A RecipientKey is safe for concurrent use.
 type RecipientKey struct {
 	redacted
-	suite    Suite
-	public   []byte
-	seed     *Secret         // HPKE's serialised private key; nil for a key in a token
-	tokenKey hpke.PrivateKey // nil unless the private half is in a token
+	suite  Suite
+	public []byte // the serialised public key
+
+	// Exactly one of seed and tokenKey is non-nil.
+	seed     *Secret         // the serialised private key
+	tokenKey hpke.PrivateKey // a handle to the private key in a hardware token
 }
 
-// NewRecipientKey makes a key pair; the zero Suite means [HybridSuite].
+// NewRecipientKey generates a key pair in memory. The zero Suite selects [HybridSuite]. The caller
+// must wipe the key after use.
 func NewRecipientKey(suite Suite) (*RecipientKey, error) {
 	if suite == (Suite{}) {
 		suite = HybridSuite()
@@ -97,17 +113,20 @@ func NewRecipientKey(suite Suite) (*RecipientKey, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// An hpke.PrivateKey lives on the Go heap and cannot be wiped, so only its serialisation is
+	// retained. In builds that support it, secret.Do erases what crypto/hpke leaves behind.
 	key := &RecipientKey{suite: suite}
 	secret.Do(func() {
-		var private hpke.PrivateKey
-		if private, err = kem.GenerateKey(); err != nil {
+		var privateKey hpke.PrivateKey
+		if privateKey, err = kem.GenerateKey(); err != nil {
 			return
 		}
 		var seed []byte
-		if seed, err = private.Bytes(); err != nil {
+		if seed, err = privateKey.Bytes(); err != nil {
 			return
 		}
-		key.seed, key.public = secret.Take(seed), private.PublicKey().Bytes()
+		key.seed, key.public = secret.Take(seed), privateKey.PublicKey().Bytes()
 	})
 	if err != nil {
 		return nil, fmt.Errorf("dkek: new recipient key: %w", err)
@@ -115,32 +134,36 @@ func NewRecipientKey(suite Suite) (*RecipientKey, error) {
 	return key, nil
 }
 
-// NewTokenRecipientKey wraps a key whose private half is in a token, on P-256 or X25519.
+// NewTokenRecipientKey returns a RecipientKey for a P-256 or X25519 private key that is stored in a
+// hardware token. exchanger performs ECDH with that key.
 func NewTokenRecipientKey(exchanger ecdh.KeyExchanger) (*RecipientKey, error) {
-	private, err := hpke.NewDHKEMPrivateKey(exchanger)
+	privateKey, err := hpke.NewDHKEMPrivateKey(exchanger)
 	if err != nil {
 		return nil, fmt.Errorf("dkek: token recipient key: %w", err)
 	}
-	suite := Suite{KEM: private.KEM().ID(), KDF: HybridSuite().KDF, AEAD: HybridSuite().AEAD}
+	// The curve determines the KEM. All supported suites have the same KDF and AEAD.
+	suite := Suite{KEM: privateKey.KEM().ID(), KDF: HybridSuite().KDF, AEAD: HybridSuite().AEAD}
 	if err := suite.Validate(); err != nil {
 		return nil, err
 	}
-	return &RecipientKey{suite: suite, public: private.PublicKey().Bytes(), tokenKey: private}, nil
+	return &RecipientKey{suite: suite, public: privateKey.PublicKey().Bytes(), tokenKey: privateKey}, nil
 }
 
-// Public returns the public half.
+// Public returns a copy of the public key.
 func (k *RecipientKey) Public() PublicKey {
 	return PublicKey{Suite: k.suite, Bytes: append([]byte(nil), k.public...)}
 }
 
-// Wipe erases the private half: nothing that was sealed to the key can be opened any more. It has
-// no effect on a key in a token.
+// Wipe erases the private key, after which nothing that was encrypted to it can be decrypted. It has
+// no effect on a key in a hardware token.
 func (k *RecipientKey) Wipe() {
 	k.seed.Wipe()
 }
 
-// decrypt decrypts into locked memory. Any failure is [DecryptionFailed]: HPKE does not distinguish a wrong
-// key, a wrong transcript and a changed bit.
+// decrypt decrypts an HPKE ciphertext into locked memory. The caller must wipe the result.
+//
+// It returns [Wiped] if the key has been wiped. If decryption fails it returns [DecryptionFailed],
+// because HPKE cannot distinguish between a wrong key, a wrong info and a modified ciphertext.
 func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
 	kem, kdf, aead, err := k.suite.hpkeAlgorithms()
 	if err != nil {
@@ -149,17 +172,19 @@ func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
 	if k.tokenKey == nil && k.seed.Len() == 0 {
 		return nil, Wiped
 	}
+
+	// For a key in a token, k.seed is nil. With still calls the function, with an empty seed.
 	var plaintext *Secret
 	k.seed.With(func(seed []byte) {
-		private := k.tokenKey
-		if private == nil {
-			if private, err = kem.NewPrivateKey(seed); err != nil {
+		privateKey := k.tokenKey
+		if privateKey == nil {
+			if privateKey, err = kem.NewPrivateKey(seed); err != nil {
 				return
 			}
 		}
-		var opened []byte
-		if opened, err = hpke.Open(private, kdf, aead, info, ciphertext); err == nil {
-			plaintext = secret.Take(opened)
+		var decrypted []byte
+		if decrypted, err = hpke.Open(privateKey, kdf, aead, info, ciphertext); err == nil {
+			plaintext = secret.Take(decrypted)
 		}
 	})
 	if err != nil {

@@ -6,28 +6,36 @@ import (
 	"slices"
 )
 
-// HolderIndex returns the holder's place in the plan, or -1.
+// This file validates the public data of a sharing. A [Plan] lists the dealers, the holders and the
+// threshold. Each dealer publishes a [Dealing], and the plan and its dealings form a [Sharing]. The
+// Validate methods check one value for consistency. [Plan.Follows] and [Plan.FollowsTyped] check the
+// plan of a reshare against the sharing that it replaces.
+
+// HolderIndex returns the index of the node in p.Holders, or -1 if it is not a holder.
 func (p *Plan) HolderIndex(id NodeID) int { return indexOfNode(p.Holders, id) }
 
-// DealerIndex returns the dealer's place in the plan, or -1.
+// DealerIndex returns the index of the node in p.Dealers, or -1 if it is not a dealer.
 func (p *Plan) DealerIndex(id NodeID) int { return indexOfNode(p.Dealers, id) }
 
-func indexOfNode(list []Holder, id NodeID) int {
-	for i := range list {
-		if list[i].Node == id {
+func indexOfNode(nodes []Holder, id NodeID) int {
+	for i := range nodes {
+		if nodes[i].Node == id {
 			return i
 		}
 	}
 	return -1
 }
 
-// Validate refuses, with [ErrInvalidPlan], a plan that contradicts itself. [Plan.Follows] compares it
-// with the sharing before it.
+// Validate checks that the plan is complete and internally consistent. If it is not, the error wraps
+// [ErrInvalidPlan].
 func (p *Plan) Validate() error {
 	fail := func(format string, args ...any) error {
 		return fmt.Errorf("dkek: plan: %w: %s", ErrInvalidPlan, fmt.Sprintf(format, args...))
 	}
-	first := p.Previous == Hash{}
+
+	// The first sharing of a DKEK generates or imports it. Every later one is dealt from an existing
+	// DKEK, whose check value is known.
+	isFirstSharing := p.Previous == Hash{}
 	switch {
 	case p.Cluster == ClusterID{}:
 		return fail("no cluster")
@@ -40,17 +48,19 @@ func (p *Plan) Validate() error {
 	case p.Threshold < 1 || p.Threshold > len(p.Holders):
 		return fail("threshold %d of %d holders", p.Threshold, len(p.Holders))
 	case p.Threshold == 1 && p.Origin != Single:
+		// With a threshold of 1 each holder knows the DKEK, which the origin must record.
 		return fail("threshold 1 makes the origin %q", Single)
-	case p.Threshold > 1 && first && p.Origin == Single:
+	case p.Threshold > 1 && isFirstSharing && p.Origin == Single:
 		return fail("origin %q with threshold %d, and no sharing before it", Single, p.Threshold)
-	case !first && p.KCV == KCV{}:
+	case !isFirstSharing && p.KCV == KCV{}:
 		return fail("a reshare needs the key check value of its DKEK")
-	case first && p.Origin == Dealt && p.KCV != KCV{}:
+	case isFirstSharing && p.Origin == Dealt && p.KCV != KCV{}:
 		return fail("it has a key check value, but its DKEK is not dealt yet")
 	}
 	if err := p.validateFormer(); err != nil {
 		return fail("%v", err)
 	}
+
 	if err := validateNodes(p.Holders); err != nil {
 		return fail("holders: %v", err)
 	}
@@ -62,70 +72,80 @@ func (p *Plan) Validate() error {
 			return fail("node %v has one key as a holder and another as a dealer", dealer.Node)
 		}
 	}
-	if first && p.Origin == Dealt && !slices.Equal(p.Dealers, p.Holders) {
+	// Every holder must contribute to a generated DKEK, so that none has to trust another's randomness.
+	if isFirstSharing && p.Origin == Dealt && !slices.Equal(p.Dealers, p.Holders) {
 		return fail("the first DKEK is dealt by all holders")
 	}
 	return nil
 }
 
-func validateNodes(list []Holder) error {
-	if len(list) < 1 || len(list) > MaxHolders {
-		return fmt.Errorf("%d nodes: wants 1 to %d", len(list), MaxHolders)
+// validateNodes checks a list of holders or dealers. It must have 1 to MaxHolders entries, be sorted
+// by node ID, and contain no zero or repeated IDs or fingerprints.
+func validateNodes(nodes []Holder) error {
+	if len(nodes) < 1 || len(nodes) > MaxHolders {
+		return fmt.Errorf("%d nodes: wants 1 to %d", len(nodes), MaxHolders)
 	}
-	keys := make(map[Fingerprint]bool)
-	for i, node := range list {
+	seen := make(map[Fingerprint]bool)
+	for i, node := range nodes {
 		switch {
 		case node.Node == NodeID{} || node.Fingerprint == Fingerprint{}:
 			return fmt.Errorf("entry %d has no ID or no fingerprint", i)
-		case i > 0 && bytes.Compare(list[i-1].Node[:], node.Node[:]) >= 0:
+		case i > 0 && bytes.Compare(nodes[i-1].Node[:], node.Node[:]) >= 0:
 			return fmt.Errorf("entry %d is a duplicate or out of order", i)
-		case keys[node.Fingerprint]:
+		case seen[node.Fingerprint]:
 			return fmt.Errorf("entry %d has the key of another entry", i)
 		}
-		keys[node.Fingerprint] = true
+		seen[node.Fingerprint] = true
 	}
 	return nil
 }
 
-// Follows refuses, with [ErrInvalidPlan], a plan that is not a reshare of previous, whose check value is
-// kcv. Reasons are another DKEK, an epoch that is not later, dealers that are not t of the
-// previous holders' nodes, an origin that claims more, or another former DKEK.
+// Follows checks that p is a valid plan for a reshare of previous, whose DKEK has the check value kcv.
+// If it is not, the error wraps [ErrInvalidPlan].
+//
+// A reshare must refer to previous by its hash and have a later epoch. It must keep the cluster, the
+// check value, the former DKEK and the origin, except that a threshold of 1 changes the origin to
+// [Single]. Its dealers must be exactly a threshold of the previous holders.
 func (p *Plan) Follows(previous *Sharing, kcv KCV) error {
 	return p.checkReshare(previous, kcv, previous.Plan.Former)
 }
 
-func (p *Plan) checkReshare(previous *Sharing, kcv KCV, former *Former) error {
+// checkReshare implements [Plan.Follows], with wantFormer as the required value of p.Former.
+func (p *Plan) checkReshare(previous *Sharing, kcv KCV, wantFormer *Former) error {
 	if err := p.checkSameDKEKAndOrigin("reshare", previous, kcv, previous.Plan.Origin); err != nil {
 		return err
 	}
-	if err := p.checkEpochAndFormer(previous, former); err != nil {
+	if err := p.checkEpochAndFormer(previous, wantFormer); err != nil {
 		return err
 	}
 	return p.checkDealersAreQuorum("reshare", previous)
 }
 
-// checkDealersAreQuorum refuses dealers that are not t of the holders of previous.
-func (p *Plan) checkDealersAreQuorum(what string, previous *Sharing) error {
+// checkDealersAreQuorum checks that the dealers are exactly a threshold of the holders of previous, so
+// that the XOR of their partials is the DKEK. planKind names the kind of plan in errors.
+func (p *Plan) checkDealersAreQuorum(planKind string, previous *Sharing) error {
 	old := &previous.Plan
 	if len(p.Dealers) != old.Threshold {
-		return invalidPlanError(what, "%d dealers, wants %d", len(p.Dealers), old.Threshold)
+		return invalidPlanError(planKind, "%d dealers, wants %d", len(p.Dealers), old.Threshold)
 	}
-	// Dealers are compared by node and not by key: a node's key may have been rotated since it got
-	// its share, but its ID never changes. The plan, which operators approve, says which key a
-	// dealer has now, and the caller compares that with the members. Dealing in another node's
-	// name gains nothing: a dealer is sent nothing, and anything but the partial of that share
-	// gives another check value.
+
+	// Compare node IDs and not fingerprints, because a node may have rotated its key since it received
+	// its share. The plan, which the operators approve, states each dealer's current key, and the
+	// caller checks those keys against the cluster's members. Impersonating a dealer gains nothing:
+	// dealers receive no secrets, and dealing anything but the true partial changes the check value.
 	for _, dealer := range p.Dealers {
 		if old.HolderIndex(dealer.Node) < 0 {
-			return invalidPlanError(what, "dealer %v is not a holder of the sharing before it", dealer.Node)
+			return invalidPlanError(planKind, "dealer %v is not a holder of the sharing before it", dealer.Node)
 		}
 	}
 	return nil
 }
 
-// FollowsTyped is [Plan.Follows] for a reshare whose shares were typed in and are not those of
-// previous. They must give the same DKEK, which kcv shows. Any node may deal them. The origin
-// becomes imported, or stays single.
+// FollowsTyped checks that p is a valid plan for a reshare from share files. In such a reshare the
+// dealers' secrets are entered ("typed in") by people, instead of being derived from shares of previous.
+//
+// It is like [Plan.Follows], with two differences. Any node may be a dealer, because the check value
+// will show whether the files contain the right DKEK. The origin changes as described at [Origin.Typed].
 func (p *Plan) FollowsTyped(previous *Sharing, kcv KCV) error {
 	if err := p.checkSameDKEKAndOrigin("reshare", previous, kcv, previous.Plan.Origin.Typed()); err != nil {
 		return err
@@ -133,7 +153,8 @@ func (p *Plan) FollowsTyped(previous *Sharing, kcv KCV) error {
 	return p.checkEpochAndFormer(previous, previous.Plan.Former)
 }
 
-// Typed returns what this origin becomes once shares of the DKEK were typed in.
+// Typed returns the origin that a DKEK has after a reshare from share files. The files show that the
+// DKEK exists outside the cluster, so the result is [Imported], unless o is [Single], which is permanent.
 func (o Origin) Typed() Origin {
 	if o == Single {
 		return Single
@@ -141,32 +162,34 @@ func (o Origin) Typed() Origin {
 	return Imported
 }
 
-// checkSameDKEKAndOrigin refuses a plan that has another DKEK than previous, or another origin than the one
-// given.
-func (p *Plan) checkSameDKEKAndOrigin(what string, previous *Sharing, kcv KCV, origin Origin) error {
+// checkSameDKEKAndOrigin validates p, and checks that it is dealt from previous and keeps its cluster
+// and its check value kcv. The origin must be wantOrigin, or [Single] if p has a threshold of 1.
+// planKind names the kind of plan in errors.
+func (p *Plan) checkSameDKEKAndOrigin(planKind string, previous *Sharing, kcv KCV, wantOrigin Origin) error {
 	if err := p.Validate(); err != nil {
 		return err
 	}
 	old := &previous.Plan
 	if p.Threshold == 1 {
-		origin = Single
+		wantOrigin = Single
 	}
 	switch {
 	case p.Cluster != old.Cluster:
-		return invalidPlanError(what, "of another cluster")
+		return invalidPlanError(planKind, "of another cluster")
 	case p.Previous != previous.Hash():
-		return invalidPlanError(what, "does not name the sharing before it")
+		return invalidPlanError(planKind, "does not name the sharing before it")
 	case p.KCV != kcv || old.KCV != KCV{} && old.KCV != kcv:
-		return invalidPlanError(what, "key check value changes")
-	case p.Origin != origin:
-		return invalidPlanError(what, "origin %q, wants %q", p.Origin, origin)
+		return invalidPlanError(planKind, "key check value changes")
+	case p.Origin != wantOrigin:
+		return invalidPlanError(planKind, "origin %q, wants %q", p.Origin, wantOrigin)
 	}
 	return nil
 }
 
-// checkEpochAndFormer refuses an epoch that is not later than that of previous, and any other former DKEK than this one.
-func (p *Plan) checkEpochAndFormer(previous *Sharing, former *Former) error {
-	if !p.Former.Equal(former) {
+// checkEpochAndFormer checks that p.Former, the record of the DKEK that a rekey replaced, equals
+// wantFormer, and that p has a later epoch than previous.
+func (p *Plan) checkEpochAndFormer(previous *Sharing, wantFormer *Former) error {
+	if !p.Former.Equal(wantFormer) {
 		return invalidPlanError("reshare", "it names another former DKEK, or keeps its shares differently")
 	}
 	if p.Epoch <= previous.Plan.Epoch {
@@ -175,22 +198,30 @@ func (p *Plan) checkEpochAndFormer(previous *Sharing, former *Former) error {
 	return nil
 }
 
-func invalidPlanError(what, format string, args ...any) error {
-	return fmt.Errorf("dkek: %s plan: %w: %s", what, ErrInvalidPlan, fmt.Sprintf(format, args...))
+// invalidPlanError returns an error that wraps [ErrInvalidPlan]. planKind is "reshare", "rekey" or
+// "escrow".
+func invalidPlanError(planKind, format string, args ...any) error {
+	return fmt.Errorf("dkek: %s plan: %w: %s", planKind, ErrInvalidPlan, fmt.Sprintf(format, args...))
 }
 
-// Validate checks the plan, and that there is one complete dealing for every
-// dealer, in order.
+// Validate checks that the plan is valid, and that the sharing has one valid dealing for each dealer,
+// in the order of Plan.Dealers.
 func (s *Sharing) Validate() error {
 	if err := s.Plan.Validate(); err != nil {
 		return err
 	}
 	if len(s.Dealings) != len(s.Plan.Dealers) {
-		return fmt.Errorf("dkek: sharing: %w: %d dealings of %d dealers", ErrInvalidPlan, len(s.Dealings), len(s.Plan.Dealers))
+		return fmt.Errorf("dkek: sharing: %w: %d dealings of %d dealers",
+			ErrInvalidPlan, len(s.Dealings), len(s.Plan.Dealers))
 	}
 	for i := range s.Dealings {
 		if s.Dealings[i].Dealer != s.Plan.Dealers[i].Node {
-			return &ShareError{Op: "sharing", Dealer: s.Plan.Dealers[i].Node, Reason: WrongDealer, Detail: "missing or out of order"}
+			return &ShareError{
+				Op:     "sharing",
+				Dealer: s.Plan.Dealers[i].Node,
+				Reason: WrongDealer,
+				Detail: "missing or out of order",
+			}
 		}
 		if err := s.Dealings[i].Validate(&s.Plan); err != nil {
 			return err
@@ -199,8 +230,9 @@ func (s *Sharing) Validate() error {
 	return nil
 }
 
-// Validate refuses a dealing that does not fit the plan, with the holder whose
-// entry is wrong: x = 0, two equal x, a wrong number of entries.
+// Validate checks that the dealing comes from a dealer in plan, and has an x coordinate and a nonzero
+// commitment for each holder. Shamir's scheme requires the x coordinates to be nonzero and distinct.
+// The error is a [*ShareError], which names the holder if a single entry is at fault.
 func (d *Dealing) Validate(plan *Plan) error {
 	fail := func(holder NodeID, reason Reason) error {
 		return &ShareError{Op: "dealing", Holder: holder, Dealer: d.Dealer, Reason: reason}
@@ -225,7 +257,8 @@ func (d *Dealing) Validate(plan *Plan) error {
 	return nil
 }
 
-// NewSharing joins a plan and its dealings, one of every dealer, in any order.
+// NewSharing builds and validates the sharing that consists of plan and dealings. There must be one
+// dealing from each dealer, in any order.
 func NewSharing(plan *Plan, dealings []Dealing) (*Sharing, error) {
 	s := &Sharing{Plan: plan.clone(), Dealings: append([]Dealing(nil), dealings...)}
 	slices.SortFunc(s.Dealings, func(a, b Dealing) int { return bytes.Compare(a.Dealer[:], b.Dealer[:]) })

@@ -6,10 +6,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// CombineXORShares joins shares of an existing DKEK by XOR. Each has Size bytes, and all of them are needed.
-// One dealer deals the result ([Deal]). If no share is missing, the result is the DKEK. A share
-// that is given twice would cancel itself out, and is refused as [Duplicate]. A result of zeros is
-// refused as [AllZero]. The caller wipes shares and result.
+// CombineXORShares returns the XOR of shares, each of which must be [Size] bytes long.
+//
+// These are not Shamir shares. They come from the share files of an existing DKEK, which is the XOR
+// of all its shares. To import that DKEK, each dealer combines the shares that were entered at its
+// node and passes the result to [Deal]. If all shares were entered at one node, the result is the
+// DKEK itself.
+//
+// A repeated share would cancel itself out, and is rejected as [Duplicate]. An all-zero result is
+// rejected as [AllZero]. The caller must wipe the shares and the result.
 func CombineXORShares(shares []*Secret) (*Secret, error) {
 	fail := func(i int, reason Reason) (*Secret, error) {
 		return nil, &ShareError{Op: "import", Reason: reason, Detail: fmt.Sprintf("share %d of %d", i+1, len(shares))}
@@ -27,12 +32,14 @@ func CombineXORShares(shares []*Secret) (*Secret, error) {
 			}
 		}
 	}
+
 	sum := secret.New(Size)
 	for _, share := range shares {
-		sum.With(func(q []byte) {
-			share.With(func(p []byte) { addScaled(q, p, 1) })
+		sum.With(func(dst []byte) {
+			share.With(func(src []byte) { addScaled(dst, src, 1) })
 		})
 	}
+	// The sum is all zeros if it has the check value of the all-zero key.
 	if KCVOf(sum).OfZeros() {
 		sum.Wipe()
 		return nil, &ShareError{Op: "import", Reason: AllZero}

@@ -1,24 +1,27 @@
-// Package escrow is the file with which a person keeps a share of the DKEK. There are n such
-// shares, and any t of them give the DKEK. Each dealer's part of the share is encrypted to the
-// person's age key.
+// Package escrow implements the file in which a person keeps a share of the DKEK.
 //
-// A dealer encrypts with [Seal], and a node writes [File.Encode]. The person reads the file with
-// [Parse] and opens it with [File.Open]. When t named people come together, [File.ComputePartial] gives
-// what each share contributes: the XOR of their t partials is the DKEK.
+// An escrow is a sharing of the DKEK among n people, any t of whom can recover it without the cluster.
+// Several nodes act as dealers, and a person's share consists of one sub-share from each. A dealer
+// calls [Seal] to encrypt a sub-share to the person's age key (https://age-encryption.org). One node
+// then collects the ciphertexts in a [File] and calls [File.Encode].
 //
-// Guaranteed: a file that opens contains what its dealers committed to, all from one dealing. It
-// says whose it is, of which cluster, and who else has one.
-//
-// Not guaranteed: that all dealers' values lie on one polynomial, so that any t people have the
-// DKEK. Only their partials together show that, by the check value. Nor is it guaranteed who wrote
-// the file: compare [File.SharingHash] with what the cluster recorded.
+// To recover the DKEK, t people each compute a partial from their own file. The XOR of the t partials
+// is the DKEK:
 //
 //	file, err := escrow.Parse(content)
 //	share, err := file.Open(identity)
-//	partial, err := file.Partial(share, []string{"alice", "bob"})
+//	partial, err := file.ComputePartial(share, []string{"alice", "bob"})
 //
-// Compatibility: the Go API of this package may change in any version. Its formats stay, see
-// docs/format.md.
+// A file names its cluster, its owner and the other people. It also contains each dealer's
+// commitments, which are hashes of the sub-shares. If [File.Open] succeeds, the sub-shares match those
+// commitments and belong to one sharing. That does not prove two things:
+//
+//   - that the dealers dealt correctly, so that any t people obtain the DKEK. Only the check value of
+//     the combined partials shows this.
+//   - who wrote the file. Compare [File.SharingHash] with the hash that the cluster recorded.
+//
+// Compatibility: the Go API of this package may change in any version. Its file formats are stable;
+// see docs/format.md.
 package escrow
 
 import (
@@ -35,15 +38,21 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// ErrWrongIdentity means that a file is for another age key than was given.
+// ErrWrongIdentity is wrapped by the error of [File.Open] if none of the age identities (private
+// keys) belongs to the file's owner.
 var ErrWrongIdentity = errors.New("escrow: the file is for another age key")
 
 const (
-	subShareSize      = dkek.Size + 1 + 16 // y || x || salt
-	maxCiphertextSize = 1 << 10            // age's header for one recipient, nonce, tag and room
+	// subShareSize is the length of a [dkek.SubShare]: a Shamir point (y and x) and a 16-byte salt.
+	subShareSize = dkek.Size + 1 + 16
+
+	// maxCiphertextSize limits an encrypted sub-share. It leaves ample space for age's header for one
+	// recipient, its nonce and its tag.
+	maxCiphertextSize = 1 << 10
 )
 
-// CheckRecipient refuses everything that is not an age X25519 recipient with the right checksum.
+// CheckRecipient checks that person is valid, and that person.Recipient is an age X25519 recipient
+// (public key) with a correct checksum.
 func CheckRecipient(person dkek.Person) error {
 	_, err := parseRecipient(person)
 	return err
@@ -53,25 +62,25 @@ func parseRecipient(person dkek.Person) (*age.X25519Recipient, error) {
 	if err := person.Validate(); err != nil {
 		return nil, err
 	}
-	r, err := age.ParseX25519Recipient(person.Recipient)
+	recipient, err := age.ParseX25519Recipient(person.Recipient)
 	if err != nil {
 		return nil, fmt.Errorf("escrow: recipient of %s: no age key, or mistyped", person.Name)
 	}
-	return r, nil
+	return recipient, nil
 }
 
-// Seal encrypts to a person what a dealer has dealt to that person. The result is a complete age
-// file.
-func Seal(person dkek.Person, ceremony [16]byte, dealt *dkek.SubShares) ([]byte, error) {
-	to, err := parseRecipient(person)
+// Seal encrypts person's sub-share to the person's age key. dealt holds the sub-shares that one dealer
+// dealt in the given escrow ceremony. The result is a complete age file.
+func Seal(person dkek.Person, ceremonyID [16]byte, dealt *dkek.SubShares) ([]byte, error) {
+	recipient, err := parseRecipient(person)
 	if err != nil {
 		return nil, err
 	}
 	var out bytes.Buffer
-	gave := dealt.WithSubShare(person.Holder(ceremony).Node, func(sub []byte) {
+	subShareErr := dealt.WithSubShare(person.Holder(ceremonyID).Node, func(sub []byte) {
 		secret.Do(func() {
 			var w io.WriteCloser
-			if w, err = age.Encrypt(&out, to); err != nil {
+			if w, err = age.Encrypt(&out, recipient); err != nil {
 				return
 			}
 			if _, err = w.Write(sub); err == nil {
@@ -79,105 +88,128 @@ func Seal(person dkek.Person, ceremony [16]byte, dealt *dkek.SubShares) ([]byte,
 			}
 		})
 	})
-	if err := errors.Join(gave, err); err != nil {
+	if err := errors.Join(subShareErr, err); err != nil {
 		return nil, fmt.Errorf("escrow: seal for %s: %w", person.Name, err)
 	}
 	return out.Bytes(), nil
 }
 
-// personIndex returns the index in People of the person whose file this is, or -1.
+// personIndex returns the index of the file's owner in f.People, or -1 if the owner is not listed.
+// The owner has the same index among the holders of f.Sharing.
 func (f *File) personIndex() int {
 	return slices.IndexFunc(f.People, func(p dkek.Person) bool { return p.Name == f.PersonName })
 }
 
-// Person returns the person whose file this is.
+// Person returns the owner of the file.
 func (f *File) Person() dkek.Person { return f.People[f.personIndex()] }
 
-// SharingHash identifies the dealing. It is the same in all files of one escrow, and in what the
-// cluster has recorded.
+// SharingHash returns the hash that identifies the escrow's sharing. It is the same in all files of
+// one escrow, and the cluster records it too.
 func (f *File) SharingHash() dkek.Hash { return f.Sharing.Hash() }
 
-// Open decrypts what each dealer has dealt to the person, and checks it against the dealer's
-// commitment. The error names the dealer. If none of the identities is the person's, the error is
-// [ErrWrongIdentity]. The caller wipes the share.
+// Open decrypts the owner's share with whichever of the identities matches the owner's public key. If
+// none does, the error wraps [ErrWrongIdentity]. The caller must wipe the share.
+//
+// If a sub-share cannot be decrypted or does not match its commitment, the error is a
+// [*dkek.ShareError] that names the dealer.
 func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Share, error) {
 	person := f.Person()
-	at := slices.IndexFunc(identities, func(i *age.X25519Identity) bool { return i.Recipient().String() == person.Recipient })
-	if at < 0 {
-		var have []string
-		for _, i := range identities {
-			have = append(have, i.Recipient().String())
+	identityIndex := slices.IndexFunc(identities, func(identity *age.X25519Identity) bool {
+		return identity.Recipient().String() == person.Recipient
+	})
+	if identityIndex < 0 {
+		var recipients []string
+		for _, identity := range identities {
+			recipients = append(recipients, identity.Recipient().String())
 		}
-		return nil, fmt.Errorf("%w: of %s, %s, and the identity given is of %s", ErrWrongIdentity, person.Name, person.Recipient, strings.Join(have, ", "))
+		return nil, fmt.Errorf("%w: of %s, %s, and the identity given is of %s",
+			ErrWrongIdentity, person.Name, person.Recipient, strings.Join(recipients, ", "))
 	}
+
 	holder := f.Sharing.Plan.Holders[f.personIndex()].Node
-	var subs []*dkek.SubShare
+	var subShares []*dkek.SubShare
 	defer func() {
-		for _, sub := range subs {
+		for _, sub := range subShares {
 			sub.Wipe()
 		}
 	}()
 	for i := range f.Sharing.Dealings {
 		dealing := &f.Sharing.Dealings[i]
-		data := decryptSubShare(f.Ciphertexts[i], identities[at])
-		if data == nil {
-			return nil, &dkek.ShareError{Op: "open escrow", Holder: holder, Dealer: dealing.Dealer, Reason: dkek.DecryptionFailed, Detail: f.PersonName + "'s part"}
+		plaintext := decryptSubShare(f.Ciphertexts[i], identities[identityIndex])
+		if plaintext == nil {
+			return nil, &dkek.ShareError{
+				Op:     "open escrow",
+				Holder: holder,
+				Dealer: dealing.Dealer,
+				Reason: dkek.DecryptionFailed,
+				Detail: f.PersonName + "'s part",
+			}
 		}
-		sub, err := dkek.NewSubShare(data, &f.Sharing.Plan, dealing, holder)
-		data.Wipe()
+		sub, err := dkek.NewSubShare(plaintext, &f.Sharing.Plan, dealing, holder)
+		plaintext.Wipe()
 		if err != nil {
 			return nil, err
 		}
-		subs = append(subs, sub)
+		subShares = append(subShares, sub)
 	}
-	return dkek.NewShare(f.Sharing, holder, subs)
+	return dkek.NewShare(f.Sharing, holder, subShares)
 }
 
-// decryptSubShare decrypts into locked memory. It returns nil if the ciphertext does not open.
+// decryptSubShare decrypts an age file into locked memory. It returns nil if decryption fails or the
+// plaintext is longer than a sub-share. The caller must verify the result and wipe it.
 func decryptSubShare(ciphertext []byte, identity age.Identity) *dkek.Secret {
-	var data *dkek.Secret
+	var plaintext *dkek.Secret
 	secret.Do(func() {
 		r, err := age.Decrypt(bytes.NewReader(ciphertext), identity)
 		if err != nil {
 			return
 		}
-		plain := make([]byte, subShareSize+1)
-		n, err := io.ReadFull(r, plain)
-		if err != io.ErrUnexpectedEOF { // this error means that all of it was read and is authentic
-			secret.Wipe(plain)
+
+		// The buffer is one byte longer than a sub-share, so that ReadFull reads to the end of the age
+		// file. A valid sub-share therefore results in io.ErrUnexpectedEOF.
+		buffer := make([]byte, subShareSize+1)
+		n, err := io.ReadFull(r, buffer)
+		if err != io.ErrUnexpectedEOF {
+			secret.Wipe(buffer)
 			return
 		}
-		data = secret.Take(plain[:n])
-		secret.Wipe(plain[n:])
+		plaintext = secret.Take(buffer[:n])
+		secret.Wipe(buffer[n:])
 	})
-	return data
+	return plaintext
 }
 
-// ComputePartial returns what an opened share contributes when exactly these people come together:
-// dkek.Size bytes. with has their names, the file's own person included, and as many as the
-// threshold. The XOR of their partials is the DKEK. The caller wipes the result.
-func (f *File) ComputePartial(share *dkek.Share, with []string) (*dkek.Secret, error) {
+// ComputePartial returns the owner's contribution to recovering the DKEK together with the named
+// people. The XOR of the partials of all those people is the DKEK.
+//
+// share is the result of [File.Open]. names must list exactly a threshold of people, including the
+// owner, and each of them must use the same set of names. The caller must wipe the result, which is
+// [dkek.Size] bytes long.
+func (f *File) ComputePartial(share *dkek.Share, names []string) (*dkek.Secret, error) {
 	var quorum []dkek.NodeID
-	for _, name := range with {
+	for _, name := range names {
 		i := slices.IndexFunc(f.People, func(p dkek.Person) bool { return p.Name == name })
 		if i < 0 {
-			return nil, fmt.Errorf("escrow: %.80q has no share of this escrow: those who have one are %s", name, strings.Join(f.Names(), ", "))
+			return nil, fmt.Errorf("escrow: %.80q has no share of this escrow: those who have one are %s",
+				name, strings.Join(f.Names(), ", "))
 		}
 		if slices.Contains(quorum, f.Sharing.Plan.Holders[i].Node) {
 			return nil, fmt.Errorf("escrow: %s is named twice", name)
 		}
 		quorum = append(quorum, f.Sharing.Plan.Holders[i].Node)
 	}
-	switch t := f.Sharing.Plan.Threshold; {
-	case !slices.Contains(with, f.PersonName):
+
+	switch threshold := f.Sharing.Plan.Threshold; {
+	case !slices.Contains(names, f.PersonName):
 		return nil, fmt.Errorf("escrow: the file is %s's, who is not among those named", f.PersonName)
-	case len(with) != t:
-		return nil, fmt.Errorf("escrow: %d people are named, and it takes %d: name exactly that many", len(with), t)
+	case len(names) != threshold:
+		return nil, fmt.Errorf("escrow: %d people are named, and it takes %d: name exactly that many",
+			len(names), threshold)
 	}
 	return dkek.ComputePartial(f.Sharing, quorum, share)
 }
 
-// Names returns the sorted names of all who have a share.
+// Names returns the sorted names of all people who hold a share of the escrow.
 func (f *File) Names() []string {
 	var names []string
 	for _, p := range f.People {

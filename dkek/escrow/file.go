@@ -12,50 +12,70 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// A file: magic (9) || version (2) || length of the whole file (4) || content, canonical CBOR ||
-// SHA-256 (32) of everything before it. The checksum shows damage; it does not protect against a
-// forger.
+// The layout of an escrow file, with big-endian integers, is:
+//
+//	offset  size  field
+//	     0     9  fileMagic
+//	     9     2  version
+//	    11     4  length of the whole file
+//	    15   ...  fileBody, in canonical CBOR
+//	   ...    32  checksum: the SHA-256 hash of all preceding bytes
+//
+// The checksum detects accidental damage. It does not protect against forgery.
 const (
 	fileMagic         = "KCESCROW\n"
 	fileVersion       = 1
 	headerSize        = len(fileMagic) + 2 + 4
 	checksumSize      = sha256.Size
-	MaxFileSize       = 48 << 10 // bytes of a file
-	maxClusterNameLen = 256      // bytes of the cluster's name
+	MaxFileSize       = 48 << 10 // maximum length of an escrow file in bytes
+	maxClusterNameLen = 256      // maximum length of File.ClusterName in bytes
 )
 
-// File is one person's file. Everything in it is public, except what is inside the ciphertexts.
+// A File holds one person's share of an escrow, which is a sharing of the DKEK among people. The share
+// is encrypted to that person, the file's owner. Everything else in the file is public.
 type File struct {
-	ClusterName string // its name; Sharing.Plan.Cluster has its ID
-	// Ceremony is the one ceremony in which the escrow was dealt. An escrow that is tried again is
-	// another ceremony, and files of the two do not fit together.
-	Ceremony   [16]byte
-	Time       int64         // when the ceremony was opened, in Unix milliseconds
-	People     []dkek.Person // everyone who gets a share, in the order of the plan's holders
-	PersonName string        // of the person whose file it is
-	Sharing    *dkek.Sharing
-	// Ciphertexts has one age file from each dealer, in the plan's order, encrypted to the person:
-	// y (32) || x (1) || salt (16).
+	// ClusterName is the name of the cluster, for display. Its ID is Sharing.Plan.Cluster.
+	ClusterName string
+
+	// Ceremony is the ID of the ceremony that dealt the escrow. A retry is a new ceremony, and files
+	// from different ceremonies cannot be combined.
+	Ceremony [16]byte
+
+	// Time is when the ceremony was opened, in Unix milliseconds.
+	Time int64
+
+	// People lists everyone who holds a share, in the order of Sharing.Plan.Holders.
+	People []dkek.Person
+
+	// PersonName is the name of the file's owner, who is one of People.
+	PersonName string
+
+	// Sharing is the public description of the escrow, against which the share is verified.
+	Sharing *dkek.Sharing
+
+	// Ciphertexts holds the owner's share: one sub-share from each dealer, in the order of
+	// Sharing.Plan.Dealers. Each is an age file produced by [Seal].
 	Ciphertexts [][]byte
 }
 
-// fileBody is a File's CBOR.
+// fileBody is the CBOR representation of a [File].
 type fileBody struct {
 	ClusterName string        `cbor:"1,keyasint"`
 	Ceremony    [16]byte      `cbor:"2,keyasint"`
 	Time        int64         `cbor:"3,keyasint"`
 	People      []dkek.Person `cbor:"4,keyasint"`
 	PersonName  string        `cbor:"5,keyasint"`
-	Sharing     []byte        `cbor:"6,keyasint"` // dkek.Sharing.Encode
+	Sharing     []byte        `cbor:"6,keyasint"` // the result of dkek.Sharing.Encode
 	Ciphertexts [][]byte      `cbor:"7,keyasint"`
 }
 
-// Encode returns the file's bytes, at most MaxFileSize.
+// Encode validates the file and returns its encoding. It fails if the encoding would be longer than
+// [MaxFileSize].
 func (f *File) Encode() ([]byte, error) {
 	if err := f.validate(); err != nil {
 		return nil, err
 	}
-	sharing, err := f.Sharing.Encode()
+	encodedSharing, err := f.Sharing.Encode()
 	if err != nil {
 		return nil, err
 	}
@@ -63,23 +83,27 @@ func (f *File) Encode() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	body, err := mode.Marshal(fileBody{f.ClusterName, f.Ceremony, f.Time, f.People, f.PersonName, sharing, f.Ciphertexts})
+	body, err := mode.Marshal(fileBody{
+		f.ClusterName, f.Ceremony, f.Time, f.People, f.PersonName, encodedSharing, f.Ciphertexts,
+	})
 	if err != nil {
 		return nil, err
 	}
-	total := headerSize + len(body) + checksumSize
-	if total > MaxFileSize {
-		return nil, fmt.Errorf("escrow: a file of %d bytes: %d at most", total, MaxFileSize)
+
+	fileSize := headerSize + len(body) + checksumSize
+	if fileSize > MaxFileSize {
+		return nil, fmt.Errorf("escrow: a file of %d bytes: %d at most", fileSize, MaxFileSize)
 	}
-	out := append(make([]byte, 0, total), fileMagic...)
+	out := append(make([]byte, 0, fileSize), fileMagic...)
 	out = binary.BigEndian.AppendUint16(out, fileVersion)
-	out = binary.BigEndian.AppendUint32(out, uint32(total))
+	out = binary.BigEndian.AppendUint32(out, uint32(fileSize))
 	out = append(out, body...)
-	sum := sha256.Sum256(out)
-	return append(out, sum[:]...), nil
+	checksum := sha256.Sum256(out)
+	return append(out, checksum[:]...), nil
 }
 
-// validate refuses a file whose public parts do not belong to one escrow.
+// validate checks that the public fields of the file are within their limits and consistently describe
+// one escrow.
 func (f *File) validate() error {
 	fail := func(format string, args ...any) error {
 		return &dkek.ShareError{Op: opRead, Reason: dkek.BadFormat, Detail: fmt.Sprintf(format, args...)}
@@ -87,9 +111,11 @@ func (f *File) validate() error {
 	if err := f.Sharing.Validate(); err != nil {
 		return err
 	}
+	// Escrows checks that the holders of the sharing are exactly these people.
 	if err := f.Sharing.Plan.Escrows(f.Ceremony, f.People); err != nil {
 		return err
 	}
+
 	switch {
 	case f.Ceremony == [16]byte{}:
 		return fail("no ceremony")
@@ -105,10 +131,12 @@ func (f *File) validate() error {
 	return nil
 }
 
+// opRead is the [dkek.ShareError.Op] of errors about a malformed file.
 const opRead = "read escrow file"
 
-// Parse reads a file, and refuses one that is damaged, has another version or is no escrow file.
-// It needs no identity, and so cannot tell whether the share is good: [File.Open] does.
+// Parse decodes and validates an escrow file. It rejects data that is damaged, has an unsupported
+// version or is not an escrow file. It does not decrypt the share, so only [File.Open] can tell whether
+// the share is valid.
 func Parse(data []byte) (*File, error) {
 	fail := func(reason dkek.Reason, format string, args ...any) (*File, error) {
 		return nil, &dkek.ShareError{Op: opRead, Reason: reason, Detail: fmt.Sprintf(format, args...)}
@@ -122,54 +150,74 @@ func Parse(data []byte) (*File, error) {
 		}
 		return fail(dkek.Truncated, "%d bytes", len(data))
 	}
-	body, sum := data[:len(data)-checksumSize], data[len(data)-checksumSize:]
-	said := binary.BigEndian.Uint32(data[headerSize-4:])
-	known := bytes.HasPrefix(data, []byte(fileMagic))
-	if actual := sha256.Sum256(body); !bytes.Equal(actual[:], sum) {
+
+	// Verify the checksum before the version and the length, so that a flipped bit in those fields is
+	// not reported as an unsupported format.
+	content, checksum := data[:len(data)-checksumSize], data[len(data)-checksumSize:]
+	declaredSize := binary.BigEndian.Uint32(data[headerSize-4:])
+	hasMagic := bytes.HasPrefix(data, []byte(fileMagic))
+	if actual := sha256.Sum256(content); !bytes.Equal(actual[:], checksum) {
 		switch {
-		case !known:
+		case !hasMagic:
 			return fail(dkek.BadFormat, "not an escrow file")
-		case said > uint32(len(data)) && said <= MaxFileSize:
-			return fail(dkek.Truncated, "%d of %d bytes", len(data), said)
+		case declaredSize > uint32(len(data)) && declaredSize <= MaxFileSize:
+			return fail(dkek.Truncated, "%d of %d bytes", len(data), declaredSize)
 		}
 		return fail(dkek.Damaged, "a bit was changed")
 	}
-	switch v := binary.BigEndian.Uint16(data[len(fileMagic):]); {
-	case !known:
+	switch version := binary.BigEndian.Uint16(data[len(fileMagic):]); {
+	case !hasMagic:
 		return fail(dkek.BadFormat, "not an escrow file")
-	case v != fileVersion:
-		return fail(dkek.BadFormat, "version %d, and this program reads %d: use the one that wrote it, or a later one", v, fileVersion)
-	case said != uint32(len(data)):
+	case version != fileVersion:
+		return fail(dkek.BadFormat, "version %d, and this program reads %d: use the one that wrote it, or a later one",
+			version, fileVersion)
+	case declaredSize != uint32(len(data)):
 		return fail(dkek.BadFormat, "its length differs from the one written in it")
 	}
-	return parseBody(body[headerSize:])
+	return parseBody(content[headerSize:])
 }
 
-func parseBody(body []byte) (*File, error) {
-	var c fileBody
+// parseBody decodes and validates the CBOR between a file's header and its checksum.
+func parseBody(data []byte) (*File, error) {
+	var body fileBody
 	mode, err := cbor.DecOptions{
-		DupMapKey: cbor.DupMapKeyEnforcedAPF, IndefLength: cbor.IndefLengthForbidden, TagsMd: cbor.TagsForbidden,
-		ExtraReturnErrors: cbor.ExtraDecErrorUnknownField, MaxNestedLevels: 4,
+		DupMapKey:         cbor.DupMapKeyEnforcedAPF,
+		IndefLength:       cbor.IndefLengthForbidden,
+		TagsMd:            cbor.TagsForbidden,
+		ExtraReturnErrors: cbor.ExtraDecErrorUnknownField,
+		MaxNestedLevels:   4,
 	}.DecMode()
 	if err != nil {
 		return nil, err
 	}
-	if err := mode.Unmarshal(body, &c); err != nil {
+	if err := mode.Unmarshal(data, &body); err != nil {
 		return nil, &dkek.ShareError{Op: opRead, Reason: dkek.BadFormat, Detail: err.Error()}
 	}
-	sharing, err := dkek.ParseSharing(c.Sharing)
+	sharing, err := dkek.ParseSharing(body.Sharing)
 	if err != nil {
 		return nil, err
 	}
-	f := &File{ClusterName: c.ClusterName, Ceremony: c.Ceremony, Time: c.Time, People: c.People, PersonName: c.PersonName, Sharing: sharing, Ciphertexts: c.Ciphertexts}
+
+	f := &File{
+		ClusterName: body.ClusterName,
+		Ceremony:    body.Ceremony,
+		Time:        body.Time,
+		People:      body.People,
+		PersonName:  body.PersonName,
+		Sharing:     sharing,
+		Ciphertexts: body.Ciphertexts,
+	}
 	if err := f.validate(); err != nil {
 		return nil, err
 	}
-	again, err := f.Encode()
+
+	// The decoder tolerates some non-canonical input, such as integers that are longer than necessary.
+	// Encoding the file again exposes it.
+	reencoded, err := f.Encode()
 	if err != nil {
 		return nil, err
 	}
-	if !bytes.Equal(again[headerSize:len(again)-checksumSize], body) {
+	if !bytes.Equal(reencoded[headerSize:len(reencoded)-checksumSize], data) {
 		return nil, &dkek.ShareError{Op: opRead, Reason: dkek.BadFormat, Detail: "not in canonical form"}
 	}
 	return f, nil

@@ -2,37 +2,42 @@ package secret
 
 import "context"
 
-// Await runs f, which may wait without limit: for a person who types, or for a
-// program that writes into a pipe. It returns when f does, or at the end of the
-// context. That does not stop f, which goes on waiting and keeps open what it has
-// open. If f still returns a secret, it is wiped.
+// Await calls f in a new goroutine and returns its result, or returns ctx.Err() if ctx is done
+// first. It is meant for calls that can block indefinitely and cannot be cancelled, such as reading
+// from a terminal or a pipe. If ctx is already done, f is not called.
+//
+// Cancelling ctx does not stop f, which continues to block and keeps its files open. If f later
+// returns a [*Bytes] or a []byte, that value is wiped, because the caller will never receive it.
 func Await[T any](ctx context.Context, f func() (T, error)) (T, error) {
 	type result struct {
 		value T
 		err   error
 	}
-	var none T
+	var zero T
 	if err := ctx.Err(); err != nil {
-		return none, err
+		return zero, err
 	}
+
+	// The channel is unbuffered, so that a value is either received by the caller or wiped.
 	done := make(chan result)
 	go func() {
 		value, err := f()
 		select {
 		case done <- result{value, err}:
 		case <-ctx.Done():
-			switch left := any(value).(type) {
+			switch abandoned := any(value).(type) {
 			case *Bytes:
-				left.Wipe()
+				abandoned.Wipe()
 			case []byte:
-				Wipe(left)
+				Wipe(abandoned)
 			}
 		}
 	}()
+
 	select {
 	case r := <-done:
 		return r.value, r.err
 	case <-ctx.Done():
-		return none, ctx.Err()
+		return zero, ctx.Err()
 	}
 }

@@ -7,9 +7,11 @@ import (
 	"os"
 )
 
-// hasUnixPermissions says whether a file's permission bits mean something on this system.
+// hasUnixPermissions reports whether a file's mode bits determine who can read it on this system.
 const hasUnixPermissions = false
 
+// dupDescriptor returns an error, because reading a secret from an inherited file descriptor (the
+// "fd:N" form of [ParseSource]) is supported only on Unix.
 func dupDescriptor(int) (*os.File, error) {
 	return nil, errors.New("descriptors are not inherited on this system: use file: or prompt")
 }

@@ -9,16 +9,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hasUnixPermissions says whether a file's permission bits mean something on this system.
+// hasUnixPermissions reports whether a file's mode bits determine who can read it on this system.
 const hasUnixPermissions = true
 
-// dupDescriptor opens an inherited descriptor a second time. Programs that this one
-// starts inherit neither of the two.
-func dupDescriptor(number int) (*os.File, error) {
-	twin, err := unix.FcntlInt(uintptr(number), unix.F_DUPFD_CLOEXEC, 3)
+// dupDescriptor duplicates an inherited file descriptor from which a secret is to be read. It marks
+// both the original and the duplicate close-on-exec, so that child processes inherit neither.
+func dupDescriptor(fd int) (*os.File, error) {
+	// The duplicate gets a number of at least 3, above standard input, output and error.
+	dup, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 3)
 	if err != nil {
 		return nil, err
 	}
-	unix.CloseOnExec(number)
-	return os.NewFile(uintptr(twin), "fd:"+strconv.Itoa(number)), nil
+	unix.CloseOnExec(fd)
+	return os.NewFile(uintptr(dup), "fd:"+strconv.Itoa(fd)), nil
 }

@@ -2,9 +2,10 @@
 
 package secret
 
-// Do runs f so that the stack, registers and heap memory that it used are wiped
-// when it is done. Built without GOEXPERIMENT=runtimesecret, it only calls f.
+// Do calls f, a function that handles secrets. In a build with GOEXPERIMENT=runtimesecret, Do also
+// wipes the temporary storage that f used. This build lacks the experiment, so nothing is wiped.
 func Do(f func()) { f() }
 
-// WipesTemporaries reports whether Do wipes.
+// WipesTemporaries reports whether [Do] wipes the registers, stack and heap memory that its
+// argument used. It returns false in this build.
 func WipesTemporaries() bool { return false }

@@ -2,14 +2,15 @@ package secret
 
 import "golang.org/x/sys/unix"
 
-// disableEcho makes a terminal show nothing of what is typed until restore is called.
+// disableEcho stops the terminal fd from displaying what is typed, and returns a function that
+// restores the previous settings. Errors are ignored: if fd is not a terminal, nothing changes.
 func disableEcho(fd int) (restore func()) {
-	before, err := unix.IoctlGetTermios(fd, unix.TCGETS)
+	original, err := unix.IoctlGetTermios(fd, unix.TCGETS)
 	if err != nil {
 		return func() {}
 	}
-	silent := *before
-	silent.Lflag &^= unix.ECHO
-	unix.IoctlSetTermios(fd, unix.TCSETS, &silent)
-	return func() { unix.IoctlSetTermios(fd, unix.TCSETS, before) }
+	noEcho := *original
+	noEcho.Lflag &^= unix.ECHO
+	unix.IoctlSetTermios(fd, unix.TCSETS, &noEcho)
+	return func() { unix.IoctlSetTermios(fd, unix.TCSETS, original) }
 }

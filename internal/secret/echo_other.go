@@ -2,5 +2,6 @@
 
 package secret
 
-// disableEcho does nothing here: echo is off while a line is read, but on between two lines.
+// disableEcho does nothing on systems other than Linux. term.ReadPassword still turns off the
+// terminal's echo while it reads a line, but input that arrives between two reads is displayed.
 func disableEcho(int) (restore func()) { return func() {} }

@@ -7,30 +7,45 @@ import (
 	"log/slog"
 )
 
-// secretPlaceholder is what every formatter prints for a secret. It does not even show the
-// length, which would be a hint for a PIN.
+// The methods in this file prevent a secret from leaking when a [Bytes], or a struct that contains
+// one, is logged or serialised by mistake. Formatters print a placeholder, and encoders fail.
+
+// secretPlaceholder is printed in place of a secret. It does not reveal the length, which would
+// help to guess a PIN.
 const secretPlaceholder = "[secret]"
 
-// Format implements fmt.Formatter for every verb, %#v and %x included.
+// Format implements [fmt.Formatter]. It prints a placeholder whatever the verb, even for %#v and %x.
 func (*Bytes) Format(f fmt.State, _ rune) { io.WriteString(f, secretPlaceholder) }
 
-// String implements fmt.Stringer.
+// String implements [fmt.Stringer] by returning a placeholder.
 func (*Bytes) String() string { return secretPlaceholder }
 
-// GoString implements fmt.GoStringer.
+// GoString implements [fmt.GoStringer] by returning a placeholder.
 func (*Bytes) GoString() string { return secretPlaceholder }
 
-// LogValue implements slog.LogValuer.
+// LogValue implements [slog.LogValuer] by returning a placeholder.
 func (*Bytes) LogValue() slog.Value { return slog.StringValue(secretPlaceholder) }
 
-// MarshalJSON, and the methods below, refuse with [ErrEncodingRefused].
-func (*Bytes) MarshalJSON() ([]byte, error)                        { return nil, ErrEncodingRefused }
-func (*Bytes) MarshalText() ([]byte, error)                        { return nil, ErrEncodingRefused }
-func (*Bytes) MarshalBinary() ([]byte, error)                      { return nil, ErrEncodingRefused }
-func (*Bytes) MarshalCBOR() ([]byte, error)                        { return nil, ErrEncodingRefused }
-func (*Bytes) MarshalYAML() (any, error)                           { return nil, ErrEncodingRefused }
-func (*Bytes) MarshalXML(_ *xml.Encoder, _ xml.StartElement) error { return ErrEncodingRefused }
-func (*Bytes) GobEncode() ([]byte, error)                          { return nil, ErrEncodingRefused }
+// MarshalJSON returns [ErrEncodingRefused].
+func (*Bytes) MarshalJSON() ([]byte, error) { return nil, ErrEncodingRefused }
 
-// GobDecode exists so that gob cannot fill a secret field by field either.
+// MarshalText returns [ErrEncodingRefused].
+func (*Bytes) MarshalText() ([]byte, error) { return nil, ErrEncodingRefused }
+
+// MarshalBinary returns [ErrEncodingRefused].
+func (*Bytes) MarshalBinary() ([]byte, error) { return nil, ErrEncodingRefused }
+
+// MarshalCBOR returns [ErrEncodingRefused].
+func (*Bytes) MarshalCBOR() ([]byte, error) { return nil, ErrEncodingRefused }
+
+// MarshalYAML returns [ErrEncodingRefused].
+func (*Bytes) MarshalYAML() (any, error) { return nil, ErrEncodingRefused }
+
+// MarshalXML returns [ErrEncodingRefused].
+func (*Bytes) MarshalXML(_ *xml.Encoder, _ xml.StartElement) error { return ErrEncodingRefused }
+
+// GobEncode returns [ErrEncodingRefused].
+func (*Bytes) GobEncode() ([]byte, error) { return nil, ErrEncodingRefused }
+
+// GobDecode returns [ErrEncodingRefused], so that gob cannot decode into a secret either.
 func (*Bytes) GobDecode([]byte) error { return ErrEncodingRefused }

@@ -8,11 +8,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// WriteFile is [atomicfile.Write] for a file that only its owner may read.
+// WriteFile atomically creates or replaces a file that only its owner may read and write. See
+// [atomicfile.Write].
 func WriteFile(path string, content []byte) error { return atomicfile.Write(path, content, 0o600) }
 
-// WriteNewFile writes a new file, and fails if it exists. The file is on disk when WriteNewFile
-// returns, since a stick may be pulled out next.
+// WriteNewFile creates a file with the given content, and fails if the file already exists.
+//
+// It syncs the file and its directory before returning, because the file may be on a USB stick
+// that the user unplugs immediately afterwards. If a step fails after the file was created, the
+// file is removed.
 func WriteNewFile(path string, content []byte, mode os.FileMode) error {
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 	if err != nil {
@@ -24,7 +28,8 @@ func WriteNewFile(path string, content []byte, mode os.FileMode) error {
 		err = atomicfile.SyncFolder(filepath.Dir(path))
 	}
 	if err != nil {
-		return errors.Join(err, os.Remove(path)) // made here, and incomplete
+		// The file may be incomplete. O_EXCL guarantees that this call created it.
+		return errors.Join(err, os.Remove(path))
 	}
 	return nil
 }

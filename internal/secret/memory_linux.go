@@ -7,18 +7,24 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// mlockFailed is set once the memory of any secret could not be locked. It is never cleared.
 var mlockFailed atomic.Bool
 
-// allocatePages maps at least n zero bytes outside the heap, locked and left out of core
-// dumps. If locking is not permitted, the memory is used unlocked, and Unlocked says so.
+// allocatePages returns zeroed memory for a secret of n bytes, rounded up to whole pages. The
+// memory is mapped outside the Go heap, locked so that it cannot be swapped out, and excluded from
+// core dumps.
+//
+// These protections are best effort. If the memory cannot be mapped or locked, allocatePages
+// returns unlocked memory, and [HasUnlockedMemory] reports true from then on.
 func allocatePages(n int) []byte {
-	page := os.Getpagesize()
-	size := (n + page - 1) / page * page
+	pageSize := os.Getpagesize()
+	size := (n + pageSize - 1) / pageSize * pageSize
 	if size == 0 {
 		return nil
 	}
 	data, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
-	if err != nil { // out of address space: only the heap is left
+	if err != nil {
+		// The process may have run out of address space or mappings. Fall back to the Go heap.
 		mlockFailed.Store(true)
 		return make([]byte, size)
 	}
@@ -29,27 +35,30 @@ func allocatePages(n int) []byte {
 	return data
 }
 
+// free wipes and unmaps the memory that [allocatePages] returned. A second call does nothing.
 func (m *mapping) free() {
 	if m.data == nil {
 		return
 	}
 	Wipe(m.data)
-	unix.Munmap(m.data) // fails harmlessly for the heap fallback
+	unix.Munmap(m.data) // fails harmlessly if the memory came from the Go heap
 	m.data = nil
 }
 
-// HasUnlockedMemory reports whether some secret of this process could not be locked in
-// memory (no CAP_IPC_LOCK and RLIMIT_MEMLOCK used up) and may reach swap.
+// HasUnlockedMemory reports whether this process has ever stored a secret in memory that it could
+// not lock, and that may therefore be written to swap. The usual cause is that the process lacks
+// CAP_IPC_LOCK and has reached RLIMIT_MEMLOCK.
 func HasUnlockedMemory() bool { return mlockFailed.Load() }
 
-// HardenProcess keeps this process's memory from core dumps and from other processes of the
-// same user, by RLIMIT_CORE 0 and PR_SET_DUMPABLE 0. It also lets the process lock as
-// much memory as it may. Call it once, before anything else.
+// HardenProcess protects the memory of this process from core dumps and from other processes of
+// the same user: it sets RLIMIT_CORE to 0 and calls [SetNonDumpable]. It also raises the soft limit
+// on locked memory to the hard limit. Call it once at startup, before any secret is read.
 func HardenProcess() error {
-	var lockable unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &lockable); err == nil && lockable.Cur < lockable.Max {
-		lockable.Cur = lockable.Max
-		unix.Setrlimit(unix.RLIMIT_MEMLOCK, &lockable) // if this fails, Unlocked says so once memory cannot be locked
+	var limit unix.Rlimit
+	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit); err == nil && limit.Cur < limit.Max {
+		limit.Cur = limit.Max
+		// A failure is not fatal. If the limit proves too low, HasUnlockedMemory reports it.
+		unix.Setrlimit(unix.RLIMIT_MEMLOCK, &limit)
 	}
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
 		return err
@@ -57,6 +66,7 @@ func HardenProcess() error {
 	return SetNonDumpable()
 }
 
-// SetNonDumpable is the part of [HardenProcess] that a program which this process starts does not inherit:
-// PR_SET_DUMPABLE 0.
+// SetNonDumpable clears the dumpable attribute of this process, which prevents core dumps and stops
+// unprivileged processes from attaching with ptrace. Unlike the resource limits that
+// [HardenProcess] also sets, the attribute is not inherited by programs that this process executes.
 func SetNonDumpable() error { return unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0) }

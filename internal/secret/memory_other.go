@@ -2,19 +2,26 @@
 
 package secret
 
+// Locked memory and process hardening are implemented only on Linux. On other systems secrets are
+// stored on the Go heap. They are still wiped, but they may be written to swap or to a core dump.
+
+// allocatePages returns n zero bytes in which to store a secret.
 func allocatePages(n int) []byte { return make([]byte, n) }
 
+// free wipes the memory that [allocatePages] returned, and leaves it to the garbage collector.
 func (m *mapping) free() {
 	Wipe(m.data)
 	m.data = nil
 }
 
-// HasUnlockedMemory reports whether some secret of this process could not be locked in
-// memory. Locking is implemented on Linux only.
+// HasUnlockedMemory reports whether secrets may be stored in memory that can be swapped out. On
+// this system it always returns true.
 func HasUnlockedMemory() bool { return true }
 
-// HardenProcess does nothing on this system.
+// HardenProcess does nothing on this system. On Linux it protects the memory of the process from
+// core dumps and from other processes.
 func HardenProcess() error { return nil }
 
-// SetNonDumpable does nothing on this system.
+// SetNonDumpable does nothing on this system. On Linux it clears the dumpable attribute of the
+// process.
 func SetNonDumpable() error { return nil }

@@ -9,53 +9,63 @@ import (
 	"golang.org/x/term"
 )
 
-// promptFunc asks on a terminal for a secret that what names.
-type promptFunc func(terminal *os.File, what string) ([]byte, error)
+// A promptFunc prompts for a secret on terminal and returns what the user typed. secretName
+// describes the secret to the user, for example "PIN". The caller must wipe the result.
+type promptFunc func(terminal *os.File, secretName string) ([]byte, error)
 
-// promptContextKey is the key of a context for the question that [ReadKey] and [WithMultilinePrompt] want to be asked.
+// promptContextKey is the context key for a [promptFunc] that replaces the default one-line prompt.
+// [ReadKey] and [WithMultilinePrompt] set it. They use the context because a [Source] is an opaque
+// function, so they cannot tell whether it will prompt.
 type promptContextKey struct{}
 
 var errEmptyInput = errors.New("nothing was typed")
 
-// promptSource asks on the terminal, without echo: for one line, or with the question of the
-// context.
-func promptSource(what string) Source {
+// promptSource returns a Source that prompts on the controlling terminal, with echo turned off. It
+// reads a single line, unless the context carries a [promptFunc].
+func promptSource(secretName string) Source {
 	return func(ctx context.Context) (*Bytes, error) {
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
 		terminal, err := os.OpenFile("/dev/tty", os.O_RDWR, 0)
 		if err != nil {
-			return nil, fmt.Errorf("%s: no terminal to ask on: give a file, credential or descriptor", what)
+			return nil, fmt.Errorf("%s: no terminal to ask on: give a file, credential or descriptor", secretName)
 		}
-		before, _ := term.GetState(int(terminal.Fd())) // if this fails, promptLine fails too
-		ask, found := ctx.Value(promptContextKey{}).(promptFunc)
-		if !found {
-			ask = promptLine
+		savedState, _ := term.GetState(int(terminal.Fd())) // if this fails, so will promptLine
+
+		prompt, ok := ctx.Value(promptContextKey{}).(promptFunc)
+		if !ok {
+			prompt = promptLine
 		}
-		typed, err := Await(ctx, func() ([]byte, error) {
+		input, err := Await(ctx, func() ([]byte, error) {
 			defer terminal.Close()
-			return ask(terminal, what)
+			return prompt(terminal, secretName)
 		})
-		if err != nil && ctx.Err() != nil && before != nil { // the terminal is still being read, without echo
-			term.Restore(int(terminal.Fd()), before)
+		if err != nil && ctx.Err() != nil && savedState != nil {
+			// Cancellation does not interrupt the read, which would leave echo turned off.
+			term.Restore(int(terminal.Fd()), savedState)
 			fmt.Fprintln(terminal)
 		}
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", what, err)
+			return nil, fmt.Errorf("%s: %w", secretName, err)
 		}
-		defer Wipe(typed)
-		text := parseSecretText(typed)
-		if text.Len() == 0 {
-			return nil, fmt.Errorf("%s: %w", what, errEmptyInput)
+		defer Wipe(input)
+
+		value := parseSecretText(input)
+		if value.Len() == 0 {
+			return nil, fmt.Errorf("%s: %w", secretName, errEmptyInput)
 		}
-		return text, nil
+		return value, nil
 	}
 }
 
-func promptLine(terminal *os.File, question string) ([]byte, error) {
-	defer disableEcho(int(terminal.Fd()))() // before the question, since an answer may follow it at once
-	fmt.Fprintf(terminal, "%s: ", question)
+// promptLine prints label and reads one line without echo. It returns errEmptyInput if the line is
+// empty.
+func promptLine(terminal *os.File, label string) ([]byte, error) {
+	// ReadPassword turns echo off too, but too late for input that follows the label immediately.
+	defer disableEcho(int(terminal.Fd()))()
+
+	fmt.Fprintf(terminal, "%s: ", label)
 	line, err := term.ReadPassword(int(terminal.Fd()))
 	fmt.Fprintln(terminal)
 	if err == nil && len(line) == 0 {
@@ -64,34 +74,40 @@ func promptLine(terminal *os.File, question string) ([]byte, error) {
 	return line, err
 }
 
-// promptKey asks for a key: in one line, or line by line from its copy, which can be typed or
-// pasted as it is on paper. It asks for a line again until it is right.
-func promptKey(terminal *os.File, what string) (typed []byte, err error) {
-	defer disableEcho(int(terminal.Fd()))() // also between the lines, which may be pasted
-	question := what + ", in one line or the first of its copy"
+// promptKey is the [promptFunc] of [ReadKey]. The user enters either the whole key on one line, or
+// the four lines of digits of its paper copy (see [FormatPaperCopy]) one at a time. Each line of a
+// paper copy has a checksum, and promptKey prompts for the line again until the checksum matches.
+func promptKey(terminal *os.File, secretName string) (accepted []byte, err error) {
+	// Keep echo off between the lines too, because several lines may be pasted at once.
+	defer disableEcho(int(terminal.Fd()))()
+
+	label := secretName + ", in one line or the first of its copy"
 	for line := 0; line < paperCopyLines; {
-		answer, err := promptLine(terminal, question)
+		input, err := promptLine(terminal, label)
 		if err != nil {
-			Wipe(typed)
+			Wipe(accepted)
 			return nil, err
 		}
-		digits := extractPaperDigits(answer)
+		digits := extractPaperDigits(input)
 		if line == 0 && len(digits) != 2*paperLineSize {
+			// This is not a line of a paper copy, so treat it as the whole key.
 			Wipe(digits)
-			return answer, nil
+			return input, nil
 		}
-		Wipe(answer)
+		Wipe(input)
+
 		if decodePaperLine(line, digits, nil) {
-			if typed == nil {
-				typed = make([]byte, 0, 2*paperCopySize)
+			if accepted == nil {
+				// Allocate the full size, since growing the slice would leave an unwiped copy.
+				accepted = make([]byte, 0, 2*paperCopySize)
 			}
-			typed = append(typed, digits...)
+			accepted = append(accepted, digits...)
 			line++
 		} else {
 			fmt.Fprintln(terminal, "a digit is wrong, or it is another line")
 		}
 		Wipe(digits)
-		question = fmt.Sprintf("%s, line %d of %d", what, line+1, paperCopyLines)
+		label = fmt.Sprintf("%s, line %d of %d", secretName, line+1, paperCopyLines)
 	}
-	return typed, nil
+	return accepted, nil
 }

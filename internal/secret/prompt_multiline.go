@@ -8,39 +8,49 @@ import (
 	"slices"
 )
 
-// WithMultilinePrompt returns a source that, at a prompt, says what to do and asks for a line under each of the
-// labels. It shows the error that check returns for the lines typed so far, and asks for the last
-// one again. Other sources are not changed.
-func WithMultilinePrompt(source Source, task string, labels []string, check func(typed []byte) error) Source {
-	ask := func(terminal *os.File, what string) ([]byte, error) {
-		fmt.Fprintf(terminal, "%s: %s\n", what, task)
-		return promptLines(terminal, labels, check)
+// WithMultilinePrompt wraps source so that, if it prompts on the terminal, it reads several lines
+// instead of one. A source that does not prompt, such as a file, behaves as before.
+//
+// The prompt prints instructions and then reads one line for each label. After each line it calls
+// validate with all lines entered so far, each terminated by a newline. If the line is empty or
+// validate returns an error, the prompt prints the error and reads that line again.
+func WithMultilinePrompt(
+	source Source, instructions string, labels []string, validate func(input []byte) error,
+) Source {
+	prompt := func(terminal *os.File, secretName string) ([]byte, error) {
+		fmt.Fprintf(terminal, "%s: %s\n", secretName, instructions)
+		return promptLines(terminal, labels, validate)
 	}
 	return func(ctx context.Context) (*Bytes, error) {
-		return source(context.WithValue(ctx, promptContextKey{}, promptFunc(ask)))
+		// promptSource looks for this context value, and other sources ignore it.
+		return source(context.WithValue(ctx, promptContextKey{}, promptFunc(prompt)))
 	}
 }
 
-func promptLines(terminal *os.File, labels []string, check func(typed []byte) error) ([]byte, error) {
-	defer disableEcho(int(terminal.Fd()))() // also between the lines, which may be pasted
-	var typed []byte
+// promptLines reads one line for each label, as described at [WithMultilinePrompt], and returns
+// the concatenated lines. The caller must wipe the result.
+func promptLines(terminal *os.File, labels []string, validate func(input []byte) error) ([]byte, error) {
+	// Keep echo off between the lines too, because several lines may be pasted at once.
+	defer disableEcho(int(terminal.Fd()))()
+
+	var accepted []byte
 	for len(labels) > 0 {
 		line, err := promptLine(terminal, labels[0])
 		if err != nil && !errors.Is(err, errEmptyInput) {
-			Wipe(typed)
+			Wipe(accepted)
 			return nil, err
 		}
 		if err == nil {
-			longer := slices.Concat(typed, line, []byte("\n"))
+			candidate := slices.Concat(accepted, line, []byte("\n"))
 			Wipe(line)
-			if err = check(longer); err == nil {
-				Wipe(typed)
-				typed, labels = longer, labels[1:]
+			if err = validate(candidate); err == nil {
+				Wipe(accepted)
+				accepted, labels = candidate, labels[1:]
 				continue
 			}
-			Wipe(longer)
+			Wipe(candidate)
 		}
 		fmt.Fprintln(terminal, err)
 	}
-	return typed, nil
+	return accepted, nil
 }

@@ -1,18 +1,26 @@
-// Package secret holds key material outside the Go heap and refuses to show it.
+// Package secret stores key material so that it does not leak through logs, encoders, swap or core
+// dumps.
 //
-// [Bytes] is the type for every DKEK, share, seal secret or PIN. Its memory is mapped
-// outside the heap, locked and kept out of core dumps where the system allows, and
-// wiped by Wipe. No encoder or formatter can read it. Start with [Take], [Random] or
-// [ParseSource]; look at the bytes only inside [Bytes.With].
+// Start with [Bytes], the type that holds DKEKs, shares, seal secrets and PINs. Create one with
+// [Take] or [Random], or use [ParseSource] to read one from a file or a prompt. Its content is
+// accessible only inside [Bytes.With]:
 //
-// Guaranteed: fmt, log/slog, encoding/json, encoding/gob, encoding/xml, CBOR and text
-// encoders print a placeholder or fail. Not guaranteed: the caller has to wipe what a
-// callback of With copies elsewhere ([Wipe]), and memory that could not be locked may
-// reach swap ([HasUnlockedMemory] says whether there is any).
-//
-//	pin := secret.Take([]byte("648219")) // the argument is wiped
+//	pin := secret.Take([]byte("648219")) // wipes its argument
 //	defer pin.Wipe()
 //	pin.With(func(p []byte) { send(p) })
+//
+// The package also encrypts data at rest ([Box]) and keeps misplaced secrets out of error messages
+// ([RedactPath], [Scrub]).
+//
+// A Bytes has these properties:
+//
+//   - On Linux its memory is outside the Go heap, locked against swapping and excluded from core
+//     dumps. If locking fails, the memory is used anyway and [HasUnlockedMemory] reports it.
+//   - fmt and log/slog print a placeholder for it. The JSON, gob, XML, CBOR and text encoders fail.
+//   - [Bytes.Wipe] overwrites its memory.
+//
+// These protections do not extend to data that a callback of With copies elsewhere. The caller must
+// erase such copies with [Wipe].
 package secret
 
 import (
@@ -23,30 +31,35 @@ import (
 	"sync"
 )
 
-// ErrEncodingRefused is returned by every encoder that is asked to encode a secret.
+// ErrEncodingRefused is returned by an attempt to marshal a secret.
 var ErrEncodingRefused = errors.New("secret: refused to encode a secret")
 
-// Bytes is a secret of fixed length. The zero value and nil are empty secrets.
-// Its methods may be called concurrently.
+// Bytes is a secret byte string of fixed length. The zero value, a nil pointer and a wiped secret
+// all behave as an empty secret. Its methods are safe for concurrent use.
 type Bytes struct {
-	mu           sync.Mutex
-	idle         sync.Cond // signalled when users falls to 0; its L is set by New
-	activeCalls  int       // running With calls
-	memory       *mapping  // nil once Wipe has begun
-	length       int
-	alternatives []*Bytes // see [Alternatives]
+	mu          sync.Mutex // protects activeCalls and memory
+	idle        sync.Cond  // signalled when activeCalls drops to 0; New sets idle.L to &mu
+	activeCalls int        // number of With calls in progress
+	memory      *mapping   // nil once Wipe has started
+	length      int        // length of the secret; memory.data may be longer
+
+	// alternatives holds other interpretations of the text from which the secret was read. It does
+	// not change after construction. See [Alternatives].
+	alternatives []*Bytes
 }
 
-// mapping is the memory of one secret. It is separate from Bytes, so that a cleanup
-// can free it when a secret is dropped without Wipe.
+// A mapping is the memory of one secret. It is a separate object so that a runtime cleanup can free
+// it when a Bytes is garbage collected without having been wiped.
 type mapping struct {
-	data []byte // whole pages
+	data []byte // the result of allocatePages; nil once freed
 }
 
-// New returns a secret of n zero bytes. Each secret has pages of its own, so that
-// code which keeps a slice too long cannot reach another secret. This costs about
-// four system calls and 4 KiB of lockable memory each. Thousands are fine where
-// RLIMIT_MEMLOCK allows 4 KiB for each; above that, [HasUnlockedMemory] says so.
+// New returns a secret of n zero bytes.
+//
+// On Linux each secret has its own memory pages, which isolates it from other secrets. A secret
+// therefore costs about four system calls, and at least one page (typically 4 KiB) of the
+// RLIMIT_MEMLOCK allowance. Thousands of secrets are fine if the limit permits. Beyond the limit, New
+// uses unlocked memory; see [HasUnlockedMemory].
 func New(n int) *Bytes {
 	m := &mapping{data: allocatePages(n)}
 	b := &Bytes{memory: m, length: n}
@@ -55,23 +68,23 @@ func New(n int) *Bytes {
 	return b
 }
 
-// Take moves b into a new secret, and wipes b.
-func Take(b []byte) *Bytes {
-	s := New(len(b))
-	copy(s.memory.data, b)
-	Wipe(b)
-	return s
+// Take copies data into a new secret and then wipes data.
+func Take(data []byte) *Bytes {
+	b := New(len(data))
+	copy(b.memory.data, data)
+	Wipe(data)
+	return b
 }
 
-// Random returns a secret of n bytes from the system's generator.
+// Random returns a secret of n cryptographically random bytes.
 func Random(n int) *Bytes {
-	s := New(n)
-	// crypto/rand.Read never fails; it ends the process instead.
-	rand.Read(s.memory.data[:n])
-	return s
+	b := New(n)
+	// rand.Read never returns an error. It crashes the process instead.
+	rand.Read(b.memory.data[:n])
+	return b
 }
 
-// Len returns the length in bytes; 0 for nil and after Wipe.
+// Len returns the length of the secret in bytes. It returns 0 if b is nil or has been wiped.
 func (b *Bytes) Len() int {
 	if b == nil {
 		return 0
@@ -84,11 +97,14 @@ func (b *Bytes) Len() int {
 	return b.length
 }
 
-// With calls f with the secret's own memory, which f may change in place and must not
-// keep. After Wipe, f gets an empty slice: a caller that needs a certain length must
-// check it in f, not before. f runs inside [Do], which does not wipe what goroutines
-// started by f leave behind. f may use this and other secrets. It must not wipe this
-// one, since Wipe would wait for f.
+// With calls f with the content of the secret. The slice is the secret's own memory: f may modify
+// it, but must not retain it. f runs inside [Do], which in some builds wipes f's temporary storage,
+// though not that of goroutines that f starts.
+//
+// If b is nil or has been wiped, With calls f directly with an empty slice. Another goroutine may
+// wipe b just before the call, so a caller that needs a certain length must check it inside f.
+//
+// f may call With on this or any other secret. It must not call b.Wipe, which would deadlock.
 func (b *Bytes) With(f func(p []byte)) {
 	memory := b.acquire()
 	if memory == nil {
@@ -99,8 +115,11 @@ func (b *Bytes) With(f func(p []byte)) {
 	Do(func() { f(memory.data[:b.length:b.length]) })
 }
 
-// acquire registers a user of the secret, or returns nil for an empty secret. No lock is
-// held while f runs: otherwise a With inside a With could wait for ever behind a Wipe.
+// acquire returns the secret's memory and prevents Wipe from freeing it until release is called. If
+// the secret has no memory, acquire returns nil and release must not be called.
+//
+// It uses a counter instead of holding a read lock while the callback of With runs. With a read
+// lock, a nested With would deadlock behind a waiting Wipe.
 func (b *Bytes) acquire() *mapping {
 	if b == nil {
 		return nil
@@ -113,6 +132,7 @@ func (b *Bytes) acquire() *mapping {
 	return b.memory
 }
 
+// release undoes one acquire. The last release wakes a waiting Wipe.
 func (b *Bytes) release() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -121,22 +141,24 @@ func (b *Bytes) release() {
 	}
 }
 
-// Clone returns an independent copy. The copy of a wiped secret is empty.
+// Clone returns an independent copy of the secret and its [Alternatives]. The copy of a wiped secret
+// is empty.
 func (b *Bytes) Clone() *Bytes {
-	var c *Bytes
+	var clone *Bytes
 	b.With(func(p []byte) {
-		c = New(len(p))
-		copy(c.memory.data, p)
+		clone = New(len(p))
+		copy(clone.memory.data, p)
 	})
-	for _, other := range Alternatives(b) {
-		if same := other.Clone(); same.Len() > 0 {
-			c.alternatives = append(c.alternatives, same)
+	for _, alt := range Alternatives(b) {
+		if altClone := alt.Clone(); altClone.Len() > 0 {
+			clone.alternatives = append(clone.alternatives, altClone)
 		}
 	}
-	return c
+	return clone
 }
 
-// Equal compares in constant time for equal lengths. Empty secrets are equal.
+// Equal reports whether two secrets have the same content. If their lengths are equal, the
+// comparison takes constant time. All empty secrets are equal to each other.
 func (b *Bytes) Equal(other *Bytes) bool {
 	if b == other {
 		return true
@@ -148,16 +170,18 @@ func (b *Bytes) Equal(other *Bytes) bool {
 	return equal
 }
 
-// Wipe overwrites and frees the secret. As soon as it has begun, new With calls get
-// an empty secret; it waits for those that are running. A second call does nothing,
-// and may return before the first.
+// Wipe overwrites and frees the secret and its [Alternatives].
+//
+// Wipe waits for With calls in progress to return. Calls that start while it waits already see an
+// empty secret. A second Wipe has no further effect, and may return before the first has finished.
 func (b *Bytes) Wipe() {
 	if b == nil {
 		return
 	}
-	for _, other := range b.alternatives {
-		other.Wipe()
+	for _, alt := range b.alternatives {
+		alt.Wipe()
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	memory := b.memory
@@ -171,9 +195,9 @@ func (b *Bytes) Wipe() {
 	memory.free()
 }
 
-// Wipe overwrites a buffer that held a secret. It does not reach copies that append
-// or a string conversion made elsewhere.
+// Wipe overwrites b with zeros. It cannot erase copies of b, such as those that append or a
+// conversion to string has made.
 func Wipe(b []byte) {
 	clear(b)
-	runtime.KeepAlive(&b)
+	runtime.KeepAlive(&b) // keeps the compiler from treating clear as a dead store
 }

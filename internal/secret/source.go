@@ -15,85 +15,101 @@ import (
 	"unicode/utf8"
 )
 
-// Source fetches a secret each time that it is needed. The caller wipes the result.
+// A Source fetches a secret on demand, for example by reading a file or prompting the user. The
+// caller must wipe the result.
 type Source func(ctx context.Context) (*Bytes, error)
 
-// maxSourceSize bounds what is read from a file or descriptor.
+// maxSourceSize is the largest number of bytes accepted from a file or a file descriptor.
 const maxSourceSize = 4096
 
-// ParseSource reads a text that says where a secret comes from, and never contains
-// the secret itself:
+// ParseSource parses a specification of where to find a secret. The specification never contains
+// the secret itself, and has one of these forms:
 //
 //	file:/run/pin        a file that only its owner and group can access
 //	credential:NAME      a systemd credential ($CREDENTIALS_DIRECTORY/NAME)
-//	fd:3                 an inherited descriptor, readable once
+//	fd:3                 an inherited file descriptor, which can be read only once
 //	prompt               the terminal, without echo
 //
-// A secret that is text is the same however it was saved: a byte-order mark, UTF-16, and blanks and
-// line ends around it are no part of it. [Alternatives] has what earlier builds read. An empty secret is
-// refused. what names the secret in prompts and errors, which show the source as [RedactSource] does.
-func ParseSource(source, what string) (Source, error) {
-	kind, rest, _ := strings.Cut(source, ":")
+// The returned Source normalises text, so that the secret does not depend on the editor that saved
+// it: it decodes UTF-16 and Latin-1, and strips a byte-order mark and surrounding white space.
+// [Alternatives] returns the text as the first release read it. An empty secret is an error.
+//
+// secretName describes the secret in prompts and errors, for example "PIN". A user may have passed
+// the secret itself as spec, so errors redact spec in the same way as [RedactSource].
+func ParseSource(spec, secretName string) (Source, error) {
+	kind, arg, _ := strings.Cut(spec, ":")
 	switch {
-	case kind == "file" && rest != "":
-		return fileSource(rest, what, RedactPath), nil
-	case kind == "credential" && isFileName(rest):
+	case kind == "file" && arg != "":
+		return fileSource(arg, secretName, RedactPath), nil
+	case kind == "credential" && isFileName(arg):
 		return func(ctx context.Context) (*Bytes, error) {
-			folder := os.Getenv("CREDENTIALS_DIRECTORY")
-			if folder == "" {
-				return nil, fmt.Errorf("%s: systemd credential %s: %w", what, RedactName(rest), ErrNoCredentials)
+			dir := os.Getenv("CREDENTIALS_DIRECTORY")
+			if dir == "" {
+				return nil, fmt.Errorf("%s: systemd credential %s: %w", secretName, RedactName(arg), ErrNoCredentials)
 			}
-			return fileSource(filepath.Join(folder, rest), what, func(string) string { return filepath.Join(folder, RedactName(rest)) })(ctx)
+			return fileSource(filepath.Join(dir, arg), secretName, func(string) string {
+				return filepath.Join(dir, RedactName(arg))
+			})(ctx)
 		}, nil
 	case kind == "fd":
-		number, err := strconv.ParseUint(rest, 10, 16)
+		fd, err := strconv.ParseUint(arg, 10, 16)
 		if err != nil {
-			return nil, fmt.Errorf("%s: source fd: wants a descriptor number", what)
+			return nil, fmt.Errorf("%s: source fd: wants a descriptor number", secretName)
 		}
-		return descriptorSource(int(number), what), nil
-	case source == "prompt":
-		return promptSource(what), nil
+		return descriptorSource(int(fd), secretName), nil
+	case spec == "prompt":
+		return promptSource(secretName), nil
 	}
-	// The text is not repeated: somebody may have typed the secret itself.
-	return nil, fmt.Errorf("%s: unknown source: use file:PATH, credential:NAME, fd:N or prompt", what)
+	// Do not quote spec, which may be the secret itself.
+	return nil, fmt.Errorf("%s: unknown source: use file:PATH, credential:NAME, fd:N or prompt", secretName)
 }
 
+// isFileName reports whether name is a single path element other than "." and "..".
 func isFileName(name string) bool {
 	return name != "" && name != "." && name != ".." && filepath.Base(name) == name
 }
 
-func fileSource(path, what string, show func(path string) string) Source {
+// fileSource returns a Source that reads the file at path on each call. If the file cannot be
+// opened, the error shows redact(path) instead of path.
+func fileSource(path, secretName string, redact func(path string) string) Source {
 	return func(ctx context.Context) (*Bytes, error) {
-		content, err := Await(ctx, func() (*Bytes, error) { return readSecretFile(path, show) })
+		// The file may be a named pipe, on which a read can block indefinitely.
+		content, err := Await(ctx, func() (*Bytes, error) { return readSecretFile(path, redact) })
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", what, err)
+			return nil, fmt.Errorf("%s: %w", secretName, err)
 		}
 		return content, nil
 	}
 }
 
-func readSecretFile(path string, show func(path string) string) (*Bytes, error) {
+// readSecretFile reads the secret in the file at path. On Unix it rejects a regular file whose mode
+// grants any access to other users.
+func readSecretFile(path string, redact func(path string) string) (*Bytes, error) {
 	file, err := os.Open(path)
 	if err != nil {
-		return nil, RedactPathError(err, show)
+		return nil, RedactPathError(err, redact)
 	}
 	defer file.Close()
+
 	info, err := file.Stat()
 	if err != nil {
 		return nil, err
 	}
-	// Access by the group is allowed: a daemon may share a secret with its operators.
+	// Group access is allowed, because a daemon may share a secret with its operators.
 	if mode := info.Mode(); hasUnixPermissions && mode.IsRegular() && mode.Perm()&0o007 != 0 {
 		return nil, fmt.Errorf("%s has mode %04o, open to every user: "+
-			"run chmod o= on it, or if that changes nothing, mount its disk with -o umask=077; assume that others have read it", path, mode.Perm())
+			"run chmod o= on it, or if that changes nothing, mount its disk with -o umask=077; assume that others have read it",
+			path, mode.Perm())
 	}
 	return readSecret(file, file.Name())
 }
 
-// descriptorSource reads an inherited descriptor once, when it is first asked. It reads a
-// duplicate and leaves the descriptor open at its end. If the descriptor were closed, another
-// file would soon get its number, and a second source of that number would read from that file.
-func descriptorSource(number int, what string) Source {
+// descriptorSource returns a Source that reads the inherited file descriptor fd to its end. The
+// Source can be used once, and later calls return an error.
+//
+// The Source reads from a duplicate and leaves fd open. If it closed fd, the number would soon be
+// reused for another file, and a second Source for the same number would read that file.
+func descriptorSource(fd int, secretName string) Source {
 	var mu sync.Mutex
 	used := false
 	return func(ctx context.Context) (*Bytes, error) {
@@ -103,34 +119,39 @@ func descriptorSource(number int, what string) Source {
 			return nil, err
 		}
 		if used {
-			return nil, fmt.Errorf("%s: descriptor %d was read before", what, number)
+			return nil, fmt.Errorf("%s: descriptor %d was read before", secretName, fd)
 		}
 		used = true
-		file, err := dupDescriptor(number)
+
+		file, err := dupDescriptor(fd)
 		if err != nil {
-			return nil, fmt.Errorf("%s: descriptor %d: %w", what, number, err)
+			return nil, fmt.Errorf("%s: descriptor %d: %w", secretName, fd, err)
 		}
 		content, err := Await(ctx, func() (*Bytes, error) {
 			defer file.Close()
-			return readSecret(file, fmt.Sprintf("descriptor %d", number))
+			return readSecret(file, fmt.Sprintf("descriptor %d", fd))
 		})
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", what, err)
+			return nil, fmt.Errorf("%s: %w", secretName, err)
 		}
 		return content, nil
 	}
 }
 
-func readSecret(from io.Reader, name string) (*Bytes, error) {
+// readSecret reads r to its end and normalises the content with [parseSecretText]. name identifies
+// r in errors.
+func readSecret(r io.Reader, name string) (*Bytes, error) {
+	// Unlike io.ReadAll, a fixed buffer leaves no unwiped copies. The extra byte detects long input.
 	buffer := make([]byte, maxSourceSize+1)
 	defer Wipe(buffer)
-	n, err := io.ReadFull(from, buffer)
+	n, err := io.ReadFull(r, buffer)
 	if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) {
 		return nil, err
 	}
 	if n > maxSourceSize {
 		return nil, fmt.Errorf("%s: longer than %d bytes", name, maxSourceSize)
 	}
+
 	content := parseSecretText(buffer[:n])
 	if content.Len() == 0 {
 		return nil, fmt.Errorf("%s is empty", name)
@@ -138,8 +159,8 @@ func readSecret(from io.Reader, name string) (*Bytes, error) {
 	return content, nil
 }
 
-// trimFinalNewline removes one newline from the end. One in 256 raw keys of 32 bytes
-// ends in that byte, and keeps it.
+// trimFinalNewline removes one trailing "\n", "\r\n" or "\r" from b. It leaves [KeySize] bytes of
+// binary data unchanged, because one in 256 raw keys happens to end in a newline byte.
 func trimFinalNewline(b []byte) []byte {
 	if len(b) == KeySize && !isText(b[:len(b)-1]) {
 		return b
@@ -147,79 +168,96 @@ func trimFinalNewline(b []byte) []byte {
 	return bytes.TrimSuffix(bytes.TrimSuffix(b, []byte("\n")), []byte("\r"))
 }
 
+// isText reports whether b is valid UTF-8 without ASCII control characters, other than tab and
+// carriage return.
 func isText(b []byte) bool {
-	control := func(r rune) bool { return r < ' ' && r != '\t' && r != '\r' || r == 0x7F }
-	return utf8.Valid(b) && !bytes.ContainsFunc(b, control)
+	isControl := func(r rune) bool { return r < ' ' && r != '\t' && r != '\r' || r == 0x7F }
+	return utf8.Valid(b) && !bytes.ContainsFunc(b, isControl)
 }
 
-// StaticSource returns a source that returns a copy of the same secret each time.
+// StaticSource returns a Source that returns a new copy of b on each call.
 func StaticSource(b *Bytes) Source {
 	return func(context.Context) (*Bytes, error) { return b.Clone(), nil }
 }
 
-// ReadKey fetches a 256-bit secret: 64 hexadecimal digits, 32 raw bytes, or a copy as
-// [FormatPaperCopy] writes it. 32 hexadecimal digits are refused: they are a key of half the
-// strength.
-func ReadKey(ctx context.Context, source Source, what string) (*Bytes, error) {
+// ReadKey fetches a 256-bit key, such as a seal secret, from source. The key may be in the form of
+// 32 raw bytes, 64 hexadecimal digits, or a paper copy as written by [FormatPaperCopy]. The caller
+// must wipe the result.
+//
+// ReadKey does not accept 32 hexadecimal digits as raw bytes, because such a key would have only
+// half the strength.
+func ReadKey(ctx context.Context, source Source, secretName string) (*Bytes, error) {
+	// If source prompts, let the user type a paper copy line by line.
 	text, err := source(context.WithValue(ctx, promptContextKey{}, promptFunc(promptKey)))
 	if err != nil {
 		return nil, err
 	}
-	if raw := cloneRawKeyAlternative(text); raw != nil {
+	if rawKey := cloneRawKeyAlternative(text); rawKey != nil {
 		text.Wipe()
-		return raw, nil
+		return rawKey, nil
 	}
+
 	switch text.Len() {
-	case KeySize:
+	case KeySize: // raw bytes
 		if isHexAndSeparators(text) {
 			text.Wipe()
 			return nil, fmt.Errorf("%s: 32 characters of hexadecimal digits and blanks are only a part of a secret: give 64 digits, or the %d digits of a copy",
-				what, 2*paperCopySize)
+				secretName, 2*paperCopySize)
 		}
 		return text, nil
-	case 2 * KeySize:
+	case 2 * KeySize: // hexadecimal
 		defer text.Wipe()
 		key := New(KeySize)
-		text.With(func(p []byte) {
-			key.With(func(q []byte) { _, err = hex.Decode(q, p) })
+		text.With(func(digits []byte) {
+			key.With(func(dst []byte) { _, err = hex.Decode(dst, digits) })
 		})
 		if err != nil {
 			key.Wipe()
-			return nil, fmt.Errorf("%s: 64 characters that are not all hexadecimal digits", what)
+			return nil, fmt.Errorf("%s: 64 characters that are not all hexadecimal digits", secretName)
 		}
 		return key, nil
 	}
+
+	// Text of any other length must be a paper copy.
 	defer text.Wipe()
 	if text.Len() < 2*paperCopySize {
-		return nil, fmt.Errorf("%s: wants 64 hexadecimal digits, 32 raw bytes, or the %d digits of a copy", what, 2*paperCopySize)
+		return nil, fmt.Errorf("%s: wants 64 hexadecimal digits, 32 raw bytes, or the %d digits of a copy",
+			secretName, 2*paperCopySize)
 	}
 	var key *Bytes
 	text.With(func(p []byte) { key, err = parsePaperCopy(p) })
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", what, err)
+		return nil, fmt.Errorf("%s: %w", secretName, err)
 	}
 	return key, nil
 }
 
-// cloneRawKeyAlternative returns a copy of the 32 raw bytes that a text may also stand for, or nil: some look like
-// UTF-16.
+// cloneRawKeyAlternative recovers a raw key that a Source mistook for text and normalised, for
+// example because the key happens to begin with a UTF-16 byte-order mark. It returns a copy of the
+// first of text's [Alternatives] that consists of [KeySize] bytes of binary data. It returns nil if
+// there is none, or if text is hexadecimal and so was evidently meant as text.
 func cloneRawKeyAlternative(text *Bytes) *Bytes {
-	for _, other := range Alternatives(text) {
-		raw := false
-		other.With(func(p []byte) { raw = len(p) == KeySize && !isText(p) })
-		if raw && !isHexAndSeparators(text) {
-			return other.Clone()
+	for _, alt := range Alternatives(text) {
+		isRawKey := false
+		alt.With(func(p []byte) { isRawKey = len(p) == KeySize && !isText(p) })
+		if isRawKey && !isHexAndSeparators(text) {
+			return alt.Clone()
 		}
 	}
 	return nil
 }
 
-func isHexAndSeparators(text *Bytes) (only bool) {
+// isHexAndSeparators reports whether text contains only hexadecimal digits, spaces, hyphens and line
+// breaks.
+func isHexAndSeparators(text *Bytes) (ok bool) {
 	text.With(func(p []byte) {
-		only = !bytes.ContainsFunc(p, func(r rune) bool { return !strings.ContainsRune("0123456789abcdefABCDEF -\r\n", r) })
+		ok = !bytes.ContainsFunc(p, func(r rune) bool {
+			return !strings.ContainsRune("0123456789abcdefABCDEF -\r\n", r)
+		})
 	})
-	return only
+	return ok
 }
 
-// ErrNoCredentials means that systemd gave this process no credentials.
+// ErrNoCredentials is wrapped by the error of a "credential:" Source if systemd did not pass any
+// credentials to this process.
 var ErrNoCredentials = errors.New("CREDENTIALS_DIRECTORY is not set (is LoadCredential= in the unit?)")

@@ -8,74 +8,97 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// rawPasswordSize is the length of the passwords that sc-hsm-tool makes for several custodians. They
-// are any bytes, so a line end may be one of them.
+// A PIN or passphrase should work whichever editor saved it. Editors add byte-order marks and line
+// breaks, and some write UTF-16 or Latin-1, so this file normalises the text of a secret. The first
+// release did not, and a PIN that it set may include those extra bytes. The original bytes are
+// therefore retained as [Alternatives], which callers can try if the normalised secret is rejected.
+
+// rawPasswordSize is the length in bytes of the password that OpenSC's sc-hsm-tool generates when it
+// splits a password among several custodians. Such a password is binary, so its last byte may happen
+// to be a newline.
 const rawPasswordSize = 8
 
-// parseSecretText returns the secret in a text that was saved or typed. A byte-order mark, UTF-16, and
-// blanks and line ends around the text are no part of it. If the text is more than one line end
-// longer than the secret, [Alternatives] returns what else it may stand for.
-func parseSecretText(text []byte) *Bytes {
-	verbatim := trimFinalNewline(text)
-	plain := decodeIfLatin1(textfile.Plain(bytes.Clone(text)))
-	defer Wipe(plain)
-	meant := bytes.TrimFunc(plain, isBlankRune)
-	if !utf8.Valid(meant) || bytes.ContainsRune(meant, utf8.RuneError) || len(meant) == 0 {
-		meant = verbatim // these are bytes, and no text
+// parseSecretText returns the secret in input, which was read from a file or typed at a prompt. It
+// converts text to UTF-8, and strips a byte-order mark and surrounding white space. If the input
+// cannot be decoded as text or is blank, it strips only a final line break.
+//
+// Other interpretations of the input that differ from the result become its [Alternatives].
+// parseSecretText does not modify input, which the caller must wipe.
+func parseSecretText(input []byte) *Bytes {
+	verbatim := trimFinalNewline(input)
+	// textfile.Plain decodes UTF-16 and strips a byte-order mark. It may overwrite its argument.
+	decoded := decodeIfLatin1(textfile.Plain(bytes.Clone(input)))
+	defer Wipe(decoded)
+
+	value := bytes.TrimFunc(decoded, isBlankRune)
+	if !utf8.Valid(value) || bytes.ContainsRune(value, utf8.RuneError) || len(value) == 0 {
+		value = verbatim // the input is binary or blank
 	}
-	others := [][]byte{verbatim}
-	if len(text) == rawPasswordSize && !isText(verbatim) {
-		others = append(others, text)
+
+	candidates := [][]byte{verbatim}
+	if len(input) == rawPasswordSize && !isText(verbatim) {
+		candidates = append(candidates, input) // a final newline may be part of the password
 	}
-	b := Take(bytes.Clone(meant))
-	for _, other := range others {
-		if len(other) > 0 && !bytes.Equal(other, meant) {
-			b.alternatives = append(b.alternatives, Take(bytes.Clone(other)))
+	b := Take(bytes.Clone(value))
+	for _, candidate := range candidates {
+		if len(candidate) > 0 && !bytes.Equal(candidate, value) {
+			b.alternatives = append(b.alternatives, Take(bytes.Clone(candidate)))
 		}
 	}
 	return b
 }
 
-// decodeIfLatin1 converts what editors save as ANSI in western Europe: text that is mostly ASCII, and not
-// UTF-8. It takes over text, and returns anything else as it is.
+// decodeIfLatin1 converts text to UTF-8 if it appears to be Latin-1, which Windows editors in
+// western Europe call "ANSI". In that case it wipes text. Otherwise it returns text unchanged.
+//
+// Text appears to be Latin-1 if it is not valid UTF-8, has no control characters other than tabs
+// and line breaks, and is at least two thirds ASCII.
 func decodeIfLatin1(text []byte) []byte {
-	high := 0
+	nonASCII := 0
 	for _, c := range text {
-		if c >= 0xA0 {
-			high++
+		if c >= 0xA0 { // the printable non-ASCII characters of Latin-1
+			nonASCII++
 		} else if unicode.IsControl(rune(c)) && c != '\t' && c != '\r' && c != '\n' {
 			return text
 		}
 	}
-	if utf8.Valid(text) || 3*high > len(bytes.TrimSpace(text)) {
+	if utf8.Valid(text) || 3*nonASCII > len(bytes.TrimSpace(text)) {
 		return text
 	}
+
 	defer Wipe(text)
-	plain := make([]byte, 0, len(text)+high) // it does not grow, which would leave a copy behind
+	// Each non-ASCII character takes two bytes in UTF-8. Allocate the full size, since growing the
+	// slice would leave an unwiped copy.
+	decoded := make([]byte, 0, len(text)+nonASCII)
 	for _, c := range text {
-		plain = utf8.AppendRune(plain, rune(c))
+		decoded = utf8.AppendRune(decoded, rune(c))
 	}
-	return plain
+	return decoded
 }
 
-// isBlankRune also recognises blanks without a width, which come with text that is copied from a page, and
-// the Ctrl-Z with which Windows' copy ends a file.
+// isBlankRune reports whether r is white space or an invisible character that is commonly added by
+// accident. The zero-width spaces U+FEFF and U+200B come with text copied from web pages, and the
+// Windows copy command appends Ctrl-Z (0x1A) to a file.
 func isBlankRune(r rune) bool {
 	return unicode.IsSpace(r) || r == '\uFEFF' || r == '\u200B' || r == 0x1A
 }
 
-// IsBlank reports whether a text has only blanks, line ends and a byte-order mark. Nothing new may be
-// encrypted under it. Sources still return it, since the first release has taken it for a passphrase.
+// IsBlank reports whether text contains nothing but white space, NULs and invisible characters such
+// as a byte-order mark.
+//
+// Callers must not encrypt new data under a blank passphrase. A [Source] still returns one, because
+// the first release accepted blank passphrases and its files must remain readable.
 func IsBlank(text []byte) bool {
-	plain := textfile.Plain(bytes.Clone(text))
-	defer Wipe(plain)
-	return len(bytes.TrimFunc(plain, func(r rune) bool { return isBlankRune(r) || r == 0 })) == 0
+	decoded := textfile.Plain(bytes.Clone(text))
+	defer Wipe(decoded)
+	return len(bytes.TrimFunc(decoded, func(r rune) bool { return isBlankRune(r) || r == 0 })) == 0
 }
 
-// Alternatives returns what the text of a secret from a [Source] may stand for, other than the secret
-// itself: the likely one first. The first release took a text as it was, except for one line end.
-// So a PIN or passphrase that it has set may have the blanks and marks of its file. Others are
-// wiped with b.
+// Alternatives returns other interpretations of the input from which a [Source] read b, the most
+// likely first. It returns nil if there are none. The alternatives belong to b and are wiped with it.
+//
+// The first release removed only a final line break from the input, so a PIN or passphrase that it
+// set may include the white space or byte-order mark of its file.
 func Alternatives(b *Bytes) []*Bytes {
 	if b == nil {
 		return nil
