@@ -16,6 +16,12 @@ import (
 // also publishes a [Dealing], which contains a salted hash of each sub-share, called its commitment.
 // The commitment lets anyone who later receives the sub-share verify that it is unchanged.
 
+// The offsets of x and of the salt in an encoded sub-share, which starts with y. See [SubShare].
+const (
+	subShareXOffset    = Size
+	subShareSaltOffset = Size + 1
+)
+
 // SubShares holds the sub-shares that one dealer has dealt, until they have been delivered. The
 // caller must wipe it once every holder has acknowledged receipt, or the attempt has ended.
 type SubShares struct {
@@ -56,7 +62,8 @@ func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 	isFirstSharing := plan.Previous == Hash{}
 	switch {
 	case dealerSecret == nil && (!isFirstSharing || plan.Origin == Imported):
-		return nil, fmt.Errorf("dkek: deal: no secret was given: a reshare needs the dealer's partial, and an import the share that was typed in")
+		return nil, fmt.Errorf("dkek: deal: no secret was given: " +
+			"a reshare needs the dealer's partial, and an import the share that was typed in")
 	case dealerSecret != nil && isFirstSharing && plan.Origin == Dealt:
 		// The origin Dealt promises that nobody knows the DKEK, so no secret may come from outside.
 		return nil, fmt.Errorf("dkek: deal: origin %q means that the secret is drawn here: none may be given", Dealt)
@@ -80,10 +87,10 @@ func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 		dealt.subShares = append(dealt.subShares, sub)
 		sub.data.With(func(data []byte) {
 			points[i].With(func(point []byte) { copy(data, point) })
-			rand.Read(data[Size+1:])
-			dealt.dealing.X = append(dealt.dealing.X, data[Size])
-			dealt.dealing.Commitments = append(dealt.dealing.Commitments,
-				computeCommitment(plan, dealer, holder.Node, data))
+			rand.Read(data[subShareSaltOffset:])
+			commitment := computeCommitment(plan, dealer, holder.Node, data)
+			dealt.dealing.X = append(dealt.dealing.X, data[subShareXOffset])
+			dealt.dealing.Commitments = append(dealt.dealing.Commitments, commitment)
 		})
 	}
 	if err := dealt.dealing.Validate(plan); err != nil {
@@ -110,7 +117,10 @@ func shamirSplit(s *Secret, n, t int) ([]*Secret, error) {
 			// shamir.Split rejects a threshold of 1. The polynomial is constant in that case, so
 			// every y is the secret itself.
 			for i := range points {
-				points[i].With(func(point []byte) { point[copy(point, p)] = byte(i + 1) })
+				points[i].With(func(point []byte) {
+					yLen := copy(point, p)
+					point[yLen] = byte(i + 1) // x
+				})
 			}
 			return
 		}
@@ -154,16 +164,17 @@ func (p *Plan) clone() Plan {
 // a guess of y against the hash.
 func computeCommitment(plan *Plan, dealer, holder NodeID, sub []byte) Hash {
 	// Allocate the full size, since growing the slice would leave an unwiped copy.
-	b := make([]byte, 0, len(commitmentDomain)+16+8+8+16+16+subShareSize)
+	const contextSize = len(ClusterID{}) + 8 + 8 + 2*len(NodeID{}) // cluster, epoch, attempt, dealer, holder
+	b := make([]byte, 0, len(commitmentDomain)+contextSize+subShareSize)
 	b = append(b, commitmentDomain...)
 	b = append(b, plan.Cluster[:]...)
 	b = binary.BigEndian.AppendUint64(b, plan.Epoch)
 	b = binary.BigEndian.AppendUint64(b, plan.Attempt)
 	b = append(b, dealer[:]...)
 	b = append(b, holder[:]...)
-	b = append(b, sub[Size])
-	b = append(b, sub[:Size]...)
-	b = append(b, sub[Size+1:]...)
+	b = append(b, sub[subShareXOffset])
+	b = append(b, sub[:Size]...) // y
+	b = append(b, sub[subShareSaltOffset:]...)
 	hash := sha256.Sum256(b)
 	secret.Wipe(b)
 	return hash
@@ -172,12 +183,16 @@ func computeCommitment(plan *Plan, dealer, holder NodeID, sub []byte) Hash {
 // verifySubShare verifies the encoded sub-share sub against what dealing records for
 // plan.Holders[holderIndex]. It returns the reason for rejecting sub, or "" if sub is valid.
 func verifySubShare(plan *Plan, dealing *Dealing, holderIndex int, sub []byte) Reason {
-	switch {
-	case len(sub) != subShareSize:
+	if len(sub) != subShareSize {
 		return BadLength
-	case sub[Size] == 0:
+	}
+	x := sub[subShareXOffset]
+	if x == 0 {
 		return ZeroX
-	case sub[Size] != dealing.X[holderIndex] || computeCommitment(plan, dealing.Dealer, plan.Holders[holderIndex].Node, sub) != dealing.Commitments[holderIndex]:
+	}
+	holder := plan.Holders[holderIndex].Node
+	if x != dealing.X[holderIndex] ||
+		computeCommitment(plan, dealing.Dealer, holder, sub) != dealing.Commitments[holderIndex] {
 		return Forged
 	}
 	return ""
@@ -200,8 +215,8 @@ func (s *SubShares) SealFor(holder NodeID, holderKey PublicKey, transcript []byt
 	if i < 0 {
 		return SealedShare{}, &ShareError{Op: "seal sub-share", Holder: holder, Reason: NotParticipant}
 	}
-	return newSealedHeader(KindSubShare, &s.plan, s.dealing.Dealer, holder).
-		seal(holderKey, s.plan.Hash(), transcript, s.subShares[i].data)
+	header := newSealedHeader(KindSubShare, &s.plan, s.dealing.Dealer, holder)
+	return header.seal(holderKey, s.plan.Hash(), transcript, s.subShares[i].data)
 }
 
 // Wipe erases all the sub-shares from memory.
@@ -228,8 +243,8 @@ func OpenSubShare(
 		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
 
-	data, err := sealed.open(op, newSealedHeader(KindSubShare, plan, dealing.Dealer, holder),
-		key, plan.Hash(), transcript)
+	wantHeader := newSealedHeader(KindSubShare, plan, dealing.Dealer, holder)
+	data, err := sealed.open(op, wantHeader, key, plan.Hash(), transcript)
 	if err != nil {
 		return nil, err
 	}

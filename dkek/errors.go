@@ -81,7 +81,8 @@ func (r Reason) describe() (meaning, remedy string) {
 	case WrongKCV:
 		return "key check value differs", "try another quorum: one of these shares was dealt wrongly"
 	case AllZero:
-		return "the shares cancel each other out", "give each share once: together they are a DKEK of zeros, which everybody has"
+		return "the shares cancel each other out",
+			"give each share once: together they are a DKEK of zeros, which everybody has"
 	case Wiped:
 		return "was wiped before", "open it again"
 	}

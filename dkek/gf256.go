@@ -9,11 +9,16 @@ package dkek
 
 // gfMultiply returns the product of a and b, computed by shifting and adding.
 func gfMultiply(a, b byte) byte {
-	// Negating a bit yields the mask 0x00 or 0xff, which takes the place of a branch.
+	const reduction = 0x1b // x^4+x^3+x+1, which equals x^8 in this field
+
 	var product byte
 	for range 8 {
-		product ^= a & -(b & 1)
-		a = a<<1 ^ 0x1b&-(a>>7)
+		// Negating a bit yields the mask 0x00 or 0xff, which takes the place of a branch.
+		addMask := -(b & 1)
+		overflowMask := -(a >> 7)
+
+		product ^= a & addMask                    // add a if the lowest bit of b is set
+		a = (a << 1) ^ (reduction & overflowMask) // multiply a by x
 		b >>= 1
 	}
 	return product

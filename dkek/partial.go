@@ -3,6 +3,7 @@ package dkek
 import (
 	"crypto/sha256"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
@@ -27,22 +28,19 @@ func ComputePartial(sharing *Sharing, quorum []NodeID, share *Share) (*Secret, e
 	if err := validateQuorum(op, &sharing.Plan, quorum); err != nil {
 		return nil, err
 	}
-	ownIndex := -1
-	for i, id := range quorum {
-		if id == share.holder {
-			ownIndex = i
-		}
-	}
+	ownIndex := slices.Index(quorum, share.holder)
 	if ownIndex < 0 {
 		return nil, &ShareError{Op: op, Holder: share.holder, Reason: NotParticipant, Detail: "not in this quorum"}
 	}
 
 	// A share consists of one point (x, y) from each dealer. Each dealer chose its own x coordinates,
 	// so each y has its own weight. The partial is the sum of the weighted y values.
-	partial, wiped := secret.New(Size), false
+	partial := secret.New(Size)
+	wiped := false
 	xs := make([]byte, len(quorum))
 	share.data.With(func(subShares []byte) {
-		if wiped = len(subShares) == 0; wiped { // another goroutine wiped the share after Verify
+		if len(subShares) == 0 {
+			wiped = true // another goroutine wiped the share after Verify
 			return
 		}
 		for d := range sharing.Dealings {
@@ -116,7 +114,7 @@ func CombinePartials(plan *Plan, partials []*Secret, wantKCV KCV) (*Secret, erro
 			return nil, &ShareError{Op: op, Reason: BadLength}
 		}
 		sum.With(func(dst []byte) {
-			partial.With(func(src []byte) { addScaled(dst, src, 1) })
+			partial.With(func(src []byte) { addScaled(dst, src, 1) }) // dst ^= src
 		})
 	}
 

@@ -41,19 +41,32 @@ const (
 // [ErrInvalidPlan] if either is malformed. The error does not quote the malformed text, which may be
 // a secret key that was passed by mistake.
 func (p Person) Validate() error {
-	const alphanumeric = "abcdefghijklmnopqrstuvwxyz0123456789"
-	if len(p.Name) < 1 || len(p.Name) > MaxPersonNameLen ||
-		strings.Trim(p.Name, alphanumeric+"._-") != "" || !strings.Contains(alphanumeric, p.Name[:1]) {
-		return fmt.Errorf("dkek: person: %w: a name has 1 to %d of a-z, 0-9, '.', '_' and '-', and begins with a letter or digit",
-			ErrInvalidPlan, MaxPersonNameLen)
+	if !isValidPersonName(p.Name) {
+		return fmt.Errorf("dkek: person: %w: a name has 1 to %d of a-z, 0-9, '.', '_' and '-', "+
+			"and begins with a letter or digit", ErrInvalidPlan, MaxPersonNameLen)
 	}
-	if len(p.Recipient) != ageRecipientLen || !strings.HasPrefix(p.Recipient, ageRecipientPrefix) ||
-		strings.Trim(p.Recipient[len(ageRecipientPrefix):], bech32Alphabet) != "" {
-		return fmt.Errorf("dkek: person %s: %w: the given text is no age recipient: that is age1 and 58 more characters, the public line of an age key",
-			p.Name, ErrInvalidPlan)
+	if !hasAgeRecipientSyntax(p.Recipient) {
+		return fmt.Errorf("dkek: person %s: %w: the given text is no age recipient: "+
+			"that is age1 and 58 more characters, the public line of an age key", p.Name, ErrInvalidPlan)
 	}
 	return nil
 }
+
+func isValidPersonName(name string) bool {
+	const alphanumeric = "abcdefghijklmnopqrstuvwxyz0123456789"
+	if len(name) < 1 || len(name) > MaxPersonNameLen {
+		return false
+	}
+	return containsOnly(name[:1], alphanumeric) && containsOnly(name, alphanumeric+"._-")
+}
+
+func hasAgeRecipientSyntax(recipient string) bool {
+	data, hasPrefix := strings.CutPrefix(recipient, ageRecipientPrefix)
+	return len(recipient) == ageRecipientLen && hasPrefix && containsOnly(data, bech32Alphabet)
+}
+
+// containsOnly reports whether every character of s occurs in alphabet.
+func containsOnly(s, alphabet string) bool { return strings.Trim(s, alphabet) == "" }
 
 // Holder returns the entry that represents the person in the dealing plan of an escrow. A person has
 // no node ID, so one is derived by hashing the ceremony ID, the recipient and the name.
@@ -160,7 +173,8 @@ func (s *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
 	}
 	called := false
 	s.subShares[i].data.With(func(p []byte) {
-		if called = len(p) == subShareSize; called {
+		if len(p) == subShareSize {
+			called = true
 			f(p)
 		}
 	})
@@ -183,9 +197,11 @@ func NewSubShare(plaintext *Secret, plan *Plan, dealing *Dealing, holder NodeID)
 		return nil, err
 	}
 
-	data, reason := secret.New(subShareSize), Reason("")
+	data := secret.New(subShareSize)
+	var reason Reason
 	plaintext.With(func(p []byte) {
-		if reason = verifySubShare(plan, dealing, i, p); reason == "" {
+		reason = verifySubShare(plan, dealing, i, p)
+		if reason == "" {
 			data.With(func(dst []byte) { copy(dst, p) })
 		}
 	})

@@ -25,12 +25,17 @@ import (
 const (
 	plainMagic        = "KCPLAIN1"
 	plainChecksumSize = 8
-	plainBodySize     = len(plainMagic) + len(SetID{}) + 1 + len(KCV{}) + 1 + Size // without the checksum
+	plainBodySize     = plainYOffset + Size // without the checksum
 	plainSize         = plainBodySize + plainChecksumSize
 	plainTextPrefix   = "KCPLAIN-"
 	maxPlainTextSize  = 512 // longest text accepted, in bytes
 	plainGroupSize    = 5
-	plainXOffset      = plainBodySize - Size - 1
+
+	plainSetIDOffset     = len(plainMagic)
+	plainThresholdOffset = plainSetIDOffset + len(SetID{})
+	plainKCVOffset       = plainThresholdOffset + 1
+	plainXOffset         = plainKCVOffset + len(KCV{})
+	plainYOffset         = plainXOffset + 1
 )
 
 // EncodeBinary returns the 66-byte binary encoding of the share. The caller must wipe the result.
@@ -66,8 +71,9 @@ func (s *PlainShare) EncodeText() (*Secret, error) {
 
 	var text *Secret
 	binary.With(func(p []byte) {
-		chars := make([]byte, base32.StdEncoding.WithPadding(base32.NoPadding).EncodedLen(plainSize))
-		base32.StdEncoding.WithPadding(base32.NoPadding).Encode(chars, p)
+		encoding := base32.StdEncoding.WithPadding(base32.NoPadding)
+		chars := make([]byte, encoding.EncodedLen(plainSize))
+		encoding.Encode(chars, p)
 
 		// Allocate more than enough, since growing the slice would leave an unwiped copy.
 		out := make([]byte, 0, 2*len(chars))
@@ -89,21 +95,21 @@ func (s *PlainShare) EncodeText() (*Secret, error) {
 // [ShareFile] is rejected as [WrongKind].
 func ParsePlainShare(data *Secret) (*PlainShare, error) {
 	var share *PlainShare
-	reason := BadFormat
+	var reason Reason
 	data.With(func(p []byte) {
-		binary := p
 		switch {
 		case bytes.HasPrefix(p, []byte(shareFileMagic)):
 			reason = WrongKind
-			return
-		case !bytes.HasPrefix(p, []byte(plainMagic)):
-			binary = make([]byte, plainSize)
+		case bytes.HasPrefix(p, []byte(plainMagic)):
+			share, reason = parsePlainShareBinary(p)
+		default:
+			binary := make([]byte, plainSize)
 			defer secret.Wipe(binary)
-			if reason = decodePlainShareText(binary, p); reason != "" {
-				return
+			reason = decodePlainShareText(binary, p)
+			if reason == "" {
+				share, reason = parsePlainShareBinary(binary)
 			}
 		}
-		share, reason = parsePlainShareBinary(binary)
 	})
 	if reason != "" {
 		return nil, &ShareError{Op: "read plain share", Reason: reason}
@@ -153,14 +159,21 @@ func decodePlainShareText(dst, text []byte) Reason {
 	// Accept only the canonical character.
 	reencoded := make([]byte, len(chars))
 	defer secret.Wipe(reencoded)
-	if encoding.Encode(reencoded, dst); !bytes.Equal(reencoded, chars) {
+	encoding.Encode(reencoded, dst)
+	if !bytes.Equal(reencoded, chars) {
 		return Damaged
 	}
 	return ""
 }
 
 // isSeparator reports whether c may separate the characters of the text encoding.
-func isSeparator(c byte) bool { return c == '-' || c == ' ' || c == '\n' || c == '\r' || c == '\t' }
+func isSeparator(c byte) bool {
+	switch c {
+	case '-', ' ', '\n', '\r', '\t':
+		return true
+	}
+	return false
+}
 
 // parsePlainShareBinary decodes the binary encoding. It returns either a share and "", or nil and the
 // reason for rejecting data.
@@ -174,14 +187,13 @@ func parsePlainShareBinary(data []byte) (*PlainShare, Reason) {
 	if sum := sha256.Sum256(data[:plainBodySize]); !bytes.Equal(sum[:plainChecksumSize], data[plainBodySize:]) {
 		return nil, Damaged
 	}
-	fields, found := bytes.CutPrefix(data, []byte(plainMagic))
-	if !found {
+	if !bytes.HasPrefix(data, []byte(plainMagic)) {
 		return nil, BadFormat
 	}
 
-	share := &PlainShare{threshold: int(fields[len(SetID{})])}
-	copy(share.setID[:], fields)
-	copy(share.kcv[:], fields[len(SetID{})+1:])
+	share := &PlainShare{threshold: int(data[plainThresholdOffset])}
+	copy(share.setID[:], data[plainSetIDOffset:])
+	copy(share.kcv[:], data[plainKCVOffset:])
 	if share.threshold < 2 {
 		return nil, BadFormat
 	}
@@ -192,7 +204,7 @@ func parsePlainShareBinary(data []byte) (*PlainShare, Reason) {
 	// The encoding has x before y, whereas PlainShare.point has y before x.
 	share.point = secret.New(Size + 1)
 	share.point.With(func(point []byte) {
-		copy(point, data[plainXOffset+1:plainBodySize])
+		copy(point, data[plainYOffset:plainBodySize])
 		point[Size] = data[plainXOffset]
 	})
 	return share, ""

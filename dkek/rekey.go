@@ -20,7 +20,10 @@ func (f *Former) RetainsShares() bool { return f != nil && !f.Retired }
 
 // Equal reports whether f and other are both nil, or have the same fields.
 func (f *Former) Equal(other *Former) bool {
-	return f == other || f != nil && other != nil && *f == *other
+	if f == nil || other == nil {
+		return f == other
+	}
+	return *f == *other
 }
 
 // AsRetired returns a copy of f with Retired set. It returns nil if f is nil.
@@ -41,11 +44,23 @@ func (s *Sharing) AsFormer(kcv KCV) *Former {
 
 // validateFormer checks that p.Former, if set, is complete and consistent with the rest of the plan.
 func (p *Plan) validateFormer() error {
-	switch f := p.Former; {
-	case f == nil:
-	case f.Epoch == 0 || f.Epoch >= p.Epoch || f.Attempt == 0 || f.Hash == Hash{} || f.KCV == KCV{} || f.KCV == p.KCV:
+	f := p.Former
+	if f == nil {
+		return nil
+	}
+
+	namesSharing := f.Epoch != 0 && f.Attempt != 0 && f.Hash != Hash{}
+	namesOtherDKEK := f.KCV != KCV{} && f.KCV != p.KCV
+	if !namesSharing || !namesOtherDKEK || f.Epoch >= p.Epoch {
 		return errors.New("the former DKEK must be another one, of an earlier epoch")
-	case p.IsRekey() && (f.Retired || p.Origin == Imported || p.KCV != KCV{} || !slices.Equal(p.Dealers, p.Holders)):
+	}
+	if !p.IsRekey() {
+		return nil
+	}
+
+	// A rekey generates its DKEK, so the check value cannot be known in advance.
+	generatedByAllHolders := p.Origin != Imported && p.KCV == KCV{} && slices.Equal(p.Dealers, p.Holders)
+	if f.Retired || !generatedByAllHolders {
 		return errors.New("a new DKEK is drawn by all holders, and keeps the shares of the former one")
 	}
 	return nil
@@ -61,13 +76,13 @@ func (p *Plan) Replaces(previous *Sharing, kcv KCV) error {
 		return err
 	}
 	old := &previous.Plan
+	sameNode := func(a, b Holder) bool { return a.Node == b.Node }
 	switch {
-	case !p.IsRekey() || p.Cluster != old.Cluster || old.KCV != KCV{} && old.KCV != kcv:
+	case !p.IsRekey() || p.Cluster != old.Cluster || old.contradictsKCV(kcv):
 		return invalidPlanError("rekey", "it deals no new DKEK for the sharing before it")
 	case old.Former.RetainsShares():
 		return invalidPlanError("rekey", "the DKEK that was replaced before is not retired yet")
-	case p.Threshold != old.Threshold ||
-		!slices.EqualFunc(p.Holders, old.Holders, func(a, b Holder) bool { return a.Node == b.Node }):
+	case p.Threshold != old.Threshold || !slices.EqualFunc(p.Holders, old.Holders, sameNode):
 		return invalidPlanError("rekey", "other holders or another threshold: reshare first")
 	}
 	return p.checkEpochAndFormer(previous, previous.AsFormer(kcv))

@@ -84,7 +84,8 @@ func (c *ReleaseCollector) VerifiedHolders() []NodeID {
 // Quorum returns the first t verified holders, where t is the sharing's threshold. Releases that
 // arrive later do not change the result. If there are fewer than t, the error wraps [TooFewShares].
 func (c *ReleaseCollector) Quorum() ([]NodeID, error) {
-	holders, t := c.VerifiedHolders(), c.sharing.Plan.Threshold
+	holders := c.VerifiedHolders()
+	t := c.sharing.Plan.Threshold
 	if len(holders) < t {
 		return nil, tooFewSharesError("gather", len(holders), t)
 	}

@@ -56,7 +56,9 @@ func newSealedHeader(kind SealedKind, plan *Plan, dealer, holder NodeID) SealedS
 //
 // The encoding is unambiguous because only its last field, the transcript, varies in length.
 func (s *SealedShare) hpkeInfo(contextHash Hash, transcript []byte) []byte {
-	b := make([]byte, 0, len(sealDomain)+1+16+8+8+16+16+32+len(transcript))
+	// The header consists of the kind, cluster, epoch, attempt, dealer and holder.
+	const headerSize = 1 + len(ClusterID{}) + 8 + 8 + 2*len(NodeID{})
+	b := make([]byte, 0, len(sealDomain)+headerSize+len(contextHash)+len(transcript))
 	b = append(b, sealDomain...)
 	b = append(b, byte(s.Kind))
 	b = append(b, s.Cluster[:]...)

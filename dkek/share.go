@@ -139,8 +139,8 @@ func (s *Share) SealRelease(sharing *Sharing, recipient PublicKey, transcript []
 	if err := s.Verify(sharing); err != nil {
 		return SealedShare{}, err
 	}
-	return newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, s.holder).
-		seal(recipient, s.sharingHash, transcript, s.data)
+	header := newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, s.holder)
+	return header.seal(recipient, s.sharingHash, transcript, s.data)
 }
 
 // OpenRelease decrypts a share that holder sealed with [Share.SealRelease], and verifies each of its
@@ -156,8 +156,8 @@ func OpenRelease(
 	if sharing.Plan.HolderIndex(holder) < 0 {
 		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
-	data, err := sealed.open(op, newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, holder),
-		key, sharing.Hash(), transcript)
+	wantHeader := newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, holder)
+	data, err := sealed.open(op, wantHeader, key, sharing.Hash(), transcript)
 	if err != nil {
 		return nil, err
 	}

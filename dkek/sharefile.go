@@ -29,10 +29,15 @@ const SealPurpose = "share"
 // The checksum distinguishes a damaged file from a wrong seal secret. It covers only public data and
 // ciphertext, so it reveals nothing about the share.
 const (
-	shareFileMagic      = "KCSHARE\n"
-	shareFileVersion    = 1
-	shareFileHeaderSize = len(shareFileMagic) + 2 + 4 + 16 + 4
-	checksumSize        = sha256.Size
+	shareFileMagic   = "KCSHARE\n"
+	shareFileVersion = 1
+	checksumSize     = sha256.Size
+
+	shareFileVersionOffset     = len(shareFileMagic)
+	shareFileSizeOffset        = shareFileVersionOffset + 2
+	shareFileHolderOffset      = shareFileSizeOffset + 4
+	shareFileSharingSizeOffset = shareFileHolderOffset + len(NodeID{})
+	shareFileHeaderSize        = shareFileSharingSizeOffset + 4
 )
 
 // A ShareFile is a parsed share file whose share is still encrypted. Its exported fields are
@@ -68,7 +73,9 @@ func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 	out = append(out, encodedSharing...)
 	s.data.With(func(p []byte) { out = append(out, box.Seal(p, out)...) })
 	checksum := sha256.Sum256(out)
-	if out = append(out, checksum[:]...); len(out) != fileSize {
+	out = append(out, checksum[:]...)
+
+	if len(out) != fileSize {
 		// Another goroutine wiped the share after Verify, so an empty plaintext was sealed.
 		return nil, &ShareError{Op: "seal share", Holder: s.holder, Reason: Wiped}
 	}
@@ -91,7 +98,7 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	// Verify the checksum before the version and the length, so that a flipped bit in those fields is
 	// not reported as an unsupported format.
 	body, checksum := content[:len(content)-checksumSize], content[len(content)-checksumSize:]
-	declaredSize := binary.BigEndian.Uint32(content[10:])
+	declaredSize := binary.BigEndian.Uint32(content[shareFileSizeOffset:])
 	if actual := sha256.Sum256(body); !bytes.Equal(actual[:], checksum) {
 		switch {
 		case !bytes.HasPrefix(content, []byte(shareFileMagic)):
@@ -101,7 +108,7 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 		}
 		return fail(Damaged, "")
 	}
-	switch version := binary.BigEndian.Uint16(content[8:]); {
+	switch version := binary.BigEndian.Uint16(content[shareFileVersionOffset:]); {
 	case !bytes.HasPrefix(content, []byte(shareFileMagic)):
 		return fail(BadFormat, "not a share file")
 	case version != shareFileVersion:
@@ -110,17 +117,15 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 		return fail(BadFormat, "its length differs from the one written in it")
 	}
 
-	sharingSize := binary.BigEndian.Uint32(body[30:])
+	sharingSize := binary.BigEndian.Uint32(body[shareFileSharingSizeOffset:])
 	if uint64(sharingSize) > uint64(len(body)-shareFileHeaderSize) {
 		return fail(BadFormat, "its sharing is longer than the file")
 	}
 	body = bytes.Clone(body) // the result must not alias the caller's buffer
-	file := &ShareFile{
-		additionalData: body[:shareFileHeaderSize+int(sharingSize)],
-		sealed:         body[shareFileHeaderSize+int(sharingSize):],
-	}
-	copy(file.Holder[:], body[14:])
-	sharing, err := ParseSharing(body[shareFileHeaderSize : shareFileHeaderSize+int(sharingSize)])
+	sharingEnd := shareFileHeaderSize + int(sharingSize)
+	file := &ShareFile{additionalData: body[:sharingEnd], sealed: body[sharingEnd:]}
+	copy(file.Holder[:], body[shareFileHolderOffset:])
+	sharing, err := ParseSharing(body[shareFileHeaderSize:sharingEnd])
 	if err != nil {
 		return nil, err
 	}

@@ -126,7 +126,8 @@ func NewRecipientKey(suite Suite) (*RecipientKey, error) {
 		if seed, err = privateKey.Bytes(); err != nil {
 			return
 		}
-		key.seed, key.public = secret.Take(seed), privateKey.PublicKey().Bytes()
+		key.seed = secret.Take(seed)
+		key.public = privateKey.PublicKey().Bytes()
 	})
 	if err != nil {
 		return nil, fmt.Errorf("dkek: new recipient key: %w", err)

@@ -178,13 +178,17 @@ func (p *Plan) checkSameDKEKAndOrigin(planKind string, previous *Sharing, kcv KC
 		return invalidPlanError(planKind, "of another cluster")
 	case p.Previous != previous.Hash():
 		return invalidPlanError(planKind, "does not name the sharing before it")
-	case p.KCV != kcv || old.KCV != KCV{} && old.KCV != kcv:
+	case p.KCV != kcv || old.contradictsKCV(kcv):
 		return invalidPlanError(planKind, "key check value changes")
 	case p.Origin != wantOrigin:
 		return invalidPlanError(planKind, "origin %q, wants %q", p.Origin, wantOrigin)
 	}
 	return nil
 }
+
+// contradictsKCV reports whether the plan specifies a check value other than kcv. A plan that generates
+// a DKEK specifies none, and so does not contradict any value.
+func (p *Plan) contradictsKCV(kcv KCV) bool { return p.KCV != KCV{} && p.KCV != kcv }
 
 // checkEpochAndFormer checks that p.Former, the record of the DKEK that a rekey replaced, equals
 // wantFormer, and that p has a later epoch than previous.

@@ -77,21 +77,26 @@ func Seal(person dkek.Person, ceremonyID [16]byte, dealt *dkek.SubShares) ([]byt
 		return nil, err
 	}
 	var out bytes.Buffer
+	var encryptErr error
 	subShareErr := dealt.WithSubShare(person.Holder(ceremonyID).Node, func(sub []byte) {
-		secret.Do(func() {
-			var w io.WriteCloser
-			if w, err = age.Encrypt(&out, recipient); err != nil {
-				return
-			}
-			if _, err = w.Write(sub); err == nil {
-				err = w.Close()
-			}
-		})
+		secret.Do(func() { encryptErr = encryptSubShare(&out, recipient, sub) })
 	})
-	if err := errors.Join(subShareErr, err); err != nil {
+	if err := errors.Join(subShareErr, encryptErr); err != nil {
 		return nil, fmt.Errorf("escrow: seal for %s: %w", person.Name, err)
 	}
 	return out.Bytes(), nil
+}
+
+// encryptSubShare writes an age file to dst that contains sub, encrypted to recipient.
+func encryptSubShare(dst io.Writer, recipient age.Recipient, sub []byte) error {
+	w, err := age.Encrypt(dst, recipient)
+	if err != nil {
+		return err
+	}
+	if _, err := w.Write(sub); err != nil {
+		return err
+	}
+	return w.Close()
 }
 
 // personIndex returns the index of the file's owner in f.People, or -1 if the owner is not listed.

@@ -25,7 +25,9 @@ import (
 const (
 	fileMagic         = "KCESCROW\n"
 	fileVersion       = 1
-	headerSize        = len(fileMagic) + 2 + 4
+	versionOffset     = len(fileMagic)
+	fileSizeOffset    = versionOffset + 2
+	headerSize        = fileSizeOffset + 4
 	checksumSize      = sha256.Size
 	MaxFileSize       = 48 << 10 // maximum length of an escrow file in bytes
 	maxClusterNameLen = 256      // maximum length of File.ClusterName in bytes
@@ -84,7 +86,13 @@ func (f *File) Encode() ([]byte, error) {
 		return nil, err
 	}
 	body, err := mode.Marshal(fileBody{
-		f.ClusterName, f.Ceremony, f.Time, f.People, f.PersonName, encodedSharing, f.Ciphertexts,
+		ClusterName: f.ClusterName,
+		Ceremony:    f.Ceremony,
+		Time:        f.Time,
+		People:      f.People,
+		PersonName:  f.PersonName,
+		Sharing:     encodedSharing,
+		Ciphertexts: f.Ciphertexts,
 	})
 	if err != nil {
 		return nil, err
@@ -154,7 +162,7 @@ func Parse(data []byte) (*File, error) {
 	// Verify the checksum before the version and the length, so that a flipped bit in those fields is
 	// not reported as an unsupported format.
 	content, checksum := data[:len(data)-checksumSize], data[len(data)-checksumSize:]
-	declaredSize := binary.BigEndian.Uint32(data[headerSize-4:])
+	declaredSize := binary.BigEndian.Uint32(data[fileSizeOffset:])
 	hasMagic := bytes.HasPrefix(data, []byte(fileMagic))
 	if actual := sha256.Sum256(content); !bytes.Equal(actual[:], checksum) {
 		switch {
@@ -165,7 +173,7 @@ func Parse(data []byte) (*File, error) {
 		}
 		return fail(dkek.Damaged, "a bit was changed")
 	}
-	switch version := binary.BigEndian.Uint16(data[len(fileMagic):]); {
+	switch version := binary.BigEndian.Uint16(data[versionOffset:]); {
 	case !hasMagic:
 		return fail(dkek.BadFormat, "not an escrow file")
 	case version != fileVersion:

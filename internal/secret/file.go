@@ -22,14 +22,17 @@ func WriteNewFile(path string, content []byte, mode os.FileMode) error {
 	if err != nil {
 		return err
 	}
-	_, err = file.Write(content)
-	err = errors.Join(err, file.Sync(), file.Close())
+	_, writeErr := file.Write(content)
+	syncErr := file.Sync()
+	closeErr := file.Close()
+	err = errors.Join(writeErr, syncErr, closeErr)
 	if err == nil {
 		err = atomicfile.SyncFolder(filepath.Dir(path))
 	}
 	if err != nil {
 		// The file may be incomplete. O_EXCL guarantees that this call created it.
-		return errors.Join(err, os.Remove(path))
+		removeErr := os.Remove(path)
+		return errors.Join(err, removeErr)
 	}
 	return nil
 }

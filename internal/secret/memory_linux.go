@@ -28,7 +28,7 @@ func allocatePages(n int) []byte {
 		mlockFailed.Store(true)
 		return make([]byte, size)
 	}
-	if unix.Mlock(data) != nil {
+	if err := unix.Mlock(data); err != nil {
 		mlockFailed.Store(true)
 	}
 	unix.Madvise(data, unix.MADV_DONTDUMP)

@@ -1,6 +1,7 @@
 package secret
 
 import (
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -29,6 +30,13 @@ const (
 	paperCopySize    = paperCopyLines * paperLineSize
 )
 
+// Lengths of the formatted text, in characters.
+const (
+	paperLineDigits   = 2 * paperLineSize
+	paperGroupTextLen = 5 // two bytes as four digits, followed by a space or a newline
+	paperLineTextLen  = paperLineSize / 2 * paperGroupTextLen
+)
+
 // FormatPaperCopy formats a 32-byte key as a paper copy, which [ReadKey] accepts. comment becomes
 // the first line and should say whose key it is. It must not contain a line break or any other
 // character below U+0020. The caller must wipe the result.
@@ -37,28 +45,18 @@ func FormatPaperCopy(key *Bytes, comment string) (*Bytes, error) {
 		return nil, errors.New("secret: the comment of a copy is one line")
 	}
 	header := "# " + comment + "\n"
-	text := New(len(header) + paperCopySize/2*5) // two bytes take four digits and a separator
+	text := New(len(header) + paperCopyLines*paperLineTextLen)
 	sizeOK := false
 	text.With(func(out []byte) {
-		out = out[copy(out, header):]
+		copy(out, header)
+		body := out[len(header):]
 		key.With(func(p []byte) {
-			if sizeOK = len(p) == KeySize; !sizeOK {
+			sizeOK = len(p) == KeySize
+			if !sizeOK {
 				return
 			}
 			for line := range paperCopyLines {
-				var raw [paperLineSize]byte
-				defer Wipe(raw[:])
-				copy(raw[:], p[line*paperLineKeySize:][:paperLineKeySize])
-				sum := paperLineChecksum(line, raw[:paperLineKeySize])
-				raw[paperLineKeySize], raw[paperLineKeySize+1] = byte(sum>>8), byte(sum)
-				for i := 0; i < paperLineSize; i += 2 {
-					hex.Encode(out, raw[i:i+2])
-					out[4] = ' '
-					if i+2 == paperLineSize {
-						out[4] = '\n'
-					}
-					out = out[5:]
-				}
+				encodePaperLine(body[line*paperLineTextLen:], line, paperKeyPart(p, line))
 			}
 		})
 	})
@@ -68,11 +66,33 @@ func FormatPaperCopy(key *Bytes, comment string) (*Bytes, error) {
 	return text, nil
 }
 
+// paperKeyPart returns the part of key that belongs in the line with the given zero-based index.
+func paperKeyPart(key []byte, line int) []byte {
+	return key[line*paperLineKeySize : (line+1)*paperLineKeySize]
+}
+
+// encodePaperLine writes the line with the given zero-based index, including its newline, to the
+// first paperLineTextLen bytes of dst.
+func encodePaperLine(dst []byte, line int, keyPart []byte) {
+	var raw [paperLineSize]byte
+	defer Wipe(raw[:])
+	copy(raw[:], keyPart)
+	binary.BigEndian.PutUint16(raw[paperLineKeySize:], paperLineChecksum(line, keyPart))
+
+	for i := range paperLineSize / 2 {
+		group := dst[i*paperGroupTextLen:]
+		hex.Encode(group, raw[2*i:2*i+2])
+		group[paperGroupTextLen-1] = ' '
+	}
+	dst[paperLineTextLen-1] = '\n' // replaces the space after the last group
+}
+
 // paperLineChecksum returns the checksum of the line with the given zero-based index: the low 16
 // bits of the CRC-32 of the line's number, counted from 1, followed by its part of the key. The
 // checksum detects a wrong digit, two transposed digits and a line in the wrong position.
 func paperLineChecksum(line int, keyPart []byte) uint16 {
-	return uint16(crc32.Update(crc32.ChecksumIEEE([]byte{byte(line + 1)}), crc32.IEEETable, keyPart))
+	crc := crc32.ChecksumIEEE([]byte{byte(line + 1)})
+	return uint16(crc32.Update(crc, crc32.IEEETable, keyPart))
 }
 
 // parsePaperCopy returns the key in a paper copy. Its errors identify the mistyped lines by number,
@@ -85,11 +105,13 @@ func parsePaperCopy(text []byte) (*Bytes, error) {
 			len(digits), 2*paperCopySize)
 	}
 
-	key, badLines := New(KeySize), []string(nil)
+	key := New(KeySize)
+	var badLines []string
 	key.With(func(k []byte) {
 		for line := range paperCopyLines {
-			if !decodePaperLine(line, digits[line*2*paperLineSize:][:2*paperLineSize],
-				k[line*paperLineKeySize:][:paperLineKeySize]) {
+			lineDigits := digits[line*paperLineDigits : (line+1)*paperLineDigits]
+			ok := decodePaperLine(line, lineDigits, paperKeyPart(k, line))
+			if !ok {
 				badLines = append(badLines, fmt.Sprint(line+1))
 			}
 		}
@@ -108,7 +130,11 @@ func extractPaperDigits(text []byte) []byte {
 	digits := make([]byte, 0, len(text))
 	inComment, atLineStart := false, true
 	for _, c := range text {
-		inComment = inComment && c != '\n' || atLineStart && c == '#'
+		if c == '\n' {
+			inComment = false
+		} else if atLineStart && c == '#' {
+			inComment = true
+		}
 		atLineStart = c == '\n'
 		if !inComment && strings.IndexByte(" \t\r\n-", c) < 0 {
 			digits = append(digits, c)
@@ -121,12 +147,13 @@ func extractPaperDigits(text []byte) []byte {
 // whether they are well formed and match their checksum. It copies the line's part of the key to
 // keyPart, which may be nil if the caller only wants to validate the line.
 func decodePaperLine(line int, digits, keyPart []byte) bool {
-	if len(digits) != 2*paperLineSize {
+	if len(digits) != paperLineDigits {
 		return false
 	}
 	var raw [paperLineSize]byte
 	defer Wipe(raw[:])
 	_, err := hex.Decode(raw[:], digits)
 	copy(keyPart, raw[:paperLineKeySize])
-	return err == nil && paperLineChecksum(line, raw[:paperLineKeySize]) == uint16(raw[paperLineKeySize])<<8|uint16(raw[paperLineKeySize+1])
+	checksum := binary.BigEndian.Uint16(raw[paperLineKeySize:])
+	return err == nil && checksum == paperLineChecksum(line, raw[:paperLineKeySize])
 }

@@ -63,7 +63,8 @@ func promptSource(secretName string) Source {
 // empty.
 func promptLine(terminal *os.File, label string) ([]byte, error) {
 	// ReadPassword turns echo off too, but too late for input that follows the label immediately.
-	defer disableEcho(int(terminal.Fd()))()
+	restoreEcho := disableEcho(int(terminal.Fd()))
+	defer restoreEcho()
 
 	fmt.Fprintf(terminal, "%s: ", label)
 	line, err := term.ReadPassword(int(terminal.Fd()))
@@ -79,7 +80,8 @@ func promptLine(terminal *os.File, label string) ([]byte, error) {
 // paper copy has a checksum, and promptKey prompts for the line again until the checksum matches.
 func promptKey(terminal *os.File, secretName string) (accepted []byte, err error) {
 	// Keep echo off between the lines too, because several lines may be pasted at once.
-	defer disableEcho(int(terminal.Fd()))()
+	restoreEcho := disableEcho(int(terminal.Fd()))
+	defer restoreEcho()
 
 	label := secretName + ", in one line or the first of its copy"
 	for line := 0; line < paperCopyLines; {
@@ -89,7 +91,7 @@ func promptKey(terminal *os.File, secretName string) (accepted []byte, err error
 			return nil, err
 		}
 		digits := extractPaperDigits(input)
-		if line == 0 && len(digits) != 2*paperLineSize {
+		if line == 0 && len(digits) != paperLineDigits {
 			// This is not a line of a paper copy, so treat it as the whole key.
 			Wipe(digits)
 			return input, nil

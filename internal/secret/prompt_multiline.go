@@ -31,26 +31,32 @@ func WithMultilinePrompt(
 // the concatenated lines. The caller must wipe the result.
 func promptLines(terminal *os.File, labels []string, validate func(input []byte) error) ([]byte, error) {
 	// Keep echo off between the lines too, because several lines may be pasted at once.
-	defer disableEcho(int(terminal.Fd()))()
+	restoreEcho := disableEcho(int(terminal.Fd()))
+	defer restoreEcho()
 
 	var accepted []byte
 	for len(labels) > 0 {
 		line, err := promptLine(terminal, labels[0])
-		if err != nil && !errors.Is(err, errEmptyInput) {
+		if errors.Is(err, errEmptyInput) {
+			fmt.Fprintln(terminal, err)
+			continue
+		}
+		if err != nil {
 			Wipe(accepted)
 			return nil, err
 		}
-		if err == nil {
-			candidate := slices.Concat(accepted, line, []byte("\n"))
-			Wipe(line)
-			if err = validate(candidate); err == nil {
-				Wipe(accepted)
-				accepted, labels = candidate, labels[1:]
-				continue
-			}
+
+		// Build a new slice, since append could reallocate and leave an unwiped copy.
+		candidate := slices.Concat(accepted, line, []byte("\n"))
+		Wipe(line)
+		if err := validate(candidate); err != nil {
 			Wipe(candidate)
+			fmt.Fprintln(terminal, err)
+			continue
 		}
-		fmt.Fprintln(terminal, err)
+		Wipe(accepted)
+		accepted = candidate
+		labels = labels[1:]
 	}
 	return accepted, nil
 }

@@ -39,8 +39,9 @@ func RedactPath(path string) string {
 		return path
 	}
 	// The root does not count as the first directory, because base64 text may begin with slashes.
-	if _, rest, found := strings.Cut(strings.TrimLeft(path, "/"), "/"); found &&
-		pathExists(strings.TrimSuffix(path, rest)) {
+	_, rest, hasDir := strings.Cut(strings.TrimLeft(path, "/"), "/")
+	firstDir := strings.TrimSuffix(path, rest)
+	if hasDir && pathExists(firstDir) {
 		return path
 	}
 	return Redacted
@@ -83,7 +84,7 @@ var (
 // RedactName returns name if it looks like the name of a flag, setting, parameter or credential, or
 // is too short to be a secret. Otherwise it returns [Redacted].
 func RedactName(name string) string {
-	if len(name) < minSecretLen || identifierPattern.MatchString(name) && !hexPattern.MatchString(name) {
+	if len(name) < minSecretLen || (identifierPattern.MatchString(name) && !hexPattern.MatchString(name)) {
 		return name
 	}
 	return Redacted

@@ -136,7 +136,8 @@ func (b *Bytes) acquire() *mapping {
 func (b *Bytes) release() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.activeCalls--; b.activeCalls == 0 {
+	b.activeCalls--
+	if b.activeCalls == 0 {
 		b.idle.Broadcast()
 	}
 }

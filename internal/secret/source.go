@@ -42,15 +42,7 @@ func ParseSource(spec, secretName string) (Source, error) {
 	case kind == "file" && arg != "":
 		return fileSource(arg, secretName, RedactPath), nil
 	case kind == "credential" && isFileName(arg):
-		return func(ctx context.Context) (*Bytes, error) {
-			dir := os.Getenv("CREDENTIALS_DIRECTORY")
-			if dir == "" {
-				return nil, fmt.Errorf("%s: systemd credential %s: %w", secretName, RedactName(arg), ErrNoCredentials)
-			}
-			return fileSource(filepath.Join(dir, arg), secretName, func(string) string {
-				return filepath.Join(dir, RedactName(arg))
-			})(ctx)
-		}, nil
+		return credentialSource(arg, secretName), nil
 	case kind == "fd":
 		fd, err := strconv.ParseUint(arg, 10, 16)
 		if err != nil {
@@ -66,7 +58,25 @@ func ParseSource(spec, secretName string) (Source, error) {
 
 // isFileName reports whether name is a single path element other than "." and "..".
 func isFileName(name string) bool {
-	return name != "" && name != "." && name != ".." && filepath.Base(name) == name
+	switch name {
+	case "", ".", "..":
+		return false
+	}
+	return filepath.Base(name) == name
+}
+
+// credentialSource returns a Source that reads the systemd credential with the given name.
+func credentialSource(name, secretName string) Source {
+	return func(ctx context.Context) (*Bytes, error) {
+		dir := os.Getenv("CREDENTIALS_DIRECTORY")
+		if dir == "" {
+			return nil, fmt.Errorf("%s: systemd credential %s: %w", secretName, RedactName(name), ErrNoCredentials)
+		}
+		// The directory comes from systemd, so only the name can be a misplaced secret.
+		redact := func(string) string { return filepath.Join(dir, RedactName(name)) }
+		source := fileSource(filepath.Join(dir, name), secretName, redact)
+		return source(ctx)
+	}
 }
 
 // fileSource returns a Source that reads the file at path on each call. If the file cannot be
@@ -98,8 +108,8 @@ func readSecretFile(path string, redact func(path string) string) (*Bytes, error
 	// Group access is allowed, because a daemon may share a secret with its operators.
 	if mode := info.Mode(); hasUnixPermissions && mode.IsRegular() && mode.Perm()&0o007 != 0 {
 		return nil, fmt.Errorf("%s has mode %04o, open to every user: "+
-			"run chmod o= on it, or if that changes nothing, mount its disk with -o umask=077; assume that others have read it",
-			path, mode.Perm())
+			"run chmod o= on it, or if that changes nothing, mount its disk with -o umask=077; "+
+			"assume that others have read it", path, mode.Perm())
 	}
 	return readSecret(file, file.Name())
 }
@@ -171,7 +181,12 @@ func trimFinalNewline(b []byte) []byte {
 // isText reports whether b is valid UTF-8 without ASCII control characters, other than tab and
 // carriage return.
 func isText(b []byte) bool {
-	isControl := func(r rune) bool { return r < ' ' && r != '\t' && r != '\r' || r == 0x7F }
+	isControl := func(r rune) bool {
+		if r == '\t' || r == '\r' {
+			return false
+		}
+		return r < ' ' || r == 0x7F // 0x7F is DEL
+	}
 	return utf8.Valid(b) && !bytes.ContainsFunc(b, isControl)
 }
 
@@ -201,8 +216,8 @@ func ReadKey(ctx context.Context, source Source, secretName string) (*Bytes, err
 	case KeySize: // raw bytes
 		if isHexAndSeparators(text) {
 			text.Wipe()
-			return nil, fmt.Errorf("%s: 32 characters of hexadecimal digits and blanks are only a part of a secret: give 64 digits, or the %d digits of a copy",
-				secretName, 2*paperCopySize)
+			return nil, fmt.Errorf("%s: 32 characters of hexadecimal digits and blanks are only a part of a secret: "+
+				"give 64 digits, or the %d digits of a copy", secretName, 2*paperCopySize)
 		}
 		return text, nil
 	case 2 * KeySize: // hexadecimal

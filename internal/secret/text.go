@@ -56,9 +56,12 @@ func parseSecretText(input []byte) *Bytes {
 func decodeIfLatin1(text []byte) []byte {
 	nonASCII := 0
 	for _, c := range text {
-		if c >= 0xA0 { // the printable non-ASCII characters of Latin-1
+		switch {
+		case c >= 0xA0: // the printable non-ASCII characters of Latin-1
 			nonASCII++
-		} else if unicode.IsControl(rune(c)) && c != '\t' && c != '\r' && c != '\n' {
+		case c == '\t' || c == '\r' || c == '\n':
+			// These control characters are normal in text.
+		case unicode.IsControl(rune(c)):
 			return text
 		}
 	}
@@ -80,7 +83,11 @@ func decodeIfLatin1(text []byte) []byte {
 // accident. The zero-width spaces U+FEFF and U+200B come with text copied from web pages, and the
 // Windows copy command appends Ctrl-Z (0x1A) to a file.
 func isBlankRune(r rune) bool {
-	return unicode.IsSpace(r) || r == '\uFEFF' || r == '\u200B' || r == 0x1A
+	switch r {
+	case '\uFEFF', '\u200B', 0x1A:
+		return true
+	}
+	return unicode.IsSpace(r)
 }
 
 // IsBlank reports whether text contains nothing but white space, NULs and invisible characters such
