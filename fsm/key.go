@@ -8,19 +8,31 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Key is a named key with at least one version. Its change key is the name.
+// This file defines the rows of the replicated state that describe keys. A Key has a name and
+// settings. The cryptographic material belongs to its numbered Versions, of which each rotation
+// adds one. The secret part of a version is stored only as a blob: wrapped under the DKEK, so that
+// a device with the DKEK can load it.
+
+// Key is a named key with at least one [Version]. A [Change] identifies the row by the key's name.
 type Key struct {
-	ID     KeyID       `cbor:"1,keyasint"` // the request that created it
-	Name   string      `cbor:"2,keyasint"` // never used for another key
+	ID     KeyID       `cbor:"1,keyasint"` // ID of the request that created the key
+	Name   string      `cbor:"2,keyasint"` // not reused, even after the key is destroyed
 	Type   hsm.KeyType `cbor:"3,keyasint"`
-	Usage  Verbs       `cbor:"4,keyasint"` // within KeyVerbs
-	Labels []Label     `cbor:"5,keyasint,omitempty"`
+	Usage  Verbs       `cbor:"4,keyasint"`           // permitted operations, a subset of KeyVerbs
+	Labels []Label     `cbor:"5,keyasint,omitempty"` // sorted by Label.Key
 	Policy KeyPolicy   `cbor:"6,keyasint"`
-	Legacy bool        `cbor:"7,keyasint,omitempty"` // permission for legacy algorithms
-	// Created is in the log's time, Unix milliseconds.
-	Created int64  `cbor:"8,keyasint"`
-	Newest  uint64 `cbor:"9,keyasint"` // number of the newest version; lower numbers may have none
-	// Reserved is the highest number that a rotation must not give. Since version 7.
+
+	// Legacy permits legacy algorithms. A key of a legacy type, such as RSA-1024, requires it.
+	Legacy bool `cbor:"7,keyasint,omitempty"`
+
+	// Created is the log time of the key's creation, in Unix milliseconds.
+	Created int64 `cbor:"8,keyasint"`
+
+	// Newest is the highest number that a version of the key has. Lower numbers may be unused.
+	Newest uint64 `cbor:"9,keyasint"`
+
+	// Reserved makes rotations skip all version numbers up to and including it. See [KeyReserve].
+	// Since command version 7.
 	Reserved uint64 `cbor:"10,keyasint,omitempty"`
 }
 
@@ -28,71 +40,96 @@ func (*Key) table() Table           { return TableKeys }
 func (k *Key) primaryKey() string   { return k.Name }
 func (k *Key) secondaryKey() string { return string(k.ID[:]) }
 
-// Label is a key's annotation. Labels are ascending by key.
+// Label is a key-value pair with which users annotate a [Key].
 type Label struct {
 	Key   string `cbor:"1,keyasint"`
 	Value string `cbor:"2,keyasint"`
 }
 
-// KeyPolicy is the policy of one key.
+// KeyPolicy specifies how many devices must hold a key, and who may use it.
 type KeyPolicy struct {
-	// Copies is how many devices must hold a version before it is acknowledged; 0
-	// means the cluster's policy.
+	// Copies is the number of devices that must hold a new version before its creation is
+	// acknowledged to the caller. Zero selects the number in the cluster's [Policy].
 	Copies int `cbor:"1,keyasint,omitempty"`
-	// Clients, where not empty, are the only clients that may use the key, ascending.
+
+	// Clients restricts the use of the key to the callers with these fingerprints, which are in
+	// ascending order. An empty list imposes no restriction.
 	Clients []dkek.Fingerprint `cbor:"2,keyasint,omitempty"`
 }
 
-// VersionState says what may be done with a version.
+// VersionState is the stage of its life cycle that a key version has reached.
 type VersionState uint8
 
+// A version can switch between Enabled and Disabled. Deleting it makes it Pending, and [Destroy]
+// then takes it through Destroying to one of the two final states.
 const (
-	Enabled         VersionState = 1
-	Disabled        VersionState = 2
-	Pending         VersionState = 3 // deletion is due at DeleteAfter and can be taken back
-	Destroying      VersionState = 4 // the blob is gone; devices have yet to confirm
-	Destroyed       VersionState = 5 // all devices confirmed
-	DestroyedExcept VersionState = 6 // an operator waived some devices
+	Enabled         VersionState = 1 // can be used
+	Disabled        VersionState = 2 // cannot be used until it is enabled
+	Pending         VersionState = 3 // awaits destruction; the deletion can still be cancelled
+	Destroying      VersionState = 4 // blob removed; some devices may still hold the version
+	Destroyed       VersionState = 5 // no member's confirmation is outstanding
+	DestroyedExcept VersionState = 6 // like Destroyed, but an operator waived some confirmations
 )
 
+// String returns the name of the state as it appears in messages.
 func (s VersionState) String() string {
-	names := [...]string{"unknown", "enabled", "disabled", "pending deletion", "destroying", "destroyed", "destroyed except"}
+	names := [...]string{
+		"unknown", "enabled", "disabled", "pending deletion", "destroying", "destroyed", "destroyed except",
+	}
 	if int(s) >= len(names) {
 		return names[0]
 	}
 	return names[s]
 }
 
-// Live tells whether the version has a blob.
+// Live reports whether a version in this state still has its blob, which is the case if it is
+// Enabled, Disabled or Pending.
 func (s VersionState) Live() bool { return s >= Enabled && s <= Pending }
 
-// Version is one version of a key. Its change key is the key's ID and the
-// number, 8 bytes big endian.
+// Version is one version of a [Key]. The row remains after the version is destroyed. A [Change]
+// identifies the row by the key's ID, followed by the version number as 8 big-endian bytes.
 type Version struct {
 	Key     KeyID        `cbor:"1,keyasint"`
-	N       uint64       `cbor:"2,keyasint"` // from 1
+	N       uint64       `cbor:"2,keyasint"` // version number, 1 or higher
 	State   VersionState `cbor:"3,keyasint"`
-	Request RequestID    `cbor:"4,keyasint"` // the one that made it, kept as long as the row
-	Created int64        `cbor:"5,keyasint"`
-	// DeleteAfter is when a pending version may be destroyed, in the log's time.
-	// Before is the state to which it returns if the deletion is taken back.
-	DeleteAfter int64        `cbor:"6,keyasint,omitempty"`
-	Before      VersionState `cbor:"7,keyasint,omitempty"`
-	Material    Material     `cbor:"8,keyasint"` // without the blob once it is destroyed
-	// Imported, where the key was made outside the cluster, is what is known of that.
+	Request RequestID    `cbor:"4,keyasint"` // request that created the version; identifies retries
+	Created int64        `cbor:"5,keyasint"` // log time, in Unix milliseconds
+
+	// DeleteAfter is the log time from which a Pending version may be destroyed.
+	DeleteAfter int64 `cbor:"6,keyasint,omitempty"`
+
+	// Before is the state before the deletion, which is restored if the deletion is cancelled.
+	Before VersionState `cbor:"7,keyasint,omitempty"`
+
+	// Material is the key material. Its Blob is removed when the version is destroyed.
+	Material Material `cbor:"8,keyasint"`
+
+	// Imported describes the origin of an imported version. It is nil for a generated one.
 	Imported *Imported `cbor:"9,keyasint,omitempty"`
-	// Weak says why the key can be guessed and must be replaced; empty: it is not known to be weak.
+
+	// Weak is the reason why the version can be guessed and must be replaced. It is empty if no
+	// weakness is known. See [KeyWeak].
 	Weak string `cbor:"10,keyasint,omitempty"`
-	// Adopted says that it was imported from a device that kept it from an earlier incarnation.
-	// Since version 7.
+
+	// Adopted is set if a recovery or restore lost the version, and it was then imported from a
+	// device that still held it. Since command version 7.
 	Adopted bool `cbor:"11,keyasint,omitempty"`
-	// Mark is that of the [KeyMarkedState] that disabled it, while nothing else has. Since version 8.
+
+	// Mark is the tag that a program attached when it disabled the version, so that it can later
+	// enable just the versions that it disabled. See [KeyMarkedState]. Since command version 8.
 	Mark string `cbor:"12,keyasint,omitempty"`
-	// Deleted says who asked for its deletion, unless that was taken back. Since version 8.
+
+	// Deleted records who requested the deletion. It is reset if the deletion is cancelled.
+	// Since command version 8.
 	Deleted *Attribution `cbor:"13,keyasint,omitempty"`
-	// Former is the blob from before a rewrap, until it is dropped. Since version 10.
+
+	// Former is the previous blob of a version that was rewrapped under a new DKEK. It is retained
+	// until [DropFormer] or [Destroy] removes it. Since command version 10.
 	Former *FormerBlob `cbor:"14,keyasint,omitempty"`
-	// Born is the check value of the first DKEK that wrapped it, if that is not the one of Material. Since version 10.
+
+	// Born is the original check value: that of the first DKEK that wrapped the version. It is zero
+	// if no DKEK other than that of Material.KCV is known to have wrapped it. An import, which does
+	// not know the original, may store an estimate or [unknownOlderKCV]. Since command version 10.
 	Born dkek.KCV `cbor:"15,keyasint,omitzero"`
 }
 
@@ -100,40 +137,51 @@ func (*Version) table() Table           { return TableVersions }
 func (v *Version) primaryKey() string   { return versionRowKey(v.Key, v.N) }
 func (v *Version) secondaryKey() string { return string(v.Request[:]) }
 
-// Ref names the version.
+// Ref returns a reference to the version.
 func (v *Version) Ref() VersionRef { return VersionRef{Key: v.Key, N: v.N} }
 
-// VersionRef names a version.
+// VersionRef identifies a version by the ID of its key and its version number.
 type VersionRef struct {
 	Key KeyID  `cbor:"1,keyasint"`
 	N   uint64 `cbor:"2,keyasint"`
 }
 
+// versionRowKey returns the primary key of version n in the tables that have rows for versions. The
+// number is big-endian, so that the rows of one key sort by version number.
 func versionRowKey(id KeyID, n uint64) string {
 	return string(binary.BigEndian.AppendUint64(append(make([]byte, 0, 24), id[:]...), n))
 }
 
-// Material is what a device made: the public half, and the private half wrapped under the DKEK.
+// Material is the key material of a version, as produced by the device that generated or imported
+// it.
 type Material struct {
-	Public   []byte `cbor:"1,keyasint,omitempty"` // DER SubjectPublicKeyInfo; none for AES
-	Blob     []byte `cbor:"2,keyasint,omitempty"` // wrapped
-	BlobKind string `cbor:"3,keyasint"`
-	// Check, for AES only, is the 16-byte CMAC of [KeyCheckMessage].
-	Check       []byte      `cbor:"4,keyasint,omitempty"`
-	KCV         dkek.KCV    `cbor:"5,keyasint"` // of the DKEK that it is wrapped under
-	Maker       dkek.NodeID `cbor:"6,keyasint"`
-	Serial      string      `cbor:"7,keyasint"` // of the maker's device
-	Incarnation uint64      `cbor:"8,keyasint"` // in which it was made
+	Public   []byte `cbor:"1,keyasint,omitempty"` // DER SubjectPublicKeyInfo; empty for a symmetric key
+	Blob     []byte `cbor:"2,keyasint,omitempty"` // private or secret key, wrapped under the DKEK
+	BlobKind string `cbor:"3,keyasint"`           // format of Blob, such as hsm.BlobPKCS11
+
+	// Check identifies a symmetric key. It is the key's 16-byte MAC of [KeyCheckMessage], and is
+	// empty for a key pair.
+	Check []byte `cbor:"4,keyasint,omitempty"`
+
+	KCV         dkek.KCV    `cbor:"5,keyasint"` // check value of the DKEK that wraps Blob
+	Maker       dkek.NodeID `cbor:"6,keyasint"` // node whose device generated or imported the key
+	Serial      string      `cbor:"7,keyasint"` // serial number of that device
+	Incarnation uint64      `cbor:"8,keyasint"` // incarnation of the cluster at that time
 }
 
-// KeyCheckMessage is the message over which an AES key computes a CMAC when it is made.
-// The CMAC shows later whether a restored key is the same one.
+// KeyCheckMessage returns the message whose MAC becomes the [Material.Check] of the symmetric key
+// that request id creates. A node later computes the MAC again to confirm that an object in its
+// device is the same key.
 func KeyCheckMessage(id RequestID) []byte {
 	return append([]byte("keycustodian v1 key check\x00"), id[:]...)
 }
 
+// validate checks that m is acceptable for a new version of a key of the given type. The material
+// must be well formed, come from the proposing node's device in the current incarnation, and be
+// wrapped under the current DKEK. An import can ask for the former DKEK instead: see
+// [KeyImport.Former].
 func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
-	proven, ok := t.ProvenSharing()
+	current, ok := t.ProvenSharing()
 	if !ok {
 		return refuse(WrongState, "there is no proven DKEK yet: create it first")
 	}
@@ -142,10 +190,14 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 			return err
 		}
 	}
+
 	switch {
-	case m.KCV != proven.KCV && !t.importsFormerBlob:
+	case m.KCV != current.KCV && !t.importsFormerBlob:
+		// During a rekey, some devices still have the former DKEK. Their refusal is not recorded as
+		// the request's result, so that a retry can succeed on a device with the new DKEK.
 		t.skipResultRecord = t.IsFormer(m.KCV)
-		return refuse(Conflict, "key is wrapped under a DKEK with check value %v, the cluster's is %v", m.KCV, proven.KCV)
+		return refuse(Conflict,
+			"key is wrapped under a DKEK with check value %v, the cluster's is %v", m.KCV, current.KCV)
 	case len(m.Blob) == 0 || len(m.Blob) > MaxBlobBytes:
 		return refuse(BadRequest, "blob of %d bytes: want 1 to %d", len(m.Blob), MaxBlobBytes)
 	case m.Incarnation != t.cluster().Incarnation:
@@ -161,6 +213,7 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	if err := t.checkReportedDevice(m.Maker, m.Serial); err != nil {
 		return err
 	}
+
 	if keyType.Symmetric() {
 		if len(m.Check) != 16 || len(m.Public) != 0 {
 			return refuse(BadRequest, "a symmetric key has a check of 16 bytes and no public half")
@@ -173,36 +226,40 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	return validatePublicKey(m.Public, keyType)
 }
 
-// checkReportedDevice checks that a device is the one that the node last reported.
+// checkReportedDevice checks that node is a member, and that the device which it last reported has
+// the given serial number.
 func (t *txn) checkReportedDevice(node dkek.NodeID, serial string) *Error {
-	m, err := t.lookupMember(node)
+	member, err := t.lookupMember(node)
 	if err != nil {
 		return err
 	}
-	if m.Device == nil || m.Device.Serial != serial {
-		return refuse(Conflict, "device %.64q is not the one that %s reported: report it first", serial, m.Name)
+	if member.Device == nil || member.Device.Serial != serial {
+		return refuse(Conflict, "device %.64q is not the one that %s reported: report it first", serial, member.Name)
 	}
 	return nil
 }
 
+// validateLabels checks that the labels are plain text within the size limits, and that their keys
+// are non-empty and strictly ascending.
 func validateLabels(labels []Label) *Error {
 	if len(labels) > MaxLabels {
 		return refuse(TooMany, "%d labels at most", MaxLabels)
 	}
-	for i, l := range labels {
-		if l.Key == "" || i > 0 && labels[i-1].Key >= l.Key {
+	for i, label := range labels {
+		if label.Key == "" || i > 0 && labels[i-1].Key >= label.Key {
 			return refuse(BadRequest, "labels: want distinct keys in order")
 		}
-		if err := validateText("label key", l.Key, MaxLabelKeyLen); err != nil {
+		if err := validateText("label key", label.Key, MaxLabelKeyLen); err != nil {
 			return err
 		}
-		if err := validateText("label value", l.Value, MaxLabelValueLen); err != nil {
+		if err := validateText("label value", label.Value, MaxLabelValueLen); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
+// validate checks that p is within the limits, and that its clients are strictly ascending.
 func (p KeyPolicy) validate() *Error {
 	if p.Copies < 0 || p.Copies > MaxVoters {
 		return refuse(BadRequest, "copies %d: want 1 to %d", p.Copies, MaxVoters)
@@ -218,17 +275,18 @@ func (p KeyPolicy) validate() *Error {
 	return nil
 }
 
-// DefaultUsage returns what a key is for if the caller does not say it: all that its type can do,
-// except that a key that can sign is not for key agreement too.
+// DefaultUsage returns the usage for a key whose creator specifies none. It consists of the
+// [SupportedVerbs], except that a key that can sign is not also used for key agreement (Derive).
 func DefaultUsage(keyType hsm.KeyType) Verbs {
-	usable := SupportedVerbs(keyType)
-	if usable&Sign != 0 {
-		return usable &^ Derive
+	supported := SupportedVerbs(keyType)
+	if supported&Sign != 0 {
+		return supported &^ Derive
 	}
-	return usable
+	return supported
 }
 
-// SupportedVerbs returns all verbs that a type of key supports.
+// SupportedVerbs returns the operations that a key of the given type can perform, or 0 for an
+// unknown type.
 func SupportedVerbs(keyType hsm.KeyType) Verbs {
 	switch keyType.Family() {
 	case hsm.FamilyRSA:

@@ -8,23 +8,31 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Attestation is a statement that a device signed when it made a version. The state trusts no root certificate, so it
-// cannot tell a true statement from a false one. Therefore no row is ever replaced, and a version can have rows from
-// several members. Since version 11.
+// Attestation is the row that stores a statement which a device signed when it generated a key
+// pair, as evidence of where the key version was generated.
+//
+// The state machine trusts no root certificate, so it cannot tell a genuine statement from a forged
+// one. To keep a forgery from displacing the genuine statement, rows are never replaced, and a
+// version can have rows from several members. The rows are removed when the version is destroyed.
+//
+// Since command version 11.
 type Attestation struct {
 	Key       KeyID       `cbor:"1,keyasint"`
-	N         uint64      `cbor:"2,keyasint"`
-	Position  uint64      `cbor:"3,keyasint"` // among the rows of the version, from 0
-	Node      dkek.NodeID `cbor:"4,keyasint"` // which proposed it
-	Format    string      `cbor:"5,keyasint"`
+	N         uint64      `cbor:"2,keyasint"` // version number
+	Position  uint64      `cbor:"3,keyasint"` // index among the version's attestations, from 0
+	Node      dkek.NodeID `cbor:"4,keyasint"` // member that proposed the attestation
+	Format    string      `cbor:"5,keyasint"` // format of Statement, such as hsm.AttestationCVC
 	Statement []byte      `cbor:"6,keyasint"`
-	// Issuers is the Hash of the [Issuers] row whose only element is the device's chain.
+
+	// Issuers is the hash of an [IssuerChain] row. That row has a single element, which contains
+	// all of the device's certificates.
 	Issuers []byte `cbor:"7,keyasint"`
 }
 
 func (*Attestation) table() Table         { return TableAttestations }
 func (a *Attestation) primaryKey() string { return versionRowKey(a.Key, a.N) + uint64Key(a.Position) }
 
+// attestationRows returns the attestations of a version, oldest first.
 func (v *View) attestationRows(ref VersionRef) (rows []*Attestation) {
 	for a := range scanRows[*Attestation](v, TableAttestations, byPrimaryKey, versionRowKey(ref.Key, ref.N)) {
 		if a.Key != ref.Key || a.N != ref.N {
@@ -35,31 +43,38 @@ func (v *View) attestationRows(ref VersionRef) (rows []*Attestation) {
 	return rows
 }
 
-// Attestations returns the statements that are stored for a version, the oldest first. They are not verified.
-// Do not change their bytes.
-func (v *View) Attestations(ref VersionRef) (all []hsm.Attestation) {
+// Attestations returns the stored statements of a version with their certificate chains, oldest
+// first. They have not been verified. The caller must not modify their byte slices.
+func (v *View) Attestations(ref VersionRef) (attestations []hsm.Attestation) {
 	if v.Count(TableAttestations) == 0 {
 		return nil
 	}
 	for _, row := range v.attestationRows(ref) {
-		a := hsm.Attestation{Format: row.Format, Statement: row.Statement}
-		if issuers, ok := getRow[*IssuerChain](v, TableIssuers, string(row.Issuers)); ok && len(issuers.Certificates) > 0 {
-			a.Chain = issuers.Certificates[0]
+		attestation := hsm.Attestation{Format: row.Format, Statement: row.Statement}
+		if chain, ok := getRow[*IssuerChain](v, TableIssuers, string(row.Issuers)); ok && len(chain.Certificates) > 0 {
+			attestation.Chain = chain.Certificates[0]
 		}
-		all = append(all, a)
+		attestations = append(attestations, attestation)
 	}
-	return all
+	return attestations
 }
 
-// TakesAttestation reports whether a node may add a statement to a version now.
+// TakesAttestation reports whether the cluster would currently accept another attestation of
+// version from node.
 func (v *View) TakesAttestation(version *Version, node dkek.NodeID) bool {
 	return v.clusterVersion() >= MinCommandVersion(KindKeyAttest) && v.checkCanAttest(version, node) == nil
 }
 
+// checkCanAttest checks that node may add an attestation to version.
+//
+// Limits keep the state bounded. Each member can add one attestation to a version, or
+// [MaxAttestationsPerMember] if the version originates outside the cluster. The version accepts
+// [MaxAttestations] in total. Its maker, the node whose device generated or imported it, is exempt
+// from the total, so that other members cannot crowd out its statement.
 func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 	rows := v.attestationRows(version.Ref())
-	isFull := len(rows) >= MaxAttestations && node != version.Material.Maker
-	own := len(slices.DeleteFunc(rows, func(a *Attestation) bool { return a.Node != node }))
+	totalLimitReached := len(rows) >= MaxAttestations && node != version.Material.Maker
+	fromNode := len(slices.DeleteFunc(rows, func(a *Attestation) bool { return a.Node != node }))
 	switch {
 	case !version.State.Live():
 		return refuse(WrongState, "the version is %s", version.State)
@@ -67,53 +82,68 @@ func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 		return refuse(BadRequest, "only a key pair has an attestation")
 	case !v.couldOwnMakerDevice(version, node):
 		return refuse(NotAllowed, "the version was made in the device of another member")
-	case isFull || own >= MaxAttestationsPerMember || own > 0 && !version.Foreign():
+	case totalLimitReached || fromNode >= MaxAttestationsPerMember || fromNode > 0 && !version.Foreign():
 		return refuse(TooMany, "the version takes no further attestation from this member")
 	}
 	return nil
 }
 
-// couldOwnMakerDevice reports whether the device that made a version can be, or can have been, that of a node.
+// couldOwnMakerDevice reports whether node could have, or have had, the device that generated
+// version. That is true of the version's maker. It is true of any node if the version was imported,
+// because the generating device is then unknown, or if the maker no longer reports the device,
+// which may have moved to another node.
 func (v *View) couldOwnMakerDevice(version *Version, node dkek.NodeID) bool {
 	maker, ok := v.Member(version.Material.Maker)
-	stillThere := ok && maker.Device != nil && maker.Device.Serial == version.Material.Serial
-	return node == version.Material.Maker || version.Imported != nil || !stillThere
+	makerHasDevice := ok && maker.Device != nil && maker.Device.Serial == version.Material.Serial
+	return node == version.Material.Maker || version.Imported != nil || !makerHasDevice
 }
 
-// KeyAttest stores what a device signed when it made a version. A member proposes it by itself, or for an operator
-// who imports the keys of a backup. A statement that the version already has changes nothing. Since version 11.
+// KeyAttest is the command that adds an [Attestation] to a key version. A member proposes it on its
+// own behalf, or for an operator who imports the keys of a backup. It has no effect if the version
+// already has the same statement with the same chain. Since command version 11.
 type KeyAttest struct {
 	Version VersionRef `cbor:"1,keyasint"`
-	// Public is the fingerprint of the version's public key. After a restore, its number may mean another key.
-	Public    dkek.Fingerprint `cbor:"2,keyasint"`
-	Format    string           `cbor:"3,keyasint"`
-	Statement []byte           `cbor:"4,keyasint"`
-	Chain     []byte           `cbor:"5,keyasint"`
+
+	// Public is the fingerprint of the version's public key. Version alone is not enough, because
+	// after a restore the same version number may denote a different key.
+	Public dkek.Fingerprint `cbor:"2,keyasint"`
+
+	// Format, Statement and Chain are the fields of the device's [hsm.Attestation].
+	Format    string `cbor:"3,keyasint"`
+	Statement []byte `cbor:"4,keyasint"`
+	Chain     []byte `cbor:"5,keyasint"`
 }
 
-// NewKeyAttest returns the command that stores a statement with a version.
-func NewKeyAttest(v *Version, a hsm.Attestation) *KeyAttest {
+// NewKeyAttest returns the command that adds attestation to version.
+func NewKeyAttest(version *Version, attestation hsm.Attestation) *KeyAttest {
 	return &KeyAttest{
-		Version: v.Ref(), Public: v.Material.Fingerprint(), Format: a.Format, Statement: a.Statement, Chain: a.Chain,
+		Version:   version.Ref(),
+		Public:    version.Material.Fingerprint(),
+		Format:    attestation.Format,
+		Statement: attestation.Statement,
+		Chain:     attestation.Chain,
 	}
 }
 
+// Kind implements [Body].
 func (*KeyAttest) Kind() Kind { return KindKeyAttest }
 
-// IsStoredIn reports whether a state already has this statement with this chain.
+// IsStoredIn reports whether v already has b's attestation. The chain must match too. Otherwise a
+// copy of the statement with a forged chain would prevent the genuine one from being stored.
 func (b *KeyAttest) IsStoredIn(v *View) bool {
 	return slices.ContainsFunc(v.Attestations(b.Version), func(a hsm.Attestation) bool {
 		return a.Format == b.Format && bytes.Equal(a.Statement, b.Statement) && bytes.Equal(a.Chain, b.Chain)
 	})
 }
 
-// Validate does the checks that need no state.
+// Validate performs the checks that do not depend on the state.
 func (b *KeyAttest) Validate() *Error {
 	if b.Format == "" || len(b.Statement) == 0 || len(b.Chain) == 0 {
 		return refuse(BadRequest, "an attestation needs a format, a statement and a chain")
 	}
 	if max(len(b.Statement), len(b.Chain)) > MaxAttestationBytes {
-		return refuse(BadRequest, "statement and chain of an attestation have %d bytes each at most", MaxAttestationBytes)
+		return refuse(BadRequest,
+			"statement and chain of an attestation have %d bytes each at most", MaxAttestationBytes)
 	}
 	return validateText("format", b.Format, MaxShortNameLen)
 }
@@ -125,32 +155,43 @@ func (b *KeyAttest) apply(t *txn) (Value, *Error) {
 	if err := b.Validate(); err != nil {
 		return Value{}, err
 	}
+
 	node, byOperator := t.command.Actor.Node, t.requireMember() != nil
-	v, ok := t.Version(b.Version.Key, b.Version.N)
+	version, ok := t.Version(b.Version.Key, b.Version.N)
 	switch {
-	case !ok || v.Material.Fingerprint() != b.Public:
+	case !ok || version.Material.Fingerprint() != b.Public:
 		return Value{}, refuse(NotFound, "no version %s with this public key", t.versionNameOf(b.Version))
-	case byOperator && !v.Foreign():
-		return Value{}, refuse(NotAllowed, "%s is not imported: only a node stores its attestation", t.versionNameOf(b.Version))
+	case byOperator && !version.Foreign():
+		// The operator could otherwise use up the single attestation that the maker is allowed.
+		return Value{}, refuse(NotAllowed,
+			"%s is not imported: only a node stores its attestation", t.versionNameOf(b.Version))
 	case b.IsStoredIn(&t.View):
 		return Value{}, nil
 	}
-	if err := t.checkCanAttest(v, node); err != nil {
+	if err := t.checkCanAttest(version, node); err != nil {
 		return Value{}, err
 	}
+
 	t.putRow(&Attestation{
-		Key: v.Key, N: v.N, Position: uint64(len(t.attestationRows(b.Version))), Node: node,
-		Format: b.Format, Statement: b.Statement, Issuers: t.retainIssuerChain([][]byte{b.Chain}),
+		Key:       version.Key,
+		N:         version.N,
+		Position:  uint64(len(t.attestationRows(b.Version))),
+		Node:      node,
+		Format:    b.Format,
+		Statement: b.Statement,
+		Issuers:   t.retainIssuerChain([][]byte{b.Chain}),
 	})
-	if byOperator { // otherwise it is a part of the key's creation, which has its record
-		t.audit("key attestation", t.versionNameOf(b.Version), "", v.Material.auditAttrs())
+	// A member's own attestation is part of creating the key, which has its own audit record.
+	if byOperator {
+		t.audit("key attestation", t.versionNameOf(b.Version), "", version.Material.auditAttrs())
 	}
 	return Value{}, nil
 }
 
+// removeAttestations removes all attestations of a version, and releases their certificate chains.
 func (t *txn) removeAttestations(ref VersionRef) {
-	for _, a := range t.attestationRows(ref) {
-		t.removeRow(a)
-		t.releaseIssuerChain(a.Issuers)
+	for _, attestation := range t.attestationRows(ref) {
+		t.removeRow(attestation)
+		t.releaseIssuerChain(attestation.Issuers)
 	}
 }

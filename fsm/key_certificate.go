@@ -8,34 +8,53 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Certificate is the certificate chain of one key version. Its change key is a [Version]'s. Since version 9.
+// A key version can have an X.509 certificate chain. The leaf is stored in a Certificate row. The
+// rest of the chain is often the same for many keys, so it is stored once, in a reference-counted
+// IssuerChain row.
+//
+// The state machine does not parse certificates, because what crypto/x509 accepts changes between
+// Go releases, and all nodes must accept the same commands. The proposing node parses them instead.
+// A malicious member can therefore store the chain of a different key, so programs that use a chain
+// must compare it with the key.
+
+// Certificate is the row that holds the certificate of one key version. A [Change] identifies the
+// row in the same way as that of the [Version]. Since command version 9.
 type Certificate struct {
 	Key  KeyID  `cbor:"1,keyasint"`
-	N    uint64 `cbor:"2,keyasint"`
+	N    uint64 `cbor:"2,keyasint"` // version number
 	Leaf []byte `cbor:"3,keyasint"` // DER
-	// Issuers is the Hash of the row with the rest of the chain; empty if there is none.
+
+	// Issuers is the [IssuerChain.Hash] of the rest of the chain, or empty if there is only a leaf.
 	Issuers []byte `cbor:"4,keyasint,omitempty"`
-	Expires int64  `cbor:"5,keyasint"` // of the first certificate of the chain to expire
-	Notice  int64  `cbor:"6,keyasint"` // from when that is a warning
+
+	// Expires is the earliest expiry of any certificate in the chain, in Unix milliseconds.
+	Expires int64 `cbor:"5,keyasint"`
+
+	// Notice is the time from which nodes warn of the expiry, in Unix milliseconds.
+	Notice int64 `cbor:"6,keyasint"`
 }
 
 func (*Certificate) table() Table           { return TableCertificates }
 func (c *Certificate) primaryKey() string   { return versionRowKey(c.Key, c.N) }
 func (c *Certificate) secondaryKey() string { return uint64Key(uint64(c.Notice)) + c.primaryKey() }
 
-// Digest differs between any two chains.
+// Digest returns a hash that identifies the whole chain.
 func (c *Certificate) Digest() dkek.Hash { return hashOfHashes(c.Leaf, c.Issuers) }
 
-// IssuerChain is a chain without its leaf. All versions that have the same issuers share one row. Since version 9.
+// IssuerChain is the row that holds a certificate chain without its leaf. Versions with the same
+// issuers share one row. An [Attestation] stores its device's certificates in such a row too.
+// Since command version 9.
 type IssuerChain struct {
-	Hash         dkek.Hash `cbor:"1,keyasint"` // SHA-256 of the SHA-256 of each certificate
+	Hash         dkek.Hash `cbor:"1,keyasint"` // hashOfHashes of Certificates
 	Certificates [][]byte  `cbor:"2,keyasint"`
-	RefCount     uint64    `cbor:"3,keyasint"` // rows of Certificate and Attestation that name it
+	RefCount     uint64    `cbor:"3,keyasint"` // number of Certificate and Attestation rows that use it
 }
 
 func (*IssuerChain) table() Table         { return TableIssuers }
 func (i *IssuerChain) primaryKey() string { return string(i.Hash[:]) }
 
+// hashOfHashes returns the SHA-256 of the concatenated SHA-256 sums of parts. Unlike a hash of the
+// concatenated parts, it depends on where one part ends and the next begins.
 func hashOfHashes(parts ...[]byte) dkek.Hash {
 	var sums []byte
 	for _, part := range parts {
@@ -45,64 +64,74 @@ func hashOfHashes(parts ...[]byte) dkek.Hash {
 	return sha256.Sum256(sums)
 }
 
-// Certificate returns the certificate of a version.
+// Certificate returns the certificate of version n of a key, and reports whether there is one.
 func (v *View) Certificate(id KeyID, n uint64) (*Certificate, bool) {
 	return getRow[*Certificate](v, TableCertificates, versionRowKey(id, n))
 }
 
-// Chain returns the certificates of a version in DER, its own first, or nil.
+// Chain returns the DER certificates of version n of a key, leaf first, or nil if it has none.
 func (v *View) Chain(id KeyID, n uint64) [][]byte {
-	c, ok := v.Certificate(id, n)
+	cert, ok := v.Certificate(id, n)
 	if !ok {
 		return nil
 	}
-	chain := [][]byte{c.Leaf}
-	if issuers, ok := getRow[*IssuerChain](v, TableIssuers, string(c.Issuers)); ok {
+	chain := [][]byte{cert.Leaf}
+	if issuers, ok := getRow[*IssuerChain](v, TableIssuers, string(cert.Issuers)); ok {
 		chain = append(chain, issuers.Certificates...)
 	}
 	return chain
 }
 
-// Expiring yields the certificates that have expired at this time, or are about to. It leaves out those of
-// versions that are not enabled, or that a later enabled version with a certificate has replaced.
+// Expiring yields the certificates that have expired or will soon: those whose Notice time is not
+// later than now, in Unix milliseconds. It omits a certificate if its version is not enabled, or if
+// a later enabled version of the key has a certificate.
 func (v *View) Expiring(now int64) iter.Seq[*Certificate] {
 	return func(yield func(*Certificate) bool) {
-		for c := range scanRows[*Certificate](v, TableCertificates, bySecondaryKey, "") {
-			if c.Notice > now || v.isCertVersionEnabled(c) && !v.isCertSuperseded(c) && !yield(c) {
+		// The secondary key sorts the certificates by Notice.
+		for cert := range scanRows[*Certificate](v, TableCertificates, bySecondaryKey, "") {
+			if cert.Notice > now || v.isCertVersionEnabled(cert) && !v.isCertSuperseded(cert) && !yield(cert) {
 				return
 			}
 		}
 	}
 }
 
-func (v *View) isCertVersionEnabled(c *Certificate) bool {
-	version, ok := v.Version(c.Key, c.N)
+// isCertVersionEnabled reports whether the key version to which cert belongs is enabled.
+func (v *View) isCertVersionEnabled(cert *Certificate) bool {
+	version, ok := v.Version(cert.Key, cert.N)
 	return ok && version.State == Enabled
 }
 
-func (v *View) isCertSuperseded(c *Certificate) bool {
-	for later := range scanRows[*Certificate](v, TableCertificates, byPrimaryKey, versionRowKey(c.Key, c.N+1)) {
-		if later.Key != c.Key || v.isCertVersionEnabled(later) {
-			return later.Key == c.Key
+// isCertSuperseded reports whether a later version of cert's key is enabled and has a certificate.
+func (v *View) isCertSuperseded(cert *Certificate) bool {
+	for later := range scanRows[*Certificate](v, TableCertificates, byPrimaryKey, versionRowKey(cert.Key, cert.N+1)) {
+		if later.Key != cert.Key || v.isCertVersionEnabled(later) {
+			return later.Key == cert.Key
 		}
 	}
 	return false
 }
 
-// KeyCertificate replaces or removes the certificate chain of a version. The proposing node has read the
-// certificates: what crypto/x509 accepts changes between releases of Go, so the state does not. Since version 9.
+// KeyCertificate is the command that sets, replaces or removes the certificate chain of a key
+// version. Since command version 9.
 type KeyCertificate struct {
-	Name    string `cbor:"1,keyasint"`
+	Name    string `cbor:"1,keyasint"` // name of the key
 	Version uint64 `cbor:"2,keyasint"`
-	// Public is the fingerprint of the public key in the first certificate.
+
+	// Public is the fingerprint of the leaf's public key. It must match the version's public key,
+	// even if the chain is being removed.
 	Public dkek.Fingerprint `cbor:"3,keyasint"`
-	// Chain is in DER. If it is empty, so are the following fields, and the version's chain is removed.
-	Chain   [][]byte `cbor:"4,keyasint,omitempty"`
-	Subject string   `cbor:"5,keyasint,omitempty"` // for the audit record
-	Expires int64    `cbor:"6,keyasint,omitempty"`
-	Notice  int64    `cbor:"7,keyasint,omitempty"`
+
+	// Chain holds the DER certificates, leaf first. If it is empty, the version's chain is removed.
+	Chain [][]byte `cbor:"4,keyasint,omitempty"`
+
+	// The proposing node derives the remaining fields from Chain.
+	Subject string `cbor:"5,keyasint,omitempty"` // for the audit record
+	Expires int64  `cbor:"6,keyasint,omitempty"` // see Certificate.Expires
+	Notice  int64  `cbor:"7,keyasint,omitempty"` // see Certificate.Notice
 }
 
+// Kind implements [Body].
 func (*KeyCertificate) Kind() Kind { return KindKeyCertificate }
 
 func (b *KeyCertificate) apply(t *txn) (Value, *Error) {
@@ -114,37 +143,48 @@ func (b *KeyCertificate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	name := versionName(b.Name, b.Version)
-	v, ok := t.Version(key.ID, b.Version)
+	version, ok := t.Version(key.ID, b.Version)
 	switch {
 	case !ok:
 		return Value{}, refuse(NotFound, "no version %s", name)
-	case !v.State.Live():
-		return Value{}, refuse(WrongState, "%s is %s", name, v.State)
-	case key.Type.Symmetric() || b.Public != v.Material.Fingerprint():
+	case !version.State.Live():
+		return Value{}, refuse(WrongState, "%s is %s", name, version.State)
+	case key.Type.Symmetric() || b.Public != version.Material.Fingerprint():
 		return Value{}, refuse(Conflict, "the certificate is for another key than %s", name)
 	}
-	former := t.removeCertificate(v.Ref())
+
+	previous := t.removeCertificate(version.Ref())
 	if len(b.Chain) == 0 {
-		if former != nil {
-			t.audit("key certificate remove", name, "", former.auditAttrs())
+		if previous != nil {
+			t.audit("key certificate remove", name, "", previous.auditAttrs())
 		}
 		return Value{}, nil
 	}
-	next := &Certificate{Key: key.ID, N: v.N, Leaf: b.Chain[0], Issuers: t.retainIssuerChain(b.Chain[1:]), Expires: b.Expires, Notice: b.Notice}
-	t.putRow(next)
-	t.audit("key certificate", name, "", next.auditAttrs().with("subject", b.Subject), former.auditAttrs().withFormerPrefix())
+
+	cert := &Certificate{
+		Key:     key.ID,
+		N:       version.N,
+		Leaf:    b.Chain[0],
+		Issuers: t.retainIssuerChain(b.Chain[1:]),
+		Expires: b.Expires,
+		Notice:  b.Notice,
+	}
+	t.putRow(cert)
+	t.audit("key certificate", name, "",
+		cert.auditAttrs().with("subject", b.Subject), previous.auditAttrs().withFormerPrefix())
 	return Value{}, nil
 }
 
+// validate performs the checks that do not depend on the state.
 func (b *KeyCertificate) validate() *Error {
 	size := 0
-	for _, certificate := range b.Chain {
-		size += len(certificate)
+	for _, der := range b.Chain {
+		size += len(der)
 	}
 	switch {
 	case len(b.Chain) > MaxChainCertificates || size > MaxChainBytes:
 		return refuse(TooMany, "a chain has %d certificates and %d bytes at most", MaxChainCertificates, MaxChainBytes)
-	case slices.ContainsFunc(b.Chain, func(c []byte) bool { return len(c) == 0 }):
+	case slices.ContainsFunc(b.Chain, func(der []byte) bool { return len(der) == 0 }):
 		return refuse(BadRequest, "an empty certificate")
 	case b.Notice < 0 || b.Notice > b.Expires:
 		return refuse(BadRequest, "the notice of an expiry comes before it")
@@ -152,45 +192,50 @@ func (b *KeyCertificate) validate() *Error {
 	return validateText("subject", b.Subject, MaxReasonLen)
 }
 
+// auditAttrs returns the attributes that describe c in an audit record, or nil if c is nil.
 func (c *Certificate) auditAttrs() auditAttrs {
 	if c == nil {
 		return nil
 	}
-	return newAttrs("certificate", dkek.Hash(sha256.Sum256(c.Leaf)).String()).with("expires", formatUnixMilli(c.Expires))
+	return newAttrs("certificate", dkek.Hash(sha256.Sum256(c.Leaf)).String()).
+		with("expires", formatUnixMilli(c.Expires))
 }
 
-// retainIssuerChain counts another user of these certificates, and returns the key of their row.
+// retainIssuerChain adds a reference to the [IssuerChain] with the given certificates, creating the
+// row if necessary, and returns its hash. It returns nil if there are no certificates.
 func (t *txn) retainIssuerChain(certificates [][]byte) []byte {
 	if len(certificates) == 0 {
 		return nil
 	}
-	next := IssuerChain{Hash: hashOfHashes(certificates...), Certificates: certificates}
-	if known, ok := getRow[*IssuerChain](&t.View, TableIssuers, next.primaryKey()); ok {
-		next = *known
+	chain := IssuerChain{Hash: hashOfHashes(certificates...), Certificates: certificates}
+	if existing, ok := getRow[*IssuerChain](&t.View, TableIssuers, chain.primaryKey()); ok {
+		chain = *existing
 	}
-	next.RefCount++
-	t.putRow(&next)
-	return slices.Clone(next.Hash[:])
+	chain.RefCount++
+	t.putRow(&chain)
+	return slices.Clone(chain.Hash[:])
 }
 
-// removeCertificate returns the row that it has removed, or nil.
+// removeCertificate removes the certificate of a version and releases its issuer chain. It returns
+// the removed row, or nil if the version had no certificate.
 func (t *txn) removeCertificate(ref VersionRef) *Certificate {
-	c, ok := t.Certificate(ref.Key, ref.N)
+	cert, ok := t.Certificate(ref.Key, ref.N)
 	if !ok {
 		return nil
 	}
-	t.removeRow(c)
-	t.releaseIssuerChain(c.Issuers)
-	return c
+	t.removeRow(cert)
+	t.releaseIssuerChain(cert.Issuers)
+	return cert
 }
 
-// releaseIssuerChain undoes retainIssuerChain.
+// releaseIssuerChain drops a reference that retainIssuerChain added, and removes the row with its
+// last reference. It does nothing if hash is empty.
 func (t *txn) releaseIssuerChain(hash []byte) {
-	if issuers, ok := getRow[*IssuerChain](&t.View, TableIssuers, string(hash)); ok && issuers.RefCount == 1 {
-		t.removeRow(issuers)
+	if chain, ok := getRow[*IssuerChain](&t.View, TableIssuers, string(hash)); ok && chain.RefCount == 1 {
+		t.removeRow(chain)
 	} else if ok {
-		next := *issuers
-		next.RefCount--
-		t.putRow(&next)
+		updated := *chain
+		updated.RefCount--
+		t.putRow(&updated)
 	}
 }

@@ -8,62 +8,77 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// clientNotListedSuffix ends the refusal of a caller whom a key does not name.
+// A key can be restricted to the callers whose fingerprints are listed in KeyPolicy.Clients. This
+// file has the queries about those client lists.
+
+// clientNotListedSuffix is the end of the error message for a caller that is missing from a key's
+// client list. The text must not change, because errors are stored in the replicated state.
 const clientNotListedSuffix = " is only for the clients that its policy names, and this client is not one of them"
 
-// IsClientNotListed reports whether a caller was refused because the key names other clients.
+// IsClientNotListed reports whether err refuses a caller because the caller is missing from the
+// key's client list. It matches the message, because the stored format of an [Error] has no field
+// for the cause.
 func IsClientNotListed(err *Error) bool {
 	return err.Code == NotAllowed && strings.HasSuffix(err.Message, clientNotListedSuffix)
 }
 
-// Admits reports whether a key's policy lets a caller use the key. The caller also needs the right to do so.
-// A key that names its clients admits no login, even a named one: any member can make a session for it.
-func (v *View) Admits(p KeyPolicy, who dkek.Fingerprint) bool {
-	return len(p.Clients) == 0 || v.inClientList(p.Clients, who) && v.AuthOf(who) != AuthLogin
+// Admits reports whether a key's policy allows caller to use the key. It does not check the
+// caller's own permissions, which are required as well.
+//
+// A key with a client list admits no login (a client that authenticates with a JWT), even a listed
+// one, because any member can create a session for a login.
+func (v *View) Admits(policy KeyPolicy, caller dkek.Fingerprint) bool {
+	return len(policy.Clients) == 0 || v.inClientList(policy.Clients, caller) && v.AuthOf(caller) != AuthLogin
 }
 
-// AbsentClients returns those of these fingerprints that belong to no user, operator or member.
-// A login counts as absent.
-func (v *View) AbsentClients(named []dkek.Fingerprint) []dkek.Fingerprint {
-	return slices.DeleteFunc(slices.Clone(named), func(f dkek.Fingerprint) bool {
-		if client, ok := v.Client(f); ok && client.Role == RoleUser {
+// AbsentClients returns the entries of a client list under which nobody can use a key, such as
+// those of removed clients. An entry is absent unless it belongs to an operator, a member, or a
+// client that has [RoleUser] and is not a login.
+func (v *View) AbsentClients(listed []dkek.Fingerprint) []dkek.Fingerprint {
+	return slices.DeleteFunc(slices.Clone(listed), func(fingerprint dkek.Fingerprint) bool {
+		if client, ok := v.Client(fingerprint); ok && client.Role == RoleUser {
 			return client.Auth != AuthLogin
 		}
-		for m := range v.Members() {
-			if v.inClientList([]dkek.Fingerprint{f}, m.Fingerprint) {
+		for member := range v.Members() {
+			// inClientList also matches the node keys that the member had earlier.
+			if v.inClientList([]dkek.Fingerprint{fingerprint}, member.Fingerprint) {
 				return true
 			}
 		}
-		_, ok := v.Operator(f)
+		_, ok := v.Operator(fingerprint)
 		return ok
 	})
 }
 
-// NamedClients returns each fingerprint that some key names, ascending. It does not go through the keys.
-func (v *View) NamedClients() (named []dkek.Fingerprint) {
+// NamedClients returns the distinct fingerprints in the client lists of all keys, in ascending
+// order. It performs one index lookup for each fingerprint, however many keys list it.
+func (v *View) NamedClients() (clients []dkek.Fingerprint) {
 	for from, more := indexKeysByClient, true; more; {
 		more = false
 		for entry := range v.tables.scanFrom(tableIndexes, byPrimaryKey, from) {
 			if rest, ok := strings.CutPrefix(string(entry), indexKeysByClient); ok {
 				client := dkek.Fingerprint([]byte(rest))
-				named = append(named, client)
-				from, more = clientIndexPrefix(client)+"\xff", true // after every name
+				clients = append(clients, client)
+				from, more = clientIndexPrefix(client)+"\xff", true // sorts after every key name
 			}
 			break
 		}
 	}
-	return named
+	return clients
 }
 
-// KeysNaming is [View.Keys] for the keys whose policy names a client.
+// KeysNaming yields the keys whose client list contains client, in the order of their names. As in
+// [View.Keys], it yields only names that begin with prefix and sort later than after.
 func (v *View) KeysNaming(client dkek.Fingerprint, prefix, after string) iter.Seq[*Key] {
 	return func(yield func(*Key) bool) {
-		for k := range scanIndex[*Key](v, TableKeys, clientIndexPrefix(client), scanStartName(prefix, after)) {
-			if !strings.HasPrefix(k.Name, prefix) || !yield(k) {
+		for key := range scanIndex[*Key](v, TableKeys, clientIndexPrefix(client), scanStartName(prefix, after)) {
+			if !strings.HasPrefix(key.Name, prefix) || !yield(key) {
 				return
 			}
 		}
 	}
 }
 
+// clientIndexPrefix returns the common prefix of the index entries for the keys that list client.
+// Each entry consists of this prefix and the name of a key.
 func clientIndexPrefix(client dkek.Fingerprint) string { return indexKeysByClient + string(client[:]) }

@@ -4,23 +4,30 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// KeyCreate commits a key that a device made and wrapped, and its maker proved.
-// The request ID becomes the key's ID.
+// This file has the commands that create, rotate, enable, disable and label keys. Each command's
+// apply method runs in a transaction, which is discarded if the method returns an error.
+
+// KeyCreate is the command that adds a key with its first version. The proposing node has already
+// generated the key in its device, wrapped it and tested it. The ID of the request becomes the ID
+// of the key. The fields that it shares with [Key] are documented there.
 type KeyCreate struct {
 	Name     string      `cbor:"1,keyasint"`
 	Type     hsm.KeyType `cbor:"2,keyasint"`
-	Usage    Verbs       `cbor:"3,keyasint"` // within Usable(Type)
+	Usage    Verbs       `cbor:"3,keyasint"` // a non-empty subset of SupportedVerbs(Type)
 	Labels   []Label     `cbor:"4,keyasint,omitempty"`
 	Policy   KeyPolicy   `cbor:"5,keyasint"`
 	Legacy   bool        `cbor:"6,keyasint,omitempty"`
 	Material Material    `cbor:"7,keyasint"`
-	// RotateEvery gives the key a schedule, as [KeySchedule] does. Since version 9.
+
+	// RotateEvery, if not zero, is the interval of automatic rotation in milliseconds, as in
+	// [KeySchedule]. Since command version 9.
 	RotateEvery int64 `cbor:"8,keyasint,omitempty"`
 }
 
+// Kind implements [Body].
 func (*KeyCreate) Kind() Kind { return KindKeyCreate }
 
-// minVersion returns the first command version that allows the fields which are set.
+// minVersion returns the lowest command version that supports the fields that are set.
 func (b *KeyCreate) minVersion() uint64 {
 	if b.RotateEvery != 0 {
 		return schedulesSince
@@ -28,12 +35,16 @@ func (b *KeyCreate) minVersion() uint64 {
 	return 1
 }
 
+// apply creates the key, and returns the number of its first version.
 func (b *KeyCreate) apply(t *txn) (Value, *Error) {
-	if made, ok := t.VersionByRequest(t.command.Request); ok && made.N == 1 {
-		if key, ok := t.KeyByID(made.Key); ok && key.Name == b.Name {
-			return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
+	// The state caches only the results of recent requests. A later retry is recognised by the
+	// version that the request created.
+	if created, ok := t.VersionByRequest(t.command.Request); ok && created.N == 1 {
+		if key, ok := t.KeyByID(created.Key); ok && key.Name == b.Name {
+			return Value{Number: created.N}, nil
 		}
 	}
+
 	if err := t.checkNotRebuilding(); err != nil {
 		return Value{}, err
 	}
@@ -43,8 +54,9 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	if err := b.validate(t); err != nil {
 		return Value{}, err
 	}
-	if old, ok := t.Key(b.Name); ok {
-		return Value{}, refuse(Exists, "there is a key %s since request %v: names are not used again", b.Name, old.ID)
+	if existing, ok := t.Key(b.Name); ok {
+		return Value{}, refuse(Exists,
+			"there is a key %s since request %v: names are not used again", b.Name, existing.ID)
 	}
 	if err := t.keyQuota().checkCapacity(); err != nil {
 		return Value{}, err
@@ -52,16 +64,28 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	if err := t.checkRequestUnused(); err != nil {
 		return Value{}, err
 	}
-	if t.validateOnly && t.command.Body == b && b.RotateEvery == 0 { // an import or a schedule goes on with these rows
+
+	// A dry run by Validate can skip the writes, unless a later step reads the new rows. Setting
+	// a schedule does, and so might a command that has this one as a part.
+	if t.validateOnly && t.command.Body == b && b.RotateEvery == 0 {
 		return Value{Number: 1}, nil
 	}
+
 	key := &Key{
-		ID: KeyID(t.command.Request), Name: b.Name, Type: b.Type, Usage: b.Usage, Labels: b.Labels,
-		Policy: b.Policy, Legacy: b.Legacy, Created: t.now, Newest: 1,
+		ID:      KeyID(t.command.Request),
+		Name:    b.Name,
+		Type:    b.Type,
+		Usage:   b.Usage,
+		Labels:  b.Labels,
+		Policy:  b.Policy,
+		Legacy:  b.Legacy,
+		Created: t.now,
+		Newest:  1,
 	}
 	t.putRow(key)
 	t.addNewestVersion(key, b.Material)
 	t.audit("key create", b.Name, string(b.Type), b.Material.auditAttrs(), t.keyAttrs(key))
+
 	if b.RotateEvery != 0 {
 		if _, err := (&KeySchedule{Name: b.Name, Every: b.RotateEvery}).apply(t); err != nil {
 			return Value{}, err
@@ -70,6 +94,8 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	return Value{Number: 1}, nil
 }
 
+// validate checks the name, settings and material of the new key. It does not check whether a key
+// with exactly this name exists.
 func (b *KeyCreate) validate(t *txn) *Error {
 	if err := validateKeyName(t.clusterVersion(), b.Name); err != nil {
 		return err
@@ -83,6 +109,8 @@ func (b *KeyCreate) validate(t *txn) *Error {
 	if b.Usage == 0 || !b.Usage.isSubsetOf(SupportedVerbs(b.Type)) {
 		return refuse(BadRequest, "usage of a key of type %s: one or more of %s", b.Type, SupportedVerbs(b.Type))
 	}
+
+	// A legacy type, such as RSA-1024, must be permitted by both the command and the cluster.
 	if b.Type.Legacy() {
 		if !b.Legacy {
 			return refuse(NotAllowed, "a key of type %s needs the legacy permission", b.Type)
@@ -92,9 +120,11 @@ func (b *KeyCreate) validate(t *txn) *Error {
 			allowed = allowed || legacy == b.Type
 		}
 		if !allowed {
-			return refuse(NotAllowed, "the cluster's policy does not allow keys of type %s: a govern ceremony can", b.Type)
+			return refuse(NotAllowed,
+				"the cluster's policy does not allow keys of type %s: a govern ceremony can", b.Type)
 		}
 	}
+
 	if err := validateLabels(b.Labels); err != nil {
 		return err
 	}
@@ -104,8 +134,9 @@ func (b *KeyCreate) validate(t *txn) *Error {
 	return b.Material.validate(t, b.Type)
 }
 
-// checkRequestUnused refuses a request that was aborted, since its object is being deleted,
-// and a request that made another key.
+// checkRequestUnused checks that the command's request ID can still create a version. It cannot if
+// it has already created one, or after an [Abort], upon which a node deletes the key that its
+// device generated for the request.
 func (t *txn) checkRequestUnused() *Error {
 	if _, ok := t.Aborted(t.command.Request); ok {
 		return refuse(Conflict, "request %v was aborted", t.command.Request)
@@ -116,29 +147,40 @@ func (t *txn) checkRequestUnused() *Error {
 	return nil
 }
 
-// addNewestVersion adds the key's newest version, which its maker's device holds.
-func (t *txn) addNewestVersion(key *Key, m Material) {
-	t.putRow(&Version{Key: key.ID, N: key.Newest, State: Enabled, Request: t.command.Request, Created: t.now, Material: m})
-	t.addCoverage(VersionRef{Key: key.ID, N: key.Newest}, m.Maker)
+// addNewestVersion stores an enabled version with the number key.Newest. It also records that the
+// device which generated the version holds it, and restarts the key's rotation schedule, if any.
+func (t *txn) addNewestVersion(key *Key, material Material) {
+	t.putRow(&Version{
+		Key:      key.ID,
+		N:        key.Newest,
+		State:    Enabled,
+		Request:  t.command.Request,
+		Created:  t.now,
+		Material: material,
+	})
+	t.addCoverage(VersionRef{Key: key.ID, N: key.Newest}, material.Maker)
 	t.restartSchedule(key.ID)
 }
 
-// KeyRotate commits a new version of a key.
+// KeyRotate is the command that adds a newly generated version to a key.
 type KeyRotate struct {
 	Name     string   `cbor:"1,keyasint"`
 	Material Material `cbor:"2,keyasint"`
 }
 
+// Kind implements [Body].
 func (*KeyRotate) Kind() Kind { return KindKeyRotate }
 
+// apply adds the version, and returns its number.
 func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	key, err := t.authoriseAndGetKey(Rotate, b.Name)
 	if err != nil {
 		return Value{}, err
 	}
-	if made, ok := t.VersionByRequest(t.command.Request); ok && made.Key == key.ID && made.N > 1 {
-		return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
+	if created, ok := t.VersionByRequest(t.command.Request); ok && created.Key == key.ID && created.N > 1 {
+		return Value{Number: created.N}, nil // a retry whose cached result has been evicted
 	}
+
 	if err := t.checkNotRebuilding(); err != nil {
 		return Value{}, err
 	}
@@ -154,15 +196,17 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	if err := t.checkRequestUnused(); err != nil {
 		return Value{}, err
 	}
-	next := *key
-	next.Newest = key.Next()
-	t.putRow(&next)
-	t.addNewestVersion(&next, b.Material)
-	t.audit("key rotate", versionName(b.Name, next.Newest), "", b.Material.auditAttrs().with("reason", t.auditReason))
-	return Value{Number: next.Newest}, nil
+
+	updated := *key
+	updated.Newest = key.Next()
+	t.putRow(&updated)
+	t.addNewestVersion(&updated, b.Material)
+	t.audit("key rotate", versionName(b.Name, updated.Newest), "",
+		b.Material.auditAttrs().with("reason", t.auditReason))
+	return Value{Number: updated.Newest}, nil
 }
 
-// authoriseAndGetKey returns a key, after checking that the caller may do this with it.
+// authoriseAndGetKey returns the named key, after checking that the caller may apply verb to it.
 func (t *txn) authoriseAndGetKey(verb Verbs, name string) (*Key, *Error) {
 	if err := t.authoriseCaller(verb, name); err != nil {
 		return nil, err
@@ -174,14 +218,15 @@ func (t *txn) authoriseAndGetKey(verb Verbs, name string) (*Key, *Error) {
 	return key, nil
 }
 
-// KeyState enables or disables one version, or with 0 all versions that are enabled
-// or disabled.
+// KeyState is the command that enables or disables versions of a key. It does not affect deleted
+// versions. If the key has an approval rule, enabling requires an approved ceremony.
 type KeyState struct {
 	Name    string `cbor:"1,keyasint"`
-	Version uint64 `cbor:"2,keyasint,omitempty"`
-	Disable bool   `cbor:"3,keyasint,omitempty"`
+	Version uint64 `cbor:"2,keyasint,omitempty"` // 0 selects all versions
+	Disable bool   `cbor:"3,keyasint,omitempty"` // false enables the versions
 }
 
+// Kind implements [Body].
 func (*KeyState) Kind() Kind { return KindKeyState }
 
 func (b *KeyState) apply(t *txn) (Value, *Error) {
@@ -189,15 +234,18 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	want, action := Enabled, "key enable"
+	newState, auditAction := Enabled, "key enable"
 	if b.Disable {
-		want, action = Disabled, "key disable"
+		newState, auditAction = Disabled, "key disable"
 	}
-	changed, err := t.updateVersions(key, b.Version, func(v *Version) bool {
-		if v.State != Enabled && v.State != Disabled {
+
+	count, err := t.updateVersions(key, b.Version, func(version *Version) bool {
+		if version.State != Enabled && version.State != Disabled {
 			return false
 		}
-		v.State, v.Mark = want, ""
+		// A program may have disabled the version with a KeyMarkedState. Its mark is cleared, so
+		// that the program does not later enable a version that an operator has also disabled.
+		version.State, version.Mark = newState, ""
 		return true
 	})
 	if err != nil {
@@ -208,18 +256,21 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 			return Value{}, err
 		}
 	}
-	if changed > 0 {
-		t.audit(action, versionName(b.Name, b.Version), "", t.changedVersionAttrs(key).with("reason", t.auditReason))
+
+	if count > 0 {
+		t.audit(auditAction, versionName(b.Name, b.Version), "",
+			t.changedVersionAttrs(key).with("reason", t.auditReason))
 	}
 	return Value{}, nil
 }
 
-// KeyLabels replaces a key's labels.
+// KeyLabels is the command that replaces all labels of a key.
 type KeyLabels struct {
 	Name   string  `cbor:"1,keyasint"`
 	Labels []Label `cbor:"2,keyasint,omitempty"`
 }
 
+// Kind implements [Body].
 func (*KeyLabels) Kind() Kind { return KindKeyLabels }
 
 func (b *KeyLabels) apply(t *txn) (Value, *Error) {
@@ -230,9 +281,10 @@ func (b *KeyLabels) apply(t *txn) (Value, *Error) {
 	if err := validateLabels(b.Labels); err != nil {
 		return Value{}, err
 	}
-	next := *key
-	next.Labels = b.Labels
-	t.putRow(&next)
+
+	updated := *key
+	updated.Labels = b.Labels
+	t.putRow(&updated)
 	t.audit("key labels", b.Name, "", labelAttrs(b.Labels), labelAttrs(key.Labels).withFormerPrefix())
 	return Value{}, nil
 }

@@ -7,20 +7,28 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// Coverage lists the nodes whose devices hold a version. Its change key is a [Version]'s.
+// Coverage is the replicated record of which devices hold which key versions. Each node reports
+// the contents of its own device with the Cover command.
+//
+// When a device is wiped or replaced, it loses all its keys at once. Updating every row would take
+// a pass over all keys, which a member could trigger repeatedly by alternating between two serial
+// numbers. Instead, each entry carries the log index at which it was recorded, and the member's row
+// has the index at which its device was last emptied. Entries up to that index are stale. They are
+// ignored, and dropped when their row is next written.
+
+// Coverage is the row that lists the nodes whose devices hold one key version. A [Change]
+// identifies the row in the same way as that of the [Version].
 type Coverage struct {
 	Key      KeyID     `cbor:"1,keyasint"`
-	N        uint64    `cbor:"2,keyasint"`
-	Holdings []Holding `cbor:"3,keyasint"` // ascending by node, at least one
+	N        uint64    `cbor:"2,keyasint"` // version number
+	Holdings []Holding `cbor:"3,keyasint"` // sorted by node; not empty, but may all be stale
 }
 
-// Holding says that a node's device held a version at a place in the log. It counts
-// while the node is a member whose device was not emptied since. So the replacement
-// of a device is recorded once, however many keys the device held: a member that
-// alternates between two serials does not cause a pass over all keys.
+// Holding records that a node's device held a version. It is valid as long as the node remains a
+// member and its device is neither wiped nor replaced.
 type Holding struct {
 	Node  dkek.NodeID `cbor:"1,keyasint"`
-	Index uint64      `cbor:"2,keyasint"`
+	Index uint64      `cbor:"2,keyasint"` // log index at which the holding was recorded
 }
 
 func (*Coverage) table() Table         { return TableCoverage }
@@ -28,63 +36,75 @@ func (c *Coverage) primaryKey() string { return versionRowKey(c.Key, c.N) }
 
 func compareNodeIDs(a, b dkek.NodeID) int { return bytes.Compare(a[:], b[:]) }
 
-// holdingsValidAfter is the place in the log after which a member's holdings count.
+// holdingsValidAfter returns the log index at which m joined or its device was last emptied,
+// whichever is later. Only holdings with a higher index are valid.
 func (m *Member) holdingsValidAfter() uint64 { return max(m.Added, m.Emptied) }
 
-// recordedHoldings returns all holdings in a version's row.
+// recordedHoldings returns all holdings of a version, including stale ones.
 func (v *View) recordedHoldings(ref VersionRef) []Holding {
-	if c, ok := getRow[*Coverage](v, TableCoverage, versionRowKey(ref.Key, ref.N)); ok {
-		return c.Holdings
+	if coverage, ok := getRow[*Coverage](v, TableCoverage, versionRowKey(ref.Key, ref.N)); ok {
+		return coverage.Holdings
 	}
 	return nil
 }
 
-// validHoldings returns the holdings of a version that count.
+// validHoldings returns the valid holdings of version n of a key, sorted by node. The result is a
+// new slice, which the caller may modify.
 func (v *View) validHoldings(id KeyID, n uint64) []Holding {
-	all := v.recordedHoldings(VersionRef{Key: id, N: n})
-	holds := make([]Holding, 0, len(all)+1) // room for the one that cover adds
-	for _, h := range all {
-		if m, ok := v.Member(h.Node); ok && h.Index > m.holdingsValidAfter() {
-			holds = append(holds, h)
+	recorded := v.recordedHoldings(VersionRef{Key: id, N: n})
+	valid := make([]Holding, 0, len(recorded)+1) // addCoverage inserts one more
+	for _, holding := range recorded {
+		if member, ok := v.Member(holding.Node); ok && holding.Index > member.holdingsValidAfter() {
+			valid = append(valid, holding)
 		}
 	}
-	return holds
+	return valid
 }
 
-func findHolding(holds []Holding, node dkek.NodeID) (int, bool) {
-	return slices.BinarySearchFunc(holds, node, func(h Holding, node dkek.NodeID) int { return compareNodeIDs(h.Node, node) })
+// findHolding searches sorted holdings for that of node. It returns the position at which the
+// holding is or would be inserted, and whether it was found.
+func findHolding(holdings []Holding, node dkek.NodeID) (int, bool) {
+	return slices.BinarySearchFunc(holdings, node, func(holding Holding, node dkek.NodeID) int {
+		return compareNodeIDs(holding.Node, node)
+	})
 }
 
-// addCoverage records that a node's device holds a version.
+// addCoverage records that node's device holds a version, unless that is already recorded.
 func (t *txn) addCoverage(ref VersionRef, node dkek.NodeID) {
-	holds := t.validHoldings(ref.Key, ref.N)
-	if at, found := findHolding(holds, node); !found {
-		t.putRow(&Coverage{Key: ref.Key, N: ref.N, Holdings: slices.Insert(holds, at, Holding{Node: node, Index: t.logIndex})})
+	holdings := t.validHoldings(ref.Key, ref.N)
+	if i, found := findHolding(holdings, node); !found {
+		t.putRow(&Coverage{
+			Key:      ref.Key,
+			N:        ref.N,
+			Holdings: slices.Insert(holdings, i, Holding{Node: node, Index: t.logIndex}),
+		})
 	}
 }
 
-// removeCoverage records that a node's device does not hold a version.
+// removeCoverage records that node's device no longer holds a version. If that was the last valid
+// holding, it removes the row.
 func (t *txn) removeCoverage(ref VersionRef, node dkek.NodeID) {
-	holds := t.validHoldings(ref.Key, ref.N)
-	at, found := findHolding(holds, node)
+	holdings := t.validHoldings(ref.Key, ref.N)
+	i, found := findHolding(holdings, node)
 	switch {
-	case found && len(holds) == 1:
+	case found && len(holdings) == 1:
 		t.removeRow(&Coverage{Key: ref.Key, N: ref.N})
 	case found:
-		t.putRow(&Coverage{Key: ref.Key, N: ref.N, Holdings: slices.Delete(holds, at, at+1)})
+		t.putRow(&Coverage{Key: ref.Key, N: ref.N, Holdings: slices.Delete(holdings, i, i+1)})
 	}
 }
 
-// Coverage returns the nodes whose devices hold a version, ascending.
+// Coverage returns the nodes whose devices hold version n of a key, in ascending order.
 func (v *View) Coverage(id KeyID, n uint64) []dkek.NodeID {
 	var nodes []dkek.NodeID
-	for _, h := range v.validHoldings(id, n) {
-		nodes = append(nodes, h.Node)
+	for _, holding := range v.validHoldings(id, n) {
+		nodes = append(nodes, holding.Node)
 	}
 	return nodes
 }
 
-// VersionsPerNode counts the versions that each node's device holds.
+// VersionsPerNode returns the number of versions that each node's device holds. It uses the
+// precomputed counts of [View.Census], and does not scan the versions.
 func (v *View) VersionsPerNode() map[dkek.NodeID]int {
 	counts := make(map[dkek.NodeID]int)
 	for class, count := range v.Census() {
@@ -95,15 +115,20 @@ func (v *View) VersionsPerNode() map[dkek.NodeID]int {
 	return counts
 }
 
-// Cover says which versions a node's device holds and has proven, and which it does
-// not hold any more. It skips versions that were destroyed meanwhile.
+// Cover is the command with which a node reports changes to the key versions in its device.
 type Cover struct {
-	Node   dkek.NodeID  `cbor:"1,keyasint"`
-	Serial string       `cbor:"2,keyasint"` // of the device
-	Add    []VersionRef `cbor:"3,keyasint,omitempty"`
-	Drop   []VersionRef `cbor:"4,keyasint,omitempty"`
+	Node   dkek.NodeID `cbor:"1,keyasint"`
+	Serial string      `cbor:"2,keyasint"` // serial number of the node's device
+
+	// Add lists versions that the node has loaded into the device and tested. Those that have been
+	// destroyed in the meantime are skipped.
+	Add []VersionRef `cbor:"3,keyasint,omitempty"`
+
+	// Drop lists versions that the device no longer holds.
+	Drop []VersionRef `cbor:"4,keyasint,omitempty"`
 }
 
+// Kind implements [Body].
 func (*Cover) Kind() Kind { return KindCover }
 
 func (b *Cover) apply(t *txn) (Value, *Error) {
@@ -117,20 +142,23 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
-	live, spare := make([]VersionRef, 0, len(b.Add)), new(Version)
+
+	// This command is frequent, so borrowVersion decodes into scratch instead of allocating rows.
+	toAdd, scratch := make([]VersionRef, 0, len(b.Add)), new(Version)
 	for i, ref := range refs {
-		version := t.borrowVersion(ref, spare)
+		version := t.borrowVersion(ref, scratch)
 		if version == nil {
 			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
 		if i < len(b.Add) && version.State.Live() {
-			live = append(live, ref)
+			toAdd = append(toAdd, ref)
 		}
 	}
 	if t.validateOnly {
-		return Value{}, nil
+		return Value{}, nil // a dry run can stop here, because nothing below can fail
 	}
-	for _, ref := range live {
+
+	for _, ref := range toAdd {
 		t.addCoverage(ref, b.Node)
 	}
 	for _, ref := range b.Drop {
@@ -139,12 +167,14 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// CoverReset says that a node's device was wiped: it holds nothing.
+// CoverReset is the command with which a node reports that its device was wiped. It makes all of
+// the node's holdings stale.
 type CoverReset struct {
 	Node   dkek.NodeID `cbor:"1,keyasint"`
-	Serial string      `cbor:"2,keyasint"`
+	Serial string      `cbor:"2,keyasint"` // serial number of the node's device
 }
 
+// Kind implements [Body].
 func (*CoverReset) Kind() Kind { return KindCoverReset }
 
 func (b *CoverReset) apply(t *txn) (Value, *Error) {
@@ -154,9 +184,10 @@ func (b *CoverReset) apply(t *txn) (Value, *Error) {
 	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
-	next := *t.proposer()
-	next.Emptied = t.logIndex
-	t.putRow(&next)
-	t.audit("device wiped", next.Name, b.Serial, newAttrs("serial", b.Serial))
+
+	member := *t.proposer() // requireNode has checked that this is b.Node
+	member.Emptied = t.logIndex
+	t.putRow(&member)
+	t.audit("device wiped", member.Name, b.Serial, newAttrs("serial", b.Serial))
 	return Value{}, nil
 }

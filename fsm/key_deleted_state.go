@@ -1,16 +1,22 @@
 package fsm
 
-// RotateAfterDeleteSince is the first command version in which a key can get another version after its
-// newest one was deleted, and keeps its schedule.
+// The versions of a key are deleted individually. A deleted version first waits in the state
+// Pending, in which the deletion can be cancelled, and is then destroyed. This file determines what
+// deleted versions mean for the key as a whole: whether it can get new versions, and whether it can
+// have a rotation schedule.
+
+// RotateAfterDeleteSince is the first command version in which a key whose newest version is
+// deleted can still get new versions and keep its rotation schedule, provided that other versions
+// remain. In earlier command versions, the state of the newest version alone decides.
 const RotateAfterDeleteSince = 11
 
-// Deleted reports whether a version is destroyed, or waits for that.
+// Deleted reports whether a version in this state is pending deletion or has been destroyed.
 func (s VersionState) Deleted() bool { return s != Enabled && s != Disabled }
 
-// KeyDeleted reports whether every version of a key is deleted.
+// KeyDeleted reports whether all versions of key are deleted.
 func (v *View) KeyDeleted(key *Key) bool {
 	if !v.newestVersionState(key).Deleted() {
-		return false
+		return false // the common case, which needs no scan
 	}
 	for version := range v.Versions(key.ID) {
 		if !version.State.Deleted() {
@@ -20,7 +26,8 @@ func (v *View) KeyDeleted(key *Key) bool {
 	return true
 }
 
-// TakesVersions reports whether the states of a key's versions allow it a new one.
+// TakesVersions reports whether the states of key's versions allow a new version to be added. It
+// does not check the limits on versions; [View.MayRotate] does.
 func (v *View) TakesVersions(key *Key) bool {
 	if v.clusterVersion() < RotateAfterDeleteSince {
 		return !v.newestVersionState(key).Deleted()
@@ -28,19 +35,24 @@ func (v *View) TakesVersions(key *Key) bool {
 	return !v.KeyDeleted(key)
 }
 
-// canHaveSchedule reports whether a key takes versions, or would after a deletion is called off.
+// canHaveSchedule reports whether key can have a rotation schedule. It is like
+// [View.TakesVersions], but accepts any live (not yet destroyed) version, because a pending
+// deletion may still be cancelled.
 func (v *View) canHaveSchedule(key *Key) bool {
-	return v.newestVersionState(key).Live() || v.clusterVersion() >= RotateAfterDeleteSince && v.LiveVersions(key.ID) > 0
+	return v.newestVersionState(key).Live() ||
+		v.clusterVersion() >= RotateAfterDeleteSince && v.LiveVersions(key.ID) > 0
 }
 
-// StalledSchedules returns the keys that are not rotated at this time because their newest version is
-// deleted, although other versions remain.
+// StalledSchedules returns the keys whose scheduled rotation is due but will not run, because their
+// newest version is deleted. It omits keys of which all versions are deleted. The time now is in
+// Unix milliseconds.
 func (v *View) StalledSchedules(now int64) (stalled []*Key) {
-	for s := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {
-		if s.Due > now {
+	// The secondary key sorts the schedules by due time.
+	for schedule := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {
+		if schedule.Due > now {
 			break
 		}
-		if key, ok := v.KeyByID(s.Key); ok && v.newestVersionState(key).Deleted() && !v.KeyDeleted(key) {
+		if key, ok := v.KeyByID(schedule.Key); ok && v.newestVersionState(key).Deleted() && !v.KeyDeleted(key) {
 			stalled = append(stalled, key)
 		}
 	}

@@ -8,21 +8,36 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Tombstone says that a version is destroyed and which devices have yet to confirm
-// that they do not hold it. Its change key is a [Version]'s.
+// This file has the commands that delete key versions. A deletion takes three steps:
+//
+//  1. KeyDelete puts a version into the state Pending for a waiting period. KeyUndelete can cancel
+//     the deletion until the next step.
+//  2. After the waiting period, a member proposes Destroy. This removes the version's blob (wrapped
+//     key), puts the version into the state Destroying, and creates a Tombstone.
+//  3. Each node confirms with DestroyConfirm that its device does not hold the version. After the
+//     last confirmation, the version is Destroyed. If a device is unreachable, an operator can waive
+//     its confirmation with DestroyExcept.
+
+// Tombstone records the destruction of a version, and tracks the nodes that have yet to confirm it.
+// A [Change] identifies the row in the same way as that of the [Version].
 type Tombstone struct {
-	Key      KeyID         `cbor:"1,keyasint"`
-	N        uint64        `cbor:"2,keyasint"`
-	Index    uint64        `cbor:"3,keyasint"` // of the Destroy, in the log
-	Time     int64         `cbor:"4,keyasint"`
+	Key   KeyID  `cbor:"1,keyasint"`
+	N     uint64 `cbor:"2,keyasint"` // version number
+	Index uint64 `cbor:"3,keyasint"` // log index of the Destroy command
+	Time  int64  `cbor:"4,keyasint"` // log time of that command, in Unix milliseconds
+
+	// Awaiting lists the nodes whose confirmation is outstanding.
 	Awaiting []dkek.NodeID `cbor:"5,keyasint,omitempty"`
-	// Except are the nodes whose confirmation an operator waived.
+
+	// Except lists the nodes whose confirmation an operator has waived.
 	Except []dkek.NodeID `cbor:"6,keyasint,omitempty"`
 }
 
-func (*Tombstone) table() Table         { return TableTombstones }
-func (x *Tombstone) primaryKey() string { return versionRowKey(x.Key, x.N) }
+func (*Tombstone) table() Table          { return TableTombstones }
+func (ts *Tombstone) primaryKey() string { return versionRowKey(ts.Key, ts.N) }
 
+// versionName formats version n of the named key as "name@n". If n is 0, which stands for all
+// versions, it returns the name alone.
 func versionName(name string, n uint64) string {
 	if n == 0 {
 		return name
@@ -30,55 +45,69 @@ func versionName(name string, n uint64) string {
 	return fmt.Sprintf("%s@%d", name, n)
 }
 
-// updateVersions changes one version, or with n = 0 every version to which the change
-// applies. It refuses if the change applies to none.
-func (t *txn) updateVersions(key *Key, n uint64, change func(*Version) bool) (int, *Error) {
+// updateVersions calls update on a copy of version n of key, or on a copy of each version if n is
+// 0. It stores the copies for which update returns true, and returns their number.
+//
+// The error has the code NotFound if version n does not exist, and WrongState if update returns
+// true for no version.
+func (t *txn) updateVersions(key *Key, n uint64, update func(*Version) bool) (int, *Error) {
 	versions := slices.Collect(t.Versions(key.ID))
 	if n != 0 {
-		v, ok := t.Version(key.ID, n)
+		version, ok := t.Version(key.ID, n)
 		if !ok {
 			return 0, refuse(NotFound, "no version %s", versionName(key.Name, n))
 		}
-		versions = []*Version{v}
+		versions = []*Version{version}
 	}
-	applies := 0
-	for _, v := range versions {
-		next := *v
-		if !change(&next) {
+
+	count := 0
+	for _, version := range versions {
+		updated := *version
+		if !update(&updated) {
 			continue
 		}
-		applies++
-		t.putRow(&next)
+		count++
+		t.putRow(&updated)
 	}
-	if applies == 0 {
+	if count == 0 {
 		return 0, refuse(WrongState, "%s is %s", versionName(key.Name, n), versions[len(versions)-1].State)
 	}
-	return applies, nil
+	return count, nil
 }
 
-// KeyDelete marks a version, or with 0 all versions, for deletion. They are destroyed
-// after a wait; until then the deletion can be taken back.
+// KeyDelete is the command that schedules versions of a key for destruction. It skips versions that
+// are already deleted, and fails if that leaves none. If the key has an approval rule, the command
+// requires an approved ceremony.
 type KeyDelete struct {
-	Name    string `cbor:"1,keyasint"`
+	Name string `cbor:"1,keyasint"`
+
+	// Version is the number of the version to delete. Zero selects the versions in Ranges, or all
+	// versions if Ranges is empty.
 	Version uint64 `cbor:"2,keyasint,omitempty"`
-	// After is the wait in milliseconds, 1 or more; 0 means the policy's.
+
+	// After is the waiting period in milliseconds. Zero selects the one in the cluster's policy.
 	After int64 `cbor:"3,keyasint,omitempty"`
-	// Ranges, instead of Version, are versions that exist and are not the newest. Those that are deleted
-	// already stay as they are. Since version 11.
+
+	// Ranges selects several versions. They must all exist, and must not include the newest.
+	// Since command version 11.
 	Ranges VersionRanges `cbor:"4,keyasint,omitempty"`
 }
 
 func (b *KeyDelete) minVersion() uint64 { return b.Ranges.minVersion() }
 
-// Operation returns what a caller must be permitted for this deletion.
-func (b *KeyDelete) Operation(key *Key, by dkek.Fingerprint) *KeyUse {
-	u := key.Change(ActionDelete, b.Version, b.After, by)
+// Operation returns the operation that must be approved for caller to perform this deletion, if key
+// has an approval rule.
+func (b *KeyDelete) Operation(key *Key, caller dkek.Fingerprint) *KeyUse {
+	operation := key.Change(ActionDelete, b.Version, b.After, caller)
 	if b.Ranges != "" {
-		u.Ranges, u.Newest = b.Ranges, 0
+		// Newest invalidates an approval for all versions once the key is rotated. Ranges do not
+		// need that, because they cannot include a later version.
+		operation.Ranges, operation.Newest = b.Ranges, 0
 	}
-	return u
+	return operation
 }
 
+// Kind implements [Body].
 func (*KeyDelete) Kind() Kind { return KindKeyDelete }
 
 func (b *KeyDelete) apply(t *txn) (Value, *Error) {
@@ -89,42 +118,55 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	if b.After < 0 || b.After > MaxDeleteWait.Milliseconds() {
 		return Value{}, refuse(BadRequest, "delete after: want up to %v", words.Duration(MaxDeleteWait))
 	}
-	wait := b.After
-	if wait == 0 {
-		wait = t.cluster().Policy.DeleteTime().Milliseconds()
+	waitMillis := b.After
+	if waitMillis == 0 {
+		waitMillis = t.cluster().Policy.DeleteTime().Milliseconds()
 	}
 	if err := t.checkRangesDeletable(key, b.Ranges); err != nil {
 		return Value{}, err
 	}
-	act := t.callerAttribution()
-	err = t.updateVersionRanges(key, b.Version, b.Ranges, "left to delete", func(v *Version) bool {
-		if v.State != Enabled && v.State != Disabled {
+
+	deletedBy := t.callerAttribution()
+	err = t.updateVersionRanges(key, b.Version, b.Ranges, "left to delete", func(version *Version) bool {
+		if version.State != Enabled && version.State != Disabled {
 			return false
 		}
-		v.Before, v.State, v.DeleteAfter, v.Mark = v.State, Pending, t.now+wait, ""
-		v.Deleted = act
+		version.Before, version.State, version.DeleteAfter, version.Mark = version.State, Pending, t.now+waitMillis, ""
+		version.Deleted = deletedBy
 		return true
 	})
 	if err != nil {
 		return Value{}, err
 	}
+	// If the approval is missing, the transaction is discarded together with the updates above.
 	if err := t.consumeRuleApproval(b.Operation(key, t.caller())); err != nil {
 		return Value{}, err
 	}
-	t.audit("key delete", b.Ranges.formatRef(b.Name, b.Version), fmt.Sprintf("after %d ms", wait),
-		t.changedVersionAttrs(key).with("wait_ms", formatInt(wait)).with("due", formatUnixMilli(t.now+wait)).with("reason", t.auditReason))
+
+	t.audit("key delete", b.Ranges.formatRef(b.Name, b.Version), fmt.Sprintf("after %d ms", waitMillis),
+		t.changedVersionAttrs(key).
+			with("wait_ms", formatInt(waitMillis)).
+			with("due", formatUnixMilli(t.now+waitMillis)).
+			with("reason", t.auditReason))
 	return Value{}, nil
 }
 
-// KeyUndelete takes a deletion back.
+// KeyUndelete is the command that cancels pending deletions. Each version returns to the state that
+// it had before, enabled or disabled.
 type KeyUndelete struct {
-	Name    string        `cbor:"1,keyasint"`
-	Version uint64        `cbor:"2,keyasint,omitempty"`
-	Ranges  VersionRanges `cbor:"3,keyasint,omitempty"` // instead of Version; since version 11
+	Name string `cbor:"1,keyasint"`
+
+	// Version is the number of the version to restore. Zero selects the versions in Ranges, or all
+	// versions if Ranges is empty.
+	Version uint64 `cbor:"2,keyasint,omitempty"`
+
+	// Ranges selects several versions. Since command version 11.
+	Ranges VersionRanges `cbor:"3,keyasint,omitempty"`
 }
 
 func (b *KeyUndelete) minVersion() uint64 { return b.Ranges.minVersion() }
 
+// Kind implements [Body].
 func (*KeyUndelete) Kind() Kind { return KindKeyUndelete }
 
 func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
@@ -132,26 +174,30 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	err = t.updateVersionRanges(key, b.Version, b.Ranges, "pending deletion", func(v *Version) bool {
-		if v.State != Pending {
+
+	err = t.updateVersionRanges(key, b.Version, b.Ranges, "pending deletion", func(version *Version) bool {
+		if version.State != Pending {
 			return false
 		}
-		v.State, v.Before, v.DeleteAfter, v.Deleted = v.Before, 0, 0, nil
+		version.State, version.Before, version.DeleteAfter, version.Deleted = version.Before, 0, 0, nil
 		return true
 	})
 	if err != nil {
 		return Value{}, err
 	}
+
 	t.audit("key undelete", b.Ranges.formatRef(b.Name, b.Version), "", t.changedVersionAttrs(key))
 	return Value{}, nil
 }
 
-// Destroy ends pending versions whose wait is over, all of them or none. It removes
-// their blobs, and every device that could hold them has to confirm that it does not.
+// Destroy is the command that irreversibly removes the blobs of pending versions whose waiting
+// period is over. Every member that has a device must then confirm that the device does not hold
+// them. If any of the versions is not due, the whole command fails.
 type Destroy struct {
 	Items []VersionRef `cbor:"1,keyasint"`
 }
 
+// Kind implements [Body].
 func (*Destroy) Kind() Kind { return KindDestroy }
 
 func (b *Destroy) apply(t *txn) (Value, *Error) {
@@ -161,49 +207,55 @@ func (b *Destroy) apply(t *txn) (Value, *Error) {
 	if err := validateVersionRefs(b.Items); err != nil {
 		return Value{}, err
 	}
+
 	var awaiting []dkek.NodeID
-	for m := range t.Members() {
-		if m.Device != nil {
-			awaiting = append(awaiting, m.ID)
+	for member := range t.Members() {
+		if member.Device != nil {
+			awaiting = append(awaiting, member.ID)
 		}
 	}
-	for _, item := range b.Items {
-		v, ok := t.Version(item.Key, item.N)
+	for _, ref := range b.Items {
+		version, ok := t.Version(ref.Key, ref.N)
 		if !ok {
-			return Value{}, refuse(NotFound, "no version %d of key %v", item.N, item.Key)
+			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
-		if v.State != Pending || t.now < v.DeleteAfter {
-			return Value{}, refuse(WrongState, "version %d of key %v is %s and not due", item.N, item.Key, v.State)
+		if version.State != Pending || t.now < version.DeleteAfter {
+			return Value{}, refuse(WrongState, "version %d of key %v is %s and not due", ref.N, ref.Key, version.State)
 		}
-		next := *v
-		next.State, next.Material.Blob, next.Former = Destroying, nil, nil
-		t.putRow(&next)
-		stone := &Tombstone{Key: item.Key, N: item.N, Index: t.logIndex, Time: t.now, Awaiting: awaiting}
-		t.putRow(stone)
-		t.markDestroyedIfConfirmed(stone)
-		t.removeRow(&Coverage{Key: item.Key, N: item.N})
-		t.removeCertificate(item)
-		t.removeAttestations(item)
-		t.removeScheduleIfObsolete(item)
-		t.audit("key destroy", t.versionNameOf(item), "", v.Material.auditAttrs().with("due", formatUnixMilli(v.DeleteAfter)))
+		updated := *version
+		updated.State, updated.Material.Blob, updated.Former = Destroying, nil, nil
+		t.putRow(&updated)
+		tombstone := &Tombstone{Key: ref.Key, N: ref.N, Index: t.logIndex, Time: t.now, Awaiting: awaiting}
+		t.putRow(tombstone)
+		t.markDestroyedIfConfirmed(tombstone)
+		t.removeRow(&Coverage{Key: ref.Key, N: ref.N})
+		t.removeCertificate(ref)
+		t.removeAttestations(ref)
+		t.removeScheduleIfObsolete(ref)
+		t.audit("key destroy", t.versionNameOf(ref), "",
+			version.Material.auditAttrs().with("due", formatUnixMilli(version.DeleteAfter)))
 	}
 	return Value{}, nil
 }
 
-func validateVersionRefs(items []VersionRef) *Error {
-	if len(items) == 0 || len(items) > MaxBatchItems {
-		return refuse(BadRequest, "%d versions: want 1 to %d", len(items), MaxBatchItems)
+// validateVersionRefs checks that a command lists between 1 and [MaxBatchItems] versions, without
+// duplicates.
+func validateVersionRefs(refs []VersionRef) *Error {
+	if len(refs) == 0 || len(refs) > MaxBatchItems {
+		return refuse(BadRequest, "%d versions: want 1 to %d", len(refs), MaxBatchItems)
 	}
-	seen := make(map[VersionRef]bool, len(items))
-	for _, item := range items {
-		if seen[item] {
-			return refuse(BadRequest, "version %d of key %v is named twice", item.N, item.Key)
+	seen := make(map[VersionRef]bool, len(refs))
+	for _, ref := range refs {
+		if seen[ref] {
+			return refuse(BadRequest, "version %d of key %v is named twice", ref.N, ref.Key)
 		}
-		seen[item] = true
+		seen[ref] = true
 	}
 	return nil
 }
 
+// versionNameOf formats ref as [versionName] does. If the key does not exist, its ID replaces the
+// name.
 func (t *txn) versionNameOf(ref VersionRef) string {
 	if key, ok := t.KeyByID(ref.Key); ok {
 		return versionName(key.Name, ref.N)
@@ -211,36 +263,40 @@ func (t *txn) versionNameOf(ref VersionRef) string {
 	return versionName(ref.Key.String(), ref.N)
 }
 
-// confirmDestruction removes a node from those whose confirmation is awaited.
-func (t *txn) confirmDestruction(stone *Tombstone, node dkek.NodeID) {
-	next := *stone
-	next.Awaiting = slices.DeleteFunc(slices.Clone(stone.Awaiting), func(id dkek.NodeID) bool { return id == node })
-	t.putRow(&next)
-	t.markDestroyedIfConfirmed(&next)
+// confirmDestruction removes node from the nodes that tombstone awaits, and completes the
+// destruction if it was the last one. It is also called when a member is removed from the cluster.
+func (t *txn) confirmDestruction(tombstone *Tombstone, node dkek.NodeID) {
+	updated := *tombstone
+	updated.Awaiting = slices.DeleteFunc(slices.Clone(tombstone.Awaiting),
+		func(id dkek.NodeID) bool { return id == node })
+	t.putRow(&updated)
+	t.markDestroyedIfConfirmed(&updated)
 }
 
-// markDestroyedIfConfirmed marks a version as destroyed once no confirmation is awaited.
-func (t *txn) markDestroyedIfConfirmed(stone *Tombstone) {
-	v, ok := t.Version(stone.Key, stone.N)
-	if !ok || len(stone.Awaiting) > 0 || v.State != Destroying {
+// markDestroyedIfConfirmed moves a version from Destroying to its final state if its tombstone
+// awaits no more confirmations.
+func (t *txn) markDestroyedIfConfirmed(tombstone *Tombstone) {
+	version, ok := t.Version(tombstone.Key, tombstone.N)
+	if !ok || len(tombstone.Awaiting) > 0 || version.State != Destroying {
 		return
 	}
-	next := *v
-	next.State = Destroyed
-	if len(stone.Except) > 0 {
-		next.State = DestroyedExcept
+	updated := *version
+	updated.State = Destroyed
+	if len(tombstone.Except) > 0 {
+		updated.State = DestroyedExcept
 	}
-	t.putRow(&next)
+	t.putRow(&updated)
 }
 
-// DestroyConfirm says that a node's device does not hold versions. The node has
-// listed the device's objects after it applied the Destroy.
+// DestroyConfirm is the command with which a node confirms that its device does not hold the listed
+// versions. The node must have listed the device's objects after it applied the [Destroy].
 type DestroyConfirm struct {
 	Node   dkek.NodeID  `cbor:"1,keyasint"`
-	Serial string       `cbor:"2,keyasint"` // of the device
+	Serial string       `cbor:"2,keyasint"` // serial number of the node's device
 	Items  []VersionRef `cbor:"3,keyasint"`
 }
 
+// Kind implements [Body].
 func (*DestroyConfirm) Kind() Kind { return KindDestroyConfirm }
 
 func (b *DestroyConfirm) apply(t *txn) (Value, *Error) {
@@ -253,26 +309,29 @@ func (b *DestroyConfirm) apply(t *txn) (Value, *Error) {
 	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
-	for _, item := range b.Items {
-		stone, ok := t.Tombstone(item.Key, item.N)
+
+	for _, ref := range b.Items {
+		tombstone, ok := t.Tombstone(ref.Key, ref.N)
 		if !ok {
-			return Value{}, refuse(NotFound, "version %d of key %v is not destroyed", item.N, item.Key)
+			return Value{}, refuse(NotFound, "version %d of key %v is not destroyed", ref.N, ref.Key)
 		}
-		if slices.Contains(stone.Awaiting, b.Node) {
-			t.confirmDestruction(stone, b.Node)
+		if slices.Contains(tombstone.Awaiting, b.Node) {
+			t.confirmDestruction(tombstone, b.Node)
 		}
 	}
 	return Value{}, nil
 }
 
-// DestroyExcept waives the confirmation of nodes whose devices cannot be asked, at an
-// operator's request. The version then ends as [DestroyedExcept].
+// DestroyExcept is the command with which an operator waives the confirmations of nodes whose
+// devices are unreachable. The final state of the versions is then [DestroyedExcept], since those
+// devices may still hold them. Each version must await at least one of the nodes.
 type DestroyExcept struct {
 	Items  []VersionRef  `cbor:"1,keyasint"`
-	Nodes  []dkek.NodeID `cbor:"2,keyasint"`
-	Reason string        `cbor:"3,keyasint"`
+	Nodes  []dkek.NodeID `cbor:"2,keyasint"` // nodes whose confirmation is waived
+	Reason string        `cbor:"3,keyasint"` // for the audit record
 }
 
+// Kind implements [Body].
 func (*DestroyExcept) Kind() Kind { return KindDestroyExcept }
 
 func (b *DestroyExcept) apply(t *txn) (Value, *Error) {
@@ -285,27 +344,28 @@ func (b *DestroyExcept) apply(t *txn) (Value, *Error) {
 	if err := validateText("reason", b.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	for _, item := range b.Items {
-		stone, ok := t.Tombstone(item.Key, item.N)
+
+	for _, ref := range b.Items {
+		tombstone, ok := t.Tombstone(ref.Key, ref.N)
 		if !ok {
-			return Value{}, refuse(NotFound, "version %d of key %v is not destroyed", item.N, item.Key)
+			return Value{}, refuse(NotFound, "version %d of key %v is not destroyed", ref.N, ref.Key)
 		}
-		next := *stone
-		next.Except, next.Awaiting = slices.Clone(stone.Except), nil
-		for _, id := range stone.Awaiting {
+		updated := *tombstone
+		updated.Except, updated.Awaiting = slices.Clone(tombstone.Except), nil
+		for _, id := range tombstone.Awaiting {
 			if slices.Contains(b.Nodes, id) {
-				next.Except = append(next.Except, id)
+				updated.Except = append(updated.Except, id)
 			} else {
-				next.Awaiting = append(next.Awaiting, id)
+				updated.Awaiting = append(updated.Awaiting, id)
 			}
 		}
-		if len(next.Except) == len(stone.Except) {
-			return Value{}, refuse(WrongState, "%s awaits none of these nodes", t.versionNameOf(item))
+		if len(updated.Except) == len(tombstone.Except) {
+			return Value{}, refuse(WrongState, "%s awaits none of these nodes", t.versionNameOf(ref))
 		}
-		t.putRow(&next)
-		t.markDestroyedIfConfirmed(&next)
-		t.audit("key destroy except", t.versionNameOf(item), b.Reason,
-			newAttrs("member", t.formatNodes(next.Except[len(stone.Except):]...)...).with("reason", b.Reason))
+		t.putRow(&updated)
+		t.markDestroyedIfConfirmed(&updated)
+		t.audit("key destroy except", t.versionNameOf(ref), b.Reason,
+			newAttrs("member", t.formatNodes(updated.Except[len(tombstone.Except):]...)...).with("reason", b.Reason))
 	}
 	return Value{}, nil
 }

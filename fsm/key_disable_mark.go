@@ -1,15 +1,23 @@
 package fsm
 
-// KeyMarkedState is a [KeyState] with which a program enables only what it has disabled itself.
-// A version gets the mark when this command takes it from enabled to disabled. It loses the mark
-// when it is disabled without this mark, enabled or deleted, and when an incarnation begins.
-// Enabling changes only versions that have the mark, and needs no approvals if there are none.
-// Since version 8.
+// KeyMarkedState is a variant of the [KeyState] command, which enables or disables key versions. It
+// lets a program disable versions temporarily, without later enabling one that somebody else, such
+// as an operator, wants to stay disabled.
+//
+// The program chooses a mark, which is a short string. Disabling stores the mark in each version
+// that was enabled until then, and enabling affects only the versions that still have it. A version
+// loses its mark when it is enabled, deleted, or disabled again with a different mark or none, and
+// when the cluster is recovered or restored.
+//
+// A mark is not a credential: whoever may manage the key can specify any mark.
+//
+// Since command version 8.
 type KeyMarkedState struct {
-	Change KeyState `cbor:"1,keyasint"`
-	Mark   string   `cbor:"2,keyasint"`
+	Change KeyState `cbor:"1,keyasint"` // the versions, and whether to enable or disable them
+	Mark   string   `cbor:"2,keyasint"` // must not be empty
 }
 
+// Kind implements [Body].
 func (*KeyMarkedState) Kind() Kind { return KindKeyMarkedState }
 
 func (b *KeyMarkedState) apply(t *txn) (Value, *Error) {
@@ -23,38 +31,47 @@ func (b *KeyMarkedState) apply(t *txn) (Value, *Error) {
 	if err := validateText("mark", b.Mark, MaxMarkLen); err != nil {
 		return Value{}, err
 	}
+
 	if b.Change.Disable {
 		return Value{}, b.disable(t, key)
 	}
 	return Value{}, b.enable(t, key)
 }
 
+// disable disables the selected versions, and marks those that were enabled. It fails if all
+// selected versions are deleted.
 func (b *KeyMarkedState) disable(t *txn, key *Key) *Error {
-	_, err := t.updateVersions(key, b.Change.Version, func(v *Version) bool {
-		if v.State == Enabled {
-			v.State, v.Mark = Disabled, b.Mark
-		} else if v.Mark != b.Mark {
-			v.Mark = ""
+	_, err := t.updateVersions(key, b.Change.Version, func(version *Version) bool {
+		if version.State == Enabled {
+			version.State, version.Mark = Disabled, b.Mark
+		} else if version.Mark != b.Mark {
+			// Two parties now want the version disabled, so neither one's mark may enable it.
+			version.Mark = ""
 		}
-		return v.State == Disabled
+		return version.State == Disabled // leaves deleted versions unchanged
 	})
 	if err != nil {
 		return err
 	}
-	t.audit("key disable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark, t.changedVersionAttrs(key).with("mark", b.Mark))
+
+	t.audit("key disable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark,
+		t.changedVersionAttrs(key).with("mark", b.Mark))
 	return nil
 }
 
+// enable enables those of the selected versions that have the mark. If the key has an approval
+// rule, this consumes an approved ceremony. If no version has the mark, enable succeeds without
+// changing anything, and needs no approval.
 func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
-	_, err := t.updateVersions(key, b.Change.Version, func(v *Version) bool {
-		if v.Mark != b.Mark {
+	_, err := t.updateVersions(key, b.Change.Version, func(version *Version) bool {
+		if version.Mark != b.Mark {
 			return false
 		}
-		v.State, v.Mark = Enabled, ""
+		version.State, version.Mark = Enabled, ""
 		return true
 	})
 	if err != nil && err.Code == WrongState {
-		return nil // no version has the mark
+		return nil // no selected version has the mark
 	}
 	if err != nil {
 		return err
@@ -62,20 +79,24 @@ func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
 	if err := t.consumeRuleApproval(key.Change(ActionEnable, b.Change.Version, 0, t.caller())); err != nil {
 		return err
 	}
-	t.audit("key enable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark, t.changedVersionAttrs(key).with("mark", b.Mark))
+
+	t.audit("key enable", versionName(key.Name, b.Change.Version), "with the mark "+b.Mark,
+		t.changedVersionAttrs(key).with("mark", b.Mark))
 	return nil
 }
 
-// clearDisableMarks takes the mark from every version, since an entry that is given up may have done so.
+// clearDisableMarks removes the marks from all versions, which stay disabled. It is called during a
+// recovery or restore. These can lose log entries, and a lost entry may have removed a mark, for
+// example because an operator disabled the version too.
 func (t *txn) clearDisableMarks() {
 	var marked []Version
-	for v := range t.AllVersions(VersionRef{}) {
-		if v.Mark != "" {
-			marked = append(marked, *v)
+	for version := range t.AllVersions(VersionRef{}) {
+		if version.Mark != "" {
+			marked = append(marked, *version)
 		}
 	}
-	for _, v := range marked {
-		v.Mark = ""
-		t.putRow(&v)
+	for _, version := range marked {
+		version.Mark = ""
+		t.putRow(&version)
 	}
 }

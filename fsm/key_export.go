@@ -7,79 +7,89 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// KeyExport is the one version that a ceremony of kind [CeremonyKeyExport] hands out.
-// It stays wrapped: only a person who also has the DKEK then has the key. The
-// operators approve exactly this blob, and no share.
+// KeyExport is the part of a ceremony request that specifies which key version a
+// [CeremonyKeyExport] exports, and to whom. The operators approve one specific blob (wrapped key).
+// No share of the DKEK is released, so the recipient can unwrap the blob only if it has the DKEK
+// from elsewhere.
+//
+// Once the ceremony is approved, the recipient can fetch the blob from a node, repeatedly, until
+// the ceremony expires. The node records each fetch by closing the ceremony as a success.
 type KeyExport struct {
 	Key  KeyID       `cbor:"1,keyasint"`
-	Name string      `cbor:"2,keyasint"`
-	N    uint64      `cbor:"3,keyasint"` // the version
+	Name string      `cbor:"2,keyasint"` // name of the key
+	N    uint64      `cbor:"3,keyasint"` // version number
 	Type hsm.KeyType `cbor:"4,keyasint"`
-	Blob dkek.Hash   `cbor:"5,keyasint"` // SHA-256 of the wrapped key
-	// To is the fingerprint of the only key that may fetch it: the key of the operator
-	// who asked for it, or the opener's own, for the program that the opener runs in.
+	Blob dkek.Hash   `cbor:"5,keyasint"` // SHA-256 of the blob
+
+	// To is the fingerprint of the only caller that may fetch the blob. It is that of the operator
+	// who requested the export, or that of the node which opened the ceremony for its host program.
 	To dkek.Fingerprint `cbor:"6,keyasint"`
 }
 
-// Exported returns the version that an approved export hands out. It fails if the
-// state does not have the version that was approved: the version was destroyed, or
-// this is another cluster's state.
-func (v *View) Exported(e *KeyExport) (*Version, error) {
-	version, err := v.findExportVersion(e)
+// Exported returns the version that export specifies. It returns an error if the state does not
+// have exactly that version and blob, for example because the version has been destroyed or the
+// export is from another cluster. It does not check that the export is approved.
+func (v *View) Exported(export *KeyExport) (*Version, error) {
+	version, err := v.findExportVersion(export)
 	if err != nil {
 		return nil, err
 	}
 	return version, nil
 }
 
-func (v *View) findExportVersion(e *KeyExport) (*Version, *Error) {
-	key, ok := v.Key(e.Name)
-	if !ok || key.ID != e.Key || key.Type != e.Type {
-		return nil, refuse(NotFound, "no key %.128s of type %.40s as the export names it", e.Name, e.Type)
+// findExportVersion implements [View.Exported], with the concrete error type that commands return.
+func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
+	key, ok := v.Key(export.Name)
+	if !ok || key.ID != export.Key || key.Type != export.Type {
+		return nil, refuse(NotFound, "no key %.128s of type %.40s as the export names it", export.Name, export.Type)
 	}
-	version, ok := v.Version(key.ID, e.N)
+
+	version, ok := v.Version(key.ID, export.N)
 	switch {
 	case !ok:
-		return nil, refuse(NotFound, "key %s has no version %d: the newest is %d", e.Name, e.N, key.Newest)
+		return nil, refuse(NotFound, "key %s has no version %d: the newest is %d", export.Name, export.N, key.Newest)
 	case !version.State.Live():
-		return nil, refuse(WrongState, "%s is %s", versionName(e.Name, e.N), version.State)
+		return nil, refuse(WrongState, "%s is %s", versionName(export.Name, export.N), version.State)
 	case v.RewrapDue() && (version.Former != nil || v.IsFormer(version.Material.KCV)):
-		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey", versionName(e.Name, e.N))
-	case sha256.Sum256(version.Material.Blob) != e.Blob:
-		return nil, refuse(Conflict, "%s has another blob than the export names", versionName(e.Name, e.N))
+		// A rekey is in progress. The version's blob under the new DKEK may be missing or unchecked.
+		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey",
+			versionName(export.Name, export.N))
+	case sha256.Sum256(version.Material.Blob) != export.Blob:
+		return nil, refuse(Conflict, "%s has another blob than the export names", versionName(export.Name, export.N))
 	}
 	return version, nil
 }
 
-// checkKeyExportRequest checks that the version exists as the export names it, and that the
-// receiver may have it.
-func (t *txn) checkKeyExportRequest(o *CeremonyRequest, _ *Ceremony) *Error {
-	if _, ok := t.Operator(o.Export.To); !ok && o.Export.To != o.Opener.Fingerprint {
+// checkKeyExportRequest checks a request to open a key export ceremony. The recipient must be an
+// operator or the node that opens the ceremony, and the version must exist as specified.
+func (t *txn) checkKeyExportRequest(request *CeremonyRequest, _ *Ceremony) *Error {
+	if _, ok := t.Operator(request.Export.To); !ok && request.Export.To != request.Opener.Fingerprint {
 		return refuse(NotAllowed, "a wrapped key goes to an operator, or to the node that opens its export")
 	}
-	_, err := t.findExportVersion(o.Export)
+	_, err := t.findExportVersion(request.Export)
 	return err
 }
 
-// checkKeyExportReady checks that a key export is approved, and that the state still has its version.
-func (t *txn) checkKeyExportReady(c *Ceremony) *Error {
-	if c.Approved == 0 {
-		return refuse(WrongState, "ceremony %v is not approved", c.ID)
+// checkKeyExportReady checks that a node may close a key export as a success, and so hand out the
+// blob. The ceremony must be approved, and the state must still have the approved blob.
+func (t *txn) checkKeyExportReady(ceremony *Ceremony) *Error {
+	if ceremony.Approved == 0 { // log index of the approval
+		return refuse(WrongState, "ceremony %v is not approved", ceremony.ID)
 	}
-	o, err := parseCeremonyRequest(c.Open)
+	request, err := parseCeremonyRequest(ceremony.Open)
 	if err != nil {
 		return err
 	}
-	if _, err := t.findExportVersion(o.Export); err != nil {
+	if _, err := t.findExportVersion(request.Export); err != nil {
 		return err
 	}
 	return nil
 }
 
-// auditKeyExport adds an audit record. It is called each time that a wrapped key is handed out.
-func (t *txn) auditKeyExport(c *Ceremony, detail string) {
-	if o, err := parseCeremonyRequest(c.Open); err == nil {
-		t.audit("key export", versionName(o.Export.Name, o.Export.N), detail,
-			t.ceremonyAttrs(c.Open).with("approved_by", t.formatSigners(c.Approvals)...))
+// auditKeyExport adds the audit record for one fetch of the exported blob.
+func (t *txn) auditKeyExport(ceremony *Ceremony, detail string) {
+	if request, err := parseCeremonyRequest(ceremony.Open); err == nil {
+		t.audit("key export", versionName(request.Export.Name, request.Export.N), detail,
+			t.ceremonyAttrs(ceremony.Open).with("approved_by", t.formatSigners(ceremony.Approvals)...))
 	}
 }

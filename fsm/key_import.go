@@ -7,57 +7,81 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// KeyImport commits a key that was made outside the cluster and wrapped under its
-// DKEK, as a new key or as the next version of one. The device of the importing node
-// has unwrapped it, wrapped it again and proved it.
+// KeyImport is the command that adds a key from outside the cluster, either as a new key or as the
+// next version of an existing one. The key arrives as a blob, wrapped under the cluster's DKEK. The
+// proposing node has already unwrapped it in its device, wrapped it again and tested it.
 //
-// Only a member or an operator may import: otherwise a client that has a blob could
-// have somebody else's key used. A key that the cluster has or had is refused. So is
-// an import as the next version of a key whose newest version the cluster made: an
-// import may only follow another import.
+// Three restrictions apply:
+//
+//   - The caller must be a member or an operator. Otherwise a client that obtained the blob of
+//     somebody else's key, for example from a backup, could use that key under a name of its own.
+//   - A key that is recognised as an existing version is refused, even if that version is
+//     destroyed. Otherwise an old file could undo the destruction.
+//   - An import cannot follow a version that the cluster generated. Otherwise one operator could
+//     replace a key that has never left the cluster with one that is known outside.
 type KeyImport struct {
-	Name string `cbor:"1,keyasint"`
-	// Type is the key's; Usage, Labels, Policy and Legacy are a new key's, as in
-	// [KeyCreate], and empty for a further version.
-	Type     hsm.KeyType `cbor:"2,keyasint"`
-	Usage    Verbs       `cbor:"3,keyasint,omitempty"`
-	Labels   []Label     `cbor:"4,keyasint,omitempty"`
-	Policy   KeyPolicy   `cbor:"5,keyasint"`
-	Legacy   bool        `cbor:"6,keyasint,omitempty"`
-	Material Material    `cbor:"7,keyasint"`
-	// Version is the number that it gets: 1 makes a new key.
-	Version uint64   `cbor:"8,keyasint"`
-	Import  Imported `cbor:"9,keyasint"`
-	// Disabled says that the version cannot be used until it is enabled here.
+	Name string      `cbor:"1,keyasint"`
+	Type hsm.KeyType `cbor:"2,keyasint"`
+
+	// Usage, Labels, Policy and Legacy are the settings of a new key, as in [KeyCreate]. They must
+	// be zero if the import adds a version to an existing key.
+	Usage  Verbs     `cbor:"3,keyasint,omitempty"`
+	Labels []Label   `cbor:"4,keyasint,omitempty"`
+	Policy KeyPolicy `cbor:"5,keyasint"`
+	Legacy bool      `cbor:"6,keyasint,omitempty"`
+
+	Material Material `cbor:"7,keyasint"`
+
+	// Version is the number of the imported version: 1 to create a key, and otherwise the existing
+	// key's [Key.Next]. [KeyImportAt] allows other numbers.
+	Version uint64 `cbor:"8,keyasint"`
+
+	// Import describes the origin of the key. It is stored as [Version.Imported].
+	Import Imported `cbor:"9,keyasint"`
+
+	// Disabled imports the version in the disabled state.
 	Disabled bool `cbor:"10,keyasint,omitempty"`
-	// Former says that a device with the former DKEK kept the key aside, and has wrapped it under that one. A
-	// rewrap is then due. Since version 10.
+
+	// Former indicates that Material is wrapped under the former DKEK, the one that a rekey
+	// replaced. This happens when the key was quarantined in a device that still has that DKEK. The
+	// import then makes a rewrap under the current DKEK due. Since command version 10.
 	Former bool `cbor:"11,keyasint,omitempty"`
-	// Older says that another DKEK has wrapped the key where it comes from: see [View.IsOlder]. Since version 11.
+
+	// Older indicates that an earlier DKEK wrapped the key at its origin, so that whoever has that
+	// DKEK may be able to obtain the key. See [View.IsOlder]. Since command version 11.
 	Older bool `cbor:"12,keyasint,omitempty"`
-	// Weak is the [Version.Weak] that it had there. Since version 11.
+
+	// Weak is the known weakness of the key, if its origin recorded one in [Version.Weak].
+	// Since command version 11.
 	Weak string `cbor:"13,keyasint,omitempty"`
 }
 
-// Imported is what is known about where a version came from. It was made elsewhere,
-// so there may be backups outside, and nobody knows who used it before.
+// Imported records the origin of an imported version, so that a second import of the same key can
+// be detected. Copies of such a version may exist outside the cluster, and its earlier use is
+// unknown.
 type Imported struct {
-	// Source is SHA-256 of the blob that was handed in, or [ImportedKey.Source] of a key that was not wrapped.
+	// Source is the SHA-256 of the blob that was submitted for import. For a key that arrived in
+	// plaintext, it is the [ImportedKey.Source] from the ceremony that imported the key.
 	Source dkek.Hash `cbor:"1,keyasint"`
-	// Mark, for symmetric keys only, is the 16-byte MAC of [ImportCheckMessage]. Such a key has no
-	// public half, so this shows whether the same key is imported again.
+
+	// Mark identifies a symmetric key, which has no public key to be recognised by. It is the key's
+	// 16-byte MAC of [ImportCheckMessage], and is empty for a key pair.
 	Mark []byte `cbor:"2,keyasint,omitempty"`
-	// Wrapped is SHA-256 of the wrapped key in a token's blob, for a short key that came in the clear. The type in such a
-	// blob is not authenticated, so this shows whether the same bytes are imported as another type. Since version 9.
+
+	// Wrapped is the SHA-256 of the ciphertext in a PKCS #11 blob. It is set for a short key that
+	// arrived in plaintext. Such a blob does not authenticate its key type, so nodes use the hash to
+	// detect an import of the same bytes as another type. Since command version 9.
 	Wrapped []byte `cbor:"3,keyasint,omitempty"`
 }
 
-// ImportCheckMessage is the message over which an imported AES key computes its [Imported.Mark].
+// ImportCheckMessage returns the fixed message whose MAC becomes the [Imported.Mark] of an imported
+// symmetric key.
 func ImportCheckMessage() []byte { return []byte("keycustodian v1 imported key\x00") }
 
+// Kind implements [Body].
 func (*KeyImport) Kind() Kind { return KindKeyImport }
 
-// minVersion returns the first command version that allows the fields which are set.
+// minVersion returns the lowest command version that supports the fields that are set.
 func (b *KeyImport) minVersion() uint64 {
 	if b.Older || b.Weak != "" {
 		return ExposureSince
@@ -73,18 +97,26 @@ func (b *KeyImport) minVersion() uint64 {
 
 func (b *KeyImport) apply(t *txn) (Value, *Error) { return b.importVersion(t, b.prepareKeyRow, false) }
 
-// importVersion adds the version to the key that target returns.
-func (b *KeyImport) importVersion(t *txn, target func(*txn) (*Key, *Error), adopted bool) (Value, *Error) {
-	if made, ok := t.VersionByRequest(t.command.Request); ok && made.N == b.Version {
-		if key, ok := t.KeyByID(made.Key); ok && key.Name == b.Name {
-			return Value{Number: made.N}, nil // a retry, long after its answer was forgotten
+// importVersion checks and stores the imported version, and returns its number. It implements both
+// KeyImport and [KeyImportAt], which accept different version numbers.
+//
+// prepareKeyRow performs the checks that are specific to the command, and returns the key's row as
+// it is to be stored. adopted is [KeyImportAt.Adopted]: the version is one of the cluster's own
+// that a recovery or restore had lost.
+func (b *KeyImport) importVersion(t *txn, prepareKeyRow func(*txn) (*Key, *Error), adopted bool) (Value, *Error) {
+	// The state caches only the results of recent requests. A later retry is recognised by the
+	// version that the request created.
+	if created, ok := t.VersionByRequest(t.command.Request); ok && created.N == b.Version {
+		if key, ok := t.KeyByID(created.Key); ok && key.Name == b.Name {
+			return Value{Number: created.N}, nil
 		}
 	}
+
 	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
-	t.importsFormerBlob = b.Former
-	key, err := target(t)
+	t.importsFormerBlob = b.Former // read by Material.validate, which prepareKeyRow calls
+	key, err := prepareKeyRow(t)
 	if err != nil {
 		return Value{}, err
 	}
@@ -94,13 +126,15 @@ func (b *KeyImport) importVersion(t *txn, target func(*txn) (*Key, *Error), adop
 	if err := validateText("weakness", b.Weak, MaxShortTextLen); err != nil {
 		return Value{}, err
 	}
-	if known, name := t.findSameKey(&b.Material, &b.Import); known != nil {
-		return Value{}, refuse(Exists, "this key is %s, which is %s: a key is imported once, and one that was destroyed stays destroyed",
-			versionName(name, known.N), known.State)
+	if duplicate, name := t.findSameKey(&b.Material, &b.Import); duplicate != nil {
+		return Value{}, refuse(Exists,
+			"this key is %s, which is %s: a key is imported once, and one that was destroyed stays destroyed",
+			versionName(name, duplicate.N), duplicate.State)
 	}
 	if err := t.checkRequestUnused(); err != nil {
 		return Value{}, err
 	}
+
 	t.putRow(key)
 	state, detail := Enabled, string(b.Type)
 	if b.Disabled {
@@ -110,32 +144,45 @@ func (b *KeyImport) importVersion(t *txn, target func(*txn) (*Key, *Error), adop
 		detail += ", adopted"
 	}
 	version := &Version{
-		Key: key.ID, N: b.Version, State: state, Request: t.command.Request, Created: t.now, Material: b.Material, Imported: &b.Import, Adopted: adopted,
-		Weak: b.Weak,
+		Key:      key.ID,
+		N:        b.Version,
+		State:    state,
+		Request:  t.command.Request,
+		Created:  t.now,
+		Material: b.Material,
+		Imported: &b.Import,
+		Adopted:  adopted,
+		Weak:     b.Weak,
 	}
-	if proven, _ := t.ProvenSharing(); b.Former {
+	if current, _ := t.ProvenSharing(); b.Former {
 		t.updateCluster(func(c *Cluster) { c.RewrapDue = true })
-	} else if adopted && proven.Plan.Former != nil {
-		version.Born = proven.Plan.Former.KCV // it may have been made before the DKEK
+	} else if adopted && current.Plan.Former != nil {
+		version.Born = current.Plan.Former.KCV // the version may predate the last rekey
 	}
 	if b.Older {
 		version.Born = unknownOlderKCV
 	}
 	t.putRow(version)
-	t.addCoverage(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the maker's device holds it
+	t.addCoverage(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the importing device holds it
 	if b.Version == key.Newest {
 		t.restartSchedule(key.ID)
 	}
 	t.audit("key import", versionName(b.Name, b.Version), detail,
-		b.Material.auditAttrs().with("source", b.Import.Source.String()).with("older", valueIf(b.Older, "true")).with("weak", b.Weak), t.keyAttrs(key))
+		b.Material.auditAttrs().
+			with("source", b.Import.Source.String()).
+			with("older", valueIf(b.Older, "true")).
+			with("weak", b.Weak),
+		t.keyAttrs(key))
 	return Value{Number: b.Version}, nil
 }
 
-// prepareKeyRow returns the key's row as it will be after the import.
+// prepareKeyRow checks that b can create its key or become the key's next version, and returns the
+// key's row as it will be after the import. It does not store the row.
 func (b *KeyImport) prepareKeyRow(t *txn) (*Key, *Error) {
 	if b.Version == 1 {
 		return b.prepareNewKeyRow(t)
 	}
+
 	key, ok := t.Key(b.Name)
 	if !ok {
 		return nil, refuse(NotFound, "no key %.128s: its first version is imported first", b.Name)
@@ -155,12 +202,14 @@ func (b *KeyImport) prepareKeyRow(t *txn) (*Key, *Error) {
 	if err := b.Material.validate(t, key.Type); err != nil {
 		return nil, err
 	}
-	next := *key
-	next.Newest = b.Version
-	return &next, nil
+
+	updated := *key
+	updated.Newest = b.Version
+	return &updated, nil
 }
 
-// checkMatchesKey refuses a further version that is of another type, or that has the settings of a key.
+// checkMatchesKey checks that b has the type of the existing key to which it adds a version, and
+// carries none of the settings that are meant for a new key.
 func (b *KeyImport) checkMatchesKey(key *Key) *Error {
 	switch {
 	case b.Usage != 0 || len(b.Labels) > 0 || b.Policy.Copies != 0 || len(b.Policy.Clients) > 0 || b.Legacy:
@@ -171,36 +220,57 @@ func (b *KeyImport) checkMatchesKey(key *Key) *Error {
 	return nil
 }
 
-// checkImportAsNewest refuses a version from outside as the newest one of a key.
+// checkImportAsNewest checks that an imported version may become the newest version of key. The key
+// must not be deleted, and its current newest version must itself come from outside the cluster.
 func (v *View) checkImportAsNewest(key *Key) *Error {
 	newest, ok := v.Version(key.ID, key.Newest)
 	switch {
 	case !ok || !v.TakesVersions(key):
 		return refuse(WrongState, "key %s is deleted", key.Name)
 	case !newest.Foreign():
-		return refuse(WrongState, "%s was made in this cluster, and an import cannot replace it: import the key under a name of its own",
+		return refuse(WrongState,
+			"%s was made in this cluster, and an import cannot replace it: import the key under a name of its own",
 			versionName(key.Name, key.Newest))
 	}
 	return nil
 }
 
+// prepareNewKeyRow checks the name, settings and material of a new key as [KeyCreate] does, and
+// returns the key's row. It does not store the row.
 func (b *KeyImport) prepareNewKeyRow(t *txn) (*Key, *Error) {
-	create := KeyCreate{Name: b.Name, Type: b.Type, Usage: b.Usage, Labels: b.Labels, Policy: b.Policy, Legacy: b.Legacy, Material: b.Material}
+	create := KeyCreate{
+		Name:     b.Name,
+		Type:     b.Type,
+		Usage:    b.Usage,
+		Labels:   b.Labels,
+		Policy:   b.Policy,
+		Legacy:   b.Legacy,
+		Material: b.Material,
+	}
 	if err := create.validate(t); err != nil {
 		return nil, err
 	}
-	if old, ok := t.Key(b.Name); ok {
-		return nil, refuse(Exists, "there is a key %s since request %v: names are not used again", b.Name, old.ID)
+	if existing, ok := t.Key(b.Name); ok {
+		return nil, refuse(Exists, "there is a key %s since request %v: names are not used again", b.Name, existing.ID)
 	}
 	if err := t.keyQuota().checkCapacity(); err != nil {
 		return nil, err
 	}
 	return &Key{
-		ID: KeyID(t.command.Request), Name: b.Name, Type: b.Type, Usage: b.Usage, Labels: b.Labels,
-		Policy: b.Policy, Legacy: b.Legacy, Created: t.now, Newest: 1,
+		ID:      KeyID(t.command.Request),
+		Name:    b.Name,
+		Type:    b.Type,
+		Usage:   b.Usage,
+		Labels:  b.Labels,
+		Policy:  b.Policy,
+		Legacy:  b.Legacy,
+		Created: t.now,
+		Newest:  1,
 	}, nil
 }
 
+// validate checks that i has the fields that a key of the given type requires, with the right
+// lengths.
 func (i *Imported) validate(keyType hsm.KeyType) *Error {
 	switch {
 	case i.Source == (dkek.Hash{}):
@@ -213,28 +283,34 @@ func (i *Imported) validate(keyType hsm.KeyType) *Error {
 	return nil
 }
 
-// findSameKey finds the version that is the same key, even if it is destroyed.
-func (v *View) findSameKey(m *Material, i *Imported) (known *Version, name string) {
-	known, _ = v.FindVersion(func(known *Version) bool {
-		same := len(m.Public) > 0 && bytes.Equal(known.Material.Public, m.Public)
-		if known.Imported != nil {
-			same = same || known.Imported.Source == i.Source || len(i.Mark) > 0 && bytes.Equal(known.Imported.Mark, i.Mark)
+// findSameKey returns a version, destroyed or not, that has the same public key as material or the
+// same Source or Mark as origin, and the name of that version's key. It returns nil if there is
+// none.
+//
+// A symmetric key that the cluster generated has none of these values. Only the importing node can
+// recognise such a key, by computing MACs in its device.
+func (v *View) findSameKey(material *Material, origin *Imported) (found *Version, keyName string) {
+	found, _ = v.FindVersion(func(candidate *Version) bool {
+		same := len(material.Public) > 0 && bytes.Equal(candidate.Material.Public, material.Public)
+		if candidate.Imported != nil {
+			same = same || candidate.Imported.Source == origin.Source ||
+				len(origin.Mark) > 0 && bytes.Equal(candidate.Imported.Mark, origin.Mark)
 		}
 		if !same {
 			return false
 		}
-		key, ok := v.KeyByID(known.Key)
+		key, ok := v.KeyByID(candidate.Key)
 		if ok {
-			name = key.Name
+			keyName = key.Name
 		}
 		return ok
-	}, m.Public, i.Source[:], i.Mark)
-	return known, name
+	}, material.Public, origin.Source[:], origin.Mark)
+	return found, keyName
 }
 
-// KnownKey finds the version that has this public half (DER SubjectPublicKeyInfo),
-// even if it is destroyed.
+// KnownKey returns the version with the given public key (a DER SubjectPublicKeyInfo), even if that
+// version is destroyed. The boolean reports whether there is one.
 func (v *View) KnownKey(public []byte) (*Version, bool) {
-	known, _ := v.findSameKey(&Material{Public: public}, new(Imported))
-	return known, known != nil
+	version, _ := v.findSameKey(&Material{Public: public}, new(Imported))
+	return version, version != nil
 }

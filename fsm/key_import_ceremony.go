@@ -7,120 +7,154 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// PrivateImportSince is the first command version that has [CeremonyKeyImport].
+// This file implements the ceremony that imports plaintext keys, as opposed to keys that are
+// already wrapped under the DKEK. The operator encrypts the keys to the ceremony's single
+// recipient, a node. That node wraps them under the DKEK, and commits each one with a KeyImportAt
+// command. The ceremony can succeed once all of them are in the state.
+//
+// Some devices cannot wrap a plaintext key. The ceremony request then names a sharing as its
+// Source, and the holders release their shares so that the recipient can reconstruct the DKEK in
+// its host's memory and wrap the keys there.
+
+// PrivateImportSince is the first command version that supports [CeremonyKeyImport].
 const PrivateImportSince = 9
 
-// ImportTerms say which private keys a ceremony of kind [CeremonyKeyImport] brings in. They are encrypted to the
-// ceremony's one recipient, which wraps them under the DKEK and commits each with a [KeyImportAt]. If the Open has
-// a Source, the recipient's device cannot wrap a key from outside, and its host puts the DKEK together for that.
+// ImportTerms is the part of a ceremony request that describes the keys that a [CeremonyKeyImport]
+// imports. They become versions of one named key. The terms contain no key material.
 type ImportTerms struct {
 	Name string      `cbor:"1,keyasint"`
 	Type hsm.KeyType `cbor:"2,keyasint"`
-	// Usage, Labels, Policy and Legacy are a new key's, as in [KeyCreate], and empty for further versions.
+
+	// Usage, Labels, Policy and Legacy are the settings of a new key, as in [KeyCreate]. They are
+	// zero if the ceremony adds versions to an existing key.
 	Usage  Verbs     `cbor:"3,keyasint,omitempty"`
 	Labels []Label   `cbor:"4,keyasint,omitempty"`
 	Policy KeyPolicy `cbor:"5,keyasint"`
 	Legacy bool      `cbor:"6,keyasint,omitempty"`
-	// Keys are ascending by version.
+
+	// Keys lists the versions to import, in ascending order of their numbers.
 	Keys []ImportedKey `cbor:"7,keyasint"`
-	// By is the fingerprint of the operator who asked.
+
+	// By is the fingerprint of the operator who requested the import.
 	By dkek.Fingerprint `cbor:"8,keyasint"`
-	// Alone says that the ceremony needs no approvals: see [View.ImportsAlone].
+
+	// Alone requests an import without approvals. It is allowed only if the ceremony releases no
+	// shares and [View.ImportsAlone] returns true.
 	Alone bool `cbor:"9,keyasint,omitempty"`
 }
 
-// ImportedKey is one version in [ImportTerms].
+// ImportedKey identifies one of the key versions in [ImportTerms].
 type ImportedKey struct {
+	// Version is the number that the version will have.
 	Version uint64 `cbor:"1,keyasint"`
-	// Source identifies the key, and becomes its [Imported.Source]. For a key pair it is the fingerprint of the public key.
+
+	// Source is a hash that identifies the key material, and becomes the version's
+	// [Imported.Source]. For a key pair, it is the fingerprint of the public key.
 	Source dkek.Hash `cbor:"2,keyasint"`
 }
 
-// ImportsAlone reports whether one operator may import private keys under a name without approvals, if no shares
-// move. Whoever imports a key knows it, so dual control and the key's rule both demand approvals.
+// ImportsAlone reports whether a single operator may import plaintext keys under the given name
+// without approvals, provided that no shares are released. Whoever imports a key knows it, and
+// could use it without anybody's approval. The import therefore needs approvals under dual control,
+// and if the name has an approval rule.
 func (v *View) ImportsAlone(name string) bool {
 	return !v.DualControl() && !v.Rule(name).RequiresApproval()
 }
 
-// HasImported reports whether a key of an import is in the state, under its name and number.
-func (v *View) HasImported(name string, k ImportedKey) bool {
+// HasImported reports whether the named key has an imported version with the number and source of
+// want.
+func (v *View) HasImported(name string, want ImportedKey) bool {
 	key, ok := v.Key(name)
 	if !ok {
 		return false
 	}
-	version, ok := v.Version(key.ID, k.Version)
-	return ok && version.Imported != nil && version.Imported.Source == k.Source
+	version, ok := v.Version(key.ID, want.Version)
+	return ok && version.Imported != nil && version.Imported.Source == want.Source
 }
 
-// ImportsLeft returns the keys of an import that are not in the state.
+// ImportsLeft returns the entries of terms.Keys that have not been imported yet.
 func (v *View) ImportsLeft(terms *ImportTerms) []ImportedKey {
-	return slices.DeleteFunc(slices.Clone(terms.Keys), func(k ImportedKey) bool { return v.HasImported(terms.Name, k) })
+	return slices.DeleteFunc(slices.Clone(terms.Keys), func(key ImportedKey) bool {
+		return v.HasImported(terms.Name, key)
+	})
 }
 
-func (o *CeremonyRequest) validateKeyImport(version uint64) *Error {
-	i := o.Import
+// validateKeyImport performs the checks of a key import request that do not depend on the state.
+func (r *CeremonyRequest) validateKeyImport(commandVersion uint64) *Error {
+	terms := r.Import
 	switch {
-	case i.Alone && o.Source != (SharingRef{}):
+	case terms.Alone && r.Source != (SharingRef{}):
 		return refuse(BadRequest, "shares move only with approvals")
-	case len(i.Keys) == 0 || len(i.Keys) > MaxImportKeys:
-		return refuse(BadRequest, "%d keys in one import: want 1 to %d", len(i.Keys), MaxImportKeys)
+	case len(terms.Keys) == 0 || len(terms.Keys) > MaxImportKeys:
+		return refuse(BadRequest, "%d keys in one import: want 1 to %d", len(terms.Keys), MaxImportKeys)
 	}
-	var last uint64
-	for at, k := range i.Keys {
-		if k.Version <= last || k.Version > MaxKeyVersionNumber {
+
+	var previousVersion uint64
+	for i, key := range terms.Keys {
+		if key.Version <= previousVersion || key.Version > MaxKeyVersionNumber {
 			return refuse(BadRequest, "versions: want them ascending, from 1 to %d", MaxKeyVersionNumber)
 		}
-		if k.Source == (dkek.Hash{}) || slices.ContainsFunc(i.Keys[:at], func(x ImportedKey) bool { return x.Source == k.Source }) {
-			return refuse(BadRequest, "version %d is no key, or the same key as an earlier one", k.Version)
+		if key.Source == (dkek.Hash{}) ||
+			slices.ContainsFunc(terms.Keys[:i], func(earlier ImportedKey) bool { return earlier.Source == key.Source }) {
+			return refuse(BadRequest, "version %d is no key, or the same key as an earlier one", key.Version)
 		}
-		last = k.Version
+		previousVersion = key.Version
 	}
-	if err := validateText("key type", string(i.Type), MaxShortNameLen); err != nil {
+
+	if err := validateText("key type", string(terms.Type), MaxShortNameLen); err != nil {
 		return err
 	}
-	if err := validateLabels(i.Labels); err != nil {
+	if err := validateLabels(terms.Labels); err != nil {
 		return err
 	}
-	if err := i.Policy.validate(); err != nil {
+	if err := terms.Policy.validate(); err != nil {
 		return err
 	}
-	return validateKeyName(version, i.Name)
+	return validateKeyName(commandVersion, terms.Name)
 }
 
-// prepareKeyImport checks who asks, and where shares come from. Each key is checked when it is committed.
-func (t *txn) prepareKeyImport(o *CeremonyRequest, row *Ceremony) *Error {
-	if _, ok := t.Operator(o.Import.By); !ok {
+// prepareKeyImport checks a request to open a key import against the state, and completes the row
+// of the new ceremony. An import that needs no approvals is marked as approved at once. The keys
+// themselves are checked later, by the commands that commit them.
+func (t *txn) prepareKeyImport(request *CeremonyRequest, ceremony *Ceremony) *Error {
+	if _, ok := t.Operator(request.Import.By); !ok {
 		return refuse(NotAllowed, "only an operator imports keys")
 	}
-	if err := t.CheckSpelling(o.Import.Name); err != nil {
+	if err := t.CheckSpelling(request.Import.Name); err != nil {
 		return err
 	}
-	if o.Import.Alone {
-		if !t.ImportsAlone(o.Import.Name) {
-			return refuse(Conflict, "an import of key %s needs approvals", o.Import.Name)
+	if request.Import.Alone {
+		if !t.ImportsAlone(request.Import.Name) {
+			return refuse(Conflict, "an import of key %s needs approvals", request.Import.Name)
 		}
-		row.Approved = t.logIndex
+		ceremony.Approved = t.logIndex
 	}
-	if o.Source == (SharingRef{}) {
-		return nil
+
+	if request.Source == (SharingRef{}) {
+		return nil // the recipient needs no shares
 	}
-	return t.prepareProvisionOrDrill(o, row)
+	// The holders release their shares to one node, as they do to provision a device.
+	return t.prepareProvisionOrDrill(request, ceremony)
 }
 
-// checkAllImported checks that a key import has reached its end.
-func (t *txn) checkAllImported(c *Ceremony) *Error {
-	o, err := parseCeremonyRequest(c.Open)
+// checkAllImported checks that all keys of an import ceremony are in the state, which is the
+// condition for closing the ceremony as a success.
+func (t *txn) checkAllImported(ceremony *Ceremony) *Error {
+	request, err := parseCeremonyRequest(ceremony.Open)
 	if err != nil {
 		return err
 	}
-	if left := t.ImportsLeft(o.Import); len(left) > 0 {
-		return refuse(WrongState, "%s is not imported", versionName(o.Import.Name, left[0].Version))
+	if missing := t.ImportsLeft(request.Import); len(missing) > 0 {
+		return refuse(WrongState, "%s is not imported", versionName(request.Import.Name, missing[0].Version))
 	}
 	return nil
 }
 
-func (o *CeremonyRequest) keyImportAttrs() auditAttrs {
-	keys := o.Import.Keys
-	return newAttrs("key_type", string(o.Import.Type)).with("versions", formatInt(keys[0].Version)+"-"+formatInt(keys[len(keys)-1].Version)).
-		with("host_has_dkek", valueIf(o.Source != SharingRef{}, "true"))
+// keyImportAttrs returns the audit attributes of a key import request. The request must have been
+// validated, so that it has at least one key.
+func (r *CeremonyRequest) keyImportAttrs() auditAttrs {
+	keys := r.Import.Keys
+	return newAttrs("key_type", string(r.Import.Type)).
+		with("versions", formatInt(keys[0].Version)+"-"+formatInt(keys[len(keys)-1].Version)).
+		with("host_has_dkek", valueIf(r.Source != SharingRef{}, "true"))
 }

@@ -2,32 +2,46 @@ package fsm
 
 import "strings"
 
-// ExtendedNamesSince is the first command version in which the names of keys may have capitals, and those of clients
-// "_" and ".". Below it the checks keep their texts, because a refusal is part of the state.
+// This file validates the names of keys and clients. Key names are case-sensitive, but a new name
+// must not differ only in case from one that is in use. An approval rule is bound to an exact name,
+// and can exist before its key does. A key that was created with different capitalisation would
+// otherwise escape the rule that was meant for it.
+
+// ExtendedNamesSince is the first command version that allows upper-case letters in key names, and
+// "_" and "." in client names. In earlier command versions, the checks must also return their
+// earlier messages, because errors are stored in the replicated state.
 const ExtendedNamesSince = 12
 
-// ValidateKeyName checks the name of a key: [a-z0-9][A-Za-z0-9._/-]{0,127}. Capitals need [ExtendedNamesSince].
+// ValidateKeyName checks that name matches [a-z0-9][A-Za-z0-9._/-]{0,127}. A cluster accepts
+// upper-case letters only from command version [ExtendedNamesSince].
 func ValidateKeyName(name string) *Error { return validateKeyName(CommandVersion, name) }
 
-func validateKeyName(version uint64, name string) *Error {
-	also, rule := "._/-", "a-z 0-9 . _ / -, beginning with a letter or digit"
-	if version >= ExtendedNamesSince {
-		also, rule = "._/-ABCDEFGHIJKLMNOPQRSTUVWXYZ", "a-z A-Z 0-9 . _ / -, beginning with a-z or a digit"
+// validateKeyName checks a key name by the rules of the given command version.
+func validateKeyName(commandVersion uint64, name string) *Error {
+	// isValidName accepts a-z and 0-9 anywhere, and extraChars after the first character.
+	extraChars, description := "._/-", "a-z 0-9 . _ / -, beginning with a letter or digit"
+	if commandVersion >= ExtendedNamesSince {
+		extraChars, description = "._/-ABCDEFGHIJKLMNOPQRSTUVWXYZ", "a-z A-Z 0-9 . _ / -, beginning with a-z or a digit"
 	}
-	if !isValidName(name, MaxKeyNameLen, also) {
-		return refuse(BadRequest, "key name %.40q: want %d characters at most of %s", name, MaxKeyNameLen, rule)
+	if !isValidName(name, MaxKeyNameLen, extraChars) {
+		return refuse(BadRequest,
+			"key name %.40q: want %d characters at most of %s", name, MaxKeyNameLen, description)
 	}
 	return nil
 }
 
-// ValidateClientName checks the name of a client: [a-z0-9][a-z0-9._-]{0,62}. "_" and "." need [ExtendedNamesSince]. An
-// approver is named as by [ValidateName], since rules list it beside operators.
+// ValidateClientName checks that name matches [a-z0-9][a-z0-9._-]{0,62}. A cluster accepts "_" and
+// "." only from command version [ExtendedNamesSince].
+//
+// A client with [RoleApprover] must satisfy the stricter [ValidateName], as operators do, because
+// approval rules list the two side by side.
 func ValidateClientName(role Role, name string) *Error {
 	return validateClientName(CommandVersion, role, name)
 }
 
-func validateClientName(version uint64, role Role, name string) *Error {
-	if version < ExtendedNamesSince || role == RoleApprover {
+// validateClientName checks a client name by the rules of the given command version.
+func validateClientName(commandVersion uint64, role Role, name string) *Error {
+	if commandVersion < ExtendedNamesSince || role == RoleApprover {
 		return ValidateName(name)
 	}
 	if !isValidName(name, MaxShortNameLen, "._-") {
@@ -37,47 +51,58 @@ func validateClientName(version uint64, role Role, name string) *Error {
 	return nil
 }
 
-// CheckSpelling refuses a name that differs only in case from that of a key, even a destroyed one, or from that of a
-// rule which demands approvals.
+// CheckSpelling returns an error if name differs only in case from the name of a key, even a
+// destroyed one, or from a name whose rule requires approvals. An exact match is not an error.
 func (v *View) CheckSpelling(name string) *Error {
 	if v.clusterVersion() < ExtendedNamesSince {
-		return nil
+		return nil // all names are in lower case
 	}
-	others := []string{strings.ToLower(name)}
+
+	// The index has only the names that contain upper-case letters, so the lower-case variant is
+	// always a candidate.
+	variants := []string{strings.ToLower(name)}
 	for key := range scanIndex[*Key](v, TableKeys, caseVariantIndexPrefix(TableKeys, name), "") {
-		others = append(others, key.Name)
+		variants = append(variants, key.Name)
 	}
 	for rule := range scanIndex[*RuleRecord](v, TableRules, caseVariantIndexPrefix(TableRules, name), "") {
-		others = append(others, rule.Name)
+		variants = append(variants, rule.Name)
 	}
-	for _, other := range others {
-		if other == name {
+
+	for _, variant := range variants {
+		if variant == name {
 			continue
 		}
-		if _, ok := v.Key(other); ok {
-			return refuse(BadRequest, "%s differs only in case from key %s: choose another name", name, other)
+		if _, ok := v.Key(variant); ok {
+			return refuse(BadRequest, "%s differs only in case from key %s: choose another name", name, variant)
 		}
-		if v.Rule(other).RequiresApproval() {
-			return refuse(BadRequest, "%s differs only in case from %s, which has a rule: use that name", name, other)
+		if v.Rule(variant).RequiresApproval() {
+			return refuse(BadRequest, "%s differs only in case from %s, which has a rule: use that name", name, variant)
 		}
 	}
 	return nil
 }
 
-// checkCaseConflict lets a rule be removed in any case: a restore can put one back beside a key of another spelling.
+// checkCaseConflict applies [View.CheckSpelling] to the key name for which c sets a rule.
+//
+// A change that removes a rule is exempt. A restore can leave a rule next to a key whose name
+// differs only in case, and it must be possible to resolve that conflict.
 func (c *RuleChange) checkCaseConflict(v *View) *Error {
-	if c.Rule.Approvals == 0 {
+	if c.Rule.Approvals == 0 { // the change removes the rule
 		return nil
 	}
 	return v.CheckSpelling(c.Name)
 }
 
+// caseVariantIndexPrefix returns the prefix of the index entries for those rows of table whose
+// names contain upper-case letters and equal name when case is ignored. The final zero byte keeps
+// longer names from matching the prefix.
 func caseVariantIndexPrefix(table Table, name string) string {
 	return indexMixedCaseNames + string(rune(table)) + strings.ToLower(name) + "\x00"
 }
 
 func hasUpperCase(name string) bool { return name != strings.ToLower(name) }
 
+// hasPrefixFold reports whether name begins with prefix, ignoring case.
 func hasPrefixFold(name, prefix string) bool {
 	return len(name) >= len(prefix) && strings.EqualFold(name[:len(prefix)], prefix)
 }

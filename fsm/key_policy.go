@@ -7,70 +7,96 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
+// A KeyPolicy specifies how many devices must hold a key, and which clients may use it. This file
+// implements the ceremony that changes the policy of an existing key. A plain command would not be
+// safe: a member can propose one in any operator's name, and could thus add itself to the key's
+// clients. A ceremony requires the operators' signatures.
+
 // KeyPolicyChangeSince is the first command version in which the policy of a key can be changed.
 const KeyPolicyChangeSince = 11
 
-// KeyPolicyChange is what a ceremony of kind [CeremonyKeyPolicy] puts in force with its last approval.
-// No command changes a key's policy: a member could propose that in any operator's name.
+// KeyPolicyChange is the part of a ceremony request that describes a [CeremonyKeyPolicy]. The
+// change takes effect with the ceremony's last approval.
 type KeyPolicyChange struct {
 	Key  KeyID  `cbor:"1,keyasint"`
-	Name string `cbor:"2,keyasint"`
-	// Before is the policy that the key has. So approvers see what changes without trusting a node.
+	Name string `cbor:"2,keyasint"` // name of the key
+
+	// Before must equal the key's current policy. It is part of the signed request so that
+	// approvers can see what changes without trusting a node.
 	Before KeyPolicy `cbor:"3,keyasint"`
-	After  KeyPolicy `cbor:"4,keyasint"`
+
+	// After is the new policy.
+	After KeyPolicy `cbor:"4,keyasint"`
 }
 
-// Equal reports whether two policies have the same copies and clients.
+// Equal reports whether p and other have the same number of copies and the same clients.
 func (p KeyPolicy) Equal(other KeyPolicy) bool {
 	return p.Copies == other.Copies && slices.Equal(p.Clients, other.Clients)
 }
 
-// KeyPolicyEdit says how the policy of a key is to change. What it leaves out stays as it is.
+// KeyPolicyEdit describes a modification of a [KeyPolicy]. Fields with zero values change nothing.
+//
+// There are three mutually exclusive ways to edit the client list: replace it (Clients), amend it
+// (AddClients and RemoveClients), or remove it (AnyClient).
 type KeyPolicyEdit struct {
-	// Copies is how many devices must hold a new version; 0 means the cluster's policy.
+	// Copies, if not nil, sets the number of devices that must hold a new version. A pointer to
+	// zero selects the number in the cluster's policy.
 	Copies *int
-	// Clients replace the named clients.
+
+	// Clients, if not empty, replaces the client list.
 	Clients []dkek.Fingerprint
-	// AddClients and RemoveClients change the list of a key that names clients. At least one must remain.
+
+	// AddClients and RemoveClients amend an existing client list. At least one client must remain.
 	AddClients, RemoveClients []dkek.Fingerprint
-	// AnyClient removes the list, so that everybody with the right may use the key.
+
+	// AnyClient removes the client list, so that any caller with permission may use the key.
 	AnyClient bool
 }
 
-// Apply returns a policy after the edit. Only Clients restricts a key that names no clients, and only
-// AnyClient lifts that restriction, so that neither happens by accident.
-func (e KeyPolicyEdit) Apply(p KeyPolicy) (KeyPolicy, error) {
+// Apply returns the policy that results from applying e to policy.
+//
+// An empty client list admits any caller. To prevent accidents, an amendment can therefore neither
+// start from an empty list, which would lock other callers out, nor produce one, which would let
+// them in. Those changes require Clients and AnyClient respectively.
+func (e KeyPolicyEdit) Apply(policy KeyPolicy) (KeyPolicy, error) {
 	replaces, amends := len(e.Clients) > 0, len(e.AddClients)+len(e.RemoveClients) > 0
 	switch {
 	case replaces && amends, e.AnyClient && (replaces || amends):
-		return p, refuse(BadRequest, "either replace the clients of a key, or add and remove some, or allow any client")
-	case amends && len(p.Clients) == 0:
-		return p, refuse(BadRequest, "the key names no clients: to restrict it, name all who may use it (--client)")
+		return policy, refuse(BadRequest,
+			"either replace the clients of a key, or add and remove some, or allow any client")
+	case amends && len(policy.Clients) == 0:
+		return policy, refuse(BadRequest,
+			"the key names no clients: to restrict it, name all who may use it (--client)")
 	case replaces, e.AnyClient:
-		p.Clients = e.Clients
+		policy.Clients = e.Clients // empty if AnyClient is set
 	}
+
 	for _, client := range e.RemoveClients {
-		if !slices.Contains(p.Clients, client) {
-			return p, refuse(NotFound, "the key does not name client %v", client)
+		if !slices.Contains(policy.Clients, client) {
+			return policy, refuse(NotFound, "the key does not name client %v", client)
 		}
 	}
-	p.Clients = slices.DeleteFunc(slices.Concat(p.Clients, e.AddClients), func(f dkek.Fingerprint) bool { return slices.Contains(e.RemoveClients, f) })
-	if amends && len(p.Clients) == 0 {
-		return p, refuse(BadRequest, "the key would have no client left: add another one, or let everybody with the right use it (--any-client)")
+	policy.Clients = slices.DeleteFunc(slices.Concat(policy.Clients, e.AddClients),
+		func(client dkek.Fingerprint) bool { return slices.Contains(e.RemoveClients, client) })
+	if amends && len(policy.Clients) == 0 {
+		return policy, refuse(BadRequest,
+			"the key would have no client left: add another one, or let everybody with the right use it (--any-client)")
 	}
-	slices.SortFunc(p.Clients, func(a, b dkek.Fingerprint) int { return bytes.Compare(a[:], b[:]) })
-	p.Clients = slices.Compact(p.Clients)
+	slices.SortFunc(policy.Clients, func(a, b dkek.Fingerprint) int { return bytes.Compare(a[:], b[:]) })
+	policy.Clients = slices.Compact(policy.Clients)
+
 	if e.Copies != nil {
-		p.Copies = *e.Copies
+		policy.Copies = *e.Copies
 	}
-	if err := p.validate(); err != nil {
-		return p, err
+	if err := policy.validate(); err != nil {
+		return policy, err
 	}
-	return p, nil
+	return policy, nil
 }
 
-func (c *KeyPolicyChange) validate(version uint64) *Error {
-	if err := validateKeyName(version, c.Name); err != nil {
+// validate checks that the key name and both policies are well formed.
+func (c *KeyPolicyChange) validate(commandVersion uint64) *Error {
+	if err := validateKeyName(commandVersion, c.Name); err != nil {
 		return err
 	}
 	if err := c.Before.validate(); err != nil {
@@ -79,58 +105,69 @@ func (c *KeyPolicyChange) validate(version uint64) *Error {
 	return c.After.validate()
 }
 
-func (t *txn) checkKeyPolicyRequest(o *CeremonyRequest, _ *Ceremony) *Error {
-	_, err := t.keyForPolicyChange(o.KeyPolicy)
+// checkKeyPolicyRequest checks a request to open a key policy ceremony against the current state.
+func (t *txn) checkKeyPolicyRequest(request *CeremonyRequest, _ *Ceremony) *Error {
+	_, err := t.keyForPolicyChange(request.KeyPolicy)
 	return err
 }
 
-// keyForPolicyChange returns the key of a change, if it still has the policy that the approvers were shown.
-func (t *txn) keyForPolicyChange(c *KeyPolicyChange) (*Key, *Error) {
-	key, ok := t.Key(c.Name)
+// keyForPolicyChange returns the key to which change applies. It returns an error if the key's
+// policy is not the one that the approvers are shown, or if the change would have no effect.
+func (t *txn) keyForPolicyChange(change *KeyPolicyChange) (*Key, *Error) {
+	key, ok := t.Key(change.Name)
 	switch {
-	case !ok || key.ID != c.Key:
-		return nil, refuse(NotFound, "no key %s as the Open names it", c.Name)
-	case !key.Policy.Equal(c.Before):
-		return nil, refuse(Conflict, "key %s has other clients or copies than the Open names", c.Name)
-	case c.After.Equal(c.Before):
-		return nil, refuse(Exists, "key %s already has these clients and copies", c.Name)
+	case !ok || key.ID != change.Key:
+		return nil, refuse(NotFound, "no key %s as the Open names it", change.Name)
+	case !key.Policy.Equal(change.Before):
+		return nil, refuse(Conflict, "key %s has other clients or copies than the Open names", change.Name)
+	case change.After.Equal(change.Before):
+		return nil, refuse(Exists, "key %s already has these clients and copies", change.Name)
 	}
 	return key, nil
 }
 
-// enactKeyPolicyChange puts an approved policy in force, and ends its ceremony. It voids other changes of
-// that policy, and the requests of callers who may no longer use the key.
-func (t *txn) enactKeyPolicyChange(approved *CeremonyRequest, c *Ceremony) *Error {
+// enactKeyPolicyChange stores the new policy of a fully approved ceremony, and closes the ceremony.
+// It also voids the key's other open policy changes, which are based on the old policy, and the
+// open ceremonies for key operations that the new policy forbids to their requesters.
+func (t *txn) enactKeyPolicyChange(approved *CeremonyRequest, ceremony *Ceremony) *Error {
 	change := approved.KeyPolicy
 	key, err := t.keyForPolicyChange(change)
 	if err != nil {
 		return err
 	}
-	t.closeCeremony(c, OutcomeSuccess, "")
-	next := *key
-	next.Policy = change.After
-	t.putRow(&next)
-	t.audit("key set", key.Name, "", t.ceremonyAttrs(c.Open).with("approved_by", t.formatSigners(c.Approvals)...))
+
+	t.closeCeremony(ceremony, OutcomeSuccess, "")
+	updated := *key
+	updated.Policy = change.After
+	t.putRow(&updated)
+	t.audit("key set", key.Name, "",
+		t.ceremonyAttrs(ceremony.Open).with("approved_by", t.formatSigners(ceremony.Approvals)...))
+
 	for _, other := range t.listOpenCeremonies() {
-		o, err := parseCeremonyRequest(other.Open)
-		if err != nil || o.KeyName() != key.Name {
+		request, err := parseCeremonyRequest(other.Open)
+		if err != nil || request.KeyName() != key.Name {
 			continue
 		}
-		if o.KeyPolicy != nil || o.Use != nil && t.authoriseByKey(o.Use.By, o.Use.Action.Verb(), &next) != nil {
+		if request.KeyPolicy != nil ||
+			request.Use != nil && t.authoriseByKey(request.Use.By, request.Use.Action.Verb(), &updated) != nil {
 			t.closeCeremony(other, OutcomeVoid, "the clients or copies of the key were changed")
 		}
 	}
 	return nil
 }
 
-func (t *txn) keyPolicyAttrs(p KeyPolicy) auditAttrs {
-	f := newAttrs("copies", formatInt(p.Copies))
-	for _, client := range p.Clients {
-		f = f.with("only_for", t.formatIdentity(client))
+// keyPolicyAttrs returns the audit attributes that describe policy.
+func (t *txn) keyPolicyAttrs(policy KeyPolicy) auditAttrs {
+	attrs := newAttrs("copies", formatInt(policy.Copies))
+	for _, client := range policy.Clients {
+		attrs = attrs.with("only_for", t.formatIdentity(client))
 	}
-	return f
+	return attrs
 }
 
-func (t *txn) keyPolicyChangeAttrs(o *CeremonyRequest) auditAttrs {
-	return append(t.keyPolicyAttrs(o.KeyPolicy.After), t.keyPolicyAttrs(o.KeyPolicy.Before).withFormerPrefix()...)
+// keyPolicyChangeAttrs returns the audit attributes of a key policy ceremony: those of the new
+// policy, followed by those of the old one with the prefix "former_".
+func (t *txn) keyPolicyChangeAttrs(request *CeremonyRequest) auditAttrs {
+	return append(t.keyPolicyAttrs(request.KeyPolicy.After),
+		t.keyPolicyAttrs(request.KeyPolicy.Before).withFormerPrefix()...)
 }

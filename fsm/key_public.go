@@ -11,19 +11,32 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// DER of a SubjectPublicKeyInfo up to the key itself. Keys are recognised by these
-// bytes and not by crypto/x509: what that package accepts may change between Go
-// releases, and two builds must accept the same commands.
+// This file validates public keys, which commands carry as a DER SubjectPublicKeyInfo (RFC 5280):
+//
+//	SubjectPublicKeyInfo ::= SEQUENCE {
+//		algorithm        AlgorithmIdentifier,
+//		subjectPublicKey BIT STRING
+//	}
+//
+// It compares bytes instead of using crypto/x509. What that package accepts can change between Go
+// releases, and nodes that run different builds must accept the same commands.
+
+// Fixed parts of a SubjectPublicKeyInfo, in DER with their tags and lengths. The object identifiers
+// of curves and of ML-DSA parameter sets are in keyTypes.
 var (
+	// ed25519SPKIPrefix is everything that precedes the 32 bytes of an Ed25519 key.
 	ed25519SPKIPrefix = []byte{0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00}
-	// AlgorithmIdentifier of rsaEncryption, and the OID of id-ecPublicKey, each with
-	// its tag and length. The OIDs of the curves are in keyTypes.
+
+	// rsaAlgorithmID is the AlgorithmIdentifier for rsaEncryption (1.2.840.113549.1.1.1).
 	rsaAlgorithmID = []byte{0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00}
+
+	// ecPublicKeyOID is the object identifier id-ecPublicKey (1.2.840.10045.2.1).
 	ecPublicKeyOID = []byte{0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01}
 )
 
-// readDERElement reads one element with a definite, minimal length and returns its content
-// and what follows it.
+// readDERElement reads one DER element from the start of in, and returns its content and the
+// remaining input. It fails unless the element has the given tag, is complete, and has a minimally
+// encoded length that fits in two bytes.
 func readDERElement(in []byte, tag byte) (content, rest []byte, ok bool) {
 	if len(in) < 2 || in[0] != tag {
 		return nil, nil, false
@@ -48,11 +61,12 @@ func readDERElement(in []byte, tag byte) (content, rest []byte, ok bool) {
 	return in[:length], in[length:], true
 }
 
-// validatePublicKey checks that public is the DER SubjectPublicKeyInfo of a key of this
-// type. The maker of the key has proven that the key works.
+// validatePublicKey checks that public is the DER SubjectPublicKeyInfo of a key of the given type.
+// It checks the structure and sizes, but not, for example, that a point is on its curve. The node
+// that generated or imported a key has already tested that it works.
 func validatePublicKey(public []byte, keyType hsm.KeyType) *Error {
 	bad := refuse(BadRequest, "public key is not the SubjectPublicKeyInfo of a key of type %s", keyType)
-	if len(public) > MaxPublicKeyBytes && keyType.Family() != hsm.FamilyMLDSA { // whose keys have one length
+	if len(public) > MaxPublicKeyBytes && keyType.Family() != hsm.FamilyMLDSA { // ML-DSA keys can be longer
 		return refuse(BadRequest, "public key longer than %d bytes", MaxPublicKeyBytes)
 	}
 	if keyType.Family() == hsm.FamilyEd25519 {
@@ -96,8 +110,8 @@ func validatePublicKey(public []byte, keyType hsm.KeyType) *Error {
 	return nil
 }
 
-// isValidRSAPublicKey checks an RSAPublicKey: a modulus of so many bits and an odd exponent
-// of at most 8 bytes.
+// isValidRSAPublicKey reports whether in is a DER RSAPublicKey (RFC 8017) with an odd modulus of
+// exactly the given number of bits, and a positive, odd exponent of at most 8 bytes.
 func isValidRSAPublicKey(in []byte, bits int) bool {
 	key, rest, ok := readDERElement(in, 0x30)
 	if !ok || len(rest) > 0 {
@@ -111,7 +125,8 @@ func isValidRSAPublicKey(in []byte, bits int) bool {
 	return ok && len(rest) == 0 && len(exponent) > 0 && len(exponent) <= 8 && exponent[0] < 0x80 && exponent[len(exponent)-1]&1 == 1
 }
 
-// parseIdentityKey reads the key of a node or an operator: Ed25519 or ECDSA P-256.
+// parseIdentityKey parses a public key that identifies a signer, such as a node or an operator. It
+// must be the DER SubjectPublicKeyInfo of an Ed25519 or ECDSA P-256 key.
 func parseIdentityKey(public []byte) (crypto.PublicKey, *Error) {
 	if validatePublicKey(public, hsm.Ed25519) == nil {
 		return ed25519.PublicKey(public[len(ed25519SPKIPrefix):]), nil
@@ -124,6 +139,7 @@ func parseIdentityKey(public []byte) (crypto.PublicKey, *Error) {
 	return nil, refuse(BadRequest, "a node's or operator's key is Ed25519 or ECDSA P-256, as DER SubjectPublicKeyInfo")
 }
 
+// validateIdentityKey checks that [parseIdentityKey] accepts public, and returns its fingerprint.
 func validateIdentityKey(public []byte) (dkek.Fingerprint, *Error) {
 	if _, err := parseIdentityKey(public); err != nil {
 		return dkek.Fingerprint{}, err

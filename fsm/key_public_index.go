@@ -2,33 +2,45 @@ package fsm
 
 import "bytes"
 
-// PublicIndex compares public keys with those of a view. For as many keys as the view has, that is quicker than
-// [View.VersionByRequest]. It keeps the view's rows in memory, so drop it with the view.
+// PublicIndex is an in-memory index of the public keys of all key versions in a [View], by the
+// request that created each version.
+//
+// A node uses it when it lists its device, to match the objects in the device with key versions.
+// For that many lookups, building the index is faster than calling [View.VersionByRequest] for each
+// one. The index keeps the view's storage from being garbage collected, so it should not be
+// retained for longer than the view.
 type PublicIndex struct {
-	byRequest map[RequestID]int32
+	byRequest map[RequestID]int32 // positions in entries
 	entries   []publicIndexEntry
 }
 
+// publicIndexEntry describes one key version in a PublicIndex.
 type publicIndexEntry struct {
-	ref       VersionRef
-	publicKey []byte // may be part of a page
+	ref VersionRef
+
+	// publicKey is a DER SubjectPublicKeyInfo, or empty for a symmetric key. It may point into the
+	// view's storage, and must not be modified.
+	publicKey []byte
 }
 
-// PublicIndex goes through all versions once.
+// PublicIndex builds a [PublicIndex] in a single pass over all versions.
 func (v *View) PublicIndex() *PublicIndex {
-	count, spare := v.Count(TableVersions), new(Version)
+	count, scratch := v.Count(TableVersions), new(Version)
 	index := &PublicIndex{make(map[RequestID]int32, count), make([]publicIndexEntry, 0, count)}
-	for _, x := range v.tables.scanFrom(TableVersions, byPrimaryKey, "") {
-		version := x.borrow(spare).(*Version)
+	for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, "") {
+		// borrow decodes the row into scratch without copying its byte slices.
+		version := stored.borrow(scratch).(*Version)
 		index.byRequest[version.Request] = int32(len(index.entries))
 		index.entries = append(index.entries, publicIndexEntry{version.Ref(), version.Material.Public})
 	}
 	return index
 }
 
-// Match returns the version that a request made, if its public key ends with these bytes.
-func (x *PublicIndex) Match(id RequestID, end []byte) (VersionRef, bool) {
-	if i, ok := x.byRequest[id]; ok && bytes.HasSuffix(x.entries[i].publicKey, end) {
+// Match returns the version that the given request created, provided that its encoded public key
+// ends with suffix. Comparing a suffix lets the caller omit the DER header. The boolean reports
+// whether there is such a version.
+func (x *PublicIndex) Match(request RequestID, suffix []byte) (VersionRef, bool) {
+	if i, ok := x.byRequest[request]; ok && bytes.HasSuffix(x.entries[i].publicKey, suffix) {
 		return x.entries[i].ref, true
 	}
 	return VersionRef{}, false

@@ -1,14 +1,19 @@
 package fsm
 
-// KeyReasoned is a [KeyState] or a [KeyDelete] with the caller's reason for the audit record. Since version 8.
+// KeyReasoned is a command that wraps a [KeyState] or [KeyDelete] command, and adds the caller's
+// reason for it to the audit record. Exactly one of State and Delete must be set.
+// Since command version 8.
 type KeyReasoned struct {
-	Reason string     `cbor:"1,keyasint"`
-	State  *KeyState  `cbor:"2,keyasint,omitempty"`
-	Delete *KeyDelete `cbor:"3,keyasint,omitempty"`
+	Reason string     `cbor:"1,keyasint"`           // plain text of at most MaxReasonLen bytes
+	State  *KeyState  `cbor:"2,keyasint,omitempty"` // enables or disables key versions
+	Delete *KeyDelete `cbor:"3,keyasint,omitempty"` // deletes key versions
 }
 
+// Kind implements [Body].
 func (*KeyReasoned) Kind() Kind { return KindKeyReasoned }
 
+// minVersion returns the lowest command version that supports the fields of the wrapped command.
+// The command version of KeyReasoned itself is checked separately, by its kind.
 func (b *KeyReasoned) minVersion() uint64 {
 	if b.Delete != nil {
 		return b.Delete.minVersion()
@@ -16,7 +21,7 @@ func (b *KeyReasoned) minVersion() uint64 {
 	return 1
 }
 
-// Inner returns the command that has the reason. It is nil unless there is exactly one.
+// Inner returns the wrapped command, or nil if both or neither of State and Delete are set.
 func (b *KeyReasoned) Inner() Body {
 	switch {
 	case b.State != nil && b.Delete == nil:
@@ -27,6 +32,8 @@ func (b *KeyReasoned) Inner() Body {
 	return nil
 }
 
+// apply applies the wrapped command, which reads the reason from the transaction when it writes its
+// audit record.
 func (b *KeyReasoned) apply(t *txn) (Value, *Error) {
 	if err := validateText("reason", b.Reason, MaxReasonLen); err != nil {
 		return Value{}, err

@@ -8,44 +8,55 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// schedulesSince is the first command version in which keys are rotated on a schedule.
+// This file implements automatic key rotation. The KeySchedule command gives a key a Schedule,
+// which stores when its next rotation is due. The state machine has no timers, so nodes poll
+// View.DueRotations, generate a new version, and propose it with KeyRotateDue.
+
+// schedulesSince is the first command version that supports rotation schedules.
 const schedulesSince = 9
 
-// postRecoveryRotationDelay is how long schedules wait after a recovery or a restore, unless their period is shorter.
-// Devices may keep versions that the state lacks, whose numbers a rotation skips only if their nodes answer.
+// postRecoveryRotationDelay is the time for which scheduled rotations are held back after a
+// recovery or restore, unless their interval is shorter.
+//
+// Devices may still hold versions that the recovered state has lost. A rotation avoids reusing the
+// numbers of those versions only if their nodes respond, so the nodes get time to come back.
 const postRecoveryRotationDelay = 24 * time.Hour
 
-// Schedule says when a key is rotated. Its change key is the key's ID. Since version 9.
+// Schedule is the row that holds the rotation schedule of a key. A [Change] identifies the row by
+// the key's ID. Since command version 9.
 type Schedule struct {
 	Key   KeyID `cbor:"1,keyasint"`
-	Every int64 `cbor:"2,keyasint"` // milliseconds after each new version
-	Due   int64 `cbor:"3,keyasint"` // in the log's time
+	Every int64 `cbor:"2,keyasint"` // interval from a new version to the next rotation, in milliseconds
+	Due   int64 `cbor:"3,keyasint"` // log time of the next rotation, in Unix milliseconds
 }
 
 func (*Schedule) table() Table           { return TableSchedules }
 func (s *Schedule) primaryKey() string   { return string(s.Key[:]) }
 func (s *Schedule) secondaryKey() string { return uint64Key(uint64(s.Due)) + s.primaryKey() }
 
-// Schedule returns the schedule of a key.
+// Schedule returns the rotation schedule of a key, and reports whether there is one.
 func (v *View) Schedule(id KeyID) (*Schedule, bool) {
 	return getRow[*Schedule](v, TableSchedules, string(id[:]))
 }
 
-// DueRotations yields the keys that are to be rotated at this time, the most overdue first. A key whose newest
-// version is not enabled is not rotated: that would make it usable again.
+// DueRotations yields the keys whose rotation is due at the time now, in Unix milliseconds, with
+// the most overdue first. It omits keys whose newest version is not enabled, because a new version
+// would make such a key usable again.
 func (v *View) DueRotations(now int64) iter.Seq2[*Key, *Schedule] {
 	return func(yield func(*Key, *Schedule) bool) {
-		for s := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {
-			if s.Due > now {
+		// The secondary key sorts the schedules by due time.
+		for schedule := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {
+			if schedule.Due > now {
 				return
 			}
-			if key, ok := v.KeyByID(s.Key); ok && v.newestVersionState(key) == Enabled && !yield(key, s) {
+			if key, ok := v.KeyByID(schedule.Key); ok && v.newestVersionState(key) == Enabled && !yield(key, schedule) {
 				return
 			}
 		}
 	}
 }
 
+// newestVersionState returns the state of key's newest version, or 0 if that version is missing.
 func (v *View) newestVersionState(key *Key) VersionState {
 	if newest, ok := v.Version(key.ID, key.Newest); ok {
 		return newest.State
@@ -53,12 +64,15 @@ func (v *View) newestVersionState(key *Key) VersionState {
 	return 0
 }
 
-// KeySchedule sets how long after its newest version a key gets another one. Since version 9.
+// KeySchedule is the command that sets or removes the rotation schedule of a key. The interval
+// counts from the creation of the key's newest version, so a rotation may be due immediately.
+// Since command version 9.
 type KeySchedule struct {
 	Name  string `cbor:"1,keyasint"`
-	Every int64  `cbor:"2,keyasint,omitempty"` // milliseconds; 0 ends the schedule
+	Every int64  `cbor:"2,keyasint,omitempty"` // interval in milliseconds; 0 removes the schedule
 }
 
+// Kind implements [Body].
 func (*KeySchedule) Kind() Kind { return KindKeySchedule }
 
 func (b *KeySchedule) apply(t *txn) (Value, *Error) {
@@ -69,39 +83,47 @@ func (b *KeySchedule) apply(t *txn) (Value, *Error) {
 	if err := ValidateRotationInterval(b.Every); err != nil {
 		return Value{}, err
 	}
-	var before int64
-	if former, ok := t.Schedule(key.ID); ok {
-		before = former.Every
+
+	var oldInterval int64
+	if schedule, ok := t.Schedule(key.ID); ok {
+		oldInterval = schedule.Every
 	}
-	newest, ok := t.Version(key.ID, key.Newest)
+	newest, hasNewest := t.Version(key.ID, key.Newest)
 	switch {
-	case b.Every == before:
+	case b.Every == oldInterval:
 		return Value{}, nil
 	case b.Every == 0:
 		t.removeRow(&Schedule{Key: key.ID})
-	case !ok || !t.canHaveSchedule(key):
+	case !hasNewest || !t.canHaveSchedule(key):
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	default:
-		t.putRow(&Schedule{Key: key.ID, Every: b.Every, Due: min(newest.Created, t.now) + b.Every}) // a recovery may have set the time back
+		// The creation time can be in the future if a recovery has set the log time back.
+		t.putRow(&Schedule{Key: key.ID, Every: b.Every, Due: min(newest.Created, t.now) + b.Every})
 	}
-	t.audit("key schedule", b.Name, "", newAttrs("every_ms", formatInt(b.Every)).with("former_every_ms", formatInt(before)))
+
+	t.audit("key schedule", b.Name, "",
+		newAttrs("every_ms", formatInt(b.Every)).with("former_every_ms", formatInt(oldInterval)))
 	return Value{}, nil
 }
 
-// ValidateRotationInterval refuses a period of a schedule, in milliseconds, that the state would refuse.
-func ValidateRotationInterval(every int64) *Error {
-	if every != 0 && (every < MinRotationInterval.Milliseconds() || every > MaxRotationInterval.Milliseconds()) {
-		return refuse(BadRequest, "a key is rotated every %s to %s", words.Duration(MinRotationInterval), words.Duration(MaxRotationInterval))
+// ValidateRotationInterval checks a rotation interval in milliseconds. It must be between
+// [MinRotationInterval] and [MaxRotationInterval], or zero for no schedule.
+func ValidateRotationInterval(millis int64) *Error {
+	if millis != 0 && (millis < MinRotationInterval.Milliseconds() || millis > MaxRotationInterval.Milliseconds()) {
+		return refuse(BadRequest, "a key is rotated every %s to %s",
+			words.Duration(MinRotationInterval), words.Duration(MaxRotationInterval))
 	}
 	return nil
 }
 
-// KeyRotateDue is a [KeyRotate] by a member for a key's schedule. The new version moves the next rotation
-// ahead, so of all members that try only one succeeds. Since version 9.
+// KeyRotateDue is the command with which a member performs a scheduled rotation. It is a
+// [KeyRotate] that fails unless the rotation is due. The new version restarts the schedule, so if
+// several members attempt the same rotation, only the first succeeds. Since command version 9.
 type KeyRotateDue struct {
 	Rotate KeyRotate `cbor:"1,keyasint"`
 }
 
+// Kind implements [Body].
 func (*KeyRotateDue) Kind() Kind { return KindKeyRotateDue }
 
 func (b *KeyRotateDue) apply(t *txn) (Value, *Error) {
@@ -112,21 +134,24 @@ func (b *KeyRotateDue) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if s, ok := t.Schedule(key.ID); !ok || s.Due > t.now || t.newestVersionState(key) != Enabled {
+	if schedule, ok := t.Schedule(key.ID); !ok || schedule.Due > t.now || t.newestVersionState(key) != Enabled {
 		return Value{}, refuse(WrongState, "no rotation of key %s is due", key.Name)
 	}
-	t.auditReason = "its schedule"
+
+	t.auditReason = "its schedule" // appears in the audit record of the rotation
 	return b.Rotate.apply(t)
 }
 
-// restartSchedule follows a new newest version of a key.
+// restartSchedule makes the next rotation of a key due one full interval from now, if the key has a
+// schedule. It is called whenever a key gets a new newest version.
 func (t *txn) restartSchedule(id KeyID) {
-	if s, ok := t.Schedule(id); ok {
-		t.putRow(&Schedule{Key: id, Every: s.Every, Due: t.now + s.Every})
+	if schedule, ok := t.Schedule(id); ok {
+		t.putRow(&Schedule{Key: id, Every: schedule.Every, Due: t.now + schedule.Every})
 	}
 }
 
-// removeScheduleIfObsolete follows the destruction of a version. It ends the schedule of a key that cannot be rotated any more.
+// removeScheduleIfObsolete removes the schedule of a key if the key can no longer be rotated now
+// that the given version has been destroyed.
 func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 	if _, ok := t.Schedule(destroyed.Key); !ok {
 		return
@@ -136,7 +161,10 @@ func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 	}
 }
 
-// rescheduleAfterRecovery follows a recovery or a restore, which may also have set the log's time back.
+// rescheduleAfterRecovery adjusts all schedules during a recovery or restore. It postpones
+// rotations until [postRecoveryRotationDelay] from now, but leaves none more than one interval
+// away. The upper bound can also bring a rotation forward, which is necessary if the recovery has
+// set the log time back.
 func (t *txn) rescheduleAfterRecovery() {
 	for _, s := range slices.Collect(scanRows[*Schedule](&t.View, TableSchedules, byPrimaryKey, "")) {
 		if due := min(max(s.Due, t.now+postRecoveryRotationDelay.Milliseconds()), t.now+s.Every); due != s.Due {

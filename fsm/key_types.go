@@ -2,18 +2,21 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/hsm"
 
-// keyTypes are the key types that commands may name. The state has this list of its own because two
-// builds must accept the same commands: a row never changes, and a new one needs a new command version.
+// keyTypes lists the key types that commands may specify.
+//
+// The state machine has its own list, rather than accepting whatever package hsm knows, because
+// nodes that run different builds must accept the same commands. For the same reason, an entry must
+// never change, and a new entry requires a new command version.
 var keyTypes = map[hsm.KeyType]keyTypeInfo{
 	hsm.RSA1024:   {1, ""},
 	hsm.RSA2048:   {1, ""},
 	hsm.RSA3072:   {1, ""},
 	hsm.RSA4096:   {1, ""},
-	hsm.ECDSAP192: {1, "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x01"},
-	hsm.ECDSAP224: {1, "\x06\x05\x2b\x81\x04\x00\x21"},
-	hsm.ECDSAP256: {1, "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07"},
-	hsm.ECDSAP384: {1, "\x06\x05\x2b\x81\x04\x00\x22"},
-	hsm.ECDSAP521: {1, "\x06\x05\x2b\x81\x04\x00\x23"},
+	hsm.ECDSAP192: {1, "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x01"}, // 1.2.840.10045.3.1.1
+	hsm.ECDSAP224: {1, "\x06\x05\x2b\x81\x04\x00\x21"},             // 1.3.132.0.33
+	hsm.ECDSAP256: {1, "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07"}, // 1.2.840.10045.3.1.7
+	hsm.ECDSAP384: {1, "\x06\x05\x2b\x81\x04\x00\x22"},             // 1.3.132.0.34
+	hsm.ECDSAP521: {1, "\x06\x05\x2b\x81\x04\x00\x23"},             // 1.3.132.0.35
 	hsm.Ed25519:   {1, ""},
 	hsm.AES128:    {1, ""},
 	hsm.AES192:    {1, ""},
@@ -21,26 +24,32 @@ var keyTypes = map[hsm.KeyType]keyTypeInfo{
 	hsm.HMAC256:   {9, ""},
 	hsm.HMAC384:   {9, ""},
 	hsm.HMAC512:   {9, ""},
-	hsm.MLDSA44:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x11"},
-	hsm.MLDSA65:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x12"},
-	hsm.MLDSA87:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x13"},
+	hsm.MLDSA44:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x11"}, // 2.16.840.1.101.3.4.3.17
+	hsm.MLDSA65:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x12"}, // 2.16.840.1.101.3.4.3.18
+	hsm.MLDSA87:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x13"}, // 2.16.840.1.101.3.4.3.19
 }
 
+// keyTypeInfo describes a key type in keyTypes.
 type keyTypeInfo struct {
-	minVersion uint64 // the command version that introduced the type
-	oid        string // of an ECDSA key's curve or of ML-DSA's parameter set, with its tag and length
+	// minVersion is the command version that introduced the type.
+	minVersion uint64
+
+	// oid is the DER encoding, including tag and length, of the object identifier of an ECDSA curve
+	// or an ML-DSA parameter set. It is used to validate public keys, and is empty for other types.
+	oid string
 }
 
-// SupportsKeyType reports whether commands may name a key type at the cluster's command version.
+// SupportsKeyType reports whether commands may specify keyType at the cluster's current command
+// version.
 func SupportsKeyType(v *View, keyType hsm.KeyType) bool {
-	row, ok := keyTypes[keyType]
-	return ok && row.minVersion <= v.clusterVersion()
+	info, ok := keyTypes[keyType]
+	return ok && info.minVersion <= v.clusterVersion()
 }
 
-// KeyTypeSince returns the command version that introduced a key type, or 0 for an unknown type.
+// KeyTypeSince returns the command version that introduced keyType, or 0 if the type is unknown.
 func KeyTypeSince(keyType hsm.KeyType) uint64 { return keyTypes[keyType].minVersion }
 
-// countKeyTypes returns how many key types there are at the cluster's command version.
+// countKeyTypes returns the number of key types that the cluster's command version supports.
 func countKeyTypes(v *View) int {
 	count := 0
 	for keyType := range keyTypes {

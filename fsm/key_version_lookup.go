@@ -6,30 +6,49 @@ import (
 	"slices"
 )
 
-// importIdentifiers returns the values by which an import recognises an imported version. Some may be empty.
+// Before a key is imported, it is compared with the existing key versions to detect a duplicate.
+// This file finds the candidates without reading every version:
+//
+//   - Imported versions are looked up in an index of their identifiers, such as the public key.
+//   - Versions that the cluster generated are not in that index, which saves memory, so they are
+//     scanned. The scan skips the subtrees of the version table that contain only imported
+//     versions, so that a bulk import does not slow down as it proceeds.
+
+// importIdentifiers returns the values under which an imported version is indexed. Some of them may
+// be empty. v.Imported must not be nil.
 func (v *Version) importIdentifiers() [6][]byte {
-	values := [6][]byte{v.Imported.Source[:], v.Imported.Mark, v.Imported.Wrapped, v.Material.Public, v.Material.Blob}
+	identifiers := [6][]byte{
+		v.Imported.Source[:], v.Imported.Mark, v.Imported.Wrapped, v.Material.Public, v.Material.Blob,
+	}
 	if v.Former != nil {
-		values[5] = v.Former.Blob
+		identifiers[5] = v.Former.Blob // the blob from before a rekey
 	}
-	return values
+	return identifiers
 }
 
-// importedIndexPrefix is the same for a value and for its SHA-256. It has only a short hash, so it may have other versions too.
-func importedIndexPrefix(value []byte) string {
-	if len(value) != sha256.Size {
-		sum := sha256.Sum256(value)
-		value = sum[:]
+// importedIndexPrefix returns the prefix of the index entries for the imported versions that have
+// the given identifier.
+//
+// The prefix contains only the start of the identifier's SHA-256, so unrelated versions can share
+// it. An identifier with the length of a SHA-256 is not hashed again. A version can therefore be
+// found by its public key or, equally, by that key's fingerprint.
+func importedIndexPrefix(identifier []byte) string {
+	if len(identifier) != sha256.Size {
+		sum := sha256.Sum256(identifier)
+		identifier = sum[:]
 	}
-	return indexImportedVersions + string(value[:4])
+	return indexImportedVersions + string(identifier[:4])
 }
 
-// ImportedWith yields the imported versions that have one of these values as their public key, its fingerprint, a blob
-// or a field of [Imported]. It may yield others, and one twice. It does not go through the versions.
-func (v *View) ImportedWith(values ...[]byte) iter.Seq[*Version] {
+// ImportedWith uses the index to yield the imported versions that have one of the identifiers. An
+// identifier is a public key, its fingerprint, a blob, or a field of [Imported].
+//
+// ImportedWith may also yield unrelated versions, and may yield a version more than once, so the
+// caller must check each result.
+func (v *View) ImportedWith(identifiers ...[]byte) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
-		for _, value := range values {
-			for version := range scanIndex[*Version](v, TableVersions, importedIndexPrefix(value), "") {
+		for _, identifier := range identifiers {
+			for version := range scanIndex[*Version](v, TableVersions, importedIndexPrefix(identifier), "") {
 				if !yield(version) {
 					return
 				}
@@ -38,27 +57,33 @@ func (v *View) ImportedWith(values ...[]byte) iter.Seq[*Version] {
 	}
 }
 
-// GeneratedVersions yields the versions that were not imported or adopted, in a time that grows only with their number.
+// GeneratedVersions yields the versions whose Imported field is nil. Once the subtrees without such
+// versions are known, its cost depends on the number of results, not on the size of the table.
 func (v *View) GeneratedVersions() iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
-		v.tables[TableVersions][byPrimaryKey].walkGeneratedVersions(new(Version), func(x storedRow) bool {
-			version := x.load(TableVersions).(*Version)
+		v.tables[TableVersions][byPrimaryKey].walkGeneratedVersions(new(Version), func(stored storedRow) bool {
+			version := stored.load(TableVersions).(*Version)
 			return version.Imported != nil || yield(version)
 		})
 	}
 }
 
-// FindVersion returns a version that same accepts. It asks at least about all that have one of these values as their
-// public key, a blob or a field of [Imported]. Its time grows only with the number of [View.GeneratedVersions].
-func (v *View) FindVersion(same func(*Version) bool, values ...[]byte) (found *Version, ok bool) {
-	for version := range v.ImportedWith(values...) {
-		if same(version) {
+// FindVersion returns a version for which match returns true, and reports whether it found one.
+//
+// The identifiers narrow the search. The candidates include every version that has one of them as
+// its public key, as a blob, or in a field of [Imported], and possibly other versions. The cost is
+// about that of [View.GeneratedVersions].
+func (v *View) FindVersion(match func(*Version) bool, identifiers ...[]byte) (found *Version, ok bool) {
+	for version := range v.ImportedWith(identifiers...) {
+		if match(version) {
 			return version, true
 		}
 	}
-	v.tables[TableVersions][byPrimaryKey].walkGeneratedVersions(new(Version), func(x storedRow) bool {
-		if slices.ContainsFunc(values, x.mayContain) {
-			if version := x.load(TableVersions).(*Version); same(version) {
+
+	v.tables[TableVersions][byPrimaryKey].walkGeneratedVersions(new(Version), func(stored storedRow) bool {
+		// mayContain searches the encoded row, which avoids decoding most rows.
+		if slices.ContainsFunc(identifiers, stored.mayContain) {
+			if version := stored.load(TableVersions).(*Version); match(version) {
 				found = version
 			}
 		}
@@ -67,23 +92,29 @@ func (v *View) FindVersion(same func(*Version) bool, values ...[]byte) (found *V
 	return found, found != nil
 }
 
-// walkGeneratedVersions yields the records of all versions that were not imported, and some others of the same leaves. It
-// notes the nodes that have none, and passes over them from then on. It returns false if yield did.
-func (n *btreeNode) walkGeneratedVersions(spare *Version, yield func(storedRow) bool) bool {
+// walkGeneratedVersions calls yield for each generated version in the subtree n of the version
+// table. It also calls yield for the imported versions that follow a generated one in the same
+// leaf. If yield returns false, the walk stops and returns false. Rows are decoded into scratch to
+// avoid allocations.
+//
+// The walk sets allImported in each tree node that has no generated version beneath it, and later
+// walks skip that node. The flag cannot become stale, because a write copies tree nodes instead of
+// modifying them.
+func (n *btreeNode) walkGeneratedVersions(scratch *Version, yield func(storedRow) bool) bool {
 	if n.allImported.Load() {
 		return true
 	}
-	all := true
+	allImported := true
 	for i := range n.page.count() {
 		if n.children != nil {
-			if !n.children[i].walkGeneratedVersions(spare, yield) {
+			if !n.children[i].walkGeneratedVersions(scratch, yield) {
 				return false
 			}
-			all = all && n.children[i].allImported.Load()
-		} else if all = all && n.storedRowAt(i).borrow(spare).(*Version).Imported != nil; !all && !yield(n.storedRowAt(i)) {
+			allImported = allImported && n.children[i].allImported.Load()
+		} else if allImported = allImported && n.storedRowAt(i).borrow(scratch).(*Version).Imported != nil; !allImported && !yield(n.storedRowAt(i)) {
 			return false
 		}
 	}
-	n.allImported.Store(all)
+	n.allImported.Store(allImported)
 	return true
 }

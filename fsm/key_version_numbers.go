@@ -2,22 +2,31 @@ package fsm
 
 import "fmt"
 
-// versionGapsSince is the command version from which the numbers of a key's versions can have gaps.
+// Stored ciphertexts refer to a key version by its number, so a number must keep denoting the same
+// key material. That takes care when versions are imported from elsewhere, and when a recovery or
+// restore has lost versions that were already in use. This file has two commands for these cases.
+// KeyImportAt imports a version under its original number, and KeyReserve makes rotations skip the
+// numbers of missing versions. Both can leave gaps in the numbering.
+
+// versionGapsSince is the first command version in which a key's version numbers can have gaps.
 const versionGapsSince = 7
 
-// Next returns the number that a rotation gives to the new version.
+// Next returns the version number that the next rotation of k will assign.
 func (k *Key) Next() uint64 { return max(k.Newest, k.Reserved) + 1 }
 
-// Foreign reports whether the version was made outside the cluster.
+// Foreign reports whether the version originates outside the cluster. An adopted version does not:
+// it was the cluster's own before it was lost and imported again. See [KeyImportAt.Adopted].
 func (v *Version) Foreign() bool { return v.Imported != nil && !v.Adopted }
 
-// KeyReserve keeps rotations from giving numbers that belong to versions which the state lacks,
-// as after a restore. Since version 7.
+// KeyReserve is the command that makes rotations of a key skip version numbers. It is used for the
+// numbers of versions that are missing from the state, for example after a restore. It has no
+// effect if rotations are already past those numbers. Since command version 7.
 type KeyReserve struct {
 	Name    string `cbor:"1,keyasint"`
-	Through uint64 `cbor:"2,keyasint"` // the highest such number
+	Through uint64 `cbor:"2,keyasint"` // highest version number to skip
 }
 
+// Kind implements [Body].
 func (*KeyReserve) Kind() Kind { return KindKeyReserve }
 
 func (b *KeyReserve) apply(t *txn) (Value, *Error) {
@@ -31,25 +40,32 @@ func (b *KeyReserve) apply(t *txn) (Value, *Error) {
 	if b.Through < key.Next() {
 		return Value{}, nil
 	}
-	next := *key
-	next.Reserved = b.Through
-	t.putRow(&next)
+
+	updated := *key
+	updated.Reserved = b.Through
+	t.putRow(&updated)
 	t.audit("key reserve", b.Name, fmt.Sprintf("versions %d to %d", key.Next(), b.Through),
 		newAttrs("versions", formatInt(key.Next())+"-"+formatInt(b.Through)))
 	return Value{}, nil
 }
 
-// KeyImportAt is a [KeyImport] under any number that no version of the key has. It makes the key if
-// there is none. So versions can come in any order, and with gaps. Since version 7.
+// KeyImportAt is a variant of the [KeyImport] command that accepts any unused version number, so
+// that versions can be imported in any order and with gaps. It creates the key if it does not
+// exist. Since command version 7.
 type KeyImportAt struct {
 	Import KeyImport `cbor:"1,keyasint"`
-	// Reserved is the highest number that the key had where it comes from, as in [KeyReserve].
+
+	// Reserved is the highest version number that the key had at its origin. Rotations skip the
+	// numbers up to it, as after a [KeyReserve].
 	Reserved uint64 `cbor:"2,keyasint,omitempty"`
-	// Adopted says that the version was this key's in an earlier incarnation, and that the proposer's
-	// device has kept it. Only such a version joins a key that was made in this cluster.
+
+	// Adopted indicates that the version belonged to this key before a recovery or restore lost it,
+	// and that the proposing node's device still held it. The state machine cannot verify this. A
+	// key that the cluster generated accepts an imported version only if it is adopted.
 	Adopted bool `cbor:"3,keyasint,omitempty"`
 }
 
+// Kind implements [Body].
 func (*KeyImportAt) Kind() Kind { return KindKeyImportAt }
 
 func (b *KeyImportAt) minVersion() uint64 { return b.Import.minVersion() }
@@ -58,32 +74,36 @@ func (b *KeyImportAt) apply(t *txn) (Value, *Error) {
 	return b.Import.importVersion(t, b.prepareKeyRow, b.Adopted)
 }
 
-// prepareKeyRow returns the key's row as it will be after the import.
+// prepareKeyRow checks the version number and the key material, and returns the key's row as it
+// will be after the import. It does not store the row.
 func (b *KeyImportAt) prepareKeyRow(t *txn) (*Key, *Error) {
-	i := &b.Import
-	if b.Adopted && t.cluster().Incarnation == 1 {
+	keyImport := &b.Import
+	if b.Adopted && t.cluster().Incarnation == 1 { // there has been no recovery or restore
 		return nil, refuse(NotAllowed, "the cluster has no earlier incarnation")
 	}
 	if err := t.checkImportNumber(b); err != nil {
 		return nil, err
 	}
-	key, ok := t.Key(i.Name)
+
+	key, exists := t.Key(keyImport.Name)
 	var err *Error
-	if ok {
-		err = i.Material.validate(t, key.Type)
+	if exists {
+		err = keyImport.Material.validate(t, key.Type)
 	} else {
-		key, err = i.prepareNewKeyRow(t)
+		key, err = keyImport.prepareNewKeyRow(t)
 	}
 	if err != nil {
 		return nil, err
 	}
-	next := *key
-	next.Newest = max(next.Newest, i.Version)
-	next.Reserved = max(next.Reserved, next.Newest, b.Reserved)
-	return &next, nil
+
+	updated := *key
+	updated.Newest = max(updated.Newest, keyImport.Version)
+	updated.Reserved = max(updated.Reserved, updated.Newest, b.Reserved)
+	return &updated, nil
 }
 
-// FreeNumber refuses an import whose version cannot have its number. It does not look at the material.
+// FreeNumber checks that b may import a version under the number that it specifies. It does not
+// examine the key material, so a node can call it before its device has unwrapped the key.
 func (v *View) FreeNumber(b *KeyImportAt) error {
 	if err := v.checkImportNumber(b); err != nil {
 		return err
@@ -91,32 +111,41 @@ func (v *View) FreeNumber(b *KeyImportAt) error {
 	return nil
 }
 
+// checkImportNumber implements [View.FreeNumber], with the concrete error type that commands
+// return.
 func (v *View) checkImportNumber(b *KeyImportAt) *Error {
-	i := &b.Import
-	if i.Version == 0 || max(i.Version, b.Reserved) > v.MaxNumber() {
+	keyImport := &b.Import
+	if keyImport.Version == 0 || max(keyImport.Version, b.Reserved) > v.MaxNumber() {
 		return refuse(BadRequest, "the number of a version is 1 to %d", v.MaxNumber())
 	}
-	key, ok := v.Key(i.Name)
+	key, ok := v.Key(keyImport.Name)
 	if !ok {
-		return nil
+		return nil // the import creates the key
 	}
-	if err := i.checkMatchesKey(key); err != nil {
+
+	if err := keyImport.checkMatchesKey(key); err != nil {
 		return err
 	}
-	if taken, ok := v.Version(key.ID, i.Version); ok {
-		return refuse(Exists, "there is a version %s, which is %s: numbers are not used again", versionName(i.Name, i.Version), taken.State)
+	if existing, ok := v.Version(key.ID, keyImport.Version); ok {
+		return refuse(Exists, "there is a version %s, which is %s: numbers are not used again",
+			versionName(keyImport.Name, keyImport.Version), existing.State)
 	}
-	if err := v.checkVersionLimits(key, i.Version); err != nil || b.Adopted {
+	if err := v.checkVersionLimits(key, keyImport.Version); err != nil || b.Adopted {
 		return err
 	}
+
+	// The version comes from outside the cluster, so the key must have come from outside too. The
+	// key's oldest version shows where it came from.
 	for oldest := range v.Versions(key.ID) {
 		if !oldest.Foreign() {
-			return refuse(WrongState, "key %s was made in this cluster, and takes no version from outside: import the key under a name of its own", i.Name)
+			return refuse(WrongState,
+				"key %s was made in this cluster, and takes no version from outside: import the key under a name of its own",
+				keyImport.Name)
 		}
 		break
 	}
-	if i.Version < key.Newest {
-		return nil
+	if keyImport.Version < key.Newest {
+		return nil // the import fills a gap
 	}
 	return v.checkImportAsNewest(key)
 }

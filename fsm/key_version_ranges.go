@@ -7,15 +7,23 @@ import (
 )
 
 const (
-	// VersionRangesSince is the first command version that has [VersionRanges].
-	VersionRangesSince  = 11
-	maxVersionRangesLen = 256 // bytes
+	// VersionRangesSince is the first command version that supports [VersionRanges].
+	VersionRangesSince = 11
+
+	// maxVersionRangesLen is the maximum length of a VersionRanges string, in bytes.
+	maxVersionRangesLen = 256
 )
 
-// VersionRanges names several versions of a key, in ascending order: "1-40", or "1-3,5,8-40".
+// VersionRanges selects several versions of a key for [KeyDelete] or [KeyUndelete]. It is a
+// comma-separated list of version numbers and inclusive ranges, such as "1-40" or "1-3,5,8-40". The
+// numbers must be positive, and the elements must ascend without overlapping.
+//
+// In a command, the empty string means that the command selects versions by its Version field.
 type VersionRanges string
 
-// CutVersionRanges splits NAME@RANGES. It returns NAME and NAME@VERSION unchanged, with empty ranges.
+// CutVersionRanges splits a reference of the form "name@ranges" into its two parts, without
+// validating the ranges. If ref has the form "name" or "name@number", it returns ref unchanged and
+// empty ranges.
 func CutVersionRanges(ref string) (string, VersionRanges) {
 	if name, ranges, _ := strings.Cut(ref, "@"); strings.ContainsAny(ranges, "-,") {
 		return name, VersionRanges(ranges)
@@ -23,52 +31,57 @@ func CutVersionRanges(ref string) (string, VersionRanges) {
 	return ref, ""
 }
 
-// FormatVersionRanges returns the ranges of ascending numbers.
+// FormatVersionRanges formats ascending version numbers, merging consecutive ones into ranges. For
+// example, 1, 2, 3 and 5 become "1-3,5".
 func FormatVersionRanges(numbers []uint64) VersionRanges {
-	var runs []string
-	first := 0
+	var parts []string
+	start := 0 // index of the first number of the current range
 	for i, n := range numbers {
 		if i+1 == len(numbers) || numbers[i+1] != n+1 {
-			runs, first = append(runs, valueIf(first < i, formatInt(numbers[first])+"-")+formatInt(n)), i+1
+			parts, start = append(parts, valueIf(start < i, formatInt(numbers[start])+"-")+formatInt(n)), i+1
 		}
 	}
-	return VersionRanges(strings.Join(runs, ","))
+	return VersionRanges(strings.Join(parts, ","))
 }
 
-// parse returns the first and the last number of each range.
-func (r VersionRanges) parse() (runs [][2]uint64, _ *Error) {
+// parse returns the first and last number of each range in r. A single number is a range of length
+// one. An empty r is malformed, so a successful call returns at least one range.
+func (r VersionRanges) parse() (ranges [][2]uint64, _ *Error) {
 	if len(r) > maxVersionRangesLen {
-		return nil, refuse(BadRequest, "the list of versions has over %d characters: name fewer at once", maxVersionRangesLen)
+		return nil, refuse(BadRequest,
+			"the list of versions has over %d characters: name fewer at once", maxVersionRangesLen)
 	}
-	var before uint64
-	for run := range strings.SplitSeq(string(r), ",") {
-		ends := strings.SplitN(run, "-", 2)
-		first, firstErr := strconv.ParseUint(ends[0], 10, 32)
-		last, lastErr := strconv.ParseUint(ends[len(ends)-1], 10, 32)
-		if firstErr != nil || lastErr != nil || first <= before || last < first {
+	var previousLast uint64
+	for part := range strings.SplitSeq(string(r), ",") {
+		bounds := strings.SplitN(part, "-", 2)
+		first, firstErr := strconv.ParseUint(bounds[0], 10, 32)
+		last, lastErr := strconv.ParseUint(bounds[len(bounds)-1], 10, 32)
+		if firstErr != nil || lastErr != nil || first <= previousLast || last < first {
 			return nil, refuse(BadRequest, "versions %.40q: want ascending numbers from 1, such as 1-40 or 1-3,7", r)
 		}
-		runs, before = append(runs, [2]uint64{first, last}), last
+		ranges, previousLast = append(ranges, [2]uint64{first, last}), last
 	}
-	return runs, nil
+	return ranges, nil
 }
 
-// Has reports whether the ranges are well formed, and include a version.
+// Has reports whether r is well formed and includes version number n.
 func (r VersionRanges) Has(n uint64) bool {
-	runs, _ := r.parse()
-	return slices.ContainsFunc(runs, func(run [2]uint64) bool { return run[0] <= n && n <= run[1] })
+	ranges, _ := r.parse()
+	return slices.ContainsFunc(ranges, func(bounds [2]uint64) bool { return bounds[0] <= n && n <= bounds[1] })
 }
 
-// CheckBelow refuses ranges that are malformed, or that do not end before a key's newest version.
+// CheckBelow checks that r is well formed, and that all its numbers are lower than newest, the
+// number of the key's newest version.
 func (r VersionRanges) CheckBelow(newest uint64) *Error {
-	runs, err := r.parse()
-	if err == nil && runs[len(runs)-1][1] >= newest {
+	ranges, err := r.parse()
+	if err == nil && ranges[len(ranges)-1][1] >= newest {
 		return refuse(WrongState, "a range must end before the newest version, which is %d: "+
 			"name a shorter range, or delete that version by itself", newest)
 	}
 	return err
 }
 
+// minVersion returns the lowest command version that supports a command containing r.
 func (r VersionRanges) minVersion() uint64 {
 	if r != "" {
 		return VersionRangesSince
@@ -76,13 +89,17 @@ func (r VersionRanges) minVersion() uint64 {
 	return 1
 }
 
-// formatRef returns NAME@RANGES, or without ranges what versionName does.
+// formatRef formats the versions of the named key that a command selects, either by r or by version
+// number n. The result is "name@ranges" or "name@n", or just the name if r is empty and n is 0.
 func (r VersionRanges) formatRef(name string, n uint64) string {
 	return versionName(name, n) + valueIf(r != "", "@"+string(r))
 }
 
-// checkRangesDeletable refuses ranges with the newest version, or with a number that a rotation or an import
-// could still give to a version that no approver has seen.
+// checkRangesDeletable checks that every number in r belongs to an existing version of key other
+// than the newest. It accepts an empty r.
+//
+// An unused number is refused because a rotation or import could assign it after the deletion was
+// approved. The command would then delete a version that no approver has seen.
 func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 	if r == "" {
 		return nil
@@ -90,9 +107,10 @@ func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 	if err := r.CheckBelow(key.Newest); err != nil {
 		return err
 	}
-	runs, _ := r.parse()
-	for _, run := range runs {
-		for n := run[0]; n <= run[1]; n++ {
+
+	ranges, _ := r.parse() // CheckBelow has validated r
+	for _, bounds := range ranges {
+		for n := bounds[0]; n <= bounds[1]; n++ {
 			if _, ok := t.Version(key.ID, n); !ok {
 				return refuse(NotFound, "no version %s: leave it out of the range", versionName(key.Name, n))
 			}
@@ -101,14 +119,21 @@ func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 	return nil
 }
 
-// updateVersionRanges is updateVersions for a command that may have ranges instead of n.
-func (t *txn) updateVersionRanges(key *Key, n uint64, r VersionRanges, want string, change func(*Version) bool) *Error {
+// updateVersionRanges calls update on the selected versions of key, and stores those for which it
+// returns true. A command selects either the versions in r or, as in [txn.updateVersions], version
+// n, where 0 stands for all versions.
+//
+// It is an error if update returns true for no version. For ranges, the message then includes
+// wantState, a description of the versions that update accepts, such as "pending deletion".
+func (t *txn) updateVersionRanges(
+	key *Key, n uint64, r VersionRanges, wantState string, update func(*Version) bool,
+) *Error {
 	if r != "" && n != 0 {
 		return refuse(BadRequest, "want a version or ranges, not both")
 	}
-	_, err := t.updateVersions(key, n, func(v *Version) bool { return (r == "" || r.Has(v.N)) && change(v) })
+	_, err := t.updateVersions(key, n, func(v *Version) bool { return (r == "" || r.Has(v.N)) && update(v) })
 	if err != nil && r != "" {
-		return refuse(WrongState, "no version of %s is %s", r.formatRef(key.Name, 0), want)
+		return refuse(WrongState, "no version of %s is %s", r.formatRef(key.Name, 0), wantState)
 	}
 	return err
 }

@@ -2,18 +2,24 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/dkek"
 
-// KeyWeak marks versions as weak: the device that made them makes keys that can be guessed. The
-// node that has the device says so. The mark stays when the device is replaced. Versions that
-// were imported, destroyed, or marked before are skipped.
+// KeyWeak is the command with which a node reports that its device has a flaw that makes the keys
+// it generates guessable. It stores the reason in [Version.Weak] of each listed version, so that
+// the record outlasts the device.
+//
+// The command fails unless every listed version has the device's serial number in its [Material].
+// It skips versions that the device imported rather than generated, and those that are destroyed or
+// already marked as weak.
 type KeyWeak struct {
-	Node   dkek.NodeID  `cbor:"1,keyasint"`
-	Serial string       `cbor:"2,keyasint"` // of its device, which made the versions
-	Items  []VersionRef `cbor:"3,keyasint"`
-	Reason string       `cbor:"4,keyasint"`
+	Node   dkek.NodeID  `cbor:"1,keyasint"` // the proposing node
+	Serial string       `cbor:"2,keyasint"` // serial number of the node's device
+	Items  []VersionRef `cbor:"3,keyasint"` // versions to mark
+	Reason string       `cbor:"4,keyasint"` // description of the flaw; must not be empty
 }
 
+// Kind implements [Body].
 func (*KeyWeak) Kind() Kind { return KindKeyWeak }
 
+// apply marks the versions, and adds an audit record for each one that it marks.
 func (b *KeyWeak) apply(t *txn) (Value, *Error) {
 	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
@@ -30,20 +36,23 @@ func (b *KeyWeak) apply(t *txn) (Value, *Error) {
 	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
 		return Value{}, err
 	}
+
 	for _, ref := range b.Items {
-		v, ok := t.Version(ref.Key, ref.N)
+		version, ok := t.Version(ref.Key, ref.N)
 		if !ok {
 			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
-		if v.Material.Serial != b.Serial {
-			return Value{}, refuse(NotAllowed, "%s was made in device %.64s, not in %.64s", t.versionNameOf(ref), v.Material.Serial, b.Serial)
+		if version.Material.Serial != b.Serial {
+			return Value{}, refuse(NotAllowed, "%s was made in device %.64s, not in %.64s",
+				t.versionNameOf(ref), version.Material.Serial, b.Serial)
 		}
-		if v.Weak != "" || v.Imported != nil || !v.State.Live() {
+		if version.Weak != "" || version.Imported != nil || !version.State.Live() {
 			continue
 		}
-		next := *v
-		next.Weak = b.Reason
-		t.putRow(&next)
+
+		updated := *version
+		updated.Weak = b.Reason
+		t.putRow(&updated)
 		t.audit("key weak", t.versionNameOf(ref), b.Reason, newAttrs("serial", b.Serial).with("reason", b.Reason))
 	}
 	return Value{}, nil

@@ -7,139 +7,177 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
+// A rekey replaces the DKEK, which wraps the blobs of all key versions. The replaced DKEK is called
+// the former DKEK. A rekey cannot be aborted, so it creates everything new before it destroys
+// anything old:
+//
+//  1. Deal: a reshare ceremony deals shares of a new DKEK. The holders retain their old shares.
+//  2. Rewrap: a ceremony gives each version a blob under the new DKEK (see RewrapTerms). Until it
+//     succeeds, a rewrap is "due", and the keys depend on the shares of the former DKEK.
+//  3. Reprovision: each device gets the new DKEK.
+//  4. Drop: DropFormer removes the blobs under the former DKEK.
+//  5. Retire: another reshare tells the holders to erase their shares of the former DKEK.
+//
+// The dealing plan of each sharing names the former DKEK in Plan.Former, even after it is retired.
+// This file has the queries about the progress of a rekey, and the checks that order its steps.
+
 // RekeySince is the first command version in which the DKEK can be replaced.
 const RekeySince = 10
 
-// FormerSharing returns the last sharing of the DKEK that was replaced, until that DKEK is retired.
+// FormerSharing returns the last sharing of the former DKEK. It returns false if there has been no
+// rekey, or if the former DKEK is retired.
 func (v *View) FormerSharing() (*SharingRow, bool) {
-	if proven, ok := v.ProvenSharing(); ok && proven.Plan.Former.RetainsShares() {
-		return v.Sharing(proven.Plan.Former.Epoch, proven.Plan.Former.Attempt)
+	if current, ok := v.ProvenSharing(); ok && current.Plan.Former.RetainsShares() {
+		return v.Sharing(current.Plan.Former.Epoch, current.Plan.Former.Attempt)
 	}
 	return nil, false
 }
 
-// IsFormer reports whether a check value is that of the sharing that [View.FormerSharing] returns.
+// IsFormer reports whether kcv is the check value of a former DKEK that is not yet retired.
 func (v *View) IsFormer(kcv dkek.KCV) bool {
 	former, ok := v.FormerSharing()
 	return ok && former.KCV == kcv
 }
 
-// RewrapDue reports whether some versions may have no checked blob under the DKEK in force.
+// RewrapDue reports whether a rewrap has yet to succeed. Until it has, a version's blob under the
+// current DKEK may be missing or unchecked.
 func (v *View) RewrapDue() bool { return v.clusterRow != nil && v.clusterRow.RewrapDue }
 
-// NeedsFormer reports whether a rewrap is due, and live versions have a blob under the former DKEK: their new ones are not checked yet.
+// NeedsFormer reports whether keys still depend on the former DKEK. They do while a rewrap is due
+// and some version that is not destroyed has a blob under that DKEK.
 func (v *View) NeedsFormer() bool {
-	if _, kept := v.FormerSharing(); !kept || !v.RewrapDue() {
+	if _, hasFormer := v.FormerSharing(); !hasFormer || !v.RewrapDue() {
 		return false
 	}
 	counts := v.RekeyCounts()
 	return counts.NotRewrapped+counts.FormerBlobs > 0
 }
 
-// MembersWithFormerDKEK returns the members whose devices have the former DKEK.
+// MembersWithFormerDKEK returns the members whose devices, as last reported, have the former DKEK.
+// It returns nil once that DKEK is retired.
 func (v *View) MembersWithFormerDKEK() (members []*Member) {
-	for m := range v.Members() {
-		if m.Device != nil && v.IsFormer(m.Device.KCV) {
-			members = append(members, m)
+	for member := range v.Members() {
+		if member.Device != nil && v.IsFormer(member.Device.KCV) {
+			members = append(members, member)
 		}
 	}
 	return members
 }
 
-// RekeyCounts count the live versions that are not only under the DKEK in force.
+// RekeyCounts counts the key versions that a rekey affects. Destroyed versions are not counted.
 type RekeyCounts struct {
-	NotRewrapped int // they have no blob under it
-	FormerBlobs  int // they have one, and also one under an earlier DKEK
-	Older        int // they were under an earlier DKEK at some time
+	NotRewrapped int // versions without a blob under the current DKEK
+	FormerBlobs  int // versions with blobs under both the current and the former DKEK
+	Older        int // versions for which View.IsOlder is true
 }
 
-// RekeyCounts does not go through the versions.
-func (v *View) RekeyCounts() (c RekeyCounts) {
+// RekeyCounts returns the current counts. It uses the precomputed totals of [View.Census], and does
+// not scan the versions.
+func (v *View) RekeyCounts() (counts RekeyCounts) {
 	for class, count := range v.Census() {
 		if !class.State.Live() || v.clusterRow == nil {
 			continue
 		}
-		behind := class.KCV != v.clusterRow.Proven.KCV
-		if behind {
-			c.NotRewrapped += count
+		notRewrapped := class.KCV != v.clusterRow.Proven.KCV
+		if notRewrapped {
+			counts.NotRewrapped += count
 		} else if class.FormerKCV != (dkek.KCV{}) {
-			c.FormerBlobs += count
+			counts.FormerBlobs += count
 		}
-		if behind || class.Born != (dkek.KCV{}) {
-			c.Older += count
+		if notRewrapped || class.Born != (dkek.KCV{}) {
+			counts.Older += count
 		}
 	}
-	return c
+	return counts
 }
 
-// IsOlder reports whether a version is older than the DKEK in force: an earlier DKEK and a backup of its time give the key.
+// IsOlder reports whether version is, or may once have been, wrapped under an earlier DKEK than the
+// current one. A rekey does not protect such a version, because the earlier DKEK and a backup from
+// its time still yield the key. IsOlder returns false for a destroyed version.
 func (v *View) IsOlder(version *Version) bool {
-	return version.State.Live() && v.clusterRow != nil && (version.Born != dkek.KCV{} || version.Material.KCV != v.clusterRow.Proven.KCV)
+	return version.State.Live() && v.clusterRow != nil &&
+		(version.Born != dkek.KCV{} || version.Material.KCV != v.clusterRow.Proven.KCV)
 }
 
-// validateRekey refuses an Open that deals a new DKEK or retires the former one and does not say so itself.
-func (o *CeremonyRequest) validateRekey() *Error {
-	fresh, retires := o.Plan != nil && o.Plan.IsRekey(), o.Retire != dkek.KCV{}
+// validateRekey checks the fields of a ceremony request that replace or retire a DKEK, without
+// consulting the state. Both steps must be ordinary reshares with approvals of their own, and the
+// request that the operators sign must agree with its dealing plan about the DKEK concerned.
+func (r *CeremonyRequest) validateRekey() *Error {
+	replaces, retires := r.Plan != nil && r.Plan.IsRekey(), r.Retire != dkek.KCV{}
 	switch {
-	case o.Kind == CeremonyCreate && o.Plan != nil && o.Plan.Former != nil, o.Escrow != nil && o.Escrow.Plan.Former != nil:
+	case r.Kind == CeremonyCreate && r.Plan != nil && r.Plan.Former != nil,
+		r.Escrow != nil && r.Escrow.Plan.Former != nil:
 		return refuse(BadRequest, "only a reshare names a former DKEK")
-	case (fresh || retires) && (o.Kind != CeremonyReshare || o.Plan == nil || o.Cites != nil || len(o.Files) > 0):
-		return refuse(BadRequest, "a DKEK is replaced or retired only by a reshare of the holders, with approvals of its own")
-	case fresh && formerSharingRef(o.Plan.Former) != o.Source:
+	case (replaces || retires) && (r.Kind != CeremonyReshare || r.Plan == nil || r.Cites != nil || len(r.Files) > 0):
+		return refuse(BadRequest,
+			"a DKEK is replaced or retired only by a reshare of the holders, with approvals of its own")
+	case replaces && formerSharingRef(r.Plan.Former) != r.Source:
 		return refuse(BadRequest, "a new DKEK replaces that of the source")
-	case retires && (o.Plan.Former == nil || !o.Plan.Former.Retired || o.Plan.Former.KCV != o.Retire):
+	case retires && (r.Plan.Former == nil || !r.Plan.Former.Retired || r.Plan.Former.KCV != r.Retire):
 		return refuse(BadRequest, "the plan does not retire the DKEK that the Open names")
 	}
 	return nil
 }
 
-func formerSharingRef(f *dkek.Former) SharingRef {
-	return SharingRef{Epoch: f.Epoch, Attempt: f.Attempt, Hash: f.Hash, KCV: f.KCV}
+// formerSharingRef returns a reference to the last sharing of a former DKEK.
+func formerSharingRef(former *dkek.Former) SharingRef {
+	return SharingRef{Epoch: former.Epoch, Attempt: former.Attempt, Hash: former.Hash, KCV: former.KCV}
 }
 
-// Follows refuses an Open whose plan does not follow a sharing in the way that the Open says. It needs no
-// state, so that a dealer can call it with the sharing of its own share.
-func (o *CeremonyRequest) Follows(previous *dkek.Sharing) error {
-	follows := o.Plan.Follows
+// Follows checks that the dealing plan of a reshare request is a valid successor of the sharing
+// previous. The rules depend on whether the request replaces the DKEK, retires the former DKEK,
+// deals from share files, or is a plain reshare.
+//
+// Follows does not consult the state, so a dealer can check the request against the sharing to
+// which its own share belongs.
+func (r *CeremonyRequest) Follows(previous *dkek.Sharing) error {
+	check := r.Plan.Follows
 	switch {
-	case o.Plan.IsRekey():
-		follows = o.Plan.Replaces
-	case o.Retire != dkek.KCV{}:
-		follows = o.Plan.Retires
-	case len(o.Files) > 0:
-		follows = o.Plan.FollowsTyped
+	case r.Plan.IsRekey():
+		check = r.Plan.Replaces
+	case r.Retire != dkek.KCV{}:
+		check = r.Plan.Retires
+	case len(r.Files) > 0:
+		check = r.Plan.FollowsTyped
 	}
-	return follows(previous, o.Source.KCV)
+	return check(previous, r.Source.KCV)
 }
 
-// RekeyObstacles returns what keeps the DKEK from being replaced, as far as the state knows.
+// RekeyObstacles returns the reasons why a rekey cannot start, as far as the replicated state shows
+// them, or nil if there are none.
 func (v *View) RekeyObstacles() (obstacles []*Error) {
 	add := func(format string, args ...any) { obstacles = append(obstacles, refuse(WrongState, format, args...)) }
-	proven, ok := v.ProvenSharing()
+	current, ok := v.ProvenSharing()
 	if !ok {
 		return []*Error{refuse(WrongState, "there is no DKEK yet")}
 	}
 	if err := v.checkNotRebuilding(); err != nil {
 		return []*Error{err}
 	}
-	if proven.Plan.Former.RetainsShares() {
-		add("the DKEK %v, which was replaced before, is not retired yet: nodectl dkek reshare --retire", proven.Plan.Former.KCV)
+	if current.Plan.Former.RetainsShares() {
+		add("the DKEK %v, which was replaced before, is not retired yet: nodectl dkek reshare --retire",
+			current.Plan.Former.KCV)
 	}
-	for m := range v.Members() {
-		if !proven.Plan.Former.RetainsShares() && v.hasUnerasedFormerShare(m, proven.Plan.Former) { // the next plan would not name that DKEK
-			add("%s has yet to erase its share of the DKEK that was retired: bring it back, remove it, or retire again", m.Name)
+	for member := range v.Members() {
+		if !current.Plan.Former.RetainsShares() && v.hasUnerasedFormerShare(member, current.Plan.Former) {
+			add("%s has yet to erase its share of the DKEK that was retired: bring it back, remove it, or retire again",
+				member.Name)
 		}
 	}
 	return append(obstacles, v.rewrapObstacles()...)
 }
 
-// rewrapObstacles names the devices and versions whose blobs no host can read.
+// rewrapObstacles returns an error for each member whose device uses a blob format that cannot be
+// rewrapped (see [IsRewrappable]), and one more if any key versions are stored in such a format.
 func (v *View) rewrapObstacles() (obstacles []*Error) {
-	for m := range v.Members() {
-		if m.Device != nil && slices.ContainsFunc(m.Device.BlobKinds, func(kind string) bool { return !IsRewrappable(kind) }) {
-			obstacles = append(obstacles, refuse(WrongState, "%s has a YubiHSM, or another device whose wrapped keys no host can read", m.Name))
+	for member := range v.Members() {
+		if member.Device != nil &&
+			slices.ContainsFunc(member.Device.BlobKinds, func(kind string) bool { return !IsRewrappable(kind) }) {
+			obstacles = append(obstacles, refuse(WrongState,
+				"%s has a YubiHSM, or another device whose wrapped keys no host can read", member.Name))
 		}
 	}
+
 	unreadable := 0
 	for class, count := range v.Census() {
 		if class.State.Live() && !IsRewrappable(class.BlobKind) {
@@ -147,24 +185,29 @@ func (v *View) rewrapObstacles() (obstacles []*Error) {
 		}
 	}
 	if unreadable > 0 {
-		obstacles = append(obstacles, refuse(WrongState, "%s wrapped by a YubiHSM, or in another way that no host can read",
+		obstacles = append(obstacles, refuse(WrongState,
+			"%s wrapped by a YubiHSM, or in another way that no host can read",
 			words.Count(unreadable, "key version is", "key versions are")))
 	}
 	return obstacles
 }
 
-// hasUnerasedFormerShare reports whether a member has yet to erase a share of a DKEK that was replaced. former may be nil.
-func (v *View) hasUnerasedFormerShare(m *Member, former *dkek.Former) bool {
-	for s := range v.Sharings() {
-		got := s.Status != SharingDropped && s.hasHolder(m.ID) || slices.Contains(s.Acked, m.ID)
-		if former != nil && s.KCV == former.KCV && got && !slices.Contains(s.Erased, m.ID) {
+// hasUnerasedFormerShare reports whether member has a share of the given former DKEK, from any
+// sharing, whose erasure it has not reported. It returns false if former is nil.
+func (v *View) hasUnerasedFormerShare(member *Member, former *dkek.Former) bool {
+	for sharing := range v.Sharings() {
+		received := sharing.Status != SharingDropped && sharing.hasHolder(member.ID) ||
+			slices.Contains(sharing.Acked, member.ID)
+		if former != nil && sharing.KCV == former.KCV && received && !slices.Contains(sharing.Erased, member.ID) {
 			return true
 		}
 	}
 	return false
 }
 
-// checkCanRetireDKEK checks that no key needs the former DKEK, and that each member with a share of it checks that too.
+// checkCanRetireDKEK checks that a reshare with the given plan may retire the former DKEK. No key
+// and no member's device may still use that DKEK. Each member that has a share of it must be a
+// holder in the plan, because a node erases such a share only after verifying the retirement itself.
 func (v *View) checkCanRetireDKEK(plan *dkek.Plan) *Error {
 	counts := v.RekeyCounts()
 	switch {
@@ -173,67 +216,83 @@ func (v *View) checkCanRetireDKEK(plan *dkek.Plan) *Error {
 	case counts.FormerBlobs > 0 || len(v.MembersWithFormerDKEK()) > 0:
 		return refuse(WrongState, "devices or wrapped keys still have the former DKEK: nodectl dkek rekey")
 	}
-	for m := range v.Members() {
-		if v.hasUnerasedFormerShare(m, plan.Former) && plan.HolderIndex(m.ID) < 0 {
-			return refuse(WrongState, "%s has a share of the former DKEK, so it must be a holder in this reshare, or be removed", m.Name)
+	for member := range v.Members() {
+		if v.hasUnerasedFormerShare(member, plan.Former) && plan.HolderIndex(member.ID) < 0 {
+			return refuse(WrongState,
+				"%s has a share of the former DKEK, so it must be a holder in this reshare, or be removed", member.Name)
 		}
 	}
 	return nil
 }
 
-// checkRekeyActivation checks a staged sharing again that replaces the DKEK, or retires the former one.
-func (v *View) checkRekeyActivation(s *SharingRow) *Error {
-	if obstacles := v.rewrapObstacles(); s.Status == SharingStaged && s.Plan.IsRekey() && obstacles != nil {
+// checkRekeyActivation checks that a staged sharing which replaces or retires a DKEK can still
+// become current. The state may have changed since the ceremony was opened: for example, a member
+// may have reported a device whose blobs cannot be rewrapped.
+func (v *View) checkRekeyActivation(sharing *SharingRow) *Error {
+	if obstacles := v.rewrapObstacles(); sharing.Status == SharingStaged && sharing.Plan.IsRekey() && obstacles != nil {
 		return obstacles[0]
 	}
-	if _, kept := v.FormerSharing(); kept && s.Plan.Former != nil && s.Plan.Former.Retired && (v.RewrapDue() || v.RekeyCounts().NotRewrapped > 0) {
+	if _, hasFormer := v.FormerSharing(); hasFormer && sharing.Plan.Former != nil && sharing.Plan.Former.Retired &&
+		(v.RewrapDue() || v.RekeyCounts().NotRewrapped > 0) {
 		return refuse(WrongState, "a key needs the former DKEK again: rewrap it first")
 	}
 	return nil
 }
 
-// recordDKEKChange does what follows if a sharing that comes into force is of another DKEK than the one before, or retires one.
-func (t *txn) recordDKEKChange(before, next *SharingRow) {
+// recordDKEKChange is called when the sharing next succeeds previous, which is nil for a cluster's
+// first sharing. If next replaces or retires a DKEK, it adds an audit record. For a replacement, it
+// also records the time, and makes a rewrap due if there are keys to rewrap.
+func (t *txn) recordDKEKChange(previous, next *SharingRow) {
 	switch {
-	case before == nil:
-	case before.KCV != next.KCV:
-		due := t.rowCount(TableVersions) > t.rowCount(TableTombstones) // a restore may not have the versions in memory
-		t.updateCluster(func(c *Cluster) { c.RewrapDue, c.Replaced = due, t.now })
-		t.audit("dkek replace", next.KCV.String(), "", newAttrs("kcv", next.KCV.String()).with("former_kcv", before.KCV.String()))
-	case before.Plan.Former.RetainsShares() && !next.Plan.Former.RetainsShares():
-		t.audit("dkek retire", before.Plan.Former.KCV.String(), "", newAttrs("kcv", next.KCV.String()).with("former_kcv", before.Plan.Former.KCV.String()))
+	case previous == nil:
+	case previous.KCV != next.KCV:
+		// Each destroyed version has one tombstone. The rows are counted rather than read, because a
+		// restore may not have loaded the versions into memory.
+		hasLiveVersions := t.rowCount(TableVersions) > t.rowCount(TableTombstones)
+		t.updateCluster(func(c *Cluster) { c.RewrapDue, c.Replaced = hasLiveVersions, t.now })
+		t.audit("dkek replace", next.KCV.String(), "",
+			newAttrs("kcv", next.KCV.String()).with("former_kcv", previous.KCV.String()))
+	case previous.Plan.Former.RetainsShares() && !next.Plan.Former.RetainsShares():
+		t.audit("dkek retire", previous.Plan.Former.KCV.String(), "",
+			newAttrs("kcv", next.KCV.String()).with("former_kcv", previous.Plan.Former.KCV.String()))
 	}
 }
 
-// canReleaseShares reports whether shares of a sharing may go into a device or a host. Those of the former DKEK may while a rewrap is due.
-func (v *View) canReleaseShares(s *SharingRow) bool {
-	return s.isStagedOrProven() || s.Status == SharingFormer && v.RewrapDue()
+// canReleaseShares reports whether holders may release their shares of sharing for a device or a
+// host to reconstruct the DKEK. They may if the sharing is staged or current. They may release
+// shares of the former DKEK only while a rewrap is due, since keys may still depend on it.
+func (v *View) canReleaseShares(sharing *SharingRow) bool {
+	return sharing.isStagedOrProven() || sharing.Status == SharingFormer && v.RewrapDue()
 }
 
-// countRemainingHolders counts the holders of a sharing that are members, without one node.
-func (v *View) countRemainingHolders(s *SharingRow, without dkek.NodeID) (count int) {
-	for _, h := range s.Plan.Holders {
-		if _, is := v.Member(h.Node); is && h.Node != without {
+// countRemainingHolders returns the number of holders of sharing that are still members, not
+// counting the node excluded. A zero ID excludes nobody.
+func (v *View) countRemainingHolders(sharing *SharingRow, excluded dkek.NodeID) (count int) {
+	for _, holder := range sharing.Plan.Holders {
+		if _, isMember := v.Member(holder.Node); isMember && holder.Node != excluded {
 			count++
 		}
 	}
 	return count
 }
 
-// checkAdoptUnderFormer checks that a key under the former DKEK can still be rewrapped.
-func (v *View) checkAdoptUnderFormer(m *Material) *Error {
+// checkAdoptUnderFormer checks that a key which is wrapped under the former DKEK may be imported
+// (see [KeyImport.Former]). It may if a rewrap under the current DKEK is still possible.
+func (v *View) checkAdoptUnderFormer(material *Material) *Error {
 	former, ok := v.FormerSharing()
-	if !ok || former.KCV != m.KCV {
-		return refuse(Conflict, "key is wrapped under a DKEK with check value %v, which is not the former one", m.KCV)
+	if !ok || former.KCV != material.KCV {
+		return refuse(Conflict,
+			"key is wrapped under a DKEK with check value %v, which is not the former one", material.KCV)
 	}
-	if !IsRewrappable(m.BlobKind) {
+	if !IsRewrappable(material.BlobKind) {
 		return refuse(WrongState, "no host could rewrap this key")
 	}
 	if v.countRemainingHolders(former, dkek.NodeID{}) < former.Plan.Threshold {
 		return refuse(WrongState, "too few shares of the former DKEK are left to rewrap this key")
 	}
-	for s := range v.Sharings() {
-		if (s.Status == SharingDealing || s.Status == SharingStaged) && s.Plan.Former != nil && s.Plan.Former.Retired {
+	for sharing := range v.Sharings() {
+		if (sharing.Status == SharingDealing || sharing.Status == SharingStaged) &&
+			sharing.Plan.Former != nil && sharing.Plan.Former.Retired {
 			return refuse(WrongState, "the former DKEK is being retired: end that ceremony first")
 		}
 	}

@@ -9,24 +9,38 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// RewrapTerms are those of a ceremony of kind [CeremonyRewrap]. Its recipients put the DKEK in force and the former one
-// together in their hosts. The writer gives each version a blob under the one in force. The other recipient, which a
-// cluster of one node lacks, computes each blob again.
+// After a rekey has replaced the DKEK, the blobs (wrapped keys) of existing key versions are still
+// wrapped under the former DKEK. A rewrap ceremony converts them. It has two recipients, the writer
+// and the checker. In a cluster of one member there is no checker.
+//
+//  1. The holders release their shares of both DKEKs to the recipients, which reconstruct the DKEKs
+//     in their hosts' memory.
+//  2. The writer rewraps each blob, commits the results with Rewrapped commands, and then submits
+//     its signed report. From then on it cannot change the blobs.
+//  3. The checker computes each new blob again, and submits its report if they match. The ceremony
+//     can then be closed as a success.
+//
+// A rewrapped version retains its former blob for the devices that still have the former DKEK.
+// DropFormer removes that blob once there are no such devices.
+
+// RewrapTerms is the part of a ceremony request that is specific to a [CeremonyRewrap]. The
+// request's Source names the sharing of the current DKEK.
 type RewrapTerms struct {
-	Former SharingRef  `cbor:"1,keyasint"`
-	Writer dkek.NodeID `cbor:"2,keyasint"`
+	Former SharingRef  `cbor:"1,keyasint"` // last sharing of the former DKEK
+	Writer dkek.NodeID `cbor:"2,keyasint"` // the recipient that commits the new blobs
 }
 
-// FormerBlob is a version as it was wrapped before a rewrap.
+// FormerBlob is the blob that a version had before it was rewrapped.
 type FormerBlob struct {
-	KCV  dkek.KCV `cbor:"1,keyasint"`
+	KCV  dkek.KCV `cbor:"1,keyasint"` // check value of the DKEK that wraps Blob
 	Blob []byte   `cbor:"2,keyasint"`
 }
 
-// IsRewrappable reports whether a host with the DKEK can read a kind of blob.
+// IsRewrappable reports whether a host that has the DKEK can decrypt blobs of the given format, and
+// so rewrap them. It cannot decrypt those of a YubiHSM.
 func IsRewrappable(kind string) bool { return kind == hsm.BlobSmartCardHSM || kind == hsm.BlobPKCS11 }
 
-// BlobUnder returns the version as it is wrapped under the DKEK with this check value, or nil.
+// BlobUnder returns v's blob under the DKEK with the given check value, or nil if it has none.
 func (v *Version) BlobUnder(kcv dkek.KCV) []byte {
 	switch {
 	case v.Material.KCV == kcv:
@@ -37,120 +51,137 @@ func (v *Version) BlobUnder(kcv dkek.KCV) []byte {
 	return nil
 }
 
-// Under reports whether the versions of a class have a blob under the DKEK with this check value.
+// Under reports whether the versions in class c have a blob under the DKEK with the given check
+// value.
 func (c VersionClass) Under(kcv dkek.KCV) bool {
 	return c.State.Live() && kcv != dkek.KCV{} && (c.KCV == kcv || c.FormerKCV == kcv)
 }
 
-func (t *txn) prepareRewrap(o *CeremonyRequest, row *Ceremony) *Error {
+// prepareRewrap checks a request to open a rewrap against the state. It completes the row of the
+// new ceremony with the nodes that may release shares: the holders of either sharing.
+func (t *txn) prepareRewrap(request *CeremonyRequest, ceremony *Ceremony) *Error {
 	former, ok := t.FormerSharing()
 	switch {
 	case !ok || !t.RewrapDue():
 		return refuse(WrongState, "no rewrap is due")
-	case o.Source != t.cluster().Proven || o.Rewrap.Former != former.Ref():
+	case request.Source != t.cluster().Proven || request.Rewrap.Former != former.Ref():
 		return refuse(Conflict, "the Open does not name the sharing in force and the former one")
-	case !slices.Contains(row.Recipients, o.Rewrap.Writer):
+	case !slices.Contains(ceremony.Recipients, request.Rewrap.Writer):
 		return refuse(BadRequest, "the writer is no recipient")
-	case len(row.Recipients) != min(2, t.rowCount(TableMembers)):
+	case len(ceremony.Recipients) != min(2, t.rowCount(TableMembers)):
 		return refuse(NotAllowed, "a rewrap takes a writer and another member as its checker")
 	}
-	for _, c := range t.listOpenCeremonies() {
-		if c.Kind == CeremonyRewrap {
-			return ceremonyInProgressError(c, "the keys are rewrapped")
+	for _, other := range t.listOpenCeremonies() {
+		if other.Kind == CeremonyRewrap {
+			return ceremonyInProgressError(other, "the keys are rewrapped")
 		}
 	}
-	proven, _ := t.ProvenSharing()
-	for _, h := range slices.Concat(proven.Plan.Holders, former.Plan.Holders) {
-		row.Holders = append(row.Holders, h.Node)
+
+	current, _ := t.ProvenSharing() // exists, since there is a former sharing
+	for _, holder := range slices.Concat(current.Plan.Holders, former.Plan.Holders) {
+		ceremony.Holders = append(ceremony.Holders, holder.Node)
 	}
-	slices.SortFunc(row.Holders, compareNodeIDs)
-	row.Holders = slices.Compact(row.Holders)
+	slices.SortFunc(ceremony.Holders, compareNodeIDs)
+	ceremony.Holders = slices.Compact(ceremony.Holders)
 	return nil
 }
 
-// parseRewrapTerms returns the terms of a ceremony that must be a rewrap.
-func parseRewrapTerms(c *Ceremony) (*RewrapTerms, *Error) {
-	o, err := parseCeremonyRequest(c.Open)
+// parseRewrapTerms returns the rewrap terms from the encoded request of ceremony, or an error if
+// the ceremony is not a rewrap.
+func parseRewrapTerms(ceremony *Ceremony) (*RewrapTerms, *Error) {
+	request, err := parseCeremonyRequest(ceremony.Open)
 	if err != nil {
 		return nil, err
 	}
-	if o.Rewrap == nil {
-		return nil, refuse(NotAllowed, "ceremony %v is a %s, not a rewrap", c.ID, c.Kind)
+	if request.Rewrap == nil {
+		return nil, refuse(NotAllowed, "ceremony %v is a %s, not a rewrap", ceremony.ID, ceremony.Kind)
 	}
-	return o.Rewrap, nil
+	return request.Rewrap, nil
 }
 
-// checkFormerShareRelease checks the holder of a share of the former DKEK that goes to a recipient of a rewrap.
-func (t *txn) checkFormerShareRelease(b *Release, c *Ceremony) *Error {
-	terms, err := parseRewrapTerms(c)
+// checkFormerShareRelease checks the release of a share of the former DKEK. The ceremony must be a
+// rewrap that names the former sharing, and the releasing node must be a holder of that sharing.
+func (t *txn) checkFormerShareRelease(release *Release, ceremony *Ceremony) *Error {
+	terms, err := parseRewrapTerms(ceremony)
 	if err != nil {
 		return err
 	}
-	if former, ok := t.FormerSharing(); !ok || former.Ref() != terms.Former || !former.hasHolder(b.Holder) {
-		return refuse(NotAllowed, "node %v has no share of the former DKEK to give", b.Holder)
+	if former, ok := t.FormerSharing(); !ok || former.Ref() != terms.Former || !former.hasHolder(release.Holder) {
+		return refuse(NotAllowed, "node %v has no share of the former DKEK to give", release.Holder)
 	}
 	return nil
 }
 
-// checkRewrapReportOrder refuses the checker's report before the writer's: after that one, no blob changes.
-func checkRewrapReportOrder(c *Ceremony, by dkek.NodeID) *Error {
-	terms, err := parseRewrapTerms(c)
-	if err == nil && by != terms.Writer && !c.reporters()[terms.Writer] {
+// checkRewrapReportOrder refuses a report from the checker until the writer has reported. Before
+// that, the writer could still replace a blob that the checker has checked.
+func checkRewrapReportOrder(ceremony *Ceremony, reporter dkek.NodeID) *Error {
+	terms, err := parseRewrapTerms(ceremony)
+	if err == nil && reporter != terms.Writer && !ceremony.reporters()[terms.Writer] {
 		return refuse(WrongState, "the writer has not reported yet")
 	}
 	return err
 }
 
-// checkRewrapComplete checks that a rewrap has reached its end.
-func (t *txn) checkRewrapComplete(c *Ceremony) *Error {
-	if len(c.reporters()) < len(c.Recipients) {
+// checkRewrapComplete checks that a rewrap may be closed as a success: all recipients have
+// reported, and every version that is not destroyed has a blob under the current DKEK.
+func (t *txn) checkRewrapComplete(ceremony *Ceremony) *Error {
+	if len(ceremony.reporters()) < len(ceremony.Recipients) {
 		return refuse(WrongState, "the writer or the checker has not reported")
 	}
-	if left := t.RekeyCounts().NotRewrapped; left > 0 {
-		return refuse(WrongState, "%s not rewrapped", words.Count(left, "key version is", "key versions are"))
+	if remaining := t.RekeyCounts().NotRewrapped; remaining > 0 {
+		return refuse(WrongState, "%s not rewrapped", words.Count(remaining, "key version is", "key versions are"))
 	}
 	return nil
 }
 
-// completeRewrap follows the success of a rewrap. From then on no device gets the former DKEK.
+// completeRewrap records that a rewrap has succeeded. Shares of the former DKEK are then no longer
+// released, so it voids the open ceremonies that use them, such as the provisioning of a device
+// with that DKEK. A ceremony that already meets its conditions for success stays open.
 func (t *txn) completeRewrap() {
 	t.updateCluster(func(c *Cluster) { c.RewrapDue = false })
-	for _, c := range t.listOpenCeremonies() {
-		if s, err := t.subjectSharing(c); err == nil && s.Status == SharingFormer && t.checkSuccessOutcome(c) != nil {
-			t.closeCeremony(c, OutcomeVoid, "it takes shares of the former DKEK, and the keys are rewrapped: open it again")
+	for _, ceremony := range t.listOpenCeremonies() {
+		if sharing, err := t.subjectSharing(ceremony); err == nil && sharing.Status == SharingFormer &&
+			t.checkSuccessOutcome(ceremony) != nil {
+			t.closeCeremony(ceremony, OutcomeVoid,
+				"it takes shares of the former DKEK, and the keys are rewrapped: open it again")
 		}
 	}
 }
 
-// Rewrapped gives versions a blob under the DKEK in force, and keeps the one under the former DKEK. It may replace the new
-// blob of a rewrap that failed. Only the writer of a rewrap sends it, before its report. Destroyed versions are skipped.
+// Rewrapped is the command with which the writer of a rewrap stores a batch of blobs under the
+// current DKEK. It is accepted only until the writer has reported. It can overwrite the new blobs
+// of an earlier rewrap that failed, and it skips destroyed versions.
 type Rewrapped struct {
 	Ceremony CeremonyID      `cbor:"1,keyasint"`
 	Items    []RewrappedBlob `cbor:"2,keyasint"`
 }
 
-// RewrappedBlob is one version in [Rewrapped].
+// RewrappedBlob is the new blob of one version in a [Rewrapped] command.
 type RewrappedBlob struct {
 	Version VersionRef `cbor:"1,keyasint"`
 	Blob    []byte     `cbor:"2,keyasint"`
-	Wrapped []byte     `cbor:"3,keyasint,omitempty"` // replaces [Imported.Wrapped], if the version has that
+
+	// Wrapped is the new value of [Imported.Wrapped], a hash of the ciphertext that changes with
+	// the DKEK. It must be set if and only if the version has such a hash.
+	Wrapped []byte `cbor:"3,keyasint,omitempty"`
 }
 
+// Kind implements [Body].
 func (*Rewrapped) Kind() Kind { return KindRewrapped }
 
 func (b *Rewrapped) apply(t *txn) (Value, *Error) {
-	c, err := t.requireLiveCeremony(b.Ceremony)
+	ceremony, err := t.requireLiveCeremony(b.Ceremony)
 	if err != nil {
 		return Value{}, err
 	}
-	terms, err := parseRewrapTerms(c)
+	terms, err := parseRewrapTerms(ceremony)
 	if err != nil {
 		return Value{}, err
 	}
 	if err := t.requireNode(terms.Writer); err != nil {
 		return Value{}, err
 	}
-	if c.reporters()[terms.Writer] {
+	if ceremony.reporters()[terms.Writer] {
 		return Value{}, refuse(WrongState, "the writer has reported: its blobs are being checked")
 	}
 	refs := make([]VersionRef, len(b.Items))
@@ -160,6 +191,7 @@ func (b *Rewrapped) apply(t *txn) (Value, *Error) {
 	if err := validateVersionRefs(refs); err != nil {
 		return Value{}, err
 	}
+
 	for _, item := range b.Items {
 		if err := t.storeRewrappedBlob(item, terms.Former.KCV, t.cluster().Proven.KCV); err != nil {
 			return Value{}, err
@@ -168,36 +200,50 @@ func (b *Rewrapped) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-func (t *txn) storeRewrappedBlob(item RewrappedBlob, from, to dkek.KCV) *Error {
-	v, ok := t.Version(item.Version.Key, item.Version.N)
+// storeRewrappedBlob makes item.Blob the blob of its version, and retains the blob under the former
+// DKEK in [Version.Former]. It does nothing if the version is destroyed.
+//
+// The state machine cannot decrypt blobs. It checks only that the new blob has the length of the
+// old one and begins with the check value of the current DKEK. The checker verifies the contents.
+func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.KCV) *Error {
+	version, ok := t.Version(item.Version.Key, item.Version.N)
 	if !ok {
 		return refuse(NotFound, "no version %d of key %v", item.Version.N, item.Version.Key)
 	}
-	if !v.State.Live() {
+	if !version.State.Live() {
 		return nil
 	}
-	old := v.BlobUnder(from)
+	formerBlob := version.BlobUnder(formerKCV)
 	switch {
-	case old == nil:
+	case formerBlob == nil:
 		return refuse(WrongState, "%s has no blob under the former DKEK", t.versionNameOf(item.Version))
-	case len(item.Blob) != len(old) || !bytes.HasPrefix(item.Blob, to[:]):
-		return refuse(BadRequest, "the new blob of %s has another length, or not the check value of the DKEK", t.versionNameOf(item.Version))
-	case len(item.Wrapped) != len(v.WrappedHash()):
-		return refuse(BadRequest, "%s keeps the hash of its wrapped key, and no other version gets one", t.versionNameOf(item.Version))
+	case len(item.Blob) != len(formerBlob) || !bytes.HasPrefix(item.Blob, currentKCV[:]):
+		return refuse(BadRequest,
+			"the new blob of %s has another length, or not the check value of the DKEK", t.versionNameOf(item.Version))
+	case len(item.Wrapped) != len(version.WrappedHash()):
+		return refuse(BadRequest,
+			"%s keeps the hash of its wrapped key, and no other version gets one", t.versionNameOf(item.Version))
 	}
-	next := *v
-	next.Former, next.Material.Blob, next.Material.KCV = &FormerBlob{KCV: from, Blob: old}, item.Blob, to
-	if v.Born == (dkek.KCV{}) {
-		next.Born = from
+
+	updated := *version
+	updated.Former, updated.Material.Blob, updated.Material.KCV =
+		&FormerBlob{KCV: formerKCV, Blob: formerBlob}, item.Blob, currentKCV
+	// Born records the first DKEK that wrapped the version, so later rekeys leave it unchanged.
+	if version.Born == (dkek.KCV{}) {
+		updated.Born = formerKCV
 	}
 	if len(item.Wrapped) > 0 {
-		next.Imported = &Imported{Source: v.Imported.Source, Mark: v.Imported.Mark, Wrapped: item.Wrapped}
+		updated.Imported = &Imported{
+			Source:  version.Imported.Source,
+			Mark:    version.Imported.Mark,
+			Wrapped: item.Wrapped,
+		}
 	}
-	t.putRow(&next)
+	t.putRow(&updated)
 	return nil
 }
 
-// WrappedHash returns [Imported.Wrapped], or nil.
+// WrappedHash returns v's [Imported.Wrapped], or nil if v was not imported.
 func (v *Version) WrappedHash() []byte {
 	if v.Imported == nil {
 		return nil
@@ -205,14 +251,17 @@ func (v *Version) WrappedHash() []byte {
 	return v.Imported.Wrapped
 }
 
-// MayDropFormer reports whether no key and no device needs a blob under the former DKEK.
+// MayDropFormer reports whether the blobs under the former DKEK may be removed. They may once no
+// rewrap is due and no member's device has that DKEK.
 func (v *View) MayDropFormer() bool { return !v.RewrapDue() && len(v.MembersWithFormerDKEK()) == 0 }
 
-// DropFormer removes the former blobs of versions, if [View.MayDropFormer]. Versions without one are skipped.
+// DropFormer is the command that removes the former blobs of a batch of versions. It fails unless
+// [View.MayDropFormer] is true, and skips versions that do not exist or have no former blob.
 type DropFormer struct {
 	Items []VersionRef `cbor:"1,keyasint"`
 }
 
+// Kind implements [Body].
 func (*DropFormer) Kind() Kind { return KindDropFormer }
 
 func (b *DropFormer) apply(t *txn) (Value, *Error) {
@@ -225,17 +274,19 @@ func (b *DropFormer) apply(t *txn) (Value, *Error) {
 	if !t.MayDropFormer() {
 		return Value{}, refuse(WrongState, "a rewrap is due, or a device has the former DKEK")
 	}
-	left := t.RekeyCounts().FormerBlobs
+
+	// Dropping all former blobs can take many commands. Only the removal of the last blob is audited.
+	remaining := t.RekeyCounts().FormerBlobs
 	for _, ref := range b.Items {
-		v, ok := t.Version(ref.Key, ref.N)
-		if !ok || v.Former == nil {
+		version, ok := t.Version(ref.Key, ref.N)
+		if !ok || version.Former == nil {
 			continue
 		}
-		next := *v
-		next.Former = nil
-		t.putRow(&next)
-		if left--; left == 0 {
-			t.audit("dkek drop", v.Former.KCV.String(), "", newAttrs("former_kcv", v.Former.KCV.String()))
+		updated := *version
+		updated.Former = nil
+		t.putRow(&updated)
+		if remaining--; remaining == 0 {
+			t.audit("dkek drop", version.Former.KCV.String(), "", newAttrs("former_kcv", version.Former.KCV.String()))
 		}
 	}
 	return Value{}, nil
