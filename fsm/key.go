@@ -22,7 +22,8 @@ type Key struct {
 	Labels []Label     `cbor:"5,keyasint,omitempty"` // sorted by Label.Key
 	Policy KeyPolicy   `cbor:"6,keyasint"`
 
-	// Legacy permits legacy algorithms. A key of a legacy type, such as RSA-1024, requires it.
+	// Legacy permits the use of legacy hashes, such as SHA-1. A key of a legacy type, such as
+	// RSA-1024, requires it.
 	Legacy bool `cbor:"7,keyasint,omitempty"`
 
 	// Created is the log time of the key's creation, in Unix milliseconds.
@@ -149,7 +150,9 @@ type VersionRef struct {
 // versionRowKey returns the primary key of version n in the tables that have rows for versions. The
 // number is big-endian, so that the rows of one key sort by version number.
 func versionRowKey(id KeyID, n uint64) string {
-	return string(binary.BigEndian.AppendUint64(append(make([]byte, 0, 24), id[:]...), n))
+	buf := make([]byte, 0, len(id)+8)
+	buf = append(buf, id[:]...)
+	return string(binary.BigEndian.AppendUint64(buf, n))
 }
 
 // Material is the key material of a version, as produced by the device that generated or imported
@@ -168,6 +171,10 @@ type Material struct {
 	Serial      string      `cbor:"7,keyasint"` // serial number of that device
 	Incarnation uint64      `cbor:"8,keyasint"` // incarnation of the cluster at that time
 }
+
+// keyCheckMACSize is the size in bytes of the MACs that identify a symmetric key: [Material.Check]
+// and [Imported.Mark].
+const keyCheckMACSize = 16
 
 // KeyCheckMessage returns the message whose MAC becomes the [Material.Check] of the symmetric key
 // that request id creates. A node later computes the MAC again to confirm that an object in its
@@ -215,7 +222,7 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	}
 
 	if keyType.Symmetric() {
-		if len(m.Check) != 16 || len(m.Public) != 0 {
+		if len(m.Check) != keyCheckMACSize || len(m.Public) != 0 {
 			return refuse(BadRequest, "a symmetric key has a check of 16 bytes and no public half")
 		}
 		return nil
@@ -246,7 +253,7 @@ func validateLabels(labels []Label) *Error {
 		return refuse(TooMany, "%d labels at most", MaxLabels)
 	}
 	for i, label := range labels {
-		if label.Key == "" || i > 0 && labels[i-1].Key >= label.Key {
+		if label.Key == "" || (i > 0 && labels[i-1].Key >= label.Key) {
 			return refuse(BadRequest, "labels: want distinct keys in order")
 		}
 		if err := validateText("label key", label.Key, MaxLabelKeyLen); err != nil {

@@ -66,15 +66,7 @@ func (v *View) TakesAttestation(version *Version, node dkek.NodeID) bool {
 }
 
 // checkCanAttest checks that node may add an attestation to version.
-//
-// Limits keep the state bounded. Each member can add one attestation to a version, or
-// [MaxAttestationsPerMember] if the version originates outside the cluster. The version accepts
-// [MaxAttestations] in total. Its maker, the node whose device generated or imported it, is exempt
-// from the total, so that other members cannot crowd out its statement.
 func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
-	rows := v.attestationRows(version.Ref())
-	totalLimitReached := len(rows) >= MaxAttestations && node != version.Material.Maker
-	fromNode := len(slices.DeleteFunc(rows, func(a *Attestation) bool { return a.Node != node }))
 	switch {
 	case !version.State.Live():
 		return refuse(WrongState, "the version is %s", version.State)
@@ -82,10 +74,35 @@ func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 		return refuse(BadRequest, "only a key pair has an attestation")
 	case !v.couldOwnMakerDevice(version, node):
 		return refuse(NotAllowed, "the version was made in the device of another member")
-	case totalLimitReached || fromNode >= MaxAttestationsPerMember || fromNode > 0 && !version.Foreign():
+	case v.attestationLimitReached(version, node):
 		return refuse(TooMany, "the version takes no further attestation from this member")
 	}
 	return nil
+}
+
+// attestationLimitReached reports whether the limits that keep the state bounded prevent node from
+// adding an attestation to version.
+//
+// A version accepts [MaxAttestations] in total. Its maker, the node whose device generated or
+// imported it, is exempt from that limit, so that other members cannot crowd out its statement. In
+// addition, each member is limited to one attestation, or to [MaxAttestationsPerMember] if the
+// version originates outside the cluster.
+func (v *View) attestationLimitReached(version *Version, node dkek.NodeID) bool {
+	rows := v.attestationRows(version.Ref())
+	if len(rows) >= MaxAttestations && node != version.Material.Maker {
+		return true
+	}
+
+	fromNode := 0
+	for _, row := range rows {
+		if row.Node == node {
+			fromNode++
+		}
+	}
+	if version.Foreign() {
+		return fromNode >= MaxAttestationsPerMember
+	}
+	return fromNode >= 1
 }
 
 // couldOwnMakerDevice reports whether node could have, or have had, the device that generated
@@ -156,7 +173,8 @@ func (b *KeyAttest) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
-	node, byOperator := t.command.Actor.Node, t.requireMember() != nil
+	node := t.command.Actor.Node
+	byOperator := t.requireMember() != nil // the caller is either a member or an operator
 	version, ok := t.Version(b.Version.Key, b.Version.N)
 	switch {
 	case !ok || version.Material.Fingerprint() != b.Public:
@@ -172,14 +190,16 @@ func (b *KeyAttest) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
+	position := uint64(len(t.attestationRows(b.Version)))
+	issuers := t.retainIssuerChain([][]byte{b.Chain})
 	t.putRow(&Attestation{
 		Key:       version.Key,
 		N:         version.N,
-		Position:  uint64(len(t.attestationRows(b.Version))),
+		Position:  position,
 		Node:      node,
 		Format:    b.Format,
 		Statement: b.Statement,
-		Issuers:   t.retainIssuerChain([][]byte{b.Chain}),
+		Issuers:   issuers,
 	})
 	// A member's own attestation is part of creating the key, which has its own audit record.
 	if byOperator {

@@ -89,7 +89,13 @@ func (v *View) Expiring(now int64) iter.Seq[*Certificate] {
 	return func(yield func(*Certificate) bool) {
 		// The secondary key sorts the certificates by Notice.
 		for cert := range scanRows[*Certificate](v, TableCertificates, bySecondaryKey, "") {
-			if cert.Notice > now || v.isCertVersionEnabled(cert) && !v.isCertSuperseded(cert) && !yield(cert) {
+			if cert.Notice > now {
+				return
+			}
+			if !v.isCertVersionEnabled(cert) || v.isCertSuperseded(cert) {
+				continue
+			}
+			if !yield(cert) {
 				return
 			}
 		}
@@ -105,8 +111,11 @@ func (v *View) isCertVersionEnabled(cert *Certificate) bool {
 // isCertSuperseded reports whether a later version of cert's key is enabled and has a certificate.
 func (v *View) isCertSuperseded(cert *Certificate) bool {
 	for later := range scanRows[*Certificate](v, TableCertificates, byPrimaryKey, versionRowKey(cert.Key, cert.N+1)) {
-		if later.Key != cert.Key || v.isCertVersionEnabled(later) {
-			return later.Key == cert.Key
+		if later.Key != cert.Key {
+			break
+		}
+		if v.isCertVersionEnabled(later) {
+			return true
 		}
 	}
 	return false
@@ -161,11 +170,12 @@ func (b *KeyCertificate) apply(t *txn) (Value, *Error) {
 		return Value{}, nil
 	}
 
+	issuers := t.retainIssuerChain(b.Chain[1:])
 	cert := &Certificate{
 		Key:     key.ID,
 		N:       version.N,
 		Leaf:    b.Chain[0],
-		Issuers: t.retainIssuerChain(b.Chain[1:]),
+		Issuers: issuers,
 		Expires: b.Expires,
 		Notice:  b.Notice,
 	}
@@ -231,11 +241,15 @@ func (t *txn) removeCertificate(ref VersionRef) *Certificate {
 // releaseIssuerChain drops a reference that retainIssuerChain added, and removes the row with its
 // last reference. It does nothing if hash is empty.
 func (t *txn) releaseIssuerChain(hash []byte) {
-	if chain, ok := getRow[*IssuerChain](&t.View, TableIssuers, string(hash)); ok && chain.RefCount == 1 {
-		t.removeRow(chain)
-	} else if ok {
-		updated := *chain
-		updated.RefCount--
-		t.putRow(&updated)
+	chain, ok := getRow[*IssuerChain](&t.View, TableIssuers, string(hash))
+	if !ok {
+		return
 	}
+	if chain.RefCount == 1 {
+		t.removeRow(chain)
+		return
+	}
+	updated := *chain
+	updated.RefCount--
+	t.putRow(&updated)
 }

@@ -28,43 +28,60 @@ func IsClientNotListed(err *Error) bool {
 // A key with a client list admits no login (a client that authenticates with a JWT), even a listed
 // one, because any member can create a session for a login.
 func (v *View) Admits(policy KeyPolicy, caller dkek.Fingerprint) bool {
-	return len(policy.Clients) == 0 || v.inClientList(policy.Clients, caller) && v.AuthOf(caller) != AuthLogin
+	if len(policy.Clients) == 0 {
+		return true
+	}
+	return v.inClientList(policy.Clients, caller) && v.AuthOf(caller) != AuthLogin
 }
 
-// AbsentClients returns the entries of a client list under which nobody can use a key, such as
-// those of removed clients. An entry is absent unless it belongs to an operator, a member, or a
-// client that has [RoleUser] and is not a login.
+// AbsentClients returns the entries of a client list that do not identify a possible user of
+// a key, such as those of removed clients and of logins.
 func (v *View) AbsentClients(listed []dkek.Fingerprint) []dkek.Fingerprint {
-	return slices.DeleteFunc(slices.Clone(listed), func(fingerprint dkek.Fingerprint) bool {
-		if client, ok := v.Client(fingerprint); ok && client.Role == RoleUser {
-			return client.Auth != AuthLogin
+	return slices.DeleteFunc(slices.Clone(listed), v.isListedClientPresent)
+}
+
+// isListedClientPresent reports whether an entry of a client list belongs to an operator, a member,
+// or a client that has [RoleUser] and is not a login.
+func (v *View) isListedClientPresent(fingerprint dkek.Fingerprint) bool {
+	if client, ok := v.Client(fingerprint); ok && client.Role == RoleUser {
+		return client.Auth != AuthLogin
+	}
+	for member := range v.Members() {
+		// inClientList also matches the node keys that the member had earlier.
+		if v.inClientList([]dkek.Fingerprint{fingerprint}, member.Fingerprint) {
+			return true
 		}
-		for member := range v.Members() {
-			// inClientList also matches the node keys that the member had earlier.
-			if v.inClientList([]dkek.Fingerprint{fingerprint}, member.Fingerprint) {
-				return true
-			}
-		}
-		_, ok := v.Operator(fingerprint)
-		return ok
-	})
+	}
+	_, ok := v.Operator(fingerprint)
+	return ok
 }
 
 // NamedClients returns the distinct fingerprints in the client lists of all keys, in ascending
 // order. It performs one index lookup for each fingerprint, however many keys list it.
 func (v *View) NamedClients() (clients []dkek.Fingerprint) {
-	for from, more := indexKeysByClient, true; more; {
-		more = false
-		for entry := range v.tables.scanFrom(tableIndexes, byPrimaryKey, from) {
-			if rest, ok := strings.CutPrefix(string(entry), indexKeysByClient); ok {
-				client := dkek.Fingerprint([]byte(rest))
-				clients = append(clients, client)
-				from, more = clientIndexPrefix(client)+"\xff", true // sorts after every key name
-			}
+	from := indexKeysByClient
+	for {
+		client, ok := v.firstIndexedClient(from)
+		if !ok {
+			return clients
+		}
+		clients = append(clients, client)
+		// Skip the client's other entries: the byte 0xff sorts after every key name.
+		from = clientIndexPrefix(client) + "\xff"
+	}
+}
+
+// firstIndexedClient returns the client of the first index entry at or after from. It returns false
+// if there is no such entry, or if the entry belongs to another index than that of keys by client.
+func (v *View) firstIndexedClient(from string) (dkek.Fingerprint, bool) {
+	for entry := range v.tables.scanFrom(tableIndexes, byPrimaryKey, from) {
+		rest, ok := strings.CutPrefix(string(entry), indexKeysByClient)
+		if !ok {
 			break
 		}
+		return dkek.Fingerprint([]byte(rest)), true // the conversion drops the trailing key name
 	}
-	return clients
+	return dkek.Fingerprint{}, false
 }
 
 // KeysNaming yields the keys whose client list contains client, in the order of their names. As in

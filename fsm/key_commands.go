@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
@@ -65,9 +67,10 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
-	// A dry run by Validate can skip the writes, unless a later step reads the new rows. Setting
-	// a schedule does, and so might a command that has this one as a part.
-	if t.validateOnly && t.command.Body == b && b.RotateEvery == 0 {
+	// A dry run by Validate can skip the writes, unless a later step needs the new rows. Setting a
+	// schedule needs them, and so might an enclosing command.
+	isWholeCommand := t.command.Body == b
+	if t.validateOnly && isWholeCommand && b.RotateEvery == 0 {
 		return Value{Number: 1}, nil
 	}
 
@@ -87,7 +90,8 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	t.audit("key create", b.Name, string(b.Type), b.Material.auditAttrs(), t.keyAttrs(key))
 
 	if b.RotateEvery != 0 {
-		if _, err := (&KeySchedule{Name: b.Name, Every: b.RotateEvery}).apply(t); err != nil {
+		schedule := &KeySchedule{Name: b.Name, Every: b.RotateEvery}
+		if _, err := schedule.apply(t); err != nil {
 			return Value{}, err
 		}
 	}
@@ -115,11 +119,7 @@ func (b *KeyCreate) validate(t *txn) *Error {
 		if !b.Legacy {
 			return refuse(NotAllowed, "a key of type %s needs the legacy permission", b.Type)
 		}
-		allowed := false
-		for _, legacy := range t.cluster().Policy.Legacy {
-			allowed = allowed || legacy == b.Type
-		}
-		if !allowed {
+		if !slices.Contains(t.cluster().Policy.Legacy, b.Type) {
 			return refuse(NotAllowed,
 				"the cluster's policy does not allow keys of type %s: a govern ceremony can", b.Type)
 		}
@@ -240,7 +240,7 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 	}
 
 	count, err := t.updateVersions(key, b.Version, func(version *Version) bool {
-		if version.State != Enabled && version.State != Disabled {
+		if version.State.Deleted() {
 			return false
 		}
 		// A program may have disabled the version with a KeyMarkedState. Its mark is cleared, so
@@ -252,7 +252,9 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !b.Disable {
-		if err := t.consumeRuleApproval(key.Change(ActionEnable, b.Version, 0, t.caller())); err != nil {
+		// If the approval is missing, the updates above are discarded with the transaction.
+		operation := key.Change(ActionEnable, b.Version, 0, t.caller())
+		if err := t.consumeRuleApproval(operation); err != nil {
 			return Value{}, err
 		}
 	}

@@ -72,13 +72,12 @@ func findHolding(holdings []Holding, node dkek.NodeID) (int, bool) {
 // addCoverage records that node's device holds a version, unless that is already recorded.
 func (t *txn) addCoverage(ref VersionRef, node dkek.NodeID) {
 	holdings := t.validHoldings(ref.Key, ref.N)
-	if i, found := findHolding(holdings, node); !found {
-		t.putRow(&Coverage{
-			Key:      ref.Key,
-			N:        ref.N,
-			Holdings: slices.Insert(holdings, i, Holding{Node: node, Index: t.logIndex}),
-		})
+	i, found := findHolding(holdings, node)
+	if found {
+		return
 	}
+	holdings = slices.Insert(holdings, i, Holding{Node: node, Index: t.logIndex})
+	t.putRow(&Coverage{Key: ref.Key, N: ref.N, Holdings: holdings})
 }
 
 // removeCoverage records that node's device no longer holds a version. If that was the last valid
@@ -144,13 +143,15 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 	}
 
 	// This command is frequent, so borrowVersion decodes into scratch instead of allocating rows.
-	toAdd, scratch := make([]VersionRef, 0, len(b.Add)), new(Version)
+	scratch := new(Version)
+	toAdd := make([]VersionRef, 0, len(b.Add))
 	for i, ref := range refs {
 		version := t.borrowVersion(ref, scratch)
 		if version == nil {
 			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
-		if i < len(b.Add) && version.State.Live() {
+		inAdd := i < len(b.Add)
+		if inAdd && version.State.Live() {
 			toAdd = append(toAdd, ref)
 		}
 	}

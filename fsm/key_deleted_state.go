@@ -39,8 +39,10 @@ func (v *View) TakesVersions(key *Key) bool {
 // [View.TakesVersions], but accepts any live (not yet destroyed) version, because a pending
 // deletion may still be cancelled.
 func (v *View) canHaveSchedule(key *Key) bool {
-	return v.newestVersionState(key).Live() ||
-		v.clusterVersion() >= RotateAfterDeleteSince && v.LiveVersions(key.ID) > 0
+	if v.newestVersionState(key).Live() {
+		return true
+	}
+	return v.clusterVersion() >= RotateAfterDeleteSince && v.LiveVersions(key.ID) > 0
 }
 
 // StalledSchedules returns the keys whose scheduled rotation is due but will not run, because their
@@ -52,7 +54,8 @@ func (v *View) StalledSchedules(now int64) (stalled []*Key) {
 		if schedule.Due > now {
 			break
 		}
-		if key, ok := v.KeyByID(schedule.Key); ok && v.newestVersionState(key).Deleted() && !v.KeyDeleted(key) {
+		key, ok := v.KeyByID(schedule.Key)
+		if ok && v.newestVersionState(key).Deleted() && !v.KeyDeleted(key) {
 			stalled = append(stalled, key)
 		}
 	}

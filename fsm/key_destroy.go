@@ -100,9 +100,10 @@ func (b *KeyDelete) minVersion() uint64 { return b.Ranges.minVersion() }
 func (b *KeyDelete) Operation(key *Key, caller dkek.Fingerprint) *KeyUse {
 	operation := key.Change(ActionDelete, b.Version, b.After, caller)
 	if b.Ranges != "" {
+		operation.Ranges = b.Ranges
 		// Newest invalidates an approval for all versions once the key is rotated. Ranges do not
 		// need that, because they cannot include a later version.
-		operation.Ranges, operation.Newest = b.Ranges, 0
+		operation.Newest = 0
 	}
 	return operation
 }
@@ -128,10 +129,13 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 
 	deletedBy := t.callerAttribution()
 	err = t.updateVersionRanges(key, b.Version, b.Ranges, "left to delete", func(version *Version) bool {
-		if version.State != Enabled && version.State != Disabled {
+		if version.State.Deleted() {
 			return false
 		}
-		version.Before, version.State, version.DeleteAfter, version.Mark = version.State, Pending, t.now+waitMillis, ""
+		version.Before = version.State
+		version.State = Pending
+		version.DeleteAfter = t.now + waitMillis
+		version.Mark = "" // a KeyMarkedState must not enable a deleted version
 		version.Deleted = deletedBy
 		return true
 	})
@@ -179,7 +183,10 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 		if version.State != Pending {
 			return false
 		}
-		version.State, version.Before, version.DeleteAfter, version.Deleted = version.Before, 0, 0, nil
+		version.State = version.Before
+		version.Before = 0
+		version.DeleteAfter = 0
+		version.Deleted = nil
 		return true
 	})
 	if err != nil {
@@ -222,20 +229,31 @@ func (b *Destroy) apply(t *txn) (Value, *Error) {
 		if version.State != Pending || t.now < version.DeleteAfter {
 			return Value{}, refuse(WrongState, "version %d of key %v is %s and not due", ref.N, ref.Key, version.State)
 		}
-		updated := *version
-		updated.State, updated.Material.Blob, updated.Former = Destroying, nil, nil
-		t.putRow(&updated)
-		tombstone := &Tombstone{Key: ref.Key, N: ref.N, Index: t.logIndex, Time: t.now, Awaiting: awaiting}
-		t.putRow(tombstone)
-		t.markDestroyedIfConfirmed(tombstone)
-		t.removeRow(&Coverage{Key: ref.Key, N: ref.N})
-		t.removeCertificate(ref)
-		t.removeAttestations(ref)
-		t.removeScheduleIfObsolete(ref)
-		t.audit("key destroy", t.versionNameOf(ref), "",
-			version.Material.auditAttrs().with("due", formatUnixMilli(version.DeleteAfter)))
+		t.destroyKeyVersion(version, awaiting)
 	}
 	return Value{}, nil
+}
+
+// destroyKeyVersion removes the blobs of version and the rows that depend on it, and creates a
+// tombstone that awaits the confirmations of the given nodes.
+func (t *txn) destroyKeyVersion(version *Version, awaiting []dkek.NodeID) {
+	updated := *version
+	updated.State = Destroying
+	updated.Material.Blob = nil
+	updated.Former = nil // the blob from before a rekey
+	t.putRow(&updated)
+
+	ref := version.Ref()
+	tombstone := &Tombstone{Key: ref.Key, N: ref.N, Index: t.logIndex, Time: t.now, Awaiting: awaiting}
+	t.putRow(tombstone)
+	t.markDestroyedIfConfirmed(tombstone) // awaiting may be empty
+
+	t.removeRow(&Coverage{Key: ref.Key, N: ref.N})
+	t.removeCertificate(ref)
+	t.removeAttestations(ref)
+	t.removeScheduleIfObsolete(ref)
+	t.audit("key destroy", t.versionNameOf(ref), "",
+		version.Material.auditAttrs().with("due", formatUnixMilli(version.DeleteAfter)))
 }
 
 // validateVersionRefs checks that a command lists between 1 and [MaxBatchItems] versions, without
@@ -350,22 +368,25 @@ func (b *DestroyExcept) apply(t *txn) (Value, *Error) {
 		if !ok {
 			return Value{}, refuse(NotFound, "version %d of key %v is not destroyed", ref.N, ref.Key)
 		}
-		updated := *tombstone
-		updated.Except, updated.Awaiting = slices.Clone(tombstone.Except), nil
+		var waived, stillAwaiting []dkek.NodeID
 		for _, id := range tombstone.Awaiting {
 			if slices.Contains(b.Nodes, id) {
-				updated.Except = append(updated.Except, id)
+				waived = append(waived, id)
 			} else {
-				updated.Awaiting = append(updated.Awaiting, id)
+				stillAwaiting = append(stillAwaiting, id)
 			}
 		}
-		if len(updated.Except) == len(tombstone.Except) {
+		if len(waived) == 0 {
 			return Value{}, refuse(WrongState, "%s awaits none of these nodes", t.versionNameOf(ref))
 		}
+
+		updated := *tombstone
+		updated.Awaiting = stillAwaiting
+		updated.Except = slices.Concat(tombstone.Except, waived)
 		t.putRow(&updated)
 		t.markDestroyedIfConfirmed(&updated)
 		t.audit("key destroy except", t.versionNameOf(ref), b.Reason,
-			newAttrs("member", t.formatNodes(updated.Except[len(tombstone.Except):]...)...).with("reason", b.Reason))
+			newAttrs("member", t.formatNodes(waived...)...).with("reason", b.Reason))
 	}
 	return Value{}, nil
 }

@@ -76,7 +76,10 @@ func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
 	if err != nil {
 		return err
 	}
-	if err := t.consumeRuleApproval(key.Change(ActionEnable, b.Change.Version, 0, t.caller())); err != nil {
+
+	// If the approval is missing, the updates above are discarded with the transaction.
+	operation := key.Change(ActionEnable, b.Change.Version, 0, t.caller())
+	if err := t.consumeRuleApproval(operation); err != nil {
 		return err
 	}
 

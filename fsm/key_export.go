@@ -34,7 +34,7 @@ func (v *View) Exported(export *KeyExport) (*Version, error) {
 	if err != nil {
 		return nil, err
 	}
-	return version, nil
+	return version, nil // not err: a nil *Error would be a non-nil error
 }
 
 // findExportVersion implements [View.Exported], with the concrete error type that commands return.
@@ -63,7 +63,9 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 // checkKeyExportRequest checks a request to open a key export ceremony. The recipient must be an
 // operator or the node that opens the ceremony, and the version must exist as specified.
 func (t *txn) checkKeyExportRequest(request *CeremonyRequest, _ *Ceremony) *Error {
-	if _, ok := t.Operator(request.Export.To); !ok && request.Export.To != request.Opener.Fingerprint {
+	_, toOperator := t.Operator(request.Export.To)
+	toOpener := request.Export.To == request.Opener.Fingerprint
+	if !toOperator && !toOpener {
 		return refuse(NotAllowed, "a wrapped key goes to an operator, or to the node that opens its export")
 	}
 	_, err := t.findExportVersion(request.Export)

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"crypto/sha256"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -68,9 +69,10 @@ type Imported struct {
 	// 16-byte MAC of [ImportCheckMessage], and is empty for a key pair.
 	Mark []byte `cbor:"2,keyasint,omitempty"`
 
-	// Wrapped is the SHA-256 of the ciphertext in a PKCS #11 blob. It is set for a short key that
-	// arrived in plaintext. Such a blob does not authenticate its key type, so nodes use the hash to
-	// detect an import of the same bytes as another type. Since command version 9.
+	// Wrapped is the SHA-256 of the ciphertext in a PKCS #11 blob. It is set if the key arrived in
+	// plaintext and is short enough to pass as an HMAC key. Such a blob does not authenticate its key
+	// type, so nodes use the hash to detect an import of the same bytes as another type.
+	// Since command version 9.
 	Wrapped []byte `cbor:"3,keyasint,omitempty"`
 }
 
@@ -95,7 +97,9 @@ func (b *KeyImport) minVersion() uint64 {
 	return 1
 }
 
-func (b *KeyImport) apply(t *txn) (Value, *Error) { return b.importVersion(t, b.prepareKeyRow, false) }
+func (b *KeyImport) apply(t *txn) (Value, *Error) {
+	return b.importVersion(t, b.prepareKeyRow, false /* adopted */)
+}
 
 // importVersion checks and stores the imported version, and returns its number. It implements both
 // KeyImport and [KeyImportAt], which accept different version numbers.
@@ -136,17 +140,17 @@ func (b *KeyImport) importVersion(t *txn, prepareKeyRow func(*txn) (*Key, *Error
 	}
 
 	t.putRow(key)
-	state, detail := Enabled, string(b.Type)
-	if b.Disabled {
-		state, detail = Disabled, detail+", disabled"
-	}
-	if adopted {
-		detail += ", adopted"
-	}
+	b.storeVersion(t, key, adopted)
+	b.auditImport(t, key, adopted)
+	return Value{Number: b.Version}, nil
+}
+
+// storeVersion adds the imported version to key, and updates the rows that depend on it.
+func (b *KeyImport) storeVersion(t *txn, key *Key, adopted bool) {
 	version := &Version{
 		Key:      key.ID,
 		N:        b.Version,
-		State:    state,
+		State:    Enabled,
 		Request:  t.command.Request,
 		Created:  t.now,
 		Material: b.Material,
@@ -154,26 +158,43 @@ func (b *KeyImport) importVersion(t *txn, prepareKeyRow func(*txn) (*Key, *Error
 		Adopted:  adopted,
 		Weak:     b.Weak,
 	}
-	if current, _ := t.ProvenSharing(); b.Former {
-		t.updateCluster(func(c *Cluster) { c.RewrapDue = true })
-	} else if adopted && current.Plan.Former != nil {
+	if b.Disabled {
+		version.State = Disabled
+	}
+
+	// Born records that an earlier DKEK than the one in Material may have wrapped the key.
+	current, _ := t.ProvenSharing() // Material.validate has checked that it exists
+	switch {
+	case b.Older:
+		version.Born = unknownOlderKCV
+	case adopted && !b.Former && current.Plan.Former != nil:
 		version.Born = current.Plan.Former.KCV // the version may predate the last rekey
 	}
-	if b.Older {
-		version.Born = unknownOlderKCV
+
+	if b.Former {
+		t.updateCluster(func(c *Cluster) { c.RewrapDue = true })
 	}
 	t.putRow(version)
-	t.addCoverage(VersionRef{Key: key.ID, N: b.Version}, b.Material.Maker) // the importing device holds it
+	t.addCoverage(version.Ref(), b.Material.Maker) // the importing device holds the version
 	if b.Version == key.Newest {
 		t.restartSchedule(key.ID)
 	}
-	t.audit("key import", versionName(b.Name, b.Version), detail,
-		b.Material.auditAttrs().
-			with("source", b.Import.Source.String()).
-			with("older", valueIf(b.Older, "true")).
-			with("weak", b.Weak),
-		t.keyAttrs(key))
-	return Value{Number: b.Version}, nil
+}
+
+// auditImport adds the audit record of the import.
+func (b *KeyImport) auditImport(t *txn, key *Key, adopted bool) {
+	detail := string(b.Type)
+	if b.Disabled {
+		detail += ", disabled"
+	}
+	if adopted {
+		detail += ", adopted"
+	}
+	attrs := b.Material.auditAttrs().
+		with("source", b.Import.Source.String()).
+		with("older", valueIf(b.Older, "true")).
+		with("weak", b.Weak)
+	t.audit("key import", versionName(b.Name, b.Version), detail, attrs, t.keyAttrs(key))
 }
 
 // prepareKeyRow checks that b can create its key or become the key's next version, and returns the
@@ -211,8 +232,10 @@ func (b *KeyImport) prepareKeyRow(t *txn) (*Key, *Error) {
 // checkMatchesKey checks that b has the type of the existing key to which it adds a version, and
 // carries none of the settings that are meant for a new key.
 func (b *KeyImport) checkMatchesKey(key *Key) *Error {
+	hasPolicy := b.Policy.Copies != 0 || len(b.Policy.Clients) > 0
+	hasKeySettings := b.Usage != 0 || len(b.Labels) > 0 || hasPolicy || b.Legacy
 	switch {
-	case b.Usage != 0 || len(b.Labels) > 0 || b.Policy.Copies != 0 || len(b.Policy.Clients) > 0 || b.Legacy:
+	case hasKeySettings:
 		return refuse(BadRequest, "usage, labels and policy are a key's and not a version's")
 	case b.Type != key.Type:
 		return refuse(BadRequest, "key %s is of type %s, not %.40s", b.Name, key.Type, b.Type)
@@ -272,31 +295,30 @@ func (b *KeyImport) prepareNewKeyRow(t *txn) (*Key, *Error) {
 // validate checks that i has the fields that a key of the given type requires, with the right
 // lengths.
 func (i *Imported) validate(keyType hsm.KeyType) *Error {
+	markSize := 0
+	if keyType.Symmetric() {
+		markSize = keyCheckMACSize
+	}
 	switch {
 	case i.Source == (dkek.Hash{}):
 		return refuse(BadRequest, "import without the hash of what was imported")
-	case keyType.Symmetric() != (len(i.Mark) == 16) || !keyType.Symmetric() && len(i.Mark) != 0:
+	case len(i.Mark) != markSize:
 		return refuse(BadRequest, "an imported symmetric key has a mark of 16 bytes, and no other key has one")
-	case len(i.Wrapped) != 0 && len(i.Wrapped) != len(i.Source):
-		return refuse(BadRequest, "the hash of a wrapped key has %d bytes", len(i.Source))
+	case len(i.Wrapped) != 0 && len(i.Wrapped) != sha256.Size:
+		return refuse(BadRequest, "the hash of a wrapped key has %d bytes", sha256.Size)
 	}
 	return nil
 }
 
-// findSameKey returns a version, destroyed or not, that has the same public key as material or the
-// same Source or Mark as origin, and the name of that version's key. It returns nil if there is
-// none.
+// findSameKey returns a version, destroyed or not, that is recognisably the same key as the one
+// with the given material and origin, and the name of that version's key. It returns nil if there
+// is none.
 //
-// A symmetric key that the cluster generated has none of these values. Only the importing node can
-// recognise such a key, by computing MACs in its device.
+// It cannot recognise a symmetric key that the cluster generated, which has neither a public key
+// nor an origin. The importing node checks for those by computing MACs in its device.
 func (v *View) findSameKey(material *Material, origin *Imported) (found *Version, keyName string) {
-	found, _ = v.FindVersion(func(candidate *Version) bool {
-		same := len(material.Public) > 0 && bytes.Equal(candidate.Material.Public, material.Public)
-		if candidate.Imported != nil {
-			same = same || candidate.Imported.Source == origin.Source ||
-				len(origin.Mark) > 0 && bytes.Equal(candidate.Imported.Mark, origin.Mark)
-		}
-		if !same {
+	match := func(candidate *Version) bool {
+		if !candidate.isSameKeyAs(material, origin) {
 			return false
 		}
 		key, ok := v.KeyByID(candidate.Key)
@@ -304,8 +326,22 @@ func (v *View) findSameKey(material *Material, origin *Imported) (found *Version
 			keyName = key.Name
 		}
 		return ok
-	}, material.Public, origin.Source[:], origin.Mark)
+	}
+	found, _ = v.FindVersion(match, material.Public, origin.Source[:], origin.Mark)
 	return found, keyName
+}
+
+// isSameKeyAs reports whether v has the same public key as material, or was imported with the same
+// Source or Mark as origin.
+func (v *Version) isSameKeyAs(material *Material, origin *Imported) bool {
+	if len(material.Public) > 0 && bytes.Equal(v.Material.Public, material.Public) {
+		return true
+	}
+	if v.Imported == nil {
+		return false
+	}
+	sameMark := len(origin.Mark) > 0 && bytes.Equal(v.Imported.Mark, origin.Mark)
+	return v.Imported.Source == origin.Source || sameMark
 }
 
 // KnownKey returns the version with the given public key (a DER SubjectPublicKeyInfo), even if that

@@ -94,8 +94,10 @@ func (r *CeremonyRequest) validateKeyImport(commandVersion uint64) *Error {
 		if key.Version <= previousVersion || key.Version > MaxKeyVersionNumber {
 			return refuse(BadRequest, "versions: want them ascending, from 1 to %d", MaxKeyVersionNumber)
 		}
-		if key.Source == (dkek.Hash{}) ||
-			slices.ContainsFunc(terms.Keys[:i], func(earlier ImportedKey) bool { return earlier.Source == key.Source }) {
+		isDuplicate := slices.ContainsFunc(terms.Keys[:i], func(earlier ImportedKey) bool {
+			return earlier.Source == key.Source
+		})
+		if key.Source == (dkek.Hash{}) || isDuplicate {
 			return refuse(BadRequest, "version %d is no key, or the same key as an earlier one", key.Version)
 		}
 		previousVersion = key.Version

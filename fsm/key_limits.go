@@ -22,16 +22,21 @@ func (v *View) MaxNumber() uint64 {
 // checkVersionLimits returns an error if adding a version with number n to key would exceed a
 // limit.
 func (v *View) checkVersionLimits(key *Key, n uint64) *Error {
-	if err := v.checkVersionNumberLimit(n); err != nil || v.clusterVersion() < liveOnlyLimitsSince {
+	if err := v.checkVersionNumberLimit(n); err != nil {
 		return err
 	}
+	if v.clusterVersion() < liveOnlyLimitsSince {
+		return nil
+	}
+
 	switch live := v.LiveVersions(key.ID); {
 	case live == 0:
 		// An import can add a version to a destroyed key, which then counts towards MaxKeys again.
 		return v.keyQuota().checkCapacity()
 	case live >= MaxVersionsPerKey:
 		return refuse(TooMany,
-			"%d versions of a key at most: delete an old one; it counts until the wait of its deletion is over (--after)",
+			"%d versions of a key at most: delete an old one; "+
+				"it counts until the wait of its deletion is over (--after)",
 			MaxVersionsPerKey)
 	}
 	return nil

@@ -19,9 +19,11 @@ func ValidateKeyName(name string) *Error { return validateKeyName(CommandVersion
 // validateKeyName checks a key name by the rules of the given command version.
 func validateKeyName(commandVersion uint64, name string) *Error {
 	// isValidName accepts a-z and 0-9 anywhere, and extraChars after the first character.
-	extraChars, description := "._/-", "a-z 0-9 . _ / -, beginning with a letter or digit"
+	extraChars := "._/-"
+	description := "a-z 0-9 . _ / -, beginning with a letter or digit"
 	if commandVersion >= ExtendedNamesSince {
-		extraChars, description = "._/-ABCDEFGHIJKLMNOPQRSTUVWXYZ", "a-z A-Z 0-9 . _ / -, beginning with a-z or a digit"
+		extraChars = "._/-ABCDEFGHIJKLMNOPQRSTUVWXYZ"
+		description = "a-z A-Z 0-9 . _ / -, beginning with a-z or a digit"
 	}
 	if !isValidName(name, MaxKeyNameLen, extraChars) {
 		return refuse(BadRequest,

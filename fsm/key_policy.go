@@ -59,9 +59,10 @@ type KeyPolicyEdit struct {
 // start from an empty list, which would lock other callers out, nor produce one, which would let
 // them in. Those changes require Clients and AnyClient respectively.
 func (e KeyPolicyEdit) Apply(policy KeyPolicy) (KeyPolicy, error) {
-	replaces, amends := len(e.Clients) > 0, len(e.AddClients)+len(e.RemoveClients) > 0
+	replaces := len(e.Clients) > 0
+	amends := len(e.AddClients)+len(e.RemoveClients) > 0
 	switch {
-	case replaces && amends, e.AnyClient && (replaces || amends):
+	case replaces && amends, replaces && e.AnyClient, amends && e.AnyClient:
 		return policy, refuse(BadRequest,
 			"either replace the clients of a key, or add and remove some, or allow any client")
 	case amends && len(policy.Clients) == 0:
@@ -76,8 +77,10 @@ func (e KeyPolicyEdit) Apply(policy KeyPolicy) (KeyPolicy, error) {
 			return policy, refuse(NotFound, "the key does not name client %v", client)
 		}
 	}
-	policy.Clients = slices.DeleteFunc(slices.Concat(policy.Clients, e.AddClients),
-		func(client dkek.Fingerprint) bool { return slices.Contains(e.RemoveClients, client) })
+	policy.Clients = slices.Concat(policy.Clients, e.AddClients) // a copy, which can be modified
+	policy.Clients = slices.DeleteFunc(policy.Clients, func(client dkek.Fingerprint) bool {
+		return slices.Contains(e.RemoveClients, client)
+	})
 	if amends && len(policy.Clients) == 0 {
 		return policy, refuse(BadRequest,
 			"the key would have no client left: add another one, or let everybody with the right use it (--any-client)")
@@ -127,8 +130,7 @@ func (t *txn) keyForPolicyChange(change *KeyPolicyChange) (*Key, *Error) {
 }
 
 // enactKeyPolicyChange stores the new policy of a fully approved ceremony, and closes the ceremony.
-// It also voids the key's other open policy changes, which are based on the old policy, and the
-// open ceremonies for key operations that the new policy forbids to their requesters.
+// It also voids the open ceremonies that the new policy makes obsolete.
 func (t *txn) enactKeyPolicyChange(approved *CeremonyRequest, ceremony *Ceremony) *Error {
 	change := approved.KeyPolicy
 	key, err := t.keyForPolicyChange(change)
@@ -148,12 +150,22 @@ func (t *txn) enactKeyPolicyChange(approved *CeremonyRequest, ceremony *Ceremony
 		if err != nil || request.KeyName() != key.Name {
 			continue
 		}
-		if request.KeyPolicy != nil ||
-			request.Use != nil && t.authoriseByKey(request.Use.By, request.Use.Action.Verb(), &updated) != nil {
+		if t.isVoidedByKeyPolicy(request, &updated) {
 			t.closeCeremony(other, OutcomeVoid, "the clients or copies of the key were changed")
 		}
 	}
 	return nil
+}
+
+// isVoidedByKeyPolicy reports whether an open ceremony about key must be voided because the key's
+// policy has just changed. That applies to another policy change, which is based on the old policy,
+// and to a key operation whose requester may no longer use the key.
+func (t *txn) isVoidedByKeyPolicy(request *CeremonyRequest, key *Key) bool {
+	if request.KeyPolicy != nil {
+		return true
+	}
+	operation := request.Use
+	return operation != nil && t.authoriseByKey(operation.By, operation.Action.Verb(), key) != nil
 }
 
 // keyPolicyAttrs returns the audit attributes that describe policy.
@@ -168,6 +180,7 @@ func (t *txn) keyPolicyAttrs(policy KeyPolicy) auditAttrs {
 // keyPolicyChangeAttrs returns the audit attributes of a key policy ceremony: those of the new
 // policy, followed by those of the old one with the prefix "former_".
 func (t *txn) keyPolicyChangeAttrs(request *CeremonyRequest) auditAttrs {
-	return append(t.keyPolicyAttrs(request.KeyPolicy.After),
-		t.keyPolicyAttrs(request.KeyPolicy.Before).withFormerPrefix()...)
+	after := t.keyPolicyAttrs(request.KeyPolicy.After)
+	before := t.keyPolicyAttrs(request.KeyPolicy.Before)
+	return append(after, before.withFormerPrefix()...)
 }

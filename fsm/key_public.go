@@ -34,6 +34,13 @@ var (
 	ecPublicKeyOID = []byte{0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01}
 )
 
+// DER tags.
+const (
+	derTagInteger   = 0x02
+	derTagBitString = 0x03
+	derTagSequence  = 0x30
+)
+
 // readDERElement reads one DER element from the start of in, and returns its content and the
 // remaining input. It fails unless the element has the given tag, is complete, and has a minimally
 // encoded length that fits in two bytes.
@@ -41,20 +48,25 @@ func readDERElement(in []byte, tag byte) (content, rest []byte, ok bool) {
 	if len(in) < 2 || in[0] != tag {
 		return nil, nil, false
 	}
-	length, in := int(in[1]), in[2:]
+	length := int(in[1])
+	in = in[2:]
+
 	if length >= 0x80 {
+		// This is the long form, in which the low 7 bits give the number of length bytes that follow.
 		size := length & 0x7f
-		if size == 0 || size > 2 || len(in) < size || in[0] == 0 {
+		if size == 0 || size > 2 || len(in) < size {
 			return nil, nil, false
 		}
 		length = 0
 		for _, b := range in[:size] {
 			length = length<<8 | int(b)
 		}
-		if in = in[size:]; length < 0x80 {
-			return nil, nil, false
+		if in[0] == 0 || length < 0x80 {
+			return nil, nil, false // a shorter encoding exists
 		}
+		in = in[size:]
 	}
+
 	if len(in) < length {
 		return nil, nil, false
 	}
@@ -65,64 +77,92 @@ func readDERElement(in []byte, tag byte) (content, rest []byte, ok bool) {
 // It checks the structure and sizes, but not, for example, that a point is on its curve. The node
 // that generated or imported a key has already tested that it works.
 func validatePublicKey(public []byte, keyType hsm.KeyType) *Error {
-	bad := refuse(BadRequest, "public key is not the SubjectPublicKeyInfo of a key of type %s", keyType)
-	if len(public) > MaxPublicKeyBytes && keyType.Family() != hsm.FamilyMLDSA { // ML-DSA keys can be longer
+	// ML-DSA keys are exempt from the limit. They can be longer, but each type has one fixed length.
+	if len(public) > MaxPublicKeyBytes && keyType.Family() != hsm.FamilyMLDSA {
 		return refuse(BadRequest, "public key longer than %d bytes", MaxPublicKeyBytes)
 	}
-	if keyType.Family() == hsm.FamilyEd25519 {
-		if len(public) != len(ed25519SPKIPrefix)+ed25519.PublicKeySize || !bytes.HasPrefix(public, ed25519SPKIPrefix) {
-			return bad
-		}
-		return nil
-	}
-	whole, rest, ok := readDERElement(public, 0x30)
-	if !ok || len(rest) > 0 {
-		return bad
-	}
-	head := rsaAlgorithmID
-	switch oid := keyTypes[keyType].oid; keyType.Family() {
-	case hsm.FamilyEC:
-		head = append([]byte{0x30, byte(len(ecPublicKeyOID) + len(oid))}, append(bytes.Clone(ecPublicKeyOID), oid...)...)
-	case hsm.FamilyMLDSA:
-		head = append([]byte{0x30, byte(len(oid))}, oid...)
-	}
-	body, found := bytes.CutPrefix(whole, head)
-	bits, rest, ok := readDERElement(body, 0x03)
-	if !found || !ok || len(rest) > 0 || len(bits) < 2 || bits[0] != 0 {
-		return bad
-	}
-	switch bits = bits[1:]; keyType.Family() {
-	case hsm.FamilyEC:
-		if len(bits) != 1+2*((keyType.Bits()+7)/8) || bits[0] != 4 {
-			return bad
-		}
-	case hsm.FamilyRSA:
-		if !isValidRSAPublicKey(bits, keyType.Bits()) {
-			return bad
-		}
-	case hsm.FamilyMLDSA:
-		if 8*len(bits) != keyType.Bits() {
-			return bad
-		}
-	default:
-		return bad
+	if !isSPKIOfType(public, keyType) {
+		return refuse(BadRequest, "public key is not the SubjectPublicKeyInfo of a key of type %s", keyType)
 	}
 	return nil
+}
+
+// isSPKIOfType reports whether spki is a well-formed SubjectPublicKeyInfo for the given key type.
+func isSPKIOfType(spki []byte, keyType hsm.KeyType) bool {
+	oid := keyTypes[keyType].oid
+	switch keyType.Family() {
+	case hsm.FamilyEd25519:
+		key, ok := bytes.CutPrefix(spki, ed25519SPKIPrefix)
+		return ok && len(key) == ed25519.PublicKeySize
+	case hsm.FamilyRSA:
+		key, ok := readSubjectPublicKey(spki, rsaAlgorithmID)
+		return ok && isValidRSAPublicKey(key, keyType.Bits())
+	case hsm.FamilyEC:
+		point, ok := readSubjectPublicKey(spki, encodeAlgorithmID(string(ecPublicKeyOID)+oid))
+		// An uncompressed point is the byte 4, followed by the two coordinates.
+		coordinateSize := (keyType.Bits() + 7) / 8
+		return ok && len(point) == 1+2*coordinateSize && point[0] == 4
+	case hsm.FamilyMLDSA:
+		key, ok := readSubjectPublicKey(spki, encodeAlgorithmID(oid))
+		return ok && 8*len(key) == keyType.Bits() // for ML-DSA, Bits is the size of the public key
+	}
+	return false
+}
+
+// encodeAlgorithmID returns the DER AlgorithmIdentifier that consists of the given encoded object
+// identifiers, which must be shorter than 128 bytes in total.
+func encodeAlgorithmID(oids string) []byte {
+	return append([]byte{derTagSequence, byte(len(oids))}, oids...)
+}
+
+// readSubjectPublicKey returns the bytes of the subjectPublicKey field of spki. It fails if spki is
+// malformed, if its AlgorithmIdentifier is not exactly algorithmID, or if the key is empty.
+func readSubjectPublicKey(spki, algorithmID []byte) (key []byte, ok bool) {
+	fields, rest, ok := readDERElement(spki, derTagSequence)
+	if !ok || len(rest) > 0 {
+		return nil, false
+	}
+	fields, ok = bytes.CutPrefix(fields, algorithmID)
+	if !ok {
+		return nil, false
+	}
+	bitString, rest, ok := readDERElement(fields, derTagBitString)
+	if !ok || len(rest) > 0 {
+		return nil, false
+	}
+	// The first byte of a BIT STRING is its number of padding bits. A key has none.
+	if len(bitString) < 2 || bitString[0] != 0 {
+		return nil, false
+	}
+	return bitString[1:], true
 }
 
 // isValidRSAPublicKey reports whether in is a DER RSAPublicKey (RFC 8017) with an odd modulus of
 // exactly the given number of bits, and a positive, odd exponent of at most 8 bytes.
 func isValidRSAPublicKey(in []byte, bits int) bool {
-	key, rest, ok := readDERElement(in, 0x30)
+	fields, rest, ok := readDERElement(in, derTagSequence)
 	if !ok || len(rest) > 0 {
 		return false
 	}
-	modulus, rest, ok := readDERElement(key, 0x02)
-	if !ok || len(modulus) != bits/8+1 || modulus[0] != 0 || modulus[1] < 0x80 || modulus[len(modulus)-1]&1 == 0 {
+	modulus, rest, ok := readDERElement(fields, derTagInteger)
+	if !ok {
 		return false
 	}
-	exponent, rest, ok := readDERElement(rest, 0x02)
-	return ok && len(rest) == 0 && len(exponent) > 0 && len(exponent) <= 8 && exponent[0] < 0x80 && exponent[len(exponent)-1]&1 == 1
+	exponent, rest, ok := readDERElement(rest, derTagInteger)
+	if !ok || len(rest) > 0 {
+		return false
+	}
+
+	// A DER INTEGER is big-endian and signed. A modulus of the full size has its top bit set, so a
+	// zero byte must precede it.
+	if len(modulus) != 1+bits/8 || modulus[0] != 0 || modulus[1] < 0x80 {
+		return false
+	}
+	if len(exponent) == 0 || len(exponent) > 8 || exponent[0] >= 0x80 {
+		return false
+	}
+	isOdd := func(integer []byte) bool { return integer[len(integer)-1]&1 == 1 }
+	return isOdd(modulus) && isOdd(exponent)
 }
 
 // parseIdentityKey parses a public key that identifies a signer, such as a node or an operator. It
@@ -132,7 +172,9 @@ func parseIdentityKey(public []byte) (crypto.PublicKey, *Error) {
 		return ed25519.PublicKey(public[len(ed25519SPKIPrefix):]), nil
 	}
 	if validatePublicKey(public, hsm.ECDSAP256) == nil {
-		if key, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), public[len(public)-65:]); err == nil {
+		const pointSize = 1 + 2*32 // an uncompressed point, with which the encoding ends
+		point := public[len(public)-pointSize:]
+		if key, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), point); err == nil {
 			return key, nil
 		}
 	}

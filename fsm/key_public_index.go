@@ -25,13 +25,17 @@ type publicIndexEntry struct {
 
 // PublicIndex builds a [PublicIndex] in a single pass over all versions.
 func (v *View) PublicIndex() *PublicIndex {
-	count, scratch := v.Count(TableVersions), new(Version)
-	index := &PublicIndex{make(map[RequestID]int32, count), make([]publicIndexEntry, 0, count)}
+	count := v.Count(TableVersions)
+	index := &PublicIndex{
+		byRequest: make(map[RequestID]int32, count),
+		entries:   make([]publicIndexEntry, 0, count),
+	}
+	scratch := new(Version)
 	for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, "") {
 		// borrow decodes the row into scratch without copying its byte slices.
 		version := stored.borrow(scratch).(*Version)
 		index.byRequest[version.Request] = int32(len(index.entries))
-		index.entries = append(index.entries, publicIndexEntry{version.Ref(), version.Material.Public})
+		index.entries = append(index.entries, publicIndexEntry{ref: version.Ref(), publicKey: version.Material.Public})
 	}
 	return index
 }

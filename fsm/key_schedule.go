@@ -49,7 +49,11 @@ func (v *View) DueRotations(now int64) iter.Seq2[*Key, *Schedule] {
 			if schedule.Due > now {
 				return
 			}
-			if key, ok := v.KeyByID(schedule.Key); ok && v.newestVersionState(key) == Enabled && !yield(key, schedule) {
+			key, ok := v.KeyByID(schedule.Key)
+			if !ok || v.newestVersionState(key) != Enabled {
+				continue
+			}
+			if !yield(key, schedule) {
 				return
 			}
 		}
@@ -134,7 +138,8 @@ func (b *KeyRotateDue) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if schedule, ok := t.Schedule(key.ID); !ok || schedule.Due > t.now || t.newestVersionState(key) != Enabled {
+	schedule, ok := t.Schedule(key.ID)
+	if !ok || schedule.Due > t.now || t.newestVersionState(key) != Enabled {
 		return Value{}, refuse(WrongState, "no rotation of key %s is due", key.Name)
 	}
 
@@ -166,9 +171,12 @@ func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 // away. The upper bound can also bring a rotation forward, which is necessary if the recovery has
 // set the log time back.
 func (t *txn) rescheduleAfterRecovery() {
-	for _, s := range slices.Collect(scanRows[*Schedule](&t.View, TableSchedules, byPrimaryKey, "")) {
-		if due := min(max(s.Due, t.now+postRecoveryRotationDelay.Milliseconds()), t.now+s.Every); due != s.Due {
-			t.putRow(&Schedule{Key: s.Key, Every: s.Every, Due: due})
+	earliest := t.now + postRecoveryRotationDelay.Milliseconds()
+	for _, schedule := range slices.Collect(scanRows[*Schedule](&t.View, TableSchedules, byPrimaryKey, "")) {
+		latest := t.now + schedule.Every
+		due := min(max(schedule.Due, earliest), latest)
+		if due != schedule.Due {
+			t.putRow(&Schedule{Key: schedule.Key, Every: schedule.Every, Due: due})
 		}
 	}
 }

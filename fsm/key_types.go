@@ -8,25 +8,25 @@ import "github.com/keycustodian/keycustodian/hsm"
 // nodes that run different builds must accept the same commands. For the same reason, an entry must
 // never change, and a new entry requires a new command version.
 var keyTypes = map[hsm.KeyType]keyTypeInfo{
-	hsm.RSA1024:   {1, ""},
-	hsm.RSA2048:   {1, ""},
-	hsm.RSA3072:   {1, ""},
-	hsm.RSA4096:   {1, ""},
-	hsm.ECDSAP192: {1, "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x01"}, // 1.2.840.10045.3.1.1
-	hsm.ECDSAP224: {1, "\x06\x05\x2b\x81\x04\x00\x21"},             // 1.3.132.0.33
-	hsm.ECDSAP256: {1, "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07"}, // 1.2.840.10045.3.1.7
-	hsm.ECDSAP384: {1, "\x06\x05\x2b\x81\x04\x00\x22"},             // 1.3.132.0.34
-	hsm.ECDSAP521: {1, "\x06\x05\x2b\x81\x04\x00\x23"},             // 1.3.132.0.35
-	hsm.Ed25519:   {1, ""},
-	hsm.AES128:    {1, ""},
-	hsm.AES192:    {1, ""},
-	hsm.AES256:    {1, ""},
-	hsm.HMAC256:   {9, ""},
-	hsm.HMAC384:   {9, ""},
-	hsm.HMAC512:   {9, ""},
-	hsm.MLDSA44:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x11"}, // 2.16.840.1.101.3.4.3.17
-	hsm.MLDSA65:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x12"}, // 2.16.840.1.101.3.4.3.18
-	hsm.MLDSA87:   {9, "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x13"}, // 2.16.840.1.101.3.4.3.19
+	hsm.RSA1024:   {minVersion: 1},
+	hsm.RSA2048:   {minVersion: 1},
+	hsm.RSA3072:   {minVersion: 1},
+	hsm.RSA4096:   {minVersion: 1},
+	hsm.ECDSAP192: {minVersion: 1, oid: "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x01"}, // 1.2.840.10045.3.1.1
+	hsm.ECDSAP224: {minVersion: 1, oid: "\x06\x05\x2b\x81\x04\x00\x21"},             // 1.3.132.0.33
+	hsm.ECDSAP256: {minVersion: 1, oid: "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07"}, // 1.2.840.10045.3.1.7
+	hsm.ECDSAP384: {minVersion: 1, oid: "\x06\x05\x2b\x81\x04\x00\x22"},             // 1.3.132.0.34
+	hsm.ECDSAP521: {minVersion: 1, oid: "\x06\x05\x2b\x81\x04\x00\x23"},             // 1.3.132.0.35
+	hsm.Ed25519:   {minVersion: 1},
+	hsm.AES128:    {minVersion: 1},
+	hsm.AES192:    {minVersion: 1},
+	hsm.AES256:    {minVersion: 1},
+	hsm.HMAC256:   {minVersion: 9},
+	hsm.HMAC384:   {minVersion: 9},
+	hsm.HMAC512:   {minVersion: 9},
+	hsm.MLDSA44:   {minVersion: 9, oid: "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x11"}, // 2.16.840.1.101.3.4.3.17
+	hsm.MLDSA65:   {minVersion: 9, oid: "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x12"}, // 2.16.840.1.101.3.4.3.18
+	hsm.MLDSA87:   {minVersion: 9, oid: "\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x13"}, // 2.16.840.1.101.3.4.3.19
 }
 
 // keyTypeInfo describes a key type in keyTypes.

@@ -17,13 +17,18 @@ import (
 // importIdentifiers returns the values under which an imported version is indexed. Some of them may
 // be empty. v.Imported must not be nil.
 func (v *Version) importIdentifiers() [6][]byte {
-	identifiers := [6][]byte{
-		v.Imported.Source[:], v.Imported.Mark, v.Imported.Wrapped, v.Material.Public, v.Material.Blob,
-	}
+	var formerBlob []byte // the blob from before a rekey
 	if v.Former != nil {
-		identifiers[5] = v.Former.Blob // the blob from before a rekey
+		formerBlob = v.Former.Blob
 	}
-	return identifiers
+	return [6][]byte{
+		v.Imported.Source[:],
+		v.Imported.Mark,
+		v.Imported.Wrapped,
+		v.Material.Public,
+		v.Material.Blob,
+		formerBlob,
+	}
 }
 
 // importedIndexPrefix returns the prefix of the index entries for the imported versions that have
@@ -33,11 +38,12 @@ func (v *Version) importIdentifiers() [6][]byte {
 // it. An identifier with the length of a SHA-256 is not hashed again. A version can therefore be
 // found by its public key or, equally, by that key's fingerprint.
 func importedIndexPrefix(identifier []byte) string {
+	const shortHashSize = 4 // bytes
 	if len(identifier) != sha256.Size {
 		sum := sha256.Sum256(identifier)
 		identifier = sum[:]
 	}
-	return indexImportedVersions + string(identifier[:4])
+	return indexImportedVersions + string(identifier[:shortHashSize])
 }
 
 // ImportedWith uses the index to yield the imported versions that have one of the identifiers. An
@@ -61,9 +67,13 @@ func (v *View) ImportedWith(identifiers ...[]byte) iter.Seq[*Version] {
 // versions are known, its cost depends on the number of results, not on the size of the table.
 func (v *View) GeneratedVersions() iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
-		v.tables[TableVersions][byPrimaryKey].walkGeneratedVersions(new(Version), func(stored storedRow) bool {
+		root := v.tables[TableVersions][byPrimaryKey]
+		root.walkGeneratedVersions(new(Version), func(stored storedRow) bool {
 			version := stored.load(TableVersions).(*Version)
-			return version.Imported != nil || yield(version)
+			if version.Imported != nil {
+				return true // skip it, and continue the walk
+			}
+			return yield(version)
 		})
 	}
 }
@@ -80,7 +90,8 @@ func (v *View) FindVersion(match func(*Version) bool, identifiers ...[]byte) (fo
 		}
 	}
 
-	v.tables[TableVersions][byPrimaryKey].walkGeneratedVersions(new(Version), func(stored storedRow) bool {
+	root := v.tables[TableVersions][byPrimaryKey]
+	root.walkGeneratedVersions(new(Version), func(stored storedRow) bool {
 		// mayContain searches the encoded row, which avoids decoding most rows.
 		if slices.ContainsFunc(identifiers, stored.mayContain) {
 			if version := stored.load(TableVersions).(*Version); match(version) {
@@ -104,15 +115,27 @@ func (n *btreeNode) walkGeneratedVersions(scratch *Version, yield func(storedRow
 	if n.allImported.Load() {
 		return true
 	}
+
 	allImported := true
-	for i := range n.page.count() {
-		if n.children != nil {
-			if !n.children[i].walkGeneratedVersions(scratch, yield) {
+	if n.children != nil {
+		for i := range n.page.count() {
+			child := n.children[i]
+			if !child.walkGeneratedVersions(scratch, yield) {
 				return false
 			}
-			allImported = allImported && n.children[i].allImported.Load()
-		} else if allImported = allImported && n.storedRowAt(i).borrow(scratch).(*Version).Imported != nil; !allImported && !yield(n.storedRowAt(i)) {
-			return false
+			allImported = allImported && child.allImported.Load()
+		}
+	} else {
+		for i := range n.page.count() {
+			stored := n.storedRowAt(i)
+			if allImported && stored.borrow(scratch).(*Version).Imported != nil {
+				continue
+			}
+			// This leaf has a generated version, so its remaining rows need not be decoded here.
+			allImported = false
+			if !yield(stored) {
+				return false
+			}
 		}
 	}
 	n.allImported.Store(allImported)

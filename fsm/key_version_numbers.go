@@ -108,7 +108,7 @@ func (v *View) FreeNumber(b *KeyImportAt) error {
 	if err := v.checkImportNumber(b); err != nil {
 		return err
 	}
-	return nil
+	return nil // a nil *Error would be a non-nil error
 }
 
 // checkImportNumber implements [View.FreeNumber], with the concrete error type that commands
@@ -130,22 +130,29 @@ func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 		return refuse(Exists, "there is a version %s, which is %s: numbers are not used again",
 			versionName(keyImport.Name, keyImport.Version), existing.State)
 	}
-	if err := v.checkVersionLimits(key, keyImport.Version); err != nil || b.Adopted {
+	if err := v.checkVersionLimits(key, keyImport.Version); err != nil {
 		return err
+	}
+	if b.Adopted {
+		return nil
 	}
 
 	// The version comes from outside the cluster, so the key must have come from outside too. The
 	// key's oldest version shows where it came from.
-	for oldest := range v.Versions(key.ID) {
-		if !oldest.Foreign() {
-			return refuse(WrongState,
-				"key %s was made in this cluster, and takes no version from outside: import the key under a name of its own",
-				keyImport.Name)
-		}
-		break
+	if oldest, ok := v.oldestKeyVersion(key.ID); ok && !oldest.Foreign() {
+		return refuse(WrongState, "key %s was made in this cluster, and takes no version from outside: "+
+			"import the key under a name of its own", keyImport.Name)
 	}
 	if keyImport.Version < key.Newest {
 		return nil // the import fills a gap
 	}
 	return v.checkImportAsNewest(key)
+}
+
+// oldestKeyVersion returns the lowest-numbered version of a key, and reports whether there is one.
+func (v *View) oldestKeyVersion(id KeyID) (*Version, bool) {
+	for version := range v.Versions(id) {
+		return version, true
+	}
+	return nil, false
 }

@@ -37,29 +37,47 @@ func FormatVersionRanges(numbers []uint64) VersionRanges {
 	var parts []string
 	start := 0 // index of the first number of the current range
 	for i, n := range numbers {
-		if i+1 == len(numbers) || numbers[i+1] != n+1 {
-			parts, start = append(parts, valueIf(start < i, formatInt(numbers[start])+"-")+formatInt(n)), i+1
+		if i+1 < len(numbers) && numbers[i+1] == n+1 {
+			continue // the range extends to the next number
 		}
+		if start == i {
+			parts = append(parts, formatInt(n))
+		} else {
+			parts = append(parts, formatInt(numbers[start])+"-"+formatInt(n))
+		}
+		start = i + 1
 	}
 	return VersionRanges(strings.Join(parts, ","))
 }
 
-// parse returns the first and last number of each range in r. A single number is a range of length
-// one. An empty r is malformed, so a successful call returns at least one range.
-func (r VersionRanges) parse() (ranges [][2]uint64, _ *Error) {
+// versionInterval is an inclusive range of version numbers.
+type versionInterval struct {
+	first, last uint64
+}
+
+// parse returns the ranges in r, treating a single number as a range of length one. An empty r is
+// malformed, so a successful call returns at least one range.
+func (r VersionRanges) parse() ([]versionInterval, *Error) {
 	if len(r) > maxVersionRangesLen {
 		return nil, refuse(BadRequest,
 			"the list of versions has over %d characters: name fewer at once", maxVersionRangesLen)
 	}
+
+	var ranges []versionInterval
 	var previousLast uint64
 	for part := range strings.SplitSeq(string(r), ",") {
-		bounds := strings.SplitN(part, "-", 2)
-		first, firstErr := strconv.ParseUint(bounds[0], 10, 32)
-		last, lastErr := strconv.ParseUint(bounds[len(bounds)-1], 10, 32)
-		if firstErr != nil || lastErr != nil || first <= previousLast || last < first {
+		firstText, lastText, isRange := strings.Cut(part, "-")
+		if !isRange {
+			lastText = firstText
+		}
+		first, firstErr := strconv.ParseUint(firstText, 10, 32)
+		last, lastErr := strconv.ParseUint(lastText, 10, 32)
+		ascending := previousLast < first && first <= last
+		if firstErr != nil || lastErr != nil || !ascending {
 			return nil, refuse(BadRequest, "versions %.40q: want ascending numbers from 1, such as 1-40 or 1-3,7", r)
 		}
-		ranges, previousLast = append(ranges, [2]uint64{first, last}), last
+		ranges = append(ranges, versionInterval{first: first, last: last})
+		previousLast = last
 	}
 	return ranges, nil
 }
@@ -67,18 +85,23 @@ func (r VersionRanges) parse() (ranges [][2]uint64, _ *Error) {
 // Has reports whether r is well formed and includes version number n.
 func (r VersionRanges) Has(n uint64) bool {
 	ranges, _ := r.parse()
-	return slices.ContainsFunc(ranges, func(bounds [2]uint64) bool { return bounds[0] <= n && n <= bounds[1] })
+	return slices.ContainsFunc(ranges, func(interval versionInterval) bool {
+		return interval.first <= n && n <= interval.last
+	})
 }
 
 // CheckBelow checks that r is well formed, and that all its numbers are lower than newest, the
 // number of the key's newest version.
 func (r VersionRanges) CheckBelow(newest uint64) *Error {
 	ranges, err := r.parse()
-	if err == nil && ranges[len(ranges)-1][1] >= newest {
+	if err != nil {
+		return err
+	}
+	if ranges[len(ranges)-1].last >= newest {
 		return refuse(WrongState, "a range must end before the newest version, which is %d: "+
 			"name a shorter range, or delete that version by itself", newest)
 	}
-	return err
+	return nil
 }
 
 // minVersion returns the lowest command version that supports a command containing r.
@@ -109,8 +132,8 @@ func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 	}
 
 	ranges, _ := r.parse() // CheckBelow has validated r
-	for _, bounds := range ranges {
-		for n := bounds[0]; n <= bounds[1]; n++ {
+	for _, interval := range ranges {
+		for n := interval.first; n <= interval.last; n++ {
 			if _, ok := t.Version(key.ID, n); !ok {
 				return refuse(NotFound, "no version %s: leave it out of the range", versionName(key.Name, n))
 			}
@@ -128,12 +151,22 @@ func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 func (t *txn) updateVersionRanges(
 	key *Key, n uint64, r VersionRanges, wantState string, update func(*Version) bool,
 ) *Error {
-	if r != "" && n != 0 {
+	if r == "" {
+		_, err := t.updateVersions(key, n, update)
+		return err
+	}
+	if n != 0 {
 		return refuse(BadRequest, "want a version or ranges, not both")
 	}
-	_, err := t.updateVersions(key, n, func(v *Version) bool { return (r == "" || r.Has(v.N)) && update(v) })
-	if err != nil && r != "" {
+
+	updateIfSelected := func(version *Version) bool {
+		if !r.Has(version.N) {
+			return false
+		}
+		return update(version)
+	}
+	if _, err := t.updateVersions(key, 0, updateIfSelected); err != nil {
 		return refuse(WrongState, "no version of %s is %s", r.formatRef(key.Name, 0), wantState)
 	}
-	return err
+	return nil
 }

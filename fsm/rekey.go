@@ -18,8 +18,9 @@ import (
 //  4. Drop: DropFormer removes the blobs under the former DKEK.
 //  5. Retire: another reshare tells the holders to erase their shares of the former DKEK.
 //
-// The dealing plan of each sharing names the former DKEK in Plan.Former, even after it is retired.
-// This file has the queries about the progress of a rekey, and the checks that order its steps.
+// From step 1 on, the dealing plan of each sharing names the former DKEK in Plan.Former, even after
+// it is retired. This file has the queries about the progress of a rekey, and the checks that order
+// its steps.
 
 // RekeySince is the first command version in which the DKEK can be replaced.
 const RekeySince = 10
@@ -95,29 +96,47 @@ func (v *View) RekeyCounts() (counts RekeyCounts) {
 // current one. A rekey does not protect such a version, because the earlier DKEK and a backup from
 // its time still yield the key. IsOlder returns false for a destroyed version.
 func (v *View) IsOlder(version *Version) bool {
-	return version.State.Live() && v.clusterRow != nil &&
-		(version.Born != dkek.KCV{} || version.Material.KCV != v.clusterRow.Proven.KCV)
+	if !version.State.Live() || v.clusterRow == nil {
+		return false
+	}
+	// Born is set if an earlier DKEK than the one in Material may have wrapped the version.
+	return version.Born != (dkek.KCV{}) || version.Material.KCV != v.clusterRow.Proven.KCV
 }
 
 // validateRekey checks the fields of a ceremony request that replace or retire a DKEK, without
 // consulting the state. Both steps must be ordinary reshares with approvals of their own, and the
 // request that the operators sign must agree with its dealing plan about the DKEK concerned.
 func (r *CeremonyRequest) validateRekey() *Error {
-	replaces, retires := r.Plan != nil && r.Plan.IsRekey(), r.Retire != dkek.KCV{}
-	switch {
-	case r.Kind == CeremonyCreate && r.Plan != nil && r.Plan.Former != nil,
-		r.Escrow != nil && r.Escrow.Plan.Former != nil:
+	createNamesFormer := r.Kind == CeremonyCreate && r.Plan != nil && r.Plan.Former != nil
+	escrowNamesFormer := r.Escrow != nil && r.Escrow.Plan.Former != nil
+	if createNamesFormer || escrowNamesFormer {
 		return refuse(BadRequest, "only a reshare names a former DKEK")
-	case (replaces || retires) && (r.Kind != CeremonyReshare || r.Plan == nil || r.Cites != nil || len(r.Files) > 0):
+	}
+
+	replaces := r.Plan != nil && r.Plan.IsRekey()
+	retires := r.Retire != dkek.KCV{}
+	if !replaces && !retires {
+		return nil
+	}
+
+	isReshare := r.Kind == CeremonyReshare && r.Plan != nil
+	inheritsApprovals := r.Cites != nil // from a parent ceremony
+	dealsFromFiles := len(r.Files) > 0
+	if !isReshare || inheritsApprovals || dealsFromFiles {
 		return refuse(BadRequest,
 			"a DKEK is replaced or retired only by a reshare of the holders, with approvals of its own")
-	case replaces && formerSharingRef(r.Plan.Former) != r.Source:
+	}
+	if replaces && formerSharingRef(r.Plan.Former) != r.Source {
 		return refuse(BadRequest, "a new DKEK replaces that of the source")
-	case retires && (r.Plan.Former == nil || !r.Plan.Former.Retired || r.Plan.Former.KCV != r.Retire):
+	}
+	if retires && (!hasRetiredFormer(r.Plan) || r.Plan.Former.KCV != r.Retire) {
 		return refuse(BadRequest, "the plan does not retire the DKEK that the Open names")
 	}
 	return nil
 }
+
+// hasRetiredFormer reports whether plan names a former DKEK and marks it as retired.
+func hasRetiredFormer(plan *dkek.Plan) bool { return plan.Former != nil && plan.Former.Retired }
 
 // formerSharingRef returns a reference to the last sharing of a former DKEK.
 func formerSharingRef(former *dkek.Former) SharingRef {
@@ -131,22 +150,20 @@ func formerSharingRef(former *dkek.Former) SharingRef {
 // Follows does not consult the state, so a dealer can check the request against the sharing to
 // which its own share belongs.
 func (r *CeremonyRequest) Follows(previous *dkek.Sharing) error {
-	check := r.Plan.Follows
 	switch {
 	case r.Plan.IsRekey():
-		check = r.Plan.Replaces
+		return r.Plan.Replaces(previous, r.Source.KCV)
 	case r.Retire != dkek.KCV{}:
-		check = r.Plan.Retires
+		return r.Plan.Retires(previous, r.Source.KCV)
 	case len(r.Files) > 0:
-		check = r.Plan.FollowsTyped
+		return r.Plan.FollowsTyped(previous, r.Source.KCV)
 	}
-	return check(previous, r.Source.KCV)
+	return r.Plan.Follows(previous, r.Source.KCV)
 }
 
 // RekeyObstacles returns the reasons why a rekey cannot start, as far as the replicated state shows
 // them, or nil if there are none.
 func (v *View) RekeyObstacles() (obstacles []*Error) {
-	add := func(format string, args ...any) { obstacles = append(obstacles, refuse(WrongState, format, args...)) }
 	current, ok := v.ProvenSharing()
 	if !ok {
 		return []*Error{refuse(WrongState, "there is no DKEK yet")}
@@ -154,14 +171,20 @@ func (v *View) RekeyObstacles() (obstacles []*Error) {
 	if err := v.checkNotRebuilding(); err != nil {
 		return []*Error{err}
 	}
-	if current.Plan.Former.RetainsShares() {
-		add("the DKEK %v, which was replaced before, is not retired yet: nodectl dkek reshare --retire",
-			current.Plan.Former.KCV)
-	}
-	for member := range v.Members() {
-		if !current.Plan.Former.RetainsShares() && v.hasUnerasedFormerShare(member, current.Plan.Former) {
-			add("%s has yet to erase its share of the DKEK that was retired: bring it back, remove it, or retire again",
-				member.Name)
+
+	// A dealing plan names only one former DKEK. If there was an earlier rekey, the shares of the
+	// DKEK that it replaced must be erased first, because another rekey would lose track of them.
+	former := current.Plan.Former
+	if former.RetainsShares() {
+		obstacles = append(obstacles, refuse(WrongState,
+			"the DKEK %v, which was replaced before, is not retired yet: nodectl dkek reshare --retire", former.KCV))
+	} else {
+		for member := range v.Members() {
+			if v.hasUnerasedFormerShare(member, former) {
+				obstacles = append(obstacles, refuse(WrongState,
+					"%s has yet to erase its share of the DKEK that was retired: "+
+						"bring it back, remove it, or retire again", member.Name))
+			}
 		}
 	}
 	return append(obstacles, v.rewrapObstacles()...)
@@ -170,9 +193,9 @@ func (v *View) RekeyObstacles() (obstacles []*Error) {
 // rewrapObstacles returns an error for each member whose device uses a blob format that cannot be
 // rewrapped (see [IsRewrappable]), and one more if any key versions are stored in such a format.
 func (v *View) rewrapObstacles() (obstacles []*Error) {
+	isUnreadable := func(blobKind string) bool { return !IsRewrappable(blobKind) }
 	for member := range v.Members() {
-		if member.Device != nil &&
-			slices.ContainsFunc(member.Device.BlobKinds, func(kind string) bool { return !IsRewrappable(kind) }) {
+		if member.Device != nil && slices.ContainsFunc(member.Device.BlobKinds, isUnreadable) {
 			obstacles = append(obstacles, refuse(WrongState,
 				"%s has a YubiHSM, or another device whose wrapped keys no host can read", member.Name))
 		}
@@ -180,7 +203,7 @@ func (v *View) rewrapObstacles() (obstacles []*Error) {
 
 	unreadable := 0
 	for class, count := range v.Census() {
-		if class.State.Live() && !IsRewrappable(class.BlobKind) {
+		if class.State.Live() && isUnreadable(class.BlobKind) {
 			unreadable += count
 		}
 	}
@@ -195,10 +218,16 @@ func (v *View) rewrapObstacles() (obstacles []*Error) {
 // hasUnerasedFormerShare reports whether member has a share of the given former DKEK, from any
 // sharing, whose erasure it has not reported. It returns false if former is nil.
 func (v *View) hasUnerasedFormerShare(member *Member, former *dkek.Former) bool {
+	if former == nil {
+		return false
+	}
 	for sharing := range v.Sharings() {
-		received := sharing.Status != SharingDropped && sharing.hasHolder(member.ID) ||
-			slices.Contains(sharing.Acked, member.ID)
-		if former != nil && sharing.KCV == former.KCV && received && !slices.Contains(sharing.Erased, member.ID) {
+		if sharing.KCV != former.KCV || slices.Contains(sharing.Erased, member.ID) {
+			continue
+		}
+		// For a sharing that was dropped before it became current, only acknowledged shares count.
+		isHolder := sharing.Status != SharingDropped && sharing.hasHolder(member.ID)
+		if isHolder || slices.Contains(sharing.Acked, member.ID) {
 			return true
 		}
 	}
@@ -229,11 +258,15 @@ func (v *View) checkCanRetireDKEK(plan *dkek.Plan) *Error {
 // become current. The state may have changed since the ceremony was opened: for example, a member
 // may have reported a device whose blobs cannot be rewrapped.
 func (v *View) checkRekeyActivation(sharing *SharingRow) *Error {
-	if obstacles := v.rewrapObstacles(); sharing.Status == SharingStaged && sharing.Plan.IsRekey() && obstacles != nil {
-		return obstacles[0]
+	if sharing.Status == SharingStaged && sharing.Plan.IsRekey() {
+		if obstacles := v.rewrapObstacles(); obstacles != nil {
+			return obstacles[0]
+		}
 	}
-	if _, hasFormer := v.FormerSharing(); hasFormer && sharing.Plan.Former != nil && sharing.Plan.Former.Retired &&
-		(v.RewrapDue() || v.RekeyCounts().NotRewrapped > 0) {
+
+	_, hasFormer := v.FormerSharing()
+	retires := hasFormer && hasRetiredFormer(&sharing.Plan)
+	if retires && (v.RewrapDue() || v.RekeyCounts().NotRewrapped > 0) {
 		return refuse(WrongState, "a key needs the former DKEK again: rewrap it first")
 	}
 	return nil
@@ -243,13 +276,18 @@ func (v *View) checkRekeyActivation(sharing *SharingRow) *Error {
 // first sharing. If next replaces or retires a DKEK, it adds an audit record. For a replacement, it
 // also records the time, and makes a rewrap due if there are keys to rewrap.
 func (t *txn) recordDKEKChange(previous, next *SharingRow) {
+	if previous == nil {
+		return
+	}
 	switch {
-	case previous == nil:
 	case previous.KCV != next.KCV:
 		// Each destroyed version has one tombstone. The rows are counted rather than read, because a
 		// restore may not have loaded the versions into memory.
 		hasLiveVersions := t.rowCount(TableVersions) > t.rowCount(TableTombstones)
-		t.updateCluster(func(c *Cluster) { c.RewrapDue, c.Replaced = hasLiveVersions, t.now })
+		t.updateCluster(func(c *Cluster) {
+			c.RewrapDue = hasLiveVersions
+			c.Replaced = t.now
+		})
 		t.audit("dkek replace", next.KCV.String(), "",
 			newAttrs("kcv", next.KCV.String()).with("former_kcv", previous.KCV.String()))
 	case previous.Plan.Former.RetainsShares() && !next.Plan.Former.RetainsShares():
@@ -262,7 +300,7 @@ func (t *txn) recordDKEKChange(previous, next *SharingRow) {
 // host to reconstruct the DKEK. They may if the sharing is staged or current. They may release
 // shares of the former DKEK only while a rewrap is due, since keys may still depend on it.
 func (v *View) canReleaseShares(sharing *SharingRow) bool {
-	return sharing.isStagedOrProven() || sharing.Status == SharingFormer && v.RewrapDue()
+	return sharing.isStagedOrProven() || (sharing.Status == SharingFormer && v.RewrapDue())
 }
 
 // countRemainingHolders returns the number of holders of sharing that are still members, not
@@ -291,8 +329,8 @@ func (v *View) checkAdoptUnderFormer(material *Material) *Error {
 		return refuse(WrongState, "too few shares of the former DKEK are left to rewrap this key")
 	}
 	for sharing := range v.Sharings() {
-		if (sharing.Status == SharingDealing || sharing.Status == SharingStaged) &&
-			sharing.Plan.Former != nil && sharing.Plan.Former.Retired {
+		inProgress := sharing.Status == SharingDealing || sharing.Status == SharingStaged
+		if inProgress && hasRetiredFormer(&sharing.Plan) {
 			return refuse(WrongState, "the former DKEK is being retired: end that ceremony first")
 		}
 	}

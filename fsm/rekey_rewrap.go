@@ -54,7 +54,10 @@ func (v *Version) BlobUnder(kcv dkek.KCV) []byte {
 // Under reports whether the versions in class c have a blob under the DKEK with the given check
 // value.
 func (c VersionClass) Under(kcv dkek.KCV) bool {
-	return c.State.Live() && kcv != dkek.KCV{} && (c.KCV == kcv || c.FormerKCV == kcv)
+	if !c.State.Live() || kcv == (dkek.KCV{}) { // a zero FormerKCV means that there is no former blob
+		return false
+	}
+	return c.KCV == kcv || c.FormerKCV == kcv
 }
 
 // prepareRewrap checks a request to open a rewrap against the state. It completes the row of the
@@ -116,10 +119,13 @@ func (t *txn) checkFormerShareRelease(release *Release, ceremony *Ceremony) *Err
 // that, the writer could still replace a blob that the checker has checked.
 func checkRewrapReportOrder(ceremony *Ceremony, reporter dkek.NodeID) *Error {
 	terms, err := parseRewrapTerms(ceremony)
-	if err == nil && reporter != terms.Writer && !ceremony.reporters()[terms.Writer] {
+	if err != nil {
+		return err
+	}
+	if reporter != terms.Writer && !ceremony.HasReported(terms.Writer) {
 		return refuse(WrongState, "the writer has not reported yet")
 	}
-	return err
+	return nil
 }
 
 // checkRewrapComplete checks that a rewrap may be closed as a success: all recipients have
@@ -140,8 +146,9 @@ func (t *txn) checkRewrapComplete(ceremony *Ceremony) *Error {
 func (t *txn) completeRewrap() {
 	t.updateCluster(func(c *Cluster) { c.RewrapDue = false })
 	for _, ceremony := range t.listOpenCeremonies() {
-		if sharing, err := t.subjectSharing(ceremony); err == nil && sharing.Status == SharingFormer &&
-			t.checkSuccessOutcome(ceremony) != nil {
+		sharing, err := t.subjectSharing(ceremony)
+		usesFormerShares := err == nil && sharing.Status == SharingFormer
+		if usesFormerShares && t.checkSuccessOutcome(ceremony) != nil {
 			t.closeCeremony(ceremony, OutcomeVoid,
 				"it takes shares of the former DKEK, and the keys are rewrapped: open it again")
 		}
@@ -181,7 +188,7 @@ func (b *Rewrapped) apply(t *txn) (Value, *Error) {
 	if err := t.requireNode(terms.Writer); err != nil {
 		return Value{}, err
 	}
-	if ceremony.reporters()[terms.Writer] {
+	if ceremony.HasReported(terms.Writer) {
 		return Value{}, refuse(WrongState, "the writer has reported: its blobs are being checked")
 	}
 	refs := make([]VersionRef, len(b.Items))
@@ -226,8 +233,9 @@ func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.
 	}
 
 	updated := *version
-	updated.Former, updated.Material.Blob, updated.Material.KCV =
-		&FormerBlob{KCV: formerKCV, Blob: formerBlob}, item.Blob, currentKCV
+	updated.Former = &FormerBlob{KCV: formerKCV, Blob: formerBlob}
+	updated.Material.Blob = item.Blob
+	updated.Material.KCV = currentKCV
 	// Born records the first DKEK that wrapped the version, so later rekeys leave it unchanged.
 	if version.Born == (dkek.KCV{}) {
 		updated.Born = formerKCV
@@ -285,7 +293,8 @@ func (b *DropFormer) apply(t *txn) (Value, *Error) {
 		updated := *version
 		updated.Former = nil
 		t.putRow(&updated)
-		if remaining--; remaining == 0 {
+		remaining--
+		if remaining == 0 {
 			t.audit("dkek drop", version.Former.KCV.String(), "", newAttrs("former_kcv", version.Former.KCV.String()))
 		}
 	}
