@@ -51,7 +51,7 @@ func (r renames) rewrite(t *tree) (map[string][]byte, error) {
 				if names := declaredAt[t.fset.Position(group.End()).Line+1]; i == 0 && names != nil && strings.HasPrefix(text, names[0]) {
 					text = names[1] + text[len(names[0]):]
 				}
-				if text != comment.Text && !importsC(f.syntax) {
+				if text != comment.Text && !imports(f.syntax, "C") {
 					edits = append(edits, edit{offset(comment.Pos()), offset(comment.End()), text})
 				}
 			}
@@ -73,8 +73,8 @@ func (r renames) rewrite(t *tree) (map[string][]byte, error) {
 	return changed, nil
 }
 
-func importsC(syntax *ast.File) bool {
-	return slices.ContainsFunc(syntax.Imports, func(spec *ast.ImportSpec) bool { return spec.Path.Value == `"C"` })
+func imports(syntax *ast.File, path string) bool {
+	return slices.ContainsFunc(syntax.Imports, func(spec *ast.ImportSpec) bool { return spec.Path.Value == `"`+path+`"` })
 }
 
 // mentions holds the new name for each way in which prose can refer to a declaration. The scope is

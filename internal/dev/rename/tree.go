@@ -254,6 +254,9 @@ func (l *loader) newPackage(importPath string, paths []string) *loadedPackage {
 	config := &types.Config{Importer: l, FakeImportC: true, Error: func(err error) {
 		// The dependencies are compiled for Linux, and files without bodies have unused imports.
 		f := t.checked[t.fset.Position(err.(types.Error).Pos).Filename]
+		if f != nil && imports(f.syntax, "runtime/secret") {
+			return // that package exists only in builds with an experiment
+		}
 		if l.context.GOOS == "linux" && ((f != nil && f.loader == l) || !err.(types.Error).Soft) {
 			t.errs = append(t.errs, err)
 		}
